@@ -45,9 +45,9 @@ pub use command::{CommandDriver, CommandSettings, Verb};
 pub use disk::image::inspect::{ImageFormat, ImageInfo, inspect_image};
 pub use driver::{
     ChannelEnd, CheckReport, Console, ConsoleOutput, GuestAgent, GuestCommand, GuestExit, Hardware, Power,
-    PreparedVm, REGION_DEVICE, REGION_DISK, REGION_RAM, REGION_UEFI_VARIABLES, RestoreMode, ResumeTimings,
-    SnapshotScope, SnapshotSink, SnapshotTimings, TrackingReport, Vm, VmDriver, VmState, WakeReport,
-    WakeStep,
+    PreparedVm, REGION_DEVICE, REGION_DISK, REGION_ISO, REGION_RAM, REGION_UEFI_VARIABLES, RestoreMode,
+    ResumeTimings, SnapshotScope, SnapshotSink, SnapshotTimings, TrackingReport, Vm, VmDriver, VmState,
+    WakeReport, WakeStep,
 };
 pub use driver::{GuestProgram, ProgramOutput};
 pub use error::{

@@ -5,6 +5,9 @@ use std::time::Duration;
 /// Minimum guest memory. Debian's cloud kernel needs about 100 MiB to decompress and start a shell.
 pub const MEMORY_BYTES_MIN: u64 = 64 << 20;
 
+/// Maximum guest memory. Every snapshot scans the page tables of all of it, also during the pause.
+pub const MEMORY_BYTES_MAX: u64 = 256 << 30;
+
 /// Guest memory is a multiple of this, so that QEMU does not round it and the memory file's size is exact.
 pub const MEMORY_BYTES_STEP: u64 = 1 << 20;
 
@@ -93,7 +96,10 @@ pub const OUTPUT_TAIL_BYTES_MAX: usize = 4 << 10;
 /// Maximum ranges returned by one `PAGEMAP_SCAN` call, 24 bytes each. More ranges take further calls.
 pub const SCAN_RANGES_MAX: usize = 16 * 1_024;
 
-/// Maximum threads that compare memory. A guess at where memory bandwidth becomes the limit.
+/// Memory whose page tables one thread scans, in about a millisecond. A larger memory is scanned in parallel.
+pub(crate) const SCAN_SLICE_BYTES: u64 = 2 << 30;
+
+/// Maximum threads that compare or scan memory. A guess at where memory bandwidth becomes the limit.
 pub const COMPARE_THREADS_MAX: usize = 8;
 
 /// Maximum rounds of passing memory directly to the sink while the guest runs. The remainder is then staged, in a
@@ -107,8 +113,8 @@ pub const STAGE_ROUNDS_MAX: u32 = 3;
 /// The pause may begin once at most this many pages are dirty. Copying them takes 0.1 ms.
 pub const STAGE_PAGES_FEW: u64 = 64;
 
-/// Staging space preallocated for chunks that are first written just before the pause. Beyond it, the pause includes
-/// memory allocation.
+/// Maximum staging space preallocated for chunks that are first written just before the pause. Beyond it, the pause
+/// includes memory allocation.
 pub const PAUSE_RESERVE_CHUNKS: u64 = 256;
 
 /// Maximum size of the staging buffer; larger changes go directly to the sink. It is half of a small guest's memory,
@@ -127,7 +133,7 @@ pub const fn staging_bytes_max(memory_bytes: u64) -> u64 {
     }
 }
 
-/// Size of the staging buffer that is retained between snapshots, to avoid reallocating it.
+/// Maximum size of the staging buffer that is retained between snapshots, to avoid reallocating it.
 pub const STAGING_KEPT_BYTES: usize = 64 << 20;
 
 /// Maximum size of the device region's header, which typically has about 500 bytes.
@@ -236,7 +242,7 @@ pub const NBD_CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Granularity of a disk's layers: the page size, and ext4's block size.
 pub const DISK_BLOCK_BYTES: u64 = 4_096;
 
-/// Maximum disk size. At two bits per block, the map of a fully written layer takes 256 MiB.
+/// Maximum disk size. At two bits per block, the map of a fully written layer takes 256 MiB on disk.
 pub const DISK_BYTES_MAX: u64 = 4 << 40;
 
 /// Maximum number of frozen layers: one being read for a snapshot and one being folded. A third would mean that the
@@ -265,6 +271,10 @@ pub const DEMAND_LOOK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Delay between attempts to fetch a chunk that the guest is waiting for.
 pub const DEMAND_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The prefetch ends when the cache of a restored disk holds this much, or a quarter of the free space. The cache is
+/// uncompressed, and the rest is read from the store on demand.
+pub(crate) const PREFETCH_BYTES_MAX: u64 = 8 << 30;
 
 /// Initial backoff of the prefetch after an unavailable chunk.
 pub const PREFETCH_RETRY_MIN: Duration = Duration::from_millis(200);

@@ -84,6 +84,8 @@ pub struct Disk {
     active: u64,
     /// Ranges changed up to the last freeze that are not in a committed snapshot. `None` means the entire disk.
     uncommitted: Option<Vec<Range<u64>>>,
+    /// The bytes changed in all layers that were frozen.
+    frozen_changes_bytes: u64,
     /// A frozen layer that has not been released, possibly because its snapshot failed.
     unreleased: Option<u64>,
     /// Whether the outcome of the last freeze is unknown.
@@ -194,6 +196,7 @@ impl Disk {
             image,
             active: 1,
             uncommitted,
+            frozen_changes_bytes: 0,
             unreleased: None,
             is_freeze_unanswered: false,
             supervisor,
@@ -257,8 +260,8 @@ impl Disk {
         }
     }
 
-    /// Starts fetching all missing chunks of a restored disk, in order. Until then chunks are fetched only on demand,
-    /// which leaves resources for the rest of the restore.
+    /// Starts fetching the missing chunks of a restored disk in order, up to 8 GiB. Until then chunks are fetched only
+    /// on demand, which leaves resources for the rest of the restore.
     pub fn prefetch(&self) {
         if self.source.is_some() {
             self.supervisor.prefetch();
@@ -275,6 +278,11 @@ impl Disk {
             Ok(Reply::Status(status)) => Ok(status),
             other => Err(unexpected(doing, other)),
         }
+    }
+
+    /// The bytes changed in the active layer and in all earlier ones.
+    pub(crate) fn written_bytes(&self) -> Result<u64, DiskError> {
+        Ok(self.frozen_changes_bytes + self.status()?.dirty_bytes)
     }
 
     /// Shortens the timeout of reads that wait for a missing chunk, until the next freeze or for one second. Call it
@@ -325,9 +333,11 @@ impl Disk {
     /// # Errors
     /// If its files cannot be read.
     pub fn frozen(&mut self, layer: u64) -> Result<FrozenDisk, DiskError> {
-        match FrozenSource::open(&self.dir.0, layer, self.source.as_ref()) {
-            Ok(source) => {
-                self.uncommitted = self.uncommitted.take().map(|ranges| union(&ranges, &source.changed()));
+        let opened = FrozenSource::open(&self.dir.0, layer, self.source.as_ref());
+        match opened.and_then(|source| Ok((source.changed()?, source))) {
+            Ok((changed, source)) => {
+                self.frozen_changes_bytes += changed.iter().map(|range| range.end - range.start).sum::<u64>();
+                self.uncommitted = self.uncommitted.take().map(|ranges| union(&ranges, &changed));
                 Ok(FrozenDisk { source, changed: self.uncommitted.clone() })
             }
             Err(source) => {

@@ -24,7 +24,7 @@ mod server;
 mod storage;
 mod supervisor;
 
-pub use crate::driver::{BlockSource, ChunkContent, Unavailable};
+pub use crate::driver::{BlockRegion, BlockSource, ChunkContent, Unavailable};
 pub use crate::error::DiskError;
 pub use blocks::SnapshotBlocks;
 pub use control::message::DiskStatus;

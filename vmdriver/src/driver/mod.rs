@@ -19,7 +19,7 @@ use crate::error::{CheckError, ControlError, ExitReport, GuestError, SnapshotErr
 use crate::spec::{Accel, MachineSpec, PortForward, VmSpec};
 
 pub(crate) use blocks::chunk_bytes;
-pub use blocks::{BlockSource, ChunkContent, Unavailable};
+pub use blocks::{BlockRegion, BlockSource, ChunkContent, Unavailable};
 pub use console::{Console, ConsoleOutput};
 pub use guest::{ChannelEnd, GuestAgent, GuestCommand, GuestExit, WakeReport, WakeStep};
 pub use guest::{GuestProgram, ProgramOutput};
@@ -34,6 +34,9 @@ pub const REGION_DEVICE: &str = "device";
 
 /// The region that holds the guest's disk, if it has one.
 pub const REGION_DISK: &str = "disk0";
+
+/// The region that holds the ISO in the optical drive, if there is one.
+pub const REGION_ISO: &str = "iso";
 
 /// The region that holds the flash image with a UEFI guest's variables.
 pub const REGION_UEFI_VARIABLES: &str = "uefi-vars";
@@ -54,7 +57,8 @@ pub trait VmDriver: Send + Sync {
     /// If the spec is invalid, the host lacks a requirement, or the VM fails to start.
     fn start(&self, spec: &VmSpec, run_dir: &Path) -> Result<Box<dyn Vm>, StartError>;
 
-    /// The regions that a restored VM loads on demand, through [`PreparedVm::set_disk`]. None by default.
+    /// The regions that a restored VM loads on demand, through [`PreparedVm::set_disk`] and
+    /// [`PreparedVm::set_iso`]. None by default.
     fn lazy_regions(&self, spec: &VmSpec) -> Vec<RegionName> {
         let _ = spec;
         Vec::new()
@@ -118,6 +122,12 @@ pub trait PreparedVm: Send + Sync {
         drop(source);
     }
 
+    /// Sets the source of the ISO's chunks, before the store fills the regions. The target then omits [`REGION_ISO`],
+    /// and the drive fetches chunks on demand.
+    fn set_iso(&mut self, source: Arc<dyn BlockSource>) {
+        drop(source);
+    }
+
     /// Resumes the VM from the snapshot, after the store has filled all regions.
     ///
     /// # Errors
@@ -162,6 +172,12 @@ pub trait Vm: Send {
     /// Records that the last snapshot is stored, which makes it the baseline for change tracking. Without this call,
     /// the next [`SnapshotScope::Changes`] snapshot also includes that snapshot's changes.
     fn committed(&mut self);
+
+    /// The bytes of its disk that the guest has changed, summed over the intervals between snapshots. `None` if that
+    /// is unknown.
+    fn disk_written_bytes(&mut self) -> Option<u64> {
+        None
+    }
 
     /// Returns a handle for running programs in the guest. It is separate from the VM, so that snapshots and
     /// monitoring continue while a program runs.

@@ -1,5 +1,6 @@
-//! Logic: a bitmap of guest memory pages.
+//! Logic: a sparse bitmap of guest memory pages. Its cost depends on the pages in it, not on the size of the memory.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 /// The page size, which is the granularity of write tracking.
@@ -11,13 +12,14 @@ pub(crate) const CHUNK_BYTES: u64 = sustain_proto::limits::CHUNK_BYTES as u64;
 /// Pages per chunk, one bit each in a mask.
 const CHUNK_PAGES: u64 = CHUNK_BYTES / PAGE_BYTES;
 
-/// Chunks per bitmap word.
-const WORD_CHUNKS: u64 = 64 / CHUNK_PAGES;
+/// Chunks per block of the bitmap: 16 MiB of memory in 512 bytes.
+const BLOCK_CHUNKS: u64 = 256;
 
 /// A set of pages. The memory size is a multiple of the chunk size.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct PageSet {
-    words: Vec<u64>,
+    /// The page mask of each chunk, in the blocks that have any page.
+    blocks: BTreeMap<u64, [u16; BLOCK_CHUNKS as usize]>,
     pages: u64,
 }
 
@@ -28,8 +30,7 @@ impl PageSet {
             bytes % CHUNK_BYTES == 0,
             "a memory size of {bytes} bytes is not a multiple of the chunk size"
         );
-        let pages = bytes / PAGE_BYTES;
-        Self { words: vec![0; usize::try_from(pages.div_ceil(64)).unwrap_or(usize::MAX)], pages }
+        Self { blocks: BTreeMap::new(), pages: bytes / PAGE_BYTES }
     }
 
     /// The size of the memory.
@@ -39,12 +40,20 @@ impl PageSet {
 
     /// Removes all pages.
     pub(crate) fn clear(&mut self) {
-        self.words.fill(0);
+        self.blocks.clear();
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.blocks.is_empty()
     }
 
     /// Adds all pages.
     pub(crate) fn fill(&mut self) {
         self.insert(0..self.bytes());
+    }
+
+    fn block(&mut self, number: u64) -> &mut [u16; BLOCK_CHUNKS as usize] {
+        self.blocks.entry(number).or_insert_with(|| [0; BLOCK_CHUNKS as usize])
     }
 
     /// Adds every page that overlaps this byte range.
@@ -53,40 +62,34 @@ impl PageSet {
         assert!(end <= self.pages, "page {end} of {}", self.pages);
         let mut page = bytes.start / PAGE_BYTES;
         while page < end {
-            let (word, bit) = (page / 64, page % 64);
-            let count = (64 - bit).min(end - page);
-            let ones = if count == 64 { u64::MAX } else { (1 << count) - 1 };
-            // The assertion above bounds the word.
-            if let Some(found) = self.words.get_mut(usize::try_from(word).unwrap_or(usize::MAX)) {
-                *found |= ones << bit;
+            let first = page / CHUNK_PAGES;
+            let masks = &mut self.block(first / BLOCK_CHUNKS)[(first % BLOCK_CHUNKS) as usize..];
+            for mask in masks.iter_mut().take((end.div_ceil(CHUNK_PAGES) - first) as usize) {
+                let bit = page % CHUNK_PAGES;
+                let count = (CHUNK_PAGES - bit).min(end - page);
+                *mask |= u16::MAX >> (CHUNK_PAGES - count) << bit;
+                page += count;
             }
-            page += count;
         }
     }
 
     /// Adds all pages of another set of the same size.
     pub(crate) fn join(&mut self, other: &Self) {
         assert_eq!(self.pages, other.pages, "the sets have different sizes");
-        for (word, more) in self.words.iter_mut().zip(&other.words) {
-            *word |= more;
+        for (number, masks) in &other.blocks {
+            self.block(*number).iter_mut().zip(masks).for_each(|(mask, more)| *mask |= more);
         }
     }
 
     /// The number of pages in the set.
     pub(crate) fn pages(&self) -> u64 {
-        self.words.iter().map(|word| u64::from(word.count_ones())).sum()
+        self.blocks.values().flatten().map(|mask| u64::from(mask.count_ones())).sum()
     }
 
     /// The chunks that contain pages of the set, ascending, each with a mask of those pages.
     pub(crate) fn chunks(&self) -> impl Iterator<Item = (u64, u16)> + '_ {
-        let words = self.words.iter().enumerate().filter(|(_, word)| **word != 0);
-        words.flat_map(|(position, word)| {
-            let first = position as u64 * WORD_CHUNKS;
-            (0..WORD_CHUNKS).filter_map(move |number| {
-                let mask = (word >> (number * CHUNK_PAGES)) & 0xffff;
-                (mask != 0).then_some((first + number, u16::try_from(mask).unwrap_or(u16::MAX)))
-            })
-        })
+        let all = self.blocks.iter().flat_map(|(number, masks)| (number * BLOCK_CHUNKS..).zip(masks));
+        all.filter(|(_, mask)| **mask != 0).map(|(chunk, mask)| (chunk, *mask))
     }
 
     /// The number of chunks that contain pages of the set.
@@ -177,6 +180,19 @@ mod tests {
         }
         let chunks: std::collections::BTreeSet<u64> = plain.iter().map(|page| page / CHUNK_PAGES).collect();
         assert!(set.chunks().map(|(chunk, _)| chunk).eq(chunks));
+    }
+
+    #[test]
+    fn a_set_of_the_largest_memory_holds_only_the_blocks_of_its_pages() {
+        let (bytes, edge) = (crate::limits::MEMORY_BYTES_MAX, 7 * BLOCK_CHUNKS * CHUNK_BYTES);
+        let mut set = PageSet::empty(bytes);
+        set.insert(edge - 1..edge + CHUNK_BYTES + 1);
+        set.insert(bytes - 1..bytes);
+        assert_eq!((set.pages(), set.blocks.len()), (19, 3));
+        assert_eq!(
+            set.chunk_ranges(),
+            [edge - CHUNK_BYTES..edge + 2 * CHUNK_BYTES, bytes - CHUNK_BYTES..bytes]
+        );
     }
 
     #[test]

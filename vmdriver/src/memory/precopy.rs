@@ -102,8 +102,10 @@ impl GuestMemory {
         sink: &mut dyn SnapshotSink,
     ) -> Result<(), SnapshotError> {
         self.taken = false;
-        self.staged.clear();
-        self.staging.clear(limits::STAGING_KEPT_BYTES);
+        if !self.staged.is_empty() {
+            // The previous snapshot failed.
+            self.release();
+        }
         if scope == SnapshotScope::Whole {
             self.unsaved.fill();
         }
@@ -132,8 +134,14 @@ impl GuestMemory {
             }
         }
         self.stage_scanned()?;
-        self.staging.reserve(PAUSE_RESERVE_CHUNKS);
-        Ok(())
+        // About as many chunks are written until the pause as during the last round.
+        let reserved = self.staging.reserve((2 * self.scanned.chunk_count() + 16).min(PAUSE_RESERVE_CHUNKS));
+        reserved.map_err(|source| SnapshotError::MemoryFile { doing: "allocate the staging buffer", source })
+    }
+
+    fn release(&mut self) {
+        self.staged.clear();
+        self.staging.clear(limits::STAGING_KEPT_BYTES);
     }
 
     /// Copies the remaining dirty pages while the guest is paused.
@@ -151,6 +159,7 @@ impl GuestMemory {
         if !self.tracker.is_stable() {
             // Even if nothing is staged: a region that the sink never sees would be missing from the snapshot.
             offer(sink, REGION_RAM, &self.staging, Some(&self.staged.chunk_ranges()))?;
+            self.release();
         } else if scope == SnapshotScope::Whole {
             offer(sink, REGION_RAM, self.tracker.source(), None)?;
         } else {

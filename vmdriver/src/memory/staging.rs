@@ -1,20 +1,22 @@
 //! Copies of guest memory chunks, which the sink can read while the guest runs.
 
+use std::collections::HashMap;
 use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use memmap2::{Advice, MmapMut};
 use sustain_store::RegionSource;
 
-use super::page_set::{CHUNK_BYTES, PageSet, runs};
+use super::page_set::{CHUNK_BYTES, PAGE_BYTES, PageSet, runs};
 use crate::sys::temp_file::nameless_file;
 
 const CHUNK: usize = CHUNK_BYTES as usize;
 
-/// Marks a chunk that is not staged.
-const ABSENT: u32 = u32::MAX;
+/// Slots per segment of the buffer: one huge page.
+const SEGMENT_SLOTS: usize = 32;
 
 /// Complete copies of some chunks. Beyond a limit they spill to an unlinked file, which is slower but bounds memory
 /// use.
@@ -24,10 +26,12 @@ const ABSENT: u32 = u32::MAX;
 /// pages of a pause, it would gain only about 0.1 ms.
 #[derive(Debug)]
 pub(crate) struct Staging {
-    /// The slot of each chunk of memory, or [`ABSENT`].
-    slots: Vec<u32>,
-    buffer: Vec<u8>,
-    used: usize,
+    /// The slot of each staged chunk. Slots are numbered in the order of their first use.
+    slots: HashMap<u64, usize>,
+    /// The buffer. Its segments are mappings, because the allocator would not return freed ones to the system.
+    segments: Vec<MmapMut>,
+    /// The slots that the previous snapshot used.
+    used_before: usize,
     /// Number of slots in the buffer. Higher slots are in the file.
     buffered_max: usize,
     dir: PathBuf,
@@ -38,52 +42,50 @@ pub(crate) struct Staging {
 impl Staging {
     /// Creates an empty staging area. Data beyond `buffer_bytes_max` spills to a file in `dir`.
     pub(crate) fn new(memory_bytes: u64, buffer_bytes_max: u64, dir: &Path) -> Self {
-        let chunks = |bytes: u64| usize::try_from(bytes / CHUNK_BYTES).unwrap_or(usize::MAX);
         Self {
-            slots: vec![ABSENT; chunks(memory_bytes)],
-            buffer: Vec::new(),
-            used: 0,
-            buffered_max: chunks(buffer_bytes_max),
+            slots: HashMap::new(),
+            segments: Vec::new(),
+            used_before: 0,
+            buffered_max: (buffer_bytes_max / CHUNK_BYTES) as usize,
             dir: dir.to_owned(),
             file: None,
             memory_bytes,
         }
     }
 
-    /// Discards all chunks, and keeps up to `keep_bytes` of the buffer allocated.
+    /// Discards all chunks. As much of the buffer stays allocated as both of the last two snapshots used, up to
+    /// `keep_bytes`, so a steady load allocates little and a burst is not kept.
     pub(crate) fn clear(&mut self, keep_bytes: usize) {
-        self.slots.fill(ABSENT);
-        self.used = 0;
+        let used = self.slots.len();
+        let kept = used.min(std::mem::replace(&mut self.used_before, used)).min(keep_bytes / CHUNK);
+        self.segments.truncate(kept.div_ceil(SEGMENT_SLOTS) + 1);
+        self.slots = HashMap::with_capacity(kept);
         self.file = None;
-        if self.buffer.len() > keep_bytes {
-            self.buffer.truncate(keep_bytes / CHUNK * CHUNK);
-            self.buffer.shrink_to_fit();
-        }
     }
 
     /// Allocates and touches space for this many more chunks, so that copies during the pause cause no page faults.
-    pub(crate) fn reserve(&mut self, chunks: u64) {
-        let slots = self.used.saturating_add(usize::try_from(chunks).unwrap_or(usize::MAX));
-        let bytes = slots.min(self.buffered_max) * CHUNK;
-        if bytes > self.buffer.len() {
-            // Fill with a non-zero value, because the allocator provides zeros lazily.
-            self.buffer.resize(bytes, 0xff);
+    pub(crate) fn reserve(&mut self, chunks: u64) -> io::Result<()> {
+        self.slots.reserve(chunks as usize);
+        self.allocate((self.slots.len() + chunks as usize).min(self.buffered_max))
+    }
+
+    fn allocate(&mut self, slots: usize) -> io::Result<()> {
+        while self.segments.len() * SEGMENT_SLOTS < slots {
+            let mut segment = MmapMut::map_anon(SEGMENT_SLOTS * CHUNK)?;
+            // Only a hint.
+            let _ = segment.advise(Advice::HugePage);
+            segment.iter_mut().step_by(PAGE_BYTES as usize).for_each(|byte| *byte = 1);
+            self.segments.push(segment);
         }
+        Ok(())
     }
 
     /// Copies these pages. A chunk that is not staged yet is copied in full.
     pub(crate) fn stage(&mut self, memory: &File, pages: &PageSet) -> io::Result<()> {
         for (chunk, mask) in pages.chunks() {
-            let position = usize::try_from(chunk).unwrap_or(usize::MAX);
-            let Some(slot) = self.slots.get_mut(position) else {
-                return Err(io::Error::other(format!("the memory has no chunk {chunk}")));
-            };
-            let (is_new, at) = (*slot == ABSENT, chunk * CHUNK_BYTES);
-            if is_new {
-                *slot = u32::try_from(self.used).map_err(io::Error::other)?;
-                self.used += 1;
-            }
-            let slot = *slot as usize;
+            let next = self.slots.len();
+            let slot = *self.slots.entry(chunk).or_insert(next);
+            let (is_new, at) = (slot == next, chunk * CHUNK_BYTES);
             let full = std::iter::once(0..CHUNK_BYTES).filter(|_| is_new);
             let pages = runs(mask).filter(|_| !is_new);
             for run in full.chain(pages) {
@@ -97,11 +99,9 @@ impl Staging {
     fn copy(&mut self, memory: &File, at: u64, slot: usize, part: Range<u64>) -> io::Result<()> {
         let (from, to) = (part.start as usize, part.end as usize);
         if slot < self.buffered_max {
-            let start = slot * CHUNK;
-            if self.buffer.len() < start + CHUNK {
-                self.buffer.resize(start + CHUNK, 0xff);
-            }
-            return memory.read_exact_at(&mut self.buffer[start + from..start + to], at + part.start);
+            self.allocate(slot + 1)?;
+            let chunk = &mut self.segments[slot / SEGMENT_SLOTS][slot % SEGMENT_SLOTS * CHUNK..];
+            return memory.read_exact_at(&mut chunk[from..to], at + part.start);
         }
         let mut bytes = vec![0; to - from];
         memory.read_exact_at(&mut bytes, at + part.start)?;
@@ -120,17 +120,15 @@ impl Staging {
 
     /// Reads from one staged chunk. The range must not cross a chunk boundary.
     fn read_within(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
-        let position = usize::try_from(offset / CHUNK_BYTES).unwrap_or(usize::MAX);
         let within = offset % CHUNK_BYTES;
         let missing = || io::Error::other(format!("byte {offset} of the memory was not staged"));
-        let slot = self.slots.get(position).filter(|slot| **slot != ABSENT).ok_or_else(missing)?;
-        let slot = *slot as usize;
+        let slot = *self.slots.get(&(offset / CHUNK_BYTES)).ok_or_else(missing)?;
         if slot >= self.buffered_max {
             let file = self.file.as_ref().ok_or_else(missing)?;
             return file.read_exact_at(buf, self.file_offset(slot) + within);
         }
-        let start = slot * CHUNK + within as usize;
-        buf.copy_from_slice(self.buffer.get(start..start + buf.len()).ok_or_else(missing)?);
+        let segment = self.segments.get(slot / SEGMENT_SLOTS).ok_or_else(missing)?;
+        buf.copy_from_slice(&segment[slot % SEGMENT_SLOTS * CHUNK + within as usize..][..buf.len()]);
         Ok(())
     }
 }
@@ -156,7 +154,6 @@ impl RegionSource for Staging {
 #[expect(clippy::single_range_in_vec_init, reason = "the tests compare lists of ranges")]
 mod tests {
     use super::*;
-    use crate::memory::page_set::PAGE_BYTES;
     use crate::sys::memory_file;
 
     const BYTES: u64 = 1 << 20;
@@ -172,11 +169,11 @@ mod tests {
         let memory = memory_file::create_sized("test", BYTES).unwrap();
         memory.write_all_at(&[1; 3 * CHUNK], 0).unwrap();
         let mut staging = Staging::new(BYTES, BYTES, Path::new("/nowhere"));
-        staging.reserve(1);
+        staging.reserve(1).unwrap();
         staging
             .stage(&memory, &pages(&[CHUNK_BYTES + 5..CHUNK_BYTES + 6, 2 * CHUNK_BYTES..2 * CHUNK_BYTES + 1]))
             .unwrap();
-        assert_eq!(staging.used, 2);
+        assert_eq!(staging.slots.len(), 2);
         let mut copy = vec![0; 2 * CHUNK];
         staging.read_at(CHUNK_BYTES, &mut copy).unwrap();
         assert!(copy.iter().all(|byte| *byte == 1));
@@ -186,7 +183,7 @@ mod tests {
         staging.read_at(CHUNK_BYTES, &mut copy).unwrap();
         let twos: Vec<usize> = (0..copy.len()).filter(|at| copy[*at] == 2).collect();
         assert_eq!(twos, (PAGE_BYTES as usize..2 * PAGE_BYTES as usize).collect::<Vec<_>>());
-        assert_eq!(staging.used, 2);
+        assert_eq!(staging.slots.len(), 2);
     }
 
     #[test]
@@ -200,7 +197,22 @@ mod tests {
         assert!(staging.read_at(BYTES, &mut two).is_err());
         staging.clear(CHUNK);
         assert!(staging.read_at(0, &mut two).is_err());
-        assert_eq!((staging.used, staging.buffer.len()), (0, CHUNK));
+        assert_eq!((staging.slots.len(), staging.segments.len()), (0, 1));
+    }
+
+    #[test]
+    fn the_buffer_is_kept_for_a_steady_load_but_not_after_a_burst() {
+        let bytes = crate::limits::MEMORY_BYTES_MAX;
+        let memory = memory_file::create_sized("test", bytes).unwrap();
+        let mut staging = Staging::new(bytes, 1 << 30, Path::new("/nowhere"));
+        let kept = [8, 8, 40, 1, 1].map(|mib| {
+            let mut pages = PageSet::empty(bytes);
+            pages.insert(bytes - (mib << 20)..bytes);
+            staging.stage(&memory, &pages).unwrap();
+            staging.clear(64 << 20);
+            staging.segments.iter().map(|segment| segment.len() >> 20).sum::<usize>()
+        });
+        assert_eq!(kept, [2, 8, 10, 4, 4]);
     }
 
     #[test]
@@ -224,7 +236,7 @@ mod tests {
         for add in 0..2 {
             fill(add);
             staging.stage(&memory, &all).unwrap();
-            staging.reserve(100);
+            staging.reserve(100).unwrap();
             compare(&staging);
         }
         // One page of a buffered chunk and one of a spilled chunk.
@@ -233,7 +245,7 @@ mod tests {
             staging.stage(&memory, &pages(&[at..at + 1])).unwrap();
             compare(&staging);
         }
-        assert_eq!(staging.buffer.len(), 3 * CHUNK);
+        assert_eq!(staging.file.as_ref().unwrap().metadata().unwrap().len(), BYTES - 3 * CHUNK_BYTES);
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "the file is unlinked");
     }
 }

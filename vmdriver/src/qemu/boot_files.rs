@@ -1,19 +1,23 @@
 //! The files that a self-contained VM carries in its snapshots: firmware, UEFI variables, kernel, seed and ISO.
 //!
 //! Each is a region of the same name, and a file in the VM's directory for QEMU to open. Only the variables change.
+//! A restored ISO may instead be served like a disk, so that the restore does not copy its gigabytes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use sustain_store::FileSource;
 
 use super::small_region::SmallRegion;
-use crate::disk::remove_dir;
-use crate::driver::{REGION_UEFI_VARIABLES, SnapshotScope, SnapshotSink};
-use crate::error::SnapshotError;
+use crate::disk::{Disk, DiskOptions, DiskOrigin, NBD_SOCKET, remove_dir};
+use crate::driver::{
+    BlockRegion, BlockSource, REGION_ISO, REGION_UEFI_VARIABLES, SnapshotScope, SnapshotSink,
+};
+use crate::error::{DiskError, SnapshotError};
 use crate::limits::{BOOT_FILE_BYTES_MAX, FLASH_BYTES_MAX, ISO_BYTES_MAX};
 use crate::memory::precopy::offer;
 
@@ -48,7 +52,7 @@ impl BootFile {
             Self::Kernel => "kernel",
             Self::Initramfs => "initramfs",
             Self::Seed => "seed",
-            Self::Iso => "iso",
+            Self::Iso => REGION_ISO,
         }
     }
 
@@ -66,6 +70,11 @@ impl BootFile {
     }
 }
 
+/// The socket of a served ISO, from the VM's directory.
+pub(crate) fn iso_socket_path() -> String {
+    format!("{}/{NBD_SOCKET}", BootFile::Iso.path())
+}
+
 /// The files of one VM. Dropping this removes them.
 #[derive(Debug)]
 pub(crate) struct BootFiles {
@@ -74,6 +83,8 @@ pub(crate) struct BootFiles {
     /// Whether the constant files are in a committed snapshot.
     is_stored: bool,
     variables: SmallRegion,
+    /// The server of the ISO, whose directory takes the place of the file, and its source.
+    served_iso: Option<(Disk, BlockRegion)>,
 }
 
 impl BootFiles {
@@ -83,7 +94,13 @@ impl BootFiles {
         // The seed may hold passwords.
         fs::DirBuilder::new().mode(0o700).create(run_dir.join(BOOT_DIR))?;
         let variables = SmallRegion::default();
-        Ok(Self { run_dir: run_dir.to_owned(), files: BTreeSet::new(), is_stored: false, variables })
+        Ok(Self {
+            run_dir: run_dir.to_owned(),
+            files: BTreeSet::new(),
+            is_stored: false,
+            variables,
+            served_iso: None,
+        })
     }
 
     /// Copies the files of a first boot.
@@ -108,6 +125,24 @@ impl BootFiles {
         Ok(created)
     }
 
+    /// Adds an ISO that is read on demand.
+    pub(crate) fn serve_iso(
+        &mut self,
+        source: Arc<dyn BlockSource>,
+        options: &DiskOptions,
+    ) -> Result<(), DiskError> {
+        self.remove(BootFile::Iso);
+        let origin = DiskOrigin::Blocks(Arc::clone(&source));
+        let disk = Disk::create_sized(&self.path(BootFile::Iso), Some(origin), 0, options)?;
+        self.served_iso = Some((disk, BlockRegion(source)));
+        self.files.insert(BootFile::Iso);
+        Ok(())
+    }
+
+    pub(crate) fn served_iso(&self) -> Option<&Disk> {
+        self.served_iso.as_ref().map(|(disk, _)| disk)
+    }
+
     /// Records that the files were filled from a snapshot.
     pub(crate) fn restored(&mut self) -> io::Result<()> {
         self.variables = self.read_variables()?.map(SmallRegion::restored).unwrap_or_default();
@@ -121,7 +156,8 @@ impl BootFiles {
 
     /// Removes a file, also from later snapshots.
     pub(crate) fn remove(&mut self, file: BootFile) {
-        if self.files.remove(&file) {
+        let was_served = self.served_iso.take_if(|_| file == BootFile::Iso).is_some();
+        if self.files.remove(&file) && !was_served {
             if let Err(error) = fs::remove_file(self.path(file)) {
                 tracing::warn!(%error, file = file.name(), "cannot remove a boot file");
             }
@@ -143,7 +179,12 @@ impl BootFiles {
         let changed = (self.is_stored && scope == SnapshotScope::Changes).then_some([].as_slice());
         for file in self.files.iter().filter(|file| **file != BootFile::Variables) {
             let failed = |source| SnapshotError::MemoryFile { doing: "open a boot file", source };
-            offer(sink, file.name(), &FileSource::open(&self.path(*file)).map_err(failed)?, changed)?;
+            match self.served_iso.as_ref().filter(|_| *file == BootFile::Iso) {
+                Some((_, source)) => offer(sink, file.name(), source, changed)?,
+                None => {
+                    offer(sink, file.name(), &FileSource::open(&self.path(*file)).map_err(failed)?, changed)?
+                }
+            }
         }
         variables.map_or(Ok(()), |content| self.variables.offer(REGION_UEFI_VARIABLES, content, scope, sink))
     }
@@ -160,6 +201,7 @@ impl BootFiles {
 
 impl Drop for BootFiles {
     fn drop(&mut self) {
+        self.served_iso = None;
         if let Err(error) = remove_left_behind(&self.run_dir) {
             tracing::warn!(dir = %self.run_dir.display(), %error, "cannot remove the VM's boot files");
         }

@@ -1,5 +1,6 @@
 //! The parts of a VM that outlast a power cycle: its disk, its boot files and its console.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -60,10 +61,26 @@ impl Chassis {
         self.boot_files.as_ref().is_some_and(|files| files.present().contains(&file))
     }
 
+    pub(crate) fn served_iso(&self) -> Option<&Disk> {
+        self.boot_files.as_ref()?.served_iso()
+    }
+
+    /// The boot files of a VM that is being restored. There are none until the first is added.
+    pub(crate) fn restored_files(&mut self) -> io::Result<&mut BootFiles> {
+        match &mut self.boot_files {
+            Some(files) => Ok(files),
+            none => Ok(none.insert(BootFiles::empty(&self.run_dir)?)),
+        }
+    }
+
     /// The machine that consists of this chassis and the spec's hardware.
     pub(crate) fn blueprint(&self, spec: VmSpec, accel: Accel, has_drive: bool) -> Blueprint {
-        let carried =
-            self.boot_files.as_ref().map(|files| Carried { files: files.present().clone(), has_drive });
+        let is_iso_served = self.served_iso().is_some();
+        let carried = self.boot_files.as_ref().map(|files| Carried {
+            files: files.present().clone(),
+            has_drive,
+            is_iso_served,
+        });
         Blueprint { spec, accel, has_disk: self.disk.is_some(), carried }
     }
 

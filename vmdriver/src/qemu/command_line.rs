@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::json;
 
-use super::boot_files::BootFile;
+use super::boot_files::{BootFile, iso_socket_path};
 use super::device_header::MachineDescription;
 use super::{cpu, disk, serial};
 use crate::guest;
@@ -71,6 +71,8 @@ pub(crate) struct Carried {
     pub(crate) files: BTreeSet<BootFile>,
     /// Whether there is an optical drive. After an ejection it stays, empty, until the next power-on.
     pub(crate) has_drive: bool,
+    /// Whether the ISO comes from a disk server instead of a file.
+    pub(crate) is_iso_served: bool,
 }
 
 impl Blueprint {
@@ -185,7 +187,7 @@ fn kernel(line: &mut Arguments, blueprint: &Blueprint) {
 /// has made the disk bootable.
 fn drives(line: &mut Arguments, blueprint: &Blueprint) {
     if blueprint.has_disk {
-        line.option("-blockdev", disk_backend());
+        line.option("-blockdev", nbd_backend("disk0", &disk::socket_path(), ("discard", "unmap".into())));
         let order = if blueprint.carried.is_some() { ",bootindex=1" } else { "" };
         line.option("-device", format!("{DISK_DEVICE}{order}"));
     }
@@ -194,9 +196,12 @@ fn drives(line: &mut Arguments, blueprint: &Blueprint) {
         line.option("-blockdev", file_backend("seed0", &path, true));
         line.option("-device", "virtio-blk-pci,drive=seed0,bus=pcie.0,addr=0x12");
     }
-    if blueprint.carried.as_ref().is_some_and(|carried| carried.has_drive) {
+    if let Some(carried) = blueprint.carried.as_ref().filter(|carried| carried.has_drive) {
         let mut drive = format!("ide-cd,id={DRIVE_ID},bus=ide.0,bootindex=2");
-        if let Some(path) = blueprint.carried_path(BootFile::Iso) {
+        if carried.is_iso_served {
+            line.option("-blockdev", nbd_backend(ISO_ID, &iso_socket_path(), ("read-only", true.into())));
+            drive += &format!(",drive={ISO_ID},rerror=stop");
+        } else if let Some(path) = blueprint.carried_path(BootFile::Iso) {
             line.option("-blockdev", file_backend(ISO_ID, &path, true));
             drive += &format!(",drive={ISO_ID}");
         }
@@ -242,16 +247,15 @@ pub(crate) fn forward_rule(forward: &PortForward) -> String {
 /// that the card has the same slot with and without a disk.
 const DISK_DEVICE: &str = "virtio-blk-pci,drive=disk0,rerror=stop,werror=stop";
 
-/// The NBD backend. QEMU waits briefly for a restarting server.
-fn disk_backend() -> String {
-    let server = json!({ "type": "unix", "path": disk::socket_path() });
+/// An NBD backend with one more option. QEMU waits briefly for a restarting server.
+fn nbd_backend(id: &str, socket: &str, (option, value): (&str, serde_json::Value)) -> String {
     json!({
         "driver": "nbd",
-        "node-name": "disk0",
-        "server": server,
+        "node-name": id,
+        "server": { "type": "unix", "path": socket },
         "export": "disk0",
         "reconnect-delay": NBD_RECONNECT_SECONDS,
-        "discard": "unmap",
+        option: value,
     })
     .to_string()
 }

@@ -14,7 +14,9 @@ use super::probe::{self, host};
 use super::running::Running;
 use super::vm::{AtPowerOff, QemuVm};
 use crate::disk::DiskOptions;
-use crate::driver::{CheckReport, PreparedVm, REGION_DEVICE, REGION_DISK, RestoreMode, Vm, VmDriver};
+use crate::driver::{
+    CheckReport, PreparedVm, REGION_DEVICE, REGION_DISK, REGION_ISO, RestoreMode, Vm, VmDriver,
+};
 use crate::error::{CheckError, StartError};
 use crate::spec::{Accel, MachineSpec, SpecError, VmSpec};
 
@@ -143,9 +145,9 @@ impl VmDriver for QemuDriver {
         Ok(Box::new(self.boot(spec, run_dir, AtPowerOff::Stay)?))
     }
 
-    // Whether there is a disk depends on the snapshot, and not on the spec.
+    // Whether there is a disk or an ISO depends on the snapshot, and not on the spec.
     fn lazy_regions(&self, _spec: &VmSpec) -> Vec<RegionName> {
-        RegionName::new(REGION_DISK).into_iter().collect()
+        [REGION_DISK, REGION_ISO].into_iter().flat_map(RegionName::new).collect()
     }
 
     // A VM that is powered off has no memory.

@@ -94,7 +94,7 @@ impl Launched {
         if origin == Origin::Boot {
             unsaved.fill();
         }
-        let tracker = tracking::choose(preload, process.pid(), &memory, &mut unsaved)
+        let tracker = tracking::choose(preload, process.pid(), plan.blueprint.accel, &memory, &mut unsaved)
             .map_err(memory_failed("a copy of the guest's memory"))?;
         let memory = GuestMemory::new(memory, tracker, unsaved, &plan.run_dir);
         let service = spec.service.clone();

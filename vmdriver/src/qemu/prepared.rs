@@ -295,6 +295,22 @@ impl PreparedVm for PreparedQemu {
         }
     }
 
+    fn set_iso(&mut self, source: Arc<dyn BlockSource>) {
+        let restore = self.0.get_mut();
+        restore.launched = None;
+        let options = restore.chassis.settings.disk.clone();
+        let served = restore
+            .chassis
+            .restored_files()
+            .and_then(|files| files.serve_iso(source, &options).map_err(io::Error::other));
+        if let Err(error) = served {
+            tracing::warn!(
+                error = sustain_store::error_chain(&error),
+                "cannot serve the ISO; it is copied instead"
+            );
+        }
+    }
+
     fn resume(self: Box<Self>) -> Result<Box<dyn Vm>, StartError> {
         Ok(Box::new(self.0.into_inner().resume()?))
     }

@@ -160,9 +160,7 @@ impl Running {
         self.memory.before_pause(memory_scope, sink)?;
         self.machine.state_file.rewind()?;
         // Check again, because pre-copy may have taken long.
-        if let Some(disk) = &chassis.disk {
-            disk::before_pause(disk)?;
-        }
+        chassis.served_iso().into_iter().chain(&chassis.disk).try_for_each(disk::before_pause)?;
         timings.before_ms = milliseconds(started.elapsed());
         self.machine.guest.clock.set_paused(true);
         let taken = self.pause(chassis, description, &mut timings);

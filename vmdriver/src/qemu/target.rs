@@ -7,10 +7,10 @@ use std::os::unix::fs::FileExt;
 
 use sustain_proto::Region;
 
-use super::boot_files::{BootFile, BootFiles};
+use super::boot_files::BootFile;
 use super::chassis::{Chassis, REGION_CONSOLE};
 use super::device_header::MachineDescription;
-use crate::driver::{REGION_DEVICE, REGION_DISK, REGION_RAM};
+use crate::driver::{REGION_DEVICE, REGION_DISK, REGION_ISO, REGION_RAM};
 use crate::error::StartError;
 use crate::limits::{CONSOLE_HISTORY_BYTES, DEVICE_BYTES_MAX, DEVICE_HEADER_BYTES_MAX};
 use crate::sys::memory_file;
@@ -58,6 +58,14 @@ impl Target {
             self.disk_bytes = Some(region.bytes);
             return Ok(None);
         }
+        if let Some(iso) = chassis.served_iso().filter(|_| name == REGION_ISO) {
+            let bytes = iso.bytes();
+            return if bytes == region.bytes {
+                Ok(None)
+            } else {
+                Err(too_large(region, &format!("has {bytes}")))
+            };
+        }
         if self.opened.contains(name) {
             let message = format!("the VM's region {name} was already restored: prepare another VM");
             return Err(io::Error::new(io::ErrorKind::AlreadyExists, message));
@@ -83,10 +91,7 @@ impl Target {
             _ => {
                 let file = BootFile::of_region(name).ok_or_else(|| no_such_region(name))?;
                 at_most(file.bytes_max())?;
-                match &mut chassis.boot_files {
-                    Some(files) => files.create(file)?,
-                    none => none.insert(BootFiles::empty(&chassis.run_dir)?).create(file)?,
-                }
+                chassis.restored_files()?.create(file)?
             }
         };
         self.opened.insert(name.to_owned());

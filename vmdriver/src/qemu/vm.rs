@@ -151,6 +151,10 @@ impl Vm for QemuVm {
         self.chassis.committed();
     }
 
+    fn disk_written_bytes(&mut self) -> Option<u64> {
+        self.chassis.disk.as_ref().map_or(Some(0), |disk| disk.written_bytes().ok())
+    }
+
     fn guest_agent(&mut self) -> Result<Arc<dyn GuestAgent>, GuestError> {
         let machine = &mut self.running.as_mut().ok_or(GuestError::Absent)?.machine;
         machine.guest.agent(&mut machine.qmp)

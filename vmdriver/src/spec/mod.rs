@@ -248,7 +248,7 @@ impl VmSpec {
     }
 
     pub(crate) fn validate_settings(&self) -> Result<(), SpecError> {
-        let max = sustain_proto::limits::REGION_BYTES_MAX;
+        let max = limits::MEMORY_BYTES_MAX;
         let min = limits::MEMORY_BYTES_MIN;
         let found = self.memory_bytes;
         if found < min || found > max || found % limits::MEMORY_BYTES_STEP != 0 {
@@ -347,9 +347,10 @@ mod tests {
 
     #[test]
     fn sizes_and_ports_have_bounds() {
-        for bytes in [0, 1 << 20, (256 << 20) + 1, u64::MAX] {
+        for bytes in [0, 1 << 20, (256 << 20) + 1, (256 << 30) + (1 << 20), u64::MAX] {
             assert!(matches!(refused(|s| s.memory_bytes = bytes), SpecError::Memory { .. }), "{bytes}");
         }
+        VmSpec { memory_bytes: 256 << 30, ..spec() }.validate().unwrap();
         let message = refused(|s| s.memory_bytes = 4 << 20).to_string();
         assert!(
             message.starts_with("memory of 4.0 MiB is invalid"),

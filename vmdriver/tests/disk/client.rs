@@ -8,6 +8,7 @@ use std::time::Duration;
 pub(crate) const READ: u16 = 0;
 pub(crate) const WRITE: u16 = 1;
 pub(crate) const FLUSH: u16 = 3;
+const TRIM: u16 = 4;
 pub(crate) const ZERO: u16 = 6;
 
 pub(crate) struct Client {
@@ -67,6 +68,11 @@ impl Client {
 
     pub(crate) fn flush(&mut self) -> io::Result<u32> {
         self.send(FLUSH, 3, 0, 0)?;
+        self.reply()
+    }
+
+    pub(crate) fn trim(&mut self, offset: u64, bytes: u32) -> io::Result<u32> {
+        self.send(TRIM, 5, offset, bytes)?;
         self.reply()
     }
 

@@ -6,6 +6,7 @@
 mod bad_clients;
 mod client;
 mod kills;
+mod large;
 mod layers;
 mod repair;
 mod support;

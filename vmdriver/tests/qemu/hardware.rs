@@ -174,7 +174,16 @@ fn uefi_variables_and_an_ejection_survive_restores() {
     drop(vm);
 
     let mut vm = history.restore(&spec, &dir.path().join("b"), RestoreMode::AsSaved).unwrap();
+    // The ISO is read from the store instead of being copied.
+    assert!(dir.path().join("b/boot/iso").is_dir() && vm.hardware().unwrap().has_iso);
+    assert_eq!(history.save(&mut *vm)["iso"], 0);
+    let mut regions = Regions::default();
+    while let Err(error) = vm.snapshot(SnapshotScope::Whole, &mut regions) {
+        assert!(matches!(error, SnapshotError::Busy), "{error:?}");
+    }
+    assert!(regions.0["iso"] == vec![1; 1 << 16]);
     vm.eject().unwrap();
+    assert!(!dir.path().join("b/boot/iso").exists());
     assert!(!history.save(&mut *vm).contains_key("iso"));
     drop(vm);
 

@@ -11,7 +11,8 @@ use sustain_proto::{NodeId, RegionName, SnapshotId};
 use sustain_store::{NoProgress, Push, PushLineage, PushRequest, RegionSource, Store, StoreOptions};
 use sustain_vmdriver::disk::SnapshotBlocks;
 use sustain_vmdriver::{
-    Console, MachineSpec, Power, RestoreMode, SnapshotScope, SnapshotSink, StartError, Vm, VmDriver, VmState,
+    Console, MachineSpec, Power, REGION_ISO, RestoreMode, SnapshotScope, SnapshotSink, StartError, Vm,
+    VmDriver, VmState,
 };
 
 use crate::disk::driver;
@@ -99,6 +100,10 @@ impl History {
         let mut prepared = driver().prepare_machine(spec, run_dir, mode)?;
         if let Some(blocks) = SnapshotBlocks::new(self.store.open_snapshot(newest).unwrap()) {
             prepared.set_disk(Arc::new(blocks));
+        }
+        if let Some(blocks) = SnapshotBlocks::of_region(self.store.open_snapshot(newest).unwrap(), REGION_ISO)
+        {
+            prepared.set_iso(Arc::new(blocks));
         }
         self.store.restore(newest, prepared.target(), &NoProgress).unwrap();
         prepared.resume()

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::retry_on_intr;
 
-use super::wire::{self, Head};
+use super::wire::{self, Head, Kind};
 use crate::disk::storage::read_timeout::ReadTimeout;
 use crate::driver::{BlockSource, ChunkContent, Unavailable};
 use crate::limits::{BLOCK_CONNECTIONS_IDLE_MAX, BLOCK_READ_TIMEOUT, DEMAND_LOOK_INTERVAL};
@@ -55,7 +55,7 @@ impl Client {
         buffer: &mut [u8],
     ) -> io::Result<Result<Option<ChunkContent>, Unavailable>> {
         stream.write_all(&request.encode())?;
-        if !request.prefetch {
+        if request.kind == Kind::Demand {
             self.wait_for_reply(stream)?;
         }
         let mut head = [0; wire::REPLY_HEAD_BYTES];
@@ -92,18 +92,26 @@ impl Client {
         request: wire::Request,
         buffer: &mut [u8],
     ) -> Result<Option<ChunkContent>, Unavailable> {
+        self.connected(|stream| self.ask(stream, request, buffer))?
+    }
+
+    /// Runs an exchange on a connection, which is reused unless that fails.
+    fn connected<T>(
+        &self,
+        exchange: impl FnOnce(&mut UnixStream) -> io::Result<T>,
+    ) -> Result<T, Unavailable> {
         let idle = self.idle.lock().pop();
         let failed = |error: io::Error| Unavailable::new(format_args!("request to the node failed: {error}"));
         let mut stream = match idle {
             Some(stream) => stream,
             None => self.connect().map_err(failed)?,
         };
-        let content = self.ask(&mut stream, request, buffer).map_err(failed)?;
+        let answer = exchange(&mut stream).map_err(failed)?;
         let mut idle = self.idle.lock();
         if idle.len() < BLOCK_CONNECTIONS_IDLE_MAX {
             idle.push(stream);
         }
-        content
+        Ok(answer)
     }
 }
 
@@ -113,11 +121,21 @@ impl BlockSource for Client {
     }
 
     fn read_chunk(&self, chunk: u64, buffer: &mut [u8]) -> Result<ChunkContent, Unavailable> {
-        let content = self.request(wire::Request { chunk, prefetch: false }, buffer)?;
+        let content = self.request(wire::Request { chunk, kind: Kind::Demand }, buffer)?;
         content.ok_or_else(|| Unavailable::new("the node deferred a demand read"))
     }
 
     fn prefetch_chunk(&self, chunk: u64, buffer: &mut [u8]) -> Result<Option<ChunkContent>, Unavailable> {
-        self.request(wire::Request { chunk, prefetch: true }, buffer)
+        self.request(wire::Request { chunk, kind: Kind::Prefetch }, buffer)
+    }
+
+    fn next_data(&self, chunk: u64) -> u64 {
+        let answer = self.connected(|stream| {
+            stream.write_all(&wire::Request { chunk, kind: Kind::NextData }.encode())?;
+            self.wait_for_reply(stream)?;
+            let mut next = [0; 8];
+            stream.read_exact(&mut next).map(|()| u64::from_le_bytes(next))
+        });
+        answer.unwrap_or(chunk)
     }
 }

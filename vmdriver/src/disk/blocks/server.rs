@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 
-use super::wire;
+use super::wire::{self, Kind};
 use crate::driver::{BlockSource, ChunkContent, Unavailable, chunk_bytes};
 use crate::limits::{BLOCK_CONNECTIONS_MAX, BLOCK_WRITE_TIMEOUT};
 use crate::sys::unix_socket;
@@ -89,9 +89,16 @@ fn serve(mut stream: UnixStream, source: &dyn BlockSource, stop: &AtomicBool) ->
     while !stop.load(Ordering::SeqCst) {
         let mut request = [0; wire::REQUEST_BYTES];
         stream.read_exact(&mut request)?;
-        let wire::Request { chunk, prefetch } = wire::Request::decode(request);
+        let wire::Request { chunk, kind } =
+            wire::Request::decode(request).ok_or(io::ErrorKind::InvalidData)?;
+        if kind == Kind::NextData {
+            stream.write_all(&source.next_data(chunk).to_le_bytes())?;
+            continue;
+        }
         let (result, bytes) = match chunk_bytes(chunk, source.bytes()) {
-            Some(bytes) if prefetch => (source.prefetch_chunk(chunk, &mut buffer[..bytes]), bytes),
+            Some(bytes) if kind == Kind::Prefetch => {
+                (source.prefetch_chunk(chunk, &mut buffer[..bytes]), bytes)
+            }
             Some(bytes) => (source.read_chunk(chunk, &mut buffer[..bytes]).map(Some), bytes),
             None => (Err(Unavailable::new("the disk has no such chunk")), 0),
         };

@@ -35,7 +35,13 @@ impl SnapshotBlocks {
     /// Serves the region [`REGION_DISK`]. Returns `None` if the snapshot has no disk.
     #[must_use]
     pub fn new(reader: SnapshotReader) -> Option<Self> {
-        let region = reader.regions().iter().find(|region| region.name.as_str() == REGION_DISK)?.clone();
+        Self::of_region(reader, REGION_DISK)
+    }
+
+    /// Serves another region. Returns `None` if the snapshot lacks it.
+    #[must_use]
+    pub fn of_region(reader: SnapshotReader, name: &str) -> Option<Self> {
+        let region = reader.regions().iter().find(|region| region.name.as_str() == name)?.clone();
         Some(Self { reader, region: region.name, bytes: region.bytes, repair: None })
     }
 
@@ -76,6 +82,10 @@ impl BlockSource for SnapshotBlocks {
             repair(pack.id)?;
         }
         self.read(chunk, buffer).map_err(|error| unavailable(&error))
+    }
+
+    fn next_data(&self, chunk: u64) -> u64 {
+        self.reader.chunks_from(&self.region, chunk).next().map_or(u64::MAX, |(position, _)| position)
     }
 }
 

@@ -3,8 +3,9 @@
 //!
 //! ```text
 //! both, first:  8 bytes, magic and version
-//! request:      u8 kind (0 demand · 1 prefetch) · u64 chunk number
+//! request:      u8 kind (0 demand · 1 prefetch · 2 next data) · u64 chunk number
 //! reply:        u8 kind (0 zeros · 1 data · 2 unavailable · 3 later) · u32 length · data or reason
+//! to next data: u64 chunk number
 //! ```
 //! Numbers are little endian.
 
@@ -12,7 +13,7 @@ use crate::driver::{ChunkContent, Unavailable};
 use crate::limits::BLOCK_REASON_BYTES_MAX;
 
 /// The first message from each side: a magic number and the version.
-pub(crate) const HELLO: [u8; 8] = *b"SUSTBLK\x02";
+pub(crate) const HELLO: [u8; 8] = *b"SUSTBLK\x03";
 pub(crate) const REQUEST_BYTES: usize = 9;
 pub(crate) const REPLY_HEAD_BYTES: usize = 5;
 
@@ -21,23 +22,31 @@ const DATA: u8 = 1;
 const UNAVAILABLE: u8 = 2;
 const LATER: u8 = 3;
 
-/// A request for one chunk.
+/// The method of [`BlockSource`](crate::driver::BlockSource) that a request calls.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Demand = 0,
+    Prefetch = 1,
+    NextData = 2,
+}
+
+/// A request about one chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Request {
     pub(crate) chunk: u64,
-    /// Whether this is a background request.
-    pub(crate) prefetch: bool,
+    pub(crate) kind: Kind,
 }
 
 impl Request {
     pub(crate) fn encode(self) -> [u8; REQUEST_BYTES] {
-        let mut bytes = [u8::from(self.prefetch); REQUEST_BYTES];
+        let mut bytes = [self.kind as u8; REQUEST_BYTES];
         bytes[1..].copy_from_slice(&self.chunk.to_le_bytes());
         bytes
     }
 
-    pub(crate) fn decode([kind, chunk @ ..]: [u8; REQUEST_BYTES]) -> Self {
-        Self { chunk: u64::from_le_bytes(chunk), prefetch: kind != 0 }
+    pub(crate) fn decode([kind, chunk @ ..]: [u8; REQUEST_BYTES]) -> Option<Self> {
+        let kind = *[Kind::Demand, Kind::Prefetch, Kind::NextData].get(usize::from(kind))?;
+        Some(Self { chunk: u64::from_le_bytes(chunk), kind })
     }
 }
 
@@ -93,9 +102,10 @@ mod tests {
         assert_eq!(reply(Ok(Some(ChunkContent::Zero)), b"abc"), [0, 0, 0, 0, 0]);
         assert_eq!(reply(Ok(Some(ChunkContent::Data)), b"abc"), b"\x01\x03\0\0\0abc");
         assert_eq!(reply(Ok(None), b"abc"), [3, 0, 0, 0, 0]);
-        let request = Request { chunk: 0x0102, prefetch: true };
+        let request = Request { chunk: 0x0102, kind: Kind::Prefetch };
         assert_eq!(request.encode(), [1, 2, 1, 0, 0, 0, 0, 0, 0]);
-        assert_eq!(Request::decode(request.encode()), request);
+        assert_eq!(Request::decode(request.encode()), Some(request));
+        assert_eq!(Request::decode([3; REQUEST_BYTES]), None);
         assert_eq!(reply(Err(Unavailable::new("gone")), b"abc"), b"\x02\x04\0\0\0gone");
     }
 

@@ -28,7 +28,10 @@ pub(crate) fn run(job: &Job, replies: &Replies, volume: &Volume, session: Sessio
             };
         }
         Ok(Action::BlockStatus { one }) => {
-            let extents = volume.extents(range, NBD_EXTENTS_MAX);
+            let extents = match volume.extents(range, NBD_EXTENTS_MAX) {
+                Ok(extents) => extents,
+                Err(error) => return refuse(job, replies, session, log(&error, job)),
+            };
             let count = if one { leading(&extents) } else { extents.len() };
             return replies.send(&[&reply::block_status(job.request.cookie, &extents[..count])]);
         }
@@ -78,7 +81,11 @@ fn read_in_chunks(job: &Job, replies: &Replies, volume: &Volume) -> io::Result<(
     let (mut at, end) = (job.request.offset, job.request.offset + u64::from(job.request.bytes));
     let mut buffer = Vec::new();
     while at < end {
-        for extent in volume.extents(at..end, NBD_EXTENTS_MAX) {
+        let extents = match volume.extents(at..end, NBD_EXTENTS_MAX) {
+            Ok(extents) => extents,
+            Err(error) => return replies.send(&[&reply::error(cookie, log(&error, job))]),
+        };
+        for extent in extents {
             let stop = at + extent.bytes;
             if extent.is_hole {
                 // An extent is no longer than the request, so it fits.

@@ -17,10 +17,11 @@ use crate::disk::storage::base::Base;
 use crate::disk::storage::description::{BaseKind, Description};
 use crate::disk::storage::lazy::Lazy;
 use crate::disk::storage::read_timeout::ReadTimeout;
+use crate::disk::storage::reserve;
 use crate::disk::storage::stack::{FreezeError, Stack, copy_down, create_layer};
 use crate::disk::storage::volume::Volume;
 use crate::driver::BlockSource;
-use crate::limits::{DISK_BLOCK_BYTES, FOLD_RETRY_INTERVAL};
+use crate::limits::{DISK_BLOCK_BYTES, FOLD_RETRY_INTERVAL, PREFETCH_BYTES_MAX};
 
 /// An open disk and its background work.
 pub(crate) struct Engine {
@@ -99,7 +100,12 @@ impl Engine {
             return Ok(());
         }
         let (engine, lazy) = (Arc::clone(self), Arc::clone(lazy));
-        let run = move || lazy.prefetch(&engine.stop);
+        let bytes_max = PREFETCH_BYTES_MAX.min(reserve::free_bytes().unwrap_or(u64::MAX) / 4);
+        let run = move || {
+            if let Err(error) = lazy.prefetch(bytes_max, &engine.stop) {
+                tracing::warn!(%error, "the prefetch has ended; chunks are fetched on demand");
+            }
+        };
         let spawned = std::thread::Builder::new().name("disk-prefetch".into()).spawn(run);
         if spawned.is_err() {
             self.prefetching.store(false, Ordering::SeqCst);
@@ -141,7 +147,7 @@ impl Engine {
     pub(crate) fn status(&self) -> DiskStatus {
         let folding = self.work.lock().trouble.clone();
         let stack = self.volume.stack();
-        let (data, zero) = stack.active().map().count();
+        let (data, zero) = stack.active().map().count().unwrap_or_default();
         let ((chunks_here, chunks), waiting, fetching) = match self.volume.base() {
             Base::Image { .. } => ((0, 0), None, None),
             Base::Lazy(lazy) => (lazy.progress(), lazy.waiting(), lazy.last_error()),
@@ -150,7 +156,7 @@ impl Engine {
             active: stack.active().id(),
             frozen: stack.frozen(),
             dirty_bytes: (data + zero) * DISK_BLOCK_BYTES,
-            lower_bytes: stack.lower().map().count().0 * DISK_BLOCK_BYTES,
+            lower_bytes: stack.lower().map().count().unwrap_or_default().0 * DISK_BLOCK_BYTES,
             chunks_here,
             chunks,
             waiting_ms: waiting.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX)),

@@ -29,29 +29,26 @@ impl Base {
 
     /// Splits a range into at most `parts_max` parts of data and holes. Returns each part's end and whether it is a
     /// hole.
-    pub(crate) fn parts(&self, range: Range<u64>, parts_max: usize) -> Vec<(u64, bool)> {
+    pub(crate) fn parts(&self, range: Range<u64>, parts_max: usize) -> io::Result<Vec<(u64, bool)>> {
         let mut parts: Vec<(u64, bool)> = Vec::new();
         let mut at = range.start;
         while at < range.end {
             let (end, is_hole) = match self {
                 Self::Image { file, bytes } => next_part(file, *bytes, at),
                 Self::Lazy(lazy) if at >= lazy.bytes() => (u64::MAX, true),
-                Self::Lazy(lazy) => {
-                    let size = sustain_proto::limits::CHUNK_BYTES as u64;
-                    ((at / size + 1) * size, lazy.is_zero_at(at))
-                }
+                Self::Lazy(lazy) => lazy.next_part(at..range.end.min(lazy.bytes()))?,
             };
             // Make progress whatever the file system returns.
             let end = end.clamp(at + 1, range.end);
             let is_full = parts.len() == parts_max;
             match parts.last_mut() {
                 Some((last, of)) if *of == is_hole => *last = end,
-                _ if is_full => return parts,
+                _ if is_full => return Ok(parts),
                 _ => parts.push((end, is_hole)),
             }
             at = end;
         }
-        parts
+        Ok(parts)
     }
 }
 

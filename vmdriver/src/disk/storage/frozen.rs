@@ -15,7 +15,7 @@ use super::lazy::{CACHE, cache_geometry};
 use super::map::Unit;
 use super::stack::open_below;
 use super::view::{Location, View};
-use crate::driver::{BlockSource, ChunkContent, chunk_bytes};
+use crate::driver::{BlockRegion, BlockSource};
 
 /// The disk as it was when a layer was frozen.
 pub(crate) struct FrozenSource {
@@ -26,8 +26,8 @@ pub(crate) struct FrozenSource {
 
 enum FrozenBase {
     Image(Base),
-    /// Chunks that were not cached when the source was opened are fetched from the block source.
-    Lazy(Layer, Arc<dyn BlockSource>),
+    /// Chunks that are not cached are fetched from the block source.
+    Lazy(Layer, BlockRegion),
 }
 
 impl FrozenSource {
@@ -41,7 +41,7 @@ impl FrozenSource {
             }
             (BaseKind::Lazy, Some(source)) => FrozenBase::Lazy(
                 Layer::open(dir, CACHE, cache_geometry(description.base_bytes()))?,
-                Arc::clone(source),
+                BlockRegion(Arc::clone(source)),
             ),
             (BaseKind::Lazy, None) => return Err(io::Error::other("the disk has no block source")),
         };
@@ -49,11 +49,9 @@ impl FrozenSource {
     }
 
     /// The ranges written in the frozen layer itself.
-    pub(crate) fn changed(&self) -> Vec<Range<u64>> {
-        let top = self.view.layers.first();
-        top.map_or_else(Vec::new, |layer| {
-            layer.map().present().into_iter().map(|units| layer.bytes_of(units)).collect()
-        })
+    pub(crate) fn changed(&self) -> io::Result<Vec<Range<u64>>> {
+        let Some(top) = self.view.layers.first() else { return Ok(Vec::new()) };
+        top.map().present().map(|run| Ok(top.bytes_of(run?.0))).collect()
     }
 
     fn read_base(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
@@ -67,29 +65,16 @@ impl FrozenSource {
                     let chunk = at / cache.unit_bytes();
                     let stop = end.min((chunk + 1) * cache.unit_bytes());
                     let part = &mut buffer[(at - offset) as usize..(stop - offset) as usize];
-                    match cache.map().get(chunk) {
+                    match cache.map().get(chunk)? {
                         Unit::Data => cache.read(at, part)?,
                         Unit::Zero => part.fill(0),
-                        Unit::Absent => self.ask(&**source, chunk, at, part)?,
+                        Unit::Absent => source.read_at(at, part)?,
                     }
                     at = stop;
                 }
                 Ok(())
             }
         }
-    }
-
-    fn ask(&self, source: &dyn BlockSource, chunk: u64, at: u64, part: &mut [u8]) -> io::Result<()> {
-        let size = sustain_proto::limits::CHUNK_BYTES as u64;
-        let mut aligned = vec![0; chunk_bytes(chunk, source.bytes()).unwrap_or_default()];
-        match source.read_chunk(chunk, &mut aligned).map_err(io::Error::other)? {
-            ChunkContent::Zero => part.fill(0),
-            ChunkContent::Data => {
-                let start = (at - chunk * size) as usize;
-                part.copy_from_slice(&aligned[start..start + part.len()]);
-            }
-        }
-        Ok(())
     }
 }
 
@@ -104,22 +89,19 @@ impl RegionSource for FrozenSource {
 
     fn data_ranges(&self) -> io::Result<Vec<Range<u64>>> {
         let mut ranges = Vec::new();
-        for (run, location) in self.view.runs(0..self.bytes, usize::MAX) {
+        for (run, location) in self.view.runs(0..self.bytes, usize::MAX)? {
             match (location, &self.base) {
                 (Location::Zero, _) => {}
                 (Location::Base, FrozenBase::Image(base)) => {
                     let mut at = run.start;
-                    for (end, is_hole) in base.parts(run.clone(), usize::MAX) {
+                    for (end, is_hole) in base.parts(run.clone(), usize::MAX)? {
                         if !is_hole {
                             ranges.push(at..end);
                         }
                         at = end;
                     }
                 }
-                (Location::Base, FrozenBase::Lazy(_, source)) => {
-                    ranges
-                        .extend((run.start < source.bytes()).then(|| run.start..run.end.min(source.bytes())));
-                }
+                (Location::Base, FrozenBase::Lazy(_, source)) => ranges.extend(source.data_within(run)),
                 (Location::Layer(_), _) => ranges.push(run),
             }
         }

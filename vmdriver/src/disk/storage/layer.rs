@@ -98,6 +98,11 @@ impl Layer {
         self.map.set(first..end, Unit::Data)
     }
 
+    /// Whether all of these units are marked as data.
+    pub(crate) fn has_data(&self, units: Range<u64>) -> io::Result<bool> {
+        Ok(self.map.runs(units.clone()).next().transpose()? == Some((units, Unit::Data)))
+    }
+
     /// Overwrites part of units that are already marked as data.
     pub(crate) fn overwrite(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         reserve::write_at(&self.data, bytes, offset)
@@ -105,7 +110,8 @@ impl Layer {
 
     /// Zeroes complete units and frees their space. They are marked first, which hides the file's content.
     pub(crate) fn zero_units(&self, units: Range<u64>) -> io::Result<()> {
-        let has_data = units.clone().any(|unit| self.map.get(unit) == Unit::Data);
+        let has_data =
+            self.map.runs(units.clone()).any(|run| !matches!(run, Ok((_, Unit::Absent | Unit::Zero))));
         self.map.set(units.clone(), Unit::Zero)?;
         if !has_data {
             return Ok(());

@@ -1,23 +1,22 @@
-//! The allocation map of a layer: two bits per unit, in a file and in memory.
+//! The allocation map of a layer: a file with two bits per unit.
 //!
 //! ```text
 //! 0     magic, version, layer id, disk bytes, unit bytes
 //! 56    1 if the layer is in use; 0 if it is only prepared
 //! 4096  two bits per unit: 0 absent · 1 data · 2 zero; sparse where all units are absent
 //! ```
-//! The file is updated before memory, so no reader acts on a mark that a crash of this process would undo. Written
-//! data survives a kill; see [`crate::disk`] for a host crash.
+//! Only the page cache holds it in memory, so neither opening a map nor keeping it open costs more for a large disk.
+//! Written data survives a kill; see [`crate::disk`] for a host crash.
 
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
-use std::sync::OnceLock;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
-use sustain_store::{FileSource, RegionSource};
+use rustix::fs::{Advice, SeekFrom};
+use rustix::io::Errno;
 
 use super::reserve;
 
@@ -27,11 +26,12 @@ const HEAD_BYTES: u64 = 4_096;
 /// Offset of the in-use flag.
 const IN_USE_AT: u64 = 56;
 
-const UNITS_PER_WORD: u64 = 32;
-const WORDS_PER_PAGE: usize = 512;
-const UNITS_PER_PAGE: u64 = UNITS_PER_WORD * WORDS_PER_PAGE as u64;
+/// The most that is read or written at once.
+const PAGE_BYTES: u64 = 4_096;
+const UNITS_PER_BYTE: u64 = 4;
+const UNITS_PER_PAGE: u64 = UNITS_PER_BYTE * PAGE_BYTES;
 /// The lower bit of each unit.
-const LOWER_BITS: u64 = 0x5555_5555_5555_5555;
+const LOWER_BITS: u8 = 0x55;
 
 /// The state of a unit in a layer. The discriminants are the two bits that the map stores.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,6 +57,10 @@ impl Geometry {
         self.disk_bytes.div_ceil(self.unit_bytes)
     }
 
+    fn map_bytes(&self) -> u64 {
+        HEAD_BYTES + self.units().div_ceil(UNITS_PER_PAGE) * PAGE_BYTES
+    }
+
     fn head(&self) -> [u8; IN_USE_AT as usize] {
         let mut head = [0; IN_USE_AT as usize];
         head[..8].copy_from_slice(MAGIC);
@@ -68,166 +72,104 @@ impl Geometry {
     }
 }
 
-type Page = Box<[AtomicU64; WORDS_PER_PAGE]>;
-
-/// The map of one layer.
+/// The map of one layer. Any process may read it, and one changes it.
 #[derive(Debug)]
 pub(crate) struct Map {
     file: File,
+    path: PathBuf,
     units: u64,
-    /// Allocated only for pages with at least one marked unit.
-    pages: Vec<OnceLock<Page>>,
-    /// Held across the file write and the in-memory update.
-    change: Mutex<()>,
+    /// The numbers of data units and zero units, once they are known. Held while the file is changed.
+    counts: Mutex<Option<(u64, u64)>>,
 }
 
 impl Map {
     /// Creates the file with all units absent.
     pub(crate) fn create(path: &Path, geometry: &Geometry, in_use: bool) -> io::Result<Self> {
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(path)?;
-        file.set_len(HEAD_BYTES + pages_of(geometry.units()) * HEAD_BYTES)?;
+        file.set_len(geometry.map_bytes())?;
         reserve::write_at(&file, &geometry.head(), 0)?;
         file.write_all_at(&[u8::from(in_use)], IN_USE_AT)?;
-        Ok(Self::empty(file, geometry))
+        Ok(Self::new(file, path, geometry, Some((0, 0))))
     }
 
-    /// Opens and validates an existing file.
+    /// Opens an existing file, and validates its header.
     pub(crate) fn open(path: &Path, geometry: &Geometry) -> io::Result<Self> {
-        let file = OpenOptions::new().read(true).write(true).open(path)?;
+        let map = Self::new(OpenOptions::new().read(true).write(true).open(path)?, path, geometry, None);
         let mut head = [0; IN_USE_AT as usize];
-        file.read_exact_at(&mut head, 0)?;
+        map.file.read_exact_at(&mut head, 0)?;
         if head[..8] == *MAGIC && head[8..12] != VERSION.to_le_bytes() {
             return Err(damaged(path, "has an unsupported version"));
         }
-        let bytes = HEAD_BYTES + pages_of(geometry.units()) * HEAD_BYTES;
-        if head != geometry.head() || file.metadata()?.len() != bytes {
+        if head != geometry.head() || map.file.metadata()?.len() != geometry.map_bytes() {
             return Err(damaged(path, "is not the map of this layer"));
         }
-        let map = Self::empty(file, geometry);
-        map.load(path)?;
         Ok(map)
     }
 
     /// Changes the disk size in a map that nobody has open. Added units are absent.
     pub(crate) fn resize(path: &Path, geometry: &Geometry) -> io::Result<()> {
         let file = OpenOptions::new().write(true).open(path)?;
-        file.set_len(HEAD_BYTES + pages_of(geometry.units()) * HEAD_BYTES)?;
+        file.set_len(geometry.map_bytes())?;
         file.write_all_at(&geometry.head(), 0)
     }
 
-    fn empty(file: File, geometry: &Geometry) -> Self {
-        let pages = (0..pages_of(geometry.units())).map(|_| OnceLock::new()).collect();
-        Self { file, units: geometry.units(), pages, change: Mutex::new(()) }
-    }
-
-    fn load(&self, path: &Path) -> io::Result<()> {
-        let source = FileSource::from_file(self.file.try_clone()?)?;
-        for range in source.data_ranges()? {
-            let first = range.start.saturating_sub(HEAD_BYTES) / HEAD_BYTES;
-            for number in first..range.end.saturating_sub(HEAD_BYTES).div_ceil(HEAD_BYTES) {
-                let mut bytes = [0; HEAD_BYTES as usize];
-                self.file.read_exact_at(&mut bytes, HEAD_BYTES + number * HEAD_BYTES)?;
-                let mut words = [0; WORDS_PER_PAGE];
-                for (word, bytes) in words.iter_mut().zip(bytes.chunks_exact(8)) {
-                    *word = bytes.iter().rev().fold(0, |word, byte| word << 8 | u64::from(*byte));
-                    if *word & *word >> 1 & LOWER_BITS != 0 {
-                        return Err(damaged(path, "marks a unit as both data and zero"));
-                    }
-                }
-                if words.iter().any(|word| *word != 0) {
-                    let page = self.page(number);
-                    for (old, new) in page.iter().zip(words) {
-                        old.store(new, Ordering::Release);
-                    }
-                }
-            }
-        }
-        Ok(())
-    }
-
-    fn page(&self, number: u64) -> &Page {
-        self.pages[number as usize].get_or_init(|| Box::new([const { AtomicU64::new(0) }; WORDS_PER_PAGE]))
+    fn new(file: File, path: &Path, geometry: &Geometry, counts: Option<(u64, u64)>) -> Self {
+        // Read-ahead would fill the page cache with holes. It is only a hint.
+        let _ = rustix::fs::fadvise(&file, 0, None, Advice::Random);
+        Self { file, path: path.to_owned(), units: geometry.units(), counts: Mutex::new(counts) }
     }
 
     /// The state of a unit.
-    pub(crate) fn get(&self, unit: u64) -> Unit {
-        let Some(page) = self.pages.get((unit / UNITS_PER_PAGE) as usize).and_then(OnceLock::get) else {
-            return Unit::Absent;
-        };
-        let word = page[(unit % UNITS_PER_PAGE / UNITS_PER_WORD) as usize].load(Ordering::Acquire);
-        match word >> (2 * (unit % UNITS_PER_WORD)) & 3 {
-            0 => Unit::Absent,
-            1 => Unit::Data,
-            _ => Unit::Zero,
-        }
+    pub(crate) fn get(&self, unit: u64) -> io::Result<Unit> {
+        self.runs(unit..unit + 1).next().map_or(Ok(Unit::Absent), |run| run.map(|(_, state)| state))
+    }
+
+    /// Splits a range into maximal runs of one state. Holes in the file are not read.
+    pub(crate) fn runs(&self, range: Range<u64>) -> Runs<'_> {
+        debug_assert!(range.end <= self.units, "a range past the end of the disk");
+        Runs { map: self, left: range, window: Vec::new(), window_start: 0 }
+    }
+
+    /// Ranges of units that are not absent, with their states.
+    pub(crate) fn present(&self) -> impl Iterator<Item = io::Result<(Range<u64>, Unit)>> {
+        self.runs(0..self.units).filter(|run| !matches!(run, Ok((_, Unit::Absent))))
     }
 
     /// Sets the state of a range of units. After an error the range may be partly updated, but the file contains no
     /// mark that a successful call would not have made.
     pub(crate) fn set(&self, range: Range<u64>, to: Unit) -> io::Result<()> {
         debug_assert!(range.end <= self.units, "a mark past the end of the disk");
-        if range.clone().all(|unit| self.get(unit) == to) {
-            return Ok(());
-        }
-        let _change = self.change.lock();
+        let mut counts = self.counts.lock();
         let mut at = range.start;
         while at < range.end {
-            let number = at / UNITS_PER_PAGE;
-            let end = range.end.min((number + 1) * UNITS_PER_PAGE);
-            self.set_in_page(number, at - number * UNITS_PER_PAGE..end - number * UNITS_PER_PAGE, to)?;
+            let end = range.end.min((at / UNITS_PER_PAGE + 1) * UNITS_PER_PAGE);
+            let first = at / UNITS_PER_BYTE;
+            let mut old = vec![0; (end.div_ceil(UNITS_PER_BYTE) - first) as usize];
+            self.file.read_exact_at(&mut old, HEAD_BYTES + first)?;
+            let new = marked(&old, at % UNITS_PER_BYTE..end - first * UNITS_PER_BYTE, to);
+            if new != old {
+                reserve::write_at(&self.file, &new, HEAD_BYTES + first)?;
+                let (before, after) = (count(&old), count(&new));
+                *counts = counts.map(|(data, zero)| (data + after.0 - before.0, zero + after.1 - before.1));
+            }
             at = end;
         }
         Ok(())
     }
 
-    fn set_in_page(&self, number: u64, units: Range<u64>, to: Unit) -> io::Result<()> {
-        let page = self.page(number);
-        let first = (units.start / UNITS_PER_WORD) as usize;
-        let end = units.end.div_ceil(UNITS_PER_WORD) as usize;
-        let mut words = Vec::with_capacity(end - first);
-        for index in first..end {
-            let base = index as u64 * UNITS_PER_WORD;
-            let from = units.start.max(base) - base;
-            let count = units.end.min(base + UNITS_PER_WORD) - base - from;
-            let mask = (u64::MAX >> (64 - 2 * count)) << (2 * from);
-            let old = page[index].load(Ordering::Acquire);
-            words.push((old & !mask) | ((LOWER_BITS * to as u64) & mask));
+    /// The numbers of data units and zero units, for the process that changes the map. The first call for an opened
+    /// map reads and validates all of it.
+    pub(crate) fn count(&self) -> io::Result<(u64, u64)> {
+        let mut counts = self.counts.lock();
+        if let Some(known) = *counts {
+            return Ok(known);
         }
-        let bytes: Vec<u8> = words.iter().flat_map(|word| word.to_le_bytes()).collect();
-        reserve::write_at(&self.file, &bytes, HEAD_BYTES + number * HEAD_BYTES + first as u64 * 8)?;
-        for (index, word) in (first..end).zip(words) {
-            page[index].store(word, Ordering::Release);
-        }
-        Ok(())
-    }
-
-    /// Ranges of units that are not absent.
-    pub(crate) fn present(&self) -> Vec<Range<u64>> {
-        let mut ranges: Vec<Range<u64>> = Vec::new();
-        for (number, _) in self.pages.iter().enumerate().filter(|(_, page)| page.get().is_some()) {
-            let start = number as u64 * UNITS_PER_PAGE;
-            for unit in start..self.units.min(start + UNITS_PER_PAGE) {
-                if self.get(unit) == Unit::Absent {
-                    continue;
-                }
-                match ranges.last_mut() {
-                    Some(last) if last.end == unit => last.end += 1,
-                    _ => ranges.push(unit..unit + 1),
-                }
-            }
-        }
-        ranges
-    }
-
-    /// The numbers of data units and zero units.
-    pub(crate) fn count(&self) -> (u64, u64) {
         let (mut data, mut zero) = (0, 0);
-        for word in self.pages.iter().filter_map(OnceLock::get).flat_map(|page| page.iter()) {
-            let word = word.load(Ordering::Acquire);
-            data += u64::from((word & LOWER_BITS).count_ones());
-            zero += u64::from((word >> 1 & LOWER_BITS).count_ones());
+        for run in self.present() {
+            let (units, state) = run?;
+            *(if state == Unit::Data { &mut data } else { &mut zero }) += units.end - units.start;
         }
-        (data, zero)
+        Ok(*counts.insert((data, zero)))
     }
 
     /// Reads the in-use flag.
@@ -247,8 +189,82 @@ impl Map {
     }
 }
 
-fn pages_of(units: u64) -> u64 {
-    units.div_ceil(UNITS_PER_PAGE)
+/// These bytes, with a range of their units set. The range touches the first and the last byte.
+fn marked(old: &[u8], units: Range<u64>, to: Unit) -> Vec<u8> {
+    let mut new = vec![LOWER_BITS * to as u8; old.len()];
+    for unit in (0..units.start).chain(units.end..old.len() as u64 * UNITS_PER_BYTE) {
+        let (byte, mask) = ((unit / UNITS_PER_BYTE) as usize, 3 << (2 * (unit % UNITS_PER_BYTE)));
+        new[byte] = new[byte] & !mask | old[byte] & mask;
+    }
+    new
+}
+
+/// The numbers of data units and zero units in these bytes.
+fn count(bytes: &[u8]) -> (u64, u64) {
+    let ones = |mask: u8| bytes.iter().map(|byte| u64::from((byte & mask).count_ones())).sum();
+    (ones(LOWER_BITS), ones(!LOWER_BITS))
+}
+
+/// The iterator of [`Map::runs`]. It ends after an error.
+pub(crate) struct Runs<'a> {
+    map: &'a Map,
+    left: Range<u64>,
+    /// The bytes that were read last, and the number of the first.
+    window: Vec<u8>,
+    window_start: u64,
+}
+
+impl Runs<'_> {
+    /// The state of the next unit, and the end of some units that have the same.
+    fn peek(&mut self) -> io::Result<(Unit, u64)> {
+        let (at, byte) = (self.left.start, self.left.start / UNITS_PER_BYTE);
+        if byte >= self.window_start + self.window.len() as u64 {
+            let bytes = self.left.end.div_ceil(UNITS_PER_BYTE) - byte;
+            if bytes > PAGE_BYTES {
+                match rustix::fs::seek(&self.map.file, SeekFrom::Data(HEAD_BYTES + byte)) {
+                    Ok(data) if data > HEAD_BYTES + byte => {
+                        return Ok((Unit::Absent, (data - HEAD_BYTES) * UNITS_PER_BYTE));
+                    }
+                    Err(Errno::NXIO) => return Ok((Unit::Absent, u64::MAX)),
+                    // There is data here, or the file system does not report holes.
+                    _ => {}
+                }
+            }
+            self.window.resize(bytes.min(PAGE_BYTES - byte % PAGE_BYTES) as usize, 0);
+            self.window_start = byte;
+            self.map.file.read_exact_at(&mut self.window, HEAD_BYTES + byte)?;
+        }
+        let bytes = &self.window[(byte - self.window_start) as usize..];
+        let state = match bytes[0] >> (2 * (at % UNITS_PER_BYTE)) & 3 {
+            0 => Unit::Absent,
+            1 => Unit::Data,
+            2 => Unit::Zero,
+            _ => return Err(damaged(&self.map.path, "marks a unit as both data and zero")),
+        };
+        let uniform = bytes.iter().take_while(|byte| **byte == LOWER_BITS * state as u8).count() as u64;
+        Ok((state, ((byte + uniform) * UNITS_PER_BYTE).max(at + 1)))
+    }
+}
+
+impl Iterator for Runs<'_> {
+    type Item = io::Result<(Range<u64>, Unit)>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let (start, mut run) = (self.left.start, None);
+        while !self.left.is_empty() {
+            match self.peek() {
+                Ok((state, end)) if *run.get_or_insert(state) == state => {
+                    self.left.start = end.min(self.left.end)
+                }
+                Ok(_) => break,
+                Err(error) => {
+                    self.left.start = self.left.end;
+                    return Some(Err(error));
+                }
+            }
+        }
+        run.map(|state| Ok((start..self.left.start, state)))
+    }
 }
 
 fn damaged(path: &Path, what: &str) -> io::Error {
@@ -283,10 +299,16 @@ mod tests {
                 model[range.start as usize..range.end as usize].fill(to);
             }
             for map in [&map, &Map::open(&path, &geometry).unwrap()] {
-                let found: Vec<Unit> = (0..40_000).map(|unit| map.get(unit)).collect();
+                let runs = map.runs(0..40_000).map(Result::unwrap);
+                let found: Vec<Unit> = runs.flat_map(|(units, state)| units.map(move |_| state)).collect();
                 prop_assert!(found == model);
-                let present: u64 = map.present().iter().map(|range| range.end - range.start).sum();
-                let (data, zero) = map.count();
+                for (units, state) in map.runs(0..40_000).map(Result::unwrap) {
+                    prop_assert_eq!([units.start, units.end - 1].map(|unit| map.get(unit).unwrap()), [state; 2]);
+                    prop_assert!(model.get(units.end as usize) != Some(&state));
+                }
+                let present: u64 = map.present().map(|run| run.unwrap().0.count() as u64).sum();
+                let (data, zero) = map.count().unwrap();
+                prop_assert_eq!(zero, model.iter().filter(|unit| **unit == Unit::Zero).count() as u64);
                 prop_assert_eq!(present, data + zero);
                 prop_assert_eq!(present, model.iter().filter(|unit| **unit != Unit::Absent).count() as u64);
             }
@@ -301,7 +323,9 @@ mod tests {
         assert!(!map.is_in_use().unwrap());
         map.activate().unwrap();
         assert!(Map::open(&path, &geometry(10)).unwrap().is_in_use().unwrap());
-        let refusal = |geometry: &Geometry| Map::open(&path, geometry).unwrap_err().to_string();
+        let refusal = |geometry: &Geometry| {
+            Map::open(&path, geometry).and_then(|map| map.count()).unwrap_err().to_string()
+        };
         assert!(refusal(&geometry(11)).contains("not the map of this layer"));
         assert!(refusal(&Geometry { layer: 4, ..geometry(10) }).contains("not the map"));
         map.file.write_all_at(&[3], HEAD_BYTES).unwrap();

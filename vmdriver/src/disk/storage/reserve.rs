@@ -19,6 +19,11 @@ pub(crate) fn establish(dir: &Path) {
     RESERVE.get_or_init(|| SpaceReserve::new(dir.to_owned())).grow(RESERVE_BYTES);
 }
 
+/// The free space in the disk's directory, if it is known.
+pub(crate) fn free_bytes() -> Option<u64> {
+    RESERVE.get()?.free_bytes()
+}
+
 pub(super) fn replenish() {
     RESERVE.get().into_iter().for_each(|reserve| reserve.grow(RESERVE_BYTES));
 }

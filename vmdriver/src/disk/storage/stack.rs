@@ -80,6 +80,12 @@ impl Stack {
                 Layer::remove(dir, &name(number))?;
             }
         }
+        // Counting validates the maps, and a status then needs no reads.
+        layers
+            .iter()
+            .map(|layer| &**layer)
+            .chain([&lower])
+            .try_for_each(|layer| layer.map().count().map(drop))?;
         let active = layers.pop_front().ok_or_else(|| {
             let message = format!("{} has no active layer", dir.display());
             io::Error::new(io::ErrorKind::InvalidData, message)
@@ -201,15 +207,15 @@ pub(crate) fn create_layer(dir: &Path, number: u64, disk_bytes: u64) -> io::Resu
 pub(crate) fn copy_down(from: &Layer, to: &Layer, stop: impl Fn() -> bool) -> io::Result<()> {
     let unit_bytes = from.unit_bytes();
     let mut buffer = Vec::new();
-    for range in from.map().present() {
+    for run in from.map().present() {
+        let (range, kind) = run?;
         let mut at = range.start;
         while at < range.end {
             if stop() {
                 return Err(io::ErrorKind::Interrupted.into());
             }
-            let kind = from.map().get(at);
-            let limit = range.end.min(at + COPY_BYTES / unit_bytes);
-            let end = (at + 1..limit).find(|unit| from.map().get(*unit) != kind).unwrap_or(limit);
+            let end =
+                if kind == Unit::Data { range.end.min(at + COPY_BYTES / unit_bytes) } else { range.end };
             if kind == Unit::Data {
                 let bytes = from.bytes_of(at..end);
                 buffer.resize((bytes.end - bytes.start) as usize, 0);

@@ -21,36 +21,44 @@ pub(crate) enum Location<'a> {
     Base,
 }
 
-impl View {
-    fn location(&self, unit: u64) -> Location<'_> {
-        for layer in &self.layers {
-            match layer.map().get(unit) {
-                Unit::Absent => {}
-                Unit::Data => return Location::Layer(layer),
-                Unit::Zero => return Location::Zero,
-            }
-        }
-        Location::Base
-    }
+/// Runs of bytes, in order.
+type Located<'a> = Vec<(Range<u64>, Location<'a>)>;
 
-    /// Splits a range into at most `runs_max` runs, each from one location.
-    pub(crate) fn runs(&self, range: Range<u64>, runs_max: usize) -> Vec<(Range<u64>, Location<'_>)> {
-        let mut runs: Vec<(Range<u64>, Location<'_>)> = Vec::new();
-        let unit_bytes = self.layers.first().map_or(u64::MAX, |layer| layer.unit_bytes());
-        let mut at = range.start;
-        while at < range.end {
-            let unit = at / unit_bytes;
-            let end = range.end.min((unit + 1).saturating_mul(unit_bytes));
-            let location = self.location(unit);
-            let is_full = runs.len() == runs_max;
-            match runs.last_mut() {
-                Some((last, of)) if is_same(of, &location) => last.end = end,
-                _ if is_full => return runs,
-                _ => runs.push((at..end, location)),
-            }
-            at = end;
+/// Appends the runs of a byte range in these layers, until there are `runs_max`.
+fn locate<'a>(
+    layers: &'a [Arc<Layer>],
+    range: Range<u64>,
+    runs_max: usize,
+    runs: &mut Located<'a>,
+) -> io::Result<()> {
+    let Some((top, below)) = layers.split_first() else {
+        runs.push((range, Location::Base));
+        return Ok(());
+    };
+    for run in top.map().runs(range.start / top.unit_bytes()..range.end.div_ceil(top.unit_bytes())) {
+        if runs.len() >= runs_max {
+            break;
         }
-        runs
+        let (units, state) = run?;
+        let bytes = top.bytes_of(units);
+        let bytes = bytes.start.max(range.start)..bytes.end.min(range.end);
+        match state {
+            Unit::Absent => locate(below, bytes, runs_max, runs)?,
+            Unit::Data => runs.push((bytes, Location::Layer(top))),
+            Unit::Zero => runs.push((bytes, Location::Zero)),
+        }
+    }
+    Ok(())
+}
+
+impl View {
+    /// Splits the start of a range into at most `runs_max` runs, each from one location.
+    pub(crate) fn runs(&self, range: Range<u64>, runs_max: usize) -> io::Result<Located<'_>> {
+        let mut runs = Vec::new();
+        if !range.is_empty() {
+            locate(&self.layers, range, runs_max, &mut runs)?;
+        }
+        Ok(runs)
     }
 
     /// Fills the buffer. `base` reads the parts that no layer holds.
@@ -61,7 +69,7 @@ impl View {
         mut base: impl FnMut(u64, &mut [u8]) -> io::Result<()>,
     ) -> io::Result<()> {
         let end = offset + buffer.len() as u64;
-        for (range, location) in self.runs(offset..end, usize::MAX) {
+        for (range, location) in self.runs(offset..end, usize::MAX)? {
             // The range lies within the buffer, so the casts cannot truncate.
             let part = &mut buffer[(range.start - offset) as usize..(range.end - offset) as usize];
             match location {
@@ -71,13 +79,5 @@ impl View {
             }
         }
         Ok(())
-    }
-}
-
-fn is_same(one: &Location<'_>, other: &Location<'_>) -> bool {
-    match (one, other) {
-        (Location::Zero, Location::Zero) | (Location::Base, Location::Base) => true,
-        (Location::Layer(one), Location::Layer(other)) => Arc::ptr_eq(one, other),
-        _ => false,
     }
 }

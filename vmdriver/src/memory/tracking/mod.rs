@@ -19,6 +19,7 @@ use std::io;
 use sustain_store::RegionSource;
 
 use super::page_set::PageSet;
+use crate::spec::Accel;
 use compare::CompareTracker;
 pub(crate) use kernel::KernelTracker;
 pub(crate) use preload::{Preload, TrackingError};
@@ -53,11 +54,12 @@ pub(crate) trait Tracker: Send {
 pub(crate) fn choose(
     preload: Option<Preload>,
     pid: u32,
+    accel: Accel,
     memory: &File,
     written: &mut PageSet,
 ) -> io::Result<Box<dyn Tracker>> {
     if let Some(preload) = preload {
-        match KernelTracker::new(preload, pid, memory, written) {
+        match KernelTracker::new(preload, pid, accel, memory, written) {
             Ok(tracker) => return Ok(Box::new(tracker)),
             Err(error) => error.warn_once(),
         }

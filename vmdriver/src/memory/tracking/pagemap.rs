@@ -2,7 +2,8 @@
 //! and newer).
 //!
 //! A call that protects makes KVM drop its mappings of the call's whole range, also those of pages that were only
-//! read. So one call lists the written ranges, and further calls protect just those.
+//! read. So under KVM one call lists the written ranges, and further calls protect just those. An emulated guest has
+//! no such mappings, and each call would interrupt it, so one call does both.
 //!
 //! Opening the page map needs ptrace read access: the same user and no fewer capabilities. That holds for our own
 //! child.
@@ -12,14 +13,17 @@
 use std::ffi::c_void;
 use std::fs::File;
 use std::io;
+use std::num::NonZero;
 use std::ops::Range;
 use std::os::fd::AsFd;
+use std::thread;
 
 use rustix::io::Errno;
 use rustix::ioctl::{Ioctl, IoctlOutput, Opcode, ioctl};
 
-use crate::limits::SCAN_RANGES_MAX;
-use crate::memory::page_set::PageSet;
+use crate::limits::{COMPARE_THREADS_MAX, SCAN_RANGES_MAX, SCAN_SLICE_BYTES};
+use crate::memory::page_set::{CHUNK_BYTES, PageSet};
+use crate::spec::Accel;
 
 // From <linux/fs.h>; Debian 12's headers are older.
 const PM_SCAN_WP_MATCHING: u64 = 1 << 0;
@@ -101,17 +105,35 @@ unsafe impl Ioctl for Scan<'_> {
 /// A range of a process's memory that userfaultfd write-protects in asynchronous mode.
 #[derive(Debug)]
 pub(crate) struct Pagemap {
+    /// The parts that are scanned in parallel.
+    slices: Vec<Slice>,
+    accel: Accel,
+}
+
+#[derive(Debug)]
+struct Slice {
     file: File,
+    /// The address of the entire memory.
     start: u64,
-    bytes: u64,
+    offsets: Range<u64>,
     found: Vec<Found>,
+}
+
+/// Divides a memory among at most this many threads.
+fn divide(bytes: u64, threads: usize) -> impl Iterator<Item = Range<u64>> {
+    let step = bytes.div_ceil(threads as u64).max(SCAN_SLICE_BYTES).next_multiple_of(CHUNK_BYTES);
+    (0..bytes.div_ceil(step)).map(move |number| number * step..bytes.min((number + 1) * step))
 }
 
 impl Pagemap {
     /// Opens the page map for a range of a process's memory.
-    pub(crate) fn open(pid: u32, start: u64, bytes: u64) -> io::Result<Self> {
-        let file = File::open(format!("/proc/{pid}/pagemap"))?;
-        Ok(Self { file, start, bytes, found: vec![Found::default(); SCAN_RANGES_MAX] })
+    pub(crate) fn open(pid: u32, start: u64, bytes: u64, accel: Accel) -> io::Result<Self> {
+        let threads = thread::available_parallelism().map_or(1, NonZero::get).min(COMPARE_THREADS_MAX);
+        let slice = |offsets| {
+            let file = File::open(format!("/proc/{pid}/pagemap"))?;
+            Ok(Slice { file, start, offsets, found: vec![Found::default(); SCAN_RANGES_MAX] })
+        };
+        Ok(Self { slices: divide(bytes, threads).map(slice).collect::<io::Result<_>>()?, accel })
     }
 
     /// Adds the pages written since they were last protected to the set, and write-protects them again.
@@ -119,19 +141,53 @@ impl Pagemap {
     /// # Errors
     /// If the ioctl fails. Some pages may already be re-protected, so the caller must treat all pages as written.
     pub(crate) fn scan(&mut self, written: &mut PageSet) -> io::Result<()> {
-        let mut ranges = Vec::new();
-        self.walk(0..self.bytes, 0, |range| append(&mut ranges, range))?;
-        // Each page is reported by the call that protects it, so a write to a gap in the meantime is not lost.
-        ranges
-            .into_iter()
-            .try_for_each(|range| self.walk(range, PM_SCAN_WP_MATCHING, |range| written.insert(range)))
+        let is_emulated = self.accel == Accel::Tcg;
+        self.each_slice(written, |slice, written| {
+            let mut ranges = Vec::new();
+            if is_emulated {
+                ranges.push(slice.offsets.clone());
+            } else {
+                slice.walk(slice.offsets.clone(), 0, |range| append(&mut ranges, range))?;
+            }
+            // Each page is reported by the call that protects it, so a write to a gap in the meantime is not lost.
+            let protect = |range| slice.walk(range, PM_SCAN_WP_MATCHING, |range| written.insert(range));
+            ranges.into_iter().try_for_each(protect)
+        })
     }
 
     /// Like [`Pagemap::scan`], but protects nothing, so the next scan reports the same pages again.
     pub(crate) fn list(&mut self, written: &mut PageSet) -> io::Result<()> {
-        self.walk(0..self.bytes, 0, |range| written.insert(range))
+        self.each_slice(written, |slice, written| {
+            slice.walk(slice.offsets.clone(), 0, |range| written.insert(range))
+        })
     }
 
+    /// Scans the first slice on this thread, and each other on its own.
+    fn each_slice(
+        &mut self,
+        written: &mut PageSet,
+        scan: impl Fn(&mut Slice, &mut PageSet) -> io::Result<()> + Sync,
+    ) -> io::Result<()> {
+        let Some((first, others)) = self.slices.split_first_mut() else { return Ok(()) };
+        let (bytes, scan) = (written.bytes(), &scan);
+        thread::scope(|scope| {
+            let mut threads = Vec::new();
+            for slice in others {
+                threads.push(thread::Builder::new().spawn_scoped(scope, move || {
+                    let mut found = PageSet::empty(bytes);
+                    scan(slice, &mut found).map(|()| found)
+                })?);
+            }
+            scan(first, written)?;
+            for thread in threads {
+                written.join(&thread.join().map_err(|_| io::Error::other("a scanning thread panicked"))??);
+            }
+            Ok(())
+        })
+    }
+}
+
+impl Slice {
     /// Reports the written ranges within a range, in ascending order. All are offsets into the memory.
     fn walk(&mut self, within: Range<u64>, flags: u64, mut report: impl FnMut(Range<u64>)) -> io::Result<()> {
         let (begin, end) = (self.start + within.start, self.start + within.end);
@@ -181,6 +237,17 @@ fn append(ranges: &mut Vec<Range<u64>>, range: Range<u64>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn slices_cover_the_memory_once_and_a_small_one_is_not_divided() {
+        for (mib, threads, count) in
+            [(64, 8, 1), (2_048, 8, 1), (2_049, 8, 2), (262_143, 7, 7), (262_144, 1, 1)]
+        {
+            let slices: Vec<_> = divide(mib << 20, threads).collect();
+            assert_eq!((slices.len(), slices[0].start, slices[slices.len() - 1].end), (count, 0, mib << 20));
+            assert!(slices.windows(2).all(|pair| pair[0].end == pair[1].start && pair[0].end % 4_096 == 0));
+        }
+    }
 
     #[test]
     fn only_close_ranges_share_a_call() {

@@ -3,14 +3,15 @@
 //! ```text
 //! read ── cached? ── no ── fetch in flight? ── no ── fetch, write, mark
 //!                                           └ yes: wait for it
-//! prefetch: every chunk in order; yields to waiting reads, and waits for chunks in transit
+//! prefetch: chunks in order, up to a limit; skips holes, yields to waiting reads, and waits for chunks in transit
 //! ```
 
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
@@ -52,7 +53,6 @@ pub(crate) struct Lazy {
     disk_bytes: u64,
     source: Box<dyn BlockSource>,
     flights: Mutex<BTreeMap<u64, Arc<Flight>>>,
-    fetched: AtomicU64,
     waits: Mutex<Waits>,
     timeout: Arc<ReadTimeout>,
     last_error: Mutex<Option<String>>,
@@ -67,13 +67,12 @@ impl Lazy {
         timeout: Arc<ReadTimeout>,
     ) -> io::Result<Self> {
         let cache = Layer::open(dir, CACHE, cache_geometry(disk_bytes))?;
-        let (data, zero) = cache.map().count();
+        cache.map().count()?;
         Ok(Self {
             cache,
             disk_bytes,
             source,
             flights: Mutex::new(BTreeMap::new()),
-            fetched: AtomicU64::new(data + zero),
             waits: Mutex::default(),
             timeout,
             last_error: Mutex::new(None),
@@ -91,7 +90,8 @@ impl Lazy {
 
     /// The number of cached chunks, and the total.
     pub(crate) fn progress(&self) -> (u64, u64) {
-        (self.fetched.load(Ordering::Relaxed), self.chunks())
+        let (data, zero) = self.cache.map().count().unwrap_or_default();
+        (data + zero, self.chunks())
     }
 
     /// The error of the last fetch, if it failed.
@@ -125,14 +125,50 @@ impl Lazy {
         Ok(())
     }
 
-    /// Whether a chunk is known to be zero.
-    pub(crate) fn is_zero_at(&self, offset: u64) -> bool {
-        self.cache.map().get(offset / self.cache.unit_bytes()) == Unit::Zero
+    /// The end of the part at the start of a byte range, and whether it is known to be zero.
+    pub(crate) fn next_part(&self, range: Range<u64>) -> io::Result<(u64, bool)> {
+        let size = self.cache.unit_bytes();
+        let run = self.cache.map().runs(range.start / size..range.end.div_ceil(size)).next().transpose()?;
+        Ok(run.map_or((range.end, false), |(chunks, state)| {
+            (self.cache.bytes_of(chunks).end, state == Unit::Zero)
+        }))
+    }
+
+    /// Asks the source which chunks in a byte range are zero, without fetching any.
+    pub(crate) fn find_holes(&self, range: Range<u64>) -> io::Result<()> {
+        let size = self.cache.unit_bytes();
+        let (mut chunk, end) = (range.start / size, range.end.min(self.disk_bytes) / size);
+        while let Some(absent) = self.next_absent(chunk..end)? {
+            chunk = self.mark_hole(absent)?.max(absent + 1);
+        }
+        Ok(())
+    }
+
+    /// The first of these chunks that is not cached.
+    fn next_absent(&self, mut chunks: Range<u64>) -> io::Result<Option<u64>> {
+        while !chunks.is_empty() {
+            if self.cache.map().get(chunks.start)? == Unit::Absent {
+                return Ok(Some(chunks.start));
+            }
+            let cached = self.cache.map().runs(chunks.clone()).next().transpose()?;
+            chunks.start = cached.map_or(chunks.end, |(cached, _)| cached.end);
+        }
+        Ok(None)
+    }
+
+    /// Caches the source's hole that begins at this chunk, if there is one. Returns its end.
+    fn mark_hole(&self, chunk: u64) -> io::Result<u64> {
+        let end = self.source.next_data(chunk).min(self.chunks()).max(chunk);
+        self.cache.map().set(chunk..end, Unit::Zero).map(|()| end)
+    }
+
+    fn is_cached(&self, chunk: u64) -> Fetched {
+        self.cache.map().get(chunk).map(|state| state != Unit::Absent).map_err(Unavailable::new)
     }
 
     /// Fetches a chunk unless it is cached.
     fn ensure(&self, chunk: u64) -> io::Result<Unit> {
-        let known = self.cache.map().get(chunk);
+        let known = self.cache.map().get(chunk)?;
         if known != Unit::Absent {
             return Ok(known);
         }
@@ -145,7 +181,7 @@ impl Lazy {
         };
         let result = self.demand(chunk);
         self.waits.lock().since.remove(&ticket);
-        result.map(|()| self.cache.map().get(chunk))
+        result.and_then(|()| self.cache.map().get(chunk))
     }
 
     fn demand(&self, chunk: u64) -> io::Result<()> {
@@ -167,7 +203,7 @@ impl Lazy {
     fn fetch(&self, chunk: u64, waiting_since: Option<Instant>) -> Fetched {
         let flight = {
             let mut flights = self.flights.lock();
-            if self.cache.map().get(chunk) != Unit::Absent {
+            if self.is_cached(chunk)? {
                 return Ok(true);
             }
             if let Some(flight) = flights.get(&chunk) {
@@ -203,37 +239,44 @@ impl Lazy {
             ChunkContent::Zero => self.cache.map().set(chunk..chunk + 1, Unit::Zero),
         };
         kept.map_err(|error| Unavailable::new(format_args!("cannot cache the chunk: {error}")))?;
-        self.fetched.fetch_add(1, Ordering::Relaxed);
         Ok(true)
     }
 
-    /// Fetches all missing chunks in order, until done or until `stop` is set.
-    pub(crate) fn prefetch(&self, stop: &AtomicBool) {
+    /// Fetches missing chunks in order, until all are cached, the cache holds `bytes_max`, or `stop` is set.
+    pub(crate) fn prefetch(&self, bytes_max: u64, stop: &AtomicBool) -> io::Result<()> {
         let mut pause = PREFETCH_RETRY_MIN;
-        loop {
-            let mut failed = false;
-            for chunk in 0..self.chunks() {
-                match self.prefetch_one(chunk, stop) {
-                    Ok(false) => return,
-                    Ok(true) => pause = PREFETCH_RETRY_MIN,
-                    Err(error) => {
-                        failed = true;
-                        tracing::debug!(chunk, %error, "prefetch failed; will retry");
-                        std::thread::sleep(pause);
-                        pause = (pause * 2).min(PREFETCH_RETRY_MAX);
+        let mut next = 0;
+        while self.cache.map().count()?.0 * self.cache.unit_bytes() < bytes_max {
+            let Some(chunk) = self.next_absent(next..self.chunks())? else {
+                // Chunks that failed get another round.
+                if std::mem::take(&mut next) == 0 {
+                    break;
+                }
+                continue;
+            };
+            next = chunk + 1;
+            match self.prefetch_one(chunk, stop) {
+                Ok(false) => break,
+                Ok(true) => {
+                    pause = PREFETCH_RETRY_MIN;
+                    if self.cache.map().get(chunk)? == Unit::Zero {
+                        next = self.mark_hole(next)?;
                     }
                 }
-            }
-            if !failed {
-                return;
+                Err(error) => {
+                    tracing::debug!(chunk, %error, "prefetch failed; will retry");
+                    std::thread::sleep(pause);
+                    pause = (pause * 2).min(PREFETCH_RETRY_MAX);
+                }
             }
         }
+        Ok(())
     }
 
     /// Fetches a chunk once the source has it ready. Returns false if `stop` is set.
     fn prefetch_one(&self, chunk: u64, stop: &AtomicBool) -> Fetched {
         while !stop.load(Ordering::Relaxed) {
-            if self.cache.map().get(chunk) != Unit::Absent {
+            if self.is_cached(chunk)? {
                 return Ok(true);
             }
             if self.waiting().is_some() {

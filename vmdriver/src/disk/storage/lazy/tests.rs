@@ -74,17 +74,26 @@ fn each_chunk_is_fetched_once_and_kept_across_a_restart() {
     let (two, rest) = buffer.split_at(CHUNK as usize - 5);
     let (three, four) = rest.split_at(CHUNK as usize);
     assert!(two.iter().all(|b| *b == 3) && three.iter().all(|b| *b == 0) && four == [5; 5]);
-    assert_eq!((lazy.progress(), lazy.is_zero_at(3 * CHUNK)), ((3, 10), true));
+    assert_eq!((lazy.progress(), lazy.next_part(3 * CHUNK..BYTES).unwrap()), ((3, 10), (4 * CHUNK, true)));
     drop(lazy);
     let lazy = open(dir.path(), &source);
     assert_eq!(lazy.progress(), (3, 10));
-    lazy.prefetch(&AtomicBool::new(false));
+    lazy.prefetch(u64::MAX, &AtomicBool::new(false)).unwrap();
     assert_eq!(lazy.progress(), (10, 10));
     source.fails.store(true, Ordering::SeqCst);
     let mut last = [0; 512];
     lazy.read(9 * CHUNK, &mut last).unwrap();
     assert_eq!(last, [10; 512]);
     assert_eq!(*source.asked.lock(), [2, 3, 4, 0, 1, 5, 6, 7, 8, 9]);
+}
+
+#[test]
+fn the_prefetch_ends_at_its_limit_and_the_rest_is_read_on_demand() {
+    let (_dir, source, lazy) = make(Source::default());
+    lazy.prefetch(4 * CHUNK, &AtomicBool::new(false)).unwrap();
+    let mut byte = [0];
+    lazy.read(8 * CHUNK, &mut byte).unwrap();
+    assert_eq!((byte, source.asked.lock().as_slice()), ([9], [0, 1, 2, 3, 4, 8].as_slice()));
 }
 
 #[test]
@@ -133,7 +142,7 @@ fn prefetch_yields_to_a_waiting_reader() {
     std::thread::scope(|scope| {
         scope.spawn(|| lazy.read(8 * CHUNK, &mut [0]).unwrap());
         assert_eq!(asked.recv().unwrap(), 8);
-        scope.spawn(|| lazy.prefetch(&stop));
+        scope.spawn(|| lazy.prefetch(u64::MAX, &stop).unwrap());
         assert!(
             asked.recv_timeout(Duration::from_millis(50)).is_err(),
             "prefetch ran while a reader was waiting"
@@ -151,7 +160,7 @@ fn prefetch_waits_for_chunks_in_transit_but_a_reader_does_not() {
     let (_dir, source, lazy) = make(Source { near: Some(5), ..Source::default() });
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        scope.spawn(|| lazy.prefetch(&stop));
+        scope.spawn(|| lazy.prefetch(u64::MAX, &stop).unwrap());
         while lazy.progress().0 < 5 {
             std::thread::yield_now();
         }

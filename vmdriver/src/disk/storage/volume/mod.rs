@@ -9,9 +9,8 @@ use std::ops::Range;
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 
 use super::base::Base;
-use super::map::Unit;
 use super::stack::Stack;
-use super::view::Location;
+use super::view::{Location, View};
 
 /// Number of chunk locks. Chunks are assigned to them round-robin.
 const STRIPES: u64 = 64;
@@ -73,17 +72,21 @@ impl Volume {
     }
 
     /// Describes the start of a range as at most `extents_max` extents.
-    pub(crate) fn extents(&self, range: Range<u64>, extents_max: usize) -> Vec<Extent> {
+    pub(crate) fn extents(&self, range: Range<u64>, extents_max: usize) -> io::Result<Vec<Extent>> {
         let view = self.stack().view();
+        self.extents_in(&view, range, extents_max)
+    }
+
+    fn extents_in(&self, view: &View, range: Range<u64>, extents_max: usize) -> io::Result<Vec<Extent>> {
         let mut extents = Vec::new();
-        for (run, location) in view.runs(range, extents_max) {
+        for (run, location) in view.runs(range, extents_max)? {
             let bytes = run.end - run.start;
             match location {
                 Location::Layer(_) => extents.push(Extent { bytes, is_hole: false }),
                 Location::Zero => extents.push(Extent { bytes, is_hole: true }),
                 Location::Base => {
                     let mut at = run.start;
-                    for (end, is_hole) in self.base.parts(run.clone(), extents_max) {
+                    for (end, is_hole) in self.base.parts(run.clone(), extents_max)? {
                         extents.push(Extent { bytes: end - at, is_hole });
                         at = end;
                     }
@@ -98,7 +101,7 @@ impl Volume {
             }
         }
         extents.truncate(extents_max);
-        extents
+        Ok(extents)
     }
 
     /// Writes bytes at any offset.
@@ -138,7 +141,7 @@ impl Volume {
         let _stripes = self.lock(&aligned);
         let stack = self.stack();
         let active = stack.active();
-        if units.clone().all(|unit| active.map().get(unit) == Unit::Data) {
+        if active.has_data(units.clone())? {
             return active.overwrite(offset, bytes);
         }
         if aligned == (offset..end) {
@@ -190,12 +193,23 @@ impl Volume {
         self.zero_blocks(first..last, unit_bytes)
     }
 
+    /// Holes are left alone, so that trimming the free space of a large disk adds nothing to the next snapshot.
     fn zero_blocks(&self, range: Range<u64>, unit_bytes: u64) -> io::Result<()> {
         let mut at = range.start;
         while at < range.end {
             let end = range.end.min((at / ZERO_BYTES_MAX + 1) * ZERO_BYTES_MAX);
+            if let Base::Lazy(lazy) = &self.base {
+                lazy.find_holes(at..end)?;
+            }
             let _stripes = self.lock(&(at..end));
-            self.stack().active().zero_units(at / unit_bytes..end.div_ceil(unit_bytes))?;
+            let stack = self.stack();
+            let mut start = at;
+            for Extent { bytes, is_hole } in self.extents_in(&stack.view(), at..end, usize::MAX)? {
+                if !is_hole {
+                    stack.active().zero_units(start / unit_bytes..(start + bytes).div_ceil(unit_bytes))?;
+                }
+                start += bytes;
+            }
             at = end;
         }
         Ok(())

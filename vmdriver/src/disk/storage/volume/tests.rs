@@ -59,7 +59,7 @@ fn content(volume: &Volume) -> Vec<u8> {
 /// Holes must be zero, and the extents must cover the disk exactly once.
 fn check_extents(volume: &Volume, model: &[u8]) {
     let mut at = 0;
-    for extent in volume.extents(0..BYTES, usize::MAX) {
+    for extent in volume.extents(0..BYTES, usize::MAX).unwrap() {
         let end = at + extent.bytes as usize;
         assert!(!extent.is_hole || model[at..end].iter().all(|byte| *byte == 0), "{at}..{end}");
         at = end;
@@ -80,7 +80,7 @@ fn check_frozen(dir: &Path, frozen: &Frozen) {
     source.read_at(0, &mut bytes).unwrap();
     assert!(bytes == frozen.content, "the frozen layer {} changed", frozen.layer);
     let mut rebuilt = frozen.before.clone();
-    for range in source.changed() {
+    for range in source.changed().unwrap() {
         let range = range.start as usize..range.end as usize;
         rebuilt[range.clone()].copy_from_slice(&bytes[range]);
     }
