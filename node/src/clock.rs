@@ -1,6 +1,9 @@
 //! The node's two clocks. Only drivers read them; logic receives the time as an argument.
 
+use std::sync::LazyLock;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use tokio::time::{Interval, MissedTickBehavior};
 
 /// Milliseconds since 1970, for display and for records. The wall clock may jump, so failover never depends on it.
 #[must_use]
@@ -17,6 +20,15 @@ pub fn since_ms(then: Instant) -> u64 {
 /// A duration in milliseconds, saturating.
 pub(crate) fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// A timer that fires at once, and then together with all others whose period it divides. The node thus wakes as often
+/// for twenty services as for one.
+pub(crate) fn shared_ticks(period: Duration) -> Interval {
+    static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
+    let mut ticks = tokio::time::interval_at((*ORIGIN).into(), period);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    ticks
 }
 
 /// A monotonic clock that counts from its creation.

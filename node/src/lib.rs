@@ -37,11 +37,13 @@ pub use config::drivers::{driver_of, machine_of, of_pushed_files, spec_of};
 pub use daemon::Daemon;
 pub use daemon::error::DaemonError;
 pub use events::woken::Woken;
+pub use logic::pacing::PaceCause;
 pub use ops::operations::changed_list::{ChangedListError, parse_changed_list};
 pub use ops::{log, operations, upkeep, verify};
 pub use replica::scrub::ScrubStatus;
 pub use service::{
-    Conflict, ConflictKind, DrillReport, Fate, Loss, Problem, ServiceHealth, ServiceStatus, Standby, Unmerged,
+    Conflict, ConflictKind, DrillReport, Fate, Loss, Problem, ServiceHealth, ServiceStatus, SnapshotPace,
+    Standby, Unmerged,
 };
 pub use setup::join::{JoinedError, NewNode};
 pub use setup::offer::{Adoptable, adopt};

@@ -90,6 +90,46 @@ pub const CLIENT_DOUBT: Duration = Duration::from_secs(1);
 /// The timeout for connecting to a service inside its VM.
 pub const CLIENT_CONNECT: Duration = Duration::from_secs(5);
 
+/// The longest `idle-interval`, which is a created service's default.
+pub(crate) const IDLE_INTERVAL_MS: u64 = 60_000;
+
+/// How long snapshots continue after a client's input that the guest does not answer. A guess: a guest's kernel
+/// accepts input within milliseconds, unless its buffers are full.
+pub(crate) const UNANSWERED_MS: u64 = 2_000;
+
+/// Disk writes without traffic are housekeeping up to this size between two snapshots. A guess.
+pub(crate) const HOUSEKEEPING_BYTES_MAX: u64 = 1 << 20;
+
+/// They are also housekeeping only if they pause for longer than this, and last no longer. Linux commits an ext4
+/// journal every 5 s.
+pub(crate) const HOUSEKEEPING_MS_MAX: u64 = 2_500;
+
+/// The snapshots that housekeeping may cause per `idle-interval`, and in a row after a quiet time.
+pub(crate) const HOUSEKEEPING_SNAPSHOTS: u64 = 1;
+/// See [`HOUSEKEEPING_SNAPSHOTS`].
+pub(crate) const HOUSEKEEPING_BURST: u64 = 3;
+
+/// The longest that a guest runs undisturbed after a slow snapshot, before one that is due.
+pub(crate) const PACE_REST_MS_MAX: u64 = 5_000;
+
+/// The time for which snapshots may queue for the uplink before the primary takes fewer.
+pub(crate) const PACE_QUEUE_MS: u64 = 1_000;
+
+/// Snapshots that may always be on their way: one in transfer, and the next ready for it.
+pub(crate) const PACE_WINDOW_MIN: usize = 2;
+
+/// The longest that a snapshot waits for earlier ones to become durable.
+pub(crate) const PACE_HOLD_MS_MAX: u64 = 60_000;
+
+/// How often it checks whether they have.
+pub(crate) const PACE_RECHECK_MS: u64 = 25;
+
+/// Snapshots that the pacer counts as not durable. More make no difference to it.
+pub(crate) const PACE_PENDING_MAX: usize = 1_024;
+
+/// How long a bottleneck is reported after it has last delayed a snapshot, so that the status does not flicker.
+pub(crate) const PACE_CAUSE_HELD_MS: u64 = 3_000;
+
 /// How often a VM's state is checked between snapshots.
 pub const VM_WATCH: Duration = Duration::from_millis(100);
 

@@ -18,6 +18,9 @@ const KEEP_HOURLY: u32 = 24;
 /// The daily snapshots that it keeps by default: one week.
 const KEEP_DAILY: u32 = 7;
 
+/// The snapshots after which it rebases at the latest. Before that it rebases when that pays.
+const REBASE_AFTER: u32 = 200;
+
 /// A file that only the first boot of a created service reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -74,6 +77,7 @@ impl ServiceSpec {
     #[must_use]
     pub fn new(mut service: ServiceConfig) -> Self {
         (service.keep_hourly, service.keep_daily) = (KEEP_HOURLY, KEEP_DAILY);
+        service.rebase_after = REBASE_AFTER;
         let mut hardware = VmOptions::default();
         if let Some(vm) = &mut service.vm {
             hardware.cpu = Some(CPU_PORTABLE.to_owned());
@@ -281,6 +285,20 @@ mod tests {
         assert_eq!(machine.vm.kernel.as_deref(), Some(Path::new("/boot-files/kernel")));
         assert_eq!((settings.keep_hourly, settings.keep_daily), (24, 7));
         assert!(!settings.minority_takeover());
+    }
+
+    #[test]
+    fn only_a_created_vm_whose_traffic_is_visible_is_idle_by_default() {
+        let idle_ms = |change: fn(&mut ServiceSettings)| {
+            let mut settings = spec().settings();
+            change(&mut settings);
+            check_service(&settings).map(|()| settings.idle_interval().as_millis())
+        };
+        assert_eq!(idle_ms(|_| ()), Ok(60_000));
+        assert_eq!(idle_ms(|it| it.is_created = false), Ok(1_000));
+        assert_eq!(idle_ms(|it| it.config.vm.as_mut().unwrap().outbound = true), Ok(1_000));
+        assert_eq!(idle_ms(|it| it.options.idle_interval = "1ms".parse().ok()), Ok(1_000));
+        assert!(idle_ms(|it| it.options.idle_interval = "61s".parse().ok()).is_err());
     }
 
     #[test]

@@ -9,7 +9,7 @@ use sustain_proto::limits::HELD_MAX;
 use sustain_store::Retention;
 use sustain_vmdriver::limits::FORWARDS_MAX;
 
-use crate::limits::REBASE_POSTPONED_MAX;
+use crate::limits::{IDLE_INTERVAL_MS, REBASE_POSTPONED_MAX};
 
 use super::{Config, DnsConfig, DriverKind, NodeConfig, NodeSettings, ServiceSettings, VmConfig};
 
@@ -159,6 +159,9 @@ fn check(config: &NodeSettings) -> Result<(), String> {
 pub(crate) fn check_service(service: &ServiceSettings) -> Result<(), String> {
     if service.interval.as_millis() < INTERVAL_MS_MIN {
         return Err(format!("interval is under {INTERVAL_MS_MIN} ms"));
+    }
+    if service.options.idle_interval.is_some_and(|time| time.as_millis() > IDLE_INTERVAL_MS) {
+        return Err(format!("idle-interval is over {} s", IDLE_INTERVAL_MS / 1_000));
     }
     if !(1..=REBASE_POSTPONED_MAX).contains(&service.rebase_after) {
         return Err(format!("rebase-after is not between 1 and {REBASE_POSTPONED_MAX}"));

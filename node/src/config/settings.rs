@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 use sustain_proto::ServiceName;
 use sustain_vmdriver::Firmware;
 
-use super::{Bytes, Config, Consent, ServiceConfig};
+use super::{Bytes, Config, Consent, Duration, ServiceConfig};
+use crate::limits;
 
 /// Everything in a node's configuration file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -124,10 +125,13 @@ pub struct ServiceOptions {
     /// [`ServiceSettings::minority_takeover`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub minority_takeover: Option<bool>,
+    /// The longest time between snapshots while the service is idle. See [`ServiceSettings::idle_interval`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub idle_interval: Option<Duration>,
 }
 
 impl ServiceOptions {
-    pub(super) const KEYS: &[&str] = &["minority-takeover"];
+    pub(super) const KEYS: &[&str] = &["minority-takeover", "idle-interval"];
 }
 
 impl ServiceSettings {
@@ -137,6 +141,17 @@ impl ServiceSettings {
     pub fn minority_takeover(&self) -> bool {
         let would_conflict = self.kind == super::ServiceType::Mergeable && self.merge.is_none();
         self.options.minority_takeover.unwrap_or(!(self.is_created && would_conflict))
+    }
+
+    /// The longest time between snapshots while there is no traffic, disk write or mark. By default that is the
+    /// interval, except for a created VM without outbound access: only then does the node see all that the service
+    /// does.
+    #[must_use]
+    pub fn idle_interval(&self) -> Duration {
+        let is_observable = self.vm.as_ref().is_some_and(|vm| !vm.outbound);
+        let default_ms = if self.is_created && is_observable { limits::IDLE_INTERVAL_MS } else { 0 };
+        let idle_ms = self.options.idle_interval.map_or(default_ms, |time| time.as_millis());
+        Duration::from_millis(idle_ms.max(self.interval.as_millis()))
     }
 }
 

@@ -213,14 +213,19 @@ impl Handler for NodeHandler {
                 }
                 concerned.insert(manifest.service);
             }
+            let handles: Vec<_> = concerned.iter().filter_map(|service| services.handle(service)).collect();
             follow_rebases(&store, concerned, is_service, &returned);
-            services.handles().iter().for_each(ServiceHandle::refresh);
+            handles.iter().for_each(ServiceHandle::refresh);
         });
     }
 
     fn unlisted(&self, services: BTreeSet<ServiceName>) {
         let (store, is_service, returned) = (self.store.clone(), self.is_service(), self.returned.clone());
-        self.tasks.spawn_blocking(move || follow_rebases(&store, services, is_service, &returned));
+        let handles: Vec<_> = services.iter().filter_map(|service| self.services.handle(service)).collect();
+        self.tasks.spawn_blocking(move || {
+            follow_rebases(&store, services, is_service, &returned);
+            handles.iter().for_each(ServiceHandle::refresh);
+        });
     }
 
     fn level(&self, service: ServiceName, snapshot: SnapshotId, level: Option<u32>) {

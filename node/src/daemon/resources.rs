@@ -100,6 +100,7 @@ impl Resources {
             service: service.name.clone(),
             spec: machine_of(service),
             interval: Duration::from_millis(service.interval.as_millis()),
+            idle_interval: Duration::from_millis(service.idle_interval().as_millis()),
             is_probed: service.probe.is_some(),
             policy: service.policy(),
             retention: service.retention(),

@@ -217,6 +217,10 @@ impl Supervisor {
     async fn remove_boot_files(&mut self) {
         for name in self.with_files.clone() {
             let handle = self.instances.get(&name).map(|instance| &instance.handle);
+            let own = self.node.cluster.node_id();
+            if handle.is_some_and(|handle| handle.leader().borrow().is_some_and(|term| term.node == own)) {
+                continue;
+            }
             let status = match handle {
                 Some(handle) => handle.status().await,
                 None => None,
@@ -229,7 +233,7 @@ impl Supervisor {
             }
             let (files, definitions, store) =
                 (self.boot_files.clone(), self.definitions.clone(), self.node.store.clone());
-            let (own, service) = (self.node.cluster.node_id(), name.clone());
+            let service = name.clone();
             let is_removed = tokio::task::spawn_blocking(move || {
                 files.remove(&service, || {
                     let is_own =

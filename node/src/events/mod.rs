@@ -372,7 +372,7 @@ impl EventLog {
     #[must_use]
     pub fn after(&self, number: u64) -> Vec<NodeEvent> {
         let guard = self.ring.lock();
-        guard.1.iter().filter(|event| event.number > number).cloned().collect()
+        guard.1.range(guard.1.partition_point(|event| event.number <= number)..).cloned().collect()
     }
 
     /// Like [`EventLog::after`], but waits until there is an event or the timeout expires.

@@ -22,6 +22,7 @@ mod merging;
 mod missing;
 mod moving;
 pub(crate) mod operation;
+pub(crate) mod pacing;
 mod quorum;
 mod rate_limit;
 mod state;

@@ -50,8 +50,8 @@ pub(crate) enum Command {
     Level { snapshot: SnapshotId, level: Option<u32> },
     /// The store's snapshots of this service may have changed.
     Refresh,
-    /// The store was listed.
-    Listed(Listing),
+    /// The store was listed, unless that failed.
+    Listed(Option<Listing>),
     /// This node's catalog of a term lacks the term's last snapshot.
     Unlisted(SnapshotSummary),
     /// Asks for the first snapshot that includes all work done so far.

@@ -7,6 +7,7 @@ use sustain_proto::wire::{Hardware, PowerState};
 use sustain_proto::{NodeId, ServiceName, SnapshotId, Term};
 
 use crate::logic::Role;
+use crate::logic::pacing::PaceCause;
 
 /// A service's status on one node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -37,8 +38,8 @@ pub struct ServiceStatus {
     /// Milliseconds since the newest of those was taken, or since the VM was started or restored: the work that is lost
     /// if this node fails before the next snapshot is durable. None if the VM runs elsewhere.
     pub snapshot_age_ms: Option<u64>,
-    /// Whether that age exceeds several intervals and the time of a slow snapshot. The newest snapshot may be durable
-    /// all the while.
+    /// Whether a snapshot has been overdue for several intervals and the time of a slow one. The newest snapshot may
+    /// be durable all the while. Waiting on purpose, as [`ServiceHealth::pace`] reports it, does not count.
     #[serde(default)]
     pub snapshot_late: bool,
     /// Whether the guest is paused because its disk cannot be read or written. It resumes when the disk recovers.
@@ -100,6 +101,21 @@ pub struct ServiceHealth {
     /// Whether the service has no primary until more nodes return or an operator orders a takeover.
     #[serde(default)]
     pub awaits_operator: bool,
+    /// How often the primary takes snapshots now; none while there is no primary.
+    #[serde(default)]
+    pub pace: Option<SnapshotPace>,
+}
+
+/// The current pace of a service's snapshots.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct SnapshotPace {
+    /// The time between snapshots in milliseconds.
+    pub interval_ms: u64,
+    /// Why that is not the configured interval; none if it is.
+    pub cause: Option<PaceCause>,
+    /// The work that a failover would lose now, in milliseconds; none if no snapshot is durable.
+    pub lag_ms: Option<u64>,
 }
 
 impl ServiceHealth {

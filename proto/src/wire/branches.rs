@@ -101,6 +101,8 @@ pub struct Pulse {
     pub pause_us: Option<u32>,
     /// The time from the start of the newest snapshot to its commit, in milliseconds.
     pub snapshot_ms: u32,
+    /// The time between snapshots in milliseconds, while a condition says why it exceeds the configured one.
+    pub interval_ms: u32,
 }
 
 /// A node's view of a service.

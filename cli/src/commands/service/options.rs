@@ -1,7 +1,7 @@
 //! The options that `service create` and `service set` share.
 
 use clap::Args;
-use sustain_node::config::{Bytes, ServiceSpec};
+use sustain_node::config::{Bytes, Duration, ServiceSpec};
 use sustain_node::operations::Failure;
 
 use super::definition::absolute;
@@ -25,6 +25,12 @@ pub(super) struct SpecArgs {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     cold_boot: Option<bool>,
 
+    /// Longest time between snapshots while there is no traffic, disk write or mark
+    ///
+    /// At most 60s; a time as short as the interval turns this off. The default is 60s, or off with --outbound or --command-dir, whose activity the node cannot see in full.
+    #[arg(long, value_name = "TIME")]
+    idle_interval: Option<Duration>,
+
     /// Keep this many of the newest snapshots [at creation: 0]
     #[arg(long, value_name = "N")]
     keep_last: Option<u32>,
@@ -37,7 +43,7 @@ pub(super) struct SpecArgs {
     #[arg(long, value_name = "N")]
     keep_daily: Option<u32>,
 
-    /// Rebase after this many snapshots; each rebase rewrites the retained ones [at creation: 60]
+    /// Rebase after this many snapshots at the latest [at creation: 200]
     #[arg(long, value_name = "N")]
     rebase_after: Option<u32>,
 
@@ -82,6 +88,7 @@ impl SpecArgs {
         assign(&mut service.keep_hourly, &self.keep_hourly);
         assign(&mut service.keep_daily, &self.keep_daily);
         assign(&mut service.rebase_after, &self.rebase_after);
+        assign(&mut spec.options.idle_interval, &self.idle_interval.map(Some));
         assign(&mut spec.options.minority_takeover, &self.minority_takeover.map(Some));
         let program = match self.hook.as_deref() {
             None => return Ok(()),

@@ -24,6 +24,7 @@ use crate::api::admin::{AdminState, NodeHealth, NodeStatus, node_vitals};
 use crate::api::monitor::Safety;
 use crate::clock;
 use crate::logic::Role;
+use crate::logic::pacing::PaceCause;
 use crate::service::vitals::{Latencies, Vitals};
 
 pub(super) async fn metrics(State(state): State<Arc<AdminState>>) -> Result<impl IntoResponse, StatusCode> {
@@ -139,10 +140,29 @@ impl Scrape {
         let help = "Nodes, the primary included, whose simultaneous loss the service survives.";
         out.services("sustain_service_survivable_losses", help, &all, |verdict| Some(verdict.survives))?;
         let all: Vec<_> = self.vitals.iter().map(|vitals| (&vitals.service, vitals)).collect();
-        let help = "Age of the newest durable snapshot: the work that a failover would lose.";
+        let help =
+            "Age of the newest durable snapshot, without idle time: the work that a failover would lose.";
         out.services("sustain_service_replication_lag_seconds", help, &all, |vitals| {
             Some(vitals.replication.lag_ms? as f64 / 1e3)
         })
+    }
+
+    fn encode_pace(&self, out: &mut Gauges<'_>) -> fmt::Result {
+        let all: Vec<_> = self.health.services.iter().map(|health| (&health.service, health)).collect();
+        let help = "Current time between snapshots.";
+        out.services("sustain_service_snapshot_interval_seconds", help, &all, |health| {
+            Some(health.pace?.interval_ms as f64 / 1e3)
+        })?;
+        let (name, help) =
+            ("sustain_service_interval_stretched", "1 for the reason why that exceeds the interval.");
+        let mut family = out.0.encode_descriptor(name, help, None, MetricType::Gauge)?;
+        for (service, pace) in all.iter().filter_map(|(service, health)| Some((service, health.pace?))) {
+            for cause in PaceCause::ALL {
+                let labels = [("service", service.as_str()), ("cause", cause.as_str())];
+                family.encode_family(&labels)?.encode_gauge(&u32::from(pace.cause == Some(cause)))?;
+            }
+        }
+        Ok(())
     }
 
     fn encode_latencies(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
@@ -169,6 +189,7 @@ impl Collector for Scrape {
         self.encode_node(&mut out)?;
         self.encode_services(&mut out)?;
         self.encode_safety(&mut out)?;
+        self.encode_pace(&mut out)?;
         self.encode_latencies(&mut out.0)
     }
 }
@@ -224,6 +245,7 @@ mod tests {
             "service": "mail", "role": "server", "server": id, "running_seq": u64::MAX, "durable_seq": 7,
             "durable_survives": 1, "pause_ms_median": 12.5, "snapshots_taken": 8, "snapshots_held": 8, "drill": drill,
             "standbys": [{ "id": id, "node": "b" }, { "id": id, "node": "c", "obstacle": "no key" }],
+            "pace": { "interval_ms": 2_500, "cause": "disk" },
         });
         let wiki =
             json!({ "service": "wiki", "role": "candidate", "snapshots_taken": 0, "snapshots_held": 0 });
@@ -275,6 +297,11 @@ mod tests {
             r#"sustain_service_conflicts{service="wiki"} 0"#,
             r#"sustain_service_standbys_ready{service="mail"} 1"#,
             r#"sustain_service_standbys_ready{service="wiki"} 0"#,
+            r#"sustain_service_snapshot_interval_seconds{service="mail"} 2.5"#,
+            r#"sustain_service_interval_stretched{service="mail",cause="idle"} 0"#,
+            r#"sustain_service_interval_stretched{service="mail",cause="cpu"} 0"#,
+            r#"sustain_service_interval_stretched{service="mail",cause="disk"} 1"#,
+            r#"sustain_service_interval_stretched{service="mail",cause="replication"} 0"#,
         ];
         assert_eq!(samples, expected);
         assert!(text.ends_with('\n'));

@@ -7,6 +7,7 @@ use sustain_proto::{NodeId, Term};
 use super::alarm::Alarm;
 use super::*;
 use crate::logic::Obstacle;
+use crate::logic::pacing::{PaceCause, Stretch};
 use crate::service::vitals::{ConditionSet, Fitness, Latencies, Primary, Replication, Takeover};
 use crate::service::{Conflict, ConflictKind};
 
@@ -33,6 +34,7 @@ fn healthy(members: u8, tolerance: u32) -> Vitals {
         service: "mail".parse().unwrap(),
         tolerance,
         interval_ms: 1_000,
+        stretch: None,
         needs_majority: false,
         minority_needs_operator: false,
         members: members.into(),
@@ -236,4 +238,20 @@ fn a_hung_service_is_not_shown_as_safe_and_a_deleted_one_is_forgotten() {
     assert_eq!(safety(STALE_MS, None), Safety::Unknown);
     board.update(Now { monotonic_ms: 60_000, wall_ms: 0 }, id(2), BTreeMap::new());
     assert!(board.services.is_empty());
+}
+
+#[test]
+fn a_stretched_interval_is_explained_and_only_a_lag_is_a_risk() {
+    let paced =
+        |cause, interval_ms| Vitals { stretch: Some(Stretch { cause, interval_ms }), ..healthy(3, 1) };
+    let idle = expect(&paced(PaceCause::Idle, 60_000), Safety::Safe, 2, "snapshots are up to 60 s apart");
+    assert!(idle.summary.contains("would lose up to 1.2 s") && idle.findings.is_empty(), "{idle:?}");
+    let slow =
+        expect(&paced(PaceCause::Disk, 4_000), Safety::Safe, 2, "instead of 1.0 s, because the disk of n1");
+    assert!(slow.summary.contains("would lose up to 4.0 s"), "{slow:?}");
+    for cause in [PaceCause::Idle, PaceCause::Replication] {
+        let mut stuck = paced(cause, 60_000);
+        stuck.replication.waiting_ms = 11_000;
+        expect(&stuck, Safety::AtRisk, 2, "less protection");
+    }
 }

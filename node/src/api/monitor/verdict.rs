@@ -6,6 +6,7 @@ use sustain_proto::wire::PowerState;
 
 use super::findings::{self, Finding};
 use crate::logic::Obstacle;
+use crate::logic::pacing::{PaceCause, Stretch};
 use crate::service::vitals::{Condition, Fitness, Primary, Vitals};
 
 /// How long a service may be without any primary before it counts as down: many rounds of an election.
@@ -289,6 +290,7 @@ fn protection(vitals: &Vitals, Primary { name, power, conditions, .. }: &Primary
         _ => format!("{runs} and survives {}.", losses(survives)),
     };
     let summary = summary + &exposure(vitals).filter(|_| survives > 0 && !is_off).unwrap_or_default();
+    let summary = summary + &pace(vitals, name).filter(|_| !is_off).unwrap_or_default();
     let findings = risks;
     Verdict {
         survives,
@@ -314,5 +316,24 @@ pub(super) fn losses(count: u32) -> String {
 /// The sentence on the work that a failover loses.
 fn exposure(vitals: &Vitals) -> Option<String> {
     let lag_ms = vitals.replication.lag_ms.max(vitals.replication.peak_lag_ms)?.max(vitals.interval_ms);
+    let loaded = vitals.stretch.filter(|stretch| stretch.cause != PaceCause::Idle);
+    let lag_ms = lag_ms.max(loaded.map_or(0, |stretch| stretch.interval_ms));
     Some(format!(" A failover would lose up to {} of its work.", duration(lag_ms)))
+}
+
+/// The sentence on snapshots that are further apart than the interval.
+fn pace(vitals: &Vitals, primary: &str) -> Option<String> {
+    let Stretch { cause, interval_ms } = vitals.stretch?;
+    let (actual, wanted) = (duration(interval_ms), duration(vitals.interval_ms));
+    let limit = match cause {
+        PaceCause::Idle => {
+            return Some(format!(
+                " It is idle, so snapshots are up to {actual} apart until a client or a job needs one."
+            ));
+        }
+        PaceCause::Cpu => format!("the processors of {primary}"),
+        PaceCause::Disk => format!("the disk of {primary}"),
+        PaceCause::Replication => "replication".to_owned(),
+    };
+    Some(format!(" Snapshots are {actual} apart instead of {wanted}, because {limit} cannot keep up."))
 }

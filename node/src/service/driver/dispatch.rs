@@ -16,6 +16,16 @@ use crate::service::jobs::merge::Losses;
 use crate::service::types::ProblemKind;
 use crate::service::vm::{SnapshotReport, VmReport};
 
+/// The task that lists the store. Only one runs at a time, however fast snapshots arrive.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Lister {
+    #[default]
+    Idle,
+    Running,
+    /// The store has changed since it began.
+    Outdated,
+}
+
 impl Driver {
     #[expect(clippy::too_many_lines, reason = "one arm for each command")]
     pub(super) fn on_command(&mut self, command: Command) {
@@ -52,7 +62,12 @@ impl Driver {
                 self.handover_replicated(snapshot, level);
             }
             Command::Refresh => self.list_store(),
-            Command::Listed(listing) => self.on_listing(listing),
+            Command::Listed(listing) => {
+                if std::mem::take(&mut self.listing) == Lister::Outdated {
+                    self.list_store();
+                }
+                listing.into_iter().for_each(|listing| self.on_listing(listing));
+            }
             Command::Unlisted(last) => self.durability.republish(&self.cx, &self.machine, &self.merger, last),
             Command::Mark { answer } => drop(answer.send(self.mark())),
             Command::Fate { mark, answer } => drop(answer.send(self.fate(mark))),
@@ -146,6 +161,8 @@ impl Driver {
             VmReport::ClockWarning(what) => self.local.clock_warning = what,
             VmReport::OutOfSpace => self.host.is_out_of_space = true,
             VmReport::GuestInput { term, input } => {
+                // The guest may be waiting for its next snapshot.
+                self.vm.signals().note_activity();
                 self.channel.input(&self.cx, &self.machine, &self.vm, term, input)
             }
             VmReport::Stalled(is_stalled) => {
@@ -176,6 +193,7 @@ impl Driver {
                 self.saved(seq);
             }
             VmReport::Snapshot(report) => self.on_snapshot(*report),
+            VmReport::Paced(stretch) => self.local.paced = (stretch, self.cx.now_ms()),
             VmReport::Rebased { base, newest, dropped } => {
                 tracing::debug!(%service, newest = %newest.short(), "started a new generation");
                 self.cx.problems.clear(&[ProblemKind::Rebase]);
@@ -184,6 +202,9 @@ impl Driver {
                 self.list_store();
             }
             VmReport::Warning(what) => self.cx.warn(what),
+            // It recurs at every tick.
+            VmReport::Problem(kind @ ProblemKind::Snapshot, what)
+                if self.cx.problems.first_of(&[kind]) == Some(&what) => {}
             VmReport::Problem(kind, what) => self.cx.raise(kind, what),
         }
     }
@@ -193,6 +214,7 @@ impl Driver {
         let mut heartbeat = None;
         match &event {
             Event::Ballot { from, ballot: Some(_), .. } => drop(self.refusing.remove(from)),
+            Event::Peer { .. } => self.vm.signals().note_unsettled(),
             Event::Members(peers) => {
                 self.cx.peers = peers.iter().copied().collect();
                 self.refusing.retain(|peer| peers.contains(peer));
@@ -269,10 +291,15 @@ impl Driver {
     }
 
     /// Lists the service's snapshots in the background. The result arrives as [`Command::Listed`].
-    pub(super) fn list_store(&self) {
+    pub(super) fn list_store(&mut self) {
+        if self.listing != Lister::Idle {
+            self.listing = Lister::Outdated;
+            return;
+        }
+        self.listing = Lister::Running;
         let (store, service, inbox) = (self.cx.store.clone(), self.cx.service.clone(), self.cx.inbox.clone());
         let cluster = self.cx.cluster.clone();
-        self.cx.tasks.spawn(async move {
+        self.cx.spawn(async move {
             let branches = cluster.lines(&service).await;
             let name = service.clone();
             let list = move || Ok::<_, ReadError>((store.snapshots(Some(&name))?, store.lacks_key(&name)));
@@ -285,13 +312,14 @@ impl Driver {
                         }
                     }
                     let merged = branches.into_iter().flat_map(|branch| branch.merged).collect();
-                    let _ = inbox.send(Command::Listed(Listing { stored, merged, missing_key })).await;
+                    return Some(Command::Listed(Some(Listing { stored, merged, missing_key })));
                 }
                 Ok(Err(error)) => {
                     tracing::warn!(%service, error = %error_chain(&error), "cannot list the store's snapshots")
                 }
                 Err(error) => tracing::error!(%error, "listing the store's snapshots failed"),
             }
+            Some(Command::Listed(None))
         });
     }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use sustain_gossip::RemoteSnapshot;
 use sustain_proto::wire::Hardware;
 
+use crate::logic::pacing::Stretch;
 use crate::service::types::Ports;
 
 /// Pauses kept for the median: the last quarter of an hour at one snapshot per second.
@@ -31,6 +32,8 @@ pub(super) struct LocalVm {
     pauses_ms: VecDeque<f64>,
     /// The time of the last snapshot, or of the VM's start: a VM that takes no first snapshot is late too.
     saved_ms: u64,
+    /// The pace as the VM thread last reported it, and when.
+    pub(super) paced: (Option<Stretch>, u64),
 }
 
 impl LocalVm {
@@ -42,7 +45,8 @@ impl LocalVm {
         incomplete: Option<Arc<RemoteSnapshot>>,
     ) {
         (self.is_off, self.pid) = (ports.is_none(), ports.is_some().then_some(pid));
-        (self.ports, self.saved_ms, self.incomplete) = (ports.map(Ports::gated), now_ms, incomplete);
+        (self.ports, self.saved_ms, self.incomplete) = (ports, now_ms, incomplete);
+        self.paced = (None, now_ms);
     }
 
     pub(super) fn stopped(&mut self) {
@@ -53,6 +57,7 @@ impl LocalVm {
         self.is_stalled = false;
         self.clock_warning = None;
         self.incomplete = None;
+        self.paced.0 = None;
     }
 
     pub(super) fn snapshot_taken(&mut self, now_ms: u64, pause_ms: f64) {
@@ -67,6 +72,11 @@ impl LocalVm {
     /// None if no VM runs.
     pub(super) fn snapshot_age_ms(&self, now_ms: u64) -> Option<u64> {
         self.pid.map(|_| now_ms.saturating_sub(self.saved_ms))
+    }
+
+    /// The same, not counting the time in which the pacer has waited on purpose.
+    pub(super) fn overdue_ms(&self, now_ms: u64) -> Option<u64> {
+        self.snapshot_age_ms(now_ms).map(|age_ms| age_ms.min(now_ms.saturating_sub(self.paced.1)))
     }
 
     pub(super) fn median_pause_ms(&self) -> Option<f64> {

@@ -38,10 +38,10 @@ use sustain_gossip::Cluster;
 use sustain_proto::wire::{Hardware, PowerState};
 use sustain_proto::{NodeId, Term};
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use self::dispatch::Lister;
 use self::handover::Handover;
 use self::local_vm::LocalVm;
 use self::operations::Operations;
@@ -67,13 +67,14 @@ use super::jobs::host::{Definition, Host, ReserveDisk};
 use super::jobs::lag::LagMonitor;
 use super::jobs::merge::{Helper, Losses, Merger, Resolver};
 use super::jobs::probe::Prober;
+use super::jobs::role_log::RoleLog;
 use super::jobs::run_log::RunLog;
 use super::jobs::shared_pins::SharedPins;
 use super::proxy::{Copies, WaitingClients};
 use super::types::vitals::Meter;
 use super::types::{NewestSnapshot, ProblemKind, Problems, Target, VmSettings};
 use super::vm::{VmReport, VmThread};
-use crate::clock::Monotonic;
+use crate::clock::{Monotonic, shared_ticks};
 use crate::config::ServiceType;
 use crate::events::EventLog;
 use crate::logic::operation::Operation;
@@ -82,6 +83,9 @@ use crate::names::Names;
 
 /// The time between updates of the conflicts and of the standbys' readiness.
 const HEALTH_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The time between listings of the store while no snapshot arrives. Pruning, gathering and damage change it too.
+const LISTING_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Everything that a service's driver is built from.
 pub(crate) struct ServiceParts {
@@ -147,6 +151,7 @@ struct Driver {
     vm: VmThread,
     reports: mpsc::Receiver<VmReport>,
     local: LocalVm,
+    listing: Lister,
 
     listen: Option<SocketAddr>,
     target: watch::Sender<Target>,
@@ -181,6 +186,7 @@ struct Driver {
     meter: Meter,
     prober: Option<Prober>,
     resolver: Resolver,
+    role_log: RoleLog,
     run_log: RunLog,
 }
 
@@ -232,6 +238,7 @@ impl Driver {
             meter: Meter::default(),
             prober: parts.prober,
             resolver: Resolver::load(&settings.run),
+            role_log: RoleLog::default(),
             run_log,
             operations: Operations::default(),
             known_power: None,
@@ -257,6 +264,7 @@ impl Driver {
             vm,
             reports,
             local: LocalVm::default(),
+            listing: Lister::Idle,
             listen: parts.listen,
             target: endpoints.target,
             newest: endpoints.newest,
@@ -267,11 +275,8 @@ impl Driver {
 
     async fn run(mut self, mut updates: mpsc::Receiver<Update>) {
         self.list_store();
-        let mut ticks =
-            tokio::time::interval(Duration::from_millis((self.cx.timing.heartbeat_ms / 4).max(1)));
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut health = tokio::time::interval(HEALTH_INTERVAL);
-        health.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticks = shared_ticks(Duration::from_millis((self.cx.timing.heartbeat_ms / 4).max(1)));
+        let (mut health, mut listings) = (shared_ticks(HEALTH_INTERVAL), shared_ticks(LISTING_INTERVAL));
         loop {
             tokio::select! {
                 () = self.cx.cancel.cancelled() => break,
@@ -280,6 +285,7 @@ impl Driver {
                     self.conflicts.update(&mut self.cx, &self.machine);
                     self.host.update(&mut self.cx, &self.machine);
                 }
+                _ = listings.tick() => self.list_store(),
                 Some(command) = self.inbox.recv() => self.on_command(command),
                 Some((parts, done)) = updates.recv() => {
                     self.reconfigure(*parts);
@@ -288,7 +294,7 @@ impl Driver {
                 Some(report) = self.reports.recv() => self.on_report(report),
             }
         }
-        self.run_log.save(&self.cx, &self.machine, true);
+        self.run_log.flush(&self.cx, &self.machine);
         self.fetcher.abort_takeover();
         // Closed first, so that the VM thread cannot block on a report while it is being joined.
         self.reports.close();
@@ -302,7 +308,7 @@ impl Driver {
         self.event(Event::Tick);
         self.send_settings();
         self.follow_members();
-        self.channel.tick(&self.cx, &self.vm);
+        self.channel.tick(&self.cx, &self.machine, &self.vm);
         self.lag.tick(&mut self.cx, &self.machine);
         self.follow_power();
         self.advance_operation();

@@ -119,6 +119,7 @@ impl Driver {
     pub(super) fn on_started(&mut self, started: Started) {
         let Started { start, ports, pid, channel, incomplete, hardware, since_seq } = started;
         let (now_ms, is_takeover) = (self.cx.now_ms(), self.primary_term().is_none());
+        let ports = ports.map(|ports| ports.gated(self.vm.signals().clone()));
         self.local.started(now_ms, ports, pid, incomplete);
         (self.local.hardware, self.local.since_seq) = (hardware, since_seq);
         match channel {

@@ -19,7 +19,7 @@ fn is_late(age_ms: u64, interval: Duration) -> bool {
 
 impl Driver {
     pub(super) fn is_snapshot_late(&self) -> bool {
-        let age_ms = self.local.snapshot_age_ms(self.cx.now_ms());
+        let age_ms = self.local.overdue_ms(self.cx.now_ms());
         !self.admission.is_vm_paused() && age_ms.is_some_and(|age_ms| is_late(age_ms, self.cx.interval))
     }
 
@@ -79,6 +79,7 @@ impl Driver {
             next_hardware: self.next_hardware.clone(),
             tolerance: Some(self.cx.tolerance),
             awaits_operator: self.machine.awaits_operator(),
+            pace: self.pace(),
             warnings: outdated.chain(self.local.clock_warning.clone()).collect(),
         }
     }
@@ -140,6 +141,8 @@ impl Driver {
         let leadership = self.machine.state().reign().filter(|_| self.machine.serves());
         let next =
             leadership.and_then(|leadership| Some(Held { term: leadership.term, seq: self.vm.next_seq()? }));
+        // After reading the number, or a snapshot that begins in between would use up the signal.
+        self.vm.signals().note_activity();
         next.ok_or_else(|| "the service does not run here now".to_owned())
     }
 

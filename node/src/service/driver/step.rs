@@ -13,6 +13,7 @@ use crate::logic::branches::{Conditions, Effect, Input};
 use crate::logic::operation::Operation;
 use crate::logic::{Action, Event};
 use crate::service::command::Command;
+use crate::service::jobs::durability::awaited_durable_seq;
 use crate::service::jobs::peers;
 use crate::service::types::{NewestSnapshot, Ports, ProblemKind, Target, Upstream};
 use crate::service::vm::VmCommand;
@@ -84,8 +85,12 @@ impl Driver {
         self.machine.take_effects().into_iter().for_each(|effect| self.effect(effect));
         self.show_election_obstacle();
         let leader = self.machine.live_primary(self.cx.now_ms());
+        if leader.is_some() {
+            self.role_log.reset();
+        }
         self.leader.send_if_modified(|before| std::mem::replace(before, leader) != leader);
         self.measure_step();
+        self.vm.signals().set_durable_seq(awaited_durable_seq(&self.cx, &self.machine));
         let newest =
             self.machine.watermark().map(|mark| NewestSnapshot { term: mark.term, seq: mark.running_seq });
         self.newest.send_if_modified(|before| std::mem::replace(before, newest) != newest);
@@ -127,6 +132,9 @@ impl Driver {
                 self.route_clients(term);
             }
             Action::Changed { from, to, term, why } => {
+                if self.role_log.is_repeated(to, why) {
+                    return;
+                }
                 let service = self.cx.service.clone();
                 self.cx.events.add(Happening::Role { service, from, to, term, why: why.to_owned() });
             }

@@ -1,5 +1,7 @@
 //! Feeds the service's meter, and assembles its vitals and the pulse that the standbys receive.
 
+use std::collections::BTreeMap;
+
 use sustain_proto::Term;
 use sustain_proto::wire::{Heartbeat, PowerState, Pulse, RunRecord};
 
@@ -7,6 +9,8 @@ use super::Driver;
 use crate::clock::{self, millis};
 use crate::limits;
 use crate::logic::Role;
+use crate::logic::pacing::{PaceCause, Stretch};
+use crate::service::status::SnapshotPace;
 use crate::service::types::ProblemKind;
 use crate::service::types::vitals::{Condition, ConditionSet, Fitness, Primary, Replication, Sign, Vitals};
 
@@ -28,7 +32,7 @@ impl Driver {
     /// What this node reports to its peers.
     pub(super) fn pulse(&self) -> Pulse {
         // The status calls a snapshot late sooner, which a loaded host causes now and then.
-        let is_old = self.local.snapshot_age_ms(self.cx.now_ms()) > Some(millis(limits::DURABLE_LATE_MIN));
+        let is_old = self.local.overdue_ms(self.cx.now_ms()) > Some(millis(limits::DURABLE_LATE_MIN));
         let states = [
             (self.machine.role() == Role::Server, Condition::Established),
             (self.handover.is_some() || self.machine.is_switching(), Condition::HandingOver),
@@ -37,11 +41,37 @@ impl Driver {
             (self.local.incomplete.is_some(), Condition::Loading),
         ];
         let problems = PROBLEMS.map(|(kind, condition)| (self.cx.problems.has(kind), condition));
-        let all = states.into_iter().chain(problems);
+        // A VM thread that is stuck or failing does not notice that the service is no longer idle.
+        let is_current = !self.is_snapshot_late() && !self.cx.problems.has(ProblemKind::Snapshot);
+        let stretch = self.local.paced.0.filter(|stretch| is_current || stretch.cause != PaceCause::Idle);
+        let all =
+            states.into_iter().chain(problems).chain(stretch.map(|stretch| (true, stretch.cause.into())));
         let ConditionSet(conditions) =
             all.filter_map(|(is_so, condition)| is_so.then_some(condition)).collect();
         let last = self.meter.last_snapshot;
-        Pulse { conditions, pause_us: last.map(|last| last.0), snapshot_ms: last.map_or(0, |last| last.1) }
+        Pulse {
+            conditions,
+            pause_us: last.map(|last| last.0),
+            snapshot_ms: last.map_or(0, |last| last.1),
+            interval_ms: stretch.map_or(0, |stretch| stretch.interval_ms.try_into().unwrap_or(u32::MAX)),
+        }
+    }
+
+    /// How the live primary's pace differs from the configured one.
+    fn stretch(&self) -> Option<Stretch> {
+        let pulse = self.current_pulse(self.machine.live_primary(self.cx.now_ms())?);
+        let is_cause = |cause: &PaceCause| ConditionSet(pulse.conditions).has((*cause).into());
+        let cause = PaceCause::ALL.into_iter().find(is_cause)?;
+        Some(Stretch { cause, interval_ms: pulse.interval_ms.into() })
+    }
+
+    pub(super) fn pace(&self) -> Option<SnapshotPace> {
+        let stretch = self.stretch();
+        self.has_primary().then(|| SnapshotPace {
+            interval_ms: stretch.map_or(millis(self.cx.interval), |stretch| stretch.interval_ms),
+            cause: stretch.map(|stretch| stretch.cause),
+            lag_ms: self.replication(self.cx.now_ms()).lag_ms,
+        })
     }
 
     /// The pulse of the primary of `term`, and whether that node still claimed to lead in it.
@@ -106,12 +136,22 @@ impl Driver {
         replication
     }
 
-    /// The number of the last snapshot of a run that this node knows of.
-    fn last_seq(&self, record: &RunRecord) -> u64 {
+    /// The known runs, each with the name of its node and the number of its last snapshot that this node knows of.
+    fn runs(&self) -> Vec<(RunRecord, String, u64)> {
         let stored = self.cx.held.iter().map(|one| (one.term, one.seq));
-        let all = stored.chain(self.meter.tip().map(|tip| (tip.term, tip.seq)));
-        let of_run = all.filter(|(term, _)| term.run() == record.term.run()).map(|(_, seq)| seq);
-        of_run.fold(record.durable_seq.max(record.retained_seq), u64::max)
+        let mut last = BTreeMap::new();
+        for (term, seq) in stored.chain(self.meter.tip().map(|tip| (tip.term, tip.seq))) {
+            last.entry(term.run()).and_modify(|last| *last = seq.max(*last)).or_insert(seq);
+        }
+        let describe = |record: RunRecord| {
+            let seq = last.get(&record.term.run()).copied().unwrap_or(0);
+            (
+                record,
+                self.cx.names.of(&record.term.node),
+                seq.max(record.durable_seq).max(record.retained_seq),
+            )
+        };
+        self.machine.runs().into_iter().map(describe).collect()
     }
 
     pub(super) fn vitals(&self) -> Vitals {
@@ -133,11 +173,11 @@ impl Driver {
             (standby.id, standby.node, fitness)
         });
         let is_served = primary.as_ref().is_some_and(|primary| primary.is_established);
-        let run = |record: RunRecord| (record, names.of(&record.term.node), self.last_seq(&record));
         Vitals {
             service: self.cx.service.clone(),
             tolerance: self.cx.tolerance,
             interval_ms: millis(self.cx.interval),
+            stretch: self.stretch(),
             needs_majority: self.admission.needs_majority(),
             minority_needs_operator: self.policy.minority_needs_operator,
             members: self.cx.peers.len() + 1,
@@ -154,7 +194,7 @@ impl Driver {
             standbys: standbys.collect(),
             conflicts: self.conflicts.list().to_vec(),
             takeover: self.meter.takeover,
-            runs: self.machine.runs().into_iter().map(run).collect(),
+            runs: self.runs(),
             latencies: self.meter.latencies.clone(),
         }
     }

@@ -52,6 +52,16 @@ fn may_report(cx: &Context, machine: &Machine) -> bool {
     machine.may_report_durable(cx.now_ms(), cx.tolerance as usize + 1)
 }
 
+/// The number of the primary's newest durable snapshot, or 0, if newer ones can follow it now. Otherwise snapshots must
+/// not wait for replication.
+pub(crate) fn awaited_durable_seq(cx: &Context, machine: &Machine) -> Option<u64> {
+    machine.state().reign()?;
+    let full = machine.views(cx.now_ms()).filter(|(_, view)| view.readiness.is_full).count();
+    let has_peers = machine.reachable().saturating_sub(full) > cx.tolerance as usize;
+    let durable = machine.watermark().filter(|_| has_peers && may_report(cx, machine))?.durable;
+    Some(durable.map_or(0, |(_, seq)| seq))
+}
+
 impl Durability {
     pub(crate) fn new(configured: Vec<NodeId>, tolerance: u32) -> Self {
         Self {

@@ -105,8 +105,8 @@ impl GuestChannel {
         session.deliver(cx, vm, outputs);
     }
 
-    pub(crate) fn tick(&mut self, cx: &Context, vm: &VmThread) {
-        if cx.cluster.peers().iter().all(|peer| peer.reachable) {
+    pub(crate) fn tick(&mut self, cx: &Context, machine: &Machine, vm: &VmThread) {
+        if cx.peers.iter().all(|peer| machine.reaches(peer)) {
             self.all_online_unix_ms = Some(clock::wall_ms());
         }
         let Some(session) = &mut self.session else { return };

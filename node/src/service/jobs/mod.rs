@@ -18,6 +18,7 @@ pub(super) mod lag;
 pub(super) mod merge;
 pub(super) mod peers;
 pub(super) mod probe;
+pub(super) mod role_log;
 pub(super) mod run_log;
 pub(super) mod shared_pins;
 mod state_file;

@@ -14,15 +14,28 @@ use tokio_util::task::TaskTracker;
 #[derive(Debug)]
 pub(super) struct StateFile {
     path: PathBuf,
-    /// The number of the last requested write.
-    requested: u64,
-    /// The number of the last completed write.
-    completed: Arc<Mutex<u64>>,
+    queue: Arc<Mutex<Queue>>,
+}
+
+#[derive(Debug, Default)]
+struct Queue {
+    /// The newest contents, unless their write has begun.
+    next: Option<io::Result<Vec<u8>>>,
+    has_writer: bool,
+}
+
+impl Queue {
+    /// The writer's next contents. Without any, it must end.
+    fn take(queue: &Mutex<Self>) -> Option<io::Result<Vec<u8>>> {
+        let mut queue = queue.lock();
+        queue.has_writer = queue.next.is_some();
+        queue.next.take()
+    }
 }
 
 impl StateFile {
     pub(super) fn new(directory: &Path, name: &str) -> Self {
-        Self { path: directory.join(name), requested: 0, completed: Arc::default() }
+        Self { path: directory.join(name), queue: Arc::default() }
     }
 
     /// Returns the default value if the file is missing or unreadable.
@@ -39,24 +52,24 @@ impl StateFile {
         T::default()
     }
 
-    /// Writes in the background, because a sync may take longer than the heartbeat timeout. Of concurrent writes, the
-    /// last one requested wins.
+    /// Writes in the background, because a sync may take longer than the heartbeat timeout. Of the contents that arrive
+    /// meanwhile, only the last are written.
     pub(super) fn write(&mut self, tasks: &TaskTracker, value: &impl Serialize) {
-        self.requested += 1;
-        let (requested, path, completed) = (self.requested, self.path.clone(), self.completed.clone());
-        let bytes = serde_json::to_vec(value).map_err(io::Error::from);
+        let mut queue = self.queue.lock();
+        queue.next = Some(serde_json::to_vec(value).map_err(io::Error::from));
+        if std::mem::replace(&mut queue.has_writer, true) {
+            return;
+        }
+        let (path, queue) = (self.path.clone(), self.queue.clone());
         tasks.spawn_blocking(move || {
-            let mut completed = completed.lock();
-            if *completed > requested {
-                return;
-            }
-            let written = bytes.and_then(|bytes| {
-                path.parent().map_or(Ok(()), fs::create_dir_all)?;
-                replace_file(&path, &bytes)
-            });
-            match written {
-                Ok(()) => *completed = requested,
-                Err(error) => tracing::warn!(file = %path.display(), %error, "cannot write the state file"),
+            while let Some(bytes) = Queue::take(&queue) {
+                let written = bytes.and_then(|bytes| {
+                    path.parent().map_or(Ok(()), fs::create_dir_all)?;
+                    replace_file(&path, &bytes)
+                });
+                if let Err(error) = written {
+                    tracing::warn!(file = %path.display(), %error, "cannot write the state file");
+                }
             }
         });
     }

@@ -5,6 +5,7 @@ mod output_gate;
 mod problems;
 pub(crate) mod requests;
 mod settings;
+mod signals;
 mod target;
 pub(crate) mod vitals;
 
@@ -13,4 +14,5 @@ pub(super) use hardware::{current_hardware, with_hardware};
 pub(super) use problems::{ProblemKind, Problems};
 pub(crate) use settings::VmSettings;
 pub(super) use settings::{COPY_DIRECTORY, DRILL_DIRECTORY, MERGE_DIRECTORY};
+pub(super) use signals::Signals;
 pub(super) use target::{NewestSnapshot, Ports, Target, Upstream};

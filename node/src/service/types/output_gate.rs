@@ -1,4 +1,4 @@
-//! Observes and holds the output of a VM on its way to clients.
+//! Observes a VM's traffic with its clients, and holds its output.
 
 use std::future::Future;
 use std::io;
@@ -11,12 +11,15 @@ use std::time::Instant;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
 
+use super::signals::Signals;
+
 /// The gate of one VM, initially closed. It opens for a limited time, so a process that wakes from a freeze finds it
 /// closed.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 pub(crate) struct OutputGate {
     open_until: watch::Sender<Option<Instant>>,
     has_passed: Arc<AtomicBool>,
+    signals: Arc<Signals>,
 }
 
 impl PartialEq for OutputGate {
@@ -32,6 +35,10 @@ fn is_open(until: &Option<Instant>) -> bool {
 }
 
 impl OutputGate {
+    pub(crate) fn new(signals: Arc<Signals>) -> Self {
+        Self { open_until: watch::Sender::default(), has_passed: Arc::default(), signals }
+    }
+
     /// Closes the gate, and returns whether any byte has passed since the last call.
     pub(crate) fn close(&self) -> bool {
         // Takes the write lock, and so waits for reads in progress. Nothing needs waking.
@@ -48,7 +55,7 @@ impl OutputGate {
 
     /// Puts a connection to the guest behind the gate.
     pub(crate) fn wrap<S>(&self, guest: S) -> Gated<S> {
-        Gated { guest, gate: self.clone(), opening: None }
+        Gated { guest, gate: self.clone(), opening: None, is_unanswered: false }
     }
 }
 
@@ -57,6 +64,16 @@ pub(crate) struct Gated<S> {
     guest: S,
     gate: OutputGate,
     opening: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
+    /// The last bytes went to the guest.
+    is_unanswered: bool,
+}
+
+impl<S> Drop for Gated<S> {
+    fn drop(&mut self) {
+        if self.is_unanswered {
+            self.gate.signals.note_traffic(&mut self.is_unanswered, false);
+        }
+    }
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for Gated<S> {
@@ -76,6 +93,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for Gated<S> {
                 let before = buffer.filled().len();
                 let read = Pin::new(&mut this.guest).poll_read(context, buffer);
                 this.gate.has_passed.fetch_or(buffer.filled().len() > before, Ordering::AcqRel);
+                if read.is_ready() {
+                    this.gate.signals.note_traffic(&mut this.is_unanswered, false);
+                }
                 return read;
             }
             let mut changes = this.gate.open_until.subscribe();
@@ -86,7 +106,10 @@ impl<S: AsyncRead + Unpin> AsyncRead for Gated<S> {
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for Gated<S> {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.get_mut().guest).poll_write(context, buffer)
+        let this = self.get_mut();
+        let written = ready!(Pin::new(&mut this.guest).poll_write(context, buffer));
+        this.gate.signals.note_traffic(&mut this.is_unanswered, true);
+        Poll::Ready(written)
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -109,7 +132,7 @@ mod tests {
 
     #[tokio::test]
     async fn output_passes_and_counts_only_while_the_gate_is_open() {
-        let (gate, (ours, mut guest)) = (OutputGate::default(), tokio::io::duplex(64));
+        let (gate, (ours, mut guest)) = (OutputGate::new(Arc::default()), tokio::io::duplex(64));
         let (mut gated, moment) = (gate.wrap(ours), Duration::from_millis(20));
         gated.write_u8(1).await.unwrap();
         assert_eq!(guest.read_u8().await.unwrap(), 1, "input is not held");
@@ -122,5 +145,25 @@ mod tests {
         assert_eq!(tokio::join!(gated.read_u8(), open).0.unwrap(), 2);
         assert!(gate.close());
         assert!(!gate.close());
+    }
+
+    #[tokio::test]
+    async fn bytes_in_either_direction_are_activity_and_an_open_connection_is_not() {
+        let (signals, (ours, mut guest)) = (Arc::<Signals>::default(), tokio::io::duplex(64));
+        let gate = OutputGate::new(signals.clone());
+        gate.open(Instant::now() + Duration::from_secs(600));
+        let observe = || Some(signals.take(None)).map(|seen| (seen.is_active, seen.has_unanswered)).unwrap();
+        let mut gated = gate.wrap(ours);
+        assert!(timeout(Duration::ZERO, gated.read_u8()).await.is_err());
+        assert_eq!(observe(), (false, false));
+        gated.write_u8(1).await.unwrap();
+        gated.write_u8(2).await.unwrap();
+        assert_eq!([observe(), observe()], [(true, true), (false, true)]);
+        guest.write_u8(3).await.unwrap();
+        gated.read_u8().await.unwrap();
+        assert_eq!([observe(), observe()], [(true, false), (false, false)]);
+        gated.write_u8(4).await.unwrap();
+        drop(gated);
+        assert_eq!(observe(), (true, false));
     }
 }

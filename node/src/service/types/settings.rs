@@ -10,6 +10,9 @@ use sustain_store::{RebasePolicy, Retention, Store};
 use sustain_vmdriver::{MachineSpec, VmDriver};
 use tokio::runtime::Handle;
 
+use crate::clock::millis;
+use crate::logic::pacing::PaceSettings;
+
 /// The subdirectory of a service's run directory in which a branch is restored for a merge.
 pub(crate) const MERGE_DIRECTORY: &str = "merge";
 
@@ -25,6 +28,8 @@ pub(crate) struct VmSettings {
     pub(crate) spec: MachineSpec,
     /// The time between snapshots.
     pub(crate) interval: Duration,
+    /// The same while the service is idle.
+    pub(crate) idle_interval: Duration,
     /// Whether the first snapshot waits for the first successful probe.
     pub(crate) is_probed: bool,
     pub(crate) policy: RebasePolicy,
@@ -38,6 +43,14 @@ pub(crate) struct VmSettings {
 }
 
 impl VmSettings {
+    pub(crate) fn pace(&self) -> PaceSettings {
+        PaceSettings {
+            interval_ms: millis(self.interval),
+            idle_interval_ms: millis(self.idle_interval),
+            sees_all_traffic: !self.spec.vm.outbound,
+        }
+    }
+
     /// The regions that may be fetched after the VM has resumed.
     pub(crate) fn lazy_regions(&self) -> Vec<RegionName> {
         self.driver.lazy_regions(&self.spec.vm)

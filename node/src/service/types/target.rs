@@ -9,6 +9,7 @@ use sustain_proto::{NodeId, Term, TermOrigin};
 use sustain_vmdriver::PortForward;
 
 use super::output_gate::OutputGate;
+use super::signals::Signals;
 
 /// Where clients are sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -86,8 +87,8 @@ impl Ports {
     }
 
     /// The same ports behind a new output gate, for the primary's VM.
-    pub(crate) fn gated(self) -> Self {
-        Self(self.0, Some(OutputGate::default()))
+    pub(crate) fn gated(self, signals: Arc<Signals>) -> Self {
+        Self(self.0, Some(OutputGate::new(signals)))
     }
 
     /// The same ports for a probe, whose answers are not client traffic.

@@ -9,6 +9,7 @@ use sustain_proto::wire::{PowerState, RunRecord};
 use sustain_proto::{Held, NodeId, ServiceName, Term, TermOrigin};
 
 use crate::logic::Obstacle;
+use crate::logic::pacing::{PaceCause, Stretch};
 use crate::service::status::Conflict;
 
 /// Snapshots whose times are kept until they are durable. Later ones count as old as the last of these.
@@ -55,6 +56,22 @@ pub(crate) enum Condition {
     Duplicate = 12,
     DrillFailed = 13,
     CopyFailed = 14,
+    /// Snapshots are further apart than the interval, for one of the reasons of [`PaceCause`].
+    Idle = 15,
+    SlowCpu = 16,
+    SlowDisk = 17,
+    SlowReplication = 18,
+}
+
+impl From<PaceCause> for Condition {
+    fn from(cause: PaceCause) -> Self {
+        match cause {
+            PaceCause::Idle => Self::Idle,
+            PaceCause::Cpu => Self::SlowCpu,
+            PaceCause::Disk => Self::SlowDisk,
+            PaceCause::Replication => Self::SlowReplication,
+        }
+    }
 }
 
 /// A set of conditions.
@@ -114,7 +131,8 @@ pub(crate) struct Replication {
     pub(crate) running_seq: u64,
     /// The number of the newest durable snapshot, and the losses besides the primary that recent ones survive.
     pub(crate) durable: Option<(u64, u32)>,
-    /// The age of that snapshot: the work that a failover would lose now.
+    /// The age of that snapshot, not counting time in which the service was idle or off since: the work that a
+    /// failover would lose now.
     pub(crate) lag_ms: Option<u64>,
     /// The lag just before that snapshot became durable.
     pub(crate) peak_lag_ms: Option<u64>,
@@ -128,6 +146,7 @@ pub(crate) struct Vitals {
     pub(crate) service: ServiceName,
     pub(crate) tolerance: u32,
     pub(crate) interval_ms: u64,
+    pub(crate) stretch: Option<Stretch>,
     /// Whether the service's type serves only with a majority.
     pub(crate) needs_majority: bool,
     /// Whether fewer than half of the members take over only on an operator's command.
@@ -218,7 +237,7 @@ struct Run {
     /// The age of the newest durable snapshot at some time, and that time.
     lag: Option<(u64, u64)>,
     peak_lag_ms: Option<u64>,
-    /// The VM is off and its last snapshot is durable, so there is no work that could be lost.
+    /// The VM is off or idle and its last snapshot is durable, so there is no work that could be lost.
     is_idle: bool,
 }
 
@@ -287,7 +306,8 @@ impl Meter {
                 self.latencies.durability.observe(lag_ms as f64 / 1e3);
             }
         }
-        run.is_idle = sign.is_off && run.durable_seq >= Some(run.running_seq);
+        let is_at_rest = sign.is_off || sign.conditions.has(Condition::Idle);
+        run.is_idle = is_at_rest && run.durable_seq >= Some(run.running_seq);
         if run.is_idle {
             (run.lag, run.peak_lag_ms) = (Some((0, now_ms)), None);
         }
@@ -397,6 +417,17 @@ mod tests {
         assert_eq!(meter.replication(90_150).lag_ms, Some(0));
         meter.observe(90_200, sign(1, 5, Some(5)));
         assert_eq!(meter.replication(90_500).lag_ms, Some(500), "it runs again");
+    }
+
+    #[test]
+    fn idle_time_is_lag_only_while_a_snapshot_is_not_durable() {
+        let (mut meter, conditions) = (Meter::default(), ConditionSet::default().with(Condition::Idle));
+        meter.observe(50_000, Sign { conditions, ..sign(1, 5, Some(5)) });
+        assert_eq!(meter.replication(50_100).lag_ms, Some(0));
+        meter.observe(50_200, Sign { conditions, ..sign(1, 6, Some(5)) });
+        meter.observe(70_000, Sign { conditions, ..sign(1, 6, Some(5)) });
+        let stuck = meter.replication(70_000);
+        assert_eq!((stuck.lag_ms, stuck.waiting_ms), (Some(20_000), 19_800));
     }
 
     #[test]

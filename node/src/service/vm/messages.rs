@@ -10,6 +10,7 @@ use sustain_vmdriver::{ChannelInput, ChannelLink, GuestAgent, GuestError, Vm, Wa
 use tokio::sync::oneshot;
 
 use crate::logic::operation::Step;
+use crate::logic::pacing::Stretch;
 use crate::logic::{Event, SnapshotToken};
 use crate::service::types::{Ports, ProblemKind, VmSettings};
 
@@ -63,7 +64,7 @@ pub(crate) enum VmCommand {
     With(VmWork),
     /// Use these settings from now on.
     Reconfigure(Box<VmSettings>),
-    /// Take another snapshot even if the VM is powered off, so that its durability is assessed again.
+    /// Take another snapshot even if the VM is idle or powered off, so that its durability is assessed again.
     Refresh,
     Stop,
 }
@@ -129,6 +130,8 @@ pub(crate) enum VmReport {
     /// The number of the snapshot taken for [`VmCommand::Save`]; none if it failed.
     Saved(Option<u64>),
     Snapshot(Box<SnapshotReport>),
+    /// The pace of snapshots. Sent when it changes, and repeated at the pacer's ticks while no snapshot fails.
+    Paced(Option<Stretch>),
     Rebased {
         base: SnapshotId,
         newest: SnapshotId,

@@ -70,6 +70,7 @@ impl Worker {
             let _ = self.take_snapshot();
         }
         let (spec, awaits_probe) = (self.settings.spec.clone(), self.settings.is_probed);
+        let pace = self.settings.pace();
         let running = self.running()?;
         let previous = current_hardware(running.vm()).map(|hardware| with_hardware(&spec, hardware));
         let outcome = running.vm().power_on(&spec).map_err(text);
@@ -82,7 +83,7 @@ impl Worker {
             }
         });
         if running.vm().power() == Power::On {
-            running.powered_on(awaits_probe);
+            running.powered_on(awaits_probe, pace);
             self.announce(Start::Booted, None);
         }
         outcome

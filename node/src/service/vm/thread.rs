@@ -22,7 +22,8 @@ use super::running::{NextSeq, Position, Running, SnapshotSettings};
 use crate::limits;
 use crate::logic::Event;
 use crate::service::types::{
-    COPY_DIRECTORY, DRILL_DIRECTORY, MERGE_DIRECTORY, Ports, ProblemKind, VmSettings, current_hardware,
+    COPY_DIRECTORY, DRILL_DIRECTORY, MERGE_DIRECTORY, Ports, ProblemKind, Signals, VmSettings,
+    current_hardware,
 };
 
 /// A handle on the thread.
@@ -31,6 +32,7 @@ pub(crate) struct VmThread {
     cancelled: Arc<AtomicBool>,
     interrupted: Arc<AtomicBool>,
     next: Arc<AtomicU64>,
+    signals: Arc<Signals>,
     thread: JoinHandle<()>,
 }
 
@@ -42,6 +44,7 @@ impl VmThread {
         let cancelled = Arc::new(AtomicBool::new(false));
         let interrupted = Arc::new(AtomicBool::new(false));
         let next = Arc::<AtomicU64>::default();
+        let signals = Arc::<Signals>::default();
         let worker = Worker {
             settings,
             inbox,
@@ -49,17 +52,22 @@ impl VmThread {
             cancelled: cancelled.clone(),
             interrupted: interrupted.clone(),
             next: next.clone(),
+            signals: signals.clone(),
             vm: Slot::Nothing,
             ports: None,
         };
         let thread = thread::Builder::new().name("vm".to_owned()).spawn(move || worker.run())?;
-        Ok((Self { commands, cancelled, interrupted, next, thread }, outbox))
+        Ok((Self { commands, cancelled, interrupted, next, signals, thread }, outbox))
     }
 
     /// The number of the first snapshot that includes all that the service has done so far; none if no snapshot will
     /// follow. Does not wait for the thread, which may be taking one.
     pub(crate) fn next_seq(&self) -> Option<u64> {
         Some(self.next.load(Ordering::SeqCst)).filter(|seq| *seq > 0)
+    }
+
+    pub(crate) const fn signals(&self) -> &Arc<Signals> {
+        &self.signals
     }
 
     /// Queues a command, and returns false if the queue is full. That would be a bug in the state machine, which runs
@@ -103,6 +111,7 @@ pub(super) struct Worker {
     pub(super) cancelled: Arc<AtomicBool>,
     interrupted: Arc<AtomicBool>,
     next: Arc<AtomicU64>,
+    signals: Arc<Signals>,
     pub(super) vm: Slot,
     /// The ports of the running VM, as the proxy has them.
     pub(super) ports: Option<Ports>,
@@ -367,15 +376,16 @@ impl Worker {
 
     /// Makes `vm` the one whose snapshots follow `position`.
     pub(super) fn install(&mut self, vm: Box<dyn Vm>, position: Position, backfill: Option<Backfill>) {
-        let VmSettings { service, store, interval, policy, retention, is_probed, .. } = &self.settings;
+        let VmSettings { service, store, policy, retention, is_probed, .. } = &self.settings;
         let (service, store, awaits_probe) = (service.clone(), store.clone(), *is_probed);
-        let (interval, policy, retention) = (*interval, *policy, *retention);
+        let (pace, policy, retention) = (self.settings.pace(), *policy, *retention);
         let (cancelled, interrupted) = (self.cancelled.clone(), self.interrupted.clone());
         let next = NextSeq(self.next.clone());
         let settings = SnapshotSettings {
             service,
             store,
-            interval,
+            pace,
+            signals: self.signals.clone(),
             awaits_probe,
             policy,
             retention,
@@ -428,10 +438,11 @@ impl Worker {
         }
         self.notice_power_off();
         let Slot::Running(running) = &mut self.vm else { return };
-        let (due, woken) = (running.due_in().is_zero(), running.wake_report());
+        let woken = running.wake_report();
         let mut reports: Vec<_> = running.stall_change().map(VmReport::Stalled).into_iter().collect();
         reports.extend(running.clock_change());
         running.finish_rebase(&mut reports);
+        let due = running.is_snapshot_due(&mut reports);
         reports.into_iter().for_each(|report| self.report(report));
         if let Some(report) = woken {
             self.report(VmReport::Woken(report));

@@ -23,8 +23,8 @@ const DISK_INTERVAL: Duration = Duration::from_millis(500);
 /// Between two checks for replication that fails to write.
 const REPLICA_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Between two checks by the VM driver, each of which starts a process.
-const DRIVER_INTERVAL: Duration = Duration::from_secs(30);
+/// Between two checks by the VM driver, each of which starts a process: after one that failed, and one that passed.
+const DRIVER_INTERVALS: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(300));
 
 /// The driver's instructions to the monitor.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -113,16 +113,18 @@ pub(super) async fn monitor_host(
         }
         if current.has_vm {
             findings.send_modify(|found| found.driver_error = None);
+            driver_due = driver_due.min(Instant::now() + DRIVER_INTERVALS.0);
         } else if is_vm && Instant::now() >= driver_due {
             let (driver, spec) = (settings.driver.clone(), settings.spec.clone());
             let Ok(checked) = tokio::task::spawn_blocking(move || driver.check_machine(&spec)).await else {
                 return;
             };
+            let interval = if checked.is_err() { DRIVER_INTERVALS.0 } else { DRIVER_INTERVALS.1 };
             findings.send_modify(|found| match checked {
                 Ok(report) => (found.driver_error, found.accel) = (None, Some(report.accel)),
                 Err(error) => found.driver_error = Some(error_chain(&error)),
             });
-            driver_due = Instant::now() + DRIVER_INTERVAL;
+            driver_due = Instant::now() + interval;
         }
         if let Ok(Err(_)) = tokio::time::timeout(DISK_INTERVAL, orders.changed()).await {
             return;

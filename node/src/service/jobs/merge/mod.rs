@@ -180,6 +180,12 @@ impl Merger {
             }
             return;
         };
+        // The usual case needs no lineage, which grows with the service's age.
+        if self.heads.iter().all(|head| head.held.term == term) {
+            self.enter(term);
+            self.has_unmerged = false;
+            return;
+        }
         let (lineage, own) = (self.lineage(machine), Held { term, seq: u64::MAX });
         let is_unsure = self.forks.is_unsure(&lineage, own);
         self.enter(term).note_unsure(is_unsure);

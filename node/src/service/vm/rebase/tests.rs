@@ -13,6 +13,7 @@ use sustain_vmdriver::{
     StopError, Vm, VmState,
 };
 
+use crate::logic::pacing::PaceSettings;
 use crate::service::vm::messages::VmReport;
 use crate::service::vm::running::{NextSeq, Position, Running, SnapshotSettings};
 
@@ -125,7 +126,8 @@ impl Fixture {
             awaits_probe: false,
             service,
             store: self.store.clone(),
-            interval: Duration::from_millis(1),
+            pace: PaceSettings { interval_ms: 1, idle_interval_ms: 1, sees_all_traffic: true },
+            signals: Arc::default(),
             policy: RebasePolicy { deltas: rebase_after, ..RebasePolicy::default() },
             retention: Retention::NOTHING,
             cancelled: std::sync::Arc::default(),

@@ -23,16 +23,22 @@ use super::lazy::Backfill;
 use super::messages::{SnapshotReport, VmReport};
 use super::rebase::BackgroundRebase;
 use super::revert::Revert;
-use crate::clock;
+use crate::clock::{self, Monotonic, millis};
 use crate::limits;
 use crate::logic::Event;
-use crate::service::types::{ProblemKind, VmSettings};
+use crate::logic::pacing::{PaceCause, PaceSettings, Pacer, Taken};
+use crate::service::types::{ProblemKind, Signals, VmSettings};
+
+/// The least time between two reports of an unchanged pace.
+const PACE_REPORT_MS: u64 = 250;
 
 /// Where a VM's snapshots go, and how often.
 pub(super) struct SnapshotSettings {
     pub(super) service: ServiceName,
     pub(super) store: Store,
-    pub(super) interval: Duration,
+    /// The pace when the VM starts.
+    pub(super) pace: PaceSettings,
+    pub(super) signals: Arc<Signals>,
     /// The service has not passed a probe yet. A state that may not work gets no periodic snapshots.
     pub(super) awaits_probe: bool,
     pub(super) policy: RebasePolicy,
@@ -91,7 +97,12 @@ pub(super) struct Running {
     /// The head that was merged since the last snapshot.
     merged: Option<SnapshotId>,
     seq: u64,
-    due: Instant,
+    clock: Monotonic,
+    pacer: Pacer,
+    /// The cause in the last report of the pace, and its time.
+    paced: (Option<PaceCause>, u64),
+    /// The last snapshot failed.
+    is_failing: bool,
     /// The guest is paused, or will stay paused after its next snapshot, so no periodic one is due.
     stays_paused: bool,
     activity: Activity,
@@ -133,6 +144,10 @@ impl Running {
             Vec::new()
         });
         let generation = Generation::of(parent, &list, settings.policy);
+        let mut pacer = Pacer::new(0, settings.pace);
+        if is_off {
+            pacer.force(0);
+        }
         let running = Self {
             vm,
             term,
@@ -141,7 +156,10 @@ impl Running {
             merged: None,
             seq,
             stall: Stall::default(),
-            due: Instant::now() + if is_off { Duration::ZERO } else { settings.interval },
+            clock: Monotonic::start(),
+            pacer,
+            paced: (None, 0),
+            is_failing: false,
             activity: if is_off { Activity::OffUnsaved } else { Activity::On },
             revert: None,
             clock_warning: None,
@@ -190,9 +208,14 @@ impl Running {
     }
 
     pub(super) fn reconfigure(&mut self, settings: &VmSettings) {
-        self.hasten(settings.interval);
+        let (old, mut pace) = (self.pacer.settings(), settings.pace());
+        // A running VM keeps its outbound access.
+        if pace.sees_all_traffic && !old.sees_all_traffic {
+            pace = PaceSettings { interval_ms: pace.interval_ms, ..old };
+        }
+        self.pacer.reconfigure(self.clock.now_ms(), pace);
         let own = &mut self.settings;
-        (own.interval, own.policy, own.retention) = (settings.interval, settings.policy, settings.retention);
+        (own.policy, own.retention) = (settings.policy, settings.retention);
         own.awaits_probe &= settings.is_probed;
         self.generation.set_policy(settings.policy);
         self.publish_next(self.next_seq());
@@ -200,7 +223,7 @@ impl Running {
 
     /// Makes the next snapshot due within `wait`, however long the interval.
     pub(super) fn hasten(&mut self, wait: Duration) {
-        self.due = self.due.min(Instant::now() + wait);
+        self.pacer.hasten(self.clock.now_ms(), millis(wait));
     }
 
     /// Whether the VM has powered off since the last call. One more snapshot is then due.
@@ -214,15 +237,18 @@ impl Running {
     }
 
     /// The VM has booted. Its first snapshot is due at once, or after its first successful probe.
-    pub(super) fn powered_on(&mut self, awaits_probe: bool) {
-        (self.activity, self.due, self.settings.awaits_probe) = (Activity::On, Instant::now(), awaits_probe);
+    pub(super) fn powered_on(&mut self, awaits_probe: bool, pace: PaceSettings) {
+        (self.activity, self.settings.awaits_probe) = (Activity::On, awaits_probe);
+        self.pacer.restart(self.clock.now_ms(), pace);
         self.publish_next(self.next_seq());
     }
 
-    /// Makes a snapshot due at once if the VM is off. A running one gets the next anyway.
+    /// Makes a snapshot due at once if the VM is off. A running one takes it at the next tick.
     pub(super) fn refresh(&mut self) {
+        self.settings.signals.note_activity();
         if self.activity == Activity::Off {
-            (self.activity, self.due) = (Activity::OffUnsaved, Instant::now());
+            self.activity = Activity::OffUnsaved;
+            self.pacer.force(self.clock.now_ms());
             self.publish_next(self.next_seq());
         }
     }
@@ -236,12 +262,13 @@ impl Running {
         if self.seq > self.origin.map_or(0, |origin| origin.seq) {
             self.origin = Some(TermOrigin { parent: self.term, seq: self.seq });
         }
-        (self.term, self.due) = (term, Instant::now());
+        self.term = term;
+        self.pacer.force(self.clock.now_ms());
         self.refresh();
         Some(VmReport::Renewed { term, origin: self.origin })
     }
 
-    /// Time left until the next snapshot; zero when it is due.
+    /// Time left until the pacer's next decision; zero when it is due.
     pub(super) fn due_in(&self) -> Duration {
         let is_idle = match self.activity {
             Activity::On => self.settings.awaits_probe,
@@ -251,8 +278,33 @@ impl Running {
         if self.stays_paused || is_idle {
             Duration::MAX
         } else {
-            self.due.saturating_duration_since(Instant::now())
+            Duration::from_millis(self.pacer.due_ms().saturating_sub(self.clock.now_ms()))
         }
+    }
+
+    /// Whether to take a periodic snapshot now.
+    pub(super) fn is_snapshot_due(&mut self, reports: &mut Vec<VmReport>) -> bool {
+        if !self.due_in().is_zero() {
+            return false;
+        }
+        let now_ms = self.observe();
+        let is_due = self.pacer.decide(now_ms);
+        let stretch = self.pacer.stretch(now_ms);
+        let (cause, (reported, reported_ms)) = (stretch.map(|stretch| stretch.cause), self.paced);
+        if !self.is_failing && (cause != reported || now_ms >= reported_ms + PACE_REPORT_MS) {
+            self.paced = (cause, now_ms);
+            reports.push(VmReport::Paced(stretch));
+        }
+        is_due
+    }
+
+    /// Tells the pacer what has happened, and returns the time.
+    fn observe(&mut self) -> u64 {
+        let may_idle = self.pacer.settings().may_idle();
+        let disk_written_bytes = may_idle.then(|| self.vm.disk_written_bytes()).flatten();
+        let now_ms = self.clock.now_ms();
+        self.pacer.observe(now_ms, self.settings.signals.take(disk_written_bytes));
+        now_ms
     }
 
     /// Sets whether the next snapshot is the final one, after which the guest stays paused.
@@ -327,18 +379,20 @@ impl Running {
     /// Takes one snapshot and returns its number. After a failure, which is reported, the guest keeps running and the
     /// next snapshot is tried on schedule.
     pub(super) fn take_snapshot(&mut self, reports: &mut Vec<VmReport>) -> Result<u64, String> {
-        let started = Instant::now();
-        let outcome = self.try_snapshot();
+        let (started, begun_ms) = (Instant::now(), self.observe());
+        let outcome = self.try_snapshot(begun_ms);
         if outcome.is_ok() && self.activity == Activity::OffUnsaved {
             self.activity = Activity::Off;
         }
         self.publish_next(self.next_seq());
-        // A snapshot that fails before one is due was requested, and must not postpone the periodic one.
-        if outcome.is_ok() || started >= self.due {
-            self.due = next_due(self.due, started, Instant::now(), self.settings.interval);
-        }
-        if outcome.is_err() && self.activity == Activity::OffUnsaved {
-            self.due = Instant::now() + self.settings.interval.min(limits::OFF_SNAPSHOT_RETRY);
+        self.is_failing = outcome.is_err();
+        if self.is_failing {
+            let now_ms = self.clock.now_ms();
+            self.pacer.failed(begun_ms, now_ms);
+            if self.activity == Activity::OffUnsaved {
+                let wait_ms = self.pacer.settings().interval_ms.min(millis(limits::OFF_SNAPSHOT_RETRY));
+                self.pacer.force(now_ms + wait_ms);
+            }
         }
         match outcome {
             Ok(mut report) => {
@@ -383,7 +437,10 @@ impl Running {
         }
     }
 
-    fn try_snapshot(&mut self) -> Result<SnapshotReport, Box<dyn Error + Send + Sync + 'static>> {
+    fn try_snapshot(
+        &mut self,
+        begun_ms: u64,
+    ) -> Result<SnapshotReport, Box<dyn Error + Send + Sync + 'static>> {
         if self.backfill.as_ref().is_some_and(|backfill| !backfill.is_complete()) {
             return Err(StillFetching { seq: self.seq }.into());
         }
@@ -409,12 +466,14 @@ impl Running {
         // The guest resumed before ingestion, which took this long.
         let after = Duration::try_from_secs_f64(timings.after_ms / 1e3).unwrap_or_default();
         let resumed_at = now.checked_sub(after).unwrap_or(now);
+        let captured_ms = self.clock.now_ms();
         let report = push.commit()?;
         self.vm.committed();
         self.parent = Some(report.snapshot);
         (self.merged, self.revert) = (None, None);
         self.seq = report.seq;
         self.generation.taken();
+        self.pacer.taken(Taken { seq: report.seq, begun_ms, captured_ms, committed_ms: self.clock.now_ms() });
         Ok(SnapshotReport { push: report, pause_ms: timings.pause_ms, resumed_at, seconds: 0.0 })
     }
 
@@ -493,13 +552,6 @@ impl Running {
         let list = self.settings.store.snapshots(Some(&self.settings.service))?;
         Ok(to_promote(&list, &self.term, self.origin))
     }
-}
-
-/// When the next snapshot is due, after one that began at `begun` and ended `now`. After an early snapshot that the
-/// guest requested, the next follows within one interval. Missed ticks are skipped, not made up for: the lag shows in
-/// the watermark.
-fn next_due(due: Instant, begun: Instant, now: Instant, interval: Duration) -> Instant {
-    (due + interval).min(begun + interval).max(now)
 }
 
 /// The newest durable snapshot of a term or of the branch that it continues, unless that is already a base.

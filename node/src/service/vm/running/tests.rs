@@ -28,24 +28,6 @@ fn delta(counter: u64, seq: u8, durable: bool) -> SnapshotInfo {
     }
 }
 
-/// Each snapshot that a guest requested once postponed the periodic one by an interval. After 321 requests there was
-/// none for five minutes.
-#[test]
-fn requested_snapshots_postpone_the_periodic_one_by_at_most_an_interval() {
-    let (start, interval) = (Instant::now(), Duration::from_secs(1));
-    let (mut now, mut due) = (start, start + interval);
-    for _ in 0..321 {
-        let begun = now;
-        now += Duration::from_millis(75);
-        due = next_due(due, begun, now, interval);
-        assert!(due > now && due <= begun + interval);
-    }
-    // A late snapshot is not made up for, and otherwise the schedule is kept.
-    assert_eq!(next_due(start, start + interval * 5, start + interval * 6, interval), start + interval * 6);
-    let late = start + Duration::from_millis(20);
-    assert_eq!(next_due(start, late, late, interval), start + interval);
-}
-
 #[test]
 fn a_stall_is_reported_when_it_begins_and_when_it_ends() {
     let mut stall = Stall::default();

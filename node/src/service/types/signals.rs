@@ -1,0 +1,61 @@
+//! What the proxy and the driver tell the VM thread's pacer. They share flags instead of sending commands, because
+//! the thread may be busy with a snapshot for a long time.
+
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+use parking_lot::Mutex;
+
+use crate::logic::pacing::Observation;
+
+#[derive(Debug, Default)]
+pub(crate) struct Signals {
+    is_active: AtomicBool,
+    /// The connections whose last bytes went to the guest.
+    unanswered: AtomicUsize,
+    is_unsettled: AtomicBool,
+    durable_seq: Mutex<Option<u64>>,
+}
+
+impl Signals {
+    /// Something has happened that the next snapshot must save, or that waits for it.
+    pub(crate) fn note_activity(&self) {
+        self.is_active.store(true, Ordering::SeqCst);
+    }
+
+    /// Bytes have passed on a client's connection, or it has ended. `is_unanswered` belongs to that connection.
+    pub(super) fn note_traffic(&self, is_unanswered: &mut bool, is_input: bool) {
+        match (std::mem::replace(is_unanswered, is_input), is_input) {
+            (false, true) => {
+                self.unanswered.fetch_add(1, Ordering::SeqCst);
+                self.note_activity();
+            }
+            (true, false) => {
+                // In this order, an observation in between still finds a reason for a snapshot.
+                self.note_activity();
+                self.unanswered.fetch_sub(1, Ordering::SeqCst);
+            }
+            _ => self.note_activity(),
+        }
+    }
+
+    /// Peers have come or gone.
+    pub(crate) fn note_unsettled(&self) {
+        self.is_unsettled.store(true, Ordering::SeqCst);
+    }
+
+    /// See [`Observation::durable_seq`].
+    pub(crate) fn set_durable_seq(&self, seq: Option<u64>) {
+        *self.durable_seq.lock() = seq;
+    }
+
+    /// Returns what has happened since the last call.
+    pub(crate) fn take(&self, disk_written_bytes: Option<u64>) -> Observation {
+        Observation {
+            is_active: self.is_active.swap(false, Ordering::SeqCst),
+            has_unanswered: self.unanswered.load(Ordering::SeqCst) > 0,
+            is_unsettled: self.is_unsettled.swap(false, Ordering::SeqCst),
+            disk_written_bytes,
+            durable_seq: *self.durable_seq.lock(),
+        }
+    }
+}
