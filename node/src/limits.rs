@@ -97,6 +97,10 @@ pub(crate) const IDLE_INTERVAL_MS: u64 = 60_000;
 /// accepts input within milliseconds, unless its buffers are full.
 pub(crate) const UNANSWERED_MS: u64 = 2_000;
 
+/// The intervals for which an idle service takes snapshots after a peer has come or gone: more than a branch may have
+/// had in flight at its fork.
+pub(crate) const UNSETTLED_INTERVALS: u64 = 5;
+
 /// Disk writes without traffic are housekeeping up to this size between two snapshots. A guess.
 pub(crate) const HOUSEKEEPING_BYTES_MAX: u64 = 1 << 20;
 
@@ -136,6 +140,22 @@ pub const VM_WATCH: Duration = Duration::from_millis(100);
 /// Snapshots for which a rebase waits while none becomes durable. Peers accept only as many as a catalog lists, and
 /// the catalog also needs space for those retained earlier.
 pub const REBASE_POSTPONED_MAX: u32 = sustain_gossip::limits::ENTRIES_MAX as u32 / 2;
+
+/// The snapshots after which a created service rebases at the latest. The rest of [`REBASE_POSTPONED_MAX`] is time for
+/// the new base to reach the peers.
+pub(crate) const REBASE_AFTER_CREATED: u32 = 200;
+
+/// What a rebase costs besides the data that it writes, such as syncs and messages, as a number of bytes. A guess.
+pub(crate) const REBASE_FIXED_BYTES: u64 = 256 << 10;
+
+/// The least time between two measurements of a generation, which visit all of its snapshots.
+pub(crate) const REBASE_LOOK_MS: u64 = 1_000;
+
+/// A rebase that lasted for this many snapshots is slow. Slow rebases run for at most one in
+/// [`REBASE_SLOW_SHARE`] snapshots, as far as [`REBASE_AFTER_CREATED`] allows.
+pub(crate) const REBASE_SLOW_SNAPSHOTS: u32 = 16;
+/// See [`REBASE_SLOW_SNAPSHOTS`].
+pub(crate) const REBASE_SLOW_SHARE: u32 = 4;
 
 /// A failed rebase is retried once the generation has grown by the rebase threshold divided by this. A guess.
 pub const REBASE_RETRY_SHARE: u32 = 4;

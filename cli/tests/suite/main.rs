@@ -52,6 +52,7 @@ mod mount;
 mod multiple_pushers;
 mod network_faults;
 mod ownership;
+mod pacing;
 mod plan;
 mod probes;
 mod problems;

@@ -11,15 +11,13 @@ use sustain_vmdriver::{CPU_PORTABLE, KERNEL_ARGS_PORTABLE, MACHINE_DEFAULT};
 use super::drivers::machine_of;
 use super::load::check_service;
 use super::{NodeSettings, ServiceConfig, ServiceOptions, ServiceSettings, VmOptions};
+use crate::limits;
 
 /// The hourly snapshots that a created service keeps by default: one day.
 const KEEP_HOURLY: u32 = 24;
 
 /// The daily snapshots that it keeps by default: one week.
 const KEEP_DAILY: u32 = 7;
-
-/// The snapshots after which it rebases at the latest. Before that it rebases when that pays.
-const REBASE_AFTER: u32 = 200;
 
 /// A file that only the first boot of a created service reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -77,7 +75,7 @@ impl ServiceSpec {
     #[must_use]
     pub fn new(mut service: ServiceConfig) -> Self {
         (service.keep_hourly, service.keep_daily) = (KEEP_HOURLY, KEEP_DAILY);
-        service.rebase_after = REBASE_AFTER;
+        service.rebase_after = limits::REBASE_AFTER_CREATED;
         let mut hardware = VmOptions::default();
         if let Some(vm) = &mut service.vm {
             hardware.cpu = Some(CPU_PORTABLE.to_owned());

@@ -103,6 +103,7 @@ impl Resources {
             idle_interval: Duration::from_millis(service.idle_interval().as_millis()),
             is_probed: service.probe.is_some(),
             policy: service.policy(),
+            rebases_early: service.is_created,
             retention: service.retention(),
             // Each service has its own directory, so that their logs stay apart.
             run: self.config.run.join(service.name.as_str()),

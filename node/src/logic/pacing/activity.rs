@@ -7,6 +7,7 @@
 use super::{Observation, PaceSettings};
 use crate::limits::{
     HOUSEKEEPING_BURST, HOUSEKEEPING_BYTES_MAX, HOUSEKEEPING_MS_MAX, HOUSEKEEPING_SNAPSHOTS, UNANSWERED_MS,
+    UNSETTLED_INTERVALS,
 };
 
 #[derive(Debug, Default)]
@@ -49,7 +50,7 @@ impl Activity {
         self.unanswered_ms.take_if(|_| !observation.has_unanswered);
         // Branches are compared by the number of snapshots that they have served since a partition began.
         if observation.is_unsettled {
-            self.want(now_ms.saturating_add(settings.idle_interval_ms));
+            self.want(now_ms.saturating_add(settings.interval_ms.saturating_mul(UNSETTLED_INTERVALS)));
         }
         let before = std::mem::replace(&mut self.disk_counter, observation.disk_written_bytes);
         let bytes = before.zip(self.disk_counter).map_or(0, |(before, now)| now.abs_diff(before));

@@ -266,7 +266,7 @@ fn housekeeping_has_an_allowance_and_work_has_none() {
 fn a_lost_peer_or_new_settings_end_the_stretch() {
     let mut world = World::new(1_000, MINUTE_MS, [(100_000, Sign::PeerLost)]);
     world.run(100_000);
-    assert_eq!(world.count(90_000), 61);
+    assert_eq!(world.count(30_000), 6);
     world.pacer.reconfigure(world.now_ms, world.pacer.settings());
     assert_eq!(world.count(10_000), 1);
 }

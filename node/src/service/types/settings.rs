@@ -33,6 +33,8 @@ pub(crate) struct VmSettings {
     /// Whether the first snapshot waits for the first successful probe.
     pub(crate) is_probed: bool,
     pub(crate) policy: RebasePolicy,
+    /// Whether to rebase before the policy demands it, when that pays.
+    pub(crate) rebases_early: bool,
     pub(crate) retention: Retention,
     /// The directory for the VM's disk, sockets and logs.
     pub(crate) run: PathBuf,

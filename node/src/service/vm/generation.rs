@@ -1,4 +1,4 @@
-//! Decides when the generation of a running VM's snapshots ends in a rebase.
+//! Logic: decides when the generation of a running VM's snapshots ends in a rebase.
 
 use sustain_proto::SnapshotId;
 use sustain_store::{Growth, RebasePolicy, SnapshotInfo};
@@ -16,6 +16,14 @@ pub(super) struct Generation {
     rebase_at: u32,
     /// The store accepts no more deltas.
     full: bool,
+    /// The number of deltas from which their number is a reason for a rebase, whatever the policy.
+    rested_at: u32,
+    /// The snapshots since the running rebase began.
+    rebasing_for: u32,
+    /// What its snapshots have cost only because it is old, and the number of deltas that this covers.
+    overhead: (u64, u32),
+    /// When it is measured next.
+    look_ms: u64,
 }
 
 impl Generation {
@@ -27,15 +35,51 @@ impl Generation {
         let number = list.iter().find(|info| Some(info.id) == base).map_or(0, |info| info.seq);
         let is_delta = |info: &&SnapshotInfo| info.base.is_some() && info.base == base && info.seq > number;
         let deltas = u32::try_from(list.iter().filter(is_delta).count()).unwrap_or(u32::MAX);
-        Self { deltas, policy, delta_bytes_begun: 0, rebase_at: 0, full: false }
+        Self {
+            deltas,
+            policy,
+            delta_bytes_begun: 0,
+            rebase_at: 0,
+            full: false,
+            rested_at: 0,
+            rebasing_for: 0,
+            overhead: (0, deltas),
+            look_ms: 0,
+        }
     }
 
     pub(super) const fn set_policy(&mut self, policy: RebasePolicy) {
-        self.policy = policy;
+        (self.policy, self.look_ms) = (policy, 0);
     }
 
     pub(super) fn taken(&mut self) {
         self.deltas = self.deltas.saturating_add(1);
+        self.rebasing_for = self.rebasing_for.saturating_add(1);
+    }
+
+    /// Whether to ask the store for the generation's growth now.
+    pub(super) const fn looks(&mut self, now_ms: u64) -> bool {
+        let is_due = now_ms >= self.look_ms;
+        if is_due {
+            // Less than the period, so that jitter does not skip every other snapshot at that interval.
+            self.look_ms = now_ms + limits::REBASE_LOOK_MS * 3 / 4;
+        }
+        is_due
+    }
+
+    /// Whether the generation's age has by now cost as much as a rebase would. Rebasing then costs at most twice as much
+    /// as the best choice in hindsight, however long the service goes on like this.
+    pub(super) fn pays(&mut self, overhead_bytes: u64, write_bytes: u64) -> bool {
+        let (bytes, counted) = self.overhead;
+        let more_bytes = overhead_bytes.saturating_mul(self.deltas.saturating_sub(counted).into());
+        self.overhead = (bytes.saturating_add(more_bytes), self.deltas);
+        self.overhead.0 >= write_bytes.saturating_add(limits::REBASE_FIXED_BYTES)
+            && self.deltas >= self.rested_at
+    }
+
+    /// Whether a rebase may be tried: the last attempt has not just failed.
+    pub(super) const fn may_rebase(&self) -> bool {
+        self.deltas >= self.rebase_at
     }
 
     /// The store refused a delta because the generation has too many packs.
@@ -47,17 +91,21 @@ impl Generation {
 
     /// Whether a rebase is due, given the growth that the store reports.
     pub(super) fn is_due(&self, growth: Option<&Growth>) -> bool {
+        let policy = RebasePolicy { deltas: self.policy.deltas.max(self.rested_at), ..self.policy };
         let grown = |growth: &Growth| {
             let delta_bytes = growth.delta_bytes.saturating_sub(self.delta_bytes_begun);
-            self.policy.due(&Growth { deltas: self.deltas, delta_bytes, ..*growth }).is_some()
+            policy.due(&Growth { deltas: self.deltas, delta_bytes, ..*growth }).is_some()
         };
-        let is_due = self.full || self.deltas >= self.policy.deltas || growth.is_some_and(grown);
-        is_due && self.deltas >= self.rebase_at
+        (self.full || self.deltas >= policy.deltas || growth.is_some_and(grown)) && self.may_rebase()
     }
 
     /// Whether a rebase can wait for a durable snapshot, which avoids dropping the snapshots that the peers hold.
     pub(super) fn can_wait(&self) -> bool {
         !self.full && self.deltas < limits::REBASE_POSTPONED_MAX
+    }
+
+    pub(super) const fn rebase_begun(&mut self) {
+        self.rebasing_for = 0;
     }
 
     /// A rebase was committed, and these deltas follow the new base.
@@ -66,9 +114,13 @@ impl Generation {
         self.delta_bytes_begun = delta_bytes;
         self.rebase_at = 0;
         self.full = false;
+        self.overhead = (0, self.deltas);
+        let slow = if self.rebasing_for < limits::REBASE_SLOW_SNAPSHOTS { 0 } else { self.rebasing_for };
+        let rest = slow.saturating_mul(limits::REBASE_SLOW_SHARE - 1);
+        self.rested_at = rest.saturating_add(self.deltas.min(slow)).min(limits::REBASE_AFTER_CREATED);
     }
 
-    /// A rebase failed. It is retried only after some more snapshots, because each attempt reads a complete one.
+    /// A rebase failed. It is retried only after some more snapshots, because each attempt is costly.
     pub(super) fn rebase_failed(&mut self) {
         let more = (self.policy.deltas / limits::REBASE_RETRY_SHARE).saturating_add(1);
         self.rebase_at = self.deltas.saturating_add(more);
@@ -101,6 +153,39 @@ mod tests {
         assert!(generation.is_due(Some(&grown(91 * MIB))));
         generation.rebase_failed();
         assert!(!generation.is_due(Some(&grown(91 * MIB))));
+    }
+
+    #[test]
+    fn a_rebase_pays_once_the_overhead_adds_up_to_its_cost() {
+        let deltas = |write_bytes, step| {
+            let mut generation = Generation::of(None, &[], policy(1_000));
+            generation.rebased(0, 0);
+            (1..1_000_u64).find(|deltas| {
+                generation.taken();
+                deltas % step == 0 && generation.pays(1_024 * deltas, write_bytes)
+            })
+        };
+        assert_eq!(
+            [deltas(MIB, 1), deltas(16 * MIB, 1), deltas(1_024 * MIB, 1)],
+            [Some(51), Some(182), None]
+        );
+        assert_eq!(deltas(MIB, 10), Some(50), "it is measured only now and then");
+    }
+
+    /// At ten snapshots a second, the next rebase was due as soon as the last one had ended.
+    #[test]
+    fn slow_rebases_leave_time_between_them() {
+        for (lasted, next) in [(3, 57), (30, 90), (150, 50)] {
+            let mut generation = Generation::of(None, &[], policy(60));
+            generation.rebase_begun();
+            (0..lasted).for_each(|_| generation.taken());
+            generation.rebased(lasted, 0);
+            let due = (1..).find(|_| {
+                generation.taken();
+                generation.is_due(None)
+            });
+            assert_eq!(due, Some(next));
+        }
     }
 
     /// A push that the store refused for its number of packs was once refused forever.

@@ -388,6 +388,7 @@ impl Worker {
             signals: self.signals.clone(),
             awaits_probe,
             policy,
+            rebases_early: self.settings.rebases_early,
             retention,
             cancelled,
             interrupted,

@@ -129,6 +129,7 @@ impl Fixture {
             pace: PaceSettings { interval_ms: 1, idle_interval_ms: 1, sees_all_traffic: true },
             signals: Arc::default(),
             policy: RebasePolicy { deltas: rebase_after, ..RebasePolicy::default() },
+            rebases_early: false,
             retention: Retention::NOTHING,
             cancelled: std::sync::Arc::default(),
             interrupted: self.interrupted.clone(),

@@ -42,6 +42,7 @@ pub(super) struct SnapshotSettings {
     /// The service has not passed a probe yet. A state that may not work gets no periodic snapshots.
     pub(super) awaits_probe: bool,
     pub(super) policy: RebasePolicy,
+    pub(super) rebases_early: bool,
     pub(super) retention: Retention,
     /// Set when the VM must stop.
     pub(super) cancelled: Arc<AtomicBool>,
@@ -485,6 +486,18 @@ impl Running {
             .ok()
     }
 
+    fn is_rebase_due(&mut self) -> bool {
+        // A VM that is off takes no further snapshot, after which to look again.
+        if !self.generation.looks(self.clock.now_ms()) && self.activity == Activity::On {
+            return self.generation.is_due(None);
+        }
+        let estimate = self.settings.store.rebase_estimate(&self.settings.service).unwrap_or_default();
+        let pays = self.settings.rebases_early
+            && self.generation.pays(estimate.overhead_bytes, estimate.write_bytes);
+        (pays || estimate.is_required) && self.generation.may_rebase()
+            || self.generation.is_due(self.growth().as_ref())
+    }
+
     fn rebase_options(&self, promote: Option<SnapshotId>) -> RebaseOptions {
         let SnapshotSettings { policy, retention, .. } = self.settings;
         // It runs at background priority beside the VM.
@@ -497,7 +510,7 @@ impl Running {
     /// nothing becomes durable, the rebase waits. It reads that entire snapshot, so it is prepared on another thread
     /// while snapshots continue.
     fn rebase_if_due(&mut self, reports: &mut Vec<VmReport>) {
-        if self.rebase.is_some() || !self.generation.is_due(self.growth().as_ref()) {
+        if self.rebase.is_some() || !self.is_rebase_due() {
             return;
         }
         let promoted = match self.newest_durable() {
@@ -512,7 +525,10 @@ impl Running {
         }
         let (store, service) = (self.settings.store.clone(), self.settings.service.clone());
         match BackgroundRebase::start(store, service, self.rebase_options(promoted.or(self.parent))) {
-            Ok(rebase) => self.rebase = Some(rebase),
+            Ok(rebase) => {
+                self.generation.rebase_begun();
+                self.rebase = Some(rebase);
+            }
             Err(error) => self.rebase_failed(&error, reports),
         }
     }
