@@ -6,8 +6,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use sustain_proto::{
-    ChunkId, Cut, GroupList, GroupValue, KeyId, Lineage, Manifest, NodeId, PackId, PackRef, PinName,
-    ServiceName, Sheet, SnapshotId,
+    ChunkId, Cut, GroupList, GroupValue, KeyId, Lineage, Manifest, NodeId, PackId, PackPage, PackRef,
+    PinName, ServiceName, Sheet, SnapshotId, StoreFormat,
 };
 
 use crate::error::{Fault, OpenError, ReadError};
@@ -36,7 +36,7 @@ use crate::read::restore::target::RestoreTarget;
 use crate::read::restore::{self, RestoreError, RestoreReport};
 use crate::read::selector;
 use crate::receive::groups::{self, GroupReceiver};
-use crate::receive::import::{self, ImportError};
+use crate::receive::import::{self, Extent, ImportError};
 use crate::receive::incoming;
 use crate::receive::pack::PackReceiver;
 use crate::receive::partial::{self, Later, Partial};
@@ -76,7 +76,7 @@ impl Store {
     /// # Errors
     /// If there is no store, the key is wrong, another process holds the commit lock for too long, or the disk fails.
     pub fn open(dir: &Path, options: StoreOptions) -> Result<Self, OpenError> {
-        Ok(Self { parts: Arc::new(open::open(dir, options)?) })
+        Self::open_as(dir, options, StoreFormat::V2)
     }
 
     /// The store's directory.
@@ -180,13 +180,13 @@ impl Store {
     /// Whether a pack is present.
     #[must_use]
     pub fn has_pack(&self, id: &PackId) -> bool {
-        self.parts.catalog.state().packs.contains_key(id)
+        self.pack_bytes(id).is_some()
     }
 
     /// A pack's size in bytes, if it is present.
     #[must_use]
     pub fn pack_bytes(&self, id: &PackId) -> Option<u64> {
-        self.parts.catalog.state().packs.get(id).copied()
+        self.parts.catalog.pack_bytes(id)
     }
 
     /// Opens a pack for sending.
@@ -309,7 +309,7 @@ impl Store {
     /// # Errors
     /// If a manifest is invalid, or a delta's base is neither supplied nor in the store.
     pub fn packs_lacking(&self, manifests: &[Vec<u8>]) -> Result<Vec<PackId>, ImportError> {
-        import::packs_lacking(&self.parts.catalog, manifests)
+        Ok(self.packs_missing(manifests)?.into_iter().map(|pack| pack.id).collect())
     }
 
     /// Imports manifests whose packs are all present. If the key is available, the packs are checked against the
@@ -318,7 +318,7 @@ impl Store {
     /// # Errors
     /// If a manifest is invalid, a base or a pack is missing, or the packs do not match.
     pub fn import(&self, manifests: &[Vec<u8>]) -> Result<Vec<SnapshotId>, ImportError> {
-        import::import(&self.parts.catalog, manifests)
+        import::import(&self.parts.catalog, manifests, Extent::Complete)
     }
 
     /// Opens the last snapshot of these received manifests without importing it. `directories` must contain the
@@ -709,7 +709,7 @@ impl Store {
     /// The total size of all packs, in bytes.
     #[must_use]
     pub fn packs_bytes(&self) -> u64 {
-        self.parts.catalog.state().packs.values().sum()
+        self.parts.catalog.state().packs.totals().1
     }
 
     /// Reads a pack and quarantines it if its file is missing or damaged. Snapshots that need it are then incomplete
@@ -727,5 +727,93 @@ impl Store {
     #[must_use]
     pub fn bad_packs(&self) -> Vec<BadPack> {
         bad_packs::bad_packs(&self.parts.catalog)
+    }
+}
+
+/// The store's format.
+impl Store {
+    /// Like [`Store::open`], which gives a new store format 2, but gives it `format`. An existing store keeps its own.
+    ///
+    /// # Errors
+    /// As for [`Store::open`].
+    pub fn open_as(dir: &Path, options: StoreOptions, format: StoreFormat) -> Result<Self, OpenError> {
+        Ok(Self { parts: Arc::new(open::open(dir, options, format)?) })
+    }
+
+    /// The format of new generations. Older ones keep theirs until they are rebased.
+    #[must_use]
+    pub fn format(&self) -> StoreFormat {
+        self.parts.catalog.try_refresh();
+        self.parts.catalog.format()
+    }
+
+    /// Switches the store to format 2, after which releases that know only format 1 refuse it. No snapshot changes.
+    /// The call is idempotent, and importing a format 2 snapshot has the same effect.
+    ///
+    /// # Errors
+    /// If a process of such a release has the store open, or the disk is full or fails. The store then has either
+    /// format.
+    pub fn upgrade(&self) -> Result<(), Fault> {
+        self.parts.catalog.begin_commit()?.upgrade()
+    }
+}
+
+/// Replicating large snapshots. The cost of these calls does not depend on the number of packs in the store.
+impl Store {
+    /// Whether a snapshot lists a pack, directly or in a page. The pack need not be present.
+    #[must_use]
+    pub fn is_listed(&self, id: &PackId) -> bool {
+        self.parts.catalog.state().lists(id)
+    }
+
+    /// Reads a page of a pack list. No snapshot needs to list it yet.
+    ///
+    /// # Errors
+    /// If it is absent or damaged.
+    pub fn pack_page(&self, page: &PackRef) -> Result<Arc<PackPage>, ReadError> {
+        if !self.has_pack(&page.id) {
+            return Err(ReadError::PackNotFound { id: page.id });
+        }
+        Ok(self.parts.catalog.pack_store.page(page)?)
+    }
+
+    /// Like [`Store::packs_lacking`], with sizes. Absent pages come first; once they are stored, the call also returns
+    /// the absent packs that they list.
+    ///
+    /// # Errors
+    /// If a manifest is invalid, a delta's base is neither supplied nor in the store, or a page is damaged.
+    pub fn packs_missing(&self, manifests: &[Vec<u8>]) -> Result<Vec<PackRef>, ImportError> {
+        import::packs_missing(&self.parts.catalog, manifests)
+    }
+
+    /// Lists up to `max` absent packs of a snapshot in this store and of its base.
+    ///
+    /// # Errors
+    /// If the snapshot or its base is absent.
+    pub fn packs_absent(&self, id: SnapshotId, max: usize) -> Result<Vec<PackRef>, ReadError> {
+        query::packs_absent(&self.parts.catalog, id, max)
+    }
+
+    /// Like [`Store::import`], but of a format 2 base only the pages must be present, and its generation is not
+    /// checked. The snapshots are incomplete until the other packs have been received, which is not reported as damage.
+    ///
+    /// # Errors
+    /// As for [`Store::import`].
+    pub fn import_remote(&self, manifests: &[Vec<u8>]) -> Result<Vec<SnapshotId>, ImportError> {
+        import::import(&self.parts.catalog, manifests, Extent::Remote)
+    }
+
+    /// Stops and starts expecting packs, in this order and independently of [`Store::expect`]. They are not evicted,
+    /// do not count towards the limit of received packs, and stay when the last snapshot that lists them is dropped.
+    pub fn expect_packs(&self, add: &[PackId], remove: &[PackId]) {
+        self.parts.catalog.expected.change_packs(add, remove);
+    }
+
+    /// Like [`Store::mark_durable`] for several snapshots, with at most one write. Returns those that are absent.
+    ///
+    /// # Errors
+    /// If the journal cannot be written.
+    pub fn mark_all_durable(&self, levels: &[(SnapshotId, u32)]) -> Result<Vec<SnapshotId>, Fault> {
+        query::mark_all_durable(&self.parts.catalog, levels)
     }
 }

@@ -187,6 +187,9 @@ pub const DATABASE_GROWTH: u64 = 2;
 /// The minimum growth before the journal is compacted. It spreads the cost over hundreds of commits.
 pub const DATABASE_BYTES_MIN: u64 = 128 << 10;
 
+/// The packs up to which every open of a format 2 store checks that their files exist: a few milliseconds of work.
+pub(crate) const SCANNED_PACKS_MAX: usize = 1_024;
+
 /// The retries of a journal read that races with a truncation. An estimate: even one is rare.
 pub const FOLLOW_TRIES: usize = 3;
 

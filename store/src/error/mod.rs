@@ -57,6 +57,14 @@ pub enum Fault {
         /// The other process, if known.
         process: Option<u32>,
     },
+    /// The store cannot be upgraded while a release that knows only format 1 has it open.
+    #[error("the store at {} is in use by {} of an older release", path.display(), named(*process))]
+    OlderProcess {
+        /// The store.
+        path: PathBuf,
+        /// The other process, if known.
+        process: Option<u32>,
+    },
     /// The file system does not support locks, which processes need to detect each other.
     #[error("the file system of {} has no locks (flock), which a store requires", path.display())]
     NoLocks {
@@ -113,7 +121,7 @@ impl Fault {
             Self::Disk { source, .. } => io_kind(source),
             Self::Damaged { .. } => ErrorKind::Corrupt,
             Self::KeyMissing { .. } | Self::ServiceKeyMissing { .. } => ErrorKind::Key,
-            Self::Busy { .. } => ErrorKind::Busy,
+            Self::Busy { .. } | Self::OlderProcess { .. } => ErrorKind::Busy,
             Self::NoLocks { .. } | Self::Random { .. } => ErrorKind::Failed,
         }
     }

@@ -6,13 +6,13 @@
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use sustain_proto::StoreFormat;
 
 use super::truncated;
 
 /// The size of the journal header: magic number, version, two zero bytes and the salt.
 pub(crate) const HEADER_BYTES: usize = 24;
 const MAGIC: [u8; 4] = *b"SUSj";
-const VERSION: u16 = 1;
 
 /// The size of a frame header: magic number, body length and checksum.
 const FRAME_HEADER_BYTES: usize = 24;
@@ -24,28 +24,30 @@ const ALIGNMENT: usize = 8;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Salt(pub [u8; 16]);
 
-/// Encodes a journal header.
-pub(crate) fn header(salt: Salt) -> Vec<u8> {
+/// Encodes a journal header. Its version is the format of the store.
+pub(crate) fn header(format: StoreFormat, salt: Salt) -> Vec<u8> {
+    let version: u16 = if format == StoreFormat::V1 { 1 } else { 2 };
     let mut bytes = MAGIC.to_vec();
-    bytes.extend_from_slice(&VERSION.to_le_bytes());
+    bytes.extend_from_slice(&version.to_le_bytes());
     bytes.extend_from_slice(&[0; 2]);
     bytes.extend_from_slice(&salt.0);
     bytes
 }
 
 /// Parses a journal header.
-pub(crate) fn read_header(bytes: &[u8]) -> Result<Salt, String> {
+pub(crate) fn read_header(bytes: &[u8]) -> Result<(StoreFormat, Salt), String> {
     let header = bytes.get(..HEADER_BYTES).ok_or("it is truncated")?;
     if header[..4] != MAGIC {
         return Err("it is not a journal".to_owned());
     }
-    let version = u16::from_le_bytes([header[4], header[5]]);
-    if version != VERSION {
-        return Err(format!("it has version {version}, this build reads version {VERSION}"));
-    }
+    let format = match u16::from_le_bytes([header[4], header[5]]) {
+        1 => StoreFormat::V1,
+        2 => StoreFormat::V2,
+        version => return Err(format!("it has version {version}, this build reads versions 1 and 2")),
+    };
     let mut salt = [0; 16];
     salt.copy_from_slice(&header[8..HEADER_BYTES]);
-    Ok(Salt(salt))
+    Ok((format, Salt(salt)))
 }
 
 /// Encodes a frame for the offset `place`. Returns `None` if the body is too large.
@@ -100,7 +102,7 @@ mod tests {
     const SALT: Salt = Salt([7; 16]);
 
     fn journal() -> (Vec<u8>, usize) {
-        let mut bytes = header(SALT);
+        let mut bytes = header(StoreFormat::V1, SALT);
         bytes.extend(frame(SALT, bytes.len() as u64, &"one").unwrap());
         let second = bytes.len();
         bytes.extend(frame(SALT, second as u64, &"two").unwrap());
@@ -110,7 +112,7 @@ mod tests {
     #[test]
     fn frames_are_read_back_at_their_place_only() {
         let (bytes, second) = journal();
-        assert_eq!(read_header(&bytes), Ok(SALT));
+        assert_eq!(read_header(&bytes), Ok((StoreFormat::V1, SALT)));
         let (first, length) =
             read_frame::<String>(SALT, HEADER_BYTES as u64, &bytes[HEADER_BYTES..]).unwrap();
         assert_eq!((first.as_str(), HEADER_BYTES + length), ("one", second));

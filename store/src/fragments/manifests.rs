@@ -77,13 +77,13 @@ impl Fragments {
     /// The packs that kept manifests list and that are present neither in full nor as a fragment.
     #[must_use]
     pub fn packs_without(&self, service: &ServiceName) -> Vec<PackRef> {
-        let here: BTreeSet<_> = self.0.catalog.state().packs.keys().copied().collect();
+        let here = self.0.catalog.state().packs.clone();
         let tables = self.0.tables();
         let Some(table) = tables.get(service) else { return Vec::new() };
         let held: BTreeSet<_> =
             table.records.keys().filter(|key| key.index.is_some()).map(|key| key.pack).collect();
         let packs = table.manifests.values().flat_map(|kept| &kept.manifest.packs);
-        let lacking = packs.filter(|pack| !held.contains(&pack.id) && !here.contains(&pack.id));
+        let lacking = packs.filter(|pack| !held.contains(&pack.id) && !here.contains_key(&pack.id));
         let lacking: BTreeMap<PackId, u64> = lacking.map(|pack| (pack.id, pack.bytes)).collect();
         lacking.into_iter().map(|(id, bytes)| PackRef { id, bytes }).collect()
     }

@@ -160,7 +160,7 @@ pub(crate) fn remove_unlisted(
     let mut commit = catalog.begin_commit()?;
     let listed = catalog.state().listed_packs();
     let mut unlisted = list_packs(catalog.disk.as_ref(), &catalog.layout)?;
-    unlisted.retain(|id, _| !listed.contains(id));
+    unlisted.retain(|id, _| !listed.contains(id) && !catalog.expected.has_page(id));
     if !commit.is_alone() {
         // Another process may be receiving packs for a snapshot that it has not imported yet.
         let received = catalog.state().received.clone();
@@ -175,7 +175,7 @@ pub(crate) fn remove_unlisted(
     {
         let state = catalog.state();
         changes.remove.received.extend(state.received.iter().filter(|(id, _)| unlisted.contains_key(id)));
-        changes.remove.packs.extend(state.packs.iter().filter(|(id, _)| unlisted.contains_key(id)));
+        changes.remove.packs.extend(state.packs.rows.iter().filter(|(id, _)| unlisted.contains_key(id)));
     }
     commit.apply(&changes, Vec::new())?;
     for (id, bytes) in &unlisted {

@@ -1,5 +1,5 @@
-//! The fast path for opening a store that other processes have open. It reads their state and repairs nothing. On any
-//! inconsistency, the caller falls back to recovery.
+//! The fast path for opening a store that other processes have open, or a large one that was closed cleanly. It reads
+//! the journal and the manifests, and repairs nothing. On any inconsistency, the caller falls back to recovery.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,29 +8,39 @@ use sustain_proto::SnapshotId;
 
 use crate::error::{DiskContext, Fault};
 use crate::limits;
+use crate::state::catalog::inventory::Inventory;
 use crate::state::catalog::manifest_file::read_manifest;
-use crate::state::catalog::view::{Snapshot, State};
+use crate::state::catalog::view::{IN_DOUBT, Snapshot, State};
 use crate::state::journal::{Journal, Updates};
 use crate::sys::disk::Disk;
 use crate::sys::layout::Layout;
 
-/// Builds the visible state from the journal and the manifests without holding a lock. Returns `None` if the state is
-/// incomplete or changes too quickly.
-pub(crate) fn join(disk: &dyn Disk, layout: &Layout, journal: &mut Journal) -> Result<Option<State>, Fault> {
+/// Builds the visible state from the journal and the manifests. Returns `None` if the state is incomplete or changes
+/// too quickly. A process that `is_alone` holds the commit lock, and also gets `None` if anything is left to clean up.
+pub(crate) fn join(
+    disk: &Arc<dyn Disk>,
+    layout: &Layout,
+    journal: &mut Journal,
+    is_alone: bool,
+) -> Result<Option<State>, Fault> {
     let mut known: BTreeMap<SnapshotId, Arc<Snapshot>> = BTreeMap::new();
     for _ in 0..limits::JOIN_TRIES {
-        let all_readable = read_manifests(disk, layout, &mut known)?;
+        let all_readable = read_manifests(disk.as_ref(), layout, &mut known)?;
         if matches!(journal.follow()?, Updates::None) {
             let contents = journal.contents();
-            let mut state = State::default();
+            let mut state = State::new(Inventory::new(disk, layout));
             state.reset_to(contents, &known);
-            let packs = state.snapshots.values().flat_map(|snapshot| &snapshot.manifest.packs);
-            let packs_here = packs.clone().all(|pack| state.packs.get(&pack.id) == Some(&pack.bytes));
-            let mut bases = state.snapshots.values().filter_map(|snapshot| snapshot.manifest.base());
-            let bases_here = bases.all(|base| state.snapshots.contains_key(&base));
-            let all_here = packs_here && bases_here && state.snapshots.len() == contents.snapshots.len();
-            let is_complete = all_readable && all_here;
-            return Ok(is_complete.then_some(state));
+            let is_here = |snapshot: &Arc<Snapshot>| state.is_complete(snapshot) || state.is_remote(snapshot);
+            let all_here =
+                state.snapshots.values().all(is_here) && state.snapshots.len() == contents.snapshots.len();
+            let is_tidy = || {
+                known.len() == contents.snapshots.len()
+                    && contents.gone.is_empty()
+                    && contents.intents.is_empty()
+                    && state.lingering().next().is_none()
+                    && state.received.values().all(|order| *order < IN_DOUBT)
+            };
+            return Ok((all_readable && all_here && (!is_alone || is_tidy())).then_some(state));
         }
         journal.clear_updates();
     }

@@ -1,6 +1,7 @@
 //! Opens a store: validates its directory and keys, recovers from interrupted work, and assembles its components.
 
 pub(crate) mod join;
+mod packs;
 pub(crate) mod recovery;
 
 use std::collections::BTreeSet;
@@ -8,7 +9,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use sustain_proto::ServiceName;
+use sustain_proto::{ServiceName, StoreFormat};
 
 use crate::error::{BadFile, DiskContext, Fault, OpenError};
 use crate::fragments::open::FragmentOpener;
@@ -18,8 +19,9 @@ use crate::receive::incoming::{Incoming, sweep_incoming};
 use crate::state::catalog::Catalog;
 use crate::state::catalog::processes::{OtherProcesses, Registration, new_process};
 use crate::state::catalog::view::State;
+use crate::state::journal::load::format_of;
 use crate::state::journal::{Condition, Journal};
-use crate::state::keys::source::{KeySource, read_keys};
+use crate::state::keys::source::{KeySource, open_note, read_keys};
 use crate::state::keys::{KeyRing, Keys};
 use crate::state::packs::PackStore;
 use crate::sys::disk::{Disk, DiskLock, RealDisk, list_if_exists};
@@ -30,7 +32,7 @@ use crate::sys::read_only::ReadOnlyOverlay;
 use crate::sys::reserve;
 use crate::write::Writer;
 use join::join;
-use recovery::{reconcile, sweep_temporaries};
+use recovery::{Formats, reconcile, sweep_temporaries};
 
 /// Options for opening a store.
 #[derive(Debug, Clone)]
@@ -81,14 +83,16 @@ pub(crate) struct Parts {
     pub(crate) report: OpenReport,
 }
 
-/// Implements [`Store::open`](crate::Store::open).
-pub(crate) fn open(dir: &Path, options: StoreOptions) -> Result<Parts, OpenError> {
+/// Implements [`Store::open_as`](crate::Store::open_as).
+pub(crate) fn open(dir: &Path, options: StoreOptions, format: StoreFormat) -> Result<Parts, OpenError> {
     let StoreOptions { key, create, disk, zstd_level, node } = options;
     let overlay = ReadOnlyOverlay::over(preserve_owner(disk, dir));
     let disk: Arc<dyn Disk> = overlay.clone();
     let layout = Layout::new(dir, new_process(node)?);
     let lock = prepare(&disk, &layout, create)?;
-    let (mut ring, note) = read_keys(disk.as_ref(), &layout, key)?;
+    let noted = open_note(disk.as_ref(), &layout, &key, || format_of(disk.as_ref(), &layout.journal()))?;
+    let formats = Formats { noted: noted.format, new: if create { format } else { StoreFormat::V1 } };
+    let (mut ring, note) = read_keys(disk.as_ref(), &layout, key, noted.given)?;
     let mut report = OpenReport::default();
     let others = OtherProcesses::probe(disk.as_ref(), &layout)?;
     if node && others.have_node() {
@@ -100,7 +104,7 @@ pub(crate) fn open(dir: &Path, options: StoreOptions) -> Result<Parts, OpenError
         registration.enter()?;
     }
     reserve::keep(disk.as_ref(), &layout);
-    let (journal, state) = load_state(&disk, &layout, others, lock, &mut report)?;
+    let (journal, state) = load_state(&disk, &layout, (others, lock), (formats, node), &mut report)?;
     state.services().iter().for_each(|service| ring.learn(service));
     state.snapshots.values().for_each(|s| ring.note_owner(&s.manifest.service, s.manifest.key));
     let defined = if note.on_disk { BTreeSet::new() } else { defined_services(disk.as_ref(), &layout)? };
@@ -135,17 +139,29 @@ pub(crate) fn open(dir: &Path, options: StoreOptions) -> Result<Parts, OpenError
 
 /// Loads the journal and the visible state. A process that is alone, or finds a dead process, runs recovery under the
 /// commit lock. No commit is in progress then, so recovery cannot remove a live process's files.
+///
+/// Recovery lists all packs, so a command skips it in a large store that was closed cleanly. A node does not, because
+/// it reports its packs to its peers.
 fn load_state(
     disk: &Arc<dyn Disk>,
     layout: &Layout,
-    mut others: OtherProcesses,
-    mut lock: Box<dyn DiskLock>,
+    (mut others, mut lock): (OtherProcesses, Box<dyn DiskLock>),
+    (formats, is_node): (Formats, bool),
     report: &mut OpenReport,
 ) -> Result<(Journal, State), Fault> {
     let (mut journal, mut condition) = Journal::open(disk, layout)?;
-    if !others.living.is_empty() && others.dead.is_empty() && condition == Condition::Intact {
+    let is_sound =
+        others.dead.is_empty() && condition == Condition::Intact && journal.format() == formats.noted;
+    let contents = journal.contents();
+    let is_large = !contents.paging.open.is_empty() || contents.packs.len() > limits::SCANNED_PACKS_MAX;
+    if is_sound && others.living.is_empty() && is_large && !is_node && formats.noted == StoreFormat::V2 {
+        if let Some(state) = join(disk, layout, &mut journal, true)? {
+            report.swept = sweep_temporaries(disk.as_ref(), layout, &others)?;
+            return Ok((journal, state));
+        }
+    } else if is_sound && !others.living.is_empty() {
         drop(lock);
-        if let Some(state) = join(disk.as_ref(), layout, &mut journal)? {
+        if let Some(state) = join(disk, layout, &mut journal, false)? {
             return Ok((journal, state));
         }
         lock = lock_dir(disk.as_ref(), layout.root(), limits::COMMIT_LOCK_PATIENCE)?;
@@ -154,7 +170,7 @@ fn load_state(
     }
     report.swept = sweep_temporaries(disk.as_ref(), layout, &others)?;
     let pins = others.pins(disk.as_ref(), layout);
-    let state = reconcile(disk, layout, &mut journal, (condition, &pins), report)?;
+    let state = reconcile(disk, layout, &mut journal, (condition, &pins), formats, report)?;
     report.swept += sweep_incoming(disk.as_ref(), layout, &state);
     // Remove these last, so that an interrupted recovery is repeated by the next open.
     for dead in &others.dead {

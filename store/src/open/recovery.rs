@@ -4,20 +4,23 @@
 //! says one of the following: its snapshot was dropped; it belongs to an uncommitted rebase or import whose old
 //! snapshots, if any, all still exist; or another snapshot was acknowledged in its place.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use sustain_proto::{Manifest, PackId, SnapshotId};
+use sustain_proto::{Manifest, SnapshotId, StoreFormat};
 
 use super::OpenReport;
+use super::packs::Scan;
 use crate::error::{BadFile, DiskContext, Fault};
+use crate::state::catalog::inventory::Inventory;
 use crate::state::catalog::manifest_file::read_manifest;
 use crate::state::catalog::processes::{OtherPins, OtherProcesses};
-use crate::state::catalog::view::{IN_DOUBT, Snapshot, State};
+use crate::state::catalog::view::{Snapshot, State};
 use crate::state::journal::contents::{Changes, Contents};
 use crate::state::journal::{Condition, Journal};
+use crate::state::keys::source::{Note, change_note};
 use crate::state::packs::file::list_packs;
 use crate::state::packs::quarantine;
 use crate::sys::disk::Disk;
@@ -67,12 +70,22 @@ fn sweep_dir(disk: &dyn Disk, dir: &Path, depth: u32) -> Result<usize, Fault> {
     }
 }
 
+/// What is known about a store's format before its journal and manifests are read.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Formats {
+    /// The format in the key note.
+    pub(crate) noted: StoreFormat,
+    /// The format to give to a store that is new.
+    pub(crate) new: StoreFormat,
+}
+
 /// Reads all manifests, lists all packs, and resolves their differences from the journal.
 pub(crate) fn reconcile(
     disk: &Arc<dyn Disk>,
     layout: &Layout,
     journal: &mut Journal,
     (condition, pins): (Condition, &OtherPins),
+    formats: Formats,
     report: &mut OpenReport,
 ) -> Result<State, Fault> {
     let fresh = condition != Condition::Intact;
@@ -95,6 +108,13 @@ pub(crate) fn reconcile(
             false
         }
     };
+    // The note, the journal and the manifests each show the format, so losing two of them does not lower it.
+    let shown = manifests.values().map(|snapshot| snapshot.manifest.format());
+    let format = shown.chain((fresh && trusted).then_some(formats.new)).fold(journal.format(), Ord::max);
+    if formats.noted < format {
+        change_note(disk, layout, |note| Note { format, ..note })?;
+    }
+    let is_raised = journal.raise_format(format.max(formats.noted));
     let mut changes = Changes::default();
     remove_dropped(disk.as_ref(), layout, &contents, trusted, &mut manifests, &mut changes, report)?;
     for (id, snapshot) in &mut manifests {
@@ -114,12 +134,16 @@ pub(crate) fn reconcile(
             report.bad.push(BadFile { path, reason: "the file is missing".to_owned() });
         }
     }
-    let mut state = State { aliases: contents.aliases.clone(), ..State::default() };
-    state.snapshots = manifests.into_iter().map(|(id, snapshot)| (id, Arc::new(snapshot))).collect();
-    settle_packs(disk.as_ref(), layout, (&contents, trusted, pins), &mut state, &mut changes, report)?;
-    if fresh || !changes.is_empty() {
+    let snapshots = manifests.into_iter().map(|(id, snapshot)| (id, Arc::new(snapshot))).collect();
+    let scan =
+        Scan { disk: disk.as_ref(), layout, contents: &contents, snapshots: &snapshots, trusted, pins };
+    let members = scan.settle(&mut changes, report)?;
+    if fresh || is_raised || !changes.is_empty() {
         journal.record_recovery(&changes)?;
     }
+    let mut state = State::new(Inventory::new(disk, layout));
+    state.reset_to(journal.contents(), &snapshots);
+    state.packs.set_members(members);
     Ok(state)
 }
 
@@ -227,90 +251,4 @@ fn superseded<'a>(
         known.get(&place(&snapshot.manifest)).is_some_and(|known| *known != content)
     };
     unknown.filter(is_superseded).map(|snapshot| snapshot.id)
-}
-
-/// Compares the packs on disk with the manifests, and removes those that nothing needs.
-fn settle_packs(
-    disk: &dyn Disk,
-    layout: &Layout,
-    (contents, trusted, pins): (&Contents, bool, &OtherPins),
-    state: &mut State,
-    changes: &mut Changes,
-    report: &mut OpenReport,
-) -> Result<(), Fault> {
-    // An unreadable manifest may list any pack, so none is known to be unneeded.
-    let may_sweep = trusted && report.bad.is_empty();
-    let received = &contents.received;
-    let snapshots = state.snapshots.values();
-    let listed: BTreeMap<PackId, u64> =
-        snapshots.flat_map(|s| s.manifest.packs.iter().map(|pack| (pack.id, pack.bytes))).collect();
-    let mut present = BTreeSet::new();
-    for (id, bytes) in list_packs(disk, layout)? {
-        present.insert(id);
-        match listed.get(&id) {
-            Some(expected) if *expected == bytes => {
-                state.packs.insert(id, bytes);
-            }
-            Some(expected) => report.bad.push(BadFile {
-                path: layout.pack(&id),
-                reason: format!("it has {bytes} bytes instead of {expected}"),
-            }),
-            // A pack that only a lost manifest may list is kept in doubt, for as long as that may come back. Without
-            // the journal, the number of lost manifests is unknown, so the pack stays until it is collected.
-            None if received.get(&id).is_some_and(|order| *order < IN_DOUBT) || !may_sweep => {
-                let order = if trusted { IN_DOUBT } else { 0 };
-                state.packs.insert(id, bytes);
-                state.received.insert(id, received.get(&id).copied().unwrap_or(order));
-            }
-            // The pack was dropped, and its last reader will remove it.
-            None if pins.has(id.as_bytes()) => {}
-            None => {
-                let path = layout.pack(&id);
-                disk.remove(&path).during("remove", &path)?;
-                report.swept += 1;
-            }
-        }
-    }
-    clean_quarantine(disk, layout, &listed, may_sweep, state, report)?;
-    for id in listed.keys().filter(|id| !present.contains(id)) {
-        let (path, reason) = match quarantine::reason(disk, layout, id) {
-            Some(reason) => (layout.quarantined_pack(id), format!("it is quarantined: {reason}")),
-            None => (layout.pack(id), "the file is missing".to_owned()),
-        };
-        report.bad.push(BadFile { path, reason });
-    }
-    changes.add.received = state.received.clone();
-    changes.add.received.retain(|id, order| received.get(id) != Some(order));
-    changes.remove.received = received.clone();
-    changes.remove.received.retain(|id, _| !state.received.contains_key(id));
-    changes.add.packs = state.packs.clone();
-    changes.add.packs.retain(|id, bytes| contents.packs.get(id) != Some(bytes));
-    changes.remove.packs = contents.packs.clone();
-    changes.remove.packs.retain(|id, _| !state.packs.contains_key(id));
-    Ok(())
-}
-
-/// Removes quarantined packs that nothing needs.
-fn clean_quarantine(
-    disk: &dyn Disk,
-    layout: &Layout,
-    listed: &BTreeMap<PackId, u64>,
-    may_sweep: bool,
-    state: &State,
-    report: &mut OpenReport,
-) -> Result<(), Fault> {
-    let quarantined = match quarantine::list(disk, layout) {
-        Err(Fault::Damaged { path, reason }) => {
-            report.bad.push(BadFile { path, reason });
-            return Ok(());
-        }
-        other => other?,
-    };
-    for id in quarantined {
-        if state.packs.contains_key(&id) || (may_sweep && !listed.contains_key(&id)) {
-            quarantine::remove(disk, layout, &id);
-            report.swept += 1;
-        }
-    }
-    Ok(())
 }

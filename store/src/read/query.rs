@@ -1,15 +1,18 @@
 //! Queries about snapshots, manifests and packs, and the durable mark.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
+use std::sync::Arc;
 
 use serde::Serialize;
 use sustain_proto::wire::SnapshotSummary;
 use sustain_proto::{Manifest, PackId, PackRef, ServiceName, SnapshotId, Term, TermOrigin};
 
 use super::loaded::{base_of, visible};
-use crate::error::ReadError;
+use crate::error::{Fault, ReadError};
 use crate::state::catalog::Catalog;
-use crate::state::catalog::view::Snapshot;
+use crate::state::catalog::bad_packs::absent;
+use crate::state::catalog::paging::packs_of;
+use crate::state::catalog::view::{Snapshot, State};
 use crate::state::journal::contents::{Changes, Contents};
 use crate::state::packs::file::PackFile;
 
@@ -95,12 +98,9 @@ pub(crate) fn snapshots(
     };
     let mut list = Vec::new();
     for service in &services {
-        let mut seen = BTreeSet::new();
-        for snapshot in state.of_service(service) {
-            let new = snapshot.manifest.packs.iter().filter(|pack| seen.insert(pack.id));
-            let bytes_new = new.map(|pack| pack.bytes).sum();
-            list.push(describe(&snapshot, bytes_new));
-        }
+        let mut older = Older::default();
+        let info = |snapshot: &Arc<Snapshot>| describe(snapshot, older.add(catalog, snapshot));
+        list.extend(state.of_service(service).iter().map(info));
     }
     Ok(list)
 }
@@ -108,12 +108,59 @@ pub(crate) fn snapshots(
 /// Implements [`Store::snapshots_known`](crate::Store::snapshots_known).
 pub(crate) fn snapshots_known(catalog: &Catalog, service: &ServiceName) -> Vec<(SnapshotInfo, bool)> {
     let state = catalog.state();
-    let mut seen = BTreeSet::new();
-    let info = |snapshot: &Snapshot| {
-        let new = snapshot.manifest.packs.iter().filter(|pack| seen.insert(pack.id));
-        (describe(snapshot, new.map(|pack| pack.bytes).sum()), state.is_complete(snapshot))
-    };
-    state.all_of_service(service).iter().map(|snapshot| &**snapshot).map(info).collect()
+    let mut older = Older::default();
+    let info = |s: &Arc<Snapshot>| (describe(s, older.add(catalog, s)), state.is_complete(s));
+    state.all_of_service(service).iter().map(info).collect()
+}
+
+/// The packs of the snapshots that have been listed so far.
+#[derive(Default)]
+struct Older {
+    seen: HashSet<PackId>,
+    previous: Option<Arc<Snapshot>>,
+    /// The first pack number that the last format 2 base left unused.
+    next_number: u64,
+}
+
+impl Older {
+    /// Adds the next snapshot, and returns the size of its packs that no older one lists.
+    fn add(&mut self, catalog: &Catalog, snapshot: &Arc<Snapshot>) -> u64 {
+        let manifest = &snapshot.manifest;
+        let mut bytes = 0;
+        if let Some(tree) = manifest.tree() {
+            // A base that shares nothing numbers its packs from the start.
+            let is_related = manifest.packs.iter().any(|pack| self.seen.contains(&pack.id));
+            bytes = self.new_in_pages(catalog, snapshot, if is_related { self.next_number } else { 0 });
+            self.next_number = tree.next_number;
+        }
+        let previous = self.previous.replace(snapshot.clone());
+        let previous = previous.as_ref().map_or(&[][..], |previous| &previous.manifest.packs);
+        // Consecutive deltas list mostly the same packs in the same order.
+        let same = manifest.packs.iter().zip(previous).take_while(|(one, other)| one == other).count();
+        let new = manifest.packs[same..].iter().filter(|pack| self.seen.insert(pack.id));
+        bytes + new.map(|pack| pack.bytes).sum::<u64>()
+    }
+
+    /// The size of the paged packs from the number `first` on. Reads at most the page in which they begin.
+    fn new_in_pages(&self, catalog: &Catalog, base: &Snapshot, first: u64) -> u64 {
+        let Some(tree) = base.manifest.tree() else { return 0 };
+        let end = tree.direct.first().map_or(tree.next_number, |pack| pack.number);
+        let ends = tree.pages.iter().skip(1).map(|page| page.first).chain([end]);
+        let mut bytes = 0;
+        for ((page, summary), end) in base.page_summaries().zip(ends) {
+            if end <= first || self.seen.contains(&page.id) {
+                continue;
+            }
+            let may_be_old = summary.first < first || (bytes == 0 && !self.seen.is_empty());
+            let read = may_be_old.then(|| catalog.pack_store.page(page).ok()).flatten();
+            bytes += read.map_or(summary.bytes, |read| {
+                let new =
+                    read.packs.iter().filter(|it| it.number >= first && !self.seen.contains(&it.pack.id));
+                new.map(|listed| listed.pack.bytes).sum()
+            });
+        }
+        bytes
+    }
 }
 
 /// Implements [`Store::manifest`](crate::Store::manifest).
@@ -139,9 +186,25 @@ pub(crate) fn packs_needed(catalog: &Catalog, id: SnapshotId) -> Result<Vec<Pack
     let state = catalog.state();
     let snapshot = visible(&state, id)?;
     let base = base_of(&catalog.lost, &state, &snapshot)?;
-    let mut seen = BTreeSet::new();
-    let packs = base.manifest.packs.iter().chain(&snapshot.manifest.packs);
-    Ok(packs.filter(|pack| seen.insert(pack.id)).copied().collect())
+    drop(state);
+    let mut packs = base.manifest.packs.clone();
+    for page in base.manifest.pages() {
+        packs.extend(packs_of(catalog, page)?);
+    }
+    packs.extend(&snapshot.manifest.packs);
+    let mut seen = HashSet::new();
+    packs.retain(|pack| seen.insert(pack.id));
+    Ok(packs)
+}
+
+/// Implements [`Store::packs_absent`](crate::Store::packs_absent).
+pub(crate) fn packs_absent(catalog: &Catalog, id: SnapshotId, max: usize) -> Result<Vec<PackRef>, ReadError> {
+    let state = catalog.state();
+    let snapshot = visible(&state, id)?;
+    let base = base_of(&catalog.lost, &state, &snapshot)?;
+    let mut seen = HashSet::new();
+    let packs = absent(&state, &snapshot).chain(absent(&state, &base));
+    Ok(packs.filter(|pack| seen.insert(pack.id)).take(max).collect())
 }
 
 /// Implements [`Store::packs_listed`](crate::Store::packs_listed).
@@ -155,11 +218,11 @@ pub(crate) fn packs_listed(catalog: &Catalog) -> BTreeSet<PackId> {
 /// Implements [`Store::read_pack`](crate::Store::read_pack).
 pub(crate) fn read_pack(catalog: &Catalog, id: PackId) -> Result<PackReader, ReadError> {
     let absent = || ReadError::PackNotFound { id };
-    let bytes = *catalog.state().packs.get(&id).ok_or_else(absent)?;
+    let bytes = catalog.pack_bytes(&id).ok_or_else(absent)?;
     match catalog.pack_store.open(&id) {
         Ok(file) => Ok(PackReader { file, bytes }),
         // The pack may have been dropped concurrently.
-        Err(_) if !catalog.state().packs.contains_key(&id) => Err(absent()),
+        Err(_) if catalog.pack_bytes(&id).is_none() => Err(absent()),
         Err(fault) => Err(fault.into()),
     }
 }
@@ -177,19 +240,37 @@ pub(crate) fn read_remains(catalog: &Catalog, id: PackId) -> Result<PackReader, 
 
 /// Implements [`Store::mark_durable`](crate::Store::mark_durable).
 pub(crate) fn mark_durable(catalog: &Catalog, id: SnapshotId, level: u32) -> Result<(), ReadError> {
-    let mut commit = catalog.begin_commit()?;
-    let snapshot = {
-        let state = catalog.state();
-        // A rebase may have changed its id during replication.
-        state.follow(id).ok_or_else(|| ReadError::NotFound { selector: id.to_string() })?
-    };
-    if snapshot.level == Some(level) {
-        return Ok(());
+    match mark_all_durable(catalog, &[(id, level)])?.first() {
+        Some(id) => Err(ReadError::NotFound { selector: id.to_string() }),
+        None => Ok(()),
     }
-    let mut add = Contents::default();
-    add.snapshots.insert(snapshot.id, Some(level));
-    commit.apply(&Changes { add, ..Changes::default() }, Vec::new())?;
-    Ok(())
+}
+
+/// Implements [`Store::mark_all_durable`](crate::Store::mark_all_durable).
+pub(crate) fn mark_all_durable(
+    catalog: &Catalog,
+    levels: &[(SnapshotId, u32)],
+) -> Result<Vec<SnapshotId>, Fault> {
+    let evaluate = |state: &State| {
+        let (mut add, mut unknown) = (Contents::default(), Vec::new());
+        for (id, level) in levels {
+            // A rebase may have changed its id during replication.
+            match state.follow(*id) {
+                Some(snapshot) if snapshot.level == Some(*level) => {}
+                Some(snapshot) => drop(add.snapshots.insert(snapshot.id, Some(*level))),
+                None => unknown.push(*id),
+            }
+        }
+        (Changes { add, ..Changes::default() }, unknown)
+    };
+    let (changes, unknown) = evaluate(&catalog.state());
+    if changes.is_empty() && unknown.is_empty() {
+        return Ok(unknown);
+    }
+    let mut commit = catalog.begin_commit()?;
+    let (changes, unknown) = evaluate(&catalog.cached_state());
+    commit.apply(&changes, Vec::new())?;
+    Ok(unknown)
 }
 
 fn describe(snapshot: &Snapshot, bytes_new: u64) -> SnapshotInfo {

@@ -3,14 +3,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use sustain_proto::{ManifestError, PackId, RegionName, SnapshotId, SnapshotIndex, VersionedManifest};
+use sustain_proto::{
+    ManifestError, PackId, PackRef, RegionName, SnapshotId, SnapshotIndex, StoreFormat, VersionedManifest,
+};
 
 use crate::error::{ErrorKind, Fault, ReadError};
 use crate::format::index_diff::{complete_base, overlay};
 use crate::read::loaded::{IndexFault, check_index, merge_parts, read_parts};
 use crate::state::catalog::Catalog;
-use crate::state::catalog::publish::{Unpublished, add_snapshots, record_intents, write_manifests};
+use crate::state::catalog::bad_packs::{absent, quarantine_found};
+use crate::state::catalog::paging::packs_of;
+use crate::state::catalog::publish::{Unpublished, add_snapshots_with, record_intents, write_manifests};
 use crate::state::catalog::view::{Snapshot, State};
+use crate::state::journal::contents::Contents;
 use crate::state::keys::Keys;
 use crate::state::packs::PackStore;
 use crate::state::packs::chunk_index::ChunkIndex;
@@ -145,26 +150,59 @@ impl ImportBatch {
     }
 }
 
-/// Implements [`Store::packs_lacking`](crate::Store::packs_lacking).
-pub(crate) fn packs_lacking(catalog: &Catalog, manifests: &[Vec<u8>]) -> Result<Vec<PackId>, ImportError> {
+/// How much of a snapshot an import requires.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Extent {
+    /// All packs.
+    Complete,
+    /// All but those of a format 2 base, of which only the pages are required.
+    Remote,
+}
+
+impl Extent {
+    fn excuses(self, snapshot: &Snapshot) -> bool {
+        self == Self::Remote && snapshot.manifest.tree().is_some()
+    }
+}
+
+/// Implements [`Store::packs_missing`](crate::Store::packs_missing).
+pub(crate) fn packs_missing(catalog: &Catalog, manifests: &[Vec<u8>]) -> Result<Vec<PackRef>, ImportError> {
     let batch = ImportBatch::decode(&catalog.keys, manifests)?;
-    let state = catalog.state();
-    let mut lacking = Vec::new();
-    let mut seen = BTreeSet::new();
+    let state = catalog.state().clone();
+    let (mut all, mut seen) = (Vec::new(), BTreeSet::new());
     for snapshot in batch.in_order() {
         // A local base may have lost packs, which must then be received again.
         let base = batch.base(&state, snapshot)?;
-        for pack in base.manifest.packs.iter().chain(&snapshot.manifest.packs) {
-            if seen.insert(pack.id) && !state.packs.contains_key(&pack.id) {
-                lacking.push(pack.id);
-            }
-        }
+        all.extend([base, snapshot.clone()].into_iter().filter(|snapshot| seen.insert(snapshot.id)));
     }
-    Ok(lacking)
+    let mut missing: Vec<PackRef> =
+        all.iter().flat_map(|snapshot| snapshot.manifest.pages()).copied().collect();
+    for snapshot in &all {
+        missing.extend(unsatisfied(catalog, &state, snapshot)?);
+    }
+    let mut seen = BTreeSet::new();
+    missing.retain(|pack| seen.insert(pack.id) && !state.packs.contains_key(&pack.id));
+    Ok(missing)
 }
 
-/// Implements [`Store::import`](crate::Store::import).
-pub(crate) fn import(catalog: &Arc<Catalog>, manifests: &[Vec<u8>]) -> Result<Vec<SnapshotId>, ImportError> {
+/// The entries of a snapshot's own list that are absent or have another size. Reads only the pages that are not open.
+fn unsatisfied(catalog: &Catalog, state: &State, snapshot: &Snapshot) -> Result<Vec<PackRef>, Fault> {
+    let packs = &state.packs;
+    let mut found: Vec<PackRef> =
+        snapshot.manifest.packs.iter().filter(|pack| !packs.has(pack)).copied().collect();
+    found.extend(absent(state, snapshot).filter(|pack| !packs.has(pack)));
+    for page in snapshot.manifest.pages().iter().filter(|page| !packs.is_open(&page.id) && packs.has(page)) {
+        found.extend(packs_of(catalog, page)?.into_iter().filter(|pack| !packs.has(pack)));
+    }
+    Ok(found)
+}
+
+/// Implements [`Store::import`](crate::Store::import) and [`Store::import_remote`](crate::Store::import_remote).
+pub(crate) fn import(
+    catalog: &Arc<Catalog>,
+    manifests: &[Vec<u8>],
+    extent: Extent,
+) -> Result<Vec<SnapshotId>, ImportError> {
     let batch = ImportBatch::decode(&catalog.keys, manifests)?;
     let choose = |state: &State| {
         let pair = |snapshot: &Arc<Snapshot>| Ok((batch.base(state, snapshot)?, snapshot.clone()));
@@ -174,55 +212,80 @@ pub(crate) fn import(catalog: &Arc<Catalog>, manifests: &[Vec<u8>]) -> Result<Ve
         Ok::<_, ImportError>((pairs, pinned))
     };
     let (pairs, _pin) = catalog.pinned(choose)?;
+    let mut required = BTreeSet::new();
     for (base, snapshot) in &pairs {
-        require_packs(&catalog.state(), base)?;
-        require_packs(&catalog.state(), snapshot)?;
-        // Skipping the check without the key is safe: any reader has the key and verifies the contents then.
-        let can_read = catalog.keys.find(snapshot.manifest.key).is_ok();
+        for snapshot in [base, snapshot].into_iter().filter(|snapshot| required.insert(snapshot.id)) {
+            let outcome = require_packs(catalog, &catalog.state(), snapshot, extent);
+            // A page may have rotted while the other packs arrived, and must then be received again.
+            outcome.inspect_err(|error| {
+                if let ImportError::Fault(fault) = error {
+                    quarantine_found(catalog, fault);
+                }
+            })?;
+        }
+        // Skipping the check is safe: any reader has the key and verifies the contents then.
+        let can_read = catalog.keys.find(snapshot.manifest.key).is_ok() && !extent.excuses(base);
         if can_read && !catalog.state().snapshots.contains_key(&snapshot.id) {
             check(&catalog.pack_store, base, snapshot)?;
         }
     }
     // From now on the key note must identify the cluster's secret.
     catalog.keys.note_given_key(&catalog.disk, &catalog.layout)?;
-    publish_imported(catalog, &batch)?;
+    publish_imported(catalog, &batch, extent)?;
     Ok(batch.order)
 }
 
-fn publish_imported(catalog: &Catalog, batch: &ImportBatch) -> Result<(), ImportError> {
+fn publish_imported(catalog: &Catalog, batch: &ImportBatch, extent: Extent) -> Result<(), ImportError> {
     let mut commit = catalog.begin_commit()?;
+    let mut add = Contents::default();
     let new: Vec<Arc<Snapshot>> = {
         let state = catalog.state();
         // Check again under the lock: a pack or a base may have been dropped since the first check.
         for snapshot in batch.in_order() {
-            require_packs(&state, snapshot)?;
-            batch.base(&state, snapshot)?;
+            require_packs(catalog, &state, snapshot, extent)?;
+            let base = batch.base(&state, snapshot)?;
+            if extent.excuses(&base) && !state.is_complete(&base) && !state.is_remote(&base) {
+                add.paging.remote.insert(base.id, ());
+            }
         }
         batch.in_order().filter(|s| !state.snapshots.contains_key(&s.id)).cloned().collect()
     };
     if new.is_empty() {
-        return Ok(());
+        return Ok(add_snapshots_with(&mut commit, new, &[], add)?);
     }
-    // The intents ensure that a crash leaves no delta without its base.
-    let with_new_base = |s: &&Arc<Snapshot>| {
-        s.manifest.base().is_some_and(|base| new.iter().any(|snapshot| snapshot.id == base))
+    // Only a cluster that has been upgraded sends format 2.
+    if new.iter().any(|snapshot| snapshot.manifest.format() == StoreFormat::V2) {
+        commit.upgrade()?;
+    }
+    // The intents ensure that a crash leaves no delta without its base, and no remote base that looks damaged.
+    let needs_intent = |s: &&Arc<Snapshot>| {
+        add.paging.remote.contains_key(&s.id)
+            || s.manifest.base().is_some_and(|base| new.iter().any(|snapshot| snapshot.id == base))
     };
-    record_intents(&mut commit, new.iter().filter(with_new_base).map(|snapshot| (snapshot.id, Vec::new())))?;
+    record_intents(&mut commit, new.iter().filter(needs_intent).map(|snapshot| (snapshot.id, Vec::new())))?;
     let mut undo = Unpublished::new(catalog);
     write_manifests(catalog, new.iter().map(|s| (s.id, s.encoded.as_slice())), &mut undo)?;
     undo.keep();
-    Ok(add_snapshots(&mut commit, new, &[])?)
+    Ok(add_snapshots_with(&mut commit, new, &[], add)?)
 }
 
-fn require_packs(state: &State, snapshot: &Snapshot) -> Result<(), ImportError> {
-    for pack in &snapshot.manifest.packs {
-        match state.packs.get(&pack.id) {
+fn require_packs(
+    catalog: &Catalog,
+    state: &State,
+    snapshot: &Snapshot,
+    extent: Extent,
+) -> Result<(), ImportError> {
+    if extent.excuses(snapshot) && state.is_remote(snapshot) {
+        return Ok(());
+    }
+    for pack in unsatisfied(catalog, state, snapshot)? {
+        match state.packs.bytes(&pack.id) {
+            None if extent.excuses(snapshot) && !snapshot.manifest.pages().contains(&pack) => {}
             None => return Err(ImportError::PackMissing { id: pack.id }),
-            Some(bytes) if *bytes != pack.bytes => {
+            Some(bytes) => {
                 let reason = format!("pack {} has {bytes} bytes, not {}", pack.id.short(), pack.bytes);
                 return Err(ImportError::Contradiction { snapshot: snapshot.id, reason });
             }
-            Some(_) => {}
         }
     }
     Ok(())

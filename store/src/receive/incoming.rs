@@ -121,7 +121,7 @@ impl IncomingFile {
         // A claim is released only after its pack is committed, so under this lock at least one of the two is
         // visible.
         let mut used = incoming.used.lock();
-        if catalog.state().packs.get(&id) == Some(&pack.bytes) {
+        if catalog.state().packs.has(&pack) {
             return Ok(None);
         }
         if used.claimed.get(&id).is_none_or(Claim::is_over) && used.enter(disk.as_ref(), layout) {

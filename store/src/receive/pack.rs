@@ -7,12 +7,13 @@ use std::path::Path;
 use std::sync::Arc;
 
 use sustain_proto::limits::PACK_BYTES_MAX;
-use sustain_proto::{PackId, PackRef};
+use sustain_proto::{PackId, PackPage, PackRef};
 
 use super::import::ImportError;
 use super::incoming::IncomingFile;
 use crate::error::{DiskContext, Fault};
 use crate::format::directory::PackDirectory;
+use crate::format::pack_ends::HEADER_BYTES;
 use crate::limits;
 use crate::state::catalog::Catalog;
 use crate::state::catalog::commit::Commit;
@@ -144,7 +145,7 @@ pub(crate) fn commit_packs(catalog: &Catalog, packs: Vec<Unnamed<'_>>) -> Result
 
 fn rename_and_commit(catalog: &Catalog, packs: Vec<Unnamed<'_>>) -> Result<(), Fault> {
     let mut commit = catalog.begin_commit()?;
-    let is_present = |pack: &PackRef| catalog.state().packs.get(&pack.id) == Some(&pack.bytes);
+    let is_present = |pack: &PackRef| catalog.state().packs.has(pack);
     let (here, new): (Vec<_>, Vec<_>) = packs.into_iter().partition(|(pack, ..)| is_present(pack));
     here.into_iter().for_each(|(_, file, _)| file.remove());
     let dirs: BTreeSet<_> = new.iter().map(|(pack, ..)| catalog.layout.pack_dir(&pack.id)).collect();
@@ -161,7 +162,8 @@ fn rename_and_commit(catalog: &Catalog, packs: Vec<Unnamed<'_>>) -> Result<(), F
     register(catalog, &mut commit, &named)
 }
 
-/// Validates the directory of a pack whose hash has been verified. Returns `None` if the key is missing.
+/// Validates the directory of a pack whose hash has been verified. Returns `None` if the key is missing, or if the
+/// file is a page.
 pub(crate) fn check_directory(
     keys: &Keys,
     id: PackId,
@@ -171,32 +173,43 @@ pub(crate) fn check_directory(
     match read_directory(path, file, keys) {
         Ok(directory) => Ok(Some(directory)),
         Err(Fault::KeyMissing { .. }) => Ok(None),
+        Err(Fault::Damaged { .. }) if is_page(path, file)? => Ok(None),
         Err(Fault::Damaged { reason, .. }) => Err(ImportError::PackDamaged { id, reason }),
         Err(other) => Err(other.into()),
     }
+}
+
+/// Whether a file starts like a page. Replication has versions of its own, so a page is decoded only once a manifest
+/// names it.
+fn is_page(path: &Path, file: &dyn DiskFile) -> Result<bool, Fault> {
+    let mut start = vec![0; file.bytes().during("stat", path)?.min(HEADER_BYTES as u64) as usize];
+    file.read_at(0, &mut start).during("read", path)?;
+    Ok(PackPage::is_page(&start))
 }
 
 /// Commits received packs, and evicts the oldest ones if too many are waiting to be imported.
 fn register(catalog: &Catalog, commit: &mut Commit<'_>, packs: &[PackRef]) -> Result<(), Fault> {
     let state = catalog.state();
     let mut changes = Changes::default();
-    let listed = state.listed_packs();
     let mut order = state.next_received();
     for pack in packs {
         changes.add.packs.insert(pack.id, pack.bytes);
-        if !listed.contains(&pack.id) {
+        if !state.lists(&pack.id) {
             changes.add.received.insert(pack.id, order);
             order = order.saturating_add(1);
         }
     }
-    let surplus =
-        (state.received.len() + changes.add.received.len()).saturating_sub(limits::RECEIVED_PACKS_MAX);
-    let expected = catalog.expected.packs();
-    let evictable = state.received.iter().filter(|(id, _)| !expected.contains(*id));
-    let mut oldest: Vec<_> = evictable.map(|(id, order)| (order.wrapping_add(1), *id)).collect();
-    oldest.sort_unstable();
-    let evicted = oldest.into_iter().take(surplus).map(|(order, id)| (id, order.wrapping_sub(1)));
-    changes.remove.received.extend(evicted);
+    // The packs that are expected one by one may be those of a whole service, and do not count.
+    let limit = limits::RECEIVED_PACKS_MAX + catalog.expected.declared();
+    // After a restart they are declared only gradually, so no more packs are evicted than arrive.
+    let surplus = (state.received.len() + changes.add.received.len()).saturating_sub(limit).min(packs.len());
+    if surplus > 0 {
+        let evictable = state.received.iter().filter(|(id, _)| !catalog.expected.has_pack(id));
+        let mut oldest: Vec<_> = evictable.map(|(id, order)| (order.wrapping_add(1), *id)).collect();
+        oldest.sort_unstable();
+        let evicted = oldest.into_iter().take(surplus).map(|(order, id)| (id, order.wrapping_sub(1)));
+        changes.remove.received.extend(evicted);
+    }
     drop(state);
     changes.remove.packs.clone_from(&changes.remove.received);
     commit.apply(&changes, Vec::new())?;
@@ -220,9 +233,9 @@ pub(crate) fn discard_received(catalog: &Catalog, packs: &BTreeSet<PackId>) -> R
         let state = catalog.cached_state();
         // Packs in doubt stay, because a lost manifest may list them.
         let waits = |id: &&PackId| state.received.get(id).is_some_and(|order| *order < IN_DOUBT);
-        for id in packs.iter().filter(waits).filter(|id| !state.lists(id)) {
+        for id in packs.iter().filter(waits).filter(|id| !state.lists(id) && !catalog.expected.has_page(id)) {
             changes.remove.received.extend(state.received.get(id).map(|order| (*id, *order)));
-            changes.remove.packs.extend(state.packs.get(id).map(|bytes| (*id, *bytes)));
+            changes.remove.packs.extend(state.packs.rows.get_key_value(id));
         }
     }
     commit.apply(&changes, Vec::new())?;

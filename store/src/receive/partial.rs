@@ -47,7 +47,7 @@ pub(crate) fn open_partial(
         let packs: Vec<PackRef> =
             base.manifest.packs.iter().chain(&snapshot.manifest.packs).copied().collect();
         let pinned = packs.iter().map(|pack| *pack.id.as_bytes()).collect();
-        let is_present = |pack: &PackRef| state.packs.get(&pack.id) == Some(&pack.bytes);
+        let is_present = |pack: &PackRef| state.packs.has(pack);
         let (here, elsewhere): (Vec<_>, Vec<_>) = packs.into_iter().partition(is_present);
         Ok::<_, ImportError>(((base, here, elsewhere), pinned))
     };

@@ -86,7 +86,7 @@ impl<'a> Run<'a> {
     ) -> Result<Self, VerifyError> {
         // Pin everything visible, so that nothing is removed before it is checked.
         let (state, pin) = catalog.pinned(|state| {
-            let packs = state.packs.keys().map(|pack| *pack.as_bytes()).collect();
+            let packs = state.packs.rows.keys().map(|pack| *pack.as_bytes()).collect();
             Ok::<_, Fault>((state.clone(), packs))
         })?;
         let snapshots = snapshots_of(&state, &options.scope).map_err(VerifyError::Scope)?;
@@ -367,7 +367,7 @@ fn snapshots_of(state: &State, scope: &Scope) -> Result<Vec<Arc<Snapshot>>, Read
 
 fn still_bad(catalog: &Catalog, state: &State, path: &Path) -> bool {
     if let Some(id) = Layout::pack_of(path) {
-        return !state.packs.contains_key(&id) && state.listed_packs().contains(&id);
+        return !state.packs.contains_key(&id) && state.lists(&id);
     }
     match Layout::manifest_of(path) {
         Some(id) => read_manifest(catalog.disk.as_ref(), path, id).is_err(),

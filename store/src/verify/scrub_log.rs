@@ -49,9 +49,9 @@ pub struct Scrubbed {
 pub(crate) fn scrubbed(catalog: &Catalog) -> Scrubbed {
     let ScrubLog { began_ms, full_ms, packs: checked } =
         ScrubLog::read(catalog.disk.as_ref(), &catalog.layout);
-    let state = catalog.state();
-    let unchecked = state.packs.keys().filter(|id| !checked.contains_key(id));
-    Scrubbed { began_ms, full_ms, packs: state.packs.len() as u64, packs_unchecked: unchecked.count() as u64 }
+    let packs = catalog.state().packs.all();
+    let unchecked = packs.keys().filter(|id| !checked.contains_key(id));
+    Scrubbed { began_ms, full_ms, packs: packs.len() as u64, packs_unchecked: unchecked.count() as u64 }
 }
 
 impl ScrubLog {

@@ -207,7 +207,7 @@ impl PreparedRebase {
         let planned = self.draft.as_ref().map(|draft| draft.planned(&decision.rewritten)).unwrap_or_default();
         let (mut report, gone) = report(&state, &promoted, self.goal, &decision, &planned);
         let new: Vec<_> = planned.iter().map(|planned| planned.new.clone()).collect();
-        let freed = freed(&state, &new, &gone);
+        let freed = freed(&self.catalog, &state, &new, &gone)?;
         report.packs_freed = freed.len();
         report.bytes_freed = freed.iter().map(|pack| pack.bytes).sum::<u64>()
             + gone.iter().map(|snapshot| snapshot.encoded.len() as u64).sum::<u64>();

@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use sustain_proto::{PackId, ServiceName, SnapshotId};
+use sustain_proto::{PackId, PackRef, ServiceName, SnapshotId};
 
 use super::Catalog;
 use super::commit::Commit;
-use super::view::State;
+use super::paging::lose;
+use super::view::{Snapshot, State};
 use crate::error::{Fault, error_chain};
 use crate::state::journal::contents::Changes;
 use crate::state::packs::quarantine;
@@ -30,7 +31,7 @@ pub struct BadPack {
 
 /// Implements [`Store::set_aside_if_damaged`](crate::Store::set_aside_if_damaged).
 pub(crate) fn set_aside_if_damaged(catalog: &Catalog, id: PackId) -> Result<bool, Fault> {
-    let is_lacking = |state: &State| !state.packs.contains_key(&id) && state.lists(&id);
+    let is_lacking = |state: &State| state.lacks(&id);
     if quarantine::damage(&catalog.pack_store, &id)?.is_none() {
         return Ok(is_lacking(&catalog.state()));
     }
@@ -40,10 +41,10 @@ pub(crate) fn set_aside_if_damaged(catalog: &Catalog, id: PackId) -> Result<bool
         return Ok(is_lacking(&catalog.cached_state()));
     };
     quarantine::add(&catalog.pack_store, &id, &reason)?;
-    let known = catalog.cached_state().packs.get(&id).copied();
+    let known = catalog.cached_state().packs.bytes(&id);
     if let Some(bytes) = known {
         let mut changes = Changes::default();
-        changes.remove.packs.insert(id, bytes);
+        lose(catalog, &catalog.cached_state(), PackRef { id, bytes }, &mut changes)?;
         commit.apply(&changes, Vec::new())?;
         tracing::warn!(pack = %id, reason, "quarantined a damaged pack");
     }
@@ -65,12 +66,27 @@ pub(crate) fn bad_packs(catalog: &Catalog) -> Vec<BadPack> {
     let (disk, layout) = (catalog.disk.as_ref(), &catalog.layout);
     let state = catalog.state();
     let mut bad: BTreeMap<PackId, BadPack> = BTreeMap::new();
-    for snapshot in state.snapshots.values() {
-        for pack in snapshot.manifest.packs.iter().filter(|pack| !state.packs.contains_key(&pack.id)) {
-            let found = bad.entry(pack.id).or_insert_with(|| {
-                let reason = quarantine::reason(disk, layout, &pack.id);
+    let mut quarantined = None;
+    for snapshot in state.incomplete() {
+        let mut packs = if state.is_remote(snapshot) {
+            // Its other absent packs were never here.
+            let quarantined =
+                quarantined.get_or_insert_with(|| quarantine::list(disk, layout).unwrap_or_default());
+            quarantined
+                .iter()
+                .copied()
+                .filter(|pack| state.lacks(pack) && names(&state, snapshot, pack))
+                .collect()
+        } else {
+            absent(&state, snapshot).map(|pack| pack.id).collect::<Vec<_>>()
+        };
+        packs.sort_unstable();
+        packs.dedup();
+        for id in packs {
+            let found = bad.entry(id).or_insert_with(|| {
+                let reason = quarantine::reason(disk, layout, &id);
                 BadPack {
-                    id: pack.id,
+                    id,
                     set_aside: reason.is_some(),
                     reason: reason.unwrap_or_else(|| "the file is missing".to_owned()),
                     snapshots: Vec::new(),
@@ -93,6 +109,25 @@ pub(crate) fn bad_packs(catalog: &Catalog) -> Vec<BadPack> {
     bad.into_values().collect()
 }
 
+/// Whether a snapshot's own list has an absent pack.
+fn names(state: &State, snapshot: &Snapshot, pack: &PackId) -> bool {
+    let awaits = |page: &PackRef| state.packs.paging.absent.contains_key(&(*pack, page.id));
+    snapshot.manifest.packs.iter().any(|listed| listed.id == *pack)
+        || snapshot.manifest.pages().iter().any(awaits)
+}
+
+/// The absent packs of a visible snapshot's own list, pages first. A pack may be repeated. Reads no page.
+pub(crate) fn absent<'a>(state: &'a State, snapshot: &'a Snapshot) -> impl Iterator<Item = PackRef> + 'a {
+    let (packs, manifest) = (&state.packs, &snapshot.manifest);
+    let direct = manifest.pages().iter().chain(manifest.direct_packs());
+    let pages: BTreeSet<PackId> =
+        manifest.pages().iter().map(|page| page.id).filter(|id| !packs.is_whole(id)).collect();
+    let count = if pages.is_empty() { 0 } else { usize::MAX };
+    let paged = packs.paging.absent.iter().take(count).filter(move |((_, page), _)| pages.contains(page));
+    let paged = paged.map(|((id, _), bytes)| PackRef { id: *id, bytes: *bytes });
+    direct.filter(|pack| !packs.rows.contains_key(&pack.id)).copied().chain(paged)
+}
+
 impl Commit<'_> {
     /// Removes quarantined packs that have been replaced or that no snapshot lists any more.
     pub(crate) fn clean_quarantine(&self) {
@@ -102,8 +137,10 @@ impl Commit<'_> {
             return;
         }
         let state = self.catalog.cached_state();
-        let listed = state.listed_packs();
-        for id in quarantined.iter().filter(|id| !listed.contains(id) || state.packs.contains_key(id)) {
+        let is_unlisted = |id: &PackId| !state.lists(id) && !state.has_unknown_page();
+        let is_unneeded =
+            |id: &&PackId| !state.lacks(id) && (state.packs.contains_key(id) || is_unlisted(id));
+        for id in quarantined.iter().filter(is_unneeded) {
             quarantine::remove(disk, layout, id);
         }
     }

@@ -5,9 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::MutexGuard;
-use sustain_proto::PackId;
+use sustain_proto::{PackId, StoreFormat};
 
 use super::Catalog;
+use super::inventory::Turnover;
+use super::paging::account;
 use super::processes::{OtherPins, OtherProcesses, Pinned};
 use super::view::Snapshot;
 use crate::error::{ErrorKind, Fault};
@@ -51,23 +53,56 @@ impl<'a> Commit<'a> {
             return Ok(());
         }
         self.catalog.keys.require_keys(new.iter().map(|snapshot| &*snapshot.manifest))?;
+        if self.journal.format() == StoreFormat::V1 {
+            return self.record(changes, new, None);
+        }
+        let mut changes = changes.clone();
+        let fresh = self.catalog.fresh.lock().clone();
+        let turnover = account(self.catalog, &self.catalog.cached_state(), &mut changes, &new, &fresh)?;
+        self.record(&changes, new, Some(&turnover))
+    }
+
+    /// Like [`apply`](Self::apply), for changes that include their effect on the record of pages.
+    pub(super) fn record(
+        &mut self,
+        changes: &Changes,
+        new: Vec<Arc<Snapshot>>,
+        turnover: Option<&Turnover>,
+    ) -> Result<(), Fault> {
         self.journal.apply(changes)?;
         self.others_pins = None;
+        self.catalog.fresh.lock().retain(|pack| !changes.add.packs.contains_key(pack));
+        if !changes.add.paging.open.is_empty() {
+            self.catalog.fresh.lock().clear();
+        }
         let new = new.into_iter().map(|snapshot| (snapshot.id, snapshot)).collect();
         let mut state = self.catalog.state.write();
-        self.catalog.change(&mut state, changes, &new);
+        self.catalog.change(&mut state, changes, &new, turnover);
         Ok(())
     }
 
     /// Removes the file of a dropped pack, and returns whether it did. A pinned pack is removed later by its last
     /// reader. A pack that a snapshot lists is never removed, even if it is damaged.
     pub(crate) fn remove_pack(&mut self, pack: PackId) -> std::io::Result<bool> {
-        let is_listed = self.catalog.cached_state().lists(&pack);
-        if is_listed || self.catalog.pins.has(&pack) || self.others_pin(pack.as_bytes()) {
+        if self.catalog.cached_state().lists(&pack) {
+            return Ok(false);
+        }
+        self.remove_unpaged(pack)
+    }
+
+    /// Like [`remove_pack`](Self::remove_pack), for a pack that the caller has found in no open page.
+    pub(super) fn remove_unpaged(&mut self, pack: PackId) -> std::io::Result<bool> {
+        let is_listed = self.catalog.cached_state().listings(&pack) > 0;
+        if is_listed || self.is_pinned(&pack) {
             return Ok(false);
         }
         self.catalog.disk.remove(&self.catalog.layout.pack(&pack))?;
         Ok(true)
+    }
+
+    /// Whether any process has a pack or a page pinned.
+    pub(super) fn is_pinned(&mut self, pack: &PackId) -> bool {
+        self.catalog.pins.has(pack) || self.others_pin(pack.as_bytes())
     }
 
     /// Whether another process holds this pin.
@@ -92,8 +127,11 @@ impl<'a> Commit<'a> {
 
 impl Drop for Commit<'_> {
     fn drop(&mut self) {
+        self.catalog.fresh.lock().clear();
+        self.close_pages();
         for pack in self.catalog.pins.take_deferred() {
-            if !self.catalog.cached_state().packs.contains_key(&pack) {
+            let has_row = self.catalog.cached_state().packs.rows.contains_key(&pack);
+            if !has_row && self.catalog.has_file(&pack) {
                 // After a failure, the next open removes the file.
                 let _ = self.remove_pack(pack);
             }

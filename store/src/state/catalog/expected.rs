@@ -1,7 +1,7 @@
 //! Snapshots and packs that the caller relies on. Expected snapshots are kept although a newer generation exists, and
 //! expected packs although no snapshot lists them yet. This state is in memory only.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use parking_lot::Mutex;
 use sustain_proto::{PackId, ServiceName, SnapshotId};
@@ -12,9 +12,15 @@ struct OfService {
     packs: BTreeSet<PackId>,
 }
 
-/// The expected snapshots and packs of each service.
+/// The expected snapshots and packs.
 #[derive(Debug, Default)]
-pub(crate) struct Expected(Mutex<BTreeMap<ServiceName, OfService>>);
+pub(crate) struct Expected {
+    services: Mutex<BTreeMap<ServiceName, OfService>>,
+    /// Packs that are declared one by one, because they may be all those of a large service.
+    packs: Mutex<HashSet<PackId>>,
+    /// The pages of the manifests that are kept with each service's fragments.
+    pages: Mutex<BTreeMap<ServiceName, BTreeSet<PackId>>>,
+}
 
 impl Expected {
     /// Replaces the expected snapshots and packs of a service.
@@ -24,7 +30,7 @@ impl Expected {
         snapshots: BTreeSet<SnapshotId>,
         packs: BTreeSet<PackId>,
     ) {
-        let mut services = self.0.lock();
+        let mut services = self.services.lock();
         if snapshots.is_empty() && packs.is_empty() {
             services.remove(service);
         } else {
@@ -33,10 +39,35 @@ impl Expected {
     }
 
     pub(crate) fn snapshots(&self) -> BTreeSet<SnapshotId> {
-        self.0.lock().values().flat_map(|of| &of.snapshots).copied().collect()
+        self.services.lock().values().flat_map(|of| &of.snapshots).copied().collect()
     }
 
-    pub(crate) fn packs(&self) -> BTreeSet<PackId> {
-        self.0.lock().values().flat_map(|of| &of.packs).copied().collect()
+    /// Removes and then adds packs that are declared one by one.
+    pub(crate) fn change_packs(&self, add: &[PackId], remove: &[PackId]) {
+        let mut packs = self.packs.lock();
+        for pack in remove {
+            packs.remove(pack);
+        }
+        packs.extend(add);
+    }
+
+    /// The number of packs that are declared one by one.
+    pub(crate) fn declared(&self) -> usize {
+        self.packs.lock().len()
+    }
+
+    /// Replaces the pages that a service's kept manifests name.
+    pub(crate) fn set_pages(&self, service: &ServiceName, pages: BTreeSet<PackId>) {
+        self.pages.lock().insert(service.clone(), pages);
+    }
+
+    /// Whether a kept manifest names this page, without which the packs of its fragments are unknown.
+    pub(crate) fn has_page(&self, page: &PackId) -> bool {
+        self.pages.lock().values().any(|pages| pages.contains(page))
+    }
+
+    pub(crate) fn has_pack(&self, pack: &PackId) -> bool {
+        let is_declared = self.packs.lock().contains(pack);
+        is_declared || self.has_page(pack) || self.services.lock().values().any(|of| of.packs.contains(pack))
     }
 }

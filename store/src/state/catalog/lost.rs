@@ -12,11 +12,22 @@ use crate::sys::layout::Layout;
 pub(crate) struct Lost {
     layout: Layout,
     pub(crate) bad_files: Vec<BadFile>,
+    /// The manifests among them. The packs may be far more.
+    manifests: Vec<(SnapshotId, BadFile)>,
 }
 
 impl Lost {
     pub(crate) fn new(layout: Layout, bad_files: Vec<BadFile>) -> Self {
-        Self { layout, bad_files }
+        let dir = layout.manifests();
+        let in_dir = bad_files.iter().filter(|bad| bad.path.parent() == Some(&dir));
+        let manifests =
+            in_dir.filter_map(|bad| Some((Layout::manifest_of(&bad.path)?, bad.clone()))).collect();
+        Self { layout, bad_files, manifests }
+    }
+
+    /// Whether any manifest is still lost.
+    pub(crate) fn has_manifest(&self, state: &State) -> bool {
+        self.manifests.iter().any(|(id, _)| !state.snapshots.contains_key(id))
     }
 
     /// Explains why a snapshot is absent: its manifest is missing or damaged, or it never existed.
@@ -44,13 +55,8 @@ impl Lost {
             let mut deltas = state.snapshots.values().filter(|s| s.manifest.base() == Some(id)).peekable();
             deltas.peek().is_none() || deltas.any(|delta| delta.manifest.service == *service)
         };
-        let dir = self.layout.manifests();
-        let is_lost = |bad: &&BadFile| {
-            let id = Layout::manifest_of(&bad.path);
-            bad.path.parent() == Some(&dir)
-                && id.is_some_and(|id| !state.snapshots.contains_key(&id) && may_be(id))
-        };
-        self.bad_files.iter().filter(is_lost).collect()
+        let lost = self.manifests.iter().filter(|(id, _)| !state.snapshots.contains_key(id) && may_be(*id));
+        lost.map(|(_, bad)| bad).collect()
     }
 
     /// The sequence number that follows a service's newest snapshot. It skips one number per lost manifest, so that a
@@ -62,10 +68,11 @@ impl Lost {
     /// Whether packs that no readable manifest lists may still be needed.
     pub(crate) fn is_uncertain(&self, state: &State) -> bool {
         let (manifests, packs) = (self.layout.manifests(), self.layout.packs());
-        self.bad_files.iter().any(|bad| {
-            let has_come =
-                || Layout::manifest_of(&bad.path).is_some_and(|id| state.snapshots.contains_key(&id));
-            bad.path.starts_with(&packs) || (bad.path.starts_with(&manifests) && !has_come())
-        })
+        state.has_unknown_page()
+            || self.bad_files.iter().any(|bad| {
+                let has_come =
+                    || Layout::manifest_of(&bad.path).is_some_and(|id| state.snapshots.contains_key(&id));
+                bad.path.starts_with(&packs) || (bad.path.starts_with(&manifests) && !has_come())
+            })
     }
 }

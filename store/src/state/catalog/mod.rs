@@ -4,24 +4,30 @@
 //! others' commits. Only the holder of the commit lock changes anything visible.
 
 pub(crate) mod bad_packs;
+mod closing;
 pub(crate) mod commit;
 pub(crate) mod expected;
 pub(crate) mod gate;
+pub(crate) mod inventory;
 pub(crate) mod lost;
 pub(crate) mod manifest_file;
+pub(crate) mod paging;
 pub(crate) mod pins;
 pub(crate) mod processes;
 pub(crate) mod publish;
 pub(crate) mod replace;
+pub(crate) mod staged;
+pub(crate) mod upgrade;
 pub(crate) mod view;
 pub(crate) mod write_key;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
-use sustain_proto::{Lineage, ServiceName, SnapshotId};
+use sustain_proto::{Lineage, PackId, ServiceName, SnapshotId, StoreFormat};
 
 use super::journal::contents::{Changes, Contents};
 use super::journal::{Journal, Updates};
@@ -34,6 +40,7 @@ use crate::sys::layout::Layout;
 use commit::Commit;
 use expected::Expected;
 use gate::Gates;
+use inventory::Turnover;
 use lost::Lost;
 use manifest_file::read_manifest;
 use pins::Pins;
@@ -58,6 +65,11 @@ pub(crate) struct Catalog {
     committing: Mutex<()>,
     journal: Mutex<Journal>,
     state: RwLock<State>,
+    format: Mutex<StoreFormat>,
+    /// Packs that the running commit has put where there was no file. No open page lists them unless it awaits them.
+    fresh: Mutex<BTreeSet<PackId>>,
+    /// The sizes of the [staged](staged::Staged) packs that peers may read, and how many operations show each.
+    shown: Mutex<BTreeMap<PackId, (u64, usize)>>,
     pub(crate) expected: Expected,
     // Deregisters the process when the last handle is dropped.
     pins: Pins,
@@ -80,12 +92,32 @@ impl Catalog {
             lost: Lost::new(pack_store.layout.clone(), bad_files),
             pack_store,
             committing: Mutex::default(),
+            format: Mutex::new(journal.format()),
+            fresh: Mutex::default(),
+            shown: Mutex::default(),
             journal: Mutex::new(journal),
             state: RwLock::new(state),
             expected: Expected::default(),
             pins: Pins::new(registration),
             gates: Arc::default(),
         }
+    }
+
+    /// The format of new generations, as of the last refresh.
+    pub(crate) fn format(&self) -> StoreFormat {
+        *self.format.lock()
+    }
+
+    /// The size of a pack that is present, or that is staged and shown.
+    pub(crate) fn pack_bytes(&self, id: &PackId) -> Option<u64> {
+        // A pack is shown until after its commit, so one of the two lookups finds it.
+        let shown = self.shown.lock().get(id).map(|(bytes, _)| *bytes);
+        shown.or_else(|| self.state().packs.bytes(id))
+    }
+
+    /// Whether a pack may have a file, whatever the journal says.
+    fn has_file(&self, id: &PackId) -> bool {
+        !self.disk.stamp(&self.layout.pack(id)).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
     }
 
     /// Replaces the caller's knowledge of where a service's terms branched off.
@@ -141,7 +173,7 @@ impl Catalog {
                     new.values().for_each(|snapshot| self.keys.learn(&snapshot.manifest.service));
                     let mut state = self.state.write();
                     if let Updates::Changes(all) = journal.updates() {
-                        all.iter().for_each(|changes| self.change(&mut state, changes, &new));
+                        all.iter().for_each(|changes| self.change(&mut state, changes, &new, None));
                         // A lost manifest that has reappeared is not part of any change.
                         let levels = &journal.contents().snapshots;
                         let all = new.keys().filter_map(|id| Some((*id, *levels.get(id)?)));
@@ -150,6 +182,7 @@ impl Catalog {
                         state.reset_to(journal.contents(), &new);
                     }
                     drop(state);
+                    *self.format.lock() = journal.format();
                     journal.clear_updates();
                     return Ok(());
                 }
@@ -175,8 +208,14 @@ impl Catalog {
         new.into_iter().filter_map(read).collect()
     }
 
-    fn change(&self, state: &mut State, changes: &Changes, new: &BTreeMap<SnapshotId, Arc<Snapshot>>) {
-        state.change(changes, new);
+    fn change(
+        &self,
+        state: &mut State,
+        changes: &Changes,
+        new: &BTreeMap<SnapshotId, Arc<Snapshot>>,
+        turnover: Option<&Turnover>,
+    ) {
+        state.change(changes, new, turnover);
         changes.remove.packs.keys().for_each(|pack| self.pack_store.directories.forget(pack));
     }
 }

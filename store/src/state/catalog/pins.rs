@@ -3,6 +3,8 @@
 //!
 //! A reader pins first and then checks that the pack is still visible. A remover drops first and then checks the
 //! pins. At least one of the two therefore sees the other.
+//!
+//! A pinned page stays open after its base is dropped, and so keeps all the packs that it lists.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -137,6 +139,25 @@ pub(crate) struct Pin {
     pinned: Vec<Pinned>,
 }
 
+impl Pin {
+    pub(super) fn empty(catalog: &Arc<Catalog>) -> Self {
+        Self { catalog: catalog.clone(), pinned: Vec::new() }
+    }
+
+    /// Pins further items. The caller holds the commit lock.
+    pub(super) fn extend(&mut self, pinned: Vec<Pinned>) {
+        self.catalog.pins.add(&pinned);
+        self.pinned.extend(pinned);
+    }
+
+    /// Unpins packs without removing them. The caller holds the commit lock, and is about to commit them.
+    pub(super) fn hand_over(&mut self, packs: BTreeSet<Pinned>) {
+        let (released, kept): (Vec<_>, _) = self.pinned.iter().partition(|pinned| packs.contains(*pinned));
+        self.pinned = kept;
+        self.catalog.pins.subtract(&released);
+    }
+}
+
 impl Drop for Pin {
     fn drop(&mut self) {
         let unpinned = self.catalog.pins.subtract(&self.pinned);
@@ -156,35 +177,37 @@ impl Catalog {
             drop(self.try_commit(crate::limits::TIDYING_PATIENCE));
         }
         loop {
-            let (chosen, pinned, epoch) = {
+            let (chosen, pinned, drops) = {
                 let state = self.state();
                 let (chosen, mut pinned) = choose(&state)?;
                 pinned.sort_unstable();
                 pinned.dedup();
-                (chosen, pinned, state.epoch)
+                (chosen, pinned, state.drops)
             };
             self.pins.add(&pinned);
             let pin = Pin { catalog: self.clone(), pinned };
             self.refresh()?;
-            if self.cached_state().epoch == epoch {
+            if self.cached_state().drops == drops {
                 return Ok((chosen, pin));
             }
-            // A commit intervened, which is rare. Choose again.
+            // Something was dropped in between, which is rare. Choose again.
         }
     }
 
     /// Removes those of these packs that were dropped while pinned and are no longer needed.
     fn remove_dropped_packs(&self, mut packs: Vec<PackId>) {
-        if !self.try_refresh() {
+        let is_current = self.try_refresh();
+        let state = self.cached_state();
+        let lingers = packs.iter().any(|page| state.packs.is_open(page) && state.listings(page) == 0);
+        packs.retain(|pack| !is_current || !state.packs.rows.contains_key(pack));
+        drop(state);
+        if !is_current {
             self.pins.defer_removal(packs.into_iter());
             return;
         }
-        {
-            let state = self.cached_state();
-            packs.retain(|pack| !state.packs.contains_key(pack));
-        }
-        packs.retain(|pack| self.disk.stamp(&self.layout.pack(pack)).is_ok());
-        if packs.is_empty() {
+        // The file is checked first, because a search of the pages for a pinned base would read all of them.
+        packs.retain(|pack| self.has_file(pack) && !self.cached_state().packs.contains_key(pack));
+        if packs.is_empty() && !lingers {
             return;
         }
         self.pins.defer_removal(packs.into_iter());

@@ -13,7 +13,7 @@ use crate::sys::lock::fault;
 use crate::sys::reserve::with_reserve;
 use crate::sys::temporary::new_name;
 
-/// A pinned item: a pack that is being read, or the base of a generation that is being pushed to.
+/// A pinned item: a pack that is being read, a page with all its packs, or the base of a generation that is being pushed to.
 pub(crate) type Pinned = [u8; PIN_BYTES];
 /// The size of a pin in a process file. Each pin has its own slot, which is zero when free. A concurrent reader
 /// either sees a complete pin, or races with a writer that does not rely on the pin yet.
@@ -21,10 +21,12 @@ pub(crate) const PIN_BYTES: usize = 32;
 
 /// The prefix of nodes' process file names.
 const NODE: &str = "node-";
+/// Follows the process id in the names of processes that can use format 2.
+const CURRENT: &str = "-v2";
 
 /// Generates this process's name in a store: the process id for readability, and a random suffix for uniqueness.
 pub(crate) fn new_process(node: bool) -> Result<String, Fault> {
-    new_name(&format!("{}{}", if node { NODE } else { "" }, std::process::id()))
+    new_name(&format!("{}{}{CURRENT}", if node { NODE } else { "" }, std::process::id()))
 }
 
 /// This process's locked file.
@@ -149,6 +151,16 @@ impl OtherProcesses {
     /// Whether one of the live processes is a node.
     pub(crate) fn have_node(&self) -> bool {
         self.living.iter().any(|name| name.starts_with(NODE))
+    }
+
+    /// Finds a live process of a release that knows only format 1, and returns its id if its name has one.
+    #[expect(
+        clippy::option_option,
+        reason = "the id is optional information about the process that was found"
+    )]
+    pub(crate) fn of_older_release(&self) -> Option<Option<u32>> {
+        let name = self.living.iter().find(|name| !name.contains(CURRENT))?;
+        Some(name.trim_start_matches(NODE).split('-').next().and_then(|id| id.parse().ok()))
     }
 
     /// Reads the live processes' pins. The caller holds the commit lock and has already committed the drop of what it

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use sustain_proto::{PackRef, SnapshotId};
+use sustain_proto::{PackId, PackRef, SnapshotId};
 
 use super::Catalog;
 use super::commit::Commit;
@@ -25,6 +25,19 @@ pub(crate) struct Unpublished {
 impl Unpublished {
     pub(crate) fn new(catalog: &Catalog) -> Self {
         Self { disk: catalog.disk.clone(), paths: Vec::new() }
+    }
+
+    /// Takes charge of a pack that is in place, unless the store has it already. It is fresh if it had no file.
+    pub(super) fn add_pack(&mut self, catalog: &Catalog, id: PackId, is_fresh: bool) {
+        let state = catalog.cached_state();
+        let is_known =
+            if is_fresh { state.packs.rows.contains_key(&id) } else { state.packs.contains_key(&id) };
+        if !is_known {
+            self.paths.push(catalog.layout.pack(&id));
+        }
+        if is_fresh {
+            catalog.fresh.lock().insert(id);
+        }
     }
 
     /// Keeps the files. From now on the journal determines their fate.
@@ -53,12 +66,12 @@ pub(crate) fn rename_packs(
     catalog.pack_store.create_pack_dirs(&dirs)?;
     let mut refs = Vec::with_capacity(packs.len());
     for pack in packs {
-        let path = catalog.layout.pack(&pack.reference.id);
-        let known = catalog.state().packs.contains_key(&pack.reference.id);
-        pack.file.rename(&path)?;
-        if !known {
-            undo.paths.push(path);
-        }
+        let id = pack.reference.id;
+        // Without open pages, the rows say all there is to know.
+        let has_pages = !catalog.cached_state().packs.paging.open.is_empty();
+        let is_fresh = has_pages && !catalog.has_file(&id);
+        pack.file.rename(&catalog.layout.pack(&id))?;
+        undo.add_pack(catalog, id, is_fresh);
         refs.push(pack.reference);
         catalog.pack_store.directories.put(pack.reference.id, Arc::new(pack.directory));
     }
@@ -113,13 +126,25 @@ pub(crate) fn add_snapshots(
     snapshots: Vec<Arc<Snapshot>>,
     new_packs: &[PackRef],
 ) -> Result<(), Fault> {
-    let mut add = Contents::default();
+    add_snapshots_with(commit, snapshots, new_packs, Contents::default())
+}
+
+/// Like [`add_snapshots`], with further additions to the journal.
+pub(crate) fn add_snapshots_with(
+    commit: &mut Commit<'_>,
+    snapshots: Vec<Arc<Snapshot>>,
+    new_packs: &[PackRef],
+    mut add: Contents,
+) -> Result<(), Fault> {
     let mut remove = Contents::default();
     for snapshot in &snapshots {
         add.snapshots.insert(snapshot.id, snapshot.level);
         remove.gone.insert(snapshot.id, ());
         remove.intents.insert(snapshot.id, Vec::new());
-        remove.received.extend(snapshot.manifest.packs.iter().map(|pack| (pack.id, 0)));
+        let received = &commit.catalog.cached_state().received;
+        remove
+            .received
+            .extend(snapshot.manifest.packs.iter().filter_map(|pack| received.get_key_value(&pack.id)));
     }
     add.packs.extend(new_packs.iter().map(|pack| (pack.id, pack.bytes)));
     commit.apply(&Changes { remove, add }, snapshots)?;

@@ -3,11 +3,14 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use sustain_proto::{PackId, PackRef, SnapshotId};
+use sustain_proto::{PackRef, SnapshotId};
 
+use super::Catalog;
+use super::closing::{Closing, plan};
 use super::commit::Commit;
+use super::paging::Named;
 use super::view::{IN_DOUBT, Snapshot, State};
-use crate::error::Fault;
+use crate::error::{Fault, error_chain};
 use crate::limits;
 use crate::state::journal::contents::{Changes, Contents};
 
@@ -44,34 +47,123 @@ pub(crate) fn replace(
         changes.remove.gone.insert(snapshot.id, ());
     }
     redirect_aliases(&catalog.state(), renamed, &mut changes);
-    let mut freed = freed(&catalog.state(), &new, old);
-    if old.first().is_some_and(|snapshot| {
-        !catalog.lost.of_service(&catalog.cached_state(), &snapshot.manifest.service).is_empty()
-    }) {
-        // A lost manifest may list them.
-        changes.add.received.extend(freed.drain(..).map(|pack| (pack.id, IN_DOUBT)));
-    }
-    let expected = catalog.expected.packs();
-    let order = catalog.cached_state().next_received();
-    // Expected packs are treated as received for snapshots that are still to be imported.
-    let (later, freed): (Vec<PackRef>, Vec<PackRef>) =
-        freed.into_iter().partition(|pack| expected.contains(&pack.id));
-    changes.add.received.extend(later.iter().map(|pack| (pack.id, order)));
+    let state = catalog.cached_state();
+    let unneeded = plan(catalog, &state, (&new, old), &[])?.unneeded;
+    let is_lost = |old: &Arc<Snapshot>| !catalog.lost.of_service(&state, &old.manifest.service).is_empty();
+    let is_in_doubt = old.first().is_some_and(is_lost) || state.has_unknown_page();
+    drop(state);
     changes.add.packs.extend(new_packs.iter().map(|pack| (pack.id, pack.bytes)));
-    changes.remove.packs.extend(freed.iter().map(|pack| (pack.id, pack.bytes)));
+    let (unneeded, mut freed) = dispose(catalog, unneeded, is_in_doubt, &mut changes);
     commit.apply(&changes, new)?;
+    let forgotten = remove_manifests(commit, old, &mut freed);
+    commit.remove_packs(&unneeded, &mut freed);
+    forget(commit, forgotten);
+    commit.close_unpinned_pages(&mut freed);
+    commit.count_held_by_pages(old, &mut freed);
     commit.clean_quarantine();
-    let bytes_later = later.iter().map(|pack| pack.bytes).sum();
-    Ok(Freed { packs_later: later.len(), bytes_later, ..remove_files(commit, old, &freed) })
+    Ok(freed)
 }
 
-/// The packs that only the old snapshots list.
-pub(crate) fn freed(state: &State, new: &[Arc<Snapshot>], old: &[Arc<Snapshot>]) -> Vec<PackRef> {
-    let removed: BTreeSet<SnapshotId> = old.iter().map(|snapshot| snapshot.id).collect();
-    let kept = state.snapshots.values().filter(|snapshot| !removed.contains(&snapshot.id)).chain(new);
-    let mut seen: BTreeSet<PackId> = kept.flat_map(|s| s.manifest.packs.iter().map(|pack| pack.id)).collect();
-    let candidates = old.iter().flat_map(|snapshot| &snapshot.manifest.packs);
-    candidates.filter(|pack| seen.insert(pack.id) && state.packs.contains_key(&pack.id)).copied().collect()
+/// Adds the fate of unneeded packs to `changes`, and returns those whose files are to be removed.
+fn dispose(
+    catalog: &Catalog,
+    unneeded: Vec<PackRef>,
+    is_in_doubt: bool,
+    changes: &mut Changes,
+) -> (Vec<PackRef>, Freed) {
+    let (state, mut freed) = (catalog.cached_state(), Freed::default());
+    let mut removed = Vec::new();
+    for pack in unneeded {
+        let order = if is_in_doubt {
+            // A lost manifest or page may list it.
+            IN_DOUBT
+        } else if catalog.expected.has_pack(&pack.id) {
+            // It is treated as received for a snapshot that is still to be imported.
+            freed.packs_later += 1;
+            freed.bytes_later += pack.bytes;
+            state.next_received()
+        } else {
+            changes.remove.packs.insert(pack.id, pack.bytes);
+            removed.push(pack);
+            continue;
+        };
+        changes.add.received.insert(pack.id, order);
+        if !state.packs.has_row(&pack) {
+            changes.add.packs.insert(pack.id, pack.bytes);
+        }
+    }
+    (removed, freed)
+}
+
+/// The packs that only the old snapshots list. The pages of the new ones must be readable.
+pub(crate) fn freed(
+    catalog: &Catalog,
+    state: &State,
+    new: &[Arc<Snapshot>],
+    old: &[Arc<Snapshot>],
+) -> Result<Vec<PackRef>, Fault> {
+    let named = Named::after(state, new, old);
+    let pages: Vec<PackRef> = state.packs.open_pages().filter(|page| !named.has(&page.id)).collect();
+    Ok(plan(catalog, state, (new, old), &pages)?.unneeded)
+}
+
+impl Commit<'_> {
+    /// Closes the pages that no snapshot lists and no process has pinned, and removes the packs that only they list.
+    pub(super) fn close_pages(&mut self) {
+        self.close_unpinned_pages(&mut Freed::default());
+    }
+
+    /// A failure is only logged, because the next commit tries again.
+    fn close_unpinned_pages(&mut self, freed: &mut Freed) {
+        let catalog = self.catalog;
+        let mut pages: Vec<PackRef> = catalog.cached_state().lingering().collect();
+        pages.retain(|page| !self.is_pinned(&page.id));
+        if pages.is_empty() {
+            return;
+        }
+        let mut close = || {
+            let state = catalog.cached_state();
+            let Closing { unneeded, mut changes, turnover } = plan(catalog, &state, (&[], &[]), &pages)?;
+            let is_in_doubt = catalog.lost.has_manifest(&state) || state.has_unknown_page();
+            drop(state);
+            let (unneeded, later) = dispose(catalog, unneeded, is_in_doubt, &mut changes);
+            self.record(&changes, Vec::new(), turnover.as_ref())?;
+            freed.packs_later += later.packs_later;
+            freed.bytes_later += later.bytes_later;
+            self.remove_packs(&unneeded, freed);
+            Ok::<_, Fault>(())
+        };
+        if let Err(error) = close() {
+            tracing::warn!(error = error_chain(&error), "cannot free the packs of dropped pages yet");
+        }
+    }
+
+    /// Counts the packs that the pinned pages of dropped snapshots keep.
+    fn count_held_by_pages(&self, old: &[Arc<Snapshot>], freed: &mut Freed) {
+        let state = self.catalog.cached_state();
+        let is_old = |page: &PackRef| old.iter().any(|snapshot| snapshot.manifest.pages().contains(page));
+        let pages: Vec<PackRef> = state.lingering().filter(is_old).collect();
+        let held = plan(self.catalog, &state, (&[], &[]), &pages).unwrap_or_default().unneeded;
+        freed.packs_held += held.len();
+        freed.bytes_held += held.iter().map(|pack| pack.bytes).sum::<u64>();
+    }
+
+    /// Removes the files of dropped packs. Failures are only logged, because recovery removes what remains.
+    fn remove_packs(&mut self, packs: &[PackRef], freed: &mut Freed) {
+        for pack in packs {
+            match self.remove_unpaged(pack.id) {
+                Ok(true) => {
+                    freed.packs += 1;
+                    freed.bytes += pack.bytes;
+                }
+                Ok(false) => {
+                    freed.packs_held += 1;
+                    freed.bytes_held += pack.bytes;
+                }
+                Err(error) => tracing::warn!(pack = %pack.id, %error, "cannot remove a dropped pack yet"),
+            }
+        }
+    }
 }
 
 /// Points former ids directly at their replacements, however many rebases there were, and limits their number.
@@ -87,16 +179,15 @@ fn redirect_aliases(state: &State, renamed: &[(SnapshotId, SnapshotId)], changes
     }
 }
 
-/// Removes the files of dropped snapshots. Failures are only logged, because the next open removes what remains.
-fn remove_files(commit: &mut Commit<'_>, old: &[Arc<Snapshot>], freed: &[PackRef]) -> Freed {
+/// Removes the manifests of dropped snapshots. Failures are only logged, because the next open removes what remains.
+fn remove_manifests(commit: &Commit<'_>, old: &[Arc<Snapshot>], freed: &mut Freed) -> Contents {
     let catalog = commit.catalog;
-    let mut removed = Freed::default();
     let mut forgotten = Contents::default();
     for snapshot in old {
         let path = catalog.layout.manifest(&snapshot.id);
         match catalog.disk.remove(&path) {
             Ok(()) => {
-                removed.bytes += snapshot.encoded.len() as u64;
+                freed.bytes += snapshot.encoded.len() as u64;
                 forgotten.gone.insert(snapshot.id, ());
             }
             Err(error) => {
@@ -104,19 +195,12 @@ fn remove_files(commit: &mut Commit<'_>, old: &[Arc<Snapshot>], freed: &[PackRef
             }
         }
     }
-    for pack in freed {
-        match commit.remove_pack(pack.id) {
-            Ok(true) => {
-                removed.packs += 1;
-                removed.bytes += pack.bytes;
-            }
-            Ok(false) => {
-                removed.packs_held += 1;
-                removed.bytes_held += pack.bytes;
-            }
-            Err(error) => tracing::warn!(pack = %pack.id, %error, "cannot remove a dropped pack yet"),
-        }
-    }
+    forgotten
+}
+
+/// Removes the entries of the removed manifests and the dangling aliases from the journal.
+fn forget(commit: &mut Commit<'_>, mut forgotten: Contents) {
+    let catalog = commit.catalog;
     let dangling = dangling_aliases(&catalog.state());
     forgotten.aliases = dangling.into_iter().map(|id| (id, id)).collect();
     let outcome = catalog.disk.sync_folder(&catalog.layout.manifests());
@@ -127,10 +211,10 @@ fn remove_files(commit: &mut Commit<'_>, old: &[Arc<Snapshot>], freed: &[PackRef
             tracing::warn!(%error, "the journal still lists dropped snapshots");
         }
     }
-    removed
 }
 
 /// The aliases that no longer resolve to a snapshot.
 fn dangling_aliases(state: &State) -> BTreeSet<SnapshotId> {
-    state.aliases.keys().filter(|id| state.follow(**id).is_none()).copied().collect()
+    let indirect = state.aliases.iter().filter(|(_, to)| !state.snapshots.contains_key(to));
+    indirect.map(|(id, _)| *id).filter(|id| state.follow(*id).is_none()).collect()
 }

@@ -71,7 +71,7 @@ fn refuse_lost_key(catalog: &Catalog, service: &ServiceName) -> Result<(), Fault
         return Err(Fault::KeyMissing { key: snapshot.manifest.key });
     }
     // Without any manifest, the packs may belong to any service.
-    if state.snapshots.is_empty() && !state.packs.is_empty() {
+    if state.snapshots.is_empty() && !state.packs.rows.is_empty() {
         return Err(Fault::ServiceKeyMissing { service: service.clone() });
     }
     Ok(())

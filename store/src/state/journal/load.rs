@@ -3,6 +3,8 @@
 use std::io;
 use std::path::Path;
 
+use sustain_proto::StoreFormat;
+
 use super::JournalFile;
 use super::contents::{Changes, Contents};
 use crate::error::{DiskContext, Fault, is_no_file};
@@ -13,20 +15,21 @@ use crate::sys::disk::{Disk, DiskFile};
 /// Parses a journal, for fuzzing.
 #[cfg(any(test, feature = "testing"))]
 pub(crate) fn try_read(bytes: &[u8]) {
-    let Ok(salt) = frames::read_header(bytes) else { return };
-    let (mut contents, mut at) = (Contents::default(), HEADER_BYTES);
-    while let Some((changes, length)) = frames::read_frame::<Changes>(salt, at as u64, &bytes[at..]) {
-        contents.change(&changes);
-        at += length;
-    }
-    frames::follows::<Changes>(salt, at as u64, &bytes[at..]);
+    let _ = scan(bytes);
+}
+
+/// The format that a journal's header names, if it has one.
+pub(crate) fn format_of(disk: &dyn Disk, path: &Path) -> Option<StoreFormat> {
+    let mut header = [0; HEADER_BYTES];
+    disk.open(path, false).ok()?.read_at(0, &mut header).ok()?;
+    frames::read_header(&header).ok().map(|(format, _)| format)
 }
 
 /// The result of loading.
 pub(super) enum Loaded {
     Missing,
     Damaged(String),
-    Intact(JournalFile, Contents),
+    Intact(JournalFile, Box<Contents>),
 }
 
 /// Opens a journal and reads all of it. An I/O error is not treated as damage, because rebuilding the journal would
@@ -52,25 +55,33 @@ pub(super) fn load(disk: &dyn Disk, path: &Path) -> Result<Loaded, Fault> {
         other => other?,
     };
     Ok(match scan(&all) {
-        Ok((salt, contents, ends)) => Loaded::Intact(JournalFile::new(file, path, salt, ends)?, contents),
+        Ok(Scanned { header, contents, ends }) => {
+            Loaded::Intact(JournalFile::new(file, path, header, ends)?, Box::new(contents))
+        }
         Err(reason) => Loaded::Damaged(reason),
     })
 }
 
-/// Returns the salt, the combined contents, and the offsets at which the first and the last frame end.
-fn scan(bytes: &[u8]) -> Result<(Salt, Contents, (u64, u64)), String> {
-    let salt = frames::read_header(bytes)?;
+struct Scanned {
+    header: (StoreFormat, Salt),
+    contents: Contents,
+    /// The offsets at which the first and the last frame end.
+    ends: (u64, u64),
+}
+
+fn scan(bytes: &[u8]) -> Result<Scanned, String> {
+    let header = frames::read_header(bytes)?;
     let (mut contents, mut at, mut first) = (Contents::default(), HEADER_BYTES, None);
-    while let Some((changes, length)) = frames::read_frame::<Changes>(salt, at as u64, &bytes[at..]) {
+    while let Some((changes, length)) = Changes::read(header, at as u64, &bytes[at..]) {
         contents.change(&changes);
         at += length;
         first.get_or_insert(at as u64);
     }
     let first = first.ok_or("its first frame is damaged")?;
-    if frames::follows::<Changes>(salt, at as u64, &bytes[at..]) {
+    if Changes::follows(header, at as u64, &bytes[at..]) {
         return Err("its checksums do not match".to_owned());
     }
-    Ok((salt, contents, (first, at as u64)))
+    Ok(Scanned { header, contents, ends: (first, at as u64) })
 }
 
 pub(super) fn read(file: &dyn DiskFile, path: &Path, range: std::ops::Range<u64>) -> Result<Vec<u8>, Fault> {

@@ -12,6 +12,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use sustain_proto::StoreFormat;
+
 use crate::error::{DiskContext, ErrorKind, Fault};
 use crate::format::frames::{self, HEADER_BYTES, Salt};
 use crate::limits;
@@ -53,7 +55,7 @@ struct JournalFile {
     /// The same file opened for writing, after the first write.
     writer: Option<Box<dyn DiskFile>>,
     number: u64,
-    salt: Salt,
+    header: (StoreFormat, Salt),
     /// The offset of the next frame.
     end: u64,
     /// The size at which the journal is compacted.
@@ -65,12 +67,12 @@ impl JournalFile {
     fn new(
         file: Box<dyn DiskFile>,
         path: &Path,
-        salt: Salt,
+        header: (StoreFormat, Salt),
         (first, end): (u64, u64),
     ) -> Result<Self, Fault> {
         let number = file.number().during("stat", path)?;
         let compact_at = first * limits::DATABASE_GROWTH + limits::DATABASE_BYTES_MIN;
-        Ok(Self { file, writer: None, number, salt, end, compact_at })
+        Ok(Self { file, writer: None, number, header, end, compact_at })
     }
 }
 
@@ -91,6 +93,8 @@ pub(crate) struct Journal {
     layout: Layout,
     path: PathBuf,
     current: Option<JournalFile>,
+    /// The format in which the file is rewritten. It never falls.
+    format: StoreFormat,
     /// The acknowledged contents.
     contents: Contents,
     /// Set if the file must be rewritten before the next append.
@@ -105,7 +109,7 @@ impl Journal {
     pub(crate) fn open(disk: &Arc<dyn Disk>, layout: &Layout) -> Result<(Self, Condition), Fault> {
         let path = layout.journal();
         let (found, condition) = match load(disk.as_ref(), &path)? {
-            Loaded::Intact(current, contents) => (Some((current, contents)), Condition::Intact),
+            Loaded::Intact(current, contents) => (Some((current, *contents)), Condition::Intact),
             Loaded::Missing => (None, Condition::Fresh),
             Loaded::Damaged(reason) => (None, Condition::Rebuilt(reason)),
         };
@@ -114,7 +118,23 @@ impl Journal {
         let (disk, layout) = (disk.clone(), layout.clone());
         let contents = contents.unwrap_or_default();
         let updates = Updates::None;
-        Ok((Self { disk, layout, path, current, contents, needs_rewrite, failed: None, updates }, condition))
+        let format = current.as_ref().map_or(StoreFormat::V1, |current| current.header.0);
+        let journal =
+            Self { disk, layout, path, current, format, contents, needs_rewrite, failed: None, updates };
+        Ok((journal, condition))
+    }
+
+    /// The format of the store.
+    pub(crate) fn format(&self) -> StoreFormat {
+        self.format
+    }
+
+    /// Raises the format, and returns whether it was lower. The next change rewrites the file in the new one.
+    pub(crate) fn raise_format(&mut self, format: StoreFormat) -> bool {
+        let is_lower = self.format < format;
+        self.format = self.format.max(format);
+        self.needs_rewrite |= is_lower;
+        is_lower
     }
 
     /// The acknowledged contents, as of the last read.
@@ -170,7 +190,7 @@ impl Journal {
         let tail = read(current.file.as_ref(), &self.path, current.end..bytes)?;
         let (mut at, mut found) = (0, Vec::new());
         while let Some((changes, length)) =
-            frames::read_frame::<Changes>(current.salt, current.end + at as u64, &tail[at..])
+            Changes::read(current.header, current.end + at as u64, &tail[at..])
         {
             found.push(changes);
             at += length;
@@ -197,7 +217,9 @@ impl Journal {
     fn reload(&mut self) -> Result<(), Fault> {
         match load(self.disk.as_ref(), &self.path)? {
             Loaded::Intact(current, contents) => {
-                (self.current, self.contents, self.failed) = (Some(current), contents, None);
+                self.needs_rewrite |= current.header.0 < self.format;
+                self.format = self.format.max(current.header.0);
+                (self.current, self.contents, self.failed) = (Some(current), *contents, None);
                 self.updates = Updates::All;
             }
             Loaded::Missing => (self.current, self.needs_rewrite) = (None, true),
@@ -268,7 +290,7 @@ impl Journal {
         let path = &self.path;
         let missing = || Fault::damaged(path, "the file is missing");
         let current = self.current.as_mut().ok_or_else(missing)?;
-        let frame = frames::frame(current.salt, current.end, changes);
+        let frame = changes.frame(current.header, current.end);
         let frame = frame.ok_or_else(|| Fault::damaged(path, "a change is too large for a journal frame"))?;
         let to = current.end + frame.len() as u64;
         let mut write = || {
@@ -286,6 +308,10 @@ impl Journal {
         match write() {
             Ok(()) => {
                 current.end = to;
+                // A large change may have removed most of the contents, which every open would go on reading.
+                if frame.len() as u64 > limits::DATABASE_BYTES_MIN {
+                    current.compact_at = to;
+                }
                 Ok(())
             }
             Err(error) => {
@@ -314,15 +340,15 @@ impl Journal {
     /// is in place, though possibly not durably.
     fn rewrite(&mut self) -> Result<(), (Fault, bool)> {
         let prepare = || {
-            let salt = Salt(random()?);
+            let header = (self.format, Salt(random()?));
             let all = Changes { add: self.contents.clone(), ..Changes::default() };
-            let frame = frames::frame(salt, HEADER_BYTES as u64, &all);
-            let mut bytes = frames::header(salt);
+            let frame = all.frame(header, HEADER_BYTES as u64);
+            let mut bytes = frames::header(header.0, header.1);
             bytes.extend(frame.ok_or_else(|| Fault::damaged(&self.path, "it is too large"))?);
             let file = TemporaryFile::write(&self.disk, &self.layout, "journal", &bytes)?;
-            Ok((salt, file, bytes.len() as u64))
+            Ok((header, file, bytes.len() as u64))
         };
-        let (salt, file, end) = prepare().map_err(|fault| (fault, false))?;
+        let (header, file, end) = prepare().map_err(|fault| (fault, false))?;
         file.rename(&self.path).map_err(|fault| (fault, false))?;
         self.current = None;
         let mut finish = || {
@@ -330,7 +356,7 @@ impl Journal {
                 self.disk.sync_dir(dir)?;
             }
             let file = self.disk.open(&self.path, false).during("open", &self.path)?;
-            self.current = Some(JournalFile::new(file, &self.path, salt, (end, end))?);
+            self.current = Some(JournalFile::new(file, &self.path, header, (end, end))?);
             (self.needs_rewrite, self.failed) = (false, None);
             Ok(())
         };
@@ -340,7 +366,7 @@ impl Journal {
     /// Reads the file again for verification. The caller holds the commit lock.
     pub(crate) fn load(&self) -> Result<Contents, String> {
         match load(self.disk.as_ref(), &self.path) {
-            Ok(Loaded::Intact(_, contents)) => Ok(contents),
+            Ok(Loaded::Intact(_, contents)) => Ok(*contents),
             Ok(Loaded::Missing) => Err("the file is missing".to_owned()),
             Ok(Loaded::Damaged(reason)) => Err(reason),
             Err(fault) => Err(crate::error::error_chain(&fault)),

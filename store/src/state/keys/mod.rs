@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use parking_lot::{Mutex, RwLock};
-use sustain_proto::{KeyId, Manifest, ServiceName};
+use sustain_proto::{KeyId, Manifest, ServiceName, StoreFormat};
 
 use crate::error::{Fault, error_chain};
 use crate::format::secret::{Secret, Secrets};
@@ -16,7 +16,7 @@ use crate::format::service_key::ServiceKey;
 use crate::limits;
 use crate::sys::disk::Disk;
 use crate::sys::layout::Layout;
-use source::{ClusterKeys, write_note};
+use source::{ClusterKeys, Note, change_note};
 
 /// The keys of an open store. `ring` is a leaf lock: no other lock is taken while it is held.
 #[derive(Debug, Default)]
@@ -186,10 +186,21 @@ impl Keys {
     pub(crate) fn note_given_key(&self, disk: &Arc<dyn Disk>, layout: &Layout) -> Result<(), Fault> {
         let mut is_noted = self.is_noted.lock();
         if let (Some(id), false) = (self.with(KeyRing::newest_root), *is_noted) {
-            write_note(disk, layout, id)?;
+            change_note(disk, layout, |note| Note { given: Some(id), ..note })?;
             *is_noted = true;
         }
         Ok(())
+    }
+
+    /// Records the store's format in the key note.
+    pub(crate) fn note_format(
+        &self,
+        disk: &Arc<dyn Disk>,
+        layout: &Layout,
+        format: StoreFormat,
+    ) -> Result<(), Fault> {
+        let _is_noted = self.is_noted.lock();
+        change_note(disk, layout, |note| Note { format, ..note })
     }
 
     /// Whether a new base made from this snapshot would be encrypted under a different key.

@@ -3,6 +3,9 @@
 //! A standalone store keeps its services' secrets in its own [key files](super::key_files). A store that belongs to a
 //! cluster has only the key note, a file named `key`. It has three lines: a title with the version, `given` with the
 //! id of the cluster's secret, and a checksum of the first two.
+//!
+//! The version is the format of the store. Every format 2 store has a note, if need be without the second line,
+//! because releases that know only format 1 read it before they change anything.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +13,7 @@ use std::{fmt, io};
 
 use sustain_proto::checked_text::format_checked;
 use sustain_proto::human::decode_text;
-use sustain_proto::{KeyId, ServiceName};
+use sustain_proto::{KeyId, ServiceName, StoreFormat};
 
 use super::{KeyRing, key_files};
 use crate::error::{DiskContext, Fault, OpenError};
@@ -20,7 +23,6 @@ use crate::sys::disk::Disk;
 use crate::sys::layout::Layout;
 use crate::sys::temporary::TemporaryFile;
 
-const TITLE: &str = "sustain store key, version 1";
 /// The prefix of the title in every version.
 const TITLE_START: &str = "sustain store key, version ";
 
@@ -57,23 +59,50 @@ impl fmt::Debug for KeySource {
     }
 }
 
-/// Reads the key note and builds the key ring.
+/// The contents of the key note.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Note {
+    pub(crate) format: StoreFormat,
+    /// The id of the cluster's secret.
+    pub(crate) given: Option<KeyId>,
+}
+
+impl Default for Note {
+    /// The meaning of a missing note.
+    fn default() -> Self {
+        Self { format: StoreFormat::V1, given: None }
+    }
+}
+
+/// Reads the key note for opening the store. A damaged note counts as missing if it can be rewritten: supplied keys
+/// can be checked against the manifests, and a store whose `journal` has format 2 is standalone if it has key files.
+pub(crate) fn open_note(
+    disk: &dyn Disk,
+    layout: &Layout,
+    source: &KeySource,
+    journal: impl FnOnce() -> Option<StoreFormat>,
+) -> Result<Note, Fault> {
+    let can_be_rewritten = || {
+        matches!(source, KeySource::Given(_) | KeySource::Cluster(_))
+            || (journal() == Some(StoreFormat::V2) && disk.stamp(&layout.keys()).is_ok())
+    };
+    match read_note(disk, layout) {
+        Err(Fault::Damaged { path, reason }) if reason != OTHER_VERSION && can_be_rewritten() => {
+            tracing::warn!(path = %path.display(), reason, "the key note is damaged and will be rewritten");
+            Ok(Note::default())
+        }
+        note => note,
+    }
+}
+
+/// Builds the key ring. `noted` is the secret that the key note names.
 pub(crate) fn read_keys(
     disk: &dyn Disk,
     layout: &Layout,
     source: KeySource,
+    noted: Option<KeyId>,
 ) -> Result<(KeyRing, KeyNote), OpenError> {
     let path = || layout.root().to_owned();
-    let noted = match read_note(disk, layout) {
-        // Supplied keys can be checked against the manifests instead, and the note is rewritten later.
-        Err(Fault::Damaged { path, reason })
-            if matches!(source, KeySource::Given(_) | KeySource::Cluster(_)) && reason != OTHER_VERSION =>
-        {
-            tracing::warn!(path = %path.display(), reason, "the key note is damaged and will be rewritten");
-            None
-        }
-        noted => noted?,
-    };
     let given = match source {
         KeySource::None => {
             return Ok((
@@ -106,16 +135,24 @@ pub(crate) fn read_keys(
     Ok((KeyRing::given(given), KeyNote { own: false, on_disk, is_older: noted.is_some() && !on_disk }))
 }
 
-/// Reads the id of the cluster secret from the key note, if there is one.
-pub(crate) fn read_note(disk: &dyn Disk, layout: &Layout) -> Result<Option<KeyId>, Fault> {
+/// Reads the key note.
+pub(crate) fn read_note(disk: &dyn Disk, layout: &Layout) -> Result<Note, Fault> {
     let path = layout.key();
-    let Some(text) = read_text(disk, &path)? else { return Ok(None) };
-    parse(&text).map(Some).map_err(|reason| Fault::damaged(&path, reason))
+    let Some(text) = read_text(disk, &path)? else { return Ok(Note::default()) };
+    parse(&text).map_err(|reason| Fault::damaged(&path, reason))
 }
 
-/// Writes the key note atomically and durably.
-pub(crate) fn write_note(disk: &Arc<dyn Disk>, layout: &Layout, id: KeyId) -> Result<(), Fault> {
-    write_text(disk, layout, &layout.key(), &format(id))?;
+/// Changes the key note atomically and durably. A damaged note is replaced.
+pub(crate) fn change_note(
+    disk: &Arc<dyn Disk>,
+    layout: &Layout,
+    change: impl FnOnce(Note) -> Note,
+) -> Result<(), Fault> {
+    let note = match read_note(disk.as_ref(), layout) {
+        Err(Fault::Damaged { reason, .. }) if reason != OTHER_VERSION => Note::default(),
+        note => note?,
+    };
+    write_text(disk, layout, &layout.key(), &format(change(note)))?;
     disk.sync_dir(layout.root())
 }
 
@@ -148,23 +185,26 @@ pub(crate) fn write_text(
 
 const OTHER_VERSION: &str = "this build cannot read this version of the key file";
 
-fn format(id: KeyId) -> String {
-    format_checked(TITLE, [("given", id)])
+fn format(Note { format, given }: Note) -> String {
+    format_checked(&format!("{TITLE_START}{format}"), given.map(|id| ("given", id)))
 }
 
-pub(crate) fn parse(text: &str) -> Result<KeyId, &'static str> {
+pub(crate) fn parse(text: &str) -> Result<Note, &'static str> {
     let mut lines = text.lines();
-    let title = lines.next().unwrap_or_default();
-    if title.strip_prefix(TITLE_START).is_some_and(|version| title != TITLE && version.parse::<u32>().is_ok())
-    {
-        return Err(OTHER_VERSION);
-    }
-    if title != TITLE {
-        return Err("it does not start with a key file header");
-    }
+    let version = lines.next().unwrap_or_default().strip_prefix(TITLE_START);
+    let store_format = match version {
+        Some("1") => StoreFormat::V1,
+        Some("2") => StoreFormat::V2,
+        Some(version) if version.parse::<u32>().is_ok() => return Err(OTHER_VERSION),
+        _ => return Err("it does not start with a key file header"),
+    };
     let line = lines.next().ok_or("it is truncated")?;
-    let id = line.strip_prefix("given ").and_then(|digits| digits.parse().ok()).ok_or("it names no key")?;
-    if text == format(id) { Ok(id) } else { Err("its checksum does not match") }
+    let given = line.strip_prefix("given ").and_then(|digits| digits.parse().ok());
+    if given.is_none() && store_format == StoreFormat::V1 {
+        return Err("it names no key");
+    }
+    let note = Note { format: store_format, given };
+    if text == format(note) { Ok(note) } else { Err("its checksum does not match") }
 }
 
 /// The state of the key note when the store was opened.
@@ -184,9 +224,15 @@ mod tests {
 
     #[test]
     fn notes_are_read_back_and_any_changed_byte_is_refused() {
-        let id = KeyId::from_bytes([9; 8]);
-        let text = format(id);
-        assert_eq!(parse(&text), Ok(id));
+        let given = Some(KeyId::from_bytes([9; 8]));
+        for (format, given) in [(StoreFormat::V1, given), (StoreFormat::V2, given), (StoreFormat::V2, None)] {
+            check(Note { format, given });
+        }
+    }
+
+    fn check(note: Note) {
+        let text = format(note);
+        assert_eq!(parse(&text), Ok(note));
         for position in 0..text.len() {
             let mut bytes = text.clone().into_bytes();
             bytes[position] ^= 1;
