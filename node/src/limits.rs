@@ -183,6 +183,16 @@ pub const REST_RETRY_MIN: Duration = Duration::from_secs(1);
 /// See [`REST_RETRY_MIN`].
 pub const REST_RETRY_MAX: Duration = Duration::from_secs(30);
 
+/// Stopping a VM cancels a snapshot that reads a larger region in full. Any other may hold its last writes, and takes
+/// seconds.
+pub(crate) const INGEST_UNCANCELLED_BYTES_MAX: u64 = 4 << 30;
+
+/// How often the rest of a restored snapshot is counted.
+pub(crate) const REST_COUNT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A warning is logged if none of it arrives for this long. A pack of 16 MiB takes that at 1 Mbit/s.
+pub(crate) const REST_STANDSTILL: Duration = Duration::from_secs(135);
+
 /// The most chunks fetched individually for one read of a guest's disk: those that its block refers to, and those of
 /// the blocks with which it shares pages. A read that needs more waits for complete packs. A guess.
 pub const CHUNKS_FETCHED_FOR_ONE: usize = 64;

@@ -161,7 +161,7 @@ fn service_notes(status: &NodeStatus, service: &ServiceStatus) -> String {
     if let Some(left) = service.bytes_left {
         let (name, left) = (&service.service, text::bytes(left));
         text.push_str(&format!(
-            "\n{name}: {left} of the restored disk are still loading; no snapshots until then\n"
+            "\n{name}: {left} of the restored disk are still loading\n"
         ));
     }
     text

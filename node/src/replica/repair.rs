@@ -4,8 +4,7 @@ use std::sync::Arc;
 
 use sustain_gossip::{Cluster, GatherError, RemoteSnapshot};
 use sustain_proto::{PackId, RegionName, SnapshotId};
-use sustain_store::{NoProgress, Store, error_chain};
-use sustain_vmdriver::disk::{BlockSource, SnapshotBlocks};
+use sustain_store::{NoProgress, Store};
 use tokio::runtime::Handle;
 
 use crate::limits;
@@ -81,21 +80,6 @@ impl Repairer {
             Ok(gathered) => gathered.map_err(|error| RepairError::Gather(error.into())),
             Err(_) => Err(RepairError::Timeout),
         }
-    }
-
-    /// The disk of a local snapshot, for a restored VM; none if it has no disk. A damaged pack is repaired when the
-    /// guest reads it.
-    pub(crate) fn disk(
-        &self,
-        snapshot: SnapshotId,
-    ) -> Result<Option<Arc<dyn BlockSource>>, sustain_store::ReadError> {
-        let Some(blocks) = SnapshotBlocks::new(self.store.open_snapshot(snapshot)?) else { return Ok(None) };
-        let repairer = self.clone();
-        let repair = move |pack| {
-            let repaired = repairer.pack(snapshot, pack);
-            repaired.map_err(|error| sustain_vmdriver::disk::Unavailable::new(error_chain(&error)))
-        };
-        Ok(Some(Arc::new(blocks.mended_by(repair))))
     }
 }
 

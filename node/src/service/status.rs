@@ -45,8 +45,8 @@ pub struct ServiceStatus {
     /// Whether the guest is paused because its disk cannot be read or written. It resumes when the disk recovers.
     #[serde(default)]
     pub stalled: bool,
-    /// Bytes of the restored snapshot that are still being fetched; none once it is complete. No snapshot is taken
-    /// until then.
+    /// Bytes of the restored snapshot that are still being fetched; none once it is complete. In store format 1, no
+    /// snapshot is taken until then.
     #[serde(default)]
     pub bytes_left: Option<u64>,
     /// The median pause of the guest in milliseconds, over the recent snapshots taken here.

@@ -181,7 +181,7 @@ impl Driver {
                 self.cx.events.add(Happening::Restored { service, snapshot, seq })
             }
             VmReport::Complete { snapshot, bytes_fetched } => {
-                self.local.incomplete = None;
+                self.local.remainder = None;
                 self.cx.events.add(Happening::Gathered { service, snapshot, bytes_fetched });
                 self.replicate();
                 self.list_store();

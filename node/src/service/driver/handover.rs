@@ -68,7 +68,7 @@ impl Driver {
             Some(_) if self.cx.problems.has(ProblemKind::Snapshot) && !self.host.is_disk_full() => {
                 "no snapshot of it can be taken now"
             }
-            Some(_) if self.local.incomplete.is_some() => {
+            Some(_) if self.local.awaits_remainder() => {
                 "part of its state is still being fetched from other nodes"
             }
             Some(term) => return peers::offer_handover(&self.cx, to, term, answer),

@@ -3,11 +3,11 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use sustain_gossip::RemoteSnapshot;
 use sustain_proto::wire::Hardware;
 
 use crate::logic::pacing::Stretch;
 use crate::service::types::Ports;
+use crate::service::vm::Remainder;
 
 /// Pauses kept for the median: the last quarter of an hour at one snapshot per second.
 const PAUSES_KEPT: usize = 900;
@@ -25,8 +25,8 @@ pub(super) struct LocalVm {
     pub(super) is_stalled: bool,
     /// Why the guest's clock is not kept in step with the host's.
     pub(super) clock_warning: Option<String>,
-    /// The restored snapshot, while part of it is still on peers.
-    pub(super) incomplete: Option<Arc<RemoteSnapshot>>,
+    /// The part of the VM's state that is still on peers.
+    pub(super) remainder: Option<Arc<Remainder>>,
     /// Counts the snapshots of all VMs since the node started.
     pub(super) snapshots_taken: u64,
     pauses_ms: VecDeque<f64>,
@@ -42,11 +42,16 @@ impl LocalVm {
         now_ms: u64,
         ports: Option<Ports>,
         pid: u32,
-        incomplete: Option<Arc<RemoteSnapshot>>,
+        remainder: Option<Arc<Remainder>>,
     ) {
         (self.is_off, self.pid) = (ports.is_none(), ports.is_some().then_some(pid));
-        (self.ports, self.saved_ms, self.incomplete) = (ports, now_ms, incomplete);
+        (self.ports, self.saved_ms, self.remainder) = (ports, now_ms, remainder);
         self.paced = (None, now_ms);
+    }
+
+    /// Whether the VM takes no snapshots until the rest of its state has arrived.
+    pub(super) fn awaits_remainder(&self) -> bool {
+        self.remainder.as_ref().is_some_and(|remainder| remainder.blocks_snapshots)
     }
 
     pub(super) fn stopped(&mut self) {
@@ -56,7 +61,7 @@ impl LocalVm {
         self.hardware = None;
         self.is_stalled = false;
         self.clock_warning = None;
-        self.incomplete = None;
+        self.remainder = None;
         self.paced.0 = None;
     }
 

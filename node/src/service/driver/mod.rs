@@ -336,10 +336,10 @@ impl Driver {
         self.machine.state().leading_term().filter(|_| self.machine.role() == Role::Server)
     }
 
-    /// This node's term, if it serves clients from a complete snapshot and is not handing over.
+    /// This node's term, if it serves clients, can take snapshots and is not handing over.
     fn serving_term(&self) -> Option<Term> {
         let is_serving = self.machine.serves()
-            && self.local.incomplete.is_none()
+            && !self.local.awaits_remainder()
             && self.handover.is_none()
             && self.retiring.is_none();
         self.machine.state().leading_term().filter(|_| is_serving)

@@ -117,10 +117,10 @@ impl Driver {
 
     /// The VM on this node has started, been replaced, or powered on or off.
     pub(super) fn on_started(&mut self, started: Started) {
-        let Started { start, ports, pid, channel, incomplete, hardware, since_seq } = started;
+        let Started { start, ports, pid, channel, remainder, hardware, since_seq } = started;
         let (now_ms, is_takeover) = (self.cx.now_ms(), self.primary_term().is_none());
         let ports = ports.map(|ports| ports.gated(self.vm.signals().clone()));
-        self.local.started(now_ms, ports, pid, incomplete);
+        self.local.started(now_ms, ports, pid, remainder);
         (self.local.hardware, self.local.since_seq) = (hardware, since_seq);
         match channel {
             Some(channel) => self.channel.open(&self.cx, &self.vm, channel),
@@ -129,7 +129,7 @@ impl Driver {
         if let Some((prober, term)) = self.prober.as_mut().zip(self.machine.state().leading_term()) {
             prober.restart(now_ms, term, start == Start::Resumed);
         }
-        if self.local.incomplete.is_none() {
+        if !self.local.awaits_remainder() {
             self.replicate();
         }
         if is_takeover {

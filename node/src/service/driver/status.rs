@@ -45,7 +45,7 @@ impl Driver {
             snapshot_age_ms,
             snapshot_late: self.is_snapshot_late(),
             stalled: self.local.is_stalled,
-            bytes_left: self.local.incomplete.as_ref().map(|remote| remote.bytes_left()),
+            bytes_left: self.local.remainder.as_ref().map(|remainder| remainder.bytes()),
             pause_ms_median: self.local.median_pause_ms(),
             snapshots_held: self.cx.held.len(),
             problem: self.cx.problems.worst(now_ms),

@@ -38,7 +38,7 @@ impl Driver {
             (self.handover.is_some() || self.machine.is_switching(), Condition::HandingOver),
             (self.local.is_stalled, Condition::Stalled),
             (is_old && self.is_snapshot_late(), Condition::NoSnapshots),
-            (self.local.incomplete.is_some(), Condition::Loading),
+            (self.local.awaits_remainder(), Condition::Loading),
         ];
         let problems = PROBLEMS.map(|(kind, condition)| (self.cx.problems.has(kind), condition));
         // A VM thread that is stuck or failing does not notice that the service is no longer idle.

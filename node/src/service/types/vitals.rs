@@ -46,7 +46,7 @@ pub(crate) enum Condition {
     Unhealthy = 6,
     /// Snapshots fail, or are long overdue.
     NoSnapshots = 7,
-    /// Part of the restored disk is still on other nodes.
+    /// Part of the restored disk is still on other nodes, and no snapshot is taken until it has arrived.
     Loading = 8,
     MergeFailed = 9,
     RebaseFailed = 10,

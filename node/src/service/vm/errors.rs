@@ -53,7 +53,7 @@ pub(super) fn needs_cold_boot(error: &(dyn Error + 'static)) -> bool {
     cause(error).is_some_and(StartError::needs_cold_boot)
 }
 
-/// Until the parent is complete, a snapshot would be a base that holds all of the memory and disk.
+/// The store cannot continue the parent until it is complete, and a base would have to fetch all of the disk.
 #[derive(Debug, thiserror::Error)]
 #[error("the rest of snapshot {seq} is still being fetched")]
 pub(super) struct StillFetching {

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::error::Error;
+use std::io;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -11,6 +12,7 @@ use sustain_store::{Push, RegionSource};
 use sustain_vmdriver::SnapshotSink;
 
 use super::revert::Revert;
+use crate::limits;
 
 /// Passes each captured region to a push, until the flag cancels it.
 pub(super) struct Ingest<'a> {
@@ -32,6 +34,26 @@ impl<'a> Ingest<'a> {
     }
 }
 
+/// A source whose reads fail once the flag is set, because all of a large region may take hours.
+struct Cancellable<'a>(&'a dyn RegionSource, &'a AtomicBool);
+
+impl RegionSource for Cancellable<'_> {
+    fn bytes(&self) -> u64 {
+        self.0.bytes()
+    }
+
+    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        if self.1.load(Ordering::Acquire) {
+            return Err(io::Error::other("the VM is stopping"));
+        }
+        self.0.read_at(offset, buffer)
+    }
+
+    fn data_ranges(&self) -> io::Result<Vec<Range<u64>>> {
+        self.0.data_ranges()
+    }
+}
+
 impl SnapshotSink for Ingest<'_> {
     fn region(
         &mut self,
@@ -41,7 +63,9 @@ impl SnapshotSink for Ingest<'_> {
     ) -> Result<(), Box<dyn Error + Send + Sync>> {
         let Some(ranges) = changed else {
             self.begun.insert(name.clone());
-            return Ok(self.push.ingest(name, source)?);
+            let cancellable = Cancellable(source, self.cancelled);
+            let is_large = source.bytes() > limits::INGEST_UNCANCELLED_BYTES_MAX;
+            return Ok(self.push.ingest(name, if is_large { &cancellable } else { source })?);
         };
         if let Some(revert) = self.revert {
             revert.apply(self.push, name, &mut self.begun)?;

@@ -1,229 +1,278 @@
-//! Lazy restore: a VM resumes before its disk has arrived. The rest of the snapshot is fetched in the background, and
-//! a chunk that the guest needs is fetched at once.
+//! The regions that a restored VM reads on demand: its disk and its ISO. The VM may resume before they have arrived.
 //!
 //! ```text
-//! guest's disk ─▶ LazyDisk ─┬─ the chunk's pack is here ─▶ store
-//!                           └─ it is not yet ────────────▶ that chunk alone, from a peer
-//! Backfill: gather all packs ─▶ complete: the disk reads the store's snapshot, and snapshots resume
+//! guest ─▶ LazyRegion ─┬─ the chunk's pack is here ─▶ store
+//!                      └─ it is not yet ────────────▶ that chunk alone, from a peer
 //! ```
+//! The VM reads only what the guest has not written, which is the same in all its later snapshots. The regions
+//! therefore move on to those, so that a VM that runs for months keeps no old packs in the store.
 
-use std::fmt;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 
 use parking_lot::RwLock;
 use sustain_gossip::RemoteSnapshot;
-use sustain_proto::{ChunkId, PackRef, RegionName, SnapshotId};
-use sustain_store::{ChunkRead, NoProgress, ReadError, error_chain};
-use sustain_vmdriver::REGION_DISK;
-use sustain_vmdriver::disk::{BlockSource, ChunkContent, Unavailable};
+use sustain_proto::{RegionName, SnapshotId, chunk_bytes_at};
+use sustain_store::{ChunkRead, ReadError, error_chain};
+use sustain_vmdriver::disk::{BlockSource, ChunkContent, SnapshotBlocks, Unavailable};
 use tokio::sync::mpsc;
-use tokio::task::AbortHandle;
 
+use super::backfill::{Backfill, Peers, Reader, Remainder};
 use super::messages::VmReport;
 use crate::limits;
 use crate::replica::repair::Repairer;
 
-/// The source of a restored VM's disk while its snapshot is incomplete.
-pub(super) struct LazySource {
+/// The snapshot behind the lazy regions of one VM.
+pub(super) struct Backing {
+    repairer: Repairer,
     snapshot: SnapshotId,
-    remote: Arc<RemoteSnapshot>,
-    repairer: Repairer,
-    disk: Option<Arc<LazyDisk>>,
+    /// The base of that snapshot, or itself if it is one.
+    generation: SnapshotId,
+    /// Set until the regions read a snapshot that is complete.
+    remote: Option<Remote>,
+    backfill: Option<Backfill>,
+    regions: Vec<Weak<LazyRegion>>,
 }
 
-struct LazyDisk {
-    region: RegionName,
-    bytes: u64,
-    repairer: Repairer,
-    source: RwLock<Source>,
+struct Remote {
+    peers: Peers,
+    reader: Reader,
+    /// The bytes that had been fetched on demand when the reader was opened.
+    bytes_on_demand: u64,
 }
 
-#[derive(Clone)]
-enum Source {
-    Remote(Arc<RemoteSnapshot>),
-    Complete(Arc<dyn BlockSource>),
-}
-
-/// The background fetch. Dropping it cancels it.
-pub(super) struct Backfill {
-    complete: Arc<AtomicBool>,
-    remote: Arc<RemoteSnapshot>,
-    task: AbortHandle,
-}
-
-impl LazySource {
-    pub(super) fn new(snapshot: SnapshotId, remote: Arc<RemoteSnapshot>, repairer: Repairer) -> Self {
-        let region = remote.reader().regions().iter().find(|region| region.name.as_str() == REGION_DISK);
-        let disk = region.map(|region| LazyDisk {
-            region: region.name.clone(),
-            bytes: region.bytes,
-            repairer: repairer.clone(),
-            source: RwLock::new(Source::Remote(remote.clone())),
+impl Backing {
+    /// `remote` is given if part of the snapshot is still on peers.
+    pub(super) fn new(
+        repairer: Repairer,
+        snapshot: SnapshotId,
+        base: Option<SnapshotId>,
+        remote: Option<Arc<RemoteSnapshot>>,
+    ) -> Self {
+        let remote = remote.map(|remote| Remote {
+            peers: Peers { repairer: repairer.clone(), remote: remote.clone() },
+            reader: Reader::Gathered(remote),
+            bytes_on_demand: 0,
         });
-        Self { snapshot, remote, repairer, disk: disk.map(Arc::new) }
+        let generation = base.unwrap_or(snapshot);
+        Self { repairer, snapshot, generation, remote, backfill: None, regions: Vec::new() }
     }
 
-    pub(super) fn remote(&self) -> Arc<RemoteSnapshot> {
-        self.remote.clone()
+    /// The snapshot as it was gathered, if part of it was on peers.
+    pub(super) fn gathered(&self) -> Option<Arc<RemoteSnapshot>> {
+        self.remote.as_ref().map(|remote| remote.peers.remote.clone())
     }
 
-    /// The snapshot's disk, if it has one.
-    pub(super) fn disk(&self) -> Option<Arc<dyn BlockSource>> {
-        self.disk.clone().map(|disk| disk as Arc<dyn BlockSource>)
+    /// The source of a region for the VM; none if the snapshot lacks it.
+    pub(super) fn region(&mut self, name: &'static str) -> Result<Option<Arc<dyn BlockSource>>, ReadError> {
+        let Some(source) = self.open(name)? else { return Ok(None) };
+        let region = Arc::new(LazyRegion { name, bytes: source.bytes(), source: RwLock::new(source) });
+        self.regions.push(Arc::downgrade(&region));
+        Ok(Some(region))
     }
 
-    /// The snapshot is complete, so the disk reads it from the store like that of any restored VM.
-    fn settle(self) {
-        let Some(disk) = &self.disk else { return };
-        match self.repairer.disk(self.snapshot) {
-            Ok(Some(complete)) => *disk.source.write() = Source::Complete(complete),
-            Ok(None) => {}
-            // The previous source stays, and it also reads local packs.
-            Err(error) => {
-                tracing::warn!(error = error_chain(&error), "cannot open the disk of the complete snapshot");
+    fn open(&self, name: &str) -> Result<Option<Arc<dyn BlockSource>>, ReadError> {
+        if let Some(Remote { peers, reader, .. }) = &self.remote {
+            let region = reader.regions().iter().find(|region| region.name.as_str() == name);
+            return Ok(region.map(|region| {
+                let (peers, reader) = (peers.clone(), reader.clone());
+                Arc::new(RemoteBlocks { peers, reader, region: region.name.clone(), bytes: region.bytes })
+                    as _
+            }));
+        }
+        let (repairer, snapshot) = (self.repairer.clone(), self.snapshot);
+        let blocks = SnapshotBlocks::of_region(repairer.store.open_snapshot(snapshot)?, name);
+        let repair =
+            move |pack| repairer.pack(snapshot, pack).map_err(|error| Unavailable::new(error_chain(&error)));
+        Ok(blocks.map(|blocks| Arc::new(blocks.mended_by(repair)) as _))
+    }
+
+    /// Starts to fetch what is still on peers. The VM has resumed.
+    pub(super) fn fill(&mut self, reports: mpsc::Sender<VmReport>) {
+        self.backfill = self.remote.as_ref().map(|remote| Backfill::start(remote.peers.clone(), reports));
+    }
+
+    /// What is still on peers.
+    pub(super) fn remainder(&self) -> Option<Arc<Remainder>> {
+        self.backfill.as_ref().and_then(Backfill::remainder)
+    }
+
+    /// The VM has taken a snapshot, or a rebase has rewritten its newest. The regions move to that if it is of another
+    /// generation, if the last pack has arrived, or if chunks were fetched: it has those that the guest changed, which
+    /// need not be fetched again.
+    pub(super) fn follow(&mut self, snapshot: SnapshotId, generation: SnapshotId) {
+        let is_complete = self.remainder().is_none();
+        let is_outdated =
+            |remote: &Remote| is_complete || remote.peers.remote.bytes_on_demand() > remote.bytes_on_demand;
+        if generation == self.generation && !self.remote.as_ref().is_some_and(is_outdated) {
+            return;
+        }
+        (self.snapshot, self.generation) = (snapshot, generation);
+        if is_complete {
+            (self.remote, self.backfill) = (None, None);
+        }
+        if let Err(error) = self.reopen() {
+            // The previous snapshot stays readable.
+            tracing::warn!(error = error_chain(&error), "the VM keeps reading an older snapshot");
+        }
+    }
+
+    fn reopen(&mut self) -> Result<(), ReadError> {
+        if let Some(remote) = &mut self.remote {
+            remote.bytes_on_demand = remote.peers.remote.bytes_on_demand();
+            remote.reader = Reader::Stored(Arc::new(self.repairer.store.open_snapshot(self.snapshot)?));
+            self.backfill.iter().for_each(|backfill| backfill.watch(remote.reader.clone()));
+        }
+        for region in self.regions.iter().filter_map(Weak::upgrade) {
+            if let Some(source) = self.open(region.name)? {
+                *region.source.write() = source;
             }
         }
+        Ok(())
     }
 }
 
-impl Backfill {
-    /// Fetches the missing packs, retrying indefinitely.
-    pub(super) fn fetch(blocks: LazySource, reports: mpsc::Sender<VmReport>) -> Self {
-        let (complete, remote) = (Arc::new(AtomicBool::new(false)), blocks.remote.clone());
-        let runtime = blocks.repairer.runtime.clone();
-        let task = runtime.spawn(fetch(blocks, reports, complete.clone())).abort_handle();
-        Self { complete, remote, task }
-    }
-
-    /// The snapshot being fetched.
-    pub(super) fn remote(&self) -> Arc<RemoteSnapshot> {
-        self.remote.clone()
-    }
-
-    pub(super) fn is_complete(&self) -> bool {
-        self.complete.load(Ordering::Acquire)
-    }
+/// A region whose source can be replaced.
+struct LazyRegion {
+    name: &'static str,
+    /// Its size when it was restored. A later snapshot's may be greater.
+    bytes: u64,
+    source: RwLock<Arc<dyn BlockSource>>,
 }
 
-impl Drop for Backfill {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
-}
-
-async fn fetch(blocks: LazySource, reports: mpsc::Sender<VmReport>, complete: Arc<AtomicBool>) {
-    let snapshot = blocks.snapshot;
-    let cluster = blocks.repairer.cluster.clone();
-    let mut backoff = limits::REST_RETRY_MIN;
-    let report = loop {
-        let error = match cluster.gather(snapshot, Arc::new(NoProgress)).await {
-            Ok(report) => break report,
-            Err(error) => error_chain(&error),
-        };
-        // Reported once; the status shows the remaining bytes.
-        if backoff == limits::REST_RETRY_MIN {
-            let what = format!("the rest of the restored snapshot is still unavailable: {error}");
-            let _ = reports.send(VmReport::Warning(what)).await;
-        }
-        tracing::debug!(error, "the rest of a snapshot is still unavailable");
-        tokio::time::sleep(backoff).await;
-        backoff = (backoff * 2).min(limits::REST_RETRY_MAX);
-    };
-    let on_demand = blocks.remote.bytes_on_demand();
-    tracing::info!(snapshot = %snapshot.short(), on_demand, "the rest of the restored snapshot has arrived");
-    let bytes_fetched = report.bytes_fetched;
-    let _ = reports.send(VmReport::Complete { snapshot, bytes_fetched }).await;
-    // Snapshots may be taken from now on, because both sources return the same disk.
-    complete.store(true, Ordering::Release);
-    let settled = tokio::task::spawn_blocking(move || blocks.settle()).await;
-    if settled.is_err() {
-        tracing::error!("changing a disk's source failed");
-    }
-}
-
-impl LazyDisk {
-    fn source(&self) -> Source {
-        self.source.read().clone()
-    }
-
-    fn read_here(
+impl LazyRegion {
+    /// Calls `read` with a buffer of the size that the chunk has in the present source.
+    fn read<T>(
         &self,
-        remote: &RemoteSnapshot,
         chunk: u64,
         buffer: &mut [u8],
-    ) -> Result<ChunkContent, ReadError> {
-        Ok(match remote.reader().read_chunk(&self.region, chunk, buffer)? {
+        read: impl FnOnce(&dyn BlockSource, &mut [u8]) -> T,
+    ) -> T {
+        let source = self.source.read().clone();
+        let bytes = chunk_bytes_at(source.bytes(), chunk);
+        if bytes <= buffer.len() {
+            return read(&*source, buffer);
+        }
+        let mut grown = vec![0; bytes];
+        let outcome = read(&*source, &mut grown);
+        buffer.copy_from_slice(&grown[..buffer.len()]);
+        outcome
+    }
+}
+
+impl BlockSource for LazyRegion {
+    fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    fn read_chunk(&self, chunk: u64, buffer: &mut [u8]) -> Result<ChunkContent, Unavailable> {
+        self.read(chunk, buffer, |source, buffer| source.read_chunk(chunk, buffer))
+    }
+
+    fn prefetch_chunk(&self, chunk: u64, buffer: &mut [u8]) -> Result<Option<ChunkContent>, Unavailable> {
+        self.read(chunk, buffer, |source, buffer| source.prefetch_chunk(chunk, buffer))
+    }
+
+    fn next_data(&self, chunk: u64) -> u64 {
+        let source = self.source.read().clone();
+        source.next_data(chunk)
+    }
+}
+
+/// A region of a snapshot of which some packs are on peers.
+struct RemoteBlocks {
+    peers: Peers,
+    reader: Reader,
+    region: RegionName,
+    bytes: u64,
+}
+
+impl RemoteBlocks {
+    fn read_here(&self, chunk: u64, buffer: &mut [u8]) -> Result<ChunkContent, ReadError> {
+        Ok(match self.reader.read_chunk(&self.region, chunk, buffer)? {
             ChunkRead::Data => ChunkContent::Data,
             ChunkRead::Zero => ChunkContent::Zero,
         })
-    }
-
-    fn fetch(&self, remote: &RemoteSnapshot, pack: PackRef, chunk: ChunkId) -> Result<Vec<u8>, Unavailable> {
-        let plain = self.repairer.runtime.block_on(self.repairer.cluster.fetch_chunk(remote, pack, chunk));
-        plain.map_err(|error| Unavailable::new(error_chain(&error)))
     }
 
     /// Handles a chunk that is local but unreadable. A self-contained chunk is fetched from a peer. For any other,
     /// the damaged packs are quarantined and the read fails until they have been fetched again.
     fn read_damaged(
         &self,
-        remote: &RemoteSnapshot,
         chunk: u64,
         buffer: &mut [u8],
         error: &ReadError,
     ) -> Result<ChunkContent, Unavailable> {
-        if let Some((pack, id)) = remote.reader().chunk_of(&self.region, chunk) {
-            let plain = self.fetch(remote, pack, id)?;
+        if let Some((pack, id)) = self.reader.chunk_of(&self.region, chunk) {
+            let plain = self.peers.chunk(pack, id)?;
             if plain.len() != buffer.len() {
                 return Err(Unavailable::new("the fetched chunk has the wrong size"));
             }
             buffer.copy_from_slice(&plain);
             return Ok(ChunkContent::Data);
         }
-        for pack in remote.reader().packs_of(&self.region, chunk) {
-            let damaged = self.repairer.quarantine_if_damaged(pack.id);
+        for pack in self.reader.packs_of(&self.region, chunk) {
+            let damaged = self.peers.repairer.quarantine_if_damaged(pack.id);
             damaged.map_err(|error| Unavailable::new(error_chain(&error)))?;
         }
         Err(Unavailable::new(error_chain(error)))
     }
 }
 
-impl fmt::Debug for LazyDisk {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LazyDisk").field("bytes", &self.bytes).finish_non_exhaustive()
-    }
-}
-
-impl BlockSource for LazyDisk {
+impl BlockSource for RemoteBlocks {
     fn bytes(&self) -> u64 {
         self.bytes
     }
 
     fn read_chunk(&self, chunk: u64, buffer: &mut [u8]) -> Result<ChunkContent, Unavailable> {
-        let remote = match self.source() {
-            Source::Complete(complete) => return complete.read_chunk(chunk, buffer),
-            Source::Remote(remote) => remote,
-        };
         let mut fetched = 0;
         loop {
-            match self.read_here(&remote, chunk, buffer) {
+            match self.read_here(chunk, buffer) {
                 Ok(content) => return Ok(content),
-                // This chunk, or one that it is assembled from, is still on peers.
+                // This chunk, one that it is assembled from, or a node of the index is still on peers.
                 Err(ReadError::Elsewhere { pack, chunk }) if fetched < limits::CHUNKS_FETCHED_FOR_ONE => {
-                    remote.reader().supply(chunk, &self.fetch(&remote, pack, chunk)?);
+                    self.reader.supply(chunk, &self.peers.chunk(pack, chunk)?);
                     fetched += 1;
                 }
-                Err(error) => return self.read_damaged(&remote, chunk, buffer, &error),
+                Err(error) => return self.read_damaged(chunk, buffer, &error),
             }
         }
     }
 
+    /// The backfill brings the pack, which is repaired once it is here.
     fn prefetch_chunk(&self, chunk: u64, buffer: &mut [u8]) -> Result<Option<ChunkContent>, Unavailable> {
-        match self.source() {
-            Source::Complete(complete) => complete.prefetch_chunk(chunk, buffer),
-            // The backfill brings its pack, which is repaired once it is here.
-            Source::Remote(remote) => Ok(self.read_here(&remote, chunk, buffer).ok()),
+        Ok(self.read_here(chunk, buffer).ok())
+    }
+
+    fn next_data(&self, chunk: u64) -> u64 {
+        self.reader.chunks_from(&self.region, chunk).next().map_or(u64::MAX, |(position, _)| position)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A region of this size in which each byte is the low byte of its offset.
+    struct Counting(u64);
+
+    impl BlockSource for Counting {
+        fn bytes(&self) -> u64 {
+            self.0
         }
+
+        fn read_chunk(&self, chunk: u64, buffer: &mut [u8]) -> Result<ChunkContent, Unavailable> {
+            assert_eq!(buffer.len(), chunk_bytes_at(self.0, chunk));
+            buffer.iter_mut().enumerate().for_each(|(offset, byte)| *byte = offset as u8);
+            Ok(ChunkContent::Data)
+        }
+    }
+
+    #[test]
+    fn the_short_last_chunk_is_read_from_a_snapshot_whose_disk_has_grown() {
+        let region =
+            LazyRegion { name: "disk0", bytes: 65_539, source: RwLock::new(Arc::new(Counting(1 << 20))) };
+        let mut last = [9; 3];
+        assert_eq!(region.read_chunk(1, &mut last), Ok(ChunkContent::Data));
+        assert_eq!((last, region.bytes()), ([0, 1, 2], 65_539));
     }
 }

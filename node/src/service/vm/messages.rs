@@ -9,6 +9,7 @@ use sustain_proto::{Held, SnapshotId, Term, TermOrigin};
 use sustain_vmdriver::{ChannelInput, ChannelLink, GuestAgent, GuestError, Vm, WakeReport};
 use tokio::sync::oneshot;
 
+use super::backfill::Remainder;
 use crate::logic::operation::Step;
 use crate::logic::pacing::Stretch;
 use crate::logic::{Event, SnapshotToken};
@@ -149,7 +150,7 @@ pub(crate) struct Started {
     pub(crate) ports: Option<Ports>,
     pub(crate) pid: u32,
     pub(crate) channel: Option<OpenChannel>,
-    pub(crate) incomplete: Option<Arc<RemoteSnapshot>>,
+    pub(crate) remainder: Option<Arc<Remainder>>,
     pub(crate) hardware: Option<Hardware>,
     /// The number of the first snapshot of this state.
     pub(crate) since_seq: u64,

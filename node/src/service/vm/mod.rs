@@ -2,6 +2,7 @@
 //! sends it a [`VmCommand`] and receives [`VmReport`]s. Jobs start further VMs through [`auxiliary`].
 
 pub(super) mod auxiliary;
+mod backfill;
 mod cancel;
 mod errors;
 mod generation;
@@ -15,6 +16,7 @@ mod running;
 mod steps;
 mod thread;
 
+pub(super) use backfill::Remainder;
 pub(super) use cancel::CancelOnDrop;
 pub(super) use errors::is_out_of_space;
 pub(super) use messages::{ColdBoot, OpenChannel, SnapshotReport, Start, Started, VmCommand, VmReport};

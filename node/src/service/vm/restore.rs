@@ -1,4 +1,4 @@
-//! Prepares a VM from a snapshot: fills its memory from the store, and attaches the source of its disk.
+//! Prepares a VM from a snapshot: fills its memory from the store, and attaches the sources of its disk and ISO.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -6,18 +6,18 @@ use std::sync::atomic::AtomicBool;
 use sustain_gossip::RemoteSnapshot;
 use sustain_proto::SnapshotId;
 use sustain_store::{ErrorKind, RestoreError, error_chain};
-use sustain_vmdriver::{PreparedVm, RestoreMode, StartError};
+use sustain_vmdriver::{PreparedVm, REGION_DISK, REGION_ISO, RestoreMode, StartError};
 
 use super::cancel::Cancel;
-use super::lazy::LazySource;
+use super::lazy::Backing;
 use crate::config::drivers::of_pushed_files;
 use crate::replica::repair::Repairer;
 use crate::service::types::VmSettings;
 
-/// A VM that is ready to resume, and its lazy source if part of the snapshot is still on peers.
+/// A VM that is ready to resume, and the snapshot from which it reads on demand.
 pub(crate) struct Prepared {
     pub(crate) vm: Box<dyn PreparedVm>,
-    pub(super) remote: Option<LazySource>,
+    pub(super) backing: Backing,
 }
 
 /// Why a VM cannot be prepared.
@@ -88,20 +88,19 @@ impl Restorer<'_> {
             return Err(PrepareError::Files(what));
         }
         let mut vm = settings.driver.prepare_machine(&settings.spec, &settings.run, self.mode)?;
-        let cancel = Cancel(self.cancelled);
-        let Some(remote) = remote else {
-            if let Some(blocks) = self.repairer().disk(snapshot).map_err(RestoreError::from)? {
-                vm.set_disk(blocks);
-            }
-            settings.store.restore(snapshot, vm.target(), &cancel)?;
-            return Ok(Prepared { vm, remote: None });
-        };
-        let blocks = LazySource::new(snapshot, remote.clone(), self.repairer());
-        if let Some(disk) = blocks.disk() {
+        let mut backing = Backing::new(self.repairer(), snapshot, manifest.base(), remote.clone());
+        if let Some(disk) = backing.region(REGION_DISK).map_err(RestoreError::from)? {
             vm.set_disk(disk);
         }
-        remote.reader().restore(vm.target(), &cancel)?;
-        Ok(Prepared { vm, remote: Some(blocks) })
+        if let Some(iso) = backing.region(REGION_ISO).map_err(RestoreError::from)? {
+            vm.set_iso(iso);
+        }
+        let cancel = Cancel(self.cancelled);
+        match remote {
+            Some(remote) => remote.reader().restore(vm.target(), &cancel)?,
+            None => settings.store.restore(snapshot, vm.target(), &cancel)?,
+        };
+        Ok(Prepared { vm, backing })
     }
 
     fn repairer(&self) -> Repairer {

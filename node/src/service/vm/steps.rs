@@ -9,6 +9,7 @@ use sustain_store::error_chain;
 use sustain_vmdriver::{MachineSpec, PortForward, Power, RestoreMode, StartError, Vm};
 
 use super::errors::needs_cold_boot;
+use super::lazy::Backing;
 use super::messages::{Start, VmReport};
 use super::restore::{PrepareError, Prepared, Restorer};
 use super::revert::Revert;
@@ -98,6 +99,9 @@ impl Worker {
 
     fn freeze(&mut self, to: Held) -> Result<(), String> {
         self.find(to)?;
+        if self.running()?.remainder().is_some() {
+            return Err("part of its state is still being fetched from other nodes".to_owned());
+        }
         let frozen =
             self.running()?.stay_after_snapshot(true).map_err(text).and_then(|()| self.take_snapshot());
         if let Err(why) = frozen {
@@ -127,8 +131,8 @@ impl Worker {
         let Err(why) = self.continue_from(old, revert, position, cold_boot) else { return Ok(()) };
         self.stop();
         match self.restore(left, RestoreMode::AsSaved) {
-            Ok(vm) => {
-                self.install(vm, position, None);
+            Ok((vm, backing)) => {
+                self.install(vm, position, Some(backing));
                 self.announce(Start::Resumed, Some(position.seq));
             }
             // An election restores the same snapshot, on any node.
@@ -147,12 +151,12 @@ impl Worker {
         at: Position,
         cold_boot: bool,
     ) -> Result<(), String> {
-        let (vm, start) = match self.restore(old, RestoreMode::AsSaved) {
-            Ok(vm) => (vm, Start::Resumed),
+        let (vm, backing, start) = match self.restore(old, RestoreMode::AsSaved) {
+            Ok((vm, backing)) => (vm, backing, Start::Resumed),
             Err(error) if needs_cold_boot(&error) && cold_boot => {
                 self.report(VmReport::ColdBooting(text(error)));
-                let vm = self.restore(old, RestoreMode::PoweredOff).map_err(text)?;
-                (self.boot_disk(vm).map_err(text)?, Start::Booted)
+                let (vm, backing) = self.restore(old, RestoreMode::PoweredOff).map_err(text)?;
+                (self.boot_disk(vm).map_err(text)?, backing, Start::Booted)
             }
             Err(error) if needs_cold_boot(&error) => {
                 return Err(format!("{}; --cold-boot boots the snapshot's disk instead", text(error)));
@@ -160,7 +164,7 @@ impl Worker {
             Err(error) => return Err(text(error)),
         };
         let restored = revert.old_seq();
-        self.install(vm, at, None);
+        self.install(vm, at, Some(backing));
         self.running()?.reverts(revert);
         // No client reaches the old state before it is the newest snapshot.
         self.take_snapshot()
@@ -170,11 +174,15 @@ impl Worker {
     }
 
     /// Restores a snapshot that is complete in this node's store.
-    fn restore(&self, snapshot: SnapshotId, mode: RestoreMode) -> Result<Box<dyn Vm>, PrepareError> {
+    fn restore(
+        &self,
+        snapshot: SnapshotId,
+        mode: RestoreMode,
+    ) -> Result<(Box<dyn Vm>, Backing), PrepareError> {
         let restorer = Restorer { settings: &self.settings, cancelled: &self.cancelled, mode };
-        let Prepared { vm, .. } =
+        let Prepared { vm, backing } =
             restorer.prepare_or_repair(snapshot, None, |what| self.report(VmReport::Warning(what)))?;
-        Ok(vm.resume()?)
+        Ok((vm.resume()?, backing))
     }
 
     /// Powers on a VM that was restored without its memory: with the configured hardware, or else with its own.

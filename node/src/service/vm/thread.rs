@@ -15,7 +15,7 @@ use sustain_vmdriver::{ChannelEnd, ChannelLink, GuestError, Power, RestoreMode, 
 use tokio::sync::mpsc;
 
 use super::errors::{is_node_failure, needs_cold_boot};
-use super::lazy::{Backfill, LazySource};
+use super::lazy::Backing;
 use super::messages::{ColdBoot, OpenChannel, Start, Started, VmCommand, VmReport};
 use super::restore::{PrepareError, Prepared, Restorer};
 use super::running::{NextSeq, Position, Running, SnapshotSettings};
@@ -100,7 +100,7 @@ const fn ends_run(command: &VmCommand) -> bool {
 
 pub(super) enum Slot {
     Nothing,
-    Prepared { term: Term, prepared: Prepared, cold_boot: ColdBoot },
+    Prepared { term: Term, prepared: Box<Prepared>, cold_boot: ColdBoot },
     Running(Box<Running>),
 }
 
@@ -272,7 +272,7 @@ impl Worker {
         }
         match prepared {
             Ok(prepared) => {
-                self.vm = Slot::Prepared { term, prepared, cold_boot };
+                self.vm = Slot::Prepared { term, prepared: Box::new(prepared), cold_boot };
                 self.report(VmReport::Event(Event::Prepared { term }));
             }
             Err(error) => self.failed(term, "cannot restore the VM", &error),
@@ -301,9 +301,9 @@ impl Worker {
 
     fn resume(&mut self, term: Term, origin: Option<TermOrigin>, parent: SnapshotId) {
         let slot = std::mem::replace(&mut self.vm, Slot::Nothing);
-        let (Prepared { vm, remote }, cold_boot) = match slot {
+        let (Prepared { vm, mut backing }, cold_boot) = match slot {
             Slot::Prepared { term: prepared_for, prepared, cold_boot } if prepared_for == term => {
-                (prepared, cold_boot)
+                (*prepared, cold_boot)
             }
             other => {
                 drop(other);
@@ -319,13 +319,17 @@ impl Worker {
             Ok(vm) => {
                 let position = Position::start(term, origin, Some(parent));
                 self.report(VmReport::Restored { snapshot: parent, seq: position.seq });
-                let backfill = remote.map(|blocks| Backfill::fetch(blocks, self.reports.clone()));
-                self.started(vm, position, start, backfill);
+                backing.fill(self.reports.clone());
+                self.started(vm, position, start, Some(backing));
             }
             Err(error) if self.falls_back(cold_boot, &error) => {
-                match self.load(parent, remote.as_ref().map(LazySource::remote), ColdBoot::Always) {
+                match self.load(parent, backing.gathered(), ColdBoot::Always) {
                     Ok(prepared) => {
-                        self.vm = Slot::Prepared { term, prepared, cold_boot: ColdBoot::Always };
+                        self.vm = Slot::Prepared {
+                            term,
+                            prepared: Box::new(prepared),
+                            cold_boot: ColdBoot::Always,
+                        };
                         self.resume(term, origin, parent);
                     }
                     Err(error) => self.failed(term, "cannot restore the VM's disk", &error),
@@ -346,8 +350,8 @@ impl Worker {
     }
 
     /// Completes a takeover.
-    fn started(&mut self, vm: Box<dyn Vm>, position: Position, start: Start, backfill: Option<Backfill>) {
-        self.install(vm, position, backfill);
+    fn started(&mut self, vm: Box<dyn Vm>, position: Position, start: Start, backing: Option<Backing>) {
+        self.install(vm, position, backing);
         self.announce(start, Some(position.seq));
         self.report(VmReport::Event(Event::Running { term: position.term }));
     }
@@ -362,20 +366,20 @@ impl Worker {
 
     pub(super) fn announce_since(&mut self, start: Start, restored: Option<u64>, since_seq: u64) {
         let Slot::Running(running) = &mut self.vm else { return };
-        let (term, incomplete, vm) = (running.term(), running.incomplete(), running.vm());
+        let (term, remainder, vm) = (running.term(), running.remainder(), running.vm());
         let start = if vm.power() == Power::Off { Start::Off } else { start };
         let hardware = current_hardware(vm);
         self.ports = (start != Start::Off).then(|| Ports::new(vm.forwards()));
         let (ports, pid, end) = (self.ports.clone(), vm.pid(), vm.take_channel());
         let channel = end.and_then(|end| self.open_channel(term, restored, end));
-        let started = Started { start, ports, pid, channel, incomplete, hardware, since_seq };
+        let started = Started { start, ports, pid, channel, remainder, hardware, since_seq };
         self.report(VmReport::Started(Box::new(started)));
         // A restored VM may have an ISO that was ejected since.
         self.apply_settings();
     }
 
     /// Makes `vm` the one whose snapshots follow `position`.
-    pub(super) fn install(&mut self, vm: Box<dyn Vm>, position: Position, backfill: Option<Backfill>) {
+    pub(super) fn install(&mut self, vm: Box<dyn Vm>, position: Position, backing: Option<Backing>) {
         let VmSettings { service, store, policy, retention, is_probed, .. } = &self.settings;
         let (service, store, awaits_probe) = (service.clone(), store.clone(), *is_probed);
         let (pace, policy, retention) = (self.settings.pace(), *policy, *retention);
@@ -394,7 +398,7 @@ impl Worker {
             interrupted,
             next,
         };
-        let mut running = Running::new(vm, position, settings, backfill);
+        let mut running = Running::new(vm, position, settings, backing);
         if self.settings.spec.self_contained {
             running.hasten(limits::FIRST_SNAPSHOT_WAIT_MAX);
         }

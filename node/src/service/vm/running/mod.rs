@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use sustain_gossip::RemoteSnapshot;
 use sustain_proto::{ServiceName, SnapshotId, Term, TermOrigin};
 use sustain_store::{
     Growth, Pace, PushLineage, PushRequest, RebaseError, RebaseOptions, RebasePolicy, Retention,
@@ -15,11 +14,12 @@ use sustain_vmdriver::{
     GuestAgent, GuestError, Power, SnapshotError, SnapshotScope, Vm, VmState, WakeReport,
 };
 
+use super::backfill::Remainder;
 use super::cancel::Cancel;
 use super::errors::{StillFetching, is_busy, is_generation_full, is_out_of_space};
 use super::generation::Generation;
 use super::ingest::Ingest;
-use super::lazy::Backfill;
+use super::lazy::Backing;
 use super::messages::{SnapshotReport, VmReport};
 use super::rebase::BackgroundRebase;
 use super::revert::Revert;
@@ -114,8 +114,8 @@ pub(super) struct Running {
     generation: Generation,
     /// Consecutive snapshots that were skipped because the VM or the store was busy.
     skipped: u64,
-    /// The fetch of the rest of the restored snapshot.
-    backfill: Option<Backfill>,
+    /// The snapshot from which a restored VM reads on demand.
+    backing: Option<Backing>,
     rebase: Option<BackgroundRebase>,
 }
 
@@ -137,7 +137,7 @@ impl Running {
         vm: Box<dyn Vm>,
         Position { term, origin, parent, seq }: Position,
         settings: SnapshotSettings,
-        backfill: Option<Backfill>,
+        backing: Option<Backing>,
     ) -> Self {
         let is_off = vm.power() == Power::Off;
         let list = settings.store.snapshots(Some(&settings.service)).unwrap_or_else(|error| {
@@ -168,7 +168,7 @@ impl Running {
             settings,
             generation,
             skipped: 0,
-            backfill,
+            backing,
             rebase: None,
         };
         running.publish_next(running.next_seq());
@@ -198,9 +198,9 @@ impl Running {
         self.stays_paused
     }
 
-    /// The restored snapshot, while part of it is still on peers.
-    pub(super) fn incomplete(&self) -> Option<Arc<RemoteSnapshot>> {
-        self.backfill.as_ref().filter(|backfill| !backfill.is_complete()).map(Backfill::remote)
+    /// The part of the VM's state that is still on peers.
+    pub(super) fn remainder(&self) -> Option<Arc<Remainder>> {
+        self.backing.as_ref().and_then(Backing::remainder)
     }
 
     /// The VM was restored from the old snapshot of `revert`, and not from its parent.
@@ -442,10 +442,10 @@ impl Running {
         &mut self,
         begun_ms: u64,
     ) -> Result<SnapshotReport, Box<dyn Error + Send + Sync + 'static>> {
-        if self.backfill.as_ref().is_some_and(|backfill| !backfill.is_complete()) {
+        let remainder = self.remainder();
+        if remainder.as_ref().is_some_and(|remainder| remainder.blocks_snapshots) {
             return Err(StillFetching { seq: self.seq }.into());
         }
-        self.backfill = None;
         let mut push = self.settings.store.begin_push(PushRequest {
             service: self.settings.service.clone(),
             lineage: PushLineage::Explicit {
@@ -456,6 +456,9 @@ impl Running {
             },
             time_ms: clock::wall_ms(),
         })?;
+        if remainder.is_some() && !push.continues() {
+            return Err(StillFetching { seq: self.seq }.into());
+        }
         // The VM tracks its changes relative to the push's parent: the last committed snapshot, or the restored one.
         let scope = if push.continues() { SnapshotScope::Changes } else { SnapshotScope::Whole };
         // Published before the pause, because work from now on may miss this snapshot.
@@ -473,9 +476,18 @@ impl Running {
         self.parent = Some(report.snapshot);
         (self.merged, self.revert) = (None, None);
         self.seq = report.seq;
+        self.follow(report.snapshot, report.base.unwrap_or(report.snapshot));
         self.generation.taken();
         self.pacer.taken(Taken { seq: report.seq, begun_ms, captured_ms, committed_ms: self.clock.now_ms() });
         Ok(SnapshotReport { push: report, pause_ms: timings.pause_ms, resumed_at, seconds: 0.0 })
+    }
+
+    /// Lets a restored VM read from its newest snapshot, which has this base.
+    fn follow(&mut self, newest: SnapshotId, base: SnapshotId) {
+        // Until its first snapshot, a VM that was rolled back differs from the newest.
+        if let Some(backing) = self.backing.as_mut().filter(|_| self.revert.is_none()) {
+            backing.follow(newest, base);
+        }
     }
 
     /// How far the generation has grown. If the store cannot tell, only the number of deltas counts.
@@ -548,7 +560,9 @@ impl Running {
                 let renamed = |old: SnapshotId| {
                     report.kept.iter().find(|(before, _)| *before == old).map(|pair| pair.1)
                 };
-                self.parent = self.parent.and_then(renamed).or(Some(report.base));
+                let parent = self.parent.and_then(renamed);
+                parent.into_iter().for_each(|parent| self.follow(parent, report.base));
+                self.parent = parent.or(Some(report.base));
                 let following = report.kept.len().saturating_sub(1 + report.held.len());
                 self.generation.rebased(following, self.growth().map_or(0, |growth| growth.delta_bytes));
                 let newest = self.parent.unwrap_or(report.base);
