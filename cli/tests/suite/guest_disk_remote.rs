@@ -10,6 +10,8 @@ use serde_json::Value;
 use sustain_proto::RegionName;
 use sustain_proto::limits::CHUNK_BYTES;
 use sustain_store::{KeySource, Store, StoreOptions};
+use sustain_testkit::disk_guest::fail_over_twice;
+use sustain_testkit::host::{Need, lacks};
 
 use crate::cluster::Cluster;
 use crate::support::{Bench, files_below, guest, noise, snapctl};
@@ -179,4 +181,15 @@ fn guest_disk_is_read_from_peers_until_it_is_local() {
     let (restored, same) = cluster.wait("a response after the second failover", || cluster.ask(2, "/peek"));
     assert!(restored >= counted && same == boot, "{counted} before, {restored} after, {boot} and {same}");
     check(&cluster, &payload, (0..PAYLOAD_MIB).step_by(7));
+}
+
+/// Regression: no snapshot was taken until the whole disk was local, which takes hours on a home link.
+#[test]
+#[ignore = "long VM test; make test-guests runs it"]
+fn guest_disk_write_survives_a_second_failover_before_the_disk_is_local() {
+    if lacks(Need::NetworkNamespaces) {
+        return;
+    }
+    let mut cluster = Cluster::planned_in_network(&std::env::temp_dir(), 4).unwrap();
+    fail_over_twice(&mut cluster, &guest(), 512, 10);
 }

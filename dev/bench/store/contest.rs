@@ -49,7 +49,7 @@ impl<'a> Contest<'a> {
         ];
         println!();
         let (mut programs, mut rows) = (Vec::new(), Vec::new());
-        for program in all {
+        for program in all.into_iter().take(if options.only_speeds { 4 } else { usize::MAX }) {
             let version =
                 Command::new(program.file()).arg(program.version_argument()).stderr(Stdio::null()).output();
             match version {
@@ -138,6 +138,9 @@ impl<'a> Contest<'a> {
         row.gather.extend(step(Step::Gather(COUNT, &out))?);
         states.compare(COUNT, &out)?;
         fs::remove_dir_all(&out)?;
+        if self.options.only_speeds {
+            return Ok(());
+        }
         row.verify.extend(step(Step::Verify)?);
         row.rebase.extend(step(Step::Rebase)?);
         row.bytes_rebased = bytes_below(&repository)?;

@@ -7,6 +7,7 @@ use std::thread;
 use std::time::Instant;
 
 use sustain_proto::limits::CHUNK_BYTES;
+use sustain_seal::{NONCE_BYTES, SealKey};
 use sustain_store::{FileSource, RegionSource, limits};
 use zstd::bulk::{Compressor, Decompressor};
 
@@ -44,6 +45,8 @@ pub(crate) struct Machine {
     pub(crate) compress: Speed,
     /// Decompression, in output bytes.
     pub(crate) decompress: Speed,
+    /// The store's cipher. Decryption is the same work.
+    pub(crate) encrypt: Speed,
     /// Writing a file with one final sync, in bytes per second.
     pub(crate) write: f64,
 }
@@ -79,6 +82,14 @@ fn speeds<'a, C: Sync + 'a>(
         })
     })?;
     Ok(Speed { one, all })
+}
+
+fn encrypt(chunks: &[Vec<u8>]) -> io::Result<()> {
+    let (key, mut sealed) = (SealKey::derive(&[7; 32]), Vec::new());
+    chunks.iter().try_for_each(|chunk| {
+        sealed.clone_from(chunk);
+        key.seal([0; NONCE_BYTES], &[], &mut sealed).map_err(|_| io::ErrorKind::InvalidInput.into())
+    })
 }
 
 impl Machine {
@@ -125,6 +136,7 @@ impl Machine {
                 decompressor.decompress_to_buffer(&frames[number], buffer).map(drop)
             })
         })?;
+        let encrypt = speeds(&data, &mut buffer, |chunks, _| encrypt(chunks))?;
         let written = options.scratch.join("written");
         let write = speed(DISK_TURNS, buffer.len(), || {
             let mut file = File::create(&written)?;
@@ -132,11 +144,11 @@ impl Machine {
             file.sync_all()
         })?;
         fs::remove_file(&written)?;
-        Ok(Self { copy, read, hash, compress, decompress, write })
+        Ok(Self { copy, read, hash, compress, decompress, encrypt, write })
     }
 
     pub(crate) fn print(&self) {
-        let Self { copy, read, hash, compress, decompress, write } = *self;
+        let Self { copy, read, hash, compress, decompress, encrypt, write } = *self;
         let level = limits::ZSTD_LEVEL;
         println!("\nmachine limits, MB/s on the states' memory                   one core  all cores");
         for (name, speed) in [
@@ -145,6 +157,7 @@ impl Machine {
             ("BLAKE3", hash),
             (&format!("zstd {level}"), compress),
             ("zstd, decoding", decompress),
+            ("encryption", encrypt),
         ] {
             println!("    {name:<54} {:>10.0} {:>10.0}", speed.one / 1e6, speed.all / 1e6);
         }

@@ -57,11 +57,11 @@ fn run(options: &Options) -> Outcome<()> {
     for round in 0..options.rounds {
         contest.round(round)?;
     }
-    let dirty = dirty::measure(&options.scratch)?;
-    dirty.print();
+    let dirty = (!options.only_speeds).then(|| dirty::measure(&options.scratch)).transpose()?;
+    dirty.iter().for_each(dirty::Dirty::print);
     report::print(&contest.rows, &states, &machine);
     println!("load average at the end: {}", fs::read_to_string("/proc/loadavg")?.trim_end());
-    println!("{}", report::json(&contest.rows, &dirty));
+    println!("{}", report::json(&contest.rows, dirty.as_ref(), &states, &machine));
     Ok(())
 }
 

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use crate::Outcome;
 
 const USAGE: &str = "usage: bench-store --data DIR --snapctl FILE --scratch DIR [--rustic FILE] [--rounds N] [--quick] \
-                     [--only-dirty | --only-encodings]";
+                     [--only-dirty | --only-encodings | --only-speeds]";
 
 /// The parsed options.
 pub(crate) struct Options {
@@ -25,6 +25,8 @@ pub(crate) struct Options {
     pub(crate) only_dirty: bool,
     /// Measure only the sizes under each encoding and each program.
     pub(crate) only_encodings: bool,
+    /// Measure only pushes and restores, against restic and borg.
+    pub(crate) only_speeds: bool,
 }
 
 impl Options {
@@ -38,6 +40,7 @@ impl Options {
             quick: false,
             only_dirty: false,
             only_encodings: false,
+            only_speeds: false,
         };
         while let Some(name) = arguments.next() {
             if name == "--quick" {
@@ -46,6 +49,10 @@ impl Options {
             }
             if name == "--only-dirty" {
                 options.only_dirty = true;
+                continue;
+            }
+            if name == "--only-speeds" {
+                options.only_speeds = true;
                 continue;
             }
             if name == "--only-encodings" {

@@ -68,33 +68,36 @@ pub(crate) fn print(rows: &[Row], states: &States, machine: &Machine) {
     rows.iter().filter(|row| row.side.is_ours()).for_each(|row| print_distance(row, states, machine));
 }
 
-/// Compares each step with the sum of its unavoidable operations, each at the machine's top speed.
+/// The seconds of each step but the rebase, as the sum of its unavoidable operations at the machine's top speed.
 ///
 /// CPU work is spread over all cores, and writing and syncing follow it. Stored data is assumed to be in the page
 /// cache.
-fn print_distance(row: &Row, states: &States, machine: &Machine) {
-    let Machine { copy, read, hash, compress, decompress, write } = *machine;
-    let [copy, read, hash, compress, decompress] =
-        [copy, read, hash, compress, decompress].map(|speed| speed.all);
+fn least_seconds(row: &Row, states: &States, machine: &Machine) -> [f64; 4] {
+    let Machine { copy, read, hash, compress, decompress, encrypt, write } = *machine;
+    let [copy, read, hash, compress, decompress, encrypt] =
+        [copy, read, hash, compress, decompress, encrypt].map(|speed| speed.all);
     let (first, later) = (states.contents[0], states.later());
     let last = states.contents[states.contents.len() - 1];
     let stored: f64 = states.contents.iter().map(|state| state.new as f64).sum();
     let (total, first_bytes) =
         (row.bytes_total().unwrap_or_default(), row.bytes.first().copied().unwrap_or(0) as f64);
     let push = |seen: f64, state: &Contents, written: f64| {
-        seen / read + seen / hash + state.new as f64 / compress + written / write
+        seen / read + seen / hash + state.new as f64 / compress + written / encrypt + written / write
     };
     let seen_later = if row.side == Side::Listed { later.listed } else { later.data };
     let whole = last.data as f64;
-    let least = [
+    [
         push(first.data as f64, &first, first_bytes),
         push(seen_later as f64, &later, row.bytes_later().unwrap_or_default()),
-        whole / decompress + whole / hash + whole / copy + whole / write,
-        total / read + total / hash + stored / decompress + stored / hash,
-    ];
+        first_bytes / encrypt + whole / decompress + whole / hash + whole / copy + whole / write,
+        total / read + total / hash + total / encrypt + stored / decompress + stored / hash,
+    ]
+}
+
+fn print_distance(row: &Row, states: &States, machine: &Machine) {
     println!("\n{}: seconds, against the sum of its operations at the machine's limits", row.name);
-    for ((name, samples), least) in COLUMNS.iter().zip(least) {
-        let seconds = wall(samples(row)).unwrap_or_default();
+    for ((name, samples), least) in COLUMNS.iter().zip(least_seconds(row, states, machine)) {
+        let Some(seconds) = wall(samples(row)) else { continue };
         println!("    {name:<12} {seconds:>6.2} of {least:>6.2}: {:>5.2} times", seconds / least);
     }
 }
@@ -106,7 +109,12 @@ fn fastest(rows: &[Row], samples: fn(&Row) -> &[Sample]) -> Option<f64> {
 }
 
 /// All ratios as JSON, with null where there is no alternative to compare with.
-pub(crate) fn json(rows: &[Row], dirty: &Dirty) -> serde_json::Value {
+pub(crate) fn json(
+    rows: &[Row],
+    dirty: Option<&Dirty>,
+    states: &States,
+    machine: &Machine,
+) -> serde_json::Value {
     let (ours, listed) = (&rows[0], &rows[1]);
     let rounded = |value: Option<f64>| value.map(|value| (value * 1e3).round() / 1e3);
     let times = |row: &Row, samples: fn(&Row) -> &[Sample]| {
@@ -117,7 +125,12 @@ pub(crate) fn json(rows: &[Row], dirty: &Dirty) -> serde_json::Value {
         rounded(least.zip(bytes(ours)).map(|(theirs, ours)| ours / theirs))
     };
     let [first, later, gather, verify, rebase] = COLUMNS.map(|(_, samples)| samples);
+    let least = least_seconds(ours, states, machine);
+    let to_limit = |step: usize| rounded(wall(COLUMNS[step].1(ours)).map(|seconds| seconds / least[step]));
     serde_json::json!({
+        "first_limit_ratio": to_limit(0),
+        "later_limit_ratio": to_limit(1),
+        "gather_limit_ratio": to_limit(2),
         "first_ratio": times(ours, first),
         "later_ratio": times(ours, later),
         "later_listed_ratio": times(listed, later),
@@ -126,8 +139,8 @@ pub(crate) fn json(rows: &[Row], dirty: &Dirty) -> serde_json::Value {
         "rebase_ratio": times(ours, rebase),
         "bytes_later_ratio": share(Row::bytes_later),
         "bytes_total_ratio": share(Row::bytes_total),
-        "dirty_cpu_ms": rounded(Some(dirty.few)),
-        "dirty_cpu_100_deltas_ms": rounded(Some(dirty.many)),
+        "dirty_cpu_ms": rounded(dirty.map(|dirty| dirty.few)),
+        "dirty_cpu_100_deltas_ms": rounded(dirty.map(|dirty| dirty.many)),
     })
 }
 

@@ -321,8 +321,14 @@ impl Cluster {
         let seq = |name: &str| self.service(primary)?[name].as_u64();
         let running = try_wait(timeout, "a first snapshot", || seq("running_seq"))?;
         // The next snapshot may have started already.
-        let is_later = |durable: &u64| *durable >= running + 2;
-        try_wait(timeout, "a durable snapshot", || seq("durable_seq").filter(is_later)).map(drop)
+        let (is_later, since) = (|durable: u64| durable >= running + 2, Instant::now());
+        try_wait(timeout, "a durable snapshot", || {
+            let service = self.service(primary)?;
+            // An idle service has saved all that its clients did, and takes no further snapshot soon.
+            let is_idle = service["pace"]["cause"] == "idle" && since.elapsed() >= Duration::from_secs(1);
+            let durable = service["durable_seq"].as_u64()?;
+            (is_later(durable) || is_idle && service["running_seq"] == durable).then_some(())
+        })
     }
 
     fn service(&self, node: usize) -> Option<Value> {

@@ -6,6 +6,7 @@
 
 pub mod cluster;
 mod created;
+pub mod disk_guest;
 pub mod example;
 pub mod host;
 pub mod http;
