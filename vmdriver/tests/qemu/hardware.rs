@@ -10,7 +10,7 @@ use sustain_vmdriver::{
 };
 
 use crate::disk::driver;
-use crate::stored::History;
+use crate::stored::{History, wait_for_text};
 use crate::support::{BOOT_TIMEOUT, Regions, emulated_spec};
 
 /// A snapshot of a VM that has just started booting, in the format of the last release.
@@ -196,6 +196,44 @@ fn uefi_variables_and_an_ejection_survive_restores() {
     assert_ne!(last, template);
     let mut vm = history.restore(&spec, &dir.path().join("d"), RestoreMode::AsSaved).unwrap();
     assert!(variables(&mut *vm) == Some(last));
+}
+
+/// An ISO whose El Torito boot image writes this text to the serial port.
+fn bootable_iso(text: &str) -> Vec<u8> {
+    const SECTOR: usize = 2_048;
+    let mut iso = vec![0; 1_024 * SECTOR];
+    let mut put = |at: usize, bytes: &[u8]| iso[at..at + bytes.len()].copy_from_slice(bytes);
+    // The boot record names the catalog in sector 18, whose entry names four 512-byte units in sector 512.
+    put(17 * SECTOR, b"\0CD001\x01EL TORITO SPECIFICATION");
+    put(17 * SECTOR + 0x47, &[18]);
+    put(18 * SECTOR, &[1]);
+    put(18 * SECTOR + 0x1c, &[0xaa, 0x55, 0x55, 0xaa, 0x88, 0, 0, 0, 0, 0, 4, 0, 0, 2]);
+    // mov dx, 0x3f8; then mov al, BYTE and out dx, al for each; then hlt in a loop.
+    let writes = text.bytes().flat_map(|byte| [0xb0, byte, 0xee]);
+    put(
+        512 * SECTOR,
+        &[0xba, 0xf8, 0x03].into_iter().chain(writes).chain([0xf4, 0xeb, 0xfd]).collect::<Vec<_>>(),
+    );
+    iso
+}
+
+#[test]
+fn a_restored_vm_boots_from_an_iso_that_was_not_copied() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spec = installer(dir.path());
+    spec.firmware = Firmware::Bios;
+    std::fs::write(spec.iso.as_ref().unwrap(), bootable_iso("<booted>")).unwrap();
+    let mut vm = driver().start_machine(&spec, &dir.path().join("a")).unwrap();
+    vm.power_off().unwrap();
+    let mut history = History::new(dir.path());
+    history.save(&mut *vm);
+
+    let mut vm = history.restore(&spec, &dir.path().join("b"), RestoreMode::AsSaved).unwrap();
+    assert!(dir.path().join("b/boot/iso").is_dir());
+    let console = vm.console().unwrap();
+    let offset = console.read(u64::MAX, 0, std::time::Duration::ZERO).offset;
+    vm.power_on(&spec).unwrap();
+    wait_for_text(&*console, offset, "<booted>");
 }
 
 #[test]
