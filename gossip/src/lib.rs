@@ -57,6 +57,7 @@ pub use recovery::remote::RemoteSnapshot;
 pub use recovery::report::GatherReport;
 pub use recovery::start::Started;
 pub use replication::driver::{BranchView, NewestKept, ReplicationStatus, Retain, SnapshotLevel};
+pub use replication::logic::progress::{ReplicaProgress, ReplicationProgress};
 pub use transfer::SharedProgress;
 
 pub use replication::{audit, logic as keeper};

@@ -166,6 +166,9 @@ pub const DIRECTORY_TAIL_BYTES: u64 = 32 * 1024;
 /// that, the whole snapshot is fetched first. 128 GiB of chunks need half as many.
 pub const FOREIGN_RECORDS_MAX: usize = 4 << 20;
 
+/// Maximum directory records that are cached for on-demand fetches: about 14 MB, for 16 GiB of chunks.
+pub(crate) const DEMAND_RECORDS_MAX: usize = 1 << 18;
+
 /// Read-ahead for a chunk that a guest waits for, in stored bytes. A guest that reads sequentially then waits once
 /// per four or more chunks. A guess.
 pub const DEMAND_RUN_BYTES: u64 = 256 * 1024;
@@ -198,6 +201,39 @@ pub const ENTRIES_MAX: usize = 512;
 /// Maximum size of an encoded catalog: 512 snapshots with 4 KiB manifests, and as much again for their packs.
 pub const CATALOG_BYTES_MAX: usize = 8 << 20;
 
+/// Maximum size of a catalog with snapshots of store format 2, in which each retained snapshot may have its own base:
+/// 200 bases of 4 TiB, twice over.
+pub(crate) const CATALOG_LARGE_BYTES_MAX: usize = 32 << 20;
+
+/// A catalog lists deltas that follow one another closely only up to this many entries and bytes. Every node hashes
+/// the whole catalog for each snapshot.
+pub(crate) const ENTRIES_DENSE_MAX: usize = 128;
+pub(crate) const CATALOG_DENSE_BYTES_MAX: usize = 1 << 20;
+
+/// Maximum snapshots that stay listed only because a slow replica is fetching them.
+pub(crate) const TARGETS_MAX: usize = 8;
+
+/// Maximum snapshots that wait for the disk to be marked as durable: the entries of all services.
+pub(crate) const MARKS_WAITING_MAX: usize = SERVICES_KEPT_MAX * ENTRIES_MAX;
+
+/// Maximum packs in a list.
+pub(crate) const LIST_PACKS_MAX: usize = 4_096;
+
+/// Maximum size of an encoded list. A pack takes at most 110 bytes.
+pub(crate) const LIST_BYTES_MAX: usize = 512 << 10;
+
+/// Maximum staged packs that a catalog names directly. More are put in lists.
+pub(crate) const STAGED_DIRECT_MAX: usize = 256;
+
+/// Maximum packs that the store retains only because a list that has not arrived may name them.
+pub(crate) const PACKS_SPARED_MAX: usize = 1 << 18;
+
+/// Stored parts that are checked for still being there every [`KEPT_LOOK`]. All parts of 1 TiB take five minutes.
+pub(crate) const PARTS_CHECKED_AT_ONCE: usize = 2_048;
+
+/// Maximum packs for which a primary remembers who has received which range: 16 GiB of packs in about 1 MiB.
+pub(crate) const PACKS_SENT_MAX: usize = 1_024;
+
 /// Maximum bytes of catalog entries per message. A single entry may be larger and still fits a frame: it has one
 /// manifest and 1,500 packs of under 120 bytes each.
 pub const CATALOG_PAGE_BYTES: usize = 512 << 10;
@@ -229,14 +265,18 @@ pub const RANGES_MAX: usize = 4_096;
 /// Maximum nodes remembered as sources of a missing catalog.
 pub const OFFERS_MAX: usize = 4;
 
-/// Maximum parts in progress at once. Later parts wait.
+/// Maximum parts of each class of urgency in progress at once. Later parts wait.
 pub const JOBS_ACTIVE: usize = 16;
 
 /// Maximum concurrent replication requests, to all nodes together.
 pub const REQUESTS_MAX: usize = 16;
 
-/// Maximum concurrent replication requests to one node.
+/// Maximum concurrent replication requests to one node: for each class of urgency, or in all if the node speaks wire
+/// version 4.
 pub const REQUESTS_PER_PEER: usize = 2;
+
+/// Maximum replication requests of one node served at once: those of all classes.
+pub(crate) const SERVED_PER_PEER: usize = 7;
 
 /// Maximum replication requests served at once.
 pub const SERVED_MAX: usize = 16;
@@ -287,6 +327,9 @@ pub const KEEPER_STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Interval between checks that the stored parts still exist.
 pub const KEPT_LOOK: Duration = Duration::from_secs(10);
+
+/// Interval between checks whether a store of format 1 has been upgraded.
+pub(crate) const STORE_FORMAT_LOOK: Duration = Duration::from_secs(1);
 
 /// Delay before a failed disk operation is retried.
 pub const KEEP_AGAIN: Duration = Duration::from_secs(2);

@@ -73,7 +73,7 @@ async fn admit(layers: &Arc<Layers>, incoming: Incoming, number: u64, permit: Ow
         return;
     }
     let Protocol::Lane(lane, version) = negotiated else {
-        connection.close(quic::CLOSE_VERSION, layers.net.tuning.versions.to_text().as_bytes());
+        connection.close(quic::CLOSE_VERSION, layers.net.links.versions().to_text().as_bytes());
         return;
     };
     if duplicates::refuse(&layers.net, peer, &connection).await {

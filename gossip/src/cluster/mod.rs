@@ -5,6 +5,7 @@ mod control;
 pub(crate) mod handler;
 pub(crate) mod peer_status;
 mod serve;
+mod store_format;
 
 use std::collections::BTreeSet;
 use std::net::{SocketAddr, UdpSocket};
@@ -17,7 +18,7 @@ use sustain_proto::join::Token;
 #[cfg(test)]
 use sustain_proto::wire::SnapshotSummary;
 use sustain_proto::wire::{AnyRequest, Call, Lane, Message, Reply, Request, Response};
-use sustain_proto::{ChunkId, Held, KeyId, NodeId, PackRef, RegionName, ServiceName, SnapshotId};
+use sustain_proto::{ChunkId, Held, KeyId, NodeId, PackRef, RegionName, ServiceName, SnapshotId, Term};
 use sustain_store::{SnapshotReader, Store};
 use tokio_util::sync::DropGuard;
 
@@ -36,6 +37,8 @@ use crate::recovery::renamed;
 use crate::recovery::report::GatherReport;
 use crate::recovery::start::{self, Started};
 use crate::replication::driver::{self, BranchView, Replication, ReplicationStatus, Retain};
+use crate::replication::logic::Branch;
+use crate::replication::logic::progress::ReplicationProgress;
 use crate::transfer::{SharedProgress, Transfers};
 use crate::util::tasks::Tasks;
 use crate::util::wall_ms;
@@ -99,6 +102,7 @@ impl Cluster {
         let stop = Arc::new(tasks.stop_on_drop());
         let observer = Arc::new(Observer(handler.clone()));
         let (net, endpoint) = Net::new(socket, &config, tasks, observer.clone())?;
+        net.restrict(store_format::versions(config.tuning.versions, &store))?;
         // Read from disk before any task starts, so that a node that cannot start never contacts its peers.
         let state = driver::open(&config, &store)?;
         let membership =
@@ -107,6 +111,7 @@ impl Cluster {
         let replication = Replication::start(transfers.clone(), state, observer)?;
         let layers = Arc::new(Layers { net, membership, transfers, replication, handler });
         layers.net.tasks.spawn(accept::run(layers.clone(), endpoint));
+        layers.net.tasks.spawn(store_format::follow(layers.clone()));
         let peers = layers.net.peers.ids().len();
         tracing::info!(cluster = layers.net.cluster, node = %layers.net.id, %address, peers, "joined");
         Ok(Self { layers, address, _stop: stop })
@@ -230,9 +235,34 @@ impl Cluster {
         self.layers.replication.retain(retain);
     }
 
+    /// Replicates the files of a prepared rebase at low priority, in place of any staged before. Returns true once they
+    /// survive as many losses as the branch's snapshots must, and false if this node does not publish the branch or
+    /// its store is of format 1. It has no deadline. The files stay listed until [`Cluster::unstage`].
+    pub async fn stage(&self, service: ServiceName, term: Term, packs: Vec<PackRef>) -> bool {
+        let work = self.layers.replication.stage(Branch { service, term }, packs);
+        self.layers.net.tasks.until_stopped(work).await.unwrap_or(false)
+    }
+
+    /// Stops replicating a branch's staged files. Call it when the rebase has been committed or abandoned.
+    pub fn unstage(&self, service: ServiceName, term: Term) {
+        self.layers.replication.unstage(Branch { service, term });
+    }
+
+    /// How far the replication of a service is behind. `None` if no snapshot of it is known, or if the replicator does
+    /// not respond in time.
+    pub async fn progress(&self, service: &ServiceName) -> Option<ReplicationProgress> {
+        self.layers.replication.progress(service.clone()).await
+    }
+
     /// This node's replication status, or `None` if the replicator does not respond in time.
     pub async fn keeping(&self) -> Option<ReplicationStatus> {
         self.layers.replication.status().await
+    }
+
+    /// [`ReplicationStatus::trouble`] alone, which costs nothing to look up.
+    #[must_use]
+    pub fn trouble(&self) -> Option<String> {
+        self.layers.replication.trouble()
     }
 
     /// The known branches of a service, each with the snapshots that its primary has published.
@@ -286,8 +316,9 @@ impl Cluster {
     }
 
     /// Gathers what is needed to restore a snapshot without `lazy_regions`. The remaining data, which reachable peers
-    /// hold, can be fetched by [`Cluster::fetch_chunk`] or [`Cluster::gather`]. Must run inside a tokio runtime.
-    /// Dropping the future cancels it.
+    /// hold, can be fetched by [`Cluster::fetch_chunk`] or [`Cluster::gather`]. The store lists a snapshot of format 2
+    /// at once, and once this node [retains](Cluster::retain) it, fetches the rest by itself. Must run inside a tokio
+    /// runtime. Dropping the future cancels it.
     ///
     /// # Errors
     /// Reports which data is unavailable, and why.

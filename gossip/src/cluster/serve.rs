@@ -13,6 +13,7 @@ use crate::transfer::{queries, serve};
 
 /// Serves an inbound bulk connection.
 pub(crate) async fn serve(layers: &Arc<Layers>, peer: NodeId, connection: &Connection) {
+    let version = crate::net::protocol::version(connection);
     loop {
         tokio::select! {
             streams = connection.accept_bi() => {
@@ -24,7 +25,7 @@ pub(crate) async fn serve(layers: &Arc<Layers>, peer: NodeId, connection: &Conne
                 let Ok(stream) = stream else { return };
                 let handler = layers.handler.clone();
                 let protects = move |service: &ServiceName| handler.protects(peer, service);
-                layers.net.tasks.spawn(messages::take(layers.replication.clone(), peer, stream, protects));
+                layers.net.tasks.spawn(messages::take(layers.replication.clone(), (peer, version), stream, protects));
             }
         }
     }

@@ -15,16 +15,17 @@ use tokio::time::Instant;
 
 use crate::config::ClusterConfig;
 use crate::config::tuning::Tuning;
-use crate::error::{RequestError, StartError};
+use crate::error::{RequestError, StartError, TlsError};
 use crate::identity::NodeKey;
 use crate::net::duplicates::Duplicates;
-use crate::net::protocol::{Protocol, negotiated};
+use crate::net::protocol::{Protocol, negotiated, version};
 use crate::net::quic;
+use crate::net::tls::Pinned;
 use crate::util::backoff::Backoff;
 
 struct Link {
     address: SocketAddr,
-    config: ClientConfig,
+    config: Mutex<ClientConfig>,
     /// Held while dialling, so that concurrent callers share one attempt.
     dialling: tokio::sync::Mutex<()>,
     state: Mutex<LinkState>,
@@ -52,6 +53,8 @@ pub(crate) struct Links {
     key: NodeKey,
     duplicates: Arc<Duplicates>,
     tuning: Tuning,
+    /// The wire versions that are spoken now, of those in `tuning`.
+    versions: Mutex<Versions>,
     random: Mutex<StdRng>,
     /// Banned peers, with the end and the reason of each ban.
     barred: Mutex<BTreeMap<NodeId, (Instant, String)>>,
@@ -70,6 +73,7 @@ impl Links {
             key: config.key.clone(),
             duplicates,
             tuning: config.tuning.clone(),
+            versions: Mutex::new(config.tuning.versions),
             random: Mutex::new(StdRng::seed_from_u64(seed)),
             barred: Mutex::default(),
         }
@@ -88,13 +92,38 @@ impl Links {
             };
             let link = Link {
                 address,
-                config: quic::client_config(&self.key, peer, lane, &self.tuning)?,
+                config: Mutex::new(quic::client_config(&self.key, peer, lane, &self.tuning())?),
                 dialling: tokio::sync::Mutex::new(()),
                 state: Mutex::new(state),
             };
             let old = self.links.lock().insert((peer, lane), Arc::new(link));
             if let Some(old) = old {
                 old.close(quic::CLOSE_REPLACED, b"the peer's address changed");
+            }
+        }
+        Ok(())
+    }
+
+    /// The wire versions that are spoken now.
+    pub(crate) fn versions(&self) -> Versions {
+        *self.versions.lock()
+    }
+
+    fn tuning(&self) -> Tuning {
+        Tuning { versions: self.versions(), ..self.tuning.clone() }
+    }
+
+    /// Dials and accepts only these wire versions from now on, and closes the outbound connections of older ones.
+    pub(crate) fn restrict(&self, versions: Versions, pinned: Arc<Pinned>) -> Result<(), TlsError> {
+        *self.versions.lock() = versions;
+        let tuning = self.tuning();
+        let server = quic::server_config(&self.key, pinned, &tuning)?;
+        self.endpoint.lock().iter().for_each(|endpoint| endpoint.set_server_config(Some(server.clone())));
+        let links = self.links.lock().clone();
+        for ((peer, lane), link) in links {
+            *link.config.lock() = quic::client_config(&self.key, peer, lane, &tuning)?;
+            if self.live(peer, lane).is_some_and(|connection| version(&connection) < versions.least()) {
+                link.close(quic::CLOSE_VERSION, versions.to_text().as_bytes());
             }
         }
         Ok(())
@@ -168,7 +197,7 @@ impl Links {
             }
             Err(DialError::Unreachable(reason)) => Err(self.failed(peer, &mut link.state.lock(), reason)),
             Err(DialError::Versions(theirs)) => {
-                let mismatch = self.tuning.versions.mismatch(theirs);
+                let mismatch = self.versions().mismatch(theirs);
                 drop(self.failed(peer, &mut link.state.lock(), mismatch.clone()));
                 Err(RequestError::Version { node: peer, mismatch })
             }
@@ -244,8 +273,9 @@ impl Links {
 
     async fn dial(&self, endpoint: &Endpoint, link: &Link) -> Result<Connection, DialError> {
         let failed = |error: String| DialError::Unreachable(error);
+        let config = link.config.lock().clone();
         let connecting = endpoint
-            .connect_with(link.config.clone(), link.address, &self.duplicates.server_name())
+            .connect_with(config, link.address, &self.duplicates.server_name())
             .map_err(|error| failed(error.to_string()))?;
         let work = async {
             let connection = connecting.await.map_err(|error| failed(error.to_string()))?;

@@ -31,6 +31,7 @@ use std::time::Duration;
 
 use quinn::{Endpoint, VarInt};
 use sustain_proto::NodeId;
+use sustain_proto::wire::Versions;
 use sustain_proto::wire::{Lane, Message};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -105,6 +106,19 @@ impl Net {
             started: Instant::now(),
         };
         Ok((Arc::new(net), endpoint))
+    }
+
+    /// Speaks only these wire versions from now on, and closes the connections of older ones.
+    pub(crate) fn restrict(&self, versions: Versions) -> Result<(), StartError> {
+        if versions == self.links.versions() {
+            return Ok(());
+        }
+        self.links.restrict(versions, self.pinned.clone())?;
+        for (peer, lane) in self.peers.ids().into_iter().flat_map(|peer| Lane::ALL.map(|lane| (peer, lane))) {
+            let old = self.inbound.live(peer, lane).filter(|live| protocol::version(live) < versions.least());
+            old.iter().for_each(|old| old.close(quic::CLOSE_VERSION, versions.to_text().as_bytes()));
+        }
+        Ok(())
     }
 
     /// Adds a peer and starts its network tasks.

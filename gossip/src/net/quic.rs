@@ -49,12 +49,7 @@ pub(crate) fn endpoint(
     // once that their old connections are dead.
     let reset_key = config.key.derive("sustain 2026 quic stateless reset v1");
     let reset_key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &reset_key);
-    let mut server =
-        ServerConfig::with_crypto(Arc::new(tls::server(&config.key, pinned, config.tuning.versions)?));
-    server
-        .transport_config(Arc::new(inbound_transport(&config.tuning)))
-        .max_incoming(limits::HANDSHAKES_MAX)
-        .incoming_buffer_size_total(limits::INCOMING_BUFFER_BYTES_MAX);
+    let server = server_config(&config.key, pinned, &config.tuning)?;
     socket.set_nonblocking(true).map_err(listen)?;
     let buffer = limits::SOCKET_BUFFER_BYTES;
     let larger = set_socket_recv_buffer_size(&socket, buffer)
@@ -67,6 +62,20 @@ pub(crate) fn endpoint(
     let mut endpoint_config = EndpointConfig::new(Arc::new(reset_key));
     endpoint_config.cid_generator(move || Box::new(RandomIds::new(seed)));
     Endpoint::new(endpoint_config, Some(server), socket, runtime).map_err(listen)
+}
+
+/// Settings for accepting connections.
+pub(crate) fn server_config(
+    key: &NodeKey,
+    pinned: Arc<tls::Pinned>,
+    tuning: &Tuning,
+) -> Result<ServerConfig, TlsError> {
+    let mut server = ServerConfig::with_crypto(Arc::new(tls::server(key, pinned, tuning.versions)?));
+    server
+        .transport_config(Arc::new(inbound_transport(tuning)))
+        .max_incoming(limits::HANDSHAKES_MAX)
+        .incoming_buffer_size_total(limits::INCOMING_BUFFER_BYTES_MAX);
+    Ok(server)
 }
 
 /// Settings for dialling one peer on one lane.

@@ -3,8 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use sustain_proto::limits::MESSAGE_PACKS_MAX;
 use sustain_proto::wire::{Request, Response, SnapshotSummary};
-use sustain_proto::{Held, Manifest, NodeId, PackId, PackRef, ServiceName, SnapshotId};
+use sustain_proto::{Held, Manifest, NodeId, PackId, PackRef, ServiceName, SnapshotId, VersionedManifest};
+use sustain_store::{NoProgress, Progress};
 use tokio::time::Instant;
 
 use crate::error::{ErrorKind, GatherError, RequestError};
@@ -37,22 +39,39 @@ pub(crate) async fn gather(
     Ok(report)
 }
 
-/// The packs of these manifests that are missing locally.
+/// The packs of these manifests that are missing locally. Fetches the pages that list them.
 pub(crate) async fn lacking(
-    transfers: &Transfers,
+    transfers: &Arc<Transfers>,
     id: SnapshotId,
     manifests: &[Vec<u8>],
 ) -> Result<(Packs, GatherReport), GatherError> {
-    let packs = packs(manifests);
+    let mut report = GatherReport::default();
+    let decoded = decode(manifests);
+    let pages = decoded.iter().flat_map(|manifest| manifest.pages());
+    fetch_missing(transfers, id, pages.copied().collect(), &mut report).await?;
     let (store, copy) = (transfers.store.clone(), manifests.to_vec());
     // This also makes the store look up the service's key, which is needed to read pack directories.
     let lacking = blocking(transfers, id, "list the packs", move || {
-        store.packs_lacking(&copy).map_err(|error| (error.kind().into(), error.into()))
+        store.packs_missing(&copy).map_err(|error| (error.kind().into(), error.into()))
     })
     .await?;
-    let report = GatherReport { packs_here: packs.len() - lacking.len(), ..GatherReport::default() };
-    let wanted = lacking.iter().filter_map(|pack| packs.get(pack).map(|found| (*pack, *found)));
-    Ok((wanted.collect(), report))
+    report.packs_here = pack_count(&decoded).saturating_sub(lacking.len() + report.packs_fetched);
+    Ok((lacking.into_iter().map(|pack| (pack.id, pack)).collect(), report))
+}
+
+/// Fetches those of a few packs that are missing locally, without reporting progress.
+pub(crate) async fn fetch_missing(
+    transfers: &Arc<Transfers>,
+    id: SnapshotId,
+    packs: Vec<PackRef>,
+    report: &mut GatherReport,
+) -> Result<(), GatherError> {
+    if packs.is_empty() {
+        return Ok(());
+    }
+    let missing =
+        missing_locally(transfers, id, packs.into_iter().map(|pack| (pack.id, pack)).collect()).await?;
+    fetch_packs(transfers, id, missing, Arc::new(NoProgress), report).await
 }
 
 /// The subset of `packs` that is missing locally.
@@ -69,9 +88,45 @@ pub(crate) async fn missing_locally(
     left.await.map_err(|_| GatherError::Cancelled { id })
 }
 
+/// The progress of one batch of packs, within a total that has been reported.
+struct OfBatch(SharedProgress);
+
+impl Progress for OfBatch {
+    fn total(&self, _bytes: u64) {}
+
+    fn advance(&self, bytes: u64) {
+        self.0.advance(bytes);
+    }
+
+    fn cancelled(&self) -> bool {
+        self.0.cancelled()
+    }
+}
+
+/// Fetches packs, as many at a time as one message can ask for.
+pub(crate) async fn fetch_packs(
+    transfers: &Arc<Transfers>,
+    id: SnapshotId,
+    wanted: Packs,
+    progress: SharedProgress,
+    report: &mut GatherReport,
+) -> Result<(), GatherError> {
+    if wanted.len() <= MESSAGE_PACKS_MAX {
+        return fetch_batch(transfers, id, wanted, progress, report).await;
+    }
+    progress.total(wanted.values().map(|pack| pack.bytes).sum());
+    let progress: SharedProgress = Arc::new(OfBatch(progress));
+    let mut wanted = wanted.into_iter().peekable();
+    while wanted.peek().is_some() {
+        let batch = wanted.by_ref().take(MESSAGE_PACKS_MAX).collect();
+        fetch_batch(transfers, id, batch, progress.clone(), report).await?;
+    }
+    Ok(())
+}
+
 /// Fetches complete packs from all peers that have them, and rebuilds the rest from fragments. Waits for distant and
 /// unreachable peers only if the near ones do not have enough.
-pub(crate) async fn fetch_packs(
+async fn fetch_batch(
     transfers: &Arc<Transfers>,
     id: SnapshotId,
     wanted: Packs,
@@ -183,9 +238,20 @@ pub(crate) async fn import(
     Ok(())
 }
 
-fn packs(manifests: &[Vec<u8>]) -> Packs {
-    let manifests = manifests.iter().filter_map(|bytes| Manifest::decode(bytes).ok());
-    manifests.flat_map(|(_, manifest)| manifest.packs).map(|pack| (pack.id, pack)).collect()
+pub(crate) fn decode(manifests: &[Vec<u8>]) -> Vec<VersionedManifest> {
+    manifests
+        .iter()
+        .filter_map(|bytes| VersionedManifest::decode(bytes).ok())
+        .map(|(_, manifest)| manifest)
+        .collect()
+}
+
+/// The number of files that these manifests list, directly or in pages.
+pub(crate) fn pack_count(manifests: &[VersionedManifest]) -> usize {
+    let named: BTreeSet<PackId> =
+        manifests.iter().flat_map(|manifest| &manifest.packs).map(|pack| pack.id).collect();
+    let pages = manifests.iter().filter_map(VersionedManifest::tree).flat_map(|tree| &tree.pages);
+    named.len() + pages.map(|page| page.packs as usize).sum::<usize>()
 }
 
 /// The manifest of the snapshot's base, if it has one, followed by the snapshot's own.

@@ -5,20 +5,24 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use sustain_proto::{ChunkId, NodeId, PackId, PackRef};
-use sustain_store::{ForeignDirectory, ForeignError, SnapshotReader, error_chain};
+use sustain_store::{ForeignDirectory, ForeignError, NoProgress, SnapshotReader, Store, error_chain};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::error::{ChunkError, RequestError};
 use crate::limits;
 use crate::net::peer_score::Violation;
+use crate::recovery::report::GatherReport;
 use crate::recovery::sources::Sources;
+use crate::recovery::{gather, rebuild};
 use crate::transfer::Transfers;
+use crate::transfer::fan_out::{Scope, Search};
 use crate::transfer::fetch::read_part;
 
 /// A snapshot of which some packs are still on other nodes.
@@ -28,6 +32,7 @@ pub struct RemoteSnapshot {
     sources: Mutex<Sources>,
     ahead: Mutex<VecDeque<(ChunkId, Vec<u8>)>>,
     places: Semaphore,
+    rebuilding: tokio::sync::Mutex<()>,
     fetched: AtomicU64,
 }
 
@@ -41,7 +46,7 @@ pub(crate) struct Directories {
 impl Directories {
     /// Adds a directory. If the cache is full, it is cleared first; directories are fetched again as needed.
     pub(crate) fn put(&mut self, peer: NodeId, directory: ForeignDirectory) {
-        if self.records + directory.records() > limits::FOREIGN_RECORDS_MAX {
+        if self.records + directory.records() > limits::DEMAND_RECORDS_MAX {
             self.given.clear();
             self.records = 0;
         }
@@ -78,6 +83,7 @@ impl RemoteSnapshot {
             sources: Mutex::default(),
             ahead: Mutex::default(),
             places: Semaphore::new(limits::DEMAND_AT_ONCE),
+            rebuilding: tokio::sync::Mutex::new(()),
             fetched: AtomicU64::new(0),
         }
     }
@@ -114,8 +120,9 @@ impl RemoteSnapshot {
     }
 }
 
+/// Fetches a chunk from the first peer that supplies it. If none does, its pack may exist as fragments.
 pub(crate) async fn fetch_chunk(
-    transfers: &Transfers,
+    transfers: &Arc<Transfers>,
     snapshot: &RemoteSnapshot,
     pack: PackRef,
     chunk: ChunkId,
@@ -156,7 +163,47 @@ pub(crate) async fn fetch_chunk(
             }
         }
     }
-    Err(ChunkError { chunk, pack: pack.id, reason })
+    let rebuilt = from_fragments(transfers, snapshot, pack, chunk).await;
+    rebuilt.ok_or(ChunkError { chunk, pack: pack.id, reason })
+}
+
+/// Rebuilds a pack from the fragments of the reachable peers, unless it has arrived by now, and reads a chunk of it.
+async fn from_fragments(
+    transfers: &Arc<Transfers>,
+    snapshot: &RemoteSnapshot,
+    pack: PackRef,
+    chunk: ChunkId,
+) -> Option<Vec<u8>> {
+    // Neighbouring chunks are usually in the same pack, which is then rebuilt once.
+    let _alone = snapshot.rebuilding.lock().await;
+    let id = snapshot.reader.snapshot();
+    let missing = gather::missing_locally(transfers, id, BTreeMap::from([(pack.id, pack)])).await.ok()?;
+    if !missing.is_empty() {
+        let (mut search, mut report) = (Search::new(Scope::Reachable), GatherReport::default());
+        let _gathers = transfers.in_flight.begin([pack.id]);
+        let rebuilt =
+            rebuild::rebuild(transfers, &mut search, id, missing, Arc::new(NoProgress), &mut report).await;
+        snapshot.fetched.fetch_add(report.bytes_fetched, Ordering::Relaxed);
+        rebuilt.ok()?;
+    }
+    let store = transfers.store.clone();
+    transfers.net.tasks.blocking(move || read_locally(&store, pack, chunk)).await.ok()?
+}
+
+fn read_locally(store: &Store, pack: PackRef, chunk: ChunkId) -> Option<Vec<u8>> {
+    let reader = store.read_pack(pack.id).ok()?;
+    let read = |offset: u64, bytes: u64| {
+        let mut buffer = vec![0; usize::try_from(bytes).ok()?];
+        reader.read_at(offset, &mut buffer).ok().map(|()| buffer)
+    };
+    let tail = |bytes: u64| read(pack.bytes.saturating_sub(bytes), bytes.min(pack.bytes));
+    let directory = match store.open_directory(pack, &tail(limits::DIRECTORY_TAIL_BYTES)?) {
+        Err(ForeignError::Short { bytes }) => store.open_directory(pack, &tail(bytes)?),
+        decoded => decoded,
+    };
+    let run = directory.ok()?.run(&chunk, 0)?;
+    let chunks = store.open_records(&run, &read(run.offset(), run.bytes())?).ok()?;
+    chunks.into_iter().next().map(|(_, plain)| plain)
 }
 
 /// Fetches a chunk, and read-ahead chunks after it, from one peer.

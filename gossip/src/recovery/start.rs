@@ -8,13 +8,21 @@
 //!                 │              └ contradict the manifests: try other peers, then fetch everything
 //!                 └ some have no holder: rebuild from fragments, or read from quarantined copies
 //! ```
+//!
+//! The index of a format 2 base says in which pack each chunk is. Neither holders nor directories are then needed in
+//! advance, and the time to start does not depend on the size of the lazy regions:
+//!
+//! ```text
+//! manifests ─▶ pages, and the delta's packs ─▶ packs with the eager regions and their indexes ─▶ import ─▶ restore
+//! ```
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::sync::Arc;
 
+use sustain_proto::limits::MESSAGE_PACKS_MAX;
 use sustain_proto::wire::{Request, Response};
-use sustain_proto::{NodeId, PackId, PackRef, RegionName, SnapshotId};
+use sustain_proto::{NodeId, PackId, PackRef, RegionName, SnapshotId, StoreFormat, VersionedManifest};
 use sustain_store::{ForeignDirectory, ImportError, Later, NoProgress, Partial, SnapshotReader, error_chain};
 use tokio::task::JoinSet;
 
@@ -33,8 +41,8 @@ use crate::transfer::fan_out::{FanOut, Scope, Search};
 pub struct Started {
     /// The statistics of the gather.
     pub report: GatherReport,
-    /// The snapshot, if part of it is still on other nodes. The local store does not list it then. `None` if it is
-    /// complete locally.
+    /// The snapshot, if part of it is still on other nodes. The local store then lists it only if it is of format
+    /// 2. `None` if it is complete locally.
     pub remote: Option<RemoteSnapshot>,
 }
 
@@ -47,6 +55,10 @@ pub(crate) async fn gather_to_start(
     lazy: Vec<RegionName>,
 ) -> Result<Started, GatherError> {
     let manifests = gather::manifests(&transfers, id).await?;
+    let decoded = gather::decode(&manifests);
+    if !lazy.is_empty() && decoded.iter().all(|manifest| manifest.format() >= StoreFormat::V2) {
+        return start_from_tree(&transfers, id, (manifests, &decoded), &lazy).await;
+    }
     let (mut lacking, mut report) = gather::lacking(&transfers, id, &manifests).await?;
     if !lacking.is_empty() && !lazy.is_empty() {
         // Query all reachable peers: a pack that a distant peer has complete need not be rebuilt before the start.
@@ -75,6 +87,52 @@ pub(crate) async fn gather_to_start(
     Ok(Started { report, remote: None })
 }
 
+/// Implements [`gather_to_start`] for format 2.
+async fn start_from_tree(
+    transfers: &Arc<Transfers>,
+    id: SnapshotId,
+    (manifests, decoded): (Vec<Vec<u8>>, &[VersionedManifest]),
+    lazy: &[RegionName],
+) -> Result<Started, GatherError> {
+    let mut report = GatherReport::default();
+    if is_complete(transfers, id).await? {
+        report.packs_here = gather::pack_count(decoded);
+        gather::import(transfers, id, manifests, &mut report).await?;
+        return Ok(Started { report, remote: None });
+    }
+    let first = decoded.iter().flat_map(|manifest| match manifest.base() {
+        Some(_) => &manifest.packs[..],
+        None => manifest.pages(),
+    });
+    gather::fetch_missing(transfers, id, first.copied().collect(), &mut report).await?;
+    let opened = open(transfers, id, (&manifests, lazy, &Given::new()), &mut report).await?;
+    let Some(reader) = opened else {
+        // The import says what is wrong with the snapshot.
+        let (left, _) = gather::lacking(transfers, id, &manifests).await?;
+        gather::fetch_packs(transfers, id, left, Arc::new(NoProgress), &mut report).await?;
+        gather::import(transfers, id, manifests, &mut report).await?;
+        return Ok(Started { report, remote: None });
+    };
+    let store = transfers.store.clone();
+    report.snapshots = blocking(transfers, id, "import the manifests", move || {
+        store.import_remote(&manifests).map_err(|error| (error.kind().into(), error.into()))
+    })
+    .await?;
+    let is_complete = is_complete(transfers, id).await?;
+    Ok(Started {
+        report,
+        remote: (!is_complete).then(|| RemoteSnapshot::new(reader, Directories::default())),
+    })
+}
+
+/// Whether the store lists a snapshot and has all its packs.
+async fn is_complete(transfers: &Transfers, id: SnapshotId) -> Result<bool, GatherError> {
+    let store = transfers.store.clone();
+    let is_complete =
+        move || store.has_snapshot(&id) && store.packs_absent(id, 1).is_ok_and(|packs| packs.is_empty());
+    transfers.net.tasks.blocking(is_complete).await.map_err(|_| GatherError::Cancelled { id })
+}
+
 /// Gathers a snapshot, and passes a reader to `opened` while the packs are still arriving. See [`open_ahead`].
 pub(crate) async fn gather_and_read(
     transfers: Arc<Transfers>,
@@ -101,15 +159,16 @@ pub(crate) type Opened = Box<dyn FnOnce(SnapshotReader) + Send>;
 
 /// Calls `opened` as soon as the snapshot's indexes have arrived, while another future fetches the packs.
 ///
-/// Does not call it if little is missing or some pack exists only as fragments. It also gives up on any error, which
-/// the gather itself will report.
+/// Does not call it if little is missing, if more packs are than one message can ask for, or if some pack exists only
+/// as fragments. It also gives up on any error, which the gather itself will report.
 pub(crate) async fn open_ahead(
     transfers: &Arc<Transfers>,
     id: SnapshotId,
     (manifests, lacking): (&[Vec<u8>], &Packs),
     opened: Opened,
 ) {
-    if lacking.values().map(|pack| pack.bytes).sum::<u64>() < limits::OPENED_AHEAD_BYTES_MIN {
+    let bytes: u64 = lacking.values().map(|pack| pack.bytes).sum();
+    if bytes < limits::OPENED_AHEAD_BYTES_MIN || lacking.len() > MESSAGE_PACKS_MAX {
         return;
     }
     let Ok((holders, _)) = ask_all(&mut Search::new(Scope::All), transfers, id, lacking).await else {

@@ -46,7 +46,10 @@ impl World {
                 self.disks.of(node).claim = Some(claim);
                 self.check(&Observation::Claimed(node));
             }
-            Action::Remember { catalog } => self.remember(node, catalog),
+            Action::Remember { catalog } => {
+                self.remember(node, catalog);
+                self.read_lists_soon(node, incarnation);
+            }
             Action::Forget { service, term } => {
                 self.note(node, Note::Other("forgets a branch"));
                 self.disks.of(node).catalogs.remove(&Branch { service, term });
@@ -62,6 +65,12 @@ impl World {
                 self.check(&Observation::Accused(by, what));
             }
             Action::TooMuch { what, .. } => self.note(node, Note::Fault(what)),
+        }
+    }
+
+    fn read_lists_soon(&mut self, node: NodeNumber, incarnation: u64) {
+        if self.replicator_of(node).is_some_and(|replicator| replicator.unread_lists().next().is_some()) {
+            self.after(1, Scheduled::ReadLists(node, incarnation));
         }
     }
 
@@ -126,9 +135,14 @@ impl World {
         let incarnation = node.incarnation;
         let Some(from_id) = self.nodes.get(&from).map(|node| node.id) else { return };
         let arrivals: Vec<u64> = self.net.message_ms(&mut self.random, from, to).collect();
+        let receipt = match (&message, self.nodes.get_mut(&from).and_then(|node| node.replicator.as_mut())) {
+            (Message::Report(report), Some(replicator)) => replicator.receipt(report),
+            _ => None,
+        };
         for after_ms in arrivals {
             let event = Event::Message { from: from_id, message: message.clone() };
-            self.after(after_ms, Scheduled::Event(to, incarnation, event));
+            let receipt = receipt.clone().map(|receipt| Scheduled::Receipt(to, incarnation, receipt));
+            self.after(after_ms, receipt.unwrap_or(Scheduled::Event(to, incarnation, event)));
         }
     }
 
@@ -224,6 +238,7 @@ impl World {
             self.disks.sync(node, part, bytes);
         }
         self.deliver(node, Event::Synced { part });
+        self.read_lists_soon(node, incarnation);
         self.check(&Observation::Synced(node));
     }
 

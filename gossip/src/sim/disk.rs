@@ -54,6 +54,12 @@ impl Disk {
         self.synced.iter().map(|(part, bytes)| (*part, *bytes))
     }
 
+    /// The parts of a pack that the node believes to be synced.
+    pub(super) fn synced_of(&self, pack: PackId) -> impl Iterator<Item = Part> + '_ {
+        let from = self.synced.range(Part { pack, which: Which::Whole }..);
+        from.map(|(part, _)| *part).take_while(move |part| part.pack == pack)
+    }
+
     /// The number of files, synced or not.
     pub(super) fn len(&self) -> usize {
         self.files.len() + self.synced.len()

@@ -11,7 +11,7 @@ use super::disk::Disk;
 use super::service::{Service, SnapshotParams};
 use super::trace::Note;
 use super::world::{Scheduled, World};
-use crate::replication::logic::{Branch, Catalog, Entry, Event, Part, Replicator, Which};
+use crate::replication::logic::{Branch, Catalog, Entry, Event, Pack, Part, Replicator, Which};
 
 /// The delay between seeing another branch and merging it.
 const MERGE_MS: u64 = 8_000;
@@ -200,12 +200,16 @@ impl World {
 
     fn publish(&mut self, side: Side) {
         let Some(leadership) = self.leadership_of(side) else { return };
-        let (primary, entries, merged) =
-            (leadership.primary, leadership.service.entries().to_vec(), leadership.merged.clone());
+        let (primary, merged) = (leadership.primary, leadership.merged.clone());
+        let entries = leadership.service.entries().iter().cloned().chain(leadership.service.staged_entry());
+        let entries: Vec<Entry> = entries.collect();
         let (service, tolerance) = (leadership.name.clone(), leadership.tolerance);
         let Some(node) = self.id_of(primary) else { return };
         let (term, origin) = (leadership.term(node), leadership.origin);
-        for pack in entries.iter().flat_map(|entry| &entry.packs) {
+        let Some(store) = self.leadership_mut(side).map(|leadership| &mut leadership.service) else { return };
+        let (unwritten, lists) = (std::mem::take(&mut store.unwritten), store.lists.clone());
+        self.lists.extend(lists);
+        for pack in entries.iter().flat_map(|entry| &entry.packs).chain(&unwritten) {
             let part = Part { pack: pack.id, which: Which::Whole };
             let is_new = |disk: &Disk| !disk.is_known(&part);
             if self.disks.get(primary).is_none_or(is_new) {
@@ -264,17 +268,35 @@ impl World {
     /// A warm standby that has every snapshot reported durable, and its complete snapshots.
     fn successor(&self, is_eligible: impl Fn(NodeNumber) -> bool) -> Option<(NodeNumber, Vec<Entry>)> {
         let promised = self.main.levels.iter().filter(|(_, level)| **level >= Some(self.scenario.tolerance));
-        let promised: BTreeSet<SnapshotId> = promised.map(|(id, _)| *id).collect();
+        let is_staged = |id: &SnapshotId| {
+            self.main
+                .last
+                .iter()
+                .flat_map(|last| &last.entries)
+                .any(|entry| entry.id == *id && entry.is_staged())
+        };
+        let promised: BTreeSet<SnapshotId> =
+            promised.map(|(id, _)| *id).filter(|id| !is_staged(id)).collect();
         let eligible = self.warm.iter().filter(|node| self.is_running(**node) && is_eligible(**node));
         let best = eligible.filter_map(|number| {
             let catalog = self.replicator_of(*number)?.catalog(&self.service_name)?;
             let disk = self.disks.get(*number)?;
+            // The packs in lists may stay on other nodes for the time being.
+            let except = BTreeSet::from([*number, self.main.primary]);
+            let is_elsewhere = |pack: &Pack| {
+                self.disks
+                    .holders(&pack.id)
+                    .is_some_and(|holders| holders.losses(pack.needed(), &except) > self.scenario.tolerance)
+            };
             let is_complete = |entry: &Entry| {
                 catalog.needed_by(entry).values().all(|pack| disk.is_synced(&pack.whole()))
+                    && self
+                        .needed_by(catalog, entry)
+                        .iter()
+                        .all(|pack| disk.is_synced(&pack.whole()) || is_elsewhere(pack))
                     && entry.base.is_none_or(|base| catalog.entries.iter().any(|other| other.id == base))
             };
-            let entries: Vec<_> =
-                catalog.entries.iter().filter(|entry| is_complete(entry)).cloned().collect();
+            let entries: Vec<_> = catalog.snapshots().filter(|entry| is_complete(entry)).cloned().collect();
             let has_all = promised.iter().all(|id| entries.iter().any(|entry| entry.id == *id));
             let newest = catalog.entries.iter().map(|entry| entry.added).max()?;
             (has_all && !entries.is_empty()).then_some((newest, *number, entries))

@@ -13,8 +13,11 @@ mod disk;
 mod disk_faults;
 mod faults;
 mod leadership;
+mod lists;
 mod net;
 mod nodes;
+#[cfg(test)]
+mod pace_tests;
 mod run;
 mod scenario;
 mod service;

@@ -104,6 +104,14 @@ impl World {
             persisted,
             Arc::new(FakeSigner(node.id)),
         ));
+        // As the driver does, before the first event.
+        if let Some(replicator) = &mut node.replicator {
+            let disk = self.disks.of(number);
+            let stored = disk.synced().filter(|(part, _)| disk.is_synced(part));
+            for (id, packs) in stored.filter_map(|(part, _)| self.lists.get_key_value(&part.pack)) {
+                replicator.add_list(*id, packs.clone(), Vec::new());
+            }
+        }
         self.note(number, Note::Other("starts"));
         self.start_swim(number);
         self.deliver(number, Event::Alive { nodes: alive.to_vec() });

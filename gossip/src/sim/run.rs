@@ -105,7 +105,7 @@ fn simulate(scenario: Scenario, mutant: Option<Mutant>, lines_max: usize) -> Out
 
 impl World {
     /// Starts all nodes and schedules the faults.
-    fn set_up(&mut self) {
+    pub(super) fn set_up(&mut self) {
         for _ in 0..self.scenario.nodes {
             self.add_node();
         }
@@ -138,7 +138,7 @@ impl World {
             let Ok(name) = ServiceName::new(format!("other-{number}")) else { return };
             let (primary, tolerance) = (u32::try_from(primary).unwrap_or(0), 1 + number % 2);
             let tolerance = if self.scenario.nodes < 6 { 1 } else { tolerance };
-            let service = Service::new(self.scenario.habits);
+            let service = Service::new(&self.scenario);
             self.others.push(Leadership::new(name, primary, tolerance, service));
         }
     }

@@ -3,6 +3,7 @@
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
+use super::NodeNumber;
 use super::faults::{Kinds, Mix};
 use super::net::Link;
 use super::service::Habits;
@@ -84,6 +85,17 @@ impl Scenario {
             Size::Middle => 10,
             Size::Large => 20,
         }
+    }
+
+    /// Whether the services write store format 2, with pack lists and staged rebases.
+    pub(super) const fn is_format_2(&self) -> bool {
+        self.seed % 7 >= 4
+    }
+
+    /// The wire version between two nodes. With format 1, some clusters are of the previous release, and some mixed.
+    pub(super) const fn wire_version(&self, one: NodeNumber, other: NodeNumber) -> u16 {
+        let is_current = self.is_format_2() || (self.seed % 7 == 1 && one % 3 != 2 && other % 3 != 2);
+        if is_current { 5 } else { 4 }
     }
 
     /// The storage limit of a capped node.

@@ -2,10 +2,11 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::sync::Arc;
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use sustain_proto::{NodeId, ServiceName};
+use sustain_proto::{NodeId, PackId, ServiceName};
 
 use super::NodeNumber;
 use super::check::{Checks, Observation, Violation};
@@ -18,7 +19,9 @@ use super::scenario::Scenario;
 use super::service::Service;
 use super::trace::{Note, Trace, name_of};
 use crate::membership::Swim;
-use crate::replication::logic::{Event, Message, OverlayCache, Part, Replicator, Request, Version};
+use crate::replication::logic::{
+    Action, Event, Message, OverlayCache, Pack, Part, Receipt, Replicator, Request, Version,
+};
 
 /// A deliberate bug, injected to show that a checker detects it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -74,6 +77,8 @@ pub(super) struct Node {
 #[derive(Debug)]
 pub(super) enum Scheduled {
     Event(NodeNumber, u64, Event),
+    Receipt(NodeNumber, u64, Receipt),
+    ReadLists(NodeNumber, u64),
     Wake(NodeNumber, u64),
     Arrive {
         to: NodeNumber,
@@ -149,6 +154,8 @@ pub(super) struct World {
     pub(super) nodes: BTreeMap<NodeNumber, Node>,
     pub(super) numbers: BTreeMap<NodeId, NodeNumber>,
     pub(super) disks: Disks,
+    /// The contents of every list.
+    pub(super) lists: BTreeMap<PackId, Arc<[Pack]>>,
     pub(super) net: Net,
     /// The primary with the greatest term.
     pub(super) main: Leadership,
@@ -179,7 +186,7 @@ pub(super) struct World {
 impl World {
     pub(super) fn new(scenario: Scenario, mutant: Option<Mutant>, lines_max: usize) -> Self {
         let random = StdRng::seed_from_u64(scenario.seed);
-        let (net, service) = (Net::new(scenario.link), Service::new(scenario.habits));
+        let (net, service) = (Net::new(scenario.link), Service::new(&scenario));
         let (service_name, tolerance) = (ServiceName::new("mail"), scenario.tolerance);
         #[expect(clippy::expect_used, reason = "the name is a valid constant")]
         let service_name = service_name.expect("a valid service name");
@@ -194,6 +201,7 @@ impl World {
             nodes: BTreeMap::new(),
             numbers: BTreeMap::new(),
             disks: Disks::default(),
+            lists: BTreeMap::new(),
             net,
             main: Leadership::new(service_name.clone(), 0, tolerance, service),
             rival: None,
@@ -264,6 +272,8 @@ impl World {
         }
         match scheduled {
             Scheduled::Event(node, incarnation, event) => self.event(node, incarnation, event),
+            Scheduled::Receipt(node, incarnation, receipt) => self.receipt(node, incarnation, receipt),
+            Scheduled::ReadLists(node, incarnation) => self.read_lists(node, incarnation),
             Scheduled::Wake(node, incarnation) => self.wake(node, incarnation),
             Scheduled::Arrive { to, incarnation, from, request, part, range } => {
                 self.arrive((to, incarnation), from, request, part, range);
@@ -298,6 +308,7 @@ impl World {
         let node = match scheduled {
             Scheduled::Event(node, ..) | Scheduled::Wake(node, _) | Scheduled::Tick(node, _) => node,
             Scheduled::Datagram(node, ..) | Scheduled::Admitted(node) => node,
+            Scheduled::Receipt(node, ..) | Scheduled::ReadLists(node, _) => node,
             Scheduled::Arrive { to, .. } => to,
             Scheduled::Synced { node, .. } | Scheduled::Made { node, .. } => node,
             _ => return None,
@@ -319,8 +330,7 @@ impl World {
             return;
         }
         if let Event::Message { from, message } = &event {
-            let from = self.numbers.get(from).copied().unwrap_or(0);
-            self.note(node, Note::Message(name_of(message), from));
+            let from = self.note_sender(node, *from, name_of(message));
             if let Message::Report(report) = message {
                 self.on_report_received(node, from, report);
             }
@@ -328,12 +338,41 @@ impl World {
         self.deliver(node, event);
     }
 
+    /// Records that a node has received a message, and returns the sender's number.
+    fn note_sender(&mut self, node: NodeNumber, from: NodeId, name: &'static str) -> NodeNumber {
+        let sender = self.numbers.get(&from).copied().unwrap_or(0);
+        self.note(node, Note::Message(name, sender));
+        if let Some(replicator) = self.nodes.get_mut(&node).and_then(|node| node.replicator.as_mut()) {
+            replicator.set_wire_version(from, self.scenario.wire_version(node, sender));
+        }
+        sender
+    }
+
+    fn receipt(&mut self, node: NodeNumber, incarnation: u64, receipt: Receipt) {
+        if self.is_incarnation(node, incarnation) {
+            let from = receipt.report.node;
+            let sender = self.note_sender(node, from, "receipt");
+            self.on_report_received(node, sender, &receipt.report);
+            self.step(node, |replicator, now_ms, random| {
+                replicator.handle_receipt(now_ms, (from, receipt), random)
+            });
+        }
+    }
+
     /// Delivers an event to a node and performs the resulting actions.
     pub(super) fn deliver(&mut self, number: NodeNumber, event: Event) {
+        self.step(number, |replicator, now_ms, random| replicator.handle(now_ms, event, random));
+    }
+
+    fn step(
+        &mut self,
+        number: NodeNumber,
+        handle: impl FnOnce(&mut Replicator, u64, &mut StdRng) -> Vec<Action>,
+    ) {
         let now_ms = self.now_ms;
         let Some(node) = self.nodes.get_mut(&number) else { return };
         let Some(replicator) = node.replicator.as_mut() else { return };
-        let actions = replicator.handle(now_ms + node.ahead_ms, event, &mut self.random);
+        let actions = handle(replicator, now_ms + node.ahead_ms, &mut self.random);
         let incarnation = node.incarnation;
         for action in actions {
             if self.is_incarnation(number, incarnation) {

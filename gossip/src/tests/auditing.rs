@@ -32,7 +32,7 @@ impl<'a> Auditor<'a> {
         while self.now_ms < until_ms {
             self.now_ms += 15_000;
             let (said, replicas) = layers.replication.acknowledgements().await.unwrap();
-            for audit in self.audits.next(&said, &layers.net.peers.ids(), self.now_ms) {
+            for audit in self.audits.next_of(&said, &layers.net.peers.ids(), self.now_ms) {
                 let finding = auditor::perform(&layers.replication, &replicas, &audit).await;
                 self.audits.found(audit.node, finding, self.now_ms);
                 all.push((audit.node, finding));

@@ -161,7 +161,7 @@ async fn nodes_without_a_common_version_report_the_remedy_until_upgraded() {
 async fn streams_for_a_replicator_message(layers: &Arc<Layers>, to: NodeId) -> u64 {
     soon(async || layers.net.links.get(to, Lane::Bulk).await.map(drop)).await;
     let (outbox, waiting) = tokio::sync::mpsc::channel(1);
-    outbox.send(Message::Digest { catalogs: Vec::new(), buckets: None }).await.unwrap();
+    outbox.send(Message::Digest { catalogs: Vec::new(), buckets: None }.into()).await.unwrap();
     drop(outbox);
     messages::send(layers.net.clone(), to, waiting).await;
     // Streams are numbered in the order in which they are opened.

@@ -29,8 +29,9 @@ pub(crate) fn follow_rebase(store: &Store, service: &ServiceName) -> bool {
 }
 
 fn retire(store: &Store, service: &ServiceName) -> Result<RetireReport, RebaseError> {
-    let mut bases = store.snapshots(Some(service))?.into_iter().filter(|info| !info.came_from.is_empty());
-    let Some(base) = bases.next_back().map(|info| info.id) else { return Ok(RetireReport::default()) };
+    let bases: Vec<_> = store.snapshots(Some(service))?.into_iter().filter(|info| info.base.is_none()).collect();
+    let newest = bases.iter().rfind(|info| !info.came_from.is_empty()).filter(|_| bases.len() > 1);
+    let Some(base) = newest.map(|info| info.id) else { return Ok(RetireReport::default()) };
     let report = store.retire_superseded(base)?;
     let (dropped, kept, bytes) = (report.dropped.len(), report.kept.len(), report.bytes_freed);
     if dropped + kept > 0 {

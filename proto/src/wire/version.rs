@@ -44,6 +44,12 @@ impl Versions {
         self.least
     }
 
+    /// The versions from `least` on; `None` if there are none.
+    #[must_use]
+    pub fn since(self, least: u16) -> Option<Self> {
+        Self::new(self.least.max(least), self.greatest)
+    }
+
     /// The protocol names of a lane, the greatest version first.
     pub fn alpns(self, lane: Lane) -> impl Iterator<Item = Vec<u8>> {
         (self.least..=self.greatest).rev().map(move |version| lane.alpn(version))

@@ -23,7 +23,7 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use sustain_proto::{NodeId, group_count};
 
-use crate::replication::logic::{Acknowledgements, Pack, Part};
+use crate::replication::logic::{Acknowledgements, Claimed, Pack, Part};
 
 /// Groups requested per audit. If a node lacks one piece in ten, one audit misses that in 43 % of cases, and five
 /// audits in under 2 %.
@@ -116,14 +116,14 @@ impl Record {
     }
 
     /// Decides whether to request a missing part again, which happens only if the node still claims it.
-    fn recheck(&mut self, claimed: &BTreeMap<Part, Pack>, acknowledgements: &Acknowledgements) {
-        self.asked_again = self.lacked.take().filter(|part| {
-            let still_claims = claimed.contains_key(part);
-            if !still_claims && acknowledgements.lists(&part.pack) {
-                self.was_silent();
-            }
-            still_claims
-        });
+    fn recheck(&mut self, node: &NodeId, claimed: &Claimed) -> Option<(Part, Pack)> {
+        let lacked = self.lacked.take();
+        let again = lacked.and_then(|part| Some((part, claimed.find(node, &part)?)));
+        if again.is_none() && lacked.is_some_and(|part| claimed.lists(&part.pack)) {
+            self.was_silent();
+        }
+        self.asked_again = again.map(|(part, _)| part);
+        again
     }
 }
 
@@ -149,8 +149,18 @@ impl Audits {
         members: &BTreeSet<NodeId>,
         now_ms: u64,
     ) -> Vec<Audit> {
+        self.next_of(&acknowledgements.into(), members, now_ms)
+    }
+
+    /// As [`Audits::next`], including the packs in lists and those acknowledged out of order.
+    pub(crate) fn next_of(
+        &mut self,
+        claimed: &Claimed,
+        members: &BTreeSet<NodeId>,
+        now_ms: u64,
+    ) -> Vec<Audit> {
         self.nodes.retain(|node, _| members.contains(node));
-        let claiming = acknowledgements.nodes();
+        let claiming = claimed.nodes();
         for node in claiming.intersection(members) {
             // Spread the first audits, so that they do not all start together after a restart.
             let first_ms = self.random.random_range(0..RETRY_MS);
@@ -173,17 +183,15 @@ impl Audits {
             self.nodes.iter().filter(is_due).map(|(node, record)| (record.due_ms, *node)).collect();
         due.sort_unstable();
         due.truncate(UNDER_WAY_MAX.saturating_sub(under_way));
-        due.into_iter().filter_map(|(_, node)| self.begin(node, acknowledgements, now_ms)).collect()
+        due.into_iter().filter_map(|(_, node)| self.begin(node, claimed, now_ms)).collect()
     }
 
-    fn begin(&mut self, node: NodeId, acknowledgements: &Acknowledgements, now_ms: u64) -> Option<Audit> {
-        let mut claimed = acknowledgements.parts(&node);
+    fn begin(&mut self, node: NodeId, claimed: &Claimed, now_ms: u64) -> Option<Audit> {
         let record = self.nodes.get_mut(&node)?;
-        record.recheck(&claimed, acknowledgements);
-        if let Some(again) = record.asked_again {
-            claimed.retain(|part, _| *part == again);
-        }
-        let samples = choose(&claimed, &mut self.random);
+        let samples = match record.recheck(&node, claimed) {
+            Some(again) => choose(&BTreeMap::from([again]), GROUPS_ASKED, &mut self.random),
+            None => choose_claimed(claimed, &node, &mut self.random),
+        };
         if samples.is_empty() {
             record.due_ms = now_ms.saturating_add(RETRY_MS);
             return None;
@@ -229,14 +237,34 @@ impl Audits {
     }
 }
 
-/// Samples groups uniformly from all claimed data.
-fn choose(claimed: &BTreeMap<Part, Pack>, random: &mut StdRng) -> Vec<Sample> {
+/// Samples groups from all that a node claims, about uniformly. Only the lists that are drawn are opened.
+fn choose_claimed(claimed: &Claimed, node: &NodeId, random: &mut StdRng) -> Vec<Sample> {
+    let (parts, lists) = (claimed.named(node), claimed.lists_of(node));
+    let named_bytes: u64 = parts.iter().map(|(part, pack)| pack.part_bytes(part.which)).sum();
+    let listed_bytes: u64 = lists.iter().map(|list| list.bytes).sum();
+    let (mut samples, mut direct) = (Vec::new(), GROUPS_ASKED);
+    for _ in (0..GROUPS_ASKED).filter(|_| listed_bytes > 0) {
+        let mut at = random.random_range(0..listed_bytes + named_bytes);
+        let drawn = lists.iter().find(|list| at.checked_sub(list.bytes).map(|rest| at = rest).is_none());
+        if let Some(list) = drawn {
+            samples.extend(choose(&list.parts().collect(), 1, random));
+            direct -= 1;
+        }
+    }
+    samples.extend(choose(&parts, direct, random));
+    samples.sort_by_key(|sample| (sample.part, sample.group));
+    samples.dedup_by_key(|sample| (sample.part, sample.group));
+    samples
+}
+
+/// Samples up to `count` groups uniformly from these parts.
+fn choose(claimed: &BTreeMap<Part, Pack>, count: usize, random: &mut StdRng) -> Vec<Sample> {
     let groups = |part: &Part, pack: &Pack| group_count(pack.part_bytes(part.which));
     let total: usize = claimed.iter().map(|(part, pack)| groups(part, pack)).sum();
     if total == 0 {
         return Vec::new();
     }
-    let numbers: BTreeSet<usize> = (0..GROUPS_ASKED).map(|_| random.random_range(0..total)).collect();
+    let numbers: BTreeSet<usize> = (0..count).map(|_| random.random_range(0..total)).collect();
     let (mut samples, mut first, mut wanted) = (Vec::new(), 0, numbers.into_iter().peekable());
     for (part, pack) in claimed {
         let end = first + groups(part, pack);

@@ -99,7 +99,7 @@ fn samples_eventually_cover_exactly_the_claimed_groups() {
     );
     let (mut random, mut seen) = (StdRng::seed_from_u64(1), BTreeSet::new());
     for _ in 0..200 {
-        let samples = choose(&claimed, &mut random);
+        let samples = choose(&claimed, GROUPS_ASKED, &mut random);
         assert!((1..=GROUPS_ASKED).contains(&samples.len()));
         assert!(samples.is_sorted_by_key(|sample| (sample.part, sample.group)));
         seen.extend(samples.iter().map(|sample| (sample.part, sample.group)));
@@ -107,7 +107,7 @@ fn samples_eventually_cover_exactly_the_claimed_groups() {
     let groups = [(parts[0], 1), (parts[1], 10), (parts[3], 3)];
     let all = groups.into_iter().flat_map(|(part, count)| (0..count).map(move |group| (part, group)));
     assert_eq!(seen, all.collect());
-    assert!(choose(&BTreeMap::new(), &mut random).is_empty());
+    assert!(choose(&BTreeMap::new(), GROUPS_ASKED, &mut random).is_empty());
 }
 
 #[test]

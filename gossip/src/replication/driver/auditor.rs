@@ -22,7 +22,7 @@ pub(crate) async fn run(replication: Arc<Replication>) {
     loop {
         tokio::time::sleep(limits::AUDIT_LOOK).await;
         let Some((acknowledgements, replicas)) = replication.acknowledgements().await else { continue };
-        let audits = replication.audits.lock().next(
+        let audits = replication.audits.lock().next_of(
             &acknowledgements,
             &replication.net.peers.ids(),
             replication.net.now_ms(),

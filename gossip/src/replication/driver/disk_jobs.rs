@@ -1,6 +1,6 @@
 //! Starts disk jobs and handles their results.
 
-use sustain_proto::SnapshotId;
+use sustain_proto::{PackId, SnapshotId};
 use sustain_store::error_chain;
 
 use super::disk_errors::Written;
@@ -9,7 +9,7 @@ use super::event_loop::EventLoop;
 use super::{Input, JobResult};
 use crate::limits;
 use crate::replication::logic::{Event, Part};
-use crate::replication::storage::{ReplicaStoreError, SyncReport};
+use crate::replication::storage::{ReadList, ReplicaStoreError, SyncReport};
 
 impl EventLoop {
     /// Starts every disk job that is ready.
@@ -62,10 +62,14 @@ impl EventLoop {
         match result {
             JobResult::Synced { asked, report } => {
                 self.disk_queue.synced(&asked);
+                self.read_lists();
                 self.synced(report);
             }
+            JobResult::Released(report) => self.synced(report),
+            JobResult::Lists(lists) => self.lists_read(lists),
             JobResult::Checked { lost, report } => {
                 self.is_checking_parts = false;
+                self.read_lists();
                 self.synced(report);
                 for part in lost {
                     self.handle(Event::Lost { part });
@@ -99,12 +103,13 @@ impl EventLoop {
 
     fn synced(&mut self, report: SyncReport) {
         self.report_imported(report.imported);
+        let mut synced = Vec::new();
         for (part, outcome) in report.parts {
             self.receivers.remove(&part);
             match outcome {
                 Ok(()) => {
                     self.replication.disk_errors.end(Written::Parts);
-                    self.handle(Event::Synced { part });
+                    synced.push(part);
                 }
                 Err(error) => {
                     let (is_permanent, pack) = (error.is_permanent(), part.pack.short());
@@ -132,6 +137,38 @@ impl EventLoop {
                 }
             }
         }
+        // One report then covers them all.
+        if !synced.is_empty() {
+            self.replicator.add_synced(&synced);
+            self.handle(Event::Wake);
+        }
+    }
+
+    /// Fetches from the replica store the lists that the replicator lacks, after a job that may have stored some.
+    pub(super) fn read_lists(&mut self) {
+        let unread: Vec<PackId> = self.replicator.unread_lists().collect();
+        self.are_lists_due = self.is_reading_lists && !unread.is_empty();
+        if !unread.is_empty() && !std::mem::replace(&mut self.is_reading_lists, true) {
+            let replicas = self.replicas.clone();
+            self.spawn_job(move || JobResult::Lists(replicas.read_lists(unread)));
+        }
+    }
+
+    fn lists_read(&mut self, lists: Vec<ReadList>) {
+        self.is_reading_lists = false;
+        for ReadList { id, packs, stored } in lists {
+            self.replicator.add_list(id, packs, stored.into_iter().map(|(part, _)| part).collect());
+        }
+        self.handle(Event::Wake);
+        if self.are_lists_due {
+            self.read_lists();
+        }
+    }
+
+    /// Reports the packs that were waiting for snapshots that have been imported since.
+    pub(super) fn release_waiting(&self) {
+        let replicas = self.replicas.clone();
+        self.spawn_job(move || JobResult::Released(replicas.release_waiting()));
     }
 
     /// Checks for parts that have disappeared, and retries imports that failed.

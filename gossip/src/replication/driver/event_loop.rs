@@ -17,12 +17,14 @@ use super::levels::Level;
 use super::member_changes::{MemberChanges, MemberStates};
 use super::pending_requests::PendingRequests;
 use super::persistence::Step;
+use super::staging::Stage;
 use super::wire;
-use super::{BranchView, Inbox, Input, Opened, levels};
+use super::{BranchView, Inbox, Input, Opened, Retain, levels};
 use crate::limits;
 use crate::membership::driver::health::members_of;
 use crate::net::peer_score::Violation;
 use crate::replication::driver::Replication;
+use crate::replication::logic::codec::Frame;
 use crate::replication::logic::{Action, Branch, Catalog, Event, Message, Part, Replicator, Request};
 use crate::replication::storage::{PartList, PartReceiver, ReplicaStore};
 
@@ -47,12 +49,18 @@ pub(super) struct EventLoop {
     pub(super) is_recording: bool,
     /// Whether a check of the stored parts is running.
     pub(super) is_checking_parts: bool,
+    /// Whether lists are being read, and whether more may have arrived since that started.
+    pub(super) is_reading_lists: bool,
+    pub(super) are_lists_due: bool,
     /// The branches whose snapshots are being read from the store.
-    pub(super) reading: BTreeSet<(ServiceName, Term)>,
-    /// The branches whose primary is this node, each with its fault tolerance.
-    pub(super) branches: BTreeMap<Branch, u32>,
+    pub(super) reading: BTreeMap<(ServiceName, Term), Retain>,
+    /// The branches whose primary is this node, each with the request that was published last.
+    pub(super) branches: BTreeMap<Branch, Retain>,
+    pub(super) stages: BTreeMap<Branch, Stage>,
     /// The number of node losses that each snapshot of those branches survives.
     pub(super) levels: BTreeMap<SnapshotId, Option<u32>>,
+    /// The size of `levels` when unlisted snapshots were last removed from it.
+    levels_kept: usize,
 }
 
 /// Runs until the cluster stops.
@@ -74,7 +82,11 @@ pub(super) async fn run(
         next: VecDeque::new(),
         is_recording: false,
         is_checking_parts: false,
-        reading: BTreeSet::new(),
+        reading: BTreeMap::new(),
+        is_reading_lists: false,
+        are_lists_due: false,
+        stages: BTreeMap::new(),
+        levels_kept: 0,
         branches: BTreeMap::new(),
         levels: BTreeMap::new(),
         replication: replication.clone(),
@@ -94,7 +106,7 @@ pub(super) async fn run(
             }
             _ = checks.tick() => event_loop.check_stored_parts(),
             () = replication.membership.changed.notified() => event_loop.update_members(),
-            () = replication.retain_changed.notified() => event_loop.read_retained(),
+            () = replication.retain_changed.notified() => event_loop.take_requests(),
             input = inbox.messages.recv(), if has_capacity => {
                 let Some(input) = input else { return };
                 event_loop.take(input);
@@ -117,13 +129,7 @@ impl EventLoop {
     fn take(&mut self, input: Input) {
         match input {
             Input::Event(event) => self.handle(event),
-            Input::Message { event, .. } => {
-                let is_report = matches!(event, Event::Message { message: Message::Report(_), .. });
-                self.handle(event);
-                if is_report {
-                    self.note_capped();
-                }
-            }
+            Input::Message { from, version, frame, .. } => self.receive(from, version, frame),
             Input::Asked { from, ask, answer } => {
                 let event = self.pending_requests.asked(from, &ask, answer);
                 self.handle(event);
@@ -137,13 +143,17 @@ impl EventLoop {
                 }
             },
             Input::JobFinished(result) => self.job_finished(result),
-            Input::Listed { retain, listed } => self.listed(retain, listed),
+            Input::Listed { retain, staged, listed } => self.listed(retain, staged.as_ref(), listed),
+            Input::Stage(branch, packs, waiter) => self.stage(&branch, Some((packs, waiter))),
+            Input::Progress(service, answer) => {
+                _ = answer.send(self.replicator.progress(self.now_ms(), &service))
+            }
             Input::Status(answer) => {
                 // Fails if the caller has timed out.
                 let _ = answer.send(self.status());
             }
             Input::Acknowledgements(answer) => {
-                _ = answer.send((self.replicator.said(), self.replicas.clone()))
+                _ = answer.send((self.replicator.claimed(), self.replicas.clone()))
             }
             Input::Purged(service, keys, answer) => {
                 self.replicator.remove_empty_catalogs(&service);
@@ -160,6 +170,31 @@ impl EventLoop {
                 let _ = answer.send(self.replicator.catalogs(&service).map(view).collect());
             }
         }
+    }
+
+    fn receive(&mut self, from: NodeId, version: u16, frame: Frame) {
+        self.replicator.set_wire_version(from, version);
+        let is_report = matches!(frame, Frame::Receipt(_) | Frame::Message(Message::Report(_)));
+        match frame {
+            Frame::Message(message) => self.handle(Event::Message { from, message }),
+            Frame::Receipt(receipt) => {
+                let actions =
+                    self.replicator.handle_receipt(self.now_ms(), (from, receipt), &mut self.random);
+                let mut events = VecDeque::new();
+                self.act(actions, &mut events);
+                self.handle_all(events);
+            }
+        }
+        if is_report {
+            self.note_capped();
+        }
+    }
+
+    /// Handles the requests to publish, and to remove staged packs.
+    fn take_requests(&mut self) {
+        let unstaged = std::mem::take(&mut *self.replication.unstaged.lock());
+        unstaged.iter().for_each(|branch| self.stage(branch, None));
+        self.read_retained();
     }
 
     pub(super) fn handle(&mut self, event: Event) {
@@ -189,8 +224,9 @@ impl EventLoop {
             Action::Send { to, message } => self.send(to, message, events),
             Action::Serve { to, request, part, range } => {
                 let pack = self.replicator.pack(&part.pack);
+                let is_staged = self.replicator.is_staged(&part.pack);
                 let is_given = pack.is_some_and(|pack| {
-                    self.pending_requests.grant(to, request, pack, (&self.replicas, part, range))
+                    self.pending_requests.grant(to, request, (pack, is_staged), (&self.replicas, part, range))
                 });
                 if !is_given {
                     events.push_back(Event::Served { to, request });
@@ -199,13 +235,7 @@ impl EventLoop {
             Action::Sync { part } => self.disk_queue.push(part, Job::Sync),
             Action::Make { part, from } => self.disk_queue.push(part, Job::Make(from)),
             Action::Drop { part } => self.disk_queue.push(part, Job::Drop),
-            Action::Level { service, id, level } => {
-                let of_service = self.branches.iter().filter(|(branch, _)| branch.service == service);
-                let tolerance = of_service.map(|(_, tolerance)| *tolerance).max().unwrap_or(u32::MAX);
-                let level = level.map(|level| u32::try_from(level).unwrap_or(u32::MAX));
-                self.levels.insert(id, level);
-                self.replication.levels.put(service, id, Level { level, tolerance });
-            }
+            Action::Level { service, id, level } => self.note_level(service, id, level),
             Action::Misbehaved { node, what } => {
                 tracing::warn!(peer = %node.short(), what, "a peer sent invalid data");
                 self.replication.net.misbehaved(node, Violation::Improper);
@@ -214,6 +244,22 @@ impl EventLoop {
                 tracing::warn!(%service, %term, what, "a limit prevents complete replication");
             }
         }
+    }
+
+    fn note_level(&mut self, service: ServiceName, id: SnapshotId, level: Option<usize>) {
+        if self.levels.len() >= 2 * self.levels_kept + limits::ENTRIES_MAX {
+            let listed: BTreeSet<SnapshotId> = self.replicator.entry_ids().collect();
+            self.levels.retain(|id, _| listed.contains(id));
+            self.levels_kept = self.levels.len();
+        }
+        let level = level.map(|level| u32::try_from(level).unwrap_or(u32::MAX));
+        self.levels.insert(id, level);
+        if self.is_staged_entry(&service, id) {
+            return self.release_stages();
+        }
+        let of_service = self.branches.iter().filter(|(branch, _)| branch.service == service);
+        let tolerance = of_service.map(|(_, retain)| retain.tolerance).max().unwrap_or(u32::MAX);
+        self.replication.levels.put(service, id, Level { level, tolerance });
     }
 
     fn send(&mut self, to: NodeId, message: Message, events: &mut VecDeque<Event>) {

@@ -5,9 +5,11 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use sustain_proto::{ServiceName, SnapshotId};
-use sustain_store::{ErrorKind, error_chain};
+use sustain_store::{Store, error_chain};
 use tokio::sync::Notify;
+use tokio::task::JoinSet;
 
+use crate::limits;
 use crate::replication::driver::Replication;
 
 /// The number of node losses that a snapshot survives, and the number that it must survive.
@@ -31,30 +33,36 @@ impl Levels {
     }
 }
 
-/// Reports levels and marks durable snapshots in the store, until the cluster stops.
+/// Reports levels and marks durable snapshots in the store, until the cluster stops. Marking does not delay the
+/// reports: other nodes already have the snapshots, and a client may be waiting for that.
 pub(super) async fn run(replication: Arc<Replication>) {
+    let mut durable: BTreeMap<SnapshotId, u32> = BTreeMap::new();
+    let mut marking = JoinSet::new();
     loop {
-        let next = replication.levels.waiting.lock().pop_first();
-        let Some(((service, id), Level { level, tolerance })) = next else {
-            replication.levels.news.notified().await;
-            continue;
-        };
-        // Report before marking: other nodes already have the snapshot, and a client may be waiting for that.
-        replication.observer.level(service, id, level);
-        if level >= Some(tolerance) {
-            let store = replication.transfers.store.clone();
-            match replication.net.tasks.blocking(move || store.mark_durable(id, tolerance)).await {
-                Ok(Ok(())) => {}
-                // A rebase has replaced the snapshot locally.
-                Ok(Err(error)) if error.kind() == ErrorKind::NotFound => {
-                    tracing::debug!(snapshot = %id, "snapshot is durable but no longer in the local store");
-                }
-                // The snapshot is still durable, because other nodes have it.
-                Ok(Err(error)) => {
-                    tracing::warn!(snapshot = %id, error = error_chain(&error), "cannot mark the snapshot as durable");
-                }
-                Err(_) => return,
+        let waiting = std::mem::take(&mut *replication.levels.waiting.lock());
+        for ((service, id), Level { level, tolerance }) in waiting {
+            replication.observer.level(service, id, level);
+            if level >= Some(tolerance) && durable.len() < limits::MARKS_WAITING_MAX {
+                durable.insert(id, tolerance);
             }
         }
+        if marking.is_empty() && !durable.is_empty() {
+            let (store, durable) = (replication.transfers.store.clone(), std::mem::take(&mut durable));
+            marking.spawn(replication.net.tasks.blocking(move || mark(&store, durable)));
+        }
+        tokio::select! {
+            () = replication.levels.news.notified() => {}
+            Some(_) = marking.join_next() => {}
+        }
+    }
+}
+
+fn mark(store: &Store, durable: BTreeMap<SnapshotId, u32>) {
+    // A rebase may have replaced a snapshot locally.
+    let durable: Vec<(SnapshotId, u32)> =
+        durable.into_iter().filter(|(id, _)| store.has_snapshot(id)).collect();
+    if let Err(error) = store.mark_all_durable(&durable) {
+        // They are still durable, because other nodes have them.
+        tracing::warn!(error = error_chain(&error), "cannot mark snapshots as durable");
     }
 }

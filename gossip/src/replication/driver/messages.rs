@@ -16,7 +16,8 @@ use crate::net::peer_score::Violation;
 use crate::net::protocol;
 use crate::net::pump;
 use crate::replication::driver::Replication;
-use crate::replication::logic::{Event, Message, codec};
+use crate::replication::logic::codec::Frame;
+use crate::replication::logic::{Message, Receipt};
 
 /// Size of the length prefix of each message.
 const LENGTH_BYTES: usize = 4;
@@ -25,7 +26,7 @@ const LENGTH_BYTES: usize = 4;
 const MESSAGE_PRIORITY: i32 = 2;
 
 /// Sends one peer's messages in order.
-pub(crate) async fn send(net: Arc<Net>, peer: NodeId, mut outbox: mpsc::Receiver<Message>) {
+pub(crate) async fn send(net: Arc<Net>, peer: NodeId, mut outbox: mpsc::Receiver<Frame>) {
     let mut stream = None;
     while let Some(message) = outbox.recv().await {
         // Try twice: if the peer has restarted, the old stream is closed and a new one is needed.
@@ -33,7 +34,7 @@ pub(crate) async fn send(net: Arc<Net>, peer: NodeId, mut outbox: mpsc::Receiver
             let Ok(connection) = net.links.get(peer, Lane::Bulk).await else { break };
             // Skip messages that an older peer does not know.
             let Some(versioned) = message.in_version(protocol::version(&connection)) else { break };
-            let frame = match codec::encode(&versioned) {
+            let frame = match versioned.encode() {
                 Ok(body) => [&(body.len() as u32).to_le_bytes()[..], &body].concat(),
                 Err(error) => {
                     tracing::warn!(peer = %peer.short(), error = error_chain(&error), "cannot encode a message");
@@ -74,7 +75,7 @@ async fn write(net: &Net, stream: &mut SendStream, frame: &[u8]) -> bool {
 /// whether its copy of a service counts.
 pub(crate) async fn take(
     replication: Arc<Replication>,
-    peer: NodeId,
+    (peer, version): (NodeId, u16),
     mut stream: RecvStream,
     protects: impl Fn(&ServiceName) -> bool,
 ) {
@@ -93,15 +94,16 @@ pub(crate) async fn take(
         if end.is_err() {
             return;
         }
-        match codec::decode(&body) {
+        match Frame::decode(&body) {
             // These messages have their own streams. See `wire`.
-            Ok(Message::Ask { .. } | Message::Grant { .. } | Message::Refuse { .. }) => {
+            Ok(Frame::Message(Message::Ask { .. } | Message::Grant { .. } | Message::Refuse { .. })) => {
                 return replication.net.misbehaved(peer, Violation::Improper);
             }
-            Ok(Message::Report(report)) if !protects(&report.service) => {}
-            Ok(message) => {
-                let event = Event::Message { from: peer, message };
-                if replication.messages.send(Input::Message { event, _budget: budget }).await.is_err() {
+            Ok(Frame::Message(Message::Report(report)) | Frame::Receipt(Receipt { report, .. }))
+                if !protects(&report.service) => {}
+            Ok(frame) => {
+                let input = Input::Message { from: peer, version, frame, _budget: budget };
+                if replication.messages.send(input).await.is_err() {
                     return;
                 }
             }

@@ -24,6 +24,7 @@ mod pending_requests;
 mod persistence;
 mod retention;
 mod signing;
+mod staging;
 mod status;
 mod upload;
 mod wire;
@@ -35,7 +36,7 @@ use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use sustain_proto::wire::Ask;
-use sustain_proto::{KeyId, NodeId, ServiceName, SnapshotId, Term};
+use sustain_proto::{KeyId, NodeId, PackRef, ServiceName, SnapshotId, Term};
 use sustain_store::Store;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
@@ -50,10 +51,14 @@ use crate::limits;
 use crate::membership::driver::Membership;
 use crate::net::Net;
 use crate::replication::audit::Audits;
+use crate::replication::logic::codec::Frame;
+use crate::replication::logic::progress::ReplicationProgress;
 use crate::replication::logic::{
-    Acknowledgements, Catalog, Entry, Event, Message, OverlayCache, Part, Replicator, ReplicatorConfig,
+    Branch, Catalog, Claimed, Entry, Event, OverlayCache, Part, Replicator, ReplicatorConfig,
 };
-use crate::replication::storage::{PartList, PartReceiver, ReplicaStore, ReplicaStoreError, SyncReport};
+use crate::replication::storage::{
+    PartList, PartReceiver, ReadList, ReplicaStore, ReplicaStoreError, SyncReport,
+};
 use crate::transfer::Transfers;
 use crate::util::wall_ms;
 use pending_requests::Decision;
@@ -76,8 +81,8 @@ pub(crate) trait ReplicationObserver: Send + Sync {
 enum Input {
     /// A local event.
     Event(Event),
-    /// A peer's message, with its share of the queue's byte budget.
-    Message { event: Event, _budget: OwnedSemaphorePermit },
+    /// A peer's message, with the wire version of its connection and its share of the queue's byte budget.
+    Message { from: NodeId, version: u16, frame: Frame, _budget: OwnedSemaphorePermit },
     /// A peer requests bytes.
     Asked { from: NodeId, ask: Ask, answer: oneshot::Sender<Decision> },
     /// A download needs a part opened, with this group list.
@@ -85,11 +90,15 @@ enum Input {
     /// A disk job finished.
     JobFinished(JobResult),
     /// The retained snapshots of a service were read from the store.
-    Listed { retain: Retain, listed: Option<Listed> },
+    Listed { retain: Retain, staged: Option<Arc<[PackRef]>>, listed: Option<Listed> },
+    /// Sets a branch's staged packs, with a waiter for their durability.
+    Stage(Branch, Vec<PackRef>, oneshot::Sender<()>),
+    /// A query for the progress of a service.
+    Progress(ServiceName, oneshot::Sender<Option<ReplicationProgress>>),
     /// A query for the status.
     Status(oneshot::Sender<ReplicationStatus>),
     /// A query for the acknowledgements of this node's branches, and for the replica store.
-    Acknowledgements(oneshot::Sender<(Acknowledgements, Arc<ReplicaStore>)>),
+    Acknowledgements(oneshot::Sender<(Claimed, Arc<ReplicaStore>)>),
     /// A query for the branches of a service.
     Branches(ServiceName, oneshot::Sender<Vec<BranchView>>),
     /// A service that is being purged, the keys of all purged services, and a query for the replica store.
@@ -109,6 +118,8 @@ enum JobResult {
     Made(Part, Result<(), ReplicaStoreError>),
     Dropped(Vec<Part>),
     Checked { lost: Vec<Part>, report: SyncReport },
+    Released(SyncReport),
+    Lists(Vec<ReadList>),
     Opened(Part, Opened, oneshot::Sender<Opened>),
     Recorded(persistence::Recorded),
 }
@@ -125,8 +136,10 @@ pub(crate) struct Replication {
     /// Bounds the bytes of queued messages.
     budget: Arc<Semaphore>,
     retains: Mutex<BTreeMap<(ServiceName, Term), Retain>>,
+    /// The branches whose staged packs are to be removed.
+    unstaged: Mutex<BTreeSet<Branch>>,
     retain_changed: Notify,
-    outboxes: Mutex<BTreeMap<NodeId, mpsc::Sender<Message>>>,
+    outboxes: Mutex<BTreeMap<NodeId, mpsc::Sender<Frame>>>,
     levels: levels::Levels,
     /// The peers whose storage limit keeps them from holding their share of this primary's data.
     capped: Mutex<BTreeSet<NodeId>>,
@@ -159,6 +172,8 @@ pub(crate) fn open(config: &ClusterConfig, store: &Store) -> Result<(Replicator,
     let me = config.key.node_id();
     let mut replicator = Replicator::new(me, settings, OverlayCache::default(), incarnation, kept, signer);
     replicator.set_purged_keys(store.banned_keys());
+    // Their stored parts are among the persisted ones.
+    replicas.all_lists().into_iter().for_each(|(id, packs)| replicator.add_list(id, packs, Vec::new()));
     Ok((replicator, replicas))
 }
 
@@ -181,6 +196,7 @@ impl Replication {
             messages,
             budget: Arc::new(Semaphore::new(limits::KEEPER_MESSAGES_BYTES_MAX)),
             retains: Mutex::default(),
+            unstaged: Mutex::default(),
             retain_changed: Notify::new(),
             outboxes: Mutex::default(),
             levels: levels::Levels::default(),
@@ -198,7 +214,7 @@ impl Replication {
 
     /// Queues a message, or drops it if the queue is full or the peer is unknown. The first message for a peer starts
     /// the task that sends to it.
-    pub(crate) fn post(&self, to: &NodeId, message: Message) {
+    pub(crate) fn post(&self, to: &NodeId, message: impl Into<Frame>) {
         let mut outboxes = self.outboxes.lock();
         if outboxes.get(to).is_none_or(mpsc::Sender::is_closed) {
             // Removing a peer ends its task, which closes its outbox.
@@ -208,7 +224,7 @@ impl Replication {
             outboxes.insert(*to, outbox);
         }
         if let Some(outbox) = outboxes.get(to) {
-            let _ = outbox.try_send(message);
+            let _ = outbox.try_send(message.into());
         }
     }
 
@@ -227,6 +243,30 @@ impl Replication {
     pub(crate) fn retain(&self, retain: Retain) {
         self.retains.lock().insert((retain.service.clone(), retain.term), retain);
         self.retain_changed.notify_one();
+    }
+
+    /// Implements [`Cluster::stage`](crate::Cluster::stage).
+    pub(crate) async fn stage(&self, branch: Branch, packs: Vec<PackRef>) -> bool {
+        let (waiter, durable) = oneshot::channel();
+        self.unstaged.lock().remove(&branch);
+        self.submit(Input::Stage(branch, packs, waiter)).await;
+        durable.await.is_ok()
+    }
+
+    /// Implements [`Cluster::unstage`](crate::Cluster::unstage).
+    pub(crate) fn unstage(&self, branch: Branch) {
+        self.unstaged.lock().insert(branch);
+        self.retain_changed.notify_one();
+    }
+
+    /// The progress of a service. `None` if it has no snapshot, or the replicator does not respond in time.
+    pub(crate) async fn progress(&self, service: ServiceName) -> Option<ReplicationProgress> {
+        self.query(|answer| Input::Progress(service, answer)).await.flatten()
+    }
+
+    /// The current disk error.
+    pub(crate) fn trouble(&self) -> Option<String> {
+        self.disk_errors.first()
     }
 
     /// The reason that a peer reports for not holding its share of this primary's data.
@@ -267,7 +307,7 @@ impl Replication {
 
     /// The acknowledgements of this node's branches, and the replica store. `None` if the replicator does not respond
     /// in time.
-    pub(crate) async fn acknowledgements(&self) -> Option<(Acknowledgements, Arc<ReplicaStore>)> {
+    pub(crate) async fn acknowledgements(&self) -> Option<(Claimed, Arc<ReplicaStore>)> {
         self.query(Input::Acknowledgements).await
     }
 

@@ -14,7 +14,14 @@ use crate::replication::storage::ReplicaStore;
 /// The replicator's decision on a request.
 pub(super) enum Decision {
     /// Send this range, then report [`Event::Served`] whether or not that succeeded.
-    Granted { replicas: Arc<ReplicaStore>, request: Request, pack: Pack, part: Part, range: (u64, u64) },
+    Granted {
+        replicas: Arc<ReplicaStore>,
+        request: Request,
+        pack: Pack,
+        part: Part,
+        range: (u64, u64),
+        is_staged: bool,
+    },
     /// Send nothing.
     Denied(Denial),
 }
@@ -48,10 +55,10 @@ impl PendingRequests {
         &mut self,
         to: NodeId,
         request: Request,
-        pack: Pack,
+        (pack, is_staged): (Pack, bool),
         (replicas, part, range): (&Arc<ReplicaStore>, Part, (u64, u64)),
     ) -> bool {
-        let answer = Decision::Granted { replicas: replicas.clone(), request, pack, part, range };
+        let answer = Decision::Granted { replicas: replicas.clone(), request, pack, part, range, is_staged };
         self.waiting.remove(&(to, request)).is_some_and(|waiting| waiting.send(answer).is_ok())
     }
 }

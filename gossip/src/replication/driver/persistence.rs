@@ -1,11 +1,12 @@
 //! Persists records (the claim and the catalogs) before the actions that follow them.
 //!
-//! Actions that make no node rely on this one bypass the queue, so that transfers overlap with the disk write.
+//! Actions that make no node rely on this one bypass the queue, so that transfers overlap with the disk write. All
+//! queued records are written together, each catalog only in its newest version, so a slow disk builds no backlog.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use sustain_proto::{ServiceName, SnapshotId};
+use sustain_proto::{NodeId, ServiceName, SnapshotId};
 use sustain_store::error_chain;
 use tokio::sync::oneshot;
 
@@ -14,12 +15,15 @@ use super::disk_queue::Job;
 use super::event_loop::EventLoop;
 use super::{Input, JobResult, Opened};
 use crate::limits;
-use crate::replication::logic::{Action, Branch, Event, Message, Part};
+use crate::replication::logic::codec::Frame;
+use crate::replication::logic::{Action, Branch, Event, Message, Part, Receipt};
 use crate::replication::storage::{PartList, ReplicaStore, ReplicaStoreError};
 
 /// A step that runs once the records before it are persisted.
 pub(super) enum Step {
     Act(Action),
+    /// Send a report to a primary with wire version 5.
+    Receipt(NodeId, Receipt),
     /// Open a part for receiving.
     Open(Part, PartList, oneshot::Sender<Opened>),
 }
@@ -36,7 +40,15 @@ impl EventLoop {
             if let Action::Drop { part } = &action {
                 self.receivers.remove(part);
             }
-            if self.may_bypass_records(&action) {
+            let receipt = match &action {
+                Action::Send { to, message: Message::Report(report) } => {
+                    Some(*to).zip(self.replicator.receipt(report))
+                }
+                _ => None,
+            };
+            if let Some((to, receipt)) = receipt {
+                self.next.push_back(Step::Receipt(to, receipt));
+            } else if self.may_bypass_records(&action) {
                 self.act_now(action, events);
             } else {
                 self.next.push_back(Step::Act(action));
@@ -75,17 +87,14 @@ impl EventLoop {
     /// Runs queued steps up to the next records, and starts to write those.
     fn advance(&mut self, events: &mut VecDeque<Event>) {
         while !self.is_recording {
-            let count = self.next.iter().take_while(|next| is_record(next)).count();
-            if count > 0 {
-                let records = self.next.drain(..count).filter_map(|next| match next {
-                    Step::Act(record) => Some(record),
-                    Step::Open(..) => None,
-                });
-                let records = records.collect();
-                return self.record(records);
+            if self.next.front().is_some_and(is_record) {
+                let (records, others) = std::mem::take(&mut self.next).into_iter().partition(is_record);
+                self.next = others;
+                return self.record(coalesce(records));
             }
             match self.next.pop_front() {
                 Some(Step::Act(action)) => self.act_now(action, events),
+                Some(Step::Receipt(to, receipt)) => self.replication.post(&to, Frame::Receipt(receipt)),
                 Some(Step::Open(part, list, answer)) => self.disk_queue.push(part, Job::Open((list, answer))),
                 None => return,
             }
@@ -98,7 +107,9 @@ impl EventLoop {
         self.is_recording = true;
         for record in &records {
             if let Action::Forget { service, term } = record {
-                self.branches.remove(&Branch { service: service.clone(), term: *term });
+                let branch = Branch { service: service.clone(), term: *term };
+                self.branches.remove(&branch);
+                self.stages.remove(&branch);
             }
         }
         let (replication, replicas) = (self.replication.clone(), self.replicas.clone());
@@ -132,12 +143,36 @@ impl EventLoop {
         if !imported.is_empty() {
             self.report_imported(imported);
             // Packs that were waiting for this import are now synced.
-            self.check_stored_parts();
+            self.release_waiting();
         }
+        self.read_lists();
         let mut events = VecDeque::new();
         self.advance(&mut events);
         self.handle_all(events);
     }
+}
+
+/// The records among these steps. A newer catalog takes the place of an older one of its branch, so that it is still
+/// written before the catalogs that the older one replaces are deleted.
+fn coalesce(steps: VecDeque<Step>) -> Vec<Action> {
+    let mut records: Vec<Action> = Vec::new();
+    let mut places: BTreeMap<Branch, usize> = BTreeMap::new();
+    for step in steps {
+        let Step::Act(record) = step else { continue };
+        let place = match &record {
+            Action::Remember { catalog } => *places.entry(catalog.line()).or_insert(records.len()),
+            Action::Forget { service, term } => {
+                places.retain(|branch, _| (&branch.service, branch.term) != (service, *term));
+                records.len()
+            }
+            _ => records.len(),
+        };
+        match records.get_mut(place) {
+            Some(older) => *older = record,
+            None => records.push(record),
+        }
+    }
+    records
 }
 
 /// The effects of writing records.

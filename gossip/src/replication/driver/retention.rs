@@ -1,15 +1,16 @@
 //! Publishes the retained snapshots of the branches whose primary is this node.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use sustain_proto::{Cut, Held, NodeId, ServiceName, Term, TermOrigin};
+use sustain_proto::{Cut, Held, NodeId, PackRef, ServiceName, Term, TermOrigin};
 use sustain_store::error_chain;
 
 use super::event_loop::EventLoop;
 use super::{Input, Listed};
 use crate::limits;
 use crate::replication::logic::{Branch, Event};
-use crate::replication::storage::ReplicaStoreError;
+use crate::replication::storage::{EntriesRequest, ReplicaStoreError};
 
 /// A branch whose primary is this node. The snapshots of the service that its store retains are replicated.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -34,17 +35,25 @@ impl EventLoop {
     pub(super) fn read_retained(&mut self) {
         let retains = std::mem::take(&mut *self.replication.retains.lock());
         for (branch, retain) in retains {
-            if self.reading.contains(&branch) {
+            if self.reading.contains_key(&branch) {
                 // Read it again when the running read has finished.
                 self.replication.retains.lock().entry(branch).or_insert(retain);
                 continue;
             }
-            self.reading.insert(branch);
+            self.reading.insert(branch, retain.clone());
             let (replication, replicas) = (self.replication.clone(), self.replicas.clone());
-            let (service, term, cut) = (retain.service.clone(), retain.term, self.cut(retain.tolerance));
-            let known = self.replicator.catalog(&service).cloned();
+            let branch = Branch { service: retain.service.clone(), term: retain.term };
+            let staged = self.stages.get(&branch).map(|stage| stage.packs.clone());
+            let request = EntriesRequest {
+                cut: self.cut(retain.tolerance),
+                known: self.replicator.catalog(&branch.service).cloned(),
+                essential: self.replicator.essential(&branch),
+                staged: staged.clone(),
+                service: branch.service,
+                term: branch.term,
+            };
             let read = self.replication.net.tasks.blocking(move || {
-                let entries = replicas.entries(&service, term, cut, known.as_deref())?;
+                let entries = replicas.entries_for(&request)?;
                 let lacking = replicas.lacking(&entries);
                 Ok::<_, ReplicaStoreError>((entries, lacking))
             });
@@ -54,7 +63,7 @@ impl EventLoop {
                     let (service, error) = (&retain.service, error_chain(&error));
                     tracing::warn!(%service, error, "cannot list the snapshots to replicate");
                 });
-                replication.submit(Input::Listed { retain, listed: listed.ok() }).await;
+                replication.submit(Input::Listed { retain, staged, listed: listed.ok() }).await;
             });
         }
     }
@@ -66,12 +75,13 @@ impl EventLoop {
         Cut::in_groups(needed, total)
     }
 
-    pub(super) fn listed(&mut self, retain: Retain, listed: Option<Listed>) {
+    pub(super) fn listed(&mut self, retain: Retain, staged: Option<&Arc<[PackRef]>>, listed: Option<Listed>) {
         self.reading.remove(&(retain.service.clone(), retain.term));
         match listed {
             Some((entries, lacking)) => {
                 let branch = Branch { service: retain.service.clone(), term: retain.term };
-                self.branches.insert(branch, retain.tolerance);
+                self.note_staged(&branch, staged, &entries);
+                self.branches.insert(branch, retain.clone());
                 let Retain { service, term, origin, tolerance, warm, merged } = retain;
                 let tolerance = u8::try_from(tolerance).unwrap_or(u8::MAX);
                 let terms = BTreeMap::from([(term, origin)]);
@@ -79,6 +89,7 @@ impl EventLoop {
                 let event =
                     Event::Retained { service, term, tolerance, warm, terms, merged, entries, lacking };
                 self.handle(event);
+                self.release_stages();
             }
             None => {
                 let replication = self.replication.clone();

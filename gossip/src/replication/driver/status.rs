@@ -92,16 +92,16 @@ pub struct BranchView {
 
 impl BranchView {
     pub(super) fn of(catalog: &Catalog, spread_to: u64) -> Self {
-        let held = |entry: &Entry| (entry.id, Held { term: entry.term, seq: entry.seq });
+        let held = |entry: &Entry| (entry.id, entry.held());
         let generations = Generations::of(&catalog.entries);
         let is_spread = |entry: &&Entry| entry.added <= spread_to;
         let is_replaced = |entry: &&Entry| generations.is_obsolete(entry, &catalog.entries);
         Self {
             term: catalog.version.term,
             server: catalog.server,
-            snapshots: catalog.entries.iter().map(held).collect(),
-            spread: catalog.entries.iter().filter(is_spread).map(|entry| entry.id).collect(),
-            replaced: catalog.entries.iter().filter(is_replaced).map(|entry| entry.id).collect(),
+            snapshots: catalog.snapshots().map(held).collect(),
+            spread: catalog.snapshots().filter(is_spread).map(|entry| entry.id).collect(),
+            replaced: catalog.snapshots().filter(is_replaced).map(|entry| entry.id).collect(),
             merged: catalog.merged.clone(),
         }
     }
@@ -118,7 +118,7 @@ impl EventLoop {
         let own = self.branches.keys().filter_map(|branch| self.replicator.catalog_of_line(branch));
         let mut snapshots = Vec::new();
         for catalog in own {
-            snapshots.extend(catalog.entries.iter().map(|entry| SnapshotLevel {
+            snapshots.extend(catalog.snapshots().map(|entry| SnapshotLevel {
                 service: catalog.service.clone(),
                 snapshot: entry.id,
                 term: Some(entry.term),

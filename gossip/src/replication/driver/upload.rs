@@ -17,6 +17,9 @@ use crate::replication::logic::{Event, Pack, Part};
 use crate::replication::storage::{PartList, ReplicaStore};
 use crate::transfer::upload::{self, Sink};
 
+/// Stream priority of staged packs. They go after other packs, which have priority 0.
+const STAGED_PRIORITY: i32 = -1;
+
 /// Asks the replicator for a decision, and sends the granted range or the denial.
 pub(crate) async fn serve_ask(replication: &Arc<Replication>, peer: NodeId, ask: Ask, send: &mut SendStream) {
     let (answer, response) = oneshot::channel();
@@ -25,7 +28,11 @@ pub(crate) async fn serve_ask(replication: &Arc<Replication>, peer: NodeId, ask:
         return respond(Lane::Bulk, send, &Response::Denied(Denial::Busy)).await;
     }
     match response.await {
-        Ok(Decision::Granted { replicas, request, pack, part, range }) => {
+        Ok(Decision::Granted { replicas, request, pack, part, range, is_staged }) => {
+            if is_staged {
+                // Fails only on a closed stream.
+                let _ = send.set_priority(STAGED_PRIORITY);
+            }
             if let Err(reason) = serve(replication, &replicas, (pack, part, range), wants_list, send).await {
                 tracing::debug!(peer = %peer.short(), pack = %part.pack.short(), reason, "upload failed");
                 // Also reset the stream if the failure came before the header. Fails only on a closed stream.

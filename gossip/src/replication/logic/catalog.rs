@@ -11,12 +11,15 @@ use sustain_proto::{
 };
 
 use super::branch::Branch;
-use super::codec;
+use super::codec::{self, EntryHashes};
 use super::part::Pack;
 use crate::limits;
 
 /// The highest valid catalog number, low enough that additions cannot overflow.
 const NUMBER_MAX: u64 = 1 << 48;
+
+/// Starts the `manifest` of an entry that lists staged packs.
+const STAGED_TAG: &[u8] = b"SUKS";
 
 /// Identifies a catalog of a service. The term identifies its branch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -46,12 +49,47 @@ pub struct Entry {
     /// The encoded manifest.
     #[serde(serialize_with = "as_bytes", deserialize_with = "bounded::bytes::<_, MANIFEST_BYTES_MAX>")]
     pub manifest: Arc<[u8]>,
-    /// The packs that its manifest lists. Other entries may share them.
+    /// The packs and pack lists that its manifest names. Other entries may share them.
     #[serde(deserialize_with = "bounded::list::<_, _, MANIFEST_PACKS_MAX>")]
     pub packs: Vec<Pack>,
 }
 
 impl Entry {
+    /// An entry that is no snapshot, but has replicas fetch the packs of a rebase of `base` before it is committed.
+    pub(crate) fn staged(base: &Self, packs: Vec<Pack>) -> Self {
+        let mut hasher = blake3::Hasher::new();
+        hasher.update(base.id.as_bytes());
+        packs.iter().for_each(|pack| _ = hasher.update(pack.id.as_bytes()));
+        let manifest: Arc<[u8]> = [STAGED_TAG, hasher.finalize().as_bytes()].concat().into();
+        Self {
+            id: SnapshotId::of_manifest(&manifest),
+            added: 0,
+            base: Some(base.id),
+            manifest,
+            packs,
+            ..*base
+        }
+    }
+
+    /// Whether it was made by [`Entry::staged`].
+    pub(crate) fn is_staged(&self) -> bool {
+        self.manifest.starts_with(STAGED_TAG)
+    }
+
+    /// Whether its manifest is of store format 2 or later, which wire version 4 does not carry.
+    pub(crate) fn is_format_2(&self) -> bool {
+        matches!(self.manifest.first_chunk(), Some([b'S', b'U', b'S', b'M', 2..=255, 0]))
+    }
+
+    pub(crate) fn held(&self) -> Held {
+        Held { term: self.term, seq: self.seq }
+    }
+
+    /// The highest k among its own packs.
+    fn needed_max(&self) -> usize {
+        self.packs.iter().filter_map(Pack::code).map(|code| code.needed).max().unwrap_or(1)
+    }
+
     fn key(&self) -> Option<KeyId> {
         Manifest::decode(&self.manifest).ok().map(|(_, manifest)| manifest.key)
     }
@@ -115,10 +153,26 @@ impl Catalog {
     /// Whether any pack is erasure-coded.
     #[must_use]
     pub fn is_cut(&self) -> bool {
-        self.entries.iter().flat_map(|entry| &entry.packs).any(|pack| pack.cut.is_some())
+        self.entries.iter().flat_map(|entry| &entry.packs).any(|pack| pack.code().is_some())
     }
 
-    /// The distinct packs, in order of addition.
+    /// The entries that are snapshots.
+    pub(crate) fn snapshots(&self) -> impl DoubleEndedIterator<Item = &Entry> + Clone {
+        self.entries.iter().filter(|entry| !entry.is_staged())
+    }
+
+    /// The newest snapshot, in its most recent form.
+    pub(crate) fn newest(&self) -> Option<&Entry> {
+        self.snapshots().max_by_key(|entry| (entry.held(), entry.added))
+    }
+
+    /// The highest k among the packs that a snapshot needs.
+    pub(crate) fn needed_max(&self, entry: &Entry) -> usize {
+        let base = self.entries.iter().find(|other| Some(other.id) == entry.base);
+        base.map_or(1, Entry::needed_max).max(entry.needed_max())
+    }
+
+    /// The distinct packs and lists, in order of addition.
     #[must_use]
     pub fn packs(&self) -> Vec<Pack> {
         let mut packs: Vec<Pack> =
@@ -128,7 +182,7 @@ impl Catalog {
         packs
     }
 
-    /// All packs that a snapshot needs: its own and its base's.
+    /// All packs and lists that a snapshot names: its own and its base's.
     #[must_use]
     pub fn needed_by(&self, entry: &Entry) -> BTreeMap<PackId, Pack> {
         let base = self.entries.iter().find(|other| Some(other.id) == entry.base);
@@ -144,7 +198,7 @@ impl Catalog {
     /// Whether it belongs to a purged service, given the keys of all such services. A primary that has taken snapshots
     /// under another key runs a later service of the same name, and unlists the purged data by itself.
     pub(crate) fn is_purged(&self, purged: &BTreeSet<KeyId>) -> bool {
-        let own = || self.entries.iter().rfind(|entry| entry.term == self.version.term).and_then(Entry::key);
+        let own = || self.snapshots().rfind(|entry| entry.term == self.version.term).and_then(Entry::key);
         !purged.is_empty()
             && self.keys().any(|key| purged.contains(&key))
             && own().is_none_or(|key| purged.contains(&key))
@@ -157,8 +211,8 @@ impl Catalog {
     }
 
     /// Signs the catalog. Returns false if it is too large to encode.
-    pub(super) fn sign(&mut self, signer: &dyn Signer) -> bool {
-        let Ok(hash) = codec::catalog_hash(self) else { return false };
+    pub(super) fn sign(&mut self, signer: &dyn Signer, hashes: &mut EntryHashes) -> bool {
+        let Ok(hash) = codec::catalog_hash(self, hashes) else { return false };
         self.signature = Signature::from_bytes(&signer.sign(&hash));
         true
     }
@@ -166,8 +220,13 @@ impl Catalog {
     /// Whether the primary's signature is valid.
     #[must_use]
     pub fn is_signed(&self, signer: &dyn Signer) -> bool {
+        self.is_signed_with(signer, &mut EntryHashes::default())
+    }
+
+    /// The same, reusing the hashes of an earlier catalog of the branch.
+    pub(super) fn is_signed_with(&self, signer: &dyn Signer, hashes: &mut EntryHashes) -> bool {
         let signature = self.signature.to_bytes();
-        codec::catalog_hash(self).is_ok_and(|hash| signer.is_by(&self.server, &hash, &signature))
+        codec::catalog_hash(self, hashes).is_ok_and(|hash| signer.is_by(&self.server, &hash, &signature))
     }
 
     /// Validates the fields other than the entries.
@@ -206,6 +265,6 @@ impl Catalog {
     /// The total size of the packs.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        self.packs().iter().map(|pack| pack.bytes).sum()
+        self.packs().iter().map(|pack| pack.bytes + pack.content_bytes(true)).sum()
     }
 }

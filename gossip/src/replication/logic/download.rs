@@ -6,7 +6,7 @@ use sustain_proto::limits::GROUP_BYTES;
 
 use super::Replicator;
 use super::event::Action;
-use super::jobs::{Job, PendingRequest, Source};
+use super::jobs::{Class, Job, PendingRequest, Source};
 use super::message::{Message, Refusal, Request};
 use super::part::Part;
 use super::ranges::Ranges;
@@ -29,7 +29,7 @@ const LACKING_MS: u64 = 15_000;
 const STUCK_MS: u64 = 20_000;
 /// The penalty at which a part counts as unavailable, and the highest penalty that lengthens [`LACKING_MS`], to about
 /// three minutes.
-const UNAVAILABLE_PENALTY: u32 = 4;
+pub(super) const UNAVAILABLE_PENALTY: u32 = 4;
 const LACKING_PENALTY_MAX: u32 = 12;
 /// The minimum interval between recomputations of a job's sources.
 const SOURCES_MS: u64 = 400;
@@ -80,11 +80,11 @@ impl Replicator {
         self.downloads.is_woken = false;
         self.expire_requests(random);
         self.downloads.retry_ms = u64::MAX;
-        for part in self.jobs.active() {
-            let is_stuck = self
-                .jobs
-                .get(&part)
-                .is_some_and(|job| self.now_ms >= job.progress_ms + STUCK_MS * (u64::from(job.penalty) + 1));
+        self.admit_backlog();
+        for part in self.jobs.begin_pass() {
+            let is_stuck = self.jobs.get(&part).is_some_and(|job| {
+                self.now_ms >= job.idle_since_ms() + STUCK_MS * (u64::from(job.penalty) + 1)
+            });
             if is_stuck {
                 let penalty = self.jobs.get(&part).map_or(0, |job| job.penalty.saturating_add(1));
                 self.jobs.penalise(&part, penalty);
@@ -100,6 +100,7 @@ impl Replicator {
         if job.is_building {
             return;
         }
+        let class = job.priority.class;
         let is_due = job.sources.is_empty() || self.now_ms >= job.sourced_ms + SOURCES_MS;
         if job.epoch != epoch && is_due {
             let pack = job.pack;
@@ -109,16 +110,35 @@ impl Replicator {
             }
         }
         self.consider_rebuild(part);
-        while self.jobs.in_flight() < limits::REQUESTS_MAX {
+        loop {
+            if self.jobs.in_flight() >= limits::REQUESTS_MAX {
+                return self.wait_for_turn(&part);
+            }
             let Some(NextRequest { source, range, missing }) = self.next_request(part) else { break };
             // The timeout for the bytes starts with the grant.
             let deadline_ms = self.now_ms + ANSWER_MS;
-            let pending = PendingRequest { from: source.node, range, deadline_ms, is_overtaken: false };
+            let pending =
+                PendingRequest { from: source.node, class, range, deadline_ms, is_overtaken: false };
             let is_stuck = self.is_stuck(&part);
             let Some(request) = self.jobs.add_request(&part, pending) else { break };
             let message = Message::Ask { request, part, missing, is_stuck };
             self.out.push(Action::Send { to: source.node, message });
         }
+    }
+
+    /// Records that other jobs occupy the requests that this one needs. It has not stalled as long as they progress.
+    fn wait_for_turn(&mut self, part: &Part) {
+        let progress_ms = self.jobs.progress_ms;
+        if let Some(job) = self.jobs.get_mut(part).filter(|job| job.pending.is_empty() && job.penalty == 0) {
+            job.queued_ms = progress_ms;
+        }
+    }
+
+    /// Whether a peer accepts another request of this class. One with wire version 4 accepts few in all.
+    fn has_room(&self, node: &NodeId, class: Class) -> bool {
+        let load = self.jobs.load(node);
+        load.clone().filter(|other| *other == class).count() < class.requests_max()
+            && (self.current.contains(node) || load.count() < limits::REQUESTS_PER_PEER)
     }
 
     /// Whether no peer has supplied any of a part for a long time.
@@ -127,7 +147,7 @@ impl Replicator {
     }
 
     fn is_stuck(&self, part: &Part) -> bool {
-        self.jobs.get(part).is_some_and(|job| self.now_ms >= job.progress_ms + 3 * ELSEWHERE_MS)
+        self.jobs.get(part).is_some_and(|job| self.now_ms >= job.idle_since_ms() + 3 * ELSEWHERE_MS)
     }
 
     fn next_request(&mut self, part: Part) -> Option<NextRequest> {
@@ -141,7 +161,7 @@ impl Replicator {
         if missing.is_empty() {
             return None;
         }
-        let mut retry_ms = self.downloads.retry_ms;
+        let (mut retry_ms, mut is_queued) = (self.downloads.retry_ms, false);
         // With full copies on all nodes, others would wait for data that only this rate-limited node got from the
         // primary.
         let is_slow = self.config.upload_bytes_per_second.is_some()
@@ -162,7 +182,9 @@ impl Replicator {
                 return None;
             }
             let is_asked = job.pending.values().any(|pending| pending.from == source.node);
-            if self.jobs.load(&source.node) >= limits::REQUESTS_PER_PEER || (source.chooses && is_asked) {
+            let has_room = self.has_room(&source.node, job.priority.class);
+            is_queued |= !has_room;
+            if !has_room || (source.chooses && is_asked) {
                 return None;
             }
             let announced = peer.and_then(|peer| peer.has.as_ref());
@@ -181,6 +203,9 @@ impl Replicator {
         let all: Vec<Source> = hinted.chain(job.sources.iter().copied()).collect();
         let found = all.iter().find_map(usable);
         self.downloads.retry_ms = retry_ms;
+        if found.is_none() && is_queued {
+            self.wait_for_turn(&part);
+        }
         let (source, mut wanted) = found?;
         if source.chooses && !is_slow {
             wanted.truncate(limits::ASK_RANGES_MAX);
@@ -200,10 +225,10 @@ impl Replicator {
 
     /// Fails the requests that have timed out.
     fn expire_requests(&mut self, random: &mut dyn RngCore) {
-        let expired = self.jobs.all().flat_map(|job| &job.pending);
+        let expired = self.jobs.pending();
         let expired: Vec<Request> = expired
             .filter(|(_, pending)| pending.deadline_ms <= self.now_ms)
-            .map(|(request, _)| *request)
+            .map(|(request, _)| request)
             .collect();
         for request in expired {
             self.on_failed(request, random);
@@ -212,8 +237,7 @@ impl Replicator {
 
     /// The time of the next retry or timeout.
     pub(super) fn download_due_ms(&self) -> u64 {
-        let deadlines =
-            self.jobs.all().flat_map(|job| job.pending.values().map(|pending| pending.deadline_ms));
+        let deadlines = self.jobs.pending().map(|(_, pending)| pending.deadline_ms);
         deadlines.min().unwrap_or(u64::MAX).min(self.downloads.retry_ms)
     }
 
@@ -241,6 +265,11 @@ impl Replicator {
             self.jobs.finish_request(request);
         }
         self.jobs.penalise(&part, 0);
+        self.jobs.progress_ms = now_ms;
+        if let Some((mention, _)) = self.listing.mentions(&part.pack).next() {
+            let rate = self.rates.entry(mention.branch.service.clone()).or_default();
+            rate.add(now_ms, range.1.saturating_sub(range.0));
+        }
         if let Some(into) = input_of.and_then(|into| self.jobs.get_mut(&into)) {
             into.progress_ms = now_ms;
         }

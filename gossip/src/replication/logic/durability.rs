@@ -3,13 +3,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use sustain_proto::{NodeId, SnapshotId};
+use sustain_proto::{Held, NodeId, ServiceName, SnapshotId};
 
 use super::Replicator;
 use super::branch::Branch;
 use super::catalog::{Catalog, Entry};
 use super::event::Action;
 use super::message::{Message, Report};
+use super::progress::Receipt;
 use crate::placement::holdings::Fragment;
 
 /// After this time a durable entry counts as spread, even if some nodes have not reported it.
@@ -25,13 +26,15 @@ const ABANDONED_CHECK_MS: u64 = 250;
 pub(super) struct DurabilityTracker {
     /// Whether this node still publishes the branch, rather than being its former primary.
     is_live: bool,
-    reports: BTreeMap<NodeId, Report>,
+    reports: BTreeMap<NodeId, Receipt>,
     /// Nodes that failed an audit. Their reports do not count.
     doubted: BTreeSet<NodeId>,
     /// For a node whose newest report could not be confirmed, the earlier report that is still relied on.
-    relied_on: BTreeMap<NodeId, Report>,
+    relied_on: BTreeMap<NodeId, Receipt>,
     levels: BTreeMap<u64, Option<usize>>,
     published_ms: BTreeMap<u64, u64>,
+    /// While the newest snapshot is not durable: the newest that is, and when the next one was published.
+    lag: Option<(Option<Held>, u64)>,
     /// Entries up to this number were reported durable.
     promised_to: u64,
     spread_to: u64,
@@ -44,42 +47,31 @@ pub(super) struct DurabilityTracker {
     abandoned_at: Option<u64>,
     /// Whether levels have changed since superseded entries were last checked.
     pub(super) levels_changed: bool,
+    /// The times of the next checks for spread and for unavailable entries. New snapshots do not postpone them, or
+    /// frequent ones would do so forever.
     check_ms: u64,
-    /// The time of the next check for unavailable entries. New snapshots do not postpone it, or frequent ones would
-    /// postpone it forever.
     stall_check_ms: u64,
 }
 
-/// The entry numbers up to which nodes have synced: for complete copies, for each fragment, and for all nodes.
-struct Acknowledged {
-    whole: Vec<u64>,
-    best: BTreeMap<Fragment, u64>,
-    all: Vec<u64>,
-}
-
-impl Acknowledged {
-    fn of<'a>(reports: impl Iterator<Item = &'a Report>) -> Self {
-        let mut acknowledged = Self { whole: Vec::new(), best: BTreeMap::new(), all: Vec::new() };
-        for report in reports {
-            acknowledged.all.push(report.to);
-            if report.is_whole {
-                acknowledged.whole.push(report.to);
-            } else if let Some(index) = report.index {
-                let best = acknowledged.best.entry(index).or_default();
-                *best = report.to.max(*best);
-            }
+/// The losses that an entry survives according to these reports. Its pack with the highest k is the most fragile.
+fn level_of<'a>(
+    catalog: &Catalog,
+    entry: &Entry,
+    reports: impl Iterator<Item = &'a Receipt>,
+) -> Option<usize> {
+    let (mut all, mut whole) = (0, 0);
+    let mut is_held = [false; Fragment::MAX as usize + 1];
+    for Receipt { report, .. } in reports.filter(|receipt| receipt.has(entry.added)) {
+        all += 1;
+        match report.index {
+            _ if report.is_whole => whole += 1,
+            Some(index) => is_held[usize::from(index)] = true,
+            None => {}
         }
-        acknowledged
     }
-
-    /// The losses that entry `added` survives; `needed` holds the k of each of its packs.
-    fn level(&self, added: u64, needed: &BTreeSet<usize>) -> Option<usize> {
-        let up_to = |list: &Vec<u64>| list.iter().filter(|to| **to >= added).count();
-        let of = |needed: &usize| match needed {
-            1 => level(1, up_to(&self.all), 0),
-            _ => level(*needed, up_to(&self.whole), self.best.values().filter(|to| **to >= added).count()),
-        };
-        needed.iter().map(of).min().flatten()
+    match catalog.needed_max(entry) {
+        1 => level(1, all, 0),
+        needed => level(needed, whole, is_held.iter().filter(|is_held| **is_held).count()),
     }
 }
 
@@ -94,15 +86,13 @@ impl DurabilityTracker {
     pub(super) fn begin(&mut self, now_ms: u64, already: u64, catalog: &Catalog) {
         if !self.is_live {
             self.promised_to = self.promised_to.max(already);
-            self.stall_check_ms = now_ms + CHECK_MS;
+            (self.check_ms, self.stall_check_ms) = (now_ms + CHECK_MS, now_ms + CHECK_MS);
         }
         self.is_live = true;
         self.is_stale = true;
         self.spread_to = self.spread_to.max(catalog.spread_to);
-        for entry in &catalog.entries {
-            self.published_ms.entry(entry.added).or_insert(now_ms);
-        }
-        self.check_ms = now_ms + CHECK_MS;
+        let published_ms = |entry: &Entry| self.published_ms.get(&entry.added).copied().unwrap_or(now_ms);
+        self.published_ms = catalog.entries.iter().map(|entry| (entry.added, published_ms(entry))).collect();
     }
 
     /// The time of the next check.
@@ -127,7 +117,8 @@ impl DurabilityTracker {
     /// The lowest number that these nodes have acknowledged, if all have reported. Also returns whether it is stable:
     /// unchanged since the last check, or reported since an entry was abandoned.
     pub(super) fn stalled_at(&mut self, nodes: impl Iterator<Item = NodeId>) -> Option<(u64, bool)> {
-        let seen: Option<BTreeSet<u64>> = nodes.map(|node| Some(self.reports.get(&node)?.to)).collect();
+        let seen: Option<BTreeSet<u64>> =
+            nodes.map(|node| Some(self.reports.get(&node)?.report.to)).collect();
         let now = seen.and_then(|seen| seen.first().copied());
         let before = std::mem::replace(&mut self.stalled_at, now);
         let is_reported_since = |now| self.abandoned_at.is_some_and(|at| at < now);
@@ -165,12 +156,34 @@ impl DurabilityTracker {
 
     /// Each node's newest report, including those that do not count.
     pub(super) fn reports(&self) -> BTreeMap<NodeId, Report> {
-        self.reports.clone()
+        self.reports.iter().map(|(node, receipt)| (*node, receipt.report.clone())).collect()
+    }
+
+    /// The same, in full.
+    pub(super) fn receipts(&self) -> impl Iterator<Item = &Receipt> {
+        self.reports.values()
+    }
+
+    /// While the newest snapshot is not durable: the newest that is, and when the next one was published.
+    pub(super) fn lag(&self) -> Option<(Option<Held>, u64)> {
+        self.lag
+    }
+
+    fn update_lag(&mut self, now_ms: u64, catalog: &Catalog) {
+        let durable = catalog.snapshots().filter(|entry| self.is_durable(entry.added, catalog.tolerance));
+        let durable = durable.map(Entry::held).max();
+        let pending = catalog.snapshots().filter(|entry| Some(entry.held()) > durable);
+        let since_ms =
+            pending.map(|entry| self.published_ms.get(&entry.added).copied().unwrap_or(now_ms)).min();
+        // The first pending snapshot may no longer be listed.
+        let earlier_ms =
+            self.lag.filter(|(before, _)| *before == durable).map_or(now_ms, |(_, since_ms)| since_ms);
+        self.lag = since_ms.map(|since_ms| (durable, since_ms.min(earlier_ms)));
     }
 
     /// The nodes whose storage limit keeps them from holding their share.
     pub(super) fn capped(&self) -> Vec<NodeId> {
-        self.reports.values().filter(|report| report.is_capped).map(|report| report.node).collect()
+        self.reports.iter().filter(|(_, receipt)| receipt.report.is_capped).map(|(node, _)| *node).collect()
     }
 
     /// Discards a dead member's report until it reports again.
@@ -186,62 +199,65 @@ impl DurabilityTracker {
     }
 
     /// The reports that count.
-    fn counted(&self) -> impl Iterator<Item = &Report> {
-        self.reports.values().filter(|report| !self.doubted.contains(&report.node))
+    fn counted(&self) -> impl Iterator<Item = &Receipt> {
+        self.reports.values().filter(|receipt| !self.doubted.contains(&receipt.report.node))
     }
 
     /// Whether the report `relied_on` can be released: every entry that was reported durable stays durable without
     /// it, or all nodes have reported and it makes no difference.
-    fn may_release(&self, catalog: &Catalog, relied_on: &Report, have_all_reported: bool) -> bool {
+    fn may_release(&self, catalog: &Catalog, relied_on: &Receipt, have_all_reported: bool) -> bool {
         let tolerance = Some(usize::from(catalog.tolerance));
-        let now = Acknowledged::of(self.counted());
-        let others = self.counted().filter(|other| other.node != relied_on.node);
-        let then = Acknowledged::of(others.chain([relied_on]));
+        let others = || self.counted().filter(|other| other.report.node != relied_on.report.node);
         let mut promised = catalog.entries.iter().filter(|entry| entry.added <= self.promised_to);
         promised.all(|entry| {
-            let needed = needed_by(catalog, entry);
-            let level = now.level(entry.added, &needed);
-            level >= tolerance || (have_all_reported && level >= then.level(entry.added, &needed))
+            let level = level_of(catalog, entry, self.counted());
+            level >= tolerance
+                || (have_all_reported && level >= level_of(catalog, entry, others().chain([relied_on])))
         })
     }
 }
 
-/// The distinct values of k among the packs that a snapshot needs.
-fn needed_by(catalog: &Catalog, entry: &Entry) -> BTreeSet<usize> {
-    catalog.needed_by(entry).values().map(super::part::Pack::needed).collect()
+/// Whether `new` acknowledges every listed part that `old` does.
+fn is_superset(catalog: &Catalog, new: &Receipt, old: &Receipt) -> bool {
+    let is_kept = |entry: &Entry| !old.also.contains(entry.added) || new.has(entry.added);
+    old.report.is_whole == new.report.is_whole
+        && (old.report.index == new.report.index || new.report.is_whole)
+        && old.report.to <= new.report.to
+        && (old.also.is_empty() || catalog.entries.iter().all(is_kept))
 }
 
 impl Replicator {
     /// Replaces a node's report, and confirms it unless the previous one is still relied on.
-    pub(super) fn on_report(&mut self, from: NodeId, mut report: Report) {
-        let branch = Branch { service: report.service.clone(), term: report.term };
+    pub(super) fn on_report(&mut self, from: NodeId, mut receipt: Receipt) {
+        let Report { node, term, life, number, .. } = receipt.report;
+        let branch = Branch { service: receipt.report.service.clone(), term };
         let Some(catalog) = self.branches.get(&branch).cloned() else { return };
         let Some(tracker) = self.trackers.get_mut(&branch) else { return };
-        if report.node != from || from == self.me || !self.membership.is_alive(&from) {
+        if node != from || from == self.me || !self.membership.is_alive(&from) {
             return;
         }
-        report.to = report.to.min(catalog.version.number);
-        let (life, number) = (report.life, report.number);
-        let known = tracker.reports.get(&from).map(|known| (known.life, known.number));
+        receipt.report.to = receipt.report.to.min(catalog.version.number);
+        receipt.also.remove(catalog.version.number + 1, u64::MAX);
+        let known = tracker.reports.get(&from).map(|known| (known.report.life, known.report.number));
         if let Some((last, _)) = known.filter(|known| *known > (life, number)) {
             if last > life {
                 self.on_stale_incarnation(from, &branch, last);
             }
             return;
         }
-        tracker.is_stale |= tracker.reports.get(&from) != Some(&report);
-        let before = tracker.reports.insert(from, report.clone());
+        let before = tracker.reports.insert(from, receipt.clone());
+        tracker.is_stale |=
+            before.as_ref().is_none_or(|old| old.report != receipt.report || old.also != receipt.also);
         let relied_on = match tracker.relied_on.get(&from).cloned().or(before) {
             // A new incarnation may have lost its data, so the old report cannot be relied on.
-            Some(old) if old.life == life => old,
-            _ => report.clone(),
+            Some(old) if old.report.life == life => old,
+            _ => receipt.clone(),
         };
-        let is_superset = relied_on.is_whole == report.is_whole
-            && (relied_on.index == report.index || report.is_whole)
-            && relied_on.to <= report.to;
         let has_reported = |node: NodeId| node == self.me || tracker.reports.contains_key(&node);
-        let have_all_reported = self.membership.all_alive().all(has_reported);
-        if !is_superset && !tracker.may_release(&catalog, &relied_on, have_all_reported) {
+        let have_all_reported = || self.membership.all_alive().all(has_reported);
+        if !is_superset(&catalog, &receipt, &relied_on)
+            && !tracker.may_release(&catalog, &relied_on, have_all_reported())
+        {
             tracker.relied_on.insert(from, relied_on);
             return self.update_levels();
         }
@@ -270,8 +286,12 @@ impl Replicator {
     /// Emits the level of each snapshot whose level has changed. If several of this node's branches list a snapshot,
     /// the greatest term decides.
     pub(super) fn update_levels(&mut self) {
+        let stale = self.trackers.iter().filter(|(_, tracker)| tracker.is_stale);
+        let services: BTreeSet<ServiceName> = stale.map(|(branch, _)| branch.service.clone()).collect();
         let mut seen: BTreeSet<SnapshotId> = BTreeSet::new();
-        for (branch, tracker) in self.trackers.iter_mut().rev() {
+        for (branch, tracker) in
+            self.trackers.iter_mut().rev().filter(|(branch, _)| services.contains(&branch.service))
+        {
             let Some(catalog) = self.branches.get(branch) else { continue };
             let others = catalog.entries.iter().map(|entry| entry.id);
             if !tracker.is_stale {
@@ -279,10 +299,9 @@ impl Replicator {
                 continue;
             }
             tracker.is_stale = false;
-            let acknowledged = Acknowledged::of(tracker.counted());
             let mut levels = BTreeMap::new();
             for entry in &catalog.entries {
-                let level = acknowledged.level(entry.added, &needed_by(catalog, entry));
+                let level = level_of(catalog, entry, tracker.counted());
                 levels.insert(entry.added, level);
                 if level >= Some(usize::from(catalog.tolerance)) {
                     tracker.promised_to = tracker.promised_to.max(entry.added);
@@ -294,11 +313,13 @@ impl Replicator {
             }
             tracker.levels_changed |= tracker.levels != levels;
             tracker.levels = levels;
+            tracker.update_lag(self.now_ms, catalog);
             // If every node has a complete copy, mark the entries as spread at once. With erasure coding, that only
             // lets the encoders drop their packs, which can wait.
             let newest = catalog.entries.iter().map(|entry| entry.added).max().unwrap_or(0);
             let has_all = |node| {
-                node == self.me || tracker.reports.get(&node).is_some_and(|report| report.to >= newest)
+                node == self.me
+                    || tracker.reports.get(&node).is_some_and(|receipt| receipt.report.to >= newest)
             };
             if newest > tracker.spread_to && !catalog.is_cut() && self.membership.all_alive().all(has_all) {
                 tracker.check_ms = self.now_ms;
@@ -328,7 +349,7 @@ impl Replicator {
             tracker.check_ms = self.now_ms + CHECK_MS;
             let alive: Vec<NodeId> = self.membership.all_alive().filter(|node| *node != self.me).collect();
             let is_spread = |added: u64| {
-                let has = |node: &NodeId| tracker.reports.get(node).is_some_and(|report| report.to >= added);
+                let has = |node: &NodeId| tracker.reports.get(node).is_some_and(|receipt| receipt.has(added));
                 let is_old =
                     tracker.published_ms.get(&added).is_none_or(|at_ms| at_ms + SPREAD_MS <= self.now_ms);
                 tracker.is_durable(added, catalog.tolerance) && (is_old || alive.iter().all(has))
@@ -336,7 +357,6 @@ impl Replicator {
             let spread =
                 catalog.entries.iter().map(|entry| entry.added).take_while(|added| is_spread(*added));
             let spread_to = spread.last().unwrap_or(0).max(tracker.spread_to);
-            tracker.published_ms.retain(|added, _| catalog.entries.iter().any(|entry| entry.added == *added));
             if spread_to > tracker.spread_to {
                 tracker.spread_to = spread_to;
                 // A former primary whose snapshots this branch continues waits for this, and may hold nothing else of
@@ -344,16 +364,16 @@ impl Replicator {
                 let is_small = !catalog.is_cut();
                 let inherited = catalog.entries.iter().filter(|entry| entry.added <= spread_to);
                 let by: BTreeSet<NodeId> = inherited.map(|entry| entry.term.node).collect();
-                for report in tracker.reports.values().filter(|report| is_small || by.contains(&report.node))
-                {
+                let reports = tracker.reports.values().map(|receipt| &receipt.report);
+                for report in reports.filter(|report| is_small || by.contains(&report.node)) {
                     let Branch { service, term } = branch.clone();
                     let counted = Message::Counted { service, term, life: report.life, number: 0, spread_to };
                     self.out.push(Action::Send { to: report.node, message: counted });
                 }
-                let packs = catalog.packs().into_iter();
-                let spread: BTreeSet<_> =
-                    packs.filter(|pack| pack.added <= spread_to).map(|pack| pack.id).collect();
-                self.uploads.forget_sent(|pack| !spread.contains(pack));
+                self.uploads.forget_sent(|pack| {
+                    let mut mentions = self.listing.mentions(pack);
+                    !mentions.any(|(mention, pack)| mention.branch == *branch && pack.added <= spread_to)
+                });
             }
         }
     }

@@ -7,6 +7,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use sustain_proto::{Cut, NodeId, PackId, ServiceName, SnapshotId, Term};
 
+use super::codec::Frame;
 use super::{
     Action, Entry, Event, Message, OverlayCache, Pack, PersistedState, Replicator, ReplicatorConfig, Signer,
     codec,
@@ -34,6 +35,7 @@ fn replicator(me: NodeId, random: &mut StdRng) -> Replicator {
     let mut replicator =
         Replicator::new(me, config, overlays, 1, PersistedState::default(), Arc::new(AcceptAll));
     let nodes = (1..8).map(|number| (NodeId::from_bytes([number; 32]), String::new())).collect();
+    replicator.set_wire_version(OTHER, 5);
     replicator.handle(1, Event::Alive { nodes }, random);
     replicator
 }
@@ -68,7 +70,8 @@ fn retain(replicator: &mut Replicator, me: NodeId, now_ms: u64, random: &mut Std
     replicator.handle(now_ms, event, random)
 }
 
-/// Feeds messages from one peer, each prefixed with a two-byte length, to a replicator that is also a primary.
+/// Feeds messages and receipts from one peer, each prefixed with a two-byte length, to a replicator that is also a
+/// primary. Anything else is tried as a pack list.
 pub fn messages(bytes: &[u8]) {
     let mut random = StdRng::seed_from_u64(1);
     let (mut replicator, mut now_ms) = (replicator(ME, &mut random), 5_000);
@@ -78,12 +81,32 @@ pub fn messages(bytes: &[u8]) {
     while let Some((length, after)) = rest.split_first_chunk::<2>() {
         let (one, after) = after.split_at(usize::from(u16::from_le_bytes(*length)).min(after.len()));
         rest = after;
-        let Ok(message) = codec::decode(one) else { continue };
-        assert!(
-            codec::encode(&message).is_ok_and(|again| codec::decode(&again).is_ok_and(|it| it == message))
-        );
         now_ms += 100;
-        for action in replicator.handle(now_ms, Event::Message { from: OTHER, message }, &mut random) {
+        let actions = match Frame::decode(one) {
+            Ok(frame) => {
+                assert!(frame.encode().is_ok_and(|again| Frame::decode(&again).is_ok_and(|it| it == frame)));
+                match frame {
+                    Frame::Message(message) => {
+                        replicator.handle(now_ms, Event::Message { from: OTHER, message }, &mut random)
+                    }
+                    Frame::Receipt(receipt) => {
+                        replicator.handle_receipt(now_ms, (OTHER, receipt), &mut random)
+                    }
+                }
+            }
+            Err(_) => {
+                let Ok(packs) = codec::decode_list(one) else { continue };
+                let unread = replicator.unread_lists().next();
+                unread
+                    .into_iter()
+                    .for_each(|id| replicator.add_list(id, packs.as_slice().into(), Vec::new()));
+                replicator.handle(now_ms, Event::Wake, &mut random)
+            }
+        };
+        if let Ok(service) = ServiceName::new("mail") {
+            replicator.progress(now_ms, &service);
+        }
+        for action in actions {
             if let Action::Send { message, .. } = action {
                 assert!(codec::encode(&message).is_ok(), "the answer is too large");
             }

@@ -1,35 +1,92 @@
 //! Logic: distinguishes snapshots that a rebase has replaced from those that are merely missing.
 //!
 //! A store that lacks a snapshot may have pruned it, or may never have had it because it was reinstalled or restored
-//! from an older copy. A rebase prunes older generations entirely, and its new base records its sources. A snapshot
-//! of a generation older than such a base was therefore pruned; as far as the bases show, no other was.
+//! from an older copy. A rebase prunes older generations, and its new base records its sources. A snapshot of a
+//! generation older than such a base was therefore pruned; as far as the bases show, no other was.
+//!
+//! In format 2, a rebase may leave a retained snapshot in its old generation. The new base then names it as held, and
+//! the new generation has no other form of it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use sustain_proto::{Manifest, SnapshotId, SnapshotKind, Term};
+use sustain_proto::limits::HELD_MAX;
+use sustain_proto::{Held, Manifest, SnapshotId, SnapshotKind};
 
 use super::catalog::Entry;
 
 /// Orders generations as rebases create them and as stores compare them.
-type Age = (Term, u64, usize);
+type Age = (Held, usize);
 
 /// The bases among a set of entries, with their age and their sources.
 #[derive(Debug, Default)]
-pub(crate) struct Generations(BTreeMap<SnapshotId, (Age, Vec<SnapshotId>)>);
+pub(crate) struct Generations {
+    bases: BTreeMap<SnapshotId, (Age, Vec<SnapshotId>)>,
+    /// The snapshots that the newest rebase retained, if it was of format 2.
+    held: Vec<Held>,
+    /// The snapshots of each generation.
+    members: BTreeSet<(SnapshotId, Held)>,
+    /// The base that the newest rebase created.
+    newest: Option<SnapshotId>,
+}
 
 impl Generations {
     /// Collects the bases among `entries`.
     pub(crate) fn of<'a>(entries: impl IntoIterator<Item = &'a Entry>) -> Self {
-        let bases = entries.into_iter().filter(|entry| entry.base.is_none());
-        Self(bases.map(|base| (base.id, age_of(base))).collect())
+        let (mut generations, mut bases) = (Self::default(), Vec::new());
+        for entry in entries.into_iter().filter(|entry| !entry.is_staged()) {
+            generations.members.insert((entry.base.unwrap_or(entry.id), entry.held()));
+            bases.extend(entry.base.is_none().then_some(entry));
+        }
+        bases.sort_by_key(|base| std::cmp::Reverse(base.held()));
+        // The age of the newest rebase of format 2. It decides alone, so the many older bases need no decoding.
+        let mut decisive: Option<Age> = None;
+        for base in bases {
+            let is_older = decisive.is_some_and(|(newest, _)| base.held() < newest);
+            let decoded = (!is_older).then(|| Manifest::decode(&base.manifest).ok()).flatten();
+            let (came_from, held) = match decoded.map(|(_, manifest)| manifest.kind) {
+                Some(SnapshotKind::Base { came_from, held }) => (came_from, held),
+                _ => Default::default(),
+            };
+            let age = (base.held(), came_from.len());
+            if base.is_format_2() && !came_from.is_empty() && decisive < Some(age) {
+                (decisive, generations.held, generations.newest) = (Some(age), held, Some(base.id));
+            }
+            generations.bases.insert(base.id, (age, came_from));
+        }
+        generations
     }
 
     /// Whether a rebase that created one of these bases replaced `entry`, whose own base is here or in `others`.
     pub(crate) fn replaced(&self, entry: &Entry, others: &Self) -> bool {
         let of = entry.base.unwrap_or(entry.id);
-        let age = others.0.get(&of).or_else(|| self.0.get(&of)).map(|(age, _)| age);
-        let mut rebased = self.0.iter().filter(|(id, (_, came_from))| **id != of && !came_from.is_empty());
-        rebased.any(|(_, (newer, came_from))| age.is_some_and(|age| newer > age) || came_from.contains(&of))
+        let age = others.bases.get(&of).or_else(|| self.bases.get(&of)).map(|(age, _)| age);
+        let mut rebased =
+            self.bases.iter().filter(|(id, (_, came_from))| **id != of && !came_from.is_empty());
+        let is_older = rebased
+            .any(|(_, (newer, came_from))| age.is_some_and(|age| newer > age) || came_from.contains(&of));
+        is_older && !self.has_stayed(entry, others)
+    }
+
+    /// Whether the newest rebase left a snapshot in its old generation, or one that needs it as its base.
+    fn has_stayed(&self, entry: &Entry, others: &Self) -> bool {
+        let Some(newest) = self.newest else { return false };
+        // If the list is full, older snapshots may have been retained too.
+        let is_cut_off =
+            |held: &Held| self.held.len() == HELD_MAX && self.held.iter().all(|other| other > held);
+        let stays = |held: &Held| {
+            (self.held.contains(held) || is_cut_off(held)) && !self.members.contains(&(newest, *held))
+        };
+        if entry.base.is_some() {
+            return stays(&entry.held());
+        }
+        let members = [self, others].into_iter().flat_map(|known| {
+            known.members.range((entry.id, entry.held())..).take_while(|(base, _)| *base == entry.id)
+        });
+        // A snapshot that is older than its base was rewritten against it.
+        let older = [self, others].into_iter().flat_map(|known| {
+            known.members.range(..(entry.id, entry.held())).rev().take_while(|(base, _)| *base == entry.id)
+        });
+        members.chain(older).any(|(_, held)| stays(held))
     }
 
     /// Whether a rebase replaced `entry`, given `all` entries of the catalog from which these bases come.
@@ -47,17 +104,6 @@ impl Generations {
 /// Whether a snapshot is newer than all other bases and no rebase has rewritten it. If so, it or an ancestor was
 /// taken on another node while the newest base was being created.
 fn postdates_bases(entry: &Entry, all: &[Entry]) -> bool {
-    let number = |entry: &Entry| (entry.term, entry.seq);
-    let mut others = all.iter().filter(|other| other.id != entry.id);
-    others.all(|other| {
-        number(other) < number(entry) || (other.base.is_some() && number(other) != number(entry))
-    })
-}
-
-fn age_of(base: &Entry) -> (Age, Vec<SnapshotId>) {
-    let came_from = match Manifest::decode(&base.manifest).map(|(_, manifest)| manifest.kind) {
-        Ok(SnapshotKind::Base { came_from, .. }) => came_from,
-        _ => Vec::new(),
-    };
-    ((base.term, base.seq, came_from.len()), came_from)
+    let mut others = all.iter().filter(|other| other.id != entry.id && !other.is_staged());
+    others.all(|other| other.held() < entry.held() || (other.base.is_some() && other.held() != entry.held()))
 }

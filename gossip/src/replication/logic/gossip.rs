@@ -12,6 +12,7 @@ use super::Replicator;
 use super::branch::{Branch, Put};
 use super::catalog::{Catalog, Version};
 use super::claims::{Buckets, Claim, is_signed};
+use super::codec::EntryHashes;
 use super::durability::DurabilityTracker;
 use super::event::Action;
 use super::message::{Message, Page};
@@ -188,8 +189,11 @@ impl Replicator {
             // request.
             let catalog =
                 known.filter(|_| from == branch.term.node).and_then(|known| page.checked_onto(known));
-            if let Some(catalog) = catalog.filter(|catalog| catalog.is_signed(&*self.signer)) {
-                self.adopt(Arc::new(catalog), Some(from));
+            if let Some(catalog) = catalog {
+                let mut hashes = self.entry_hashes.remove(&branch).unwrap_or_default();
+                if catalog.is_signed_with(&*self.signer, &mut hashes) {
+                    self.adopt_hashed(catalog, hashes, Some(from));
+                }
             }
             return;
         };
@@ -197,9 +201,10 @@ impl Replicator {
         // The complete catalog was requested, but this answers an earlier request and may no longer apply.
         let is_overtaken =
             is_last_try && page.since.is_some() && page.since != self.gossip.drafts.progress(&branch, &from);
+        let mut hashes = self.entry_hashes.remove(&branch).unwrap_or_default();
         match self.gossip.drafts.take(self.now_ms, from, page, &self.branches) {
-            PageOutcome::Whole(catalog, _) if catalog.is_signed(&*self.signer) => {
-                self.adopt(Arc::new(*catalog), Some(from));
+            PageOutcome::Whole(catalog, _) if catalog.is_signed_with(&*self.signer, &mut hashes) => {
+                self.adopt_hashed(*catalog, hashes, Some(from));
             }
             PageOutcome::Whole(_, true) | PageOutcome::Inapplicable if !is_last_try => {
                 offer.is_whole = true;
@@ -223,6 +228,15 @@ impl Replicator {
             offer.by.retain(|other| *other != node);
         }
         self.out.push(Action::Misbehaved { node, what });
+    }
+
+    /// As [`Replicator::adopt`], and keeps the hashes of the entries for the branch's next catalog.
+    pub(super) fn adopt_hashed(&mut self, catalog: Catalog, hashes: EntryHashes, from: Option<NodeId>) {
+        let branch = catalog.line();
+        self.adopt(Arc::new(catalog), from);
+        if self.branches.get(&branch).is_some() {
+            self.entry_hashes.insert(branch, hashes);
+        }
     }
 
     /// Accepts a catalog if it is the newest of its branch, and announces it to the neighbours.
@@ -264,7 +278,7 @@ impl Replicator {
             self.reporter.force(&branch);
         }
         self.epoch += 1;
-        self.are_wants_stale = true;
+        self.stale.branches.insert(branch.clone());
         // The erasure code may have changed.
         self.placement.invalidate();
         if catalog.server == self.me {
@@ -314,7 +328,12 @@ impl Replicator {
         self.gossip.offers.remove(branch);
         self.gossip.drafts.forget(branch);
         self.epoch += 1;
-        self.are_wants_stale = true;
+        self.stale.branches.insert(branch.clone());
+        self.targets.remove(branch);
+        self.entry_hashes.remove(branch);
+        if self.branches.of(&branch.service).next().is_none() {
+            self.rates.remove(&branch.service);
+        }
         self.placement.invalidate();
         let Branch { service, term } = branch.clone();
         self.out.push(Action::Forget { service, term });

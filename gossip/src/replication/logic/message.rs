@@ -109,6 +109,8 @@ pub enum Message {
 const FIRST: u16 = 3;
 /// The wire version that introduced signed claims.
 const SIGNED_CLAIMS: u16 = 4;
+/// The wire version that introduced receipts, pack lists and staged packs.
+pub(crate) const RECEIPTS: u16 = 5;
 
 // The match is exhaustive, so that a new variant must declare its version.
 impl Message {

@@ -12,21 +12,26 @@
 //!
 //! | Step | Modules |
 //! |---|---|
-//! | The primary publishes a catalog | `publish`, `superseded` |
+//! | The primary publishes a catalog | `publish`, `thinning`, `superseded` |
 //! | Catalogs and claims spread | `gossip`, `pages`, `branch`, `claims` |
-//! | A node chooses its fragment and its parts | `placement`, `wants` |
-//! | Parts are transferred or rebuilt | `download`, `jobs`, `sources`, `upload`, `rebuild` |
-//! | Replicas acknowledge, and the primary counts | `report`, `durability` |
+//! | A node chooses its fragment and its parts | `placement`, `listing`, `lists`, `share`, `wants` |
+//! | Parts are transferred or rebuilt | `target`, `backlog`, `download`, `jobs`, `sources`, `upload`, `rebuild` |
+//! | Replicas acknowledge, and the primary counts | `holding`, `report`, `durability`, `progress` |
 //!
 //! Time, events and randomness are inputs. The driver must perform the returned actions in order. Only synced state
 //! is relied on after a restart.
+//!
+//! The public [`Event`]s and [`Action`]s cover wire version 4. Pack lists, and reports of entries that were completed
+//! out of order, pass through methods that only this crate's drivers call.
 //!
 //! Public names use older terms: a *line* is a branch, a *server* a primary, a *life* an incarnation, a *cut* an
 //! erasure code and a *sheet* a fragment manifest. An entry is *spread* once it is durable and either every live
 //! node has acknowledged it or 30 seconds have passed.
 
+mod backlog;
 mod branch;
 mod catalog;
+mod claimed;
 mod claims;
 pub mod codec;
 mod config;
@@ -38,21 +43,28 @@ mod event;
 pub mod fuzzing;
 mod generation;
 mod gossip;
+mod holding;
 mod inventory;
 mod jobs;
+mod listing;
+mod lists;
 mod message;
 mod pages;
 mod part;
 mod placement;
+pub(crate) mod progress;
 mod publish;
 mod ranges;
 mod rebuild;
 mod report;
+mod share;
 mod sources;
 mod status;
 mod superseded;
+mod target;
 #[cfg(test)]
 mod tests;
+pub(crate) mod thinning;
 mod upload;
 mod wants;
 
@@ -60,13 +72,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use rand::RngCore;
-use sustain_proto::{KeyId, NodeId, PackId};
+use sustain_proto::{KeyId, NodeId, ServiceName};
 
 pub use branch::Branch;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) use branch::covers;
 pub(crate) use branch::lineage_of;
 pub use catalog::{Catalog, Entry, Signer, Version};
+pub(crate) use claimed::Claimed;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) use claims::mix;
 pub use claims::{Buckets, Claim, Claims};
@@ -74,8 +87,10 @@ pub use config::ReplicatorConfig;
 pub use durability::level;
 pub use event::{Action, Event};
 pub(crate) use generation::Generations;
+pub(crate) use lists::Lists;
 pub use message::{Message, Page, Refusal, Report, Request};
 pub use part::{Pack, Part, Which};
+pub(crate) use progress::Receipt;
 pub use ranges::Ranges;
 pub use status::{Acknowledgements, KeptSnapshot, Load, StorageSummary};
 
@@ -88,17 +103,24 @@ pub use self::{
 };
 
 use crate::placement::overlay::Overlay;
+use backlog::Backlog;
 use branch::{Branches, Put};
 use download::DownloadTimers;
 use durability::DurabilityTracker;
 use gossip::Gossip;
+use holding::Holding;
 use inventory::Inventory;
 use jobs::Jobs;
+use listing::Listing;
+use message::RECEIPTS;
 use placement::PlacementTimers;
+use progress::Rate;
 use publish::Retained;
 use report::Reporter;
+use share::Share;
+use target::Target;
 use upload::Uploads;
-use wants::{Listed, PendingDrop};
+use wants::{PendingDrop, Stale};
 
 /// The minimum interval between recomputations of the overlay, which batches membership changes.
 const OVERLAY_UPDATE_MS: u64 = 2_000;
@@ -129,12 +151,15 @@ pub struct Replicator {
     overlay: Arc<Overlay>,
     is_overlay_stale: bool,
     overlay_updated_ms: u64,
+    /// The peers that speak wire version 5.
+    current: BTreeSet<NodeId>,
 
     // Metadata that every node shares.
     claims: Claims,
     branches: Branches,
+    entry_hashes: BTreeMap<Branch, codec::EntryHashes>,
     /// The packs that the catalogs list.
-    packs: BTreeMap<PackId, Listed>,
+    listing: Listing,
     gossip: Gossip,
     /// The keys of purged services.
     purged_keys: BTreeSet<KeyId>,
@@ -143,16 +168,22 @@ pub struct Replicator {
     claim: Claim,
     placement: PlacementTimers,
     /// The parts that this node must hold.
-    wants: BTreeMap<Part, Pack>,
+    share: Share,
+    stale: Stale,
+    /// Whether the share must be computed again for every pack, because the claim has changed.
     are_wants_stale: bool,
-    /// The bytes of the share that the storage limit excludes.
-    short_bytes: u64,
     inventory: Inventory,
+    /// The parts of the share that are not synced.
+    missing: BTreeSet<Part>,
+    holding: Holding,
     pending_drops: BTreeMap<Part, PendingDrop>,
     reporter: Reporter,
 
     // Transfers.
+    targets: BTreeMap<Branch, Target>,
+    backlog: Backlog,
     jobs: Jobs,
+    rates: BTreeMap<ServiceName, Rate>,
     downloads: DownloadTimers,
     /// Increases whenever the download sources may have changed.
     epoch: u64,
@@ -162,6 +193,10 @@ pub struct Replicator {
     trackers: BTreeMap<Branch, DurabilityTracker>,
     /// Nodes that failed an audit.
     doubted: BTreeSet<NodeId>,
+
+    /// Counts the visits of packs, so that tests can show that work follows change.
+    #[cfg(test)]
+    visits: std::cell::Cell<u64>,
 }
 
 impl Replicator {
@@ -181,7 +216,7 @@ impl Replicator {
         let claim = Claim { node: me, life, number: 0, index: None, moving: None };
         let claim = old.map_or(claim, |old| Claim { index: old.index, moving: old.moving, ..claim });
         let mut inventory = Inventory::default();
-        persisted.parts.into_iter().for_each(|(part, bytes)| inventory.put_synced(part, bytes));
+        persisted.parts.into_iter().for_each(|(part, bytes)| _ = inventory.put_synced(part, bytes));
         let mut replicator = Self {
             me,
             config,
@@ -194,13 +229,20 @@ impl Replicator {
             claims: Claims::default(),
             claim,
             branches: Branches::default(),
-            packs: BTreeMap::new(),
+            entry_hashes: BTreeMap::new(),
+            listing: Listing::default(),
+            current: BTreeSet::new(),
             gossip: Gossip::default(),
             purged_keys: BTreeSet::new(),
             epoch: 1,
             inventory,
-            wants: BTreeMap::new(),
-            short_bytes: 0,
+            share: Share::new(config.storage_bytes_max),
+            stale: Stale::default(),
+            missing: BTreeSet::new(),
+            holding: Holding::default(),
+            targets: BTreeMap::new(),
+            backlog: Backlog::default(),
+            rates: BTreeMap::new(),
             pending_drops: BTreeMap::new(),
             jobs: Jobs::default(),
             uploads: Uploads::default(),
@@ -212,6 +254,8 @@ impl Replicator {
             is_overlay_stale: false,
             overlay_updated_ms: 0,
             downloads: DownloadTimers::new(),
+            #[cfg(test)]
+            visits: std::cell::Cell::new(0),
         };
         replicator.load_catalogs(persisted.catalogs);
         replicator
@@ -231,6 +275,7 @@ impl Replicator {
                 self.out.push(Action::Forget { service, term });
             }
         }
+        self.stale.branches = self.branches.all().map(|(branch, _)| branch.clone()).collect();
         let own = self.branches.all().filter(|(_, catalog)| catalog.server == self.me);
         self.trackers =
             own.map(|(branch, catalog)| (branch.clone(), DurabilityTracker::of(catalog))).collect();
@@ -246,6 +291,7 @@ impl Replicator {
             Event::Removed { node } => {
                 self.on_dead(node);
                 self.claims.remove(&node);
+                self.current.remove(&node);
                 self.membership.removed(&node);
                 self.update_overlay();
             }
@@ -269,22 +315,52 @@ impl Replicator {
         std::mem::take(&mut self.out)
     }
 
+    /// As [`Replicator::handle`], for the report of a peer with wire version 5.
+    pub(crate) fn handle_receipt(
+        &mut self,
+        now_ms: u64,
+        (from, receipt): (NodeId, Receipt),
+        random: &mut dyn RngCore,
+    ) -> Vec<Action> {
+        self.now_ms = now_ms.max(self.now_ms);
+        self.on_report(from, receipt);
+        self.run_due_steps(random);
+        std::mem::take(&mut self.out)
+    }
+
+    /// As an [`Event::Synced`] for each part. The actions are returned with those of the next event.
+    pub(crate) fn add_synced(&mut self, parts: &[Part]) {
+        parts.iter().for_each(|part| self.inventory.synced(part));
+    }
+
+    /// Records the wire version in which a peer has sent a message.
+    pub(crate) fn set_wire_version(&mut self, node: NodeId, version: u16) {
+        let has_changed =
+            if version >= RECEIPTS { self.current.insert(node) } else { self.current.remove(&node) };
+        if has_changed {
+            self.reporter.invalidate_all();
+        }
+    }
+
+    fn count_visit(&self) {
+        #[cfg(test)]
+        self.visits.set(self.visits.get() + 1);
+    }
+
     /// Runs all steps that are due.
     fn run_due_steps(&mut self, random: &mut dyn RngCore) {
         if self.overlay_update_ms() <= self.now_ms {
             self.update_overlay();
         }
         self.update_placement(random);
-        if self.are_wants_stale {
-            self.update_wants();
-        }
+        self.update_wants();
+        self.follow_inventory();
         self.complete_move();
-        if self.are_wants_stale {
-            self.update_wants();
-        }
         self.update_levels();
         self.release_superseded();
         self.run_durability_checks();
+        self.update_wants();
+        self.follow_inventory();
         self.send_reports();
         self.retry_catalog_requests();
         self.flush_claims();
@@ -320,7 +396,7 @@ impl Replicator {
             Message::Grant { request, range } => self.on_grant(request, from, range),
             Message::Refuse { request, why } => self.on_refusal(from, request, why, random),
             Message::Have { part, ranges } => self.on_have(from, &part, ranges),
-            Message::Report(report) => self.on_report(from, report),
+            Message::Report(report) => self.on_report(from, report.into()),
             Message::Counted { service, term, life, number, spread_to } => {
                 self.on_counted(from, &Branch { service, term }, life, number, spread_to);
             }

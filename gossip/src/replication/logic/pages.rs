@@ -9,7 +9,7 @@ use sustain_proto::NodeId;
 
 use super::branch::{Branch, Branches};
 use super::catalog::{Catalog, Entry, Version};
-use super::codec::entry_bytes;
+use super::codec::{catalog_bytes_max, entry_bytes};
 use super::message::Page;
 use super::ranges::Ranges;
 use crate::limits;
@@ -54,7 +54,9 @@ impl Page {
     /// The delta between two catalogs of a branch; `None` if one page cannot express it.
     pub(crate) fn between(before: &Catalog, after: &Catalog) -> Option<Self> {
         let page = page_of(after, &[before.version]);
-        (page.clone().onto(before)? == *after).then_some(page)
+        let kept = before.entries.iter().filter(|entry| page.kept.contains(entry.added));
+        (page.since == Some(before.version) && kept.chain(&page.catalog.entries).eq(&after.entries))
+            .then_some(page)
     }
 
     /// Like [`Page::onto`], but validates a page from a peer. The caller must check the signature.
@@ -63,7 +65,8 @@ impl Page {
         self.catalog.check_head().and_then(|()| self.catalog.check_entries(after)).ok()?;
         let whole = self.onto(before)?;
         let bytes: usize = whole.entries.iter().map(entry_bytes).sum();
-        (whole.entries.len() <= limits::ENTRIES_MAX && bytes <= limits::CATALOG_BYTES_MAX).then_some(whole)
+        (whole.entries.len() <= limits::ENTRIES_MAX && bytes <= catalog_bytes_max(&whole.entries))
+            .then_some(whole)
     }
 
     /// Applies the page to `before`; `None` if it is not a complete delta from that catalog.
@@ -157,7 +160,7 @@ impl Drafts {
         let mut catalog = catalog;
         entries.extend(std::mem::take(&mut catalog.entries).into_iter().map(|entry| (entry.added, entry)));
         let total = usize::try_from(total).unwrap_or(usize::MAX);
-        if total > limits::ENTRIES_MAX || bytes > limits::CATALOG_BYTES_MAX {
+        if total > limits::ENTRIES_MAX || bytes > catalog_bytes_max(entries.values()) {
             return PageOutcome::Wrong("a catalog that is too large");
         }
         if entries.len() == total {

@@ -15,8 +15,7 @@ use std::collections::BTreeSet;
 use rand::{Rng, RngCore};
 
 use super::Replicator;
-use super::catalog::Catalog;
-use super::part::Pack;
+use super::part::Part;
 use crate::placement::code::Code;
 use crate::placement::holdings::{Fragment, Move, View};
 
@@ -73,13 +72,9 @@ impl Replicator {
 
     /// The code and tolerance of the service that demands the most of a neighbourhood.
     fn strictest_code(&self) -> (Code, usize) {
-        let cut_of = |catalog: &Catalog| {
-            let cuts = catalog.packs().into_iter().filter_map(|pack| pack.cut);
-            let cut = cuts.max_by_key(|cut| cut.needed)?;
-            let code = Code { needed: cut.needed.into(), total: cut.total.into() };
-            Some((code, usize::from(catalog.tolerance)))
-        };
-        let all = self.branches.catalogs().filter_map(|catalog| cut_of(catalog));
+        let all = self.branches.all().filter_map(|(branch, catalog)| {
+            Some((self.listing.code(branch)?, usize::from(catalog.tolerance)))
+        });
         let strictest = all.max_by_key(|(code, tolerance)| (code.needed + tolerance, code.needed));
         let tolerance = self.branches.catalogs().map(|catalog| usize::from(catalog.tolerance)).max();
         let tolerance = tolerance.unwrap_or(self.config.tolerance);
@@ -112,7 +107,7 @@ impl Replicator {
     pub fn margin(&self) -> i64 {
         let (code, tolerance) = self.strictest_code();
         let closed = self.overlay.closed(self.me);
-        let is_whole = self.short_bytes == 0;
+        let is_whole = self.short_bytes() == 0;
         let alive =
             closed.filter(|node| if *node == self.me { is_whole } else { self.membership.is_alive(node) });
         let held: Vec<Fragment> =
@@ -196,15 +191,12 @@ impl Replicator {
     /// Completes a move once all new parts are synced, except those that are unavailable or over the storage limit.
     pub(super) fn complete_move(&mut self) {
         let Some(index) = self.claim.moving else { return };
-        let is_synced = |catalog: &Catalog| {
-            let is_whole = catalog.is_whole_holder(&self.me);
-            let is_done = |pack: &Pack| {
-                let part = pack.share(index);
-                self.inventory.is_synced(&part) || self.is_unavailable(&part) || !self.is_wanted(&part)
-            };
-            is_whole || catalog.packs().iter().all(is_done)
+        let is_awaited = |part: &Part| {
+            let listed = self.listing.get(&part.pack);
+            listed.is_some_and(|listed| listed.role.share && listed.pack.share(index) == *part)
+                && !self.is_unavailable(part)
         };
-        if self.branches.catalogs().all(|catalog| is_synced(catalog)) {
+        if !self.awaits_list() && !self.missing.iter().any(is_awaited) {
             self.claim.index = Some(index);
             self.claim.moving = None;
             self.are_wants_stale = true;

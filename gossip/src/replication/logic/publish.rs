@@ -9,7 +9,7 @@ use super::Replicator;
 use super::branch::Branch;
 use super::catalog::{Catalog, Entry, Version};
 use super::claims::mix;
-use super::codec::entry_bytes;
+use super::codec::{catalog_bytes_max, entry_bytes};
 use super::durability::DurabilityTracker;
 use super::event::Action;
 use super::generation::Generations;
@@ -56,10 +56,13 @@ impl Replicator {
             merged.pop_first();
         }
         for pack in entries.iter().flat_map(|entry| &entry.packs) {
-            if !lacking.contains(&pack.id) {
-                self.inventory.put_synced(pack.whole(), pack.bytes);
-            } else if self.inventory.is_synced(&pack.whole()) {
-                self.on_lost(&pack.whole());
+            if lacking.contains(&pack.id) {
+                if self.inventory.is_synced(&pack.whole()) {
+                    self.on_lost(&pack.whole());
+                }
+            } else if self.inventory.put_synced(pack.whole(), pack.bytes) {
+                self.jobs.end(&pack.whole());
+                self.stale.packs.insert(pack.id);
             }
         }
         entries.extend(superseded);
@@ -109,12 +112,14 @@ impl Replicator {
         catalog.entries.retain(|entry| entry.base.is_none_or(|base| bases.contains(&base)));
         catalog.encoders = self.pick_encoders(&catalog);
         let bytes: usize = catalog.entries.iter().map(entry_bytes).sum();
-        let is_large = catalog.entries.len() > limits::ENTRIES_MAX || bytes > limits::CATALOG_BYTES_MAX / 2;
-        if is_large || !catalog.sign(&*self.signer) {
+        let is_large =
+            catalog.entries.len() > limits::ENTRIES_MAX || bytes > catalog_bytes_max(&catalog.entries) / 2;
+        let mut hashes = self.entry_hashes.remove(&catalog.line()).unwrap_or_default();
+        if is_large || !catalog.sign(&*self.signer, &mut hashes) {
             let Branch { service, term } = catalog.line();
             return self.out.push(Action::TooMuch { service, term, what: "snapshots in one catalog" });
         }
-        self.adopt(Arc::new(catalog), None);
+        self.adopt_hashed(catalog, hashes, None);
     }
 
     fn pick_encoders(&self, catalog: &Catalog) -> BTreeSet<NodeId> {
@@ -162,7 +167,7 @@ impl Replicator {
     pub(super) fn publish_merged(&mut self, now: &Catalog, other: &Catalog) {
         let (ours, theirs) = (Generations::of(&now.entries), Generations::of(&other.entries));
         let ids: BTreeSet<SnapshotId> = now.entries.iter().map(|entry| entry.id).collect();
-        let lacking = other.entries.iter().filter(|entry| !ids.contains(&entry.id));
+        let lacking = other.snapshots().filter(|entry| !ids.contains(&entry.id));
         let mut entries = now.entries.clone();
         entries.extend(lacking.filter(|entry| !ours.replaced(entry, &theirs)).cloned());
         let number = number_entries(Some(other), &mut entries);
@@ -181,8 +186,10 @@ impl Replicator {
 fn number_entries(before: Option<&Catalog>, entries: &mut [Entry]) -> u64 {
     let known = || before.into_iter().flat_map(|before| &before.entries);
     let added: BTreeMap<SnapshotId, u64> = known().map(|entry| (entry.id, entry.added)).collect();
-    let packs = before.into_iter().flat_map(Catalog::packs);
-    let mut packs_added: BTreeMap<_, u64> = packs.map(|pack| (pack.id, pack.added)).collect();
+    let mut packs_added: BTreeMap<PackId, u64> = BTreeMap::new();
+    for pack in known().flat_map(|entry| &entry.packs) {
+        packs_added.entry(pack.id).or_insert(pack.added);
+    }
     entries.sort_by_key(|entry| (added.get(&entry.id).copied().unwrap_or(u64::MAX), entry.seq));
     let already = before.map_or(0, |before| before.version.number);
     let mut number = already;

@@ -20,7 +20,7 @@ impl Replicator {
     /// Starts downloading input fragments if no peer supplies `part`, and replaces inputs that stall.
     pub(super) fn consider_rebuild(&mut self, part: Part) {
         let Some(job) = self.jobs.get(&part) else { return };
-        let (pack, now_ms) = (job.pack, self.now_ms);
+        let (pack, priority, now_ms) = (job.pack, job.priority, self.now_ms);
         if pack.cut.is_none() || job.input_of.is_some() {
             return;
         }
@@ -31,14 +31,13 @@ impl Replicator {
         let chosen = match &job.rebuild {
             Some(chosen) => chosen.clone(),
             None => {
-                let due_ms = job.progress_ms + if has_no_source { 0 } else { REBUILD_MS };
+                let due_ms = if has_no_source { job.progress_ms } else { job.idle_since_ms() + REBUILD_MS };
                 let due_ms = due_ms.max(job.rebuild_ms);
                 if now_ms < due_ms {
                     self.downloads.retry_by(due_ms);
                     return;
                 }
-                let rebuilds = self.jobs.all().filter(|job| job.rebuild.is_some()).count();
-                if rebuilds >= limits::REBUILDS_MAX {
+                if self.jobs.rebuilds() >= limits::REBUILDS_MAX {
                     return;
                 }
                 BTreeSet::new()
@@ -68,13 +67,14 @@ impl Replicator {
         if let Some(job) = self.jobs.get_mut(&part) {
             job.rebuild = (!kept.is_empty()).then(|| kept.clone());
         }
+        self.jobs.begin_rebuild(part);
         for index in &dropped {
             self.release_input(&pack.share(*index), &part);
         }
         for index in &kept {
             let fragment = pack.share(*index);
             if !self.inventory.is_whole(&fragment) {
-                self.jobs.begin(now_ms, pack, fragment, Some(part));
+                self.jobs.begin(now_ms, pack, fragment, (priority, Some(part)));
             }
         }
         self.downloads.retry_by(now_ms + REPLACE_MS);
@@ -149,7 +149,7 @@ impl Replicator {
         if let Some(job) = self.jobs.get_mut(&part) {
             (job.is_building, job.rebuild, job.progress_ms) = (false, None, now_ms);
         } else {
-            self.are_wants_stale = true;
+            self.stale.packs.insert(part.pack);
         }
     }
 

@@ -1,25 +1,36 @@
 //! Logic: reports synced parts to each primary, repeating until it confirms.
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 
 use sustain_proto::NodeId;
 
 use super::Replicator;
 use super::branch::Branch;
 use super::catalog::Catalog;
+use super::holding::{Gaps, complete_entries};
 use super::message::{Message, Report};
-use super::part::{Pack, Part};
-use super::wants::PendingDrop;
+use super::part::Part;
+use super::progress::{Receipt, Transfer};
+use super::ranges::Ranges;
 
 /// The resend intervals for an unconfirmed and a confirmed report.
 const RESEND_MS: u64 = 1_000;
 const REFRESH_MS: u64 = 10_000;
+/// The resend interval while parts are missing, at which the primary learns of the progress.
+const PROGRESS_MS: u64 = 2_000;
+/// If more parts than this wait to be dropped, they are checked only at that interval.
+const DROPS_MANY: usize = 1_024;
 
 /// The last report to a branch's primary, and the number that it has confirmed.
 #[derive(Debug, Clone, Default)]
 struct ReportState {
     last: Option<Report>,
+    /// The entries after that report's prefix that are synced too.
+    also: Ranges,
+    /// Whether nothing on which the report depends has changed since.
+    is_fresh: bool,
+    /// Whether any listed part is missing.
+    has_gaps: bool,
     number: u64,
     counted: u64,
     next_ms: u64,
@@ -35,12 +46,26 @@ pub(super) struct Reporter {
     branches: BTreeMap<Branch, ReportState>,
     /// The number of this incarnation's last report, for any branch.
     last_number: u64,
+    /// The time at which the parts that wait to be dropped were last checked.
+    drops_checked_ms: u64,
 }
 
 impl Reporter {
     /// Forces a report for a new branch, whose primary has not seen the reports sent to others.
     pub(super) fn force(&mut self, branch: &Branch) {
         self.branches.entry(branch.clone()).or_default().is_new_due = true;
+    }
+
+    /// Has a branch's report computed again.
+    pub(super) fn invalidate(&mut self, branch: &Branch) {
+        if let Some(state) = self.branches.get_mut(branch) {
+            state.is_fresh = false;
+        }
+    }
+
+    /// Has all reports computed again.
+    pub(super) fn invalidate_all(&mut self) {
+        self.branches.values_mut().for_each(|state| state.is_fresh = false);
     }
 
     /// Stops reporting on a replaced branch.
@@ -50,68 +75,118 @@ impl Reporter {
 }
 
 impl Replicator {
-    /// The report of what this node has synced of a branch.
-    fn report_of(&self, catalog: &Catalog, number: u64) -> Report {
+    /// The report of what this node has synced of a branch, and the gaps that it has.
+    fn report_of(&mut self, catalog: &Catalog, number: u64) -> (Report, Gaps) {
         let by_role = catalog.is_whole_holder(&self.me);
         let now = self.report_as(catalog, number, by_role);
+        if now.1.is_empty() || self.listing.code(&catalog.line()).is_none() {
+            return now;
+        }
         // After a change of role, report the old role's parts until the new role's catch up.
         let before = self.report_as(catalog, number, !by_role);
-        if before.to > now.to { before } else { now }
+        if before.0.to > now.0.to { before } else { now }
     }
 
-    fn report_as(&self, catalog: &Catalog, number: u64, is_whole: bool) -> Report {
-        let index = self.claim.index;
-        let part_of = |pack: &Pack| pack.held(is_whole, index);
-        // If another branch encodes the pack differently, the stored parts do not count for this one.
-        let is_same = |pack: &Pack| {
-            self.packs
-                .get(&pack.id)
-                .is_some_and(|known| (known.pack.cut, known.pack.sheet) == (pack.cut, pack.sheet))
-        };
-        let is_synced =
-            |pack: &Pack| is_same(pack) && part_of(pack).is_some_and(|part| self.inventory.is_synced(&part));
-        let lacking = catalog.packs().into_iter().find(|pack| !is_synced(pack));
-        let lacked = lacking.as_ref().and_then(part_of);
-        Report {
+    fn report_as(&mut self, catalog: &Catalog, number: u64, is_whole: bool) -> (Report, Gaps) {
+        let gaps = self.gaps(&catalog.line(), is_whole);
+        let first = gaps.values().min_by_key(|gap| gap.pack.added);
+        let report = Report {
             service: catalog.service.clone(),
             term: catalog.version.term,
             node: self.me,
             life: self.claim.life,
             number,
             is_whole,
-            index,
-            is_capped: self.short_bytes > 0 && lacked.is_some_and(|part| !self.is_wanted(&part)),
-            to: lacking.map_or(catalog.version.number, |pack| pack.added.saturating_sub(1)),
+            index: self.claim.index,
+            is_capped: self.short_bytes() > 0
+                && first.and_then(|gap| gap.part).is_some_and(|part| !self.is_wanted(&part)),
+            to: first.map_or(catalog.version.number, |gap| gap.pack.added.saturating_sub(1)),
+        };
+        (report, gaps)
+    }
+
+    /// Recomputes a branch's report and target. A report that differs gets a new number and is due at once.
+    fn refresh_report(&mut self, catalog: &Catalog, state: &mut ReportState) {
+        let (report, gaps) = self.report_of(catalog, state.number);
+        let complete = complete_entries(catalog, &gaps);
+        self.update_target(catalog, &gaps, &complete);
+        let mut also = Ranges::default();
+        if self.current.contains(&catalog.server) {
+            // The numbers between two entries are no longer in use, so a run of entries is one range.
+            let mut run_from = None;
+            for entry in catalog.entries.iter().filter(|entry| entry.added > report.to) {
+                run_from = complete.contains(&entry.added).then(|| run_from.unwrap_or(entry.added));
+                run_from.into_iter().for_each(|from| also.insert(from, entry.added + 1));
+            }
         }
+        (state.is_fresh, state.has_gaps) = (true, !gaps.is_empty() && !report.is_capped);
+        if state.is_new_due || state.last.as_ref() != Some(&report) || state.also != also {
+            // Numbers are global: if a replaced branch comes back, its primary remembers the earlier reports.
+            self.reporter.last_number += 1;
+            state.number = self.reporter.last_number;
+            state.is_new_due = false;
+            (state.last, state.also) = (Some(Report { number: state.number, ..report }), also);
+            state.next_ms = self.now_ms;
+        } else if state.has_gaps && self.current.contains(&catalog.server) {
+            state.next_ms = state.next_ms.min(self.now_ms + PROGRESS_MS);
+        }
+    }
+
+    fn is_fresh(&self, state: &ReportState) -> bool {
+        let is_current = |last: &Report| (last.life, last.index) == (self.claim.life, self.claim.index);
+        state.is_fresh && !state.is_new_due && state.last.as_ref().is_some_and(is_current)
     }
 
     /// Sends the reports that are due.
     pub(super) fn send_reports(&mut self) {
-        let catalogs: Vec<_> = self.branches.catalogs().cloned().collect();
-        for catalog in catalogs {
-            if catalog.server == self.me {
-                continue;
-            }
+        let is_due = |state: &ReportState, server: &NodeId| {
+            state.next_ms <= self.now_ms && self.membership.is_alive(server)
+        };
+        let due = self.branches.all().filter(|(branch, catalog)| {
+            let state = self.reporter.branches.get(*branch);
+            catalog.server != self.me
+                && state.is_none_or(|state| !self.is_fresh(state) || is_due(state, &catalog.server))
+        });
+        for catalog in due.map(|(_, catalog)| catalog.clone()).collect::<Vec<_>>() {
             let branch = catalog.line();
             let mut state = self.reporter.branches.remove(&branch).unwrap_or_default();
-            let report = self.report_of(&catalog, state.number);
-            if state.is_new_due || state.last.as_ref() != Some(&report) {
-                // Numbers are global: if a replaced branch comes back, its primary remembers the earlier reports.
-                self.reporter.last_number += 1;
-                state.number = self.reporter.last_number;
-                state.is_new_due = false;
-                state.last = Some(Report { number: state.number, ..report });
-                state.next_ms = self.now_ms;
+            // A target also changes with time.
+            if !self.is_fresh(&state) || state.has_gaps {
+                self.refresh_report(&catalog, &mut state);
             }
             if state.next_ms <= self.now_ms && self.membership.is_alive(&catalog.server) {
                 if let Some(report) = state.last.clone() {
                     self.send(catalog.server, Message::Report(report));
                 }
-                let is_counted = state.counted >= state.number;
-                state.next_ms = self.now_ms + if is_counted { REFRESH_MS } else { RESEND_MS };
+                let is_fetching = state.has_gaps && self.current.contains(&catalog.server);
+                state.next_ms = self.now_ms
+                    + match state.counted >= state.number {
+                        true if is_fetching => PROGRESS_MS,
+                        true => REFRESH_MS,
+                        false => RESEND_MS,
+                    };
             }
             self.reporter.branches.insert(branch, state);
         }
+    }
+
+    /// Extends a report that the last event has produced. `None` if its receiver speaks wire version 4.
+    pub(crate) fn receipt(&mut self, report: &Report) -> Option<Receipt> {
+        let branch = Branch { service: report.service.clone(), term: report.term };
+        let catalog =
+            self.branches.get(&branch).filter(|catalog| self.current.contains(&catalog.server))?.clone();
+        let state =
+            self.reporter.branches.get(&branch).filter(|state| state.last.as_ref() == Some(report))?;
+        let also = state.also.clone();
+        let tally = catalog.newest().map(|newest| self.tally(&catalog, newest)).unwrap_or_default();
+        let transfer = Transfer {
+            known: catalog.version.number,
+            target: self.targets.get(&branch).map_or(0, |target| target.added),
+            bytes: tally.bytes,
+            missing_bytes: tally.missing_bytes,
+            bytes_per_second: self.rate(&branch.service),
+        };
+        Some(Receipt { report: report.clone(), also, transfer: Some(transfer) })
     }
 
     /// The time of the next report.
@@ -144,7 +219,9 @@ impl Replicator {
         state.counted = state.counted.max(number.min(state.number));
         if spread_to > state.spread_to {
             state.spread_to = spread_to;
-            self.are_wants_stale = true;
+            if self.branches.get(branch).is_some_and(|catalog| catalog.encoders.contains(&self.me)) {
+                self.stale.branches.insert(branch.clone());
+            }
         }
         self.drop_released();
     }
@@ -161,27 +238,34 @@ impl Replicator {
 
     /// Drops the parts that no primary relies on any more.
     pub(super) fn drop_released(&mut self) {
-        let is_done = |(part, pending): &(&Part, &PendingDrop)| {
-            let branches = self.confirming_branches(part);
-            let is_released = |branch: &Branch| {
-                pending.reports.get(branch).is_some_and(|report| self.is_released(part, branch, *report))
-            };
-            branches.iter().all(is_released) && !self.is_wanted(part) && !self.is_rebuild_input(part)
-        };
-        let done: Vec<Part> = self.pending_drops.iter().filter(is_done).map(|(part, _)| *part).collect();
-        done.iter().for_each(|part| self.drop_part(part));
+        if self.pending_drops.len() > DROPS_MANY && self.now_ms < self.reporter.drops_checked_ms + REFRESH_MS
+        {
+            return;
+        }
+        self.reporter.drops_checked_ms = self.now_ms;
+        let listed = self.pending_drops.keys().filter(|part| self.pack(&part.pack).is_some());
+        for part in listed.copied().collect::<Vec<Part>>() {
+            // Another branch may have listed the pack since.
+            self.drop_when_released(part);
+            let mut reports = self.pending_drops.get(&part).into_iter().flat_map(|pending| &pending.reports);
+            let is_released = reports.all(|(branch, report)| self.is_released(&part, branch, *report));
+            if is_released && !self.is_wanted(&part) && !self.is_rebuild_input(&part) {
+                self.drop_part(&part);
+            }
+        }
     }
 
     /// Schedules an unwanted synced part to be dropped once the primaries confirm reports that exclude it.
     pub(super) fn drop_when_released(&mut self, part: Part) {
-        let mut pending = self.pending_drops.remove(&part).unwrap_or_default();
-        for branch in self.confirming_branches(&part) {
-            let Entry::Vacant(slot) = pending.reports.entry(branch) else { continue };
-            let state = self.reporter.branches.entry(slot.key().clone()).or_default();
-            state.is_new_due = true;
-            slot.insert(self.reporter.last_number + 1);
+        let branches = self.confirming_branches(&part);
+        let pending = self.pending_drops.entry(part).or_default();
+        pending.reports.retain(|(branch, _)| branches.contains(branch));
+        for branch in branches {
+            if pending.reports.iter().all(|(known, _)| *known != branch) {
+                self.reporter.branches.entry(branch.clone()).or_default().is_new_due = true;
+                pending.reports.reserve_exact(1);
+                pending.reports.push((branch, self.reporter.last_number + 1));
+            }
         }
-        pending.reports.retain(|branch, _| self.branches.get(branch).is_some());
-        self.pending_drops.insert(part, pending);
     }
 }

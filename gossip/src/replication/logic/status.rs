@@ -8,10 +8,14 @@ use sustain_proto::{Held, NodeId, PackId, ServiceName, SnapshotId};
 use super::Replicator;
 use super::branch::Branch;
 use super::catalog::Catalog;
+use super::claimed::Claimed;
 use super::claims::Claim;
+use super::download::UNAVAILABLE_PENALTY;
 use super::durability::DurabilityTracker;
 use super::message::{Report, Request};
 use super::part::{Pack, Part, Which};
+use super::progress::Receipt;
+use crate::limits;
 
 /// The sizes of a replicator's in-memory tables, each bounded by [`crate::limits`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -103,7 +107,7 @@ impl Replicator {
     #[must_use]
     pub fn load(&self) -> Load {
         Load {
-            jobs: self.jobs.len(),
+            jobs: self.jobs.len() + self.backlog.len(),
             requests: self.jobs.in_flight(),
             serving: self.uploads.len(),
             waiting: self.uploads.waiting(),
@@ -120,7 +124,7 @@ impl Replicator {
     /// Describes the pending downloads, moves and drops; empty if there are none.
     #[must_use]
     pub fn unfinished(&self) -> String {
-        let lacking = self.wants.keys().filter(|part| !self.inventory.is_synced(part)).count();
+        let lacking = self.missing.len() + self.listing.unread().len();
         let surplus = self.inventory.parts().filter(|part| !self.is_wanted(part)).count();
         let jobs = self.jobs.len();
         let moving = self.claim.moving;
@@ -155,6 +159,11 @@ impl Replicator {
         self.branches.of(service)
     }
 
+    /// The ids of the entries of all catalogs.
+    pub(crate) fn entry_ids(&self) -> impl Iterator<Item = SnapshotId> {
+        self.branches.catalogs().flat_map(|catalog| &catalog.entries).map(|entry| entry.id)
+    }
+
     /// The newest catalog of a branch.
     #[must_use]
     pub fn catalog_of_line(&self, branch: &Branch) -> Option<&Arc<Catalog>> {
@@ -170,13 +179,13 @@ impl Replicator {
     /// The total size of the stored parts.
     #[must_use]
     pub fn stored_bytes(&self) -> u64 {
-        self.inventory.bytes()
+        self.inventory.totals().iter().sum()
     }
 
     /// The bytes of this node's share that its storage limit excludes.
     #[must_use]
     pub fn short_bytes(&self) -> u64 {
-        self.short_bytes
+        self.share.short_bytes()
     }
 
     /// The newest listed snapshot of each service, whichever node is its primary.
@@ -207,7 +216,7 @@ impl Replicator {
         // For its own branches, this node's durability tracker has the level.
         let spread_to = if catalog.server == self.me { 0 } else { self.spread_to(&catalog.line()) };
         let level = others.min(catalog.tolerance.into());
-        catalog.entries.iter().map(move |entry| KeptSnapshot {
+        catalog.snapshots().map(move |entry| KeptSnapshot {
             id: entry.id,
             held: Held { term: entry.term, seq: entry.seq },
             survives: (entry.added <= spread_to).then_some(level),
@@ -217,29 +226,54 @@ impl Replicator {
     /// Summarizes the stored and missing parts.
     #[must_use]
     pub fn stock(&self) -> StorageSummary {
-        let mut summary = StorageSummary::default();
-        for part in self.wants.keys().filter(|part| !self.inventory.is_synced(part)) {
-            match self.service_if_unavailable(part) {
-                Some(service) => *summary.given_by_nobody.entry(service).or_default() += 1,
-                None => summary.missing_parts += 1,
-            }
+        let mut unavailable = BTreeSet::new();
+        for part in self.jobs.penalised(UNAVAILABLE_PENALTY) {
+            // If the complete pack is also wanted, the fragment is encoded from it.
+            let affected =
+                self.share.of(part.pack).filter(|wanted| *wanted == part || part.which == Which::Whole);
+            unavailable.extend(affected.filter(|wanted| self.missing.contains(wanted)));
         }
-        for (part, bytes) in self.inventory.sizes() {
-            match part.which {
-                Which::Whole => summary.pack_bytes += bytes,
-                Which::Fragment(_) => summary.fragment_bytes += bytes,
-            }
+        let mut given_by_nobody: BTreeMap<ServiceName, usize> = BTreeMap::new();
+        for branch in unavailable.iter().filter_map(|part| self.listing.branches(&part.pack).first().copied())
+        {
+            *given_by_nobody.entry(branch.service.clone()).or_default() += 1;
         }
-        summary
+        let [pack_bytes, fragment_bytes] = self.inventory.totals();
+        let missing_parts = self.missing.len() - unavailable.len();
+        StorageSummary { pack_bytes, fragment_bytes, missing_parts, given_by_nobody }
     }
 
-    /// The service of a part, if the part is unavailable.
-    fn service_if_unavailable(&self, part: &Part) -> Option<ServiceName> {
-        // If the complete pack is also wanted, the fragment is encoded from it.
-        let is_unavailable =
-            self.is_unavailable(part) || self.is_unavailable(&Part { which: Which::Whole, ..*part });
-        let branches = &self.packs.get(&part.pack).filter(|_| is_unavailable)?.branches;
-        branches.first().map(|branch| branch.service.clone())
+    /// The snapshots of one of this node's branches that must stay listed however many follow them: the newest durable
+    /// one, and the one that each replica is fetching.
+    pub(crate) fn essential(&self, branch: &Branch) -> BTreeSet<SnapshotId> {
+        let Some((tracker, catalog)) = self.trackers.get(branch).zip(self.branches.get(branch)) else {
+            return BTreeSet::new();
+        };
+        let promised = catalog.snapshots().filter(|entry| tracker.is_durable(entry.added, catalog.tolerance));
+        let next = |receipt: &Receipt| match receipt.transfer {
+            Some(transfer) => catalog.snapshots().find(|entry| entry.added == transfer.target),
+            None => catalog.snapshots().find(|entry| entry.added > receipt.report.to),
+        };
+        let fetched: BTreeMap<u64, SnapshotId> =
+            tracker.receipts().filter_map(next).map(|entry| (entry.added, entry.id)).collect();
+        let newest = promised.max_by_key(|entry| (entry.held(), entry.added)).map(|entry| entry.id);
+        fetched.into_values().take(limits::TARGETS_MAX).chain(newest).collect()
+    }
+
+    /// As [`Replicator::said`], with everything that audits sample from.
+    pub(crate) fn claimed(&self) -> Claimed {
+        let mut claimed = Claimed::default();
+        for (branch, tracker) in &self.trackers {
+            let Some(catalog) = self.branches.get(branch) else { continue };
+            let receipts = tracker.receipts().map(|receipt| (receipt.report.node, receipt.clone()));
+            claimed.branches.push((catalog.clone(), receipts.collect()));
+            let lists = self
+                .listing
+                .named_by(branch)
+                .filter_map(|list| Some((list.id, self.listing.lists().get(&list.id)?.clone())));
+            claimed.lists.extend(lists);
+        }
+        claimed
     }
 
     /// All reports for this node's branches, including those of nodes that failed an audit.

@@ -10,7 +10,7 @@ use sustain_proto::{NodeId, PackId, SnapshotId};
 use super::Replicator;
 use super::branch::Branch;
 use super::catalog::{Catalog, Entry};
-use super::codec::entry_bytes;
+use super::codec::{catalog_bytes_max, entry_bytes};
 use super::durability::DurabilityTracker;
 use super::generation::Generations;
 use super::part::Pack;
@@ -23,19 +23,18 @@ impl Replicator {
             return Vec::new();
         };
         let ids: BTreeSet<SnapshotId> = retained.iter().map(|entry| entry.id).collect();
-        let removed: Vec<&Entry> = before.entries.iter().filter(|entry| !ids.contains(&entry.id)).collect();
+        let removed: Vec<&Entry> = before.snapshots().filter(|entry| !ids.contains(&entry.id)).collect();
         let needed = still_needed(before, tracker, &removed, retained);
         removed.into_iter().filter(|entry| needed.contains(&entry.id)).cloned().collect()
     }
 
     /// Unlists superseded entries whose replacements are now durable.
     pub(super) fn release_superseded(&mut self) {
-        let branches: Vec<Branch> = self.trackers.keys().cloned().collect();
-        for branch in branches {
-            let Some(tracker) = self.trackers.get_mut(&branch) else { continue };
-            if tracker.superseded.is_empty() || !std::mem::take(&mut tracker.levels_changed) {
-                continue;
-            }
+        let due = self.trackers.iter_mut().filter(|(_, tracker)| !tracker.superseded.is_empty());
+        let due = due.filter_map(|(branch, tracker)| {
+            std::mem::take(&mut tracker.levels_changed).then(|| branch.clone())
+        });
+        for branch in due.collect::<Vec<Branch>>() {
             let (Some(tracker), Some(catalog)) = (self.trackers.get(&branch), self.branches.get(&branch))
             else {
                 continue;
@@ -65,25 +64,28 @@ impl Replicator {
         let others: Vec<NodeId> = self.membership.all_alive().filter(|node| *node != self.me).collect();
         let Some(catalog) = self.branches.get(branch).cloned() else { return false };
         let only = self.superseded_packs(&catalog);
+        let gaps = self.gaps(branch, true);
         let tracker = self.trackers.get_mut(branch).filter(|tracker| tracker.is_live() && !others.is_empty());
         let Some(tracker) = tracker else { return false };
         let Some((to, is_stable)) = tracker.stalled_at(others.into_iter()) else { return false };
-        let is_lacking = |pack: &Pack| only.contains(&pack.id) || !self.inventory.is_synced(&pack.whole());
+        let is_lacking = |pack: &Pack| only.contains(&pack.id) || gaps.contains_key(&pack.id);
         let was_rewritten = |entry: &Entry| {
             let is_same = |other: &Entry| (other.term, other.seq) == (entry.term, entry.seq);
-            catalog.entries.iter().any(|other| other.id != entry.id && is_same(other))
+            catalog.snapshots().any(|other| other.id != entry.id && is_same(other))
         };
         // This node may not have seen another node's rebase.
         let generations = Generations::of(&catalog.entries);
         let is_lost = |entry: &Entry| {
             let is_next = entry.packs.iter().any(|pack| pack.added == to + 1 && is_lacking(pack));
             is_next
+                && !entry.is_staged()
                 && tracker.is_unrecoverable(entry.added)
                 && (tracker.superseded.contains(&entry.id)
                     || was_rewritten(entry)
                     || generations.is_obsolete(entry, &catalog.entries))
         };
-        let (lost, left): (Vec<Entry>, Vec<Entry>) = catalog.entries.iter().cloned().partition(is_lost);
+        let (lost, left): (Vec<&Entry>, Vec<&Entry>) =
+            catalog.entries.iter().partition(|entry| is_lost(entry));
         if lost.is_empty() {
             let is_pending = tracker.has_just_abandoned(to);
             if !is_pending {
@@ -94,7 +96,10 @@ impl Replicator {
         if is_stable {
             lost.iter().for_each(|entry| _ = tracker.superseded.remove(&entry.id));
             tracker.set_abandoned_at(Some(to));
-            self.republish(Catalog { entries: left, ..Catalog::clone(&catalog) });
+            self.republish(Catalog {
+                entries: left.into_iter().cloned().collect(),
+                ..Catalog::clone(&catalog)
+            });
         }
         true
     }
@@ -125,12 +130,12 @@ fn still_needed(
 ) -> BTreeSet<SnapshotId> {
     let is_durable = |entry: &Entry| tracker.is_durable(entry.added, before.tolerance);
     let is_replaced = |old: &Entry| {
-        let is_same = |new: &Entry| (new.term, new.seq) == (old.term, old.seq);
-        if retained.iter().any(is_same) {
-            retained.iter().any(|new| is_same(new) && is_durable(new))
+        let mut snapshots = retained.iter().filter(|new| !new.is_staged());
+        if snapshots.clone().any(|new| new.held() == old.held()) {
+            snapshots.any(|new| new.held() == old.held() && is_durable(new))
         } else {
             // The snapshot was pruned in favour of a later one.
-            retained.iter().any(|new| new.seq > old.seq && is_durable(new))
+            snapshots.any(|new| new.seq > old.seq && is_durable(new))
         }
     };
     let mut needed = BTreeSet::new();
@@ -143,7 +148,7 @@ fn still_needed(
             base.into_iter().chain([old]).copied().filter(|entry| !needed.contains(&entry.id)).collect();
         count += more.len();
         bytes += more.iter().map(|entry| entry_bytes(entry)).sum::<usize>();
-        if count > limits::ENTRIES_MAX || bytes > limits::CATALOG_BYTES_MAX / 2 {
+        if count > limits::ENTRIES_MAX || bytes > catalog_bytes_max(retained) / 2 {
             break;
         }
         needed.extend(more.iter().map(|entry| entry.id));

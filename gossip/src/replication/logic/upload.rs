@@ -12,7 +12,7 @@ use sustain_proto::{NodeId, PackId};
 use super::Replicator;
 use super::event::Action;
 use super::message::{Message, Refusal, Request};
-use super::part::{Pack, Part, Which};
+use super::part::{Pack, Part, Which, parts_of};
 use super::ranges::Ranges;
 use crate::limits;
 
@@ -39,6 +39,8 @@ struct SentRange {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Uploads {
     active: BTreeSet<(NodeId, Request)>,
+    /// The last upload of a staged pack by its primary.
+    staged: Option<(NodeId, Request)>,
     /// For each part, the time of the first request and the waiting peers.
     waiters: BTreeMap<Part, (u64, BTreeSet<NodeId>)>,
     sent: BTreeMap<PackId, Vec<SentRange>>,
@@ -75,9 +77,25 @@ impl Uploads {
         self.sent.retain(|pack, _| keeps(pack));
     }
 
+    /// Forgets the upload history of a pack that is no longer retained.
+    pub(super) fn forget_sent_pack(&mut self, pack: &PackId) {
+        self.sent.remove(pack);
+    }
+
+    /// The upload history of a pack. If too many packs have one, the oldest half are forgotten.
+    fn sent_mut(&mut self, pack: PackId) -> &mut Vec<SentRange> {
+        if self.sent.len() >= limits::PACKS_SENT_MAX && !self.sent.contains_key(&pack) {
+            let last_ms = |sent: &[SentRange]| sent.iter().map(|upload| upload.at_ms).max();
+            let mut ages: Vec<_> = self.sent.iter().map(|(pack, sent)| (last_ms(sent), *pack)).collect();
+            ages.sort_unstable();
+            ages.iter().take(ages.len() / 2).for_each(|(_, pack)| _ = self.sent.remove(pack));
+        }
+        self.sent.entry(pack).or_default()
+    }
+
     /// Forgets the waiters for packs that have stayed unknown too long.
     pub(super) fn forget_unknown(&mut self, now_ms: u64, is_known: impl Fn(&PackId) -> bool) {
-        self.waiters.retain(|part, (since_ms, _)| is_known(&part.pack) || *since_ms + UNKNOWN_MS > now_ms);
+        self.waiters.retain(|part, (since_ms, _)| *since_ms + UNKNOWN_MS > now_ms || is_known(&part.pack));
     }
 
     /// The deferred requests to invite after an upload to `served`: preferably that node's, or all if no upload
@@ -140,9 +158,10 @@ impl Replicator {
             return Err(Refusal::Lack { have: Ranges::default(), is_coming: true });
         };
         let have = self.inventory.available(&part, pack.part_bytes(part.which));
-        let whole = Part { pack: part.pack, which: Which::Whole };
-        let is_coming = self.jobs.get(&part).is_some_and(|job| job.input_of.is_none())
-            || self.jobs.get(&whole).is_some_and(|job| job.input_of.is_none());
+        let is_fetched = |part: &Part| {
+            self.jobs.get(part).map_or(self.backlog.contains(part), |job| job.input_of.is_none())
+        };
+        let is_coming = is_fetched(&part) || is_fetched(&pack.whole());
         if is_coming {
             self.uploads.wait(self.now_ms, part, from);
         }
@@ -153,16 +172,27 @@ impl Replicator {
         let is_primary = self.config.gives_once && self.own_catalog_of(&pack).is_some();
         let uploads_max = if is_primary { limits::SERVED_MAX } else { self.config.uploads_max() };
         let uploads = &self.uploads;
-        if uploads.len() >= uploads_max || uploads.of(&from) >= limits::REQUESTS_PER_PEER {
+        let per_peer =
+            if self.current.contains(&from) { limits::SERVED_PER_PEER } else { limits::REQUESTS_PER_PEER };
+        // Staged packs take one upload at a time, which leaves most of the primary's uplink to new snapshots.
+        let is_staged = self.is_staged(&pack.id);
+        let is_staging =
+            is_staged && is_primary && uploads.staged.is_some_and(|upload| uploads.active.contains(&upload));
+        if uploads.len() >= uploads_max || uploads.of(&from) >= per_peer || is_staging {
             if self.uploads.deferred.len() < limits::WAITED_PARTS_MAX {
                 self.uploads.deferred.insert((from, part));
             }
             return Err(Refusal::Busy);
         }
-        if is_primary {
-            return self.answer_as_primary(from, &pack, part, &available, is_stuck);
+        // Small ranges of them keep the queues on a slow link short.
+        let bytes_max = if is_staged { SHARE_BYTES_MIN } else { limits::ASK_BYTES_MAX };
+        if is_staged && is_primary {
+            self.uploads.staged = Some((from, request));
         }
-        available.take(0, self.config.transfer_bytes_max()).ok_or_else(nothing)
+        if is_primary {
+            return self.answer_as_primary(from, &pack, part, (&available, bytes_max), is_stuck);
+        }
+        available.take(0, self.config.transfer_bytes_max().min(bytes_max)).ok_or_else(nothing)
     }
 
     /// Chooses the range that the primary uploads, avoiding repeats.
@@ -171,7 +201,7 @@ impl Replicator {
         to: NodeId,
         pack: &Pack,
         part: Part,
-        available: &Ranges,
+        (available, bytes_max): (&Ranges, u64),
         is_stuck: bool,
     ) -> Result<(u64, u64), Refusal> {
         let nothing = Refusal::Lack { have: Ranges::default(), is_coming: false };
@@ -180,7 +210,7 @@ impl Replicator {
         let encoders: Vec<NodeId> =
             catalog.warm.iter().chain(&catalog.encoders).filter(is_alive).copied().collect();
         if part.which != Which::Whole {
-            return match available.take(0, limits::ASK_BYTES_MAX) {
+            return match available.take(0, bytes_max) {
                 Some(range) if is_stuck || encoders.is_empty() => Ok(range),
                 _ => Err(Refusal::Elsewhere { nodes: encoders }),
             };
@@ -188,9 +218,9 @@ impl Replicator {
         let receivers =
             if pack.cut.is_some() { encoders.len() + 1 } else { self.membership.all_alive().count() - 1 };
         let share = pack.bytes / receivers.max(1) as u64;
-        let share = share.next_multiple_of(GROUP_BYTES).clamp(SHARE_BYTES_MIN, limits::ASK_BYTES_MAX);
+        let share = share.next_multiple_of(GROUP_BYTES).clamp(SHARE_BYTES_MIN, bytes_max);
         let now_ms = self.now_ms;
-        let sent = self.uploads.sent.entry(pack.id).or_default();
+        let sent = self.uploads.sent_mut(pack.id);
         let mut fresh = available.clone();
         sent.iter().for_each(|upload| fresh.remove(upload.range.0, upload.range.1));
         if let Some(range) = fresh.take(0, share) {
@@ -234,7 +264,7 @@ impl Replicator {
         let Some(pack) = self.pack(&part.pack) else { return };
         let mut parts = vec![part];
         if part.which == Which::Whole && self.inventory.is_whole(&part) {
-            let waited = self.uploads.waiters.keys().filter(|waited| waited.pack == part.pack);
+            let waited = self.uploads.waiters.range(parts_of(part.pack)).map(|(waited, _)| waited);
             parts = waited.copied().chain([part]).collect();
         }
         for part in parts {

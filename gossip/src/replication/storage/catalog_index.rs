@@ -1,4 +1,4 @@
-//! Logic: an index of the stored catalogs.
+//! Logic: an index of the stored catalogs. A new catalog costs in proportion to its own size only.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,11 +11,62 @@ use crate::replication::logic::{Branch, Catalog, Entry, Generations, Pack, linea
 #[derive(Debug, Clone)]
 pub(super) struct CatalogIndex {
     me: NodeId,
-    catalogs: BTreeMap<Branch, Arc<Catalog>>,
-    /// The positions of each pack: branch, entry index and pack index.
-    index: BTreeMap<PackId, Vec<(Branch, usize, usize)>>,
+    branches: BTreeMap<Branch, Arc<Indexed>>,
     /// Branches whose catalogs were damaged and have not been received again. Their contents are unknown.
     damaged: BTreeSet<Branch>,
+}
+
+/// One catalog.
+#[derive(Debug)]
+struct Indexed {
+    catalog: Arc<Catalog>,
+    /// The position of each entry.
+    entries: BTreeMap<SnapshotId, usize>,
+    /// The entries that this node must keep as complete snapshots in its store.
+    whole: BTreeSet<SnapshotId>,
+    /// The packs and lists that entries name, each with whether one of those entries is in `whole`.
+    packs: BTreeMap<PackId, (Pack, bool)>,
+    /// On the primary: the entries that its own store has replaced, and those that it cannot recognize because they
+    /// were taken concurrently with another node's rebase.
+    obsolete: BTreeSet<SnapshotId>,
+    concurrent: BTreeSet<SnapshotId>,
+}
+
+impl Indexed {
+    fn new(me: NodeId, catalog: &Arc<Catalog>) -> Self {
+        let is_uncut = |entry: &&Entry| entry.packs.iter().all(|pack| pack.code().is_none());
+        let is_holder = catalog.is_whole_holder(&me);
+        let mut whole: BTreeSet<SnapshotId> =
+            catalog.snapshots().filter(|entry| is_holder || is_uncut(entry)).map(|entry| entry.id).collect();
+        // A delta cannot be imported without its base.
+        for delta in &catalog.entries {
+            if !is_holder && delta.base.is_some_and(|base| !whole.contains(&base)) {
+                whole.remove(&delta.id);
+            }
+        }
+        let mut packs: BTreeMap<PackId, (Pack, bool)> = BTreeMap::new();
+        for entry in &catalog.entries {
+            let is_whole = whole.contains(&entry.id);
+            entry.packs.iter().for_each(|pack| packs.entry(pack.id).or_insert((*pack, false)).1 |= is_whole);
+        }
+        let (mut obsolete, mut concurrent) = (BTreeSet::new(), BTreeSet::new());
+        if catalog.server == me {
+            let generations = Generations::of(&catalog.entries);
+            for entry in catalog.snapshots() {
+                if generations.is_obsolete(entry, &catalog.entries) {
+                    obsolete.insert(entry.id);
+                } else if generations.is_concurrent(entry, &catalog.entries) {
+                    concurrent.insert(entry.id);
+                }
+            }
+        }
+        let entries = catalog.entries.iter().enumerate().map(|(at, entry)| (entry.id, at)).collect();
+        Self { catalog: catalog.clone(), entries, whole, packs, obsolete, concurrent }
+    }
+
+    fn entry(&self, id: &SnapshotId) -> Option<&Entry> {
+        self.catalog.entries.get(*self.entries.get(id)?)
+    }
 }
 
 /// An entry and everything needed to import it.
@@ -28,52 +79,40 @@ pub(super) struct ImportCandidate<'a> {
 }
 
 impl ImportCandidate<'_> {
-    /// The packs of the entry and its base.
-    pub(super) fn packs(&self) -> impl Iterator<Item = &Pack> {
-        self.base.into_iter().flat_map(|base| &base.packs).chain(&self.entry.packs)
-    }
-
     /// The manifests of the base and the entry, in that order.
     pub(super) fn manifests(&self) -> impl Iterator<Item = (SnapshotId, &Arc<[u8]>)> {
         self.base.into_iter().chain([self.entry]).map(|entry| (entry.id, &entry.manifest))
     }
 }
 
+/// What the store must retain of a service.
+#[derive(Debug, Default)]
+pub(super) struct Expected {
+    pub(super) snapshots: BTreeSet<SnapshotId>,
+    /// Packs and lists, which no snapshot in the store may list yet. The contents of the lists are retained too.
+    pub(super) packs: BTreeSet<PackId>,
+}
+
 impl CatalogIndex {
     pub(super) fn new(me: NodeId, catalogs: &[Arc<Catalog>], damaged: Vec<Branch>) -> Self {
-        let catalogs = catalogs.iter().map(|catalog| (catalog.line(), catalog.clone())).collect();
-        let damaged = damaged.into_iter().collect();
-        let mut known = Self { me, catalogs, index: BTreeMap::new(), damaged };
-        known.index_packs();
-        known
+        let branches = catalogs.iter().map(|catalog| (catalog.line(), Arc::new(Indexed::new(me, catalog))));
+        Self { me, branches: branches.collect(), damaged: damaged.into_iter().collect() }
     }
 
     /// A copy with `catalog` in place of its branch's previous one.
     pub(super) fn with(&self, catalog: &Arc<Catalog>) -> Self {
-        let (branch, mut known) = (catalog.line(), Self { index: BTreeMap::new(), ..self.clone() });
+        let (branch, mut known) = (catalog.line(), self.clone());
         known.damaged.remove(&branch);
-        known.catalogs.insert(branch, catalog.clone());
-        known.index_packs();
+        known.branches.insert(branch, Arc::new(Indexed::new(self.me, catalog)));
         known
     }
 
     /// A copy without `branch`.
     pub(super) fn without(&self, branch: &Branch) -> Self {
-        let mut known = Self { index: BTreeMap::new(), ..self.clone() };
+        let mut known = self.clone();
         known.damaged.remove(branch);
-        known.catalogs.remove(branch);
-        known.index_packs();
+        known.branches.remove(branch);
         known
-    }
-
-    fn index_packs(&mut self) {
-        for (branch, catalog) in &self.catalogs {
-            for (number, entry) in catalog.entries.iter().enumerate() {
-                for (at, pack) in entry.packs.iter().enumerate() {
-                    self.index.entry(pack.id).or_default().push((branch.clone(), number, at));
-                }
-            }
-        }
     }
 
     /// The origins of a service's terms.
@@ -82,115 +121,112 @@ impl CatalogIndex {
     }
 
     pub(super) fn catalogs(&self) -> impl Iterator<Item = &Arc<Catalog>> {
-        self.catalogs.values()
+        self.branches.values().map(|indexed| &indexed.catalog)
+    }
+
+    pub(super) fn services(&self) -> BTreeSet<ServiceName> {
+        self.branches.keys().map(|branch| branch.service.clone()).collect()
     }
 
     pub(super) fn catalog(&self, branch: &Branch) -> Option<&Arc<Catalog>> {
-        self.catalogs.get(branch)
+        self.branches.get(branch).map(|indexed| &indexed.catalog)
+    }
+
+    fn indexed<'a>(&'a self, service: &ServiceName) -> impl DoubleEndedIterator<Item = &'a Indexed> {
+        self.branches.values().map(Arc::as_ref).filter(move |indexed| indexed.catalog.service == *service)
     }
 
     /// The catalogs of a service.
-    pub(super) fn of_service<'a>(
-        &'a self,
-        service: &'a ServiceName,
-    ) -> impl Iterator<Item = &'a Arc<Catalog>> {
-        self.catalogs.values().filter(move |catalog| catalog.service == *service)
+    pub(super) fn of_service<'a>(&'a self, service: &ServiceName) -> impl Iterator<Item = &'a Arc<Catalog>> {
+        self.indexed(service).map(|indexed| &indexed.catalog)
+    }
+
+    /// A service's entry, from the greatest term that lists it.
+    pub(super) fn entry(&self, service: &ServiceName, id: &SnapshotId) -> Option<&Entry> {
+        self.indexed(service).rev().find_map(|indexed| indexed.entry(id))
     }
 
     /// Whether a catalog lists a snapshot.
     pub(super) fn lists(&self, id: &SnapshotId) -> bool {
-        self.catalogs.values().any(|catalog| catalog.entries.iter().any(|entry| entry.id == *id))
+        self.branches.values().any(|indexed| indexed.entries.contains_key(id))
     }
 
-    /// A listed pack and its service.
-    pub(super) fn pack(&self, id: &PackId) -> Option<(&ServiceName, Pack)> {
-        self.listing(id).next().map(|(catalog, _, pack)| (&catalog.service, *pack))
+    /// Each catalog's description of a pack or list that an entry names, greatest term first.
+    pub(super) fn named<'a>(&'a self, id: &PackId) -> impl Iterator<Item = (&'a ServiceName, Pack)> {
+        let branches = self.branches.iter().rev();
+        branches.filter_map(|(branch, indexed)| Some((&branch.service, indexed.packs.get(id)?.0)))
     }
 
-    /// The entries that list a pack, each with its catalog.
-    pub(super) fn listing(&self, id: &PackId) -> impl Iterator<Item = (&Catalog, &Entry, &Pack)> {
-        self.index.get(id).into_iter().flatten().filter_map(|(branch, number, at)| {
-            let catalog = self.catalogs.get(branch)?;
-            let entry = catalog.entries.get(*number)?;
-            Some((&**catalog, entry, entry.packs.get(*at)?))
+    /// The lists that a service's entries name.
+    pub(super) fn lists_of(&self, service: &ServiceName) -> BTreeMap<PackId, Pack> {
+        let packs = self.indexed(service).flat_map(|indexed| indexed.packs.values());
+        packs.filter(|(pack, _)| pack.is_list()).map(|(pack, _)| (pack.id, *pack)).collect()
+    }
+
+    /// The entries that name a pack and that this node must keep as complete snapshots.
+    pub(super) fn awaiting<'a>(&'a self, id: &'a PackId) -> impl Iterator<Item = &'a Entry> {
+        let is_awaited =
+            |indexed: &&Arc<Indexed>| indexed.packs.get(id).is_some_and(|(_, is_awaited)| *is_awaited);
+        self.branches.values().filter(is_awaited).flat_map(move |indexed| {
+            let whole =
+                indexed.catalog.entries.iter().rev().filter(|entry| indexed.whole.contains(&entry.id));
+            whole.filter(move |entry| entry.packs.iter().any(|pack| pack.id == *id))
         })
     }
 
-    /// Whether this node must keep an entry as a complete snapshot in its store.
+    /// Whether this node must keep an entry of a catalog as a complete snapshot in its store.
     pub(super) fn is_whole(&self, catalog: &Catalog, entry: &Entry) -> bool {
-        catalog.is_whole_holder(&self.me) || entry.packs.iter().all(|pack| pack.cut.is_none())
+        self.branches.get(&catalog.line()).is_some_and(|indexed| indexed.whole.contains(&entry.id))
     }
 
-    fn is_primary(&self, catalog: &Catalog) -> bool {
-        self.me == catalog.server
-    }
-
-    /// The entries to import once their packs are present. On the primary, this excludes snapshots that a rebase has
-    /// replaced, so that they do not come back.
-    pub(super) fn to_import(&self) -> impl Iterator<Item = ImportCandidate<'_>> {
-        self.catalogs.values().flat_map(move |catalog| {
-            let by_id: BTreeMap<SnapshotId, &Entry> =
-                catalog.entries.iter().map(|entry| (entry.id, entry)).collect();
-            let is_own = self.is_primary(catalog);
-            self.not_replaced(catalog).filter_map(move |entry| {
+    /// A service's entries to import once their packs are present. On the primary, this excludes snapshots that a
+    /// rebase has replaced, so that they do not come back.
+    pub(super) fn to_import<'a>(
+        &'a self,
+        service: &ServiceName,
+    ) -> impl Iterator<Item = ImportCandidate<'a>> {
+        self.indexed(service).flat_map(move |indexed| {
+            let is_own = indexed.catalog.server == self.me;
+            let is_wanted =
+                |entry: &&Entry| indexed.whole.contains(&entry.id) && !indexed.obsolete.contains(&entry.id);
+            indexed.catalog.entries.iter().filter(is_wanted).filter_map(move |entry| {
                 let base = match entry.base {
-                    // A delta cannot be imported without its base.
-                    Some(base) => Some(*by_id.get(&base)?),
+                    Some(base) => Some(indexed.entry(&base)?),
                     None => None,
                 };
-                let is_whole =
-                    self.is_whole(catalog, entry) && base.is_none_or(|base| self.is_whole(catalog, base));
-                is_whole.then_some(ImportCandidate { entry, base, is_own })
+                Some(ImportCandidate { entry, base, is_own })
             })
         })
     }
 
-    /// A catalog's entries, except those that this node's own store has replaced.
-    fn not_replaced<'a>(&self, catalog: &'a Catalog) -> impl Iterator<Item = &'a Entry> + use<'a> {
-        let generations = self.is_primary(catalog).then(|| Generations::of(&catalog.entries));
-        let is_replaced = move |entry: &Entry| {
-            generations.as_ref().is_some_and(|generations| generations.is_obsolete(entry, &catalog.entries))
-        };
-        catalog.entries.iter().filter(move |entry| !is_replaced(entry))
-    }
-
-    /// The snapshots of a service that the store must retain, and the packs that it must retain without a snapshot.
-    /// On the primary, the store prunes by its own rules, but it cannot recognize snapshots taken concurrently with
-    /// another node's rebase.
-    pub(super) fn expected(&self, service: &ServiceName) -> (BTreeSet<SnapshotId>, BTreeSet<PackId>) {
-        let (mut snapshots, mut packs) = (BTreeSet::new(), BTreeSet::new());
-        for catalog in self.of_service(service).filter(|catalog| self.is_primary(catalog)) {
-            let generations = Generations::of(&catalog.entries);
-            for entry in &catalog.entries {
-                if generations.is_concurrent(entry, &catalog.entries) {
-                    snapshots.insert(entry.id);
-                }
-                if !generations.is_obsolete(entry, &catalog.entries) {
-                    packs.extend(entry.packs.iter().map(|pack| pack.id));
-                }
+    /// What the store must retain of a service. On the primary, the store prunes snapshots by its own rules.
+    pub(super) fn expected(&self, service: &ServiceName) -> Expected {
+        let mut expected = Expected::default();
+        for indexed in self.indexed(service) {
+            let is_own = indexed.catalog.server == self.me;
+            expected.snapshots.extend(if is_own { &indexed.concurrent } else { &indexed.whole });
+            if indexed.obsolete.is_empty() {
+                expected.packs.append(&mut indexed.packs.keys().copied().collect());
+            } else {
+                let current =
+                    indexed.catalog.entries.iter().filter(|entry| !indexed.obsolete.contains(&entry.id));
+                expected.packs.extend(current.flat_map(|entry| &entry.packs).map(|pack| pack.id));
             }
         }
-        for catalog in self.of_service(service).filter(|catalog| !self.is_primary(catalog)) {
-            for entry in &catalog.entries {
-                let is_whole = self.is_whole(catalog, entry);
-                if is_whole {
-                    snapshots.insert(entry.id);
-                }
-                if is_whole || catalog.encoders.contains(&self.me) {
-                    packs.extend(entry.packs.iter().map(|pack| pack.id));
-                }
-            }
-        }
-        (snapshots, packs)
+        expected
     }
 
     /// The manifests that keep a service's fragments referenced; empty if no pack is erasure-coded.
     pub(super) fn manifests(&self, service: &ServiceName) -> BTreeMap<SnapshotId, Arc<[u8]>> {
-        let entries = || self.of_service(service).flat_map(|catalog| &catalog.entries);
-        if entries().flat_map(|entry| &entry.packs).all(|pack| pack.cut.is_none()) {
+        if self
+            .indexed(service)
+            .flat_map(|indexed| indexed.packs.values())
+            .all(|(pack, _)| pack.code().is_none())
+        {
             return BTreeMap::new();
         }
-        entries().map(|entry| (entry.id, entry.manifest.clone())).collect()
+        let snapshots = self.of_service(service).flat_map(|catalog| catalog.snapshots());
+        snapshots.map(|entry| (entry.id, entry.manifest.clone())).collect()
     }
 
     /// The branches of a service whose catalogs are damaged.

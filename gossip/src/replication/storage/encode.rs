@@ -9,8 +9,7 @@ use crate::replication::logic::{Part, Which};
 impl ReplicaStore {
     /// Builds `part` from parts that are present, synced or not. The caller must then sync it.
     pub(crate) fn build_part(&self, part: &Part, from: &[Part]) -> Result<(), ReplicaStoreError> {
-        let known = self.known();
-        let (_, pack) = known.pack(&part.pack).ok_or(ReplicaStoreError::Unlisted { part: *part })?;
+        let (_, pack) = self.listed(&part.pack).ok_or(ReplicaStoreError::Unlisted { part: *part })?;
         let sheet = self.sheet(&pack)?.ok_or(ReplicaStoreError::NoSheet { pack: pack.id })?;
         match part.which {
             Which::Whole => self.rebuild_pack(sheet, from),

@@ -3,91 +3,116 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use sustain_proto::{Cut, Lineage, PackId, PackRef, ServiceName, SnapshotId, Term};
-use sustain_store::{Appended, Pace, ReadError, SnapshotInfo, StoredSheet, error_chain};
+use sustain_proto::{Cut, Lineage, PackId, PackRef, ServiceName, SnapshotId, StoreFormat, Term};
+use sustain_store::{SnapshotInfo, error_chain};
 
 use super::catalog_index::CatalogIndex;
+use super::describe::Describer;
 use super::{ReplicaStore, ReplicaStoreError};
-use crate::replication::logic::{Catalog, Entry, Generations, Pack, Part};
+use crate::limits;
+use crate::replication::logic::thinning::{DENSE_MS, Need, Room};
+use crate::replication::logic::{Catalog, Entry, Generations, Part, Which};
+
+/// What a primary publishes.
+#[derive(Debug, Clone)]
+pub(crate) struct EntriesRequest {
+    pub(crate) service: ServiceName,
+    pub(crate) term: Term,
+    /// The erasure code for new packs.
+    pub(crate) cut: Option<Cut>,
+    /// The service's newest catalog, which may not be stored yet.
+    pub(crate) known: Option<Arc<Catalog>>,
+    /// Snapshots to list even if there are too many.
+    pub(crate) essential: BTreeSet<SnapshotId>,
+    /// The files of a prepared rebase.
+    pub(crate) staged: Option<Arc<[PackRef]>>,
+}
 
 impl ReplicaStore {
-    /// The entries that the primary of `term` must publish: the snapshots in its store, oldest first, then those that
-    /// it lacks without having pruned them, which other nodes hold (see [`ReplicaStore::lacking`]).
-    ///
-    /// Packs that a catalog already lists keep their erasure code. New packs use `cut`, and their fragment manifests
-    /// are stored.
-    pub(crate) fn entries(
+    /// [`ReplicaStore::entries_for`] without essential snapshots or staged packs.
+    #[cfg(test)]
+    pub(super) fn entries(
         &self,
         service: &ServiceName,
         term: Term,
         cut: Option<Cut>,
         known: Option<&Catalog>,
     ) -> Result<Vec<Entry>, ReplicaStoreError> {
+        let (service, known) = (service.clone(), known.cloned().map(Arc::new));
+        self.entries_for(&EntriesRequest {
+            service,
+            term,
+            cut,
+            known,
+            essential: BTreeSet::new(),
+            staged: None,
+        })
+    }
+
+    /// The entries that a primary must publish: the snapshots in its store, oldest first, then those that it lacks
+    /// without having pruned them, which other nodes hold (see [`ReplicaStore::lacking`]), then the staged packs.
+    pub(crate) fn entries_for(&self, request: &EntriesRequest) -> Result<Vec<Entry>, ReplicaStoreError> {
+        let (service, known) = (&request.service, request.known.as_deref());
         let lost = self.restore_lost_manifests(service, known)?;
-        let retained = self.store.snapshots_known(service);
-        let mut packs: BTreeMap<PackId, Pack> = BTreeMap::new();
+        let retained: Vec<SnapshotInfo> =
+            self.store.snapshots_known(service).into_iter().map(|(info, _)| info).collect();
         let index = self.known();
-        let entries = index.of_service(service).flat_map(|catalog| &catalog.entries);
-        let entries = entries.chain(known.into_iter().flat_map(|known| &known.entries));
-        packs.extend(entries.flat_map(|entry| &entry.packs).map(|pack| (pack.id, *pack)));
-        let mut list: Vec<Entry> = Vec::new();
-        let mut fragment_manifests = Vec::new();
-        for (info, _) in retained {
-            let (manifest, encoded) = match self.store.manifest(info.id) {
-                // The snapshot was just pruned.
-                Err(ReadError::NotFound { .. }) => continue,
-                found => found?,
-            };
-            let mut listed = Vec::with_capacity(manifest.packs.len());
-            for reference in manifest.packs {
-                let pack = match packs.get(&reference.id) {
-                    Some(pack) => *pack,
-                    None => self.new_pack(service, reference, cut, &mut fragment_manifests)?,
-                };
-                packs.insert(pack.id, pack);
-                listed.push(pack);
-            }
-            list.push(entry(&info, encoded, listed));
-        }
-        let mut seen = self.seen.lock();
+        let mut describer = Describer::new((self, &index), service, request.cut, known);
+        let mut list = self.fitting(request, &retained, &mut describer)?;
+        let newest =
+            list.iter().max_by_key(|entry| entry.held()).map(|newest| newest.base.unwrap_or(newest.id));
+        let staged = request.staged.as_ref().zip(list.iter().find(|base| Some(base.id) == newest));
+        let staged = staged.map(|(files, base)| describer.staged(base, files)).transpose()?;
+        let mut all_seen = self.seen.lock();
+        let seen = all_seen.entry(service.clone()).or_default();
         // Remember snapshots that no catalog lists yet: they may be pruned before one does.
-        let here: BTreeSet<SnapshotId> = list.iter().map(|entry| entry.id).collect();
-        seen.extend(&here);
-        seen.retain(|id| !lost.contains(id) && (here.contains(id) || index.lists(id)));
-        list.extend(absent(&index, (service, term), &list, &seen));
-        drop(seen);
-        if !fragment_manifests.is_empty() {
-            self.fragments.sync(&fragment_manifests)?;
-        }
+        seen.retain(|id| index.entry(service, id).is_some());
+        seen.extend(retained.iter().map(|info| info.id));
+        seen.retain(|id| !lost.contains(id));
+        list.extend(absent(&index, (service, request.term), &list, seen));
+        drop(all_seen);
+        list.extend(staged);
+        describer.finish()?;
         Ok(list)
     }
 
-    /// Describes a pack that no catalog lists yet.
-    fn new_pack(
+    /// The entries of as many snapshots as a catalog has room for, oldest first.
+    fn fitting(
         &self,
-        service: &ServiceName,
-        PackRef { id, bytes }: PackRef,
-        cut: Option<Cut>,
-        fragment_manifests: &mut Vec<Appended>,
-    ) -> Result<Pack, ReplicaStoreError> {
-        let pack = Pack { id, bytes, cut: None, sheet: None, added: 0 };
-        // A missing pack cannot be encoded. If any node has it, it is replicated as a complete pack.
-        let Some(cut) = cut.filter(|_| self.store.has_pack(&id)) else { return Ok(pack) };
-        let stored = match self.fragments.sheet(service, &id)? {
-            Some(bytes) => sustain_proto::Sheet::decode(&bytes).ok().filter(|sheet| sheet.cut == cut),
-            None => None,
-        };
-        let sheet = match stored {
-            Some(sheet) => StoredSheet::unsigned(sheet)?,
-            None => {
-                let mut discard = |_: u8, _: &[u8]| Ok(());
-                let sheet = self.store.cut_pack(service, id, cut, &[], Pace::Behind, &mut discard)?;
-                let sheet = StoredSheet::unsigned(sheet)?;
-                fragment_manifests.push(self.fragments.put_sheet(&sheet)?);
-                sheet
+        request: &EntriesRequest,
+        retained: &[SnapshotInfo],
+        describer: &mut Describer<'_>,
+    ) -> Result<Vec<Entry>, ReplicaStoreError> {
+        if retained.len() <= limits::ENTRIES_DENSE_MAX {
+            let all = retained.iter().filter_map(|info| describer.entry(info).transpose());
+            let all = all.collect::<Result<Vec<_>, _>>()?;
+            if Room::is_ample(&all) {
+                return Ok(all);
             }
+        }
+        let held: BTreeSet<SnapshotId> = self.store.held(&request.service)?.into_iter().collect();
+        let need = |(at, info): (usize, &SnapshotInfo)| match retained.get(at + 1) {
+            _ if info.base.is_none() || request.essential.contains(&info.id) => Need::Essential,
+            None => Need::Essential,
+            Some(_) if held.contains(&info.id) => Need::Held,
+            Some(next) if next.time_ms.abs_diff(info.time_ms) >= DENSE_MS => Need::Sparse,
+            Some(_) => Need::Dense,
         };
-        Ok(Pack { cut: Some(cut), sheet: Some(*blake3::hash(&sheet.bytes).as_bytes()), ..pack })
+        let mut order: Vec<(Need, usize)> = retained.iter().enumerate().map(need).zip(0..).collect();
+        order.sort_by_key(|(need, at)| (*need, std::cmp::Reverse(*at)));
+        let (mut room, mut chosen) = (Room::new(self.store.format() >= StoreFormat::V2), BTreeMap::new());
+        for (need, at) in order {
+            if !room.is_open(need) {
+                break;
+            }
+            let Some(entry) = describer.entry(&retained[at])? else { continue };
+            if room.take(need, &entry) {
+                chosen.insert(at, entry);
+            } else if need == Need::Held {
+                tracing::warn!(service = %request.service, "too many snapshots are retained; the oldest are not replicated");
+            }
+        }
+        Ok(chosen.into_values().collect())
     }
 
     /// Restores from the catalogs the manifests that the store found missing when it opened, since they were not
@@ -97,11 +122,14 @@ impl ReplicaStore {
         service: &ServiceName,
         known: Option<&Catalog>,
     ) -> Result<BTreeSet<SnapshotId>, ReplicaStoreError> {
+        let lost: BTreeSet<SnapshotId> = self.store.forget_lost(true)?;
+        if lost.is_empty() {
+            return Ok(lost);
+        }
         let index = self.known();
         let entries = index.of_service(service).flat_map(|catalog| &catalog.entries);
         let entries: BTreeMap<SnapshotId, &Entry> =
             entries.chain(known.into_iter().flat_map(|known| &known.entries)).map(|e| (e.id, e)).collect();
-        let lost: BTreeSet<SnapshotId> = self.store.forget_lost(true)?;
         for entry in lost.iter().filter_map(|id| entries.get(id).copied()) {
             let base = entry.base.and_then(|base| entries.get(&base).copied());
             let manifests: Vec<Vec<u8>> =
@@ -116,9 +144,13 @@ impl ReplicaStore {
 
     /// The packs that `entries` list and the store lacks, because they were lost or quarantined.
     pub(crate) fn lacking(&self, entries: &[Entry]) -> Vec<Part> {
-        let packs = entries.iter().flat_map(|entry| &entry.packs);
-        let lacking = packs.filter(|pack| !self.store.has_pack(&pack.id)).map(|pack| (pack.id, pack.whole()));
-        lacking.collect::<BTreeMap<_, _>>().into_values().collect()
+        let packs: BTreeSet<PackId> =
+            entries.iter().flat_map(|entry| &entry.packs).map(|pack| pack.id).collect();
+        packs
+            .into_iter()
+            .filter(|id| !self.store.has_pack(id))
+            .map(|pack| Part { pack, which: Which::Whole })
+            .collect()
     }
 }
 
@@ -131,7 +163,10 @@ fn absent(
     retained: &[Entry],
     seen: &BTreeSet<SnapshotId>,
 ) -> Vec<Entry> {
-    let all = || known.of_service(service).flat_map(|catalog| &catalog.entries);
+    let all = || known.of_service(service).flat_map(|catalog| catalog.snapshots());
+    if all().all(|entry| seen.contains(&entry.id)) {
+        return Vec::new();
+    }
     let mut lineage = Lineage::default();
     all().chain(retained).for_each(|entry| lineage.learn_term(entry.term, entry.origin));
     for (term, origin) in known.of_service(service).flat_map(|catalog| &catalog.terms) {
@@ -144,16 +179,11 @@ fn absent(
     let mut absent: BTreeMap<SnapshotId, &Entry> = BTreeMap::new();
     for catalog in known.of_service(service) {
         let is_own = catalog.version.term == term;
-        let entries = catalog.entries.iter().filter(|entry| !seen.contains(&entry.id));
+        let entries = catalog.snapshots().filter(|entry| !seen.contains(&entry.id));
         let entries = entries.filter(|entry| is_own || is_continued(entry));
         absent.extend(
             entries.filter(|entry| !here.replaced(entry, &generations)).map(|entry| (entry.id, entry)),
         );
     }
     absent.into_values().cloned().collect()
-}
-
-fn entry(info: &SnapshotInfo, manifest: Vec<u8>, packs: Vec<Pack>) -> Entry {
-    let SnapshotInfo { id, term, origin, seq, base, .. } = *info;
-    Entry { id, term, origin, seq, added: 0, base, manifest: Arc::from(manifest), packs }
 }

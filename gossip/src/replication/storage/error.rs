@@ -61,6 +61,14 @@ pub(crate) enum ReplicaStoreError {
         /// The cause.
         source: GroupListError,
     },
+    /// A list matches its id but cannot be decoded.
+    #[error("pack list {list} is invalid")]
+    InvalidList {
+        /// The list.
+        list: PackId,
+        /// The cause.
+        source: CodecError,
+    },
     /// The local copy is damaged.
     #[error("{} is damaged on this node", name(part))]
     Damaged {

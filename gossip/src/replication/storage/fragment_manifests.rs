@@ -22,10 +22,9 @@ impl ReplicaStore {
         let is_of_pack =
             (sheet.pack.id, sheet.pack.bytes, Some(sheet.cut)) == (pack.id, pack.bytes, pack.cut);
         // A primary may describe only packs of its own service.
-        let is_of_service = self
-            .known()
-            .listing(&pack.id)
-            .any(|(catalog, _, listed)| catalog.service == sheet.service && listed.sheet == pack.sheet);
+        let is_it =
+            |(service, listed): &(ServiceName, Pack)| *service == sheet.service && listed.sheet == pack.sheet;
+        let is_of_service = self.descriptions(&pack.id).iter().any(is_it);
         if is_of_pack && is_of_service { Ok(StoredSheet { sheet, bytes }) } else { Err(wrong) }
     }
 
@@ -49,7 +48,7 @@ impl ReplicaStore {
             return Ok(Some(noted));
         }
         let services: BTreeSet<ServiceName> =
-            self.known().listing(&pack.id).map(|(catalog, ..)| catalog.service.clone()).collect();
+            self.descriptions(&pack.id).into_iter().map(|(service, _)| service).collect();
         for service in services {
             if let Some(bytes) = self.fragments.sheet(&service, &pack.id)? {
                 // The stored manifest may be for another erasure code.

@@ -2,19 +2,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use sustain_proto::{PackId, SnapshotId};
+use sustain_proto::{PackId, ServiceName, SnapshotId};
 use sustain_store::{ImportError, error_chain};
 
 use super::ReplicaStore;
 use super::catalog_index::{CatalogIndex, ImportCandidate};
 use super::error::is_permanent;
+use crate::replication::logic::Entry;
 
 impl ReplicaStore {
-    /// Imports every wanted snapshot whose packs are all present. Returns the new ones.
-    pub(super) fn import_complete(&self) -> Vec<SnapshotId> {
+    /// Imports every wanted snapshot of a service whose packs are all present. Returns the new ones.
+    pub(super) fn import_complete(&self, service: &ServiceName) -> Vec<SnapshotId> {
         let _guard = self.importing.lock();
         let known = self.known();
-        let complete: Vec<ImportCandidate<'_>> = self.complete(&known);
+        let complete: Vec<ImportCandidate<'_>> = self.complete(&known, service);
         if complete.is_empty() {
             return Vec::new();
         }
@@ -40,26 +41,25 @@ impl ReplicaStore {
     }
 
     /// The snapshots that are ready to import.
-    fn complete<'a>(&self, known: &'a CatalogIndex) -> Vec<ImportCandidate<'a>> {
-        let (refused, dropped) = (self.refused.lock().clone(), self.seen.lock().clone());
-        let mut present: BTreeMap<PackId, bool> = BTreeMap::new();
-        let mut seen = BTreeSet::new();
-        let mut complete = Vec::new();
-        for wanted in known.to_import() {
+    fn complete<'a>(&self, known: &'a CatalogIndex, service: &ServiceName) -> Vec<ImportCandidate<'a>> {
+        let mut candidates: Vec<ImportCandidate<'a>> =
+            known.to_import(service).filter(|wanted| !self.store.has_snapshot(&wanted.entry.id)).collect();
+        let mut distinct = BTreeSet::new();
+        candidates.retain(|wanted| {
             let id = wanted.entry.id;
-            if refused.contains(&id)
-                || (wanted.is_own && dropped.contains(&id))
-                || !seen.insert(id)
-                || self.store.has_snapshot(&id)
-            {
-                continue;
-            }
-            let is_present = |id: PackId| *present.entry(id).or_insert_with(|| self.store.has_pack(&id));
-            if wanted.packs().map(|pack| pack.id).all(is_present) {
-                complete.push(wanted);
-            }
-        }
-        complete
+            let is_pruned =
+                wanted.is_own && self.seen.lock().get(service).is_some_and(|seen| seen.contains(&id));
+            !is_pruned && !self.refused.lock().contains(&id) && distinct.insert(id)
+        });
+        let mut present: BTreeMap<SnapshotId, bool> = BTreeMap::new();
+        // The newest packs are the likeliest to be missing.
+        let mut is_present = |entry: &Entry| {
+            *present
+                .entry(entry.id)
+                .or_insert_with(|| entry.packs.iter().rev().all(|pack| self.is_present(pack)))
+        };
+        candidates.retain(|wanted| wanted.base.is_none_or(&mut is_present) && is_present(wanted.entry));
+        candidates
     }
 
     fn import(&self, wanted: &[ImportCandidate<'_>]) -> Result<(), ImportError> {
@@ -76,6 +76,9 @@ impl ReplicaStore {
     /// Records a failed import and logs it once. Permanent failures are not retried.
     fn import_failed(&self, id: SnapshotId, error: &ImportError) {
         let why = error_chain(error);
+        if matches!(error, ImportError::PackMissing { .. }) {
+            self.doubt_lists();
+        }
         if is_permanent(error) {
             if self.refused.lock().insert(id) {
                 tracing::warn!(snapshot = %id, why, "a snapshot does not match its packs and will not be imported");
@@ -85,21 +88,20 @@ impl ReplicaStore {
         }
     }
 
-    /// Returns a test for whether a complete pack may be acknowledged: a snapshot in the store lists it, or it is
-    /// present and no snapshot that lists it has to be imported.
-    pub(super) fn acknowledgeable<'a>(&'a self, known: &'a CatalogIndex) -> impl Fn(&PackId) -> bool + 'a {
-        let listed = self.store.packs_listed();
-        move |pack| {
-            let is_awaited = || known.listing(pack).any(|(catalog, entry, _)| known.is_whole(catalog, entry));
-            listed.contains(pack) || (self.store.has_pack(pack) && !is_awaited())
-        }
+    /// Whether a complete pack may be acknowledged: it is present, and no snapshot that names it has to be imported
+    /// or one has been. The contents of a list need not wait, because the list does.
+    pub(super) fn is_acknowledgeable(&self, known: &CatalogIndex, pack: &PackId) -> bool {
+        let is_imported = || {
+            let mut awaiting = known.awaiting(pack).peekable();
+            awaiting.peek().is_none() || awaiting.any(|entry| self.store.has_snapshot(&entry.id))
+        };
+        self.store.has_pack(pack) && (self.is_in_list(pack) || self.store.is_listed(pack) || is_imported())
     }
 
     /// If every snapshot awaiting this pack was rejected permanently, returns one of them.
     pub(super) fn refused_for(&self, known: &CatalogIndex, pack: &PackId) -> Option<SnapshotId> {
         let refused = self.refused.lock();
-        let whole = known.listing(pack).filter(|(catalog, entry, _)| known.is_whole(catalog, entry));
-        let mut ids = whole.map(|(_, entry, _)| entry.id);
+        let mut ids = known.awaiting(pack).map(|entry| entry.id);
         let first = ids.next().filter(|id| refused.contains(id))?;
         ids.all(|id| refused.contains(&id)).then_some(first)
     }

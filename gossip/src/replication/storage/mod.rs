@@ -10,12 +10,13 @@
 //! ```
 //!
 //! All methods block. A part that [`ReplicaStore::sync`] reports as synced survives any crash, and
-//! [`ReplicaStore::open`] reports it again. A pack of a snapshot that this node must import is reported only once a
-//! snapshot that lists it is in the store, so everything reported can be restored. Data that no known catalog lists
-//! is neither reported nor deleted, because a damaged catalog may have listed it.
+//! [`ReplicaStore::open`] reports it again. A pack or list that is named by a snapshot that this node must import is
+//! reported only once such a snapshot is in the store, so everything reported can be restored. Data that no known
+//! catalog lists is neither reported nor deleted, because a damaged catalog may have listed it.
 
 mod catalog_index;
 mod catalog_log;
+mod describe;
 mod encode;
 mod entries;
 mod error;
@@ -23,6 +24,7 @@ mod files;
 mod fragment_manifests;
 mod import;
 mod incoming;
+mod lists;
 mod purge;
 mod read;
 mod records;
@@ -32,6 +34,7 @@ mod sync;
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -39,13 +42,17 @@ use parking_lot::Mutex;
 use sustain_proto::{Cut, NodeId, PackId, ServiceName, SnapshotId, Term};
 use sustain_store::{Appended, Fragments, Store, StoredSheet};
 
+use crate::limits;
 use crate::replication::logic::{Catalog, Claim, Pack, Part, PersistedState, Which};
 use crate::transfer::list_cache::ListCache;
 use catalog_index::CatalogIndex;
 use catalog_log::CatalogLog;
+pub(crate) use entries::EntriesRequest;
 pub(crate) use error::ReplicaStoreError;
 use files::Directory;
 pub(crate) use incoming::{PartList, PartReceiver};
+use lists::ListIndex;
+pub(crate) use lists::ReadList;
 use records::Records;
 pub(crate) use sync::SyncReport;
 
@@ -57,6 +64,9 @@ pub(crate) struct ReplicaStore {
     directory: Directory,
     catalog_log: CatalogLog,
     known: Mutex<Arc<CatalogIndex>>,
+    list_index: Mutex<ListIndex>,
+    /// Serializes changes to what the store expects.
+    retaining: Mutex<()>,
     /// Parts that are being received.
     incoming: Mutex<BTreeMap<Part, Arc<PartReceiver>>>,
     /// Fragments that were appended or encoded but are not yet synced.
@@ -65,11 +75,13 @@ pub(crate) struct ReplicaStore {
     fragment_manifests: Mutex<BTreeMap<PackId, StoredSheet>>,
     /// Snapshots of this node's own services that this process has seen in the store, and that a catalog lists or is
     /// about to list. If one is missing now, the store has pruned it.
-    seen: Mutex<BTreeSet<SnapshotId>>,
+    seen: Mutex<BTreeMap<ServiceName, BTreeSet<SnapshotId>>>,
     /// Received packs that wait for the rest of their snapshot.
     waiting: Mutex<BTreeSet<Part>>,
     /// Parts that were reported as synced.
     synced: Mutex<BTreeSet<Part>>,
+    /// The last of them that was checked for still being there.
+    checked: Mutex<Option<Part>>,
     /// Snapshots that the store has rejected permanently.
     refused: Mutex<BTreeSet<SnapshotId>>,
     /// Snapshots whose temporary import failure has been logged.
@@ -108,6 +120,9 @@ impl ReplicaStore {
             directory,
             catalog_log,
             known: Mutex::new(Arc::new(CatalogIndex::new(me, &catalogs, damaged))),
+            list_index: Mutex::default(),
+            retaining: Mutex::default(),
+            checked: Mutex::default(),
             incoming: Mutex::default(),
             appended: Mutex::default(),
             fragment_manifests: Mutex::default(),
@@ -120,15 +135,19 @@ impl ReplicaStore {
             lists: ListCache::default(),
             importing: Mutex::default(),
         };
-        let services: BTreeSet<&ServiceName> = catalogs.iter().map(|catalog| &catalog.service).collect();
-        for service in services {
+        for service in &replica.known().services() {
             replica.update_retention(service);
             replica.save_manifests(&replica.known(), service)?;
+            replica.import_complete(service);
         }
-        replica.import_complete();
         let parts = replica.synced_parts();
         replica.synced.lock().extend(parts.iter().map(|(part, _)| *part));
         Ok((replica, PersistedState { claim, catalogs, parts }))
+    }
+
+    /// The contents of all lists that have arrived.
+    pub(crate) fn all_lists(&self) -> Vec<(PackId, Arc<[Pack]>)> {
+        self.list_ids().into_iter().map(|id| (id, self.contents(&id))).collect()
     }
 
     /// Durably stores the node's claim.
@@ -146,10 +165,10 @@ impl ReplicaStore {
         self.catalog_log.write(&self.directory, before.catalog(&branch).map(|before| &**before), catalog)?;
         *self.known.lock() = Arc::new(known);
         let listed: BTreeSet<SnapshotId> = catalog.entries.iter().map(|entry| entry.id).collect();
-        let entries = before.catalog(&branch).into_iter().flat_map(|before| &before.entries);
+        let entries = before.catalog(&branch).into_iter().flat_map(|before| before.snapshots());
         let unlisted = entries.filter(|entry| !listed.contains(&entry.id)).count();
         self.catalogs_changed(service);
-        Ok(CatalogChange { imported: self.import_complete(), unlisted })
+        Ok(CatalogChange { imported: self.import_complete(service), unlisted })
     }
 
     /// Deletes a branch's catalog.
@@ -171,7 +190,6 @@ impl ReplicaStore {
     fn catalogs_changed(&self, service: &ServiceName) {
         self.update_retention(service);
         let known = self.known();
-        self.synced.lock().retain(|part| known.pack(&part.pack).is_some());
         for snapshots in [&self.refused, &self.delayed] {
             snapshots.lock().retain(|id| known.lists(id));
         }
@@ -182,31 +200,29 @@ impl ReplicaStore {
         }
     }
 
-    fn update_retention(&self, service: &ServiceName) {
-        let known = self.known();
-        let (snapshots, packs) = known.expected(service);
-        self.store.know_lineage(service, known.lineage(service));
-        self.store.expect(service, snapshots, packs);
-    }
-
     /// The listed parts that are present and synced, with their sizes.
     fn synced_parts(&self) -> Vec<(Part, u64)> {
         let known = self.known();
-        let is_acknowledgeable = self.acknowledgeable(&known);
         let mut parts = BTreeMap::new();
         for catalog in known.catalogs() {
             for pack in catalog.packs() {
-                let whole = pack.whole();
-                if !parts.contains_key(&whole) && is_acknowledgeable(&pack.id) {
-                    parts.insert(whole, pack.bytes);
-                }
-                if let Some(cut) = pack.cut {
-                    let held = self.held(&catalog.service, &pack, cut);
-                    parts.extend(held.map(|index| (pack.share(index), cut.fragment_bytes(pack.bytes))));
-                }
+                parts.extend(self.stored_parts(
+                    &catalog.service,
+                    &pack,
+                    self.is_acknowledgeable(&known, &pack.id),
+                ));
             }
         }
+        parts.extend(self.read_lists(self.list_ids()).into_iter().flat_map(|list| list.stored));
         parts.into_iter().collect()
+    }
+
+    /// The stored fragments of a pack, and the complete pack if `has_whole`, with their sizes.
+    fn stored_parts(&self, service: &ServiceName, pack: &Pack, has_whole: bool) -> Vec<(Part, u64)> {
+        let fragments =
+            pack.cut.into_iter().flat_map(|cut| self.held(service, pack, cut)).map(|index| pack.share(index));
+        let parts = has_whole.then(|| pack.whole()).into_iter().chain(fragments);
+        parts.map(|part| (part, pack.part_bytes(part.which))).collect()
     }
 
     /// The indices of the stored fragments of a pack that match its fragment manifest.
@@ -217,21 +233,30 @@ impl ReplicaStore {
             .filter_map(|held| held.index)
     }
 
-    /// Returns the parts that were reported as synced but have since been quarantined or removed from the store. They
-    /// no longer count as synced.
+    /// Returns parts that were reported as synced but have since been quarantined or removed from the store. They no
+    /// longer count as synced. Each call checks the packs that the store knows to be bad, and the next
+    /// [`limits::PARTS_CHECKED_AT_ONCE`] parts.
     pub(crate) fn lost(&self) -> Vec<Part> {
         let known = self.known();
-        let is_acknowledgeable = self.acknowledgeable(&known);
-        let is_here = |part: &Part| match (part.which, known.pack(&part.pack)) {
-            (_, None) => true,
-            (Which::Whole, _) => is_acknowledgeable(&part.pack),
-            (Which::Fragment(index), Some((service, pack))) => {
-                pack.cut.is_some_and(|cut| self.held(service, &pack, cut).any(|held| held == index))
-            }
+        let bad = self.store.bad_packs().into_iter().map(|bad| Part { pack: bad.id, which: Which::Whole });
+        let mut parts: Vec<Part> = {
+            let (synced, mut checked) = (self.synced.lock(), self.checked.lock());
+            let after = synced.range((checked.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
+            let mut next: Vec<Part> = after.take(limits::PARTS_CHECKED_AT_ONCE).copied().collect();
+            *checked = next.get(limits::PARTS_CHECKED_AT_ONCE - 1).copied();
+            next.extend(bad);
+            next
         };
-        let mut synced = self.synced.lock();
-        let lost: Vec<Part> = synced.iter().filter(|part| !is_here(part)).copied().collect();
-        lost.iter().for_each(|part| _ = synced.remove(part));
-        lost
+        parts.retain(|part| {
+            // A part that is not listed stays until it is dropped, because a list that is on its way may name it.
+            let is_here = self.listed(&part.pack).is_none_or(|(service, pack)| match part.which {
+                Which::Whole => self.is_acknowledgeable(&known, &part.pack),
+                Which::Fragment(_) => {
+                    self.stored_parts(&service, &pack, false).iter().any(|(held, _)| held == part)
+                }
+            });
+            !is_here && self.synced.lock().remove(part)
+        });
+        parts
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use sustain_proto::{KeyId, ServiceName};
+use sustain_proto::{KeyId, PackId, ServiceName};
 use sustain_store::ErrorKind;
 
 use super::{ReplicaStore, ReplicaStoreError};
@@ -19,7 +19,12 @@ impl ReplicaStore {
     }
 
     fn discard_packs(&self, catalog: &Catalog) -> Result<(), ReplicaStoreError> {
-        Ok(self.store.discard_received(&catalog.packs().iter().map(|pack| pack.id).collect())?)
+        let named: BTreeSet<PackId> = catalog.packs().iter().map(|pack| pack.id).collect();
+        // The contents go first, because only the lists say which they are.
+        for packs in named.iter().map(|id| self.contents(id)).filter(|packs| !packs.is_empty()) {
+            self.store.discard_received(&packs.iter().map(|pack| pack.id).collect())?;
+        }
+        Ok(self.store.discard_received(&named)?)
     }
 
     /// Removes the snapshots and fragments under these keys. The purge is complete once

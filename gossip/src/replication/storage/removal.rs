@@ -6,7 +6,7 @@ use sustain_proto::{PackId, ServiceName, SnapshotId};
 
 use super::catalog_index::CatalogIndex;
 use super::{ReplicaStore, ReplicaStoreError};
-use crate::replication::logic::{Part, Which};
+use crate::replication::logic::{Entry, Pack, Part, Which};
 
 impl ReplicaStore {
     /// Drops parts in any state. A complete pack that a snapshot in the store lists stays until the store prunes that
@@ -55,14 +55,24 @@ impl ReplicaStore {
     pub(super) fn prune_dropped(&self) -> Result<(), ReplicaStoreError> {
         let known = self.known();
         let mut dropped = self.dropped.lock();
-        dropped.retain(|pack| self.store.has_pack(pack) && known.pack(pack).is_some());
-        for (service, snapshots) in prunable(&known, &dropped) {
+        dropped.retain(|pack| self.listed(pack).is_some() && self.store.has_pack(pack));
+        if dropped.is_empty() {
+            return Ok(());
+        }
+        for (service, snapshots) in prunable(&known, |entry| self.is_dropped(entry, &dropped)) {
             self.store.let_go(&service, &snapshots, self.me)?;
         }
         // Also discard the packs of snapshots that were never imported.
         self.store.discard_received(&dropped)?;
         dropped.retain(|pack| self.store.has_pack(pack));
         Ok(())
+    }
+
+    /// Whether an entry has erasure-coded packs, all of which were dropped. The others stay, as received packs.
+    fn is_dropped(&self, entry: &Entry, dropped: &BTreeSet<PackId>) -> bool {
+        let is_gone = |pack: &Pack| pack.cut.is_none() || dropped.contains(&pack.id);
+        entry.packs.iter().any(|pack| pack.code().is_some())
+            && entry.packs.iter().all(|pack| is_gone(pack) && self.contents(&pack.id).iter().all(is_gone))
     }
 
     /// Marks a dropped pack as wanted again.
@@ -72,14 +82,15 @@ impl ReplicaStore {
 }
 
 /// The listed snapshots that this node no longer has to keep in its store, and whose own packs were all dropped.
-fn prunable(known: &CatalogIndex, dropped: &BTreeSet<PackId>) -> BTreeMap<ServiceName, BTreeSet<SnapshotId>> {
+fn prunable(
+    known: &CatalogIndex,
+    is_dropped: impl Fn(&Entry) -> bool,
+) -> BTreeMap<ServiceName, BTreeSet<SnapshotId>> {
     let mut pruned: BTreeMap<ServiceName, BTreeSet<SnapshotId>> = BTreeMap::new();
     let mut retained = BTreeSet::new();
     for catalog in known.catalogs() {
-        for entry in &catalog.entries {
-            let is_dropped =
-                !entry.packs.is_empty() && entry.packs.iter().all(|pack| dropped.contains(&pack.id));
-            if known.is_whole(catalog, entry) || !is_dropped {
+        for entry in catalog.snapshots() {
+            if known.is_whole(catalog, entry) || !is_dropped(entry) {
                 retained.insert(entry.id);
             } else {
                 pruned.entry(catalog.service.clone()).or_default().insert(entry.id);

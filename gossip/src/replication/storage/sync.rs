@@ -27,15 +27,33 @@ impl ReplicaStore {
         let mut report = SyncReport::default();
         let (whole, fragments): (BTreeSet<Part>, BTreeSet<Part>) =
             parts.iter().partition(|part| part.which == Which::Whole);
+        let known = self.known();
+        let listed = whole.iter().filter_map(|part| self.listed(&part.pack));
+        let services =
+            if parts.is_empty() { known.services() } else { listed.map(|(service, _)| service).collect() };
         self.sync_fragments(fragments, &whole, &mut report);
         self.store_packs(whole, &mut report);
-        report.imported = self.import_complete();
+        for service in &services {
+            if self.has_new_list(&known, service) {
+                self.update_retention(service);
+            }
+            report.imported.extend(self.import_complete(service));
+        }
         if parts.is_empty() {
             if let Err(error) = self.prune_dropped() {
                 let error = error_chain(&error);
                 tracing::debug!(error, "could not prune unneeded snapshots; will retry");
             }
         }
+        self.finish_report(report)
+    }
+
+    /// Reports the packs that were waiting for snapshots that have been imported since.
+    pub(crate) fn release_waiting(&self) -> SyncReport {
+        self.finish_report(SyncReport::default())
+    }
+
+    fn finish_report(&self, mut report: SyncReport) -> SyncReport {
         self.report_waiting(&mut report);
         let done = report.parts.iter().filter(|(_, outcome)| outcome.is_ok());
         self.synced.lock().extend(done.map(|(part, _)| *part));
@@ -83,10 +101,9 @@ impl ReplicaStore {
                 return Ok(Some(receiver.finish()?));
             }
         }
-        let known = self.known();
-        let (service, pack) = known.pack(&part.pack).ok_or(ReplicaStoreError::Unlisted { part: *part })?;
+        let (service, pack) = self.listed(&part.pack).ok_or(ReplicaStoreError::Unlisted { part: *part })?;
         let is_held = pack.cut.is_some_and(|cut| {
-            self.held(service, &pack, cut).any(|index| part.which == Which::Fragment(index))
+            self.held(&service, &pack, cut).any(|index| part.which == Which::Fragment(index))
         });
         if is_held { Ok(None) } else { Err(ReplicaStoreError::NotHere { part: *part }) }
     }
@@ -142,11 +159,10 @@ impl ReplicaStore {
     /// Reports the waiting packs that can now be acknowledged or never will be.
     fn report_waiting(&self, report: &mut SyncReport) {
         let known = self.known();
-        let is_acknowledgeable = self.acknowledgeable(&known);
         self.waiting.lock().retain(|part| {
-            let outcome = if known.pack(&part.pack).is_none() {
+            let outcome = if self.listed(&part.pack).is_none() {
                 Err(Arc::new(ReplicaStoreError::Unlisted { part: *part }))
-            } else if is_acknowledgeable(&part.pack) {
+            } else if self.is_acknowledgeable(&known, &part.pack) {
                 Ok(())
             } else if !self.store.has_pack(&part.pack) {
                 // The store removed the pack while it waited.

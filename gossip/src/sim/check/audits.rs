@@ -33,7 +33,7 @@ impl Checker for Audits {
         let now_ms = world.now_ms;
         self.lacked_ms.retain(|_, since_ms| *since_ms + LOOK_AGAIN_MS_MAX >= now_ms);
         for (primary, state) in &world.nodes {
-            let Some(acknowledged) = state.replicator.as_ref().map(Replicator::said) else { continue };
+            let Some(acknowledged) = state.replicator.as_ref().map(Replicator::claimed) else { continue };
             for id in acknowledged.nodes() {
                 let Some((number, node)) =
                     world.numbers.get(&id).and_then(|it| world.nodes.get_key_value(it))
@@ -43,7 +43,9 @@ impl Checker for Audits {
                 if node.replicator.is_none() || world.net.is_blocked(*primary, *number) {
                     continue;
                 }
-                for part in acknowledged.parts(&id).into_keys() {
+                let lists = acknowledged.lists_of(&id);
+                let in_lists = lists.iter().flat_map(|list| list.parts());
+                for (part, _) in acknowledged.named(&id).into_iter().chain(in_lists) {
                     // A node with corruption fails audits until it reports the loss, as it should.
                     if world.lost_unnoticed(*primary, &part.pack) > 0 {
                         continue;

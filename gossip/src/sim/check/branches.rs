@@ -70,12 +70,12 @@ impl Branches {
             let level = rival.levels.get(&entry.id).copied().flatten();
             entry.term == term && level >= Some(world.scenario.tolerance)
         };
-        let Some(entry) = catalog.entries.iter().filter(is_durable).max_by_key(|entry| entry.seq) else {
+        let Some(entry) = catalog.snapshots().filter(is_durable).max_by_key(|entry| entry.seq) else {
             self.heads.remove(&term);
             return;
         };
         if self.heads.get(&term).is_none_or(|head| head.id != entry.id) {
-            let packs = catalog.needed_by(entry).into_values().collect();
+            let packs = world.needed_by(catalog, entry);
             let catalog = Catalog { entries: vec![entry.clone()], ..catalog.clone() };
             self.heads.insert(term, Head { id: entry.id, catalog, packs, covered_ms: None });
         }
@@ -112,7 +112,8 @@ impl Branches {
         let Some(catalog) = world.published(Side::Main).filter(|_| world.net.is_connected()) else {
             return Ok(());
         };
-        let retained: BTreeSet<PackId> = catalog.packs().into_iter().map(|pack| pack.id).collect();
+        let retained: BTreeSet<PackId> =
+            world.expand(catalog.packs()).into_iter().map(|pack| pack.id).collect();
         for head in due {
             let branch = head.catalog.line();
             for (number, node) in &world.nodes {

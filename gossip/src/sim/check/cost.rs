@@ -28,15 +28,8 @@ pub(super) struct Cost {
 impl Cost {
     /// The size of the retained data.
     fn data(world: &World) -> f64 {
-        let packs: BTreeMap<PackId, u64> = world
-            .main
-            .service
-            .entries()
-            .iter()
-            .flat_map(|entry| &entry.packs)
-            .map(|pack| (pack.id, pack.bytes))
-            .collect();
-        packs.values().sum::<u64>() as f64
+        let named = world.main.service.entries().iter().flat_map(|entry| &entry.packs).copied();
+        world.expand(named).iter().map(|pack| pack.bytes).sum::<u64>() as f64
     }
 }
 

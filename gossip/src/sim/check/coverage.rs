@@ -73,7 +73,8 @@ fn check_coverage(world: &World, number: u64) -> Result<(), String> {
     let Some(catalog) = primary.and_then(|replicator| replicator.catalog(&world.service_name)) else {
         return Ok(());
     };
-    let packs: Vec<_> = catalog.packs().into_iter().filter(|pack| pack.added <= number).collect();
+    let packs: Vec<_> =
+        world.expand(catalog.packs()).into_iter().filter(|pack| pack.added <= number).collect();
     let needed = packs.iter().map(|pack| pack.needed()).max().unwrap_or(1);
     if needed <= 1 {
         return Ok(());

@@ -51,7 +51,7 @@ fn check(world: &World, side: Side, concerns: impl Fn(SnapshotId) -> bool) -> Re
         let Some(Some(reported)) = leadership.levels.get(&entry.id).copied() else { continue };
         let level = if side == Side::Rival { reported.min(leadership.tolerance) } else { reported };
         let Some(losses) = level.checked_sub(liars + unknown) else { continue };
-        for pack in catalog.needed_by(entry).values() {
+        for pack in world.needed_by(catalog, entry) {
             let fatal_losses =
                 world.disks.holders(&pack.id).map_or(0, |holders| holders.losses(pack.needed(), &except));
             let unnoticed = world.lost_unnoticed(leadership.primary, &pack.id);

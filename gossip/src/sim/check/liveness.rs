@@ -63,7 +63,7 @@ fn check_levels(world: &World, side: Side) -> Result<(), String> {
     let is_short = |(number, node): &(&NodeNumber, &Node)| node.is_liar || world.is_capped(**number);
     let short = world.nodes.iter().filter(is_short).count();
     for entry in &catalog.entries {
-        let needed = catalog.needed_by(entry).values().map(|pack| pack.needed()).max().unwrap_or(1);
+        let needed = world.needed_by(catalog, entry).iter().map(|pack| pack.needed()).max().unwrap_or(1);
         let level = leadership.levels.get(&entry.id).copied().flatten();
         // Neighbours count the fragments of liars and capped nodes, and hold no others in their place.
         let tolerance =

@@ -7,6 +7,7 @@ use sustain_proto::{Cut, Held, PackId, Signature, SnapshotId, TermOrigin};
 
 use super::super::message::{Page, Refusal, Report};
 use super::super::part::{Pack, Part, Which};
+use super::super::progress::Transfer;
 use super::super::ranges::Ranges;
 use super::*;
 use crate::sim::signer::FakeSigner;
@@ -193,7 +194,7 @@ fn catalog_round_trips() {
 #[test]
 fn all_of_a_catalog_is_signed() {
     let good = catalog(vec![entry(1, 50, 1), entry(4, 60, 3)]);
-    let hash = catalog_hash(&good).unwrap();
+    let hash = catalog_hash(&good, &mut EntryHashes::default()).unwrap();
     let changes: [fn(&mut Catalog); 12] = [
         |it| it.service = ServiceName::new("web").unwrap(),
         |it| it.version.number += 1,
@@ -211,8 +212,66 @@ fn all_of_a_catalog_is_signed() {
     for (number, change) in changes.iter().enumerate() {
         let mut changed = good.clone();
         change(&mut changed);
-        assert_ne!(catalog_hash(&changed).unwrap(), hash, "change {number}");
+        assert_ne!(catalog_hash(&changed, &mut EntryHashes::default()).unwrap(), hash, "change {number}");
     }
     let signature = Signature::from_bytes(&[0; 64]);
-    assert_eq!(catalog_hash(&Catalog { signature, ..good }).unwrap(), hash);
+    assert_eq!(catalog_hash(&Catalog { signature, ..good }, &mut EntryHashes::default()).unwrap(), hash);
+}
+
+fn receipt() -> Receipt {
+    let Some(Message::Report(report)) = one_of_each().into_iter().find(|it| matches!(it, Message::Report(_)))
+    else {
+        unreachable!()
+    };
+    let transfer = Transfer { known: 9, target: 8, bytes: 1 << 40, missing_bytes: 5, bytes_per_second: 7 };
+    Receipt { report, also: Ranges::one(7, 9), transfer: Some(transfer) }
+}
+
+#[test]
+fn wire_version_4_gets_neither_receipts_nor_format_2() {
+    let frame = Frame::Receipt(receipt());
+    assert_eq!(Frame::decode(&frame.encode().unwrap()).unwrap(), frame);
+    assert_eq!(frame.in_version(5).as_deref(), Some(&frame));
+    assert_eq!(frame.in_version(4).as_deref(), Some(&Message::Report(receipt().report).into()));
+    let format_2 = Entry { manifest: Arc::from(&b"SUSM\x02\x00"[..]), ..entry(6, 100, 2) };
+    for (entry, is_sent) in
+        [(entry(6, 100, 2), true), (Entry::staged(&format_2, Vec::new()), false), (format_2, false)]
+    {
+        let page = Page { catalog: catalog(vec![entry]), entries: 1, since: None, kept: Ranges::default() };
+        let frame = Frame::from(Message::Catalog(Box::new(page)));
+        assert_eq!((frame.in_version(4).is_some(), frame.in_version(5).is_some()), (is_sent, true));
+    }
+}
+
+#[test]
+fn coded_page_is_bounded_and_holds_no_list() {
+    let packs = entry(0, 0, limits::LIST_PACKS_MAX + 1).packs;
+    let (full, list) = (&packs[1..], Pack::list(PackId::of(b"list"), 9, &packs[1..]));
+    assert_eq!(decode_list(&encode_list(full).unwrap()).unwrap(), full);
+    assert!(list.is_possible() && list.code().is_some_and(|code| code.needed == 6));
+    assert_eq!(list.content_bytes(true), (16 << 20) * full.len() as u64);
+    for wrong in [&packs[..], &[list], &[Pack { sheet: None, ..packs[0] }]] {
+        assert!(decode_list(&encode_list(wrong).unwrap()).is_err());
+    }
+}
+
+proptest::proptest! {
+    #![proptest_config(proptest::test_runner::Config {
+        rng_seed: proptest::test_runner::RngSeed::Fixed(29),
+        ..Default::default()
+    })]
+
+    #[test]
+    fn damaged_receipts_and_lists_are_rejected_or_valid(at: proptest::sample::Index, byte: u8, is_cut: bool) {
+        for mut bytes in [Frame::Receipt(receipt()).encode().unwrap(), encode_list(&entry(0, 0, 3).packs).unwrap()] {
+            let at = at.index(bytes.len());
+            if is_cut { bytes.truncate(at) } else { bytes[at] = byte }
+            if let Ok(frame) = Frame::decode(&bytes) {
+                assert!(!is_cut && Frame::decode(&frame.encode().unwrap()).unwrap() == frame);
+            }
+            if let Ok(packs) = decode_list(&bytes) {
+                assert!(!is_cut && packs.iter().all(|pack| pack.is_possible() && !pack.is_list()));
+            }
+        }
+    }
 }

@@ -2,11 +2,12 @@
 
 mod catalogs;
 mod levels;
+mod lists;
 mod parts;
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use sustain_proto::{ServiceName, Signature, SnapshotId, Term};
+use sustain_proto::{PackId, ServiceName, Signature, SnapshotId, Term};
 
 use super::*;
 use crate::limits;

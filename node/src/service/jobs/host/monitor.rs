@@ -107,7 +107,7 @@ pub(super) async fn monitor_host(
         directories = same;
         findings.send_modify(|found| found.disk_shortage = shortage);
         if Instant::now() >= replica_due {
-            let error = settings.cluster.keeping().await.and_then(|status| status.trouble);
+            let error = settings.cluster.trouble();
             findings.send_modify(|found| found.replica_error = error);
             replica_due = Instant::now() + REPLICA_INTERVAL;
         }

@@ -1,0 +1,71 @@
+//! Logic: chooses the snapshots that a catalog lists when a store has too many for it.
+//!
+//! The work per catalog grows with its size, and a catalog beyond the limits could not be published at all. Replicas
+//! keep the snapshots that they have imported until the next rebase, whether or not those stay listed.
+
+use super::catalog::Entry;
+use super::codec::entry_bytes;
+use crate::limits;
+
+/// A delta is *dense* if the next snapshot follows within this time.
+pub(crate) const DENSE_MS: u64 = 60_000;
+
+/// The reason to list a snapshot, strongest first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Need {
+    /// A base, the newest snapshot, the newest durable one, or a replica's target.
+    Essential,
+    /// The store keeps it through a rebase, for example because it is pinned.
+    Held,
+    /// Any other delta that is not dense.
+    Sparse,
+    /// A dense delta.
+    Dense,
+}
+
+/// The room that is left in a catalog.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Room {
+    /// The size at which a catalog is no longer published.
+    bytes_max: usize,
+    entries: usize,
+    bytes: usize,
+    /// The strongest need that did not fit.
+    refused: Option<Need>,
+}
+
+impl Room {
+    pub(crate) fn new(is_format_2: bool) -> Self {
+        let accepted = if is_format_2 { limits::CATALOG_LARGE_BYTES_MAX } else { limits::CATALOG_BYTES_MAX };
+        Self { bytes_max: accepted / 2, entries: 0, bytes: 0, refused: None }
+    }
+
+    /// Whether all these entries fit, whatever their need.
+    pub(crate) fn is_ample(entries: &[Entry]) -> bool {
+        entries.len() <= limits::ENTRIES_DENSE_MAX
+            && entries.iter().map(entry_bytes).sum::<usize>() <= limits::CATALOG_DENSE_BYTES_MAX
+    }
+
+    /// Whether an entry with this need may still fit.
+    pub(crate) fn is_open(&self, need: Need) -> bool {
+        self.refused.is_none_or(|refused| need < refused)
+    }
+
+    /// Reserves room for an entry, if there is any. Offer entries in order of need, and newest first.
+    pub(crate) fn take(&mut self, need: Need, entry: &Entry) -> bool {
+        let (entries_max, bytes_max) = match need {
+            Need::Essential => (usize::MAX, usize::MAX),
+            // The rest is for staged packs, and for snapshots whose replacements are not yet durable.
+            Need::Held | Need::Sparse => (limits::ENTRIES_MAX / 8 * 7, self.bytes_max / 8 * 7),
+            Need::Dense => (limits::ENTRIES_DENSE_MAX, limits::CATALOG_DENSE_BYTES_MAX),
+        };
+        let (entries, bytes) = (self.entries + 1, self.bytes + entry_bytes(entry));
+        let fits = self.is_open(need) && entries <= entries_max && bytes <= bytes_max;
+        if fits {
+            (self.entries, self.bytes) = (entries, bytes);
+        } else {
+            self.refused = Some(self.refused.map_or(need, |refused| refused.min(need)));
+        }
+        fits
+    }
+}
