@@ -194,6 +194,14 @@ impl ChunkKey {
         ChunkId(*blake3::keyed_hash(&self.0, plain).as_bytes())
     }
 
+    /// Returns a function that gives the id of the chunk which consists of `start` and the function's argument. It
+    /// hashes `start` only once.
+    pub fn chunk_ids_after(&self, start: &[u8]) -> impl Fn(&[u8]) -> ChunkId + use<> {
+        let mut hasher = blake3::Hasher::new_keyed(&self.0);
+        hasher.update(start);
+        move |end| ChunkId(*hasher.clone().update(end).finalize().as_bytes())
+    }
+
     /// The public id of the secret that this key was derived from.
     #[must_use]
     pub fn id(&self) -> KeyId {

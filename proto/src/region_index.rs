@@ -1,6 +1,6 @@
 //! The map from grid positions to chunks for one region.
 
-use std::ops::RangeBounds;
+use std::ops::{Range, RangeBounds};
 
 use serde::{Serialize, Serializer};
 
@@ -55,6 +55,13 @@ impl RegionIndex {
         self.entries.iter().copied()
     }
 
+    /// The entries within a range of positions, in ascending order.
+    #[must_use]
+    pub fn within(&self, range: Range<u64>) -> &[(u64, Option<ChunkId>)] {
+        let from = &self.entries[self.entries.partition_point(|(position, _)| *position < range.start)..];
+        &from[..from.partition_point(|(position, _)| *position < range.end)]
+    }
+
     /// The non-zero chunks in ascending order.
     pub fn chunks(&self) -> impl Iterator<Item = (u64, ChunkId)> + '_ {
         self.iter().filter_map(|(position, chunk)| Some((position, chunk?)))
@@ -80,6 +87,11 @@ impl RegionIndex {
     /// Removes the entries outside `range`.
     pub fn cut(&mut self, range: impl RangeBounds<u64>) {
         self.retain(|position, _| range.contains(&position));
+    }
+
+    /// Removes the entries from `end` on, in logarithmic time.
+    pub fn truncate(&mut self, end: u64) {
+        self.entries.truncate(self.entries.partition_point(|(position, _)| *position < end));
     }
 
     /// Merges two indexes; entries of `newer` take precedence.

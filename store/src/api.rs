@@ -110,7 +110,7 @@ impl Store {
     }
 
     /// Sets or removes the source from which pushes and rebases of a service fetch the few chunks that they need from
-    /// packs that are still on other nodes. Without one, they require a complete snapshot.
+    /// packs that are still on other nodes. A source that refers to the store keeps it open until it is removed.
     pub fn set_remote(&self, service: &ServiceName, source: Option<Arc<dyn RemoteChunks>>) {
         self.parts.catalog.pack_store.remotes.set(service, source);
     }
@@ -322,7 +322,7 @@ impl Store {
     }
 
     /// Opens the last snapshot of these received manifests without importing it. `directories` must contain the
-    /// directory of each absent pack.
+    /// directory of each absent pack, except for those of a format 2 base.
     ///
     /// # Errors
     /// If a manifest is invalid, a directory is missing, or the directories or local packs do not match the
@@ -376,8 +376,9 @@ impl Store {
     /// Makes a snapshot, by default the newest, the base of a new generation.
     ///
     /// Its ancestors are dropped unless they are pinned. The other snapshots are rewritten with the same contents,
-    /// and their former ids resolve to the new ones. Promoting a base only drops its ancestors. The commit waits
-    /// briefly for a running push.
+    /// and their former ids resolve to the new ones. In format 2, older snapshots that differ much from the new base
+    /// stay as they are instead, with their base. Promoting a base only drops its ancestors. The commit waits briefly
+    /// for a running push.
     ///
     /// # Errors
     /// If there is nothing to promote, a snapshot to keep is damaged, or the disk is full or fails. Nothing is
@@ -390,8 +391,8 @@ impl Store {
         self.prepare_rebase(service, promote, &NoProgress)?.commit(limits::REBASE_PATIENCE)
     }
 
-    /// Performs the slow part of a rebase: verifies the data to keep and writes the new base. Pushes of the service
-    /// can run concurrently.
+    /// Performs the slow part of a rebase: verifies the data to keep, in format 2 only what has changed, and writes
+    /// the new base. Pushes of the service can run concurrently.
     ///
     /// # Errors
     /// As for [`rebase`](Self::rebase), or if the operation is cancelled.
@@ -415,6 +416,21 @@ impl Store {
         progress: &dyn Progress,
     ) -> Result<PreparedRebase, RebaseError> {
         rebase::prepare_rebase_with(&self.parts.catalog, service, options, progress)
+    }
+
+    /// Gives a service's newest snapshot a base in the store's format, over the packs that it has. No snapshot is
+    /// dropped, and all ids and pins stay valid. Returns `None` if that snapshot already has the store's format.
+    ///
+    /// Without this call, the service's next rebase changes its format.
+    ///
+    /// # Errors
+    /// As for [`prepare_rebase`](Self::prepare_rebase).
+    pub fn upgrade_service(
+        &self,
+        service: &ServiceName,
+        progress: &dyn Progress,
+    ) -> Result<Option<RebaseReport>, RebaseError> {
+        rebase::upgrade_service(&self.parts.catalog, service, progress)
     }
 
     /// Measures the generation of a service's newest snapshot. Live data is what would remain if the newest durable

@@ -93,6 +93,8 @@ pub use verify::plan::Sample;
 pub use verify::scrub_log::Scrubbed;
 pub use verify::{DamagedSnapshot, Depth, Scope, VerifyError, VerifyOptions, VerifyReport};
 pub use write::error::PushError;
+#[cfg(any(test, feature = "testing"))]
+pub use write::generated::Generated;
 pub use write::push::Push;
 pub use write::request::{PushLineage, PushReport, PushRequest};
 pub use write::source::{FileSource, RegionSource};

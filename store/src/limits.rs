@@ -53,9 +53,13 @@ pub const BASE_BLOCK_CHUNKS: usize = 8;
 /// The decoded blocks that a chunk reader caches privately. It reads a block's chunks consecutively.
 pub const BLOCKS_KEPT: usize = 4;
 
-/// The size of a store's cache of decoded blocks that other chunks depend on. An estimate: it covers 256 MiB of
+/// The size of a restore's cache of the decoded data that other chunks depend on. An estimate: it covers 256 MiB of
 /// memory of which a quarter changes constantly. Blocks beyond it are decoded repeatedly.
 pub const BLOCK_CACHE_BYTES: u64 = 64 << 20;
+
+/// The size of the store's own cache of such data, which pushes and single reads use. It is part of a node's resident
+/// memory, and holds the references of 512 chunks that change constantly.
+pub(crate) const RESIDENT_CACHE_BYTES: u64 = 32 << 20;
 
 /// The block cache per worker for the first push after opening, which is the only push of a short-lived process. It
 /// is small because faulting in new memory costs as much as decoding its contents. With half this size, pushing a
@@ -72,8 +76,76 @@ pub const BLOCK_CACHE_ITEMS: usize = 512;
 /// throughout. Other chunks are read again when they change.
 pub const MARKED_CHUNKS_MAX: usize = 1 << 16;
 
-/// The services for which the last push's state is cached. An estimate: a node runs few at once.
-pub const RECENT_SERVICES_MAX: usize = 4;
+/// The services for which the last push's state is cached. An estimate: more than a node runs at once.
+pub const RECENT_SERVICES_MAX: usize = 64;
+
+/// The chunks that those states may describe together, at about 150 bytes each.
+pub(crate) const RECENT_CHUNKS_MAX: usize = 1 << 20;
+
+/// The entries of the deltas whose node summaries are cached, at about 100 bytes each.
+pub(crate) const SUMMARISED_CHUNKS_MAX: usize = 1 << 17;
+
+/// The size of the cache of index nodes: the leaves of 9 GiB of data.
+pub(crate) const NODE_CACHE_BYTES: u64 = 8 << 20;
+
+/// The expected number of nodes in [`NODE_CACHE_BYTES`].
+pub(crate) const NODE_CACHE_ITEMS: usize = 2_048;
+
+/// The positions that are read between two updates of an index: 256 MiB, so that workers rarely wait for each other.
+pub(crate) const WINDOW_POSITIONS: usize = 4_096;
+
+/// The finished packs that keep their files open until the commit. Beyond this they are staged.
+pub(crate) const PENDING_PACKS_MAX: usize = 16;
+
+/// The records at which a pack of a format 2 base is closed. Reading one chunk decodes the pack's whole directory.
+pub(crate) const BASE_PACK_RECORDS: usize = 2_048;
+
+/// The changed leaves that a new base keeps in memory, at up to 7 KiB each. The others wait in a temporary file.
+pub(crate) const EDITED_LEAVES_MAX: usize = 2_048;
+
+/// The chunks that a new base remembers in order to store duplicates once: 12 GiB of data in 23 MiB.
+pub(crate) const WRITTEN_CHUNKS_MAX: usize = 200_000;
+
+/// The chunks of a format 2 base that a push recognises at other positions: 6 GiB of data in 2 MiB.
+pub(crate) const BASE_TABLE_CHUNKS_MAX: usize = 100_000;
+
+/// The leaves that each ingest adds to that table, besides one for every four positions that it reads.
+pub(crate) const BASE_TABLE_LEAVES_MIN: u64 = 16;
+
+/// The packs above which a push merges some of a format 2 delta's. Listing a typical pack for hundreds of snapshots
+/// costs less than sending it again, so this is reached only if rebases fall behind.
+pub(crate) const DELTA_PACKS_MERGED_ABOVE: usize = 256;
+
+/// The packs that such a merge aims to leave.
+pub(crate) const DELTA_PACKS_MERGED_TO: usize = 192;
+
+/// The sizes below which packs of a base are small, in three classes. Merging only packs of one class copies each byte
+/// at most once per class.
+pub(crate) const SMALL_PACK_BYTES: [u64; 3] = [16 << 10, 256 << 10, 4 << 20];
+
+/// The number of small packs of one class at which a rebase merges them.
+pub(crate) const SMALL_PACKS_MERGED: usize = 16;
+
+/// The size of a pack's header, trailer and directory without entries, rounded up. It does not count as dead data.
+pub(crate) const PACK_OVERHEAD_BYTES: u64 = 128;
+
+/// The leaves that a rebase may search for chunks to compact, besides [`SWEPT_LEAVES_PER_CHUNK`]: those of 1 GiB.
+pub(crate) const SWEPT_LEAVES_MIN: u64 = 128;
+
+/// The further leaves for each position that changed. The sweep then passes over a state while 0.2 % of it changes.
+pub(crate) const SWEPT_LEAVES_PER_CHUNK: u64 = 4;
+
+/// The stored bytes that a rebase may copy for compaction, besides twice the bytes that it made dead.
+pub(crate) const COMPACTED_BYTES_MIN: u64 = 64 << 20;
+
+/// The chunks that a format 2 rebase rewrites for older snapshots, in all. Beyond this they stay in their generations.
+pub(crate) const REWRITTEN_CHUNKS_MAX: u64 = 256;
+
+/// The same limit for a collection, whose purpose is to free old bases: 1 GiB.
+pub(crate) const COLLECTED_CHUNKS_MAX: u64 = 1 << 14;
+
+/// The awaited packs up to which a restore looks for their arrival after each round, at one call per pack.
+pub(crate) const AWAITED_POLLED_MAX: usize = 256;
 
 /// The packs that a chunk reader keeps open. An estimate.
 pub const PACKS_KEPT_OPEN: usize = 8;
@@ -95,9 +167,11 @@ pub const SYNCS_BEHIND_MAX: usize = 3;
 /// The interval between syncs of files that are being restored. An estimate: some tens of MiB per sync.
 pub const WRITE_BACK_EVERY: std::time::Duration = std::time::Duration::from_millis(20);
 
-/// The maximum records in cached pack directories: about 64 MiB. An estimate: the directories of a half-used 32 GiB
-/// memory.
-pub const DIRECTORY_CACHE_RECORDS_MAX: usize = 1 << 20;
+/// The maximum records in cached pack directories: about 12 MiB. An estimate: the directories of 16 GiB of data.
+pub const DIRECTORY_CACHE_RECORDS_MAX: usize = 1 << 18;
+
+/// The records that a cached directory counts for besides its own.
+pub(crate) const DIRECTORY_OVERHEAD_RECORDS: usize = 32;
 
 /// The cached pages of pack lists, at up to 128 KiB each: those of 4 TiB of full packs.
 pub(crate) const PAGES_KEPT: usize = 128;

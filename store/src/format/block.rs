@@ -34,6 +34,14 @@ pub(crate) enum Encoding {
     Delta = 2,
 }
 
+/// A position in a format 2 base.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Spot {
+    /// The region's place in the base's manifest.
+    pub(crate) region: u8,
+    pub(crate) position: u32,
+}
+
 /// A chunk's metadata within its block.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct StoredChunk {
@@ -41,11 +49,18 @@ pub(crate) struct StoredChunk {
     pub(crate) plain_bytes: u32,
     pub(crate) pages: PageMap,
     pub(crate) reference: Option<ChunkId>,
+    /// Where the base has the reference. Format 1 finds it by its id instead.
+    pub(crate) spot: Option<Spot>,
     /// The pages that are stored with other chunks, in order.
     pub(crate) shared: Vec<SharedPage>,
 }
 
 impl StoredChunk {
+    /// Whether the entry only says that the base has this chunk at another position.
+    pub(crate) fn is_alias(&self) -> bool {
+        self.reference == Some(self.id) && self.spot.is_some()
+    }
+
     /// The number of bytes that the chunk contributes to its block.
     pub(crate) fn data_bytes(&self) -> usize {
         self.pages.data_bytes(self.plain_bytes as usize)
@@ -120,7 +135,15 @@ impl Encoder {
             pages.append_prefix(plain.len(), old, &mut self.prefix);
         }
         let reference = reference.map(|(id, _)| id);
-        self.chunks.push(StoredChunk { id, plain_bytes: plain.len() as u32, pages, reference, shared });
+        let plain_bytes = plain.len() as u32;
+        self.chunks.push(StoredChunk { id, plain_bytes, pages, reference, spot: None, shared });
+    }
+
+    /// Records where the base has the reference of the chunk that was added last, if that has one.
+    pub(crate) fn locate_reference(&mut self, spot: Spot) {
+        if let Some(chunk) = self.chunks.last_mut().filter(|chunk| chunk.reference.is_some()) {
+            chunk.spot = Some(spot);
+        }
     }
 
     /// The number of chunks in the current block.

@@ -4,7 +4,7 @@
 use sustain_proto::limits::CHUNK_BYTES;
 use sustain_proto::{ChunkId, IndexRoot};
 
-use super::block::{BlockContent, Encoding, StoredChunk};
+use super::block::{BlockContent, Encoding, Spot, StoredChunk};
 use super::pack_ends::Reader;
 use super::pages::{PAGES_MAX, Page, PageMap, SharedPage};
 
@@ -12,14 +12,17 @@ use super::pages::{PAGES_MAX, Page, PageMap, SharedPage};
 pub(crate) const BLOCK_BYTES: usize = 6;
 /// The minimum and maximum size of a chunk entry.
 const CHUNK_BYTES_MIN: usize = 33;
-const CHUNK_ENTRY_BYTES_MAX: usize = 73 + 1 + PAGES_MAX * 34;
+const CHUNK_ENTRY_BYTES_MAX: usize = 73 + SPOT_BYTES + 1 + PAGES_MAX * 34;
 /// The size of the fields that follow the block entry of an index.
 pub(crate) const INDEX_ENTRY_BYTES: usize = 36;
 const FLAG_FULL: u8 = 1;
 const FLAG_ALL_DATA: u8 = 2;
 const FLAG_REFERS: u8 = 4;
 const FLAG_SHARES: u8 = 8;
-const FLAGS: u8 = FLAG_FULL | FLAG_ALL_DATA | FLAG_REFERS | FLAG_SHARES;
+const FLAG_SPOT: u8 = 16;
+const FLAGS: u8 = FLAG_FULL | FLAG_ALL_DATA | FLAG_REFERS | FLAG_SHARES | FLAG_SPOT;
+/// The size of the position of a reference.
+const SPOT_BYTES: usize = 5;
 /// The kind bit of an index block.
 pub(crate) const KIND_INDEX: u8 = 0x10;
 
@@ -52,6 +55,7 @@ pub(crate) fn chunk_entry_bytes(chunk: &StoredChunk) -> usize {
         + field(FLAG_FULL, false, 4)
         + field(FLAG_ALL_DATA, false, 4)
         + field(FLAG_REFERS, true, 32)
+        + field(FLAG_SPOT, true, SPOT_BYTES)
         + field(FLAG_SHARES, true, 1 + 32 * owners(&chunk.shared).len() + 2 * chunk.shared.len())
 }
 
@@ -66,6 +70,9 @@ fn flags(chunk: &StoredChunk) -> u8 {
     }
     if chunk.reference.is_some() {
         flags |= FLAG_REFERS;
+    }
+    if chunk.spot.is_some() {
+        flags |= FLAG_SPOT;
     }
     if !chunk.shared.is_empty() {
         flags |= FLAG_SHARES;
@@ -102,6 +109,10 @@ pub(crate) fn encode_chunk(chunk: &StoredChunk, bytes: &mut Vec<u8>) {
     if let Some(reference) = chunk.reference {
         bytes.extend_from_slice(reference.as_bytes());
     }
+    if let Some(spot) = chunk.spot {
+        bytes.push(spot.region);
+        bytes.extend_from_slice(&spot.position.to_le_bytes());
+    }
     if flags & FLAG_SHARES != 0 {
         let owners = owners(&chunk.shared);
         // There are at most as many owners as a chunk has pages.
@@ -129,13 +140,18 @@ pub(crate) fn decode_chunk(reader: &mut Reader<'_>) -> Result<StoredChunk, Strin
     };
     let refers = flags & FLAG_REFERS != 0;
     let reference = if refers { Some(ChunkId::from_bytes(reader.take()?)) } else { None };
+    let spot = match flags & FLAG_SPOT {
+        0 => None,
+        _ if !refers => return Err("a chunk locates a reference that it does not have".to_owned()),
+        _ => Some(Spot { region: u8::from_le_bytes(reader.take()?), position: reader.number()? }),
+    };
     pages.check(bytes, refers)?;
     let count = pages.count(Page::Shared);
     if (count > 0) != (flags & FLAG_SHARES != 0) {
         return Err("a chunk's shared pages do not match its flags".to_owned());
     }
     let shared = if count > 0 { decode_shared(reader, count)? } else { Vec::new() };
-    Ok(StoredChunk { id, plain_bytes, pages, reference, shared })
+    Ok(StoredChunk { id, plain_bytes, pages, reference, spot, shared })
 }
 
 fn decode_shared(reader: &mut Reader<'_>, count: usize) -> Result<Vec<SharedPage>, String> {

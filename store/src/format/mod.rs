@@ -9,6 +9,7 @@ pub(crate) mod entries;
 pub mod frames;
 pub(crate) mod index_diff;
 pub(crate) mod index_parts;
+pub(crate) mod node;
 pub(crate) mod pack_ends;
 pub(crate) mod pages;
 pub(crate) mod secret;

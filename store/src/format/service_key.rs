@@ -39,6 +39,11 @@ impl ServiceKey {
         self.0.chunks.chunk_id(plain)
     }
 
+    #[cfg(any(test, feature = "testing"))]
+    pub(crate) fn chunk_key(&self) -> &ChunkKey {
+        &self.0.chunks
+    }
+
     pub(crate) fn control(&self) -> [u8; 32] {
         self.0.control
     }

@@ -9,14 +9,14 @@ use std::time::Duration;
 use serde::Serialize;
 use sustain_proto::{ServiceName, SnapshotId};
 
-use super::decision::{Decision, Goal};
+use super::decision::{Decision, Goal, Sparing};
 use super::growth::{measure, to_promote};
 use super::holds::{KeepRules, Reason};
 use super::named_pins::NamedPins;
 use super::policy::{Growth, Trigger};
 use super::rebase::error::RebaseError;
 use super::rebase::report::RebaseReport;
-use super::rebase::{PreparedRebase, RebaseOptions, prepare};
+use super::rebase::{PreparedRebase, Purpose, RebaseOptions, prepare};
 use crate::error::{DiskContext, ErrorKind, Fault, ReadError};
 use crate::read::selector::refuse_if_lost;
 use crate::receive::incoming::{Incoming, remove_incoming};
@@ -109,11 +109,11 @@ pub(crate) fn prepare_gc(
         let goal = if why.get().is_some() { Goal::NewGeneration } else { Goal::ItsGeneration };
         Ok((promoted, goal))
     };
-    match prepare(catalog, service, options, choose, progress) {
+    match prepare(catalog, service, (Purpose::Collection, options), choose, progress) {
         // A new generation would be smaller in the end, but needs space to be written first.
         Err(error) if error.kind() == ErrorKind::NoSpace && why.take().is_some() => {
             let choose = |state: &State| choose(state).map(|(promoted, _)| (promoted, Goal::ItsGeneration));
-            let rebase = prepare(catalog, service, options, choose, progress)?;
+            let rebase = prepare(catalog, service, (Purpose::Collection, options), choose, progress)?;
             Ok(PreparedGc { rebase, why: None })
         }
         rebase => Ok(PreparedGc { rebase: rebase?, why: why.get() }),
@@ -135,7 +135,7 @@ fn new_generation(
     if let Some(trigger) = options.policy.due(&growth) {
         return Some(NewGeneration::Due(trigger));
     }
-    let decision = Decision::decide(state, promoted, Goal::ItsGeneration, rules);
+    let decision = Decision::decide(state, promoted, Goal::ItsGeneration, rules, &Sparing::default());
     if options.is_followed && !decision.dropped.is_empty() {
         return Some(NewGeneration::Followed);
     }

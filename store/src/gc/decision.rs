@@ -4,10 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use sustain_proto::limits::HELD_MAX;
-use sustain_proto::{Held, SnapshotId};
+use sustain_proto::{Held, KeyId, SnapshotId};
 
 use super::holds::{Ancestry, KeepRules, Reason, holds};
 use super::named_pins::Identity;
+use crate::limits;
+use crate::read::loaded::{is_usable, usable};
 use crate::state::catalog::view::{Snapshot, State};
 
 /// The generation that the remaining snapshots end up in.
@@ -17,6 +19,20 @@ pub(crate) enum Goal {
     NewGeneration,
     /// The promoted snapshot's current generation. Snapshots already in it are unchanged.
     ItsGeneration,
+}
+
+/// The work that a format 2 rebase avoids. By default it avoids none, as in format 1.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Sparing {
+    /// The generations whose older snapshots and heads are not rewritten.
+    pub(crate) generations: BTreeSet<SnapshotId>,
+    /// The key of the new base. A large base under it that descends from the promoted snapshot is not rewritten, nor
+    /// are its deltas.
+    pub(crate) key: Option<KeyId>,
+    /// Whether to drop the descendants of the promoted snapshot that a later durable one has superseded.
+    pub(crate) thins: bool,
+    /// Whether to drop nothing.
+    pub(crate) keeps_all: bool,
 }
 
 /// The snapshots to drop and the snapshots to rewrite under new ids.
@@ -29,91 +45,116 @@ pub(crate) struct Decision {
     pub(crate) duplicates: Vec<(SnapshotId, SnapshotId)>,
     /// The reasons to keep each remaining snapshot.
     pub(crate) reasons: BTreeMap<SnapshotId, BTreeSet<Reason>>,
+    /// The kept snapshots of other generations that do not descend from the promoted one, oldest first.
+    held: Vec<Arc<Snapshot>>,
+    /// Whether the promoted snapshot remains beside its new form, because it is the base of deltas that stay.
+    pub(crate) keeps_promoted: bool,
 }
 
 impl Decision {
     /// Drops the promoted snapshot's ancestors and anything else that has no reason to stay. Newer snapshots are
     /// kept, as are heads that no lineage shows to be ancestors.
-    pub(crate) fn decide(state: &State, promoted: &Snapshot, goal: Goal, rules: KeepRules<'_>) -> Self {
-        let all = state.of_service(&promoted.manifest.service);
+    pub(crate) fn decide(
+        state: &State,
+        promoted: &Snapshot,
+        goal: Goal,
+        rules: KeepRules<'_>,
+        sparing: &Sparing,
+    ) -> Self {
+        let all = usable(state, &promoted.manifest.service);
         let mut reasons = holds(&all, promoted, rules);
-        let duplicates = duplicates(&all, promoted, goal);
+        let duplicates = if sparing.keeps_all { Vec::new() } else { duplicates(&all, promoted, goal) };
         duplicates.iter().for_each(|(duplicate, _)| drop(reasons.remove(duplicate)));
+        let follows =
+            |reasons: &Reasons, id| reasons.get(&id).is_some_and(|why| why.contains(&Reason::Newer));
+        let is_large_follower = |base: &Arc<Snapshot>| {
+            let is_large =
+                base.manifest.v2.as_ref().is_some_and(|v2| v2.chunks > limits::REWRITTEN_CHUNKS_MAX);
+            base.manifest.base().is_none()
+                && is_large
+                && sparing.key == Some(base.manifest.key)
+                && follows(&reasons, base.id)
+        };
+        let later: BTreeSet<SnapshotId> =
+            all.iter().filter(|s| is_large_follower(s)).map(|base| base.id).collect();
         let target = (goal == Goal::ItsGeneration).then(|| promoted.generation());
-        let others = all.iter().filter(|snapshot| snapshot.id != promoted.id);
-        let (kept, unheld): (Vec<_>, Vec<_>) =
-            others.cloned().partition(|snapshot| reasons.contains_key(&snapshot.id));
-        let mut decision = Self { dropped: Vec::new(), rewritten: Vec::new(), duplicates, reasons };
-        let is_elsewhere = |snapshot: &Arc<Snapshot>| target.is_none_or(|to| snapshot.generation() != to);
-        decision.rewritten = kept.into_iter().filter(is_elsewhere).collect();
-        decision.dropped = unheld;
-        // A rewritten snapshot no longer needs its old base.
-        decision.keep_bases(state, &all, promoted, target);
-        decision.drop_incomplete(state, promoted, target);
+        if sparing.thins && target.is_none() {
+            thin(&all, &Ancestry::of(&all, rules.lineage), &mut reasons);
+        }
+        let others = all.iter().filter(|snapshot| snapshot.id != promoted.id).cloned();
+        let (mut kept, dropped): (Vec<_>, Vec<_>) = others.partition(|s| reasons.contains_key(&s.id));
+        kept.retain(|snapshot| target.is_none_or(|to| snapshot.generation() != to));
+        let held = kept.iter().filter(|snapshot| !follows(&reasons, snapshot.id)).cloned().collect();
+        kept.retain(|snapshot| {
+            let staying = if follows(&reasons, snapshot.id) { &later } else { &sparing.generations };
+            !staying.contains(&snapshot.generation())
+        });
+        let mut decision =
+            Self { dropped, rewritten: kept, duplicates, reasons, held, keeps_promoted: false };
+        let known = state.all_of_service(&promoted.manifest.service);
+        let ancestry = Ancestry::of(&known, state.lineage(&promoted.manifest.service));
+        // Snapshots with missing packs cannot be rewritten, and do not outlive their base.
+        let ends = target.is_none() && !sparing.generations.contains(&promoted.generation());
+        let is_lost = |s: &&Arc<Snapshot>| {
+            let ends_with_it = ends && s.generation() == promoted.generation();
+            !sparing.keeps_all && !is_usable(state, s) && (ends_with_it || ancestry.precedes(s, promoted))
+        };
+        let lost: Vec<_> = known.iter().filter(is_lost).cloned().collect();
+        decision.keep_bases(&known, &lost, promoted, target);
+        decision.dropped.extend(lost);
         decision
     }
 
-    /// Keeps every base that has a delta which is neither dropped nor rewritten.
+    /// Keeps every base that has a delta which is neither dropped, rewritten nor `lost`. Any other snapshot with missing
+    /// files may still be repaired.
     fn keep_bases(
         &mut self,
-        state: &State,
-        all: &[Arc<Snapshot>],
+        known: &[Arc<Snapshot>],
+        lost: &[Arc<Snapshot>],
         promoted: &Snapshot,
         target: Option<SnapshotId>,
     ) {
-        let ancestry = Ancestry::of(all, state.lineage(&promoted.manifest.service));
-        let rewritten: BTreeSet<SnapshotId> = self.rewritten.iter().map(|snapshot| snapshot.id).collect();
-        let dropped: BTreeSet<SnapshotId> = self.dropped.iter().map(|snapshot| snapshot.id).collect();
-        let is_kept = |s: &Snapshot| {
-            // A snapshot with missing files may still be repaired.
-            let is_broken = !state.is_complete(s);
-            let drops_incomplete = is_broken && drops_incomplete(&ancestry, s, promoted, target);
-            !rewritten.contains(&s.id) && !dropped.contains(&s.id) && !drops_incomplete && s.id != promoted.id
-        };
-        let of_service = state.all_of_service(&promoted.manifest.service);
-        let needed = of_service.iter().filter(|s| is_kept(s)).map(|s| s.generation());
+        let leaving = self.rewritten.iter().chain(&self.dropped).chain(lost).map(|snapshot| snapshot.id);
+        let leaving: BTreeSet<SnapshotId> = leaving.chain([promoted.id]).collect();
+        let needed = known.iter().filter(|s| !leaving.contains(&s.id)).map(|s| s.generation());
         let needed: BTreeSet<SnapshotId> = needed.chain(target).collect();
-        self.dropped.retain(|snapshot| !needed.contains(&snapshot.id));
-        for base in needed.into_iter().filter(|base| dropped.contains(base)) {
-            self.reasons.insert(base, BTreeSet::from([Reason::Needed]));
+        self.keeps_promoted = needed.contains(&promoted.id);
+        for base in self.dropped.iter().filter(|snapshot| needed.contains(&snapshot.id)) {
+            self.reasons.insert(base.id, BTreeSet::from([Reason::Needed]));
         }
+        self.dropped.retain(|snapshot| !needed.contains(&snapshot.id));
     }
 
-    /// Drops snapshots with missing packs: they cannot be rewritten and do not outlive their base.
-    fn drop_incomplete(&mut self, state: &State, promoted: &Snapshot, target: Option<SnapshotId>) {
-        let all = state.all_of_service(&promoted.manifest.service);
-        let ancestry = Ancestry::of(&all, state.lineage(&promoted.manifest.service));
-        let is_dropped =
-            |s: &&Arc<Snapshot>| !state.is_complete(s) && drops_incomplete(&ancestry, s, promoted, target);
-        self.dropped.extend(all.iter().filter(is_dropped).cloned());
-    }
-
-    /// The new ids of the kept snapshots that do not descend from the base.
-    pub(crate) fn held_as(&self, kept: &[(SnapshotId, SnapshotId)]) -> Vec<SnapshotId> {
-        let held = self.rewritten.iter().rev().filter(|snapshot| !self.follows(snapshot));
-        held.filter_map(|s| kept.iter().find(|(old, _)| *old == s.id)).map(|(_, new)| *new).collect()
-    }
-
-    fn follows(&self, snapshot: &Snapshot) -> bool {
+    /// Whether a kept snapshot descends from the promoted one.
+    pub(crate) fn follows(&self, snapshot: &Snapshot) -> bool {
         self.reasons.get(&snapshot.id).is_some_and(|why| why.contains(&Reason::Newer))
+    }
+
+    /// The current ids of the kept snapshots that do not descend from the base, given those that have changed.
+    pub(crate) fn held_as(&self, kept: &[(SnapshotId, SnapshotId)]) -> Vec<SnapshotId> {
+        let now = |s: &Arc<Snapshot>| kept.iter().find(|(old, _)| *old == s.id).map_or(s.id, |(_, new)| *new);
+        self.held.iter().rev().map(now).collect()
     }
 
     /// The kept snapshots that do not descend from the base, newest first, as the new base's manifest records them.
     pub(crate) fn held(&self) -> Vec<Held> {
-        let held = self.rewritten.iter().rev().filter(|snapshot| !self.follows(snapshot));
+        let held = self.held.iter().rev();
         held.map(|s| Held { term: s.manifest.term, seq: s.manifest.seq }).take(HELD_MAX).collect()
     }
 }
 
-/// Whether an unreadable snapshot is dropped, either with its generation or as an ancestor.
-fn drops_incomplete(
-    ancestry: &Ancestry,
-    s: &Snapshot,
-    promoted: &Snapshot,
-    target: Option<SnapshotId>,
-) -> bool {
-    let ends_with_it = target.is_none() && s.generation() == promoted.generation();
-    ends_with_it || ancestry.precedes(s, promoted)
+type Reasons = BTreeMap<SnapshotId, BTreeSet<Reason>>;
+
+/// Gives up the snapshots that are kept only for being newer than the base, if they precede a durable one that stays.
+fn thin(all: &[Arc<Snapshot>], ancestry: &Ancestry, reasons: &mut Reasons) {
+    let is_durable =
+        |s: &&Arc<Snapshot>| reasons.get(&s.id).is_some_and(|why| why.contains(&Reason::NewestDurable));
+    let durable: Vec<_> = all.iter().filter(is_durable).collect();
+    for snapshot in all.iter().filter(|s| durable.iter().any(|durable| ancestry.precedes(s, durable))) {
+        if reasons.get(&snapshot.id).is_some_and(|why| why.iter().eq([&Reason::Newer])) {
+            reasons.remove(&snapshot.id);
+        }
+    }
 }
 
 /// Pairs each duplicate snapshot with the copy to keep, which is the promoted snapshot or else the newest form.

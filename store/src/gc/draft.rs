@@ -1,23 +1,33 @@
 //! The draft of a generation: its base, and the snapshots rewritten against it.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use sustain_proto::limits::CAME_FROM_MAX;
-use sustain_proto::{
-    ChunkId, Held, IndexRoot, KeyId, PackId, PackRef, SnapshotId, SnapshotIndex, SnapshotKind,
-};
+use sustain_proto::{Held, Manifest, PackRef, SnapshotId, SnapshotKind, StoreFormat, VersionedManifest};
 
+use super::policy::RebasePolicy;
 use super::rebase::error::RebaseError;
-use super::rekey::{ChunkIdMap, change_key};
-use super::rewrite::{BaseOptions, BasePacks, check_cancelled, chunks_of, write_base_packs};
 use crate::error::Fault;
 use crate::format::service_key::ServiceKey;
-use crate::read::loaded::{LoadedSnapshot, base_of};
-use crate::state::catalog::Catalog;
+use crate::limits;
+use crate::read::chunk_reader::Chunks;
+use crate::read::diff::differing;
+use crate::read::loaded::{Absent, LoadedSnapshot};
+use crate::read::view::View;
+use crate::state::catalog::commit::Commit;
+use crate::state::catalog::publish::Unpublished;
 use crate::state::catalog::view::{Snapshot, State};
-use crate::state::packs::writer::FinishedPack;
+use crate::state::packs::block_cache::BlockCache;
+use crate::sys::parallel::Pace;
 use crate::sys::progress::Progress;
+use crate::write::builder::{Builder, Built};
+use crate::write::delta::{Caches, Parent};
+use crate::write::fold::Fold;
+use crate::write::ingest::{Spans, Tools};
+use crate::write::page_marks::MarkCache;
+use crate::write::source::Stored;
+use crate::write::tree::compact::Compaction;
 
 /// A rewritten snapshot that is ready to be published, with its former id.
 pub(crate) struct Planned {
@@ -25,136 +35,208 @@ pub(crate) struct Planned {
     pub(crate) new: Arc<Snapshot>,
 }
 
-/// The snapshots and packs of a finished draft.
-#[derive(Default)]
-pub(crate) struct Plan {
-    pub(crate) snapshots: Vec<Planned>,
-    pub(crate) packs: Vec<FinishedPack>,
+/// The settings for writing a new base.
+pub(crate) struct BaseOptions<'a> {
+    pub(crate) key: ServiceKey,
+    pub(crate) format: StoreFormat,
+    /// The older snapshots that the rebase keeps.
+    pub(crate) held: Vec<Held>,
+    pub(crate) policy: &'a RebasePolicy,
+    /// Whether compaction has no budget.
+    pub(crate) is_thorough: bool,
+    pub(crate) pace: Pace,
+    pub(crate) progress: &'a dyn Progress,
+}
+
+/// The snapshot that was rewritten last. The next one usually differs less from it than from the base.
+#[derive(Debug)]
+struct Previous {
+    old: View,
+    new: Parent,
+    /// Whether it descends from the base. Those that do must not need the packs of those that do not.
+    follows: bool,
 }
 
 /// A generation under construction: its base and the snapshots rewritten so far. None of it is visible yet.
 #[derive(Debug)]
 pub(crate) struct Draft {
-    /// The snapshot that has the base's chunks: the promoted snapshot, or the base itself if it already exists.
-    pub(crate) loaded: LoadedSnapshot,
-    /// The ids of chunks under the generation's key.
-    pub(crate) names: ChunkIdMap,
-    pub(crate) base: Arc<Snapshot>,
-    pub(crate) in_base: HashSet<ChunkId>,
+    base: Arc<Snapshot>,
+    absent: Absent,
+    /// A snapshot with the base's contents: the promoted one, or the base itself if it already exists.
+    twin: View,
     /// The rewritten snapshots by former id, including the base if it is new.
     pub(crate) described: BTreeMap<SnapshotId, Arc<Snapshot>>,
-    /// The chunks written for the generation's deltas, with their packs.
-    pub(crate) written: HashMap<ChunkId, PackRef>,
-    pub(crate) indexes: BTreeMap<IndexRoot, PackRef>,
-    pub(crate) packs: Vec<FinishedPack>,
-    /// The number of packs that have been synced.
-    synced: usize,
+    previous: Option<Previous>,
+    marks: Arc<MarkCache>,
+    tools: Tools,
 }
 
 impl Draft {
-    /// Writes the packs of a new base, which is slow, and builds its manifest. Everything is encrypted under `key`.
-    pub(crate) fn begin(
-        catalog: &Catalog,
-        state: &State,
-        promoted: &Arc<Snapshot>,
-        key: ServiceKey,
-        held: Vec<Held>,
-        options: &BaseOptions<'_>,
-    ) -> Result<Self, RebaseError> {
-        let base = base_of(&catalog.lost, state, promoted)?;
-        let loaded = LoadedSnapshot::load(&catalog.pack_store, &base, promoted)?;
-        let names = ChunkIdMap::under(key);
-        let BasePacks { mut listed, packs, index } =
-            write_base_packs(&catalog.pack_store, &loaded, &names, options)?;
-        listed.extend(packs.iter().map(|pack| pack.reference));
-        let base = describe_base(&loaded, &index, names.key().id(), listed, held)?;
-        let described = BTreeMap::from([(promoted.id, base.clone())]);
-        Ok(Self { described, packs, ..Self::against(loaded, names, base) })
+    /// Writes a new base with the contents of the promoted snapshot.
+    pub(crate) fn begin(promoted: View, options: BaseOptions<'_>) -> Result<Self, RebaseError> {
+        let BaseOptions { key, format, held, policy, is_thorough, pace, progress } = options;
+        let mut tools = Tools::new(&promoted.catalog, key, pace);
+        // Use an empty cache, so that the data on disk is verified rather than an earlier read.
+        let cache = &BlockCache::resident();
+        let from = Chunks { cache, fetches: true, ..promoted.chunks() };
+        let keeps = &|live, bytes| policy.keeps(live, bytes);
+        let fold = Fold { view: &promoted, from, keeps, progress };
+        let built = match (format, promoted.tree()) {
+            (StoreFormat::V1, _) => fold.into_flat(&mut tools)?,
+            // A change of format keeps every pack, and leaves compaction to later rebases.
+            (_, None) => Fold { keeps: &|live, _| live > 0, ..fold }
+                .into_tree(&mut tools)?
+                .finish(&mut tools, &promoted.regions)?,
+            (_, Some(old)) => {
+                let mut writer = fold.into_tree(&mut tools)?;
+                if old.remote.is_none() && old.key == tools.key {
+                    writer.compact(
+                        &mut tools,
+                        &promoted.regions,
+                        Compaction { keeps, is_thorough, from, progress },
+                    )?;
+                }
+                writer.finish(&mut tools, &promoted.regions)?
+            }
+        };
+        let old = &promoted.snapshot;
+        let came_from =
+            std::iter::once(old.id).chain(old.came_from().iter().copied()).take(CAME_FROM_MAX).collect();
+        let base = describe(
+            &promoted,
+            &tools,
+            built,
+            SnapshotKind::Base { came_from, held },
+            old.manifest.parents.clone(),
+        )?;
+        tools.files.stage()?;
+        let described = BTreeMap::from([(old.id, base.clone())]);
+        Ok(Self { described, ..Self::against(promoted, base, tools) })
     }
 
     /// Starts a draft that adds to the generation of an existing base.
-    pub(crate) fn onto(catalog: &Catalog, base: &Arc<Snapshot>) -> Result<Self, RebaseError> {
-        let names = ChunkIdMap::under(catalog.keys.find(base.manifest.key)?);
-        Ok(Self::against(LoadedSnapshot::load(&catalog.pack_store, base, base)?, names, base.clone()))
+    pub(crate) fn onto(base: View, pace: Pace) -> Result<Self, RebaseError> {
+        let tools = Tools::new(&base.catalog, base.catalog.keys.find(base.snapshot.manifest.key)?, pace);
+        let snapshot = base.snapshot.clone();
+        Ok(Self::against(base, snapshot, tools))
     }
 
-    fn against(loaded: LoadedSnapshot, names: ChunkIdMap, base: Arc<Snapshot>) -> Self {
-        Self {
-            in_base: chunks_of(&loaded, &names),
-            loaded,
-            names,
-            base,
-            described: BTreeMap::new(),
-            written: HashMap::new(),
-            indexes: BTreeMap::new(),
-            packs: Vec::new(),
-            synced: 0,
-        }
+    fn against(twin: View, base: Arc<Snapshot>, tools: Tools) -> Self {
+        let is_remote = twin.tree().is_some_and(|tree| tree.remote.is_some());
+        let absent = if is_remote { Absent::Fetched } else { Absent::Damage };
+        let marks = Arc::new(MarkCache::new(limits::MARKED_CHUNKS_MAX));
+        Self { base, absent, twin, described: BTreeMap::new(), previous: None, marks, tools }
     }
 
-    /// Rewrites snapshots against the base, oldest first, skipping those already rewritten.
-    pub(crate) fn extend(
+    /// The new files that these snapshots list. All are synced.
+    pub(crate) fn files(&self, planned: &[Planned]) -> Result<Vec<PackRef>, Fault> {
+        self.tools.files.listed_by(planned.iter().map(|planned| &planned.new.manifest))
+    }
+
+    /// Lets peers read the new files.
+    pub(crate) fn show(&mut self) -> Result<(), Fault> {
+        self.tools.files.show()
+    }
+
+    /// Hands the new files that these snapshots list over to a commit, and returns them.
+    pub(crate) fn publish(
         &mut self,
-        catalog: &Catalog,
+        commit: &Commit<'_>,
+        planned: &[Planned],
+        undo: &mut Unpublished,
+    ) -> Result<Vec<PackRef>, Fault> {
+        let files = self.files(planned)?;
+        self.tools.files.publish(commit, &files, undo)?;
+        Ok(files)
+    }
+
+    pub(crate) fn set_pace(&mut self, pace: Pace) {
+        self.tools.pace = pace;
+    }
+
+    /// Rewrites a snapshot against the base, unless that has been done. Returns whether it did.
+    ///
+    /// Snapshots are best given oldest first. `follows` tells whether this one descends from the base.
+    pub(crate) fn rewrite(
+        &mut self,
         state: &State,
-        snapshots: &[Arc<Snapshot>],
+        snapshot: &Arc<Snapshot>,
+        follows: bool,
         progress: &dyn Progress,
-    ) -> Result<(), RebaseError> {
-        for old in snapshots {
-            if !self.described.contains_key(&old.id) {
-                check_cancelled(progress)?;
-                let base = base_of(&catalog.lost, state, old)?;
-                let old = LoadedSnapshot::load(&catalog.pack_store, &base, old)?;
-                let new = self.rewrite(&catalog.pack_store, &old, progress)?;
-                self.described.insert(old.snapshot.id, new);
-            }
+    ) -> Result<bool, RebaseError> {
+        if self.described.contains_key(&snapshot.id) {
+            return Ok(false);
         }
-        Ok(())
+        if progress.cancelled() {
+            return Err(RebaseError::Cancelled);
+        }
+        let catalog = self.tools.catalog.clone();
+        let old = LoadedSnapshot::of(&catalog, state, snapshot, Absent::Fetched)?.view;
+        let (twin, parent) = match self.previous.take().filter(|previous| previous.follows == follows) {
+            Some(Previous { old, new, .. }) => (Some(old), new),
+            None => (None, LoadedSnapshot::load(&catalog, &self.base, &self.base, self.absent)?.into()),
+        };
+        let mut builder =
+            Builder::delta(&self.tools, parent, Caches { marks: self.marks.clone(), blocks: None });
+        for region in &old.regions {
+            let mut ranges = differing([&old, twin.as_ref().unwrap_or(&self.twin)], &region.name, u64::MAX)?;
+            let count = old.count(&region.name);
+            ranges.iter_mut().for_each(|range| *range = range.start.min(count)..range.end.min(count));
+            let from = Chunks { fetches: true, ..old.chunks() };
+            let source = Stored { view: &old, from, region: &region.name, progress };
+            builder.begin_region(&mut self.tools, region)?;
+            builder.store(&mut self.tools, region, &source, &Spans(ranges))?;
+        }
+        let mut built = builder.finish(&mut self.tools)?;
+        let (next, kind) = match built.base {
+            Some(base) => (built.next.take(), SnapshotKind::Delta { base }),
+            None => (None, SnapshotKind::Base { came_from: Vec::new(), held: Vec::new() }),
+        };
+        let renamed = |id: &SnapshotId| self.described.get(id).map_or(*id, |new| new.id);
+        let new = describe(
+            &old,
+            &self.tools,
+            built,
+            kind,
+            snapshot.manifest.parents.iter().map(renamed).collect(),
+        )?;
+        self.tools.files.stage()?;
+        self.described.insert(snapshot.id, new.clone());
+        self.previous = next.map(|mut next| {
+            next.view.snapshot = new;
+            Previous { old, new: next, follows }
+        });
+        Ok(true)
     }
 
-    /// Syncs the packs written since the last call.
-    pub(crate) fn sync(&mut self) -> Result<(), Fault> {
-        self.packs[self.synced..].iter().try_for_each(FinishedPack::sync)?;
-        self.synced = self.packs.len();
-        Ok(())
-    }
-
-    /// Returns the base, if it is new, and these snapshots, which must all have been rewritten. Packs written for
-    /// snapshots that have since been dropped are discarded.
-    pub(crate) fn finish(mut self, snapshots: &[Arc<Snapshot>]) -> Plan {
-        let planned = self.planned(snapshots);
-        let listed: BTreeSet<PackId> =
-            planned.iter().flat_map(|p| p.new.manifest.packs.iter().map(|pack| pack.id)).collect();
-        self.packs.retain(|pack| listed.contains(&pack.reference.id));
-        Plan { snapshots: planned, packs: self.packs }
-    }
-
-    /// The snapshots that [`finish`](Self::finish) would return.
+    /// The base, if it is new, and those of these snapshots that have been rewritten.
     pub(crate) fn planned(&self, snapshots: &[Arc<Snapshot>]) -> Vec<Planned> {
-        let promoted = self.loaded.snapshot.id;
-        let kept = std::iter::once(promoted).chain(snapshots.iter().map(|snapshot| snapshot.id));
+        let kept = std::iter::once(self.twin.snapshot.id).chain(snapshots.iter().map(|snapshot| snapshot.id));
         let new = |old| self.described.get(&old).map(|new| Planned { old, new: new.clone() });
         kept.filter_map(new).collect()
     }
 }
 
-fn describe_base(
-    loaded: &LoadedSnapshot,
-    index: &SnapshotIndex,
-    key: KeyId,
-    packs: Vec<PackRef>,
-    held: Vec<Held>,
+/// Describes the new form of a snapshot.
+fn describe(
+    old: &View,
+    tools: &Tools,
+    Built { indexes, content, packs, mut v2, .. }: Built,
+    kind: SnapshotKind,
+    parents: Vec<SnapshotId>,
 ) -> Result<Arc<Snapshot>, RebaseError> {
-    let old = &loaded.snapshot;
-    let mut came_from = vec![old.id];
-    came_from.extend(old.came_from());
-    came_from.truncate(CAME_FROM_MAX);
-    let (index_root, _) = index.encode().map_err(RebaseError::Index)?;
-    let mut manifest = old.manifest.common.clone();
-    change_key(&mut manifest, key, index);
-    manifest.kind = SnapshotKind::Base { came_from, held };
-    manifest.indexes = vec![index_root];
-    manifest.packs = packs;
+    let (former, key) = (&old.snapshot.manifest, tools.key.id());
+    if former.key == key && former.v2.is_some() == v2.is_some() && former.content != content {
+        return Err(old.inconsistent("its contents do not match its content hash".to_owned()).into());
+    }
+    if let Some((new, former)) = v2.as_mut().zip(former.v2.as_ref()) {
+        new.extensions.clone_from(&former.extensions);
+    }
+    // Back under its original key and format, the content hash is the identity again.
+    let first_content = Some(former.identity()).filter(|identity| *identity != content);
+    let common =
+        Manifest { key, kind, parents, indexes, content, first_content, packs, ..former.common.clone() };
+    let manifest = VersionedManifest::new(common, v2);
     let (id, encoded) = manifest.encode()?;
-    Ok(Arc::new(Snapshot { id, manifest: manifest.into(), encoded, level: old.level }))
+    Ok(Arc::new(Snapshot { id, manifest, encoded, level: old.snapshot.level }))
 }

@@ -33,7 +33,7 @@ pub(crate) fn estimate(catalog: &Catalog, service: &ServiceName) -> Result<Rebas
     let changes_key = catalog.keys.changes_key(&newest.manifest);
     let mut estimate = RebaseEstimate {
         deltas: u32::try_from(deltas).unwrap_or(u32::MAX),
-        is_required: changes_key,
+        is_required: changes_key || newest.manifest.format() < catalog.format(),
         ..RebaseEstimate::default()
     };
     if newest.id != base.id {

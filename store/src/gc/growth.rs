@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use sustain_proto::{PackId, ServiceName};
+use sustain_proto::{Held, PackId, ServiceName};
 
 use super::holds::{Ancestry, KeepRules, holds};
 use super::named_pins::NamedPins;
 use super::policy::Growth;
 use super::rebase::RebaseOptions;
 use crate::error::{Fault, ReadError};
+use crate::read::loaded::usable;
 use crate::state::catalog::Catalog;
 use crate::state::catalog::view::{Snapshot, State};
 
@@ -38,17 +39,22 @@ pub(crate) fn held(
     service: &ServiceName,
 ) -> Result<Vec<sustain_proto::SnapshotId>, Fault> {
     let state = catalog.state();
-    let all = state.of_service(service);
+    let all = usable(&state, service);
     let Some(newest) = all.last() else { return Ok(Vec::new()) };
     let Some(base) = state.snapshots.get(&newest.generation()) else { return Ok(Vec::new()) };
     let ancestry = Ancestry::of(&all, state.lineage(service));
-    let held = all.iter().rev().filter(|s| s.manifest.base() == Some(base.id));
+    // In format 2, a kept snapshot may stay in an older generation.
+    let has_stayed = |s: &Snapshot| {
+        base.manifest.v2.is_some()
+            && base.held().contains(&Held { term: s.manifest.term, seq: s.manifest.seq })
+    };
+    let held = all.iter().rev().filter(|s| s.manifest.base() == Some(base.id) || has_stayed(s));
     Ok(held.filter(|s| !ancestry.precedes(base, s)).map(|s| s.id).collect())
 }
 
 /// The newest durable snapshot on the newest snapshot's branch, or the newest snapshot if none is durable.
 pub(crate) fn to_promote(state: &State, service: &ServiceName) -> Option<Arc<Snapshot>> {
-    let all = state.of_service(service);
+    let all = usable(state, service);
     let newest = all.last()?;
     let ancestry = Ancestry::of(&all, state.lineage(service));
     let on_branch = |s: &&Arc<Snapshot>| s.id == newest.id || ancestry.precedes(s, newest);
@@ -58,7 +64,7 @@ pub(crate) fn to_promote(state: &State, service: &ServiceName) -> Option<Arc<Sna
 
 /// Measures the generation of a snapshot that may become the base.
 pub(crate) fn measure(state: &State, promoted: &Snapshot, rules: KeepRules<'_>) -> Growth {
-    let all = state.of_service(&promoted.manifest.service);
+    let all = usable(state, &promoted.manifest.service);
     let reasons = holds(&all, promoted, rules);
     let ancestry = Ancestry::of(&all, rules.lineage);
     let of_generation: Vec<_> =
@@ -82,9 +88,9 @@ pub(crate) fn measure(state: &State, promoted: &Snapshot, rules: KeepRules<'_>) 
     };
     Growth {
         deltas: u32::try_from(following.len()).unwrap_or(u32::MAX),
-        base_bytes: sum(&base_packs, &|_| false),
+        base_bytes: sum(&base_packs, &|_| false).saturating_add(base.manifest.paged_bytes()),
         delta_bytes: sum(&deltas, &|id| beside.contains(id)),
-        live_bytes: sum(&live, &|_| false),
+        live_bytes: sum(&live, &|_| false).saturating_add(base.manifest.paged_bytes()),
         dead_bytes: sum(&listed, &|id| live.contains_key(id)),
         changes_key: false,
     }

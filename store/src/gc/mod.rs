@@ -11,7 +11,6 @@ pub(crate) mod named_pins;
 pub(crate) mod policy;
 pub(crate) mod prune;
 pub(crate) mod rebase;
-pub(crate) mod rekey;
 pub(crate) mod retention;
 pub(crate) mod retire;
-pub(crate) mod rewrite;
+pub(crate) mod sparing;

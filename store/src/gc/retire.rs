@@ -6,22 +6,22 @@ use std::sync::Arc;
 use serde::Serialize;
 use sustain_proto::{Held, SnapshotId};
 
-use super::draft::{Draft, Plan};
+use super::draft::Draft;
 use super::holds::{Ancestry, KeepRules, Reason, holds};
 use super::named_pins::{Identity, NamedPins};
 use super::rebase::error::RebaseError;
 use super::retention::Retention;
+use super::sparing::staying;
 use crate::error::ReadError;
-use crate::read::loaded::visible;
+use crate::limits;
+use crate::read::loaded::{Absent, LoadedSnapshot, visible};
 use crate::state::catalog::Catalog;
 use crate::state::catalog::commit::Commit;
 use crate::state::catalog::gate::Work;
-use crate::state::catalog::publish::{
-    Unpublished, record_intents, rename_packs, replacement_intents, write_manifests,
-};
+use crate::state::catalog::publish::{Unpublished, record_intents, replacement_intents, write_manifests};
 use crate::state::catalog::replace::replace;
 use crate::state::catalog::view::{Snapshot, State};
-use crate::sys::parallel::behind;
+use crate::sys::parallel::{Pace, behind};
 use crate::sys::progress::NoProgress;
 
 /// A summary of what was dropped.
@@ -104,9 +104,9 @@ pub(crate) fn retire_superseded(
     commit(catalog, &mut lock, &state, &base, (outcome, draft))
 }
 
-/// Rewrites snapshots against a base. Those that are damaged or whose key is missing keep their old base.
+/// Rewrites snapshots against a base. Those that are damaged, lack their key or cost too much keep their old base.
 fn describe_own(
-    catalog: &Catalog,
+    catalog: &Arc<Catalog>,
     state: &State,
     base: &Arc<Snapshot>,
     own: &[Arc<Snapshot>],
@@ -115,16 +115,24 @@ fn describe_own(
         return None;
     }
     let outcome = behind(|| {
-        let mut draft = Draft::onto(catalog, base)?;
-        for snapshot in own {
-            if let Err(error) = draft.extend(catalog, state, std::slice::from_ref(snapshot), &NoProgress) {
+        let view = LoadedSnapshot::of(catalog, state, base, Absent::Damage)?.view;
+        let stays = match view.tree() {
+            Some(_) => staying(state, (&view, base.manifest.key), own, limits::REWRITTEN_CHUNKS_MAX),
+            None => BTreeSet::new(),
+        };
+        let mut draft = Draft::onto(view, Pace::Full)?;
+        // A format 2 snapshot is never written in format 1.
+        let moves = |s: &&Arc<Snapshot>| {
+            !stays.contains(&s.generation()) && s.manifest.format() <= base.manifest.format()
+        };
+        for snapshot in own.iter().filter(moves) {
+            if let Err(error) = draft.rewrite(state, snapshot, false, &NoProgress) {
                 tracing::warn!(
                     snapshot = %snapshot.id, %error,
                     "cannot rewrite a snapshot of an older generation; keeping it unchanged"
                 );
             }
         }
-        draft.sync()?;
         Ok::<_, RebaseError>(draft)
     });
     outcome
@@ -203,7 +211,7 @@ fn commit(
     lock: &mut Commit<'_>,
     state: &State,
     base: &Arc<Snapshot>,
-    (outcome, draft): (Outcome, Option<Draft>),
+    (outcome, mut draft): (Outcome, Option<Draft>),
 ) -> Result<RetireReport, RebaseError> {
     let mut outcome = outcome;
     let described = |id: &SnapshotId| draft.as_ref().is_some_and(|draft| draft.described.contains_key(id));
@@ -212,7 +220,7 @@ fn commit(
         return Ok(RetireReport::default());
     }
     let Outcome { dropped, duplicates, own } = outcome;
-    let Plan { snapshots, packs } = draft.map(|draft| draft.finish(&own)).unwrap_or_default();
+    let snapshots = draft.as_ref().map(|draft| draft.planned(&own)).unwrap_or_default();
     let kept: Vec<_> = snapshots.iter().map(|planned| (planned.old, planned.new.id)).collect();
     let old: Vec<Arc<Snapshot>> = dropped
         .into_iter()
@@ -222,7 +230,11 @@ fn commit(
     let replaced: BTreeSet<SnapshotId> = kept.iter().map(|(old, _)| *old).collect();
     let mut undo = Unpublished::new(catalog);
     record_intents(lock, replacement_intents(&kept))?;
-    let refs = rename_packs(catalog, packs, &mut undo)?;
+    let refs = draft
+        .as_mut()
+        .map(|draft| draft.publish(lock, &snapshots, &mut undo))
+        .transpose()?
+        .unwrap_or_default();
     write_manifests(catalog, snapshots.iter().map(|p| (p.new.id, p.new.encoded.as_slice())), &mut undo)?;
     undo.keep();
     let mut renamed = kept.clone();

@@ -10,79 +10,89 @@
 //! A referenced chunk must be self-contained, and a shared page must be stored in the chunk that is named. The
 //! recursion therefore ends even for a malicious pack.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::fmt::Display;
 use std::ops::Range;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use sustain_proto::ChunkId;
 use sustain_proto::limits::CHUNK_BYTES;
+use sustain_proto::{ChunkId, PackId, PackRef, PlacedChunk};
 
+use super::supplied::{Supplied, insert_lru, touch};
+use super::tree::Tree;
 use crate::error::{Fault, ReadError, no_memory};
 use crate::format::block::{Decoder, Encoding, StoredChunk};
+use crate::format::directory::PackDirectory;
 use crate::format::pages::PageMap;
 use crate::limits;
-use crate::state::catalog::Catalog;
 use crate::state::packs::PackStore;
-use crate::state::packs::block_cache::BlockCache;
+use crate::state::packs::block_cache::{BlockCache, Cached};
 use crate::state::packs::chunk_index::{BlockPlace, ChunkIndex, Place};
 use crate::state::packs::file::PackFile;
 
 const FORGED: &str = "a chunk does not match its id";
 
-/// The source of chunks. A [`ChunkReader`] must be used with only one source.
+/// Where a chunk is stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Location {
+    /// In a pack of the chunk index.
+    Indexed(Place),
+    /// In a pack of a format 2 base. The chunk is self-contained.
+    Placed(PackRef, PlacedChunk),
+}
+
+/// The source of chunks.
 #[derive(Clone, Copy)]
 pub(crate) struct Chunks<'a> {
     pub(crate) pack_store: &'a PackStore,
     pub(crate) chunk_index: &'a ChunkIndex,
+    /// The base, if its packs are not in the chunk index.
+    pub(crate) tree: Option<&'a Tree>,
     /// Data received for absent packs.
     pub(crate) supplied: Option<&'a Supplied>,
-    /// Caches the blocks that other chunks depend on. Pass an empty cache to verify what is on disk.
+    /// Whether a chunk of an absent pack is worth fetching.
+    pub(crate) fetches: bool,
+    /// Caches what other chunks depend on. Pass an empty cache to verify what is on disk.
     pub(crate) cache: &'a BlockCache,
-}
-
-/// Tracks absent packs: the last few chunks that were supplied individually, and the packs that have since arrived.
-#[derive(Debug)]
-pub(crate) struct Supplied {
-    catalog: Arc<Catalog>,
-    chunks: Mutex<VecDeque<(ChunkId, Arc<[u8]>)>>,
-    arrived: Mutex<BTreeSet<u32>>,
-}
-
-impl Supplied {
-    pub(crate) fn new(catalog: Arc<Catalog>) -> Self {
-        Self { catalog, chunks: Mutex::default(), arrived: Mutex::default() }
-    }
-
-    pub(crate) fn put(&self, chunk: ChunkId, plain: Arc<[u8]>) {
-        let mut chunks = self.chunks.lock();
-        if touch(&mut chunks, &chunk).is_none() {
-            insert_lru(&mut chunks, chunk, plain, limits::SUPPLIED_CHUNKS_MAX);
-        }
-    }
-
-    fn get(&self, chunk: &ChunkId) -> Option<Arc<[u8]>> {
-        let mut chunks = self.chunks.lock();
-        touch(&mut chunks, chunk).map(|found| chunks[found].1.clone())
-    }
 }
 
 /// Reads chunks. Each thread has one, which reuses its buffers and caches recent reads.
 pub(crate) struct ChunkReader {
     decoder: Decoder,
     /// Open packs, most recently used last.
-    files: VecDeque<(u32, PackFile)>,
-    /// Decoded blocks, most recently used last.
-    blocks: VecDeque<(BlockPlace, Arc<Vec<u8>>)>,
+    files: VecDeque<(PackId, PackFile)>,
+    /// Decoded self-contained blocks, most recently used last.
+    blocks: VecDeque<((PackId, u32), Arc<Vec<u8>>)>,
     /// Referenced chunks, most recently used last.
-    references: VecDeque<(Place, Part)>,
+    references: VecDeque<(ChunkId, Part)>,
     stored: Vec<u8>,
     shared: Vec<u8>,
     prefix: Vec<u8>,
     /// The last chunk read, unless it was assembled in `plain`.
     part: Option<Part>,
     plain: Vec<u8>,
+}
+
+/// Idle chunk readers, at most one per concurrently reading thread.
+#[derive(Default)]
+pub(crate) struct ReaderPool(Mutex<Vec<ChunkReader>>);
+
+impl ReaderPool {
+    /// Lends a reader. It returns to the pool unless the work fails.
+    pub(crate) fn with<T>(
+        &self,
+        work: impl FnOnce(&mut ChunkReader) -> Result<T, ReadError>,
+    ) -> Result<T, ReadError> {
+        let idle = self.0.lock().pop();
+        let mut reader = idle.map_or_else(ChunkReader::new, Ok)?;
+        let done = work(&mut reader)?;
+        let mut idle = self.0.lock();
+        if idle.len() < limits::READERS_IDLE_MAX {
+            idle.push(reader);
+        }
+        Ok(done)
+    }
 }
 
 /// A slice of a decoded block or of an assembled chunk.
@@ -93,9 +103,8 @@ pub(crate) struct Part {
 }
 
 impl Part {
-    fn owned(bytes: Vec<u8>) -> Self {
-        let range = 0..bytes.len();
-        Self { bytes: Arc::new(bytes), range }
+    fn whole(bytes: Arc<Vec<u8>>) -> Self {
+        Self { range: 0..bytes.len(), bytes }
     }
 
     pub(crate) fn get(&self) -> &[u8] {
@@ -105,60 +114,89 @@ impl Part {
 
 impl<'a> Chunks<'a> {
     pub(crate) fn new(pack_store: &'a PackStore, chunk_index: &'a ChunkIndex) -> Self {
-        Self { pack_store, chunk_index, supplied: None, cache: &pack_store.blocks }
+        Self {
+            pack_store,
+            chunk_index,
+            tree: None,
+            supplied: None,
+            fetches: false,
+            cache: &pack_store.blocks,
+        }
     }
 
-    fn damaged(&self, pack: u32, reason: impl Display) -> Fault {
-        Fault::damaged(&self.pack_store.layout.pack(&self.chunk_index.pack(pack).id), reason)
+    fn damaged(&self, pack: PackRef, reason: impl Display) -> Fault {
+        Fault::damaged(&self.pack_store.layout.pack(&pack.id), reason)
     }
 
-    /// Locates a chunk that another chunk depends on.
-    fn needed(&self, by: u32, chunk: &ChunkId) -> Result<Place, Fault> {
-        let place = self.chunk_index.chunk(chunk);
-        place.ok_or_else(|| {
-            self.damaged(by, format_args!("it needs chunk {}, which no pack contains", chunk.short()))
-        })
+    /// The pack and the id of the chunk at a location.
+    pub(crate) fn identify(&self, at: Location) -> (PackRef, ChunkId) {
+        match at {
+            Location::Indexed(place) => (self.chunk_index.pack(place.pack), self.chunk_index.id_at(place)),
+            Location::Placed(pack, chunk) => (pack, chunk.id),
+        }
     }
 
-    /// Whether an absent pack has arrived. It is used only if its directory equals the supplied one, which is
-    /// untrusted.
-    pub(crate) fn has_arrived(&self, number: u32) -> Result<bool, Fault> {
-        let Some(supplied) = self.supplied else { return Ok(false) };
-        if supplied.arrived.lock().contains(&number) {
+    /// Whether a chunk can be read without any other.
+    pub(crate) fn is_self_contained(&self, at: Location) -> bool {
+        match at {
+            Location::Indexed(place) => self.chunk_index.is_self_contained(place),
+            Location::Placed(..) => true,
+        }
+    }
+
+    fn lacks(&self, by: u32, chunk: &ChunkId) -> Fault {
+        let reason = format!("it needs chunk {}, which no pack contains", chunk.short());
+        self.damaged(self.chunk_index.pack(by), reason)
+    }
+
+    /// Locates the chunk that a chunk of the pack `by` refers to, if it refers to one.
+    pub(crate) fn reference_of(&self, by: u32, chunk: &StoredChunk) -> Result<Option<Location>, ReadError> {
+        let Some(id) = &chunk.reference else { return Ok(None) };
+        let found = match self.tree.zip(chunk.spot) {
+            Some((tree, spot)) => match tree.at(spot)?.filter(|placed| placed.id == *id) {
+                Some(placed) => Some(Location::Placed(tree.pack(placed.pack)?, placed)),
+                None => None,
+            },
+            None => self.chunk_index.chunk(id).map(Location::Indexed),
+        };
+        let found = found.ok_or_else(|| self.lacks(by, id))?;
+        if !self.is_self_contained(found) {
+            let by = self.chunk_index.pack(by);
+            return Err(self.damaged(by, "a chunk refers to one that is not self-contained").into());
+        }
+        Ok(Some(found))
+    }
+
+    /// Whether a pack of the chunk index can be read. One that was absent is used only if its directory equals the
+    /// supplied one, which is untrusted.
+    pub(crate) fn is_here(&self, number: u32) -> Result<bool, Fault> {
+        if !self.chunk_index.is_foreign(number) {
             return Ok(true);
         }
+        let Some(supplied) = self.supplied else { return Ok(false) };
         let (pack, given) = &self.chunk_index.packs()[number as usize];
-        let here = supplied.catalog.state().packs.contains_key(&pack.id);
-        let has = here && *self.pack_store.directory(pack)? == **given;
+        if supplied.arrived.lock().contains(&pack.id) {
+            return Ok(true);
+        }
+        let has = supplied.has_file(pack) && *self.pack_store.directory(pack)? == **given;
         if has {
-            supplied.arrived.lock().insert(number);
+            supplied.arrived.lock().insert(pack.id);
         }
         Ok(has)
     }
 
-    fn check(&self, place: Place, id: &ChunkId, plain: &[u8]) -> Result<(), Fault> {
-        if self.chunk_index.directory(place.pack).key().chunk_id(plain) == *id {
+    fn check(&self, at: Location, plain: &[u8]) -> Result<(), Fault> {
+        let key = match at {
+            Location::Indexed(place) => Some(self.chunk_index.directory(place.pack).key()),
+            Location::Placed(..) => self.tree.map(|tree| &tree.key),
+        };
+        let (pack, id) = self.identify(at);
+        if key.is_some_and(|key| key.chunk_id(plain) == id) {
             Ok(())
         } else {
-            Err(self.damaged(place.pack, FORGED))
+            Err(self.damaged(pack, FORGED))
         }
     }
-}
-
-/// Looks up a key and marks it as most recently used.
-fn touch<K: PartialEq, V>(cache: &mut VecDeque<(K, V)>, key: &K) -> Option<usize> {
-    let found = cache.iter().position(|(other, _)| other == key)?;
-    if let Some(used) = cache.remove(found) {
-        cache.push_back(used);
-    }
-    Some(cache.len() - 1)
-}
-
-fn insert_lru<K, V>(cache: &mut VecDeque<(K, V)>, key: K, value: V, most: usize) {
-    if cache.len() >= most {
-        cache.pop_front();
-    }
-    cache.push_back((key, value));
 }
 
 impl ChunkReader {
@@ -177,23 +215,19 @@ impl ChunkReader {
     }
 
     /// Reads a chunk without verifying it. These are the bytes that a chunk sharing its pages would get.
-    pub(crate) fn as_stored(&mut self, from: Chunks<'_>, place: Place) -> Result<&[u8], ReadError> {
-        self.part = None;
-        self.read(from, place, &from.chunk_index.entry(place))?;
+    pub(crate) fn as_stored(&mut self, from: Chunks<'_>, at: Location) -> Result<&[u8], ReadError> {
+        self.read(from, at)?;
         Ok(self.last())
     }
 
     /// Reads a chunk and verifies it against its id.
-    pub(crate) fn chunk(&mut self, from: Chunks<'_>, place: Place) -> Result<&[u8], ReadError> {
-        let entry = from.chunk_index.entry(place);
-        self.part = None;
-        let read = self.read(from, place, &entry);
-        match read.and_then(|()| Ok(from.check(place, &entry.id, self.last())?)) {
-            Ok(()) => Ok(self.last()),
-            Err(error @ ReadError::Fault(Fault::Damaged { .. })) => {
+    pub(crate) fn chunk(&mut self, from: Chunks<'_>, at: Location) -> Result<&[u8], ReadError> {
+        match (self.read(from, at).and_then(|()| Ok(from.check(at, self.last())?)), at) {
+            (Ok(()), _) => Ok(self.last()),
+            (Err(error @ ReadError::Fault(Fault::Damaged { .. })), Location::Indexed(place)) => {
                 Err(self.blame(from, place).map_or(error, ReadError::Fault))
             }
-            Err(error) => Err(error),
+            (Err(error), _) => Err(error),
         }
     }
 
@@ -202,26 +236,32 @@ impl ChunkReader {
     }
 
     /// Reads a chunk into `part`, or assembles it in `plain`.
-    fn read(&mut self, from: Chunks<'_>, place: Place, entry: &StoredChunk) -> Result<(), ReadError> {
-        let reference = match &entry.reference {
-            Some(reference) => Some(self.reference(from, place.pack, reference)?),
-            None if entry.shared.is_empty() => {
-                self.part = Some(self.read_self_contained(from, place, entry, false)?);
-                return Ok(());
+    fn read(&mut self, from: Chunks<'_>, at: Location) -> Result<(), ReadError> {
+        self.part = None;
+        match at {
+            Location::Indexed(place) if !from.chunk_index.is_self_contained(place) => {
+                self.assemble(from, place)
             }
-            None => None,
-        };
-        let block = self.block(from, from.chunk_index.block_of(place), true)?;
+            _ => self.read_self_contained(from, at).map(|part| self.part = Some(part)),
+        }
+    }
+
+    fn assemble(&mut self, from: Chunks<'_>, place: Place) -> Result<(), ReadError> {
+        let (entry, pack) = (from.chunk_index.entry(place), from.chunk_index.pack(place.pack));
+        let reference = from.reference_of(place.pack, &entry)?;
+        let reference = reference.map(|at| self.referred(from, at)).transpose()?;
+        let block = self.shared_block(from, from.chunk_index.block_of(place), entry.id)?;
         let mut shared = std::mem::take(&mut self.shared);
         shared.clear();
         for page in &entry.shared {
-            let owner = from.needed(place.pack, &page.chunk)?;
+            let owner =
+                from.chunk_index.chunk(&page.chunk).ok_or_else(|| from.lacks(place.pack, &page.chunk))?;
             let owned = from.chunk_index.entry(owner);
             let range = owned.pages.data_range(owned.plain_bytes as usize, page.page.into());
             let range = range.ok_or_else(|| {
-                from.damaged(place.pack, "a chunk shares a page that the other chunk does not store")
+                from.damaged(pack, "a chunk shares a page that the other chunk does not store")
             })?;
-            let block = self.block(from, from.chunk_index.block_of(owner), true)?;
+            let block = self.shared_block(from, from.chunk_index.block_of(owner), page.chunk)?;
             let start = from.chunk_index.start_of(owner);
             shared.extend_from_slice(&block[start + range.start..start + range.end]);
         }
@@ -231,133 +271,151 @@ impl ChunkReader {
         let reference = reference.map(Part::get).unwrap_or_default();
         let assembled = entry.pages.assemble(data, reference, &shared, &mut self.plain);
         self.shared = shared;
-        Ok(assembled.map_err(|reason| from.damaged(place.pack, reason))?)
+        Ok(assembled.map_err(|reason| from.damaged(pack, reason))?)
     }
 
-    /// Reads a self-contained chunk. `needed` is set if another chunk depends on it.
-    fn read_self_contained(
-        &mut self,
-        from: Chunks<'_>,
-        place: Place,
-        entry: &StoredChunk,
-        needed: bool,
-    ) -> Result<Part, ReadError> {
-        if from.chunk_index.is_foreign(place.pack) {
-            if let Some(plain) = from.supplied.and_then(|supplied| supplied.get(&entry.id)) {
-                return Ok(Part::owned(plain.to_vec()));
+    fn read_self_contained(&mut self, from: Chunks<'_>, at: Location) -> Result<Part, ReadError> {
+        let (pack, id) = from.identify(at);
+        match (at, from.tree) {
+            (Location::Indexed(place), _) if from.is_here(place.pack)? => {
+                self.read_record(from, pack, from.chunk_index.directory(place.pack), place.chunk)
             }
-            if !from.has_arrived(place.pack)? {
-                let pack = from.chunk_index.pack(place.pack);
-                return Err(ReadError::Elsewhere { pack, chunk: entry.id });
+            (Location::Placed(_, chunk), Some(tree)) => match tree.elsewhere(&pack) {
+                Some(remote) => remote.obtain(pack, id, from.fetches.then_some(&tree.key)).map(Part::whole),
+                None => self.read_record(from, pack, &*tree.directory(&pack, &chunk)?, chunk.record),
+            },
+            _ => {
+                let supplied = from.supplied.and_then(|supplied| supplied.get(&id));
+                supplied.map(Part::whole).ok_or(ReadError::Elsewhere { pack, chunk: id })
             }
         }
-        let block = self.block(from, from.chunk_index.block_of(place), needed)?;
-        let start = from.chunk_index.start_of(place);
+    }
+
+    /// Reads a chunk of a self-contained block.
+    fn read_record(
+        &mut self,
+        from: Chunks<'_>,
+        pack: PackRef,
+        directory: &PackDirectory,
+        record: u32,
+    ) -> Result<Part, ReadError> {
+        let key = (pack.id, directory.block_of(record));
+        let block = match touch(&mut self.blocks, &key) {
+            Some(found) => self.blocks[found].1.clone(),
+            None => {
+                let is_full = self.blocks.len() >= limits::BLOCKS_KEPT;
+                let oldest = if is_full { self.blocks.pop_front() } else { None };
+                let mut data =
+                    oldest.and_then(|(_, oldest)| Arc::try_unwrap(oldest).ok()).unwrap_or_default();
+                self.decode(from, (pack, directory, key.1), &[], &mut data)?;
+                let data = Arc::new(data);
+                self.blocks.push_back((key, data.clone()));
+                data
+            }
+        };
+        let (entry, start) = (directory.chunk(record), directory.start_of(record));
         let range = start..start + entry.data_bytes();
         if entry.pages == PageMap::all_data(entry.plain_bytes as usize) {
             return Ok(Part { bytes: block, range });
         }
         let mut plain = vec![0; entry.plain_bytes as usize];
         let assembled = entry.pages.assemble(&block[range], &[], &[], &mut plain);
-        assembled.map_err(|reason| from.damaged(place.pack, reason))?;
-        Ok(Part::owned(plain))
+        assembled.map_err(|reason| from.damaged(pack, reason))?;
+        Ok(Part::whole(Arc::new(plain)))
     }
 
-    /// Returns a decompressed block. If `needed`, other chunks depend on it, and it goes into the shared cache.
-    fn block(
+    /// Returns a decompressed block that other chunks may share pages with, through the shared cache. `chunk` is the
+    /// one that is wanted from it.
+    fn shared_block(
         &mut self,
         from: Chunks<'_>,
         place: BlockPlace,
-        needed: bool,
+        chunk: ChunkId,
     ) -> Result<Arc<Vec<u8>>, ReadError> {
-        if let Some(found) = touch(&mut self.blocks, &place) {
-            return Ok(self.blocks[found].1.clone());
+        let pack = from.chunk_index.pack(place.pack);
+        if !from.is_here(place.pack)? {
+            return Err(ReadError::Elsewhere { pack, chunk });
         }
-        let pack = from.chunk_index.pack(place.pack).id;
-        if let Some(found) = from.cache.get(pack, place.block) {
+        if let Some(found) = from.cache.get(pack.id, Cached::Block(place.block)) {
             return Ok(found);
         }
         let mut prefix = std::mem::take(&mut self.prefix);
         prefix.clear();
         if from.chunk_index.block(place).encoding == Encoding::Delta {
-            for (at, chunk) in from.chunk_index.chunks_of(place) {
-                let Some(reference) = &chunk.reference else { continue };
-                let reference = self.reference(from, at.pack, reference)?;
+            for (_, chunk) in from.chunk_index.chunks_of(place).filter(|(_, chunk)| chunk.data_bytes() > 0) {
+                let Some(reference) = from.reference_of(place.pack, &chunk)? else { continue };
+                let reference = self.referred(from, reference)?;
                 chunk.pages.append_prefix(chunk.plain_bytes as usize, reference.get(), &mut prefix);
             }
         }
-        let is_full = !needed && self.blocks.len() >= limits::BLOCKS_KEPT;
-        let oldest = if is_full { self.blocks.pop_front() } else { None };
-        let mut data = oldest.and_then(|(_, oldest)| Arc::try_unwrap(oldest).ok()).unwrap_or_default();
-        self.decode(from, place, &prefix, &mut data)?;
+        let mut data = Vec::new();
+        self.decode(from, (pack, from.chunk_index.directory(place.pack), place.block), &prefix, &mut data)?;
         self.prefix = prefix;
         let data = Arc::new(data);
-        if needed {
-            from.cache.put(pack, place.block, data.clone());
-        } else {
-            insert_lru(&mut self.blocks, place, data.clone(), limits::BLOCKS_KEPT);
-        }
+        from.cache.put(pack.id, Cached::Block(place.block), data.clone());
         Ok(data)
     }
 
-    /// Reads the chunk that another one refers to.
-    fn reference(&mut self, from: Chunks<'_>, by: u32, id: &ChunkId) -> Result<Part, ReadError> {
-        let place = from.needed(by, id)?;
-        if !from.chunk_index.is_self_contained(place) {
-            return Err(from.damaged(by, "a chunk refers to one that is not self-contained").into());
-        }
-        self.referred(from, place)
-    }
-
     /// Reads a self-contained chunk for use as a reference, without verifying it against its id.
-    pub(crate) fn referred(&mut self, from: Chunks<'_>, place: Place) -> Result<Part, ReadError> {
-        if let Some(found) = touch(&mut self.references, &place) {
+    pub(crate) fn referred(&mut self, from: Chunks<'_>, at: Location) -> Result<Part, ReadError> {
+        let (pack, id) = from.identify(at);
+        if let Some(found) = touch(&mut self.references, &id) {
             return Ok(self.references[found].1.clone());
         }
-        let plain = self.read_self_contained(from, place, &from.chunk_index.entry(place), true)?;
-        insert_lru(&mut self.references, place, plain.clone(), limits::BLOCK_CHUNKS_MAX);
-        Ok(plain)
+        let plain = match from.cache.get(pack.id, Cached::Chunk(id)) {
+            Some(plain) => plain,
+            None => {
+                // The chunk is cached without its block, of which the rest may never be needed.
+                let Part { bytes, range } = self.read_self_contained(from, at)?;
+                let plain = if range.len() == bytes.len() { bytes } else { Arc::new(bytes[range].to_vec()) };
+                from.cache.put(pack.id, Cached::Chunk(id), plain.clone());
+                plain
+            }
+        };
+        insert_lru(&mut self.references, id, Part::whole(plain.clone()), limits::BLOCK_CHUNKS_MAX);
+        Ok(Part::whole(plain))
     }
 
     /// Reads, decrypts and decompresses a block.
     fn decode(
         &mut self,
         from: Chunks<'_>,
-        place: BlockPlace,
+        (pack, directory, number): (PackRef, &PackDirectory, u32),
         prefix: &[u8],
         data: &mut Vec<u8>,
     ) -> Result<(), ReadError> {
-        let block = from.chunk_index.block(place);
-        let file = match touch(&mut self.files, &place.pack) {
+        let file = match touch(&mut self.files, &pack.id) {
             Some(found) => found,
             None => {
-                let id = from.chunk_index.pack(place.pack).id;
-                let file = from.pack_store.open(&id)?;
-                insert_lru(&mut self.files, place.pack, file, limits::PACKS_KEPT_OPEN);
+                insert_lru(
+                    &mut self.files,
+                    pack.id,
+                    from.pack_store.open(&pack.id)?,
+                    limits::PACKS_KEPT_OPEN,
+                );
                 self.files.len() - 1
             }
         };
-        let directory = from.chunk_index.directory(place.pack);
-        self.files[file].1.decrypt_block(directory, place.block, &mut self.stored)?;
-        let bytes = block.plain_bytes as usize;
-        let decoded = self.decoder.decode(block.encoding, &self.stored, prefix, bytes, data);
-        Ok(decoded.map_err(|reason| from.damaged(place.pack, reason))?)
+        self.files[file].1.decrypt_block(directory, number, &mut self.stored)?;
+        let block = directory.blocks()[number as usize];
+        let decoded =
+            self.decoder.decode(block.encoding, &self.stored, prefix, block.plain_bytes as usize, data);
+        Ok(decoded.map_err(|reason| from.damaged(pack, reason))?)
     }
 
     /// Finds the damaged dependency, if any, that makes a chunk unreadable.
     fn blame(&mut self, from: Chunks<'_>, place: Place) -> Option<Fault> {
         let mut blocks = vec![from.chunk_index.block_of(place)];
-        let owners = from.chunk_index.entry(place).shared;
-        let owners = owners.iter().filter_map(|page| from.chunk_index.chunk(&page.chunk));
+        let entry = from.chunk_index.entry(place);
+        let owners = entry.shared.iter().filter_map(|page| from.chunk_index.chunk(&page.chunk));
         blocks.extend(owners.map(|owner| from.chunk_index.block_of(owner)));
         self.blocks.clear();
         from.cache.clear();
         self.references.clear();
         for block in &blocks {
-            for reference in from.chunk_index.chunks_of(*block).filter_map(|(_, chunk)| chunk.reference) {
-                let Some(referred) = from.chunk_index.chunk(&reference) else { continue };
-                let read = self.reference(from, block.pack, &reference);
-                let read = read.and_then(|plain| Ok(from.check(referred, &reference, plain.get())?));
+            for (_, chunk) in from.chunk_index.chunks_of(*block) {
+                let Ok(Some(at)) = from.reference_of(block.pack, &chunk) else { continue };
+                let read = self.referred(from, at).and_then(|plain| Ok(from.check(at, plain.get())?));
                 if let Err(ReadError::Fault(fault)) = read {
                     return Some(fault);
                 }
@@ -365,7 +423,7 @@ impl ChunkReader {
         }
         // The chunk's own block comes first and is blamed by default.
         let others = blocks.iter().skip(1).filter(|block| **block != blocks[0]);
-        others.copied().find_map(|block| match self.block(from, block, true) {
+        others.copied().find_map(|block| match self.shared_block(from, block, entry.id) {
             Err(ReadError::Fault(fault)) => Some(fault),
             _ => None,
         })

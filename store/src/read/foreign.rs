@@ -162,7 +162,7 @@ pub(crate) fn open_records(run: &RecordRun, stored: &[u8]) -> Result<Vec<(ChunkI
 }
 
 /// Decrypts and decompresses a self-contained block into its chunks, without verifying their ids.
-fn decrypt_block(
+pub(super) fn decrypt_block(
     decoder: &mut Decoder,
     directory: &PackDirectory,
     number: u32,

@@ -1,11 +1,11 @@
-//! A snapshot's chunks, by their numbers in a chunk index. Ids are long, so each is kept in memory only once, in its
+//! The chunks of a format 1 base, by their numbers in a chunk index. Ids are long, so each is kept in memory only once, in its
 //! pack's directory.
 
 use std::collections::BTreeMap;
 
-use sustain_proto::{ChunkId, RegionIndex, RegionName, SnapshotIndex};
+use sustain_proto::{ChunkId, RegionName, SnapshotIndex};
 
-use crate::state::packs::chunk_index::{ChunkIndex, ChunkNumber, Place};
+use crate::state::packs::chunk_index::ChunkNumber;
 
 /// The chunks of a region, by position.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -29,7 +29,7 @@ impl LocatedRegion {
     }
 }
 
-/// The chunks of an entire snapshot.
+/// The chunks of an entire base.
 #[derive(Debug, Default)]
 pub(crate) struct Located {
     regions: BTreeMap<RegionName, LocatedRegion>,
@@ -66,28 +66,5 @@ impl Located {
         first: u64,
     ) -> impl Iterator<Item = (u64, ChunkNumber)> + use<'a> {
         self.regions.get(name).into_iter().flat_map(move |region| region.chunks_from(first))
-    }
-
-    /// All non-zero positions of a region, with their chunk ids.
-    pub(crate) fn named<'a>(
-        &'a self,
-        name: &RegionName,
-        chunk_index: &'a ChunkIndex,
-    ) -> impl Iterator<Item = (u64, ChunkId)> + use<'a> {
-        self.chunks_from(name, 0).map(|(position, chunk)| (position, chunk_index.id(chunk)))
-    }
-
-    /// The locations of the chunks of all regions.
-    pub(crate) fn places<'a>(&'a self, chunk_index: &'a ChunkIndex) -> impl Iterator<Item = Place> + 'a {
-        let chunks = self.regions.values().flat_map(|region| region.chunks_from(0));
-        chunks.map(|(_, chunk)| chunk_index.place(chunk))
-    }
-
-    /// Reconstructs the index.
-    pub(crate) fn index(&self, chunk_index: &ChunkIndex) -> SnapshotIndex {
-        let region = |name: &RegionName| -> RegionIndex {
-            self.named(name, chunk_index).map(|(position, chunk)| (position, Some(chunk))).collect()
-        };
-        SnapshotIndex { regions: self.regions.keys().map(|name| (name.clone(), region(name))).collect() }
     }
 }

@@ -2,19 +2,20 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::ops::Range;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
 use sustain_proto::{ChunkId, Manifest, PackId, PackRef, Region, RegionName, SnapshotId, chunk_bytes_at};
 
-use super::chunk_reader::{ChunkReader, Chunks, Supplied};
-use super::loaded::{LoadedSnapshot, base_of, visible};
-use crate::error::{Fault, ReadError};
-use crate::limits;
+use super::chunk_reader::{Location, ReaderPool};
+use super::diff::differing;
+use super::loaded::{Absent, LoadedSnapshot, base_of, visible};
+use super::view::{View, chunks_in, positions_of};
+use crate::error::ReadError;
+use crate::format::node::WIDTH;
 use crate::state::catalog::Catalog;
 use crate::state::catalog::pins::Pin;
 use crate::state::catalog::view::State;
-use crate::state::packs::chunk_index::Place;
 
 /// The contents of a chunk position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,18 +27,18 @@ pub enum ChunkRead {
 }
 
 /// Reads a snapshot's chunks in any order and from several threads. While it exists, no rebase removes its packs.
+///
+/// A large index is loaded on demand, which can fail. The methods that cannot return an error then report the
+/// positions concerned as data, never as zeros, and [`SnapshotReader::read_chunk`] returns the error.
 pub struct SnapshotReader {
-    pub(crate) catalog: Arc<Catalog>,
-    pub(crate) loaded: LoadedSnapshot,
+    pub(crate) view: View,
     _pin: Pin,
-    supplied: Supplied,
-    /// Idle chunk readers, at most one per concurrently reading thread.
-    idle: Mutex<Vec<ChunkReader>>,
+    readers: ReaderPool,
 }
 
 impl fmt::Debug for SnapshotReader {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SnapshotReader").field("snapshot", &self.loaded.snapshot.id).finish_non_exhaustive()
+        f.debug_struct("SnapshotReader").field("snapshot", &self.snapshot()).finish_non_exhaustive()
     }
 }
 
@@ -48,35 +49,34 @@ impl SnapshotReader {
             let base = base_of(&catalog.lost, state, &snapshot)?;
             let packs = base.manifest.packs.iter().chain(&snapshot.manifest.packs);
             let pinned = packs.map(|pack| *pack.id.as_bytes()).collect();
-            Ok::<_, ReadError>(((base, snapshot), pinned))
+            let absent = Absent::Supplied.if_remote(state, &snapshot);
+            Ok::<_, ReadError>(((base, snapshot, absent), pinned))
         };
-        let ((base, snapshot), pin) = catalog.pinned(choose)?;
-        let loaded = LoadedSnapshot::load(&catalog.pack_store, &base, &snapshot)?;
-        Ok(Self::new(catalog, loaded, pin))
+        let ((base, snapshot, absent), pin) = catalog.pinned(choose)?;
+        Ok(Self::new(LoadedSnapshot::load(catalog, &base, &snapshot, absent)?.view, pin))
     }
 
-    /// Wraps a loaded snapshot whose packs are pinned.
-    pub(crate) fn new(catalog: &Arc<Catalog>, mut loaded: LoadedSnapshot, pin: Pin) -> Self {
-        // Only a push needs the stored index parts.
-        loaded.parts = Vec::new();
-        Self {
-            catalog: catalog.clone(),
-            loaded,
-            _pin: pin,
-            supplied: Supplied::new(catalog.clone()),
-            idle: Mutex::default(),
-        }
+    /// Wraps a view whose packs are pinned.
+    pub(crate) fn new(view: View, pin: Pin) -> Self {
+        Self { view, _pin: pin, readers: ReaderPool::default() }
+    }
+
+    /// The snapshot's id.
+    #[must_use]
+    pub fn snapshot(&self) -> SnapshotId {
+        self.view.snapshot.id
+    }
+
+    /// Its manifest.
+    #[must_use]
+    pub fn manifest(&self) -> &Manifest {
+        &self.view.snapshot.manifest
     }
 
     /// The snapshot's regions.
     #[must_use]
     pub fn regions(&self) -> &[Region] {
-        &self.loaded.snapshot.manifest.regions
-    }
-
-    /// The non-zero positions of a region, in ascending order.
-    pub fn data_positions(&self, region: &RegionName) -> impl Iterator<Item = u64> + '_ {
-        self.loaded.located.chunks_from(region, 0).map(|(position, _)| position)
+        &self.view.regions
     }
 
     /// Reads the chunk at a position. The buffer must be [`CHUNK_BYTES`](sustain_proto::limits::CHUNK_BYTES) long or,
@@ -91,116 +91,153 @@ impl SnapshotReader {
         position: u64,
         buf: &mut [u8],
     ) -> Result<ChunkRead, ReadError> {
-        let id = self.loaded.snapshot.id;
-        let outside =
-            || ReadError::NotFound { selector: format!("{id}, chunk {position} of region {region}") };
-        let described = self.regions().iter().find(|known| known.name == *region).ok_or_else(outside)?;
-        let start = position.checked_mul(sustain_proto::limits::CHUNK_BYTES as u64);
-        if start.is_none_or(|start| start >= described.bytes)
-            || chunk_bytes_at(described.bytes, position) != buf.len()
-        {
-            return Err(outside());
+        if buf.is_empty() || chunk_bytes_at(self.view.bytes(region), position) != buf.len() {
+            let selector = format!("{}, chunk {position} of region {region}", self.snapshot());
+            return Err(ReadError::NotFound { selector });
         }
-        let chunk = self.loaded.located.region(region).and_then(|chunks| chunks.get(position));
-        let Some(chunk) = chunk else { return Ok(ChunkRead::Zero) };
-        let place = self.loaded.chunk_index.place(chunk);
-        let mut reader = self.take()?;
-        buf.copy_from_slice(reader.chunk(self.chunks(), place)?);
-        self.put(reader);
-        Ok(ChunkRead::Data)
-    }
-
-    /// Supplies a chunk that [`ReadError::Elsewhere`] requested and
-    /// [`Store::open_records`](crate::Store::open_records) has verified. The last few are cached.
-    pub fn supply(&self, chunk: ChunkId, plain: &[u8]) {
-        self.supplied.put(chunk, plain.into());
-    }
-
-    /// The packs that were absent when the snapshot was opened and still are.
-    #[must_use]
-    pub fn packs_elsewhere(&self) -> Vec<PackRef> {
-        let state = self.catalog.state();
-        self.loaded.chunk_index.foreign().filter(|pack| !state.packs.contains_key(&pack.id)).collect()
-    }
-
-    /// The source for reading the snapshot's chunks.
-    pub(crate) fn chunks(&self) -> Chunks<'_> {
-        let chunks = Chunks::new(&self.catalog.pack_store, &self.loaded.chunk_index);
-        Chunks { supplied: Some(&self.supplied), ..chunks }
-    }
-
-    fn take(&self) -> Result<ChunkReader, Fault> {
-        let idle = self.idle.lock().pop();
-        idle.map_or_else(ChunkReader::new, Ok)
-    }
-
-    fn put(&self, reader: ChunkReader) {
-        let mut idle = self.idle.lock();
-        if idle.len() < limits::READERS_IDLE_MAX {
-            idle.push(reader);
-        }
-    }
-
-    /// The snapshot's id.
-    #[must_use]
-    pub fn snapshot(&self) -> SnapshotId {
-        self.loaded.snapshot.id
-    }
-
-    /// Its manifest.
-    #[must_use]
-    pub fn manifest(&self) -> &Manifest {
-        &self.loaded.snapshot.manifest
+        self.readers.with(|reader| match self.view.read(self.view.chunks(), reader, region, position)? {
+            Some((_, plain)) => {
+                buf.copy_from_slice(plain);
+                Ok(ChunkRead::Data)
+            }
+            None => Ok(ChunkRead::Zero),
+        })
     }
 
     /// The id of the chunk at a position; `None` if it is zero or there is no such position or region. Equal chunks
     /// under the same key have equal ids in all snapshots.
     #[must_use]
     pub fn chunk_id(&self, region: &RegionName, position: u64) -> Option<ChunkId> {
-        let chunk = self.loaded.located.region(region)?.get(position)?;
-        Some(self.loaded.chunk_index.id(chunk))
+        self.view.id(region, position).unwrap_or_else(|_| Some(self.unknown_id(region, position)))
+    }
+
+    /// An id for a position whose part of the index is unreadable. No other chunk has it.
+    fn unknown_id(&self, region: &RegionName, position: u64) -> ChunkId {
+        let name = format!("{} {region} {position}", self.snapshot());
+        ChunkId::from_bytes(blake3::derive_key("sustain 2026 unknown chunk", name.as_bytes()))
+    }
+
+    /// The non-zero positions of a region, in ascending order.
+    pub fn data_positions(&self, region: &RegionName) -> impl Iterator<Item = u64> + '_ {
+        self.chunks_from(region, 0).map(|(position, _)| position)
     }
 
     /// The non-zero positions from `first` on, in ascending order, with their chunk ids.
     pub fn chunks_from(&self, region: &RegionName, first: u64) -> impl Iterator<Item = (u64, ChunkId)> + '_ {
-        let chunks = self.loaded.located.chunks_from(region, first);
-        chunks.map(|(position, chunk)| (position, self.loaded.chunk_index.id(chunk)))
+        let (region, mut from) = (region.clone(), first / WIDTH);
+        let leaves = std::iter::from_fn(move || {
+            let leaf = self.view.next_leaf(&region, from).unwrap_or(Some(from))?;
+            from = leaf + 1;
+            let chunks: Vec<_> = match self.view.leaf(&region, leaf) {
+                Ok(ids) => chunks_in(leaf, ids).collect(),
+                Err(_) => {
+                    positions_of(leaf).filter_map(|at| Some((at, self.chunk_id(&region, at)?))).collect()
+                }
+            };
+            Some(chunks)
+        });
+        leaves.flatten().skip_while(move |(position, _)| *position < first)
     }
 
-    /// The chunk at a position and its pack, if the chunk is non-zero and can be fetched on its own.
+    /// The first non-zero position of a region from `first` on.
+    ///
+    /// # Errors
+    /// If a part of the index is unreadable or [elsewhere](ReadError::Elsewhere).
+    pub fn next_data(&self, region: &RegionName, first: u64) -> Result<Option<u64>, ReadError> {
+        for leaf in self.view.leaves(region, first / WIDTH) {
+            let leaf = leaf?;
+            let found =
+                chunks_in(leaf, self.view.leaf(region, leaf)?).find(|(position, _)| *position >= first);
+            if let Some((position, _)) = found {
+                return Ok(Some(position));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The positions at which a region differs from that of another snapshot, as ascending ranges. A position that a
+    /// snapshot lacks counts as zero, and under different keys all data differs. In format 2 the cost follows the
+    /// differences.
+    ///
+    /// # Errors
+    /// If a part of either index is unreadable or [elsewhere](ReadError::Elsewhere).
+    pub fn differing(&self, other: &Self, region: &RegionName) -> Result<Vec<Range<u64>>, ReadError> {
+        differing([&self.view, &other.view], region, u64::MAX)
+    }
+}
+
+/// Snapshots of which some packs are absent.
+impl SnapshotReader {
+    /// Supplies a chunk that [`ReadError::Elsewhere`] requested and
+    /// [`Store::open_records`](crate::Store::open_records) has verified. The last few are cached.
+    pub fn supply(&self, chunk: ChunkId, plain: &[u8]) {
+        self.view.supplied.put(chunk, Arc::new(plain.to_vec()));
+    }
+
+    /// Whether the chunk at a position can be read from local packs alone.
+    #[must_use]
+    pub fn is_here(&self, region: &RegionName, position: u64) -> bool {
+        self.packs_of(region, position).iter().all(|pack| self.view.supplied.has_file(pack))
+    }
+
+    /// The chunk at a position and its pack, if the chunk is non-zero and can be fetched on its own. If the part of
+    /// the index that locates it is elsewhere, this names that part instead.
     #[must_use]
     pub fn chunk_of(&self, region: &RegionName, position: u64) -> Option<(PackRef, ChunkId)> {
-        let (chunk, place) = self.place_of(region, position)?;
-        let chunk_index = &self.loaded.chunk_index;
-        chunk_index.is_self_contained(place).then(|| (chunk_index.pack(place.pack), chunk))
+        let from = self.view.chunks();
+        match self.view.locate(region, position) {
+            Ok(at) => at.filter(|at| from.is_self_contained(*at)).map(|at| from.identify(at)),
+            Err(ReadError::Elsewhere { pack, chunk }) => Some((pack, chunk)),
+            Err(_) => None,
+        }
     }
 
-    /// The packs needed to read the chunk at a position, starting with its own. Empty if the chunk is zero.
+    /// The packs needed to read the chunk at a position, starting with its own. Empty if the chunk is zero. If a part
+    /// of the index is unreadable, its pack is named instead of those behind it.
     #[must_use]
     pub fn packs_of(&self, region: &RegionName, position: u64) -> Vec<PackRef> {
-        let chunk_index = &self.loaded.chunk_index;
-        let Some((_, place)) = self.place_of(region, position) else { return Vec::new() };
-        let own = chunk_index.block_of(place);
-        let mut packs = vec![chunk_index.pack(own.pack)];
-        for block in chunk_index.blocks_needed([own]) {
-            let pack = chunk_index.pack(block.pack);
-            if !packs.contains(&pack) {
-                packs.push(pack);
+        let from = self.view.chunks();
+        let pack_of = |at: Result<Option<Location>, ReadError>| match at {
+            Ok(at) => at.map(|at| from.identify(at).0),
+            Err(error) => self.view.tree()?.culprit(&error),
+        };
+        let at = self.view.locate(region, position);
+        let Ok(Some(Location::Indexed(place))) = at else { return pack_of(at).into_iter().collect() };
+        let mut packs = vec![from.chunk_index.pack(place.pack)];
+        for block in from.chunk_index.blocks_needed([from.chunk_index.block_of(place)]) {
+            let chunks = from.chunk_index.chunks_of(block).filter(|(_, chunk)| chunk.spot.is_some());
+            let references = chunks.filter_map(|(_, chunk)| pack_of(from.reference_of(block.pack, &chunk)));
+            for pack in references.chain([from.chunk_index.pack(block.pack)]) {
+                if !packs.contains(&pack) {
+                    packs.push(pack);
+                }
             }
         }
         packs
     }
 
-    fn place_of(&self, region: &RegionName, position: u64) -> Option<(ChunkId, Place)> {
-        let chunk = self.loaded.located.region(region)?.get(position)?;
-        Some((self.loaded.chunk_index.id(chunk), self.loaded.chunk_index.place(chunk)))
+    /// The packs that were absent when the snapshot was opened and still are.
+    #[must_use]
+    pub fn packs_elsewhere(&self) -> Vec<PackRef> {
+        let remote = self.view.tree().filter(|tree| tree.remote.is_some());
+        let mut packs = remote.and_then(|tree| tree.packs().ok()).unwrap_or_default();
+        packs.extend(self.view.chunk_index.foreign());
+        let (state, mut seen) = (self.view.catalog.state(), BTreeSet::new());
+        packs.retain(|pack| !state.packs.contains_key(&pack.id) && seen.insert(pack.id));
+        packs
     }
 
-    /// The packs that were present when the snapshot was opened.
+    /// The packs that were present when the snapshot was opened. Of a format 2 base, it includes those that have
+    /// arrived since.
     #[must_use]
     pub fn packs_here(&self) -> Vec<PackRef> {
-        let foreign: BTreeSet<PackId> = self.loaded.chunk_index.foreign().map(|pack| pack.id).collect();
-        let packs = self.loaded.chunk_index.packs().iter().map(|(pack, _)| *pack);
-        packs.filter(|pack| !foreign.contains(&pack.id)).collect()
+        let chunk_index = &self.view.chunk_index;
+        let absent = self.packs_elsewhere().into_iter().chain(chunk_index.foreign());
+        let mut skipped: BTreeSet<PackId> = absent.map(|pack| pack.id).collect();
+        let mut packs = self.view.base.manifest.pages().to_vec();
+        packs.extend(self.view.tree().and_then(|tree| tree.packs().ok()).unwrap_or_default());
+        packs.extend(chunk_index.packs().iter().map(|(pack, _)| *pack));
+        packs.retain(|pack| skipped.insert(pack.id));
+        packs
     }
 }

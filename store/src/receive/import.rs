@@ -3,13 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use sustain_proto::{
-    ManifestError, PackId, PackRef, RegionName, SnapshotId, SnapshotIndex, StoreFormat, VersionedManifest,
-};
+use sustain_proto::{ManifestError, PackId, PackRef, SnapshotId, StoreFormat, VersionedManifest};
 
 use crate::error::{ErrorKind, Fault, ReadError};
-use crate::format::index_diff::{complete_base, overlay};
-use crate::read::loaded::{IndexFault, check_index, merge_parts, read_parts};
+use crate::read::check::check_import;
 use crate::state::catalog::Catalog;
 use crate::state::catalog::bad_packs::{absent, quarantine_found};
 use crate::state::catalog::paging::packs_of;
@@ -17,8 +14,6 @@ use crate::state::catalog::publish::{Unpublished, add_snapshots_with, record_int
 use crate::state::catalog::view::{Snapshot, State};
 use crate::state::journal::contents::Contents;
 use crate::state::keys::Keys;
-use crate::state::packs::PackStore;
-use crate::state::packs::chunk_index::ChunkIndex;
 
 /// An error from receiving a pack or importing a snapshot.
 #[derive(Debug, thiserror::Error)]
@@ -226,7 +221,7 @@ pub(crate) fn import(
         // Skipping the check is safe: any reader has the key and verifies the contents then.
         let can_read = catalog.keys.find(snapshot.manifest.key).is_ok() && !extent.excuses(base);
         if can_read && !catalog.state().snapshots.contains_key(&snapshot.id) {
-            check(&catalog.pack_store, base, snapshot)?;
+            check(catalog, base, snapshot)?;
         }
     }
     // From now on the key note must identify the cluster's secret.
@@ -292,31 +287,12 @@ fn require_packs(
 }
 
 /// Checks that the listed packs contain the index and every chunk that it names.
-fn check(pack_store: &PackStore, base: &Arc<Snapshot>, snapshot: &Arc<Snapshot>) -> Result<(), ImportError> {
-    let contradiction = |reason| ImportError::Contradiction { snapshot: snapshot.id, reason };
-    let mut chunk_index = ChunkIndex::default();
-    chunk_index.add(pack_store, &base.manifest.packs)?;
-    chunk_index.add(pack_store, &snapshot.manifest.packs)?;
-    let load = |of: &Snapshot| -> Result<SnapshotIndex, ImportError> {
-        let parts = read_parts(pack_store, &chunk_index, &of.manifest).map_err(|error| match error {
-            IndexFault::Fault(fault) => ImportError::Fault(fault),
-            IndexFault::Invalid(reason) => contradiction(reason),
-        })?;
-        let index = merge_parts(&parts);
-        let known = |name: &RegionName| of.manifest.regions.iter().any(|region| region.name == *name);
-        match index.regions.keys().find(|name| !known(name)) {
-            Some(name) => {
-                Err(contradiction(format!("region {name} is in its index but not in its manifest")))
-            }
-            None => Ok(index),
+fn check(catalog: &Arc<Catalog>, base: &Arc<Snapshot>, snapshot: &Arc<Snapshot>) -> Result<(), ImportError> {
+    check_import(catalog, base, snapshot).map_err(|error| match error {
+        ReadError::Inconsistent { reason, .. } => {
+            ImportError::Contradiction { snapshot: snapshot.id, reason }
         }
-    };
-    let base_index = complete_base(&load(base)?, &base.manifest.regions);
-    let index = if base.id == snapshot.id {
-        base_index
-    } else {
-        overlay(&base_index, &load(snapshot)?, &snapshot.manifest.regions)
-    };
-    check_index(&snapshot.manifest, &index, &chunk_index).map_err(contradiction)?;
-    Ok(())
+        ReadError::Fault(fault) => fault.into(),
+        error => error.into(),
+    })
 }

@@ -1,18 +1,22 @@
 //! Opens a snapshot before all its packs are present, so that a restore can start early.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use sustain_proto::{PackRef, RegionName};
+use sustain_proto::{PackId, PackRef, PlacedChunk, RegionName};
 
 use super::import::{ImportBatch, ImportError};
 use crate::error::ReadError;
+use crate::format::node::{REGION_LEVEL, ROOT_LEVEL};
+use crate::read::chunk_reader::Location;
 use crate::read::foreign::ForeignDirectory;
-use crate::read::loaded::LoadedSnapshot;
+use crate::read::loaded::{Absent, LoadedSnapshot, indexed_packs};
 use crate::read::reader::SnapshotReader;
+use crate::read::tree::Tree;
+use crate::read::view::{View, chunks_in};
 use crate::state::catalog::Catalog;
 use crate::state::catalog::view::{Snapshot, State};
-use crate::state::packs::chunk_index::ChunkIndex;
+use crate::state::packs::chunk_index::{BlockPlace, ChunkIndex};
 
 /// The result of opening a snapshot with absent packs.
 #[derive(Debug)]
@@ -44,14 +48,19 @@ pub(crate) fn open_partial(
     let snapshot = snapshot.ok_or_else(|| ReadError::NotFound { selector: "no manifest".to_owned() })?;
     let choose = |state: &State| {
         let base = given.base(state, &snapshot)?;
-        let packs: Vec<PackRef> =
-            base.manifest.packs.iter().chain(&snapshot.manifest.packs).copied().collect();
-        let pinned = packs.iter().map(|pack| *pack.id.as_bytes()).collect();
+        let listed = base.manifest.packs.iter().chain(&snapshot.manifest.packs);
+        let pinned = listed.map(|pack| *pack.id.as_bytes()).collect();
         let is_present = |pack: &PackRef| state.packs.has(pack);
-        let (here, elsewhere): (Vec<_>, Vec<_>) = packs.into_iter().partition(is_present);
-        Ok::<_, ImportError>(((base, here, elsewhere), pinned))
+        let pages: Vec<PackRef> =
+            base.manifest.pages().iter().copied().filter(|page| !is_present(page)).collect();
+        let indexed = indexed_packs(&base).iter().chain(indexed_packs(&snapshot)).copied();
+        let (here, elsewhere): (Vec<_>, Vec<_>) = indexed.partition(is_present);
+        Ok::<_, ImportError>(((base, pages, here, elsewhere), pinned))
     };
-    let ((base, here, elsewhere), pin) = catalog.pinned(choose)?;
+    let ((base, pages, here, elsewhere), pin) = catalog.pinned(choose)?;
+    if !pages.is_empty() {
+        return Ok(Partial::Lacking(pages));
+    }
     let mut chunk_index = ChunkIndex::default();
     // Add local packs first, so that they take precedence for records that are also remote.
     chunk_index.add(&catalog.pack_store, &here)?;
@@ -64,23 +73,17 @@ pub(crate) fn open_partial(
     if !lacking.is_empty() {
         return Ok(Partial::Lacking(lacking));
     }
-    let loaded =
-        LoadedSnapshot::load_with(&catalog.pack_store, &base, &snapshot, chunk_index).map_err(|error| {
-            match error {
-                ReadError::Inconsistent { id, reason, .. } => {
-                    ImportError::Contradiction { snapshot: id, reason }
-                }
-                error => error.into(),
-            }
-        })?;
-    let lacking = match later {
-        Later::Regions(lazy) => lacking_for_regions(&loaded, lazy),
-        Later::Packs => Vec::new(),
+    let contradiction = |error| match error {
+        ReadError::Inconsistent { id, reason, .. } => ImportError::Contradiction { snapshot: id, reason },
+        error => error.into(),
     };
+    let loaded = LoadedSnapshot::load_with(catalog, &base, &snapshot, chunk_index, Absent::Supplied);
+    let view = loaded.map_err(contradiction)?.view;
+    let lacking = Lacking::of(&view, later).map_err(contradiction)?;
     if !lacking.is_empty() {
         return Ok(Partial::Lacking(lacking));
     }
-    Ok(Partial::Open(Box::new(SnapshotReader::new(catalog, loaded, pin))))
+    Ok(Partial::Open(Box::new(SnapshotReader::new(view, pin))))
 }
 
 fn lacking_for_indexes(
@@ -106,23 +109,116 @@ fn lacking_for_indexes(
     Ok(lacking)
 }
 
-fn lacking_for_regions(loaded: &LoadedSnapshot, lazy: &[RegionName]) -> Vec<PackRef> {
-    let chunk_index = &loaded.chunk_index;
-    let places = |may_wait: bool| {
-        let regions = loaded.snapshot.manifest.regions.iter().map(|region| &region.name);
-        let regions = regions.filter(move |name| lazy.contains(name) == may_wait);
-        let chunks = regions.flat_map(|name| loaded.located.chunks_from(name, 0));
-        chunks.map(|(_, chunk)| chunk_index.place(chunk))
-    };
-    let mut blocks = chunk_index.blocks_needed(places(false).map(|place| chunk_index.block_of(place)));
-    // Self-contained chunks can be fetched individually, whether they are wanted directly or as references.
-    let dependent = places(true).filter(|place| !chunk_index.is_self_contained(*place));
-    let needed = chunk_index.blocks_needed(dependent.map(|place| chunk_index.block_of(place)));
-    blocks.extend(needed.into_iter().filter(|block| !chunk_index.is_block_self_contained(*block)));
-    let packs: BTreeSet<u32> = blocks.into_iter().map(|block| block.pack).collect();
-    packs
-        .into_iter()
-        .filter(|pack| chunk_index.is_foreign(*pack))
-        .map(|pack| chunk_index.pack(pack))
-        .collect()
+/// Collects the absent packs that cannot arrive later. The trees of deferred regions are not visited.
+struct Lacking<'a> {
+    view: &'a View,
+    packs: BTreeMap<PackId, PackRef>,
+    /// Whether each pack of the base that has been seen is present, by number.
+    seen: BTreeMap<u64, bool>,
+}
+
+impl Lacking<'_> {
+    fn of(view: &View, later: Later<'_>) -> Result<Vec<PackRef>, ReadError> {
+        let mut lacking = Lacking { view, packs: BTreeMap::new(), seen: BTreeMap::new() };
+        let (lazy, lowest) = match later {
+            Later::Regions(lazy) => (lazy, None),
+            // A restore lists the leaves in advance, and waits for everything else.
+            Later::Packs => (&[][..], Some(1)),
+        };
+        if let Some((tree, root)) = view.tree().and_then(|tree| Some((tree, tree.root()?))) {
+            if lacking.require(tree, &root)? {
+                for (slot, child) in tree.node(&root, ROOT_LEVEL)?.children() {
+                    let name = tree.base.manifest.regions.get(usize::from(slot)).map(|region| &region.name);
+                    if name.is_some_and(|name| view.count(name) > 0 && !lazy.contains(name)) {
+                        lacking.below(tree, (&child.node, REGION_LEVEL), lowest)?;
+                    }
+                }
+            }
+        }
+        if lowest.is_none() {
+            lacking.of_chunk_index(lazy)?;
+        }
+        Ok(lacking.packs.into_values().collect())
+    }
+
+    /// Requires the pack of a tree's chunk, and returns whether it is present.
+    fn require(&mut self, tree: &Tree, chunk: &PlacedChunk) -> Result<bool, ReadError> {
+        if let Some(is_present) = self.seen.get(&chunk.pack) {
+            return Ok(*is_present);
+        }
+        let is_present = self.require_pack(tree.pack(chunk.pack)?);
+        self.seen.insert(chunk.pack, is_present);
+        Ok(is_present)
+    }
+
+    fn require_pack(&mut self, pack: PackRef) -> bool {
+        let is_present = self.view.supplied.has_file(&pack);
+        if !is_present {
+            self.packs.insert(pack.id, pack);
+        }
+        is_present
+    }
+
+    /// Requires a node and the nodes below it down to the `lowest` level or, without one, down to the data.
+    fn below(
+        &mut self,
+        tree: &Tree,
+        (node, level): (&PlacedChunk, u8),
+        lowest: Option<u8>,
+    ) -> Result<(), ReadError> {
+        if !self.require(tree, node)? || lowest == Some(level) {
+            return Ok(());
+        }
+        for (_, chunk) in &tree.node(node, level)?.slots {
+            match level.checked_sub(1) {
+                Some(level) => self.below(tree, (chunk, level), lowest)?,
+                None => drop(self.require(tree, chunk)?),
+            }
+        }
+        Ok(())
+    }
+
+    /// Requires what the chunks in the chunk index need.
+    fn of_chunk_index(&mut self, lazy: &[RegionName]) -> Result<(), ReadError> {
+        let (view, index) = (self.view, &self.view.chunk_index);
+        let (mut eager, mut deferred) = (BTreeSet::new(), BTreeSet::new());
+        for name in view.regions.iter().map(|region| &region.name) {
+            if lazy.contains(name) { &mut deferred } else { &mut eager }.extend(indexed_blocks(view, name)?);
+        }
+        let mut blocks = index.blocks_needed(eager);
+        for (block, (_, chunk)) in
+            blocks.iter().flat_map(|block| std::iter::repeat(block).zip(index.chunks_of(*block)))
+        {
+            match view.chunks().reference_of(block.pack, &chunk) {
+                Ok(Some(Location::Placed(pack, _))) | Err(ReadError::Elsewhere { pack, .. }) => {
+                    _ = self.require_pack(pack)
+                }
+                Err(error @ ReadError::Inconsistent { .. }) => return Err(error),
+                // Reading the chunk reports any other error.
+                _ => {}
+            }
+        }
+        // Self-contained chunks can be fetched individually, whether they are wanted directly or as references.
+        let is_dependent = |block: &BlockPlace| !index.is_block_self_contained(*block);
+        blocks.extend(
+            index.blocks_needed(deferred.into_iter().filter(is_dependent)).into_iter().filter(is_dependent),
+        );
+        let foreign = blocks.into_iter().map(|block| block.pack).filter(|pack| index.is_foreign(*pack));
+        self.packs.extend(foreign.map(|pack| index.pack(pack)).map(|pack| (pack.id, pack)));
+        Ok(())
+    }
+}
+
+/// The blocks of those chunks of a region that are in the chunk index.
+fn indexed_blocks(view: &View, region: &RegionName) -> Result<BTreeSet<BlockPlace>, ReadError> {
+    let block = |id| view.chunk_index.chunk(&id).map(|place| view.chunk_index.block_of(place));
+    if view.tree().is_some() {
+        return Ok(view.changed(region, 0..u64::MAX).iter().filter_map(|(_, id)| block((*id)?)).collect());
+    }
+    let mut blocks = BTreeSet::new();
+    for leaf in view.leaves(region, 0) {
+        let leaf = leaf?;
+        blocks.extend(chunks_in(leaf, view.leaf(region, leaf)?).filter_map(|(_, id)| block(id)));
+    }
+    Ok(blocks)
 }

@@ -1,24 +1,32 @@
 //! Deep verification: decodes every chunk, assembles every snapshot's index, and checks the key files and the journal
 //! against the rest.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use sustain_proto::{KeyId, PackId, PackRef};
+use sustain_proto::{KeyId, PackPage, PackRef};
 
 use super::run::Run;
 use super::{Scope, VerifyError};
-use crate::error::{Fault, ReadError};
+use crate::error::Fault;
 use crate::format::secret::Secret;
 use crate::gc::named_pins::NamedPins;
-use crate::read::chunk_reader::{ChunkReader, Chunks};
-use crate::read::loaded::{LoadedSnapshot, base_of};
+use crate::read::check::{check_pack, check_snapshot, fault_of};
+use crate::read::chunk_reader::ChunkReader;
+use crate::read::loaded::{Absent, LoadedSnapshot, base_of};
+use crate::read::view::View;
 use crate::state::catalog::manifest_file::read_manifest;
 use crate::state::catalog::view::Snapshot;
 use crate::state::keys::key_files;
 use crate::state::keys::source::read_note;
-use crate::state::packs::chunk_index::{BlockPlace, ChunkIndex};
 use crate::sys::parallel::for_each_batch;
+
+/// A thread's buffers, and the snapshot through which it last read chunks that depend on others.
+struct Worker {
+    reader: ChunkReader,
+    scratch: Vec<u8>,
+    view: Option<View>,
+}
 
 impl Run<'_> {
     pub(crate) fn contents(&self) -> Result<(), VerifyError> {
@@ -65,113 +73,58 @@ impl Run<'_> {
     }
 
     fn packs(&self) -> Result<(), VerifyError> {
-        let mut chunk_index = ChunkIndex::default();
-        let mut scratch = Vec::new();
-        let wanted: BTreeSet<PackId> = self.order.iter().map(|(id, _)| *id).collect();
-        for (id, bytes) in &self.in_scope {
-            let outcome =
-                match chunk_index.add(&self.catalog.pack_store, &[PackRef { id: *id, bytes: *bytes }]) {
-                    Err(Fault::KeyMissing { .. }) if !wanted.contains(id) => Ok(()),
-                    Err(Fault::KeyMissing { .. }) => self.encrypted_pack(id, &mut scratch),
-                    outcome => outcome.map_err(VerifyError::from),
-                };
-            self.unless_dropped(id, outcome)?;
-        }
-        let numbers: BTreeMap<PackId, u32> =
-            (0..).zip(chunk_index.packs()).map(|(n, (p, _))| (p.id, n)).collect();
-        let order: Vec<u32> = self.order.iter().filter_map(|(id, _)| numbers.get(id)).copied().collect();
-        // An unlisted pack may refer to packs that have not arrived yet.
-        let listed = self.state.listed_packs();
-        let make = || Ok::<_, VerifyError>((ChunkReader::new()?, Vec::new()));
-        for_each_batch(self.options.pace, order.len() as u64, 1, make, |(reader, scratch), range| {
-            let number = order[range.start as usize];
-            let id = chunk_index.pack(number).id;
-            let chunks = listed.contains(&id).then_some(reader);
-            self.unless_dropped(&id, self.pack(&chunk_index, number, chunks, scratch))
+        let make =
+            || Ok::<_, VerifyError>(Worker { reader: ChunkReader::new()?, scratch: Vec::new(), view: None });
+        for_each_batch(self.options.pace, self.order.len() as u64, 1, make, |worker, range| {
+            let (id, bytes) = self.order[range.start as usize];
+            self.unless_dropped(&id, self.pack(PackRef { id, bytes }, worker))
         })?;
         Ok(())
     }
 
-    /// Verifies a pack by hash alone, because its key is missing.
-    fn encrypted_pack(&self, id: &PackId, scratch: &mut Vec<u8>) -> Result<(), VerifyError> {
-        let file = self.catalog.pack_store.open(id)?;
-        file.check_hash(*id, scratch, |part| self.done(part))?;
-        self.good(*id, true);
-        Ok(())
-    }
-
-    /// Verifies a pack's hash and indexes and, given a reader, all its chunks.
-    fn pack(
-        &self,
-        chunk_index: &ChunkIndex,
-        number: u32,
-        reader: Option<&mut ChunkReader>,
-        scratch: &mut Vec<u8>,
-    ) -> Result<(), VerifyError> {
-        let (pack, directory) = &chunk_index.packs()[number as usize];
+    /// Verifies a pack's hash and, as far as its key is available, its indexes and chunks.
+    fn pack(&self, pack: PackRef, worker: &mut Worker) -> Result<(), VerifyError> {
         let file = self.catalog.pack_store.open(&pack.id)?;
-        file.check_hash(pack.id, scratch, |part| self.done(part))?;
+        file.check_hash(pack.id, &mut worker.scratch, |part| self.done(part))?;
+        let mut magic = [0; 4];
+        if file.read_at(0, &mut magic).is_ok() && PackPage::is_page(&magic) {
+            self.good(pack.id, false);
+            return Ok(());
+        }
+        let directory = match self.catalog.pack_store.directory(&pack) {
+            Err(Fault::KeyMissing { .. }) => {
+                self.good(pack.id, true);
+                return Ok(());
+            }
+            directory => directory?,
+        };
         for (root, block) in directory.indexes() {
-            file.index(directory, *block, root)?;
+            file.index(&directory, *block, root)?;
         }
-        if let Some(reader) = reader {
-            self.chunks(chunk_index, number, reader)
-                .or_else(|error| self.chunks_as_listed(&pack.id, error))?;
+        if !directory.is_all_self_contained() {
+            self.load_listing(&pack, &mut worker.view);
         }
+        check_pack(self.catalog, pack, worker.view.as_ref(), &self.cache, &mut worker.reader)
+            .map_err(|error| fault_of(error, file.path()))?;
         self.good(pack.id, false);
         self.findings.lock().chunks += directory.chunk_count() as u64;
         Ok(())
     }
 
-    /// Verifies a pack's chunks again, using only the packs of a snapshot that lists it.
-    ///
-    /// Two primaries in a network partition may have stored the same chunk differently, and a page shared with one
-    /// copy cannot be read from the other. The packs of a single snapshot never conflict in this way.
-    fn chunks_as_listed(&self, id: &PackId, error: VerifyError) -> Result<(), VerifyError> {
-        let lists = |snapshot: &&Arc<Snapshot>| snapshot.manifest.packs.iter().any(|pack| pack.id == *id);
-        let loaded = self.state.snapshots.values().find(lists).and_then(|snapshot| {
-            let base = base_of(&self.catalog.lost, &self.state, snapshot).ok()?;
-            LoadedSnapshot::load(&self.catalog.pack_store, &base, snapshot).ok()
-        });
-        let Some(LoadedSnapshot { chunk_index, .. }) = loaded else { return Err(error) };
-        let number = (0..).zip(chunk_index.packs()).find(|(_, (pack, _))| pack.id == *id);
-        number.map_or(Err(error), |(number, _)| self.chunks(&chunk_index, number, &mut ChunkReader::new()?))
-    }
-
-    fn chunks(
-        &self,
-        chunk_index: &ChunkIndex,
-        pack: u32,
-        reader: &mut ChunkReader,
-    ) -> Result<(), VerifyError> {
-        let from = Chunks { cache: &self.cache, ..Chunks::new(&self.catalog.pack_store, chunk_index) };
-        for block in 0..chunk_index.packs()[pack as usize].1.blocks().len() as u32 {
-            let block = BlockPlace { pack, block };
-            // The block depends on an unreadable pack, which is reported instead.
-            if !self.can_read(chunk_index, block) {
-                continue;
-            }
-            for (place, _) in chunk_index.chunks_of(block) {
-                reader.chunk(from, place).map_err(|error| match error {
-                    ReadError::Fault(fault) => fault,
-                    error => Fault::damaged(&self.catalog.layout.pack(&chunk_index.pack(pack).id), error),
-                })?;
-            }
+    /// Makes `view` that of a snapshot that lists a pack, if one can be loaded. Why it cannot is reported elsewhere.
+    fn load_listing(&self, pack: &PackRef, view: &mut Option<View>) {
+        let lists = |snapshot: &Snapshot| snapshot.manifest.packs.contains(pack);
+        if view.as_ref().is_some_and(|view| lists(&view.snapshot)) {
+            return;
         }
-        Ok(())
-    }
-
-    fn can_read(&self, chunk_index: &ChunkIndex, block: BlockPlace) -> bool {
-        let mut needed = chunk_index.needed_by(block);
-        needed.all(|chunk| {
-            let place = chunk_index.chunk(&chunk);
-            let block = place.map(|place| chunk_index.block_of(place));
-            block.is_some_and(|block| {
-                chunk_index.chunks_of(block).all(|(_, chunk)| {
-                    chunk.reference.is_none_or(|reference| chunk_index.chunk(&reference).is_some())
-                })
-            })
-        })
+        // The one with the most packs is the most likely to serve again.
+        let listing = self.state.snapshots.values().filter(|snapshot| lists(snapshot));
+        let listing = listing.max_by_key(|snapshot| snapshot.manifest.packs.len());
+        let load = |snapshot| LoadedSnapshot::of(self.catalog, &self.state, snapshot, Absent::Damage).ok();
+        *view = listing
+            .filter(|snapshot| !self.state.is_remote(snapshot))
+            .and_then(load)
+            .map(|loaded| loaded.view);
     }
 
     fn manifests(&self) -> Result<(), VerifyError> {
@@ -191,13 +144,13 @@ impl Run<'_> {
     fn manifest(&self, snapshot: &Arc<Snapshot>) -> Result<(), Fault> {
         let path = self.catalog.layout.manifest(&snapshot.id);
         read_manifest(self.catalog.disk.as_ref(), &path, snapshot.id)?;
-        let loaded = base_of(&self.catalog.lost, &self.state, snapshot)
-            .and_then(|base| LoadedSnapshot::load(&self.catalog.pack_store, &base, snapshot));
-        match loaded {
-            Ok(_) => Ok(()),
-            Err(ReadError::Fault(fault)) => Err(fault),
-            Err(error) => Err(Fault::damaged(&path, error)),
+        // The index of a remote snapshot is checked once its packs have arrived.
+        if self.state.is_remote(snapshot) {
+            return Ok(());
         }
+        base_of(&self.catalog.lost, &self.state, snapshot)
+            .and_then(|base| check_snapshot(self.catalog, &base, snapshot))
+            .map_err(|error| fault_of(error, &path))
     }
 
     /// Checks that the journal lists exactly the visible snapshots.

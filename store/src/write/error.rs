@@ -49,6 +49,22 @@ pub enum PushError {
         /// The service.
         service: ServiceName,
     },
+    /// The snapshot exceeds a limit of store format 1.
+    #[error("{service} is too large for store format 1: upgrade the store with `snapctl upgrade`")]
+    NeedsUpgrade {
+        /// The service.
+        service: ServiceName,
+    },
+    /// The regions have more data than a snapshot can hold.
+    #[error("{service} has {bytes} bytes of data, at most {bytes_max} are allowed")]
+    TooMuchData {
+        /// The service.
+        service: ServiceName,
+        /// The size of its regions without their holes.
+        bytes: u64,
+        /// The limit.
+        bytes_max: u64,
+    },
     /// The region's bytes cannot be read.
     #[error("could not read region {region}")]
     Source {
@@ -84,6 +100,8 @@ impl PushError {
             | Self::NothingToContinue { .. }
             | Self::RegionTooLarge { .. }
             | Self::TooManyPacks { .. }
+            | Self::NeedsUpgrade { .. }
+            | Self::TooMuchData { .. }
             | Self::Manifest(_)
             | Self::Index(_) => ErrorKind::Refused,
             Self::Source { .. } | Self::Broken => ErrorKind::Failed,

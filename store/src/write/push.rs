@@ -1,48 +1,45 @@
 //! A push, which creates a snapshot from the bytes of its regions and stores what differs from the base.
 
-use std::collections::HashSet;
 use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 
-use sustain_proto::limits::{MANIFEST_PACKS_MAX, REGION_BYTES_MAX};
+use sustain_proto::limits::{CHUNK_BYTES, DATA_BYTES_MAX, REGION_BYTES_MAX, REGIONS_MAX};
 use sustain_proto::{
-    ChunkId, IndexRoot, Manifest, NodeId, PackId, PackRef, Region, RegionIndex, RegionName, ServiceName,
-    SnapshotId, SnapshotIndex, SnapshotKind, Term, TermOrigin, chunk_count,
+    Manifest, ManifestError, NodeId, PackId, PackRef, Region, RegionName, ServiceName, SnapshotId,
+    SnapshotKind, Term, TermOrigin, VersionedManifest,
 };
 
 use super::Writer;
+use super::builder::{Builder, Built};
+use super::delta::{Caches, Parent};
 use super::error::PushError;
-use super::ingest::{IngestContext, Spans, Worker, ingest};
-use super::listing::{append_index, manifest_packs};
-use super::recent::{Parent, PushState};
+use super::ingest::{Spans, Tools};
 use super::request::{PushLineage, PushReport, PushRequest};
-use super::source::RegionSource;
-use crate::format::index_diff::{difference, differing};
-use crate::format::index_parts::{IndexPart, extend};
-use crate::format::service_key::ServiceKey;
-use crate::read::loaded::{LoadedSnapshot, base_of};
-use crate::read::located::{Located, LocatedRegion};
+use super::source::{ChunkSource, Given, RegionSource};
+use crate::error::ReadError;
+use crate::limits;
+use crate::read::loaded::{Absent, LoadedSnapshot, base_of, indexed_packs, is_usable};
 use crate::state::catalog::Catalog;
+use crate::state::catalog::bad_packs::quarantine_found;
 use crate::state::catalog::gate::{Gate, Work};
 use crate::state::catalog::pins::Pin;
 use crate::state::catalog::processes::Pinned;
-use crate::state::catalog::publish::{Unpublished, add_snapshots, rename_packs, write_manifests};
+use crate::state::catalog::publish::{Unpublished, add_snapshots, write_manifests};
 use crate::state::catalog::view::{Snapshot, State};
 use crate::state::catalog::write_key::key_to_write;
 use crate::state::packs::block_cache::BlockCache;
-use crate::state::packs::chunk_index::ChunkIndex;
-use crate::state::packs::writer::{FinishedPack, PackSink};
-use crate::sys::parallel::workers_max;
+use crate::sys::parallel::{Pace, workers_max};
 
 /// A push in progress. Dropping it leaves nothing behind.
 pub struct Push {
-    catalog: Arc<Catalog>,
+    /// `None` after a failure.
+    builder: Option<Builder>,
+    tools: Tools,
     writer: Arc<Writer>,
     _gate: Gate,
     /// Pins the generation's packs, and tells other processes that the generation is being pushed to.
     _pin: Pin,
-    key: ServiceKey,
     service: ServiceName,
     position: Position,
     /// Set if the push continues whichever snapshot is newest at commit time.
@@ -50,18 +47,10 @@ pub struct Push {
     /// Set if data was inherited from the parent without being read, so that the parent cannot change.
     relies_on_parent: bool,
     time_ms: u64,
-    parent: Option<Parent>,
-    /// All chunks that the generation has stored.
-    chunk_index: ChunkIndex,
-    /// A private block cache, used instead of the store's.
-    cache: Option<BlockCache>,
-    /// Workers that are reused from earlier regions.
-    workers: Vec<Worker>,
-    sink: PackSink,
-    new: HashSet<ChunkId>,
-    regions: Vec<Region>,
-    index: SnapshotIndex,
-    broken: bool,
+    /// The snapshot whose generation it joins.
+    parent: Option<Arc<Snapshot>>,
+    /// The size of the regions that were read whole, without their holes.
+    data_bytes: u64,
 }
 
 impl fmt::Debug for Push {
@@ -95,7 +84,7 @@ fn place(
                     Position { term, origin, parents: vec![newest.id], seq },
                     // A damaged snapshot is still continued, by a base. Otherwise it would become the newest again
                     // once repaired.
-                    Some(newest).filter(|newest| state.is_complete(newest)),
+                    Some(newest).filter(|newest| is_usable(state, newest)),
                 )
             }
             None => {
@@ -111,7 +100,7 @@ fn place(
             // Changes are relative to the first parent. The other parent of a merge is a different state.
             let first = held.into_iter().next().flatten();
             let is_good =
-                |first: &Arc<Snapshot>| first.manifest.service == *service && state.is_complete(first);
+                |first: &Arc<Snapshot>| first.manifest.service == *service && is_usable(state, first);
             (position, first.filter(is_good))
         }
     }
@@ -129,55 +118,91 @@ fn log_forced_base(state: &State, service: &ServiceName, parents: &[SnapshotId])
     }
 }
 
+/// How a push gets to know its parent.
+struct Continuation {
+    base: Arc<Snapshot>,
+    snapshot: Arc<Snapshot>,
+    absent: Absent,
+    /// Whether the state that the last push left is still valid.
+    is_recent: bool,
+    /// Otherwise, the snapshots of the generation whose chunks can be reused.
+    siblings: Vec<Arc<Snapshot>>,
+}
+
+impl Continuation {
+    fn of(
+        catalog: &Catalog,
+        state: &State,
+        snapshot: Arc<Snapshot>,
+        recent: Option<&Parent>,
+    ) -> Result<(Self, Vec<Pinned>), ReadError> {
+        let base = base_of(&catalog.lost, state, &snapshot)?;
+        let absent = Absent::Fetched.if_remote(state, &snapshot);
+        let recent = recent.map(|recent| &recent.view).filter(|view| {
+            view.snapshot.id == snapshot.id
+                && view.tree().is_some_and(|tree| tree.remote.is_some()) == (absent == Absent::Fetched)
+                && view.chunk_index.packs().iter().all(|(pack, _)| state.packs.has(pack))
+        });
+        let mut siblings = if recent.is_some() { Vec::new() } else { state.of_generation(base.id) };
+        if base.manifest.v2.is_some() && siblings.len() > limits::DELTA_PACKS_MERGED_ABOVE {
+            siblings.clear();
+        }
+        let listed = siblings.iter().chain([&base, &snapshot]).flat_map(|snapshot| &snapshot.manifest.packs);
+        let cached = recent.into_iter().flat_map(|view| view.chunk_index.packs()).map(|(pack, _)| pack);
+        let pinned =
+            listed.chain(cached).map(|pack| *pack.id.as_bytes()).chain([*base.id.as_bytes()]).collect();
+        Ok((Self { is_recent: recent.is_some(), base, snapshot, absent, siblings }, pinned))
+    }
+
+    fn load(&self, catalog: &Arc<Catalog>) -> Result<Parent, ReadError> {
+        let mut parent =
+            Parent::from(LoadedSnapshot::load(catalog, &self.base, &self.snapshot, self.absent)?);
+        for sibling in &self.siblings {
+            let is_visible = |pack: &PackId| catalog.state().packs.contains_key(pack);
+            parent.view.chunk_index.add_related(&catalog.pack_store, indexed_packs(sibling), is_visible);
+        }
+        Ok(parent)
+    }
+}
+
 /// Implements [`Store::begin_push`](crate::Store::begin_push).
 pub(crate) fn begin_push(writer: &Arc<Writer>, request: PushRequest) -> Result<Push, PushError> {
-    let catalog = writer.catalog.clone();
+    let catalog = &writer.catalog;
     let PushRequest { service, lineage, time_ms } = request;
     let gate = catalog.gates.take(Work::Change, &service);
     let gate = gate.ok_or_else(|| PushError::Busy { service: service.clone() })?;
+    let recent = writer.recent.take(&service);
     let choose = |state: &State| {
-        let (position, snapshot) = place(&catalog, state, &service, &lineage);
-        let base = snapshot.as_ref().map(|snapshot| base_of(&catalog.lost, state, snapshot)).transpose()?;
-        let found = base.zip(snapshot);
-        let siblings = found.as_ref().map(|(base, _)| state.of_generation(base.id)).unwrap_or_default();
-        let packs = siblings.iter().flat_map(|sibling| &sibling.manifest.packs);
-        let mut pinned: Vec<Pinned> = packs.map(|pack| *pack.id.as_bytes()).collect();
-        pinned.extend(found.as_ref().map(|(base, _)| *base.id.as_bytes()));
-        Ok::<_, PushError>(((position, found, siblings), pinned))
+        let (position, snapshot) = place(catalog, state, &service, &lineage);
+        let found = snapshot.map(|snapshot| Continuation::of(catalog, state, snapshot, recent.as_ref()));
+        let (found, pinned) = found.transpose()?.unzip();
+        Ok::<_, PushError>(((position, found), pinned.unwrap_or_default()))
     };
-    let ((position, found, siblings), pin) = catalog.pinned(choose)?;
-    if found.is_none() {
-        log_forced_base(&catalog.cached_state(), &service, &position.parents);
-    }
-    let parent = found.as_ref().map(|(_, snapshot)| snapshot.id);
-    let recent = parent.and_then(|parent| writer.push_cache.take(&service, parent, &catalog.state()));
-    // A generation always uses the key of its base.
-    let key = match &found {
-        Some((base, _)) => catalog.keys.find(base.manifest.key)?,
-        None => key_to_write(&catalog, &service)?,
-    };
-    let (mut parent, mut chunk_index) = (None, ChunkIndex::default());
-    // The store's cache pays off only for repeated pushes.
-    let cache = recent.is_none().then(|| BlockCache::of_push(workers_max()));
-    if let Some((base, snapshot)) = found {
-        let recent = match recent.filter(|recent| recent.parent.base == base.id) {
-            Some(recent) => recent,
-            None => load(&catalog, &base, &snapshot)?,
-        };
-        chunk_index = recent.chunk_index;
-        for sibling in siblings {
-            let is_visible = |pack: &PackId| catalog.state().packs.contains_key(pack);
-            chunk_index.add_related(&catalog.pack_store, &sibling.manifest.packs, is_visible);
+    let ((position, found), pin) = catalog.pinned(choose)?;
+    let (tools, builder) = match &found {
+        Some(found) => {
+            // A generation always uses the key of its base.
+            let tools = Tools::new(catalog, catalog.keys.find(found.base.manifest.key)?, Pace::Full);
+            // The store's cache pays off only for repeated pushes.
+            let blocks = recent.is_none().then(|| BlockCache::of_push(workers_max()));
+            let parent = recent.filter(|_| found.is_recent).map_or_else(|| found.load(catalog), Ok);
+            let parent = parent.map_err(|error| quarantining(catalog, error.into()))?;
+            let builder = Builder::delta(&tools, parent, Caches { marks: writer.marks.clone(), blocks });
+            (tools, builder)
         }
-        parent = Some(recent.parent);
-    }
-    let sink = catalog.pack_store.sink(key.clone());
+        None => {
+            log_forced_base(&catalog.cached_state(), &service, &position.parents);
+            let tools = Tools::new(catalog, key_to_write(catalog, &service)?, Pace::Full);
+            let builder = Builder::base(&tools, &service)?;
+            (tools, builder)
+        }
+    };
     Ok(Push {
-        catalog,
+        builder: Some(builder),
+        tools,
         writer: writer.clone(),
         _gate: gate,
         _pin: pin,
-        key,
         service,
         position,
         follows_newest: match lineage {
@@ -186,26 +211,17 @@ pub(crate) fn begin_push(writer: &Arc<Writer>, request: PushRequest) -> Result<P
         },
         relies_on_parent: false,
         time_ms,
-        parent,
-        chunk_index,
-        cache,
-        workers: Vec::new(),
-        sink,
-        new: HashSet::new(),
-        regions: Vec::new(),
-        index: SnapshotIndex::default(),
-        broken: false,
+        parent: found.map(|found| found.snapshot),
+        data_bytes: 0,
     })
 }
 
-/// Loads the parent of a push.
-fn load(catalog: &Catalog, base: &Arc<Snapshot>, snapshot: &Arc<Snapshot>) -> Result<PushState, PushError> {
-    let loaded = LoadedSnapshot::load(&catalog.pack_store, base, snapshot)?;
-    let LoadedSnapshot { base: base_located, located, parts, chunk_index, .. } = loaded;
-    let base_packs = base.manifest.packs.iter().map(|pack| pack.id).collect();
-    let regions = snapshot.manifest.regions.clone();
-    let parent = Parent { base: base.id, base_packs, base_located, located, parts, regions };
-    Ok(PushState { snapshot: snapshot.id, parent, chunk_index })
+/// Quarantines the pack in which a push found the index damaged, so that the next push does not fail likewise.
+fn quarantining(catalog: &Catalog, error: PushError) -> PushError {
+    if let PushError::Fault(fault) | PushError::Parent(ReadError::Fault(fault)) = &error {
+        quarantine_found(catalog, fault);
+    }
+    error
 }
 
 impl Push {
@@ -215,121 +231,56 @@ impl Push {
     /// If the disk is full or fails, or a limit is exceeded. If the journal write itself fails, the snapshot may
     /// appear when the store is next opened. In all other cases nothing of it remains.
     pub fn commit(mut self) -> Result<PushReport, PushError> {
-        if self.broken {
-            return Err(PushError::Broken);
+        let builder = self.builder.take().ok_or(PushError::Broken)?;
+        let (regions, counts) = (builder.regions().to_vec(), builder.counts());
+        let built = builder.finish(&mut self.tools);
+        let mut built = built.map_err(|error| quarantining(&self.writer.catalog, error))?;
+        let next = built.next.take();
+        let manifest = self.describe(regions, built);
+        self.tools.files.sync()?;
+        let (snapshot, report) = self.publish(manifest, counts)?;
+        if let Some(mut next) = next {
+            let weight = next.view.chunk_index.chunk_count();
+            next.view.snapshot = snapshot;
+            self.writer.recent.put(self.service.clone(), next, weight);
         }
-        let stored = match &self.parent {
-            Some(parent) => self.difference(&parent.base_located),
-            None => self.index.clone(),
-        };
-        let chunks_new = self.sink.records();
-        let (mut parts, new) = self.index_parts(&stored);
-        if let Some(index) = new {
-            let (root, encoded) = index.encode().map_err(PushError::Index)?;
-            if self.chunk_index.index(&root).is_none() {
-                append_index(&self.catalog.pack_store, &mut self.sink, root, &encoded)?;
-            }
-            parts.push(IndexPart { root, index: Arc::new(index) });
-        }
-        let roots: Vec<IndexRoot> = parts.iter().map(|part| part.root).collect();
-        let sink = std::mem::replace(&mut self.sink, self.catalog.pack_store.sink(self.key.clone()));
-        let packs = sink.finish()?;
-        // Sync while the manifest is being built.
-        packs.iter().for_each(FinishedPack::begin_sync);
-        let base_packs = self.parent.as_ref().map(|parent| &parent.base_packs);
-        let new: Vec<PackRef> = packs.iter().map(|pack| pack.reference).collect();
-        let owners = packs.iter().flat_map(|pack| pack.directory.owners()).collect();
-        let listed = manifest_packs(&self.chunk_index, base_packs, &stored, &roots, &new, &owners);
-        let manifest = self.describe(roots, listed)?;
-        packs.iter().try_for_each(FinishedPack::sync)?;
-        let report = self.publish(manifest, packs, chunks_new)?;
-        self.cache_for_next_push(report.snapshot, parts, &new);
         Ok(report)
     }
 
-    /// The index entries in which this snapshot differs from another.
-    fn difference(&self, other: &Located) -> SnapshotIndex {
-        let chunks = |region: &Region| other.named(&region.name, &self.chunk_index);
-        difference(self.regions.iter().map(|region| (region, chunks(region))), &self.index)
-    }
-
-    /// The parts of the parent's index that the new snapshot shares, and the new part to store.
-    fn index_parts(&self, stored: &SnapshotIndex) -> (Vec<IndexPart>, Option<SnapshotIndex>) {
-        let Some(parent) = &self.parent else { return (Vec::new(), Some(stored.clone())) };
-        // If a region's size changed, the parent's parts may mention positions that no longer exist.
-        if parent.regions != self.regions {
-            return extend(Vec::new(), stored.clone());
-        }
-        let change = self.difference(&parent.located);
-        match extend(parent.parts.clone(), change) {
-            // If no part is shared, store the difference from the base, which omits reverted positions.
-            (kept, Some(_)) if kept.is_empty() => extend(kept, stored.clone()),
-            extended => extended,
-        }
-    }
-
-    /// Caches the state that the next push would otherwise have to read.
-    fn cache_for_next_push(self, snapshot: SnapshotId, parts: Vec<IndexPart>, new: &[PackRef]) {
-        let Self { catalog, writer, service, parent, mut chunk_index, index, regions, .. } = self;
-        // After a base, the next push reads the index once.
-        let Some(parent) = parent else { return };
-        if chunk_index.add(&catalog.pack_store, new).is_err() {
-            return;
-        }
-        if let Ok(located) = Located::new(&index, |_, _, chunk| chunk_index.number(chunk).ok_or(())) {
-            let parent = Parent { located: Arc::new(located), parts, regions, ..parent };
-            writer.push_cache.put(service, PushState { snapshot, parent, chunk_index });
-        }
-    }
-
-    fn describe(&self, indexes: Vec<IndexRoot>, packs: Vec<PackRef>) -> Result<Manifest, PushError> {
-        if packs.len() > MANIFEST_PACKS_MAX {
-            return Err(PushError::TooManyPacks { service: self.service.clone() });
-        }
-        let kind = match &self.parent {
-            Some(parent) => SnapshotKind::Delta { base: parent.base },
+    fn describe(&self, regions: Vec<Region>, built: Built) -> VersionedManifest {
+        let kind = match built.base {
+            Some(base) => SnapshotKind::Delta { base },
             None => SnapshotKind::Base { came_from: Vec::new(), held: Vec::new() },
         };
-        Ok(Manifest {
+        let common = Manifest {
             service: self.service.clone(),
-            key: self.key.id(),
+            key: self.tools.key.id(),
             term: self.position.term,
             origin: self.position.origin,
             seq: self.position.seq,
             time_ms: self.time_ms,
             kind,
             parents: self.position.parents.clone(),
-            regions: self.regions.clone(),
-            indexes,
-            content: self.index.content_hash(&self.regions),
+            regions,
+            indexes: built.indexes,
+            content: built.content,
             first_content: None,
-            packs,
-        })
-    }
-
-    /// The number of positions that differ from the parent or, without a parent, that are not zero.
-    fn chunks_changed(&self) -> u64 {
-        let changed = |region: &Region| {
-            let before =
-                self.parent.iter().flat_map(|parent| parent.located.named(&region.name, &self.chunk_index));
-            let now = self.index.regions.get(&region.name).into_iter().flat_map(RegionIndex::chunks);
-            let count = chunk_count(region.bytes);
-            differing(before.take_while(|(position, _)| *position < count), now).count() as u64
+            packs: built.packs,
         };
-        self.regions.iter().map(changed).sum()
+        VersionedManifest::new(common, built.v2)
     }
 
     fn publish(
-        &self,
-        mut manifest: Manifest,
-        packs: Vec<FinishedPack>,
-        chunks_new: u64,
-    ) -> Result<PushReport, PushError> {
-        let bytes_new = packs.iter().map(|pack| pack.reference.bytes).sum();
-        let chunks_changed = self.chunks_changed();
-        let mut commit = self.catalog.begin_commit()?;
-        self.rebase_position(&mut manifest)?;
-        let mut listed = self.revived_packs(&manifest, &packs)?;
+        &mut self,
+        mut manifest: VersionedManifest,
+        (chunks_changed, chunks_new): (u64, u64),
+    ) -> Result<(Arc<Snapshot>, PushReport), PushError> {
+        let catalog = self.writer.catalog.clone();
+        let mut files = self.tools.files.listed_by([&manifest])?;
+        let bytes_new = files.iter().map(|pack| pack.bytes).sum();
+        let mut commit = catalog.begin_commit()?;
+        self.rebase_position(&mut manifest.common)?;
+        let revived = self.revived_packs(&manifest, &files)?;
         let (id, encoded) = manifest.encode()?;
         let report = PushReport {
             snapshot: id,
@@ -342,14 +293,15 @@ impl Push {
             chunks_new,
             packs: manifest.packs.clone(),
         };
-        let mut undo = Unpublished::new(&self.catalog);
-        listed.extend(rename_packs(&self.catalog, packs, &mut undo)?);
-        write_manifests(&self.catalog, std::iter::once((id, encoded.as_slice())), &mut undo)?;
+        let mut undo = Unpublished::new(&catalog);
+        self.tools.files.publish(&commit, &files, &mut undo)?;
+        write_manifests(&catalog, std::iter::once((id, encoded.as_slice())), &mut undo)?;
         undo.keep();
-        let level = self.catalog.state().snapshots.get(&id).and_then(|snapshot| snapshot.level);
-        let snapshot = Arc::new(Snapshot { id, manifest: manifest.into(), encoded, level });
-        add_snapshots(&mut commit, vec![snapshot], &listed)?;
-        Ok(report)
+        let level = catalog.state().snapshots.get(&id).and_then(|snapshot| snapshot.level);
+        let snapshot = Arc::new(Snapshot { id, manifest, encoded, level });
+        files.extend(revived);
+        add_snapshots(&mut commit, vec![snapshot.clone()], &files)?;
+        Ok((snapshot, report))
     }
 
     /// Whether the parent is in this store, so that [`Push::ingest_changes`] can be used for its regions.
@@ -371,16 +323,54 @@ impl Push {
     /// # Errors
     /// If the source cannot be read, or the disk is full or fails. The push cannot be committed after that.
     pub fn ingest(&mut self, name: &RegionName, source: &dyn RegionSource) -> Result<(), PushError> {
-        let region = self.check(name, source)?;
-        if self.index.regions.contains_key(name) {
+        self.ingest_whole(name, source, &Given { region: name, source })
+    }
+
+    /// Like [`Push::ingest`], and much faster. If the snapshot is a format 2 base, `pack_chunks` limits the size of its
+    /// packs, so that a small state has many.
+    ///
+    /// # Errors
+    /// As for [`Push::ingest`].
+    #[cfg(any(test, feature = "testing"))]
+    pub fn ingest_generated(
+        &mut self,
+        name: &RegionName,
+        source: super::generated::Generated,
+        pack_chunks: Option<usize>,
+    ) -> Result<(), PushError> {
+        if let Some((builder, chunks)) = self.builder.as_mut().zip(pack_chunks) {
+            builder.limit_records(chunks.min(limits::BASE_PACK_RECORDS) + limits::BLOCK_CHUNKS_MAX - 1);
+        }
+        self.ingest_whole(name, &source, &super::generated::chunks(source, &self.tools.key))
+    }
+
+    fn ingest_whole(
+        &mut self,
+        name: &RegionName,
+        source: &dyn RegionSource,
+        chunks: &dyn ChunkSource,
+    ) -> Result<(), PushError> {
+        let (region, is_begun) = self.check(name, source)?;
+        if is_begun {
             return Err(PushError::DuplicateRegion { region: name.clone() });
         }
         let ranges = source.data_ranges();
         let ranges = ranges.map_err(|source| PushError::Source { region: name.clone(), source })?;
-        let chunks = self.store_chunks(&region, source, &Spans::of(&ranges, region.bytes))?;
-        self.index.regions.insert(name.clone(), chunks);
-        self.regions.push(region);
-        Ok(())
+        let spans = Spans::of(&ranges, region.bytes);
+        let bytes = self.data_bytes + region.bytes.min(spans.total() * CHUNK_BYTES as u64);
+        if bytes > DATA_BYTES_MAX {
+            return Err(PushError::TooMuchData {
+                service: self.service.clone(),
+                bytes,
+                bytes_max: DATA_BYTES_MAX,
+            });
+        }
+        self.data_bytes = bytes;
+        self.build(|builder, tools| {
+            builder.begin_region(tools, &region)?;
+            builder.clear_except(tools, &region, &spans)?;
+            builder.store(tools, &region, chunks, &spans)
+        })
     }
 
     /// Like [`Push::ingest`], but reads only the chunks that overlap these byte ranges. All other chunks keep their
@@ -395,24 +385,12 @@ impl Push {
         source: &dyn RegionSource,
         changed: &[Range<u64>],
     ) -> Result<(), PushError> {
-        let region = self.check(name, source)?;
-        if !self.index.regions.contains_key(name) {
-            let chunks = self.inherited(&region)?;
-            self.relies_on_parent = true;
-            self.index.regions.insert(name.clone(), chunks);
-            self.regions.push(region.clone());
+        let (region, is_begun) = self.check(name, source)?;
+        if !is_begun {
+            self.inherit(&region, |bytes| bytes == region.bytes)?;
         }
         let spans = Spans::of(changed, region.bytes);
-        let found = self.store_chunks(&region, source, &spans)?;
-        let chunks = self.index.regions.entry(name.clone()).or_default();
-        let mut ranges = spans.ranges().peekable();
-        // A position that was read but not found has become zero, and zeros are not listed.
-        chunks.retain(|position, _| {
-            while ranges.next_if(|range| range.end <= position).is_some() {}
-            ranges.peek().is_none_or(|range| position < range.start)
-        });
-        *chunks = chunks.overlaid_by(&found);
-        Ok(())
+        self.build(|builder, tools| builder.store(tools, &region, &Given { region: name, source }, &spans))
     }
 
     /// Like [`Push::ingest_changes`], for a region that is larger than the parent's. Outside of these byte ranges, it
@@ -426,79 +404,66 @@ impl Push {
         source: &dyn RegionSource,
         changed: &[Range<u64>],
     ) -> Result<(), PushError> {
-        let region = self.check(name, source)?;
-        if self.index.regions.contains_key(name) {
+        let (region, is_begun) = self.check(name, source)?;
+        if is_begun {
             return Err(PushError::DuplicateRegion { region: name.clone() });
         }
-        let mut olds = self.parent.iter().flat_map(|parent| &parent.regions);
-        let old = olds.find(|old| old.name == *name && old.bytes <= region.bytes).cloned();
-        let old = old.ok_or_else(|| PushError::NothingToContinue { region: name.clone() })?;
-        let chunks = self.inherited(&old)?;
-        self.relies_on_parent = true;
-        self.index.regions.insert(name.clone(), chunks);
-        self.regions.push(region);
+        let old_bytes = self.inherit(&region, |bytes| bytes <= region.bytes)?;
         // The parent's last chunk may be short, so it is read again.
-        let last = old.bytes.saturating_sub(1)..old.bytes;
+        let last = old_bytes.saturating_sub(1)..old_bytes;
         self.ingest_changes(name, source, &[changed, &[last]].concat())
     }
 
-    /// The parent's chunks of a region.
-    fn inherited(&self, region: &Region) -> Result<RegionIndex, PushError> {
-        let parent = self.parent.as_ref().filter(|parent| parent.regions.contains(region));
-        let parent = parent.ok_or_else(|| PushError::NothingToContinue { region: region.name.clone() })?;
-        let chunks = parent.located.named(&region.name, &self.chunk_index);
-        Ok(chunks.map(|(position, chunk)| (position, Some(chunk))).collect())
+    /// Begins a region with the parent's contents, and returns the parent's size, which must be one that `fits`.
+    fn inherit(&mut self, region: &Region, fits: impl Fn(u64) -> bool) -> Result<u64, PushError> {
+        let mut olds = self.parent.iter().flat_map(|parent| &parent.manifest.regions);
+        let old = olds.find(|old| old.name == region.name && fits(old.bytes)).map(|old| old.bytes);
+        let old = old.ok_or_else(|| PushError::NothingToContinue { region: region.name.clone() })?;
+        self.relies_on_parent = true;
+        self.build(|builder, tools| builder.begin_region(tools, region))?;
+        Ok(old)
     }
 
-    fn check(&self, name: &RegionName, source: &dyn RegionSource) -> Result<Region, PushError> {
-        if self.broken {
-            return Err(PushError::Broken);
-        }
+    /// Describes a region, and returns whether the push already has it.
+    fn check(&self, name: &RegionName, source: &dyn RegionSource) -> Result<(Region, bool), PushError> {
+        let known = self.builder.as_ref().ok_or(PushError::Broken)?.regions();
         let region = Region { name: name.clone(), bytes: source.bytes() };
         if region.bytes > REGION_BYTES_MAX {
             let (region, bytes, bytes_max) = (region.name, region.bytes, REGION_BYTES_MAX);
             return Err(PushError::RegionTooLarge { region, bytes, bytes_max });
         }
-        match self.regions.iter().find(|known| known.name == *name) {
+        match known.iter().find(|known| known.name == *name) {
             Some(known) if known.bytes != region.bytes => {
                 Err(PushError::DuplicateRegion { region: name.clone() })
             }
-            _ => Ok(region),
+            None if known.len() == REGIONS_MAX => {
+                Err(ManifestError::TooMany { what: "regions", max: REGIONS_MAX, found: REGIONS_MAX + 1 }
+                    .into())
+            }
+            found => Ok((region, found.is_some())),
         }
     }
 
-    fn store_chunks(
+    /// Takes a step of the builder. If it fails, the push is broken.
+    fn build(
         &mut self,
-        region: &Region,
-        source: &dyn RegionSource,
-        spans: &Spans,
-    ) -> Result<RegionIndex, PushError> {
-        let (pack_store, chunk_index, key) = (&self.catalog.pack_store, &self.chunk_index, &self.key);
-        let none = LocatedRegion::default();
-        let base = self.parent.as_ref().map(|parent| parent.base_located.region(&region.name));
-        let base = base.map(|region| region.unwrap_or(&none));
-        let parent = self.parent.as_ref().and_then(|parent| parent.located.region(&region.name));
-        let cache = self.cache.as_ref().unwrap_or(&pack_store.blocks);
-        let context =
-            IngestContext { pack_store, marks: &self.writer.marks, chunk_index, cache, key, base, parent };
-        let output = (&mut self.sink, &mut self.new);
-        let stored = ingest(&context, region, source, spans, &mut self.workers, output);
-        let stored = stored.and_then(|chunks| {
-            if self.sink.finished_count() > MANIFEST_PACKS_MAX {
-                return Err(PushError::TooManyPacks { service: self.service.clone() });
-            }
-            Ok(chunks)
-        });
-        self.broken |= stored.is_err();
-        stored
+        step: impl FnOnce(&mut Builder, &mut Tools) -> Result<(), PushError>,
+    ) -> Result<(), PushError> {
+        let mut builder = self.builder.take().ok_or(PushError::Broken)?;
+        step(&mut builder, &mut self.tools).map_err(|error| quarantining(&self.writer.catalog, error))?;
+        self.builder = Some(builder);
+        Ok(())
     }
 
     /// Moves the snapshot after the currently newest one, if it is meant to continue the newest. The caller holds the
     /// commit lock.
     fn rebase_position(&self, manifest: &mut Manifest) -> Result<(), PushError> {
         let overtaken = || PushError::Overtaken { service: self.service.clone() };
-        let state = self.catalog.state();
-        if manifest.base().is_some_and(|base| !state.snapshots.contains_key(&base)) {
+        let catalog = &self.writer.catalog;
+        let state = catalog.state();
+        // A base that has a parent has outgrown a delta, and lists packs of the parent and of its base.
+        let needed = manifest.base().or(self.parent.as_ref().map(|parent| parent.id));
+        if needed.is_some_and(|needed| !state.snapshots.contains_key(&needed)) {
             return Err(overtaken());
         }
         let Some(author) = self.follows_newest else { return Ok(()) };
@@ -513,19 +478,22 @@ impl Push {
         let newest = newest.ok_or_else(overtaken)?;
         manifest.parents = vec![newest.id];
         (manifest.term, manifest.origin) = author.continues(&newest.manifest);
-        manifest.seq = self.catalog.lost.next_number(&state, &newest.manifest);
+        manifest.seq = catalog.lost.next_number(&state, &newest.manifest);
         Ok(())
     }
 
     /// Returns the existing packs that the snapshot lists but that another process has dropped. They are pinned, so
     /// their files still exist and can be made visible again. The caller holds the commit lock.
-    fn revived_packs(&self, manifest: &Manifest, own: &[FinishedPack]) -> Result<Vec<PackRef>, PushError> {
-        let state = self.catalog.state();
-        let is_own = |id: &PackId| own.iter().any(|pack| pack.reference.id == *id);
+    fn revived_packs(&self, manifest: &Manifest, own: &[PackRef]) -> Result<Vec<PackRef>, PushError> {
+        let catalog = &self.writer.catalog;
+        let state = catalog.state();
         let mut dropped: Vec<PackRef> = manifest.packs.clone();
-        dropped.retain(|pack| !state.packs.contains_key(&pack.id) && !is_own(&pack.id));
+        // A new base inherits the absent packs of a remote one.
+        let is_inherited = |pack: &PackRef| manifest.base().is_none() && state.lacks(&pack.id);
+        dropped
+            .retain(|pack| !own.contains(pack) && !is_inherited(pack) && !state.packs.contains_key(&pack.id));
         for pack in &dropped {
-            let stamp = self.catalog.disk.stamp(&self.catalog.layout.pack(&pack.id));
+            let stamp = catalog.disk.stamp(&catalog.layout.pack(&pack.id));
             if !stamp.is_ok_and(|stamp| stamp.bytes == pack.bytes) {
                 return Err(PushError::Overtaken { service: self.service.clone() });
             }

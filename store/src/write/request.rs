@@ -59,6 +59,6 @@ pub struct PushReport {
     pub chunks_changed: u64,
     /// The number of chunks stored.
     pub chunks_new: u64,
-    /// The packs that the snapshot lists.
+    /// The packs that its manifest lists, which for a large base include the pages that list the others.
     pub packs: Vec<PackRef>,
 }

@@ -9,6 +9,14 @@ use std::time::SystemTime;
 
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;
+use sustain_proto::limits::CHUNK_BYTES;
+use sustain_proto::{ChunkId, RegionName, is_zero};
+
+use super::error::PushError;
+use crate::format::service_key::ServiceKey;
+use crate::read::chunk_reader::{ChunkReader, Chunks};
+use crate::read::view::View;
+use crate::sys::progress::Progress;
 
 /// The bytes of one region, readable at any offset from several threads.
 pub trait RegionSource: Sync {
@@ -28,6 +36,71 @@ pub trait RegionSource: Sync {
     /// If the holes cannot be queried.
     fn data_ranges(&self) -> io::Result<Vec<Range<u64>>> {
         Ok(std::iter::once(0..self.bytes()).collect())
+    }
+}
+
+/// The chunks of one region, as a writer reads them.
+pub(crate) trait ChunkSource: Sync {
+    /// Fills `plain` with the chunk at a position and returns its id under `key`, or returns `None` if it is zero.
+    fn read(
+        &self,
+        key: &ServiceKey,
+        reader: &mut ChunkReader,
+        position: u64,
+        plain: &mut [u8],
+    ) -> Result<Option<ChunkId>, PushError>;
+}
+
+/// The chunks of a caller's region.
+pub(crate) struct Given<'a> {
+    pub(crate) region: &'a RegionName,
+    pub(crate) source: &'a dyn RegionSource,
+}
+
+impl ChunkSource for Given<'_> {
+    fn read(
+        &self,
+        key: &ServiceKey,
+        _: &mut ChunkReader,
+        position: u64,
+        plain: &mut [u8],
+    ) -> Result<Option<ChunkId>, PushError> {
+        let read = self.source.read_at(position * CHUNK_BYTES as u64, plain);
+        read.map_err(|source| PushError::Source { region: self.region.clone(), source })?;
+        Ok((!is_zero(plain)).then(|| key.chunk_id(plain)))
+    }
+}
+
+/// The verified chunks of a stored snapshot's region.
+pub(crate) struct Stored<'a> {
+    pub(crate) view: &'a View,
+    pub(crate) from: Chunks<'a>,
+    pub(crate) region: &'a RegionName,
+    pub(crate) progress: &'a dyn Progress,
+}
+
+impl ChunkSource for Stored<'_> {
+    fn read(
+        &self,
+        key: &ServiceKey,
+        reader: &mut ChunkReader,
+        position: u64,
+        plain: &mut [u8],
+    ) -> Result<Option<ChunkId>, PushError> {
+        check_cancelled(self.progress, self.region)?;
+        let Some((id, read)) = self.view.read(self.from, reader, self.region, position)? else {
+            return Ok(None);
+        };
+        plain.copy_from_slice(read);
+        Ok(Some(if self.view.base.manifest.key == key.id() { id } else { key.chunk_id(plain) }))
+    }
+}
+
+/// Fails if the operation was cancelled. Reading stored chunks yields no other [`PushError::Source`].
+pub(crate) fn check_cancelled(progress: &dyn Progress, region: &RegionName) -> Result<(), PushError> {
+    match progress.cancelled() {
+        true => Err(PushError::Source { region: region.clone(), source: io::ErrorKind::Interrupted.into() }),
+        false => Ok(()),
     }
 }
 

@@ -8,7 +8,7 @@
 //! blocks    stored bytes, without gaps
 //! directory blocks(u32) chunks(u32)
 //!           per block: kind and encoding(u8) chunks(u8) stored bytes(u32), then
-//!             per chunk: id(32) flags(u8) [plain bytes(u32)] [pages(u32)] [reference(32)]
+//!             per chunk: id(32) flags(u8) [plain bytes(u32)] [pages(u32)] [reference(32)] [region(u8) position(u32)]
 //!               [owners(u8) ids(32 each), then per shared page: owner(u8) page(u8)]
 //!             or, for an index: root(32) plain bytes(u32)
 //! trailer   directory offset(u64) key id(8) directory nonce(12) checksum of these(4) "KCPS"
@@ -28,7 +28,7 @@ use sustain_proto::limits::{CHUNK_BYTES, PACK_RECORDS_MAX};
 use sustain_proto::{ChunkId, IndexRoot};
 use sustain_seal::{TAG_BYTES, TooLong};
 
-use super::block::{BlockContent, Encoding, NewBlock, StoredChunk};
+use super::block::{BlockContent, Encoding, NewBlock, Spot, StoredChunk};
 use super::entries::{
     BLOCK_BYTES, INDEX_ENTRY_BYTES, KIND_INDEX, block_context, chunk_entry_bytes, encode_chunk, encode_index,
     encoded_bytes_max,
@@ -39,6 +39,9 @@ use super::service_key::ServiceKey;
 
 /// The size of the counts that precede a directory's entries.
 const COUNTS_BYTES: usize = 8;
+
+/// The most that a self-contained chunk adds to a directory, with a block of its own, plus one for rounding.
+const ENTRY_WEIGHT: u32 = 48;
 
 /// Looks up a chunk's value in a sparse list sorted by chunk number.
 fn sparse_get<T: Copy>(list: &[(u32, T)], chunk: u32) -> Option<T> {
@@ -85,6 +88,8 @@ pub(crate) struct PackDirectory {
     short: Vec<(u32, u32)>,
     /// The chunks that refer to others.
     references: Vec<(u32, ChunkId)>,
+    /// Where a format 2 base has those references.
+    spots: Vec<(u32, Spot)>,
     /// The chunks that share pages, each with the position of its first entry in `shared`.
     sharing: Vec<(u32, u32)>,
     /// The shared pages of all chunks, concatenated.
@@ -109,6 +114,7 @@ impl PackDirectory {
             chunks: Vec::new(),
             short: Vec::new(),
             references: Vec::new(),
+            spots: Vec::new(),
             sharing: Vec::new(),
             shared: Vec::new(),
             indexes: Vec::new(),
@@ -180,6 +186,7 @@ impl PackDirectory {
                 self.short.push((number, chunk.plain_bytes));
             }
             self.references.extend(chunk.reference.map(|reference| (number, reference)));
+            self.spots.extend(chunk.spot.map(|spot| (number, spot)));
             if !chunk.shared.is_empty() {
                 self.sharing.push((number, self.shared.len() as u32));
                 self.shared.extend_from_slice(&chunk.shared);
@@ -226,6 +233,7 @@ impl PackDirectory {
             plain_bytes: self.plain_bytes(number),
             pages,
             reference: sparse_get(&self.references, number),
+            spot: sparse_get(&self.spots, number),
             shared: shared.unwrap_or_default(),
         }
     }
@@ -236,6 +244,7 @@ impl PackDirectory {
         self.chunks.shrink_to_fit();
         self.short.shrink_to_fit();
         self.references.shrink_to_fit();
+        self.spots.shrink_to_fit();
         self.sharing.shrink_to_fit();
         self.shared.shrink_to_fit();
     }
@@ -274,11 +283,6 @@ impl PackDirectory {
         block.first..block.first + u32::from(block.chunks)
     }
 
-    /// The chunks that this pack's chunks share pages with.
-    pub(crate) fn owners(&self) -> impl Iterator<Item = ChunkId> + '_ {
-        self.shared.iter().map(|page| page.chunk)
-    }
-
     /// The chunks that a block's chunks share pages with.
     pub(crate) fn owners_of(&self, block: u32) -> impl Iterator<Item = ChunkId> + '_ {
         let start = |chunk: u32| {
@@ -287,6 +291,19 @@ impl PackDirectory {
         };
         let chunks = self.chunks_of(block);
         self.shared[start(chunks.start)..start(chunks.end)].iter().map(|page| page.chunk)
+    }
+
+    /// A chunk's share of the pack's size: its part of the block, by plaintext, and the overhead of its entry.
+    pub(crate) fn weight(&self, chunk: u32) -> u32 {
+        let block = self.blocks[self.block_of(chunk) as usize];
+        let data = self.chunks[chunk as usize].pages.data_bytes(self.plain_bytes(chunk) as usize) as u64;
+        let share = u64::from(block.stored_bytes) * data / u64::from(block.plain_bytes).max(1);
+        share as u32 + ENTRY_WEIGHT
+    }
+
+    /// Whether no chunk depends on another.
+    pub(crate) fn is_all_self_contained(&self) -> bool {
+        self.references.is_empty() && self.shared.is_empty()
     }
 
     /// The number of records, which is limited per pack.

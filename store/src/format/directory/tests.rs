@@ -17,7 +17,8 @@ fn chunk(number: u8, plain_bytes: u32, bits: u32, reference: Option<u8>) -> Stor
     let pages = PageMap::from_bits(bits);
     let page = |page| SharedPage { chunk: id(50 + page % 2), page };
     let shared = (0..pages.count(Page::Shared) as u8).map(page).collect();
-    StoredChunk { id: id(number), plain_bytes, pages, reference: reference.map(id), shared }
+    let spot = reference.filter(|_| number == 3).map(|_| Spot { region: 1, position: 70_000 });
+    StoredChunk { id: id(number), plain_bytes, pages, reference: reference.map(id), spot, shared }
 }
 
 /// Builds a directory, and returns it with the offset at which its blocks end.
@@ -127,7 +128,7 @@ fn forged_directories_are_refused() {
     let (bytes, _) = directory.encode();
     assert_eq!(decode(&bytes, offset), Ok(directory));
     // Unknown kind; no chunks; more chunks than follow; stored sizes that do not add up; unknown flag.
-    for (position, value) in [(0, 9), (1, 0), (1, 17), (1, 2), (2, 27), (2, 15), (38, 0x43)] {
+    for (position, value) in [(0, 9), (1, 0), (1, 17), (1, 2), (2, 27), (2, 15), (38, 0x43), (38, 0x13)] {
         let mut bytes = bytes.clone();
         bytes[COUNTS_BYTES + position] = value;
         assert!(decode(&bytes, offset).is_err(), "byte {position}");

@@ -3,6 +3,7 @@
 use sustain_proto::{ManifestError, ServiceName, SnapshotId};
 
 use crate::error::{ErrorKind, Fault, ReadError};
+use crate::write::error::PushError;
 
 /// An error from a rebase. The store is unchanged.
 #[derive(Debug, thiserror::Error)]
@@ -37,6 +38,9 @@ pub enum RebaseError {
     /// An index exceeds a limit.
     #[error("could not encode an index of the new generation")]
     Index(#[source] sustain_proto::CodecError),
+    /// A snapshot of the new generation exceeds a limit.
+    #[error("could not write the new generation")]
+    Write(#[source] Box<PushError>),
     /// A snapshot is absent or cannot be assembled.
     #[error(transparent)]
     Read(#[from] ReadError),
@@ -55,8 +59,23 @@ impl RebaseError {
                 ErrorKind::Refused
             }
             Self::Cancelled => ErrorKind::Failed,
+            Self::Write(error) => error.kind(),
             Self::Read(error) => error.kind(),
             Self::Fault(fault) => fault.kind(),
+        }
+    }
+}
+
+impl From<PushError> for RebaseError {
+    /// Converts an error from writing a snapshot whose chunks come from the store.
+    fn from(error: PushError) -> Self {
+        match error {
+            PushError::Source { .. } => Self::Cancelled,
+            PushError::Manifest(error) => Self::Manifest(error),
+            PushError::Index(error) => Self::Index(error),
+            PushError::Parent(error) => Self::Read(error),
+            PushError::Fault(fault) => Self::Fault(fault),
+            error => Self::Write(Box::new(error)),
         }
     }
 }

@@ -3,39 +3,38 @@
 pub(crate) mod error;
 pub(crate) mod report;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use sustain_proto::{PackId, ServiceName, SnapshotId};
+use sustain_proto::{KeyId, PackRef, ServiceName, SnapshotId, StoreFormat};
 
-use super::decision::{Decision, Goal};
-use super::draft::{Draft, Plan, Planned};
+use super::decision::{Decision, Goal, Sparing};
+use super::draft::{BaseOptions, Draft, Planned};
 use super::holds::KeepRules;
 use super::key_rotation::forget_unused_keys;
 use super::named_pins::NamedPins;
 use super::policy::RebasePolicy;
 use super::retention::Retention;
-use super::rewrite::BaseOptions;
+use super::sparing::staying;
 use crate::error::{Fault, ReadError};
 use crate::limits;
-use crate::read::loaded::{base_of, visible};
-use crate::read::reader::SnapshotReader;
-use crate::read::restore::{self, RestoreError};
+use crate::read::chunk_reader::Chunks;
+use crate::read::loaded::{Absent, LoadedSnapshot, base_of, is_usable, visible};
 use crate::read::selector::refuse_if_lost;
+use crate::read::view::View;
 use crate::state::catalog::Catalog;
-use crate::state::catalog::bad_packs::quarantine_found;
+use crate::state::catalog::bad_packs::{absent, quarantine_found};
 use crate::state::catalog::commit::Commit;
 use crate::state::catalog::gate::{Gate, Work};
 use crate::state::catalog::pins::Pin;
-use crate::state::catalog::publish::{
-    Unpublished, record_intents, rename_packs, replacement_intents, write_manifests,
-};
+use crate::state::catalog::publish::{Unpublished, record_intents, replacement_intents, write_manifests};
 use crate::state::catalog::replace::{freed, replace};
 use crate::state::catalog::view::{Snapshot, State};
 use crate::state::catalog::write_key::key_to_write;
-use crate::sys::parallel::{Pace, behind};
+use crate::state::packs::block_cache::BlockCache;
+use crate::sys::parallel::Pace;
 use crate::sys::progress::{NoProgress, Progress};
+use crate::write::fold::Fold;
 use error::RebaseError;
 use report::report;
 use report::{RebaseReport, renamed};
@@ -58,8 +57,19 @@ pub struct RebaseOptions {
     pub is_followed: bool,
 }
 
-/// A rebase that is ready to commit: the data to keep has been verified and the new base written. Nothing is visible
-/// yet, and dropping it leaves nothing behind. Pushes can continue, and the packs that it needs are pinned.
+/// The operation that a rebase serves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// A recurring rebase, whose cost must follow the change.
+    Rebase,
+    /// A collection, which frees as much as is reasonable.
+    Collection,
+    /// A change of format, which drops and rewrites nothing else.
+    Upgrade,
+}
+
+/// A rebase that is ready to commit: the data that it read has been verified and the new base written. Nothing is
+/// visible yet, and dropping it leaves nothing behind. Pushes can continue, and the packs that it needs are pinned.
 #[derive(Debug)]
 pub struct PreparedRebase {
     catalog: Arc<Catalog>,
@@ -67,6 +77,7 @@ pub struct PreparedRebase {
     promoted: SnapshotId,
     goal: Goal,
     options: RebaseOptions,
+    sparing: Sparing,
     /// `None` if no snapshot needs rewriting.
     draft: Option<Draft>,
     pin: Pin,
@@ -87,21 +98,40 @@ pub(crate) fn prepare_rebase_with(
         let promoted = choose(state, service, options.promote)?;
         let is_new = promoted.manifest.base().is_some()
             || catalog.keys.changes_key(&promoted.manifest)
+            || promoted.manifest.format() < catalog.format()
             || (options.is_followed && {
-                let decision = decide(catalog, state, &promoted, Goal::ItsGeneration, &options)?;
+                let decision =
+                    decide(catalog, state, &promoted, Goal::ItsGeneration, &options, &Sparing::default())?;
                 !decision.dropped.is_empty()
             });
         let goal = if is_new { Goal::NewGeneration } else { Goal::ItsGeneration };
         Ok((promoted, goal))
     };
-    prepare(catalog, service, options, choose_new, progress)
+    prepare(catalog, service, (Purpose::Rebase, options), choose_new, progress)
+}
+
+/// Implements [`Store::upgrade_service`](crate::Store::upgrade_service).
+pub(crate) fn upgrade_service(
+    catalog: &Arc<Catalog>,
+    service: &ServiceName,
+    progress: &dyn Progress,
+) -> Result<Option<RebaseReport>, RebaseError> {
+    refuse_if_lost(catalog, &catalog.state(), service, &format!("{service}@latest"))?;
+    let newest = choose(&catalog.state(), service, None)?;
+    if newest.manifest.format() >= catalog.format() {
+        return Ok(None);
+    }
+    let options = RebaseOptions { retention: Retention::EVERYTHING, ..RebaseOptions::default() };
+    let choose = |state: &State| Ok((choose(state, service, None)?, Goal::NewGeneration));
+    let prepared = prepare(catalog, service, (Purpose::Upgrade, options), choose, progress)?;
+    prepared.commit_with(limits::REBASE_PATIENCE, progress).map(Some)
 }
 
 /// Prepares a rebase with the promoted snapshot and the goal that `choose` returns.
 pub(crate) fn prepare(
     catalog: &Arc<Catalog>,
     service: &ServiceName,
-    options: RebaseOptions,
+    (purpose, options): (Purpose, RebaseOptions),
     choose: impl Fn(&State) -> Result<(Arc<Snapshot>, Goal), RebaseError>,
     progress: &dyn Progress,
 ) -> Result<PreparedRebase, RebaseError> {
@@ -126,45 +156,33 @@ pub(crate) fn prepare(
         }
         error => error,
     };
-    let draft = draft(catalog, &state, &promoted, goal, &options, progress).map_err(gone)?;
-    let (catalog, service, promoted) = (catalog.clone(), service.clone(), promoted.id);
-    Ok(PreparedRebase { catalog, service, promoted, goal, options, draft, pin, _gate: gate })
+    let (catalog, service, sparing) = (catalog.clone(), service.clone(), Sparing::default());
+    let mut rebase = PreparedRebase {
+        catalog,
+        service,
+        promoted: promoted.id,
+        goal,
+        options,
+        sparing,
+        draft: None,
+        pin,
+        _gate: gate,
+    };
+    rebase.begin(&state, &promoted, purpose, progress).map_err(gone)?;
+    Ok(rebase)
 }
 
-/// Writes the draft, if anything needs writing.
-fn draft(
-    catalog: &Arc<Catalog>,
-    state: &State,
-    promoted: &Arc<Snapshot>,
-    goal: Goal,
-    options: &RebaseOptions,
-    progress: &dyn Progress,
-) -> Result<Option<Draft>, RebaseError> {
-    let service = &promoted.manifest.service;
-    let decision = decide(catalog, state, promoted, goal, options)?;
-    let draft = match goal {
-        Goal::NewGeneration => {
-            let base = BaseOptions { policy: &options.policy, pace: options.pace, progress };
-            let key = key_to_write(catalog, service)?;
-            Some(Draft::begin(catalog, state, promoted, key, decision.held(), &base)?)
+/// Loads a snapshot, and names a missing file if it is incomplete.
+fn load(catalog: &Arc<Catalog>, state: &State, snapshot: &Arc<Snapshot>) -> Result<View, RebaseError> {
+    let view = LoadedSnapshot::of(catalog, state, snapshot, Absent::Fetched)?.view;
+    let missing = absent(state, snapshot).chain(absent(state, &view.base)).next();
+    // Format 1 reads every chunk, and so finds the damage itself.
+    match missing.filter(|_| view.tree().is_some() && !is_usable(state, snapshot)) {
+        Some(pack) => {
+            Err(Fault::damaged(&catalog.layout.pack(&pack.id), "the file is missing or quarantined").into())
         }
-        Goal::ItsGeneration => {
-            check_restorable(catalog, promoted.id, progress, options.pace)?;
-            let base = base_of(&catalog.lost, state, promoted)?;
-            let is_needed = !decision.rewritten.is_empty();
-            is_needed.then(|| Draft::onto(catalog, &base)).transpose()?
-        }
-    };
-    let extend = |mut draft: Draft| {
-        draft.extend(catalog, state, &decision.rewritten, progress)?;
-        draft.sync()?;
-        Ok::<_, RebaseError>(draft)
-    };
-    let draft = draft.map(|draft| match options.pace {
-        Pace::Full => extend(draft),
-        Pace::Behind => behind(|| extend(draft)),
-    });
-    draft.transpose()
+        None => Ok(view),
+    }
 }
 
 fn decide(
@@ -173,14 +191,77 @@ fn decide(
     promoted: &Snapshot,
     goal: Goal,
     options: &RebaseOptions,
+    sparing: &Sparing,
 ) -> Result<Decision, RebaseError> {
     let pins = NamedPins::read(catalog.disk.as_ref(), &catalog.layout)?;
     let lineage = state.lineage(&promoted.manifest.service);
     let rules = KeepRules { retention: options.retention, now_ms: options.now_ms, pins: &pins, lineage };
-    Ok(Decision::decide(state, promoted, goal, rules))
+    Ok(Decision::decide(state, promoted, goal, rules, sparing))
 }
 
 impl PreparedRebase {
+    /// Writes the new base or verifies the promoted snapshot, and rewrites the kept snapshots.
+    fn begin(
+        &mut self,
+        state: &State,
+        promoted: &Arc<Snapshot>,
+        purpose: Purpose,
+        progress: &dyn Progress,
+    ) -> Result<(), RebaseError> {
+        let (catalog, RebaseOptions { policy, pace, .. }) = (self.catalog.clone(), self.options);
+        let view = load(&catalog, state, promoted)?;
+        let is_new = self.goal == Goal::NewGeneration;
+        let format = promoted.manifest.format();
+        let (key, format) = match is_new && purpose != Purpose::Upgrade {
+            true => (key_to_write(&catalog, &self.service)?, format.max(catalog.format())),
+            false => {
+                (catalog.keys.find(promoted.manifest.key)?, if is_new { catalog.format() } else { format })
+            }
+        };
+        self.spare(state, &view, (key.id(), format), purpose)?;
+        let decision = decide(&catalog, state, promoted, self.goal, &self.options, &self.sparing)?;
+        if is_new {
+            let (held, is_thorough) = (decision.held(), purpose == Purpose::Collection);
+            let options = BaseOptions { key, format, held, policy: &policy, is_thorough, pace, progress };
+            self.draft = Some(Draft::begin(view, options)?);
+        } else {
+            // The snapshots that could replace it are about to be dropped.
+            let from = Chunks { cache: &BlockCache::default(), fetches: true, ..view.chunks() };
+            Fold { view: &view, from, keeps: &|_, _| true, progress }.check(pace)?;
+        }
+        self.describe(state, promoted, &decision, progress).map(drop)
+    }
+
+    /// Chooses the snapshots that are not rewritten, given the key and the format of the generation to be.
+    fn spare(
+        &mut self,
+        state: &State,
+        promoted: &View,
+        (key, format): (KeyId, StoreFormat),
+        purpose: Purpose,
+    ) -> Result<(), RebaseError> {
+        let all = state.all_of_service(&self.service);
+        if format == StoreFormat::V1 || purpose == Purpose::Upgrade {
+            let stays = all.iter().filter(|s| purpose == Purpose::Upgrade || s.manifest.v2.is_some());
+            self.sparing.generations = stays.map(|snapshot| snapshot.generation()).collect();
+            self.sparing.keeps_all = purpose == Purpose::Upgrade;
+            return Ok(());
+        }
+        (self.sparing.key, self.sparing.thins) =
+            (Some(key), self.options.is_followed && purpose == Purpose::Rebase);
+        let decision =
+            decide(&self.catalog, state, &promoted.snapshot, self.goal, &self.options, &self.sparing)?;
+        // The deltas of a promoted base move with it. Otherwise it would be listed twice.
+        let may_stay = |s: &&Arc<Snapshot>| !decision.follows(s) && s.generation() != promoted.snapshot.id;
+        let older: Vec<_> = decision.rewritten.iter().filter(may_stay).cloned().collect();
+        let chunks = match purpose {
+            Purpose::Collection => limits::COLLECTED_CHUNKS_MAX,
+            Purpose::Rebase | Purpose::Upgrade => limits::REWRITTEN_CHUNKS_MAX,
+        };
+        self.sparing.generations = staying(state, (promoted, key), &older, chunks);
+        Ok(())
+    }
+
     pub(crate) fn service(&self) -> &ServiceName {
         &self.service
     }
@@ -191,10 +272,10 @@ impl PreparedRebase {
         // If another process has rebased, the snapshot has a different id.
         let busy = || RebaseError::Busy { service: self.service.clone() };
         let promoted = state.snapshots.get(&self.promoted).cloned().ok_or_else(busy)?;
-        if !state.is_complete(&promoted) {
+        if !is_usable(&state, &promoted) {
             return Err(ReadError::NotFound { selector: promoted.id.to_string() }.into());
         }
-        let decision = decide(&self.catalog, &state, &promoted, self.goal, &self.options)?;
+        let decision = decide(&self.catalog, &state, &promoted, self.goal, &self.options, &self.sparing)?;
         Ok((state, promoted, decision))
     }
 
@@ -211,11 +292,33 @@ impl PreparedRebase {
         report.packs_freed = freed.len();
         report.bytes_freed = freed.iter().map(|pack| pack.bytes).sum::<u64>()
             + gone.iter().map(|snapshot| snapshot.encoded.len() as u64).sum::<u64>();
-        let listed: BTreeSet<PackId> =
-            new.iter().flat_map(|s| s.manifest.packs.iter().map(|pack| pack.id)).collect();
-        let packs = self.draft.iter().flat_map(|draft| &draft.packs).map(|pack| pack.reference);
-        report.bytes_rewritten = packs.filter(|pack| listed.contains(&pack.id)).map(|pack| pack.bytes).sum();
+        let files = self.draft.as_ref().map(|draft| draft.files(&planned)).transpose()?;
+        report.bytes_rewritten = files.iter().flatten().map(|file| file.bytes).sum();
         Ok(report)
+    }
+
+    /// Rewrites the snapshots pushed since preparation, without holding up further pushes, so that the commit has
+    /// little left to do. Returns their number.
+    ///
+    /// # Errors
+    /// As for [`commit_with`](Self::commit_with).
+    pub fn catch_up(&mut self, progress: &dyn Progress) -> Result<usize, RebaseError> {
+        let (state, promoted, decision) = self.evaluate()?;
+        self.describe(&state, &promoted, &decision, progress)
+    }
+
+    /// [Catches up](Self::catch_up), and returns all packs and pages that the rebase has written and still needs. Until
+    /// it is dropped, [`Store::read_pack`](crate::Store::read_pack) reads them, so that other nodes can fetch them
+    /// before the commit makes new snapshots depend on them.
+    ///
+    /// # Errors
+    /// As for [`commit_with`](Self::commit_with).
+    pub fn stage(&mut self, progress: &dyn Progress) -> Result<Vec<PackRef>, RebaseError> {
+        let (state, promoted, decision) = self.evaluate()?;
+        self.describe(&state, &promoted, &decision, progress)?;
+        let Some(draft) = &mut self.draft else { return Ok(Vec::new()) };
+        draft.show()?;
+        Ok(draft.files(&draft.planned(&decision.rewritten))?)
     }
 
     /// Rewrites any snapshots pushed since preparation, and replaces the old generation. Waits up to `timeout` for a
@@ -242,6 +345,9 @@ impl PreparedRebase {
         let busy = || RebaseError::Busy { service: self.service.clone() };
         let change = catalog.gates.wait(Work::Change, &self.service, timeout);
         let _change = change.ok_or_else(busy)?;
+        // Pushes are waiting now.
+        self.options.pace = Pace::Full;
+        self.draft.iter_mut().for_each(|draft| draft.set_pace(Pace::Full));
         for attempt in 0..limits::REBASE_LOOKS_MAX {
             // Do the slow work before taking the lock.
             let (state, promoted, decision) = self.evaluate()?;
@@ -269,22 +375,25 @@ impl PreparedRebase {
         Err(RebaseError::Busy { service: self.service.clone() })
     }
 
-    /// Rewrites the kept snapshots that have not been rewritten yet.
+    /// Rewrites the kept snapshots that have not been rewritten yet, and returns their number.
     fn describe(
         &mut self,
         state: &State,
         promoted: &Arc<Snapshot>,
         decision: &Decision,
         progress: &dyn Progress,
-    ) -> Result<(), RebaseError> {
+    ) -> Result<usize, RebaseError> {
         if self.draft.is_none() && !decision.rewritten.is_empty() {
-            self.draft = Some(Draft::onto(&self.catalog, &base_of(&self.catalog.lost, state, promoted)?)?);
+            let base = load(&self.catalog, state, &base_of(&self.catalog.lost, state, promoted)?)?;
+            self.draft = Some(Draft::onto(base, self.options.pace)?);
         }
-        if let Some(draft) = &mut self.draft {
-            draft.extend(&self.catalog, state, &decision.rewritten, progress)?;
-            draft.sync()?;
+        let Some(draft) = &mut self.draft else { return Ok(0) };
+        let (older, newer): (Vec<_>, Vec<_>) = decision.rewritten.iter().partition(|s| !decision.follows(s));
+        let mut count = 0;
+        for snapshot in older.into_iter().chain(newer) {
+            count += usize::from(draft.rewrite(state, snapshot, decision.follows(snapshot), progress)?);
         }
-        Ok(())
+        Ok(count)
     }
 
     fn has_described(&self, decision: &Decision) -> bool {
@@ -299,14 +408,14 @@ impl PreparedRebase {
         commit: &mut Commit<'_>,
         (state, promoted, decision): (&State, &Arc<Snapshot>, &Decision),
     ) -> Result<RebaseReport, RebaseError> {
-        let Self { catalog, draft, pin, goal, .. } = self;
-        let Plan { snapshots, packs } =
-            draft.map(|draft| draft.finish(&decision.rewritten)).unwrap_or_default();
+        let Self { catalog, mut draft, pin, goal, .. } = self;
+        let snapshots = draft.as_ref().map(|draft| draft.planned(&decision.rewritten)).unwrap_or_default();
         let (mut report, gone) = report(state, promoted, goal, decision, &snapshots);
-        report.bytes_rewritten = packs.iter().map(|pack| pack.reference.bytes).sum();
         let mut undo = Unpublished::new(&catalog);
         record_intents(commit, replacement_intents(&report.kept))?;
-        let refs = rename_packs(&catalog, packs, &mut undo)?;
+        let refs = draft.as_mut().map(|draft| draft.publish(commit, &snapshots, &mut undo));
+        let refs = refs.transpose()?.unwrap_or_default();
+        report.bytes_rewritten = refs.iter().map(|pack| pack.bytes).sum();
         write_manifests(&catalog, snapshots.iter().map(|p| (p.new.id, p.new.encoded.as_slice())), &mut undo)?;
         undo.keep();
         let new = with_current_levels(&catalog, snapshots);
@@ -358,22 +467,5 @@ fn choose(
         Ok(snapshot)
     } else {
         Err(RebaseError::OtherService { id, service: service.clone() })
-    }
-}
-
-/// Verifies that a snapshot can be restored, before the snapshots that could replace it are dropped.
-fn check_restorable(
-    catalog: &Arc<Catalog>,
-    id: SnapshotId,
-    progress: &dyn Progress,
-    pace: Pace,
-) -> Result<(), RebaseError> {
-    let reader = SnapshotReader::open(catalog, id)?;
-    match restore::check(&reader, progress, pace) {
-        Ok(()) => Ok(()),
-        Err(RestoreError::Read(error)) => Err(error.into()),
-        Err(RestoreError::Fault(fault)) => Err(fault.into()),
-        Err(RestoreError::Cancelled) => Err(RebaseError::Cancelled),
-        Err(error) => Err(Fault::damaged(catalog.layout.root(), error).into()),
     }
 }

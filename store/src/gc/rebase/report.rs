@@ -15,13 +15,14 @@ use crate::state::catalog::view::{Snapshot, State};
 pub struct RebaseReport {
     /// The new base.
     pub base: SnapshotId,
-    /// The base of the generation that ended; `None` if no new generation was needed.
+    /// The base of the generation that ended; `None` if no new generation was needed. In format 2 it remains while
+    /// retained snapshots need it.
     pub generation_dropped: Option<SnapshotId>,
     /// The dropped snapshots.
     pub dropped: Vec<SnapshotId>,
     /// The former and new ids of the rewritten snapshots, including the promoted one.
     pub kept: Vec<(SnapshotId, SnapshotId)>,
-    /// The new ids of the rewritten snapshots that do not descend from the base. They must be replicated too.
+    /// The current ids of the kept snapshots that do not descend from the base. They must be replicated too.
     #[serde(skip)]
     pub held: Vec<SnapshotId>,
     /// The number of packs removed.
@@ -52,7 +53,8 @@ pub(crate) fn report(
 ) -> (RebaseReport, Vec<Arc<Snapshot>>) {
     let kept: Vec<_> = planned.iter().map(|planned| (planned.old, planned.new.id)).collect();
     let mut gone = decision.dropped.clone();
-    gone.extend(kept.iter().filter_map(|(old, _)| state.snapshots.get(old).cloned()));
+    let replaced = kept.iter().filter(|(old, _)| *old != promoted.id || !decision.keeps_promoted);
+    gone.extend(replaced.filter_map(|(old, _)| state.snapshots.get(old).cloned()));
     let renamed: BTreeSet<SnapshotId> = kept.iter().map(|(old, _)| *old).collect();
     let becomes = kept.iter().find(|(old, _)| *old == promoted.id);
     let report = RebaseReport {

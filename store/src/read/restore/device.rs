@@ -47,22 +47,25 @@ pub(crate) fn open(path: &Path, region_bytes: u64) -> io::Result<Option<File>> {
     Ok(Some(device))
 }
 
-/// Zeroes all of a region except the chunks at these positions, which are in ascending order.
+/// Zeroes the gap before each of the chunks at these ascending positions, and returns the offset after the last.
 pub(crate) fn zero_gaps(
     device: &File,
-    region_bytes: u64,
-    positions: impl Iterator<Item = u64>,
+    mut positions: impl Iterator<Item = u64>,
     progress: &dyn Progress,
-) -> io::Result<()> {
-    let mut gap_start = 0;
-    for gap_end in positions.map(|position| position * CHUNK_BYTES as u64).chain([region_bytes]) {
-        for start in (gap_start..gap_end).step_by(limits::ZEROING_STEP_BYTES) {
-            if progress.cancelled() {
-                return Err(io::Error::other("interrupted"));
-            }
-            zero(device, start..gap_end.min(start + limits::ZEROING_STEP_BYTES as u64))?;
+) -> io::Result<u64> {
+    positions.try_fold(0, |gap_start, position| {
+        zero_range(device, gap_start..position * CHUNK_BYTES as u64, progress)?;
+        Ok((position + 1) * CHUNK_BYTES as u64)
+    })
+}
+
+/// Zeroes a range of bytes, unless it is cancelled.
+pub(crate) fn zero_range(device: &File, range: Range<u64>, progress: &dyn Progress) -> io::Result<()> {
+    for start in range.clone().step_by(limits::ZEROING_STEP_BYTES) {
+        if progress.cancelled() {
+            return Err(io::Error::other("interrupted"));
         }
-        gap_start = gap_end + CHUNK_BYTES as u64;
+        zero(device, start..range.end.min(start + limits::ZEROING_STEP_BYTES as u64))?;
     }
     Ok(())
 }

@@ -4,25 +4,28 @@ pub(crate) mod device;
 pub(crate) mod target;
 pub(crate) mod write_back;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use parking_lot::Mutex;
 use serde::Serialize;
 use sustain_proto::limits::CHUNK_BYTES;
-use sustain_proto::{Region, RegionName, SnapshotId};
+use sustain_proto::{ChunkId, PackId, PackRef, Region, RegionName, SnapshotId, chunk_bytes_at, chunk_count};
 
 use super::chunk_reader::{ChunkReader, Chunks};
-use super::loaded::LoadedSnapshot;
+use super::content;
 use super::reader::SnapshotReader;
+use super::view::{View, chunks_in, positions_of};
 use crate::error::{ErrorKind, Fault, ReadError, error_chain, io_kind};
+use crate::format::node::WIDTH;
 use crate::limits;
 use crate::state::catalog::Catalog;
 use crate::state::catalog::bad_packs::quarantine_found;
 use crate::state::packs::block_cache::BlockCache;
-use crate::state::packs::chunk_index::Place;
 use crate::sys::parallel::{Pace, for_each_batch};
 use crate::sys::progress::Progress;
 use target::RestoreTarget;
@@ -82,43 +85,32 @@ impl RestoreError {
     }
 }
 
-/// One chunk to write. Jobs run in position order, so a chunk's reference and its block neighbours are needed at
-/// about the same time, and each block is decoded about once.
-#[derive(Debug, Clone, Copy)]
-struct Job {
-    place: Place,
-    region: u32,
-    position: u64,
+/// Positions within one leaf that a worker writes in sequence. Batches run in position order, so a chunk's reference
+/// and its block neighbours are needed at about the same time, and each block is decoded about once.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Batch {
+    region: usize,
+    positions: Range<u64>,
+}
+
+/// The rest of a batch that has come to a chunk of an absent pack.
+struct Stalled {
+    rest: Batch,
+    pack: PackRef,
+    chunk: ChunkId,
 }
 
 /// The resolution at which the progress of regions is compared.
 const BATCHES_SCALE: usize = 1 << 20;
 
-/// The settings of a restore.
-#[derive(Clone, Copy)]
-struct Settings<'a> {
-    pace: Pace,
-    progress: &'a dyn Progress,
-    cache: &'a BlockCache,
-    /// Waits briefly for more packs. Returns `false` if no more will arrive after it returns.
-    wait: &'a dyn Fn() -> bool,
-}
-
 struct Restore<'a> {
-    reader: &'a SnapshotReader,
-    /// `None` to verify without writing. A region without a file is not written either.
-    files: Option<Vec<Option<File>>>,
-    jobs: Vec<Job>,
+    view: &'a View,
+    /// A region without a file is verified but not written.
+    files: Vec<Option<File>>,
+    chunks: AtomicU64,
     written: AtomicU64,
     progress: &'a dyn Progress,
     cache: &'a BlockCache,
-}
-
-/// Jobs that one worker runs in sequence.
-struct Batch<'a> {
-    jobs: &'a [Job],
-    /// The packs that the jobs need and that were absent when the snapshot was opened.
-    awaited: BTreeSet<u32>,
 }
 
 /// Implements [`Store::restore`](crate::Store::restore).
@@ -168,8 +160,7 @@ impl SnapshotReader {
         progress: &dyn Progress,
         wait: &dyn Fn() -> bool,
     ) -> Result<RestoreReport, RestoreError> {
-        let settings = Settings { pace: Pace::Full, progress, cache: &self.catalog.pack_store.blocks, wait };
-        let outcome = run_restore(self, Some(target), settings).and_then(|report| {
+        let outcome = run_restore(&self.view, target, progress, wait).and_then(|report| {
             target.finish().map_err(|source| RestoreError::Finish { source })?;
             Ok(report)
         });
@@ -181,42 +172,51 @@ impl SnapshotReader {
 }
 
 fn run_restore(
-    reader: &SnapshotReader,
-    target: Option<&dyn RestoreTarget>,
-    Settings { pace, progress, cache, wait }: Settings<'_>,
+    view: &View,
+    target: &dyn RestoreTarget,
+    progress: &dyn Progress,
+    wait: &dyn Fn() -> bool,
 ) -> Result<RestoreReport, RestoreError> {
-    let snapshot = &reader.loaded.snapshot;
-    let regions = &snapshot.manifest.regions;
-    let mut files = match target {
-        Some(target) => {
-            Some(regions.iter().map(|region| open_target(target, region)).collect::<Result<Vec<_>, _>>()?)
-        }
-        None => None,
-    };
-    let wanted = |region: usize| files.as_ref().is_none_or(|files| files[region].is_some());
-    let jobs = jobs(&reader.loaded, regions, wanted);
+    let regions = &view.regions;
+    let mut files =
+        regions.iter().map(|region| open_target(target, region)).collect::<Result<Vec<_>, _>>()?;
+    let is_wanted = |region: &usize| files[*region].is_some();
+    let wanted: Vec<usize> = (0..regions.len()).filter(is_wanted).collect();
     // Overwriting a device cannot be undone, so the first pass only verifies its chunks.
     let devices: Vec<Option<File>> =
-        files.iter_mut().flatten().map(|file| file.take_if(|file| device::is_device(file))).collect();
-    let passes = |job: &Job| if matches!(devices.get(job.region as usize), Some(Some(_))) { 2 } else { 1 };
-    let bytes = |job: &Job| u64::from(reader.loaded.chunk_index.plain_bytes(job.place));
-    progress.total(jobs.iter().map(|job| passes(job) * bytes(job)).sum());
-    let restore = Restore { reader, files, jobs, written: AtomicU64::new(0), progress, cache };
-    restore.run(pace, wait)?;
+        files.iter_mut().map(|file| file.take_if(|file| device::is_device(file))).collect();
+    let passes = |region: usize| if matches!(devices.get(region), Some(Some(_))) { 2 } else { 1 };
+    let bytes = wanted.iter().map(|region| match data_bytes(view, &regions[*region]) {
+        // Until more of the index arrives, only an upper bound is known.
+        Err(ReadError::Elsewhere { .. }) => Ok(passes(*region) * regions[*region].bytes),
+        bytes => Ok(passes(*region) * bytes?),
+    });
+    progress.total(bytes.sum::<Result<u64, ReadError>>()?);
+    // The cache is private, so that what is on disk is verified, and its memory is released afterwards.
+    let (chunks, written, cache) = (AtomicU64::new(0), AtomicU64::new(0), &BlockCache::default());
+    let restore = Restore { view, files, chunks, written, progress, cache };
+    restore.run(&wanted, wait)?;
     for (number, device) in devices.into_iter().enumerate() {
         let Some(device) = device else { continue };
-        restore.overwrite(number, &device, pace).map_err(|error| {
+        restore.overwrite(number, &device).map_err(|error| {
             let source =
                 std::io::Error::other(format!("its block device may be partly overwritten: {error}"));
             RestoreError::Target { region: regions[number].name.clone(), source }
         })?;
     }
     Ok(RestoreReport {
-        snapshot: snapshot.id,
-        bytes_out: snapshot.manifest.bytes(),
+        snapshot: view.snapshot.id,
+        bytes_out: view.snapshot.manifest.bytes(),
         bytes_written: restore.written.into_inner(),
-        chunks: restore.jobs.len() as u64,
+        chunks: restore.chunks.into_inner(),
     })
+}
+
+/// The size of a region's non-zero chunks.
+pub(crate) fn data_bytes(view: &View, region: &Region) -> Result<u64, ReadError> {
+    let last = chunk_count(region.bytes).saturating_sub(1);
+    let short = view.id(&region.name, last)?.map_or(0, |_| CHUNK_BYTES - chunk_bytes_at(region.bytes, last));
+    Ok((content::chunks(view, region)? * CHUNK_BYTES as u64).saturating_sub(short as u64))
 }
 
 fn open_target(target: &dyn RestoreTarget, region: &Region) -> Result<Option<File>, RestoreError> {
@@ -233,25 +233,15 @@ fn open_target(target: &dyn RestoreTarget, region: &Region) -> Result<Option<Fil
     prepare().map_err(|source| RestoreError::Target { region: region.name.clone(), source })
 }
 
-fn jobs(loaded: &LoadedSnapshot, regions: &[Region], wanted: impl Fn(usize) -> bool) -> Vec<Job> {
-    let mut jobs = Vec::new();
-    for (number, region) in regions.iter().enumerate().filter(|(number, _)| wanted(*number)) {
-        let chunks = loaded.located.chunks_from(&region.name, 0);
-        jobs.extend(chunks.map(|(position, chunk)| {
-            let place = loaded.chunk_index.place(chunk);
-            Job { place, region: number as u32, position }
-        }));
-    }
-    jobs
-}
-
-/// Splits the jobs into single-region batches and interleaves the regions, because writes to one file block each
+/// Splits the leaves of each region into batches and interleaves the regions, because writes to one file block each
 /// other.
-fn batches(jobs: &[Job]) -> Vec<&[Job]> {
+fn batches(leaves: &[(usize, Vec<u64>)]) -> VecDeque<Batch> {
     let mut batches = Vec::new();
-    for jobs in jobs.chunk_by(|one, next| one.region == next.region) {
-        let count = jobs.len().div_ceil(limits::BATCH_JOBS);
-        for (number, batch) in jobs.chunks(limits::BATCH_JOBS).enumerate() {
+    for (region, leaves) in leaves {
+        let count = leaves.len() * WIDTH as usize / limits::BATCH_JOBS;
+        let starts = leaves.iter().flat_map(|leaf| positions_of(*leaf).step_by(limits::BATCH_JOBS));
+        for (number, start) in starts.enumerate() {
+            let batch = Batch { region: *region, positions: start..start + limits::BATCH_JOBS as u64 };
             batches.push(((2 * number + 1) * BATCHES_SCALE / count, batch));
         }
     }
@@ -261,45 +251,54 @@ fn batches(jobs: &[Job]) -> Vec<&[Job]> {
 
 impl Restore<'_> {
     /// The second pass for a region whose target is a block device.
-    fn overwrite(&self, region: usize, device: &File, pace: Pace) -> std::io::Result<()> {
-        let regions = &self.reader.loaded.snapshot.manifest.regions;
-        let jobs = jobs(&self.reader.loaded, regions, |number| number == region);
-        device::zero_gaps(device, regions[region].bytes, jobs.iter().map(|job| job.position), self.progress)?;
+    fn overwrite(&self, region: usize, device: &File) -> std::io::Result<()> {
+        let (view, Region { name, bytes }) = (self.view, &self.view.regions[region]);
+        let leaves = view
+            .leaves(name, 0)
+            .map(|leaf| leaf.and_then(|leaf| Ok(chunks_in(leaf, view.leaf(name, leaf)?))));
+        // The gap after a leaf that cannot be read must not be zeroed up to the end of the region.
+        let mut failure = None;
+        let chunks = leaves.map_while(|chunks| chunks.map_err(|error| failure = Some(error)).ok()).flatten();
+        let end = device::zero_gaps(device, chunks.map(|(position, _)| position), self.progress)?;
+        if let Some(error) = failure {
+            return Err(std::io::Error::other(error_chain(&error)));
+        }
+        device::zero_range(device, end..*bytes, self.progress)?;
         let files = (0..region).map(|_| None).chain([Some(device.try_clone()?)]).collect();
-        let pass = Restore { files: Some(files), jobs, written: AtomicU64::new(0), ..*self };
-        pass.run(pace, &|| false).map_err(|error| match error {
+        let pass = Restore { files, chunks: AtomicU64::new(0), written: AtomicU64::new(0), ..*self };
+        pass.run(&[region], &|| false).map_err(|error| match error {
             RestoreError::Target { source, .. } => source,
             error => std::io::Error::other(error_chain(&error)),
         })?;
         device.sync_all()
     }
 
-    fn run(&self, pace: Pace, wait: &dyn Fn() -> bool) -> Result<(), RestoreError> {
-        let batch = |jobs| Batch { jobs, awaited: self.awaited_by(jobs) };
-        let mut left: Vec<Batch<'_>> = batches(&self.jobs).into_iter().map(batch).collect();
+    fn run(&self, regions: &[usize], wait: &dyn Fn() -> bool) -> Result<(), RestoreError> {
+        let leaves = |region: &usize| {
+            let leaves = self.view.leaves(&self.view.regions[*region].name, 0);
+            Ok((*region, leaves.collect::<Result<_, ReadError>>()?))
+        };
+        let mut ready = batches(&regions.iter().map(leaves).collect::<Result<Vec<_>, ReadError>>()?);
+        let mut stalled: BTreeMap<PackId, Vec<Stalled>> = BTreeMap::new();
         let mut may_come = true;
         loop {
-            let arrived = self.arrived(&left)?;
-            let ready = |batch: &Batch<'_>| batch.awaited.is_subset(&arrived);
-            let (mut ready, mut waiting): (Vec<_>, Vec<_>) = left.into_iter().partition(ready);
-            let pace = if waiting.is_empty() {
-                pace
-            } else {
-                // Leave CPU time for receiving, and keep the round short so that full speed resumes once all packs
-                // arrive.
-                waiting.extend(ready.drain(ready.len().min(limits::BATCHES_AHEAD)..));
-                Pace::Behind
+            // While packs are awaited, leave CPU time for receiving them, and keep the round short so that full speed
+            // resumes once they arrive.
+            let (pace, count) = match stalled.is_empty() {
+                true => (Pace::Full, ready.len()),
+                false => (Pace::Behind, ready.len().min(limits::BATCHES_AHEAD)),
             };
-            let make = || Ok(ChunkReader::new()?);
-            for_each_batch(pace, ready.len() as u64, 1, make, |reader, number| {
-                self.work(reader, ready[number.start as usize].jobs)
-            })?;
-            left = waiting;
-            match left.first() {
+            for rest in self.round(&ready.drain(..count).collect::<Vec<_>>(), pace)? {
+                stalled.entry(rest.pack.id).or_default().push(rest);
+            }
+            if ready.is_empty() || stalled.len() <= limits::AWAITED_POLLED_MAX {
+                ready.append(&mut self.arrived(&mut stalled)?);
+            }
+            match stalled.values().flatten().next() {
+                _ if !ready.is_empty() => {}
                 None => return Ok(()),
-                Some(_) if !ready.is_empty() => {}
                 Some(_) if may_come => may_come = wait(),
-                Some(batch) => return Err(self.elsewhere(batch, &arrived).into()),
+                Some(&Stalled { pack, chunk, .. }) => return Err(ReadError::Elsewhere { pack, chunk }.into()),
             }
             if self.progress.cancelled() {
                 return Err(RestoreError::Cancelled);
@@ -307,80 +306,78 @@ impl Restore<'_> {
         }
     }
 
-    fn awaited_by(&self, jobs: &[Job]) -> BTreeSet<u32> {
-        let chunk_index = &self.reader.loaded.chunk_index;
-        if chunk_index.foreign().next().is_none() {
-            return BTreeSet::new();
+    /// Runs batches in parallel, and returns those that need an absent pack.
+    fn round(&self, batches: &[Batch], pace: Pace) -> Result<Vec<Stalled>, RestoreError> {
+        let stalled = Mutex::new(Vec::new());
+        let make = || Ok::<_, RestoreError>(ChunkReader::new()?);
+        for_each_batch(pace, batches.len() as u64, 1, make, |reader, number| {
+            let rest = self.work(reader, &batches[number.start as usize])?;
+            stalled.lock().extend(rest);
+            Ok(())
+        })?;
+        Ok(stalled.into_inner())
+    }
+
+    /// Takes the batches whose packs have arrived, in position order.
+    fn arrived(&self, stalled: &mut BTreeMap<PackId, Vec<Stalled>>) -> Result<VecDeque<Batch>, Fault> {
+        let mut ready = Vec::new();
+        for pack in stalled.values().filter_map(|batches| Some(batches.first()?.pack)).collect::<Vec<_>>() {
+            let is_here = match self.view.chunk_index.pack_number(&pack.id) {
+                Some(number) if self.view.chunk_index.is_foreign(number) => {
+                    self.view.chunks().is_here(number)?
+                }
+                _ => self.view.supplied.has_file(&pack),
+            };
+            if is_here {
+                ready.extend(stalled.remove(&pack.id).into_iter().flatten().map(|stalled| stalled.rest));
+            }
         }
-        let blocks = chunk_index.blocks_needed(jobs.iter().map(|job| chunk_index.block_of(job.place)));
-        blocks.into_iter().map(|block| block.pack).filter(|pack| chunk_index.is_foreign(*pack)).collect()
+        ready.sort_by_key(|batch| (batch.positions.start, batch.region));
+        Ok(ready.into())
     }
 
-    /// The awaited packs that have arrived.
-    fn arrived(&self, batches: &[Batch<'_>]) -> Result<BTreeSet<u32>, Fault> {
-        let awaited: BTreeSet<u32> = batches.iter().flat_map(|batch| batch.awaited.iter().copied()).collect();
-        let chunks = self.reader.chunks();
-        let arrived = awaited.into_iter().map(|pack| Ok(chunks.has_arrived(pack)?.then_some(pack)));
-        arrived.filter_map(Result::transpose).collect()
-    }
-
-    /// The error that names a pack which a batch still needs.
-    fn elsewhere(&self, batch: &Batch<'_>, arrived: &BTreeSet<u32>) -> ReadError {
-        let chunk_index = &self.reader.loaded.chunk_index;
-        let pack = batch.awaited.difference(arrived).next().copied().unwrap_or_default();
-        ReadError::Elsewhere { pack: chunk_index.pack(pack), chunk: chunk_index.id_at(batch.jobs[0].place) }
-    }
-
-    fn work(&self, reader: &mut ChunkReader, batch: &[Job]) -> Result<(), RestoreError> {
+    fn work(&self, reader: &mut ChunkReader, batch: &Batch) -> Result<Option<Stalled>, RestoreError> {
         if self.progress.cancelled() {
             return Err(RestoreError::Cancelled);
         }
-        let from = Chunks { cache: self.cache, ..self.reader.chunks() };
-        let mut bytes = 0;
-        for job in batch {
-            let plain = reader.chunk(from, job.place)?;
-            if let Some(file) = self.files.as_ref().and_then(|files| files[job.region as usize].as_ref()) {
-                file.write_all_at(plain, job.position * CHUNK_BYTES as u64)
-                    .map_err(|source| self.target_error(job, source))?;
+        let from = Chunks { cache: self.cache, ..self.view.chunks() };
+        let name = &self.view.regions[batch.region].name;
+        let file = self.files[batch.region].as_ref();
+        let (mut chunks, mut bytes, mut stalled) = (0, 0, None);
+        for position in batch.positions.clone() {
+            let plain = match self.view.read(from, reader, name, position) {
+                Ok(Some((_, plain))) => plain,
+                Ok(None) => continue,
+                Err(ReadError::Elsewhere { pack, chunk }) => {
+                    let rest = Batch { region: batch.region, positions: position..batch.positions.end };
+                    stalled = Some(Stalled { rest, pack, chunk });
+                    break;
+                }
+                Err(error) => return Err(error.into()),
+            };
+            if let Some(file) = file {
+                file.write_all_at(plain, position * CHUNK_BYTES as u64)
+                    .map_err(|source| RestoreError::Target { region: name.clone(), source })?;
             }
-            bytes += plain.len() as u64;
+            (chunks, bytes) = (chunks + 1, bytes + plain.len() as u64);
         }
+        self.chunks.fetch_add(chunks, Ordering::Relaxed);
         self.written.fetch_add(bytes, Ordering::Relaxed);
         self.progress.advance(bytes);
-        Ok(())
-    }
-
-    fn target_error(&self, job: &Job, source: std::io::Error) -> RestoreError {
-        let region = self.reader.loaded.snapshot.manifest.regions[job.region as usize].name.clone();
-        RestoreError::Target { region, source }
+        Ok(stalled)
     }
 }
 
-/// Reads and verifies everything that a restore would, and writes nothing.
-pub(crate) fn check(
-    reader: &SnapshotReader,
-    progress: &dyn Progress,
-    pace: Pace,
-) -> Result<(), RestoreError> {
-    let settings = Settings { pace, progress, cache: &BlockCache::default(), wait: &|| false };
-    run_restore(reader, None, settings).map(drop)
-}
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn regions_advance_side_by_side() {
-        let job = |region, position| Job { place: Place { pack: 0, chunk: 0 }, region, position };
-        let long = (0..4 * limits::BATCH_JOBS as u64 - 1).map(|position| job(0, position));
-        let jobs: Vec<Job> = long.chain((0..limits::BATCH_JOBS as u64 + 1).map(|at| job(7, at))).collect();
-        let batches = batches(&jobs);
-        let regions: Vec<u32> = batches.iter().map(|batch| batch[0].region).collect();
-        assert_eq!(regions, [0, 7, 0, 0, 7, 0]);
-        let mut all: Vec<(u32, u64)> =
-            batches.concat().iter().map(|job| (job.region, job.position)).collect();
-        all.sort_unstable();
-        assert!(all.iter().copied().eq(jobs.iter().map(|job| (job.region, job.position))));
-        assert!(super::batches(&[]).is_empty());
+        let batches = batches(&[(0, vec![0, 5]), (7, vec![1])]);
+        let found: Vec<_> = batches.into_iter().map(|batch| (batch.region, batch.positions)).collect();
+        let expected = [(0, 0..64), (7, 128..192), (0, 64..128), (0, 640..704), (7, 192..256), (0, 704..768)];
+        assert_eq!(found, expected);
+        assert!(super::batches(&[(0, Vec::new())]).is_empty());
     }
 }

@@ -99,7 +99,8 @@ impl ChunkIndex {
         })
     }
 
-    fn insert_all(&mut self, packs: Vec<(PackRef, Arc<PackDirectory>)>) {
+    /// Adds packs whose directories are at hand.
+    pub(crate) fn insert_all(&mut self, packs: Vec<(PackRef, Arc<PackDirectory>)>) {
         self.reserve(packs.iter().map(|(_, directory)| directory.chunk_count()).sum());
         for (pack, directory) in packs {
             if !self.known.contains_key(&pack.id) {
@@ -187,6 +188,16 @@ impl ChunkIndex {
         &self.packs[pack as usize].1
     }
 
+    /// The number of a pack, if it has been added.
+    pub(crate) fn pack_number(&self, id: &PackId) -> Option<u32> {
+        self.known.get(id).copied()
+    }
+
+    /// The number of chunks in all packs.
+    pub(crate) fn chunk_count(&self) -> usize {
+        self.chunks_total as usize
+    }
+
     /// The pack with this number.
     pub(crate) fn pack(&self, number: u32) -> PackRef {
         self.packs[number as usize].0
@@ -232,11 +243,11 @@ impl ChunkIndex {
         self.packs[block.pack as usize].1.is_block_self_contained(block.block)
     }
 
-    /// The chunks that a block depends on: those it refers to and those it shares pages with.
-    pub(crate) fn needed_by(&self, block: BlockPlace) -> impl Iterator<Item = ChunkId> + '_ {
+    /// The chunks that a block depends on: those it refers to by id and those it shares pages with.
+    fn needed_by(&self, block: BlockPlace) -> impl Iterator<Item = ChunkId> + '_ {
         self.chunks_of(block).flat_map(|(_, chunk)| {
             let shared = chunk.shared.into_iter().map(|page| page.chunk);
-            chunk.reference.into_iter().chain(shared)
+            chunk.reference.filter(|_| chunk.spot.is_none()).into_iter().chain(shared)
         })
     }
 
@@ -253,18 +264,17 @@ impl ChunkIndex {
         needed
     }
 
-    /// The packs of these blocks and, transitively, of the blocks they share pages with. References are not followed,
-    /// because they point into the base.
-    pub(crate) fn packs_sharing(&self, blocks: impl IntoIterator<Item = BlockPlace>) -> BTreeSet<u32> {
+    /// These blocks and, transitively, the blocks they share pages with. References are not followed, because they
+    /// point into the base.
+    pub(crate) fn blocks_sharing(&self, blocks: impl IntoIterator<Item = BlockPlace>) -> HashSet<BlockPlace> {
         let mut waiting: Vec<BlockPlace> = blocks.into_iter().collect();
-        let (mut seen, mut packs) = (HashSet::new(), BTreeSet::new());
+        let mut seen = HashSet::new();
         while let Some(block) = waiting.pop() {
             if seen.insert(block) {
-                packs.insert(block.pack);
                 waiting.extend(self.owners_of(block));
             }
         }
-        packs
+        seen
     }
 
     /// The blocks that a block shares pages with.

@@ -22,6 +22,11 @@ pub(crate) struct DirectoryCache {
     cached: Mutex<Cached>,
 }
 
+/// A directory counts as at least some records, which bounds the number of directories too.
+fn weight(directory: &PackDirectory) -> usize {
+    directory.records() + limits::DIRECTORY_OVERHEAD_RECORDS
+}
+
 impl DirectoryCache {
     pub(crate) fn get(&self, id: &PackId) -> Option<Arc<PackDirectory>> {
         let mut cached = self.cached.lock();
@@ -37,16 +42,16 @@ impl DirectoryCache {
         let mut cached = self.cached.lock();
         cached.clock += 1;
         let clock = cached.clock;
-        cached.records += directory.records() + 1;
+        cached.records += weight(&directory);
         if let Some((old, _)) = cached.directories.insert(id, (directory, clock)) {
-            cached.records -= old.records() + 1;
+            cached.records -= weight(&old);
         }
         while cached.records > limits::DIRECTORY_CACHE_RECORDS_MAX {
             let oldest = cached.directories.iter().min_by_key(|(_, (_, used))| *used).map(|(id, _)| *id);
             let Some((old, _)) = oldest.and_then(|id| cached.directories.remove(&id)) else {
                 break;
             };
-            cached.records -= old.records() + 1;
+            cached.records -= weight(&old);
         }
     }
 
@@ -54,7 +59,7 @@ impl DirectoryCache {
     pub(crate) fn forget(&self, id: &PackId) {
         let mut cached = self.cached.lock();
         if let Some((old, _)) = cached.directories.remove(id) {
-            cached.records -= old.records() + 1;
+            cached.records -= weight(&old);
         }
     }
 }

@@ -5,8 +5,10 @@ pub(crate) mod chunk_index;
 pub(crate) mod directory_cache;
 pub(crate) mod file;
 pub(crate) mod id_table;
+pub(crate) mod index_cache;
 pub(crate) mod quarantine;
 pub(crate) mod remote;
+pub(crate) mod shelf;
 pub(crate) mod writer;
 
 use std::collections::BTreeSet;
@@ -30,6 +32,7 @@ use crate::sys::parallel::concurrently;
 use block_cache::BlockCache;
 use directory_cache::DirectoryCache;
 use file::PackFile;
+use index_cache::IndexCache;
 use remote::Remotes;
 use writer::PackSink;
 
@@ -42,6 +45,7 @@ pub(crate) struct PackStore {
     zstd_level: i32,
     pub(crate) directories: DirectoryCache,
     pub(crate) blocks: BlockCache,
+    pub(crate) indexes: IndexCache,
     pub(crate) remotes: Remotes,
     pages: Cache<PackId, Arc<PackPage>>,
     /// The subdirectories of `packs/` that are known to be durable.
@@ -50,7 +54,7 @@ pub(crate) struct PackStore {
 
 impl PackStore {
     pub(crate) fn new(disk: Arc<dyn Disk>, layout: Layout, keys: Arc<Keys>, zstd_level: i32) -> Self {
-        let (directories, blocks) = (DirectoryCache::default(), BlockCache::default());
+        let (directories, blocks) = (DirectoryCache::default(), BlockCache::resident());
         let pages = Cache::new(limits::PAGES_KEPT);
         Self {
             disk,
@@ -59,6 +63,7 @@ impl PackStore {
             zstd_level,
             directories,
             blocks,
+            indexes: IndexCache::default(),
             remotes: Remotes::default(),
             pages,
             pack_dirs: Mutex::default(),

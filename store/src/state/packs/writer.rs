@@ -46,40 +46,57 @@ pub(crate) struct PackSink {
     key: ServiceKey,
     current: Option<PackWriter>,
     finished: Vec<FinishedPack>,
-    records: u64,
+    /// The number of records at which a pack is closed.
+    records_max: usize,
+    /// The number of packs closed.
+    closed: u64,
 }
 
 impl PackSink {
     /// Creates a sink that writes temporary files into `dir`. The blocks must be encrypted under `key`.
     pub(crate) fn new(disk: Arc<dyn Disk>, dir: PathBuf, key: ServiceKey) -> Self {
-        Self { disk, dir, key, current: None, finished: Vec::new(), records: 0 }
+        Self { disk, dir, key, current: None, finished: Vec::new(), records_max: PACK_RECORDS_MAX, closed: 0 }
     }
 
-    /// The encryption key.
-    pub(crate) fn key(&self) -> &ServiceKey {
-        &self.key
+    /// Closes packs at fewer records than the format allows.
+    pub(crate) fn limit_records(&mut self, records_max: usize) {
+        self.records_max = records_max;
     }
 
     /// Adds a block.
     pub(crate) fn append(&mut self, block: &NewBlock<'_>) -> Result<(), Fault> {
+        self.append_then(block, |_, _| ())
+    }
+
+    /// Adds a block, and passes the count of earlier packs and the directory that now ends with it to `then`.
+    pub(crate) fn append_then<T>(
+        &mut self,
+        block: &NewBlock<'_>,
+        then: impl FnOnce(u64, &PackDirectory) -> T,
+    ) -> Result<T, Fault> {
         let writer = match &mut self.current {
             Some(writer) => writer,
             None => self.current.insert(PackWriter::create(&self.disk, &self.dir, self.key.clone())?),
         };
-        let before = writer.directory.records();
         writer.append(block)?;
-        self.records += (writer.directory.records() - before) as u64;
-        if writer.is_full() {
+        let outcome = then(self.closed, &writer.directory);
+        if is_full(writer.bytes() + writer.directory.encrypted_bytes(), &writer.directory, self.records_max) {
             self.close()?;
             self.sync_behind()?;
         }
-        Ok(())
+        Ok(outcome)
+    }
+
+    /// The size of the current pack so far.
+    pub(crate) fn current_bytes(&self) -> u64 {
+        self.current.as_ref().map_or(0, PackWriter::bytes)
     }
 
     /// Finishes the current pack, if there is one.
     pub(crate) fn close(&mut self) -> Result<(), Fault> {
         if let Some(writer) = self.current.take() {
             self.finished.push(writer.finish()?);
+            self.closed += 1;
         }
         Ok(())
     }
@@ -93,20 +110,15 @@ impl PackSink {
         last.and_then(|last| self.finished.get(last)).map_or(Ok(()), FinishedPack::sync)
     }
 
-    /// The number of chunks and indexes added.
-    pub(crate) fn records(&self) -> u64 {
-        self.records
+    /// Takes the packs that have been finished.
+    pub(crate) fn take_finished(&mut self) -> Vec<FinishedPack> {
+        std::mem::take(&mut self.finished)
     }
+}
 
-    /// Finishes the current pack and returns all packs.
-    pub(crate) fn finish(mut self) -> Result<Vec<FinishedPack>, Fault> {
-        self.close()?;
-        Ok(self.finished)
-    }
-
-    pub(crate) fn finished_count(&self) -> usize {
-        self.finished.len()
-    }
+/// Whether a pack of this size can take no further block.
+pub(crate) fn is_full(bytes: u64, directory: &PackDirectory, records_max: usize) -> bool {
+    bytes >= PACK_BYTES_TARGET || directory.records() + limits::BLOCK_CHUNKS_MAX > records_max
 }
 
 #[derive(Debug)]
@@ -129,11 +141,6 @@ impl PackWriter {
 
     fn bytes(&self) -> u64 {
         self.flushed + self.buffer.len() as u64
-    }
-
-    fn is_full(&self) -> bool {
-        self.bytes() + self.directory.encrypted_bytes() >= PACK_BYTES_TARGET
-            || self.directory.records() + limits::BLOCK_CHUNKS_MAX > PACK_RECORDS_MAX
     }
 
     fn append(&mut self, block: &NewBlock<'_>) -> Result<(), Fault> {
