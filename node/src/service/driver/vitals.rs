@@ -41,8 +41,10 @@ impl Driver {
             (self.local.awaits_remainder(), Condition::Loading),
         ];
         let problems = PROBLEMS.map(|(kind, condition)| (self.cx.problems.has(kind), condition));
-        // A VM thread that is stuck or failing does not notice that the service is no longer idle.
-        let is_current = !self.is_snapshot_late() && !self.cx.problems.has(ProblemKind::Snapshot);
+        // The VM thread notices activity only at its next tick, and not while it is stuck or failing.
+        let is_current = !self.vm.signals().has_activity()
+            && !self.is_snapshot_late()
+            && !self.cx.problems.has(ProblemKind::Snapshot);
         let stretch = self.local.paced.0.filter(|stretch| is_current || stretch.cause != PaceCause::Idle);
         let all =
             states.into_iter().chain(problems).chain(stretch.map(|stretch| (true, stretch.cause.into())));

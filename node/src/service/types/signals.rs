@@ -38,6 +38,11 @@ impl Signals {
         }
     }
 
+    /// Whether there has been activity that the pacer has not seen yet.
+    pub(crate) fn has_activity(&self) -> bool {
+        self.is_active.load(Ordering::SeqCst)
+    }
+
     /// Peers have come or gone.
     pub(crate) fn note_unsettled(&self) {
         self.is_unsettled.store(true, Ordering::SeqCst);
