@@ -32,7 +32,7 @@ mod service;
 mod setup;
 
 pub use api::admin;
-pub use api::monitor::{Finding, Safety, Verdict};
+pub use api::monitor::{Finding, Safety, Transfer, Verdict};
 pub use config::drivers::{driver_of, machine_of, of_pushed_files, spec_of};
 pub use daemon::Daemon;
 pub use daemon::error::DaemonError;

@@ -160,9 +160,7 @@ fn service_notes(status: &NodeStatus, service: &ServiceStatus) -> String {
     }
     if let Some(left) = service.bytes_left {
         let (name, left) = (&service.service, text::bytes(left));
-        text.push_str(&format!(
-            "\n{name}: {left} of the restored disk are still loading\n"
-        ));
+        text.push_str(&format!("\n{name}: {left} of the restored disk are still loading\n"));
     }
     text
 }
@@ -366,7 +364,8 @@ fn describe_services(health: &NodeHealth, views: &[ServiceView]) -> String {
     let notes = views.iter().flat_map(|view| {
         service::definition_notes(view).into_iter().map(|note| format!("{}: {note}\n", view.service))
     });
-    let text: String = verdicts.chain(notes).collect();
+    let transfers = health.transfers.iter().map(|transfer| format!("{transfer}\n"));
+    let text: String = verdicts.chain(transfers).chain(notes).collect();
     if text.is_empty() { text } else { format!("\n{text}") }
 }
 

@@ -85,6 +85,9 @@ pub(crate) struct CreateArgs {
     timeout: Duration,
 }
 
+/// The time between two reports on the progress of the first copies.
+const TRANSFER_INTERVAL: Duration = Duration::from_secs(15);
+
 fn firmware(text: &str) -> Result<Firmware, String> {
     match text.to_ascii_lowercase().as_str() {
         "uefi" => Ok(Firmware::Uefi),
@@ -209,6 +212,7 @@ impl Steps<'_> {
     ) -> Result<(), Failure> {
         let (name, began, mut last) = (created.changed.service.clone(), Instant::now(), String::new());
         let needed = created.changed.settings.as_ref().map_or(1, peers_needed) as usize;
+        let mut told = began;
         loop {
             let (node, health) = status::parse(&client.get("/v1/status")?)?;
             let service = node.services.iter().find(|service| service.service == name);
@@ -235,6 +239,11 @@ impl Steps<'_> {
                 .with_hint("replication continues; `snapctl status` shows its progress"));
             }
             self.announce(&mut last, "copying the first snapshot to the other nodes");
+            if told.elapsed() >= TRANSFER_INTERVAL {
+                told = Instant::now();
+                let transfers = health.transfers.iter().filter(|transfer| transfer.service == name);
+                transfers.for_each(|transfer| self.announce(&mut String::new(), &transfer.to_string()));
+            }
             std::thread::sleep(POLL_INTERVAL);
         }
     }

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::routes::{AdminState, ApiResult, Shared, node_status};
 use super::types::NodeStatus;
-use crate::api::monitor::{self, Verdict};
+use crate::api::monitor::{self, Transfer, Verdict};
 use crate::failure::Failure;
 use crate::service::ServiceHealth;
 use crate::service::vitals::Vitals;
@@ -23,6 +23,9 @@ pub struct NodeHealth {
     /// Whether each service is safe, sorted by name; empty if the daemon is too old to report that.
     #[serde(default)]
     pub verdicts: Vec<Verdict>,
+    /// The first copies and other large transfers that are in progress.
+    #[serde(default)]
+    pub transfers: Vec<Transfer>,
 }
 
 /// The node's status and health, and the vitals on which its verdicts are based.
@@ -41,7 +44,8 @@ pub(crate) async fn node_vitals(state: &AdminState) -> (NodeStatus, NodeHealth, 
     let samples = monitor::sample(state).await;
     let verdicts =
         samples.iter().map(|(service, vitals)| monitor::assess(service, vitals.as_ref())).collect();
-    let health = NodeHealth { problems: Some(problems), services, verdicts };
+    let transfers = monitor::transfers(state, status.keeping.as_ref()).await;
+    let health = NodeHealth { problems: Some(problems), services, verdicts, transfers };
     (status, health, samples.into_values().flatten().collect())
 }
 

@@ -21,7 +21,7 @@ use prometheus_client::registry::Registry;
 use sustain_proto::ServiceName;
 
 use crate::api::admin::{AdminState, NodeHealth, NodeStatus, node_vitals};
-use crate::api::monitor::Safety;
+use crate::api::monitor::{Safety, Transfer};
 use crate::clock;
 use crate::logic::Role;
 use crate::logic::pacing::PaceCause;
@@ -165,6 +165,23 @@ impl Scrape {
         Ok(())
     }
 
+    fn encode_transfers(&self, out: &mut Gauges<'_>) -> fmt::Result {
+        // The slowest node of each service.
+        let mut all: Vec<(&ServiceName, &Transfer)> =
+            self.health.transfers.iter().map(|it| (&it.service, it)).collect();
+        let missing = |transfer: &Transfer| transfer.bytes_total.saturating_sub(transfer.bytes_done);
+        all.sort_by_key(|(service, transfer)| (*service, std::cmp::Reverse(missing(transfer))));
+        all.dedup_by_key(|(service, _)| *service);
+        let help = "Bytes that the node furthest behind has yet to receive in a large transfer.";
+        out.services("sustain_service_transfer_remaining_bytes", help, &all, |it| {
+            Some(saturating(missing(it)))
+        })?;
+        let help = "Time that this takes at its current rate.";
+        out.services("sustain_service_transfer_remaining_seconds", help, &all, |it| {
+            Some(it.remaining_ms? as f64 / 1e3)
+        })
+    }
+
     fn encode_latencies(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let mut encode = |name, help, pick: fn(&Latencies) -> &Histogram| {
             let mut family = out.encode_descriptor(name, help, None, MetricType::Histogram)?;
@@ -190,6 +207,7 @@ impl Collector for Scrape {
         self.encode_services(&mut out)?;
         self.encode_safety(&mut out)?;
         self.encode_pace(&mut out)?;
+        self.encode_transfers(&mut out)?;
         self.encode_latencies(&mut out.0)
     }
 }
@@ -249,9 +267,16 @@ mod tests {
         });
         let wiki =
             json!({ "service": "wiki", "role": "candidate", "snapshots_taken": 0, "snapshots_held": 0 });
+        let transfer = |done: u64, ms: u64| {
+            json!({
+                "service": "mail", "node": "b", "bytes_done": done, "bytes_total": 100, "bytes_per_second": 10,
+                "remaining_ms": ms,
+            })
+        };
         let node = json!({
             "cluster": "home", "name": "a", "id": id, "address": "192.0.2.1:7411", "version": "0", "pid": 1,
             "peers": [], "problems": ["wiki: there is no primary"], "services": [mail, wiki],
+            "transfers": [transfer(90, 1_000), transfer(25, 7_500)],
         });
         let mut status: NodeStatus = serde_json::from_value(node.clone()).unwrap();
         status.keeping = Some(KeepingStatus { margin: -2, missing_parts: 3, ..KeepingStatus::default() });
@@ -302,6 +327,8 @@ mod tests {
             r#"sustain_service_interval_stretched{service="mail",cause="cpu"} 0"#,
             r#"sustain_service_interval_stretched{service="mail",cause="disk"} 1"#,
             r#"sustain_service_interval_stretched{service="mail",cause="replication"} 0"#,
+            r#"sustain_service_transfer_remaining_bytes{service="mail"} 75"#,
+            r#"sustain_service_transfer_remaining_seconds{service="mail"} 7.5"#,
         ];
         assert_eq!(samples, expected);
         assert!(text.ends_with('\n'));

@@ -10,6 +10,7 @@ use super::alarm::{Alarm, Alarms};
 use super::findings::Finding;
 use super::history::{History, Point};
 use super::timeline::{Entry, Timeline};
+use super::transfers::Transfer;
 use super::verdict::{Safety, Verdict, assess, duration, losses};
 use crate::service::vitals::{Fitness, Takeover, Vitals};
 
@@ -61,6 +62,7 @@ pub(crate) struct Board {
     pub(crate) findings: Vec<Finding>,
     /// The services and pushed files that this node stores and does not run.
     pub(crate) stored: Vec<ServiceName>,
+    pub(crate) transfers: Vec<Transfer>,
 }
 
 impl Board {

@@ -1,7 +1,7 @@
 //! Samples this node's services, for the status page, the health endpoints and notifications.
 //!
-//! HTTP requests only read the last sample, so their number does not affect the services. Everything but this file is
-//! logic.
+//! HTTP requests only read the last sample, so their number does not affect the services. Everything but this file and
+//! `transfers` is logic.
 
 mod alarm;
 mod board;
@@ -11,6 +11,7 @@ pub(crate) mod history;
 #[cfg(test)]
 mod tests;
 pub(crate) mod timeline;
+mod transfers;
 mod verdict;
 
 use std::collections::BTreeMap;
@@ -21,13 +22,15 @@ use parking_lot::Mutex;
 use sustain_proto::ServiceName;
 use sustain_proto::human::counted;
 use tokio::task::JoinSet;
-use tokio::time::{MissedTickBehavior, timeout};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::board::{Board, Notification, Tracked};
 use self::board::{Now, STALE_MS};
 pub use self::findings::Finding;
 use self::findings::listed;
+pub use self::transfers::Transfer;
+pub(crate) use self::transfers::transfers;
 pub(crate) use self::verdict::assess;
 pub use self::verdict::{Safety, Verdict};
 use super::admin::AdminState;
@@ -82,8 +85,7 @@ pub(crate) async fn sample(state: &AdminState) -> BTreeMap<ServiceName, Option<V
 
 async fn watch_services(state: &AdminState, queue: notify::Queue) {
     let (clock, mut last_event, mut last_notice) = (Monotonic::start(), 0, 0);
-    let mut ticks = tokio::time::interval(SAMPLE_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticks = clock::shared_ticks(SAMPLE_INTERVAL);
     loop {
         ticks.tick().await;
         let (samples, events) = (sample(state).await, state.events.after(last_event));
@@ -122,7 +124,7 @@ async fn watch_node(state: &AdminState) {
             listed(&faulty).map(|names| format!("Replication to {names} is refused or cannot be trusted.")),
         ];
         let findings = all.map(|what| Some(Finding::new(what?, "See the cause.").command("snapctl status")));
-        let services = state.services();
+        let (services, transfers) = (state.services(), transfers(state, Some(&keeping)).await);
         let stored = keeping.newest.into_iter().map(|newest| newest.level.service);
         let is_deleted = |name: &_| state.definitions.get(name).is_some_and(|it| it.state != State::Active);
         let stored = stored
@@ -131,6 +133,7 @@ async fn watch_node(state: &AdminState) {
         {
             let board = &mut state.monitor.0.lock().0;
             (board.findings, board.stored) = (findings.into_iter().flatten().collect(), stored);
+            board.transfers = transfers;
         }
         tokio::time::sleep(STORE_INTERVAL).await;
     }

@@ -210,11 +210,10 @@ impl Durability {
         }
         let (store, service) = (cx.store.clone(), cx.service.clone());
         cx.tasks.spawn_blocking(move || {
-            for id in ids {
-                // The snapshot may have been dropped since, and then needs no mark.
-                if let Err(error) = store.mark_durable(id, level) {
-                    tracing::debug!(%service, error = %error_chain(&error), "cannot mark a snapshot durable");
-                }
+            // A snapshot that has been dropped since needs no mark.
+            let levels: Vec<_> = ids.into_iter().map(|id| (id, level)).collect();
+            if let Err(error) = store.mark_all_durable(&levels) {
+                tracing::debug!(%service, error = %error_chain(&error), "cannot mark snapshots durable");
             }
             // Pruning a durable snapshot of an older generation may have waited for this mark.
             follow_rebase(&store, &service);

@@ -51,6 +51,8 @@ struct Data<'a> {
     services: Vec<Service<'a>>,
     stored: &'a [ServiceName],
     findings: &'a [Finding],
+    /// The description, the bytes done and the size of each large transfer.
+    transfers: Vec<(String, u64, u64)>,
     members: usize,
     reachable: usize,
     nodes: Vec<Node<'a>>,
@@ -131,6 +133,7 @@ fn assemble<'a>(
         services: all.into_iter().map(service).collect(),
         stored: &board.stored,
         findings: &board.findings,
+        transfers: board.transfers.iter().map(|it| (it.to_string(), it.bytes_done, it.bytes_total)).collect(),
         members: peers.len() + 1,
         reachable: peers.iter().filter(|peer| peer.reachable).count() + 1,
         nodes,

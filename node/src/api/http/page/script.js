@@ -181,6 +181,9 @@ function verdicts() {
   return [html("h1", "overall", headline()), html("div", "several", cards), note];
 }
 
+const transfers = () => data.transfers.map(([text, value, max]) =>
+  html("label", "quiet transfer", `${text[0].toUpperCase()}${text.slice(1)}.`, html("progress", { value, max })));
+
 // Nodes
 
 function nodeTile(node) {
@@ -348,7 +351,7 @@ function render() {
   show("stale", isStale && staleNotice());
   if (!data) return show("content");
   show("place", "Cluster ", html("strong", "", data.cluster), ", seen from ", html("strong", "", data.node));
-  show("content", html("div", "verdicts", !isStale && verdicts()), nodes(), data.detail && charts(),
+  show("content", html("div", "verdicts", !isStale && [verdicts(), transfers()]), nodes(), data.detail && charts(),
     html("div", data.detail ? "pair uneven" : "", data.detail && branches(), events()));
 }
 
