@@ -157,6 +157,15 @@ pub(crate) const REBASE_SLOW_SNAPSHOTS: u32 = 16;
 /// See [`REBASE_SLOW_SNAPSHOTS`].
 pub(crate) const REBASE_SLOW_SHARE: u32 = 4;
 
+/// A rebase sends its files to the peers before its commit, unless they are smaller: 0.2 s at 10 Mbit/s.
+pub(crate) const REBASE_UNSTAGED_BYTES_MAX: u64 = 256 << 10;
+
+/// How long it waits for the peers to fetch them, if the generation does not fill up sooner. A guess.
+pub(crate) const REBASE_STAGE_TIMEOUT: Duration = Duration::from_secs(3_600);
+
+/// How often it stages, and how often it rewrites, the snapshots that were taken meanwhile.
+pub(crate) const REBASE_ROUNDS_MAX: u32 = 4;
+
 /// A failed rebase is retried once the generation has grown by the rebase threshold divided by this. A guess.
 pub const REBASE_RETRY_SHARE: u32 = 4;
 

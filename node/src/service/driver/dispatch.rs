@@ -194,11 +194,12 @@ impl Driver {
             }
             VmReport::Snapshot(report) => self.on_snapshot(*report),
             VmReport::Paced(stretch) => self.local.paced = (stretch, self.cx.now_ms()),
-            VmReport::Rebased { base, newest, dropped } => {
+            VmReport::Rebased { base, newest, dropped, staging } => {
                 tracing::debug!(%service, newest = %newest.short(), "started a new generation");
                 self.cx.problems.clear(&[ProblemKind::Rebase]);
                 self.cx.events.add(Happening::Rebased { service, base, dropped });
                 self.replicate();
+                drop(staging);
                 self.list_store();
             }
             VmReport::Warning(what) => self.cx.warn(what),

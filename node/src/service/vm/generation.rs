@@ -26,15 +26,19 @@ pub(super) struct Generation {
     look_ms: u64,
 }
 
+/// The number of deltas that follow the base of a snapshot.
+pub(super) fn deltas_of(snapshot: Option<SnapshotId>, list: &[SnapshotInfo]) -> usize {
+    let found = list.iter().find(|info| Some(info.id) == snapshot);
+    let base = found.map(|info| info.base.unwrap_or(info.id));
+    // Snapshots that a rebase has retained are older than the base.
+    let number = list.iter().find(|info| Some(info.id) == base).map_or(0, |info| info.seq);
+    list.iter().filter(|info| info.base.is_some() && info.base == base && info.seq > number).count()
+}
+
 impl Generation {
     /// Counts the deltas of earlier primaries too, or frequent failovers would keep a generation from ever ending.
     pub(super) fn of(parent: Option<SnapshotId>, list: &[SnapshotInfo], policy: RebasePolicy) -> Self {
-        let begun = list.iter().find(|info| Some(info.id) == parent);
-        let base = begun.map(|info| info.base.unwrap_or(info.id));
-        // Snapshots that a rebase has retained are older than the base.
-        let number = list.iter().find(|info| Some(info.id) == base).map_or(0, |info| info.seq);
-        let is_delta = |info: &&SnapshotInfo| info.base.is_some() && info.base == base && info.seq > number;
-        let deltas = u32::try_from(list.iter().filter(is_delta).count()).unwrap_or(u32::MAX);
+        let deltas = u32::try_from(deltas_of(parent, list)).unwrap_or(u32::MAX);
         Self {
             deltas,
             policy,

@@ -10,6 +10,7 @@ use sustain_vmdriver::{ChannelInput, ChannelLink, GuestAgent, GuestError, Vm, Wa
 use tokio::sync::oneshot;
 
 use super::backfill::Remainder;
+use super::rebase::Staging;
 use crate::logic::operation::Step;
 use crate::logic::pacing::Stretch;
 use crate::logic::{Event, SnapshotToken};
@@ -137,6 +138,7 @@ pub(crate) enum VmReport {
         base: SnapshotId,
         newest: SnapshotId,
         dropped: usize,
+        staging: Option<Arc<Staging>>,
     },
     Warning(String),
     /// A problem that the status shows until it is cleared.

@@ -17,6 +17,7 @@ use tokio::sync::mpsc;
 use super::errors::{is_node_failure, needs_cold_boot};
 use super::lazy::Backing;
 use super::messages::{ColdBoot, OpenChannel, Start, Started, VmCommand, VmReport};
+use super::rebase::ClusterStager;
 use super::restore::{PrepareError, Prepared, Restorer};
 use super::running::{NextSeq, Position, Running, SnapshotSettings};
 use crate::limits;
@@ -385,11 +386,14 @@ impl Worker {
         let (pace, policy, retention) = (self.settings.pace(), *policy, *retention);
         let (cancelled, interrupted) = (self.cancelled.clone(), self.interrupted.clone());
         let next = NextSeq(self.next.clone());
+        let (cluster, runtime) = (self.settings.cluster.clone(), self.settings.runtime.clone());
+        let stager = ClusterStager { service: service.clone(), cluster, runtime };
         let settings = SnapshotSettings {
             service,
             store,
             pace,
             signals: self.signals.clone(),
+            stager: Arc::new(stager),
             awaits_probe,
             policy,
             rebases_early: self.settings.rebases_early,

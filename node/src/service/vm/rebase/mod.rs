@@ -1,5 +1,13 @@
-//! Prepares a rebase on a separate thread, so that the running VM keeps taking snapshots.
+//! Prepares a rebase on a separate thread, so that the running VM keeps taking snapshots, and they keep becoming durable.
+//!
+//! ```text
+//! rebase thread:  write the new base ─▶ send its files to the peers ─▶ rewrite the snapshots taken meanwhile
+//! VM thread:      snapshots on the old base ────────────────────────────────────────────────────────────────▶ commit
+//! ```
 
+mod staging;
+
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
@@ -7,22 +15,75 @@ use std::{io, thread};
 
 use sustain_proto::ServiceName;
 use sustain_store::{PreparedRebase, RebaseError, RebaseOptions, Store};
+use tokio_util::sync::CancellationToken;
 
+pub(crate) use self::staging::Staging;
+pub(super) use self::staging::{ClusterStager, Stager};
 use super::cancel::Cancel;
+use crate::limits;
 
 /// A rebase that is being prepared. Dropping it cancels it.
 pub(super) struct BackgroundRebase {
     cancelled: Arc<AtomicBool>,
+    hurry: CancellationToken,
+    staging: Option<Arc<Staging>>,
     thread: Option<JoinHandle<Result<PreparedRebase, RebaseError>>>,
 }
 
+/// Stages the rebase's files until little is left that the peers lack.
+fn stage(
+    prepared: &mut PreparedRebase,
+    staging: &Staging,
+    hurry: &CancellationToken,
+    cancel: &Cancel<Arc<AtomicBool>>,
+) -> Result<(), RebaseError> {
+    let mut sent = BTreeSet::new();
+    for _ in 0..limits::REBASE_ROUNDS_MAX {
+        let files = prepared.stage(cancel)?;
+        let new_bytes: u64 = files.iter().filter(|file| sent.insert(file.id)).map(|file| file.bytes).sum();
+        if new_bytes <= limits::REBASE_UNSTAGED_BYTES_MAX || !staging.stager.stage(staging.term, files, hurry)
+        {
+            break;
+        }
+    }
+    Ok(())
+}
+
 impl BackgroundRebase {
-    pub(super) fn start(store: Store, service: ServiceName, options: RebaseOptions) -> io::Result<Self> {
-        let cancelled = Arc::new(AtomicBool::new(false));
-        let cancel = Cancel(cancelled.clone());
-        let prepare = move || store.prepare_rebase_with(&service, options, &cancel);
+    /// Without `staging`, the peers fetch the new generation after the commit.
+    pub(super) fn start(
+        store: Store,
+        service: ServiceName,
+        options: RebaseOptions,
+        staging: Option<Staging>,
+    ) -> io::Result<Self> {
+        let (cancelled, hurry) = (Arc::new(AtomicBool::new(false)), CancellationToken::new());
+        let (cancel, staging) = (Cancel(cancelled.clone()), staging.map(Arc::new));
+        let ahead = staging.clone().map(|staging| (staging, hurry.clone()));
+        let prepare = move || {
+            let mut prepared = store.prepare_rebase_with(&service, options, &cancel)?;
+            if let Some((staging, hurry)) = ahead {
+                stage(&mut prepared, &staging, &hurry, &cancel)?;
+            }
+            // The commit holds up snapshots for as long as it takes to rewrite the rest.
+            for _ in 0..limits::REBASE_ROUNDS_MAX {
+                if prepared.catch_up(&cancel)? <= 1 {
+                    break;
+                }
+            }
+            Ok(prepared)
+        };
         let thread = thread::Builder::new().name("rebase".to_owned()).spawn(prepare)?;
-        Ok(Self { cancelled, thread: Some(thread) })
+        Ok(Self { cancelled, hurry, staging, thread: Some(thread) })
+    }
+
+    /// Stops waiting for the peers.
+    pub(super) fn hurry(&self) {
+        self.hurry.cancel();
+    }
+
+    pub(super) fn staging(&self) -> Option<Arc<Staging>> {
+        self.staging.clone()
     }
 
     /// Returns the outcome exactly once, after the thread has finished.
@@ -44,6 +105,7 @@ impl BackgroundRebase {
     /// Cancels the rebase without waiting for it.
     pub(super) fn cancel(&self) {
         self.cancelled.store(true, Ordering::Release);
+        self.hurry();
     }
 }
 

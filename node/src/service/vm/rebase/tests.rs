@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use sustain_proto::{NodeId, RegionName, ServiceName, SnapshotId, Term, TermOrigin};
+use parking_lot::Mutex;
+use sustain_proto::{NodeId, PackRef, RegionName, ServiceName, SnapshotId, Term, TermOrigin};
 use sustain_store::{
     DirectoryTarget, NoProgress, RebasePolicy, RegionSource, Retention, Store, StoreOptions,
 };
@@ -12,7 +13,9 @@ use sustain_vmdriver::{
     GuestAgent, GuestError, PortForward, SnapshotError, SnapshotScope, SnapshotSink, SnapshotTimings,
     StopError, Vm, VmState,
 };
+use tokio_util::sync::CancellationToken;
 
+use super::Stager;
 use crate::logic::pacing::PaceSettings;
 use crate::service::vm::messages::VmReport;
 use crate::service::vm::running::{NextSeq, Position, Running, SnapshotSettings};
@@ -24,6 +27,8 @@ const AFTER: Duration = Duration::from_millis(700);
 struct Memory {
     bytes: Vec<u8>,
     saved: usize,
+    /// The distance between the pages that two snapshots change.
+    step_bytes: usize,
 }
 
 impl RegionSource for Memory {
@@ -56,7 +61,7 @@ impl Vm for Memory {
         sink: &mut dyn SnapshotSink,
     ) -> Result<SnapshotTimings, SnapshotError> {
         self.saved += 1;
-        let at = self.saved * 4_096 % self.bytes.len();
+        let at = self.saved * self.step_bytes % self.bytes.len();
         self.bytes[at] ^= 0xFF;
         let page = at as u64..at as u64 + 4_096;
         let changed = std::slice::from_ref(&page);
@@ -85,6 +90,29 @@ struct Fixture {
     directory: tempfile::TempDir,
     store: Store,
     interrupted: Arc<AtomicBool>,
+    peers: Arc<Peers>,
+    step_bytes: usize,
+}
+
+/// Peers that fetch staged files at once, unless they are slow.
+#[derive(Default)]
+struct Peers {
+    is_slow: AtomicBool,
+    staged: Mutex<Vec<PackRef>>,
+}
+
+impl Stager for Peers {
+    fn stage(&self, _: Term, files: Vec<PackRef>, hurry: &CancellationToken) -> bool {
+        *self.staged.lock() = files;
+        while self.is_slow.load(Ordering::Acquire) && !hurry.is_cancelled() {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        !hurry.is_cancelled()
+    }
+
+    fn unstage(&self, _: Term) {
+        self.staged.lock().clear();
+    }
 }
 
 fn term(counter: u64) -> Term {
@@ -96,7 +124,7 @@ impl Fixture {
         let directory = tempfile::tempdir().unwrap();
         let options = StoreOptions { create: true, ..StoreOptions::default() };
         let store = Store::open(&directory.path().join("store"), options).unwrap();
-        Self { directory, store, interrupted: Arc::default() }
+        Self { directory, store, interrupted: Arc::default(), peers: Arc::default(), step_bytes: 4_096 }
     }
 
     fn running(&self, bytes: usize, rebase_after: u32) -> Running {
@@ -128,6 +156,7 @@ impl Fixture {
             store: self.store.clone(),
             pace: PaceSettings { interval_ms: 1, idle_interval_ms: 1, sees_all_traffic: true },
             signals: Arc::default(),
+            stager: self.peers.clone(),
             policy: RebasePolicy { deltas: rebase_after, ..RebasePolicy::default() },
             rebases_early: false,
             retention: Retention::NOTHING,
@@ -137,7 +166,7 @@ impl Fixture {
         };
         let parent = parent.map(|(parent, _)| parent);
         Running::new(
-            Box::new(Memory { bytes, saved: 0 }),
+            Box::new(Memory { bytes, saved: 0, step_bytes: self.step_bytes }),
             Position::start(term(counter), origin, parent),
             settings,
             None,
@@ -198,6 +227,40 @@ fn snapshots_continue_while_a_rebase_is_prepared_and_follow_it() {
     let to = fixture.directory.path().join("out");
     fixture.store.restore(last, &DirectoryTarget::new(&to), &NoProgress).unwrap();
     assert_eq!(std::fs::metadata(to.join("ram")).unwrap().len(), 4 << 20);
+}
+
+/// On a slow uplink, nothing became durable after a rebase until the new base had arrived.
+#[test]
+fn a_rebase_is_committed_only_when_the_peers_have_its_base_or_the_generation_is_full() {
+    for is_full in [false, true] {
+        let fixture = Fixture { step_bytes: 64 << 10, ..Fixture::new() };
+        fixture.peers.is_slow.store(true, Ordering::Release);
+        let mut running = fixture.running(4 << 20, 30);
+        let old_base = fixture.save(&mut running).unwrap();
+        while !running.is_rebasing() {
+            fixture.save(&mut running).unwrap();
+        }
+        while fixture.peers.staged.lock().is_empty() {
+            assert!(!running.is_rebase_prepared(), "nothing was staged");
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        let staged = fixture.peers.staged.lock().clone();
+        let newest = fixture.save(&mut running).unwrap();
+        assert_eq!(fixture.poll(&mut running), None);
+        assert_eq!(fixture.store.manifest(newest).unwrap().0.base(), Some(old_base));
+        let old_packs = fixture.store.manifest(old_base).unwrap().0.packs;
+        if is_full {
+            running.fill_generation();
+            fixture.save(&mut running).unwrap();
+        } else {
+            fixture.peers.is_slow.store(false, Ordering::Release);
+        }
+        let (base, _) = fixture.wait(&mut running);
+        let packs = fixture.store.manifest(base).unwrap().0.packs;
+        assert!(packs.iter().any(|pack| staged.contains(pack)));
+        assert!(old_packs.iter().any(|pack| !staged.contains(pack)));
+        assert!(fixture.peers.staged.lock().is_empty());
+    }
 }
 
 /// A rebase once dropped everything older than its base, regardless of the retention rules.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use sustain_proto::{ServiceName, SnapshotId, Term, TermOrigin};
+use sustain_proto::{ServiceName, SnapshotId, StoreFormat, Term, TermOrigin};
 use sustain_store::{
     Growth, Pace, PushLineage, PushRequest, RebaseError, RebaseOptions, RebasePolicy, Retention,
     SnapshotInfo, Store, error_chain,
@@ -17,11 +17,11 @@ use sustain_vmdriver::{
 use super::backfill::Remainder;
 use super::cancel::Cancel;
 use super::errors::{StillFetching, is_busy, is_generation_full, is_out_of_space};
-use super::generation::Generation;
+use super::generation::{Generation, deltas_of};
 use super::ingest::Ingest;
 use super::lazy::Backing;
 use super::messages::{SnapshotReport, VmReport};
-use super::rebase::BackgroundRebase;
+use super::rebase::{BackgroundRebase, Stager, Staging};
 use super::revert::Revert;
 use crate::clock::{self, Monotonic, millis};
 use crate::limits;
@@ -39,6 +39,7 @@ pub(super) struct SnapshotSettings {
     /// The pace when the VM starts.
     pub(super) pace: PaceSettings,
     pub(super) signals: Arc<Signals>,
+    pub(super) stager: Arc<dyn Stager>,
     /// The service has not passed a probe yet. A state that may not work gets no periodic snapshots.
     pub(super) awaits_probe: bool,
     pub(super) policy: RebasePolicy,
@@ -264,6 +265,8 @@ impl Running {
             self.origin = Some(TermOrigin { parent: self.term, seq: self.seq });
         }
         self.term = term;
+        // Its files are staged in the old term, which is no longer published.
+        self.rebase.iter().for_each(BackgroundRebase::hurry);
         self.pacer.force(self.clock.now_ms());
         self.refresh();
         Some(VmReport::Renewed { term, origin: self.origin })
@@ -519,9 +522,11 @@ impl Running {
 
     /// A rebase bounds the size of a generation's deltas and of its manifests. The newest *durable* snapshot becomes
     /// the base, because older snapshots that peers hold must not be dropped for one that only this node has. While
-    /// nothing becomes durable, the rebase waits. It reads that entire snapshot, so it is prepared on another thread
-    /// while snapshots continue.
+    /// nothing becomes durable, the rebase waits. It is prepared on another thread while snapshots continue.
     fn rebase_if_due(&mut self, reports: &mut Vec<VmReport>) {
+        if !self.generation.can_wait() {
+            self.rebase.iter().for_each(BackgroundRebase::hurry);
+        }
         if self.rebase.is_some() || !self.is_rebase_due() {
             return;
         }
@@ -536,7 +541,10 @@ impl Running {
             reports.push(VmReport::Warning(what.to_owned()));
         }
         let (store, service) = (self.settings.store.clone(), self.settings.service.clone());
-        match BackgroundRebase::start(store, service, self.rebase_options(promoted.or(self.parent))) {
+        let is_staged = self.generation.can_wait() && store.format() != StoreFormat::V1;
+        let staging = is_staged.then(|| Staging { stager: self.settings.stager.clone(), term: self.term });
+        match BackgroundRebase::start(store, service, self.rebase_options(promoted.or(self.parent)), staging)
+        {
             Ok(rebase) => {
                 self.generation.rebase_begun();
                 self.rebase = Some(rebase);
@@ -548,9 +556,7 @@ impl Running {
     /// Commits a prepared rebase, between two snapshots.
     pub(super) fn finish_rebase(&mut self, reports: &mut Vec<VmReport>) {
         let Some(outcome) = self.rebase.as_mut().and_then(BackgroundRebase::outcome) else { return };
-        if self.rebase.take().is_some_and(|rebase| rebase.is_cancelled()) {
-            return;
-        }
+        let Some(rebase) = self.rebase.take().filter(|rebase| !rebase.is_cancelled()) else { return };
         // Only this thread pushes for the VM, so there is nothing to wait for. The commit also rewrites the snapshots
         // of a rival primary, and may never catch up with them, so stepping down must be able to interrupt it.
         let interrupt = Cancel(self.settings.interrupted.clone());
@@ -563,10 +569,12 @@ impl Running {
                 let parent = self.parent.and_then(renamed);
                 parent.into_iter().for_each(|parent| self.follow(parent, report.base));
                 self.parent = parent.or(Some(report.base));
-                let following = report.kept.len().saturating_sub(1 + report.held.len());
+                let list = self.settings.store.snapshots(Some(&self.settings.service)).unwrap_or_default();
+                let following = deltas_of(self.parent, &list);
                 self.generation.rebased(following, self.growth().map_or(0, |growth| growth.delta_bytes));
                 let newest = self.parent.unwrap_or(report.base);
-                reports.push(VmReport::Rebased { base: report.base, newest, dropped: report.dropped.len() });
+                let (dropped, staging) = (report.dropped.len(), rebase.staging());
+                reports.push(VmReport::Rebased { base: report.base, newest, dropped, staging });
             }
             Err(error) => self.rebase_failed(&error, reports),
         }
@@ -602,6 +610,10 @@ impl Running {
 
     pub(super) const fn is_rebasing(&self) -> bool {
         self.rebase.is_some()
+    }
+
+    pub(super) fn fill_generation(&mut self) {
+        (0..limits::REBASE_POSTPONED_MAX).for_each(|_| self.generation.taken());
     }
 
     pub(super) fn keep(&mut self, retention: Retention) {
