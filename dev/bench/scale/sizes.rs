@@ -13,7 +13,7 @@ use std::path::Path;
 use serde_json::Value;
 use sustain_proto::limits::CHUNK_BYTES;
 use sustain_proto::{NodeId, RegionName, SnapshotId};
-use sustain_store::{KeySource, PushLineage, PushRequest, RegionSource, Store, StoreOptions};
+use sustain_store::{Generated, KeySource, PushLineage, PushRequest, RegionSource, Store, StoreOptions};
 use sustain_testkit::cluster::{Cluster, Layout};
 use sustain_testkit::random::noise;
 
@@ -54,14 +54,16 @@ enum Content {
 type Times = BTreeMap<&'static str, Vec<f64>>;
 
 pub(crate) fn measure(options: &Options, report: &mut Report) -> Outcome<()> {
-    use Content::{Generated, Random};
+    use Content::Random;
     report.note(
         "input",
         "synthetic: `random` is incompressible, `generated` has distinct, highly compressible chunks",
     );
-    let full = vec![(Random, GIB), (Random, 10 * GIB), (Random, 30 * GIB), (Generated, 1_024 * GIB)];
+    let full = vec![(Random, GIB), (Random, 10 * GIB), (Random, 30 * GIB), (Content::Generated, 1_024 * GIB)];
     let mut smallest = None;
-    for (content, bytes) in options.pick(full, vec![(Random, GIB / 8), (Random, GIB), (Generated, 8 * GIB)]) {
+    for (content, bytes) in
+        options.pick(full, vec![(Random, GIB / 8), (Random, GIB), (Content::Generated, 8 * GIB)])
+    {
         let kind = if matches!(content, Random) { "random" } else { "generated" };
         let name = format!(
             "{kind}_{}",
@@ -103,14 +105,13 @@ fn seed(cluster: &Cluster, content: Content, bytes: u64) -> Outcome<()> {
     let store = open(cluster, &cluster.config(0).with_file_name("store"))?;
     let lineage = PushLineage::ContinueNewest { node: NodeId::from_bytes([0; 32]), nonce: 1 };
     let (request, region) = (PushRequest { service: SERVICE.parse()?, lineage, time_ms: 0 }, REGION.parse()?);
+    let mut push = store.begin_push(request)?;
     match content {
-        Content::Generated => return Err("the store cannot generate a state yet".into()),
-        Content::Random => {
-            let mut push = store.begin_push(request)?;
-            push.ingest(&region, &Noise(bytes))?;
-            push.commit()?;
-        }
+        Content::Random => push.ingest(&region, &Noise(bytes))?,
+        // As many packs as incompressible data would need.
+        Content::Generated => push.ingest_generated(&region, Generated { bytes }, Some(256))?,
     }
+    push.commit()?;
     Ok(())
 }
 

@@ -29,7 +29,8 @@ pub(crate) fn follow_rebase(store: &Store, service: &ServiceName) -> bool {
 }
 
 fn retire(store: &Store, service: &ServiceName) -> Result<RetireReport, RebaseError> {
-    let bases: Vec<_> = store.snapshots(Some(service))?.into_iter().filter(|info| info.base.is_none()).collect();
+    let bases: Vec<_> =
+        store.snapshots(Some(service))?.into_iter().filter(|info| info.base.is_none()).collect();
     let newest = bases.iter().rfind(|info| !info.came_from.is_empty()).filter(|_| bases.len() > 1);
     let Some(base) = newest.map(|info| info.id) else { return Ok(RetireReport::default()) };
     let report = store.retire_superseded(base)?;

@@ -7,7 +7,7 @@ use std::io;
 use std::ops::Range;
 
 use sustain_proto::limits::CHUNK_BYTES;
-use sustain_proto::{ChunkId, RegionName, SnapshotId};
+use sustain_proto::{RegionName, SnapshotId};
 use sustain_store::{ChunkRead, Push, PushError, ReadError, RegionSource, SnapshotReader, Store};
 
 const CHUNK: u64 = CHUNK_BYTES as u64;
@@ -41,25 +41,9 @@ impl Revert {
         if !self.left.regions().contains(region) {
             return push.ingest(name, &source);
         }
-        let changed = differing(self.old.chunks_from(name, 0), self.left.chunks_from(name, 0));
-        push.ingest_changes(name, &source, &byte_ranges(changed, region.bytes))
+        let changed = self.old.differing(&self.left, name)?;
+        push.ingest_changes(name, &source, &byte_ranges(changed.into_iter().flatten(), region.bytes))
     }
-}
-
-/// The positions at which two ascending lists of non-zero chunks differ.
-fn differing(
-    one: impl Iterator<Item = (u64, ChunkId)>,
-    other: impl Iterator<Item = (u64, ChunkId)>,
-) -> impl Iterator<Item = u64> {
-    let (mut one, mut other) = (one.peekable(), other.peekable());
-    std::iter::from_fn(move || {
-        loop {
-            let position = [one.peek(), other.peek()].into_iter().flatten().map(|chunk| chunk.0).min()?;
-            if one.next_if(|chunk| chunk.0 == position) != other.next_if(|chunk| chunk.0 == position) {
-                return Some(position);
-            }
-        }
-    })
 }
 
 /// The bytes of ascending chunk positions, with neighbours joined.
