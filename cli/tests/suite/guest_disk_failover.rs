@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::cluster::Cluster;
-use crate::support::{Bench, guest, run_of};
+use crate::guest_disk_remote::{open_store, store};
+use crate::support::{Bench, files_below, guest, run_of};
 
 const DISK_BYTES: u64 = 64 << 20;
 
@@ -73,10 +74,26 @@ fn guest_disk_and_memory_agree_after_a_failover() {
         "the guest was rebooted, not resumed"
     );
 
+    let packs = files_below(&store(&cluster, successor).join("packs"));
+
     // Each write first checks that the disk holds the previous number, which at first is the snapshot's.
     cluster.wait("the start of writing", || instants(&cluster, 2, "?run=1"));
     cluster.wait("further numbers", || {
         instants(&cluster, 2, "").filter(|(memory, disk)| *memory >= restored + 20 && disk == memory)
     });
     assert_eq!(cluster.server(None), successor);
+
+    // Regression: the VM kept the packs of the snapshot that it was restored from for as long as it ran.
+    let store = open_store(&cluster, successor, &store(&cluster, successor));
+    cluster.wait("the removal of the packs that rebases have dropped", || {
+        let snapshots = store.snapshots(None).ok()?;
+        let needed: Vec<_> =
+            snapshots.iter().map(|info| store.packs_needed(info.id).ok()).collect::<Option<_>>()?;
+        let is_needed = |path: &&PathBuf| {
+            needed.iter().flatten().any(|pack| *path.file_stem().unwrap() == *pack.id.to_string())
+        };
+        let unneeded: Vec<_> = packs.iter().filter(|path| !is_needed(path)).collect();
+        (!unneeded.is_empty() && unneeded.iter().all(|path| !path.exists())).then_some(())
+    });
+    cluster.wait("the disk after the rebases", || instants(&cluster, 2, "?run=0"));
 }

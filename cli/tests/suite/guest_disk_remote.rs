@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use serde_json::Value;
-use sustain_proto::RegionName;
 use sustain_proto::limits::CHUNK_BYTES;
+use sustain_proto::{RegionName, StoreFormat};
 use sustain_store::{KeySource, Store, StoreOptions};
 use sustain_testkit::disk_guest::fail_over_twice;
 use sustain_testkit::host::{Need, lacks};
@@ -60,8 +60,27 @@ fn cluster(image: &Path) -> Cluster {
     cluster
 }
 
-fn store(cluster: &Cluster, node: usize) -> PathBuf {
+pub(crate) fn store(cluster: &Cluster, node: usize) -> PathBuf {
     cluster.config(node).with_file_name("store")
+}
+
+/// Starts a node with a new store of this format.
+fn start_empty(cluster: &mut Cluster, node: u8, format: StoreFormat) {
+    if format == StoreFormat::V1 {
+        let config = sustain_node::config::load(&cluster.config(node.into())).unwrap();
+        // Without this record, a node keeps format 1.
+        let _ = std::fs::remove_file(config.key_file.with_extension("format"));
+        let key = KeySource::Cluster(config.cluster_keys().unwrap());
+        let options = StoreOptions { key, create: true, ..StoreOptions::default() };
+        Store::open_as(&store(cluster, node.into()), options, format).unwrap();
+    }
+    cluster.spawn(node);
+}
+
+/// Opens a store with a node's keys.
+pub(crate) fn open_store(cluster: &Cluster, node: usize, directory: &Path) -> Store {
+    let keys = sustain_node::config::load(&cluster.config(node)).unwrap().cluster_keys().unwrap();
+    Store::open(directory, StoreOptions { key: KeySource::Cluster(keys), ..StoreOptions::default() }).unwrap()
 }
 
 /// The disk chunk that contains the middle of the MiB to be corrupted.
@@ -84,9 +103,7 @@ fn byte_to_corrupt(cluster: &Cluster, node: usize, bench: &Bench, position: u64)
         // The node is running. Files that disappear meanwhile are not needed.
         let _ = std::fs::copy(&path, to);
     }
-    let keys = sustain_node::config::load(&cluster.config(node)).unwrap().cluster_keys().unwrap();
-    let options = StoreOptions { key: KeySource::Cluster(keys), ..StoreOptions::default() };
-    let store = Store::open(&copy, options).unwrap();
+    let store = open_store(cluster, node, &copy);
     let disk: RegionName = "disk0".parse().unwrap();
     let snapshot = store.snapshots(None).unwrap().pop().unwrap().id;
     let pack = store.open_snapshot(snapshot).unwrap().chunk_of(&disk, position).unwrap().0.id.to_string();
@@ -128,11 +145,21 @@ fn service(cluster: &Cluster, node: usize) -> Option<Value> {
 #[test]
 #[ignore = "long VM test; make test-guests runs it"]
 fn guest_disk_is_read_from_peers_until_it_is_local() {
+    read_from_peers(StoreFormat::V2);
+}
+
+#[test]
+#[ignore = "long VM test; make test-guests runs it"]
+fn guest_disk_in_format_1_is_read_from_peers_and_snapshots_wait_for_it() {
+    read_from_peers(StoreFormat::V1);
+}
+
+fn read_from_peers(format: StoreFormat) {
     let bench = Bench::new();
     let payload = noise(8, PAYLOAD_MIB * MIB);
     let image = image(&bench, &payload);
     let mut cluster = cluster(&image);
-    (0..4).for_each(|node| cluster.spawn(node));
+    (0..4).for_each(|node| start_empty(&mut cluster, node, format));
     assert_eq!(cluster.server(None), 0);
     let (counted, boot) = cluster.wait("the guest's first response", || cluster.ask(2, "/count"));
     cluster.wait_for_durability(0);
@@ -144,7 +171,7 @@ fn guest_disk_is_read_from_peers_until_it_is_local() {
     (2..4).for_each(|node| corrupt(&cluster, node, &target));
     cluster.kill_with_vm(0);
     File::create(&image).unwrap().set_len(DISK_BYTES).unwrap();
-    cluster.spawn(1);
+    start_empty(&mut cluster, 1, format);
     assert_eq!(cluster.server(Some(0)), 1);
 
     // The whole disk is readable except the corrupt MiB, although its pack cannot be fetched complete.
@@ -153,11 +180,17 @@ fn guest_disk_is_read_from_peers_until_it_is_local() {
     check(&cluster, &payload, (0..PAYLOAD_MIB).rev().filter(|mib| *mib != CORRUPT_MIB));
     let status = service(&cluster, 1).unwrap();
     assert!(status["bytes_left"].as_u64().unwrap() > 0, "{status}");
-    assert_eq!(status["snapshots_taken"], 0, "a new base was started: {status}");
-    assert!(status["snapshot_age_ms"].as_u64().unwrap() > 0, "{status}");
     let path = cluster.config(1).with_file_name("log");
     let log = || std::fs::read_to_string(&path).unwrap();
-    cluster.wait("the reason", || log().contains("the rest of snapshot").then_some(()));
+    if format == StoreFormat::V1 {
+        assert_eq!(status["snapshots_taken"], 0, "a new base was started: {status}");
+        assert!(status["snapshot_age_ms"].as_u64().unwrap() > 0, "{status}");
+        cluster.wait("the reason", || log().contains("the rest of snapshot").then_some(()));
+    } else {
+        cluster.wait("a snapshot", || {
+            service(&cluster, 1)?["snapshots_taken"].as_u64().filter(|taken| *taken > 0)
+        });
+    }
 
     // The old primary returns with an intact copy.
     cluster.spawn(0);
@@ -166,7 +199,8 @@ fn guest_disk_is_read_from_peers_until_it_is_local() {
     let events = ["can be restored", "the VM resumed from snapshot", "is complete, "]
         .map(|event| log().find(event).unwrap());
     assert!(events.is_sorted(), "{events:?}");
-    assert_eq!(log().matches("snapshots are skipped").count(), 1, "{}", log());
+    let waits = log().matches("snapshots are skipped: the rest of snapshot").count();
+    assert_eq!(waits, usize::from(format == StoreFormat::V1), "{}", log());
 
     // Snapshots continue from the restored one, and survive the next failure.
     cluster.wait_for_durability(1);
