@@ -483,6 +483,8 @@ impl Store {
     /// # Errors
     /// If the disk fails.
     pub fn remove_unlisted(&self, dry_run: bool) -> Result<UnlistedReport, Fault> {
+        // Opening the fragments protects the pages that their manifests name.
+        let _fragments = self.look_at_fragments().map_err(FragmentError::into_fault)?;
         collect::remove_unlisted(&self.parts.catalog, &self.parts.incoming, dry_run)
     }
 
@@ -719,7 +721,7 @@ impl Store {
     /// Reports when the store was last scrubbed.
     #[must_use]
     pub fn scrubbed(&self) -> Scrubbed {
-        scrub_log::scrubbed(&self.parts.catalog)
+        scrub_log::scrubbed(&self.parts.catalog, &self.parts.scrubbed)
     }
 
     /// The total size of all packs, in bytes.

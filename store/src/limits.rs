@@ -222,11 +222,15 @@ pub const ASIDE_REASON_BYTES_MAX: usize = 1_024;
 /// The interval between writes of the scrub log, which is the work that a killed run loses. An estimate.
 pub const CHECKED_WRITE_EVERY: std::time::Duration = std::time::Duration::from_secs(3);
 
-/// The maximum packs in the scrub log: 4 TiB of typical packs. The others count as never checked.
-pub const CHECKED_PACKS_MAX: usize = 1 << 18;
+/// The bytes that a run reads between writes of the scrub log for each entry of a large log, so that it writes less
+/// than a thousandth of what it reads. A killed run then loses a 256th of a pass over full packs.
+pub(crate) const CHECKED_READ_BYTES_PER_ENTRY: u64 = 64 << 10;
+
+/// The maximum packs in the scrub log: 16 TiB of typical packs. The others count as never checked.
+pub const CHECKED_PACKS_MAX: usize = 1 << 20;
 
 /// The maximum size of the scrub log. An entry takes at most 42 bytes.
-pub const CHECKED_BYTES_MAX: usize = 12 << 20;
+pub const CHECKED_BYTES_MAX: usize = 48 << 20;
 
 /// The longest that rate-limited verification sleeps between checks for cancellation.
 pub const VERIFY_NAP: std::time::Duration = std::time::Duration::from_millis(100);

@@ -118,6 +118,17 @@ pub enum FragmentError {
 }
 
 impl FragmentError {
+    /// Converts an error from opening the fragments.
+    pub(crate) fn into_fault(self) -> Fault {
+        match self {
+            Self::Fault(fault) => fault,
+            other => {
+                let source = std::io::Error::other(crate::error::error_chain(&other));
+                Fault::Disk { doing: "open", path: "fragments".into(), source }
+            }
+        }
+    }
+
     /// The category of the error.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {

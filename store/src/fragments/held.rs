@@ -46,13 +46,6 @@ fn describe((key, place): (&Key, &Place)) -> HeldFragment {
     HeldFragment { pack, cut: key.cut, index: key.index, fragment, bytes: fragment_bytes, sheet_check }
 }
 
-/// The records of a pack.
-fn of_pack<'a>(table: &'a FragmentTable, pack: &PackId) -> impl Iterator<Item = (&'a Key, &'a Place)> {
-    let pack = *pack;
-    let first = Key { pack, cut: Cut { needed: 0, total: 0, extent_bytes: 0 }, index: None };
-    table.records.range(first..).take_while(move |(key, _)| key.pack == pack)
-}
-
 impl Fragments {
     /// Lists the held fragments of a service, ordered by pack.
     #[must_use]
@@ -65,7 +58,7 @@ impl Fragments {
     #[must_use]
     pub fn of_pack(&self, service: &ServiceName, pack: &PackId) -> Vec<HeldFragment> {
         let tables = self.0.tables();
-        tables.get(service).into_iter().flat_map(|table| of_pack(table, pack)).map(describe).collect()
+        tables.get(service).into_iter().flat_map(|table| table.of_pack(pack)).map(describe).collect()
     }
 
     /// Reports the space used by each service.
@@ -106,7 +99,7 @@ impl Fragments {
     pub fn sheet(&self, service: &ServiceName, pack: &PackId) -> Result<Option<Vec<u8>>, FragmentError> {
         let places: Vec<(Key, Place)> = {
             let tables = self.0.tables();
-            let found = tables.get(service).into_iter().flat_map(|table| of_pack(table, pack));
+            let found = tables.get(service).into_iter().flat_map(|table| table.of_pack(pack));
             found.map(|(key, place)| (*key, *place)).collect()
         };
         let mut outcome = Ok(None);

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
-use sustain_proto::{Manifest, PackId, PackRef, ServiceName, SnapshotId};
+use sustain_proto::{PackId, PackRef, ServiceName, SnapshotId, StoreFormat, VersionedManifest};
 
 use super::error::FragmentError;
 use super::open::bad_file;
@@ -13,15 +13,18 @@ use super::sweep::FragmentsFreed;
 use super::table::{FragmentTable, KeptManifest};
 use super::{FragmentStore, Fragments};
 use crate::error::{BadFile, DiskContext, Fault};
+use crate::receive::pack::discard_received;
 use crate::state::catalog::Catalog;
 use crate::state::catalog::manifest_file::read_manifest;
+use crate::state::catalog::paging::packs_of;
 use crate::sys::disk::list_if_exists;
 use crate::sys::layout::Layout;
 use crate::sys::temporary::TemporaryFile;
 
 impl Fragments {
     /// Stores manifests durably: either all of them or no new ones. A delta's base may be supplied earlier, in the
-    /// same call or later; until it is, nothing of the service is dropped.
+    /// same call or later; until it is, nothing of the service is dropped. The same holds for a base's pages, which
+    /// are received like packs, and then stay for as long as the manifest does.
     ///
     /// # Errors
     /// If a manifest is invalid, or the disk is full or fails.
@@ -30,33 +33,39 @@ impl Fragments {
         inner.require_owner()?;
         let mut given = Vec::new();
         for encoded in manifests {
-            let (id, manifest) = Manifest::decode(encoded)?;
-            given.push(Arc::new(KeptManifest { id, manifest, encoded: encoded.clone() }));
+            let (id, manifest) = VersionedManifest::decode(encoded)?;
+            given.push((id, manifest, encoded));
         }
-        let ids = given.iter().map(|kept| kept.id).collect();
+        let ids = given.iter().map(|(id, ..)| *id).collect();
+        // Only a cluster that has been upgraded sends format 2, and an older release must not sweep by it.
+        let is_newer = |(_, manifest, _): &(_, VersionedManifest, _)| manifest.format() == StoreFormat::V2;
+        if inner.catalog.format() == StoreFormat::V1 && given.iter().any(is_newer) {
+            inner.catalog.begin_commit()?.upgrade()?;
+        }
         let _syncing = inner.sync_lock.lock();
         {
             let tables = inner.tables();
-            given.retain(|kept| {
-                let table = tables.get(&kept.manifest.service);
-                !table.is_some_and(|table| table.manifests.contains_key(&kept.id))
+            given.retain(|(id, manifest, _)| {
+                !tables.get(&manifest.service).is_some_and(|table| table.manifests.contains_key(id))
             });
         }
-        let services: BTreeSet<&ServiceName> = given.iter().map(|kept| &kept.manifest.service).collect();
+        let services: BTreeSet<ServiceName> =
+            given.iter().map(|(_, manifest, _)| manifest.service.clone()).collect();
         for service in &services {
             inner.create_manifest_dir(service)?;
         }
-        for kept in &given {
-            write(&inner.catalog, kept)?;
+        for (id, manifest, encoded) in &given {
+            write(&inner.catalog, &manifest.service, id, encoded)?;
         }
         for service in &services {
             inner.catalog.disk.sync_dir(&inner.catalog.layout.kept_manifests(service))?;
         }
         let mut tables = inner.tables();
-        for kept in &given {
-            let table = tables.entry(kept.manifest.service.clone()).or_default();
-            table.unreadable.remove(&kept.id);
-            table.manifests.insert(kept.id, kept.clone());
+        for (id, manifest, encoded) in given {
+            tables.entry(manifest.service.clone()).or_default().keep(id, manifest, encoded.clone());
+        }
+        for (service, table) in services.iter().filter_map(|service| tables.get_key_value(service)) {
+            table.protect_pages(&inner.catalog, service);
         }
         Ok(ids)
     }
@@ -82,7 +91,9 @@ impl Fragments {
         let Some(table) = tables.get(service) else { return Vec::new() };
         let held: BTreeSet<_> =
             table.records.keys().filter(|key| key.index.is_some()).map(|key| key.pack).collect();
-        let packs = table.manifests.values().flat_map(|kept| &kept.manifest.packs);
+        let pages = table.named_pages().into_iter().map(|(id, bytes)| PackRef { id, bytes });
+        let paged = pages.flat_map(|page| packs_of(&self.0.catalog, &page).unwrap_or_default());
+        let packs = table.manifests.values().flat_map(|kept| &kept.manifest.packs).copied().chain(paged);
         let lacking = packs.filter(|pack| !held.contains(&pack.id) && !here.contains_key(&pack.id));
         let lacking: BTreeMap<PackId, u64> = lacking.map(|pack| (pack.id, pack.bytes)).collect();
         lacking.into_iter().map(|(id, bytes)| PackRef { id, bytes }).collect()
@@ -106,10 +117,17 @@ impl Fragments {
             }
             released(&tables, ids)
         };
+        let mut pages = BTreeSet::new();
         for (service, ids) in released {
+            pages.extend(
+                inner.tables().get(&service).into_iter().flat_map(|table| table.named_pages().into_keys()),
+            );
             inner.remove_manifests(&service, &ids)?;
         }
-        inner.sweep()
+        let freed = inner.sweep()?;
+        pages.retain(|page| !inner.catalog.expected.has_pack(page));
+        discard_received(&inner.catalog, &pages)?;
+        Ok(freed)
     }
 }
 
@@ -130,9 +148,9 @@ fn released(
     released
 }
 
-fn write(catalog: &Catalog, kept: &KeptManifest) -> Result<(), Fault> {
-    let temporary = TemporaryFile::write(&catalog.disk, &catalog.layout, "kept", &kept.encoded)?;
-    temporary.rename(&catalog.layout.kept_manifest(&kept.manifest.service, &kept.id))
+fn write(catalog: &Catalog, service: &ServiceName, id: &SnapshotId, encoded: &[u8]) -> Result<(), Fault> {
+    let temporary = TemporaryFile::write(&catalog.disk, &catalog.layout, "kept", encoded)?;
+    temporary.rename(&catalog.layout.kept_manifest(service, id))
 }
 
 impl FragmentStore {
@@ -161,8 +179,7 @@ impl FragmentStore {
                     outcome => outcome.during("remove", &path)?,
                 }
                 if let Some(table) = self.tables().get_mut(service) {
-                    table.manifests.remove(id);
-                    table.unreadable.remove(id);
+                    table.forget(id);
                 }
             }
             disk.sync_dir(&dir)?;
@@ -191,7 +208,7 @@ pub(super) fn read(
         // Retry once, so that a transient read error does not make the manifest's packs uncertain.
         match read().or_else(|fault| if fault.is_unreadable() { read() } else { Err(fault) }) {
             Ok((manifest, encoded)) if manifest.service == *service => {
-                table.manifests.insert(id, Arc::new(KeptManifest { id, manifest: manifest.common, encoded }));
+                table.keep(id, manifest, encoded);
             }
             Ok(_) => bad.push(BadFile { path, reason: "the manifest belongs to another service".to_owned() }),
             Err(fault) if fault.is_unreadable() => {

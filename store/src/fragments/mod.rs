@@ -10,7 +10,7 @@
 //!
 //! One process at a time owns a store's fragments and holds the lock on their directory. Other processes may open
 //! them read-only. An appended fragment counts only after a sync, and one sync covers any number of fragments. A
-//! fragment is dropped only when no kept manifest and no snapshot lists its pack.
+//! fragment is dropped only when no kept manifest and no snapshot lists its pack, and the pack is not expected.
 
 pub(crate) mod append;
 pub(crate) mod build;
@@ -20,6 +20,7 @@ pub(crate) mod error;
 pub(crate) mod held;
 pub(crate) mod incoming;
 pub(crate) mod manifests;
+mod needs;
 pub(crate) mod open;
 pub(crate) mod reader;
 pub(crate) mod record;

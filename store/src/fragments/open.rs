@@ -114,6 +114,7 @@ fn open_table(
     let (disk, layout) = (catalog.disk.as_ref(), &catalog.layout);
     let mut table = FragmentTable::default();
     manifests::read(catalog, service, is_owner, &mut table, bad)?;
+    table.protect_pages(catalog, service);
     let dir = layout.fragments_of(service);
     let entries = list_if_exists(disk, &dir)?.unwrap_or_default();
     let mut numbers: Vec<u32> =
@@ -194,6 +195,7 @@ fn take(table: &mut FragmentTable, number: u32, record: &Found, duplicates: &mut
     let (key, place) = (record.header.key(), Place::of(number, record));
     if record.state == State::Quarantined {
         table.quarantined.push((key, place));
+        table.doubtful.insert(key.pack);
     } else if table.has(&key) {
         duplicates.push(place);
     } else {

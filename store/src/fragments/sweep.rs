@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
-use sustain_proto::{PackId, ServiceName, SnapshotId};
+use sustain_proto::{PackId, ServiceName};
 
 use super::error::FragmentError;
 use super::open::{FragmentOpener, fragments, look_at_fragments};
@@ -21,12 +21,15 @@ pub struct FragmentsFreed {
     pub fragments: usize,
     /// Their size in bytes.
     pub bytes: u64,
-    /// Services with an unreadable manifest or an unknown base. None of their fragments is considered unneeded.
+    /// Services with an unreadable manifest, an absent page or an unknown base. None of their fragments is considered unneeded.
     pub uncertain: BTreeSet<ServiceName>,
 }
 
 /// The records of a service to drop, by segment.
 type ToDrop = BTreeMap<u32, Vec<(Key, Place)>>;
+
+/// Some packs, and a test that selects among their records.
+type Matching<'a> = (&'a BTreeSet<PackId>, &'a dyn Fn(&Key) -> bool);
 
 impl Fragments {
     /// Drops the fragments that no kept manifest and no snapshot lists.
@@ -59,7 +62,8 @@ impl Fragments {
             inner.sync_all()?;
         }
         let mut freed = FragmentsFreed::default();
-        inner.drop_matching(service, &is_dropped, &mut freed)?;
+        let packs = fragments.iter().map(|(pack, _)| *pack).collect();
+        inner.drop_matching(service, (&packs, &is_dropped), &mut freed)?;
         Ok(freed)
     }
 
@@ -69,13 +73,13 @@ impl Fragments {
         let inner = &self.0;
         let mut freed = FragmentsFreed::default();
         for service in self.services() {
-            let Some(listed) = inner.listed(&service) else {
+            let Some(unneeded) = inner.unneeded(&service) else {
                 freed.uncertain.insert(service);
                 continue;
             };
             let tables = inner.tables();
-            let records = tables.get(&service).into_iter().flat_map(|table| &table.records);
-            for (key, place) in records.filter(|(key, _)| !listed.contains(&key.pack)) {
+            let Some(table) = tables.get(&service) else { continue };
+            for (key, place) in unneeded.iter().flat_map(|pack| table.of_pack(pack)) {
                 freed.fragments += 1;
                 freed.bytes += place.header(key).record_bytes();
             }
@@ -86,7 +90,14 @@ impl Fragments {
     /// The packs that a service's kept manifests or snapshots list, or `None` if that is uncertain.
     #[must_use]
     pub fn listed(&self, service: &ServiceName) -> Option<BTreeSet<PackId>> {
-        self.0.listed(service)
+        if !self.0.is_certain(service) {
+            return None;
+        }
+        let mut listed = self.0.catalog.state().listed_packs();
+        if let Some(table) = self.0.tables().get(service) {
+            listed.extend(table.named_packs().into_iter().chain(table.paged.packs()));
+        }
+        Some(listed)
     }
 }
 
@@ -113,43 +124,23 @@ impl FragmentStore {
         let mut freed = FragmentsFreed::default();
         let services: Vec<ServiceName> = self.tables().keys().cloned().collect();
         for service in services {
-            let Some(listed) = self.listed(&service) else {
+            let Some(unneeded) = self.unneeded(&service) else {
                 freed.uncertain.insert(service);
                 continue;
             };
-            self.drop_matching(&service, &|key| !listed.contains(&key.pack), &mut freed)?;
+            self.drop_matching(&service, (&unneeded, &|key| unneeded.contains(&key.pack)), &mut freed)?;
         }
         Ok(freed)
-    }
-
-    fn listed(&self, service: &ServiceName) -> Option<BTreeSet<PackId>> {
-        let (snapshots, mut listed) = {
-            let state = self.catalog.state();
-            if !self.catalog.lost.of_service(&state, service).is_empty() {
-                return None;
-            }
-            let snapshots: BTreeSet<SnapshotId> = state.snapshots.keys().copied().collect();
-            (snapshots, state.listed_packs())
-        };
-        let tables = self.tables();
-        let Some(table) = tables.get(service) else { return Some(listed) };
-        let is_known = |base: &SnapshotId| table.manifests.contains_key(base) || snapshots.contains(base);
-        let mut bases = table.manifests.values().filter_map(|kept| kept.manifest.base());
-        if !table.unreadable.is_empty() || !bases.all(|base| is_known(&base)) {
-            return None;
-        }
-        listed.extend(table.manifests.values().flat_map(|kept| kept.manifest.packs.iter().map(|p| p.id)));
-        Some(listed)
     }
 
     /// The caller holds `sync_lock`.
     fn drop_matching(
         &self,
         service: &ServiceName,
-        is_dropped: &dyn Fn(&Key) -> bool,
+        matching: Matching<'_>,
         freed: &mut FragmentsFreed,
     ) -> Result<(), FragmentError> {
-        let (to_drop, emptied) = self.hide(service, is_dropped);
+        let (to_drop, emptied) = self.hide(service, matching);
         if to_drop.is_empty() {
             return Ok(());
         }
@@ -175,11 +166,12 @@ impl FragmentStore {
     }
 
     /// Hides the records to drop, so that no new read starts. Also returns the segments that hold nothing else.
-    fn hide(&self, service: &ServiceName, is_dropped: &dyn Fn(&Key) -> bool) -> (ToDrop, BTreeSet<u32>) {
+    fn hide(&self, service: &ServiceName, (packs, is_dropped): Matching<'_>) -> (ToDrop, BTreeSet<u32>) {
         let (mut to_drop, mut emptied) = (ToDrop::new(), BTreeSet::new());
         let mut tables = self.tables();
         let Some(table) = tables.get_mut(service) else { return (to_drop, emptied) };
-        let gone: Vec<Key> = table.records.keys().filter(|key| is_dropped(key)).copied().collect();
+        let keys = packs.iter().flat_map(|pack| table.of_pack(pack)).map(|(key, _)| *key);
+        let gone: Vec<Key> = keys.filter(is_dropped).collect();
         let gone = gone.into_iter().filter_map(|key| table.hide(&key).map(|place| (key, place)));
         let mut gone: Vec<(Key, Place)> = gone.collect();
         let FragmentTable { quarantined, records, .. } = table;

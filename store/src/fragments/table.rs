@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use sustain_proto::{FragmentId, Manifest, PackRef, SnapshotId};
+use sustain_proto::{Cut, FragmentId, Manifest, PackId, PackRef, SnapshotId, VersionedManifest};
 
+use super::needs::PagedPacks;
 use super::record::{Header, Key, Kind};
 use super::scan::Found;
 use crate::format::frames::Salt;
@@ -85,6 +86,12 @@ pub(crate) struct FragmentTable {
     /// Quarantined records that have not been dropped yet.
     pub(crate) quarantined: Vec<(Key, Place)>,
     pub(crate) manifests: BTreeMap<SnapshotId, Arc<KeptManifest>>,
+    /// The pages of the kept manifests that have any.
+    pub(crate) pages: BTreeMap<SnapshotId, Vec<PackRef>>,
+    /// The packs of those pages, as of the last sweep.
+    pub(super) paged: PagedPacks,
+    /// Includes all packs that have records and that no kept manifest lists.
+    pub(crate) doubtful: BTreeSet<PackId>,
     /// Unreadable manifests, which may list any pack.
     pub(crate) unreadable: BTreeSet<SnapshotId>,
     /// The highest segment number ever assigned.
@@ -104,12 +111,38 @@ pub(crate) struct FragmentTable {
 }
 
 impl FragmentTable {
+    /// Adds a kept manifest.
+    pub(crate) fn keep(&mut self, id: SnapshotId, manifest: VersionedManifest, encoded: Vec<u8>) {
+        if !manifest.pages().is_empty() {
+            self.pages.insert(id, manifest.pages().to_vec());
+        }
+        self.unreadable.remove(&id);
+        self.manifests.insert(id, Arc::new(KeptManifest { id, manifest: manifest.common, encoded }));
+    }
+
+    /// Removes a kept manifest, readable or not.
+    pub(crate) fn forget(&mut self, id: &SnapshotId) {
+        if let Some(kept) = self.manifests.remove(id) {
+            self.doubtful.extend(kept.manifest.packs.iter().map(|pack| pack.id));
+        }
+        self.pages.remove(id);
+        self.unreadable.remove(id);
+    }
+
+    /// The records of a pack.
+    pub(crate) fn of_pack(&self, pack: &PackId) -> impl Iterator<Item = (&Key, &Place)> + use<'_> {
+        let pack = *pack;
+        let first = Key { pack, cut: Cut { needed: 0, total: 0, extent_bytes: 0 }, index: None };
+        self.records.range(first..).take_while(move |(key, _)| key.pack == pack)
+    }
+
     /// Makes a record visible.
     pub(crate) fn show(&mut self, key: Key, place: Place) {
         if key.index.is_some() {
             self.names.insert(place.fragment, key);
         }
         self.records.insert(key, place);
+        self.doubtful.insert(key.pack);
     }
 
     /// Makes a record invisible.

@@ -30,6 +30,7 @@ use crate::sys::lock::lock_dir;
 use crate::sys::owner::preserve_owner;
 use crate::sys::read_only::ReadOnlyOverlay;
 use crate::sys::reserve;
+use crate::verify::scrub_log::ScrubSummary;
 use crate::write::Writer;
 use join::join;
 use recovery::{Formats, reconcile, sweep_temporaries};
@@ -79,6 +80,7 @@ pub(crate) struct Parts {
     pub(crate) writer: Arc<Writer>,
     pub(crate) incoming: Arc<Incoming>,
     pub(crate) fragments: FragmentOpener,
+    pub(crate) scrubbed: ScrubSummary,
     pub(crate) catalog: Arc<Catalog>,
     pub(crate) report: OpenReport,
 }
@@ -132,6 +134,7 @@ pub(crate) fn open(dir: &Path, options: StoreOptions, format: StoreFormat) -> Re
         writer: Arc::new(Writer::new(catalog.clone())),
         incoming: Arc::new(Incoming::new(catalog.clone())),
         fragments: FragmentOpener::new(catalog.clone()),
+        scrubbed: ScrubSummary::default(),
         catalog,
         report,
     })

@@ -5,7 +5,7 @@ use sustain_proto::ServiceName;
 use super::plan::shuffled;
 use super::run::Run;
 use super::{Depth, Scope, VerifyError, VerifyOptions};
-use crate::error::{Fault, error_chain};
+use crate::error::Fault;
 use crate::fragments::error::FragmentError;
 use crate::fragments::open::{FragmentOpener, fragments, look_at_fragments};
 use crate::fragments::reader::check_all;
@@ -31,12 +31,14 @@ impl ToVerify {
             Scope::Service(service) => Some(service),
             Scope::Snapshot(_) => return Ok(None),
         };
-        let Some(view) = look_at_fragments(opener).map_err(as_fault)? else { return Ok(None) };
+        let Some(view) = look_at_fragments(opener).map_err(FragmentError::into_fault)? else {
+            return Ok(None);
+        };
         let fragments = if options.set_aside {
             match fragments(opener) {
                 // The owning process quarantines damaged fragments when it reads them.
                 Err(FragmentError::Busy { .. }) => view,
-                kept => kept.map_err(as_fault)?,
+                kept => kept.map_err(FragmentError::into_fault)?,
             }
         } else {
             view
@@ -64,16 +66,6 @@ impl ToVerify {
 /// The size of a record as [`check_all`] counts it.
 fn bytes_read(key: &Key, place: &Place) -> u64 {
     if key.index.is_some() { place.fragment_bytes } else { u64::from(place.sheet_bytes) }
-}
-
-fn as_fault(error: FragmentError) -> VerifyError {
-    match error {
-        FragmentError::Fault(fault) => fault.into(),
-        other => {
-            let source = std::io::Error::other(error_chain(&other));
-            Fault::Disk { doing: "open", path: "fragments".into(), source }.into()
-        }
-    }
 }
 
 impl Run<'_> {

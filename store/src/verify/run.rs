@@ -20,6 +20,7 @@ use crate::read::loaded::visible;
 use crate::state::catalog::Catalog;
 use crate::state::catalog::bad_packs::{bad_packs, set_aside_if_damaged};
 use crate::state::catalog::manifest_file::read_manifest;
+use crate::state::catalog::paging::packs_of;
 use crate::state::catalog::pins::Pin;
 use crate::state::catalog::view::{Snapshot, State};
 use crate::state::packs::block_cache::BlockCache;
@@ -45,6 +46,8 @@ pub(crate) struct Findings {
 struct Notes {
     checked: ScrubLog,
     written: Instant,
+    /// The bytes that the run had read by then.
+    read_bytes: u64,
 }
 
 /// The state of a verification run.
@@ -63,6 +66,8 @@ pub(crate) struct Run<'a> {
     pub(crate) snapshots: Vec<Arc<Snapshot>>,
     /// The packs in scope, with their sizes.
     pub(crate) in_scope: BTreeMap<PackId, u64>,
+    /// Those among them that counted as absent when the run began.
+    pub(crate) bad_before: BTreeSet<PackId>,
     /// The packs to read, in order, with their sizes.
     pub(crate) order: Vec<(PackId, u64)>,
     left_out: u64,
@@ -95,13 +100,13 @@ impl<'a> Run<'a> {
         let resumed_ms = checked.began_ms.filter(|_| options.resume);
         let on_disk = list_packs(catalog.disk.as_ref(), &catalog.layout)?;
         checked.packs.retain(|id, _| on_disk.contains_key(id));
-        let listed: BTreeSet<PackId> =
-            snapshots.iter().flat_map(|s| s.manifest.packs.iter().map(|pack| pack.id)).collect();
+        let listed = packs_due(catalog, &state, &snapshots)?;
         // Other files are being written by another process or were dropped earlier.
         let mut in_scope = on_disk;
         in_scope.retain(|id, _| {
             listed.contains(id) || options.scope == Scope::Everything && state.packs.contains_key(id)
         });
+        let bad_before = in_scope.keys().filter(|id| !state.packs.contains_key(id)).copied().collect();
         let candidate = |id: &PackId| Candidate { id: *id, checked_ms: checked.packs.get(id).copied() };
         let all: Vec<Candidate> = in_scope.keys().map(candidate).collect();
         let count = all.len() as u64;
@@ -129,9 +134,10 @@ impl<'a> Run<'a> {
             state,
             snapshots,
             in_scope,
+            bad_before,
             left_out: count - order.len() as u64,
             order,
-            notes: Mutex::new(Notes { checked, written: started }),
+            notes: Mutex::new(Notes { checked, written: started, read_bytes: 0 }),
             bucket: options.rate_bytes.map(|rate| Mutex::new(Bucket::new(rate, Duration::ZERO))),
             started,
         };
@@ -151,7 +157,10 @@ impl<'a> Run<'a> {
             }
         }
         let (disk, layout) = (self.catalog.disk.as_ref(), &self.catalog.layout);
-        for id in listed.iter().filter(|id| disk.open(&layout.pack(id), false).is_err()) {
+        for id in listed
+            .iter()
+            .filter(|id| !self.in_scope.contains_key(id) && disk.open(&layout.pack(id), false).is_err())
+        {
             match quarantine::reason(disk, layout, id) {
                 Some(reason) => self.blame(&layout.pack(id), &format!("it is quarantined: {reason}")),
                 None => self.blame(&layout.pack(id), "the file is missing"),
@@ -283,10 +292,14 @@ impl<'a> Run<'a> {
         let mut findings = self.findings.lock();
         findings.packs += 1;
         findings.packs_sealed += u64::from(lacks_key);
+        let read_bytes = findings.bytes;
         drop(findings);
         let mut notes = self.notes.lock();
         notes.checked.packs.insert(id, now_ms());
-        if notes.written.elapsed() >= limits::CHECKED_WRITE_EVERY {
+        let entries = notes.checked.packs.len().saturating_sub(limits::SCANNED_PACKS_MAX) as u64;
+        let is_worth_it = read_bytes >= notes.read_bytes + entries * limits::CHECKED_READ_BYTES_PER_ENTRY;
+        if is_worth_it && notes.written.elapsed() >= limits::CHECKED_WRITE_EVERY {
+            notes.read_bytes = read_bytes;
             self.write(&mut notes);
         }
     }
@@ -344,6 +357,30 @@ fn bad_file(catalog: &Catalog, path: PathBuf, reason: String) -> BadFile {
         Some(quarantined) => BadFile { path: quarantined, reason },
         None => BadFile { path, reason },
     }
+}
+
+/// The packs and pages that snapshots list, except those that have yet to arrive. An unreadable page is reported when
+/// it is verified.
+fn packs_due(
+    catalog: &Catalog,
+    state: &State,
+    snapshots: &[Arc<Snapshot>],
+) -> Result<BTreeSet<PackId>, Fault> {
+    let quarantined = quarantine::list(catalog.disk.as_ref(), &catalog.layout).unwrap_or_default();
+    let (mut due, mut seen) = (BTreeSet::new(), BTreeSet::new());
+    for snapshot in snapshots {
+        let is_remote = state.is_remote(snapshot);
+        let is_due = |id: &PackId| !is_remote || !state.lacks(id) || quarantined.contains(id);
+        due.extend(snapshot.manifest.packs.iter().map(|pack| pack.id).filter(is_due));
+        for page in snapshot.manifest.pages().iter().filter(|page| seen.insert((page.id, is_remote))) {
+            match packs_of(catalog, page) {
+                Ok(packs) => due.extend(packs.iter().map(|pack| pack.id).filter(is_due)),
+                Err(fault) if fault.is_unreadable() => {}
+                Err(fault) => return Err(fault),
+            }
+        }
+    }
+    Ok(due)
 }
 
 /// The snapshots in a scope.

@@ -28,7 +28,7 @@ impl Run<'_> {
         };
         let (is_present, _pin) = self.catalog.pinned(choose)?;
         // Skip a pack that has been dropped. A pack that was already bad before this run is still read.
-        if self.state.packs.contains_key(id) && !is_present {
+        if !is_present && !self.bad_before.contains(id) {
             return Ok(());
         }
         let read = self

@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use sustain_proto::{Format, PackId, decode, encode};
 
 use crate::error::Fault;
 use crate::limits;
 use crate::state::catalog::Catalog;
-use crate::sys::disk::Disk;
+use crate::sys::disk::{Disk, DiskStamp};
 use crate::sys::layout::Layout;
 use crate::sys::temporary::TemporaryFile;
 
@@ -45,13 +46,28 @@ pub struct Scrubbed {
     pub packs_unchecked: u64,
 }
 
-/// Implements [`Store::scrubbed`](crate::Store::scrubbed).
-pub(crate) fn scrubbed(catalog: &Catalog) -> Scrubbed {
-    let ScrubLog { began_ms, full_ms, packs: checked } =
-        ScrubLog::read(catalog.disk.as_ref(), &catalog.layout);
-    let packs = catalog.state().packs.all();
-    let unchecked = packs.keys().filter(|id| !checked.contains_key(id));
-    Scrubbed { began_ms, full_ms, packs: packs.len() as u64, packs_unchecked: unchecked.count() as u64 }
+/// The last result of [`scrubbed`], with the stamp of the log that it was derived from, if there was one.
+#[derive(Debug, Default)]
+pub(crate) struct ScrubSummary(Mutex<Option<(Option<DiskStamp>, Scrubbed)>>);
+
+/// Implements [`Store::scrubbed`](crate::Store::scrubbed). A large store is compared with its log only when that has
+/// changed. In between, checked packs that are dropped still count.
+pub(crate) fn scrubbed(catalog: &Catalog, summary: &ScrubSummary) -> Scrubbed {
+    let inventory = catalog.state().packs.clone();
+    let (packs, _) = inventory.totals();
+    let stamp = catalog.disk.stamp(&catalog.layout.checked()).ok();
+    let mut summary = summary.0.lock();
+    let known = summary.filter(|(known, _)| *known == stamp && packs > limits::SCANNED_PACKS_MAX as u64);
+    if let Some((_, known)) = known {
+        let checked = known.packs - known.packs_unchecked;
+        return Scrubbed { packs, packs_unchecked: packs.saturating_sub(checked), ..known };
+    }
+    let log = ScrubLog::read(catalog.disk.as_ref(), &catalog.layout);
+    let checked = log.packs.keys().filter(|id| inventory.contains_key(id)).count() as u64;
+    let ScrubLog { began_ms, full_ms, .. } = log;
+    let scrubbed = Scrubbed { began_ms, full_ms, packs, packs_unchecked: packs.saturating_sub(checked) };
+    *summary = Some((stamp, scrubbed));
+    scrubbed
 }
 
 impl ScrubLog {

@@ -5,13 +5,16 @@ use std::path::Path;
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use sustain_proto::SnapshotId;
-use sustain_store::{ErrorKind, NoProgress, Store, StoreOptions};
+use sustain_proto::{SnapshotId, VersionedManifest};
+use sustain_store::{ErrorKind, NoProgress, Store, StoreFormat, StoreOptions};
 
 use crate::common::*;
 
-fn build(dir: &Path) -> Vec<(SnapshotId, Regions)> {
-    let store = create(dir);
+const FORMATS: [StoreFormat; 2] = [StoreFormat::V1, StoreFormat::V2];
+
+fn build(dir: &Path, format: StoreFormat) -> Vec<(SnapshotId, Regions)> {
+    let store =
+        Store::open_as(dir, StoreOptions { create: true, ..StoreOptions::default() }, format).unwrap();
     let mut content = regions(&[("ram", memory_like(1, 12 * 65_536)), ("device", noise(2, 500))]);
     let mut history = Vec::new();
     for step in 0..4_usize {
@@ -76,7 +79,12 @@ fn check(dir: &Path, path: &Path, history: &[(SnapshotId, Regions)], context: &s
     }
     let report = store.verify(&NoProgress).unwrap();
     // The reserve's contents do not matter.
-    let is_index = path.ends_with("journal") || path.ends_with("reserve");
+    let is_index = path.ends_with("journal") || path.ends_with("reserve") || path == dir.join("key");
+    let note = fs::read_to_string(dir.join("key")).unwrap_or_default();
+    let is_marked = note.starts_with("sustain store key, version 2\n");
+    assert_eq!(is_marked, store.format() == StoreFormat::V2, "{context}: the key note must be rewritten");
+    let (_, encoded) = history.iter().find_map(|(id, _)| store.manifest(*id).ok()).unwrap();
+    assert_eq!(store.format(), VersionedManifest::decode(&encoded).unwrap().1.format(), "{context}");
     assert!(!(failed && is_index), "{context}: the journal must be rebuilt without loss");
     // Compare file names, because a pack may have been quarantined.
     let named = report.bad.iter().any(|bad| bad.path.file_name() == path.file_name());
@@ -96,32 +104,34 @@ fn long_damage_anywhere_is_found_and_never_restored() {
 }
 
 fn damage_every_file(rounds_per_file: u64) {
-    let original = tempfile::tempdir().unwrap();
-    let history = build(original.path());
-    let mut tried = 0;
-    for path in files(original.path()) {
-        let relative = path.strip_prefix(original.path()).unwrap();
-        let good = fs::read(&path).unwrap();
-        // The journal has more distinct parts to damage, so it gets more rounds.
-        let rounds = if relative.ends_with("journal") { 8 * rounds_per_file } else { rounds_per_file };
-        for round in 0..rounds {
-            for kind in [Damage::Flip, Damage::Cut, Damage::Zero, Damage::Grow] {
-                let mut random = StdRng::seed_from_u64(round * 4 + kind as u64 + 1);
-                let mut bytes = good.clone();
-                damage(&mut bytes, kind, &mut random);
-                if bytes == good {
-                    continue;
+    for format in FORMATS {
+        let original = tempfile::tempdir().unwrap();
+        let history = build(original.path(), format);
+        let mut tried = 0;
+        for path in files(original.path()) {
+            let relative = path.strip_prefix(original.path()).unwrap();
+            let good = fs::read(&path).unwrap();
+            // The journal has more distinct parts to damage, so it gets more rounds.
+            let rounds = if relative.ends_with("journal") { 8 * rounds_per_file } else { rounds_per_file };
+            for round in 0..rounds {
+                for kind in [Damage::Flip, Damage::Cut, Damage::Zero, Damage::Grow] {
+                    let mut random = StdRng::seed_from_u64(round * 4 + kind as u64 + 1);
+                    let mut bytes = good.clone();
+                    damage(&mut bytes, kind, &mut random);
+                    if bytes == good {
+                        continue;
+                    }
+                    let dir = tempfile::tempdir().unwrap();
+                    copy(original.path(), dir.path());
+                    fs::write(dir.path().join(relative), &bytes).unwrap();
+                    let context = format!("{kind:?} {round} of {}", relative.display());
+                    check(dir.path(), &dir.path().join(relative), &history, &context);
+                    tried += 1;
                 }
-                let dir = tempfile::tempdir().unwrap();
-                copy(original.path(), dir.path());
-                fs::write(dir.path().join(relative), &bytes).unwrap();
-                let context = format!("{kind:?} {round} of {}", relative.display());
-                check(dir.path(), &dir.path().join(relative), &history, &context);
-                tried += 1;
             }
         }
+        assert!(tried > 40 * rounds_per_file, "{tried}");
     }
-    assert!(tried > 40 * rounds_per_file, "{tried}");
 }
 
 #[test]
@@ -136,76 +146,87 @@ fn long_damage_at_the_start_of_the_journal_is_survived() {
 }
 
 fn damage_the_start_of_the_journal(stride: usize) {
-    let original = tempfile::tempdir().unwrap();
-    let history = build(original.path());
-    let index = original.path().join("journal");
-    let good = fs::read(&index).unwrap();
-    for at in (0..good.len().min(600)).step_by(stride) {
-        let mut bytes = good.clone();
-        bytes[at] ^= 0xff;
-        let dir = tempfile::tempdir().unwrap();
-        copy(original.path(), dir.path());
-        let path = dir.path().join("journal");
-        fs::write(&path, &bytes).unwrap();
-        check(dir.path(), &path, &history, &format!("byte {at}"));
+    for format in FORMATS {
+        let original = tempfile::tempdir().unwrap();
+        let history = build(original.path(), format);
+        let index = original.path().join("journal");
+        let good = fs::read(&index).unwrap();
+        for at in (0..good.len().min(600)).step_by(stride) {
+            let mut bytes = good.clone();
+            bytes[at] ^= 0xff;
+            let dir = tempfile::tempdir().unwrap();
+            copy(original.path(), dir.path());
+            let path = dir.path().join("journal");
+            fs::write(&path, &bytes).unwrap();
+            check(dir.path(), &path, &history, &format!("byte {at}"));
+        }
     }
 }
 
 #[test]
 fn missing_files_are_named_and_the_rest_works() {
-    let original = tempfile::tempdir().unwrap();
-    let history = build(original.path());
-    for path in files(original.path()) {
-        let relative = path.strip_prefix(original.path()).unwrap();
-        let dir = tempfile::tempdir().unwrap();
-        copy(original.path(), dir.path());
-        let path = dir.path().join(relative);
-        fs::remove_file(&path).unwrap();
-        check(dir.path(), &path, &history, &format!("without {}", relative.display()));
+    for format in FORMATS {
+        let original = tempfile::tempdir().unwrap();
+        let history = build(original.path(), format);
+        for path in files(original.path()) {
+            let relative = path.strip_prefix(original.path()).unwrap();
+            let dir = tempfile::tempdir().unwrap();
+            copy(original.path(), dir.path());
+            let path = dir.path().join(relative);
+            fs::remove_file(&path).unwrap();
+            check(dir.path(), &path, &history, &format!("without {}", relative.display()));
+        }
     }
 }
 
 #[test]
 fn a_pack_damaged_while_the_store_is_open_is_found() {
-    let dir = tempfile::tempdir().unwrap();
-    let history = build(dir.path());
-    let store = Store::open(dir.path(), StoreOptions::default()).unwrap();
-    let (id, content) = history.last().unwrap();
-    assert_eq!(&restore(&store, *id), content);
-    for pack in store.packs_needed(*id).unwrap() {
-        let path = files(dir.path()).into_iter().find(|p| p.to_str().unwrap().contains(&pack.id.to_string()));
-        let path = path.unwrap();
-        let mut bytes = fs::read(&path).unwrap();
-        bytes[8..40].fill(0x55);
-        fs::write(&path, &bytes).unwrap();
-        let report = store.verify(&NoProgress).unwrap();
-        assert!(report.bad.iter().any(|bad| bad.path == path), "{report:?}");
+    for format in FORMATS {
+        let dir = tempfile::tempdir().unwrap();
+        let history = build(dir.path(), format);
+        let store = Store::open(dir.path(), StoreOptions::default()).unwrap();
+        let (id, content) = history.last().unwrap();
+        assert_eq!(&restore(&store, *id), content);
+        for pack in store.packs_needed(*id).unwrap() {
+            let path =
+                files(dir.path()).into_iter().find(|p| p.to_str().unwrap().contains(&pack.id.to_string()));
+            let path = path.unwrap();
+            let mut bytes = fs::read(&path).unwrap();
+            bytes[8..40].fill(0x55);
+            fs::write(&path, &bytes).unwrap();
+            let report = store.verify(&NoProgress).unwrap();
+            assert!(report.bad.iter().any(|bad| bad.path == path), "{report:?}");
+        }
+        assert_eq!(try_restore(&store, *id).unwrap_err().kind(), ErrorKind::Corrupt);
     }
-    assert_eq!(try_restore(&store, *id).unwrap_err().kind(), ErrorKind::Corrupt);
 }
 
 #[test]
 fn a_damaged_pack_received_again_heals() {
-    let dir = tempfile::tempdir().unwrap();
-    let history = build(dir.path());
-    let store = Store::open(dir.path(), StoreOptions::default()).unwrap();
-    let (id, content) = history.last().unwrap();
-    let pack = store.packs_needed(*id).unwrap()[0];
-    let mut good = vec![0; pack.bytes as usize];
-    store.read_pack(pack.id).unwrap().read_at(0, &mut good).unwrap();
-    drop(store);
-    let path =
-        files(dir.path()).into_iter().find(|p| p.to_str().unwrap().contains(&pack.id.to_string())).unwrap();
-    fs::write(&path, &good[..1_000]).unwrap();
-    let store = Store::open(dir.path(), StoreOptions::default()).unwrap();
-    assert!(!store.has_pack(&pack.id));
-    assert_eq!(try_restore(&store, *id).unwrap_err().kind(), ErrorKind::Corrupt);
-    assert_eq!(store.packs_lacking(&store.manifests_for(*id).unwrap()).unwrap(), [pack.id]);
-    let mut receiver = store.receive_pack(pack.id, pack.bytes).unwrap();
-    receiver.write(&good).unwrap();
-    receiver.finish().unwrap();
-    assert_eq!(&restore(&store, *id), content);
-    verify_good(&store);
+    for format in FORMATS {
+        let dir = tempfile::tempdir().unwrap();
+        let history = build(dir.path(), format);
+        let store = Store::open(dir.path(), StoreOptions::default()).unwrap();
+        let (id, content) = history.last().unwrap();
+        let pack = store.packs_needed(*id).unwrap()[0];
+        let mut good = vec![0; pack.bytes as usize];
+        store.read_pack(pack.id).unwrap().read_at(0, &mut good).unwrap();
+        drop(store);
+        let path = files(dir.path())
+            .into_iter()
+            .find(|p| p.to_str().unwrap().contains(&pack.id.to_string()))
+            .unwrap();
+        fs::write(&path, &good[..1_000]).unwrap();
+        let store = Store::open(dir.path(), StoreOptions::default()).unwrap();
+        assert!(!store.has_pack(&pack.id));
+        assert_eq!(try_restore(&store, *id).unwrap_err().kind(), ErrorKind::Corrupt);
+        assert_eq!(store.packs_lacking(&store.manifests_for(*id).unwrap()).unwrap(), [pack.id]);
+        let mut receiver = store.receive_pack(pack.id, pack.bytes).unwrap();
+        receiver.write(&good).unwrap();
+        receiver.finish().unwrap();
+        assert_eq!(&restore(&store, *id), content);
+        verify_good(&store);
+    }
 }
 
 /// A service's state after this many steps.
@@ -217,31 +238,35 @@ fn state(step: usize) -> Regions {
 
 #[test]
 fn a_lost_or_older_journal_loses_nothing() {
-    let dir = tempfile::tempdir().unwrap();
-    let store = create(dir.path());
-    let first = push(&store, "mail", &state(0)).snapshot;
-    drop(store);
-    let index = dir.path().join("journal");
-    let old = std::fs::read(&index).unwrap();
-    let store = Store::open(dir.path(), StoreOptions::default()).unwrap();
-    let second = push(&store, "mail", &state(1)).snapshot;
-    drop(store);
-    for damage in ["older", "gone", "empty", "noise"] {
-        match damage {
-            "older" => std::fs::write(&index, &old).unwrap(),
-            "gone" => std::fs::remove_file(&index).unwrap(),
-            "empty" => std::fs::write(&index, []).unwrap(),
-            _ => std::fs::write(&index, noise(1, 100_000)).unwrap(),
-        }
-        let store = Store::open(dir.path(), StoreOptions::default()).unwrap();
-        assert_eq!(store.opened().rebuilt.is_some(), damage != "older", "{damage}: {:?}", store.opened());
-        assert_eq!(store.opened().bad, []);
-        assert_eq!(restore(&store, first), state(0));
-        assert_eq!(restore(&store, second), state(1));
-        verify_good(&store);
+    for format in FORMATS {
+        let dir = tempfile::tempdir().unwrap();
+        let store =
+            Store::open_as(dir.path(), StoreOptions { create: true, ..StoreOptions::default() }, format)
+                .unwrap();
+        let first = push(&store, "mail", &state(0)).snapshot;
         drop(store);
+        let index = dir.path().join("journal");
+        let old = std::fs::read(&index).unwrap();
         let store = Store::open(dir.path(), StoreOptions::default()).unwrap();
-        assert_eq!(store.opened(), &sustain_store::OpenReport::default(), "{damage}");
+        let second = push(&store, "mail", &state(1)).snapshot;
+        drop(store);
+        for damage in ["older", "gone", "empty", "noise"] {
+            match damage {
+                "older" => std::fs::write(&index, &old).unwrap(),
+                "gone" => std::fs::remove_file(&index).unwrap(),
+                "empty" => std::fs::write(&index, []).unwrap(),
+                _ => std::fs::write(&index, noise(1, 100_000)).unwrap(),
+            }
+            let store = Store::open(dir.path(), StoreOptions::default()).unwrap();
+            assert_eq!(store.opened().rebuilt.is_some(), damage != "older", "{damage}: {:?}", store.opened());
+            assert_eq!(store.opened().bad, []);
+            assert_eq!(restore(&store, first), state(0));
+            assert_eq!(restore(&store, second), state(1));
+            verify_good(&store);
+            drop(store);
+            let store = Store::open(dir.path(), StoreOptions::default()).unwrap();
+            assert_eq!(store.opened(), &sustain_store::OpenReport::default(), "{damage}");
+        }
     }
 }
 
@@ -254,32 +279,34 @@ fn add_manifest(dir: &Path, encoded: &[u8]) -> std::path::PathBuf {
 
 #[test]
 fn a_manifest_of_a_newer_version_is_reported_and_its_possible_packs_are_kept() {
-    let dir = tempfile::tempdir().unwrap();
-    let history = build(dir.path());
-    let store = Store::open(dir.path(), StoreOptions::default()).unwrap();
-    let mut newer = store.manifest(history[1].0).unwrap().1;
-    drop(store);
-    // The version follows the four-byte magic number.
-    newer[4] = 9;
-    let path = add_manifest(dir.path(), &newer);
-    // A pack that no known manifest lists may be listed by the unreadable one.
-    let pack = files(&dir.path().join("packs")).remove(0);
-    let unlisted = dir.path().join("packs/ab").join(format!("{}.pack", "ab".repeat(32)));
-    fs::create_dir_all(unlisted.parent().unwrap()).unwrap();
-    fs::copy(pack, &unlisted).unwrap();
-    let store = Store::open(dir.path(), StoreOptions::default()).unwrap();
-    let [bad] = store.opened().bad.as_slice() else { panic!("{:?}", store.opened()) };
-    assert!(bad.path == path && bad.reason.contains("version 9"), "{bad:?}");
-    for (id, content) in &history {
-        assert_eq!(&restore(&store, *id), content);
+    for format in FORMATS {
+        let dir = tempfile::tempdir().unwrap();
+        let history = build(dir.path(), format);
+        let store = Store::open(dir.path(), StoreOptions::default()).unwrap();
+        let mut newer = store.manifest(history[1].0).unwrap().1;
+        drop(store);
+        // The version follows the four-byte magic number.
+        newer[4] = 9;
+        let path = add_manifest(dir.path(), &newer);
+        // A pack that no known manifest lists may be listed by the unreadable one.
+        let pack = files(&dir.path().join("packs")).remove(0);
+        let unlisted = dir.path().join("packs/ab").join(format!("{}.pack", "ab".repeat(32)));
+        fs::create_dir_all(unlisted.parent().unwrap()).unwrap();
+        fs::copy(pack, &unlisted).unwrap();
+        let store = Store::open(dir.path(), StoreOptions::default()).unwrap();
+        let [bad] = store.opened().bad.as_slice() else { panic!("{:?}", store.opened()) };
+        assert!(bad.path == path && bad.reason.contains("version 9"), "{bad:?}");
+        for (id, content) in &history {
+            assert_eq!(&restore(&store, *id), content);
+        }
+        assert!(unlisted.exists() && path.exists());
     }
-    assert!(unlisted.exists() && path.exists());
 }
 
 #[test]
 fn a_manifest_of_the_largest_sizes_costs_neither_memory_nor_time() {
     let dir = tempfile::tempdir().unwrap();
-    let history = build(dir.path());
+    let history = build(dir.path(), StoreFormat::V1);
     let store = Store::open(dir.path(), StoreOptions::default()).unwrap();
     let honest = store.manifest(history[0].0).unwrap().0;
     drop(store);

@@ -2,7 +2,9 @@
 //! everything else must leave no trace, and the store must keep working.
 //!
 //! A sample of the calls is tested by default, and a denser one by the `long_` variants. `SUSTAIN_CRASH_SEEDS=8`
-//! tests every call with eight seeds.
+//! tests every call with eight seeds. Format 2 is tested at every call of a sample, and format 1 at every third.
+
+use sustain_store::StoreFormat;
 
 use crate::simulated_disk::{Fault, Simulated};
 use crate::world::{Step, World};
@@ -41,6 +43,7 @@ fn script() -> Vec<Step> {
 /// One run of the script with one fault. The seed determines all random choices.
 #[derive(Debug, Clone, Copy)]
 struct Run {
+    format: StoreFormat,
     fault: Fault,
     nth: u64,
     seed: u64,
@@ -53,10 +56,10 @@ struct Run {
 impl Run {
     /// Returns whether the script was long enough to trigger the fault.
     fn go(self, script: &[Step]) -> bool {
-        let Self { fault, nth, seed, recover, two } = self;
+        let Self { format, fault, nth, seed, recover, two } = self;
         let disk = Simulated::default();
         disk.arm(nth, fault, seed);
-        let mut world = World::new(disk.clone());
+        let mut world = World::new(disk.clone(), format);
         world.two = two;
         world.may_lose_marks = fault == Fault::ShortRead;
         let mut failed = false;
@@ -100,7 +103,7 @@ impl Run {
     fn recover(self, disk: &Simulated) {
         for call in 1.. {
             disk.arm(call, Fault::PowerCut, 0);
-            let opened = crate::world::open(disk);
+            let opened = crate::world::open_as(disk, self.format);
             if !disk.is_off() {
                 assert!(opened.is_ok(), "{self:?}: {opened:?} at call {call} of the recovery");
                 disk.disarm();
@@ -122,14 +125,19 @@ fn sweep(fault: Fault, stride: u64, recover: bool) {
     sweep_with(fault, stride, (recover, false));
 }
 
-fn sweep_with(fault: Fault, stride: u64, (recover, two): (bool, bool)) {
+fn sweep_with(fault: Fault, stride: u64, manner: (bool, bool)) {
+    sweep_format(StoreFormat::V2, fault, stride, manner);
+    sweep_format(StoreFormat::V1, fault, 3 * stride, manner);
+}
+
+fn sweep_format(format: StoreFormat, fault: Fault, stride: u64, (recover, two): (bool, bool)) {
     let (seeds_all, script) = (seeds(), script());
     let stride = if seeds_all.is_some() { 1 } else { stride };
     let mut last = 0;
     'calls: for nth in (1..).step_by(stride as usize) {
         for seed in 0..seeds_all.unwrap_or(1) {
             let seed = if seeds_all.is_some() { seed } else { nth / stride };
-            if !(Run { fault, nth, seed, recover, two }).go(&script) {
+            if !(Run { format, fault, nth, seed, recover, two }).go(&script) {
                 last = nth;
                 break 'calls;
             }
@@ -246,7 +254,8 @@ fn long_a_short_read_loses_nothing_acknowledged() {
 /// next open found the directory, and a power cut lost everything stored since.
 #[test]
 fn the_next_open_retries_a_failed_sync_of_a_new_stores_directory() {
-    let run = Run { fault: Fault::Fail(EIO), nth: 2, seed: 3, recover: false, two: false };
+    let run =
+        Run { format: StoreFormat::V2, fault: Fault::Fail(EIO), nth: 2, seed: 3, recover: false, two: false };
     assert!(run.go(&script()));
 }
 
@@ -263,10 +272,21 @@ fn long_a_new_store_is_recognised_after_any_power_cut() {
     cut_power_in_a_new_store(8);
 }
 
+fn either(number: u64) -> StoreFormat {
+    if number % 2 == 0 { StoreFormat::V2 } else { StoreFormat::V1 }
+}
+
 fn cut_power_in_a_new_store(seeds_per_call: u64) {
     for nth in 1..60 {
         for seed in (nth..nth + seeds_per_call).map(|seed| seed % 8) {
-            let run = Run { fault: Fault::PowerCut, nth, seed, recover: false, two: false };
+            let run = Run {
+                format: either(nth / 2),
+                fault: Fault::PowerCut,
+                nth,
+                seed,
+                recover: false,
+                two: false,
+            };
             assert!(run.go(&script()[..1]) || nth > 20, "the script must reach the faulty call");
         }
     }
@@ -279,13 +299,20 @@ fn a_manifest_that_could_not_be_read_once_keeps_its_packs() {
     let reopened = 1 + script.iter().position(|step| matches!(step, Step::Reopen)).unwrap();
     let reads = |steps: &[Step]| {
         let disk = Simulated::default();
-        let mut world = World::new(disk.clone());
+        let mut world = World::new(disk.clone(), StoreFormat::V2);
         steps.iter().for_each(|step| world.step(step).unwrap());
         disk.reads()
     };
     let retired = 1 + script.iter().position(|step| matches!(step, Step::Retire)).unwrap();
     for nth in reads(&script[..reopened - 1]) + 1..=reads(&script[..reopened]) {
-        let run = Run { fault: Fault::ShortRead, nth, seed: nth, recover: false, two: false };
+        let run = Run {
+            format: StoreFormat::V2,
+            fault: Fault::ShortRead,
+            nth,
+            seed: nth,
+            recover: false,
+            two: false,
+        };
         assert!(run.go(&script[..retired]), "the script must reach the faulty read");
     }
 }
@@ -304,8 +331,14 @@ fn later_commits_do_not_depend_on_the_outcome_of_a_failed_one() {
         Step::Rebase(0, 0),
     ];
     // The seed decides whether the power is cut afterwards.
-    let mut runs =
-        (1..).map(|nth| Run { fault: Fault::Fail(EIO), nth, seed: nth / 2, recover: false, two: false });
+    let mut runs = (1..).map(|nth| Run {
+        format: StoreFormat::V2,
+        fault: Fault::Fail(EIO),
+        nth,
+        seed: nth / 2,
+        recover: false,
+        two: false,
+    });
     let calls = runs.by_ref().take_while(|run| run.go(&script)).count();
     assert!(calls > 50, "{calls}");
 }

@@ -2,6 +2,7 @@
 
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
+use sustain_store::StoreFormat;
 
 use crate::simulated_disk::{Fault, Simulated};
 use crate::world::{Step, World};
@@ -51,8 +52,18 @@ fn action() -> impl Strategy<Value = Action> {
 
 /// A fault stays armed across the following steps, so that shrinking keeps it in place.
 fn run(actions: &[Action]) {
+    run_in(StoreFormat::V2, actions);
+}
+
+/// Runs the first half of the actions in format 1, and the rest after an upgrade.
+fn run_with_upgrade(actions: &[Action]) {
+    let (before, after) = actions.split_at(actions.len() / 2);
+    run_in(StoreFormat::V1, &[before, &[Action::Do(Step::Upgrade)], after].concat());
+}
+
+fn run_in(format: StoreFormat, actions: &[Action]) {
     let disk = Simulated::default();
-    let mut world = World::new(disk.clone());
+    let mut world = World::new(disk.clone(), format);
     let mut seed = 0;
     for (number, action) in actions.iter().enumerate() {
         let context = format!("{number}: {action:?}");
@@ -141,6 +152,7 @@ proptest! {
         actions in proptest::collection::vec(action(), 1..30),
     ) {
         run(&actions);
+        run_with_upgrade(&actions);
     }
 }
 
@@ -152,5 +164,6 @@ proptest! {
         actions in proptest::collection::vec(action(), 1..30),
     ) {
         run(&actions);
+        run_with_upgrade(&actions);
     }
 }

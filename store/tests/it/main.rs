@@ -22,6 +22,7 @@ mod index_memory;
 mod key_faults;
 mod key_rotation;
 mod memory;
+mod pack_lists;
 mod partial;
 mod partition;
 mod power_cut;

@@ -309,7 +309,7 @@ fn a_damaged_key_note_is_rewritten_and_another_version_is_refused() {
         push(&store, service, &regions(&[("ram", vec![1; 9])]));
         assert_eq!(std::fs::read_to_string(&path).unwrap(), text);
     }
-    std::fs::write(&path, text.replacen("version 1", "version 2", 1)).unwrap();
+    std::fs::write(&path, text.replacen("version 2", "version 3", 1)).unwrap();
     assert_eq!(open(KeySource::Given([1; 32])).unwrap_err().kind(), ErrorKind::Corrupt);
 }
 

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sustain_proto::{PackId, SnapshotId};
-use sustain_store::{KeySource, NoProgress, OpenError, Push, SnapshotInfo, Store, StoreOptions};
+use sustain_store::{KeySource, NoProgress, OpenError, Push, SnapshotInfo, Store, StoreFormat, StoreOptions};
 
 use self::model::{ServiceModel, Unacknowledged};
 use crate::common::*;
@@ -49,6 +49,8 @@ pub(crate) enum Step {
     Retire,
     /// Damage a pack of the newest snapshot, quarantine it, and receive it again.
     Repair(usize),
+    /// Switch the store to format 2.
+    Upgrade,
     /// Close and reopen the store.
     Reopen,
 }
@@ -58,18 +60,25 @@ pub(crate) const SERVICES: [&str; 3] = ["mail", "news", "web"];
 const IMPORTED: &str = "web";
 
 pub(crate) fn open(disk: &Simulated) -> Result<Store, OpenError> {
+    open_as(disk, StoreFormat::V2)
+}
+
+/// Opens the store, which gets this format if it is new.
+pub(crate) fn open_as(disk: &Simulated, format: StoreFormat) -> Result<Store, OpenError> {
     let options = StoreOptions {
         key: KeySource::Given([3; 32]),
         create: true,
         disk: Arc::new(disk.clone()),
         ..StoreOptions::default()
     };
-    Store::open(Path::new(ROOT), options)
+    Store::open_as(Path::new(ROOT), options, format)
 }
 
 /// The store, its disk, and the model.
 pub(crate) struct World {
     pub(crate) disk: Simulated,
+    /// The format in which the store is created, and in which it is offered snapshots.
+    format: StoreFormat,
     store: Option<Store>,
     /// The same store in a second process, which performs every other step.
     beside: Option<Store>,
@@ -95,7 +104,7 @@ fn failed(error: impl std::error::Error) -> Failed {
 }
 
 impl World {
-    pub(crate) fn new(disk: Simulated) -> Self {
+    pub(crate) fn new(disk: Simulated, format: StoreFormat) -> Self {
         let mut models = BTreeMap::new();
         for (number, name) in SERVICES.into_iter().enumerate() {
             let ram = noise(number as u64 + 50, RAM_BYTES);
@@ -104,6 +113,7 @@ impl World {
         }
         Self {
             disk,
+            format,
             store: None,
             beside: None,
             two: false,
@@ -131,7 +141,7 @@ impl World {
     /// Opens the store if it is closed.
     pub(crate) fn open(&mut self) -> Result<(), Failed> {
         if self.store.is_none() {
-            let store = open(&self.disk).map_err(failed)?;
+            let store = open_as(&self.disk, self.format).map_err(failed)?;
             if let Some(reason) = &store.opened().rebuilt {
                 // A journal whose creation was interrupted has no contents to lose.
                 let empty = self.models.values().all(|model| model.kept.is_empty());
@@ -141,7 +151,7 @@ impl World {
             self.store = Some(store);
         }
         if self.two && self.beside.is_none() {
-            self.beside = Some(open(&self.disk).map_err(failed)?);
+            self.beside = Some(open_as(&self.disk, self.format).map_err(failed)?);
         }
         Ok(())
     }
@@ -184,6 +194,7 @@ impl World {
             Step::Import(state) => self.import(&store, state),
             Step::Retire => self.retire(&store),
             Step::Repair(service) => self.damage_and_repair(&store, SERVICES[service]),
+            Step::Upgrade => store.upgrade().map_err(failed),
             Step::Reopen => {
                 drop(store);
                 self.store = None;

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use sustain_proto::{PackId, SnapshotId};
-use sustain_store::{ForeignDirectory, ReadError, Store};
+use sustain_store::{ForeignDirectory, ReadError, Store, StoreFormat};
 
-use super::{CHUNK, IMPORTED, open};
+use super::{CHUNK, IMPORTED, open_as};
 use crate::common::*;
 use crate::partial;
 use crate::simulated_disk::Simulated;
@@ -27,10 +27,16 @@ pub(super) struct Offered {
     pub(super) base: SnapshotId,
 }
 
+pub(super) fn offer(format: StoreFormat) -> &'static Offer {
+    static V1: LazyLock<Offer> = LazyLock::new(|| build(StoreFormat::V1));
+    static V2: LazyLock<Offer> = LazyLock::new(|| build(StoreFormat::V2));
+    if format == StoreFormat::V1 { &V1 } else { &V2 }
+}
+
 /// Three snapshots, the second of which changes only the disk, followed by a rebase and one more snapshot.
-pub(super) static OFFER: LazyLock<Offer> = LazyLock::new(|| {
+fn build(format: StoreFormat) -> Offer {
     let disk = Simulated::default();
-    let store = open(&disk).unwrap();
+    let store = open_as(&disk, format).unwrap();
     let mut offer = Offer { states: Vec::new(), packs: BTreeMap::new(), partial: Vec::new() };
     let mut content = regions(&[("ram", noise(1, 2 * CHUNK)), ("disk0", noise(2, 3 * CHUNK + 9))]);
     let mut all = BTreeMap::new();
@@ -48,7 +54,7 @@ pub(super) static OFFER: LazyLock<Offer> = LazyLock::new(|| {
     all.insert(4, content);
     offer.take(&store, &all);
     offer
-});
+}
 
 impl Offer {
     fn take(&mut self, store: &Store, all: &BTreeMap<u64, Regions>) {

@@ -5,18 +5,18 @@ use sustain_proto::limits::GROUP_BYTES;
 use sustain_store::{Later, Partial, Store};
 
 use super::model::Unacknowledged;
-use super::offer::{OFFER, bytes_of};
+use super::offer::{bytes_of, offer};
 use super::{CHUNK, Failed, IMPORTED, World, failed, pack_path};
 use crate::common::*;
 
 impl World {
     pub(super) fn receive(&mut self, store: &Store, state: usize, without: usize) -> Result<(), Failed> {
-        let state = &OFFER.states[state];
+        let state = &offer(self.format).states[state];
         let count = state.packs.len().saturating_sub(without);
         for id in &state.packs[..count] {
             if !store.has_pack(id) {
                 self.received.insert(*id);
-                receive(store, *id, &OFFER.packs[id])?;
+                receive(store, *id, &offer(self.format).packs[id])?;
                 self.waiting.insert(*id);
             }
         }
@@ -24,15 +24,18 @@ impl World {
     }
 
     pub(super) fn open_partial(&mut self, store: &Store) -> Result<(), Failed> {
-        let state = &OFFER.states[0];
+        let state = &offer(self.format).states[0];
         loop {
-            let opened =
-                store.open_partial(&state.manifests, &OFFER.partial, Later::Regions(&[region("disk0")]));
+            let opened = store.open_partial(
+                &state.manifests,
+                &offer(self.format).partial,
+                Later::Regions(&[region("disk0")]),
+            );
             match opened.map_err(failed)? {
                 Partial::Lacking(packs) => {
                     for pack in packs {
                         self.received.insert(pack.id);
-                        receive(store, pack.id, &OFFER.packs[&pack.id])?;
+                        receive(store, pack.id, &offer(self.format).packs[&pack.id])?;
                         self.waiting.insert(pack.id);
                     }
                 }
@@ -52,7 +55,7 @@ impl World {
 
     pub(super) fn import(&mut self, store: &Store, state: usize) -> Result<(), Failed> {
         self.receive(store, state, 0)?;
-        let state = &OFFER.states[state];
+        let state = &offer(self.format).states[state];
         // Even a failed import may make a manifest list them, and they are then dropped along with it.
         self.waiting.retain(|id| !state.packs.contains(id));
         self.attempts += 1;
@@ -72,7 +75,7 @@ impl World {
     }
 
     pub(super) fn retire(&mut self, store: &Store) -> Result<(), Failed> {
-        let state = &OFFER.states[1];
+        let state = &offer(self.format).states[1];
         if !self.list(IMPORTED).iter().any(|info| info.id == state.base) {
             return Ok(());
         }
