@@ -19,7 +19,7 @@ use crate::exit_codes::EXIT_CODES;
 pub(crate) struct Cli {
     /// Use the store in this directory, without a daemon
     ///
-    /// Applies to push, gather, rebase, gc, pin, pins, unpin, log, verify, mount, cat, diff and key.
+    /// Applies to push, gather, rebase, gc, pin, pins, unpin, log, verify, upgrade, mount, cat, diff and key.
     #[arg(long, global = true, value_name = "DIR", conflicts_with = "config", help_heading = GLOBAL)]
     pub(crate) store: Option<PathBuf>,
 
@@ -53,6 +53,7 @@ pub(crate) enum Command {
     Key(commands::key::KeyArgs),
     Log(commands::log::LogArgs),
     Verify(commands::verify::VerifyArgs),
+    Upgrade(commands::upgrade::UpgradeArgs),
     Mount(commands::mount::MountArgs),
     Cat(commands::cat::CatArgs),
     Diff(commands::diff::DiffArgs),

@@ -56,6 +56,7 @@ fn run(cli: Cli, output: &Output) -> Result<u8, sustain_node::operations::Failur
         Command::Unpin(args) => commands::pin::unpin(args, &selection, output),
         Command::Key(args) => commands::key::run(args, &selection, output),
         Command::Log(args) => commands::log::run(args, &selection, output),
+        Command::Upgrade(args) => commands::upgrade::run(args, &selection, output),
         Command::Verify(args) => commands::verify::run(args, &selection, output),
         Command::Mount(args) => commands::mount::run(&args, &selection, output),
         Command::Cat(args) => commands::cat::run(&args, &selection, output),

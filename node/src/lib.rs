@@ -39,7 +39,7 @@ pub use daemon::error::DaemonError;
 pub use events::woken::Woken;
 pub use logic::pacing::PaceCause;
 pub use ops::operations::changed_list::{ChangedListError, parse_changed_list};
-pub use ops::{log, operations, upkeep, verify};
+pub use ops::{log, operations, upgrade, upkeep, verify};
 pub use replica::scrub::ScrubStatus;
 pub use service::{
     Conflict, ConflictKind, DrillReport, Fate, Loss, Problem, ServiceHealth, ServiceStatus, SnapshotPace,

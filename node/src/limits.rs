@@ -220,6 +220,17 @@ pub const SCRUB_MEND_RETRY_MIN: Duration = Duration::from_secs(5);
 /// See [`SCRUB_MEND_RETRY_MIN`].
 pub const SCRUB_MEND_RETRY_MAX: Duration = Duration::from_secs(600);
 
+/// How often a node looks for peers to exchange store formats with, and so how soon a returning node follows.
+pub(crate) const FORMAT_LOOK: Duration = Duration::from_secs(1);
+/// The interval between such exchanges with a peer that has the same format. It notices a quick downgrade.
+pub(crate) const FORMAT_ASK_EVERY: Duration = Duration::from_secs(300);
+/// The interval with any other peer.
+pub(crate) const FORMAT_RETRY: Duration = Duration::from_secs(5);
+/// The timeout of an exchange, in which the peer may wait for its store's commit lock and sync a few files.
+pub(crate) const FORMAT_CALL_TIMEOUT: Duration = Duration::from_secs(15);
+/// The maximum size of a node's record of the store format: 15,000 members.
+pub(crate) const FORMAT_RECORD_BYTES_MAX: u64 = 1 << 20;
+
 /// How long a request for events may wait for the next one.
 pub const EVENTS_WAIT_MAX: Duration = Duration::from_secs(30);
 

@@ -32,5 +32,6 @@ pub(crate) mod resolve;
 pub(crate) mod rollback;
 pub(crate) mod service;
 pub(crate) mod status;
+pub(crate) mod upgrade;
 pub(crate) mod verify;
 mod wait;

@@ -36,7 +36,12 @@ pub(crate) fn run(args: StatusArgs, selection: &Selection, output: &Output) -> R
     let views = if output.is_json() { Vec::new() } else { service::views(&client)? };
     output.result(&json, |_| {
         let notes: String = health.services.iter().map(describe_health).collect();
-        describe(&status) + &notes + &describe_services(&health, &views)
+        let format = match health.store_format {
+            Some(1) => "store format 1; `snapctl upgrade` moves the cluster to format 2\n".to_owned(),
+            Some(format) => format!("store format {format}\n"),
+            None => String::new(),
+        };
+        describe(&status) + &format + &notes + &describe_services(&health, &views)
     })?;
     if !args.check {
         return Ok(0);

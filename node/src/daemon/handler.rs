@@ -21,8 +21,8 @@ use crate::definitions::Definitions;
 use crate::events::{EventLog, Happening};
 use crate::logic::Event;
 use crate::names::Names;
-use crate::replica::ballot;
 use crate::replica::follow::follow_rebase;
+use crate::replica::{ballot, format};
 use crate::service::{STOPPING, ServiceHandle, serve_forwarded};
 
 /// The node's side of the cluster.
@@ -132,6 +132,10 @@ impl Handler for NodeHandler {
     }
 
     fn call(&self, service: ServiceName, call: Call) -> BoxFuture<Reply> {
+        if let Call::StoreFormat(theirs) = call {
+            let store = self.store.clone();
+            return Box::pin(async move { Reply::StoreFormat(format::adopt(&store, theirs).await) });
+        }
         match self.services.handle(&service) {
             Some(service) => Box::pin(async move { service.call(call).await }),
             None => Box::pin(async { Reply::NoService }),

@@ -44,6 +44,7 @@ use crate::definitions::Definitions;
 use crate::events::EventLog;
 use crate::limits;
 use crate::names::Names;
+use crate::replica::format::{self, RecordFile};
 use crate::replica::purge;
 use crate::replica::repair::Repairer;
 use crate::replica::retain::{retain_at_start, retain_returned};
@@ -102,8 +103,9 @@ async fn bind(config: &Config, own: NodeId) -> Result<Bound, DaemonError> {
         disk: Arc::new(disk.clone()),
         ..StoreOptions::default()
     };
-    let directory = config.store.clone();
-    let opened = tokio::task::spawn_blocking(move || Store::open(&directory, options)).await;
+    let (directory, record) = (config.store.clone(), RecordFile::beside(&config.key_file));
+    let open = move || Store::open_as(&directory, options, record.read().format);
+    let opened = tokio::task::spawn_blocking(open).await;
     let store = opened.map_err(io::Error::other).map_err(bind_error("open", config.store.display()))??;
     let admin = admin::bind(&config.admin_socket)
         .map_err(bind_error("listen on the admin socket", config.admin_socket.display()))?;
@@ -273,6 +275,11 @@ impl Daemon {
             handler.returned.clone(),
         ));
         self.spawn(retain_returned(cluster.clone(), store.clone(), own_files));
+        self.spawn(format::spread(
+            cluster.clone(),
+            store.clone(),
+            RecordFile::beside(&state.config.key_file),
+        ));
         self.spawn(purge::run(state.definitions.clone(), cluster.clone(), store.clone()));
     }
 

@@ -2,5 +2,6 @@
 
 pub mod log;
 pub mod operations;
+pub mod upgrade;
 pub mod upkeep;
 pub mod verify;

@@ -122,7 +122,7 @@ fn pace(is_followed: bool) -> Pace {
     if is_followed { Pace::Behind } else { Pace::Full }
 }
 
-fn failed(store: &Store, service: &ServiceName, error: &RebaseError) -> Failure {
+pub(super) fn failed(store: &Store, service: &ServiceName, error: &RebaseError) -> Failure {
     match error {
         RebaseError::Cancelled => {
             Failure::new(130, "interrupted; nothing was lost, and the unfinished part is unchanged")

@@ -3,6 +3,7 @@
 
 pub(crate) mod ballot;
 pub(crate) mod follow;
+pub(crate) mod format;
 pub(crate) mod purge;
 pub(crate) mod repair;
 pub(crate) mod retain;

@@ -1,10 +1,11 @@
 //! Repairs a snapshot in this node's store by fetching its missing or damaged packs from peers.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use sustain_gossip::{Cluster, GatherError, RemoteSnapshot};
 use sustain_proto::{PackId, RegionName, SnapshotId};
-use sustain_store::{NoProgress, Store};
+use sustain_store::{NoProgress, SnapshotReader, Store};
 use tokio::runtime::Handle;
 
 use crate::limits;
@@ -34,6 +35,8 @@ pub(crate) enum RepairError {
 impl Repairer {
     /// Verifies the local packs of a snapshot, and fetches the damaged ones that a restore needs at once. Returns the
     /// number of damaged packs, and the remote snapshot if it is now incomplete.
+    ///
+    /// The `lazy` regions may be a terabyte, so their packs are read only if all others are intact.
     pub(crate) fn snapshot(
         &self,
         snapshot: SnapshotId,
@@ -44,9 +47,23 @@ impl Repairer {
             Some(remote) => remote.reader().packs_here(),
             None => self.store.packs_needed(snapshot).map_err(|error| RepairError::Store(error.into()))?,
         };
+        let eager = match remote {
+            Some(remote) => eager_packs(remote.reader(), &lazy),
+            None => self
+                .store
+                .open_snapshot(snapshot)
+                .map(|reader| eager_packs(&reader, &lazy))
+                .unwrap_or_default(),
+        };
+        let (first, rest): (Vec<_>, Vec<_>) = packs.into_iter().partition(|pack| eager.contains(&pack.id));
         let mut damaged = 0;
-        for pack in packs {
-            damaged += usize::from(self.quarantine_if_damaged(pack.id)?);
+        for packs in [first, rest] {
+            for pack in packs {
+                damaged += usize::from(self.quarantine_if_damaged(pack.id)?);
+            }
+            if damaged > 0 {
+                break;
+            }
         }
         if damaged == 0 {
             return Ok((0, None));
@@ -81,6 +98,16 @@ impl Repairer {
             Err(_) => Err(RepairError::Timeout),
         }
     }
+}
+
+/// The packs that the regions other than `lazy` need.
+fn eager_packs(reader: &SnapshotReader, lazy: &[RegionName]) -> BTreeSet<PackId> {
+    let mut packs = BTreeSet::new();
+    for name in reader.regions().iter().map(|region| &region.name).filter(|name| !lazy.contains(name)) {
+        let needed = reader.data_positions(name).flat_map(|position| reader.packs_of(name, position));
+        packs.extend(needed.map(|pack| pack.id));
+    }
+    packs
 }
 
 fn log_damaged(snapshot: SnapshotId, damaged: usize) {

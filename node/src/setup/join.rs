@@ -14,6 +14,7 @@ use sustain_store::{Secret, Secrets};
 
 use super::plan::HEADER;
 use crate::config::{Config, NodeConfig, SecretError, save_secrets};
+use crate::replica::format::{Record, RecordFile};
 
 /// Why a new node's directory cannot be written.
 #[derive(Debug, thiserror::Error)]
@@ -131,6 +132,9 @@ impl NewNode {
             return Err(JoinedError::Exists { path });
         }
         save_secrets(&path, &Secrets::one(Secret::generate().map_err(SecretError::from)?))?;
+        let record = RecordFile::beside(&self.directory.join("node.key"));
+        let failed = |source| JoinedError::Write { path: record.path().to_owned(), source };
+        record.write(&Record::upgraded()).map_err(failed)?;
         let Details { name, address, domain, priority } = details;
         let own = NodeConfig { name: name.clone(), id: self.key.node_id(), address, priority, domain };
         self.write_config(&Config {

@@ -14,6 +14,7 @@ use crate::config::{
     Config, DriverKind, Duration, Election, ForwardConfig, NodeConfig, SecretError, ServiceConfig,
     ServiceType, VmConfig, save_secrets,
 };
+use crate::replica::format::{Record, RecordFile};
 
 /// The most nodes in a plan. Above a few hundred, the full mesh of heartbeats costs more than it gives.
 pub const NODES_MAX: usize = 255;
@@ -116,6 +117,9 @@ impl ClusterPlan {
             create_private_directory(directory)?;
             key.save(&directory.join("node.key")).map_err(|error| PlanError::Key(Box::new(error)))?;
             save_secrets(&directory.join("cluster.secret"), &secret)?;
+            let record = RecordFile::beside(&directory.join("node.key"));
+            let failed = |source| PlanError::Write { path: record.path().to_owned(), source };
+            record.write(&Record::upgraded()).map_err(failed)?;
             let config = self.config(&nodes, number);
             let path = directory.join("config.toml");
             let text = format!("{HEADER}{}", toml::to_string(&config)?);

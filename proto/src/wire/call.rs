@@ -38,6 +38,8 @@ pub enum Call {
     Control(#[serde(deserialize_with = "control_bytes")] Vec<u8>),
     /// Asks for the node's clock and version. The service is ignored.
     Describe,
+    /// Tells the format of the sender's store, which the node adopts if it is newer. The service is ignored.
+    StoreFormat(crate::StoreFormat),
 }
 
 fn control_bytes<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
@@ -69,6 +71,8 @@ pub enum Reply {
         /// The version of its software.
         version: String,
     },
+    /// To `StoreFormat`: the format of the node's store afterwards.
+    StoreFormat(crate::StoreFormat),
 }
 
 /// The first frame of a bidirectional stream.

@@ -26,6 +26,8 @@ pub struct NodeHealth {
     /// The first copies and other large transfers that are in progress.
     #[serde(default)]
     pub transfers: Vec<Transfer>,
+    /// The format of the node's store; none if the daemon is too old to report that.
+    pub store_format: Option<u16>,
 }
 
 /// The node's status and health, and the vitals on which its verdicts are based.
@@ -45,7 +47,8 @@ pub(crate) async fn node_vitals(state: &AdminState) -> (NodeStatus, NodeHealth, 
     let verdicts =
         samples.iter().map(|(service, vitals)| monitor::assess(service, vitals.as_ref())).collect();
     let transfers = monitor::transfers(state, status.keeping.as_ref()).await;
-    let health = NodeHealth { problems: Some(problems), services, verdicts, transfers };
+    let store_format = Some(crate::ops::upgrade::number(state.store.format()));
+    let health = NodeHealth { problems: Some(problems), services, verdicts, transfers, store_format };
     (status, health, samples.into_values().flatten().collect())
 }
 

@@ -21,6 +21,7 @@
 //! | `POST /v1/resolve` [`ResolveCall`] | [`Resolved`]: the branch that continues, and the pins of the others |
 //! | `POST /v1/drill` [`ServiceCall`] | a [`DrillReport`](crate::DrillReport): whether this node could take over |
 //! | `POST /v1/declare-lost` [`DeclareLostCall`] | the recorded [`Loss`](crate::Loss) |
+//! | `POST /v1/upgrade` [`UpgradeCall`](crate::ops::upgrade::UpgradeCall) | the formats of the nodes and services |
 //! | `POST /v1/verify` [`VerifyCall`](crate::ops::verify::VerifyCall) | the amount verified, and any damage |
 //!
 //! [`services`] lists the routes for created services. Push and gather take an optional `?identities=`, built by
@@ -47,6 +48,7 @@ pub mod services;
 mod socket;
 mod state;
 mod types;
+mod upgrade;
 mod upkeep;
 
 pub(crate) use gather::Gathers;

@@ -56,6 +56,7 @@ pub(super) fn router(state: Arc<AdminState>) -> Router {
         .route("/v1/declare-lost", post(losses::declare))
         .route("/v1/log", get(log))
         .route("/v1/verify", post(verify))
+        .route("/v1/upgrade", post(super::upgrade::upgrade))
         .merge(super::lifecycle::routes())
         .merge(super::access::routes())
         .merge(super::doctor::routes())

@@ -9,6 +9,7 @@
 mod status;
 mod timing;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -141,8 +142,9 @@ impl Scrubber {
         while !self.sleep(limits::SCRUB_MEND_LOOK).await {
             let bad = self.blocking(|scrubber| scrubber.store.bad_packs()).await;
             let ids: Vec<PackId> = bad.iter().map(|bad| bad.id).collect();
-            for id in retries.due(&ids, clock.now_ms()) {
-                let Some(pack) = bad.iter().find(|bad| bad.id == id).cloned() else { continue };
+            let due: BTreeSet<PackId> = retries.due(&ids, clock.now_ms()).into_iter().collect();
+            for pack in bad.into_iter().filter(|pack| due.contains(&pack.id)) {
+                let id = pack.id;
                 let outcome = self.blocking(|scrubber| scrubber.repair_pack(pack)).await;
                 if let Some(what) = outcome {
                     if retries.failed(id, clock.now_ms()) {
@@ -157,8 +159,10 @@ impl Scrubber {
     fn repair_pack(&self, pack: BadPack) -> Option<Happening> {
         let service = pack.services.first().cloned();
         let snapshot = *pack.snapshots.iter().find(|id| self.store.manifest(**id).is_ok())?;
-        let outcome = self.repairer.pack(snapshot, pack.id);
-        if !self.store.bad_packs().iter().any(|bad| bad.id == pack.id) {
+        // The repair of one pack fetches all that its snapshot lacks.
+        let is_bad = || !self.store.has_pack(&pack.id) && self.store.is_listed(&pack.id);
+        let outcome = if is_bad() { self.repairer.pack(snapshot, pack.id) } else { Ok(()) };
+        if !is_bad() {
             self.watch.mended.fetch_add(1, Ordering::Relaxed);
             self.events.add(Happening::Mended { service, pack: pack.id, reason: pack.reason });
             return None;

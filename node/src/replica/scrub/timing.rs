@@ -39,7 +39,8 @@ pub(super) struct Retries(BTreeMap<PackId, (u64, u64)>);
 impl Retries {
     /// The damaged packs whose repair is due. Packs that are no longer damaged are forgotten.
     pub(super) fn due(&mut self, bad: &[PackId], now_ms: u64) -> Vec<PackId> {
-        self.0.retain(|id, _| bad.contains(id));
+        let all: std::collections::BTreeSet<&PackId> = bad.iter().collect();
+        self.0.retain(|id, _| all.contains(id));
         let is_due = |id: &&PackId| self.0.get(id).is_none_or(|(at_ms, _)| *at_ms <= now_ms);
         bad.iter().filter(is_due).copied().collect()
     }

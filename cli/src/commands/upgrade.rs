@@ -1,0 +1,88 @@
+//! `snapctl upgrade`: moves a store or a cluster to store format 2.
+
+use clap::Args;
+use sustain_node::operations::Failure;
+use sustain_node::upgrade::{self, ServiceUpgrade, UpgradeCall, UpgradeOutput};
+
+use crate::confirm::Confirm;
+use crate::exit_codes::EXIT_CODES;
+use crate::output::{Output, to_value};
+use crate::progress::Bar;
+use crate::target::{Selection, Target};
+
+/// Move a store or a cluster to store format 2
+///
+/// Format 2 holds terabytes per service, at a cost that follows what changes. No data is rewritten or sent again, and
+/// snapshot IDs and pins stay valid. Releases that know only format 1 cannot use the store or join the cluster
+/// afterwards.
+///
+/// For a cluster, run the command on any one node, once every node runs this release. Services keep running, and nodes
+/// that are offline follow when they return. An interrupted upgrade is continued by running the command again.
+///
+/// Example: snapctl --store ./states upgrade
+#[derive(Debug, Args)]
+#[command(after_help = EXIT_CODES)]
+pub(crate) struct UpgradeArgs {
+    /// Check whether the upgrade is possible and report the formats, without changes
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    confirm: Confirm,
+}
+
+pub(crate) fn run(args: UpgradeArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
+    let target = selection.target(false)?;
+    let call = |dry_run| match &target {
+        Target::Store(store) => {
+            let bar = Bar::new("upgrade", output.is_json());
+            let report = upgrade::upgrade(store, &UpgradeCall::new(dry_run), &bar);
+            bar.finish();
+            report
+        }
+        Target::Daemon(client) => client.post("/v1/upgrade", &UpgradeCall::new(dry_run)),
+    };
+    let mut report: UpgradeOutput = call(true)?;
+    if !args.dry_run {
+        if report.format == 1 {
+            let consequence = match target {
+                Target::Store(_) => {
+                    "older releases cannot open a store of format 2, and it cannot be converted back"
+                }
+                Target::Daemon(_) => "no node can be downgraded after the move to store format 2",
+            };
+            args.confirm.ask(consequence, output)?;
+        }
+        report = call(false)?;
+    }
+    output.result(&to_value(&report)?, |_| describe(&report))?;
+    let failure = report.services.iter().find_map(|service| service.failure.as_ref());
+    Ok(failure.map_or(0, |failure| failure.exit_code))
+}
+
+fn describe(report: &UpgradeOutput) -> String {
+    let mut lines = vec![match (report.format_before, report.format) {
+        (1, 1) => "the store has format 1 and can be upgraded; nothing was changed".to_owned(),
+        (1, format) => format!("the store now has format {format}"),
+        (_, format) => format!("the store already has format {format}"),
+    }];
+    lines.extend(report.services.iter().map(|service| describe_service(service, report.format)));
+    lines.extend(report.nodes.iter().map(|node| match node.format {
+        Some(format) if format < report.format => format!("node {}: format {format}; see its log", node.name),
+        Some(format) => format!("node {}: format {format}", node.name),
+        None => format!("node {}: not responding; it follows when it returns", node.name),
+    }));
+    lines.join("\n")
+}
+
+fn describe_service(service: &ServiceUpgrade, store_format: u16) -> String {
+    let note = match (&service.failure, service.base) {
+        (Some(failure), _) => {
+            let hint = failure.hint.as_ref().map(|hint| format!("; {hint}")).unwrap_or_default();
+            format!(", not converted: {}{hint}", failure.error)
+        }
+        (None, Some(base)) => format!(", new base {}", base.short()),
+        _ if service.left_to_primary && store_format > 1 => ", until its primary's next rebase".to_owned(),
+        _ => String::new(),
+    };
+    format!("service {}: format {}{note}", service.service, service.format)
+}

@@ -1,0 +1,86 @@
+//! The route that upgrades the cluster's store format.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::State;
+use sustain_gossip::PeerStatus;
+use sustain_proto::{NodeId, ServiceName, SnapshotId, StoreFormat};
+use sustain_store::NoProgress;
+
+use super::catch_up::{before_collection, wait_for_peers};
+use super::routes::{AdminState, ApiResult, Body, Shared, blocking, change_files, retry_while_busy};
+use crate::failure::Failure;
+use crate::ops::upgrade::{self, NodeUpgrade, UpgradeCall, UpgradeOutput, number};
+use crate::replica::format::{Answer, RecordFile, exchange};
+
+/// Switches all reachable members to format 2, and converts the pushed files that this node holds.
+pub(super) async fn upgrade(State(state): Shared, Body(call): Body<UpgradeCall>) -> ApiResult<UpgradeOutput> {
+    wait_for_peers(&state).await;
+    let peers = state.cluster.peers();
+    let mut answers = exchange(&state.cluster, &state.store, &peers).await;
+    let (store, file) = (state.store.clone(), RecordFile::beside(&state.config.key_file));
+    let (before, record) = blocking(move || Ok((store.format(), file.read()))).await?;
+    let mut format = before;
+    if before == StoreFormat::V1 {
+        require_support(&peers, &answers, &record.capable)?;
+        if !call.dry_run {
+            let store = state.store.clone();
+            blocking(move || upgrade::switch(&store)).await?;
+            format = StoreFormat::V2;
+            answers = exchange(&state.cluster, &state.store, &peers).await;
+        }
+    }
+    let store = state.store.clone();
+    let mut services = blocking(move || upgrade::survey(&store)).await?;
+    for service in services.iter_mut().filter(|service| service.format == 1) {
+        service.left_to_primary = state.is_service(&service.service);
+        if !call.dry_run && !service.left_to_primary {
+            service.record(convert(&state, service.service.clone()).await);
+        }
+    }
+    let node = |status: PeerStatus| {
+        let format = match answers.get(&status.peer.id) {
+            Some(Answer::Has(format)) => Some(number(*format)),
+            _ => None,
+        };
+        NodeUpgrade { name: status.peer.name, id: status.peer.id, format }
+    };
+    let mut nodes: Vec<NodeUpgrade> = peers.into_iter().map(node).collect();
+    nodes.sort_by(|one, other| one.name.cmp(&other.name));
+    let (format_before, format) = (number(before), number(format));
+    Ok(Json(UpgradeOutput { dry_run: call.dry_run, format_before, format, services, nodes }))
+}
+
+/// Fails unless every member supports format 2 now or, if it is silent, did when it last responded.
+fn require_support(
+    peers: &[PeerStatus],
+    answers: &BTreeMap<NodeId, Answer>,
+    capable: &BTreeSet<NodeId>,
+) -> Result<(), Failure> {
+    let obstacle = |status: &PeerStatus| {
+        let name = &status.peer.name;
+        match answers.get(&status.peer.id) {
+            Some(Answer::Has(_)) => None,
+            Some(Answer::Older) => Some(format!("{name} runs an older release (wire version 4)")),
+            _ if capable.contains(&status.peer.id) => None,
+            _ => Some(format!("{name} does not respond, and has not been seen to support it")),
+        }
+    };
+    let mut obstacles: Vec<String> = peers.iter().filter_map(obstacle).collect();
+    if obstacles.is_empty() {
+        return Ok(());
+    }
+    obstacles.sort_unstable();
+    Err(Failure::new(12, format!("the cluster cannot move to store format 2: {}", obstacles.join("; ")))
+        .with_hint("start every node with this release, or remove a lost one with `snapctl remove`"))
+}
+
+async fn convert(state: &Arc<AdminState>, service: ServiceName) -> Result<Option<SnapshotId>, Failure> {
+    before_collection(state, &service).await?;
+    let (store, name) = (state.store.clone(), service.clone());
+    let changed = move |base: &Option<SnapshotId>| base.map(|_| name).into_iter().collect();
+    change_files(state, changed, move || retry_while_busy(|| upgrade::convert(&store, &service, &NoProgress)))
+        .await
+}

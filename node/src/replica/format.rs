@@ -1,0 +1,205 @@
+//! The store format of the cluster.
+//!
+//! Each node's store records its own format. Nodes tell each other theirs whenever they connect, and the lower one
+//! upgrades. One upgraded node therefore upgrades all members, including those that return or join later.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use sustain_gossip::{Cluster, PeerStatus, RequestError, replace_file};
+use sustain_proto::wire::{Call, Reply};
+use sustain_proto::{NodeId, ServiceName, StoreFormat};
+use sustain_store::{Store, error_chain};
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use crate::clock;
+use crate::limits;
+
+/// What a node remembers outside its store, in a file beside its key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Record {
+    /// The format in which a missing store is created.
+    pub(crate) format: StoreFormat,
+    /// The members that supported format 2 when they were last asked. Empty once the cluster has that format.
+    pub(crate) capable: BTreeSet<NodeId>,
+}
+
+impl Record {
+    /// The record of a node in a cluster that has format 2.
+    pub(crate) const fn upgraded() -> Self {
+        Self { format: StoreFormat::V2, capable: BTreeSet::new() }
+    }
+}
+
+/// The file of the [`Record`].
+#[derive(Debug, Clone)]
+pub(crate) struct RecordFile(PathBuf);
+
+impl RecordFile {
+    pub(crate) fn beside(key_file: &Path) -> Self {
+        Self(key_file.with_extension("format"))
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        &self.0
+    }
+
+    /// Reads the record. Without one, a node assumes format 1 until a peer tells it otherwise, because the opposite
+    /// mistake would upgrade the cluster.
+    pub(crate) fn read(&self) -> Record {
+        let read = || {
+            let mut text = String::new();
+            File::open(&self.0)?.take(limits::FORMAT_RECORD_BYTES_MAX).read_to_string(&mut text)?;
+            toml::from_str(&text).map_err(io::Error::other)
+        };
+        read().unwrap_or_else(|error: io::Error| {
+            if error.kind() != io::ErrorKind::NotFound {
+                tracing::warn!(path = %self.0.display(), %error, "ignoring an unreadable record of the store format");
+            }
+            Record { format: StoreFormat::V1, capable: BTreeSet::new() }
+        })
+    }
+
+    pub(crate) fn write(&self, record: &Record) -> io::Result<()> {
+        replace_file(&self.0, toml::to_string(record).map_err(io::Error::other)?.as_bytes())
+    }
+}
+
+/// A member's response to being told this node's format.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Answer {
+    /// It supports format 2, and its store has this format.
+    Has(StoreFormat),
+    /// It speaks wire version 4.
+    Older,
+    /// It is unreachable or did not respond.
+    Silent,
+}
+
+/// Tells peers this node's format, and adopts theirs if it is newer.
+pub(crate) async fn exchange(
+    cluster: &Cluster,
+    store: &Store,
+    peers: &[PeerStatus],
+) -> BTreeMap<NodeId, Answer> {
+    let format = adopt(store, StoreFormat::V1).await;
+    let mut asking = JoinSet::new();
+    for status in peers.iter().filter(|status| status.reachable) {
+        let (cluster, peer) = (cluster.clone(), status.peer.id);
+        asking.spawn(async move { (peer, ask(&cluster, peer, format).await) });
+    }
+    let mut answers: BTreeMap<_, _> = peers.iter().map(|status| (status.peer.id, Answer::Silent)).collect();
+    answers.extend(asking.join_all().await);
+    if answers.values().any(|answer| *answer == Answer::Has(StoreFormat::V2)) {
+        adopt(store, StoreFormat::V2).await;
+    }
+    answers
+}
+
+async fn ask(cluster: &Cluster, peer: NodeId, format: StoreFormat) -> Answer {
+    let Ok(ignored) = ServiceName::new("upgrade") else { return Answer::Silent };
+    match cluster.call(peer, ignored, Call::StoreFormat(format), limits::FORMAT_CALL_TIMEOUT).await {
+        Ok(Reply::StoreFormat(format)) => Answer::Has(format),
+        Err(RequestError::Unspoken { .. }) => Answer::Older,
+        _ => Answer::Silent,
+    }
+}
+
+/// Upgrades the store if `format` is newer, and returns its format. A failure is logged, and the next exchange tries
+/// again.
+pub(crate) async fn adopt(store: &Store, format: StoreFormat) -> StoreFormat {
+    let store = store.clone();
+    let adopt = move || {
+        if store.format() < format {
+            match store.upgrade() {
+                Ok(()) => tracing::info!(%format, "upgraded the store to the cluster's format"),
+                Err(error) => tracing::warn!(error = error_chain(&error), "cannot upgrade the store yet"),
+            }
+        }
+        store.format()
+    };
+    tokio::task::spawn_blocking(adopt).await.unwrap_or(StoreFormat::V1)
+}
+
+/// The last exchange with a peer.
+#[derive(Debug, Clone, Copy)]
+struct Asked {
+    at: Instant,
+    /// This node's format at the time.
+    told: StoreFormat,
+    answer: Answer,
+}
+
+impl Asked {
+    /// Whether to ask again a peer that has been reachable for this long. After a restart it may run another release.
+    fn is_stale(&self, format: StoreFormat, reachable_ms: u64) -> bool {
+        let patience = match self.answer {
+            Answer::Has(theirs) if theirs == format => limits::FORMAT_ASK_EVERY,
+            _ => limits::FORMAT_RETRY,
+        };
+        self.told != format || reachable_ms < clock::since_ms(self.at) || self.at.elapsed() >= patience
+    }
+}
+
+/// Exchanges formats with the peers, and keeps the record up to date, until it is dropped.
+pub(crate) async fn spread(cluster: Cluster, store: Store, file: RecordFile) {
+    let reader = file.clone();
+    let Ok(mut saved) = tokio::task::spawn_blocking(move || reader.read()).await else { return };
+    let (mut record, mut asked) = (saved.clone(), BTreeMap::<NodeId, Asked>::new());
+    loop {
+        let (mut peers, at, told) = (cluster.peers(), Instant::now(), adopt(&store, StoreFormat::V1).await);
+        let members: BTreeSet<NodeId> = peers.iter().map(|status| status.peer.id).collect();
+        asked.retain(|peer, _| members.contains(peer));
+        let is_due = |status: &PeerStatus| {
+            status.reachable
+                && asked.get(&status.peer.id).is_none_or(|asked| asked.is_stale(told, status.for_ms))
+        };
+        peers.retain(is_due);
+        if !peers.is_empty() {
+            for (peer, answer) in exchange(&cluster, &store, &peers).await {
+                asked.insert(peer, Asked { at, told, answer });
+                match answer {
+                    Answer::Has(_) => record.capable.extend([peer]),
+                    Answer::Older => record.capable.retain(|other| *other != peer),
+                    Answer::Silent => {}
+                }
+            }
+        }
+        record.format = told;
+        record.capable.retain(|peer| told == StoreFormat::V1 && members.contains(peer));
+        if record != saved {
+            saved.clone_from(&record);
+            let (file, record) = (file.clone(), record.clone());
+            if let Ok(Err(error)) = tokio::task::spawn_blocking(move || file.write(&record)).await {
+                tracing::warn!(%error, "cannot save the record of the store format");
+            }
+        }
+        tokio::time::sleep(limits::FORMAT_LOOK).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_record_is_read_back_and_a_missing_or_damaged_one_means_format_1() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = RecordFile::beside(&directory.path().join("node.key"));
+        let unknown = Record { format: StoreFormat::V1, capable: BTreeSet::new() };
+        assert_eq!(file.read(), unknown);
+        let seen = Record { capable: [NodeId::from_bytes([3; 32])].into(), ..unknown.clone() };
+        for record in [seen, Record::upgraded()] {
+            file.write(&record).unwrap();
+            assert_eq!(file.read(), record);
+        }
+        for damaged in [&b"format = \"V2\"\ncapable = [7]"[..], b"\xff", b""] {
+            std::fs::write(file.path(), damaged).unwrap();
+            assert_eq!(file.read(), unknown);
+        }
+    }
+}
