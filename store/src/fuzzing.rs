@@ -9,6 +9,7 @@ use sustain_seal::NONCE_BYTES;
 
 use crate::format::block::{BLOCK_BYTES_MAX, Decoder, Encoding};
 use crate::format::directory::{PackDirectory, directory_context};
+use crate::format::node::Node;
 use crate::format::pack_ends::{HEADER_BYTES, TRAILER_BYTES, Trailer};
 use crate::format::pages::PageMap;
 use crate::format::secret::{Secret, Secrets};
@@ -19,7 +20,9 @@ use crate::fragments::reader::check_record;
 use crate::fragments::record::with_check;
 use crate::fragments::scan::scan;
 use crate::gc::named_pins;
+use crate::state::catalog::inventory::Inventory;
 use crate::state::journal;
+use crate::state::journal::contents::Changes;
 use crate::state::keys::{KeyRing, Keys, source};
 use crate::state::packs::file::{read_directory, read_ends};
 use crate::sys::disk::DiskFile;
@@ -184,6 +187,39 @@ pub fn block(bytes: &[u8]) {
     }
 }
 
+/// Parses a node of a base's tree, and checks that it survives a round trip.
+pub fn node(bytes: &[u8]) {
+    let Ok(node) = Node::decode(bytes) else { return };
+    let _ = node.summary();
+    assert!(node.encode().is_ok_and(|again| Node::decode(&again).is_ok_and(|again| again == node)));
+}
+
+/// Extracts inputs for [`node`] from a pack encrypted under [`SECRET`].
+#[must_use]
+pub fn nodes_of(pack: &[u8]) -> Vec<Vec<u8>> {
+    let mut ring = KeyRing::default();
+    if let Some((service, secrets)) = secrets() {
+        ring.set(&service, Some(&secrets));
+    }
+    let directory = read_directory(Path::new("pack"), &InMemory(pack), &Keys::new(ring, None, true));
+    let (Ok(directory), Ok(mut decoder)) = (directory, Decoder::new()) else { return Vec::new() };
+    let mut nodes = Vec::new();
+    for (number, block) in (0_u32..).zip(directory.blocks()) {
+        let (start, mut data) = (block.offset as usize, Vec::new());
+        let mut stored = pack.get(start..start + block.stored_bytes as usize).unwrap_or_default().to_vec();
+        if directory.decrypt_block(number, &mut stored).is_ok()
+            && decoder.decode(block.encoding, &stored, &[], block.plain_bytes as usize, &mut data).is_ok()
+        {
+            let range = |chunk| {
+                directory.start_of(chunk)..directory.start_of(chunk) + directory.chunk(chunk).data_bytes()
+            };
+            let chunks = directory.chunks_of(number).filter_map(|chunk| data.get(range(chunk)));
+            nodes.extend(chunks.filter(|chunk| Node::decode(chunk).is_ok()).map(<[u8]>::to_vec));
+        }
+    }
+    nodes
+}
+
 /// Parses a pin file.
 pub fn pin(bytes: &[u8]) {
     named_pins::try_decode(bytes);
@@ -220,9 +256,18 @@ pub fn segment_of(salt: [u8; 16], sheet: &StoredSheet, index: u8, fragment: &[u8
     example(salt, sheet, index, fragment).ok()
 }
 
-/// Parses a journal.
+/// Parses a journal of either format. Checksums would stop most mutations, so it also treats the input as the body of
+/// each frame of a format 2 journal, and applies that to an inventory.
 pub fn journal(bytes: &[u8]) {
     journal::load::try_read(bytes);
+    let (mut inventory, mut rest) = (Inventory::default(), bytes);
+    while let Ok(((mut changes, remove, add), after)) = postcard::take_from_bytes::<(Changes, _, _)>(rest) {
+        (changes.remove.paging, changes.add.paging, rest) = (remove, add, after);
+        inventory.change(&changes, None);
+        for (pack, page) in inventory.paging.absent.keys() {
+            assert!(inventory.awaits(pack) && !inventory.is_whole(page), "an absent pack was overlooked");
+        }
+    }
 }
 
 /// Parses a file as secrets and as a key note.

@@ -71,6 +71,7 @@ mod support;
 mod timeline;
 mod typed_input;
 mod upgrade;
+mod upgrade_format;
 mod usage;
 
 /// The tests in an undeclared file would never run.

@@ -26,14 +26,14 @@ fn is_healthy(cluster: &Cluster, node: usize, others: usize) -> Option<()> {
     (peers.len() == others && peers.iter().all(is_healthy)).then_some(())
 }
 
-fn wait_until_healthy(cluster: &Cluster, nodes: &[usize]) {
+pub(crate) fn wait_until_healthy(cluster: &Cluster, nodes: &[usize]) {
     for node in nodes {
         cluster.wait("the others", || is_healthy(cluster, *node, nodes.len() - 1));
     }
 }
 
 /// Joins a new node through `inviter` and starts it. Returns the token.
-fn join(cluster: &mut Cluster, inviter: usize, more: &[&str]) -> String {
+pub(crate) fn join(cluster: &mut Cluster, inviter: usize, more: &[&str]) -> String {
     let token =
         cluster.at(inviter, &[&["invite"], more].concat()).unwrap()["token"].as_str().unwrap().to_owned();
     let number = cluster.nodes.len();

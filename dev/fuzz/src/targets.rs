@@ -6,7 +6,7 @@ use sustain_gossip::membership::{Swim, SwimConfig};
 use sustain_proto::join::{JoinAnswer, JoinRequest, Token};
 use sustain_proto::wire::{AnyRequest, Lane, Message, Reply, Request, Response};
 use sustain_proto::{
-    FRAME_HEADER_BYTES, FrameHeader, NodeId, Sheet, SnapshotIndex, VersionedManifest, decode_frame,
+    FRAME_HEADER_BYTES, FrameHeader, NodeId, PackPage, Sheet, SnapshotIndex, VersionedManifest, decode_frame,
     encode_frame,
 };
 
@@ -24,12 +24,14 @@ const fn target(name: &'static str, run: fn(&[u8])) -> Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 22] = [
+pub const TARGETS: [Target; 24] = [
     target("pack", sustain_store::fuzzing::pack),
     target("directory", sustain_store::fuzzing::directory),
     target("block", sustain_store::fuzzing::block),
     target("manifest", manifest),
     target("index", index),
+    target("node", sustain_store::fuzzing::node),
+    target("page", page),
     target("frame", frame),
     target("pin", sustain_store::fuzzing::pin),
     target("checked", sustain_store::fuzzing::checked),
@@ -60,6 +62,15 @@ fn index(bytes: &[u8]) {
     let again =
         |(_, encoded): (_, Vec<u8>)| SnapshotIndex::decode(&encoded).is_ok_and(|again| again == index);
     assert!(index.encode().is_ok_and(again));
+}
+
+/// A page of a pack list, which any member can send.
+fn page(bytes: &[u8]) {
+    let Ok(page) = PackPage::decode(bytes) else { return };
+    assert!(PackPage::is_page(bytes) && page.summary().packs as usize == page.packs.len());
+    assert!(
+        page.encode().is_ok_and(|(_, encoded)| PackPage::decode(&encoded).is_ok_and(|again| again == page))
+    );
 }
 
 /// A fragment manifest from a peer, and the sizes computed from it before it is verified.

@@ -19,12 +19,12 @@ use sustain_proto::wire::{
 };
 use sustain_proto::{
     ChunkId, Cut, Details, Fact, Forks, FragmentId, Lineage, NodeId, PackRef, Piece, PieceRange, PinName,
-    RegionName, Removal, ServiceName, Sheet, Signature, Signed, SnapshotId, SnapshotIndex, Stored, Term,
-    TermOrigin, encode_frame,
+    RegionName, Removal, ServiceName, Sheet, Signature, Signed, SnapshotId, SnapshotIndex, StoreFormat,
+    Stored, Term, TermOrigin, VersionedManifest, encode_frame,
 };
 use sustain_store::{
-    Depth, KeySource, NoProgress, PushLineage, PushRequest, RegionSource, Store, StoreOptions, StoredSheet,
-    VerifyOptions, fuzzing,
+    Depth, Generated, KeySource, NoProgress, PushLineage, PushRequest, RegionSource, Store, StoreOptions,
+    StoredSheet, VerifyOptions, fuzzing,
 };
 
 type Seeds = BTreeMap<&'static str, Vec<Vec<u8>>>;
@@ -60,11 +60,12 @@ fn term() -> Term {
     Term { counter: 3, node: NodeId::from_bytes([9; 32]), nonce: 4 }
 }
 
-fn add_store_seeds(seeds: &mut Seeds) {
+fn add_store_seeds(seeds: &mut Seeds, format: StoreFormat) {
     let dir = tempfile::tempdir().unwrap();
     let key = KeySource::Given(fuzzing::SECRET);
     let store =
-        Store::open(dir.path(), StoreOptions { key, create: true, ..StoreOptions::default() }).unwrap();
+        Store::open_as(dir.path(), StoreOptions { key, create: true, ..StoreOptions::default() }, format)
+            .unwrap();
     let mut last = None;
     for step in 0..3 {
         let lineage = PushLineage::ContinueNewest { node: NodeId::from_bytes([9; 32]), nonce: 4 };
@@ -85,6 +86,7 @@ fn add_store_seeds(seeds: &mut Seeds) {
         let (directory, blocks) = fuzzing::opened(&bytes).expect("a real pack is read");
         seeds.entry("directory").or_default().push(directory);
         seeds.entry("block").or_default().extend(blocks);
+        seeds.entry("node").or_default().extend(fuzzing::nodes_of(&bytes));
         seeds.entry("pack").or_default().push(bytes);
     }
     let read = |name: &str| vec![fs::read(dir.path().join(name)).unwrap()];
@@ -96,8 +98,36 @@ fn add_store_seeds(seeds: &mut Seeds) {
     let mut push = store.begin_push(PushRequest { service: service(), lineage, time_ms: 1 }).unwrap();
     push.ingest(&RegionName::new("ram").unwrap(), &Bytes(b"hello")).unwrap();
     push.commit().unwrap();
-    seeds.insert("key-file", vec![fs::read(own.path().join("keys/mail")).unwrap(), read("key").remove(0)]);
-    seeds.insert("journal", read("journal"));
+    let secrets = fs::read(own.path().join("keys/mail")).unwrap();
+    let files = seeds.entry("key-file").or_default();
+    files.push(if format == StoreFormat::V1 { secrets } else { fs::read(own.path().join("key")).unwrap() });
+    files.extend(read("key"));
+    seeds.entry("journal").or_default().extend(read("journal"));
+}
+
+/// A base with a page, and the journal of a replica that has only that page of it.
+fn add_page_seeds(seeds: &mut Seeds) {
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let options =
+        || StoreOptions { key: KeySource::Given(fuzzing::SECRET), create: true, ..StoreOptions::default() };
+    let [store, replica] = dirs.each_ref().map(|dir| Store::open(dir.path(), options()).unwrap());
+    let lineage = PushLineage::ContinueNewest { node: NodeId::from_bytes([9; 32]), nonce: 4 };
+    let mut push = store.begin_push(PushRequest { service: service(), lineage, time_ms: 1 }).unwrap();
+    push.ingest_generated(&RegionName::new("disk0").unwrap(), Generated { bytes: 130 << 16 }, Some(1))
+        .unwrap();
+    let encoded = store.manifest(push.commit().unwrap().snapshot).unwrap().1;
+    let page = VersionedManifest::decode(&encoded).unwrap().1.pages()[0];
+    let (_, bytes) = store.pack_page(&page).unwrap().encode().unwrap();
+    let mut receiver = replica.receive_pack(page.id, page.bytes).unwrap();
+    receiver.write(&bytes).unwrap();
+    receiver.finish().unwrap();
+    replica.import_remote(std::slice::from_ref(&encoded)).unwrap();
+    let journal = fs::read(dirs[1].path().join("journal")).unwrap();
+    // The body of the last frame follows its magic number, its length and its checksum.
+    let last = journal.windows(4).rposition(|magic| magic == b"SUSf").unwrap();
+    seeds.entry("journal").or_default().extend([journal[last + 24..].to_vec(), journal]);
+    seeds.entry("manifest").or_default().push(encoded);
+    seeds.insert("page", vec![bytes]);
 }
 
 fn add_frame_seeds(seeds: &mut Seeds) {
@@ -173,7 +203,7 @@ fn add_frame_seeds(seeds: &mut Seeds) {
     frames.extend(calls(summary));
 }
 
-fn calls(tip: SnapshotSummary) -> [Vec<u8>; 3] {
+fn calls(tip: SnapshotSummary) -> [Vec<u8>; 4] {
     let runs = vec![RunRecord { origin: tip.origin, defeat: Some((9, term())), ..RunRecord::new(term()) }; 2];
     let view = View { runs: runs.clone(), primary: Some(term()), tips: vec![tip], ..View::default() };
     let report = BranchReport { term: term(), attempt: 1, has_majority: true, priority: 7, runs };
@@ -181,6 +211,7 @@ fn calls(tip: SnapshotSummary) -> [Vec<u8>; 3] {
         AnyRequest::Call(service(), Call::View(Cursor::default())).encode().unwrap(),
         AnyRequest::Call(service(), Call::Arbitrate(report)).encode().unwrap(),
         encode_frame(&Reply::View(view.into()), Lane::Control.frame_bytes_max()).unwrap(),
+        AnyRequest::Call(service(), Call::StoreFormat(StoreFormat::V2)).encode().unwrap(),
     ]
 }
 
@@ -349,7 +380,10 @@ fn add_ext4_seeds(seeds: &mut Seeds) -> io::Result<()> {
 #[test]
 fn every_target_accepts_real_inputs() {
     let mut seeds = Seeds::new();
-    add_store_seeds(&mut seeds);
+    add_store_seeds(&mut seeds, StoreFormat::V1);
+    add_store_seeds(&mut seeds, StoreFormat::V2);
+    assert!(!seeds["node"].is_empty(), "a format 2 base has nodes");
+    add_page_seeds(&mut seeds);
     add_frame_seeds(&mut seeds);
     add_index_seeds(&mut seeds);
     add_fragment_seeds(&mut seeds);

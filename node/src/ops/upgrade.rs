@@ -134,7 +134,9 @@ pub(crate) fn convert(
     service: &ServiceName,
     progress: &dyn Progress,
 ) -> Result<Option<SnapshotId>, Failure> {
-    store.upgrade_service(service, progress).map_err(|error| upkeep::failed(store, service, &error))
+    let report =
+        store.upgrade_service(service, progress).map_err(|error| upkeep::failed(store, service, &error))?;
+    Ok(report.map(|report| report.base))
 }
 
 impl ServiceUpgrade {

@@ -13,7 +13,7 @@ use sustain_store::{KeySource, Pace, PushLineage, PushRequest, Store, StoreOptio
 
 use crate::common::*;
 
-fn writes() -> bool {
+pub(crate) fn writes() -> bool {
     std::env::var_os("SUSTAIN_WRITE_FIXTURE").is_some()
 }
 
@@ -26,7 +26,12 @@ fn given(dir: &Path) -> Store {
     Store::open(dir, StoreOptions { key, create: true, ..StoreOptions::default() }).unwrap()
 }
 
-fn push_at(store: &Store, name: &str, content: &Regions, time_ms: u64) -> sustain_store::PushReport {
+pub(crate) fn push_at(
+    store: &Store,
+    name: &str,
+    content: &Regions,
+    time_ms: u64,
+) -> sustain_store::PushReport {
     let lineage = PushLineage::ContinueNewest { node: NodeId::from_bytes([7; 32]), nonce: 9 };
     let mut push = store.begin_push(PushRequest { service: service(name), lineage, time_ms }).unwrap();
     for (name, bytes) in content {
@@ -203,7 +208,7 @@ fn the_documented_examples_match_the_written_bytes() {
 }
 
 /// The states in the version 1 store, oldest first.
-fn states() -> Vec<Regions> {
+pub(crate) fn states() -> Vec<Regions> {
     let mut content = regions(&[("device", b"registers".to_vec()), ("ram", vec![0; 5 * 65_536 + 17])]);
     for (at, byte) in content.get_mut("ram").unwrap().iter_mut().enumerate().take(200_000) {
         *byte = (at / 4_096 * 31) as u8;
@@ -232,7 +237,7 @@ fn build(dir: &Path) {
     fs::remove_file(dir.join("journal")).unwrap();
 }
 
-fn copy(from: &Path, to: &Path) {
+pub(crate) fn copy(from: &Path, to: &Path) {
     for path in files(from) {
         let target = to.join(path.strip_prefix(from).unwrap());
         fs::create_dir_all(target.parent().unwrap()).unwrap();

@@ -56,10 +56,14 @@ impl<'a> Commit<'a> {
         if self.journal.format() == StoreFormat::V1 {
             return self.record(changes, new, None);
         }
-        let mut changes = changes.clone();
+        let (given, mut changes) = (changes, changes.clone());
         let fresh = self.catalog.fresh.lock().clone();
         let turnover = account(self.catalog, &self.catalog.cached_state(), &mut changes, &new, &fresh)?;
-        self.record(&changes, new, Some(&turnover))
+        self.record(&changes, new, Some(&turnover))?;
+        // These packs have lost their rows to pages, in which a deferred removal would have to search for them.
+        let paged = changes.remove.packs.keys().filter(|pack| !given.remove.packs.contains_key(pack));
+        self.catalog.pins.cancel_removal(paged);
+        Ok(())
     }
 
     /// Like [`apply`](Self::apply), for changes that include their effect on the record of pages.

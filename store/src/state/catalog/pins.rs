@@ -126,6 +126,13 @@ impl Pins {
         self.table.lock().deferred.extend(packs);
     }
 
+    pub(super) fn cancel_removal<'a>(&self, packs: impl Iterator<Item = &'a PackId>) {
+        let mut table = self.table.lock();
+        for pack in packs {
+            table.deferred.remove(pack);
+        }
+    }
+
     /// Takes the packs that were unpinned during a commit.
     pub(crate) fn take_deferred(&self) -> BTreeSet<PackId> {
         std::mem::take(&mut self.table.lock().deferred)

@@ -1,7 +1,8 @@
 //! The real disk, with a count of the work that is done on it.
 
+use std::collections::BTreeSet;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -16,12 +17,16 @@ pub(super) struct Work {
 }
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct Counting(Arc<Mutex<Work>>);
+pub(super) struct Counting(Arc<Mutex<Work>>, Arc<Mutex<BTreeSet<PathBuf>>>);
 
 impl Counting {
     /// Returns the work since the last call.
     pub(super) fn take(&self) -> Work {
         std::mem::take(&mut self.0.lock())
+    }
+
+    pub(super) fn has_opened(&self, path: &Path) -> bool {
+        self.1.lock().contains(path)
     }
 
     fn count<T>(&self, bytes: usize, outcome: T) -> T {
@@ -50,6 +55,7 @@ impl Disk for Counting {
     }
 
     fn open(&self, path: &Path, write: bool) -> io::Result<Box<dyn DiskFile>> {
+        self.1.lock().insert(path.to_owned());
         self.file(RealDisk.open(path, write))
     }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use sustain_proto::PackId;
+use sustain_store::{Generated, RegionSource, Store, StoreOptions};
 
 use super::counting::{Counting, Work};
 use super::{Base, is_complete, keyless, open_on, pack, pack_bytes};
@@ -94,4 +95,45 @@ fn recurring_jobs_cost_the_same_with_four_times_the_packs() {
 #[ignore = "long; make test-long runs it"]
 fn long_recurring_jobs_cost_the_same_with_262_144_packs() {
     compare((4, 128), 2_048);
+}
+
+/// Each command is a process of its own. The state is real, with one chunk per pack.
+#[test]
+fn a_push_and_a_rebase_in_new_processes_read_only_the_pages_that_change() {
+    let (dir, disk) = (tempfile::tempdir().unwrap(), Counting::default());
+    let source = Generated { bytes: 4_400 << 16 };
+    let mut push = begin(&create(dir.path()), "mail").unwrap();
+    push.ingest_generated(&region("disk0"), source, Some(1)).unwrap();
+    let base = push.commit().unwrap().snapshot;
+    let open =
+        || Store::open(dir.path(), StoreOptions { disk: Arc::new(disk.clone()), ..StoreOptions::default() });
+    let encoded = open().unwrap().manifest(base).unwrap().1;
+    let pages = sustain_proto::VersionedManifest::decode(&encoded).unwrap().1.pages().to_vec();
+    assert!(pages.len() >= 3, "{pages:?}");
+    for round in 1..4 {
+        let mut push = begin(&open().unwrap(), "mail").unwrap();
+        let changed = Changed(source, round);
+        push.ingest_changes(&region("disk0"), &changed, std::slice::from_ref(&(0..4_096))).unwrap();
+        push.commit().unwrap();
+        open().unwrap().rebase(&service("mail"), None).unwrap();
+    }
+    assert!(!disk.has_opened(&pack_file(dir.path(), pages[1].id)), "a page that nothing concerns was read");
+    verify_good(&open().unwrap());
+}
+
+/// A region with one byte replaced.
+struct Changed(Generated, u8);
+
+impl RegionSource for Changed {
+    fn bytes(&self) -> u64 {
+        self.0.bytes
+    }
+
+    fn read_at(&self, offset: u64, buf: &mut [u8]) -> std::io::Result<()> {
+        self.0.read_at(offset, buf)?;
+        if offset == 0 {
+            buf[100] = self.1;
+        }
+        Ok(())
+    }
 }

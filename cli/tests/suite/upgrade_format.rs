@@ -1,0 +1,256 @@
+//! `snapctl upgrade`, on stores and clusters of this build and of the released `snapctl`.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Output;
+
+use serde_json::{Value, json};
+use sustain_store::{Store, StoreFormat, StoreOptions};
+
+use crate::cluster::Cluster;
+use crate::command_failover::{count_durably, example, planned_with};
+use crate::membership::{join, wait_until_healthy};
+use crate::support::{Bench, PROGRAM, files_below, noise, patch, run_of};
+use crate::upgrade::released_snapctl;
+
+const STATE_BYTES: usize = 2 << 20;
+
+fn stderr(output: &Output) -> String {
+    String::from_utf8_lossy(&output.stderr).into_owned()
+}
+
+/// Runs a command on the bench's store with a given `snapctl`.
+fn run_with(program: &Path, bench: &Bench, arguments: &[&str]) -> Output {
+    run_of(program).arg("--store").arg(bench.store()).arg("--json").args(arguments).output().unwrap()
+}
+
+/// Changes the file `state`, and returns the argument that pushes it and its contents.
+fn next_state(bench: &Bench, number: u64) -> (String, Vec<u8>) {
+    let path = bench.path("state");
+    if number == 0 {
+        bench.write("state", &noise(1, STATE_BYTES));
+    }
+    patch(&path, number * 70_000, &noise(number + 2, 5_000));
+    (format!("state={}", path.display()), fs::read(path).unwrap())
+}
+
+/// Pushes four snapshots with a given `snapctl`. It rebases after the second and pins the third. Returns the last
+/// three.
+fn fill(program: &Path, bench: &Bench) -> Vec<(String, Vec<u8>)> {
+    let run = |arguments: &[&str]| {
+        let output = run_with(program, bench, arguments);
+        assert!(output.status.success(), "{}", stderr(&output));
+        serde_json::from_slice::<Value>(&output.stdout).unwrap()
+    };
+    let mut pushed = Vec::new();
+    for number in 0..4 {
+        let (region, bytes) = next_state(bench, number);
+        pushed.push((
+            run(&["push", "mail", "--region", &region])["snapshot"].as_str().unwrap().to_owned(),
+            bytes,
+        ));
+        match number {
+            1 => drop(run(&["rebase", "mail"])),
+            2 => drop(run(&["pin", "mail@latest", "--name", "kept"])),
+            _ => {}
+        }
+    }
+    pushed.split_off(1)
+}
+
+fn assert_restores(bench: &Bench, pushed: &[(String, Vec<u8>)]) {
+    for (snapshot, bytes) in pushed {
+        let out = bench.gather(snapshot, "out");
+        assert!(fs::read(out.join("state")).unwrap() == *bytes, "{snapshot}");
+        fs::remove_dir_all(out).unwrap();
+    }
+    assert_eq!(bench.json(&["verify"])["bad"], json!([]));
+}
+
+fn pack_bytes(store: &Path) -> u64 {
+    files_below(&store.join("packs")).iter().map(|pack| pack.metadata().unwrap().len()).sum()
+}
+
+/// Upgrades the bench's store, which [`fill`] has filled in format 1.
+fn upgrade_store(bench: &Bench, pushed: &[(String, Vec<u8>)]) {
+    let unconfirmed = bench.run(&["upgrade"]);
+    assert_eq!(unconfirmed.status.code(), Some(2));
+    assert!(stderr(&unconfirmed).contains("--yes"), "{}", stderr(&unconfirmed));
+    let (preview, before) = (bench.json(&["upgrade", "--dry-run"]), pack_bytes(&bench.store()));
+    assert_eq!((&preview["format"], &preview["services"][0]["format"]), (&json!(1), &json!(1)));
+    let done = bench.json(&["upgrade", "--yes"]);
+    assert_eq!([&done["format_before"], &done["format"], &done["services"][0]["format"]], [1, 2, 2]);
+    assert!(pack_bytes(&bench.store()) < before + STATE_BYTES as u64 / 10, "the data was rewritten");
+    assert_restores(bench, pushed);
+    // Nothing is left to confirm or to do.
+    assert_eq!(bench.json(&["upgrade"])["services"][0]["base"], Value::Null);
+    bench.json(&["push", "mail", "--region", &next_state(bench, 5).0]);
+    bench.json(&["rebase", "mail"]);
+    let pinned = bench.json(&["pins"])[0]["snapshot"].as_str().unwrap().to_owned();
+    assert_restores(bench, &[(pinned, pushed[1].1.clone())]);
+}
+
+#[test]
+fn a_store_is_upgraded_only_with_confirmation() {
+    let bench = Bench::new();
+    let options = StoreOptions { create: true, ..StoreOptions::default() };
+    drop(Store::open_as(&bench.store(), options, StoreFormat::V1).unwrap());
+    upgrade_store(&bench, &fill(PROGRAM.as_ref(), &bench));
+}
+
+fn contents(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    files_below(directory).into_iter().map(|path| (path.clone(), fs::read(path).unwrap())).collect()
+}
+
+#[test]
+#[ignore = "needs the released snapctl; make test-upgrade runs it"]
+fn a_store_of_the_release_stays_usable_by_it_until_it_is_upgraded() {
+    let (old, bench) = (released_snapctl(), Bench::new());
+    let mut pushed = fill(&old, &bench);
+    let (region, bytes) = next_state(&bench, 4);
+    let snapshot =
+        bench.json(&["push", "mail", "--region", &region])["snapshot"].as_str().unwrap().to_owned();
+    pushed.push((snapshot, bytes));
+    let verified = run_with(&old, &bench, &["verify"]);
+    assert!(verified.status.success() && verified.stderr.is_empty(), "{}", stderr(&verified));
+    upgrade_store(&bench, &pushed);
+}
+
+#[test]
+#[ignore = "needs the released snapctl; make test-upgrade runs it"]
+fn the_release_refuses_a_format_2_store_without_damaging_it() {
+    let (old, bench) = (released_snapctl(), Bench::new());
+    let pushed = fill(PROGRAM.as_ref(), &bench);
+    let (region, before) = (next_state(&bench, 4).0, contents(&bench.store()));
+    let commands = [&["log", "mail"][..], &["verify"], &["gc"], &["rebase", "mail"]];
+    for command in commands.into_iter().chain([&["push", "mail", "--region", &region][..]]) {
+        let output = run_with(&old, &bench, command);
+        let text = stderr(&output) + &String::from_utf8_lossy(&output.stdout);
+        assert!(output.status.code() == Some(13) && text.contains("version"), "{command:?}: {text}");
+        assert!(contents(&bench.store()) == before, "{command:?} changed the store");
+    }
+    // The release's hint is to move the file away. It then finds only manifests that it cannot read.
+    fs::remove_file(bench.store().join("key")).unwrap();
+    commands.into_iter().for_each(|command| drop(run_with(&old, &bench, command)));
+    assert_restores(&bench, &pushed[1..]);
+    assert_eq!(fs::read(bench.store().join("key")).unwrap(), before[&bench.store().join("key")]);
+}
+
+fn upgrade_at(cluster: &Cluster, node: usize) -> Output {
+    let mut command = run_of(PROGRAM.as_ref());
+    command.arg("--config").arg(cluster.config(node)).args(["upgrade", "--yes"]).output().unwrap()
+}
+
+fn assert_refused(cluster: &Cluster, node: usize, reason: &str) {
+    let output = upgrade_at(cluster, node);
+    assert!(output.status.code() == Some(12) && stderr(&output).contains(reason), "{}", stderr(&output));
+    assert_eq!(cluster.status(node).unwrap()["store_format"], 1);
+}
+
+fn wait_for_format(cluster: &Cluster, node: usize, format: u16) {
+    cluster.wait("the format", || cluster.status(node).filter(|status| status["store_format"] == format));
+}
+
+/// Waits until a node has recorded that this many peers support format 2.
+fn wait_until_seen(cluster: &Cluster, node: usize, peers: usize) {
+    let path = cluster.config(node).with_file_name("node.format");
+    cluster.wait("the peers' support", || {
+        let record: toml::Table = fs::read_to_string(&path).ok()?.parse().unwrap();
+        (record["capable"].as_array()?.len() == peers).then_some(())
+    });
+}
+
+fn assert_gathers(cluster: &Cluster, node: usize, (snapshot, bytes): &(String, Vec<u8>)) {
+    let to = tempfile::tempdir().unwrap();
+    cluster.wait("a gather", || cluster.at(node, &["gather", snapshot, "--to", to.path().to_str().unwrap()]));
+    assert!(fs::read(to.path().join("state")).unwrap() == *bytes, "{snapshot} at node-{}", node + 1);
+}
+
+fn push_at(cluster: &Cluster, bench: &Bench, number: u64) -> (String, Vec<u8>) {
+    let (region, bytes) = next_state(bench, number);
+    let pushed = cluster.wait("a push", || cluster.at(0, &["push", "files", "--region", &region]));
+    (pushed["snapshot"].as_str().unwrap().to_owned(), bytes)
+}
+
+#[test]
+fn a_cluster_is_upgraded_from_one_node_and_absent_nodes_follow() {
+    let (bench, mut cluster) = (Bench::new(), Cluster::planned(3, &[]));
+    // A cluster that an older release has set up lacks these files.
+    (0..3).for_each(|node| fs::remove_file(cluster.config(node).with_file_name("node.format")).unwrap());
+    (0..2).for_each(|node| cluster.spawn(node));
+    wait_until_seen(&cluster, 1, 1);
+    assert_refused(&cluster, 1, "node-3 does not respond, and has not been seen to support it");
+    cluster.spawn(2);
+    join(&mut cluster, 0, &["--holder"]);
+    wait_until_healthy(&cluster, &[0, 1, 2, 3]);
+    let before = [push_at(&cluster, &bench, 0), push_at(&cluster, &bench, 1)];
+    wait_until_seen(&cluster, 1, 3);
+    (0..4).for_each(|node| wait_for_format(&cluster, node, 1));
+    cluster.kill(2);
+    cluster.wait("the loss", || {
+        let peers = cluster.status(1)?["peers"].as_array()?.clone();
+        peers.iter().any(|peer| peer["reachable"] == false).then_some(())
+    });
+
+    let done = cluster.try_at(1, &["upgrade", "--yes"]).unwrap();
+    let formats: Vec<&Value> = done["nodes"].as_array().unwrap().iter().map(|node| &node["format"]).collect();
+    assert_eq!(formats, [&json!(2), &Value::Null, &json!(2)], "{done}");
+    assert_eq!([&done["format"], &done["services"][0]["format"]], [2, 2], "{done}");
+    let after = push_at(&cluster, &bench, 2);
+    cluster.spawn(2);
+    join(&mut cluster, 0, &[]);
+    for node in [2, 4] {
+        wait_for_format(&cluster, node, 2);
+        before.iter().chain([&after]).for_each(|pushed| assert_gathers(&cluster, node, pushed));
+    }
+    // The storage-only node has followed without receiving the data again.
+    let has_it = |log: &Value| log.as_array().unwrap().iter().any(|found| found["id"] == after.0);
+    cluster.wait("the copy", || cluster.at(3, &["log", "files"]).filter(has_it));
+    assert!(pack_bytes(&cluster.config(3).with_file_name("store")) < STATE_BYTES as u64 * 5 / 4);
+}
+
+#[test]
+fn a_new_cluster_has_format_2() {
+    let cluster = Cluster::start(1, &[]);
+    assert_eq!(cluster.wait("the status", || cluster.status(0))["store_format"], 2);
+}
+
+#[test]
+#[ignore = "needs the released snapctl; make test-upgrade runs it"]
+fn a_running_cluster_of_the_release_moves_to_format_2_and_shuts_the_release_out() {
+    let (old, bench) = (released_snapctl(), Bench::new());
+    let mut cluster = planned_with(&old, &example(&bench), &[]);
+    (0..4).for_each(|node| cluster.spawn(node));
+    let (_, boot) = count_durably(&cluster, cluster.server(None));
+    let pushed = [push_at(&cluster, &bench, 0), push_at(&cluster, &bench, 1)];
+    for node in [3, 2, 1, 0] {
+        if node == 0 {
+            assert_refused(&cluster, 1, "node-1 runs an older release (wire version 4)");
+        }
+        cluster.signal(node, rustix::process::Signal::TERM);
+        cluster.nodes[node].take().unwrap().wait().unwrap();
+        cluster.programs[node] = PROGRAM.into();
+        cluster.spawn(node as u8);
+        wait_until_healthy(&cluster, &[0, 1, 2, 3]);
+    }
+    let output = upgrade_at(&cluster, 2);
+    assert!(output.status.success(), "{}", stderr(&output));
+    cluster.wait("the primary's rebase", || {
+        let services = cluster.at(3, &["upgrade", "--dry-run"])?["services"].as_array()?.clone();
+        (services.len() == 2 && services.iter().all(|service| service["format"] == 2)).then_some(())
+    });
+    let primary = cluster.server(None);
+    let (counted, _) = count_durably(&cluster, primary);
+    cluster.kill_with_vm(primary);
+    let successor = cluster.server(Some(primary));
+    let now = cluster.wait("the service", || cluster.ask(successor as u8, "/peek"));
+    assert!(now.0 >= counted && now.1 == boot, "{counted} was durable, but found {now:?}");
+    pushed.iter().for_each(|pushed| assert_gathers(&cluster, successor, pushed));
+
+    let store = cluster.config(primary).with_file_name("store");
+    let (before, mut downgraded) = (contents(&store), run_of(&old));
+    let output = downgraded.arg("node").arg("--config").arg(cluster.config(primary)).output().unwrap();
+    assert_eq!(output.status.code(), Some(13), "{}", stderr(&output));
+    assert!(contents(&store) == before, "the release changed the store");
+}
