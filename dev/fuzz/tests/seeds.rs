@@ -113,7 +113,7 @@ fn add_page_seeds(seeds: &mut Seeds) {
     let [store, replica] = dirs.each_ref().map(|dir| Store::open(dir.path(), options()).unwrap());
     let lineage = PushLineage::ContinueNewest { node: NodeId::from_bytes([9; 32]), nonce: 4 };
     let mut push = store.begin_push(PushRequest { service: service(), lineage, time_ms: 1 }).unwrap();
-    push.ingest_generated(&RegionName::new("disk0").unwrap(), Generated { bytes: 130 << 16 }, Some(1))
+    push.ingest_generated(&RegionName::new("disk0").unwrap(), Generated { bytes: (8 * 130) << 16 }, Some(8))
         .unwrap();
     let encoded = store.manifest(push.commit().unwrap().snapshot).unwrap().1;
     let page = VersionedManifest::decode(&encoded).unwrap().1.pages()[0];

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
+use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
 use sustain_gossip::{Cluster, PeerStatus, RequestError, replace_file};
@@ -14,7 +15,6 @@ use sustain_proto::wire::{Call, Reply};
 use sustain_proto::{NodeId, ServiceName, StoreFormat};
 use sustain_store::{Store, error_chain};
 use tokio::task::JoinSet;
-use tokio::time::Instant;
 
 use crate::clock;
 use crate::limits;

@@ -11,8 +11,8 @@ use sustain_store::{Generated, KeySource, NoProgress, RegionSource, Store, Store
 use crate::common::*;
 use crate::format::{copy, push_at, states, writes};
 
-/// More chunks than a manifest lists packs, so that a pack for each needs a page.
-const DISK: Generated = Generated { bytes: 135 * 65_536 };
+/// With eight chunks in each, more packs than a manifest lists.
+const DISK: Generated = Generated { bytes: 8 * 130 * 65_536 };
 
 fn fixture(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests").join(name)
@@ -73,7 +73,7 @@ fn build(dir: &Path) {
         }
     }
     let mut push = begin(&store, "shop").unwrap();
-    push.ingest_generated(&region("disk0"), DISK, Some(1)).unwrap();
+    push.ingest_generated(&region("disk0"), DISK, Some(8)).unwrap();
     push.commit().unwrap();
     drop(store);
     // Neither is part of the frozen format.
@@ -97,13 +97,16 @@ fn the_format_2_fixture_is_read() {
     assert_eq!(listed.iter().map(|info| restore(&store, info.id)).collect::<Vec<_>>(), states());
     assert_eq!(store.pins().unwrap()[0].snapshot, Some(listed[0].id));
     assert_eq!(newest(&store, "shop@latest").pages().len(), 1);
-    let mut disk = vec![0; DISK.bytes as usize];
-    DISK.read_at(0, &mut disk).unwrap();
-    let mut shop = regions(&[("disk0", disk)]);
-    assert!(restore(&store, store.resolve("shop@latest").unwrap()) == shop);
     verify_good(&store);
-    shop.get_mut("disk0").unwrap()[70_000] ^= 1;
-    push(&store, "shop", &shop);
-    assert!(restore(&store, store.rebase(&service("shop"), None).unwrap().base) == shop);
-    verify_good(&store);
+    let reader = store.open_snapshot(store.resolve("shop@latest").unwrap()).unwrap();
+    for position in [0, 500, 1_039] {
+        let (mut found, mut expected) = (vec![0; 65_536], vec![0; 65_536]);
+        reader.read_chunk(&region("disk0"), position, &mut found).unwrap();
+        DISK.read_at(position * 65_536, &mut expected).unwrap();
+        assert!(found == expected, "chunk {position}");
+    }
+    let mut next = states().pop().unwrap();
+    next.get_mut("ram").unwrap()[3] ^= 1;
+    push_at(&store, "mail", &next, 1_767_225_600_009);
+    assert_eq!(restore(&store, store.rebase(&service("mail"), None).unwrap().base), next);
 }

@@ -38,7 +38,7 @@ fn fill(store: &Store, chunks: usize) -> Before {
     let mut state = regions(&[("ram", noise(1, chunks * CHUNK + 77)), ("device", noise(2, 100))]);
     let mut snapshots = Vec::new();
     let mut step = |seed: u64| {
-        state.get_mut("ram").unwrap()[seed as usize * 9_000..][..5_000].copy_from_slice(&noise(seed, 5_000));
+        state.get_mut("ram").unwrap()[seed as usize * 8_000..][..5_000].copy_from_slice(&noise(seed, 5_000));
         state.clone()
     };
     push(store, "mail", &step(1));

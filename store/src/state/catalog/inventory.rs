@@ -208,17 +208,6 @@ impl Inventory {
         self.members(|members| members.sizes.keys().copied().collect())
     }
 
-    /// All present packs with their sizes.
-    pub(crate) fn all(&self) -> BTreeMap<PackId, u64> {
-        let mut all: BTreeMap<PackId, u64> = self
-            .members(|members| members.sizes.iter().map(|(id, bytes)| (*id, u64::from(*bytes))).collect());
-        for (pack, _) in self.paging.absent.keys() {
-            all.remove(pack);
-        }
-        all.extend(self.rows.iter());
-        all
-    }
-
     /// The number and the total size of the present packs.
     pub(crate) fn totals(&self) -> (u64, u64) {
         let mut absent: Vec<&PackId> = self.paging.absent.keys().map(|(pack, _)| pack).collect();

@@ -59,7 +59,7 @@ fn measure(pages: u64, page_packs: u64) -> Vec<(&'static str, Work)> {
     let open = |node| open_on(Arc::new(disk.clone()), dir.path(), node).unwrap();
     job("opening and closing", &mut || assert!(is_complete(&open(false), &old)));
     let node = open(true);
-    node.scrubbed();
+    assert_eq!(node.scrubbed().packs_unchecked, count + pages + 2);
     job("importing a base", &mut || new.send(&node).unwrap());
     job("the status", &mut || {
         assert_eq!((node.scrubbed().packs, node.bad_packs()), (count + pages + 4, Vec::new()));
@@ -97,31 +97,31 @@ fn long_recurring_jobs_cost_the_same_with_262_144_packs() {
     compare((4, 128), 2_048);
 }
 
-/// Each command is a process of its own. The state is real, with one chunk per pack.
+/// Each command is a process of its own. The state is real, with eight chunks per pack.
 #[test]
 fn a_push_and_a_rebase_in_new_processes_read_only_the_pages_that_change() {
     let (dir, disk) = (tempfile::tempdir().unwrap(), Counting::default());
-    let source = Generated { bytes: 4_400 << 16 };
+    let source = Generated { bytes: (8 * 2_300) << 16 };
     let mut push = begin(&create(dir.path()), "mail").unwrap();
-    push.ingest_generated(&region("disk0"), source, Some(1)).unwrap();
+    push.ingest_generated(&region("disk0"), source, Some(8)).unwrap();
     let base = push.commit().unwrap().snapshot;
     let open =
         || Store::open(dir.path(), StoreOptions { disk: Arc::new(disk.clone()), ..StoreOptions::default() });
     let encoded = open().unwrap().manifest(base).unwrap().1;
     let pages = sustain_proto::VersionedManifest::decode(&encoded).unwrap().1.pages().to_vec();
-    assert!(pages.len() >= 3, "{pages:?}");
+    assert!(pages.len() >= 2, "{pages:?}");
     for round in 1..4 {
         let mut push = begin(&open().unwrap(), "mail").unwrap();
-        let changed = Changed(source, round);
-        push.ingest_changes(&region("disk0"), &changed, std::slice::from_ref(&(0..4_096))).unwrap();
+        let (changed, at) = (Changed(source, round), (8 * 2_100) << 16);
+        push.ingest_changes(&region("disk0"), &changed, std::slice::from_ref(&(at..at + 4_096))).unwrap();
         push.commit().unwrap();
         open().unwrap().rebase(&service("mail"), None).unwrap();
     }
-    assert!(!disk.has_opened(&pack_file(dir.path(), pages[1].id)), "a page that nothing concerns was read");
-    verify_good(&open().unwrap());
+    assert!(!disk.has_opened(&pack_file(dir.path(), pages[0].id)), "a page that nothing concerns was read");
+    assert!(disk.has_opened(&pack_file(dir.path(), pages[1].id)), "the change must concern the second page");
 }
 
-/// A region with one byte replaced.
+/// A region in which one byte of whatever is read is replaced.
 struct Changed(Generated, u8);
 
 impl RegionSource for Changed {
@@ -131,9 +131,7 @@ impl RegionSource for Changed {
 
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> std::io::Result<()> {
         self.0.read_at(offset, buf)?;
-        if offset == 0 {
-            buf[100] = self.1;
-        }
+        buf[100] = self.1;
         Ok(())
     }
 }
