@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use sustain_proto::StoreFormat;
 use sustain_proto::wire::{Ballot, Message, Request, Response};
 use sustain_proto::{NodeId, PackId, RegionName, ServiceName, SnapshotId};
 use sustain_store::{
@@ -168,8 +169,12 @@ impl TestNode {
 
     /// Starts a node on a bound socket.
     pub(super) fn start(number: u32, socket: UdpSocket, config: ClusterConfig) -> Self {
+        Self::start_as(number, socket, config, StoreFormat::V2)
+    }
+
+    fn start_as(number: u32, socket: UdpSocket, config: ClusterConfig, format: StoreFormat) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let store = store_in(&directory);
+        let store = store_as(&directory, format);
         let recorder = Arc::new(Recorder { number, events: Mutex::default(), news: Notify::new() });
         let handler = recorder.clone();
         let cluster = Cluster::start_on(socket, config.clone(), store.clone(), handler).unwrap();
@@ -305,8 +310,12 @@ impl TestNode {
 
 /// Creates a store with the key that all test nodes share.
 pub(super) fn store_in(directory: &TempDir) -> Store {
+    store_as(directory, StoreFormat::V2)
+}
+
+fn store_as(directory: &TempDir, format: StoreFormat) -> Store {
     let options = StoreOptions { key: KeySource::Given([7; 32]), create: true, ..StoreOptions::default() };
-    Store::open(&directory.path().join("store"), options).unwrap()
+    Store::open_as(&directory.path().join("store"), options, format).unwrap()
 }
 
 /// Pushes regions into a store.
@@ -407,6 +416,13 @@ pub(super) async fn start(count: usize, tuning: &Tuning) -> Vec<TestNode> {
     start_with(configs(count, tuning)).await
 }
 
+/// As [`start`], with stores of this format.
+pub(super) async fn start_as(count: usize, tuning: &Tuning, format: StoreFormat) -> Vec<TestNode> {
+    let nodes = launch_as(configs(count, tuning), format);
+    wait_connected(&nodes).await;
+    nodes
+}
+
 /// Starts these nodes and waits until all of them reach one another.
 pub(super) async fn start_with(configs: Vec<(UdpSocket, ClusterConfig)>) -> Vec<TestNode> {
     let nodes = launch(configs);
@@ -424,8 +440,13 @@ pub(super) async fn wait_connected(nodes: &[TestNode]) {
 
 /// Starts these nodes.
 pub(super) fn launch(configs: Vec<(UdpSocket, ClusterConfig)>) -> Vec<TestNode> {
+    launch_as(configs, StoreFormat::V2)
+}
+
+/// Starts these nodes with stores of this format.
+pub(super) fn launch_as(configs: Vec<(UdpSocket, ClusterConfig)>, format: StoreFormat) -> Vec<TestNode> {
     let configs = configs.into_iter().zip(0..);
-    configs.map(|((socket, config), number)| TestNode::start(number, socket, config)).collect()
+    configs.map(|((socket, config), number)| TestNode::start_as(number, socket, config, format)).collect()
 }
 
 pub(super) async fn stop(nodes: &[TestNode]) {

@@ -5,6 +5,7 @@ mod authentication;
 mod bans;
 mod connections;
 mod duplicates;
+mod format_2;
 mod forwarding;
 mod gathering;
 mod harness;

@@ -63,6 +63,12 @@ pub(super) async fn run(replication: Arc<Replication>, download: Download) {
 
 async fn fetch(replication: &Arc<Replication>, download: Download) -> Result<(), Failure> {
     let Download { request, to, pack, part, missing, is_stuck, receiver } = download;
+    if receiver.is_none() && pack.cut.is_none() && is_stored(replication, &pack).await {
+        // It was gathered, or was listed before. No other node need have it.
+        let event = Event::Fetched { request, range: (0, pack.bytes), is_last: true };
+        replication.submit(Input::Event(event)).await;
+        return Ok(());
+    }
     let query = WireRequest::Ask(wire::ask(part, &missing, is_stuck, receiver.is_none()));
     let opened = replication.net.request_stream(to, &query, replication.net.request_timeout()).await;
     let (answer, mut stream) = opened.map_err(|error| error_chain(&error))?;
@@ -102,6 +108,11 @@ async fn fetch(replication: &Arc<Replication>, download: Download) -> Result<(),
         at = written.to;
     }
     Ok(())
+}
+
+async fn is_stored(replication: &Replication, pack: &Pack) -> bool {
+    let (store, id) = (replication.transfers.store.clone(), pack.id);
+    replication.net.tasks.blocking(move || store.has_pack(&id)).await.unwrap_or(false)
 }
 
 /// Opens a part for receiving, and reports the ranges that an earlier process already wrote.

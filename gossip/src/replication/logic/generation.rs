@@ -107,3 +107,62 @@ fn postdates_bases(entry: &Entry, all: &[Entry]) -> bool {
     let mut others = all.iter().filter(|other| other.id != entry.id && !other.is_staged());
     others.all(|other| other.held() < entry.held() || (other.base.is_some() && other.held() != entry.held()))
 }
+
+#[cfg(test)]
+mod tests {
+    use sustain_proto::{
+        BaseTree, ContentHash, KeyId, ManifestV2, NodeId, ServiceName, Term, VersionedManifest,
+    };
+
+    use super::*;
+
+    const TERM: Term = Term { counter: 1, node: NodeId::from_bytes([1; 32]), nonce: 0 };
+
+    fn entry(seq: u64, kind: SnapshotKind, is_format_2: bool) -> Entry {
+        let common = Manifest {
+            service: ServiceName::new("mail").unwrap(),
+            key: KeyId::from_bytes([1; 8]),
+            term: TERM,
+            origin: None,
+            seq,
+            time_ms: 0,
+            kind,
+            parents: Vec::new(),
+            regions: Vec::new(),
+            indexes: Vec::new(),
+            content: ContentHash::from_bytes([2; 32]),
+            first_content: None,
+            packs: Vec::new(),
+        };
+        let base = common.base();
+        let v2 = ManifestV2 { tree: base.is_none().then(BaseTree::default), ..ManifestV2::default() };
+        let (id, manifest) = VersionedManifest::new(common, is_format_2.then_some(v2)).encode().unwrap();
+        Entry {
+            id,
+            term: TERM,
+            origin: None,
+            seq,
+            added: 0,
+            base,
+            manifest: manifest.into(),
+            packs: Vec::new(),
+        }
+    }
+
+    /// A rebase of snapshot 5 retains 2 and 3, and rewrites only 3. Returns the numbers of the obsolete entries.
+    fn obsolete(is_format_2: bool) -> Vec<u64> {
+        let old = entry(1, SnapshotKind::Base { came_from: Vec::new(), held: Vec::new() }, is_format_2);
+        let delta = |seq, base: &Entry| entry(seq, SnapshotKind::Delta { base: base.id }, is_format_2);
+        let held = [3, 2].map(|seq| Held { term: TERM, seq }).into();
+        let new = entry(5, SnapshotKind::Base { came_from: vec![delta(5, &old).id], held }, is_format_2);
+        let all = [delta(2, &old), delta(3, &old), delta(4, &old), delta(3, &new), old, new];
+        let generations = Generations::of(&all);
+        all.iter().filter(|entry| generations.is_obsolete(entry, &all)).map(|entry| entry.seq).collect()
+    }
+
+    #[test]
+    fn retained_snapshot_stays_in_its_generation_only_in_format_2() {
+        assert_eq!(obsolete(true), [3, 4]);
+        assert_eq!(obsolete(false), [2, 3, 4, 1]);
+    }
+}

@@ -114,7 +114,10 @@ impl ReplicaStore {
         for part in parts {
             match self.incoming(&part) {
                 Some(receiver) => receivers.push((part, receiver)),
-                None if self.store.has_pack(&part.pack) => _ = self.waiting.lock().insert(part),
+                None if self.store.has_pack(&part.pack) => {
+                    self.cancel_drop(&part.pack);
+                    self.waiting.lock().insert(part);
+                }
                 None => report.parts.push((part, Err(Arc::new(ReplicaStoreError::NotHere { part })))),
             }
         }

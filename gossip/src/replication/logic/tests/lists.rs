@@ -309,19 +309,22 @@ fn later_snapshot_is_durable_before_a_staged_or_stalled_entry() {
     let (staged, stalled) =
         (Entry::staged(&base, vec![pack(1_000_000)]), delta(&base, first, 2, &[1_000_001]));
     cluster.publish(first, &[&base, &staged, &stalled]);
+    cluster.wait(2_500);
+    let essential = cluster.nodes[0].replicator.essential(&branch(1, 0));
+    assert_eq!(
+        essential,
+        [stalled.id, base.id].into(),
+        "the replicas' target, and the newest durable snapshot"
+    );
     let later = delta(&base, first, 3, &[1_000_002]);
     cluster.publish(first, &[&base, &staged, &stalled, &later]);
+    // A target that makes no progress is given up.
+    cluster.wait(30_000);
     assert_eq!([&staged, &stalled, &later].map(|entry| cluster.levels[&entry.id]), [None, None, Some(1)]);
-    cluster.wait(2_500);
     let primary = &cluster.nodes[0].replicator;
-    assert_eq!(
-        primary.essential(&branch(1, 0)),
-        [stalled.id, later.id].into(),
-        "the targets, and the newest durable"
-    );
     assert!(primary.claimed().named(&id(1)).contains_key(&pack(1_000_002).whole()), "audits cover it");
     cluster.release();
-    cluster.wait(2_000);
+    cluster.wait(30_000);
     assert_eq!([&staged, &stalled].map(|entry| cluster.levels[&entry.id]), [Some(1); 2]);
 }
 

@@ -7,6 +7,7 @@ mod crashes;
 mod fragments;
 mod purge;
 mod restart;
+mod thinning;
 mod world;
 
 #[path = "../../../../../store/tests/it/power_cut.rs"]

@@ -1,0 +1,252 @@
+//! Replication of store format 2: pack lists, staged rebases, migration, and a primary whose packs are remote.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
+
+use sustain_proto::wire::Versions;
+use sustain_proto::{
+    BaseTree, ListedPack, Manifest, ManifestV2, PackPage, PackRef, RegionName, SnapshotId, SnapshotKind,
+    StoreFormat, VersionedManifest,
+};
+use sustain_store::{KeySource, NoProgress, PushLineage, Store, StoreOptions};
+use tempfile::TempDir;
+
+use super::gathering::silent;
+use super::harness::{self, TIMEOUT, TestNode, service_name};
+use super::membership::until;
+use crate::{Retain, Tuning};
+
+const PACK_BYTES: usize = 20_000;
+
+fn patient() -> Tuning {
+    Tuning { request_timeout_ms: 60_000, stall_timeout_ms: 60_000, ..Tuning::default() }
+}
+
+/// The bytes of packs that all nodes have uploaded.
+fn uploaded(nodes: &[TestNode]) -> u64 {
+    nodes.iter().map(|node| node.cluster.layers().net.uplink.passed.load(Ordering::Relaxed)).sum()
+}
+
+/// Makes bases with pages out of few, small packs. No node has their key, so none reads their contents.
+struct Bases {
+    store: Store,
+    _directory: TempDir,
+    packs: Vec<PackRef>,
+    template: Manifest,
+}
+
+impl Bases {
+    fn new(primary: &TestNode, packs: u64) -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let options =
+            StoreOptions { key: KeySource::Given([9; 32]), create: true, ..StoreOptions::default() };
+        let store = Store::open(&directory.path().join("store"), options).unwrap();
+        let push = |seed| {
+            let lineage = PushLineage::ContinueNewest { node: primary.id(), nonce: 1 };
+            let pushed =
+                harness::push_to(&store, "mail", lineage, &[("ram", &harness::noise(seed, PACK_BYTES))]);
+            store.manifest(pushed.snapshot).unwrap().0
+        };
+        let manifests: Vec<Manifest> = (0..packs).map(push).collect();
+        let largest = |manifest: &Manifest| *manifest.packs.iter().max_by_key(|pack| pack.bytes).unwrap();
+        let packs = manifests.iter().map(largest).collect();
+        Self { store, _directory: directory, packs, template: manifests[0].clone() }
+    }
+
+    /// Imports a base with a page for each list of pack numbers.
+    fn import(&self, into: &Store, seq: u64, came_from: Vec<SnapshotId>, pages: &[&[usize]]) -> SnapshotId {
+        let put = |file: PackRef, bytes: &[u8]| {
+            if !into.has_pack(&file.id) {
+                let mut receiver = into.receive_pack(file.id, file.bytes).unwrap();
+                receiver.write(bytes).unwrap();
+                receiver.finish().unwrap();
+            }
+        };
+        let (mut tree, mut files) = (BaseTree { next_number: 1_000, ..BaseTree::default() }, Vec::new());
+        for numbers in pages {
+            let listed = |number: &usize| {
+                let pack = self.packs[*number];
+                let mut bytes = vec![0; pack.bytes as usize];
+                self.store.read_pack(pack.id).unwrap().read_at(0, &mut bytes).unwrap();
+                put(pack, &bytes);
+                ListedPack { number: *number as u64, pack, live_bytes: pack.bytes, is_full: true }
+            };
+            let page = PackPage { packs: numbers.iter().map(listed).collect() };
+            let (file, bytes) = page.encode().unwrap();
+            put(file, &bytes);
+            tree.pages.push(page.summary());
+            files.push(file);
+        }
+        let kind = SnapshotKind::Base { came_from, held: Vec::new() };
+        let common = Manifest { seq, kind, indexes: Vec::new(), packs: files, ..self.template.clone() };
+        let v2 = ManifestV2 { tree: Some(tree), ..ManifestV2::default() };
+        let (id, bytes) = VersionedManifest::new(common, Some(v2)).encode().unwrap();
+        into.import(&[bytes]).unwrap();
+        id
+    }
+
+    fn are_in(&self, store: &Store, numbers: impl IntoIterator<Item = usize>) -> bool {
+        numbers.into_iter().all(|number| store.has_pack(&self.packs[number].id))
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keyless_nodes_replicate_pages_and_fetch_only_what_a_new_base_adds() {
+    let mut nodes = harness::start(3, &patient()).await;
+    let bases = Bases::new(&nodes[0], 9);
+    let first = bases.import(&nodes[0].store, 1, Vec::new(), &[&[0, 1, 2, 3], &[4, 5, 6, 7]]);
+    nodes[0].retain("mail", 1);
+    nodes[0].wait_level(first, 1).await;
+    assert!(nodes.iter().all(|node| node.store.has_snapshot(&first) && bases.are_in(&node.store, 0..8)));
+
+    nodes[2].cluster.shutdown().await;
+    nodes[2].cluster = nodes[2].restart().await;
+    let before = uploaded(&nodes);
+    let second = bases.import(&nodes[0].store, 2, vec![first], &[&[0, 1, 2, 3], &[5, 6, 7, 8]]);
+    nodes[0].retain("mail", 1);
+    nodes[0].wait_level(second, 1).await;
+    assert!(nodes.iter().all(|node| node.store.has_snapshot(&second) && bases.are_in(&node.store, 5..9)));
+    let bytes = uploaded(&nodes) - before;
+    assert!(bytes < 5 * PACK_BYTES as u64, "{bytes} bytes for one pack on two nodes");
+    let progress = nodes[0].cluster.progress(&service_name("mail")).await.unwrap();
+    assert_eq!((progress.replicas.len(), progress.pending_snapshots), (3, 0));
+    assert!(
+        progress.replicas.iter().all(|it| it.bytes_done == it.bytes_total && it.bytes_total > 8 * 20_000)
+    );
+    harness::stop(&nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn packs_in_pages_are_erasure_coded_and_gathered_from_fragments() {
+    let nodes = harness::start(10, &patient()).await;
+    for node in &nodes {
+        node.wait_status("enough fragments", |status| status.needed > 1 && status.margin >= 0).await;
+    }
+    let bases = Bases::new(&nodes[0], 7);
+    let first = bases.import(&nodes[0].store, 1, Vec::new(), &[&[0, 1, 2], &[3, 4, 5]]);
+    nodes[0].retain("mail", 1);
+    nodes[0].wait_level(first, 1).await;
+    let second = bases.import(&nodes[0].store, 2, vec![first], &[&[0, 1, 2], &[4, 5, 6]]);
+    nodes[0].retain("mail", 1);
+    nodes[0].wait_level(second, 1).await;
+    for node in &nodes[1..] {
+        let has_share = |status: &crate::ReplicationStatus| {
+            status.missing_parts == 0
+                && status.fragment_bytes >= 7 * PACK_BYTES as u64 / 3
+                && status.pack_bytes < PACK_BYTES as u64
+        };
+        node.wait_status("fragments and lists only", has_share).await;
+        node.store.sweep_fragments(false).unwrap();
+    }
+    nodes[0].cluster.crash();
+    let report = nodes[7].cluster.gather(second, silent()).await.unwrap();
+    assert!(report.packs_rebuilt > 0 && bases.are_in(&nodes[7].store, [0, 1, 2, 4, 5, 6]), "{report:?}");
+    assert!(nodes[7].store.has_snapshot(&second));
+    harness::stop(&nodes[1..]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_staged_rebase_reaches_the_peers_before_it_is_committed() {
+    let (nodes, service) = (harness::start(3, &patient()).await, service_name("mail"));
+    let mut bytes = harness::noise(1, 2 << 20);
+    nodes[0].push("mail", &bytes);
+    // One page of each chunk changes, so the rebase writes far more than the snapshot.
+    bytes.iter_mut().step_by(64 << 10).for_each(|byte| *byte ^= 1);
+    let pushed = nodes[0].push("mail", &bytes).snapshot;
+    nodes[0].retain("mail", 1);
+    nodes[0].wait_marked(pushed).await;
+    let term = nodes[0].store.manifest(pushed).unwrap().0.term;
+    let mut rebase = nodes[0].store.prepare_rebase(&service, None, &NoProgress).unwrap();
+    let packs = rebase.stage(&NoProgress).unwrap();
+    assert!(packs.iter().map(|pack| pack.bytes).sum::<u64>() >= 2 << 20);
+    assert!(!nodes[1].cluster.stage(service.clone(), term, packs.clone()).await, "it is not the primary");
+    assert!(nodes[0].cluster.stage(service.clone(), term, packs.clone()).await);
+    assert!(nodes.iter().all(|node| packs.iter().all(|pack| node.store.has_pack(&pack.id))));
+    assert_eq!(nodes[1].cluster.lines(&service).await[0].snapshots.len(), 2, "staged packs are no snapshot");
+
+    let before = uploaded(&nodes);
+    rebase.commit(TIMEOUT).unwrap();
+    let base = nodes[0].store.snapshots(Some(&service)).unwrap().pop().unwrap().id;
+    nodes[0].retain("mail", 1);
+    nodes[0].cluster.unstage(service, term);
+    nodes[0].wait_level(base, 1).await;
+    assert!(uploaded(&nodes) - before < 64 << 10, "{}", uploaded(&nodes) - before);
+    assert_eq!(nodes[2].restored(base), bytes);
+    harness::stop(&nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn migration_sends_no_data_again() {
+    let (nodes, service) = (harness::start_as(3, &patient(), StoreFormat::V1).await, service_name("mail"));
+    let bytes = harness::noise(1, 2 << 20);
+    let old = nodes[0].push("mail", &bytes).snapshot;
+    nodes[0].retain("mail", 1);
+    nodes[0].wait_marked(old).await;
+    let before = uploaded(&nodes);
+    nodes.iter().for_each(|node| _ = node.store.upgrade().unwrap());
+    nodes[0].store.upgrade_service(&service, &NoProgress).unwrap().unwrap();
+    let is_new = |id: &SnapshotId| {
+        VersionedManifest::decode(&nodes[0].store.manifest(*id).unwrap().1).unwrap().1.format()
+            == StoreFormat::V2
+    };
+    let new =
+        nodes[0].store.snapshots(Some(&service)).unwrap().iter().map(|info| info.id).find(is_new).unwrap();
+    nodes[0].retain("mail", 1);
+    nodes[0].wait_level(new, 1).await;
+    assert!(uploaded(&nodes) - before < 64 << 10, "{}", uploaded(&nodes) - before);
+    assert_eq!(nodes[2].restored(new), bytes);
+    harness::stop(&nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn wire_version_4_replicates_format_1_and_is_refused_after_the_upgrade() {
+    let mut configs = harness::configs(2, &Tuning::default());
+    configs[1].1.tuning.versions = Versions::new(3, 4).unwrap();
+    let nodes = harness::launch_as(configs, StoreFormat::V1);
+    harness::wait_connected(&nodes).await;
+    for seed in 0..2 {
+        let pushed = nodes[0].push("mail", &harness::noise(seed, 100_000)).snapshot;
+        nodes[0].retain("mail", 0);
+        nodes[0].wait_level(pushed, 0).await;
+    }
+    nodes[0].store.upgrade().unwrap();
+    let says = |node: &TestNode, advice| {
+        let peer = node.cluster.peers().remove(0);
+        !peer.reachable && peer.obstacle.is_some_and(|obstacle| obstacle.contains(advice))
+    };
+    until("the refusal", || says(&nodes[0], "upgrade it first") && says(&nodes[1], "upgrade this one")).await;
+    harness::stop(&nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_primary_publishes_a_remote_snapshot_and_completes_its_copy() {
+    let (nodes, service) = (harness::start(3, &patient()).await, service_name("mail"));
+    let (mut ram, disk) = (harness::noise(1, 200_000), harness::noise(2, 20 << 20));
+    nodes[0].push_regions("mail", &[("ram", &ram), ("disk0", &disk)]);
+    ram[0] ^= 1;
+    let id = nodes[0].push_regions("mail", &[("ram", &ram), ("disk0", &disk)]).snapshot;
+    let lazy = vec![RegionName::new("disk0").unwrap()];
+    let started = nodes[1].cluster.gather_to_start(id, lazy.clone()).await.unwrap();
+    assert!(started.remote.unwrap().bytes_left() > 0 && nodes[1].store.has_snapshot(&id));
+
+    let parent = nodes[0].store.manifest(id).unwrap().0;
+    let term = sustain_proto::Term { counter: parent.term.counter + 1, node: nodes[1].id(), nonce: 1 };
+    let origin = Some(sustain_proto::TermOrigin { parent: parent.term, seq: parent.seq });
+    nodes[1].cluster.retain(Retain {
+        service,
+        term,
+        origin,
+        tolerance: 1,
+        warm: Vec::new(),
+        merged: BTreeSet::new(),
+    });
+    nodes[1].wait_level(id, 1).await;
+    assert!(nodes[2].store.packs_absent(id, 1).unwrap().is_empty(), "the level is true");
+    until("the primary's copy", || nodes[1].store.packs_absent(id, 1).unwrap().is_empty()).await;
+
+    // A warm start asks no peer.
+    harness::stop(&nodes[..2]).await;
+    let started = nodes[2].cluster.gather_to_start(id, lazy).await.unwrap();
+    assert!(started.remote.is_none() && started.report.bytes_fetched == 0);
+    harness::stop(&nodes[2..]).await;
+}
