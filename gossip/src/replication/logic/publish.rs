@@ -61,6 +61,7 @@ impl Replicator {
                     self.on_lost(&pack.whole());
                 }
             } else if self.inventory.put_synced(pack.whole(), pack.bytes) {
+                self.end_rebuild(&pack.whole());
                 self.jobs.end(&pack.whole());
                 self.stale.packs.insert(pack.id);
             }
