@@ -216,7 +216,7 @@ impl Service {
         // About the size of a real manifest.
         let mut manifest = random.random::<[u8; 32]>().repeat(10 + packs.len());
         if self.is_format_2 {
-            manifest[..6].copy_from_slice(b"SUSM\x02\x00");
+            manifest[..6].copy_from_slice(b"SUSm\x02\x00");
         }
         let manifest: Arc<[u8]> = Arc::from(manifest);
         let id = SnapshotId::of_manifest(&manifest);

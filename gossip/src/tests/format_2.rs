@@ -221,7 +221,7 @@ async fn wire_version_4_replicates_format_1_and_is_refused_after_the_upgrade() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_primary_publishes_a_remote_snapshot_and_completes_its_copy() {
     let (nodes, service) = (harness::start(3, &patient()).await, service_name("mail"));
-    let (mut ram, disk) = (harness::noise(1, 200_000), harness::noise(2, 20 << 20));
+    let (mut ram, disk) = (harness::noise(1, 200_000), harness::noise(2, 34 << 20));
     nodes[0].push_regions("mail", &[("ram", &ram), ("disk0", &disk)]);
     ram[0] ^= 1;
     let id = nodes[0].push_regions("mail", &[("ram", &ram), ("disk0", &disk)]).snapshot;

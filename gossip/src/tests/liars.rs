@@ -150,7 +150,9 @@ async fn two_and(lie: Lie) -> Vec<TestNode> {
 async fn two_and_with(lie: Lie, store: Option<Store>) -> Vec<TestNode> {
     let mut configs = harness::configs(3, &Tuning::default());
     let third = configs.pop().unwrap();
-    let nodes = harness::start_with(configs).await;
+    // A snapshot of format 1 is one pack with a group list. Format 2 adds a small one without.
+    let nodes = harness::launch_as(configs, sustain_proto::StoreFormat::V1);
+    harness::wait_connected(&nodes).await;
     let ids = nodes.iter().map(TestNode::id).collect();
     let store = store.unwrap_or_else(|| nodes[1].store.clone());
     Liar { lie, store, tasks: TaskTracker::new() }.run(third, ids);

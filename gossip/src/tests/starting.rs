@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use sustain_proto::{ChunkId, Manifest, PackId, PackRef, RegionName, SnapshotId};
+use sustain_proto::{ChunkId, Manifest, PackId, PackRef, RegionName, SnapshotId, StoreFormat};
 use sustain_store::{DirectoryTarget, ForeignError, NoProgress, ReadError};
 
 use super::gathering::{copy, silent};
@@ -56,7 +56,12 @@ async fn fetch_all(cluster: &Cluster, snapshot: &RemoteSnapshot, disk: &[u8]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_start_fetches_the_eager_packs_and_the_rest_follows_on_demand_or_by_gather() {
-    let nodes = harness::start(3, &Tuning::default()).await;
+    start_and_fetch_the_rest(StoreFormat::V1).await;
+    start_and_fetch_the_rest(StoreFormat::V2).await;
+}
+
+async fn start_and_fetch_the_rest(format: StoreFormat) {
+    let nodes = harness::start_as(3, &Tuning::default(), format).await;
     let (id, disk) = push(&nodes[0], 1);
     copy(&nodes[0], &nodes[1..2], id);
     let needed: u64 = nodes[0].store.packs_needed(id).unwrap().iter().map(|pack| pack.bytes).sum();
@@ -65,9 +70,10 @@ async fn a_start_fetches_the_eager_packs_and_the_rest_follows_on_demand_or_by_ga
     let remote = remote.unwrap();
     let fetched = needed - remote.bytes_left();
     assert!(report.bytes_fetched >= fetched && report.bytes_fetched <= 2 * fetched, "{report:?}");
-    assert_eq!(report.snapshots.len(), 0);
+    let is_listed = format == StoreFormat::V2;
+    assert_eq!(report.snapshots.len(), if is_listed { 2 } else { 0 });
     assert!(remote.bytes_left() >= 16 << 20, "{report:?}");
-    assert!(store.manifest(id).is_err(), "the store does not list a partial snapshot");
+    assert_eq!(store.manifest(id).is_ok(), is_listed, "only format 2 lists a partial snapshot");
 
     fetch_all(cluster, &remote, &disk).await;
     let on_demand = remote.bytes_on_demand();
@@ -172,7 +178,7 @@ fn exchange_packs(liar: &TestNode) -> usize {
 /// If no honest peer has the directories, all packs are fetched completely and the corruption is reported.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn false_directories_are_detected_and_an_honest_peer_is_used() {
-    let nodes = harness::start(3, &Tuning::default()).await;
+    let nodes = harness::start_as(3, &Tuning::default(), StoreFormat::V1).await;
     let (id, disk) = push(&nodes[0], 20);
     copy(&nodes[0], &nodes[1..2], id);
     let (other, _) = push(&nodes[0], 30);
@@ -220,7 +226,7 @@ async fn unreachable_peers_are_replaced_and_used_again_when_they_return() {
 /// permanently missing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_start_fails_if_a_lazy_pack_has_no_holder() {
-    let nodes = harness::start(2, &Tuning::default()).await;
+    let nodes = harness::start_as(2, &Tuning::default(), StoreFormat::V1).await;
     let (id, _) = push(&nodes[0], 50);
     let pack = nodes[0].store.packs_needed(id).unwrap().into_iter().max_by_key(|pack| pack.bytes).unwrap();
     nodes[0].damage_packs();
@@ -236,7 +242,7 @@ async fn a_start_fails_if_a_lazy_pack_has_no_holder() {
 /// Regression: the fallback to quarantined copies failed on another pack, and the error named only that one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_missing_pack_is_reported_even_if_another_is_damaged() {
-    let nodes = harness::start(3, &Tuning::default()).await;
+    let nodes = harness::start_as(3, &Tuning::default(), StoreFormat::V1).await;
     let (id, _) = push(&nodes[0], 60);
     let remote = start(&nodes[2].cluster, id).await.unwrap().remote.unwrap();
     let can_wait: BTreeSet<PackId> = elsewhere(&remote).iter().map(|(_, pack, _)| pack.id).collect();
@@ -256,7 +262,12 @@ async fn the_missing_pack_is_reported_even_if_another_is_damaged() {
 /// Regression: a snapshot could be read only once it was complete.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_snapshot_is_opened_while_its_packs_are_being_fetched() {
-    let nodes = harness::start(2, &Tuning::default()).await;
+    open_while_fetching(StoreFormat::V1).await;
+    open_while_fetching(StoreFormat::V2).await;
+}
+
+async fn open_while_fetching(format: StoreFormat) {
+    let nodes = harness::start_as(2, &Tuning::default(), format).await;
     let (id, disk) = push(&nodes[0], 8);
     let (transfers, store) = (&nodes[1].cluster.layers().transfers, &nodes[1].store);
     let manifests = gather::manifests(transfers, id).await.unwrap();

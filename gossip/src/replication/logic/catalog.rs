@@ -18,6 +18,8 @@ use crate::limits;
 /// The highest valid catalog number, low enough that additions cannot overflow.
 const NUMBER_MAX: u64 = 1 << 48;
 
+/// Starts a manifest of store format 2.
+const FORMAT_2_MAGIC: &[u8] = b"SUSm";
 /// Starts the `manifest` of an entry that lists staged packs.
 const STAGED_TAG: &[u8] = b"SUKS";
 
@@ -76,9 +78,9 @@ impl Entry {
         self.manifest.starts_with(STAGED_TAG)
     }
 
-    /// Whether its manifest is of store format 2 or later, which wire version 4 does not carry.
+    /// Whether its manifest is of store format 2, which wire version 4 does not carry.
     pub(crate) fn is_format_2(&self) -> bool {
-        matches!(self.manifest.first_chunk(), Some([b'S', b'U', b'S', b'M', 2..=255, 0]))
+        self.manifest.starts_with(FORMAT_2_MAGIC)
     }
 
     pub(crate) fn held(&self) -> Held {

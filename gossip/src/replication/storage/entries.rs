@@ -90,7 +90,15 @@ impl ReplicaStore {
                 return Ok(all);
             }
         }
-        let held: BTreeSet<SnapshotId> = self.store.held(&request.service)?.into_iter().collect();
+        let mut held: BTreeSet<SnapshotId> = self.store.held(&request.service)?.into_iter().collect();
+        match self.store.pins() {
+            Ok(pins) => held.extend(pins.into_iter().filter_map(|pin| pin.snapshot)),
+            // A damaged pin must not keep new snapshots from becoming durable.
+            Err(error) => tracing::debug!(error = error_chain(&error), "cannot read the pins"),
+        }
+        // The last snapshot of a term may be the head of a branch.
+        let heads: BTreeMap<Term, SnapshotId> = retained.iter().map(|info| (info.term, info.id)).collect();
+        held.extend(heads.into_values());
         let need = |(at, info): (usize, &SnapshotInfo)| match retained.get(at + 1) {
             _ if info.base.is_none() || request.essential.contains(&info.id) => Need::Essential,
             None => Need::Essential,

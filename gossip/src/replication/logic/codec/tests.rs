@@ -233,7 +233,7 @@ fn wire_version_4_gets_neither_receipts_nor_format_2() {
     assert_eq!(Frame::decode(&frame.encode().unwrap()).unwrap(), frame);
     assert_eq!(frame.in_version(5).as_deref(), Some(&frame));
     assert_eq!(frame.in_version(4).as_deref(), Some(&Message::Report(receipt().report).into()));
-    let format_2 = Entry { manifest: Arc::from(&b"SUSM\x02\x00"[..]), ..entry(6, 100, 2) };
+    let format_2 = Entry { manifest: Arc::from(&b"SUSm\x02\x00"[..]), ..entry(6, 100, 2) };
     for (entry, is_sent) in
         [(entry(6, 100, 2), true), (Entry::staged(&format_2, Vec::new()), false), (format_2, false)]
     {

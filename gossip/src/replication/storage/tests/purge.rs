@@ -64,7 +64,7 @@ fn leftovers(disk: &dyn Disk, directory: &Path) -> Vec<String> {
     let mut names = Vec::new();
     for entry in disk.list(directory).unwrap() {
         match entry.name.as_str() {
-            "processes" | "journal" | "reserve" => {}
+            "processes" | "journal" | "reserve" | "key" => {}
             name if entry.folder => names.extend(leftovers(disk, &directory.join(name))),
             name => names.push(directory.join(name).display().to_string()),
         }
