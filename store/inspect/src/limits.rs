@@ -10,7 +10,7 @@ pub const CHOICES_MAX: u32 = 8;
 /// are read. A guess.
 pub const CHUNK_CACHE_BYTES: usize = 32 << 20;
 
-/// Maximum snapshots that a mount has open. Each keeps its index in memory, about 80 bytes per chunk.
+/// Maximum snapshots that a mount has open. One of store format 1 keeps about 80 bytes per chunk in memory.
 pub const OPEN_SNAPSHOTS_MAX: usize = 64;
 
 /// Maximum snapshots that stay open without an open file.

@@ -152,10 +152,9 @@ impl RegionView {
         }
     }
 
-    /// The total size of the non-zero chunks.
+    /// The total size of the non-zero chunks, or the region's size if its index cannot be read.
     pub(crate) fn data_bytes(&self) -> u64 {
-        let chunks = self.reader.chunks_from(&self.region, 0);
-        chunks.map(|(position, _)| chunk_bytes_at(self.bytes, position) as u64).sum()
+        self.reader.data_bytes(&self.region).unwrap_or(self.bytes)
     }
 
     /// The first offset of data at or after `offset`, if any.

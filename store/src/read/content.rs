@@ -1,7 +1,8 @@
 //! Computes content hashes. In format 2, only the nodes above the positions that differ from the base are hashed, and
 //! of those only the ones that changed since the generation's previous delta.
 
-use sustain_proto::{ContentHash, Region, RegionName, chunk_count};
+use sustain_proto::limits::CHUNK_BYTES;
+use sustain_proto::{ContentHash, Region, RegionName, chunk_bytes_at, chunk_count};
 
 use super::tree::Tree;
 use super::view::View;
@@ -17,8 +18,15 @@ pub(crate) fn content(view: &View) -> Result<ContentHash, ReadError> {
     Ok(content_hash(&view.regions, &summaries(view, tree, &view.regions)?))
 }
 
+/// The size of a region's non-zero chunks.
+pub(crate) fn data_bytes(view: &View, region: &Region) -> Result<u64, ReadError> {
+    let last = chunk_count(region.bytes).saturating_sub(1);
+    let short = view.id(&region.name, last)?.map_or(0, |_| CHUNK_BYTES - chunk_bytes_at(region.bytes, last));
+    Ok((chunks(view, region)? * CHUNK_BYTES as u64).saturating_sub(short as u64))
+}
+
 /// The number of non-zero positions of a region.
-pub(crate) fn chunks(view: &View, region: &Region) -> Result<u64, ReadError> {
+fn chunks(view: &View, region: &Region) -> Result<u64, ReadError> {
     let Some(tree) = view.tree() else {
         let count =
             |leaf: Result<u64, _>| Ok(view.leaf(&region.name, leaf?)?.iter().flatten().count() as u64);

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use sustain_proto::{ChunkId, Manifest, PackId, PackRef, Region, RegionName, SnapshotId, chunk_bytes_at};
 
 use super::chunk_reader::{Location, ReaderPool};
+use super::content::data_bytes;
 use super::diff::differing;
 use super::loaded::{Absent, LoadedSnapshot, base_of, visible};
 use super::view::{View, chunks_in, positions_of};
@@ -137,6 +138,16 @@ impl SnapshotReader {
             Some(chunks)
         });
         leaves.flatten().skip_while(move |(position, _)| *position < first)
+    }
+
+    /// The total size of a region's non-zero chunks; 0 if there is no such region. In format 2 this does not load the
+    /// entire index.
+    ///
+    /// # Errors
+    /// If a part of the index is unreadable or [elsewhere](ReadError::Elsewhere).
+    pub fn data_bytes(&self, region: &RegionName) -> Result<u64, ReadError> {
+        let found = self.regions().iter().find(|known| known.name == *region);
+        found.map_or(Ok(0), |region| data_bytes(&self.view, region))
     }
 
     /// The first non-zero position of a region from `first` on.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
-use sustain_proto::limits::{DELTA_CHUNKS_MAX, DELTA_PACKS_MAX, MANIFEST_PACKS_MAX};
+use sustain_proto::limits::{DELTA_CHUNKS_MAX, DELTA_PACKS_MAX, INDEX_ENTRIES_MAX, MANIFEST_PACKS_MAX};
 use sustain_proto::{
     ChunkId, ManifestV2, PackRef, Region, RegionIndex, RegionName, SnapshotIndex, chunk_count,
 };
@@ -175,7 +175,8 @@ impl DeltaWriter {
         self.aliases += sink.aliases.into_inner();
         self.set(&window.region.name, &found)?;
         self.collect_packs(tools)?;
-        if self.packs.len() > MANIFEST_PACKS_MAX {
+        // Only format 1 gets this far.
+        if self.packs.len() > MANIFEST_PACKS_MAX || entries(&self.changes) > INDEX_ENTRIES_MAX {
             return Err(PushError::NeedsUpgrade { service: self.parent.view.base.manifest.service.clone() });
         }
         Ok(())

@@ -17,7 +17,7 @@ use super::tree::{TreeWriter, placed};
 use crate::error::ReadError;
 use crate::limits;
 use crate::read::chunk_reader::{ChunkReader, Chunks, Location};
-use crate::read::restore::data_bytes;
+use crate::read::content::data_bytes;
 use crate::read::view::{View, chunks_in};
 use crate::sys::parallel::{Pace, for_each_batch};
 use crate::sys::progress::Progress;

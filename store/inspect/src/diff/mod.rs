@@ -75,7 +75,7 @@ pub enum DiffError {
     /// A chunk cannot be read.
     #[error(transparent)]
     Read(#[from] ChunkFault),
-    /// A snapshot cannot be opened.
+    /// A snapshot cannot be opened, or its index cannot be read.
     #[error(transparent)]
     Open(#[from] ReadError),
     /// A worker thread could not be started, or panicked.

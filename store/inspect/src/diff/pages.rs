@@ -40,7 +40,7 @@ pub(crate) fn compare(
     after: Side<'_>,
     progress: &dyn Progress,
 ) -> Result<Pages, DiffError> {
-    let positions = differing(region, before, after);
+    let positions = differing(region, before, after)?;
     progress.total(positions.len() as u64 * CHUNK_BYTES as u64);
     let compare = Comparison { region, before, after, progress };
     let found = compare.run(&positions)?;
@@ -66,24 +66,10 @@ pub(crate) fn compare(
 }
 
 /// The positions of the chunks that differ within the common length.
-fn differing(region: &RegionName, before: Side<'_>, after: Side<'_>) -> Vec<u64> {
+fn differing(region: &RegionName, before: Side<'_>, after: Side<'_>) -> Result<Vec<u64>, DiffError> {
     let end = before.bytes.min(after.bytes).div_ceil(CHUNK_BYTES as u64);
-    let [mut old, mut new] = [before.reader, after.reader].map(|reader| {
-        reader.chunks_from(region, 0).take_while(move |(position, _)| *position < end).peekable()
-    });
-    let mut positions = Vec::new();
-    loop {
-        let position = match (old.peek(), new.peek()) {
-            (Some((old, _)), Some((new, _))) => *old.min(new),
-            (Some((position, _)), None) | (None, Some((position, _))) => *position,
-            (None, None) => return positions,
-        };
-        let was = old.next_if(|(at, _)| *at == position).map(|(_, chunk)| chunk);
-        let is = new.next_if(|(at, _)| *at == position).map(|(_, chunk)| chunk);
-        if was != is {
-            positions.push(position);
-        }
-    }
+    let ranges = before.reader.differing(after.reader, region)?;
+    Ok(ranges.into_iter().flatten().take_while(|position| *position < end).collect())
 }
 
 struct Comparison<'a> {

@@ -14,10 +14,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 use serde::Serialize;
 use sustain_proto::limits::CHUNK_BYTES;
-use sustain_proto::{ChunkId, PackId, PackRef, Region, RegionName, SnapshotId, chunk_bytes_at, chunk_count};
+use sustain_proto::{ChunkId, PackId, PackRef, Region, RegionName, SnapshotId};
 
 use super::chunk_reader::{ChunkReader, Chunks};
-use super::content;
+use super::content::data_bytes;
 use super::reader::SnapshotReader;
 use super::view::{View, chunks_in, positions_of};
 use crate::error::{ErrorKind, Fault, ReadError, error_chain, io_kind};
@@ -210,13 +210,6 @@ fn run_restore(
         bytes_written: restore.written.into_inner(),
         chunks: restore.chunks.into_inner(),
     })
-}
-
-/// The size of a region's non-zero chunks.
-pub(crate) fn data_bytes(view: &View, region: &Region) -> Result<u64, ReadError> {
-    let last = chunk_count(region.bytes).saturating_sub(1);
-    let short = view.id(&region.name, last)?.map_or(0, |_| CHUNK_BYTES - chunk_bytes_at(region.bytes, last));
-    Ok((content::chunks(view, region)? * CHUNK_BYTES as u64).saturating_sub(short as u64))
 }
 
 fn open_target(target: &dyn RestoreTarget, region: &Region) -> Result<Option<File>, RestoreError> {
