@@ -34,7 +34,7 @@ fn base(came_from: usize, held: usize) -> SnapshotKind {
 }
 
 /// A manifest with every list at its limit.
-fn largest_manifest() -> Manifest {
+pub(crate) fn largest_manifest() -> Manifest {
     let region = |number| Region { name: region_name(number), bytes: limits::REGION_BYTES_MAX };
     let pack = PackRef { id: PackId::from_bytes([255; 32]), bytes: limits::PACK_BYTES_MAX };
     Manifest {

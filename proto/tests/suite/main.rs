@@ -5,6 +5,7 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic, its helpers too")]
 
 mod calls;
+mod format_2;
 mod frames;
 mod golden;
 mod grid;

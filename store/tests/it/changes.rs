@@ -53,7 +53,7 @@ fn apply(content: &mut [u8], range: &Range<usize>, seed: u64) {
 /// Each snapshot is pushed in two passes, the second overriding the first, as for the memory of a running VM. It
 /// must restore to the same contents as a full push.
 #[test]
-fn incremental_and_full_pushes_restore_identically() {
+pub(crate) fn incremental_and_full_pushes_restore_identically() {
     compare_random_pushes(6);
 }
 
@@ -114,7 +114,7 @@ fn only_changed_chunks_are_read() {
 }
 
 #[test]
-fn a_grown_region_is_not_read_again() {
+pub(crate) fn a_grown_region_is_not_read_again() {
     let dir = tempfile::tempdir().unwrap();
     let store = create(dir.path());
     let mut content = noise(1, BYTES);
@@ -159,7 +159,7 @@ fn changes_to_a_missing_region_are_refused_and_the_push_continues() {
 }
 
 #[test]
-fn chunks_are_read_in_any_order_and_outlive_a_rebase() {
+pub(crate) fn chunks_are_read_in_any_order_and_outlive_a_rebase() {
     let dir = tempfile::tempdir().unwrap();
     let store = create(dir.path());
     let mut content = noise(1, BYTES);

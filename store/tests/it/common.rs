@@ -1,14 +1,17 @@
 //! Shared helpers: in-memory sources and targets, and one-call pushes.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
-use sustain_proto::{NodeId, PackId, Region, RegionName, ServiceName, SnapshotId};
+use sustain_proto::{
+    NodeId, PackId, Region, RegionName, ServiceName, SnapshotId, StoreFormat, VersionedManifest,
+};
 use sustain_store::{
-    NoProgress, Push, PushError, PushLineage, PushReport, PushRequest, RegionSource, RestoreError,
+    KeySource, NoProgress, Push, PushError, PushLineage, PushReport, PushRequest, RegionSource, RestoreError,
     RestoreTarget, Store, StoreOptions,
 };
 
@@ -65,7 +68,29 @@ pub(crate) fn region(name: &str) -> RegionName {
 }
 
 pub(crate) fn create(dir: &Path) -> Store {
-    Store::open(dir, StoreOptions { create: true, ..StoreOptions::default() }).unwrap()
+    create_with(dir, KeySource::Own)
+}
+
+thread_local! {
+    /// The format of the stores that this thread creates.
+    static FORMAT: Cell<StoreFormat> = const { Cell::new(StoreFormat::V2) };
+}
+
+pub(crate) fn create_with(dir: &Path, key: KeySource) -> Store {
+    let options = StoreOptions { key, create: true, ..StoreOptions::default() };
+    Store::open_as(dir, options, FORMAT.get()).unwrap()
+}
+
+/// Runs a test whose stores are created in format 1.
+pub(crate) fn in_format_1(test: impl FnOnce()) {
+    let before = FORMAT.replace(StoreFormat::V1);
+    test();
+    FORMAT.set(before);
+}
+
+/// A snapshot's manifest with all fields of its format, so that it can be changed and encoded again.
+pub(crate) fn manifest(store: &Store, id: SnapshotId) -> VersionedManifest {
+    VersionedManifest::decode(&store.manifest(id).unwrap().1).unwrap().1
 }
 
 pub(crate) fn begin(store: &Store, name: &str) -> Result<Push, PushError> {

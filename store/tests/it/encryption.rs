@@ -2,9 +2,8 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::Path;
 
-use sustain_proto::{Manifest, PackId, PackRef, SnapshotId};
+use sustain_proto::{PackId, PackRef, SnapshotId};
 use sustain_store::{ErrorKind, Fault, ImportError, KeySource, NoProgress, Secret, Store, StoreOptions};
 
 use crate::common::*;
@@ -15,16 +14,12 @@ const CHUNK: usize = sustain_proto::limits::CHUNK_BYTES;
 const BLOCK: usize = sustain_store::limits::BASE_BLOCK_CHUNKS * CHUNK;
 const TRAILER: usize = 36;
 
-fn open_with(dir: &Path, key: KeySource) -> Store {
-    Store::open(dir, StoreOptions { key, create: true, ..StoreOptions::default() }).unwrap()
-}
-
 fn open(dir: &tempfile::TempDir) -> Store {
-    open_with(dir.path(), KeySource::Given([3; 32]))
+    create_with(dir.path(), KeySource::Given([3; 32]))
 }
 
 fn keyless(dir: &tempfile::TempDir) -> Store {
-    open_with(dir.path(), KeySource::None)
+    create_with(dir.path(), KeySource::None)
 }
 
 fn bytes_of(store: &Store, id: PackId) -> Vec<u8> {
@@ -132,7 +127,7 @@ fn encryption_is_deterministic_per_key_and_unrelated_across_keys() {
     let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().unwrap()).collect();
     let secrets = [[3; 32], [3; 32], [4; 32]];
     let stores: Vec<Store> =
-        dirs.iter().zip(secrets).map(|(dir, key)| open_with(dir.path(), KeySource::Given(key))).collect();
+        dirs.iter().zip(secrets).map(|(dir, key)| create_with(dir.path(), KeySource::Given(key))).collect();
     // Use a single chunk, so that thread scheduling cannot affect the pack.
     let state = regions(&[("ram", noise(1, CHUNK))]);
     let reports: Vec<_> = stores.iter().map(|store| push(store, "mail", &state)).collect();
@@ -143,11 +138,10 @@ fn encryption_is_deterministic_per_key_and_unrelated_across_keys() {
     let (one, other) = (bytes_of(&stores[0], one.packs[0].id), bytes_of(&stores[2], other.packs[0].id));
     let parts: BTreeSet<&[u8]> = one[8..one.len() - TRAILER].windows(8).collect();
     assert!(other[8..other.len() - TRAILER].windows(8).all(|part| !parts.contains(part)));
-    let manifests: Vec<Manifest> = [(0, 0), (2, 2)]
-        .map(|(store, report): (usize, usize)| stores[store].manifest(reports[report].snapshot).unwrap().0)
-        .into();
+    let manifests = [0, 2].map(|number| manifest(&stores[number], reports[number].snapshot));
     assert_ne!(manifests[0].content, manifests[1].content);
-    assert_ne!(manifests[0].indexes, manifests[1].indexes);
+    let roots = manifests.each_ref().map(|it| (&it.indexes, it.tree().map(|tree| tree.root)));
+    assert_ne!(roots[0], roots[1]);
     assert_ne!(manifests[0].key, manifests[1].key);
     // Each service has its own key.
     assert_ne!(push(&stores[0], "web", &state).packs, reports[0].packs);
@@ -165,8 +159,8 @@ fn import_forged(
     let mut receiver = to.receive_pack(forged.id, forged.bytes)?;
     receiver.write(bytes)?;
     receiver.finish()?;
-    let mut manifest = from.manifest(id).unwrap().0;
-    for pack in &mut manifest.packs {
+    let mut manifest = manifest(from, id);
+    for pack in &mut manifest.common.packs {
         if *pack == old {
             *pack = forged;
         } else if !to.has_pack(&pack.id) {
@@ -180,7 +174,7 @@ fn import_forged(
 
 /// An attacker without the key cannot forge blocks, but can swap them and recompute every hash.
 #[test]
-fn blocks_and_directories_that_were_exchanged_are_found() {
+pub(crate) fn blocks_and_directories_that_were_exchanged_are_found() {
     let (a, b, c) =
         (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (from, to, holder) = (open(&a), open(&b), keyless(&c));
@@ -248,6 +242,8 @@ fn flip_bits_in_a_renamed_pack(stride: usize) {
     for position in ends.chain((64..good.len() - 400).step_by(211)).step_by(stride) {
         let mut bytes = good.clone();
         bytes[position] ^= 1 << (position % 8);
+        // An open store would answer from its cache of verified index nodes.
+        let to = open(&b);
         let found = match import_forged(&from, &to, id, pack, &bytes) {
             Err(error) => error.kind() == ErrorKind::Corrupt,
             Ok(forged) => try_restore(&to, forged).is_err_and(|error| error.kind() == ErrorKind::Corrupt),

@@ -8,7 +8,7 @@ use std::fmt::Write as _;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use sustain_proto::{Cut, Manifest, NodeId, PackId, PinName, SnapshotKind};
+use sustain_proto::{Cut, Manifest, NodeId, PackId, PinName, SnapshotKind, StoreFormat};
 use sustain_store::{KeySource, Pace, PushLineage, PushRequest, Store, StoreOptions, StoredSheet, fuzzing};
 
 use crate::common::*;
@@ -22,8 +22,12 @@ fn root() -> PathBuf {
 }
 
 fn given(dir: &Path) -> Store {
+    given_as(dir, StoreFormat::V1)
+}
+
+fn given_as(dir: &Path, format: StoreFormat) -> Store {
     let key = KeySource::Given(fuzzing::SECRET);
-    Store::open(dir, StoreOptions { key, create: true, ..StoreOptions::default() }).unwrap()
+    Store::open_as(dir, StoreOptions { key, create: true, ..StoreOptions::default() }, format).unwrap()
 }
 
 pub(crate) fn push_at(
@@ -88,6 +92,42 @@ fn manifest_example(encoded: &[u8], manifest: &Manifest) -> String {
     let bytes = manifest.packs[0].bytes;
     let left = encoded.len() - MANIFEST_BYTES_BEFORE;
     take(&format!("its bytes: {bytes}"), left);
+    text
+}
+
+/// An annotated dump of the same snapshot's manifest in format 2, and of its nodes.
+fn tree_example(content: &Regions) -> String {
+    let dir = tempfile::tempdir().unwrap();
+    let store = given_as(dir.path(), StoreFormat::V2);
+    let report = push_at(&store, "mail", content, 1_767_225_600_000);
+    let (mut text, encoded) = (String::new(), store.manifest(report.snapshot).unwrap().1);
+    let mut rest = encoded.as_slice();
+    for (what, count) in [
+        ("`SUSm`, version 2", 6),
+        ("service to regions, as in format 1", 65),
+        ("indexes: none", 1),
+        ("content", 32),
+        ("first content: none; packs: 1", 2),
+        ("its id", 32),
+        (&format!("its bytes: {}", report.packs[0].bytes), 2),
+        ("tree: present; root: present", 2),
+        ("its id", 32),
+        ("its pack, number in the pack, and weight", 4),
+        ("direct: 1; its number, live bytes, not full", 5),
+        ("pages: none; next number: 1; sweep: 0, 0", 4),
+        ("chunks: 1; extensions: none", 2),
+    ] {
+        dump(&mut text, what, &rest[..count]);
+        rest = &rest[count..];
+    }
+    assert_eq!(rest, [0; 0]);
+    let pack = fs::read(pack_file(dir.path(), report.packs[0].id)).unwrap();
+    let (_, blocks) = fuzzing::opened(&pack).unwrap();
+    for (what, block) in ["the leaf", "the node above it"].into_iter().zip(&blocks[1..]) {
+        text.push('\n');
+        // Skip the header that the fuzzing input adds.
+        dump(&mut text, what, &block[10..]);
+    }
     text
 }
 
@@ -188,6 +228,7 @@ fn the_documented_examples_match_the_written_bytes() {
     let secret = format!("The secret is made of 32 bytes of {}, as that of `mail`.\n", fuzzing::SECRET[0]);
     for (name, example) in [
         ("manifest", manifest_example(&encoded, &manifest)),
+        ("manifest 2", tree_example(&content)),
         ("pack", format!("{secret}\n{}", pack_example(&pack))),
         ("segment", segment_example(&store, report.packs[0].id)),
     ] {

@@ -16,7 +16,7 @@ use crate::retention::{pin_name, state};
 use crate::simulated_disk::{Fault, Simulated};
 
 fn open(dir: &Path) -> Store {
-    Store::open(dir, StoreOptions { create: true, ..StoreOptions::default() }).unwrap()
+    create(dir)
 }
 
 fn secrets(dir: &Path, name: &str) -> Secrets {
@@ -77,7 +77,7 @@ fn only_a_services_own_key_decrypts_its_data() {
 }
 
 #[test]
-fn a_rebase_after_a_key_change_re_encrypts_everything() {
+pub(crate) fn a_rebase_after_a_key_change_re_encrypts_everything() {
     let (dir, before, after) =
         (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let store = open(dir.path());
@@ -163,7 +163,7 @@ fn a_lone_base_is_re_encrypted_by_a_rebase_or_a_collection() {
 
 /// The base is written with the new chunk ids, while pushes during the preparation still use the old ones.
 #[test]
-fn pushes_during_a_rebase_are_re_encrypted_with_it() {
+pub(crate) fn pushes_during_a_rebase_are_re_encrypted_with_it() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     (1..=3).for_each(|step| drop(push(&store, "mail", &state(step))));

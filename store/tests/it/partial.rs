@@ -122,7 +122,7 @@ fn memory_is_restored_first_and_the_disk_arrives_by_chunks_or_packs() {
 
 /// A delta's chunks arrive with the memory's packs, while their references are in the disk's remote packs.
 #[test]
-fn a_changed_chunk_is_assembled_from_remote_chunks_of_the_base() {
+pub(crate) fn a_changed_chunk_is_assembled_from_remote_chunks_of_the_base() {
     let (a, b) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (from, id, content) = full(&a);
     let to = open(&b);
@@ -167,7 +167,7 @@ fn restore_as_it_comes(
 }
 
 #[test]
-fn a_snapshot_is_restored_while_its_packs_arrive() {
+pub(crate) fn a_snapshot_is_restored_while_its_packs_arrive() {
     let (a, b) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (from, id, content) = full(&a);
     let to = open(&b);
@@ -234,8 +234,25 @@ fn wrong_bytes_and_wrong_directories_are_refused() {
     }
 }
 
+/// Format 2 needs no directories for a base, so only its deltas can be left out.
+#[test]
+fn a_delta_is_not_opened_without_the_directories_of_its_packs() {
+    let (a, b) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (from, to) = (open(&a), open(&b));
+    let reports = [1, 2].map(|seed| push(&from, "mail", &regions(&[("ram", noise(seed, 100))])));
+    let open = |number: usize| {
+        to.open_partial(&from.manifests_for(reports[number].snapshot).unwrap(), &[], Later::Packs)
+    };
+    assert!(matches!(open(0), Ok(Partial::Lacking(packs)) if packs == reports[0].packs));
+    assert!(matches!(open(1), Err(ImportError::PackMissing { id }) if id == reports[1].packs[0].id));
+}
+
 #[test]
 fn a_snapshot_is_not_opened_by_directories_that_leave_something_out() {
+    in_format_1(open_by_directories_that_leave_something_out);
+}
+
+fn open_by_directories_that_leave_something_out() {
     let (a, b, c) =
         (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (from, id, _) = full(&a);

@@ -52,7 +52,7 @@ impl Side {
 /// Regression test: after a merge, snapshots listed packs of both primaries. A chunk present in both was read from
 /// the pack that lacked its shared pages, so the snapshots could not be restored.
 #[test]
-fn snapshots_after_a_partition_are_readable_whatever_the_other_primary_stored() {
+pub(crate) fn snapshots_after_a_partition_are_readable_whatever_the_other_primary_stored() {
     diverge_and_merge(1);
 }
 

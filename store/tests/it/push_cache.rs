@@ -17,7 +17,7 @@ fn step(content: &mut Regions, step: usize) {
 
 /// A store that stays open and one that is reopened for each push end up with the same packs.
 #[test]
-fn the_push_cache_does_not_change_the_stored_data() {
+pub(crate) fn the_push_cache_does_not_change_the_stored_data() {
     let (a, b) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let open = create(a.path());
     let mut content = regions(&[("ram", memory_like(1, 1 << 20))]);
@@ -81,7 +81,7 @@ fn the_push_cache_is_not_used_after_a_pack_is_lost() {
 
 /// Index parts that mention positions beyond a shrunken region must not take effect when it grows again.
 #[test]
-fn a_region_that_shrinks_and_grows_does_not_regain_truncated_data() {
+pub(crate) fn a_region_that_shrinks_and_grows_does_not_regain_truncated_data() {
     let dir = tempfile::tempdir().unwrap();
     let store = create(dir.path());
     let full = memory_like(1, 1 << 20);

@@ -91,7 +91,7 @@ fn rebase_among_ten_snapshots(positions: impl IntoIterator<Item = usize>) {
 }
 
 #[test]
-fn promoting_an_older_one_keeps_the_newer_ones() {
+pub(crate) fn promoting_an_older_one_keeps_the_newer_ones() {
     promote_one_of_six([0, 3, 5]);
 }
 
@@ -150,7 +150,7 @@ fn promote_one_of_six(positions: impl IntoIterator<Item = usize>) {
 }
 
 #[test]
-fn dead_packs_are_rewritten_and_live_ones_kept() {
+pub(crate) fn dead_packs_are_rewritten_and_live_ones_kept() {
     let dir = tempfile::tempdir().unwrap();
     let store = create(dir.path());
     // The base has two packs of random data, and then almost all chunks of the first one change.
@@ -190,7 +190,7 @@ fn nothing_to_rebase_and_others_snapshots_are_refused() {
 
 /// Regression test: a rebase reads the entire promoted snapshot, and blocked pushes while it did.
 #[test]
-fn pushes_continue_during_a_rebase_and_are_kept() {
+pub(crate) fn pushes_continue_during_a_rebase_and_are_kept() {
     let states = states();
     let dir = tempfile::tempdir().unwrap();
     let mut store = create(dir.path());
@@ -272,7 +272,7 @@ fn a_snapshot_that_turns_out_damaged_after_its_check_is_not_promoted() {
 }
 
 #[test]
-fn a_fork_is_not_an_ancestor_and_stays() {
+pub(crate) fn a_fork_is_not_an_ancestor_and_stays() {
     let dir = tempfile::tempdir().unwrap();
     let store = create(dir.path());
     let term = |counter, node| Term { counter, node: NodeId::from_bytes([node; 32]), nonce: 1 };

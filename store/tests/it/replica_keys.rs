@@ -34,7 +34,7 @@ fn own(bytes: Option<&[u8]>) -> KeySource {
 }
 
 fn open(dir: &tempfile::TempDir, key: KeySource) -> Store {
-    Store::open(dir.path(), StoreOptions { key, create: true, ..StoreOptions::default() }).unwrap()
+    create_with(dir.path(), key)
 }
 
 fn rebase(store: &Store, keep_last: u32) -> SnapshotId {
@@ -58,7 +58,7 @@ fn follow(from: &Store, to: &Store, base: SnapshotId) {
 }
 
 #[test]
-fn a_replica_re_encrypts_its_own_snapshots_under_the_new_key() {
+pub(crate) fn a_replica_re_encrypts_its_own_snapshots_under_the_new_key() {
     let (a, b) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (primary, replica) = (open(&a, cluster(&[1])), open(&b, cluster(&[1])));
     let ids: Vec<_> = (1..=5).map(|step| push(&primary, "mail", &state(step)).snapshot).collect();

@@ -90,7 +90,7 @@ fn follow(store: &Store) {
 }
 
 #[test]
-fn a_replica_that_missed_several_generations_reaches_the_newest() {
+pub(crate) fn a_replica_that_missed_several_generations_reaches_the_newest() {
     let mut cluster = Cluster::new(2);
     for _ in 0..3 {
         for _ in 0..4 {
@@ -171,7 +171,7 @@ fn a_snapshot_dropped_by_a_second_rebase_is_dropped_everywhere() {
 }
 
 #[test]
-fn a_snapshot_pinned_only_on_a_replica_is_rewritten_against_the_new_base() {
+pub(crate) fn a_snapshot_pinned_only_on_a_replica_is_rewritten_against_the_new_base() {
     let mut cluster = Cluster::new(1);
     let old: Vec<_> = (0..5).map(|_| cluster.push(&[0])).collect();
     let replica = cluster.replicas[0].clone();

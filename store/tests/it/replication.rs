@@ -1,13 +1,12 @@
 //! Replication between two stores: manifests, packs, import, and invalid input for each.
 
 use sustain_proto::{Manifest, PackId, SnapshotId};
-use sustain_store::{DirectoryTarget, ErrorKind, ImportError, KeySource, NoProgress, Store, StoreOptions};
+use sustain_store::{DirectoryTarget, ErrorKind, ImportError, KeySource, NoProgress, Store};
 
 use crate::common::*;
 
 pub(crate) fn open(dir: &tempfile::TempDir) -> Store {
-    let options = StoreOptions { key: KeySource::Given([3; 32]), create: true, ..StoreOptions::default() };
-    Store::open(dir.path(), options).unwrap()
+    create_with(dir.path(), KeySource::Given([3; 32]))
 }
 
 pub(crate) fn copy_pack(from: &Store, to: &Store, id: PackId) {
@@ -67,7 +66,7 @@ fn a_damaged_pack_is_forgotten_and_received_again_under_an_open_reader() {
 }
 
 #[test]
-fn a_snapshot_arrives_complete_and_transfers_only_its_changes() {
+pub(crate) fn a_snapshot_arrives_complete_and_transfers_only_its_changes() {
     let (a, b) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (from, to) = (open(&a), open(&b));
     let mut content = regions(&[("ram", noise(1, 3 << 20)), ("device", noise(2, 999))]);
@@ -147,7 +146,7 @@ fn invalid_packs_with_the_right_hash_are_refused() {
 }
 
 #[test]
-fn lying_manifests_are_refused() {
+pub(crate) fn lying_manifests_are_refused() {
     let (a, b) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (from, to) = (open(&a), open(&b));
     let first = push(&from, "mail", &regions(&[("ram", noise(1, 200_000))]));
@@ -160,7 +159,7 @@ fn lying_manifests_are_refused() {
     }
     let base = from.manifests_for(first.snapshot).unwrap().remove(0);
     let web = from.manifests_for(other.snapshot).unwrap().remove(0);
-    let delta = from.manifest(second.snapshot).unwrap();
+    let delta = (manifest(&from, second.snapshot), from.manifest(second.snapshot).unwrap().1);
 
     assert!(matches!(to.import(std::slice::from_ref(&delta.1)), Err(ImportError::BaseUnknown { .. })));
     assert!(matches!(to.packs_lacking(&[noise(1, 99)]), Err(ImportError::Manifest(_))));
@@ -176,20 +175,23 @@ fn lying_manifests_are_refused() {
         }),
     ];
     for (what, lie) in lies {
-        for original in [&delta.0, &from.manifest(first.snapshot).unwrap().0] {
+        for original in [&delta.0, &manifest(&from, first.snapshot)] {
             let mut manifest = original.clone();
-            lie(&mut manifest);
+            lie(&mut manifest.common);
+            if let Some(tree) = manifest.v2.as_mut().and_then(|v2| v2.tree.as_mut()) {
+                tree.direct.truncate(manifest.common.packs.len());
+            }
             let (_, encoded) = manifest.encode().unwrap();
             let outcome = to.import(&[base.clone(), encoded]);
             assert!(matches!(outcome, Err(ImportError::Contradiction { .. })), "{what}: {outcome:?}");
         }
     }
     let mut stranger = delta.0.clone();
-    stranger.kind = sustain_proto::SnapshotKind::Delta { base: other.snapshot };
+    stranger.common.kind = sustain_proto::SnapshotKind::Delta { base: other.snapshot };
     let outcome = to.import(&[web, stranger.encode().unwrap().1]);
     assert!(matches!(outcome, Err(ImportError::WrongBase { .. })), "{outcome:?}");
     let mut nested = delta.0.clone();
-    nested.kind = sustain_proto::SnapshotKind::Delta { base: second.snapshot };
+    nested.common.kind = sustain_proto::SnapshotKind::Delta { base: second.snapshot };
     let outcome = to.import(&[base.clone(), delta.1.clone(), nested.encode().unwrap().1]);
     assert!(matches!(outcome, Err(ImportError::WrongBase { .. })), "{outcome:?}");
     assert_eq!(to.snapshots(None).unwrap(), []);

@@ -72,7 +72,7 @@ fn bytes_on_disk(store: &Store) -> u64 {
 }
 
 #[test]
-fn retained_snapshots_are_rewritten_and_otherwise_unchanged() {
+pub(crate) fn retained_snapshots_are_rewritten_and_otherwise_unchanged() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = create(dir.path());
     // One snapshot every half hour.
@@ -126,7 +126,7 @@ fn a_former_id_leads_to_its_snapshot_after_any_number_of_rebases() {
 }
 
 #[test]
-fn a_pinned_snapshot_survives_rebases_collections_and_the_loss_of_the_journal() {
+pub(crate) fn a_pinned_snapshot_survives_rebases_collections_and_the_loss_of_the_journal() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = create(dir.path());
     let ids: Vec<_> = (1..=4).map(|step| push_at(&store, step, 0)).collect();
@@ -320,7 +320,7 @@ fn a_collection_without_a_rule_keeps_every_snapshot() {
 
 /// While the base itself is retained, a collection only drops snapshots. After that it starts a new generation.
 #[test]
-fn a_collection_rebases_only_when_nothing_keeps_the_base_or_it_is_due() {
+pub(crate) fn a_collection_rebases_only_when_nothing_keeps_the_base_or_it_is_due() {
     let dir = tempfile::tempdir().unwrap();
     let store = create(dir.path());
     let keep = Retention { keep_last: 3, ..Retention::NOTHING };

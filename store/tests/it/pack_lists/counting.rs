@@ -10,22 +10,22 @@ use sustain_store::disk::{Disk, DiskEntry, DiskFile, DiskLock, DiskStamp, RealDi
 
 /// An amount of work. Each entry of a listed directory counts as a call.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Work {
-    pub(super) calls: u64,
+pub(crate) struct Work {
+    pub(crate) calls: u64,
     /// Bytes read or written.
-    pub(super) bytes: u64,
+    pub(crate) bytes: u64,
 }
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct Counting(Arc<Mutex<Work>>, Arc<Mutex<BTreeSet<PathBuf>>>);
+pub(crate) struct Counting(Arc<Mutex<Work>>, Arc<Mutex<BTreeSet<PathBuf>>>);
 
 impl Counting {
     /// Returns the work since the last call.
-    pub(super) fn take(&self) -> Work {
+    pub(crate) fn take(&self) -> Work {
         std::mem::take(&mut self.0.lock())
     }
 
-    pub(super) fn has_opened(&self, path: &Path) -> bool {
+    pub(crate) fn has_opened(&self, path: &Path) -> bool {
         self.1.lock().contains(path)
     }
 

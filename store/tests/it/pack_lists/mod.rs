@@ -1,7 +1,7 @@
 //! The bookkeeping of format 2 pack lists. A store without the key never looks inside a pack, so these tests use
 //! invented bases over tiny packs, with pages of any shape and lists of any length.
 
-mod counting;
+pub(crate) mod counting;
 mod model;
 mod scale;
 
