@@ -37,8 +37,13 @@ fn one_page(chunks: u64) -> [Work; 5] {
 fn compare(small: u64, large: u64) {
     let (small, large) = (one_page(small), one_page(large));
     eprintln!("{small:?}\n{large:?}");
+    // The bytes vary with how full the few directories and the page on the path happen to be, each up to 90 KB. The
+    // index of the larger state has several MB.
     for (small, large) in small.iter().zip(&large) {
-        assert!(large.calls <= 2 * small.calls && large.bytes <= 2 * small.bytes, "{small:?}, {large:?}");
+        assert!(
+            large.calls <= small.calls * 3 / 2 && large.bytes < small.bytes + 400_000,
+            "{small:?}, {large:?}"
+        );
     }
 }
 
