@@ -8,6 +8,7 @@ use sustain_proto::{Held, KeyId, SnapshotId};
 
 use super::holds::{Ancestry, KeepRules, Reason, holds};
 use super::named_pins::Identity;
+use super::retention::Rule;
 use crate::limits;
 use crate::read::loaded::{is_usable, usable};
 use crate::state::catalog::view::{Snapshot, State};
@@ -92,29 +93,59 @@ impl Decision {
         let mut decision =
             Self { dropped, rewritten: kept, duplicates, reasons, held, keeps_promoted: false };
         let known = state.all_of_service(&promoted.manifest.service);
-        let ancestry = Ancestry::of(&known, state.lineage(&promoted.manifest.service));
-        // Snapshots with missing packs cannot be rewritten, and do not outlive their base.
         let ends = target.is_none() && !sparing.generations.contains(&promoted.generation());
-        let is_lost = |s: &&Arc<Snapshot>| {
-            let ends_with_it = ends && s.generation() == promoted.generation();
-            !sparing.keeps_all && !is_usable(state, s) && (ends_with_it || ancestry.precedes(s, promoted))
+        let lost = match all.len() == known.len() || sparing.keeps_all {
+            true => Vec::new(),
+            false => decision.sort_damaged(state, &known, promoted, rules, ends),
         };
-        let lost: Vec<_> = known.iter().filter(is_lost).cloned().collect();
-        decision.keep_bases(&known, &lost, promoted, target);
-        decision.dropped.extend(lost);
+        decision.keep_bases(&known, lost, promoted, target);
         decision
     }
 
-    /// Keeps every base that has a delta which is neither dropped, rewritten nor `lost`. Any other snapshot with missing
-    /// files may still be repaired.
+    /// Returns the snapshots with missing packs that are given up: ancestors, and those whose generation `ends`. They
+    /// cannot be rewritten. In format 2, those that a user wants to keep stay in their generations until their repair.
+    fn sort_damaged(
+        &mut self,
+        state: &State,
+        known: &[Arc<Snapshot>],
+        promoted: &Snapshot,
+        rules: KeepRules<'_>,
+        ends: bool,
+    ) -> Vec<Arc<Snapshot>> {
+        let (ancestry, mut reasons) = (Ancestry::of(known, rules.lineage), holds(known, promoted, rules));
+        let is_wanted = |why: &Reason| match why {
+            Reason::Retained { rule } => *rule != Rule::KeepAll,
+            why => matches!(why, Reason::Pinned { .. } | Reason::Head),
+        };
+        let mut lost = Vec::new();
+        for snapshot in known.iter().filter(|snapshot| !is_usable(state, snapshot)) {
+            let why = reasons.remove(&snapshot.id).unwrap_or_default();
+            let has_twin = self.held.iter().any(|other| Identity::of(other) == Identity::of(snapshot));
+            let waits = snapshot.manifest.v2.is_some() && !has_twin && !why.contains(&Reason::Newer);
+            if waits && why.iter().any(is_wanted) {
+                self.reasons.insert(snapshot.id, why);
+                self.held.push(snapshot.clone());
+            } else if (ends && snapshot.generation() == promoted.generation())
+                || ancestry.precedes(snapshot, promoted)
+            {
+                lost.push(snapshot.clone());
+            }
+        }
+        self.held.sort_by_key(|snapshot| (snapshot.manifest.term, snapshot.manifest.seq));
+        lost
+    }
+
+    /// Drops the `lost` snapshots, and keeps unchanged every base that has a delta which is neither dropped nor
+    /// rewritten. That includes deltas with missing files, which may still be repaired.
     fn keep_bases(
         &mut self,
         known: &[Arc<Snapshot>],
-        lost: &[Arc<Snapshot>],
+        lost: Vec<Arc<Snapshot>>,
         promoted: &Snapshot,
         target: Option<SnapshotId>,
     ) {
-        let leaving = self.rewritten.iter().chain(&self.dropped).chain(lost).map(|snapshot| snapshot.id);
+        self.dropped.extend(lost);
+        let leaving = self.rewritten.iter().chain(&self.dropped).map(|snapshot| snapshot.id);
         let leaving: BTreeSet<SnapshotId> = leaving.chain([promoted.id]).collect();
         let needed = known.iter().filter(|s| !leaving.contains(&s.id)).map(|s| s.generation());
         let needed: BTreeSet<SnapshotId> = needed.chain(target).collect();
@@ -123,6 +154,7 @@ impl Decision {
             self.reasons.insert(base.id, BTreeSet::from([Reason::Needed]));
         }
         self.dropped.retain(|snapshot| !needed.contains(&snapshot.id));
+        self.rewritten.retain(|snapshot| !needed.contains(&snapshot.id));
     }
 
     /// Whether a kept snapshot descends from the promoted one.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use sustain_proto::{PackId, PackRef, PlacedChunk, Region, chunk_bytes_at, chunk_count};
+use sustain_proto::{ListedPack, PackId, PackRef, PlacedChunk, Region, chunk_bytes_at, chunk_count};
 
 use super::chunk_reader::{ChunkReader, Chunks, Location};
 use super::loaded::{Absent, LoadedSnapshot};
@@ -132,7 +132,7 @@ fn check_tree(new: &Tree, old: Option<&Tree>) -> Result<(), ReadError> {
     let mut check = TreeCheck { new, old, weights: BTreeMap::new() };
     let regions = &new.base.manifest.regions;
     let old_root = old.and_then(Tree::root);
-    check.weigh(new.root(), old_root);
+    check.weigh(new.root(), old_root)?;
     if let Some(root) = new.root() {
         new.directory(&new.pack(root.pack)?, &root)?;
         if new.node(&root, ROOT_LEVEL)?.slots.iter().any(|(slot, _)| usize::from(*slot) >= regions.len()) {
@@ -162,17 +162,20 @@ fn check_tree(new: &Tree, old: Option<&Tree>) -> Result<(), ReadError> {
 struct TreeCheck<'a> {
     new: &'a Tree,
     old: Option<&'a Tree>,
-    /// By how much the live bytes of each pack number must have changed.
-    weights: BTreeMap<u64, i128>,
+    /// By how much the live bytes of each listed pack must have changed. Two branches may have given one number to
+    /// different packs.
+    weights: BTreeMap<(u64, PackId), i128>,
 }
 
 impl TreeCheck<'_> {
-    fn weigh(&mut self, new: Option<PlacedChunk>, old: Option<PlacedChunk>) {
-        for (chunk, sign) in [(new, 1), (old, -1)] {
-            if let Some(chunk) = chunk {
-                *self.weights.entry(chunk.pack).or_default() += sign * i128::from(chunk.weight);
+    fn weigh(&mut self, new: Option<PlacedChunk>, old: Option<PlacedChunk>) -> Result<(), ReadError> {
+        for (found, sign) in [(Some(self.new).zip(new), 1), (self.old.zip(old), -1)] {
+            if let Some((tree, chunk)) = found {
+                let pack = (chunk.pack, tree.pack(chunk.pack)?.id);
+                *self.weights.entry(pack).or_default() += sign * i128::from(chunk.weight);
             }
         }
+        Ok(())
     }
 
     fn node(
@@ -185,7 +188,7 @@ impl TreeCheck<'_> {
         if new == old && (new.is_none() || end <= resized_at) {
             return Ok(());
         }
-        self.weigh(new.map(|child| child.node), old.map(|child| child.node));
+        self.weigh(new.map(|child| child.node), old.map(|child| child.node))?;
         let old = self.old.zip(old).map(|(tree, child)| tree.node(&child.node, level)).transpose()?;
         let new = new.map(|child| self.load(&child, level)).transpose()?;
         for slot in 0..WIDTH as u8 {
@@ -197,7 +200,7 @@ impl TreeCheck<'_> {
             }
             let [new, old] = both.map(|node| node.and_then(|node| node.get(slot)));
             if new != old || below >= resized_at {
-                self.weigh(new, old);
+                self.weigh(new, old)?;
                 new.map_or(Ok(()), |chunk| self.chunk(region, below, &chunk))?;
             }
         }
@@ -230,26 +233,22 @@ impl TreeCheck<'_> {
     fn pack_list(mut self) -> Result<(), ReadError> {
         let before = self.old.map(|old| entries(old, Some(self.new))).transpose()?.unwrap_or_default();
         let after = entries(self.new, self.old)?;
-        for (number, (pack, live_bytes)) in &after {
-            if before.get(number).is_some_and(|(old, _)| old != pack) {
-                return Err(self.new.inconsistent("it numbers its packs differently"));
+        for (entries, sign) in [(after, -1), (before, 1)] {
+            for ListedPack { number, pack, live_bytes, .. } in entries {
+                *self.weights.entry((number, pack.id)).or_default() += sign * i128::from(live_bytes);
             }
-            *self.weights.entry(*number).or_default() -= i128::from(*live_bytes);
-        }
-        for (number, (_, live_bytes)) in before {
-            *self.weights.entry(number).or_default() += i128::from(live_bytes);
         }
         match self.weights.iter().find(|(_, weight)| **weight != 0) {
             None => Ok(()),
-            Some((number, _)) => {
+            Some(((number, _), _)) => {
                 Err(self.new.inconsistent(format!("it lists the wrong live bytes for pack {number}")))
             }
         }
     }
 }
 
-/// The packs and live bytes of a tree's list by number, without the pages that it shares with another.
-fn entries(tree: &Tree, other: Option<&Tree>) -> Result<BTreeMap<u64, (PackRef, u64)>, ReadError> {
+/// The entries of a tree's pack list, without the pages that it shares with another.
+fn entries(tree: &Tree, other: Option<&Tree>) -> Result<Vec<ListedPack>, ReadError> {
     let manifest = &tree.base.manifest;
     let described = |tree: &Tree| {
         let manifest = &tree.base.manifest;
@@ -277,7 +276,7 @@ fn entries(tree: &Tree, other: Option<&Tree>) -> Result<BTreeMap<u64, (PackRef, 
         }
         entries.extend(&read.packs);
     }
-    Ok(entries.into_iter().map(|listed| (listed.number, (listed.pack, listed.live_bytes))).collect())
+    Ok(entries)
 }
 
 /// Converts the error of a check into the fault of a file.

@@ -33,6 +33,9 @@ use crate::state::packs::file::PackFile;
 
 const FORGED: &str = "a chunk does not match its id";
 
+/// A pack, and the number of a block in it.
+type BlockKey = (PackId, u32);
+
 /// Where a chunk is stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Location {
@@ -63,7 +66,7 @@ pub(crate) struct ChunkReader {
     /// Open packs, most recently used last.
     files: VecDeque<(PackId, PackFile)>,
     /// Decoded self-contained blocks, most recently used last.
-    blocks: VecDeque<((PackId, u32), Arc<Vec<u8>>)>,
+    blocks: VecDeque<(BlockKey, Arc<Vec<u8>>)>,
     /// Referenced chunks, most recently used last.
     references: VecDeque<(ChunkId, Part)>,
     stored: Vec<u8>,

@@ -59,6 +59,26 @@ fn long_one_page_costs_the_same_at_20_and_at_200_gib() {
     compare(20 << 14, 200 << 14);
 }
 
+/// After a partition, both sides have given the same numbers to different packs.
+#[test]
+fn importing_the_base_of_another_branch_does_not_read_its_whole_tree() {
+    let (a, b, disk) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap(), Counting::default());
+    let (one, other) = (open(a.path()), open_on(b.path(), Arc::new(disk.clone())));
+    let (image, first) = generate(&one, 100 * 128, None);
+    other.import(&send(&one, &other, first)).unwrap();
+    let [base, _] = [(&one, 1), (&other, 2)].map(|(store, seed)| {
+        change(store, &mut image.clone(), [seed], seed);
+        rebase(store).base
+    });
+    let manifests = send(&one, &other, base);
+    drop(other);
+    let other = open_on(b.path(), Arc::new(disk.clone()));
+    disk.take();
+    other.import(&manifests).unwrap();
+    let work = disk.take();
+    assert!(work.calls < 100, "{work:?} for 100 leaves");
+}
+
 #[test]
 fn retained_snapshots_stay_in_their_generations_and_cost_a_rebase_nothing() {
     let (dir, disk) = (tempfile::tempdir().unwrap(), Counting::default());
@@ -111,8 +131,8 @@ fn a_chunk_that_moves_within_the_base_is_not_stored_again() {
 
 #[test]
 fn a_deltas_pack_list_stays_short_without_rebases() {
-    let (a, b, disk) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap(), Counting::default());
-    let store = open_on(a.path(), Arc::new(disk));
+    let (a, b) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let store = open(a.path());
     let (mut image, _) = generate(&store, 400, None);
     // Each push leaves a pack that stays needed, and shares pages with earlier ones.
     let mut push_page = |number: u64| {
@@ -131,8 +151,8 @@ fn a_deltas_pack_list_stays_short_without_rebases() {
 
 #[test]
 fn the_sweep_continues_over_rebases_until_sparse_packs_are_gone() {
-    let (dir, disk) = (tempfile::tempdir().unwrap(), Counting::default());
-    let store = open_on(dir.path(), Arc::new(disk.clone()));
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
     // One chunk in each of 600 leaves, all in one pack.
     let mut image = Image::zeros(600 * 128);
     (0..600).for_each(|leaf| _ = image.write(leaf * 128 * 16, leaf, 4_096));

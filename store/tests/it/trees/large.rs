@@ -5,7 +5,6 @@ use sustain_proto::limits::{DATA_BYTES_MAX, DELTA_CHUNKS_MAX, DIRECT_PACKS_MAX};
 use sustain_store::{ErrorKind, ImportError, PushError, StoreFormat};
 
 use super::*;
-use crate::pack_lists::counting::Counting;
 
 /// Pushes `ram` and `disk`, and then a disk that has more new chunks than a delta can have.
 fn outgrow_a_delta(format: StoreFormat, chunks: u64) {
@@ -79,9 +78,8 @@ fn more_data_than_the_limit_is_refused_before_any_is_read() {
 
 #[test]
 fn pages_of_the_pack_list_follow_the_packs_that_are_in_use() {
-    let (a, b, disk) =
-        (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap(), Arc::new(Counting::default()));
-    let (store, standby) = (open_on(a.path(), disk.clone()), open_on(b.path(), disk));
+    let (a, b) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (store, standby) = (open(a.path()), open(b.path()));
     let chunks = 8 * (DIRECT_PACKS_MAX as u64 + 20);
     let (mut image, first) = generate(&store, chunks, Some(8));
     let follow = |image: &Image, id| {

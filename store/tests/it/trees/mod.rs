@@ -5,6 +5,7 @@ mod costs;
 mod large;
 mod model;
 mod remote;
+mod staying;
 
 use std::collections::BTreeMap;
 use std::io;

@@ -56,7 +56,10 @@ fn snapshots_and_rebases_go_on_while_the_base_is_remote() {
 
     new.set_remote(&service("mail"), Some(Arc::new(Liar)));
     let mut push = begin_at(&new, "mail", 2);
-    assert!(push.ingest_changes(&region("disk"), &image, &[0..1]).is_err(), "a wrong node must not be used");
+    assert!(
+        push.ingest_changes(&region("disk"), &image, &[0..1, 1..2]).is_err(),
+        "a wrong node must not be used"
+    );
     drop(push);
     let peer = Arc::new(Peer(old.clone(), AtomicU64::new(0)));
     new.set_remote(&service("mail"), Some(peer.clone()));

@@ -1,0 +1,58 @@
+//! Snapshots that a rebase leaves in their generations must keep everything that they need.
+
+use sustain_proto::PinName;
+
+use super::*;
+
+fn pin(store: &Store, id: SnapshotId) {
+    store.pin(id, &PinName::new(format!("pin-{}", id.short())).unwrap()).unwrap();
+}
+
+fn push_whole(store: &Store, image: &Image) -> SnapshotId {
+    let mut push = begin_at(store, "mail", 0);
+    push.ingest(&region("disk"), image).unwrap();
+    push.commit().unwrap().snapshot
+}
+
+/// Regression test: the base was rewritten as a descendant of the promoted snapshot, which removed it.
+#[test]
+fn a_base_that_is_newer_than_the_promoted_snapshot_stays_for_its_older_deltas() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
+    let images = [300, 2, 3].map(Image::generated);
+    let ids = images.each_ref().map(|image| push_whole(&store, image));
+    ids[..2].iter().for_each(|id| pin(&store, *id));
+    // A collection makes the two older snapshots deltas of the newest.
+    let policy = sustain_store::RebasePolicy { deltas: 1, ..Default::default() };
+    let gc = store.prepare_gc(&service("mail"), RebaseOptions { policy, ..Default::default() }, &NoProgress);
+    gc.unwrap().commit(std::time::Duration::ZERO).unwrap();
+    let now = |id: &SnapshotId| store.resolve(&id.to_string()).unwrap();
+    assert_eq!(manifest(&store, now(&ids[0])).base(), Some(now(&ids[2])));
+    store.rebase(&service("mail"), Some(now(&ids[1]))).unwrap();
+    for (id, image) in ids.iter().zip(&images) {
+        image.check_at(&store.open_snapshot(now(id)).unwrap(), "disk", [0, image.generated - 1]);
+    }
+    verify_good(&store);
+}
+
+/// Regression test: a rebase dropped a pinned snapshot between the quarantine of a pack and its repair.
+#[test]
+fn a_damaged_pinned_snapshot_waits_for_its_repair() {
+    let (a, b) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (store, peer) = (open(a.path()), open(b.path()));
+    let (mut old, first) = generate(&store, 300, None);
+    let pinned = change(&store, &mut old, [0], 1).snapshot;
+    pin(&store, pinned);
+    peer.import(&send(&store, &peer, pinned)).unwrap();
+    let mut image = Image::zeros(2);
+    push_whole(&store, &image);
+    rebase(&store);
+    let pack = manifest(&store, first).packs[0].id;
+    flip(&pack_file(a.path(), pack), 100);
+    assert!(store.set_aside_if_damaged(pack).unwrap());
+    change(&store, &mut image, [1], 2);
+    assert_eq!(rebase(&store).held, [pinned]);
+    copy_pack(&peer, &store, pack);
+    old.check_at(&store.open_snapshot(pinned).unwrap(), "disk", [0, 299]);
+    verify_good(&store);
+}
