@@ -1,5 +1,5 @@
-//! The chunks of a format 1 base, by their numbers in a chunk index. Ids are long, so each is kept in memory only once, in its
-//! pack's directory.
+//! The chunks of a format 1 base, by their numbers in a chunk index. Ids are long, so each is kept in memory only
+//! once, in its pack's directory.
 
 use std::collections::BTreeMap;
 

@@ -146,7 +146,7 @@ impl ListEditor {
         Ok(())
     }
 
-    /// Chooses the packs to empty among those numbered below `end`: sparse ones, and small ones of which there are many.
+    /// Chooses the packs to empty among those numbered below `end`: sparse ones, and small ones if there are many.
     pub(crate) fn choose_victims(&mut self, keeps: Keeps<'_>, end: u64) -> Result<(), Fault> {
         let is_live = |listed: &&ListedPack| listed.live_bytes > 0 && listed.number < end;
         let is_sparse = |listed: &&ListedPack| {

@@ -155,3 +155,46 @@ fn positions_under_a_damaged_leaf_are_never_reported_as_zeros() {
     assert_eq!(reader.packs_of(&disk, 0), [pack]);
     image.check_at(&reader, "disk", [128, 299]);
 }
+
+#[test]
+#[ignore = "long; make test-long runs it"]
+fn long_format_1_refuses_what_it_cannot_hold_and_names_the_upgrade() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = StoreOptions { create: true, ..StoreOptions::default() };
+    let store = Store::open_as(dir.path(), options, StoreFormat::V1).unwrap();
+    let mut push = begin_at(&store, "mail", 0);
+    let refused = push.ingest_generated(&region("disk"), Generated { bytes: 1 << 40 }, None).unwrap_err();
+    assert!(matches!(refused, PushError::NeedsUpgrade { .. }), "{refused:?}");
+    drop(push);
+    assert_eq!(files(&dir.path().join("packs")), [] as [std::path::PathBuf; 0]);
+}
+
+#[test]
+#[ignore = "long; make test-long runs it"]
+fn long_a_key_change_makes_a_distant_pinned_snapshot_a_base() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = create(dir.path());
+    let (old, first) = generate(&store, DELTA_CHUNKS_MAX + 5_000, None);
+    store.pin(first, &sustain_proto::PinName::new("old").unwrap()).unwrap();
+    push(&store, "mail", &regions(&[("disk", noise(1, 100))]));
+    let key = store.change_key(&service("mail")).unwrap();
+    rebase(&store);
+    let pinned = store.pins().unwrap()[0].snapshot.unwrap();
+    assert_eq!((manifest(&store, pinned).key, manifest(&store, pinned).base()), (key, None));
+    assert_eq!(store.keys(&service("mail")).keys.len(), 1);
+    old.check_at(&store.open_snapshot(pinned).unwrap(), "disk", (0..old.generated).step_by(997));
+    verify_good(&store);
+}
+
+#[test]
+fn a_rebase_preserves_the_extensions_of_a_manifest() {
+    let (a, b) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (from, store) = (open(a.path()), open(b.path()));
+    let (mut image, _) = generate(&from, 2, None);
+    let delta = change(&from, &mut image, [0], 1).snapshot;
+    let mut extended = manifest(&from, delta);
+    let extensions = vec![sustain_proto::Extension { tag: 7, bytes: vec![1, 2] }];
+    extended.v2.as_mut().unwrap().extensions.clone_from(&extensions);
+    store.import(&[send(&from, &store, delta).remove(0), extended.encode().unwrap().1]).unwrap();
+    assert_eq!(manifest(&store, rebase(&store).base).v2.unwrap().extensions, extensions);
+}
