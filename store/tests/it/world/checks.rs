@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use sustain_proto::PackId;
 use sustain_store::{NoProgress, Store};
 
 use super::{ROOT, SERVICES, Step, World, pack_path};
@@ -137,7 +138,14 @@ impl World {
             }
             // Received packs wait for their manifest.
             let waits = self.received.iter().any(|id| pack_path(*id) == path && store.has_pack(id));
-            assert!(listed.contains(&path) || waits, "{context}: {} was left behind", path.display());
+            // A partly received pack stays, so that its transfer can resume.
+            let partial = |id: &PackId| Path::new(ROOT).join(format!("incoming/{id}.pack"));
+            let resumes = self.received.iter().any(|id| partial(id) == path && !store.has_pack(id));
+            assert!(
+                listed.contains(&path) || waits || resumes,
+                "{context}: {} was left behind",
+                path.display()
+            );
         }
     }
 

@@ -261,7 +261,14 @@ impl World {
         match prepared.commit(Duration::from_secs(5)) {
             Ok(report) => {
                 let all = going.len();
-                let stay = model.keep_durable(seq, going);
+                // In format 2, a retained snapshot stays in its generation, and so keeps the former base.
+                let listed = store.snapshots(Some(&service(name))).unwrap();
+                let is_needed = |base: &&SnapshotInfo| listed.iter().any(|delta| delta.base == Some(base.id));
+                let bases = listed.iter().filter(is_needed).filter(|_| store.format() == StoreFormat::V2);
+                let bases: Vec<_> =
+                    bases.filter_map(|base| Some((base.seq, going.get(&base.seq)?.clone()))).collect();
+                let stay = bases.len() + model.keep_durable(seq, going);
+                model.dropped.extend(bases.into_iter().filter(|(seq, _)| !model.kept.contains_key(seq)));
                 assert!(report.dropped.len() + stay >= all, "{report:?}");
                 Ok(())
             }
