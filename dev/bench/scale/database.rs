@@ -74,7 +74,7 @@ impl Database {
     }
 
     pub(crate) fn status(&self) -> Outcome<Value> {
-        let status = self.cluster.admin(PRIMARY, "/v1/status")?["services"][0].take();
+        let status = self.cluster.admin(PRIMARY, "/v1/status")?["services"][0].clone();
         if status["role"] == "server" { Ok(status) } else { Err("the service has failed over".into()) }
     }
 

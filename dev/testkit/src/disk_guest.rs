@@ -86,7 +86,7 @@ pub fn fail_over_twice(cluster: &mut Cluster, guest: &Path, data_mib: u64, megab
     // It has the highest priority of the standbys.
     cluster.spawn(1);
     let service =
-        |cluster: &Cluster| Some::<Value>(cluster.admin(1, "/v1/status").ok()?["services"][0].take());
+        |cluster: &Cluster| Some::<Value>(cluster.admin(1, "/v1/status").ok()?["services"][0].clone());
     cluster.wait("the new standby", || service(cluster)?["durable_seq"].as_u64());
 
     let killed = Instant::now();
