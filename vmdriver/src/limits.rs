@@ -263,6 +263,13 @@ pub const DISK_STILL_PATIENCE: Duration = Duration::from_millis(200);
 /// last until it arrives. A chunk from a peer takes tens of milliseconds.
 pub const DISK_WAIT_MAX: Duration = Duration::from_millis(100);
 
+/// When reads of a slow source have prevented snapshots for this long, the next pause waits for them. A guess.
+pub(crate) const DRAIN_AFTER: Duration = Duration::from_secs(5);
+
+/// How long that pause waits before the read timeout is shortened: about 3 MiB at 10 Mbit/s, and well within
+/// [`QMP_COMMAND_TIMEOUT`].
+pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// How long the shortened read timeout lasts if no pause follows.
 pub const HURRY_MAX: Duration = Duration::from_secs(1);
 

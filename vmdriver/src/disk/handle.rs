@@ -13,6 +13,7 @@ use sustain_store::RegionSource;
 use super::blocks::{BLOCK_SOCKET, Server};
 use super::control::message::{DiskStatus, Reply, Request};
 use super::nbd::NBD_SOCKET;
+use super::overdue::Overdue;
 use super::ranges::union;
 use super::storage::description::{BaseKind, Description};
 use super::storage::frozen::FrozenSource;
@@ -90,6 +91,7 @@ pub struct Disk {
     unreleased: Option<u64>,
     /// Whether the outcome of the last freeze is unknown.
     is_freeze_unanswered: bool,
+    pub(crate) overdue: Overdue,
     // Drop order matters: the disk server, then the block server that it uses, then the files.
     supervisor: Supervisor,
     _blocks: Option<Server>,
@@ -199,6 +201,7 @@ impl Disk {
             frozen_changes_bytes: 0,
             unreleased: None,
             is_freeze_unanswered: false,
+            overdue: Overdue::default(),
             supervisor,
             _blocks: blocks,
             dir: kept,
@@ -291,7 +294,8 @@ impl Disk {
     /// # Errors
     /// If the disk server does not respond.
     pub fn hurry(&self) -> Result<(), DiskError> {
-        match self.supervisor.request(&Request::Hurry, CONTROL_TIMEOUT) {
+        let request = if self.overdue.drains() { Request::Drain } else { Request::Hurry };
+        match self.supervisor.request(&request, CONTROL_TIMEOUT) {
             Ok(Reply::Done) => Ok(()),
             other => Err(unexpected("shorten its read timeout", other)),
         }
@@ -319,6 +323,7 @@ impl Disk {
         match reply {
             Ok(Reply::Frozen { active }) => {
                 self.active = active;
+                self.overdue = Overdue::default();
                 self.frozen_bytes = self.bytes;
                 self.unreleased = Some(layer);
                 Ok(layer)

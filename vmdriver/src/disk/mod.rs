@@ -19,6 +19,7 @@ mod control;
 mod handle;
 pub(crate) mod image;
 mod nbd;
+mod overdue;
 mod ranges;
 mod server;
 mod storage;

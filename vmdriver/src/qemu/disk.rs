@@ -97,6 +97,7 @@ pub(crate) fn check(disk: &mut Disk) -> Result<(), SnapshotError> {
     disk.settle();
     disk.check_image().map_err(|source| SnapshotError::Disk { source })?;
     let status = disk.status().map_err(|source| SnapshotError::Disk { source })?;
+    disk.overdue.attempt(Instant::now(), status.chunks_here);
     if status.frozen.len() >= FROZEN_LAYERS_MAX {
         Err(SnapshotError::Busy)
     } else {
@@ -106,14 +107,14 @@ pub(crate) fn check(disk: &mut Disk) -> Result<(), SnapshotError> {
 
 /// Waits until no read is waiting for a chunk of a restored disk. QEMU completes a pause only after all disk
 /// requests, so the guest would stay paused until the chunk arrives. If reads never cease, only those slower than a
-/// successful fetch fail the snapshot.
+/// successful fetch fail the snapshot, unless it is overdue.
 fn wait_for_reads(disk: &Disk) -> Result<DiskStatus, SnapshotError> {
     let began = Instant::now();
     loop {
         let status = disk.status().map_err(|source| SnapshotError::Disk { source })?;
         let Some(waiting_ms) = status.waiting_ms else { return Ok(status) };
         if began.elapsed() >= DISK_STILL_PATIENCE {
-            let is_long = u128::from(waiting_ms) > DISK_WAIT_MAX.as_millis();
+            let is_long = u128::from(waiting_ms) > DISK_WAIT_MAX.as_millis() && !disk.overdue.drains();
             return if is_long { Err(SnapshotError::Unreachable) } else { Ok(status) };
         }
         std::thread::sleep(POLL_INTERVAL);

@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use sustain_testkit::host::{Need, lacks};
@@ -331,6 +331,73 @@ impl Drop for Tmpfs {
     fn drop(&mut self) {
         run("umount", &[self.0.to_str().unwrap()]);
     }
+}
+
+/// A source behind a slow link, which supplies only the chunks that the guest waits for.
+struct Slow(Arc<Blocks>);
+
+impl BlockSource for Slow {
+    fn bytes(&self) -> u64 {
+        self.0.bytes()
+    }
+
+    fn read_chunk(&self, chunk: u64, buffer: &mut [u8]) -> Result<ChunkContent, Unavailable> {
+        std::thread::sleep(Duration::from_millis(130));
+        self.0.read_chunk(chunk, buffer)
+    }
+
+    fn prefetch_chunk(&self, _: u64, _: &mut [u8]) -> Result<Option<ChunkContent>, Unavailable> {
+        Ok(None)
+    }
+}
+
+/// Regression: every pause failed a read in flight, so the guest was not saved until it stopped reading.
+#[test]
+#[ignore = "long; make test-guests runs it"]
+fn a_guest_that_keeps_reading_from_a_slow_source_is_saved() {
+    const PAYLOAD_MIB: u64 = 48;
+    let dir = tempfile::tempdir().unwrap();
+    let (spec, files) = (spec_with_disk("slow", dir.path()), dir.path().join("files"));
+    std::fs::create_dir(&files).unwrap();
+    std::fs::write(files.join("payload"), vec![1; (PAYLOAD_MIB << 20) as usize]).unwrap();
+    let image = spec.disk.as_ref().unwrap().image.to_str().unwrap();
+    let (code, text) =
+        run("/usr/sbin/mke2fs", &["-q", "-F", "-t", "ext4", "-d", files.to_str().unwrap(), image]);
+    assert_eq!(code, Some(0), "{text}");
+    let mut vm = driver().start(&spec, &dir.path().join("first")).unwrap();
+    wait_for_boot(&mut *vm);
+    let mut regions = Regions::default();
+    vm.snapshot(SnapshotScope::Whole, &mut regions).unwrap();
+    vm.stop().unwrap();
+
+    let mut prepared = driver().prepare(&spec, &dir.path().join("second")).unwrap();
+    regions.restore(prepared.target()).unwrap();
+    prepared.set_disk(Arc::new(Slow(blocks(&regions))));
+    let mut vm = prepared.resume().unwrap();
+    let (address, next, done) = (vm.forwards()[0].host, AtomicU64::new(0), AtomicBool::new(false));
+    let read = || {
+        while !done.load(Ordering::SeqCst) && next.load(Ordering::SeqCst) < PAYLOAD_MIB {
+            get(
+                address,
+                &format!("/sum?mib={}", next.fetch_add(1, Ordering::SeqCst)),
+                Duration::from_secs(20),
+            );
+        }
+    };
+    let saved = std::thread::scope(|scope| {
+        // With two readers, one is always waiting.
+        let readers = [scope.spawn(read), scope.spawn(read)];
+        let mut saved = 0;
+        while saved < 3 && !readers.iter().any(|reader| reader.is_finished()) {
+            vm.state();
+            let is_reading = next.load(Ordering::SeqCst) > 2;
+            saved += u32::from(is_reading && vm.snapshot(SnapshotScope::Changes, &mut regions).is_ok());
+            std::thread::sleep(Duration::from_millis(500));
+        }
+        done.store(true, Ordering::SeqCst);
+        saved
+    });
+    assert_eq!(saved, 3);
 }
 
 #[test]

@@ -31,6 +31,8 @@ pub(crate) enum Request {
     Prefetch,
     /// The VM is about to pause: shorten the read timeout until the next freeze.
     Hurry,
+    /// Like `Hurry`, but reads first get some seconds to complete.
+    Drain,
     /// Shut down cleanly.
     Stop,
 }

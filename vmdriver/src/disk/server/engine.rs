@@ -8,7 +8,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
@@ -132,9 +132,9 @@ impl Engine {
         Ok(active)
     }
 
-    /// Shortens the read timeout until the next freeze.
-    pub(crate) fn hurry(&self) {
-        self.timeout.shorten(Instant::now());
+    /// Shortens the read timeout after this delay, until the next freeze.
+    pub(crate) fn hurry(&self, delay: Duration) {
+        self.timeout.shorten(Instant::now() + delay);
     }
 
     /// Allows folding of all frozen layers up to this one.

@@ -11,6 +11,7 @@ use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::blocks::{BLOCK_SOCKET, Client};
 use super::control::message::{CONTROL_VERSION, Reply, Request};
@@ -20,7 +21,7 @@ use super::server::engine::Engine;
 use super::storage::description::Description;
 use super::storage::read_timeout::ReadTimeout;
 use super::storage::stack::FreezeError;
-use crate::limits::DEMAND_PATIENCE;
+use crate::limits::{DEMAND_PATIENCE, DRAIN_TIMEOUT};
 
 /// Why the disk server failed.
 #[derive(Debug, thiserror::Error)]
@@ -89,8 +90,8 @@ fn answer(engine: &Arc<Engine>, request: Request) -> Reply {
             Ok(()) => Reply::Done,
             Err(error) => Reply::Refused { reason: error.to_string() },
         },
-        Request::Hurry => {
-            engine.hurry();
+        Request::Hurry | Request::Drain => {
+            engine.hurry(if request == Request::Drain { DRAIN_TIMEOUT } else { Duration::ZERO });
             Reply::Done
         }
     }

@@ -14,29 +14,29 @@ use crate::limits::{DISK_WAIT_MAX, HURRY_MAX};
 #[derive(Debug)]
 pub(crate) struct ReadTimeout {
     longest: Duration,
-    shortened_until: Mutex<Option<Instant>>,
+    shortened_from: Mutex<Option<Instant>>,
 }
 
 impl ReadTimeout {
     /// Creates a timeout with this normal length.
     pub(crate) const fn new(longest: Duration) -> Self {
-        Self { longest, shortened_until: Mutex::new(None) }
+        Self { longest, shortened_from: Mutex::new(None) }
     }
 
-    /// Shortens the timeout to that of a successful fetch, until [`Self::relax`] or for [`HURRY_MAX`].
-    pub(crate) fn shorten(&self, now: Instant) {
-        *self.shortened_until.lock() = Some(now + HURRY_MAX);
+    /// Shortens the timeout to that of a successful fetch, from this time until [`Self::relax`] or for [`HURRY_MAX`].
+    pub(crate) fn shorten(&self, from: Instant) {
+        *self.shortened_from.lock() = Some(from);
     }
 
     /// Restores the normal timeout.
     pub(crate) fn relax(&self) {
-        *self.shortened_until.lock() = None;
+        *self.shortened_from.lock() = None;
     }
 
     /// Whether a read that started at `since` has timed out.
     pub(crate) fn is_over(&self, since: Instant, now: Instant) -> bool {
-        let shortened_until = *self.shortened_until.lock();
-        let is_shortened = shortened_until.is_some_and(|until| now < until);
+        let shortened_from = *self.shortened_from.lock();
+        let is_shortened = shortened_from.is_some_and(|from| (from..from + HURRY_MAX).contains(&now));
         let longest = if is_shortened { DISK_WAIT_MAX.min(self.longest) } else { self.longest };
         now.saturating_duration_since(since) >= longest
     }
@@ -56,6 +56,7 @@ mod tests {
         let short = DISK_WAIT_MAX.as_millis() as u64;
         assert!(timeout.is_over(start, after(500)) && !timeout.is_over(after(500), after(499 + short)));
         assert!(timeout.is_over(after(500), after(500 + short)));
+        assert!(!timeout.is_over(start, after(499)));
         timeout.relax();
         assert!(!timeout.is_over(start, after(600)));
         timeout.shorten(after(600));
