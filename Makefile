@@ -306,6 +306,17 @@ bench-encodings: ## Compare delta encodings
 	$(TARGET_DIR)/release/examples/bench-store --data $(TARGET_DIR)/bench-data --snapctl $(TARGET_DIR)/release/snapctl \
 		--scratch $(TARGET_DIR)/bench-store --rustic "$$rustic" --only-encodings
 
+.PHONY: bench-scale
+bench-scale: setup guest-db ## Measure costs at large sizes, idle and under load (root; SECTIONS="sizes idle", QUICK=1)
+	dev/scripts/setup-packages iproute2:ip nftables:nft postgresql-client:psql postgresql:pgbench \
+		restic:restic borgbackup:borg
+	cargo build --release $(CARGO_FLAGS) -p sustain-cli -p sustain-bench \
+		--bin snapctl --example bench-scale --example bench-store
+	rm -rf $(TARGET_DIR)/bench-scale
+	PATH=$$PATH:/usr/sbin $(TARGET_DIR)/release/examples/bench-scale --snapctl $(TARGET_DIR)/release/snapctl \
+		--scratch $(TARGET_DIR)/bench-scale --guest $(GUEST) --guest-db $(or $(SUSTAIN_GUEST_DB_DIR),target/guest-db) \
+		$(if $(QUICK),--quick) $(SECTIONS)
+
 .PHONY: bench-million
 bench-million: ## Measure the memory and opening time of a store with a million chunks
 	SUSTAIN_STORE_INDEX_TEST_CHUNKS=1000000 $(TEST) --release --test it index_memory -- --nocapture
