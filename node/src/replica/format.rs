@@ -192,7 +192,7 @@ mod tests {
         let file = RecordFile::beside(&directory.path().join("node.key"));
         let unknown = Record { format: StoreFormat::V1, capable: BTreeSet::new() };
         assert_eq!(file.read(), unknown);
-        let seen = Record { capable: [NodeId::from_bytes([3; 32])].into(), ..unknown.clone() };
+        let seen = Record { capable: [NodeId::from_bytes([3; 32])].into(), format: StoreFormat::V1 };
         for record in [seen, Record::upgraded()] {
             file.write(&record).unwrap();
             assert_eq!(file.read(), record);

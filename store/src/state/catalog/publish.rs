@@ -30,8 +30,7 @@ impl Unpublished {
     /// Takes charge of a pack that is in place, unless the store has it already. It is fresh if it had no file.
     pub(super) fn add_pack(&mut self, catalog: &Catalog, id: PackId, is_fresh: bool) {
         let state = catalog.cached_state();
-        let is_known =
-            if is_fresh { state.packs.rows.contains_key(&id) } else { state.packs.contains_key(&id) };
+        let is_known = state.packs.rows.contains_key(&id) || (!is_fresh && state.packs.is_paged(&id));
         if !is_known {
             self.paths.push(catalog.layout.pack(&id));
         }
