@@ -41,6 +41,8 @@ pub(super) struct DurabilityTracker {
     is_stale: bool,
     /// Snapshots that the store has replaced. They stay listed until their replacements are durable.
     pub(super) superseded: BTreeSet<SnapshotId>,
+    /// Snapshots that no node could supply. Another branch may still list them, but this one does not do so again.
+    pub(super) abandoned: BTreeSet<SnapshotId>,
     /// The lowest number that any node had acknowledged at the last check.
     stalled_at: Option<u64>,
     /// That number when an entry was last abandoned, until the reports show the effect.

@@ -36,6 +36,12 @@ impl Replicator {
         if branch.term.node != self.me {
             return;
         }
+        if let Some(tracker) = self.trackers.get_mut(&branch) {
+            let is_lacking = |entry: &&Entry| entry.packs.iter().any(|pack| lacking.contains(&pack.id));
+            let absent = entries.iter().filter(is_lacking).map(|entry| entry.id);
+            tracker.abandoned = absent.filter(|id| tracker.abandoned.contains(id)).collect();
+            entries.retain(|entry| !tracker.abandoned.contains(&entry.id));
+        }
         let before = self.branches.get(&branch).or_else(|| self.closest_catalog(&branch, &entries)).cloned();
         let number = number_entries(before.as_deref(), &mut entries);
         let superseded = self.superseded(&branch, &entries);

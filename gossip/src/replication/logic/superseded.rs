@@ -57,7 +57,7 @@ impl Replicator {
         }
     }
 
-    /// Unlists entries that were replaced or rewritten and that no node can supply. A new primary may have listed
+    /// Unlists entries that were replaced, rewritten or skipped, and that no node can supply. A new primary may have listed
     /// snapshots that the replicas had dropped or were about to, and these would keep all later entries from becoming
     /// durable. Returns whether such an entry was found, so that the check should be repeated soon.
     pub(super) fn abandon_superseded(&mut self, branch: &Branch) -> bool {
@@ -75,14 +75,26 @@ impl Replicator {
         };
         // This node may not have seen another node's rebase.
         let generations = Generations::of(&catalog.entries);
+        // The replicas may have skipped deltas that only the previous primary had.
+        let has_gap = |entry: &&Entry| entry.packs.iter().any(|pack| gaps.contains_key(&pack.id));
+        let newest_here = catalog.snapshots().filter(|entry| !has_gap(entry)).map(Entry::held).max();
+        let was_skipped = |entry: &Entry| {
+            entry.base.is_some()
+                && entry.term != branch.term
+                && entry.added > tracker.spread_to()
+                && Some(entry.held()) < newest_here
+                && has_gap(&entry)
+        };
         let is_lost = |entry: &Entry| {
             let is_next = entry.packs.iter().any(|pack| pack.added == to + 1 && is_lacking(pack));
-            is_next
-                && !entry.is_staged()
-                && tracker.is_unrecoverable(entry.added)
-                && (tracker.superseded.contains(&entry.id)
+            let is_replaced = || {
+                tracker.superseded.contains(&entry.id)
                     || was_rewritten(entry)
-                    || generations.is_obsolete(entry, &catalog.entries))
+                    || generations.is_obsolete(entry, &catalog.entries)
+            };
+            !entry.is_staged()
+                && tracker.is_unrecoverable(entry.added)
+                && (was_skipped(entry) || (is_next && is_replaced()))
         };
         let (lost, left): (Vec<&Entry>, Vec<&Entry>) =
             catalog.entries.iter().partition(|entry| is_lost(entry));
@@ -95,6 +107,7 @@ impl Replicator {
         }
         if is_stable {
             lost.iter().for_each(|entry| _ = tracker.superseded.remove(&entry.id));
+            tracker.abandoned.extend(lost.iter().map(|entry| entry.id));
             tracker.set_abandoned_at(Some(to));
             self.republish(Catalog {
                 entries: left.into_iter().cloned().collect(),

@@ -338,3 +338,20 @@ fn dense_deltas_leave_room_for_everything_else() {
     assert!((2 * limits::ENTRIES_DENSE_MAX..limits::ENTRIES_MAX).contains(&fitting(Need::Held, &mut room)));
     assert!(!room.is_open(Need::Sparse) && room.take(Need::Essential, &base));
 }
+
+/// Regression: a new primary listed a delta that only its predecessor had had, and nothing after it was ever spread.
+#[test]
+fn skipped_delta_of_a_lost_primary_is_abandoned_for_good() {
+    let mut primary = Node::in_cluster(0, 3, ReplicatorConfig::default());
+    let (old, new) = (term(1, 9), term(2, 0));
+    let base = entry(old, 1, 0, vec![pack(1)]);
+    let entries = vec![base.clone(), delta(&base, old, 2, &[2]), delta(&base, old, 3, &[3])];
+    let lacking = BTreeSet::from([pack(2).id]);
+    assert_eq!(primary.retain_without(new, 1, entries.clone(), lacking.clone()).entries.len(), 3);
+    (1..3).for_each(|node| drop(primary.receive(node, report(new, node, 1, false))));
+    primary.wait(10_000);
+    let numbers = |catalog: &Catalog| catalog.entries.iter().map(|entry| entry.seq).collect::<Vec<_>>();
+    assert_eq!(numbers(primary.replicator.catalog(&service()).unwrap()), [1, 3]);
+    assert_eq!(numbers(&primary.retain_without(new, 1, entries.clone(), lacking)), [1, 3]);
+    assert_eq!(numbers(&primary.retain(new, 1, entries)), [1, 3, 2], "it is listed if it turns up");
+}
