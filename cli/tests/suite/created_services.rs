@@ -284,7 +284,7 @@ fn guest_needs_its_files_only_for_the_first_boot() {
     let state = count(&cluster, 1);
     assert!(boot_files(&cluster).exists());
     expect(&cluster, 1, "service set guest --disk-size 2M --yes", 2, "cannot shrink");
-    expect(&cluster, 1, "service set guest --memory 1T --yes", 2, "cannot run this hardware");
+    expect(&cluster, 1, "service set guest --memory 256G --yes", 2, "cannot run this hardware");
     expect(&cluster, 1, "service set guest --memory 160M", 2, "--yes");
     assert_eq!(cluster.at(0, &["service", "ls"]).unwrap()[0]["version"], 1);
     expect(&cluster, 1, "service set guest --memory 160M --no-restart", 0, "pending");
