@@ -71,8 +71,8 @@ impl Generation {
         is_due
     }
 
-    /// Whether the generation's age has by now cost as much as a rebase would. Rebasing then costs at most twice as much
-    /// as the best choice in hindsight, however long the service goes on like this.
+    /// Whether the generation's age has by now cost as much as a rebase would. Rebasing then costs at most twice as
+    /// much as the best choice in hindsight, however long the service goes on like this.
     pub(super) fn pays(&mut self, overhead_bytes: u64, write_bytes: u64) -> bool {
         let (bytes, counted) = self.overhead;
         let more_bytes = overhead_bytes.saturating_mul(self.deltas.saturating_sub(counted).into());

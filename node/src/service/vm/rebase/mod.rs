@@ -1,4 +1,4 @@
-//! Prepares a rebase on a separate thread, so that the running VM keeps taking snapshots, and they keep becoming durable.
+//! Prepares a rebase on a separate thread, so that snapshots continue to be taken and to become durable.
 //!
 //! ```text
 //! rebase thread:  write the new base ─▶ send its files to the peers ─▶ rewrite the snapshots taken meanwhile
