@@ -57,9 +57,9 @@ impl Replicator {
         }
     }
 
-    /// Unlists entries that were replaced, rewritten or skipped, and that no node can supply. A new primary may have listed
-    /// snapshots that the replicas had dropped or were about to, and these would keep all later entries from becoming
-    /// durable. Returns whether such an entry was found, so that the check should be repeated soon.
+    /// Unlists entries that were replaced, rewritten or skipped, and that no node can supply. A new primary may have
+    /// listed snapshots that the replicas had dropped or never had, and these would keep later entries from becoming
+    /// durable or spread. Returns whether such an entry was found, so that the check should be repeated soon.
     pub(super) fn abandon_superseded(&mut self, branch: &Branch) -> bool {
         let others: Vec<NodeId> = self.membership.all_alive().filter(|node| *node != self.me).collect();
         let Some(catalog) = self.branches.get(branch).cloned() else { return false };

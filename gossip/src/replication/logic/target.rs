@@ -4,8 +4,8 @@
 //! snapshots that have arrived meanwhile. It fetches the skipped ones when it has time.
 //!
 //! A snapshot is durable only if several replicas choose it, at whatever times they do so. Each therefore takes the
-//! candidate whose number is divisible by the highest power of two. Replicas that choose among at most 2ⁿ snapshots at a
-//! time then all take every multiple of 2ⁿ, without a message.
+//! candidate whose number is divisible by the highest power of two. Replicas that choose among at most 2ⁿ snapshots at
+//! a time then all take every multiple of 2ⁿ, without a message.
 //!
 //! A primary with wire version 4 counts only a prefix of its catalog, so its entries are fetched in order.
 

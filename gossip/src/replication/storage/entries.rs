@@ -117,7 +117,7 @@ impl ReplicaStore {
             if room.take(need, &entry) {
                 chosen.insert(at, entry);
             } else if need == Need::Held {
-                tracing::warn!(service = %request.service, "too many snapshots are retained; the oldest are not replicated");
+                tracing::warn!(service = %request.service, "too many retained snapshots to replicate them all");
             }
         }
         Ok(chosen.into_values().collect())
