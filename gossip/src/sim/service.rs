@@ -96,7 +96,7 @@ impl Service {
 
     /// In format 2, moves all but the newest pack of a base into lists of two. Lists that do not change are kept.
     fn paged(&mut self, random: &mut StdRng, mut packs: Vec<Pack>) -> Vec<Pack> {
-        let Some(newest) = packs.pop_if(|_| self.is_format_2) else { return packs };
+        let Some(newest) = self.is_format_2.then(|| packs.pop()).flatten() else { return packs };
         let mut named = Vec::new();
         for page in packs.chunks(2) {
             let known = self.lists.iter().find(|(_, known)| ***known == *page).map(|(id, _)| *id);

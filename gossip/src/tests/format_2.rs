@@ -183,7 +183,7 @@ async fn migration_sends_no_data_again() {
     nodes[0].retain("mail", 1);
     nodes[0].wait_marked(old).await;
     let before = uploaded(&nodes);
-    nodes.iter().for_each(|node| _ = node.store.upgrade().unwrap());
+    nodes.iter().for_each(|node| node.store.upgrade().unwrap());
     nodes[0].store.upgrade_service(&service, &NoProgress).unwrap().unwrap();
     let is_new = |id: &SnapshotId| {
         VersionedManifest::decode(&nodes[0].store.manifest(*id).unwrap().1).unwrap().1.format()
