@@ -121,6 +121,8 @@ targets! {
     block "block"
     manifest "manifest"
     index "index"
+    node "node"
+    page "page"
     frame "frame"
     pin "pin"
     checked "checked"

@@ -21,7 +21,8 @@ pub struct FragmentsFreed {
     pub fragments: usize,
     /// Their size in bytes.
     pub bytes: u64,
-    /// Services with an unreadable manifest, an absent page or an unknown base. None of their fragments is considered unneeded.
+    /// Services with an unreadable manifest, an absent page or an unknown base. None of their fragments is considered
+    /// unneeded.
     pub uncertain: BTreeSet<ServiceName>,
 }
 

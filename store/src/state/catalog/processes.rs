@@ -13,7 +13,8 @@ use crate::sys::lock::fault;
 use crate::sys::reserve::with_reserve;
 use crate::sys::temporary::new_name;
 
-/// A pinned item: a pack that is being read, a page with all its packs, or the base of a generation that is being pushed to.
+/// A pinned item: a pack that is being read, a page with all its packs, or the base of a generation that is being
+/// pushed to.
 pub(crate) type Pinned = [u8; PIN_BYTES];
 /// The size of a pin in a process file. Each pin has its own slot, which is zero when free. A concurrent reader
 /// either sees a complete pin, or races with a writer that does not rely on the pin yet.
