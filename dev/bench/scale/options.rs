@@ -7,8 +7,8 @@ use sustain_testkit::cluster::{Cluster, Layout, Plan};
 
 use crate::Outcome;
 
-const USAGE: &str = "usage: bench-scale --snapctl FILE --scratch DIR --guest DIR --guest-db DIR [--quick] [SECTION...]; \
-                     sections: sizes idle slow-link load throughput protection failover dense";
+const USAGE: &str = "usage: bench-scale --snapctl FILE --scratch DIR --guest DIR --guest-db DIR [--quick] \
+                     [SECTION...]; sections: sizes idle slow-link load throughput protection failover dense";
 
 /// A part of the benchmark that can run alone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,4 +1,4 @@
-//! Logic: when a snapshot's pause waits for the guest's reads.
+//! Decides when a snapshot's pause waits for the guest's reads.
 //!
 //! QEMU completes a pause only when no read is in flight, so a snapshot is normally skipped while reads wait for
 //! chunks. A guest that keeps reading over a slow link would then never be saved. If the chunks do arrive, the guest is

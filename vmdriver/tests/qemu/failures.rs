@@ -193,7 +193,7 @@ fn insufficient_memory_is_detected_before_anything_starts() {
     let driver = QemuDriver::new();
     let dir = tempfile::tempdir().unwrap();
     let mut large = emulated_spec("large");
-    large.memory_bytes = 1 << 43;
+    large.memory_bytes = sustain_vmdriver::limits::MEMORY_BYTES_MAX;
     let refused = [driver.start(&large, dir.path()).err(), driver.prepare(&large, dir.path()).err()];
     for error in refused {
         assert_eq!(error.unwrap().kind(), ErrorKind::NoMemory);
