@@ -201,7 +201,12 @@ impl Durability {
     /// snapshot may arrive after the primary has reported it.
     pub(crate) fn mark(&self, cx: &mut Context, machine: &Machine) {
         let Some(Durable { term, snapshot, seq, level }) = self.newest else { return };
-        let ids = implied_durable(&cx.held, machine.lineage(), &term, (snapshot, seq));
+        let mut ids = implied_durable(&cx.held, machine.lineage(), &term, (snapshot, seq));
+        // The listing omits the primary's snapshots while their base is partly on peers, and a rebase needs the mark.
+        let is_own = machine.state().leading_term().is_some_and(|own| own.run() == term.run());
+        if is_own && cx.held.iter().all(|summary| summary.id != snapshot) {
+            ids.push(snapshot);
+        }
         if ids.is_empty() {
             return;
         }

@@ -57,7 +57,7 @@ impl Vm for Memory {
 
     fn snapshot(
         &mut self,
-        _: SnapshotScope,
+        scope: SnapshotScope,
         sink: &mut dyn SnapshotSink,
     ) -> Result<SnapshotTimings, SnapshotError> {
         self.saved += 1;
@@ -65,7 +65,7 @@ impl Vm for Memory {
         self.bytes[at] ^= 0xFF;
         let page = at as u64..at as u64 + 4_096;
         let changed = std::slice::from_ref(&page);
-        let changed = (self.saved > 1).then_some(changed);
+        let changed = (self.saved > 1 && scope == SnapshotScope::Changes).then_some(changed);
         let ram = RegionName::new("ram").unwrap();
         sink.region(&ram, self, changed).map_err(|source| SnapshotError::Sink { region: ram, source })?;
         Ok(SnapshotTimings { after_ms: AFTER.as_secs_f64() * 1e3, ..SnapshotTimings::default() })
@@ -261,6 +261,23 @@ fn a_rebase_is_committed_only_when_the_peers_have_its_base_or_the_generation_is_
         assert!(old_packs.iter().any(|pack| !staged.contains(pack)));
         assert!(fixture.peers.staged.lock().is_empty());
     }
+}
+
+/// A rebase does not rewrite a large base that was pushed while it ran. The VM then continued from the rebase's base
+/// instead, so its next snapshot lacked all changes in between.
+#[test]
+fn a_vm_continues_from_its_newest_snapshot_if_a_rebase_leaves_that_as_it_is() {
+    let fixture = Fixture::new();
+    let mut running = fixture.running(17 << 20, 3);
+    while !running.is_rebasing() {
+        fixture.save(&mut running).unwrap();
+    }
+    running.forget_parent();
+    let large = fixture.save(&mut running).unwrap();
+    let (base, newest) = fixture.wait(&mut running);
+    assert!(newest == large && base != large);
+    let next = fixture.save(&mut running).unwrap();
+    assert_eq!(fixture.store.manifest(next).unwrap().0.base(), Some(large));
 }
 
 /// A rebase once dropped everything older than its base, regardless of the retention rules.

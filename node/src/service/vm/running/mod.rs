@@ -141,11 +141,7 @@ impl Running {
         backing: Option<Backing>,
     ) -> Self {
         let is_off = vm.power() == Power::Off;
-        let list = settings.store.snapshots(Some(&settings.service)).unwrap_or_else(|error| {
-            tracing::warn!(error = error_chain(&error), "cannot list the store's snapshots");
-            Vec::new()
-        });
-        let generation = Generation::of(parent, &list, settings.policy);
+        let generation = Generation::of(parent, &known_snapshots(&settings), settings.policy);
         let mut pacer = Pacer::new(0, settings.pace);
         if is_off {
             pacer.force(0);
@@ -530,11 +526,10 @@ impl Running {
         if self.rebase.is_some() || !self.is_rebase_due() {
             return;
         }
-        let promoted = match self.newest_durable() {
-            Ok(None) if self.generation.can_wait() => return,
-            Ok(promoted) => promoted,
-            Err(error) => return self.rebase_failed(&error, reports),
-        };
+        let promoted = self.newest_durable();
+        if promoted.is_none() && self.generation.can_wait() {
+            return;
+        }
         if promoted.is_none() {
             let what = "no snapshot becomes durable and the generation is full: this node drops older snapshots, \
                         except the newest durable one";
@@ -568,9 +563,10 @@ impl Running {
                 };
                 let parent = self.parent.and_then(renamed);
                 parent.into_iter().for_each(|parent| self.follow(parent, report.base));
-                self.parent = parent.or(Some(report.base));
-                let list = self.settings.store.snapshots(Some(&self.settings.service)).unwrap_or_default();
-                let following = deltas_of(self.parent, &list);
+                // The VM tracks its changes relative to the parent, so no other snapshot can take its place. A large
+                // base and its deltas keep their ids.
+                self.parent = parent.or(self.parent);
+                let following = deltas_of(self.parent, &known_snapshots(&self.settings));
                 self.generation.rebased(following, self.growth().map_or(0, |growth| growth.delta_bytes));
                 let newest = self.parent.unwrap_or(report.base);
                 let (dropped, staging) = (report.dropped.len(), rebase.staging());
@@ -586,10 +582,18 @@ impl Running {
         reports.push(VmReport::Problem(ProblemKind::Rebase, what));
     }
 
-    fn newest_durable(&self) -> Result<Option<SnapshotId>, sustain_store::ReadError> {
-        let list = self.settings.store.snapshots(Some(&self.settings.service))?;
-        Ok(to_promote(&list, &self.term, self.origin))
+    fn newest_durable(&self) -> Option<SnapshotId> {
+        // Until the restored base has arrived, no snapshot of this VM is complete here.
+        let is_remote = self.remainder().is_some();
+        let known = self.settings.store.snapshots_known(&self.settings.service).into_iter();
+        let usable = known.filter_map(|(info, is_complete)| (is_complete || is_remote).then_some(info));
+        to_promote(&usable.collect::<Vec<_>>(), &self.term, self.origin)
     }
+}
+
+/// The service's snapshots, including those whose base is partly on peers.
+fn known_snapshots(settings: &SnapshotSettings) -> Vec<SnapshotInfo> {
+    settings.store.snapshots_known(&settings.service).into_iter().map(|(info, _)| info).collect()
 }
 
 /// The newest durable snapshot of a term or of the branch that it continues, unless that is already a base.
@@ -614,6 +618,11 @@ impl Running {
 
     pub(super) fn fill_generation(&mut self) {
         (0..limits::REBASE_POSTPONED_MAX).for_each(|_| self.generation.taken());
+    }
+
+    /// Makes the next snapshot a base, as a very large change does.
+    pub(super) fn forget_parent(&mut self) {
+        self.parent = None;
     }
 
     pub(super) fn keep(&mut self, retention: Retention) {
