@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use sustain_proto::wire::Request;
-use sustain_proto::{Manifest, PackRef, Piece, SnapshotId};
+use sustain_proto::{Manifest, PackRef, Piece, SnapshotId, StoreFormat};
 use sustain_store::{NoProgress, Progress};
 
 use super::harness::{self, TestNode};
@@ -213,19 +213,21 @@ async fn a_silent_node_is_queried_again_once_the_others_are_gone() {
 /// the same size.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hundred_deltas_take_as_few_requests_as_one_of_their_size() {
-    compare_with_one_delta(100).await;
+    compare_with_one_delta(100, StoreFormat::V2).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long; make test-long runs it"]
 async fn long_three_hundred_deltas_take_as_few_requests_as_one_of_their_size() {
-    compare_with_one_delta(300).await;
+    // Format 2 merges a delta's packs before there are this many.
+    compare_with_one_delta(300, StoreFormat::V1).await;
+    compare_with_one_delta(250, StoreFormat::V2).await;
 }
 
-async fn compare_with_one_delta(deltas: usize) {
+async fn compare_with_one_delta(deltas: usize, format: StoreFormat) {
     let mut requests = Vec::new();
     for pushes in [1, deltas] {
-        let nodes = harness::start(3, &Tuning::default()).await;
+        let nodes = harness::start_as(3, &Tuning::default(), format).await;
         let mut bytes = vec![0; deltas * 65_536];
         nodes[0].push("mail", &bytes);
         let mut id = None;
