@@ -69,7 +69,7 @@ pub(crate) fn measure(options: &Options, report: &mut Report) -> Outcome<()> {
             "{kind}_{}",
             if bytes < GIB { format!("{}mib", bytes >> 20) } else { format!("{}gib", bytes >> 30) }
         );
-        let mut cluster = options.cluster(2, Layout::Loopback)?;
+        let mut cluster = options.cluster(3, Layout::Loopback)?;
         report.figure(&format!("{name}_first_push_seconds"), timed(|| seed(&cluster, content, bytes))? / 1e3);
         let times = change(&mut cluster, bytes, options.pick(9, 3))?;
         let medians: BTreeMap<_, _> = times
@@ -134,17 +134,17 @@ fn clone_store(from: &Path, to: &Path) -> io::Result<()> {
 
 /// Starts the nodes, and changes one page for each push.
 fn change(cluster: &mut Cluster, bytes: u64, rounds: u64) -> Outcome<Times> {
-    let [first, second] = [0, 1].map(|node| cluster.config(node).with_file_name("store"));
-    let (third, image) = (cluster.directory().join("third"), cluster.directory().join("image"));
-    [&second, &third].into_iter().try_for_each(|copy| clone_store(&first, copy))?;
+    let [first, second, third] = [0, 1, 2].map(|node| cluster.config(node).with_file_name("store"));
+    let (imported, image) = (cluster.directory().join("imported"), cluster.directory().join("image"));
+    [&second, &third, &imported].into_iter().try_for_each(|copy| clone_store(&first, copy))?;
     File::create(&image)?.set_len(bytes)?;
     rustix::fs::syncfs(File::open(&image)?)?;
     let mut times = Times::new();
     let mut record = |step, time_ms| times.entry(step).or_default().push(time_ms);
-    record("open_store", timed(|| open(cluster, &third))?);
-    (0..2).try_for_each(|node| cluster.try_spawn(node))?;
+    record("open_store", timed(|| open(cluster, &imported))?);
+    (0..3).try_for_each(|node| cluster.try_spawn(node))?;
     cluster.wait_for_peers(0);
-    let (primary, standby) = (open(cluster, &first)?, open(cluster, &third)?);
+    let (primary, standby) = (open(cluster, &first)?, open(cluster, &imported)?);
     let push = |number: u64, wait: &[&str]| {
         let position = (number + 1) * (bytes / CHUNK) / (2 * rounds + 2);
         let changed = change_page(&primary, &image, position)?;
@@ -152,7 +152,7 @@ fn change(cluster: &mut Cluster, bytes: u64, rounds: u64) -> Outcome<Times> {
             ["push", SERVICE, "--region", &format!("{REGION}={}", image.display()), "--changed", &changed];
         Outcome::Ok(timed(|| cluster.try_at(0, &[&arguments, wait].concat()))?)
     };
-    let durable = ["--wait", "0", "--timeout", "5m"];
+    let durable = ["--wait", "durable", "--timeout", "5m"];
     record("first_durable_push", push(0, &durable)?);
     for round in 0..rounds {
         record("durable_push", push(2 * round + 1, &durable)?);
@@ -164,7 +164,7 @@ fn change(cluster: &mut Cluster, bytes: u64, rounds: u64) -> Outcome<Times> {
         wait_until_durable(cluster);
         let follow = || {
             let base = import(&primary, &standby)?;
-            standby.mark_durable(base, 0)?;
+            standby.mark_durable(base, 1)?;
             Outcome::Ok(standby.retire_superseded(base)?)
         };
         record("import_of_rebase", timed(follow)?);
