@@ -83,6 +83,8 @@ fn guest_disk_and_memory_agree_after_a_failover() {
     });
     assert_eq!(cluster.server(None), successor);
 
+    // A rebase waits for a durable snapshot, which takes all three nodes.
+    cluster.spawn(primary as u8);
     // Regression: the VM kept the packs of the snapshot that it was restored from for as long as it ran.
     let store = open_store(&cluster, successor, &store(&cluster, successor));
     cluster.wait("the removal of the packs that rebases have dropped", || {
