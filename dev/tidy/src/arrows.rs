@@ -16,8 +16,8 @@ const ARROWS: [(&str, &[&str]); 13] = [
     ("gossip", &["proto", "store"]),
     ("vmdriver", &["proto", "store"]),
     ("store/inspect", &["proto", "store"]),
-    ("dev/bench", &["proto", "store", "gossip", "vmdriver"]),
     ("node", &["proto", "store", "gossip", "vmdriver"]),
+    ("dev/bench", &["proto", "store", "seal", "gossip", "vmdriver", "node"]),
     ("dev/fuzz", &["proto", "store", "gossip", "vmdriver", "inspect", "node"]),
     ("cli", &["proto", "store", "gossip", "vmdriver", "inspect", "node"]),
 ];
