@@ -30,6 +30,7 @@ use crate::gc::rebase::{self, PreparedRebase, RebaseOptions};
 use crate::gc::retire::{self, RetireReport};
 use crate::open::{self, OpenReport, Parts, StoreOptions};
 use crate::read::foreign::{self, ForeignDirectory, ForeignError, RecordRun};
+use crate::read::loaded::Absent;
 use crate::read::query::{self, PackReader, SnapshotInfo};
 use crate::read::reader::SnapshotReader;
 use crate::read::restore::target::RestoreTarget;
@@ -819,6 +820,22 @@ impl Store {
     /// As for [`Store::import`].
     pub fn import_remote(&self, manifests: &[Vec<u8>]) -> Result<Vec<SnapshotId>, ImportError> {
         import::import(&self.parts.catalog, manifests, Extent::Remote)
+    }
+
+    /// Like [`Store::snapshots_known`], but lists only the snapshots that can be continued: those that are complete,
+    /// and those that lack only packs of a [remote](Store::import_remote) base.
+    #[must_use]
+    pub fn snapshots_usable(&self, service: &ServiceName) -> Vec<(SnapshotInfo, bool)> {
+        query::snapshots_usable(&self.parts.catalog, service)
+    }
+
+    /// Like [`Store::open_snapshot`], but the reader fetches the index nodes and single chunks of a remote base from
+    /// the service's [source](Store::set_remote).
+    ///
+    /// # Errors
+    /// As for [`Store::open_snapshot`].
+    pub fn open_snapshot_fetching(&self, id: SnapshotId) -> Result<SnapshotReader, ReadError> {
+        SnapshotReader::open_with(&self.parts.catalog, id, Absent::Fetched)
     }
 
     /// Stops and starts expecting packs, in this order and independently of [`Store::expect`]. They are not evicted,

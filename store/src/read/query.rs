@@ -7,7 +7,7 @@ use serde::Serialize;
 use sustain_proto::wire::SnapshotSummary;
 use sustain_proto::{Manifest, PackId, PackRef, ServiceName, SnapshotId, Term, TermOrigin};
 
-use super::loaded::{base_of, visible};
+use super::loaded::{base_of, usable, visible};
 use crate::error::{Fault, ReadError};
 use crate::state::catalog::Catalog;
 use crate::state::catalog::bad_packs::absent;
@@ -108,9 +108,18 @@ pub(crate) fn snapshots(
 /// Implements [`Store::snapshots_known`](crate::Store::snapshots_known).
 pub(crate) fn snapshots_known(catalog: &Catalog, service: &ServiceName) -> Vec<(SnapshotInfo, bool)> {
     let state = catalog.state();
+    with_completeness(catalog, &state, &state.all_of_service(service))
+}
+
+/// Implements [`Store::snapshots_usable`](crate::Store::snapshots_usable).
+pub(crate) fn snapshots_usable(catalog: &Catalog, service: &ServiceName) -> Vec<(SnapshotInfo, bool)> {
+    let state = catalog.state();
+    with_completeness(catalog, &state, &usable(&state, service))
+}
+
+fn with_completeness(catalog: &Catalog, state: &State, all: &[Arc<Snapshot>]) -> Vec<(SnapshotInfo, bool)> {
     let mut older = Older::default();
-    let info = |s: &Arc<Snapshot>| (describe(s, older.add(catalog, s)), state.is_complete(s));
-    state.all_of_service(service).iter().map(info).collect()
+    all.iter().map(|s| (describe(s, older.add(catalog, s)), state.is_complete(s))).collect()
 }
 
 /// The packs of the snapshots that have been listed so far.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use sustain_proto::{ChunkId, Manifest, PackId, PackRef, Region, RegionName, SnapshotId, chunk_bytes_at};
 
-use super::chunk_reader::{Location, ReaderPool};
+use super::chunk_reader::{Chunks, Location, ReaderPool};
 use super::content::data_bytes;
 use super::diff::differing;
 use super::loaded::{Absent, LoadedSnapshot, base_of, visible};
@@ -45,12 +45,21 @@ impl fmt::Debug for SnapshotReader {
 
 impl SnapshotReader {
     pub(crate) fn open(catalog: &Arc<Catalog>, id: SnapshotId) -> Result<Self, ReadError> {
+        Self::open_with(catalog, id, Absent::Supplied)
+    }
+
+    /// `absent` applies if packs of the snapshot's base are on other nodes.
+    pub(crate) fn open_with(
+        catalog: &Arc<Catalog>,
+        id: SnapshotId,
+        absent: Absent,
+    ) -> Result<Self, ReadError> {
         let choose = |state: &State| {
             let snapshot = visible(state, id)?;
             let base = base_of(&catalog.lost, state, &snapshot)?;
             let packs = base.manifest.packs.iter().chain(&snapshot.manifest.packs);
             let pinned = packs.map(|pack| *pack.id.as_bytes()).collect();
-            let absent = Absent::Supplied.if_remote(state, &snapshot);
+            let absent = absent.if_remote(state, &snapshot);
             Ok::<_, ReadError>(((base, snapshot, absent), pinned))
         };
         let ((base, snapshot, absent), pin) = catalog.pinned(choose)?;
@@ -96,7 +105,8 @@ impl SnapshotReader {
             let selector = format!("{}, chunk {position} of region {region}", self.snapshot());
             return Err(ReadError::NotFound { selector });
         }
-        self.readers.with(|reader| match self.view.read(self.view.chunks(), reader, region, position)? {
+        let from = Chunks { fetches: true, ..self.view.chunks() };
+        self.readers.with(|reader| match self.view.read(from, reader, region, position)? {
             Some((_, plain)) => {
                 buf.copy_from_slice(plain);
                 Ok(ChunkRead::Data)
