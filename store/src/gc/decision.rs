@@ -103,7 +103,8 @@ impl Decision {
     }
 
     /// Returns the snapshots with missing packs that are given up: ancestors, and those whose generation `ends`. They
-    /// cannot be rewritten. In format 2, those that a user wants to keep stay in their generations until their repair.
+    /// cannot be rewritten. Pinned ones stay in their generations until their repair, and in format 2 so do heads and
+    /// retained ones.
     fn sort_damaged(
         &mut self,
         state: &State,
@@ -113,18 +114,22 @@ impl Decision {
         ends: bool,
     ) -> Vec<Arc<Snapshot>> {
         let (ancestry, mut reasons) = (Ancestry::of(known, rules.lineage), holds(known, promoted, rules));
-        let is_wanted = |why: &Reason| match why {
+        let is_wanted = |snapshot: &Snapshot, why: &Reason| match why {
+            Reason::Pinned { .. } => true,
+            _ if snapshot.manifest.v2.is_none() => false,
             Reason::Retained { rule } => *rule != Rule::KeepAll,
-            why => matches!(why, Reason::Pinned { .. } | Reason::Head),
+            why => *why == Reason::Head,
         };
         let mut lost = Vec::new();
         for snapshot in known.iter().filter(|snapshot| !is_usable(state, snapshot)) {
             let why = reasons.remove(&snapshot.id).unwrap_or_default();
             let has_twin = self.held.iter().any(|other| Identity::of(other) == Identity::of(snapshot));
-            let waits = snapshot.manifest.v2.is_some() && !has_twin && !why.contains(&Reason::Newer);
-            if waits && why.iter().any(is_wanted) {
+            let is_pinned = why.iter().any(|why| matches!(why, Reason::Pinned { .. }));
+            let follows = why.contains(&Reason::Newer);
+            let may_wait = !has_twin && (is_pinned || !follows);
+            if may_wait && why.iter().any(|why| is_wanted(snapshot, why)) {
                 self.reasons.insert(snapshot.id, why);
-                self.held.push(snapshot.clone());
+                self.held.extend((!follows).then(|| snapshot.clone()));
             } else if (ends && snapshot.generation() == promoted.generation())
                 || ancestry.precedes(snapshot, promoted)
             {

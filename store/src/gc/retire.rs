@@ -198,10 +198,16 @@ fn decide(state: &State, base: &Arc<Snapshot>, pins: &NamedPins) -> Outcome {
             outcome.dropped.push(snapshot.clone());
         }
     }
-    // A snapshot with missing packs cannot be rewritten, and is dropped if it is an ancestor of the base.
+    // A snapshot with missing packs cannot be rewritten. If it is an ancestor of the base, it is dropped unless it is
+    // wanted, in which case it waits for its packs.
+    let waits = |s: &Snapshot| {
+        let is_held = expected.contains(&Held { term: s.manifest.term, seq: s.manifest.seq });
+        !here.contains_key(&Identity::of(s))
+            && (!pins.of(s).is_empty() || (is_held && s.manifest.v2.is_some()))
+    };
     let all_known = state.all_of_service(&base.manifest.service);
     let broken = all_known.iter().filter(|s| !state.is_complete(s) && state.is_older(s, base));
-    outcome.dropped.extend(broken.filter(|s| ancestry.precedes(s, base)).cloned());
+    outcome.dropped.extend(broken.filter(|s| ancestry.precedes(s, base) && !waits(s)).cloned());
     outcome
 }
 

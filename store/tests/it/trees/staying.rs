@@ -1,6 +1,7 @@
 //! Snapshots that a rebase leaves in their generations must keep everything that they need.
 
 use sustain_proto::PinName;
+use sustain_store::StoreFormat;
 
 use super::*;
 
@@ -55,4 +56,40 @@ fn a_damaged_pinned_snapshot_waits_for_its_repair() {
     copy_pack(&peer, &store, pack);
     old.check_at(&store.open_snapshot(pinned).unwrap(), "disk", [0, 299]);
     verify_good(&store);
+}
+
+/// Pins a delta, copies it to another store, and quarantines its own pack, which it returns.
+fn pin_and_damage(store: &Store, copy: &Store, pinned: SnapshotId) -> sustain_proto::PackId {
+    pin(store, pinned);
+    copy.import(&send(store, copy, pinned)).unwrap();
+    let pack = manifest(store, pinned).packs[0].id;
+    flip(&pack_file(store.path(), pack), 10);
+    assert!(store.set_aside_if_damaged(pack).unwrap());
+    pack
+}
+
+/// Regression test: a standby, and a primary with format 1, dropped it.
+#[test]
+fn a_damaged_pinned_snapshot_waits_on_every_node_and_in_both_formats() {
+    for format in [StoreFormat::V1, StoreFormat::V2] {
+        let dirs = [(); 3].map(|()| tempfile::tempdir().unwrap());
+        let [primary, standby, copy] = dirs.each_ref().map(|dir| {
+            let options =
+                StoreOptions { key: KeySource::Given([3; 32]), create: true, ..StoreOptions::default() };
+            Store::open_as(dir.path(), options, format).unwrap()
+        });
+        let (mut old, _) = generate(&primary, 2, None);
+        let pinned = change(&primary, &mut old, [0], 1).snapshot;
+        standby.import(&send(&primary, &standby, pinned)).unwrap();
+        push_whole(&primary, &Image::zeros(2));
+        let packs = [&primary, &standby].map(|store| pin_and_damage(store, &copy, pinned));
+        let base = rebase(&primary).base;
+        standby.import(&send(&primary, &standby, base)).unwrap();
+        standby.retire_superseded(base).unwrap();
+        for (store, pack) in [&primary, &standby].into_iter().zip(packs) {
+            copy_pack(&copy, store, pack);
+            old.check_at(&store.open_snapshot(pinned).unwrap(), "disk", 0..2);
+            verify_good(store);
+        }
+    }
 }
