@@ -167,7 +167,7 @@ fn walk(directory: &PackDirectory, file: &[u8]) {
                 let _ = entry.pages.data_range(entry.plain_bytes as usize, page);
             }
         }
-        directory.owners_of(number).for_each(drop);
+        directory.shared_by(directory.chunks_of(number));
     }
 }
 

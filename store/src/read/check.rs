@@ -105,9 +105,8 @@ fn can_read(from: Chunks<'_>, block: BlockPlace) -> bool {
                 .is_none_or(|id| index.chunk(&id).is_some_and(|at| index.is_self_contained(at))),
         })
     };
-    let mut owners = index.directory(block.pack).owners_of(block.block);
-    has_references(block)
-        && owners.all(|id| index.chunk(&id).is_some_and(|at| has_references(index.block_of(at))))
+    let owners = index.owners_of(block);
+    has_references(block) && !owners.has_gap && owners.blocks.iter().copied().all(has_references)
 }
 
 /// Checks that the base has the references of a delta's chunks, except in the packs that have been checked.

@@ -205,7 +205,8 @@ fn check_view(view: &View) -> Result<(), ReadError> {
     if !is_remote && content(view)? != view.snapshot.manifest.content {
         return Err(view.inconsistent("its index does not match its content hash".to_owned()));
     }
-    let mut blocks = HashSet::new();
+    let (index, mut blocks) = (&view.chunk_index, HashSet::new());
+    let are_located = view.tree().is_some() && index.packs().iter().all(|(_, it)| it.locates_references());
     let mut check = |name: &RegionName, position: u64| {
         let place = match view.locate(name, position) {
             Ok(Some(Location::Indexed(place))) => place,
@@ -216,6 +217,14 @@ fn check_view(view: &View) -> Result<(), ReadError> {
         // A self-contained chunk has no dependencies to check.
         if view.chunk_index.is_self_contained(place) {
             return Ok(());
+        }
+        // If all references are in the tree, any block can be decoded. Following the dead chunks of each block would
+        // cost as much as the entire generation.
+        if are_located {
+            let shared = index.directory(place.pack).shared_by(place.chunk..place.chunk + 1);
+            if index.owners(shared).all(|owner| owner.is_some()) {
+                return Ok(());
+            }
         }
         check_dependencies(view, view.chunk_index.block_of(place), &mut blocks)
             .map_err(|reason| view.inconsistent(reason))

@@ -2,13 +2,14 @@
 //! differs from its parent's.
 
 use std::collections::HashSet;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 use sustain_proto::limits::{DELTA_CHUNKS_MAX, DELTA_PACKS_MAX, INDEX_ENTRIES_MAX, MANIFEST_PACKS_MAX};
 use sustain_proto::{
-    ChunkId, ManifestV2, PackRef, Region, RegionIndex, RegionName, SnapshotIndex, chunk_count,
+    ChunkId, ManifestV2, PackId, PackRef, Region, RegionIndex, RegionName, SnapshotIndex, chunk_bytes_at,
+    chunk_count,
 };
 
 use super::base_table::BaseTable;
@@ -29,8 +30,9 @@ use crate::read::chunk_reader::{ChunkReader, Chunks, Location};
 use crate::read::content::content;
 use crate::read::loaded::{LoadedSnapshot, indexed_packs};
 use crate::read::view::{View, chunks_in, clipped};
+use crate::state::catalog::view::Snapshot;
 use crate::state::packs::block_cache::BlockCache;
-use crate::state::packs::chunk_index::Place;
+use crate::state::packs::chunk_index::{BlockPlace, Place};
 use crate::state::packs::writer::PackSink;
 
 /// The snapshot that a delta continues.
@@ -40,11 +42,37 @@ pub(crate) struct Parent {
     pub(crate) view: View,
     parts: Vec<IndexPart>,
     table: BaseTable,
+    /// Computed on first use. The blocks that later pushes add are never among them.
+    orphaned: OnceLock<HashSet<BlockPlace>>,
+}
+
+impl Parent {
+    /// Whether the chunk index has a chunk, but lacks pages that its block depends on.
+    fn is_orphaned(&self, id: &ChunkId) -> bool {
+        let index = &self.view.chunk_index;
+        let found = index.chunk(id).filter(|place| !index.is_self_contained(*place));
+        found.is_some_and(|at| {
+            self.orphaned.get_or_init(|| index.orphaned_blocks()).contains(&index.block_of(at))
+        })
+    }
+
+    /// Adds the packs of other snapshots of the generation, so that their chunks are reused. Returns `false` if they
+    /// hide a chunk that the parent takes from its base, in which case the parent must be loaded again.
+    pub(crate) fn add_siblings(&mut self, siblings: &[Arc<Snapshot>]) -> bool {
+        let View { catalog, chunk_index, overlay, .. } = &mut self.view;
+        let named = overlay.regions.values().flat_map(RegionIndex::chunks).map(|(_, id)| id);
+        let of_base: Vec<ChunkId> = named.filter(|id| chunk_index.chunk(id).is_none()).collect();
+        for sibling in siblings {
+            let is_visible = |pack: &PackId| catalog.state().packs.contains_key(pack);
+            chunk_index.add_related(&catalog.pack_store, indexed_packs(sibling), is_visible);
+        }
+        !of_base.iter().any(|id| self.is_orphaned(id))
+    }
 }
 
 impl From<LoadedSnapshot> for Parent {
     fn from(LoadedSnapshot { view, parts }: LoadedSnapshot) -> Self {
-        Self { view, parts, table: BaseTable::default() }
+        Self { view, parts, table: BaseTable::default(), orphaned: OnceLock::new() }
     }
 }
 
@@ -109,6 +137,14 @@ impl DeltaWriter {
         }
         if !zeros.is_empty() {
             self.shadows.regions.insert(name.clone(), zeros);
+        }
+        // A chunk of the wrong length could not be read if the delta became a base before it is stored again.
+        let old_bytes = view.bytes(name);
+        let last = chunk_count(old_bytes.min(region.bytes)).checked_sub(1);
+        if let Some(last) =
+            last.filter(|at| chunk_bytes_at(old_bytes, *at) != chunk_bytes_at(region.bytes, *at))
+        {
+            self.set(name, &[(last, None)])?;
         }
         Ok(true)
     }
@@ -311,6 +347,13 @@ impl ChunkSink for DeltaSink<'_> {
     fn add(&self, coder: &mut Coder, position: u64, id: ChunkId, plain: &[u8]) -> Result<(), PushError> {
         let (Parent { view, table, .. }, Coder { encoder, reader }) = (self.parent, coder);
         if view.chunk_index.chunk(&id).is_some() {
+            let is_unchanged = view.id(self.region, position)? == Some(id);
+            if !is_unchanged && self.parent.is_orphaned(&id) && self.new.lock().insert(id) {
+                // Readers prefer only a self-contained copy to the first one, so it gets a block of its own.
+                self.flush(encoder)?;
+                encoder.add(id, plain, None, |_, _| None);
+                self.flush(encoder)?;
+            }
             return Ok(());
         }
         let base = view.in_base(self.region, position)?;

@@ -35,10 +35,7 @@ impl<'a> Listing<'a> {
                 .map(move |block| BlockPlace { pack, block })
         });
         let indexes = roots.iter().filter_map(|root| chunk_index.index(root));
-        let mut blocks: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
-        for place in chunk_index.blocks_sharing(named.chain(written).chain(indexes)) {
-            blocks.entry(place.pack).or_default().push(place.block);
-        }
+        let mut blocks = chunk_index.blocks_sharing(named.chain(written).chain(indexes));
         let of_base: BTreeSet<PackId> = indexed_packs(&view.base).iter().map(|pack| pack.id).collect();
         blocks.retain(|pack, _| !of_base.contains(&chunk_index.pack(*pack).id));
         Self { chunk_index, blocks, new }
@@ -95,7 +92,7 @@ impl<'a> Listing<'a> {
     fn copy(&self, tools: &Tools, pack: u32, sink: &mut PackSink) -> Result<(), Fault> {
         let directory = self.chunk_index.directory(pack);
         let file = tools.catalog.pack_store.open(&self.chunk_index.pack(pack).id)?;
-        for &number in self.blocks.get(&pack).into_iter().flatten().collect::<BTreeSet<_>>() {
+        for &number in self.blocks.get(&pack).into_iter().flatten() {
             let block = directory.blocks()[number as usize];
             let mut stored = vec![0; block.stored_bytes as usize];
             file.read_at(block.offset.into(), &mut stored)?;

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use sustain_proto::limits::{CHUNK_BYTES, DATA_BYTES_MAX, REGION_BYTES_MAX, REGIONS_MAX};
 use sustain_proto::{
-    Manifest, ManifestError, NodeId, PackId, PackRef, Region, RegionName, ServiceName, SnapshotId,
-    SnapshotKind, Term, TermOrigin, VersionedManifest,
+    Manifest, ManifestError, NodeId, PackRef, Region, RegionName, ServiceName, SnapshotId, SnapshotKind,
+    Term, TermOrigin, VersionedManifest,
 };
 
 use super::Writer;
@@ -19,7 +19,7 @@ use super::request::{PushLineage, PushReport, PushRequest};
 use super::source::{ChunkSource, Given, RegionSource};
 use crate::error::ReadError;
 use crate::limits;
-use crate::read::loaded::{Absent, LoadedSnapshot, base_of, indexed_packs, is_usable};
+use crate::read::loaded::{Absent, LoadedSnapshot, base_of, is_usable};
 use crate::state::catalog::Catalog;
 use crate::state::catalog::bad_packs::quarantine_found;
 use crate::state::catalog::gate::{Gate, Work};
@@ -155,13 +155,10 @@ impl Continuation {
     }
 
     fn load(&self, catalog: &Arc<Catalog>) -> Result<Parent, ReadError> {
-        let mut parent =
-            Parent::from(LoadedSnapshot::load(catalog, &self.base, &self.snapshot, self.absent)?);
-        for sibling in &self.siblings {
-            let is_visible = |pack: &PackId| catalog.state().packs.contains_key(pack);
-            parent.view.chunk_index.add_related(&catalog.pack_store, indexed_packs(sibling), is_visible);
-        }
-        Ok(parent)
+        let load =
+            || LoadedSnapshot::load(catalog, &self.base, &self.snapshot, self.absent).map(Parent::from);
+        let mut parent = load()?;
+        if parent.add_siblings(&self.siblings) { Ok(parent) } else { load() }
     }
 }
 

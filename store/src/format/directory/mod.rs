@@ -283,14 +283,23 @@ impl PackDirectory {
         block.first..block.first + u32::from(block.chunks)
     }
 
-    /// The chunks that a block's chunks share pages with.
-    pub(crate) fn owners_of(&self, block: u32) -> impl Iterator<Item = ChunkId> + '_ {
+    /// The pages that these chunks share with others.
+    pub(crate) fn shared_by(&self, chunks: std::ops::Range<u32>) -> &[SharedPage] {
         let start = |chunk: u32| {
             let next = self.sharing.partition_point(|(sharing, _)| *sharing < chunk);
             self.sharing.get(next).map_or(self.shared.len(), |(_, start)| *start as usize)
         };
-        let chunks = self.chunks_of(block);
-        self.shared[start(chunks.start)..start(chunks.end)].iter().map(|page| page.chunk)
+        &self.shared[start(chunks.start)..start(chunks.end)]
+    }
+
+    /// Whether a chunk has a page in its own block.
+    pub(crate) fn stores(&self, chunk: u32, page: u8) -> bool {
+        self.chunks[chunk as usize].pages.get(page.into()) == Page::Data
+    }
+
+    /// Whether each reference names a position of a format 2 base.
+    pub(crate) fn locates_references(&self) -> bool {
+        self.spots.len() == self.references.len()
     }
 
     /// A chunk's share of the pack's size: its part of the block, by plaintext, and the overhead of its entry.

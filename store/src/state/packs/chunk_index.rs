@@ -10,9 +10,16 @@ use super::id_table::IdTable;
 use crate::error::Fault;
 use crate::format::block::StoredChunk;
 use crate::format::directory::{Block, PackDirectory};
+use crate::format::pages::SharedPage;
 
-/// For each block of a pack, the blocks that it shares pages with.
-type Owners = Box<[Box<[BlockPlace]>]>;
+/// The blocks that a block shares pages with.
+#[derive(Debug, Default)]
+pub(crate) struct Owners {
+    pub(crate) blocks: Box<[BlockPlace]>,
+    /// Whether some page is in none of them. A pack is listed for any one of its blocks, so this is normal for the
+    /// others.
+    pub(crate) has_gap: bool,
+}
 
 /// A chunk's location: its pack and its number within the pack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -38,7 +45,7 @@ pub(crate) struct BlockPlace {
 pub(crate) struct ChunkIndex {
     packs: Vec<(PackRef, Arc<PackDirectory>)>,
     /// For each pack and block, the blocks that it shares pages with. Computed on first use.
-    owners: Vec<OnceLock<Owners>>,
+    owners: Vec<OnceLock<Box<[Owners]>>>,
     known: BTreeMap<PackId, u32>,
     /// Packs that were absent when they were added.
     foreign: BTreeSet<u32>,
@@ -264,27 +271,72 @@ impl ChunkIndex {
         needed
     }
 
-    /// These blocks and, transitively, the blocks they share pages with. References are not followed, because they
-    /// point into the base.
-    pub(crate) fn blocks_sharing(&self, blocks: impl IntoIterator<Item = BlockPlace>) -> HashSet<BlockPlace> {
-        let mut waiting: Vec<BlockPlace> = blocks.into_iter().collect();
-        let mut seen = HashSet::new();
+    /// These blocks and, transitively, the blocks they share pages with, in ascending order by pack. References are
+    /// not followed, because they point into the base.
+    pub(crate) fn blocks_sharing(
+        &self,
+        blocks: impl IntoIterator<Item = BlockPlace>,
+    ) -> BTreeMap<u32, Vec<u32>> {
+        let mut seen: Vec<Vec<bool>> = vec![Vec::new(); self.packs.len()];
+        let mut is_new = |BlockPlace { pack, block }: &BlockPlace| {
+            let seen = &mut seen[*pack as usize];
+            if seen.is_empty() {
+                *seen = vec![false; self.directory(*pack).blocks().len()];
+            }
+            !std::mem::replace(&mut seen[*block as usize], true)
+        };
+        let mut waiting: Vec<BlockPlace> = blocks.into_iter().filter(&mut is_new).collect();
         while let Some(block) = waiting.pop() {
-            if seen.insert(block) {
-                waiting.extend(self.owners_of(block));
+            waiting.extend(self.owners_of(block).blocks.iter().copied().filter(&mut is_new));
+        }
+        let numbers =
+            |seen: Vec<bool>| (0..).zip(seen).filter_map(|(block, is)| is.then_some(block)).collect();
+        (0..)
+            .zip(seen)
+            .filter(|(_, seen)| !seen.is_empty())
+            .map(|(pack, seen)| (pack, numbers(seen)))
+            .collect()
+    }
+
+    /// The blocks that a snapshot cannot use, because they or the blocks that they depend on have a gap.
+    pub(crate) fn orphaned_blocks(&self) -> HashSet<BlockPlace> {
+        let packs = (0..).zip(&self.packs).filter(|(_, (_, directory))| !directory.is_all_self_contained());
+        let all = packs.flat_map(|(pack, (_, directory))| {
+            (0..directory.blocks().len() as u32).map(move |block| BlockPlace { pack, block })
+        });
+        let mut orphaned: HashSet<_> = all.clone().filter(|block| self.owners_of(*block).has_gap).collect();
+        // Owners come first except after a merge, so this takes few rounds.
+        let mut known = 0;
+        while known < orphaned.len() {
+            known = orphaned.len();
+            for block in all.clone() {
+                if self.owners_of(block).blocks.iter().any(|owner| orphaned.contains(owner)) {
+                    orphaned.insert(block);
+                }
             }
         }
-        seen
+        orphaned
+    }
+
+    /// The chunks that have these pages in their blocks, and `None` for pages that no chunk has.
+    pub(crate) fn owners<'a>(&'a self, pages: &'a [SharedPage]) -> impl Iterator<Item = Option<Place>> + 'a {
+        pages.chunk_by(|one, next| one.chunk == next.chunk).map(|run| {
+            let stores =
+                |at: &Place| run.iter().all(|page| self.directory(at.pack).stores(at.chunk, page.page));
+            self.chunk(&run[0].chunk).filter(stores)
+        })
     }
 
     /// The blocks that a block shares pages with.
-    fn owners_of(&self, block: BlockPlace) -> &[BlockPlace] {
-        let (_, directory) = &self.packs[block.pack as usize];
+    pub(crate) fn owners_of(&self, block: BlockPlace) -> &Owners {
+        let directory = self.directory(block.pack);
         let all = self.owners[block.pack as usize].get_or_init(|| {
             let owners = |number| {
-                let shared = directory.owners_of(number).filter_map(|chunk| self.chunk(&chunk));
-                let blocks: BTreeSet<BlockPlace> = shared.map(|place| self.block_of(place)).collect();
-                blocks.into_iter().collect()
+                let found: Vec<_> = self.owners(directory.shared_by(directory.chunks_of(number))).collect();
+                let mut blocks: Vec<_> = found.iter().flatten().map(|place| self.block_of(*place)).collect();
+                blocks.sort_unstable();
+                blocks.dedup();
+                Owners { blocks: blocks.into(), has_gap: found.contains(&None) }
             };
             (0..directory.blocks().len() as u32).map(owners).collect()
         });

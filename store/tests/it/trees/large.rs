@@ -11,10 +11,13 @@ fn outgrow_a_delta(format: StoreFormat, chunks: u64) {
     let dir = tempfile::tempdir().unwrap();
     let store =
         Store::open_as(dir.path(), StoreOptions { create: true, ..StoreOptions::default() }, format).unwrap();
-    let (mut ram, mut disk) = (Image::generated(10), Image::zeros(10));
+    let (mut ram, mut disk) = (Image::generated(10), Image::zeros(chunks - 100));
+    // The disk will grow, and the delta becomes a base before its short last chunk is read again.
+    disk.resize(disk.bytes - 5_000);
     for seed in 0..2 {
         ram.write(seed, seed, 100);
         disk.write(seed, seed, 100);
+        disk.write(disk.bytes / PAGE - seed, seed, 100);
         let mut push = begin_at(&store, "mail", 0);
         push.ingest(&region("ram"), &ram).unwrap();
         push.ingest(&region("disk"), &disk).unwrap();

@@ -5,6 +5,7 @@ mod costs;
 mod large;
 mod model;
 mod remote;
+mod sharing;
 mod staying;
 
 use std::collections::BTreeMap;
@@ -161,11 +162,10 @@ fn rebase(store: &Store) -> RebaseReport {
 /// Copies the packs that another store lacks for a snapshot, and returns the manifests to import there.
 fn send(from: &Store, to: &Store, id: SnapshotId) -> Vec<Vec<u8>> {
     let manifests = from.manifests_for(id).unwrap();
-    loop {
-        let lacking = to.packs_lacking(&manifests).unwrap();
-        if lacking.is_empty() {
-            return manifests;
-        }
-        lacking.into_iter().for_each(|pack| copy_pack(from, to, pack));
+    // The first round brings the pages, and the second the packs that they list.
+    for _ in 0..2 {
+        to.packs_lacking(&manifests).unwrap().into_iter().for_each(|pack| copy_pack(from, to, pack));
     }
+    assert_eq!(to.packs_lacking(&manifests).unwrap(), [], "the store evicts packs that it does not expect");
+    manifests
 }
