@@ -46,9 +46,19 @@ pub const ZSTD_DELTA_LEVEL: i32 = 2;
 pub const BLOCK_CHUNKS_MAX: usize = 16;
 
 /// The maximum chunks per block of a base, whose chunks are read individually: as references, and by a guest whose
-/// disk is restored on demand. Compared with 4, this saves 2 % of a base and costs a later push 5 % more CPU time
-/// (docs/performance/benchmarks.md).
+/// disk is restored on demand.
 pub const BASE_BLOCK_CHUNKS: usize = 8;
+
+/// The chunks per block that a format 2 base is written with. It is 2 % larger than with 8
+/// (docs/performance/benchmarks.md), but each scattered change or read decodes half as much.
+pub(crate) const TREE_BLOCK_CHUNKS: usize = 4;
+
+/// The size of the blocks that a restore has decoded early, for their references, and keeps until it reaches them.
+pub(crate) const AHEAD_BYTES_MAX: usize = 48 << 20;
+
+/// The stored pages of a changed chunk that a push stores again, if finding out which of them are unchanged would
+/// decode a block of the base for each chunk of their block.
+pub(crate) const REPEATED_PAGES_MAX: usize = 4;
 
 /// The decoded blocks that a chunk reader caches privately. It reads a block's chunks consecutively.
 pub const BLOCKS_KEPT: usize = 4;
@@ -76,10 +86,13 @@ pub const BLOCK_CACHE_ITEMS: usize = 512;
 /// throughout. Other chunks are read again when they change.
 pub const MARKED_CHUNKS_MAX: usize = 1 << 16;
 
-/// The services for which the last push's state is cached. An estimate: more than a node runs at once.
-pub const RECENT_SERVICES_MAX: usize = 64;
+/// The services for which the last push's state is cached however large it is. An estimate.
+pub const RECENT_SERVICES_MAX: usize = 4;
 
-/// The chunks that those states may describe together, at about 150 bytes each.
+/// The services for which it is cached at all. An estimate: more than a node runs at once.
+pub(crate) const CACHED_SERVICES_MAX: usize = 64;
+
+/// The chunks that the states of more than [`RECENT_SERVICES_MAX`] services may describe, at about 150 bytes each.
 pub(crate) const RECENT_CHUNKS_MAX: usize = 1 << 20;
 
 /// The entries of the deltas whose node summaries are cached, at about 100 bytes each.
@@ -135,6 +148,9 @@ pub(crate) const SWEPT_LEAVES_MIN: u64 = 128;
 /// The further leaves for each position that changed. The sweep then passes over a state while 0.2 % of it changes.
 pub(crate) const SWEPT_LEAVES_PER_CHUNK: u64 = 4;
 
+/// The size of a few sparse packs below which a sweep that may not find them is put off. It would read about as much.
+pub(crate) const SWEPT_FOR_BYTES_MIN: u64 = 1 << 20;
+
 /// The stored bytes that a rebase may copy for compaction, besides twice the bytes that it made dead.
 pub(crate) const COMPACTED_BYTES_MIN: u64 = 64 << 20;
 
@@ -167,8 +183,18 @@ pub const SYNCS_BEHIND_MAX: usize = 3;
 /// The interval between syncs of files that are being restored. An estimate: some tens of MiB per sync.
 pub const WRITE_BACK_EVERY: std::time::Duration = std::time::Duration::from_millis(20);
 
-/// The maximum records in cached pack directories: about 12 MiB. An estimate: the directories of 16 GiB of data.
-pub const DIRECTORY_CACHE_RECORDS_MAX: usize = 1 << 18;
+/// The maximum records in cached pack directories: about 64 MiB. A large record counts as several.
+pub const DIRECTORY_CACHE_RECORDS_MAX: usize = 1 << 20;
+
+/// The memory that counts as one record.
+pub(crate) const DIRECTORY_RECORD_BYTES: usize = 64;
+
+/// How many times a record counts if it is of a format 2 base, whose directories are needed only one at a time. The
+/// cache then holds those of 16 GiB of data in 12 MiB.
+pub(crate) const DIRECTORY_PASSING_FACTOR: usize = 4;
+
+/// The uses of the cache after which an unused directory, such as that of a retained snapshot, is evicted.
+pub(crate) const DIRECTORY_IDLE_USES: u64 = 1 << 17;
 
 /// The records that a cached directory counts for besides its own.
 pub(crate) const DIRECTORY_OVERHEAD_RECORDS: usize = 32;
@@ -203,6 +229,12 @@ pub const REBASE_BYTES_MIN: u64 = 4 << 20;
 /// What each pack in a delta's list adds to every snapshot: its entries in the manifest and in a replication catalog.
 pub(crate) const LISTED_PACK_BYTES: u64 = 75;
 
+/// The data that a format 1 base holds even if it does not compress: 23 GiB.
+pub(crate) const FORMAT_1_DATA_BYTES: u64 = 23 << 30;
+
+/// The percentage of a limit of format 1 from which each new base logs a warning.
+pub(crate) const FORMAT_1_WARNED_PERCENT: usize = 70;
+
 /// The size of a format 1 base relative to its index, at 34 bytes per chunk and a compression to a quarter.
 pub(crate) const INDEX_SHARE: u64 = 500;
 
@@ -226,11 +258,17 @@ pub const CHECKED_WRITE_EVERY: std::time::Duration = std::time::Duration::from_s
 /// than a thousandth of what it reads. A killed run then loses a 256th of a pass over full packs.
 pub(crate) const CHECKED_READ_BYTES_PER_ENTRY: u64 = 64 << 10;
 
-/// The maximum packs in the scrub log: 16 TiB of typical packs. The others count as never checked.
-pub const CHECKED_PACKS_MAX: usize = 1 << 20;
+/// The packs of a scrub log that every release can read: 4 TiB of typical packs.
+pub const CHECKED_PACKS_MAX: usize = 1 << 18;
 
-/// The maximum size of the scrub log. An entry takes at most 42 bytes.
-pub const CHECKED_BYTES_MAX: usize = 48 << 20;
+/// The maximum size of such a log. An entry takes at most 42 bytes.
+pub const CHECKED_BYTES_MAX: usize = 12 << 20;
+
+/// The maximum packs in the scrub log: 16 TiB of typical packs. The others count as never checked.
+pub(crate) const SCRUB_LOG_PACKS_MAX: usize = 4 * CHECKED_PACKS_MAX;
+
+/// The maximum size of the scrub log.
+pub(crate) const SCRUB_LOG_BYTES_MAX: usize = 4 * CHECKED_BYTES_MAX;
 
 /// The longest that rate-limited verification sleeps between checks for cancellation.
 pub const VERIFY_NAP: std::time::Duration = std::time::Duration::from_millis(100);

@@ -77,7 +77,8 @@ impl Draft {
         let BaseOptions { key, format, held, policy, is_thorough, pace, progress } = options;
         let mut tools = Tools::new(&promoted.catalog, key, pace);
         // Use an empty cache, so that the data on disk is verified rather than an earlier read.
-        let cache = &BlockCache::resident();
+        let cache =
+            &if promoted.tree().is_some() { BlockCache::resident() } else { BlockCache::sequential() };
         let from = Chunks { cache, fetches: true, ..promoted.chunks() };
         let keeps = &|live, bytes| policy.keeps(live, bytes);
         let fold = Fold { view: &promoted, from, keeps, progress };

@@ -27,14 +27,20 @@ use crate::format::directory::PackDirectory;
 use crate::format::pages::PageMap;
 use crate::limits;
 use crate::state::packs::PackStore;
-use crate::state::packs::block_cache::{BlockCache, Cached};
+use crate::state::packs::block_cache::{BlockCache, BlockKey, Cached};
 use crate::state::packs::chunk_index::{BlockPlace, ChunkIndex, Place};
 use crate::state::packs::file::PackFile;
 
 const FORGED: &str = "a chunk does not match its id";
 
-/// A pack, and the number of a block in it.
-type BlockKey = (PackId, u32);
+/// Why a chunk is read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Need {
+    /// For the position that is being read.
+    Here,
+    /// For a block's dictionary, which is made of references at other, mostly later, positions.
+    Dictionary,
+}
 
 /// Where a chunk is stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,6 +73,8 @@ pub(crate) struct ChunkReader {
     files: VecDeque<(PackId, PackFile)>,
     /// Decoded self-contained blocks, most recently used last.
     blocks: VecDeque<(BlockKey, Arc<Vec<u8>>)>,
+    /// The buffers of evicted blocks.
+    spare: Vec<Vec<u8>>,
     /// Referenced chunks, most recently used last.
     references: VecDeque<(ChunkId, Part)>,
     stored: Vec<u8>,
@@ -208,6 +216,7 @@ impl ChunkReader {
             decoder: Decoder::new().map_err(no_memory)?,
             files: VecDeque::new(),
             blocks: VecDeque::new(),
+            spare: Vec::new(),
             references: VecDeque::new(),
             stored: Vec::new(),
             shared: Vec::new(),
@@ -245,7 +254,7 @@ impl ChunkReader {
             Location::Indexed(place) if !from.chunk_index.is_self_contained(place) => {
                 self.assemble(from, place)
             }
-            _ => self.read_self_contained(from, at).map(|part| self.part = Some(part)),
+            _ => self.read_self_contained(from, at, Need::Here).map(|part| self.part = Some(part)),
         }
     }
 
@@ -277,15 +286,15 @@ impl ChunkReader {
         Ok(assembled.map_err(|reason| from.damaged(pack, reason))?)
     }
 
-    fn read_self_contained(&mut self, from: Chunks<'_>, at: Location) -> Result<Part, ReadError> {
+    fn read_self_contained(&mut self, from: Chunks<'_>, at: Location, need: Need) -> Result<Part, ReadError> {
         let (pack, id) = from.identify(at);
         match (at, from.tree) {
             (Location::Indexed(place), _) if from.is_here(place.pack)? => {
-                self.read_record(from, pack, from.chunk_index.directory(place.pack), place.chunk)
+                self.read_record(from, pack, from.chunk_index.directory(place.pack), place.chunk, need)
             }
             (Location::Placed(_, chunk), Some(tree)) => match tree.elsewhere(&pack) {
                 Some(remote) => remote.obtain(pack, id, from.fetches.then_some(&tree.key)).map(Part::whole),
-                None => self.read_record(from, pack, &*tree.directory(&pack, &chunk)?, chunk.record),
+                None => self.read_record(from, pack, &*tree.directory(&pack, &chunk)?, chunk.record, need),
             },
             _ => {
                 let supplied = from.supplied.and_then(|supplied| supplied.get(&id));
@@ -301,21 +310,9 @@ impl ChunkReader {
         pack: PackRef,
         directory: &PackDirectory,
         record: u32,
+        need: Need,
     ) -> Result<Part, ReadError> {
-        let key = (pack.id, directory.block_of(record));
-        let block = match touch(&mut self.blocks, &key) {
-            Some(found) => self.blocks[found].1.clone(),
-            None => {
-                let is_full = self.blocks.len() >= limits::BLOCKS_KEPT;
-                let oldest = if is_full { self.blocks.pop_front() } else { None };
-                let mut data =
-                    oldest.and_then(|(_, oldest)| Arc::try_unwrap(oldest).ok()).unwrap_or_default();
-                self.decode(from, (pack, directory, key.1), &[], &mut data)?;
-                let data = Arc::new(data);
-                self.blocks.push_back((key, data.clone()));
-                data
-            }
-        };
+        let block = self.own_block(from, (pack, directory, directory.block_of(record)), need)?;
         let (entry, start) = (directory.chunk(record), directory.start_of(record));
         let range = start..start + entry.data_bytes();
         if entry.pages == PageMap::all_data(entry.plain_bytes as usize) {
@@ -325,6 +322,39 @@ impl ChunkReader {
         let assembled = entry.pages.assemble(&block[range], &[], &[], &mut plain);
         assembled.map_err(|reason| from.damaged(pack, reason))?;
         Ok(Part::whole(Arc::new(plain)))
+    }
+
+    /// Returns a decompressed self-contained block.
+    fn own_block(
+        &mut self,
+        from: Chunks<'_>,
+        (pack, directory, number): (PackRef, &PackDirectory, u32),
+        need: Need,
+    ) -> Result<Arc<Vec<u8>>, ReadError> {
+        let key = (pack.id, number);
+        if let Some(found) = touch(&mut self.blocks, &key) {
+            return Ok(self.blocks[found].1.clone());
+        }
+        let early = from.cache.ahead(key, need == Need::Here);
+        if let Some(block) = early.as_ref().filter(|_| need == Need::Dictionary) {
+            return Ok(block.clone());
+        }
+        let block = match early {
+            Some(block) => block,
+            None => {
+                let mut data = self.spare.pop().unwrap_or_default();
+                self.decode(from, (pack, directory, number), &[], &mut data)?;
+                Arc::new(data)
+            }
+        };
+        if need == Need::Here || !from.cache.keep_ahead(key, &block) {
+            self.blocks.push_back((key, block.clone()));
+        }
+        if self.blocks.len() > limits::BLOCKS_KEPT {
+            self.spare.extend(self.blocks.pop_front().and_then(|(_, oldest)| Arc::try_unwrap(oldest).ok()));
+            self.spare.truncate(limits::BLOCK_CHUNKS_MAX);
+        }
+        Ok(block)
     }
 
     /// Returns a decompressed block that other chunks may share pages with, through the shared cache. `chunk` is the
@@ -347,7 +377,7 @@ impl ChunkReader {
         if from.chunk_index.block(place).encoding == Encoding::Delta {
             for (_, chunk) in from.chunk_index.chunks_of(place).filter(|(_, chunk)| chunk.data_bytes() > 0) {
                 let Some(reference) = from.reference_of(place.pack, &chunk)? else { continue };
-                let reference = self.referred(from, reference)?;
+                let reference = self.reference(from, reference, Need::Dictionary)?;
                 chunk.pages.append_prefix(chunk.plain_bytes as usize, reference.get(), &mut prefix);
             }
         }
@@ -361,6 +391,10 @@ impl ChunkReader {
 
     /// Reads a self-contained chunk for use as a reference, without verifying it against its id.
     pub(crate) fn referred(&mut self, from: Chunks<'_>, at: Location) -> Result<Part, ReadError> {
+        self.reference(from, at, Need::Here)
+    }
+
+    fn reference(&mut self, from: Chunks<'_>, at: Location, need: Need) -> Result<Part, ReadError> {
         let (pack, id) = from.identify(at);
         if let Some(found) = touch(&mut self.references, &id) {
             return Ok(self.references[found].1.clone());
@@ -369,7 +403,7 @@ impl ChunkReader {
             Some(plain) => plain,
             None => {
                 // The chunk is cached without its block, of which the rest may never be needed.
-                let Part { bytes, range } = self.read_self_contained(from, at)?;
+                let Part { bytes, range } = self.read_self_contained(from, at, need)?;
                 let plain = if range.len() == bytes.len() { bytes } else { Arc::new(bytes[range].to_vec()) };
                 from.cache.put(pack.id, Cached::Chunk(id), plain.clone());
                 plain

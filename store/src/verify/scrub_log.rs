@@ -18,7 +18,7 @@ pub(crate) const FORMAT: Format = Format {
     name: "list of checked packs",
     magic: *b"SUSc",
     version: 1,
-    bytes_max: limits::CHECKED_BYTES_MAX,
+    bytes_max: limits::SCRUB_LOG_BYTES_MAX,
 };
 
 /// The contents of the scrub log. Times are milliseconds since 1970.
@@ -73,7 +73,7 @@ pub(crate) fn scrubbed(catalog: &Catalog, summary: &ScrubSummary) -> Scrubbed {
 impl ScrubLog {
     /// Reads the log. A missing or damaged log is treated as empty.
     pub(crate) fn read(disk: &dyn Disk, layout: &Layout) -> Self {
-        let encoded = disk.read_file(&layout.checked(), limits::CHECKED_BYTES_MAX, FORMAT.name).ok();
+        let encoded = disk.read_file(&layout.checked(), limits::SCRUB_LOG_BYTES_MAX, FORMAT.name).ok();
         encoded.and_then(|encoded| decode(FORMAT, &encoded).ok()).unwrap_or_default()
     }
 
@@ -82,7 +82,7 @@ impl ScrubLog {
         let path = layout.checked();
         // Packs beyond the limit are left out, so they are checked again sooner.
         let mut bounded = self.clone();
-        while bounded.packs.len() > limits::CHECKED_PACKS_MAX {
+        while bounded.packs.len() > limits::SCRUB_LOG_PACKS_MAX {
             bounded.packs.pop_last();
         }
         let encoded = encode(FORMAT, &bounded).map_err(|error| Fault::damaged(&path, error))?;

@@ -220,7 +220,7 @@ impl DeltaWriter {
 
     fn collect_packs(&mut self, tools: &mut Tools) -> Result<(), Fault> {
         let packs = self.sink.take_finished();
-        self.packs.extend(packs.iter().map(|pack| (pack.reference, Arc::new(pack.directory.clone()))));
+        self.packs.extend(packs.iter().map(|pack| (pack.reference, pack.directory.clone())));
         tools.files.add(packs)
     }
 
@@ -344,6 +344,10 @@ impl ChunkSink for DeltaSink<'_> {
         false
     }
 
+    fn block_chunks(&self) -> usize {
+        limits::BLOCK_CHUNKS_MAX
+    }
+
     fn add(&self, coder: &mut Coder, position: u64, id: ChunkId, plain: &[u8]) -> Result<(), PushError> {
         let (Parent { view, table, .. }, Coder { encoder, reader }) = (self.parent, coder);
         if view.chunk_index.chunk(&id).is_some() {
@@ -401,9 +405,23 @@ impl DeltaSink<'_> {
         if let Some((_, marks)) = self.marks.remove(&chunk.id) {
             return Some(ParentChunk { marks, stored });
         }
+        let pages = stored.iter().flatten().count();
+        if pages == 0 || (pages <= limits::REPEATED_PAGES_MAX && self.is_scattered(place)) {
+            return None;
+        }
         let (_, plain) = usable(chunk.id, reader.as_stored(self.from, Location::Indexed(place)))?;
         let mark = |number: usize| stored[number].map(|_| PageMark::of(self.key, page_at(plain, number)));
         Some(ParentChunk { marks: Arc::new(std::array::from_fn(mark)), stored })
+    }
+
+    /// Whether the references of a chunk's block are far apart, so that other chunks are unlikely to need them too.
+    fn is_scattered(&self, place: Place) -> bool {
+        let index = self.from.chunk_index;
+        let spots = index.chunks_of(index.block_of(place)).filter_map(|(_, chunk)| chunk.spot);
+        let mut batches: Vec<_> =
+            spots.map(|spot| u64::from(spot.position) / limits::BATCH_POSITIONS).collect();
+        batches.dedup();
+        batches.len() > limits::BLOCK_CHUNKS_MAX / 2
     }
 }
 

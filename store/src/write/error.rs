@@ -56,7 +56,7 @@ pub enum PushError {
         service: ServiceName,
     },
     /// The regions have more data than a snapshot can hold.
-    #[error("{service} has {bytes} bytes of data, at most {bytes_max} are allowed")]
+    #[error("{service} has {bytes} bytes of data, at most {bytes_max} are allowed: divide it among services")]
     TooMuchData {
         /// The service.
         service: ServiceName,

@@ -12,6 +12,7 @@ use super::ingest::{ChunkSink, Coder, Tools, Window};
 use crate::error::Fault;
 use crate::format::block::Encoder;
 use crate::format::index_parts::entries;
+use crate::limits;
 use crate::state::packs::writer::PackSink;
 
 /// A format 1 base under construction.
@@ -82,6 +83,14 @@ impl FlatWriter {
         }
         self.sink.close()?;
         self.collect_packs(tools)?;
+        let percent =
+            (100 * self.packs.len() / MANIFEST_PACKS_MAX).max(100 * entries(&self.index) / INDEX_ENTRIES_MAX);
+        if percent >= limits::FORMAT_1_WARNED_PERCENT {
+            tracing::warn!(
+                service = %self.service,
+                "the service takes {percent} % of what store format 1 can hold: upgrade with `snapctl upgrade`"
+            );
+        }
         let content = self.index.content_hash(regions);
         Ok(Built { base: None, indexes: vec![root], content, packs: self.packs, v2: None, next: None })
     }
@@ -95,6 +104,10 @@ struct FlatSink<'a> {
 impl ChunkSink for FlatSink<'_> {
     fn is_base(&self) -> bool {
         true
+    }
+
+    fn block_chunks(&self) -> usize {
+        limits::BASE_BLOCK_CHUNKS
     }
 
     fn add(&self, coder: &mut Coder, _: u64, id: ChunkId, plain: &[u8]) -> Result<(), PushError> {

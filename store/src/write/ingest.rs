@@ -25,6 +25,9 @@ pub(crate) trait ChunkSink: Sync {
     /// Whether it writes a base. A base's chunks are read individually, so those of a block must be neighbours.
     fn is_base(&self) -> bool;
 
+    /// The chunks of a full block.
+    fn block_chunks(&self) -> usize;
+
     /// Adds a non-zero chunk to the thread's current block, unless it need not be stored.
     fn add(&self, coder: &mut Coder, position: u64, id: ChunkId, plain: &[u8]) -> Result<(), PushError>;
 
@@ -94,7 +97,7 @@ impl Tools {
             let worker = idle.lock().pop();
             Ok(worker.map_or_else(|| new_worker(catalog, key), Ok)?)
         };
-        let chunks_max = if sink.is_base() { limits::BASE_BLOCK_CHUNKS } else { limits::BLOCK_CHUNKS_MAX };
+        let chunks_max = sink.block_chunks();
         let work = |Worker { plain, coder, found }: &mut Worker, batch: Range<u64>| {
             for &position in &positions[batch.start as usize..batch.end as usize] {
                 let plain = &mut plain[..chunk_bytes_at(region.bytes, position)];

@@ -38,7 +38,8 @@ pub(crate) struct Writer {
 
 impl Writer {
     pub(crate) fn new(catalog: Arc<Catalog>) -> Self {
-        let recent = Shelf::new(limits::RECENT_SERVICES_MAX, limits::RECENT_CHUNKS_MAX);
+        let recent =
+            Shelf::new(limits::RECENT_SERVICES_MAX..=limits::CACHED_SERVICES_MAX, limits::RECENT_CHUNKS_MAX);
         Self { catalog, marks: Arc::new(MarkCache::new(limits::MARKED_CHUNKS_MAX)), recent }
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use sustain_proto::limits::{CHUNK_BYTES, DATA_BYTES_MAX, REGION_BYTES_MAX, REGIONS_MAX};
 use sustain_proto::{
     Manifest, ManifestError, NodeId, PackRef, Region, RegionName, ServiceName, SnapshotId, SnapshotKind,
-    Term, TermOrigin, VersionedManifest,
+    StoreFormat, Term, TermOrigin, VersionedManifest,
 };
 
 use super::Writer;
@@ -221,6 +221,14 @@ fn quarantining(catalog: &Catalog, error: PushError) -> PushError {
     error
 }
 
+/// The positions of a region that are not holes, and their size.
+fn data_of(name: &RegionName, source: &dyn RegionSource) -> Result<(Spans, u64), PushError> {
+    let ranges = source.data_ranges().map_err(|source| PushError::Source { region: name.clone(), source })?;
+    let spans = Spans::of(&ranges, source.bytes());
+    let bytes = source.bytes().min(spans.total() * CHUNK_BYTES as u64);
+    Ok((spans, bytes))
+}
+
 impl Push {
     /// Makes the snapshot durable and visible.
     ///
@@ -323,6 +331,27 @@ impl Push {
         self.ingest_whole(name, source, &Given { region: name, source })
     }
 
+    /// Checks that these regions, if they are read whole, fit into one snapshot. [`Push::ingest`] would find out only
+    /// when it comes to the region that exceeds a limit.
+    ///
+    /// # Errors
+    /// If they do not, or their holes cannot be determined.
+    pub fn check_sizes(&self, regions: &[(&RegionName, &dyn RegionSource)]) -> Result<(), PushError> {
+        let sizes = regions.iter().map(|(name, source)| Ok(self.check(name, *source)?.0.bytes));
+        if sizes.sum::<Result<u64, PushError>>()? <= DATA_BYTES_MAX {
+            return Ok(());
+        }
+        let data = regions.iter().map(|(name, source)| Ok(data_of(name, *source)?.1));
+        self.within_limit(data.sum::<Result<u64, PushError>>()?).map(drop)
+    }
+
+    fn within_limit(&self, bytes: u64) -> Result<u64, PushError> {
+        if bytes <= DATA_BYTES_MAX {
+            return Ok(bytes);
+        }
+        Err(PushError::TooMuchData { service: self.service.clone(), bytes, bytes_max: DATA_BYTES_MAX })
+    }
+
     /// Like [`Push::ingest`], and much faster. If the snapshot is a format 2 base, `pack_chunks` limits the size of its
     /// packs, so that a small state has many.
     ///
@@ -351,18 +380,17 @@ impl Push {
         if is_begun {
             return Err(PushError::DuplicateRegion { region: name.clone() });
         }
-        let ranges = source.data_ranges();
-        let ranges = ranges.map_err(|source| PushError::Source { region: name.clone(), source })?;
-        let spans = Spans::of(&ranges, region.bytes);
-        let bytes = self.data_bytes + region.bytes.min(spans.total() * CHUNK_BYTES as u64);
-        if bytes > DATA_BYTES_MAX {
-            return Err(PushError::TooMuchData {
-                service: self.service.clone(),
-                bytes,
-                bytes_max: DATA_BYTES_MAX,
-            });
+        let (spans, bytes) = data_of(name, source)?;
+        let before = self.data_bytes;
+        self.data_bytes = self.within_limit(before + bytes)?;
+        let is_at_risk = (before..self.data_bytes).contains(&limits::FORMAT_1_DATA_BYTES);
+        // How well the data compresses is not known yet, so it cannot be refused.
+        if is_at_risk && self.writer.catalog.format() == StoreFormat::V1 {
+            tracing::warn!(
+                service = %self.service,
+                "store format 1 holds at most 23 GiB after compression; `snapctl upgrade` lifts this limit"
+            );
         }
-        self.data_bytes = bytes;
         self.build(|builder, tools| {
             builder.begin_region(tools, &region)?;
             builder.clear_except(tools, &region, &spans)?;

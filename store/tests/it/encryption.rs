@@ -11,7 +11,6 @@ use crate::replication::{copy_pack, replicate};
 
 const CHUNK: usize = sustain_proto::limits::CHUNK_BYTES;
 /// The plaintext size of a base's block.
-const BLOCK: usize = sustain_store::limits::BASE_BLOCK_CHUNKS * CHUNK;
 const TRAILER: usize = 36;
 
 fn open(dir: &tempfile::TempDir) -> Store {
@@ -178,12 +177,14 @@ pub(crate) fn blocks_and_directories_that_were_exchanged_are_found() {
     let (a, b, c) =
         (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (from, to, holder) = (open(&a), open(&b), keyless(&c));
-    let whole = regions(&[("ram", noise(1, 3 * BLOCK))]);
+    let is_flat = from.format() == sustain_store::StoreFormat::V1;
+    let block_bytes = CHUNK * if is_flat { sustain_store::limits::BASE_BLOCK_CHUNKS } else { 4 };
+    let whole = regions(&[("ram", noise(1, 3 * block_bytes))]);
     let id = push(&from, "mail", &whole).snapshot;
     let pack = from.packs_needed(id).unwrap()[0];
     let good = bytes_of(&from, pack.id);
     // Random data is stored uncompressed, and each block has a tag.
-    let block = |number: usize| 8 + number * (BLOCK + 16)..8 + (number + 1) * (BLOCK + 16);
+    let block = |number: usize| 8 + number * (block_bytes + 16)..8 + (number + 1) * (block_bytes + 16);
     let mut swapped = good.clone();
     swapped[block(1)].copy_from_slice(&good[block(2)]);
     swapped[block(2)].copy_from_slice(&good[block(1)]);
@@ -198,7 +199,7 @@ pub(crate) fn blocks_and_directories_that_were_exchanged_are_found() {
     assert_eq!(try_restore(&holder, forged).unwrap_err().kind(), ErrorKind::Key);
 
     // The directory of another pack with blocks of the same lengths fits this pack's file.
-    let other = push(&from, "web", &regions(&[("ram", noise(2, 3 * BLOCK))])).snapshot;
+    let other = push(&from, "web", &regions(&[("ram", noise(2, 3 * block_bytes))])).snapshot;
     let other_pack = from.packs_needed(other).unwrap()[0];
     assert_eq!(other_pack.bytes, pack.bytes);
     let ends = bytes_of(&from, other_pack.id);

@@ -315,6 +315,17 @@ impl PackDirectory {
         self.references.is_empty() && self.shared.is_empty()
     }
 
+    /// The memory that its larger lists occupy.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        let Self { blocks, chunks, references, spots, sharing, shared, .. } = self;
+        size_of_val(&blocks[..])
+            + size_of_val(&chunks[..])
+            + size_of_val(&references[..])
+            + size_of_val(&spots[..])
+            + size_of_val(&sharing[..])
+            + size_of_val(&shared[..])
+    }
+
     /// The number of records, which is limited per pack.
     pub(crate) fn records(&self) -> usize {
         self.chunks.len() + self.indexes.len()

@@ -193,7 +193,7 @@ fn run_restore(
     });
     progress.total(bytes.sum::<Result<u64, ReadError>>()?);
     // The cache is private, so that what is on disk is verified, and its memory is released afterwards.
-    let (chunks, written, cache) = (AtomicU64::new(0), AtomicU64::new(0), &BlockCache::default());
+    let (chunks, written, cache) = (AtomicU64::new(0), AtomicU64::new(0), &BlockCache::sequential());
     let restore = Restore { view, files, chunks, written, progress, cache };
     restore.run(&wanted, wait)?;
     for (number, device) in devices.into_iter().enumerate() {

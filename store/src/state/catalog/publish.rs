@@ -72,7 +72,7 @@ pub(crate) fn rename_packs(
         pack.file.rename(&catalog.layout.pack(&id))?;
         undo.add_pack(catalog, id, is_fresh);
         refs.push(pack.reference);
-        catalog.pack_store.directories.put(pack.reference.id, Arc::new(pack.directory));
+        catalog.pack_store.directories.put(pack.reference.id, pack.directory);
     }
     catalog.pack_store.sync_pack_dirs(dirs)?;
     Ok(refs)

@@ -39,7 +39,7 @@ impl Staged {
         packs.iter().try_for_each(FinishedPack::sync)?;
         self.place(&packs.iter().map(|pack| (pack.reference, &pack.file)).collect::<Vec<_>>())?;
         let cache = |pack: FinishedPack| {
-            self.catalog.pack_store.directories.put(pack.reference.id, Arc::new(pack.directory));
+            self.catalog.pack_store.directories.put(pack.reference.id, pack.directory);
             pack.reference
         };
         Ok(packs.into_iter().map(cache).collect())

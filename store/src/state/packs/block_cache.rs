@@ -1,7 +1,9 @@
 //! A cache of the decoded data that other chunks depend on. What is referenced once tends to be referenced again.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use quick_cache::sync::Cache;
 use quick_cache::{OptionsBuilder, Weighter};
 use sustain_proto::{ChunkId, PackId};
@@ -29,10 +31,23 @@ impl Weighter<Key, Arc<Vec<u8>>> for Bytes {
     }
 }
 
+/// A pack, and the number of a block in it.
+pub(crate) type BlockKey = (PackId, u32);
+
+/// Blocks that a sequential read has decoded early, because a delta's block needs the references of all its chunks.
+#[derive(Debug, Default)]
+struct Ahead {
+    /// Oldest first, each with the number of its offer.
+    blocks: VecDeque<(BlockKey, Arc<Vec<u8>>, usize)>,
+    bytes: usize,
+    offers: usize,
+}
+
 /// Decoded blocks and chunks, with a limit in bytes.
 #[derive(Debug)]
 pub(crate) struct BlockCache {
     blocks: Cache<Key, Arc<Vec<u8>>, Bytes>,
+    ahead: Option<Mutex<Ahead>>,
 }
 
 impl Default for BlockCache {
@@ -45,6 +60,11 @@ impl BlockCache {
     /// Creates a cache for one push with this many worker threads.
     pub(crate) fn of_push(workers: u64) -> Self {
         Self::of((workers * limits::PUSH_CACHE_BYTES).min(limits::BLOCK_CACHE_BYTES), 0.1)
+    }
+
+    /// Creates a cache for reading all positions in order.
+    pub(crate) fn sequential() -> Self {
+        Self { ahead: Some(Mutex::default()), ..Self::default() }
     }
 
     /// Creates the cache that lasts as long as the store is open.
@@ -63,7 +83,7 @@ impl BlockCache {
             Ok(options) => Cache::with_options(options, Bytes, Default::default(), Default::default()),
             Err(_) => Cache::with_weighter(items, bytes, Bytes),
         };
-        Self { blocks }
+        Self { blocks, ahead: None }
     }
 
     pub(crate) fn get(&self, pack: PackId, what: Cached) -> Option<Arc<Vec<u8>>> {
@@ -74,15 +94,57 @@ impl BlockCache {
         self.blocks.insert((pack, what), bytes);
     }
 
+    /// Offers a block that a sequential read has yet to reach, and returns whether it is kept.
+    pub(crate) fn keep_ahead(&self, key: BlockKey, block: &Arc<Vec<u8>>) -> bool {
+        let Some(mut ahead) = self.ahead.as_ref().map(Mutex::lock) else { return false };
+        ahead.offers += 1;
+        while ahead.bytes + block.capacity() > limits::AHEAD_BYTES_MAX {
+            // The oldest is needed soonest, unless it is so old that the read must have passed it.
+            let passed = ahead.offers.saturating_sub(2 * ahead.blocks.len());
+            if ahead.blocks.front().is_none_or(|(.., offer)| *offer >= passed) {
+                return false;
+            }
+            ahead.bytes -= ahead.blocks.pop_front().map_or(0, |(_, block, _)| block.capacity());
+        }
+        let offer = ahead.offers;
+        ahead.bytes += block.capacity();
+        ahead.blocks.push_back((key, block.clone(), offer));
+        true
+    }
+
+    /// Returns a block that was decoded early. It is removed if the read has reached it.
+    pub(crate) fn ahead(&self, key: BlockKey, is_reached: bool) -> Option<Arc<Vec<u8>>> {
+        let mut ahead = self.ahead.as_ref()?.lock();
+        let found = ahead.blocks.iter().position(|(other, ..)| *other == key)?;
+        let block = ahead.blocks[found].1.clone();
+        if is_reached {
+            ahead.blocks.remove(found);
+            ahead.bytes -= block.capacity();
+        }
+        Some(block)
+    }
+
     /// Empties the cache, because one of its blocks may be corrupt.
     pub(crate) fn clear(&self) {
         self.blocks.clear();
+        self.ahead.iter().for_each(|ahead| *ahead.lock() = Ahead::default());
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn blocks_ahead_are_bounded_and_only_long_passed_ones_make_room() {
+        let (cache, pack) = (BlockCache::sequential(), PackId::from_bytes([1; 32]));
+        let block = Arc::new(vec![0; limits::AHEAD_BYTES_MAX / 4]);
+        let kept: Vec<u32> = (0..10).filter(|number| cache.keep_ahead((pack, *number), &block)).collect();
+        assert_eq!(kept, [0, 1, 2, 3, 9]);
+        let has = |number, is_reached| cache.ahead((pack, number), is_reached).is_some();
+        assert_eq!([has(0, false), has(1, false), has(1, true), has(1, true)], [false, true, true, false]);
+        assert!(!BlockCache::default().keep_ahead((pack, 0), &block));
+    }
 
     #[test]
     fn the_cache_is_bounded_in_bytes() {

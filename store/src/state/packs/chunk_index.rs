@@ -60,8 +60,12 @@ impl ChunkIndex {
     /// Adds packs, all of which must be readable.
     pub(crate) fn add(&mut self, pack_store: &PackStore, packs: &[PackRef]) -> Result<(), Fault> {
         let new = packs.iter().filter(|pack| !self.known.contains_key(&pack.id));
-        let found = new.map(|pack| Ok((*pack, pack_store.directory(pack)?)));
-        let found = found.collect::<Result<Vec<_>, Fault>>()?;
+        let load = |pack: &PackRef| {
+            let directory = pack_store.directory(pack)?;
+            pack_store.directories.put_indexed(pack.id, directory.clone());
+            Ok((*pack, directory))
+        };
+        let found = new.map(load).collect::<Result<Vec<_>, Fault>>()?;
         self.insert_all(found);
         Ok(())
     }

@@ -14,11 +14,25 @@ const NUMBER_MAX: u32 = (1 << NUMBER_BITS) - 2;
 const SLOTS_MIN: usize = 16;
 
 /// An open-addressing table with linear probing, which takes about five bytes per entry.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct IdTable {
     slots: Vec<u32>,
     used: usize,
-    hashes: RandomState,
+    /// Random, so that the ids of a forged directory cannot be chosen to collide.
+    seeds: [u64; 4],
+}
+
+impl Default for IdTable {
+    fn default() -> Self {
+        let random = RandomState::new();
+        Self { slots: Vec::new(), used: 0, seeds: std::array::from_fn(|number| random.hash_one(number)) }
+    }
+}
+
+/// Multiplies, and folds the halves of the product.
+fn mix(one: u64, other: u64) -> u64 {
+    let product = u128::from(one) * u128::from(other);
+    product as u64 ^ (product >> 64) as u64
 }
 
 fn number_in(slot: u32) -> u32 {
@@ -36,7 +50,9 @@ impl IdTable {
         if self.has_space(more) {
             return;
         }
-        let slots = ((self.used + more) * 5 / 4).max(SLOTS_MIN);
+        // A table that grows is likely to grow again.
+        let quarters = if self.used == 0 { 5 } else { 7 };
+        let slots = ((self.used + more) * quarters / 4).max(SLOTS_MIN);
         let old = std::mem::replace(&mut self.slots, vec![EMPTY; slots]);
         for slot in old.into_iter().filter(|slot| *slot != EMPTY) {
             // The ids are distinct, so no comparison is needed.
@@ -47,7 +63,11 @@ impl IdTable {
 
     /// Returns the slot where an id is or would be, and its tag. The table always has an empty slot.
     fn find(&self, id: &ChunkId, is_it: impl Fn(u32) -> bool) -> (usize, u32) {
-        let hash = self.hashes.hash_one(id);
+        // An id is a hash already.
+        let word = |at: usize| {
+            u64::from_le_bytes(std::array::from_fn(|byte| id.as_bytes()[8 * at + byte])) ^ self.seeds[at]
+        };
+        let hash = mix(word(0), word(1)) ^ mix(word(2), word(3));
         let tag = (hash as u32) << NUMBER_BITS;
         let mut at = ((u128::from(hash) * self.slots.len() as u128) >> 64) as usize;
         loop {

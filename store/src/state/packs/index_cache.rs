@@ -44,7 +44,7 @@ impl Default for IndexCache {
     fn default() -> Self {
         Self {
             nodes: Cache::with_weighter(limits::NODE_CACHE_ITEMS, limits::NODE_CACHE_BYTES, NodeBytes),
-            deltas: Shelf::new(limits::RECENT_SERVICES_MAX, limits::SUMMARISED_CHUNKS_MAX),
+            deltas: Shelf::new(1..=limits::CACHED_SERVICES_MAX, limits::SUMMARISED_CHUNKS_MAX),
         }
     }
 }

@@ -20,7 +20,7 @@ use crate::sys::temporary::TemporaryFile;
 #[derive(Debug)]
 pub(crate) struct FinishedPack {
     pub(crate) reference: PackRef,
-    pub(crate) directory: PackDirectory,
+    pub(crate) directory: Arc<PackDirectory>,
     // Declared before `file`, so that a running sync ends before the file is removed.
     syncing: BackgroundSync,
     pub(crate) file: TemporaryFile,
@@ -175,6 +175,6 @@ impl PackWriter {
         let reference = PackRef { id, bytes: self.flushed };
         self.directory.shrink();
         let syncing = BackgroundSync::new(self.file.share());
-        Ok(FinishedPack { reference, directory: self.directory, syncing, file: self.file })
+        Ok(FinishedPack { reference, directory: Arc::new(self.directory), syncing, file: self.file })
     }
 }

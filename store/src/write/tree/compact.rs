@@ -3,7 +3,7 @@
 //! Nothing maps a pack to the positions that use it. A sweep over the leaves finds them, and continues in the next
 //! rebase where its budget ended. The budget grows with the change, which is also what makes packs sparse.
 
-use sustain_proto::{ChunkId, Region, RegionName};
+use sustain_proto::{ChunkId, Region, RegionName, chunk_count};
 
 use super::TreeWriter;
 use super::list::Keeps;
@@ -70,7 +70,7 @@ impl TreeWriter {
         regions: &[Region],
         settings: Compaction<'_>,
     ) -> Result<(), PushError> {
-        self.list.choose_victims(settings.keeps, self.first_own)?;
+        let is_worthwhile = self.list.choose_victims(settings.keeps, self.first_own)?;
         let mut budget = match settings.is_thorough {
             true => Budget { leaves: u64::MAX, bytes: u64::MAX },
             false => Budget {
@@ -78,6 +78,10 @@ impl TreeWriter {
                 bytes: limits::COMPACTED_BYTES_MIN + 2 * self.list.released_bytes,
             },
         };
+        let leaves: u64 = regions.iter().map(|region| chunk_count(region.bytes).div_ceil(WIDTH)).sum();
+        if leaves > budget.leaves && !is_worthwhile {
+            return Ok(());
+        }
         let (start, start_leaf) = match usize::from(self.sweep.0) {
             start if start < regions.len() => (start, self.sweep.1 / WIDTH),
             _ => (0, 0),

@@ -147,7 +147,8 @@ impl ListEditor {
     }
 
     /// Chooses the packs to empty among those numbered below `end`: sparse ones, and small ones if there are many.
-    pub(crate) fn choose_victims(&mut self, keeps: Keeps<'_>, end: u64) -> Result<(), Fault> {
+    /// Returns whether they are many or large.
+    pub(crate) fn choose_victims(&mut self, keeps: Keeps<'_>, end: u64) -> Result<bool, Fault> {
         let is_live = |listed: &&ListedPack| listed.live_bytes > 0 && listed.number < end;
         let is_sparse = |listed: &&ListedPack| {
             !keeps(listed.live_bytes, listed.pack.bytes.saturating_sub(limits::PACK_OVERHEAD_BYTES))
@@ -172,7 +173,8 @@ impl ListEditor {
         }
         self.victim_bytes = victims.iter().map(|listed| listed.live_bytes).sum();
         self.victims = victims.iter().map(|listed| listed.number).collect();
-        Ok(())
+        let bytes: u64 = victims.iter().map(|listed| listed.pack.bytes).sum();
+        Ok(victims.len() >= limits::SMALL_PACKS_MERGED || bytes >= limits::SWEPT_FOR_BYTES_MIN)
     }
 
     pub(crate) fn is_victim(&self, chunk: &PlacedChunk) -> bool {

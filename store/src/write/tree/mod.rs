@@ -345,6 +345,10 @@ impl ChunkSink for TreeSink<'_> {
         true
     }
 
+    fn block_chunks(&self) -> usize {
+        limits::TREE_BLOCK_CHUNKS
+    }
+
     fn add(&self, coder: &mut Coder, position: u64, id: ChunkId, plain: &[u8]) -> Result<(), PushError> {
         let claim = || {
             let mut written = self.written.lock();

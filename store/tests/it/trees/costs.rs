@@ -1,16 +1,18 @@
 //! The cost of an operation, counted in disk calls and bytes, follows the change and not the size or the history.
 
+use sustain_proto::limits::PAGE_BYTES_MAX;
 use sustain_store::{RebasePolicy, Retention};
 
 use super::*;
 use crate::pack_lists::counting::{Counting, Work};
 
 /// The work for one changed page, each time in a process that has just opened the store: of a push, of its import, of
-/// a rebase, of its import, and of reading the page.
-fn one_page(chunks: u64) -> [Work; 5] {
+/// a rebase, of its import, and of reading the page. Also returns the size of the pages of the pack list.
+fn one_page(chunks: u64, pack_chunks: usize) -> ([Work; 5], u64) {
     let (a, b, disk) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap(), Counting::default());
     let [primary, standby] = [&a, &b].map(|dir| || open_on(dir.path(), Arc::new(disk.clone())));
-    let (mut image, first) = generate(&primary(), chunks, Some(1_024));
+    let (mut image, first) = generate(&primary(), chunks, Some(pack_chunks));
+    let pages_bytes = manifest(&primary(), first).pages().iter().map(|page| page.bytes).sum();
     let counted = |store: Store, operation: &mut dyn FnMut(&Store)| {
         disk.take();
         operation(&store);
@@ -22,7 +24,7 @@ fn one_page(chunks: u64) -> [Work; 5] {
     };
     let newest = || primary().resolve("mail@latest").unwrap();
     import(first);
-    [
+    let work = [
         counted(primary(), &mut |store| _ = change(store, &mut image, [chunks / 2], 1)),
         import(newest()),
         counted(primary(), &mut |store| assert!(rebase(store).bytes_rewritten < 128 << 10)),
@@ -31,17 +33,22 @@ fn one_page(chunks: u64) -> [Work; 5] {
             let reader = store.open_snapshot(store.resolve("mail@latest").unwrap()).unwrap();
             image.check_at(&reader, "disk", [chunks / 2]);
         }),
-    ]
+    ];
+    (work, pages_bytes)
 }
 
-fn compare(small: u64, large: u64) {
-    let (small, large) = (one_page(small), one_page(large));
+/// The tree's height is fixed, so the bytes can grow only because two kinds of files on the path fill up, and both
+/// have a greatest size. Reading a node reads the directory of its pack, and a large tree has full packs of nodes in
+/// up to three places: at the first leaves, at the changed leaf and at the root. A page of the pack list is read,
+/// written and read again. By comparison, the index takes 700 KB per GiB.
+fn compare(small: u64, large: u64, pack_chunks: usize) {
+    let ((small, _), (large, pages_bytes)) = (one_page(small, pack_chunks), one_page(large, pack_chunks));
     eprintln!("{small:?}\n{large:?}");
-    // The bytes vary with how full the few directories and the page on the path happen to be, each up to 90 KB. The
-    // index of the larger state has several MB.
+    let directory_bytes = 43 * pack_chunks as u64;
+    let growth_max = 3 * (directory_bytes + pages_bytes.min(PAGE_BYTES_MAX as u64));
     for (small, large) in small.iter().zip(&large) {
         assert!(
-            large.calls <= small.calls * 3 / 2 && large.bytes < small.bytes + 400_000,
+            large.calls <= small.calls * 3 / 2 && large.bytes < small.bytes + growth_max,
             "{small:?}, {large:?}"
         );
     }
@@ -49,14 +56,56 @@ fn compare(small: u64, large: u64) {
 
 #[test]
 fn one_page_costs_the_same_at_1_and_at_10_gib() {
-    compare(1 << 14, 10 << 14);
+    compare(1 << 14, 10 << 14, 1_024);
 }
 
-/// Both have pages in their pack lists.
+/// Both have pages in their pack lists, and fewer packs than a store receives without expecting them.
 #[test]
 #[ignore = "long; make test-long runs it"]
 fn long_one_page_costs_the_same_at_20_and_at_200_gib() {
-    compare(20 << 14, 200 << 14);
+    compare(20 << 14, 200 << 14, 2_000);
+}
+
+/// A store with a base of noise, and a delta that changes every twentieth chunk of it.
+fn scattered(dir: &Path, disk: &Counting) -> (Regions, u64) {
+    let store = open_on(dir, Arc::new(disk.clone()));
+    let mut data = noise(1, 320 * CHUNK as usize);
+    push(&store, "mail", &regions(&[("ram", data.clone())]));
+    let positions = (0..320).step_by(20).map(|position| position * CHUNK);
+    positions.clone().for_each(|at| data[at as usize] ^= 1);
+    // So few positions are one batch, and therefore one block.
+    let mut push = begin_at(&store, "mail", 1);
+    push.ingest_changes(&region("ram"), &Bytes(&data), &positions.map(|at| at..at + 1).collect::<Vec<_>>())
+        .unwrap();
+    push.commit().unwrap();
+    (regions(&[("ram", data)]), store.packs_bytes())
+}
+
+/// Regression test: the blocks of the references were read once for the delta's dictionary, and again when the restore
+/// reached them. A push read them all to compare one page.
+#[test]
+fn scattered_changes_do_not_multiply_the_reads_of_the_base() {
+    let (dir, disk) = (tempfile::tempdir().unwrap(), Counting::default());
+    let (mut content, stored) = scattered(dir.path(), &disk);
+    let store = open_on(dir.path(), Arc::new(disk.clone()));
+    // With several workers, the order of the reads would vary.
+    let restored = std::thread::scope(|scope| {
+        let restore = || {
+            let mut cores = rustix::thread::CpuSet::new();
+            cores.set(rustix::thread::sched_getcpu());
+            rustix::thread::sched_setaffinity(None, &cores).unwrap();
+            disk.take();
+            restore(&store, store.resolve("mail@latest").unwrap())
+        };
+        scope.spawn(restore).join().unwrap()
+    });
+    let read = disk.take().bytes;
+    assert!(restored == content && read < stored + stored / 20, "{read} of {stored}");
+    content.get_mut("ram").unwrap()[PAGE as usize] ^= 1;
+    let pushed = push(&store, "mail", &content);
+    let work = disk.take();
+    assert!(work.bytes < 6 * CHUNK, "{work:?}");
+    assert!(restore(&store, pushed.snapshot) == content);
 }
 
 /// After a partition, both sides have given the same numbers to different packs.

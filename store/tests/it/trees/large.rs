@@ -64,19 +64,25 @@ fn long_a_push_of_20_gib_onto_format_1_becomes_a_base() {
 
 #[test]
 fn more_data_than_the_limit_is_refused_before_any_is_read() {
-    struct Unreadable;
+    struct Unreadable(u64);
     impl RegionSource for Unreadable {
         fn bytes(&self) -> u64 {
-            DATA_BYTES_MAX + 1
+            self.0
         }
         fn read_at(&self, _: u64, _: &mut [u8]) -> io::Result<()> {
             Err(io::ErrorKind::Unsupported.into())
         }
     }
     let dir = tempfile::tempdir().unwrap();
-    let refused = begin_at(&open(dir.path()), "mail", 0).ingest(&region("disk"), &Unreadable).unwrap_err();
-    assert!(matches!(refused, PushError::TooMuchData { .. }), "{refused:?}");
-    assert_eq!(refused.kind(), ErrorKind::Refused);
+    let mut push = begin_at(&open(dir.path()), "mail", 0);
+    let ([ram, disk], half) = (["ram", "disk"].map(region), DATA_BYTES_MAX / 2);
+    push.check_sizes(&[(&ram, &Unreadable(half)), (&disk, &Unreadable(half))]).unwrap();
+    push.check_sizes(&[(&ram, &Unreadable(half)), (&disk, &Image::zeros(2 * half / CHUNK))]).unwrap();
+    let together = push.check_sizes(&[(&ram, &Unreadable(half)), (&disk, &Unreadable(half + 1))]);
+    for refused in [together, push.ingest(&disk, &Unreadable(DATA_BYTES_MAX + 1))].map(Result::unwrap_err) {
+        assert!(matches!(refused, PushError::TooMuchData { .. }), "{refused:?}");
+        assert_eq!(refused.kind(), ErrorKind::Refused);
+    }
 }
 
 #[test]
