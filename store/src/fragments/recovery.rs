@@ -39,8 +39,10 @@ pub(super) fn settle(path: &Path, file: &dyn DiskFile, scanned: &mut Scanned) ->
         let end = doubtful.last().or(scanned.records.last()).map_or(scanned.synced, Found::end);
         (scanned.end, scanned.marked) = (end.max(scanned.synced), false);
     }
-    for record in doubtful.iter().filter(|record| record.state == State::Quarantined) {
-        write_state(path, file, record.place, State::Quarantined)?;
+    // The disk may have written a later record first. The torn one is no more a sign of damage than a torn last one.
+    for record in doubtful.iter_mut().filter(|record| record.state == State::Quarantined) {
+        record.state = State::Dropped;
+        write_state(path, file, record.place, State::Dropped)?;
     }
     for gap in gaps.iter().filter(|gap| gap.end <= scanned.end) {
         // Cover the gap with a mark, so that later scans do not report it as damage.

@@ -33,9 +33,6 @@ impl Run {
             let struck_before = disk.struck();
             let outcome = world.step(step);
             if disk.is_off() {
-                if let Step::Put(_, indices) = step {
-                    world.torn_max = indices.len() - 1;
-                }
                 break;
             }
             let Err(error) = outcome else { continue };

@@ -121,8 +121,6 @@ fn build(fragments: &Fragments, snapshot: usize, index: u8) -> Result<Vec<Append
 
 /// The store and the model of what it must keep.
 pub(crate) struct World {
-    /// The records that a power cut may have torn ahead of an intact one. Recovery cannot tell them from damage.
-    pub(crate) torn_max: usize,
     pub(crate) disk: Simulated,
     pub(crate) open: Option<(Store, Fragments)>,
     kept: BTreeSet<usize>,
@@ -136,7 +134,7 @@ pub(crate) struct World {
 impl World {
     pub(crate) fn new(disk: Simulated) -> Self {
         let (kept, doubtful, held, dropped) = Default::default();
-        Self { torn_max: 0, disk, open: None, kept, doubtful, held, dropped }
+        Self { disk, open: None, kept, doubtful, held, dropped }
     }
 
     pub(crate) fn open(&mut self) -> Result<Fragments, FragmentError> {
@@ -266,7 +264,6 @@ impl World {
             let coded = OFFER.packs.iter().find(|coded| coded.pack == held.pack).unwrap();
             assert_eq!(sheet.as_ref(), Some(&coded.sheet.bytes), "{context}");
         }
-        let aside = fragments.usage().get(&name).map_or(0, |usage| usage.aside);
-        assert!(aside <= self.torn_max, "{context}: {aside} are quarantined");
+        assert_eq!(fragments.usage().get(&name).map_or(0, |usage| usage.aside), 0, "{context}");
     }
 }
