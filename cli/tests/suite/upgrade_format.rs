@@ -152,6 +152,15 @@ fn wait_for_format(cluster: &Cluster, node: usize, format: u16) {
     cluster.wait("the format", || cluster.status(node).filter(|status| status["store_format"] == format));
 }
 
+/// Makes a node like one whose configuration was written by hand.
+fn remove_record(cluster: &Cluster, node: usize) {
+    fs::remove_file(cluster.config(node).with_file_name("node.format")).unwrap();
+}
+
+fn is_marked_new(cluster: &Cluster, node: usize) -> bool {
+    cluster.config(node).with_file_name("store").join("new").exists()
+}
+
 /// Waits until a node has recorded that this many peers support format 2.
 fn wait_until_seen(cluster: &Cluster, node: usize, peers: usize) {
     let path = cluster.config(node).with_file_name("node.format");
@@ -176,8 +185,12 @@ fn push_at(cluster: &Cluster, bench: &Bench, number: u64) -> (String, Vec<u8>) {
 #[test]
 fn a_cluster_is_upgraded_from_one_node_and_absent_nodes_follow() {
     let (bench, mut cluster) = (Bench::new(), Cluster::planned(3, &[]));
-    // A cluster that an older release has set up lacks these files.
-    (0..3).for_each(|node| fs::remove_file(cluster.config(node).with_file_name("node.format")).unwrap());
+    // The nodes of an older release have stores, but no records.
+    for node in 0..3 {
+        remove_record(&cluster, node);
+        let options = StoreOptions { create: true, ..StoreOptions::default() };
+        Store::open_as(&cluster.config(node).with_file_name("store"), options, StoreFormat::V1).unwrap();
+    }
     (0..2).for_each(|node| cluster.spawn(node));
     wait_until_seen(&cluster, 1, 1);
     assert_refused(&cluster, 1, "node-3 does not respond, and has not been seen to support it");
@@ -186,6 +199,7 @@ fn a_cluster_is_upgraded_from_one_node_and_absent_nodes_follow() {
     wait_until_healthy(&cluster, &[0, 1, 2, 3]);
     let before = [push_at(&cluster, &bench, 0), push_at(&cluster, &bench, 1)];
     wait_until_seen(&cluster, 1, 3);
+    cluster.wait("the new node's decision", || (!is_marked_new(&cluster, 3)).then_some(()));
     (0..4).for_each(|node| wait_for_format(&cluster, node, 1));
     cluster.kill(2);
     cluster.wait("the loss", || {
@@ -214,6 +228,23 @@ fn a_cluster_is_upgraded_from_one_node_and_absent_nodes_follow() {
 fn a_new_cluster_has_format_2() {
     let cluster = Cluster::start(1, &[]);
     assert_eq!(cluster.wait("the status", || cluster.status(0))["store_format"], 2);
+}
+
+#[test]
+fn a_cluster_configured_by_hand_has_format_2_once_all_its_nodes_have_started() {
+    let mut cluster = Cluster::planned(3, &[]);
+    (0..3).for_each(|node| remove_record(&cluster, node));
+    (0..2).for_each(|node| cluster.spawn(node));
+    (0..2).for_each(|node| wait_until_seen(&cluster, node, 1));
+    // The third node may yet turn out to run an older release. A restart does not end the wait.
+    cluster.kill(0);
+    cluster.spawn(0);
+    (0..2).for_each(|node| wait_for_format(&cluster, node, 1));
+    cluster.spawn(2);
+    for node in 0..3 {
+        wait_for_format(&cluster, node, 2);
+        cluster.wait("the mark's removal", || (!is_marked_new(&cluster, node)).then_some(()));
+    }
 }
 
 #[test]

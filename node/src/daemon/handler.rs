@@ -133,8 +133,7 @@ impl Handler for NodeHandler {
 
     fn call(&self, service: ServiceName, call: Call) -> BoxFuture<Reply> {
         if let Call::StoreFormat(theirs) = call {
-            let store = self.store.clone();
-            return Box::pin(async move { Reply::StoreFormat(format::adopt(&store, theirs).await) });
+            return Box::pin(format::answer(self.store.clone(), theirs));
         }
         match self.services.handle(&service) {
             Some(service) => Box::pin(async move { service.call(call).await }),

@@ -104,7 +104,7 @@ async fn bind(config: &Config, own: NodeId) -> Result<Bound, DaemonError> {
         ..StoreOptions::default()
     };
     let (directory, record) = (config.store.clone(), RecordFile::beside(&config.key_file));
-    let open = move || Store::open_as(&directory, options, record.read().format);
+    let open = move || format::open_store(&directory, options, &record);
     let opened = tokio::task::spawn_blocking(open).await;
     let store = opened.map_err(io::Error::other).map_err(bind_error("open", config.store.display()))??;
     let admin = admin::bind(&config.admin_socket)

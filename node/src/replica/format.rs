@@ -2,6 +2,9 @@
 //!
 //! Each node's store records its own format. Nodes tell each other theirs whenever they connect, and the lower one
 //! upgrades. One upgraded node therefore upgrades all members, including those that return or join later.
+//!
+//! A node with a hand-written configuration cannot tell whether it founds a cluster or joins one. It creates its store
+//! in format 1 and marks it as new. If all members turn out to be new, the cluster upgrades itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -13,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use sustain_gossip::{Cluster, PeerStatus, RequestError, replace_file};
 use sustain_proto::wire::{Call, Reply};
 use sustain_proto::{NodeId, ServiceName, StoreFormat};
-use sustain_store::{Store, error_chain};
+use sustain_store::{OpenError, Store, StoreOptions, error_chain};
 use tokio::task::JoinSet;
 
 use crate::clock;
@@ -69,15 +72,63 @@ impl RecordFile {
     }
 }
 
+/// The file that marks a store as new, until a member is found that is not. It is in the store, because the directory
+/// of the record may be read-only.
+fn new_mark(store: &Store) -> PathBuf {
+    store.path().join("new")
+}
+
+fn is_new(store: &Store) -> bool {
+    store.disk().stamp(&new_mark(store)).is_ok()
+}
+
+/// Opens a node's store, or creates it in the recorded format.
+pub(crate) fn open_store(
+    directory: &Path,
+    options: StoreOptions,
+    file: &RecordFile,
+) -> Result<Store, OpenError> {
+    let is_missing = |path: &Path| path.try_exists().is_ok_and(|exists| !exists);
+    let is_first_start = is_missing(file.path()) && is_missing(&directory.join("manifests"));
+    let store = Store::open_as(directory, options, file.read().format)?;
+    if is_first_start {
+        let disk = store.disk();
+        if let Err(error) = disk.create(&new_mark(&store)).and_then(|_| disk.sync_folder(directory)) {
+            tracing::warn!(%error, "cannot mark the store as new; a new cluster then needs `snapctl upgrade`");
+        }
+    }
+    Ok(store)
+}
+
 /// A member's response to being told this node's format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Answer {
     /// It supports format 2, and its store has this format.
     Has(StoreFormat),
+    /// It supports format 2, and its store has format 1 and is marked as new.
+    New,
     /// It speaks wire version 4.
     Older,
     /// It is unreachable or did not respond.
     Silent,
+}
+
+impl Answer {
+    /// The format of the member's store, if the member supports format 2.
+    pub(crate) const fn format(self) -> Option<StoreFormat> {
+        match self {
+            Self::Has(format) => Some(format),
+            Self::New => Some(StoreFormat::V1),
+            Self::Older | Self::Silent => None,
+        }
+    }
+}
+
+/// Answers a peer that has told its format.
+pub(crate) async fn answer(store: Store, theirs: StoreFormat) -> Reply {
+    let format = adopt(&store, theirs).await;
+    let is_new = tokio::task::spawn_blocking(move || format == StoreFormat::V1 && is_new(&store)).await;
+    if is_new.unwrap_or(false) { Reply::NewStore } else { Reply::StoreFormat(format) }
 }
 
 /// Tells peers this node's format, and adopts theirs if it is newer.
@@ -104,6 +155,7 @@ async fn ask(cluster: &Cluster, peer: NodeId, format: StoreFormat) -> Answer {
     let Ok(ignored) = ServiceName::new("upgrade") else { return Answer::Silent };
     match cluster.call(peer, ignored, Call::StoreFormat(format), limits::FORMAT_CALL_TIMEOUT).await {
         Ok(Reply::StoreFormat(format)) => Answer::Has(format),
+        Ok(Reply::NewStore) => Answer::New,
         Err(RequestError::Unspoken { .. }) => Answer::Older,
         _ => Answer::Silent,
     }
@@ -111,7 +163,7 @@ async fn ask(cluster: &Cluster, peer: NodeId, format: StoreFormat) -> Answer {
 
 /// Upgrades the store if `format` is newer, and returns its format. A failure is logged, and the next exchange tries
 /// again.
-pub(crate) async fn adopt(store: &Store, format: StoreFormat) -> StoreFormat {
+async fn adopt(store: &Store, format: StoreFormat) -> StoreFormat {
     let store = store.clone();
     let adopt = move || {
         if store.format() < format {
@@ -145,10 +197,26 @@ impl Asked {
     }
 }
 
+/// Decides the format of a store that is marked as new, from the last answers of all other members. Returns whether
+/// the mark is still there.
+async fn decide(store: &Store, answers: Vec<Answer>) -> bool {
+    let is_founding = answers.iter().all(|answer| *answer == Answer::New);
+    let format = adopt(store, if is_founding { StoreFormat::V2 } else { StoreFormat::V1 }).await;
+    if format == StoreFormat::V1
+        && answers.iter().all(|answer| matches!(answer, Answer::New | Answer::Silent))
+    {
+        return true;
+    }
+    let store = store.clone();
+    let unmark = move || store.disk().remove(&new_mark(&store)).is_err() && is_new(&store);
+    tokio::task::spawn_blocking(unmark).await.unwrap_or(true)
+}
+
 /// Exchanges formats with the peers, and keeps the record up to date, until it is dropped.
 pub(crate) async fn spread(cluster: Cluster, store: Store, file: RecordFile) {
-    let reader = file.clone();
-    let Ok(mut saved) = tokio::task::spawn_blocking(move || reader.read()).await else { return };
+    let (reader, marked) = (file.clone(), store.clone());
+    let read = tokio::task::spawn_blocking(move || (reader.read(), is_new(&marked)));
+    let Ok((mut saved, mut is_undecided)) = read.await else { return };
     let (mut record, mut asked) = (saved.clone(), BTreeMap::<NodeId, Asked>::new());
     loop {
         let (mut peers, at, told) = (cluster.peers(), Instant::now(), adopt(&store, StoreFormat::V1).await);
@@ -163,11 +231,15 @@ pub(crate) async fn spread(cluster: Cluster, store: Store, file: RecordFile) {
             for (peer, answer) in exchange(&cluster, &store, &peers).await {
                 asked.insert(peer, Asked { at, told, answer });
                 match answer {
-                    Answer::Has(_) => record.capable.extend([peer]),
+                    Answer::Has(_) | Answer::New => record.capable.extend([peer]),
                     Answer::Older => record.capable.retain(|other| *other != peer),
                     Answer::Silent => {}
                 }
             }
+        }
+        if is_undecided {
+            let answer = |peer| asked.get(peer).map_or(Answer::Silent, |asked| asked.answer);
+            is_undecided = decide(&store, members.iter().map(answer).collect()).await;
         }
         record.format = told;
         record.capable.retain(|peer| told == StoreFormat::V1 && members.contains(peer));

@@ -73,6 +73,8 @@ pub enum Reply {
     },
     /// To `StoreFormat`: the format of the node's store afterwards.
     StoreFormat(crate::StoreFormat),
+    /// To `StoreFormat`: the node's store has format 1, but only until all members are known to be new as well.
+    NewStore,
 }
 
 /// The first frame of a bidirectional stream.

@@ -41,10 +41,7 @@ pub(super) async fn upgrade(State(state): Shared, Body(call): Body<UpgradeCall>)
         }
     }
     let node = |status: PeerStatus| {
-        let format = match answers.get(&status.peer.id) {
-            Some(Answer::Has(format)) => Some(number(*format)),
-            _ => None,
-        };
+        let format = answers.get(&status.peer.id).and_then(|answer| answer.format()).map(number);
         NodeUpgrade { name: status.peer.name, id: status.peer.id, format }
     };
     let mut nodes: Vec<NodeUpgrade> = peers.into_iter().map(node).collect();
@@ -62,7 +59,7 @@ fn require_support(
     let obstacle = |status: &PeerStatus| {
         let name = &status.peer.name;
         match answers.get(&status.peer.id) {
-            Some(Answer::Has(_)) => None,
+            Some(Answer::Has(_) | Answer::New) => None,
             Some(Answer::Older) => Some(format!("{name} runs an older release (wire version 4)")),
             _ if capable.contains(&status.peer.id) => None,
             _ => Some(format!("{name} does not respond, and has not been seen to support it")),
