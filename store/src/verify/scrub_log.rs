@@ -48,14 +48,26 @@ pub struct Scrubbed {
 
 /// The last result of [`scrubbed`], with the stamp of the log that it was derived from, if there was one.
 #[derive(Debug, Default)]
-pub(crate) struct ScrubSummary(Mutex<Option<(Option<DiskStamp>, Scrubbed)>>);
+pub(crate) struct ScrubSummary(Mutex<Option<(Option<LogStamp>, Scrubbed)>>);
+
+/// Identifies a version of the log. A later one may reuse the inode number and have the same size, so this includes
+/// the first bytes, which hold the times of the passes.
+type LogStamp = (DiskStamp, [u8; 28]);
+
+fn log_stamp(disk: &dyn Disk, layout: &Layout) -> Option<LogStamp> {
+    let (file, mut start) = (disk.open(&layout.checked(), false).ok()?, [0; 28]);
+    let stamp = DiskStamp { number: file.number().ok()?, bytes: file.bytes().ok()? };
+    let length = stamp.bytes.min(start.len() as u64) as usize;
+    file.read_at(0, &mut start[..length]).ok()?;
+    Some((stamp, start))
+}
 
 /// Implements [`Store::scrubbed`](crate::Store::scrubbed). A large store is compared with its log only when that has
 /// changed. In between, checked packs that are dropped still count.
 pub(crate) fn scrubbed(catalog: &Catalog, summary: &ScrubSummary) -> Scrubbed {
     let inventory = catalog.state().packs.clone();
     let (packs, _) = inventory.totals();
-    let stamp = catalog.disk.stamp(&catalog.layout.checked()).ok();
+    let stamp = log_stamp(catalog.disk.as_ref(), &catalog.layout);
     let mut summary = summary.0.lock();
     let known = summary.filter(|(known, _)| *known == stamp && packs > limits::SCANNED_PACKS_MAX as u64);
     if let Some((_, known)) = known {

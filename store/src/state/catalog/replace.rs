@@ -9,6 +9,7 @@ use super::Catalog;
 use super::closing::{Closing, plan};
 use super::commit::Commit;
 use super::paging::Named;
+use super::processes::OtherProcesses;
 use super::view::{IN_DOUBT, Snapshot, State};
 use crate::error::{Fault, error_chain};
 use crate::limits;
@@ -109,8 +110,17 @@ pub(crate) fn freed(
 
 impl Commit<'_> {
     /// Closes the pages that no snapshot lists and no process has pinned, and removes the packs that only they list.
+    ///
+    /// If a node has the store open, this is left to its next commit, because only it knows which packs it expects.
     pub(super) fn close_pages(&mut self) {
-        self.close_unpinned_pages(&mut Freed::default());
+        let catalog = self.catalog;
+        if catalog.cached_state().lingering().next().is_none() {
+            return;
+        }
+        let others = OtherProcesses::probe(catalog.disk.as_ref(), &catalog.layout);
+        if others.is_ok_and(|others| !others.have_node()) {
+            self.close_unpinned_pages(&mut Freed::default());
+        }
     }
 
     /// A failure is only logged, because the next commit tries again.

@@ -14,6 +14,9 @@ pub(crate) struct Work {
     pub(crate) calls: u64,
     /// Bytes read or written.
     pub(crate) bytes: u64,
+    /// Syncs of files and directories.
+    pub(crate) syncs: u64,
+    pub(crate) bytes_written: u64,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -68,6 +71,7 @@ impl Disk for Counting {
     }
 
     fn sync_folder(&self, path: &Path) -> io::Result<()> {
+        self.0.lock().syncs += 1;
         self.count(0, RealDisk.sync_folder(path))
     }
 
@@ -105,6 +109,7 @@ impl DiskFile for CountingFile {
     }
 
     fn write_at(&self, offset: u64, buf: &[u8]) -> io::Result<()> {
+        self.0.0.lock().bytes_written += buf.len() as u64;
         self.0.count(buf.len(), self.1.write_at(offset, buf))
     }
 
@@ -117,6 +122,7 @@ impl DiskFile for CountingFile {
     }
 
     fn sync(&self) -> io::Result<()> {
+        self.0.0.lock().syncs += 1;
         self.0.count(0, self.1.sync())
     }
 }

@@ -251,6 +251,34 @@ fn packs_that_are_expected_one_by_one_are_not_limited() {
     assert!(ids.iter().chain([&pack(count).id]).all(|id| store.has_pack(id)));
 }
 
+/// Regression test: the command that had kept the page open closed it, without knowing what the node expected.
+#[test]
+fn packs_that_a_node_expects_outlive_the_command_that_pinned_their_page() {
+    let (dir, base) = (tempfile::tempdir().unwrap(), Base::new(1, &[vec![1, 2]], &[]));
+    let node = open_on(Arc::new(sustain_store::disk::RealDisk), dir.path(), true).unwrap();
+    base.send(&node).unwrap();
+    node.expect_packs(&[pack(1).id], &[]);
+    let drop_base = || base.drop_from(&node).unwrap();
+    keyless(dir.path()).verify(&model::WhilePinned(Some(drop_base).into())).unwrap();
+    receive(&node, &pack_bytes(3)).unwrap();
+    assert_eq!(stored(dir.path()), [pack(1).id, pack(3).id].into());
+    assert!(node.has_pack(&pack(1).id));
+}
+
+/// Regression test: the summary was cached by the log's inode number and size, and file systems reuse inode numbers.
+#[test]
+fn the_scrub_summary_of_a_large_store_follows_a_log_with_the_same_stamp() {
+    let disk = crate::simulated_disk::Simulated::default();
+    let store = open_on(Arc::new(disk.clone()), Path::new("/store"), true).unwrap();
+    (0..1_025).for_each(|number| receive(&store, &pack_bytes(number)).unwrap());
+    let options = sustain_store::VerifyOptions { set_aside: true, ..Default::default() };
+    store.verify_with(&options, &NoProgress).unwrap();
+    let before = store.scrubbed().full_ms.unwrap();
+    // The lowest bit of that time follows the magic number, the version and the tags of two options.
+    disk.damage(Path::new("/store/checked"), |bytes| bytes[8] ^= 1);
+    assert_eq!(store.scrubbed().full_ms, Some(before ^ 1));
+}
+
 #[test]
 fn fragments_stay_while_a_page_of_a_kept_manifest_lists_their_pack() {
     let (source, dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());

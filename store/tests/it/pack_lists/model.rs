@@ -30,7 +30,7 @@ fn failed(error: impl std::error::Error) -> String {
 }
 
 /// Runs a function once verification has pinned everything.
-struct WhilePinned<F>(Mutex<Option<F>>);
+pub(super) struct WhilePinned<F>(pub(super) Mutex<Option<F>>);
 
 impl<F: FnOnce() + Send> Progress for WhilePinned<F> {
     fn total(&self, _: u64) {

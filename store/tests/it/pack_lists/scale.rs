@@ -1,5 +1,6 @@
 //! The disk work of recurring jobs does not grow with the length of a pack list.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
@@ -9,7 +10,7 @@ use sustain_proto::PackId;
 use sustain_store::{Generated, RegionSource, Store, StoreOptions};
 
 use super::counting::{Counting, Work};
-use super::{Base, is_complete, keyless, open_on, pack, pack_bytes};
+use super::{Base, is_complete, keyless, open_on, pack, pack_bytes, receive};
 use crate::common::*;
 
 /// Writes the files of a base. The packs are links to a few files, because only verification would read them.
@@ -119,6 +120,37 @@ fn a_push_and_a_rebase_in_new_processes_read_only_the_pages_that_change() {
     }
     assert!(!disk.has_opened(&pack_file(dir.path(), pages[0].id)), "a page that nothing concerns was read");
     assert!(disk.has_opened(&pack_file(dir.path(), pages[1].id)), "the change must concern the second page");
+}
+
+/// The pack, its directory and the journal; the manifest, its directory and the journal; and the journal for a mark.
+#[test]
+fn a_standby_syncs_six_times_for_a_snapshot_and_once_for_its_mark() {
+    let (dirs, disk) = ([(); 2].map(|()| tempfile::tempdir().unwrap()), Counting::default());
+    let primary = create(dirs[0].path());
+    let standby = open_on(Arc::new(disk.clone()), dirs[1].path(), true).unwrap();
+    let (mut state, mut pack_dirs) = (regions(&[("ram", noise(1, 200_000))]), BTreeSet::new());
+    for round in 0..20 {
+        state.get_mut("ram").unwrap()[round * 8_192] ^= 1;
+        let snapshot = push(&primary, "mail", &state).snapshot;
+        let manifests = primary.manifests_for(snapshot).unwrap();
+        let [pack] = standby.packs_missing(&manifests).unwrap()[..] else { panic!("expected one new pack") };
+        let bytes = fs::read(pack_file(dirs[0].path(), pack.id)).unwrap();
+        disk.take();
+        receive(&standby, &bytes).unwrap();
+        standby.import(&manifests).unwrap();
+        let work = disk.take();
+        // The first pack of a directory also makes the directory's name durable.
+        assert_eq!(work.syncs, 6 + u64::from(pack_dirs.insert(pack.id.as_bytes()[0])), "round {round}");
+        // Each listed pack is pinned and unpinned in the process file, which is never synced.
+        let expected = pack.bytes + manifests.last().unwrap().len() as u64 + 64 * (round as u64 + 1);
+        assert!(work.bytes_written <= expected + 400, "round {round}: {work:?}");
+        standby.mark_durable(snapshot, 1).unwrap();
+        let work = disk.take();
+        assert!(work.syncs == 1 && work.bytes_written <= 100, "round {round}: {work:?}");
+        standby.import(&manifests).unwrap();
+        standby.mark_durable(snapshot, 1).unwrap();
+        assert_eq!(disk.take().syncs, 0, "a repetition must change nothing");
+    }
 }
 
 /// A region in which one byte of whatever is read is replaced.
