@@ -2,7 +2,7 @@
 //! everything else must leave no trace, and the store must keep working.
 //!
 //! A sample of the calls is tested by default, and a denser one by the `long_` variants. `SUSTAIN_CRASH_SEEDS=8`
-//! tests every call with eight seeds. Format 2 is tested at every call of a sample, and format 1 at every third.
+//! tests every call with eight seeds. Each sweep has a stride for format 1 and one for format 2.
 
 use sustain_store::StoreFormat;
 
@@ -120,16 +120,16 @@ fn seeds() -> Option<u64> {
     std::env::var("SUSTAIN_CRASH_SEEDS").ok().and_then(|text| text.parse().ok())
 }
 
+fn sweep(fault: Fault, strides: [u64; 2], recover: bool) {
+    sweep_with(fault, strides, (recover, false));
+}
+
+fn sweep_with(fault: Fault, [stride_1, stride_2]: [u64; 2], manner: (bool, bool)) {
+    sweep_format(StoreFormat::V1, fault, stride_1, manner);
+    sweep_format(StoreFormat::V2, fault, stride_2, manner);
+}
+
 /// Runs the script with a fault at every `stride`th call with one seed, or at every call with all seeds.
-fn sweep(fault: Fault, stride: u64, recover: bool) {
-    sweep_with(fault, stride, (recover, false));
-}
-
-fn sweep_with(fault: Fault, stride: u64, manner: (bool, bool)) {
-    sweep_format(StoreFormat::V2, fault, stride, manner);
-    sweep_format(StoreFormat::V1, fault, 3 * stride, manner);
-}
-
 fn sweep_format(format: StoreFormat, fault: Fault, stride: u64, (recover, two): (bool, bool)) {
     let (seeds_all, script) = (seeds(), script());
     let stride = if seeds_all.is_some() { 1 } else { stride };
@@ -148,106 +148,106 @@ fn sweep_format(format: StoreFormat, fault: Fault, stride: u64, (recover, two): 
 
 #[test]
 fn a_power_cut_at_any_call_loses_nothing_acknowledged() {
-    sweep(Fault::PowerCut, 11, false);
+    sweep(Fault::PowerCut, [11, 11], false);
 }
 
 #[test]
 #[ignore = "long; make test-long runs it"]
 fn long_a_power_cut_at_any_call_loses_nothing_acknowledged() {
-    sweep(Fault::PowerCut, 5, false);
+    sweep(Fault::PowerCut, [5, 5], false);
 }
 
 #[test]
 fn power_cuts_during_recovery_lose_nothing_acknowledged() {
-    sweep(Fault::PowerCut, 41, true);
+    sweep(Fault::PowerCut, [123, 41], true);
 }
 
 #[test]
 fn a_power_cut_loses_nothing_acknowledged_to_either_of_two_processes() {
-    sweep_with(Fault::PowerCut, 43, (false, true));
+    sweep_with(Fault::PowerCut, [129, 43], (false, true));
 }
 
 #[test]
 #[ignore = "long; make test-long runs it"]
 fn long_a_power_cut_loses_nothing_acknowledged_to_either_of_two_processes() {
-    sweep_with(Fault::PowerCut, 13, (false, true));
+    sweep_with(Fault::PowerCut, [13, 13], (false, true));
 }
 
 #[test]
 fn a_call_that_fails_once_fails_one_operation_of_one_of_two_processes() {
-    sweep_with(Fault::Fail(EIO), 67, (false, true));
+    sweep_with(Fault::Fail(EIO), [201, 67], (false, true));
 }
 
 #[test]
 #[ignore = "long; make test-long runs it"]
 fn long_a_call_that_fails_once_fails_one_operation_of_one_of_two_processes() {
-    sweep_with(Fault::Fail(EIO), 19, (false, true));
+    sweep_with(Fault::Fail(EIO), [19, 19], (false, true));
 }
 
 #[test]
 fn a_full_disk_at_any_call_loses_nothing_acknowledged() {
-    sweep(Fault::Full, 59, false);
+    sweep(Fault::Full, [177, 59], false);
 }
 
 #[test]
 #[ignore = "long; make test-long runs it"]
 fn long_a_full_disk_at_any_call_loses_nothing_acknowledged() {
-    sweep(Fault::Full, 17, false);
+    sweep(Fault::Full, [17, 17], false);
 }
 
 #[test]
 fn a_call_that_fails_once_fails_one_operation_and_no_other() {
-    sweep(Fault::Fail(EIO), 37, false);
+    sweep(Fault::Fail(EIO), [111, 37], false);
 }
 
 #[test]
 #[ignore = "long; make test-long runs it"]
 fn long_a_call_that_fails_once_fails_one_operation_and_no_other() {
-    sweep(Fault::Fail(EIO), 11, false);
+    sweep(Fault::Fail(EIO), [11, 11], false);
 }
 
 #[test]
 fn a_single_enospc_fails_one_operation_and_no_other() {
-    sweep(Fault::Fail(ENOSPC), 83, false);
+    sweep(Fault::Fail(ENOSPC), [249, 83], false);
 }
 
 #[test]
 #[ignore = "long; make test-long runs it"]
 fn long_a_single_enospc_fails_one_operation_and_no_other() {
-    sweep(Fault::Fail(ENOSPC), 29, false);
+    sweep(Fault::Fail(ENOSPC), [29, 29], false);
 }
 
 #[test]
 fn a_permanently_failing_disk_keeps_its_data() {
-    sweep(Fault::Dead(EIO), 79, false);
+    sweep(Fault::Dead(EIO), [237, 79], false);
 }
 
 #[test]
 #[ignore = "long; make test-long runs it"]
 fn long_a_permanently_failing_disk_keeps_its_data() {
-    sweep(Fault::Dead(EIO), 31, false);
+    sweep(Fault::Dead(EIO), [31, 31], false);
 }
 
 #[test]
 fn a_read_that_fails_once_fails_one_operation_and_no_other() {
-    sweep(Fault::FailToRead(EIO), 89, false);
+    sweep(Fault::FailToRead(EIO), [267, 89], false);
 }
 
 #[test]
 #[ignore = "long; make test-long runs it"]
 fn long_a_read_that_fails_once_fails_one_operation_and_no_other() {
-    sweep(Fault::FailToRead(EIO), 37, false);
+    sweep(Fault::FailToRead(EIO), [37, 37], false);
 }
 
 #[test]
 fn a_short_read_loses_nothing_acknowledged() {
-    sweep(Fault::ShortRead, 97, false);
+    sweep(Fault::ShortRead, [291, 97], false);
 }
 
 #[test]
 #[ignore = "long; make test-long runs it"]
 fn long_a_short_read_loses_nothing_acknowledged() {
-    sweep(Fault::ShortRead, 41, false);
+    sweep(Fault::ShortRead, [41, 41], false);
 }
 
 /// Regression test: the parent directory was synced only by the open that created the store. If that sync failed, the
@@ -279,14 +279,8 @@ fn either(number: u64) -> StoreFormat {
 fn cut_power_in_a_new_store(seeds_per_call: u64) {
     for nth in 1..60 {
         for seed in (nth..nth + seeds_per_call).map(|seed| seed % 8) {
-            let run = Run {
-                format: either(nth / 2),
-                fault: Fault::PowerCut,
-                nth,
-                seed,
-                recover: false,
-                two: false,
-            };
+            let format = either(nth / 2 + seed / 4);
+            let run = Run { format, fault: Fault::PowerCut, nth, seed, recover: false, two: false };
             assert!(run.go(&script()[..1]) || nth > 20, "the script must reach the faulty call");
         }
     }
@@ -295,24 +289,21 @@ fn cut_power_in_a_new_store(seeds_per_call: u64) {
 /// Regression test: after one short read of a manifest during open, the next retirement removed its packs.
 #[test]
 fn a_manifest_that_could_not_be_read_once_keeps_its_packs() {
+    read_short_while_opening(StoreFormat::V2);
+}
+
+fn read_short_while_opening(format: StoreFormat) {
     let script = script();
     let reopened = 1 + script.iter().position(|step| matches!(step, Step::Reopen)).unwrap();
     let reads = |steps: &[Step]| {
         let disk = Simulated::default();
-        let mut world = World::new(disk.clone(), StoreFormat::V2);
+        let mut world = World::new(disk.clone(), format);
         steps.iter().for_each(|step| world.step(step).unwrap());
         disk.reads()
     };
     let retired = 1 + script.iter().position(|step| matches!(step, Step::Retire)).unwrap();
     for nth in reads(&script[..reopened - 1]) + 1..=reads(&script[..reopened]) {
-        let run = Run {
-            format: StoreFormat::V2,
-            fault: Fault::ShortRead,
-            nth,
-            seed: nth,
-            recover: false,
-            two: false,
-        };
+        let run = Run { format, fault: Fault::ShortRead, nth, seed: nth, recover: false, two: false };
         assert!(run.go(&script[..retired]), "the script must reach the faulty read");
     }
 }
@@ -322,6 +313,10 @@ fn a_manifest_that_could_not_be_read_once_keeps_its_packs() {
 /// was also assumed to have saved what a failed sync had lost.
 #[test]
 fn later_commits_do_not_depend_on_the_outcome_of_a_failed_one() {
+    fail_each_call_and_continue(StoreFormat::V2);
+}
+
+fn fail_each_call_and_continue(format: StoreFormat) {
     let script = [
         Step::Push(0, 0, 1),
         Step::Push(0, 50, 2),
@@ -332,7 +327,7 @@ fn later_commits_do_not_depend_on_the_outcome_of_a_failed_one() {
     ];
     // The seed decides whether the power is cut afterwards.
     let mut runs = (1..).map(|nth| Run {
-        format: StoreFormat::V2,
+        format,
         fault: Fault::Fail(EIO),
         nth,
         seed: nth / 2,
@@ -341,4 +336,11 @@ fn later_commits_do_not_depend_on_the_outcome_of_a_failed_one() {
     });
     let calls = runs.by_ref().take_while(|run| run.go(&script)).count();
     assert!(calls > 50, "{calls}");
+}
+
+#[test]
+#[ignore = "long; make test-long runs it"]
+fn long_format_1_survives_short_reads_while_opening_and_failed_commits() {
+    read_short_while_opening(StoreFormat::V1);
+    fail_each_call_and_continue(StoreFormat::V1);
 }

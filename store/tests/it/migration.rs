@@ -6,21 +6,23 @@ use std::path::Path;
 use std::sync::Arc;
 
 use sustain_proto::{
-    Cut, FragmentId, NodeId, PinName, SnapshotId, StoreFormat, Term, TermOrigin, VersionedManifest,
+    Cut, FragmentId, NodeId, PackRef, PinName, SnapshotId, StoreFormat, Term, TermOrigin, VersionedManifest,
 };
 use sustain_store::disk::Disk;
 use sustain_store::{
-    ErrorKind, Fault as StoreFault, KeySource, NoProgress, PushLineage, PushRequest, Store, StoreOptions,
-    error_chain,
+    Depth, ErrorKind, Fault as StoreFault, Generated, KeySource, NoProgress, PushLineage, PushRequest,
+    RegionSource, Store, StoreOptions, VerifyOptions, error_chain,
 };
 
 use crate::common::*;
-use crate::fragments::{cut, read};
+use crate::fragments::{EncodedPack, cut, read};
 use crate::simulated_disk::{Fault, Simulated};
 use crate::world::{ROOT, open, open_as};
 
 const CHUNK: usize = 65_536;
 const EIO: i32 = 5;
+/// Fills 131 packs of a format 2 base.
+const LARGE: Generated = Generated { bytes: (131 * 2_048) << 16 };
 
 /// What a format 1 store held.
 struct Before {
@@ -74,10 +76,16 @@ fn fill(store: &Store, chunks: usize) -> Before {
     Before { snapshots, pinned, branch, durable, fragment }
 }
 
-fn migrate(store: &Store) -> Result<(), String> {
-    store.upgrade().map_err(|error| error_chain(&error))?;
+type Outcome = Result<(), String>;
+
+fn failed(error: impl std::error::Error) -> String {
+    error_chain(&error)
+}
+
+fn migrate(store: &Store) -> Outcome {
+    store.upgrade().map_err(failed)?;
     for name in store.services().unwrap() {
-        store.upgrade_service(&name, &NoProgress).map_err(|error| error_chain(&error))?;
+        store.upgrade_service(&name, &NoProgress).map_err(failed)?;
     }
     Ok(())
 }
@@ -90,7 +98,9 @@ fn format_of(store: &Store, selector: &str) -> StoreFormat {
 /// The version in the key note, by which older releases refuse the store.
 fn noted_version(disk: &Simulated) -> u8 {
     let mut title = [0; 28];
-    disk.open(&Path::new(ROOT).join("key"), false).unwrap().read_at(0, &mut title).unwrap();
+    // A format 1 store without keys has no note.
+    let Ok(note) = disk.open(&Path::new(ROOT).join("key"), false) else { return 1 };
+    note.read_at(0, &mut title).unwrap();
     title[27] - b'0'
 }
 
@@ -117,23 +127,37 @@ impl Before {
     }
 }
 
+/// A fault at a call, and the seed that decides what it leaves behind.
+#[derive(Debug, Clone, Copy)]
+struct Interruption {
+    fault: Fault,
+    nth: u64,
+    seed: u64,
+}
+
+impl Interruption {
+    /// Runs `work`, closes the store, and may cut the power. Also returns whether the work reached the faulty call.
+    fn of(self, disk: &Simulated, store: Store, work: impl Fn(&Store) -> Outcome) -> (Outcome, bool) {
+        disk.arm(self.nth, self.fault, self.seed);
+        let outcome = work(&store);
+        let struck = disk.struck();
+        assert!(struck || outcome.is_ok(), "{self:?}: {outcome:?}");
+        disk.disarm();
+        if self.fault == Fault::PowerCut || self.seed % 2 == 1 {
+            disk.cut();
+            drop(store);
+            disk.restart(self.seed);
+        }
+        (outcome, struck)
+    }
+}
+
 /// Returns whether the migration was long enough to trigger the fault.
-fn interrupt(fault: Fault, nth: u64, seed: u64) -> bool {
-    let (disk, context) = (Simulated::default(), format!("{fault:?} at call {nth}, seed {seed}"));
+fn interrupt(interruption: Interruption) -> bool {
+    let (disk, context) = (Simulated::default(), format!("{interruption:?}"));
     let store = open_as(&disk.process(1), StoreFormat::V1).unwrap();
     let before = fill(&store, 1);
-    disk.arm(nth, fault, seed);
-    let outcome = migrate(&store);
-    let struck = disk.struck();
-    assert!(struck || outcome.is_ok(), "{context}: {outcome:?}");
-    disk.disarm();
-    if fault == Fault::PowerCut || seed % 2 == 1 {
-        disk.cut();
-        drop(store);
-        disk.restart(seed);
-    } else {
-        drop(store);
-    }
+    let (outcome, struck) = interruption.of(&disk, store, migrate);
     let version = noted_version(&disk);
     let store = open(&disk).unwrap_or_else(|error| panic!("{context}: {error}"));
     let formats = [store.format(), format_of(&store, "mail@latest"), format_of(&store, "web@latest")];
@@ -150,39 +174,212 @@ fn interrupt(fault: Fault, nth: u64, seed: u64) -> bool {
     struck
 }
 
-fn sweep(fault: Fault, seed: u64) {
-    let calls = (1..).take_while(|nth| interrupt(fault, *nth, nth + seed)).count();
-    assert!(calls > 40, "the migration made only {calls} calls");
+/// Interrupts at every call, until `run` says that there are no more. Returns their number.
+fn sweep(fault: Fault, seed: u64, run: impl Fn(Interruption) -> bool) -> usize {
+    let calls = (1..).take_while(|&nth| run(Interruption { fault, nth, seed: nth + seed })).count();
+    assert!(calls > 15, "the migration made only {calls} calls");
+    calls
 }
 
 #[test]
 fn a_power_cut_at_every_call_of_a_migration_loses_nothing() {
-    sweep(Fault::PowerCut, 0);
+    assert!(sweep(Fault::PowerCut, 0, interrupt) > 40);
+}
+
+#[test]
+fn a_power_cut_at_every_call_loses_nothing_on_nodes_without_the_key() {
+    let primary = Primary::new();
+    sweep(Fault::PowerCut, 0, |interruption| primary.interrupt_replica(interruption));
+    sweep(Fault::PowerCut, 0, |interruption| primary.interrupt_holder(interruption));
 }
 
 #[test]
 #[ignore = "long; make test-long runs it"]
 fn long_any_fault_at_every_call_of_a_migration_loses_nothing() {
-    for seed in 1..5 {
-        let faults = [Fault::PowerCut, Fault::Kill, Fault::Fail(EIO), Fault::Dead(EIO), Fault::Full];
-        faults.into_iter().for_each(|fault| sweep(fault, seed * 1_001));
+    let primary = Primary::new();
+    for fault in [Fault::PowerCut, Fault::Kill, Fault::Fail(EIO), Fault::Dead(EIO), Fault::Full] {
+        for seed in (1..5).map(|seed| seed * 1_001) {
+            sweep(fault, seed, interrupt);
+            sweep(fault, seed, |interruption| primary.interrupt_replica(interruption));
+            sweep(fault, seed, |interruption| primary.interrupt_holder(interruption));
+        }
     }
 }
 
-/// Copies what `to` lacks of a service, and returns the size of the packs that this takes.
-fn replicate(from: &Store, to: &Store, name: &str) -> u64 {
-    let listed = from.snapshots(Some(&service(name))).unwrap();
-    let manifests: Vec<Vec<u8>> = listed.iter().map(|info| from.manifest(info.id).unwrap().1).collect();
-    let missing = to.packs_missing(&manifests).unwrap();
-    for pack in &missing {
-        let mut bytes = vec![0; pack.bytes as usize];
-        from.read_pack(pack.id).unwrap().read_at(0, &mut bytes).unwrap();
-        let mut receiver = to.receive_pack(pack.id, pack.bytes).unwrap();
-        receiver.write(&bytes).unwrap();
-        receiver.finish().unwrap();
+#[test]
+#[ignore = "long; make test-long runs it"]
+fn long_power_cuts_in_a_migration_into_pages_lose_nothing() {
+    let source = many_packs();
+    // Each run builds the index of 16 GiB twice.
+    let cuts = (1..).step_by(7).map(|nth| Interruption { fault: Fault::PowerCut, nth, seed: nth });
+    assert!(cuts.take_while(|cut| interrupt_paged(&source, *cut)).count() > 4);
+}
+
+/// A format 1 base with more full packs than a format 2 manifest lists. Format 1 would close so many only for 2 GiB of
+/// random data, so they are taken from a format 2 base with the same contents.
+fn many_packs() -> Store {
+    let [(one, old), (two, new)] = [StoreFormat::V1, StoreFormat::V2].map(|format| {
+        let store = open_as(&Simulated::default(), format).unwrap();
+        let mut pushing = begin(&store, "mail").unwrap();
+        pushing.ingest_generated(&region("disk0"), LARGE, None).unwrap();
+        let base = pushing.commit().unwrap().snapshot;
+        (store, base)
+    });
+    let (source, mut base) = (open_as(&Simulated::default(), StoreFormat::V1).unwrap(), manifest(&one, old));
+    let mut packs = two.packs_needed(new).unwrap();
+    packs.retain(|pack| !manifest(&two, new).pages().contains(pack));
+    packs.iter().for_each(|pack| copy_pack(&two, &source, pack).unwrap());
+    // The last pack holds the index.
+    let index = *base.packs.last().unwrap();
+    copy_pack(&one, &source, &index).unwrap();
+    base.common.packs = [packs, vec![index]].concat();
+    source.import(&[base.encode().unwrap().1]).unwrap();
+    source
+}
+
+/// Migrates a base whose packs move from its manifest into a page, and then drops the format 1 generation.
+fn interrupt_paged(source: &Store, interruption: Interruption) -> bool {
+    let (disk, old) = (Simulated::default(), source.resolve("mail@latest").unwrap());
+    let store = open_as(&disk.process(1), StoreFormat::V1).unwrap();
+    replicate(source, &store, "mail");
+    let work = |store: &Store| {
+        migrate(store)?;
+        store.rebase(&service("mail"), None).map(drop).map_err(failed)
+    };
+    let (_, struck) = interruption.of(&disk, store, work);
+    let store = open(&disk).unwrap();
+    assert_eq!(store.opened().bad, [], "{interruption:?}");
+    work(&store).unwrap();
+    let base = store.resolve(&old.to_string()).unwrap();
+    assert_eq!((manifest(&store, base).pages().len(), store.snapshots(None).unwrap().len()), (1, 1));
+    let kept = store.packs_listed().intersection(&source.packs_listed()).count();
+    assert!(kept >= 129, "{interruption:?}: only {kept} packs were kept");
+    let packs = VerifyOptions { depth: Depth::Packs, ..VerifyOptions::default() };
+    assert_eq!(store.verify_with(&packs, &NoProgress).unwrap().bad, [], "{interruption:?}");
+    let (reader, mut found, mut expected) =
+        (store.open_snapshot(base).unwrap(), vec![0; CHUNK], vec![0; CHUNK]);
+    for position in (0..LARGE.bytes >> 16).step_by(1_999) {
+        reader.read_chunk(&region("disk0"), position, &mut found).unwrap();
+        LARGE.read_at(position << 16, &mut expected).unwrap();
+        assert!(found == expected, "{interruption:?}: chunk {position}");
     }
-    to.import(&manifests).unwrap();
-    missing.iter().map(|pack| pack.bytes).sum()
+    struck
+}
+
+fn copy_pack(from: &Store, to: &Store, pack: &PackRef) -> Outcome {
+    let mut bytes = vec![0; pack.bytes as usize];
+    from.read_pack(pack.id).unwrap().read_at(0, &mut bytes).unwrap();
+    let mut receiver = to.receive_pack(pack.id, pack.bytes).map_err(failed)?;
+    receiver.write(&bytes).map_err(failed)?;
+    receiver.finish().map(drop).map_err(failed)
+}
+
+fn manifests_of(store: &Store, name: &str) -> Vec<Vec<u8>> {
+    let listed = store.snapshots(Some(&service(name))).unwrap();
+    listed.iter().map(|info| store.manifest(info.id).unwrap().1).collect()
+}
+
+/// Copies what `to` lacks of a service, and returns the size of the packs that this takes.
+fn try_replicate(from: &Store, to: &Store, name: &str) -> Result<u64, String> {
+    let manifests = manifests_of(from, name);
+    let missing = to.packs_missing(&manifests).map_err(failed)?;
+    missing.iter().try_for_each(|pack| copy_pack(from, to, pack))?;
+    to.import(&manifests).map_err(failed)?;
+    Ok(missing.iter().map(|pack| pack.bytes).sum())
+}
+
+fn replicate(from: &Store, to: &Store, name: &str) -> u64 {
+    try_replicate(from, to, name).unwrap()
+}
+
+fn keyless(disk: Simulated) -> Store {
+    let disk = Arc::new(disk);
+    let options = StoreOptions { key: KeySource::None, create: true, disk, ..StoreOptions::default() };
+    Store::open_as(Path::new(ROOT), options, StoreFormat::V1).unwrap()
+}
+
+/// A primary's store before and after a rebase into format 2, which other nodes follow.
+struct Primary {
+    old: Store,
+    new: Store,
+    /// The format 1 id of the newest snapshot, and its contents.
+    newest: (SnapshotId, Regions),
+    /// The packs that both stores list.
+    shared: Vec<EncodedPack>,
+}
+
+impl Primary {
+    fn new() -> Self {
+        let [old, new] = [(); 2].map(|()| open_as(&Simulated::default(), StoreFormat::V1).unwrap());
+        let mut state = regions(&[("ram", noise(1, 4 * CHUNK))]);
+        push(&old, "mail", &state);
+        state.get_mut("ram").unwrap()[0] ^= 1;
+        let newest = (push(&old, "mail", &state).snapshot, state);
+        replicate(&old, &new, "mail");
+        new.upgrade().unwrap();
+        new.rebase(&service("mail"), None).unwrap();
+        let code = Cut { needed: 2, total: 3, extent_bytes: 8_192 };
+        let shared = &old.packs_listed() & &new.packs_listed();
+        let shared: Vec<_> = shared.into_iter().map(|pack| cut(&old, "mail", pack, code)).collect();
+        assert!(!shared.is_empty() && format_of(&new, "mail@latest") == StoreFormat::V2);
+        Self { old, new, newest, shared }
+    }
+
+    /// Interrupts a node that holds complete snapshots.
+    fn interrupt_replica(&self, interruption: Interruption) -> bool {
+        let (disk, base) = (Simulated::default(), self.new.resolve("mail@latest").unwrap());
+        let replica = keyless(disk.process(1));
+        replicate(&self.old, &replica, "mail");
+        let follow = |replica: &Store| {
+            let bytes = try_replicate(&self.new, replica, "mail")?;
+            assert!(bytes < 2 * CHUNK as u64, "{interruption:?}: the data was sent again");
+            replica.retire_superseded(base).map(drop).map_err(failed)
+        };
+        let (_, struck) = interruption.of(&disk, replica, follow);
+        let (version, replica) = (noted_version(&disk), keyless(disk));
+        assert_eq!(replica.opened().bad, [], "{interruption:?}");
+        assert!(version == 2 || !replica.has_snapshot(&base), "{interruption:?}: the note must come first");
+        let check = || {
+            let reader = open(&Simulated::default()).unwrap();
+            replicate(&replica, &reader, "mail");
+            let id = reader.resolve(&self.newest.0.to_string()).unwrap();
+            assert!(restore(&reader, id) == self.newest.1, "{interruption:?}");
+        };
+        check();
+        follow(&replica).unwrap();
+        assert_eq!(replica.packs_listed(), self.new.packs_listed(), "{interruption:?}");
+        check();
+        struck
+    }
+
+    /// Interrupts a node that holds only fragments, which the format 2 base takes over.
+    fn interrupt_holder(&self, interruption: Interruption) -> bool {
+        let disk = Simulated::default();
+        let holder = keyless(disk.process(1));
+        let fragments = holder.fragments().unwrap();
+        let old = fragments.keep_manifests(&manifests_of(&self.old, "mail")).unwrap().into_iter().collect();
+        for coded in &self.shared {
+            fragments.sync(&[fragments.put(&coded.sheet, 2, &coded.fragments[2]).unwrap()]).unwrap();
+        }
+        drop(fragments);
+        let follow = |holder: &Store| {
+            let fragments = holder.fragments().map_err(failed)?;
+            fragments.keep_manifests(&manifests_of(&self.new, "mail")).map_err(failed)?;
+            fragments.release(&old).map(drop).map_err(failed)
+        };
+        let (_, struck) = interruption.of(&disk, holder, follow);
+        let (version, holder) = (noted_version(&disk), keyless(disk));
+        let fragments = holder.fragments().unwrap();
+        let is_old = fragments.manifests(&service("mail")).iter().all(|kept| old.contains(&kept.id));
+        assert!(version == 2 || is_old, "{interruption:?}: the note must come first");
+        fragments.sweep().unwrap();
+        follow(&holder).unwrap();
+        for coded in &self.shared {
+            let fragment = read(&fragments, &coded.sheet.sheet.fragments[2]);
+            assert!(fragment.is_ok_and(|bytes| bytes == coded.fragments[2]), "{interruption:?}");
+        }
+        struck
+    }
 }
 
 #[test]

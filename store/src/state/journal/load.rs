@@ -95,3 +95,78 @@ pub(super) fn read(file: &dyn DiskFile, path: &Path, range: std::ops::Range<u64>
     }
     Ok(all)
 }
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::{btree_map, vec};
+    use proptest::prelude::*;
+    use proptest::sample::Index;
+    use proptest::test_runner::RngSeed;
+    use sustain_proto::{PackId, SnapshotId};
+
+    use super::super::contents::Paging;
+    use super::*;
+
+    /// The ids are so few that removals often find their entries.
+    fn contents() -> impl Strategy<Value = Contents> {
+        let pack = || (0..4_u8).prop_map(|byte| PackId::from_bytes([byte; 32]));
+        let snapshot = || (0..4_u8).prop_map(|byte| SnapshotId::from_bytes([byte; 32]));
+        let sizes = || btree_map(pack(), any::<u64>(), 0..3);
+        let paging = (
+            sizes(),
+            btree_map(pack(), Just(()), 0..3),
+            btree_map((pack(), pack()), any::<u64>(), 0..3),
+            btree_map((pack(), pack()), Just(()), 0..3),
+            btree_map(snapshot(), Just(()), 0..3),
+        );
+        let paging = paging.prop_map(|(open, shared, absent, links, remote)| Paging {
+            open,
+            shared,
+            absent,
+            links,
+            remote,
+        });
+        let levels = btree_map(snapshot(), any::<Option<u32>>(), 0..3);
+        (levels, sizes(), sizes(), paging).prop_map(|(snapshots, packs, received, paging)| Contents {
+            snapshots,
+            packs,
+            received,
+            paging,
+            ..Contents::default()
+        })
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 64, rng_seed: RngSeed::Fixed(29), ..ProptestConfig::default() })]
+
+        #[test]
+        fn a_journal_is_read_back_and_damage_costs_at_most_its_end_unnoticed(
+            commits in vec((contents(), contents()), 1..5),
+            is_format_2: bool,
+            at: Index,
+            flipped in 1..=u8::MAX,
+        ) {
+            let header = (if is_format_2 { StoreFormat::V2 } else { StoreFormat::V1 }, Salt([7; 16]));
+            let (mut bytes, mut now) = (frames::header(header.0, header.1), Contents::default());
+            // The contents after each commit, with the end of its frame.
+            let mut history = Vec::new();
+            for (mut remove, mut add) in commits {
+                if !is_format_2 {
+                    (remove.paging, add.paging) = Default::default();
+                }
+                let changes = Changes { remove, add };
+                bytes.extend(changes.frame(header, bytes.len() as u64).unwrap());
+                now.change(&changes);
+                history.push((bytes.len(), now.clone()));
+            }
+            let read = |bytes: &[u8]| scan(bytes).ok().map(|scanned| scanned.contents);
+            prop_assert_eq!(read(&bytes), Some(now));
+            let at = at.index(bytes.len());
+            let complete = history.iter().rfind(|(end, _)| *end <= at).map(|(_, contents)| contents.clone());
+            prop_assert_eq!(read(&bytes[..at]), complete);
+            bytes[at] ^= flipped;
+            let is_recent = |found| history.iter().rev().take(2).any(|(_, contents)| *contents == found);
+            prop_assert!(read(&bytes).is_none_or(is_recent));
+        }
+    }
+}

@@ -255,16 +255,22 @@ impl World {
         if let Some(seed) = between {
             self.push(store, name, 40, seed, true)?;
         }
+        let disk = self.disk.clone();
         let model = self.model(name);
         let kept = model.kept.split_off(&seq);
         let mut going = std::mem::replace(&mut model.kept, kept);
         match prepared.commit(Duration::from_secs(5)) {
             Ok(report) => {
                 let all = going.len();
-                // In format 2, a retained snapshot stays in its generation, and so keeps the former base.
+                // A format 2 rebase leaves a retained snapshot in its generation, and so keeps the former base, if that
+                // has format 1 or cannot be read. Any other is rewritten, because these states are small.
                 let listed = store.snapshots(Some(&service(name))).unwrap();
                 let is_needed = |base: &&SnapshotInfo| listed.iter().any(|delta| delta.base == Some(base.id));
-                let bases = listed.iter().filter(is_needed).filter(|_| store.format() == StoreFormat::V2);
+                let may_stay = |base: &&SnapshotInfo| {
+                    let is_older = manifest(store, base.id).format() < store.format();
+                    is_older || (store.format() == StoreFormat::V2 && disk.struck())
+                };
+                let bases = listed.iter().filter(is_needed).filter(may_stay);
                 let bases: Vec<_> =
                     bases.filter_map(|base| Some((base.seq, going.get(&base.seq)?.clone()))).collect();
                 let stay = bases.len() + model.keep_durable(seq, going);
