@@ -1,6 +1,6 @@
 //! `snapctl log`: the snapshots of a service, with the reason for each that cannot be read.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 use sustain_proto::human::counted;
@@ -15,7 +15,7 @@ pub struct Listed {
     /// The snapshot.
     #[serde(flatten)]
     pub info: SnapshotInfo,
-    /// The missing or damaged file that makes it unreadable, wholly or in part; none if it is complete.
+    /// Why it is unreadable here, wholly or in part; none if it is complete.
     pub problem: Option<String>,
 }
 
@@ -28,10 +28,13 @@ pub fn log(store: &Store, service: &ServiceName) -> Result<Vec<Listed>, Failure>
     if known.is_empty() {
         return Err(nothing(store, service));
     }
-    let bad_packs =
-        if known.iter().all(|(_, is_complete)| *is_complete) { Vec::new() } else { store.bad_packs() };
+    let (mut bad_packs, mut usable) = (Vec::new(), BTreeSet::new());
+    if known.iter().any(|(_, is_complete)| !is_complete) {
+        bad_packs = store.bad_packs();
+        usable.extend(store.snapshots_usable(service).into_iter().map(|(info, _)| info.id));
+    }
     let listed = |(info, is_complete): (SnapshotInfo, bool)| {
-        let problem = (!is_complete).then(|| problem(&info, &bad_packs));
+        let problem = (!is_complete).then(|| problem(&info, &bad_packs, usable.contains(&info.id)));
         Listed { info, problem }
     };
     Ok(known.into_iter().map(listed).collect())
@@ -59,10 +62,11 @@ const fn held(info: &SnapshotInfo) -> Held {
 }
 
 /// A short description of why a snapshot is incomplete.
-fn problem(info: &SnapshotInfo, bad_packs: &[BadPack]) -> String {
+fn problem(info: &SnapshotInfo, bad_packs: &[BadPack], is_remote: bool) -> String {
     let mut lacking = bad_packs.iter().filter(|bad| bad.snapshots.contains(&info.id));
     let Some(first) = lacking.next() else {
         return match info.base {
+            _ if is_remote => "part of it is still being fetched from other nodes".to_owned(),
             Some(base) => format!("its base {} is missing or damaged", base.short()),
             None => "a file that it needs is missing or damaged".to_owned(),
         };
@@ -88,5 +92,33 @@ fn nothing(store: &Store, service: &ServiceName) -> Failure {
         }
         None => Failure::new(10, format!("there is no snapshot of {service} here"))
             .with_hint(contents_hint(store, None)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sustain_proto::NodeId;
+    use sustain_store::{NoProgress, StoreOptions};
+
+    use super::*;
+    use crate::ops::operations::{PushFiles, RegionFile, from_newest, push};
+
+    /// After a failover, such snapshots were once called damaged.
+    #[test]
+    fn a_base_that_is_still_on_other_nodes_is_not_called_damaged() {
+        let directory = tempfile::tempdir().unwrap();
+        let [old, new] = ["old", "new"].map(|name| {
+            let key = sustain_store::KeySource::Given([1; 32]);
+            let options = StoreOptions { key, create: true, ..StoreOptions::default() };
+            Store::open(&directory.path().join(name), options).unwrap()
+        });
+        let (service, path): (ServiceName, _) = ("notes".parse().unwrap(), directory.path().join("ram"));
+        std::fs::write(&path, "a text").unwrap();
+        let regions = [RegionFile { name: "ram".parse().unwrap(), path, changed: None }];
+        let files = PushFiles { service: &service, regions: &regions, since: None };
+        push(&old, &files, &from_newest(NodeId::from_bytes([7; 32])), &NoProgress).unwrap();
+        new.import_remote(&old.manifests_for(old.resolve("notes@latest").unwrap()).unwrap()).unwrap();
+        let problem = log(&new, &service).unwrap().remove(0).problem;
+        assert_eq!(problem.as_deref(), Some("part of it is still being fetched from other nodes"));
     }
 }
