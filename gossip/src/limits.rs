@@ -80,6 +80,9 @@ pub const PROBE_EVENTS_MAX: usize = 1_024;
 /// Maximum concurrent fetches of pack directories, from all peers together.
 pub const DIRECTORIES_AT_ONCE: usize = 12;
 
+/// Packs without a holder that a start in format 2 tries to obtain, to tell whether the others exist as fragments.
+pub(crate) const UNHELD_PACKS_TRIED: usize = 4;
+
 /// A snapshot is opened before its packs arrive only if at least this many bytes are missing. Below that, restoring
 /// afterwards takes about as long as opening early. A guess.
 pub const OPENED_AHEAD_BYTES_MIN: u64 = 32 << 20;

@@ -9,11 +9,11 @@
 //!                 └ some have no holder: rebuild from fragments, or read from quarantined copies
 //! ```
 //!
-//! The index of a format 2 base says in which pack each chunk is. Neither holders nor directories are then needed in
-//! advance, and the time to start does not depend on the size of the lazy regions:
+//! The index of a format 2 base says in which pack each chunk is. No directories are then needed in advance, and
+//! holders are sought for a bounded number of packs, so the time to start does not follow the size of the lazy regions:
 //!
 //! ```text
-//! manifests ─▶ pages, and the delta's packs ─▶ packs with the eager regions and their indexes ─▶ import ─▶ restore
+//! manifests ─▶ pages, and the delta's packs ─▶ packs of the eager regions ─▶ holders ─▶ import ─▶ restore
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -61,15 +61,7 @@ pub(crate) async fn gather_to_start(
     }
     let (mut lacking, mut report) = gather::lacking(&transfers, id, &manifests).await?;
     if !lacking.is_empty() && !lazy.is_empty() {
-        // Query all reachable peers: a pack that a distant peer has complete need not be rebuilt before the start.
-        let mut search = Search::new(Scope::Reachable);
-        let (holders, lost) = match ask_holders(&mut search, &transfers, id, &mut lacking, &mut report).await
-        {
-            Ok((_, Some(_))) | Err(GatherError::NoPeers { .. }) if search.is_partial => {
-                ask_holders(&mut Search::new(Scope::All), &transfers, id, &mut lacking, &mut report).await?
-            }
-            found => found?,
-        };
+        let (holders, lost) = find_holders(&transfers, id, &mut lacking, &mut report).await?;
         let sought = (&manifests[..], &lazy[..], &lacking, &holders);
         match (lazily(&transfers, id, sought, &mut report).await, lost) {
             (Ok(Some(remote)), _) => return Ok(Started { report, remote: Some(remote) }),
@@ -113,6 +105,9 @@ async fn start_from_tree(
         gather::import(transfers, id, manifests, &mut report).await?;
         return Ok(Started { report, remote: None });
     };
+    let list = transfers.net.tasks.blocking(move || (reader.packs_elsewhere(), reader));
+    let (absent, reader) = list.await.map_err(|_| GatherError::Cancelled { id })?;
+    check_supply(transfers, id, &absent, &mut report).await?;
     let store = transfers.store.clone();
     report.snapshots = blocking(transfers, id, "import the manifests", move || {
         store.import_remote(&manifests).map_err(|error| (error.kind().into(), error.into()))
@@ -123,6 +118,33 @@ async fn start_from_tree(
         report,
         remote: (!is_complete).then(|| RemoteSnapshot::new(reader, Directories::default())),
     })
+}
+
+/// Fails if an absent pack is lost on every node, so that a takeover falls back to an older snapshot instead of
+/// starting a guest that cannot read its disk. `absent` is oldest first. Only the newest packs are sought, because an
+/// older snapshot is likely to need the others too.
+async fn check_supply(
+    transfers: &Arc<Transfers>,
+    id: SnapshotId,
+    absent: &[PackRef],
+    report: &mut GatherReport,
+) -> Result<(), GatherError> {
+    let newest: Packs = absent.iter().rev().take(MESSAGE_PACKS_MAX).map(|pack| (pack.id, *pack)).collect();
+    if newest.is_empty() {
+        return Ok(());
+    }
+    let (held, _) =
+        ask_all(&mut Search::new(Scope::Reachable), transfers, id, &newest).await.unwrap_or_default();
+    let unheld = newest.into_iter().filter(|(pack, _)| !held.contains_key(pack));
+    let mut sample: Packs = unheld.take(limits::UNHELD_PACKS_TRIED).collect();
+    if sample.is_empty() {
+        return Ok(());
+    }
+    let (holders, Some(lost)) = find_holders(transfers, id, &mut sample, report).await? else {
+        return Ok(());
+    };
+    // Most chunks of a quarantined copy are intact.
+    directories(transfers, &sample, &holders, &BTreeSet::new()).await.map(drop).ok_or(lost)
 }
 
 /// Whether the store lists a snapshot and has all its packs.
@@ -204,6 +226,23 @@ pub(crate) async fn open_ahead(
             let Ok(left) = gather::missing_locally(transfers, id, awaited).await else { return };
             awaited = left;
         }
+    }
+}
+
+/// Runs [`ask_holders`] on all reachable peers, because a pack that a distant peer has complete need not be rebuilt
+/// before the start. Waits for unreachable peers only if that does not suffice.
+async fn find_holders(
+    transfers: &Arc<Transfers>,
+    id: SnapshotId,
+    lacking: &mut Packs,
+    report: &mut GatherReport,
+) -> Result<(Holders, Option<GatherError>), GatherError> {
+    let mut search = Search::new(Scope::Reachable);
+    match ask_holders(&mut search, transfers, id, lacking, report).await {
+        Ok((_, Some(_))) | Err(GatherError::NoPeers { .. }) if search.is_partial => {
+            ask_holders(&mut Search::new(Scope::All), transfers, id, lacking, report).await
+        }
+        found => found,
     }
 }
 

@@ -10,6 +10,7 @@ mod forwarding;
 mod gathering;
 mod harness;
 mod liars;
+mod lost_packs;
 mod malformed_input;
 mod membership;
 mod memory;

@@ -22,7 +22,8 @@ pub(crate) fn answer(store: &Store, request: Request) -> Response {
             Err(_) => Response::refused(format!("snapshot {} was never stored on this node", id.short())),
         },
         Request::HavePacks { ids } => {
-            let packs = ids.into_iter().filter(|id| store.has_pack(id)).collect();
+            // The store lists a file that has vanished until something reads it.
+            let packs = ids.into_iter().filter(|id| store.read_pack(*id).is_ok()).collect();
             Response::Having { packs }
         }
         Request::HaveFragments { ids } => match held(store, &ids) {
