@@ -108,6 +108,9 @@ fn replication(vitals: &Vitals, primary: &str, conditions: ConditionSet) -> Opti
     } else if level.is_some_and(|level| level < vitals.tolerance) {
         let what = format!("The newest durable snapshot is no longer on {needs}.");
         Some(Finding::new(what, "Bring the missing nodes back, or add a node.").command("snapctl status"))
+    } else if level == Some(0) && conditions.has(Condition::Incomplete) {
+        let what = format!("{primary} is still fetching the restored disk, which only one other node has.");
+        Some(Finding::new(what, "Keep the other nodes running."))
     } else {
         None
     }

@@ -255,3 +255,12 @@ fn a_stretched_interval_is_explained_and_only_a_lag_is_a_risk() {
         expect(&stuck, Safety::AtRisk, 2, "less protection");
     }
 }
+
+#[test]
+fn a_primary_that_lacks_part_of_its_disk_does_not_count_as_a_copy() {
+    expect(&with(&[]), Safety::Safe, 2, "survives");
+    expect(&with(&[Condition::Incomplete]), Safety::Safe, 1, "survives");
+    let pair = Vitals { primary: primary(1, &[Condition::Incomplete]), ..healthy(2, 0) };
+    let alone = expect(&pair, Safety::AtRisk, 0, "may not survive the loss of a node");
+    assert!(alone.findings[0].what.contains("only one other node has"), "{alone:?}");
+}

@@ -7,7 +7,7 @@ use sustain_proto::wire::PowerState;
 use super::findings::{self, Finding};
 use crate::logic::Obstacle;
 use crate::logic::pacing::{PaceCause, Stretch};
-use crate::service::vitals::{Condition, Fitness, Primary, Vitals};
+use crate::service::vitals::{Condition, ConditionSet, Fitness, Primary, Vitals};
 
 /// How long a service may be without any primary before it counts as down: many rounds of an election.
 const ELECTION_MS: u64 = 15_000;
@@ -229,6 +229,9 @@ fn interruption(vitals: &Vitals, Primary { name, power, conditions, .. }: &Prima
         )
     } else if *power == PowerState::Stopped {
         return None;
+    } else if conditions.has(Condition::Stalled) && conditions.has(Condition::Incomplete) {
+        let what = format!("The guest is paused, and {name} still lacks part of the restored disk.");
+        (what, "Bring back a node that has it, and check the network and the free space.", "snapctl status")
     } else if conditions.has(Condition::Stalled) {
         let what = format!("The guest is paused because its disk cannot be read or written on {name}.");
         (what, "Check that node's disk and free space.", "snapctl doctor")
@@ -256,16 +259,17 @@ fn interruption(vitals: &Vitals, Primary { name, power, conditions, .. }: &Prima
 }
 
 /// A loss must leave a replica of the durable snapshot, a node that can run it and, for some types, a majority.
-fn survives(vitals: &Vitals) -> u32 {
+fn survives(vitals: &Vitals, conditions: ConditionSet) -> u32 {
     let Some((_, level)) = vitals.replication.durable else { return 0 };
     let ready = vitals.standbys.iter().filter(|(.., fitness)| *fitness == Fitness::Ready).count();
     let needed = if vitals.needs_majority { vitals.members / 2 + 1 } else { 1 };
     let spare = ready.min(vitals.reachable.saturating_sub(needed));
-    level.saturating_add(1).min(u32::try_from(spare).unwrap_or(u32::MAX))
+    let own_copy = u32::from(!conditions.has(Condition::Incomplete));
+    level.saturating_add(own_copy).min(u32::try_from(spare).unwrap_or(u32::MAX))
 }
 
 fn protection(vitals: &Vitals, Primary { name, power, conditions, .. }: &Primary) -> Verdict {
-    let (is_off, survives) = (*power == PowerState::Stopped, survives(vitals));
+    let (is_off, survives) = (*power == PowerState::Stopped, survives(vitals, *conditions));
     let risks = findings::risks(vitals, name, *conditions);
     let is_first = vitals.replication.durable.is_none() && risks.is_empty();
     let (safety, state) = match is_off {
@@ -279,6 +283,9 @@ fn protection(vitals: &Vitals, Primary { name, power, conditions, .. }: &Primary
     let runs = if is_off { "It is powered off".to_owned() } else { format!("It runs on {name}") };
     let summary = match survives {
         _ if is_first => format!("{runs}. No snapshot from {name} is durable yet."),
+        0 if conditions.has(Condition::Incomplete) => {
+            format!("{runs}, and may not survive the loss of a node.")
+        }
         0 => format!("{runs}, and is not protected against the loss of {name}."),
         _ if !risks.is_empty() => format!("{runs}, with less protection than it should have."),
         _ if needs_operator(vitals, survives) => {

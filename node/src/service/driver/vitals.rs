@@ -39,6 +39,7 @@ impl Driver {
             (self.local.is_stalled, Condition::Stalled),
             (is_old && self.is_snapshot_late(), Condition::NoSnapshots),
             (self.local.awaits_remainder(), Condition::Loading),
+            (self.local.remainder.is_some(), Condition::Incomplete),
         ];
         let problems = PROBLEMS.map(|(kind, condition)| (self.cx.problems.has(kind), condition));
         // The VM thread notices activity only at its next tick, and not while it is stuck or failing.

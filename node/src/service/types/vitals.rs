@@ -61,6 +61,8 @@ pub(crate) enum Condition {
     SlowCpu = 16,
     SlowDisk = 17,
     SlowReplication = 18,
+    /// Part of the restored disk is still on other nodes, so the primary is not a full copy.
+    Incomplete = 19,
 }
 
 impl From<PaceCause> for Condition {
