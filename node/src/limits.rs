@@ -199,6 +199,9 @@ pub(crate) const INGEST_UNCANCELLED_BYTES_MAX: u64 = 4 << 30;
 /// How often the rest of a restored snapshot is counted.
 pub(crate) const REST_COUNT_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The time between those counts is at least this multiple of the time that one takes.
+pub(crate) const REST_COUNT_SHARE: u32 = 50;
+
 /// A warning is logged if none of it arrives for this long. A pack of 16 MiB takes that at 1 Mbit/s.
 pub(crate) const REST_STANDSTILL: Duration = Duration::from_secs(135);
 

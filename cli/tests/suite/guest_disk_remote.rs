@@ -207,8 +207,9 @@ fn read_from_peers(format: StoreFormat) {
     let (counted, _) = cluster.wait("a count", || cluster.ask(2, "/count"));
     cluster.wait_for_durability(1);
     let held = cluster.at(1, &["log", "disk"]).unwrap();
-    let bases = held.as_array().unwrap().iter().filter(|snapshot| snapshot["base"].is_null()).count();
-    assert_eq!(bases, 1, "a new base was started: {held}");
+    // The generation may have ended in a rebase by now.
+    let is_new = |it: &Value| it["base"].is_null() && it["came_from"][0].is_null() && it["seq"] != 1;
+    assert!(!held.as_array().unwrap().iter().any(is_new), "a new base was started: {held}");
     cluster.wait("the first node", || service(&cluster, 0)?["durable_seq"].as_u64());
     cluster.kill_with_vm(1);
     assert_eq!(cluster.server(Some(1)), 0);

@@ -202,10 +202,13 @@ impl Machine {
         self.is_majority(answered) || !needs_majority
     }
 
+    /// The snapshots that may be restored. A voter lists an incomplete one only if it took it over a base that other
+    /// nodes have, so a gather can complete it.
     fn all_known(&self, ballots: &BTreeMap<NodeId, Ballot>) -> Vec<SnapshotSummary> {
         let voted = ballots.values().flat_map(|ballot| ballot.snapshots.iter());
         let all = self.known.iter().chain(voted);
-        all.filter(|summary| !self.is_unrestorable(&summary.id)).copied().collect()
+        let restorable = all.filter(|summary| !self.is_unrestorable(&summary.id));
+        restorable.map(|summary| SnapshotSummary { whole: true, ..*summary }).collect()
     }
 
     /// Handles the case that nothing can be restored. The first primary boots the service, unless snapshots exist and

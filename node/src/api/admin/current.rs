@@ -50,9 +50,8 @@ async fn newest(state: &AdminState, service: &ServiceName, place: Place) -> Opti
     match place {
         Place::AnyNode => gather::sorted(state, service).await.ok()?.last().map(|(_, newest)| *newest),
         Place::ThisNode => {
-            let complete =
-                state.store.snapshots_known(service).into_iter().filter(|(_, is_complete)| *is_complete);
-            complete.map(|(info, _)| Held { term: info.term, seq: info.seq }).max()
+            let stored = state.store.snapshots_usable(service).into_iter();
+            stored.map(|(info, _)| Held { term: info.term, seq: info.seq }).max()
         }
     }
 }

@@ -1,5 +1,7 @@
 //! Simulations of handovers in virtual time.
 
+use sustain_proto::wire::SnapshotSummary;
+
 use super::sim::cluster::{Cluster, NODES, id};
 use crate::logic::*;
 
@@ -48,6 +50,24 @@ fn a_successor_resumes_promptly_from_the_last_snapshot() {
         assert_eq!(cluster.machine(0).role(), Role::Candidate, "seed {seed}");
         assert_eq!(cluster.machine(0).following().unwrap().node, id(1), "seed {seed}");
     }
+}
+
+/// Regression: a primary that still lacked part of its disk offered none of its snapshots, so the last one was lost
+/// unless a standby had listed its store again by then.
+#[test]
+fn the_last_snapshot_over_a_remote_base_is_restored_before_any_standby_lists_it() {
+    let mut cluster = Cluster::new(1);
+    cluster.run(8_000);
+    let (term, ..) = cluster.nodes[0].vm.unwrap();
+    let before = cluster.nodes[0].store.clone();
+    cluster.handle(0, Event::Leaving);
+    cluster.take_snapshot(0, term);
+    let last = *cluster.nodes[0].store.last().unwrap();
+    (1..NODES).for_each(|node| cluster.handle(node, Event::Known(before.clone())));
+    cluster.handle(0, Event::Known(vec![SnapshotSummary { whole: false, ..last }]));
+    cluster.handle(0, Event::HandedOver { term });
+    cluster.run(1_500);
+    assert_eq!((cluster.only_primary(), cluster.restored.last().unwrap().1), (1, last.seq));
 }
 
 /// A rolling restart that stops the current primary each time.

@@ -2,8 +2,8 @@
 
 use sustain_gossip::LineView;
 use sustain_proto::wire::{PowerState, SnapshotSummary};
-use sustain_proto::{SnapshotId, Stored};
-use sustain_store::{ReadError, error_chain};
+use sustain_proto::{NodeId, SnapshotId, Stored};
+use sustain_store::SnapshotInfo;
 
 use super::Driver;
 use crate::events::Happening;
@@ -246,6 +246,10 @@ impl Driver {
     fn on_snapshot(&mut self, SnapshotReport { push, pause_ms, resumed_at, seconds }: SnapshotReport) {
         self.cx.problems.clear(&[ProblemKind::Snapshot]);
         self.local.snapshot_taken(self.cx.now_ms(), pause_ms);
+        // A mark that was given during a snapshot that failed is two snapshots away.
+        if push.seq < self.local.marked_seq {
+            self.vm.signals().note_activity();
+        }
         self.meter.snapshot_taken(pause_ms, seconds);
         self.channel.snapshot_taken(resumed_at);
         self.host.snapshot_stored(push.bytes_new);
@@ -303,10 +307,10 @@ impl Driver {
         self.cx.spawn(async move {
             let branches = cluster.lines(&service).await;
             let name = service.clone();
-            let list = move || Ok::<_, ReadError>((store.snapshots(Some(&name))?, store.lacks_key(&name)));
+            let list = move || (store.snapshots_usable(&name), store.lacks_key(&name));
             match tokio::task::spawn_blocking(list).await {
-                Ok(Ok((list, missing_key))) => {
-                    let stored: Vec<Stored> = list.into_iter().map(stored).collect();
+                Ok((list, missing_key)) => {
+                    let stored: Vec<Stored> = list.into_iter().map(listed).collect();
                     for branch in branches.iter().filter(|branch| branch.server == cluster.node_id()) {
                         if let Some(last) = unlisted_last(branch, &stored) {
                             let _ = inbox.send(Command::Unlisted(last)).await;
@@ -314,9 +318,6 @@ impl Driver {
                     }
                     let merged = branches.into_iter().flat_map(|branch| branch.merged).collect();
                     return Some(Command::Listed(Some(Listing { stored, merged, missing_key })));
-                }
-                Ok(Err(error)) => {
-                    tracing::warn!(%service, error = %error_chain(&error), "cannot list the store's snapshots")
                 }
                 Err(error) => tracing::error!(%error, "listing the store's snapshots failed"),
             }
@@ -337,12 +338,26 @@ impl Driver {
         });
         self.cx.track(ProblemKind::Key, what);
         self.event(Event::Readable(missing_key.is_none()));
-        self.event(Event::Known(self.cx.held.clone()));
+        self.event(Event::Known(offered(&self.cx.held, self.cx.cluster.node_id())));
         merged.iter().for_each(|tip| self.machine.settle(*tip));
         self.pins.listed(&self.cx);
         self.tick_resolver();
         self.durability.mark(&mut self.cx, &self.machine);
     }
+}
+
+/// A snapshot is listed even if part of its base is still on peers.
+fn listed((info, is_complete): (SnapshotInfo, bool)) -> Stored {
+    let mut stored = stored(info);
+    stored.summary.whole = is_complete;
+    stored
+}
+
+/// The snapshots that this node offers in an election: the complete ones, and the newest that it has taken over a
+/// remote base. More of those would crowd the complete ones out of its ballot, and delay the fallback to them.
+fn offered(held: &[SnapshotSummary], own: NodeId) -> Vec<SnapshotSummary> {
+    let newest = held.iter().rfind(|one| one.term.node == own).map(|one| one.id);
+    held.iter().filter(|one| one.whole || Some(one.id) == newest).copied().collect()
 }
 
 /// The last stored snapshot of a catalog's term, if the catalog does not list it under its current id.
@@ -357,9 +372,21 @@ fn unlisted_last(branch: &LineView, stored: &[Stored]) -> Option<SnapshotSummary
 
 #[cfg(test)]
 mod tests {
-    use sustain_proto::{NodeId, SnapshotId, Term};
+    use sustain_proto::Term;
 
     use super::*;
+
+    #[test]
+    fn only_the_newest_own_snapshot_over_a_remote_base_is_offered() {
+        let node = |byte| NodeId::from_bytes([byte; 32]);
+        let held = [(1, 1, true), (1, 5, false), (2, 6, false), (2, 7, false)].map(|(by, seq, whole)| {
+            let (id, term) =
+                (SnapshotId::from_bytes([seq; 32]), Term { counter: by.into(), node: node(by), nonce: 0 });
+            SnapshotSummary { id, term, origin: None, seq: seq.into(), durable: false, whole }
+        });
+        assert_eq!(offered(&held, node(2)), [held[0], held[3]]);
+        assert_eq!(offered(&held, node(3)), [held[0]]);
+    }
 
     #[test]
     fn a_catalog_is_outdated_once_its_last_snapshot_is_rewritten() {

@@ -20,6 +20,8 @@ pub(super) struct LocalVm {
     pub(super) is_off: bool,
     /// The number of the first snapshot since the VM was last started, replaced, or powered on or off.
     pub(super) since_seq: u64,
+    /// The number of the snapshot that the last mark waits for.
+    pub(super) marked_seq: u64,
     pub(super) hardware: Option<Hardware>,
     /// The guest is paused because its disk is unavailable.
     pub(super) is_stalled: bool,
@@ -45,7 +47,9 @@ impl LocalVm {
         remainder: Option<Arc<Remainder>>,
     ) {
         (self.is_off, self.pid) = (ports.is_none(), ports.is_some().then_some(pid));
-        (self.ports, self.saved_ms, self.remainder) = (ports, now_ms, remainder);
+        (self.ports, self.saved_ms) = (ports, now_ms);
+        // The report of its arrival comes from another task, and may have overtaken that of the start.
+        self.remainder = remainder.filter(|remainder| remainder.is_pending());
         self.paced = (None, now_ms);
     }
 
@@ -58,6 +62,7 @@ impl LocalVm {
         self.ports = None;
         self.pid = None;
         self.is_off = false;
+        self.marked_seq = 0;
         self.hardware = None;
         self.is_stalled = false;
         self.clock_warning = None;
@@ -88,5 +93,17 @@ impl LocalVm {
         let mut pauses_ms = Vec::from(self.pauses_ms.clone());
         pauses_ms.sort_by(f64::total_cmp);
         pauses_ms.get(pauses_ms.len() / 2).copied()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_remainder_that_arrived_before_the_start_was_reported_is_not_awaited() {
+        let mut local = LocalVm::default();
+        local.started(0, None, 1, Some(Remainder::arrived()));
+        assert!(local.remainder.is_none() && !local.awaits_remainder());
     }
 }

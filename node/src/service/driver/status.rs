@@ -137,12 +137,13 @@ impl Driver {
     }
 
     /// The first snapshot that includes all that the service has done so far.
-    pub(super) fn mark(&self) -> Result<Held, String> {
+    pub(super) fn mark(&mut self) -> Result<Held, String> {
         let leadership = self.machine.state().reign().filter(|_| self.machine.serves());
         let next =
             leadership.and_then(|leadership| Some(Held { term: leadership.term, seq: self.vm.next_seq()? }));
         // After reading the number, or a snapshot that begins in between would use up the signal.
         self.vm.signals().note_activity();
+        self.local.marked_seq = self.local.marked_seq.max(next.map_or(0, |next| next.seq));
         next.ok_or_else(|| "the service does not run here now".to_owned())
     }
 

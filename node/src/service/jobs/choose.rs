@@ -32,7 +32,8 @@ pub(crate) fn choose(
             pin.snapshot.ok_or_else(|| missing(format!("the snapshot of pin {text} is not stored")))?
         }
         (None, Some(time_ms)) => {
-            let mut list = store.snapshots(Some(service)).map_err(failed)?;
+            let mut list: Vec<_> =
+                store.snapshots_usable(service).into_iter().map(|(info, _)| info).collect();
             list.retain(|info| branch.contains(&Held { term: info.term, seq: info.seq }));
             let newest = list.iter().filter(|info| info.time_ms <= *time_ms).max_by_key(|info| info.seq);
             let oldest = list.iter().map(|info| info.time_ms).min().map_or_else(String::new, |time_ms| {

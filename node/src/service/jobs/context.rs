@@ -31,7 +31,7 @@ pub(crate) struct Context {
     pub(crate) peers: Vec<NodeId>,
     pub(crate) names: Names,
     pub(crate) store: Store,
-    /// The service's snapshots in the store, as last listed.
+    /// The service's snapshots in the store, as last listed. Those over a base that is partly on peers are not `whole`.
     pub(crate) held: Vec<SnapshotSummary>,
     pub(crate) problems: Problems,
     pub(crate) events: Arc<EventLog>,

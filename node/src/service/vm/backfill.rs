@@ -5,14 +5,14 @@
 //! has brought them all.
 
 use std::ops::Deref;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Instant;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
 use std::{fmt, io};
 
 use parking_lot::Mutex;
 use sustain_gossip::RemoteSnapshot;
-use sustain_proto::{ChunkId, PackRef, StoreFormat, VersionedManifest};
+use sustain_proto::{ChunkId, PackRef, SnapshotId, StoreFormat, VersionedManifest};
 use sustain_store::{NoProgress, RemoteChunks, SnapshotReader, error_chain};
 use sustain_vmdriver::disk::Unavailable;
 use tokio::sync::mpsc;
@@ -68,6 +68,15 @@ impl Deref for Reader {
     }
 }
 
+fn bytes_elsewhere(reader: &SnapshotReader) -> u64 {
+    reader.packs_elsewhere().iter().map(|pack| pack.bytes).sum()
+}
+
+/// The wait before the next count. A count visits every pack, so that of a large disk is repeated less often.
+fn count_interval(last_count: Duration) -> Duration {
+    limits::REST_COUNT_INTERVAL.max(last_count.saturating_mul(limits::REST_COUNT_SHARE))
+}
+
 /// The part of a VM's state that is still on peers.
 pub(crate) struct Remainder {
     /// Whether no snapshot is taken until it has arrived.
@@ -75,6 +84,7 @@ pub(crate) struct Remainder {
     bytes: AtomicU64,
     /// A rebase drops packs, so the newest reader knows which are still needed. None once all have arrived.
     reader: Mutex<Option<Reader>>,
+    remote: Weak<RemoteSnapshot>,
 }
 
 impl Remainder {
@@ -83,13 +93,25 @@ impl Remainder {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Counts the absent packs on a blocking thread, and returns their size.
-    async fn count(self: &Arc<Self>) -> u64 {
+    /// False from before [`VmReport::Complete`] is sent.
+    pub(crate) fn is_pending(&self) -> bool {
+        self.reader.lock().is_some()
+    }
+
+    /// The means to fetch its chunks, while the VM exists.
+    pub(super) fn remote(&self) -> Option<Arc<RemoteSnapshot>> {
+        self.remote.upgrade()
+    }
+
+    /// Waits for `interval`, which it then updates, and returns the size of the absent packs.
+    async fn count_after(&self, interval: &mut Duration) -> u64 {
+        tokio::time::sleep(*interval).await;
         let Some(reader) = self.reader.lock().clone() else { return 0 };
-        let count = move || reader.packs_elsewhere().iter().map(|pack| pack.bytes).sum();
-        if let Ok(bytes) = tokio::task::spawn_blocking(count).await {
+        let began = Instant::now();
+        if let Ok(bytes) = tokio::task::spawn_blocking(move || bytes_elsewhere(&reader)).await {
             self.bytes.store(bytes, Ordering::Relaxed);
         }
+        *interval = count_interval(began.elapsed());
         self.bytes()
     }
 }
@@ -102,9 +124,10 @@ pub(super) struct Backfill {
 }
 
 impl Backfill {
-    pub(super) fn start(peers: Peers, reports: mpsc::Sender<VmReport>) -> Self {
-        let (Repairer { store, runtime, .. }, reader) = (&peers.repairer, peers.remote.reader());
-        let stored = store.manifest(reader.snapshot()).ok();
+    /// Waits for the packs of the reader's snapshot.
+    pub(super) fn start(peers: Peers, reader: Reader, reports: mpsc::Sender<VmReport>) -> Self {
+        let (Repairer { store, runtime, .. }, snapshot) = (&peers.repairer, reader.snapshot());
+        let stored = store.manifest(snapshot).ok();
         let stored = stored.and_then(|(_, bytes)| VersionedManifest::decode(&bytes).ok());
         let blocks_snapshots = stored.is_none_or(|(_, manifest)| manifest.format() == StoreFormat::V1);
         if !blocks_snapshots {
@@ -112,16 +135,18 @@ impl Backfill {
         }
         let remainder = Arc::new(Remainder {
             blocks_snapshots,
-            bytes: peers.remote.bytes_left().into(),
-            reader: Mutex::new(Some(Reader::Gathered(peers.remote.clone()))),
+            bytes: bytes_elsewhere(&reader).into(),
+            reader: Mutex::new(Some(reader)),
+            remote: Arc::downgrade(&peers.remote),
         });
-        let task = runtime.spawn(complete(peers.clone(), remainder.clone(), reports)).abort_handle();
+        let task =
+            runtime.spawn(complete(peers.clone(), snapshot, remainder.clone(), reports)).abort_handle();
         Self { peers, remainder, task }
     }
 
     /// None once everything has arrived.
     pub(super) fn remainder(&self) -> Option<Arc<Remainder>> {
-        self.remainder.reader.lock().is_some().then(|| self.remainder.clone())
+        self.remainder.is_pending().then(|| self.remainder.clone())
     }
 
     /// Waits for the packs of a later snapshot instead.
@@ -139,13 +164,18 @@ impl Drop for Backfill {
     }
 }
 
-async fn complete(peers: Peers, remainder: Arc<Remainder>, reports: mpsc::Sender<VmReport>) {
-    let (snapshot, mut bytes_fetched) = (peers.remote.reader().snapshot(), remainder.bytes());
+async fn complete(
+    peers: Peers,
+    snapshot: SnapshotId,
+    remainder: Arc<Remainder>,
+    reports: mpsc::Sender<VmReport>,
+) {
+    let mut bytes_fetched = remainder.bytes();
     if remainder.blocks_snapshots {
         let count = async {
+            let mut interval = limits::REST_COUNT_INTERVAL;
             loop {
-                tokio::time::sleep(limits::REST_COUNT_INTERVAL).await;
-                remainder.count().await;
+                remainder.count_after(&mut interval).await;
             }
         };
         bytes_fetched = tokio::select! { bytes = gather(&peers, &reports) => bytes, never = count => never };
@@ -166,11 +196,11 @@ async fn warn_unavailable(reports: &mpsc::Sender<VmReport>, why: &str) {
 }
 
 /// Waits until no pack is absent. A standstill is reported once; the status shows the remaining bytes.
-async fn await_replication(remainder: &Arc<Remainder>, reports: &mpsc::Sender<VmReport>) {
+async fn await_replication(remainder: &Remainder, reports: &mpsc::Sender<VmReport>) {
     let (mut last, mut changed_at) = (remainder.bytes(), Some(Instant::now()));
+    let mut interval = limits::REST_COUNT_INTERVAL;
     while last > 0 {
-        tokio::time::sleep(limits::REST_COUNT_INTERVAL).await;
-        let bytes = remainder.count().await;
+        let bytes = remainder.count_after(&mut interval).await;
         if std::mem::replace(&mut last, bytes) != bytes {
             changed_at = changed_at.map(|_| Instant::now());
         } else if changed_at.take_if(|at| at.elapsed() >= limits::REST_STANDSTILL).is_some() {
@@ -194,5 +224,18 @@ async fn gather(peers: &Peers, reports: &mpsc::Sender<VmReport>) -> u64 {
         tracing::debug!(error, "the rest of a snapshot is still unavailable");
         tokio::time::sleep(backoff).await;
         backoff = (backoff * 2).min(limits::REST_RETRY_MAX);
+    }
+}
+
+#[cfg(test)]
+impl Remainder {
+    /// One whose last pack has arrived.
+    pub(crate) fn arrived() -> Arc<Self> {
+        Arc::new(Self {
+            blocks_snapshots: true,
+            bytes: 0.into(),
+            reader: Mutex::new(None),
+            remote: Weak::new(),
+        })
     }
 }

@@ -88,7 +88,28 @@ impl Backing {
 
     /// Starts to fetch what is still on peers. The VM has resumed.
     pub(super) fn fill(&mut self, reports: mpsc::Sender<VmReport>) {
-        self.backfill = self.remote.as_ref().map(|remote| Backfill::start(remote.peers.clone(), reports));
+        let start = |remote: &Remote| Backfill::start(remote.peers.clone(), remote.reader.clone(), reports);
+        self.backfill = self.remote.as_ref().map(start);
+    }
+
+    /// Like [`Backing::fill`], for a VM that was rolled back. Its snapshots continue `left`, of which part is still on
+    /// peers even if the restored snapshot is complete.
+    pub(super) fn fill_left(
+        &mut self,
+        left: SnapshotId,
+        remote: Arc<RemoteSnapshot>,
+        reports: mpsc::Sender<VmReport>,
+    ) -> Result<(), ReadError> {
+        let reader = Reader::Stored(Arc::new(self.repairer.store.open_snapshot(left)?));
+        let peers = Peers { repairer: self.repairer.clone(), remote };
+        // The regions keep their sources until they follow the VM's first snapshot.
+        self.remote.get_or_insert_with(|| Remote {
+            peers: peers.clone(),
+            reader: reader.clone(),
+            bytes_on_demand: 0,
+        });
+        self.backfill = Some(Backfill::start(peers, reader, reports));
+        Ok(())
     }
 
     /// What is still on peers.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use sustain_gossip::RemoteSnapshot;
+use sustain_gossip::{GatherError, RemoteSnapshot};
 use sustain_proto::SnapshotId;
 use sustain_store::{ErrorKind, RestoreError, error_chain};
 use sustain_vmdriver::{PreparedVm, REGION_DISK, REGION_ISO, RestoreMode, StartError};
@@ -11,6 +11,7 @@ use sustain_vmdriver::{PreparedVm, REGION_DISK, REGION_ISO, RestoreMode, StartEr
 use super::cancel::Cancel;
 use super::lazy::Backing;
 use crate::config::drivers::of_pushed_files;
+use crate::limits;
 use crate::replica::repair::Repairer;
 use crate::service::types::VmSettings;
 
@@ -32,6 +33,12 @@ pub(crate) enum PrepareError {
     /// The snapshot cannot be read from the store.
     #[error("cannot restore the snapshot")]
     Restore(#[from] RestoreError),
+    /// Part of the snapshot is on other nodes, which do not supply it.
+    #[error("cannot fetch the snapshot")]
+    Gather(#[source] Box<GatherError>),
+    /// They supply it too slowly.
+    #[error("the snapshot's memory is still being fetched from other nodes")]
+    StillFetching,
 }
 
 impl PrepareError {
@@ -47,6 +54,19 @@ pub(crate) struct Restorer<'a> {
 }
 
 impl Restorer<'_> {
+    /// Fetches what a stored snapshot lacks for a restore. Returns the snapshot if part of it remains on peers.
+    pub(super) fn gather(&self, snapshot: SnapshotId) -> Result<Option<Arc<RemoteSnapshot>>, PrepareError> {
+        let VmSettings { store, cluster, runtime, .. } = self.settings;
+        if store.packs_absent(snapshot, 1).map_err(RestoreError::from)?.is_empty() {
+            return Ok(None);
+        }
+        let gather = cluster.gather_to_start(snapshot, self.settings.lazy_regions());
+        // The timer must be created inside the runtime.
+        let gathered = runtime.block_on(async { tokio::time::timeout(limits::MEND_TIMEOUT, gather).await });
+        let started = gathered.map_err(|_| PrepareError::StillFetching)?;
+        Ok(started.map_err(|error| PrepareError::Gather(error.into()))?.remote.map(Arc::new))
+    }
+
     /// Prepares a VM from a snapshot, which must be complete here unless `remote` is given. If packs are damaged,
     /// repairs them from peers and tries once more.
     pub(crate) fn prepare_or_repair(

@@ -19,8 +19,9 @@ pub(super) struct Revert {
 }
 
 impl Revert {
+    /// Parts of either may still be on peers.
     pub(super) fn open(store: &Store, old: SnapshotId, left: SnapshotId) -> Result<Self, ReadError> {
-        Ok(Self { old: store.open_snapshot(old)?, left: store.open_snapshot(left)? })
+        Ok(Self { old: store.open_snapshot_fetching(old)?, left: store.open_snapshot_fetching(left)? })
     }
 
     /// The number of the old snapshot.

@@ -2,8 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::error::Error;
+use std::sync::Arc;
 use std::time::Duration;
 
+use sustain_gossip::RemoteSnapshot;
 use sustain_proto::{Held, SnapshotId};
 use sustain_store::error_chain;
 use sustain_vmdriver::{MachineSpec, PortForward, Power, RestoreMode, StartError, Vm};
@@ -92,16 +94,16 @@ impl Worker {
 
     /// The current id of a snapshot in this node's store.
     fn find(&self, snapshot: Held) -> Result<SnapshotId, String> {
-        let list = self.settings.store.snapshots(Some(&self.settings.service)).map_err(text)?;
-        let found = list.iter().rfind(|info| (info.term, info.seq) == (snapshot.term, snapshot.seq));
-        found.map(|info| info.id).ok_or_else(|| format!("snapshot {} is no longer stored", snapshot.seq))
+        let list = self.settings.store.snapshots_usable(&self.settings.service);
+        let same = list.iter().filter(|(info, _)| (info.term, info.seq) == (snapshot.term, snapshot.seq));
+        let found = same.max_by_key(|(_, is_complete)| *is_complete);
+        found.map(|(info, _)| info.id).ok_or_else(|| format!("snapshot {} is no longer stored", snapshot.seq))
     }
 
     fn freeze(&mut self, to: Held) -> Result<(), String> {
-        self.find(to)?;
-        if self.running()?.remainder().is_some() {
-            return Err("part of its state is still being fetched from other nodes".to_owned());
-        }
+        let old = self.find(to)?;
+        // If the peers cannot supply it, the VM is left alone.
+        self.restorer(RestoreMode::AsSaved).gather(old).map_err(text)?;
         let frozen =
             self.running()?.stay_after_snapshot(true).map_err(text).and_then(|()| self.take_snapshot());
         if let Err(why) = frozen {
@@ -117,6 +119,7 @@ impl Worker {
     fn roll_back(&mut self, to: Held, cold_boot: bool) -> Result<(), String> {
         let running = self.running()?;
         let position = running.position();
+        let remote = running.remainder().and_then(|remainder| remainder.remote());
         let Some(left) = position.parent.filter(|_| running.stays_paused()) else {
             return Err("the service has resumed in the meantime".to_owned());
         };
@@ -128,10 +131,11 @@ impl Worker {
             Err(why) => return self.step(Step::Thaw).and(Err(why)),
         };
         self.stop();
-        let Err(why) = self.continue_from(old, revert, position, cold_boot) else { return Ok(()) };
+        let Err(why) = self.continue_from(old, revert, (position, remote), cold_boot) else { return Ok(()) };
         self.stop();
         match self.restore(left, RestoreMode::AsSaved) {
-            Ok((vm, backing)) => {
+            Ok((vm, mut backing)) => {
+                backing.fill(self.reports.clone());
                 self.install(vm, position, Some(backing));
                 self.announce(Start::Resumed, Some(position.seq));
             }
@@ -144,14 +148,15 @@ impl Worker {
         Err(why)
     }
 
+    /// `remote` is given if part of the snapshot at `at` is still on peers.
     fn continue_from(
         &mut self,
         old: SnapshotId,
         revert: Revert,
-        at: Position,
+        (at, remote): (Position, Option<Arc<RemoteSnapshot>>),
         cold_boot: bool,
     ) -> Result<(), String> {
-        let (vm, backing, start) = match self.restore(old, RestoreMode::AsSaved) {
+        let (vm, mut backing, start) = match self.restore(old, RestoreMode::AsSaved) {
             Ok((vm, backing)) => (vm, backing, Start::Resumed),
             Err(error) if needs_cold_boot(&error) && cold_boot => {
                 self.report(VmReport::ColdBooting(text(error)));
@@ -163,6 +168,10 @@ impl Worker {
             }
             Err(error) => return Err(text(error)),
         };
+        match at.parent.zip(remote) {
+            Some((left, remote)) => backing.fill_left(left, remote, self.reports.clone()).map_err(text)?,
+            None => backing.fill(self.reports.clone()),
+        }
         let restored = revert.old_seq();
         self.install(vm, at, Some(backing));
         self.running()?.reverts(revert);
@@ -173,15 +182,20 @@ impl Worker {
         Ok(())
     }
 
-    /// Restores a snapshot that is complete in this node's store.
+    fn restorer(&self, mode: RestoreMode) -> Restorer<'_> {
+        Restorer { settings: &self.settings, cancelled: &self.cancelled, mode }
+    }
+
+    /// Restores a snapshot in this node's store.
     fn restore(
         &self,
         snapshot: SnapshotId,
         mode: RestoreMode,
     ) -> Result<(Box<dyn Vm>, Backing), PrepareError> {
-        let restorer = Restorer { settings: &self.settings, cancelled: &self.cancelled, mode };
+        let restorer = self.restorer(mode);
+        let remote = restorer.gather(snapshot)?;
         let Prepared { vm, backing } =
-            restorer.prepare_or_repair(snapshot, None, |what| self.report(VmReport::Warning(what)))?;
+            restorer.prepare_or_repair(snapshot, remote, |what| self.report(VmReport::Warning(what)))?;
         Ok((vm.resume()?, backing))
     }
 

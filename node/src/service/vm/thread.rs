@@ -108,7 +108,7 @@ pub(super) enum Slot {
 pub(super) struct Worker {
     pub(super) settings: VmSettings,
     inbox: Receiver<VmCommand>,
-    reports: mpsc::Sender<VmReport>,
+    pub(super) reports: mpsc::Sender<VmReport>,
     pub(super) cancelled: Arc<AtomicBool>,
     interrupted: Arc<AtomicBool>,
     next: Arc<AtomicU64>,

@@ -51,8 +51,7 @@ fn pin_name(Held { term, seq }: Held) -> Option<PinName> {
 
 /// The snapshots in this node's store that resolutions have left behind.
 fn left_behind(cx: &Context, machine: &Machine) -> impl Iterator<Item = (Held, SnapshotId)> {
-    let all =
-        cx.held.iter().filter(|one| one.whole).map(|one| (Held { term: one.term, seq: one.seq }, one.id));
+    let all = cx.held.iter().map(|one| (Held { term: one.term, seq: one.seq }, one.id));
     all.filter(|(held, _)| machine.is_pinned(*held))
 }
 

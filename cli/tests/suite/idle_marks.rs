@@ -1,0 +1,52 @@
+//! Marks of an idle service.
+
+use std::fs;
+
+use serde_json::Value;
+
+use crate::cluster::Cluster;
+use crate::command_failover::example;
+use crate::marks::{enable_http, http_of, mark_of, mark_state};
+use crate::support::Bench;
+
+const SERVICE: &str = "counter";
+
+/// Such a mark names the second snapshot from then on. Regression: the service was idle again after the first.
+#[test]
+fn a_mark_that_is_given_during_a_failing_snapshot_does_not_wait_for_the_idle_interval() {
+    let bench = Bench::new();
+    let programs = example(&bench);
+    let [snapshot, hold, held] = ["snapshot", "hold", "held"].map(|name| programs.join(name));
+    let text = fs::read_to_string(&snapshot).unwrap();
+    let (first_line, rest) = text.split_once('\n').unwrap();
+    let fail = format!(
+        "if [ -e '{0}' ]; then : >'{1}'; while [ -e '{0}' ]; do sleep 0.05; done; exit 1; fi",
+        hold.display(),
+        held.display()
+    );
+    fs::write(&snapshot, format!("{first_line}\n{fail}\n{rest}")).unwrap();
+    let mut cluster = Cluster::planned(2, &[]);
+    enable_http(&cluster);
+    for node in 0..2 {
+        cluster.allow(node.into(), &["command-driver"]);
+        cluster.spawn(node);
+    }
+    cluster.create_example(0, SERVICE, &programs, &["--interval", "100ms", "--idle-interval", "200ms"]);
+    let status = || Some::<Value>(cluster.admin(0, "/v1/status").ok()?["services"][0].take());
+    let idle_at =
+        |ms: u64| status().filter(|it| it["pace"]["cause"] == "idle" && it["pace"]["interval_ms"] == ms);
+    cluster.wait("an idle service", || idle_at(200));
+    cluster.try_at(0, &["service", "set", SERVICE, "--idle-interval", "60s"]).unwrap();
+    cluster.wait("the setting", || idle_at(60_000));
+
+    let mark = || cluster.wait("a mark", || mark_of(SERVICE, http_of(&cluster, 0), None));
+    fs::write(&hold, "").unwrap();
+    mark();
+    cluster.wait("the snapshot", || held.exists().then_some(()));
+    let mark = mark();
+    fs::remove_file(&hold).unwrap();
+    cluster.wait("the mark's fate", || {
+        assert!(status()?["snapshot_age_ms"].as_u64() < Some(50_000), "the mark caused no snapshot");
+        mark_state(SERVICE, http_of(&cluster, 0), &mark).filter(|state| state == "durable")
+    });
+}
