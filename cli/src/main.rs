@@ -3,6 +3,7 @@
 //! `commands` has one module per command; the other crates do the work. Standard output carries data, and everything
 //! else goes to standard error.
 
+mod allocator;
 mod args;
 mod client;
 mod commands;

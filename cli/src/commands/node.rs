@@ -14,11 +14,11 @@ use sustain_vmdriver::QemuDriver;
 use tokio::signal::unix::{self, Signal, SignalKind};
 
 use crate::client::runtime;
-use crate::cores;
 use crate::install::switch_to_daemon_user;
 use crate::interrupt::signal;
 use crate::output::Output;
 use crate::target::Selection;
+use crate::{allocator, cores};
 
 /// Run a node: store snapshots, monitor the primary, and take over if it fails
 ///
@@ -44,6 +44,7 @@ pub(crate) fn run(args: NodeArgs, selection: &Selection, _output: &Output) -> Re
             Failure::new(1, format!("cannot restrict the process to {cores} cores: {error}"))
         })?;
     }
+    allocator::economise();
     let runtime = runtime(&mut tokio::runtime::Builder::new_multi_thread())?;
     runtime.block_on(async {
         let mut hangups = Hangups::watch(path.clone(), config.clone())?;

@@ -3,7 +3,8 @@
 use crate::{Finding, Source};
 
 /// Files that may hold unsafe code, each with its reason.
-const ALLOWED: [(&str, &str); 8] = [
+const ALLOWED: [(&str, &str); 9] = [
+    ("cli/src/allocator.rs", "the settings of the C library's allocator have no safe wrapper"),
     ("store/src/format/coding/product.rs", "vector instructions that are selected at run time"),
     ("dev/fuzz/tests/corpus.rs", "an allocator that counts, to see that parsers stay within bounds"),
     ("vmdriver/preload/src/lib.rs", "replaces a function of the C library, and is called as one"),
