@@ -196,6 +196,12 @@ pub const REST_RETRY_MAX: Duration = Duration::from_secs(30);
 /// seconds.
 pub(crate) const INGEST_UNCANCELLED_BYTES_MAX: u64 = 4 << 30;
 
+/// Snapshots wait for the repair of their parent for a millisecond per this many bytes of state, which is about the
+/// rate at which a base is written, and for [`REPAIR_WAIT_MS_MAX`] at most.
+pub(crate) const REPAIR_WAIT_BYTES_PER_MS: u64 = 400_000;
+/// See [`REPAIR_WAIT_BYTES_PER_MS`].
+pub(crate) const REPAIR_WAIT_MS_MAX: u64 = 120_000;
+
 /// How often the rest of a restored snapshot is counted.
 pub(crate) const REST_COUNT_INTERVAL: Duration = Duration::from_secs(1);
 

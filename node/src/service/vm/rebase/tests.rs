@@ -427,3 +427,37 @@ fn stepping_down_interrupts_the_commit_of_a_rebase() {
     fixture.save(&mut running).unwrap();
     fixture.wait(&mut running);
 }
+
+/// One rotten pack of a large base once made the next snapshot a whole new base, before the repair had begun.
+#[test]
+fn a_damaged_parent_is_awaited_for_a_time_that_follows_its_size() {
+    let fixture = Fixture::new();
+    let mut running = fixture.running(4 << 20, 100);
+    let base = fixture.save(&mut running).unwrap();
+    assert!(!running.awaits_repair(0));
+    let pack = fixture.store.manifest(base).unwrap().0.packs[0];
+    let reader = fixture.store.read_pack(pack.id).unwrap();
+    let mut bytes = vec![0; pack.bytes as usize];
+    reader.read_at(0, &mut bytes).unwrap();
+    let rot = || {
+        let path = fixture.store.path().join(format!("packs/{}/{}.pack", &pack.id.to_string()[..2], pack.id));
+        std::fs::remove_file(&path).unwrap();
+        std::fs::write(path, vec![0; bytes.len()]).unwrap();
+        assert!(fixture.store.set_aside_if_damaged(pack.id).unwrap());
+    };
+    rot();
+    let later_ms = 1 << 40;
+    assert_eq!([0, 9, 10].map(|ms| running.awaits_repair(later_ms + ms)), [true, true, false]);
+    assert!(fixture.save(&mut running).unwrap_err().contains("still being fetched"));
+
+    let mut receiver = fixture.store.receive_pack(pack.id, pack.bytes).unwrap();
+    receiver.write(&bytes).unwrap();
+    receiver.finish().unwrap();
+    let repaired = fixture.save(&mut running).unwrap();
+    assert_eq!(fixture.store.manifest(repaired).unwrap().0.base(), Some(base));
+
+    // Without a repair, a base follows.
+    rot();
+    let unrepaired = std::iter::repeat_with(|| fixture.save(&mut running)).find_map(Result::ok).unwrap();
+    assert_eq!(fixture.store.manifest(unrepaired).unwrap().0.base(), None);
+}

@@ -115,6 +115,8 @@ pub(super) struct Running {
     generation: Generation,
     /// Consecutive snapshots that were skipped because the VM or the store was busy.
     skipped: u64,
+    /// When the parent was found to have lost a pack.
+    damaged_ms: Option<u64>,
     /// The snapshot from which a restored VM reads on demand.
     backing: Option<Backing>,
     rebase: Option<BackgroundRebase>,
@@ -165,6 +167,7 @@ impl Running {
             settings,
             generation,
             skipped: 0,
+            damaged_ms: None,
             backing,
             rebase: None,
         };
@@ -458,6 +461,11 @@ impl Running {
         if remainder.is_some() && !push.continues() {
             return Err(StillFetching { seq: self.seq }.into());
         }
+        if push.continues() {
+            self.damaged_ms = None;
+        } else if self.awaits_repair(begun_ms) {
+            return Err(StillFetching { seq: self.seq }.into());
+        }
         // The VM tracks its changes relative to the push's parent: the last committed snapshot, or the restored one.
         let scope = if push.continues() { SnapshotScope::Changes } else { SnapshotScope::Whole };
         // Published before the pause, because work from now on may miss this snapshot.
@@ -473,12 +481,23 @@ impl Running {
         let report = push.commit()?;
         self.vm.committed();
         self.parent = Some(report.snapshot);
-        (self.merged, self.revert) = (None, None);
+        (self.merged, self.revert, self.damaged_ms) = (None, None, None);
         self.seq = report.seq;
         self.follow(report.snapshot, report.base.unwrap_or(report.snapshot));
         self.generation.taken();
         self.pacer.taken(Taken { seq: report.seq, begun_ms, captured_ms, committed_ms: self.clock.now_ms() });
         Ok(SnapshotReport { push: report, pause_ms: timings.pause_ms, resumed_at, seconds: 0.0 })
+    }
+
+    /// Whether to wait for the repair of a parent that has lost a pack. The alternative is a base that shares nothing
+    /// with it and must be replicated in full, so the wait lasts about as long as writing that base would.
+    pub(super) fn awaits_repair(&mut self, now_ms: u64) -> bool {
+        let store = &self.settings.store;
+        let is_damaged = |id: &SnapshotId| store.packs_absent(*id, 1).is_ok_and(|packs| !packs.is_empty());
+        let parent = self.parent.filter(is_damaged).and_then(|id| store.manifest(id).ok());
+        let Some((parent, _)) = parent else { return false };
+        let wait_ms = (parent.bytes() / limits::REPAIR_WAIT_BYTES_PER_MS).min(limits::REPAIR_WAIT_MS_MAX);
+        now_ms < *self.damaged_ms.get_or_insert(now_ms) + wait_ms
     }
 
     /// Lets a restored VM read from its newest snapshot, which has this base.
