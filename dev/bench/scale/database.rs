@@ -7,11 +7,13 @@ use sustain_testkit::cluster::{Cluster, Layout, try_wait};
 use sustain_testkit::process::output;
 
 use crate::Outcome;
-use crate::observe::Process;
+use crate::observe::{Events, Process, now_ms};
 use crate::options::Options;
 
 pub(crate) const NODES: u8 = 4;
 pub(crate) const PRIMARY: usize = 0;
+/// The snapshots after which a created service rebases at the latest.
+pub(crate) const REBASE_AFTER: u32 = 200;
 const ENTRY: u8 = 3;
 const TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -71,6 +73,17 @@ impl Database {
     /// Changes the service's settings.
     pub(crate) fn set(&self, settings: &[&str]) -> Outcome<()> {
         Ok(self.cluster.try_at(PRIMARY, &[&["service", "set", "db"], settings].concat()).map(drop)?)
+    }
+
+    /// Causes a rebase, and waits until the standbys have it.
+    pub(crate) fn rebase(&self) -> Outcome<()> {
+        let begun_ms = now_ms();
+        self.set(&["--rebase-after", "2"])?;
+        let is_rebased =
+            || Events::since(&self.cluster, PRIMARY, begun_ms).ok()?.of("rebased").next().map(drop);
+        self.visited(|| try_wait(TIMEOUT, "a rebase", is_rebased))?;
+        self.set(&["--rebase-after", &REBASE_AFTER.to_string()])?;
+        self.settle()
     }
 
     pub(crate) fn status(&self) -> Outcome<Value> {

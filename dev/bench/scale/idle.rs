@@ -4,7 +4,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use crate::Outcome;
-use crate::database::{Database, PRIMARY};
+use crate::database::{Database, PRIMARY, REBASE_AFTER};
 use crate::observe::{Events, now_ms};
 use crate::options::Options;
 use crate::report::{Report, Target, greatest};
@@ -14,13 +14,18 @@ const DAY_SECONDS: f64 = 86_400.0;
 
 pub(crate) fn measure(options: &Options, database: &Database, report: &mut Report) -> Outcome<()> {
     let minutes = options.pick(3, 1);
-    report.note("input", &format!("the database guest; a day is extrapolated from {minutes} minutes"));
+    report.note(
+        "input",
+        &format!("the database guest; a day is extrapolated from {minutes} minutes and one rebase"),
+    );
     report.figure("boot_seconds", database.boot_seconds);
     let daemons = database.daemons()?;
     let counters = || -> Outcome<Vec<[f64; 3]>> {
         daemons.iter().map(|it| Ok([it.received_bytes()?, it.written_bytes()?, it.cpu_seconds()?])).collect()
     };
-    // The interval stretches only a minute after a boot.
+    // The first base is from the middle of the boot.
+    database.rebase()?;
+    // The interval stretches only a minute after a boot, and free memory is released periodically.
     sleep(options.pick(Duration::from_secs(70), Duration::ZERO));
     let (begun_ms, before, mut resident) = (now_ms(), counters()?, Vec::new());
     for _ in 0..minutes {
@@ -32,10 +37,17 @@ pub(crate) fn measure(options: &Options, database: &Database, report: &mut Repor
         }
     }
     let (after, events) = (counters()?, Events::since(&database.cluster, PRIMARY, begun_ms)?);
-    database.status()?;
-    let rate =
-        |node: usize, counter: usize| (after[node][counter] - before[node][counter]) / events.seconds();
     let standbys = || (0..daemons.len()).filter(|node| *node != PRIMARY);
+    let standby_resident: Outcome<Vec<f64>> = standbys().map(|node| daemons[node].resident_bytes()).collect();
+    // Rebases are hours apart, so the window bears its share of one.
+    database.rebase()?;
+    let (rebased, share) = (counters()?, events.of("snapshot").count() as f64 / f64::from(REBASE_AFTER));
+    let rate = |node: usize, counter: usize| {
+        let [before, after, rebased] = [&before, &after, &rebased].map(|counters| counters[node][counter]);
+        (after - before + (rebased - after) * share) / events.seconds()
+    };
+    let received: Vec<f64> = standbys().map(|node| rebased[node][0] - after[node][0]).collect();
+    report.figure("rebase_received_mb", greatest(&received) / 1e6);
     let worst = |counter| greatest(&standbys().map(|node| rate(node, counter)).collect::<Vec<_>>());
     report.figure("snapshots", events.of("snapshot").count() as f64);
     report.figure("rebases", events.of("rebased").count() as f64);
@@ -45,7 +57,6 @@ pub(crate) fn measure(options: &Options, database: &Database, report: &mut Repor
     report.judge("primary_cpu_percent", rate(PRIMARY, 2) * 100.0, Target::AtMost(2.0));
     report.samples("primary_resident_mb", &resident);
     report.judge("primary_resident_mb_max", greatest(&resident), Target::AtMost(150.0));
-    let resident: Outcome<Vec<f64>> = standbys().map(|node| daemons[node].resident_bytes()).collect();
-    report.judge("standby_resident_mb", greatest(&resident?) / 1e6, Target::AtMost(150.0));
+    report.judge("standby_resident_mb", greatest(&standby_resident?) / 1e6, Target::AtMost(150.0));
     Ok(())
 }

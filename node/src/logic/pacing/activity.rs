@@ -84,6 +84,10 @@ impl Activity {
     pub(super) fn saved(&mut self, begun_ms: u64, settings: &PaceSettings) {
         if self.is_housekeeping_due && !self.is_wanted() {
             self.replenished_ms = self.replenished_ms.max(begun_ms).saturating_add(allowance_ms(settings));
+        } else if self.written_bytes > 0 && !self.is_housekeeping_due {
+            // It saves the writes that were waiting for the allowance, so their wait begins again.
+            let whole_ms = allowance_ms(settings).saturating_mul(HOUSEKEEPING_BURST);
+            self.replenished_ms = begun_ms.saturating_add(whole_ms);
         }
         self.wanted_ms.take_if(|at_ms| *at_ms <= begun_ms);
         self.unanswered_ms.take_if(|at_ms| *at_ms <= begun_ms);

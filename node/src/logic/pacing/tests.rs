@@ -252,7 +252,9 @@ fn housekeeping_has_an_allowance_and_work_has_none() {
         world.count(10 * MINUTE_MS)
     };
     let commits = || every(5_000, Sign::Write(32_768));
-    assert!((19..=21).contains(&count(commits().chain(every(60_000, Sign::Exchange)).collect(), true)));
+    assert!((10..=11).contains(&count(commits().collect(), true)));
+    let visited = count(commits().chain(every(50_000, Sign::Exchange)).collect(), true);
+    assert!((12..=13).contains(&visited), "a snapshot for a client also saves the housekeeping: {visited}");
     assert_eq!(count(commits().collect(), false), 120, "each may follow outbound traffic");
     assert_eq!(count(every(5_000, Sign::Write(2 << 20)).collect(), true), 120);
     assert_eq!(count(every(1_000, Sign::Write(4_096)).collect(), true), 600);

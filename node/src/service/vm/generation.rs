@@ -53,6 +53,10 @@ impl Generation {
     }
 
     pub(super) const fn set_policy(&mut self, policy: RebasePolicy) {
+        // An operator who lowers the threshold expects a rebase.
+        if policy.deltas < self.policy.deltas {
+            self.rested_at = 0;
+        }
         (self.policy, self.look_ms) = (policy, 0);
     }
 
@@ -189,6 +193,9 @@ mod tests {
                 generation.is_due(None)
             });
             assert_eq!(due, Some(next));
+            generation.rebased(lasted, 0);
+            generation.set_policy(policy(3));
+            assert!(generation.is_due(None), "a lower threshold applies at once");
         }
     }
 
