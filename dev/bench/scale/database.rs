@@ -24,16 +24,12 @@ pub(crate) struct Database {
 }
 
 impl Database {
-    pub(crate) fn boot(options: &Options, interval: &str) -> Outcome<Self> {
+    pub(crate) fn boot(options: &Options, pace: &[&str]) -> Outcome<Self> {
         let mut cluster = options.cluster(NODES, Layout::Namespaces)?;
         (0..NODES).try_for_each(|node| cluster.try_spawn(node))?;
         let disk = options.guest_db.join("disk.raw").display().to_string();
         let hardware = ["--disk", &disk, "--memory", "768M", "--forward", "5432", "--forward", "8080:80"];
-        cluster.create_service(
-            PRIMARY,
-            "db",
-            &[&hardware[..], &["--interval", interval, "--no-wait"]].concat(),
-        );
+        cluster.create_service(PRIMARY, "db", &[&hardware[..], pace, &["--no-wait"]].concat());
         let (started, mut database) = (Instant::now(), Self { cluster, boot_seconds: 0.0 });
         try_wait(TIMEOUT, "nginx", || database.visit().ok())?;
         try_wait(TIMEOUT, "PostgreSQL", || database.client("psql", &["--command", "SELECT 1"]).ok())?;

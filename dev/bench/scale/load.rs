@@ -9,6 +9,9 @@ use crate::observe::{Events, Process, now_ms};
 use crate::options::Options;
 use crate::report::{Report, Target, median};
 
+/// Without the second setting, only the ticks that follow a request would take a snapshot.
+pub(crate) const SHORT_INTERVAL: [&str; 4] = ["--interval", "100ms", "--idle-interval", "100ms"];
+
 /// The primary's events while a client visits the service for this long.
 fn watch(database: &Database, seconds: u64) -> Outcome<Events> {
     let begun_ms = now_ms();
@@ -99,7 +102,7 @@ pub(crate) fn throughput(options: &Options, database: &Database, report: &mut Re
         "input",
         "the database guest; pgbench at scale 2 with 8 clients, in pairs of alternating order",
     );
-    database.set(&["--interval", "1s"])?;
+    database.set(&["--interval", "1s", "--idle-interval", "1s"])?;
     database.prepare_pgbench()?;
     let (intervals, mut runs) = (["1s", "1h"], [Vec::new(), Vec::new()]);
     for pair in 0..options.pick(4, 2) {

@@ -35,15 +35,17 @@ fn main() -> Outcome<ExitCode> {
         if !matches!(section, Section::SlowLink | Section::Throughput) {
             database = None;
         }
-        let mut booted = || database.take().map_or_else(|| Database::boot(&options, "1s"), Ok);
+        let mut booted = || database.take().map_or_else(|| Database::boot(&options, &[]), Ok);
         let mut kept = None;
         report.section(section, |report| match section {
             Section::Sizes => sizes::measure(&options, report),
             Section::Idle => idle::measure(&options, kept.insert(booted()?), report),
             Section::SlowLink => load::slow_link(&options, &booted()?, report),
-            Section::Load => {
-                load::short_interval(&options, kept.insert(Database::boot(&options, "100ms")?), report)
-            }
+            Section::Load => load::short_interval(
+                &options,
+                kept.insert(Database::boot(&options, &load::SHORT_INTERVAL)?),
+                report,
+            ),
             Section::Throughput => load::throughput(&options, &booted()?, report),
             Section::Protection => failover::protection(&options, report),
             Section::Failover => failover::warm(&options, report),
