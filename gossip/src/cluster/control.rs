@@ -100,6 +100,7 @@ async fn take_message(layers: &Arc<Layers>, peer: NodeId, connection: &Connectio
         }
         Err(_) => tracing::debug!(peer = %peer.short(), "timed out reading a message"),
     }
+    frames::take_end(&mut stream).await;
 }
 
 async fn answer(layers: &Layers, peer: NodeId, mut send: SendStream, mut receive: RecvStream) {

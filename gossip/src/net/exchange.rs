@@ -149,7 +149,9 @@ impl Net {
         request: &Request,
         limit: Duration,
     ) -> Result<Response, RequestError> {
-        Ok(self.request_stream(to, request, limit).await?.0)
+        let (response, mut receive) = self.request_stream(to, request, limit).await?;
+        frames::take_end(&mut receive).await;
+        Ok(response)
     }
 
     /// Sends a request and waits for its response. Any raw bytes that follow the response are in the returned stream.

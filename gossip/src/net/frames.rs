@@ -1,5 +1,7 @@
 //! Frames on QUIC streams.
 
+use std::task::Poll;
+
 use quinn::{ReadExactError, RecvStream, SendStream, WriteError};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -25,6 +27,17 @@ pub(crate) async fn read<T: DeserializeOwned>(
     bytes_max: usize,
 ) -> Result<T, StreamError> {
     Ok(decode_frame(&read_body(stream, bytes_max).await?, bytes_max)?)
+}
+
+/// Consumes the end of a stream, if it has arrived. Dropping a stream before that sends the peer a `STOP_SENDING`,
+/// which it must acknowledge: two more packets for each message.
+pub(crate) async fn take_end(stream: &mut RecvStream) {
+    std::future::poll_fn(|context| {
+        // Anything else that follows is ignored.
+        let _ = stream.poll_read(context, &mut [0]);
+        Poll::Ready(())
+    })
+    .await;
 }
 
 /// Reads one frame without decoding its body.

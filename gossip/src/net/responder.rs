@@ -20,7 +20,14 @@ pub(crate) async fn read_any(
     receive: &mut RecvStream,
 ) -> Option<AnyRequest> {
     let bytes_max = lane.frame_bytes_max();
-    let read = async { Ok(AnyRequest::decode(&frames::read_body(receive, bytes_max).await?, bytes_max)?) };
+    let read = async {
+        let body = frames::read_body(receive, bytes_max).await?;
+        // Only a forwarded client's bytes follow a request.
+        if lane != Lane::Forward {
+            frames::take_end(receive).await;
+        }
+        Ok(AnyRequest::decode(&body, bytes_max)?)
+    };
     let refusal = match timeout(limits::FRAME_TIMEOUT, read).await {
         Ok(Ok(request)) if request.lane() != lane => {
             net.misbehaved(peer, Violation::Lane);

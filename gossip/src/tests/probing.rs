@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use sustain_proto::wire::{Heartbeat, Message, Request, Response};
+use sustain_proto::wire::{Heartbeat, Lane, Message, Request, Response};
 use sustain_proto::{NodeId, Term};
 
 use super::harness::{self, Event, TIMEOUT, TestNode, service_name};
+use super::membership::until;
 use crate::{ErrorKind, Tuning};
 
 fn heartbeat(from: NodeId, seq: u64) -> Message {
@@ -137,5 +138,17 @@ async fn shutdown_ends_all_tasks_and_frees_the_port() {
     let error = cluster.request(nodes[1].id(), poll, TIMEOUT).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Cancelled);
     assert!(!cluster.send(nodes[1].id(), heartbeat(nodes[0].id(), 1)));
+    harness::stop(&nodes).await;
+}
+
+/// Regression: each probe, reply and heartbeat was answered with a `STOP_SENDING`, which doubled the packets.
+#[tokio::test]
+async fn a_probe_needs_no_packet_to_end_its_streams() {
+    let nodes = harness::start(2, &Tuning { probe_interval_ms: 10, ..Tuning::default() }).await;
+    let (net, peer) = (&nodes[0].cluster.layers().net, nodes[1].id());
+    let frames = || net.links.live(peer, Lane::Control).map(|connection| connection.stats());
+    until("fifty replies", || frames().is_some_and(|stats| stats.frame_rx.stream >= 50)).await;
+    let stats = frames().unwrap();
+    assert!(stats.frame_rx.stop_sending + stats.frame_tx.stop_sending < 10, "{stats:?}");
     harness::stop(&nodes).await;
 }

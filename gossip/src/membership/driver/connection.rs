@@ -45,7 +45,12 @@ pub(crate) async fn maintain_connection(membership: Arc<Membership>, peer: NodeI
 }
 
 async fn take_answers(membership: &Arc<Membership>, peer: NodeId, connection: &Connection) {
+    let mut previous = None;
     while let Ok(mut stream) = connection.accept_uni().await {
+        // The end of a stream may follow in a later packet, but has arrived by the next reply.
+        if let Some(mut previous) = previous.take() {
+            frames::take_end(&mut previous).await;
+        }
         // Replies are tiny, so they are read one at a time. A peer that stalls one harms only itself.
         let read = frames::read::<Message>(&mut stream, Lane::Control.frame_bytes_max());
         match timeout(limits::FRAME_TIMEOUT, read).await {
@@ -60,6 +65,7 @@ async fn take_answers(membership: &Arc<Membership>, peer: NodeId, connection: &C
             Ok(Err(error)) => penalize_frame_error(&membership.net, peer, &error),
             Err(_) => {}
         }
+        previous = Some(stream);
     }
 }
 
