@@ -8,7 +8,7 @@ use super::Replicator;
 use super::event::Action;
 use super::jobs::{Class, Job, PendingRequest, Source};
 use super::message::{Message, Refusal, Request};
-use super::part::Part;
+use super::part::{Part, Which};
 use super::ranges::Ranges;
 use crate::limits;
 
@@ -119,7 +119,7 @@ impl Replicator {
             let deadline_ms = self.now_ms + ANSWER_MS;
             let pending =
                 PendingRequest { from: source.node, class, range, deadline_ms, is_overtaken: false };
-            let is_stuck = self.is_stuck(&part);
+            let is_stuck = self.is_stuck(&part, &source.node);
             let Some(request) = self.jobs.add_request(&part, pending) else { break };
             let message = Message::Ask { request, part, missing, is_stuck };
             self.out.push(Action::Send { to: source.node, message });
@@ -146,8 +146,14 @@ impl Replicator {
         self.jobs.get(part).is_some_and(|job| job.penalty >= UNAVAILABLE_PENALTY)
     }
 
-    fn is_stuck(&self, part: &Part) -> bool {
-        self.jobs.get(part).is_some_and(|job| self.now_ms >= job.idle_since_ms() + 3 * ELSEWHERE_MS)
+    /// Whether `asked` should not redirect a request: there has been no progress for a while, or all other sources of
+    /// a fragment have said that they lack it.
+    fn is_stuck(&self, part: &Part, asked: &NodeId) -> bool {
+        let Some(job) = self.jobs.get(part) else { return false };
+        let mut others = job.sources.iter().filter(|source| source.node != *asked);
+        let is_lacking = |source: &Source| job.peers.get(&source.node).is_some_and(|peer| peer.is_lacking);
+        self.now_ms >= job.idle_since_ms() + 3 * ELSEWHERE_MS
+            || (part.which != Which::Whole && others.all(is_lacking))
     }
 
     fn next_request(&mut self, part: Part) -> Option<NextRequest> {
@@ -258,7 +264,7 @@ impl Replicator {
         let input_of = job.input_of;
         if let Some(pending) = job.pending.get(&request) {
             let peer = job.peers.entry(pending.from).or_default();
-            (peer.failures, peer.is_supplying) = (0, true);
+            (peer.failures, peer.is_supplying, peer.is_lacking) = (0, true, false);
         }
         let bytes = job.pack.part_bytes(part.which);
         if is_last {
@@ -319,6 +325,7 @@ impl Replicator {
             return;
         }
         let mut peer = job.peers.get(&from).cloned().unwrap_or_default();
+        peer.is_lacking = matches!(&why, Refusal::Lack { have, is_coming: false } if have.is_empty());
         match why {
             Refusal::Busy => peer.not_before_ms = now_ms + random.random_range(100..300),
             Refusal::Lack { have, is_coming } if is_coming || !have.is_empty() => {
@@ -348,7 +355,7 @@ impl Replicator {
         if let Some(job) = self.jobs.get_mut(part) {
             let peer = job.peers.entry(from).or_default();
             peer.has = Some((ranges, now_ms));
-            peer.not_before_ms = 0;
+            (peer.not_before_ms, peer.is_lacking) = (0, false);
             let requests = job.pending.values_mut().filter(|pending| pending.from == from);
             requests.for_each(|pending| pending.is_overtaken = true);
             self.downloads.wake();

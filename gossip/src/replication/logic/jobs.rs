@@ -63,6 +63,8 @@ pub(super) struct Peer {
     pub(super) not_before_ms: u64,
     /// Whether it delivered the last request.
     pub(super) is_supplying: bool,
+    /// Whether it last answered that it neither has nor expects the part.
+    pub(super) is_lacking: bool,
     /// Whether it sent wrong bytes.
     pub(super) sent_wrong_bytes: bool,
 }

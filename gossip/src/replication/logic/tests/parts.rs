@@ -231,3 +231,41 @@ fn rate_limited_node_takes_only_what_it_can_relay() {
     }
     assert!((256 << 10..=640 << 10).contains(&taken), "{taken} bytes in two seconds");
 }
+
+/// Regression: a node moved to a fragment that no other node held, of packs that the encoders had dropped. The primary
+/// redirected it to those for seconds before each range, and a neighbourhood stayed short for over 25 s.
+#[test]
+fn primary_supplies_a_fragment_that_all_other_sources_lack() {
+    let mut primary = Node::in_cluster(0, 12, ReplicatorConfig::default());
+    let cut = sustain_proto::Cut::in_groups(2, 24);
+    let coded = Pack { bytes: 8 * limits::ASK_BYTES_MAX, cut, sheet: Some([1; 32]), ..pack(1) };
+    let catalog = primary.retain(term(1, 0), 1, vec![entry(term(1, 0), 1, 100, vec![coded])]);
+    let me = (1..12).find(|node| !catalog.encoders.contains(&id(*node))).unwrap();
+    let mut node = Node::in_cluster(me, 12, ReplicatorConfig::default());
+    node.offer_catalog(0, &catalog, |_| {});
+    let mut asked_ms = Vec::new();
+    while !node.history.iter().any(|(_, action)| matches!(action, Action::Sync { .. })) {
+        node.now_ms = node.replicator.wakes_ms();
+        assert!(node.now_ms < 60_000);
+        let mut actions = node.handle_event(Event::Wake);
+        while let Some(action) = actions.pop() {
+            match action {
+                Action::Send { to, message: ask @ Message::Ask { .. } } if to == id(0) => {
+                    asked_ms.push(node.now_ms);
+                    for answer in primary.receive(me, ask) {
+                        actions.extend(match answer {
+                            Action::Send { message, .. } => node.receive(0, message),
+                            Action::Serve { to, request, range, .. } => {
+                                primary.handle_event(Event::Served { to, request });
+                                node.handle_event(Event::Fetched { request, range, is_last: true })
+                            }
+                            _ => Vec::new(),
+                        });
+                    }
+                }
+                action => node.answer(vec![action]),
+            }
+        }
+    }
+    assert!(asked_ms.len() >= 4 && asked_ms.iter().all(|at_ms| *at_ms == asked_ms[0]), "{asked_ms:?}");
+}
