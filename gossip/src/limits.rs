@@ -208,7 +208,7 @@ pub const CATALOG_BYTES_MAX: usize = 8 << 20;
 /// 200 bases of 4 TiB, twice over.
 pub(crate) const CATALOG_LARGE_BYTES_MAX: usize = 32 << 20;
 
-/// A catalog lists deltas that follow one another closely only up to this many entries and bytes. Every node hashes
+/// A catalog lists the ordinary deltas of a running service only up to this many entries and bytes. Every node hashes
 /// the whole catalog for each snapshot.
 pub(crate) const ENTRIES_DENSE_MAX: usize = 128;
 pub(crate) const CATALOG_DENSE_BYTES_MAX: usize = 1 << 20;

@@ -30,7 +30,7 @@ use crate::membership::driver::health::HealthEvent;
 use crate::membership::driver::{Membership, join_server, registry, startup};
 use crate::net::exchange::{self, Exchange};
 use crate::net::forward::{self, ForwardStream};
-use crate::net::{Net, duplicates, quic};
+use crate::net::{Net, duplicates, frames, quic};
 use crate::recovery::gather;
 use crate::recovery::remote::{self, RemoteSnapshot};
 use crate::recovery::renamed;
@@ -233,6 +233,12 @@ impl Cluster {
     /// again after every change. Returns immediately; [`Handler::level`] reports progress.
     pub fn retain(&self, retain: Retain) {
         self.layers.replication.retain(retain);
+    }
+
+    /// As [`Cluster::retain`], for the branch of a running service. Of the snapshots that the store keeps only until
+    /// the next rebase, just the recent ones stay listed, which bounds the work per snapshot.
+    pub fn retain_periodic(&self, retain: Retain) {
+        self.layers.replication.retain_periodic(retain);
     }
 
     /// Replicates the files of a prepared rebase at low priority, in place of any staged before. Returns true once they
@@ -453,7 +459,9 @@ impl Cluster {
             let (mut send, mut receive) = exchange.open(net, &request).await?;
             // Fails only if the stream is already finished.
             let _ = send.finish();
-            exchange.read(net, &mut receive, Lane::Control.frame_bytes_max()).await
+            let reply = exchange.read(net, &mut receive, Lane::Control.frame_bytes_max()).await?;
+            frames::take_end(&mut receive).await;
+            Ok(reply)
         };
         self.until_stopped(exchange.within(timeout, work)).await
     }

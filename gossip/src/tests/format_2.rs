@@ -1,18 +1,18 @@
 //! Replication of store format 2: pack lists, staged rebases, migration, and a primary whose packs are remote.
 
-use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
 use sustain_proto::wire::Versions;
 use sustain_proto::{
     BaseTree, ListedPack, Manifest, ManifestV2, PackPage, PackRef, RegionName, SnapshotId, SnapshotKind,
     StoreFormat, VersionedManifest,
 };
-use sustain_store::{KeySource, NoProgress, PushLineage, Store, StoreOptions};
+use sustain_store::{KeySource, NoProgress, PushLineage, PushRequest, Store, StoreOptions};
 use tempfile::TempDir;
 
 use super::gathering::silent;
-use super::harness::{self, TIMEOUT, TestNode, service_name};
+use super::harness::{self, Bytes, Event, TIMEOUT, TestNode, service_name};
 use super::membership::until;
 use crate::{Retain, Tuning};
 
@@ -175,6 +175,34 @@ async fn a_staged_rebase_reaches_the_peers_before_it_is_committed() {
     harness::stop(&nodes).await;
 }
 
+/// Regression: the peers had acknowledged all packs of a base before its catalog arrived, as they do for a staged
+/// rebase. Their next report covered the base although their stores had refused it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_base_that_the_peers_refuse_is_not_durable_although_they_have_its_packs() {
+    let nodes = harness::start(3, &patient()).await;
+    let first = nodes[0].push("mail", &harness::noise(1, 200_000)).snapshot;
+    nodes[0].push("mail", &harness::noise(2, 200_000));
+    nodes[0].retain("mail", 1);
+    nodes[0].wait_level(first, 1).await;
+
+    let (_, mut wrong) = VersionedManifest::decode(&nodes[0].store.manifest(first).unwrap().1).unwrap();
+    wrong.v2.as_mut().unwrap().chunks -= 1;
+    let (bad, bytes) = wrong.encode().unwrap();
+    // This kind of import does not check the contents.
+    nodes[0].store.import_remote(&[bytes]).unwrap();
+    for seed in 3..5 {
+        let later = nodes[0].push("mail", &harness::noise(seed, 200_000)).snapshot;
+        nodes[0].retain("mail", 1);
+        nodes[0].wait_level(later, 1).await;
+    }
+    assert!(!nodes[1].store.has_snapshot(&bad) && !nodes[2].store.has_snapshot(&bad));
+    let mut levels = nodes[0].recorder.events();
+    levels.retain(|event| matches!(event, Event::Level(id, _) if *id == bad));
+    assert_eq!(levels, [Event::Level(bad, None)]);
+    assert!(!nodes[0].is_marked(bad));
+    harness::stop(&nodes).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn migration_sends_no_data_again() {
     let (nodes, service) = (harness::start_as(3, &patient(), StoreFormat::V1).await, service_name("mail"));
@@ -219,34 +247,62 @@ async fn wire_version_4_replicates_format_1_and_is_refused_after_the_upgrade() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_primary_publishes_a_remote_snapshot_and_completes_its_copy() {
-    let (nodes, service) = (harness::start(3, &patient()).await, service_name("mail"));
+async fn snapshots_over_a_remote_base_are_durable_only_once_the_peers_have_that_base() {
+    let (mut nodes, service) = (harness::start(3, &patient()).await, service_name("mail"));
     let (mut ram, disk) = (harness::noise(1, 200_000), harness::noise(2, 34 << 20));
     nodes[0].push_regions("mail", &[("ram", &ram), ("disk0", &disk)]);
     ram[0] ^= 1;
     let id = nodes[0].push_regions("mail", &[("ram", &ram), ("disk0", &disk)]).snapshot;
     let lazy = vec![RegionName::new("disk0").unwrap()];
     let started = nodes[1].cluster.gather_to_start(id, lazy.clone()).await.unwrap();
-    assert!(started.remote.unwrap().bytes_left() > 0 && nodes[1].store.has_snapshot(&id));
+    let left = started.remote.unwrap().bytes_left();
+    assert!(left > 0 && nodes[1].store.has_snapshot(&id));
 
+    // Only the old primary has the disk.
+    nodes[0].cluster.shutdown().await;
     let parent = nodes[0].store.manifest(id).unwrap().0;
     let term = sustain_proto::Term { counter: parent.term.counter + 1, node: nodes[1].id(), nonce: 1 };
     let origin = Some(sustain_proto::TermOrigin { parent: parent.term, seq: parent.seq });
-    nodes[1].cluster.retain(Retain {
-        service,
-        term,
-        origin,
-        tolerance: 1,
-        warm: Vec::new(),
-        merged: BTreeSet::new(),
-    });
-    nodes[1].wait_level(id, 1).await;
-    assert!(nodes[2].store.packs_absent(id, 1).unwrap().is_empty(), "the level is true");
-    until("the primary's copy", || nodes[1].store.packs_absent(id, 1).unwrap().is_empty()).await;
+    let lineage = PushLineage::Explicit { term, origin, parents: vec![id], seq: parent.seq + 1 };
+    let mut push =
+        nodes[1].store.begin_push(PushRequest { service: service.clone(), lineage, time_ms: 0 }).unwrap();
+    push.ingest(&RegionName::new("ram").unwrap(), &Bytes(&harness::noise(3, 200_000))).unwrap();
+    push.ingest_changes(&lazy[0], &Bytes(&disk), &[]).unwrap();
+    let own = push.commit().unwrap().snapshot;
+    assert_eq!(nodes[1].store.manifest(own).unwrap().0.base(), parent.base());
+    let (warm, merged) = Default::default();
+    nodes[1].cluster.retain(Retain { service: service.clone(), term, origin, tolerance: 0, warm, merged });
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        let replicas = nodes[1].cluster.progress(&service).await.map(|progress| progress.replicas);
+        let missing = replicas.iter().flatten().map(|it| it.bytes_total - it.bytes_done);
+        if missing.eq([left; 2]) {
+            break;
+        }
+        assert!(Instant::now() < deadline, "node 2 does not get all that is available: {replicas:?}");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    let is_counted = |event: &Event| matches!(event, Event::Level(_, Some(_)));
+    assert!(!nodes[1].recorder.events().iter().any(is_counted));
+    let store = nodes[1].store.clone();
+    let is_marked = |id| store.snapshots_known(&service).iter().any(|(it, _)| it.id == id && it.durable);
+    assert!(!is_marked(id) && !is_marked(own));
+
+    // The replicator leaves packs that are being gathered alone, so the primary's copy stays incomplete.
+    let absent = nodes[1].store.packs_absent(own, usize::MAX).unwrap();
+    let transfers = nodes[1].cluster.layers().transfers.clone();
+    let gathering = transfers.in_flight.begin(absent.iter().map(|pack| pack.id));
+    nodes[0].cluster = nodes[0].restart().await;
+    nodes[1].wait_level(own, 1).await;
+    assert!(nodes[2].store.packs_absent(own, 1).unwrap().is_empty(), "the level is true");
+    until("the marks", || is_marked(id) && is_marked(own)).await;
+    assert_eq!(nodes[1].store.packs_absent(own, usize::MAX).unwrap(), absent);
+    drop(gathering);
+    until("the primary's copy", || nodes[1].store.packs_absent(own, 1).unwrap().is_empty()).await;
 
     // A warm start asks no peer.
     harness::stop(&nodes[..2]).await;
-    let started = nodes[2].cluster.gather_to_start(id, lazy).await.unwrap();
+    let started = nodes[2].cluster.gather_to_start(own, lazy).await.unwrap();
     assert!(started.remote.is_none() && started.report.bytes_fetched == 0);
     harness::stop(&nodes[2..]).await;
 }

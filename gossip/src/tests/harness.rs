@@ -352,7 +352,7 @@ fn files(directory: PathBuf) -> Vec<PathBuf> {
     found
 }
 
-struct Bytes<'a>(&'a [u8]);
+pub(super) struct Bytes<'a>(pub(super) &'a [u8]);
 
 impl RegionSource for Bytes<'_> {
     fn bytes(&self) -> u64 {

@@ -32,8 +32,8 @@ pub fn newest_of_lineage(
     newest(head).or_else(|| newest(known.iter().map(|summary| summary.term).max()?))
 }
 
-/// The snapshots to mark durable when the primary of the branch `line` reports one as durable: that snapshot and all
-/// of its ancestors.
+/// The unmarked snapshots whose writes are durable when the primary of `branch` reports one as durable: that snapshot
+/// and all of its ancestors. Replicas may have skipped an ancestor, so it is not necessarily durable itself.
 ///
 /// Of several snapshots with its number (a rebase keeps it), only the named one is included.
 #[must_use]

@@ -94,8 +94,11 @@ pub(crate) async fn retain_at_start(cluster: Cluster, store: Store, configured: 
         let newest_own =
             Some((newest.term, newest.origin)).filter(|(term, _)| term.node == cluster.node_id());
         for (term, origin) in own.into_iter().chain(newest_own).collect::<BTreeMap<_, _>>() {
-            let retain = retain(service.clone(), term, origin);
-            cluster.retain(Retain { tolerance, ..retain });
+            let retain = Retain { tolerance, ..retain(service.clone(), term, origin) };
+            match planned {
+                Some(_) => cluster.retain_periodic(retain),
+                None => cluster.retain(retain),
+            }
         }
         if newest_own.is_none() && planned.is_none() {
             others.push(service);

@@ -103,6 +103,7 @@ impl EventLoop {
 
     fn synced(&mut self, report: SyncReport) {
         self.report_imported(report.imported);
+        self.follow_imports();
         let mut synced = Vec::new();
         for (part, outcome) in report.parts {
             self.receivers.remove(&part);

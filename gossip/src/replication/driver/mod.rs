@@ -136,6 +136,8 @@ pub(crate) struct Replication {
     /// Bounds the bytes of queued messages.
     budget: Arc<Semaphore>,
     retains: Mutex<BTreeMap<(ServiceName, Term), Retain>>,
+    /// The branches of running services.
+    periodic: Mutex<BTreeSet<Branch>>,
     /// The branches whose staged packs are to be removed.
     unstaged: Mutex<BTreeSet<Branch>>,
     retain_changed: Notify,
@@ -172,6 +174,7 @@ pub(crate) fn open(config: &ClusterConfig, store: &Store) -> Result<(Replicator,
     let me = config.key.node_id();
     let mut replicator = Replicator::new(me, settings, OverlayCache::default(), incarnation, kept, signer);
     replicator.set_purged_keys(store.banned_keys());
+    replicator.set_unimported(replicas.unimported());
     // Their stored parts are among the persisted ones.
     replicas.all_lists().into_iter().for_each(|(id, packs)| replicator.add_list(id, packs, Vec::new()));
     Ok((replicator, replicas))
@@ -196,6 +199,7 @@ impl Replication {
             messages,
             budget: Arc::new(Semaphore::new(limits::KEEPER_MESSAGES_BYTES_MAX)),
             retains: Mutex::default(),
+            periodic: Mutex::default(),
             unstaged: Mutex::default(),
             retain_changed: Notify::new(),
             outboxes: Mutex::default(),
@@ -243,6 +247,12 @@ impl Replication {
     pub(crate) fn retain(&self, retain: Retain) {
         self.retains.lock().insert((retain.service.clone(), retain.term), retain);
         self.retain_changed.notify_one();
+    }
+
+    /// Implements [`Cluster::retain_periodic`](crate::Cluster::retain_periodic).
+    pub(crate) fn retain_periodic(&self, retain: Retain) {
+        self.periodic.lock().insert(Branch { service: retain.service.clone(), term: retain.term });
+        self.retain(retain);
     }
 
     /// Implements [`Cluster::stage`](crate::Cluster::stage).

@@ -110,6 +110,7 @@ impl EventLoop {
                 let branch = Branch { service: service.clone(), term: *term };
                 self.branches.remove(&branch);
                 self.stages.remove(&branch);
+                self.replication.periodic.lock().remove(&branch);
             }
         }
         let (replication, replicas) = (self.replication.clone(), self.replicas.clone());
@@ -134,9 +135,23 @@ impl EventLoop {
         });
     }
 
+    /// Tells the replicator which imports have failed, and withdraws the reports that it made without knowing. It
+    /// repeats them, because they are not confirmed.
+    pub(super) fn follow_imports(&mut self) {
+        if self.replicator.set_unimported(self.replicas.unimported()) {
+            self.next.retain(|step| {
+                !matches!(
+                    step,
+                    Step::Receipt(..) | Step::Act(Action::Send { message: Message::Report(_), .. })
+                )
+            });
+        }
+    }
+
     /// Resumes after records were written.
     pub(super) fn recorded(&mut self, Recorded { imported, unlisted }: Recorded) {
         self.is_recording = false;
+        self.follow_imports();
         if !unlisted.is_empty() {
             self.replication.observer.unlisted(unlisted);
         }

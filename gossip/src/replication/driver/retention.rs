@@ -47,6 +47,7 @@ impl EventLoop {
             let request = EntriesRequest {
                 cut: self.cut(retain.tolerance),
                 known: self.replicator.catalog(&branch.service).cloned(),
+                is_periodic: self.replication.periodic.lock().contains(&branch),
                 essential: self.replicator.essential(&branch),
                 staged: staged.clone(),
                 service: branch.service,

@@ -4,6 +4,7 @@
 //! descends from everything in the other, or declares the other merged or released.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -19,6 +20,17 @@ pub struct Branch {
     pub service: ServiceName,
     /// The term.
     pub term: Term,
+}
+
+impl Branch {
+    /// The range that contains every branch of a service.
+    pub(crate) fn all_of(service: &ServiceName) -> RangeInclusive<Self> {
+        let edge = |byte, number| Self {
+            service: service.clone(),
+            term: Term { counter: number, node: NodeId::from_bytes([byte; 32]), nonce: number },
+        };
+        edge(0, 0)..=edge(u8::MAX, u64::MAX)
+    }
 }
 
 /// The term records of these catalogs.
@@ -110,11 +122,7 @@ impl Branches {
 
     /// The catalogs of a service, greatest term first.
     pub(super) fn of(&self, service: &ServiceName) -> impl Iterator<Item = &Arc<Catalog>> {
-        let edge = |byte, number| Branch {
-            service: service.clone(),
-            term: Term { counter: number, node: NodeId::from_bytes([byte; 32]), nonce: number },
-        };
-        self.all.range(edge(0, 0)..=edge(u8::MAX, u64::MAX)).rev().map(|(_, catalog)| catalog)
+        self.all.range(Branch::all_of(service)).rev().map(|(_, catalog)| catalog)
     }
 
     pub(super) fn len(&self) -> usize {

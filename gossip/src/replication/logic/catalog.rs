@@ -97,6 +97,15 @@ impl Entry {
     }
 }
 
+/// What the replicas must have for an entry to be restorable.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Requirement {
+    /// The numbers of the entry and of its base. A snapshot that a rebase has rewritten may precede its base.
+    pub(super) entries: [u64; 2],
+    /// The highest k among their packs. The pack with that k is the most fragile.
+    pub(super) needed: usize,
+}
+
 fn as_bytes<S: Serializer>(bytes: &Arc<[u8]>, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_bytes(bytes)
 }
@@ -166,6 +175,18 @@ impl Catalog {
     /// The newest snapshot, in its most recent form.
     pub(crate) fn newest(&self) -> Option<&Entry> {
         self.snapshots().max_by_key(|entry| (entry.held(), entry.added))
+    }
+
+    /// Each entry with what it needs.
+    pub(super) fn requirements(&self) -> impl Iterator<Item = (&Entry, Requirement)> {
+        let bases = self.entries.iter().filter(|entry| entry.base.is_none());
+        let bases: BTreeMap<SnapshotId, (u64, usize)> =
+            bases.map(|base| (base.id, (base.added, base.needed_max()))).collect();
+        self.entries.iter().map(move |entry| {
+            let base = entry.base.and_then(|base| bases.get(&base).copied());
+            let (base, needed) = base.unwrap_or((entry.added, 1));
+            (entry, Requirement { entries: [entry.added, base], needed: needed.max(entry.needed_max()) })
+        })
     }
 
     /// The highest k among the packs that a snapshot needs.

@@ -7,10 +7,11 @@ use sustain_proto::{Held, NodeId, ServiceName, SnapshotId};
 
 use super::Replicator;
 use super::branch::Branch;
-use super::catalog::{Catalog, Entry};
+use super::catalog::{Catalog, Entry, Requirement};
 use super::event::Action;
 use super::message::{Message, Report};
 use super::progress::Receipt;
+use super::report::shared_delay_ms;
 use crate::placement::holdings::Fragment;
 
 /// After this time a durable entry counts as spread, even if some nodes have not reported it.
@@ -55,15 +56,11 @@ pub(super) struct DurabilityTracker {
     stall_check_ms: u64,
 }
 
-/// The losses that an entry survives according to these reports. Its pack with the highest k is the most fragile.
-fn level_of<'a>(
-    catalog: &Catalog,
-    entry: &Entry,
-    reports: impl Iterator<Item = &'a Receipt>,
-) -> Option<usize> {
+/// The losses that an entry survives according to these reports.
+fn level_of<'a>(requirement: Requirement, reports: impl Iterator<Item = &'a Receipt>) -> Option<usize> {
     let (mut all, mut whole) = (0, 0);
     let mut is_held = [false; Fragment::MAX as usize + 1];
-    for Receipt { report, .. } in reports.filter(|receipt| receipt.has(entry.added)) {
+    for Receipt { report, .. } in reports.filter(|receipt| receipt.meets(requirement)) {
         all += 1;
         match report.index {
             _ if report.is_whole => whole += 1,
@@ -71,7 +68,7 @@ fn level_of<'a>(
             None => {}
         }
     }
-    match catalog.needed_max(entry) {
+    match requirement.needed {
         1 => level(1, all, 0),
         needed => level(needed, whole, is_held.iter().filter(|is_held| **is_held).count()),
     }
@@ -210,11 +207,11 @@ impl DurabilityTracker {
     fn may_release(&self, catalog: &Catalog, relied_on: &Receipt, have_all_reported: bool) -> bool {
         let tolerance = Some(usize::from(catalog.tolerance));
         let others = || self.counted().filter(|other| other.report.node != relied_on.report.node);
-        let mut promised = catalog.entries.iter().filter(|entry| entry.added <= self.promised_to);
-        promised.all(|entry| {
-            let level = level_of(catalog, entry, self.counted());
+        let mut promised = catalog.requirements().filter(|(entry, _)| entry.added <= self.promised_to);
+        promised.all(|(_, requirement)| {
+            let level = level_of(requirement, self.counted());
             level >= tolerance
-                || (have_all_reported && level >= level_of(catalog, entry, others().chain([relied_on])))
+                || (have_all_reported && level >= level_of(requirement, others().chain([relied_on])))
         })
     }
 }
@@ -302,8 +299,8 @@ impl Replicator {
             }
             tracker.is_stale = false;
             let mut levels = BTreeMap::new();
-            for entry in &catalog.entries {
-                let level = level_of(catalog, entry, tracker.counted());
+            for (entry, requirement) in catalog.requirements() {
+                let level = level_of(requirement, tracker.counted());
                 levels.insert(entry.added, level);
                 if level >= Some(usize::from(catalog.tolerance)) {
                     tracker.promised_to = tracker.promised_to.max(entry.added);
@@ -323,8 +320,9 @@ impl Replicator {
                 node == self.me
                     || tracker.reports.get(&node).is_some_and(|receipt| receipt.report.to >= newest)
             };
-            if newest > tracker.spread_to && !catalog.is_cut() && self.membership.all_alive().all(has_all) {
-                tracker.check_ms = self.now_ms;
+            if newest > tracker.spread_to {
+                let is_due = self.membership.all_alive().all(has_all) && !catalog.is_cut();
+                tracker.check_ms = tracker.check_ms.min(self.now_ms + if is_due { 0 } else { CHECK_MS });
             }
             seen.extend(others);
         }
@@ -341,14 +339,13 @@ impl Replicator {
                 + match is_stuck {
                     true if tracker.abandoned_at.is_some() => ABANDONED_CHECK_MS,
                     true => STALLED_CHECK_MS,
-                    false => CHECK_MS,
+                    false => shared_delay_ms(self.now_ms, CHECK_MS),
                 };
         }
         for (branch, tracker) in &mut self.trackers {
             let Some(catalog) = self.branches.get(branch).filter(|_| self.now_ms >= tracker.check_ms) else {
                 continue;
             };
-            tracker.check_ms = self.now_ms + CHECK_MS;
             let alive: Vec<NodeId> = self.membership.all_alive().filter(|node| *node != self.me).collect();
             let is_spread = |added: u64| {
                 let has = |node: &NodeId| tracker.reports.get(node).is_some_and(|receipt| receipt.has(added));
@@ -359,6 +356,8 @@ impl Replicator {
             let spread =
                 catalog.entries.iter().map(|entry| entry.added).take_while(|added| is_spread(*added));
             let spread_to = spread.last().unwrap_or(0).max(tracker.spread_to);
+            let is_done = catalog.entries.last().is_none_or(|last| last.added <= spread_to);
+            tracker.check_ms = if is_done { u64::MAX } else { self.now_ms + CHECK_MS };
             if spread_to > tracker.spread_to {
                 tracker.spread_to = spread_to;
                 // A former primary whose snapshots this branch continues waits for this, and may hold nothing else of

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use sustain_proto::PackId;
+use sustain_proto::{PackId, SnapshotId};
 
 use super::Replicator;
 use super::branch::Branch;
@@ -89,12 +89,16 @@ pub(super) struct Gap {
 /// The gaps of a branch.
 pub(super) type Gaps = BTreeMap<PackId, Gap>;
 
-/// The entries of a catalog that have no gaps, in their own packs or their base's.
-pub(super) fn complete_entries(catalog: &Catalog, gaps: &Gaps) -> BTreeSet<u64> {
+/// The entries of a catalog that have no gaps and are not `unimported`, and of whose bases the same is true.
+pub(super) fn complete_entries(
+    catalog: &Catalog,
+    gaps: &Gaps,
+    unimported: &BTreeSet<SnapshotId>,
+) -> BTreeSet<u64> {
     let first = gaps.values().map(|gap| gap.pack.added).min().unwrap_or(u64::MAX);
     let has_gap = |entry: &Entry| {
-        entry.added >= first
-            && entry.packs.iter().any(|pack| pack.added >= first && gaps.contains_key(&pack.id))
+        let is_gap = |pack: &Pack| pack.added >= first && gaps.contains_key(&pack.id);
+        unimported.contains(&entry.id) || (entry.added >= first && entry.packs.iter().any(is_gap))
     };
     let bases = catalog.entries.iter().filter(|entry| entry.base.is_none() && !has_gap(entry));
     let bases: BTreeSet<_> = bases.map(|base| base.id).collect();

@@ -72,7 +72,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use rand::RngCore;
-use sustain_proto::{KeyId, NodeId, ServiceName};
+use sustain_proto::{KeyId, NodeId, ServiceName, SnapshotId};
 
 pub use branch::Branch;
 #[cfg(any(test, feature = "testing"))]
@@ -176,6 +176,8 @@ pub struct Replicator {
     /// The parts of the share that are not synced.
     missing: BTreeSet<Part>,
     holding: Holding,
+    /// The snapshots that the store has failed to import.
+    unimported: BTreeSet<SnapshotId>,
     pending_drops: BTreeMap<Part, PendingDrop>,
     reporter: Reporter,
 
@@ -240,6 +242,7 @@ impl Replicator {
             stale: Stale::default(),
             missing: BTreeSet::new(),
             holding: Holding::default(),
+            unimported: BTreeSet::new(),
             targets: BTreeMap::new(),
             backlog: Backlog::default(),
             rates: BTreeMap::new(),

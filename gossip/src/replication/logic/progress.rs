@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use sustain_proto::{Held, NodeId, ServiceName};
 
 use super::Replicator;
-use super::catalog::{Catalog, Entry};
+use super::catalog::{Catalog, Entry, Requirement};
 use super::holding::{Tally, complete_entries};
 use super::message::Report;
 use super::part::Pack;
@@ -46,6 +46,11 @@ impl Receipt {
     /// Whether the entry with this number is synced.
     pub(crate) fn has(&self, added: u64) -> bool {
         added <= self.report.to || self.also.contains(added)
+    }
+
+    /// Whether an entry and its base are synced.
+    pub(super) fn meets(&self, requirement: Requirement) -> bool {
+        requirement.entries.iter().all(|added| self.has(*added))
     }
 }
 
@@ -134,7 +139,8 @@ impl ReplicaProgress {
                 (Tally { bytes: sum(0), missing_bytes: sum(receipt.report.to) }, 0)
             }
         };
-        let newest = catalog.snapshots().filter(|entry| receipt.has(entry.added)).map(Entry::held).max();
+        let synced = catalog.requirements().filter(|(entry, it)| !entry.is_staged() && receipt.meets(*it));
+        let newest = synced.map(|(entry, _)| entry.held()).max();
         Self::new(node, tally, rate, newest)
     }
 }
@@ -146,7 +152,7 @@ impl Replicator {
         let catalog = self.catalog(service)?.clone();
         let (branch, newest) = (catalog.line(), catalog.newest()?);
         let gaps = self.gaps(&branch, catalog.is_whole_holder(&self.me));
-        let complete = complete_entries(&catalog, &gaps);
+        let complete = complete_entries(&catalog, &gaps, &self.unimported);
         let held = catalog.snapshots().filter(|entry| complete.contains(&entry.added)).map(Entry::held).max();
         let own = ReplicaProgress::new(self.me, self.tally(&catalog, newest), self.rate(service), held);
         let mut progress = ReplicationProgress { replicas: vec![own], ..ReplicationProgress::default() };

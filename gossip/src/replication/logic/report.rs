@@ -1,8 +1,8 @@
 //! Logic: reports synced parts to each primary, repeating until it confirms.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use sustain_proto::NodeId;
+use sustain_proto::{NodeId, SnapshotId};
 
 use super::Replicator;
 use super::branch::Branch;
@@ -20,6 +20,11 @@ const REFRESH_MS: u64 = 10_000;
 const PROGRESS_MS: u64 = 2_000;
 /// If more parts than this wait to be dropped, they are checked only at that interval.
 const DROPS_MANY: usize = 1_024;
+
+/// A delay of about `interval_ms` that ends at a multiple of it, so that the timers of idle services fire together.
+pub(super) fn shared_delay_ms(now_ms: u64, interval_ms: u64) -> u64 {
+    (now_ms + interval_ms / 2).next_multiple_of(interval_ms) - now_ms
+}
 
 /// The last report to a branch's primary, and the number that it has confirmed.
 #[derive(Debug, Clone, Default)]
@@ -75,6 +80,18 @@ impl Reporter {
 }
 
 impl Replicator {
+    /// Sets the snapshots that the store has failed to import. No report covers them, even if their packs are synced
+    /// because they were staged or belong to other snapshots too. Returns whether one is new, in which case the reports
+    /// that have not been sent yet may be wrong.
+    pub(crate) fn set_unimported(&mut self, snapshots: BTreeSet<SnapshotId>) -> bool {
+        let has_grown = !snapshots.is_subset(&self.unimported);
+        if snapshots != self.unimported {
+            self.unimported = snapshots;
+            self.reporter.invalidate_all();
+        }
+        has_grown
+    }
+
     /// The report of what this node has synced of a branch, and the gaps that it has.
     fn report_of(&mut self, catalog: &Catalog, number: u64) -> (Report, Gaps) {
         let by_role = catalog.is_whole_holder(&self.me);
@@ -90,6 +107,9 @@ impl Replicator {
     fn report_as(&mut self, catalog: &Catalog, number: u64, is_whole: bool) -> (Report, Gaps) {
         let gaps = self.gaps(&catalog.line(), is_whole);
         let first = gaps.values().min_by_key(|gap| gap.pack.added);
+        let unimported = catalog.entries.iter().find(|entry| self.unimported.contains(&entry.id));
+        let end =
+            first.map(|gap| gap.pack.added).into_iter().chain(unimported.map(|entry| entry.added)).min();
         let report = Report {
             service: catalog.service.clone(),
             term: catalog.version.term,
@@ -100,7 +120,7 @@ impl Replicator {
             index: self.claim.index,
             is_capped: self.short_bytes() > 0
                 && first.and_then(|gap| gap.part).is_some_and(|part| !self.is_wanted(&part)),
-            to: first.map_or(catalog.version.number, |gap| gap.pack.added.saturating_sub(1)),
+            to: end.map_or(catalog.version.number, |end| end.saturating_sub(1)),
         };
         (report, gaps)
     }
@@ -108,7 +128,7 @@ impl Replicator {
     /// Recomputes a branch's report and target. A report that differs gets a new number and is due at once.
     fn refresh_report(&mut self, catalog: &Catalog, state: &mut ReportState) {
         let (report, gaps) = self.report_of(catalog, state.number);
-        let complete = complete_entries(catalog, &gaps);
+        let complete = complete_entries(catalog, &gaps, &self.unimported);
         self.update_target(catalog, &gaps, &complete);
         let mut also = Ranges::default();
         if self.current.contains(&catalog.server) {
@@ -162,7 +182,7 @@ impl Replicator {
                 state.next_ms = self.now_ms
                     + match state.counted >= state.number {
                         true if is_fetching => PROGRESS_MS,
-                        true => REFRESH_MS,
+                        true => shared_delay_ms(self.now_ms, REFRESH_MS),
                         false => RESEND_MS,
                     };
             }

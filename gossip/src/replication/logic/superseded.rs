@@ -13,6 +13,7 @@ use super::catalog::{Catalog, Entry};
 use super::codec::{catalog_bytes_max, entry_bytes};
 use super::durability::DurabilityTracker;
 use super::generation::Generations;
+use super::holding::Gaps;
 use super::part::Pack;
 use crate::limits;
 
@@ -68,36 +69,9 @@ impl Replicator {
         let tracker = self.trackers.get_mut(branch).filter(|tracker| tracker.is_live() && !others.is_empty());
         let Some(tracker) = tracker else { return false };
         let Some((to, is_stable)) = tracker.stalled_at(others.into_iter()) else { return false };
-        let is_lacking = |pack: &Pack| only.contains(&pack.id) || gaps.contains_key(&pack.id);
-        let was_rewritten = |entry: &Entry| {
-            let is_same = |other: &Entry| (other.term, other.seq) == (entry.term, entry.seq);
-            catalog.snapshots().any(|other| other.id != entry.id && is_same(other))
-        };
-        // This node may not have seen another node's rebase.
-        let generations = Generations::of(&catalog.entries);
-        // The replicas may have skipped deltas that only the previous primary had.
-        let has_gap = |entry: &&Entry| entry.packs.iter().any(|pack| gaps.contains_key(&pack.id));
-        let newest_here = catalog.snapshots().filter(|entry| !has_gap(entry)).map(Entry::held).max();
-        let was_skipped = |entry: &Entry| {
-            entry.base.is_some()
-                && entry.term != branch.term
-                && entry.added > tracker.spread_to()
-                && Some(entry.held()) < newest_here
-                && has_gap(&entry)
-        };
-        let is_lost = |entry: &Entry| {
-            let is_next = entry.packs.iter().any(|pack| pack.added == to + 1 && is_lacking(pack));
-            let is_replaced = || {
-                tracker.superseded.contains(&entry.id)
-                    || was_rewritten(entry)
-                    || generations.is_obsolete(entry, &catalog.entries)
-            };
-            !entry.is_staged()
-                && tracker.is_unrecoverable(entry.added)
-                && (was_skipped(entry) || (is_next && is_replaced()))
-        };
-        let (lost, left): (Vec<&Entry>, Vec<&Entry>) =
-            catalog.entries.iter().partition(|entry| is_lost(entry));
+        let is_complete = only.is_empty() && gaps.is_empty();
+        let lost =
+            if is_complete { BTreeSet::new() } else { lost_entries(&catalog, tracker, to, (&only, &gaps)) };
         if lost.is_empty() {
             let is_pending = tracker.has_just_abandoned(to);
             if !is_pending {
@@ -106,13 +80,12 @@ impl Replicator {
             return is_pending;
         }
         if is_stable {
-            lost.iter().for_each(|entry| _ = tracker.superseded.remove(&entry.id));
-            tracker.abandoned.extend(lost.iter().map(|entry| entry.id));
+            tracker.superseded.retain(|id| !lost.contains(id));
+            tracker.abandoned.extend(&lost);
             tracker.set_abandoned_at(Some(to));
-            self.republish(Catalog {
-                entries: left.into_iter().cloned().collect(),
-                ..Catalog::clone(&catalog)
-            });
+            let mut catalog = Catalog::clone(&catalog);
+            catalog.entries.retain(|entry| !lost.contains(&entry.id));
+            self.republish(catalog);
         }
         true
     }
@@ -132,6 +105,45 @@ impl Replicator {
         }
         only.into_iter().filter(|(_, only)| *only).map(|(id, _)| id).collect()
     }
+}
+
+/// The entries that neither the primary nor the replicas have, and that are no longer needed. The slowest replica has
+/// the entries up to `to`. The primary lacks the packs in `only` and `gaps`.
+fn lost_entries(
+    catalog: &Catalog,
+    tracker: &DurabilityTracker,
+    to: u64,
+    (only, gaps): (&BTreeSet<PackId>, &Gaps),
+) -> BTreeSet<SnapshotId> {
+    let is_lacking = |pack: &Pack| only.contains(&pack.id) || gaps.contains_key(&pack.id);
+    let was_rewritten = |entry: &Entry| {
+        let is_same = |other: &Entry| (other.term, other.seq) == (entry.term, entry.seq);
+        catalog.snapshots().any(|other| other.id != entry.id && is_same(other))
+    };
+    // This node may not have seen another node's rebase.
+    let generations = Generations::of(&catalog.entries);
+    // The replicas may have skipped deltas that only the previous primary had.
+    let has_gap = |entry: &&Entry| entry.packs.iter().any(|pack| gaps.contains_key(&pack.id));
+    let newest_here = catalog.snapshots().filter(|entry| !has_gap(entry)).map(Entry::held).max();
+    let was_skipped = |entry: &Entry| {
+        entry.base.is_some()
+            && entry.term != catalog.version.term
+            && entry.added > tracker.spread_to()
+            && Some(entry.held()) < newest_here
+            && has_gap(&entry)
+    };
+    let is_lost = |entry: &Entry| {
+        let is_next = entry.packs.iter().any(|pack| pack.added == to + 1 && is_lacking(pack));
+        let is_replaced = || {
+            tracker.superseded.contains(&entry.id)
+                || was_rewritten(entry)
+                || generations.is_obsolete(entry, &catalog.entries)
+        };
+        !entry.is_staged()
+            && tracker.is_unrecoverable(entry.added)
+            && (was_skipped(entry) || (is_next && is_replaced()))
+    };
+    catalog.entries.iter().filter(|entry| is_lost(entry)).map(|entry| entry.id).collect()
 }
 
 /// The `removed` entries that must stay listed until they are durably replaced, and their bases.

@@ -85,8 +85,9 @@ impl Replicator {
         let has_stalled = |pack: &PackId| self.jobs.of_pack(*pack).any(|job| job.penalty > 0);
         let pending = before
             .filter(|before| !complete.contains(&before.added) && !before.packs.iter().any(has_stalled));
-        let pending =
-            pending.and_then(|pending| catalog.entries.iter().find(|entry| entry.added == pending.added));
+        let pending = pending
+            .and_then(|pending| catalog.entries.iter().find(|entry| entry.added == pending.added))
+            .filter(|pending| !self.unimported.contains(&pending.id));
         let next = || {
             let horizon = before?.horizon;
             let candidates = catalog.snapshots().filter(|entry| Some(entry.held()) > horizon);

@@ -7,19 +7,16 @@ use super::catalog::Entry;
 use super::codec::entry_bytes;
 use crate::limits;
 
-/// A delta is *dense* if the next snapshot follows within this time.
-pub(crate) const DENSE_MS: u64 = 60_000;
-
 /// The reason to list a snapshot, strongest first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Need {
-    /// A base, the newest snapshot, the newest durable one, or a replica's target.
+    /// The newest snapshot, the newest durable one, or a replica's target.
     Essential,
-    /// The store keeps it through a rebase, for example because it is pinned.
+    /// A base, a snapshot that the store keeps through a rebase, or one that only peers have.
     Held,
-    /// Any other delta that is not dense.
-    Sparse,
-    /// A dense delta.
+    /// Any other delta that a user has pushed.
+    Pushed,
+    /// Any other delta of a running service. Such deltas are many, and each is soon replaced.
     Dense,
 }
 
@@ -46,6 +43,11 @@ impl Room {
             && entries.iter().map(entry_bytes).sum::<usize>() <= limits::CATALOG_DENSE_BYTES_MAX
     }
 
+    /// Whether all these entries fit as held ones.
+    pub(crate) fn fits<'a>(mut self, entries: impl IntoIterator<Item = &'a Entry>) -> bool {
+        entries.into_iter().all(|entry| self.take(Need::Held, entry))
+    }
+
     /// Whether an entry with this need may still fit.
     pub(crate) fn is_open(&self, need: Need) -> bool {
         self.refused.is_none_or(|refused| need < refused)
@@ -56,7 +58,7 @@ impl Room {
         let (entries_max, bytes_max) = match need {
             Need::Essential => (usize::MAX, usize::MAX),
             // The rest is for staged packs, and for snapshots whose replacements are not yet durable.
-            Need::Held | Need::Sparse => (limits::ENTRIES_MAX / 8 * 7, self.bytes_max / 8 * 7),
+            Need::Held | Need::Pushed => (limits::ENTRIES_MAX / 8 * 7, self.bytes_max / 8 * 7),
             Need::Dense => (limits::ENTRIES_DENSE_MAX, limits::CATALOG_DENSE_BYTES_MAX),
         };
         let (entries, bytes) = (self.entries + 1, self.bytes + entry_bytes(entry));

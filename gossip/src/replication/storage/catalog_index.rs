@@ -133,7 +133,7 @@ impl CatalogIndex {
     }
 
     fn indexed<'a>(&'a self, service: &ServiceName) -> impl DoubleEndedIterator<Item = &'a Indexed> {
-        self.branches.values().map(Arc::as_ref).filter(move |indexed| indexed.catalog.service == *service)
+        self.branches.range(Branch::all_of(service)).map(|(_, indexed)| indexed.as_ref())
     }
 
     /// The catalogs of a service.
@@ -151,10 +151,20 @@ impl CatalogIndex {
         self.branches.values().any(|indexed| indexed.entries.contains_key(id))
     }
 
+    /// Whether any catalog makes this node keep a snapshot in its store.
+    pub(super) fn holds_whole(&self, id: &SnapshotId) -> bool {
+        self.branches.values().any(|indexed| indexed.whole.contains(id))
+    }
+
     /// Each catalog's description of a pack or list that an entry names, greatest term first.
     pub(super) fn named<'a>(&'a self, id: &PackId) -> impl Iterator<Item = (&'a ServiceName, Pack)> {
         let branches = self.branches.iter().rev();
         branches.filter_map(|(branch, indexed)| Some((&branch.service, indexed.packs.get(id)?.0)))
+    }
+
+    /// A pack or list as the entries of a service's greatest term name it.
+    pub(super) fn named_by(&self, service: &ServiceName, id: &PackId) -> Option<Pack> {
+        self.indexed(service).rev().find_map(|indexed| Some(indexed.packs.get(id)?.0))
     }
 
     /// The lists that a service's entries name.

@@ -96,7 +96,8 @@ impl<'a> Describer<'a> {
     }
 
     fn known(&self, id: &PackId) -> Option<Pack> {
-        let known = self.packs.get(id).copied().or_else(|| self.replicas.listed(id).map(|(_, pack)| pack));
+        let known = self.packs.get(id).copied().or_else(|| self.index.named_by(self.service, id));
+        let known = known.or_else(|| self.replicas.listed(id).map(|(_, pack)| pack));
         known.map(|pack| Pack { added: 0, ..pack })
     }
 

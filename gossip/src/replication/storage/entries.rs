@@ -10,7 +10,7 @@ use super::catalog_index::CatalogIndex;
 use super::describe::Describer;
 use super::{ReplicaStore, ReplicaStoreError};
 use crate::limits;
-use crate::replication::logic::thinning::{DENSE_MS, Need, Room};
+use crate::replication::logic::thinning::{Need, Room};
 use crate::replication::logic::{Catalog, Entry, Generations, Part, Which};
 
 /// What a primary publishes.
@@ -22,6 +22,8 @@ pub(crate) struct EntriesRequest {
     pub(crate) cut: Option<Cut>,
     /// The service's newest catalog, which may not be stored yet.
     pub(crate) known: Option<Arc<Catalog>>,
+    /// Whether the snapshots are those of a running service, of which only the recent ones need to be listed.
+    pub(crate) is_periodic: bool,
     /// Snapshots to list even if there are too many.
     pub(crate) essential: BTreeSet<SnapshotId>,
     /// The files of a prepared rebase.
@@ -44,6 +46,7 @@ impl ReplicaStore {
             term,
             cut,
             known,
+            is_periodic: false,
             essential: BTreeSet::new(),
             staged: None,
         })
@@ -58,38 +61,92 @@ impl ReplicaStore {
             self.store.snapshots_known(service).into_iter().map(|(info, _)| info).collect();
         let index = self.known();
         let mut describer = Describer::new((self, &index), service, request.cut, known);
-        let mut list = self.fitting(request, &retained, &mut describer)?;
-        let newest =
-            list.iter().max_by_key(|entry| entry.held()).map(|newest| newest.base.unwrap_or(newest.id));
-        let staged = request.staged.as_ref().zip(list.iter().find(|base| Some(base.id) == newest));
-        let staged = staged.map(|(files, base)| describer.staged(base, files)).transpose()?;
+        let mut list = match self.all_if_few(&retained, &mut describer)? {
+            Some(all) => all,
+            None => self.fitting(request, (&retained, &mut Vec::new()), &mut describer)?,
+        };
         let mut all_seen = self.seen.lock();
         let seen = all_seen.entry(service.clone()).or_default();
         // Remember snapshots that no catalog lists yet: they may be pruned before one does.
         seen.retain(|id| index.entry(service, id).is_some());
         seen.extend(retained.iter().map(|info| info.id));
         seen.retain(|id| !lost.contains(id));
-        list.extend(absent(&index, (service, request.term), &list, seen));
+        let mut absent = absent(&index, (service, request.term), &list, seen);
         drop(all_seen);
-        list.extend(staged);
+        if !absent.is_empty() && !self.room().fits(list.iter().chain(&absent)) {
+            list = self.fitting(request, (&retained, &mut absent), &mut describer)?;
+        }
+        let newest =
+            list.iter().max_by_key(|entry| entry.held()).map(|newest| newest.base.unwrap_or(newest.id));
+        let staged = request.staged.as_ref().zip(list.iter().find(|base| Some(base.id) == newest));
+        let staged = staged.map(|(files, base)| describer.staged(base, files)).transpose()?;
+        list.extend(absent.into_iter().chain(staged));
         describer.finish()?;
         Ok(list)
     }
 
-    /// The entries of as many snapshots as a catalog has room for, oldest first.
+    fn room(&self) -> Room {
+        Room::new(self.store.format() >= StoreFormat::V2)
+    }
+
+    /// The entries of all snapshots, unless some may have to be left out.
+    fn all_if_few(
+        &self,
+        retained: &[SnapshotInfo],
+        describer: &mut Describer<'_>,
+    ) -> Result<Option<Vec<Entry>>, ReplicaStoreError> {
+        if retained.len() > limits::ENTRIES_DENSE_MAX {
+            return Ok(None);
+        }
+        let all = retained.iter().filter_map(|info| describer.entry(info).transpose());
+        Ok(Some(all.collect::<Result<Vec<_>, _>>()?).filter(|all| Room::is_ample(all)))
+    }
+
+    /// The entries of as many snapshots as a catalog has room for, oldest first. Removes from `absent` those for which
+    /// there is none.
     fn fitting(
         &self,
         request: &EntriesRequest,
-        retained: &[SnapshotInfo],
+        (retained, absent): (&[SnapshotInfo], &mut Vec<Entry>),
         describer: &mut Describer<'_>,
     ) -> Result<Vec<Entry>, ReplicaStoreError> {
-        if retained.len() <= limits::ENTRIES_DENSE_MAX {
-            let all = retained.iter().filter_map(|info| describer.entry(info).transpose());
-            let all = all.collect::<Result<Vec<_>, _>>()?;
-            if Room::is_ample(&all) {
-                return Ok(all);
+        let order = self.by_need(request, retained)?;
+        let (strong, weak) = order.split_at(order.partition_point(|(need, _)| *need <= Need::Held));
+        let bases: BTreeMap<SnapshotId, usize> = retained
+            .iter()
+            .zip(0..)
+            .filter(|(info, _)| info.base.is_none())
+            .map(|(info, at)| (info.id, at))
+            .collect();
+        let (mut room, mut chosen) = (self.room(), BTreeMap::new());
+        let mut offer = |room: &mut Room, order: &[(Need, usize)]| {
+            for &(need, at) in order {
+                let base = retained[at].base.and_then(|base| bases.get(&base).copied());
+                for at in base.into_iter().chain([at]) {
+                    if room.is_open(need) && !chosen.contains_key(&at) {
+                        let entry = describer.entry(&retained[at])?;
+                        chosen.extend(entry.filter(|entry| room.take(need, entry)).map(|entry| (at, entry)));
+                    }
+                }
             }
+            Ok::<(), ReplicaStoreError>(())
+        };
+        offer(&mut room, strong)?;
+        absent.sort_by_key(|entry| (entry.base.is_some(), std::cmp::Reverse(entry.held())));
+        absent.retain(|entry| room.take(Need::Held, entry));
+        offer(&mut room, weak)?;
+        if !room.is_open(Need::Pushed) {
+            tracing::warn!(service = %request.service, "too many retained snapshots to replicate them all");
         }
+        Ok(chosen.into_values().collect())
+    }
+
+    /// The positions of the snapshots by their need to be listed, and then newest first.
+    fn by_need(
+        &self,
+        request: &EntriesRequest,
+        retained: &[SnapshotInfo],
+    ) -> Result<Vec<(Need, usize)>, ReplicaStoreError> {
         let mut held: BTreeSet<SnapshotId> = self.store.held(&request.service)?.into_iter().collect();
         match self.store.pins() {
             Ok(pins) => held.extend(pins.into_iter().filter_map(|pin| pin.snapshot)),
@@ -98,29 +155,18 @@ impl ReplicaStore {
         }
         // The last snapshot of a term may be the head of a branch.
         let heads: BTreeMap<Term, SnapshotId> = retained.iter().map(|info| (info.term, info.id)).collect();
-        held.extend(heads.into_values());
-        let need = |(at, info): (usize, &SnapshotInfo)| match retained.get(at + 1) {
-            _ if info.base.is_none() || request.essential.contains(&info.id) => Need::Essential,
-            None => Need::Essential,
-            Some(_) if held.contains(&info.id) => Need::Held,
-            Some(next) if next.time_ms.abs_diff(info.time_ms) >= DENSE_MS => Need::Sparse,
-            Some(_) => Need::Dense,
+        held.extend(heads.values());
+        // A branch that has lost to another one in this store must still list its own last snapshot.
+        let newest = [retained.last().map(|info| &info.id), heads.get(&request.term)];
+        let need = |info: &SnapshotInfo| match info {
+            _ if newest.contains(&Some(&info.id)) || request.essential.contains(&info.id) => Need::Essential,
+            _ if info.base.is_none() || held.contains(&info.id) => Need::Held,
+            _ if request.is_periodic => Need::Dense,
+            _ => Need::Pushed,
         };
-        let mut order: Vec<(Need, usize)> = retained.iter().enumerate().map(need).zip(0..).collect();
+        let mut order: Vec<(Need, usize)> = retained.iter().map(need).zip(0..).collect();
         order.sort_by_key(|(need, at)| (*need, std::cmp::Reverse(*at)));
-        let (mut room, mut chosen) = (Room::new(self.store.format() >= StoreFormat::V2), BTreeMap::new());
-        for (need, at) in order {
-            if !room.is_open(need) {
-                break;
-            }
-            let Some(entry) = describer.entry(&retained[at])? else { continue };
-            if room.take(need, &entry) {
-                chosen.insert(at, entry);
-            } else if need == Need::Held {
-                tracing::warn!(service = %request.service, "too many retained snapshots to replicate them all");
-            }
-        }
-        Ok(chosen.into_values().collect())
+        Ok(order)
     }
 
     /// Restores from the catalogs the manifests that the store found missing when it opened, since they were not

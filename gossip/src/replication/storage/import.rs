@@ -88,6 +88,16 @@ impl ReplicaStore {
         }
     }
 
+    /// The snapshots that this node must hold and whose import has failed. Usually there are none, and the store is
+    /// not consulted.
+    pub(crate) fn unimported(&self) -> BTreeSet<SnapshotId> {
+        let mut failed = self.refused.lock().clone();
+        failed.extend(self.delayed.lock().iter());
+        let known = self.known();
+        failed.retain(|id| known.holds_whole(id) && !self.store.has_snapshot(id));
+        failed
+    }
+
     /// Whether a complete pack may be acknowledged: it is present, and no snapshot that names it has to be imported
     /// or one has been. The contents of a list need not wait, because the list does.
     pub(super) fn is_acknowledgeable(&self, known: &CatalogIndex, pack: &PackId) -> bool {

@@ -249,12 +249,15 @@ impl ReplicaStore {
         };
         parts.retain(|part| {
             // A part that is not listed stays until it is dropped, because a list that is on its way may name it.
-            let is_here = self.listed(&part.pack).is_none_or(|(service, pack)| match part.which {
-                Which::Whole => self.is_acknowledgeable(&known, &part.pack),
-                Which::Fragment(_) => {
-                    self.stored_parts(&service, &pack, false).iter().any(|(held, _)| held == part)
+            let is_here = match part.which {
+                // The lookup in the catalogs of all services comes last.
+                Which::Whole => {
+                    self.is_acknowledgeable(&known, &part.pack) || self.listed(&part.pack).is_none()
                 }
-            });
+                Which::Fragment(_) => self.listed(&part.pack).is_none_or(|(service, pack)| {
+                    self.stored_parts(&service, &pack, false).iter().any(|(held, _)| held == part)
+                }),
+            };
             !is_here && self.synced.lock().remove(part)
         });
         parts

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use sustain_gossip::Retain;
+use sustain_gossip::{LineView, Retain};
 use sustain_proto::wire::{Heartbeat, SnapshotSummary};
-use sustain_proto::{NodeId, SnapshotId, Term, TermOrigin};
+use sustain_proto::{Lineage, NodeId, SnapshotId, Term, TermOrigin};
 use sustain_store::error_chain;
 
 use super::Context;
@@ -127,7 +127,7 @@ impl Durability {
     }
 
     fn replicate_branch(&self, cx: &Context, merger: &Merger, term: Term, origin: Option<TermOrigin>) {
-        cx.cluster.retain(Retain {
+        cx.cluster.retain_periodic(Retain {
             service: cx.service.clone(),
             term,
             origin,
@@ -197,31 +197,109 @@ impl Durability {
         self.mark(cx, machine);
     }
 
-    /// Marks the newest durable snapshot and those that it implies in the store. Also needed after each listing: a
+    /// Marks the newest durable snapshot and its replicated ancestors in the store. Also needed after each listing: a
     /// snapshot may arrive after the primary has reported it.
     pub(crate) fn mark(&self, cx: &mut Context, machine: &Machine) {
-        let Some(Durable { term, snapshot, seq, level }) = self.newest else { return };
-        let mut ids = implied_durable(&cx.held, machine.lineage(), &term, (snapshot, seq));
-        // The listing omits the primary's snapshots while their base is partly on peers, and a rebase needs the mark.
-        let is_own = machine.state().leading_term().is_some_and(|own| own.run() == term.run());
-        if is_own && cx.held.iter().all(|summary| summary.id != snapshot) {
-            ids.push(snapshot);
-        }
-        if ids.is_empty() {
-            return;
-        }
-        for summary in cx.held.iter_mut().filter(|summary| ids.contains(&summary.id)) {
+        let Some(durable) = self.newest else { return };
+        let is_own = machine.state().leading_term().is_some_and(|own| own.run() == durable.term.run());
+        let Some(unmarked) = Unmarked::of(&cx.held, machine.lineage(), durable, is_own) else { return };
+        for summary in cx.held.iter_mut().filter(|summary| summary.id == durable.snapshot) {
             summary.durable = true;
         }
-        let (store, service) = (cx.store.clone(), cx.service.clone());
-        cx.tasks.spawn_blocking(move || {
-            // A snapshot that has been dropped since needs no mark.
-            let levels: Vec<_> = ids.into_iter().map(|id| (id, level)).collect();
-            if let Err(error) = store.mark_all_durable(&levels) {
-                tracing::debug!(%service, error = %error_chain(&error), "cannot mark snapshots durable");
+        let (cluster, store, service) = (cx.cluster.clone(), cx.store.clone(), cx.service.clone());
+        let (tasks, tolerance) = (cx.tasks.clone(), cx.tolerance);
+        cx.tasks.spawn(async move {
+            let branches =
+                if unmarked.ancestors.is_empty() { Vec::new() } else { cluster.lines(&service).await };
+            let levels = unmarked.levels(&branches, tolerance);
+            if levels.is_empty() {
+                return;
             }
-            // Pruning a durable snapshot of an older generation may have waited for this mark.
-            follow_rebase(&store, &service);
+            tasks.spawn_blocking(move || {
+                // A snapshot that has been dropped since needs no mark.
+                if let Err(error) = store.mark_all_durable(&levels) {
+                    tracing::debug!(%service, error = %error_chain(&error), "cannot mark snapshots durable");
+                }
+                // Pruning a durable snapshot of an older generation may have waited for this mark.
+                follow_rebase(&store, &service);
+            });
         });
+    }
+}
+
+/// A durable snapshot and its ancestors, as far as the store has not marked them.
+#[derive(Debug)]
+struct Unmarked {
+    named: Option<SnapshotId>,
+    level: u32,
+    ancestors: Vec<SnapshotId>,
+}
+
+impl Unmarked {
+    /// `None` if there are none. `is_own` says that this node is the primary that reports the snapshot.
+    fn of(held: &[SnapshotSummary], lineage: &Lineage, durable: Durable, is_own: bool) -> Option<Self> {
+        let Durable { term, snapshot, seq, level } = durable;
+        let mut ancestors = implied_durable(held, lineage, &term, (snapshot, seq));
+        ancestors.retain(|id| *id != snapshot);
+        // The primary has its snapshot even if the listing does not show it, and a rebase needs the mark.
+        let is_due = held.iter().find(|summary| summary.id == snapshot).map_or(is_own, |it| !it.durable);
+        (is_due || !ancestors.is_empty()).then(|| Self {
+            named: is_due.then_some(snapshot),
+            level,
+            ancestors,
+        })
+    }
+
+    /// The marks to set. Replicas may have skipped an ancestor, so it needs its primary's word that it has spread.
+    fn levels(self, branches: &[LineView], tolerance: u32) -> Vec<(SnapshotId, u32)> {
+        let is_spread = |id: &SnapshotId| branches.iter().any(|branch| branch.spread.contains(id));
+        let ancestors =
+            self.ancestors.into_iter().filter(is_spread).map(|id| (id, self.level.min(tolerance)));
+        ancestors.chain(self.named.map(|id| (id, self.level))).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TERM: Term = Term { counter: 1, node: NodeId::from_bytes([1; 32]), nonce: 0 };
+
+    fn id(seq: u8) -> SnapshotId {
+        SnapshotId::from_bytes([seq; 32])
+    }
+
+    /// The marks for a store with unmarked snapshots of these numbers, when number 3 is durable at level 2.
+    fn marks(held: &[u8], spread: &[u8], is_own: bool) -> Vec<(SnapshotId, u32)> {
+        let summary = |seq: &u8| SnapshotSummary {
+            id: id(*seq),
+            term: TERM,
+            origin: None,
+            seq: u64::from(*seq),
+            durable: false,
+            whole: true,
+        };
+        let held: Vec<SnapshotSummary> = held.iter().map(summary).collect();
+        let (snapshots, replaced, merged) = Default::default();
+        let spread = spread.iter().copied().map(id).collect();
+        let branch = LineView { term: TERM, server: TERM.node, snapshots, spread, replaced, merged };
+        let durable = Durable { term: TERM, snapshot: id(3), seq: 3, level: 2 };
+        let unmarked = Unmarked::of(&held, &Lineage::default(), durable, is_own);
+        unmarked.map(|unmarked| unmarked.levels(&[branch], 1)).unwrap_or_default()
+    }
+
+    /// Regression: a pin that the replicas had skipped was marked along with its durable descendant.
+    #[test]
+    fn an_ancestor_is_marked_only_once_it_has_spread() {
+        for is_own in [false, true] {
+            assert_eq!(marks(&[1, 2, 3, 4], &[1], is_own), [(id(1), 1), (id(3), 2)]);
+            assert_eq!(marks(&[1, 2, 3, 4], &[1, 2, 3, 4], is_own), [(id(1), 1), (id(2), 1), (id(3), 2)]);
+        }
+    }
+
+    #[test]
+    fn only_the_primary_marks_a_snapshot_that_is_not_listed() {
+        assert_eq!(marks(&[], &[], true), [(id(3), 2)]);
+        assert_eq!(marks(&[], &[], false), []);
     }
 }

@@ -336,7 +336,7 @@ fn dense_deltas_leave_room_for_everything_else() {
     assert_eq!(fitting(Need::Dense, &mut Room::new(true)), limits::ENTRIES_DENSE_MAX);
     let mut room = Room::new(true);
     assert!((2 * limits::ENTRIES_DENSE_MAX..limits::ENTRIES_MAX).contains(&fitting(Need::Held, &mut room)));
-    assert!(!room.is_open(Need::Sparse) && room.take(Need::Essential, &base));
+    assert!(!room.is_open(Need::Pushed) && room.take(Need::Essential, &base));
 }
 
 /// Regression: a new primary listed a delta that only its predecessor had had, and nothing after it was ever spread.
@@ -354,4 +354,72 @@ fn skipped_delta_of_a_lost_primary_is_abandoned_for_good() {
     assert_eq!(numbers(primary.replicator.catalog(&service()).unwrap()), [1, 3]);
     assert_eq!(numbers(&primary.retain_without(new, 1, entries.clone(), lacking)), [1, 3]);
     assert_eq!(numbers(&primary.retain(new, 1, entries)), [1, 3, 2], "it is listed if it turns up");
+}
+
+/// Regression: a pin that a rebase had rewritten preceded its base in the catalog. Its own packs had been staged, so
+/// it counted as durable, and its old form was released, while the replicas still lacked the base.
+#[test]
+fn snapshot_that_is_listed_before_its_base_is_not_durable_without_it() {
+    let mut cluster = Cluster::new();
+    let (first, old) = (term(1, 0), entry(term(1, 0), 1, 0, vec![pack(1)]));
+    let pinned = delta(&old, first, 2, &[2]);
+    cluster.publish(first, &[&old, &pinned, &Entry::staged(&old, vec![pack(3)])]);
+    cluster.is_held_back = Box::new(|id| *id == pack(4).id);
+    let new = entry(first, 5, 0, vec![pack(1), pack(4)]);
+    let rewritten = Entry { base: Some(new.id), ..entry(first, 2, 65, vec![pack(3)]) };
+    cluster.publish(first, &[&rewritten, &new]);
+    cluster.wait(2_000);
+    assert_eq!((cluster.levels[&rewritten.id], cluster.levels[&new.id]), (None, None));
+    assert!(cluster.disks[1..].iter().all(|disk| disk.contains(&pack(2).id)), "the old form stays");
+    assert!(cluster.progress(0).replicas[1..].iter().all(|peer| peer.newest == Some(pinned.held())));
+    cluster.release();
+    cluster.wait(2_000);
+    assert_eq!((cluster.levels[&rewritten.id], cluster.levels[&new.id]), (Some(1), Some(1)));
+}
+
+/// For services that started at different times and have this many snapshots each: the cost of one more snapshot, that
+/// of an idle minute, and how often the nodes' timers fire in that minute.
+fn costs_of_services(services: u64, snapshots: u64) -> ((u64, usize, usize), (u64, usize, usize), usize) {
+    let (mut cluster, first) = (Cluster::new(), term(1, 0));
+    let publish = |cluster: &mut Cluster, number: u64, snapshots: u64| {
+        let from = 10_000 * (number + 1);
+        let base = entry(first, from, 0, vec![pack(from)]);
+        let deltas: Vec<Entry> =
+            (from + 1..from + snapshots).map(|seq| delta(&base, first, seq, &[seq])).collect();
+        let entries: Vec<&Entry> = [&base].into_iter().chain(&deltas).collect();
+        cluster.publish_of(ServiceName::new(format!("service-{number}")).unwrap(), first, &entries);
+    };
+    for number in 0..services {
+        publish(&mut cluster, number, snapshots);
+        cluster.wait(250);
+    }
+    cluster.wait(20_000);
+    cluster.cost();
+    publish(&mut cluster, 0, snapshots + 1);
+    let of_snapshot = cluster.cost();
+    cluster.wait(20_000);
+    cluster.cost();
+    let (until_ms, mut wakes) = (cluster.nodes[0].now_ms + 60_000, 0);
+    loop {
+        let (at_ms, node) =
+            (0..3).map(|node| (cluster.nodes[node].replicator.wakes_ms(), node)).min().unwrap();
+        if at_ms > until_ms {
+            return (of_snapshot, cluster.cost(), wakes);
+        }
+        let mut queue = VecDeque::new();
+        cluster.nodes.iter_mut().for_each(|node| node.now_ms = at_ms);
+        cluster.deliver(node, Event::Wake, &mut queue);
+        cluster.run(queue);
+        wakes += 1;
+    }
+}
+
+#[test]
+fn a_service_costs_the_same_among_twenty_and_idle_ones_share_their_timers() {
+    let (one, twenty, long) = (costs_of_services(1, 3), costs_of_services(20, 3), costs_of_services(1, 60));
+    assert!(twenty.0.0 <= one.0.0 && twenty.0.1 <= one.0.1 + 2, "a snapshot: {one:?} {twenty:?}");
+    assert!(twenty.1.0 <= 20 * one.1.0 && twenty.1.1 <= 20 * one.1.1, "an idle minute: {one:?} {twenty:?}");
+    // The intervals of anti-entropy are random.
+    assert!(twenty.2 <= one.2 + 20, "timers: {one:?} {twenty:?}");
+    assert!(long.1.0 <= one.1.0 && long.2 <= one.2 + 20, "older snapshots cost nothing: {one:?} {long:?}");
 }
