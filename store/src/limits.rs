@@ -71,6 +71,16 @@ pub const BLOCK_CACHE_BYTES: u64 = 64 << 20;
 /// memory, and holds the references of 512 chunks that change constantly.
 pub(crate) const RESIDENT_CACHE_BYTES: u64 = 32 << 20;
 
+/// The size of that cache under load: the references of 2,048 chunks.
+pub(crate) const BUSY_CACHE_BYTES: u64 = 128 << 20;
+
+/// The rate of changed chunks that counts as load. An estimate: three times that of an idle guest at one snapshot per
+/// second.
+pub(crate) const BUSY_CHUNKS_PER_SECOND: u64 = 150;
+
+/// The time over which that rate is measured.
+pub(crate) const LOAD_PERIOD: std::time::Duration = std::time::Duration::from_secs(10);
+
 /// The block cache per worker for the first push after opening, which is the only push of a short-lived process. It
 /// is small because faulting in new memory costs as much as decoding its contents. With half this size, pushing a
 /// mail guest's changes took 1.4 times the CPU time.
@@ -162,6 +172,9 @@ pub(crate) const COLLECTED_CHUNKS_MAX: u64 = 1 << 14;
 
 /// The awaited packs up to which a restore looks for their arrival after each round, at one call per pack.
 pub(crate) const AWAITED_POLLED_MAX: usize = 256;
+
+/// How far a listing searches for a snapshot's pack among those of its predecessor.
+pub(crate) const SKIPPED_PACKS_MAX: usize = 32;
 
 /// The packs that a chunk reader keeps open. An estimate.
 pub const PACKS_KEPT_OPEN: usize = 8;

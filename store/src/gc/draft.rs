@@ -76,9 +76,10 @@ impl Draft {
     pub(crate) fn begin(promoted: View, options: BaseOptions<'_>) -> Result<Self, RebaseError> {
         let BaseOptions { key, format, held, policy, is_thorough, pace, progress } = options;
         let mut tools = Tools::new(&promoted.catalog, key, pace);
-        // Use an empty cache, so that the data on disk is verified rather than an earlier read.
-        let cache =
-            &if promoted.tree().is_some() { BlockCache::resident() } else { BlockCache::sequential() };
+        // What is on disk must be verified rather than an earlier read. Format 2 verifies only self-contained chunks
+        // in place, which are never read from the cache, so it can use the references that pushes have cached.
+        let private = promoted.tree().is_none().then(BlockCache::sequential);
+        let cache = private.as_ref().unwrap_or(promoted.chunks().cache);
         let from = Chunks { cache, fetches: true, ..promoted.chunks() };
         let keeps = &|live, bytes| policy.keeps(live, bytes);
         let fold = Fold { view: &promoted, from, keeps, progress };

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Instant;
 
 use sustain_proto::{ListedPack, PackId, PackRef, PlacedChunk, Region, chunk_bytes_at, chunk_count};
 
@@ -23,21 +24,34 @@ pub(crate) fn check_import(
     base: &Arc<Snapshot>,
     snapshot: &Arc<Snapshot>,
 ) -> Result<(), ReadError> {
-    let view = LoadedSnapshot::load(catalog, base, snapshot, Absent::Damage)?.view;
+    let (is_base, service) = (base.id == snapshot.id, &base.manifest.service);
+    let (pack_store, imports) = (&catalog.pack_store, &catalog.pack_store.indexes.imports);
+    // A node that has stopped pushing must shrink the cache too.
+    pack_store.blocks.follow_load(0, Instant::now());
+    let last = imports.take(service).filter(|(of, _)| *of == base.id);
+    let view = if is_base || base.manifest.v2.is_none() {
+        LoadedSnapshot::load(catalog, base, snapshot, Absent::Damage)?.view
+    } else {
+        let index = last.map(|(_, index)| index).unwrap_or_default();
+        let index = index.narrowed_to(pack_store, &snapshot.manifest.packs)?;
+        LoadedSnapshot::load_with(catalog, base, snapshot, index, Absent::Damage)?.view
+    };
     let Some(tree) = view.tree() else { return Ok(()) };
-    let is_base = base.id == snapshot.id;
     let previous = |state: &State| {
         let is_similar = |other: &Arc<Snapshot>| match is_base {
             true => other.manifest.tree().is_some() && other.manifest.key == base.manifest.key,
             false => other.manifest.base() == Some(base.id),
         };
-        let all = state.all_of_service(&base.manifest.service);
+        let all = state.all_of_service(service);
         all.into_iter().rfind(|other| is_similar(other) && state.is_complete(other))
     };
     let previous = previous(&catalog.cached_state());
     if !is_base {
         let checked = previous.iter().flat_map(|previous| &previous.manifest.packs).map(|pack| pack.id);
-        return check_references(&view, &checked.collect());
+        check_references(&view, &checked.collect())?;
+        let weight = view.chunk_index.chunk_count();
+        imports.put(service.clone(), (base.id, view.chunk_index), weight);
+        return Ok(());
     }
     // An unrelated base, or one that is being removed, only makes the short check fail.
     let previous = previous.map(|previous| Tree::open(catalog, &previous, None)).transpose()?;
@@ -111,8 +125,8 @@ fn can_read(from: Chunks<'_>, block: BlockPlace) -> bool {
 
 /// Checks that the base has the references of a delta's chunks, except in the packs that have been checked.
 fn check_references(view: &View, checked: &BTreeSet<PackId>) -> Result<(), ReadError> {
-    for (pack, directory) in view.chunk_index.packs() {
-        if checked.contains(&pack.id) {
+    for (number, (pack, directory)) in (0..).zip(view.chunk_index.packs()) {
+        if checked.contains(&pack.id) || view.chunk_index.is_hidden(number) {
             continue;
         }
         for chunk in (0..directory.chunk_count() as u32).map(|record| directory.chunk(record)) {

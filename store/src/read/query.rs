@@ -9,6 +9,7 @@ use sustain_proto::{Manifest, PackId, PackRef, ServiceName, SnapshotId, Term, Te
 
 use super::loaded::{base_of, usable, visible};
 use crate::error::{Fault, ReadError};
+use crate::limits;
 use crate::state::catalog::Catalog;
 use crate::state::catalog::bad_packs::absent;
 use crate::state::catalog::paging::packs_of;
@@ -143,11 +144,17 @@ impl Older {
             self.next_number = tree.next_number;
         }
         let previous = self.previous.replace(snapshot.clone());
-        let previous = previous.as_ref().map_or(&[][..], |previous| &previous.manifest.packs);
-        // Consecutive deltas list mostly the same packs in the same order.
-        let same = manifest.packs.iter().zip(previous).take_while(|(one, other)| one == other).count();
-        let new = manifest.packs[same..].iter().filter(|pack| self.seen.insert(pack.id));
-        bytes + new.map(|pack| pack.bytes).sum::<u64>()
+        let mut rest = previous.as_ref().map_or(&[][..], |previous| &previous.manifest.packs);
+        for pack in &manifest.packs {
+            // Consecutive deltas list the same packs in the same order, except for a few, so few need hashing.
+            let is_same = |other: &PackRef| other.bytes == pack.bytes && other.id == pack.id;
+            match rest.iter().take(limits::SKIPPED_PACKS_MAX).position(is_same) {
+                Some(found) => rest = &rest[found + 1..],
+                None if self.seen.insert(pack.id) => bytes += pack.bytes,
+                None => {}
+            }
+        }
+        bytes
     }
 
     /// The size of the paged packs from the number `first` on. Reads at most the page in which they begin.

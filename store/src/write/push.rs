@@ -3,6 +3,7 @@
 use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Instant;
 
 use sustain_proto::limits::{CHUNK_BYTES, DATA_BYTES_MAX, REGION_BYTES_MAX, REGIONS_MAX};
 use sustain_proto::{
@@ -245,6 +246,7 @@ impl Push {
         self.tools.files.sync()?;
         let (snapshot, report) = self.publish(manifest, counts)?;
         if let Some(mut next) = next {
+            self.writer.catalog.pack_store.blocks.follow_load(report.chunks_new, Instant::now());
             let weight = next.view.chunk_index.chunk_count();
             next.view.snapshot = snapshot;
             self.writer.recent.put(self.service.clone(), next, weight);

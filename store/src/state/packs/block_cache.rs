@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Instant;
 
 use parking_lot::Mutex;
 use quick_cache::sync::Cache;
@@ -48,6 +49,8 @@ struct Ahead {
 pub(crate) struct BlockCache {
     blocks: Cache<Key, Arc<Vec<u8>>, Bytes>,
     ahead: Option<Mutex<Ahead>>,
+    /// The start of the current period of measurement, and the chunks that pushes have stored in it.
+    load: Mutex<Option<(Instant, u64)>>,
 }
 
 impl Default for BlockCache {
@@ -83,7 +86,7 @@ impl BlockCache {
             Ok(options) => Cache::with_options(options, Bytes, Default::default(), Default::default()),
             Err(_) => Cache::with_weighter(items, bytes, Bytes),
         };
-        Self { blocks, ahead: None }
+        Self { blocks, ahead: None, load: Mutex::default() }
     }
 
     pub(crate) fn get(&self, pack: PackId, what: Cached) -> Option<Arc<Vec<u8>>> {
@@ -92,6 +95,23 @@ impl BlockCache {
 
     pub(crate) fn put(&self, pack: PackId, what: Cached, bytes: Arc<Vec<u8>>) {
         self.blocks.insert((pack, what), bytes);
+    }
+
+    /// Counts the chunks of a push. The store's cache is larger while many change, because each needs its reference.
+    pub(crate) fn follow_load(&self, chunks: u64, now: Instant) {
+        let mut load = self.load.lock();
+        let (since, count) = load.get_or_insert((now, 0));
+        *count += chunks;
+        let elapsed = now.duration_since(*since);
+        let is_busy = *count >= limits::BUSY_CHUNKS_PER_SECOND * elapsed.max(limits::LOAD_PERIOD).as_secs();
+        let is_over = elapsed >= limits::LOAD_PERIOD;
+        if is_over {
+            *load = Some((now, 0));
+        }
+        let bytes = if is_busy { limits::BUSY_CACHE_BYTES } else { limits::RESIDENT_CACHE_BYTES };
+        if (is_busy || is_over) && self.blocks.capacity() != bytes {
+            self.blocks.set_capacity(bytes);
+        }
     }
 
     /// Offers a block that a sequential read has yet to reach, and returns whether it is kept.
@@ -134,6 +154,20 @@ impl BlockCache {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_resident_cache_grows_under_load_and_shrinks_afterwards() {
+        let (cache, start) = (BlockCache::resident(), Instant::now());
+        let (block, pack) = (Arc::new(vec![0; 1 << 16]), PackId::from_bytes([1; 32]));
+        let is_large = |seconds, chunks| {
+            (0..1_000).for_each(|number| cache.put(pack, Cached::Block(number), block.clone()));
+            cache.follow_load(chunks, start + std::time::Duration::from_secs(seconds));
+            cache.blocks.weight() > limits::RESIDENT_CACHE_BYTES
+        };
+        let pushes = [(0, 1_000), (1, 1_000), (10, 1_000), (11, 50), (21, 50), (81, 2_000), (82, 50)];
+        let sizes = pushes.map(|(seconds, chunks)| is_large(seconds, chunks));
+        assert_eq!(sizes, [false, false, true, true, false, false, false]);
+    }
 
     #[test]
     fn blocks_ahead_are_bounded_and_only_long_passed_ones_make_room() {

@@ -11,6 +11,7 @@ use crate::error::Fault;
 use crate::format::block::StoredChunk;
 use crate::format::directory::{Block, PackDirectory};
 use crate::format::pages::SharedPage;
+use crate::limits;
 
 /// The blocks that a block shares pages with.
 #[derive(Debug, Default)]
@@ -54,6 +55,8 @@ pub(crate) struct ChunkIndex {
     chunks_total: u32,
     chunks: IdTable,
     indexes: HashMap<IndexRoot, BlockPlace>,
+    /// For each pack, whether lookups ignore it. Empty unless the index has been [narrowed](Self::narrowed_to).
+    hidden: Vec<bool>,
 }
 
 impl ChunkIndex {
@@ -68,6 +71,29 @@ impl ChunkIndex {
         let found = new.map(load).collect::<Result<Vec<_>, Fault>>()?;
         self.insert_all(found);
         Ok(())
+    }
+
+    /// Returns an index in which lookups find what they would in a new one of these packs. It reuses this one if it
+    /// can, at a cost that follows the packs that are new.
+    pub(crate) fn narrowed_to(mut self, pack_store: &PackStore, packs: &[PackRef]) -> Result<Self, Fault> {
+        let is_reused = !self.packs.is_empty();
+        self.add(pack_store, packs)?;
+        let indexes: usize = self.packs.iter().map(|(_, directory)| directory.indexes().len()).sum();
+        // Which of two copies is found depends on the order of the packs.
+        let has_copies = self.chunks.len() != self.chunk_count() || self.indexes.len() != indexes;
+        if is_reused && (has_copies || self.packs.len() > 2 * packs.len() + limits::SMALL_PACKS_MERGED) {
+            return Self::default().narrowed_to(pack_store, packs);
+        }
+        self.hidden = vec![true; self.packs.len()];
+        for number in packs.iter().filter_map(|pack| self.known.get(&pack.id)) {
+            self.hidden[*number as usize] = false;
+        }
+        Ok(self)
+    }
+
+    /// Whether lookups ignore the pack with this number.
+    pub(crate) fn is_hidden(&self, pack: u32) -> bool {
+        self.hidden.get(pack as usize) == Some(&true)
     }
 
     /// Adds the packs of a sibling snapshot, so that a new snapshot can reuse their chunks.
@@ -165,7 +191,7 @@ impl ChunkIndex {
         number
     }
 
-    /// Looks up a chunk's number.
+    /// Looks up a chunk's number, even in a hidden pack.
     pub(crate) fn number(&self, id: &ChunkId) -> Option<ChunkNumber> {
         self.chunks.get(id, |number| self.id(ChunkNumber(number))).map(ChunkNumber)
     }
@@ -187,11 +213,11 @@ impl ChunkIndex {
     }
 
     pub(crate) fn chunk(&self, id: &ChunkId) -> Option<Place> {
-        self.number(id).map(|number| self.place(number))
+        self.number(id).map(|number| self.place(number)).filter(|place| !self.is_hidden(place.pack))
     }
 
     pub(crate) fn index(&self, root: &IndexRoot) -> Option<BlockPlace> {
-        self.indexes.get(root).copied()
+        self.indexes.get(root).copied().filter(|place| !self.is_hidden(place.pack))
     }
 
     /// The directory of the pack with this number.

@@ -45,6 +45,11 @@ impl IdTable {
         (self.used + more) * 7 <= self.slots.len() * 6
     }
 
+    /// The number of distinct ids.
+    pub(crate) fn len(&self) -> usize {
+        self.used
+    }
+
     /// Reserves space for `more` entries.
     pub(crate) fn reserve(&mut self, more: usize, id_of: impl Fn(u32) -> ChunkId) {
         if self.has_space(more) {

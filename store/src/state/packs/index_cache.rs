@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
-use sustain_proto::{ChunkId, Region, RegionName, SnapshotId, SnapshotIndex};
+use sustain_proto::{ChunkId, Region, RegionName, ServiceName, SnapshotId, SnapshotIndex};
 
+use super::chunk_index::ChunkIndex;
 use super::shelf::Shelf;
 use crate::format::node::{Node, Summary};
 use crate::limits;
@@ -38,6 +39,8 @@ pub(crate) struct IndexCache {
     pub(crate) nodes: Cache<ChunkId, Arc<Node>, NodeBytes>,
     /// By base.
     pub(crate) deltas: Shelf<SnapshotId, LastDelta>,
+    /// The chunk index of the last delta that each service imported, and that delta's base.
+    pub(crate) imports: Shelf<ServiceName, (SnapshotId, ChunkIndex)>,
 }
 
 impl Default for IndexCache {
@@ -45,6 +48,7 @@ impl Default for IndexCache {
         Self {
             nodes: Cache::with_weighter(limits::NODE_CACHE_ITEMS, limits::NODE_CACHE_BYTES, NodeBytes),
             deltas: Shelf::new(1..=limits::CACHED_SERVICES_MAX, limits::SUMMARISED_CHUNKS_MAX),
+            imports: Shelf::new(1..=limits::CACHED_SERVICES_MAX, limits::RECENT_CHUNKS_MAX),
         }
     }
 }

@@ -62,3 +62,41 @@ fn a_dead_chunk_whose_shared_pages_are_gone_is_stored_again() {
     revisit(&[1, 2, 1]);
     revisit(&[0, 1, 2, 1]);
 }
+
+/// An import reuses the chunk index of the previous one.
+#[test]
+fn the_packs_of_earlier_imports_do_not_excuse_a_delta_that_omits_one() {
+    let (a, b) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (primary, standby) = (open(a.path()), open(b.path()));
+    let (mut old, _) = generate(&primary, 8, None);
+    // The last delta needs one pack for a shared page, one for a chunk and one for a part of its index.
+    let edits: [fn(&mut Image); 4] = [
+        |image| _ = image.write(0, 1, 100),
+        |image| _ = image.write(16, 2, 100),
+        |image| image.generated = 2,
+        |image| _ = image.write(1, 3, 100),
+    ];
+    let mut ids = Vec::new();
+    for edit in edits {
+        let mut new = old.clone();
+        edit(&mut new);
+        ids.push(push_step(&primary, &old, &new).snapshot);
+        old = new;
+    }
+    let honest = send(&primary, &standby, ids[3]);
+    assert_eq!(manifest(&primary, ids[3]).packs.len(), 4);
+    for omitted in 0..4 {
+        // A refused import forgets the index, so each round imports a snapshot that lists all packs first.
+        let [mut sound, mut forged] = [(); 2].map(|()| manifest(&primary, ids[3]));
+        sound.common.time_ms = 1 + omitted as u64;
+        standby.import(&[honest[0].clone(), sound.encode().unwrap().1]).unwrap();
+        forged.common.packs.remove(omitted);
+        let refused = standby.import(&[forged.encode().unwrap().1]);
+        assert!(
+            matches!(refused, Err(sustain_store::ImportError::Contradiction { .. })),
+            "{omitted}: {refused:?}"
+        );
+    }
+    standby.import(&honest).unwrap();
+    old.check_at(&standby.open_snapshot(ids[3]).unwrap(), "disk", 0..8);
+}
