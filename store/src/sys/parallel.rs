@@ -26,12 +26,13 @@ pub(crate) fn for_each_batch<S: Send, E: Send>(
     make: impl Fn() -> Result<S, E> + Sync,
     work: impl Fn(&mut S, Range<u64>) -> Result<(), E> + Sync,
 ) -> Result<Vec<S>, E> {
-    for_each_batch_then(pace, items, batch, make, work, |_| Ok(()))
+    for_each_batch_then((pace, cores()), items, batch, make, work, |_| Ok(()))
 }
 
-/// Like [`for_each_batch`], but each worker calls `end` on its state when no ranges are left.
+/// Like [`for_each_batch`], but as if there were this many cores, and each worker calls `end` on its state when no
+/// ranges are left.
 pub(crate) fn for_each_batch_then<S: Send, E: Send>(
-    pace: Pace,
+    (pace, cores): (Pace, usize),
     items: u64,
     batch: u64,
     make: impl Fn() -> Result<S, E> + Sync,
@@ -59,7 +60,7 @@ pub(crate) fn for_each_batch_then<S: Send, E: Send>(
         }
         outcome
     };
-    let workers = worker_count(pace, cores(), items.div_ceil(batch));
+    let workers = worker_count(pace, cores, items.div_ceil(batch));
     // Foreground work also runs on the caller's thread, so a small job spawns none. Background work never does.
     let spawned = match pace {
         Pace::Full => workers.saturating_sub(1),
@@ -129,7 +130,8 @@ pub(crate) fn workers_max() -> u64 {
     worker_count(Pace::Full, cores(), u64::MAX)
 }
 
-fn cores() -> usize {
+/// The cores that this thread may use. Finding out reads several files.
+pub(crate) fn cores() -> usize {
     thread::available_parallelism().map_or(1, NonZeroUsize::get)
 }
 

@@ -18,7 +18,7 @@ use crate::format::service_key::ServiceKey;
 use crate::limits;
 use crate::read::chunk_reader::ChunkReader;
 use crate::state::catalog::Catalog;
-use crate::sys::parallel::{Pace, for_each_batch_then};
+use crate::sys::parallel::{Pace, cores, for_each_batch_then};
 
 /// Decides whether and how chunks are stored. Several threads use it at once.
 pub(crate) trait ChunkSink: Sync {
@@ -53,6 +53,8 @@ pub(crate) struct Tools {
     pub(crate) catalog: Arc<Catalog>,
     pub(crate) key: ServiceKey,
     pub(crate) pace: Pace,
+    /// The cores that it may use.
+    pub(crate) cores: usize,
     pub(crate) files: NewFiles,
     /// Idle workers. They are reused, because faulting in new memory is a large share of the work.
     workers: Vec<Worker>,
@@ -74,7 +76,14 @@ pub(crate) struct Window<'a> {
 
 impl Tools {
     pub(crate) fn new(catalog: &Arc<Catalog>, key: ServiceKey, pace: Pace) -> Self {
-        Self { catalog: catalog.clone(), key, pace, files: NewFiles::new(catalog), workers: Vec::new() }
+        Self {
+            catalog: catalog.clone(),
+            key,
+            pace,
+            cores: cores(),
+            files: NewFiles::new(catalog),
+            workers: Vec::new(),
+        }
     }
 
     /// An encoder, for use between windows.
@@ -116,7 +125,8 @@ impl Tools {
         // Store the last, partly filled block.
         let end = |worker: &mut Worker| Ok(sink.flush(&mut worker.coder.encoder)?);
         let total = positions.len() as u64;
-        self.workers = for_each_batch_then(self.pace, total, limits::BATCH_POSITIONS, make, work, end)?;
+        self.workers =
+            for_each_batch_then((self.pace, self.cores), total, limits::BATCH_POSITIONS, make, work, end)?;
         self.workers.append(&mut idle.lock());
         let mut found: Vec<_> = self.workers.iter_mut().flat_map(|worker| worker.found.drain(..)).collect();
         found.sort_unstable_by_key(|(position, _)| *position);

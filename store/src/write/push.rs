@@ -311,6 +311,12 @@ impl Push {
         Ok((snapshot, report))
     }
 
+    /// Makes ingestion use only half of the cores, at normal priority, so that a running guest keeps the others. Call
+    /// it at most once.
+    pub fn leave_half_the_cores(&mut self) {
+        self.tools.cores = (self.tools.cores / 2).max(1);
+    }
+
     /// Whether the parent is in this store, so that [`Push::ingest_changes`] can be used for its regions.
     #[must_use]
     pub fn continues(&self) -> bool {

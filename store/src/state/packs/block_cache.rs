@@ -110,6 +110,10 @@ impl BlockCache {
         }
         let bytes = if is_busy { limits::BUSY_CACHE_BYTES } else { limits::RESIDENT_CACHE_BYTES };
         if (is_busy || is_over) && self.blocks.capacity() != bytes {
+            if !is_busy {
+                // What was hot under load is not needed any more.
+                self.blocks.clear();
+            }
             self.blocks.set_capacity(bytes);
         }
     }

@@ -468,6 +468,9 @@ impl Running {
         }
         // The VM tracks its changes relative to the push's parent: the last committed snapshot, or the restored one.
         let scope = if push.continues() { SnapshotScope::Changes } else { SnapshotScope::Whole };
+        if scope == SnapshotScope::Changes && !self.stays_paused {
+            push.leave_half_the_cores();
+        }
         // Published before the pause, because work from now on may miss this snapshot.
         self.publish_next(self.next_seq().saturating_add(1));
         let revert = self.revert.as_ref().filter(|_| scope == SnapshotScope::Changes);
