@@ -13,6 +13,7 @@ mod load;
 mod observe;
 mod options;
 mod report;
+mod services;
 mod sizes;
 
 use std::error::Error;
@@ -50,6 +51,7 @@ fn main() -> Outcome<ExitCode> {
             Section::Protection => failover::protection(&options, report),
             Section::Failover => failover::warm(&options, report),
             Section::Dense => dense::measure(&options, report),
+            Section::Services => services::measure(&options, report),
         });
         database = kept;
     }

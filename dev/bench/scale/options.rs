@@ -8,7 +8,7 @@ use sustain_testkit::cluster::{Cluster, Layout, Plan};
 use crate::Outcome;
 
 const USAGE: &str = "usage: bench-scale --snapctl FILE --scratch DIR --guest DIR --guest-db DIR [--quick] \
-                     [SECTION...]; sections: sizes idle slow-link load throughput protection failover dense";
+                     [SECTION...]; sections: sizes idle slow-link load throughput protection failover dense services";
 
 /// A part of the benchmark that can run alone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,11 +21,12 @@ pub(crate) enum Section {
     Protection,
     Failover,
     Dense,
+    Services,
 }
 
 impl Section {
     /// In the order in which they run.
-    pub(crate) const ALL: [Self; 8] = [
+    pub(crate) const ALL: [Self; 9] = [
         Self::Sizes,
         Self::Idle,
         Self::SlowLink,
@@ -34,6 +35,7 @@ impl Section {
         Self::Protection,
         Self::Failover,
         Self::Dense,
+        Self::Services,
     ];
 
     pub(crate) const fn name(self) -> &'static str {
@@ -46,6 +48,7 @@ impl Section {
             Self::Protection => "protection",
             Self::Failover => "failover",
             Self::Dense => "dense",
+            Self::Services => "services",
         }
     }
 }

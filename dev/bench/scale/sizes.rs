@@ -13,7 +13,9 @@ use std::path::Path;
 use serde_json::Value;
 use sustain_proto::limits::CHUNK_BYTES;
 use sustain_proto::{NodeId, RegionName, SnapshotId};
-use sustain_store::{Generated, KeySource, PushLineage, PushRequest, RegionSource, Store, StoreOptions};
+use sustain_store::{
+    Generated, KeySource, NoProgress, PushLineage, PushRequest, RegionSource, Store, StoreOptions,
+};
 use sustain_testkit::cluster::{Cluster, Layout};
 use sustain_testkit::random::noise;
 
@@ -60,7 +62,7 @@ pub(crate) fn measure(options: &Options, report: &mut Report) -> Outcome<()> {
         "synthetic: `random` is incompressible, `generated` has distinct, highly compressible chunks",
     );
     let full = vec![(Random, GIB), (Random, 10 * GIB), (Random, 30 * GIB), (Content::Generated, 1_024 * GIB)];
-    let mut smallest = None;
+    let (mut smallest, largest_random) = (None, options.pick(30 * GIB, GIB));
     for (content, bytes) in
         options.pick(full, vec![(Random, GIB / 8), (Random, GIB), (Content::Generated, 8 * GIB)])
     {
@@ -91,6 +93,9 @@ pub(crate) fn measure(options: &Options, report: &mut Report) -> Outcome<()> {
             let peak_mib = Process::of_node(&cluster, node)?.peak_resident_bytes()? / f64::from(1 << 20);
             report.judge(&format!("{name}_{role}_peak_mib"), peak_mib, Target::AtMost(512.0));
         }
+        if matches!(content, Random) && bytes == largest_random {
+            report.figure(&format!("{name}_verify_seconds"), timed(|| verify(&cluster, bytes))? / 1e3);
+        }
     }
     Ok(())
 }
@@ -98,6 +103,12 @@ pub(crate) fn measure(options: &Options, report: &mut Report) -> Outcome<()> {
 fn open(cluster: &Cluster, directory: &Path) -> Outcome<Store> {
     let key = KeySource::Cluster(sustain_node::config::load(&cluster.config(0))?.cluster_keys()?);
     Ok(Store::open(directory, StoreOptions { key, create: true, ..StoreOptions::default() })?)
+}
+
+/// Reads and checks all that a standby stores.
+fn verify(cluster: &Cluster, bytes: u64) -> Outcome<()> {
+    let found = open(cluster, &cluster.config(1).with_file_name("store"))?.verify(&NoProgress)?;
+    if found.is_good() && found.bytes >= bytes { Ok(()) } else { Err(format!("{found:?}").into()) }
 }
 
 /// Stores the first snapshot at the first node.
