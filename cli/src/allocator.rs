@@ -57,7 +57,8 @@ pub(crate) fn economise() {
     }
 }
 
-#[cfg(all(test, target_env = "gnu"))]
+#[cfg(test)]
+#[cfg(target_env = "gnu")]
 mod tests {
     use std::os::unix::fs::FileExt;
 
@@ -66,7 +67,7 @@ mod tests {
         let (map, mut entry) = (std::fs::File::open("/proc/self/pagemap").unwrap(), [0; 8]);
         let is_resident = |address: &&usize| {
             map.read_exact_at(&mut entry, (**address / rustix::param::page_size() * 8) as u64).unwrap();
-            u64::from_ne_bytes(entry) >> 63 == 1
+            u64::from_le_bytes(entry) >> 63 == 1
         };
         addresses.iter().filter(is_resident).count()
     }
