@@ -18,6 +18,9 @@ use crate::limits;
 /// The highest valid catalog number, low enough that additions cannot overflow.
 const NUMBER_MAX: u64 = 1 << 48;
 
+/// How many packs of the previous entry [`mentioned_packs`] compares with each pack.
+const LOOK_AHEAD: usize = 8;
+
 /// Starts a manifest of store format 2.
 const FORMAT_2_MAGIC: &[u8] = b"SUSm";
 /// Starts the `manifest` of an entry that lists staged packs.
@@ -95,6 +98,26 @@ impl Entry {
     fn key(&self) -> Option<KeyId> {
         Manifest::decode(&self.manifest).ok().map(|(_, manifest)| manifest.key)
     }
+}
+
+/// The packs of these entries, each with the `kind` of its entry. Successive deltas name mostly the same packs in the
+/// same order, and most such repetitions within a kind are left out, which is far cheaper than looking them up.
+pub(crate) fn mentioned_packs<'a, K: Copy + Eq>(
+    entries: &'a [Entry],
+    kind: impl Fn(&Entry) -> K,
+) -> impl Iterator<Item = (K, &'a Pack)> {
+    let mut last: Option<(K, &[Pack])> = None;
+    entries.iter().flat_map(move |entry| {
+        let kind = kind(entry);
+        let before = last.replace((kind, &entry.packs)).filter(|(other, _)| *other == kind);
+        let mut rest = before.map_or(&[][..], |(_, packs)| packs);
+        let is_new = move |pack: &&Pack| {
+            let found = rest.iter().take(LOOK_AHEAD).position(|other| other.id == pack.id);
+            rest = &rest[found.map_or(0, |at| at + 1)..];
+            found.is_none()
+        };
+        entry.packs.iter().filter(is_new).map(move |pack| (kind, pack))
+    })
 }
 
 /// What the replicas must have for an entry to be restorable.

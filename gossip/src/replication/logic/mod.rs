@@ -78,6 +78,7 @@ pub use branch::Branch;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) use branch::covers;
 pub(crate) use branch::lineage_of;
+pub(crate) use catalog::mentioned_packs;
 pub use catalog::{Catalog, Entry, Signer, Version};
 pub(crate) use claimed::Claimed;
 #[cfg(any(test, feature = "testing"))]
@@ -153,6 +154,8 @@ pub struct Replicator {
     overlay_updated_ms: u64,
     /// The peers that speak wire version 5.
     current: BTreeSet<NodeId>,
+    /// Those that last spoke an older one.
+    outdated: BTreeSet<NodeId>,
 
     // Metadata that every node shares.
     claims: Claims,
@@ -234,6 +237,7 @@ impl Replicator {
             entry_hashes: BTreeMap::new(),
             listing: Listing::default(),
             current: BTreeSet::new(),
+            outdated: BTreeSet::new(),
             gossip: Gossip::default(),
             purged_keys: BTreeSet::new(),
             epoch: 1,
@@ -295,6 +299,7 @@ impl Replicator {
                 self.on_dead(node);
                 self.claims.remove(&node);
                 self.current.remove(&node);
+                self.outdated.remove(&node);
                 self.membership.removed(&node);
                 self.update_overlay();
             }
@@ -338,9 +343,12 @@ impl Replicator {
 
     /// Records the wire version in which a peer has sent a message.
     pub(crate) fn set_wire_version(&mut self, node: NodeId, version: u16) {
-        let has_changed =
-            if version >= RECEIPTS { self.current.insert(node) } else { self.current.remove(&node) };
-        if has_changed {
+        let (now, other) = match version >= RECEIPTS {
+            true => (&mut self.current, &mut self.outdated),
+            false => (&mut self.outdated, &mut self.current),
+        };
+        if now.insert(node) {
+            other.remove(&node);
             self.reporter.invalidate_all();
         }
     }

@@ -28,7 +28,7 @@ pub(crate) struct Receipt {
 pub(crate) struct Transfer {
     /// The number of the newest catalog that the replica knows.
     pub(crate) known: u64,
-    /// The entry that it fetches first.
+    /// The entry that it fetches first; 0 if it fetches them in order.
     pub(crate) target: u64,
     /// Its share of that catalog's newest snapshot, and how much of that is missing.
     pub(crate) bytes: u64,

@@ -7,7 +7,7 @@ use sustain_proto::{Held, NodeId, PackId, Signature, SnapshotId, Term, TermOrigi
 
 use super::Replicator;
 use super::branch::Branch;
-use super::catalog::{Catalog, Entry, Version};
+use super::catalog::{Catalog, Entry, Version, mentioned_packs};
 use super::claims::mix;
 use super::codec::{catalog_bytes_max, entry_bytes};
 use super::durability::DurabilityTracker;
@@ -61,7 +61,7 @@ impl Replicator {
         while merged.len() > limits::MERGED_MAX {
             merged.pop_first();
         }
-        for pack in entries.iter().flat_map(|entry| &entry.packs) {
+        for ((), pack) in mentioned_packs(&entries, |_| ()) {
             if lacking.contains(&pack.id) {
                 if self.inventory.is_synced(&pack.whole()) {
                     self.on_lost(&pack.whole());
@@ -191,22 +191,24 @@ impl Replicator {
 /// Numbers new entries and packs, continuing from `before`, whose entries keep their numbers. Returns the new
 /// catalog's number.
 fn number_entries(before: Option<&Catalog>, entries: &mut [Entry]) -> u64 {
-    let known = || before.into_iter().flat_map(|before| &before.entries);
-    let added: BTreeMap<SnapshotId, u64> = known().map(|entry| (entry.id, entry.added)).collect();
+    let listed = before.map_or(&[][..], |before| &before.entries);
+    let known: BTreeMap<SnapshotId, &Entry> = listed.iter().map(|entry| (entry.id, entry)).collect();
     let mut packs_added: BTreeMap<PackId, u64> = BTreeMap::new();
-    for pack in known().flat_map(|entry| &entry.packs) {
+    for ((), pack) in mentioned_packs(listed, |_| ()) {
         packs_added.entry(pack.id).or_insert(pack.added);
     }
-    entries.sort_by_key(|entry| (added.get(&entry.id).copied().unwrap_or(u64::MAX), entry.seq));
+    entries.sort_by_key(|entry| (known.get(&entry.id).map_or(u64::MAX, |known| known.added), entry.seq));
     let already = before.map_or(0, |before| before.version.number);
     let mut number = already;
     for entry in entries {
-        entry.added = added.get(&entry.id).copied().unwrap_or_else(|| {
-            number += 1;
-            number
-        });
-        for pack in &mut entry.packs {
-            pack.added = *packs_added.entry(pack.id).or_insert(entry.added);
+        let known = known.get(&entry.id);
+        number += u64::from(known.is_none());
+        entry.added = known.map_or(number, |known| known.added);
+        for (at, pack) in entry.packs.iter_mut().enumerate() {
+            pack.added = match known.and_then(|known| known.packs.get(at)) {
+                Some(same) if same.id == pack.id => same.added,
+                _ => *packs_added.entry(pack.id).or_insert(entry.added),
+            };
         }
     }
     number.max(already + 1)

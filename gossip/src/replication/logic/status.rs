@@ -250,7 +250,7 @@ impl Replicator {
             return BTreeSet::new();
         };
         let promised = catalog.snapshots().filter(|entry| tracker.is_durable(entry.added, catalog.tolerance));
-        let next = |receipt: &Receipt| match receipt.transfer {
+        let next = |receipt: &Receipt| match receipt.transfer.filter(|transfer| transfer.target > 0) {
             Some(transfer) => catalog.snapshots().find(|entry| entry.added == transfer.target),
             None => catalog.snapshots().find(|entry| entry.added > receipt.report.to),
         };

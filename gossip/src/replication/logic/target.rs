@@ -7,7 +7,8 @@
 //! candidate whose number is divisible by the highest power of two. Replicas that choose among at most 2ⁿ snapshots at
 //! a time then all take every multiple of 2ⁿ, without a message.
 //!
-//! A primary with wire version 4 counts only a prefix of its catalog, so its entries are fetched in order.
+//! A primary with wire version 4 counts only a prefix of its catalog, and would wait for a skipped snapshot that was
+//! lost with its predecessor. While a node with that version could take over, entries are therefore fetched in order.
 
 use std::collections::BTreeSet;
 
@@ -43,7 +44,10 @@ impl Replicator {
         let branch = catalog.line();
         let before = self.targets.remove(&branch);
         let entry = self.choose_target(catalog, before.as_ref(), gaps, complete);
-        let target = entry.filter(|_| self.current.contains(&catalog.server)).map(|entry| {
+        let may_skip = |entry: &&Entry| {
+            self.current.contains(&catalog.server) && (entry.is_format_2() || self.outdated.is_empty())
+        };
+        let target = entry.filter(may_skip).map(|entry| {
             let kept = before.as_ref().filter(|before| before.added == entry.added);
             let since_ms = kept.map_or(self.now_ms, |kept| kept.since_ms);
             Target {

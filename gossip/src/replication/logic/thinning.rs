@@ -4,7 +4,7 @@
 //! keep the snapshots that they have imported until the next rebase, whether or not those stay listed.
 
 use super::catalog::Entry;
-use super::codec::entry_bytes;
+use super::codec::{catalog_bytes_max, entry_bytes};
 use crate::limits;
 
 /// The reason to list a snapshot, strongest first.
@@ -21,9 +21,9 @@ pub(crate) enum Need {
 }
 
 /// The room that is left in a catalog.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Room {
-    /// The size at which a catalog is no longer published.
+    /// The size at which a catalog with the entries so far is no longer published.
     bytes_max: usize,
     entries: usize,
     bytes: usize,
@@ -32,11 +32,6 @@ pub(crate) struct Room {
 }
 
 impl Room {
-    pub(crate) fn new(is_format_2: bool) -> Self {
-        let accepted = if is_format_2 { limits::CATALOG_LARGE_BYTES_MAX } else { limits::CATALOG_BYTES_MAX };
-        Self { bytes_max: accepted / 2, entries: 0, bytes: 0, refused: None }
-    }
-
     /// Whether all these entries fit, whatever their need.
     pub(crate) fn is_ample(entries: &[Entry]) -> bool {
         entries.len() <= limits::ENTRIES_DENSE_MAX
@@ -55,16 +50,17 @@ impl Room {
 
     /// Reserves room for an entry, if there is any. Offer entries in order of need, and newest first.
     pub(crate) fn take(&mut self, need: Need, entry: &Entry) -> bool {
+        let published_max = self.bytes_max.max(catalog_bytes_max([entry]) / 2);
         let (entries_max, bytes_max) = match need {
             Need::Essential => (usize::MAX, usize::MAX),
             // The rest is for staged packs, and for snapshots whose replacements are not yet durable.
-            Need::Held | Need::Pushed => (limits::ENTRIES_MAX / 8 * 7, self.bytes_max / 8 * 7),
+            Need::Held | Need::Pushed => (limits::ENTRIES_MAX / 8 * 7, published_max / 8 * 7),
             Need::Dense => (limits::ENTRIES_DENSE_MAX, limits::CATALOG_DENSE_BYTES_MAX),
         };
         let (entries, bytes) = (self.entries + 1, self.bytes + entry_bytes(entry));
         let fits = self.is_open(need) && entries <= entries_max && bytes <= bytes_max;
         if fits {
-            (self.entries, self.bytes) = (entries, bytes);
+            (self.entries, self.bytes, self.bytes_max) = (entries, bytes, published_max);
         } else {
             self.refused = Some(self.refused.map_or(need, |refused| refused.min(need)));
         }

@@ -11,7 +11,7 @@ use sustain_proto::PackId;
 
 use super::Replicator;
 use super::branch::Branch;
-use super::catalog::Catalog;
+use super::catalog::{Catalog, Entry, mentioned_packs};
 use super::event::Action;
 use super::jobs::Priority;
 use super::listing::{Listed, Role};
@@ -66,13 +66,10 @@ impl Replicator {
         let is_exempt = catalog.server == self.me && self.share.is_limited();
         let spread_to = self.spread_to(&catalog.line());
         let mut roles: BTreeMap<PackId, (Pack, Role)> = BTreeMap::new();
-        for entry in &catalog.entries {
-            let is_staged = entry.is_staged();
-            for pack in &entry.packs {
-                let encodes = is_encoder && pack.added > spread_to;
-                let role = Role { whole, share: !whole, encodes, is_exempt, is_staged };
-                roles.entry(pack.id).or_insert((*pack, role)).1.is_staged &= is_staged;
-            }
+        for (is_staged, pack) in mentioned_packs(&catalog.entries, Entry::is_staged) {
+            let encodes = is_encoder && pack.added > spread_to;
+            let role = Role { whole, share: !whole, encodes, is_exempt, is_staged };
+            roles.entry(pack.id).or_insert((*pack, role)).1.is_staged &= is_staged;
         }
         for id in self.superseded_packs(catalog) {
             roles.entry(id).and_modify(|(_, role)| *role = Role::default());

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use sustain_proto::{Lineage, NodeId, PackId, ServiceName, SnapshotId};
 
-use crate::replication::logic::{Branch, Catalog, Entry, Generations, Pack, lineage_of};
+use crate::replication::logic::{Branch, Catalog, Entry, Generations, Pack, lineage_of, mentioned_packs};
 
 /// The catalog of each branch, indexed by pack.
 #[derive(Debug, Clone)]
@@ -45,9 +45,8 @@ impl Indexed {
             }
         }
         let mut packs: BTreeMap<PackId, (Pack, bool)> = BTreeMap::new();
-        for entry in &catalog.entries {
-            let is_whole = whole.contains(&entry.id);
-            entry.packs.iter().for_each(|pack| packs.entry(pack.id).or_insert((*pack, false)).1 |= is_whole);
+        for (is_whole, pack) in mentioned_packs(&catalog.entries, |entry| whole.contains(&entry.id)) {
+            packs.entry(pack.id).or_insert((*pack, false)).1 |= is_whole;
         }
         let (mut obsolete, mut concurrent) = (BTreeSet::new(), BTreeSet::new());
         if catalog.server == me {

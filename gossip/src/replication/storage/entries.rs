@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use sustain_proto::{Cut, Lineage, PackId, PackRef, ServiceName, SnapshotId, StoreFormat, Term};
+use sustain_proto::{Cut, Lineage, PackId, PackRef, ServiceName, SnapshotId, Term};
 use sustain_store::{SnapshotInfo, error_chain};
 
 use super::catalog_index::CatalogIndex;
@@ -11,7 +11,7 @@ use super::describe::Describer;
 use super::{ReplicaStore, ReplicaStoreError};
 use crate::limits;
 use crate::replication::logic::thinning::{Need, Room};
-use crate::replication::logic::{Catalog, Entry, Generations, Part, Which};
+use crate::replication::logic::{Catalog, Entry, Generations, Part, Which, mentioned_packs};
 
 /// What a primary publishes.
 #[derive(Debug, Clone)]
@@ -73,7 +73,7 @@ impl ReplicaStore {
         seen.retain(|id| !lost.contains(id));
         let mut absent = absent(&index, (service, request.term), &list, seen);
         drop(all_seen);
-        if !absent.is_empty() && !self.room().fits(list.iter().chain(&absent)) {
+        if !absent.is_empty() && !Room::default().fits(list.iter().chain(&absent)) {
             list = self.fitting(request, (&retained, &mut absent), &mut describer)?;
         }
         let newest =
@@ -83,10 +83,6 @@ impl ReplicaStore {
         list.extend(absent.into_iter().chain(staged));
         describer.finish()?;
         Ok(list)
-    }
-
-    fn room(&self) -> Room {
-        Room::new(self.store.format() >= StoreFormat::V2)
     }
 
     /// The entries of all snapshots, unless some may have to be left out.
@@ -118,7 +114,7 @@ impl ReplicaStore {
             .filter(|(info, _)| info.base.is_none())
             .map(|(info, at)| (info.id, at))
             .collect();
-        let (mut room, mut chosen) = (self.room(), BTreeMap::new());
+        let (mut room, mut chosen) = (Room::default(), BTreeMap::new());
         let mut offer = |room: &mut Room, order: &[(Need, usize)]| {
             for &(need, at) in order {
                 let base = retained[at].base.and_then(|base| bases.get(&base).copied());
@@ -198,8 +194,7 @@ impl ReplicaStore {
 
     /// The packs that `entries` list and the store lacks, because they were lost or quarantined.
     pub(crate) fn lacking(&self, entries: &[Entry]) -> Vec<Part> {
-        let packs: BTreeSet<PackId> =
-            entries.iter().flat_map(|entry| &entry.packs).map(|pack| pack.id).collect();
+        let packs: BTreeSet<PackId> = mentioned_packs(entries, |_| ()).map(|((), pack)| pack.id).collect();
         packs
             .into_iter()
             .filter(|id| !self.store.has_pack(id))

@@ -333,8 +333,8 @@ fn dense_deltas_leave_room_for_everything_else() {
     let base = entry(term(1, 0), 1, 0, vec![pack(0)]);
     let fitting =
         |need, room: &mut Room| (0..2 * limits::ENTRIES_MAX).filter(|_| room.take(need, &base)).count();
-    assert_eq!(fitting(Need::Dense, &mut Room::new(true)), limits::ENTRIES_DENSE_MAX);
-    let mut room = Room::new(true);
+    assert_eq!(fitting(Need::Dense, &mut Room::default()), limits::ENTRIES_DENSE_MAX);
+    let mut room = Room::default();
     assert!((2 * limits::ENTRIES_DENSE_MAX..limits::ENTRIES_MAX).contains(&fitting(Need::Held, &mut room)));
     assert!(!room.is_open(Need::Pushed) && room.take(Need::Essential, &base));
 }
@@ -422,4 +422,45 @@ fn a_service_costs_the_same_among_twenty_and_idle_ones_share_their_timers() {
     // The intervals of anti-entropy are random.
     assert!(twenty.2 <= one.2 + 20, "timers: {one:?} {twenty:?}");
     assert!(long.1.0 <= one.1.0 && long.2 <= one.2 + 20, "older snapshots cost nothing: {one:?} {long:?}");
+}
+
+/// Regression: in a store that had just been upgraded, the entries of format 1 got the room of format 2, and the
+/// catalog was too large to publish.
+#[test]
+fn room_follows_the_format_of_the_entries() {
+    let (large, mut room) = (entry(term(1, 0), 1, 100_000, Vec::new()), Room::default());
+    let fitting = (0..limits::ENTRIES_MAX).filter(|_| room.take(Need::Held, &large)).count();
+    assert!((1..=limits::CATALOG_BYTES_MAX / 2).contains(&(fitting * codec::entry_bytes(&large))));
+    let new = Entry { manifest: [b"SUSm", &large.manifest[..]].concat().into(), ..large };
+    assert!(Room::default().fits(std::iter::repeat_n(&new, 2 * fitting)));
+}
+
+/// Regression: replicas skipped snapshots that a successor with wire version 4 would have waited for.
+#[test]
+fn replicas_fetch_in_order_while_a_member_speaks_wire_version_4() {
+    for (version, expected) in [(5, 4), (4, 2)] {
+        let mut cluster = Cluster::new();
+        let (first, base) = (term(1, 0), entry(term(1, 0), 1, 0, vec![pack(1)]));
+        cluster.publish(first, &[&base]);
+        (1..3).for_each(|node| cluster.nodes[node].replicator.set_wire_version(id(3 - node as u8), version));
+        cluster.is_held_back = Box::new(|_| true);
+        let deltas = [2, 3, 4].map(|seq| delta(&base, first, seq, &[seq]));
+        cluster.publish(first, &[&base, &deltas[0], &deltas[1], &deltas[2]]);
+        cluster.wait(2_500);
+        let essential = cluster.nodes[0].replicator.essential(&branch(1, 0));
+        assert_eq!(essential, [base.id, deltas[expected - 2].id].into(), "wire version {version}");
+    }
+}
+
+#[test]
+fn packs_that_successive_deltas_share_are_looked_up_once() {
+    let base = entry(term(1, 0), 1, 0, vec![pack(0)]);
+    // Each delta adds a pack, and every fourth pack is dropped again.
+    let live = |seq: u64| (1..=seq).filter(|number| number % 4 != 0 || number + 2 > seq).collect::<Vec<_>>();
+    let mut entries: Vec<Entry> = (1..=100).map(|seq| delta(&base, term(1, 0), seq, &live(seq))).collect();
+    let found: Vec<PackId> = mentioned_packs(&entries, |_| ()).map(|((), pack)| pack.id).collect();
+    assert_eq!(found, (1..=100).map(|number| pack(number).id).collect::<Vec<_>>());
+    entries.push(Entry::staged(&base, entries[99].packs.clone()));
+    let staged = mentioned_packs(&entries, Entry::is_staged).filter(|(is_staged, _)| *is_staged);
+    assert_eq!(staged.count(), live(100).len(), "another kind of entry counts again");
 }
