@@ -161,7 +161,8 @@ fn detects_missing_repair() {
 #[test]
 fn hold_off_avoids_most_moves() {
     let moved = |mutant| -> u64 {
-        let runs = (0..2).map(|seed| {
+        // A run moves a fragment once or not at all, and one new encoder may fetch as much, so few runs prove nothing.
+        let runs = (0..9).map(|seed| {
             let scenario = Scenario::of_seed(seed, Size::Tiny);
             let mix = Mix { count: 12, many: 3, kinds: Kinds::Restarts };
             let scenario =
