@@ -76,7 +76,9 @@ impl Readers {
         let open = table.entry(reader.snapshot()).or_insert(Open { reader, used: now });
         open.used = now;
         let reader = open.reader.clone();
-        close_idle(&mut table, limits::IDLE_SNAPSHOTS_MAX);
+        let busy = table.values().filter(|open| !open.is_idle()).count();
+        let room = limits::OPEN_SNAPSHOTS_MAX.saturating_sub(busy);
+        close_idle(&mut table, limits::IDLE_SNAPSHOTS_MAX.min(room));
         if table.len() > limits::OPEN_SNAPSHOTS_MAX {
             let id = reader.snapshot();
             drop(reader);

@@ -180,6 +180,16 @@ fn a_chunk_that_moves_within_the_base_is_not_stored_again() {
 
 #[test]
 fn a_deltas_pack_list_stays_short_without_rebases() {
+    push_without_rebases(270);
+}
+
+#[test]
+#[ignore = "long; make test-long runs it"]
+fn long_a_deltas_pack_list_stays_short_over_several_merges() {
+    push_without_rebases(400);
+}
+
+fn push_without_rebases(count: u64) {
     let (a, b) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let store = open(a.path());
     let (mut image, _) = generate(&store, 400, None);
@@ -190,9 +200,9 @@ fn a_deltas_pack_list_stays_short_without_rebases() {
         push.ingest_changes(&region("disk"), &image, &changed).unwrap();
         push.commit().unwrap()
     };
-    let reports: Vec<_> = (0..400).map(&mut push_page).collect();
+    let reports: Vec<_> = (0..count).map(&mut push_page).collect();
     assert_eq!(reports.iter().map(|report| report.packs.len()).max(), Some(256));
-    let (standby, newest) = (open(b.path()), reports[399].snapshot);
+    let (standby, newest) = (open(b.path()), reports.last().unwrap().snapshot);
     standby.import(&send(&store, &standby, newest)).unwrap();
     image.check_at(&standby.open_snapshot(newest).unwrap(), "disk", 0..200);
     verify_good(&standby);
