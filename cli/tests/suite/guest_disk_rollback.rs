@@ -44,7 +44,7 @@ fn guest_disk_is_pinned_rolled_back_and_moved_before_it_is_local() {
     [0, 2, 3].into_iter().for_each(|node| cluster.network().limit_upload(node, 6));
     // It has the highest priority of the standbys.
     cluster.spawn(1);
-    let status = |cluster: &Cluster| Some(cluster.admin(1, "/v1/status").ok()?["services"][0].take());
+    let status = |cluster: &Cluster| Some(cluster.admin(1, "/v1/status").ok()?["services"][0].clone());
     cluster.wait("the new standby", || status(&cluster)?["durable_seq"].as_u64());
     cluster.kill_with_vm(0);
 

@@ -32,7 +32,7 @@ fn a_mark_that_is_given_during_a_failing_snapshot_does_not_wait_for_the_idle_int
         cluster.spawn(node);
     }
     cluster.create_example(0, SERVICE, &programs, &["--interval", "100ms", "--idle-interval", "200ms"]);
-    let status = || Some::<Value>(cluster.admin(0, "/v1/status").ok()?["services"][0].take());
+    let status = || Some::<Value>(cluster.admin(0, "/v1/status").ok()?["services"][0].clone());
     let idle_at =
         |ms: u64| status().filter(|it| it["pace"]["cause"] == "idle" && it["pace"]["interval_ms"] == ms);
     cluster.wait("an idle service", || idle_at(200));
