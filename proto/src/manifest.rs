@@ -96,7 +96,7 @@ pub enum ManifestError {
     #[error(transparent)]
     Codec(#[from] CodecError),
     /// A count exceeds its limit.
-    #[error("manifest lists {found} {what} (limit {max})")]
+    #[error("it has {found} {what}, at most {max} are allowed")]
     TooMany {
         /// The items counted.
         what: &'static str,

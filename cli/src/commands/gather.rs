@@ -150,7 +150,7 @@ fn describe(value: &Value) -> String {
         Some(bytes) => format!(", {} fetched from other nodes", text::bytes(bytes)),
     };
     format!(
-        "snapshot {}: {} written, every chunk verified{fetched}, {}",
+        "snapshot {}: {} restored, every chunk verified{fetched}, {}",
         value["snapshot"].as_str().unwrap_or("?"),
         text::bytes(value["bytes_out"].as_u64().unwrap_or(0)),
         text::seconds(value["seconds"].as_f64().unwrap_or(0.0)),

@@ -58,7 +58,8 @@ fn by_id(catalog: &Catalog, state: &State, selector: &str) -> Result<SnapshotId,
     let malformed = |reason| ReadError::Selector { selector: selector.to_owned(), reason };
     if !selector.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f')) {
         return Err(malformed(
-            "an id consists of the digits 0-9 and a-f; select a service's snapshot with SERVICE@latest",
+            "an id consists of the digits 0-9 and a-f; select a service's snapshot with SERVICE@latest, or look \
+             up the id of a pinned one with `snapctl pins`",
         ));
     }
     if selector.len() < limits::PREFIX_DIGITS_MIN {

@@ -1,5 +1,6 @@
 //! Errors from pushing a snapshot.
 
+use sustain_proto::human::Size;
 use sustain_proto::{ManifestError, RegionName, ServiceName};
 
 use crate::error::{ErrorKind, Fault, ReadError};
@@ -34,7 +35,7 @@ pub enum PushError {
         region: RegionName,
     },
     /// A region exceeds the maximum size, or has too many chunks for the index.
-    #[error("region {region} has {bytes} bytes, at most {bytes_max} are allowed")]
+    #[error("region {region} has {}, at most {} are allowed", Size(*bytes), Size(*bytes_max))]
     RegionTooLarge {
         /// The region.
         region: RegionName,
@@ -56,7 +57,11 @@ pub enum PushError {
         service: ServiceName,
     },
     /// The regions have more data than a snapshot can hold.
-    #[error("{service} has {bytes} bytes of data, at most {bytes_max} are allowed: divide it among services")]
+    #[error(
+        "{service} has {} of data, at most {} are allowed: divide it among services",
+        Size(*bytes),
+        Size(*bytes_max)
+    )]
     TooMuchData {
         /// The service.
         service: ServiceName,
@@ -77,7 +82,7 @@ pub enum PushError {
     #[error("an earlier region of this push failed")]
     Broken,
     /// The manifest exceeds a limit.
-    #[error("could not encode the snapshot's manifest")]
+    #[error("the snapshot exceeds a limit")]
     Manifest(#[from] ManifestError),
     /// The index exceeds a limit.
     #[error("could not encode the snapshot's index")]
