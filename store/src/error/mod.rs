@@ -57,14 +57,6 @@ pub enum Fault {
         /// The other process, if known.
         process: Option<u32>,
     },
-    /// The store cannot be upgraded while a release that knows only format 1 has it open.
-    #[error("the store at {} is in use by {} of an older release", path.display(), named(*process))]
-    OlderProcess {
-        /// The store.
-        path: PathBuf,
-        /// The other process, if known.
-        process: Option<u32>,
-    },
     /// The file system does not support locks, which processes need to detect each other.
     #[error("the file system of {} has no locks (flock), which a store requires", path.display())]
     NoLocks {
@@ -98,6 +90,14 @@ pub enum Fault {
     Random {
         /// The underlying error.
         reason: String,
+    },
+    /// The store cannot be upgraded while a release that knows only format 1 has it open.
+    #[error("the store at {} is in use by {} of an older release", path.display(), named(*process))]
+    OlderProcess {
+        /// The store.
+        path: PathBuf,
+        /// The other process, if known.
+        process: Option<u32>,
     },
 }
 
