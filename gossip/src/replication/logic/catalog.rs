@@ -102,10 +102,10 @@ impl Entry {
 
 /// The packs of these entries, each with the `kind` of its entry. Successive deltas name mostly the same packs in the
 /// same order, and most such repetitions within a kind are left out, which is far cheaper than looking them up.
-pub(crate) fn mentioned_packs<'a, K: Copy + Eq>(
-    entries: &'a [Entry],
+pub(crate) fn mentioned_packs<K: Copy + Eq>(
+    entries: &[Entry],
     kind: impl Fn(&Entry) -> K,
-) -> impl Iterator<Item = (K, &'a Pack)> {
+) -> impl Iterator<Item = (K, &Pack)> {
     let mut last: Option<(K, &[Pack])> = None;
     entries.iter().flat_map(move |entry| {
         let kind = kind(entry);
