@@ -149,6 +149,15 @@ impl Links {
         found
     }
 
+    /// If a peer's ban ends within `limit`, waits until it can be dialled again.
+    pub(crate) async fn outlast_ban(&self, peer: NodeId, lane: Lane, limit: Duration) {
+        if let Some((until, _)) = self.barred(peer).filter(|(until, _)| *until <= Instant::now() + limit) {
+            tokio::time::sleep_until(until).await;
+            // The connection that the ban closed has a retry delay of its own.
+            tokio::time::sleep(self.pause(peer, lane).min(limit)).await;
+        }
+    }
+
     /// Forgets a peer and closes its connections.
     pub(crate) fn remove(&self, peer: NodeId, code: VarInt, reason: &[u8]) {
         self.barred.lock().remove(&peer);

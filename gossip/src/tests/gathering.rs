@@ -200,7 +200,8 @@ async fn a_silent_node_is_queried_again_once_the_others_are_gone() {
     let bytes = harness::noise(6, 40 << 20);
     let id = nodes[0].push("mail", &bytes).snapshot;
     copy(&nodes[0], &nodes[1..2], id);
-    let (layers, moment) = (nodes[2].cluster.layers(), Duration::from_millis(1_500));
+    // It lasts longer than the attempts to reach the crashed node, and than the probe timeout.
+    let (layers, moment) = (nodes[2].cluster.layers(), Duration::from_secs(4));
     layers.net.links.bar(nodes[1].id(), moment, quic::CLOSE_REPLACED, "briefly barred");
     let crasher = Crasher::new(vec![nodes[0].cluster.clone()], 1 << 20);
     let report = nodes[2].cluster.gather(id, crasher).await.unwrap();

@@ -71,6 +71,8 @@ pub(crate) struct FanOut {
     asking: JoinSet<Reply>,
     /// The peers that have not responded, each with its position in the query order.
     open: BTreeMap<NodeId, usize>,
+    /// Whether this is the last attempt, which waits for bans that are about to end.
+    is_last: bool,
 }
 
 impl FanOut {
@@ -78,7 +80,7 @@ impl FanOut {
     pub(crate) fn new(transfers: &Arc<Transfers>, peers: Vec<NodeId>, request: Request) -> Self {
         let open = peers.iter().copied().zip(0..).collect();
         let (transfers, request) = (transfers.clone(), Arc::new(request));
-        Self { transfers, request, waiting: peers.into(), asking: JoinSet::new(), open }
+        Self { transfers, request, waiting: peers.into(), asking: JoinSet::new(), open, is_last: false }
     }
 
     /// Queries all peers: neighbours first, unreachable peers last.
@@ -88,6 +90,7 @@ impl FanOut {
 
     /// Queries these peers again, ahead of all others.
     pub(crate) fn again(&mut self, peers: Vec<NodeId>) {
+        self.is_last = true;
         for peer in peers {
             self.open.insert(peer, 0);
             self.waiting.push_front(peer);
@@ -120,7 +123,15 @@ impl FanOut {
         while self.asking.len() < limits::PEERS_ASKED_AT_ONCE {
             let Some(peer) = self.waiting.pop_front() else { return };
             let (transfers, request) = (self.transfers.clone(), self.request.clone());
+            let is_last = self.is_last;
             self.asking.spawn(async move {
+                if is_last {
+                    transfers
+                        .net
+                        .links
+                        .outlast_ban(peer, request.lane(), transfers.net.request_timeout())
+                        .await;
+                }
                 let answer = transfers.net.query(peer, &request).await;
                 if let Err(error) = &answer {
                     tracing::debug!(error = sustain_store::error_chain(error), "peer did not respond");
