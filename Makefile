@@ -107,7 +107,7 @@ test: ## Set up, lint and run the tests that CI runs
 	chrt --idle 0 make lint > $(TARGET_DIR)/lint.log 2>&1 & lint=$$!; \
 	trap 'kill $$lint 2> /dev/null || :' EXIT; \
 	tests=0; \
-	cargo nextest run --profile make --test-threads $$((2 * $$(nproc))) \
+	cargo nextest run --profile make --test-threads $$((2 * $$(nproc) + 1)) \
 		--binaries-metadata $(TARGET_DIR)/tests.json || tests=$$?; \
 	{ set +x; } 2> /dev/null; \
 	wait $$lint || { cat $(TARGET_DIR)/lint.log >&2; exit 1; }; \
