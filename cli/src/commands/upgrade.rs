@@ -12,9 +12,9 @@ use crate::target::{Selection, Target};
 
 /// Move a store or a cluster to store format 2
 ///
-/// Format 2 holds terabytes per service, at a cost that follows what changes. No data is rewritten or sent again, and
-/// snapshot IDs and pins stay valid. Releases that know only format 1 cannot use the store or join the cluster
-/// afterwards.
+/// Format 2 holds terabytes per service, at a cost that follows what changes. Only chunks that have changed since the
+/// last rebase are stored and sent again. Snapshot IDs and pins stay valid. Releases that know only format 1 cannot use
+/// the store or join the cluster afterwards.
 ///
 /// For a cluster, run the command on any one node, once every node runs this release. Services keep running, and nodes
 /// that are offline follow when they return. An interrupted upgrade is continued by running the command again.

@@ -185,6 +185,10 @@ fn try_push(
     let request =
         PushRequest { service: service.clone(), lineage: lineage.clone(), time_ms: clock::wall_ms() };
     let mut push = store.begin_push(request)?;
+    let whole = regions.iter().filter(|(_, changed)| changed.is_none());
+    push.check_sizes(
+        &whole.map(|((name, source), _)| (*name, source as &dyn RegionSource)).collect::<Vec<_>>(),
+    )?;
     if since.is_some() && push.continued() != since {
         return Err(AttemptError::Other(
             Failure::new(
