@@ -456,8 +456,10 @@ fn a_damaged_parent_is_awaited_for_a_time_that_follows_its_size() {
     let repaired = fixture.save(&mut running).unwrap();
     assert_eq!(fixture.store.manifest(repaired).unwrap().0.base(), Some(base));
 
-    // Without a repair, a base follows.
+    // A final snapshot becomes a base instead of waiting.
     rot();
-    let unrepaired = std::iter::repeat_with(|| fixture.save(&mut running)).find_map(Result::ok).unwrap();
-    assert_eq!(fixture.store.manifest(unrepaired).unwrap().0.base(), None);
+    assert!(running.awaits_repair(later_ms));
+    running.stay_after_snapshot(true).unwrap();
+    let last = fixture.save(&mut running).unwrap();
+    assert_eq!(fixture.store.manifest(last).unwrap().0.base(), None);
 }

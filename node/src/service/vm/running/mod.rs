@@ -463,7 +463,8 @@ impl Running {
         }
         if push.continues() {
             self.damaged_ms = None;
-        } else if self.awaits_repair(begun_ms) {
+        } else if !self.stays_paused && self.awaits_repair(begun_ms) {
+            // A final snapshot does not wait, because the VM stops even if it fails.
             return Err(StillFetching { seq: self.seq }.into());
         }
         // The VM tracks its changes relative to the push's parent: the last committed snapshot, or the restored one.
