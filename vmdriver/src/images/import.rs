@@ -42,6 +42,14 @@ pub enum Source<'a> {
     File(&'a File),
     /// A stream, which is read to its end. A read must fail if the stream stalls or breaks off.
     Stream(&'a mut dyn Read),
+    /// The same, with holes that need not be read.
+    SparseStream(&'a mut dyn SparseRead),
+}
+
+/// A stream that knows its holes, which read as zeros.
+pub trait SparseRead: Read {
+    /// Skips the rest of the hole that the last read has ended in, if any, and returns its size.
+    fn skip_hole(&mut self) -> u64;
 }
 
 /// The settings of an import.
@@ -115,7 +123,12 @@ pub fn import(source: Source<'_>, options: &Import<'_>) -> Result<Imported, Impo
             Input::Given(file)
         }
         Source::Stream(mut stream) => {
-            Input::Temporary(spool(&mut stream, None, &budget, |_, bytes| meter.reach(bytes))?)
+            Input::Temporary(spool(&mut stream, None, &budget, |_| 0, |_, bytes| meter.reach(bytes))?)
+        }
+        Source::SparseStream(mut stream) => {
+            let spooled =
+                spool(&mut stream, None, &budget, |it| it.skip_hole(), |_, bytes| meter.reach(bytes));
+            Input::Temporary(spooled?)
         }
     };
     let (raw, kind, compression) = to_raw(input, &budget, &meter)?;
@@ -167,7 +180,8 @@ fn to_raw(
     if compression.is_some() {
         let mut output =
             Decompressor::start(input.file(), kind, budget).map_err(|error| budget.failed(error))?;
-        let plain = spool(&mut output, compression, budget, |output, _| meter.reach(output.consumed()))?;
+        let plain =
+            spool(&mut output, compression, budget, |_| 0, |output, _| meter.reach(output.consumed()))?;
         drop(output);
         input = Input::Temporary(plain);
         kind = check_content(input.file(), budget.name, compression)?;
@@ -206,6 +220,7 @@ fn spool<R: Read>(
     stream: &mut R,
     compression: Option<FileKind>,
     budget: &Budget<'_>,
+    skip_hole: impl Fn(&mut R) -> u64,
     mut report: impl FnMut(&mut R, u64),
 ) -> Result<Scratch, ImportError> {
     let scratch = Scratch::create(budget)?;
@@ -219,7 +234,8 @@ fn spool<R: Read>(
         }
         read.map_err(|error| budget.failed(error))?;
         scratch.write(offset, &buffer, budget)?;
-        offset += buffer.len() as u64;
+        offset = (offset + buffer.len() as u64).saturating_add(skip_hole(stream));
+        budget.check(offset)?;
         report(stream, offset);
         if buffer.len() < COPY_BYTES {
             scratch.file.set_len(offset).map_err(|error| budget.failed(error))?;

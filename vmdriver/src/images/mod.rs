@@ -17,6 +17,6 @@ pub use boot::{BootSupport, boot_support};
 pub use check::{check_disk, check_iso, check_unconverted};
 pub use cloud_init::{SeedError, SshKeys, UserData, seed};
 pub use error::ImportError;
-pub use import::{Import, Imported, Source, import};
+pub use import::{Import, Imported, Source, SparseRead, import};
 
 pub use crate::disk::image::kind::{FileKind, identify};

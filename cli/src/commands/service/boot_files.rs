@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::File;
-use std::io::{Cursor, Read};
+use std::io::{self, Cursor, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
+use rustix::fs::{SeekFrom, seek};
 use sustain_node::admin::services::{CreateCall, upload};
 use sustain_node::config::{BootFile, ServiceSpec};
 use sustain_node::operations::Failure;
@@ -31,6 +32,26 @@ pub(super) struct Source {
     /// 0 for a pipe.
     bytes: u64,
     reader: Box<dyn Read + Send>,
+    /// The file of a disk, which shares its position with `reader`.
+    sparse: Option<File>,
+}
+
+impl Source {
+    fn built(path: PathBuf, content: Vec<u8>) -> Self {
+        Self { path, bytes: content.len() as u64, reader: Box::new(Cursor::new(content)), sparse: None }
+    }
+
+    /// Moves past the hole at the current position, if any, and returns its size.
+    fn skip_hole(&self) -> io::Result<u64> {
+        let Some(file) = &self.sparse else { return Ok(0) };
+        let at = seek(file, SeekFrom::Current(0))?;
+        Ok(match seek(file, SeekFrom::Data(at)) {
+            Ok(data) => data.saturating_sub(at),
+            Err(rustix::io::Errno::NXIO) => seek(file, SeekFrom::End(0))?.saturating_sub(at),
+            // The file system does not report holes.
+            Err(_) => 0,
+        })
+    }
 }
 
 /// Builds the cloud-init seed, if there is anything to put into it.
@@ -59,7 +80,7 @@ pub(super) fn open(spec: &mut ServiceSpec, seed: Option<Vec<u8>>) -> Result<Vec<
         let name = recorded.to_string_lossy().into_owned();
         let path = std::mem::replace(recorded, name.into());
         sources.push(match built.remove(&kind) {
-            Some(image) => Source { path, bytes: image.len() as u64, reader: Box::new(Cursor::new(image)) },
+            Some(image) => Source::built(path, image),
             None => open_file(kind, path)?,
         });
     }
@@ -88,7 +109,9 @@ fn open_file(kind: BootFile, path: PathBuf) -> Result<Source, Failure> {
             _ => {}
         }
     }
-    Ok(Source { path, bytes: metadata.len(), reader: Box::new(file) })
+    let sparse = (kind == BootFile::Disk && metadata.is_file()).then(|| file.try_clone());
+    let sparse = sparse.transpose().map_err(|error| unreadable(&error))?;
+    Ok(Source { path, bytes: metadata.len(), reader: Box::new(file), sparse })
 }
 
 fn import_failure(error: &ImportError) -> Failure {
@@ -98,24 +121,30 @@ fn import_failure(error: &ImportError) -> Failure {
 /// An upload that a thread feeds.
 pub(super) struct Upload {
     pub(super) bytes_total: u64,
+    sends_holes: bool,
     bytes_sent: AtomicU64,
     error: Mutex<Option<Failure>>,
 }
 
 impl Upload {
-    /// Starts reading. The thread ends when the receiver is dropped.
+    /// Starts reading. The thread ends when the receiver is dropped. An older daemon needs holes sent as zeros.
     pub(super) fn start(
         call: &CreateCall,
         sources: Vec<Source>,
+        sends_holes: bool,
     ) -> Result<(Arc<Self>, mpsc::Receiver<Vec<u8>>), Failure> {
         let failed =
             |error: &dyn std::fmt::Display| Failure::new(1, format!("cannot start the upload: {error}"));
-        let call = Cursor::new(serde_json::to_vec(call).map_err(|error| failed(&error))?);
+        let call = serde_json::to_vec(call).map_err(|error| failed(&error))?;
         let bytes_total = sources.iter().map(|source| source.bytes).sum();
-        let upload = Arc::new(Self { bytes_total, bytes_sent: AtomicU64::new(0), error: Mutex::default() });
+        let upload = Arc::new(Self {
+            bytes_total,
+            sends_holes,
+            bytes_sent: AtomicU64::new(0),
+            error: Mutex::default(),
+        });
         let ((parts, receiver), shared) = (mpsc::channel(PARTS_QUEUED), upload.clone());
-        let mut sources =
-            std::iter::once(Source { path: PathBuf::new(), bytes: 0, reader: Box::new(call) }).chain(sources);
+        let mut sources = std::iter::once(Source::built(PathBuf::new(), call)).chain(sources);
         let feed = move || sources.all(|source| shared.send(source, &parts));
         std::thread::Builder::new().name("upload".to_owned()).spawn(feed).map_err(|error| failed(&error))?;
         Ok((upload, receiver))
@@ -126,11 +155,21 @@ impl Upload {
         let mut part = Vec::new();
         loop {
             part.clear();
-            if let Err(error) = (&mut source.reader).take(PART_BYTES).read_to_end(&mut part) {
-                *self.error.lock() =
-                    Some(Failure::new(1, format!("cannot read {}: {error}", source.path.display())));
+            let hole = if self.sends_holes { source.skip_hole() } else { Ok(0) };
+            let read = hole
+                .and_then(|hole| (&mut source.reader).take(PART_BYTES).read_to_end(&mut part).map(|_| hole));
+            let hole = match read {
+                Ok(hole) => hole,
+                Err(error) => {
+                    *self.error.lock() =
+                        Some(Failure::new(1, format!("cannot read {}: {error}", source.path.display())));
+                    return false;
+                }
+            };
+            if hole > 0 && parts.blocking_send(upload::hole(hole)).is_err() {
                 return false;
             }
+            self.bytes_sent.fetch_add(hole, Ordering::Relaxed);
             if parts.blocking_send(upload::part(&part)).is_err() {
                 return false;
             }
@@ -148,5 +187,30 @@ impl Upload {
     /// The error that cut the upload short, which explains the daemon's.
     pub(super) fn take_error(&self) -> Option<Failure> {
         self.error.lock().take()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::FileExt;
+
+    use super::*;
+
+    #[test]
+    fn the_holes_of_a_disk_are_not_sent() {
+        let image = tempfile::NamedTempFile::new().unwrap();
+        image.as_file().set_len(1 << 40).unwrap();
+        let data = vec![7; PART_BYTES as usize];
+        image.as_file().write_all_at(&data, 1 << 30).unwrap();
+        let source = open_file(BootFile::Disk, image.path().to_owned()).unwrap();
+        let upload =
+            Upload { bytes_total: 1 << 40, sends_holes: true, bytes_sent: 0.into(), error: Mutex::default() };
+        let (parts, mut receiver) = mpsc::channel(1);
+        let sender = std::thread::spawn(move || upload.send(source, &parts).then(|| upload.bytes_sent()));
+        let rest = (1 << 40) - (1 << 30) - PART_BYTES;
+        for expected in [upload::hole(1 << 30), upload::part(&data), upload::hole(rest), upload::part(&[])] {
+            assert!(receiver.blocking_recv() == Some(expected));
+        }
+        assert_eq!(sender.join().unwrap(), Some(1 << 40));
     }
 }

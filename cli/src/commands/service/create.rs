@@ -129,7 +129,7 @@ impl CreateArgs {
 pub(super) fn run(args: CreateArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let client = selection.client()?;
     let (spec, sources) = args.prepare()?;
-    let node: NodeStatus = client.get("/v1/status")?;
+    let (node, health) = status::parse(&client.get("/v1/status")?)?;
     let elsewhere = args.definition.first_server().filter(|name| *name != node.name);
     if let Some(name) = elsewhere.filter(|name| !node.peers.iter().any(|it| it.name == *name && it.reachable))
     {
@@ -138,7 +138,8 @@ pub(super) fn run(args: CreateArgs, selection: &Selection, output: &Output) -> R
     }
     client.post::<()>("/v1/services/check", &spec)?;
     let steps = Steps { bar: Bar::new("importing", output.is_json()), output };
-    let changed = steps.upload(&client, &CreateCall::new(spec, !args.no_wait), sources);
+    let changed =
+        steps.upload(&client, &CreateCall::new(spec, !args.no_wait), sources, health.store_format.is_some());
     steps.bar.finish();
     let mut created = Created { changed: changed?, primary: node.name.clone(), durable_survives: None };
     let mut outcome =
@@ -179,8 +180,14 @@ impl Steps<'_> {
         }
     }
 
-    fn upload(&self, client: &Client, call: &CreateCall, sources: Vec<Source>) -> Result<Changed, Failure> {
-        let (upload, parts) = Upload::start(call, sources)?;
+    fn upload(
+        &self,
+        client: &Client,
+        call: &CreateCall,
+        sources: Vec<Source>,
+        sends_holes: bool,
+    ) -> Result<Changed, Failure> {
+        let (upload, parts) = Upload::start(call, sources, sends_holes)?;
         let (watch, mut last) =
             (format!("/v1/services/create?service={}", call.spec.service.name), String::new());
         let on_progress = |progress: Option<CreateProgress>| {

@@ -9,7 +9,7 @@ use http_body_util::BodyExt;
 use sustain_proto::human::Size;
 use sustain_store::{Progress, error_chain};
 use sustain_vmdriver::Firmware;
-use sustain_vmdriver::images::{self, BootSupport, Import, Source};
+use sustain_vmdriver::images::{self, BootSupport, Import, Source, SparseRead};
 use tokio::runtime::Handle;
 
 use super::types::CreateCall;
@@ -113,14 +113,14 @@ fn copy(source: &mut impl Read, target: &Path, creation: &Creation) -> io::Resul
 }
 
 fn import_disk(
-    source: &mut impl Read,
+    source: &mut impl SparseRead,
     (name, target): (&Path, &Path),
     spec: &mut ServiceSpec,
     creation: &Creation,
 ) -> Result<BootSupport, Failure> {
     let mut options = Import::new(name, target);
     options.progress = &*creation.watch;
-    let imported = images::import(Source::Stream(source), &options).map_err(|error| Failure {
+    let imported = images::import(Source::SparseStream(source), &options).map_err(|error| Failure {
         hint: error.hint(),
         ..Failure::new(if error.is_refusal() { 2 } else { 1 }, error_chain(&error))
     })?;
