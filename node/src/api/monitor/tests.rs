@@ -94,7 +94,7 @@ fn a_safe_service_states_its_losses_and_the_work_at_stake() {
         &manual(3),
         Safety::Safe,
         2,
-        "any 2 nodes at once, but a minority resumes it only on your command.",
+        "any 2 nodes at once, but if fewer than half of the nodes remain, they wait for",
     );
     expect(&manual(2), Safety::Safe, 1, "any one node. A failover");
 }
@@ -245,10 +245,12 @@ fn a_stretched_interval_is_explained_and_only_a_lag_is_a_risk() {
     let paced =
         |cause, interval_ms| Vitals { stretch: Some(Stretch { cause, interval_ms }), ..healthy(3, 1) };
     let idle = expect(&paced(PaceCause::Idle, 60_000), Safety::Safe, 2, "snapshots are up to 60 s apart");
-    assert!(idle.summary.contains("would lose up to 1.2 s") && idle.findings.is_empty(), "{idle:?}");
+    assert!(idle.summary.contains("1.2 s of its clients' writes") && idle.findings.is_empty(), "{idle:?}");
     let slow =
         expect(&paced(PaceCause::Disk, 4_000), Safety::Safe, 2, "instead of 1.0 s, because the disk of n1");
     assert!(slow.summary.contains("would lose up to 4.0 s"), "{slow:?}");
+    let recovered = expect(&paced(PaceCause::Replication, 1_020), Safety::Safe, 2, "of its work");
+    assert!(!recovered.summary.contains("apart"), "{recovered:?}");
     for cause in [PaceCause::Idle, PaceCause::Replication] {
         let mut stuck = paced(cause, 60_000);
         stuck.replication.waiting_ms = 11_000;

@@ -290,7 +290,8 @@ fn protection(vitals: &Vitals, Primary { name, power, conditions, .. }: &Primary
         _ if !risks.is_empty() => format!("{runs}, with less protection than it should have."),
         _ if needs_operator(vitals, survives) => {
             format!(
-                "{runs} and survives {}, but a minority resumes it only on your command.",
+                "{runs} and survives {}, but if fewer than half of the nodes remain, they wait for \
+                 `snapctl service take-over`.",
                 losses(survives)
             )
         }
@@ -325,7 +326,9 @@ fn exposure(vitals: &Vitals) -> Option<String> {
     let lag_ms = vitals.replication.lag_ms.max(vitals.replication.peak_lag_ms)?.max(vitals.interval_ms);
     let loaded = vitals.stretch.filter(|stretch| stretch.cause != PaceCause::Idle);
     let lag_ms = lag_ms.max(loaded.map_or(0, |stretch| stretch.interval_ms));
-    Some(format!(" A failover would lose up to {} of its work.", duration(lag_ms)))
+    let is_idle = vitals.stretch.is_some() && loaded.is_none();
+    let what = if is_idle { "its clients' writes" } else { "its work" };
+    Some(format!(" A failover would lose up to {} of {what}.", duration(lag_ms)))
 }
 
 /// The sentence on snapshots that are further apart than the interval.
@@ -338,6 +341,8 @@ fn pace(vitals: &Vitals, primary: &str) -> Option<String> {
                 " It is idle, so snapshots are up to {actual} apart until a client or a job needs one."
             ));
         }
+        // The cause is reported for a while after the pace has recovered.
+        _ if actual == wanted => return None,
         PaceCause::Cpu => format!("the processors of {primary}"),
         PaceCause::Disk => format!("the disk of {primary}"),
         PaceCause::Replication => "replication".to_owned(),
