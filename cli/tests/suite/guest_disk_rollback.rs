@@ -41,7 +41,7 @@ fn guest_disk_is_pinned_rolled_back_and_moved_before_it_is_local() {
     create_disk_service(&cluster, &guest(), 512, &[]);
     write(&cluster);
     cluster.wait_for_durability(0);
-    [0, 2, 3].into_iter().for_each(|node| cluster.network().limit_upload(node, 6));
+    [0, 2, 3].into_iter().for_each(|node| cluster.network().limit_upload(node, 10));
     // It has the highest priority of the standbys.
     cluster.spawn(1);
     let status = |cluster: &Cluster| Some(cluster.admin(1, "/v1/status").ok()?["services"][0].clone());
@@ -63,7 +63,7 @@ fn guest_disk_is_pinned_rolled_back_and_moved_before_it_is_local() {
     write(&cluster);
     roll_back(undo.as_str().unwrap());
     assert_eq!(number(&cluster, "", 0), latest);
-    roll_back("0s ago");
+    roll_back("1ms ago");
     assert_eq!(number(&cluster, "", 0), latest);
 
     let last = write(&cluster);
