@@ -10,6 +10,7 @@ use crate::cluster::Cluster;
 use crate::command_failover::{count_durably, example, planned_with};
 use crate::guest_disk_failover::{add_service, image, instants};
 use crate::support::{Bench, PROGRAM, noise, patch};
+use crate::upgrade_format::remove_record;
 
 const NODES: usize = 4;
 
@@ -189,6 +190,8 @@ fn guest_saved_by_the_release_resumes_with_its_memory_and_disk() {
 #[ignore = "needs the released snapctl; make test-upgrade runs it"]
 fn a_released_node_does_not_make_a_created_service_durable() {
     let (bench, mut cluster) = (Bench::new(), Cluster::planned(3, &[]));
+    // A released node cannot connect to a cluster of store format 2.
+    (0..3).for_each(|node| remove_record(&cluster, node));
     cluster.allow(0, &["command-driver"]);
     [0, 2].into_iter().for_each(|node| cluster.spawn(node));
     let options = ["--no-wait", "--interval", "0.2s", "--tolerance", "1"];

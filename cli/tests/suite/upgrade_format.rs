@@ -153,7 +153,7 @@ fn wait_for_format(cluster: &Cluster, node: usize, format: u16) {
 }
 
 /// Makes a node like one whose configuration was written by hand.
-fn remove_record(cluster: &Cluster, node: usize) {
+pub(crate) fn remove_record(cluster: &Cluster, node: usize) {
     fs::remove_file(cluster.config(node).with_file_name("node.format")).unwrap();
 }
 
