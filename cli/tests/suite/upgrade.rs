@@ -198,7 +198,8 @@ fn a_released_node_does_not_make_a_created_service_durable() {
     cluster.create_example(0, "counter", &example(&bench), &options);
     cluster.programs[1] = released_snapctl();
     cluster.spawn(1);
-    cluster.wait("replicas", || cluster.at(1, &["log", "counter"]).filter(|log| log[20].is_object()));
+    // Snapshots thin out while none becomes durable, so the sixth follows the first by seconds.
+    cluster.wait("replicas", || cluster.at(1, &["log", "counter"]).filter(|log| log[5].is_object()));
     let durable = |cluster: &Cluster| cluster.status(0)?["services"][0]["durable_seq"].as_u64();
     assert_eq!(durable(&cluster), None);
 
