@@ -3,6 +3,7 @@
 //! This crate has no I/O, clock, randomness or async code. Everything is a value or a pure function, so stores, nodes
 //! and simulators can all use it.
 
+pub mod address;
 pub mod bounded;
 pub mod checked_text;
 pub mod limits;

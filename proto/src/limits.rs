@@ -185,3 +185,9 @@ pub const DEFINITIONS_BYTES_MAX: usize = 16 * 1_024;
 
 /// Maximum facts in a roster outline, at 8 bytes each.
 pub const OUTLINE_FACTS_MAX: usize = 8_000;
+
+/// Maximum addresses that a node's configuration gives for it.
+pub const NODE_ADDRESSES_MAX: usize = 6;
+
+/// Maximum host names among them. Two of the greatest length fit one packet with the rest.
+pub const NODE_HOST_NAMES_MAX: usize = 2;

@@ -135,6 +135,13 @@ impl Cluster {
         peer_status::all(&self.layers)
     }
 
+    /// The IP addresses at which a member, which may be this node, accepts connections: those of its interfaces, and
+    /// those that its configuration gives. The address of a router that forwards no port is not among them.
+    #[must_use]
+    pub fn client_addresses(&self, node: NodeId) -> Vec<std::net::IpAddr> {
+        self.layers.membership.registry.members().get(&node).map(|it| it.address.ip()).into_iter().collect()
+    }
+
     /// All removed nodes that this node knows of.
     #[must_use]
     pub fn removed(&self) -> Vec<(NodeId, RemovedNode)> {

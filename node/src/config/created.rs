@@ -234,6 +234,10 @@ pub fn overlap(one: SocketAddr, other: SocketAddr) -> bool {
 /// own `service-address`. The configuration decides, so that a change of members moves no port.
 fn port_offset(node: &NodeSettings) -> u16 {
     let Some(own) = node.own().filter(|_| node.options.service_address.is_none()) else { return 0 };
+    // Nodes behind one router share its address, but not their ports.
+    if node.options.behind_nat || node.listen.is_some_and(|listen| listen.port() != own.address.port()) {
+        return 0;
+    }
     let is_before =
         |address: SocketAddr| address.ip() == own.address.ip() && address.port() < own.address.port();
     let before = node.nodes.iter().filter(|other| is_before(other.address)).count();

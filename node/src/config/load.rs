@@ -91,7 +91,7 @@ pub fn parse_settings(text: &str, path: &Path) -> Result<NodeSettings, ConfigErr
         .map_err(|source| ConfigError::Parse { path: path.to_owned(), source: Box::new(source) })?;
     check(&settings).map_err(|what| ConfigError::Check { path: path.to_owned(), what })?;
     let directory = path.parent().unwrap_or(Path::new("."));
-    let NodeSettings { config, options, service_options } = &mut settings;
+    let NodeSettings { config, options, service_options, .. } = &mut settings;
     resolve_program(&mut options.notify, directory);
     for (_, vm) in service_options.values_mut() {
         for file in [&mut vm.cloud_init_seed, &mut vm.iso].into_iter().flatten() {
@@ -140,6 +140,7 @@ fn check(config: &NodeSettings) -> Result<(), String> {
                     least heartbeat-ms"
             .to_owned());
     }
+    super::addresses::check(config)?;
     config.overlay.check()?;
     config.share.check()?;
     config.dns.as_ref().map_or(Ok(()), DnsConfig::check)?;

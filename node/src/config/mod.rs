@@ -1,5 +1,6 @@
 //! A node's configuration: one TOML file, validated before any socket is bound. Unknown keys are errors.
 
+mod addresses;
 mod consent;
 mod created;
 mod dns;
@@ -60,7 +61,7 @@ pub struct Config {
     pub admin_socket: PathBuf,
     /// Directory for runtime files, such as sockets and console logs.
     pub run: PathBuf,
-    /// UDP address to listen on. Defaults to this node's address in `nodes`.
+    /// UDP address to listen on. Defaults to this node's address in `nodes`, or to all addresses if the host lacks it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub listen: Option<SocketAddr>,
     /// TCP address of the HTTP API for clients and monitoring. Disabled by default.

@@ -20,9 +20,12 @@ pub(super) fn node(text: &str) -> Result<NodeSettings, Error> {
                 }
             }
         }
+        let names = super::addresses::replace_host_names(root.get_mut())?;
         let config = Config::deserialize(Deserializer::from(root))?;
         let service_options = config.services.iter().map(|service| service.name.clone()).zip(newer).collect();
-        Ok(NodeSettings { config, options, service_options })
+        let host_names =
+            config.nodes.iter().zip(names).filter_map(|(node, name)| Some((node.id, name?))).collect();
+        Ok(NodeSettings { config, options, service_options, host_names })
     };
     read().map_err(|mut error: Error| {
         error.set_input(Some(text));

@@ -9,7 +9,8 @@ use std::ops::Deref;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
-use sustain_proto::ServiceName;
+use sustain_proto::address::Address;
+use sustain_proto::{NodeId, ServiceName};
 use sustain_vmdriver::Firmware;
 
 use super::{Bytes, Config, Consent, Duration, ServiceConfig};
@@ -25,6 +26,8 @@ pub struct NodeSettings {
     pub options: NodeOptions,
     /// The other keys of the services in the file.
     pub(super) service_options: BTreeMap<ServiceName, (ServiceOptions, VmOptions)>,
+    /// The entries of `nodes` whose address is a host name. In `config` they have a placeholder.
+    pub(super) host_names: BTreeMap<NodeId, Address>,
 }
 
 /// The top-level keys that [`Config`] lacks.
@@ -41,10 +44,20 @@ pub struct NodeOptions {
     /// The IP address on which those services accept clients. See [`NodeSettings::service_address`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service_address: Option<IpAddr>,
+    /// Further addresses and host names at which this node is reached.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub addresses: Vec<Address>,
+    /// Whether this node's address in `nodes` is that of a router which forwards no port to it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub behind_nat: bool,
+    /// Whether this node relays packets between members that have no direct path. It does by default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub relay: Option<bool>,
 }
 
 impl NodeOptions {
-    pub(super) const KEYS: &[&str] = &["notify", "allow", "service-address"];
+    pub(super) const KEYS: &[&str] =
+        &["notify", "allow", "service-address", "addresses", "behind-nat", "relay"];
 }
 
 impl NodeSettings {
@@ -65,6 +78,7 @@ impl NodeSettings {
         self.options.service_address.unwrap_or_else(|| match self.own().map(|own| own.address.ip()) {
             Some(own) if own.is_loopback() => own,
             Some(IpAddr::V6(_)) => Ipv6Addr::UNSPECIFIED.into(),
+            _ if self.listen.is_some_and(|listen| listen.is_ipv6()) => Ipv6Addr::UNSPECIFIED.into(),
             _ => Ipv4Addr::UNSPECIFIED.into(),
         })
     }
@@ -72,7 +86,8 @@ impl NodeSettings {
 
 impl From<Config> for NodeSettings {
     fn from(config: Config) -> Self {
-        Self { config, options: NodeOptions::default(), service_options: BTreeMap::new() }
+        let (options, service_options, host_names) = Default::default();
+        Self { config, options, service_options, host_names }
     }
 }
 
