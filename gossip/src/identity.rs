@@ -203,6 +203,11 @@ impl NodeKey {
         Ok(parameters.self_signed(&pair)?.der().clone())
     }
 
+    /// The key pair, for signing. `None` if the public key does not belong to the private one.
+    pub(crate) fn pair(&self) -> Option<Ed25519KeyPair> {
+        Ed25519KeyPair::from_seed_and_public_key(&self.secret, &self.public).ok()
+    }
+
     /// The private key, for signing.
     pub(crate) fn secret(&self) -> &[u8; 32] {
         &self.secret

@@ -5,7 +5,7 @@
 //! | module | responsibility |
 //! |---|---|
 //! | `placement` | the overlay graph, the erasure code, and which node holds which fragment |
-//! | `net` | authenticated QUIC connections, requests, and bans |
+//! | `net` | paths to peers, authenticated QUIC connections, requests, and bans |
 //! | [`membership`] | the signed roster, probes, SWIM, and joining |
 //! | `transfer` | verified byte ranges from and to peers, and fan-out queries |
 //! | `replication` | what each node stores ([`keeper`]), its disk, and [`audit`]s |
@@ -41,15 +41,20 @@ pub use cluster::Cluster;
 pub use cluster::handler::{BoxFuture, Handler};
 pub use cluster::peer_status::PeerStatus;
 pub use config::tuning::Tuning;
-pub use config::{ClusterConfig, Peer, Share};
+pub use config::{ClusterConfig, PathConfig, Peer, Share};
 pub use error::{
     ChunkError, ErrorKind, GatherError, MembershipError, PurgeError, RequestError, RosterFileError,
     StartError, TlsError, TuningError,
 };
 pub use identity::{KeyError, NodeKey};
+pub use membership::driver::addresses::save_addresses;
 pub use membership::driver::join_client::{JoinError, join};
 pub use membership::roster::file::{replace_file, save_roster};
 pub use net::forward::{ForwardStream, IncomingForward};
+pub use net::paths::Path;
+#[cfg(any(test, feature = "testing"))]
+pub use net::paths::fuzzing as path_fuzzing;
+pub use net::paths::host::{bind, resolve};
 pub use placement::code::Code;
 pub use placement::holdings::{Fragment, Holdings, Move, View};
 pub use placement::overlay::{Members, Overlay};

@@ -398,3 +398,90 @@ pub const ROSTER_NODES_MAX: usize = 2 * PEERS_MAX;
 
 /// Maximum admissions in a roster. There is usually one per node, and more if an admitting node was removed.
 pub const ROSTER_ADMISSIONS_MAX: usize = 2 * ROSTER_NODES_MAX;
+
+/// The largest QUIC datagram. With a relay header and IPv6, it still fits the 1,492 bytes of PPPoE.
+pub(crate) const DATAGRAM_BYTES_MAX: u16 = 1_400;
+
+/// Maximum packets that wait for a QUIC endpoint: about as many as fit the kernel's socket buffer.
+pub(crate) const QUEUED_PACKETS_MAX: usize = 2_048;
+
+/// Maximum callers whose local address is remembered.
+pub(crate) const CALLERS_REMEMBERED_MAX: usize = 4 * PEERS_MAX;
+
+/// Maximum path probes that wait for the check of their signature.
+pub(crate) const PATH_PROBES_QUEUED_MAX: usize = 256;
+
+/// Maximum configured and interface addresses that a node announces.
+pub(crate) const OWN_ADDRESSES_MAX: usize = 12;
+
+/// Maximum addresses, as peers observe them, that a node announces.
+pub(crate) const OBSERVED_ADDRESSES_MAX: usize = 4;
+
+/// Relays that a round tries of each class: known to work, public, and others.
+pub(crate) const RELAYS_PER_CLASS: usize = 2;
+
+/// Maximum unanswered pings per peer: several rounds.
+pub(crate) const PINGS_AWAITED_MAX: usize = 128;
+
+/// Burst of pings that a node answers per peer.
+pub(crate) const PINGS_AT_ONCE: u64 = 64;
+
+/// Sustained rate of pings that a node answers per peer.
+pub(crate) const PINGS_PER_MINUTE: u64 = 3_000;
+
+/// A later pong no longer proves a path.
+pub(crate) const PONG_MS_MAX: u64 = 5_000;
+
+/// The first rounds of a search, which follow each other after [`SEARCH_FAST_MS`].
+pub(crate) const SEARCH_FAST_ROUNDS: u32 = 10;
+
+/// Interval between the first rounds of a search.
+pub(crate) const SEARCH_FAST_MS: u64 = 200;
+
+/// Interval between the later rounds of a search. It bounds the delay after a host name has changed its address.
+pub(crate) const SEARCH_SLOW_MS: u64 = 2_000;
+
+/// A search that has lasted this long continues every [`SEARCH_LONG_MS`].
+pub(crate) const SEARCH_LONG_AFTER_MS: u64 = 600_000;
+
+/// Interval between the rounds for a peer that has long been away. When it returns, its own pings end the search.
+pub(crate) const SEARCH_LONG_MS: u64 = 10_000;
+
+/// How long a search tries one configured address without a pong.
+pub(crate) const GUESS_MS: u64 = 3_000;
+
+/// Rounds on a working path after news, so that a lost packet does not hide it.
+pub(crate) const PATH_NEWS_ROUNDS: u32 = 3;
+
+/// Interval between those rounds, and the least between two lookups.
+pub(crate) const PATH_NEWS_MS: u64 = 1_000;
+
+/// Interval between rounds on a relayed path. Routers keep a punched hole open for at least 30 s.
+pub(crate) const RELAYED_ROUND_MS: u64 = 4_000;
+
+/// Interval between rounds on a direct path.
+pub(crate) const DIRECT_ROUND_MS: u64 = 60_000;
+
+/// How long a relay counts as available after its last pong: three rounds.
+pub(crate) const RELAY_REMEMBERED_MS: u64 = 3 * RELAYED_ROUND_MS + 1_000;
+
+/// A direct path replaces another if it takes less than half the time, less this margin for noise.
+pub(crate) const FASTER_PATH_MS: u64 = 10;
+
+/// Interval between lookups of this node's own addresses.
+pub(crate) const SURVEY_MS: u64 = 30_000;
+
+/// Maximum joining nodes that a relay passes on at once.
+pub(crate) const GUESTS_MAX: usize = 16;
+
+/// How long a relay serves a joining node: longer than its dial and [`JOIN_TIMEOUT`].
+pub(crate) const GUEST_MS: u64 = 20_000;
+
+/// Maximum bytes that a relay passes for a joining node, in both directions together.
+pub(crate) const GUEST_BYTES_MAX: usize = 256 << 10;
+
+/// Timeouts grow by this many round trips: a request, its retransmission, and a new connection.
+pub(crate) const TIMEOUT_ROUND_TRIPS: u32 = 4;
+
+/// A longer round trip extends timeouts no further.
+pub(crate) const ROUND_TRIP_MS_MAX: u64 = 1_000;

@@ -20,14 +20,14 @@ const FORMAT: Format = Format { name: "invitation", magic: *b"SUSj", version: 1,
 const PREFIX: &str = "sustain-join-";
 
 /// Maximum number of addresses in a token.
-const ADDRESSES_MAX: usize = 4;
+pub const ADDRESSES_MAX: usize = 4;
 
 /// An invitation that admits one node.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
     /// The member that issued the token and admits its bearer.
     pub inviter: NodeId,
-    /// That member's UDP addresses.
+    /// That member's UDP addresses, and those of members that relay to it.
     #[serde(deserialize_with = "bounded::list::<_, _, ADDRESSES_MAX>")]
     pub addresses: Vec<SocketAddr>,
     /// The secret that proves the invitation.

@@ -24,7 +24,7 @@ const fn target(name: &'static str, run: fn(&[u8])) -> Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 24] = [
+pub const TARGETS: [Target; 25] = [
     target("pack", sustain_store::fuzzing::pack),
     target("directory", sustain_store::fuzzing::directory),
     target("block", sustain_store::fuzzing::block),
@@ -44,6 +44,7 @@ pub const TARGETS: [Target; 24] = [
     target("image-header", sustain_vmdriver::fuzzing::image_header),
     target("join", join),
     target("swim", swim),
+    target("datagram", sustain_gossip::path_fuzzing::datagram),
     target("keeper", sustain_gossip::keeper::fuzzing::messages),
     target("partitions", sustain_inspect::fuzzing::partitions),
     target("boot-files", sustain_vmdriver::images::fuzzing::boot_files),

@@ -345,6 +345,7 @@ fn add_replication_seeds(seeds: &mut Seeds) {
         all.push([&length[..], &bytes].concat());
     }
     seeds.insert("keeper", all);
+    seeds.insert("datagram", sustain_gossip::path_fuzzing::seeds());
 }
 
 /// The registry's messages, and the document inside a recovery file.

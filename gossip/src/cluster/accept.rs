@@ -13,9 +13,11 @@ use crate::cluster::control;
 use crate::cluster::serve;
 use crate::limits;
 use crate::membership::driver::join_server;
+use crate::net::congestion::Congestion;
 use crate::net::duplicates;
 use crate::net::forward;
 use crate::net::inbound::InboundConnection;
+use crate::net::paths::Side;
 use crate::net::protocol::{Protocol, negotiated};
 use crate::net::quic;
 use crate::net::tls;
@@ -43,7 +45,10 @@ pub(crate) async fn run(layers: Arc<Layers>, endpoint: Endpoint) {
 
 async fn admit(layers: &Arc<Layers>, incoming: Incoming, number: u64, permit: OwnedSemaphorePermit) {
     let address = incoming.remote_address();
-    let connecting = match incoming.accept() {
+    let congestion = Arc::<Congestion>::default();
+    let config =
+        quic::with_congestion(layers.net.links.server_config(), &layers.net.tuning, congestion.clone());
+    let connecting = match incoming.accept_with(config) {
         Ok(connecting) => connecting,
         Err(error) => {
             tracing::debug!(%address, %error, "inbound connection refused");
@@ -88,14 +93,24 @@ async fn admit(layers: &Arc<Layers>, incoming: Incoming, number: u64, permit: Ow
         layers.net.inbound.remove(peer, lane, number);
         return;
     }
-    quic::admit(&connection, lane);
-    match lane {
-        Lane::Control => control::serve(layers, peer, &connection).await,
-        Lane::Bulk => serve::serve(layers, peer, &connection).await,
-        Lane::Forward => serve_forward(layers, peer, &connection).await,
+    if quic::yields(lane, address) {
+        congestion.yield_to_others();
     }
+    serve_lane(layers, peer, lane, &connection).await;
     layers.net.inbound.remove(peer, lane, number);
     layers.net.inspect_close(peer, &connection);
+}
+
+async fn serve_lane(layers: &Arc<Layers>, peer: NodeId, lane: Lane, connection: &Connection) {
+    quic::admit(connection, lane);
+    match lane {
+        Lane::Control => {
+            let _hop = layers.net.paths.authenticate(peer, Side::Server, connection);
+            control::serve(layers, peer, connection).await;
+        }
+        Lane::Bulk => serve::serve(layers, peer, connection).await,
+        Lane::Forward => serve_forward(layers, peer, connection).await,
+    }
 }
 
 /// Serves an inbound forward connection.

@@ -3,6 +3,7 @@
 mod accept;
 mod control;
 pub(crate) mod handler;
+mod paths;
 pub(crate) mod peer_status;
 mod serve;
 mod store_format;
@@ -22,7 +23,7 @@ use sustain_proto::{ChunkId, Held, KeyId, NodeId, PackRef, RegionName, ServiceNa
 use sustain_store::{SnapshotReader, Store};
 use tokio_util::sync::DropGuard;
 
-use crate::config::ClusterConfig;
+use crate::config::{ClusterConfig, PathConfig};
 use crate::error::{ChunkError, GatherError, MembershipError, PurgeError, RequestError, StartError};
 use crate::limits;
 use crate::membership::RemovedNode;
@@ -30,6 +31,7 @@ use crate::membership::driver::health::HealthEvent;
 use crate::membership::driver::{Membership, join_server, registry, startup};
 use crate::net::exchange::{self, Exchange};
 use crate::net::forward::{self, ForwardStream};
+use crate::net::paths::host;
 use crate::net::{Net, duplicates, frames, quic};
 use crate::recovery::gather;
 use crate::recovery::remote::{self, RemoteSnapshot};
@@ -77,7 +79,7 @@ impl Cluster {
     pub fn start(config: ClusterConfig, store: Store, handler: Arc<dyn Handler>) -> Result<Self, StartError> {
         let address = config.listen;
         let listen = |source| StartError::Listen { address, source };
-        let socket = UdpSocket::bind(address).map_err(listen)?;
+        let socket = host::bind(address).map_err(listen)?;
         Self::start_on(socket, config, store, handler)
     }
 
@@ -92,6 +94,21 @@ impl Cluster {
         store: Store,
         handler: Arc<dyn Handler>,
     ) -> Result<Self, StartError> {
+        let paths = PathConfig { addresses: vec![config.own.address.into()], ..PathConfig::default() };
+        Self::start_with(socket, config, paths, store, handler)
+    }
+
+    /// As [`start_on`](Self::start_on), with further addresses and host names.
+    ///
+    /// # Errors
+    /// As [`start_on`](Self::start_on).
+    pub fn start_with(
+        socket: UdpSocket,
+        config: ClusterConfig,
+        paths: PathConfig,
+        store: Store,
+        handler: Arc<dyn Handler>,
+    ) -> Result<Self, StartError> {
         config.check()?;
         let runtime = tokio::runtime::Handle::try_current().map_err(|_| StartError::NoRuntime)?;
         let listen = config.listen;
@@ -101,7 +118,7 @@ impl Cluster {
         let tasks = Tasks::new(runtime);
         let stop = Arc::new(tasks.stop_on_drop());
         let observer = Arc::new(Observer(handler.clone()));
-        let (net, endpoint) = Net::new(socket, &config, tasks, observer.clone())?;
+        let (net, endpoint) = Net::new(socket, &config, paths, tasks, observer.clone())?;
         net.restrict(store_format::versions(config.tuning.versions, &store))?;
         // Read from disk before any task starts, so that a node that cannot start never contacts its peers.
         let state = driver::open(&config, &store)?;
@@ -135,13 +152,6 @@ impl Cluster {
         peer_status::all(&self.layers)
     }
 
-    /// The IP addresses at which a member, which may be this node, accepts connections: those of its interfaces, and
-    /// those that its configuration gives. The address of a router that forwards no port is not among them.
-    #[must_use]
-    pub fn client_addresses(&self, node: NodeId) -> Vec<std::net::IpAddr> {
-        self.layers.membership.registry.members().get(&node).map(|it| it.address.ip()).into_iter().collect()
-    }
-
     /// All removed nodes that this node knows of.
     #[must_use]
     pub fn removed(&self) -> Vec<(NodeId, RemovedNode)> {
@@ -171,8 +181,14 @@ impl Cluster {
         };
         let made = self.layers.net.tasks.blocking(make).await.map_err(|_| MembershipError::Stopped)??;
         let own = self.layers.membership.registry.members().remove(&self.layers.net.id);
-        let address = own.map_or(self.address, |own| own.address);
-        Ok(Token { inviter: self.layers.net.id, addresses: vec![address], secret: made })
+        let mut addresses = self.layers.net.paths.entrances(own.map_or(self.address, |own| own.address));
+        addresses.truncate(sustain_proto::join::ADDRESSES_MAX);
+        if addresses.len() > 1 {
+            // The relays learn of the invitation from a ping, their reply and its pong.
+            self.layers.net.tick_paths();
+            tokio::time::sleep(self.layers.net.reachability.extend(Duration::from_millis(50))).await;
+        }
+        Ok(Token { inviter: self.layers.net.id, addresses, secret: made })
     }
 
     /// Permanently removes a node from the cluster. On return, the removal is saved and announced to the neighbours.
@@ -470,7 +486,7 @@ impl Cluster {
             frames::take_end(&mut receive).await;
             Ok(reply)
         };
-        self.until_stopped(exchange.within(timeout, work)).await
+        self.until_stopped(exchange.within(net, timeout, work)).await
     }
 
     /// One message, with the remedy, for each member whose key two running processes use. That includes this node.
@@ -511,8 +527,8 @@ impl Cluster {
         }
     }
 
-    /// Closes all connections and prevents new dials. Only the first call returns the endpoint.
-    pub(crate) fn close_connections(&self) -> Option<quinn::Endpoint> {
+    /// Closes all connections and prevents new dials. Only the first call returns the endpoints.
+    pub(crate) fn close_connections(&self) -> Option<quic::Endpoints> {
         let endpoint = self.layers.net.links.leave();
         self.layers.net.inbound.leave();
         endpoint

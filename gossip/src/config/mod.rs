@@ -2,11 +2,12 @@
 
 pub(crate) mod tuning;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
+use sustain_proto::address::Address;
 use sustain_proto::{Details, NodeId};
 
 use crate::config::tuning::Tuning;
@@ -98,14 +99,32 @@ impl ClusterConfig {
     }
 }
 
+/// How a node finds its peers and is found, beyond the addresses in the roster.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct PathConfig {
+    /// The addresses and host names at which this node is reached. It adds those of its interfaces.
+    pub addresses: Vec<Address>,
+    /// Host names of peers.
+    pub host_names: BTreeMap<NodeId, Address>,
+    /// Whether this node relays packets between members that have no direct path.
+    pub relay: bool,
+}
+
+impl Default for PathConfig {
+    fn default() -> Self {
+        Self { addresses: Vec::new(), host_names: BTreeMap::new(), relay: true }
+    }
+}
+
 /// Limits on the resources that a node contributes to its cluster. `None` means unlimited.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Share {
     /// Maximum bytes stored for other nodes. The newest data is omitted first. The limit never omits data of services
     /// for which this node is the primary, or data that it gathers.
     pub storage_bytes: Option<u64>,
-    /// Maximum upload rate for packs, to all peers together. Forwarded client connections, heartbeats and requests do
-    /// not count.
+    /// Maximum upload rate for packs and relayed packets, to all peers together. This node's own forwarded client
+    /// connections, heartbeats and requests do not count.
     pub upload_bytes_per_second: Option<u64>,
 }
 

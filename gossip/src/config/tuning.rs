@@ -6,7 +6,7 @@ use sustain_proto::wire::Versions;
 use crate::error::TuningError;
 use crate::limits;
 
-/// Intervals and timeouts. The defaults suit nodes on one local network.
+/// Intervals and timeouts. Those of dials, requests and transfers grow with the measured round-trip time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Tuning {

@@ -1,7 +1,7 @@
-//! Connection ids that remain recognisable after a restart.
+//! Connection ids that name their endpoint, and remain recognisable after a restart.
 //!
 //! quinn's default ids are tagged per process, and packets with the tag of an earlier process are silently dropped.
-//! After a crash and restart, peers would then wait for their connections to time out. With untagged ids, the node
+//! After a crash and restart, peers would then wait for their connections to time out. With a fixed tag, the node
 //! answers such packets with a stateless reset, which peers accept because the reset key is stable across restarts.
 
 use std::time::Duration;
@@ -13,24 +13,31 @@ use rand::{RngCore, SeedableRng};
 /// Long enough that ids do not collide.
 const BYTES: usize = 12;
 
-/// Generates random connection ids.
+/// An id that starts with `tag`.
+pub(crate) fn tagged(tag: [u8; 4], random: &mut impl RngCore) -> ConnectionId {
+    let mut bytes = [0; BYTES];
+    random.fill_bytes(&mut bytes);
+    bytes[..tag.len()].copy_from_slice(&tag);
+    ConnectionId::new(&bytes)
+}
+
+/// Generates the ids of one endpoint.
 #[derive(Debug)]
 pub(crate) struct RandomIds {
+    tag: [u8; 4],
     random: StdRng,
 }
 
 impl RandomIds {
     /// `seed` must differ from run to run.
-    pub(crate) fn new(seed: [u8; 32]) -> Self {
-        Self { random: StdRng::from_seed(seed) }
+    pub(crate) fn new(tag: [u8; 4], seed: [u8; 32]) -> Self {
+        Self { tag, random: StdRng::from_seed(seed) }
     }
 }
 
 impl ConnectionIdGenerator for RandomIds {
     fn generate_cid(&mut self) -> ConnectionId {
-        let mut bytes = [0; BYTES];
-        self.random.fill_bytes(&mut bytes);
-        ConnectionId::new(&bytes)
+        tagged(self.tag, &mut self.random)
     }
 
     fn cid_len(&self) -> usize {

@@ -113,7 +113,8 @@ pub(crate) async fn refuse(net: &Net, peer: NodeId, call: &Connection) -> bool {
     });
     if let Some(incumbent) = incumbent {
         if responds(net, peer, &incumbent).await {
-            let duplicate = Duplicate { incumbent: incumbent.remote_address(), copy: call.remote_address() };
+            let real = |connection: &Connection| net.paths.real(connection.remote_address());
+            let duplicate = Duplicate { incumbent: real(&incumbent), copy: real(call) };
             call.close(quic::CLOSE_DUPLICATE, &duplicate.encode());
             // A lost notice is repeated at the copy's next call.
             let _ = incumbent.send_datagram(duplicate.encode().into());

@@ -51,12 +51,14 @@ impl Exchange {
         Self { to, what: name(request) }
     }
 
-    /// Runs `work` with a timeout.
+    /// Runs `work` with a timeout, which the round-trip time extends.
     pub(crate) async fn within<T>(
         self,
+        net: &Net,
         limit: Duration,
         work: impl Future<Output = Result<T, RequestError>>,
     ) -> Result<T, RequestError> {
+        let limit = net.reachability.extend(limit);
         match tokio::time::timeout(limit, work).await {
             Ok(result) => result,
             Err(_) => {
@@ -172,7 +174,7 @@ impl Net {
             let response = exchange.answer(self, &mut receive, request.lane().frame_bytes_max()).await?;
             Ok((response, receive))
         };
-        exchange.within(limit, work).await
+        exchange.within(self, limit, work).await
     }
 
     /// Sends an idempotent request. Load or packet loss can break the connection to a live peer, so the request is

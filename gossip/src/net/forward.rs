@@ -153,7 +153,7 @@ pub(crate) async fn open(
             _ => Err(exchange.unexpected_response(net)),
         }
     };
-    exchange.within(net.request_timeout(), work).await
+    exchange.within(net, net.request_timeout(), work).await
 }
 
 /// Reads the request that opens a stream of the forward lane. Returns the service, the guest port and the client.

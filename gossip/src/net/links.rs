@@ -1,12 +1,11 @@
 //! Outbound connections: at most one per peer and lane.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quinn::{ClientConfig, Connection, ConnectionError, Endpoint, VarInt};
+use quinn::{ClientConfig, Connection, ConnectionError, Endpoint, ServerConfig, VarInt};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use sustain_proto::NodeId;
@@ -18,13 +17,14 @@ use crate::config::tuning::Tuning;
 use crate::error::{RequestError, StartError, TlsError};
 use crate::identity::NodeKey;
 use crate::net::duplicates::Duplicates;
+use crate::net::paths::{Paths, dial_address};
 use crate::net::protocol::{Protocol, negotiated, version};
-use crate::net::quic;
+use crate::net::quic::{self, Endpoints};
+use crate::net::reachability::Reachability;
 use crate::net::tls::Pinned;
 use crate::util::backoff::Backoff;
 
 struct Link {
-    address: SocketAddr,
     config: Mutex<ClientConfig>,
     /// Held while dialling, so that concurrent callers share one attempt.
     dialling: tokio::sync::Mutex<()>,
@@ -48,7 +48,11 @@ struct LinkState {
 
 /// All outbound connections.
 pub(crate) struct Links {
-    endpoint: Mutex<Option<Endpoint>>,
+    endpoints: Mutex<Option<Endpoints>>,
+    /// The settings for accepting connections, in the wire versions that are spoken now.
+    server: Mutex<ServerConfig>,
+    paths: Arc<Paths>,
+    reachability: Arc<Reachability>,
     links: Mutex<BTreeMap<(NodeId, Lane), Arc<Link>>>,
     key: NodeKey,
     duplicates: Arc<Duplicates>,
@@ -62,13 +66,18 @@ pub(crate) struct Links {
 
 impl Links {
     pub(crate) fn new(
-        endpoint: Endpoint,
+        (endpoints, server): (Endpoints, ServerConfig),
         config: &ClusterConfig,
+        paths: Arc<Paths>,
+        reachability: Arc<Reachability>,
         duplicates: Arc<Duplicates>,
         seed: u64,
     ) -> Self {
         Self {
-            endpoint: Mutex::new(Some(endpoint)),
+            endpoints: Mutex::new(Some(endpoints)),
+            server: Mutex::new(server),
+            paths,
+            reachability,
             links: Mutex::default(),
             key: config.key.clone(),
             duplicates,
@@ -79,11 +88,11 @@ impl Links {
         }
     }
 
-    /// Sets a peer's address, and closes any connections to its previous address.
+    /// Adds a peer.
     ///
     /// # Errors
     /// Fails if TLS cannot be set up.
-    pub(crate) fn set(&self, peer: NodeId, address: SocketAddr) -> Result<(), StartError> {
+    pub(crate) fn add(&self, peer: NodeId) -> Result<(), StartError> {
         for lane in Lane::ALL {
             let state = LinkState {
                 current: None,
@@ -91,15 +100,11 @@ impl Links {
                 pause: None,
             };
             let link = Link {
-                address,
                 config: Mutex::new(quic::client_config(&self.key, peer, lane, &self.tuning())?),
                 dialling: tokio::sync::Mutex::new(()),
                 state: Mutex::new(state),
             };
-            let old = self.links.lock().insert((peer, lane), Arc::new(link));
-            if let Some(old) = old {
-                old.close(quic::CLOSE_REPLACED, b"the peer's address changed");
-            }
+            self.links.lock().insert((peer, lane), Arc::new(link));
         }
         Ok(())
     }
@@ -107,6 +112,11 @@ impl Links {
     /// The wire versions that are spoken now.
     pub(crate) fn versions(&self) -> Versions {
         *self.versions.lock()
+    }
+
+    /// The settings for accepting a connection now.
+    pub(crate) fn server_config(&self) -> ServerConfig {
+        self.server.lock().clone()
     }
 
     fn tuning(&self) -> Tuning {
@@ -117,8 +127,7 @@ impl Links {
     pub(crate) fn restrict(&self, versions: Versions, pinned: Arc<Pinned>) -> Result<(), TlsError> {
         *self.versions.lock() = versions;
         let tuning = self.tuning();
-        let server = quic::server_config(&self.key, pinned, &tuning)?;
-        self.endpoint.lock().iter().for_each(|endpoint| endpoint.set_server_config(Some(server.clone())));
+        *self.server.lock() = quic::server_config(&self.key, pinned, &tuning)?;
         let links = self.links.lock().clone();
         for ((peer, lane), link) in links {
             *link.config.lock() = quic::client_config(&self.key, peer, lane, &tuning)?;
@@ -192,13 +201,13 @@ impl Links {
         if let Some(connection) = self.ready(peer, link)? {
             return Ok(connection);
         }
-        let endpoint = self.endpoint.lock().clone().ok_or(RequestError::Stopped)?;
-        match self.dial(&endpoint, link).await {
+        let endpoint = self.endpoints.lock().clone().ok_or(RequestError::Stopped)?.client;
+        match self.dial(&endpoint, (peer, lane), link).await {
             Ok(connection) => {
                 link.state.lock().current = Some((connection.clone(), Instant::now()));
                 if self.link(peer, lane).is_none_or(|now| !Arc::ptr_eq(&now, link)) {
-                    // The peer was removed or changed its address during the dial.
-                    link.close(quic::CLOSE_REPLACED, b"the peer moved or was removed");
+                    // The peer was removed during the dial.
+                    link.close(quic::CLOSE_REPLACED, b"the peer was removed");
                 } else if let Some((_, reason)) = self.barred(peer) {
                     link.close(quic::CLOSE_BANNED, reason.as_bytes());
                 }
@@ -235,11 +244,11 @@ impl Links {
         }
     }
 
-    /// Prevents further dialling, closes all connections with the code for leaving, and returns the endpoint.
-    pub(crate) fn leave(&self) -> Option<Endpoint> {
-        let endpoint = self.endpoint.lock().take();
+    /// Prevents further dialling, closes all connections with the code for leaving, and returns the endpoints.
+    pub(crate) fn leave(&self) -> Option<Endpoints> {
+        let endpoints = self.endpoints.lock().take();
         self.close_all(quic::CLOSE_LEAVING, b"leaving");
-        endpoint
+        endpoints
     }
 
     /// Closes all connections. They can be dialled again.
@@ -280,11 +289,19 @@ impl Links {
         RequestError::Unreachable { node: peer, reason }
     }
 
-    async fn dial(&self, endpoint: &Endpoint, link: &Link) -> Result<Connection, DialError> {
+    async fn dial(
+        &self,
+        endpoint: &Endpoint,
+        (peer, lane): (NodeId, Lane),
+        link: &Link,
+    ) -> Result<Connection, DialError> {
         let failed = |error: String| DialError::Unreachable(error);
-        let config = link.config.lock().clone();
+        let (mut config, address) = (link.config.lock().clone(), dial_address(peer));
+        if quic::yields(lane, self.paths.real(address)) {
+            quic::dial_yielding(&mut config, lane, &self.tuning);
+        }
         let connecting = endpoint
-            .connect_with(config, link.address, &self.duplicates.server_name())
+            .connect_with(config, address, &self.duplicates.server_name())
             .map_err(|error| failed(error.to_string()))?;
         let work = async {
             let connection = connecting.await.map_err(|error| failed(error.to_string()))?;
@@ -293,9 +310,10 @@ impl Links {
                 _ => Ok(connection),
             }
         };
-        match tokio::time::timeout(Duration::from_millis(self.tuning.dial_timeout_ms), work).await {
+        let limit = self.reachability.extend(Duration::from_millis(self.tuning.dial_timeout_ms));
+        match tokio::time::timeout(limit, work).await {
             Ok(outcome) => outcome,
-            Err(_) => Err(failed(format!("no answer from {}", link.address))),
+            Err(_) => Err(failed(format!("no answer from {}", self.paths.describe(peer)))),
         }
     }
 }

@@ -1,11 +1,13 @@
 //! The network layer: authenticated QUIC connections to peers, and requests over them.
 //!
 //! A node has one UDP socket, and one connection per peer, lane and direction. [`Net`] owns these connections together
-//! with what is known about each peer: its address, its reachability, and whether it is banned. It knows nothing about
+//! with what is known about each peer: its path, its reachability, and whether it is banned. It knows nothing about
 //! the roster or the store.
 
 pub(crate) mod bans;
+pub(crate) mod congestion;
 pub(crate) mod connection_ids;
+mod delay_window;
 pub(crate) mod duplicate_log;
 pub(crate) mod duplicates;
 pub(crate) mod exchange;
@@ -14,6 +16,7 @@ pub(crate) mod frames;
 pub(crate) mod inbound;
 pub(crate) mod links;
 pub(crate) mod messages;
+pub(crate) mod paths;
 pub(crate) mod peer_score;
 pub(crate) mod peers;
 pub(crate) mod protocol;
@@ -37,7 +40,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::config::tuning::Tuning;
-use crate::config::{ClusterConfig, Peer};
+use crate::config::{ClusterConfig, PathConfig, Peer};
 use crate::error::StartError;
 use crate::identity::random;
 use crate::limits;
@@ -46,7 +49,9 @@ use bans::Bans;
 use duplicates::Duplicates;
 use inbound::Inbound;
 use links::Links;
+use paths::Paths;
 use peers::Peers;
+use quic::Endpoints;
 use reachability::Reachability;
 use tls::Pinned;
 use uplink::Uplink;
@@ -66,12 +71,13 @@ pub(crate) struct Net {
     pub(crate) tasks: Tasks,
     pub(crate) peers: Peers,
     pub(crate) pinned: Arc<Pinned>,
+    pub(crate) paths: Arc<Paths>,
     pub(crate) links: Links,
     pub(crate) inbound: Inbound,
     pub(crate) duplicates: Arc<Duplicates>,
-    pub(crate) reachability: Reachability,
+    pub(crate) reachability: Arc<Reachability>,
     pub(crate) bans: Bans,
-    pub(crate) uplink: Uplink,
+    pub(crate) uplink: Arc<Uplink>,
     observer: Arc<dyn NetObserver>,
     requests: AtomicU64,
     started: Instant,
@@ -82,11 +88,16 @@ impl Net {
     pub(crate) fn new(
         socket: UdpSocket,
         config: &ClusterConfig,
+        paths: PathConfig,
         tasks: Tasks,
         observer: Arc<dyn NetObserver>,
     ) -> Result<(Arc<Self>, Endpoint), StartError> {
         let pinned = Arc::<Pinned>::default();
-        let endpoint = quic::endpoint(socket, config, pinned.clone())?;
+        let (uplink, reachability) = (Arc::new(Uplink::new(&config.share)), Arc::<Reachability>::default());
+        let paths = Arc::new(Paths::new(quic::socket(socket, config)?, config, paths, uplink.clone())?);
+        let server = quic::server_config(&config.key, pinned.clone(), &config.tuning)?;
+        let endpoints = Endpoints::new(&paths, config, server.clone())?;
+        let endpoint = endpoints.server.clone();
         let duplicates = Arc::new(Duplicates::new(random()?, &config.tuning));
         let net = Self {
             id: config.key.node_id(),
@@ -95,12 +106,20 @@ impl Net {
             tasks,
             peers: Peers::default(),
             pinned,
-            links: Links::new(endpoint.clone(), config, duplicates.clone(), random()?),
+            links: Links::new(
+                (endpoints, server),
+                config,
+                paths.clone(),
+                reachability.clone(),
+                duplicates.clone(),
+                random()?,
+            ),
+            paths,
             inbound: Inbound::default(),
             duplicates,
-            reachability: Reachability::default(),
+            reachability,
             bans: Bans::default(),
-            uplink: Uplink::new(&config.share),
+            uplink,
             observer,
             requests: AtomicU64::new(0),
             started: Instant::now(),
@@ -124,7 +143,8 @@ impl Net {
     /// Adds a peer and starts its network tasks.
     pub(crate) fn add_peer(self: &Arc<Self>, peer: Peer) -> Result<(), StartError> {
         let id = peer.id;
-        self.links.set(id, peer.address)?;
+        self.links.add(id)?;
+        self.set_address(id, peer.address);
         self.reachability.add(id);
         let (outbox, queued) = mpsc::channel(limits::OUTBOX_MESSAGES_MAX);
         self.peers.add(peer, outbox);
@@ -134,10 +154,18 @@ impl Net {
     }
 
     /// Removes a peer, cancels its tasks and closes its connections.
-    pub(crate) fn remove_peer(&self, peer: NodeId, code: VarInt, reason: &[u8]) {
+    pub(crate) fn remove_peer(self: &Arc<Self>, peer: NodeId, code: VarInt, reason: &[u8]) {
         self.peers.remove(&peer);
         self.inbound.close(peer, code, reason);
         self.links.remove(peer, code, reason);
+        // The close, which may carry the peer's removal, is sent by a task and still needs the path.
+        let net = self.clone();
+        self.tasks.spawn(async move {
+            tokio::time::sleep(Duration::from_millis(limits::PATH_NEWS_MS)).await;
+            if !net.peers.contains(&peer) {
+                net.paths.remove(peer);
+            }
+        });
         self.reachability.remove(&peer);
         self.bans.forget(&peer);
     }
@@ -178,6 +206,6 @@ impl Net {
     }
 
     pub(crate) fn stall_timeout(&self) -> Duration {
-        Duration::from_millis(self.tuning.stall_timeout_ms)
+        self.reachability.extend(Duration::from_millis(self.tuning.stall_timeout_ms))
     }
 }

@@ -1,10 +1,13 @@
-//! The QUIC endpoint and its settings.
+//! The QUIC endpoints and their settings.
 
-use std::net::UdpSocket;
+use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quinn::{ClientConfig, Endpoint, EndpointConfig, IdleTimeout, ServerConfig, TransportConfig, VarInt};
+use quinn::{
+    AsyncUdpSocket, ClientConfig, Endpoint, EndpointConfig, IdleTimeout, MtuDiscoveryConfig, ServerConfig,
+    TransportConfig, VarInt,
+};
 use ring::rand::{SecureRandom, SystemRandom};
 use rustix::net::sockopt::{set_socket_recv_buffer_size, set_socket_send_buffer_size};
 use sustain_proto::NodeId;
@@ -16,7 +19,9 @@ use crate::config::tuning::Tuning;
 use crate::error::{StartError, TlsError};
 use crate::identity::NodeKey;
 use crate::limits;
-use crate::net::connection_ids::RandomIds;
+use crate::net::congestion::Congestion;
+use crate::net::connection_ids::{RandomIds, tagged};
+use crate::net::paths::{Paths, Side};
 use crate::net::tls;
 
 /// Close code: the node is shutting down.
@@ -36,20 +41,53 @@ pub(crate) const CLOSE_DUPLICATE: VarInt = VarInt::from_u32(8);
 /// Stream code: the sender or the receiver aborted the stream.
 pub(crate) const STREAM_ABANDONED: VarInt = VarInt::from_u32(4);
 
-/// Creates the endpoint on a bound socket.
-pub(crate) fn endpoint(
+/// The two endpoints on a node's socket. The server receives only as long as the client exists.
+#[derive(Clone)]
+pub(crate) struct Endpoints {
+    pub(crate) client: Endpoint,
+    pub(crate) server: Endpoint,
+}
+
+impl Endpoints {
+    pub(crate) fn new(
+        paths: &Paths,
+        config: &ClusterConfig,
+        server: ServerConfig,
+    ) -> Result<Self, StartError> {
+        let endpoint = |side: Side, server| {
+            // The reset key is derived from the node key, so that a node that restarts after a crash can tell its
+            // peers at once that their old connections are dead.
+            let reset_key = config.key.derive("sustain 2026 quic stateless reset v1");
+            let reset_key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &reset_key);
+            let (tag, mut seed) = (side.tag(config.key.node_id()), [0; 32]);
+            SystemRandom::new().fill(&mut seed).map_err(|_| StartError::Random)?;
+            let mut settings = EndpointConfig::new(Arc::new(reset_key));
+            settings.cid_generator(move || Box::new(RandomIds::new(tag, seed)));
+            let runtime = quinn::default_runtime().ok_or(StartError::NoRuntime)?;
+            Endpoint::new_with_abstract_socket(settings, server, paths.endpoint_socket(side), runtime)
+                .map_err(|source| StartError::Listen { address: config.listen, source })
+        };
+        Ok(Self { client: endpoint(Side::Client, None)?, server: endpoint(Side::Server, Some(server))? })
+    }
+
+    pub(crate) fn close(&self, code: VarInt, reason: &[u8]) {
+        self.client.close(code, reason);
+        self.server.close(code, reason);
+    }
+
+    /// Waits until the peers have acknowledged the close.
+    pub(crate) async fn wait_idle(&self) {
+        tokio::join!(self.client.wait_idle(), self.server.wait_idle());
+    }
+}
+
+/// Prepares a bound socket for QUIC.
+pub(crate) fn socket(
     socket: UdpSocket,
     config: &ClusterConfig,
-    pinned: Arc<tls::Pinned>,
-) -> Result<Endpoint, StartError> {
+) -> Result<Arc<dyn AsyncUdpSocket>, StartError> {
     let address = socket.local_addr().unwrap_or(config.listen);
     let listen = |source| StartError::Listen { address, source };
-    let runtime = quinn::default_runtime().ok_or(StartError::NoRuntime)?;
-    // The reset key is derived from the node key, so that a node that restarts after a crash can tell its peers at
-    // once that their old connections are dead.
-    let reset_key = config.key.derive("sustain 2026 quic stateless reset v1");
-    let reset_key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &reset_key);
-    let server = server_config(&config.key, pinned, &config.tuning)?;
     socket.set_nonblocking(true).map_err(listen)?;
     let buffer = limits::SOCKET_BUFFER_BYTES;
     let larger = set_socket_recv_buffer_size(&socket, buffer)
@@ -57,11 +95,32 @@ pub(crate) fn endpoint(
     if let Err(error) = larger {
         tracing::debug!(%error, "cannot resize the socket buffers; using the system defaults");
     }
-    let mut seed = [0; 32];
-    SystemRandom::new().fill(&mut seed).map_err(|_| StartError::Random)?;
-    let mut endpoint_config = EndpointConfig::new(Arc::new(reset_key));
-    endpoint_config.cid_generator(move || Box::new(RandomIds::new(seed)));
-    Endpoint::new(endpoint_config, Some(server), socket, runtime).map_err(listen)
+    quinn::default_runtime().ok_or(StartError::NoRuntime)?.wrap_udp_socket(socket).map_err(listen)
+}
+
+/// Gives an inbound connection a congestion setting of its own.
+pub(crate) fn with_congestion(
+    mut server: ServerConfig,
+    tuning: &Tuning,
+    congestion: Arc<Congestion>,
+) -> Arc<ServerConfig> {
+    let mut transport = inbound_transport(tuning);
+    transport.congestion_controller_factory(congestion);
+    server.transport_config(Arc::new(transport));
+    Arc::new(server)
+}
+
+/// Whether the connections of a lane yield to other traffic. Loopback has no queue, only the noise of a busy CPU.
+pub(crate) fn yields(lane: Lane, remote: SocketAddr) -> bool {
+    lane == Lane::Bulk && !remote.ip().is_loopback()
+}
+
+/// Makes one dial yield to other traffic.
+pub(crate) fn dial_yielding(config: &mut ClientConfig, lane: Lane, tuning: &Tuning) {
+    let (mut transport, congestion) = (outbound_transport(lane, tuning), Arc::<Congestion>::default());
+    congestion.yield_to_others();
+    transport.congestion_controller_factory(congestion);
+    config.transport_config(Arc::new(transport));
 }
 
 /// Settings for accepting connections.
@@ -95,6 +154,8 @@ pub(crate) fn join_config(key: &NodeKey, inviter: NodeId, tuning: &Tuning) -> Re
     let mut config =
         ClientConfig::new(Arc::new(tls::client_with_alpn(key, inviter, vec![JOIN_ALPN.to_vec()])?));
     config.transport_config(Arc::new(outbound_transport(Lane::Bulk, tuning)));
+    // The tag lets a relay pass the first packet on to the inviter.
+    config.initial_dst_cid_provider(Arc::new(move || tagged(Side::Server.tag(inviter), &mut rand::rng())));
     Ok(config)
 }
 
@@ -154,7 +215,10 @@ fn common_transport(tuning: &Tuning) -> TransportConfig {
     let mut transport = TransportConfig::default();
     // `Tuning::check` keeps the timeout within an hour, which fits a QUIC integer.
     let idle_ms = u32::try_from(tuning.idle_timeout_ms).unwrap_or(u32::MAX);
+    let mut discovery = MtuDiscoveryConfig::default();
+    discovery.upper_bound(limits::DATAGRAM_BYTES_MAX);
     transport
+        .mtu_discovery_config(Some(discovery))
         .max_idle_timeout(Some(IdleTimeout::from(VarInt::from_u32(idle_ms))))
         .keep_alive_interval(Some(Duration::from_millis(tuning.keep_alive_ms)))
         .initial_rtt(Duration::from_millis(tuning.rtt_guess_ms))

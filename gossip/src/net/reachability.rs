@@ -1,9 +1,12 @@
 //! The result of the latest probes, for every layer to read.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use sustain_proto::NodeId;
+
+use crate::limits;
 
 /// The reachability of one peer.
 #[derive(Debug, Clone, Copy, Default)]
@@ -11,6 +14,8 @@ pub(crate) struct PeerView {
     pub(crate) reachable: bool,
     pub(crate) since_ms: u64,
     pub(crate) rtt_ms: Option<u64>,
+    /// A moving average of `rtt_ms`, in eighths of a millisecond.
+    smoothed: Option<u64>,
 }
 
 /// The reachability of all peers. The prober updates it.
@@ -34,13 +39,47 @@ impl Reachability {
         self.views.lock().get(peer).copied().unwrap_or_default()
     }
 
-    pub(crate) fn publish(&self, peer: &NodeId, now: PeerView) {
+    pub(crate) fn publish(&self, peer: &NodeId, reachable: bool, since_ms: u64, rtt_ms: Option<u64>) {
         if let Some(view) = self.views.lock().get_mut(peer) {
-            *view = now;
+            let sample_ms = rtt_ms.filter(|_| reachable).map(|rtt_ms| rtt_ms.min(limits::ROUND_TRIP_MS_MAX));
+            let smoothed = sample_ms.map(|ms| view.smoothed.map_or(8 * ms, |old| old - old.div_ceil(8) + ms));
+            *view = PeerView { reachable, since_ms, rtt_ms, smoothed };
         }
+    }
+
+    /// The smoothed round-trip time to the most distant reachable peer.
+    pub(crate) fn round_trip(&self) -> Duration {
+        Duration::from_millis(
+            self.views.lock().values().filter_map(|view| view.smoothed).max().unwrap_or(0) / 8,
+        )
+    }
+
+    /// Extends a timeout that suits a local network by the time that packets take to travel.
+    pub(crate) fn extend(&self, timeout: Duration) -> Duration {
+        timeout.saturating_add(self.round_trip() * limits::TIMEOUT_ROUND_TRIPS)
     }
 
     pub(crate) fn reachable(&self, peer: &NodeId) -> bool {
         self.view(peer).reachable
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn timeouts_follow_the_most_distant_reachable_peer() {
+        let (table, [near, far]) = (Reachability::default(), [1, 2].map(|it| NodeId::from_bytes([it; 32])));
+        let extended_ms = || table.extend(Duration::from_millis(400)).as_millis();
+        for (peer, rtt_ms) in [(near, 1), (far, 200)] {
+            table.add(peer);
+            table.publish(&peer, true, 0, Some(rtt_ms));
+        }
+        assert_eq!(extended_ms(), 1_200);
+        table.publish(&far, true, 0, Some(60_000));
+        assert_eq!(extended_ms(), 1_600, "one late reply counts little");
+        table.publish(&far, false, 0, Some(200));
+        assert_eq!(extended_ms(), 404);
     }
 }

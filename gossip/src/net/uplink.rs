@@ -1,5 +1,7 @@
 //! Enforces the upload limit.
 
+use std::time::Duration;
+
 use parking_lot::Mutex;
 use sustain_store::Bucket;
 use tokio::time::Instant;
@@ -10,7 +12,14 @@ use crate::config::Share;
 /// dozens share the lowest configurable rate.
 const TURN_BYTES: usize = 16 << 10;
 
-/// The rate limit that all outbound bulk transfers share.
+/// A relayed packet is dropped while the limit is exceeded by more than this. It is longer than a turn at the lowest
+/// configurable rate, so that the node's own transfers do not displace relayed ones.
+const RELAY_DEBT_MAX: Duration = Duration::from_millis(100);
+
+/// A relayed packet up to this size is probably a heartbeat or an acknowledgement, and is dropped last.
+const SMALL_PACKET_BYTES: usize = 400;
+
+/// The rate limit that all outbound bulk transfers and relayed packets share.
 pub(crate) struct Uplink {
     bucket: Option<Mutex<Bucket>>,
     /// Held while waiting for the bucket, so that transfers take turns in arrival order.
@@ -40,6 +49,17 @@ impl Uplink {
         if self.bucket.is_some() { bytes.min(TURN_BYTES) } else { bytes }
     }
 
+    /// Whether a packet may be relayed now. If so, it is counted.
+    pub(crate) fn may_relay(&self, bytes: usize) -> bool {
+        let Some(bucket) = &self.bucket else { return true };
+        let (mut bucket, now) = (bucket.lock(), self.started.elapsed());
+        let may = bucket.take(0, now) <= RELAY_DEBT_MAX * if bytes <= SMALL_PACKET_BYTES { 10 } else { 1 };
+        if may {
+            bucket.take(bytes as u64, now);
+        }
+        may
+    }
+
     /// Waits until `bytes` may be sent.
     pub(crate) async fn pass(&self, bytes: usize) {
         #[cfg(test)]
@@ -53,8 +73,6 @@ impl Uplink {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     async fn send(uplink: &Uplink, bytes: usize) -> Duration {
@@ -75,6 +93,17 @@ mod tests {
         let (large, small) = tokio::join!(send(&uplink, 5 << 18), send(&uplink, 64 << 10));
         assert!(small < large, "the small transfer waited for the large one");
         assert!(large >= Duration::from_millis(250), "{large:?}");
+    }
+
+    #[test]
+    fn relayed_packets_keep_to_the_rate_and_small_ones_are_dropped_last() {
+        let uplink = Uplink::new(&Share { upload_bytes_per_second: Some(1 << 20), ..Share::default() });
+        let passed = (0..10_000).filter(|_| uplink.may_relay(1_400)).count() as f64 * 1_400.0;
+        assert!(
+            passed > 100e3 && passed < (uplink.started.elapsed().as_secs_f64() + 0.11) * 1.05e6,
+            "{passed}"
+        );
+        assert!((0..1_000).all(|_| uplink.may_relay(200)));
     }
 
     #[tokio::test]

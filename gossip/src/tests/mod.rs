@@ -14,6 +14,7 @@ mod lost_packs;
 mod malformed_input;
 mod membership;
 mod memory;
+mod paths;
 mod probing;
 mod rebuilding;
 mod replication;

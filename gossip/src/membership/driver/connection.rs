@@ -14,6 +14,7 @@ use super::registry;
 use crate::limits;
 use crate::membership::driver::Membership;
 use crate::net::frames;
+use crate::net::paths::Side;
 use crate::net::peer_score::Violation;
 use crate::net::responder::penalize_frame_error;
 
@@ -22,6 +23,7 @@ pub(crate) async fn maintain_connection(membership: Arc<Membership>, peer: NodeI
     loop {
         match membership.net.links.get(peer, Lane::Control).await {
             Ok(connection) => {
+                let _hop = membership.net.paths.authenticate(peer, Side::Client, &connection);
                 membership.health_table.tell(HealthEvent::Connected { peer });
                 membership.net.send(peer, membership.registry.greeting());
                 take_answers(&membership, peer, &connection).await;

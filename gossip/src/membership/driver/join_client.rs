@@ -1,12 +1,14 @@
 //! The joining node's side of the join protocol.
 
+use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use quinn::{ConnectionError, Endpoint};
-use sustain_proto::Details;
+use quinn::{Connection, ConnectionError, Endpoint};
 use sustain_proto::join::{JoinAnswer, JoinRefusal, JoinRequest, Token, Welcome};
 use sustain_proto::wire::Lane;
+use sustain_proto::{Details, NodeId};
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::config::tuning::Tuning;
@@ -14,6 +16,9 @@ use crate::identity::NodeKey;
 use crate::limits;
 use crate::net::tls;
 use crate::net::{frames, quic};
+
+/// The delay between the dials of a token's addresses.
+const HEAD_START: Duration = Duration::from_millis(250);
 
 /// An error from joining a cluster.
 #[derive(Debug, thiserror::Error)]
@@ -55,40 +60,62 @@ pub enum JoinError {
 /// # Errors
 /// Fails if the inviter is unreachable or refuses.
 pub async fn join(key: &NodeKey, token: &Token, details: Details) -> Result<Welcome, JoinError> {
-    let mut last = JoinError::Here { reason: "the invitation contains no address".to_owned() };
-    for address in &token.addresses {
-        match join_at(key, token, *address, details.clone()).await {
-            Err(error @ (JoinError::Unreachable { .. } | JoinError::OtherNode { .. })) => last = error,
-            outcome => return outcome,
-        }
+    let (mut dials, mut errors) = (JoinSet::new(), BTreeMap::new());
+    for (rank, address) in token.addresses.iter().copied().enumerate() {
+        let (key, inviter) = (key.clone(), token.inviter);
+        dials.spawn(async move {
+            // An earlier address is preferred if it answers promptly.
+            tokio::time::sleep(HEAD_START * u32::try_from(rank).unwrap_or(0)).await;
+            (rank, dial(&key, inviter, address).await)
+        });
     }
-    Err(last)
+    while let Some(Ok((rank, dialled))) = dials.join_next().await {
+        match dialled {
+            Ok((endpoint, connection)) => {
+                drop(dials);
+                return request(&endpoint, &connection, JoinRequest { secret: token.secret, details }).await;
+            }
+            // A family that this machine lacks explains least.
+            Err(error) => errors.insert((matches!(error, JoinError::Here { .. }), rank), error),
+        };
+    }
+    let none = JoinError::Here { reason: "the invitation contains no address".to_owned() };
+    Err(errors.into_values().next().unwrap_or(none))
 }
 
-async fn join_at(
+/// Connects to the inviter at one of the token's addresses, which may be that of a relay.
+async fn dial(
     key: &NodeKey,
-    token: &Token,
+    inviter: NodeId,
     address: SocketAddr,
-    details: Details,
-) -> Result<Welcome, JoinError> {
+) -> Result<(Endpoint, Connection), JoinError> {
     let here = |reason: String| JoinError::Here { reason };
     let any: SocketAddr =
         if address.is_ipv4() { (Ipv4Addr::UNSPECIFIED, 0).into() } else { (Ipv6Addr::UNSPECIFIED, 0).into() };
     let endpoint = Endpoint::client(any).map_err(|error| here(error.to_string()))?;
     let tuning = Tuning::default();
-    let config = quic::join_config(key, token.inviter, &tuning).map_err(|error| here(error.to_string()))?;
+    let config = quic::join_config(key, inviter, &tuning).map_err(|error| here(error.to_string()))?;
     let connecting =
         endpoint.connect_with(config, address, tls::SERVER_NAME).map_err(|error| here(error.to_string()))?;
     let silent = |reason: &str| JoinError::Unreachable { address, reason: reason.to_owned() };
-    let dial = Duration::from_millis(2 * tuning.dial_timeout_ms);
+    let limit = Duration::from_millis(2 * tuning.dial_timeout_ms);
     let connection =
-        timeout(dial, connecting).await.map_err(|_| silent("no answer"))?.map_err(|error| match error {
+        timeout(limit, connecting).await.map_err(|_| silent("no answer"))?.map_err(|error| match error {
             ConnectionError::TransportError(_) => JoinError::OtherNode { address },
             error => silent(&error.to_string()),
         })?;
+    Ok((endpoint, connection))
+}
+
+async fn request(
+    endpoint: &Endpoint,
+    connection: &Connection,
+    request: JoinRequest,
+) -> Result<Welcome, JoinError> {
+    let address = connection.remote_address();
+    let silent = |reason: &str| JoinError::Unreachable { address, reason: reason.to_owned() };
     let exchange = async {
         let (mut send, mut receive) = connection.open_bi().await.ok()?;
-        let request = JoinRequest { secret: token.secret, details };
         frames::write(&mut send, &request, limits::JOIN_REQUEST_BYTES_MAX).await.ok()?;
         // Fails only if the stream is already finished.
         let _ = send.finish();
@@ -105,7 +132,7 @@ async fn join_at(
         });
     };
     connection.close(quic::CLOSE_LEAVING, b"joined");
-    let _ = timeout(Duration::from_millis(tuning.rtt_guess_ms), endpoint.wait_idle()).await;
+    let _ = timeout(Duration::from_millis(Tuning::default().rtt_guess_ms), endpoint.wait_idle()).await;
     match answer {
         JoinAnswer::Welcome(welcome) => Ok(welcome),
         JoinAnswer::Refused(refusal) => Err(JoinError::Refused(refusal)),

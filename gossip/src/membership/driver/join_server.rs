@@ -14,12 +14,14 @@ use crate::error::{MembershipError, RosterError};
 use crate::limits;
 use crate::membership::driver::Membership;
 use crate::membership::driver::registry;
-use crate::net::{frames, quic};
+use crate::net::{frames, paths, quic};
 use crate::util::wall_ms;
 
-/// Makes TLS accept unknown keys if, and only if, an invitation is open.
+/// Makes TLS accept unknown keys, and relays pass them on, if and only if an invitation is open.
 pub(crate) fn update_admission(membership: &Membership) {
-    membership.net.pinned.accept_unknown(membership.invitations.any_open(wall_ms()));
+    let is_open = membership.invitations.any_open(wall_ms());
+    membership.net.pinned.accept_unknown(is_open);
+    membership.net.paths.set_inviting(is_open);
 }
 
 /// Serves the connection of a joining node.
@@ -28,7 +30,7 @@ pub(crate) async fn serve(membership: &Arc<Membership>, node: NodeId, connection
         connection.close(quic::CLOSE_REFUSED, b"too many concurrent joins");
         return;
     };
-    let address = connection.remote_address();
+    let address = membership.net.paths.real(connection.remote_address());
     if timeout(limits::JOIN_TIMEOUT, answer(membership, node, connection)).await.is_err() {
         tracing::info!(node = %node.short(), %address, "join request timed out");
     }
@@ -38,7 +40,7 @@ pub(crate) async fn serve(membership: &Arc<Membership>, node: NodeId, connection
 async fn answer(membership: &Arc<Membership>, node: NodeId, connection: &Connection) {
     quic::admit_one(connection);
     let Ok((mut send, mut receive)) = connection.accept_bi().await else { return };
-    let address = connection.remote_address();
+    let address = membership.net.paths.real(connection.remote_address());
     let request = match frames::read::<JoinRequest>(&mut receive, limits::JOIN_REQUEST_BYTES_MAX).await {
         Ok(request) => request,
         Err(error) => {
@@ -46,7 +48,7 @@ async fn answer(membership: &Arc<Membership>, node: NodeId, connection: &Connect
             return;
         }
     };
-    let answer = match admit(membership, node, address, request).await {
+    let answer = match admit(membership, node, connection.remote_address(), request).await {
         Ok(welcome) => {
             let name = &welcome.details.name;
             tracing::info!(node = %node.short(), name, address = %welcome.details.address, "node joined");
@@ -75,7 +77,12 @@ async fn admit(
 ) -> Result<Welcome, JoinRefusal> {
     let JoinRequest { secret, mut details } = request;
     if details.address.ip().is_unspecified() {
-        details.address.set_ip(from.ip());
+        details.address.set_ip(paths::joiner_ip(node, from));
+        // Nodes behind one router share its address. The roster needs distinct ones, and paths find the real ports.
+        let members = membership.registry.members();
+        while members.iter().any(|(other, known)| *other != node && known.address == details.address) {
+            details.address.set_port(details.address.port().checked_add(1).unwrap_or(1_024));
+        }
     }
     // Check the invitation first, so that an uninvited node learns nothing about the members.
     membership.invitations.check(&secret, node, wall_ms())?;

@@ -1,5 +1,6 @@
 //! The tasks that drive the membership state machines, and the state that they share.
 
+pub(crate) mod addresses;
 mod connection;
 pub(crate) mod health;
 pub(crate) mod invitations;
@@ -73,6 +74,7 @@ impl Membership {
     ) -> Result<Arc<Self>, StartError> {
         let (probe_events, probe_inbox) = mpsc::channel(limits::PROBE_EVENTS_MAX);
         let (health_events, health_inbox) = mpsc::channel(limits::SWIM_EVENTS_MAX);
+        roster_file.iter().for_each(|path| addresses::remember(&net, path));
         let membership = Arc::new(Self {
             net: net.clone(),
             registry: Registry::new(roster, roster_file),
@@ -100,6 +102,7 @@ impl Membership {
         }
         registry::pin(&membership);
         join_server::update_admission(&membership);
+        net.tasks.spawn(net.clone().receive_probes());
         net.tasks.spawn(prober::run(membership.clone(), probe_inbox, table));
         net.tasks.spawn(health::run(membership.clone(), health_inbox, swim, view));
         net.tasks.spawn(registry::compare(membership.clone()));

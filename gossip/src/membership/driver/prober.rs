@@ -9,7 +9,6 @@ use tokio::sync::mpsc;
 
 use crate::membership::driver::Membership;
 use crate::membership::probe::{PeerState, ProbeAction, ProbeTable};
-use crate::net::reachability::PeerView;
 
 /// An input of the prober, from a control connection.
 #[derive(Debug, Clone, Copy)]
@@ -33,6 +32,11 @@ pub(crate) async fn run(
                 for action in table.tick(membership.net.now_ms()) {
                     act(&membership, &table, action);
                 }
+                // A reply that waits in the queue shows that its path works.
+                for _ in 0..events.len() {
+                    events.try_recv().into_iter().for_each(|event| take(&membership, &mut table, event));
+                }
+                membership.net.tick_paths();
             }
             event = events.recv() => {
                 let Some(event) = event else { return };
@@ -60,6 +64,7 @@ fn act(membership: &Membership, table: &ProbeTable, action: ProbeAction) {
 fn take(membership: &Membership, table: &mut ProbeTable, event: ProbeEvent) {
     match event {
         ProbeEvent::Answered { peer, nonce, at_ms } => {
+            membership.net.paths.confirm(peer);
             if table.answered(peer, nonce, at_ms) {
                 membership.net.links.answered(peer);
                 // The first greeting can time out while the peer checks for a duplicate of this node.
@@ -92,6 +97,6 @@ fn tell(membership: &Membership, peer: NodeId, reachable: bool) {
 fn publish(membership: &Membership, table: &ProbeTable, peer: NodeId) {
     if let Some(state) = table.peer(&peer) {
         let &PeerState { reachable, since_ms, rtt_ms, .. } = state;
-        membership.net.reachability.publish(&peer, PeerView { reachable, since_ms, rtt_ms });
+        membership.net.reachability.publish(&peer, reachable, since_ms, rtt_ms);
     }
 }

@@ -262,7 +262,7 @@ pub(crate) async fn apply(membership: &Arc<Membership>) -> Result<(), Membership
             Some(known) if *known == peer => {}
             Some(known) => {
                 if known.address != address {
-                    membership.net.links.set(*id, address)?;
+                    membership.net.set_address(*id, address);
                     tracing::info!(node, name, %address, "node changed its address");
                 }
                 membership.net.peers.update(peer);

@@ -1,6 +1,6 @@
 //! Logic: signs and verifies roster statements.
 
-use ring::signature::{ED25519, Ed25519KeyPair, UnparsedPublicKey};
+use ring::signature::{ED25519, UnparsedPublicKey};
 use sustain_proto::{Signature, Signed, Statement};
 
 use crate::error::StatementError;
@@ -15,8 +15,7 @@ pub(crate) fn sign<T: Statement>(key: &NodeKey, body: T) -> Result<Signed<T>, St
         return Err(StatementError::Key);
     }
     let bytes = body.signed_bytes()?;
-    let pair = Ed25519KeyPair::from_seed_and_public_key(key.secret(), key.node_id().as_bytes())
-        .map_err(|_| StatementError::Key)?;
+    let pair = key.pair().ok_or(StatementError::Key)?;
     let signature = <[u8; 64]>::try_from(pair.sign(&bytes).as_ref()).map_err(|_| StatementError::Key)?;
     Ok(Signed { body, signature: Signature::from_bytes(&signature) })
 }

@@ -1,0 +1,63 @@
+//! What the cluster reports about the paths between its members.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use sustain_proto::NodeId;
+
+use super::Cluster;
+use crate::net::paths::Path;
+
+impl Cluster {
+    /// The path to each reachable peer.
+    #[must_use]
+    pub fn paths(&self) -> BTreeMap<NodeId, Path> {
+        let mut paths = self.layers.net.paths.selected();
+        paths.retain(|peer, _| self.layers.net.reachability.reachable(peer));
+        paths
+    }
+
+    /// One message, with the remedy, for each relay whose loss would separate members. A node knows the pairs of which
+    /// it is an end or the relay.
+    #[must_use]
+    pub fn relay_warnings(&self) -> Vec<String> {
+        let (net, members) = (&self.layers.net, self.layers.membership.registry.members());
+        let name = |node: NodeId| members.get(&node).map_or_else(|| node.short(), |it| it.name.clone());
+        let own = self.paths().into_iter().filter_map(|(peer, path)| match path {
+            Path::Relayed { relay, is_sole: true } => Some((relay, (net.id, peer))),
+            _ => None,
+        });
+        let mut pairs = BTreeMap::<NodeId, BTreeSet<_>>::new();
+        for (relay, (a, b)) in own.chain(net.paths.dependants().into_iter().map(|pair| (net.id, pair))) {
+            let (a, b) = (name(a), name(b));
+            pairs.entry(relay).or_default().insert(if a < b {
+                format!("{a} from {b}")
+            } else {
+                format!("{b} from {a}")
+            });
+        }
+        let describe = |(relay, pairs): (NodeId, BTreeSet<String>)| {
+            format!(
+                "the loss of the relay {} would split the cluster, separating {}; make a second node reachable from \
+                 the Internet, for example by forwarding its UDP port",
+                name(relay),
+                Vec::from_iter(pairs).join(", ")
+            )
+        };
+        pairs.into_iter().map(describe).collect()
+    }
+
+    /// The IP addresses at which a member, which may be this node, accepts connections: those of its interfaces, and
+    /// those that its configuration gives. The address of a router that forwards no port is not among them.
+    #[must_use]
+    pub fn client_addresses(&self, node: NodeId) -> Vec<IpAddr> {
+        self.layers.net.paths.client_addresses(node)
+    }
+
+    /// The smoothed round-trip time to the most distant reachable peer. Timeouts grow with it.
+    #[must_use]
+    pub fn round_trip(&self) -> Duration {
+        self.layers.net.reachability.round_trip()
+    }
+}

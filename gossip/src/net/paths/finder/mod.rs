@@ -1,0 +1,278 @@
+//! Logic: finds a path to each peer, and a better one when it appears.
+//!
+//! ```text
+//!                a direct pong                         a direct pong
+//!        ┌───────────────────────────▶ direct ◀───────────────────────────┐
+//!        │ ┌─────── no replies ───────────┘                               │
+//!        │ ▼                                                              │
+//!    searching ──────────────────── a relayed pong ──────────────────▶ relayed
+//!        ▲──────────────────────────── no replies ────────────────────────┘
+//! ```
+//!
+//! A *round* pings every known address of a peer, and some relays. Pongs carry the peer's addresses, so two nodes that
+//! meet through a relay ping each other's routers, which opens both: hole punching. The replies to membership probes
+//! confirm a path, so a working one costs a round only once a minute.
+
+mod peer;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+use rand::rngs::StdRng;
+use rand::seq::IteratorRandom;
+use rand::{RngCore, SeedableRng};
+use sustain_proto::NodeId;
+use sustain_proto::address::{Address, is_private};
+
+use super::probe::{Announcement, Body, Probe};
+use super::router::{Route, Selection};
+use crate::limits;
+use peer::Peer;
+
+/// An action for the driver.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum PathAction {
+    /// Sign and send a probe.
+    Send(Route, Probe),
+    /// Change the routing table.
+    Select(NodeId, Selection),
+    /// Resolve a peer's host names, and call [`Finder::resolved`].
+    Resolve(NodeId, Vec<Address>),
+    /// Look up this node's addresses, and call [`Finder::surveyed`].
+    Survey,
+}
+
+/// The paths to all peers.
+pub(super) struct Finder {
+    me: NodeId,
+    instance: u64,
+    /// A path that nothing has confirmed for this long, plus its round-trip time, is searched for again.
+    silence_ms: u64,
+    announcement: Announcement,
+    surveyed_ms: Option<u64>,
+    peers: BTreeMap<NodeId, Peer>,
+    random: StdRng,
+    actions: Vec<PathAction>,
+}
+
+impl Finder {
+    /// `names` are this node's host names. `seed` must be unpredictable, because the nonces come from it.
+    pub(super) fn new(me: NodeId, names: Vec<Address>, probe_interval_ms: u64, seed: [u8; 32]) -> Self {
+        let mut random = StdRng::from_seed(seed);
+        Self {
+            me,
+            instance: random.next_u64(),
+            // One lost reply is no reason to search.
+            silence_ms: probe_interval_ms.saturating_mul(12) / 5,
+            announcement: Announcement { names, ..Announcement::default() },
+            surveyed_ms: None,
+            peers: BTreeMap::new(),
+            random,
+            actions: Vec::new(),
+        }
+    }
+
+    /// The actions since the last call.
+    pub(super) fn actions(&mut self) -> Vec<PathAction> {
+        std::mem::take(&mut self.actions)
+    }
+
+    /// Adds a peer, or changes its address in the roster. `hints` are further addresses to try.
+    pub(super) fn set_peer(&mut self, id: NodeId, listed: SocketAddr, hints: Hints, now_ms: u64) {
+        let peer = self.peers.entry(id).or_insert_with(|| Peer::new(listed, hints, self.silence_ms, now_ms));
+        peer.list(listed, now_ms);
+        self.actions.push(PathAction::Select(id, peer.publish(now_ms).0));
+    }
+
+    pub(super) fn remove_peer(&mut self, id: NodeId) {
+        self.peers.remove(&id);
+    }
+
+    /// Records that a peer has answered a membership probe on its current path.
+    pub(super) fn confirm(&mut self, id: NodeId, now_ms: u64) {
+        if let Some(peer) = self.peers.get_mut(&id) {
+            peer.confirmed_ms = Some(now_ms);
+        }
+    }
+
+    pub(super) fn resolved(&mut self, id: NodeId, addresses: Vec<SocketAddr>, now_ms: u64) {
+        if let Some(peer) = self.peers.get_mut(&id) {
+            peer.resolve(addresses, now_ms);
+            self.publish(id, now_ms);
+        }
+    }
+
+    /// Takes this node's configured and interface addresses.
+    pub(super) fn surveyed(&mut self, own: Vec<SocketAddr>) {
+        let mut seen = BTreeSet::new();
+        let own = own.into_iter().filter(|it| seen.insert(*it)).take(limits::OWN_ADDRESSES_MAX).collect();
+        self.announce(Announcement { own, ..self.announcement.clone() });
+    }
+
+    pub(super) fn set_inviting(&mut self, is_inviting: bool) {
+        self.announce(Announcement { is_inviting, ..self.announcement.clone() });
+    }
+
+    /// Adds what peers observe. After a change every peer is pinged, and fetches the announcement with its reply.
+    fn announce(&mut self, mut announcement: Announcement) {
+        let mut counts = BTreeMap::<SocketAddr, usize>::new();
+        let observed = self.peers.values().filter_map(|peer| peer.observed);
+        observed
+            .filter(|it| !announcement.own.contains(it))
+            .for_each(|it| *counts.entry(it).or_default() += 1);
+        announcement.observed = counts.keys().copied().collect();
+        announcement.observed.sort_by_key(|address| std::cmp::Reverse(counts[address]));
+        announcement.observed.truncate(limits::OBSERVED_ADDRESSES_MAX);
+        announcement.observed.sort();
+        if announcement != self.announcement {
+            self.announcement = announcement;
+            self.peers.values_mut().for_each(Peer::hurry);
+        }
+    }
+
+    /// Starts the rounds that are due. `caller` gives the address from which a peer's own connection arrives.
+    pub(super) fn tick(&mut self, now_ms: u64, caller: impl Fn(NodeId) -> Option<SocketAddr>) {
+        let (mut due, mut has_lost) = (Vec::new(), false);
+        for (id, peer) in &mut self.peers {
+            has_lost |= peer.notice_silence(now_ms);
+            due.extend(peer.is_due(now_ms).then_some(*id));
+        }
+        // A lost path may be this node's own change of address.
+        let interval_ms = if has_lost { limits::PATH_NEWS_MS } else { limits::SURVEY_MS };
+        if self.surveyed_ms.is_none_or(|at_ms| now_ms >= at_ms + interval_ms) {
+            self.surveyed_ms = Some(now_ms);
+            self.actions.push(PathAction::Survey);
+        }
+        for id in due {
+            self.round(id, caller(id), now_ms);
+        }
+    }
+
+    fn round(&mut self, id: NodeId, caller: Option<SocketAddr>, now_ms: u64) {
+        let relays = self.relays_for(id, now_ms);
+        let Some(peer) = self.peers.get_mut(&id) else { return };
+        let addresses = peer.start_round(caller, now_ms);
+        self.actions.extend(peer.names_to_resolve(now_ms).map(|names| PathAction::Resolve(id, names)));
+        for route in addresses.into_iter().map(Route::Direct).chain(relays.into_iter().map(Route::Relay)) {
+            self.ping(id, route, false, now_ms);
+        }
+        self.publish(id, now_ms);
+    }
+
+    /// Some of the relays that led to a peer before, some public members, and some others.
+    fn relays_for(&mut self, id: NodeId, now_ms: u64) -> Vec<NodeId> {
+        let Some(peer) = self.peers.get(&id).filter(|peer| peer.wants_relay(now_ms)) else {
+            return Vec::new();
+        };
+        let mut classes: [Vec<NodeId>; 3] = Default::default();
+        for (relay, state) in
+            self.peers.iter().filter(|(it, state)| **it != id && state.direct(now_ms).is_some())
+        {
+            let class = if peer.relays(now_ms).any(|known| known == *relay) {
+                0
+            } else {
+                2 - usize::from(state.is_public(now_ms))
+            };
+            classes[class].push(*relay);
+        }
+        let mut choose = |class: Vec<NodeId>| {
+            class.into_iter().choose_multiple(&mut self.random, limits::RELAYS_PER_CLASS)
+        };
+        classes.into_iter().flat_map(&mut choose).collect()
+    }
+
+    fn ping(&mut self, to: NodeId, route: Route, is_reply: bool, now_ms: u64) {
+        let Some(peer) = self.peers.get_mut(&to) else { return };
+        let nonce = self.random.next_u64();
+        peer.await_pong(nonce, route, now_ms);
+        self.actions
+            .push(PathAction::Send(route, Probe { from: self.me, to, nonce, body: Body::Ping { is_reply } }));
+    }
+
+    /// Whether a probe is worth the check of its signature.
+    pub(super) fn wants(&mut self, probe: &Probe, now_ms: u64) -> bool {
+        let Some(peer) = self.peers.get_mut(&probe.from).filter(|_| probe.to == self.me) else {
+            return false;
+        };
+        match probe.body {
+            Body::Ping { .. } => peer.pings.take(now_ms),
+            Body::Pong { .. } => peer.awaits(probe.nonce),
+        }
+    }
+
+    /// Handles an authentic probe that arrived on `route`.
+    pub(super) fn probe(&mut self, route: Route, Probe { from, nonce, body, .. }: Probe, now_ms: u64) {
+        let Some(peer) = self.peers.get_mut(&from) else { return };
+        match body {
+            Body::Ping { is_reply } => {
+                let observed = if let Route::Direct(address) = route { Some(address) } else { None };
+                let body =
+                    Body::Pong { instance: self.instance, observed, announcement: self.announcement.clone() };
+                self.actions.push(PathAction::Send(route, Probe { from: self.me, to: from, nonce, body }));
+                if !is_reply {
+                    self.ping(from, route, true, now_ms);
+                }
+            }
+            Body::Pong { instance, observed, announcement } => {
+                let before = peer.observed;
+                peer.pong(nonce, instance, observed, announcement, now_ms);
+                if peer.observed != before {
+                    self.announce(self.announcement.clone());
+                }
+                self.publish(from, now_ms);
+            }
+        }
+    }
+
+    fn publish(&mut self, id: NodeId, now_ms: u64) {
+        if let Some((selection, true)) = self.peers.get_mut(&id).map(|peer| peer.publish(now_ms)) {
+            self.actions.push(PathAction::Select(id, selection));
+        }
+    }
+
+    /// The selected path to each peer.
+    pub(super) fn selected(&self, now_ms: u64) -> impl Iterator<Item = (NodeId, Selection)> {
+        self.peers.iter().map(move |(id, peer)| (*id, peer.selection(now_ms)))
+    }
+
+    /// The addresses at which a member, or this node, accepts connections.
+    pub(super) fn client_addresses(&self, node: NodeId) -> Vec<IpAddr> {
+        let own = (node == self.me).then(|| self.announcement.own.clone());
+        let addresses = own.or_else(|| self.peers.get(&node).map(Peer::own_addresses)).unwrap_or_default();
+        let mut seen = BTreeSet::new();
+        addresses.into_iter().map(|address| address.ip()).filter(|ip| seen.insert(*ip)).collect()
+    }
+
+    /// Where a new node may reach this one, best first: at `listed` and its other addresses, or through members.
+    pub(super) fn entrances(&self, listed: SocketAddr, now_ms: u64) -> Vec<SocketAddr> {
+        let global = |address: &SocketAddr| !is_private(address.ip());
+        let own = || self.announcement.own.iter().copied();
+        let members = |is_public: bool| {
+            let members = self.peers.values().filter(move |peer| peer.is_public(now_ms) == is_public);
+            members.filter_map(move |peer| peer.direct(now_ms)).filter(global)
+        };
+        // A private address serves a machine in the same home.
+        let first = own().filter(global).take(1).chain(own().filter(|it| !global(it)).take(1));
+        let all = own().filter(|it| *it == listed).chain(first).chain(members(true).take(2));
+        let all =
+            all.chain(own()).chain([listed]).chain(self.announcement.observed.clone()).chain(members(false));
+        let mut seen = BTreeSet::new();
+        all.filter(|address| peer::is_usable(*address) && seen.insert(*address)).collect()
+    }
+
+    /// What to try for each peer after a restart.
+    pub(super) fn remembered(&self) -> BTreeMap<NodeId, Vec<Address>> {
+        self.peers.iter().map(|(id, peer)| (*id, peer.remembered())).collect()
+    }
+}
+
+/// Addresses of a peer that the roster lacks.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Hints {
+    /// Its host name in this node's configuration.
+    pub(super) name: Option<Address>,
+    /// From an earlier run or a token. The peer's announcement replaces them.
+    pub(super) remembered: Vec<Address>,
+}

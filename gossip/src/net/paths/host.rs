@@ -1,0 +1,66 @@
+//! What the host knows about addresses: its interfaces, its resolver, and its sockets.
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+
+use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with, sockopt};
+use sustain_proto::address::{Address, is_private};
+
+/// Binds a UDP socket. `[::]` stands for all IPv4 and IPv6 addresses, or for all IPv4 addresses on a host without IPv6.
+///
+/// # Errors
+/// If the host lacks the address, or the port is taken.
+pub fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
+    if !(address.is_ipv6() && address.ip().is_unspecified()) {
+        return UdpSocket::bind(address);
+    }
+    let Ok(socket) = socket_with(AddressFamily::INET6, SocketType::DGRAM, SocketFlags::CLOEXEC, None) else {
+        return UdpSocket::bind((Ipv4Addr::UNSPECIFIED, address.port()));
+    };
+    sockopt::set_ipv6_v6only(&socket, false)?;
+    rustix::net::bind(&socket, &address)?;
+    Ok(socket.into())
+}
+
+/// The IP addresses of the host names among `addresses`. A name that does not resolve is skipped.
+pub async fn resolve(addresses: &[Address]) -> Vec<SocketAddr> {
+    let mut resolved = Vec::new();
+    for name in addresses.iter().filter(|address| address.ip().is_none()) {
+        match tokio::net::lookup_host(name.to_string()).await {
+            Ok(found) => resolved.extend(found),
+            Err(error) => tracing::debug!(%name, %error, "cannot resolve a host name"),
+        }
+    }
+    // Resolvers rotate their answers.
+    resolved.sort();
+    resolved.dedup();
+    resolved
+}
+
+/// The addresses at which a socket bound to `local` is reached, those of the configuration first.
+pub(super) fn own_addresses(
+    configured: &[Address],
+    resolved: &[SocketAddr],
+    local: SocketAddr,
+) -> Vec<SocketAddr> {
+    let given = configured.iter().filter_map(Address::ip).chain(resolved.iter().copied());
+    let bound = if local.ip().is_unspecified() { interfaces(local) } else { vec![local] };
+    given.filter(|address| address.port() != 0).chain(bound).collect()
+}
+
+/// The addresses of the host's interfaces in the families of `local`. Global ones alternate with private ones, so that
+/// neither temporary IPv6 addresses nor container bridges displace the other kind.
+fn interfaces(local: SocketAddr) -> Vec<SocketAddr> {
+    let interfaces = if_addrs::get_if_addrs().unwrap_or_default().into_iter();
+    let usable = interfaces
+        .filter(|it| !it.is_loopback() && !it.is_link_local() && (local.is_ipv6() || it.ip().is_ipv4()));
+    let mut counts = [0; 2];
+    let mut ranked: Vec<(usize, SocketAddr)> = Vec::new();
+    for interface in usable {
+        let count = &mut counts[usize::from(is_private(interface.ip()))];
+        *count += 1;
+        ranked.push((*count, SocketAddr::new(interface.ip(), local.port())));
+    }
+    ranked.sort();
+    ranked.into_iter().map(|(_, address)| address).collect()
+}

@@ -1,0 +1,260 @@
+//! The node's UDP socket, as its two QUIC endpoints see it.
+//!
+//! The client endpoint reads the socket, because bulk data travels towards the caller and is then not copied again.
+//! Everything else is queued for the server endpoint or the path finder, or is relayed at once.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io::{self, IoSliceMut};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker, ready};
+
+use parking_lot::Mutex;
+use quinn::udp::{RecvMeta, Transmit};
+use quinn::{AsyncUdpSocket, UdpPoller};
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+
+use super::frame::{HEADER_BYTES, Side};
+use super::router::{Hop, Route, Router, Verdict};
+use crate::limits;
+use crate::net::uplink::Uplink;
+
+/// A path probe that has not been verified.
+pub(super) struct ReceivedProbe {
+    pub(super) route: Route,
+    pub(super) bytes: Vec<u8>,
+    /// The local address to which it was sent.
+    pub(super) local: Option<IpAddr>,
+}
+
+/// Packets that wait for an endpoint.
+#[derive(Default)]
+struct Inbox {
+    packets: VecDeque<(RecvMeta, Vec<u8>)>,
+    waker: Option<Waker>,
+}
+
+/// What both endpoints share.
+pub(super) struct Socket {
+    udp: Arc<dyn AsyncUdpSocket>,
+    pub(super) local: SocketAddr,
+    pub(super) router: Mutex<Router>,
+    inboxes: [Mutex<Inbox>; 2],
+    /// The local address that each caller last used. A host with several addresses must answer from that one.
+    called_at: Mutex<BTreeMap<SocketAddr, IpAddr>>,
+    probes: mpsc::Sender<ReceivedProbe>,
+    uplink: Arc<Uplink>,
+    started: Instant,
+}
+
+impl Socket {
+    pub(super) fn new(
+        udp: Arc<dyn AsyncUdpSocket>,
+        router: Router,
+        probes: mpsc::Sender<ReceivedProbe>,
+        uplink: Arc<Uplink>,
+    ) -> io::Result<Self> {
+        let (local, router, started) = (udp.local_addr()?, Mutex::new(router), Instant::now());
+        let (inboxes, called_at) = Default::default();
+        Ok(Self { udp, local, router, inboxes, called_at, probes, uplink, started })
+    }
+
+    pub(super) fn now_ms(&self) -> u64 {
+        u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
+    }
+
+    /// Sends one packet. It is dropped if the socket is full.
+    pub(super) fn send_packet(&self, hop: Hop, contents: &[u8], src_ip: Option<IpAddr>) {
+        let _ = self.send(
+            hop,
+            Transmit { destination: hop.address, ecn: None, contents, segment_size: None, src_ip },
+        );
+    }
+
+    fn send(&self, hop: Hop, transmit: Transmit<'_>) -> io::Result<()> {
+        let Some(destination) = self.native(hop.address) else { return Ok(()) };
+        let Some((header, key)) = hop.header else {
+            return self.udp.try_send(&Transmit { destination, ..transmit });
+        };
+        let packets = transmit.contents.chunks(transmit.segment_size.unwrap_or(usize::MAX).max(1));
+        let mut contents = Vec::with_capacity(transmit.contents.len() + packets.len() * HEADER_BYTES);
+        packets.for_each(|packet| header.wrap(&key, packet, &mut contents));
+        let segment_size = transmit.segment_size.map(|bytes| bytes + HEADER_BYTES);
+        // A relay does not pass congestion marks on.
+        self.udp.try_send(&Transmit {
+            destination,
+            ecn: None,
+            contents: &contents,
+            segment_size,
+            src_ip: None,
+        })
+    }
+
+    /// An address in the socket's family, or `None` if the socket cannot send to it. The kernel's refusal would make
+    /// quinn turn segmentation offload off.
+    fn native(&self, address: SocketAddr) -> Option<SocketAddr> {
+        match (self.local.ip(), address.ip().to_canonical()) {
+            (IpAddr::V6(local), IpAddr::V4(ip))
+                if local.is_unspecified() || local.to_ipv4_mapped().is_some() =>
+            {
+                Some(SocketAddr::new(ip.to_ipv6_mapped().into(), address.port()))
+            }
+            (local, ip) if local.is_ipv4() != ip.is_ipv4() => None,
+            (_, IpAddr::V4(ip)) => Some(SocketAddr::new(ip.into(), address.port())),
+            _ => Some(address),
+        }
+    }
+
+    /// Routes the datagrams of one buffer. If all are for the client endpoint, they stay in place.
+    fn sort(&self, buffer: &[u8], meta: &mut RecvMeta, now_ms: u64) {
+        let source = match meta.addr.ip().to_canonical() {
+            ip @ IpAddr::V4(_) => SocketAddr::new(ip, meta.addr.port()),
+            IpAddr::V6(_) => meta.addr,
+        };
+        let datagrams = buffer[..meta.len].chunks(meta.stride.max(1));
+        let mut router = self.router.lock();
+        let verdicts: Vec<_> = datagrams.clone().map(|it| router.incoming(source, it, now_ms)).collect();
+        drop(router);
+        let mut sources = verdicts.iter().zip(datagrams).map(|(verdict, datagram)| match verdict {
+            Verdict::Quic { packet, client, server: None } if packet.len() == datagram.len() => *client,
+            _ => None,
+        });
+        if let Some(addr) = sources.next().flatten().filter(|first| sources.all(|it| it == Some(*first))) {
+            // Queued packets must not be overtaken.
+            if self.inboxes[Side::Client as usize].lock().packets.is_empty() {
+                (meta.addr, meta.dst_ip) = (addr, None);
+                return;
+            }
+        }
+        for verdict in verdicts {
+            self.dispatch(verdict, source, meta);
+        }
+        meta.len = 0;
+    }
+
+    fn dispatch(&self, verdict: Verdict<'_>, source: SocketAddr, meta: &RecvMeta) {
+        let local = meta.dst_ip.filter(|_| self.local.ip().is_unspecified());
+        match verdict {
+            Verdict::Quic { packet, client, server } => {
+                if server == Some(source) {
+                    self.note_call(source, local);
+                }
+                for (side, addr) in [(Side::Client, client), (Side::Server, server)] {
+                    let Some(addr) = addr else { continue };
+                    let len = packet.len();
+                    self.queue(
+                        side,
+                        RecvMeta { addr, len, stride: len, ecn: meta.ecn, dst_ip: None },
+                        packet,
+                    );
+                }
+            }
+            // A full queue is packet loss.
+            Verdict::Probe(route, bytes) => {
+                drop(self.probes.try_send(ReceivedProbe { route, bytes: bytes.to_vec(), local }))
+            }
+            Verdict::Forward(hop, packet) => {
+                self.note_call(source, local);
+                if self.uplink.may_relay(packet.len() + HEADER_BYTES) {
+                    self.send_packet(hop, packet, self.called_at(hop.address));
+                }
+            }
+            Verdict::Drop => {}
+        }
+    }
+
+    fn note_call(&self, caller: SocketAddr, local: Option<IpAddr>) {
+        let Some(local) = local else { return };
+        let mut called_at = self.called_at.lock();
+        if called_at.len() >= limits::CALLERS_REMEMBERED_MAX {
+            // The next packet of each caller restores its entry.
+            called_at.clear();
+        }
+        called_at.insert(caller, local);
+    }
+
+    fn called_at(&self, caller: SocketAddr) -> Option<IpAddr> {
+        self.called_at.lock().get(&caller).copied()
+    }
+
+    fn queue(&self, side: Side, meta: RecvMeta, packet: &[u8]) {
+        let mut inbox = self.inboxes[side as usize].lock();
+        if inbox.packets.len() < limits::QUEUED_PACKETS_MAX {
+            inbox.packets.push_back((meta, packet.to_vec()));
+        }
+        if let Some(waker) = inbox.waker.take() {
+            waker.wake();
+        }
+    }
+}
+
+/// One endpoint's view of the socket.
+pub(super) struct EndpointSocket(pub(super) Arc<Socket>, pub(super) Side);
+
+impl std::fmt::Debug for EndpointSocket {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{:?} at {}", self.1, self.0.local)
+    }
+}
+
+impl AsyncUdpSocket for EndpointSocket {
+    fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
+        self.0.udp.clone().create_io_poller()
+    }
+
+    fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
+        let Self(socket, side) = self;
+        // Without a path the packet is lost, as it would be on a broken one.
+        let Some(hop) = socket.router.lock().outgoing(transmit.destination) else { return Ok(()) };
+        let src_ip = socket.called_at(hop.address).filter(|_| *side == Side::Server);
+        socket.send(hop, Transmit { src_ip, ..*transmit })
+    }
+
+    fn poll_recv(
+        &self,
+        context: &mut Context<'_>,
+        buffers: &mut [IoSliceMut<'_>],
+        metas: &mut [RecvMeta],
+    ) -> Poll<io::Result<usize>> {
+        let Self(socket, side) = self;
+        let mut inbox = socket.inboxes[*side as usize].lock();
+        let count = inbox.packets.len().min(buffers.len()).min(metas.len());
+        if count > 0 {
+            for ((meta, packet), (buffer, slot)) in
+                inbox.packets.drain(..count).zip(buffers.iter_mut().zip(metas))
+            {
+                let room = buffer.get_mut(..packet.len()).map(|room| room.copy_from_slice(&packet));
+                *slot = RecvMeta { len: room.map_or(0, |()| meta.len), ..meta };
+            }
+            return Poll::Ready(Ok(count));
+        }
+        if *side == Side::Server {
+            inbox.waker = Some(context.waker().clone());
+            return Poll::Pending;
+        }
+        drop(inbox);
+        let count = ready!(socket.udp.poll_recv(context, buffers, metas))?;
+        let now_ms = socket.now_ms();
+        buffers.iter().zip(metas).take(count).for_each(|(buffer, meta)| socket.sort(buffer, meta, now_ms));
+        Poll::Ready(Ok(count))
+    }
+
+    /// Always IPv6, because virtual addresses are.
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        Ok((Ipv6Addr::UNSPECIFIED, self.0.local.port()).into())
+    }
+
+    fn max_transmit_segments(&self) -> usize {
+        self.0.udp.max_transmit_segments()
+    }
+
+    fn max_receive_segments(&self) -> usize {
+        if self.1 == Side::Client { self.0.udp.max_receive_segments() } else { 1 }
+    }
+
+    fn may_fragment(&self) -> bool {
+        self.0.udp.may_fragment()
+    }
+}
