@@ -77,6 +77,8 @@ pub struct Machine {
     pub(super) heard: Option<Heard>,
     /// The jitter of that primary's heartbeats.
     pub(super) jitter: Jitter,
+    /// The measured round-trip time to the most distant reachable peer.
+    round_trip_ms: u64,
     /// The last term whose primary announced that it has stopped.
     pub(super) stopped_term: Option<Term>,
     pub(super) greatest: Option<Term>,
@@ -118,6 +120,7 @@ impl Machine {
             acknowledged: BTreeSet::new(),
             heard: None,
             jitter: Jitter::default(),
+            round_trip_ms: 0,
             stopped_term: None,
             greatest: None,
             lineage: Lineage::default(),
@@ -172,9 +175,19 @@ impl Machine {
         std::mem::take(&mut self.actions)
     }
 
-    /// Scales a heartbeat timeout by the observed jitter.
+    /// Takes the round-trip time to the most distant reachable peer. Timeouts grow with it.
+    pub(crate) const fn set_round_trip_ms(&mut self, round_trip_ms: u64) {
+        self.round_trip_ms = round_trip_ms;
+    }
+
+    /// Scales a heartbeat timeout by the observed jitter, and allows for the retransmission of a lost heartbeat.
     pub(super) fn adaptive_timeout_ms(&self, configured_ms: u64) -> u64 {
-        self.jitter.stretch(configured_ms, self.config.timing.suspect_ms)
+        self.jitter.stretch(configured_ms, self.config.timing.suspect_ms) + 2 * self.round_trip_ms
+    }
+
+    /// Extends the time to wait for a peer's answer as the cluster extends that of the request.
+    pub(super) const fn answer_timeout_ms(&self, configured_ms: u64) -> u64 {
+        configured_ms + 4 * self.round_trip_ms
     }
 
     /// Whether this node may and can run the service at all.
@@ -299,7 +312,7 @@ impl Machine {
 
     fn stopped(&mut self, now_ms: u64) {
         if matches!(self.state, State::Yielding) {
-            let patient_until_ms = now_ms + self.config.timing.claim_ms;
+            let patient_until_ms = now_ms + self.answer_timeout_ms(self.config.timing.claim_ms);
             self.enter(State::Candidate { patient_until_ms }, self.greatest, "the VM has stopped");
         }
     }

@@ -2,7 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Intervals and timeouts in milliseconds. The defaults suit a LAN.
+/// Intervals and timeouts in milliseconds. The timeouts for heartbeats and elections grow with the measured round-trip
+/// time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
 pub struct Timing {

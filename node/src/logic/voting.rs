@@ -31,7 +31,7 @@ impl Machine {
             lost,
             awaited,
             ballots: BTreeMap::new(),
-            deadline_ms: now_ms + self.config.timing.poll_ms,
+            deadline_ms: now_ms + self.answer_timeout_ms(self.config.timing.poll_ms),
         };
         self.enter(state, lost, why);
     }
@@ -230,7 +230,7 @@ impl Machine {
     }
 
     fn back_off(&mut self, now_ms: u64, why: &'static str) {
-        let patient_until_ms = now_ms + self.config.timing.claim_ms;
+        let patient_until_ms = now_ms + self.answer_timeout_ms(self.config.timing.claim_ms);
         self.enter(State::Candidate { patient_until_ms }, self.greatest, why);
     }
 

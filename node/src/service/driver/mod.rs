@@ -305,6 +305,7 @@ impl Driver {
     }
 
     fn tick(&mut self) {
+        self.machine.set_round_trip_ms(self.cx.cluster.round_trip().as_millis().try_into().unwrap_or(0));
         self.event(Event::Tick);
         self.send_settings();
         self.follow_members();
