@@ -45,6 +45,7 @@ pub use service::{
     Conflict, ConflictKind, DrillReport, Fate, Loss, Problem, ServiceHealth, ServiceStatus, SnapshotPace,
     Standby, Unmerged,
 };
+pub use setup::addresses::{default_listen, first_ip};
 pub use setup::join::{JoinedError, NewNode};
 pub use setup::offer::{Adoptable, adopt};
 pub use setup::plan::{ClusterPlan, NODES_MAX, PlanError, PlannedNode, PlannedService};

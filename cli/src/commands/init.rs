@@ -9,12 +9,13 @@ use sustain_node::config::ServiceType;
 use sustain_node::operations::Failure;
 use sustain_node::{ClusterPlan, NewNode, PlanError, PlannedNode};
 use sustain_proto::Details;
+use sustain_proto::address::Address;
 use sustain_proto::human::{counted, escaped, quoted_path};
 use sustain_store::error_chain;
 
 use super::service::CLIENT_ADDRESS_WARNING;
 use crate::guest::{GuestArgs, boot_files, planned_service};
-use crate::install::{Installation, NodeOptions, PORT, default_address, machine_name, parse_address};
+use crate::install::{Addresses, Installation, NodeOptions, PORT, machine_name, parse_address};
 use crate::output::Output;
 use crate::text;
 
@@ -53,7 +54,7 @@ pub(crate) struct InitArgs {
     #[arg(long, value_name = "LABEL", default_value = "", conflicts_with = "dir")]
     domain: String,
 
-    /// UDP address to listen on [default: the node's address]
+    /// UDP address to listen on [default: all IPv4 and IPv6 addresses, unless the node's is on loopback]
     #[arg(long, value_name = "IP[:PORT]", value_parser = parse_address, conflicts_with = "dir")]
     listen: Option<SocketAddr>,
 
@@ -68,11 +69,12 @@ pub(crate) struct InitArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=255), requires = "dir")]
     nodes: Option<u16>,
 
-    /// IP address at which other nodes reach this one [default: the address of the default route]
+    /// IP address or host name at which other nodes reach this one (can be repeated) [default: the address of the
+    /// default route]
     ///
-    /// With --dir, repeat it once per node, in order, even if nodes share a machine [default: 127.0.0.1]
-    #[arg(long = "address", value_name = "IP")]
-    addresses: Vec<IpAddr>,
+    /// With --dir, give one IP address per node, in order, even if nodes share a machine [default: 127.0.0.1]
+    #[arg(long = "address", value_name = "HOST")]
+    addresses: Vec<String>,
 
     /// UDP port for cluster traffic; nodes that share an address use consecutive ports
     #[arg(long, default_value_t = PORT)]
@@ -99,7 +101,6 @@ fn cluster_name(text: &str) -> Result<String, String> {
 
 pub(crate) fn run(args: InitArgs, output: &Output) -> Result<u8, Failure> {
     let nodes = args.nodes.unwrap_or(1);
-    check_addresses(&args.addresses, nodes)?;
     match &args.dir {
         Some(directory) => write_nodes(&args, directory, nodes, output),
         None => install(args, output),
@@ -107,19 +108,26 @@ pub(crate) fn run(args: InitArgs, output: &Output) -> Result<u8, Failure> {
 }
 
 fn install(args: InitArgs, output: &Output) -> Result<u8, Failure> {
+    let parse = |text: &String| {
+        Address::parse(text, Some(args.port))
+            .map_err(|error| Failure::new(2, format!("--address {}: {error}", escaped(text))))
+    };
+    let given = args.addresses.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
+    let addresses = Addresses::new(&given, args.listen, args.port)?;
     let installation = Installation::begin(&args.node)?;
-    let ip = args.addresses.first().copied().map_or_else(default_address, Ok)?;
     let details = Details {
         name: args.name.map_or_else(machine_name, Ok)?,
-        address: SocketAddr::new(ip, args.port),
+        address: addresses.first_or_default()?,
         domain: args.domain,
         priority: PRIORITY,
     };
     details.check().map_err(|error| Failure::new(2, error.to_string()))?;
-    installation.check_new_node(args.listen.unwrap_or(details.address))?;
+    installation.check_new_node(&addresses)?;
     let failed = |error| Failure::new(1, error_chain(&error));
-    let node = NewNode::prepare(installation.directory()).map_err(failed)?;
-    node.create_cluster(&args.cluster, details.clone(), args.listen).map_err(failed)?;
+    let mut node = NewNode::prepare(installation.directory()).map_err(failed)?;
+    node.options.clone_from(&addresses.options);
+    node.create_cluster(&args.cluster, details.clone(), addresses.listen(details.address, &[]))
+        .map_err(failed)?;
     let started = installation.finish()?;
     let Details { name, address, .. } = details;
     let value = json!({
@@ -138,7 +146,9 @@ fn install(args: InitArgs, output: &Output) -> Result<u8, Failure> {
 }
 
 fn write_nodes(args: &InitArgs, directory: &Path, nodes: u16, output: &Output) -> Result<u8, Failure> {
-    let written = plan(args, nodes.into())?.write(directory).map_err(|error| failure(&error))?;
+    let written = plan(args, &planned_ips(&args.addresses, nodes)?, nodes.into())?
+        .write(directory)
+        .map_err(|error| failure(&error))?;
     warn(args, nodes, output);
     let value = json!({
         "cluster": args.cluster,
@@ -176,7 +186,15 @@ fn warn(args: &InitArgs, nodes: u16, output: &Output) {
     }
 }
 
-fn check_addresses(addresses: &[IpAddr], nodes: u16) -> Result<(), Failure> {
+fn planned_ips(given: &[String], nodes: u16) -> Result<Vec<IpAddr>, Failure> {
+    let parse = |text: &String| {
+        text.parse().map_err(|_| {
+            Failure::new(2, format!("--address {} is not an IP address", escaped(text))).with_hint(
+                "with --dir, give IP addresses; `address` in the written files may then be changed to a name",
+            )
+        })
+    };
+    let addresses = given.iter().map(parse).collect::<Result<Vec<IpAddr>, _>>()?;
     if !addresses.is_empty() && addresses.len() != usize::from(nodes) {
         let given = counted(addresses.len() as u64, "address", "addresses");
         let nodes = counted(nodes.into(), "node", "nodes");
@@ -186,12 +204,12 @@ fn check_addresses(addresses: &[IpAddr], nodes: u16) -> Result<(), Failure> {
     match addresses.iter().find(|address| address.is_unspecified()) {
         Some(address) => Err(Failure::new(2, format!("other nodes cannot connect to {address}"))
             .with_hint("give the address at which the other machines reach each node")),
-        None => Ok(()),
+        None => Ok(addresses),
     }
 }
 
-fn plan(args: &InitArgs, nodes: usize) -> Result<ClusterPlan, Failure> {
-    let address = |number: usize| args.addresses.get(number).copied().unwrap_or(Ipv4Addr::LOCALHOST.into());
+fn plan(args: &InitArgs, ips: &[IpAddr], nodes: usize) -> Result<ClusterPlan, Failure> {
+    let address = |number: usize| ips.get(number).copied().unwrap_or(Ipv4Addr::LOCALHOST.into());
     // Nodes that share an address use consecutive ports.
     let at = |number: usize, port: u16| -> Result<SocketAddr, Failure> {
         let before = (0..number).filter(|other| address(*other) == address(number)).count();

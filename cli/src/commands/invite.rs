@@ -12,9 +12,9 @@ use crate::target::Selection;
 
 /// Create a token that lets one new node join the cluster
 ///
-/// Anyone with the token can join once, so treat it as a password. The node that creates it must be reachable when
-/// the new node joins. The new node receives the cluster secret and can read and run the services. With --holder it
-/// receives no secret and only stores encrypted data.
+/// Anyone with the token can join once, so treat it as a password. The node that creates it must be running when
+/// the new node joins; if it is behind a router, a reachable member relays. The new node receives the cluster secret
+/// and can read and run the services. With --holder it receives no secret and only stores encrypted data.
 ///
 /// Example: sudo snapctl invite
 #[derive(Debug, Args)]

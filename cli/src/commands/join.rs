@@ -1,25 +1,28 @@
 //! `snapctl join`: adds this machine to a cluster.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
 use serde::Serialize;
 use serde_json::json;
 use sustain_gossip::JoinError;
-use sustain_node::config::{self, Config, add_service, save};
+use sustain_node::config::{self, Config, NodeConfig, add_service, save};
 use sustain_node::operations::Failure;
 use sustain_node::{JoinedError, NewNode, adopt};
-use sustain_proto::Details;
-use sustain_proto::ServiceName;
+use sustain_proto::address::Address;
 use sustain_proto::human::quoted_path;
-use sustain_proto::join::{JoinRefusal, Offered, Token};
+use sustain_proto::join::{JoinRefusal, Offered, Token, Welcome};
+use sustain_proto::{Details, Fact, NodeId, ServiceName};
 use sustain_store::error_chain;
 
 use super::service::{CLIENT_ADDRESS_WARNING, as_command};
 use crate::client::runtime;
 use crate::exit_codes::EXIT_CODES;
-use crate::install::{CONFIG, Installation, NodeOptions, PORT, STATE, Started, machine_name, parse_address};
+use crate::install::{
+    Addresses, CONFIG, Installation, NodeOptions, PORT, STATE, Started, machine_name, parse_address,
+    parse_host,
+};
 use crate::output::Output;
 use crate::target::read_config;
 
@@ -30,6 +33,8 @@ const PRIORITY: u32 = 100;
 ///
 /// Generates a key in /var/lib/sustain, contacts the node that created the token, writes /etc/sustain/config.toml, and
 /// starts and enables sustain.service. This requires root and systemd. If the command is interrupted, run it again.
+///
+/// This machine may be behind any router, and needs no port forward, as long as it can reach one member.
 ///
 /// With --dir, the command installs nothing. It writes the key, secret, roster and configuration to DIR; start the
 /// node with `snapctl node --config DIR/config.toml`.
@@ -52,11 +57,13 @@ pub(crate) struct JoinArgs {
     #[arg(long)]
     name: Option<String>,
 
-    /// UDP address at which other nodes reach this one [default: the address it connects from, port 7411]
-    #[arg(long, value_name = "IP[:PORT]", value_parser = parse_address)]
-    address: Option<SocketAddr>,
+    /// IP address or host name at which other nodes reach this one (can be repeated) [default: found automatically]
+    ///
+    /// Give it if a router forwards a UDP port to this machine. The port is 7411 by default.
+    #[arg(long, value_name = "HOST[:PORT]", value_parser = parse_joiner)]
+    address: Vec<Given>,
 
-    /// UDP address to listen on [default: the node's address]
+    /// UDP address to listen on [default: all IPv4 and IPv6 addresses, unless the node's is on loopback]
     #[arg(long, value_name = "IP[:PORT]", value_parser = parse_address)]
     listen: Option<SocketAddr>,
 
@@ -76,6 +83,52 @@ pub(crate) struct JoinArgs {
     node: NodeOptions,
 }
 
+/// A value of `--address`.
+#[derive(Debug, Clone)]
+enum Given {
+    Host(Address),
+    /// The address that the inviter sees, with this port.
+    Observed(u16),
+}
+
+fn parse_joiner(text: &str) -> Result<Given, String> {
+    match parse_address(text) {
+        Ok(address) if address.ip().is_unspecified() => Ok(Given::Observed(address.port())),
+        _ => parse_host(text).map(Given::Host),
+    }
+}
+
+/// The node's addresses, and its details as the request gives them.
+fn own_details(args: &JoinArgs) -> Result<(Addresses, Details), Failure> {
+    let (mut hosts, mut port) = (Vec::new(), None);
+    for given in args.address.iter().cloned() {
+        match given {
+            Given::Host(host) => hosts.push(host),
+            Given::Observed(given) => port = Some(given),
+        }
+    }
+    let addresses = Addresses::new(&hosts, args.listen, port.unwrap_or(PORT))?;
+    let port = port.unwrap_or(addresses.port);
+    let (name, domain) = (args.name.clone().map_or_else(machine_name, Ok)?, args.domain.clone());
+    let address = addresses.first.unwrap_or_else(|| (Ipv4Addr::LOCALHOST, port).into());
+    let mut details = Details { name, address, domain, priority: args.priority };
+    details.check().map_err(|error| Failure::new(2, error.to_string()))?;
+    if addresses.first.is_none() {
+        details.address.set_ip(Ipv4Addr::UNSPECIFIED.into());
+    }
+    Ok((addresses, details))
+}
+
+/// The addresses under which the inviter lists the other members.
+fn other_addresses(welcome: &Welcome, own: NodeId) -> Vec<SocketAddr> {
+    let address = |fact: &Fact| match fact {
+        Fact::Record(it) if it.body.node != own => Some(it.body.details.address),
+        Fact::Admission(it) if it.body.node != own => Some(it.body.details.address),
+        _ => None,
+    };
+    welcome.facts.iter().filter_map(address).collect()
+}
+
 /// A service of the cluster and its status on the new node.
 #[derive(Debug, Serialize)]
 struct ServiceReport {
@@ -92,22 +145,14 @@ pub(crate) fn run(args: JoinArgs, output: &Output) -> Result<u8, Failure> {
         Failure::new(2, error_chain(&error))
             .with_hint("copy the complete token that `snapctl invite` printed")
     })?;
-    let name = args.name.map_or_else(machine_name, Ok)?;
-    let port = args.listen.map_or(PORT, |listen| listen.port());
-    let address = args.address.unwrap_or_else(|| (Ipv4Addr::UNSPECIFIED, port).into());
-    let details = Details { name, address, domain: args.domain, priority: args.priority };
-    let mut checked = details.clone();
-    if checked.address.ip().is_unspecified() {
-        checked.address.set_ip(Ipv4Addr::LOCALHOST.into());
-    }
-    checked.check().map_err(|error| Failure::new(2, error.to_string()))?;
+    let (addresses, details) = own_details(&args)?;
     let installation = args.dir.is_none().then(|| Installation::begin(&args.node)).transpose()?;
     if let Some(installation) = &installation {
         // Fail before the token is used up.
-        installation.check_new_node(args.listen.unwrap_or(address))?;
+        installation.check_new_node(&addresses)?;
     }
     let node = NewNode::prepare(args.dir.as_deref().unwrap_or(Path::new(STATE)));
-    let node = node.map_err(|error| local_failure(&error))?;
+    let mut node = node.map_err(|error| local_failure(&error))?;
     let runtime = runtime(&mut tokio::runtime::Builder::new_current_thread())?;
     let joined = runtime.block_on(sustain_gossip::join(&node.key, &token, details));
     let mut welcome = joined.map_err(|error| failure(&error))?;
@@ -115,7 +160,11 @@ pub(crate) fn run(args: JoinArgs, output: &Output) -> Result<u8, Failure> {
     let (cluster, details, holder) =
         (welcome.cluster.clone(), welcome.details.clone(), welcome.secrets.is_none());
     let seed = token.addresses.first().copied().unwrap_or(details.address);
-    let config = node.finish((token.inviter, seed), welcome, args.listen);
+    let listen = addresses.listen(details.address, &other_addresses(&welcome, node.key.node_id()));
+    (node.options, node.token_addresses) = (addresses.options, token.addresses.clone());
+    node.options.behind_nat =
+        addresses.first.is_none() && UdpSocket::bind((details.address.ip(), 0)).is_err();
+    let config = node.finish((token.inviter, seed), welcome, listen);
     let mut config = config.map_err(|error| local_failure(&error))?;
     if let Some(installation) = &installation {
         installation.configure()?;
@@ -161,7 +210,9 @@ fn adopt_service(
     let own = config
         .own()
         .ok_or_else(|| Failure::new(1, format!("{} does not list its own node", path.display())))?;
-    let adopted = adopt(offered, own);
+    // The node's address may be its router's.
+    let adopted =
+        adopt(offered, &NodeConfig { address: config.listen.unwrap_or(own.address), ..own.clone() });
     let command = adopted.service.as_ref().map(|service| as_command(service, offered.has_own_secret, path));
     let mut report =
         ServiceReport { service: offered.name.clone(), added: false, problems: adopted.problems, command };
@@ -215,8 +266,8 @@ fn failure(error: &JoinError) -> Failure {
     let text = error_chain(error);
     match error {
         JoinError::Unreachable { .. } => Failure::new(12, text).with_hint(
-            "check that the inviter is running and reachable over UDP; the token remains valid until it is \
-             used or expires",
+            "check that the inviter is running, and that it or another member is reachable over UDP; the token \
+             remains valid until it is used or expires",
         ),
         JoinError::OtherNode { .. } => Failure::new(1, text).with_hint(
             "the inviter may have moved, or the address belongs to another cluster; request a new token",

@@ -3,6 +3,7 @@
 //! A command writes a node's files to [`Installation::directory`], as it would to any other directory. The
 //! installation then moves the configuration to `/etc`, gives the rest to the daemon's user, and starts the unit.
 
+mod addresses;
 mod handoff;
 mod layout;
 mod options;
@@ -10,7 +11,7 @@ mod systemd;
 
 use std::fs;
 use std::io::{self, Write};
-use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::net::TcpListener;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -21,10 +22,11 @@ use sustain_node::config::{self, Config};
 use sustain_node::operations::Failure;
 use sustain_store::error_chain;
 
+pub(crate) use addresses::{Addresses, parse_host};
 pub(crate) use handoff::Handoff;
 use layout::USER;
 pub(crate) use layout::{CONFIG, STATE};
-pub(crate) use options::{NodeOptions, PORT, default_address, machine_name, parse_address};
+pub(crate) use options::{NodeOptions, PORT, machine_name, parse_address};
 
 /// An installation in progress.
 #[derive(Debug)]
@@ -68,15 +70,12 @@ impl Installation {
     }
 
     /// Refuses a directory in which a node has run, and an address on which a new node could not listen.
-    pub(crate) fn check_new_node(&self, listen: SocketAddr) -> Result<(), Failure> {
+    pub(crate) fn check_new_node(&self, addresses: &Addresses) -> Result<(), Failure> {
         if ["store", "config.toml"].iter().any(|name| self.directory().join(name).exists()) {
             return Err(Failure::new(1, format!("{STATE} contains the data of an earlier node"))
                 .with_hint(format!("restore its configuration as {CONFIG}, or move the directory away")));
         }
-        UdpSocket::bind(listen).map(drop).map_err(|error| {
-            Failure::new(1, format!("cannot listen on UDP {listen}: {error}"))
-                .with_hint("give an address of this machine and a free port with --address, or with --listen")
-        })
+        addresses.check()
     }
 
     /// Installs the configuration and starts the node.

@@ -80,7 +80,7 @@ fn with_port(text: &str, port: u16) -> Option<SocketAddr> {
 }
 
 /// The source address of the default route. Connecting a UDP socket looks the route up, and sends nothing.
-pub(crate) fn default_address() -> Result<IpAddr, Failure> {
+pub(super) fn default_address() -> Result<IpAddr, Failure> {
     // These destinations are reserved for documentation (RFC 5737, RFC 3849), so no other route should match.
     let families: [(IpAddr, IpAddr); 2] = [
         (Ipv4Addr::UNSPECIFIED.into(), Ipv4Addr::new(203, 0, 113, 1).into()),
@@ -93,7 +93,7 @@ pub(crate) fn default_address() -> Result<IpAddr, Failure> {
     };
     families.into_iter().find_map(source).ok_or_else(|| {
         Failure::new(2, "cannot choose an address: this machine has no default route")
-            .with_hint("give the address at which the other machines reach this one with --address IP")
+            .with_hint("give the address at which the other machines reach this one with --address HOST")
     })
 }
 

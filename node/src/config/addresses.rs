@@ -4,6 +4,7 @@
 use std::net::SocketAddr;
 
 use serde::Deserialize;
+use sustain_gossip::PathConfig;
 use sustain_proto::address::Address;
 use sustain_proto::limits::{NODE_ADDRESSES_MAX, NODE_HOST_NAMES_MAX};
 use toml::Spanned;
@@ -31,8 +32,16 @@ pub(super) fn replace_host_names(root: &mut DeTable<'_>) -> Result<Vec<Option<Ad
 }
 
 impl NodeSettings {
+    /// How the node finds its peers and is found.
+    pub(crate) fn paths(&self) -> PathConfig {
+        let mut paths = PathConfig::default();
+        (paths.addresses, paths.host_names) = (self.own_addresses(), self.host_names.clone());
+        paths.relay = self.options.relay.unwrap_or(paths.relay);
+        paths
+    }
+
     /// The addresses at which the operator says that this node is reached.
-    pub(crate) fn own_addresses(&self) -> Vec<Address> {
+    fn own_addresses(&self) -> Vec<Address> {
         let own = self.own().filter(|_| !self.options.behind_nat);
         let own = own.map(|own| self.host_names.get(&own.id).cloned().unwrap_or(own.address.into()));
         let further = self.options.addresses.iter().filter(|address| Some(*address) != own.as_ref());

@@ -6,6 +6,7 @@ mod descriptors;
 pub(crate) mod error;
 mod handler;
 mod instance;
+mod network;
 mod ports;
 mod public_ports;
 mod resources;
@@ -17,7 +18,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use sustain_gossip::{Cluster, ClusterConfig, NodeKey, Peer};
+use sustain_gossip::{Cluster, NodeKey};
 use sustain_proto::{NodeId, ServiceName};
 use sustain_store::{KeySource, Store, StoreOptions};
 use sustain_vmdriver::VmDriver;
@@ -39,7 +40,7 @@ use crate::api::admin::{self, AdminState, Gathers};
 use crate::api::boot_files::BootFiles;
 use crate::api::monitor::{self, Monitor};
 use crate::api::table::ServiceTable;
-use crate::config::{Config, NodeConfig, NodeSettings, ServiceConfig, ServiceSpec};
+use crate::config::{Config, NodeSettings, ServiceConfig, ServiceSpec};
 use crate::definitions::Definitions;
 use crate::events::EventLog;
 use crate::limits;
@@ -184,7 +185,7 @@ impl Daemon {
             events: events.clone(),
             tasks: tasks.clone(),
         });
-        let cluster = Cluster::start(cluster_config(&config, key, &own), store.clone(), handler.clone())?;
+        let cluster = network::start(&config, (key, &own), store.clone(), handler.clone()).await?;
         definitions.start(&cluster, &tasks, &cancel);
         names.learn(cluster.peers().into_iter().map(|status| (status.peer.id, status.peer.name)));
         let node = Daemon {
@@ -351,19 +352,5 @@ impl Daemon {
         self.cluster.shutdown().await;
         // A missing socket tells clients that there is no daemon; a leftover one is harmless.
         let _ = std::fs::remove_file(&self.config.borrow().admin_socket);
-    }
-}
-
-fn cluster_config(config: &Config, key: NodeKey, own: &NodeConfig) -> ClusterConfig {
-    let others = config.nodes.iter().filter(|entry| entry.id != own.id);
-    ClusterConfig {
-        key,
-        cluster: config.cluster.clone(),
-        listen: config.listen.unwrap_or(own.address),
-        own: own.details(),
-        peers: others.map(|entry| Peer::of(entry.id, &entry.details())).collect(),
-        roster: Some(config.roster_file()),
-        tuning: config.overlay.tuning(),
-        share: config.share.given(),
     }
 }

@@ -13,7 +13,7 @@ use sustain_proto::{Details, NodeId};
 use sustain_store::{Secret, Secrets};
 
 use super::plan::HEADER;
-use crate::config::{Config, NodeConfig, SecretError, save_secrets};
+use crate::config::{Config, NodeConfig, NodeOptions, SecretError, save_secrets};
 use crate::replica::format::{Record, RecordFile};
 
 /// Why a new node's directory cannot be written.
@@ -57,6 +57,10 @@ pub struct NewNode {
     directory: PathBuf,
     /// The node's key.
     pub key: NodeKey,
+    /// Further keys for its configuration.
+    pub options: NodeOptions,
+    /// The addresses of the token with which it joins.
+    pub token_addresses: Vec<SocketAddr>,
 }
 
 impl NewNode {
@@ -80,7 +84,12 @@ impl NewNode {
             key.save(&path)?;
             key
         };
-        Ok(Self { directory: directory.to_owned(), key })
+        Ok(Self {
+            directory: directory.to_owned(),
+            key,
+            options: NodeOptions::default(),
+            token_addresses: Vec::new(),
+        })
     }
 
     /// Writes everything that the node needs to start, the configuration last, and returns the configuration's path.
@@ -108,7 +117,9 @@ impl NewNode {
         let mut roster = Roster::new(self.key.clone(), welcome.details.clone(), configured)
             .map_err(|error| invalid(error.to_string()))?;
         roster.merge(welcome.facts);
-        sustain_gossip::save_roster(&self.directory.join("node.roster"), &roster)?;
+        let roster_file = self.directory.join("node.roster");
+        sustain_gossip::save_roster(&roster_file, &roster)?;
+        sustain_gossip::save_addresses(&roster_file, &roster, &self.token_addresses)?;
         let config = Config {
             secret_file: secrets.map(|_| "cluster.secret".into()),
             listen: listen.filter(|listen| *listen != welcome.details.address),
@@ -148,8 +159,9 @@ impl NewNode {
         let path = self.directory.join("config.toml");
         let written = || {
             let text = toml::to_string(config).map_err(io::Error::other)?;
+            let options = toml::to_string(&self.options).map_err(io::Error::other)?;
             let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o644).open(&path)?;
-            file.write_all(format!("{HEADER}{text}").as_bytes())?;
+            file.write_all(format!("{HEADER}{options}{text}").as_bytes())?;
             file.sync_all()?;
             fs::File::open(&self.directory)?.sync_all()
         };

@@ -7,7 +7,7 @@ mod survey;
 
 use std::fs::{self, File};
 use std::io::{self, Read};
-use std::net::{SocketAddr, UdpSocket};
+use std::net::SocketAddr;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
@@ -18,13 +18,14 @@ use sustain_node::config::{NodeConfig, save_secrets};
 use sustain_node::definitions::RecoveryFile;
 use sustain_node::operations::Failure;
 use sustain_proto::Details;
+use sustain_proto::address::Address;
 use sustain_proto::human::{decode_text, quoted_path};
 use sustain_store::error_chain;
 
 use crate::confirm::Confirm;
 use crate::exit_codes::EXIT_CODES;
 use crate::install::{
-    Installation, NodeOptions, PORT, STATE, Started, default_address, machine_name, parse_address,
+    Addresses, Installation, NodeOptions, PORT, STATE, Started, machine_name, parse_address, parse_host,
 };
 use crate::output::Output;
 use crate::target::Selection;
@@ -38,7 +39,7 @@ const PRIORITY: u32 = 1_000;
 const STAGING: &str = "store.recovering";
 
 /// The files of an earlier node that would tie the new one to the old members.
-const IDENTITY: [&str; 3] = ["node.key", "node.roster", "node.invitations"];
+const IDENTITY: [&str; 4] = ["node.key", "node.roster", "node.invitations", "node.addresses"];
 
 /// Rebuild a cluster from one surviving store and a recovery file
 ///
@@ -71,11 +72,12 @@ pub(crate) struct RecoverArgs {
     #[arg(long)]
     name: Option<String>,
 
-    /// UDP address at which other nodes reach this one [default: the address of the default route, port 7411]
-    #[arg(long, value_name = "IP[:PORT]", value_parser = parse_address)]
-    address: Option<SocketAddr>,
+    /// IP address or host name at which other nodes reach this one (can be repeated) [default: the address of the
+    /// default route, port 7411]
+    #[arg(long, value_name = "HOST[:PORT]", value_parser = parse_host)]
+    address: Vec<Address>,
 
-    /// UDP address to listen on [default: the node's address]
+    /// UDP address to listen on [default: all IPv4 and IPv6 addresses, unless the node's is on loopback]
     #[arg(long, value_name = "IP[:PORT]", value_parser = parse_address)]
     listen: Option<SocketAddr>,
 
@@ -99,10 +101,11 @@ pub(crate) fn run(args: RecoverArgs, selection: &Selection, output: &Output) -> 
     for path in stored.damaged() {
         output.message(&format!("warning: {} is damaged, so the key in it is lost", path.display()));
     }
-    let details = details(&args)?;
+    let addresses = Addresses::new(&args.address, args.listen, PORT)?;
+    let details = details(&args, &addresses)?;
     let installation = args.dir.is_none().then(|| Installation::begin(&args.node)).transpose()?;
     if installation.is_some() {
-        check_address(args.listen.unwrap_or(details.address))?;
+        addresses.check()?;
     }
     let directory = args.dir.as_deref().unwrap_or(Path::new(STATE));
     let is_in_place = check_directory(directory, &source)?;
@@ -117,8 +120,9 @@ pub(crate) fn run(args: RecoverArgs, selection: &Selection, output: &Output) -> 
             && found.iter().any(|it| it.service == *name && it.outcome == Outcome::Resumes)
     };
     let own = write_secrets(directory, &file, details)?;
-    let text =
-        file.configuration(&own, args.listen, is_kept).map_err(|error| Failure::new(1, error.to_string()))?;
+    let text = file.configuration(&own, addresses.listen(own.address, &[]), is_kept);
+    let text = toml::to_string(&addresses.options).and_then(|options| Ok(options + &text?));
+    let text = text.map_err(|error| Failure::new(1, error.to_string()))?;
     for found in &mut found {
         found.needs_allow = &stored.consents(&found.service) - &args.node.allowed();
     }
@@ -164,23 +168,15 @@ fn read_file(path: &Path) -> Result<RecoveryFile, Failure> {
     })
 }
 
-fn details(args: &RecoverArgs) -> Result<Details, Failure> {
-    let port = args.listen.map_or(PORT, |listen| listen.port());
+fn details(args: &RecoverArgs, addresses: &Addresses) -> Result<Details, Failure> {
     let details = Details {
         name: args.name.clone().map_or_else(machine_name, Ok)?,
-        address: args.address.map_or_else(|| default_address().map(|ip| SocketAddr::new(ip, port)), Ok)?,
+        address: addresses.first_or_default()?,
         domain: args.domain.clone(),
         priority: PRIORITY,
     };
     details.check().map_err(|error| Failure::new(2, error.to_string()))?;
     Ok(details)
-}
-
-fn check_address(listen: SocketAddr) -> Result<(), Failure> {
-    UdpSocket::bind(listen).map(drop).map_err(|error| {
-        Failure::new(1, format!("cannot listen on UDP {listen}: {error}"))
-            .with_hint("give an address of this machine and a free port with --address, or with --listen")
-    })
 }
 
 /// Refuses a directory with a node or another store. Returns whether it contains the surviving store.

@@ -22,7 +22,7 @@ pub(crate) use super::state::AdminState;
 use super::types::{
     EventsQuery, LogEntry, NodeStatus, PeerView, PushCall, RemovedView, ServiceCall, ShutOutView,
 };
-use super::{copy, health, losses, membership, move_service, resolve, upkeep};
+use super::{copy, losses, membership, move_service, resolve, upkeep};
 use crate::events::NodeEvent;
 use crate::limits;
 use crate::ops::log::{self, Listed};
@@ -37,7 +37,7 @@ pub(super) type ApiResult<T> = Result<Json<T>, Failure>;
 /// All routes.
 pub(super) fn router(state: Arc<AdminState>) -> Router {
     Router::new()
-        .route("/v1/status", get(health::status))
+        .route("/v1/status", get(super::paths::status))
         .route("/v1/events", get(events))
         .route("/v1/push", post(push))
         .route("/v1/gather", post(gather::gather).get(gather::progress))

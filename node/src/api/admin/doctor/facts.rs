@@ -33,6 +33,8 @@ pub(super) struct Facts {
     pub(super) problems: Vec<(ServiceName, String)>,
     /// None unless the daemon is running.
     pub(super) peers: Option<Vec<Peer>>,
+    /// The relays whose loss would split the cluster, each as a finding and its remedy.
+    pub(super) relay_warnings: Vec<String>,
 }
 
 pub(super) struct Qemu {
@@ -105,6 +107,8 @@ pub(super) enum ServiceState {
 pub(super) struct Peer {
     pub(super) name: String,
     pub(super) address: SocketAddr,
+    /// The path to it, in words.
+    pub(super) path: Option<String>,
     pub(super) state: PeerState,
 }
 

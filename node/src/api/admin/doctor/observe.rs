@@ -96,6 +96,7 @@ pub(super) fn host(config: Option<&Config>, services: Vec<Known>, is_running: bo
         services: services.into_iter().map(service).collect(),
         problems: Vec::new(),
         peers: None,
+        relay_warnings: Vec::new(),
     }
 }
 

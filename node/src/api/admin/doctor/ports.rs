@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 
 use super::facts::{Port, PortState};
 use crate::config::{Config, ServiceSettings};
@@ -11,7 +11,15 @@ use crate::config::{Config, ServiceSettings};
 const LISTENING: &str = "0A";
 
 pub(super) fn observe(config: &Config, services: &[ServiceSettings], is_running: bool) -> Vec<Port> {
-    let cluster = config.listen.or_else(|| config.own().map(|own| own.address));
+    let cluster = config.listen.or_else(|| {
+        // The daemon listens on all addresses if the host lacks the node's.
+        let own = config.own()?.address;
+        Some(if UdpSocket::bind((own.ip(), 0)).is_ok() {
+            own
+        } else {
+            (Ipv4Addr::UNSPECIFIED, own.port()).into()
+        })
+    });
     let own = [
         ("the cluster", true, cluster),
         ("the HTTP API", false, config.http),

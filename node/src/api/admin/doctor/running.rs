@@ -12,6 +12,7 @@ use tokio::task::JoinSet;
 use super::facts::{Facts, Peer, PeerState};
 use super::observe::{self, Known};
 use crate::api::admin::catch_up::wait_for_peers;
+use crate::api::admin::paths::peer_paths;
 use crate::api::admin::routes::{AdminState, blocking};
 use crate::clock;
 use crate::config::Consent;
@@ -55,21 +56,23 @@ pub(super) async fn facts(state: Arc<AdminState>) -> Result<Facts, Failure> {
         if let Some(volume) = facts.volumes.first_mut() {
             (volume.store_bytes, volume.trouble) = (state.store.packs_bytes(), trouble);
         }
-        Ok(Facts { peers: Some(peers), problems, ..facts })
+        Ok(Facts { peers: Some(peers), relay_warnings: state.cluster.relay_warnings(), problems, ..facts })
     })
     .await
 }
 
 async fn peers(cluster: &Cluster) -> Vec<Peer> {
     let (mut asking, mut peers) = (JoinSet::new(), Vec::new());
-    for status in cluster.peers() {
+    let statuses = cluster.peers();
+    let paths = peer_paths(cluster, statuses.iter().map(|status| status.peer.id));
+    for (status, path) in statuses.into_iter().zip(paths) {
         if asking.len() >= DESCRIBING_MAX {
             peers.extend(asking.join_next().await.and_then(Result::ok));
         }
         let cluster = cluster.clone();
         asking.spawn(async move {
             let state = state_of(&cluster, &status).await;
-            Peer { name: status.peer.name, address: status.peer.address, state }
+            Peer { name: status.peer.name, address: status.peer.address, path: path.describe(), state }
         });
     }
     peers.extend(asking.join_all().await);

@@ -54,6 +54,9 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
     for (service, what) in &facts.problems {
         findings.push(Finding::warning("service", format!("{service}: {what}"), "see `snapctl status`"));
     }
+    for (what, remedy) in facts.relay_warnings.iter().filter_map(|warning| warning.rsplit_once("; ")) {
+        findings.push(Finding::warning("relay", what, remedy));
+    }
     if let Some(peers) = &facts.peers {
         if peers.is_empty() {
             let what = "this is the only node, so no service survives its loss";
@@ -264,34 +267,35 @@ fn ability(Service { name, state }: &Service, is_storage_only: bool) -> Finding 
     }
 }
 
-fn peer(Peer { name, address, state }: &Peer) -> Finding {
+fn peer(Peer { name, address, path, state }: &Peer) -> Finding {
+    let reached =
+        path.as_ref().map_or_else(|| format!("{name} at {address}"), |path| format!("{name} ({path})"));
     let upgrade = "install the same release on all nodes, one at a time: `sudo apt install ./sustain_*.deb`";
     match state {
         PeerState::Unreachable(why) => Finding::failure(
             "peer",
             format!("{name} at {address} {}", why.as_deref().unwrap_or("is unreachable")),
             format!(
-                "run `sudo snapctl doctor` there, and allow UDP port {} in its firewall; if it is gone for good, \
-                 `snapctl remove {}`",
+                "run `sudo snapctl doctor` there, and allow UDP port {} in its firewall; nodes behind routers need one \
+                 member that both can reach; if it is gone for good, `snapctl remove {}`",
                 address.port(),
                 quoted(name)
             ),
         ),
-        PeerState::Older => Finding::warning("peer", format!("{name} runs an older release"), upgrade),
+        PeerState::Older => Finding::warning("peer", format!("{reached} runs an older release"), upgrade),
         PeerState::Silent(why) => Finding::warning(
             "peer",
-            format!("{name} did not answer: {why}"),
+            format!("{reached} did not answer: {why}"),
             "run `sudo snapctl doctor` there",
         ),
         PeerState::Described { version, .. } if version != VERSION => Finding::warning(
             "peer",
-            format!("{name} runs version {version}, and this node {VERSION}"),
+            format!("{reached} runs version {version}, and this node {VERSION}"),
             upgrade,
         ),
-        PeerState::Described { round_trip_ms, .. } => Finding::ok(
-            "peer",
-            format!("{name} at {address} answers in {round_trip_ms} ms, with version {VERSION}"),
-        ),
+        PeerState::Described { round_trip_ms, .. } => {
+            Finding::ok("peer", format!("{reached} answers in {round_trip_ms} ms, with version {VERSION}"))
+        }
     }
 }
 

@@ -35,7 +35,13 @@ fn healthy() -> Facts {
         foreign_file: None,
         services: vec![Service { name: "web".parse().unwrap(), state: ServiceState::CanRun }],
         problems: Vec::new(),
-        peers: Some(vec![Peer { name: "b".to_owned(), address, state: described(3, 2) }]),
+        peers: Some(vec![Peer {
+            name: "b".to_owned(),
+            address,
+            path: Some("relayed by c".to_owned()),
+            state: described(3, 2),
+        }]),
+        relay_warnings: Vec::new(),
     }
 }
 
@@ -158,4 +164,12 @@ fn device_permissions_follow_owner_group_and_others() {
     assert!(member.may_use(0o660, 0, 36) && !other.may_use(0o660, 0, 36));
     assert!(other.may_use(0o666, 0, 36) && !member.may_use(0o640, 0, 36));
     assert!(Account { uid: 0, groups: Vec::new() }.may_use(0, 5, 5));
+}
+
+#[test]
+fn a_path_is_shown_and_a_sole_relay_is_a_warning() {
+    let facts = Facts { relay_warnings: vec!["c is alone; add one".to_owned()], ..healthy() };
+    let findings = judge(&facts);
+    assert!(findings.iter().any(|it| it.what.contains("b (relayed by c) answers")), "{findings:?}");
+    assert!(findings.contains(&Finding::warning("relay", "c is alone", "add one")), "{findings:?}");
 }

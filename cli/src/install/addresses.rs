@@ -1,0 +1,71 @@
+//! Turns `--address` and `--listen` into the addresses of a new node.
+
+use std::net::{Ipv6Addr, SocketAddr};
+
+use sustain_node::config::NodeOptions;
+use sustain_node::operations::Failure;
+use sustain_proto::address::Address;
+use sustain_proto::limits::{NODE_ADDRESSES_MAX, NODE_HOST_NAMES_MAX};
+
+use super::options::{PORT, default_address};
+use crate::client::runtime;
+
+/// Parses an IP address or a host name, with an optional port.
+pub(crate) fn parse_host(text: &str) -> Result<Address, String> {
+    Address::parse(text, Some(PORT)).map_err(|error| error.to_string())
+}
+
+/// The addresses that the operator gave.
+pub(crate) struct Addresses {
+    /// The first, as an IP address for the roster. `None` if there is none, or if it is a name that does not resolve.
+    pub(crate) first: Option<SocketAddr>,
+    /// The configuration keys for the rest.
+    pub(crate) options: NodeOptions,
+    /// The port to listen on.
+    pub(crate) port: u16,
+    listen: Option<SocketAddr>,
+}
+
+impl Addresses {
+    pub(crate) fn new(
+        given: &[Address],
+        listen: Option<SocketAddr>,
+        default_port: u16,
+    ) -> Result<Self, Failure> {
+        let first = runtime(&mut tokio::runtime::Builder::new_current_thread())?
+            .block_on(sustain_node::first_ip(given));
+        let mut options = NodeOptions::default();
+        options.addresses = given.iter().filter(|it| first.is_none() || it.ip() != first).cloned().collect();
+        let names = given.iter().filter(|address| address.ip().is_none()).count();
+        if options.addresses.len() >= NODE_ADDRESSES_MAX || names > NODE_HOST_NAMES_MAX {
+            let what = format!(
+                "a node has at most {NODE_ADDRESSES_MAX} addresses, or one fewer with a host name first, and at most {NODE_HOST_NAMES_MAX} host names"
+            );
+            return Err(Failure::new(2, what)
+                .with_hint("the node announces the addresses of its interfaces by itself"));
+        }
+        let port = listen.map(|it| it.port()).or(given.first().map(Address::port)).unwrap_or(default_port);
+        Ok(Self { first, options, port, listen })
+    }
+
+    /// The address of a cluster's first node.
+    pub(crate) fn first_or_default(&self) -> Result<SocketAddr, Failure> {
+        self.first.map_or_else(|| default_address().map(|ip| SocketAddr::new(ip, self.port)), Ok)
+    }
+
+    /// The value of `listen` for a node with this address, beside the other members.
+    pub(crate) fn listen(&self, address: SocketAddr, others: &[SocketAddr]) -> Option<SocketAddr> {
+        self.listen.or_else(|| sustain_node::default_listen(address, self.port, others))
+    }
+
+    /// Fails if the node could not listen.
+    pub(crate) fn check(&self) -> Result<(), Failure> {
+        let all = SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), self.port);
+        let is_free = |address: &SocketAddr| sustain_gossip::bind(*address).is_ok();
+        let listen = self.listen.or(self.first.filter(is_free)).unwrap_or(all);
+        sustain_gossip::bind(listen).map(drop).map_err(|error| {
+            Failure::new(1, format!("cannot listen on UDP {listen}: {error}"))
+                .with_hint("give an address of this machine and a free port with --listen")
+        })
+    }
+}
