@@ -4,17 +4,17 @@
 //! target delay. The rates of all connections through a link add up to its capacity, so together they queue the target
 //! delay, however many they are. Traffic that queues more displaces them.
 //!
-//! The base is the least round-trip time of the last minute. A queue that never empties would become part of it, so all
+//! The base is the least round-trip time of the last 40 s. A queue that never empties would become part of it, so all
 //! connections shrink their windows briefly at the same moments of the wall clock.
 
 /// The queueing delay that replication adds.
 const TARGET_US: u64 = 30_000;
 
 /// The interval at which the queue is drained.
-const PERIOD_US: u64 = 20_000_000;
+const PERIOD_US: u64 = 5_000_000;
 
 /// The periods that the base covers.
-const PERIODS: usize = 3;
+const PERIODS: usize = 8;
 
 /// The least duration of a drain. It allows for clocks that differ.
 const DRAIN_US_MIN: u64 = 200_000;
@@ -42,6 +42,8 @@ pub(super) struct DelayWindow {
     least_us: [(u64, u64); PERIODS],
     round: Round,
     active_us: u64,
+    /// When the connection last sent through a drain.
+    drained_us: Option<u64>,
 }
 
 /// The acknowledgements since a moment. The round ends with that of a packet sent after it.
@@ -67,6 +69,7 @@ impl DelayWindow {
             least_us: [(0, u64::MAX); PERIODS],
             round: Round::new(now_us),
             active_us: now_us,
+            drained_us: None,
         }
     }
 
@@ -118,14 +121,18 @@ impl DelayWindow {
         }
         let round = std::mem::replace(&mut self.round, Round::new(now_us));
         if round.is_drained {
+            self.drained_us = Some(now_us);
             return;
         }
+        // Until a drain, the base may include the queue of other connections, and their targets would add up.
+        let is_exact = self.drained_us.is_some_and(|at_us| now_us < at_us + PERIODS as u64 * PERIOD_US);
+        let target_us = if is_exact { TARGET_US } else { TARGET_US / 2 };
         let delay_us = round.least_us.saturating_sub(base_us);
-        let growth = if delay_us < TARGET_US / 4 { PROBING_BYTES } else { PACKET_BYTES };
+        let growth = if delay_us < target_us / 2 { PROBING_BYTES } else { PACKET_BYTES };
         let time_us = now_us.saturating_sub(round.start_us).max(1);
-        let wanted = round.bytes.saturating_mul(base_us + TARGET_US) / time_us + growth;
+        let wanted = round.bytes.saturating_mul(base_us + target_us) / time_us + growth;
         // Below the target, a low rate means that the sender had little to send.
-        let least = match delay_us > TARGET_US {
+        let least = match delay_us > target_us {
             true => self.bytes / 2,
             false => (self.bytes * 7 / 8).max(self.bytes.min(INITIAL_BYTES)),
         };
@@ -141,14 +148,14 @@ mod tests {
 
     use super::*;
 
-    /// Sends through one link with an unlimited queue. Flow n starts after 7n seconds. Returns the greatest queueing
+    /// Sends through one link with an unlimited queue. Flow n starts after n seconds. Returns the greatest queueing
     /// delay in milliseconds, and the percentage of the link that is used from the fifth second on.
     fn simulate(megabits: u64, rtt_ms: u64, flows: u64, seconds: u64) -> (u64, u64) {
-        let (start_us, packet_us) = (1_000_003_000_000, PACKET_BYTES * 8 / megabits);
+        let (start_us, packet_us) = (1_000_000_500_000, PACKET_BYTES * 8 / megabits);
         let mut flows: Vec<_> = (0..flows).map(|_| (DelayWindow::new(start_us), VecDeque::new())).collect();
         let (mut free_us, mut delay_us_max, mut used_us) = (0, 0, 0);
         for now_us in (start_us..start_us + seconds * 1_000_000).step_by(1_000) {
-            let started = (now_us - start_us) as usize / 7_000_000 + 1;
+            let started = (now_us - start_us) as usize / 1_000_000 + 1;
             for (window, in_flight) in flows.iter_mut().take(started) {
                 while let Some((sent_us, _)) =
                     in_flight.front().copied().filter(|(_, acked_us)| *acked_us <= now_us)
@@ -178,7 +185,7 @@ mod tests {
             [(10, 40, 1), (10, 40, 3), (10, 2, 4), (10, 200, 2), (50, 20, 2), (2, 40, 1)]
         {
             // Long enough for a base that includes the queue to show.
-            let (delay_ms, used) = simulate(megabits, rtt_ms, flows, 200);
+            let (delay_ms, used) = simulate(megabits, rtt_ms, flows, 100);
             assert!(
                 delay_ms < 100 && used >= 90,
                 "{megabits} Mbit/s, {rtt_ms} ms, {flows}: {delay_ms} ms, {used} %"
@@ -190,9 +197,9 @@ mod tests {
     fn a_foreign_queue_leaves_the_least_rate() {
         let mut window = DelayWindow::new(1_000_000);
         window.acknowledged(1_040_000, 1_000_000, PACKET_BYTES);
-        for second in 2..12 {
-            window.acknowledged((second + 1) * 1_000_000, second * 1_000_000, window.bytes());
-            window.adapt((second + 1) * 1_000_000);
+        for sent_us in (2..12).map(|second| second * 1_000_000 + 500_000) {
+            window.acknowledged(sent_us + 1_000_000, sent_us, window.bytes());
+            window.adapt(sent_us + 1_000_000);
         }
         assert_eq!(window.bytes(), RATE_MIN);
     }

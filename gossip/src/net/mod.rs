@@ -94,9 +94,10 @@ impl Net {
     ) -> Result<(Arc<Self>, Endpoint), StartError> {
         let pinned = Arc::<Pinned>::default();
         let (uplink, reachability) = (Arc::new(Uplink::new(&config.share)), Arc::<Reachability>::default());
-        let paths = Arc::new(Paths::new(quic::socket(socket, config)?, config, paths, uplink.clone())?);
+        let udp = quic::socket(socket, config)?;
+        let paths = Arc::new(Paths::new(&udp, config, paths, uplink.clone())?);
         let server = quic::server_config(&config.key, pinned.clone(), &config.tuning)?;
-        let endpoints = Endpoints::new(&paths, config, server.clone())?;
+        let endpoints = Endpoints::new(&udp, &paths, config, server.clone())?;
         let endpoint = endpoints.server.clone();
         let duplicates = Arc::new(Duplicates::new(random()?, &config.tuning));
         let net = Self {

@@ -50,6 +50,7 @@ pub(crate) struct Endpoints {
 
 impl Endpoints {
     pub(crate) fn new(
+        udp: &Arc<dyn AsyncUdpSocket>,
         paths: &Paths,
         config: &ClusterConfig,
         server: ServerConfig,
@@ -64,8 +65,13 @@ impl Endpoints {
             let mut settings = EndpointConfig::new(Arc::new(reset_key));
             settings.cid_generator(move || Box::new(RandomIds::new(tag, seed)));
             let runtime = quinn::default_runtime().ok_or(StartError::NoRuntime)?;
-            Endpoint::new_with_abstract_socket(settings, server, paths.endpoint_socket(side), runtime)
-                .map_err(|source| StartError::Listen { address: config.listen, source })
+            Endpoint::new_with_abstract_socket(
+                settings,
+                server,
+                paths.endpoint_socket(udp.clone(), side),
+                runtime,
+            )
+            .map_err(|source| StartError::Listen { address: config.listen, source })
         };
         Ok(Self { client: endpoint(Side::Client, None)?, server: endpoint(Side::Server, Some(server))? })
     }

@@ -84,7 +84,7 @@ pub(crate) fn joiner_ip(node: NodeId, remote: SocketAddr) -> IpAddr {
 
 impl Paths {
     pub(crate) fn new(
-        udp: Arc<dyn AsyncUdpSocket>,
+        udp: &Arc<dyn AsyncUdpSocket>,
         cluster: &ClusterConfig,
         config: PathConfig,
         uplink: Arc<Uplink>,
@@ -110,8 +110,12 @@ impl Paths {
     }
 
     /// The socket for one of the two QUIC endpoints.
-    pub(crate) fn endpoint_socket(&self, side: Side) -> Arc<dyn AsyncUdpSocket> {
-        Arc::new(EndpointSocket(self.socket.clone(), side))
+    pub(crate) fn endpoint_socket(
+        &self,
+        udp: Arc<dyn AsyncUdpSocket>,
+        side: Side,
+    ) -> Arc<dyn AsyncUdpSocket> {
+        Arc::new(EndpointSocket { udp, socket: self.socket.clone(), side })
     }
 
     /// Takes the addresses of an earlier run. Call it before the peers are added.

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, IoSliceMut};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker, ready};
 
 use parking_lot::Mutex;
@@ -38,7 +38,8 @@ struct Inbox {
 
 /// What both endpoints share.
 pub(super) struct Socket {
-    udp: Arc<dyn AsyncUdpSocket>,
+    /// The endpoints own it, so that the port is free once they are gone.
+    udp: Weak<dyn AsyncUdpSocket>,
     pub(super) local: SocketAddr,
     pub(super) router: Mutex<Router>,
     inboxes: [Mutex<Inbox>; 2],
@@ -51,14 +52,14 @@ pub(super) struct Socket {
 
 impl Socket {
     pub(super) fn new(
-        udp: Arc<dyn AsyncUdpSocket>,
+        udp: &Arc<dyn AsyncUdpSocket>,
         router: Router,
         probes: mpsc::Sender<ReceivedProbe>,
         uplink: Arc<Uplink>,
     ) -> io::Result<Self> {
         let (local, router, started) = (udp.local_addr()?, Mutex::new(router), Instant::now());
         let (inboxes, called_at) = Default::default();
-        Ok(Self { udp, local, router, inboxes, called_at, probes, uplink, started })
+        Ok(Self { udp: Arc::downgrade(udp), local, router, inboxes, called_at, probes, uplink, started })
     }
 
     pub(super) fn now_ms(&self) -> u64 {
@@ -74,22 +75,18 @@ impl Socket {
     }
 
     fn send(&self, hop: Hop, transmit: Transmit<'_>) -> io::Result<()> {
-        let Some(destination) = self.native(hop.address) else { return Ok(()) };
+        let Some((udp, destination)) = self.udp.upgrade().zip(self.native(hop.address)) else {
+            return Ok(());
+        };
         let Some((header, key)) = hop.header else {
-            return self.udp.try_send(&Transmit { destination, ..transmit });
+            return udp.try_send(&Transmit { destination, ..transmit });
         };
         let packets = transmit.contents.chunks(transmit.segment_size.unwrap_or(usize::MAX).max(1));
         let mut contents = Vec::with_capacity(transmit.contents.len() + packets.len() * HEADER_BYTES);
         packets.for_each(|packet| header.wrap(&key, packet, &mut contents));
         let segment_size = transmit.segment_size.map(|bytes| bytes + HEADER_BYTES);
         // A relay does not pass congestion marks on.
-        self.udp.try_send(&Transmit {
-            destination,
-            ecn: None,
-            contents: &contents,
-            segment_size,
-            src_ip: None,
-        })
+        udp.try_send(&Transmit { destination, ecn: None, contents: &contents, segment_size, src_ip: None })
     }
 
     /// An address in the socket's family, or `None` if the socket cannot send to it. The kernel's refusal would make
@@ -191,21 +188,25 @@ impl Socket {
 }
 
 /// One endpoint's view of the socket.
-pub(super) struct EndpointSocket(pub(super) Arc<Socket>, pub(super) Side);
+pub(super) struct EndpointSocket {
+    pub(super) udp: Arc<dyn AsyncUdpSocket>,
+    pub(super) socket: Arc<Socket>,
+    pub(super) side: Side,
+}
 
 impl std::fmt::Debug for EndpointSocket {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{:?} at {}", self.1, self.0.local)
+        write!(f, "{:?} at {}", self.side, self.socket.local)
     }
 }
 
 impl AsyncUdpSocket for EndpointSocket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
-        self.0.udp.clone().create_io_poller()
+        self.udp.clone().create_io_poller()
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        let Self(socket, side) = self;
+        let Self { socket, side, .. } = self;
         // Without a path the packet is lost, as it would be on a broken one.
         let Some(hop) = socket.router.lock().outgoing(transmit.destination) else { return Ok(()) };
         let src_ip = socket.called_at(hop.address).filter(|_| *side == Side::Server);
@@ -218,7 +219,7 @@ impl AsyncUdpSocket for EndpointSocket {
         buffers: &mut [IoSliceMut<'_>],
         metas: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
-        let Self(socket, side) = self;
+        let Self { socket, side, .. } = self;
         let mut inbox = socket.inboxes[*side as usize].lock();
         let count = inbox.packets.len().min(buffers.len()).min(metas.len());
         if count > 0 {
@@ -235,7 +236,7 @@ impl AsyncUdpSocket for EndpointSocket {
             return Poll::Pending;
         }
         drop(inbox);
-        let count = ready!(socket.udp.poll_recv(context, buffers, metas))?;
+        let count = ready!(self.udp.poll_recv(context, buffers, metas))?;
         let now_ms = socket.now_ms();
         buffers.iter().zip(metas).take(count).for_each(|(buffer, meta)| socket.sort(buffer, meta, now_ms));
         Poll::Ready(Ok(count))
@@ -243,18 +244,18 @@ impl AsyncUdpSocket for EndpointSocket {
 
     /// Always IPv6, because virtual addresses are.
     fn local_addr(&self) -> io::Result<SocketAddr> {
-        Ok((Ipv6Addr::UNSPECIFIED, self.0.local.port()).into())
+        Ok((Ipv6Addr::UNSPECIFIED, self.socket.local.port()).into())
     }
 
     fn max_transmit_segments(&self) -> usize {
-        self.0.udp.max_transmit_segments()
+        self.udp.max_transmit_segments()
     }
 
     fn max_receive_segments(&self) -> usize {
-        if self.1 == Side::Client { self.0.udp.max_receive_segments() } else { 1 }
+        if self.side == Side::Client { self.udp.max_receive_segments() } else { 1 }
     }
 
     fn may_fragment(&self) -> bool {
-        self.0.udp.may_fragment()
+        self.udp.may_fragment()
     }
 }

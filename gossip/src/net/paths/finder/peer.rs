@@ -178,13 +178,16 @@ impl Peer {
             self.observed = None;
         }
         let announced = self.announced.iter().flat_map(|it| it.own.iter().chain(&it.observed).copied());
-        // Another host's loopback addresses would lead to this one.
-        let is_near = given.iter().any(|address| address.ip().is_loopback());
-        let told = announced.chain(self.hints.remembered.iter().filter_map(Address::ip));
-        let told = told.filter(|address| is_near || !address.ip().is_loopback());
+        let remembered = self.hints.remembered.iter().filter_map(Address::ip);
+        let told = announced.filter(|address| self.may_be_its(*address)).chain(remembered);
         let mut seen = BTreeSet::new();
         let all = self.last_direct.into_iter().chain(caller).chain(given.iter().copied()).chain(told);
         all.filter(|address| is_usable(*address) && seen.insert(*address)).collect()
+    }
+
+    /// The loopback addresses that another host announces would lead to this one.
+    fn may_be_its(&self, announced: SocketAddr) -> bool {
+        !announced.ip().is_loopback() || self.listed.ip().is_loopback()
     }
 
     fn names(&self) -> impl Iterator<Item = &Address> {
@@ -275,7 +278,8 @@ impl Peer {
     }
 
     pub(super) fn remembered(&self) -> Vec<Address> {
-        let own = self.announced.iter().flat_map(|it| it.own.iter().copied());
+        let own =
+            self.announced.iter().flat_map(|it| it.own.iter().copied()).filter(|it| self.may_be_its(*it));
         let addresses =
             self.last_direct.into_iter().chain(own).filter(|it| *it != self.listed && is_usable(*it));
         let all = addresses.map(Address::from).chain(self.names().chain(&self.hints.remembered).cloned());
