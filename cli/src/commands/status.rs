@@ -401,7 +401,7 @@ pub(super) fn pending_restart(health: &ServiceHealth) -> Option<String> {
     Some(format!("pending until `snapctl service {command} {}`: {what}", health.service))
 }
 
-/// Lists the conflicts, standbys and warnings of a service.
+/// Lists the conflicts, standbys, site and warnings of a service.
 fn describe_health(health: &ServiceHealth) -> String {
     let (name, mut lines) = (&health.service, Vec::new());
     let keep = |snapshot: Option<SnapshotId>| match snapshot {
@@ -421,6 +421,7 @@ fn describe_health(health: &ServiceHealth) -> String {
     }
     let power = health.power.filter(|power| *power != PowerState::Running);
     lines.extend(power.map(|power| power.as_str().to_owned()).into_iter().chain(pending_restart(health)));
+    lines.extend(health.site.iter().map(ToString::to_string));
     lines.extend(health.warnings.iter().map(|what| format!("warning: {what}")));
     let text: String = lines.iter().map(|line| format!("{name}: {line}\n")).collect();
     if text.is_empty() { text } else { format!("\n{text}") }

@@ -65,6 +65,7 @@ mod scrub;
 mod service;
 mod service_refusals;
 mod service_types;
+mod site_durability;
 mod small_disk;
 mod soak_alarms;
 mod status_page;

@@ -56,6 +56,13 @@ pub trait Handler: Send + Sync + 'static {
         true
     }
 
+    /// Whether a service's snapshots are durable only if they survive the loss of this node's failure domain. It is
+    /// asked at each [`Cluster::retain`](crate::Cluster::retain), and ignored while no member is outside the domain.
+    fn needs_other_site(&self, service: &ServiceName) -> bool {
+        let _ = service;
+        false
+    }
+
     /// Handles a client that a peer forwards to a guest port of a service. Call [`IncomingForward::accept`] or
     /// [`IncomingForward::refuse`]. The stream may outlive the future, but the future is cancelled when the cluster
     /// stops.
@@ -107,7 +114,8 @@ pub trait Handler: Send + Sync + 'static {
     /// Reports how many node losses, in addition to this node, a snapshot survives. `None` means that other nodes
     /// cannot restore it yet.
     ///
-    /// Called on every change, for branches whose primary is this node. Rapid changes are coalesced.
+    /// Called on every change, for branches whose primary is this node. Rapid changes are coalesced. It is also called
+    /// when [`Cluster::site_copies`](crate::Cluster::site_copies) changes for the snapshot.
     fn level(&self, service: ServiceName, snapshot: SnapshotId, level: Option<u32>);
 }
 
@@ -153,5 +161,9 @@ impl ReplicationObserver for Observer {
 
     fn level(&self, service: ServiceName, snapshot: SnapshotId, level: Option<u32>) {
         self.0.level(service, snapshot, level);
+    }
+
+    fn needs_other_site(&self, service: &ServiceName) -> bool {
+        self.0.needs_other_site(service)
     }
 }

@@ -6,6 +6,7 @@ pub(crate) mod handler;
 mod paths;
 pub(crate) mod peer_status;
 mod serve;
+mod sites;
 mod store_format;
 
 use std::collections::BTreeSet;

@@ -128,7 +128,7 @@ impl ServiceSpec {
         }
     }
 
-    fn settings(&self) -> ServiceSettings {
+    pub(crate) fn settings(&self) -> ServiceSettings {
         let Self { adapts_tolerance, service, options, hardware } = self.clone();
         ServiceSettings { config: service, options, hardware, is_created: true, adapts_tolerance }
     }
@@ -171,8 +171,9 @@ impl ServiceSpec {
     /// of a partition must not disagree on that.
     pub(crate) fn needs_majority(&self, old: &Self) -> bool {
         let rules = |spec: &Self| {
-            let (service, takeover) = (&spec.service, spec.settings().minority_takeover());
-            (service.kind, service.tolerance, spec.adapts_tolerance, service.election, takeover)
+            let service = spec.settings();
+            let durability = (service.tolerance, service.adapts_tolerance, service.site_durability());
+            (service.kind, durability, service.election, service.minority_takeover())
         };
         rules(self) != rules(old)
     }
@@ -287,6 +288,7 @@ mod tests {
         assert_eq!(machine.vm.kernel.as_deref(), Some(Path::new("/boot-files/kernel")));
         assert_eq!((settings.keep_hourly, settings.keep_daily), (24, 7));
         assert!(!settings.minority_takeover());
+        assert!(settings.site_durability() && !ServiceSettings::from(settings.config).site_durability());
     }
 
     #[test]
@@ -339,6 +341,7 @@ mod tests {
         assert_eq!(changed(|spec| spec.hardware.iso = None), Ok((false, vec![])));
         assert_eq!(changed(|spec| spec.service.kind = ServiceType::Whole), Ok((true, vec![])));
         assert_eq!(changed(|spec| spec.adapts_tolerance = false), Ok((true, vec![])));
+        assert_eq!(changed(|spec| spec.options.site_durability = Some(false)), Ok((true, vec![])));
         assert_eq!(
             changed(|spec| spec.hardware.disk_size = Some(Bytes::new(3 << 30))),
             Ok((false, vec!["disk size"]))

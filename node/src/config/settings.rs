@@ -143,10 +143,14 @@ pub struct ServiceOptions {
     /// The longest time between snapshots while the service is idle. See [`ServiceSettings::idle_interval`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub idle_interval: Option<Duration>,
+    /// Whether a durable snapshot must survive the loss of the primary's site. See
+    /// [`ServiceSettings::site_durability`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub site_durability: Option<bool>,
 }
 
 impl ServiceOptions {
-    pub(super) const KEYS: &[&str] = &["minority-takeover", "idle-interval"];
+    pub(super) const KEYS: &[&str] = &["minority-takeover", "idle-interval", "site-durability"];
 }
 
 impl ServiceSettings {
@@ -156,6 +160,13 @@ impl ServiceSettings {
     pub fn minority_takeover(&self) -> bool {
         let would_conflict = self.kind == super::ServiceType::Mergeable && self.merge.is_none();
         self.options.minority_takeover.unwrap_or(!(self.is_created && would_conflict))
+    }
+
+    /// Whether a snapshot is durable only if it survives the loss of the primary's failure domain, provided that the
+    /// cluster has a member outside it. By default that is so for created services.
+    #[must_use]
+    pub fn site_durability(&self) -> bool {
+        self.options.site_durability.unwrap_or(self.is_created)
     }
 
     /// The longest time between snapshots while there is no traffic, disk write or mark. By default that is the

@@ -16,7 +16,7 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::task::TaskTracker;
 
 use crate::api::table::ServiceTable;
-use crate::config::load_secrets;
+use crate::config::{ServiceSpec, load_secrets};
 use crate::definitions::Definitions;
 use crate::events::{EventLog, Happening};
 use crate::logic::Event;
@@ -229,6 +229,17 @@ impl Handler for NodeHandler {
             follow_rebases(&store, services, is_service, &returned);
             handles.iter().for_each(ServiceHandle::refresh);
         });
+    }
+
+    fn needs_other_site(&self, service: &ServiceName) -> bool {
+        // The definition exists before a created service starts here, and changes before its entry in the table.
+        match self.services.get(service).filter(|entry| !entry.settings.is_created) {
+            Some(entry) => entry.settings.site_durability(),
+            None => self.definitions.get(service).is_some_and(|definition| {
+                ServiceSpec::parse(&definition.settings)
+                    .map_or(true, |spec| spec.settings().site_durability())
+            }),
+        }
     }
 
     fn level(&self, service: ServiceName, snapshot: SnapshotId, level: Option<u32>) {

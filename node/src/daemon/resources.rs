@@ -85,6 +85,7 @@ impl Resources {
                 follows_members: service.adapts_tolerance,
                 cold_boot: service.hardware.cold_boot,
                 minority_needs_operator: !service.minority_takeover(),
+                site_durability: service.site_durability(),
             },
             lost_after: service.lost_after,
             prober: Prober::of(service),

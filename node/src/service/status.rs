@@ -104,6 +104,48 @@ pub struct ServiceHealth {
     /// How often the primary takes snapshots now; none while there is no primary.
     #[serde(default)]
     pub pace: Option<SnapshotPace>,
+    /// What survives the loss of the primary's site; none without a primary, or if that has no failure domain.
+    #[serde(default)]
+    pub site: Option<SiteStatus>,
+}
+
+/// What survives the loss of all nodes in the primary's failure domain, as the primary last reported.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct SiteStatus {
+    /// The primary's failure domain.
+    pub domain: String,
+    /// Whether all members are in it.
+    pub is_only_site: bool,
+    /// Whether a snapshot must survive the loss to be durable.
+    pub is_required: bool,
+    /// Whether no snapshot can become durable, because the primary reaches no node outside the domain.
+    pub is_cut_off: bool,
+    /// Whether the newest snapshot survives.
+    pub newest_survives: bool,
+    /// Whether the newest durable snapshot survives, or a later one.
+    pub durable_survives: bool,
+    /// The number of the newest snapshot that survives. Only the primary reports it.
+    pub surviving_seq: Option<u64>,
+}
+
+impl std::fmt::Display for SiteStatus {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let loss = format!("the loss of the site {}", self.domain);
+        match self.surviving_seq {
+            _ if self.is_only_site => write!(f, "no snapshot survives {loss}, because all nodes are there"),
+            _ if self.newest_survives => write!(f, "the newest snapshot survives {loss}"),
+            Some(seq) => write!(f, "the newest snapshot does not survive {loss} yet; snapshot {seq} does"),
+            None if self.durable_survives => {
+                write!(f, "the newest snapshot does not survive {loss} yet; the durable one does")
+            }
+            None => write!(f, "the newest snapshot does not survive {loss}"),
+        }?;
+        if self.is_cut_off {
+            f.write_str("; nothing becomes durable until a node outside it is reachable")?;
+        }
+        Ok(())
+    }
 }
 
 /// The current pace of a service's snapshots.

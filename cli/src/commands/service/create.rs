@@ -210,7 +210,7 @@ impl Steps<'_> {
         changed.map_err(|failure| upload.take_error().unwrap_or(failure))
     }
 
-    /// Returns at once if too few nodes are reachable for a durable snapshot.
+    /// Returns at once if too few nodes or sites are reachable for a durable snapshot.
     fn wait_until_durable(
         &self,
         client: &Client,
@@ -225,12 +225,19 @@ impl Steps<'_> {
             let service = node.services.iter().find(|service| service.service == name);
             created.durable_survives = service.and_then(|service| service.durable_survives);
             let reachable = node.peers.iter().filter(|peer| peer.reachable).count();
-            if created.durable_survives.is_some() || reachable < needed {
-                let health = health.services.iter().filter(|health| health.service == name);
+            let own = health.services.iter().filter(|health| health.service == name);
+            let site = own.clone().find_map(|health| health.site.as_ref());
+            // A service that has just started may not know yet which nodes are reachable.
+            let is_cut_off = site.is_some_and(|site| {
+                site.is_cut_off && !node.peers.iter().any(|peer| peer.reachable && peer.domain != site.domain)
+            });
+            if created.durable_survives.is_some() || reachable < needed || is_cut_off {
+                let site = site.filter(|site| is_cut_off || site.is_only_site);
+                created.changed.warnings.extend(site.map(ToString::to_string));
                 let is_reachable =
                     |standby: &&Standby| node.peers.iter().any(|it| it.id == standby.id && it.reachable);
                 let unready =
-                    health.flat_map(|health| &health.standbys).filter(is_reachable).filter_map(|standby| {
+                    own.flat_map(|health| &health.standbys).filter(is_reachable).filter_map(|standby| {
                         Some(format!("{} cannot take over: {}", standby.node, standby.obstacle.as_ref()?))
                     });
                 created.changed.warnings.extend(unready);

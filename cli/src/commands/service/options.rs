@@ -64,6 +64,12 @@ pub(super) struct SpecArgs {
     /// reconciled after a partition.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     minority_takeover: Option<bool>,
+
+    /// Count a snapshot as durable only if it survives the loss of the primary's whole site [at creation: true]
+    ///
+    /// A site is the nodes with the same --domain. The option has no effect while all nodes are in one site.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    site_durability: Option<bool>,
 }
 
 /// Replaces `value` if an option was given.
@@ -91,6 +97,7 @@ impl SpecArgs {
         assign(&mut service.rebase_after, &self.rebase_after);
         assign(&mut spec.options.idle_interval, &self.idle_interval.map(Some));
         assign(&mut spec.options.minority_takeover, &self.minority_takeover.map(Some));
+        assign(&mut spec.options.site_durability, &self.site_durability.map(Some));
         let program = match self.hook.as_deref() {
             None => return Ok(()),
             Some("none") => None,

@@ -29,8 +29,8 @@ use crate::target::Selection;
 ///
 /// Run it on any node that has the cluster secret. Ports, interval, retention, probe, type and tolerance change without
 /// interrupting the guest or its clients. Memory, CPUs, disk size and other hardware need a clean restart of the guest,
-/// which the command performs after confirmation. Type, tolerance and --minority-takeover need a majority of the nodes,
-/// unless --force is given.
+/// which the command performs after confirmation. Type, tolerance, --site-durability and --minority-takeover need a
+/// majority of the nodes, unless --force is given.
 ///
 /// Without options, the command confirms the current settings, which settles an edit conflict.
 ///

@@ -158,6 +158,7 @@ impl EventLoop {
             Input::Purged(service, keys, answer) => {
                 self.replicator.remove_empty_catalogs(&service);
                 self.replicator.set_purged_keys(keys);
+                self.replication.site_copies.lock().remove(&service);
                 self.handle(Event::Wake);
                 let _ = answer.send(self.replicas.clone());
             }
@@ -254,12 +255,15 @@ impl EventLoop {
         }
         let level = level.map(|level| u32::try_from(level).unwrap_or(u32::MAX));
         self.levels.insert(id, level);
+        let copies = self.replicator.site_copies(&service);
+        let is_permitted = copies.permits(&id);
+        self.replication.site_copies.lock().insert(service.clone(), copies);
         if self.is_staged_entry(&service, id) {
             return self.release_stages();
         }
         let of_service = self.branches.iter().filter(|(branch, _)| branch.service == service);
         let tolerance = of_service.map(|(_, retain)| retain.tolerance).max().unwrap_or(u32::MAX);
-        self.replication.levels.put(service, id, Level { level, tolerance });
+        self.replication.levels.put(service, id, Level { level, tolerance, is_permitted });
     }
 
     fn send(&mut self, to: NodeId, message: Message, events: &mut VecDeque<Event>) {

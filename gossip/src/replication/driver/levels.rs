@@ -17,6 +17,8 @@ use crate::replication::driver::Replication;
 pub(super) struct Level {
     pub(super) level: Option<u32>,
     pub(super) tolerance: u32,
+    /// Whether it survives the loss of the site, or need not.
+    pub(super) is_permitted: bool,
 }
 
 /// The newest undelivered level of each snapshot.
@@ -40,9 +42,9 @@ pub(super) async fn run(replication: Arc<Replication>) {
     let mut marking = JoinSet::new();
     loop {
         let waiting = std::mem::take(&mut *replication.levels.waiting.lock());
-        for ((service, id), Level { level, tolerance }) in waiting {
+        for ((service, id), Level { level, tolerance, is_permitted }) in waiting {
             replication.observer.level(service, id, level);
-            if level >= Some(tolerance) && durable.len() < limits::MARKS_WAITING_MAX {
+            if level >= Some(tolerance) && is_permitted && durable.len() < limits::MARKS_WAITING_MAX {
                 durable.insert(id, tolerance);
             }
         }

@@ -54,7 +54,7 @@ use crate::replication::audit::Audits;
 use crate::replication::logic::codec::Frame;
 use crate::replication::logic::progress::ReplicationProgress;
 use crate::replication::logic::{
-    Branch, Catalog, Claimed, Entry, Event, OverlayCache, Part, Replicator, ReplicatorConfig,
+    Branch, Catalog, Claimed, Entry, Event, OverlayCache, Part, Replicator, ReplicatorConfig, SiteCopies,
 };
 use crate::replication::storage::{
     PartList, PartReceiver, ReadList, ReplicaStore, ReplicaStoreError, SyncReport,
@@ -75,6 +75,8 @@ pub(crate) trait ReplicationObserver: Send + Sync {
     fn unlisted(&self, services: BTreeSet<ServiceName>);
     /// The number of node losses that a snapshot survives has changed.
     fn level(&self, service: ServiceName, snapshot: SnapshotId, level: Option<u32>);
+    /// Whether a service's snapshots must survive the loss of this node's site.
+    fn needs_other_site(&self, service: &ServiceName) -> bool;
 }
 
 /// An input of the event loop.
@@ -143,6 +145,8 @@ pub(crate) struct Replication {
     retain_changed: Notify,
     outboxes: Mutex<BTreeMap<NodeId, mpsc::Sender<Frame>>>,
     levels: levels::Levels,
+    /// Updated before the levels that depend on it are delivered.
+    site_copies: Mutex<BTreeMap<ServiceName, SiteCopies>>,
     /// The peers whose storage limit keeps them from holding their share of this primary's data.
     capped: Mutex<BTreeSet<NodeId>>,
     disk_errors: disk_errors::DiskErrors,
@@ -204,6 +208,7 @@ impl Replication {
             retain_changed: Notify::new(),
             outboxes: Mutex::default(),
             levels: levels::Levels::default(),
+            site_copies: Mutex::default(),
             capped: Mutex::default(),
             disk_errors: disk_errors::DiskErrors::default(),
             #[cfg(test)]
@@ -272,6 +277,11 @@ impl Replication {
     /// The progress of a service. `None` if it has no snapshot, or the replicator does not respond in time.
     pub(crate) async fn progress(&self, service: ServiceName) -> Option<ReplicationProgress> {
         self.query(|answer| Input::Progress(service, answer)).await.flatten()
+    }
+
+    /// Implements [`Cluster::site_copies`](crate::Cluster::site_copies).
+    pub(crate) fn site_copies(&self, service: &ServiceName) -> SiteCopies {
+        self.site_copies.lock().get(service).cloned().unwrap_or_default()
     }
 
     /// The current disk error.

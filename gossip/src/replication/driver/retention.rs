@@ -84,6 +84,8 @@ impl EventLoop {
                 self.note_staged(&branch, staged, &entries);
                 self.branches.insert(branch, retain.clone());
                 let Retain { service, term, origin, tolerance, warm, merged } = retain;
+                let is_wanted = self.replication.observer.needs_other_site(&service);
+                self.replicator.set_site_durability(&service, is_wanted);
                 let tolerance = u8::try_from(tolerance).unwrap_or(u8::MAX);
                 let terms = BTreeMap::from([(term, origin)]);
                 let lacking = lacking.iter().map(|part| part.pack).collect();

@@ -49,7 +49,8 @@ impl EventLoop {
     /// Tells the waiters whose packs are durable.
     pub(super) fn release_stages(&mut self) {
         for (branch, stage) in &mut self.stages {
-            let level = stage.entry.and_then(|id| self.levels.get(&id).copied().flatten());
+            let entry = stage.entry.filter(|id| self.replicator.site_copies(&branch.service).permits(id));
+            let level = entry.and_then(|id| self.levels.get(&id).copied().flatten());
             if self.branches.get(branch).is_some_and(|retain| level >= Some(retain.tolerance)) {
                 // Fails if the caller has stopped waiting.
                 _ = stage.waiter.take().map(|waiter| waiter.send(()));

@@ -2,6 +2,7 @@
 //! survives, and permits replicas to drop parts that it no longer relies on.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use sustain_proto::{Held, NodeId, ServiceName, SnapshotId};
 
@@ -12,6 +13,7 @@ use super::event::Action;
 use super::message::{Message, Report};
 use super::progress::Receipt;
 use super::report::shared_delay_ms;
+use super::site::{OffSite, Site};
 use crate::placement::holdings::Fragment;
 
 /// After this time a durable entry counts as spread, even if some nodes have not reported it.
@@ -33,6 +35,9 @@ pub(super) struct DurabilityTracker {
     /// For a node whose newest report could not be confirmed, the earlier report that is still relied on.
     relied_on: BTreeMap<NodeId, Receipt>,
     levels: BTreeMap<u64, Option<usize>>,
+    pub(super) off_site: Arc<OffSite>,
+    /// The entries that are not durable at any level, because they must survive the loss of the site and do not.
+    confined: BTreeSet<u64>,
     published_ms: BTreeMap<u64, u64>,
     /// While the newest snapshot is not durable: the newest that is, and when the next one was published.
     lag: Option<(Option<Held>, u64)>,
@@ -72,6 +77,15 @@ fn level_of<'a>(requirement: Requirement, reports: impl Iterator<Item = &'a Rece
         1 => level(1, all, 0),
         needed => level(needed, whole, is_held.iter().filter(|is_held| **is_held).count()),
     }
+}
+
+/// Whether an entry survives the loss of the site according to these reports.
+fn is_off_site<'a>(
+    site: &Site,
+    requirement: Requirement,
+    reports: impl Iterator<Item = &'a Receipt>,
+) -> bool {
+    level_of(requirement, reports.filter(|receipt| !site.contains(&receipt.report.node))).is_some()
 }
 
 impl DurabilityTracker {
@@ -142,6 +156,42 @@ impl DurabilityTracker {
     /// Whether an entry is durable according to the current reports.
     pub(super) fn is_durable(&self, added: u64, tolerance: u8) -> bool {
         self.levels.get(&added).is_some_and(|level| *level >= Some(usize::from(tolerance)))
+            && !self.confined.contains(&added)
+    }
+
+    /// Makes the next update count the reports again.
+    pub(super) fn invalidate(&mut self) {
+        self.is_stale = true;
+    }
+
+    /// Counts the reports. Returns the entries whose level, or whose survival of the site's loss, has changed.
+    fn count(&mut self, catalog: &Catalog, site: &Site) -> Vec<(SnapshotId, Option<usize>)> {
+        let (mut levels, mut off_site, mut confined) = (BTreeMap::new(), OffSite::default(), BTreeSet::new());
+        let (is_required, mut changed) = (site.is_required(&catalog.service), Vec::new());
+        for (entry, requirement) in catalog.requirements() {
+            let level = level_of(requirement, self.counted());
+            let survives = level.is_some() && is_off_site(site, requirement, self.counted());
+            let is_confined = is_required && !survives;
+            levels.insert(entry.added, level);
+            if survives {
+                off_site.ids.insert(entry.id);
+                off_site.newest = off_site.newest.max((!entry.is_staged()).then(|| entry.held()));
+            }
+            if is_confined {
+                confined.insert(entry.added);
+            } else if level >= Some(usize::from(catalog.tolerance)) {
+                self.promised_to = self.promised_to.max(entry.added);
+            }
+            if self.levels.get(&entry.added) != Some(&level)
+                || self.off_site.ids.contains(&entry.id) != survives
+                || self.confined.contains(&entry.added) != is_confined
+            {
+                changed.push((entry.id, level));
+            }
+        }
+        self.levels_changed |= self.levels != levels || self.confined != confined;
+        (self.levels, self.off_site, self.confined) = (levels, Arc::new(off_site), confined);
+        changed
     }
 
     /// Whether the replicas together cannot rebuild an entry, according to their reports.
@@ -204,14 +254,24 @@ impl DurabilityTracker {
 
     /// Whether the report `relied_on` can be released: every entry that was reported durable stays durable without
     /// it, or all nodes have reported and it makes no difference.
-    fn may_release(&self, catalog: &Catalog, relied_on: &Receipt, have_all_reported: bool) -> bool {
+    fn may_release(
+        &self,
+        catalog: &Catalog,
+        site: &Site,
+        relied_on: &Receipt,
+        have_all_reported: bool,
+    ) -> bool {
         let tolerance = Some(usize::from(catalog.tolerance));
         let others = || self.counted().filter(|other| other.report.node != relied_on.report.node);
         let mut promised = catalog.requirements().filter(|(entry, _)| entry.added <= self.promised_to);
         promised.all(|(_, requirement)| {
             let level = level_of(requirement, self.counted());
-            level >= tolerance
-                || (have_all_reported && level >= level_of(requirement, others().chain([relied_on])))
+            let keeps_level = level >= tolerance
+                || (have_all_reported && level >= level_of(requirement, others().chain([relied_on])));
+            keeps_level
+                && (!site.is_required(&catalog.service)
+                    || is_off_site(site, requirement, self.counted())
+                    || (have_all_reported && !is_off_site(site, requirement, others().chain([relied_on]))))
         })
     }
 }
@@ -255,7 +315,7 @@ impl Replicator {
         let has_reported = |node: NodeId| node == self.me || tracker.reports.contains_key(&node);
         let have_all_reported = || self.membership.all_alive().all(has_reported);
         if !is_superset(&catalog, &receipt, &relied_on)
-            && !tracker.may_release(&catalog, &relied_on, have_all_reported())
+            && !tracker.may_release(&catalog, &self.site, &relied_on, have_all_reported())
         {
             tracker.relied_on.insert(from, relied_on);
             return self.update_levels();
@@ -298,20 +358,11 @@ impl Replicator {
                 continue;
             }
             tracker.is_stale = false;
-            let mut levels = BTreeMap::new();
-            for (entry, requirement) in catalog.requirements() {
-                let level = level_of(requirement, tracker.counted());
-                levels.insert(entry.added, level);
-                if level >= Some(usize::from(catalog.tolerance)) {
-                    tracker.promised_to = tracker.promised_to.max(entry.added);
-                }
-                if tracker.levels.get(&entry.added) != Some(&level) && !seen.contains(&entry.id) {
-                    let service = branch.service.clone();
-                    self.out.push(Action::Level { service, id: entry.id, level });
+            for (id, level) in tracker.count(catalog, &self.site) {
+                if !seen.contains(&id) {
+                    self.out.push(Action::Level { service: branch.service.clone(), id, level });
                 }
             }
-            tracker.levels_changed |= tracker.levels != levels;
-            tracker.levels = levels;
             tracker.update_lag(self.now_ms, catalog);
             // If every node has a complete copy, mark the entries as spread at once. With erasure coding, that only
             // lets the encoders drop their packs, which can wait.

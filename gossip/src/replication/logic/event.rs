@@ -164,7 +164,7 @@ pub enum Action {
         /// The catalog.
         catalog: Arc<Catalog>,
     },
-    /// On the primary: a snapshot's durability level has changed.
+    /// On the primary: a snapshot's durability level has changed, or whether it survives the loss of the site.
     Level {
         /// The service.
         service: ServiceName,

@@ -16,7 +16,7 @@
 //! | Catalogs and claims spread | `gossip`, `pages`, `branch`, `claims` |
 //! | A node chooses its fragment and its parts | `placement`, `listing`, `lists`, `share`, `wants` |
 //! | Parts are transferred or rebuilt | `target`, `backlog`, `download`, `jobs`, `sources`, `upload`, `rebuild` |
-//! | Replicas acknowledge, and the primary counts | `holding`, `report`, `durability`, `progress` |
+//! | Replicas acknowledge, and the primary counts | `holding`, `report`, `durability`, `site`, `progress` |
 //!
 //! Time, events and randomness are inputs. The driver must perform the returned actions in order. Only synced state
 //! is relied on after a restart.
@@ -58,6 +58,7 @@ mod ranges;
 mod rebuild;
 mod report;
 mod share;
+mod site;
 mod sources;
 mod status;
 mod superseded;
@@ -93,6 +94,7 @@ pub use message::{Message, Page, Refusal, Report, Request};
 pub use part::{Pack, Part, Which};
 pub(crate) use progress::Receipt;
 pub use ranges::Ranges;
+pub use site::SiteCopies;
 pub use status::{Acknowledgements, KeptSnapshot, Load, StorageSummary};
 
 pub use crate::placement::membership_view::{MembershipView, OverlayCache};
@@ -119,6 +121,7 @@ use progress::Rate;
 use publish::Retained;
 use report::Reporter;
 use share::Share;
+use site::Site;
 use target::Target;
 use upload::Uploads;
 use wants::{PendingDrop, Stale};
@@ -198,6 +201,7 @@ pub struct Replicator {
     trackers: BTreeMap<Branch, DurabilityTracker>,
     /// Nodes that failed an audit.
     doubted: BTreeSet<NodeId>,
+    site: Site,
 
     /// Counts the visits of packs, so that tests can show that work follows change.
     #[cfg(test)]
@@ -256,6 +260,7 @@ impl Replicator {
             reporter: Reporter::default(),
             trackers: BTreeMap::new(),
             doubted: BTreeSet::new(),
+            site: Site::default(),
             are_wants_stale: true,
             placement: PlacementTimers::new(),
             is_overlay_stale: false,
@@ -301,6 +306,7 @@ impl Replicator {
                 self.current.remove(&node);
                 self.outdated.remove(&node);
                 self.membership.removed(&node);
+                self.update_site();
                 self.update_overlay();
             }
             Event::Compare { node } => self.send_digest(node, random),
@@ -423,6 +429,7 @@ impl Replicator {
             }
         }
         if has_changed {
+            self.update_site();
             self.update_overlay();
             self.epoch += 1;
             self.downloads.wake();

@@ -122,6 +122,10 @@ impl Scrape {
         let all: Vec<_> = self.health.services.iter().map(|health| (&health.service, health)).collect();
         let help = "Conflicts and rollbacks that wait for snapctl resolve.";
         out.services("sustain_service_conflicts", help, &all, |health| Some(health.conflicts.len()))?;
+        let help = "Whether the newest durable snapshot survives the loss of the primary's failure domain.";
+        out.services("sustain_service_survives_site_loss", help, &all, |health| {
+            Some(u32::from(health.site.as_ref()?.durable_survives))
+        })?;
         out.services("sustain_service_standbys_ready", "Standbys that could take over now.", &all, |health| {
             Some(health.standbys.iter().filter(|standby| standby.obstacle.is_none()).count())
         })
@@ -264,6 +268,10 @@ mod tests {
             "durable_survives": 1, "pause_ms_median": 12.5, "snapshots_taken": 8, "snapshots_held": 8, "drill": drill,
             "standbys": [{ "id": id, "node": "b" }, { "id": id, "node": "c", "obstacle": "no key" }],
             "pace": { "interval_ms": 2_500, "cause": "disk" },
+            "site": {
+                "domain": "home", "is_only_site": false, "is_required": true, "is_cut_off": false,
+                "newest_survives": false, "durable_survives": true,
+            },
         });
         let wiki =
             json!({ "service": "wiki", "role": "candidate", "snapshots_taken": 0, "snapshots_held": 0 });
@@ -320,6 +328,7 @@ mod tests {
             r#"sustain_service_drill_age_seconds{service="mail"} 2.5"#,
             r#"sustain_service_conflicts{service="mail"} 0"#,
             r#"sustain_service_conflicts{service="wiki"} 0"#,
+            r#"sustain_service_survives_site_loss{service="mail"} 1"#,
             r#"sustain_service_standbys_ready{service="mail"} 1"#,
             r#"sustain_service_standbys_ready{service="wiki"} 0"#,
             r#"sustain_service_snapshot_interval_seconds{service="mail"} 2.5"#,

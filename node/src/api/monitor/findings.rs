@@ -91,6 +91,15 @@ fn replication(vitals: &Vitals, primary: &str, conditions: ConditionSet) -> Opti
         let what =
             format!("New snapshots cannot become durable: that takes {needs}, and {reachable} reachable.");
         Some(Finding::new(what, "Bring the missing nodes back, or add a node.").command("snapctl invite"))
+    } else if let Some(site) = vitals.site.as_ref().filter(|site| site.is_cut_off) {
+        let what = format!(
+            "New snapshots cannot become durable: that takes a node outside the site {}, and none is reachable.",
+            site.domain
+        );
+        let next =
+            "Bring one back, or remove those that are gone for good. To accept copies within one site:";
+        let command = format!("snapctl service set {} --site-durability=false", vitals.service);
+        Some(Finding::new(what, next).command(command))
     } else if conditions.has(Condition::Loading) {
         let what =
             format!("{primary} is still fetching the restored disk, and takes no snapshot until it has it.");
@@ -99,8 +108,12 @@ fn replication(vitals: &Vitals, primary: &str, conditions: ConditionSet) -> Opti
         let what = format!("{primary} is not taking snapshots, so new work exists only there.");
         Some(Finding::new(what, "Check that node's free space and load.").command("snapctl status"))
     } else if vitals.replication.waiting_ms > millis(late) {
-        let what =
-            format!("A snapshot has waited {} to reach {needs}.", duration(vitals.replication.waiting_ms));
+        let site = vitals.site.as_ref().filter(|site| site.is_required);
+        let site = site.map(|site| format!(", and to leave the site {}", site.domain)).unwrap_or_default();
+        let what = format!(
+            "A snapshot has waited {} to reach {needs}{site}.",
+            duration(vitals.replication.waiting_ms)
+        );
         Some(
             Finding::new(what, "Check the network and the other nodes' free space.")
                 .command("snapctl doctor"),

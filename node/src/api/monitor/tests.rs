@@ -53,6 +53,7 @@ fn healthy(members: u8, tolerance: u32) -> Vitals {
             peak_lag_ms: Some(1_200),
             waiting_ms: 0,
         },
+        site: None,
         pause_us: Some(4_000),
         standbys: (2..=members).map(|node| (id(node), format!("n{node}"), Fitness::Ready)).collect(),
         conflicts: Vec::new(),

@@ -297,6 +297,8 @@ fn protection(vitals: &Vitals, Primary { name, power, conditions, .. }: &Primary
         }
         _ => format!("{runs} and survives {}.", losses(survives)),
     };
+    let summary =
+        summary + &site(vitals).filter(|_| vitals.replication.durable.is_some()).unwrap_or_default();
     let summary = summary + &exposure(vitals).filter(|_| survives > 0 && !is_off).unwrap_or_default();
     let summary = summary + &pace(vitals, name).filter(|_| !is_off).unwrap_or_default();
     let findings = risks;
@@ -319,6 +321,16 @@ pub(super) fn losses(count: u32) -> String {
     } else {
         format!("the loss of any {count} nodes at once")
     }
+}
+
+/// The sentence on the loss of the primary's site.
+fn site(vitals: &Vitals) -> Option<String> {
+    let site = vitals.site.as_ref()?;
+    let survives = if site.durable_survives { "survives" } else { "is not known to survive" };
+    Some(match site.is_only_site {
+        true => format!(" It does not survive the loss of the site {}, where all nodes are.", site.domain),
+        false => format!(" Its durable data {survives} the loss of the site {}.", site.domain),
+    })
 }
 
 /// The sentence on the work that a failover loses.

@@ -140,12 +140,23 @@ impl Machine {
     /// Whether the primary may report a snapshot as durable that `replicas` peers have stored. Peers store the
     /// snapshots of every branch, so this also takes as many peers that back no other primary.
     pub(crate) fn may_report_durable(&self, now_ms: u64, replicas: usize) -> bool {
-        let Some(leadership) = self.state.reign() else { return false };
-        let agrees = |(_, answer): &(NodeId, &PeerAnswer)| match answer {
-            PeerAnswer::View(view) => backs(view, leadership.term),
+        self.state.reign().is_some()
+            && (!self.arbitrates()
+                || (self.releases_output(now_ms) && self.backers(now_ms).count() >= replicas))
+    }
+
+    /// Whether a peer is among those that [`Machine::may_report_durable`] counts.
+    pub(crate) fn is_backed_by(&self, now_ms: u64, node: &NodeId) -> bool {
+        !self.arbitrates() || self.backers(now_ms).any(|backer| backer == *node)
+    }
+
+    /// The peers that back no other primary than this one.
+    fn backers(&self, now_ms: u64) -> impl Iterator<Item = NodeId> {
+        let term = self.state.reign().map(|leadership| leadership.term);
+        let agrees = move |(_, answer): &(NodeId, &PeerAnswer)| match answer {
+            PeerAnswer::View(view) => term.is_some_and(|term| backs(view, term)),
             PeerAnswer::StorageOnly | PeerAnswer::Outdated => true,
         };
-        let agreeing = self.branches.views.current(now_ms).filter(agrees).count();
-        !self.arbitrates() || (self.releases_output(now_ms) && agreeing >= replicas)
+        self.branches.views.current(now_ms).filter(agrees).map(|(node, _)| node)
     }
 }

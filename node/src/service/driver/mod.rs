@@ -71,6 +71,7 @@ use super::jobs::role_log::RoleLog;
 use super::jobs::run_log::RunLog;
 use super::jobs::shared_pins::SharedPins;
 use super::proxy::{Copies, WaitingClients};
+use super::types::sites::Sites;
 use super::types::vitals::Meter;
 use super::types::{NewestSnapshot, ProblemKind, Problems, Target, VmSettings};
 use super::vm::{VmReport, VmThread};
@@ -128,6 +129,8 @@ pub(crate) struct ServicePolicy {
     pub(crate) cold_boot: bool,
     /// Fewer than half of the members take over only on `snapctl service take-over`.
     pub(crate) minority_needs_operator: bool,
+    /// A durable snapshot survives the loss of the primary's site, if the cluster has another.
+    pub(crate) site_durability: bool,
 }
 
 struct Driver {
@@ -207,6 +210,7 @@ impl Driver {
             timing: parts.machine.timing,
             interval: settings.interval,
             tolerance: parts.tolerance,
+            sites: Sites { domains: parts.cluster.domains(), is_wanted: parts.policy.site_durability },
             clock,
             cluster: parts.cluster,
             peers: parts.machine.peers.iter().copied().collect(),
@@ -282,6 +286,7 @@ impl Driver {
                 () = self.cx.cancel.cancelled() => break,
                 _ = ticks.tick() => self.tick(),
                 _ = health.tick() => {
+                    self.cx.sites.domains = self.cx.cluster.domains();
                     self.conflicts.update(&mut self.cx, &self.machine);
                     self.host.update(&mut self.cx, &self.machine);
                 }

@@ -13,6 +13,7 @@ use crate::limits;
 use crate::logic::Role;
 use crate::logic::operation::{Facts, Goal, Next, Operation, Setback, Shutdown, Step};
 use crate::service::jobs::choose::choose;
+use crate::service::jobs::durability::is_cut_off;
 use crate::service::jobs::host::printable;
 use crate::service::jobs::shared_pins::pin_name;
 use crate::service::types::ProblemKind;
@@ -200,7 +201,7 @@ impl Driver {
             is_durable: mark
                 .and_then(|mark| mark.durable)
                 .is_some_and(|(_, seq)| seq >= self.local.since_seq),
-            can_be_durable: self.machine.reachable() >= needed,
+            can_be_durable: self.machine.reachable() >= needed && !is_cut_off(&self.cx, &self.machine),
             peers_agree: views().all(|view| view.power == power),
             is_pinned_here: holds(self.pins.list()),
             is_pinned_elsewhere: 2 * (self.machine.reachable() + 1) > self.cx.peers.len() + 1

@@ -80,6 +80,7 @@ impl Driver {
             tolerance: Some(self.cx.tolerance),
             awaits_operator: self.machine.awaits_operator(),
             pace: self.pace(),
+            site: self.site(),
             warnings: outdated.chain(self.local.clock_warning.clone()).collect(),
         }
     }

@@ -65,6 +65,7 @@ impl Driver {
         let settings = &parts.vm;
         (self.cx.timing, self.cx.interval) = (parts.machine.timing, settings.interval);
         (self.listen, self.policy) = (parts.listen, parts.policy);
+        self.cx.sites.is_wanted = parts.policy.site_durability;
         let branches = branch_settings(settings, parts.helper.is_some(), parts.policy, parts.seed);
         self.machine.reconfigure(parts.machine, parts.rule, branches);
         self.cx.track(ProblemKind::Host, parts.problem);

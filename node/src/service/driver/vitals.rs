@@ -2,15 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use sustain_proto::Term;
 use sustain_proto::wire::{Heartbeat, PowerState, Pulse, RunRecord};
+use sustain_proto::{Held, Term};
 
 use super::Driver;
 use crate::clock::{self, millis};
 use crate::limits;
 use crate::logic::Role;
 use crate::logic::pacing::{PaceCause, Stretch};
-use crate::service::status::SnapshotPace;
+use crate::service::jobs::durability::is_cut_off;
+use crate::service::status::{SiteStatus, SnapshotPace};
 use crate::service::types::ProblemKind;
 use crate::service::types::vitals::{Condition, ConditionSet, Fitness, Primary, Replication, Sign, Vitals};
 
@@ -33,6 +34,8 @@ impl Driver {
     pub(super) fn pulse(&self) -> Pulse {
         // The status calls a snapshot late sooner, which a loaded host causes now and then.
         let is_old = self.local.overdue_ms(self.cx.now_ms()) > Some(millis(limits::DURABLE_LATE_MIN));
+        let (mark, surviving_seq) = (self.machine.watermark(), self.surviving_seq());
+        let survives = |seq: Option<u64>| seq.is_some() && surviving_seq >= seq;
         let states = [
             (self.machine.role() == Role::Server, Condition::Established),
             (self.handover.is_some() || self.machine.is_switching(), Condition::HandingOver),
@@ -40,6 +43,9 @@ impl Driver {
             (is_old && self.is_snapshot_late(), Condition::NoSnapshots),
             (self.local.awaits_remainder(), Condition::Loading),
             (self.local.remainder.is_some(), Condition::Incomplete),
+            (survives(mark.map(|mark| mark.running_seq)), Condition::NewestOffSite),
+            (survives(mark.and_then(|mark| Some(mark.durable?.1))), Condition::DurableOffSite),
+            (is_cut_off(&self.cx, &self.machine), Condition::NoOtherSite),
         ];
         let problems = PROBLEMS.map(|(kind, condition)| (self.cx.problems.has(kind), condition));
         // The VM thread notices activity only at its next tick, and not while it is stuck or failing.
@@ -58,6 +64,21 @@ impl Driver {
             snapshot_ms: last.map_or(0, |last| last.1),
             interval_ms: stretch.map_or(0, |stretch| stretch.interval_ms.try_into().unwrap_or(u32::MAX)),
         }
+    }
+
+    /// On the primary: the number of the running branch's newest snapshot that survives the loss of its site.
+    fn surviving_seq(&self) -> Option<u64> {
+        let tip = Held { term: self.machine.state().reign()?.term, seq: u64::MAX };
+        let newest = self.cx.cluster.site_copies(&self.cx.service).newest();
+        newest.filter(|held| self.machine.includes(tip, *held)).map(|held| held.seq)
+    }
+
+    pub(super) fn site(&self) -> Option<SiteStatus> {
+        let term = self.machine.live_primary(self.cx.now_ms())?;
+        // A primary of the previous release reports nothing.
+        let (pulse, _) = self.pulse_of(term).filter(|(_, leads)| *leads)?;
+        let status = self.cx.sites.status(term.node, ConditionSet(pulse.conditions))?;
+        Some(SiteStatus { surviving_seq: self.surviving_seq(), ..status })
     }
 
     /// How the live primary's pace differs from the configured one.
@@ -194,6 +215,7 @@ impl Driver {
             awaits_operator: self.machine.awaits_operator(),
             local: ConditionSet(self.pulse().conditions),
             replication: if is_served { self.replication(now_ms) } else { Replication::default() },
+            site: self.site(),
             standbys: standbys.collect(),
             conflicts: self.conflicts.list().to_vec(),
             takeover: self.meter.takeover,

@@ -17,6 +17,7 @@ use crate::events::{EventLog, Happening};
 use crate::logic::Timing;
 use crate::names::Names;
 use crate::service::command::Command;
+use crate::service::types::sites::Sites;
 use crate::service::types::{ProblemKind, Problems};
 
 pub(crate) struct Context {
@@ -26,6 +27,7 @@ pub(crate) struct Context {
     pub(crate) interval: Duration,
     /// The node losses, besides the primary, that a durable snapshot must survive.
     pub(crate) tolerance: u32,
+    pub(crate) sites: Sites,
     pub(crate) clock: Monotonic,
     pub(crate) cluster: Cluster,
     pub(crate) peers: Vec<NodeId>,

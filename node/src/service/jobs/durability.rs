@@ -49,7 +49,14 @@ pub(crate) struct Durability {
 }
 
 fn may_report(cx: &Context, machine: &Machine) -> bool {
-    machine.may_report_durable(cx.now_ms(), cx.tolerance as usize + 1)
+    let now_ms = cx.now_ms();
+    machine.may_report_durable(now_ms, cx.tolerance as usize + 1)
+        && !cx.sites.lacks(cx.cluster.node_id(), |node| machine.is_backed_by(now_ms, node))
+}
+
+/// Whether this primary's snapshots must reach another site, and no node there is reachable.
+pub(crate) fn is_cut_off(cx: &Context, machine: &Machine) -> bool {
+    cx.sites.lacks(cx.cluster.node_id(), |node| machine.reaches(node))
 }
 
 /// The number of the primary's newest durable snapshot, or 0, if newer ones can follow it now. Otherwise snapshots must
@@ -57,7 +64,8 @@ fn may_report(cx: &Context, machine: &Machine) -> bool {
 pub(crate) fn awaited_durable_seq(cx: &Context, machine: &Machine) -> Option<u64> {
     machine.state().reign()?;
     let full = machine.views(cx.now_ms()).filter(|(_, view)| view.readiness.is_full).count();
-    let has_peers = machine.reachable().saturating_sub(full) > cx.tolerance as usize;
+    let has_peers =
+        machine.reachable().saturating_sub(full) > cx.tolerance as usize && !is_cut_off(cx, machine);
     let durable = machine.watermark().filter(|_| has_peers && may_report(cx, machine))?.durable;
     Some(durable.map_or(0, |(_, seq)| seq))
 }
@@ -153,7 +161,8 @@ impl Durability {
         self.deferred.take_if(|(_, deferred, _)| *deferred == snapshot);
         // A snapshot that was reported durable stays so at a lower level. One from an earlier run on this node says
         // nothing about the current leadership.
-        if level < Some(cx.tolerance) || current.run() != manifest.term.run() {
+        let is_enough = level >= Some(cx.tolerance) && cx.cluster.site_copies(&cx.service).permits(&snapshot);
+        if !is_enough || current.run() != manifest.term.run() {
             return is_newest.then_some(LevelChange { durable, confirmed_in: None });
         }
         if !is_newest && !may_report(cx, machine) {

@@ -58,8 +58,12 @@ impl LagMonitor {
                     .to_owned();
             }
             let (seconds, needed, causes) = (behind_ms / 1_000, cx.tolerance.saturating_add(1), causes(cx));
-            let holders = match needed {
-                1 => "no other node has it".to_owned(),
+            let is_off_site = cx.cluster.site_copies(&cx.service).newest().is_some_and(|it| it.seq > durable);
+            let holders = match (cx.sites.required(cx.cluster.node_id()), needed) {
+                (Some(site), _) if !is_off_site => {
+                    format!("the nodes outside the site {site} cannot restore it")
+                }
+                (_, 1) => "no other node has it".to_owned(),
                 _ => format!("fewer than {needed} other nodes have it"),
             };
             format!("no new snapshot has become durable for {seconds} s: {holders}{causes}")

@@ -6,6 +6,7 @@ mod problems;
 pub(crate) mod requests;
 mod settings;
 mod signals;
+pub(crate) mod sites;
 mod target;
 pub(crate) mod vitals;
 

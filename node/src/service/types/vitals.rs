@@ -1,6 +1,7 @@
 //! Logic: what a node observes of a service for monitoring, and the meter that times snapshots and takeovers.
 //!
-//! Nothing here contains free text other than node names, so all of it may be shown without authentication.
+//! Nothing here contains free text other than the names of nodes and sites, so all of it may be shown without
+//! authentication.
 
 use std::collections::VecDeque;
 
@@ -10,7 +11,7 @@ use sustain_proto::{Held, NodeId, ServiceName, Term, TermOrigin};
 
 use crate::logic::Obstacle;
 use crate::logic::pacing::{PaceCause, Stretch};
-use crate::service::status::Conflict;
+use crate::service::status::{Conflict, SiteStatus};
 
 /// Snapshots whose times are kept until they are durable. Later ones count as old as the last of these.
 const PENDING_MAX: usize = 1_024;
@@ -63,6 +64,12 @@ pub(crate) enum Condition {
     SlowReplication = 18,
     /// Part of the restored disk is still on other nodes, so the primary is not a full copy.
     Incomplete = 19,
+    /// The nodes outside the primary's site can restore the newest snapshot.
+    NewestOffSite = 20,
+    /// They can restore the newest durable snapshot, or a later one.
+    DurableOffSite = 21,
+    /// Durable snapshots must reach such a node, and the primary reaches none.
+    NoOtherSite = 22,
 }
 
 impl From<PaceCause> for Condition {
@@ -168,6 +175,7 @@ pub(crate) struct Vitals {
     /// The conditions on this node.
     pub(crate) local: ConditionSet,
     pub(crate) replication: Replication,
+    pub(crate) site: Option<SiteStatus>,
     /// The guest's pause for the newest snapshot.
     pub(crate) pause_us: Option<u32>,
     /// The standbys, sorted by name.

@@ -4,6 +4,7 @@ mod catalogs;
 mod levels;
 mod lists;
 mod parts;
+mod sites;
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;

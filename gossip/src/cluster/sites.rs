@@ -1,0 +1,22 @@
+//! The members' failure domains, and what survives the loss of this node's.
+
+use sustain_proto::ServiceName;
+
+use super::Cluster;
+use crate::membership::driver::health::members_of;
+use crate::placement::overlay::Members;
+use crate::replication::logic::SiteCopies;
+
+impl Cluster {
+    /// The members, including this node, with their failure domains.
+    #[must_use]
+    pub fn domains(&self) -> Members {
+        members_of(&self.layers.membership)
+    }
+
+    /// What the nodes outside this node's failure domain have of the snapshots of a service that it has published.
+    #[must_use]
+    pub fn site_copies(&self, service: &ServiceName) -> SiteCopies {
+        self.layers.replication.site_copies(service)
+    }
+}

@@ -1,0 +1,80 @@
+//! Logic: the members' failure domains, as they concern one service. A node without a label is a site of its own.
+
+use sustain_gossip::Members;
+use sustain_proto::NodeId;
+
+use super::vitals::{Condition, ConditionSet};
+use crate::service::status::SiteStatus;
+
+#[derive(Debug)]
+pub(crate) struct Sites {
+    pub(crate) domains: Members,
+    /// The service's `site-durability`.
+    pub(crate) is_wanted: bool,
+}
+
+impl Sites {
+    fn domain(&self, node: NodeId) -> Option<&String> {
+        self.domains.get(&node).filter(|label| !label.is_empty())
+    }
+
+    /// The members outside the site of a node that has a label.
+    pub(crate) fn outside(&self, node: NodeId) -> impl Iterator<Item = &NodeId> {
+        let own = self.domain(node);
+        self.domains
+            .iter()
+            .filter(move |(_, label)| own.is_some_and(|own| own != *label))
+            .map(|(node, _)| node)
+    }
+
+    /// The site of this primary, if durable snapshots must survive its loss.
+    pub(crate) fn required(&self, primary: NodeId) -> Option<&String> {
+        self.domain(primary).filter(|_| self.is_wanted && self.outside(primary).next().is_some())
+    }
+
+    /// Whether a node outside the site is required, and none `helps`.
+    pub(crate) fn lacks(&self, primary: NodeId, helps: impl Fn(&NodeId) -> bool) -> bool {
+        self.required(primary).is_some() && !self.outside(primary).any(helps)
+    }
+
+    /// The status that follows from a primary's conditions; none if it has no label.
+    pub(crate) fn status(&self, primary: NodeId, conditions: ConditionSet) -> Option<SiteStatus> {
+        Some(SiteStatus {
+            domain: self.domain(primary)?.clone(),
+            is_only_site: self.outside(primary).next().is_none(),
+            is_required: self.required(primary).is_some(),
+            is_cut_off: conditions.has(Condition::NoOtherSite),
+            newest_survives: conditions.has(Condition::NewestOffSite),
+            durable_survives: conditions.has(Condition::DurableOffSite),
+            surviving_seq: None,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn another_site_is_required_only_if_the_primary_has_a_label_that_some_member_lacks() {
+        let id = |node: u8| NodeId::from_bytes([node; 32]);
+        let sites = |labels: &[&str], is_wanted| {
+            let domains =
+                labels.iter().zip(0..).map(|(label, node)| (id(node), (*label).to_owned())).collect();
+            Sites { domains, is_wanted }
+        };
+        for (labels, is_wanted, expected) in [
+            (["a", "a", "b"], true, Some((true, false))),
+            (["a", "a", ""], true, Some((true, false))),
+            (["a", "a", "b"], false, Some((false, false))),
+            (["a", "a", "a"], true, Some((false, true))),
+            (["", "a", "b"], true, None),
+        ] {
+            let sites = sites(&labels, is_wanted);
+            let status = sites.status(id(0), ConditionSet::default());
+            assert_eq!(status.map(|it| (it.is_required, it.is_only_site)), expected, "{labels:?}");
+            assert_eq!(sites.lacks(id(0), |node| *node == id(1)), expected == Some((true, false)));
+            assert!(!sites.lacks(id(0), |node| *node == id(2)));
+        }
+    }
+}
