@@ -186,6 +186,11 @@ test-dns: ## Test the DNS hook against BIND
 	PATH=$$PATH:/usr/sbin $(SUITE) --ignored --nocapture --exact \
 		dns_hook::a_name_resolves_to_the_next_primary
 
+.PHONY: test-resolver
+test-resolver: ## Test the built-in DNS server with dig and Unbound in network namespaces; needs root
+	dev/scripts/setup-packages unbound:/usr/sbin/unbound bind9-dnsutils:dig
+	PATH=$$PATH:/usr/sbin $(SUITE) --ignored --nocapture dns_resolver::
+
 .PHONY: test-images
 test-images: setup guest-cloud ## Boot a cloud image by UEFI through a failover, and install from an ISO
 	dev/scripts/setup-packages ovmf:/usr/share/OVMF/OVMF_CODE_4M.fd mtools:mformat grub-common:grub-mkrescue \

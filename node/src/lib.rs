@@ -32,6 +32,9 @@ mod service;
 mod setup;
 
 pub use api::admin;
+#[cfg(any(test, feature = "testing"))]
+#[doc(hidden)]
+pub use api::dns::fuzzing as dns_fuzzing;
 pub use api::monitor::{Finding, Safety, Transfer, Verdict};
 pub use config::drivers::{driver_of, machine_of, of_pushed_files, spec_of};
 pub use daemon::Daemon;

@@ -407,3 +407,21 @@ pub const COPY_RETRY_MS: u64 = 5_000;
 
 /// How long the DNS server caches the state from which it answers.
 pub const DNS_VIEW: Duration = Duration::from_millis(200);
+
+/// The largest DNS query, and the largest response over UDP. It needs no fragmentation on any IPv6 path.
+pub(crate) const DNS_DATAGRAM_BYTES_MAX: u16 = 1_232;
+
+/// Concurrent TCP connections to the DNS server. A further one replaces the oldest.
+pub(crate) const DNS_CONNECTIONS_MAX: usize = 64;
+
+/// How long a TCP client of the DNS server may take to send its next query and to receive the response.
+pub(crate) const DNS_QUERY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Static records in the DNS zone.
+pub(crate) const DNS_RECORDS_MAX: usize = 256;
+
+/// The size of the static records of one name, which keeps every response within the reach of name compression.
+pub(crate) const DNS_NAME_RECORDS_BYTES_MAX: usize = 8_192;
+
+/// The nodes that one DNS response names.
+pub(crate) const DNS_NODES_MAX: usize = 4;

@@ -226,3 +226,23 @@ fn setting_a_secret_file_changes_nothing_else() {
     let unknown = sustain_proto::ServiceName::new("nobody").unwrap();
     assert!(matches!(give_secret(EXAMPLE, path, &unknown, "x"), Err(EditError::Absent { .. })));
 }
+
+#[test]
+fn invalid_dns_records_are_named() {
+    let long = format!("text = \"{}", "x".repeat(9_000));
+    for (from, to, expected) in [
+        ("host = \"counter\"", "host = \"mx.example.org.\"", "accepted"),
+        ("host = \"counter\"", "host = \".\"", "accepted"),
+        ("host = \"counter\"", "host = \"192.0.2.1\"", "host `192.0.2.1` is not a host name"),
+        ("host = \"counter\"", "host = \"\"", "host `` is not a host name"),
+        ("name = \"_dmarc\"", "name = \"_dmarc.Home.example\"", "not a name relative to the zone"),
+        ("name = \"_dmarc\"", "name = \"*\"", "not a name relative to the zone"),
+        ("preference = 10", "preference = 65536", "expected u16"),
+        ("preference = 10", "priority = 10", "unknown field `priority`"),
+        ("text = \"", &long, "exceed 8192 bytes"),
+        ("zone = \"home.example\"", "zone = \"home example\"", "is not a domain name"),
+    ] {
+        let error = error_of(&EXAMPLE.replace(from, to));
+        assert!(EXAMPLE.contains(from) && error.contains(expected), "{from}: {error}");
+    }
+}

@@ -21,6 +21,7 @@ mod daemons;
 mod definitions;
 mod devices;
 mod dns_hook;
+mod dns_resolver;
 mod dns_server;
 mod drills;
 mod faults;

@@ -50,6 +50,7 @@ pub const TARGETS: [Target; 25] = [
     target("boot-files", sustain_vmdriver::images::fuzzing::boot_files),
     target("definitions", sustain_node::definitions::fuzzing::messages),
     target("recovery-file", sustain_node::definitions::fuzzing::recovery_file),
+    target("dns", sustain_node::dns_fuzzing::message),
 ];
 
 /// A manifest must have exactly one encoding, or nodes would disagree on its id.

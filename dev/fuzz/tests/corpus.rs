@@ -140,4 +140,5 @@ targets! {
     boot_files "boot-files"
     definitions "definitions"
     recovery_file "recovery-file"
+    dns "dns"
 }

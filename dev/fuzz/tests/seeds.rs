@@ -359,6 +359,19 @@ fn add_definition_seeds(seeds: &mut Seeds) {
     seeds.insert("recovery-file", vec![document.into_bytes()]);
 }
 
+/// Queries for each kind of record, with and without EDNS.
+fn add_dns_seeds(seeds: &mut Seeds) {
+    let queries = [
+        ("mail.home.example", 1, None),
+        ("home.example", 2, Some((0, 512))),
+        ("long.home.example", 16, Some((0, 4_096))),
+    ];
+    seeds.insert(
+        "dns",
+        queries.map(|(name, kind, edns)| sustain_node::dns_fuzzing::query(name, kind, edns)).into(),
+    );
+}
+
 /// A minimal file system with a directory and files, without its trailing zeros.
 fn add_ext4_seeds(seeds: &mut Seeds) -> io::Result<()> {
     let dir = tempfile::tempdir()?;
@@ -393,6 +406,7 @@ fn every_target_accepts_real_inputs() {
     add_swim_seeds(&mut seeds);
     add_replication_seeds(&mut seeds);
     add_definition_seeds(&mut seeds);
+    add_dns_seeds(&mut seeds);
     let writes = std::env::var_os("SUSTAIN_WRITE_FIXTURE").is_some();
     if let Err(error) = add_ext4_seeds(&mut seeds) {
         // Without mke2fs, the corpus test still covers the committed image.

@@ -11,7 +11,7 @@ use sustain_vmdriver::limits::FORWARDS_MAX;
 
 use crate::limits::{IDLE_INTERVAL_MS, REBASE_POSTPONED_MAX};
 
-use super::{Config, DnsConfig, DriverKind, NodeConfig, NodeSettings, ServiceSettings, VmConfig};
+use super::{Config, DriverKind, NodeConfig, NodeSettings, ServiceSettings, VmConfig};
 
 /// Maximum size of a configuration file. A thousand nodes need a fifth of it.
 const CONFIG_BYTES_MAX: u64 = 1 << 20;
@@ -143,7 +143,7 @@ fn check(config: &NodeSettings) -> Result<(), String> {
     super::addresses::check(config)?;
     config.overlay.check()?;
     config.share.check()?;
-    config.dns.as_ref().map_or(Ok(()), DnsConfig::check)?;
+    config.dns.as_ref().map_or(Ok(()), |dns| dns.check(&config.dns_records))?;
     if config.options.notify.first().is_some_and(String::is_empty) {
         return Err("`notify`: the program's name is empty".to_owned());
     }

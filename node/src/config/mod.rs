@@ -28,6 +28,7 @@ use sustain_proto::{Details, NodeId};
 pub use consent::Consent;
 pub use created::{BootFile, ServiceSpec, overlap};
 pub use dns::DnsConfig;
+pub(crate) use dns::DnsRecords;
 pub use edit::{EditError, add_service, give_secret, remove_service, save};
 pub use kind::{ServiceType, TypeError};
 pub use load::{ConfigError, load, load_settings, parse, parse_settings};

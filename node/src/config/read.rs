@@ -5,7 +5,7 @@ use serde::Deserialize;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue, Deserializer, Error};
 
-use super::{Config, NodeOptions, NodeSettings, ServiceOptions, VmOptions};
+use super::{Config, DnsRecords, NodeOptions, NodeSettings, ServiceOptions, VmOptions};
 
 /// Deserializes a node's file, without validating it.
 pub(super) fn node(text: &str) -> Result<NodeSettings, Error> {
@@ -20,12 +20,16 @@ pub(super) fn node(text: &str) -> Result<NodeSettings, Error> {
                 }
             }
         }
+        let dns_records = match root.get_mut().get_mut("dns").map(Spanned::get_mut) {
+            Some(DeValue::Table(dns)) => take(dns, DnsRecords::KEYS)?,
+            _ => DnsRecords::default(),
+        };
         let names = super::addresses::replace_host_names(root.get_mut())?;
         let config = Config::deserialize(Deserializer::from(root))?;
         let service_options = config.services.iter().map(|service| service.name.clone()).zip(newer).collect();
         let host_names =
             config.nodes.iter().zip(names).filter_map(|(node, name)| Some((node.id, name?))).collect();
-        Ok(NodeSettings { config, options, service_options, host_names })
+        Ok(NodeSettings { config, options, service_options, host_names, dns_records })
     };
     read().map_err(|mut error: Error| {
         error.set_input(Some(text));

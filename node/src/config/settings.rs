@@ -13,7 +13,7 @@ use sustain_proto::address::Address;
 use sustain_proto::{NodeId, ServiceName};
 use sustain_vmdriver::Firmware;
 
-use super::{Bytes, Config, Consent, Duration, ServiceConfig};
+use super::{Bytes, Config, Consent, DnsRecords, Duration, ServiceConfig};
 use crate::limits;
 
 /// Everything in a node's configuration file.
@@ -28,6 +28,8 @@ pub struct NodeSettings {
     pub(super) service_options: BTreeMap<ServiceName, (ServiceOptions, VmOptions)>,
     /// The entries of `nodes` whose address is a host name. In `config` they have a placeholder.
     pub(super) host_names: BTreeMap<NodeId, Address>,
+    /// The other keys of the table `dns`.
+    pub(crate) dns_records: DnsRecords,
 }
 
 /// The top-level keys that [`Config`] lacks.
@@ -86,8 +88,8 @@ impl NodeSettings {
 
 impl From<Config> for NodeSettings {
     fn from(config: Config) -> Self {
-        let (options, service_options, host_names) = Default::default();
-        Self { config, options, service_options, host_names }
+        let (options, service_options, host_names, dns_records) = Default::default();
+        Self { config, options, service_options, host_names, dns_records }
     }
 }
 

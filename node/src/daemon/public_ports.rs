@@ -15,7 +15,7 @@ use crate::daemon::bind_error;
 /// The ports, bound before anything starts.
 pub(crate) struct PublicPorts {
     http: Option<TcpListener>,
-    dns: Option<UdpSocket>,
+    dns: Option<(UdpSocket, Option<TcpListener>)>,
 }
 
 impl PublicPorts {
@@ -29,7 +29,12 @@ impl PublicPorts {
         }
         if let Some(address) = config.dns.as_ref().map(|dns| dns.listen) {
             let bound = UdpSocket::bind(address).await;
-            ports.dns = Some(bound.map_err(bind_error("listen on", format!("{address} for DNS")))?);
+            let socket = bound.map_err(bind_error("listen on", format!("{address} for DNS")))?;
+            // Earlier releases did not use the TCP port, so a node must still start if that is taken.
+            let listener = TcpListener::bind(address).await.inspect_err(|error| {
+                tracing::warn!(%address, %error, "cannot listen for DNS over TCP; serving UDP only");
+            });
+            ports.dns = Some((socket, listener.ok()));
         }
         Ok(ports)
     }
@@ -39,8 +44,8 @@ impl PublicPorts {
         if let Some(listener) = self.http {
             tasks.spawn(http::serve(listener, state.clone(), cancel.clone()));
         }
-        if let Some(socket) = self.dns {
-            tasks.spawn(dns::serve(socket, state.clone(), cancel.clone()));
+        if let Some((socket, listener)) = self.dns {
+            tasks.spawn(dns::serve(socket, listener, state.clone(), cancel.clone()));
         }
     }
 }

@@ -32,6 +32,7 @@ pub(crate) struct ServiceHandle {
     leader: watch::Receiver<Option<Term>>,
     primary_clock: Arc<PrimaryClock>,
     vm_calls: Arc<Semaphore>,
+    proxies: Arc<Mutex<Vec<NodeId>>>,
 }
 
 /// The calls of [`ServiceHandle::with_vm`] that may wait in the VM thread's queue, which must keep room for a stop.
@@ -63,6 +64,7 @@ impl ServiceHandle {
             leader: leader.subscribe(),
             primary_clock: Arc::default(),
             vm_calls: Arc::new(Semaphore::new(VM_CALLS_MAX)),
+            proxies: Arc::default(),
             name,
             commands: sender.clone(),
             target: target.subscribe(),
@@ -85,6 +87,15 @@ impl ServiceHandle {
     /// The node to which this one sends clients.
     pub(crate) fn primary(&self) -> Option<NodeId> {
         self.target.borrow().upstream().map(|upstream| upstream.term.node)
+    }
+
+    /// The peers that are known to accept the service's clients when they are up.
+    pub(crate) fn proxies(&self) -> Vec<NodeId> {
+        self.proxies.lock().clone()
+    }
+
+    pub(super) fn set_proxies(&self, peers: Vec<NodeId>) {
+        *self.proxies.lock() = peers;
     }
 
     /// The term of the live primary, also while it takes over, holds its clients or is powered off.

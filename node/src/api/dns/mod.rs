@@ -1,60 +1,95 @@
-//! An optional authoritative DNS server, in which a service's name resolves to its primary. The parent zone delegates
-//! to some of the nodes; no other server is needed.
+//! An optional authoritative DNS server, in which a service's name leads to its primary. The parent zone delegates to
+//! some of the nodes; no other server is needed.
 
+#[cfg(any(test, feature = "testing"))]
+pub mod fuzzing;
+mod message;
+mod tcp;
+#[cfg(test)]
+mod tests;
+mod udp;
+mod view;
 mod zone;
 
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use simple_dns::Name;
-use tokio::net::UdpSocket;
+use parking_lot::Mutex;
+use sustain_proto::NodeId;
+use tokio::net::{TcpListener, UdpSocket};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::admin::AdminState;
+use crate::definitions::State;
 use crate::limits;
-use crate::service::ServiceHandle;
-use zone::View;
+use message::Transport;
+use view::{Node, Service, View};
+use zone::Zone;
 
-/// Serves queries until cancelled.
-pub(crate) async fn serve(socket: UdpSocket, state: Arc<AdminState>, cancel: CancellationToken) {
-    let Some(zone) = state.config.dns.as_ref().and_then(|dns| Name::new(&dns.zone).ok()) else { return };
-    let mut datagram = [0; zone::QUERY_BYTES_MAX];
-    let mut cached: Option<(Instant, View)> = None;
-    loop {
-        let received = tokio::select! {
-            () = cancel.cancelled() => return,
-            received = socket.recv_from(&mut datagram) => received,
-        };
-        // Errors from earlier sends are also reported here; ignore them.
-        let Ok((bytes, from)) = received else { continue };
-        let now = Instant::now();
-        let view = match cached.take().filter(|(at, _)| now - *at < limits::DNS_VIEW) {
-            Some((at, view)) => (at, view),
-            None => (now, current_view(&state)),
-        };
-        if let Some(answer) = zone::answer(&zone, &view.1, &datagram[..bytes]) {
-            let _ = socket.send_to(&answer, from).await;
-        }
-        cached = Some(view);
+struct Server {
+    state: Arc<AdminState>,
+    zone: Zone,
+    cached: Mutex<Option<(Instant, Arc<View>)>>,
+}
+
+impl Server {
+    fn answer(&self, sender: (IpAddr, Transport), query: &[u8]) -> Option<Vec<u8>> {
+        let cached = self.cached.lock().clone().filter(|(at, _)| at.elapsed() < limits::DNS_VIEW);
+        let (_, view) = cached.unwrap_or_else(|| {
+            let fresh = (Instant::now(), Arc::new(current_view(&self.state)));
+            self.cached.lock().insert(fresh).clone()
+        });
+        message::answer(&self.zone, &view, sender, query)
     }
 }
 
-/// The current addresses of the services and nodes, as known to this node.
+/// Serves queries until cancelled.
+pub(crate) async fn serve(
+    socket: UdpSocket,
+    listener: Option<TcpListener>,
+    state: Arc<AdminState>,
+    cancel: CancellationToken,
+) {
+    let zone = state.config.dns.as_ref().and_then(|dns| Zone::new(dns, &state.config.dns_records));
+    let Some(zone) = zone else { return tracing::error!("the DNS zone is invalid, and is not served") };
+    let server = Arc::new(Server { state, zone, cached: Mutex::default() });
+    let shared = server.clone();
+    let connections = async {
+        let Some(listener) = listener else { return };
+        tcp::serve(listener, move |asker, query| shared.answer((asker, Transport::Tcp), query)).await;
+    };
+    let datagrams = async {
+        if let Err(error) =
+            udp::serve(socket, |asker, query| server.answer((asker, Transport::Udp), query)).await
+        {
+            tracing::error!(%error, "cannot serve DNS over UDP");
+        }
+    };
+    cancel.run_until_cancelled(async { tokio::join!(datagrams, connections) }).await;
+}
+
 fn current_view(state: &AdminState) -> View {
     let Some(own) = state.config.own() else { return View::default() };
-    let own = (own.name.clone(), own.address.ip());
-    let peers = state.cluster.peers();
-    let address_of = |handle: &ServiceHandle| -> IpAddr {
-        let server = handle.primary();
-        let peer = peers.iter().find(|status| Some(status.peer.id) == server);
-        peer.map_or(own.1, |status| status.peer.address.ip())
-    };
-    let services =
-        state.services().iter().map(|handle| (handle.name().to_string(), address_of(handle))).collect();
-    // Reachable nodes come first, because only the first few are listed as name servers.
-    let (reachable, unreachable): (Vec<_>, Vec<_>) = peers.iter().partition(|status| status.reachable);
-    let others = reachable.into_iter().chain(unreachable);
-    let others = others.map(|status| (status.peer.name.clone(), status.peer.address.ip()));
-    View { services, nodes: std::iter::once(own.clone()).chain(others).collect() }
+    let peers =
+        state.cluster.peers().into_iter().map(|it| (it.peer.id, it.peer.name, it.peer.domain, it.reachable));
+    let members = [(own.id, own.name.clone(), own.domain.clone(), true)].into_iter().chain(peers);
+    let (ids, nodes): (Vec<NodeId>, Vec<Node>) = members
+        .map(|(id, name, domain, is_reachable)| {
+            let addresses = state.cluster.client_addresses(id).iter().map(IpAddr::to_canonical).collect();
+            (id, Node { name, addresses, is_reachable, is_near: domain == own.domain })
+        })
+        .unzip();
+    let position = |node: NodeId| ids.iter().position(|id| *id == node);
+    let running = state.table.entries().into_iter().map(|entry| Service {
+        name: entry.handle.name().to_string(),
+        primary: entry.handle.primary().and_then(position),
+        proxies: [0].into_iter().chain(entry.handle.proxies().into_iter().filter_map(position)).collect(),
+        listen: entry.settings.forwards.first().map(|forward| forward.listen.ip().to_canonical()),
+    });
+    // The first entry of a name is used.
+    let defined = state.definitions.list().into_iter().filter(|definition| definition.state == State::Active);
+    let defined =
+        defined.map(|definition| Service { name: definition.name.to_string(), ..Service::default() });
+    View { nodes, services: running.chain(defined).collect() }
 }

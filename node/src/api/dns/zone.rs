@@ -1,245 +1,152 @@
-//! Logic: answers DNS queries with an address for each service and node in the zone.
+//! Logic: the contents of the zone.
 //!
-//! | query | answer |
+//! | name | records |
 //! |---|---|
-//! | `SERVICE.ZONE` | the address of the primary, or of the queried node while there is none |
-//! | `NODE.ZONE` | that node's address |
-//! | `ZONE` | SOA, and some of the nodes as authoritative name servers |
-//!
-//! Messages follow RFC 1035, and RFC 6891 if the client uses EDNS. A response that exceeds 512 bytes is truncated.
+//! | `SERVICE.ZONE` | addresses that lead to the service |
+//! | `NODE.ZONE` | that node's addresses |
+//! | `ZONE` | SOA, and some of the nodes as name servers |
+//! | any | the configuration's MX and TXT records |
 
 use std::net::IpAddr;
 
-use simple_dns::rdata::{A, AAAA, NS, OPT, RData, SOA};
-use simple_dns::{CLASS, Name, OPCODE, Packet, PacketFlag, QCLASS, QTYPE, RCODE, ResourceRecord, TYPE};
+use domain::base::iana::Rcode;
+use domain::base::rdata::RecordData;
+use domain::base::{Rtype, Serial, Ttl};
+use domain::rdata::{A, Aaaa, Mx, Ns, Soa, Txt, ZoneRecordData};
 
-/// TTL of a service's record in seconds. It is short because another node may take over.
+use super::view::View;
+use crate::config::{DnsConfig, DnsRecords};
+
+/// TTL of a service's records and of negative answers, in seconds. It is short because another node may take over.
 const SERVICE_TTL: u32 = 5;
-/// TTL of a node's record in seconds.
-const NODE_TTL: u32 = 60;
-/// Maximum number of nodes listed as name servers.
-const SERVERS_MAX: usize = 4;
-/// The datagram size that every resolver accepts.
-const ANSWER_BYTES_MAX: usize = 512;
-/// The datagram size that this node accepts and advertises.
-pub(super) const QUERY_BYTES_MAX: usize = 1_232;
+/// TTL of the other records in seconds.
+const TTL: u32 = 60;
 
-/// Names and their addresses, as this node sees them now.
-#[derive(Debug, Clone, Default)]
-pub(super) struct View {
-    /// The address that each service's clients should use.
-    pub(super) services: Vec<(String, IpAddr)>,
-    /// The nodes, this one first.
-    pub(super) nodes: Vec<(String, IpAddr)>,
+pub(super) type Name = domain::base::Name<Vec<u8>>;
+type Data = ZoneRecordData<Vec<u8>, Name>;
+
+/// The owner, the TTL in seconds, and the data.
+pub(super) type Record = (Name, u32, Data);
+
+/// The result of a lookup.
+#[derive(Debug)]
+pub(super) struct Found {
+    pub(super) code: Rcode,
+    pub(super) answers: Vec<Record>,
+    pub(super) authority: Option<Record>,
+    pub(super) glue: Vec<Record>,
 }
 
-/// Returns the response to a datagram, or `None` if it is not a query.
-pub(super) fn answer(zone: &Name<'_>, view: &View, datagram: &[u8]) -> Option<Vec<u8>> {
-    let query = match Packet::parse(datagram) {
-        Ok(query) => query,
-        Err(_) => return malformed(datagram),
-    };
-    if query.has_flags(PacketFlag::RESPONSE) {
-        return None;
+impl From<Rcode> for Found {
+    fn from(code: Rcode) -> Self {
+        Self { code, answers: Vec::new(), authority: None, glue: Vec::new() }
     }
-    let mut reply = Packet::new_reply(query.id());
-    *reply.opcode_mut() = query.opcode();
-    if query.has_flags(PacketFlag::RECURSION_DESIRED) {
-        reply.set_flags(PacketFlag::RECURSION_DESIRED);
-    }
-    let is_later_version = query.opt().is_some_and(|options| options.version > 0);
-    *reply.opt_mut() = query.opt().map(|_| OPT {
-        opt_codes: Vec::new(),
-        udp_packet_size: QUERY_BYTES_MAX as u16,
-        version: 0,
-    });
-    reply.questions.clone_from(&query.questions);
-    *reply.rcode_mut() = match query.questions.as_slice() {
-        _ if is_later_version => RCODE::BADVERS,
-        _ if query.opcode() != OPCODE::StandardQuery => RCODE::NotImplemented,
-        [question] if matches!(question.qclass, QCLASS::CLASS(CLASS::IN) | QCLASS::ANY) => {
-            fill(&mut reply, zone, view, (&question.qname, question.qtype))
-        }
-        [_] => RCODE::Refused,
-        _ => RCODE::FormatError,
-    };
-    let bytes = reply.build_bytes_vec_compressed().ok()?;
-    if bytes.len() <= ANSWER_BYTES_MAX {
-        return Some(bytes);
-    }
-    for section in [&mut reply.answers, &mut reply.name_servers, &mut reply.additional_records] {
-        section.clear();
-    }
-    reply.set_flags(PacketFlag::TRUNCATION);
-    reply.build_bytes_vec_compressed().ok()
 }
 
-/// Returns a format error with the ID of an unparsable datagram, unless the datagram is itself a response.
-fn malformed(datagram: &[u8]) -> Option<Vec<u8>> {
-    let [high, low, flags, ..] = *datagram else { return None };
-    let is_query = datagram.len() >= 12 && flags & 0x80 == 0;
-    let mut reply = Packet::new_reply(u16::from_be_bytes([high, low]));
-    *reply.rcode_mut() = RCODE::FormatError;
-    is_query.then(|| reply.build_bytes_vec().ok()).flatten()
+#[derive(Debug)]
+pub(super) struct Zone {
+    config: DnsConfig,
+    apex: Name,
+    fixed: Vec<(Name, Data)>,
 }
 
-fn fill<'a>(
-    reply: &mut Packet<'a>,
-    zone: &Name<'a>,
-    view: &'a View,
-    (name, kind): (&Name<'a>, QTYPE),
-) -> RCODE {
-    let wants = |record: TYPE| kind == QTYPE::TYPE(record) || kind == QTYPE::ANY;
-    let own = view.nodes.first().map_or("", |(name, _)| name);
-    let within = |label: &'a str| name_of(label, zone);
-    let soa = || {
-        let (mname, rname) = (within(own), within("hostmaster"));
-        let (refresh, retry, expire, minimum) = (60, 60, 600, SERVICE_TTL);
-        let soa = SOA { mname, rname, serial: 1, refresh, retry, expire, minimum };
-        record(zone.clone(), SERVICE_TTL, RData::SOA(soa))
-    };
-    if name == zone {
-        reply.set_flags(PacketFlag::AUTHORITATIVE_ANSWER);
-        if wants(TYPE::SOA) {
-            reply.answers.push(soa());
-        }
-        if wants(TYPE::NS) {
-            for (node, address) in view.nodes.iter().take(SERVERS_MAX) {
-                reply.answers.push(record(zone.clone(), NODE_TTL, RData::NS(NS(within(node)))));
-                reply.additional_records.push(record(within(node), NODE_TTL, data_of(*address)));
-            }
-        }
-        if reply.answers.is_empty() {
-            reply.name_servers.push(soa());
-        }
-        return RCODE::NoError;
+/// A name from text without a final dot. The name of a node may have any characters, so there are no escapes.
+pub(super) fn name_of(text: &str) -> Option<Name> {
+    let mut octets = Vec::new();
+    for label in text.split_terminator('.') {
+        octets.push(u8::try_from(label.len()).ok().filter(|bytes| (1..64).contains(bytes))?);
+        octets.extend(label.bytes());
     }
-    if !name.is_subdomain_of(zone) {
-        return RCODE::Refused;
-    }
-    reply.set_flags(PacketFlag::AUTHORITATIVE_ANSWER);
-    let services = view.services.iter().map(|(label, address)| (label, *address, SERVICE_TTL));
-    let nodes = view.nodes.iter().map(|(label, address)| (label, *address, NODE_TTL));
-    let found = services.chain(nodes).find(|(label, ..)| within(label) == *name);
-    let Some((_, address, ttl)) = found else {
-        reply.name_servers.push(soa());
-        return RCODE::NameError;
-    };
-    if wants(if address.is_ipv4() { TYPE::A } else { TYPE::AAAA }) {
-        reply.answers.push(record(name.clone(), ttl, data_of(address)));
-    } else {
-        reply.name_servers.push(soa());
-    }
-    RCODE::NoError
+    octets.push(0);
+    Name::from_octets(octets).ok()
 }
 
-fn name_of<'a>(label: &'a str, zone: &Name<'a>) -> Name<'a> {
-    let first = simple_dns::Label::new_unchecked(label.as_bytes());
-    let labels: Vec<_> = std::iter::once(first).chain(zone.get_labels().iter().cloned()).collect();
-    Name::new_with_labels(&labels)
-}
-
-fn record<'a>(name: Name<'a>, ttl: u32, data: RData<'a>) -> ResourceRecord<'a> {
-    ResourceRecord::new(name, CLASS::IN, ttl, data)
-}
-
-fn data_of<'a>(address: IpAddr) -> RData<'a> {
+fn address_data(address: IpAddr) -> Data {
     match address {
-        IpAddr::V4(address) => RData::A(A::from(address)),
-        IpAddr::V6(address) => RData::AAAA(AAAA::from(address)),
+        IpAddr::V4(address) => A::new(address).into(),
+        IpAddr::V6(address) => Aaaa::new(address).into(),
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-    use simple_dns::Question;
+/// The text in strings of at most 255 bytes, of which there is at least one.
+fn text_data(text: &str) -> Option<Data> {
+    let string = |bytes: &[u8]| [&[bytes.len() as u8], bytes].concat();
+    let octets =
+        if text.is_empty() { vec![0] } else { text.as_bytes().chunks(255).flat_map(string).collect() };
+    Txt::from_octets(octets).ok().map(Data::from)
+}
 
-    use super::*;
-
-    fn view() -> View {
-        let nodes = (1..=9).map(|node| (format!("node-{node}"), IpAddr::from([192, 0, 2, node])));
-        let six: IpAddr = "2001:db8::5".parse().unwrap();
-        View {
-            services: vec![("mail".to_owned(), [192, 0, 2, 3].into()), ("wiki".to_owned(), six)],
-            nodes: nodes.collect(),
+impl Zone {
+    /// `None` if the configuration is invalid.
+    pub(super) fn new(config: &DnsConfig, records: &DnsRecords) -> Option<Self> {
+        let mut fixed = Vec::new();
+        for mx in &records.mx {
+            let data = Mx::new(mx.preference, name_of(&config.host(&mx.host))?);
+            fixed.push((name_of(&config.within(&mx.name))?, data.into()));
         }
+        for txt in &records.txt {
+            fixed.push((name_of(&config.within(&txt.name))?, text_data(&txt.text)?));
+        }
+        Some(Self { config: config.clone(), apex: name_of(&config.within("@"))?, fixed })
     }
 
-    fn query(name: &str, kind: TYPE) -> Packet<'_> {
-        let mut query = Packet::new_query(77);
-        let name = Name::new(name).unwrap();
-        query.questions.push(Question::new(name, kind.into(), CLASS::IN.into(), false));
-        query
+    fn within(&self, name: &str) -> Option<Name> {
+        name_of(&self.config.within(name))
     }
 
-    /// Returns the response code, the answers as text, and the number of authority records.
-    fn ask(query: &Packet<'_>) -> (RCODE, Vec<String>, usize) {
-        let zone = Name::new("home.example").unwrap();
-        let bytes = answer(&zone, &view(), &query.build_bytes_vec().unwrap()).unwrap();
-        assert!(bytes.len() <= ANSWER_BYTES_MAX);
-        let reply = Packet::parse(&bytes).unwrap();
-        assert_eq!((reply.id(), reply.has_flags(PacketFlag::RESPONSE)), (77, true));
-        let text = |record: &ResourceRecord<'_>| match &record.rdata {
-            RData::A(address) => std::net::Ipv4Addr::from(address.clone()).to_string(),
-            RData::AAAA(address) => std::net::Ipv6Addr::from(address.clone()).to_string(),
-            RData::NS(name) => name.to_string(),
-            other => format!("{:?}", other.type_code()),
-        };
-        (reply.rcode(), reply.answers.iter().map(text).collect(), reply.name_servers.len())
+    fn soa(&self, view: &View) -> Data {
+        let name = |name: Option<&str>| name.and_then(|name| self.within(name)).unwrap_or(self.apex.clone());
+        let (server, mailbox) = (name(view.nodes.first().map(|own| &*own.name)), name(Some("hostmaster")));
+        let [refresh, retry, expire, minimum] = [60, 60, 600, SERVICE_TTL].map(Ttl::from_secs);
+        Soa::new(server, mailbox, Serial(1), refresh, retry, expire, minimum).into()
     }
 
-    #[test]
-    fn services_and_nodes_have_addresses_and_other_names_do_not_exist() {
-        let found = |address: &str| (RCODE::NoError, vec![address.to_owned()], 0);
-        assert_eq!(ask(&query("mail.home.example", TYPE::A)), found("192.0.2.3"));
-        assert_eq!(ask(&query("MAIL.Home.Example", TYPE::A)), found("192.0.2.3"));
-        assert_eq!(ask(&query("wiki.home.example", TYPE::AAAA)), found("2001:db8::5"));
-        assert_eq!(ask(&query("node-9.home.example", TYPE::A)), found("192.0.2.9"));
-        assert_eq!(ask(&query("home.example", TYPE::SOA)), found("SOA"));
-        let servers: Vec<String> = (1..=4).map(|node| format!("node-{node}.home.example")).collect();
-        assert_eq!(ask(&query("home.example", TYPE::NS)), (RCODE::NoError, servers, 0));
-        // A name without a record of that type, a nonexistent name, and a name outside the zone.
-        assert_eq!(ask(&query("mail.home.example", TYPE::AAAA)), (RCODE::NoError, vec![], 1));
-        assert_eq!(ask(&query("a.mail.home.example", TYPE::A)), (RCODE::NameError, vec![], 1));
-        assert_eq!(ask(&query("mail.example", TYPE::A)), (RCODE::Refused, vec![], 0));
-    }
-
-    #[test]
-    fn unsupported_versions_and_opcodes_are_rejected() {
-        let mut extended = query("mail.home.example", TYPE::A);
-        let options = |version| OPT { opt_codes: Vec::new(), udp_packet_size: 4_096, version };
-        *extended.opt_mut() = Some(options(0));
-        assert_eq!(ask(&extended).0, RCODE::NoError);
-        *extended.opt_mut() = Some(options(1));
-        assert_eq!(ask(&extended).0, RCODE::BADVERS);
-        let mut update = query("mail.home.example", TYPE::A);
-        *update.opcode_mut() = OPCODE::ServerStatusRequest;
-        assert_eq!(ask(&update).0, RCODE::NotImplemented);
-    }
-
-    /// Otherwise two servers could reply to each other forever.
-    #[test]
-    fn responses_are_ignored() {
-        let zone = Name::new("home.example").unwrap();
-        let reply = query("mail.home.example", TYPE::A).into_reply().build_bytes_vec().unwrap();
-        assert_eq!(answer(&zone, &view(), &reply), None);
-        assert_eq!(answer(&zone, &view(), &reply[..13]), None);
-    }
-
-    proptest! {
-        #[test]
-        fn responses_are_bounded(bytes in proptest::collection::vec(any::<u8>(), 0..80), flips in 0..40_usize) {
-            let zone = Name::new("home.example").unwrap();
-            let mut asked = query("mail.home.example", TYPE::A).build_bytes_vec().unwrap();
-            for (at, byte) in bytes.iter().enumerate().take(flips) {
-                let at = at * 7 % asked.len();
-                asked[at] ^= byte;
+    /// The records of one name and type, for a query from `asker`.
+    pub(super) fn find(&self, view: &View, asker: IpAddr, name: &Name, kind: Rtype) -> Found {
+        if !name.ends_with(&self.apex) || [Rtype::AXFR, Rtype::IXFR].contains(&kind) {
+            return Rcode::REFUSED.into();
+        }
+        let mut found = Found::from(Rcode::NOERROR);
+        let fixed = self.fixed.iter().filter(|(owner, _)| owner == name);
+        let mut all: Vec<(u32, Data)> = fixed.map(|(_, data)| (TTL, data.clone())).collect();
+        let is_named = |label: &str| self.within(label).is_some_and(|owner| owner == *name);
+        if *name == self.apex {
+            all.push((SERVICE_TTL, self.soa(view)));
+            for node in view.name_servers(asker).filter(|_| kind == Rtype::NS) {
+                let Some(server) = self.within(&node.name) else { continue };
+                let glue = |address| (server.clone(), TTL, address_data(address));
+                found.glue.extend(node.addresses_for(asker).into_iter().map(glue));
+                all.push((TTL, Ns::new(server).into()));
             }
-            for datagram in [&bytes, &asked] {
-                let answered = answer(&zone, &view(), datagram);
-                prop_assert!(answered.is_none_or(|bytes| bytes.len() <= ANSWER_BYTES_MAX + 400));
+        } else if let Some(service) = view.services.iter().find(|service| is_named(&service.name)) {
+            // A resolver then asks another node. It would cache a negative answer.
+            if service.proxies.is_empty() && [Rtype::A, Rtype::AAAA].contains(&kind) {
+                return Rcode::SERVFAIL.into();
+            }
+            all.extend(
+                view.service_addresses(service, asker).into_iter().map(|it| (SERVICE_TTL, address_data(it))),
+            );
+        } else if let Some(node) = view.nodes.iter().find(|node| is_named(&node.name)) {
+            all.extend(node.addresses_for(asker).into_iter().map(|address| (TTL, address_data(address))));
+        } else if !self.is_in_use(view, name) {
+            found.code = Rcode::NXDOMAIN;
+        }
+        // ANY gets one type (RFC 8482).
+        let kind = all.first().filter(|_| kind == Rtype::ANY).map_or(kind, |(_, data)| data.rtype());
+        for record in all.into_iter().map(|(ttl, data)| (name.clone(), ttl, data)) {
+            // Nodes behind one router may have the same address.
+            if record.2.rtype() == kind && !found.answers.contains(&record) {
+                found.answers.push(record);
             }
         }
+        found.authority = found.answers.is_empty().then(|| (self.apex.clone(), SERVICE_TTL, self.soa(view)));
+        found
+    }
+
+    /// Whether there is anything at or below a name. Resolvers take NXDOMAIN to deny both (RFC 8020).
+    fn is_in_use(&self, view: &View, name: &Name) -> bool {
+        let labels = view.nodes.iter().map(|node| &node.name).chain(view.services.iter().map(|it| &it.name));
+        self.fixed.iter().any(|(owner, _)| owner.ends_with(name))
+            || labels.filter_map(|label| self.within(label)).any(|owner| owner.ends_with(name))
     }
 }

@@ -289,6 +289,8 @@ impl Driver {
                     self.cx.sites.domains = self.cx.cluster.domains();
                     self.conflicts.update(&mut self.cx, &self.machine);
                     self.host.update(&mut self.cx, &self.machine);
+                    let has_service = |peer: &NodeId| self.machine.last_view(peer).is_some();
+                    self.handle.set_proxies(self.cx.peers.iter().copied().filter(has_service).collect());
                 }
                 _ = listings.tick() => self.list_store(),
                 Some(command) = self.inbox.recv() => self.on_command(command),
