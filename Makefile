@@ -191,6 +191,10 @@ test-resolver: ## Test the built-in DNS server with dig and Unbound in network n
 	dev/scripts/setup-packages unbound:/usr/sbin/unbound bind9-dnsutils:dig
 	PATH=$$PATH:/usr/sbin $(SUITE) --ignored --nocapture dns_resolver::
 
+.PHONY: test-outbound
+test-outbound: setup ## Test what a guest with outbound access reaches, in network namespaces; needs root
+	PATH=$$PATH:/usr/sbin $(SUITE) --ignored --nocapture guest_outbound::
+
 .PHONY: test-images
 test-images: setup guest-cloud ## Boot a cloud image by UEFI through a failover, and install from an ISO
 	dev/scripts/setup-packages ovmf:/usr/share/OVMF/OVMF_CODE_4M.fd mtools:mformat grub-common:grub-mkrescue \

@@ -1,5 +1,5 @@
-//! Fuzz targets for the NBD and image header parsers. They accept any bytes and must not panic. Not a stable
-//! interface.
+//! Fuzz targets for the parsers of NBD, image headers and the guest's frames. They accept any bytes and must not panic.
+//! Not a stable interface.
 
 /// Parses an NBD client's bytes, starting at its flags.
 pub fn nbd(bytes: &[u8]) {
@@ -10,4 +10,15 @@ pub fn nbd(bytes: &[u8]) {
 pub fn image_header(bytes: &[u8]) {
     let header = &bytes[..bytes.len().min(112)];
     let _ = crate::disk::image::inspect::check_header(header, std::path::Path::new("image"));
+}
+
+/// Filters a stream of the guest's frames.
+pub fn frames(bytes: &[u8]) {
+    crate::firewall::fuzzing::frames(bytes);
+}
+
+/// A valid input for [`frames`].
+#[must_use]
+pub fn frames_seed() -> Vec<u8> {
+    crate::firewall::fuzzing::seed()
 }

@@ -18,6 +18,7 @@
 //! | `disk` | the guest's layered disk and its NBD server |
 //! | `guest` | the guest agent, channel and clock |
 //! | `memory` | write tracking and pre-copy of guest memory |
+//! | `firewall` | keeps a guest's outbound traffic from its host and that host's network |
 //! | `command` | the driver that calls user-supplied programs |
 //! | `qemu` | the QEMU driver |
 //! | `run_dir` | cleanup after a killed node, for both drivers |
@@ -28,6 +29,7 @@ mod command;
 pub mod disk;
 mod driver;
 mod error;
+mod firewall;
 #[cfg(any(test, feature = "testing"))]
 #[doc(hidden)]
 pub mod fuzzing;
@@ -59,7 +61,7 @@ pub use qemu::{KvmState, Ovmf, QemuDriver, find_ovmf, kvm_state};
 pub use run_dir::remove_left_behind;
 pub use spec::{
     Accel, CPU_DEFAULT, CPU_PORTABLE, DiskSpec, Firmware, KERNEL_ARGS_DEFAULT, KERNEL_ARGS_PORTABLE,
-    MACHINE_DEFAULT, MEMORY_BYTES_DEFAULT, MachineSpec, PortForward, SpecError, VmSpec,
+    MACHINE_DEFAULT, MEMORY_BYTES_DEFAULT, MachineSpec, PortForward, Reach, SpecError, VmSpec,
 };
 pub use sys::console::CONSOLE_FILE;
 pub use sys::space_reserve::SpaceReserve;

@@ -412,3 +412,15 @@ pub const CHANNEL_LINES_WAITING_MAX: usize = 64;
 
 /// Maximum input of a `run-in-guest` program, which is buffered in a file.
 pub const COMMAND_INPUT_BYTES_MAX: u64 = 4 << 30;
+
+/// The longest frame that the firewall passes: an Ethernet header and the largest IPv4 packet.
+pub(crate) const FIREWALL_FRAME_BYTES_MAX: usize = 14 + 65_535;
+
+/// Frames that wait for QEMU to read them. Further ones are dropped, as by a congested link.
+pub(crate) const FIREWALL_QUEUE_BYTES_MAX: usize = 4 << 20;
+
+/// How long the firewall relies on the host's addresses and routes before it reads them again.
+pub(crate) const FIREWALL_ROUTES_AGE_MAX: Duration = Duration::from_secs(1);
+
+/// The size of a routing table in text form. On a host with a larger one, a filtered guest opens no connection.
+pub(crate) const FIREWALL_ROUTES_BYTES_MAX: u64 = 4 << 20;

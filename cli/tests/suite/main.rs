@@ -36,6 +36,7 @@ mod guest_disk_remote;
 mod guest_disk_rollback;
 mod guest_failover;
 mod guest_mail;
+mod guest_outbound;
 mod handover;
 mod held_clients;
 mod idle_marks;

@@ -141,4 +141,5 @@ targets! {
     definitions "definitions"
     recovery_file "recovery-file"
     dns "dns"
+    guest_frames "guest-frames"
 }

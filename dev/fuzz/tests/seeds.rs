@@ -407,6 +407,7 @@ fn every_target_accepts_real_inputs() {
     add_replication_seeds(&mut seeds);
     add_definition_seeds(&mut seeds);
     add_dns_seeds(&mut seeds);
+    seeds.insert("guest-frames", vec![sustain_vmdriver::fuzzing::frames_seed()]);
     let writes = std::env::var_os("SUSTAIN_WRITE_FIXTURE").is_some();
     if let Err(error) = add_ext4_seeds(&mut seeds) {
         // Without mke2fs, the corpus test still covers the committed image.

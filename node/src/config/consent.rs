@@ -18,8 +18,12 @@ pub enum Consent {
     CommandDriver,
     /// Running a program as the health probe.
     CommandProbes,
-    /// Connections from the guest to this host and its network.
+    /// Connections from the guest to the Internet.
     Outbound,
+    /// Also to this host. No service needs it to run here.
+    OutboundHost,
+    /// Also to private addresses and this host's networks. No service needs it to run here.
+    OutboundLan,
 }
 
 impl Consent {
@@ -31,6 +35,8 @@ impl Consent {
             Self::CommandDriver => "command-driver",
             Self::CommandProbes => "command-probes",
             Self::Outbound => "outbound",
+            Self::OutboundHost => "outbound-host",
+            Self::OutboundLan => "outbound-lan",
         }
     }
 

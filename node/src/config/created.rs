@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use sustain_proto::human::Size;
-use sustain_vmdriver::{CPU_PORTABLE, KERNEL_ARGS_PORTABLE, MACHINE_DEFAULT};
+use sustain_vmdriver::{CPU_PORTABLE, KERNEL_ARGS_PORTABLE, MACHINE_DEFAULT, Reach};
 
 use super::drivers::machine_of;
 use super::load::check_service;
-use super::{NodeSettings, ServiceConfig, ServiceOptions, ServiceSettings, VmOptions};
+use super::{Consent, NodeSettings, ServiceConfig, ServiceOptions, ServiceSettings, VmOptions};
 use crate::limits;
 
 /// The hourly snapshots that a created service keeps by default: one day.
@@ -130,7 +130,7 @@ impl ServiceSpec {
 
     pub(crate) fn settings(&self) -> ServiceSettings {
         let Self { adapts_tolerance, service, options, hardware } = self.clone();
-        ServiceSettings { config: service, options, hardware, is_created: true, adapts_tolerance }
+        ServiceSettings { options, hardware, is_created: true, adapts_tolerance, ..service.into() }
     }
 
     /// The boot files that the service has, each with the path that records it.
@@ -164,7 +164,9 @@ impl ServiceSpec {
             }
             forward.listen.set_port(forward.listen.port().saturating_add(offset));
         }
-        spec.settings()
+        let allows = |consent| node.options.allow.contains(&consent);
+        let reach = Reach { host: allows(Consent::OutboundHost), lan: allows(Consent::OutboundLan) };
+        ServiceSettings { reach, ..spec.settings() }
     }
 
     /// Whether replacing `old` with these settings changes which nodes may serve or what counts as durable. Two sides
@@ -303,6 +305,18 @@ mod tests {
         assert_eq!(idle_ms(|it| it.config.vm.as_mut().unwrap().outbound = true), Ok(1_000));
         assert_eq!(idle_ms(|it| it.options.idle_interval = "1ms".parse().ok()), Ok(1_000));
         assert!(idle_ms(|it| it.options.idle_interval = "61s".parse().ok()).is_err());
+    }
+
+    #[test]
+    fn a_created_guest_reaches_what_its_node_allows_and_a_configured_one_everything() {
+        for (allow, host, lan) in
+            [("", false, false), ("'outbound-host'", true, false), ("'outbound-lan'", false, true)]
+        {
+            let node = node(["192.0.2.1:7411", "192.0.2.2:7411"], &format!("allow = ['outbound', {allow}]"));
+            let settings = spec().on(&node, Path::new("/"));
+            assert_eq!(machine_of(&settings).reach, Reach { host, lan });
+            assert_eq!(machine_of(&settings.config.into()).reach, Reach::ALL);
+        }
     }
 
     #[test]

@@ -59,6 +59,9 @@ pub fn machine_of(service: &ServiceSettings) -> MachineSpec {
     machine.disk_bytes = hardware.disk_size.map(|size| size.get());
     let needs_regions = machine.firmware == Firmware::Uefi || machine.seed.is_some() || machine.iso.is_some();
     machine.self_contained = service.is_created || needs_regions;
+    if service.is_created {
+        machine.reach = service.reach;
+    }
     if let Some(cpu) = &hardware.cpu {
         machine.vm.cpu.clone_from(cpu);
     }

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 use sustain_proto::address::Address;
 use sustain_proto::{NodeId, ServiceName};
-use sustain_vmdriver::Firmware;
+use sustain_vmdriver::{Firmware, Reach};
 
 use super::{Bytes, Config, Consent, DnsRecords, Duration, ServiceConfig};
 use crate::limits;
@@ -116,12 +116,15 @@ pub struct ServiceSettings {
     pub is_created: bool,
     /// Whether `tolerance` is only an upper bound, which is lowered while too few nodes are reachable.
     pub adapts_tolerance: bool,
+    /// What this node lets the guest of a created service reach besides the Internet.
+    #[serde(skip)]
+    pub(crate) reach: Reach,
 }
 
 impl From<ServiceConfig> for ServiceSettings {
     fn from(config: ServiceConfig) -> Self {
-        let (options, hardware) = Default::default();
-        Self { config, options, hardware, is_created: false, adapts_tolerance: false }
+        let (options, hardware, reach) = Default::default();
+        Self { config, options, hardware, is_created: false, adapts_tolerance: false, reach }
     }
 }
 

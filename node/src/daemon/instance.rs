@@ -21,6 +21,8 @@ pub(super) struct Instance {
     pub(super) wanted: Wanted,
     /// Why this node cannot run the service.
     pub(super) obstacle: Option<String>,
+    /// Whether its VM may have outbound access. A running one keeps that when the setting is turned off.
+    pub(super) has_had_outbound: bool,
     pub(super) ports: Ports,
     pub(super) clients: ClientLimit,
     pub(super) handle: ServiceHandle,
@@ -41,6 +43,10 @@ pub(super) struct Reserved {
 }
 
 impl Wanted {
+    pub(super) fn is_outbound(&self) -> bool {
+        self.settings.vm.as_ref().is_some_and(|vm| vm.outbound)
+    }
+
     /// The service's entry in the table.
     pub(super) fn entry(&self, handle: &ServiceHandle) -> Entry {
         let applied = self.definition.as_ref().map(Definition::target);
@@ -80,13 +86,26 @@ impl Instance {
             open: Vec::new(),
         };
         ports.update(&wanted.settings, listeners).await;
-        let mut instance = Self { wanted, obstacle, ports, clients, handle, task, hook: None, tasks, cancel };
+        let has_had_outbound = wanted.is_outbound();
+        let mut instance = Self {
+            wanted,
+            obstacle,
+            has_had_outbound,
+            ports,
+            clients,
+            handle,
+            task,
+            hook: None,
+            tasks,
+            cancel,
+        };
         instance.restart_hook(node);
         Ok((instance, ended))
     }
 
     /// Applies new settings without interrupting the guest or its clients.
     pub(super) async fn reconfigure(&mut self, node: &Resources, wanted: Wanted) {
+        self.has_had_outbound |= wanted.is_outbound();
         let before = std::mem::replace(&mut self.wanted, wanted);
         let (old, new) = (&before.settings, &self.wanted.settings);
         if before.refusal != self.wanted.refusal || machine_of(old) != machine_of(new) {

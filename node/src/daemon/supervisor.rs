@@ -143,12 +143,12 @@ impl Supervisor {
     async fn apply(&mut self, wanted: Wanted) {
         let name = wanted.settings.name.clone();
         // A running VM can change neither its driver nor its network, so a change of those consents hands it over.
-        let is_outbound = |wanted: &Wanted| wanted.settings.vm.as_ref().is_some_and(|vm| vm.outbound);
         let is_withheld =
-            !is_outbound(&wanted) && !self.node.config.options.allow.contains(&Consent::Outbound);
+            !wanted.is_outbound() && !self.node.config.options.allow.contains(&Consent::Outbound);
         let has_other_consent = |instance: &Instance| {
-            instance.wanted.settings.command != wanted.settings.command
-                || (is_withheld && is_outbound(&instance.wanted))
+            let (old, new) = (&instance.wanted.settings, &wanted.settings);
+            old.command != new.command
+                || (instance.has_had_outbound && (is_withheld || old.reach != new.reach))
         };
         if self.instances.get(&name).is_some_and(has_other_consent) {
             self.stop(&name, true).await;

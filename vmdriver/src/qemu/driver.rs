@@ -104,7 +104,8 @@ impl QemuDriver {
             files.map_err(|source| StartError::BootFiles { path: run_dir.to_owned(), source })?;
         chassis.disk = disk::for_boot(spec, &chassis.run_dir, &self.settings.disk)?;
         let blueprint = chassis.blueprint(hardware, accel, chassis.carries(BootFile::Iso));
-        let (running, description) = Running::boot(&Plan::new(qemu, blueprint, &chassis.run_dir)?, &chassis)?;
+        let (running, description) =
+            Running::boot(&Plan::new(qemu, blueprint, spec.reach, &chassis.run_dir)?, &chassis)?;
         Ok(QemuVm::new(Some(running), chassis, description, at_power_off))
     }
 }

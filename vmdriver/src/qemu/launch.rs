@@ -9,7 +9,7 @@ use std::os::unix::net::UnixStream;
 use sustain_proto::ServiceName;
 
 use super::chassis::Chassis;
-use super::command_line::{self, Blueprint, Origin};
+use super::command_line::{self, Blueprint, NETWORK_ID, Origin};
 use super::device_header::MachineDescription;
 use super::device_state::{self, StateFile};
 use super::forwards::Forwards;
@@ -18,12 +18,14 @@ use super::probe;
 use super::serial::Attached;
 use crate::driver::TrackingReport;
 use crate::error::{CheckError, QmpError, StartError};
+use crate::firewall::Firewall;
 use crate::guest::Guest;
 use crate::limits;
 use crate::memory::page_set::PageSet;
 use crate::memory::precopy::GuestMemory;
 use crate::memory::tracking::{self, Preload};
 use crate::qmp::{Client, exit_report};
+use crate::spec::Reach;
 use crate::sys::process::{Launch, Process};
 
 /// A running QEMU, with its connections.
@@ -37,6 +39,7 @@ pub(crate) struct Machine {
     pub(crate) guest: Guest,
     /// Declared after `process`, so that it is dropped after QEMU exits.
     _console: Attached,
+    _firewall: Option<Firewall>,
 }
 
 /// A QEMU that is starting. Dropping it kills the process.
@@ -86,6 +89,10 @@ impl Launched {
         let state_file = StateFile::create().map_err(memory_failed("device state"))?;
         state_file.send_to(&mut qmp).map_err(explain)?;
         let forwards = Forwards::find(&mut qmp, &spec.forwards).map_err(explain)?;
+        let is_filtered = spec.outbound && plan.reach != Reach::ALL;
+        let firewall =
+            is_filtered.then(|| Firewall::attach(&mut qmp, NETWORK_ID, spec.service.clone(), plan.reach));
+        let firewall = firewall.transpose().map_err(explain)?;
         let guest = Guest::plug(&mut qmp).map_err(explain)?;
         let console = chassis.serial.attach(&mut qmp, chassis.log.clone(), process.tail_buffer());
         let console = console.map_err(explain)?;
@@ -98,7 +105,19 @@ impl Launched {
             .map_err(memory_failed("a copy of the guest's memory"))?;
         let memory = GuestMemory::new(memory, tracker, unsaved, &plan.run_dir);
         let service = spec.service.clone();
-        Ok((Machine { service, process, qmp, forwards, state_file, guest, _console: console }, memory))
+        Ok((
+            Machine {
+                service,
+                process,
+                qmp,
+                forwards,
+                state_file,
+                guest,
+                _console: console,
+                _firewall: firewall,
+            },
+            memory,
+        ))
     }
 }
 

@@ -13,7 +13,7 @@ use crate::disk::DiskOptions;
 use crate::driver::TrackingReport;
 use crate::error::CheckError;
 use crate::limits;
-use crate::spec::{Accel, CPU_DEFAULT, Firmware, MachineSpec, VmSpec};
+use crate::spec::{Accel, CPU_DEFAULT, Firmware, MachineSpec, Reach, VmSpec};
 
 /// Options of a driver.
 #[derive(Debug, Clone, Default)]
@@ -103,13 +103,19 @@ impl Qemu {
 pub(crate) struct Plan {
     pub(crate) qemu: Qemu,
     pub(crate) blueprint: Blueprint,
+    pub(crate) reach: Reach,
     /// QEMU's working directory.
     pub(crate) run_dir: PathBuf,
 }
 
 impl Plan {
     /// Checks the host files that the blueprint names, and makes their paths absolute.
-    pub(crate) fn new(qemu: Qemu, mut blueprint: Blueprint, run_dir: &Path) -> Result<Self, CheckError> {
+    pub(crate) fn new(
+        qemu: Qemu,
+        mut blueprint: Blueprint,
+        reach: Reach,
+        run_dir: &Path,
+    ) -> Result<Self, CheckError> {
         let spec = &mut blueprint.spec;
         if blueprint.carried.is_none() {
             host::check_guest_files(spec, false)?;
@@ -120,6 +126,6 @@ impl Plan {
                 }
             }
         }
-        Ok(Self { qemu, blueprint, run_dir: run_dir.to_owned() })
+        Ok(Self { qemu, blueprint, reach, run_dir: run_dir.to_owned() })
     }
 }

@@ -143,7 +143,7 @@ impl Restore {
 
     /// Starts QEMU, unless one with this blueprint is waiting.
     fn launch(&mut self, qemu: Qemu, blueprint: Blueprint) -> Result<(), StartError> {
-        let plan = Plan::new(qemu, blueprint, &self.chassis.run_dir)?;
+        let plan = Plan::new(qemu, blueprint, self.spec.reach, &self.chassis.run_dir)?;
         if self.launched.as_ref().is_some_and(|(waiting, _)| waiting.blueprint == plan.blueprint) {
             return Ok(());
         }

@@ -103,8 +103,9 @@ impl QemuVm {
         let accel = qemu.choose_accel(spec.vm.accel)?;
         qemu.check_memory(&spec.vm)?;
         let machine = probe::machine::check(&qemu.path, &spec.vm, accel)?;
-        let spec = VmSpec { machine, ..spec.vm.clone() };
-        Plan::new(qemu, chassis.blueprint(spec, accel, chassis.carries(BootFile::Iso)), &chassis.run_dir)
+        let hardware = VmSpec { machine, ..spec.vm.clone() };
+        let blueprint = chassis.blueprint(hardware, accel, chassis.carries(BootFile::Iso));
+        Plan::new(qemu, blueprint, spec.reach, &chassis.run_dir)
     }
 }
 

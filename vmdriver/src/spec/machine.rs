@@ -26,6 +26,20 @@ pub enum Firmware {
     Uefi,
 }
 
+/// What a guest with outbound access may connect to, besides the Internet. By default, nothing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Reach {
+    /// The host itself, on loopback or any other address.
+    pub host: bool,
+    /// Private and link-local addresses, and the networks that the host is attached to.
+    pub lan: bool,
+}
+
+impl Reach {
+    /// Everything that the host can reach.
+    pub const ALL: Self = Self { host: true, lan: true };
+}
+
 /// Everything needed to boot a VM. A restore takes the hardware from the snapshot, and from here only what belongs
 /// to the host: the service's name, the accelerator, the QEMU program, the forwards and outbound access.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,12 +60,22 @@ pub struct MachineSpec {
     /// The minimum size of the disk. A smaller disk grows when the VM is powered on, and never shrinks. Without an
     /// image, the first boot creates a blank disk of this size.
     pub disk_bytes: Option<u64>,
+    /// What outbound access includes. Snapshots do not depend on it.
+    pub reach: Reach,
 }
 
 impl From<VmSpec> for MachineSpec {
     /// A VM that boots from files on its host, by BIOS.
     fn from(vm: VmSpec) -> Self {
-        Self { vm, self_contained: false, firmware: Firmware::Bios, seed: None, iso: None, disk_bytes: None }
+        Self {
+            vm,
+            self_contained: false,
+            firmware: Firmware::Bios,
+            seed: None,
+            iso: None,
+            disk_bytes: None,
+            reach: Reach::ALL,
+        }
     }
 }
 

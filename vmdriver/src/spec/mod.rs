@@ -12,7 +12,7 @@ use sustain_proto::human::Size;
 
 use crate::limits;
 
-pub use machine::{CPU_PORTABLE, Firmware, KERNEL_ARGS_PORTABLE, MachineSpec};
+pub use machine::{CPU_PORTABLE, Firmware, KERNEL_ARGS_PORTABLE, MachineSpec, Reach};
 
 /// The default machine type. It is pinned because device state fits only the type that it was saved on. This type
 /// exists in QEMU 7.2 and all later versions.
@@ -105,7 +105,8 @@ pub struct VmSpec {
     /// Host ports forwarded to the guest.
     #[serde(default)]
     pub forwards: Vec<PortForward>,
-    /// Whether the guest may open connections, both to the host's network and to the host itself.
+    /// Whether the guest may open connections, also to the host and its network unless
+    /// [`MachineSpec::reach`] excludes them.
     #[serde(default)]
     pub outbound: bool,
 }

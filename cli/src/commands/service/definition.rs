@@ -55,7 +55,8 @@ pub(crate) struct DefinitionArgs {
 
     /// Allow the VM to open connections, for example to send mail
     ///
-    /// The VM can then reach everything that its node can, including the node's own ports.
+    /// The VM of a created service then reaches the Internet, and its node's own ports or LAN only where `allow` has
+    /// `outbound-host` or `outbound-lan`. That of a service in a configuration file reaches all that its node can.
     #[arg(long, conflicts_with = "command_dir")]
     outbound: bool,
 

@@ -1,0 +1,167 @@
+//! Keeps a guest with outbound access from its host and from that host's network.
+//!
+//! ```text
+//! guest ──▶ QEMU's filter-redirector ──▶ this thread ──▶ QEMU's user network ──▶ the host's sockets
+//! ```
+//! QEMU passes no frame by itself, so the guest is cut off if the thread ends. The filter has no state in a snapshot.
+
+#[cfg(any(test, feature = "testing"))]
+pub(crate) mod fuzzing;
+mod packet;
+mod routes;
+mod stream;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::unix::net::UnixStream;
+use std::thread::{self, JoinHandle};
+use std::time::Instant;
+
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::io::Errno;
+use rustix::net::{RecvFlags, SendFlags, recv, send};
+use serde_json::json;
+use sustain_proto::ServiceName;
+
+use crate::error::QmpError;
+use crate::limits::{
+    FIREWALL_FRAME_BYTES_MAX, FIREWALL_ROUTES_AGE_MAX, FIREWALL_ROUTES_BYTES_MAX, QMP_COMMAND_TIMEOUT,
+};
+use crate::qmp::Client;
+use crate::spec::Reach;
+use packet::{Verdict, judge};
+use routes::{Place, Routes};
+use stream::Stream;
+
+/// QEMU's ids for the two character devices.
+const FROM_GUEST: &str = "firewall-out";
+const TO_NETWORK: &str = "firewall-in";
+
+/// The filter of one QEMU. Dropping it ends the thread.
+#[derive(Debug)]
+pub(crate) struct Firewall {
+    from_guest: UnixStream,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Firewall {
+    /// Filters what the guest of a paused QEMU sends to the network backend `netdev`.
+    pub(crate) fn attach(
+        qmp: &mut Client,
+        netdev: &str,
+        service: ServiceName,
+        reach: Reach,
+    ) -> Result<Self, QmpError> {
+        let from_guest = qmp.connect_chardev("chardev-add", FROM_GUEST)?;
+        let to_network = qmp.connect_chardev("chardev-add", TO_NETWORK)?;
+        let filter = json!({
+            "qom-type": "filter-redirector", "id": "firewall0", "netdev": netdev, "queue": "rx",
+            "outdev": FROM_GUEST, "indev": TO_NETWORK,
+        });
+        qmp.execute("object-add", filter, QMP_COMMAND_TIMEOUT)?;
+        Self::start(from_guest, to_network, service, reach).map_err(|source| QmpError::Io { source })
+    }
+
+    fn start(
+        from_guest: UnixStream,
+        to_network: UnixStream,
+        service: ServiceName,
+        reach: Reach,
+    ) -> io::Result<Self> {
+        let frames = from_guest.try_clone()?;
+        let thread = thread::Builder::new().name("vm-firewall".into()).spawn(move || {
+            match relay(&frames, &to_network, &service, reach) {
+                Ok(()) | Err(Errno::PIPE | Errno::CONNRESET) => {}
+                Err(error) => {
+                    tracing::error!(%service, %error, "the firewall failed; the guest has no network")
+                }
+            }
+            // QEMU would otherwise block in its next write.
+            let _ = frames.shutdown(std::net::Shutdown::Both);
+        })?;
+        Ok(Self { from_guest, thread: Some(thread) })
+    }
+}
+
+impl Drop for Firewall {
+    fn drop(&mut self) {
+        if self.from_guest.shutdown(std::net::Shutdown::Both).is_ok() {
+            let _ = self.thread.take().map(JoinHandle::join);
+        }
+    }
+}
+
+/// Runs until QEMU exits. It never blocks in a write, because QEMU reads nothing while it is blocked in its own.
+fn relay(
+    from_guest: &UnixStream,
+    to_network: &UnixStream,
+    service: &ServiceName,
+    reach: Reach,
+) -> Result<(), Errno> {
+    let (mut stream, mut buffer) = (Stream::default(), vec![0; FIREWALL_FRAME_BYTES_MAX]);
+    let (mut routes, mut read_at, mut logged) = (None, None::<Instant>, BTreeSet::new());
+    loop {
+        let mut sockets = [PollFd::new(from_guest, PollFlags::IN), PollFd::new(to_network, PollFlags::OUT)];
+        let watched = if stream.output.is_empty() { 1 } else { 2 };
+        unless_transient(poll(&mut sockets[..watched], None))?;
+        if let Some((bytes, _)) = unless_transient(recv(from_guest, &mut buffer[..], RecvFlags::DONTWAIT))? {
+            if bytes == 0 {
+                return Ok(());
+            }
+            if read_at.is_none_or(|at| at.elapsed() >= FIREWALL_ROUTES_AGE_MAX) {
+                let read = read_routes();
+                if let Some(error) = read.as_ref().err().filter(|_| routes.is_some() || read_at.is_none()) {
+                    tracing::warn!(%service, %error, "cannot read the host's routes; the guest cannot connect");
+                }
+                (routes, read_at) = (read.ok(), Some(Instant::now()));
+            }
+            stream.push(&buffer[..bytes], |frame| {
+                let verdict = judge(frame, reach, routes.as_ref());
+                if let Verdict::Deny(to, place @ (Place::Host | Place::Lan)) = verdict {
+                    if logged.insert(place) {
+                        let needs = if place == Place::Host { "outbound-host" } else { "outbound-lan" };
+                        tracing::info!(%service, %to, needs, "dropping the guest's packets to such addresses");
+                    }
+                }
+                verdict == Verdict::Pass
+            });
+        }
+        if !stream.output.is_empty() {
+            let sent = unless_transient(send(
+                to_network,
+                &stream.output,
+                SendFlags::DONTWAIT | SendFlags::NOSIGNAL,
+            ))?;
+            stream.output.drain(..sent.unwrap_or(0));
+        }
+    }
+}
+
+fn unless_transient<T>(result: Result<T, Errno>) -> Result<Option<T>, Errno> {
+    match result {
+        Err(Errno::AGAIN | Errno::INTR) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+fn read_routes() -> io::Result<Routes> {
+    let read = |path: &str| {
+        let mut bytes = Vec::new();
+        File::open(path)?.take(FIREWALL_ROUTES_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+        if bytes.len() as u64 > FIREWALL_ROUTES_BYTES_MAX {
+            return Err(io::Error::other(format!("{path} is too long")));
+        }
+        // The name of an interface may have any bytes.
+        Ok(String::from_utf8_lossy(&bytes).into_owned())
+    };
+    let ipv6 = match read("/proc/net/ipv6_route") {
+        // The kernel has no IPv6.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
+        text => text?,
+    };
+    Routes::parse(&read("/proc/net/fib_trie")?, &ipv6)
+        .ok_or_else(|| io::Error::other("a route is not understood"))
+}

@@ -1,0 +1,94 @@
+//! Logic: decides whether a frame from the guest may enter QEMU's user network.
+//!
+//! That network opens a socket on the host for the destination of a packet, so the destination decides. The exceptions
+//! are packets that it answers itself, DNS queries, and TCP segments that cannot open a connection.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use super::routes::{Place, Routes};
+use crate::spec::Reach;
+
+/// The addresses of QEMU's router, its DNS forwarder and its DHCPv6 server.
+const ROUTER: [IpAddr; 2] =
+    [IpAddr::V4(Ipv4Addr::new(10, 0, 2, 2)), IpAddr::V6(Ipv6Addr::new(0xfec0, 0, 0, 0, 0, 0, 0, 2))];
+const FORWARDER: [IpAddr; 2] =
+    [IpAddr::V4(Ipv4Addr::new(10, 0, 2, 3)), IpAddr::V6(Ipv6Addr::new(0xfec0, 0, 0, 0, 0, 0, 0, 3))];
+const DHCP_AGENTS: IpAddr = IpAddr::V6(Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 1, 2));
+
+const ICMP: u8 = 1;
+pub(super) const TCP: u8 = 6;
+pub(super) const UDP: u8 = 17;
+const ICMPV6: u8 = 58;
+
+pub(super) const SYN: u8 = 0x02;
+pub(super) const ACK: u8 = 0x10;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Pass,
+    /// The frame is malformed, or of another protocol than ARP and IP.
+    Drop,
+    /// The guest may not reach this destination.
+    Deny(IpAddr, Place),
+}
+
+struct Packet<'a> {
+    to: IpAddr,
+    protocol: u8,
+    /// Empty for a fragment or a packet with options, whose transport header is not trusted.
+    payload: &'a [u8],
+}
+
+fn ipv4(bytes: &[u8]) -> Option<Packet<'_>> {
+    let header: &[u8; 20] = bytes.first_chunk().filter(|header| header[0] >> 4 == 4)?;
+    let is_plain = header[0] == 0x45 && u16::from_be_bytes([header[6], header[7]]) & 0x3fff == 0;
+    let payload = bytes.get(20..u16::from_be_bytes([header[2], header[3]]).into())?;
+    let to = IpAddr::from(*header.last_chunk::<4>()?);
+    Some(Packet { to, protocol: header[9], payload: if is_plain { payload } else { &[] } })
+}
+
+fn ipv6(bytes: &[u8]) -> Option<Packet<'_>> {
+    let (header, rest) = bytes.split_first_chunk::<40>().filter(|(header, _)| header[0] >> 4 == 6)?;
+    let payload = rest.get(..u16::from_be_bytes([header[4], header[5]]).into())?;
+    Some(Packet { to: IpAddr::from(*header.last_chunk::<16>()?), protocol: header[6], payload })
+}
+
+impl Packet<'_> {
+    /// Whether it passes wherever its destination is.
+    fn is_exempt(&self) -> bool {
+        let Some(&[kind, _, high, low, ..]) = self.payload.first_chunk::<8>() else { return false };
+        match (self.protocol, u16::from_be_bytes([high, low]), self.to) {
+            (TCP | UDP, 53, to) if FORWARDER.contains(&to) => true,
+            // This keeps forwarded ports working: their connections come from the router.
+            (TCP, ..) => self.payload.get(13).is_some_and(|flags| flags & (SYN | ACK) != SYN),
+            (UDP, 67, IpAddr::V4(to)) => to.is_broadcast() || ROUTER.contains(&self.to),
+            (UDP, 547, to) => to == DHCP_AGENTS,
+            (ICMP, _, IpAddr::V4(_)) => ROUTER.contains(&self.to),
+            // Neighbour discovery (RFC 4861).
+            (ICMPV6, _, IpAddr::V6(_)) => (133..=136).contains(&kind) || ROUTER.contains(&self.to),
+            _ => false,
+        }
+    }
+}
+
+/// Judges an Ethernet frame. Without the host's routes, only exempt packets pass.
+pub(super) fn judge(frame: &[u8], reach: Reach, routes: Option<&Routes>) -> Verdict {
+    let packet = match frame.split_first_chunk::<14>() {
+        Some(([.., 0x08, 0x06], _)) => return Verdict::Pass,
+        Some(([.., 0x08, 0x00], bytes)) => ipv4(bytes),
+        Some(([.., 0x86, 0xdd], bytes)) => ipv6(bytes),
+        _ => None,
+    };
+    let Some(packet) = packet else { return Verdict::Drop };
+    if packet.is_exempt() {
+        return Verdict::Pass;
+    }
+    let place = routes.map_or(Place::Anywhere, |routes| routes.place(packet.to));
+    let is_allowed = match place {
+        Place::Internet => true,
+        Place::Lan => reach.lan,
+        Place::Host => reach.host,
+        Place::Anywhere => reach == Reach::ALL,
+    };
+    if is_allowed { Verdict::Pass } else { Verdict::Deny(packet.to, place) }
+}
