@@ -8,7 +8,7 @@ use serde_json::Value;
 use sustain_gossip::membership::Health;
 use sustain_gossip::{KeepingStatus, NewestKept, SnapshotLevel};
 use sustain_node::admin::services::ServiceView;
-use sustain_node::admin::{NodeHealth, NodeStatus, PeerView, RemovedView, ShutOutView};
+use sustain_node::admin::{NodeHealth, NodeStatus, PeerPath, PeerView, RemovedView, ShutOutView};
 use sustain_node::operations::Failure;
 use sustain_node::{ConflictKind, Problem, ScrubStatus, ServiceHealth, ServiceStatus, Unmerged};
 use sustain_proto::human::counted;
@@ -41,7 +41,7 @@ pub(crate) fn run(args: StatusArgs, selection: &Selection, output: &Output) -> R
             Some(format) => format!("store format {format}\n"),
             None => String::new(),
         };
-        describe(&status) + &format + &notes + &describe_services(&health, &views)
+        describe(&status, &health) + &format + &notes + &describe_services(&health, &views)
     })?;
     if !args.check {
         return Ok(0);
@@ -59,7 +59,7 @@ pub(super) fn parse(json: &Value) -> Result<(NodeStatus, NodeHealth), Failure> {
     both.map_err(|error| Failure::new(1, format!("cannot read the daemon's status: {error}")))
 }
 
-fn describe(status: &NodeStatus) -> String {
+fn describe(status: &NodeStatus, health: &NodeHealth) -> String {
     let mut text = format!(
         "cluster {}: {} at {}, id {}\n\n",
         status.cluster,
@@ -67,7 +67,8 @@ fn describe(status: &NodeStatus) -> String {
         status.address,
         status.id.short()
     );
-    text.push_str(&node_table(&status.peers, &status.removed));
+    text.push_str(&node_table(&status.peers, &health.peers, &status.removed));
+    health.path_warnings.iter().for_each(|warning| text.push_str(&format!("warning: {warning}\n")));
     for peer in &status.peers {
         if let Some(reason) = &peer.refuses {
             text.push_str(&format!("{} does not store all snapshots from this node: {reason}\n", peer.name));
@@ -288,10 +289,11 @@ fn warnings(service: &ServiceStatus) -> String {
 }
 
 /// The node table, followed by the lost and removed nodes.
-fn node_table(peers: &[PeerView], removed: &[RemovedView]) -> String {
-    let header = ["node", "id", "address", "domain", "priority", "state", "health", "neighbour", "rtt"];
+fn node_table(peers: &[PeerView], paths: &[PeerPath], removed: &[RemovedView]) -> String {
+    let header =
+        ["node", "id", "address", "domain", "priority", "state", "health", "neighbour", "rtt", "path"];
     let mut rows = vec![header.map(str::to_owned).to_vec()];
-    rows.extend(peers.iter().map(peer_row));
+    rows.extend(peers.iter().enumerate().map(|(at, peer)| peer_row(peer, paths.get(at))));
     let mut text = text::table(&rows);
 
     let lost = peers.iter().filter(|peer| !peer.reachable);
@@ -312,7 +314,11 @@ fn node_table(peers: &[PeerView], removed: &[RemovedView]) -> String {
     text
 }
 
-fn peer_row(peer: &PeerView) -> Vec<String> {
+fn peer_row(peer: &PeerView, path: Option<&PeerPath>) -> Vec<String> {
+    let path = match path {
+        Some(path) if path.path_address.as_ref() == Some(&peer.address) => Some("direct".to_owned()),
+        path => path.and_then(PeerPath::describe),
+    };
     let state = if peer.reachable { "reachable" } else { "lost" };
     let neighbour = if peer.neighbour { "yes" } else { "no" };
     let health = match peer.health {
@@ -331,6 +337,7 @@ fn peer_row(peer: &PeerView) -> Vec<String> {
         health,
         neighbour.to_owned(),
         peer.rtt_ms.filter(|_| peer.reachable).map_or_else(|| "-".to_owned(), |rtt| format!("{rtt} ms")),
+        path.unwrap_or_else(|| "-".to_owned()),
     ]
 }
 
@@ -467,9 +474,12 @@ mod tests {
 
     #[test]
     fn lost_nodes_are_listed_with_their_downtime() {
-        let text = node_table(&[peer("attic", true), peer("cellar", false)], &[]);
+        let mut path = PeerPath::default();
+        path.relay = Some("shed".to_owned());
+        let text = node_table(&[peer("attic", true), peer("cellar", false)], &[path], &[]);
+        assert!(text.lines().nth(1).unwrap().ends_with("relayed by shed"), "{text}");
         assert!(text.ends_with("\nlost: cellar (for 1 m 5 s)\n"), "{text}");
-        assert!(!node_table(&[peer("attic", true)], &[]).contains("lost"));
+        assert!(!node_table(&[peer("attic", true)], &[], &[]).contains("lost"));
     }
 
     /// Regression: after a pass over an empty store, all later packs counted as checked.

@@ -22,8 +22,8 @@ pub(crate) struct NodeOptions {
 
     /// Let the cluster's services use this on this machine (can be repeated) [default: nothing]
     ///
-    /// `outbound` lets guests connect to this machine and its network. `hooks`, `command-driver` and `command-probes`
-    /// let a service run programs on it.
+    /// `outbound` lets guests connect to the Internet, `outbound-host` also to this machine, and `outbound-lan` also to
+    /// its network. `hooks`, `command-driver` and `command-probes` let a service run programs on it.
     #[arg(long, value_name = "WHAT", value_delimiter = ',', conflicts_with = "dir")]
     allow: Vec<Allowed>,
 }
@@ -40,6 +40,8 @@ enum Allowed {
     Hooks,
     CommandDriver,
     CommandProbes,
+    OutboundHost,
+    OutboundLan,
 }
 
 impl NodeOptions {
@@ -54,6 +56,8 @@ impl NodeOptions {
     pub(crate) fn allowed(&self) -> BTreeSet<Consent> {
         let consent = |allowed: &Allowed| match allowed {
             Allowed::Outbound => Consent::Outbound,
+            Allowed::OutboundHost => Consent::OutboundHost,
+            Allowed::OutboundLan => Consent::OutboundLan,
             Allowed::Hooks => Consent::Hooks,
             Allowed::CommandDriver => Consent::CommandDriver,
             Allowed::CommandProbes => Consent::CommandProbes,

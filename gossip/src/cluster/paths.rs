@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use sustain_proto::NodeId;
+use sustain_proto::address::is_private;
 
 use super::Cluster;
 use crate::net::paths::Path;
@@ -53,6 +54,14 @@ impl Cluster {
     #[must_use]
     pub fn client_addresses(&self, node: NodeId) -> Vec<IpAddr> {
         self.layers.net.paths.client_addresses(node)
+    }
+
+    /// The one of a member's [addresses](Self::client_addresses) to give to clients: the one in the roster, or else a
+    /// global one.
+    #[must_use]
+    pub fn client_address(&self, node: NodeId) -> Option<IpAddr> {
+        let listed = self.layers.membership.registry.members().get(&node).map(|it| it.address.ip());
+        self.client_addresses(node).into_iter().min_by_key(|ip| (Some(*ip) != listed, is_private(*ip)))
     }
 
     /// The smoothed round-trip time to the most distant reachable peer. Timeouts grow with it.

@@ -111,7 +111,9 @@ async fn an_invitation_works_once_and_only_at_its_issuer() {
     let token = nodes[0].cluster.invite(false, DAY).await.unwrap();
     let error = join(&stranger, &forged, own.clone()).await.unwrap_err();
     assert!(matches!(error, JoinError::Refused(JoinRefusal::Unknown)), "{error:?}");
-    let elsewhere = Token { addresses: vec![nodes[1].address()], ..token.clone() };
+    // A member would relay to the inviter.
+    let foreign = harness::start(1, &Tuning::default()).await;
+    let elsewhere = Token { addresses: vec![foreign[0].address()], ..token.clone() };
     let error = join(&stranger, &elsewhere, own.clone()).await.unwrap_err();
     assert!(matches!(error, JoinError::OtherNode { .. }), "{error:?}");
     let nowhere = Token { addresses: vec![harness::bind().local_addr().unwrap()], ..token.clone() };

@@ -24,7 +24,10 @@ pub(super) fn replace_host_names(root: &mut DeTable<'_>) -> Result<Vec<Option<Ad
         else {
             return Ok(None);
         };
-        let address = Address::deserialize(ValueDeserializer::from(value.clone()))?;
+        // An error has its position only if it arises inside a table or an array.
+        let list = DeValue::Array([value.clone()].into_iter().collect());
+        let [address] =
+            <[Address; 1]>::deserialize(ValueDeserializer::from(Spanned::new(value.span(), list)))?;
         *value.get_mut() = DeValue::String(address.ip_or_placeholder().to_string().into());
         Ok(address.ip().is_none().then_some(address))
     };

@@ -4,7 +4,7 @@
 //! It also holds the services in the exporting node's configuration file, with their own secrets.
 
 use std::fmt;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -149,7 +149,9 @@ impl RecoveryFile {
             ..Config::new(self.cluster.clone(), own.name.clone(), vec![own.clone()])
         })?;
         let kept = self.services.iter().filter(|service| is_kept(&service.config.name));
-        let services = kept.map(|service| service.on(own)).collect::<Result<Vec<_>, _>>()?;
+        let services = kept
+            .map(|service| service.on(own, listen.unwrap_or(own.address).ip()))
+            .collect::<Result<Vec<_>, _>>()?;
         if !services.is_empty() {
             table.insert("services".to_owned(), services.into());
         }
@@ -163,8 +165,8 @@ pub(super) fn lines(body: &[u8]) -> impl Iterator<Item = (&'static str, String)>
 }
 
 impl FileService {
-    /// The service's table in the configuration of another node.
-    fn on(&self, own: &NodeConfig) -> Result<Table, toml::ser::Error> {
+    /// The service's table in the configuration of another node, which listens on `ip`.
+    fn on(&self, own: &NodeConfig, ip: IpAddr) -> Result<Table, toml::ser::Error> {
         let mut config = self.config.clone();
         config.first_server.clone_from(&own.name);
         config.secret_file = config.secret_file.map(|_| RecoveryFile::secret_file(Some(&config.name)).into());
@@ -173,7 +175,7 @@ impl FileService {
             listen.ip().is_unspecified() || listen.ip().is_loopback() && !own.address.ip().is_loopback()
         };
         for forward in config.forwards.iter_mut().filter(|forward| !is_portable(forward.listen)) {
-            forward.listen.set_ip(own.address.ip());
+            forward.listen.set_ip(ip);
         }
         let mut table = Table::try_from(config)?;
         table.extend(Table::try_from(&self.options)?);

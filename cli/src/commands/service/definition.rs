@@ -1,6 +1,6 @@
 //! The options that define a service, and their translation into each node's configuration.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::num::NonZeroU16;
 use std::path::{Component, Path, PathBuf};
 use std::str::FromStr;
@@ -167,11 +167,15 @@ impl DefinitionArgs {
             let own = config
                 .own()
                 .ok_or_else(|| Failure::new(1, format!("{} does not list its own node", path.display())))?;
-            let address = own.address.ip();
+            // Behind a router, the node's address is not this machine's, and other machines share it.
+            let is_translated = config.listen.is_some() && UdpSocket::bind((own.address.ip(), 0)).is_err();
+            let listen = config.listen.filter(|listen| is_translated || listen.ip() == Ipv6Addr::UNSPECIFIED);
+            let address = listen.unwrap_or(own.address).ip();
             // As in `init`, nodes that share an address use consecutive ports. The result does not depend on which
             // configurations were given, or on their order.
             let others = config.nodes.iter().take_while(|node| node.name != own.name);
-            let before = others.filter(|node| node.address.ip() == address).count();
+            let before =
+                others.filter(|node| !is_translated && node.address.ip() == own.address.ip()).count();
             let forwards = self.forwards.iter().map(|forward| forward.at(address, before));
             let forwards = forwards.collect::<Result<_, _>>()?;
             services.push(self.service(name, first_server.clone(), forwards, absolute)?);

@@ -45,7 +45,10 @@ pub(super) fn own_addresses(
 ) -> Vec<SocketAddr> {
     let given = configured.iter().filter_map(Address::ip).chain(resolved.iter().copied());
     let bound = if local.ip().is_unspecified() { interfaces(local) } else { vec![local] };
-    given.filter(|address| address.port() != 0).chain(bound).collect()
+    // DHCP may have given a configured private address to another machine.
+    let is_gone =
+        |address: &SocketAddr| is_private(address.ip()) && UdpSocket::bind((address.ip(), 0)).is_err();
+    given.filter(|address| address.port() != 0 && !is_gone(address)).chain(bound).collect()
 }
 
 /// The addresses of the host's interfaces in the families of `local`. Global ones alternate with private ones, so that

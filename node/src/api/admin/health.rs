@@ -5,6 +5,7 @@ use axum::extract::State;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::paths::{PeerPath, peer_paths};
 use super::routes::{AdminState, ApiResult, Shared, node_status};
 use super::types::NodeStatus;
 use crate::api::monitor::{self, Transfer, Verdict};
@@ -28,6 +29,12 @@ pub struct NodeHealth {
     pub transfers: Vec<Transfer>,
     /// The format of the node's store; none if the daemon is too old to report that.
     pub store_format: Option<u16>,
+    /// The path to each peer, in the order of [`NodeStatus::peers`].
+    #[serde(default)]
+    pub peers: Vec<PeerPath>,
+    /// The relays whose loss would split the cluster.
+    #[serde(default)]
+    pub path_warnings: Vec<String>,
 }
 
 /// The node's status and health, and the vitals on which its verdicts are based.
@@ -48,7 +55,9 @@ pub(crate) async fn node_vitals(state: &AdminState) -> (NodeStatus, NodeHealth, 
         samples.iter().map(|(service, vitals)| monitor::assess(service, vitals.as_ref())).collect();
     let transfers = monitor::transfers(state, status.keeping.as_ref()).await;
     let store_format = Some(crate::ops::upgrade::number(state.store.format()));
-    let health = NodeHealth { problems: Some(problems), services, verdicts, transfers, store_format };
+    let peers = peer_paths(&state.cluster, status.peers.iter().map(|peer| peer.id));
+    let (problems, path_warnings) = (Some(problems), state.cluster.relay_warnings());
+    let health = NodeHealth { problems, services, verdicts, transfers, store_format, peers, path_warnings };
     (status, health, samples.into_values().flatten().collect())
 }
 

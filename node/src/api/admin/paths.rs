@@ -42,18 +42,3 @@ pub(super) fn peer_paths(cluster: &Cluster, peers: impl Iterator<Item = NodeId>)
     };
     peers.map(path).collect()
 }
-
-pub(super) async fn status(
-    state: axum::extract::State<std::sync::Arc<super::AdminState>>,
-) -> Result<axum::Json<serde_json::Value>, crate::failure::Failure> {
-    let cluster = state.cluster.clone();
-    let mut all = super::health::status(state).await?;
-    for peer in all["peers"].as_array_mut().into_iter().flatten() {
-        for path in peer_paths(&cluster, NodeId::deserialize(&peer["id"]).into_iter()) {
-            (peer["path"], peer["path_address"], peer["relay"]) =
-                (path.path.into(), path.path_address.into(), path.relay.into());
-        }
-    }
-    all["path_warnings"] = cluster.relay_warnings().into();
-    Ok(all)
-}

@@ -22,7 +22,7 @@ pub(crate) use super::state::AdminState;
 use super::types::{
     EventsQuery, LogEntry, NodeStatus, PeerView, PushCall, RemovedView, ServiceCall, ShutOutView,
 };
-use super::{copy, losses, membership, move_service, resolve, upkeep};
+use super::{copy, health, losses, membership, move_service, resolve, upkeep};
 use crate::events::NodeEvent;
 use crate::limits;
 use crate::ops::log::{self, Listed};
@@ -37,7 +37,7 @@ pub(super) type ApiResult<T> = Result<Json<T>, Failure>;
 /// All routes.
 pub(super) fn router(state: Arc<AdminState>) -> Router {
     Router::new()
-        .route("/v1/status", get(super::paths::status))
+        .route("/v1/status", get(health::status))
         .route("/v1/events", get(events))
         .route("/v1/push", post(push))
         .route("/v1/gather", post(gather::gather).get(gather::progress))
@@ -163,11 +163,17 @@ pub(super) async fn node_status(state: &AdminState, services: Vec<ServiceStatus>
     peers.sort_by(|one, other| one.peer.name.cmp(&other.peer.name));
     let removed = state.cluster.removed().into_iter();
     let removed = removed.map(|(id, it)| RemovedView { id, name: it.name, by: it.by });
+    let mut address = state.cluster.local_address();
+    if let Some(ip) =
+        state.cluster.client_address(state.cluster.node_id()).filter(|_| address.ip().is_unspecified())
+    {
+        address.set_ip(ip);
+    }
     NodeStatus {
         cluster: state.config.cluster.clone(),
         name: state.config.name.clone(),
         id: state.cluster.node_id(),
-        address: state.cluster.local_address().to_string(),
+        address: address.to_string(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         pid: std::process::id(),
         domain: state.config.own().map(|own| own.domain.clone()).unwrap_or_default(),

@@ -87,14 +87,14 @@ impl Hook {
         let Some((program, arguments)) = self.command.split_first() else { return };
         let peers = self.cluster.peers();
         let (name, address) = match location {
-            Location::Here => (self.own.name.clone(), Some(self.own.address)),
+            Location::Here => (self.own.name.clone(), self.cluster.client_address(self.cluster.node_id())),
             Location::Elsewhere(node) => match peers.into_iter().find(|status| status.peer.id == node) {
-                Some(status) => (status.peer.name, Some(status.peer.address)),
+                Some(status) => (status.peer.name, self.cluster.client_address(node)),
                 None => (node.short(), None),
             },
             Location::Nowhere => (String::new(), None),
         };
-        let address = address.map_or_else(String::new, |address| address.ip().to_string());
+        let address = address.map_or_else(String::new, |address| address.to_string());
         let mut command = Command::new(program);
         command.args(arguments).arg(location.argument());
         command.env("SUSTAIN_SERVICE", self.service.as_str());
