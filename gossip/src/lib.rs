@@ -54,7 +54,7 @@ pub use net::forward::{ForwardStream, IncomingForward};
 pub use net::paths::Path;
 #[cfg(any(test, feature = "testing"))]
 pub use net::paths::fuzzing as path_fuzzing;
-pub use net::paths::host::{bind, resolve};
+pub use net::paths::host::{bind, is_local, resolve};
 pub use placement::code::Code;
 pub use placement::holdings::{Fragment, Holdings, Move, View};
 pub use placement::overlay::{Members, Overlay};

@@ -485,3 +485,6 @@ pub(crate) const TIMEOUT_ROUND_TRIPS: u32 = 4;
 
 /// A longer round trip extends timeouts no further.
 pub(crate) const ROUND_TRIP_MS_MAX: u64 = 1_000;
+
+/// How long the round-trip time of a silent peer counts: longer than any heartbeat timeout by default.
+pub(crate) const ROUND_TRIP_KEPT: Duration = Duration::from_secs(15);

@@ -1,6 +1,6 @@
 //! `snapctl join`: adds this machine to a cluster.
 
-use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -162,8 +162,7 @@ pub(crate) fn run(args: JoinArgs, output: &Output) -> Result<u8, Failure> {
     let seed = token.addresses.first().copied().unwrap_or(details.address);
     let listen = addresses.listen(details.address, &other_addresses(&welcome, node.key.node_id()));
     (node.options, node.token_addresses) = (addresses.options, token.addresses.clone());
-    node.options.behind_nat =
-        addresses.first.is_none() && UdpSocket::bind((details.address.ip(), 0)).is_err();
+    node.options.behind_nat = addresses.first.is_none() && !sustain_gossip::is_local(details.address.ip());
     let config = node.finish((token.inviter, seed), welcome, listen);
     let mut config = config.map_err(|error| local_failure(&error))?;
     if let Some(installation) = &installation {

@@ -104,6 +104,8 @@ async fn admit(layers: &Arc<Layers>, incoming: Incoming, number: u64, permit: Ow
 async fn serve_lane(layers: &Arc<Layers>, peer: NodeId, lane: Lane, connection: &Connection) {
     quic::admit(connection, lane);
     match lane {
+        // A connection that was admitted after its successor must not replace that one's key.
+        Lane::Control if connection.close_reason().is_some() => {}
         Lane::Control => {
             let _hop = layers.net.paths.authenticate(peer, Side::Server, connection);
             control::serve(layers, peer, connection).await;

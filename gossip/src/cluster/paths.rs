@@ -64,7 +64,7 @@ impl Cluster {
         self.client_addresses(node).into_iter().min_by_key(|ip| (Some(*ip) != listed, is_private(*ip)))
     }
 
-    /// The smoothed round-trip time to the most distant reachable peer. Timeouts grow with it.
+    /// The smoothed round-trip time to the most distant peer. Timeouts grow with it.
     #[must_use]
     pub fn round_trip(&self) -> Duration {
         self.layers.net.reachability.round_trip()

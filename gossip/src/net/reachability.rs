@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sustain_proto::NodeId;
+use tokio::time::Instant;
 
 use crate::limits;
 
@@ -14,8 +15,8 @@ pub(crate) struct PeerView {
     pub(crate) reachable: bool,
     pub(crate) since_ms: u64,
     pub(crate) rtt_ms: Option<u64>,
-    /// A moving average of `rtt_ms`, in eighths of a millisecond.
-    smoothed: Option<u64>,
+    /// A moving average of `rtt_ms`, in eighths of a millisecond, and the time of its last sample.
+    smoothed: Option<(u64, Instant)>,
 }
 
 /// The reachability of all peers. The prober updates it.
@@ -42,16 +43,21 @@ impl Reachability {
     pub(crate) fn publish(&self, peer: &NodeId, reachable: bool, since_ms: u64, rtt_ms: Option<u64>) {
         if let Some(view) = self.views.lock().get_mut(peer) {
             let sample_ms = rtt_ms.filter(|_| reachable).map(|rtt_ms| rtt_ms.min(limits::ROUND_TRIP_MS_MAX));
-            let smoothed = sample_ms.map(|ms| view.smoothed.map_or(8 * ms, |old| old - old.div_ceil(8) + ms));
+            let average = |ms| view.smoothed.map_or(8 * ms, |(old, _)| old - old.div_ceil(8) + ms);
+            let smoothed = sample_ms.map(|ms| (average(ms), Instant::now())).or(view.smoothed);
             *view = PeerView { reachable, since_ms, rtt_ms, smoothed };
         }
     }
 
-    /// The smoothed round-trip time to the most distant reachable peer.
+    /// The smoothed round-trip time to the most distant peer. One that has just fallen silent still counts, because
+    /// its timeouts are running.
     pub(crate) fn round_trip(&self) -> Duration {
-        Duration::from_millis(
-            self.views.lock().values().filter_map(|view| view.smoothed).max().unwrap_or(0) / 8,
-        )
+        let (views, now) = (self.views.lock(), Instant::now());
+        let recent = views
+            .values()
+            .filter_map(|view| view.smoothed)
+            .filter(|(_, at)| now < *at + limits::ROUND_TRIP_KEPT);
+        Duration::from_millis(recent.map(|(eighths, _)| eighths / 8).max().unwrap_or(0))
     }
 
     /// Extends a timeout that suits a local network by the time that packets take to travel.
@@ -69,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timeouts_follow_the_most_distant_reachable_peer() {
+    fn timeouts_follow_the_most_distant_peer() {
         let (table, [near, far]) = (Reachability::default(), [1, 2].map(|it| NodeId::from_bytes([it; 32])));
         let extended_ms = || table.extend(Duration::from_millis(400)).as_millis();
         for (peer, rtt_ms) in [(near, 1), (far, 200)] {
@@ -80,6 +86,8 @@ mod tests {
         table.publish(&far, true, 0, Some(60_000));
         assert_eq!(extended_ms(), 1_600, "one late reply counts little");
         table.publish(&far, false, 0, Some(200));
+        assert_eq!(extended_ms(), 1_600, "a peer that has just been lost still counts");
+        table.remove(&far);
         assert_eq!(extended_ms(), 404);
     }
 }

@@ -47,6 +47,7 @@ fn bind(address: SocketAddr, is_explicit: bool) -> io::Result<UdpSocket> {
             if !is_explicit
                 && (error.kind() == io::ErrorKind::AddrNotAvailable || is_placeholder(address.ip())) =>
         {
+            tracing::info!(%address, "this host lacks the node's address; listening on all addresses");
             sustain_gossip::bind(all)
         }
         bound => bound,

@@ -77,7 +77,7 @@ pub struct Machine {
     pub(super) heard: Option<Heard>,
     /// The jitter of that primary's heartbeats.
     pub(super) jitter: Jitter,
-    /// The measured round-trip time to the most distant reachable peer.
+    /// The measured round-trip time to the most distant peer.
     round_trip_ms: u64,
     /// The last term whose primary announced that it has stopped.
     pub(super) stopped_term: Option<Term>,
@@ -175,7 +175,7 @@ impl Machine {
         std::mem::take(&mut self.actions)
     }
 
-    /// Takes the round-trip time to the most distant reachable peer. Timeouts grow with it.
+    /// Takes the round-trip time to the most distant peer. Timeouts grow with it.
     pub(crate) const fn set_round_trip_ms(&mut self, round_trip_ms: u64) {
         self.round_trip_ms = round_trip_ms;
     }

@@ -1,8 +1,9 @@
 //! Chooses the address under which a new node is listed, and the one on which it listens.
 
-use std::net::{IpAddr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
+use sustain_gossip::is_local;
 use sustain_proto::address::Address;
 
 /// How long a command or a starting node waits for its own host names.
@@ -15,11 +16,6 @@ pub async fn first_ip(addresses: &[Address]) -> Option<SocketAddr> {
     }
     let resolved = tokio::time::timeout(RESOLVE_TIMEOUT, sustain_gossip::resolve(&addresses[..1])).await;
     resolved.ok()?.into_iter().find(|address| !address.ip().is_unspecified())
-}
-
-/// Whether this host has the address.
-fn is_local(ip: IpAddr) -> bool {
-    UdpSocket::bind((ip, 0)).is_ok()
 }
 
 /// The value of `listen` for a new node with this address: all addresses of both families, on `port` if that is free.
@@ -37,6 +33,8 @@ pub fn default_listen(address: SocketAddr, port: u16, others: &[SocketAddr]) -> 
 
 #[cfg(test)]
 mod tests {
+    use std::net::UdpSocket;
+
     use super::*;
 
     #[test]

@@ -1,6 +1,6 @@
 //! The options that define a service, and their translation into each node's configuration.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::num::NonZeroU16;
 use std::path::{Component, Path, PathBuf};
 use std::str::FromStr;
@@ -12,6 +12,7 @@ use sustain_node::config::{
 };
 use sustain_node::operations::{Failure, is_process_relative};
 use sustain_proto::ServiceName;
+use sustain_proto::address::is_placeholder;
 use sustain_proto::human::quoted_path;
 use sustain_vmdriver::Accel;
 
@@ -168,9 +169,10 @@ impl DefinitionArgs {
                 .own()
                 .ok_or_else(|| Failure::new(1, format!("{} does not list its own node", path.display())))?;
             // Behind a router, the node's address is not this machine's, and other machines share it.
-            let is_translated = config.listen.is_some() && UdpSocket::bind((own.address.ip(), 0)).is_err();
+            let is_translated = config.listen.is_some() && !sustain_gossip::is_local(own.address.ip());
             let listen = config.listen.filter(|listen| is_translated || listen.ip() == Ipv6Addr::UNSPECIFIED);
-            let address = listen.unwrap_or(own.address).ip();
+            let address = Some(listen.unwrap_or(own.address).ip()).filter(|ip| !is_placeholder(*ip));
+            let address = address.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
             // As in `init`, nodes that share an address use consecutive ports. The result does not depend on which
             // configurations were given, or on their order.
             let others = config.nodes.iter().take_while(|node| node.name != own.name);

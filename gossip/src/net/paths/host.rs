@@ -1,7 +1,7 @@
 //! What the host knows about addresses: its interfaces, its resolver, and its sockets.
 
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with, sockopt};
 use sustain_proto::address::{Address, is_private};
@@ -22,12 +22,20 @@ pub fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
     Ok(socket.into())
 }
 
+/// Whether this host has the address.
+#[must_use]
+pub fn is_local(ip: IpAddr) -> bool {
+    UdpSocket::bind((ip.to_canonical(), 0)).is_ok()
+}
+
 /// The IP addresses of the host names among `addresses`. A name that does not resolve is skipped.
 pub async fn resolve(addresses: &[Address]) -> Vec<SocketAddr> {
     let mut resolved = Vec::new();
     for name in addresses.iter().filter(|address| address.ip().is_none()) {
         match tokio::net::lookup_host(name.to_string()).await {
-            Ok(found) => resolved.extend(found),
+            // Debian resolves a machine's own name to a loopback address.
+            Ok(found) if name.to_string().starts_with("localhost") => resolved.extend(found),
+            Ok(found) => resolved.extend(found.filter(|address| !address.ip().is_loopback())),
             Err(error) => tracing::debug!(%name, %error, "cannot resolve a host name"),
         }
     }
@@ -45,9 +53,10 @@ pub(super) fn own_addresses(
 ) -> Vec<SocketAddr> {
     let given = configured.iter().filter_map(Address::ip).chain(resolved.iter().copied());
     let bound = if local.ip().is_unspecified() { interfaces(local) } else { vec![local] };
-    // DHCP may have given a configured private address to another machine.
-    let is_gone =
-        |address: &SocketAddr| is_private(address.ip()) && UdpSocket::bind((address.ip(), 0)).is_err();
+    // DHCP may have given a private address to another machine. The first address may be what a name once meant.
+    let first =
+        configured.first().and_then(Address::ip).filter(|it| !resolved.is_empty() && !resolved.contains(it));
+    let is_gone = |it: &SocketAddr| (is_private(it.ip()) || Some(*it) == first) && !is_local(it.ip());
     given.filter(|address| address.port() != 0 && !is_gone(address)).chain(bound).collect()
 }
 
@@ -66,4 +75,17 @@ fn interfaces(local: SocketAddr) -> Vec<SocketAddr> {
     }
     ranked.sort();
     ranked.into_iter().map(|(_, address)| address).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_that_the_host_has_lost_are_not_announced() {
+        let [old, new, private, local]: [SocketAddr; 4] =
+            ["192.0.2.1:1", "192.0.2.2:1", "10.99.99.99:1", "127.0.0.1:1"].map(|text| text.parse().unwrap());
+        assert_eq!(own_addresses(&[old.into(), private.into()], &[], local), [old, local]);
+        assert_eq!(own_addresses(&[old.into(), "pc:1".parse().unwrap()], &[new], local), [new, local]);
+    }
 }

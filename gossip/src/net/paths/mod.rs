@@ -34,7 +34,7 @@ use crate::net::uplink::Uplink;
 use finder::{Finder, Hints, PathAction};
 pub(crate) use frame::Side;
 use frame::{HopKey, Virtual, short};
-use probe::{Body, Probe};
+use probe::Probe;
 use router::{Route, Router};
 use socket::{EndpointSocket, ReceivedProbe, Socket};
 
@@ -240,14 +240,14 @@ impl Net {
     pub(crate) async fn receive_probes(self: Arc<Self>) {
         let Some(mut probes) = self.paths.probes.lock().take() else { return };
         while let Some(ReceivedProbe { route, bytes, local }) = probes.recv().await {
-            let is_wanted = |probe: &Probe| self.paths.finder.lock().wants(probe, self.paths.socket.now_ms());
+            let is_wanted = |probe: &Probe| self.paths.finder.lock().wants(probe);
             if let Some(probe) = Probe::open(&bytes, is_wanted) {
                 self.with_finder(local, |finder, now_ms| finder.probe(route, probe, now_ms));
             }
         }
     }
 
-    /// Gives the finder an event, and carries out its actions. Pongs are sent from the address `local`.
+    /// Gives the finder an event, and carries out its actions. Answers to a probe leave from the address `local`.
     fn with_finder(self: &Arc<Self>, local: Option<IpAddr>, event: impl FnOnce(&mut Finder, u64)) {
         let Paths { socket, finder, key, .. } = &*self.paths;
         let mut finder = finder.lock();
@@ -267,11 +267,7 @@ impl Net {
                 PathAction::Send(route, probe) => {
                     let hop = socket.router.lock().along(probe.to, route);
                     if let Some((hop, datagram)) = hop.and_then(|hop| Some((hop, probe.seal(key)?))) {
-                        socket.send_packet(
-                            hop,
-                            &datagram,
-                            local.filter(|_| matches!(probe.body, Body::Pong { .. })),
-                        );
+                        socket.send_packet(hop, &datagram, local);
                     }
                 }
                 PathAction::Select(peer, selection) if selection.is_proven => {
@@ -294,6 +290,7 @@ impl Net {
             let resolved = host::resolve(&names).await;
             net.paths.looking_up.lock().remove(&node);
             if node == net.id {
+                net.paths.socket.forget_lost_addresses();
                 let own = host::own_addresses(&names, &resolved, net.paths.socket.local);
                 net.with_finder(None, |finder, _| finder.surveyed(own));
             } else {

@@ -3,7 +3,7 @@
 //! The client endpoint reads the socket, because bulk data travels towards the caller and is then not copied again.
 //! Everything else is queued for the server endpoint or the path finder, or is relayed at once.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, IoSliceMut};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::pin::Pin;
@@ -17,6 +17,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::frame::{HEADER_BYTES, Side};
+use super::host;
 use super::router::{Hop, Route, Router, Verdict};
 use crate::limits;
 use crate::net::uplink::Uplink;
@@ -43,7 +44,8 @@ pub(super) struct Socket {
     pub(super) local: SocketAddr,
     pub(super) router: Mutex<Router>,
     inboxes: [Mutex<Inbox>; 2],
-    /// The local address that each caller last used. A host with several addresses must answer from that one.
+    /// The local address that each caller last used. A host with several addresses must send from that one,
+    /// because the caller's router admits no other.
     called_at: Mutex<BTreeMap<SocketAddr, IpAddr>>,
     probes: mpsc::Sender<ReceivedProbe>,
     uplink: Arc<Uplink>,
@@ -78,15 +80,16 @@ impl Socket {
         let Some((udp, destination)) = self.udp.upgrade().zip(self.native(hop.address)) else {
             return Ok(());
         };
+        let src_ip = transmit.src_ip.or_else(|| self.called_at.lock().get(&hop.address).copied());
         let Some((header, key)) = hop.header else {
-            return udp.try_send(&Transmit { destination, ..transmit });
+            return udp.try_send(&Transmit { destination, src_ip, ..transmit });
         };
         let packets = transmit.contents.chunks(transmit.segment_size.unwrap_or(usize::MAX).max(1));
         let mut contents = Vec::with_capacity(transmit.contents.len() + packets.len() * HEADER_BYTES);
         packets.for_each(|packet| header.wrap(&key, packet, &mut contents));
         let segment_size = transmit.segment_size.map(|bytes| bytes + HEADER_BYTES);
         // A relay does not pass congestion marks on.
-        udp.try_send(&Transmit { destination, ecn: None, contents: &contents, segment_size, src_ip: None })
+        udp.try_send(&Transmit { destination, ecn: None, contents: &contents, segment_size, src_ip })
     }
 
     /// An address in the socket's family, or `None` if the socket cannot send to it. The kernel's refusal would make
@@ -155,7 +158,7 @@ impl Socket {
             Verdict::Forward(hop, packet) => {
                 self.note_call(source, local);
                 if self.uplink.may_relay(packet.len() + HEADER_BYTES) {
-                    self.send_packet(hop, packet, self.called_at(hop.address));
+                    self.send_packet(hop, packet, None);
                 }
             }
             Verdict::Drop => {}
@@ -172,8 +175,11 @@ impl Socket {
         called_at.insert(caller, local);
     }
 
-    fn called_at(&self, caller: SocketAddr) -> Option<IpAddr> {
-        self.called_at.lock().get(&caller).copied()
+    /// Stops sending from addresses that the host no longer has.
+    pub(super) fn forget_lost_addresses(&self) {
+        let mut lost: BTreeSet<IpAddr> = self.called_at.lock().values().copied().collect();
+        lost.retain(|ip| !host::is_local(*ip));
+        self.called_at.lock().retain(|_, ip| !lost.contains(ip));
     }
 
     fn queue(&self, side: Side, meta: RecvMeta, packet: &[u8]) {
@@ -206,11 +212,9 @@ impl AsyncUdpSocket for EndpointSocket {
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        let Self { socket, side, .. } = self;
         // Without a path the packet is lost, as it would be on a broken one.
-        let Some(hop) = socket.router.lock().outgoing(transmit.destination) else { return Ok(()) };
-        let src_ip = socket.called_at(hop.address).filter(|_| *side == Side::Server);
-        socket.send(hop, Transmit { src_ip, ..*transmit })
+        let Some(hop) = self.socket.router.lock().outgoing(transmit.destination) else { return Ok(()) };
+        self.socket.send(hop, transmit.clone())
     }
 
     fn poll_recv(

@@ -192,14 +192,9 @@ impl Finder {
     }
 
     /// Whether a probe is worth the check of its signature.
-    pub(super) fn wants(&mut self, probe: &Probe, now_ms: u64) -> bool {
-        let Some(peer) = self.peers.get_mut(&probe.from).filter(|_| probe.to == self.me) else {
-            return false;
-        };
-        match probe.body {
-            Body::Ping { .. } => peer.pings.take(now_ms),
-            Body::Pong { .. } => peer.awaits(probe.nonce),
-        }
+    pub(super) fn wants(&self, probe: &Probe) -> bool {
+        let is_wanted = |peer: &Peer| matches!(probe.body, Body::Ping { .. }) || peer.awaits(probe.nonce);
+        probe.to == self.me && self.peers.get(&probe.from).is_some_and(is_wanted)
     }
 
     /// Handles an authentic probe that arrived on `route`.
@@ -207,6 +202,10 @@ impl Finder {
         let Some(peer) = self.peers.get_mut(&from) else { return };
         match body {
             Body::Ping { is_reply } => {
+                // Only authentic pings count, or a stranger could use up a peer's allowance.
+                if !peer.pings.take(now_ms) {
+                    return;
+                }
                 let observed = if let Route::Direct(address) = route { Some(address) } else { None };
                 let body =
                     Body::Pong { instance: self.instance, observed, announcement: self.announcement.clone() };
@@ -217,7 +216,7 @@ impl Finder {
             }
             Body::Pong { instance, observed, announcement } => {
                 let before = peer.observed;
-                peer.pong(nonce, instance, observed, announcement, now_ms);
+                peer.pong((nonce, route), instance, observed, announcement, now_ms);
                 if peer.observed != before {
                     self.announce(self.announcement.clone());
                 }
@@ -247,17 +246,22 @@ impl Finder {
 
     /// Where a new node may reach this one, best first: at `listed` and its other addresses, or through members.
     pub(super) fn entrances(&self, listed: SocketAddr, now_ms: u64) -> Vec<SocketAddr> {
-        let global = |address: &SocketAddr| !is_private(address.ip());
-        let own = || self.announcement.own.iter().copied();
-        let members = |is_public: bool| {
-            let members = self.peers.values().filter(move |peer| peer.is_public(now_ms) == is_public);
-            members.filter_map(move |peer| peer.direct(now_ms)).filter(global)
+        let own = &self.announcement.own;
+        let best = |is_global: bool| {
+            let kind = own.iter().copied().filter(|address| is_private(address.ip()) != is_global);
+            kind.min_by_key(|address| *address != listed)
         };
         // A private address serves a machine in the same home.
-        let first = own().filter(global).take(1).chain(own().filter(|it| !global(it)).take(1));
-        let all = own().filter(|it| *it == listed).chain(first).chain(members(true).take(2));
-        let all =
-            all.chain(own()).chain([listed]).chain(self.announcement.observed.clone()).chain(members(false));
+        let mut first: Vec<_> = best(true).into_iter().chain(best(false)).collect();
+        first.sort_by_key(|address| *address != listed);
+        let members =
+            self.peers.values().filter_map(|peer| Some((peer.direct(now_ms)?, peer.is_public(now_ms))));
+        let mut members: Vec<_> = members.filter(|(address, _)| !is_private(address.ip())).collect();
+        // A home PC has a global IPv6 address too, but behind a firewall.
+        members.sort_by_key(|(address, is_public)| (address.is_ipv6(), !is_public));
+        let members = members.into_iter().map(|(address, _)| address);
+        let all = first.into_iter().chain(members.clone().take(2)).chain(self.announcement.observed.clone());
+        let all = all.chain(own.clone()).chain([listed]).chain(members);
         let mut seen = BTreeSet::new();
         all.filter(|address| peer::is_usable(*address) && seen.insert(*address)).collect()
     }

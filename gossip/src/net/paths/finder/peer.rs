@@ -217,14 +217,15 @@ impl Peer {
 
     pub(super) fn pong(
         &mut self,
-        nonce: u64,
+        (nonce, route): (u64, Route),
         instance: u64,
         observed: Option<SocketAddr>,
         announcement: Announcement,
         now_ms: u64,
     ) {
-        let found = self.awaited.iter().position(|(sent, ..)| *sent == nonce);
-        let Some((_, route, sent_ms)) = found.and_then(|at| self.awaited.remove(at)) else { return };
+        // Answers from another address would not be recognised as the peer's.
+        let found = self.awaited.iter().position(|(sent, along, _)| (*sent, *along) == (nonce, route));
+        let Some((.., sent_ms)) = found.and_then(|at| self.awaited.remove(at)) else { return };
         let rtt_ms = now_ms.saturating_sub(sent_ms);
         if rtt_ms > limits::PONG_MS_MAX {
             return;

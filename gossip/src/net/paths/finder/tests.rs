@@ -109,7 +109,7 @@ impl World {
             self.now_ms += STEP_MS;
             let now_ms = self.now_ms;
             for (to, route, probe) in std::mem::take(&mut self.in_flight) {
-                if self.hosts[to].finder.wants(&probe, now_ms) {
+                if self.hosts[to].finder.wants(&probe) {
                     self.hosts[to].finder.probe(route, probe, now_ms);
                 }
             }
@@ -236,8 +236,20 @@ fn a_copy_of_a_peer_and_a_replayed_pong_do_not_take_its_path() {
     let Some(PathAction::Send(_, ping)) = finder.actions().pop() else { panic!("no reply ping") };
     let body = Body::Pong { instance: 5, observed: None, announcement: Announcement::default() };
     let pong = Probe { from: id(1), to: id(0), nonce: ping.nonce, body };
-    assert!(finder.wants(&pong, now_ms));
+    assert!(finder.wants(&pong));
     finder.probe(elsewhere, pong.clone(), now_ms);
     assert_eq!(finder.actions(), []);
-    assert!(!finder.wants(&pong, now_ms));
+    assert!(!finder.wants(&pong));
+}
+
+#[test]
+fn a_token_names_a_reachable_member_however_many_addresses_the_inviter_has() {
+    let mut world = World::new(&[Nat::Public, Nat::Random]);
+    // As on a cloud machine, whose public address is on no interface.
+    world.hosts[0].finder.surveyed(vec![([10, 0, 0, 1], 7411).into()]);
+    let own = ["192.168.1.2:7411", "[2001:db8::1]:7411", "172.17.0.1:7411", "[2001:db8::2]:7411"];
+    let own = own.map(|text| text.parse().unwrap());
+    world.hosts[1].finder.surveyed(own.to_vec());
+    world.run(3_000);
+    assert_eq!(world.hosts[1].finder.entrances(own[0], world.now_ms)[..3], [own[0], own[1], public(1, 7411)]);
 }

@@ -14,7 +14,7 @@ pub(super) fn observe(config: &Config, services: &[ServiceSettings], is_running:
     let cluster = config.listen.or_else(|| {
         // The daemon listens on all addresses if the host lacks the node's.
         let own = config.own()?.address;
-        Some(if UdpSocket::bind((own.ip(), 0)).is_ok() {
+        Some(if sustain_gossip::is_local(own.ip()) {
             own
         } else {
             (Ipv4Addr::UNSPECIFIED, own.port()).into()
