@@ -13,7 +13,7 @@ use sustain_proto::ServiceName;
 use sustain_proto::human::Size;
 use sustain_vmdriver::{Accel, CheckReport, ImageInfo, QemuDriver, Verb, VmDriver, inspect_image, limits};
 
-use super::host::{FREE, HostReport, is_local, port_state};
+use super::host::{FREE, HostReport, port_state};
 use crate::target::store_of;
 use crate::text;
 
@@ -85,7 +85,7 @@ pub(super) fn explain(
     problems.extend(lacks_secret(config, service).or_else(|| secret_problem(service)));
     problems.extend(merge_problem(service));
     problems.extend(port_collision(config, service));
-    let here = config.own().is_none_or(|own| is_local(config.listen.unwrap_or(own.address).ip()));
+    let here = config.own().is_none_or(|own| sustain_gossip::is_local(config.listen.unwrap_or(own.address).ip()));
     let mut store_free_bytes = None;
     if here {
         problems.extend(host.problems.iter().cloned());

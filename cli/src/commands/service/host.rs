@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::ErrorKind;
-use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
+use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -80,13 +80,6 @@ fn why_no_kvm() -> &'static str {
     }
 }
 
-/// Whether `address` belongs to this machine, which a node needs in order to run here.
-pub(super) fn is_local(address: IpAddr) -> bool {
-    match UdpSocket::bind(SocketAddr::new(address, 0)) {
-        Ok(_) => true,
-        Err(error) => error.kind() != ErrorKind::AddrNotAvailable,
-    }
-}
 
 /// The state of an unused port.
 pub(super) const FREE: &str = "free";
