@@ -73,6 +73,21 @@ pub(super) fn risks(vitals: &Vitals, primary: &str, conditions: ConditionSet) ->
     all
 }
 
+/// The primary reaches no node outside its site.
+fn cut_off(vitals: &Vitals, site: &str) -> Finding {
+    let what = format!(
+        "New snapshots cannot become durable: that takes a node outside the site {site}, and none is reachable."
+    );
+    let next = "Bring one back, or remove those that are gone for good. To accept copies within one site";
+    if vitals.is_created {
+        let command = format!("snapctl service set {} --site-durability=false", vitals.service);
+        Finding::new(what, format!("{next}:")).command(command)
+    } else {
+        let edit = "set `site-durability = false` for the service in each node's configuration file";
+        Finding::new(what, format!("{next}, {edit}, and restart the nodes."))
+    }
+}
+
 /// The first reason why new work does not reach enough other nodes.
 fn replication(vitals: &Vitals, primary: &str, conditions: ConditionSet) -> Option<Finding> {
     let (needed, others) = (u64::from(vitals.tolerance) + 1, vitals.reachable.saturating_sub(1) as u64);
@@ -92,14 +107,7 @@ fn replication(vitals: &Vitals, primary: &str, conditions: ConditionSet) -> Opti
             format!("New snapshots cannot become durable: that takes {needs}, and {reachable} reachable.");
         Some(Finding::new(what, "Bring the missing nodes back, or add a node.").command("snapctl invite"))
     } else if let Some(site) = vitals.site.as_ref().filter(|site| site.is_cut_off) {
-        let what = format!(
-            "New snapshots cannot become durable: that takes a node outside the site {}, and none is reachable.",
-            site.domain
-        );
-        let next =
-            "Bring one back, or remove those that are gone for good. To accept copies within one site:";
-        let command = format!("snapctl service set {} --site-durability=false", vitals.service);
-        Some(Finding::new(what, next).command(command))
+        Some(cut_off(vitals, &site.domain))
     } else if conditions.has(Condition::Loading) {
         let what =
             format!("{primary} is still fetching the restored disk, and takes no snapshot until it has it.");

@@ -9,7 +9,7 @@ use super::*;
 use crate::logic::Obstacle;
 use crate::logic::pacing::{PaceCause, Stretch};
 use crate::service::vitals::{ConditionSet, Fitness, Latencies, Primary, Replication, Takeover};
-use crate::service::{Conflict, ConflictKind};
+use crate::service::{Conflict, ConflictKind, SiteStatus};
 
 fn id(node: u8) -> NodeId {
     NodeId::from_bytes([node; 32])
@@ -34,6 +34,7 @@ fn healthy(members: u8, tolerance: u32) -> Vitals {
         service: "mail".parse().unwrap(),
         tolerance,
         interval_ms: 1_000,
+        is_created: true,
         stretch: None,
         needs_majority: false,
         minority_needs_operator: false,
@@ -112,6 +113,24 @@ fn a_loss_must_leave_a_replica_a_fit_standby_and_any_needed_majority() {
     let strict = Vitals { needs_majority: true, ..healthy(3, 0) };
     expect(&strict, Safety::Safe, 1, "");
     expect(&lose_standby(strict), Safety::AtRisk, 0, "would leave no majority");
+}
+
+/// Regression: the hint named `service set`, which refuses a service from the configuration file.
+#[test]
+fn the_way_to_accept_one_site_depends_on_where_the_service_is_defined() {
+    let site = Some(SiteStatus {
+        domain: "home".to_owned(),
+        is_only_site: false,
+        is_required: true,
+        is_cut_off: true,
+        newest_survives: false,
+        durable_survives: true,
+        surviving_seq: None,
+    });
+    let created = Vitals { site, ..healthy(3, 1) };
+    expect(&created, Safety::AtRisk, 2, "snapctl service set mail --site-durability=false");
+    let in_file = Vitals { is_created: false, ..created };
+    assert_eq!(expect(&in_file, Safety::AtRisk, 2, "`site-durability = false`").findings[0].command, None);
 }
 
 #[test]

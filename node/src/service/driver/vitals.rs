@@ -199,6 +199,7 @@ impl Driver {
         let is_served = primary.as_ref().is_some_and(|primary| primary.is_established);
         Vitals {
             service: self.cx.service.clone(),
+            is_created: self.policy.is_created,
             tolerance: self.cx.tolerance,
             interval_ms: millis(self.cx.interval),
             stretch: self.stretch(),

@@ -153,6 +153,8 @@ pub(crate) struct Replication {
 #[derive(Debug, Clone)]
 pub(crate) struct Vitals {
     pub(crate) service: ServiceName,
+    /// Whether it was created by command, and not defined in the configuration file.
+    pub(crate) is_created: bool,
     pub(crate) tolerance: u32,
     pub(crate) interval_ms: u64,
     pub(crate) stretch: Option<Stretch>,
