@@ -1,5 +1,7 @@
 //! Logic: the members' failure domains, as they concern one service. A node without a label is a site of its own.
 
+use std::collections::BTreeSet;
+
 use sustain_gossip::Members;
 use sustain_proto::NodeId;
 
@@ -37,6 +39,16 @@ impl Sites {
         self.required(primary).is_some() && !self.outside(primary).any(helps)
     }
 
+    /// Whether a reachable node outside the site can store snapshots, or none has to.
+    pub(crate) fn has_room(
+        &self,
+        primary: NodeId,
+        reaches: impl Fn(&NodeId) -> bool,
+        full: &BTreeSet<NodeId>,
+    ) -> bool {
+        !self.lacks(primary, |node| reaches(node) && !full.contains(node))
+    }
+
     /// The status that follows from a primary's conditions; none if it has no label.
     pub(crate) fn status(&self, primary: NodeId, conditions: ConditionSet) -> Option<SiteStatus> {
         Some(SiteStatus {
@@ -55,14 +67,28 @@ impl Sites {
 mod tests {
     use super::*;
 
+    fn id(node: u8) -> NodeId {
+        NodeId::from_bytes([node; 32])
+    }
+
+    fn sites(labels: &[&str], is_wanted: bool) -> Sites {
+        let domains = labels.iter().zip(0..).map(|(label, node)| (id(node), (*label).to_owned())).collect();
+        Sites { domains, is_wanted }
+    }
+
+    /// Regression: snapshots waited for another site whose disks were full.
+    #[test]
+    fn a_full_node_at_another_site_has_no_room() {
+        let has_room = |is_wanted, unreachable: u8, full: u8| {
+            let sites = sites(&["a", "a", "b", "b"], is_wanted);
+            sites.has_room(id(0), |node| *node != id(unreachable), &[id(full)].into())
+        };
+        assert!(!has_room(true, 2, 3));
+        assert!(has_room(true, 1, 3) && has_room(true, 2, 1) && has_room(false, 2, 3));
+    }
+
     #[test]
     fn another_site_is_required_only_if_the_primary_has_a_label_that_some_member_lacks() {
-        let id = |node: u8| NodeId::from_bytes([node; 32]);
-        let sites = |labels: &[&str], is_wanted| {
-            let domains =
-                labels.iter().zip(0..).map(|(label, node)| (id(node), (*label).to_owned())).collect();
-            Sites { domains, is_wanted }
-        };
         for (labels, is_wanted, expected) in [
             (["a", "a", "b"], true, Some((true, false))),
             (["a", "a", ""], true, Some((true, false))),
