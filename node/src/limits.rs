@@ -411,6 +411,12 @@ pub const DNS_VIEW: Duration = Duration::from_millis(200);
 /// The largest DNS query, and the largest response over UDP. It needs no fragmentation on any IPv6 path.
 pub(crate) const DNS_DATAGRAM_BYTES_MAX: u16 = 1_232;
 
+/// A DNS response over UDP may always be this many times as large as its query.
+pub(crate) const DNS_AMPLIFICATION_MAX: usize = 3;
+
+/// The rate of larger responses. Beyond it they are truncated, so that resolvers ask again over TCP.
+pub(crate) const DNS_AMPLIFIED_BYTES_PER_SECOND_MAX: usize = 32 << 10;
+
 /// Concurrent TCP connections to the DNS server. A further one replaces the oldest.
 pub(crate) const DNS_CONNECTIONS_MAX: usize = 64;
 

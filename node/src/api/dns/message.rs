@@ -6,9 +6,10 @@ use domain::base::iana::{Class, Opcode, OptRcode, Rcode};
 use domain::base::opt::OptRecord;
 use domain::base::{Message, MessageBuilder, Question, Rtype, StaticCompressor, ToName};
 
+use super::budget::Budget;
 use super::view::View;
 use super::zone::{Found, Name, Zone};
-use crate::limits::DNS_DATAGRAM_BYTES_MAX;
+use crate::limits::{DNS_AMPLIFICATION_MAX, DNS_DATAGRAM_BYTES_MAX};
 
 /// The datagram size that every resolver accepts.
 const DATAGRAM_BYTES_MIN: u16 = 512;
@@ -20,6 +21,8 @@ const QUERY_RECORDS_MAX: u32 = 3;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Transport {
     Udp,
+    /// Over UDP, while the budget for large responses is spent.
+    Throttled,
     Tcp,
 }
 
@@ -49,6 +52,20 @@ fn read<'a>(message: &'a Message<&'a [u8]>) -> Option<Query<'a>> {
     (options == u32::from(edns.is_some())).then_some(Query { question, edns })
 }
 
+/// Returns the response to a datagram that arrived in `second`, truncated if it exceeds the budget.
+pub(super) fn answer_datagram(
+    (zone, view): (&Zone, &View),
+    (budget, second): (&mut Budget, u64),
+    asker: IpAddr,
+    bytes: &[u8],
+) -> Option<Vec<u8>> {
+    let whole = answer(zone, view, (asker, Transport::Udp), bytes)?;
+    if budget.admits(second, bytes.len(), whole.len()) {
+        return Some(whole);
+    }
+    answer(zone, view, (asker, Transport::Throttled), bytes)
+}
+
 /// Returns the response to a message, or `None` if it is not a query.
 pub(super) fn answer(
     zone: &Zone,
@@ -69,6 +86,9 @@ pub(super) fn answer(
     };
     let bytes_max = match (transport, &query.edns) {
         (Transport::Tcp, _) => u16::MAX,
+        (Transport::Throttled, _) => {
+            (bytes.len() * DNS_AMPLIFICATION_MAX).min(DATAGRAM_BYTES_MIN.into()) as u16
+        }
         (_, Some(edns)) => edns.udp_payload_size().clamp(DATAGRAM_BYTES_MIN, DNS_DATAGRAM_BYTES_MAX),
         (_, None) => DATAGRAM_BYTES_MIN,
     };

@@ -1,6 +1,7 @@
 //! An optional authoritative DNS server, in which a service's name leads to its primary. The parent zone delegates to
 //! some of the nodes; no other server is needed.
 
+mod budget;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzzing;
 mod message;
@@ -23,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 use crate::api::admin::AdminState;
 use crate::definitions::State;
 use crate::limits;
+use budget::Budget;
 use message::Transport;
 use view::{Node, Service, View};
 use zone::Zone;
@@ -34,13 +36,13 @@ struct Server {
 }
 
 impl Server {
-    fn answer(&self, sender: (IpAddr, Transport), query: &[u8]) -> Option<Vec<u8>> {
+    fn view(&self) -> Arc<View> {
         let cached = self.cached.lock().clone().filter(|(at, _)| at.elapsed() < limits::DNS_VIEW);
         let (_, view) = cached.unwrap_or_else(|| {
             let fresh = (Instant::now(), Arc::new(current_view(&self.state)));
             self.cached.lock().insert(fresh).clone()
         });
-        message::answer(&self.zone, &view, sender, query)
+        view
     }
 }
 
@@ -57,12 +59,18 @@ pub(crate) async fn serve(
     let shared = server.clone();
     let connections = async {
         let Some(listener) = listener else { return };
-        tcp::serve(listener, move |asker, query| shared.answer((asker, Transport::Tcp), query)).await;
+        tcp::serve(listener, move |asker, query| {
+            message::answer(&shared.zone, &shared.view(), (asker, Transport::Tcp), query)
+        })
+        .await;
     };
     let datagrams = async {
-        if let Err(error) =
-            udp::serve(socket, |asker, query| server.answer((asker, Transport::Udp), query)).await
-        {
+        let (mut budget, started) = (Budget::default(), Instant::now());
+        let answer = |asker, query: &[u8]| {
+            let second = started.elapsed().as_secs();
+            message::answer_datagram((&server.zone, &server.view()), (&mut budget, second), asker, query)
+        };
+        if let Err(error) = udp::serve(socket, answer).await {
             tracing::error!(%error, "cannot serve DNS over UDP");
         }
     };

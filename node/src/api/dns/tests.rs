@@ -9,10 +9,11 @@ use proptest::prelude::*;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 
+use super::budget::Budget;
 use super::fuzzing::{self, query, view, zone};
-use super::message::{Transport, answer};
+use super::message::{Transport, answer, answer_datagram};
 use super::view::View;
-use crate::limits::DNS_CONNECTIONS_MAX;
+use crate::limits::{DNS_AMPLIFIED_BYTES_PER_SECOND_MAX, DNS_CONNECTIONS_MAX};
 
 const A: u16 = 1;
 const NS: u16 = 2;
@@ -130,6 +131,24 @@ fn a_response_is_truncated_to_what_the_transport_and_the_asker_accept() {
         );
         assert_eq!(response.opt().is_some(), size.is_some());
     }
+}
+
+/// Regression: every small query for a long record was answered in full, whoever it claimed to be from.
+#[test]
+fn a_flood_of_queries_is_not_amplified_and_addresses_still_resolve() {
+    let (zone, view, mut budget) = (zone().unwrap(), view(), Budget::default());
+    let mut ask = |second, bytes: &[u8]| {
+        let response = answer_datagram((&zone, &view), (&mut budget, second), PUBLIC.parse().unwrap(), bytes);
+        Message::from_octets(response.unwrap()).unwrap()
+    };
+    let key = query("key._domainkey.home.example", TXT, Some((0, 1_232)));
+    let sent_bytes: usize = (0..200).map(|_| ask(0, &key).as_slice().len()).sum();
+    assert!(sent_bytes <= DNS_AMPLIFIED_BYTES_PER_SECOND_MAX + 200 * key.len(), "{sent_bytes}");
+    assert!(ask(0, &key).header().tc());
+    for _ in 0..20 {
+        assert_eq!(ask(0, &query("mail.home.example", A, None)).header_counts().ancount(), 2);
+    }
+    assert_eq!(ask(1, &key).header_counts().ancount(), 1);
 }
 
 #[test]

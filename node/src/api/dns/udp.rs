@@ -13,7 +13,7 @@ use crate::limits::DNS_DATAGRAM_BYTES_MAX;
 /// Serves queries until it is dropped. Fails if the socket cannot report destination addresses.
 pub(super) async fn serve(
     socket: UdpSocket,
-    answer: impl Fn(IpAddr, &[u8]) -> Option<Vec<u8>>,
+    mut answer: impl FnMut(IpAddr, &[u8]) -> Option<Vec<u8>>,
 ) -> io::Result<()> {
     let state = UdpSocketState::new((&socket).into())?;
     // The kernel may deliver several datagrams of one sender at once.
