@@ -105,7 +105,9 @@ fn run(cli: Cli, output: &Output) -> Result<u8, sustain_node::operations::Failur
 /// Logs to standard error: at level `info` for the daemon and `warn` for other commands. `SUSTAIN_LOG` overrides
 /// this.
 fn start_logging(command: &Command) {
-    let default = if matches!(command, Command::Node(_)) { "info" } else { "warn" };
+    // A node tries addresses to which it may have no route, and quinn warns of each such packet.
+    let default =
+        if matches!(command, Command::Node(_)) { "info,quinn_udp=error" } else { "warn,quinn_udp=error" };
     let filter = tracing_subscriber::EnvFilter::try_from_env("SUSTAIN_LOG")
         .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new(default));
     let colours = std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();

@@ -85,7 +85,8 @@ pub(super) fn explain(
     problems.extend(lacks_secret(config, service).or_else(|| secret_problem(service)));
     problems.extend(merge_problem(service));
     problems.extend(port_collision(config, service));
-    let here = config.own().is_none_or(|own| sustain_gossip::is_local(config.listen.unwrap_or(own.address).ip()));
+    let here =
+        config.own().is_none_or(|own| sustain_gossip::is_local(config.listen.unwrap_or(own.address).ip()));
     let mut store_free_bytes = None;
     if here {
         problems.extend(host.problems.iter().cloned());

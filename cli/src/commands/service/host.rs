@@ -80,7 +80,6 @@ fn why_no_kvm() -> &'static str {
     }
 }
 
-
 /// The state of an unused port.
 pub(super) const FREE: &str = "free";
 

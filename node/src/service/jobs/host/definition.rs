@@ -2,12 +2,12 @@
 
 use sustain_proto::human::Size;
 
-use crate::config::ServiceConfig;
+use crate::config::ServiceSettings;
 
 /// Names and values. Paths and addresses are left out, because they may differ.
 pub(crate) type Definition = Vec<(String, String)>;
 
-pub(crate) fn definition_of(service: &ServiceConfig) -> Definition {
+pub(crate) fn definition_of(service: &ServiceSettings) -> Definition {
     let presence = |is_set: bool| if is_set { "set" } else { "not set" }.to_owned();
     let mut ports: Vec<u16> = service.forwards.iter().map(|forward| forward.guest_port.get()).collect();
     ports.sort_unstable();
@@ -15,6 +15,7 @@ pub(crate) fn definition_of(service: &ServiceConfig) -> Definition {
     let mut settings = vec![
         ("type", service.kind.to_string()),
         ("tolerance", service.tolerance.to_string()),
+        ("site durability", service.site_durability().to_string()),
         ("driver", if service.command.is_some() { "command" } else { "qemu" }.to_owned()),
         ("merge helper", presence(service.merge.is_some())),
         ("guest ports", format!("{ports:?}")),
