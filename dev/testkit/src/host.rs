@@ -25,6 +25,8 @@ pub enum Need {
     NoKvm,
     /// Permission to switch users.
     OtherUser,
+    /// Network namespaces with TUN devices, IPv6 and masquerading.
+    Routers,
     /// Another version of QEMU in `SUSTAIN_QEMU_OTHER`.
     SecondQemu,
     /// Linux 6.7 or later with userfaultfd.
@@ -64,6 +66,12 @@ impl Need {
             Self::OtherUser => {
                 ("the right to switch users", "setpriv --reuid=65534 --regid=65534 --clear-groups true")
             }
+            Self::Routers => (
+                "network namespaces with TUN devices, IPv6 and masquerading",
+                "unshare -n sh -ec 'ip tuntap add dev t0 mode tun; ip address add 2001:db8::1/64 dev t0; \
+                 nft \"add table ip t; add chain ip t c { type nat hook postrouting priority 100; }; \
+                 add rule ip t c ct state new masquerade fully-random\"'",
+            ),
             Self::SecondQemu => {
                 ("another version of QEMU in SUSTAIN_QEMU_OTHER", "test -n \"$SUSTAIN_QEMU_OTHER\"")
             }

@@ -4,6 +4,7 @@
 
 #![expect(clippy::unwrap_used, reason = "test helpers fail by panicking")]
 
+pub mod backbone;
 pub mod cluster;
 mod created;
 pub mod disk_guest;
@@ -14,3 +15,5 @@ pub mod mail;
 pub mod network;
 pub mod process;
 pub mod random;
+pub mod sites;
+mod tun;

@@ -31,10 +31,8 @@ pub struct Network {
 impl Network {
     /// Creates a network, or reports why this host cannot.
     pub fn new(nodes: u8) -> io::Result<Self> {
-        remove_stale_namespaces();
-        let name = format!("{PREFIX}{}-{}", std::process::id(), unique());
-        let blocked = vec![BTreeSet::new(); nodes.into()];
-        let mut network = Self { name, nodes, blocked, loss_percent: 1 };
+        let mut network = Self::named(nodes);
+        network.loss_percent = 1;
         run("ip", &["netns", "add", &network.hub()])?;
         network.inside_hub(&["ip", "link", "add", "bridge", "type", "bridge"])?;
         network.inside_hub(&["ip", "link", "set", "bridge", "up"])?;
@@ -46,6 +44,19 @@ impl Network {
         network.shape(0, 1_000)?;
         network.inside(0, &["tc", "qdisc", "delete", "dev", "eth0", "root"])?;
         Ok(network)
+    }
+
+    /// Namespaces without any link, for a caller that connects them itself.
+    pub(crate) fn unconnected(nodes: u8) -> io::Result<Self> {
+        let network = Self::named(nodes);
+        (0..nodes).try_for_each(|node| run("ip", &["netns", "add", &network.namespace(node)]))?;
+        Ok(network)
+    }
+
+    fn named(nodes: u8) -> Self {
+        remove_stale_namespaces();
+        let name = format!("{PREFIX}{}-{}", std::process::id(), unique());
+        Self { name, nodes, blocked: vec![BTreeSet::new(); nodes.into()], loss_percent: 0 }
     }
 
     fn add(&self, node: u8) -> io::Result<()> {
@@ -206,11 +217,11 @@ impl Network {
         format!("{}-hub", self.name)
     }
 
-    fn namespace(&self, node: u8) -> String {
+    pub(crate) fn namespace(&self, node: u8) -> String {
         format!("{}-{node}", self.name)
     }
 
-    fn inside(&self, node: u8, command: &[&str]) -> io::Result<()> {
+    pub(crate) fn inside(&self, node: u8, command: &[&str]) -> io::Result<()> {
         run("ip", &[&["netns", "exec", &self.namespace(node)], command].concat())
     }
 
