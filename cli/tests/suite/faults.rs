@@ -11,6 +11,7 @@ mod processes;
 mod run;
 mod schedule;
 mod settings;
+mod sites;
 mod testbed;
 mod verdict;
 mod workload;
@@ -57,4 +58,17 @@ fn list_survives_the_nemesis() {
 #[ignore = "takes many minutes and needs the database guest; make test-faults runs it"]
 fn guest_db_survives_the_nemesis() {
     run::check(&Postgres, &Settings::from_environment());
+}
+
+#[test]
+fn a_relayed_node_is_served_across_a_change_of_address() {
+    if !lacks(Need::NetworkNamespaces) && !lacks(Need::Mounts) && !lacks(Need::Routers) {
+        sites::check(&[sites::SHORT]);
+    }
+}
+
+#[test]
+#[ignore = "takes five minutes and measures delays; make test-sites runs it"]
+fn wide_area_cluster_survives_the_nemesis() {
+    sites::check(&sites::selected());
 }

@@ -23,7 +23,7 @@ pub(super) fn reports(bed: &Testbed) -> Result<Vec<Report>, String> {
 }
 
 fn conflict_metric(bed: &Testbed, node: u8) -> Option<usize> {
-    let metrics = bed.cluster.network().at(node, || get_text(http_of(&bed.cluster, node), "/metrics"))?;
+    let metrics = bed.network().at(node, || get_text(http_of(&bed.cluster, node), "/metrics"))?;
     let line = metrics.lines().find(|line| line.starts_with("sustain_service_conflicts"))?;
     line.rsplit(' ').next()?.parse().ok()
 }

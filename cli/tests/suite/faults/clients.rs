@@ -11,9 +11,9 @@ use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::history::Write;
-use super::testbed::SERVICE;
+use super::testbed::{SERVICE, Testbed};
 use super::workload::{Connection, Workload};
-use crate::cluster::{Cluster, get_text};
+use crate::cluster::get_text;
 use crate::marks::{http_of, mark_of};
 
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
@@ -58,19 +58,19 @@ pub(super) struct Pool {
 }
 
 impl Pool {
-    pub(super) fn add(
-        &mut self,
-        node: u8,
-        cluster: &Cluster,
-        workload: &'static dyn Workload,
-        journal: &Arc<Journal>,
-    ) {
+    pub(super) fn add(&mut self, node: u8, bed: &Testbed) {
+        let Testbed { cluster, workload, journal, .. } = bed;
         let (address, http) = (cluster.address(node), http_of(cluster, node));
-        let client = Client { node, address, http, workload, journal: journal.clone(), pending: Vec::new() };
+        let client = Client {
+            node,
+            address,
+            http,
+            workload: *workload,
+            journal: journal.clone(),
+            pending: Vec::new(),
+        };
         let stop = self.stop.clone();
-        self.threads
-            .entry(node)
-            .or_insert_with(|| cluster.network().spawn_at(node, move || client.run(&stop)));
+        self.threads.entry(node).or_insert_with(|| bed.network().spawn_at(node, move || client.run(&stop)));
     }
 }
 

@@ -17,7 +17,7 @@ use super::workload::Workload;
 
 /// The last line of output. `docs/design/fault-testing.md` defines the fields.
 #[derive(Default, Serialize)]
-struct Summary {
+pub(super) struct Summary {
     faults: usize,
     acknowledged: usize,
     acknowledged_lost: usize,
@@ -25,9 +25,9 @@ struct Summary {
     durable_lost: usize,
     durable_excused: usize,
     conflicts: usize,
-    violations: usize,
-    seed: u64,
-    seconds: u64,
+    pub(super) violations: usize,
+    pub(super) seed: u64,
+    pub(super) seconds: u64,
 }
 
 /// Runs the whole schedule, prints the timeline and the summary, and panics if a rule was violated.
@@ -41,8 +41,11 @@ pub(super) fn check(workload: &'static dyn Workload, settings: &Settings) {
     for (index, (faults, &nodes)) in shares.zip(&settings.nodes).enumerate() {
         let bed = Testbed::new(workload, settings, nodes, &logs.join(format!("cluster-{}", index + 1)));
         let label = format!("cluster {} ({nodes} nodes, tolerance {})", index + 1, bed.tolerance);
-        Run { bed, label, counted: BTreeSet::new(), summary: &mut summary, failures: &mut failures }
-            .run(faults);
+        Run::new(bed, label, &mut summary, &mut failures).run(|run| {
+            run.bed.start_nodes();
+            run.bed.initialize()?;
+            faults.iter().try_for_each(|fault| run.scheduled_round(*fault))
+        });
     }
     (summary.violations, summary.seconds) = (failures.len(), started.elapsed().as_secs());
     println!("{}", serde_json::to_string(&summary).unwrap());
@@ -51,8 +54,8 @@ pub(super) fn check(workload: &'static dyn Workload, settings: &Settings) {
 }
 
 /// The part of a run that uses one cluster.
-struct Run<'a> {
-    bed: Testbed,
+pub(super) struct Run<'a> {
+    pub(super) bed: Testbed,
     /// Names the current step in failure messages.
     label: String,
     /// Values that are already counted as missing.
@@ -61,13 +64,20 @@ struct Run<'a> {
     failures: &'a mut Vec<String>,
 }
 
-impl Run<'_> {
-    fn run(mut self, faults: &[Fault]) {
+impl<'a> Run<'a> {
+    pub(super) fn new(
+        bed: Testbed,
+        label: String,
+        summary: &'a mut Summary,
+        failures: &'a mut Vec<String>,
+    ) -> Self {
+        Self { bed, label, counted: BTreeSet::new(), summary, failures }
+    }
+
+    /// Takes the cluster through the steps, and adds its writes to the summary.
+    pub(super) fn run(mut self, steps: impl FnOnce(&mut Self) -> Result<(), String>) {
         self.bed.note(&self.label);
-        self.bed.start_nodes();
-        let result =
-            self.bed.initialize().and_then(|()| faults.iter().try_for_each(|fault| self.round(*fault)));
-        if let Err(error) = result {
+        if let Err(error) = steps(&mut self) {
             self.fail(&format!("{error}; abandoning this cluster"));
         }
         if !self.failures.is_empty() {
@@ -78,21 +88,35 @@ impl Run<'_> {
         self.summary.durable += writes.iter().filter(|write| write.durable).count();
     }
 
-    fn fail(&mut self, message: &str) {
+    pub(super) fn fail(&mut self, message: &str) {
         self.bed.note(&format!("  VIOLATION: {message}"));
         self.failures.push(format!("{}: {message}", self.label));
     }
 
-    /// An error means that the cluster cannot be used for further faults.
-    fn round(&mut self, fault: Fault) -> Result<(), String> {
-        let (nodes, primary) = (self.bed.nodes(), self.bed.wait_for_primary()?);
-        let (mut nemesis, mut pool) = (Nemesis::new(fault, &nodes, primary), Pool::default());
-        self.bed.write_durably(&mut pool, &nemesis.record.clients)?;
+    fn scheduled_round(&mut self, fault: Fault) -> Result<(), String> {
+        let mut nemesis = Nemesis::new(fault, &self.bed.nodes(), self.bed.wait_for_primary()?);
+        self.round(&fault.to_string(), nemesis.record.clone(), |bed, record| {
+            let result = nemesis.run(bed);
+            *record = nemesis.record;
+            result
+        })
+    }
+
+    /// Judges one fault, which `inject` causes, repairs and adds to `record`. The record names the primary and the
+    /// clients. An error means that the cluster cannot be used for further faults.
+    pub(super) fn round(
+        &mut self,
+        fault: &str,
+        mut record: Injection,
+        inject: impl FnOnce(&mut Testbed, &mut Injection) -> Result<(), String>,
+    ) -> Result<(), String> {
+        let (nodes, mut pool) = (self.bed.nodes(), Pool::default());
+        self.bed.write_durably(&mut pool, &record.clients)?;
         self.summary.faults += 1;
         self.label = format!("fault {} ({fault}, {} nodes)", self.summary.faults, nodes.len());
-        let clients = names(&nemesis.record.clients);
-        self.bed.note(&format!("{}: primary {}, clients at {clients}", self.label, name(primary)));
-        if let Err(error) = nemesis.run(&mut self.bed) {
+        let clients = names(&record.clients);
+        self.bed.note(&format!("{}: primary {}, clients at {clients}", self.label, name(record.primary)));
+        if let Err(error) = inject(&mut self.bed, &mut record) {
             self.fail(&error);
         }
         // A side without clients must get none while it may still have a primary of its own.
@@ -100,7 +124,7 @@ impl Run<'_> {
         self.bed.write_durably(&mut pool, &nodes)?;
         drop(pool);
         self.bed.note(&format!("  writes are durable through every node, primary {}", name(primary)));
-        self.verify(&nemesis.record, nodes[self.summary.faults % nodes.len()])?;
+        self.verify(&record, nodes[self.summary.faults % nodes.len()])?;
         self.bed.wait("all problems to clear", || {
             nodes.iter().try_for_each(|node| {
                 let status = self.bed.status(*node)?;

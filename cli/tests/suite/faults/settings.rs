@@ -62,7 +62,7 @@ impl Settings {
     }
 }
 
-fn variable<T, E: Display>(name: &str, parse: impl Fn(&str) -> Result<T, E>) -> Option<T> {
+pub(super) fn variable<T, E: Display>(name: &str, parse: impl Fn(&str) -> Result<T, E>) -> Option<T> {
     let name = format!("SUSTAIN_FAULTS_{name}");
     let text = std::env::var(&name).ok().filter(|text| !text.is_empty())?;
     Some(parse(&text).unwrap_or_else(|error| panic!("{name}={text}: {error}")))

@@ -8,6 +8,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use serde_json::Value;
+use sustain_testkit::network::Network;
+use sustain_testkit::sites::Sites;
 
 use super::clients::{Journal, Pool};
 use super::disk::Disk;
@@ -26,6 +28,8 @@ pub(super) struct Testbed {
     pub(super) workload: &'static dyn Workload,
     pub(super) journal: Arc<Journal>,
     pub(super) tolerance: u8,
+    /// The network, if the nodes are in different places and not on the cluster's own bridge.
+    pub(super) sites: Option<Sites>,
     logs: PathBuf,
 }
 
@@ -53,8 +57,18 @@ impl Testbed {
             }
         }
         let disks = configs.iter().map(|config| Disk::mount(config.with_file_name("disk"))).collect();
+        Self { disks, tolerance, ..Self::empty(cluster, workload, logs) }
+    }
+
+    /// A testbed with the default tolerance. A node becomes part of it when its disk is added.
+    pub(super) fn empty(cluster: Cluster, workload: &'static dyn Workload, logs: &Path) -> Self {
         fs::create_dir_all(logs).unwrap();
-        Self { cluster, disks, workload, journal: Arc::new(Journal::new()), tolerance, logs: logs.to_owned() }
+        let (journal, logs) = (Arc::new(Journal::new()), logs.to_owned());
+        Self { cluster, disks: Vec::new(), workload, journal, tolerance: 1, sites: None, logs }
+    }
+
+    pub(super) fn network(&self) -> &Network {
+        self.sites.as_ref().map_or_else(|| self.cluster.network(), Sites::hosts)
     }
 
     pub(super) fn nodes(&self) -> Vec<u8> {
@@ -65,7 +79,7 @@ impl Testbed {
     pub(super) fn start_nodes(&mut self) {
         for (node, disk) in (0..).zip(&self.disks) {
             if self.cluster.nodes[usize::from(node)].is_none() {
-                let command = disk.wrap(&self.cluster.network().command(node, &self.cluster.programs[0]));
+                let command = disk.wrap(&self.network().command(node, &self.cluster.programs[0]));
                 let log = self.log_file(&format!("{}.log", name(node)));
                 self.cluster.try_spawn_with(node, command, log).unwrap();
             }
@@ -76,7 +90,7 @@ impl Testbed {
     pub(super) fn initialize(&self) -> Result<(), String> {
         let (address, timeout) = (self.cluster.address(0), 5 * self.workload.recovery_timeout());
         let initialize = || self.workload.initialize(address).map_err(|error| error.to_string());
-        retry(timeout, "the service to start", || self.cluster.network().at(0, initialize))?;
+        retry(timeout, "the service to start", || self.network().at(0, initialize))?;
         self.note("the service answers");
         retry(timeout, "a durable snapshot", || {
             let status = self.status(0)?;
@@ -150,7 +164,7 @@ impl Testbed {
     /// Runs a client at each of these nodes, and waits until each has a new durable write.
     pub(super) fn write_durably(&self, pool: &mut Pool, nodes: &[u8]) -> Result<(), String> {
         let since_ms = self.journal.now_ms();
-        nodes.iter().for_each(|node| pool.add(*node, &self.cluster, self.workload, &self.journal));
+        nodes.iter().for_each(|node| pool.add(*node, self));
         self.wait("durable writes", || {
             let mut waiting = nodes.to_vec();
             waiting.retain(|node| {
@@ -163,7 +177,7 @@ impl Testbed {
     /// Reads all values from the running service through a node.
     pub(super) fn read(&self, node: u8) -> Result<Vec<usize>, String> {
         let read = || self.workload.read(&mut self.workload.connect(self.cluster.address(node))?);
-        self.wait("a read", || self.cluster.network().at(node, read).map_err(|error| error.to_string()))
+        self.wait("a read", || self.network().at(node, read).map_err(|error| error.to_string()))
     }
 }
 
@@ -193,14 +207,14 @@ pub(super) fn retry<T>(
     }
 }
 
-fn json_output(command: &mut Command) -> Result<Value, String> {
+pub(super) fn json_output(command: &mut Command) -> Result<Value, String> {
     let output = command.output().unwrap();
     let error = || format!("{}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim());
     ensure(output.status.success(), error)?;
     serde_json::from_slice(&output.stdout).map_err(|error| error.to_string())
 }
 
-fn move_to_disk(config: &Path, key: &str) {
+pub(super) fn move_to_disk(config: &Path, key: &str) {
     let (text, line) = (fs::read_to_string(config).unwrap(), format!("{key} = \"{key}\""));
     assert!(text.contains(&line), "{line} is not in {text}");
     fs::write(config, text.replace(&line, &format!("{key} = \"disk/{key}\""))).unwrap();
