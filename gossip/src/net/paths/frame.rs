@@ -52,6 +52,13 @@ pub(super) fn quic_tag(packet: &[u8]) -> Option<([u8; 4], bool)> {
     Some((*packet.get(if is_long { 6 } else { 1 }..)?.first_chunk()?, is_long))
 }
 
+/// The source connection id of a QUIC packet with a long header.
+pub(super) fn quic_source_id(packet: &[u8]) -> Option<&[u8]> {
+    packet.first().filter(|first| *first & 0x80 != 0)?;
+    let (length, rest) = packet.get(6 + usize::from(*packet.get(5)?)..)?.split_first()?;
+    rest.get(..usize::from(*length)).filter(|id| !id.is_empty())
+}
+
 /// What a relay header asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {

@@ -85,12 +85,14 @@ pub(super) struct Router {
     guests_seen: u16,
     /// The pairs that have no other relay than this node, and when they last said so.
     dependants: BTreeMap<(Short, Short), u64>,
+    /// Where each recent call came from at first, by the caller's connection id.
+    handshakes: BTreeMap<Vec<u8>, SocketAddr>,
 }
 
 impl Router {
     pub(super) fn new(me: NodeId, is_relay: bool) -> Self {
-        let (peers, by_address, inviters, guests, dependants) = Default::default();
-        Self { me, is_relay, peers, by_address, inviters, guests, guests_seen: 0, dependants }
+        let (peers, by_address, inviters, guests, dependants, handshakes) = Default::default();
+        Self { me, is_relay, peers, by_address, inviters, guests, guests_seen: 0, dependants, handshakes }
     }
 
     /// Adds a peer, or changes its route.
@@ -191,12 +193,27 @@ impl Router {
         }
     }
 
-    fn quic<'a>(&self, packet: &'a [u8], for_client: SocketAddr, for_server: SocketAddr) -> Verdict<'a> {
+    fn quic<'a>(&mut self, packet: &'a [u8], for_client: SocketAddr, for_server: SocketAddr) -> Verdict<'a> {
         let Some((tag, is_long)) = frame::quic_tag(packet) else { return Verdict::Drop };
         let (is_client, is_server) = (tag == Side::Client.tag(self.me), tag == Side::Server.tag(self.me));
         // A short header without a tag is a stateless reset, which may be for either endpoint.
         let client = (is_client || (!is_server && !is_long)).then_some(for_client);
-        Verdict::Quic { packet, client, server: (!is_client).then_some(for_server) }
+        Verdict::Quic { packet, client, server: (!is_client).then(|| self.caller(packet, for_server)) }
+    }
+
+    /// The source that the server endpoint sees. QUIC ignores a new one during a handshake, and hole punching often
+    /// changes the path at just that time. The connection migrates with the first packet after the handshake.
+    fn caller(&mut self, packet: &[u8], source: SocketAddr) -> SocketAddr {
+        let Some(id) = frame::quic_source_id(packet) else { return source };
+        if let Some(first) = self.handshakes.get(id) {
+            return *first;
+        }
+        if self.handshakes.len() >= limits::CALLERS_REMEMBERED_MAX {
+            // At worst, a handshake whose path changes now times out and is repeated.
+            self.handshakes.clear();
+        }
+        self.handshakes.insert(id.to_vec(), source);
+        source
     }
 
     fn relayed<'a>(&mut self, header: Header, packet: &'a [u8], now_ms: u64) -> Option<Verdict<'a>> {
@@ -328,6 +345,23 @@ mod tests {
         let datagram = forwarded(&mut two, address(3), &wrapped(three.outgoing(caller).unwrap(), &answer));
         let expected = Verdict::Quic { packet: &answer, client: Some(callee), server: None };
         assert_eq!(one.incoming(address(2), &datagram.unwrap(), 0), expected);
+    }
+
+    #[test]
+    fn a_handshake_survives_a_change_of_path() {
+        let ([one, mut two, mut three], tag) = (line(), Side::Server.tag(node(3)));
+        let mut caller = |from, datagram: &[u8]| match three.incoming(from, datagram, 0) {
+            Verdict::Quic { server: Some(caller), .. } => caller,
+            other => panic!("{other:?}"),
+        };
+        let initial = wrapped(one.along(node(3), Route::Relay(node(2))).unwrap(), &packet(true, [9; 4]));
+        let relayed = caller(address(2), &forwarded(&mut two, address(1), &initial).unwrap());
+        let mut handshake = packet(true, tag);
+        assert_eq!(caller(address(1), &handshake), relayed);
+        assert_eq!(caller(address(1), &packet(false, tag)), address(1));
+        // The first byte of the source connection id.
+        handshake[19] ^= 1;
+        assert_eq!(caller(address(1), &handshake), address(1));
     }
 
     #[test]
