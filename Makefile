@@ -168,6 +168,11 @@ test-faults: guest-db ## Inject 44 faults under PostgreSQL and check what its cl
 	dev/scripts/setup-packages postgresql-client:psql
 	$(call CHECK_FAULTS,guest_db)
 
+.PHONY: test-sites
+test-sites: ## Check a cluster behind home routers, with changing addresses and slow uplinks (root)
+	dev/scripts/setup-packages iproute2:ip nftables:nft
+	$(call CHECK_FAULTS,wide_area_cluster)
+
 .PHONY: test-mail
 test-mail: guest-mail ## Save, restore, fail over and merge the mail guest
 	$(TEST) --test mail -- --include-ignored --nocapture --test-threads 1
@@ -187,12 +192,12 @@ test-dns: ## Test the DNS hook against BIND
 		dns_hook::a_name_resolves_to_the_next_primary
 
 .PHONY: test-resolver
-test-resolver: ## Test the built-in DNS server with dig and Unbound in network namespaces; needs root
+test-resolver: ## Test the built-in DNS server with dig and Unbound in network namespaces (root)
 	dev/scripts/setup-packages unbound:/usr/sbin/unbound bind9-dnsutils:dig
 	PATH=$$PATH:/usr/sbin $(SUITE) --ignored --nocapture dns_resolver::
 
 .PHONY: test-outbound
-test-outbound: setup ## Test what a guest with outbound access reaches, in network namespaces; needs root
+test-outbound: setup ## Test what a guest with outbound access reaches, in network namespaces (root)
 	PATH=$$PATH:/usr/sbin $(SUITE) --ignored --nocapture guest_outbound::
 
 .PHONY: test-images

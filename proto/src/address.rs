@@ -55,6 +55,7 @@ impl Address {
             Kind::Ip(SocketAddr::new(ip, default_port.unwrap_or(0)))
         } else {
             let (host, port) = match text.rsplit_once(':') {
+                Some((_, rest)) if rest.starts_with('/') => return Err(AddressError::Host),
                 Some((host, port)) => (host, port.parse().unwrap_or(0)),
                 None => (text, default_port.unwrap_or(0)),
             };

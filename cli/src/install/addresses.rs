@@ -39,7 +39,8 @@ impl Addresses {
         let names = given.iter().filter(|address| address.ip().is_none()).count();
         if options.addresses.len() >= NODE_ADDRESSES_MAX || names > NODE_HOST_NAMES_MAX {
             let what = format!(
-                "a node has at most {NODE_ADDRESSES_MAX} addresses, or one fewer with a host name first, and at most {NODE_HOST_NAMES_MAX} host names"
+                "too many addresses: a node has at most {NODE_ADDRESSES_MAX}, of which {NODE_HOST_NAMES_MAX} may be \
+                 host names; a name in the first place counts twice"
             );
             return Err(Failure::new(2, what)
                 .with_hint("the node announces the addresses of its interfaces by itself"));

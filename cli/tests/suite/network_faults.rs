@@ -32,14 +32,17 @@ impl World {
 
     /// Like [`Self::new`], with a given delay before the neighbours of a dead node replace its replicas.
     fn with_hold_off(nodes: u8, hold_off: Option<&str>) -> Option<Self> {
+        Self::configured(nodes, |config| hold_off.into_iter().for_each(|time| set_hold_off(config, time)))
+    }
+
+    /// Like [`Self::new`], after `edit` has changed each configuration file.
+    fn configured(nodes: u8, edit: impl Fn(&Path)) -> Option<Self> {
         if lacks(Need::NetworkNamespaces) {
             return None;
         }
         let mut cluster = Cluster::planned_in_network(&std::env::temp_dir(), nodes).unwrap();
         for node in 0..nodes {
-            if let Some(hold_off) = hold_off {
-                set_hold_off(&cluster.config(node.into()), hold_off);
-            }
+            edit(&cluster.config(node.into()));
             cluster.spawn(node);
         }
         let world = Self { cluster, bench: Bench::new(), pushed: Vec::new() };
@@ -197,7 +200,11 @@ fn a_removal_during_a_partition_reaches_both_sides() {
 
 #[test]
 fn a_node_that_cannot_hear_the_pusher_gets_its_data_from_the_others() {
-    let Some(mut world) = World::new(5) else { return };
+    // A relay would connect the two.
+    let without_relay = |config: &Path| {
+        fs::write(config, format!("relay = false\n{}", fs::read_to_string(config).unwrap())).unwrap()
+    };
+    let Some(mut world) = World::configured(5, without_relay) else { return };
     world.cluster.network_mut().block(0, 4);
     world.wait_reachable(4, 3);
     // A peer that only one node cannot hear is not dead.

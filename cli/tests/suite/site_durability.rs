@@ -74,6 +74,8 @@ fn a_write_reported_durable_survives_the_loss_of_the_whole_site() {
     let (count, mark) = write(&cluster);
     cluster.spawn(AWAY);
     wait_until_durable(&cluster, &mark);
+    // A node that has not heard a primary since it started waits a minute for a majority.
+    cluster.wait("a heartbeat", || service(&cluster, AWAY).filter(|it| !it["server"].is_null()));
     (0..2).for_each(|node| cluster.kill(node));
     let (survived, _) = cluster.wait("the service at the other site", || cluster.ask(AWAY, "/peek"));
     assert_eq!(survived, count);

@@ -135,6 +135,7 @@ targets! {
     image_header "image-header"
     join "join"
     swim "swim"
+    datagram "datagram"
     keeper "keeper"
     partitions "partitions"
     boot_files "boot-files"
