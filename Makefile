@@ -79,14 +79,19 @@ lint: ## Check formatting, lints, shell scripts and API documentation
 	cargo clippy -p sustain-cli $(CARGO_FLAGS) -- -D warnings
 	RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps $(CARGO_FLAGS)
 
+.PHONY: test-doc
+test-doc: ## Run the examples in the API documentation
+	cargo test --workspace --doc $(CARGO_FLAGS)
+
 .PHONY: check
 check: ## Lint and run the fast tests (needs cargo-nextest)
 	@dev/scripts/require-cargo-tools fmt clippy nextest
 	$(MAKE) lint
 	cargo nextest run --profile check --workspace --lib --bins --tests --test-threads $$((2 * $$(nproc))) $(CARGO_FLAGS)
 
-# The guest is built while the tests compile, and the lints use the CPU time that waiting tests leave. nextest gets the
-# list of binaries, so that it does not wait for cargo's lock. The recipe calls `make` because a dry run executes $(MAKE).
+# The guest is built while the tests compile, and the lints and doctests use the CPU time that waiting tests leave.
+# nextest gets the list of binaries, so that it does not wait for cargo's lock.
+# The recipe calls `make` because a dry run executes $(MAKE).
 .PHONY: test
 test: ## Set up, lint and run the tests that CI runs
 	dev/scripts/setup --no-guest
@@ -102,9 +107,8 @@ test: ## Set up, lint and run the tests that CI runs
 	set -x; \
 	cargo nextest list --workspace --lib --bins --tests $(CARGO_FLAGS) \
 		--list-type binaries-only --message-format json > $(TARGET_DIR)/tests.json || { wait $$guest; exit 1; }; \
-	cargo test --workspace --doc $(CARGO_FLAGS) || { wait $$guest; exit 1; }; \
 	wait $$guest; \
-	chrt --idle 0 make lint > $(TARGET_DIR)/lint.log 2>&1 & lint=$$!; \
+	chrt --idle 0 make test-doc lint > $(TARGET_DIR)/lint.log 2>&1 & lint=$$!; \
 	trap 'kill $$lint 2> /dev/null || :' EXIT; \
 	tests=0; \
 	cargo nextest run --profile make --test-threads $$((2 * $$(nproc) + 1)) \
