@@ -68,6 +68,9 @@ impl Address {
             Kind::Ip(address) if address.ip().is_unspecified() || address.ip().is_multicast() => {
                 Err(AddressError::Unconnectable(address.ip()))
             }
+            Kind::Ip(SocketAddr::V6(it)) if it.ip().is_unicast_link_local() && it.scope_id() == 0 => {
+                Err(AddressError::Unconnectable((*it.ip()).into()))
+            }
             kind if Self(kind.clone()).port() == 0 => Err(AddressError::Port),
             kind => Ok(Self(kind)),
         }
@@ -207,7 +210,9 @@ mod tests {
             assert_eq!(parse(text), Err(AddressError::Port), "{text}");
         }
         assert_eq!("pc".parse::<Address>(), Err(AddressError::Port));
-        assert!(matches!(parse("0.0.0.0"), Err(AddressError::Unconnectable(_))));
+        for text in ["0.0.0.0", "fe80::1"] {
+            assert!(matches!(parse(text), Err(AddressError::Unconnectable(_))), "{text}");
+        }
     }
 
     #[test]

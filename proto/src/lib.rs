@@ -48,7 +48,9 @@ pub use manifest::{Held, Manifest, ManifestError, PackRef, Region, SnapshotKind}
 pub use name::{NameError, PinName, RegionName, ServiceName};
 pub use pack_list::{ListedPack, PackPage, PageSummary};
 pub use region_index::RegionIndex;
-pub use roster::{Admission, Details, DetailsError, Fact, Record, Removal, Signature, Signed, Statement};
+pub use roster::{
+    Admission, Details, DetailsError, Fact, Record, Removal, Signature, Signed, Statement, site_of,
+};
 pub use term::{Term, TermOrigin};
 pub use versioned::{BaseTree, Extension, ManifestV2, PackUse, PlacedChunk, StoreFormat, VersionedManifest};
 pub use wire::WireError;

@@ -55,6 +55,13 @@ pub enum DetailsError {
     },
 }
 
+/// The site that a failure domain's label names. Labels are typed on different machines, so case and surrounding
+/// space do not distinguish sites.
+#[must_use]
+pub fn site_of(domain: &str) -> String {
+    domain.trim().to_lowercase()
+}
+
 impl Details {
     /// Checks lengths, characters and the address.
     ///

@@ -113,7 +113,7 @@ fn install(args: InitArgs, output: &Output) -> Result<u8, Failure> {
             .map_err(|error| Failure::new(2, format!("--address {}: {error}", escaped(text))))
     };
     let given = args.addresses.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
-    let addresses = Addresses::new(&given, args.listen, args.port)?;
+    let addresses = Addresses::new(&given, args.listen, args.port, output)?;
     let installation = Installation::begin(&args.node)?;
     let details = Details {
         name: args.name.map_or_else(machine_name, Ok)?,

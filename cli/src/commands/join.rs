@@ -99,7 +99,7 @@ fn parse_joiner(text: &str) -> Result<Given, String> {
 }
 
 /// The node's addresses, and its details as the request gives them.
-fn own_details(args: &JoinArgs) -> Result<(Addresses, Details), Failure> {
+fn own_details(args: &JoinArgs, token: &Token, output: &Output) -> Result<(Addresses, Details), Failure> {
     let (mut hosts, mut port) = (Vec::new(), None);
     for given in args.address.iter().cloned() {
         match given {
@@ -107,7 +107,15 @@ fn own_details(args: &JoinArgs) -> Result<(Addresses, Details), Failure> {
             Given::Observed(given) => port = Some(given),
         }
     }
-    let addresses = Addresses::new(&hosts, args.listen, port.unwrap_or(PORT))?;
+    let addresses = Addresses::new(&hosts, args.listen, port.unwrap_or(PORT), output)?;
+    let is_remote = !token.addresses.iter().any(|address| sustain_gossip::is_local(address.ip()));
+    if let Some(own) = args.listen.or(addresses.first).filter(|own| is_remote && own.ip().is_loopback()) {
+        return Err(Failure::new(
+            2,
+            format!("a node at {own} cannot reach the cluster, which is on other machines"),
+        )
+        .with_hint("omit --address and --listen; the token is still valid"));
+    }
     let port = port.unwrap_or(addresses.port);
     let (name, domain) = (args.name.clone().map_or_else(machine_name, Ok)?, args.domain.clone());
     let address = addresses.first.unwrap_or_else(|| (Ipv4Addr::LOCALHOST, port).into());
@@ -145,7 +153,7 @@ pub(crate) fn run(args: JoinArgs, output: &Output) -> Result<u8, Failure> {
         Failure::new(2, error_chain(&error))
             .with_hint("copy the complete token that `snapctl invite` printed")
     })?;
-    let (addresses, details) = own_details(&args)?;
+    let (addresses, details) = own_details(&args, &token, output)?;
     let installation = args.dir.is_none().then(|| Installation::begin(&args.node)).transpose()?;
     if let Some(installation) = &installation {
         // Fail before the token is used up.

@@ -9,6 +9,7 @@ use sustain_proto::limits::{NODE_ADDRESSES_MAX, NODE_HOST_NAMES_MAX};
 
 use super::options::{PORT, default_address};
 use crate::client::runtime;
+use crate::output::Output;
 
 /// Parses an IP address or a host name, with an optional port.
 pub(crate) fn parse_host(text: &str) -> Result<Address, String> {
@@ -31,9 +32,20 @@ impl Addresses {
         given: &[Address],
         listen: Option<SocketAddr>,
         default_port: u16,
+        output: &Output,
     ) -> Result<Self, Failure> {
-        let first = runtime(&mut tokio::runtime::Builder::new_current_thread())?
-            .block_on(sustain_node::first_ip(given));
+        let runtime = runtime(&mut tokio::runtime::Builder::new_current_thread())?;
+        let resolve =
+            |address: &Address| runtime.block_on(sustain_node::first_ip(std::slice::from_ref(address)));
+        let resolved: Vec<_> = given.iter().take(NODE_ADDRESSES_MAX).map(resolve).collect();
+        // A lookup that has timed out may still be running.
+        runtime.shutdown_background();
+        for (name, _) in given.iter().zip(&resolved).filter(|(_, ip)| ip.is_none()) {
+            output.message(&format!(
+                "warning: {name} does not resolve here to an address that other machines can use"
+            ));
+        }
+        let first = resolved.first().copied().flatten();
         let mut options = NodeOptions::default();
         options.addresses = given.iter().filter(|it| first.is_none() || it.ip() != first).cloned().collect();
         let names = given.iter().filter(|address| address.ip().is_none()).count();

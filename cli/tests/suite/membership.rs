@@ -273,3 +273,21 @@ fn join_lists_the_services_and_how_to_run_them() {
     assert_eq!(services(&config), serde_json::json!([]));
     cluster.kill(0);
 }
+
+#[test]
+fn an_address_that_cannot_work_is_refused_before_the_token_is_used() {
+    let (directory, inviter) = (tempfile::tempdir().unwrap(), sustain_proto::NodeId::from_bytes([1; 32]));
+    let addresses = vec!["192.0.2.1:7411".parse().unwrap()];
+    let token = sustain_proto::join::Token { inviter, addresses, secret: [0; 16] }.to_text().unwrap();
+    let node = directory.path().join("node");
+    for (address, cause) in [
+        ("LocalHost", "cannot reach the cluster"),
+        ("127.0.0.1:9", "cannot reach the cluster"),
+        ("https://pc.example.org", "an IP address or a host name"),
+        ("pc.example.org:74111", "needs a port"),
+    ] {
+        let output = run(&["join", &token, "--address", address, "--dir", node.to_str().unwrap()]);
+        assert!(output.status.code() == Some(2) && stderr(&output).contains(cause), "{}", stderr(&output));
+        assert!(!node.exists());
+    }
+}

@@ -41,7 +41,7 @@ impl Cluster {
         let describe = |(relay, pairs): (NodeId, BTreeSet<String>)| {
             format!(
                 "the loss of the relay {} would split the cluster, separating {}; make a second node reachable from \
-                 the Internet, for example by forwarding its UDP port",
+                 the Internet, for example by forwarding its UDP port, and leave its `relay` on",
                 name(relay),
                 Vec::from_iter(pairs).join(", ")
             )

@@ -101,7 +101,7 @@ pub(crate) fn run(args: RecoverArgs, selection: &Selection, output: &Output) -> 
     for path in stored.damaged() {
         output.message(&format!("warning: {} is damaged, so the key in it is lost", path.display()));
     }
-    let addresses = Addresses::new(&args.address, args.listen, PORT)?;
+    let addresses = Addresses::new(&args.address, args.listen, PORT, output)?;
     let details = details(&args, &addresses)?;
     let installation = args.dir.is_none().then(|| Installation::begin(&args.node)).transpose()?;
     if installation.is_some() {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use sustain_proto::{Held, NodeId, ServiceName, SnapshotId};
+use sustain_proto::{Held, NodeId, ServiceName, SnapshotId, site_of};
 
 use super::Replicator;
 use super::durability::DurabilityTracker;
@@ -30,9 +30,9 @@ impl Site {
     }
 
     fn with_members(&self, me: NodeId, members: &Members) -> Self {
-        let own = members.get(&me).filter(|label| !label.is_empty());
+        let own = members.get(&me).map(|label| site_of(label)).filter(|label| !label.is_empty());
         let nodes: BTreeSet<NodeId> =
-            members.iter().filter(|(_, label)| Some(*label) == own).map(|(node, _)| *node).collect();
+            members.iter().filter(|(_, label)| Some(site_of(label)) == own).map(|(node, _)| *node).collect();
         Self { has_other: nodes.len() < members.len(), nodes, services: self.services.clone() }
     }
 }
@@ -88,5 +88,18 @@ impl Replicator {
         let own = self.trackers.iter().rev().filter(|(branch, _)| branch.service == *service);
         let branches = own.map(|(_, tracker)| tracker.off_site.clone()).collect();
         SiteCopies { is_required: self.site.is_required(service), branches }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_label_typed_differently_is_the_same_site() {
+        let id = |number| NodeId::from_bytes([number; 32]);
+        let members = [(id(0), "Attic"), (id(1), " attic ")].map(|(node, label)| (node, label.to_owned()));
+        let site = Site::default().with_members(id(0), &members.into());
+        assert!(site.contains(&id(1)) && !site.has_other);
     }
 }

@@ -85,7 +85,15 @@ fn current_view(state: &AdminState) -> View {
     let (ids, nodes): (Vec<NodeId>, Vec<Node>) = members
         .map(|(id, name, domain, is_reachable)| {
             let addresses = state.cluster.client_addresses(id).iter().map(IpAddr::to_canonical).collect();
-            (id, Node { name, addresses, is_reachable, is_near: domain == own.domain })
+            (
+                id,
+                Node {
+                    name,
+                    addresses,
+                    is_reachable,
+                    is_near: sustain_proto::site_of(&domain) == sustain_proto::site_of(&own.domain),
+                },
+            )
         })
         .unzip();
     let position = |node: NodeId| ids.iter().position(|id| *id == node);

@@ -73,6 +73,10 @@ fn nodes_and_name_servers_have_addresses_that_the_asker_can_reach() {
     let response = send(&view, PUBLIC, Transport::Udp, &query("home.example", NS, None));
     assert_eq!(data(response.answer().unwrap()), "attic.home.example. cellar.home.example.");
     assert_eq!(data(response.additional().unwrap()), "192.0.2.1 2001:db8::2");
+    view.nodes[1].addresses.retain(IpAddr::is_ipv4);
+    view.nodes[1].is_near = false;
+    let response = send(&view, PRIVATE, Transport::Udp, &query("home.example", NS, None));
+    assert!(!data(response.answer().unwrap()).contains("cellar"), "it is in another home");
 }
 
 #[test]

@@ -57,7 +57,9 @@ impl Node {
 impl View {
     /// The nodes to list as name servers.
     pub(super) fn name_servers(&self, asker: IpAddr) -> impl Iterator<Item = &Node> {
-        let is_usable = move |node: &&Node| node.is_reachable && !node.addresses_for(asker).is_empty();
+        let is_usable = move |node: &&Node| {
+            node.is_reachable && node.addresses_for(asker).iter().any(|it| node.is_near || !is_private(*it))
+        };
         self.nodes.iter().filter(is_usable).take(DNS_NODES_MAX)
     }
 

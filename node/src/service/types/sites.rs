@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use sustain_gossip::Members;
-use sustain_proto::NodeId;
+use sustain_proto::{NodeId, site_of};
 
 use super::vitals::{Condition, ConditionSet};
 use crate::service::status::SiteStatus;
@@ -17,7 +17,7 @@ pub(crate) struct Sites {
 
 impl Sites {
     fn domain(&self, node: NodeId) -> Option<&String> {
-        self.domains.get(&node).filter(|label| !label.is_empty())
+        self.domains.get(&node).filter(|label| !site_of(label).is_empty())
     }
 
     /// The members outside the site of a node that has a label.
@@ -25,7 +25,7 @@ impl Sites {
         let own = self.domain(node);
         self.domains
             .iter()
-            .filter(move |(_, label)| own.is_some_and(|own| own != *label))
+            .filter(move |(_, label)| own.is_some_and(|own| site_of(own) != site_of(label)))
             .map(|(node, _)| node)
     }
 

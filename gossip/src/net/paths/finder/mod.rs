@@ -51,6 +51,8 @@ pub(super) struct Finder {
     /// A path that nothing has confirmed for this long, plus its round-trip time, is searched for again.
     silence_ms: u64,
     announcement: Announcement,
+    /// This node's configured and interface addresses.
+    surveyed: Vec<SocketAddr>,
     surveyed_ms: Option<u64>,
     peers: BTreeMap<NodeId, Peer>,
     random: StdRng,
@@ -67,6 +69,7 @@ impl Finder {
             // One lost reply is no reason to search.
             silence_ms: probe_interval_ms.saturating_mul(12) / 5,
             announcement: Announcement { names, ..Announcement::default() },
+            surveyed: Vec::new(),
             surveyed_ms: None,
             peers: BTreeMap::new(),
             random,
@@ -107,8 +110,9 @@ impl Finder {
     /// Takes this node's configured and interface addresses.
     pub(super) fn surveyed(&mut self, own: Vec<SocketAddr>) {
         let mut seen = BTreeSet::new();
-        let own = own.into_iter().filter(|it| seen.insert(*it)).take(limits::OWN_ADDRESSES_MAX).collect();
-        self.announce(Announcement { own, ..self.announcement.clone() });
+        self.surveyed =
+            own.into_iter().filter(|it| seen.insert(*it)).take(limits::OWN_ADDRESSES_MAX).collect();
+        self.announce(self.announcement.clone());
     }
 
     pub(super) fn set_inviting(&mut self, is_inviting: bool) {
@@ -119,6 +123,11 @@ impl Finder {
     fn announce(&mut self, mut announcement: Announcement) {
         let mut counts = BTreeMap::<SocketAddr, usize>::new();
         let observed = self.peers.values().filter_map(|peer| peer.observed);
+        // A router's configured address is obsolete once all peers see another.
+        let is_public = |it: &SocketAddr| it.is_ipv4() && !is_private(it.ip());
+        let public: BTreeSet<IpAddr> = observed.clone().filter(is_public).map(|it| it.ip()).collect();
+        announcement.own.clone_from(&self.surveyed);
+        announcement.own.retain(|it| !is_public(it) || public.is_empty() || public.contains(&it.ip()));
         observed
             .filter(|it| !announcement.own.contains(it))
             .for_each(|it| *counts.entry(it).or_default() += 1);

@@ -253,3 +253,13 @@ fn a_token_names_a_reachable_member_however_many_addresses_the_inviter_has() {
     world.run(3_000);
     assert_eq!(world.hosts[1].finder.entrances(own[0], world.now_ms)[..3], [own[0], own[1], public(1, 7411)]);
 }
+
+#[test]
+fn clients_are_not_sent_to_a_routers_former_address() {
+    let mut world = World::new(&[Nat::Public; 2]);
+    assert_eq!(world.hosts[0].finder.client_addresses(id(1)), [public(2, 7411).ip()]);
+    world.move_to(1, 100);
+    world.run(3_000);
+    assert_eq!(world.paths(), "d d");
+    assert!(world.hosts.iter().all(|host| host.finder.client_addresses(id(1)).is_empty()));
+}
