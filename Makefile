@@ -69,7 +69,11 @@ demo-mail: guest-mail ## Partition a mail server, accept mail on both sides, and
 ##@ Everyday checks
 
 .PHONY: lint
-lint: ## Check formatting, lints, shell scripts and API documentation
+lint: lint-code ## Check formatting, lints, shell scripts and API documentation
+	RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps $(CARGO_FLAGS)
+
+.PHONY: lint-code
+lint-code:
 	@dev/scripts/require-cargo-tools fmt clippy
 	cargo fmt --all --check
 	dev/scripts/lint-shell
@@ -77,7 +81,6 @@ lint: ## Check formatting, lints, shell scripts and API documentation
 	cargo tree -p sustain-cli --edges normal --format '{p} {f}' $(CARGO_FLAGS) \
 		| awk '/sustain-.*testing/ { print "snapctl must not enable the testing feature:", $$0; found = 1 } END { exit found }'
 	cargo clippy -p sustain-cli $(CARGO_FLAGS) -- -D warnings
-	RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps $(CARGO_FLAGS)
 
 .PHONY: test-doc
 test-doc: ## Run the examples in the API documentation
@@ -98,7 +101,7 @@ test: ## Set up, lint and run the tests that CI runs
 	cargo fmt --all --check
 	@if ! cargo nextest --version > /dev/null 2>&1; then \
 		dev/scripts/setup; \
-		make lint; \
+		make lint-code; \
 		set -x; \
 		exec cargo test --workspace --no-fail-fast $(CARGO_FLAGS); \
 	fi; \
@@ -108,7 +111,7 @@ test: ## Set up, lint and run the tests that CI runs
 	cargo nextest list --workspace --lib --bins --tests $(CARGO_FLAGS) \
 		--list-type binaries-only --message-format json > $(TARGET_DIR)/tests.json || { wait $$guest; exit 1; }; \
 	wait $$guest; \
-	chrt --idle 0 make test-doc lint > $(TARGET_DIR)/lint.log 2>&1 & lint=$$!; \
+	chrt --idle 0 make test-doc lint-code > $(TARGET_DIR)/lint.log 2>&1 & lint=$$!; \
 	trap 'kill $$lint 2> /dev/null || :' EXIT; \
 	tests=0; \
 	cargo nextest run --profile make --test-threads $$((2 * $$(nproc) + 1)) \
@@ -165,7 +168,7 @@ test-long: setup ## Run the long variants of the tests in make test
 test-guests: setup ## Run all VM tests: hangs, kills, remote disks and client load
 	$(TEST) --test qemu -- --include-ignored --test-threads 1
 	$(SUITE) --include-ignored --test-threads 1 \
-		guest_crashes guest_disk guest_failover guest_channel guest_demo held_clients::load
+		guest_crashes guest_disk guest_failover guest_channel guest_demo access::guest held_clients::load
 
 .PHONY: test-faults
 test-faults: guest-db ## Inject 44 faults under PostgreSQL and check what its clients wrote (root)

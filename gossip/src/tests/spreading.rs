@@ -76,8 +76,9 @@ async fn a_returning_peer_fetches_the_retained_snapshots() {
     let again = nodes[2].restart().await;
     nodes[2].recorder.wait("import", |events| imported(events, last)).await;
     assert_eq!(nodes[2].restored(last), bytes);
-    let has = nodes[2].store.snapshots(None).unwrap();
-    assert_eq!(has.len(), 4, "the base and all its deltas: {has:?}");
+    // The newest delta needs only the base, so it may be imported before the others.
+    let has_all = || nodes[2].store.snapshots(None).unwrap().len() == 4;
+    super::membership::until("the base and all its deltas", has_all).await;
     again.shutdown().await;
     harness::stop(&nodes).await;
 }
