@@ -607,6 +607,12 @@ impl Store {
         self.parts.catalog.keys.of_service(service).map(|key| key.control())
     }
 
+    /// The secret that encrypts a checkpoint log under this key of a service, if the store has the key.
+    #[must_use]
+    pub fn log_secret(&self, key: KeyId) -> Option<[u8; 32]> {
+        self.parts.catalog.keys.find(key).ok().map(|key| key.log())
+    }
+
     /// Returns the key of the service's newest snapshot if that key is missing.
     #[must_use]
     pub fn lacks_key(&self, service: &ServiceName) -> Option<KeyId> {

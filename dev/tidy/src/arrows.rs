@@ -6,7 +6,7 @@ use crate::{Finding, Source};
 
 /// Each crate's directory, and the crates that it may depend on, which are listed before it. Any crate may use
 /// `testkit` as a dev-dependency.
-const ARROWS: [(&str, &[&str]); 13] = [
+const ARROWS: [(&str, &[&str]); 14] = [
     ("proto", &[]),
     ("dev/tidy", &[]),
     ("dev/testkit", &[]),
@@ -14,11 +14,12 @@ const ARROWS: [(&str, &[&str]); 13] = [
     ("store/seal", &[]),
     ("store", &["proto", "seal"]),
     ("gossip", &["proto", "store"]),
+    ("log", &["proto", "seal", "store"]),
     ("vmdriver", &["proto", "store"]),
     ("store/inspect", &["proto", "store"]),
-    ("node", &["proto", "store", "gossip", "vmdriver"]),
+    ("node", &["proto", "store", "gossip", "log", "vmdriver"]),
     ("dev/bench", &["proto", "store", "seal", "gossip", "vmdriver", "node"]),
-    ("dev/fuzz", &["proto", "store", "gossip", "vmdriver", "inspect", "node"]),
+    ("dev/fuzz", &["proto", "store", "gossip", "log", "vmdriver", "inspect", "node"]),
     ("cli", &["proto", "store", "gossip", "vmdriver", "inspect", "node"]),
 ];
 

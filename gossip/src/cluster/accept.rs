@@ -15,7 +15,7 @@ use crate::limits;
 use crate::membership::driver::join_server;
 use crate::net::congestion::Congestion;
 use crate::net::duplicates;
-use crate::net::forward;
+use crate::net::forward::{self, Purpose};
 use crate::net::inbound::InboundConnection;
 use crate::net::paths::Side;
 use crate::net::protocol::{Protocol, negotiated};
@@ -120,8 +120,17 @@ async fn serve_forward(layers: &Arc<Layers>, peer: NodeId, connection: &Connecti
     while let Ok(streams) = connection.accept_bi().await {
         let known = layers.clone();
         layers.net.tasks.spawn(async move {
-            if let Some((service, guest_port, incoming)) = forward::receive(&known.net, peer, streams).await {
-                known.handler.connect(peer, service, guest_port, incoming).await;
+            let Some((service, purpose, incoming)) = forward::receive(&known.net, peer, streams).await else {
+                return;
+            };
+            match purpose {
+                Purpose::Client(guest_port) => {
+                    known.handler.connect(peer, service, guest_port, incoming).await
+                }
+                Purpose::Log if known.handler.shares(peer, &service) => {
+                    known.handler.log(peer, service, incoming).await
+                }
+                Purpose::Log => incoming.refuse("this node has another service of that name").await,
             }
         });
     }

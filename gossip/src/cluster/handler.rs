@@ -74,6 +74,12 @@ pub trait Handler: Send + Sync + 'static {
         incoming: IncomingForward,
     ) -> BoxFuture<()>;
 
+    /// Serves a peer's [`Cluster::open_log`](crate::Cluster::open_log), as [`Handler::connect`] serves a client.
+    fn log(&self, from: NodeId, service: ServiceName, incoming: IncomingForward) -> BoxFuture<()> {
+        drop((from, service));
+        Box::pin(incoming.refuse("this node keeps no checkpoint logs"))
+    }
+
     /// A peer became reachable or unreachable. Every peer starts as unreachable. Calls for one peer arrive in order.
     fn peer_changed(&self, peer: NodeId, reachable: bool);
 

@@ -439,6 +439,17 @@ impl Cluster {
         }
     }
 
+    /// Opens a stream to a peer's replica of a service's checkpoint log. Its bytes go before those of clients.
+    ///
+    /// # Errors
+    /// The peer is unknown or unreachable, speaks an older wire version, or refuses.
+    pub async fn open_log(&self, to: NodeId, service: ServiceName) -> Result<ForwardStream, RequestError> {
+        let exchange = Exchange { to, what: "its checkpoint log" };
+        self.require_shared(exchange, &service)?;
+        let open = forward::open(&self.layers.net, exchange, AnyRequest::Call(service, Call::Log));
+        self.until_stopped(open).await.inspect(ForwardStream::prioritize)
+    }
+
     /// Sends a call on the control lane and waits for the reply.
     ///
     /// # Errors

@@ -1,4 +1,4 @@
-//! The forward lane, which carries client connections to the primary.
+//! The forward lane, which carries client connections to the primary, and checkpoint logs from it.
 
 use std::future::Future;
 use std::io;
@@ -31,6 +31,12 @@ pub struct ForwardStream {
 impl ForwardStream {
     fn new(send: SendStream, receive: RecvStream) -> Self {
         Self { send, receive, finished: false }
+    }
+
+    /// Sends this stream's bytes before those of clients.
+    pub(crate) fn prioritize(&self) {
+        // Fails only if the stream is closed.
+        let _ = self.send.set_priority(1);
     }
 
     /// Resolves when the peer drops the stream before it has received all of it, or the connection to the peer is
@@ -156,18 +162,34 @@ pub(crate) async fn open(
     exchange.within(net, net.request_timeout(), work).await
 }
 
-/// Reads the request that opens a stream of the forward lane. Returns the service, the guest port and the client.
+/// What a peer wants of a stream on the forward lane.
+pub(crate) enum Purpose {
+    /// A client for this guest port.
+    Client(NonZeroU16),
+    /// The replica of the checkpoint log.
+    Log,
+}
+
+/// Reads the request that opens a stream of the forward lane.
 pub(crate) async fn receive(
     net: &Net,
     peer: NodeId,
     (mut send, mut receive): (SendStream, RecvStream),
-) -> Option<(ServiceName, NonZeroU16, IncomingForward)> {
-    let (service, guest_port, is_probe) =
-        match read_any(net, peer, Lane::Forward, &mut send, &mut receive).await? {
-            AnyRequest::Request(Request::Connect { service, guest_port }) => (service, guest_port, false),
-            AnyRequest::Call(service, Call::Probe { guest_port }) => (service, guest_port, true),
-            // No other request belongs on this lane.
-            _ => return None,
-        };
-    Some((service, guest_port, IncomingForward { stream: ForwardStream::new(send, receive), is_probe }))
+) -> Option<(ServiceName, Purpose, IncomingForward)> {
+    let (service, purpose, is_probe) = match read_any(net, peer, Lane::Forward, &mut send, &mut receive)
+        .await?
+    {
+        AnyRequest::Request(Request::Connect { service, guest_port }) => {
+            (service, Purpose::Client(guest_port), false)
+        }
+        AnyRequest::Call(service, Call::Probe { guest_port }) => (service, Purpose::Client(guest_port), true),
+        AnyRequest::Call(service, Call::Log) => (service, Purpose::Log, false),
+        // No other request belongs on this lane.
+        _ => return None,
+    };
+    let stream = ForwardStream::new(send, receive);
+    if matches!(purpose, Purpose::Log) {
+        stream.prioritize();
+    }
+    Some((service, purpose, IncomingForward { stream, is_probe }))
 }

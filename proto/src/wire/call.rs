@@ -40,6 +40,9 @@ pub enum Call {
     Describe,
     /// Tells the format of the sender's store, which the node adopts if it is newer. The service is ignored.
     StoreFormat(crate::StoreFormat),
+    /// Opens a stream to the replica of the checkpoint log, and is answered like [`Request::Connect`]. The log defines
+    /// the messages that follow.
+    Log,
 }
 
 fn control_bytes<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
@@ -101,7 +104,7 @@ impl AnyRequest {
     pub const fn lane(&self) -> Lane {
         match self {
             Self::Request(request) => request.lane(),
-            Self::Call(_, Call::Probe { .. }) => Lane::Forward,
+            Self::Call(_, Call::Probe { .. } | Call::Log) => Lane::Forward,
             Self::Call(..) | Self::Definitions(_) => Lane::Control,
         }
     }

@@ -99,6 +99,8 @@ pub struct Lifecycle {
     pub pins: Vec<SharedPin>,
     /// Authenticates `pins` under the service's key.
     pub pins_proof: [u8; 32],
+    /// The sender's settings make the service synchronous.
+    pub is_sync: bool,
 }
 
 impl Lifecycle {

@@ -16,6 +16,7 @@ struct Derived {
     chunks: ChunkKey,
     cipher: SealKey,
     control: [u8; 32],
+    log: [u8; 32],
 }
 
 impl ServiceKey {
@@ -24,7 +25,8 @@ impl ServiceKey {
     pub fn derive(secret: &[u8; 32]) -> Self {
         let chunks = ChunkKey::derive(secret);
         let control = blake3::derive_key("sustain 2026 control requests", secret);
-        Self(Arc::new(Derived { id: chunks.id(), chunks, cipher: SealKey::derive(secret), control }))
+        let log = blake3::derive_key("sustain 2026 checkpoint log", secret);
+        Self(Arc::new(Derived { id: chunks.id(), chunks, cipher: SealKey::derive(secret), control, log }))
     }
 
     /// The public id.
@@ -46,6 +48,10 @@ impl ServiceKey {
 
     pub(crate) fn control(&self) -> [u8; 32] {
         self.0.control
+    }
+
+    pub(crate) fn log(&self) -> [u8; 32] {
+        self.0.log
     }
 
     pub(crate) fn cipher(&self) -> &SealKey {

@@ -1,0 +1,132 @@
+//! Logic: a log in memory, which is a restore point and the hash-chained entries after it.
+
+use std::collections::VecDeque;
+
+use crate::entry::{Entry, Hash, Point, Position, Voter};
+use crate::limits::BATCH_BYTES;
+
+/// A log.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Chain {
+    /// All restore points, oldest first. The log begins at `start`, which is not among them.
+    points: VecDeque<Point>,
+    start: Point,
+    entries: VecDeque<Entry>,
+    /// The entries that change the voters, by index.
+    changes: VecDeque<(u64, Vec<Voter>)>,
+    bytes: usize,
+}
+
+impl Chain {
+    /// A log without entries.
+    #[must_use]
+    pub const fn new(start: Point) -> Self {
+        Self { points: VecDeque::new(), start, entries: VecDeque::new(), changes: VecDeque::new(), bytes: 0 }
+    }
+
+    /// The restore point at which it begins.
+    #[must_use]
+    pub const fn start(&self) -> &Point {
+        &self.start
+    }
+
+    /// The entries after the start.
+    pub fn entries(&self) -> impl DoubleEndedIterator<Item = &Entry> {
+        self.entries.iter()
+    }
+
+    /// The position at which it ends.
+    #[must_use]
+    pub fn last(&self) -> Position {
+        self.entries.back().map_or(self.start.position, Entry::position)
+    }
+
+    pub(crate) fn last_hash(&self) -> Hash {
+        self.entries.back().map_or(self.start.hash, Entry::hash)
+    }
+
+    /// The voters at its end, whether or not that is committed.
+    pub(crate) fn voters(&self) -> &[Voter] {
+        self.changes.back().map_or(&self.start.voters, |(_, voters)| voters)
+    }
+
+    pub(crate) const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// The restore points, oldest first, beginning with the start.
+    pub(crate) fn points(&self) -> impl DoubleEndedIterator<Item = &Point> {
+        std::iter::once(&self.start).chain(&self.points)
+    }
+
+    /// The number of entries up to and including `index`; none if that precedes the start.
+    fn count(&self, index: u64) -> Option<usize> {
+        usize::try_from(index.checked_sub(self.start.position.index)?).ok()
+    }
+
+    pub(crate) fn hash_at(&self, index: u64) -> Option<Hash> {
+        match self.count(index)?.checked_sub(1) {
+            None => Some(self.start.hash),
+            Some(at) => self.entries.get(at).map(Entry::hash),
+        }
+    }
+
+    pub(crate) fn contains(&self, index: u64, hash: Hash) -> bool {
+        self.hash_at(index) == Some(hash)
+    }
+
+    /// Whether the entry's predecessor is in this log.
+    pub(crate) fn precedes(&self, entry: &Entry) -> bool {
+        entry
+            .position()
+            .index
+            .checked_sub(1)
+            .is_some_and(|index| self.contains(index, entry.header().previous))
+    }
+
+    /// The next entries after `index` that fit into one message.
+    pub(crate) fn batch_after(&self, index: u64) -> Vec<Entry> {
+        let (from, mut bytes) = (self.count(index).unwrap_or(usize::MAX).min(self.entries.len()), 0);
+        let fits = |entry: &&Entry| {
+            bytes += entry.weight();
+            bytes - entry.weight() < BATCH_BYTES
+        };
+        self.entries.range(from..).take_while(fits).cloned().collect()
+    }
+
+    /// Adds an entry after its predecessor, and drops any others that followed that. Returns false if the predecessor
+    /// is not in this log.
+    pub fn put(&mut self, entry: Entry) -> bool {
+        if !self.precedes(&entry) {
+            return false;
+        }
+        let (header, index) = (entry.header(), entry.position().index);
+        while let Some(dropped) = self.entries.back().filter(|last| last.position().index >= index) {
+            self.bytes -= dropped.weight();
+            self.entries.pop_back();
+        }
+        self.points.retain(|point| point.position.index < index);
+        self.changes.retain(|(at, _)| *at < index);
+        if !header.voters.is_empty() {
+            self.changes.push_back((index, header.voters.clone()));
+        }
+        if let Some(snapshot) = header.snapshot {
+            let voters = self.voters().to_vec();
+            self.points.push_back(Point { position: header.position, hash: entry.hash(), snapshot, voters });
+        }
+        self.bytes += entry.weight();
+        self.entries.push_back(entry);
+        true
+    }
+
+    /// Makes the log begin at its restore point with this index, if it has one.
+    pub(crate) fn compact(&mut self, index: u64) {
+        let Some(at) = self.points.iter().position(|point| point.position.index == index) else { return };
+        let count = self.count(index).unwrap_or(0);
+        self.bytes -= self.entries.drain(..count).map(|entry| entry.weight()).sum::<usize>();
+        self.changes.retain(|(at, _)| *at > index);
+        if let Some(start) = self.points.drain(..=at).next_back() {
+            self.start = start;
+        }
+    }
+}

@@ -1,0 +1,108 @@
+//! Logic: collects the pages that a VM reports as changed. The overlay is untouched until the capture is complete.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::Range;
+
+use sustain_proto::RegionName;
+use sustain_proto::limits::CHUNK_BYTES;
+use sustain_store::RegionSource;
+
+use super::overlay::{CHUNK, Overlay};
+use crate::limits::{CHECKPOINT_BYTES_MAX, PAGE_BYTES, SMALL_REGION_BYTES_MAX, UNSAVED_CHUNKS_MAX};
+
+pub(super) const PAGE: u64 = PAGE_BYTES as u64;
+pub(super) const CHUNK_PAGES: u64 = CHUNK / PAGE;
+
+/// Why a change is not logged.
+#[derive(Debug, thiserror::Error)]
+pub enum CaptureError {
+    /// It is too large, or changes the set of regions. It must be committed as a snapshot.
+    #[error("the change does not fit into a checkpoint")]
+    NeedsSnapshot,
+    /// A region cannot be read, or the checkpoint cannot be compressed.
+    #[error("cannot capture the change")]
+    Io(#[from] io::Error),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct CapturedRegion {
+    pub(super) bytes: u64,
+    /// Each page's offset in the capture's buffer.
+    pub(super) pages: BTreeMap<u64, usize>,
+    /// The chunks that the overlay lacks. Their captured pages may be newer.
+    pub(super) fresh: BTreeMap<u64, Vec<u8>>,
+}
+
+/// A checkpoint that is being taken.
+#[derive(Debug, Default)]
+pub struct Capture {
+    pub(super) regions: BTreeMap<RegionName, CapturedRegion>,
+    pub(super) buffer: Vec<u8>,
+    /// The chunks that this capture adds to the overlay's unsaved ones, at most.
+    added: usize,
+}
+
+/// Reads as much of the buffer as the region has, and fills the rest with zeros.
+fn read_padded(source: &dyn RegionSource, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+    let bytes = source.bytes().saturating_sub(offset).min(buffer.len() as u64);
+    let (inside, beyond) = buffer.split_at_mut(bytes as usize);
+    beyond.fill(0);
+    if inside.is_empty() { Ok(()) } else { source.read_at(offset, inside) }
+}
+
+impl Capture {
+    /// Copies the pages that overlap these byte ranges, or without them all of a small region. If a page is passed
+    /// more than once, the last version wins. The chunks that overlap the ranges must be readable.
+    ///
+    /// # Errors
+    /// If the change is too large, or cannot be read.
+    pub fn add(
+        &mut self,
+        overlay: &Overlay,
+        name: &RegionName,
+        source: &dyn RegionSource,
+        changed: Option<&[Range<u64>]>,
+    ) -> Result<(), CaptureError> {
+        let (known, bytes) = (overlay.regions.get(name).ok_or(CaptureError::NeedsSnapshot)?, source.bytes());
+        let all = 0..bytes.next_multiple_of(CHUNK);
+        let ranges = match changed {
+            Some(ranges) if bytes == known.bytes => ranges,
+            None if bytes.max(known.bytes) <= SMALL_REGION_BYTES_MAX => std::slice::from_ref(&all),
+            _ => return Err(CaptureError::NeedsSnapshot),
+        };
+        let pages = |range: &Range<u64>| range.start / PAGE..range.end.min(all.end).div_ceil(PAGE);
+        let ranges = || ranges.iter().filter(|range| !range.is_empty()).map(pages);
+        let count: u64 = ranges().map(|pages| pages.end.saturating_sub(pages.start)).sum();
+        if count.saturating_mul(PAGE) > (CHECKPOINT_BYTES_MAX - self.buffer.len()) as u64 {
+            return Err(CaptureError::NeedsSnapshot);
+        }
+        self.buffer.reserve(count as usize * PAGE_BYTES);
+        let room = UNSAVED_CHUNKS_MAX.saturating_sub(overlay.unsaved_chunks());
+        let region = self.regions.entry(name.clone()).or_default();
+        region.bytes = bytes;
+        let mut previous = None;
+        for page in ranges().flatten() {
+            let position = page / CHUNK_PAGES;
+            let cached = known.chunks.get(&position);
+            if previous.replace(position) != Some(position)
+                && !cached.is_some_and(|it| overlay.is_unsaved(it))
+            {
+                self.added += 1;
+            }
+            if self.added > room {
+                return Err(CaptureError::NeedsSnapshot);
+            }
+            if cached.is_none() && !region.fresh.contains_key(&position) {
+                let mut chunk = vec![0; CHUNK_BYTES];
+                read_padded(source, position * CHUNK, &mut chunk)?;
+                region.fresh.insert(position, chunk);
+            }
+            let at = self.buffer.len();
+            self.buffer.extend_from_slice(&[0; PAGE_BYTES]);
+            read_padded(source, page * PAGE, &mut self.buffer[at..])?;
+            region.pages.insert(page, at);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,6 @@
+//! Checkpoints: the changed pages of a VM's regions, each encoded against its previous contents.
+
+pub(crate) mod capture;
+pub(crate) mod codec;
+pub(crate) mod overlay;
+pub(crate) mod pace;

@@ -1,0 +1,167 @@
+//! Logic: the recently changed chunks of a VM, as of its last checkpoint.
+//!
+//! A primary encodes checkpoints against them and writes its next snapshot from them. A takeover builds them from the
+//! log's tail and lays them over the restored snapshot.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+
+use sustain_proto::limits::CHUNK_BYTES;
+use sustain_proto::{Held, Region, RegionName};
+use sustain_store::RegionSource;
+
+use crate::entry::{Hash, hash_of};
+use crate::limits::{CACHED_CHUNKS_MAX, TAIL_BYTES_DUE, UNSAVED_CHUNKS_DUE};
+
+pub(super) const CHUNK: u64 = CHUNK_BYTES as u64;
+
+#[derive(Debug, Clone)]
+pub(super) struct Chunk {
+    /// A whole chunk, with zeros beyond the region's end.
+    pub(super) bytes: Arc<Vec<u8>>,
+    /// The number of the checkpoint that last changed it.
+    pub(super) changed: u64,
+}
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct RegionState {
+    pub(super) bytes: u64,
+    pub(super) chunks: BTreeMap<u64, Chunk>,
+    /// The number of the checkpoint that last changed the size, and with it every chunk.
+    pub(super) resized: u64,
+}
+
+/// The chunks that differ from the last stored snapshot, and a cache of others.
+#[derive(Debug, Clone)]
+pub struct Overlay {
+    pub(super) regions: BTreeMap<RegionName, RegionState>,
+    /// The number of checkpoints so far.
+    pub(super) count: u64,
+    /// The last checkpoint that a stored snapshot includes.
+    saved: u64,
+    /// The digest of the last checkpoint, or the hash of the snapshot that was written from it.
+    pub(super) link: Hash,
+    /// The size of the checkpoints since the last snapshot began.
+    pub(super) tail_bytes: usize,
+}
+
+/// What a snapshot must store besides its parent's contents. It shares the overlay's chunks until they change.
+#[derive(Debug, Clone, Default)]
+pub struct Changes {
+    /// All regions, also unchanged ones.
+    pub regions: BTreeMap<RegionName, ChangedRegion>,
+    checkpoint: u64,
+}
+
+/// The changed chunks of a region. Reading any other fails.
+#[derive(Debug, Clone)]
+pub struct ChangedRegion {
+    bytes: u64,
+    is_resized: bool,
+    chunks: BTreeMap<u64, Arc<Vec<u8>>>,
+}
+
+impl Overlay {
+    /// The overlay of a VM whose state is this snapshot.
+    #[must_use]
+    pub fn new(snapshot: Held, regions: &[Region]) -> Self {
+        let state = |region: &Region| {
+            (region.name.clone(), RegionState { bytes: region.bytes, ..Default::default() })
+        };
+        let (regions, link) = (regions.iter().map(state).collect(), hash_of(&snapshot, &[]));
+        Self { regions, count: 0, saved: 0, link, tail_bytes: 0 }
+    }
+
+    /// A snapshot is written from the last checkpoint, so a replay may begin here.
+    pub fn mark(&mut self, snapshot: Held) {
+        (self.link, self.tail_bytes) = (hash_of(&snapshot, &[]), 0);
+    }
+
+    fn chunks(&self) -> impl Iterator<Item = &Chunk> {
+        self.regions.values().flat_map(|region| region.chunks.values())
+    }
+
+    pub(super) fn unsaved_chunks(&self) -> usize {
+        self.chunks().filter(|chunk| self.is_unsaved(chunk)).count()
+    }
+
+    pub(super) const fn is_unsaved(&self, chunk: &Chunk) -> bool {
+        chunk.changed > self.saved
+    }
+
+    /// Whether so much has changed that a snapshot is due, whatever the interval.
+    #[must_use]
+    pub fn is_large(&self) -> bool {
+        self.tail_bytes >= TAIL_BYTES_DUE || self.unsaved_chunks() >= UNSAVED_CHUNKS_DUE
+    }
+
+    /// The changes since the last stored snapshot.
+    #[must_use]
+    pub fn changes(&self) -> Changes {
+        let changed = |region: &RegionState| {
+            let unsaved = region.chunks.iter().filter(|(_, chunk)| self.is_unsaved(chunk));
+            let chunks = unsaved.map(|(at, chunk)| (*at, chunk.bytes.clone())).collect();
+            ChangedRegion { bytes: region.bytes, is_resized: region.resized > self.saved, chunks }
+        };
+        let regions = self.regions.iter().map(|(name, region)| (name.clone(), changed(region))).collect();
+        Changes { regions, checkpoint: self.count }
+    }
+
+    /// A snapshot with these changes is stored. The most recently changed of its chunks stay in the cache.
+    pub fn saved(&mut self, changes: Changes) {
+        self.saved = self.saved.max(changes.checkpoint);
+        let cached = self.chunks().filter(|chunk| !self.is_unsaved(chunk));
+        let mut ages: Vec<u64> = cached.map(|chunk| chunk.changed).collect();
+        ages.sort_unstable_by(|one, other| other.cmp(one));
+        if let Some(evicted) = ages.get(CACHED_CHUNKS_MAX) {
+            self.regions.values_mut().for_each(|region| region.chunks.retain(|_, it| it.changed > *evicted));
+        }
+    }
+}
+
+impl ChangedRegion {
+    /// Whether its size differs from the parent's. All of its chunks are then here.
+    #[must_use]
+    pub const fn is_resized(&self) -> bool {
+        self.is_resized
+    }
+
+    /// The changed chunk at this position.
+    #[must_use]
+    pub fn chunk(&self, position: u64) -> Option<&[u8]> {
+        let bytes = self.bytes.saturating_sub(position.saturating_mul(CHUNK)).min(CHUNK);
+        self.chunks.get(&position).map(|chunk| &chunk[..bytes as usize])
+    }
+
+    /// The positions of the changed chunks, from this one on.
+    pub fn positions_from(&self, position: u64) -> impl Iterator<Item = u64> {
+        self.chunks.range(position..).map(|(position, _)| *position)
+    }
+
+    /// The bytes of the changed chunks.
+    #[must_use]
+    pub fn ranges(&self) -> Vec<Range<u64>> {
+        self.positions_from(0).map(|at| at * CHUNK..self.bytes.min((at + 1) * CHUNK)).collect()
+    }
+}
+
+impl RegionSource for ChangedRegion {
+    fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    fn read_at(&self, mut offset: u64, mut buffer: &mut [u8]) -> io::Result<()> {
+        while !buffer.is_empty() {
+            let chunk = self.chunk(offset / CHUNK).and_then(|chunk| chunk.get((offset % CHUNK) as usize..));
+            let chunk = chunk.filter(|chunk| !chunk.is_empty());
+            let chunk =
+                chunk.ok_or_else(|| io::Error::other(format!("byte {offset} is in no checkpoint")))?;
+            let (part, rest) = buffer.split_at_mut(buffer.len().min(chunk.len()));
+            part.copy_from_slice(&chunk[..part.len()]);
+            (offset, buffer) = (offset + part.len() as u64, rest);
+        }
+        Ok(())
+    }
+}

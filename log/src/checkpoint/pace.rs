@@ -1,0 +1,41 @@
+//! Logic: decides when waiting output starts a checkpoint.
+//!
+//! A checkpoint takes processor time from the guest. If the guest has answered all of its clients, it has no use for
+//! that time, and the checkpoint begins at once. Otherwise more output is on its way, and is worth waiting for.
+
+use std::time::Duration;
+
+/// While the guest is busy, it runs this many times as long as the last checkpoint took.
+const REST_FACTOR: u32 = 4;
+
+/// The longest wait for more output.
+const REST_MAX: Duration = Duration::from_millis(100);
+
+/// The pace of one VM's checkpoints. Times are those of any monotonic clock.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct CheckpointPace {
+    ended: Duration,
+    /// The lesser of the last two checkpoints' durations, and the last one's.
+    costs: (Duration, Duration),
+    retry: Duration,
+}
+
+impl CheckpointPace {
+    /// When the next checkpoint may begin. `is_busy`: some client awaits an answer that the guest has not sent.
+    #[must_use]
+    pub fn due(&self, is_busy: bool) -> Duration {
+        let rest = if is_busy { (self.costs.0 * REST_FACTOR).min(REST_MAX) } else { Duration::ZERO };
+        self.retry.max(self.ended + rest)
+    }
+
+    /// Records a checkpoint.
+    pub fn taken(&mut self, begun: Duration, ended: Duration) {
+        let cost = ended.saturating_sub(begun);
+        (self.ended, self.costs) = (ended, (cost.min(self.costs.1), cost));
+    }
+
+    /// No checkpoint begins before this time, because the last one failed.
+    pub const fn failed(&mut self, retry: Duration) {
+        self.retry = retry;
+    }
+}

@@ -1,0 +1,127 @@
+//! Logic: the entries of a log, and the points at which a log can begin.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+use sustain_proto::{Held, NodeId, Term, bounded};
+
+use crate::limits::{ENTRY_OVERHEAD_BYTES, PAYLOAD_BYTES_MAX, VOTERS_MAX};
+
+/// The hash of an entry, which covers all entries before it.
+pub(crate) type Hash = [u8; 32];
+
+/// A place in a log. Of two logs, the one that ends at the greater position is more up to date.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Position {
+    /// The term of the primary that wrote it.
+    pub term: Term,
+    /// One more than the index before it.
+    pub index: u64,
+}
+
+/// A replica that counts towards majorities.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Voter {
+    /// Its node.
+    pub node: NodeId,
+    /// Changes when the replica may have forgotten a promise or an entry, which makes it a different voter.
+    pub incarnation: u64,
+}
+
+pub(crate) fn voter_list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Voter>, D::Error> {
+    bounded::list::<D, Voter, VOTERS_MAX>(deserializer)
+}
+
+/// A restore point: a position whose state is a snapshot in the store.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Point {
+    /// The position.
+    pub position: Position,
+    /// The hash that the next entry continues.
+    pub hash: Hash,
+    /// The snapshot.
+    pub snapshot: Held,
+    /// The voters at this position.
+    #[serde(deserialize_with = "voter_list")]
+    pub voters: Vec<Voter>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Header {
+    pub(crate) position: Position,
+    pub(crate) previous: Hash,
+    /// The voters from this entry on; empty if they do not change.
+    #[serde(deserialize_with = "voter_list")]
+    pub(crate) voters: Vec<Voter>,
+    /// The snapshot that is written from the state after this entry. Writing it may fail.
+    pub(crate) snapshot: Option<Held>,
+}
+
+/// A checkpoint or a change of voters. Clones share the data.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Entry(Arc<(Header, Vec<u8>, Hash)>);
+
+/// Hashes a value's encoding, followed by raw bytes.
+pub(crate) fn hash_of(value: &impl Serialize, bytes: &[u8]) -> Hash {
+    let mut hasher = blake3::Hasher::new_derive_key("sustain 2026 log entries");
+    // These types always encode.
+    hasher.update(&postcard::to_allocvec(value).unwrap_or_default());
+    hasher.update(bytes).finalize().into()
+}
+
+impl Entry {
+    pub(crate) fn new(header: Header, payload: Vec<u8>) -> Self {
+        let hash = hash_of(&header, &payload);
+        Self(Arc::new((header, payload, hash)))
+    }
+
+    pub(crate) fn header(&self) -> &Header {
+        &self.0.0
+    }
+
+    /// Its position.
+    #[must_use]
+    pub fn position(&self) -> Position {
+        self.header().position
+    }
+
+    /// The encrypted checkpoint; empty if the state does not change.
+    #[must_use]
+    pub fn payload(&self) -> &[u8] {
+        &self.0.1
+    }
+
+    pub(crate) fn hash(&self) -> Hash {
+        self.0.2
+    }
+
+    /// What it counts towards bounds.
+    pub(crate) fn weight(&self) -> usize {
+        self.payload().len() + ENTRY_OVERHEAD_BYTES
+    }
+}
+
+/// Encodes like a list of bytes, in one copy.
+struct Raw<'a>(&'a [u8]);
+
+impl Serialize for Raw<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(self.0)
+    }
+}
+
+impl Serialize for Entry {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        (self.header(), Raw(self.payload())).serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for Entry {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let (header, payload) = <(Header, &[u8])>::deserialize(deserializer)?;
+        if payload.len() > PAYLOAD_BYTES_MAX {
+            return Err(de::Error::custom("the checkpoint is too large"));
+        }
+        Ok(Self::new(header, payload.to_vec()))
+    }
+}

@@ -1,0 +1,64 @@
+//! The bounds of the log, each with its reason.
+
+/// The unit in which changes are encoded.
+pub const PAGE_BYTES: usize = 4 << 10;
+
+/// The most changed bytes in one checkpoint. A larger change is committed as a snapshot, which is sent only once.
+pub const CHECKPOINT_BYTES_MAX: usize = 16 << 20;
+
+/// The largest region that a checkpoint compares in full or resizes, as it does with the device state.
+pub const SMALL_REGION_BYTES_MAX: u64 = 4 << 20;
+
+/// The largest encoded checkpoint, with its page numbers and the overhead of incompressible data.
+pub const PAYLOAD_BYTES_MAX: usize = CHECKPOINT_BYTES_MAX + (512 << 10);
+
+/// A message carries further entries while it is smaller than this.
+pub const BATCH_BYTES: usize = 1 << 20;
+
+/// The largest message or file record.
+pub const MESSAGE_BYTES_MAX: usize = PAYLOAD_BYTES_MAX + 2 * BATCH_BYTES;
+
+/// What an entry counts towards a bound besides its payload.
+pub const ENTRY_OVERHEAD_BYTES: usize = 512;
+
+/// The most entries in a message.
+pub const BATCH_ENTRIES_MAX: usize = BATCH_BYTES / ENTRY_OVERHEAD_BYTES + 1;
+
+/// Five voters, and one that replaces another.
+pub const VOTERS_MAX: usize = 6;
+
+/// The most restore points, snapshots or sampled entries in a message.
+pub const LIST_MAX: usize = 128;
+
+/// The restore points that a leader offers to a replica that cannot follow its entries.
+pub const POINTS_OFFERED: usize = 8;
+
+/// A replica with this much in its log takes no further entries until it holds a later snapshot.
+pub const REPLICA_BYTES_MAX: usize = 64 << 20;
+
+/// The leader's copy beyond which it stops keeping entries for slow replicas.
+pub const LEADER_BYTES_MAX: usize = 96 << 20;
+
+/// The entries since the last snapshot that make another one due.
+pub const TAIL_BYTES_DUE: usize = 16 << 20;
+
+/// Changed chunks since the last snapshot that make another one due: 96 MiB.
+pub const UNSAVED_CHUNKS_DUE: usize = 1_536;
+
+/// Changed chunks beyond which only a snapshot can commit further changes: 256 MiB.
+pub const UNSAVED_CHUNKS_MAX: usize = 4_096;
+
+/// The saved chunks that the primary keeps, to encode their next changes against: 64 MiB.
+pub const CACHED_CHUNKS_MAX: usize = 1_024;
+
+/// Unanswered requests to one replica.
+pub const IN_FLIGHT_MAX: u32 = 8;
+
+/// Uncommitted entries beyond which output waits without starting a checkpoint.
+pub const UNCOMMITTED_MAX: u64 = 3;
+
+/// How long a voter may be unable to follow the log before another member replaces it.
+pub const VOTER_AWAY_MS: u64 = 30_000;
+
+/// Obsolete bytes in a log's file before it is rewritten.
+pub const FILE_SLACK_BYTES: u64 = 8 << 20;

@@ -1,0 +1,168 @@
+//! Logic: from the replicas' promises, decides whether a candidate may lead and from which state.
+
+use std::collections::BTreeMap;
+
+use sustain_proto::NodeId;
+use sustain_proto::wire::SnapshotSummary;
+
+use super::messages::Standing;
+use super::voters::{self, Member};
+use crate::entry::{Point, Position, Voter};
+
+/// The promises for one term.
+#[derive(Debug, Clone)]
+pub struct Election {
+    own: NodeId,
+    /// All members, this node included.
+    members: Vec<Member>,
+    /// An operator accepts the loss of committed entries.
+    is_forced: bool,
+    promises: BTreeMap<NodeId, Standing>,
+}
+
+/// How a takeover continues.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Plan {
+    /// Restore the proposed snapshot, and replay the entries of a replica after it.
+    Replay {
+        /// The replica with the most up-to-date log.
+        source: NodeId,
+        /// The snapshot's restore point.
+        from: Point,
+        /// The end of that log.
+        until: Position,
+    },
+    /// Restore the proposed snapshot alone.
+    Restore,
+    /// The log does not continue the proposed snapshot. Begin a new term with this one.
+    Propose(SnapshotSummary),
+}
+
+/// Why a candidate may not lead.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum NoQuorum {
+    /// Too few members have answered.
+    Members,
+    /// Too few voters have answered.
+    Voters {
+        /// All voters.
+        voters: Vec<NodeId>,
+        /// Those that have not answered, and may return.
+        silent: Vec<NodeId>,
+        /// Those that were removed, or have lost their log.
+        lost: Vec<NodeId>,
+    },
+    /// No replica that has answered has a log, but these silent members might.
+    NoLog(Vec<NodeId>),
+    /// No replica that has answered holds a snapshot that the log continues.
+    NoSnapshot,
+}
+
+impl Election {
+    /// An election without promises. `members` includes this node.
+    #[must_use]
+    pub const fn new(own: NodeId, members: Vec<Member>, is_forced: bool) -> Self {
+        Self { own, members, is_forced, promises: BTreeMap::new() }
+    }
+
+    /// Records a promise.
+    pub fn promised(&mut self, node: NodeId, standing: Standing) {
+        self.promises.insert(node, standing);
+    }
+
+    /// The most up-to-date log. Among equals, this node's needs no transfer.
+    fn best(&self) -> Option<(NodeId, &Standing, Position)> {
+        let logs =
+            self.promises.iter().filter_map(|(node, standing)| Some((*node, standing, standing.last?)));
+        logs.max_by_key(|(node, _, last)| (*last, *node == self.own))
+    }
+
+    /// The last index of the most up-to-date log, or 0.
+    #[must_use]
+    pub fn last_index(&self) -> u64 {
+        self.best().map_or(0, |(_, _, last)| last.index)
+    }
+
+    fn check_members(&self) -> Result<(), NoQuorum> {
+        if 2 * self.promises.len() > self.members.len() { Ok(()) } else { Err(NoQuorum::Members) }
+    }
+
+    /// Whether a majority of these voters has promised. With `is_forced`, lost ones are left out.
+    fn check_voters(&self, voters: &[Voter], is_forced: bool) -> Result<(), NoQuorum> {
+        let (mut silent, mut lost) = (Vec::new(), Vec::new());
+        for voter in voters {
+            match self.promises.get(&voter.node) {
+                Some(standing) if standing.incarnation == voter.incarnation => {}
+                None if self.members.iter().any(|member| member.node == voter.node) => {
+                    silent.push(voter.node)
+                }
+                _ => lost.push(voter.node),
+            }
+        }
+        let promised = voters.len() - silent.len() - lost.len();
+        if 2 * promised > voters.len() || (is_forced && (silent.is_empty() || promised > silent.len())) {
+            return Ok(());
+        }
+        Err(NoQuorum::Voters { voters: voters.iter().map(|voter| voter.node).collect(), silent, lost })
+    }
+
+    /// New voters, from among the replicas that have promised.
+    fn new_voters(&self) -> Vec<Voter> {
+        let has_promised = |member: &Member| self.promises.contains_key(&member.node);
+        let chosen = voters::choose(self.own, &self.members, has_promised, |_| false).into_iter();
+        chosen
+            .filter_map(|node| Some(Voter { node, incarnation: self.promises.get(&node)?.incarnation }))
+            .collect()
+    }
+
+    /// The voters of a new log for a VM that runs already. `is_first_boot`: its state does not descend from any
+    /// earlier one, so it must not replace a log.
+    ///
+    /// # Errors
+    /// If too few members have answered, or a first boot meets a log.
+    pub fn begin(&self, is_first_boot: bool) -> Result<Vec<Voter>, NoQuorum> {
+        self.check_members()?;
+        match self.best() {
+            Some(_) if is_first_boot && !self.is_forced => Err(NoQuorum::NoSnapshot),
+            _ => Ok(self.new_voters()),
+        }
+    }
+
+    /// Decides a takeover that would restore `proposed`. Also returns the voters of the new term.
+    ///
+    /// # Errors
+    /// If the promises so far cannot show that the state includes every committed entry.
+    pub fn decide(&self, proposed: &SnapshotSummary) -> Result<(Plan, Vec<Voter>), NoQuorum> {
+        self.check_members()?;
+        let Some((source, best, until)) = self.best() else {
+            let all = self.members.iter().map(|member| member.node);
+            let silent: Vec<NodeId> = all.filter(|node| !self.promises.contains_key(node)).collect();
+            let is_certain = silent.is_empty() || self.is_forced;
+            return if is_certain {
+                Ok((Plan::Restore, self.new_voters()))
+            } else {
+                Err(NoQuorum::NoLog(silent))
+            };
+        };
+        self.check_voters(&best.voters, self.is_forced)?;
+        let is_intact = self.check_voters(&best.voters, false).is_ok();
+        let voters = if is_intact { best.voters.clone() } else { self.new_voters() };
+        // A primary logs every snapshot in order, so one that this log does not know yet is later than all of it.
+        let newest = best.points.last().map(|point| point.snapshot).filter(|held| held.term == until.term);
+        let is_later =
+            |one: &SnapshotSummary| (one.term, one.seq) > (until.term, newest.map_or(0, |held| held.seq));
+        let point_of = |one: &SnapshotSummary| {
+            best.points.iter().rfind(|point| (point.snapshot.term, point.snapshot.seq) == (one.term, one.seq))
+        };
+        let held = self.promises.values().flat_map(|standing| &standing.held);
+        let usable = held.filter(|one| is_later(one) || point_of(one).is_some());
+        let plan = match (point_of(proposed), usable.max_by_key(|one| (one.term, one.seq))) {
+            _ if is_later(proposed) => Plan::Restore,
+            (Some(from), _) => Plan::Replay { source, from: from.clone(), until },
+            (None, Some(other)) => Plan::Propose(*other),
+            (None, None) if self.is_forced => Plan::Restore,
+            (None, None) => return Err(NoQuorum::NoSnapshot),
+        };
+        Ok((plan, voters))
+    }
+}

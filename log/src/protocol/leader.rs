@@ -1,0 +1,319 @@
+//! Logic: the primary's side of the log. It sends entries to the replicas, counts their acknowledgements, and changes
+//! the voters. The primary's own disk is one of the replicas.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use sustain_proto::{Held, NodeId, Term};
+
+use super::messages::{Reply, Request, Standing};
+use super::voters::{self, Member};
+use crate::chain::Chain;
+use crate::entry::{Entry, Header, Point, Position, Voter, hash_of};
+use crate::limits::{
+    IN_FLIGHT_MAX, LEADER_BYTES_MAX, POINTS_OFFERED, UNCOMMITTED_MAX, VOTER_AWAY_MS, VOTERS_MAX,
+};
+
+/// The primary's record of one replica.
+#[derive(Debug, Default)]
+struct Follower {
+    incarnation: Option<u64>,
+    /// The last index that was sent to it. None while it is probed.
+    sent: Option<u64>,
+    /// The last index that it is known to have.
+    matched: u64,
+    in_flight: u32,
+    /// It has answered a probe, and cannot follow until it holds a snapshot.
+    awaits_snapshot: bool,
+    /// When it last could follow the log.
+    followed_ms: u64,
+    failure: Option<String>,
+}
+
+/// A voter, for the status.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct VoterStatus {
+    /// Its node.
+    pub node: NodeId,
+    /// The last index that it is known to have.
+    pub index: u64,
+    /// Why it acknowledges no entries now, if so.
+    pub obstacle: Option<String>,
+    /// It was removed or has lost its log, so it never will.
+    pub is_lost: bool,
+}
+
+/// The log of one term.
+#[derive(Debug)]
+pub struct Leader {
+    term: Term,
+    /// None until the first restore point.
+    chain: Option<Chain>,
+    /// The restore points before the chain's start. A slow replica may hold only one of those.
+    earlier: VecDeque<Point>,
+    voters: Vec<Voter>,
+    /// The index at which the voters last changed, or else the first of this term.
+    changed: u64,
+    /// The first index of this term. Earlier entries are committed only with it.
+    first: u64,
+    committed: u64,
+    followers: BTreeMap<NodeId, Follower>,
+    members: Vec<NodeId>,
+    superseded: Option<Term>,
+    pub(crate) bytes_max: usize,
+}
+
+impl Leader {
+    /// Leads a log that has no state yet. Its first restore point gets the index after `last_index`.
+    #[must_use]
+    pub fn new(now_ms: u64, term: Term, voters: Vec<Voter>, last_index: u64) -> Self {
+        let follower = |voter: &Voter| (voter.node, Follower { followed_ms: now_ms, ..Follower::default() });
+        let first = last_index.saturating_add(1);
+        Self {
+            term,
+            chain: None,
+            earlier: VecDeque::new(),
+            followers: voters.iter().map(follower).collect(),
+            members: voters.iter().map(|voter| voter.node).collect(),
+            voters,
+            changed: first,
+            first,
+            committed: 0,
+            superseded: None,
+            bytes_max: LEADER_BYTES_MAX,
+        }
+    }
+
+    /// Leads the log that an election has recovered.
+    #[must_use]
+    pub fn continuing(now_ms: u64, term: Term, voters: Vec<Voter>, chain: Chain) -> Self {
+        let mut leader = Self::new(now_ms, term, voters.clone(), chain.last().index);
+        leader.chain = Some(chain);
+        leader.put(voters, None, Vec::new());
+        leader
+    }
+
+    /// Its term.
+    #[must_use]
+    pub const fn term(&self) -> Term {
+        self.term
+    }
+
+    /// The last index.
+    #[must_use]
+    pub fn last_index(&self) -> u64 {
+        self.chain.as_ref().map_or(self.first - 1, |chain| chain.last().index)
+    }
+
+    /// The last index of this term that a majority of the voters has synced, or 0.
+    #[must_use]
+    pub const fn committed(&self) -> u64 {
+        self.committed
+    }
+
+    /// The greater term that a replica has promised, which ends this one.
+    #[must_use]
+    pub const fn superseded(&self) -> Option<Term> {
+        self.superseded
+    }
+
+    /// Whether so few entries await their commit that another checkpoint is worth taking.
+    #[must_use]
+    pub fn has_room(&self) -> bool {
+        self.last_index() - self.committed.max(self.first - 1) < UNCOMMITTED_MAX
+    }
+
+    /// The replicas that receive the log: the voters, and members that are about to become ones.
+    pub fn replicas(&self) -> impl Iterator<Item = NodeId> {
+        self.followers.keys().copied()
+    }
+
+    /// Appends a checkpoint, from whose state `snapshot` is written, and returns its index. None if the log has no
+    /// state yet.
+    pub fn append(&mut self, payload: Vec<u8>, snapshot: Option<Held>) -> Option<u64> {
+        self.put(Vec::new(), snapshot, payload)
+    }
+
+    fn put(&mut self, voters: Vec<Voter>, snapshot: Option<Held>, payload: Vec<u8>) -> Option<u64> {
+        let chain = self.chain.as_mut()?;
+        let position = Position { term: self.term, index: chain.last().index.checked_add(1)? };
+        chain.put(Entry::new(Header { position, previous: chain.last_hash(), voters, snapshot }, payload));
+        self.compact();
+        Some(position.index)
+    }
+
+    /// Begins the log anew at a stored snapshot that includes all entries, and returns the index of that. A replica
+    /// acknowledges it once it holds the snapshot.
+    pub fn restart_at(&mut self, snapshot: Held) -> u64 {
+        let position = Position { term: self.term, index: self.last_index().saturating_add(1) };
+        let hash = hash_of(&(position, snapshot, &self.voters), &[]);
+        let before =
+            self.chain.replace(Chain::new(Point { position, hash, snapshot, voters: self.voters.clone() }));
+        self.remember(before.iter().flat_map(Chain::points).cloned().collect());
+        position.index
+    }
+
+    fn remember(&mut self, points: Vec<Point>) {
+        self.earlier.extend(points);
+        self.earlier.drain(..self.earlier.len().saturating_sub(POINTS_OFFERED));
+    }
+
+    /// Drops entries that all following replicas have. Those since the last snapshot but one stay, for a replica that
+    /// reconnects.
+    fn compact(&mut self) {
+        let Some(chain) = &mut self.chain else { return };
+        let following = self.followers.values().filter(|follower| follower.sent.is_some());
+        let needed = following.map(|follower| follower.matched).fold(self.committed, u64::min);
+        let indexes = || chain.points().rev().map(|point| point.position.index);
+        let index = match chain.bytes() > self.bytes_max {
+            true => indexes().next(),
+            false => indexes().filter(|index| *index <= needed).nth(1),
+        };
+        let index = index.unwrap_or(0);
+        let dropped = chain.points().take_while(|point| point.position.index < index).cloned().collect();
+        chain.compact(index);
+        self.remember(dropped);
+    }
+
+    /// The next request for a replica, if one is due. Replies must be passed to [`Leader::replied`] in order.
+    pub fn request_for(&mut self, node: NodeId) -> Option<Request> {
+        let (chain, follower) = (self.chain.as_ref()?, self.followers.get_mut(&node)?);
+        let (term, committed) = (self.term, self.committed);
+        if follower.sent.take_if(|sent| *sent < chain.start().position.index).is_some() {
+            follower.awaits_snapshot = true;
+        }
+        let request = match &mut follower.sent {
+            Some(sent) if follower.in_flight < IN_FLIGHT_MAX && *sent < chain.last().index => {
+                let entries = chain.batch_after(*sent);
+                *sent += entries.len() as u64;
+                Request::Append { term, committed, entries }
+            }
+            None if follower.in_flight == 0 => {
+                let all: Vec<&Point> = self.earlier.iter().chain(chain.points()).collect();
+                let newest = all.len().saturating_sub(POINTS_OFFERED);
+                let is_offered = |(at, point): &(usize, &&Point)| *at >= newest || **point == chain.start();
+                let points = all.iter().enumerate().filter(is_offered).map(|(_, point)| (*point).clone());
+                let awaits_snapshot = follower.awaits_snapshot;
+                Request::Probe { term, committed, points: points.collect(), awaits_snapshot }
+            }
+            _ => return None,
+        };
+        follower.in_flight += 1;
+        Some(request)
+    }
+
+    /// Handles a replica's reply.
+    pub fn replied(&mut self, node: NodeId, reply: Reply) {
+        let last = self.last_index();
+        let Some(follower) = self.followers.get_mut(&node) else { return };
+        (follower.in_flight, follower.failure) = (follower.in_flight.saturating_sub(1), None);
+        match reply {
+            Reply::Standing(standing) => self.probed(node, &standing),
+            Reply::Appended(index) => follower.matched = follower.matched.max(index.min(last)),
+            Reply::Superseded(term) => self.superseded = self.superseded.max(Some(term)),
+            Reply::Failed(why) => (follower.sent, follower.failure) = (None, Some(why)),
+            Reply::Rejected | Reply::Entries(_) => follower.sent = None,
+        }
+        self.commit();
+    }
+
+    fn probed(&mut self, node: NodeId, standing: &Standing) {
+        let (Some(chain), Some(follower)) = (&self.chain, self.followers.get_mut(&node)) else { return };
+        let is_earlier =
+            |index, hash| self.earlier.iter().any(|own| (own.position.index, own.hash) == (index, hash));
+        let mut samples = standing.samples.iter().copied();
+        let common = samples.find(|(index, hash)| chain.contains(*index, *hash) || is_earlier(*index, *hash));
+        let common = common.map(|(index, _)| index);
+        follower.incarnation = Some(standing.incarnation);
+        follower.matched = common.unwrap_or(0);
+        follower.sent = common.filter(|index| *index >= chain.start().position.index && !standing.is_full);
+        follower.awaits_snapshot = follower.sent.is_none();
+    }
+
+    /// The connection to a replica has ended, so its outstanding replies will not arrive.
+    pub fn disconnected(&mut self, node: NodeId, why: String) {
+        if let Some(follower) = self.followers.get_mut(&node) {
+            (follower.sent, follower.in_flight, follower.awaits_snapshot) = (None, 0, false);
+            follower.failure = Some(why);
+        }
+    }
+
+    fn follower_of(&self, voter: &Voter) -> Option<&Follower> {
+        self.followers.get(&voter.node).filter(|follower| follower.incarnation == Some(voter.incarnation))
+    }
+
+    fn commit(&mut self) {
+        let matched = self.voters.iter().map(|voter| self.follower_of(voter).map_or(0, |it| it.matched));
+        let mut matched: Vec<u64> = matched.collect();
+        matched.sort_unstable_by(|one, other| other.cmp(one));
+        if let Some(index) = matched.get(matched.len() / 2).filter(|index| **index >= self.first) {
+            self.committed = self.committed.max(*index);
+        }
+    }
+
+    fn is_lost(&self, voter: &Voter) -> bool {
+        let incarnation = self.followers.get(&voter.node).and_then(|follower| follower.incarnation);
+        !self.members.contains(&voter.node) || incarnation.is_some_and(|it| it != voter.incarnation)
+    }
+
+    /// Adapts the replicas to the members, which include this node, and changes one voter if that is due.
+    pub fn tick(&mut self, now_ms: u64, members: &[Member]) {
+        self.members = members.iter().map(|member| member.node).collect();
+        for member in members.iter().filter(|member| member.is_reachable) {
+            if let Some(follower) = self.followers.get_mut(&member.node).filter(|it| it.sent.is_some()) {
+                follower.followed_ms = now_ms;
+            }
+        }
+        let is_voter = |node| self.voters.iter().any(|voter| voter.node == node);
+        let is_usable = |member: &Member| match self.followers.get(&member.node) {
+            Some(follower) if is_voter(member.node) => now_ms < follower.followed_ms + VOTER_AWAY_MS,
+            _ => member.is_reachable,
+        };
+        let chosen = voters::choose(self.term.node, members, is_usable, is_voter);
+        self.followers.retain(|node, _| chosen.contains(node) || is_voter(*node));
+        for node in &chosen {
+            self.followers.entry(*node).or_default();
+        }
+        // Majorities of two sets that differ in one voter overlap, so each change waits for the one before.
+        if let Some(voters) = self.next_voters(&chosen).filter(|_| self.committed >= self.changed) {
+            self.voters.clone_from(&voters);
+            self.changed = self.put(voters, None, Vec::new()).unwrap_or(u64::MAX);
+        }
+    }
+
+    fn next_voters(&self, chosen: &[NodeId]) -> Option<Vec<Voter>> {
+        let is_spare = |voter: &Voter| self.voters.len() > chosen.len() && !chosen.contains(&voter.node);
+        let leaving = self.voters.iter().position(|voter| self.is_lost(voter));
+        let mut voters = self.voters.clone();
+        if let Some(at) = leaving.or_else(|| self.voters.iter().position(is_spare)) {
+            voters.remove(at);
+            return (!voters.is_empty()).then_some(voters);
+        }
+        let joining = chosen.iter().filter(|node| !self.voters.iter().any(|voter| voter.node == **node));
+        let mut caught_up = joining.filter_map(|node| {
+            let follower = self.followers.get(node)?;
+            let is_close = follower.sent.is_some() && follower.matched + UNCOMMITTED_MAX >= self.committed;
+            Some(Voter { node: *node, incarnation: follower.incarnation.filter(|_| is_close)? })
+        });
+        voters.push(caught_up.next()?);
+        (voters.len() <= VOTERS_MAX).then_some(voters)
+    }
+
+    /// The state of each voter.
+    #[must_use]
+    pub fn voters(&self) -> Vec<VoterStatus> {
+        let status = |voter: &Voter| {
+            let (follower, is_lost) = (self.followers.get(&voter.node), self.is_lost(voter));
+            let obstacle = match follower {
+                _ if !self.members.contains(&voter.node) => Some("it was removed".to_owned()),
+                _ if is_lost => Some("it has lost its log".to_owned()),
+                Some(Follower { failure: Some(why), .. }) => Some(why.clone()),
+                Some(Follower { awaits_snapshot: true, .. }) => Some("it is receiving a snapshot".to_owned()),
+                Some(Follower { sent: Some(_), .. }) => None,
+                _ => Some("it has not answered yet".to_owned()),
+            };
+            let index = self.follower_of(voter).map_or(0, |follower| follower.matched);
+            VoterStatus { node: voter.node, index, obstacle, is_lost }
+        };
+        self.voters.iter().map(status).collect()
+    }
+}

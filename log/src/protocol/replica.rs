@@ -1,0 +1,145 @@
+//! Logic: a replica's decisions. It changes only by records, which its owner syncs before it applies them.
+
+use serde::{Deserialize, Serialize};
+use sustain_proto::wire::SnapshotSummary;
+use sustain_proto::{Term, bounded};
+
+use super::messages::{Reply, Request, Standing};
+use crate::chain::Chain;
+use crate::entry::{Entry, Point};
+use crate::limits::{BATCH_ENTRIES_MAX, LIST_MAX, REPLICA_BYTES_MAX};
+
+/// An atomic change of a replica.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Record {
+    pub(crate) promised: Option<Term>,
+    /// Replaces the log.
+    pub(crate) start: Option<Point>,
+    /// Each replaces what follows its predecessor.
+    #[serde(deserialize_with = "bounded::list::<_, _, BATCH_ENTRIES_MAX>")]
+    pub(crate) entries: Vec<Entry>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Replica {
+    pub(crate) incarnation: u64,
+    /// The greatest term of any request.
+    pub(crate) promised: Option<Term>,
+    pub(crate) chain: Option<Chain>,
+    pub(crate) bytes_max: usize,
+}
+
+fn holds(held: &[SnapshotSummary], point: &Point) -> bool {
+    held.iter().any(|one| one.whole && (one.term, one.seq) == (point.snapshot.term, point.snapshot.seq))
+}
+
+impl Replica {
+    pub(crate) const fn new(incarnation: u64) -> Self {
+        Self { incarnation, promised: None, chain: None, bytes_max: REPLICA_BYTES_MAX }
+    }
+
+    fn is_full(&self) -> bool {
+        self.chain.as_ref().is_some_and(|chain| chain.bytes() >= self.bytes_max)
+    }
+
+    /// The change that a request calls for. `held` lists the service's snapshots in this node's store.
+    pub(crate) fn decide(&self, request: &Request, held: &[SnapshotSummary]) -> Option<Record> {
+        let term = Some(request.term());
+        if term < self.promised {
+            return None;
+        }
+        let mut record = Record { promised: term.filter(|_| term > self.promised), ..Record::default() };
+        match request {
+            Request::Probe { points, .. } => {
+                // The log never moves back: a majority may rely on its entries.
+                let last = self.chain.as_ref().map(Chain::last);
+                let is_usable = |point: &&Point| Some(point.position) > last && holds(held, point);
+                record.start = points.iter().rfind(is_usable).cloned();
+            }
+            Request::Append { entries, .. } if !self.is_full() => record.entries = self.missing(entries),
+            _ => {}
+        }
+        (record != Record::default()).then_some(record)
+    }
+
+    /// The entries that the log lacks, or none unless they continue it.
+    fn missing(&self, entries: &[Entry]) -> Vec<Entry> {
+        let Some(chain) = &self.chain else { return Vec::new() };
+        let known = entries.iter().rposition(|entry| chain.contains(entry.position().index, entry.hash()));
+        let new = &entries[known.map_or(0, |at| at + 1)..];
+        let follows = |pair: &[Entry]| {
+            pair[1].header().previous == pair[0].hash()
+                && pair[0].position().index.checked_add(1) == Some(pair[1].position().index)
+        };
+        let continues = new.first().is_some_and(|first| chain.precedes(first)) && new.windows(2).all(follows);
+        if continues { new.to_vec() } else { Vec::new() }
+    }
+
+    /// Returns false if the record's entries do not continue the log.
+    pub(crate) fn apply(&mut self, record: Record) -> bool {
+        self.promised = self.promised.max(record.promised);
+        if let Some(start) = record.start {
+            self.chain = Some(Chain::new(start));
+        }
+        record.entries.into_iter().all(|entry| self.chain.as_mut().is_some_and(|chain| chain.put(entry)))
+    }
+
+    /// Answers a request whose change has been applied, and drops the entries that a snapshot has replaced.
+    pub(crate) fn answer(&mut self, request: &Request, held: &[SnapshotSummary]) -> Reply {
+        if let Some(promised) = self.promised.filter(|promised| *promised > request.term()) {
+            return Reply::Superseded(promised);
+        }
+        match request {
+            Request::Promise { .. } => {
+                let points: Vec<&Point> = self.chain.iter().flat_map(Chain::points).collect();
+                let points =
+                    points[points.len().saturating_sub(LIST_MAX)..].iter().copied().cloned().collect();
+                let held = held.iter().rev().filter(|one| one.whole).take(LIST_MAX).copied().collect();
+                Reply::Standing(Box::new(Standing { points, held, ..self.standing(&[]) }))
+            }
+            Request::Fetch { after, .. } => {
+                Reply::Entries(self.chain.as_ref().map(|chain| chain.batch_after(*after)).unwrap_or_default())
+            }
+            Request::Probe { committed, points, .. } => {
+                let is_common = |point: &&Point| {
+                    self.chain.iter().any(|own| own.contains(point.position.index, point.hash))
+                };
+                let common = points.iter().rfind(is_common).map_or(0, |point| point.position.index);
+                self.compact(common.min(*committed), held);
+                Reply::Standing(Box::new(self.standing(points)))
+            }
+            Request::Append { committed, entries, .. } => {
+                let last = entries.last().map(|entry| (entry.position().index, entry.hash()));
+                match last.filter(|(index, hash)| self.chain.iter().any(|own| own.contains(*index, *hash))) {
+                    Some((index, _)) => {
+                        self.compact(index.min(*committed), held);
+                        Reply::Appended(index)
+                    }
+                    None => Reply::Rejected,
+                }
+            }
+        }
+    }
+
+    fn compact(&mut self, committed: u64, held: &[SnapshotSummary]) {
+        let Some(chain) = &mut self.chain else { return };
+        let newest = chain.points().rfind(|point| point.position.index <= committed && holds(held, point));
+        if let Some(index) = newest.map(|point| point.position.index) {
+            chain.compact(index);
+        }
+    }
+
+    fn standing(&self, offered: &[Point]) -> Standing {
+        let mut standing = Standing { incarnation: self.incarnation, ..Standing::default() };
+        let Some(chain) = &self.chain else { return standing };
+        let last = chain.last();
+        let distances = std::iter::once(0).chain((0..32).map(|shift| 1 << shift));
+        let indexes = distances.filter_map(|distance| last.index.checked_sub(distance));
+        let offered = offered.iter().rev().take(LIST_MAX / 2).map(|point| point.position.index);
+        let indexes = indexes.chain([chain.start().position.index]).chain(offered);
+        standing.samples = indexes.filter_map(|index| Some((index, chain.hash_at(index)?))).collect();
+        standing.samples.sort_unstable_by(|one, other| other.cmp(one));
+        standing.samples.dedup();
+        Standing { last: Some(last), voters: chain.voters().to_vec(), is_full: self.is_full(), ..standing }
+    }
+}
