@@ -175,7 +175,7 @@ impl ServiceSpec {
         let rules = |spec: &Self| {
             let service = spec.settings();
             let durability = (service.tolerance, service.adapts_tolerance, service.site_durability());
-            (service.kind, durability, service.election, service.minority_takeover())
+            (service.kind, service.durability(), durability, service.election, service.minority_takeover())
         };
         rules(self) != rules(old)
     }

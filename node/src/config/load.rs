@@ -184,6 +184,9 @@ pub(crate) fn check_service(service: &ServiceSettings) -> Result<(), String> {
     if let Some(probe) = &service.probe {
         probe.check(&service.forwards)?;
     }
+    if let Some(why) = service.sync_obstacle().filter(|_| service.is_sync()) {
+        return Err(format!("durability cannot be sync: {why}"));
+    }
     match (service.driver, &service.vm, &service.command) {
         (DriverKind::Qemu, Some(vm), None) => check_vm(vm, service),
         (DriverKind::Command, None, Some(_)) => Ok(()),

@@ -13,7 +13,7 @@ use sustain_proto::address::Address;
 use sustain_proto::{NodeId, ServiceName};
 use sustain_vmdriver::{Firmware, Reach};
 
-use super::{Bytes, Config, Consent, DnsRecords, Duration, ServiceConfig};
+use super::{Bytes, Config, Consent, DnsRecords, DurabilityMode, Duration, ServiceConfig};
 use crate::limits;
 
 /// Everything in a node's configuration file.
@@ -152,19 +152,23 @@ pub struct ServiceOptions {
     /// [`ServiceSettings::site_durability`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub site_durability: Option<bool>,
+    /// Whether output waits for replication. See [`ServiceSettings::is_sync`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub durability: Option<DurabilityMode>,
 }
 
 impl ServiceOptions {
-    pub(super) const KEYS: &[&str] = &["minority-takeover", "idle-interval", "site-durability"];
+    pub(super) const KEYS: &[&str] = &["minority-takeover", "idle-interval", "site-durability", "durability"];
 }
 
 impl ServiceSettings {
     /// Whether fewer than half of the nodes may take over by themselves. By default they may, except for a created
-    /// service of type 1 without a merge helper, whose two branches could not be reconciled.
+    /// service of type 1 without a merge helper, whose two branches could not be reconciled. In synchronous mode they
+    /// never may.
     #[must_use]
     pub fn minority_takeover(&self) -> bool {
         let would_conflict = self.kind == super::ServiceType::Mergeable && self.merge.is_none();
-        self.options.minority_takeover.unwrap_or(!(self.is_created && would_conflict))
+        !self.is_sync() && self.options.minority_takeover.unwrap_or(!(self.is_created && would_conflict))
     }
 
     /// Whether a snapshot is durable only if it survives the loss of the primary's failure domain, provided that the
