@@ -61,7 +61,8 @@ pub use qemu::{KvmState, Ovmf, QemuDriver, find_ovmf, kvm_state};
 pub use run_dir::remove_left_behind;
 pub use spec::{
     Accel, CPU_DEFAULT, CPU_PORTABLE, DiskSpec, Firmware, KERNEL_ARGS_DEFAULT, KERNEL_ARGS_PORTABLE,
-    MACHINE_DEFAULT, MEMORY_BYTES_DEFAULT, MachineSpec, PortForward, Reach, SpecError, VmSpec,
+    MACHINE_DEFAULT, MEMORY_BYTES_DEFAULT, MachineSpec, OutputHold, PortForward, Reach, SharedHold,
+    SpecError, VmSpec,
 };
 pub use sys::console::CONSOLE_FILE;
 pub use sys::space_reserve::SpaceReserve;

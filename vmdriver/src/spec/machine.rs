@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use super::{SpecError, VmSpec};
+use super::{SharedHold, SpecError, VmSpec};
 use crate::limits;
 
 /// The CPU model of self-contained VMs: x86-64-v2 with AES, and nothing that only Intel or only AMD has. The vendor
@@ -62,6 +62,9 @@ pub struct MachineSpec {
     pub disk_bytes: Option<u64>,
     /// What outbound access includes. Snapshots do not depend on it.
     pub reach: Reach,
+    /// Delays what a guest with outbound access sends to the outside. Connections to forwarded ports are not delayed:
+    /// that is left to whoever makes them.
+    pub hold: Option<SharedHold>,
 }
 
 impl From<VmSpec> for MachineSpec {
@@ -75,6 +78,7 @@ impl From<VmSpec> for MachineSpec {
             iso: None,
             disk_bytes: None,
             reach: Reach::ALL,
+            hold: None,
         }
     }
 }

@@ -1,5 +1,6 @@
 //! The description of a VM, and its validation.
 
+mod hold;
 mod machine;
 
 use std::collections::BTreeSet;
@@ -12,6 +13,7 @@ use sustain_proto::human::Size;
 
 use crate::limits;
 
+pub use hold::{OutputHold, SharedHold};
 pub use machine::{CPU_PORTABLE, Firmware, KERNEL_ARGS_PORTABLE, MachineSpec, Reach};
 
 /// The default machine type. It is pinned because device state fits only the type that it was saved on. This type
