@@ -7,9 +7,9 @@ use clap::Args;
 use serde::Serialize;
 use serde_json::json;
 use sustain_gossip::JoinError;
-use sustain_node::config::{self, Config, NodeConfig, add_service, save};
+use sustain_node::config::{self, Config, NodeConfig, add_service_in_mode, save};
 use sustain_node::operations::Failure;
-use sustain_node::{JoinedError, NewNode, adopt};
+use sustain_node::{Adoptable, JoinedError, NewNode, adopt};
 use sustain_proto::address::Address;
 use sustain_proto::human::quoted_path;
 use sustain_proto::join::{JoinRefusal, Offered, Token, Welcome};
@@ -220,7 +220,9 @@ fn adopt_service(
     // The node's address may be its router's.
     let adopted =
         adopt(offered, &NodeConfig { address: config.listen.unwrap_or(own.address), ..own.clone() });
-    let command = adopted.service.as_ref().map(|service| as_command(service, offered.has_own_secret, path));
+    let mode = Adoptable::durability(offered);
+    let command =
+        adopted.service.as_ref().map(|service| as_command(service, mode, offered.has_own_secret, path));
     let mut report =
         ServiceReport { service: offered.name.clone(), added: false, problems: adopted.problems, command };
     let Some(service) = adopted.service.filter(|_| add && report.problems.is_empty()) else {
@@ -228,7 +230,7 @@ fn adopt_service(
     };
     let text = read_config(path)?;
     // This can fail, for example if another service on this node uses the port.
-    match add_service(&text, path, &service) {
+    match add_service_in_mode(&text, path, &service, mode) {
         Ok(text) => {
             save(path, &text).map_err(|error| Failure::new(1, error_chain(&error)))?;
             report.added = true;

@@ -89,7 +89,7 @@ fn a_disk_image_is_added_as_a_service_and_removed() {
     assert_eq!(listed[0]["disk"], disk.as_str());
     assert!(listed[0]["role"].is_null(), "no daemon runs");
     let (_, listed, _) = run(&["service", "ls", "--config", paths[0]]);
-    assert!(listed.contains("mail     1     qemu"), "{listed}");
+    assert!(listed.contains("mail     1     async       qemu"), "{listed}");
 
     // A missing file is reported once, although two checks find it.
     fs::remove_file(&disk).unwrap();
@@ -105,6 +105,52 @@ fn a_disk_image_is_added_as_a_service_and_removed() {
     assert!(reported.contains("its snapshots stay in"), "{reported}");
     let reported = fails(&["service", "rm", "mail", "--config", paths[0]], 10);
     assert!(reported.contains("hint: `snapctl service ls`"), "{reported}");
+}
+
+#[test]
+fn a_synchronous_service_is_written_with_its_interval_and_without_advice_on_merging() {
+    let bench = Bench::new();
+    let (configs, disk) = (planned(&bench), disk(&bench));
+    let path = configs[0].to_str().unwrap();
+    let add = ["service", "add", "db", "--disk", &disk, "--accel", "tcg", "--durability", "sync"];
+    let (code, reported, errors) = run(&[&add[..], &["--config", path]].concat());
+    assert_eq!(code, Some(0), "{errors}");
+    assert!(reported.contains("sync: replies wait for replication"), "{reported}");
+    assert!(!reported.contains("merge") && !reported.contains("of work"), "{reported}");
+    let listed: Value = serde_json::from_str(&run(&["--json", "service", "ls", "--config", path]).1).unwrap();
+    assert_eq!(listed[0]["durability"], "sync");
+    assert_eq!(listed[0]["settings"]["config"]["interval"], "5s");
+
+    let text = fs::read_to_string(path).unwrap();
+    for (old, new, reason) in [
+        ("type = 1", "type = 0", "a service of type 0"),
+        ("type = 1", "minority-takeover = true", "minority-takeover lets"),
+        ("cpus = 1", "cold-boot = true", "cold-boot discards"),
+    ] {
+        fs::write(path, text.replace(old, new)).unwrap();
+        let (code, _, errors) = run(&["service", "ls", "--config", path]);
+        assert!(
+            code != Some(0) && errors.contains(&format!("durability cannot be sync: {reason}")),
+            "{errors}"
+        );
+    }
+}
+
+#[test]
+fn synchronous_mode_is_refused_with_the_reason() {
+    let bench = Bench::new();
+    let configs = planned(&bench);
+    let add = ["service", "add", "db", "--durability", "sync", "--config", configs[0].to_str().unwrap()];
+    for (options, reason) in [
+        (&["--command-dir", "/programs"][..], "the command driver"),
+        (&["--kernel", "/vmlinuz", "--merge-helper", "/merge"], "a merge helper"),
+        (&["--kernel", "/vmlinuz", "--type", "0"], "a service of type 0"),
+    ] {
+        let reported = fails(&[&add[..], options].concat(), 2);
+        assert!(reported.contains(&format!("cannot be sync: {reason}")), "{reported}");
+    }
+    assert!(fails(&["service", "add", "db", "--durability", "strict"], 2).contains("expected sync or async"));
+    assert!(fails(&["demo", "--no-vm", "--durability", "sync"], 2).contains("needs a VM"));
 }
 
 #[test]

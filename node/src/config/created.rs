@@ -10,7 +10,9 @@ use sustain_vmdriver::{CPU_PORTABLE, KERNEL_ARGS_PORTABLE, MACHINE_DEFAULT, Reac
 
 use super::drivers::machine_of;
 use super::load::check_service;
-use super::{Consent, NodeSettings, ServiceConfig, ServiceOptions, ServiceSettings, VmOptions};
+use super::{
+    Consent, DurabilityMode, NodeSettings, ServiceConfig, ServiceOptions, ServiceSettings, VmOptions,
+};
 use crate::limits;
 
 /// The hourly snapshots that a created service keeps by default: one day.
@@ -128,7 +130,17 @@ impl ServiceSpec {
         }
     }
 
-    pub(crate) fn settings(&self) -> ServiceSettings {
+    /// Sets the durability mode. An interval that has the default of the previous mode gets that of the new one.
+    pub fn set_durability(&mut self, mode: DurabilityMode) {
+        if self.service.interval == self.options.durability.unwrap_or_default().default_interval() {
+            self.service.interval = mode.default_interval();
+        }
+        self.options.durability = mode.key();
+    }
+
+    /// The settings, without any node's addresses and paths.
+    #[must_use]
+    pub fn settings(&self) -> ServiceSettings {
         let Self { adapts_tolerance, service, options, hardware } = self.clone();
         ServiceSettings { options, hardware, is_created: true, adapts_tolerance, ..service.into() }
     }
@@ -354,6 +366,7 @@ mod tests {
         assert_eq!(changed(|spec| spec.service.keep_daily = 1), Ok((false, vec![])));
         assert_eq!(changed(|spec| spec.hardware.iso = None), Ok((false, vec![])));
         assert_eq!(changed(|spec| spec.service.kind = ServiceType::Whole), Ok((true, vec![])));
+        assert_eq!(changed(|spec| spec.set_durability(DurabilityMode::Sync)), Ok((true, vec![])));
         assert_eq!(changed(|spec| spec.adapts_tolerance = false), Ok((true, vec![])));
         assert_eq!(changed(|spec| spec.options.site_durability = Some(false)), Ok((true, vec![])));
         assert_eq!(
@@ -364,6 +377,38 @@ mod tests {
         assert_eq!(shrunk.unwrap_err(), "a disk cannot shrink, and this one has 2.0 GiB");
         assert!(changed(|spec| spec.hardware.cloud_init_seed = Some("seed".into())).is_err());
         assert!(changed(|spec| spec.service.hook = vec!["./hook".into()]).is_err());
+    }
+
+    #[test]
+    fn only_a_default_interval_follows_the_durability() {
+        use DurabilityMode::{Async, Sync};
+        for (from, before, to, after) in [
+            (Async, "1s", Sync, "5s"),
+            (Sync, "5s", Async, "1s"),
+            (Async, "2s", Sync, "2s"),
+            (Sync, "1s", Sync, "1s"),
+            (Async, "5s", Async, "5s"),
+        ] {
+            let mut spec = spec();
+            (spec.options.durability, spec.service.interval) = (from.key(), before.parse().unwrap());
+            spec.set_durability(to);
+            assert_eq!((spec.settings().durability(), spec.service.interval), (to, after.parse().unwrap()));
+        }
+    }
+
+    #[test]
+    fn synchronous_mode_refuses_explicit_risks_and_drops_their_defaults() {
+        let takes_over = |change: fn(&mut ServiceSpec)| {
+            let mut spec = spec();
+            spec.set_durability(DurabilityMode::Sync);
+            change(&mut spec);
+            spec.check().map(|()| spec.settings().minority_takeover())
+        };
+        assert_eq!(takes_over(|spec| spec.service.kind = ServiceType::Whole), Ok(false));
+        assert_eq!(takes_over(|spec| spec.options.minority_takeover = Some(false)), Ok(false));
+        let refusal = |change| takes_over(change).unwrap_err();
+        assert!(refusal(|spec| spec.options.minority_takeover = Some(true)).contains("minority-takeover"));
+        assert!(refusal(|spec| spec.hardware.cold_boot = true).contains("cold-boot"));
     }
 
     proptest! {

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use sustain_proto::ServiceName;
 use toml_edit::{ArrayOfTables, DocumentMut, Item, Table};
 
+use super::durability::DurabilityMode;
 use super::load::{ConfigError, parse};
 use super::service::ServiceConfig;
 
@@ -68,6 +69,19 @@ pub enum EditError {
 /// # Errors
 /// If a service with that name exists, or the result would be invalid.
 pub fn add_service(text: &str, path: &Path, service: &ServiceConfig) -> Result<String, EditError> {
+    add_service_in_mode(text, path, service, DurabilityMode::default())
+}
+
+/// Like [`add_service`], with a durability mode.
+///
+/// # Errors
+/// As [`add_service`].
+pub fn add_service_in_mode(
+    text: &str,
+    path: &Path,
+    service: &ServiceConfig,
+    mode: DurabilityMode,
+) -> Result<String, EditError> {
     let mut document = open(text, path)?;
     let services = services(&mut document, path)?;
     if position(services, &service.name).is_some() {
@@ -76,6 +90,9 @@ pub fn add_service(text: &str, path: &Path, service: &ServiceConfig) -> Result<S
     let table = toml_edit::ser::to_document(service).ok().map(|document| document.as_table().clone());
     let what = "the service cannot be serialized";
     let mut table = table.ok_or_else(|| EditError::Layout { path: path.to_owned(), what })?;
+    if let Some(mode) = mode.key() {
+        table.insert("durability", toml_edit::value(mode.as_str()));
+    }
     expand_inline_tables(&mut table);
     table.decor_mut().set_prefix("\n");
     services.push(table);

@@ -5,7 +5,9 @@ use std::path::Path;
 use sustain_proto::join::Offered;
 use sustain_proto::limits;
 
-use crate::config::{NodeConfig, ServiceConfig};
+use crate::config::{DurabilityMode, NodeConfig, ServiceConfig, ServiceSettings};
+
+const DURABILITY: &str = "durability";
 
 /// The offer for a service. It includes neither the secret nor its path.
 pub(crate) fn offered(service: &ServiceConfig) -> Offered {
@@ -17,6 +19,22 @@ pub(crate) fn offered(service: &ServiceConfig) -> Offered {
     }
 }
 
+/// The offer includes the durability mode, on which all nodes must agree. A release without synchronous mode cannot
+/// parse the offer of such a service, and so does not adopt it.
+impl From<&ServiceSettings> for Offered {
+    fn from(service: &ServiceSettings) -> Self {
+        let offer = offered(service);
+        let key = service.durability().key().map(|mode| format!("{DURABILITY} = \"{mode}\"\n"));
+        Self { definition: offer.definition.map(|text| key.unwrap_or_default() + &text), ..offer }
+    }
+}
+
+fn parse(definition: &str) -> Option<(ServiceConfig, DurabilityMode)> {
+    let mut table: toml::Table = definition.parse().ok()?;
+    let mode = table.remove(DURABILITY).map(toml::Value::try_into).transpose().ok()?;
+    Some((table.try_into().ok()?, mode.unwrap_or_default()))
+}
+
 /// An offered service, as checked by the node that has joined.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Adoptable {
@@ -24,6 +42,14 @@ pub struct Adoptable {
     pub service: Option<ServiceConfig>,
     /// The reasons why it cannot run here unchanged.
     pub problems: Vec<String>,
+}
+
+impl Adoptable {
+    /// The durability mode in which an offered service must be configured.
+    #[must_use]
+    pub fn durability(offered: &Offered) -> DurabilityMode {
+        offered.definition.as_deref().and_then(parse).map(|(_, mode)| mode).unwrap_or_default()
+    }
 }
 
 /// Adapts an offered service to the node `own`.
@@ -36,7 +62,7 @@ pub fn adopt(offered: &Offered, own: &NodeConfig) -> Adoptable {
     if text.len() > limits::DEFINITION_BYTES_MAX {
         return none("its definition is too long");
     }
-    let Ok(mut service) = toml::from_str::<ServiceConfig>(text) else {
+    let Some((mut service, _)) = parse(text) else {
         return none("this version cannot parse its definition");
     };
     if service.name != offered.name || service.secret_file.is_some() {
@@ -125,6 +151,16 @@ mod tests {
         let mut expected = service;
         expected.forwards[0].listen = "198.51.100.7:2525".parse().unwrap();
         assert_eq!(adopted.service, Some(expected));
+    }
+
+    #[test]
+    fn the_durability_mode_is_offered_and_only_a_synchronous_one_changes_the_offer() {
+        let mut service = ServiceSettings::from(service("/".into()));
+        assert_eq!(Offered::from(&service), offered(&service));
+        service.options.durability = Some(DurabilityMode::Sync);
+        let offer = Offered::from(&service);
+        assert_eq!(Adoptable::durability(&offer), DurabilityMode::Sync);
+        assert_eq!(adopt(&offer, &own()), adopt(&offered(&service), &own()));
     }
 
     #[test]

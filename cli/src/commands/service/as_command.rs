@@ -2,11 +2,16 @@
 
 use std::path::Path;
 
-use sustain_node::config::ServiceConfig;
+use sustain_node::config::{DurabilityMode, ServiceConfig};
 use sustain_proto::human::quoted;
 
 /// Returns the command that adds an equivalent service to `config`. Settings without an option keep their defaults.
-pub(crate) fn as_command(service: &ServiceConfig, has_own_secret: bool, config: &Path) -> String {
+pub(crate) fn as_command(
+    service: &ServiceConfig,
+    mode: DurabilityMode,
+    has_own_secret: bool,
+    config: &Path,
+) -> String {
     let mut words =
         vec!["snapctl".to_owned(), "service".to_owned(), "add".to_owned(), service.name.to_string()];
     let mut option = |name: &str, value: Option<String>| {
@@ -30,6 +35,7 @@ pub(crate) fn as_command(service: &ServiceConfig, has_own_secret: bool, config: 
     for forward in &service.forwards {
         option("--forward", Some(format!("{}:{}", forward.listen, forward.guest_port)));
     }
+    option("--durability", mode.key().map(|mode| mode.to_string()));
     option("--interval", Some(service.interval.to_string()));
     option("--tolerance", Some(service.tolerance.to_string()));
     option("--type", Some(service.kind.to_string()));

@@ -10,7 +10,7 @@ use serde::Serialize;
 use sustain_node::Standby;
 use sustain_node::admin::services::{Changed, CreateCall, CreateProgress};
 use sustain_node::admin::{MoveCall, Moving, NodeStatus};
-use sustain_node::config::{Bytes, ServiceSpec};
+use sustain_node::config::{Bytes, DurabilityMode, ServiceSpec};
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 use sustain_proto::human::escaped;
@@ -20,6 +20,7 @@ use sustain_vmdriver::Firmware;
 use super::boot_files::{self, Source, Upload};
 use super::changed::{describe_members, describe_ports};
 use super::definition::DefinitionArgs;
+use super::durability::{default_for, promise, small_cluster_warning};
 use super::explain::{CLIENT_ADDRESS_WARNING, marked, merge_problem, peers_needed};
 use super::options::SpecArgs;
 use crate::client::Client;
@@ -44,6 +45,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// originals are not needed afterwards. Every node learns of the service without a restart, also one that is offline or
 /// joins later. The command returns when the service runs and a snapshot is durable. If the service does not start,
 /// nothing is created.
+///
+/// On three or more nodes, a VM is synchronous by default: no reply leaves it before it is replicated. The output says
+/// which mode was chosen, and why.
 ///
 /// A disk image may be raw, qcow2, vmdk, vdi, vhd or vhdx, and compressed.
 ///
@@ -105,6 +109,9 @@ struct Created {
     primary: String,
     /// The node losses, besides the primary, that its state survives; none if no snapshot is durable yet.
     durable_survives: Option<u32>,
+    durability: DurabilityMode,
+    /// Why it has that mode.
+    durability_reason: String,
 }
 
 impl CreateArgs {
@@ -128,7 +135,7 @@ impl CreateArgs {
 
 pub(super) fn run(args: CreateArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let client = selection.client()?;
-    let (spec, sources) = args.prepare()?;
+    let (mut spec, sources) = args.prepare()?;
     let (node, health) = status::parse(&client.get("/v1/status")?)?;
     let elsewhere = args.definition.first_server().filter(|name| *name != node.name);
     if let Some(name) = elsewhere.filter(|name| !node.peers.iter().any(|it| it.name == *name && it.reachable))
@@ -136,12 +143,27 @@ pub(super) fn run(args: CreateArgs, selection: &Selection, output: &Output) -> R
         return Err(Failure::new(2, format!("--first-server: {name} is not a reachable node"))
             .with_hint("`snapctl status` lists the nodes"));
     }
+    let (durability, durability_reason) = match args.definition.durability {
+        Some(mode) => (mode, "as requested".to_owned()),
+        None => default_for(&spec, &node, &health),
+    };
+    spec.options.durability = durability.key();
+    spec.service.interval = args.definition.interval_for(durability);
     client.post::<()>("/v1/services/check", &spec)?;
+    if let Some(warning) = small_cluster_warning(node.peers.len() + 1).filter(|_| spec.settings().is_sync()) {
+        output.message(&format!("warning: {warning}"));
+    }
     let steps = Steps { bar: Bar::new("importing", output.is_json()), output };
     let changed =
         steps.upload(&client, &CreateCall::new(spec, !args.no_wait), sources, health.store_format.is_some());
     steps.bar.finish();
-    let mut created = Created { changed: changed?, primary: node.name.clone(), durable_survives: None };
+    let mut created = Created {
+        changed: changed?,
+        primary: node.name.clone(),
+        durable_survives: None,
+        durability,
+        durability_reason,
+    };
     let mut outcome =
         if args.no_wait { Ok(()) } else { steps.wait_until_durable(&client, &mut created, args.timeout) };
     if let Some(to) = elsewhere.filter(|_| outcome.is_ok()) {
@@ -264,10 +286,12 @@ impl Steps<'_> {
 }
 
 fn describe(created: &Created, node: &NodeStatus) -> String {
-    let Created { changed, primary, durable_survives } = created;
+    let Created { changed, primary, durable_survives, durability, durability_reason } = created;
     let (name, reachable) = (&changed.service, node.peers.iter().filter(|peer| peer.reachable).count());
     let needed = changed.settings.as_ref().map_or(1, peers_needed) as usize;
     let protection = match durable_survives {
+        // The log's voters, and not the copies of a snapshot, determine what a synchronous service survives.
+        Some(_) if *durability == DurabilityMode::Sync => "its first snapshot is durable".to_owned(),
         Some(0) => "its state is durable: it survives the loss of that node".to_owned(),
         Some(more) => {
             format!("its state is durable: it survives the loss of that node and {more} more")
@@ -284,7 +308,9 @@ fn describe(created: &Created, node: &NodeStatus) -> String {
         }
         None => "no snapshot is durable yet: `snapctl status` shows when one is".to_owned(),
     };
-    let mut text = format!("{name} runs on {primary}\n{protection}\n{}", describe_ports(changed, node));
+    let mode = format!("durability is {durability} ({durability_reason})\n{}", promise(*durability));
+    let mut text =
+        format!("{name} runs on {primary}\n{protection}\n{mode}\n{}", describe_ports(changed, node));
     text.push_str(&describe_members(changed));
     let mut warnings = changed.warnings.clone();
     if changed.settings.as_ref().is_some_and(|settings| !settings.forwards.is_empty()) {

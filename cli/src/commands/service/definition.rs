@@ -7,8 +7,8 @@ use std::str::FromStr;
 
 use clap::Args;
 use sustain_node::config::{
-    Bytes, CommandConfig, Config, DriverKind, Duration, Election, ForwardConfig, MergeConfig, ProbeConfig,
-    ServiceConfig, ServiceSpec, ServiceType, VmConfig,
+    Bytes, CommandConfig, Config, DriverKind, DurabilityMode, Duration, Election, ForwardConfig, MergeConfig,
+    ProbeConfig, ServiceConfig, ServiceSpec, ServiceType, VmConfig,
 };
 use sustain_node::operations::{Failure, is_process_relative};
 use sustain_proto::ServiceName;
@@ -61,9 +61,18 @@ pub(crate) struct DefinitionArgs {
     #[arg(long, conflicts_with = "command_dir")]
     outbound: bool,
 
-    /// Time between snapshots, which determines how much work a failure can lose
-    #[arg(long, default_value = "1s")]
-    interval: Duration,
+    /// Whether replies wait for replication: sync or async
+    ///
+    /// With sync, a failover loses no write that a client saw acknowledged, and the service needs a majority of the
+    /// nodes. With async, it loses the most recent writes. The default is async, except that `service create` chooses
+    /// sync for a VM on three or more nodes if the other options allow it. See docs/guide/durability.md.
+    #[arg(long, value_name = "MODE")]
+    pub(super) durability: Option<DurabilityMode>,
+
+    /// Time between snapshots, which with async determines how much work a failure can lose [default: 1s; with sync,
+    /// 5s]
+    #[arg(long)]
+    interval: Option<Duration>,
 
     /// Number of node losses that a durable snapshot survives, besides the primary [default: 1]
     ///
@@ -206,6 +215,10 @@ impl DefinitionArgs {
         Ok(spec)
     }
 
+    pub(super) fn interval_for(&self, mode: DurabilityMode) -> Duration {
+        self.interval.unwrap_or(mode.default_interval())
+    }
+
     pub(super) fn first_server(&self) -> Option<&str> {
         self.first_server.as_deref()
     }
@@ -242,7 +255,7 @@ impl DefinitionArgs {
             first_server,
             kind: self.kind,
             secret_file: self.secret_file.as_deref().map(absolute).transpose()?,
-            interval: self.interval,
+            interval: self.interval_for(self.durability.unwrap_or_default()),
             tolerance: self.tolerance.unwrap_or(ServiceConfig::default_tolerance()),
             rebase_after: ServiceConfig::default_rebase_after(),
             rebase_delta_percent: ServiceConfig::default_rebase_delta_percent(),

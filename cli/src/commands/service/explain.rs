@@ -6,13 +6,15 @@ use std::sync::Arc;
 
 use serde::Serialize;
 use sustain_node::config::{
-    Config, DriverKind, ServiceConfig, ServiceSettings, ServiceType, lacks_secret, load_secrets, overlap,
+    Config, DriverKind, DurabilityMode, ServiceConfig, ServiceSettings, ServiceType, lacks_secret,
+    load_secrets, overlap,
 };
 use sustain_node::{driver_of, of_pushed_files};
 use sustain_proto::ServiceName;
 use sustain_proto::human::Size;
 use sustain_vmdriver::{Accel, CheckReport, ImageInfo, QemuDriver, Verb, VmDriver, inspect_image, limits};
 
+use super::durability::{promise, small_cluster_warning};
 use super::host::{FREE, HostReport, port_state};
 use crate::target::store_of;
 use crate::text;
@@ -21,6 +23,10 @@ use crate::text;
 pub(crate) const CLIENT_ADDRESS_WARNING: &str = "all clients appear to the service to come from one local address \
     (10.0.2.2 in a VM, loopback otherwise): a mail server that trusts that address becomes an open relay, and bans \
     or limits by address affect all clients at once (docs/guide/clients.md)";
+
+/// Synchronous mode overrides what the types say about partitions.
+const SYNC_TYPE_WORDS: &str =
+    "in synchronous mode, only the side of a partition with a majority of the nodes serves";
 
 /// The report on a service, for text and JSON output.
 #[derive(Debug, Serialize)]
@@ -31,6 +37,7 @@ pub(super) struct Explanation {
     #[serde(rename = "type")]
     kind: ServiceType,
     type_words: &'static str,
+    durability: DurabilityMode,
     interval_ms: u64,
     tolerance: u32,
     nodes: usize,
@@ -121,7 +128,8 @@ pub(super) fn explain(
         node: config.name.clone(),
         driver: service.driver,
         kind: service.kind,
-        type_words: service.kind.words(),
+        type_words: if service.is_sync() { SYNC_TYPE_WORDS } else { service.kind.words() },
+        durability: service.durability(),
         interval_ms: service.interval.as_millis(),
         tolerance: if service.adapts_tolerance {
             service.tolerance.min(nodes.saturating_sub(2) as u32)
@@ -150,7 +158,7 @@ pub(super) fn peers_needed(service: &ServiceSettings) -> u32 {
 
 /// Warnings that depend only on the service and the number of nodes.
 fn risks(service: &ServiceSettings, nodes: usize) -> Vec<String> {
-    let unmerged = service.kind.unmerged().filter(|_| service.merge.is_none());
+    let unmerged = service.kind.unmerged().filter(|_| service.merge.is_none() && !service.is_sync());
     let mut warnings: Vec<String> = unmerged.map(str::to_owned).into_iter().collect();
     let nodes_needed = peers_needed(service) + 1;
     if (nodes as u64) < u64::from(nodes_needed) {
@@ -159,7 +167,9 @@ fn risks(service: &ServiceSettings, nodes: usize) -> Vec<String> {
             "snapshots that survive {losses} need {nodes_needed} nodes, there are {nodes}: none will be durable"
         ));
     }
-    if service.kind.wants_one_server() && nodes < 3 {
+    if service.is_sync() {
+        warnings.extend(small_cluster_warning(nodes));
+    } else if service.kind.wants_one_server() && nodes < 3 {
         warnings.push(format!(
             "a service of type {} runs only where a majority of the nodes is reachable: with {nodes} nodes, \
              the loss of one stops it",
@@ -229,15 +239,10 @@ impl Explanation {
             format!("{}, driver {}, as seen from node {}", self.service, self.driver.as_str(), self.node),
         );
         row("type", format!("{}: {}", self.kind, self.type_words));
-        let interval = text::millis(self.interval_ms);
-        row("loses", format!("at most about {interval} of work, plus snapshots that are not yet durable"));
-        row(
-            "survives",
-            format!(
-                "the loss of its primary and {} more; {} nodes needed, {} configured",
-                self.tolerance, self.nodes_needed, self.nodes
-            ),
-        );
+        row("durability", format!("{}: {}", self.durability, promise(self.durability)));
+        let (loses, survives) = self.describe_protection();
+        row("loses", loses);
+        row("survives", survives);
         row("starts on", self.first_server.clone());
         if let Some(helper) = &self.merge_helper {
             row("merged by", helper.clone());
@@ -276,6 +281,22 @@ impl Explanation {
             row("port", format!("{} to {} in the guest: {}", port.listen, port.guest_port, port.state));
         }
         text::table(&rows) + &marked("warning", &self.warnings) + &marked("problem", &self.problems)
+    }
+
+    /// What a failure loses, and which failures the service survives.
+    fn describe_protection(&self) -> (String, String) {
+        let Self { tolerance, nodes_needed, nodes, .. } = self;
+        if self.durability == DurabilityMode::Sync {
+            let survives = format!("the loss of a minority of its voters; {nodes} nodes configured");
+            return ("nothing that a client has seen".to_owned(), survives);
+        }
+        let interval = text::millis(self.interval_ms);
+        (
+            format!("at most about {interval} of work, plus snapshots that are not yet durable"),
+            format!(
+                "the loss of its primary and {tolerance} more; {nodes_needed} nodes needed, {nodes} configured"
+            ),
+        )
     }
 
     /// Estimates the size of the first snapshot. Debian images with a mail server compressed to a third of their

@@ -4,7 +4,9 @@ use clap::Args;
 use serde::Serialize;
 use sustain_node::admin::services::ServiceView;
 use sustain_node::admin::{NodeHealth, NodeStatus};
-use sustain_node::config::{Config, DriverKind, ForwardConfig, ServiceConfig, ServiceSettings, ServiceType};
+use sustain_node::config::{
+    Config, DriverKind, DurabilityMode, ForwardConfig, ServiceConfig, ServiceSettings, ServiceType,
+};
 use sustain_node::definitions::{Conflict, State};
 use sustain_node::logic::Role;
 use sustain_node::operations::Failure;
@@ -28,6 +30,7 @@ struct Row {
     service: ServiceName,
     #[serde(rename = "type")]
     kind: ServiceType,
+    durability: DurabilityMode,
     driver: DriverKind,
     memory_bytes: Option<u64>,
     disk: Option<std::path::PathBuf>,
@@ -129,6 +132,7 @@ impl Row {
         Self {
             service: service.name.clone(),
             kind: service.kind,
+            durability: service.durability(),
             driver: service.driver,
             memory_bytes: service.vm.as_ref().map(|vm| vm.memory.get()),
             cpus: service.vm.as_ref().map(|vm| vm.cpus),
@@ -178,6 +182,7 @@ fn describe(rows: &[Row], is_running: bool) -> String {
     let header = [
         "service",
         "type",
+        "durability",
         "driver",
         "memory",
         "runs",
@@ -200,6 +205,7 @@ fn describe(rows: &[Row], is_running: bool) -> String {
         table.push(vec![
             row.service.to_string(),
             row.kind.to_string(),
+            row.durability.to_string(),
             row.driver.as_str().to_owned(),
             row.memory_bytes.map_or_else(none, text::bytes),
             runs.unwrap_or_else(|| "a kernel".to_owned()),

@@ -21,7 +21,7 @@ pub(super) struct SpecArgs {
     #[arg(long, value_name = "TYPE")]
     machine: Option<String>,
 
-    /// Boot from the snapshot's disk where its memory cannot be restored, such as on another CPU
+    /// Boot from the snapshot's disk where its memory cannot be restored, such as on another CPU (async only)
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     cold_boot: Option<bool>,
 
@@ -61,7 +61,7 @@ pub(super) struct SpecArgs {
     /// Let fewer than half of the nodes take over without `service take-over`
     ///
     /// By default they may, except for a service of type 1 without a merge helper, whose branches could not be
-    /// reconciled after a partition.
+    /// reconciled after a partition. With --durability sync they never may.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     minority_takeover: Option<bool>,
 

@@ -4,13 +4,14 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-use sustain_node::config::{Config, EditError, ServiceSettings, add_service, overlap};
+use sustain_node::config::{Config, EditError, ServiceSettings, add_service_in_mode, overlap};
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 use sustain_store::error_chain;
 use sustain_vmdriver::{images, inspect_image};
 
 use super::definition::DefinitionArgs;
+use super::durability::check_for_file;
 use super::ls::created_services;
 use crate::target::read_config;
 
@@ -51,9 +52,12 @@ pub(super) fn propose(
             return Err(Failure::new(1, format!("the cluster already defines a service {name}"))
                 .with_hint(format!("`snapctl service set {name}` changes it; or choose another name")));
         }
+        let (mut service, mode) = (ServiceSettings::from(service), definition.durability.unwrap_or_default());
+        service.options.durability = mode.key();
+        check_for_file(&config, &service)?;
         let text = read_config(&path)?;
-        let text = add_service(&text, &path, &service).map_err(|error| edit_failure(&error))?;
-        proposals.push(Proposal { path, config, service: service.into(), text });
+        let text = add_service_in_mode(&text, &path, &service, mode).map_err(|error| edit_failure(&error))?;
+        proposals.push(Proposal { path, config, service, text });
     }
     reject_collisions(&proposals)?;
     Ok(proposals)

@@ -7,7 +7,7 @@ use clap::Args;
 use sustain_node::admin::NodeStatus;
 use sustain_node::admin::services::{Changed, Editable, SetCall};
 use sustain_node::config::{
-    Bytes, Duration, ForwardConfig, ProbeConfig, ServiceConfig, ServiceSpec, ServiceType,
+    Bytes, DurabilityMode, Duration, ForwardConfig, ProbeConfig, ServiceConfig, ServiceSpec, ServiceType,
 };
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
@@ -15,6 +15,7 @@ use sustain_vmdriver::Accel;
 
 use super::changed::{describe_members, describe_ports, editable};
 use super::definition::{ForwardArg, accel, merge_config};
+use super::durability::{promise, small_cluster_warning};
 use super::explain::{marked, merge_problem};
 use super::options::{SpecArgs, assign};
 use super::power::{self, ShutdownArgs};
@@ -29,8 +30,8 @@ use crate::target::Selection;
 ///
 /// Run it on any node that has the cluster secret. Ports, interval, retention, probe, type and tolerance change without
 /// interrupting the guest or its clients. Memory, CPUs, disk size and other hardware need a clean restart of the guest,
-/// which the command performs after confirmation. Type, tolerance, --site-durability and --minority-takeover need a
-/// majority of the nodes, unless --force is given.
+/// which the command performs after confirmation. Type, tolerance, --durability, --site-durability and
+/// --minority-takeover need a majority of the nodes, unless --force is given.
 ///
 /// Without options, the command confirms the current settings, which settles an edit conflict.
 ///
@@ -48,6 +49,13 @@ pub(crate) struct SetArgs {
     /// Stop forwarding to this guest port (can be repeated)
     #[arg(long = "remove-forward", value_name = "GUEST")]
     removed_forwards: Vec<NonZeroU16>,
+
+    /// Whether replies wait for replication: sync or async
+    ///
+    /// An interval that has the default of the previous mode gets that of the new one: 5s for sync, 1s for async. See
+    /// docs/guide/durability.md.
+    #[arg(long, value_name = "MODE")]
+    durability: Option<DurabilityMode>,
 
     /// Time between snapshots
     #[arg(long, value_name = "TIME")]
@@ -108,7 +116,7 @@ pub(crate) struct SetArgs {
     #[arg(long, value_name = "TIME", value_parser = crate::sizes::timeout)]
     timeout: Option<std::time::Duration>,
 
-    /// Change the type or the tolerance although no majority of the nodes is reachable
+    /// Change the type, tolerance or durability although no majority of the nodes is reachable
     #[arg(long)]
     force: bool,
 
@@ -129,6 +137,9 @@ impl SetArgs {
     fn apply(&self, spec: &mut ServiceSpec) -> Result<(), Failure> {
         self.spec.apply(spec)?;
         self.apply_forwards(&mut spec.service)?;
+        if let Some(mode) = self.durability {
+            spec.set_durability(mode);
+        }
         let service = &mut spec.service;
         assign(&mut service.interval, &self.interval);
         assign(&mut service.kind, &self.kind);
@@ -210,6 +221,11 @@ pub(super) fn run(args: SetArgs, selection: &Selection, output: &Output) -> Resu
     let restarts = !hardware.is_empty() && !args.no_restart;
     (call.force, call.dry_run) = (args.force, true);
     let mut changed: Changed = client.post("/v1/services/set", &call)?;
+    let mode = Some(call.spec.settings().durability()).filter(|mode| *mode != old.settings().durability());
+    if mode == Some(DurabilityMode::Sync) {
+        let members = client.get::<NodeStatus>("/v1/status")?.peers.len() + 1;
+        small_cluster_warning(members).inspect(|warning| output.message(&format!("warning: {warning}")));
+    }
     if restarts {
         args.confirm
             .ask(&format!("if {name} is running, it restarts to apply its new {hardware}"), output)?;
@@ -224,6 +240,13 @@ pub(super) fn run(args: SetArgs, selection: &Selection, output: &Output) -> Resu
         }
         _ => format!("{name} already has these settings\n"),
     };
+    if let Some(mode) = mode {
+        let interval = call.spec.service.interval;
+        text.push_str(&format!(
+            "durability is {mode}, with a snapshot every {interval}\n{}\n",
+            promise(mode)
+        ));
+    }
     if restarts {
         let shutdown = ShutdownArgs { timeout: args.timeout, force: false };
         let outcome = power::reboot(&client, name, shutdown, output).map_err(|failure| Failure {

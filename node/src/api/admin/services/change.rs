@@ -81,6 +81,10 @@ pub(super) async fn definition(
     editable(&state, &call.service).map(Json)
 }
 
+pub(super) async fn check_sync(State(state): Shared, Params(call): Params<ServiceCall>) -> ApiResult<()> {
+    preflight::members_can_sync(&state, &call.service).await.map(Json)
+}
+
 pub(super) async fn set(State(state): Shared, Body(call): Body<SetCall>) -> ApiResult<Changed> {
     let SetCall { target, spec, force, dry_run } = call;
     let name = target.name.clone();
@@ -93,6 +97,9 @@ pub(super) async fn set(State(state): Shared, Body(call): Body<SetCall>) -> ApiR
     let (text, settings) = (spec.to_text().map_err(refused)?, preflight::local(&state, &spec));
     preflight::consent(&state, &settings, Some(&old))?;
     preflight::ports(&state, &settings)?;
+    if settings.is_sync() && !old.settings().is_sync() {
+        preflight::members_can_sync(&state, &name).await?;
+    }
     if !spec.hardware_changes(&old).is_empty() {
         check_hardware(&state, &state.handle_of(&name)?, &settings).await?;
     }

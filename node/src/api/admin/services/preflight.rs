@@ -137,12 +137,27 @@ async fn members(state: &AdminState, settings: &ServiceSettings) -> Result<(), F
         return Err(Failure::new(2, what).with_hint("upgrade all nodes first, or use `snapctl service add`"));
     }
     let (all, reachable) = (members.len(), members.len() - unreachable.len());
-    if 2 * reachable < all + usize::from(settings.kind.wants_one_server()) {
+    if 2 * reachable < all + usize::from(settings.kind.wants_one_server() || settings.is_sync()) {
         let what = format!("cannot create {name}: only {reachable} of {all} nodes are reachable");
         let hint = format!("start {}; `snapctl remove` removes a node that is gone", unreachable.join(", "));
         return Err(Failure::new(12, what).with_hint(hint));
     }
     Ok(())
+}
+
+/// Checks that no reachable member speaks wire version 4, which has neither definitions nor the checkpoint log.
+pub(super) async fn members_can_sync(state: &AdminState, name: &ServiceName) -> Result<(), Failure> {
+    let members = state.definitions.members(name).await.into_iter();
+    let outdated = members.filter(|member| member.state == MemberState::Unsupported);
+    let outdated: Vec<String> = outdated.map(|member| member.name).collect();
+    if outdated.is_empty() {
+        return Ok(());
+    }
+    let what = format!(
+        "the durability of {name} cannot be sync: an older version (wire version 4) runs on {}",
+        outdated.join(", ")
+    );
+    Err(Failure::new(2, what).with_hint("upgrade all nodes first"))
 }
 
 /// Asks the service's driver whether this host can run it.

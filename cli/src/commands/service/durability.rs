@@ -1,0 +1,116 @@
+//! Chooses a service's durability mode, and warns of what a small cluster means for synchronous mode.
+
+use sustain_node::admin::{NodeHealth, NodeStatus};
+use sustain_node::config::{Config, DurabilityMode, ServiceSettings, ServiceSpec};
+use sustain_node::operations::Failure;
+
+use crate::client::{Client, unknown_route};
+
+/// The smallest cluster in which a synchronous service outlives a node.
+const MEMBERS_MIN: usize = 3;
+
+/// The mode of a new service for which none was given, and the reason.
+pub(super) fn default_for(
+    spec: &ServiceSpec,
+    node: &NodeStatus,
+    health: &NodeHealth,
+) -> (DurabilityMode, String) {
+    let members = node.peers.len() + 1;
+    // Only members with wire version 5 can be in a cluster with store format 2.
+    let unknown = node.peers.iter().find(|peer| !peer.reachable && health.store_format < Some(2));
+    let why = if let Some(why) = spec.settings().sync_obstacle() {
+        why.to_owned()
+    } else if members < MEMBERS_MIN {
+        format!("sync needs {MEMBERS_MIN} nodes to survive the loss of one, and the cluster has {members}")
+    } else if let Some(peer) = unknown {
+        format!("{} is unreachable, and may run a version without synchronous mode", peer.name)
+    } else {
+        return (DurabilityMode::Sync, format!("the default for a VM on {MEMBERS_MIN} or more nodes"));
+    };
+    (DurabilityMode::Async, why)
+}
+
+/// What a client can rely on.
+pub(super) const fn promise(mode: DurabilityMode) -> &'static str {
+    match mode {
+        DurabilityMode::Sync => "replies wait for replication, so a failover loses no acknowledged write",
+        _ => "replies do not wait for replication, so a failover loses the most recent writes",
+    }
+}
+
+/// The warning for a synchronous service in a cluster that cannot lose a node.
+pub(super) fn small_cluster_warning(members: usize) -> Option<String> {
+    let what = match members {
+        0 | 1 => "with one node, only its own disk protects the writes of a synchronous service",
+        2 => "with two nodes, the loss of either stalls a synchronous service until that node returns",
+        _ => return None,
+    };
+    Some(format!("{what}; `snapctl invite` adds a node (docs/guide/durability.md)"))
+}
+
+/// Refuses a synchronous service for a configuration file if its settings or the cluster's members rule that out.
+/// Only a running node knows the members' versions.
+pub(super) fn check_for_file(config: &Config, service: &ServiceSettings) -> Result<(), Failure> {
+    if !service.is_sync() {
+        return Ok(());
+    }
+    if let Some(why) = service.sync_obstacle() {
+        return Err(Failure::new(2, format!("the durability of {} cannot be sync: {why}", service.name)));
+    }
+    let client = Client::new(config.admin_socket.clone());
+    match client.get_slowly(&format!("/v1/services/check-sync?service={}", service.name)) {
+        Err(failure) if failure == unknown_route() => {
+            Err(Failure::new(2, format!("{} runs a version without synchronous mode", config.name))
+                .with_hint("upgrade and restart all nodes first"))
+        }
+        Err(_) if !client.is_listening() => Ok(()),
+        outcome => outcome,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use sustain_proto::NodeId;
+
+    use super::*;
+
+    fn chosen(keys: &str, peers: &[bool], store_format: u16) -> (DurabilityMode, String) {
+        let service =
+            format!("name = 'web'\nfirst-server = 'a'\nvm = {{ memory = '1GiB', disk = 'd' }}\n{keys}");
+        let id = NodeId::from_bytes([1; 32]);
+        let peer = |reachable: &bool| {
+            json!({
+                "name": "b", "id": id, "address": "192.0.2.2:7411", "priority": 1, "reachable": reachable,
+                "neighbour": true, "domain": "", "health": "alive", "health_for_ms": 0, "for_ms": 0,
+            })
+        };
+        let node = json!({
+            "cluster": "home", "name": "a", "id": id, "address": "192.0.2.1:7411", "version": "0", "pid": 1,
+            "peers": peers.iter().map(peer).collect::<Vec<_>>(), "services": [], "store_format": store_format,
+        });
+        let (node, health) = crate::commands::status::parse(&node).unwrap();
+        default_for(&ServiceSpec::new(toml::from_str(&service).unwrap()), &node, &health)
+    }
+
+    #[test]
+    fn a_vm_on_three_capable_nodes_is_synchronous_unless_a_setting_rules_that_out() {
+        for (keys, peers, format) in [
+            ("", &[true, true][..], 1),
+            ("type = 2", &[true, false], 2),
+            ("type = 3", &[true, true, true], 2),
+        ] {
+            assert_eq!(chosen(keys, peers, format).0, DurabilityMode::Sync, "{keys} {peers:?}");
+        }
+        for (keys, peers, format, reason) in [
+            ("", &[][..], 2, "the cluster has 1"),
+            ("", &[true], 2, "the cluster has 2"),
+            ("", &[true, false], 1, "b is unreachable"),
+            ("type = 0", &[true, true], 2, "type 0"),
+            ("merge.helper = '/merge'", &[true, true], 2, "merge helper"),
+        ] {
+            let (mode, why) = chosen(keys, peers, format);
+            assert!(mode == DurabilityMode::Async && why.contains(reason), "{mode}: {why}");
+        }
+    }
+}
