@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use sustain_node::config::DurabilityMode;
 use sustain_node::operations::Failure;
 
 use crate::demo::{self, Source};
@@ -13,11 +14,12 @@ use crate::output::Output;
 ///
 /// Starts a cluster of processes on loopback and a virtual machine on the first node. Its service counts requests in
 /// memory only, and a client sends requests through another node. The demo then kills the primary's daemon and QEMU
-/// with SIGKILL. The standbys detect the failure and elect a new primary, which gathers and restores the last durable
-/// snapshot, and the count continues from there. All processes and files are removed on exit, including after Ctrl-C.
+/// with SIGKILL. The standbys detect the failure and elect a new primary, which restores a snapshot and replays the
+/// checkpoint log. The demo fails if any count that the client had received is lost. All processes and files are
+/// removed on exit, including after Ctrl-C.
 ///
 /// The demo needs neither root nor a network. It builds its guest from this machine's kernel. If there is no QEMU or
-/// no readable kernel, it says so and runs the service as a plain process.
+/// no readable kernel, it says so and runs the service as a plain process, in asynchronous mode.
 #[derive(Debug, Args)]
 pub(crate) struct DemoArgs {
     /// Number of nodes
@@ -41,6 +43,10 @@ pub(crate) struct DemoArgs {
     #[arg(long, conflicts_with = "guest_dir")]
     no_vm: bool,
 
+    /// sync, or async to continue from the last durable snapshot and lose the later counts [default: sync for a VM]
+    #[arg(long, value_name = "MODE")]
+    durability: Option<DurabilityMode>,
+
     #[command(flatten)]
     guest: GuestArgs,
 }
@@ -62,7 +68,15 @@ pub(crate) fn run(args: DemoArgs, output: &Output) -> Result<u8, Failure> {
     } else {
         args.guest_dir.or_else(built_guest).map_or_else(Source::of_this_host, Source::Directory)
     };
+    let durability = match (&source, args.durability) {
+        (Source::Process { why }, Some(DurabilityMode::Sync)) => {
+            return Err(Failure::new(2, format!("synchronous mode needs a VM, but {why}")));
+        }
+        (Source::Process { .. }, _) => DurabilityMode::Async,
+        (_, given) => given.unwrap_or(DurabilityMode::Sync),
+    };
     let settings = demo::Settings {
+        durability,
         nodes: usize::from(args.nodes),
         snapshots: args.snapshots,
         keep: args.keep,

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use sustain_node::admin::NodeStatus;
 use sustain_node::clock::wall_ms;
-use sustain_node::config::{Config, ServiceConfig};
+use sustain_node::config::{Config, DurabilityMode, ServiceConfig, add_service_in_mode};
 use sustain_node::events::NodeEvent;
 use sustain_node::operations::Failure;
 use sustain_node::{ClusterPlan, PlannedNode};
@@ -98,13 +98,19 @@ fn free_addresses(nodes: usize) -> Result<Vec<IpAddr>, Failure> {
 fn complete(
     path: &Path,
     http: SocketAddr,
-    configure: impl FnMut(&mut ServiceConfig) -> Result<(), Failure>,
+    durability: DurabilityMode,
+    mut configure: impl FnMut(&mut ServiceConfig) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     let unusable = |error: &dyn std::fmt::Display| failed("write a node's configuration", error);
     let mut config: Config = toml::from_str(&read_config(path)?).map_err(|error| unusable(&error))?;
     config.http = Some(http);
-    config.services.iter_mut().try_for_each(configure)?;
-    let text = toml::to_string(&config).map_err(|error| unusable(&error))?;
+    let services = std::mem::take(&mut config.services);
+    let mut text = toml::to_string(&config).map_err(|error| unusable(&error))?;
+    for mut service in services {
+        configure(&mut service)?;
+        text = add_service_in_mode(&text, path, &service, durability)
+            .map_err(|error| unusable(&error_chain(&error)))?;
+    }
     std::fs::write(path, text).map_err(|error| unusable(&error))
 }
 
@@ -120,7 +126,9 @@ impl DemoCluster {
         let plan = ClusterPlan { cluster: "demo".to_owned(), addresses: at(NODE_PORT).collect(), services };
         let written = plan.write(directory.path()).map_err(|error| Failure::new(1, error_chain(&error)))?;
         for (planned, http) in written.iter().zip(at(HTTP_PORT)) {
-            complete(&planned.config, http, |service| settings.source.configure(service, directory.path()))?;
+            complete(&planned.config, http, settings.durability, |service| {
+                settings.source.configure(service, directory.path())
+            })?;
         }
         let node = |planned: &PlannedNode| DemoNode {
             name: planned.node.name.clone(),
@@ -181,8 +189,7 @@ impl DemoCluster {
     }
 
     /// Kills a node and its QEMU with SIGKILL, simulating a power failure.
-    pub(crate) async fn kill(&mut self, number: usize) -> Result<Killed, Failure> {
-        let vm_pid = self.status(number).await?.services.first().and_then(|service| service.vm_pid);
+    pub(crate) async fn kill(&mut self, number: usize, vm_pid: Option<u32>) -> Result<Killed, Failure> {
         let node = &mut self.nodes[number];
         let mut process = node.process.take().ok_or_else(|| Failure::new(1, "the primary is not running"))?;
         let time_ms = wall_ms();

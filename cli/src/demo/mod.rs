@@ -13,6 +13,7 @@ mod workload;
 use std::time::{Duration, Instant};
 
 use sustain_node::clock::wall_ms;
+use sustain_node::config::DurabilityMode;
 use sustain_node::events::{Happening, NodeEvent};
 use sustain_node::logic::Role;
 use sustain_node::operations::Failure;
@@ -30,6 +31,8 @@ use workload::Workload;
 
 /// The demo's options.
 pub(crate) struct Settings {
+    /// The service's mode.
+    pub(crate) durability: DurabilityMode,
     /// Number of nodes.
     pub(crate) nodes: usize,
     /// Durable snapshots before the kill.
@@ -50,6 +53,9 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// How long a takeover may take before the demo fails.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The responses between the last durable snapshot and the kill, so that some counts are in no snapshot.
+const RESPONSES_AFTER_SNAPSHOT: usize = 5;
 
 /// Interval between queries for the nodes' events.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -80,6 +86,11 @@ async fn run_scenario(
     let mut timeline = Timeline::new(*output);
     timeline.note("start", &format!("{} nodes as processes, {}", cluster.nodes.len(), cluster.location()))?;
     timeline.note("guest", &settings.source.describe())?;
+    let mode = match settings.durability {
+        DurabilityMode::Sync => "durability is sync: each response waits until its count is replicated",
+        _ => "durability is async: responses do not wait for replication",
+    };
+    timeline.note("durability", mode)?;
     if let Some(address) = cluster.nodes.last().map(|node| node.http) {
         timeline.note("status-page", &format!("a status page is at http://{address}/"))?;
     }
@@ -91,11 +102,14 @@ async fn run_scenario(
     let at = &cluster.nodes[last].name;
     timeline.note("serving", &format!("the service has started; a client sends requests through {at}"))?;
     watch_snapshots(settings, cluster, &mut timeline).await?;
+    let wanted = workload.responses() + RESPONSES_AFTER_SNAPSHOT;
+    let has_counted = |_: &Timeline, _: &[_]| workload.responses() >= wanted;
+    wait_until(cluster, &mut timeline, SNAPSHOT_TIMEOUT, "further responses", has_counted).await?;
 
-    timeline.poll(cluster).await?;
+    let vm_pid = cluster.status(primary).await?.services.first().and_then(|service| service.vm_pid);
     // Set before the kill: the first failed request may come immediately, and may be the only one.
     workload.expect_outage();
-    let killed = cluster.kill(primary).await?;
+    let killed = cluster.kill(primary, vm_pid).await?;
     workload.primary_is_dead();
     let vm = settings.source.is_vm();
     timeline.kill(&cluster.nodes[primary].name, killed.time_ms, killed.vm_pid.filter(|_| vm))?;
@@ -107,7 +121,14 @@ async fn run_scenario(
     timeline.report_client(&observations)?;
     let returned = rejoin(cluster, &mut timeline, primary).await?;
 
-    let outcome = Outcome { nodes: cluster.nodes.len(), successor, killed_ms: killed.time_ms, returned, vm };
+    let outcome = Outcome {
+        nodes: cluster.nodes.len(),
+        successor,
+        killed_ms: killed.time_ms,
+        returned,
+        vm,
+        durability: settings.durability,
+    };
     let verdict = evaluate(&outcome, &timeline, &observations)?;
     timeline.end(&verdict)?;
     Ok(if verdict.ok { 0 } else { 1 })

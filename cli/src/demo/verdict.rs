@@ -1,6 +1,8 @@
-//! Evaluates the demo: measures the failover and checks that the count continued from the durable snapshot.
+//! Evaluates the demo: measures the failover and checks that no count was lost, or in asynchronous mode
+//! that the count continued from the durable snapshot.
 
 use serde::Serialize;
+use sustain_node::config::DurabilityMode;
 use sustain_node::events::{Happening, NodeEvent};
 use sustain_node::logic::Role;
 use sustain_node::operations::Failure;
@@ -21,6 +23,8 @@ pub(crate) struct Outcome {
     pub(crate) returned: bool,
     /// Whether the service ran in a VM.
     pub(crate) vm: bool,
+    /// The service's mode.
+    pub(crate) durability: DurabilityMode,
 }
 
 /// The demo's result.
@@ -44,10 +48,14 @@ pub(crate) struct Verdict {
     pub(crate) outage_ms: u64,
     /// The last count that the client received before the kill.
     pub(crate) counter_before: u64,
-    /// The count in the restored snapshot.
+    /// The count in the restored state.
     pub(crate) counter_durable: u64,
     /// The first count after the takeover.
     pub(crate) counter_after: u64,
+    /// The counts that the client had received and that the restored state lacked.
+    pub(crate) acknowledged_lost: u64,
+    /// The service's mode.
+    pub(crate) durability: DurabilityMode,
     /// Number of the restored snapshot.
     pub(crate) restored_seq: u64,
     /// Number of the newest snapshot that was known to be durable before the kill.
@@ -58,7 +66,7 @@ pub(crate) struct Verdict {
     pub(crate) same_boot: bool,
     /// Whether the killed node returned as a standby without a VM.
     pub(crate) returned_as_candidate: bool,
-    /// Whether the count continued from the durable snapshot in the same boot.
+    /// Whether the count continued from the durable snapshot in the same boot and, in synchronous mode, none was lost.
     pub(crate) ok: bool,
 }
 
@@ -114,7 +122,14 @@ pub(crate) fn evaluate(
         (at_least..=last.response.count + 1 + observations.timeouts).contains(&counter_durable);
     let counted = after.response.count.saturating_sub(counter_durable);
     let has_continued = (1..=1 + UNANSWERED_MAX + observations.timeouts).contains(&counted);
+    let acknowledged_lost = observations.acknowledged_lost().ok_or_else(|| missing("the restored count"))?;
+    let is_recent = match outcome.durability {
+        DurabilityMode::Sync => acknowledged_lost == 0,
+        _ => restored_seq >= durable_seq,
+    };
     Ok(Verdict {
+        acknowledged_lost,
+        durability: outcome.durability,
         nodes: outcome.nodes,
         snapshots: taken.len(),
         pause_ms_median: median(taken.iter().map(|taken| taken.pause_ms).collect()),
@@ -131,7 +146,7 @@ pub(crate) fn evaluate(
         vm: outcome.vm,
         same_boot,
         returned_as_candidate: outcome.returned,
-        ok: same_boot && has_continued && from_snapshot && restored_seq >= durable_seq && outcome.returned,
+        ok: same_boot && has_continued && from_snapshot && is_recent && outcome.returned,
     })
 }
 
@@ -182,6 +197,8 @@ impl Verdict {
         let row = |what: &str, value: String| vec![what.to_owned(), value];
         let ms = |value: u64| format!("{value} ms");
         let same_boot = if self.same_boot { "yes" } else { "no" };
+        let is_sync = self.durability == DurabilityMode::Sync;
+        let log = if is_sync { " and the log" } else { "" };
         let mut table = text::table(&[
             row("snapshots before the kill", self.snapshots.to_string()),
             row("guest pause, median", format!("{:.0} ms", self.pause_ms_median)),
@@ -191,17 +208,16 @@ impl Verdict {
             row("restore", ms(self.restore_ms)),
             row("outage seen by the client", ms(self.outage_ms)),
             row("count before the kill", self.counter_before.to_string()),
-            row(
-                "count in the restored snapshot",
-                format!("{} (snapshot {})", self.counter_durable, self.restored_seq),
-            ),
+            row("restored count", format!("{} (snapshot {}{log})", self.counter_durable, self.restored_seq)),
             row("first count after takeover", self.counter_after.to_string()),
+            row("acknowledged counts lost", self.acknowledged_lost.to_string()),
             row("same boot of the guest", if self.vm { same_boot } else { "no VM was used" }.to_owned()),
         ]);
-        table.push_str(if self.ok {
-            "The service resumed from its last durable state."
-        } else {
-            "The service did NOT resume from its last durable state."
+        table.push_str(match (self.ok, is_sync) {
+            (true, true) => "The service resumed, and no acknowledged count was lost.",
+            (true, false) => "The service resumed from its last durable state.",
+            (false, true) if self.acknowledged_lost > 0 => "The service LOST acknowledged counts.",
+            (false, _) => "The service did NOT resume from its last durable state.",
         });
         table
     }

@@ -44,6 +44,8 @@ pub(crate) struct Observation {
 pub(crate) struct Observations {
     /// Responses before the outage, in order.
     pub(crate) before: Vec<Observation>,
+    /// The count in the response to a request that was in progress during the kill.
+    pub(crate) during: Option<u64>,
     /// The first response after the outage, to a request that does not increment the count.
     pub(crate) peek: Option<Observation>,
     /// The response to the next counting request.
@@ -52,6 +54,18 @@ pub(crate) struct Observations {
     pub(crate) failures: u64,
     /// Counting requests that timed out, which a slow guest may have counted nevertheless.
     pub(crate) timeouts: u64,
+}
+
+impl Observations {
+    /// How many counts the client had received that the service lacked after the takeover.
+    pub(crate) fn acknowledged_lost(&self) -> Option<u64> {
+        let (last, restored) = (self.before.last()?.response.count, self.peek.as_ref()?.response.count);
+        Some(match self.during {
+            // The successor has given out a count again.
+            Some(during) if during <= last => last + 1 - during,
+            during => during.unwrap_or(last).saturating_sub(restored),
+        })
+    }
 }
 
 #[derive(Default)]
@@ -83,7 +97,7 @@ impl Workload {
         self.shared.observations.lock().before.len()
     }
 
-    /// Treats the next failed request as the start of the outage.
+    /// Sends no further request until the primary is dead. One that its successor counted would hide a lost count.
     pub(crate) fn expect_outage(&self) {
         self.shared.outage.store(true, Ordering::Release);
     }
@@ -124,15 +138,20 @@ fn run_client(shared: &Shared, address: SocketAddr) {
     let mut down = false;
     while !shared.stop.load(Ordering::Acquire) {
         let sent_ms = wall_ms();
-        let outage = shared.outage.load(Ordering::Acquire);
         let lost = || shared.lost.load(Ordering::Acquire);
+        if shared.outage.load(Ordering::Acquire) && !lost() {
+            thread::sleep(REQUEST_INTERVAL);
+            continue;
+        }
         let has_peeked = || shared.observations.lock().peek.is_some();
         down = down || (lost() && !has_peeked());
         let result = request(address, if down { "/peek" } else { "/count" });
         let mut observations = shared.observations.lock();
         match result {
             // Either the old or the new primary may have counted this request.
-            Ok(_) if !down && lost() && observations.peek.is_none() => {}
+            Ok(response) if !down && lost() && observations.peek.is_none() => {
+                observations.during = Some(response.count);
+            }
             Ok(response) => {
                 let observation = Observation { sent_ms, received_ms: wall_ms(), response };
                 match (down, observations.peek.is_some(), observations.after.is_some()) {
@@ -150,7 +169,6 @@ fn run_client(shared: &Shared, address: SocketAddr) {
                 observations.failures += 1;
                 let is_timeout = matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut);
                 observations.timeouts += u64::from(is_timeout && !down);
-                down = down || (outage && observations.peek.is_none());
             }
         }
         drop(observations);
@@ -168,4 +186,31 @@ fn request(address: SocketAddr, path: &str) -> io::Result<Response> {
     let body = text.split_once("\r\n\r\n").map(|(_, body)| body).filter(|_| text.starts_with("HTTP/1."));
     let body = body.ok_or_else(|| io::Error::new(io::ErrorKind::UnexpectedEof, "incomplete response"))?;
     serde_json::from_str(body).map_err(io::Error::other)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_lost_count_is_noticed_whichever_primary_answered_during_the_kill() {
+        let seen = |count| Observation {
+            sent_ms: 0,
+            received_ms: 0,
+            response: Response { count, boot_id: String::new() },
+        };
+        for (during, restored, lost) in [
+            (None, 10, 0),
+            (None, 11, 0),
+            (None, 9, 1),
+            (Some(11), 11, 0),
+            (Some(11), 10, 1),
+            (Some(10), 10, 1),
+            (Some(8), 8, 3),
+        ] {
+            let (before, peek) = (vec![seen(10)], Some(seen(restored)));
+            let observations = Observations { before, during, peek, ..Observations::default() };
+            assert_eq!(observations.acknowledged_lost(), Some(lost), "{during:?} {restored}");
+        }
+    }
 }

@@ -35,7 +35,7 @@ fn assert_nothing_is_left(temporary: &Path, service: &str) {
     assert!(left.is_empty(), "files are left over: {left:?}");
 }
 
-/// Runs one demo per service concurrently. Each must resume from its durable snapshot and clean up.
+/// Runs one demo per service concurrently. Each must resume without a loss and clean up.
 fn run_demos(services: &[&str]) {
     let temporary = tempfile::tempdir().unwrap();
     let demos: Vec<_> = services.iter().map(|service| start_demo(temporary.path(), service)).collect();
@@ -52,7 +52,11 @@ fn run_demos(services: &[&str]) {
         // The restored guest may have counted requests that got no response: see the demo's verdict.
         let counted = count("counter_after") - count("counter_durable");
         assert!((1..=3).contains(&counted), "{verdict}");
-        assert!(count("counter_durable") > 0 && count("restored_seq") >= count("durable_seq"), "{verdict}");
+        assert_eq!((verdict["durability"].as_str(), count("acknowledged_lost")), (Some("sync"), 0));
+        assert!(
+            count("counter_before") > 0 && count("counter_durable") >= count("counter_before"),
+            "{verdict}"
+        );
         for key in ["detect_ms", "elect_ms", "gather_ms", "restore_ms", "outage_ms", "snapshots", "nodes"] {
             assert!(verdict[key].is_u64(), "{key} is missing: {verdict}");
         }
@@ -62,7 +66,7 @@ fn run_demos(services: &[&str]) {
 }
 
 #[test]
-fn guest_demo_resumes_from_the_durable_snapshot_and_cleans_up() {
+fn guest_demo_loses_no_acknowledged_count_and_cleans_up() {
     run_demos(&["single"]);
 }
 
@@ -85,7 +89,7 @@ fn guest_demo_without_a_checkout_or_qemu_says_so_and_fails_over() {
     let printed = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{printed}{}", String::from_utf8_lossy(&output.stderr));
     assert!(printed.contains("without a VM: qemu-system-x86_64 is not installed"), "{printed}");
-    assert!(printed.contains("The service resumed"), "{printed}");
+    assert!(printed.contains("The service resumed from its last durable state"), "{printed}");
     assert_nothing_is_left(temporary.path(), "no-vm");
 }
 
