@@ -258,6 +258,26 @@ fn a_single_node_says_that_nothing_is_protected_and_explains_file_services() {
     expect(&cluster, 0, "service delete old --yes", 2, "service rm old");
 }
 
+#[test]
+fn the_command_driver_stays_asynchronous_and_two_nodes_are_warned_of_synchronous_mode() {
+    let bench = Bench::new();
+    let (cluster, programs) = (cluster(2, 2), example(&bench));
+    let created = cluster.create_example(0, "counter", &programs, &[]);
+    assert_eq!(created["durability"], "async");
+    assert!(created["durability_reason"].as_str().unwrap().contains("command driver"), "{created}");
+    let refusal = "cannot be sync: the command driver";
+    expect(&cluster, 1, "service set counter --durability sync", 2, refusal);
+    let create = format!("service create other --command-dir {} --durability sync", programs.display());
+    expect(&cluster, 0, &create, 2, refusal);
+    expect(&cluster, 1, "service set counter --durability async", 0, "already has these settings");
+    expect(&cluster, 1, "service take-over counter --accept-data-loss --yes", 2, "is asynchronous");
+
+    let kernel = bench.write("vmlinuz", b"");
+    let check = format!("service check vm --kernel {} --accel tcg --durability sync", kernel.display());
+    let (_, printed) = run(&cluster, 0, &check);
+    assert!(printed.contains("warning: with two nodes, the loss of either stalls"), "{printed}");
+}
+
 /// Creates the test guest on the first of two nodes, from a compressed disk and from files that are then removed.
 fn create_guest(bench: &Bench) -> Cluster {
     let cluster = cluster(2, 2);

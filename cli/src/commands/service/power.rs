@@ -53,6 +53,9 @@ pub(super) enum PowerCommand {
     /// Use it when `snapctl status` says that the service waits for it, and you know that the other nodes are down. If
     /// they still run the service, the two sides diverge, and you must choose one with `snapctl resolve` later.
     ///
+    /// A synchronous service is never taken over by a minority. If the other nodes are gone for good, run `snapctl
+    /// remove` for each of them, and then, if the service still waits, this command with --accept-data-loss.
+    ///
     /// Example: snapctl service take-over web
     #[command(after_help = EXIT_CODES)]
     TakeOver(TakeOverCommand),
@@ -95,6 +98,13 @@ pub(super) struct ShutdownCommand {
 pub(super) struct TakeOverCommand {
     /// Service name
     service: ServiceName,
+
+    /// Continue a synchronous service from what the remaining nodes have; acknowledged writes may be lost
+    ///
+    /// Use it when the service waits for voters that were removed or have lost their data, or when its log cannot be
+    /// replayed. It also works on a primary that waits for such voters. See docs/guide/durability.md.
+    #[arg(long)]
+    accept_data_loss: bool,
 
     #[command(flatten)]
     confirm: Confirm,
@@ -181,24 +191,41 @@ pub(super) fn reboot(
     Ok(outcome)
 }
 
+fn is_sync(client: &Client, service: &ServiceName) -> Result<bool, Failure> {
+    let status: serde_json::Value = client.get("/v1/status")?;
+    let mut services = status["services"].as_array().into_iter().flatten();
+    Ok(services.any(|it| it["service"] == service.as_str() && it["durability"] == "sync"))
+}
+
 fn take_over(
     client: &Client,
     command: TakeOverCommand,
     cold_boot: bool,
     output: &Output,
 ) -> Result<u8, Failure> {
-    let TakeOverCommand { service, confirm } = command;
-    let has_primary = power(client, &service)?.is_some();
-    let memory = cold_boot.then(|| format!("{service} loses its memory, as in a power cut"));
-    let split =
-        (!has_primary).then(|| format!("if unreachable nodes still run {service}, its data diverges"));
-    let consequences: Vec<String> = memory.into_iter().chain(split).collect();
-    if consequences.is_empty() {
+    let TakeOverCommand { service, accept_data_loss, confirm } = command;
+    let (has_primary, is_sync) = (power(client, &service)?.is_some(), is_sync(client, &service)?);
+    if accept_data_loss && !is_sync {
+        let what = format!("--accept-data-loss is for synchronous services, and {service} is asynchronous");
+        return Err(Failure::new(2, what).with_hint("run the command without it"));
+    }
+    if has_primary && !cold_boot && !accept_data_loss {
         let message = format!("{service} already has a primary");
         return Err(Failure::new(11, message).with_hint(format!("`snapctl move {service} NODE` moves it")));
     }
-    confirm.ask(&consequences.join("; "), output)?;
-    let outcome: Outcome = client.post("/v1/take-over", &TakeOverCall::new(service.clone(), cold_boot))?;
+    let consequences = [
+        cold_boot.then(|| format!("{service} loses its memory, as in a power cut")),
+        accept_data_loss.then(|| format!("{service} may lose writes that it has acknowledged")),
+        (!has_primary && !is_sync)
+            .then(|| format!("if unreachable nodes still run {service}, its data diverges")),
+    ];
+    let consequences: Vec<String> = consequences.into_iter().flatten().collect();
+    if !consequences.is_empty() {
+        confirm.ask(&consequences.join("; "), output)?;
+    }
+    let mut call = TakeOverCall::new(service.clone(), cold_boot);
+    call.accept_data_loss = accept_data_loss;
+    let outcome: Outcome = client.post("/v1/take-over", &call)?;
     let what = match (outcome.changed, cold_boot, outcome.running) {
         (false, ..) => "already has a primary",
         (true, true, _) => "is booting from its disk",

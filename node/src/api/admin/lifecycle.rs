@@ -151,13 +151,17 @@ pub struct TakeOverCall {
     /// Boot from the newest snapshot's disk. If there is a primary, its VM is power-cycled instead.
     #[serde(default)]
     pub cold_boot: bool,
+    /// Continue a synchronous service although voters were removed or wiped, or its log cannot be replayed.
+    /// Acknowledged writes may be lost. A primary that waits for such voters accepts this too.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub accept_data_loss: bool,
 }
 
 impl TakeOverCall {
     /// A request with these values.
     #[must_use]
     pub const fn new(service: ServiceName, cold_boot: bool) -> Self {
-        Self { service, cold_boot }
+        Self { service, cold_boot, accept_data_loss: false }
     }
 }
 
@@ -324,8 +328,12 @@ async fn move_here(state: &AdminState, handle: &ServiceHandle) -> Result<(), Str
 }
 
 async fn take_over(State(state): Shared, Body(call): Body<TakeOverCall>) -> ApiResult<Outcome> {
-    let TakeOverCall { service, cold_boot } = call;
+    let TakeOverCall { service, cold_boot, accept_data_loss } = call;
     let handle = handle_with_key(&state, &service)?;
+    if accept_data_loss && state.settings_of(&service).is_some_and(|settings| !settings.is_sync()) {
+        let what = format!("--accept-data-loss is for synchronous services, and {service} is asynchronous");
+        return Err(Failure::new(2, what).with_hint("run the command without it"));
+    }
     let control = control(&state, &handle);
     let has_taken_over = handle.take_over(cold_boot).await.map_err(|why| {
         Failure::new(1, format!("cannot take over {service}: {why}"))
