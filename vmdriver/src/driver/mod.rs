@@ -301,6 +301,9 @@ pub trait SnapshotSink {
     /// parent snapshot. Without `changed`, the entire region is stored. If a chunk is passed more than once, the last
     /// version wins.
     ///
+    /// The ranges are as fine as the driver knows them, and no byte outside of them has changed. A sink may therefore
+    /// read either the ranges alone or their chunks.
+    ///
     /// # Errors
     /// Any error fails the snapshot.
     fn region(

@@ -97,14 +97,16 @@ impl PageSet {
         self.chunks().count() as u64
     }
 
-    /// The byte ranges of those chunks, with adjacent chunks merged.
-    pub(crate) fn chunk_ranges(&self) -> Vec<Range<u64>> {
+    /// The byte ranges of the pages, with adjacent pages merged.
+    pub(crate) fn ranges(&self) -> Vec<Range<u64>> {
         let mut ranges: Vec<Range<u64>> = Vec::new();
-        for (chunk, _) in self.chunks() {
-            let (start, end) = (chunk * CHUNK_BYTES, (chunk + 1) * CHUNK_BYTES);
-            match ranges.last_mut() {
-                Some(last) if last.end == start => last.end = end,
-                _ => ranges.push(start..end),
+        for (chunk, mask) in self.chunks() {
+            for run in runs(mask) {
+                let (start, end) = (chunk * CHUNK_BYTES + run.start, chunk * CHUNK_BYTES + run.end);
+                match ranges.last_mut() {
+                    Some(last) if last.end == start => last.end = end,
+                    _ => ranges.push(start..end),
+                }
             }
         }
         ranges
@@ -142,7 +144,7 @@ mod tests {
     #[test]
     fn a_set_contains_the_inserted_pages() {
         let mut set = PageSet::empty(BYTES);
-        assert_eq!((set.pages(), set.chunk_ranges()), (0, vec![]));
+        assert_eq!((set.pages(), set.ranges()), (0, vec![]));
         set.insert(1..2);
         set.insert(CHUNK_BYTES - 1..CHUNK_BYTES + 1);
         set.insert(5 * CHUNK_BYTES..5 * CHUNK_BYTES);
@@ -152,12 +154,15 @@ mod tests {
             set.chunks().collect::<Vec<_>>(),
             [(0, 0x8001), (1, 1), (BYTES / CHUNK_BYTES - 1, 0x8000)]
         );
-        assert_eq!(set.chunk_ranges(), [0..2 * CHUNK_BYTES, BYTES - CHUNK_BYTES..BYTES]);
+        assert_eq!(
+            set.ranges(),
+            [0..PAGE_BYTES, CHUNK_BYTES - PAGE_BYTES..CHUNK_BYTES + PAGE_BYTES, BYTES - PAGE_BYTES..BYTES]
+        );
         assert_eq!(set.chunk_count(), 3);
         set.clear();
         assert_eq!(set, PageSet::empty(BYTES));
         set.fill();
-        assert_eq!((set.pages(), set.chunk_ranges()), (BYTES / PAGE_BYTES, vec![0..BYTES]));
+        assert_eq!((set.pages(), set.ranges()), (BYTES / PAGE_BYTES, vec![0..BYTES]));
     }
 
     /// Compares with a `BTreeSet`, over many ranges that cross word boundaries.
@@ -190,8 +195,8 @@ mod tests {
         set.insert(bytes - 1..bytes);
         assert_eq!((set.pages(), set.blocks.len()), (19, 3));
         assert_eq!(
-            set.chunk_ranges(),
-            [edge - CHUNK_BYTES..edge + 2 * CHUNK_BYTES, bytes - CHUNK_BYTES..bytes]
+            set.ranges(),
+            [edge - PAGE_BYTES..edge + CHUNK_BYTES + PAGE_BYTES, bytes - PAGE_BYTES..bytes]
         );
     }
 

@@ -123,7 +123,7 @@ impl GuestMemory {
             if self.scanned.chunk_count() <= staged_max {
                 break;
             }
-            offer(sink, REGION_RAM, self.tracker.source(), Some(&self.scanned.chunk_ranges()))?;
+            offer(sink, REGION_RAM, self.tracker.source(), Some(&self.scanned.ranges()))?;
             self.scan()?;
         }
         for _ in 0..STAGE_ROUNDS_MAX {
@@ -158,12 +158,12 @@ impl GuestMemory {
     ) -> Result<(), SnapshotError> {
         if !self.tracker.is_stable() {
             // Even if nothing is staged: a region that the sink never sees would be missing from the snapshot.
-            offer(sink, REGION_RAM, &self.staging, Some(&self.staged.chunk_ranges()))?;
+            offer(sink, REGION_RAM, &self.staging, Some(&self.staged.ranges()))?;
             self.release();
         } else if scope == SnapshotScope::Whole {
             offer(sink, REGION_RAM, self.tracker.source(), None)?;
         } else {
-            offer(sink, REGION_RAM, self.tracker.source(), Some(&self.unsaved.chunk_ranges()))?;
+            offer(sink, REGION_RAM, self.tracker.source(), Some(&self.unsaved.ranges()))?;
         }
         self.taken = true;
         Ok(())

@@ -2,10 +2,9 @@
 
 use std::ops::Range;
 
-use sustain_proto::limits::CHUNK_BYTES;
-
 use crate::driver::{SnapshotScope, SnapshotSink};
 use crate::error::SnapshotError;
+use crate::memory::page_set::PAGE_BYTES;
 use crate::memory::precopy::offer;
 use crate::memory::region_bytes::RegionBytes;
 
@@ -24,7 +23,7 @@ impl SmallRegion {
         Self { committed: Some(content), offered: None }
     }
 
-    /// Passes the chunks that differ from the committed content to the sink.
+    /// Passes the pages that differ from the committed content to the sink.
     pub(crate) fn offer(
         &mut self,
         name: &str,
@@ -48,6 +47,7 @@ impl SmallRegion {
 }
 
 fn differences(old: &[u8], new: &[u8]) -> Vec<Range<u64>> {
-    let pairs = old.chunks(CHUNK_BYTES).zip(new.chunks(CHUNK_BYTES)).zip((0_u64..).step_by(CHUNK_BYTES));
+    let page = PAGE_BYTES as usize;
+    let pairs = old.chunks(page).zip(new.chunks(page)).zip((0_u64..).step_by(page));
     pairs.filter(|((old, new), _)| old != new).map(|((_, new), at)| at..at + new.len() as u64).collect()
 }

@@ -34,6 +34,8 @@ struct Assembled {
     regions: Regions,
     /// The reference copy. Buffers of this size are reused, because page faults would dominate the tests' time.
     witness: Vec<u8>,
+    /// Whether only the changed ranges of memory are read, instead of their chunks.
+    is_exact: bool,
     /// Number of calls until the sink fails, if it is to fail.
     fails_after: Option<u32>,
     bytes: u64,
@@ -58,6 +60,13 @@ impl SnapshotSink for Assembled {
         if name.as_str() == "ram" {
             self.bytes +=
                 changed.map_or(source.bytes(), |ranges| ranges.iter().map(|r| r.end - r.start).sum());
+            if let Some(ranges) = changed.filter(|_| self.is_exact) {
+                let ram = self.regions.0.get_mut("ram").unwrap();
+                for range in ranges {
+                    source.read_at(range.start, &mut ram[range.start as usize..range.end as usize])?;
+                }
+                return Ok(());
+            }
         }
         self.regions.region(name, source, changed)
     }
@@ -117,6 +126,7 @@ fn check_snapshots(name: &str, driver: &QemuDriver, kernel_tracking: bool) {
             3 => set_load(&*vm, 40_000, 24),
             _ => {}
         }
+        sink.is_exact = number % 4 >= 2;
         std::thread::sleep(Duration::from_millis(50));
         if number % 5 == 2 {
             // A failed snapshot is discarded entirely.

@@ -113,7 +113,7 @@ impl RegionSource for CompareTracker {
     }
 
     fn data_ranges(&self) -> io::Result<Vec<Range<u64>>> {
-        Ok(self.allocated.chunk_ranges())
+        Ok(self.allocated.ranges())
     }
 }
 
@@ -139,7 +139,7 @@ mod tests {
         let memory = memory_file::create_sized("test", BYTES).unwrap();
         memory.write_all_at(&[1; 9_000], 100).unwrap();
         let mut tracker = CompareTracker::new(&memory).unwrap();
-        assert_eq!(scan(&mut tracker).chunk_ranges(), [0..CHUNK_BYTES]);
+        assert_eq!(scan(&mut tracker).ranges(), [0..3 * PAGE_BYTES]);
         assert_eq!(scan(&mut tracker).pages(), 0);
         memory.write_all_at(&[2], BYTES - 1).unwrap();
         memory.write_all_at(&[1, 1], 100).unwrap();
@@ -150,7 +150,7 @@ mod tests {
         };
         assert_eq!(read(&tracker, BYTES - 1), 0);
         let found = scan(&mut tracker);
-        assert_eq!((found.pages(), found.chunk_ranges()), (1, vec![BYTES - CHUNK_BYTES..BYTES]));
+        assert_eq!((found.pages(), found.ranges()), (1, vec![BYTES - PAGE_BYTES..BYTES]));
         assert_eq!(read(&tracker, BYTES - 1), 2);
         // A value that is changed and restored between scans is unchanged. Zeroing is a change.
         memory.write_all_at(&[3], 200).unwrap();
@@ -170,7 +170,7 @@ mod tests {
             for chunk in 0..BYTES / CHUNK_BYTES {
                 memory.write_all_at(b"x", chunk * CHUNK_BYTES + chunk).unwrap();
             }
-            assert_eq!(scan(&mut tracker).chunk_ranges(), [0..BYTES], "{threads} threads");
+            assert_eq!(scan(&mut tracker).chunk_count(), BYTES / CHUNK_BYTES, "{threads} threads");
             assert_eq!(scan(&mut tracker).pages(), 0);
         }
     }
