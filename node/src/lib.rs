@@ -45,8 +45,8 @@ pub use ops::operations::changed_list::{ChangedListError, parse_changed_list};
 pub use ops::{log, operations, upgrade, upkeep, verify};
 pub use replica::scrub::ScrubStatus;
 pub use service::{
-    Conflict, ConflictKind, DrillReport, Fate, Loss, Problem, ServiceHealth, ServiceStatus, SiteStatus,
-    SnapshotPace, Standby, Unmerged,
+    Conflict, ConflictKind, DrillReport, Fate, LogStatus, LogVoter, Loss, Problem, ServiceHealth,
+    ServiceStatus, SiteStatus, SnapshotPace, Standby, Unmerged,
 };
 pub use setup::addresses::{default_listen, first_ip};
 pub use setup::join::{JoinedError, NewNode};

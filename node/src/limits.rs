@@ -431,3 +431,33 @@ pub(crate) const DNS_NAME_RECORDS_BYTES_MAX: usize = 8_192;
 
 /// The nodes that one DNS response names.
 pub(crate) const DNS_NODES_MAX: usize = 4;
+
+/// The output that one connection holds until a commit. The guest is not read beyond it.
+pub(crate) const HELD_CONNECTION_BYTES_MAX: usize = 2 << 20;
+
+/// The same for all connections of a service. Each may still hold one read.
+pub(crate) const HELD_BYTES_MAX: usize = 64 << 20;
+
+/// How long output waits before the status reports it.
+pub(crate) const OUTPUT_LATE_MS: u64 = 2_000;
+
+/// The checkpoint logs of which a node keeps a replica.
+pub(crate) const LOGS_MAX: usize = 1_024;
+
+/// How long a replica waits for a snapshot before it answers the primary, which then offers newer ones.
+pub(crate) const LOG_PROBE_WAIT: Duration = Duration::from_millis(200);
+
+/// How long a replica uses a list of the store's snapshots to find the entries that it can drop.
+pub(crate) const LOG_LISTING_AGE_MAX: Duration = Duration::from_millis(500);
+
+/// The delay after a failure of a replica, of the connection to it, or of a checkpoint.
+pub(crate) const LOG_RETRY: Duration = Duration::from_millis(200);
+
+/// The delay after a checkpoint for which the VM was only busy.
+pub(crate) const CHECKPOINT_RETRY: Duration = Duration::from_millis(10);
+
+/// The time for one message of a log that a takeover fetches: the largest one at 1 Mbit/s.
+pub(crate) const LOG_FETCH_TIMEOUT: Duration = Duration::from_secs(180);
+
+/// The time until the first snapshot of a term that continues a log. The waiting clients are served first.
+pub(crate) const TERM_SNAPSHOT_WAIT: Duration = Duration::from_millis(300);

@@ -22,6 +22,7 @@ use crate::events::{EventLog, Happening};
 use crate::logic::Event;
 use crate::names::Names;
 use crate::replica::follow::follow_rebase;
+use crate::replica::log::LogReplicas;
 use crate::replica::{ballot, format};
 use crate::service::{STOPPING, ServiceHandle, serve_forwarded};
 
@@ -41,6 +42,7 @@ pub(crate) struct NodeHandler {
     /// The configuration's services, which are offered to a joining node. Created ones reach it by themselves.
     pub(crate) offered: Vec<Offered>,
     pub(crate) store: Store,
+    pub(crate) logs: LogReplicas,
     pub(crate) events: Arc<EventLog>,
     pub(crate) tasks: TaskTracker,
 }
@@ -154,6 +156,10 @@ impl Handler for NodeHandler {
         }
     }
 
+    fn log(&self, from: NodeId, service: ServiceName, incoming: IncomingForward) -> BoxFuture<()> {
+        Box::pin(self.logs.clone().serve(from, service, incoming))
+    }
+
     fn peer_changed(&self, peer: NodeId, reachable: bool) {
         let name = self.names.of(&peer);
         self.events.add(Happening::Peer { node: peer, name, reachable });
@@ -204,6 +210,7 @@ impl Handler for NodeHandler {
     }
 
     fn imported(&self, snapshots: Vec<SnapshotId>) {
+        self.logs.imported();
         let (store, services) = (self.store.clone(), self.services.clone());
         let (node, returned, is_service) = (self.node, self.returned.clone(), self.is_service());
         self.tasks.spawn_blocking(move || {

@@ -46,6 +46,7 @@ use crate::events::EventLog;
 use crate::limits;
 use crate::names::Names;
 use crate::replica::format::{self, RecordFile};
+use crate::replica::log::LogReplicas;
 use crate::replica::purge;
 use crate::replica::repair::Repairer;
 use crate::replica::retain::{retain_at_start, retain_returned};
@@ -182,6 +183,7 @@ impl Daemon {
             secret_file: config.secret_file.clone(),
             offered: config.services.iter().map(offered).collect(),
             store: store.clone(),
+            logs: LogReplicas::new(store.clone(), Arc::new(disk.clone())),
             events: events.clone(),
             tasks: tasks.clone(),
         });
@@ -214,7 +216,7 @@ impl Daemon {
             tasks,
             cancel,
         });
-        node.supervise(&state, in_file, names, disk).await?;
+        node.supervise(&state, in_file, &handler, disk).await?;
         node.keep_replicas(&state, &handler, own_files);
         node.answer(state, admin, open);
         Ok(node)
@@ -230,7 +232,7 @@ impl Daemon {
         &self,
         state: &AdminState,
         in_file: Vec<(Wanted, Reserved)>,
-        names: Names,
+        handler: &NodeHandler,
         disk: ReserveDisk,
     ) -> Result<(), DaemonError> {
         let resources = Resources {
@@ -238,7 +240,8 @@ impl Daemon {
             store: state.store.clone(),
             cluster: self.cluster.clone(),
             events: state.events.clone(),
-            names,
+            names: handler.names.clone(),
+            logs: handler.logs.clone(),
             disk,
             vms: state.driver.clone(),
             table: self.services.clone(),
@@ -281,7 +284,7 @@ impl Daemon {
             store.clone(),
             RecordFile::beside(&state.config.key_file),
         ));
-        self.spawn(purge::run(state.definitions.clone(), cluster.clone(), store.clone()));
+        self.spawn(purge::run(state.definitions.clone(), cluster.clone(), handler.logs.clone()));
     }
 
     /// Starts scrubbing and repair.

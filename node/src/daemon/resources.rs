@@ -17,6 +17,7 @@ use crate::config::{NodeSettings, ServiceSettings};
 use crate::events::{EventLog, Happening};
 use crate::logic::MachineConfig;
 use crate::names::Names;
+use crate::replica::log::LogReplicas;
 use crate::service::{
     self, DrillSettings, Helper, Prober, ReserveDisk, ServiceParts, ServicePolicy, VmSettings,
 };
@@ -27,6 +28,7 @@ pub(super) struct Resources {
     pub(super) cluster: Cluster,
     pub(super) events: Arc<EventLog>,
     pub(super) names: Names,
+    pub(super) logs: LogReplicas,
     pub(super) disk: ReserveDisk,
     pub(super) vms: Arc<dyn VmDriver>,
     pub(super) table: ServiceTable,
@@ -47,7 +49,7 @@ impl Resources {
         (tasks, cancel): (&TaskTracker, &CancellationToken),
     ) -> ServiceParts {
         let (config, service, node) = (&self.config, &wanted.settings, self.cluster.node_id());
-        let (quorum, timing) = (service.kind.wants_one_server(), config.timing);
+        let (quorum, timing, is_sync) = (service.kind.wants_one_server(), config.timing, service.is_sync());
         let peers = self.cluster.peers().into_iter().map(|status| status.peer.id);
         ServiceParts {
             machine: MachineConfig {
@@ -57,8 +59,9 @@ impl Resources {
                 priority: config.own().map_or(0, |own| own.priority),
                 eligible: problem.is_none(),
                 first: wanted.is_first,
-                changes: service.kind.changes(),
-                quorum,
+                // The log fences a replaced primary of a synchronous service, which so has nothing to merge.
+                changes: service.kind.changes() && !is_sync,
+                quorum: quorum || is_sync,
                 timing: if quorum { timing.for_one_server(Tuning::default().noticed_ms()) } else { timing },
             },
             rule: service.election.rule(),
@@ -67,6 +70,7 @@ impl Resources {
             tolerance: service.tolerance,
             kind: service.kind,
             disk: self.disk.clone(),
+            logs: self.logs.clone(),
             definition: service::definition_of(service),
             standbys: match service.is_created {
                 true => Vec::new(),
@@ -82,8 +86,9 @@ impl Resources {
             }),
             policy: ServicePolicy {
                 is_created: service.is_created,
-                follows_members: service.adapts_tolerance,
-                cold_boot: service.hardware.cold_boot,
+                follows_members: service.adapts_tolerance || is_sync,
+                is_sync,
+                cold_boot: service.hardware.cold_boot && !is_sync,
                 minority_needs_operator: !service.minority_takeover(),
                 site_durability: service.site_durability(),
             },

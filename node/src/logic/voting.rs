@@ -165,6 +165,10 @@ impl Machine {
                 failed: failed.map(|snapshot| (snapshot, self.failures.count(snapshot))).collect(),
             });
         }
+        // The log of a synchronous service leads to the same state from any snapshot, so none is skipped.
+        if self.is_sync() {
+            candidates.iter_mut().for_each(|candidate| candidate.failed.clear());
+        }
         let unheard = self.reachable.iter().any(|peer| !ballots.contains_key(peer));
         let (lineage, lost) = (&self.lineage, self.branch_to_restore(known, lost));
         let mut choice = Inputs { known, lineage, lost, candidates: &candidates, unheard }.choose()?;

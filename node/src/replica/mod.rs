@@ -1,9 +1,10 @@
 //! Maintenance of the snapshots that this node stores, whether or not it runs their service: retention, durable
-//! marks, following a rebase, scrubbing and repair.
+//! marks, following a rebase, scrubbing and repair. Also the replicas of checkpoint logs.
 
 pub(crate) mod ballot;
 pub(crate) mod follow;
 pub(crate) mod format;
+pub(crate) mod log;
 pub(crate) mod purge;
 pub(crate) mod repair;
 pub(crate) mod retain;

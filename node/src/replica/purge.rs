@@ -6,8 +6,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use sustain_gossip::{Cluster, PurgeError};
-use sustain_store::{Store, error_chain};
+use sustain_store::error_chain;
 
+use super::log::LogReplicas;
 use crate::definitions::{DefinitionError, Definitions, Purge};
 
 /// The delay before a purge is tried again while other work on the service ends.
@@ -22,18 +23,20 @@ enum Unfinished {
     Data(#[from] PurgeError),
     #[error("cannot remove {0}")]
     Directory(PathBuf, #[source] io::Error),
+    #[error("cannot remove its checkpoint log")]
+    Log(#[source] io::Error),
     #[error(transparent)]
     Record(#[from] DefinitionError),
 }
 
 /// Carries out purges as they become known.
-pub(crate) async fn run(definitions: Definitions, cluster: Cluster, _store: Store) {
+pub(crate) async fn run(definitions: Definitions, cluster: Cluster, logs: LogReplicas) {
     let mut changes = definitions.watch();
     loop {
         let mut pause = Duration::MAX;
         for purge in definitions.purges() {
             let service = purge.name.clone();
-            match carry_out(&definitions, &cluster, purge).await {
+            match carry_out(&definitions, &cluster, logs.clone(), purge).await {
                 Ok(()) => tracing::info!(%service, "purged"),
                 Err(Unfinished::Data(PurgeError::Busy)) => pause = BUSY_PAUSE,
                 Err(error) => {
@@ -47,10 +50,16 @@ pub(crate) async fn run(definitions: Definitions, cluster: Cluster, _store: Stor
     }
 }
 
-async fn carry_out(definitions: &Definitions, cluster: &Cluster, purge: Purge) -> Result<(), Unfinished> {
+async fn carry_out(
+    definitions: &Definitions,
+    cluster: &Cluster,
+    logs: LogReplicas,
+    purge: Purge,
+) -> Result<(), Unfinished> {
     cluster.purge(purge.name.clone(), purge.keys.clone()).await?;
     let definitions = definitions.clone();
     let finished = tokio::task::spawn_blocking(move || {
+        logs.remove(&purge.name).map_err(Unfinished::Log)?;
         if let Some(run) = &purge.run {
             match std::fs::remove_dir_all(run) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}

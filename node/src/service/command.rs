@@ -9,6 +9,7 @@ use sustain_proto::{Forks, Held, KeyId, NodeId, SnapshotId, Stored, Term, TermOr
 use tokio::sync::oneshot;
 
 use super::status::{DrillReport, Fate, Loss, ServiceHealth, ServiceStatus};
+use super::types::log_election::{Elected, NotElected};
 use super::types::requests::{Request, Response};
 use super::types::vitals::Vitals;
 use super::types::{Ports, ProblemKind};
@@ -73,7 +74,9 @@ pub(crate) enum Command {
     /// An operator's request, from this node or authenticated.
     Request(Request, oneshot::Sender<Response>),
     /// An operator orders this node to take over. The answer is false if there was a primary already.
-    TakeOver { cold_boot: bool, answer: Answer<bool> },
+    TakeOver { cold_boot: bool, accepts_loss: bool, answer: Answer<bool> },
+    /// The replicas of the checkpoint log have answered this node's campaign in a term.
+    LogElection(Term, Box<Result<Elected, NotElected>>),
     /// The pins of rollbacks were compared with the store.
     PinsChecked(Vec<SharedPin>),
 

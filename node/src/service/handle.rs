@@ -231,8 +231,8 @@ impl ServiceHandle {
 
     /// Takes the service over from its newest snapshot, even without enough nodes. Returns true when this node is the
     /// primary, and false if there was one already.
-    pub(crate) async fn take_over(&self, cold_boot: bool) -> Result<bool, String> {
-        self.request(|answer| Command::TakeOver { cold_boot, answer }).await
+    pub(crate) async fn take_over(&self, cold_boot: bool, accepts_loss: bool) -> Result<bool, String> {
+        self.request(|answer| Command::TakeOver { cold_boot, accepts_loss, answer }).await
     }
 
     /// Answers a call about this service.

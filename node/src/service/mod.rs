@@ -32,8 +32,8 @@ pub(crate) use jobs::merge::Helper;
 pub(crate) use jobs::probe::Prober;
 pub(crate) use proxy::{ClientPort, serve_clients, serve_forwarded};
 pub use status::{
-    Conflict, ConflictKind, DrillReport, Fate, Loss, Problem, ServiceHealth, ServiceStatus, SiteStatus,
-    SnapshotPace, Standby, Unmerged,
+    Conflict, ConflictKind, DrillReport, Fate, LogStatus, LogVoter, Loss, Problem, ServiceHealth,
+    ServiceStatus, SiteStatus, SnapshotPace, Standby, Unmerged,
 };
 pub(crate) use types::{VmSettings, vitals};
 pub(crate) use types::{hardware_of, requests};

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use sustain_proto::wire::{Hardware, PowerState};
 use sustain_proto::{NodeId, ServiceName, SnapshotId, Term};
 
+use crate::config::DurabilityMode;
 use crate::logic::Role;
 use crate::logic::pacing::PaceCause;
 
@@ -107,6 +108,53 @@ pub struct ServiceHealth {
     /// What survives the loss of the primary's site; none without a primary, or if that has no failure domain.
     #[serde(default)]
     pub site: Option<SiteStatus>,
+    /// The mode in this node's settings.
+    #[serde(default)]
+    pub durability: DurabilityMode,
+    /// The checkpoint log. Only the primary of a synchronous service reports it.
+    #[serde(default)]
+    pub log: Option<LogStatus>,
+}
+
+/// The checkpoint log of a synchronous service.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct LogStatus {
+    /// The index of the last entry.
+    pub last_index: u64,
+    /// The last index of this primary that a majority of the voters has synced, or 0.
+    pub committed_index: u64,
+    /// The voters.
+    pub voters: Vec<LogVoter>,
+    /// The output that waits for a commit, or for its client.
+    pub held_bytes: u64,
+    /// The checkpoints that this node has taken since it started.
+    pub checkpoints: u64,
+    /// Their size, which is what each replica receives.
+    pub checkpoint_bytes: u64,
+    /// The median pause of recent checkpoints.
+    pub pause_ms: Option<f64>,
+    /// Their median time from the start to the log, including the pause.
+    pub capture_ms: Option<f64>,
+    /// The median time in which this node appends and syncs entries.
+    pub sync_ms: Option<f64>,
+}
+
+// Its times are never NaN.
+impl Eq for LogStatus {}
+
+/// A voter of a checkpoint log.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct LogVoter {
+    /// The node's name.
+    pub name: String,
+    /// Whether it follows the log now.
+    pub connected: bool,
+    /// The last index that it is known to have.
+    pub index: u64,
+    /// Why it does not follow the log, if so.
+    pub obstacle: Option<String>,
 }
 
 /// What survives the loss of all nodes in the primary's failure domain, as the primary last reported.

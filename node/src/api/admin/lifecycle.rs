@@ -335,7 +335,7 @@ async fn take_over(State(state): Shared, Body(call): Body<TakeOverCall>) -> ApiR
         return Err(Failure::new(2, what).with_hint("run the command without it"));
     }
     let control = control(&state, &handle);
-    let has_taken_over = handle.take_over(cold_boot).await.map_err(|why| {
+    let has_taken_over = handle.take_over(cold_boot, accept_data_loss).await.map_err(|why| {
         Failure::new(1, format!("cannot take over {service}: {why}"))
             .with_hint("`snapctl status` shows each node's state")
     })?;

@@ -9,6 +9,7 @@
 //! | `orders` | takeovers that need an operator |
 //! | `arbitration` | the protocol between two live primaries |
 //! | `switching` | a primary moves to a stored branch, automatically or at the operator's command |
+//! | `synchronous` | takeovers whose state the checkpoint log chooses |
 //! | `conflicts` | branches with writes that the running service lacks |
 //!
 //! [`Event`] and [`Action`] are released and cannot grow, so this part of the machine has [`Input`] and [`Effect`].
@@ -19,6 +20,7 @@ mod conflicts;
 mod ledger;
 mod orders;
 mod switching;
+mod synchronous;
 mod takeover;
 #[cfg(test)]
 mod tests;
@@ -43,6 +45,8 @@ pub(crate) struct BranchSettings {
     pub(crate) sees_all_output: bool,
     /// Fewer than half of the members take over only on an operator's command.
     pub(crate) minority_needs_operator: bool,
+    /// A checkpoint log has everything that clients were told.
+    pub(crate) is_sync: bool,
     /// Distinguishes this start of the node from earlier ones.
     pub(crate) incarnation: u64,
 }
@@ -82,6 +86,20 @@ pub(crate) enum Input {
     Paused(Option<u64>),
     /// The takeover in this term failed for a reason that lies in this node, not in the snapshot.
     NodeFailed {
+        term: Term,
+    },
+    /// The checkpoint log continues another snapshot than the one of the takeover in this term.
+    Propose {
+        term: Term,
+        snapshot: SnapshotSummary,
+    },
+    /// A replica of that log has promised a greater term than this one.
+    Superseded {
+        term: Term,
+        greater: Term,
+    },
+    /// That log has no quorum for the takeover in this term.
+    NoQuorum {
         term: Term,
     },
 }
@@ -158,7 +176,10 @@ impl Machine {
             Input::Verdict { attempt, winner } => self.verdict(now_ms, attempt, winner),
             Input::Renewed { term, origin } => self.renewed(now_ms, term, origin),
             Input::Paused(seq) => self.paused(now_ms, seq, random),
-            Input::NodeFailed { term } => self.node_failed(now_ms, term),
+            Input::NodeFailed { term } => self.abandon(now_ms, term, "this node cannot run the service"),
+            Input::Propose { term, snapshot } => self.propose(now_ms, term, snapshot, random),
+            Input::Superseded { term, greater } => self.superseded(now_ms, term, greater),
+            Input::NoQuorum { term } => self.no_quorum(now_ms, term),
         }
         std::mem::take(&mut self.actions)
     }
@@ -173,7 +194,7 @@ impl Machine {
 
     /// The VM has released output that snapshot `seq`, and at the earliest the next one, will cover.
     pub(crate) fn note_traffic(&mut self, seq: u64) {
-        let Some(leadership) = self.state.reign() else { return };
+        let Some(leadership) = self.state.reign().filter(|_| !self.is_sync()) else { return };
         let next_seq = self.watermark.as_ref().map_or(0, |mark| mark.running_seq).saturating_add(1);
         self.branches
             .ledger

@@ -7,7 +7,7 @@ use sustain_proto::{NodeId, Term};
 
 use super::ancestry::position;
 use super::ledger::live;
-use crate::logic::{Action, Machine, Obstacle, Role, newest_of_lineage};
+use crate::logic::{Machine, Obstacle, newest_of_lineage};
 
 impl Machine {
     /// The term whose branch an election continues: that of the lost primary, unless another has more to lose.
@@ -76,17 +76,6 @@ impl Machine {
         if held.any(|summary| summary.whole && self.is_unrestorable(&summary.id)) {
             self.fetch_failures.clear();
             self.penalty_until_ms = now_ms + self.config.timing.penalty_ms;
-        }
-    }
-
-    /// Abandons a takeover without counting the failure against the snapshot. The driver disqualifies the node.
-    pub(super) fn node_failed(&mut self, now_ms: u64, term: Term) {
-        if self.state.leading_term() == Some(term) {
-            if self.role() == Role::Server {
-                self.actions.push(Action::Follow { term: None });
-            }
-            self.actions.push(Action::Stop);
-            self.elect(now_ms, Some(term), "this node cannot run the service");
         }
     }
 }

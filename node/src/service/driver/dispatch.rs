@@ -86,7 +86,10 @@ impl Driver {
             }
 
             Command::Request(request, answer) => self.request(request, answer),
-            Command::TakeOver { cold_boot, answer } => self.order_takeover(cold_boot, answer),
+            Command::TakeOver { cold_boot, accepts_loss, answer } => {
+                self.order_takeover(cold_boot, accepts_loss, answer)
+            }
+            Command::LogElection(term, outcome) => self.on_log_election(term, *outcome),
             Command::PinsChecked(pins) => self.pins.checked(&self.cx, &pins),
 
             Command::Forks(forks) => self.merger.learn_forks(&self.cx, &forks),

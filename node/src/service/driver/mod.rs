@@ -7,6 +7,7 @@
 //! | `control.rs` | authenticates operators' requests |
 //! | `dispatch.rs` | passes commands and VM reports to the state machine and the jobs |
 //! | `step.rs` | runs one step of the state machine, performs its actions, and routes clients |
+//! | `log.rs` | recovers and leads the checkpoint log |
 //! | `handover.rs` | moves the service to another node |
 //! | `operations.rs` | stops, starts and rolls back the service |
 //! | `power.rs` | tracks the power state, on every node |
@@ -18,6 +19,7 @@ mod control;
 mod dispatch;
 mod handover;
 mod local_vm;
+mod log;
 mod operations;
 mod power;
 mod status;
@@ -65,6 +67,7 @@ use super::jobs::fetch::Fetcher;
 use super::jobs::guest_channel::GuestChannel;
 use super::jobs::host::{Definition, Host, ReserveDisk};
 use super::jobs::lag::LagMonitor;
+use super::jobs::log::LogLeader;
 use super::jobs::merge::{Helper, Losses, Merger, Resolver};
 use super::jobs::probe::Prober;
 use super::jobs::role_log::RoleLog;
@@ -81,6 +84,7 @@ use crate::events::EventLog;
 use crate::logic::operation::Operation;
 use crate::logic::{ElectionRule, Event, Machine, MachineConfig, Role};
 use crate::names::Names;
+use crate::replica::log::LogReplicas;
 
 /// The time between updates of the conflicts and of the standbys' readiness.
 const HEALTH_INTERVAL: Duration = Duration::from_millis(500);
@@ -99,6 +103,7 @@ pub(crate) struct ServiceParts {
     pub(crate) policy: ServicePolicy,
     pub(crate) kind: ServiceType,
     pub(crate) disk: ReserveDisk,
+    pub(crate) logs: LogReplicas,
     pub(crate) definition: Definition,
     /// The other nodes that may take over, which store complete replicas.
     pub(crate) standbys: Vec<NodeId>,
@@ -125,6 +130,8 @@ pub(crate) struct ServicePolicy {
     pub(crate) is_created: bool,
     /// The tolerance is lowered to what the reachable members can provide.
     pub(crate) follows_members: bool,
+    /// Output waits for the commit of a checkpoint.
+    pub(crate) is_sync: bool,
     /// If no reachable node can resume the newest snapshot, the service boots from its disk.
     pub(crate) cold_boot: bool,
     /// Fewer than half of the members take over only on `snapctl service take-over`.
@@ -184,6 +191,7 @@ struct Driver {
     fetcher: Fetcher,
     host: Host,
     lag: LagMonitor,
+    log: LogLeader,
     losses: Losses,
     merger: Merger,
     meter: Meter,
@@ -205,6 +213,7 @@ impl Driver {
         );
         let mut random = StdRng::seed_from_u64(parts.seed);
         let (vm, reports) = VmThread::start(settings.clone())?;
+        vm.signals().log.set_sync(parts.policy.is_sync);
         let mut cx = Context {
             service: parts.machine.service,
             timing: parts.machine.timing,
@@ -237,6 +246,7 @@ impl Driver {
             fetcher: Fetcher::new(settings),
             host: Host::start(parts.definition, settings, parts.disk, &cx.tasks),
             lag: LagMonitor::default(),
+            log: LogLeader::new(vm.signals().log.clone(), parts.logs),
             losses: Losses::load(&settings.run, parts.lost_after),
             merger: Merger::new(parts.helper, settings),
             meter: Meter::default(),
@@ -303,6 +313,7 @@ impl Driver {
         }
         self.run_log.flush(&self.cx, &self.machine);
         self.fetcher.abort_takeover();
+        self.log.follow(None);
         // Closed first, so that the VM thread cannot block on a report while it is being joined.
         self.reports.close();
         let vm = self.vm;
@@ -315,6 +326,7 @@ impl Driver {
         self.machine.set_round_trip_ms(self.cx.cluster.round_trip().as_millis().try_into().unwrap_or(0));
         self.event(Event::Tick);
         self.send_settings();
+        self.tick_log();
         self.follow_members();
         self.channel.tick(&self.cx, &self.machine, &self.vm);
         self.lag.tick(&mut self.cx, &self.machine);

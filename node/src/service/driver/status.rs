@@ -6,10 +6,11 @@ use std::time::{Duration, Instant};
 use sustain_proto::Held;
 
 use super::Driver;
+use crate::config::DurabilityMode;
 use crate::limits;
 use crate::logic::Obstacle;
 use crate::service::status::{Fate, ServiceHealth, ServiceStatus};
-use crate::service::types::ProblemKind;
+use crate::service::types::{ProblemKind, is_gate_disabled};
 
 /// Whether the newest snapshot is old enough to report.
 fn is_late(age_ms: u64, interval: Duration) -> bool {
@@ -51,7 +52,7 @@ impl Driver {
             problem: self.cx.problems.worst(now_ms),
             drill: self.driller.last().cloned(),
             copies: own_copy.into_iter().chain(self.copies.remote(Instant::now())).collect(),
-            unmerged: if self.admission.is_stateful() {
+            unmerged: if self.admission.is_stateful() && !self.policy.is_sync {
                 self.merger.unmerged(&self.machine)
             } else {
                 Vec::new()
@@ -69,6 +70,8 @@ impl Driver {
             let name = self.cx.names.of(peer);
             format!("{name} runs an older version, so the greater term wins after a partition")
         });
+        let ungated = (self.policy.is_sync && is_gate_disabled())
+            .then(|| "the output gate is disabled for a test, so acknowledged writes can be lost".to_owned());
         ServiceHealth {
             service: self.cx.service.clone(),
             conflicts: self.conflicts.list().to_vec(),
@@ -81,7 +84,9 @@ impl Driver {
             awaits_operator: self.machine.awaits_operator(),
             pace: self.pace(),
             site: self.site(),
-            warnings: outdated.chain(self.local.clock_warning.clone()).collect(),
+            durability: if self.policy.is_sync { DurabilityMode::Sync } else { DurabilityMode::Async },
+            log: self.log.status(&self.cx),
+            warnings: outdated.chain(self.local.clock_warning.clone()).chain(ungated).collect(),
         }
     }
 
@@ -108,6 +113,10 @@ impl Driver {
                 "no primary: only {answered} of {nodes} nodes answer, and the others may still run the service. If \
                  they are down, `snapctl service take-over {}` resumes it here",
                 self.cx.service
+            ),
+            Obstacle::TooFewAnswer { answered, nodes, .. } if self.policy.is_sync => format!(
+                "no primary: {answered} of {nodes} nodes answer, and a synchronous service needs a majority; \
+                 `snapctl remove` removes nodes that are permanently gone"
             ),
             Obstacle::TooFewAnswer { answered, nodes, for_ever: true } => format!(
                 "no primary: {answered} of {nodes} nodes answer, and the service's type needs a majority; \

@@ -56,11 +56,15 @@ impl Driver {
         let _ = answer.send(reply);
     }
 
-    /// Holds the VM's output, so that the machine decides on exact traffic figures. Returns the time.
-    fn begin_step(&mut self) -> u64 {
+    fn close_gate(&mut self) {
         if self.local.ports.as_ref().and_then(Ports::gate).is_some_and(|gate| gate.close()) {
             self.machine.note_traffic(self.vm.next_seq().unwrap_or(0));
         }
+    }
+
+    /// Holds the VM's output, so that the machine decides on exact traffic figures. Returns the time.
+    fn begin_step(&mut self) -> u64 {
+        self.close_gate();
         self.machine.set_conditions(Conditions {
             has_waiting_client: self.waiting.any(),
             is_disqualified: self.host.disqualification().is_some()
@@ -80,6 +84,7 @@ impl Driver {
         if let Some(gate) = gate.filter(|_| !is_final && self.machine.releases_output(self.cx.now_ms())) {
             gate.open(until);
         }
+        self.log.follow(self.machine.state().leading_term());
         self.run_log.save(&self.cx, &self.machine, self.local.ports.is_some() || self.local.is_off);
         actions.into_iter().for_each(|action| self.act(action));
         self.machine.take_effects().into_iter().for_each(|effect| self.effect(effect));
@@ -105,11 +110,11 @@ impl Driver {
                 peers::claim(&self.cx, term, origin);
             }
             Action::PassedOver { passed, instead } => self.report_skipped(&passed, &instead),
-            Action::Gather { term, snapshot } => self.fetcher.start_takeover(&self.cx, term, snapshot),
+            Action::Gather { term, snapshot } => self.gather(term, snapshot),
             Action::Prepare { term, snapshot } => {
                 let remote = self.fetcher.take_startable(term);
-                let cold_boot = self.cold_boot(term);
-                self.start_vm(term, VmCommand::Prepare { term, snapshot, remote, cold_boot });
+                let (cold_boot, tail) = (self.cold_boot(term), self.log.take_tail(term));
+                self.start_vm(term, VmCommand::Prepare { term, snapshot, remote, cold_boot, tail });
             }
             Action::Resume { term, origin, parent } => {
                 self.start_vm(term, VmCommand::Resume { term, origin, parent });
@@ -165,6 +170,9 @@ impl Driver {
     }
 
     pub(super) fn forget_vm(&mut self) {
+        // Its held output must not leave with the commits of the next VM.
+        self.close_gate();
+        self.vm.signals().log.forget_output();
         self.local.stopped();
         self.host.is_out_of_space = false;
     }

@@ -13,12 +13,15 @@ use crate::service::vm::ColdBoot;
 /// How long an order waits for an election that this node can win. Other nodes' failing takeovers delay that.
 const ORDER_MS: u64 = 60_000;
 
+const NO_MAJORITY: &str = "a synchronous service needs a majority of the nodes; `snapctl remove` removes those that are permanently gone";
+
 /// The problems that explain a failed takeover, the most specific first.
-const CAUSES: [ProblemKind; 6] = [
+const CAUSES: [ProblemKind; 7] = [
     ProblemKind::Host,
     ProblemKind::Key,
     ProblemKind::Start,
     ProblemKind::Lost,
+    ProblemKind::Log,
     ProblemKind::Gather,
     ProblemKind::NoPrimary,
 ];
@@ -26,6 +29,8 @@ const CAUSES: [ProblemKind; 6] = [
 /// An operator's order to take over on this node.
 pub(super) struct Order {
     cold_boot: bool,
+    /// The takeover of a synchronous service may lose committed entries of its log.
+    accepts_loss: bool,
     answer: Answer<bool>,
     until_ms: u64,
     /// The term that this node has claimed for it.
@@ -33,15 +38,20 @@ pub(super) struct Order {
 }
 
 impl Driver {
-    pub(super) fn order_takeover(&mut self, cold_boot: bool, answer: Answer<bool>) {
+    pub(super) fn order_takeover(&mut self, cold_boot: bool, accepts_loss: bool, answer: Answer<bool>) {
+        if let Some(term) = self.primary_term().filter(|_| accepts_loss && self.machine.reaches_enough()) {
+            return drop(answer.send(Ok(self.log.force(&self.cx, &self.machine, term))));
+        }
         let refusal = match self.cx.problems.first_of(&[ProblemKind::Host, ProblemKind::Key]) {
+            _ if accepts_loss && !self.machine.reaches_enough() => NO_MAJORITY,
             _ if self.has_primary() => return drop(answer.send(Ok(false))),
             Some(problem) => problem,
+            None if self.policy.is_sync && !self.machine.reaches_enough() => NO_MAJORITY,
             None if !self.machine.reaches_enough() => "its type needs a majority of the nodes",
             None if self.order.is_some() => "another takeover was ordered on this node",
             None => {
-                self.order =
-                    Some(Order { cold_boot, answer, until_ms: self.cx.now_ms() + ORDER_MS, term: None });
+                let until_ms = self.cx.now_ms() + ORDER_MS;
+                self.order = Some(Order { cold_boot, accepts_loss, answer, until_ms, term: None });
                 self.host.requalify();
                 self.cx.problems.clear(&[ProblemKind::Start, ProblemKind::Lost, ProblemKind::Gather]);
                 return self.machine.order_takeover(self.cx.now_ms(), true);
@@ -56,6 +66,20 @@ impl Driver {
         if let Some(order) = self.order.as_mut().filter(|_| self.machine.role() != Role::Server) {
             order.term.get_or_insert(term);
         }
+    }
+
+    /// Whether an operator accepts that the takeover in `term` loses data.
+    pub(super) fn accepts_loss(&self, term: Term) -> bool {
+        self.order.as_ref().is_some_and(|order| order.accepts_loss && order.term == Some(term))
+    }
+
+    /// Passes on an input after which the machine claims a further term, to which an order then applies.
+    pub(super) fn retry_takeover(&mut self, input: Input) {
+        if let Some(order) = &mut self.order {
+            order.term = None;
+            self.machine.order_takeover(self.cx.now_ms(), matches!(input, Input::Superseded { .. }));
+        }
+        self.input(input);
     }
 
     /// Answers the operator once the ordered takeover has succeeded or failed.

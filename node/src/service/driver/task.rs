@@ -64,6 +64,11 @@ impl Driver {
     pub(super) fn reconfigure(&mut self, parts: ServiceParts) {
         let settings = &parts.vm;
         (self.cx.timing, self.cx.interval) = (parts.machine.timing, settings.interval);
+        if parts.policy.is_sync != self.policy.is_sync {
+            self.vm.signals().log.set_sync(parts.policy.is_sync);
+            // Without the log, only a snapshot protects what clients have been told.
+            self.vm.send(VmCommand::Hasten);
+        }
         (self.listen, self.policy) = (parts.listen, parts.policy);
         self.cx.sites.is_wanted = parts.policy.site_durability;
         let branches = branch_settings(settings, parts.helper.is_some(), parts.policy, parts.seed);
@@ -99,7 +104,8 @@ impl Driver {
             true => !self.machine.is_storage_only(peer),
             false => self.durability.is_configured(peer) || self.machine.last_view(peer).is_some(),
         };
-        let standbys = self.cx.peers.iter().copied().filter(is_standby).collect();
+        let standbys = self.cx.peers.iter().copied();
+        let standbys = standbys.filter(|peer| is_standby(peer) || self.log.is_replica(peer)).collect();
         if self.durability.adapt(&mut self.cx, reachable, standbys) {
             self.replicate();
             self.vm.send(VmCommand::Refresh);
@@ -113,6 +119,7 @@ pub(super) fn branch_settings(
     policy: ServicePolicy,
     incarnation: u64,
 ) -> BranchSettings {
-    let (sees_all_output, minority_needs_operator) = (!vm.spec.vm.outbound, policy.minority_needs_operator);
-    BranchSettings { has_helper, sees_all_output, minority_needs_operator, incarnation }
+    let ServicePolicy { minority_needs_operator, is_sync, .. } = policy;
+    let sees_all_output = is_sync || !vm.spec.vm.outbound;
+    BranchSettings { has_helper, sees_all_output, minority_needs_operator, is_sync, incarnation }
 }

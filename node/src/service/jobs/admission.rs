@@ -73,7 +73,10 @@ impl Admission {
     /// Opens or closes admission. Returns whether anything changed.
     pub(crate) fn update(&mut self, cx: &mut Context, machine: &Machine, has_unmerged: bool) -> bool {
         let is_primary = machine.role() == Role::Server;
-        let closed = if !machine.reaches_enough() {
+        let closed = if !self.needs_majority() {
+            // The output of a synchronous service waits by itself.
+            None
+        } else if !machine.reaches_enough() {
             Some(Closed::Minority)
         } else if is_primary && !machine.serves() {
             Some(Closed::Confirming)

@@ -15,6 +15,7 @@ pub(super) mod guest_channel;
 pub(super) mod hook;
 pub(super) mod host;
 pub(super) mod lag;
+pub(super) mod log;
 pub(super) mod merge;
 pub(super) mod peers;
 pub(super) mod probe;

@@ -1,10 +1,13 @@
 //! Types that the proxy, the VM thread and the driver share.
 
 mod hardware;
+mod held_output;
+pub(crate) mod log_election;
 mod output_gate;
 mod problems;
 pub(crate) mod requests;
 mod settings;
+mod shared_log;
 mod signals;
 pub(crate) mod sites;
 mod target;
@@ -15,5 +18,6 @@ pub(super) use hardware::{current_hardware, with_hardware};
 pub(super) use problems::{ProblemKind, Problems};
 pub(crate) use settings::VmSettings;
 pub(super) use settings::{COPY_DIRECTORY, DRILL_DIRECTORY, MERGE_DIRECTORY};
+pub(super) use shared_log::{Epoch, Link, SharedLog, is_gate_disabled};
 pub(super) use signals::Signals;
 pub(super) use target::{NewestSnapshot, Ports, Target, Upstream};

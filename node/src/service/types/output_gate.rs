@@ -11,6 +11,7 @@ use std::time::Instant;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
 
+use super::held_output::HeldOutput;
 use super::signals::Signals;
 
 /// The gate of one VM, initially closed. It opens for a limited time, so a process that wakes from a freeze finds it
@@ -55,14 +56,17 @@ impl OutputGate {
 
     /// Puts a connection to the guest behind the gate.
     pub(crate) fn wrap<S>(&self, guest: S) -> Gated<S> {
-        Gated { guest, gate: self.clone(), opening: None, is_unanswered: false }
+        let held = HeldOutput::new(self.signals.log.clone());
+        Gated { guest, gate: self.clone(), held, opening: None, is_unanswered: false }
     }
 }
 
-/// A connection to the guest that can be read only while the gate is open.
+/// A connection to the guest that can be read only while the gate is open. The output of a synchronous service also
+/// waits for its commit.
 pub(crate) struct Gated<S> {
     guest: S,
     gate: OutputGate,
+    held: HeldOutput,
     opening: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
     /// The last bytes went to the guest.
     is_unanswered: bool,
@@ -83,12 +87,23 @@ impl<S: AsyncRead + Unpin> AsyncRead for Gated<S> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
+        let is_held = this.held.is_needed();
+        // Reading ahead lets one checkpoint cover all that the guest has sent.
+        while is_held && this.held.has_room() && buffer.remaining() > 0 {
+            let mut scratch = ReadBuf::new(buffer.initialize_unfilled());
+            let Poll::Ready(read) = Pin::new(&mut this.guest).poll_read(context, &mut scratch) else { break };
+            this.gate.signals.note_traffic(&mut this.is_unanswered, false);
+            this.held.push(read.map(|()| scratch.filled()));
+        }
         loop {
             if let Some(opening) = &mut this.opening {
                 ready!(opening.as_mut().poll(context));
                 this.opening = None;
             }
             let until = this.gate.open_until.borrow();
+            if is_open(&until) && is_held {
+                return this.held.poll_take(context, buffer);
+            }
             if is_open(&until) {
                 let before = buffer.filled().len();
                 let read = Pin::new(&mut this.guest).poll_read(context, buffer);

@@ -20,6 +20,8 @@ pub(crate) enum ProblemKind {
     Lost,
     /// A snapshot could not be fetched from the peers.
     Gather,
+    /// The checkpoint log allows no takeover.
+    Log,
     /// The newest durable snapshot survives fewer losses than the tolerance.
     Level,
     /// No new snapshot becomes durable.
@@ -38,6 +40,8 @@ pub(crate) enum ProblemKind {
     Rebase,
     /// No snapshot can be taken.
     Snapshot,
+    /// Output waits for a commit.
+    Output,
     /// The service could not be started here.
     Start,
     /// The service is stopped because it could not be powered on.

@@ -1,10 +1,12 @@
 //! What the proxy and the driver tell the VM thread's pacer. They share flags instead of sending commands, because
 //! the thread may be busy with a snapshot for a long time.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 
+use super::shared_log::SharedLog;
 use crate::logic::pacing::Observation;
 
 #[derive(Debug, Default)]
@@ -14,6 +16,7 @@ pub(crate) struct Signals {
     unanswered: AtomicUsize,
     is_unsettled: AtomicBool,
     durable_seq: Mutex<Option<u64>>,
+    pub(crate) log: Arc<SharedLog>,
 }
 
 impl Signals {
@@ -43,6 +46,11 @@ impl Signals {
         self.is_active.load(Ordering::SeqCst)
     }
 
+    /// Whether the last bytes of some connection went to the guest.
+    pub(crate) fn has_unanswered(&self) -> bool {
+        self.unanswered.load(Ordering::SeqCst) > 0
+    }
+
     /// Peers have come or gone.
     pub(crate) fn note_unsettled(&self) {
         self.is_unsettled.store(true, Ordering::SeqCst);
@@ -57,7 +65,7 @@ impl Signals {
     pub(crate) fn take(&self, disk_written_bytes: Option<u64>) -> Observation {
         Observation {
             is_active: self.is_active.swap(false, Ordering::SeqCst),
-            has_unanswered: self.unanswered.load(Ordering::SeqCst) > 0,
+            has_unanswered: self.has_unanswered(),
             is_unsettled: self.is_unsettled.swap(false, Ordering::SeqCst),
             disk_written_bytes,
             durable_seq: *self.durable_seq.lock(),

@@ -7,8 +7,9 @@ use std::io;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use sustain_log::{ChangedRegion, Changes};
 use sustain_proto::RegionName;
-use sustain_store::{Push, RegionSource};
+use sustain_store::{Push, PushError, RegionSource};
 use sustain_vmdriver::SnapshotSink;
 
 use super::revert::Revert;
@@ -19,6 +20,8 @@ pub(super) struct Ingest<'a> {
     push: &'a mut Push,
     cancelled: &'a AtomicBool,
     revert: Option<&'a Revert>,
+    /// The changes that checkpoints have taken from the VM since the parent.
+    unsaved: &'a Changes,
     /// The regions that no longer have the parent's contents.
     begun: BTreeSet<RegionName>,
 }
@@ -29,8 +32,22 @@ impl<'a> Ingest<'a> {
         push: &'a mut Push,
         cancelled: &'a AtomicBool,
         revert: Option<&'a Revert>,
+        unsaved: &'a Changes,
     ) -> Self {
-        Self { push, cancelled, revert, begun: BTreeSet::new() }
+        Self { push, cancelled, revert, unsaved, begun: BTreeSet::new() }
+    }
+}
+
+/// Gives a region of a push the changes of checkpoints.
+pub(super) fn ingest_unsaved(
+    push: &mut Push,
+    name: &RegionName,
+    region: &ChangedRegion,
+) -> Result<(), PushError> {
+    if region.is_resized() {
+        push.ingest(name, region)
+    } else {
+        push.ingest_changes(name, region, &region.ranges())
     }
 }
 
@@ -70,6 +87,9 @@ impl SnapshotSink for Ingest<'_> {
         if let Some(revert) = self.revert {
             revert.apply(self.push, name, &mut self.begun)?;
         }
+        if let Some(region) = self.unsaved.regions.get(name).filter(|_| self.begun.insert(name.clone())) {
+            ingest_unsaved(self.push, name, region)?;
+        }
         Ok(self.push.ingest_changes(name, source, ranges)?)
     }
 
@@ -79,11 +99,12 @@ impl SnapshotSink for Ingest<'_> {
         source: &dyn RegionSource,
         changed: &[Range<u64>],
     ) -> Result<(), Box<dyn Error + Send + Sync>> {
-        match self.revert {
-            // It has grown from the old snapshot's region, not from the parent's.
-            Some(_) => self.region(name, source, None),
-            None => Ok(self.push.ingest_grown(name, source, changed)?),
+        // It has grown from the old snapshot's region or from a checkpoint's, not from the parent's.
+        let has_unsaved = self.unsaved.regions.get(name).is_some_and(|region| !region.ranges().is_empty());
+        if self.revert.is_some() || has_unsaved {
+            return self.region(name, source, None);
         }
+        Ok(self.push.ingest_grown(name, source, changed)?)
     }
 
     fn is_cancelled(&self) -> bool {

@@ -11,6 +11,7 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::RwLock;
 use sustain_gossip::RemoteSnapshot;
+use sustain_log::Changes;
 use sustain_proto::{RegionName, SnapshotId, chunk_bytes_at};
 use sustain_store::{ChunkRead, ReadError, error_chain};
 use sustain_vmdriver::disk::{BlockSource, ChunkContent, SnapshotBlocks, Unavailable};
@@ -18,6 +19,7 @@ use tokio::sync::mpsc;
 
 use super::backfill::{Backfill, Peers, Reader, Remainder};
 use super::messages::VmReport;
+use super::replay::ChangedBlocks;
 use crate::limits;
 use crate::replica::repair::Repairer;
 
@@ -31,6 +33,8 @@ pub(super) struct Backing {
     remote: Option<Remote>,
     backfill: Option<Backfill>,
     regions: Vec<Weak<LazyRegion>>,
+    /// The changes that a log has made to the snapshot, until the VM has stored one that includes them.
+    pub(super) tail: Option<Changes>,
 }
 
 struct Remote {
@@ -54,7 +58,7 @@ impl Backing {
             bytes_on_demand: 0,
         });
         let generation = base.unwrap_or(snapshot);
-        Self { repairer, snapshot, generation, remote, backfill: None, regions: Vec::new() }
+        Self { repairer, snapshot, generation, remote, backfill: None, regions: Vec::new(), tail: None }
     }
 
     /// The snapshot as it was gathered, if part of it was on peers.
@@ -71,6 +75,16 @@ impl Backing {
     }
 
     fn open(&self, name: &str) -> Result<Option<Arc<dyn BlockSource>>, ReadError> {
+        let changed =
+            self.tail.iter().flat_map(|tail| &tail.regions).find(|(other, _)| other.as_str() == name);
+        Ok(self.open_stored(name)?.map(|snapshot| match changed {
+            Some((_, changed)) => Arc::new(ChangedBlocks { snapshot, changed: changed.clone() }),
+            None => snapshot,
+        }))
+    }
+
+    /// A region as the snapshot has it.
+    pub(super) fn open_stored(&self, name: &str) -> Result<Option<Arc<dyn BlockSource>>, ReadError> {
         if let Some(Remote { peers, reader, .. }) = &self.remote {
             let region = reader.regions().iter().find(|region| region.name.as_str() == name);
             return Ok(region.map(|region| {
@@ -119,12 +133,13 @@ impl Backing {
 
     /// The VM has taken a snapshot, or a rebase has rewritten its newest. The regions move to that if it is of another
     /// generation, if the last pack has arrived, or if chunks were fetched: it has those that the guest changed, which
-    /// need not be fetched again.
-    pub(super) fn follow(&mut self, snapshot: SnapshotId, generation: SnapshotId) {
+    /// need not be fetched again. `is_new`: the VM has taken it, so it includes a replayed tail.
+    pub(super) fn follow(&mut self, snapshot: SnapshotId, generation: SnapshotId, is_new: bool) {
+        let had_tail = self.tail.take_if(|_| is_new).is_some();
         let is_complete = self.remainder().is_none();
         let is_outdated =
             |remote: &Remote| is_complete || remote.peers.remote.bytes_on_demand() > remote.bytes_on_demand;
-        if generation == self.generation && !self.remote.as_ref().is_some_and(is_outdated) {
+        if generation == self.generation && !had_tail && !self.remote.as_ref().is_some_and(is_outdated) {
             return;
         }
         (self.snapshot, self.generation) = (snapshot, generation);

@@ -11,6 +11,7 @@ use tokio::sync::oneshot;
 
 use super::backfill::Remainder;
 use super::rebase::Staging;
+use super::replay::Tail;
 use crate::logic::operation::Step;
 use crate::logic::pacing::Stretch;
 use crate::logic::{Event, SnapshotToken};
@@ -27,6 +28,8 @@ pub(crate) enum VmCommand {
         /// The snapshot, if part of it is still on peers.
         remote: Option<Arc<RemoteSnapshot>>,
         cold_boot: ColdBoot,
+        /// The checkpoints after the snapshot.
+        tail: Option<Tail>,
     },
     Resume {
         term: Term,
@@ -68,6 +71,10 @@ pub(crate) enum VmCommand {
     Reconfigure(Box<VmSettings>),
     /// Take another snapshot even if the VM is idle or powered off, so that its durability is assessed again.
     Refresh,
+    /// Take a snapshot as soon as the pacer allows.
+    Hasten,
+    /// A checkpoint may be due, or a snapshot complete.
+    Wake,
     Stop,
 }
 

@@ -1,15 +1,18 @@
 //! Prepares a VM from a snapshot: fills its memory from the store, and attaches the sources of its disk and ISO.
 
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use sustain_gossip::{GatherError, RemoteSnapshot};
+use sustain_log::{Overlay, ReplayError};
 use sustain_proto::SnapshotId;
 use sustain_store::{ErrorKind, RestoreError, error_chain};
 use sustain_vmdriver::{PreparedVm, REGION_DISK, REGION_ISO, RestoreMode, StartError};
 
 use super::cancel::Cancel;
 use super::lazy::Backing;
+use super::replay::{ChangedTarget, Tail};
 use crate::config::drivers::of_pushed_files;
 use crate::limits;
 use crate::replica::repair::Repairer;
@@ -19,6 +22,8 @@ use crate::service::types::VmSettings;
 pub(crate) struct Prepared {
     pub(crate) vm: Box<dyn PreparedVm>,
     pub(super) backing: Backing,
+    /// What a replayed tail has changed.
+    pub(super) overlay: Option<Overlay>,
 }
 
 /// Why a VM cannot be prepared.
@@ -33,6 +38,9 @@ pub(crate) enum PrepareError {
     /// The snapshot cannot be read from the store.
     #[error("cannot restore the snapshot")]
     Restore(#[from] RestoreError),
+    /// The checkpoints after the snapshot cannot be applied.
+    #[error("cannot replay the log; `snapctl service take-over --accept-data-loss` continues without it")]
+    Replay(#[from] ReplayError),
     /// Part of the snapshot is on other nodes, which do not supply it.
     #[error("cannot fetch the snapshot")]
     Gather(#[source] Box<GatherError>),
@@ -75,7 +83,22 @@ impl Restorer<'_> {
         remote: Option<Arc<RemoteSnapshot>>,
         report: impl Fn(String),
     ) -> Result<Prepared, PrepareError> {
-        let error = match self.prepare(snapshot, remote.clone()) {
+        self.prepare_with_tail(snapshot, remote, None, &report)
+    }
+
+    /// The same, and replays the checkpoints that follow the snapshot.
+    pub(super) fn prepare_with_tail(
+        &self,
+        snapshot: SnapshotId,
+        remote: Option<Arc<RemoteSnapshot>>,
+        tail: Option<&Tail>,
+        report: &dyn Fn(String),
+    ) -> Result<Prepared, PrepareError> {
+        let error = match self.prepare(snapshot, remote.clone(), tail) {
+            Err(error @ PrepareError::Replay(_)) if tail.is_some_and(|tail| tail.is_optional) => {
+                report(format!("the service continues from its last snapshot: {}", error_chain(&error)));
+                return self.prepare_with_tail(snapshot, remote, None, report);
+            }
             Err(error) if error.is_damage() => error,
             other => return other,
         };
@@ -85,7 +108,7 @@ impl Restorer<'_> {
             Ok((damaged, remote)) => {
                 let why = error_chain(&error);
                 report(format!("{damaged} damaged packs were repaired from peers: {why}"));
-                self.prepare(snapshot, remote.map(Arc::new))
+                self.prepare(snapshot, remote.map(Arc::new), tail)
             }
             Err(failed) => {
                 report(error_chain(&failed));
@@ -98,6 +121,7 @@ impl Restorer<'_> {
         &self,
         snapshot: SnapshotId,
         remote: Option<Arc<RemoteSnapshot>>,
+        tail: Option<&Tail>,
     ) -> Result<Prepared, PrepareError> {
         let settings = self.settings;
         let manifest = match &remote {
@@ -109,18 +133,25 @@ impl Restorer<'_> {
         }
         let mut vm = settings.driver.prepare_machine(&settings.spec, &settings.run, self.mode)?;
         let mut backing = Backing::new(self.repairer(), snapshot, manifest.base(), remote.clone());
+        let open = |name: &str| {
+            backing.open_stored(name).map_err(io::Error::other)?.ok_or(io::ErrorKind::NotFound.into())
+        };
+        let overlay = tail.map(|tail| tail.replay(&settings.store, &manifest, &open)).transpose()?;
+        backing.tail = overlay.as_ref().map(Overlay::changes);
         if let Some(disk) = backing.region(REGION_DISK).map_err(RestoreError::from)? {
             vm.set_disk(disk);
         }
         if let Some(iso) = backing.region(REGION_ISO).map_err(RestoreError::from)? {
             vm.set_iso(iso);
         }
-        let cancel = Cancel(self.cancelled);
+        let (cancel, changes) = (Cancel(self.cancelled), backing.tail.clone().unwrap_or_default());
+        let target = ChangedTarget::new(vm.target(), &changes);
         match remote {
-            Some(remote) => remote.reader().restore(vm.target(), &cancel)?,
-            None => settings.store.restore(snapshot, vm.target(), &cancel)?,
+            Some(remote) => remote.reader().restore(&target, &cancel)?,
+            None => settings.store.restore(snapshot, &target, &cancel)?,
         };
-        Ok(Prepared { vm, backing })
+        drop(target);
+        Ok(Prepared { vm, backing, overlay })
     }
 
     fn repairer(&self) -> Repairer {

@@ -194,7 +194,7 @@ impl Worker {
     ) -> Result<(Box<dyn Vm>, Backing), PrepareError> {
         let restorer = self.restorer(mode);
         let remote = restorer.gather(snapshot)?;
-        let Prepared { vm, backing } =
+        let Prepared { vm, backing, .. } =
             restorer.prepare_or_repair(snapshot, remote, |what| self.report(VmReport::Warning(what)))?;
         Ok((vm.resume()?, backing))
     }

@@ -6,18 +6,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::thread::JoinHandle;
+use std::time::Duration;
 use std::{io, thread};
 
 use sustain_gossip::RemoteSnapshot;
 use sustain_proto::{SnapshotId, Term, TermOrigin};
 use sustain_store::error_chain;
-use sustain_vmdriver::{ChannelEnd, ChannelLink, GuestError, Power, RestoreMode, Vm, remove_left_behind};
+use sustain_vmdriver::{
+    ChannelEnd, ChannelLink, GuestError, Power, RestoreMode, SharedHold, Vm, remove_left_behind,
+};
 use tokio::sync::mpsc;
 
 use super::errors::{is_node_failure, needs_cold_boot};
 use super::lazy::Backing;
 use super::messages::{ColdBoot, OpenChannel, Start, Started, VmCommand, VmReport};
 use super::rebase::ClusterStager;
+use super::replay::Tail;
 use super::restore::{PrepareError, Prepared, Restorer};
 use super::running::{NextSeq, Position, Running, SnapshotSettings};
 use crate::limits;
@@ -29,7 +33,7 @@ use crate::service::types::{
 
 /// A handle on the thread.
 pub(crate) struct VmThread {
-    commands: SyncSender<VmCommand>,
+    commands: Arc<SyncSender<VmCommand>>,
     cancelled: Arc<AtomicBool>,
     interrupted: Arc<AtomicBool>,
     next: Arc<AtomicU64>,
@@ -45,9 +49,19 @@ impl VmThread {
         let cancelled = Arc::new(AtomicBool::new(false));
         let interrupted = Arc::new(AtomicBool::new(false));
         let next = Arc::<AtomicU64>::default();
-        let signals = Arc::<Signals>::default();
+        let (signals, commands) = (Arc::<Signals>::default(), Arc::new(commands));
+        let is_woken = Arc::<AtomicBool>::default();
+        let (sender, woken) = (Arc::downgrade(&commands), is_woken.clone());
+        signals.log.set_vm_waker(Box::new(move || {
+            // At most one such command waits in the queue. If that is full, the thread is awake anyway.
+            let send = |commands: Arc<SyncSender<_>>| commands.try_send(VmCommand::Wake).is_ok();
+            if !woken.swap(true, Ordering::SeqCst) && !sender.upgrade().is_some_and(send) {
+                woken.store(false, Ordering::SeqCst);
+            }
+        }));
         let worker = Worker {
-            settings,
+            settings: with_hold(settings, &signals),
+            is_woken,
             inbox,
             reports,
             cancelled: cancelled.clone(),
@@ -94,6 +108,12 @@ impl VmThread {
     }
 }
 
+/// Puts the outbound traffic of the primary's VM behind the log.
+fn with_hold(mut settings: VmSettings, signals: &Signals) -> VmSettings {
+    settings.spec.hold = Some(SharedHold(signals.log.clone()));
+    settings
+}
+
 /// Whether a command stops the VM or leaves it paused.
 const fn ends_run(command: &VmCommand) -> bool {
     matches!(command, VmCommand::Stop | VmCommand::Save { last: true })
@@ -101,7 +121,7 @@ const fn ends_run(command: &VmCommand) -> bool {
 
 pub(super) enum Slot {
     Nothing,
-    Prepared { term: Term, prepared: Box<Prepared>, cold_boot: ColdBoot },
+    Prepared { term: Term, prepared: Box<Prepared>, cold_boot: ColdBoot, tail: Option<Tail> },
     Running(Box<Running>),
 }
 
@@ -113,6 +133,8 @@ pub(super) struct Worker {
     interrupted: Arc<AtomicBool>,
     next: Arc<AtomicU64>,
     signals: Arc<Signals>,
+    /// A [`VmCommand::Wake`] is in the inbox.
+    is_woken: Arc<AtomicBool>,
     pub(super) vm: Slot,
     /// The ports of the running VM, as the proxy has them.
     pub(super) ports: Option<Ports>,
@@ -130,7 +152,7 @@ impl Worker {
         }
         loop {
             let wait = match &self.vm {
-                Slot::Running(running) => running.due_in().min(limits::VM_WATCH),
+                Slot::Running(running) => running.idle_time().min(limits::VM_WATCH),
                 _ => limits::VM_WATCH,
             };
             match self.inbox.recv_timeout(wait) {
@@ -157,8 +179,8 @@ impl Worker {
         }
         match command {
             VmCommand::Boot { term } => self.boot(term),
-            VmCommand::Prepare { term, snapshot, remote, cold_boot } => {
-                self.prepare(term, snapshot, remote, cold_boot)
+            VmCommand::Prepare { term, snapshot, remote, cold_boot, tail } => {
+                self.prepare(term, snapshot, remote, cold_boot, tail)
             }
             VmCommand::Resume { term, origin, parent } => self.resume(term, origin, parent),
             VmCommand::Renew { term } => {
@@ -214,7 +236,7 @@ impl Worker {
                 self.report(VmReport::Stepped { id, step, outcome });
             }
             VmCommand::Reconfigure(settings) => {
-                self.settings = *settings;
+                self.settings = with_hold(*settings, &self.signals);
                 self.apply_settings();
             }
             VmCommand::Refresh => {
@@ -222,6 +244,12 @@ impl Worker {
                     running.refresh();
                 }
             }
+            VmCommand::Hasten => {
+                if let Slot::Running(running) = &mut self.vm {
+                    running.hasten(Duration::ZERO);
+                }
+            }
+            VmCommand::Wake => self.is_woken.store(false, Ordering::SeqCst),
             VmCommand::Stop => {
                 self.stop();
                 self.cancelled.store(false, Ordering::Release);
@@ -253,7 +281,11 @@ impl Worker {
     fn boot(&mut self, term: Term) {
         self.stop();
         match self.settings.driver.start_machine(&self.settings.spec, &self.settings.run) {
-            Ok(vm) => self.started(vm, Position::start(term, None, None), Start::Booted, None),
+            Ok(vm) => {
+                let position = Position::start(term, None, None);
+                self.install(vm, position, None);
+                self.started(position, Start::Booted);
+            }
             Err(error) => self.failed(term, "cannot start the VM", &error),
         }
     }
@@ -264,16 +296,17 @@ impl Worker {
         snapshot: SnapshotId,
         remote: Option<Arc<RemoteSnapshot>>,
         mut cold_boot: ColdBoot,
+        tail: Option<Tail>,
     ) {
         self.stop();
-        let mut prepared = self.load(snapshot, remote.clone(), cold_boot);
+        let mut prepared = self.load(snapshot, remote.clone(), cold_boot, tail.as_ref());
         if prepared.as_ref().is_err_and(|error| self.falls_back(cold_boot, error)) {
             cold_boot = ColdBoot::Always;
-            prepared = self.load(snapshot, remote, cold_boot);
+            prepared = self.load(snapshot, remote, cold_boot, tail.as_ref());
         }
         match prepared {
             Ok(prepared) => {
-                self.vm = Slot::Prepared { term, prepared: Box::new(prepared), cold_boot };
+                self.vm = Slot::Prepared { term, prepared: Box::new(prepared), cold_boot, tail };
                 self.report(VmReport::Event(Event::Prepared { term }));
             }
             Err(error) => self.failed(term, "cannot restore the VM", &error),
@@ -285,10 +318,11 @@ impl Worker {
         snapshot: SnapshotId,
         remote: Option<Arc<RemoteSnapshot>>,
         cold_boot: ColdBoot,
+        tail: Option<&Tail>,
     ) -> Result<Prepared, PrepareError> {
         let mode = if cold_boot == ColdBoot::Always { RestoreMode::PoweredOff } else { RestoreMode::AsSaved };
         let restorer = Restorer { settings: &self.settings, cancelled: &self.cancelled, mode };
-        restorer.prepare_or_repair(snapshot, remote, |what| self.report(VmReport::Warning(what)))
+        restorer.prepare_with_tail(snapshot, remote, tail, &|what| self.report(VmReport::Warning(what)))
     }
 
     /// Whether a failed restore is followed by a cold boot, which is then reported.
@@ -302,9 +336,9 @@ impl Worker {
 
     fn resume(&mut self, term: Term, origin: Option<TermOrigin>, parent: SnapshotId) {
         let slot = std::mem::replace(&mut self.vm, Slot::Nothing);
-        let (Prepared { vm, mut backing }, cold_boot) = match slot {
-            Slot::Prepared { term: prepared_for, prepared, cold_boot } if prepared_for == term => {
-                (*prepared, cold_boot)
+        let (Prepared { vm, mut backing, overlay }, cold_boot, tail) = match slot {
+            Slot::Prepared { term: prepared_for, prepared, cold_boot, tail } if prepared_for == term => {
+                (*prepared, cold_boot, tail)
             }
             other => {
                 drop(other);
@@ -321,15 +355,23 @@ impl Worker {
                 let position = Position::start(term, origin, Some(parent));
                 self.report(VmReport::Restored { snapshot: parent, seq: position.seq });
                 backing.fill(self.reports.clone());
-                self.started(vm, position, start, Some(backing));
+                self.install(vm, position, Some(backing));
+                if let (Slot::Running(running), Some(overlay)) = (&mut self.vm, overlay) {
+                    running.continues_log(
+                        overlay,
+                        tail.filter(|_| start == Start::Resumed).map(|tail| tail.epoch),
+                    );
+                }
+                self.started(position, start);
             }
             Err(error) if self.falls_back(cold_boot, &error) => {
-                match self.load(parent, backing.gathered(), ColdBoot::Always) {
+                match self.load(parent, backing.gathered(), ColdBoot::Always, tail.as_ref()) {
                     Ok(prepared) => {
                         self.vm = Slot::Prepared {
                             term,
                             prepared: Box::new(prepared),
                             cold_boot: ColdBoot::Always,
+                            tail,
                         };
                         self.resume(term, origin, parent);
                     }
@@ -351,8 +393,7 @@ impl Worker {
     }
 
     /// Completes a takeover.
-    fn started(&mut self, vm: Box<dyn Vm>, position: Position, start: Start, backing: Option<Backing>) {
-        self.install(vm, position, backing);
+    fn started(&mut self, position: Position, start: Start) {
         self.announce(start, Some(position.seq));
         self.report(VmReport::Event(Event::Running { term: position.term }));
     }
@@ -436,6 +477,11 @@ impl Worker {
 
     fn supervise(&mut self) {
         let Slot::Running(running) = &mut self.vm else { return };
+        // First, because clients wait for it.
+        let mut reports = Vec::new();
+        running.advance_log(&mut reports);
+        reports.into_iter().for_each(|report| self.report(report));
+        let Slot::Running(running) = &mut self.vm else { return };
         if let Some(how) = running.exited() {
             let term = running.term();
             let lost = std::mem::replace(&mut self.vm, Slot::Nothing);
@@ -451,14 +497,12 @@ impl Worker {
         let mut reports: Vec<_> = running.stall_change().map(VmReport::Stalled).into_iter().collect();
         reports.extend(running.clock_change());
         running.finish_rebase(&mut reports);
-        let due = running.is_snapshot_due(&mut reports);
+        if running.is_snapshot_due(&mut reports) {
+            running.begin_snapshot(&mut reports);
+        }
         reports.into_iter().for_each(|report| self.report(report));
         if let Some(report) = woken {
             self.report(VmReport::Woken(report));
-        }
-        if due {
-            // The reports carry the outcome.
-            let _ = self.take_snapshot();
         }
     }
 

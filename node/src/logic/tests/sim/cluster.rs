@@ -161,6 +161,7 @@ impl Cluster {
         let settings = BranchSettings {
             has_helper: self.world.is_some(),
             sees_all_output: true,
+            is_sync: false,
             minority_needs_operator: self.minority_needs_operator,
             incarnation: self.nodes[node].incarnation,
         };

@@ -14,6 +14,7 @@ pub(crate) fn definition_of(service: &ServiceSettings) -> Definition {
     ports.dedup();
     let mut settings = vec![
         ("type", service.kind.to_string()),
+        ("durability", service.durability().to_string()),
         ("tolerance", service.tolerance.to_string()),
         ("site durability", service.site_durability().to_string()),
         ("driver", if service.command.is_some() { "command" } else { "qemu" }.to_owned()),

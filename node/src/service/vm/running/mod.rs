@@ -1,5 +1,7 @@
 //! A running VM and its chain of snapshots.
 
+mod logging;
+
 use std::error::Error;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -7,13 +9,14 @@ use std::time::{Duration, Instant};
 
 use sustain_proto::{ServiceName, SnapshotId, StoreFormat, Term, TermOrigin};
 use sustain_store::{
-    Growth, Pace, PushLineage, PushRequest, RebaseError, RebaseOptions, RebasePolicy, Retention,
+    Growth, Pace, PushLineage, PushReport, PushRequest, RebaseError, RebaseOptions, RebasePolicy, Retention,
     SnapshotInfo, Store, error_chain,
 };
 use sustain_vmdriver::{
-    GuestAgent, GuestError, Power, SnapshotError, SnapshotScope, Vm, VmState, WakeReport,
+    GuestAgent, GuestError, Power, SnapshotError, SnapshotScope, SnapshotTimings, Vm, VmState, WakeReport,
 };
 
+use self::logging::Logging;
 use super::backfill::Remainder;
 use super::cancel::Cancel;
 use super::errors::{StillFetching, is_busy, is_generation_full, is_out_of_space};
@@ -22,6 +25,7 @@ use super::ingest::Ingest;
 use super::lazy::Backing;
 use super::messages::{SnapshotReport, VmReport};
 use super::rebase::{BackgroundRebase, Stager, Staging};
+use super::recorder::Failure;
 use super::revert::Revert;
 use crate::clock::{self, Monotonic, millis};
 use crate::limits;
@@ -120,6 +124,7 @@ pub(super) struct Running {
     /// The snapshot from which a restored VM reads on demand.
     backing: Option<Backing>,
     rebase: Option<BackgroundRebase>,
+    logging: Logging,
 }
 
 /// Whether the guest is stalled, and the value last reported.
@@ -170,6 +175,7 @@ impl Running {
             damaged_ms: None,
             backing,
             rebase: None,
+            logging: Logging::new(),
         };
         running.publish_next(running.next_seq());
         running
@@ -287,7 +293,7 @@ impl Running {
 
     /// Whether to take a periodic snapshot now.
     pub(super) fn is_snapshot_due(&mut self, reports: &mut Vec<VmReport>) -> bool {
-        if !self.due_in().is_zero() {
+        if !self.due_in().is_zero() || self.logging.is_saving() {
             return false;
         }
         let now_ms = self.observe();
@@ -332,7 +338,7 @@ impl Running {
         self.merged = Some(head);
     }
 
-    /// The number of the next snapshot. None is in progress when this is called.
+    /// The number of the next snapshot to begin.
     pub(super) fn next_seq(&self) -> u64 {
         self.seq.saturating_add(1)
     }
@@ -382,8 +388,35 @@ impl Running {
     /// Takes one snapshot and returns its number. After a failure, which is reported, the guest keeps running and the
     /// next snapshot is tried on schedule.
     pub(super) fn take_snapshot(&mut self, reports: &mut Vec<VmReport>) -> Result<u64, String> {
+        self.finish_saving(true, reports);
+        loop {
+            // A snapshot that cannot be written from a checkpoint is read from the VM in the second round.
+            if let Some(outcome) = self.begin_snapshot(reports).or_else(|| self.finish_saving(true, reports))
+            {
+                return outcome;
+            }
+        }
+    }
+
+    /// Like [`Running::take_snapshot`], but returns none if the snapshot is being written in the background.
+    pub(super) fn begin_snapshot(&mut self, reports: &mut Vec<VmReport>) -> Option<Result<u64, String>> {
         let (started, begun_ms) = (Instant::now(), self.observe());
-        let outcome = self.try_snapshot(begun_ms);
+        let outcome = match self.start_saving(started, begun_ms) {
+            Ok(true) => return None,
+            Ok(false) => self.try_snapshot(begun_ms),
+            Err(error) => Err(error),
+        };
+        Some(self.conclude(outcome, started, begun_ms, reports))
+    }
+
+    /// Acts on the outcome of a snapshot.
+    fn conclude(
+        &mut self,
+        outcome: Result<SnapshotReport, Failure>,
+        started: Instant,
+        begun_ms: u64,
+        reports: &mut Vec<VmReport>,
+    ) -> Result<u64, String> {
         if outcome.is_ok() && self.activity == Activity::OffUnsaved {
             self.activity = Activity::Off;
         }
@@ -440,24 +473,27 @@ impl Running {
         }
     }
 
-    fn try_snapshot(
-        &mut self,
-        begun_ms: u64,
-    ) -> Result<SnapshotReport, Box<dyn Error + Send + Sync + 'static>> {
-        let remainder = self.remainder();
-        if remainder.as_ref().is_some_and(|remainder| remainder.blocks_snapshots) {
-            return Err(StillFetching { seq: self.seq }.into());
-        }
-        let mut push = self.settings.store.begin_push(PushRequest {
+    fn push_request(&self) -> PushRequest {
+        PushRequest {
             service: self.settings.service.clone(),
             lineage: PushLineage::Explicit {
                 term: self.term,
                 origin: self.origin,
                 parents: self.parent.into_iter().chain(self.merged).collect(),
-                seq: self.seq + 1,
+                seq: self.next_seq(),
             },
             time_ms: clock::wall_ms(),
-        })?;
+        }
+    }
+
+    /// Reads a snapshot from the VM.
+    fn try_snapshot(&mut self, begun_ms: u64) -> Result<SnapshotReport, Failure> {
+        self.stop_logging();
+        let remainder = self.remainder();
+        if remainder.as_ref().is_some_and(|remainder| remainder.blocks_snapshots) {
+            return Err(StillFetching { seq: self.seq }.into());
+        }
+        let mut push = self.settings.store.begin_push(self.push_request())?;
         if remainder.is_some() && !push.continues() {
             return Err(StillFetching { seq: self.seq }.into());
         }
@@ -475,22 +511,32 @@ impl Running {
         // Published before the pause, because work from now on may miss this snapshot.
         self.publish_next(self.next_seq().saturating_add(1));
         let revert = self.revert.as_ref().filter(|_| scope == SnapshotScope::Changes);
-        let timings =
-            self.vm.snapshot(scope, &mut Ingest::new(&mut push, &self.settings.cancelled, revert))?;
-        let now = Instant::now();
-        // The guest resumed before ingestion, which took this long.
-        let after = Duration::try_from_secs_f64(timings.after_ms / 1e3).unwrap_or_default();
-        let resumed_at = now.checked_sub(after).unwrap_or(now);
-        let captured_ms = self.clock.now_ms();
+        let unsaved = self.logging.recorder.as_ref().filter(|_| scope == SnapshotScope::Changes);
+        let unsaved = unsaved.map(|recorder| recorder.overlay.changes()).unwrap_or_default();
+        let log = &self.settings.signals.log;
+        let (epoch, ticket) = (log.epoch(self.term).map(|(epoch, _)| epoch), log.begin());
+        let mut ingest = Ingest::new(&mut push, &self.settings.cancelled, revert, &unsaved);
+        let timings = self.vm.snapshot(scope, &mut ingest)?;
+        let (resumed_at, captured_ms) = (resumed_at(&timings), self.clock.now_ms());
+        // A failed commit may still appear in the store, and a log must not name two states by one number.
+        self.seq += u64::from(epoch.is_some());
         let report = push.commit()?;
         self.vm.committed();
-        self.parent = Some(report.snapshot);
-        (self.merged, self.revert, self.damaged_ms) = (None, None, None);
-        self.seq = report.seq;
-        self.follow(report.snapshot, report.base.unwrap_or(report.snapshot));
-        self.generation.taken();
-        self.pacer.taken(Taken { seq: report.seq, begun_ms, captured_ms, committed_ms: self.clock.now_ms() });
+        self.restart_log(epoch, ticket, report.snapshot);
+        (self.merged, self.revert) = (None, None);
+        self.stored(
+            &report,
+            Taken { seq: report.seq, begun_ms, captured_ms, committed_ms: self.clock.now_ms() },
+        );
         Ok(SnapshotReport { push: report, pause_ms: timings.pause_ms, resumed_at, seconds: 0.0 })
+    }
+
+    /// Continues from a snapshot that has been committed to the store.
+    fn stored(&mut self, report: &PushReport, taken: Taken) {
+        (self.parent, self.seq, self.damaged_ms) = (Some(report.snapshot), report.seq, None);
+        self.follow(report.snapshot, report.base.unwrap_or(report.snapshot), true);
+        self.generation.taken();
+        self.pacer.taken(taken);
     }
 
     /// Whether to wait for the repair of a parent that has lost a pack. The alternative is a base that shares nothing
@@ -505,10 +551,10 @@ impl Running {
     }
 
     /// Lets a restored VM read from its newest snapshot, which has this base.
-    fn follow(&mut self, newest: SnapshotId, base: SnapshotId) {
+    fn follow(&mut self, newest: SnapshotId, base: SnapshotId, is_new: bool) {
         // Until its first snapshot, a VM that was rolled back differs from the newest.
         if let Some(backing) = self.backing.as_mut().filter(|_| self.revert.is_none()) {
-            backing.follow(newest, base);
+            backing.follow(newest, base, is_new);
         }
     }
 
@@ -573,7 +619,8 @@ impl Running {
 
     /// Commits a prepared rebase, between two snapshots.
     pub(super) fn finish_rebase(&mut self, reports: &mut Vec<VmReport>) {
-        let Some(outcome) = self.rebase.as_mut().and_then(BackgroundRebase::outcome) else { return };
+        let rebase = self.rebase.as_mut().filter(|_| !self.logging.is_saving());
+        let Some(outcome) = rebase.and_then(BackgroundRebase::outcome) else { return };
         let Some(rebase) = self.rebase.take().filter(|rebase| !rebase.is_cancelled()) else { return };
         // Only this thread pushes for the VM, so there is nothing to wait for. The commit also rewrites the snapshots
         // of a rival primary, and may never catch up with them, so stepping down must be able to interrupt it.
@@ -585,10 +632,11 @@ impl Running {
                     report.kept.iter().find(|(before, _)| *before == old).map(|pair| pair.1)
                 };
                 let parent = self.parent.and_then(renamed);
-                parent.into_iter().for_each(|parent| self.follow(parent, report.base));
+                parent.into_iter().for_each(|parent| self.follow(parent, report.base, false));
                 // The VM tracks its changes relative to the parent, so no other snapshot can take its place. A large
                 // base and its deltas keep their ids.
                 self.parent = parent.or(self.parent);
+                self.check_log_key();
                 let following = deltas_of(self.parent, &known_snapshots(&self.settings));
                 self.generation.rebased(following, self.growth().map_or(0, |growth| growth.delta_bytes));
                 let newest = self.parent.unwrap_or(report.base);
@@ -612,6 +660,13 @@ impl Running {
         let usable = known.filter_map(|(info, is_complete)| (is_complete || is_remote).then_some(info));
         to_promote(&usable.collect::<Vec<_>>(), &self.term, self.origin)
     }
+}
+
+/// When the guest resumed from a snapshot that has just been captured.
+fn resumed_at(timings: &SnapshotTimings) -> Instant {
+    let (now, after) =
+        (Instant::now(), Duration::try_from_secs_f64(timings.after_ms / 1e3).unwrap_or_default());
+    now.checked_sub(after).unwrap_or(now)
 }
 
 /// The service's snapshots, including those whose base is partly on peers.

@@ -1,0 +1,166 @@
+//! This node's replicas of checkpoint logs. Any member keeps one on request, also without the service's key.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Instant, UNIX_EPOCH};
+
+use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
+use sustain_gossip::IncomingForward;
+use sustain_log::limits::MESSAGE_BYTES_MAX;
+use sustain_log::{LogFile, Reply, Request, decode, encode};
+use sustain_proto::wire::SnapshotSummary;
+use sustain_proto::{NodeId, ServiceName};
+use sustain_store::Store;
+use sustain_store::disk::Disk;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use tokio::sync::watch;
+
+use crate::limits;
+
+/// The subdirectory of the store.
+const DIRECTORY: &str = "logs";
+
+/// Clones share the replicas.
+#[derive(Clone)]
+pub(crate) struct LogReplicas {
+    store: Store,
+    disk: Arc<dyn Disk>,
+    open: Arc<Mutex<BTreeMap<ServiceName, Slot>>>,
+    imports: watch::Sender<()>,
+}
+
+type Slot = Arc<Mutex<Option<Replica>>>;
+
+struct Replica {
+    file: LogFile,
+    /// The service's snapshots in the store, and when they were listed.
+    held: Option<(Vec<SnapshotSummary>, Instant)>,
+}
+
+/// Reads one message. Memory is allocated as its bytes arrive.
+pub(crate) async fn read_message<T: DeserializeOwned>(
+    stream: &mut (impl AsyncRead + Unpin),
+) -> io::Result<T> {
+    let bytes = stream.read_u32_le().await? as usize;
+    if bytes > MESSAGE_BYTES_MAX {
+        return Err(io::Error::other(format!("a log message has {bytes} bytes")));
+    }
+    let mut body = Vec::with_capacity(bytes.min(1 << 20));
+    stream.take(bytes as u64).read_to_end(&mut body).await?;
+    decode(&body).map_err(io::Error::other)
+}
+
+/// A number that differs for a copy of the directory: its time of creation, or else its inode.
+fn place_of(directory: &Path) -> io::Result<u64> {
+    let metadata = std::fs::metadata(directory)?;
+    let created = metadata.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+    Ok(created.map_or(metadata.ino(), |since| since.as_nanos() as u64))
+}
+
+impl LogReplicas {
+    pub(crate) fn new(store: Store, disk: Arc<dyn Disk>) -> Self {
+        Self { store, disk, open: Arc::default(), imports: watch::Sender::default() }
+    }
+
+    fn path(&self, service: &ServiceName) -> PathBuf {
+        self.store.path().join(DIRECTORY).join(format!("{service}.log"))
+    }
+
+    /// Snapshots have arrived, for which a replica may be waiting.
+    pub(crate) fn imported(&self) {
+        self.imports.send_replace(());
+    }
+
+    fn open(&self, service: &ServiceName) -> io::Result<Replica> {
+        let directory = self.store.path().join(DIRECTORY);
+        self.disk.create_folder(&directory)?;
+        self.disk.sync_folder(self.store.path())?;
+        let file =
+            LogFile::open(self.disk.clone(), &self.path(service), place_of(&directory)?, rand::random())?;
+        if let Some(why) = file.reset() {
+            tracing::warn!(%service, why, "the replica of the log votes again only after it has caught up");
+        }
+        Ok(Replica { file, held: None })
+    }
+
+    /// Handles a request, unless it would change nothing and `needs_change`.
+    fn try_handle(
+        &self,
+        service: &ServiceName,
+        request: &Request,
+        needs_change: bool,
+    ) -> io::Result<Option<Reply>> {
+        let slot = {
+            let mut open = self.open.lock();
+            if open.len() >= limits::LOGS_MAX && !open.contains_key(service) {
+                return Err(io::Error::other("it keeps too many logs"));
+            }
+            open.entry(service.clone()).or_default().clone()
+        };
+        let mut slot = slot.lock();
+        let Replica { file, held } = match &mut *slot {
+            Some(replica) => replica,
+            none => none.insert(self.open(service)?),
+        };
+        // An append needs the list only to drop old entries.
+        let is_append = matches!(request, Request::Append { .. });
+        held.take_if(|(_, listed)| !is_append || listed.elapsed() >= limits::LOG_LISTING_AGE_MAX);
+        let (held, _) = held.get_or_insert_with(|| {
+            let known = self.store.snapshots_known(service).into_iter();
+            (
+                known.filter_map(|(info, is_complete)| is_complete.then(|| info.summary())).collect(),
+                Instant::now(),
+            )
+        });
+        Ok((!needs_change || file.is_changed_by(request, held)).then(|| file.handle(request, held)))
+    }
+
+    /// Handles a request of this node or a peer, and returns when its effect is on the disk.
+    pub(crate) async fn handle(&self, service: &ServiceName, request: Request) -> Reply {
+        let (request, mut imports) = (Arc::new(request), self.imports.subscribe());
+        let mut waits = matches!(*request, Request::Probe { awaits_snapshot: true, .. });
+        loop {
+            let (replicas, service, request) = (self.clone(), service.clone(), request.clone());
+            let handled = tokio::task::spawn_blocking(move || replicas.try_handle(&service, &request, waits));
+            match handled.await.map_err(io::Error::other).and_then(|reply| reply) {
+                Ok(Some(reply)) => return reply,
+                Ok(None) => drop(tokio::time::timeout(limits::LOG_PROBE_WAIT, imports.changed()).await),
+                Err(error) => return Reply::Failed(format!("it cannot open its log: {error}")),
+            }
+            waits = false;
+        }
+    }
+
+    /// Answers a peer's requests until it closes the stream.
+    pub(crate) async fn serve(self, from: NodeId, service: ServiceName, incoming: IncomingForward) {
+        let serve = async {
+            let mut stream = incoming.accept().await?;
+            loop {
+                let request: Request = read_message(&mut stream).await?;
+                if request.term().node != from {
+                    return io::Result::<()>::Err(io::Error::other("the request has another node's term"));
+                }
+                let reply = self.handle(&service, request).await;
+                stream.write_all(&encode(&reply).map_err(io::Error::other)?).await?;
+            }
+        };
+        if let Err(error) = serve.await {
+            tracing::debug!(%service, peer = %from.short(), %error, "a stream of the log ended");
+        }
+    }
+
+    /// Deletes the log of a purged service.
+    pub(crate) fn remove(&self, service: &ServiceName) -> io::Result<()> {
+        let slot = self.open.lock().remove(service).unwrap_or_default();
+        let mut replica = slot.lock();
+        *replica = None;
+        match self.disk.remove(&self.path(service)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed.and_then(|()| self.disk.sync_folder(&self.store.path().join(DIRECTORY))),
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! Carries the leader's requests to one replica, and its replies back.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Instant;
+
+use sustain_gossip::ForwardStream;
+use sustain_log::{Reply, Request, encode};
+use tokio::io::AsyncWriteExt;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use super::election::Network;
+use crate::limits::LOG_RETRY;
+use crate::replica::log::read_message;
+use crate::service::types::{Link, SharedLog};
+
+/// Runs until it is aborted.
+pub(super) async fn run(network: Network, log: Arc<SharedLog>, link: Link) {
+    loop {
+        let Err(why) = match network.connect(link.0).await {
+            Ok(Some(stream)) => remote(&log, link, stream).await,
+            Ok(None) => local(&log, link, &network).await,
+            Err(why) => Err(why),
+        };
+        log.replied(link, Err(why));
+        sleep(LOG_RETRY).await;
+    }
+}
+
+async fn next_request(log: &SharedLog, link: Link, changes: &mut watch::Receiver<()>) -> Request {
+    loop {
+        changes.mark_unchanged();
+        if let Some(request) = log.request_for(link) {
+            return request;
+        }
+        // The log owns the sender.
+        let _ = changes.changed().await;
+    }
+}
+
+async fn pass_on(log: &SharedLog, link: Link, reply: Reply) {
+    // The leader would ask again at once.
+    if matches!(reply, Reply::Failed(_)) {
+        sleep(LOG_RETRY).await;
+    }
+    log.replied(link, Ok(reply));
+}
+
+async fn local(log: &SharedLog, link: Link, network: &Network) -> Result<Infallible, String> {
+    let mut changes = log.changes();
+    loop {
+        let (request, began) = (next_request(log, link, &mut changes).await, Instant::now());
+        let reply = network.local.handle(&network.service, request).await;
+        if matches!(reply, Reply::Appended(_)) {
+            log.meter.lock().sync_ms.add(began.elapsed().as_secs_f64() * 1e3);
+        }
+        pass_on(log, link, reply).await;
+    }
+}
+
+/// Requests do not wait for replies.
+async fn remote(log: &SharedLog, link: Link, stream: ForwardStream) -> Result<Infallible, String> {
+    let ((mut replies, mut requests), mut changes) = (tokio::io::split(stream), log.changes());
+    let send = async {
+        loop {
+            let frame =
+                encode(&next_request(log, link, &mut changes).await).map_err(std::io::Error::other)?;
+            requests.write_all(&frame).await?;
+        }
+    };
+    let receive = async {
+        loop {
+            pass_on(log, link, read_message(&mut replies).await?).await;
+        }
+    };
+    let ended: std::io::Result<Infallible> =
+        tokio::select! { ended = send => ended, ended = receive => ended };
+    ended.map_err(|error| format!("the connection has ended: {error}"))
+}

@@ -1,0 +1,289 @@
+//! The primary's side of a service's checkpoint log, shared by the output gates, the VM thread and the links to the
+//! replicas.
+//!
+//! ```text
+//! output is read ─▶ ticket n ─▶ checkpoint n begins ─▶ its entry is appended ─▶ committed ─▶ tickets up to n leave
+//! ```
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::SeqCst};
+use std::sync::{OnceLock, Weak};
+
+use parking_lot::Mutex;
+use sustain_log::{Leader, Reply, Request};
+use sustain_proto::{Held, NodeId, Term};
+use sustain_vmdriver::OutputHold;
+use tokio::sync::watch;
+
+/// The measurements of which the status shows the median.
+const SAMPLES_KEPT: usize = 256;
+
+/// Lets output leave at once, to show that a test of the guarantee can fail.
+const NO_GATE_VARIABLE: &str = "SUSTAIN_TEST_NO_OUTPUT_GATE";
+
+pub(crate) fn is_gate_disabled() -> bool {
+    static IS_DISABLED: OnceLock<bool> = OnceLock::new();
+    *IS_DISABLED.get_or_init(|| std::env::var_os(NO_GATE_VARIABLE).is_some_and(|value| value == "1"))
+}
+
+/// Identifies one leader. What was prepared for an earlier one is ignored.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Epoch(u64);
+
+/// Identifies one connection to a replica.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Link(pub(crate) NodeId, u64);
+
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Samples(VecDeque<f64>);
+
+impl Samples {
+    pub(crate) fn add(&mut self, value: f64) {
+        self.0.truncate(SAMPLES_KEPT - 1);
+        self.0.push_front(value);
+    }
+
+    pub(crate) fn median(&self) -> Option<f64> {
+        let mut values = Vec::from(self.0.clone());
+        values.sort_by(f64::total_cmp);
+        values.get(values.len() / 2).copied()
+    }
+}
+
+/// Figures for the status, since the node started.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct LogMeter {
+    pub(crate) checkpoints: u64,
+    pub(crate) checkpoint_bytes: u64,
+    pub(crate) pause_ms: Samples,
+    pub(crate) capture_ms: Samples,
+    pub(crate) sync_ms: Samples,
+    /// Why the last checkpoint failed, if it did.
+    pub(crate) failure: Option<String>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    leader: Option<Leader>,
+    epoch: Epoch,
+    /// The last index of earlier leaders. A term may have several, and must not use an index twice.
+    last_index: u64,
+    /// The index and ticket of each uncommitted checkpoint.
+    pending: VecDeque<(u64, u64)>,
+    links: BTreeMap<NodeId, u64>,
+    links_made: u64,
+}
+
+type Waker = Box<dyn Fn() + Send + Sync>;
+
+#[derive(Default)]
+pub(crate) struct SharedLog {
+    state: Mutex<State>,
+    is_sync: AtomicBool,
+    /// The tickets of the last checkpoint that began, of the last output, and of the last checkpoint in the log.
+    begun: AtomicU64,
+    wanted: AtomicU64,
+    logged: AtomicU64,
+    released: watch::Sender<u64>,
+    /// Signals that the leader may have further requests.
+    changed: watch::Sender<()>,
+    watchers: Mutex<Vec<Weak<dyn Fn() + Send + Sync>>>,
+    vm: OnceLock<Waker>,
+    /// The output that all gates hold.
+    pub(crate) held_bytes: AtomicUsize,
+    pub(crate) meter: Mutex<LogMeter>,
+}
+
+impl std::fmt::Debug for SharedLog {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("SharedLog").finish_non_exhaustive()
+    }
+}
+
+impl OutputHold for SharedLog {
+    fn ticket(&self) -> u64 {
+        if !self.is_sync() {
+            return 0;
+        }
+        let ticket = self.begun.load(SeqCst) + 1;
+        self.wanted.fetch_max(ticket, SeqCst);
+        self.wake_vm();
+        // The mode may have ended in between, and its last release with it.
+        if self.is_sync() && !is_gate_disabled() { ticket } else { 0 }
+    }
+
+    fn released(&self) -> u64 {
+        *self.released.borrow()
+    }
+
+    fn watch(&self, wake: Weak<dyn Fn() + Send + Sync>) {
+        let mut watchers = self.watchers.lock();
+        watchers.retain(|watcher| watcher.strong_count() > 0);
+        watchers.push(wake);
+    }
+}
+
+impl SharedLog {
+    pub(crate) fn is_sync(&self) -> bool {
+        self.is_sync.load(SeqCst)
+    }
+
+    /// Changes the mode. Leaving synchronous mode ends the leader and releases all output.
+    pub(crate) fn set_sync(&self, is_sync: bool) {
+        if self.is_sync.swap(is_sync, SeqCst) && !is_sync {
+            self.lead(None);
+            self.release(self.begin());
+        }
+    }
+
+    pub(crate) fn set_vm_waker(&self, wake: Waker) {
+        // There is one VM thread.
+        let _ = self.vm.set(wake);
+    }
+
+    pub(crate) fn wake_vm(&self) {
+        self.vm.get().into_iter().for_each(|wake| wake());
+    }
+
+    pub(crate) fn releases(&self) -> watch::Receiver<u64> {
+        self.released.subscribe()
+    }
+
+    fn release(&self, ticket: u64) {
+        if self
+            .released
+            .send_if_modified(|released| std::mem::replace(released, ticket.max(*released)) < ticket)
+        {
+            self.watchers.lock().iter().filter_map(Weak::upgrade).for_each(|wake| wake());
+        }
+    }
+
+    /// Whether some output is in no checkpoint of the log.
+    pub(crate) fn wants_checkpoint(&self) -> bool {
+        self.wanted.load(SeqCst) > self.logged.load(SeqCst).max(self.released())
+    }
+
+    pub(crate) fn holds_output(&self) -> bool {
+        self.wanted.load(SeqCst) > self.released()
+    }
+
+    /// The VM is gone, and no checkpoint will include its last output.
+    pub(crate) fn forget_output(&self) {
+        self.wanted.store(0, SeqCst);
+    }
+
+    /// Must be called before the pause of each checkpoint or snapshot. Returns the ticket of the output that it covers.
+    pub(crate) fn begin(&self) -> u64 {
+        self.begun.fetch_add(1, SeqCst) + 1
+    }
+
+    /// Replaces the leader. The checkpoints that the old one has not committed release nothing.
+    pub(crate) fn lead(&self, leader: Option<Leader>) -> Epoch {
+        let mut state = self.state.lock();
+        state.last_index = state.leader.iter().map(Leader::last_index).fold(state.last_index, u64::max);
+        (state.leader, state.epoch.0) = (leader, state.epoch.0 + 1);
+        state.pending.clear();
+        state.links.clear();
+        self.logged.store(0, SeqCst);
+        self.wake_vm();
+        state.epoch
+    }
+
+    /// The greatest index that any leader of this process has used.
+    pub(crate) fn last_index(&self) -> u64 {
+        let state = self.state.lock();
+        state.leader.iter().map(Leader::last_index).fold(state.last_index, u64::max)
+    }
+
+    /// The epoch of the leader of this term, if there is one, and whether it has room for a checkpoint.
+    pub(crate) fn epoch(&self, term: Term) -> Option<(Epoch, bool)> {
+        let state = self.state.lock();
+        state.leader.as_ref().filter(|leader| leader.term() == term).map(|it| (state.epoch, it.has_room()))
+    }
+
+    pub(crate) fn read<T>(&self, read: impl FnOnce(&Leader) -> T) -> Option<T> {
+        self.state.lock().leader.as_ref().map(read)
+    }
+
+    /// Changes the leader, if the state `is_current`, and acts on what that commits.
+    fn update(
+        &self,
+        is_current: impl FnOnce(&State) -> bool,
+        change: impl FnOnce(&mut Leader) -> Option<(u64, u64)>,
+    ) {
+        let mut guard = self.state.lock();
+        let is_current = is_current(&guard);
+        let State { leader: Some(leader), pending, .. } = &mut *guard else { return };
+        if !is_current {
+            return;
+        }
+        let (had_room, committed) = (leader.has_room(), leader.committed());
+        if let Some((index, ticket)) = change(leader) {
+            // Without a quorum only snapshots are added. Their output can wait for the newest.
+            if pending.len() >= SAMPLES_KEPT {
+                pending.pop_back();
+            }
+            pending.push_back((index, ticket));
+            self.logged.store(ticket, SeqCst);
+        }
+        let done = pending.iter().take_while(|(index, _)| *index <= leader.committed()).count();
+        let ticket = pending.drain(..done).map(|(_, ticket)| ticket).next_back();
+        let has_room_again = leader.committed() > committed && !had_room;
+        drop(guard);
+        ticket.into_iter().for_each(|ticket| self.release(ticket));
+        self.changed.send_replace(());
+        if has_room_again {
+            self.wake_vm();
+        }
+    }
+
+    /// Appends the checkpoint that began with `ticket`. `snapshot` is written from its state.
+    pub(crate) fn append(&self, epoch: Epoch, ticket: u64, payload: Vec<u8>, snapshot: Option<Held>) {
+        self.update(|state| state.epoch == epoch, |leader| Some((leader.append(payload, snapshot)?, ticket)));
+    }
+
+    /// Begins the log anew at the stored snapshot that began with `ticket`.
+    pub(crate) fn restart_at(&self, epoch: Epoch, ticket: u64, snapshot: Held) {
+        self.update(|state| state.epoch == epoch, |leader| Some((leader.restart_at(snapshot), ticket)));
+    }
+
+    pub(crate) fn tick(&self, now_ms: u64, members: &[sustain_log::Member]) {
+        let tick = |leader: &mut Leader| {
+            leader.tick(now_ms, members);
+            None
+        };
+        self.update(|_| true, tick);
+    }
+
+    pub(crate) fn changes(&self) -> watch::Receiver<()> {
+        self.changed.subscribe()
+    }
+
+    /// Replaces the link to a replica. `why` explains that it is not connected yet.
+    pub(crate) fn link(&self, node: NodeId, why: &str) -> Link {
+        let mut state = self.state.lock();
+        state.links_made += 1;
+        let link = Link(node, state.links_made);
+        state.links.insert(node, link.1);
+        state.leader.iter_mut().for_each(|leader| leader.disconnected(node, why.to_owned()));
+        link
+    }
+
+    pub(crate) fn request_for(&self, Link(node, number): Link) -> Option<Request> {
+        let mut state = self.state.lock();
+        let is_current = state.links.get(&node) == Some(&number);
+        state.leader.as_mut().filter(|_| is_current)?.request_for(node)
+    }
+
+    /// Passes on a replica's reply, or the end of the connection with its reason.
+    pub(crate) fn replied(&self, Link(node, number): Link, reply: Result<Reply, String>) {
+        let pass = |leader: &mut Leader| {
+            match reply {
+                Ok(reply) => leader.replied(node, reply),
+                Err(why) => leader.disconnected(node, why),
+            }
+            None
+        };
+        self.update(|state| state.links.get(&node) == Some(&number), pass);
+    }
+}

@@ -1,0 +1,134 @@
+//! Takes a VM's checkpoints, and writes snapshots from them in the background.
+//!
+//! The VM tracks its changes since the last checkpoint. Those between the last snapshot and that checkpoint are in
+//! the overlay, so every snapshot must include them.
+
+use std::error::Error;
+use std::ops::Range;
+use std::sync::Arc;
+use std::thread::{self, JoinHandle};
+use std::time::Instant;
+
+use sustain_log::{Capture, CaptureError, Changes, CheckpointKey, Overlay};
+use sustain_proto::{Held, RegionName};
+use sustain_store::{PushReport, PushRequest, RegionSource, Store};
+use sustain_vmdriver::{SnapshotScope, SnapshotSink, SnapshotTimings, Vm};
+
+use super::ingest::ingest_unsaved;
+use crate::service::types::{Epoch, SharedLog};
+
+pub(super) type Failure = Box<dyn Error + Send + Sync>;
+
+pub(super) struct Recorder {
+    pub(super) overlay: Overlay,
+    /// The leader whose log ends in the overlay's state, and the key of its checkpoints. Without them the log can
+    /// continue only at a snapshot.
+    pub(super) log: Option<(Epoch, CheckpointKey)>,
+}
+
+struct Sink<'a> {
+    overlay: &'a Overlay,
+    capture: Capture,
+    needs_snapshot: bool,
+}
+
+impl SnapshotSink for Sink<'_> {
+    fn region(
+        &mut self,
+        name: &RegionName,
+        source: &dyn RegionSource,
+        changed: Option<&[Range<u64>]>,
+    ) -> Result<(), Failure> {
+        let added = self.capture.add(self.overlay, name, source, changed);
+        self.needs_snapshot |= matches!(added, Err(CaptureError::NeedsSnapshot));
+        Ok(added?)
+    }
+}
+
+impl Recorder {
+    /// Takes a checkpoint and appends it to the log. Returns none if only a snapshot can commit the VM's changes.
+    pub(super) fn checkpoint(
+        &mut self,
+        vm: &mut dyn Vm,
+        log: &SharedLog,
+        snapshot: Option<Held>,
+    ) -> Result<Option<SnapshotTimings>, Failure> {
+        let Some((epoch, key)) = &self.log else { return Ok(None) };
+        let (began, ticket) = (Instant::now(), log.begin());
+        let mut sink = Sink { overlay: &self.overlay, capture: Capture::default(), needs_snapshot: false };
+        let timings = vm.snapshot(SnapshotScope::Changes, &mut sink);
+        let taken = match (timings, sink.needs_snapshot) {
+            (_, true) => None,
+            (timings, false) => Some((timings?, sink.capture)),
+        };
+        let encoded =
+            taken.and_then(|(timings, capture)| Some((timings, self.overlay.commit(capture, key).ok()?)));
+        let Some((timings, payload)) = encoded else {
+            self.log = None;
+            return Ok(None);
+        };
+        let bytes = payload.len() as u64;
+        log.append(*epoch, ticket, payload, snapshot);
+        snapshot.into_iter().for_each(|snapshot| self.overlay.mark(snapshot));
+        let mut meter = log.meter.lock();
+        (meter.checkpoints, meter.checkpoint_bytes) = (meter.checkpoints + 1, meter.checkpoint_bytes + bytes);
+        meter.pause_ms.add(timings.pause_ms);
+        meter.capture_ms.add(began.elapsed().as_secs_f64() * 1e3);
+        drop(meter);
+        vm.committed();
+        Ok(Some(timings))
+    }
+}
+
+/// The parent of a snapshot is gone or damaged, so the snapshot must be read from the VM.
+#[derive(Debug, thiserror::Error)]
+#[error("the previous snapshot cannot be continued")]
+pub(super) struct NoParent;
+
+/// A snapshot that is being written from an overlay. Dropping it waits for the end.
+pub(super) struct BackgroundPush(Option<JoinHandle<()>>, std::sync::mpsc::Receiver<Pushed>);
+
+pub(super) type Pushed = Result<(PushReport, Changes), Failure>;
+
+fn push(store: &Store, request: PushRequest, changes: Changes) -> Pushed {
+    let mut push = store.begin_push(request)?;
+    if !push.continues() {
+        return Err(NoParent.into());
+    }
+    push.leave_half_the_cores();
+    changes.regions.iter().try_for_each(|(name, region)| ingest_unsaved(&mut push, name, region))?;
+    Ok((push.commit()?, changes))
+}
+
+impl BackgroundPush {
+    pub(super) fn start(
+        store: Store,
+        request: PushRequest,
+        changes: Changes,
+        log: Arc<SharedLog>,
+    ) -> std::io::Result<Self> {
+        let (sender, outcome) = std::sync::mpsc::sync_channel(1);
+        let thread = thread::Builder::new().name("snapshot".to_owned()).spawn(move || {
+            // The receiver outlives the thread.
+            let _ = sender.send(push(&store, request, changes));
+            log.wake_vm();
+        })?;
+        Ok(Self(Some(thread), outcome))
+    }
+
+    /// The outcome, once there is one or if the caller `waits`.
+    pub(super) fn outcome(&self, waits: bool) -> Option<Pushed> {
+        let outcome = match self.1.try_recv() {
+            Err(std::sync::mpsc::TryRecvError::Empty) if !waits => return None,
+            outcome => outcome.or_else(|_| self.1.recv()),
+        };
+        Some(outcome.unwrap_or_else(|_| Err("the snapshot's thread has failed".into())))
+    }
+}
+
+impl Drop for BackgroundPush {
+    fn drop(&mut self) {
+        // A panic has been reported as the outcome.
+        let _ = self.0.take().map(JoinHandle::join);
+    }
+}

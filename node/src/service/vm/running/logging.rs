@@ -1,0 +1,196 @@
+//! When a running VM takes checkpoints, and how they relate to its snapshots.
+//!
+//! A snapshot is normally written in the background from a checkpoint, whose entry names it. If the log cannot take a
+//! change, a snapshot is read from the VM, and the log begins anew there. No checkpoint is taken in between, so a
+//! snapshot that the log does not name is later than all of its entries.
+
+use std::time::{Duration, Instant};
+
+use sustain_log::{CheckpointPace, Overlay};
+use sustain_proto::{Held, SnapshotId};
+use sustain_store::error_chain;
+
+use super::{Activity, Running};
+use crate::limits;
+use crate::logic::pacing::Taken;
+use crate::service::types::{Epoch, SharedLog};
+use crate::service::vm::errors::is_busy;
+use crate::service::vm::messages::{SnapshotReport, VmReport};
+use crate::service::vm::recorder::{BackgroundPush, Failure, NoParent, Recorder};
+use crate::service::vm::replay::checkpoint_key;
+
+pub(super) struct Logging {
+    pub(super) recorder: Option<Recorder>,
+    saving: Option<Saving>,
+    pace: CheckpointPace,
+    created: Instant,
+}
+
+/// A snapshot that is being written.
+struct Saving {
+    push: BackgroundPush,
+    started: Instant,
+    begun_ms: u64,
+    captured_ms: u64,
+    pause_ms: f64,
+    resumed_at: Instant,
+}
+
+impl Logging {
+    pub(super) fn new() -> Self {
+        Self { recorder: None, saving: None, pace: CheckpointPace::default(), created: Instant::now() }
+    }
+
+    pub(super) const fn is_saving(&self) -> bool {
+        self.saving.is_some()
+    }
+}
+
+impl Running {
+    fn log(&self) -> &SharedLog {
+        &self.settings.signals.log
+    }
+
+    /// The VM was restored from its parent and a replayed tail, with which the log of `epoch` ends. Without that, the
+    /// VM's state is not the log's.
+    pub(crate) fn continues_log(&mut self, overlay: Overlay, epoch: Option<Epoch>) {
+        let manifest = self.parent.and_then(|parent| self.settings.store.manifest(parent).ok());
+        let key = manifest.and_then(|(manifest, _)| checkpoint_key(&self.settings.store, manifest.key));
+        self.logging.recorder = Some(Recorder { overlay, log: epoch.zip(key) });
+        // A replica whose log has diverged can rejoin only at a snapshot of this term.
+        self.hasten(limits::TERM_SNAPSHOT_WAIT);
+    }
+
+    /// Whether the log ends in the state of the last checkpoint, so that it can take the next.
+    fn is_logged(&self) -> bool {
+        let logged = self.logging.recorder.as_ref().and_then(|recorder| recorder.log.as_ref());
+        logged.zip(self.log().epoch(self.term)).is_some_and(|((own, _), (epoch, _))| *own == epoch)
+    }
+
+    /// Makes the next snapshot one that is read from the VM.
+    pub(super) fn stop_logging(&mut self) {
+        self.logging.recorder.iter_mut().for_each(|recorder| recorder.log = None);
+    }
+
+    /// A snapshot that began with `ticket` was read from the VM, in the time of this leader.
+    pub(super) fn restart_log(&mut self, epoch: Option<Epoch>, ticket: u64, id: SnapshotId) {
+        let manifest = epoch.and_then(|_| self.settings.store.manifest(id).ok());
+        self.logging.recorder = epoch.zip(manifest).map(|(epoch, (manifest, _))| {
+            let snapshot = Held { term: manifest.term, seq: manifest.seq };
+            self.log().restart_at(epoch, ticket, snapshot);
+            let log = checkpoint_key(&self.settings.store, manifest.key).map(|key| (epoch, key));
+            Recorder { overlay: Overlay::new(snapshot, &manifest.regions), log }
+        });
+    }
+
+    /// After a rebase has changed the key, the old one may be removed, so the log must not depend on it any longer.
+    pub(super) fn check_log_key(&mut self) {
+        let used = self.logging.recorder.as_ref().and_then(|recorder| Some(recorder.log.as_ref()?.1.id()));
+        let Some((used, parent)) = used.zip(self.parent) else { return };
+        if self.settings.store.manifest(parent).is_ok_and(|(manifest, _)| manifest.key != used) {
+            self.stop_logging();
+        }
+    }
+
+    /// Time left until the log needs a checkpoint, or a snapshot to begin at.
+    fn checkpoint_due_in(&self) -> Duration {
+        let Some((_, has_room)) = self.log().epoch(self.term).filter(|_| !self.stays_paused) else {
+            return Duration::MAX;
+        };
+        let is_wanted = self.log().wants_checkpoint() && self.activity == Activity::On;
+        let is_due = match self.is_logged() {
+            true => is_wanted && has_room,
+            false => is_wanted || !self.settings.awaits_probe || self.activity != Activity::On,
+        };
+        let due = self.logging.pace.due(self.settings.signals.has_unanswered());
+        if is_due { due.saturating_sub(self.logging.created.elapsed()) } else { Duration::MAX }
+    }
+
+    /// How long the VM's thread may sleep, unless it is woken.
+    pub(crate) fn idle_time(&self) -> Duration {
+        let snapshot = if self.logging.is_saving() { Duration::MAX } else { self.due_in() };
+        snapshot.min(self.checkpoint_due_in())
+    }
+
+    /// Completes a snapshot that has been written, and takes the checkpoint that is due.
+    pub(crate) fn advance_log(&mut self, reports: &mut Vec<VmReport>) {
+        self.finish_saving(false, reports);
+        if !self.checkpoint_due_in().is_zero() {
+            return;
+        }
+        let (begun, log) = (self.logging.created.elapsed(), self.settings.signals.log.clone());
+        let is_logged = self.is_logged();
+        let recorder = self.logging.recorder.as_mut().filter(|_| is_logged);
+        let is_large = recorder.as_ref().is_some_and(|recorder| recorder.overlay.is_large());
+        let taken = recorder.map_or(Ok(None), |recorder| recorder.checkpoint(&mut *self.vm, &log, None));
+        let (failure, pause) = match taken {
+            Ok(Some(_)) => {
+                self.logging.pace.taken(begun, self.logging.created.elapsed());
+                (None, Duration::ZERO)
+            }
+            Ok(None) => {
+                let failure = self.take_snapshot(reports).err();
+                (failure.map(|why| format!("no snapshot can be taken: {why}")), limits::LOG_RETRY)
+            }
+            Err(error) => {
+                let pause = if is_busy(&*error) { limits::CHECKPOINT_RETRY } else { limits::LOG_RETRY };
+                (Some(format!("no checkpoint can be taken: {}", error_chain(&*error))), pause)
+            }
+        };
+        if failure.is_some() {
+            self.logging.pace.failed(self.logging.created.elapsed() + pause);
+        } else if is_large && self.is_logged() && !self.is_failing && !self.logging.is_saving() {
+            self.begin_snapshot(reports);
+        }
+        log.meter.lock().failure = failure;
+    }
+
+    /// Takes a checkpoint and starts to write it as a snapshot. Returns false if the snapshot must be read from the VM.
+    pub(super) fn start_saving(&mut self, started: Instant, begun_ms: u64) -> Result<bool, Failure> {
+        if !self.is_logged() || self.merged.is_some() {
+            return Ok(false);
+        }
+        let (log, request) = (self.settings.signals.log.clone(), self.push_request());
+        let snapshot = Held { term: self.term, seq: self.next_seq() };
+        // Published before the pause, because work from now on may miss this snapshot.
+        self.publish_next(snapshot.seq.saturating_add(1));
+        let Some(recorder) = &mut self.logging.recorder else { return Ok(false) };
+        let Some(timings) = recorder.checkpoint(&mut *self.vm, &log, Some(snapshot))? else {
+            return Ok(false);
+        };
+        // The log now names this number, so no other state may get it, even if the snapshot fails.
+        self.seq = snapshot.seq;
+        let (resumed_at, captured_ms) = (super::resumed_at(&timings), self.clock.now_ms());
+        let push =
+            BackgroundPush::start(self.settings.store.clone(), request, recorder.overlay.changes(), log)?;
+        let pause_ms = timings.pause_ms;
+        self.logging.saving = Some(Saving { push, started, begun_ms, captured_ms, pause_ms, resumed_at });
+        Ok(true)
+    }
+
+    /// Returns the outcome of the snapshot that was being written, once there is one or if the caller `waits`.
+    pub(super) fn finish_saving(
+        &mut self,
+        waits: bool,
+        reports: &mut Vec<VmReport>,
+    ) -> Option<Result<u64, String>> {
+        let pushed = self.logging.saving.as_ref()?.push.outcome(waits)?;
+        let Saving { started, begun_ms, captured_ms, pause_ms, resumed_at, .. } =
+            self.logging.saving.take()?;
+        if pushed.as_ref().is_err_and(|error| error.is::<NoParent>()) {
+            self.stop_logging();
+            return None;
+        }
+        let outcome = pushed.map(|(push, changes)| {
+            if let Some(recorder) = &mut self.logging.recorder {
+                recorder.overlay.saved(changes);
+            }
+            self.stored(
+                &push,
+                Taken { seq: push.seq, begun_ms, captured_ms, committed_ms: self.clock.now_ms() },
+            );
+            SnapshotReport { push, pause_ms, resumed_at, seconds: 0.0 }
+        });
+        Some(self.conclude(outcome, started, begun_ms, reports))
+    }
+}
