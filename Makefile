@@ -205,6 +205,7 @@ test-resolver: ## Test the built-in DNS server with dig and Unbound in network n
 
 .PHONY: test-outbound
 test-outbound: setup ## Test what a guest with outbound access reaches, in network namespaces (root)
+	$(TEST) --test qemu -- --ignored hold::
 	PATH=$$PATH:/usr/sbin $(SUITE) --ignored --nocapture guest_outbound::
 
 .PHONY: test-images

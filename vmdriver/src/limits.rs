@@ -419,6 +419,9 @@ pub(crate) const FIREWALL_FRAME_BYTES_MAX: usize = 14 + 65_535;
 /// Frames that wait for QEMU to read them. Further ones are dropped, as by a congested link.
 pub(crate) const FIREWALL_QUEUE_BYTES_MAX: usize = 4 << 20;
 
+/// Frames that wait for a checkpoint. Further ones are dropped, which slows the guest's senders down.
+pub(crate) const FIREWALL_HELD_BYTES_MAX: usize = 4 << 20;
+
 /// How long the firewall relies on the host's addresses and routes before it reads them again.
 pub(crate) const FIREWALL_ROUTES_AGE_MAX: Duration = Duration::from_secs(1);
 

@@ -2,7 +2,8 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use super::packet::{ACK, SYN, TCP, UDP, Verdict, judge};
+use super::held::Held;
+use super::packet::{ACK, Kind, SYN, TCP, UDP, Verdict, classify, judge};
 use super::routes::Routes;
 use super::stream::Stream;
 use crate::spec::Reach;
@@ -80,4 +81,24 @@ pub(crate) fn frames(bytes: &[u8]) {
     };
     let output = filtered(bytes, usize::MAX);
     assert!(filtered(bytes, 7) == output && filtered(&output, usize::MAX) == output);
+    holds(bytes);
+}
+
+/// Only local frames and segments from a forwarded port leave at once. The others leave in order, each with its ticket.
+fn holds(bytes: &[u8]) {
+    let (mut held, mut waiting) = (Held::default(), Vec::new());
+    Stream::default().push(bytes, |frame| {
+        let passes = held.admit(frame, &[0], || {
+            waiting.push(with_length(frame));
+            waiting.len() as u64
+        });
+        assert!(!passes || matches!(classify(frame), Kind::Local | Kind::Segment { from: 0, .. }));
+        passes
+    });
+    for (ticket, frame) in (1..).zip(waiting) {
+        let mut stream = Stream::default();
+        held.release(ticket, &mut stream);
+        assert!(stream.output == frame);
+    }
+    assert!(!held.is_due(u64::MAX));
 }

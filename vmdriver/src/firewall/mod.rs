@@ -1,4 +1,5 @@
-//! Keeps a guest with outbound access from its host and from that host's network.
+//! Keeps a guest with outbound access from its host and from that host's network, and delays its outbound frames
+//! until they are covered by a committed checkpoint.
 //!
 //! ```text
 //! guest ──▶ QEMU's filter-redirector ──▶ this thread ──▶ QEMU's user network ──▶ the host's sockets
@@ -7,6 +8,7 @@
 
 #[cfg(any(test, feature = "testing"))]
 pub(crate) mod fuzzing;
+mod held;
 mod packet;
 mod routes;
 mod stream;
@@ -16,11 +18,14 @@ mod tests;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Read};
+use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
+use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::Instant;
 
-use rustix::event::{PollFd, PollFlags, poll};
+use parking_lot::Mutex;
+use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd, poll};
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, SendFlags, recv, send};
 use serde_json::json;
@@ -31,7 +36,8 @@ use crate::limits::{
     FIREWALL_FRAME_BYTES_MAX, FIREWALL_ROUTES_AGE_MAX, FIREWALL_ROUTES_BYTES_MAX, QMP_COMMAND_TIMEOUT,
 };
 use crate::qmp::Client;
-use crate::spec::Reach;
+use crate::spec::{MachineSpec, OutputHold, PortForward, Reach, SharedHold};
+use held::Held;
 use packet::{Verdict, judge};
 use routes::{Place, Routes};
 use stream::Stream;
@@ -40,10 +46,30 @@ use stream::Stream;
 const FROM_GUEST: &str = "firewall-out";
 const TO_NETWORK: &str = "firewall-in";
 
-/// The filter of one QEMU. Dropping it ends the thread.
+/// What a guest may send, and when.
+#[derive(Debug, Clone)]
+pub(crate) struct Policy {
+    pub(crate) reach: Reach,
+    pub(crate) hold: Option<SharedHold>,
+}
+
+impl Policy {
+    pub(crate) fn of(spec: &MachineSpec) -> Self {
+        Self { reach: spec.reach, hold: spec.hold.clone() }
+    }
+
+    /// Whether a guest with outbound access needs the filter.
+    pub(crate) fn needs_filter(&self) -> bool {
+        self.reach != Reach::ALL || self.hold.is_some()
+    }
+}
+
+/// The filter of one QEMU. Dropping it ends the thread and discards the frames that wait.
 #[derive(Debug)]
 pub(crate) struct Firewall {
     from_guest: UnixStream,
+    /// The guest's forwarded ports.
+    forwarded: Arc<Mutex<Vec<u16>>>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -53,7 +79,7 @@ impl Firewall {
         qmp: &mut Client,
         netdev: &str,
         service: ServiceName,
-        reach: Reach,
+        policy: Policy,
     ) -> Result<Self, QmpError> {
         let from_guest = qmp.connect_chardev("chardev-add", FROM_GUEST)?;
         let to_network = qmp.connect_chardev("chardev-add", TO_NETWORK)?;
@@ -62,18 +88,20 @@ impl Firewall {
             "outdev": FROM_GUEST, "indev": TO_NETWORK,
         });
         qmp.execute("object-add", filter, QMP_COMMAND_TIMEOUT)?;
-        Self::start(from_guest, to_network, service, reach).map_err(|source| QmpError::Io { source })
+        Self::start(from_guest, to_network, service, policy).map_err(|source| QmpError::Io { source })
     }
 
     fn start(
         from_guest: UnixStream,
         to_network: UnixStream,
         service: ServiceName,
-        reach: Reach,
+        policy: Policy,
     ) -> io::Result<Self> {
-        let frames = from_guest.try_clone()?;
+        let (frames, forwarded) = (from_guest.try_clone()?, Arc::new(Mutex::new(Vec::new())));
+        let woken = Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
+        let ports = Arc::clone(&forwarded);
         let thread = thread::Builder::new().name("vm-firewall".into()).spawn(move || {
-            match relay(&frames, &to_network, &service, reach) {
+            match relay(&frames, &to_network, &woken, &service, &policy, &ports) {
                 Ok(()) | Err(Errno::PIPE | Errno::CONNRESET) => {}
                 Err(error) => {
                     tracing::error!(%service, %error, "the firewall failed; the guest has no network")
@@ -82,7 +110,12 @@ impl Firewall {
             // QEMU would otherwise block in its next write.
             let _ = frames.shutdown(std::net::Shutdown::Both);
         })?;
-        Ok(Self { from_guest, thread: Some(thread) })
+        Ok(Self { from_guest, forwarded, thread: Some(thread) })
+    }
+
+    /// Sets the forwards, whose connections are not held.
+    pub(crate) fn set_forwards(&self, forwards: &[PortForward]) {
+        *self.forwarded.lock() = forwards.iter().map(|forward| forward.guest_port).collect();
     }
 }
 
@@ -94,41 +127,85 @@ impl Drop for Firewall {
     }
 }
 
+/// Enforces a guest's reach, with the host's current routes.
+#[derive(Default)]
+struct Destinations {
+    routes: Option<Routes>,
+    read_at: Option<Instant>,
+    logged: BTreeSet<Place>,
+}
+
+impl Destinations {
+    fn allow(&mut self, frame: &[u8], reach: Reach, service: &ServiceName) -> bool {
+        if reach == Reach::ALL {
+            return true;
+        }
+        if self.read_at.is_none_or(|at| at.elapsed() >= FIREWALL_ROUTES_AGE_MAX) {
+            let read = read_routes();
+            if let Some(error) =
+                read.as_ref().err().filter(|_| self.routes.is_some() || self.read_at.is_none())
+            {
+                tracing::warn!(%service, %error, "cannot read the host's routes; the guest cannot connect");
+            }
+            (self.routes, self.read_at) = (read.ok(), Some(Instant::now()));
+        }
+        let verdict = judge(frame, reach, self.routes.as_ref());
+        if let Verdict::Deny(to, place @ (Place::Host | Place::Lan)) = verdict {
+            if self.logged.insert(place) {
+                let needs = if place == Place::Host { "outbound-host" } else { "outbound-lan" };
+                tracing::info!(%service, %to, needs, "dropping the guest's packets to such addresses");
+            }
+        }
+        verdict == Verdict::Pass
+    }
+}
+
 /// Runs until QEMU exits. It never blocks in a write, because QEMU reads nothing while it is blocked in its own.
 fn relay(
     from_guest: &UnixStream,
     to_network: &UnixStream,
+    woken: &Arc<OwnedFd>,
     service: &ServiceName,
-    reach: Reach,
+    policy: &Policy,
+    forwarded: &Mutex<Vec<u16>>,
 ) -> Result<(), Errno> {
     let (mut stream, mut buffer) = (Stream::default(), vec![0; FIREWALL_FRAME_BYTES_MAX]);
-    let (mut routes, mut read_at, mut logged) = (None, None::<Instant>, BTreeSet::new());
+    let (mut destinations, mut held) = (Destinations::default(), Held::default());
+    let hold = policy.hold.as_ref().map(|hold| &*hold.0);
+    let counter = Arc::clone(woken);
+    let wake: Arc<dyn Fn() + Send + Sync> = Arc::new(move || {
+        // This fails only if the counter is full, and the thread is then awake.
+        let _ = rustix::io::write(&counter, &1_u64.to_le_bytes());
+    });
+    hold.inspect(|hold| hold.watch(Arc::downgrade(&wake)));
+    let mut released = 0;
     loop {
-        let mut sockets = [PollFd::new(from_guest, PollFlags::IN), PollFd::new(to_network, PollFlags::OUT)];
-        let watched = if stream.output.is_empty() { 1 } else { 2 };
+        let mut sockets = [
+            PollFd::new(woken, PollFlags::IN),
+            PollFd::new(from_guest, PollFlags::IN),
+            PollFd::new(to_network, PollFlags::OUT),
+        ];
+        let watched = if stream.output.is_empty() && !held.is_due(released) { 2 } else { 3 };
         unless_transient(poll(&mut sockets[..watched], None))?;
+        if !sockets[0].revents().is_empty() {
+            // Before `released` is read, so that no wake-up is lost.
+            unless_transient(rustix::io::read(woken, &mut [0; 8]))?;
+        }
         if let Some((bytes, _)) = unless_transient(recv(from_guest, &mut buffer[..], RecvFlags::DONTWAIT))? {
             if bytes == 0 {
                 return Ok(());
             }
-            if read_at.is_none_or(|at| at.elapsed() >= FIREWALL_ROUTES_AGE_MAX) {
-                let read = read_routes();
-                if let Some(error) = read.as_ref().err().filter(|_| routes.is_some() || read_at.is_none()) {
-                    tracing::warn!(%service, %error, "cannot read the host's routes; the guest cannot connect");
-                }
-                (routes, read_at) = (read.ok(), Some(Instant::now()));
-            }
+            // The guest has already sent all of these frames, so one ticket covers them.
+            let (mut ticket, forwarded) = (None, forwarded.lock().clone());
             stream.push(&buffer[..bytes], |frame| {
-                let verdict = judge(frame, reach, routes.as_ref());
-                if let Verdict::Deny(to, place @ (Place::Host | Place::Lan)) = verdict {
-                    if logged.insert(place) {
-                        let needs = if place == Place::Host { "outbound-host" } else { "outbound-lan" };
-                        tracing::info!(%service, %to, needs, "dropping the guest's packets to such addresses");
-                    }
-                }
-                verdict == Verdict::Pass
+                destinations.allow(frame, policy.reach, service)
+                    && hold.is_none_or(|hold| {
+                        held.admit(frame, &forwarded, || *ticket.get_or_insert_with(|| hold.ticket()))
+                    })
             });
         }
+        released = hold.map_or(0, OutputHold::released);
+        held.release(released, &mut stream);
         if !stream.output.is_empty() {
             let sent = unless_transient(send(
                 to_network,

@@ -1,4 +1,4 @@
-//! Logic: decides whether a frame from the guest may enter QEMU's user network.
+//! Logic: decides whether a frame from the guest may enter QEMU's user network, and what it is to that network.
 //!
 //! That network opens a socket on the host for the destination of a packet, so the destination decides. The exceptions
 //! are packets that it answers itself, DNS queries, and TCP segments that cannot open a connection.
@@ -56,30 +56,83 @@ fn ipv6(bytes: &[u8]) -> Option<Packet<'_>> {
 impl Packet<'_> {
     /// Whether it passes wherever its destination is.
     fn is_exempt(&self) -> bool {
-        let Some(&[kind, _, high, low, ..]) = self.payload.first_chunk::<8>() else { return false };
+        let Some(&[_, _, high, low, ..]) = self.payload.first_chunk::<8>() else { return false };
         match (self.protocol, u16::from_be_bytes([high, low]), self.to) {
             (TCP | UDP, 53, to) if FORWARDER.contains(&to) => true,
             // This keeps forwarded ports working: their connections come from the router.
             (TCP, ..) => self.payload.get(13).is_some_and(|flags| flags & (SYN | ACK) != SYN),
+            (ICMP, _, IpAddr::V4(_)) | (ICMPV6, _, IpAddr::V6(_)) if ROUTER.contains(&self.to) => true,
+            _ => self.is_configuration(),
+        }
+    }
+
+    /// Whether it belongs to DHCP or neighbour discovery (RFC 4861).
+    fn is_configuration(&self) -> bool {
+        let Some(&[kind, _, high, low, ..]) = self.payload.first_chunk::<8>() else { return false };
+        match (self.protocol, u16::from_be_bytes([high, low]), self.to) {
             (UDP, 67, IpAddr::V4(to)) => to.is_broadcast() || ROUTER.contains(&self.to),
             (UDP, 547, to) => to == DHCP_AGENTS,
-            (ICMP, _, IpAddr::V4(_)) => ROUTER.contains(&self.to),
-            // Neighbour discovery (RFC 4861).
-            (ICMPV6, _, IpAddr::V6(_)) => (133..=136).contains(&kind) || ROUTER.contains(&self.to),
+            (ICMPV6, _, IpAddr::V6(_)) => (133..=136).contains(&kind),
             _ => false,
         }
     }
 }
 
+fn is_arp(frame: &[u8]) -> bool {
+    matches!(frame.first_chunk::<14>(), Some([.., 0x08, 0x06]))
+}
+
+fn ip(frame: &[u8]) -> Option<Packet<'_>> {
+    match frame.split_first_chunk::<14>()? {
+        ([.., 0x08, 0x00], bytes) => ipv4(bytes),
+        ([.., 0x86, 0xdd], bytes) => ipv6(bytes),
+        _ => None,
+    }
+}
+
+/// The kinds of frames that a hold distinguishes. Forwarded connections come from the router's IPv4 address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// ARP, DHCP or neighbour discovery, which never leave QEMU.
+    Local,
+    /// A TCP segment to the router that opens a connection between these ports.
+    Opening {
+        from: u16,
+        to: u16,
+    },
+    /// Any other TCP segment to the router.
+    Segment {
+        from: u16,
+        to: u16,
+    },
+    /// TCP to the router, without a header that can be trusted.
+    UnknownSegment,
+    Other,
+}
+
+pub(super) fn classify(frame: &[u8]) -> Kind {
+    match ip(frame) {
+        None if is_arp(frame) => Kind::Local,
+        Some(packet) if packet.is_configuration() => Kind::Local,
+        Some(Packet { to, protocol: TCP, payload }) if to == ROUTER[0] => {
+            let Some(header) = payload.first_chunk::<14>() else { return Kind::UnknownSegment };
+            let [from, to] = [0, 2].map(|at| u16::from_be_bytes([header[at], header[at + 1]]));
+            if header[13] & (SYN | ACK) == SYN {
+                Kind::Opening { from, to }
+            } else {
+                Kind::Segment { from, to }
+            }
+        }
+        _ => Kind::Other,
+    }
+}
+
 /// Judges an Ethernet frame. Without the host's routes, only exempt packets pass.
 pub(super) fn judge(frame: &[u8], reach: Reach, routes: Option<&Routes>) -> Verdict {
-    let packet = match frame.split_first_chunk::<14>() {
-        Some(([.., 0x08, 0x06], _)) => return Verdict::Pass,
-        Some(([.., 0x08, 0x00], bytes)) => ipv4(bytes),
-        Some(([.., 0x86, 0xdd], bytes)) => ipv6(bytes),
-        _ => None,
-    };
-    let Some(packet) = packet else { return Verdict::Drop };
+    if is_arp(frame) {
+        return Verdict::Pass;
+    }
+    let Some(packet) = ip(frame) else { return Verdict::Drop };
     if packet.is_exempt() {
         return Verdict::Pass;
     }

@@ -13,6 +13,12 @@ pub(super) struct Stream {
 }
 
 impl Stream {
+    /// Queues a frame that was kept back. The caller checks that there is room.
+    pub(super) fn append(&mut self, frame: &[u8]) {
+        self.output.extend_from_slice(&(frame.len() as u32).to_be_bytes());
+        self.output.extend_from_slice(frame);
+    }
+
     /// Takes the next bytes, and queues each complete frame that `passes`.
     pub(super) fn push(&mut self, bytes: &[u8], mut passes: impl FnMut(&[u8]) -> bool) {
         self.input.extend_from_slice(bytes);

@@ -18,6 +18,7 @@ use crate::driver::{
     CheckReport, PreparedVm, REGION_DEVICE, REGION_DISK, REGION_ISO, RestoreMode, Vm, VmDriver,
 };
 use crate::error::{CheckError, StartError};
+use crate::firewall::Policy;
 use crate::spec::{Accel, MachineSpec, SpecError, VmSpec};
 
 /// Runs VMs with QEMU 7.2 or newer.
@@ -105,7 +106,7 @@ impl QemuDriver {
         chassis.disk = disk::for_boot(spec, &chassis.run_dir, &self.settings.disk)?;
         let blueprint = chassis.blueprint(hardware, accel, chassis.carries(BootFile::Iso));
         let (running, description) =
-            Running::boot(&Plan::new(qemu, blueprint, spec.reach, &chassis.run_dir)?, &chassis)?;
+            Running::boot(&Plan::new(qemu, blueprint, Policy::of(spec), &chassis.run_dir)?, &chassis)?;
         Ok(QemuVm::new(Some(running), chassis, description, at_power_off))
     }
 }

@@ -17,7 +17,7 @@ use super::plan::Plan;
 use super::probe;
 use super::serial::Attached;
 use crate::driver::TrackingReport;
-use crate::error::{CheckError, QmpError, StartError};
+use crate::error::{CheckError, ControlError, QmpError, StartError};
 use crate::firewall::Firewall;
 use crate::guest::Guest;
 use crate::limits;
@@ -25,7 +25,7 @@ use crate::memory::page_set::PageSet;
 use crate::memory::precopy::GuestMemory;
 use crate::memory::tracking::{self, Preload};
 use crate::qmp::{Client, exit_report};
-use crate::spec::Reach;
+use crate::spec::PortForward;
 use crate::sys::process::{Launch, Process};
 
 /// A running QEMU, with its connections.
@@ -39,7 +39,7 @@ pub(crate) struct Machine {
     pub(crate) guest: Guest,
     /// Declared after `process`, so that it is dropped after QEMU exits.
     _console: Attached,
-    _firewall: Option<Firewall>,
+    firewall: Option<Firewall>,
 }
 
 /// A QEMU that is starting. Dropping it kills the process.
@@ -89,10 +89,11 @@ impl Launched {
         let state_file = StateFile::create().map_err(memory_failed("device state"))?;
         state_file.send_to(&mut qmp).map_err(explain)?;
         let forwards = Forwards::find(&mut qmp, &spec.forwards).map_err(explain)?;
-        let is_filtered = spec.outbound && plan.reach != Reach::ALL;
-        let firewall =
-            is_filtered.then(|| Firewall::attach(&mut qmp, NETWORK_ID, spec.service.clone(), plan.reach));
+        let is_filtered = spec.outbound && plan.policy.needs_filter();
+        let firewall = is_filtered
+            .then(|| Firewall::attach(&mut qmp, NETWORK_ID, spec.service.clone(), plan.policy.clone()));
         let firewall = firewall.transpose().map_err(explain)?;
+        firewall.iter().for_each(|firewall| firewall.set_forwards(forwards.assigned()));
         let guest = Guest::plug(&mut qmp).map_err(explain)?;
         let console = chassis.serial.attach(&mut qmp, chassis.log.clone(), process.tail_buffer());
         let console = console.map_err(explain)?;
@@ -106,22 +107,21 @@ impl Launched {
         let memory = GuestMemory::new(memory, tracker, unsaved, &plan.run_dir);
         let service = spec.service.clone();
         Ok((
-            Machine {
-                service,
-                process,
-                qmp,
-                forwards,
-                state_file,
-                guest,
-                _console: console,
-                _firewall: firewall,
-            },
+            Machine { service, process, qmp, forwards, state_file, guest, _console: console, firewall },
             memory,
         ))
     }
 }
 
 impl Machine {
+    /// Replaces the port forwards.
+    pub(crate) fn set_forwards(&mut self, forwards: &[PortForward]) -> Result<(), ControlError> {
+        let replaced = self.forwards.replace(&mut self.qmp, forwards);
+        // Also after an error, because some may have changed.
+        self.firewall.iter().for_each(|firewall| firewall.set_forwards(self.forwards.assigned()));
+        replaced
+    }
+
     /// Describes the machine, including its CPU features.
     pub(crate) fn describe(&mut self, blueprint: &Blueprint) -> Result<MachineDescription, StartError> {
         let (major, minor, micro) = self.qmp.version();

@@ -12,8 +12,9 @@ use super::probe::{self, features, host, ovmf};
 use crate::disk::DiskOptions;
 use crate::driver::TrackingReport;
 use crate::error::CheckError;
+use crate::firewall::Policy;
 use crate::limits;
-use crate::spec::{Accel, CPU_DEFAULT, Firmware, MachineSpec, Reach, VmSpec};
+use crate::spec::{Accel, CPU_DEFAULT, Firmware, MachineSpec, VmSpec};
 
 /// Options of a driver.
 #[derive(Debug, Clone, Default)]
@@ -103,7 +104,7 @@ impl Qemu {
 pub(crate) struct Plan {
     pub(crate) qemu: Qemu,
     pub(crate) blueprint: Blueprint,
-    pub(crate) reach: Reach,
+    pub(crate) policy: Policy,
     /// QEMU's working directory.
     pub(crate) run_dir: PathBuf,
 }
@@ -113,7 +114,7 @@ impl Plan {
     pub(crate) fn new(
         qemu: Qemu,
         mut blueprint: Blueprint,
-        reach: Reach,
+        policy: Policy,
         run_dir: &Path,
     ) -> Result<Self, CheckError> {
         let spec = &mut blueprint.spec;
@@ -126,6 +127,6 @@ impl Plan {
                 }
             }
         }
-        Ok(Self { qemu, blueprint, reach, run_dir: run_dir.to_owned() })
+        Ok(Self { qemu, blueprint, policy, run_dir: run_dir.to_owned() })
     }
 }

@@ -35,6 +35,7 @@ use super::{disk, probe};
 use crate::disk::Disk;
 use crate::driver::{BlockSource, PreparedVm, REGION_DISK, REGION_RAM, ResumeTimings, Vm};
 use crate::error::{CheckError, StartError};
+use crate::firewall::Policy;
 use crate::limits;
 use crate::qmp::exit_report;
 use crate::spec::{Accel, MachineSpec, VmSpec};
@@ -143,7 +144,7 @@ impl Restore {
 
     /// Starts QEMU, unless one with this blueprint is waiting.
     fn launch(&mut self, qemu: Qemu, blueprint: Blueprint) -> Result<(), StartError> {
-        let plan = Plan::new(qemu, blueprint, self.spec.reach, &self.chassis.run_dir)?;
+        let plan = Plan::new(qemu, blueprint, Policy::of(&self.spec), &self.chassis.run_dir)?;
         if self.launched.as_ref().is_some_and(|(waiting, _)| waiting.blueprint == plan.blueprint) {
             return Ok(());
         }

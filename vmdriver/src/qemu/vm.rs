@@ -24,6 +24,7 @@ use crate::driver::{
     SnapshotSink, SnapshotTimings, Vm, VmState, WakeReport, milliseconds,
 };
 use crate::error::{CheckError, ControlError, GuestError, SnapshotError, StartError, StopError};
+use crate::firewall::Policy;
 use crate::memory::precopy::offer;
 use crate::memory::region_bytes::RegionBytes;
 use crate::spec::{Accel, Firmware, MachineSpec, PortForward, SpecError, VmSpec, check_forwards};
@@ -105,7 +106,7 @@ impl QemuVm {
         let machine = probe::machine::check(&qemu.path, &spec.vm, accel)?;
         let hardware = VmSpec { machine, ..spec.vm.clone() };
         let blueprint = chassis.blueprint(hardware, accel, chassis.carries(BootFile::Iso));
-        Plan::new(qemu, blueprint, spec.reach, &chassis.run_dir)
+        Plan::new(qemu, blueprint, Policy::of(spec), &chassis.run_dir)
     }
 }
 
@@ -230,7 +231,7 @@ impl Vm for QemuVm {
     fn set_forwards(&mut self, forwards: &[PortForward]) -> Result<(), ControlError> {
         check_forwards(forwards)?;
         let Some(Running { machine, .. }) = &mut self.running else { return Ok(()) };
-        machine.forwards.replace(&mut machine.qmp, forwards)
+        machine.set_forwards(forwards)
     }
 
     fn eject(&mut self) -> Result<(), ControlError> {

@@ -11,6 +11,7 @@ mod disk;
 mod early_client;
 mod failures;
 mod hardware;
+mod hold;
 mod images;
 mod incompatible;
 mod kvm;
