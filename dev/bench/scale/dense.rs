@@ -11,10 +11,10 @@ use serde_json::Value;
 use sustain_proto::is_zero;
 use sustain_proto::limits::CHUNK_BYTES;
 use sustain_testkit::process::output;
+use sustain_testkit::report::{Report, Target};
 
 use crate::Outcome;
 use crate::options::Options;
-use crate::report::{Report, Target};
 
 const PAGE_BYTES: usize = 4_096;
 /// As many as `bench-store` reads.

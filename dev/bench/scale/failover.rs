@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use sustain_testkit::cluster::{Cluster, Layout};
 use sustain_testkit::disk_guest::{create_disk_service, fail_over_twice};
+use sustain_testkit::report::{Report, Target};
 
 use crate::Outcome;
 use crate::observe::{Events, now_ms};
 use crate::options::Options;
-use crate::report::{Report, Target};
 
 const NODES: u8 = 3;
 

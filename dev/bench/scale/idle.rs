@@ -3,11 +3,12 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use sustain_testkit::report::{Report, Target, greatest};
+
 use crate::Outcome;
 use crate::database::{Database, PRIMARY, REBASE_AFTER};
 use crate::observe::{Events, now_ms};
 use crate::options::Options;
-use crate::report::{Report, Target, greatest};
 
 const MINUTE: Duration = Duration::from_secs(60);
 const DAY_SECONDS: f64 = 86_400.0;

@@ -3,11 +3,12 @@
 use std::thread::sleep;
 use std::time::Duration;
 
+use sustain_testkit::report::{Report, Target, median};
+
 use crate::Outcome;
 use crate::database::{Database, NODES, PRIMARY};
 use crate::observe::{Events, Process, now_ms};
 use crate::options::Options;
-use crate::report::{Report, Target, median};
 
 /// Without the second setting, only the ticks that follow a request would take a snapshot.
 pub(crate) const SHORT_INTERVAL: [&str; 4] = ["--interval", "100ms", "--idle-interval", "100ms"];

@@ -12,7 +12,6 @@ mod idle;
 mod load;
 mod observe;
 mod options;
-mod report;
 mod services;
 mod sizes;
 
@@ -20,16 +19,17 @@ use std::error::Error;
 use std::fs;
 use std::process::ExitCode;
 
+use sustain_testkit::report::Report;
+
 use database::Database;
 use options::{Options, Section};
-use report::Report;
 
 pub(crate) type Outcome<T> = Result<T, Box<dyn Error>>;
 
 fn main() -> Outcome<ExitCode> {
     let options = Options::parse(std::env::args().skip(1))?;
     fs::create_dir_all(&options.scratch)?;
-    let mut report = Report::new(&options)?;
+    let mut report = Report::new(options.quick)?;
     // The database guest takes a minute to boot, so consecutive sections share it.
     let mut database = None;
     for section in Section::ALL.into_iter().filter(|section| options.sections.contains(section)) {
@@ -38,7 +38,7 @@ fn main() -> Outcome<ExitCode> {
         }
         let mut booted = || database.take().map_or_else(|| Database::boot(&options, &[]), Ok);
         let mut kept = None;
-        report.section(section, |report| match section {
+        report.section(section.name(), |report| match section {
             Section::Sizes => sizes::measure(&options, report),
             Section::Idle => idle::measure(&options, kept.insert(booted()?), report),
             Section::SlowLink => load::slow_link(&options, &booted()?, report),

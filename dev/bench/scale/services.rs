@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use sustain_testkit::cluster::Layout;
 use sustain_testkit::example::copy_example;
+use sustain_testkit::report::{Report, Target};
 
 use crate::Outcome;
 use crate::observe::{Events, Process, now_ms};
 use crate::options::Options;
-use crate::report::{Report, Target};
 
 const NODES: u8 = 3;
 const COSTS: [&str; 4] = ["cpu_percent", "written_kb_per_second", "received_kb_per_second", "resident_mb"];

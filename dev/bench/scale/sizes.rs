@@ -18,11 +18,11 @@ use sustain_store::{
 };
 use sustain_testkit::cluster::{Cluster, Layout};
 use sustain_testkit::random::noise;
+use sustain_testkit::report::{Report, Target};
 
 use crate::Outcome;
 use crate::observe::{Process, timed};
 use crate::options::Options;
-use crate::report::{Report, Target};
 
 const GIB: u64 = 1 << 30;
 const CHUNK: u64 = CHUNK_BYTES as u64;

@@ -15,5 +15,6 @@ pub mod mail;
 pub mod network;
 pub mod process;
 pub mod random;
+pub mod report;
 pub mod sites;
 mod tun;
