@@ -17,9 +17,12 @@ impl Cluster {
     }
 
     /// Waits until a node reaches all running nodes, then runs `snapctl service create` there and returns its output.
+    /// A VM is asynchronous unless the options have `--durability`.
     pub fn create_service(&self, node: usize, name: &str, options: &[&str]) -> Value {
         self.wait_for_peers(node);
-        let created = self.try_at(node, &[&["service", "create", name], options].concat());
+        let is_decided = options.contains(&"--durability") || options.contains(&"--command-dir");
+        let mode: &[&str] = if is_decided { &[] } else { &["--durability", "async"] };
+        let created = self.try_at(node, &[&["service", "create", name], mode, options].concat());
         created.unwrap_or_else(|error| panic!("{error}\n{}", self.logs()))
     }
 
