@@ -12,6 +12,7 @@ mod run;
 mod schedule;
 mod settings;
 mod sites;
+mod synchronous;
 mod testbed;
 mod verdict;
 mod workload;
@@ -58,6 +59,12 @@ fn list_survives_the_nemesis() {
 #[ignore = "takes many minutes and needs the database guest; make test-faults runs it"]
 fn guest_db_survives_the_nemesis() {
     run::check(&Postgres, &Settings::from_environment());
+}
+
+#[test]
+#[ignore = "takes many minutes and needs the database guest; make test-faults DURABILITY=sync runs it"]
+fn guest_db_in_sync_mode_survives_the_nemesis() {
+    synchronous::check();
 }
 
 #[test]

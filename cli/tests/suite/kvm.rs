@@ -4,6 +4,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use crate::cluster::Cluster;
 use crate::support::{guest, processes_with};
+use crate::synchronous::{Counter, survives_the_loss_of_nodes};
 
 /// KVM nested in an emulated VM is about fifty times slower than on hardware.
 const TIMEOUT: Duration = Duration::from_secs(300);
@@ -18,7 +19,11 @@ fn host_ms() -> u64 {
 fn assert_uses_kvm(name: &str) {
     let vms = processes_with(&format!("sustain:{name}"));
     assert_eq!(vms.len(), 1, "there is one VM");
-    let descriptors = std::fs::read_dir(format!("/proc/{}/fd", vms[0])).unwrap();
+    assert_has_kvm_cpu(vms[0].into());
+}
+
+fn assert_has_kvm_cpu(pid: u64) {
+    let descriptors = std::fs::read_dir(format!("/proc/{pid}/fd")).unwrap();
     let mut targets = descriptors.filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok());
     assert!(targets.any(|target| target.to_string_lossy().contains("kvm-vcpu")), "the VM is emulated");
 }
@@ -60,4 +65,15 @@ fn guest_under_kvm_survives_a_failover_with_a_correct_clock_and_restarts() {
     set(&cluster, &["--memory", "192M", "--interval", "1h"]);
     assert_ne!(count(&cluster).1, boot, "the guest was not restarted");
     assert_uses_kvm(&name);
+}
+
+#[test]
+#[ignore = "needs KVM: make test-kvm"]
+fn guest_under_kvm_loses_no_acknowledged_write_in_sync_mode() {
+    let options = ["--durability", "sync", "--interval", "1h"];
+    let mut counter = Counter::create(Cluster::start(3, &[]), TIMEOUT, &options);
+    let vm = |counter: &Counter| counter.service(counter.primary())["vm_pid"].as_u64().unwrap();
+    assert_has_kvm_cpu(vm(&counter));
+    survives_the_loss_of_nodes(&mut counter);
+    assert_has_kvm_cpu(vm(&counter));
 }

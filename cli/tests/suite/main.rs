@@ -73,6 +73,7 @@ mod soak_alarms;
 mod status_page;
 mod stock_images;
 mod support;
+mod synchronous;
 mod timeline;
 mod typed_input;
 mod upgrade;

@@ -1,5 +1,5 @@
-//! A node's own file system, which can be filled. It is a tmpfs in a private mount namespace, so it disappears with
-//! the test's processes.
+//! A node's own file system, which can be filled or lose power. It is in a private mount namespace, so it disappears
+//! with the test's processes.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read, Write};
@@ -9,29 +9,60 @@ use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// Only the part in use takes memory.
+use rustix::fs::{FallocateFlags, fallocate};
+use sustain_testkit::process::output;
+
+/// Only the part in use takes space.
 const SIZE_BYTES: u64 = 4 << 30;
-/// The space that `fill` leaves to the filler file. The rest is removed by shrinking the file system.
+/// The space that `fill` writes to. The rest is removed by shrinking a tmpfs, or by allocating it on ext4.
 const FILLER_BYTES: u64 = 32 << 20;
 const REFILL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// `EXT4_IOC_SHUTDOWN` with `EXT4_GOING_FLAGS_NOLOGFLUSH` discards everything that was not synced. The loop device
+/// is released only when the node's last process has gone.
+const CUT_POWER: &str = r#"
+    perl -e 'open(D, "<", shift) && ioctl(D, 0x8004587d, $flags = pack("L", 2)) or die $!' "$0"
+    umount "$0"
+    while losetup --associated "$0.img" | grep -q .; do sleep 0.05; done
+    mount -o loop "$0.img" "$0""#;
 
 pub(super) struct Disk {
     /// Keeps the namespace alive until its standard input closes.
     holder: Child,
     directory: PathBuf,
+    is_ext4: bool,
     filler: Option<(SyncSender<()>, JoinHandle<()>)>,
 }
 
 impl Disk {
+    /// A tmpfs.
     pub(super) fn mount(directory: PathBuf) -> Self {
+        Self::mount_with(
+            directory,
+            &format!("mount -t tmpfs -o size={SIZE_BYTES},mode=700 disk \"$0\""),
+            false,
+        )
+    }
+
+    /// An ext4 on a loop device, which can lose power.
+    pub(super) fn mount_ext4(directory: PathBuf) -> Self {
+        let script = format!(
+            r#"truncate -s {} "$0.img" && mkfs.ext4 -q -m 0 -E assume_storage_prezeroed=1 "$0.img" &&
+               mount -o loop "$0.img" "$0" && chmod 700 "$0" && sync -f "$0""#,
+            2 * SIZE_BYTES
+        );
+        Self::mount_with(directory, &script, true)
+    }
+
+    fn mount_with(directory: PathBuf, mount: &str, is_ext4: bool) -> Self {
         fs::create_dir(&directory).unwrap();
-        let script = format!("mount -t tmpfs -o size={SIZE_BYTES},mode=700 disk \"$0\" && echo && exec cat");
+        let script = format!("{mount} && echo && exec cat");
         let mut unshare = Command::new("unshare");
         unshare.args(["--mount", "sh", "-c", &script]).arg(&directory);
         let holder = unshare.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        let mut disk = Self { holder, directory, filler: None };
+        let mut disk = Self { holder, directory, is_ext4, filler: None };
         let ready = disk.holder.stdout.as_mut().unwrap().read_exact(&mut [0]);
-        assert!(ready.is_ok(), "cannot mount a tmpfs: fault tests need root");
+        assert!(ready.is_ok(), "cannot mount a file system: fault tests need root");
         disk
     }
 
@@ -46,8 +77,14 @@ impl Disk {
     /// Fills the file system and keeps it full, as a runaway log file would.
     pub(super) fn fill(&mut self) {
         let usage = rustix::fs::statvfs(self.outside_path()).unwrap();
-        self.resize((usage.f_blocks - usage.f_bfree) * usage.f_frsize + FILLER_BYTES);
-        let mut file = File::create(self.outside_path().join("filler")).unwrap();
+        let mut file =
+            File::options().create(true).append(true).open(self.outside_path().join("filler")).unwrap();
+        if self.is_ext4 {
+            fallocate(&file, FallocateFlags::empty(), 0, usage.f_bavail * usage.f_frsize - FILLER_BYTES)
+                .unwrap();
+        } else {
+            self.resize((usage.f_blocks - usage.f_bfree) * usage.f_frsize + FILLER_BYTES);
+        }
         let mut refill = move || {
             let error = std::iter::repeat_with(|| file.write_all(&[0; 1 << 16])).find_map(Result::err);
             assert_eq!(error.unwrap().kind(), ErrorKind::StorageFull);
@@ -68,7 +105,21 @@ impl Disk {
         drop(stop);
         thread.join().unwrap();
         fs::remove_file(self.outside_path().join("filler")).unwrap();
-        self.resize(SIZE_BYTES);
+        if !self.is_ext4 {
+            self.resize(SIZE_BYTES);
+        }
+    }
+
+    /// Discards the writes that were not synced. The node must have been killed, and the file system must be ext4.
+    pub(super) fn cut_power(&self) {
+        let mut script = Command::new("timeout");
+        output(&mut self.wrap(script.args(["60", "sh", "-ec", CUT_POWER]).arg(&self.directory))).unwrap();
+    }
+
+    /// Removes all files. The node must have been killed.
+    pub(super) fn wipe(&self) {
+        let mut find = Command::new("find");
+        output(&mut self.wrap(find.arg(&self.directory).args(["-mindepth", "1", "-delete"]))).unwrap();
     }
 
     fn resize(&self, bytes: u64) {

@@ -22,6 +22,7 @@ pub(super) struct Settings {
     pub(super) tolerance: Option<u8>,
     /// Whether the run directory is on the store's file system, and so fills up with it.
     pub(super) fill_run: bool,
+    pub(super) is_synchronous: bool,
     pub(super) snapctl: PathBuf,
 }
 
@@ -36,6 +37,7 @@ impl Default for Settings {
             clients: None,
             tolerance: None,
             fill_run: false,
+            is_synchronous: false,
             snapctl: variable("SNAPCTL", |path| std::fs::canonicalize(path)).unwrap_or(PROGRAM.into()),
         }
     }
@@ -54,11 +56,16 @@ impl Settings {
             clients: variable("CLIENTS", str::parse),
             tolerance: variable("TOLERANCE", str::parse),
             fill_run: variable("FILL_RUN", str::parse).unwrap_or(default.fill_run),
-            snapctl: default.snapctl,
+            ..default
         };
         assert!(settings.faults > 0, "SUSTAIN_FAULTS_COUNT must be at least 1");
         assert!(settings.nodes.iter().all(|nodes| *nodes >= 2), "SUSTAIN_FAULTS_NODES must be at least 2");
         settings
+    }
+
+    /// The value of `--durability`.
+    pub(super) fn durability(&self) -> &'static str {
+        if self.is_synchronous { "sync" } else { "async" }
     }
 }
 

@@ -3,7 +3,7 @@
 mod events;
 mod paths;
 mod scenarios;
-mod setup;
+pub(super) mod setup;
 mod traffic;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -13,8 +13,9 @@ use serde::Serialize;
 
 use super::run::{Run, Summary};
 use super::settings::{Settings, variable};
-pub(super) use scenarios::SHORT;
+use super::workload::List;
 use scenarios::{ALL, Scenario};
+pub(super) use scenarios::{SHORT, THREE_SITES};
 
 /// What the scenarios measure. A figure is `None` if no scenario has produced it.
 #[derive(Default, Serialize)]
@@ -59,9 +60,9 @@ pub(super) fn check(scenarios: &[Scenario]) {
     for scenario in scenarios {
         let Report { summary, figures } = &mut report;
         let finished = catch_unwind(AssertUnwindSafe(|| {
-            let bed = setup::testbed(scenario, &settings, &logs.join(scenario.name));
+            let bed = setup::testbed(scenario, &List, &settings, &logs.join(scenario.name));
             Run::new(bed, format!("scenario {}", scenario.name), summary, &mut failures).run(|run| {
-                setup::form_cluster(&mut run.bed, scenario)?;
+                setup::form_cluster(&mut run.bed, scenario, &settings)?;
                 (scenario.steps)(&mut Trial { run, figures })
             });
         }));

@@ -30,7 +30,9 @@ pub(super) struct Testbed {
     pub(super) tolerance: u8,
     /// The network, if the nodes are in different places and not on the cluster's own bridge.
     pub(super) sites: Option<Sites>,
-    logs: PathBuf,
+    /// Whether daemons that start from now on hold a synchronous service's output.
+    pub(super) has_output_gate: bool,
+    pub(super) logs: PathBuf,
 }
 
 impl Testbed {
@@ -44,19 +46,17 @@ impl Testbed {
         let mut add = cluster.network().command(0, &settings.snapctl);
         set_environment(&mut add);
         add.args(["--json", "service", "add", SERVICE, "--tolerance", &tolerance.to_string()]);
+        // Released versions lack the option.
+        if settings.is_synchronous {
+            add.args(["--durability", settings.durability()]);
+        }
         workload.define(&mut add, &cluster.directory().join("service"));
         let configs: Vec<PathBuf> = (0..nodes).map(|node| cluster.config(node.into())).collect();
         for config in &configs {
             add.arg("--config").arg(config);
         }
         json_output(&mut add).unwrap();
-        for config in &configs {
-            move_to_disk(config, "store");
-            if settings.fill_run {
-                move_to_disk(config, "run");
-            }
-        }
-        let disks = configs.iter().map(|config| Disk::mount(config.with_file_name("disk"))).collect();
+        let disks = configs.iter().map(|config| mount_disk(config, settings)).collect();
         Self { disks, tolerance, ..Self::empty(cluster, workload, logs) }
     }
 
@@ -64,7 +64,16 @@ impl Testbed {
     pub(super) fn empty(cluster: Cluster, workload: &'static dyn Workload, logs: &Path) -> Self {
         fs::create_dir_all(logs).unwrap();
         let (journal, logs) = (Arc::new(Journal::new()), logs.to_owned());
-        Self { cluster, disks: Vec::new(), workload, journal, tolerance: 1, sites: None, logs }
+        Self {
+            cluster,
+            disks: Vec::new(),
+            workload,
+            journal,
+            tolerance: 1,
+            sites: None,
+            has_output_gate: true,
+            logs,
+        }
     }
 
     pub(super) fn network(&self) -> &Network {
@@ -77,13 +86,21 @@ impl Testbed {
 
     /// Starts every daemon that is not running.
     pub(super) fn start_nodes(&mut self) {
-        for (node, disk) in (0..).zip(&self.disks) {
+        for node in self.nodes() {
             if self.cluster.nodes[usize::from(node)].is_none() {
-                let command = disk.wrap(&self.network().command(node, &self.cluster.programs[0]));
-                let log = self.log_file(&format!("{}.log", name(node)));
-                self.cluster.try_spawn_with(node, command, log).unwrap();
+                self.start_node(node);
             }
         }
+    }
+
+    pub(super) fn start_node(&mut self, node: u8) {
+        let mut command =
+            self.disks[usize::from(node)].wrap(&self.network().command(node, &self.cluster.programs[0]));
+        if !self.has_output_gate {
+            command.env("SUSTAIN_TEST_NO_OUTPUT_GATE", "1");
+        }
+        let log = self.log_file(&format!("{}.log", name(node)));
+        self.cluster.try_spawn_with(node, command, log).unwrap();
     }
 
     /// Waits until the service has booted and has a durable snapshot.
@@ -214,7 +231,17 @@ pub(super) fn json_output(command: &mut Command) -> Result<Value, String> {
     serde_json::from_slice(&output.stdout).map_err(|error| error.to_string())
 }
 
-pub(super) fn move_to_disk(config: &Path, key: &str) {
+/// Gives a node its own file system.
+pub(super) fn mount_disk(config: &Path, settings: &Settings) -> Disk {
+    move_to_disk(config, "store");
+    if settings.fill_run {
+        move_to_disk(config, "run");
+    }
+    let mount = if settings.is_synchronous { Disk::mount_ext4 } else { Disk::mount };
+    mount(config.with_file_name("disk"))
+}
+
+fn move_to_disk(config: &Path, key: &str) {
     let (text, line) = (fs::read_to_string(config).unwrap(), format!("{key} = \"{key}\""));
     assert!(text.contains(&line), "{line} is not in {text}");
     fs::write(config, text.replace(&line, &format!("{key} = \"disk/{key}\""))).unwrap();

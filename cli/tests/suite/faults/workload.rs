@@ -70,7 +70,7 @@ impl Workload for Postgres {
         let default = Path::new(REPOSITORY).join("target/guest-db");
         let disk = std::env::var_os("SUSTAIN_GUEST_DB_DIR").map_or(default, PathBuf::from).join("disk.raw");
         assert!(disk.exists(), "{} is missing: run `make guest-db`", disk.display());
-        add.args(["--forward", "5432", "--forward", "8080:80", "--disk"]).arg(disk);
+        add.args(["--forward", "5432", "--forward", "8080:80", "--forward", "2525:25", "--disk"]).arg(disk);
     }
 
     fn recovery_timeout(&self) -> Duration {
@@ -129,7 +129,7 @@ impl Connection {
         if reply == acknowledgement { Ok(()) } else { Err(io::Error::other(reply)) }
     }
 
-    fn query(&mut self, request: &str) -> io::Result<Vec<usize>> {
+    pub(super) fn query(&mut self, request: &str) -> io::Result<Vec<usize>> {
         let reply = self.request(request)?;
         let values: Result<_, _> = reply.split_whitespace().map(str::parse).collect();
         values.map_err(|_| io::Error::other(reply))

@@ -42,6 +42,10 @@ pub(in crate::faults) const SHORT: Scenario = Scenario {
     },
 };
 
+/// The network of the checker for synchronous mode, which has its own steps.
+pub(in crate::faults) const THREE_SITES: Scenario =
+    Scenario { sites: &[site(Public), site(KeepsPorts), site(KeepsPorts)], round_trip_ms: 40, ..SHORT };
+
 const HOMES: Scenario = Scenario {
     name: "homes",
     sites: &[

@@ -11,10 +11,9 @@ use sustain_testkit::sites::Sites;
 
 use super::scenarios::Scenario;
 use crate::cluster::Cluster;
-use crate::faults::disk::Disk;
 use crate::faults::settings::Settings;
-use crate::faults::testbed::{SERVICE, Testbed, ensure, json_output, move_to_disk, name};
-use crate::faults::workload::List;
+use crate::faults::testbed::{SERVICE, Testbed, ensure, json_output, mount_disk, name};
+use crate::faults::workload::Workload;
 use crate::marks::http_of;
 use crate::support::set_environment;
 
@@ -22,14 +21,19 @@ const RELAY_NAME: &str = "relay.test";
 pub(super) const RELAY_UPLOAD_BYTES_PER_SECOND: u64 = 512 << 10;
 
 /// The network, with the first node configured.
-pub(super) fn testbed(scenario: &Scenario, settings: &Settings, logs: &Path) -> Testbed {
+pub(in crate::faults) fn testbed(
+    scenario: &Scenario,
+    workload: &'static dyn Workload,
+    settings: &Settings,
+    logs: &Path,
+) -> Testbed {
     let round_trip = Duration::from_millis(scenario.round_trip_ms);
     let conditions = Conditions { round_trip, loss_percent: scenario.loss_percent, seed: settings.seed };
     let sites = Sites::new(scenario.sites, conditions).unwrap();
     let address = sites.public_address(0).to_string();
     // Clients use this cluster's loopback addresses, each in the namespace of its node.
     let cluster = Cluster::planned_with(&settings.snapctl, &std::env::temp_dir(), 1, &[]);
-    let mut bed = Testbed::empty(cluster, &List, logs);
+    let mut bed = Testbed::empty(cluster, workload, logs);
     bed.sites = Some(sites);
     let config = fs::read_to_string(bed.cluster.config(0)).unwrap();
     let config = config.replace(&bed.cluster.address(0).to_string(), &address);
@@ -46,17 +50,22 @@ pub(super) fn testbed(scenario: &Scenario, settings: &Settings, logs: &Path) -> 
 }
 
 /// Each node is invited by the one before it, whatever router that one is behind.
-pub(super) fn form_cluster(bed: &mut Testbed, scenario: &Scenario) -> Result<(), String> {
+pub(in crate::faults) fn form_cluster(
+    bed: &mut Testbed,
+    scenario: &Scenario,
+    settings: &Settings,
+) -> Result<(), String> {
     bed.publish_name();
-    start(bed, 0);
+    start(bed, 0, settings);
     for node in 1..scenario.sites.iter().map(|site| site.hosts).sum() {
         join(bed, node)?;
-        start(bed, node);
+        start(bed, node, settings);
         bed.wait("all nodes to reach each other", || bed.reach_each_other(&bed.nodes()))?;
         bed.note(&format!("  {} has joined", name(node)));
     }
     let mut create = command_at(bed, scenario.primary);
-    create.args(["service", "create", SERVICE, "--timeout", "45s", "--config"]);
+    create.args(["service", "create", SERVICE, "--durability", settings.durability()]);
+    create.args(["--timeout", if settings.is_synchronous { "10m" } else { "45s" }, "--config"]);
     create.arg(bed.cluster.config(scenario.primary.into()));
     bed.workload.define(&mut create, &bed.cluster.directory().join("service"));
     json_output(&mut create).map_err(|error| format!("`service create`: {error}"))?;
@@ -83,14 +92,13 @@ fn command_at(bed: &Testbed, node: u8) -> Command {
 }
 
 /// Starts a node with its own disk, and with the testbed's host names in its private mount namespace.
-fn start(bed: &mut Testbed, node: u8) {
+fn start(bed: &mut Testbed, node: u8, settings: &Settings) {
     let config = bed.cluster.config(node.into());
     // None of these edits concerns the network between the nodes.
     let text = fs::read_to_string(&config).unwrap();
     fs::write(&config, format!("http = \"{}\"\n{text}", http_of(&bed.cluster, node))).unwrap();
     bed.cluster.allow(node.into(), &["command-driver"]);
-    move_to_disk(&config, "store");
-    let disk = Disk::mount(config.with_file_name("disk"));
+    let disk = mount_disk(&config, settings);
     let hosts = bed.cluster.directory().join("hosts");
     let mut mount = disk.wrap(Command::new("mount").arg("--bind").arg(hosts).arg("/etc/hosts"));
     assert!(mount.status().unwrap().success(), "cannot mount the host names");
@@ -99,7 +107,7 @@ fn start(bed: &mut Testbed, node: u8) {
 }
 
 impl Testbed {
-    pub(super) fn sites(&self) -> &Sites {
+    pub(in crate::faults) fn sites(&self) -> &Sites {
         self.sites.as_ref().unwrap()
     }
 

@@ -1,0 +1,188 @@
+//! Three nodes with clients that never stop, and the steps that faults and checks are made of.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::time::Duration;
+
+use parking_lot::MutexGuard;
+use rustix::process::Signal;
+use serde_json::Value;
+
+use super::clients::{Clients, delivered, is_greeted};
+use super::ledger::{Finding, Ledger, Protocol};
+use crate::faults::testbed::{Testbed, ensure, name, names, retry};
+use crate::synchronous::{has_current_voters, waits_for_quorum};
+
+/// How long clients must stay without an answer. It is longer than a takeover.
+const SILENCE: Duration = Duration::from_secs(5);
+/// How long an accepted message may stay in Postfix's queue after a later one was delivered.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Causes a fault and checks the cluster's reaction. Its second argument is the primary, followed by the standbys.
+pub(super) type Inject = fn(&mut Trial, [u8; 3]) -> Result<(), String>;
+
+pub(super) struct Trial {
+    /// It is dropped first, so that no client waits for an answer.
+    pub(super) bed: Testbed,
+    clients: Clients,
+}
+
+impl Trial {
+    pub(super) fn start(bed: Testbed) -> Self {
+        Self { clients: Clients::start(&bed), bed }
+    }
+
+    pub(super) fn ledger(&self) -> MutexGuard<'_, Ledger> {
+        self.clients.ledger.lock()
+    }
+
+    pub(super) fn inject(&mut self, label: &str, inject: Inject) -> Result<(), String> {
+        let primary = self.bed.wait_for_primary()?;
+        self.bed.note(&format!("{label}: primary {}", name(primary)));
+        // The first standby has the higher priority.
+        let standbys: Vec<u8> = (0..3).filter(|node| *node != primary).collect();
+        inject(self, [primary, standbys[0], standbys[1]])
+    }
+
+    /// Repairs every fault, and waits until all clients are served, all voters are current and no problem is left.
+    pub(super) fn recover(&mut self) -> Result<(), String> {
+        self.bed.disks.iter_mut().for_each(|disk| disk.free());
+        self.heal();
+        self.bed.start_nodes();
+        self.bed.note("  repaired");
+        self.expect_service(&[0, 1, 2])?;
+        self.bed.wait("three current voters and no problem", || {
+            let all = (0..3).map(|node| self.status(node)).collect::<Result<Vec<_>, _>>()?;
+            let problem = all.iter().map(|status| &status["problem"]).find(|problem| !problem.is_null());
+            problem.map_or(Ok(()), |problem| Err(problem.to_string()))?;
+            let primary = all.iter().position(|status| status["role"] == "server").ok_or("no primary")?;
+            let status = || self.status(primary as u8).ok();
+            ensure(has_current_voters(3, status), || all[primary]["log"].to_string())
+        })
+    }
+
+    /// Reads everything from the service, and compares it with what the clients were told.
+    pub(super) fn verify(&self) -> Result<Vec<Finding>, String> {
+        let next = self.ledger().entries.len();
+        let node = (next % 3) as u8;
+        let [rows, mail] = Protocol::ALL.map(|protocol| self.ledger().told(protocol));
+        let (read_rows, read_mail) = (self.bed.read(node)?, self.read_mail(node, &mail, next)?);
+        self.bed.note(&format!("  read {} rows and {} messages", read_rows.len(), read_mail.len()));
+        let mut findings = self.ledger().judge(Protocol::Postgres, &rows, &read_rows);
+        findings.extend(self.ledger().judge(Protocol::Smtp, &mail, &read_mail));
+        Ok(findings)
+    }
+
+    /// Reads the mailbox once it has all expected messages, or once Postfix has long been delivering later ones.
+    fn read_mail(&self, node: u8, expected: &BTreeSet<usize>, next: usize) -> Result<Vec<usize>, String> {
+        let address = self.bed.cluster.address(node);
+        let read = || self.bed.network().at(node, || delivered(address)).map_err(|error| error.to_string());
+        let is_complete = |values: &[usize]| expected.is_subset(&values.iter().copied().collect());
+        let mut values = self.bed.wait("the delivery of mail", || {
+            let values = read()?;
+            let has_later = values.iter().any(|value| *value >= next);
+            ensure(has_later || is_complete(&values), || "the queue is behind".into()).map(|()| values)
+        })?;
+        // The verdict names the messages that are still missing.
+        let _ = retry(DELIVERY_TIMEOUT, "the remaining mail", || {
+            if !is_complete(&values) {
+                values = read()?;
+            }
+            ensure(is_complete(&values), String::new)
+        });
+        Ok(values)
+    }
+
+    /// Whether a write from this value on was acknowledged through a node.
+    pub(super) fn is_acknowledged(&self, from: usize, node: u8, protocol: Protocol) -> bool {
+        self.ledger().entries[from..]
+            .iter()
+            .any(|it| it.is_acknowledged && (it.node, it.protocol) == (node, protocol))
+    }
+
+    /// Waits until each client of these nodes has a new write acknowledged.
+    pub(super) fn expect_service(&self, nodes: &[u8]) -> Result<(), String> {
+        let next = self.ledger().entries.len();
+        let mut clients = nodes.iter().flat_map(|node| Protocol::ALL.map(|protocol| (*node, protocol)));
+        clients.try_for_each(|(node, protocol)| {
+            self.bed.wait(&format!("a write of {protocol:?} through {}", name(node)), || {
+                ensure(self.is_acknowledged(next, node, protocol), || "none was acknowledged".into())
+            })
+        })?;
+        self.bed.note(&format!("  clients are served through {}", names(nodes)));
+        Ok(())
+    }
+
+    /// Requires that no new request through these nodes is answered, and that one of them gives the reason.
+    pub(super) fn expect_silence(&self, nodes: &[u8]) -> Result<(), String> {
+        let next = self.ledger().entries.len();
+        let probe = |node: &u8| {
+            let address = self.bed.cluster.address(*node);
+            self.bed.network().spawn_at(*node, move || is_greeted(address, SILENCE))
+        };
+        let probes: Vec<_> = nodes.iter().map(probe).collect();
+        std::thread::sleep(SILENCE);
+        let greeted = probes.into_iter().filter_map(|probe| probe.join().unwrap().then_some(())).count();
+        ensure(greeted == 0, || "a client was greeted without a quorum".into())?;
+        let reason = self.bed.wait("the status to give the reason", || {
+            let all = nodes.iter().map(|node| self.status(*node)).collect::<Result<Vec<_>, _>>()?;
+            let problems = || all.iter().map(|status| status["problem"].to_string()).collect::<String>();
+            all.iter()
+                .find(|status| waits_for_quorum(status))
+                .map(|it| it["problem"].clone())
+                .ok_or_else(problems)
+        });
+        let is_answered =
+            self.ledger().entries[next..].iter().any(|it| it.is_acknowledged && nodes.contains(&it.node));
+        ensure(!is_answered, || "a write was acknowledged without a quorum".into())?;
+        self.bed.note(&format!("  no answer through {}: {}", names(nodes), reason?["what"]));
+        Ok(())
+    }
+
+    fn status(&self, node: u8) -> Result<Value, String> {
+        let status = self.bed.cluster.admin(node.into(), "/v1/status").map_err(|error| error.to_string())?;
+        Ok(status["services"][0].clone())
+    }
+
+    pub(super) fn kill(&mut self, nodes: &[u8]) {
+        // Signal all before waiting for any, so that none of them takes over in between.
+        nodes.iter().for_each(|node| self.bed.cluster.signal((*node).into(), Signal::KILL));
+        nodes.iter().for_each(|node| self.bed.cluster.kill((*node).into()));
+        self.bed.note(&format!("  killed {}", names(nodes)));
+    }
+
+    pub(super) fn fill(&mut self, node: u8) {
+        self.bed.disks[usize::from(node)].fill();
+        self.bed.note(&format!("  filled the disk of {}", name(node)));
+    }
+
+    pub(super) fn isolate(&mut self, node: u8) {
+        let rest: Vec<u8> = (0..3).filter(|other| *other != node).collect();
+        match &self.bed.sites {
+            Some(sites) => rest.iter().for_each(|other| sites.backbone().block(node, *other)),
+            None => self.bed.cluster.network_mut().partition(&[&[node], &rest]),
+        }
+        self.bed.note(&format!("  cut off {}", name(node)));
+    }
+
+    /// Drops packets in one direction. Not for sites.
+    pub(super) fn block(&mut self, from: &[u8], to: &[u8]) {
+        self.bed.cluster.network_mut().block_groups(from, to);
+        self.bed.note(&format!("  blocked packets from {} to {}", names(from), names(to)));
+    }
+
+    pub(super) fn heal(&mut self) {
+        match &self.bed.sites {
+            Some(sites) => sites.backbone().heal(),
+            None => self.bed.cluster.network_mut().heal(),
+        }
+    }
+
+    /// Saves the ledger and each node's status beside the logs.
+    pub(super) fn save_state(&self) {
+        self.bed.save_state();
+        let line = |(value, entry)| format!("{value} {entry:?}\n");
+        let lines: String = self.ledger().entries.iter().enumerate().map(line).collect();
+        fs::write(self.bed.logs.join("writes.log"), lines).unwrap();
+    }
+}

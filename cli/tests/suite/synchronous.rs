@@ -1,0 +1,238 @@
+//! Synchronous mode as the clients of the counter guest see it. `make test-sync` runs the ignored tests.
+
+mod limits;
+mod load;
+mod members;
+mod operations;
+mod soak;
+
+use std::fs::{self, File};
+use std::io::{ErrorKind, Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::ops::{Deref, DerefMut};
+use std::time::Duration;
+
+use rustix::process::Signal;
+use serde_json::Value;
+use sustain_testkit::cluster::try_wait;
+use sustain_testkit::process::output;
+
+use crate::cluster::Cluster;
+use crate::support::{guest, run_of};
+use load::{Load, request};
+
+const SERVICE: &str = "counter";
+const PORT: u16 = 8080;
+const TIMEOUT: Duration = Duration::from_secs(60);
+const SYNC: [&str; 2] = ["--durability", "sync"];
+
+/// Whether a service's status says that it lacks a quorum.
+pub(crate) fn waits_for_quorum(service: &Value) -> bool {
+    let what = service["problem"]["what"].as_str().unwrap_or_default();
+    ["quorum", "majority", "voters"].iter().any(|word| what.contains(word))
+}
+
+/// Whether a primary has this many connected voters, which soon have everything that is committed now.
+pub(crate) fn has_current_voters(count: usize, service: impl Fn() -> Option<Value>) -> bool {
+    let Some(committed) = service().and_then(|it| it["log"]["committed_index"].as_u64()) else {
+        return false;
+    };
+    let is_current = |voter: &Value| voter["connected"] == true && voter["index"].as_u64() >= Some(committed);
+    let check = || {
+        let voters = service()?["log"]["voters"].as_array()?.clone();
+        (voters.len() == count && voters.iter().all(is_current)).then_some(())
+    };
+    try_wait(Duration::from_secs(2), "the voters", check).is_ok()
+}
+
+/// The counter guest as a created service.
+pub(crate) struct Counter {
+    cluster: Cluster,
+    /// The time allowed for each step.
+    timeout: Duration,
+}
+
+impl Deref for Counter {
+    type Target = Cluster;
+
+    fn deref(&self) -> &Cluster {
+        &self.cluster
+    }
+}
+
+impl DerefMut for Counter {
+    fn deref_mut(&mut self) -> &mut Cluster {
+        &mut self.cluster
+    }
+}
+
+/// Running nodes with the fast timing profile.
+fn fast(mut cluster: Cluster) -> Cluster {
+    for node in 0..cluster.nodes.len() {
+        use_fast_timing(&cluster, node);
+        cluster.spawn(node as u8);
+    }
+    cluster
+}
+
+fn use_fast_timing(cluster: &Cluster, node: usize) {
+    let config = fs::read_to_string(cluster.config(node)).unwrap();
+    fs::write(cluster.config(node), config + "\n[timing]\nprofile = \"fast\"\n").unwrap();
+}
+
+impl Counter {
+    /// Creates the service at the first node, and waits until it answers.
+    pub(crate) fn create(cluster: Cluster, timeout: Duration, options: &[&str]) -> Self {
+        let (kernel, initramfs) = (guest().join("vmlinuz"), guest().join("initramfs.cpio.gz"));
+        let files = ["--kernel", kernel.to_str().unwrap(), "--initramfs", initramfs.to_str().unwrap()];
+        let hardware = ["--memory", "128M", "--forward", "8080"];
+        cluster.create_service(0, SERVICE, &[&files, &hardware, options].concat());
+        let counter = Self { cluster, timeout };
+        counter.read("/peek");
+        counter
+    }
+
+    /// The service on three nodes with the fast timing profile.
+    fn on_three_nodes(options: &[&str]) -> Self {
+        Self::create(fast(Cluster::planned(3, &[])), TIMEOUT, options)
+    }
+
+    /// Like [`Self::on_three_nodes`], in synchronous mode and with a file system at `/data`.
+    fn with_disk(options: &[&str]) -> Self {
+        let image = tempfile::NamedTempFile::new().unwrap();
+        image.as_file().set_len(512 << 20).unwrap();
+        output(sustain_testkit::host::tool("mke2fs").args(["-q", "-t", "ext4"]).arg(image.path())).unwrap();
+        Self::on_three_nodes(&[&SYNC, &["--disk", image.path().to_str().unwrap()], options].concat())
+    }
+
+    fn until<T>(&self, what: &str, get: impl FnMut() -> Option<T>) -> T {
+        self.wait_up_to(self.timeout, what, get)
+    }
+
+    fn live(&self) -> Vec<usize> {
+        (0..self.nodes.len()).filter(|node| self.nodes[*node].is_some()).collect()
+    }
+
+    fn entry(&self, node: usize) -> SocketAddr {
+        (self.address(node as u8), PORT).into()
+    }
+
+    /// The service's status at a node, or null.
+    pub(crate) fn service(&self, node: usize) -> Value {
+        self.admin(node, "/v1/status").map_or(Value::Null, |status| status["services"][0].clone())
+    }
+
+    pub(crate) fn primary(&self) -> usize {
+        self.until("a primary", || self.find_primary(self.live()))
+    }
+
+    /// The running nodes other than the primary.
+    fn standbys(&self) -> Vec<usize> {
+        let primary = self.primary();
+        self.live().into_iter().filter(|node| *node != primary).collect()
+    }
+
+    /// Waits for this many current voters, and returns their names in order.
+    fn wait_for_voters(&self, count: usize) -> Vec<String> {
+        let service = || Some(self.service(self.find_primary(self.live())?));
+        self.until(&format!("{count} current voters"), || {
+            let voters = has_current_voters(count, service).then(service)??["log"]["voters"].take();
+            let names = voters.as_array()?.iter().map(|voter| voter["name"].as_str().map(String::from));
+            let mut names = names.collect::<Option<Vec<_>>>()?;
+            names.sort();
+            Some(names)
+        })
+    }
+
+    /// The count and the boot ID, through the first running node.
+    fn read(&self, path: &str) -> (u64, String) {
+        self.until("a response", || request(self.entry(self.live()[0]), path, self.timeout / 10))
+    }
+
+    /// Starts a client at each of these nodes.
+    fn load(&self, nodes: &[usize]) -> Load {
+        let load = Load::start(nodes.iter().map(|node| self.entry(*node)), self.timeout / 10);
+        self.expect_service(&load, nodes);
+        load
+    }
+
+    /// Waits until new increments are acknowledged through each of these nodes, and checks that none was ever lost.
+    fn expect_service(&self, load: &Load, nodes: &[usize]) {
+        for node in nodes {
+            // The first may have been answered earlier.
+            let wanted = load.acknowledged_at(self.entry(*node)) + 3;
+            let is_served = || (load.acknowledged_at(self.entry(*node)) >= wanted).then_some(());
+            self.until(&format!("increments through node-{}", node + 1), is_served);
+        }
+        assert_eq!(load.lost(), [0; 0], "acknowledged increments were lost\n{}", self.logs());
+    }
+
+    /// Kills nodes at the same moment.
+    fn kill_all(&mut self, nodes: &[usize]) {
+        nodes.iter().for_each(|node| self.signal(*node, Signal::KILL));
+        nodes.iter().for_each(|node| self.kill(*node));
+    }
+
+    fn kill_primary(&mut self) -> usize {
+        let primary = self.primary();
+        self.kill(primary);
+        primary
+    }
+
+    /// Starts a node again, and keeps its log.
+    fn restart(&mut self, node: usize) {
+        let log = File::options().append(true).open(self.config(node).with_file_name("log")).unwrap();
+        let command = self.command(node as u8, &self.programs[0]);
+        self.try_spawn_with(node as u8, command, log).unwrap();
+    }
+
+    /// Runs `snapctl` at the first running node.
+    fn run(&self, arguments: &[&str]) -> Value {
+        self.try_at(self.live()[0], arguments).unwrap_or_else(|error| panic!("{error}\n{}", self.logs()))
+    }
+
+    /// Runs a script in the guest, and returns its output.
+    fn shell(&self, script: &str) -> String {
+        let exec = |script: &str| {
+            let mut command = run_of(&self.programs[0]);
+            command.args(["exec", SERVICE, "--timeout", "2m", "--config"]).arg(self.config(self.live()[0]));
+            output(command.args(["--", "sh", "-ec", script]))
+        };
+        self.until("the guest agent", || exec("true").ok());
+        exec(script).unwrap_or_else(|error| panic!("{error}\n{}", self.logs()))
+    }
+}
+
+/// Kills the primary of three nodes under load, and then a second node, which returns.
+pub(crate) fn survives_the_loss_of_nodes(counter: &mut Counter) {
+    counter.wait_for_voters(3);
+    let load = counter.load(&[0, 1, 2]);
+    counter.kill_primary();
+    counter.expect_service(&load, &counter.live());
+    drop(load);
+
+    let (count, boot) = counter.read("/count");
+    let (primary, standby) = (counter.primary(), counter.standbys()[0]);
+    counter.kill(standby);
+    let mut waiting = TcpStream::connect(counter.entry(primary)).unwrap();
+    waiting.write_all(b"GET /count HTTP/1.1\r\nHost: test\r\nConnection: close\r\n\r\n").unwrap();
+    counter.until("held output, and the reason", || {
+        let service = counter.service(primary);
+        (service["log"]["held_bytes"].as_u64() > Some(0) && waits_for_quorum(&service)).then_some(())
+    });
+    waiting.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
+    let early = waiting.peek(&mut [0]).map_err(|error| error.kind());
+    assert_eq!(early, Err(ErrorKind::WouldBlock), "the client must wait\n{}", counter.logs());
+
+    counter.restart(standby);
+    waiting.set_read_timeout(Some(counter.timeout)).unwrap();
+    let mut response = String::new();
+    let result = waiting.read_to_string(&mut response);
+    let expected = format!(r#"{{"count":{},"boot_id":"{boot}""#, count + 1);
+    assert!(response.contains(&expected), "{result:?} {response:?} lacks {expected}\n{}", counter.logs());
+}
+
+#[test]
+fn guest_loses_no_acknowledged_write_and_waits_without_a_quorum() {
+    survives_the_loss_of_nodes(&mut Counter::on_three_nodes(&SYNC));
+}

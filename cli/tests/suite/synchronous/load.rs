@@ -1,0 +1,128 @@
+//! Clients that increment the counter, and notice when it falls behind a value that any of them was told.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::{JoinHandle, sleep};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use sustain_testkit::http;
+
+const PAUSE: Duration = Duration::from_millis(10);
+
+/// The count and the boot ID.
+pub(super) fn request(entry: SocketAddr, path: &str, timeout: Duration) -> Option<(u64, String)> {
+    let value = http::get(entry, path, timeout).ok()?.json().ok()?;
+    Some((value["count"].as_u64()?, value["boot_id"].as_str()?.to_owned()))
+}
+
+/// The counts that the service has reported.
+#[derive(Default)]
+struct Counts {
+    /// The count that every later request must find.
+    told: u64,
+    acknowledged: BTreeSet<u64>,
+    lost: BTreeSet<u64>,
+}
+
+impl Counts {
+    /// Records a response. `told` is the value of that field when the request was sent.
+    fn record(&mut self, told: u64, count: u64, is_increment: bool) {
+        let found = count - u64::from(is_increment);
+        self.lost.extend(found + 1..=told);
+        if is_increment && !self.acknowledged.insert(count) {
+            self.lost.insert(count);
+        }
+        self.told = if found < told { count } else { self.told.max(count) };
+    }
+}
+
+#[derive(Default)]
+struct Record {
+    counts: Counts,
+    by_entry: BTreeMap<SocketAddr, u64>,
+    /// When each acknowledged increment was sent and answered.
+    times: Vec<(Instant, Instant)>,
+}
+
+/// Dropping the load stops its clients.
+pub(super) struct Load {
+    record: Arc<Mutex<Record>>,
+    stop: Arc<AtomicBool>,
+    threads: Vec<JoinHandle<()>>,
+}
+
+impl Load {
+    /// `timeout` applies to each request.
+    pub(super) fn start(entries: impl Iterator<Item = SocketAddr>, timeout: Duration) -> Self {
+        let (record, stop) = (Arc::<Mutex<Record>>::default(), Arc::<AtomicBool>::default());
+        let spawn = |entry| {
+            let (record, stop) = (record.clone(), stop.clone());
+            std::thread::spawn(move || increment(entry, timeout, &record, &stop))
+        };
+        Self { threads: entries.map(spawn).collect(), record, stop }
+    }
+
+    pub(super) fn acknowledged(&self) -> usize {
+        self.record.lock().times.len()
+    }
+
+    pub(super) fn acknowledged_at(&self, entry: SocketAddr) -> u64 {
+        self.record.lock().by_entry.get(&entry).copied().unwrap_or(0)
+    }
+
+    /// The counts that a client was told and that the service later lacked.
+    pub(super) fn lost(&self) -> Vec<u64> {
+        self.record.lock().counts.lost.iter().copied().collect()
+    }
+
+    /// The time of the first acknowledgement of an increment that was sent after this time.
+    pub(super) fn first_answer(&self, since: Instant) -> Option<Instant> {
+        let record = self.record.lock();
+        let recent = record.times.iter().rev().take_while(|(_, answered)| *answered > since);
+        recent.filter(|(sent, _)| *sent > since).map(|(_, answered)| *answered).min()
+    }
+}
+
+impl Drop for Load {
+    fn drop(&mut self) {
+        self.stop.store(true, Ordering::Relaxed);
+        for thread in self.threads.drain(..) {
+            assert!(thread.join().is_ok() || std::thread::panicking(), "a client panicked");
+        }
+    }
+}
+
+fn increment(entry: SocketAddr, timeout: Duration, record: &Mutex<Record>, stop: &AtomicBool) {
+    let mut is_increment = true;
+    while !stop.load(Ordering::Relaxed) {
+        let (told, sent) = (record.lock().counts.told, Instant::now());
+        let response = request(entry, if is_increment { "/count" } else { "/peek" }, timeout);
+        if let Some((count, _)) = response {
+            let mut record = record.lock();
+            record.counts.record(told, count, is_increment);
+            if is_increment {
+                *record.by_entry.entry(entry).or_default() += 1;
+                record.times.push((sent, Instant::now()));
+            }
+        }
+        // After a failure the client only reads, because unanswered increments would hide a loss.
+        is_increment = response.is_some();
+        sleep(PAUSE);
+    }
+}
+
+#[test]
+fn a_count_that_falls_back_or_repeats_is_a_loss() {
+    let lost = |responses: &[(u64, u64, bool)]| {
+        let mut counts = Counts::default();
+        responses.iter().for_each(|(told, count, is_increment)| counts.record(*told, *count, *is_increment));
+        Vec::from_iter(counts.lost)
+    };
+    assert_eq!(lost(&[(0, 2, true), (0, 1, true), (2, 2, false), (2, 5, true)]), [0; 0]);
+    assert_eq!(lost(&[(0, 5, true), (5, 3, false)]), [4, 5]);
+    assert_eq!(lost(&[(0, 5, false), (5, 5, true)]), [5]);
+    assert_eq!(lost(&[(0, 1, true), (0, 1, true)]), [1]);
+}

@@ -1,0 +1,84 @@
+//! Voters that join, leave or lack the key.
+
+use std::time::Duration;
+
+use super::load::request;
+use super::{Counter, SERVICE, SYNC, TIMEOUT, fast, use_fast_timing, waits_for_quorum};
+use crate::cluster::Cluster;
+
+/// Longer than a takeover.
+const SILENCE: Duration = Duration::from_secs(5);
+
+fn name(node: usize) -> String {
+    format!("node-{}", node + 1)
+}
+
+fn join(cluster: &mut Cluster, options: &[&str]) {
+    let node = cluster.join_node(0, options);
+    use_fast_timing(cluster, node.into());
+    cluster.spawn(node);
+    cluster.wait_for_peers(node.into());
+}
+
+#[test]
+#[ignore = "make test-sync runs it"]
+fn guest_has_voters_that_follow_the_membership() {
+    let mut counter = Counter::on_three_nodes(&SYNC);
+    let load = counter.load(&[0, 1, 2]);
+    for voters in [3, 5] {
+        join(&mut counter, &[]);
+        counter.wait_for_voters(voters);
+        counter.expect_service(&load, &[0, 1, 2]);
+    }
+    let loaded = |counter: &Counter| Vec::from_iter(counter.live().into_iter().filter(|node| *node < 3));
+    let lost = [counter.primary(), counter.standbys()[0]];
+    counter.kill_all(&lost);
+    counter.expect_service(&load, &loaded(&counter));
+
+    lost.iter().for_each(|node| drop(counter.run(&["remove", &name(*node), "--yes"])));
+    assert_eq!(counter.wait_for_voters(3), Vec::from_iter(counter.live().into_iter().map(name)));
+    counter.expect_service(&load, &loaded(&counter));
+    drop(load);
+    let load = counter.load(&counter.live());
+    counter.kill_primary();
+    counter.expect_service(&load, &counter.live());
+}
+
+#[test]
+#[ignore = "make test-sync runs it"]
+fn guest_resumes_from_the_log_of_a_voter_without_the_key() {
+    let mut cluster = fast(Cluster::planned(2, &[]));
+    join(&mut cluster, &["--holder"]);
+    // Without periodic snapshots, the increments are only in the log.
+    let mut counter = Counter::create(cluster, TIMEOUT, &[&SYNC[..], &["--interval", "1h"]].concat());
+    assert_eq!(counter.wait_for_voters(3), [0, 1, 2].map(name));
+    let (primary, load) = (counter.primary(), counter.load(&[0, 1]));
+    let standby = 1 - primary;
+    counter.kill(standby);
+    counter.expect_service(&load, &[primary]);
+    counter.kill(primary);
+    counter.restart(standby);
+    counter.expect_service(&load, &[standby]);
+}
+
+#[test]
+#[ignore = "make test-sync runs it"]
+fn guest_resumes_from_a_stale_survivor_only_when_data_loss_is_accepted() {
+    let mut counter = Counter::on_three_nodes(&SYNC);
+    let (old, boot) = counter.read("/count");
+    counter.wait_for_voters(3);
+    let survivor = counter.standbys()[0];
+    counter.kill(survivor);
+    let lost = counter.live();
+    drop(counter.load(&lost));
+    counter.kill_all(&lost);
+    counter.restart(survivor);
+    counter.until("the reason", || waits_for_quorum(&counter.service(survivor)).then_some(()));
+    let take_over = ["service", "take-over", SERVICE, "--yes"];
+    assert_eq!(counter.at(survivor, &take_over), None);
+
+    lost.iter().for_each(|node| drop(counter.run(&["remove", &name(*node), "--yes", "--force"])));
+    assert_eq!(request(counter.entry(survivor), "/peek", SILENCE), None, "{}", counter.logs());
+    counter.run(&[&take_over[..], &["--accept-data-loss"]].concat());
+    assert_eq!(counter.read("/count"), (old + 1, boot));
+}
