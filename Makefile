@@ -21,9 +21,9 @@ WITHOUT_HARNESS := | grep --line-buffered -vE '^(running [0-9]+ tests?|test .* \
 RELEASE := cffee6f24103de63618732a201389cba667b2d1e
 RELEASED_SNAPCTL = dev/scripts/earlier $(or $(FROM),$(RELEASE)) $(TARGET_DIR)/earlier
 
-# Runs one test of the fault checker and prints its JSON summary last, also after a failure.
+# Runs one test of a fault checker and prints its JSON summary last, also after a failure.
 CHECK_FAULTS = PATH=$$PATH:/usr/sbin $(SUITE) --ignored --exact $(SHOWN) \
-	faults::$(1)_survives_the_nemesis $(WITHOUT_HARNESS) | sed -un '/^{/h; /^{/!p; $${x;p}'
+	$(or $(2),faults)::$(1)_survives_the_nemesis $(WITHOUT_HARNESS) | sed -un '/^{/h; /^{/!p; $${x;p}'
 
 # Debian 12 has promtool only in the server's package.
 PROMTOOL_PACKAGE = $(if $(shell apt-cache pkgnames promtool),promtool,prometheus)
@@ -171,9 +171,14 @@ test-guests: setup ## Run all VM tests: hangs, kills, remote disks and client lo
 		guest_crashes guest_disk guest_failover guest_channel guest_demo access::guest held_clients::load
 
 .PHONY: test-faults
-test-faults: guest-db ## Inject 44 faults under PostgreSQL and check what its clients wrote (root)
+test-faults: guest-db ## Inject faults under PostgreSQL and check what its clients wrote (root; DURABILITY=sync)
+	$(if $(filter-out sync async,$(DURABILITY)),$(error DURABILITY must be sync or async))
 	dev/scripts/setup-packages postgresql-client:psql
-	$(call CHECK_FAULTS,guest_db)
+	$(call CHECK_FAULTS,guest_db$(if $(filter sync,$(DURABILITY)),_in_sync_mode))
+
+.PHONY: test-sync
+test-sync: setup ## Test synchronous mode with changes of mode and members, rollbacks and bulk data
+	$(SUITE) --include-ignored --test-threads 1 synchronous:: --skip soak::
 
 .PHONY: test-sites
 test-sites: ## Check a cluster behind home routers, with changing addresses and slow uplinks (root)
@@ -248,6 +253,10 @@ soak-faults: ## Inject the faults of test-faults under a service without a VM (r
 	dev/scripts/setup-packages iproute2:ip nftables:nft
 	$(call CHECK_FAULTS,list)
 
+.PHONY: soak-sync
+soak-sync: setup ## Kill nodes at random moments under a synchronous service (KILLS=300, SEED=1)
+	SUSTAIN_SYNC_KILLS=$(KILLS) SUSTAIN_SYNC_SEED=$(SEED) $(call CHECK_FAULTS,guest,synchronous::soak)
+
 .PHONY: soak-crash
 soak-crash: ## Crash the store at every disk call and with SIGKILL (SEEDS, CASES, KILLS)
 	SUSTAIN_CRASH_SEEDS=$(or $(SEEDS),4) SUSTAIN_CRASH_CASES=$(or $(CASES),2000) \
@@ -287,6 +296,16 @@ bench-failover: setup ## Measure failover, beside keepalived with a booting VM (
 	dev/scripts/setup-packages keepalived:keepalived
 	PATH=$$PATH:/usr/sbin $(TEST) --release --test suite -- --ignored --exact $(SHOWN) \
 		bench_failover::guest_failover_times $(WITHOUT_HARNESS)
+
+.PHONY: bench-sync
+bench-sync: setup guest-db ## Measure synchronous mode, beside PostgreSQL's own (root; PARTS=latency,wan, QUICK=1, SNAPCTL=FILE)
+	dev/scripts/setup-packages iproute2:ip nftables:nft postgresql-client:psql postgresql:pgbench
+	cargo build --release $(CARGO_FLAGS) -p sustain-cli -p sustain-bench \
+		$(if $(SNAPCTL),,--bin snapctl) --example bench-sync --example bench-pause
+	rm -rf $(TARGET_DIR)/bench-sync
+	PATH=$$PATH:/usr/sbin $(TARGET_DIR)/release/examples/bench-sync --scratch $(TARGET_DIR)/bench-sync \
+		--snapctl $(or $(SNAPCTL),$(TARGET_DIR)/release/snapctl) --guest-db $(or $(SUSTAIN_GUEST_DB_DIR),target/guest-db) \
+		$(if $(QUICK),--quick) $(PARTS)
 
 .PHONY: bench-pause
 bench-pause: setup ## Measure snapshot pauses, beside QEMU's own methods
@@ -414,7 +433,7 @@ guest-mail: setup-mail ## Build the mail guest: Debian with Postfix, Dovecot and
 	testdata/guest-mail/build
 
 .PHONY: guest-db
-guest-db: setup-mail ## Build the database guest: a self-booting Debian disk with PostgreSQL and nginx
+guest-db: setup-mail ## Build the database guest: a self-booting Debian disk with PostgreSQL, nginx and Postfix
 	dev/scripts/setup-packages fdisk:sfdisk
 	testdata/guest-db/build
 
