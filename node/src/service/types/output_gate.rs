@@ -140,10 +140,16 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Gated<S> {
 mod tests {
     use std::time::Duration;
 
+    use sustain_log::{Leader, LogFile, Voter};
+    use sustain_proto::wire::SnapshotSummary;
+    use sustain_proto::{Held, NodeId, SnapshotId, Term};
+    use sustain_store::disk::RealDisk;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::time::timeout;
 
     use super::*;
+    use crate::limits::HELD_CONNECTION_BYTES_MAX;
+    use crate::service::types::{Epoch, Link};
 
     #[tokio::test]
     async fn output_passes_and_counts_only_while_the_gate_is_open() {
@@ -160,6 +166,77 @@ mod tests {
         assert_eq!(tokio::join!(gated.read_u8(), open).0.unwrap(), 2);
         assert!(gate.close());
         assert!(!gate.close());
+    }
+
+    /// An open gate of a synchronous service with one voter, whose log has begun.
+    struct Logged(OutputGate, Epoch, Link, LogFile, tempfile::TempDir);
+
+    impl Logged {
+        fn new() -> Self {
+            let (gate, node) = (OutputGate::new(Arc::default()), NodeId::from_bytes([1; 32]));
+            let (log, term) = (gate.signals.log.clone(), Term { counter: 1, node, nonce: 0 });
+            gate.open(Instant::now() + Duration::from_secs(600));
+            log.set_sync(true);
+            let epoch = log.lead(Some(Leader::new(0, term, vec![Voter { node, incarnation: 7 }], 0)));
+            log.restart_at(epoch, log.begin(), Held { term, seq: 1 });
+            let directory = tempfile::tempdir().unwrap();
+            let file = LogFile::open(Arc::new(RealDisk), &directory.path().join("log"), 0, 7).unwrap();
+            Self(gate, epoch, log.link(node, ""), file, directory)
+        }
+
+        fn append(&self, ticket: u64) {
+            self.0.signals.log.append(self.1, ticket, vec![1], None);
+        }
+
+        fn commit(&mut self) {
+            let Self(gate, _, link, file, _directory) = self;
+            while let Some(request) = gate.signals.log.request_for(*link) {
+                let (id, term) = (SnapshotId::from_bytes([0; 32]), request.term());
+                let held = SnapshotSummary { id, term, origin: None, seq: 1, durable: true, whole: true };
+                gate.signals.log.replied(*link, Ok(file.handle(&request, &[held])));
+            }
+        }
+    }
+
+    async fn try_read(gated: &mut (impl AsyncRead + Unpin)) -> Option<Vec<u8>> {
+        let mut buffer = vec![0; 8_192];
+        let bytes = timeout(Duration::from_millis(5), gated.read(&mut buffer)).await.ok()?.unwrap();
+        Some(buffer[..bytes].to_vec())
+    }
+
+    #[tokio::test]
+    async fn output_and_its_end_wait_for_the_commit_of_a_checkpoint_that_began_later() {
+        let (mut logged, (ours, mut guest)) = (Logged::new(), tokio::io::duplex(64));
+        let (log, mut gated) = (logged.0.signals.log.clone(), logged.0.wrap(ours));
+        let early = log.begin();
+        guest.write_u8(1).await.unwrap();
+        assert_eq!(try_read(&mut gated).await, None);
+        logged.append(early);
+        logged.commit();
+        assert_eq!(try_read(&mut gated).await, None, "that checkpoint may lack it");
+        assert!(log.wants_checkpoint());
+        logged.append(log.begin());
+        drop(guest);
+        assert_eq!(try_read(&mut gated).await, None, "it is not committed");
+        logged.commit();
+        assert_eq!([try_read(&mut gated).await, try_read(&mut gated).await], [Some(vec![1]), None]);
+        logged.append(log.begin());
+        logged.commit();
+        assert_eq!(try_read(&mut gated).await, Some(vec![]));
+        assert!(!log.wants_checkpoint() && log.held_bytes.load(Ordering::SeqCst) == 0);
+    }
+
+    #[tokio::test]
+    async fn held_output_is_bounded_and_leaves_in_order_when_the_mode_ends() {
+        let sent: Vec<u8> = (0..3 * HELD_CONNECTION_BYTES_MAX).map(|at| (at % 251) as u8).collect();
+        let (logged, mut received) = (Logged::new(), Vec::new());
+        let (log, mut gated) = (logged.0.signals.log.clone(), logged.0.wrap(&sent[..]));
+        assert_eq!(try_read(&mut gated).await, None);
+        let held = log.held_bytes.load(Ordering::SeqCst);
+        assert!((HELD_CONNECTION_BYTES_MAX..HELD_CONNECTION_BYTES_MAX + 10_000).contains(&held), "{held}");
+        log.set_sync(false);
+        gated.read_to_end(&mut received).await.unwrap();
+        assert!(received == sent);
     }
 
     #[tokio::test]
