@@ -10,7 +10,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::config::{ForwardConfig, ServiceSettings};
+use crate::config::{ForwardConfig, ServiceConfig};
 use crate::service::{self, ClientPort, ServiceHandle};
 
 pub(super) struct Ports {
@@ -40,10 +40,8 @@ struct PortSettings {
 impl Ports {
     /// Listens on exactly the service's ports. A port that is unchanged stays open, and no connection is ended.
     /// `bound` is empty, or has a listener for each port of a service that is starting.
-    pub(super) async fn update(&mut self, service: &ServiceSettings, mut bound: Vec<TcpListener>) {
-        // The log brings back the work of a lost primary, as a merge does.
-        let is_merged = service.merge.is_some() || service.is_sync();
-        let hold = Duration::from_millis(service.hold.as_millis());
+    pub(super) async fn update(&mut self, service: &ServiceConfig, mut bound: Vec<TcpListener>) {
+        let (hold, is_merged) = (Duration::from_millis(service.hold.as_millis()), service.merge.is_some());
         let settings = |forward: &ForwardConfig| PortSettings { forward: forward.clone(), hold, is_merged };
         let wanted: Vec<PortSettings> = service.forwards.iter().map(settings).collect();
         for port in std::mem::take(&mut self.open) {

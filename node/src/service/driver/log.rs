@@ -1,6 +1,6 @@
 //! Connects the checkpoint log to the failover machine: the machine picks the candidate, and the log the state.
 
-use sustain_proto::{SnapshotId, Term};
+use sustain_proto::{SnapshotId, Term, TermOrigin};
 
 use super::Driver;
 use crate::logic::Role;
@@ -15,6 +15,15 @@ impl Driver {
         let lost = lost.and_then(|origin| self.machine.last_view(&origin.parent.node));
         let mut views = self.machine.views(self.cx.now_ms()).map(|(_, view)| view).chain(lost);
         self.policy.is_sync || views.any(|view| view.lifecycle.is_sync)
+    }
+
+    /// The point from which a primary continues, for the replay of requests. None if it may have replayed a log too,
+    /// which can include any request of its predecessor.
+    pub(super) fn origin_without_log(&self, term: &Term) -> Option<TermOrigin> {
+        let mut views = self.cx.peers.iter().filter_map(|peer| self.machine.last_view(peer));
+        self.machine
+            .origin(term)
+            .filter(|_| !self.policy.is_sync && !views.any(|view| view.lifecycle.is_sync))
     }
 
     /// Begins the takeover that the machine has claimed.

@@ -201,7 +201,7 @@ impl Driver {
         let before = self.target.borrow().upstream();
         let upstream = term.map(|term| {
             let same_run = before.filter(|before| before.term.run() == term.run());
-            same_run.unwrap_or(Upstream { term, origin: self.machine.origin(&term) })
+            same_run.unwrap_or(Upstream { term, origin: self.origin_without_log(&term) })
         });
         let me = self.cx.cluster.node_id();
         let is_own = term.is_some_and(|term| term.node == me);

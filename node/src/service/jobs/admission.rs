@@ -25,13 +25,15 @@ pub(crate) struct Admission {
     /// Clients wait because the primary is about to adopt a branch with durable writes.
     pub(crate) awaits_branch: bool,
     is_vm_paused: bool,
+    /// The VM thread was told to pause it. That outlasts a failed snapshot.
+    was_told: bool,
     /// The earliest time for another attempt to pause the VM.
     retry_ms: u64,
 }
 
 impl Admission {
     pub(crate) const fn new(kind: ServiceType) -> Self {
-        Self { kind, closed: None, awaits_branch: false, is_vm_paused: false, retry_ms: 0 }
+        Self { kind, closed: None, awaits_branch: false, is_vm_paused: false, was_told: false, retry_ms: 0 }
     }
 
     pub(crate) const fn set_kind(&mut self, kind: ServiceType) {
@@ -122,8 +124,9 @@ impl Admission {
         if must_pause && !self.is_vm_paused && self.retry_ms <= now_ms {
             self.retry_ms = now_ms + limits::STAND_RETRY_MS;
             self.is_vm_paused = vm.send(VmCommand::Save { last: true });
-        } else if !must_pause && self.is_vm_paused {
-            self.is_vm_paused = false;
+            self.was_told |= self.is_vm_paused;
+        } else if !must_pause && self.was_told {
+            (self.is_vm_paused, self.was_told) = (false, false);
             if is_primary {
                 vm.send(VmCommand::Save { last: false });
             }

@@ -41,6 +41,11 @@ impl HeldOutput {
         !self.pieces.is_empty() || self.log.is_sync()
     }
 
+    /// Whether the end of the guest's output is yet to be released.
+    pub(super) fn awaits_end(&self) -> bool {
+        self.is_needed() && !(self.has_ended && self.pieces.is_empty())
+    }
+
     /// Whether to read more from the guest. Every connection may hold one piece, so none starves.
     pub(super) fn has_room(&self) -> bool {
         let is_within =
@@ -80,6 +85,10 @@ impl HeldOutput {
             if !bytes.is_empty() {
                 return Poll::Ready(Ok(()));
             }
+        }
+        if self.has_ended {
+            // A failed write may be waiting for this.
+            context.waker().wake_by_ref();
         }
         self.bytes -= weight(piece);
         self.log.held_bytes.fetch_sub(weight(piece), SeqCst);

@@ -72,6 +72,14 @@ pub(crate) struct Gated<S> {
     is_unanswered: bool,
 }
 
+impl<S> Gated<S> {
+    /// A write fails because the guest has closed the connection, which is output. The error waits until the same task
+    /// has read the guest's last bytes.
+    fn after_output<T>(&self, result: io::Result<T>) -> Poll<io::Result<T>> {
+        if result.is_err() && self.held.awaits_end() { Poll::Pending } else { Poll::Ready(result) }
+    }
+}
+
 impl<S> Drop for Gated<S> {
     fn drop(&mut self) {
         if self.is_unanswered {
@@ -123,8 +131,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Gated<S> {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let written = ready!(Pin::new(&mut this.guest).poll_write(context, buffer));
-        this.gate.signals.note_traffic(&mut this.is_unanswered, true);
-        Poll::Ready(written)
+        this.gate.signals.note_traffic(&mut this.is_unanswered, written.is_ok());
+        this.after_output(written)
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -132,7 +140,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Gated<S> {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().guest).poll_shutdown(context)
+        let this = self.get_mut();
+        let ended = ready!(Pin::new(&mut this.guest).poll_shutdown(context));
+        this.after_output(ended)
     }
 }
 
@@ -224,6 +234,21 @@ mod tests {
         logged.commit();
         assert_eq!(try_read(&mut gated).await, Some(vec![]));
         assert!(!log.wants_checkpoint() && log.held_bytes.load(Ordering::SeqCst) == 0);
+    }
+
+    #[tokio::test]
+    async fn a_client_that_is_still_sending_gets_the_answer_of_a_guest_that_has_closed() {
+        let (mut logged, (ours, mut guest)) = (Logged::new(), tokio::io::duplex(64));
+        let (mut gated, (mut entry, mut client)) = (logged.0.wrap(ours), tokio::io::duplex(64));
+        guest.write_u8(1).await.unwrap();
+        drop(guest);
+        client.write_u8(2).await.unwrap();
+        let proxy = tokio::spawn(async move { tokio::io::copy_bidirectional(&mut entry, &mut gated).await });
+        assert_eq!(try_read(&mut client).await, None);
+        logged.append(logged.0.signals.log.begin());
+        logged.commit();
+        assert_eq!(client.read_u8().await.unwrap(), 1);
+        assert!(proxy.await.unwrap().is_err());
     }
 
     #[tokio::test]

@@ -132,11 +132,13 @@ impl Worker {
         };
         self.stop();
         let Err(why) = self.continue_from(old, revert, (position, remote), cold_boot) else { return Ok(()) };
+        // The number of a snapshot whose commit has failed is not used again.
+        let seq = self.running().map_or(position.seq, |failed| failed.position().seq);
         self.stop();
         match self.restore(left, RestoreMode::AsSaved) {
             Ok((vm, mut backing)) => {
                 backing.fill(self.reports.clone());
-                self.install(vm, position, Some(backing));
+                self.install(vm, Position { seq, ..position }, Some(backing));
                 self.announce(Start::Resumed, Some(position.seq));
             }
             // An election restores the same snapshot, on any node.

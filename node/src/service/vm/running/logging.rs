@@ -14,7 +14,7 @@ use super::{Activity, Running};
 use crate::limits;
 use crate::logic::pacing::Taken;
 use crate::service::types::{Epoch, SharedLog};
-use crate::service::vm::errors::is_busy;
+use crate::service::vm::errors::{StillFetching, is_busy};
 use crate::service::vm::messages::{SnapshotReport, VmReport};
 use crate::service::vm::recorder::{BackgroundPush, Failure, NoParent, Recorder};
 use crate::service::vm::replay::checkpoint_key;
@@ -34,6 +34,8 @@ struct Saving {
     captured_ms: u64,
     pause_ms: f64,
     resumed_at: Instant,
+    /// The VM has powered off since, or needs a further snapshot while it is off.
+    is_outdated: bool,
 }
 
 impl Logging {
@@ -43,6 +45,11 @@ impl Logging {
 
     pub(super) const fn is_saving(&self) -> bool {
         self.saving.is_some()
+    }
+
+    /// The snapshot that is being written does not have the final state of a VM that is off.
+    pub(super) fn outdate(&mut self) {
+        self.saving.iter_mut().for_each(|saving| saving.is_outdated = true);
     }
 }
 
@@ -145,10 +152,21 @@ impl Running {
         log.meter.lock().failure = failure;
     }
 
+    /// Whether snapshots wait for packs of their parent. Checkpoints continue meanwhile.
+    fn awaits_parent(&mut self, now_ms: u64) -> bool {
+        match self.remainder() {
+            Some(remainder) => remainder.blocks_snapshots,
+            None => !self.stays_paused && self.awaits_repair(now_ms),
+        }
+    }
+
     /// Takes a checkpoint and starts to write it as a snapshot. Returns false if the snapshot must be read from the VM.
     pub(super) fn start_saving(&mut self, started: Instant, begun_ms: u64) -> Result<bool, Failure> {
         if !self.is_logged() || self.merged.is_some() {
             return Ok(false);
+        }
+        if self.awaits_parent(begun_ms) {
+            return Err(StillFetching { seq: self.seq }.into());
         }
         let (log, request) = (self.settings.signals.log.clone(), self.push_request());
         let snapshot = Held { term: self.term, seq: self.next_seq() };
@@ -164,7 +182,8 @@ impl Running {
         let push =
             BackgroundPush::start(self.settings.store.clone(), request, recorder.overlay.changes(), log)?;
         let pause_ms = timings.pause_ms;
-        self.logging.saving = Some(Saving { push, started, begun_ms, captured_ms, pause_ms, resumed_at });
+        self.logging.saving =
+            Some(Saving { push, started, begun_ms, captured_ms, pause_ms, resumed_at, is_outdated: false });
         Ok(true)
     }
 
@@ -174,12 +193,15 @@ impl Running {
         waits: bool,
         reports: &mut Vec<VmReport>,
     ) -> Option<Result<u64, String>> {
-        let pushed = self.logging.saving.as_ref()?.push.outcome(waits)?;
-        let Saving { started, begun_ms, captured_ms, pause_ms, resumed_at, .. } =
+        let mut pushed = self.logging.saving.as_ref()?.push.outcome(waits)?;
+        let Saving { started, begun_ms, captured_ms, pause_ms, resumed_at, is_outdated, .. } =
             self.logging.saving.take()?;
         if pushed.as_ref().is_err_and(|error| error.is::<NoParent>()) {
-            self.stop_logging();
-            return None;
+            if self.remainder().is_none() && !self.awaits_parent(begun_ms) {
+                self.stop_logging();
+                return None;
+            }
+            pushed = Err(StillFetching { seq: self.seq }.into());
         }
         let outcome = pushed.map(|(push, changes)| {
             if let Some(recorder) = &mut self.logging.recorder {
@@ -191,6 +213,10 @@ impl Running {
             );
             SnapshotReport { push, pause_ms, resumed_at, seconds: 0.0 }
         });
-        Some(self.conclude(outcome, started, begun_ms, reports))
+        let outcome = self.conclude(outcome, started, begun_ms, reports);
+        if is_outdated {
+            self.refresh();
+        }
+        Some(outcome)
     }
 }

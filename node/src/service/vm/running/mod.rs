@@ -253,6 +253,7 @@ impl Running {
     /// Makes a snapshot due at once if the VM is off. A running one takes it at the next tick.
     pub(super) fn refresh(&mut self) {
         self.settings.signals.note_activity();
+        self.logging.outdate();
         if self.activity == Activity::Off {
             self.activity = Activity::OffUnsaved;
             self.pacer.force(self.clock.now_ms());
