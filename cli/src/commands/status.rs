@@ -9,6 +9,7 @@ use sustain_gossip::membership::Health;
 use sustain_gossip::{KeepingStatus, NewestKept, SnapshotLevel};
 use sustain_node::admin::services::ServiceView;
 use sustain_node::admin::{NodeHealth, NodeStatus, PeerPath, PeerView, RemovedView, ShutOutView};
+use sustain_node::config::DurabilityMode;
 use sustain_node::operations::Failure;
 use sustain_node::{ConflictKind, Problem, ScrubStatus, ServiceHealth, ServiceStatus, Unmerged};
 use sustain_proto::human::counted;
@@ -87,11 +88,13 @@ fn describe(status: &NodeStatus, health: &NodeHealth) -> String {
             text.push_str(&format!("{} {obstacle}\n", peer.name));
         }
     }
-    // The "survives" column refers to the newest durable snapshot, not the newest one.
-    let header =
-        ["service", "role", "term", "primary", "newest", "durable", "survives", "held", "pause", "listens"];
+    // The "survives" column refers to the newest durable snapshot, not the newest one, or to the log.
+    let header = [
+        "service", "mode", "role", "term", "primary", "newest", "durable", "survives", "held", "pause",
+        "listens",
+    ];
     let mut rows = vec![header.map(str::to_owned).to_vec()];
-    rows.extend(status.services.iter().map(|service| service_row(status, service)));
+    rows.extend(status.services.iter().map(|service| service_row(status, health, service)));
     text.push('\n');
     let table = text::table(&rows);
     let problems =
@@ -107,7 +110,10 @@ fn describe(status: &NodeStatus, health: &NodeHealth) -> String {
     text.push_str(&files_table(status));
     text.push_str(&describe_replication(status.keeping.as_ref()));
     text.push_str(&describe_scrub(&status.scrub));
-    status.services.iter().for_each(|service| text.push_str(&service_notes(status, service)));
+    for service in &status.services {
+        text.push_str(&warnings(service, durability(health, &service.service)));
+        text.push_str(&service_notes(status, service));
+    }
     text
 }
 
@@ -141,7 +147,7 @@ fn files_table(status: &NodeStatus) -> String {
 
 /// Notes on a service that do not fit in the table.
 fn service_notes(status: &NodeStatus, service: &ServiceStatus) -> String {
-    let mut text = warnings(service);
+    let mut text = String::new();
     if !service.copies.is_empty() {
         let names: Vec<String> = service.copies.iter().map(|id| name_of(status, *id)).collect();
         text.push_str(&format!("\n{}: copies run on {}\n", service.service, names.join(", ")));
@@ -273,7 +279,7 @@ fn describe_scrub(scrub: &ScrubStatus) -> String {
 }
 
 /// Warns about stalls, which the table hides because all of its numbers stop advancing together.
-fn warnings(service: &ServiceStatus) -> String {
+fn warnings(service: &ServiceStatus, mode: DurabilityMode) -> String {
     let mut text = String::new();
     let name = &service.service;
     if service.stalled {
@@ -281,9 +287,11 @@ fn warnings(service: &ServiceStatus) -> String {
     }
     if let Some(age_ms) = service.snapshot_age_ms.filter(|_| service.snapshot_late) {
         let seconds = age_ms / 1_000;
-        text.push_str(&format!(
-            "\n{name}: no snapshot for {seconds} s; changes since then exist on this node only\n"
-        ));
+        let effect = match mode {
+            DurabilityMode::Sync => "the log cannot be truncated",
+            _ => "changes since then exist on this node only",
+        };
+        text.push_str(&format!("\n{name}: no snapshot for {seconds} s; {effect}\n"));
     }
     text
 }
@@ -350,16 +358,28 @@ fn name_of(status: &NodeStatus, id: NodeId) -> String {
     name.unwrap_or_else(|| id.short())
 }
 
-fn service_row(status: &NodeStatus, service: &ServiceStatus) -> Vec<String> {
+/// A service's mode. A daemon that reports none has only asynchronous services.
+pub(super) fn durability(health: &NodeHealth, service: &ServiceName) -> DurabilityMode {
+    health.services.iter().find(|it| it.service == *service).map(|it| it.durability).unwrap_or_default()
+}
+
+fn service_row(status: &NodeStatus, health: &NodeHealth, service: &ServiceStatus) -> Vec<String> {
+    let mode = durability(health, &service.service);
+    let verdict = health.verdicts.iter().find(|verdict| verdict.service == service.service);
+    let survives = match mode {
+        DurabilityMode::Sync => verdict.and_then(|verdict| verdict.survives.checked_sub(1)),
+        _ => service.durable_survives,
+    };
     let number = |number: Option<u64>| number.map_or_else(|| "-".to_owned(), |number| number.to_string());
     vec![
         service.service.to_string(),
+        mode.to_string(),
         text::role(service.role).to_owned(),
         service.term.map_or_else(|| "-".to_owned(), |term| term.counter.to_string()),
         service.server.map_or_else(|| "-".to_owned(), |id| name_of(status, id)),
         number(service.running_seq),
         number(service.durable_seq),
-        match service.durable_survives {
+        match survives {
             None => "-".to_owned(),
             Some(0) => "primary".to_owned(),
             Some(losses) => format!("primary+{losses}"),
@@ -408,7 +428,30 @@ pub(super) fn pending_restart(health: &ServiceHealth) -> Option<String> {
     Some(format!("pending until `snapctl service {command} {}`: {what}", health.service))
 }
 
-/// Lists the conflicts, standbys, site and warnings of a service.
+/// Describes the log and its voters, which only the primary of a synchronous service reports.
+fn describe_log(health: &ServiceHealth) -> Vec<String> {
+    let Some(log) = &health.log else { return Vec::new() };
+    let (last, committed, held) = (log.last_index, log.committed_index, text::bytes(log.held_bytes));
+    let voters = log.voters.iter().map(|voter| match &voter.obstacle {
+        None => format!("{} at {}", voter.name, voter.index),
+        Some(why) => format!("{} at {} ({why})", voter.name, voter.index),
+    });
+    let median =
+        |what: &str, ms: Option<f64>| ms.map(|ms| format!("; median {what} {ms:.1} ms")).unwrap_or_default();
+    vec![
+        format!("log at entry {last}, committed up to {committed}; {held} of output held"),
+        format!("voters: {}", voters.collect::<Vec<_>>().join(", ")),
+        format!(
+            "{} taken here, {} in all{}{}",
+            counted(log.checkpoints, "checkpoint", "checkpoints"),
+            text::bytes(log.checkpoint_bytes),
+            median("pause", log.pause_ms),
+            median("sync", log.sync_ms)
+        ),
+    ]
+}
+
+/// Lists the conflicts, standbys, log, site and warnings of a service.
 fn describe_health(health: &ServiceHealth) -> String {
     let (name, mut lines) = (&health.service, Vec::new());
     let keep = |snapshot: Option<SnapshotId>| match snapshot {
@@ -428,6 +471,7 @@ fn describe_health(health: &ServiceHealth) -> String {
     }
     let power = health.power.filter(|power| *power != PowerState::Running);
     lines.extend(power.map(|power| power.as_str().to_owned()).into_iter().chain(pending_restart(health)));
+    lines.extend(describe_log(health));
     lines.extend(health.site.iter().map(ToString::to_string));
     lines.extend(health.warnings.iter().map(|what| format!("warning: {what}")));
     let text: String = lines.iter().map(|line| format!("{name}: {line}\n")).collect();

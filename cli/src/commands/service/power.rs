@@ -5,12 +5,14 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use sustain_node::admin::lifecycle::{Outcome, PowerAction, PowerCall, TakeOverCall};
+use sustain_node::config::DurabilityMode;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 use sustain_proto::wire::PowerState;
 
 use crate::client::Client;
 use crate::commands::rollback::exit_code;
+use crate::commands::status;
 use crate::confirm::Confirm;
 use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;
@@ -192,9 +194,8 @@ pub(super) fn reboot(
 }
 
 fn is_sync(client: &Client, service: &ServiceName) -> Result<bool, Failure> {
-    let status: serde_json::Value = client.get("/v1/status")?;
-    let mut services = status["services"].as_array().into_iter().flatten();
-    Ok(services.any(|it| it["service"] == service.as_str() && it["durability"] == "sync"))
+    let (_, health) = status::parse(&client.get("/v1/status")?)?;
+    Ok(status::durability(&health, service) == DurabilityMode::Sync)
 }
 
 fn take_over(
@@ -228,6 +229,7 @@ fn take_over(
     let outcome: Outcome = client.post("/v1/take-over", &call)?;
     let what = match (outcome.changed, cold_boot, outcome.running) {
         (false, ..) => "already has a primary",
+        (true, false, _) if has_primary => "continues with the remaining nodes",
         (true, true, _) => "is booting from its disk",
         (true, false, true) => "runs on this node",
         (true, false, false) => "is on this node, and is stopped",

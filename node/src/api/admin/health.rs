@@ -8,10 +8,9 @@ use serde_json::Value;
 use super::paths::{PeerPath, peer_paths};
 use super::routes::{AdminState, ApiResult, Shared, node_status};
 use super::types::NodeStatus;
-use crate::api::monitor::{self, Transfer, Verdict};
+use crate::api::monitor::{self, Sample, Transfer, Verdict};
 use crate::failure::Failure;
 use crate::service::ServiceHealth;
-use crate::service::vitals::Vitals;
 
 /// Deserializes from the same JSON object as [`NodeStatus`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,7 +37,7 @@ pub struct NodeHealth {
 }
 
 /// The node's status and health, and the vitals on which its verdicts are based.
-pub(crate) async fn node_vitals(state: &AdminState) -> (NodeStatus, NodeHealth, Vec<Vitals>) {
+pub(crate) async fn node_vitals(state: &AdminState) -> (NodeStatus, NodeHealth, Vec<Sample>) {
     let mut reports = Vec::new();
     for service in state.services() {
         reports.extend(service.report().await);

@@ -3,7 +3,8 @@
 //!
 //! `prometheus-client` writes OpenMetrics. For gauges and histograms, that differs from 0.0.4 only in the final
 //! `# EOF`, which is omitted here. A counter would also differ: its samples get a `_total` suffix that its `# TYPE`
-//! line lacks. The encoder does not escape label values; service names need no escaping.
+//! line lacks, so counters are named with the suffix and their samples written as gauges. The encoder does not
+//! escape label values; service names need no escaping.
 
 use std::fmt;
 use std::sync::Arc;
@@ -21,11 +22,12 @@ use prometheus_client::registry::Registry;
 use sustain_proto::ServiceName;
 
 use crate::api::admin::{AdminState, NodeHealth, NodeStatus, node_vitals};
-use crate::api::monitor::{Safety, Transfer};
+use crate::api::monitor::{Safety, Sample, Transfer};
 use crate::clock;
+use crate::config::DurabilityMode;
 use crate::logic::Role;
 use crate::logic::pacing::PaceCause;
-use crate::service::vitals::{Latencies, Vitals};
+use crate::service::vitals::Latencies;
 
 pub(super) async fn metrics(State(state): State<Arc<AdminState>>) -> Result<impl IntoResponse, StatusCode> {
     let (status, health, vitals) = node_vitals(&state).await;
@@ -38,7 +40,7 @@ pub(super) async fn metrics(State(state): State<Arc<AdminState>>) -> Result<impl
 struct Scrape {
     status: NodeStatus,
     health: NodeHealth,
-    vitals: Vec<Vitals>,
+    vitals: Vec<Sample>,
     now_ms: u64,
 }
 
@@ -147,8 +149,45 @@ impl Scrape {
         let help =
             "Age of the newest durable snapshot, without idle time: the work that a failover would lose.";
         out.services("sustain_service_replication_lag_seconds", help, &all, |vitals| {
-            Some(vitals.replication.lag_ms? as f64 / 1e3)
+            Some(vitals.replication.lag_ms.filter(|_| !vitals.is_sync())? as f64 / 1e3)
         })
+    }
+
+    fn encode_logs(&self, out: &mut Gauges<'_>) -> fmt::Result {
+        let all: Vec<_> = self.health.services.iter().map(|health| (&health.service, health)).collect();
+        out.services(
+            "sustain_service_synchronous",
+            "Whether output waits for replication.",
+            &all,
+            |health| Some(u32::from(health.durability == DurabilityMode::Sync)),
+        )?;
+        let all: Vec<_> =
+            all.iter().filter_map(|(service, health)| Some((*service, health.log.as_ref()?))).collect();
+        out.services("sustain_service_log_last_index", "Index of the log's last entry.", &all, |log| {
+            Some(saturating(log.last_index))
+        })?;
+        let help = "Index of the last entry that a majority of the voters has synced.";
+        out.services("sustain_service_log_committed_index", help, &all, |log| {
+            Some(saturating(log.committed_index))
+        })?;
+        out.services("sustain_service_log_voters", "Voters of the log.", &all, |log| Some(log.voters.len()))?;
+        out.services("sustain_service_log_voters_connected", "Voters that follow the log.", &all, |log| {
+            Some(log.voters.iter().filter(|voter| voter.connected).count())
+        })?;
+        let help = "Output that waits for a commit, or for its client.";
+        out.services("sustain_service_held_output_bytes", help, &all, |log| {
+            Some(saturating(log.held_bytes))
+        })?;
+        let help = "Median guest pause of recent checkpoints.";
+        out.services("sustain_service_checkpoint_pause_seconds", help, &all, |log| {
+            Some(log.pause_ms? / 1e3)
+        })?;
+        let help = "Median time in which this node appends and syncs entries.";
+        out.services("sustain_service_log_sync_seconds", help, &all, |log| Some(log.sync_ms? / 1e3))?;
+        let help = "Checkpoints taken on this node.";
+        out.counters("sustain_service_checkpoints_total", help, &all, |log| log.checkpoints)?;
+        let help = "Bytes of those checkpoints, which each voter receives.";
+        out.counters("sustain_service_checkpoint_bytes_total", help, &all, |log| log.checkpoint_bytes)
     }
 
     fn encode_pace(&self, out: &mut Gauges<'_>) -> fmt::Result {
@@ -212,6 +251,7 @@ impl Collector for Scrape {
         self.encode_safety(&mut out)?;
         self.encode_pace(&mut out)?;
         self.encode_transfers(&mut out)?;
+        self.encode_logs(&mut out)?;
         self.encode_latencies(&mut out.0)
     }
 }
@@ -245,6 +285,20 @@ impl Gauges<'_> {
             }
         }
         Ok(())
+    }
+
+    /// The same for a counter, whose name ends in `_total`.
+    fn counters<T>(
+        &mut self,
+        name: &str,
+        help: &str,
+        services: &[(&ServiceName, &T)],
+        value: impl Fn(&T) -> u64,
+    ) -> fmt::Result {
+        let mut family = self.0.encode_descriptor(name, help, None, MetricType::Counter)?;
+        services.iter().try_for_each(|(service, state)| {
+            family.encode_family(&[("service", service.as_str())])?.encode_gauge(&saturating(value(state)))
+        })
     }
 }
 
@@ -338,9 +392,40 @@ mod tests {
             r#"sustain_service_interval_stretched{service="mail",cause="replication"} 0"#,
             r#"sustain_service_transfer_remaining_bytes{service="mail"} 75"#,
             r#"sustain_service_transfer_remaining_seconds{service="mail"} 7.5"#,
+            r#"sustain_service_synchronous{service="mail"} 0"#,
+            r#"sustain_service_synchronous{service="wiki"} 0"#,
         ];
         assert_eq!(samples, expected);
         assert!(text.ends_with('\n'));
+    }
+
+    #[test]
+    fn the_primary_of_a_synchronous_service_reports_its_log() {
+        let mut scrape = scrape();
+        let voter = |connected: bool| json!({ "name": "a", "connected": connected, "index": 9 });
+        let log = json!({
+            "last_index": 9, "committed_index": 8, "voters": [voter(true), voter(true), voter(false)],
+            "held_bytes": 70, "checkpoints": 6, "checkpoint_bytes": 5_000, "pause_ms": 4.0, "sync_ms": 0.5,
+        });
+        let mail = &mut scrape.health.services[0];
+        (mail.durability, mail.log) = (DurabilityMode::Sync, serde_json::from_value(log).unwrap());
+        let text = scrape.render().unwrap();
+        for (name, kind, value) in [
+            ("synchronous", "gauge", "1"),
+            ("log_last_index", "gauge", "9"),
+            ("log_committed_index", "gauge", "8"),
+            ("log_voters", "gauge", "3"),
+            ("log_voters_connected", "gauge", "2"),
+            ("held_output_bytes", "gauge", "70"),
+            ("checkpoint_pause_seconds", "gauge", "0.004"),
+            ("log_sync_seconds", "gauge", "0.0005"),
+            ("checkpoints_total", "counter", "6"),
+            ("checkpoint_bytes_total", "counter", "5000"),
+        ] {
+            let name = format!("sustain_service_{name}");
+            let lines = format!("# TYPE {name} {kind}\n{name}{{service=\"mail\"}} {value}\n");
+            assert!(text.contains(&lines), "{lines}{text}");
+        }
     }
 
     #[test]

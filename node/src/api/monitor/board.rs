@@ -9,10 +9,11 @@ use sustain_proto::{NodeId, ServiceName};
 use super::alarm::{Alarm, Alarms};
 use super::findings::Finding;
 use super::history::{History, Point};
+use super::sample::Sample;
 use super::timeline::{Entry, Timeline};
 use super::transfers::Transfer;
 use super::verdict::{Safety, Verdict, assess, duration, losses};
-use crate::service::vitals::{Fitness, Takeover, Vitals};
+use crate::service::vitals::{Fitness, Takeover};
 
 /// How long a service's last sample stands in for a missing one.
 pub(crate) const STALE_MS: u64 = 5_000;
@@ -44,7 +45,7 @@ pub(crate) struct Notification {
 #[derive(Debug)]
 pub(crate) struct Tracked {
     /// None if the service's task has not answered recently.
-    pub(crate) vitals: Option<Vitals>,
+    pub(crate) vitals: Option<Sample>,
     pub(crate) verdict: Verdict,
     pub(crate) history: History,
     answered_ms: u64,
@@ -71,7 +72,7 @@ impl Board {
         &mut self,
         now: Now,
         own: NodeId,
-        samples: BTreeMap<ServiceName, Option<Vitals>>,
+        samples: BTreeMap<ServiceName, Option<Sample>>,
     ) -> Vec<Notification> {
         self.services.retain(|service, _| samples.contains_key(service));
         let mut due = Vec::new();
@@ -106,7 +107,7 @@ impl Tracked {
         &mut self,
         now: Now,
         own: NodeId,
-        vitals: Option<Vitals>,
+        vitals: Option<Sample>,
         timeline: &mut Timeline,
     ) -> Vec<Notification> {
         let verdict = assess(&self.verdict.service, vitals.as_ref());
@@ -131,7 +132,7 @@ impl Tracked {
     }
 
     /// The lag peaks between two samples, just before a snapshot becomes durable.
-    fn point(&self, vitals: Option<&Vitals>, safety: Safety) -> Point {
+    fn point(&self, vitals: Option<&Sample>, safety: Safety) -> Point {
         let (before, now) =
             (self.vitals.as_ref().map(|old| old.replication), vitals.map(|new| new.replication));
         let (before, now) = (before.unwrap_or_default(), now.unwrap_or_default());

@@ -6,10 +6,11 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use sustain_proto::human::counted;
 
+use super::sample::{Quorum, Sample};
 use super::verdict::duration;
 use crate::clock::millis;
 use crate::limits;
-use crate::service::vitals::{Condition, ConditionSet, Fitness, Vitals};
+use crate::service::vitals::{Condition, ConditionSet, Fitness};
 use crate::service::{Conflict, ConflictKind};
 
 /// The most names in one sentence, and the most conflicts in one verdict.
@@ -46,23 +47,30 @@ pub(crate) fn listed(names: &[&str]) -> Option<String> {
     }
 }
 
-fn standbys(vitals: &Vitals, wanted: Fitness) -> Vec<&str> {
+fn standbys(vitals: &Sample, wanted: Fitness) -> Vec<&str> {
     let matching = vitals.standbys.iter().filter(|(.., fitness)| *fitness == wanted);
     matching.map(|(_, name, _)| name.as_str()).collect()
 }
 
 /// Why the service has less protection than its tolerance asks for; empty if it has all of it, or is about to.
-pub(super) fn risks(vitals: &Vitals, primary: &str, conditions: ConditionSet) -> Vec<Finding> {
+pub(super) fn risks(vitals: &Sample, primary: &str, conditions: ConditionSet) -> Vec<Finding> {
     let mut all = Vec::from_iter(replication(vitals, primary, conditions));
     if vitals.reachable > 1 && standbys(vitals, Fitness::Ready).is_empty() {
         let next = "See what each node lacks.";
         all.push(Finding::new("No standby could take over.", next).command("snapctl status"));
     } else if vitals.needs_majority && vitals.members > 1 && vitals.reachable <= vitals.members / 2 + 1 {
-        let what = "The loss of one more node would leave no majority, which the service's type needs.";
+        let what = format!(
+            "The loss of one more node would leave no majority, which {} needs.",
+            vitals.majority_rule()
+        );
         all.push(Finding::new(what, "Bring the missing nodes back, or add a node."));
+    } else if vitals.members > 1 && vitals.quorum.map(Quorum::spare).is_some_and(|spare| spare < Some(1)) {
+        let what = "The loss of one more voter would leave its log without a majority.";
+        all.push(Finding::new(what, "See which voters do not follow the log.").command("snapctl status"));
     }
     let is_so = |condition| conditions.has(condition) || vitals.local.has(condition);
-    if is_so(Condition::Rival) {
+    // Only one primary of a synchronous service can commit its output.
+    if is_so(Condition::Rival) && !vitals.is_sync() {
         let next = "Restore the network between them. Until then their data diverges.";
         all.push(Finding::new("Two primaries serve clients and cannot reach each other.", next));
     }
@@ -74,7 +82,7 @@ pub(super) fn risks(vitals: &Vitals, primary: &str, conditions: ConditionSet) ->
 }
 
 /// The primary reaches no node outside its site.
-fn cut_off(vitals: &Vitals, site: &str) -> Finding {
+fn cut_off(vitals: &Sample, site: &str) -> Finding {
     let what = format!(
         "New snapshots cannot become durable: that takes a node outside the site {site}, and none is reachable."
     );
@@ -89,13 +97,18 @@ fn cut_off(vitals: &Vitals, site: &str) -> Finding {
 }
 
 /// The first reason why new work does not reach enough other nodes.
-fn replication(vitals: &Vitals, primary: &str, conditions: ConditionSet) -> Option<Finding> {
+fn replication(vitals: &Sample, primary: &str, conditions: ConditionSet) -> Option<Finding> {
     let (needed, others) = (u64::from(vitals.tolerance) + 1, vitals.reachable.saturating_sub(1) as u64);
     let needs = counted(needed, "other node", "other nodes");
     let interval = Duration::from_millis(vitals.interval_ms);
     let late = interval.saturating_mul(limits::DURABLE_LATE_INTERVALS).max(limits::DURABLE_LATE_MIN);
     let level = vitals.replication.durable.map(|(_, level)| level);
-    if vitals.members as u64 <= needed {
+    if vitals.is_sync() && vitals.members == 1 {
+        Some(
+            Finding::new("Only this node's disk protects its writes.", "Add nodes.")
+                .command("snapctl invite"),
+        )
+    } else if vitals.members as u64 <= needed {
         let has = counted(vitals.members as u64, "node", "nodes");
         let what =
             format!("No snapshot can become durable: that takes {needs}, and the cluster has only {has}.");
@@ -113,7 +126,9 @@ fn replication(vitals: &Vitals, primary: &str, conditions: ConditionSet) -> Opti
             format!("{primary} is still fetching the restored disk, and takes no snapshot until it has it.");
         Some(Finding::new(what, "Keep the other nodes running."))
     } else if conditions.has(Condition::NoSnapshots) {
-        let what = format!("{primary} is not taking snapshots, so new work exists only there.");
+        let effect =
+            if vitals.is_sync() { "its log cannot be truncated" } else { "new work exists only there" };
+        let what = format!("{primary} is not taking snapshots, so {effect}.");
         Some(Finding::new(what, "Check that node's free space and load.").command("snapctl status"))
     } else if vitals.replication.waiting_ms > millis(late) {
         let site = vitals.site.as_ref().filter(|site| site.is_required);
@@ -137,7 +152,7 @@ fn replication(vitals: &Vitals, primary: &str, conditions: ConditionSet) -> Opti
     }
 }
 
-pub(super) fn conflicts(vitals: &Vitals) -> impl Iterator<Item = Finding> {
+pub(super) fn conflicts(vitals: &Sample) -> impl Iterator<Item = Finding> {
     vitals.conflicts.iter().rev().take(LISTED_MAX).map(|Conflict { kind, node, seq, .. }| {
         let what = match kind {
             ConflictKind::Conflict => "served on another branch",
@@ -150,7 +165,7 @@ pub(super) fn conflicts(vitals: &Vitals) -> impl Iterator<Item = Finding> {
 }
 
 /// What needs attention, whatever the verdict.
-pub(super) fn notes(vitals: &Vitals) -> Vec<Finding> {
+pub(super) fn notes(vitals: &Sample) -> Vec<Finding> {
     let mut all = Vec::new();
     let lost = standbys(vitals, Fitness::Unreachable);
     if let Some(names) = listed(&lost).filter(|_| vitals.last_primary.is_some()) {

@@ -8,6 +8,7 @@ mod board;
 mod findings;
 pub(crate) mod graph;
 pub(crate) mod history;
+mod sample;
 #[cfg(test)]
 mod tests;
 pub(crate) mod timeline;
@@ -29,6 +30,7 @@ pub(crate) use self::board::{Board, Notification, Tracked};
 use self::board::{Now, STALE_MS};
 pub use self::findings::Finding;
 use self::findings::listed;
+pub(crate) use self::sample::Sample;
 pub use self::transfers::Transfer;
 pub(crate) use self::transfers::transfers;
 pub(crate) use self::verdict::assess;
@@ -37,7 +39,9 @@ use super::admin::AdminState;
 use super::notify;
 use crate::clock::{self, Monotonic};
 use crate::definitions::State;
-use crate::service::vitals::{Condition, Vitals};
+use crate::logic::Role;
+use crate::service::ServiceHandle;
+use crate::service::vitals::Condition;
 
 /// The time between samples: well below the duration of a failover.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
@@ -68,19 +72,34 @@ pub(crate) async fn run(state: Arc<AdminState>, cancel: CancellationToken) {
 }
 
 /// Asks all services at once, so that one that hangs does not hide the others.
-pub(crate) async fn sample(state: &AdminState) -> BTreeMap<ServiceName, Option<Vitals>> {
+pub(crate) async fn sample(state: &AdminState) -> BTreeMap<ServiceName, Option<Sample>> {
     let asked: JoinSet<_> = (state.services().into_iter())
-        .map(|service| async move {
-            (service.name().clone(), timeout(SAMPLE_TIMEOUT, service.vitals()).await.ok().flatten())
+        .map(|service| {
+            let is_sync = state.settings_of(service.name()).is_some_and(|settings| settings.is_sync());
+            async move {
+                (
+                    service.name().clone(),
+                    timeout(SAMPLE_TIMEOUT, sample_of(&service, is_sync)).await.ok().flatten(),
+                )
+            }
         })
         .collect();
     let mut samples: BTreeMap<_, _> = asked.join_all().await.into_iter().collect();
     for (service, _) in state.node_problems() {
-        if let Some(Some(vitals)) = samples.get_mut(&service) {
+        if let Some(Some(Sample { vitals, .. })) = samples.get_mut(&service) {
             vitals.local = vitals.local.with(Condition::Misconfigured);
         }
     }
     samples
+}
+
+async fn sample_of(service: &ServiceHandle, is_sync: bool) -> Option<Sample> {
+    let vitals = service.vitals().await?;
+    if !is_sync {
+        return Some(vitals.into());
+    }
+    let (status, health) = service.report().await?;
+    Some(Sample::synchronous(vitals, status.role == Role::Server, health.log.as_ref()))
 }
 
 async fn watch_services(state: &AdminState, queue: notify::Queue) {

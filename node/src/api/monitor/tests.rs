@@ -8,7 +8,7 @@ use super::alarm::Alarm;
 use super::*;
 use crate::logic::Obstacle;
 use crate::logic::pacing::{PaceCause, Stretch};
-use crate::service::vitals::{ConditionSet, Fitness, Latencies, Primary, Replication, Takeover};
+use crate::service::vitals::{ConditionSet, Fitness, Latencies, Primary, Replication, Takeover, Vitals};
 use crate::service::{Conflict, ConflictKind, SiteStatus};
 
 fn id(node: u8) -> NodeId {
@@ -77,7 +77,12 @@ fn with(conditions: &[Condition]) -> Vitals {
 
 #[track_caller]
 fn expect(vitals: &Vitals, safety: Safety, survives: u32, words: &str) -> Verdict {
-    let verdict = assess(&vitals.service, Some(vitals));
+    expect_of(&vitals.clone().into(), safety, survives, words)
+}
+
+#[track_caller]
+fn expect_of(sample: &Sample, safety: Safety, survives: u32, words: &str) -> Verdict {
+    let verdict = assess(&sample.service, Some(sample));
     assert_eq!((verdict.safety, verdict.survives), (safety, survives), "{verdict:?}");
     assert!(format!("{verdict:?}").contains(words), "{verdict:?}");
     verdict
@@ -219,7 +224,7 @@ proptest! {
         let mut vitals = (0..lost % all.members).fold(all, |vitals, _| lose_standby(vitals));
         vitals.replication.durable = durable;
         vitals.primary.as_mut().unwrap().conditions = ConditionSet(conditions);
-        let verdict = assess(&vitals.service, Some(&vitals));
+        let verdict = assess(&vitals.service, Some(&vitals.clone().into()));
         prop_assert!((verdict.survives as usize) < vitals.reachable);
         prop_assert!(!verdict.safety.is_protected() || verdict.survives > 0, "{verdict:?}");
         prop_assert!(verdict.safety != Safety::Down || !verdict.findings.is_empty(), "{verdict:?}");
@@ -227,7 +232,11 @@ proptest! {
 }
 
 fn sample(board: &mut Board, ms: u64, vitals: Option<Vitals>) -> Vec<Notification> {
-    board.update(Now { monotonic_ms: ms, wall_ms: ms }, id(2), [("mail".parse().unwrap(), vitals)].into())
+    board.update(
+        Now { monotonic_ms: ms, wall_ms: ms },
+        id(2),
+        [("mail".parse().unwrap(), vitals.map(Sample::from))].into(),
+    )
 }
 
 #[test]
@@ -285,4 +294,26 @@ fn a_primary_that_lacks_part_of_its_disk_does_not_count_as_a_copy() {
     let pair = Vitals { primary: primary(1, &[Condition::Incomplete]), ..healthy(2, 0) };
     let alone = expect(&pair, Safety::AtRisk, 0, "may not survive the loss of a node");
     assert!(alone.findings[0].what.contains("only one other node has"), "{alone:?}");
+}
+
+#[test]
+fn a_synchronous_service_loses_no_writes_and_depends_on_its_voters() {
+    let standby = |vitals| Sample::synchronous(vitals, false, None);
+    let primary = |connected: [bool; 3]| {
+        let voters = connected.map(|it| serde_json::json!({ "name": "n", "connected": it, "index": 1 }));
+        let log = serde_json::json!({
+            "last_index": 1, "committed_index": 1, "voters": voters, "held_bytes": 0, "checkpoints": 1,
+            "checkpoint_bytes": 1,
+        });
+        Sample::synchronous(healthy(3, 1), true, Some(&serde_json::from_value(log).unwrap()))
+    };
+    let safe = expect_of(&primary([true; 3]), Safety::Safe, 1, "would lose no acknowledged write");
+    assert!(!safe.summary.contains("up to"), "{safe:?}");
+    expect_of(&primary([true, true, false]), Safety::AtRisk, 0, "one more voter");
+    expect_of(&primary([true, false, false]), Safety::Down, 0, "output waits");
+    expect_of(&standby(healthy(9, 1)), Safety::Safe, 2, "any 2 nodes");
+    expect_of(&standby(healthy(2, 0)), Safety::AtRisk, 0, "which synchronous mode needs");
+    expect_of(&standby(healthy(1, 0)), Safety::AtRisk, 0, "Only this node's disk");
+    let alone = Vitals { awaits_operator: true, ..lose_standby(healthy(2, 0)) };
+    expect_of(&standby(alone), Safety::Down, 0, "A synchronous service needs a majority");
 }

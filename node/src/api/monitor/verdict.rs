@@ -5,9 +5,10 @@ use sustain_proto::ServiceName;
 use sustain_proto::wire::PowerState;
 
 use super::findings::{self, Finding};
+use super::sample::{Quorum, Sample};
 use crate::logic::Obstacle;
 use crate::logic::pacing::{PaceCause, Stretch};
-use crate::service::vitals::{Condition, ConditionSet, Fitness, Primary, Vitals};
+use crate::service::vitals::{Condition, ConditionSet, Fitness, Primary};
 
 /// How long a service may be without any primary before it counts as down: many rounds of an election.
 const ELECTION_MS: u64 = 15_000;
@@ -120,7 +121,7 @@ pub(crate) fn duration(ms: u64) -> String {
 }
 
 /// The verdict on a service. It has no vitals if its task did not answer.
-pub(crate) fn assess(service: &ServiceName, vitals: Option<&Vitals>) -> Verdict {
+pub(crate) fn assess(service: &ServiceName, vitals: Option<&Sample>) -> Verdict {
     let Some(vitals) = vitals else { return Verdict::unknown(service) };
     let mut verdict = match &vitals.primary {
         _ if vitals.needs_majority && !has_majority(vitals) => without_majority(vitals),
@@ -133,12 +134,12 @@ pub(crate) fn assess(service: &ServiceName, vitals: Option<&Vitals>) -> Verdict 
     verdict
 }
 
-const fn has_majority(vitals: &Vitals) -> bool {
+fn has_majority(vitals: &Sample) -> bool {
     2 * vitals.reachable > vitals.members
 }
 
 /// A node in a minority cannot know what the other nodes do.
-fn without_majority(vitals: &Vitals) -> Verdict {
+fn without_majority(vitals: &Sample) -> Verdict {
     let (reachable, members) = (vitals.reachable, vitals.members);
     if is_new_here(vitals) {
         return waiting_at_start(vitals);
@@ -148,13 +149,14 @@ fn without_majority(vitals: &Vitals) -> Verdict {
          be running there."
     );
     let verdict = Verdict::new(&vitals.service, Safety::Down, "is down, as seen from this node", summary);
-    if vitals.awaits_operator {
+    if vitals.awaits_operator && !vitals.is_sync() {
         let what = "This node does not take over by itself, because that could create a second primary.";
         let next = "Restore the network or start the other nodes. If you are sure that they are down:";
         let command = format!("snapctl service take-over {}", vitals.service);
         return verdict.because(Finding::new(what, next).command(command));
     }
     let what = match (vitals.needs_majority, &vitals.last_primary) {
+        _ if vitals.is_sync() => "A synchronous service needs a majority of the nodes.",
         (true, _) => "The service's type needs a majority of the nodes.",
         (false, Some(_)) => "A minority takes over only when a client is waiting, or after a delay.",
         (false, None) => "This node waits for the others, which may have newer data.",
@@ -163,16 +165,16 @@ fn without_majority(vitals: &Vitals) -> Verdict {
     verdict.because(Finding::new(what, next).command("snapctl status"))
 }
 
-const fn is_new_here(vitals: &Vitals) -> bool {
+fn is_new_here(vitals: &Sample) -> bool {
     vitals.last_primary.is_none() && vitals.unserved_ms < ELECTION_MS
 }
 
-fn waiting_at_start(vitals: &Vitals) -> Verdict {
+fn waiting_at_start(vitals: &Sample) -> Verdict {
     let summary = "This node is looking for the service's primary.".to_owned();
     Verdict::new(&vitals.service, Safety::Starting, "is starting", summary)
 }
 
-fn without_primary(vitals: &Vitals) -> Verdict {
+fn without_primary(vitals: &Sample) -> Verdict {
     let silence = duration(vitals.unserved_ms);
     let what = match (vitals.obstacle, &vitals.last_primary) {
         _ if is_new_here(vitals) => return waiting_at_start(vitals),
@@ -197,7 +199,7 @@ fn without_primary(vitals: &Vitals) -> Verdict {
         .because(Finding::new(what, next).command("snapctl status"))
 }
 
-fn taking_over(vitals: &Vitals, Primary { name, .. }: &Primary) -> Verdict {
+fn taking_over(vitals: &Sample, Primary { name, .. }: &Primary) -> Verdict {
     let Some(last) = &vitals.last_primary else {
         return Verdict::new(
             &vitals.service,
@@ -207,13 +209,14 @@ fn taking_over(vitals: &Vitals, Primary { name, .. }: &Primary) -> Verdict {
         );
     };
     let silence = duration(vitals.unserved_ms);
+    let source = if vitals.is_sync() { "a snapshot and its log" } else { "a snapshot" };
     let summary =
-        format!("{last} stopped serving {silence} ago. {name} is restoring the service from a snapshot.");
+        format!("{last} stopped serving {silence} ago. {name} is restoring the service from {source}.");
     Verdict::new(&vitals.service, Safety::FailingOver, "is failing over", summary)
 }
 
 /// The verdict on a service that has a primary but answers no client.
-fn interruption(vitals: &Vitals, Primary { name, power, conditions, .. }: &Primary) -> Option<Verdict> {
+fn interruption(vitals: &Sample, Primary { name, power, conditions, .. }: &Primary) -> Option<Verdict> {
     let service = &vitals.service;
     let starting = |state: &str, summary| Some(Verdict::new(service, Safety::Starting, state, summary));
     let (what, next, command) = if !matches!(power, PowerState::Running | PowerState::Stopped) {
@@ -235,6 +238,11 @@ fn interruption(vitals: &Vitals, Primary { name, power, conditions, .. }: &Prima
     } else if conditions.has(Condition::Stalled) {
         let what = format!("The guest is paused because its disk cannot be read or written on {name}.");
         (what, "Check that node's disk and free space.", "snapctl doctor")
+    } else if vitals.quorum.is_some_and(|quorum| quorum.spare().is_none())
+        && vitals.replication.running_seq > 0
+    {
+        let what = "Its output waits, because no majority of its voters follows the log.";
+        (what.to_owned(), "See which voters are missing, and bring them back.", "snapctl status")
     } else if conditions.has(Condition::Closed) || vitals.local.has(Condition::Closed) {
         let what = "The service's type admits no client until there is only one primary and one branch.";
         (what.to_owned(), "If this lasts, see what it waits for.", "snapctl status")
@@ -259,16 +267,17 @@ fn interruption(vitals: &Vitals, Primary { name, power, conditions, .. }: &Prima
 }
 
 /// A loss must leave a replica of the durable snapshot, a node that can run it and, for some types, a majority.
-fn survives(vitals: &Vitals, conditions: ConditionSet) -> u32 {
+fn survives(vitals: &Sample, conditions: ConditionSet) -> u32 {
     let Some((_, level)) = vitals.replication.durable else { return 0 };
     let ready = vitals.standbys.iter().filter(|(.., fitness)| *fitness == Fitness::Ready).count();
     let needed = if vitals.needs_majority { vitals.members / 2 + 1 } else { 1 };
     let spare = ready.min(vitals.reachable.saturating_sub(needed));
+    let spare = spare.min(vitals.quorum.map_or(Some(usize::MAX), Quorum::spare).unwrap_or(0));
     let own_copy = u32::from(!conditions.has(Condition::Incomplete));
     level.saturating_add(own_copy).min(u32::try_from(spare).unwrap_or(u32::MAX))
 }
 
-fn protection(vitals: &Vitals, Primary { name, power, conditions, .. }: &Primary) -> Verdict {
+fn protection(vitals: &Sample, Primary { name, power, conditions, .. }: &Primary) -> Verdict {
     let (is_off, survives) = (*power == PowerState::Stopped, survives(vitals, *conditions));
     let risks = findings::risks(vitals, name, *conditions);
     let is_first = vitals.replication.durable.is_none() && risks.is_empty();
@@ -285,6 +294,9 @@ fn protection(vitals: &Vitals, Primary { name, power, conditions, .. }: &Primary
         _ if is_first => format!("{runs}. No snapshot from {name} is durable yet."),
         0 if conditions.has(Condition::Incomplete) => {
             format!("{runs}, and may not survive the loss of a node.")
+        }
+        0 if vitals.is_sync() && vitals.reachable > 1 => {
+            format!("{runs}, and the loss of one more node may stall it.")
         }
         0 => format!("{runs}, and is not protected against the loss of {name}."),
         _ if !risks.is_empty() => format!("{runs}, with less protection than it should have."),
@@ -311,7 +323,7 @@ fn protection(vitals: &Vitals, Primary { name, power, conditions, .. }: &Primary
 }
 
 /// Whether the nodes that are left after these losses wait for `snapctl service take-over`.
-const fn needs_operator(vitals: &Vitals, losses: u32) -> bool {
+fn needs_operator(vitals: &Sample, losses: u32) -> bool {
     vitals.minority_needs_operator && 2 * vitals.reachable.saturating_sub(losses as usize) < vitals.members
 }
 
@@ -324,17 +336,24 @@ pub(super) fn losses(count: u32) -> String {
 }
 
 /// The sentence on the loss of the primary's site.
-fn site(vitals: &Vitals) -> Option<String> {
+fn site(vitals: &Sample) -> Option<String> {
     let site = vitals.site.as_ref()?;
     let survives = if site.durable_survives { "survives" } else { "is not known to survive" };
     Some(match site.is_only_site {
         true => format!(" It does not survive the loss of the site {}, where all nodes are.", site.domain),
+        // A majority of the voters may be within the site.
+        false if vitals.is_sync() => {
+            format!(" Its newest durable snapshot {survives} the loss of the site {}.", site.domain)
+        }
         false => format!(" Its durable data {survives} the loss of the site {}.", site.domain),
     })
 }
 
 /// The sentence on the work that a failover loses.
-fn exposure(vitals: &Vitals) -> Option<String> {
+fn exposure(vitals: &Sample) -> Option<String> {
+    if vitals.is_sync() {
+        return Some(" A failover would lose no acknowledged write.".to_owned());
+    }
     let lag_ms = vitals.replication.lag_ms.max(vitals.replication.peak_lag_ms)?.max(vitals.interval_ms);
     let loaded = vitals.stretch.filter(|stretch| stretch.cause != PaceCause::Idle);
     let lag_ms = lag_ms.max(loaded.map_or(0, |stretch| stretch.interval_ms));
@@ -344,7 +363,7 @@ fn exposure(vitals: &Vitals) -> Option<String> {
 }
 
 /// The sentence on snapshots that are further apart than the interval.
-fn pace(vitals: &Vitals, primary: &str) -> Option<String> {
+fn pace(vitals: &Sample, primary: &str) -> Option<String> {
     let Stretch { cause, interval_ms } = vitals.stretch?;
     let (actual, wanted) = (duration(interval_ms), duration(vitals.interval_ms));
     let limit = match cause {

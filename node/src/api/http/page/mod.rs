@@ -65,6 +65,7 @@ struct Service<'a> {
     #[serde(flatten)]
     verdict: &'a Verdict,
     primary: Option<&'a str>,
+    is_sync: bool,
     lag_ms: Option<u64>,
     durable_seq: Option<u64>,
 }
@@ -106,7 +107,7 @@ fn assemble<'a>(
     all.sort_by_key(|tracked| std::cmp::Reverse(tracked.verdict.safety));
     let named = all.iter().find(|one| Some(one.verdict.service.as_str()) == selection.service.as_deref());
     let selected = named.or(all.first()).copied();
-    let vitals = selected.and_then(|tracked| tracked.vitals.as_ref());
+    let vitals = selected.and_then(|tracked| tracked.vitals.as_deref());
     let own = Node {
         name: &state.config.name,
         domain: state.config.own().map_or("", |own| &own.domain),
@@ -153,6 +154,7 @@ fn service(tracked: &Tracked) -> Service<'_> {
     Service {
         verdict: &tracked.verdict,
         primary: primary.map(|primary| primary.name.as_str()),
+        is_sync: vitals.is_some_and(|vitals| vitals.is_sync()),
         lag_ms: replication.lag_ms.max(replication.peak_lag_ms),
         durable_seq: replication.durable.map(|(seq, _)| seq),
     }

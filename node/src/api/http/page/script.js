@@ -146,7 +146,9 @@ function serviceCard(service, level) {
   const figures = [
     ["Primary", service.primary ?? "None"],
     ["Can lose", service.survives > 0 ? counted(service.survives, "node") : "No node"],
-    ["Replication lag", service.lag_ms === null ? "\u2013" : duration(service.lag_ms)],
+    service.is_sync
+      ? ["Replication", "Synchronous"]
+      : ["Replication lag", service.lag_ms === null ? "\u2013" : duration(service.lag_ms)],
     ["Durable snapshot", service.durable_seq ?? "None"],
   ];
   const list = figures.map(([name, value]) => html("div", "", html("dt", "", name), html("dd", "", value)));
@@ -276,12 +278,15 @@ function charts() {
   const { service } = data.detail;
   const names = data.services.map((one) => one.service).sort();
   const pause = ({ pause_us }) => (pause_us === null ? null : pause_us / 1000);
+  const lag = data.services.some((one) => one.service === service && one.is_sync)
+    ? ["Snapshot age", "The log protects the work since the durable snapshot"]
+    : ["Replication lag", "The work that a failover would lose"];
   return section(`Replication of ${service}`,
     html("div", "controls",
       names.length > 1 && choices("Service", "service", service, names.map((name) => [name, name])),
       choices("Time range", "range", selection().get("range"), Object.entries(RANGES))),
     html("div", "pair",
-      chart("Replication lag", "The work that a failover would lose", (point) => point.lag_ms, area),
+      chart(...lag, (point) => point.lag_ms, area),
       chart("Pause", "How long the guest is paused for a snapshot", pause, bars)));
 }
 
