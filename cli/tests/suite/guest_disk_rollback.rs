@@ -38,7 +38,7 @@ fn guest_disk_is_pinned_rolled_back_and_moved_before_it_is_local() {
     }
     let mut cluster = Cluster::planned_in_network(&std::env::temp_dir(), 4).unwrap();
     [0, 2, 3].into_iter().for_each(|node| cluster.spawn(node));
-    create_disk_service(&cluster, &guest(), 512, &["--durability", "async"]);
+    create_disk_service(&cluster, &guest(), 512, &[]);
     write(&cluster);
     cluster.wait_for_durability(0);
     [0, 2, 3].into_iter().for_each(|node| cluster.network().limit_upload(node, 10));

@@ -104,7 +104,7 @@ fn guest_reaches_its_host_and_lan_only_where_the_node_allows_it() {
     let [kernel, initramfs] =
         ["vmlinuz", "initramfs.cpio.gz"].map(|file| guest().join(file).display().to_string());
     let options = ["--memory", "128M", "--kernel", &kernel, "--initramfs", &initramfs, "--forward", "8080"];
-    cluster.create_service(0, "web", &[&options[..], &["--outbound"]].concat());
+    cluster.create_service(0, "web", &[&options[..], &["--outbound", "--durability", "sync"]].concat());
     assert_reaches(&cluster, 0, &[&INTERNET]);
     assert!(["outbound-host", "outbound-lan"].iter().all(|consent| cluster.log(0).contains(consent)));
     let received = shell(&cluster, &format!("dd if=/dev/zero bs=1M count=8 | nc {} 9000", INTERNET[0]));

@@ -55,7 +55,7 @@ fn guest_cloud_image_keeps_files_and_uefi_variables_through_a_failover_and_a_res
     let (image, key, user_data) = (cloud_image(), dir.join("key.pub"), dir.join("user-data"));
     let [image, key, user_data] = [&image, &key, &user_data].map(|path| path.to_str().unwrap());
     let files = ["--disk", image, "--ssh-key", key, "--cloud-init", user_data];
-    let options = ["--firmware", "uefi", "--memory", "512M", "--forward", "2222:22", "--interval", "5s"];
+    let options = ["--firmware", "uefi", "--memory", "512M", "--forward", "2222:22", "--durability", "sync"];
     cluster.create_service(0, "web", &[files.as_slice(), &options].concat());
     let log_in = |cluster: &Cluster, command: &str| {
         cluster.wait_up_to(BOOT_TIMEOUT, command, || ssh(&dir, cluster.address(2), command))
@@ -91,7 +91,7 @@ fn install_from_an_iso(firmware: &str) {
     let iso = cluster.directory().join("installer.iso");
     let build = Path::new(env!("CARGO_MANIFEST_DIR")).join("../testdata/guest/build-installer");
     output(Command::new(build).arg(guest()).arg(&iso)).unwrap();
-    let options = ["--firmware", firmware, "--memory", "384M", "--forward", "8080", "--interval", "2s"];
+    let options = ["--firmware", firmware, "--memory", "384M", "--forward", "8080", "--durability", "sync"];
     cluster.create_service(0, "new", &[["--iso", iso.to_str().unwrap()].as_slice(), &options].concat());
     std::fs::remove_file(iso).unwrap();
     let (_, installed) = cluster.wait_up_to(BOOT_TIMEOUT, "the installed system", || cluster.ask(2, "/peek"));

@@ -28,15 +28,14 @@ fn attach(cluster: &Cluster, node: usize) -> Watched {
     attached
 }
 
-/// Creates a service of the test guest with this disk, and waits until it has booted.
+/// Creates a service of the test guest with this disk in the default mode, and waits until it has booted.
 fn create(cluster: &Cluster, name: &str, disk: &Path) {
     let (kernel, initramfs) = (guest().join("vmlinuz"), guest().join("initramfs.cpio.gz"));
     let [disk, kernel, initramfs] = [disk, &kernel, &initramfs].map(|path| path.to_str().unwrap());
-    cluster.create_service(
-        0,
-        name,
-        &["--memory", "128M", "--disk", disk, "--kernel", kernel, "--initramfs", initramfs],
-    );
+    cluster.wait_for_peers(0);
+    let options = ["--memory", "128M", "--disk", disk, "--kernel", kernel, "--initramfs", initramfs];
+    let created = succeeds(at(cluster, 0, &["service", "create", name]).args(options));
+    assert!(created.contains("durability is sync (the default"), "{created}");
     wait_for_agent(cluster, 0, name);
 }
 
@@ -57,6 +56,9 @@ fn guest_console_exec_and_export_follow_a_failover() {
     let output = with_input(&mut shell(&cluster, node, "tee /data/file; sync; echo oops >&2; exit 3"), &data);
     assert_eq!((output.status.code(), text(&output.stderr)), (Some(3), "oops\n".to_owned()));
     assert!(output.stdout == data);
+
+    let status = succeeds(&mut at(&cluster, primary, &["status"]));
+    assert!(status.contains("web: log at entry") && status.contains("web: voters: node-"), "{status}");
 
     // The terminal is raw, so Ctrl-C reaches the guest's shell.
     let mut console = attach(&cluster, node);
