@@ -33,6 +33,7 @@ impl<'a> Pause<'a> {
         let qmp = &mut *pause.qmp;
         let stopping = qmp.begin("stop", &json!({}), QMP_COMMAND_TIMEOUT).map_err(failed)?;
         pause.saving = Some(device_state::begin_save(qmp).map_err(failed)?);
+        qmp.prime();
         // The STOP event precedes the completion of pending disk requests; the response follows it.
         pause.qmp.finish(stopping).map_err(failed)?;
         if pause.qmp.has_event(Event::stops_for_disk) {

@@ -7,7 +7,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
-use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
+use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, send, sendmsg};
 use serde_json::{Value, json};
 
 use super::message::{Event, Message, parse};
@@ -30,6 +30,8 @@ pub(crate) struct Client {
     /// Whether the guest has powered off. Separate from `events` too.
     has_guest_powered_off: bool,
     next_id: u64,
+    /// Whether the start of the next command has been sent.
+    is_primed: bool,
     version: (u64, u64, u64),
     unresponsive: Option<Duration>,
 }
@@ -44,6 +46,7 @@ impl Client {
             port_changes: BTreeMap::new(),
             has_guest_powered_off: false,
             next_id: 1,
+            is_primed: false,
             version: (0, 0, 0),
             unresponsive: None,
         };
@@ -52,7 +55,11 @@ impl Client {
             Message::Greeting { version } => client.version = version,
             _ => return Err(QmpError::Protocol { what: "the first message is not a greeting" }),
         }
-        client.execute("qmp_capabilities", json!({}), timeout)?;
+        // No command is sent out of band, but with this capability QEMU reads the next one while it executes one.
+        match client.execute("qmp_capabilities", json!({ "enable": ["oob"] }), timeout) {
+            Err(QmpError::Refused { .. }) => client.execute("qmp_capabilities", json!({}), timeout)?,
+            result => result?,
+        };
         Ok(client)
     }
 
@@ -165,6 +172,21 @@ impl Client {
         self.begin_with(command, arguments, timeout, None)
     }
 
+    /// Sends the start of the next command, whichever that will be. QEMU reads commands a byte at a time, with seven
+    /// system calls each, so this shortens the wait for its response. An error is left for that command to report.
+    pub(crate) fn prime(&mut self) {
+        if !self.is_primed {
+            let start = self.command_start();
+            let sent = send(&self.stream, start.as_bytes(), SendFlags::DONTWAIT | SendFlags::NOSIGNAL);
+            // A Unix socket takes so few bytes entirely or not at all.
+            self.is_primed = sent.is_ok();
+        }
+    }
+
+    fn command_start(&self) -> String {
+        format!(r#"{{"id":{},"execute":""#, self.next_id)
+    }
+
     /// Waits for the response to a command.
     ///
     /// # Errors
@@ -196,14 +218,18 @@ impl Client {
         timeout: Duration,
         descriptor: Option<BorrowedFd<'_>>,
     ) -> Result<Pending, QmpError> {
+        let mut line = if self.is_primed { String::new() } else { self.command_start() };
+        line += &match arguments.as_object() {
+            Some(none) if none.is_empty() => format!("{command}\"}}\n"),
+            _ => format!("{command}\",\"arguments\":{arguments}}}\n"),
+        };
         let id = self.next_id;
-        self.next_id += 1;
         // After one timeout, use a shorter one until QEMU responds again.
         let timeout = if self.unresponsive.is_some() { timeout.min(QMP_WATCH_TIMEOUT) } else { timeout };
-        let mut line = json!({ "execute": command, "arguments": arguments, "id": id }).to_string();
-        line.push('\n');
         let deadline = Deadline::new(command, timeout);
         self.send(line.as_bytes(), descriptor, &deadline)?;
+        // Only now, because the start of a command that could not be sent has announced this id.
+        (self.next_id, self.is_primed) = (id + 1, false);
         Ok(Pending { id, command, deadline })
     }
 

@@ -71,6 +71,20 @@ fn the_connection_stays_usable_after_a_timeout() {
 }
 
 #[test]
+fn a_primed_command_is_completed_by_any_other() {
+    let no_read_ahead = r#"{"error":{"desc":"Capability oob not available"},"id":ID}"#;
+    let (stream, thread) = qemu(GREETING, &[no_read_ahead, OK, OK, OK, OK]);
+    let mut client = Client::connect(stream, TIMEOUT).unwrap();
+    for (primes, command, arguments) in
+        [(1, "stop", json!({})), (2, "eject", json!({ "id": "a" })), (0, "cont", json!({}))]
+    {
+        (0..primes).for_each(|_| client.prime());
+        client.execute(command, arguments, TIMEOUT).unwrap();
+    }
+    assert_eq!(thread.join().unwrap()[2..], ["stop", "eject", "cont"]);
+}
+
+#[test]
 fn the_first_message_must_be_a_greeting() {
     for (word, closes) in [("SSH-2.0-x", false), (r#"{"return":{}}"#, false), ("", true)] {
         let (stream, thread) = qemu(word, &[]);
