@@ -3,6 +3,8 @@
 //! ```text
 //! magic (8) │ version (u32) │ description length (u32) │ description (JSON) │ QEMU's stream
 //! ```
+//! The description is padded with spaces, so that QEMU's stream has the same offset in every snapshot of a VM.
+//!
 //! QEMU detects most mismatches only by exiting during the load, and misses others: a guest that loses a CPU feature
 //! crashes later. The driver therefore checks compatibility first. The region of a VM that is powered off has no
 //! stream.
@@ -21,6 +23,9 @@ const VERSION: u32 = 1;
 
 /// Size of the fields before the description.
 const FIXED_BYTES: usize = 16;
+
+/// The header is padded to a multiple of this, which has room for a full clock history and kernel command line.
+const PADDED_BYTES: usize = 16 << 10;
 
 /// The bits of CPUID 0x80000001 EDX in which AMD's CPUs repeat those of CPUID 1 EDX. Under KVM, QEMU sets them on AMD
 /// hosts only, but they stand for no feature of their own.
@@ -109,7 +114,9 @@ pub(crate) enum HeaderError {
 impl MachineDescription {
     /// Encodes the header. QEMU's stream follows it.
     pub(crate) fn to_header(&self) -> Result<Vec<u8>, HeaderError> {
-        let text = serde_json::to_vec(self).map_err(|_| HeaderError::Corrupt)?;
+        let mut text = serde_json::to_vec(self).map_err(|_| HeaderError::Corrupt)?;
+        let padding = (FIXED_BYTES + text.len()).next_multiple_of(PADDED_BYTES) - FIXED_BYTES - text.len();
+        text.extend_from_slice(&b" ".repeat(padding));
         let bytes = u32::try_from(text.len()).map_err(|_| HeaderError::Corrupt)?;
         if FIXED_BYTES + text.len() > DEVICE_HEADER_BYTES_MAX {
             return Err(HeaderError::Corrupt);
@@ -225,6 +232,19 @@ mod tests {
         let end = region.len() as u64;
         region.extend(b"QEVM...");
         assert_eq!(MachineDescription::from_header(&region).unwrap(), (description(), end));
+    }
+
+    #[test]
+    fn the_clock_history_does_not_move_the_stream() {
+        let ms = i64::MIN;
+        let span = serde_json::json!({ "until_ms": ms, "lag_min_ms": ms, "lag_max_ms": ms, "floor_ms": ms });
+        let clock = serde_json::json!({
+            "spans": vec![span; crate::limits::CLOCK_SPANS_MAX], "last": { "host_ms": ms, "guest_ms": ms },
+        });
+        let mut full = description();
+        full.clock = serde_json::from_value(clock).unwrap();
+        full.kernel_args = Some("x".repeat(crate::limits::KERNEL_ARGS_BYTES_MAX));
+        assert_eq!(full.to_header().unwrap().len(), description().to_header().unwrap().len());
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Saves and loads CPU and device state, without guest memory.
 //!
-//! `xen-save-devices-state` saves 80 KB in 1.3 to 2 ms, whereas a migration without memory takes 4 to 7 ms. Its
+//! `xen-save-devices-state` saves about 200 KB in 1.3 to 2 ms, whereas a migration without memory takes 4 to 7 ms. Its
 //! output is a migration stream without the configuration and description sections, so the QEMU that loads it with
 //! `migrate-incoming` is told to expect neither (see [`super::command_line`]). `live: false` is required: otherwise
 //! QEMU releases the disks and needs 20 to 35 ms to reacquire them.
