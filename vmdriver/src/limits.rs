@@ -113,6 +113,16 @@ pub const STAGE_ROUNDS_MAX: u32 = 3;
 /// The pause may begin once at most this many pages are dirty. Copying them takes 0.1 ms.
 pub const STAGE_PAGES_FEW: u64 = 64;
 
+/// A snapshot leaves its copying to the pause if that comes to at most this much. It takes under a millisecond, while
+/// QEMU saves the devices.
+pub(crate) const PAUSE_COPY_BYTES_MAX: u64 = 4 << 20;
+
+/// A snapshot that begins this soon after the previous one can have few changes, and mostly in the same chunks.
+pub(crate) const SNAPSHOT_GAP_SHORT: Duration = Duration::from_millis(30);
+
+/// Staged chunks that are kept between such snapshots, so that only their written pages are copied.
+pub(crate) const STAGING_CACHED_CHUNKS_MAX: usize = 512;
+
 /// Maximum staging space preallocated for chunks that are first written just before the pause. Beyond it, the pause
 /// includes memory allocation.
 pub const PAUSE_RESERVE_CHUNKS: u64 = 256;
@@ -136,7 +146,7 @@ pub const fn staging_bytes_max(memory_bytes: u64) -> u64 {
 /// Maximum size of the staging buffer that is retained between snapshots, to avoid reallocating it.
 pub const STAGING_KEPT_BYTES: usize = 64 << 20;
 
-/// Maximum size of the device region's header, which typically has about 500 bytes.
+/// Maximum size of the device region's header, which is padded to 16 KiB.
 pub const DEVICE_HEADER_BYTES_MAX: usize = 64 << 10;
 
 /// Maximum number of CPU feature registers. QEMU 10 reports 40.
@@ -255,6 +265,9 @@ pub const FOLD_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a guest read waits for a chunk before the VM is paused instead. It is short because a waiting read
 /// prevents snapshots; a chunk from a peer takes tens of milliseconds.
 pub const DEMAND_PATIENCE: Duration = Duration::from_secs(2);
+
+/// How long a snapshot waits for a frozen layer to be folded. The guest runs meanwhile.
+pub(crate) const DISK_FOLD_PATIENCE: Duration = Duration::from_millis(100);
 
 /// How long a snapshot waits for a moment when no read is waiting for a chunk. The guest runs meanwhile.
 pub const DISK_STILL_PATIENCE: Duration = Duration::from_millis(200);

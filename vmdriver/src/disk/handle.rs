@@ -239,6 +239,11 @@ impl Disk {
         Ok(())
     }
 
+    /// Whether it reads from a snapshot, so that a read may have to wait for a chunk.
+    pub(crate) fn is_restored(&self) -> bool {
+        self.source.is_some()
+    }
+
     /// Whether the disk is larger than in the last committed snapshot.
     pub(crate) fn has_grown(&self) -> bool {
         self.bytes > self.committed_bytes
@@ -316,9 +321,29 @@ impl Disk {
         self.request_freeze()
     }
 
+    /// Like [`Disk::freeze`], but returns `None` and freezes nothing if the disk equals the last committed snapshot.
+    /// No write may be in flight.
+    pub(crate) fn freeze_changed(&mut self) -> Result<Option<u64>, DiskError> {
+        let is_settled = !self.is_freeze_unanswered && self.unreleased.is_none() && !self.has_grown();
+        if !is_settled || self.uncommitted.as_ref().is_none_or(|ranges| !ranges.is_empty()) {
+            return self.freeze().map(Some);
+        }
+        match self.supervisor.request(&Request::FreezeWritten { layer: self.active }, FREEZE_TIMEOUT) {
+            Ok(Reply::Unwritten) => {
+                self.overdue = Overdue::default();
+                Ok(None)
+            }
+            reply => self.note_freeze(reply).map(Some),
+        }
+    }
+
     fn request_freeze(&mut self) -> Result<u64, DiskError> {
+        let reply = self.supervisor.request(&Request::Freeze { layer: self.active }, FREEZE_TIMEOUT);
+        self.note_freeze(reply)
+    }
+
+    fn note_freeze(&mut self, reply: io::Result<Reply>) -> Result<u64, DiskError> {
         let layer = self.active;
-        let reply = self.supervisor.request(&Request::Freeze { layer }, FREEZE_TIMEOUT);
         self.is_freeze_unanswered = !matches!(reply, Ok(Reply::Frozen { .. } | Reply::Busy));
         match reply {
             Ok(Reply::Frozen { active }) => {

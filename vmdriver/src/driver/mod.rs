@@ -302,7 +302,7 @@ pub trait SnapshotSink {
     /// version wins.
     ///
     /// The ranges are as fine as the driver knows them, and no byte outside of them has changed. A sink may therefore
-    /// read either the ranges alone or their chunks.
+    /// read either the ranges alone or their chunks. Other chunks may be unreadable.
     ///
     /// # Errors
     /// Any error fails the snapshot.

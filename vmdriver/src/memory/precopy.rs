@@ -10,6 +10,9 @@
 //! A page that is written while it is read may be torn, but the next scan reports it and it is copied again. The last
 //! scan happens during the pause, so it leaves no torn pages. With the comparing tracker, the sink reads the
 //! tracker's copy after the pause, and the scan before the pause only reduces the copying during it.
+//!
+//! A small change is staged entirely in the pause, which lasts as long as QEMU saves the devices anyway. In a quick
+//! series of small snapshots, the scan in the pause is the only one, and chunks stay staged from one to the next.
 
 use std::fs::File;
 use std::io;
@@ -17,6 +20,7 @@ use std::io;
 use std::ops::Range;
 
 use std::path::Path;
+use std::time::Instant;
 
 use sustain_proto::RegionName;
 use sustain_store::RegionSource;
@@ -41,6 +45,22 @@ pub(crate) struct GuestMemory {
     staged: PageSet,
     /// Whether the last snapshot included all of `unsaved`.
     taken: bool,
+    route: Route,
+    /// Whether the current snapshot began soon after the previous one.
+    is_frequent: bool,
+    /// The end of the last snapshot's pause, if it succeeded. Only then has every scanned page of the staged chunks
+    /// been copied.
+    resumed_at: Option<Instant>,
+    /// Whether the last snapshot copied so little that the pause hid it.
+    was_small: bool,
+}
+
+/// What a snapshot does before its pause.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Route {
+    Nothing,
+    Scan,
+    PreCopy,
 }
 
 impl GuestMemory {
@@ -56,6 +76,10 @@ impl GuestMemory {
             staged: empty(),
             unsaved,
             taken: false,
+            route: Route::PreCopy,
+            is_frequent: false,
+            resumed_at: None,
+            was_small: false,
         }
     }
 
@@ -99,22 +123,42 @@ impl GuestMemory {
     pub(crate) fn before_pause(
         &mut self,
         scope: SnapshotScope,
+        now: Instant,
         sink: &mut dyn SnapshotSink,
     ) -> Result<(), SnapshotError> {
         self.taken = false;
-        if !self.staged.is_empty() {
-            // The previous snapshot failed.
+        let resumed_at = self.resumed_at.take();
+        self.is_frequent = resumed_at.is_some_and(|at| now < at + limits::SNAPSHOT_GAP_SHORT);
+        if resumed_at.is_none() {
             self.release();
         }
         if scope == SnapshotScope::Whole {
             self.unsaved.fill();
         }
-        self.scan()?;
-        if self.tracker.is_stable() {
+        if self.is_frequent && self.was_small && self.unsaved.is_empty() {
+            self.route = Route::Nothing;
             return Ok(());
         }
+        self.scan()?;
+        if self.tracker.is_stable() || (scope == SnapshotScope::Changes && self.is_small()) {
+            self.route = Route::Scan;
+            return Ok(());
+        }
+        self.route = Route::PreCopy;
+        self.pre_copy(scope, sink)
+    }
+
+    fn is_small(&self) -> bool {
+        self.staging.cost_bytes(&self.unsaved) <= limits::PAUSE_COPY_BYTES_MAX
+    }
+
+    fn pre_copy(&mut self, scope: SnapshotScope, sink: &mut dyn SnapshotSink) -> Result<(), SnapshotError> {
         let staged_max = limits::staging_bytes_max(self.unsaved.bytes()) / CHUNK_BYTES;
         self.scanned.clone_from(&self.unsaved);
+        if scope == SnapshotScope::Whole || self.scanned.chunk_count() > staged_max {
+            // Pages that go directly to the sink would be missing from chunks that are still staged.
+            self.release();
+        }
         if scope == SnapshotScope::Whole {
             offer(sink, REGION_RAM, self.tracker.source(), None)?;
             self.scan()?;
@@ -146,26 +190,42 @@ impl GuestMemory {
 
     /// Copies the remaining dirty pages while the guest is paused.
     pub(crate) fn in_pause(&mut self) -> Result<(), SnapshotError> {
-        self.scan_by(|tracker, written| tracker.scan_paused(written))?;
-        if self.tracker.is_stable() { Ok(()) } else { self.stage_scanned() }
+        if self.route == Route::Nothing {
+            // Some scan must protect the pages again.
+            self.scan()?;
+        } else {
+            self.scan_by(|tracker, written| tracker.scan_paused(written))?;
+        }
+        self.was_small = self.route != Route::PreCopy && self.is_small();
+        if self.tracker.is_stable() {
+            return Ok(());
+        }
+        if self.route != Route::PreCopy {
+            self.scanned.clone_from(&self.unsaved);
+        }
+        self.stage_scanned()
     }
 
     /// Passes the remaining data to the sink after the guest has resumed.
     pub(crate) fn after_pause(
         &mut self,
         scope: SnapshotScope,
+        resumed_at: Instant,
         sink: &mut dyn SnapshotSink,
     ) -> Result<(), SnapshotError> {
         if !self.tracker.is_stable() {
             // Even if nothing is staged: a region that the sink never sees would be missing from the snapshot.
             offer(sink, REGION_RAM, &self.staging, Some(&self.staged.ranges()))?;
-            self.release();
+            self.staged.clear();
+            if !self.is_frequent || self.staging.chunks() > limits::STAGING_CACHED_CHUNKS_MAX {
+                self.release();
+            }
         } else if scope == SnapshotScope::Whole {
             offer(sink, REGION_RAM, self.tracker.source(), None)?;
         } else {
             offer(sink, REGION_RAM, self.tracker.source(), Some(&self.unsaved.ranges()))?;
         }
-        self.taken = true;
+        (self.taken, self.resumed_at) = (true, Some(resumed_at));
         Ok(())
     }
 
@@ -190,4 +250,147 @@ pub(crate) fn offer(
 ) -> Result<(), SnapshotError> {
     let region = RegionName::new(name).map_err(|error| SnapshotError::Save { reason: error.to_string() })?;
     sink.region(&region, source, changed).map_err(|source| SnapshotError::Sink { region, source })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::error::Error;
+    use std::os::unix::fs::FileExt;
+    use std::sync::Arc;
+
+    use parking_lot::Mutex;
+    use rand::rngs::StdRng;
+    use rand::{Rng, SeedableRng};
+    use sustain_store::FileSource;
+
+    use super::*;
+    use crate::memory::page_set::PAGE_BYTES;
+    use crate::sys::memory_file;
+
+    /// More chunks than can be staged. Only the first word of each page is written.
+    const BYTES: u64 = 128 << 20;
+
+    struct Guest {
+        file: File,
+        words: Vec<u64>,
+        written: PageSet,
+        is_paused: bool,
+        scans: u32,
+        rng: StdRng,
+    }
+
+    impl Guest {
+        fn write(&mut self, page: u64) {
+            self.words[page as usize] += 1;
+            self.file.write_all_at(&self.words[page as usize].to_le_bytes(), page * PAGE_BYTES).unwrap();
+            self.written.insert(page * PAGE_BYTES..(page + 1) * PAGE_BYTES);
+        }
+
+        /// Writes to a few hot chunks.
+        fn run(&mut self) {
+            for _ in 0..if self.is_paused { 0 } else { 5 } {
+                let page = self.rng.random_range(0..100);
+                self.write(page);
+            }
+        }
+    }
+
+    /// The guest runs on after each scan.
+    struct Tracking(Arc<Mutex<Guest>>, FileSource);
+
+    impl Tracker for Tracking {
+        fn scan(&mut self, written: &mut PageSet) -> io::Result<()> {
+            self.scan_paused(written)?;
+            let mut guest = self.0.lock();
+            guest.written.clear();
+            guest.run();
+            Ok(())
+        }
+
+        fn scan_paused(&mut self, written: &mut PageSet) -> io::Result<()> {
+            let mut guest = self.0.lock();
+            guest.scans += 1;
+            written.join(&guest.written);
+            Ok(())
+        }
+
+        fn source(&self) -> &dyn RegionSource {
+            &self.1
+        }
+
+        fn is_stable(&self) -> bool {
+            false
+        }
+    }
+
+    /// The pages' words, as read in units of a page or a chunk.
+    struct Words(Vec<u64>, u64);
+
+    impl SnapshotSink for Words {
+        fn region(
+            &mut self,
+            _: &RegionName,
+            source: &dyn RegionSource,
+            changed: Option<&[Range<u64>]>,
+        ) -> Result<(), Box<dyn Error + Send + Sync>> {
+            for range in changed.unwrap_or(std::slice::from_ref(&(0..BYTES))) {
+                let units = range.start / self.1 * self.1..range.end.next_multiple_of(self.1);
+                for at in units.step_by(PAGE_BYTES as usize) {
+                    let mut word = [0; 8];
+                    source.read_at(at, &mut word)?;
+                    self.0[(at / PAGE_BYTES) as usize] = u64::from_le_bytes(word);
+                }
+            }
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn every_route_passes_the_memory_as_of_the_pause() {
+        let (dir, file) = (tempfile::tempdir().unwrap(), memory_file::create_sized("test", BYTES).unwrap());
+        let (mut stored, mut rng) = (vec![0; (BYTES / PAGE_BYTES) as usize], StdRng::seed_from_u64(7));
+        let guest = Arc::new(Mutex::new(Guest {
+            file: file.try_clone().unwrap(),
+            words: stored.clone(),
+            written: PageSet::empty(BYTES),
+            is_paused: false,
+            scans: 0,
+            rng: StdRng::seed_from_u64(8),
+        }));
+        let tracker = Tracking(Arc::clone(&guest), FileSource::from_file(file.try_clone().unwrap()).unwrap());
+        let mut memory = GuestMemory::new(file, Box::new(tracker), PageSet::empty(BYTES), dir.path());
+        let (mut now, mut scans) = (Instant::now(), Vec::new());
+        for number in 0..300 {
+            now += limits::SNAPSHOT_GAP_SHORT / if rng.random_ratio(1, 8) { 1 } else { 2 };
+            guest.lock().run();
+            if number % 50 == 49 {
+                // A burst that is staged before the pause, or one that goes directly to the sink.
+                now += limits::SNAPSHOT_GAP_SHORT;
+                (0..if number % 100 == 49 { 100 } else { 1_100 })
+                    .for_each(|chunk| guest.lock().write(chunk * 16));
+            }
+            let scope = if number % 120 == 70 { SnapshotScope::Whole } else { SnapshotScope::Changes };
+            let mut sink = Words(stored.clone(), if rng.random() { PAGE_BYTES } else { CHUNK_BYTES });
+            guest.lock().scans = 0;
+            memory.before_pause(scope, now, &mut sink).unwrap();
+            if rng.random_ratio(1, 15) {
+                // The guest cannot be paused.
+                continue;
+            }
+            guest.lock().is_paused = true;
+            memory.in_pause().unwrap();
+            let expected = guest.lock().words.clone();
+            guest.lock().is_paused = false;
+            guest.lock().run();
+            memory.after_pause(scope, now, &mut sink).unwrap();
+            assert!(sink.0 == expected, "snapshot {number}, {:?}", memory.route);
+            scans.push(guest.lock().scans);
+            if rng.random_ratio(7, 8) {
+                memory.committed();
+                stored = sink.0;
+            }
+        }
+        let count = |wanted| scans.iter().filter(|scans| **scans == wanted).count();
+        assert!(count(1) > 100 && count(2) > 20 && count(3) > 0 && count(4) > 0, "{scans:?}");
+    }
 }

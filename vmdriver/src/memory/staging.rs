@@ -80,6 +80,23 @@ impl Staging {
         Ok(())
     }
 
+    /// The number of staged chunks.
+    pub(crate) fn chunks(&self) -> usize {
+        self.slots.len()
+    }
+
+    /// The number of bytes that [`Staging::stage`] would copy.
+    pub(crate) fn cost_bytes(&self, pages: &PageSet) -> u64 {
+        let cost = |(chunk, mask): (u64, u16)| {
+            if self.slots.contains_key(&chunk) {
+                u64::from(mask.count_ones()) * PAGE_BYTES
+            } else {
+                CHUNK_BYTES
+            }
+        };
+        pages.chunks().map(cost).sum()
+    }
+
     /// Copies these pages. A chunk that is not staged yet is copied in full.
     pub(crate) fn stage(&mut self, memory: &File, pages: &PageSet) -> io::Result<()> {
         for (chunk, mask) in pages.chunks() {

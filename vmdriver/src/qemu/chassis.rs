@@ -32,6 +32,7 @@ pub(crate) struct Chassis {
 
 /// The chassis at one instant.
 pub(crate) struct Frozen {
+    /// `None` without a disk, or if it has not changed.
     layer: Option<u64>,
     variables: Option<Vec<u8>>,
 }
@@ -85,11 +86,12 @@ impl Chassis {
     }
 
     /// Captures the disk and the UEFI variables. The guest must be paused or powered off.
-    pub(crate) fn freeze(&mut self) -> Result<Frozen, SnapshotError> {
+    pub(crate) fn freeze(&mut self, scope: SnapshotScope) -> Result<Frozen, SnapshotError> {
         let variables = self.boot_files.as_ref().map_or(Ok(None), BootFiles::read_variables);
         let variables = variables
             .map_err(|source| SnapshotError::MemoryFile { doing: "read the UEFI variables", source })?;
-        Ok(Frozen { layer: self.disk.as_mut().map(disk::freeze).transpose()?, variables })
+        let layer = self.disk.as_mut().map_or(Ok(None), |disk| disk::freeze(disk, scope))?;
+        Ok(Frozen { layer, variables })
     }
 
     /// Passes its regions to the sink.
@@ -99,8 +101,8 @@ impl Chassis {
         scope: SnapshotScope,
         sink: &mut dyn SnapshotSink,
     ) -> Result<(), SnapshotError> {
-        if let (Some(layer), Some(disk)) = (frozen.layer, &mut self.disk) {
-            disk::offer(disk, layer, scope, sink)?;
+        if let Some(disk) = &mut self.disk {
+            disk::offer(disk, frozen.layer, scope, sink)?;
         }
         // Earlier releases refuse unknown regions, so other VMs save no history.
         let Some(files) = &mut self.boot_files else { return Ok(()) };

@@ -6,12 +6,15 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use sustain_proto::{NameError, RegionName};
+use sustain_store::RegionSource;
 
 use crate::disk::image::inspect::inspect_image;
 use crate::disk::{Disk, DiskOptions, DiskOrigin, DiskStatus, NBD_SOCKET, raw_image, remove_dir};
 use crate::driver::{BlockSource, REGION_DISK, SnapshotScope, SnapshotSink};
 use crate::error::{DiskError, SnapshotError, StartError};
-use crate::limits::{DISK_STILL_PATIENCE, DISK_WAIT_MAX, FROZEN_LAYERS_MAX, POLL_INTERVAL};
+use crate::limits::{
+    DISK_FOLD_PATIENCE, DISK_STILL_PATIENCE, DISK_WAIT_MAX, FROZEN_LAYERS_MAX, POLL_INTERVAL,
+};
 use crate::memory::precopy;
 use crate::spec::{MachineSpec, VmSpec};
 
@@ -96,12 +99,21 @@ pub(crate) fn remove_left_behind(run_dir: &Path) -> io::Result<()> {
 pub(crate) fn check(disk: &mut Disk) -> Result<(), SnapshotError> {
     disk.settle();
     disk.check_image().map_err(|source| SnapshotError::Disk { source })?;
-    let status = disk.status().map_err(|source| SnapshotError::Disk { source })?;
+    let began = Instant::now();
+    let status = loop {
+        let status = disk.status().map_err(|source| SnapshotError::Disk { source })?;
+        if status.frozen.len() < FROZEN_LAYERS_MAX || began.elapsed() >= DISK_FOLD_PATIENCE {
+            break status;
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    };
     disk.overdue.attempt(Instant::now(), status.chunks_here);
     if status.frozen.len() >= FROZEN_LAYERS_MAX {
         Err(SnapshotError::Busy)
-    } else {
+    } else if status.waiting_ms.is_some() {
         wait_for_reads(disk).map(drop)
+    } else {
+        Ok(())
     }
 }
 
@@ -123,6 +135,9 @@ fn wait_for_reads(disk: &Disk) -> Result<DiskStatus, SnapshotError> {
 
 /// Called just before the pause. Waits for pending reads like [`check`], and shortens the timeout of new ones.
 pub(crate) fn before_pause(disk: &Disk) -> Result<(), SnapshotError> {
+    if !disk.is_restored() {
+        return Ok(());
+    }
     let status = wait_for_reads(disk)?;
     if status.chunks_here < status.chunks {
         disk.hurry().map_err(|source| SnapshotError::Disk { source })?;
@@ -130,21 +145,41 @@ pub(crate) fn before_pause(disk: &Disk) -> Result<(), SnapshotError> {
     Ok(())
 }
 
-/// Freezes the disk while the VM is paused.
-pub(crate) fn freeze(disk: &mut Disk) -> Result<u64, SnapshotError> {
-    disk.freeze().map_err(|error| match error {
+/// Freezes the disk while the VM is paused. Returns the layer, or `None` if the snapshot needs nothing of the disk.
+pub(crate) fn freeze(disk: &mut Disk, scope: SnapshotScope) -> Result<Option<u64>, SnapshotError> {
+    let frozen = match scope {
+        SnapshotScope::Whole => disk.freeze().map(Some),
+        SnapshotScope::Changes => disk.freeze_changed(),
+    };
+    frozen.map_err(|error| match error {
         DiskError::Busy => SnapshotError::Busy,
         source => SnapshotError::Disk { source },
     })
 }
 
+/// A disk of this size without changes, of which a sink has nothing to read.
+struct Unchanged(u64);
+
+impl RegionSource for Unchanged {
+    fn bytes(&self) -> u64 {
+        self.0
+    }
+
+    fn read_at(&self, offset: u64, _: &mut [u8]) -> io::Result<()> {
+        Err(io::Error::other(format!("byte {offset} of the disk has not changed and cannot be read")))
+    }
+}
+
 /// Passes the frozen disk to the sink after the VM has resumed.
 pub(crate) fn offer(
     disk: &mut Disk,
-    layer: u64,
+    layer: Option<u64>,
     scope: SnapshotScope,
     sink: &mut dyn SnapshotSink,
 ) -> Result<(), SnapshotError> {
+    let Some(layer) = layer else {
+        return precopy::offer(sink, REGION_DISK, &Unchanged(disk.bytes()), Some(&[]));
+    };
     let offered = offer_frozen(disk, layer, scope, sink);
     // Release the layer even on error. Its changed ranges are remembered.
     disk.taken(layer);

@@ -157,13 +157,13 @@ impl Running {
         }
         let started = Instant::now();
         let memory_scope = if self.is_memory_stored { scope } else { SnapshotScope::Whole };
-        self.memory.before_pause(memory_scope, sink)?;
+        self.memory.before_pause(memory_scope, started, sink)?;
         self.machine.state_file.rewind()?;
         // Check again, because pre-copy may have taken long.
         chassis.served_iso().into_iter().chain(&chassis.disk).try_for_each(disk::before_pause)?;
         timings.before_ms = milliseconds(started.elapsed());
         self.machine.guest.clock.set_paused(true);
-        let taken = self.pause(chassis, description, &mut timings);
+        let taken = self.pause(chassis, description, scope, &mut timings);
         self.update_clock();
         let (frozen, witness) = taken?;
         if self.paused {
@@ -175,8 +175,9 @@ impl Running {
         let started = Instant::now();
         let device = RegionBytes(self.machine.state_file.region(description)?);
         offer(sink, REGION_DEVICE, &device, None)?;
-        self.memory.after_pause(memory_scope, sink)?;
+        self.memory.after_pause(memory_scope, started, sink)?;
         chassis.offer(frozen, scope, sink)?;
+        self.machine.qmp.prime();
         timings.after_ms = milliseconds(started.elapsed());
         if let Some(witness) = witness {
             offer(sink, REGION_WITNESS, &RegionBytes(witness), None)?;
@@ -189,6 +190,7 @@ impl Running {
         &mut self,
         chassis: &mut Chassis,
         description: &mut MachineDescription,
+        scope: SnapshotScope,
         timings: &mut SnapshotTimings,
     ) -> Result<InPause, SnapshotError> {
         let started = Instant::now();
@@ -199,7 +201,7 @@ impl Running {
         description.clock = self.machine.guest.clock.history();
         let taken = self.memory.in_pause();
         let copied = Instant::now();
-        let frozen = taken.and_then(|()| chassis.freeze());
+        let frozen = taken.and_then(|()| chassis.freeze(scope));
         let froze = Instant::now();
         let taken = pause.finish_save().and(frozen);
         let saved = Instant::now();

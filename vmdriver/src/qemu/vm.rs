@@ -83,7 +83,7 @@ impl QemuVm {
         if let Some(disk) = &mut self.chassis.disk {
             disk::check(disk)?;
         }
-        let frozen = self.chassis.freeze()?;
+        let frozen = self.chassis.freeze(scope)?;
         let header = self.description.powered_off().to_header();
         let header = header.map_err(|error| SnapshotError::Save { reason: error.to_string() })?;
         offer(sink, REGION_DEVICE, &RegionBytes(header), None)?;

@@ -80,7 +80,7 @@ pub(crate) fn wait_for_writes(vm: &mut dyn Vm, more: u64) -> Instants {
 }
 
 /// The counter in the snapshot's memory.
-fn number_in_memory(ram: &[u8]) -> u64 {
+pub(crate) fn number_in_memory(ram: &[u8]) -> u64 {
     let marker = MARKER.map(|byte| byte ^ 0x55);
     // The marker is word-aligned.
     let found =
@@ -92,7 +92,7 @@ fn number_in_memory(ram: &[u8]) -> u64 {
 }
 
 /// The counter on the snapshot's disk. The file system must need no repair beyond a journal replay.
-fn number_on_disk(disk: &[u8], dir: &Path) -> u64 {
+pub(crate) fn number_on_disk(disk: &[u8], dir: &Path) -> u64 {
     let path = dir.join("restored");
     std::fs::write(&path, disk).unwrap();
     let path = path.to_str().unwrap();

@@ -4,6 +4,7 @@
 #![allow(clippy::print_stdout, reason = "measurements, shown by --nocapture")]
 
 mod agent;
+mod checkpoints;
 mod clock;
 mod clock_client;
 mod consistency;

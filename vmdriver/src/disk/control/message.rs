@@ -23,6 +23,10 @@ pub(crate) enum Request {
     Freeze {
         layer: u64,
     },
+    /// Like `Freeze`, unless nothing has been written to the layer.
+    FreezeWritten {
+        layer: u64,
+    },
     /// Allow folding of all frozen layers up to this one.
     Fold {
         layer: u64,
@@ -46,6 +50,8 @@ pub(crate) enum Reply {
     Frozen {
         active: u64,
     },
+    /// The layer is empty and remains active.
+    Unwritten,
     /// Too many frozen layers are waiting to be folded.
     Busy,
     Refused {

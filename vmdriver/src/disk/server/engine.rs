@@ -132,6 +132,16 @@ impl Engine {
         Ok(active)
     }
 
+    /// Returns whether this layer is active and empty. If so, this counts as a freeze for the read timeout.
+    pub(crate) fn skip_freeze(&self, layer: u64) -> bool {
+        let active = Arc::clone(self.volume.stack().active());
+        let is_empty = active.id() == layer && matches!(active.map().count(), Ok((0, 0)));
+        if is_empty {
+            self.timeout.relax();
+        }
+        is_empty
+    }
+
     /// Shortens the read timeout after this delay, until the next freeze.
     pub(crate) fn hurry(&self, delay: Duration) {
         self.timeout.shorten(Instant::now() + delay);

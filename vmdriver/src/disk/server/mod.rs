@@ -77,7 +77,8 @@ fn answer(engine: &Arc<Engine>, request: Request) -> Reply {
             Reply::Refused { reason: format!("unsupported version {version}; expected {CONTROL_VERSION}") }
         }
         Request::Status => Reply::Status(engine.status()),
-        Request::Freeze { layer } => match engine.freeze(layer) {
+        Request::FreezeWritten { layer } if engine.skip_freeze(layer) => Reply::Unwritten,
+        Request::Freeze { layer } | Request::FreezeWritten { layer } => match engine.freeze(layer) {
             Ok(active) => Reply::Frozen { active },
             Err(FreezeError::Busy) => Reply::Busy,
             Err(error) => Reply::Refused { reason: sustain_store::error_chain(&error) },
