@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
+use std::sync::Arc;
 
 use sustain_proto::RegionName;
 use sustain_proto::limits::CHUNK_BYTES;
@@ -32,6 +33,8 @@ pub(super) struct CapturedRegion {
     pub(super) pages: BTreeMap<u64, usize>,
     /// The chunks that the overlay lacks. Their captured pages may be newer.
     pub(super) fresh: BTreeMap<u64, Vec<u8>>,
+    /// The overlay's chunks that have captured pages. It may evict them before the capture is complete.
+    pub(super) cached: BTreeMap<u64, Arc<Vec<u8>>>,
 }
 
 /// A checkpoint that is being taken.
@@ -93,7 +96,9 @@ impl Capture {
             if self.added > room {
                 return Err(CaptureError::NeedsSnapshot);
             }
-            if cached.is_none() && !region.fresh.contains_key(&position) {
+            if let Some(chunk) = cached {
+                region.cached.entry(position).or_insert_with(|| chunk.bytes.clone());
+            } else if !region.fresh.contains_key(&position) {
                 let mut chunk = vec![0; CHUNK_BYTES];
                 read_padded(source, position * CHUNK, &mut chunk)?;
                 region.fresh.insert(position, chunk);

@@ -124,6 +124,9 @@ impl Overlay {
         encoded.reserve(capture.buffer.len());
         for ((name, captured), region) in capture.regions.into_iter().zip(self.regions.values_mut()) {
             let fresh: Vec<u64> = captured.fresh.keys().copied().collect();
+            for (position, bytes) in captured.cached {
+                region.chunks.entry(position).or_insert(Chunk { bytes, changed: 0 });
+            }
             let chunk = |(position, bytes)| (position, Chunk { bytes: Arc::new(bytes), changed });
             region.chunks.extend(captured.fresh.into_iter().map(chunk));
             let (mut pages, mut previous) = (Vec::new(), 0);

@@ -45,6 +45,7 @@ pub struct Overlay {
     pub(super) link: Hash,
     /// The size of the checkpoints since the last snapshot began.
     pub(super) tail_bytes: usize,
+    pub(crate) cached_chunks_max: usize,
 }
 
 /// What a snapshot must store besides its parent's contents. It shares the overlay's chunks until they change.
@@ -71,7 +72,7 @@ impl Overlay {
             (region.name.clone(), RegionState { bytes: region.bytes, ..Default::default() })
         };
         let (regions, link) = (regions.iter().map(state).collect(), hash_of(&snapshot, &[]));
-        Self { regions, count: 0, saved: 0, link, tail_bytes: 0 }
+        Self { regions, count: 0, saved: 0, link, tail_bytes: 0, cached_chunks_max: CACHED_CHUNKS_MAX }
     }
 
     /// A snapshot is written from the last checkpoint, so a replay may begin here.
@@ -115,7 +116,7 @@ impl Overlay {
         let cached = self.chunks().filter(|chunk| !self.is_unsaved(chunk));
         let mut ages: Vec<u64> = cached.map(|chunk| chunk.changed).collect();
         ages.sort_unstable_by(|one, other| other.cmp(one));
-        if let Some(evicted) = ages.get(CACHED_CHUNKS_MAX) {
+        if let Some(evicted) = ages.get(self.cached_chunks_max) {
             self.regions.values_mut().for_each(|region| region.chunks.retain(|_, it| it.changed > *evicted));
         }
     }
