@@ -83,6 +83,13 @@ impl Capture {
         self.buffer.reserve(count as usize * PAGE_BYTES);
         let room = UNSAVED_CHUNKS_MAX.saturating_sub(overlay.unsaved_chunks());
         let region = self.regions.entry(name.clone()).or_default();
+        match changed {
+            None => *region = CapturedRegion::default(),
+            Some(_) if region.bytes != bytes && !region.pages.is_empty() => {
+                return Err(CaptureError::NeedsSnapshot);
+            }
+            Some(_) => {}
+        }
         region.bytes = bytes;
         let mut previous = None;
         for page in ranges().flatten() {
