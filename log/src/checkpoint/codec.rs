@@ -176,6 +176,7 @@ impl Overlay {
     pub fn replay(&mut self, entry: &Entry, base: &mut dyn Base) -> Result<(), ReplayError> {
         if !entry.payload().is_empty() {
             self.replay_plain(&decrypt(entry.payload(), base)?, base)?;
+            self.tail_bytes += entry.weight();
         }
         entry.header().snapshot.into_iter().for_each(|snapshot| self.mark(snapshot));
         Ok(())
