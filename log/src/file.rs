@@ -6,6 +6,7 @@
 //! ```
 
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -82,7 +83,7 @@ impl LogFile {
     /// may lack what the replica has acknowledged, so the replica then takes the new `incarnation`.
     ///
     /// # Errors
-    /// If the file cannot be read or synced.
+    /// If the file cannot be read.
     pub fn open(disk: Arc<dyn Disk>, path: &Path, place: u64, incarnation: u64) -> io::Result<Self> {
         let (path, replica) = (path.to_owned(), Replica::new(incarnation));
         let mut log =
@@ -94,24 +95,28 @@ impl LogFile {
         let mut bytes = vec![0; file.bytes()?.min(FILE_BYTES_MAX) as usize];
         file.read_at(0, &mut bytes)?;
         match log.load(&bytes) {
-            Ok(length) => {
-                // The last frame, or the file's name, may be from a process that was killed before it synced them.
-                file.set_bytes(length)?;
-                file.sync()?;
-                log.disk.sync_folder(log.folder())?;
-                log.file = Some((file, length));
+            Ok(last) => {
+                // A killed process may not have synced the last frame or the file's name. After a failed sync, only
+                // writing the frame again brings it from the cache to the disk.
+                let settled = file
+                    .write_at(last.start as u64, &bytes[last.clone()])
+                    .and_then(|()| file.set_bytes(last.end as u64))
+                    .and_then(|()| file.sync())
+                    .and_then(|()| log.disk.sync_folder(log.folder()));
+                log.file = settled.is_ok().then_some((file, last.end as u64));
             }
             Err(why) => log.reset = Some(why),
         }
         Ok(log)
     }
 
-    /// Applies the intact frames, and returns their length, or why the replica cannot keep its incarnation.
-    fn load(&mut self, bytes: &[u8]) -> Result<u64, &'static str> {
+    /// Applies the intact frames, and returns where the last one is, or why the replica cannot keep its incarnation.
+    fn load(&mut self, bytes: &[u8]) -> Result<Range<usize>, &'static str> {
         let (mut rest, mut frames, damaged) = (bytes, 0, "its file is damaged");
         let identity: Identity = take(&mut rest).ok_or(damaged)?;
+        let mut last = 0..bytes.len() - rest.len();
         while let Some(record) = take(&mut rest) {
-            frames += 1;
+            (frames, last) = (frames + 1, last.end..bytes.len() - rest.len());
             self.replica.apply(record).then_some(()).ok_or(damaged)?;
         }
         if frames < identity.frames || !is_torn_frame(rest) {
@@ -121,7 +126,7 @@ impl LogFile {
             return Err("its directory was copied or restored");
         }
         self.replica.incarnation = identity.incarnation;
-        Ok((bytes.len() - rest.len()) as u64)
+        Ok(last)
     }
 
     /// Why an existing replica took a new incarnation when it was opened.
