@@ -73,7 +73,7 @@ pub struct Standing {
     #[serde(deserialize_with = "bounded::list::<_, _, LIST_MAX>")]
     pub(crate) samples: Vec<(u64, Hash)>,
     pub(crate) is_full: bool,
-    /// For an election: its newest restore points, oldest first.
+    /// For an election: its newest restore points and the last one whose snapshot it holds, oldest first.
     #[serde(deserialize_with = "bounded::list::<_, _, LIST_MAX>")]
     pub(crate) points: Vec<Point>,
     /// For an election: the newest snapshots that its store holds completely.

@@ -91,9 +91,13 @@ impl Replica {
         }
         match request {
             Request::Promise { .. } => {
-                let points: Vec<&Point> = self.chain.iter().flat_map(Chain::points).collect();
-                let points =
-                    points[points.len().saturating_sub(LIST_MAX)..].iter().copied().cloned().collect();
+                let mut points: Vec<&Point> = self.chain.iter().flat_map(Chain::points).collect();
+                // Its own snapshot may be the only one that was written.
+                let excess = points.len().saturating_sub(LIST_MAX);
+                if let Some(own) = points.iter().rposition(|point| holds(held, point)) {
+                    points.swap(own, own.max(excess));
+                }
+                let points = points.drain(excess..).cloned().collect();
                 let held = held.iter().rev().filter(|one| one.whole).take(LIST_MAX).copied().collect();
                 Reply::Standing(Box::new(Standing { points, held, ..self.standing(&[]) }))
             }
