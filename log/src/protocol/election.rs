@@ -115,16 +115,25 @@ impl Election {
             .collect()
     }
 
+    /// The voters of the term after this log. They change only if lost ones prevent a majority.
+    fn voters_after(&self, log: &Standing, is_forced: bool) -> Result<Vec<Voter>, NoQuorum> {
+        self.check_voters(&log.voters, is_forced)?;
+        let is_intact = self.check_voters(&log.voters, false).is_ok();
+        Ok(if is_intact { log.voters.clone() } else { self.new_voters() })
+    }
+
     /// The voters of a new log for a VM that runs already. `is_first_boot`: its state does not descend from any
     /// earlier one, so it must not replace a log.
     ///
     /// # Errors
-    /// If too few members have answered, or a first boot meets a log.
+    /// If too few members or voters of an earlier log have answered, or a first boot meets a log.
     pub fn begin(&self, is_first_boot: bool) -> Result<Vec<Voter>, NoQuorum> {
         self.check_members()?;
         match self.best() {
             Some(_) if is_first_boot && !self.is_forced => Err(NoQuorum::NoSnapshot),
-            _ => Ok(self.new_voters()),
+            // Without a majority of its voters, they could later continue the earlier log.
+            Some((_, best, _)) => self.voters_after(best, true),
+            None => Ok(self.new_voters()),
         }
     }
 
@@ -144,9 +153,7 @@ impl Election {
                 Err(NoQuorum::NoLog(silent))
             };
         };
-        self.check_voters(&best.voters, self.is_forced)?;
-        let is_intact = self.check_voters(&best.voters, false).is_ok();
-        let voters = if is_intact { best.voters.clone() } else { self.new_voters() };
+        let voters = self.voters_after(best, self.is_forced)?;
         // A primary logs every snapshot in order, so one that this log does not know yet is later than all of it.
         let newest = best.points.last().map(|point| point.snapshot).filter(|held| held.term == until.term);
         let is_later =
