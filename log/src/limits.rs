@@ -30,7 +30,8 @@ pub const VOTERS_MAX: usize = 6;
 /// The most restore points, snapshots or sampled entries in a message.
 pub const LIST_MAX: usize = 128;
 
-/// The restore points that a leader offers to a replica that cannot follow its entries.
+/// The restore points that a leader offers to a replica that cannot follow its entries: this many of the newest, and
+/// as many from the replica's own on.
 pub const POINTS_OFFERED: usize = 8;
 
 /// A replica with this much in its log takes no further entries until it holds a later snapshot.

@@ -24,6 +24,8 @@ struct Follower {
     in_flight: u32,
     /// It has answered a probe, and cannot follow until it holds a snapshot.
     awaits_snapshot: bool,
+    /// The newest snapshots that it held at its last probe.
+    held: Vec<Held>,
     /// When it last could follow the log.
     followed_ms: u64,
     failure: Option<String>,
@@ -158,19 +160,22 @@ impl Leader {
     }
 
     /// Drops entries that all following replicas have. Those since the last snapshot but one stay, for a replica that
-    /// reconnects.
+    /// reconnects, and all stay while one awaits a snapshot, which may arrive after several later ones were taken.
     fn compact(&mut self) {
         let Some(chain) = &mut self.chain else { return };
         let following = self.followers.values().filter(|follower| follower.sent.is_some());
         let needed = following.map(|follower| follower.matched).fold(self.committed, u64::min);
-        let indexes = || chain.points().rev().map(|point| point.position.index);
-        let index = match chain.bytes() > self.bytes_max {
-            true => indexes().next(),
-            false => indexes().filter(|index| *index <= needed).nth(1),
-        };
-        let index = index.unwrap_or(0);
-        let dropped = chain.points().take_while(|point| point.position.index < index).cloned().collect();
-        chain.compact(index);
+        let is_awaited = self.followers.values().any(|follower| follower.awaits_snapshot);
+        let mut dropped = Vec::new();
+        loop {
+            let index = |at| chain.points().nth(at).map(|point| point.position.index);
+            let is_obsolete = !is_awaited && index(2).is_some_and(|index| index <= needed);
+            let Some(next) = index(1).filter(|_| is_obsolete || chain.bytes() > self.bytes_max) else {
+                break;
+            };
+            dropped.push(chain.start().clone());
+            chain.compact(next);
+        }
         self.remember(dropped);
     }
 
@@ -190,7 +195,11 @@ impl Leader {
             None if follower.in_flight == 0 => {
                 let all: Vec<&Point> = self.earlier.iter().chain(chain.points()).collect();
                 let newest = all.len().saturating_sub(POINTS_OFFERED);
-                let is_offered = |(at, point): &(usize, &&Point)| *at >= newest || **point == chain.start();
+                // A slow replica is about to receive the snapshots after its own.
+                let own = all.iter().rposition(|point| follower.held.contains(&point.snapshot)).unwrap_or(0);
+                let is_offered = |(at, point): &(usize, &&Point)| {
+                    *at >= newest || (own..own + POINTS_OFFERED).contains(at) || **point == chain.start()
+                };
                 let points = all.iter().enumerate().filter(is_offered).map(|(_, point)| (*point).clone());
                 let awaits_snapshot = follower.awaits_snapshot;
                 Request::Probe { term, committed, points: points.collect(), awaits_snapshot }
@@ -224,6 +233,7 @@ impl Leader {
         let common = samples.find(|(index, hash)| chain.contains(*index, *hash) || is_earlier(*index, *hash));
         let common = common.map(|(index, _)| index);
         follower.incarnation = Some(standing.incarnation);
+        follower.held = standing.held.iter().map(|one| Held { term: one.term, seq: one.seq }).collect();
         follower.matched = common.unwrap_or(0);
         follower.sent = common.filter(|index| *index >= chain.start().position.index && !standing.is_full);
         follower.awaits_snapshot = follower.sent.is_none();

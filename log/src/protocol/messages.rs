@@ -76,7 +76,7 @@ pub struct Standing {
     /// For an election: its newest restore points and the last one whose snapshot it holds, oldest first.
     #[serde(deserialize_with = "bounded::list::<_, _, LIST_MAX>")]
     pub(crate) points: Vec<Point>,
-    /// For an election: the newest snapshots that its store holds completely.
+    /// The newest snapshots that its store holds completely.
     #[serde(deserialize_with = "bounded::list::<_, _, LIST_MAX>")]
     pub(crate) held: Vec<SnapshotSummary>,
 }

@@ -7,7 +7,7 @@ use sustain_proto::{Term, bounded};
 use super::messages::{Reply, Request, Standing};
 use crate::chain::Chain;
 use crate::entry::{Entry, Point};
-use crate::limits::{BATCH_ENTRIES_MAX, LIST_MAX, REPLICA_BYTES_MAX};
+use crate::limits::{BATCH_ENTRIES_MAX, LIST_MAX, POINTS_OFFERED, REPLICA_BYTES_MAX};
 
 /// An atomic change of a replica.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,6 +31,13 @@ pub(crate) struct Replica {
 
 fn holds(held: &[SnapshotSummary], point: &Point) -> bool {
     held.iter().any(|one| one.whole && (one.term, one.seq) == (point.snapshot.term, point.snapshot.seq))
+}
+
+fn newest(held: &[SnapshotSummary], count: usize) -> Vec<SnapshotSummary> {
+    let mut whole: Vec<SnapshotSummary> = held.iter().filter(|one| one.whole).copied().collect();
+    whole.sort_unstable_by_key(|one| std::cmp::Reverse((one.term, one.seq)));
+    whole.truncate(count);
+    whole
 }
 
 impl Replica {
@@ -98,8 +105,11 @@ impl Replica {
                     points.swap(own, own.max(excess));
                 }
                 let points = points.drain(excess..).cloned().collect();
-                let held = held.iter().rev().filter(|one| one.whole).take(LIST_MAX).copied().collect();
-                Reply::Standing(Box::new(Standing { points, held, ..self.standing(&[]) }))
+                Reply::Standing(Box::new(Standing {
+                    points,
+                    held: newest(held, LIST_MAX),
+                    ..self.standing(&[])
+                }))
             }
             Request::Fetch { after, .. } => {
                 Reply::Entries(self.chain.as_ref().map(|chain| chain.batch_after(*after)).unwrap_or_default())
@@ -110,7 +120,10 @@ impl Replica {
                 };
                 let common = points.iter().rfind(is_common).map_or(0, |point| point.position.index);
                 self.compact(common.min(*committed), held);
-                Reply::Standing(Box::new(self.standing(points)))
+                Reply::Standing(Box::new(Standing {
+                    held: newest(held, POINTS_OFFERED),
+                    ..self.standing(points)
+                }))
             }
             Request::Append { committed, entries, .. } => {
                 let last = entries.last().map(|entry| (entry.position().index, entry.hash()));
