@@ -58,6 +58,9 @@ pub const IN_FLIGHT_MAX: u32 = 8;
 /// Uncommitted entries beyond which output waits without starting a checkpoint.
 pub const UNCOMMITTED_MAX: u64 = 3;
 
+/// How far a member may lag behind the commits when it becomes a voter, which the next commit may have to wait for.
+pub const CATCH_UP_MS: u64 = 2_000;
+
 /// How long a voter may be unable to follow the log before another member replaces it.
 pub const VOTER_AWAY_MS: u64 = 30_000;
 

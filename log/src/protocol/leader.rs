@@ -10,7 +10,7 @@ use super::voters::{self, Member};
 use crate::chain::Chain;
 use crate::entry::{Entry, Header, Point, Position, Voter, hash_of};
 use crate::limits::{
-    IN_FLIGHT_MAX, LEADER_BYTES_MAX, POINTS_OFFERED, UNCOMMITTED_MAX, VOTER_AWAY_MS, VOTERS_MAX,
+    CATCH_UP_MS, IN_FLIGHT_MAX, LEADER_BYTES_MAX, POINTS_OFFERED, UNCOMMITTED_MAX, VOTER_AWAY_MS, VOTERS_MAX,
 };
 
 /// The primary's record of one replica.
@@ -28,6 +28,8 @@ struct Follower {
     held: Vec<Held>,
     /// When it last could follow the log.
     followed_ms: u64,
+    /// The committed index that it must reach to become a voter, and when that was set.
+    goal: Option<(u64, u64)>,
     failure: Option<String>,
 }
 
@@ -273,6 +275,11 @@ impl Leader {
                 follower.followed_ms = now_ms;
             }
         }
+        for follower in self.followers.values_mut() {
+            if follower.goal.is_none_or(|(_, set_ms)| now_ms.saturating_sub(set_ms) > CATCH_UP_MS) {
+                follower.goal = Some((self.committed, now_ms));
+            }
+        }
         let is_voter = |node| self.voters.iter().any(|voter| voter.node == node);
         let is_usable = |member: &Member| match self.followers.get(&member.node) {
             Some(follower) if is_voter(member.node) => now_ms < follower.followed_ms + VOTER_AWAY_MS,
@@ -301,7 +308,7 @@ impl Leader {
         let joining = chosen.iter().filter(|node| !self.voters.iter().any(|voter| voter.node == **node));
         let mut caught_up = joining.filter_map(|node| {
             let follower = self.followers.get(node)?;
-            let is_close = follower.sent.is_some() && follower.matched + UNCOMMITTED_MAX >= self.committed;
+            let is_close = follower.sent.is_some() && follower.matched >= follower.goal?.0;
             Some(Voter { node: *node, incarnation: follower.incarnation.filter(|_| is_close)? })
         });
         voters.push(caught_up.next()?);
