@@ -27,6 +27,9 @@ pub const BATCH_ENTRIES_MAX: usize = BATCH_BYTES / ENTRY_OVERHEAD_BYTES + 1;
 /// Five voters, and one that replaces another.
 pub const VOTERS_MAX: usize = 6;
 
+/// The replicas beyond which a leader forgets members that have not caught up.
+pub const REPLICAS_MAX: usize = 2 * VOTERS_MAX;
+
 /// The most restore points, snapshots or sampled entries in a message.
 pub const LIST_MAX: usize = 128;
 

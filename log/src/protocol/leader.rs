@@ -10,7 +10,8 @@ use super::voters::{self, Member};
 use crate::chain::Chain;
 use crate::entry::{Entry, Header, Point, Position, Voter, hash_of};
 use crate::limits::{
-    CATCH_UP_MS, IN_FLIGHT_MAX, LEADER_BYTES_MAX, POINTS_OFFERED, UNCOMMITTED_MAX, VOTER_AWAY_MS, VOTERS_MAX,
+    CATCH_UP_MS, IN_FLIGHT_MAX, LEADER_BYTES_MAX, POINTS_OFFERED, REPLICAS_MAX, UNCOMMITTED_MAX,
+    VOTER_AWAY_MS, VOTERS_MAX,
 };
 
 /// The primary's record of one replica.
@@ -124,6 +125,11 @@ impl Leader {
     #[must_use]
     pub fn has_room(&self) -> bool {
         self.last_index() - self.committed.max(self.first - 1) < UNCOMMITTED_MAX
+    }
+
+    #[cfg(test)]
+    pub(crate) fn bytes(&self) -> usize {
+        self.chain.as_ref().map_or(0, Chain::bytes)
     }
 
     /// The replicas that receive the log: the voters, and members that are about to become ones.
@@ -281,14 +287,20 @@ impl Leader {
             }
         }
         let is_voter = |node| self.voters.iter().any(|voter| voter.node == node);
-        let is_usable = |member: &Member| match self.followers.get(&member.node) {
-            Some(follower) if is_voter(member.node) => now_ms < follower.followed_ms + VOTER_AWAY_MS,
-            _ => member.is_reachable,
+        let is_away = |follower: &Follower| now_ms.saturating_sub(follower.followed_ms) >= VOTER_AWAY_MS;
+        let is_usable = |member: &Member| {
+            (member.is_reachable || is_voter(member.node))
+                && !self.followers.get(&member.node).is_some_and(is_away)
         };
         let chosen = voters::choose(self.term.node, members, is_usable, is_voter);
-        self.followers.retain(|node, _| chosen.contains(node) || is_voter(*node));
+        // A member that has not caught up in time gives way to others, and is chosen again once it follows.
+        let has_room = self.followers.len() <= REPLICAS_MAX;
+        let is_reachable = |node| members.iter().any(|member| member.node == node && member.is_reachable);
+        self.followers.retain(|node, follower| {
+            chosen.contains(node) || is_voter(*node) || (has_room && is_away(follower) && is_reachable(*node))
+        });
         for node in &chosen {
-            self.followers.entry(*node).or_default();
+            self.followers.entry(*node).or_insert(Follower { followed_ms: now_ms, ..Follower::default() });
         }
         // Majorities of two sets that differ in one voter overlap, so each change waits for the one before.
         if let Some(voters) = self.next_voters(&chosen).filter(|_| self.committed >= self.changed) {
