@@ -49,10 +49,15 @@ pub struct LogFile {
 }
 
 fn frame(body: &impl Serialize) -> io::Result<Vec<u8>> {
-    let mut bytes = [MAGIC.as_slice(), &encode(body).map_err(io::Error::other)?].concat();
+    Ok(checksummed(&encode(body).map_err(io::Error::other)?))
+}
+
+/// The frame of a length and a body.
+pub(crate) fn checksummed(message: &[u8]) -> Vec<u8> {
+    let mut bytes = [MAGIC.as_slice(), message].concat();
     let checksum = blake3::hash(&bytes);
     bytes.extend_from_slice(&checksum.as_bytes()[..CHECKSUM_BYTES]);
-    Ok(bytes)
+    bytes
 }
 
 /// Returns the body of an intact frame at the start, and the bytes after the frame.
@@ -76,6 +81,25 @@ fn is_torn_frame(rest: &[u8]) -> bool {
     rest.len() <= MESSAGE_BYTES_MAX + 64 && !rest.windows(MAGIC.len()).skip(1).any(|window| window == MAGIC)
 }
 
+/// Applies the intact frames, and returns where the last one is, or why the replica cannot keep its incarnation.
+pub(crate) fn load(replica: &mut Replica, place: u64, bytes: &[u8]) -> Result<Range<usize>, &'static str> {
+    let (mut rest, mut frames, damaged) = (bytes, 0, "its file is damaged");
+    let identity: Identity = take(&mut rest).ok_or(damaged)?;
+    let mut last = 0..bytes.len() - rest.len();
+    while let Some(record) = take(&mut rest) {
+        (frames, last) = (frames + 1, last.end..bytes.len() - rest.len());
+        replica.apply(record).then_some(()).ok_or(damaged)?;
+    }
+    if frames < identity.frames || !is_torn_frame(rest) {
+        return Err(damaged);
+    }
+    if identity.place != place {
+        return Err("its directory was copied or restored");
+    }
+    replica.incarnation = identity.incarnation;
+    Ok(last)
+}
+
 impl LogFile {
     /// Opens a replica, whose file is created by its first change.
     ///
@@ -94,7 +118,7 @@ impl LogFile {
         };
         let mut bytes = vec![0; file.bytes()?.min(FILE_BYTES_MAX) as usize];
         file.read_at(0, &mut bytes)?;
-        match log.load(&bytes) {
+        match load(&mut log.replica, place, &bytes) {
             Ok(last) => {
                 // A killed process may not have synced the last frame or the file's name. After a failed sync, only
                 // writing the frame again brings it from the cache to the disk.
@@ -108,25 +132,6 @@ impl LogFile {
             Err(why) => log.reset = Some(why),
         }
         Ok(log)
-    }
-
-    /// Applies the intact frames, and returns where the last one is, or why the replica cannot keep its incarnation.
-    fn load(&mut self, bytes: &[u8]) -> Result<Range<usize>, &'static str> {
-        let (mut rest, mut frames, damaged) = (bytes, 0, "its file is damaged");
-        let identity: Identity = take(&mut rest).ok_or(damaged)?;
-        let mut last = 0..bytes.len() - rest.len();
-        while let Some(record) = take(&mut rest) {
-            (frames, last) = (frames + 1, last.end..bytes.len() - rest.len());
-            self.replica.apply(record).then_some(()).ok_or(damaged)?;
-        }
-        if frames < identity.frames || !is_torn_frame(rest) {
-            return Err(damaged);
-        }
-        if identity.place != self.place {
-            return Err("its directory was copied or restored");
-        }
-        self.replica.incarnation = identity.incarnation;
-        Ok(last)
     }
 
     /// Why an existing replica took a new incarnation when it was opened.

@@ -6,8 +6,12 @@ mod chain;
 mod checkpoint;
 mod entry;
 mod file;
+#[cfg(any(test, feature = "testing"))]
+pub mod fuzzing;
 pub mod limits;
 mod protocol;
+#[cfg(test)]
+mod tests;
 
 pub use chain::Chain;
 pub use checkpoint::capture::{Capture, CaptureError};

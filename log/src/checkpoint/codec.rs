@@ -246,7 +246,7 @@ fn load<'a>(
     })
 }
 
-fn decrypt(payload: &[u8], base: &mut dyn Base) -> Result<Vec<u8>, ReplayError> {
+pub(crate) fn decrypt(payload: &[u8], base: &mut dyn Base) -> Result<Vec<u8>, ReplayError> {
     let ((id, nonce), body): ((KeyId, [u8; NONCE_BYTES]), _) =
         postcard::take_from_bytes(payload).map_err(|_| ReplayError::Invalid("it is too short"))?;
     let (key, mut body) = (base.key(id).ok_or(ReplayError::Key(id))?, body.to_vec());

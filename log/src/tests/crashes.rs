@@ -1,0 +1,191 @@
+//! Faults at every disk call of a log file, and damage to it.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use sustain_proto::Term;
+use sustain_proto::wire::SnapshotSummary;
+
+use super::simulated_disk::{Fault, Random, Simulated};
+use super::{PATH, empty_disk, node, open, snapshot, summary, term};
+use crate::chain::Chain;
+use crate::entry::{Hash, Voter};
+use crate::file::LogFile;
+use crate::protocol::leader::Leader;
+use crate::protocol::messages::{Reply, Request};
+
+const EIO: i32 = 5;
+const INCARNATION: u64 = 7;
+
+fn held() -> Vec<SnapshotSummary> {
+    (1..=9).map(|seq| summary(snapshot(seq))).collect()
+}
+
+/// Two terms with promises, entries of several sectors, snapshots, a restart and a replaced entry.
+fn requests() -> Vec<Request> {
+    let (mut log, mut requests) =
+        (open(&empty_disk(), INCARNATION), vec![Request::Promise { term: term(1) }]);
+    let mut exchange = |leader: &mut Leader, log: &mut LogFile| {
+        while let Some(request) = leader.request_for(node(0)) {
+            leader.replied(node(0), log.handle(&request, &held()));
+            requests.push(request);
+        }
+    };
+    let voters = vec![Voter { node: node(0), incarnation: INCARNATION }];
+    let mut leader = Leader::new(0, term(1), voters.clone(), 0);
+    leader.restart_at(snapshot(1));
+    let mut earlier = None;
+    for step in 1..=12_u8 {
+        earlier.clone_from(&log.replica.chain);
+        leader.append(vec![step; 1_300], (step % 3 == 1).then_some(snapshot(2 + u64::from(step / 3))));
+        exchange(&mut leader, &mut log);
+    }
+    let mut leader = Leader::continuing(0, term(2), voters, earlier.unwrap());
+    for step in 0..4 {
+        if step == 2 {
+            leader.restart_at(snapshot(9));
+        }
+        leader.append(vec![step; 5_000], None);
+        exchange(&mut leader, &mut log);
+    }
+    assert_eq!(leader.committed(), leader.last_index());
+    requests
+}
+
+/// The promise, and the hash of all entries.
+type Contents = (Option<Term>, Option<Hash>);
+
+fn contents(log: &LogFile) -> Contents {
+    (log.replica.promised, log.replica.chain.as_ref().map(Chain::last_hash))
+}
+
+/// The contents after each number of requests.
+fn expected(requests: &[Request]) -> Vec<Contents> {
+    let mut log = open(&empty_disk(), INCARNATION);
+    let after = |request| {
+        log.handle(request, &held());
+        contents(&log)
+    };
+    std::iter::once((None, None)).chain(requests.iter().map(after)).collect()
+}
+
+/// Handles requests until one fails, and returns the number of the others.
+fn handle(log: &mut LogFile, requests: &[Request]) -> usize {
+    requests.iter().take_while(|request| !matches!(log.handle(request, &held()), Reply::Failed(_))).count()
+}
+
+/// Returns false if the run has fewer calls. After the fault, the process continues or is restarted, perhaps meets a
+/// second fault, and loses power.
+fn survives(requests: &[Request], expected: &[Contents], call: u64, fault: Fault, seed: u64) -> bool {
+    let (disk, mut random) = (empty_disk(), Random::new(seed * 1_000 + call));
+    let mut log = open(&disk, INCARNATION);
+    disk.arm(call, fault, random.below(1 << 40));
+    let mut done = handle(&mut log, requests);
+    if !disk.struck() {
+        return false;
+    }
+    let case = format!("{fault:?} at call {call}, seed {seed}");
+    let check = |log: &LogFile, done: usize| {
+        let allowed = &expected[done..expected.len().min(done + 2)];
+        assert!(allowed.contains(&contents(log)), "{case}: an acknowledged request is lost");
+        assert!(done == 0 || log.replica.incarnation == INCARNATION, "{case}: {:?}", log.reset());
+    };
+    if disk.is_off() {
+        disk.restart(random.below(1 << 40));
+    }
+    if matches!(fault, Fault::PowerCut | Fault::Kill) || random.below(2) == 0 {
+        if random.below(2) == 0 {
+            disk.arm(1 + random.below(4), Fault::Fail(EIO), seed);
+        }
+        log = open(&disk.process(1), INCARNATION + done as u64);
+        check(&log, done);
+    }
+    if random.below(4) > 0 {
+        disk.disarm();
+        let more = &requests[done..requests.len().min(done + 1 + random.below(3) as usize)];
+        assert_eq!(handle(&mut log, more), more.len(), "{case}: it does not recover");
+        done += more.len();
+    }
+    disk.restart(random.below(1 << 40));
+    check(&open(&disk, 0), done);
+    true
+}
+
+fn fail_every_call(seeds: u64) {
+    let requests = requests();
+    let expected = expected(&requests);
+    for fault in [Fault::PowerCut, Fault::Kill, Fault::Fail(EIO), Fault::Dead(EIO), Fault::Full] {
+        for seed in 0..seeds {
+            let calls = (1..).take_while(|call| survives(&requests, &expected, *call, fault, seed)).count();
+            assert!(calls > 2 * requests.len() + 20, "{calls} calls include too few rewrites");
+        }
+    }
+}
+
+#[test]
+fn acknowledged_requests_survive_a_fault_at_every_call() {
+    fail_every_call(8);
+}
+
+#[test]
+#[ignore = "takes half a minute"]
+fn long_acknowledged_requests_survive_a_fault_at_every_call() {
+    fail_every_call(500);
+}
+
+/// A disk with a log whose file was last rewritten before the last of these requests.
+fn written(count: usize) -> Simulated {
+    let disk = empty_disk();
+    assert_eq!(handle(&mut open(&disk, INCARNATION), &requests()[..count]), count);
+    disk
+}
+
+#[test]
+fn damage_before_the_last_frame_changes_the_incarnation() {
+    let disk = written(4);
+    let bytes = std::cell::RefCell::new(Vec::new());
+    disk.damage(Path::new(PATH), |file| bytes.borrow_mut().clone_from(file));
+    let last = bytes.borrow().windows(8).rposition(|window| window == b"sustlog1").unwrap();
+    assert!(last > 1_300);
+    for at in 0..last {
+        disk.damage(Path::new(PATH), |file| file[at] ^= 0x10);
+        let log = open(&disk, 8);
+        assert_eq!((log.replica.incarnation, log.reset()), (8, Some("its file is damaged")), "byte {at}");
+        disk.damage(Path::new(PATH), |file| file[at] ^= 0x10);
+    }
+    assert_eq!(open(&disk, 8).replica.incarnation, INCARNATION);
+}
+
+#[test]
+fn a_file_without_all_frames_of_its_rewrite_changes_the_incarnation() {
+    for length in [0, 20, 40] {
+        let disk = written(4);
+        disk.damage(Path::new(PATH), |file| file.truncate(length));
+        assert_eq!(open(&disk, 8).replica.incarnation, 8, "{length} bytes");
+    }
+}
+
+#[test]
+fn a_copied_directory_keeps_its_entries_under_a_new_incarnation() {
+    let disk = written(4);
+    let at_place =
+        |incarnation| LogFile::open(Arc::new(disk.clone()), Path::new(PATH), 2, incarnation).unwrap();
+    let mut copy = at_place(8);
+    assert_eq!(copy.reset(), Some("its directory was copied or restored"));
+    let reply = copy.handle(&Request::Promise { term: term(1) }, &[]);
+    assert!(matches!(reply, Reply::Standing(standing) if standing.incarnation == 8));
+    disk.restart(0);
+    let copy = at_place(9);
+    assert_eq!((copy.replica.incarnation, copy.reset()), (8, None));
+    assert_eq!(contents(&copy), expected(&requests())[4]);
+}
+
+#[test]
+fn a_read_error_is_not_taken_for_damage() {
+    for (call, fault) in [(1, Fault::FailToRead(EIO)), (2, Fault::FailToRead(EIO)), (2, Fault::ShortRead)] {
+        let disk = written(4);
+        disk.arm(call, fault, 0);
+        assert!(LogFile::open(Arc::new(disk.clone()), Path::new(PATH), 1, 8).is_err());
+        assert_eq!(open(&disk, 8).replica.incarnation, INCARNATION);
+    }
+}

@@ -1,0 +1,159 @@
+//! Single cases of the protocol, and the choice of voters.
+
+use std::ops::Range;
+
+use sustain_proto::wire::SnapshotSummary;
+
+use super::{node, snapshot, summary, term};
+use crate::entry::Voter;
+use crate::limits::{LIST_MAX, VOTER_AWAY_MS};
+use crate::protocol::election::{Election, NoQuorum, Plan};
+use crate::protocol::leader::Leader;
+use crate::protocol::messages::{Reply, Request};
+use crate::protocol::replica::Replica;
+use crate::protocol::voters::{self, Member};
+
+fn members(numbers: Range<usize>) -> Vec<Member> {
+    numbers.map(|number| Member { node: node(number), site: None, is_reachable: true }).collect()
+}
+
+/// A leader of term 1 that has started at snapshot 1, and five replicas that hold that.
+struct Cluster {
+    leader: Leader,
+    replicas: Vec<(Replica, Vec<SnapshotSummary>)>,
+}
+
+impl Cluster {
+    fn new(voters: usize) -> Self {
+        let voters = (0..voters).map(|number| Voter { node: node(number), incarnation: 0 }).collect();
+        let mut leader = Leader::new(0, term(1), voters, 0);
+        leader.restart_at(snapshot(1));
+        Self { leader, replicas: vec![(Replica::new(0), vec![summary(snapshot(1))]); 5] }
+    }
+
+    fn ask(&mut self, number: usize, request: &Request) -> Reply {
+        let (replica, held) = &mut self.replicas[number];
+        if let Some(record) = replica.decide(request, held) {
+            assert!(replica.apply(record));
+        }
+        replica.answer(request, held)
+    }
+
+    fn exchange(&mut self, numbers: Range<usize>) {
+        for number in numbers.flat_map(|number| [number; 4]) {
+            if let Some(request) = self.leader.request_for(node(number)) {
+                let reply = self.ask(number, &request);
+                self.leader.replied(node(number), reply);
+            }
+        }
+    }
+
+    fn elect(&mut self, all: Range<usize>, answering: Range<usize>) -> Election {
+        let mut election = Election::new(node(answering.start), members(all), false);
+        for number in answering {
+            match self.ask(number, &Request::Promise { term: term(2) }) {
+                Reply::Standing(standing) => election.promised(node(number), *standing),
+                other => panic!("{other:?}"),
+            }
+        }
+        election
+    }
+}
+
+#[test]
+fn many_unwritten_snapshots_do_not_hide_the_one_that_a_replica_holds() {
+    let mut cluster = Cluster::new(3);
+    for seq in 2..2 * LIST_MAX as u64 {
+        cluster.leader.append(vec![1], Some(snapshot(seq)));
+        cluster.exchange(0..3);
+    }
+    let (plan, _) = cluster.elect(0..3, 1..3).decide(&summary(snapshot(1))).unwrap();
+    assert!(matches!(plan, Plan::Replay { from, .. } if from.snapshot == snapshot(1)));
+}
+
+#[test]
+fn a_replica_whose_snapshots_arrive_late_catches_up() {
+    let mut cluster = Cluster::new(3);
+    cluster.replicas[2].1.clear();
+    for seq in 2..60 {
+        cluster.leader.append(vec![1], Some(snapshot(seq)));
+        cluster.replicas[2].1 = (seq > 30).then(|| summary(snapshot(seq - 20))).into_iter().collect();
+        cluster.exchange(0..3);
+    }
+    assert_eq!(cluster.leader.voters()[2].index, cluster.leader.last_index());
+}
+
+#[test]
+fn a_distant_member_becomes_a_voter_under_constant_load() {
+    let mut cluster = Cluster::new(2);
+    for round in 0..100 {
+        for _ in 0..10 {
+            cluster.leader.append(vec![1], None);
+            cluster.exchange(0..2);
+        }
+        cluster.leader.tick(round * 100, &members(0..3));
+        cluster.exchange(2..3);
+    }
+    assert_eq!(cluster.leader.voters().len(), 3);
+}
+
+#[test]
+fn a_member_that_cannot_follow_does_not_block_the_next_one() {
+    let mut cluster = Cluster::new(2);
+    cluster.replicas[2].1.clear();
+    for round in 0..10 {
+        cluster.leader.tick(round * VOTER_AWAY_MS / 4, &members(0..4));
+        cluster.exchange(0..4);
+    }
+    assert_eq!(
+        cluster.leader.voters().iter().map(|voter| voter.node).collect::<Vec<_>>(),
+        [0, 1, 3].map(node)
+    );
+}
+
+/// Otherwise the earlier voters could later elect a primary without knowing of the new log.
+#[test]
+fn a_running_vm_replaces_a_log_only_with_a_majority_of_its_voters() {
+    let mut cluster = Cluster::new(3);
+    cluster.exchange(0..3);
+    assert!(matches!(cluster.elect(0..5, 2..5).begin(false), Err(NoQuorum::Voters { .. })));
+    let voters = cluster.elect(0..5, 1..5).begin(false).unwrap();
+    assert_eq!(voters.iter().map(|voter| voter.node).collect::<Vec<_>>(), [0, 1, 2].map(node));
+    assert_eq!(cluster.elect(0..5, 0..5).begin(true), Err(NoQuorum::NoSnapshot));
+}
+
+/// One letter for each member's site, in upper case if it is unusable. Member 0 is the primary.
+fn choose(sites: &str, present: &[usize]) -> Vec<usize> {
+    let member = |(number, site): (usize, char)| Member {
+        node: node(number),
+        site: (site != '-').then(|| site.to_ascii_lowercase().to_string()),
+        is_reachable: !site.is_ascii_uppercase(),
+    };
+    let members: Vec<Member> = sites.chars().enumerate().map(member).collect();
+    let is_voter = |id| present.iter().any(|number| node(*number) == id);
+    let chosen = voters::choose(node(0), &members, |member| member.is_reachable, is_voter);
+    (0..members.len()).filter(|number| chosen.contains(&node(*number))).collect()
+}
+
+#[test]
+fn voters_are_odd_in_number_from_three_members_on() {
+    assert_eq!(
+        (1..=7).map(|count| choose(&"-".repeat(count), &[]).len()).collect::<Vec<_>>(),
+        [1, 2, 3, 3, 5, 5, 5]
+    );
+}
+
+#[test]
+fn voters_spread_over_sites_and_otherwise_stay() {
+    assert_eq!(choose("aabc", &[0, 1, 2]), [0, 2, 3]);
+    assert_eq!(choose("aaaabbc", &[]), [0, 1, 4, 5, 6]);
+    assert_eq!(choose("----", &[0, 2, 3]), [0, 2, 3]);
+    assert_eq!(choose("----", &[1, 2, 3]), [0, 1, 2], "the primary needs no round trip");
+}
+
+#[test]
+fn an_unusable_voter_gives_way_only_to_a_usable_member() {
+    assert_eq!(choose("aabC", &[0, 2, 3]), [0, 1, 2]);
+    assert_eq!(choose("aBbC", &[0, 2, 3]), [0, 2, 3]);
+    assert_eq!(choose("Aabc", &[0, 2, 3]), [1, 2, 3]);
+}
