@@ -94,8 +94,10 @@ fn survives(requests: &[Request], expected: &[Contents], call: u64, fault: Fault
         disk.restart(random.below(1 << 40));
     }
     if matches!(fault, Fault::PowerCut | Fault::Kill) || random.below(2) == 0 {
-        if random.below(2) == 0 {
-            disk.arm(1 + random.below(4), Fault::Fail(EIO), seed);
+        match random.below(3) {
+            0 => disk.arm(1 + random.below(4), Fault::Fail(EIO), seed),
+            1 => disk.disarm(),
+            _ => {}
         }
         log = open(&disk.process(1), INCARNATION + done as u64);
         check(&log, done);
