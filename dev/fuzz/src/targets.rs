@@ -24,7 +24,7 @@ const fn target(name: &'static str, run: fn(&[u8])) -> Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 27] = [
+pub const TARGETS: [Target; 30] = [
     target("pack", sustain_store::fuzzing::pack),
     target("directory", sustain_store::fuzzing::directory),
     target("block", sustain_store::fuzzing::block),
@@ -52,6 +52,9 @@ pub const TARGETS: [Target; 27] = [
     target("recovery-file", sustain_node::definitions::fuzzing::recovery_file),
     target("dns", sustain_node::dns_fuzzing::message),
     target("guest-frames", sustain_vmdriver::fuzzing::frames),
+    target("log-messages", sustain_log::fuzzing::messages),
+    target("log-file", sustain_log::fuzzing::file),
+    target("checkpoint", sustain_log::fuzzing::checkpoint),
 ];
 
 /// A manifest must have exactly one encoding, or nodes would disagree on its id.

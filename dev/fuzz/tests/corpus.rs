@@ -143,4 +143,7 @@ targets! {
     recovery_file "recovery-file"
     dns "dns"
     guest_frames "guest-frames"
+    log_messages "log-messages"
+    log_file "log-file"
+    checkpoint "checkpoint"
 }

@@ -408,6 +408,9 @@ fn every_target_accepts_real_inputs() {
     add_definition_seeds(&mut seeds);
     add_dns_seeds(&mut seeds);
     seeds.insert("guest-frames", vec![sustain_vmdriver::fuzzing::frames_seed()]);
+    seeds.insert("log-messages", sustain_log::fuzzing::message_seeds());
+    seeds.insert("log-file", sustain_log::fuzzing::file_seeds());
+    seeds.insert("checkpoint", sustain_log::fuzzing::checkpoint_seeds());
     let writes = std::env::var_os("SUSTAIN_WRITE_FIXTURE").is_some();
     if let Err(error) = add_ext4_seeds(&mut seeds) {
         // Without mke2fs, the corpus test still covers the committed image.
