@@ -25,9 +25,10 @@ const RELAY_PORT: u16 = 5434;
 /// A guest's address for its host.
 const HOST: &str = "10.0.2.2";
 /// The machine of a created service.
-const MACHINE: &str = "-nodefaults -display none -machine pc-q35-7.2 -accel kvm -accel tcg,thread=multi,tb-size=128 \
-    -cpu qemu64,vendor=GenuineIntel,svm=off,popcnt=on,ssse3=on,sse4.1=on,sse4.2=on,aes=on,pclmulqdq=on -m 768M \
-    -serial null -device virtio-net-pci,netdev=net,romfile= -device virtio-blk-pci,drive=disk -device virtio-rng-pci";
+const MACHINE: &str = "-nodefaults -display none -machine pc-q35-7.2,graphics=off -m 768M -serial stdio \
+    -cpu qemu64,vendor=GenuineIntel,svm=off,popcnt=on,ssse3=on,sse4.1=on,sse4.2=on,aes=on,pclmulqdq=on \
+    -device virtio-net-pci,netdev=net,romfile= -device virtio-blk-pci,drive=disk -device virtio-rng-pci \
+    -device VGA,romfile=";
 
 pub(crate) fn measure(options: &Options, places: &Places, report: &mut Report) -> Outcome<()> {
     let directory = tempfile::tempdir_in(&options.scratch)?;
@@ -62,6 +63,12 @@ pub(crate) fn measure(options: &Options, places: &Places, report: &mut Report) -
     Ok(())
 }
 
+/// Some virtual hosts have the device but no hardware virtualisation behind it.
+fn has_kvm() -> bool {
+    let cpu = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    Path::new("/dev/kvm").exists() && cpu.split_whitespace().any(|flag| ["vmx", "svm"].contains(&flag))
+}
+
 fn boot(options: &Options, database: Database<'_>, directory: &Path) -> Outcome<Process> {
     let port = database.server.port();
     let disk = directory.join(format!("{port}.raw"));
@@ -69,6 +76,7 @@ fn boot(options: &Options, database: Database<'_>, directory: &Path) -> Outcome<
     std::fs::File::open(&disk)?.sync_all()?;
     let mut qemu = database.host.command("setpriv");
     qemu.args(["--pdeathsig", "KILL", "--", "qemu-system-x86_64"]).args(MACHINE.split_whitespace());
+    qemu.args(["-accel", if has_kvm() { "kvm" } else { "tcg,thread=multi,tb-size=128" }]);
     qemu.args(["-netdev", &format!("user,id=net,ipv6=off,hostfwd=tcp::{port}-:5432")]);
     qemu.args(["-drive", &format!("id=disk,if=none,format=raw,file={}", disk.display())]);
     Ok(Process::start_logged(&mut qemu, &options.scratch.join("qemu.log"))?)
