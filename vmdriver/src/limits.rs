@@ -402,6 +402,12 @@ pub(crate) const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The least time between two checks, which leaves the agent time for other work.
 pub(crate) const CLOCK_CHECK_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
+/// Pauses per second beyond which corrections are rationed.
+pub(crate) const CLOCK_FREQUENT_PAUSES: u32 = 12;
+
+/// The time between rationed corrections, as a multiple of the time that the last one took.
+pub(crate) const CLOCK_REST_FACTOR: u32 = 20;
+
 /// How often a correction is retried in a guest that denies it. Each attempt starts several processes.
 pub(crate) const CLOCK_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 

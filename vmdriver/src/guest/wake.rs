@@ -89,7 +89,7 @@ impl Waking<'_> {
     fn set_clock(&mut self, report: &mut WakeReport) -> Result<(), Box<dyn Error + Send + Sync>> {
         let before = self.clock.measure(self.connection)?;
         report.clock_before_ms = Some(before.offset_ms());
-        let after = self.clock.correct(self.connection, before)?;
+        let after = self.clock.correct(self.connection, before, crate::limits::CLOCK_ATTEMPTS_MAX)?;
         report.clock_after_ms = Some(after.offset_ms());
         Ok(after.within(CLOCK_OFFSET_MS_MAX)?)
     }

@@ -71,8 +71,13 @@ impl Clock {
     }
 
     /// Advances a clock whose lag has just been measured, if necessary. Returns the remaining lag.
-    pub(crate) fn correct(&self, connection: &mut Connection, mut lag: Lag) -> Result<Lag, ClockError> {
-        for _ in 0..CLOCK_ATTEMPTS_MAX {
+    pub(crate) fn correct(
+        &self,
+        connection: &mut Connection,
+        mut lag: Lag,
+        attempts: u32,
+    ) -> Result<Lag, ClockError> {
+        for _ in 0..attempts {
             if lag.min_ms < CLOCK_LAG_MS {
                 break;
             }

@@ -6,7 +6,7 @@
 mod correction;
 mod history;
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 use sustain_store::error_chain;
@@ -14,8 +14,9 @@ use sustain_store::error_chain;
 use super::agent::{Agent, AgentError};
 use crate::error::GuestError;
 use crate::limits::{
-    CLOCK_AGENT_GRACE, CLOCK_CHECK_INTERVAL, CLOCK_CHECK_INTERVAL_MIN, CLOCK_FAILURES_MAX, CLOCK_LAG_MS,
-    CLOCK_RETRY_INTERVAL, CLOCK_TOLERANCE_MS,
+    CLOCK_AGENT_GRACE, CLOCK_ATTEMPTS_MAX, CLOCK_CHECK_INTERVAL, CLOCK_CHECK_INTERVAL_MIN,
+    CLOCK_FAILURES_MAX, CLOCK_FREQUENT_PAUSES, CLOCK_LAG_MS, CLOCK_REST_FACTOR, CLOCK_RETRY_INTERVAL,
+    CLOCK_TOLERANCE_MS,
 };
 
 use correction::ClockError;
@@ -34,6 +35,8 @@ struct State {
     /// The lag as last measured, plus the pauses since then.
     lag_ms: i64,
     paused_at: Option<Instant>,
+    /// The pauses since the last check.
+    pauses: u32,
     has_agent: bool,
     /// When the guest began to boot, until its agent appears.
     booted_at: Option<Instant>,
@@ -41,6 +44,11 @@ struct State {
     failures: u32,
     reason: String,
     closed: bool,
+}
+
+/// Whether pauses come as often as only the checkpoints of a synchronous service do.
+fn is_frequent(pauses: u32, time: Duration) -> bool {
+    f64::from(pauses) > f64::from(CLOCK_FREQUENT_PAUSES) * time.as_secs_f64().max(0.5)
 }
 
 impl Clock {
@@ -75,6 +83,7 @@ impl Clock {
             state.paused_at.get_or_insert_with(Instant::now);
         } else if let Some(since) = state.paused_at.take() {
             state.lag_ms += i64::try_from(since.elapsed().as_micros().div_ceil(1_000)).unwrap_or_default();
+            state.pauses = state.pauses.saturating_add(1);
             self.changed.notify_one();
         }
     }
@@ -118,7 +127,11 @@ impl Clock {
     /// Checks and corrects the clock until the VM ends.
     pub(super) fn maintain(&self, agent: &Agent) {
         let (mut check_at, mut correct_at) = (Instant::now(), Instant::now());
+        let mut checked_at = Instant::now();
         while self.wait(check_at, correct_at) {
+            let pauses = std::mem::take(&mut self.state.lock().pauses);
+            let is_frequent =
+                is_frequent(pauses, std::mem::replace(&mut checked_at, Instant::now()).elapsed());
             let mut connection = agent.lock();
             let measured = self.measure(&mut connection);
             check_at = Instant::now() + CLOCK_CHECK_INTERVAL;
@@ -126,12 +139,18 @@ impl Clock {
             if Instant::now() < correct_at && !measured.as_ref().is_ok_and(|lag| lag.min_ms < CLOCK_LAG_MS) {
                 continue;
             }
-            let corrected =
-                measured.map_err(ClockError::from).and_then(|lag| self.correct(&mut connection, lag));
+            let attempts = if is_frequent { 1 } else { CLOCK_ATTEMPTS_MAX };
+            let corrected = measured
+                .map_err(ClockError::from)
+                .and_then(|lag| self.correct(&mut connection, lag, attempts));
             drop(connection);
             let mut state = self.state.lock();
-            correct_at = Instant::now();
-            match corrected.and_then(|lag| lag.within(CLOCK_TOLERANCE_MS)) {
+            // Frequent pauses would keep the guest busy with corrections, and add to the lag during each.
+            let took = if is_frequent { checked_at.elapsed() } else { Duration::ZERO };
+            correct_at = Instant::now() + (took * CLOCK_REST_FACTOR).min(CLOCK_CHECK_INTERVAL);
+            let tolerance_ms =
+                CLOCK_TOLERANCE_MS.saturating_add(took.as_millis().try_into().unwrap_or(i64::MAX));
+            match corrected.and_then(|lag| lag.within(tolerance_ms)) {
                 Ok(()) => state.failures = 0,
                 Err(error) => {
                     (state.failures, state.reason) = (state.failures.saturating_add(1), error_chain(&error));
@@ -158,7 +177,8 @@ impl Clock {
             if can_answer && (now >= check_at || (state.lag_ms >= CLOCK_LAG_MS && now >= correct_at)) {
                 return true;
             }
-            let timeout = if can_answer { check_at - now } else { CLOCK_CHECK_INTERVAL };
+            let due_at = if state.lag_ms >= CLOCK_LAG_MS { check_at.min(correct_at) } else { check_at };
+            let timeout = if can_answer { due_at - now } else { CLOCK_CHECK_INTERVAL };
             self.changed.wait_for(&mut state, timeout);
         }
         false

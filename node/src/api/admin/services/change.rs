@@ -99,6 +99,9 @@ pub(super) async fn set(State(state): Shared, Body(call): Body<SetCall>) -> ApiR
     preflight::ports(&state, &settings)?;
     if settings.is_sync() && !old.settings().is_sync() {
         preflight::members_can_sync(&state, &name).await?;
+        if !force {
+            preflight::all_members_reachable(&state, &name).await?;
+        }
     }
     if !spec.hardware_changes(&old).is_empty() {
         check_hardware(&state, &state.handle_of(&name)?, &settings).await?;

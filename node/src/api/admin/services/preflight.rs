@@ -160,6 +160,20 @@ pub(super) async fn members_can_sync(state: &AdminState, name: &ServiceName) -> 
     Err(Failure::new(2, what).with_hint("upgrade all nodes first"))
 }
 
+/// Checks that every member will learn that a service becomes synchronous. One that does not may take over with a
+/// minority, and its greater term would later replace the log.
+pub(super) async fn all_members_reachable(state: &AdminState, name: &ServiceName) -> Result<(), Failure> {
+    let members = state.definitions.members(name).await.into_iter();
+    let absent = members.filter(|member| member.state == MemberState::Unreachable);
+    let absent = absent.map(|member| member.name).collect::<Vec<_>>().join(", ");
+    if absent.is_empty() {
+        return Ok(());
+    }
+    let what =
+        format!("{name} cannot become synchronous while members that may run it are unreachable: {absent}");
+    Err(Failure::new(12, what).with_hint("start them, or `snapctl remove` them; --force overrides this"))
+}
+
 /// Asks the service's driver whether this host can run it.
 pub(super) async fn host(
     state: &AdminState,
