@@ -1,6 +1,7 @@
 //! Logic: collects the pages that a VM reports as changed. The overlay is untouched until the capture is complete.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
@@ -105,10 +106,10 @@ impl Capture {
             }
             if let Some(chunk) = cached {
                 region.cached.entry(position).or_insert_with(|| chunk.bytes.clone());
-            } else if !region.fresh.contains_key(&position) {
+            } else if let Entry::Vacant(place) = region.fresh.entry(position) {
                 let mut chunk = vec![0; CHUNK_BYTES];
                 read_padded(source, position * CHUNK, &mut chunk)?;
-                region.fresh.insert(position, chunk);
+                place.insert(chunk);
             }
             let at = self.buffer.len();
             self.buffer.extend_from_slice(&[0; PAGE_BYTES]);
