@@ -225,6 +225,7 @@ impl Driver {
             peers: parts.machine.peers.iter().copied().collect(),
             names: parts.names,
             store: settings.store.clone(),
+            log: vm.signals().log.clone(),
             held: Vec::new(),
             problems: Problems::default(),
             events: parts.events,

@@ -18,7 +18,7 @@ use crate::logic::Timing;
 use crate::names::Names;
 use crate::service::command::Command;
 use crate::service::types::sites::Sites;
-use crate::service::types::{ProblemKind, Problems};
+use crate::service::types::{ProblemKind, Problems, SharedLog};
 
 pub(crate) struct Context {
     pub(crate) service: ServiceName,
@@ -33,6 +33,7 @@ pub(crate) struct Context {
     pub(crate) peers: Vec<NodeId>,
     pub(crate) names: Names,
     pub(crate) store: Store,
+    pub(crate) log: Arc<SharedLog>,
     /// The service's snapshots in the store, as last listed. Those over a base that is partly on peers are not `whole`.
     pub(crate) held: Vec<SnapshotSummary>,
     pub(crate) problems: Problems,

@@ -44,7 +44,8 @@ pub(crate) struct Durability {
     /// The newest durable snapshot, as the primary last reported.
     newest: Option<Durable>,
     announced: BTreeSet<SnapshotId>,
-    /// The number, id and level of a snapshot that has enough replicas, until enough peers back this primary.
+    /// The number, id and level of a snapshot that has enough replicas, until enough peers back this primary and a
+    /// checkpoint log has committed it.
     deferred: Option<(u64, SnapshotId, u32)>,
 }
 
@@ -166,7 +167,8 @@ impl Durability {
         if !is_enough || current.run() != manifest.term.run() {
             return is_newest.then_some(LevelChange { durable, confirmed_in: None });
         }
-        if !is_newest && !may_report(cx, machine) {
+        let is_ready = may_report(cx, machine) && cx.log.covers(seq);
+        if !is_newest && !is_ready {
             self.deferred = self.deferred.max(Some((seq, snapshot, survives)));
             return None;
         }
@@ -182,8 +184,9 @@ impl Durability {
 
     /// Returns the deferred snapshot and its level for another assessment, once enough peers back this primary.
     pub(crate) fn take_deferred(&mut self, cx: &Context, machine: &Machine) -> Option<(SnapshotId, u32)> {
-        let deferred =
-            self.deferred.take_if(|_| machine.state().reign().is_none() || may_report(cx, machine));
+        let deferred = self.deferred.take_if(|(seq, ..)| {
+            machine.state().reign().is_none() || (may_report(cx, machine) && cx.log.covers(*seq))
+        });
         deferred.map(|(_, snapshot, level)| (snapshot, level))
     }
 

@@ -219,12 +219,13 @@ mod tests {
         let (mut logged, (ours, mut guest)) = (Logged::new(), tokio::io::duplex(64));
         let (log, mut gated) = (logged.0.signals.log.clone(), logged.0.wrap(ours));
         let early = log.begin();
+        assert!(!log.covers(1), "the snapshot is not committed");
         guest.write_u8(1).await.unwrap();
         assert_eq!(try_read(&mut gated).await, None);
         logged.append(early);
         logged.commit();
         assert_eq!(try_read(&mut gated).await, None, "that checkpoint may lack it");
-        assert!(log.wants_checkpoint());
+        assert!(log.wants_checkpoint() && log.covers(1) && !log.covers(2));
         logged.append(log.begin());
         drop(guest);
         assert_eq!(try_read(&mut gated).await, None, "it is not committed");
@@ -243,12 +244,13 @@ mod tests {
         guest.write_u8(1).await.unwrap();
         drop(guest);
         client.write_u8(2).await.unwrap();
-        let proxy = tokio::spawn(async move { tokio::io::copy_bidirectional(&mut entry, &mut gated).await });
+        let mut proxy = tokio::task::JoinSet::new();
+        proxy.spawn(async move { tokio::io::copy_bidirectional(&mut entry, &mut gated).await });
         assert_eq!(try_read(&mut client).await, None);
         logged.append(logged.0.signals.log.begin());
         logged.commit();
         assert_eq!(client.read_u8().await.unwrap(), 1);
-        assert!(proxy.await.unwrap().is_err());
+        assert!(proxy.join_all().await[0].is_err());
     }
 
     #[tokio::test]

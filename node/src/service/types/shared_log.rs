@@ -18,6 +18,9 @@ use tokio::sync::watch;
 /// The measurements of which the status shows the median.
 const SAMPLES_KEPT: usize = 256;
 
+/// The uncommitted entries that are tracked one by one.
+const PENDING_MAX: usize = 256;
+
 /// Lets output leave at once, to show that a test of the guarantee can fail.
 const NO_GATE_VARIABLE: &str = "SUSTAIN_TEST_NO_OUTPUT_GATE";
 
@@ -62,14 +65,24 @@ pub(crate) struct LogMeter {
     pub(crate) failure: Option<String>,
 }
 
+/// An uncommitted checkpoint or snapshot.
+#[derive(Debug)]
+struct Pending {
+    index: u64,
+    ticket: u64,
+    /// The number of its snapshot, or 0.
+    seq: u64,
+}
+
 #[derive(Debug, Default)]
 struct State {
     leader: Option<Leader>,
     epoch: Epoch,
     /// The last index of earlier leaders. A term may have several, and must not use an index twice.
     last_index: u64,
-    /// The index and ticket of each uncommitted checkpoint.
-    pending: VecDeque<(u64, u64)>,
+    pending: VecDeque<Pending>,
+    /// The number of the last snapshot whose restore point this leader has committed.
+    committed_seq: u64,
     links: BTreeMap<NodeId, u64>,
     links_made: u64,
 }
@@ -183,6 +196,7 @@ impl SharedLog {
         state.last_index = state.leader.iter().map(Leader::last_index).fold(state.last_index, u64::max);
         (state.leader, state.epoch.0) = (leader, state.epoch.0 + 1);
         state.pending.clear();
+        state.committed_seq = 0;
         state.links.clear();
         self.logged.store(0, SeqCst);
         self.wake_vm();
@@ -205,32 +219,41 @@ impl SharedLog {
         self.state.lock().leader.as_ref().map(read)
     }
 
+    /// Whether the primary may report its snapshot as durable, after which older ones are pruned. A log that lacks its
+    /// restore point may win the next election, and would then need one of those.
+    pub(crate) fn covers(&self, seq: u64) -> bool {
+        !self.is_sync() || seq <= self.state.lock().committed_seq
+    }
+
     /// Changes the leader, if the state `is_current`, and acts on what that commits.
     fn update(
         &self,
         is_current: impl FnOnce(&State) -> bool,
-        change: impl FnOnce(&mut Leader) -> Option<(u64, u64)>,
+        change: impl FnOnce(&mut Leader) -> Option<Pending>,
     ) {
         let mut guard = self.state.lock();
         let is_current = is_current(&guard);
-        let State { leader: Some(leader), pending, .. } = &mut *guard else { return };
+        let State { leader: Some(leader), pending, committed_seq, .. } = &mut *guard else { return };
         if !is_current {
             return;
         }
-        let (had_room, committed) = (leader.has_room(), leader.committed());
-        if let Some((index, ticket)) = change(leader) {
-            // Without a quorum only snapshots are added. Their output can wait for the newest.
-            if pending.len() >= SAMPLES_KEPT {
-                pending.pop_back();
+        let had_room = leader.has_room();
+        if let Some(mut added) = change(leader) {
+            // Without a quorum only snapshots are added. The newest stands for those before it.
+            if pending.len() >= PENDING_MAX {
+                added.seq = added.seq.max(pending.pop_back().map_or(0, |last| last.seq));
             }
-            pending.push_back((index, ticket));
-            self.logged.store(ticket, SeqCst);
+            self.logged.store(added.ticket, SeqCst);
+            pending.push_back(added);
         }
-        let done = pending.iter().take_while(|(index, _)| *index <= leader.committed()).count();
-        let ticket = pending.drain(..done).map(|(_, ticket)| ticket).next_back();
-        let has_room_again = leader.committed() > committed && !had_room;
+        let (done, mut ticket) =
+            (pending.iter().take_while(|one| one.index <= leader.committed()).count(), 0);
+        for committed in pending.drain(..done) {
+            (ticket, *committed_seq) = (committed.ticket, committed.seq.max(*committed_seq));
+        }
+        let has_room_again = !had_room && leader.has_room();
         drop(guard);
-        ticket.into_iter().for_each(|ticket| self.release(ticket));
+        self.release(ticket);
         self.changed.send_replace(());
         if has_room_again {
             self.wake_vm();
@@ -239,12 +262,18 @@ impl SharedLog {
 
     /// Appends the checkpoint that began with `ticket`. `snapshot` is written from its state.
     pub(crate) fn append(&self, epoch: Epoch, ticket: u64, payload: Vec<u8>, snapshot: Option<Held>) {
-        self.update(|state| state.epoch == epoch, |leader| Some((leader.append(payload, snapshot)?, ticket)));
+        let seq = snapshot.map_or(0, |snapshot| snapshot.seq);
+        let append =
+            |leader: &mut Leader| Some(Pending { index: leader.append(payload, snapshot)?, ticket, seq });
+        self.update(|state| state.epoch == epoch, append);
     }
 
     /// Begins the log anew at the stored snapshot that began with `ticket`.
     pub(crate) fn restart_at(&self, epoch: Epoch, ticket: u64, snapshot: Held) {
-        self.update(|state| state.epoch == epoch, |leader| Some((leader.restart_at(snapshot), ticket)));
+        let restart = |leader: &mut Leader| {
+            Some(Pending { index: leader.restart_at(snapshot), ticket, seq: snapshot.seq })
+        };
+        self.update(|state| state.epoch == epoch, restart);
     }
 
     pub(crate) fn tick(&self, now_ms: u64, members: &[sustain_log::Member]) {
