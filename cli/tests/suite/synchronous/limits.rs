@@ -58,8 +58,9 @@ fn guest_is_slowed_down_by_a_client_that_does_not_read_and_by_a_lost_quorum() {
     drop(counter.load(&[0, 1, 2]));
 
     counter.kill_all(&standbys);
-    let reader =
-        std::thread::spawn(move || io::copy(&mut stream.take(2 * BUFFERED_BYTES_MAX), &mut io::sink()));
+    // This is more than the buffers contain, so the end needs new output.
+    let wanted = sent + (2 << 20);
+    let reader = std::thread::spawn(move || io::copy(&mut stream.take(wanted), &mut io::sink()));
     counter.until("the reason", || waits_for_quorum(&counter.service(primary)).then_some(()));
     let held = || counter.service(primary)["log"]["held_bytes"].as_u64().unwrap();
     let held = plateau(&counter, "held output to stop growing", 0, held);
@@ -69,7 +70,7 @@ fn guest_is_slowed_down_by_a_client_that_does_not_read_and_by_a_lost_quorum() {
     assert!(!reader.is_finished(), "the stream ended or continued without a quorum");
 
     counter.restart(standbys[0]);
-    assert_eq!(reader.join().unwrap().unwrap(), 2 * BUFFERED_BYTES_MAX, "{}", counter.logs());
+    assert_eq!(reader.join().unwrap().unwrap(), wanted, "{}", counter.logs());
 }
 
 #[test]
