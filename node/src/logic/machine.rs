@@ -228,7 +228,12 @@ impl Machine {
         self.tick_branches(now_ms, gap_ms);
         match &self.state {
             // Without a majority, it would otherwise poll every few seconds for as long as the others are away.
-            State::Candidate { .. } if !self.reaches_enough() => {}
+            State::Candidate { patient_until_ms } if !self.reaches_enough() => {
+                if self.is_sync() && now_ms >= *patient_until_ms && self.live_primary(now_ms).is_none() {
+                    let (answered, nodes) = (self.reachable.len() + 1, self.config.peers.len() + 1);
+                    self.obstacle = Some(Obstacle::TooFewAnswer { answered, nodes, for_ever: true });
+                }
+            }
             State::Candidate { patient_until_ms } if now_ms >= *patient_until_ms => match self.heard {
                 Some(heard)
                     if now_ms.saturating_sub(heard.at_ms) <= self.adaptive_timeout_ms(timing.suspect_ms) => {}
