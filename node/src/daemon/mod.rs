@@ -53,7 +53,6 @@ use crate::replica::retain::{retain_at_start, retain_returned};
 use crate::replica::scrub::{self, ScrubWatch, Scrubber};
 use crate::replica::spread::mark_spread;
 use crate::service::{ReserveDisk, ServiceHandle};
-use crate::setup::offer::offered;
 
 /// A running node.
 pub struct Daemon {
@@ -181,7 +180,7 @@ impl Daemon {
             node: own.id,
             returned,
             secret_file: config.secret_file.clone(),
-            offered: config.services.iter().map(offered).collect(),
+            offered: config.file_services().iter().map(Into::into).collect(),
             store: store.clone(),
             logs: LogReplicas::new(store.clone(), Arc::new(disk.clone())),
             events: events.clone(),

@@ -39,6 +39,8 @@ pub(super) struct Found {
     time_ms: Option<u64>,
     /// What the new node must allow before the service runs.
     pub(super) needs_allow: BTreeSet<Consent>,
+    /// The store has a checkpoint log of it, whose other voters are lost.
+    has_log: bool,
 }
 
 fn mismatch(store: &Path) -> Failure {
@@ -85,7 +87,8 @@ pub(super) fn services(
             None => Outcome::DataOnly,
         };
         let (snapshot, time_ms) = newest.map(|newest| (newest.id, newest.time_ms)).unzip();
-        all.push(Found { service, outcome, snapshot, time_ms, needs_allow: BTreeSet::new() });
+        let has_log = path.join(format!("logs/{service}.log")).exists();
+        all.push(Found { service, outcome, snapshot, time_ms, needs_allow: BTreeSet::new(), has_log });
     }
     if all.iter().any(|found| !found.is_lost()) {
         return Ok(all);
@@ -105,10 +108,15 @@ impl Found {
 
 pub(super) fn describe(all: &[Found]) -> String {
     let mut rows = vec![["service", "newest snapshot", "result"].map(str::to_owned).to_vec()];
-    for Found { service, outcome, time_ms, needs_allow, .. } in all {
+    for Found { service, outcome, time_ms, needs_allow, has_log, .. } in all {
         let time = time_ms
             .and_then(|ms| jiff::Timestamp::try_from(UNIX_EPOCH + Duration::from_secs(ms / 1_000)).ok());
         let result = match outcome {
+            Outcome::Resumes if needs_allow.is_empty() && *has_log => {
+                format!(
+                    "resumes; if synchronous, after `snapctl service take-over {service} --accept-data-loss`"
+                )
+            }
             Outcome::Resumes if needs_allow.is_empty() => "resumes".to_owned(),
             Outcome::Resumes => {
                 let names: Vec<&str> = needs_allow.iter().map(|consent| consent.as_str()).collect();

@@ -243,6 +243,9 @@ fn interruption(vitals: &Sample, Primary { name, power, conditions, .. }: &Prima
     {
         let what = "Its output waits, because no majority of its voters follows the log.";
         (what.to_owned(), "See which voters are missing, and bring them back.", "snapctl status")
+    } else if conditions.has(Condition::OutputWaits) && vitals.replication.running_seq > 0 {
+        let what = format!("Its output waits, because {name} commits no checkpoints.");
+        (what, "See the reason on that node.", "snapctl status")
     } else if conditions.has(Condition::Closed) || vitals.local.has(Condition::Closed) {
         let what = "The service's type admits no client until there is only one primary and one branch.";
         (what.to_owned(), "If this lasts, see what it waits for.", "snapctl status")

@@ -70,6 +70,8 @@ pub(crate) enum Condition {
     DurableOffSite = 21,
     /// Durable snapshots must reach such a node, and the primary reaches none.
     NoOtherSite = 22,
+    /// The output of a synchronous service waits for a commit that is overdue or impossible.
+    OutputWaits = 23,
 }
 
 impl From<PaceCause> for Condition {
