@@ -90,6 +90,12 @@ pub struct Readiness {
     pub definition: Vec<(String, String)>,
     /// On the primary: how the service is doing.
     pub pulse: Pulse,
+    /// Its priority in an election, if it could win one now.
+    pub priority: Option<u32>,
+    /// Whether it has the guest's memory loaded, as the hot standby.
+    pub is_hot: bool,
+    /// Whether it has failed to load that memory.
+    pub stays_cold: bool,
 }
 
 /// What only a primary can observe of its service, for display on the other nodes. No decision depends on it.
