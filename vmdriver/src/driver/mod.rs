@@ -6,6 +6,7 @@ mod guest;
 mod power;
 
 use std::error::Error;
+use std::fs::File;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -40,6 +41,9 @@ pub const REGION_ISO: &str = "iso";
 
 /// The region that holds the flash image with a UEFI guest's variables.
 pub const REGION_UEFI_VARIABLES: &str = "uefi-vars";
+
+pub(crate) const NO_LOADED_MEMORY: StartError =
+    StartError::Unsupported { what: "use memory that is loaded already" };
 
 /// Starts and restores VMs.
 pub trait VmDriver: Send + Sync {
@@ -108,6 +112,25 @@ pub trait VmDriver: Send + Sync {
             RestoreMode::PoweredOff => Err(StartError::Unsupported { what: "restore only a disk" }),
         }
     }
+
+    /// Checks, without starting a process, that the host has room for a VM with `memory_bytes`, of which `held_bytes`
+    /// are allocated already.
+    ///
+    /// # Errors
+    /// If it has not, or the driver has no guest memory.
+    fn check_memory(&self, spec: &MachineSpec, memory_bytes: u64, held_bytes: u64) -> Result<(), StartError> {
+        let _ = (spec, memory_bytes, held_bytes);
+        Err(NO_LOADED_MEMORY)
+    }
+
+    /// Creates guest memory that contains only zeros, for [`PreparedVm::set_memory`].
+    ///
+    /// # Errors
+    /// If the file cannot be created, or the driver has no guest memory.
+    fn create_memory(&self, bytes: u64) -> Result<File, StartError> {
+        let _ = bytes;
+        Err(NO_LOADED_MEMORY)
+    }
 }
 
 /// A VM that is being restored.
@@ -126,6 +149,16 @@ pub trait PreparedVm: Send + Sync {
     /// and the drive fetches chunks on demand.
     fn set_iso(&mut self, source: Arc<dyn BlockSource>) {
         drop(source);
+    }
+
+    /// Sets the guest's memory to a file from [`VmDriver::create_memory`] that the caller fills. Call this after
+    /// [`PreparedVm::set_disk`] and [`PreparedVm::set_iso`]. The target then omits [`REGION_RAM`].
+    ///
+    /// # Errors
+    /// If the host has no room for the VM, or the VM has memory already or needs none.
+    fn set_memory(&mut self, memory: File) -> Result<(), StartError> {
+        drop(memory);
+        Err(NO_LOADED_MEMORY)
     }
 
     /// Resumes the VM from the snapshot, after the store has filled all regions.

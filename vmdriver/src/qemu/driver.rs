@@ -1,5 +1,6 @@
 //! [`QemuDriver`]: checks whether a VM can run on this host, then launches it.
 
+use std::fs::File;
 use std::path::Path;
 
 use sustain_proto::RegionName;
@@ -9,9 +10,10 @@ use super::boot_files::{BootFile, BootFiles};
 use super::chassis::Chassis;
 use super::disk;
 use super::plan::{Plan, Qemu, Settings};
-use super::prepared::{Goal, PreparedQemu};
+use super::prepared::{Goal, PreparedQemu, check_room};
 use super::probe::{self, host};
 use super::running::Running;
+use super::target::create_ram;
 use super::vm::{AtPowerOff, QemuVm};
 use crate::disk::DiskOptions;
 use crate::driver::{
@@ -177,5 +179,13 @@ impl VmDriver for QemuDriver {
             RestoreMode::PoweredOff => Goal::PoweredOff,
         };
         Ok(Box::new(PreparedQemu::new(&self.settings, spec.clone(), run_dir, goal)?))
+    }
+
+    fn check_memory(&self, spec: &MachineSpec, memory_bytes: u64, held_bytes: u64) -> Result<(), StartError> {
+        Ok(check_room(&self.settings, &spec.vm, memory_bytes, held_bytes)?)
+    }
+
+    fn create_memory(&self, bytes: u64) -> Result<File, StartError> {
+        create_ram(bytes).map_err(|source| StartError::MemoryFile { what: "guest memory", bytes, source })
     }
 }

@@ -13,6 +13,7 @@
 
 use std::fs::File;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -33,7 +34,7 @@ use super::target::{Target, no_such_region};
 use super::vm::{AtPowerOff, QemuVm};
 use super::{disk, probe};
 use crate::disk::Disk;
-use crate::driver::{BlockSource, PreparedVm, REGION_DISK, REGION_RAM, ResumeTimings, Vm};
+use crate::driver::{BlockSource, NO_LOADED_MEMORY, PreparedVm, REGION_DISK, REGION_RAM, ResumeTimings, Vm};
 use crate::error::{CheckError, StartError};
 use crate::firewall::Policy;
 use crate::limits;
@@ -99,9 +100,8 @@ impl Restore {
             }
             REGION_RAM if self.goal == Goal::PoweredOff => return Ok(None),
             REGION_RAM if self.target.ram().is_none() => {
-                let spec = VmSpec { memory_bytes: region.bytes, ..self.spec.vm.clone() };
-                let qemu = Qemu::find(&spec, &self.chassis.settings);
-                qemu.and_then(|qemu| qemu.check_memory(&spec)).map_err(io::Error::other)?;
+                check_room(&self.chassis.settings, &self.spec.vm, region.bytes, 0)
+                    .map_err(io::Error::other)?;
                 self.target.create_ram(region.bytes)?;
                 // `resume` tries again, and reports the error.
                 let _ = self.launch_on_a_guess();
@@ -230,6 +230,24 @@ impl Restore {
     }
 }
 
+/// Checks that the host has room for a VM with `memory_bytes`, of which `held_bytes` are allocated already.
+pub(crate) fn check_room(
+    settings: &Settings,
+    spec: &VmSpec,
+    memory_bytes: u64,
+    held_bytes: u64,
+) -> Result<(), CheckError> {
+    let spec = VmSpec { memory_bytes, ..spec.clone() };
+    match Qemu::find(&spec, settings)?.check_memory(&spec) {
+        Err(CheckError::Memory { needed_bytes, available_bytes, .. })
+            if needed_bytes <= available_bytes.saturating_add(held_bytes) =>
+        {
+            Ok(())
+        }
+        checked => checked.map(drop),
+    }
+}
+
 fn incompatible(mismatch: Mismatch) -> StartError {
     let Mismatch { what, saved, here } = mismatch;
     StartError::Incompatible { what, saved, here }
@@ -310,6 +328,24 @@ impl PreparedVm for PreparedQemu {
                 "cannot serve the ISO; it is copied instead"
             );
         }
+    }
+
+    fn set_memory(&mut self, memory: File) -> Result<(), StartError> {
+        let restore = self.0.get_mut();
+        if restore.goal != Goal::AsSaved || restore.target.ram().is_some() {
+            return Err(NO_LOADED_MEMORY);
+        }
+        let bytes = restore.spec.vm.memory_bytes;
+        let size = memory.metadata().map_err(|source| StartError::MemoryFile {
+            what: "guest memory",
+            bytes,
+            source,
+        })?;
+        check_room(&restore.chassis.settings, &restore.spec.vm, size.len(), size.blocks() * 512)?;
+        restore.target.set_loaded_ram(memory, size.len());
+        // `resume` tries again, and reports the error.
+        let _ = restore.launch_on_a_guess();
+        Ok(())
     }
 
     fn resume(self: Box<Self>) -> Result<Box<dyn Vm>, StartError> {

@@ -20,6 +20,8 @@ use crate::sys::memory_file;
 pub(crate) struct Target {
     /// Guest memory. QEMU may map it before it is filled, so it has its final size from the start.
     ram: Option<(File, u64)>,
+    /// The memory is filled in another way than by the store.
+    is_ram_loaded: bool,
     device: Option<File>,
     console: Option<File>,
     /// Size of the snapshot's disk, which is not restored here.
@@ -39,6 +41,11 @@ pub(crate) fn no_such_region(name: &str) -> io::Error {
     io::Error::new(io::ErrorKind::NotFound, format!("the configured VM has no region {name}"))
 }
 
+/// Creates guest memory.
+pub(crate) fn create_ram(bytes: u64) -> io::Result<File> {
+    memory_file::create_sized("sustain-ram", bytes)
+}
+
 impl Target {
     /// The memory file and its size, once it exists.
     pub(crate) fn ram(&self) -> Option<&(File, u64)> {
@@ -46,8 +53,13 @@ impl Target {
     }
 
     pub(crate) fn create_ram(&mut self, bytes: u64) -> io::Result<()> {
-        self.ram = Some((memory_file::create_sized("sustain-ram", bytes)?, bytes));
+        self.ram = Some((create_ram(bytes)?, bytes));
         Ok(())
+    }
+
+    /// Uses memory that the store need not fill.
+    pub(crate) fn set_loaded_ram(&mut self, file: File, bytes: u64) {
+        (self.ram, self.is_ram_loaded) = (Some((file, bytes)), true);
     }
 
     /// Returns the file for a region. The size is checked first, so that a foreign snapshot cannot exhaust the host.
@@ -95,7 +107,7 @@ impl Target {
             }
         };
         self.opened.insert(name.to_owned());
-        Ok(Some(file))
+        Ok(Some(file).filter(|_| !(name == REGION_RAM && self.is_ram_loaded)))
     }
 
     pub(crate) fn abandon(&mut self) {
