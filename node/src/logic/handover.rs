@@ -4,7 +4,8 @@
 //!   VM runs:     save ─▶ replicate ─┐
 //!   VM paused:                      └─▶ save the last ─▶ replicate ─▶ step down ─▶ successor heard ─▶ done
 //! ```
-//! The first round leaves little data for the second, during which the guest is paused.
+//! The first round leaves little data for the second, during which the guest is paused. The move of a synchronous
+//! service also waits for its target in between, and its second round is the commit of a checkpoint.
 
 /// The replication timeout, after which the primary steps down with whatever the others have. It is below the stop
 /// timeout of service managers (90 s in systemd).
@@ -12,6 +13,9 @@ const REPLICATION_MS: u64 = 40_000;
 
 /// The replication timeout of an urgent handover, during all of which clients wait.
 const URGENT_MS: u64 = 15_000;
+
+/// How long the guest keeps running while the target of a move loads its memory.
+const TARGET_MS: u64 = 20_000;
 
 /// Delay before retrying a failed snapshot.
 const RETRY_MS: u64 = 250;
@@ -41,6 +45,8 @@ enum Stage {
     Saving,
     /// Replicating the snapshot with this number.
     Replicating(u64),
+    /// The log has the guest's last state.
+    Committed,
     /// Stepped down at this time.
     SteppedDown(u64),
     Done,
@@ -54,6 +60,8 @@ pub struct HandOver {
     may_stay: bool,
     /// The deadline for replication.
     deadline_ms: u64,
+    /// The last round does not begin before then.
+    target_until_ms: u64,
     is_last: bool,
     stage: Stage,
     /// The number and durability level of the newest replicated snapshot.
@@ -66,12 +74,40 @@ impl HandOver {
     #[must_use]
     pub const fn new(now_ms: u64, tolerance: u32, may_stay: bool) -> Self {
         let deadline_ms = now_ms + REPLICATION_MS;
-        Self { tolerance, may_stay, deadline_ms, is_last: false, stage: Stage::Due(now_ms), replicated: None }
+        Self {
+            tolerance,
+            may_stay,
+            deadline_ms,
+            target_until_ms: 0,
+            is_last: false,
+            stage: Stage::Due(now_ms),
+            replicated: None,
+        }
     }
 
     /// Skips the first round and shortens the deadline: the disk has space for one more snapshot at best.
     pub(crate) const fn urgent(self, now_ms: u64) -> Self {
         Self { is_last: true, deadline_ms: now_ms + URGENT_MS, ..self }
+    }
+
+    /// Delays the last round until [`HandOver::target_ready`], within a bound.
+    pub(crate) const fn awaiting_target(self, now_ms: u64) -> Self {
+        Self { target_until_ms: now_ms + TARGET_MS, ..self }
+    }
+
+    pub(crate) const fn awaits_target(&self, now_ms: u64) -> bool {
+        !self.is_last && now_ms < self.target_until_ms
+    }
+
+    pub(crate) const fn target_ready(&mut self) {
+        self.target_until_ms = 0;
+    }
+
+    /// Records that the guest's last state is committed in the log, in place of the last snapshot.
+    pub(crate) fn committed(&mut self) {
+        if self.is_last && self.stage == Stage::Saving {
+            self.stage = Stage::Committed;
+        }
     }
 
     /// Whether the handover is in its last round, in which the guest is paused.
@@ -114,6 +150,8 @@ impl HandOver {
                 self.stage = Stage::Saving;
                 Some(if self.is_last { HandOverStep::SaveLast } else { HandOverStep::Save })
             }
+            Stage::Committed => Some(self.step_down(now_ms)),
+            Stage::Replicating(_) if self.awaits_target(now_ms) => None,
             Stage::Replicating(seq) if is_late || self.is_replicated(seq, others) => {
                 if self.is_last {
                     return Some(self.step_down(now_ms));
@@ -173,6 +211,24 @@ mod tests {
         assert_eq!(handover.next(1_110, 3, false), None);
         assert_eq!(handover.next(1_120, 3, true), Some(Done));
         assert_eq!(handover.next(9_999, 3, true), None);
+    }
+
+    #[test]
+    fn a_synchronous_move_waits_for_its_target_and_then_for_the_commit() {
+        for (is_ready, now_ms) in [(true, 30), (false, TARGET_MS)] {
+            let mut handover = HandOver::new(0, 1, true).awaiting_target(0);
+            assert_eq!(handover.next(0, 2, false), Some(Save));
+            handover.saved(10, Some(7));
+            handover.spread(7, Some(1));
+            assert_eq!(handover.next(now_ms - 1, 2, false), None);
+            if is_ready {
+                handover.target_ready();
+            }
+            assert_eq!(handover.next(now_ms, 2, false), Some(SaveLast));
+            assert_eq!(handover.next(REPLICATION_MS, 2, false), None);
+            handover.committed();
+            assert_eq!(handover.next(REPLICATION_MS, 2, false), Some(GiveUp));
+        }
     }
 
     #[test]

@@ -239,6 +239,9 @@ pub struct Standby {
     pub node: String,
     /// Why it could not take over now; none if it could.
     pub obstacle: Option<String>,
+    /// Whether it is the hot standby: it has the guest's memory loaded.
+    #[serde(default)]
+    pub hot: bool,
 }
 
 /// A branch with writes that the running service lacks.

@@ -77,11 +77,12 @@ impl Driver {
             Command::Move { to, answer } => self.move_to(to, answer),
             Command::Offer { term, answer } => {
                 self.event(Event::Favoured { term });
+                self.update_hot_standby();
                 let _ = answer.send(self.machine.is_favoured(term));
             }
             Command::HandOver(term) => {
                 if self.handover.is_none() && self.primary_term() == Some(term) {
-                    self.begin_handover(None);
+                    self.begin_handover(None, self.offered_to);
                 }
             }
 
@@ -195,6 +196,7 @@ impl Driver {
                 }
                 self.saved(seq);
             }
+            VmReport::LastTicket(ticket) => self.await_commit(ticket),
             VmReport::Snapshot(report) => self.on_snapshot(*report),
             VmReport::Paced(stretch) => self.local.paced = (stretch, self.cx.now_ms()),
             VmReport::Rebased { base, newest, dropped, staging } => {
@@ -343,6 +345,7 @@ impl Driver {
         self.event(Event::Readable(missing_key.is_none()));
         self.event(Event::Known(offered(&self.cx.held, self.cx.cluster.node_id())));
         merged.iter().for_each(|tip| self.machine.settle(*tip));
+        self.update_hot_standby();
         self.pins.listed(&self.cx);
         self.tick_resolver();
         self.durability.mark(&mut self.cx, &self.machine);

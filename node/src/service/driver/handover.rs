@@ -1,6 +1,7 @@
 //! Hands the service over to another node: at shutdown, on `snapctl move`, or when the disk is full.
 
 use sustain_proto::{NodeId, SnapshotId};
+use sustain_vmdriver::OutputHold;
 use tokio::sync::oneshot;
 
 use super::Driver;
@@ -13,6 +14,9 @@ use crate::service::jobs::peers;
 use crate::service::types::{ProblemKind, Target};
 use crate::service::vm::VmCommand;
 
+/// How long a move waits for the commit of its last checkpoint, before it takes a last snapshot instead.
+const COMMIT_MS: u64 = 2_000;
+
 /// A handover in progress.
 #[derive(Debug)]
 pub(super) struct Handover {
@@ -21,6 +25,17 @@ pub(super) struct Handover {
     done: Option<oneshot::Sender<()>>,
     /// How long a demoted primary waits for the peers to fetch its branch.
     merge_until_ms: u64,
+    /// The target, if this is the move of a synchronous service.
+    target: Option<NodeId>,
+    commit: Option<Commit>,
+}
+
+/// The wait for the commit of the last checkpoint.
+#[derive(Debug, Clone, Copy)]
+struct Commit {
+    /// None until the VM thread has answered.
+    ticket: Option<u64>,
+    until_ms: u64,
 }
 
 impl Handover {
@@ -42,7 +57,7 @@ impl Driver {
         self.event(Event::Leaving);
         // A standby has nothing to hand over. Dropping the sender lets the shutdown proceed.
         if matches!(self.machine.role(), Role::Server | Role::Merging) {
-            self.begin_handover(Some(done));
+            self.begin_handover(Some(done), None);
         }
     }
 
@@ -58,7 +73,7 @@ impl Driver {
     }
 
     /// Offers the service to another node, or answers why it cannot be moved.
-    pub(super) fn move_to(&self, to: NodeId, answer: Answer<()>) {
+    pub(super) fn move_to(&mut self, to: NodeId, answer: Answer<()>) {
         let refusal = match self.primary_term() {
             None => "this node is not its primary",
             Some(_) if self.handover.is_some() || self.machine.is_switching() => {
@@ -71,22 +86,30 @@ impl Driver {
             Some(_) if self.local.awaits_remainder() => {
                 "part of its state is still being fetched from other nodes"
             }
-            Some(term) => return peers::offer_handover(&self.cx, to, term, answer),
+            Some(term) => {
+                self.offered_to = Some(to);
+                return peers::offer_handover(&self.cx, to, term, answer);
+            }
         };
         let _ = answer.send(Err(refusal.to_owned()));
     }
 
-    pub(super) fn begin_handover(&mut self, done: Option<oneshot::Sender<()>>) {
+    pub(super) fn begin_handover(&mut self, done: Option<oneshot::Sender<()>>, target: Option<NodeId>) {
         let now_ms = self.cx.now_ms();
         self.interrupt_operation();
         let logic = HandOver::new(now_ms, self.cx.tolerance, done.is_none());
         let logic = if self.host.is_disk_full() { logic.urgent(now_ms) } else { logic };
-        self.handover = Some(Handover { logic, done, merge_until_ms: now_ms + limits::MERGE_LEAVE_MS });
+        let target = target.filter(|_| self.policy.is_sync && self.is_powered());
+        let logic = if target.is_some() { logic.awaiting_target(now_ms) } else { logic };
+        let merge_until_ms = now_ms + limits::MERGE_LEAVE_MS;
+        self.handover = Some(Handover { logic, done, merge_until_ms, target, commit: None });
         self.advance_handover();
     }
 
     /// Takes the next step of a handover, if one is due.
     pub(super) fn advance_handover(&mut self) {
+        self.check_target();
+        self.check_commit();
         let Some(handover) = &mut self.handover else { return };
         let now_ms = self.cx.now_ms();
         // The peers are still fetching the demoted primary's last snapshot.
@@ -107,7 +130,7 @@ impl Driver {
             HandOverStep::SaveLast => {
                 // Clients wait from now on: this VM would process their requests and lose them.
                 self.target.send_replace(self.diversion.clone().unwrap_or(Target::Hold));
-                self.save(true);
+                self.save_last();
             }
             HandOverStep::GiveUp => self.step_down(),
             HandOverStep::Stay => self.abort_handover(),
@@ -117,6 +140,58 @@ impl Driver {
                     let _ = done.send(());
                 }
             }
+        }
+    }
+
+    /// Ends the wait for a move's target once that has loaded the guest's memory, or never will.
+    fn check_target(&mut self) {
+        let now_ms = self.cx.now_ms();
+        let Some(handover) = self.handover.as_mut().filter(|it| it.logic.awaits_target(now_ms)) else {
+            return;
+        };
+        let Some(target) = handover.target else { return };
+        let view = self.machine.last_view(&target).filter(|_| self.machine.reaches(&target));
+        if view.is_none_or(|view| view.readiness.is_hot || view.readiness.stays_cold) {
+            handover.logic.target_ready();
+        }
+    }
+
+    /// Pauses the guest for good. Its last state goes to the log if that suffices, and else into a snapshot.
+    fn save_last(&mut self) {
+        // A mark becomes durable only with the snapshot that it names.
+        let is_marked = self.machine.watermark().is_none_or(|mark| mark.running_seq < self.local.marked_seq);
+        let has_log = self.policy.is_sync && self.local.ports.is_some() && !self.admission.is_vm_paused();
+        let Some(handover) = &mut self.handover else { return };
+        if handover.target.take().is_some()
+            && has_log
+            && !is_marked
+            && self.vm.send(VmCommand::LastCheckpoint)
+        {
+            handover.commit = Some(Commit { ticket: None, until_ms: self.cx.now_ms() + COMMIT_MS });
+        } else {
+            self.save(true);
+        }
+    }
+
+    /// The VM thread has named the ticket of the last checkpoint, or takes none.
+    pub(super) fn await_commit(&mut self, ticket: Option<u64>) {
+        if let Some(commit) = self.handover.as_mut().and_then(|handover| handover.commit.as_mut()) {
+            *commit = Commit { ticket, until_ms: ticket.map_or(0, |_| commit.until_ms) };
+            self.advance_handover();
+        }
+    }
+
+    fn check_commit(&mut self) {
+        let is_primary = self.primary_term().is_some();
+        let Some(handover) = self.handover.as_mut().filter(|_| is_primary) else { return };
+        let Some(Commit { ticket, until_ms }) = handover.commit else { return };
+        // The end of synchronous mode releases tickets that are not committed.
+        if !self.policy.is_sync || self.cx.now_ms() >= until_ms {
+            handover.commit = None;
+            self.save(true);
+        } else if ticket.is_some_and(|ticket| self.vm.signals().log.released() >= ticket) {
+            tracing::info!(service = %self.cx.service, "the last checkpoint is committed");
+            handover.logic.committed();
         }
     }
 
@@ -155,6 +230,9 @@ impl Driver {
         let mark = self.machine.watermark().map(|mark| (mark.running_seq, mark.durable));
         let (seq, durable) = mark.unwrap_or_default();
         let durable_seq = durable.map(|(_, seq)| seq);
+        // After a commit, the log has everything that follows the last durable snapshot.
+        let is_committed = self.handover.as_mut().and_then(|handover| handover.commit.take()).is_some();
+        let seq = durable_seq.filter(|_| is_committed).unwrap_or(seq);
         self.cx.events.add(Happening::HandedOver { service: self.cx.service.clone(), seq, durable_seq });
         self.event(Event::HandedOver { term });
     }

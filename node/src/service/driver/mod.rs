@@ -9,6 +9,7 @@
 //! | `step.rs` | runs one step of the state machine, performs its actions, and routes clients |
 //! | `log.rs` | recovers and leads the checkpoint log |
 //! | `handover.rs` | moves the service to another node |
+//! | `hot.rs` | chooses the hot standby |
 //! | `operations.rs` | stops, starts and rolls back the service |
 //! | `power.rs` | tracks the power state, on every node |
 //! | `takeover.rs` | cold boots, and takeovers on an operator's order |
@@ -18,6 +19,7 @@
 mod control;
 mod dispatch;
 mod handover;
+mod hot;
 mod local_vm;
 mod log;
 mod operations;
@@ -155,6 +157,8 @@ struct Driver {
     /// Peers that refused a poll.
     refusing: BTreeSet<NodeId>,
     handover: Option<Handover>,
+    /// The node to which the service was last offered.
+    offered_to: Option<NodeId>,
     /// Waits for the last snapshot of a service that is being deleted.
     retiring: Option<oneshot::Sender<()>>,
 
@@ -245,7 +249,7 @@ impl Driver {
             driller: Driller::new(parts.drill, settings, clock.now_ms(), &mut random),
             durability: Durability::new(parts.standbys, parts.tolerance),
             fetcher: Fetcher::new(settings),
-            host: Host::start(parts.definition, settings, parts.disk, &cx.tasks),
+            host: Host::start(parts.definition, settings, parts.disk, vm.hot().clone(), &cx.tasks),
             lag: LagMonitor::default(),
             log: LogLeader::new(vm.signals().log.clone(), parts.logs),
             losses: Losses::load(&settings.run, parts.lost_after),
@@ -275,6 +279,7 @@ impl Driver {
             inbox: endpoints.inbox,
             refusing: BTreeSet::new(),
             handover: None,
+            offered_to: None,
             retiring: None,
             vm,
             reports,
@@ -292,6 +297,7 @@ impl Driver {
         self.list_store();
         let mut ticks = shared_ticks(Duration::from_millis((self.cx.timing.heartbeat_ms / 4).max(1)));
         let (mut health, mut listings) = (shared_ticks(HEALTH_INTERVAL), shared_ticks(LISTING_INTERVAL));
+        let mut releases = self.vm.signals().log.releases();
         loop {
             tokio::select! {
                 () = self.cx.cancel.cancelled() => break,
@@ -300,6 +306,7 @@ impl Driver {
                     self.cx.sites.domains = self.cx.cluster.domains();
                     self.conflicts.update(&mut self.cx, &self.machine);
                     self.host.update(&mut self.cx, &self.machine);
+                    self.update_hot_standby();
                     let has_service = |peer: &NodeId| self.machine.last_view(peer).is_some();
                     self.handle.set_proxies(self.cx.peers.iter().copied().filter(has_service).collect());
                 }
@@ -309,6 +316,7 @@ impl Driver {
                     self.reconfigure(*parts);
                     let _ = done.send(());
                 }
+                Ok(()) = releases.changed(), if self.handover.is_some() => self.advance_handover(),
                 Some(report) = self.reports.recv() => self.on_report(report),
             }
         }
@@ -338,7 +346,7 @@ impl Driver {
         self.demotion.tick(&self.cx, &self.machine, &self.vm);
         if self.host.manage_reserve(&self.cx, &self.machine, self.handover.is_some()) {
             self.cx.warn("the disk is full: handing the service over to a standby");
-            self.begin_handover(None);
+            self.begin_handover(None, None);
         }
         self.retry_deferred_level();
         self.tick_resolver();

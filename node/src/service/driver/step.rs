@@ -37,8 +37,7 @@ impl Driver {
         let now_ms = self.begin_step();
         let (reply, actions) = match call {
             Call::View(cursor) => {
-                let mut view = self.machine.view(now_ms, cursor, self.host.readiness(&self.cx));
-                view.readiness.pulse = self.pulse();
+                let view = self.machine.view(now_ms, cursor, self.readiness());
                 (Reply::View(Box::new(View { lifecycle: self.lifecycle(), ..view })), Vec::new())
             }
             Call::Arbitrate(report) => {

@@ -48,6 +48,8 @@ pub(crate) enum VmCommand {
     Save {
         last: bool,
     },
+    /// Leave the guest paused after its next checkpoint, and take that now. [`VmCommand::Save`] resumes it.
+    LastCheckpoint,
     /// Make `head` the second parent of the next snapshot, answer with that snapshot's number, and take it now if
     /// possible.
     SaveMerged {
@@ -138,6 +140,9 @@ pub(crate) enum VmReport {
     },
     /// The number of the snapshot taken for [`VmCommand::Save`]; none if it failed.
     Saved(Option<u64>),
+    /// The ticket whose release means that the checkpoint for [`VmCommand::LastCheckpoint`] is committed; none if no
+    /// checkpoint will be taken.
+    LastTicket(Option<u64>),
     Snapshot(Box<SnapshotReport>),
     /// The pace of snapshots. Sent when it changes, and repeated at the pacer's ticks while no snapshot fails.
     Paced(Option<Stretch>),

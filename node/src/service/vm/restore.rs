@@ -3,14 +3,16 @@
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::time::Instant;
 
 use sustain_gossip::{GatherError, RemoteSnapshot};
 use sustain_log::{Overlay, ReplayError};
 use sustain_proto::SnapshotId;
 use sustain_store::{ErrorKind, RestoreError, error_chain};
-use sustain_vmdriver::{PreparedVm, REGION_DISK, REGION_ISO, RestoreMode, StartError};
+use sustain_vmdriver::{PreparedVm, REGION_DISK, REGION_ISO, REGION_RAM, RestoreMode, StartError};
 
 use super::cancel::Cancel;
+use super::hot::{FollowedMemory, LoadedMemory, ram};
 use super::lazy::Backing;
 use super::replay::{ChangedTarget, Tail};
 use crate::config::drivers::of_pushed_files;
@@ -47,6 +49,9 @@ pub(crate) enum PrepareError {
     /// They supply it too slowly.
     #[error("the snapshot's memory is still being fetched from other nodes")]
     StillFetching,
+    /// The hot standby's memory cannot be made that of the snapshot.
+    #[error("cannot update the loaded memory")]
+    Loaded(#[source] io::Error),
 }
 
 impl PrepareError {
@@ -94,7 +99,7 @@ impl Restorer<'_> {
         tail: Option<&Tail>,
         report: &dyn Fn(String),
     ) -> Result<Prepared, PrepareError> {
-        let error = match self.prepare(snapshot, remote.clone(), tail) {
+        let error = match self.prepare(snapshot, remote.clone(), tail, None) {
             Err(error @ PrepareError::Replay(_)) if tail.is_some_and(|tail| tail.is_optional) => {
                 report(format!("the service continues from its last snapshot: {}", error_chain(&error)));
                 return self.prepare_with_tail(snapshot, remote, None, report);
@@ -108,7 +113,7 @@ impl Restorer<'_> {
             Ok((damaged, remote)) => {
                 let why = error_chain(&error);
                 report(format!("{damaged} damaged packs were repaired from peers: {why}"));
-                self.prepare(snapshot, remote.map(Arc::new), tail)
+                self.prepare(snapshot, remote.map(Arc::new), tail, None)
             }
             Err(failed) => {
                 report(error_chain(&failed));
@@ -117,11 +122,36 @@ impl Restorer<'_> {
         }
     }
 
+    /// Prepares a VM with the hot standby's memory. After a failure that memory is freed.
+    pub(super) fn prepare_hot(
+        &self,
+        snapshot: SnapshotId,
+        remote: Option<Arc<RemoteSnapshot>>,
+        tail: Option<&Tail>,
+        memory: FollowedMemory,
+    ) -> Result<Prepared, PrepareError> {
+        let started = Instant::now();
+        let loaded = match &remote {
+            Some(remote) => memory.complete(remote.reader(), self.cancelled),
+            None => {
+                let reader = self.settings.store.open_snapshot(snapshot).map_err(RestoreError::from)?;
+                memory.complete(&reader, self.cancelled)
+            }
+        };
+        let loaded = Arc::new(loaded.map_err(PrepareError::Loaded)?);
+        let prepared = self.prepare(snapshot, remote, tail, Some(&loaded))?;
+        let (service, chunks_read, ms) =
+            (&self.settings.service, loaded.chunks_read, started.elapsed().as_millis());
+        tracing::info!(%service, chunks_read, ms, "the takeover uses the hot standby's memory");
+        Ok(prepared)
+    }
+
     fn prepare(
         &self,
         snapshot: SnapshotId,
         remote: Option<Arc<RemoteSnapshot>>,
         tail: Option<&Tail>,
+        loaded: Option<&Arc<LoadedMemory>>,
     ) -> Result<Prepared, PrepareError> {
         let settings = self.settings;
         let manifest = match &remote {
@@ -133,8 +163,12 @@ impl Restorer<'_> {
         }
         let mut vm = settings.driver.prepare_machine(&settings.spec, &settings.run, self.mode)?;
         let mut backing = Backing::new(self.repairer(), snapshot, manifest.base(), remote.clone());
-        let open = |name: &str| {
-            backing.open_stored(name).map_err(io::Error::other)?.ok_or(io::ErrorKind::NotFound.into())
+        let open = |name: &str| match loaded.filter(|_| name == REGION_RAM) {
+            // The file changes only after the replay.
+            Some(loaded) => Ok(loaded.clone() as _),
+            None => {
+                backing.open_stored(name).map_err(io::Error::other)?.ok_or(io::ErrorKind::NotFound.into())
+            }
         };
         let overlay = tail.map(|tail| tail.replay(&settings.store, &manifest, &open)).transpose()?;
         backing.tail = overlay.as_ref().map(Overlay::changes);
@@ -144,8 +178,14 @@ impl Restorer<'_> {
         if let Some(iso) = backing.region(REGION_ISO).map_err(RestoreError::from)? {
             vm.set_iso(iso);
         }
+        if let Some(loaded) = loaded {
+            vm.set_memory(loaded.file.try_clone().map_err(PrepareError::Loaded)?)?;
+        }
         let (cancel, changes) = (Cancel(self.cancelled), backing.tail.clone().unwrap_or_default());
         let target = ChangedTarget::new(vm.target(), &changes);
+        if let Some(loaded) = loaded {
+            ram().and_then(|ram| target.add(&ram, &loaded.file)).map_err(PrepareError::Loaded)?;
+        }
         match remote {
             Some(remote) => remote.reader().restore(&target, &cancel)?,
             None => settings.store.restore(snapshot, &target, &cancel)?,

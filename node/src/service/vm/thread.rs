@@ -13,11 +13,12 @@ use sustain_gossip::RemoteSnapshot;
 use sustain_proto::{SnapshotId, Term, TermOrigin};
 use sustain_store::error_chain;
 use sustain_vmdriver::{
-    ChannelEnd, ChannelLink, GuestError, Power, RestoreMode, SharedHold, Vm, remove_left_behind,
+    ChannelEnd, ChannelLink, GuestError, OutputHold, Power, RestoreMode, SharedHold, Vm, remove_left_behind,
 };
 use tokio::sync::mpsc;
 
 use super::errors::{is_node_failure, needs_cold_boot};
+use super::hot::{Follower, HotLink};
 use super::lazy::Backing;
 use super::messages::{ColdBoot, OpenChannel, Start, Started, VmCommand, VmReport};
 use super::rebase::ClusterStager;
@@ -38,6 +39,7 @@ pub(crate) struct VmThread {
     interrupted: Arc<AtomicBool>,
     next: Arc<AtomicU64>,
     signals: Arc<Signals>,
+    hot: Arc<HotLink>,
     thread: JoinHandle<()>,
 }
 
@@ -59,7 +61,9 @@ impl VmThread {
                 woken.store(false, Ordering::SeqCst);
             }
         }));
+        let hot = Arc::<HotLink>::default();
         let worker = Worker {
+            follower: Follower::new(hot.clone()),
             settings: with_hold(settings, &signals),
             is_woken,
             inbox,
@@ -72,7 +76,7 @@ impl VmThread {
             ports: None,
         };
         let thread = thread::Builder::new().name("vm".to_owned()).spawn(move || worker.run())?;
-        Ok((Self { commands, cancelled, interrupted, next, signals, thread }, outbox))
+        Ok((Self { commands, cancelled, interrupted, next, signals, hot, thread }, outbox))
     }
 
     /// The number of the first snapshot that includes all that the service has done so far; none if no snapshot will
@@ -83,6 +87,10 @@ impl VmThread {
 
     pub(crate) const fn signals(&self) -> &Arc<Signals> {
         &self.signals
+    }
+
+    pub(crate) const fn hot(&self) -> &Arc<HotLink> {
+        &self.hot
     }
 
     /// Queues a command, and returns false if the queue is full. That would be a bug in the state machine, which runs
@@ -136,6 +144,7 @@ pub(super) struct Worker {
     /// A [`VmCommand::Wake`] is in the inbox.
     is_woken: Arc<AtomicBool>,
     pub(super) vm: Slot,
+    follower: Follower,
     /// The ports of the running VM, as the proxy has them.
     pub(super) ports: Option<Ports>,
 }
@@ -153,6 +162,7 @@ impl Worker {
         loop {
             let wait = match &self.vm {
                 Slot::Running(running) => running.idle_time().min(limits::VM_WATCH),
+                Slot::Nothing if self.follower.is_behind() => Duration::ZERO,
                 _ => limits::VM_WATCH,
             };
             match self.inbox.recv_timeout(wait) {
@@ -164,6 +174,9 @@ impl Worker {
                 }
             }
             self.supervise();
+            if matches!(self.vm, Slot::Nothing) {
+                self.follower.step(&self.settings);
+            }
         }
     }
 
@@ -204,6 +217,10 @@ impl Worker {
                     }
                 };
                 self.report(VmReport::Saved(saved));
+            }
+            VmCommand::LastCheckpoint => {
+                let ticket = self.last_ticket();
+                self.report(VmReport::LastTicket(ticket));
             }
             // The caller may have gone.
             VmCommand::SaveMerged { head, answer } => {
@@ -258,6 +275,13 @@ impl Worker {
         }
     }
 
+    /// Requests a checkpoint after which the guest stays paused. None is in progress, as this thread takes them.
+    fn last_ticket(&mut self) -> Option<u64> {
+        let Slot::Running(running) = &mut self.vm else { return None };
+        running.vm().stay_after_snapshot(true).ok()?;
+        Some(self.signals.log.ticket()).filter(|ticket| *ticket > 0)
+    }
+
     fn failed(&self, term: Term, doing: &str, error: &(dyn std::error::Error + 'static)) {
         // The machine has abandoned this takeover, and its `Stop` is next in the queue.
         if self.cancelled.load(Ordering::Acquire) {
@@ -280,6 +304,7 @@ impl Worker {
 
     fn boot(&mut self, term: Term) {
         self.stop();
+        drop(self.follower.take());
         match self.settings.driver.start_machine(&self.settings.spec, &self.settings.run) {
             Ok(vm) => {
                 let position = Position::start(term, None, None);
@@ -299,7 +324,9 @@ impl Worker {
         tail: Option<Tail>,
     ) {
         self.stop();
-        let mut prepared = self.load(snapshot, remote.clone(), cold_boot, tail.as_ref());
+        let hot = self.load_hot(snapshot, remote.clone(), cold_boot, tail.as_ref());
+        let mut prepared =
+            hot.map_or_else(|| self.load(snapshot, remote.clone(), cold_boot, tail.as_ref()), Ok);
         if prepared.as_ref().is_err_and(|error| self.falls_back(cold_boot, error)) {
             cold_boot = ColdBoot::Always;
             prepared = self.load(snapshot, remote, cold_boot, tail.as_ref());
@@ -311,6 +338,24 @@ impl Worker {
             }
             Err(error) => self.failed(term, "cannot restore the VM", &error),
         }
+    }
+
+    /// Prepares the VM with the hot standby's memory, if that is possible. The follower has none afterwards.
+    fn load_hot(
+        &mut self,
+        snapshot: SnapshotId,
+        remote: Option<Arc<RemoteSnapshot>>,
+        cold_boot: ColdBoot,
+        tail: Option<&Tail>,
+    ) -> Option<Prepared> {
+        let memory = self.follower.take().filter(|_| cold_boot != ColdBoot::Always)?;
+        let restorer =
+            Restorer { settings: &self.settings, cancelled: &self.cancelled, mode: RestoreMode::AsSaved };
+        let warn = |error: &PrepareError| {
+            let (service, error) = (&self.settings.service, error_chain(error));
+            tracing::warn!(%service, error, "the hot standby's memory is discarded");
+        };
+        restorer.prepare_hot(snapshot, remote, tail, memory).inspect_err(warn).ok()
     }
 
     fn load(

@@ -4,21 +4,23 @@ mod definition;
 mod monitor;
 mod reserve;
 
+use std::sync::Arc;
+
 use sustain_proto::wire::{Hardware, Readiness};
 use sustain_proto::{NodeId, limits};
 use sustain_store::error_chain;
-use sustain_vmdriver::CheckError;
 use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 
 use self::definition::difference;
 pub(crate) use self::definition::{Definition, definition_of};
-use self::monitor::{Findings, Orders, monitor_host};
+use self::monitor::{Findings, Orders, check_machine, monitor_host};
 pub(crate) use self::reserve::ReserveDisk;
 use super::Context;
 use crate::logic::{Machine, Role};
 use crate::service::status::Standby;
 use crate::service::types::{ProblemKind, VmSettings, with_hardware};
+use crate::service::vm::HotLink;
 
 /// The bounds of the space that a primary reserves for its last snapshot. Guesses.
 const RESERVE_BYTES: (u64, u64) = (64 << 20, 1 << 30);
@@ -38,6 +40,7 @@ pub(crate) struct Host {
     settings: watch::Sender<VmSettings>,
     orders: watch::Sender<Orders>,
     findings: watch::Receiver<Findings>,
+    hot: Arc<HotLink>,
     /// A failure caused by this node, and until when it disqualifies the node.
     failure: Option<(String, u64)>,
     largest_snapshot_bytes: u64,
@@ -59,18 +62,20 @@ impl Host {
         definition: Definition,
         settings: &VmSettings,
         disk: ReserveDisk,
+        hot: Arc<HotLink>,
         tasks: &TaskTracker,
     ) -> Self {
         let ((orders, ordered), (found, findings)) =
             (watch::channel(Orders::default()), watch::channel(Findings::default()));
         let (settings, current) = watch::channel(settings.clone());
-        tasks.spawn(monitor_host(current, disk, ordered, found));
+        tasks.spawn(monitor_host(current, disk, hot.clone(), ordered, found));
         Self {
             settings,
             definition,
             difference: None,
             orders,
             findings,
+            hot,
             failure: None,
             largest_snapshot_bytes: 0,
             is_out_of_space: false,
@@ -90,18 +95,8 @@ impl Host {
         freed_bytes: u64,
     ) -> impl FnOnce() -> Result<(), String> + use<> {
         let settings = self.settings.borrow();
-        let (driver, mut spec) = (settings.driver.clone(), with_hardware(&settings.spec, hardware));
-        move || {
-            let mut checked = driver.check_machine(&spec);
-            if let Err(CheckError::Memory { needed_bytes, available_bytes, .. }) = checked {
-                if needed_bytes <= available_bytes.saturating_add(freed_bytes) {
-                    // The other checks come after that of the memory.
-                    spec.vm.memory_bytes = sustain_vmdriver::limits::MEMORY_BYTES_MIN;
-                    checked = driver.check_machine(&spec);
-                }
-            }
-            checked.map(drop).map_err(|error| error_chain(&error))
-        }
+        let (driver, spec) = (settings.driver.clone(), with_hardware(&settings.spec, hardware));
+        move || check_machine(&*driver, spec, || freed_bytes).map(drop).map_err(|error| error_chain(&error))
     }
 
     pub(crate) fn snapshot_stored(&mut self, bytes: u64) {
@@ -153,6 +148,8 @@ impl Host {
             is_full: disk_shortage.is_some() || replica_error.is_some(),
             problem: cx.problems.first_of(&SHARED).map(printable),
             definition: self.definition(),
+            is_hot: self.hot.state().is_hot,
+            stays_cold: self.hot.state().has_failed,
             ..Readiness::default()
         }
     }
@@ -165,11 +162,16 @@ impl Host {
             _ if !machine.reaches(&id) => Some("it is unreachable".to_owned()),
             view => view?.readiness.obstacle.as_deref().map(printable),
         };
+        let is_hot = |id: NodeId| match machine.last_view(&id) {
+            _ if id == own => self.hot.state().is_hot,
+            view => machine.reaches(&id) && view.is_some_and(|view| view.readiness.is_hot),
+        };
         let nodes = cx.peers.iter().copied().chain([own]);
         let nodes =
             nodes.filter(|id| primary.is_none_or(|term| term.node != *id) && !machine.is_storage_only(id));
-        let mut standbys: Vec<Standby> =
-            nodes.map(|id| Standby { id, node: cx.names.of(&id), obstacle: obstacle(id) }).collect();
+        let mut standbys: Vec<Standby> = nodes
+            .map(|id| Standby { id, node: cx.names.of(&id), obstacle: obstacle(id), hot: is_hot(id) })
+            .collect();
         standbys.sort_by(|one, other| one.node.cmp(&other.node));
         standbys
     }

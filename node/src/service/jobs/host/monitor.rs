@@ -5,11 +5,12 @@ use std::time::{Duration, Instant};
 
 use sustain_proto::human::Size;
 use sustain_store::error_chain;
-use sustain_vmdriver::{Accel, SpaceReserve};
+use sustain_vmdriver::{Accel, CheckError, CheckReport, MachineSpec, SpaceReserve, VmDriver};
 use tokio::sync::watch;
 
 use super::reserve::ReserveDisk;
 use crate::service::types::VmSettings;
+use crate::service::vm::HotLink;
 
 /// A file system with less free space counts as full. A guess: the delta of a quiet service is far smaller.
 const FREE_BYTES_MIN: u64 = 4 << 20;
@@ -83,10 +84,29 @@ impl Drop for Directories {
     }
 }
 
+/// Checks whether this host could run a VM that may also use `held_bytes` of the memory that is in use. Blocks.
+pub(super) fn check_machine(
+    driver: &dyn VmDriver,
+    mut spec: MachineSpec,
+    held_bytes: impl FnOnce() -> u64,
+) -> Result<CheckReport, CheckError> {
+    match driver.check_machine(&spec) {
+        Err(CheckError::Memory { needed_bytes, available_bytes, .. })
+            if needed_bytes <= available_bytes.saturating_add(held_bytes()) =>
+        {
+            // The other checks come after that of the memory.
+            spec.vm.memory_bytes = sustain_vmdriver::limits::MEMORY_BYTES_MIN;
+            driver.check_machine(&spec)
+        }
+        checked => checked,
+    }
+}
+
 /// Runs until the orders' sender is dropped.
 pub(super) async fn monitor_host(
     mut latest: watch::Receiver<VmSettings>,
     disk: ReserveDisk,
+    hot: Arc<HotLink>,
     mut orders: watch::Receiver<Orders>,
     findings: watch::Sender<Findings>,
 ) {
@@ -115,8 +135,9 @@ pub(super) async fn monitor_host(
             findings.send_modify(|found| found.driver_error = None);
             driver_due = driver_due.min(Instant::now() + DRIVER_INTERVALS.0);
         } else if is_vm && Instant::now() >= driver_due {
-            let (driver, spec) = (settings.driver.clone(), settings.spec.clone());
-            let Ok(checked) = tokio::task::spawn_blocking(move || driver.check_machine(&spec)).await else {
+            let (driver, spec, hot) = (settings.driver.clone(), settings.spec.clone(), hot.clone());
+            let check = move || check_machine(&*driver, spec, || hot.state().held_bytes);
+            let Ok(checked) = tokio::task::spawn_blocking(check).await else {
                 return;
             };
             let interval = if checked.is_err() { DRIVER_INTERVALS.0 } else { DRIVER_INTERVALS.1 };
