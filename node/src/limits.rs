@@ -456,6 +456,9 @@ pub(crate) const LOG_RETRY: Duration = Duration::from_millis(200);
 /// The delay after a checkpoint for which the VM was only busy.
 pub(crate) const CHECKPOINT_RETRY: Duration = Duration::from_millis(10);
 
+/// How often the VM thread looks for held output while it waits for a requested snapshot.
+pub(crate) const SAVING_POLL: Duration = Duration::from_millis(2);
+
 /// The time for one message of a log that a takeover fetches: the largest one at 1 Mbit/s.
 pub(crate) const LOG_FETCH_TIMEOUT: Duration = Duration::from_secs(180);
 

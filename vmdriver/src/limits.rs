@@ -117,11 +117,14 @@ pub const STAGE_PAGES_FEW: u64 = 64;
 /// QEMU saves the devices.
 pub(crate) const PAUSE_COPY_BYTES_MAX: u64 = 4 << 20;
 
-/// A snapshot that begins this soon after the previous one can have few changes, and mostly in the same chunks.
-pub(crate) const SNAPSHOT_GAP_SHORT: Duration = Duration::from_millis(30);
+/// A snapshot that begins this soon after the previous one can have few changes.
+pub(crate) const SNAPSHOT_GAP_SHORT: Duration = Duration::from_millis(60);
+
+/// Within this time its changes are mostly in the same chunks. It is below the default interval.
+pub(crate) const SNAPSHOT_GAP_CACHED: Duration = Duration::from_millis(750);
 
 /// Staged chunks that are kept between such snapshots, so that only their written pages are copied.
-pub(crate) const STAGING_CACHED_CHUNKS_MAX: usize = 512;
+pub(crate) const STAGING_CACHED_CHUNKS_MAX: usize = 2_048;
 
 /// Maximum staging space preallocated for chunks that are first written just before the pause. Beyond it, the pause
 /// includes memory allocation.

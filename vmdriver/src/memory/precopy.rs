@@ -128,14 +128,15 @@ impl GuestMemory {
     ) -> Result<(), SnapshotError> {
         self.taken = false;
         let resumed_at = self.resumed_at.take();
-        self.is_frequent = resumed_at.is_some_and(|at| now < at + limits::SNAPSHOT_GAP_SHORT);
+        let is_within = |gap| resumed_at.is_some_and(|at| now < at + gap);
+        self.is_frequent = is_within(limits::SNAPSHOT_GAP_CACHED);
         if resumed_at.is_none() {
             self.release();
         }
         if scope == SnapshotScope::Whole {
             self.unsaved.fill();
         }
-        if self.is_frequent && self.was_small && self.unsaved.is_empty() {
+        if is_within(limits::SNAPSHOT_GAP_SHORT) && self.was_small && self.unsaved.is_empty() {
             self.route = Route::Nothing;
             return Ok(());
         }
@@ -217,7 +218,10 @@ impl GuestMemory {
             // Even if nothing is staged: a region that the sink never sees would be missing from the snapshot.
             offer(sink, REGION_RAM, &self.staging, Some(&self.staged.ranges()))?;
             self.staged.clear();
-            if !self.is_frequent || self.staging.chunks() > limits::STAGING_CACHED_CHUNKS_MAX {
+            // Half of the buffer is left for new chunks, which would otherwise spill to a file.
+            let half = limits::staging_bytes_max(self.unsaved.bytes()) / CHUNK_BYTES / 2;
+            let cached_max = limits::STAGING_CACHED_CHUNKS_MAX.min(half as usize);
+            if !self.is_frequent || self.staging.chunks() > cached_max {
                 self.release();
             }
         } else if scope == SnapshotScope::Whole {
@@ -365,7 +369,7 @@ mod tests {
             guest.lock().run();
             if number % 50 == 49 {
                 // A burst that is staged before the pause, or one that goes directly to the sink.
-                now += limits::SNAPSHOT_GAP_SHORT;
+                now += limits::SNAPSHOT_GAP_CACHED;
                 (0..if number % 100 == 49 { 100 } else { 1_100 })
                     .for_each(|chunk| guest.lock().write(chunk * 16));
             }

@@ -6,8 +6,9 @@
 use std::error::Error;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::thread::{self, JoinHandle};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use sustain_log::{Capture, CaptureError, Changes, CheckpointKey, Overlay};
 use sustain_proto::{Held, RegionName};
@@ -86,7 +87,7 @@ impl Recorder {
 pub(super) struct NoParent;
 
 /// A snapshot that is being written from an overlay. Dropping it waits for the end.
-pub(super) struct BackgroundPush(Option<JoinHandle<()>>, std::sync::mpsc::Receiver<Pushed>);
+pub(super) struct BackgroundPush(Option<JoinHandle<()>>, Receiver<Pushed>);
 
 pub(super) type Pushed = Result<(PushReport, Changes), Failure>;
 
@@ -107,7 +108,7 @@ impl BackgroundPush {
         changes: Changes,
         log: Arc<SharedLog>,
     ) -> std::io::Result<Self> {
-        let (sender, outcome) = std::sync::mpsc::sync_channel(1);
+        let (sender, outcome) = sync_channel(1);
         let thread = thread::Builder::new().name("snapshot".to_owned()).spawn(move || {
             // The receiver outlives the thread.
             let _ = sender.send(push(&store, request, changes));
@@ -116,13 +117,12 @@ impl BackgroundPush {
         Ok(Self(Some(thread), outcome))
     }
 
-    /// The outcome, once there is one or if the caller `waits`.
-    pub(super) fn outcome(&self, waits: bool) -> Option<Pushed> {
-        let outcome = match self.1.try_recv() {
-            Err(std::sync::mpsc::TryRecvError::Empty) if !waits => return None,
-            outcome => outcome.or_else(|_| self.1.recv()),
-        };
-        Some(outcome.unwrap_or_else(|_| Err("the snapshot's thread has failed".into())))
+    /// The outcome, if there is one within `wait`.
+    pub(super) fn outcome(&self, wait: Duration) -> Option<Pushed> {
+        match self.1.recv_timeout(wait) {
+            Err(RecvTimeoutError::Timeout) => None,
+            outcome => Some(outcome.unwrap_or_else(|_| Err("the snapshot's thread has failed".into()))),
+        }
     }
 }
 

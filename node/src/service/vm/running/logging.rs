@@ -121,35 +121,53 @@ impl Running {
 
     /// Completes a snapshot that has been written, and takes the checkpoint that is due.
     pub(crate) fn advance_log(&mut self, reports: &mut Vec<VmReport>) {
-        self.finish_saving(false, reports);
+        self.finish_saving(Duration::ZERO, reports);
         if !self.checkpoint_due_in().is_zero() {
             return;
         }
-        let (begun, log) = (self.logging.created.elapsed(), self.settings.signals.log.clone());
-        let is_logged = self.is_logged();
-        let recorder = self.logging.recorder.as_mut().filter(|_| is_logged);
-        let is_large = recorder.as_ref().is_some_and(|recorder| recorder.overlay.is_large());
-        let taken = recorder.map_or(Ok(None), |recorder| recorder.checkpoint(&mut *self.vm, &log, None));
-        let (failure, pause) = match taken {
-            Ok(Some(_)) => {
-                self.logging.pace.taken(begun, self.logging.created.elapsed());
-                (None, Duration::ZERO)
-            }
-            Ok(None) => {
-                let failure = self.take_snapshot(reports).err();
-                (failure.map(|why| format!("no snapshot can be taken: {why}")), limits::LOG_RETRY)
-            }
-            Err(error) => {
-                let pause = if is_busy(&*error) { limits::CHECKPOINT_RETRY } else { limits::LOG_RETRY };
-                (Some(format!("no checkpoint can be taken: {}", error_chain(&*error))), pause)
-            }
-        };
-        if failure.is_some() {
-            self.logging.pace.failed(self.logging.created.elapsed() + pause);
-        } else if is_large && self.is_logged() && !self.is_failing && !self.logging.is_saving() {
+        if self.is_logged() {
+            self.checkpoint();
+        }
+        let is_large = self.logging.recorder.as_ref().is_some_and(|recorder| recorder.overlay.is_large());
+        if !self.is_logged() {
+            let failure =
+                self.take_snapshot(reports).err().map(|why| format!("no snapshot can be taken: {why}"));
+            self.note_failure(failure, limits::LOG_RETRY);
+        } else if is_large && !self.is_failing && !self.logging.is_saving() {
             self.begin_snapshot(reports);
         }
-        log.meter.lock().failure = failure;
+    }
+
+    /// Takes a checkpoint. If the change does not fit into one, the VM is no longer logged.
+    fn checkpoint(&mut self) {
+        let (begun, Some(recorder)) = (self.logging.created.elapsed(), &mut self.logging.recorder) else {
+            return;
+        };
+        let error = recorder.checkpoint(&mut *self.vm, &self.settings.signals.log, None).err();
+        self.logging.pace.taken(begun, self.logging.created.elapsed());
+        let is_brief = error.as_ref().is_some_and(|error| is_busy(&**error));
+        let failure = error.map(|error| format!("no checkpoint can be taken: {}", error_chain(&*error)));
+        self.note_failure(failure, if is_brief { limits::CHECKPOINT_RETRY } else { limits::LOG_RETRY });
+    }
+
+    fn note_failure(&mut self, failure: Option<String>, retry: Duration) {
+        if failure.is_some() {
+            self.logging.pace.failed(self.logging.created.elapsed() + retry);
+        }
+        self.log().meter.lock().failure = failure;
+    }
+
+    /// Waits for the outcome of the snapshot that is being written, if there is one. Checkpoints continue meanwhile.
+    pub(super) fn await_saving(&mut self, reports: &mut Vec<VmReport>) -> Option<Result<u64, String>> {
+        while self.logging.is_saving() {
+            if self.is_logged() && self.checkpoint_due_in().is_zero() {
+                self.checkpoint();
+            }
+            if let Some(outcome) = self.finish_saving(limits::SAVING_POLL, reports) {
+                return Some(outcome);
+            }
+        }
+        None
     }
 
     /// Whether snapshots wait for packs of their parent. Checkpoints continue meanwhile.
@@ -187,13 +205,9 @@ impl Running {
         Ok(true)
     }
 
-    /// Returns the outcome of the snapshot that was being written, once there is one or if the caller `waits`.
-    pub(super) fn finish_saving(
-        &mut self,
-        waits: bool,
-        reports: &mut Vec<VmReport>,
-    ) -> Option<Result<u64, String>> {
-        let mut pushed = self.logging.saving.as_ref()?.push.outcome(waits)?;
+    /// Returns the outcome of the snapshot that was being written, if there is one within `wait`.
+    fn finish_saving(&mut self, wait: Duration, reports: &mut Vec<VmReport>) -> Option<Result<u64, String>> {
+        let mut pushed = self.logging.saving.as_ref()?.push.outcome(wait)?;
         let Saving { started, begun_ms, captured_ms, pause_ms, resumed_at, is_outdated, .. } =
             self.logging.saving.take()?;
         if pushed.as_ref().is_err_and(|error| error.is::<NoParent>()) {

@@ -389,11 +389,10 @@ impl Running {
     /// Takes one snapshot and returns its number. After a failure, which is reported, the guest keeps running and the
     /// next snapshot is tried on schedule.
     pub(super) fn take_snapshot(&mut self, reports: &mut Vec<VmReport>) -> Result<u64, String> {
-        self.finish_saving(true, reports);
+        self.await_saving(reports);
         loop {
             // A snapshot that cannot be written from a checkpoint is read from the VM in the second round.
-            if let Some(outcome) = self.begin_snapshot(reports).or_else(|| self.finish_saving(true, reports))
-            {
+            if let Some(outcome) = self.begin_snapshot(reports).or_else(|| self.await_saving(reports)) {
                 return outcome;
             }
         }
