@@ -18,7 +18,7 @@
 //! | `disk` | the guest's layered disk and its NBD server |
 //! | `guest` | the guest agent, channel and clock |
 //! | `memory` | write tracking and pre-copy of guest memory |
-//! | `firewall` | keeps a guest's outbound traffic from its host and that host's network, and holds it for checkpoints |
+//! | `firewall` | keeps outbound traffic from the host and its network, and holds it for checkpoints |
 //! | `command` | the driver that calls user-supplied programs |
 //! | `qemu` | the QEMU driver |
 //! | `run_dir` | cleanup after a killed node, for both drivers |

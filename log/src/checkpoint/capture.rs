@@ -1,4 +1,4 @@
-//! Logic: collects the pages that a VM reports as changed. The overlay is untouched until the capture is complete.
+//! Collects the pages that a VM reports as changed. The overlay is untouched until the capture is complete.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;

@@ -1,4 +1,4 @@
-//! Logic: encodes a capture as the payload of an entry, and replays payloads.
+//! Encodes a capture as the payload of an entry, and replays payloads.
 //!
 //! ```text
 //! payload:    key id · nonce · encrypted zstd frame

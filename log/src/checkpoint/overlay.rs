@@ -1,4 +1,4 @@
-//! Logic: the recently changed chunks of a VM, as of its last checkpoint.
+//! The recently changed chunks of a VM, as of its last checkpoint.
 //!
 //! A primary encodes checkpoints against them and writes its next snapshot from them. A takeover builds them from the
 //! log's tail and lays them over the restored snapshot.

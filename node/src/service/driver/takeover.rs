@@ -13,7 +13,8 @@ use crate::service::vm::ColdBoot;
 /// How long an order waits for an election that this node can win. Other nodes' failing takeovers delay that.
 const ORDER_MS: u64 = 60_000;
 
-const NO_MAJORITY: &str = "a synchronous service needs a majority of the nodes; `snapctl remove` removes those that are permanently gone";
+const NO_MAJORITY: &str = "a synchronous service needs a majority of the nodes; \
+                           `snapctl remove` removes those that are permanently gone";
 
 /// The problems that explain a failed takeover, the most specific first.
 const CAUSES: [ProblemKind; 7] = [
