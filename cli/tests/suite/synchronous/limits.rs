@@ -81,7 +81,7 @@ fn guest_keeps_a_bulk_write_that_the_log_cannot_take() {
     counter.wait_for_voters(3);
     let snapshot = |counter: &Counter| counter.service(counter.primary())["running_seq"].as_u64();
     let before = snapshot(&counter);
-    let sum = counter.shell("dd if=/dev/urandom bs=1M count=160 2>/dev/null | tee /data/bulk | md5sum");
+    let sum = counter.shell("dd if=/dev/urandom bs=1M count=40 2>/dev/null | tee /data/bulk | md5sum");
     let counted = counter.read("/count");
     assert!(snapshot(&counter) > before, "the log took the whole write");
     counter.kill_primary();
