@@ -160,6 +160,11 @@ test-systemd: deb setup setup-mail ## Install, upgrade and remove the package in
 
 ##@ Long test suites
 
+.PHONY: test-slow
+test-slow: setup ## Run the tests that make test leaves out for time
+	@dev/scripts/require-cargo-tools nextest
+	cargo nextest run --workspace --lib --bins --tests --profile slow $(CARGO_FLAGS)
+
 .PHONY: test-long
 test-long: setup ## Run the long variants of the tests in make test
 	$(TEST) --lib --tests -- --ignored --test-threads 1 long_
