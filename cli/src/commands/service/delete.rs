@@ -96,7 +96,7 @@ pub(super) fn undelete(args: UndeleteArgs, selection: &Selection, output: &Outpu
         client.post("/v1/services/undelete", &DeleteCall::new(definition.target(), args.force))?;
     output.result(&changed, |changed| {
         let (members, warnings) = (describe_members(changed), marked("warning", &changed.warnings));
-        format!("undeleted {name}; it resumes from its last snapshot\n{members}{warnings}")
+        format!("undeleted {name}; it resumes from its last saved state\n{members}{warnings}")
     })?;
     Ok(0)
 }

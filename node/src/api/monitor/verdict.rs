@@ -125,6 +125,7 @@ pub(crate) fn assess(service: &ServiceName, vitals: Option<&Sample>) -> Verdict 
     let Some(vitals) = vitals else { return Verdict::unknown(service) };
     let mut verdict = match &vitals.primary {
         _ if vitals.needs_majority && !has_majority(vitals) => without_majority(vitals),
+        _ if vitals.local.has(Condition::LogRefuses) => refused_by_log(vitals),
         None => without_primary(vitals),
         Some(primary) if !primary.is_established => taking_over(vitals, primary),
         Some(primary) => interruption(vitals, primary).unwrap_or_else(|| protection(vitals, primary)),
@@ -144,10 +145,13 @@ fn without_majority(vitals: &Sample) -> Verdict {
     if is_new_here(vitals) {
         return waiting_at_start(vitals);
     }
-    let summary = format!(
-        "This node reaches {reachable} of {members} nodes, itself included. If the others are up, the service may \
-         be running there."
-    );
+    let mut summary = format!("This node reaches {reachable} of {members} nodes, itself included.");
+    if vitals.is_sync() {
+        summary += " Replies wait, and resume by themselves when a majority is back.";
+    }
+    if !vitals.is_sync() || 2 * reachable < members {
+        summary += " If the others are up, the service may be running there.";
+    }
     let verdict = Verdict::new(&vitals.service, Safety::Down, "is down, as seen from this node", summary);
     if vitals.awaits_operator && !vitals.is_sync() {
         let what = "This node does not take over by itself, because that could create a second primary.";
@@ -163,6 +167,17 @@ fn without_majority(vitals: &Sample) -> Verdict {
     };
     let next = "Restore the network or start the other nodes. Remove those that are gone for good.";
     verdict.because(Finding::new(what, next).command("snapctl status"))
+}
+
+/// Takeovers keep beginning, but none can succeed.
+fn refused_by_log(vitals: &Sample) -> Verdict {
+    let summary = "No node takes over, because acknowledged writes might be missing.".to_owned();
+    let what = "The reachable nodes lack a majority of its voters, or a snapshot that its log continues.";
+    let next =
+        "Start the missing nodes. If they are gone for good, remove them and accept the possible loss:";
+    let command = format!("snapctl service take-over {} --accept-data-loss", vitals.service);
+    Verdict::new(&vitals.service, Safety::Down, "is down", summary)
+        .because(Finding::new(what, next).command(command))
 }
 
 fn is_new_here(vitals: &Sample) -> bool {
@@ -299,7 +314,7 @@ fn protection(vitals: &Sample, Primary { name, power, conditions, .. }: &Primary
             format!("{runs}, and may not survive the loss of a node.")
         }
         0 if vitals.is_sync() && vitals.reachable > 1 => {
-            format!("{runs}, and the loss of one more node may stall it.")
+            format!("{runs}, and the loss of a single node can stall it.")
         }
         0 => format!("{runs}, and is not protected against the loss of {name}."),
         _ if !risks.is_empty() => format!("{runs}, with less protection than it should have."),

@@ -16,7 +16,8 @@ use crate::service::types::ProblemKind;
 use crate::service::types::vitals::{Condition, ConditionSet, Fitness, Primary, Replication, Sign, Vitals};
 
 /// The problems that monitoring reports, without their text.
-const PROBLEMS: [(ProblemKind, Condition); 11] = [
+const PROBLEMS: [(ProblemKind, Condition); 12] = [
+    (ProblemKind::Log, Condition::LogRefuses),
     (ProblemKind::Output, Condition::OutputWaits),
     (ProblemKind::Power, Condition::PowerFailed),
     (ProblemKind::Admission, Condition::Closed),

@@ -72,6 +72,8 @@ pub(crate) enum Condition {
     NoOtherSite = 22,
     /// The output of a synchronous service waits for a commit that is overdue or impossible.
     OutputWaits = 23,
+    /// The checkpoint log has refused this node's last takeover.
+    LogRefuses = 24,
 }
 
 impl From<PaceCause> for Condition {
