@@ -11,7 +11,8 @@ use crate::exit_codes::EXIT_CODES;
 ///
 /// A service runs in a virtual machine on one node of a cluster, the primary. The primary takes frequent snapshots of
 /// its complete state and replicates them as deltas to the other nodes. If the primary fails, a standby restores the
-/// newest snapshot and takes over.
+/// newest snapshot and takes over. In synchronous mode, replies also wait for a replicated log, so that a failover
+/// loses no acknowledged write.
 ///
 /// Run `snapctl demo` to see a failover.
 #[derive(Debug, Parser)]
