@@ -156,8 +156,11 @@ impl GuestMemory {
     fn pre_copy(&mut self, scope: SnapshotScope, sink: &mut dyn SnapshotSink) -> Result<(), SnapshotError> {
         let staged_max = limits::staging_bytes_max(self.unsaved.bytes()) / CHUNK_BYTES;
         self.scanned.clone_from(&self.unsaved);
-        if scope == SnapshotScope::Whole || self.scanned.chunk_count() > staged_max {
-            // Pages that go directly to the sink would be missing from chunks that are still staged.
+        if scope == SnapshotScope::Whole
+            || self.scanned.chunk_count() + self.staging.chunks() as u64 > staged_max
+        {
+            // Pages that go directly to the sink would be missing from chunks that are still staged, and others must
+            // not spill to a file because of them.
             self.release();
         }
         if scope == SnapshotScope::Whole {

@@ -31,7 +31,7 @@ use crate::target::Selection;
 /// Run it on any node that has the cluster secret. Ports, interval, retention, probe, type and tolerance change without
 /// interrupting the guest or its clients. Memory, CPUs, disk size and other hardware need a clean restart of the guest,
 /// which the command performs after confirmation. Type, tolerance, --durability, --site-durability and
-/// --minority-takeover need a majority of the nodes, unless --force is given.
+/// --minority-takeover need a majority of the nodes, and a switch to sync needs all, unless --force is given.
 ///
 /// Without options, the command confirms the current settings, which settles an edit conflict.
 ///
@@ -116,7 +116,7 @@ pub(crate) struct SetArgs {
     #[arg(long, value_name = "TIME", value_parser = crate::sizes::timeout)]
     timeout: Option<std::time::Duration>,
 
-    /// Change the type, tolerance or durability although no majority of the nodes is reachable
+    /// Change the type, tolerance or durability although too few nodes are reachable
     #[arg(long)]
     force: bool,
 

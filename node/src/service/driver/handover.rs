@@ -52,6 +52,11 @@ impl Driver {
             && (self.retiring.is_some() || self.handover.as_ref().is_some_and(Handover::is_final))
     }
 
+    /// Whether a move ends with a checkpoint, so that no further snapshot follows.
+    pub(super) fn is_committing_last(&self) -> bool {
+        self.handover.as_ref().is_some_and(|handover| handover.commit.is_some())
+    }
+
     /// The node is shutting down.
     pub(super) fn leave(&mut self, done: oneshot::Sender<()>) {
         self.event(Event::Leaving);

@@ -148,7 +148,8 @@ impl Driver {
 
     /// The first snapshot that includes all that the service has done so far.
     pub(super) fn mark(&mut self) -> Result<Held, String> {
-        let leadership = self.machine.state().reign().filter(|_| self.machine.serves());
+        let leadership =
+            self.machine.state().reign().filter(|_| self.machine.serves() && !self.is_committing_last());
         let next =
             leadership.and_then(|leadership| Some(Held { term: leadership.term, seq: self.vm.next_seq()? }));
         // After reading the number, or a snapshot that begins in between would use up the signal.

@@ -13,7 +13,7 @@ use sustain_gossip::RemoteSnapshot;
 use sustain_proto::{SnapshotId, Term, TermOrigin};
 use sustain_store::error_chain;
 use sustain_vmdriver::{
-    ChannelEnd, ChannelLink, GuestError, OutputHold, Power, RestoreMode, SharedHold, Vm, remove_left_behind,
+    ChannelEnd, ChannelLink, GuestError, Power, RestoreMode, SharedHold, Vm, remove_left_behind,
 };
 use tokio::sync::mpsc;
 
@@ -219,7 +219,10 @@ impl Worker {
                 self.report(VmReport::Saved(saved));
             }
             VmCommand::LastCheckpoint => {
-                let ticket = self.last_ticket();
+                let ticket = match &mut self.vm {
+                    Slot::Running(running) => running.last_checkpoint(),
+                    _ => None,
+                };
                 self.report(VmReport::LastTicket(ticket));
             }
             // The caller may have gone.
@@ -273,13 +276,6 @@ impl Worker {
                 self.report(VmReport::Event(Event::Stopped));
             }
         }
-    }
-
-    /// Requests a checkpoint after which the guest stays paused. None is in progress, as this thread takes them.
-    fn last_ticket(&mut self) -> Option<u64> {
-        let Slot::Running(running) = &mut self.vm else { return None };
-        running.vm().stay_after_snapshot(true).ok()?;
-        Some(self.signals.log.ticket()).filter(|ticket| *ticket > 0)
     }
 
     fn failed(&self, term: Term, doing: &str, error: &(dyn std::error::Error + 'static)) {

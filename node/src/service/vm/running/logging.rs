@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use sustain_log::{CheckpointPace, Overlay};
 use sustain_proto::{Held, SnapshotId};
 use sustain_store::error_chain;
+use sustain_vmdriver::OutputHold;
 
 use super::{Activity, Running};
 use crate::limits;
@@ -133,9 +134,18 @@ impl Running {
             let failure =
                 self.take_snapshot(reports).err().map(|why| format!("no snapshot can be taken: {why}"));
             self.note_failure(failure, limits::LOG_RETRY);
-        } else if is_large && !self.is_failing && !self.logging.is_saving() {
+        } else if is_large && !self.is_failing && !self.is_ending && !self.logging.is_saving() {
             self.begin_snapshot(reports);
         }
+        self.stays_paused |= self.is_ending && !self.log().wants_checkpoint();
+    }
+
+    /// Requests a checkpoint after which the guest stays paused, and returns its ticket.
+    pub(crate) fn last_checkpoint(&mut self) -> Option<u64> {
+        self.vm.stay_after_snapshot(true).ok()?;
+        self.is_ending = true;
+        self.publish_next(self.next_seq());
+        Some(self.log().ticket()).filter(|ticket| *ticket > 0)
     }
 
     /// Takes a checkpoint. If the change does not fit into one, the VM is no longer logged.

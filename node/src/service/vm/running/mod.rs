@@ -111,6 +111,8 @@ pub(super) struct Running {
     is_failing: bool,
     /// The guest is paused, or will stay paused after its next snapshot, so no periodic one is due.
     stays_paused: bool,
+    /// The guest will stay paused after its next checkpoint.
+    is_ending: bool,
     activity: Activity,
     /// The rollback that the next snapshot completes.
     revert: Option<Revert>,
@@ -169,6 +171,7 @@ impl Running {
             revert: None,
             clock_warning: None,
             stays_paused: false,
+            is_ending: false,
             settings,
             generation,
             skipped: 0,
@@ -285,7 +288,7 @@ impl Running {
             Activity::OffUnsaved => false,
             Activity::Off => true,
         };
-        if self.stays_paused || is_idle {
+        if self.stays_paused || self.is_ending || is_idle {
             Duration::MAX
         } else {
             Duration::from_millis(self.pacer.due_ms().saturating_sub(self.clock.now_ms()))
@@ -323,7 +326,7 @@ impl Running {
             // Its commit would block this thread while it rewrites each snapshot that the successor sends.
             self.rebase.iter().for_each(BackgroundRebase::cancel);
         }
-        self.stays_paused = stay;
+        (self.stays_paused, self.is_ending) = (stay, false);
         self.publish_next(self.next_seq());
         self.vm.stay_after_snapshot(stay)
     }
