@@ -87,6 +87,8 @@ fn followed_memory_equals_a_restore_of_any_snapshot() {
             history.push(guest.save());
             if step == 5 {
                 guest.store.change_key(&guest.service).unwrap();
+                // The old key is gone, so no takeover can choose these.
+                history.clear();
             }
             if step == 5 || random.random_ratio(1, 5) {
                 guest.store.rebase(&guest.service, None).unwrap();
