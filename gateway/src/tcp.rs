@@ -1,0 +1,393 @@
+//! Logic: the client's end of a TCP connection with the guest (RFC 9293).
+//!
+//! The link is local and keeps frames in order. It loses them only at a pause, a restore or an overflow. So there is no
+//! congestion control, no reordering, no selective acknowledgment and no TIME-WAIT, and a loss is repaired by sending
+//! everything again from there. Positions count from the first byte after the SYN, and a FIN occupies one.
+
+use serde::{Deserialize, Serialize};
+use smoltcp::wire::{TcpControl, TcpRepr, TcpSeqNumber};
+
+use crate::address::Ends;
+use crate::frame::Frames;
+use crate::limits::{ATTEMPTS_MAX, MTU, RETRANSMIT_MS, RETRANSMIT_MS_MAX};
+use crate::message::{Ending, OFFSET_MAX};
+use crate::queue::Buffer;
+
+/// The scale of the window that is offered to the guest (RFC 7323).
+const SCALE: u8 = 6;
+
+/// The segment sizes that are used, whatever the guest asks for.
+const SEGMENT_BYTES: std::ops::RangeInclusive<u16> = 64..=MTU - 60;
+
+/// The duplicate acknowledgments that signal a loss.
+const DUPLICATES: u8 = 3;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Phase {
+    Connecting,
+    Open,
+    /// The guest has not yet shown that it has forgotten the connection.
+    Resetting,
+    Closed(Ending),
+}
+
+/// What a snapshot holds of a connection's TCP.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TcpState {
+    pub(crate) ends: Ends,
+    pub(crate) phase: Phase,
+    /// The sequence numbers of position 0, of the input and of the output.
+    input_base: u32,
+    output_base: u32,
+    segment_bytes: u16,
+    /// The scale of the guest's window. Without one, neither window is scaled.
+    scale: Option<u8>,
+    guest_window: u32,
+    /// The positions that the guest has acknowledged, and that it may have seen.
+    acknowledged: u64,
+    sent: u64,
+    /// The position of the client's FIN.
+    input_end: Option<u64>,
+    /// The bytes of output, and whether the guest's FIN follows them.
+    pub(crate) received: u64,
+    pub(crate) has_output_end: bool,
+}
+
+impl TcpState {
+    /// The bytes of input that the guest has.
+    pub(crate) fn taken(&self) -> u64 {
+        self.acknowledged.min(self.input_end.unwrap_or(u64::MAX))
+    }
+
+    pub(crate) fn is_valid(&self) -> bool {
+        let is_ordered = self.acknowledged <= self.sent
+            && self.sent <= self.input_end.map_or(OFFSET_MAX, |end| end.min(OFFSET_MAX) + 1);
+        is_ordered
+            && self.received <= OFFSET_MAX
+            && SEGMENT_BYTES.contains(&self.segment_bytes)
+            && self.scale.is_none_or(|scale| scale <= 14)
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Tcp {
+    pub(crate) state: TcpState,
+    /// Input that the guest has not acknowledged. It is not saved: the entry node sends it again.
+    input: Buffer,
+    /// The position to send next. It is less than `sent` after a loss.
+    next: u64,
+    /// When to retransmit or probe.
+    pub(crate) due_ms: Option<u64>,
+    /// The timeouts since the guest last made progress.
+    pub(crate) attempts: u8,
+    duplicates: u8,
+    /// The end of what was in flight at the last loss. Duplicates up to there are echoes of the retransmission.
+    recovered: u64,
+    acks_owed: u8,
+    /// The end of the window that the guest was last offered.
+    offered: u64,
+}
+
+fn sequence(base: u32, position: u64) -> TcpSeqNumber {
+    TcpSeqNumber(base.wrapping_add(position as u32) as i32)
+}
+
+/// How far `number` is ahead of `reference`.
+fn distance(number: TcpSeqNumber, reference: TcpSeqNumber) -> i64 {
+    number.0.wrapping_sub(reference.0).into()
+}
+
+fn segment(ends: Ends, control: TcpControl, seq_number: TcpSeqNumber) -> TcpRepr<'static> {
+    TcpRepr {
+        src_port: ends.client.port(),
+        dst_port: ends.guest.port(),
+        control,
+        seq_number,
+        ack_number: None,
+        window_len: 0,
+        window_scale: None,
+        max_seg_size: None,
+        sack_permitted: false,
+        sack_ranges: [None; 3],
+        timestamp: None,
+        payload: &[],
+    }
+}
+
+/// Answers a segment that belongs to no connection.
+pub(crate) fn refuse(ends: Ends, from_guest: &TcpRepr<'_>, frames: &mut Frames) {
+    let end = sequence(from_guest.seq_number.0 as u32, from_guest.segment_len() as u64);
+    let reset = match from_guest.ack_number {
+        _ if from_guest.control == TcpControl::Rst => return,
+        Some(number) => segment(ends, TcpControl::Rst, number),
+        None => TcpRepr { ack_number: Some(end), ..segment(ends, TcpControl::Rst, TcpSeqNumber(0)) },
+    };
+    frames.tcp(ends, &reset);
+}
+
+impl Tcp {
+    pub(crate) fn connect(ends: Ends, input_base: u32) -> Self {
+        Self::restore(TcpState {
+            ends,
+            phase: Phase::Connecting,
+            input_base,
+            output_base: 0,
+            segment_bytes: 536,
+            scale: None,
+            guest_window: 0,
+            acknowledged: 0,
+            sent: 0,
+            input_end: None,
+            received: 0,
+            has_output_end: false,
+        })
+    }
+
+    pub(crate) fn restore(state: TcpState) -> Self {
+        let (input, next) = (Buffer::at(state.taken()), state.acknowledged);
+        Self {
+            state,
+            input,
+            next,
+            due_ms: None,
+            attempts: 0,
+            duplicates: 0,
+            recovered: 0,
+            acks_owed: 0,
+            offered: 0,
+        }
+    }
+
+    /// Starts the handshake over with other ends.
+    pub(crate) const fn redirect(&mut self, ends: Ends) {
+        (self.state.ends, self.state.phase, self.due_ms, self.attempts) = (ends, Phase::Connecting, None, 0);
+    }
+
+    /// Queues input, of which it may have some. Returns false if that would leave a gap or pass the end.
+    pub(crate) fn write(&mut self, offset: u64, bytes: &[u8]) -> bool {
+        let Some(known) = self.input.end().checked_sub(offset) else { return false };
+        if self.state.input_end.is_some_and(|end| offset + bytes.len() as u64 > end) {
+            return false;
+        }
+        if matches!(self.state.phase, Phase::Connecting | Phase::Open) {
+            self.input.append(bytes.get(known as usize..).unwrap_or(&[]));
+        } else {
+            self.input.discard(offset + bytes.len() as u64);
+        }
+        true
+    }
+
+    /// Ends the input. Returns false unless all of it has been queued.
+    pub(crate) fn shut_down(&mut self, offset: u64) -> bool {
+        offset == self.input.end()
+            && (self.state.input_end.is_some() || self.state.sent <= offset)
+            && *self.state.input_end.get_or_insert(offset) == offset
+    }
+
+    /// Forgets the input that the guest has not acknowledged.
+    pub(crate) fn drop_input(&mut self) {
+        (self.input, self.next) = (Buffer::at(self.state.taken()), self.state.acknowledged);
+    }
+
+    /// Makes the guest forget the connection.
+    pub(crate) fn abort(&mut self) {
+        if matches!(self.state.phase, Phase::Connecting | Phase::Open) {
+            (self.state.phase, self.due_ms, self.attempts) = (Phase::Resetting, None, 0);
+        }
+        self.drop_input();
+    }
+
+    pub(crate) const fn close(&mut self, ending: Ending) {
+        if !matches!(self.state.phase, Phase::Closed(_)) {
+            (self.state.phase, self.due_ms) = (Phase::Closed(ending), None);
+        }
+    }
+
+    /// Handles a segment from the guest. Returns the new output, at most `room` bytes.
+    pub(crate) fn receive<'a>(
+        &mut self,
+        from_guest: &TcpRepr<'a>,
+        room: u64,
+        frames: &mut Frames,
+    ) -> &'a [u8] {
+        let is_reset = from_guest.control == TcpControl::Rst;
+        match (self.state.phase, from_guest.ack_number) {
+            (Phase::Connecting, _) => self.handshake(from_guest, frames),
+            (Phase::Open | Phase::Resetting, _) if is_reset => self.close(Ending::Reset),
+            (Phase::Open, _) if from_guest.control == TcpControl::Syn => self.acks_owed = 1,
+            (Phase::Open, Some(number)) => {
+                let output =
+                    if self.acknowledge(from_guest, number) { self.accept(from_guest, room) } else { &[] };
+                let state = &self.state;
+                if state.has_output_end && state.input_end.is_some_and(|end| state.acknowledged > end) {
+                    self.close(Ending::Finished);
+                }
+                return output;
+            }
+            (Phase::Open, None) => {}
+            (Phase::Closed(Ending::Finished), _) if from_guest.control == TcpControl::Fin => {
+                self.acks_owed = 1
+            }
+            (Phase::Closed(Ending::Finished), _) if from_guest.segment_len() == 0 => {}
+            (Phase::Resetting | Phase::Closed(_), _) => refuse(self.state.ends, from_guest, frames),
+        }
+        &[]
+    }
+
+    fn handshake(&mut self, from_guest: &TcpRepr<'_>, frames: &mut Frames) {
+        let state = &mut self.state;
+        if from_guest.ack_number != Some(sequence(state.input_base, 0)) {
+            if from_guest.ack_number.is_some() && from_guest.control != TcpControl::Rst {
+                // The guest has an earlier connection with these ends. The reset removes it, and the SYN follows.
+                refuse(state.ends, from_guest, frames);
+                self.due_ms = self.due_ms.map(|due_ms| if self.attempts < DUPLICATES { 0 } else { due_ms });
+            }
+        } else if from_guest.control == TcpControl::Rst {
+            self.close(Ending::Refused);
+        } else if from_guest.control == TcpControl::Syn {
+            let wanted = from_guest.max_seg_size.unwrap_or(state.segment_bytes);
+            state.segment_bytes = wanted.clamp(*SEGMENT_BYTES.start(), *SEGMENT_BYTES.end());
+            state.output_base = (from_guest.seq_number.0 as u32).wrapping_add(1);
+            (state.scale, state.guest_window) = (from_guest.window_scale, from_guest.window_len.into());
+            (state.phase, self.due_ms, self.attempts, self.acks_owed) = (Phase::Open, None, 0, 1);
+        }
+    }
+
+    /// Returns false if the segment acknowledges what was never sent.
+    fn acknowledge(&mut self, from_guest: &TcpRepr<'_>, number: TcpSeqNumber) -> bool {
+        let state = &mut self.state;
+        let Ok(count) = u64::try_from(distance(number, sequence(state.input_base, state.acknowledged)))
+        else {
+            return true;
+        };
+        if count > state.sent - state.acknowledged {
+            return false;
+        }
+        let window = u32::from(from_guest.window_len) << state.scale.unwrap_or(0);
+        let before = std::mem::replace(&mut state.guest_window, window);
+        if count > 0 || (before == 0 && window > 0) {
+            state.acknowledged += count;
+            self.input.discard(state.taken());
+            self.next = self.next.max(state.acknowledged);
+            (self.due_ms, self.attempts, self.duplicates) = (None, 0, 0);
+        } else if from_guest.segment_len() == 0 && self.next > state.acknowledged {
+            self.duplicates = self.duplicates.saturating_add(1);
+            if self.duplicates == DUPLICATES && state.acknowledged >= self.recovered {
+                (self.next, self.recovered) = (state.acknowledged, state.sent + 1);
+            }
+        }
+        true
+    }
+
+    fn accept<'a>(&mut self, from_guest: &TcpRepr<'a>, room: u64) -> &'a [u8] {
+        let state = &mut self.state;
+        let expected = sequence(state.output_base, state.received + u64::from(state.has_output_end));
+        let ahead = distance(from_guest.seq_number, expected);
+        if ahead > 0 {
+            self.acks_owed = DUPLICATES.min(self.acks_owed + u8::from(from_guest.segment_len() > 0));
+            return &[];
+        }
+        // An empty segment from the past is a keepalive or a window probe.
+        self.acks_owed = self.acks_owed.max(u8::from(ahead < 0 || from_guest.segment_len() > 0));
+        let new = from_guest.payload.get(ahead.unsigned_abs() as usize..).filter(|_| !state.has_output_end);
+        let Some(new) = new else { return &[] };
+        let taken = &new[..new.len().min(room as usize)];
+        state.received += taken.len() as u64;
+        state.has_output_end = from_guest.control == TcpControl::Fin && taken.len() == new.len();
+        taken
+    }
+
+    /// Sends what is due. `room` is the window to offer, and `flight` the limit on unacknowledged input. Returns false
+    /// if the frames had no room for all of it.
+    pub(crate) fn transmit(&mut self, now_ms: u64, room: u64, flight: u64, frames: &mut Frames) -> bool {
+        let is_late = self.due_ms.take_if(|due_ms| *due_ms <= now_ms).is_some();
+        self.attempts = self.attempts.saturating_add(is_late.into());
+        let (ends, base) = (self.state.ends, self.state.input_base);
+        let is_waiting = match self.state.phase {
+            Phase::Open => self.send_input(is_late, room, flight, frames),
+            Phase::Closed(_) => false,
+            _ if self.attempts >= ATTEMPTS_MAX => {
+                self.close(Ending::Refused);
+                false
+            }
+            _ if self.due_ms.is_some() => true,
+            Phase::Connecting => {
+                let syn = segment(ends, TcpControl::Syn, sequence(base.wrapping_sub(1), 0));
+                let (window_scale, max_seg_size) = (Some(SCALE), Some(*SEGMENT_BYTES.end()));
+                let window_len = room.min(u16::MAX.into()) as u16;
+                frames.tcp(ends, &TcpRepr { window_len, window_scale, max_seg_size, ..syn });
+                true
+            }
+            // The guest answers the probe with a reset if the first has worked, and else with the number that it wants.
+            Phase::Resetting => {
+                frames.tcp(ends, &segment(ends, TcpControl::Rst, sequence(base, self.state.sent)));
+                self.probe(0, frames);
+                true
+            }
+        };
+        if self.state.phase == Phase::Open && room > 0 {
+            // The window has opened by enough to be worth a frame.
+            let left = self.offered.saturating_sub(self.state.received);
+            let is_wider = room >= 2 * left && room - left >= u64::from(self.state.segment_bytes);
+            self.acks_owed = self.acks_owed.max((is_wider && !self.state.has_output_end).into());
+        }
+        for _ in 0..std::mem::take(&mut self.acks_owed) {
+            self.send(TcpControl::None, self.state.sent, 0, room, frames);
+        }
+        let wait_ms = (RETRANSMIT_MS << self.attempts.min(8)).min(RETRANSMIT_MS_MAX);
+        self.due_ms = is_waiting.then(|| self.due_ms.unwrap_or(now_ms + wait_ms));
+        frames.has_room()
+    }
+
+    /// Returns whether it waits for an acknowledgment or for the guest's window.
+    fn send_input(&mut self, is_late: bool, room: u64, flight: u64, frames: &mut Frames) -> bool {
+        let TcpState { acknowledged, guest_window, input_end, segment_bytes, .. } = self.state;
+        let segment_bytes = u64::from(segment_bytes);
+        if is_late {
+            (self.next, self.recovered) = (acknowledged, self.state.sent + 1);
+            if guest_window == 0 {
+                self.probe(room, frames);
+            }
+        }
+        // A guest that is merely slow is not sent everything twice.
+        let flight = if self.attempts > 0 { segment_bytes } else { flight.max(2 * segment_bytes) };
+        let limit = acknowledged + flight.min(guest_window.into());
+        while self.next < limit && frames.has_room() {
+            let ready = self.input.end().saturating_sub(self.next);
+            let count = self.input.piece(self.next, segment_bytes as usize).len() as u64;
+            let control = match count {
+                0 if input_end == Some(self.next) => TcpControl::Fin,
+                0 => break,
+                // A sliver of a window is used only when nothing is in flight.
+                _ if self.next + count > limit && self.next > acknowledged => break,
+                _ if count == ready => TcpControl::Psh,
+                _ => TcpControl::None,
+            };
+            let count = count.min(limit - self.next);
+            self.send(control, self.next, count as usize, room, frames);
+            self.next += count.max(1);
+            self.state.sent = self.state.sent.max(self.next);
+            self.acks_owed = if self.acks_owed == DUPLICATES { DUPLICATES } else { 0 };
+        }
+        self.next > acknowledged || self.input.len() > 0 || input_end == Some(acknowledged)
+    }
+
+    /// Sends a segment from the past, which the guest must answer.
+    fn probe(&mut self, room: u64, frames: &mut Frames) {
+        self.send(TcpControl::None, self.state.acknowledged.wrapping_sub(1), 0, room, frames);
+    }
+
+    fn send(&mut self, control: TcpControl, position: u64, count: usize, room: u64, frames: &mut Frames) {
+        let state = &self.state;
+        let scale = state.scale.map_or(0, |_| SCALE);
+        let window_len = (room >> scale).min(u16::MAX.into()) as u16;
+        self.offered =
+            state.received + if window_len == u16::MAX { room } else { u64::from(window_len) << scale };
+        let ack_number = Some(sequence(state.output_base, state.received + u64::from(state.has_output_end)));
+        let header = segment(state.ends, control, sequence(state.input_base, position));
+        frames.tcp(
+            state.ends,
+            &TcpRepr { ack_number, window_len, payload: self.input.piece(position, count), ..header },
+        );
+    }
+}
