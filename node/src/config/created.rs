@@ -170,11 +170,12 @@ impl ServiceSpec {
     /// The same with the recorded names of the boot files, which are text, unlike a node's paths.
     pub(crate) fn shown_on(&self, node: &NodeSettings) -> ServiceSettings {
         let (mut spec, offset) = (self.clone(), port_offset(node));
-        for forward in &mut spec.service.forwards {
-            if forward.listen.ip().is_unspecified() {
-                forward.listen.set_ip(node.service_address());
+        let tcp = spec.service.forwards.iter_mut().map(|forward| &mut forward.listen);
+        for listen in tcp.chain(spec.options.udp_forwards.iter_mut().map(|forward| &mut forward.listen)) {
+            if listen.ip().is_unspecified() {
+                listen.set_ip(node.service_address());
             }
-            forward.listen.set_port(forward.listen.port().saturating_add(offset));
+            listen.set_port(listen.port().saturating_add(offset));
         }
         let allows = |consent| node.options.allow.contains(&consent);
         let reach = Reach { host: allows(Consent::OutboundHost), lan: allows(Consent::OutboundLan) };

@@ -1,6 +1,7 @@
 //! A node's configuration: one TOML file, validated before any socket is bound. Unknown keys are errors.
 
 mod addresses;
+mod clients;
 mod consent;
 mod created;
 mod dns;
@@ -26,6 +27,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 use sustain_proto::{Details, NodeId};
 
+pub use clients::{ClientAddresses, UdpForward};
 pub use consent::Consent;
 pub use created::{BootFile, ServiceSpec, overlap};
 pub use dns::DnsConfig;

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::num::NonZeroU16;
 use std::ops::Deref;
 use std::path::PathBuf;
 
@@ -13,7 +14,9 @@ use sustain_proto::address::Address;
 use sustain_proto::{NodeId, ServiceName};
 use sustain_vmdriver::{Firmware, Reach};
 
-use super::{Bytes, Config, Consent, DnsRecords, DurabilityMode, Duration, ServiceConfig};
+use super::{
+    Bytes, ClientAddresses, Config, Consent, DnsRecords, DurabilityMode, Duration, ServiceConfig, UdpForward,
+};
 use crate::limits;
 
 /// Everything in a node's configuration file.
@@ -155,10 +158,31 @@ pub struct ServiceOptions {
     /// Whether output waits for replication. See [`ServiceSettings::is_sync`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub durability: Option<DurabilityMode>,
+    /// Whether the guest sees its clients' addresses. See [`ServiceSettings::has_real_addresses`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub client_addresses: Option<ClientAddresses>,
+    /// The guest's TCP ports whose connections start with a PROXY protocol header.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub proxy_protocol: Vec<NonZeroU16>,
+    /// The limit on concurrent TCP connections. See [`ServiceSettings::max_connections`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_connections: Option<u32>,
+    /// The UDP ports through which clients reach the service.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub udp_forwards: Vec<UdpForward>,
 }
 
 impl ServiceOptions {
-    pub(super) const KEYS: &[&str] = &["minority-takeover", "idle-interval", "site-durability", "durability"];
+    pub(super) const KEYS: &[&str] = &[
+        "minority-takeover",
+        "idle-interval",
+        "site-durability",
+        "durability",
+        "client-addresses",
+        "proxy-protocol",
+        "max-connections",
+        "udp-forwards",
+    ];
 }
 
 impl ServiceSettings {
