@@ -4,11 +4,15 @@
 mod backend;
 mod copies;
 pub(super) mod dial;
+#[allow(dead_code)]
+pub(super) mod header;
 mod ingress;
 mod replay;
 mod socket;
 #[cfg(test)]
 mod tests;
+#[allow(dead_code)]
+pub(super) mod udp_socket;
 mod waiting;
 
 use std::io;
