@@ -27,7 +27,7 @@ pub const VM_QUEUE: usize = 16;
 /// Reports from a VM thread that may wait for the service's driver.
 pub const VM_NOTES: usize = 64;
 
-/// Client connections that one node proxies at a time, per service. Fewer if the limit on open files is low.
+/// Client connections that one node proxies at a time, per service without a gateway. Fewer if the limit on open files is low.
 pub const CLIENTS_MAX: usize = 1_536;
 
 /// Connections that wait to be accepted on a service's port: Linux's default for `net.core.somaxconn`, which caps it.
@@ -75,6 +75,12 @@ pub const CLIENTS_WATCH: Duration = Duration::from_secs(1);
 /// How long a client's connection is held while there is no primary, unless the service configures another time. A
 /// takeover takes a few seconds, and most clients wait that long.
 pub const CLIENT_HOLD: Duration = Duration::from_secs(10);
+
+/// How long the connections that a gateway can resume wait for a primary.
+pub(crate) const CLIENT_PATIENCE: Duration = Duration::from_secs(120);
+
+/// The bytes that are read from a tunnel or written to it at once.
+pub(crate) const TUNNEL_BATCH_BYTES: usize = 64 << 10;
 
 /// The delay before another attempt to connect a client to the primary: a tenth of a typical restore.
 pub const CLIENT_RETRY: Duration = Duration::from_millis(100);

@@ -33,6 +33,7 @@ mod firewall;
 #[cfg(any(test, feature = "testing"))]
 #[doc(hidden)]
 pub mod fuzzing;
+mod gateway;
 mod guest;
 pub mod images;
 pub mod limits;
@@ -56,6 +57,7 @@ pub use error::{
     CheckError, ControlError, ErrorKind, ExitReport, GuestError, ImageError, ProgramError, QmpError,
     SnapshotError, StartError, StopError,
 };
+pub use gateway::{Gateway, GatewayTunnel};
 pub use guest::{CHANNEL_PORT, ChannelInput, ChannelLink};
 pub use qemu::{KvmState, Ovmf, QemuDriver, find_ovmf, kvm_state};
 pub use run_dir::remove_left_behind;

@@ -444,6 +444,9 @@ pub(crate) const FIREWALL_QUEUE_BYTES_MAX: usize = 4 << 20;
 /// Frames that wait for a checkpoint. Further ones are dropped, which slows the guest's senders down.
 pub(crate) const FIREWALL_HELD_BYTES_MAX: usize = 4 << 20;
 
+/// How long the thread that reads the guest's frames sleeps at most after activity. No new timer expires sooner.
+pub(crate) const GATEWAY_DOZE_MS: u64 = 200;
+
 /// How long the firewall relies on the host's addresses and routes before it reads them again.
 pub(crate) const FIREWALL_ROUTES_AGE_MAX: Duration = Duration::from_secs(1);
 

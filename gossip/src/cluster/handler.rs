@@ -80,6 +80,18 @@ pub trait Handler: Send + Sync + 'static {
         Box::pin(incoming.refuse("this node keeps no checkpoint logs"))
     }
 
+    /// Serves a peer's [`Cluster::open_tunnel`](crate::Cluster::open_tunnel), as [`Handler::connect`] serves a client.
+    fn tunnel(
+        &self,
+        from: NodeId,
+        service: ServiceName,
+        id: u64,
+        incoming: IncomingForward,
+    ) -> BoxFuture<()> {
+        drop((from, service, id));
+        Box::pin(incoming.refuse("this node runs no services"))
+    }
+
     /// A peer became reachable or unreachable. Every peer starts as unreachable. Calls for one peer arrive in order.
     fn peer_changed(&self, peer: NodeId, reachable: bool);
 

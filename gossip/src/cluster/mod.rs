@@ -429,14 +429,52 @@ impl Cluster {
         service: ServiceName,
         guest_port: NonZeroU16,
     ) -> Result<ForwardStream, RequestError> {
-        let request = AnyRequest::Call(service.clone(), Call::Probe { guest_port });
-        match self
-            .until_stopped(forward::open(&self.layers.net, Exchange { to, what: "a probe" }, request))
+        self.forward_as(Exchange { to, what: "a probe" }, service, guest_port, Call::Probe { guest_port })
             .await
-        {
-            Err(RequestError::Unspoken { .. }) => self.forward(to, service, guest_port).await,
+    }
+
+    /// As [`Cluster::forward`], and tells the client's address unless the peer has wire version 4.
+    ///
+    /// # Errors
+    /// As for [`Cluster::forward`].
+    pub async fn forward_from(
+        &self,
+        to: NodeId,
+        service: ServiceName,
+        guest_port: NonZeroU16,
+        address: std::net::SocketAddr,
+    ) -> Result<ForwardStream, RequestError> {
+        let call = Call::Client { guest_port, address };
+        self.forward_as(Exchange { to, what: "a client's connection" }, service, guest_port, call).await
+    }
+
+    async fn forward_as(
+        &self,
+        exchange: Exchange,
+        service: ServiceName,
+        guest_port: NonZeroU16,
+        call: Call,
+    ) -> Result<ForwardStream, RequestError> {
+        let request = AnyRequest::Call(service.clone(), call);
+        match self.until_stopped(forward::open(&self.layers.net, exchange, request)).await {
+            Err(RequestError::Unspoken { .. }) => self.forward(exchange.to, service, guest_port).await,
             outcome => outcome,
         }
+    }
+
+    /// Opens a tunnel to the gateway of a service's VM on a peer. See [`Call::Tunnel`].
+    ///
+    /// # Errors
+    /// The peer is unknown or unreachable, speaks an older wire version, or refuses.
+    pub async fn open_tunnel(
+        &self,
+        to: NodeId,
+        service: ServiceName,
+        id: u64,
+    ) -> Result<ForwardStream, RequestError> {
+        let (exchange, request) =
+            (Exchange { to, what: "a tunnel" }, AnyRequest::Call(service, Call::Tunnel { id }));
+        self.until_stopped(forward::open(&self.layers.net, exchange, request)).await
     }
 
     /// Opens a stream to a peer's replica of a service's checkpoint log. Its bytes go before those of clients.

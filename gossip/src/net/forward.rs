@@ -2,6 +2,7 @@
 
 use std::future::Future;
 use std::io;
+use std::net::SocketAddr;
 use std::num::NonZeroU16;
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -97,6 +98,7 @@ impl Drop for ForwardStream {
 pub struct IncomingForward {
     stream: ForwardStream,
     is_probe: bool,
+    address: Option<SocketAddr>,
 }
 
 impl IncomingForward {
@@ -104,6 +106,12 @@ impl IncomingForward {
     #[must_use]
     pub const fn is_probe(&self) -> bool {
         self.is_probe
+    }
+
+    /// The client's address, if the peer has told it.
+    #[must_use]
+    pub const fn address(&self) -> Option<SocketAddr> {
+        self.address
     }
 
     /// Accepts the client and returns its stream.
@@ -168,6 +176,8 @@ pub(crate) enum Purpose {
     Client(NonZeroU16),
     /// The replica of the checkpoint log.
     Log,
+    /// The gateway, for the entry node with this id.
+    Tunnel(u64),
 }
 
 /// Reads the request that opens a stream of the forward lane.
@@ -176,14 +186,21 @@ pub(crate) async fn receive(
     peer: NodeId,
     (mut send, mut receive): (SendStream, RecvStream),
 ) -> Option<(ServiceName, Purpose, IncomingForward)> {
-    let (service, purpose, is_probe) = match read_any(net, peer, Lane::Forward, &mut send, &mut receive)
-        .await?
-    {
+    let (mut is_probe, mut address) = (false, None);
+    let (service, purpose) = match read_any(net, peer, Lane::Forward, &mut send, &mut receive).await? {
         AnyRequest::Request(Request::Connect { service, guest_port }) => {
-            (service, Purpose::Client(guest_port), false)
+            (service, Purpose::Client(guest_port))
         }
-        AnyRequest::Call(service, Call::Probe { guest_port }) => (service, Purpose::Client(guest_port), true),
-        AnyRequest::Call(service, Call::Log) => (service, Purpose::Log, false),
+        AnyRequest::Call(service, Call::Probe { guest_port }) => {
+            is_probe = true;
+            (service, Purpose::Client(guest_port))
+        }
+        AnyRequest::Call(service, Call::Client { guest_port, address: client }) => {
+            address = Some(client);
+            (service, Purpose::Client(guest_port))
+        }
+        AnyRequest::Call(service, Call::Log) => (service, Purpose::Log),
+        AnyRequest::Call(service, Call::Tunnel { id }) => (service, Purpose::Tunnel(id)),
         // No other request belongs on this lane.
         _ => return None,
     };
@@ -191,5 +208,5 @@ pub(crate) async fn receive(
     if matches!(purpose, Purpose::Log) {
         stream.prioritize();
     }
-    Some((service, purpose, IncomingForward { stream, is_probe }))
+    Some((service, purpose, IncomingForward { stream, is_probe, address }))
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sustain_proto::Manifest;
+use sustain_proto::{Manifest, StoreFormat};
 use sustain_vmdriver::{
     CommandDriver, CommandSettings, DiskSpec, Firmware, MachineSpec, PortForward, VmDriver, VmSpec, limits,
 };
@@ -62,6 +62,7 @@ pub fn machine_of(service: &ServiceSettings) -> MachineSpec {
     if service.is_created {
         machine.reach = service.reach;
     }
+    machine.gateway = service.vm.as_ref().map(|_| gateway_of(service));
     if let Some(cpu) = &hardware.cpu {
         machine.vm.cpu.clone_from(cpu);
     }
@@ -69,6 +70,24 @@ pub fn machine_of(service: &ServiceSettings) -> MachineSpec {
         machine.vm.machine.clone_from(name);
     }
     machine
+}
+
+fn gateway_of(service: &ServiceSettings) -> sustain_gateway::Settings {
+    let mut settings = sustain_gateway::Settings::default();
+    settings.has_real_addresses = service.has_real_addresses();
+    settings.tcp_ports = service.forwards.iter().map(|forward| forward.guest_port.get()).collect();
+    settings.udp_ports = service.udp_forwards().iter().map(|forward| forward.guest_port.get()).collect();
+    settings.connections_max = service.max_connections();
+    settings.grace_ms = settings.grace_ms.max(service.hold.as_millis());
+    settings
+}
+
+/// Whether the service's VM may have a gateway. Nodes before wire version 5 cannot restore its snapshots, so it needs
+/// something that rules those out.
+pub(crate) fn may_have_gateway(service: &ServiceSettings, format: StoreFormat) -> bool {
+    let excludes_old_nodes =
+        service.needs_gateway() || service.is_sync() || machine_of(service).self_contained;
+    service.vm.is_some() && (format != StoreFormat::V1 || excludes_old_nodes)
 }
 
 /// Returns an error message if `driver` cannot have taken this snapshot, which means that files were pushed under the

@@ -25,11 +25,12 @@ pub(crate) fn raise() -> u64 {
     }
 }
 
-/// The concurrent clients allowed per service.
-pub(crate) fn clients_max(limit: u64, services: usize) -> usize {
-    let left = limit.saturating_sub(DESCRIPTORS_RESERVED) / CLIENT_DESCRIPTORS;
+/// The concurrent clients that the limit on open files allows per service. A gateway needs no socket for a client.
+pub(crate) fn clients_max(limit: u64, services: usize, has_gateway: bool) -> usize {
+    let (descriptors, most) = if has_gateway { (1, usize::MAX) } else { (CLIENT_DESCRIPTORS, CLIENTS_MAX) };
+    let left = limit.saturating_sub(DESCRIPTORS_RESERVED) / descriptors;
     let each = usize::try_from(left).unwrap_or(usize::MAX) / services.max(1);
-    each.clamp(1, CLIENTS_MAX)
+    each.clamp(1, most)
 }
 
 /// The number of clients that one service may have at a time.
@@ -57,9 +58,8 @@ impl ClientLimit {
             self.limit -= self.slots.forget_permits(self.limit - wanted);
         }
         let is_reached = self.saturation.check(self.slots.available_permits(), self.limit);
-        is_reached.then(|| {
-            format!("the client limit ({wanted} at a time) is reached: new clients wait for a free slot")
-        })
+        is_reached
+            .then(|| format!("the client limit ({wanted} at a time) is reached: further clients are refused"))
     }
 }
 
@@ -87,13 +87,14 @@ mod tests {
     /// With the usual limit of 1,024 files, 512 clients left none for the VM, the store and the peers.
     #[test]
     fn clients_leave_descriptors_for_everything_else() {
-        assert_eq!(clients_max(1_024, 1), 384);
-        assert_eq!(clients_max(1_024, 3), 128);
-        assert_eq!(clients_max(DESCRIPTORS_WANTED, 2), CLIENTS_MAX);
-        assert_eq!(clients_max(u64::MAX, 1), CLIENTS_MAX);
+        assert_eq!(clients_max(1_024, 1, false), 384);
+        assert_eq!(clients_max(1_024, 3, false), 128);
+        assert_eq!(clients_max(DESCRIPTORS_WANTED, 2, false), CLIENTS_MAX);
+        assert_eq!(clients_max(u64::MAX, 1, false), CLIENTS_MAX);
+        assert_eq!(clients_max(20_000, 1, true), 19_744);
         // Serving one is better than serving none.
-        assert_eq!(clients_max(100, 1), 1);
-        assert_eq!(clients_max(1_024, 0), 384);
+        assert_eq!(clients_max(100, 1, false), 1);
+        assert_eq!(clients_max(1_024, 0, false), 384);
     }
 
     #[test]

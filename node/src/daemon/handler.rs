@@ -24,7 +24,7 @@ use crate::names::Names;
 use crate::replica::follow::follow_rebase;
 use crate::replica::log::LogReplicas;
 use crate::replica::{ballot, format};
-use crate::service::{STOPPING, ServiceHandle, serve_forwarded};
+use crate::service::{STOPPING, ServiceHandle, serve_forwarded, serve_tunnel};
 
 /// The node's side of the cluster.
 pub(crate) struct NodeHandler {
@@ -150,9 +150,22 @@ impl Handler for NodeHandler {
         guest_port: NonZeroU16,
         incoming: IncomingForward,
     ) -> BoxFuture<()> {
-        match self.services.handle(&service).as_ref().map(ServiceHandle::target) {
-            Some(target) => Box::pin(serve_forwarded(target, guest_port, incoming)),
-            None => Box::pin(async move { incoming.refuse("there is no such service").await }),
+        match self.services.handle(&service) {
+            Some(it) => Box::pin(serve_forwarded(it.target(), it.entry().clone(), guest_port, incoming)),
+            None => Box::pin(incoming.refuse("there is no such service")),
+        }
+    }
+
+    fn tunnel(
+        &self,
+        from: NodeId,
+        service: ServiceName,
+        id: u64,
+        incoming: IncomingForward,
+    ) -> BoxFuture<()> {
+        match self.services.handle(&service) {
+            Some(service) => Box::pin(serve_tunnel(service.target(), from, id, incoming)),
+            None => Box::pin(incoming.refuse("there is no such service")),
         }
     }
 

@@ -15,7 +15,7 @@ use super::wanted::Wanted;
 use crate::api::table::Entry;
 use crate::config::drivers::machine_of;
 use crate::definitions::{Definition, Lease};
-use crate::service::{self, Endpoints, Hook, ServiceHandle, ServiceTask};
+use crate::service::{self, Endpoints, Hook, ServiceHandle, ServiceTask, Uplink};
 
 pub(super) struct Instance {
     pub(super) wanted: Wanted,
@@ -76,6 +76,16 @@ impl Instance {
             all.wait().await;
             drop(lease);
         });
+        let uplink = Uplink {
+            service: handle.name().clone(),
+            cluster: node.cluster.clone(),
+            entry: handle.entry().clone(),
+            target: handle.target(),
+            waiting: handle.waiting(),
+            tasks: tasks.clone(),
+            cancel: cancel.clone(),
+        };
+        tasks.spawn(uplink.run());
         let clients = ClientLimit::new(clients_max);
         let mut ports = Ports {
             handle: handle.clone(),

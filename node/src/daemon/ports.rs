@@ -10,8 +10,8 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::config::{ForwardConfig, ServiceConfig};
-use crate::service::{self, ClientPort, ServiceHandle};
+use crate::config::{ForwardConfig, ServiceSettings};
+use crate::service::{self, ClientPort, DatagramSocket, ServiceHandle};
 
 pub(super) struct Ports {
     pub(super) handle: ServiceHandle,
@@ -35,15 +35,29 @@ struct PortSettings {
     forward: ForwardConfig,
     hold: Duration,
     is_merged: bool,
+    is_vm: bool,
+    has_header: bool,
+    is_udp: bool,
 }
 
 impl Ports {
     /// Listens on exactly the service's ports. A port that is unchanged stays open, and no connection is ended.
-    /// `bound` is empty, or has a listener for each port of a service that is starting.
-    pub(super) async fn update(&mut self, service: &ServiceConfig, mut bound: Vec<TcpListener>) {
+    /// `bound` is empty, or has a listener for each TCP port of a service that is starting.
+    pub(super) async fn update(&mut self, service: &ServiceSettings, mut bound: Vec<TcpListener>) {
         let (hold, is_merged) = (Duration::from_millis(service.hold.as_millis()), service.merge.is_some());
-        let settings = |forward: &ForwardConfig| PortSettings { forward: forward.clone(), hold, is_merged };
-        let wanted: Vec<PortSettings> = service.forwards.iter().map(settings).collect();
+        self.handle.entry().with(|entry| entry.set_merged(is_merged));
+        let settings = |forward: ForwardConfig, is_udp: bool| {
+            let has_header = !is_udp && service.uses_proxy_protocol(forward.guest_port);
+            PortSettings { forward, hold, is_merged, is_vm: service.vm.is_some(), has_header, is_udp }
+        };
+        let udp = service.udp_forwards().iter().map(|forward| {
+            settings(
+                ForwardConfig { listen: forward.listen, guest_port: forward.guest_port, refusal: None },
+                true,
+            )
+        });
+        let tcp = service.forwards.iter().map(|forward| settings(forward.clone(), false));
+        let wanted: Vec<PortSettings> = tcp.chain(udp).collect();
         for port in std::mem::take(&mut self.open) {
             match port.accepting {
                 Ok(_) if wanted.contains(&port.settings) => self.open.push(port),
@@ -60,13 +74,24 @@ impl Ports {
                 continue;
             }
             let listen = settings.forward.listen;
-            let listener =
-                if bound.is_empty() { TcpListener::bind(listen).await } else { Ok(bound.remove(0)) };
-            let accepting = listener.map(|listener| self.accept(listener, &settings));
+            let accepting = if settings.is_udp {
+                DatagramSocket::bind(listen).await.map(|socket| self.receive(socket, &settings))
+            } else {
+                let listener =
+                    if bound.is_empty() { TcpListener::bind(listen).await } else { Ok(bound.remove(0)) };
+                listener.map(|listener| self.accept(listener, &settings))
+            };
+            let suffix = if settings.is_udp { "/udp" } else { "" };
             let accepting =
-                accepting.map_err(|error| format!("this node cannot listen on {listen}: {error}"));
+                accepting.map_err(|error| format!("this node cannot listen on {listen}{suffix}: {error}"));
             self.open.push(Port { settings, accepting });
         }
+    }
+
+    fn receive(&self, socket: DatagramSocket, settings: &PortSettings) -> JoinHandle<()> {
+        let served = self.handle.entry().clone().serve_datagrams(socket, settings.forward.guest_port);
+        let cancel = self.cancel.clone();
+        self.tasks.spawn(async move { _ = cancel.run_until_cancelled(served).await })
     }
 
     fn accept(&self, listener: TcpListener, settings: &PortSettings) -> JoinHandle<()> {
@@ -78,6 +103,8 @@ impl Ports {
             target: handle.target(),
             newest: handle.newest(),
             copies: handle.copies().clone(),
+            entry: settings.is_vm.then(|| handle.entry().clone()),
+            has_header: settings.has_header,
             slots: self.slots.clone(),
             waiting: handle.waiting(),
             hold: settings.hold,

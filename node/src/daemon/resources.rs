@@ -12,7 +12,7 @@ use tokio_util::task::TaskTracker;
 
 use super::wanted::Wanted;
 use crate::api::table::ServiceTable;
-use crate::config::drivers::{driver_of, machine_of};
+use crate::config::drivers::{driver_of, machine_of, may_have_gateway};
 use crate::config::{NodeSettings, ServiceSettings};
 use crate::events::{EventLog, Happening};
 use crate::logic::MachineConfig;
@@ -105,6 +105,7 @@ impl Resources {
         VmSettings {
             service: service.name.clone(),
             spec: machine_of(service),
+            always_has_gateway: may_have_gateway(service, sustain_proto::StoreFormat::V1),
             interval: Duration::from_millis(service.interval.as_millis()),
             idle_interval: Duration::from_millis(service.idle_interval().as_millis()),
             is_probed: service.probe.is_some(),

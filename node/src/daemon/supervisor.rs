@@ -20,6 +20,7 @@ use super::instance::{Instance, Reserved};
 use super::resources::Resources;
 use super::wanted::{self, Wanted};
 use crate::api::boot_files::BootFiles;
+use crate::config::drivers::may_have_gateway;
 use crate::config::{Consent, NodeSettings};
 use crate::definitions::{Definition, Definitions};
 use crate::limits;
@@ -47,6 +48,11 @@ pub(super) struct Supervisor {
     hosts_checked: Instant,
 }
 
+fn client_limit(node: &Resources, descriptors: u64, services: usize, wanted: &Wanted) -> usize {
+    let has_gateway = may_have_gateway(&wanted.settings, node.store.format());
+    clients_max(descriptors, services, has_gateway).min(wanted.settings.max_connections())
+}
+
 impl Supervisor {
     pub(super) fn new(
         node: Resources,
@@ -71,8 +77,8 @@ impl Supervisor {
     /// Starts a service.
     pub(super) async fn start(&mut self, wanted: Wanted, reserved: Reserved) -> std::io::Result<()> {
         let name = wanted.settings.name.clone();
-        let limit =
-            clients_max(self.descriptors, self.node.config.services.len().max(self.instances.len() + 1));
+        let services = self.node.config.services.len().max(self.instances.len() + 1);
+        let limit = client_limit(&self.node, self.descriptors, services, &wanted);
         let (instance, ended) = Instance::start(&self.node, wanted, reserved, limit).await?;
         self.node.table.put(instance.wanted.entry(&instance.handle));
         self.ends.insert(name.clone(), ended);
@@ -187,7 +193,7 @@ impl Supervisor {
         if is_host_due {
             self.hosts_checked = Instant::now();
         }
-        let limit = clients_max(self.descriptors, self.instances.len());
+        let services = self.instances.len();
         for (name, instance) in &mut self.instances {
             if instance.ports.problems().next().is_some() {
                 instance.ports.update(&instance.wanted.settings, Vec::new()).await;
@@ -195,6 +201,7 @@ impl Supervisor {
             if is_host_due && instance.obstacle.is_some() && instance.wanted.settings.is_created {
                 instance.check_again(&self.node).await;
             }
+            let limit = client_limit(&self.node, self.descriptors, services, &instance.wanted);
             if let Some(what) = instance.clients.check(limit) {
                 self.node.report(name, what);
             }

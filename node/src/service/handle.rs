@@ -10,7 +10,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use super::command::{Answer, Command, LossRequest, STOPPING};
-use super::proxy::{Copies, WaitingClients};
+use super::proxy::{Copies, SharedEntry, WaitingClients};
 use super::status::{DrillReport, Fate, Loss, ServiceHealth, ServiceStatus};
 use super::types::requests::{Progress, Request, Response};
 use super::types::vitals::Vitals;
@@ -33,6 +33,7 @@ pub(crate) struct ServiceHandle {
     primary_clock: Arc<PrimaryClock>,
     vm_calls: Arc<Semaphore>,
     proxies: Arc<Mutex<Vec<NodeId>>>,
+    entry: Arc<SharedEntry>,
 }
 
 /// The calls of [`ServiceHandle::with_vm`] that may wait in the VM thread's queue, which must keep room for a stop.
@@ -65,6 +66,7 @@ impl ServiceHandle {
             primary_clock: Arc::default(),
             vm_calls: Arc::new(Semaphore::new(VM_CALLS_MAX)),
             proxies: Arc::default(),
+            entry: Arc::default(),
             name,
             commands: sender.clone(),
             target: target.subscribe(),
@@ -128,6 +130,10 @@ impl ServiceHandle {
 
     pub(crate) fn copies(&self) -> &Arc<Copies> {
         &self.copies
+    }
+
+    pub(crate) const fn entry(&self) -> &Arc<SharedEntry> {
+        &self.entry
     }
 
     pub(crate) fn waiting(&self) -> WaitingClients {

@@ -30,7 +30,7 @@ pub(crate) use jobs::hook::{Hook, run_hook};
 pub(crate) use jobs::host::{ReserveDisk, definition_of, printable};
 pub(crate) use jobs::merge::Helper;
 pub(crate) use jobs::probe::Prober;
-pub(crate) use proxy::{ClientPort, serve_clients, serve_forwarded};
+pub(crate) use proxy::{ClientPort, DatagramSocket, Uplink, serve_clients, serve_forwarded, serve_tunnel};
 pub use status::{
     Conflict, ConflictKind, DrillReport, Fate, LogStatus, LogVoter, Loss, Problem, ServiceHealth,
     ServiceStatus, SiteStatus, SnapshotPace, Standby, Unmerged,

@@ -1,5 +1,6 @@
 //! Requests and answers added in wire version 5. [`Request`] and `Response` are exhaustive and cannot grow.
 
+use std::net::SocketAddr;
 use std::num::NonZeroU16;
 
 use serde::{Deserialize, Serialize};
@@ -43,6 +44,19 @@ pub enum Call {
     /// Opens a stream to the replica of the checkpoint log, and is answered like [`Request::Connect`]. The log defines
     /// the messages that follow.
     Log,
+    /// Opens a tunnel to the VM's gateway, and is answered like [`Request::Connect`]. The gateway defines the messages
+    /// that follow.
+    Tunnel {
+        /// Changes when the sender has lost its clients' connections.
+        id: u64,
+    },
+    /// As [`Request::Connect`], and answered like it, with the client's address.
+    Client {
+        /// The port inside the guest.
+        guest_port: NonZeroU16,
+        /// The client's address.
+        address: SocketAddr,
+    },
 }
 
 fn control_bytes<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
@@ -104,7 +118,9 @@ impl AnyRequest {
     pub const fn lane(&self) -> Lane {
         match self {
             Self::Request(request) => request.lane(),
-            Self::Call(_, Call::Probe { .. } | Call::Log) => Lane::Forward,
+            Self::Call(_, Call::Probe { .. } | Call::Log | Call::Tunnel { .. } | Call::Client { .. }) => {
+                Lane::Forward
+            }
             Self::Call(..) | Self::Definitions(_) => Lane::Control,
         }
     }

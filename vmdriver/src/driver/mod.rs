@@ -17,6 +17,7 @@ use sustain_proto::RegionName;
 use sustain_store::{RegionSource, RestoreTarget};
 
 use crate::error::{CheckError, ControlError, ExitReport, GuestError, SnapshotError, StartError, StopError};
+use crate::gateway::Gateway;
 use crate::spec::{Accel, MachineSpec, PortForward, VmSpec};
 
 pub(crate) use blocks::chunk_bytes;
@@ -286,6 +287,16 @@ pub trait Vm: Send {
 
     /// The serial console, or `None` if the driver has none.
     fn console(&self) -> Option<Arc<dyn Console>> {
+        None
+    }
+
+    /// The gateway, if the VM is powered on and has one.
+    fn gateway(&self) -> Option<Gateway> {
+        None
+    }
+
+    /// Why clients do not reach the guest as [`MachineSpec::gateway`] asks. Does not block.
+    fn gateway_warning(&self) -> Option<String> {
         None
     }
 

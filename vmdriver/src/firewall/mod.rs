@@ -1,8 +1,10 @@
-//! Keeps a guest with outbound access from its host and from that host's network, and delays its outbound frames
-//! until they are covered by a committed checkpoint.
+//! Takes a guest's frames. Those of its clients' connections go to the gateway. Of the others, it drops what would reach
+//! the host or its network without consent, and delays the rest until a committed checkpoint covers them.
 //!
 //! ```text
 //! guest ──▶ QEMU's filter-redirector ──▶ this thread ──▶ QEMU's user network ──▶ the host's sockets
+//!   ▲                                         ▼
+//!   └────── a second filter-redirector ◀── gateway
 //! ```
 //! QEMU passes no frame by itself, so the guest is cut off if the thread ends. The filter has no state in a snapshot.
 
@@ -22,16 +24,18 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd, poll};
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, SendFlags, recv, send};
 use serde_json::json;
+use sustain_gateway::Uplink;
 use sustain_proto::ServiceName;
 
 use crate::error::QmpError;
+use crate::gateway::{Gateway, Wake};
 use crate::limits::{
     FIREWALL_FRAME_BYTES_MAX, FIREWALL_ROUTES_AGE_MAX, FIREWALL_ROUTES_BYTES_MAX, QMP_COMMAND_TIMEOUT,
 };
@@ -42,7 +46,11 @@ use packet::{Verdict, judge};
 use routes::{Place, Routes};
 use stream::Stream;
 
-/// QEMU's ids for the two character devices.
+/// Makes QEMU refuse the gateway's filter, to test the fallback.
+const NO_GATEWAY_VARIABLE: &str = "SUSTAIN_TEST_NO_GATEWAY";
+
+/// QEMU's ids for the character devices.
+const TO_GUEST: &str = "gateway-in";
 const FROM_GUEST: &str = "firewall-out";
 const TO_NETWORK: &str = "firewall-in";
 
@@ -70,7 +78,23 @@ pub(crate) struct Firewall {
     from_guest: UnixStream,
     /// The guest's forwarded ports.
     forwarded: Arc<Mutex<Vec<u16>>>,
+    gateway: Option<Attached>,
+    woken: Arc<OwnedFd>,
     thread: Option<JoinHandle<()>>,
+}
+
+/// A gateway, and its way to the guest.
+#[derive(Debug, Clone)]
+struct Attached {
+    gateway: Gateway,
+    uplink: Uplink,
+    to_guest: Arc<UnixStream>,
+}
+
+fn waker(woken: &Arc<OwnedFd>) -> Wake {
+    let counter = Arc::clone(woken);
+    // This fails only if the counter is full, and the thread is then awake.
+    Arc::new(move || _ = rustix::io::write(&counter, &1_u64.to_le_bytes()))
 }
 
 impl Firewall {
@@ -80,7 +104,22 @@ impl Firewall {
         netdev: &str,
         service: ServiceName,
         policy: Policy,
+        gateway: Option<(Gateway, Uplink)>,
     ) -> Result<Self, QmpError> {
+        let inject = |(gateway, uplink)| {
+            let to_guest = Arc::new(qmp.connect_chardev("chardev-add", TO_GUEST)?);
+            let is_refused = std::env::var_os(NO_GATEWAY_VARIABLE).is_some_and(|value| value == "1");
+            let filter = json!({
+                "qom-type": if is_refused { "filter-absent" } else { "filter-redirector" }, "id": "gateway0",
+                "netdev": netdev, "queue": "tx", "indev": TO_GUEST,
+            });
+            qmp.execute("object-add", filter, QMP_COMMAND_TIMEOUT).map(|_| Attached {
+                gateway,
+                uplink,
+                to_guest,
+            })
+        };
+        let gateway = gateway.map(inject).transpose()?;
         let from_guest = qmp.connect_chardev("chardev-add", FROM_GUEST)?;
         let to_network = qmp.connect_chardev("chardev-add", TO_NETWORK)?;
         let filter = json!({
@@ -88,7 +127,8 @@ impl Firewall {
             "outdev": FROM_GUEST, "indev": TO_NETWORK,
         });
         qmp.execute("object-add", filter, QMP_COMMAND_TIMEOUT)?;
-        Self::start(from_guest, to_network, service, policy).map_err(|source| QmpError::Io { source })
+        Self::start(from_guest, to_network, service, policy, gateway)
+            .map_err(|source| QmpError::Io { source })
     }
 
     fn start(
@@ -96,12 +136,13 @@ impl Firewall {
         to_network: UnixStream,
         service: ServiceName,
         policy: Policy,
+        gateway: Option<Attached>,
     ) -> io::Result<Self> {
         let (frames, forwarded) = (from_guest.try_clone()?, Arc::new(Mutex::new(Vec::new())));
         let woken = Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
-        let ports = Arc::clone(&forwarded);
+        let (ports, counter, attached) = (Arc::clone(&forwarded), Arc::clone(&woken), gateway.clone());
         let thread = thread::Builder::new().name("vm-firewall".into()).spawn(move || {
-            match relay(&frames, &to_network, &woken, &service, &policy, &ports) {
+            match relay(&frames, &to_network, &counter, &service, &policy, &ports, attached.as_ref()) {
                 Ok(()) | Err(Errno::PIPE | Errno::CONNRESET) => {}
                 Err(error) => {
                     tracing::error!(%service, %error, "the firewall failed; the guest has no network")
@@ -110,7 +151,18 @@ impl Firewall {
             // QEMU would otherwise block in its next write.
             let _ = frames.shutdown(std::net::Shutdown::Both);
         })?;
-        Ok(Self { from_guest, forwarded, thread: Some(thread) })
+        Ok(Self { from_guest, forwarded, gateway, woken, thread: Some(thread) })
+    }
+
+    pub(crate) fn gateway(&self) -> Option<&Gateway> {
+        self.gateway.as_ref().map(|attached| &attached.gateway)
+    }
+
+    /// Lets the gateway send. The guest must have its state, because loading that discards frames.
+    pub(crate) fn plug_gateway(&self) {
+        if let Some(Attached { gateway, uplink, to_guest }) = &self.gateway {
+            gateway.plug(Arc::clone(to_guest), waker(&self.woken), *uplink);
+        }
     }
 
     /// Sets the forwards, whose connections are not held.
@@ -168,41 +220,48 @@ fn relay(
     service: &ServiceName,
     policy: &Policy,
     forwarded: &Mutex<Vec<u16>>,
+    attached: Option<&Attached>,
 ) -> Result<(), Errno> {
     let (mut stream, mut buffer) = (Stream::default(), vec![0; FIREWALL_FRAME_BYTES_MAX]);
     let (mut destinations, mut held) = (Destinations::default(), Held::default());
     let hold = policy.hold.as_ref().map(|hold| &*hold.0);
-    let counter = Arc::clone(woken);
-    let wake: Arc<dyn Fn() + Send + Sync> = Arc::new(move || {
-        // This fails only if the counter is full, and the thread is then awake.
-        let _ = rustix::io::write(&counter, &1_u64.to_le_bytes());
-    });
+    let wake = waker(woken);
     hold.inspect(|hold| hold.watch(Arc::downgrade(&wake)));
-    let mut released = 0;
+    let (mut released, mut sleep, mut is_blocked) = (0, None::<Duration>, false);
     loop {
+        let room = |is_wanted| if is_wanted { PollFlags::OUT } else { PollFlags::empty() };
         let mut sockets = [
             PollFd::new(woken, PollFlags::IN),
             PollFd::new(from_guest, PollFlags::IN),
-            PollFd::new(to_network, PollFlags::OUT),
+            PollFd::new(to_network, room(!stream.output.is_empty() || held.is_due(released))),
+            PollFd::new(attached.map_or(to_network, |attached| &attached.to_guest), room(is_blocked)),
         ];
-        let watched = if stream.output.is_empty() && !held.is_due(released) { 2 } else { 3 };
-        unless_transient(poll(&mut sockets[..watched], None))?;
+        unless_transient(poll(&mut sockets, sleep.and_then(|sleep| sleep.try_into().ok()).as_ref()))?;
         if !sockets[0].revents().is_empty() {
             // Before `released` is read, so that no wake-up is lost.
             unless_transient(rustix::io::read(woken, &mut [0; 8]))?;
         }
-        if let Some((bytes, _)) = unless_transient(recv(from_guest, &mut buffer[..], RecvFlags::DONTWAIT))? {
-            if bytes == 0 {
-                return Ok(());
+        let bytes = match unless_transient(recv(from_guest, &mut buffer[..], RecvFlags::DONTWAIT))? {
+            Some((0, _)) => return Ok(()),
+            received => received.map_or(0, |(bytes, _)| bytes),
+        };
+        // The guest has already sent all of these frames, so one ticket covers them.
+        let mut ticket = None;
+        let mut passes = |frame: &[u8]| {
+            destinations.allow(frame, policy.reach, service)
+                && hold.is_none_or(|hold| {
+                    held.admit(frame, &forwarded.lock(), || *ticket.get_or_insert_with(|| hold.ticket()))
+                })
+        };
+        match attached {
+            Some(Attached { gateway, .. }) => {
+                (sleep, is_blocked) = gateway.step(bytes > 0, |router, moment| {
+                    stream.push(&buffer[..bytes], |frame| {
+                        !router.receive_frame(frame, moment) && passes(frame)
+                    });
+                });
             }
-            // The guest has already sent all of these frames, so one ticket covers them.
-            let (mut ticket, forwarded) = (None, forwarded.lock().clone());
-            stream.push(&buffer[..bytes], |frame| {
-                destinations.allow(frame, policy.reach, service)
-                    && hold.is_none_or(|hold| {
-                        held.admit(frame, &forwarded, || *ticket.get_or_insert_with(|| hold.ticket()))
-                    })
-            });
+            None => stream.push(&buffer[..bytes], passes),
         }
         released = hold.map_or(0, OutputHold::released);
         held.release(released, &mut stream);

@@ -33,7 +33,7 @@ impl Stream {
                 continue;
             }
             let Some((frame, after)) = after.split_at_checked(length) else { break };
-            if self.output.len() + header.len() + length <= FIREWALL_QUEUE_BYTES_MAX && passes(frame) {
+            if passes(frame) && self.output.len() + header.len() + length <= FIREWALL_QUEUE_BYTES_MAX {
                 self.output.extend_from_slice(header);
                 self.output.extend_from_slice(frame);
             }

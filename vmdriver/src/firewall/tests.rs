@@ -35,7 +35,7 @@ fn start(policy: Policy) -> (Firewall, UnixStream, UnixStream) {
         (UnixStream::pair().unwrap(), UnixStream::pair().unwrap());
     guest.set_write_timeout(Some(Duration::from_secs(30))).unwrap();
     network.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
-    (Firewall::start(from_guest, to_network, "mail".parse().unwrap(), policy).unwrap(), guest, network)
+    (Firewall::start(from_guest, to_network, "mail".parse().unwrap(), policy, None).unwrap(), guest, network)
 }
 
 #[derive(Debug, Default)]

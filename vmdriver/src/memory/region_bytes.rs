@@ -19,7 +19,7 @@ impl RegionSource for RegionBytes {
 }
 
 /// Fills the buffer from a region that is held in memory.
-pub(super) fn read_slice(region: &[u8], offset: u64, buf: &mut [u8]) -> io::Result<()> {
+pub(crate) fn read_slice(region: &[u8], offset: u64, buf: &mut [u8]) -> io::Result<()> {
     let start = usize::try_from(offset).map_err(io::Error::other)?;
     let found = region.get(start..).and_then(|rest| rest.get(..buf.len()));
     buf.copy_from_slice(found.ok_or(io::ErrorKind::UnexpectedEof)?);

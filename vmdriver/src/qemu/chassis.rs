@@ -1,4 +1,4 @@
-//! The parts of a VM that outlast a power cycle: its disk, its boot files and its console.
+//! The parts of a VM that outlast a power cycle: its disk, its boot files, its console and its gateway.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -7,12 +7,14 @@ use std::sync::Arc;
 use super::boot_files::{BootFile, BootFiles};
 use super::command_line::{Blueprint, Carried};
 use super::disk;
+use super::network::Network;
 use super::plan::Settings;
 use super::serial::Serial;
 use super::small_region::SmallRegion;
 use crate::disk::Disk;
 use crate::driver::{SnapshotScope, SnapshotSink};
 use crate::error::{SnapshotError, StartError};
+use crate::gateway::Gateway;
 use crate::spec::{Accel, VmSpec};
 use crate::sys::console::ConsoleFile;
 
@@ -28,6 +30,7 @@ pub(crate) struct Chassis {
     pub(crate) boot_files: Option<BootFiles>,
     pub(crate) serial: Arc<Serial>,
     console_region: SmallRegion,
+    pub(crate) network: Option<Network>,
 }
 
 /// The chassis at one instant.
@@ -49,6 +52,7 @@ impl Chassis {
             boot_files: None,
             serial: Arc::default(),
             console_region: SmallRegion::default(),
+            network: None,
         })
     }
 
@@ -85,12 +89,18 @@ impl Chassis {
         Blueprint { spec, accel, has_disk: self.disk.is_some(), carried }
     }
 
-    /// Captures the disk and the UEFI variables. The guest must be paused or powered off.
-    pub(crate) fn freeze(&mut self, scope: SnapshotScope) -> Result<Frozen, SnapshotError> {
+    pub(crate) fn gateway(&self) -> Option<&Gateway> {
+        self.network.as_ref().map(|network| &network.gateway)
+    }
+
+    /// Captures the disk, the UEFI variables and the connections. The guest must be paused or powered off. `stays` tells
+    /// that a paused one will not resume.
+    pub(crate) fn freeze(&mut self, scope: SnapshotScope, stays: bool) -> Result<Frozen, SnapshotError> {
         let variables = self.boot_files.as_ref().map_or(Ok(None), BootFiles::read_variables);
         let variables = variables
             .map_err(|source| SnapshotError::MemoryFile { doing: "read the UEFI variables", source })?;
         let layer = self.disk.as_mut().map_or(Ok(None), |disk| disk::freeze(disk, scope))?;
+        self.network.iter_mut().for_each(|network| network.capture(stays));
         Ok(Frozen { layer, variables })
     }
 
@@ -104,6 +114,7 @@ impl Chassis {
         if let Some(disk) = &mut self.disk {
             disk::offer(disk, frozen.layer, scope, sink)?;
         }
+        self.network.iter_mut().try_for_each(|network| network.offer(scope, sink))?;
         // Earlier releases refuse unknown regions, so other VMs save no history.
         let Some(files) = &mut self.boot_files else { return Ok(()) };
         files.offer(frozen.variables, scope, sink)?;
@@ -114,6 +125,7 @@ impl Chassis {
         self.disk.iter_mut().for_each(Disk::committed);
         self.boot_files.iter_mut().for_each(BootFiles::committed);
         self.console_region.committed();
+        self.network.iter_mut().for_each(Network::committed);
     }
 }
 

@@ -8,6 +8,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
+use sustain_gateway::Uplink;
 
 use super::boot_files::{BootFile, iso_socket_path};
 use super::device_header::MachineDescription;
@@ -88,6 +89,12 @@ impl Blueprint {
             has_drive: self.carried.as_ref().is_some_and(|carried| carried.has_drive),
             ..MachineDescription::default()
         }
+    }
+
+    /// What the user network does for the guest. Without outbound access its DHCP server names no router and no DNS
+    /// server, so a guest's attempts to connect fail at once. IPv6 would still advertise both, and each would time out.
+    pub(crate) const fn uplink(&self) -> Uplink {
+        Uplink { is_outbound: self.spec.outbound, has_ipv6: self.carried.is_none() || self.spec.outbound }
     }
 
     /// The path of a carried file.
@@ -227,9 +234,7 @@ fn accelerator(accel: Accel) -> String {
 fn network(blueprint: &Blueprint) -> String {
     let spec = &blueprint.spec;
     let mut text = format!("user,id={NETWORK_ID},restrict={}", if spec.outbound { "off" } else { "on" });
-    // A restricted DHCP server names no router and no DNS server, so a guest's attempts to connect fail at once.
-    // IPv6 would still advertise both, and each attempt would time out.
-    if blueprint.carried.is_some() && !spec.outbound {
+    if !blueprint.uplink().has_ipv6 {
         text += ",ipv6=off";
     }
     for forward in &spec.forwards {

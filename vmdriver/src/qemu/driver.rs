@@ -9,6 +9,7 @@ use sustain_store::error_chain;
 use super::boot_files::{BootFile, BootFiles};
 use super::chassis::Chassis;
 use super::disk;
+use super::network::Network;
 use super::plan::{Plan, Qemu, Settings};
 use super::prepared::{Goal, PreparedQemu, check_room};
 use super::probe::{self, host};
@@ -106,6 +107,7 @@ impl QemuDriver {
         chassis.boot_files =
             files.map_err(|source| StartError::BootFiles { path: run_dir.to_owned(), source })?;
         chassis.disk = disk::for_boot(spec, &chassis.run_dir, &self.settings.disk)?;
+        chassis.network = Network::of(spec, None);
         let blueprint = chassis.blueprint(hardware, accel, chassis.carries(BootFile::Iso));
         let (running, description) =
             Running::boot(&Plan::new(qemu, blueprint, Policy::of(spec), &chassis.run_dir)?, &chassis)?;

@@ -7,6 +7,7 @@ use std::io;
 use std::os::unix::net::UnixStream;
 
 use sustain_proto::ServiceName;
+use sustain_store::error_chain;
 
 use super::chassis::Chassis;
 use super::command_line::{self, Blueprint, NETWORK_ID, Origin};
@@ -18,14 +19,15 @@ use super::probe;
 use super::serial::Attached;
 use crate::driver::TrackingReport;
 use crate::error::{CheckError, ControlError, QmpError, StartError};
-use crate::firewall::Firewall;
+use crate::firewall::{Firewall, Policy};
+use crate::gateway::Gateway;
 use crate::guest::Guest;
 use crate::limits;
 use crate::memory::page_set::PageSet;
 use crate::memory::precopy::GuestMemory;
 use crate::memory::tracking::{self, Preload};
 use crate::qmp::{Client, exit_report};
-use crate::spec::PortForward;
+use crate::spec::{PortForward, Reach};
 use crate::sys::process::{Launch, Process};
 
 /// A running QEMU, with its connections.
@@ -39,7 +41,9 @@ pub(crate) struct Machine {
     pub(crate) guest: Guest,
     /// Declared after `process`, so that it is dropped after QEMU exits.
     _console: Attached,
-    firewall: Option<Firewall>,
+    pub(crate) firewall: Option<Firewall>,
+    /// Why it has no gateway, although it should.
+    pub(crate) gateway_refusal: Option<String>,
 }
 
 /// A QEMU that is starting. Dropping it kills the process.
@@ -89,10 +93,7 @@ impl Launched {
         let state_file = StateFile::create().map_err(memory_failed("device state"))?;
         state_file.send_to(&mut qmp).map_err(explain)?;
         let forwards = Forwards::find(&mut qmp, &spec.forwards).map_err(explain)?;
-        let is_filtered = spec.outbound && plan.policy.needs_filter();
-        let firewall = is_filtered
-            .then(|| Firewall::attach(&mut qmp, NETWORK_ID, spec.service.clone(), plan.policy.clone()));
-        let firewall = firewall.transpose().map_err(explain)?;
+        let (firewall, gateway_refusal) = attach_firewall(&mut qmp, plan, chassis).map_err(explain)?;
         firewall.iter().for_each(|firewall| firewall.set_forwards(forwards.assigned()));
         let guest = Guest::plug(&mut qmp).map_err(explain)?;
         let console = chassis.serial.attach(&mut qmp, chassis.log.clone(), process.tail_buffer());
@@ -106,14 +107,52 @@ impl Launched {
             .map_err(memory_failed("a copy of the guest's memory"))?;
         let memory = GuestMemory::new(memory, tracker, unsaved, &plan.run_dir);
         let service = spec.service.clone();
+        let _console = console;
         Ok((
-            Machine { service, process, qmp, forwards, state_file, guest, _console: console, firewall },
+            Machine {
+                service,
+                process,
+                qmp,
+                forwards,
+                state_file,
+                guest,
+                _console,
+                firewall,
+                gateway_refusal,
+            },
             memory,
         ))
     }
 }
 
+/// Takes the guest's frames, if anything needs them. A guest can run without its gateway, so a refusal is returned as a
+/// reason.
+fn attach_firewall(
+    qmp: &mut Client,
+    plan: &Plan,
+    chassis: &Chassis,
+) -> Result<(Option<Firewall>, Option<String>), QmpError> {
+    let (spec, uplink) = (&plan.blueprint.spec, plan.blueprint.uplink());
+    let is_filtered = spec.outbound && plan.policy.needs_filter();
+    let policy = if is_filtered { plan.policy.clone() } else { Policy { reach: Reach::ALL, hold: None } };
+    let mut attach =
+        |gateway| Firewall::attach(qmp, NETWORK_ID, spec.service.clone(), policy.clone(), gateway);
+    let refusal = match chassis.gateway().map(|gateway| attach(Some((gateway.clone(), uplink)))) {
+        Some(Ok(firewall)) => return Ok((Some(firewall), None)),
+        Some(Err(error @ QmpError::Refused { .. })) => Some(error_chain(&error)),
+        Some(Err(error)) => return Err(error),
+        None => None,
+    };
+    chassis.gateway().into_iter().for_each(Gateway::power_off);
+    refusal.iter().for_each(|why| tracing::warn!(service = %spec.service, why, "the VM has no gateway"));
+    Ok((is_filtered.then(|| attach(None)).transpose()?, refusal))
+}
+
 impl Machine {
+    pub(crate) fn gateway(&self) -> Option<&Gateway> {
+        self.firewall.as_ref()?.gateway()
+    }
+
     /// Replaces the port forwards.
     pub(crate) fn set_forwards(&mut self, forwards: &[PortForward]) -> Result<(), ControlError> {
         let replaced = self.forwards.replace(&mut self.qmp, forwards);

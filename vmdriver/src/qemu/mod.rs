@@ -22,6 +22,7 @@ mod disk;
 mod driver;
 mod forwards;
 mod launch;
+mod network;
 mod pause;
 mod plan;
 mod prepared;

@@ -28,6 +28,7 @@ use super::command_line::{Blueprint, Origin};
 use super::device_header::{MachineDescription, Mismatch};
 use super::device_state::{self, LoadFailure};
 use super::launch::{Launched, Machine, start_failure};
+use super::network::{Network, REGION_NETWORK};
 use super::plan::{Plan, Qemu, Settings};
 use super::running::{Lap, Running};
 use super::target::{Target, no_such_region};
@@ -37,6 +38,7 @@ use crate::disk::Disk;
 use crate::driver::{BlockSource, NO_LOADED_MEMORY, PreparedVm, REGION_DISK, REGION_RAM, ResumeTimings, Vm};
 use crate::error::{CheckError, StartError};
 use crate::firewall::Policy;
+use crate::gateway::Gateway;
 use crate::limits;
 use crate::qmp::exit_report;
 use crate::spec::{Accel, MachineSpec, VmSpec};
@@ -185,6 +187,8 @@ impl Restore {
         if let Some(region) = self.target.console()? {
             self.chassis.restore_console(region);
         }
+        self.chassis.network = Network::of(&self.spec, self.target.take_network());
+        self.chassis.gateway().into_iter().filter(|_| start.is_none()).for_each(Gateway::power_off);
         let (running, description, timings) = match start {
             Some(start) => {
                 self.load(saved, start).map(|(running, here, timings)| (Some(running), here, timings))?
@@ -270,7 +274,7 @@ fn refusal(plan: &Plan, error: StartError) -> StartError {
 
 impl RestoreTarget for PreparedQemu {
     fn is_blank(&self, region: &Region) -> bool {
-        region.name.as_str() == REGION_RAM
+        [REGION_RAM, REGION_NETWORK].contains(&region.name.as_str())
     }
 
     fn open(&self, region: &Region) -> io::Result<Option<File>> {

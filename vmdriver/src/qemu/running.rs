@@ -4,6 +4,7 @@ use std::io;
 use std::time::Instant;
 
 use serde_json::json;
+use sustain_gateway::Router;
 
 use super::chassis::{Chassis, Frozen};
 use super::command_line::{DRIVE_ID, ISO_ID, Origin};
@@ -15,6 +16,8 @@ use super::plan::Plan;
 use super::stall::Stall;
 use crate::driver::{REGION_DEVICE, SnapshotScope, SnapshotSink, SnapshotTimings, VmState, milliseconds};
 use crate::error::{ControlError, QmpError, SnapshotError, StartError, StopError};
+use crate::firewall::Firewall;
+use crate::gateway::Gateway;
 use crate::limits;
 use crate::memory::precopy::{GuestMemory, offer};
 use crate::memory::region_bytes::RegionBytes;
@@ -64,6 +67,7 @@ impl Lap {
 impl Running {
     /// Wraps a machine whose guest is running.
     pub(crate) fn new(machine: Machine, memory: GuestMemory, origin: Origin) -> Self {
+        machine.firewall.iter().for_each(Firewall::plug_gateway);
         Self {
             machine,
             memory,
@@ -80,6 +84,7 @@ impl Running {
 
     /// Starts QEMU, and lets the guest boot.
     pub(crate) fn boot(plan: &Plan, chassis: &Chassis) -> Result<(Self, MachineDescription), StartError> {
+        chassis.gateway().into_iter().for_each(Gateway::power_off);
         let bytes = plan.blueprint.spec.memory_bytes;
         let memory = memory_file::create_sized("sustain-ram", bytes)
             .map_err(|source| StartError::MemoryFile { what: "guest memory", bytes, source })?;
@@ -113,13 +118,17 @@ impl Running {
                 _ => {}
             }
         }
-        self.update_clock();
+        self.note_paused();
         Ok(())
     }
 
-    fn update_clock(&mut self) {
+    /// Tells the clock and the gateway whether the guest runs.
+    fn note_paused(&mut self) {
         let Machine { guest, qmp, service, .. } = &mut self.machine;
         guest.update_clock(qmp, service, self.paused || self.stall.is_stalled());
+        if let Some(gateway) = self.machine.gateway().filter(|_| !self.paused) {
+            gateway.quietly(Router::thaw);
+        }
     }
 
     /// Resumes a VM that a disk error paused, once its backoff has elapsed.
@@ -153,7 +162,7 @@ impl Running {
         if self.paused {
             resume(&mut self.machine.qmp)?;
             self.paused = false;
-            self.update_clock();
+            self.note_paused();
         }
         let started = Instant::now();
         let memory_scope = if self.is_memory_stored { scope } else { SnapshotScope::Whole };
@@ -164,7 +173,7 @@ impl Running {
         timings.before_ms = milliseconds(started.elapsed());
         self.machine.guest.clock.set_paused(true);
         let taken = self.pause(chassis, description, scope, &mut timings);
-        self.update_clock();
+        self.note_paused();
         let (frozen, witness) = taken?;
         if self.paused {
             // A guest may have powered off just before the pause. QEMU then exits instead of answering, and the state
@@ -201,7 +210,7 @@ impl Running {
         description.clock = self.machine.guest.clock.history();
         let taken = self.memory.in_pause();
         let copied = Instant::now();
-        let frozen = taken.and_then(|()| chassis.freeze(scope));
+        let frozen = taken.and_then(|()| chassis.freeze(scope, self.stay_paused));
         let froze = Instant::now();
         let taken = pause.finish_save().and(frozen);
         let saved = Instant::now();
@@ -283,7 +292,7 @@ impl Running {
         if self.paused && !stay {
             resume(&mut self.machine.qmp)?;
             self.paused = false;
-            self.update_clock();
+            self.note_paused();
         }
         Ok(())
     }

@@ -5,11 +5,13 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
+use sustain_gateway::Image;
 use sustain_proto::Region;
 
 use super::boot_files::BootFile;
 use super::chassis::{Chassis, REGION_CONSOLE};
 use super::device_header::MachineDescription;
+use super::network::REGION_NETWORK;
 use crate::driver::{REGION_DEVICE, REGION_DISK, REGION_ISO, REGION_RAM};
 use crate::error::StartError;
 use crate::limits::{CONSOLE_HISTORY_BYTES, DEVICE_BYTES_MAX, DEVICE_HEADER_BYTES_MAX};
@@ -24,6 +26,7 @@ pub(crate) struct Target {
     is_ram_loaded: bool,
     device: Option<File>,
     console: Option<File>,
+    network: Option<File>,
     /// Size of the snapshot's disk, which is not restored here.
     disk_bytes: Option<u64>,
     opened: BTreeSet<String>,
@@ -100,6 +103,12 @@ impl Target {
                 at_most(CONSOLE_HISTORY_BYTES as u64)?;
                 self.console.insert(memory_file::create("sustain-console")?).try_clone()?
             }
+            (REGION_NETWORK, _) => {
+                at_most(Image::BYTES as u64)?;
+                self.network
+                    .insert(memory_file::create_sized("sustain-network", region.bytes)?)
+                    .try_clone()?
+            }
             _ => {
                 let file = BootFile::of_region(name).ok_or_else(|| no_such_region(name))?;
                 at_most(file.bytes_max())?;
@@ -149,6 +158,10 @@ impl Target {
         let head = read_head(self.device()?, REGION_DEVICE, DEVICE_HEADER_BYTES_MAX)?;
         MachineDescription::from_header(&head)
             .map_err(|error| StartError::DeviceHeader { reason: error.to_string() })
+    }
+
+    pub(crate) const fn take_network(&mut self) -> Option<File> {
+        self.network.take()
     }
 
     /// The console's history, if the snapshot has one.

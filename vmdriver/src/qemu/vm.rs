@@ -15,6 +15,7 @@ use super::boot_files::BootFile;
 use super::chassis::Chassis;
 use super::device_header::MachineDescription;
 use super::disk;
+use super::network::Network;
 use super::plan::{Plan, Qemu};
 use super::probe;
 use super::running::Running;
@@ -25,6 +26,7 @@ use crate::driver::{
 };
 use crate::error::{CheckError, ControlError, GuestError, SnapshotError, StartError, StopError};
 use crate::firewall::Policy;
+use crate::gateway::Gateway;
 use crate::memory::precopy::offer;
 use crate::memory::region_bytes::RegionBytes;
 use crate::spec::{Accel, Firmware, MachineSpec, PortForward, SpecError, VmSpec, check_forwards};
@@ -83,7 +85,7 @@ impl QemuVm {
         if let Some(disk) = &mut self.chassis.disk {
             disk::check(disk)?;
         }
-        let frozen = self.chassis.freeze(scope)?;
+        let frozen = self.chassis.freeze(scope, false)?;
         let header = self.description.powered_off().to_header();
         let header = header.map_err(|error| SnapshotError::Save { reason: error.to_string() })?;
         offer(sink, REGION_DEVICE, &RegionBytes(header), None)?;
@@ -203,6 +205,7 @@ impl Vm for QemuVm {
         }
         let mut plan = self.plan(spec)?;
         let chassis = &mut self.chassis;
+        chassis.network = chassis.network.take().or_else(|| Network::of(spec, None));
         disk::enlarge(&mut chassis.disk, spec.disk_bytes, &chassis.run_dir, &chassis.settings.disk)?;
         plan.blueprint.has_disk = chassis.disk.is_some();
         let (running, description) = Running::boot(&plan, chassis)?;
@@ -226,6 +229,25 @@ impl Vm for QemuVm {
 
     fn console(&self) -> Option<Arc<dyn Console>> {
         Some(self.chassis.serial.clone())
+    }
+
+    fn gateway(&self) -> Option<Gateway> {
+        self.running.as_ref()?.machine.gateway().cloned()
+    }
+
+    fn gateway_warning(&self) -> Option<String> {
+        let machine = &self.running.as_ref()?.machine;
+        if let Some(why) = &machine.gateway_refusal {
+            return Some(format!(
+                "the VM has no gateway, so it sees all clients as 10.0.2.2, gets no UDP, and loses its connections when \
+                 it moves: {why}"
+            ));
+        }
+        machine.gateway()?.quietly(|router| router.is_ignored()).then(|| {
+            "the guest does not answer its clients' addresses; unless it is booting, it needs a default route via \
+             10.0.2.2, which DHCP supplies, or else `--client-addresses hidden`"
+                .to_owned()
+        })
     }
 
     fn set_forwards(&mut self, forwards: &[PortForward]) -> Result<(), ControlError> {

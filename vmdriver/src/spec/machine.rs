@@ -65,6 +65,9 @@ pub struct MachineSpec {
     /// Delays what a guest with outbound access sends to the outside. Connections to forwarded ports are not delayed:
     /// that is left to whoever makes them.
     pub hold: Option<SharedHold>,
+    /// Gives the VM a [`Gateway`](crate::Gateway), whose output the hold delays too. Releases before wire version 5
+    /// cannot restore its snapshots. Without one, a restored VM loses the connections that it had through it.
+    pub gateway: Option<sustain_gateway::Settings>,
 }
 
 impl From<VmSpec> for MachineSpec {
@@ -79,6 +82,7 @@ impl From<VmSpec> for MachineSpec {
             disk_bytes: None,
             reach: Reach::ALL,
             hold: None,
+            gateway: None,
         }
     }
 }

@@ -162,7 +162,7 @@ impl Driver {
                 self.replicate();
             }
             VmReport::NodeFailed(term, what) => self.on_node_failure(term, what),
-            VmReport::ClockWarning(what) => self.local.clock_warning = what,
+            VmReport::GuestWarnings(what) => self.local.warnings = what,
             VmReport::OutOfSpace => self.host.is_out_of_space = true,
             VmReport::GuestInput { term, input } => {
                 // The guest may be waiting for its next snapshot.

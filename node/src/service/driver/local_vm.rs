@@ -25,8 +25,8 @@ pub(super) struct LocalVm {
     pub(super) hardware: Option<Hardware>,
     /// The guest is paused because its disk is unavailable.
     pub(super) is_stalled: bool,
-    /// Why the guest's clock is not kept in step with the host's.
-    pub(super) clock_warning: Option<String>,
+    /// What is wrong with the guest's clock and network.
+    pub(super) warnings: Vec<String>,
     /// The part of the VM's state that is still on peers.
     pub(super) remainder: Option<Arc<Remainder>>,
     /// Counts the snapshots of all VMs since the node started.
@@ -65,7 +65,7 @@ impl LocalVm {
         self.marked_seq = 0;
         self.hardware = None;
         self.is_stalled = false;
-        self.clock_warning = None;
+        self.warnings.clear();
         self.remainder = None;
         self.paced.0 = None;
     }

@@ -86,7 +86,7 @@ impl Driver {
             site: self.site(),
             durability: if self.policy.is_sync { DurabilityMode::Sync } else { DurabilityMode::Async },
             log: self.log.status(&self.cx),
-            warnings: outdated.chain(self.local.clock_warning.clone()).chain(ungated).collect(),
+            warnings: outdated.chain(self.local.warnings.clone()).chain(ungated).collect(),
         }
     }
 

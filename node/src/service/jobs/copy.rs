@@ -168,7 +168,7 @@ fn run(
         Err(_) if is_cancelled() => return Ok(()),
         Err(why) => return Err(why),
     };
-    on_start(Ports::new(vm.forwards()));
+    on_start(Ports::of(&*vm));
     let began = Instant::now();
     while !is_cancelled() {
         match vm.state() {

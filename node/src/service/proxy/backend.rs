@@ -1,18 +1,20 @@
 //! The proxy's side on the node that runs the VM: connects local and forwarded clients to the guest.
 
 use std::io;
+use std::net::Ipv4Addr;
 use std::num::NonZeroU16;
+use std::sync::Arc;
 
 use sustain_gossip::IncomingForward;
 use tokio::io::copy_bidirectional;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::{NO_PRIMARY, Stream, changed, dial, released};
+use super::{NO_PRIMARY, SharedEntry, Stream, changed, dial, released};
 use crate::limits;
 use crate::service::types::{Ports, Target};
 
-/// Connects a client to the guest on this node. Every client, direct or forwarded, passes through here.
+/// Connects a client to a forwarded port of the VM on this node.
 pub(super) async fn connect_guest(ports: &Ports, guest_port: NonZeroU16) -> io::Result<Box<dyn Stream>> {
     let missing = || io::Error::new(io::ErrorKind::NotFound, "the VM has no such port");
     let address = ports.address(guest_port).ok_or_else(missing)?;
@@ -27,6 +29,7 @@ pub(super) async fn connect_guest(ports: &Ports, guest_port: NonZeroU16) -> io::
 /// primary, as during this node's own restore.
 pub(crate) async fn serve_forwarded(
     mut target: watch::Receiver<Target>,
+    entry: Arc<SharedEntry>,
     guest_port: NonZeroU16,
     incoming: IncomingForward,
 ) {
@@ -35,15 +38,26 @@ pub(crate) async fn serve_forwarded(
         () = gone => return,
         held = released(&mut target, Instant::now() + limits::CLIENT_HOLD) => held,
     };
-    let (chosen, ports) = match &held {
-        Ok(chosen @ Target::Local(_, ports)) => (chosen, ports),
+    let (chosen, upstream, ports) = match &held {
+        Ok(chosen @ Target::Local(upstream, ports)) => (chosen, *upstream, ports),
         Ok(Target::Refuse) => return incoming.refuse("the service is not served now").await,
         Ok(_) => return incoming.refuse("the service does not run on this node").await,
         Err(_) => return incoming.refuse(NO_PRIMARY).await,
     };
+    let ports = &if incoming.is_probe() { ports.ungated() } else { ports.clone() };
+    // A peer with wire version 4 does not tell the address.
+    let address = incoming.address().unwrap_or((Ipv4Addr::UNSPECIFIED, 0).into());
+    let connect = async {
+        if ports.gateway().is_some() {
+            if let Some(connection) = entry.connect(upstream, address, guest_port).await {
+                return Ok(Box::new(connection) as _);
+            }
+        }
+        connect_guest(ports, guest_port).await
+    };
     let result = tokio::select! {
         _ = changed(&mut target, chosen) => return,
-        result = accept_forwarded(incoming, ports, guest_port) => result,
+        result = accept_forwarded(incoming, connect) => result,
     };
     if let Err(error) = result {
         tracing::debug!(%error, "a forwarded connection ended");
@@ -52,13 +66,11 @@ pub(crate) async fn serve_forwarded(
 
 async fn accept_forwarded(
     incoming: IncomingForward,
-    ports: &Ports,
-    guest_port: NonZeroU16,
+    connect: impl Future<Output = io::Result<Box<dyn Stream>>>,
 ) -> io::Result<()> {
-    let ports = &if incoming.is_probe() { ports.ungated() } else { ports.clone() };
     let connected = tokio::select! {
         () = incoming.gone() => return Err(io::ErrorKind::ConnectionAborted.into()),
-        connected = connect_guest(ports, guest_port) => connected,
+        connected = connect => connected,
     };
     let mut guest = match connected {
         Ok(guest) => guest,

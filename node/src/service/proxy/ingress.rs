@@ -6,6 +6,8 @@
 //!                 │          └── no connection ───┘            │
 //!                 └────────────────────────────────────────────┘ the request is replayed
 //! ```
+//! That is the way to a VM without a gateway. A connection through a gateway follows the primary by itself.
+//!
 //! No byte is sent before the primary has accepted the connection, so a failed attempt can be repeated. `replay.rs`
 //! decides when a request may be replayed to a successor.
 
@@ -20,20 +22,20 @@ use sustain_gossip::Cluster;
 use sustain_proto::ServiceName;
 use tokio::io::{AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::backend::connect_guest;
+use super::header::proxy_header;
 use super::replay::ReplayStream;
 use super::socket::{self, ClientSocket};
-use super::{Copies, NO_PRIMARY, Stream, WaitingClients, changed, released};
+use super::{Copies, NO_PRIMARY, SharedEntry, Stream, WaitingClients, changed, released};
 use crate::limits;
 use crate::service::types::{NewestSnapshot, Target};
 
 /// A port on which this node accepts a service's clients.
-#[derive(Clone)]
 pub(crate) struct ClientPort {
     pub(crate) service: ServiceName,
     /// The port's number inside the guest.
@@ -42,6 +44,10 @@ pub(crate) struct ClientPort {
     pub(crate) target: watch::Receiver<Target>,
     pub(crate) newest: watch::Receiver<Option<NewestSnapshot>>,
     pub(crate) copies: Arc<Copies>,
+    /// None unless the service runs in a VM.
+    pub(crate) entry: Option<Arc<SharedEntry>>,
+    /// Whether a connection begins with a PROXY header.
+    pub(crate) has_header: bool,
     /// The client limit, shared by all ports of the service.
     pub(crate) slots: Arc<Semaphore>,
     pub(crate) waiting: WaitingClients,
@@ -60,6 +66,7 @@ pub(crate) async fn serve_clients(
     tasks: TaskTracker,
     cancel: CancellationToken,
 ) {
+    let port = Arc::new(port);
     let service = &port.service;
     let mut listener = listener;
     socket::raise_backlog(&listener);
@@ -78,9 +85,9 @@ pub(crate) async fn serve_clients(
                 }
                 Err(_) => return,
             },
-            accepted = accept(&listener, &port.slots) => accepted,
+            accepted = listener.accept() => accepted,
         };
-        let (stream, slot) = match accepted {
+        let (stream, address) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
                 // Usually out of file descriptors: other connections must end first.
@@ -89,20 +96,34 @@ pub(crate) async fn serve_clients(
                 continue;
             }
         };
-        let (port, cancel) = (port.clone(), cancel.clone());
-        tasks.spawn(async move {
-            let client = ClientSocket::new(&stream, limits::CLIENT_LINGER);
-            tokio::select! {
-                () = cancel.cancelled() => {}
-                () = socket::failed(&stream) => tracing::debug!(service = %port.service, "a client disconnected"),
-                result = serve_client(client, port.target.clone(), port.newest.clone(), port.hold, &port) => {
-                    if let Err(error) = result {
-                        tracing::debug!(service = %port.service, %error, "a client's connection ended");
-                    }
-                }
+        match port.slots.clone().try_acquire_owned() {
+            Ok(slot) => {
+                _ = tasks.spawn(serve(stream, Visit { port: port.clone(), address }, slot, cancel.clone()))
             }
-            drop(slot);
-        });
+            Err(_) => socket::reset(&stream),
+        }
+    }
+}
+
+async fn serve(stream: TcpStream, visit: Visit, _slot: OwnedSemaphorePermit, cancel: CancellationToken) {
+    let (port, service) = (&visit.port, &visit.port.service);
+    let served = async {
+        socket::configure(&stream)?;
+        let mut client = ClientSocket::new(&stream, limits::CLIENT_LINGER);
+        if port.has_header {
+            client.header = proxy_header(visit.address, stream.local_addr()?);
+        }
+        serve_client(client, port.target.clone(), port.newest.clone(), port.hold, &visit).await
+    };
+    tokio::select! {
+        () = cancel.cancelled() => socket::reset(&stream),
+        () = socket::failed(&stream) => tracing::debug!(%service, "a client disconnected"),
+        result = served => if let Err(error) = result {
+            tracing::debug!(%service, %error, "a client's connection ended");
+            if error.kind() == io::ErrorKind::ConnectionAborted {
+                socket::reset(&stream);
+            }
+        }
     }
 }
 
@@ -127,20 +148,21 @@ async fn reopen(address: SocketAddr, port: &ClientPort) -> TcpListener {
     }
 }
 
-async fn accept(
-    listener: &TcpListener,
-    slots: &Arc<Semaphore>,
-) -> io::Result<(TcpStream, tokio::sync::OwnedSemaphorePermit)> {
-    let slot = slots.clone().acquire_owned().await.map_err(io::Error::other)?;
-    let (client, _) = listener.accept().await?;
-    socket::configure(&client)?;
-    Ok((client, slot))
+/// One client of a port.
+struct Visit {
+    port: Arc<ClientPort>,
+    address: SocketAddr,
 }
 
 /// Connects to a target. Tests substitute in-memory servers.
 pub(super) trait Connector: Sync {
     /// Returns a connection that the target has accepted.
     fn reach(&self, upstream: &Target) -> impl Future<Output = io::Result<Box<dyn Stream>>> + Send;
+
+    /// Returns a connection that outlasts the target, or none if the target has no gateway.
+    fn enter(&self, _target: &Target) -> impl Future<Output = Option<Box<dyn Stream>>> + Send {
+        async { None }
+    }
 
     /// The text sent to refused clients.
     fn refusal(&self) -> &[u8] {
@@ -158,34 +180,42 @@ pub(super) trait Connector: Sync {
     }
 }
 
-impl Connector for ClientPort {
+impl Connector for Visit {
     async fn reach(&self, upstream: &Target) -> io::Result<Box<dyn Stream>> {
+        let ClientPort { cluster, service, guest_port, copies, .. } = &*self.port;
         match upstream {
             Target::Hold | Target::Refuse => Err(io::Error::new(io::ErrorKind::NotFound, NO_PRIMARY)),
-            Target::Local(_, ports) => connect_guest(ports, self.guest_port).await,
+            Target::Local(_, ports) => connect_guest(ports, *guest_port).await,
             Target::Remote(upstream) => {
-                let connect = |node| self.cluster.forward(node, self.service.clone(), self.guest_port);
-                let stream = self.copies.reach(upstream.term.node, connect).await;
-                Ok(Box::new(stream.map_err(io::Error::other)?))
+                let connect = |node| cluster.forward_from(node, service.clone(), *guest_port, self.address);
+                Ok(Box::new(copies.reach(upstream.term.node, connect).await.map_err(io::Error::other)?))
             }
         }
     }
 
+    async fn enter(&self, target: &Target) -> Option<Box<dyn Stream>> {
+        let (port, upstream) = (&self.port, target.upstream()?);
+        // Clients are spread over the copies on other nodes, to which there are no tunnels.
+        let has_copies = || upstream.is_copy() || !port.copies.remote(std::time::Instant::now()).is_empty();
+        let entry = port.entry.as_ref().filter(|_| !(matches!(target, Target::Remote(_)) && has_copies()))?;
+        Some(Box::new(entry.connect(upstream, self.address, port.guest_port).await?))
+    }
+
     fn refusal(&self) -> &[u8] {
-        self.refusal.as_deref().unwrap_or_default().as_bytes()
+        self.port.refusal.as_deref().unwrap_or_default().as_bytes()
     }
 
     fn is_merged(&self) -> bool {
-        self.is_merged
+        self.port.is_merged
     }
 
     fn waiting(&self) -> WaitingClients {
-        self.waiting.clone()
+        self.port.waiting.clone()
     }
 }
 
-/// Connects a client to successive primaries until one answers or the hold time expires. A response cannot be
-/// continued by another primary, so an answered connection ends with its primary.
+/// Connects a client to successive primaries until one answers or the hold time expires. Without a gateway,
+/// an answered connection ends with its primary.
 pub(super) async fn serve_client(
     client: impl Stream,
     mut target: watch::Receiver<Target>,
@@ -206,6 +236,16 @@ pub(super) async fn serve_client(
         let upstream = chosen.upstream().ok_or_else(lost)?;
         if !client.switch_to(upstream) {
             return Err(lost());
+        }
+        let entered = tokio::select! {
+            changed = changed(&mut target, &chosen) => changed.map(|()| None)?,
+            entered = timeout_at(deadline, connector.enter(&chosen)) => Some(entered?),
+        };
+        let Some(entered) = entered else { continue };
+        if let Some(mut guest) = entered {
+            drop(waiting);
+            client.answered();
+            return copy_bidirectional(&mut client, &mut guest).await.map(drop);
         }
         let Some(mut upstream) = reach(&mut target, &chosen, deadline, connector).await? else { continue };
         drop(waiting);

@@ -1,18 +1,22 @@
 //! The client proxy. Every node accepts clients on the service's ports (`ingress`) and connects them to the node that
-//! runs the VM, which passes them to the guest (`backend`).
+//! runs the VM, which passes them to the guest.
+//!
+//! If the VM has a gateway, a node's connections (`entry`) share one tunnel (`uplink` to `tunnel`) and outlast the
+//! primary. Otherwise each has a stream of its own, to the VM's forwarded port (`backend`).
 
 mod backend;
 mod copies;
 pub(super) mod dial;
-#[allow(dead_code)]
+mod entry;
 pub(super) mod header;
 mod ingress;
 mod replay;
 mod socket;
 #[cfg(test)]
 mod tests;
-#[allow(dead_code)]
+mod tunnel;
 pub(super) mod udp_socket;
+mod uplink;
 mod waiting;
 
 use std::io;
@@ -23,7 +27,11 @@ use tokio::time::{Instant, timeout_at};
 
 pub(crate) use self::backend::serve_forwarded;
 pub(super) use self::copies::Copies;
+pub(crate) use self::entry::SharedEntry;
 pub(crate) use self::ingress::{ClientPort, serve_clients};
+pub(crate) use self::tunnel::serve_tunnel;
+pub(crate) use self::udp_socket::DatagramSocket;
+pub(crate) use self::uplink::Uplink;
 pub(super) use self::waiting::WaitingClients;
 use super::types::Target;
 

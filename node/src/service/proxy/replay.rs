@@ -72,7 +72,8 @@ impl<S> ReplayStream<S> {
         }
     }
 
-    fn answered(&mut self) {
+    /// The request will not be replayed again.
+    pub(super) fn answered(&mut self) {
         self.replayable = false;
         if self.forwarded == self.request.len() {
             (self.request, self.forwarded) = (Vec::new(), 0);

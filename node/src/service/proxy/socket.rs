@@ -33,6 +33,12 @@ pub(super) fn configure(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)
 }
 
+/// Makes closing the socket send a reset, so that the client cannot mistake the end for the guest's.
+pub(super) fn reset(stream: &TcpStream) {
+    // Fails only if the connection is gone already.
+    let _ = SockRef::from(stream).set_linger(Some(Duration::ZERO));
+}
+
 /// Resolves shortly after the connection is reset or times out. Copying does not notice that while it waits for
 /// the guest in both directions.
 pub(super) async fn failed(stream: &TcpStream) {
@@ -47,11 +53,13 @@ pub(super) struct ClientSocket<'a> {
     /// How long the client may be idle after the guest has closed its side.
     linger: Duration,
     closing: Option<Pin<Box<Sleep>>>,
+    /// What is read before the client's own bytes.
+    pub(super) header: Vec<u8>,
 }
 
 impl<'a> ClientSocket<'a> {
     pub(super) fn new(stream: &'a TcpStream, linger: Duration) -> Self {
-        Self { stream, linger, closing: None }
+        Self { stream, linger, closing: None, header: Vec::new() }
     }
 }
 
@@ -62,6 +70,11 @@ impl AsyncRead for ClientSocket<'_> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
+        if !this.header.is_empty() {
+            let count = this.header.len().min(buffer.remaining());
+            buffer.put_slice(this.header.drain(..count).as_slice());
+            return Poll::Ready(Ok(()));
+        }
         while this.stream.poll_read_ready(context)?.is_ready() {
             match this.stream.try_read(buffer.initialize_unfilled()) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}

@@ -15,6 +15,7 @@ pub(crate) mod vitals;
 
 pub(crate) use hardware::hardware_of;
 pub(super) use hardware::{current_hardware, with_hardware};
+pub(super) use output_gate::OutputGate;
 pub(super) use problems::{ProblemKind, Problems};
 pub(crate) use settings::VmSettings;
 pub(super) use settings::{COPY_DIRECTORY, DRILL_DIRECTORY, MERGE_DIRECTORY};

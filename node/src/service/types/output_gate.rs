@@ -54,6 +54,21 @@ impl OutputGate {
         self.open_until.send_replace(Some(until));
     }
 
+    /// Calls `take` once the gate is open. It returns whether it has taken any of the guest's data.
+    pub(crate) async fn pass(&self, take: impl FnOnce() -> Option<bool>) -> Option<bool> {
+        let mut changes = self.open_until.subscribe();
+        // The gate cannot close while this is borrowed.
+        let _open = changes.wait_for(is_open).await.ok()?;
+        let has_data = take()?;
+        self.has_passed.fetch_or(has_data, Ordering::AcqRel);
+        self.note_activity();
+        Some(has_data)
+    }
+
+    pub(crate) fn note_activity(&self) {
+        self.signals.note_activity();
+    }
+
     /// Puts a connection to the guest behind the gate.
     pub(crate) fn wrap<S>(&self, guest: S) -> Gated<S> {
         let held = HeldOutput::new(self.signals.log.clone());

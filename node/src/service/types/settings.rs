@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sustain_gossip::Cluster;
-use sustain_proto::{RegionName, ServiceName};
+use sustain_proto::{RegionName, ServiceName, StoreFormat};
 use sustain_store::{RebasePolicy, Retention, Store};
 use sustain_vmdriver::{MachineSpec, VmDriver};
 use tokio::runtime::Handle;
@@ -25,7 +25,10 @@ pub(crate) const COPY_DIRECTORY: &str = "copy";
 #[derive(Clone)]
 pub(crate) struct VmSettings {
     pub(crate) service: ServiceName,
+    /// See [`VmSettings::machine`].
     pub(crate) spec: MachineSpec,
+    /// Whether the VM has a gateway even while the store has format 1.
+    pub(crate) always_has_gateway: bool,
     /// The time between snapshots.
     pub(crate) interval: Duration,
     /// The same while the service is idle.
@@ -45,6 +48,13 @@ pub(crate) struct VmSettings {
 }
 
 impl VmSettings {
+    /// The spec with which to start the VM now.
+    pub(crate) fn machine(&self) -> MachineSpec {
+        let mut spec = self.spec.clone();
+        spec.gateway.take_if(|_| !self.always_has_gateway && self.store.format() == StoreFormat::V1);
+        spec
+    }
+
     pub(crate) fn pace(&self) -> PaceSettings {
         PaceSettings {
             interval_ms: millis(self.interval),

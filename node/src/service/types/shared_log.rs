@@ -12,7 +12,7 @@ use std::sync::{OnceLock, Weak};
 use parking_lot::Mutex;
 use sustain_log::{Leader, Reply, Request};
 use sustain_proto::{Held, NodeId, Term};
-use sustain_vmdriver::OutputHold;
+use sustain_vmdriver::{Gateway, OutputHold};
 use tokio::sync::watch;
 
 /// The measurements of which the status shows the median.
@@ -103,7 +103,9 @@ pub(crate) struct SharedLog {
     watchers: Mutex<Vec<Weak<dyn Fn() + Send + Sync>>>,
     vm: OnceLock<Waker>,
     /// The output that all gates hold.
-    pub(crate) held_bytes: AtomicUsize,
+    pub(super) held_bytes: AtomicUsize,
+    /// The primary's gateway, which holds output too.
+    gateway: Mutex<Option<Gateway>>,
     pub(crate) meter: Mutex<LogMeter>,
 }
 
@@ -183,6 +185,20 @@ impl SharedLog {
     /// The VM is gone, and no checkpoint will include its last output.
     pub(crate) fn forget_output(&self) {
         self.wanted.store(0, SeqCst);
+        self.set_gateway(None);
+    }
+
+    pub(super) fn set_gateway(&self, gateway: Option<Gateway>) {
+        *self.gateway.lock() = gateway;
+    }
+
+    pub(super) fn gateway(&self) -> Option<Gateway> {
+        self.gateway.lock().clone()
+    }
+
+    /// The output that has not reached an entry node.
+    pub(crate) fn held_bytes(&self) -> usize {
+        self.held_bytes.load(SeqCst) + self.gateway().map_or(0, |gateway| gateway.output_bytes())
     }
 
     /// Must be called before the pause of each checkpoint or snapshot. Returns the ticket of the output that it covers.

@@ -48,7 +48,7 @@ impl Signals {
 
     /// Whether the last bytes of some connection went to the guest.
     pub(crate) fn has_unanswered(&self) -> bool {
-        self.unanswered.load(Ordering::SeqCst) > 0
+        self.unanswered.load(Ordering::SeqCst) > 0 || self.log.gateway().is_some_and(|it| it.has_unanswered())
     }
 
     /// Peers have come or gone.

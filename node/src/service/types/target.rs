@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use parking_lot::RwLock;
 use sustain_proto::{NodeId, Term, TermOrigin};
-use sustain_vmdriver::PortForward;
+use sustain_vmdriver::{Gateway, PortForward, Vm};
 
 use super::output_gate::OutputGate;
 use super::signals::Signals;
@@ -66,11 +66,12 @@ pub(crate) struct NewestSnapshot {
 
 /// The ports of a VM that runs on this node.
 #[derive(Debug, Clone)]
-pub(crate) struct Ports(Arc<RwLock<Vec<PortForward>>>, Option<OutputGate>);
+pub(crate) struct Ports(Arc<RwLock<Vec<PortForward>>>, Option<OutputGate>, Option<Gateway>);
 
 impl PartialEq for Ports {
     fn eq(&self, other: &Self) -> bool {
-        self.1 == other.1 && (Arc::ptr_eq(&self.0, &other.0) || *self.0.read() == *other.0.read())
+        (&self.1, &self.2) == (&other.1, &other.2)
+            && (Arc::ptr_eq(&self.0, &other.0) || *self.0.read() == *other.0.read())
     }
 }
 
@@ -78,7 +79,11 @@ impl Eq for Ports {}
 
 impl Ports {
     pub(crate) fn new(forwards: &[PortForward]) -> Self {
-        Self(Arc::new(RwLock::new(forwards.to_vec())), None)
+        Self(Arc::new(RwLock::new(forwards.to_vec())), None, None)
+    }
+
+    pub(crate) fn of(vm: &dyn Vm) -> Self {
+        Self(Self::new(vm.forwards()).0, None, vm.gateway())
     }
 
     /// Changes the ports of all clones. The target stays equal, so connections stay open.
@@ -88,12 +93,17 @@ impl Ports {
 
     /// The same ports behind a new output gate, for the primary's VM.
     pub(crate) fn gated(self, signals: Arc<Signals>) -> Self {
-        Self(self.0, Some(OutputGate::new(signals)))
+        signals.log.set_gateway(self.2.clone());
+        Self(self.0, Some(OutputGate::new(signals)), self.2)
     }
 
     /// The same ports for a probe, whose answers are not client traffic.
     pub(crate) fn ungated(&self) -> Self {
-        Self(self.0.clone(), None)
+        Self(self.0.clone(), None, None)
+    }
+
+    pub(crate) const fn gateway(&self) -> Option<&Gateway> {
+        self.2.as_ref()
     }
 
     pub(crate) const fn gate(&self) -> Option<&OutputGate> {

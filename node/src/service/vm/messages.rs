@@ -102,8 +102,8 @@ pub(crate) enum VmReport {
     NodeFailed(Term, String),
     /// A snapshot failed because the disk is full.
     OutOfSpace,
-    /// Why the guest's clock is not corrected; none once it is again.
-    ClockWarning(Option<String>),
+    /// What is wrong with the guest's clock and network now.
+    GuestWarnings(Vec<String>),
     Started(Box<Started>),
     /// The snapshot's memory cannot be restored here, for this reason, so its disk is booted.
     ColdBooting(String),

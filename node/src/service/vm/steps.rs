@@ -72,7 +72,7 @@ impl Worker {
             // A boot that fails must not lose what the shutdown wrote. The reports carry the outcome.
             let _ = self.take_snapshot();
         }
-        let (spec, awaits_probe) = (self.settings.spec.clone(), self.settings.is_probed);
+        let (spec, awaits_probe) = (self.settings.machine(), self.settings.is_probed);
         let pace = self.settings.pace();
         let running = self.running()?;
         let previous = current_hardware(running.vm()).map(|hardware| with_hardware(&spec, hardware));
@@ -203,7 +203,7 @@ impl Worker {
 
     /// Powers on a VM that was restored without its memory: with the configured hardware, or else with its own.
     pub(super) fn boot_disk(&self, mut vm: Box<dyn Vm>) -> Result<Box<dyn Vm>, StartError> {
-        let spec = &self.settings.spec;
+        let spec = &self.settings.machine();
         let saved = current_hardware(&*vm)
             .map(|hardware| with_hardware(spec, hardware))
             .filter(|saved| has_other_hardware(spec, saved));
@@ -223,6 +223,10 @@ impl Worker {
             running.refresh();
         }
         let vm = running.vm();
+        vm.gateway()
+            .zip(spec.gateway.clone())
+            .into_iter()
+            .for_each(|(gateway, settings)| gateway.configure(settings));
         let ports = |forwards: &[PortForward]| -> BTreeSet<u16> {
             forwards.iter().map(|forward| forward.guest_port).collect()
         };

@@ -301,7 +301,7 @@ impl Worker {
     fn boot(&mut self, term: Term) {
         self.stop();
         drop(self.follower.take());
-        match self.settings.driver.start_machine(&self.settings.spec, &self.settings.run) {
+        match self.settings.driver.start_machine(&self.settings.machine(), &self.settings.run) {
             Ok(vm) => {
                 let position = Position::start(term, None, None);
                 self.install(vm, position, None);
@@ -452,7 +452,7 @@ impl Worker {
         let (term, remainder, vm) = (running.term(), running.remainder(), running.vm());
         let start = if vm.power() == Power::Off { Start::Off } else { start };
         let hardware = current_hardware(vm);
-        self.ports = (start != Start::Off).then(|| Ports::new(vm.forwards()));
+        self.ports = (start != Start::Off).then(|| Ports::of(vm));
         let (ports, pid, end) = (self.ports.clone(), vm.pid(), vm.take_channel());
         let channel = end.and_then(|end| self.open_channel(term, restored, end));
         let started = Started { start, ports, pid, channel, remainder, hardware, since_seq };
@@ -536,7 +536,7 @@ impl Worker {
         let Slot::Running(running) = &mut self.vm else { return };
         let woken = running.wake_report();
         let mut reports: Vec<_> = running.stall_change().map(VmReport::Stalled).into_iter().collect();
-        reports.extend(running.clock_change());
+        reports.extend(running.warnings_change());
         running.finish_rebase(&mut reports);
         if running.is_snapshot_due(&mut reports) {
             running.begin_snapshot(&mut reports);

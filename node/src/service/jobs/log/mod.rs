@@ -6,7 +6,6 @@ mod report;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use sustain_log::{Leader, Member, VoterStatus};
 use sustain_proto::wire::SnapshotSummary;
@@ -236,7 +235,7 @@ impl LogLeader {
             last_index,
             committed_index,
             voters: voters.into_iter().map(voter).collect(),
-            held_bytes: self.shared.held_bytes.load(Ordering::SeqCst) as u64,
+            held_bytes: self.shared.held_bytes() as u64,
             checkpoints: meter.checkpoints,
             checkpoint_bytes: meter.checkpoint_bytes,
             pause_ms: micros(meter.pause_ms.median()),

@@ -117,7 +117,7 @@ pub(super) struct Running {
     /// The rollback that the next snapshot completes.
     revert: Option<Revert>,
     stall: Stall,
-    clock_warning: Option<String>,
+    warnings: Vec<String>,
     generation: Generation,
     /// Consecutive snapshots that were skipped because the VM or the store was busy.
     skipped: u64,
@@ -169,7 +169,7 @@ impl Running {
             is_failing: false,
             activity: if is_off { Activity::OffUnsaved } else { Activity::On },
             revert: None,
-            clock_warning: None,
+            warnings: Vec::new(),
             stays_paused: false,
             is_ending: false,
             settings,
@@ -372,10 +372,11 @@ impl Running {
         self.stall.change()
     }
 
-    /// The warning about the guest's clock, when it has changed.
-    pub(super) fn clock_change(&mut self) -> Option<VmReport> {
-        let before = std::mem::replace(&mut self.clock_warning, self.vm.clock_warning());
-        (before != self.clock_warning).then(|| VmReport::ClockWarning(self.clock_warning.clone()))
+    /// The warnings about the guest's clock and network, when they have changed.
+    pub(super) fn warnings_change(&mut self) -> Option<VmReport> {
+        let warnings = self.vm.clock_warning().into_iter().chain(self.vm.gateway_warning()).collect();
+        let before = std::mem::replace(&mut self.warnings, warnings);
+        (before != self.warnings).then(|| VmReport::GuestWarnings(self.warnings.clone()))
     }
 
     pub(super) fn stop(self) -> Result<(), Box<dyn Error + Send + Sync>> {
