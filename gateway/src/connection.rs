@@ -67,6 +67,8 @@ pub(crate) struct Connection {
     /// Whether its last bytes went to the guest.
     pub(crate) is_unanswered: bool,
     pub(crate) opened_ms: u64,
+    /// Whether the image has this connection in its slot, and not an earlier one.
+    pub(crate) is_saved: bool,
 }
 
 impl Connection {
@@ -82,6 +84,7 @@ impl Connection {
             attachment: None,
             is_unanswered: false,
             opened_ms,
+            is_saved: false,
         }
     }
 
@@ -98,6 +101,7 @@ impl Connection {
             attachment: None,
             is_unanswered: false,
             opened_ms: 0,
+            is_saved: true,
         }
     }
 

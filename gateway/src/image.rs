@@ -14,11 +14,12 @@ use std::ops::Range;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::connection::{Connection, Owner, Record};
+use crate::connection::{Connection, Record};
 use crate::limits::{CONNECTIONS_MAX, OUTPUT_BYTES_MAX, SESSIONS_MAX};
 use crate::queue::Buffer;
 use crate::router::Router;
 use crate::session::Session;
+use crate::tcp::Phase;
 
 const MAGIC: [u8; 8] = *b"SUSTNET1";
 const PAGE_BYTES: usize = 4 << 10;
@@ -63,7 +64,6 @@ struct Slot {
 /// The blocks that hold a range of a connection's output.
 #[derive(Debug)]
 struct Chain {
-    owner: Option<Owner>,
     blocks: VecDeque<u32>,
     range: Range<u64>,
 }
@@ -130,14 +130,14 @@ impl Image {
         // All blocks are freed before any is taken, so that they suffice.
         changed.iter().for_each(|slot| self.trim(*slot, router.slots[*slot].as_deref()));
         for slot in changed {
-            let saved = router.slots[slot].as_deref().map(|connection| self.extend(slot, connection));
+            let saved = router.slots[slot].as_deref_mut().map(|connection| self.extend(slot, connection));
             self.encode::<SLOT_BYTES>(SLOTS_AT + slot * SLOT_BYTES, &saved);
         }
     }
 
     fn trim(&mut self, slot: usize, connection: Option<&Connection>) {
         let Some(mut chain) = self.chains.remove(&slot) else { return };
-        let same = connection.filter(|it| it.owner == chain.owner && it.output.start() < chain.range.end);
+        let same = connection.filter(|it| it.is_saved && it.output.start() < chain.range.end);
         let Some(connection) = same else { return self.free.extend(chain.blocks) };
         while chain.range.start + DATA_BYTES as u64 <= connection.output.start() {
             self.free.extend(chain.blocks.pop_front());
@@ -146,10 +146,10 @@ impl Image {
         self.chains.insert(slot, chain);
     }
 
-    fn extend(&mut self, slot: usize, connection: &Connection) -> Slot {
+    fn extend(&mut self, slot: usize, connection: &mut Connection) -> Slot {
+        connection.is_saved = true;
         let (output, record) = (&connection.output, connection.record());
-        let empty =
-            Chain { owner: connection.owner, blocks: VecDeque::new(), range: output.start()..output.start() };
+        let empty = Chain { blocks: VecDeque::new(), range: output.start()..output.start() };
         let mut chain = self.chains.remove(&slot).unwrap_or(empty);
         while chain.range.end < output.end() {
             let used = (chain.range.end - chain.range.start) as usize % DATA_BYTES;
@@ -228,7 +228,13 @@ impl Image {
     fn read_output(&mut self, slot: usize, saved: &Slot, used: &mut BTreeSet<u32>) -> Option<Buffer> {
         let Record { owner, tcp, confirmed, .. } = saved.record;
         let (mut block, mut skipped) = (saved.block, usize::from(saved.skipped));
-        if !tcp.is_valid() || confirmed > tcp.received || skipped >= DATA_BYTES {
+        let is_abandoned =
+            matches!(tcp.phase, Phase::Resetting | Phase::Closed(_)) && confirmed == tcp.received;
+        if !tcp.is_valid()
+            || (owner.is_none() && !is_abandoned)
+            || confirmed > tcp.received
+            || skipped >= DATA_BYTES
+        {
             return None;
         }
         let (mut output, mut blocks) = (Buffer::at(confirmed), VecDeque::new());
@@ -245,7 +251,7 @@ impl Image {
             block = u32::from_le_bytes(*next);
         }
         if !blocks.is_empty() {
-            self.chains.insert(slot, Chain { owner, blocks, range });
+            self.chains.insert(slot, Chain { blocks, range });
         }
         Some(output)
     }
