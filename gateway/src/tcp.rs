@@ -270,7 +270,7 @@ impl Tcp {
             self.input.discard(state.taken());
             self.next = self.next.max(state.acknowledged);
             (self.due_ms, self.attempts, self.duplicates) = (None, 0, 0);
-        } else if from_guest.segment_len() == 0 && self.next > state.acknowledged {
+        } else if from_guest.segment_len() == 0 && window <= before && self.next > state.acknowledged {
             self.duplicates = self.duplicates.saturating_add(1);
             if self.duplicates == DUPLICATES && state.acknowledged >= self.recovered {
                 (self.next, self.recovered) = (state.acknowledged, state.sent + 1);
@@ -331,8 +331,10 @@ impl Tcp {
             let is_wider = room >= 2 * left && room - left >= u64::from(self.state.segment_bytes);
             self.acks_owed = self.acks_owed.max((is_wider && !self.state.has_output_end).into());
         }
+        // A guest that has taken back its window ignores an acknowledgment from beyond it.
+        let position = self.state.sent.min(self.state.acknowledged + u64::from(self.state.guest_window));
         for _ in 0..std::mem::take(&mut self.acks_owed) {
-            self.send(TcpControl::None, self.state.sent, 0, room, frames);
+            self.send(TcpControl::None, position, 0, room, frames);
         }
         let wait_ms = (RETRANSMIT_MS << self.attempts.min(8)).min(RETRANSMIT_MS_MAX);
         self.due_ms = is_waiting.then(|| self.due_ms.unwrap_or(now_ms + wait_ms));
