@@ -126,7 +126,7 @@ impl Connection {
         let is_consistent = (self.output.start()..=self.output.end()).contains(&open.received)
             && self.output.checksum(self.checksum, open.received) == open.checksum
             && (!open.has_end || (state.has_output_end && open.received == state.received))
-            && open.required <= state.taken();
+            && open.required <= state.acknowledged;
         if is_consistent {
             (self.checksum, self.credit) = (open.checksum, open.credit);
             self.output.discard(open.received);

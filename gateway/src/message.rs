@@ -69,7 +69,8 @@ pub(crate) struct Open {
     pub(crate) checksum: u32,
     pub(crate) has_end: bool,
     pub(crate) credit: u64,
-    /// The input that the guest must have already, because it cannot or must not be sent again.
+    /// The input that the guest must have already, because it cannot or must not be sent again. Its end counts as
+    /// one byte.
     pub(crate) required: u64,
 }
 

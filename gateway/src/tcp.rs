@@ -44,7 +44,7 @@ pub(crate) struct TcpState {
     scale: Option<u8>,
     guest_window: u32,
     /// The positions that the guest has acknowledged, and that it may have seen.
-    acknowledged: u64,
+    pub(crate) acknowledged: u64,
     sent: u64,
     /// The position of the client's FIN.
     input_end: Option<u64>,

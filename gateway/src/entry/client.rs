@@ -20,7 +20,8 @@ pub(super) struct Client {
     /// The input that the guest has, and up to where the router accepts more.
     released: u64,
     credit: u64,
-    /// The input that any router was sent, and that of it which must not be processed by another.
+    /// The input that any router was sent, and that of it which must not be processed by another. The end
+    /// counts as one byte.
     exposed: u64,
     required: u64,
     /// Output that the client has not read.
@@ -105,6 +106,7 @@ impl Client {
         }
         if self.has_input_end && !told.has_end && told.input == self.input.end() {
             told.has_end = true;
+            self.exposed = told.input + 1;
             put(out, &ToRouter::End { number, offset: told.input }, &[]);
         }
         !piece.is_empty()
