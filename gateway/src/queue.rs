@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-/// The capacity that an empty buffer keeps.
+/// The capacity that a buffer keeps however little it holds.
 const IDLE_BYTES: usize = 2 << 10;
 
 /// A first-in, first-out queue that holds each key at most once.
@@ -65,8 +65,8 @@ impl Buffer {
         let count = offset.saturating_sub(self.start).min(self.bytes.len() as u64);
         self.bytes.drain(..count as usize);
         self.start = self.start.max(offset);
-        if self.bytes.is_empty() && self.bytes.capacity() > IDLE_BYTES {
-            self.bytes = VecDeque::new();
+        if self.bytes.capacity() > IDLE_BYTES.max(4 * self.bytes.len()) {
+            self.bytes.shrink_to(2 * self.bytes.len());
         }
     }
 
