@@ -45,15 +45,24 @@ impl Ends {
     }
 
     /// The same ends with another port for the client. Consecutive numbers give different ports.
-    pub(crate) fn spare(mut self, number: u16) -> Self {
-        let port = (usize::from(self.client.port()) + usize::from(number)) % SPARE_PORTS.len();
+    fn spare(mut self, number: usize) -> Self {
+        let port = (usize::from(self.client.port()) + number) % SPARE_PORTS.len();
         self.client.set_port(SPARE_PORTS.start + port as u16);
         self
     }
 
-    /// These ends, followed by all others that could replace them.
-    pub(crate) fn candidates(self) -> impl Iterator<Item = Self> {
-        std::iter::once(self).chain((0..SPARE_PORTS.len() as u16).map(move |number| self.spare(number)))
+    /// These ends, followed by all others that could replace them. The order depends on the client's own address,
+    /// because many clients may want the same ends.
+    pub(crate) fn candidates(self, client: SocketAddr) -> impl Iterator<Item = Self> {
+        let octets = match client.ip() {
+            IpAddr::V4(ip) => ip.to_ipv6_mapped().octets(),
+            IpAddr::V6(ip) => ip.octets(),
+        };
+        let hash = checksum(client.port().into(), &octets) as usize;
+        // The number of ports is 31 times a power of two, so these steps reach them all.
+        let (first, step) = (hash & 0xffff, 62 * (hash >> 23) + 1);
+        std::iter::once(self)
+            .chain((0..SPARE_PORTS.len()).map(move |number| self.spare(first + number * step)))
     }
 }
 

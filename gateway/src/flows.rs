@@ -29,8 +29,12 @@ impl Flows {
     /// Records a client's datagram. Returns its ends: `wanted`, unless another client has those.
     pub(crate) fn enter(&mut self, wanted: Ends, flow: Flow, now_ms: u64) -> Option<Ends> {
         self.age(now_ms);
-        let is_free = |ends: &Ends| self.young.get(ends).or(self.old.get(ends)).is_none_or(|it| *it == flow);
-        let ends = wanted.candidates().take(PORTS_TRIED).find(is_free)?;
+        let find = |holder: Option<&Flow>| {
+            let mut candidates = wanted.candidates(flow.peer.client).take(PORTS_TRIED);
+            candidates.find(|ends| self.young.get(ends).or_else(|| self.old.get(ends)) == holder)
+        };
+        // A flow keeps its ends when better ones become free.
+        let ends = find(Some(&flow)).or_else(|| find(None))?;
         self.young.insert(ends, flow);
         Some(ends)
     }

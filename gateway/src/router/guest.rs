@@ -75,8 +75,9 @@ impl Router {
     /// Tries IPv4 for a connection that the guest does not accept over IPv6.
     fn fall_back(&self, connection: &mut Connection) {
         let guest = connection.tcp.state.ends.guest;
-        let ends = Ends::of(connection.client, guest.port(), self.route(false));
-        if let Some(ends) = Some(ends).filter(|_| guest.is_ipv6()).and_then(|ends| self.free_ends(ends)) {
+        if let Some(ends) =
+            guest.is_ipv6().then(|| self.free_ends(connection.client, guest.port(), false)).flatten()
+        {
             connection.tcp.redirect(ends);
         }
     }

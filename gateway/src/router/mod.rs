@@ -5,6 +5,7 @@ mod guest;
 mod tunnels;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 
 pub use self::tunnels::Tunnel;
 use crate::address::{Ends, Route};
@@ -200,8 +201,9 @@ impl Router {
         }
     }
 
-    fn free_ends(&self, wanted: Ends) -> Option<Ends> {
-        wanted.candidates().find(|ends| !self.by_ends.contains_key(ends))
+    fn free_ends(&self, client: SocketAddr, guest_port: u16, may_use_ipv6: bool) -> Option<Ends> {
+        let wanted = Ends::of(client, guest_port, self.route(may_use_ipv6));
+        wanted.candidates(client).find(|ends| !self.by_ends.contains_key(ends))
     }
 
     fn vacant_slot(&self) -> Option<usize> {

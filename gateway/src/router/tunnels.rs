@@ -1,7 +1,6 @@
 //! Logic: the messages that a router exchanges with the entry nodes.
 
 use super::{Moment, Router};
-use crate::address::Ends;
 use crate::connection::{Connection, Owner};
 use crate::flows::Flow;
 use crate::limits::SESSIONS_MAX;
@@ -213,8 +212,7 @@ impl Router {
         }
         let slot = self.vacant_slot().filter(|_| self.totals.owned < self.settings.connections_max);
         let slot = slot.ok_or(Ending::Full)?;
-        let ends =
-            self.free_ends(Ends::of(open.client, open.guest_port, self.route(true))).ok_or(Ending::Full)?;
+        let ends = self.free_ends(open.client, open.guest_port, true).ok_or(Ending::Full)?;
         let tcp = Tcp::connect(ends, self.run.wrapping_add(now_ms.wrapping_mul(SEQUENCE_PER_MS)) as u32);
         let connection = Connection::new(Owner { session, number: open.number }, open.client, tcp, now_ms);
         self.insert(slot, connection).then_some(slot).ok_or(Ending::Full)
