@@ -4,8 +4,9 @@ use std::net::{IpAddr, SocketAddr};
 
 use smoltcp::phy::ChecksumCapabilities;
 use smoltcp::wire::{
-    EthernetAddress, EthernetFrame, EthernetProtocol, Icmpv4Message, Icmpv4Packet, Icmpv6Packet, Icmpv6Repr,
-    IpProtocol, IpRepr, Ipv4Packet, Ipv6Packet, TcpPacket, TcpRepr, UdpPacket, UdpRepr,
+    EthernetAddress, EthernetFrame, EthernetProtocol, IPV6_HEADER_LEN, Icmpv4Message, Icmpv4Packet,
+    Icmpv6Packet, Icmpv6Repr, IpProtocol, IpRepr, Ipv4Packet, Ipv6Packet, TcpPacket, TcpRepr, UdpPacket,
+    UdpRepr,
 };
 
 use crate::address::Ends;
@@ -63,7 +64,14 @@ impl<'a> Packet<'a> {
         Some(Self { from, to, protocol: ip.next_header(), fragment, whole, payload: ip.payload() })
     }
 
-    pub(crate) fn ipv6(whole: &'a [u8]) -> Option<Self> {
+    /// The start of an IPv6 packet, as an ICMPv6 error quotes it.
+    pub(crate) fn quoted(whole: &'a [u8]) -> Option<Self> {
+        let (payload, ip) = (whole.get(IPV6_HEADER_LEN..)?, Ipv6Packet::new_unchecked(whole));
+        let (from, to) = (ip.src_addr().into(), ip.dst_addr().into());
+        Some(Self { from, to, protocol: ip.next_header(), fragment: None, whole, payload })
+    }
+
+    fn ipv6(whole: &'a [u8]) -> Option<Self> {
         let ip = Ipv6Packet::new_checked(whole).ok().filter(|ip| ip.version() == 6)?;
         let (from, to) = (ip.src_addr().into(), ip.dst_addr().into());
         let packet =

@@ -50,11 +50,32 @@ pub enum Ending {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peer {
     /// The client's address.
+    #[serde(with = "scoped")]
     pub client: SocketAddr,
     /// The address that the client sends to.
     pub local: Option<IpAddr>,
     /// The port inside the guest.
     pub guest_port: u16,
+}
+
+/// An address with its interface, without which a link-local client cannot be answered.
+mod scoped {
+    use std::net::SocketAddr;
+
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    pub(super) fn serialize<S: Serializer>(address: &SocketAddr, serializer: S) -> Result<S::Ok, S::Error> {
+        let scope = if let SocketAddr::V6(address) = address { address.scope_id() } else { 0 };
+        (address, scope).serialize(serializer)
+    }
+
+    pub(super) fn deserialize<'a, D: Deserializer<'a>>(deserializer: D) -> Result<SocketAddr, D::Error> {
+        let (mut address, scope) = Deserialize::deserialize(deserializer)?;
+        if let SocketAddr::V6(address) = &mut address {
+            address.set_scope_id(scope);
+        }
+        Ok(address)
+    }
 }
 
 /// Opens a connection, or resumes it.

@@ -121,7 +121,8 @@ impl Router {
     /// Passes a client's datagram to the guest.
     pub(super) fn send_datagram(&mut self, flow: Flow, data: &[u8], now_ms: u64) {
         let port = flow.peer.guest_port;
-        if self.settings.udp_ports.contains(&port) {
+        // A flood must leave the connections their turn.
+        if self.settings.udp_ports.contains(&port) && self.frames.has_room() {
             let wanted = Ends::of(flow.peer.client, port, self.route(self.flows.accepts_ipv6(port, now_ms)));
             self.flows.enter(wanted, flow, now_ms).into_iter().for_each(|ends| self.frames.udp(ends, data));
         }
@@ -133,12 +134,12 @@ impl Router {
             self.lan.discovery(packet, is_router, moment.now_ms, &mut self.frames);
             return None;
         }
-        // The message quotes the client's datagram, which is sent again over IPv4.
-        let quoted = Packet::ipv6(packet.payload.get(8..)?).filter(|it| it.protocol == IpProtocol::Udp)?;
+        // The message quotes the client's datagram, which is sent again over IPv4 unless the quotation is cut short.
+        let quoted = Packet::quoted(packet.payload.get(8..)?).filter(|it| it.protocol == IpProtocol::Udp)?;
         let Ends { client: guest, guest: client } = quoted.ends()?;
         let flow = self.flows.find(&Ends { client, guest }, moment.now_ms)?;
         self.flows.refuse_ipv6(guest.port(), moment.now_ms);
-        self.send_datagram(flow, datagram(quoted.payload)?, moment.now_ms);
+        datagram(quoted.payload).into_iter().for_each(|data| self.send_datagram(flow, data, moment.now_ms));
         Some(())
     }
 
