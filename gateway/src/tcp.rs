@@ -74,6 +74,8 @@ pub(crate) struct Tcp {
     pub(crate) state: TcpState,
     /// Input that the guest has not acknowledged. It is not saved: the entry node sends it again.
     input: Buffer,
+    /// Whether the current tunnel has delivered the end of the input. A merged service may withhold it.
+    has_input_end: bool,
     /// The position to send next. It is less than `sent` after a loss.
     next: u64,
     /// When to retransmit or probe.
@@ -148,6 +150,7 @@ impl Tcp {
         Self {
             state,
             input,
+            has_input_end: false,
             next,
             due_ms: None,
             attempts: 0,
@@ -179,14 +182,16 @@ impl Tcp {
 
     /// Ends the input. Returns false unless all of it has been queued.
     pub(crate) fn shut_down(&mut self, offset: u64) -> bool {
-        offset == self.input.end()
+        self.has_input_end = offset == self.input.end()
             && (self.state.input_end.is_some() || self.state.sent <= offset)
-            && *self.state.input_end.get_or_insert(offset) == offset
+            && *self.state.input_end.get_or_insert(offset) == offset;
+        self.has_input_end
     }
 
     /// Forgets the input that the guest has not acknowledged.
     pub(crate) fn drop_input(&mut self) {
         (self.input, self.next) = (Buffer::at(self.state.taken()), self.state.acknowledged);
+        self.has_input_end = false;
     }
 
     /// Makes the guest forget the connection.
@@ -344,7 +349,7 @@ impl Tcp {
     /// Returns whether it waits for an acknowledgment or for the guest's window.
     fn send_input(&mut self, is_late: bool, room: u64, flight: u64, frames: &mut Frames) -> bool {
         let TcpState { acknowledged, guest_window, input_end, segment_bytes, .. } = self.state;
-        let segment_bytes = u64::from(segment_bytes);
+        let (segment_bytes, input_end) = (u64::from(segment_bytes), input_end.filter(|_| self.has_input_end));
         if is_late {
             (self.next, self.recovered) = (acknowledged, self.state.sent + 1);
             if guest_window == 0 {
