@@ -24,7 +24,7 @@ pub(super) fn zone() -> Option<Zone> {
 pub(super) fn view() -> View {
     let node = |name: &str, is_near, addresses: &[&str]| {
         let addresses = addresses.iter().flat_map(|text| text.parse()).collect();
-        Node { name: name.to_owned(), addresses, is_reachable: true, is_near }
+        Node { name: name.to_owned(), addresses, is_reachable: true, is_near, site: String::new() }
     };
     let nodes = vec![
         node("attic", true, &["192.168.0.1", "192.0.2.1", "fe80::1", "127.0.0.1"]),
@@ -32,7 +32,8 @@ pub(super) fn view() -> View {
         node("away", false, &["192.168.0.3", "198.51.100.3"]),
         node("store.lan", false, &["10.0.0.4"]),
     ];
-    let mail = Service { name: "mail".to_owned(), primary: Some(1), proxies: vec![0, 1, 2], listen: None };
+    let mail =
+        Service { name: "mail".to_owned(), primary: Some(1), proxies: vec![0, 1, 2], ..Service::default() };
     View { nodes, services: vec![mail, Service { name: "wiki".to_owned(), ..Service::default() }] }
 }
 

@@ -1,4 +1,4 @@
-//! An optional authoritative DNS server, in which a service's name leads to its primary. The parent zone delegates to
+//! An optional authoritative DNS server, in which a service's name leads to its nodes. The parent zone delegates to
 //! some of the nodes; no other server is needed.
 
 mod budget;
@@ -12,7 +12,7 @@ mod udp;
 mod view;
 mod zone;
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -22,6 +22,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::admin::AdminState;
+use crate::config::ServiceSettings;
 use crate::definitions::State;
 use crate::limits;
 use budget::Budget;
@@ -77,6 +78,11 @@ pub(crate) async fn serve(
     cancel.run_until_cancelled(async { tokio::join!(datagrams, connections) }).await;
 }
 
+fn first_listen(service: &ServiceSettings) -> Option<SocketAddr> {
+    let udp = service.udp_forwards().first().map(|forward| forward.listen);
+    service.forwards.first().map(|forward| forward.listen).or(udp)
+}
+
 fn current_view(state: &AdminState) -> View {
     let Some(own) = state.config.own() else { return View::default() };
     let peers =
@@ -85,15 +91,9 @@ fn current_view(state: &AdminState) -> View {
     let (ids, nodes): (Vec<NodeId>, Vec<Node>) = members
         .map(|(id, name, domain, is_reachable)| {
             let addresses = state.cluster.client_addresses(id).iter().map(IpAddr::to_canonical).collect();
-            (
-                id,
-                Node {
-                    name,
-                    addresses,
-                    is_reachable,
-                    is_near: sustain_proto::site_of(&domain) == sustain_proto::site_of(&own.domain),
-                },
-            )
+            let site = sustain_proto::site_of(&domain);
+            let is_near = site == sustain_proto::site_of(&own.domain);
+            (id, Node { name, addresses, is_reachable, is_near, site })
         })
         .unzip();
     let position = |node: NodeId| ids.iter().position(|id| *id == node);
@@ -101,7 +101,8 @@ fn current_view(state: &AdminState) -> View {
         name: entry.handle.name().to_string(),
         primary: entry.handle.primary().and_then(position),
         proxies: [0].into_iter().chain(entry.handle.proxies().into_iter().filter_map(position)).collect(),
-        listen: entry.settings.forwards.first().map(|forward| forward.listen.ip().to_canonical()),
+        listen: first_listen(&entry.settings).map(|listen| listen.ip().to_canonical()),
+        keeps_connections: entry.settings.vm.is_some(),
     });
     // The first entry of a name is used.
     let defined = state.definitions.list().into_iter().filter(|definition| definition.state == State::Active);

@@ -64,6 +64,24 @@ fn a_service_has_addresses_that_the_asker_can_reach() {
 }
 
 #[test]
+fn the_name_of_a_vm_avoids_its_primary_and_prefers_that_site() {
+    let mut view = view();
+    view.services[0].keeps_connections = true;
+    let everywhere = ["192.168.0.1 192.0.2.1 198.51.100.3", "2001:db8::2"];
+    assert_eq!(addresses(&view, PRIVATE, "mail"), everywhere, "only the primary has IPv6");
+    (view.nodes[0].site, view.nodes[1].site) = ("home".to_owned(), "home".to_owned());
+    assert_eq!(addresses(&view, PUBLIC, "mail")[0], "192.0.2.1");
+    view.nodes[0].addresses.truncate(1);
+    assert_eq!(addresses(&view, PRIVATE, "mail")[0], "192.168.0.1");
+    assert_eq!(addresses(&view, PUBLIC, "mail")[0], "198.51.100.3", "the site has no public address");
+    view.services[0].primary = None;
+    assert_eq!(addresses(&view, PRIVATE, "mail")[0], "192.168.0.1 192.168.0.2 198.51.100.3");
+    view.services[0].primary = Some(1);
+    (view.nodes[0].is_reachable, view.nodes[2].is_reachable) = (false, false);
+    assert_eq!(addresses(&view, PRIVATE, "mail")[0], "192.168.0.2");
+}
+
+#[test]
 fn nodes_and_name_servers_have_addresses_that_the_asker_can_reach() {
     let mut view = view();
     assert_eq!(addresses(&view, PUBLIC, "attic"), ["192.0.2.1", ""]);

@@ -21,6 +21,8 @@ pub(super) struct Node {
     pub(super) is_reachable: bool,
     /// Whether it has this node's failure domain. Otherwise its private addresses may be those of another network.
     pub(super) is_near: bool,
+    /// Empty if it has no failure domain.
+    pub(super) site: String,
 }
 
 /// A service. Nodes are given by their position in the view.
@@ -32,6 +34,8 @@ pub(super) struct Service {
     pub(super) proxies: Vec<usize>,
     /// The address on which this node accepts them. The others are taken to use the same kind of address.
     pub(super) listen: Option<IpAddr>,
+    /// Whether a connection can outlive the primary. It never outlives the node that accepted it.
+    pub(super) keeps_connections: bool,
 }
 
 fn can_reach(asker: IpAddr, address: IpAddr) -> bool {
@@ -63,17 +67,35 @@ impl View {
         self.nodes.iter().filter(is_usable).take(DNS_NODES_MAX)
     }
 
-    /// The addresses for a service's name: in each family those of the primary, or else those of other proxies.
+    /// The nodes that accept a service's clients, in groups from the most to the least preferred.
+    fn candidates(&self, service: &Service) -> Vec<Vec<usize>> {
+        let primary = Vec::from_iter(service.primary);
+        let mut others = service.proxies.clone();
+        others.retain(|position| service.primary != Some(*position));
+        if !service.keeps_connections {
+            return vec![primary, others];
+        }
+        // Within the primary's site, the detour is short.
+        let site =
+            |position: usize| self.nodes.get(position).map(|node| &node.site).filter(|it| !it.is_empty());
+        let home = service.primary.and_then(site);
+        let (near, far) = others.into_iter().partition(|position| home.is_some() && site(*position) == home);
+        vec![near, far, primary]
+    }
+
+    /// The addresses for a service's name: in each family, those of the first group of candidates that has any.
     pub(super) fn service_addresses(&self, service: &Service, asker: IpAddr) -> Vec<IpAddr> {
+        let candidates = self.candidates(service);
         let of_family = |is_ipv4: bool| {
             let addresses = |position: &usize| {
                 let mut addresses = self.listening(service, *position);
                 addresses.retain(|address| address.is_ipv4() == is_ipv4 && can_reach(asker, *address));
                 Some(addresses).filter(|addresses| !addresses.is_empty())
             };
-            let proxies =
-                || service.proxies.iter().filter_map(addresses).take(DNS_NODES_MAX).flatten().collect();
-            service.primary.as_ref().and_then(addresses).unwrap_or_else(proxies)
+            let of_group = |group: &Vec<usize>| -> Vec<IpAddr> {
+                group.iter().filter_map(addresses).take(DNS_NODES_MAX).flatten().collect()
+            };
+            candidates.iter().map(of_group).find(|found| !found.is_empty()).unwrap_or_default()
         };
         [of_family(true), of_family(false)].concat()
     }
