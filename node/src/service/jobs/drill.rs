@@ -16,7 +16,7 @@ use super::Context;
 use super::probe::Request;
 use super::state_file::StateFile;
 use crate::clock::{self, millis};
-use crate::config::ServiceConfig;
+use crate::config::ServiceSettings;
 use crate::limits;
 use crate::logic::{Machine, Role};
 use crate::service::command::{Answer, Command};
@@ -35,13 +35,13 @@ pub(crate) struct DrillSettings {
 }
 
 impl DrillSettings {
-    pub(crate) fn of(service: &ServiceConfig) -> Self {
+    pub(crate) fn of(service: &ServiceSettings) -> Self {
         // Without a probe there is no meaningful request: an accepted connection says nothing about the guest.
         let forward = service.probe.as_ref().and_then(|probe| probe.forward(&service.forwards));
         let probe = service.probe.clone().unwrap_or_default();
         let time = |time: crate::config::Duration| Duration::from_millis(time.as_millis());
         Self {
-            request: Request::of(&probe),
+            request: Request::of(&probe, service),
             guest_port: forward.map(|forward| forward.guest_port),
             timeout: time(probe.timeout),
             every: service.drill_every.map(time),

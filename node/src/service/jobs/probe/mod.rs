@@ -17,7 +17,7 @@ use self::request::ProbeError;
 pub(super) use self::request::Request;
 use super::Context;
 use crate::clock::millis;
-use crate::config::ServiceConfig;
+use crate::config::ServiceSettings;
 use crate::limits;
 use crate::logic::{Event, Health, Machine, Role, Verdict};
 use crate::service::command::Command;
@@ -42,12 +42,12 @@ pub(crate) struct Prober {
 
 impl Prober {
     /// Returns none if the service has no probe.
-    pub(crate) fn of(service: &ServiceConfig) -> Option<Self> {
+    pub(crate) fn of(service: &ServiceSettings) -> Option<Self> {
         let config = service.probe.as_ref()?;
         let forward = config.forward(&service.forwards)?;
         let time = |time: crate::config::Duration| Duration::from_millis(time.as_millis());
         Some(Self {
-            request: Request::of(config),
+            request: Request::of(config, service),
             guest_port: forward.guest_port,
             interval: time(config.interval),
             timeout: time(config.timeout),

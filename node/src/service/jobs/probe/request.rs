@@ -9,15 +9,24 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::config::ProbeConfig;
+use crate::config::{ProbeConfig, ServiceSettings};
 use crate::service::proxy::dial::connect_with_priority;
+use crate::service::proxy::header::proxy_header;
 
 /// The bytes read of an HTTP status line: the version, the code and a space.
 const STATUS_BYTES: usize = 13;
 
+/// A probe.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Request {
+    kind: Kind,
+    /// Whether the port expects a PROXY header.
+    has_header: bool,
+}
+
 /// The kind of probe.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Request {
+enum Kind {
     /// The port must accept a connection.
     Connect,
     /// An HTTP GET of this path must succeed.
@@ -56,12 +65,17 @@ pub(crate) enum ProbeError {
 impl Request {
     /// The probe that the configuration describes.
     #[must_use]
-    pub(crate) fn of(config: &ProbeConfig) -> Self {
-        match config {
-            ProbeConfig { http: Some(path), .. } => Self::Http(path.clone()),
-            ProbeConfig { banner: Some(text), .. } => Self::Banner(text.clone()),
-            ProbeConfig { command: Some(program), .. } => Self::Command(program.clone()),
-            _ => Self::Connect,
+    pub(crate) fn of(config: &ProbeConfig, service: &ServiceSettings) -> Self {
+        let kind = match config {
+            ProbeConfig { http: Some(path), .. } => Kind::Http(path.clone()),
+            ProbeConfig { banner: Some(text), .. } => Kind::Banner(text.clone()),
+            ProbeConfig { command: Some(program), .. } => Kind::Command(program.clone()),
+            _ => Kind::Connect,
+        };
+        let forward = config.forward(&service.forwards);
+        Self {
+            kind,
+            has_header: forward.is_some_and(|forward| service.uses_proxy_protocol(forward.guest_port)),
         }
     }
 
@@ -74,14 +88,23 @@ impl Request {
         answered.map_err(|_| ProbeError::TimedOut(timeout))?
     }
 
+    async fn connect(&self, address: SocketAddr) -> io::Result<TcpStream> {
+        let mut stream = connect_with_priority(address).await?;
+        if self.has_header {
+            // The specification asks this of health checks, because some servers, such as Postfix, refuse `UNKNOWN`.
+            stream.write_all(&proxy_header(stream.local_addr()?, address)).await?;
+        }
+        Ok(stream)
+    }
+
     async fn answer(&self, address: SocketAddr) -> Result<(), ProbeError> {
-        match self {
-            Self::Connect => {
-                connect_with_priority(address).await?;
+        match &self.kind {
+            Kind::Connect => {
+                self.connect(address).await?;
                 Ok(())
             }
-            Self::Http(path) => {
-                let mut stream = connect_with_priority(address).await?;
+            Kind::Http(path) => {
+                let mut stream = self.connect(address).await?;
                 let request = format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
                 stream.write_all(request.as_bytes()).await?;
                 let found = beginning(&mut stream, STATUS_BYTES).await?;
@@ -90,11 +113,11 @@ impl Request {
                 let is_good = status.is_some_and(|status| (200..400).contains(&status));
                 if is_good { Ok(()) } else { Err(ProbeError::Wrong { found }) }
             }
-            Self::Banner(text) => {
-                let found = beginning(&mut connect_with_priority(address).await?, text.len()).await?;
+            Kind::Banner(text) => {
+                let found = beginning(&mut self.connect(address).await?, text.len()).await?;
                 if found == *text { Ok(()) } else { Err(ProbeError::Wrong { found }) }
             }
-            Self::Command(program) => {
+            Kind::Command(program) => {
                 let mut command = tokio::process::Command::new(program);
                 command.env("SUSTAIN_ADDRESS", address.to_string()).kill_on_drop(true);
                 command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
@@ -122,9 +145,10 @@ mod tests {
     use super::*;
 
     /// Probes a service that sends `greeting`.
-    async fn probed(probe: Request, greeting: &'static str) -> Result<(), ProbeError> {
+    async fn probed(kind: Kind, greeting: &'static str) -> Result<(), ProbeError> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
+        let probe = Request { kind, has_header: false };
         let serving = async {
             let (mut client, _) = listener.accept().await.unwrap();
             client.write_all(greeting.as_bytes()).await.unwrap();
@@ -139,12 +163,12 @@ mod tests {
 
     #[tokio::test]
     async fn a_probe_passes_or_describes_the_wrong_answer() {
-        let http = || Request::Http("/health".to_owned());
-        let smtp = || Request::Banner("220 ".to_owned());
+        let http = || Kind::Http("/health".to_owned());
+        let smtp = || Kind::Banner("220 ".to_owned());
         probed(http(), "HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
         probed(http(), "HTTP/1.0 302 Found\r\n\r\n").await.unwrap();
         probed(smtp(), "220 mail.example ESMTP\r\n").await.unwrap();
-        probed(Request::Connect, "").await.unwrap();
+        probed(Kind::Connect, "").await.unwrap();
         let wrong = async |probe, greeting| probed(probe, greeting).await.unwrap_err().to_string();
         assert_eq!(wrong(http(), "HTTP/1.1 503 Busy\r\n\r\n").await, "it answered \"HTTP/1.1 503 \"");
         assert_eq!(wrong(smtp(), "421 later\r\n").await, "it answered \"421 \"");
@@ -152,10 +176,34 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn only_a_port_with_the_proxy_protocol_gets_a_header_first() {
+        let service = "name = 'a'\nfirst-server = 'a'\nforwards = [{ listen = '0.0.0.0:1', guest-port = 1 }]";
+        let mut service =
+            ServiceSettings::from(toml::from_str::<crate::config::ServiceConfig>(service).unwrap());
+        for (probe, proxied) in [("tcp", "1"), ("http:/", "1"), ("banner:HTTP", "1"), ("http:/", "2")] {
+            service.options.proxy_protocol = vec![proxied.parse().unwrap()];
+            let request = Request::of(&probe.parse().unwrap(), &service);
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let address = listener.local_addr().unwrap();
+            let serving = async {
+                let (mut client, from) = listener.accept().await.unwrap();
+                let header = format!("PROXY TCP4 127.0.0.1 127.0.0.1 {} {}\r\n", from.port(), address.port());
+                let expected = if proxied == "1" { &header } else { "GET / " };
+                assert_eq!(beginning(&mut client, expected.len()).await.unwrap(), expected);
+                client.write_all(b"HTTP/1.1 200 OK\r\n").await.unwrap();
+                client
+            };
+            tokio::join!(request.send(address, Duration::from_secs(10)), serving).0.unwrap();
+        }
+    }
+
+    #[tokio::test]
     async fn a_command_probe_follows_the_exit_code() {
         let address = "127.0.0.1:9".parse().unwrap();
         let ask = async |program: &str| {
-            Request::Command(program.into()).send(address, Duration::from_secs(60)).await
+            Request { kind: Kind::Command(program.into()), has_header: false }
+                .send(address, Duration::from_secs(60))
+                .await
         };
         ask("true").await.unwrap();
         assert_eq!(ask("false").await.unwrap_err().to_string(), "false: exit status: 1");
