@@ -1,8 +1,9 @@
 //! The command-line grammar.
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 
-use clap::{Parser, Subcommand};
+use clap::{Arg, ArgAction, CommandFactory, Parser, Subcommand, value_parser};
 
 use crate::commands;
 use crate::exit_codes::EXIT_CODES;
@@ -86,3 +87,44 @@ pub(crate) enum Command {
 }
 
 const GLOBAL: &str = "Global options";
+
+/// The commands that take several `--config` options.
+const WITH_CONFIGS: [(&str, &[&str]); 2] = [("service", &["add", "rm", "check"]), ("key", &["change"])];
+
+/// All `--config` options of such a command, if it has several. Of a global option, clap keeps only the values at the
+/// deepest level that has any, so this parses the arguments again with a separate option at each level.
+pub(crate) fn all_configs(arguments: &[OsString]) -> Option<Vec<PathBuf>> {
+    arguments.iter().filter(|word| word.as_encoded_bytes().starts_with(b"--config")).nth(1)?;
+    let config =
+        || Arg::new("config").long("config").action(ArgAction::Append).value_parser(value_parser!(PathBuf));
+    let mut command = Cli::command().mut_arg("config", |_| config()).mut_arg("store", |it| it.global(false));
+    for (group, names) in WITH_CONFIGS {
+        let add = |group: clap::Command, name| group.mut_subcommand(name, |it| it.arg(config()));
+        command = command.mut_subcommand(group, |it| names.iter().fold(it.arg(config()), add));
+    }
+    let top = command.try_get_matches_from(arguments).ok()?;
+    let (group, middle) = top.subcommand()?;
+    let (name, last) = middle.subcommand()?;
+    WITH_CONFIGS.iter().find(|(known, names)| *known == group && names.contains(&name))?;
+    let mut all: Vec<PathBuf> = Vec::new();
+    for level in [&top, middle, last] {
+        let given = level.get_many::<PathBuf>("config").into_iter().flatten();
+        let new: Vec<PathBuf> = given.filter(|path| !all.contains(path)).cloned().collect();
+        all.extend(new);
+    }
+    Some(all)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_config_before_the_subcommand_is_not_replaced_by_later_ones() {
+        let configs = |line: &str| all_configs(&line.split(' ').map(OsString::from).collect::<Vec<_>>());
+        let expected = Some(["a", "b", "c"].map(PathBuf::from).to_vec());
+        assert_eq!(configs("snapctl --config a service add web --config=b --json --config c"), expected);
+        assert_eq!(configs("snapctl --config a service --config b rm add --config a --config c"), expected);
+        assert_eq!(configs("snapctl --config a service ls --config b"), None);
+    }
+}

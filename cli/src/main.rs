@@ -46,7 +46,8 @@ fn main() -> ExitCode {
 }
 
 fn run(cli: Cli, output: &Output) -> Result<u8, sustain_node::operations::Failure> {
-    let selection = target::Selection { store: cli.store, config: cli.config };
+    let config = args::all_configs(&std::env::args_os().collect::<Vec<_>>()).unwrap_or(cli.config);
+    let selection = target::Selection { store: cli.store, config };
     match cli.command {
         Command::Push(args) => commands::push::run(args, &selection, output),
         Command::Gather(args) => commands::gather::run(args, &selection, output),
