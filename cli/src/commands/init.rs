@@ -13,7 +13,7 @@ use sustain_proto::address::Address;
 use sustain_proto::human::{counted, escaped, quoted_path};
 use sustain_store::error_chain;
 
-use super::service::CLIENT_ADDRESS_WARNING;
+use super::service::hidden_warning;
 use crate::guest::{GuestArgs, boot_files, planned_service};
 use crate::install::{Addresses, Installation, NodeOptions, PORT, machine_name, parse_address};
 use crate::output::Output;
@@ -166,7 +166,8 @@ fn warn(args: &InitArgs, nodes: u16, output: &Output) {
              and `snapctl service create` to the running cluster",
         );
     } else {
-        for warning in ServiceType::default().unmerged().into_iter().chain([CLIENT_ADDRESS_WARNING]) {
+        let hidden = hidden_warning("all clients", true);
+        for warning in ServiceType::default().unmerged().into_iter().chain([hidden.as_str()]) {
             output.message(&format!("warning: service {}: {warning}", args.guest.service));
         }
     }

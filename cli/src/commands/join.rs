@@ -7,7 +7,7 @@ use clap::Args;
 use serde::Serialize;
 use serde_json::json;
 use sustain_gossip::JoinError;
-use sustain_node::config::{self, Config, NodeConfig, add_service_in_mode, save};
+use sustain_node::config::{self, Config, NodeConfig, ServiceSettings, add_service_with, save};
 use sustain_node::operations::Failure;
 use sustain_node::{Adoptable, JoinedError, NewNode, adopt};
 use sustain_proto::address::Address;
@@ -16,7 +16,7 @@ use sustain_proto::join::{JoinRefusal, Offered, Token, Welcome};
 use sustain_proto::{Details, Fact, NodeId, ServiceName};
 use sustain_store::error_chain;
 
-use super::service::{CLIENT_ADDRESS_WARNING, as_command};
+use super::service::{address_warning, as_command};
 use crate::client::runtime;
 use crate::exit_codes::EXIT_CODES;
 use crate::install::{
@@ -146,6 +146,9 @@ struct ServiceReport {
     problems: Vec<String>,
     /// The command that adds the service.
     command: Option<String>,
+    /// What to know about the added service.
+    #[serde(skip)]
+    warning: Option<String>,
 }
 
 pub(crate) fn run(args: JoinArgs, output: &Output) -> Result<u8, Failure> {
@@ -178,8 +181,8 @@ pub(crate) fn run(args: JoinArgs, output: &Output) -> Result<u8, Failure> {
         config = CONFIG.into();
     }
     let services = adopt_services(&services, &config, args.with_services)?;
-    if services.iter().any(|service| service.added) {
-        output.message(&format!("warning: {CLIENT_ADDRESS_WARNING}"));
+    for (service, warning) in services.iter().filter_map(|it| Some((&it.service, it.warning.as_ref()?))) {
+        output.message(&format!("warning: service {service}: {warning}"));
     }
     let started = installation.map(Installation::start).transpose()?;
     let value = json!({
@@ -218,22 +221,25 @@ fn adopt_service(
         .own()
         .ok_or_else(|| Failure::new(1, format!("{} does not list its own node", path.display())))?;
     // The node's address may be its router's.
-    let adopted =
-        adopt(offered, &NodeConfig { address: config.listen.unwrap_or(own.address), ..own.clone() });
-    let mode = Adoptable::durability(offered);
-    let command =
-        adopted.service.as_ref().map(|service| as_command(service, mode, offered.has_own_secret, path));
+    let own = NodeConfig { address: config.listen.unwrap_or(own.address), ..own.clone() };
+    let Adoptable { service, problems } = adopt(offered, &own);
+    let service = service.map(|service| {
+        let mut service = ServiceSettings::from(service);
+        service.options = Adoptable::options(offered, &own);
+        service
+    });
+    let command = service.as_ref().map(|service| as_command(service, offered.has_own_secret, path));
     let mut report =
-        ServiceReport { service: offered.name.clone(), added: false, problems: adopted.problems, command };
-    let Some(service) = adopted.service.filter(|_| add && report.problems.is_empty()) else {
+        ServiceReport { service: offered.name.clone(), added: false, problems, command, warning: None };
+    let Some(service) = service.filter(|_| add && report.problems.is_empty()) else {
         return Ok(report);
     };
     let text = read_config(path)?;
     // This can fail, for example if another service on this node uses the port.
-    match add_service_in_mode(&text, path, &service, mode) {
+    match add_service_with(&text, path, &service, &service.options) {
         Ok(text) => {
             save(path, &text).map_err(|error| Failure::new(1, error_chain(&error)))?;
-            report.added = true;
+            (report.added, report.warning) = (true, address_warning(&service));
         }
         Err(error) => report.problems.push(error_chain(&error)),
     }
@@ -242,7 +248,7 @@ fn adopt_service(
 
 fn describe_services(services: &[ServiceReport], holder: bool) -> String {
     let mut text = String::new();
-    for ServiceReport { service, added, problems, command } in services {
+    for ServiceReport { service, added, problems, command, .. } in services {
         text.push_str(&match (added, holder) {
             (true, _) => format!("service {service}: configured to run here\n"),
             (false, true) => format!("service {service}: this node stores its snapshots\n"),

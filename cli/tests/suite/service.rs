@@ -306,3 +306,34 @@ fn a_service_is_added_with_its_own_secret() {
     let text = fs::read_to_string(&configs[0]).unwrap();
     assert!(text.contains(&format!("secret-file = \"{secret}\"")), "{text}");
 }
+
+#[test]
+fn udp_forwards_and_client_options_are_written_for_each_node_and_reported() {
+    let bench = Bench::new();
+    let (configs, disk) = (planned(&bench), bench.write("disk.raw", &[0; 4_096]));
+    let [first, second] = [0, 1].map(|node| configs[node].display());
+    let run = |line: String| run(&line.split(' ').collect::<Vec<_>>());
+    let vm = format!("--disk {} --memory 64M --accel tcg", disk.display());
+    let options = "--forward 5354:53 --forward 5354:53/udp --proxy-protocol 53 --client-addresses real";
+    let (code, reported, errors) =
+        run(format!("--config {first} service add dns {vm} {options} --max-connections 7 --config {second}"));
+    assert_eq!(code, Some(0), "{errors}");
+    assert!(!reported.contains("open relay"), "{reported}");
+    for (config, address) in [(&first, "127.9.1.1:5354"), (&second, "127.9.1.2:5354")] {
+        let (_, listed, _) = run(format!("service ls --config {config}"));
+        assert!(listed.contains(&format!("{address} to 53 (PROXY), {address} to 53/udp")), "{listed}");
+        let listed: Value =
+            serde_json::from_str(&run(format!("service ls --json --config {config}")).1).unwrap();
+        assert_eq!(listed[0]["udp_forwards"][0]["listen"], address);
+        assert_eq!(
+            (&listed[0]["client_addresses"], &listed[0]["max_connections"]),
+            (&"real".into(), &7.into())
+        );
+    }
+
+    let (code, _, errors) = run(format!("service add other {vm} --forward 5354/udp --config {first}"));
+    assert!(code == Some(1) && errors.contains("service `dns` also listens"), "{errors}");
+    let _taken = std::net::UdpSocket::bind("127.9.1.1:5354").unwrap();
+    let (code, reported, _) = run(format!("service check --config {first}"));
+    assert!(code == Some(1) && reported.contains("port 127.9.1.1:5354/udp: in use"), "{reported}");
+}

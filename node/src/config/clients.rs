@@ -6,8 +6,9 @@ use std::num::NonZeroU16;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
+use sustain_vmdriver::limits::FORWARDS_MAX;
 
-use super::ServiceSettings;
+use super::{NodeSettings, ServiceOptions, ServiceSettings, overlap};
 
 /// The source address with which a client's connections arrive in the guest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -72,6 +73,20 @@ impl UdpForward {
     }
 }
 
+impl ServiceOptions {
+    /// The keys that concern clients, without those that have their default.
+    #[must_use]
+    pub fn for_clients(&self) -> Self {
+        Self {
+            client_addresses: self.client_addresses.and_then(ClientAddresses::key),
+            proxy_protocol: self.proxy_protocol.clone(),
+            max_connections: self.max_connections.filter(|max| *max != ServiceSettings::CONNECTIONS_DEFAULT),
+            udp_forwards: self.udp_forwards.clone(),
+            ..Self::default()
+        }
+    }
+}
+
 impl ServiceSettings {
     /// The default of `max-connections`.
     pub const CONNECTIONS_DEFAULT: u32 = 10_000;
@@ -113,5 +128,165 @@ impl ServiceSettings {
     #[must_use]
     pub fn needs_gateway(&self) -> bool {
         self.has_real_addresses() || !self.udp_forwards().is_empty()
+    }
+
+    /// Whether some clients reach the service without their address, neither as the source nor in a PROXY header.
+    #[must_use]
+    pub fn hides_addresses(&self) -> bool {
+        let lacks_header = self.forwards.iter().any(|forward| !self.uses_proxy_protocol(forward.guest_port));
+        !self.has_real_addresses() && (lacks_header || !self.udp_forwards().is_empty())
+    }
+}
+
+/// Checks the keys of one service.
+pub(super) fn check_service(service: &ServiceSettings) -> Result<(), String> {
+    let (max, udp) = (ServiceSettings::CONNECTIONS_MAX, service.udp_forwards());
+    if service.options.max_connections.is_some_and(|limit| !(1..=max).contains(&limit)) {
+        return Err(format!("max-connections is not between 1 and {max}"));
+    }
+    if service.command.is_some() && service.has_real_addresses() {
+        return Err("real client addresses need a VM; with the command driver, use proxy-protocol".to_owned());
+    }
+    if service.command.is_some() && !udp.is_empty() {
+        return Err("UDP forwards need a VM; the command driver has only TCP".to_owned());
+    }
+    if udp.len() > FORWARDS_MAX {
+        return Err(format!("{} UDP forwards; at most {FORWARDS_MAX} are allowed", udp.len()));
+    }
+    for (position, forward) in udp.iter().enumerate() {
+        if udp[..position].iter().any(|other| other.guest_port == forward.guest_port) {
+            return Err(format!("guest port {}/udp is forwarded twice", forward.guest_port));
+        }
+        if udp[..position].iter().any(|other| overlap(other.listen, forward.listen)) {
+            return Err(format!("host port {}/udp is used twice", forward.listen.port()));
+        }
+    }
+    let proxied = &service.options.proxy_protocol;
+    for (position, port) in proxied.iter().enumerate() {
+        if !service.forwards.iter().any(|forward| forward.guest_port == *port) {
+            return Err(format!("proxy-protocol: no TCP port is forwarded to guest port {port}"));
+        }
+        if proxied[..position].contains(port) {
+            return Err(format!("proxy-protocol: guest port {port} is listed twice"));
+        }
+    }
+    Ok(())
+}
+
+impl NodeSettings {
+    /// What the node itself uses a UDP address for, if anything.
+    pub(crate) fn own_use_of_udp(&self, listen: SocketAddr) -> Option<&'static str> {
+        let own = [
+            ("the cluster", self.listen.or(self.own().map(|own| own.address))),
+            ("the built-in DNS server", self.dns.as_ref().map(|dns| dns.listen)),
+        ];
+        own.into_iter().find_map(|(user, address)| overlap(address?, listen).then_some(user))
+    }
+}
+
+/// Checks that each UDP forward in a node's file has its address to itself.
+pub(super) fn check_node(node: &NodeSettings) -> Result<(), String> {
+    let services = node.file_services();
+    for (position, service) in services.iter().enumerate() {
+        for UdpForward { listen, .. } in service.udp_forwards() {
+            let uses =
+                |other: &&ServiceSettings| other.udp_forwards().iter().any(|it| overlap(it.listen, *listen));
+            let other =
+                services[..position].iter().find(uses).map(|other| format!("service `{}`", other.name));
+            if let Some(user) = other.as_deref().or(node.own_use_of_udp(*listen)) {
+                return Err(format!("service `{}`: {user} also listens on {listen}/udp", service.name));
+            }
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{add_service_with, parse_settings};
+
+    const VM: &str = "vm = { memory = '1GiB', disk = 'd' }";
+    const COMMAND: &str = "driver = 'command'\ncommand.folder = '/'";
+
+    fn node() -> String {
+        format!(
+            "cluster = 'c'\nname = 'a'\nkey-file = 'k'\nstore = 's'\nadmin-socket = 'a'\nrun = 'r'\n\
+             dns = {{ listen = '192.0.2.1:5353', zone = 'example' }}\n\
+             [[nodes]]\nname = 'a'\nid = '{}'\naddress = '192.0.2.1:7411'\npriority = 1\n",
+            "1".repeat(64)
+        )
+    }
+
+    fn last_service(text: &str) -> Result<ServiceSettings, String> {
+        let node = parse_settings(text, "/c".as_ref()).map_err(|error| sustain_store::error_chain(&error))?;
+        Ok(node.file_services().pop().unwrap())
+    }
+
+    /// A service that forwards TCP port 53.
+    fn service(driver: &str, keys: &str) -> Result<ServiceSettings, String> {
+        let forwards = "forwards = [{ listen = '0.0.0.0:53', guest-port = 53 }]";
+        last_service(&format!(
+            "{}[[services]]\nname = 's'\nfirst-server = 'a'\n{forwards}\n{driver}\n{keys}",
+            node()
+        ))
+    }
+
+    fn udp(forwards: &[(u16, u16)]) -> String {
+        let entry =
+            |(host, guest): &(u16, u16)| format!("{{ listen = '0.0.0.0:{host}', guest-port = {guest} }},");
+        format!("udp-forwards = [{}]\n", forwards.iter().map(entry).collect::<String>())
+    }
+
+    #[test]
+    fn the_defaults_are_not_stored() {
+        let service = service(VM, "client-addresses = 'hidden'\nmax-connections = 10000").unwrap();
+        assert!(!service.needs_gateway() && service.max_connections() == 10_000);
+        assert_eq!(toml::to_string(&service.options.for_clients()).unwrap(), "");
+    }
+
+    #[test]
+    fn all_keys_survive_being_added_to_a_file() {
+        let keys = udp(&[(53, 53)]) + "client-addresses = 'real'\nproxy-protocol = [53]\nmax-connections = 7";
+        let service = service(VM, &keys).unwrap();
+        assert!(
+            service.has_real_addresses() && service.uses_proxy_protocol(service.udp_forwards()[0].guest_port)
+        );
+        assert_eq!(service.max_connections(), 7);
+        let text = add_service_with(&node(), "/c".as_ref(), &service, &service.options).unwrap();
+        assert!(text.contains("[[services.udp-forwards]]"), "{text}");
+        assert_eq!(last_service(&text), Ok(service));
+    }
+
+    #[test]
+    fn addresses_are_hidden_unless_every_port_passes_them_on() {
+        let hides = |driver, keys: &str| service(driver, keys).unwrap().hides_addresses();
+        assert!(
+            hides(VM, "") && hides(COMMAND, "") && hides(VM, &(udp(&[(53, 53)]) + "proxy-protocol = [53]"))
+        );
+        assert!(!hides(VM, "client-addresses = 'real'") && !hides(COMMAND, "proxy-protocol = [53]"));
+    }
+
+    #[test]
+    fn invalid_keys_are_explained() {
+        let many: Vec<(u16, u16)> = (1..=65).map(|port| (port, port)).collect();
+        let second = format!("{0}[[services]]\nname = 't'\nfirst-server = 'a'\n{VM}\n{0}", udp(&[(1, 1)]));
+        for (driver, keys, expected) in [
+            (COMMAND, "client-addresses = 'real'", "real client addresses need a VM"),
+            (COMMAND, &udp(&[(53, 53)]), "UDP forwards need a VM"),
+            (VM, "max-connections = 0", "between 1 and 16384"),
+            (VM, "max-connections = 16385", "between 1 and 16384"),
+            (VM, &(udp(&[(54, 54)]) + "proxy-protocol = [54]"), "no TCP port is forwarded to guest port 54"),
+            (VM, "proxy-protocol = [53, 53]", "listed twice"),
+            (VM, &udp(&[(1, 53), (2, 53)]), "guest port 53/udp is forwarded twice"),
+            (VM, &udp(&[(53, 1), (53, 2)]), "host port 53/udp is used twice"),
+            (VM, &udp(&many), "at most 64"),
+            (VM, &udp(&[(5353, 53)]), "the built-in DNS server also listens on 0.0.0.0:5353/udp"),
+            (VM, &udp(&[(7411, 53)]), "the cluster also listens"),
+            (VM, &second, "service `t`: service `s` also listens"),
+        ] {
+            let error = service(driver, keys).unwrap_err();
+            assert!(error.contains(expected), "{error}");
+        }
     }
 }

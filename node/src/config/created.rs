@@ -265,7 +265,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::config::{Bytes, ServiceType, parse_settings};
+    use crate::config::{Bytes, ServiceType, UdpForward, parse_settings};
 
     fn spec() -> ServiceSpec {
         let service = "name = 'web'\nfirst-server = 'a'\n\
@@ -342,7 +342,12 @@ mod tests {
             (["127.0.0.1:7412", "127.0.0.1:7411"], "", "127.0.0.1:2222"),
             (["127.0.0.1:7411", "127.0.0.1:7412"], "service-address = '127.0.0.9'", "127.0.0.9:2222"),
         ] {
-            let settings = spec().on(&node(addresses, keys), Path::new("/"));
+            let mut spec = spec();
+            let tcp = &spec.service.forwards[0];
+            spec.options.udp_forwards = vec![UdpForward::new(tcp.listen, tcp.guest_port)];
+            let spec = ServiceSpec::parse(&spec.to_text().unwrap()).unwrap();
+            let settings = spec.on(&node(addresses, keys), Path::new("/"));
+            assert_eq!(settings.udp_forwards()[0].listen, settings.forwards[0].listen);
             assert_eq!(settings.forwards[0].listen.to_string(), expected, "{addresses:?} {keys}");
         }
     }

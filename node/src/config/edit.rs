@@ -6,11 +6,13 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use sustain_proto::ServiceName;
+use toml_edit::ser::to_document;
 use toml_edit::{ArrayOfTables, DocumentMut, Item, Table};
 
 use super::durability::DurabilityMode;
 use super::load::{ConfigError, parse};
 use super::service::ServiceConfig;
+use super::settings::ServiceOptions;
 
 /// An error from editing a configuration. The file is unchanged.
 #[derive(Debug, thiserror::Error)]
@@ -82,17 +84,29 @@ pub fn add_service_in_mode(
     service: &ServiceConfig,
     mode: DurabilityMode,
 ) -> Result<String, EditError> {
+    add_service_with(text, path, service, &ServiceOptions { durability: mode.key(), ..Default::default() })
+}
+
+/// Like [`add_service`], with the keys that [`ServiceConfig`] lacks.
+///
+/// # Errors
+/// As [`add_service`].
+pub fn add_service_with(
+    text: &str,
+    path: &Path,
+    service: &ServiceConfig,
+    options: &ServiceOptions,
+) -> Result<String, EditError> {
     let mut document = open(text, path)?;
     let services = services(&mut document, path)?;
     if position(services, &service.name).is_some() {
         return Err(EditError::Exists { path: path.to_owned(), service: service.name.clone() });
     }
-    let table = toml_edit::ser::to_document(service).ok().map(|document| document.as_table().clone());
-    let what = "the service cannot be serialized";
-    let mut table = table.ok_or_else(|| EditError::Layout { path: path.to_owned(), what })?;
-    if let Some(mode) = mode.key() {
-        table.insert("durability", toml_edit::value(mode.as_str()));
-    }
+    let (Ok(service), Ok(options)) = (to_document(service), to_document(options)) else {
+        return Err(EditError::Layout { path: path.to_owned(), what: "the service cannot be serialized" });
+    };
+    let mut table = service.as_table().clone();
+    table.extend(options.as_table().clone());
     expand_inline_tables(&mut table);
     table.decor_mut().set_prefix("\n");
     services.push(table);

@@ -154,7 +154,7 @@ fn check(config: &NodeSettings) -> Result<(), String> {
         }
         check_service(service).map_err(|what| format!("service `{}`: {what}", service.name))?;
     }
-    Ok(())
+    super::clients::check_node(config)
 }
 
 pub(crate) fn check_service(service: &ServiceSettings) -> Result<(), String> {
@@ -181,6 +181,7 @@ pub(crate) fn check_service(service: &ServiceSettings) -> Result<(), String> {
         return Err(format!("{} forwards; at most {FORWARDS_MAX} are allowed", service.forwards.len()));
     }
     unique("guest-port", service.forwards.iter().map(|forward| forward.guest_port))?;
+    super::clients::check_service(service)?;
     if let Some(probe) = &service.probe {
         probe.check(&service.forwards)?;
     }

@@ -33,7 +33,9 @@ pub use created::{BootFile, ServiceSpec, overlap};
 pub use dns::DnsConfig;
 pub(crate) use dns::DnsRecords;
 pub use durability::DurabilityMode;
-pub use edit::{EditError, add_service, add_service_in_mode, give_secret, remove_service, save};
+pub use edit::{
+    EditError, add_service, add_service_in_mode, add_service_with, give_secret, remove_service, save,
+};
 pub use kind::{ServiceType, TypeError};
 pub use load::{ConfigError, load, load_settings, parse, parse_settings};
 pub use overlay::OverlayConfig;

@@ -173,7 +173,7 @@ pub struct ServiceOptions {
 }
 
 impl ServiceOptions {
-    pub(super) const KEYS: &[&str] = &[
+    pub(crate) const KEYS: &[&str] = &[
         "minority-takeover",
         "idle-interval",
         "site-durability",

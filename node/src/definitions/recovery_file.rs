@@ -167,18 +167,18 @@ pub(super) fn lines(body: &[u8]) -> impl Iterator<Item = (&'static str, String)>
 impl FileService {
     /// The service's table in the configuration of another node, which listens on `ip`.
     fn on(&self, own: &NodeConfig, ip: IpAddr) -> Result<Table, toml::ser::Error> {
-        let mut config = self.config.clone();
+        let (mut config, mut options) = (self.config.clone(), self.options.clone());
         config.first_server.clone_from(&own.name);
         config.secret_file = config.secret_file.map(|_| RecoveryFile::secret_file(Some(&config.name)).into());
         // Any other address belonged to the lost machine.
         let is_portable = |listen: SocketAddr| {
             listen.ip().is_unspecified() || listen.ip().is_loopback() && !own.address.ip().is_loopback()
         };
-        for forward in config.forwards.iter_mut().filter(|forward| !is_portable(forward.listen)) {
-            forward.listen.set_ip(ip);
-        }
+        let tcp = config.forwards.iter_mut().map(|forward| &mut forward.listen);
+        let udp = options.udp_forwards.iter_mut().map(|forward| &mut forward.listen);
+        tcp.chain(udp).filter(|listen| !is_portable(**listen)).for_each(|listen| listen.set_ip(ip));
         let mut table = Table::try_from(config)?;
-        table.extend(Table::try_from(&self.options)?);
+        table.extend(Table::try_from(options)?);
         if let Some(vm) = table.get_mut("vm").and_then(Value::as_table_mut) {
             vm.extend(Table::try_from(&self.hardware)?);
         }
@@ -207,6 +207,7 @@ mod tests {
             Config::new("at home".to_owned(), "lost".to_owned(), vec![node("lost", "192.0.2.1:7411")]);
         let service = "[[services]]\nname = 'mail'\nfirst-server = 'lost'\nsecret-file = 'mail.secret'\n\
                        minority-takeover = false\n\
+                       [[services.udp-forwards]]\nlisten = '192.0.2.1:53'\nguest-port = 53\n\
                        [[services.forwards]]\nlisten = '192.0.2.1:25'\nguest-port = 25\n\
                        [[services.forwards]]\nlisten = '127.0.0.1:22'\nguest-port = 22\n\
                        [services.vm]\nmemory = '1G'\ndisk = 'mail.raw'\ncold-boot = true\n";
@@ -237,6 +238,7 @@ mod tests {
         let mail = parse_settings(&text, Path::new("/new/config.toml")).unwrap().file_services().remove(0);
         let ports: Vec<String> = mail.forwards.iter().map(|forward| forward.listen.to_string()).collect();
         assert_eq!(ports, ["198.51.100.7:25", "127.0.0.1:22"]);
+        assert_eq!(mail.udp_forwards()[0].listen.to_string(), "198.51.100.7:53");
         assert_eq!(mail.secret_file.as_deref(), Some(Path::new("/new/mail.service.secret")));
         assert!(mail.hardware.cold_boot && !mail.minority_takeover());
     }

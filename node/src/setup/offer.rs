@@ -5,9 +5,7 @@ use std::path::Path;
 use sustain_proto::join::Offered;
 use sustain_proto::limits;
 
-use crate::config::{DurabilityMode, NodeConfig, ServiceConfig, ServiceSettings};
-
-const DURABILITY: &str = "durability";
+use crate::config::{DurabilityMode, NodeConfig, ServiceConfig, ServiceOptions, ServiceSettings};
 
 /// The offer for a service. It includes neither the secret nor its path.
 pub(crate) fn offered(service: &ServiceConfig) -> Offered {
@@ -19,20 +17,27 @@ pub(crate) fn offered(service: &ServiceConfig) -> Offered {
     }
 }
 
-/// The offer includes the durability mode, on which all nodes must agree. A release without synchronous mode cannot
-/// parse the offer of such a service, and so does not adopt it.
+/// The options on which all nodes must agree, without those that have their default.
+fn shared(options: &ServiceOptions) -> ServiceOptions {
+    ServiceOptions { durability: options.durability.and_then(DurabilityMode::key), ..options.for_clients() }
+}
+
+/// The offer includes the shared options. A release that lacks one of them cannot parse the offer, and so does not
+/// adopt the service.
 impl From<&ServiceSettings> for Offered {
     fn from(service: &ServiceSettings) -> Self {
         let offer = offered(service);
-        let key = service.durability().key().map(|mode| format!("{DURABILITY} = \"{mode}\"\n"));
-        Self { definition: offer.definition.map(|text| key.unwrap_or_default() + &text), ..offer }
+        // Each key takes one line, so that it can precede the service's tables.
+        let keys = toml_edit::ser::to_string(&shared(&service.options)).ok();
+        Self { definition: keys.zip(offer.definition).map(|(keys, text)| keys + &text), ..offer }
     }
 }
 
-fn parse(definition: &str) -> Option<(ServiceConfig, DurabilityMode)> {
-    let mut table: toml::Table = definition.parse().ok()?;
-    let mode = table.remove(DURABILITY).map(toml::Value::try_into).transpose().ok()?;
-    Some((table.try_into().ok()?, mode.unwrap_or_default()))
+fn parse(definition: &str) -> Option<(ServiceConfig, ServiceOptions)> {
+    let table: toml::Table = definition.parse().ok()?;
+    let (options, service): (toml::Table, toml::Table) =
+        table.into_iter().partition(|(key, _)| ServiceOptions::KEYS.contains(&key.as_str()));
+    Some((service.try_into().ok()?, shared(&options.try_into().ok()?)))
 }
 
 /// An offered service, as checked by the node that has joined.
@@ -45,10 +50,13 @@ pub struct Adoptable {
 }
 
 impl Adoptable {
-    /// The durability mode in which an offered service must be configured.
+    /// The options with which the node `own` must configure an offered service.
     #[must_use]
-    pub fn durability(offered: &Offered) -> DurabilityMode {
-        offered.definition.as_deref().and_then(parse).map(|(_, mode)| mode).unwrap_or_default()
+    pub fn options(offered: &Offered, own: &NodeConfig) -> ServiceOptions {
+        let parsed = offered.definition.as_deref().and_then(parse);
+        let mut options = parsed.map(|(_, options)| options).unwrap_or_default();
+        options.udp_forwards.iter_mut().for_each(|forward| forward.listen.set_ip(own.address.ip()));
+        options
     }
 }
 
@@ -154,12 +162,17 @@ mod tests {
     }
 
     #[test]
-    fn the_durability_mode_is_offered_and_only_a_synchronous_one_changes_the_offer() {
+    fn shared_options_are_offered_unless_they_have_their_default() {
         let mut service = ServiceSettings::from(service("/".into()));
+        let defaults = "durability = 'async'\nclient-addresses = 'hidden'\nmax-connections = 10000";
+        service.options = toml::from_str(defaults).unwrap();
         assert_eq!(Offered::from(&service), offered(&service));
-        service.options.durability = Some(DurabilityMode::Sync);
+        let keys = "durability = 'sync'\nclient-addresses = 'real'\nmax-connections = 7\nproxy-protocol = [25]\n\
+                    udp-forwards = [{ listen = '192.0.2.1:5353', guest-port = 53 }]";
+        service.options = toml::from_str(keys).unwrap();
         let offer = Offered::from(&service);
-        assert_eq!(Adoptable::durability(&offer), DurabilityMode::Sync);
+        let expected = toml::from_str(&keys.replace("192.0.2.1", "198.51.100.7")).unwrap();
+        assert_eq!(Adoptable::options(&offer, &own()), expected);
         assert_eq!(adopt(&offer, &own()), adopt(&offered(&service), &own()));
     }
 

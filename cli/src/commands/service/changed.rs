@@ -8,6 +8,7 @@ use sustain_node::definitions::MemberState;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 
+use super::forward::GuestPort;
 use crate::client::Client;
 
 /// The guest port for which an `ssh` command is shown.
@@ -22,18 +23,22 @@ pub(super) fn editable(client: &Client, name: &ServiceName) -> Result<Editable, 
 pub(super) fn describe_ports(changed: &Changed, node: &NodeStatus) -> String {
     let Some(settings) = &changed.settings else { return String::new() };
     let name = &changed.service;
-    if settings.forwards.is_empty() {
+    if settings.forwards.is_empty() && settings.udp_forwards().is_empty() {
         return format!("no port is forwarded: `snapctl service set {name} --forward HOST:GUEST` adds one\n");
     }
     let own: Option<IpAddr> = node.address.parse().ok().map(|address: SocketAddr| address.ip());
     let mut text = String::new();
-    for forward in &settings.forwards {
-        let host = [Some(forward.listen.ip()), own].into_iter().flatten().find(|ip| !ip.is_unspecified());
-        let (port, guest_port) = (forward.listen.port(), forward.guest_port);
+    let tcp = settings.forwards.iter().map(|forward| (forward.listen, forward.guest_port, false));
+    let udp = settings.udp_forwards().iter().map(|forward| (forward.listen, forward.guest_port, true));
+    for (listen, number, is_udp) in tcp.chain(udp) {
+        let host = [Some(listen.ip()), own].into_iter().flatten().find(|ip| !ip.is_unspecified());
+        let port = listen.port();
         let address =
             host.map_or_else(|| format!("localhost:{port}"), |ip| SocketAddr::new(ip, port).to_string());
-        text.push_str(&format!("{address} leads to its port {guest_port}"));
-        if guest_port.get() == SSH_PORT {
+        text.push_str(&format!("{address} leads to its port {}", GuestPort { number, is_udp }));
+        if !is_udp && settings.uses_proxy_protocol(number) {
+            text.push_str(", with a PROXY header");
+        } else if !is_udp && number.get() == SSH_PORT {
             let host = host.map_or_else(|| "localhost".to_owned(), |ip| ip.to_string());
             text.push_str(&format!(": `ssh -p {port} USER@{host}`, once the guest has booted"));
         }

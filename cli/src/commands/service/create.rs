@@ -19,9 +19,10 @@ use sustain_vmdriver::Firmware;
 
 use super::boot_files::{self, Source, Upload};
 use super::changed::{describe_members, describe_ports};
+use super::clients::address_warning;
 use super::definition::DefinitionArgs;
 use super::durability::{default_for, promise, small_cluster_warning};
-use super::explain::{CLIENT_ADDRESS_WARNING, marked, merge_problem, peers_needed};
+use super::explain::{marked, merge_problem, peers_needed};
 use super::options::SpecArgs;
 use crate::client::Client;
 use crate::commands::status;
@@ -313,8 +314,6 @@ fn describe(created: &Created, node: &NodeStatus) -> String {
         format!("{name} runs on {primary}\n{protection}\n{mode}\n{}", describe_ports(changed, node));
     text.push_str(&describe_members(changed));
     let mut warnings = changed.warnings.clone();
-    if changed.settings.as_ref().is_some_and(|settings| !settings.forwards.is_empty()) {
-        warnings.push(CLIENT_ADDRESS_WARNING.to_owned());
-    }
+    warnings.extend(changed.settings.as_ref().and_then(address_warning));
     text + &marked("warning", &warnings)
 }

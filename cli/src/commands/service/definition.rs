@@ -1,20 +1,22 @@
 //! The options that define a service, and their translation into each node's configuration.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::num::NonZeroU16;
+use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::{Component, Path, PathBuf};
-use std::str::FromStr;
 
 use clap::Args;
 use sustain_node::config::{
-    Bytes, CommandConfig, Config, DriverKind, DurabilityMode, Duration, Election, ForwardConfig, MergeConfig,
-    ProbeConfig, ServiceConfig, ServiceSpec, ServiceType, VmConfig,
+    Bytes, ClientAddresses, CommandConfig, Config, DriverKind, DurabilityMode, Duration, Election,
+    ForwardConfig, MergeConfig, ProbeConfig, ServiceConfig, ServiceSettings, ServiceSpec, ServiceType,
+    VmConfig,
 };
 use sustain_node::operations::{Failure, is_process_relative};
 use sustain_proto::ServiceName;
 use sustain_proto::address::is_placeholder;
 use sustain_proto::human::quoted_path;
 use sustain_vmdriver::Accel;
+
+use super::clients::ClientArgs;
+use super::forward::{self, ForwardArg};
 
 /// The definition of a service.
 #[derive(Debug, Clone, Args)]
@@ -47,12 +49,15 @@ pub(crate) struct DefinitionArgs {
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
     cpus: u32,
 
-    /// Forward a TCP port: PORT, HOST:GUEST or ADDRESS:HOST:GUEST (can be repeated)
+    /// Forward a port: PORT, HOST:GUEST or ADDRESS:HOST:GUEST, with /udp for UDP (can be repeated)
     ///
     /// ADDRESS defaults to the node's address, and for a created service to its `service-address`, normally all
-    /// addresses. Nodes that share an address use HOST, HOST + 1 and so on.
+    /// addresses. Nodes that share an address use HOST, HOST + 1 and so on. UDP needs a VM.
     #[arg(long = "forward", value_name = "[HOST:]GUEST")]
     forwards: Vec<ForwardArg>,
+
+    #[command(flatten)]
+    clients: ClientArgs,
 
     /// Allow the VM to open connections, for example to send mail
     ///
@@ -119,35 +124,6 @@ pub(crate) struct DefinitionArgs {
     first_server: Option<String>,
 }
 
-/// A parsed `--forward` option.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct ForwardArg {
-    address: Option<IpAddr>,
-    host: NonZeroU16,
-    guest: NonZeroU16,
-}
-
-impl FromStr for ForwardArg {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let port = |text: &str| text.parse::<NonZeroU16>().ok();
-        let wrong =
-            || "expected PORT, HOST:GUEST or ADDRESS:HOST:GUEST, with ports from 1 to 65535".to_owned();
-        let Some((front, guest)) = text.rsplit_once(':') else {
-            let port = port(text).ok_or_else(wrong)?;
-            return Ok(Self { address: None, host: port, guest: port });
-        };
-        let guest = port(guest).ok_or_else(wrong)?;
-        if let Some(host) = port(front) {
-            return Ok(Self { address: None, host, guest });
-        }
-        let listen: SocketAddr = front.parse().map_err(|_| wrong())?;
-        let host = NonZeroU16::new(listen.port()).ok_or_else(wrong)?;
-        Ok(Self { address: Some(listen.ip()), host, guest })
-    }
-}
-
 pub(super) fn accel(text: &str) -> Result<Accel, String> {
     let known = [Accel::Auto, Accel::Kvm, Accel::Tcg].into_iter().find(|accel| accel.as_str() == text);
     known.ok_or_else(|| "expected kvm, tcg or auto".to_owned())
@@ -164,7 +140,7 @@ impl DefinitionArgs {
         &self,
         name: &ServiceName,
         configs: &[(PathBuf, Config)],
-    ) -> Result<Vec<ServiceConfig>, Failure> {
+    ) -> Result<Vec<ServiceSettings>, Failure> {
         if !self.is_given() {
             return Err(Failure::new(2, "nothing to run").with_hint(
                 "name a disk image with --disk, a kernel with --kernel, or your own programs with --command-dir",
@@ -188,8 +164,13 @@ impl DefinitionArgs {
             let before =
                 others.filter(|node| !is_translated && node.address.ip() == own.address.ip()).count();
             let forwards = self.forwards.iter().map(|forward| forward.at(address, before));
-            let forwards = forwards.collect::<Result<_, _>>()?;
-            services.push(self.service(name, first_server.clone(), forwards, absolute)?);
+            let (tcp, udp) = forward::by_protocol(&forwards.collect::<Result<Vec<_>, _>>()?);
+            let mut service =
+                ServiceSettings::from(self.service(name, first_server.clone(), tcp, absolute)?);
+            service.options.udp_forwards = udp;
+            service.options.durability = self.durability.and_then(DurabilityMode::key);
+            self.clients.apply(&mut service.options);
+            services.push(service);
         }
         Ok(services)
     }
@@ -208,10 +189,12 @@ impl DefinitionArgs {
                  service add` keeps a service's key off some of those nodes",
             ));
         }
-        let forwards = self.forwards.iter().map(ForwardArg::everywhere).collect();
-        let mut spec =
-            ServiceSpec::new(self.service(name, String::new(), forwards, |path| Ok(path.to_owned()))?);
+        let (tcp, udp) = forward::by_protocol(&self.forwards);
+        let mut spec = ServiceSpec::new(self.service(name, String::new(), tcp, |path| Ok(path.to_owned()))?);
         spec.adapts_tolerance = self.tolerance.is_none();
+        spec.options.udp_forwards = udp;
+        spec.options.client_addresses = spec.service.vm.is_some().then_some(ClientAddresses::Real);
+        self.clients.apply(&mut spec.options);
         Ok(spec)
     }
 
@@ -285,21 +268,6 @@ pub(super) fn merge_config(helper: &str, is_on_host: bool) -> Result<MergeConfig
     Ok(MergeConfig { helper, timeout: MergeConfig::default_timeout() })
 }
 
-impl ForwardArg {
-    /// The forward of a created service, which each node adapts.
-    pub(super) fn everywhere(&self) -> ForwardConfig {
-        let listen = SocketAddr::new(self.address.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), self.host.get());
-        ForwardConfig { listen, guest_port: self.guest, refusal: None }
-    }
-
-    fn at(&self, own: IpAddr, before: usize) -> Result<ForwardConfig, Failure> {
-        let step = u16::try_from(before).ok().and_then(|before| self.host.checked_add(before));
-        let port = step.ok_or_else(|| Failure::new(2, "not enough ports for all nodes"))?;
-        let listen = SocketAddr::new(self.address.unwrap_or(own), port.get());
-        Ok(ForwardConfig { listen, guest_port: self.guest, refusal: None })
-    }
-}
-
 /// Returns an absolute path without `..`, to keep the configuration readable.
 pub(super) fn absolute(path: &Path) -> Result<PathBuf, Failure> {
     let full =
@@ -331,23 +299,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_forward_forms_parse() {
-        let read = |text: &str| {
-            let forward: ForwardArg = text.parse().ok()?;
-            Some((
-                forward.address.map(|address| address.to_string()),
-                forward.host.get(),
-                forward.guest.get(),
-            ))
-        };
-        assert_eq!(read("25"), Some((None, 25, 25)));
-        assert_eq!(read("2525:25"), Some((None, 2525, 25)));
-        assert_eq!(read("192.0.2.1:2525:25"), Some((Some("192.0.2.1".to_owned()), 2525, 25)));
-        assert_eq!(read("[2001:db8::1]:2525:25"), Some((Some("2001:db8::1".to_owned()), 2525, 25)));
-        for wrong in ["", "0", "70000", "a", "25:", ":25", "1:2:3", "192.0.2.1:25", "192.0.2.1:0:25", "25:0"]
-        {
-            assert_eq!(read(wrong), None, "{wrong}");
+    fn only_a_created_vm_has_real_addresses_by_default() {
+        #[derive(clap::Parser)]
+        struct Line {
+            #[command(flatten)]
+            definition: DefinitionArgs,
         }
+        let stored = |words: &str| {
+            let line: Line = clap::Parser::parse_from(format!("create {words}").split(' '));
+            toml::to_string(&line.definition.spec(&"a".parse().unwrap(), false).unwrap().options).unwrap()
+        };
+        assert_eq!(stored("--disk d"), "client-addresses = \"real\"\n");
+        assert_eq!(stored("--disk d --client-addresses hidden --max-connections 10000"), "");
+        assert_eq!(stored("--command-dir /"), "");
     }
 
     #[test]

@@ -49,7 +49,6 @@ pub(super) fn small_cluster_warning(members: usize) -> Option<String> {
 }
 
 /// Refuses a synchronous service for a configuration file if its settings or the cluster's members rule that out.
-/// Only a running node knows the members' versions.
 pub(super) fn check_for_file(config: &Config, service: &ServiceSettings) -> Result<(), Failure> {
     if !service.is_sync() {
         return Ok(());
@@ -57,10 +56,15 @@ pub(super) fn check_for_file(config: &Config, service: &ServiceSettings) -> Resu
     if let Some(why) = service.sync_obstacle() {
         return Err(Failure::new(2, format!("the durability of {} cannot be sync: {why}", service.name)));
     }
+    ask_members(config, &format!("/v1/services/check-sync?service={}", service.name), "synchronous mode")
+}
+
+/// Asks the node at `route` whether all members have a feature. Only a running node knows their versions.
+pub(super) fn ask_members(config: &Config, route: &str, feature: &str) -> Result<(), Failure> {
     let client = Client::new(config.admin_socket.clone());
-    match client.get_slowly(&format!("/v1/services/check-sync?service={}", service.name)) {
+    match client.get_slowly(route) {
         Err(failure) if failure == unknown_route() => {
-            Err(Failure::new(2, format!("{} runs a version without synchronous mode", config.name))
+            Err(Failure::new(2, format!("{} runs a version without {feature}", config.name))
                 .with_hint("upgrade and restart all nodes first"))
         }
         Err(_) if !client.is_listening() => Ok(()),

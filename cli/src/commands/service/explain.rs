@@ -1,28 +1,25 @@
 //! Determines a service's requirements and cost on this node before it starts.
 
 use std::net::SocketAddr;
+use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde::Serialize;
 use sustain_node::config::{
-    Config, DriverKind, DurabilityMode, ServiceConfig, ServiceSettings, ServiceType, lacks_secret,
-    load_secrets, overlap,
+    ClientAddresses, Config, DriverKind, DurabilityMode, ServiceConfig, ServiceSettings, ServiceType,
+    lacks_secret, load_secrets, overlap,
 };
 use sustain_node::{driver_of, of_pushed_files};
 use sustain_proto::ServiceName;
 use sustain_proto::human::Size;
 use sustain_vmdriver::{Accel, CheckReport, ImageInfo, QemuDriver, Verb, VmDriver, inspect_image, limits};
 
+use super::clients::address_warning;
 use super::durability::{promise, small_cluster_warning};
 use super::host::{FREE, HostReport, port_state};
 use crate::target::store_of;
 use crate::text;
-
-/// Printed by every command that configures a service with a forwarded port.
-pub(crate) const CLIENT_ADDRESS_WARNING: &str = "all clients appear to the service to come from one local address \
-    (10.0.2.2 in a VM, loopback otherwise): a mail server that trusts that address becomes an open relay, and bans \
-    or limits by address affect all clients at once (docs/guide/clients.md)";
 
 /// Synchronous mode overrides what the types say about partitions.
 const SYNC_TYPE_WORDS: &str =
@@ -53,7 +50,13 @@ pub(super) struct Explanation {
     store_free_bytes: Option<u64>,
     /// Whether and how this node can run it.
     host: Option<CheckReport>,
+    /// The TCP ports.
     ports: Vec<PortReport>,
+    udp_ports: Vec<PortReport>,
+    client_addresses: ClientAddresses,
+    /// The guest's TCP ports that get a PROXY header.
+    proxy_protocol: Vec<NonZeroU16>,
+    max_connections: usize,
     /// Problems that prevent the service from running on this node.
     pub(super) problems: Vec<String>,
     /// Caveats that do not prevent it from running.
@@ -111,18 +114,7 @@ pub(super) fn explain(
             config.name
         ));
     }
-    let ports = service.forwards.iter().map(|forward| {
-        let state = match (served, here) {
-            (true, _) => "served by the running node",
-            (false, true) => port_state(forward.listen),
-            (false, false) => "on another machine",
-        };
-        if here && !served && state != FREE {
-            problems.push(format!("port {}: {state}", forward.listen));
-        }
-        PortReport { listen: forward.listen, guest_port: forward.guest_port.get(), state }
-    });
-    let ports = ports.collect();
+    let (ports, udp_ports) = check_ports(service, served, here, &mut problems);
     Explanation {
         service: service.name.clone(),
         node: config.name.clone(),
@@ -146,9 +138,35 @@ pub(super) fn explain(
         store_free_bytes,
         host: host.report.clone().filter(|_| here),
         ports,
+        udp_ports,
+        client_addresses: service.client_addresses(),
+        proxy_protocol: service.options.proxy_protocol.clone(),
+        max_connections: service.max_connections(),
         problems,
         warnings,
     }
+}
+
+/// Reports on the TCP and the UDP ports, and adds those that the node cannot bind to `problems`.
+fn check_ports(
+    service: &ServiceSettings,
+    served: bool,
+    here: bool,
+    problems: &mut Vec<String>,
+) -> (Vec<PortReport>, Vec<PortReport>) {
+    let mut check = |listen, guest_port: NonZeroU16, is_udp| {
+        let state = match (served, here) {
+            (true, _) => "served by the running node",
+            (false, true) => port_state(listen, is_udp),
+            (false, false) => "on another machine",
+        };
+        if here && !served && state != FREE {
+            problems.push(format!("port {listen}{}: {state}", if is_udp { "/udp" } else { "" }));
+        }
+        PortReport { listen, guest_port: guest_port.get(), state }
+    };
+    let tcp = service.forwards.iter().map(|it| check(it.listen, it.guest_port, false)).collect();
+    (tcp, service.udp_forwards().iter().map(|it| check(it.listen, it.guest_port, true)).collect())
 }
 
 /// The other nodes that must be reachable for a snapshot to become durable.
@@ -176,11 +194,10 @@ fn risks(service: &ServiceSettings, nodes: usize) -> Vec<String> {
             service.kind
         ));
     }
-    if service.forwards.is_empty() {
+    if service.forwards.is_empty() && service.udp_forwards().is_empty() {
         warnings.push("no port is forwarded to the service: no client can reach it".to_owned());
-    } else {
-        warnings.push(CLIENT_ADDRESS_WARNING.to_owned());
     }
+    warnings.extend(address_warning(service));
     warnings
 }
 
@@ -200,11 +217,12 @@ pub(super) fn merge_problem(service: &ServiceConfig) -> Option<String> {
     (!program.exists()).then_some(what)
 }
 
-/// A port of the service that the node would bind twice. Each of the two can be bound on its own.
+/// A TCP port of the service that the node would bind twice. Each of the two can be bound on its own.
 fn port_collision(config: &Config, service: &ServiceConfig) -> Option<String> {
     let others = config.services.iter().filter(|other| other.name != service.name);
     let mut taken: Vec<SocketAddr> =
         others.flat_map(|other| &other.forwards).map(|it| it.listen).chain(config.http).collect();
+    taken.extend(config.dns.as_ref().map(|dns| dns.listen));
     for listen in service.forwards.iter().map(|forward| forward.listen) {
         if let Some(other) = taken.iter().find(|other| overlap(**other, listen)) {
             return Some(format!("port {listen}: the node's configuration also listens on {other}"));
@@ -277,9 +295,13 @@ impl Explanation {
                 format!("can {can}: {}{accel}; {memory} of memory available", host.qemu_version),
             );
         }
-        for port in &self.ports {
-            row("port", format!("{} to {} in the guest: {}", port.listen, port.guest_port, port.state));
+        for (port, text) in self.all_ports() {
+            row("port", format!("{text} in the guest: {}", port.state));
         }
+        row(
+            "clients",
+            format!("{} addresses, max-connections {}", self.client_addresses, self.max_connections),
+        );
         text::table(&rows) + &marked("warning", &self.warnings) + &marked("problem", &self.problems)
     }
 
@@ -314,10 +336,19 @@ impl Explanation {
         }
     }
 
+    /// The TCP and UDP ports, each with its description.
+    fn all_ports(&self) -> impl Iterator<Item = (&PortReport, String)> {
+        let tcp = self.ports.iter().map(|port| {
+            let has_header = self.proxy_protocol.iter().any(|it| it.get() == port.guest_port);
+            (port, if has_header { " (PROXY)" } else { "" })
+        });
+        let all = tcp.chain(self.udp_ports.iter().map(|port| (port, "/udp")));
+        all.map(|(port, suffix)| (port, format!("{} to {}{suffix}", port.listen, port.guest_port)))
+    }
+
     /// Formats the forwarded ports on one line.
     pub(super) fn describe_ports(&self) -> String {
-        let describe = |port: &PortReport| format!("{} to {}", port.listen, port.guest_port);
-        let ports: Vec<String> = self.ports.iter().map(describe).collect();
+        let ports: Vec<String> = self.all_ports().map(|(_, text)| text).collect();
         if ports.is_empty() { "no port".to_owned() } else { ports.join(", ") }
     }
 }

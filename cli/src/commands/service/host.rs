@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::ErrorKind;
-use std::net::{SocketAddr, TcpListener};
+use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -84,9 +84,10 @@ fn why_no_kvm() -> &'static str {
 pub(super) const FREE: &str = "free";
 
 /// Returns the state of a port. These strings are also JSON values, so they must not change.
-pub(super) fn port_state(listen: SocketAddr) -> &'static str {
-    match TcpListener::bind(listen).map_err(|error| error.kind()) {
-        Ok(_) => FREE,
+pub(super) fn port_state(listen: SocketAddr, is_udp: bool) -> &'static str {
+    let bound = if is_udp { UdpSocket::bind(listen).map(drop) } else { TcpListener::bind(listen).map(drop) };
+    match bound.map_err(|error| error.kind()) {
+        Ok(()) => FREE,
         Err(ErrorKind::AddrInUse) => "in use by another program",
         Err(ErrorKind::AddrNotAvailable) => "the address is not one of this machine's",
         Err(ErrorKind::PermissionDenied) => {

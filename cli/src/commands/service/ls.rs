@@ -1,11 +1,14 @@
 //! `snapctl service ls`: lists the services.
 
+use std::num::NonZeroU16;
+
 use clap::Args;
 use serde::Serialize;
 use sustain_node::admin::services::ServiceView;
 use sustain_node::admin::{NodeHealth, NodeStatus};
 use sustain_node::config::{
-    Config, DriverKind, DurabilityMode, ForwardConfig, ServiceConfig, ServiceSettings, ServiceType,
+    ClientAddresses, Config, DriverKind, DurabilityMode, ForwardConfig, ServiceConfig, ServiceSettings,
+    ServiceType, UdpForward,
 };
 use sustain_node::definitions::{Conflict, State};
 use sustain_node::logic::Role;
@@ -35,7 +38,13 @@ struct Row {
     memory_bytes: Option<u64>,
     disk: Option<std::path::PathBuf>,
     command_folder: Option<std::path::PathBuf>,
+    /// The TCP ports.
     forwards: Vec<ForwardConfig>,
+    udp_forwards: Vec<UdpForward>,
+    client_addresses: ClientAddresses,
+    /// The guest's TCP ports that get a PROXY header.
+    proxy_protocol: Vec<NonZeroU16>,
+    max_connections: usize,
     first_server: String,
     /// `None` if no daemon responds or it does not know the service yet.
     role: Option<Role>,
@@ -140,6 +149,10 @@ impl Row {
             disk_bytes: service.hardware.disk_size.map(|size| size.get()),
             command_folder: service.command.as_ref().map(|command| command.folder.clone()),
             forwards: service.forwards.clone(),
+            udp_forwards: service.udp_forwards().to_vec(),
+            client_addresses: service.client_addresses(),
+            proxy_protocol: service.options.proxy_protocol.clone(),
+            max_connections: service.max_connections(),
             first_server: service.first_server.clone(),
             role: status.map(|status| status.role),
             state,
@@ -187,6 +200,7 @@ fn describe(rows: &[Row], is_running: bool) -> String {
         "memory",
         "runs",
         "forwards",
+        "client addresses",
         "first primary",
         "role here",
         "state",
@@ -197,11 +211,12 @@ fn describe(rows: &[Row], is_running: bool) -> String {
     for row in rows {
         let runs = row.disk.as_ref().or(row.command_folder.as_ref()).map(|path| path.display().to_string());
         let runs = runs.or_else(|| Some(format!("a disk of {}", text::bytes(row.disk_bytes?))));
-        let forwards: Vec<String> = row
-            .forwards
-            .iter()
-            .map(|forward| format!("{} to {}", forward.listen, forward.guest_port))
-            .collect();
+        let tcp = row.forwards.iter().map(|forward| {
+            let header = if row.proxy_protocol.contains(&forward.guest_port) { " (PROXY)" } else { "" };
+            format!("{} to {}{header}", forward.listen, forward.guest_port)
+        });
+        let udp = row.udp_forwards.iter().map(|it| format!("{} to {}/udp", it.listen, it.guest_port));
+        let forwards: Vec<String> = tcp.chain(udp).collect();
         table.push(vec![
             row.service.to_string(),
             row.kind.to_string(),
@@ -210,6 +225,7 @@ fn describe(rows: &[Row], is_running: bool) -> String {
             row.memory_bytes.map_or_else(none, text::bytes),
             runs.unwrap_or_else(|| "a kernel".to_owned()),
             if forwards.is_empty() { none() } else { forwards.join(", ") },
+            row.client_addresses.to_string(),
             row.first_server.clone(),
             row.role.map_or_else(none, |role| text::role(role).to_owned()),
             row.state.map_or_else(none, str::to_owned),

@@ -5,11 +5,13 @@ mod as_command;
 mod boot_files;
 mod changed;
 mod check;
+mod clients;
 mod create;
 mod definition;
 mod delete;
 mod durability;
 mod explain;
+mod forward;
 mod host;
 mod ls;
 mod options;
@@ -19,7 +21,7 @@ mod rm;
 mod set;
 
 pub(crate) use as_command::as_command;
-pub(crate) use explain::CLIENT_ADDRESS_WARNING;
+pub(crate) use clients::{address_warning, hidden_warning};
 pub(crate) use ls::{definition_notes, views};
 pub(crate) use proposal::edit_failure;
 

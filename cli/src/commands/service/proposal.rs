@@ -4,15 +4,15 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-use sustain_node::config::{Config, EditError, ServiceSettings, add_service_in_mode, overlap};
+use sustain_node::config::{Config, EditError, ServiceSettings, add_service_with, overlap, parse_settings};
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 use sustain_store::error_chain;
 use sustain_vmdriver::{images, inspect_image};
 
 use super::definition::DefinitionArgs;
-use super::durability::check_for_file;
 use super::ls::created_services;
+use super::{clients, durability};
 use crate::target::read_config;
 
 /// The proposed change to one node.
@@ -52,11 +52,11 @@ pub(super) fn propose(
             return Err(Failure::new(1, format!("the cluster already defines a service {name}"))
                 .with_hint(format!("`snapctl service set {name}` changes it; or choose another name")));
         }
-        let (mut service, mode) = (ServiceSettings::from(service), definition.durability.unwrap_or_default());
-        service.options.durability = mode.key();
-        check_for_file(&config, &service)?;
+        durability::check_for_file(&config, &service)?;
+        clients::check_for_file(&config, &service)?;
         let text = read_config(&path)?;
-        let text = add_service_in_mode(&text, &path, &service, mode).map_err(|error| edit_failure(&error))?;
+        let text = add_service_with(&text, &path, &service, &service.options)
+            .map_err(|error| edit_failure(&error))?;
         proposals.push(Proposal { path, config, service, text });
     }
     reject_collisions(&proposals)?;
@@ -93,15 +93,23 @@ fn reject_mixed_clusters(configs: &[(PathBuf, Config)]) -> Result<(), Failure> {
 
 /// Rejects two listeners with the same address on one machine: the node that starts second would exit.
 fn reject_collisions(proposals: &[Proposal]) -> Result<(), Failure> {
+    let services = |proposal: &Proposal| {
+        let node = parse_settings(&proposal.text, &proposal.path);
+        node.map(|node| node.file_services()).map_err(|error| Failure::new(1, error_chain(&error)))
+    };
+    let services = proposals.iter().map(services).collect::<Result<Vec<_>, _>>()?;
     let mut listeners = Vec::new();
-    for proposal in proposals {
+    for (proposal, services) in proposals.iter().zip(&services) {
         let Some(own) = proposal.config.own() else { continue };
-        for service in proposal.config.services.iter().chain([&proposal.service.config]) {
-            listeners.extend(service.forwards.iter().map(|forward| Listener {
+        for service in services {
+            let tcp = service.forwards.iter().map(|forward| (forward.listen, false));
+            let udp = service.udp_forwards().iter().map(|forward| (forward.listen, true));
+            listeners.extend(tcp.chain(udp).map(|(listen, is_udp)| Listener {
                 node: &own.name,
                 machine: own.address.ip(),
                 service: &service.name,
-                listen: forward.listen,
+                listen,
+                is_udp,
             }));
         }
     }
@@ -124,11 +132,13 @@ struct Listener<'a> {
     service: &'a ServiceName,
     /// The listen address.
     listen: SocketAddr,
+    is_udp: bool,
 }
 
 impl fmt::Display for Listener<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} (service {}, {})", self.node, self.service, self.listen)
+        let protocol = if self.is_udp { "/udp" } else { "" };
+        write!(f, "{} (service {}, {}{protocol})", self.node, self.service, self.listen)
     }
 }
 
@@ -144,7 +154,7 @@ fn collision<'a>(listeners: &[Listener<'a>]) -> Option<(Listener<'a>, Listener<'
 fn collide(one: &Listener<'_>, two: &Listener<'_>) -> bool {
     let both_loopback = one.machine.is_loopback() && two.machine.is_loopback();
     let same_machine = one.machine == two.machine || both_loopback;
-    same_machine && overlap(one.listen, two.listen)
+    same_machine && one.is_udp == two.is_udp && overlap(one.listen, two.listen)
 }
 
 #[cfg(test)]
@@ -159,6 +169,7 @@ mod tests {
             machine: machines[at].parse().unwrap(),
             service: &service,
             listen: listen[at].parse().unwrap(),
+            is_udp: false,
         };
         collision(&[listener(0), listener(1)]).is_some()
     }

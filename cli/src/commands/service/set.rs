@@ -1,5 +1,6 @@
 //! `snapctl service set`: changes a created service on all nodes.
 
+use std::net::SocketAddr;
 use std::num::NonZeroU16;
 use std::str::FromStr;
 
@@ -7,16 +8,18 @@ use clap::Args;
 use sustain_node::admin::NodeStatus;
 use sustain_node::admin::services::{Changed, Editable, SetCall};
 use sustain_node::config::{
-    Bytes, DurabilityMode, Duration, ForwardConfig, ProbeConfig, ServiceConfig, ServiceSpec, ServiceType,
+    Bytes, DurabilityMode, Duration, ProbeConfig, ServiceConfig, ServiceSettings, ServiceSpec, ServiceType,
 };
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 use sustain_vmdriver::Accel;
 
 use super::changed::{describe_members, describe_ports, editable};
-use super::definition::{ForwardArg, accel, merge_config};
+use super::clients::{ClientArgs, address_warning};
+use super::definition::{accel, merge_config};
 use super::durability::{promise, small_cluster_warning};
 use super::explain::{marked, merge_problem};
+use super::forward::{self, ForwardArg, GuestPort};
 use super::options::{SpecArgs, assign};
 use super::power::{self, ShutdownArgs};
 use crate::client::Client;
@@ -42,13 +45,20 @@ pub(crate) struct SetArgs {
     /// Service name
     name: ServiceName,
 
-    /// Forward a TCP port, replacing any forward with the same host or guest port (can be repeated)
+    /// Forward a port, with /udp for UDP, replacing any with the same host or guest port (can be repeated)
     #[arg(long = "forward", value_name = "[HOST:]GUEST")]
     forwards: Vec<ForwardArg>,
 
-    /// Stop forwarding to this guest port (can be repeated)
+    /// Stop forwarding to this guest port, such as 25 or 53/udp (can be repeated)
     #[arg(long = "remove-forward", value_name = "GUEST")]
-    removed_forwards: Vec<NonZeroU16>,
+    removed_forwards: Vec<GuestPort>,
+
+    #[command(flatten)]
+    clients: ClientArgs,
+
+    /// Stop sending a PROXY protocol header to this guest port (can be repeated)
+    #[arg(long = "remove-proxy-protocol", value_name = "GUEST")]
+    removed_proxy_ports: Vec<NonZeroU16>,
 
     /// Whether replies wait for replication: sync or async
     ///
@@ -136,7 +146,7 @@ fn or_keyword<T: FromStr<Err: std::fmt::Display>>(text: &str, keyword: &str) -> 
 impl SetArgs {
     fn apply(&self, spec: &mut ServiceSpec) -> Result<(), Failure> {
         self.spec.apply(spec)?;
-        self.apply_forwards(&mut spec.service)?;
+        self.apply_ports(spec)?;
         if let Some(mode) = self.durability {
             spec.set_durability(mode);
         }
@@ -175,30 +185,61 @@ impl SetArgs {
         self.memory.is_some() || self.cpus.is_some() || self.accel.is_some() || self.spec.names_hardware()
     }
 
-    /// A replaced forward keeps its position, because the first one is the service's main port.
-    fn apply_forwards(&self, service: &mut ServiceConfig) -> Result<(), Failure> {
-        let forwards = &mut service.forwards;
-        for port in &self.removed_forwards {
-            let position =
-                forwards.iter().position(|forward| forward.guest_port == *port).ok_or_else(|| {
-                    Failure::new(2, format!("no port is forwarded to port {port} of {}", self.name))
-                        .with_hint("give the guest's port; `snapctl service ls` lists the forwards")
-                })?;
-            forwards.remove(position);
-        }
-        let new: Vec<ForwardConfig> = self.forwards.iter().map(ForwardArg::everywhere).collect();
-        let mut unplaced = new.clone();
-        for old in std::mem::take(forwards) {
-            let replaces = |new: &ForwardConfig| new.guest_port == old.guest_port || new.listen == old.listen;
-            match unplaced.iter().position(replaces) {
-                Some(position) => forwards.push(unplaced.remove(position)),
-                None if new.iter().any(replaces) => {}
-                None => forwards.push(old),
+    fn apply_ports(&self, spec: &mut ServiceSpec) -> Result<(), Failure> {
+        let (tcp, options) = (&mut spec.service.forwards, &mut spec.options);
+        for port in &self.removed_proxy_ports {
+            if !options.proxy_protocol.contains(port) {
+                return Err(Failure::new(2, format!("port {port} of {} gets no PROXY header", self.name))
+                    .with_hint(GUEST_PORT_HINT));
             }
         }
-        forwards.extend(unplaced);
+        for port in &self.removed_forwards {
+            let before = tcp.len() + options.udp_forwards.len();
+            tcp.retain(|forward| port.is_udp || forward.guest_port != port.number);
+            options.udp_forwards.retain(|forward| !port.is_udp || forward.guest_port != port.number);
+            if tcp.len() + options.udp_forwards.len() == before {
+                return Err(Failure::new(2, format!("no port is forwarded to port {port} of {}", self.name))
+                    .with_hint(GUEST_PORT_HINT));
+            }
+        }
+        let (new_tcp, new_udp) = forward::by_protocol(&self.forwards);
+        replace_forwards(tcp, &new_tcp, |forward| (forward.listen, forward.guest_port));
+        replace_forwards(&mut options.udp_forwards, &new_udp, |forward| (forward.listen, forward.guest_port));
+        options.proxy_protocol.retain(|port| {
+            !self.removed_proxy_ports.contains(port) && tcp.iter().any(|forward| forward.guest_port == *port)
+        });
+        self.clients.apply(options);
         Ok(())
     }
+}
+
+const GUEST_PORT_HINT: &str = "give the guest's port; `snapctl service ls` lists the forwards";
+
+/// Adds forwards, each in place of those with the same host or guest port. A replaced forward keeps its position,
+/// because the first one is the service's main port.
+fn replace_forwards<T: Clone>(forwards: &mut Vec<T>, new: &[T], ends: fn(&T) -> (SocketAddr, NonZeroU16)) {
+    let mut unplaced = new.to_vec();
+    for old in std::mem::take(forwards) {
+        let replaces = |new: &T| ends(new).0 == ends(&old).0 || ends(new).1 == ends(&old).1;
+        match unplaced.iter().position(replaces) {
+            Some(position) => forwards.push(unplaced.remove(position)),
+            None if new.iter().any(replaces) => {}
+            None => forwards.push(old),
+        }
+    }
+    forwards.extend(unplaced);
+}
+
+/// Describes what a change means for the addresses that the guest sees.
+fn describe_addresses(new: &ServiceSettings, old: &ServiceSettings) -> String {
+    if new.has_real_addresses() && !old.has_real_addresses() {
+        return format!(
+            "new connections have their clients' addresses; the guest may be unable to answer them until it renews \
+             its DHCP lease or reboots (`snapctl service restart {}`)\n",
+            new.name
+        );
+    }
+    marked("warning", address_warning(new).filter(|_| !old.hides_addresses()).as_slice())
 }
 
 /// Whether the service runs with other hardware than its settings describe.
@@ -258,11 +299,72 @@ pub(super) fn run(args: SetArgs, selection: &Selection, output: &Output) -> Resu
     } else if !hardware.is_empty() {
         text.push_str(&format!("pending until `snapctl service restart {name}`: {hardware}\n"));
     }
-    if call.spec.service.forwards != old.service.forwards {
+    let (new, old) = (call.spec.settings(), old.settings());
+    if new.forwards != old.forwards
+        || new.udp_forwards() != old.udp_forwards()
+        || new.options.proxy_protocol != old.options.proxy_protocol
+    {
         text.push_str(&describe_ports(&changed, &client.get::<NodeStatus>("/v1/status")?));
     }
+    text.push_str(&describe_addresses(&new, &old));
     output.result(&changed, |changed| {
         text + &describe_members(changed) + &marked("warning", &changed.warnings)
     })?;
     Ok(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        set: SetArgs,
+    }
+
+    /// Applies options, and returns what the command says about addresses.
+    fn set(spec: &mut ServiceSpec, words: &str) -> Result<String, String> {
+        let old = spec.settings();
+        Line::parse_from(format!("set a {words}").split(' '))
+            .set
+            .apply(spec)
+            .map_err(|failure| failure.error)?;
+        Ok(describe_addresses(&spec.settings(), &old))
+    }
+
+    fn spec() -> ServiceSpec {
+        let service = "name = 'a'\nfirst-server = 'a'\nvm = { memory = '1GiB', disk = 'd' }";
+        ServiceSpec::new(toml::from_str(service).unwrap())
+    }
+
+    #[test]
+    fn tcp_and_udp_forwards_with_one_number_are_independent() {
+        let mut spec = spec();
+        set(&mut spec, "--forward 53 --forward 53/udp --proxy-protocol 53").unwrap();
+        set(&mut spec, "--forward 5353:53/udp --proxy-protocol 53").unwrap();
+        let udp: Vec<u16> = spec.options.udp_forwards.iter().map(|it| it.listen.port()).collect();
+        assert_eq!((spec.service.forwards[0].listen.port(), udp), (53, vec![5353]));
+        set(&mut spec, "--remove-forward 53/udp").unwrap();
+        assert_eq!(toml::to_string(&spec.options).unwrap(), "proxy-protocol = [53]\n");
+        let error = set(&mut spec, "--remove-forward 53/udp").unwrap_err();
+        assert_eq!(error, "no port is forwarded to port 53/udp of a");
+        set(&mut spec, "--remove-forward 53").unwrap();
+        assert_eq!(spec, self::spec(), "the header goes with its port");
+    }
+
+    #[test]
+    fn a_change_of_the_visible_addresses_is_explained() {
+        let mut spec = spec();
+        assert_eq!(set(&mut spec, "--forward 25 --proxy-protocol 25").unwrap(), "");
+        assert!(set(&mut spec, "--remove-proxy-protocol 25").unwrap().contains("open relay"));
+        assert!(set(&mut spec, "--remove-proxy-protocol 25").unwrap_err().contains("no PROXY header"));
+        assert!(set(&mut spec, "--client-addresses real").unwrap().contains("DHCP lease"));
+        assert_eq!(set(&mut spec, "--max-connections 5").unwrap(), "");
+        assert!(
+            set(&mut spec, "--client-addresses hidden").unwrap().contains("set client-addresses to real")
+        );
+    }
 }

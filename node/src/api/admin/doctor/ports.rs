@@ -7,8 +7,10 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use super::facts::{Port, PortState};
 use crate::config::{Config, ServiceSettings};
 
-/// The state of a listening socket in `/proc/net/tcp`.
-const LISTENING: &str = "0A";
+/// A table in `/proc/net`, and the state that a socket in it has while it waits for clients.
+type Protocol = (&'static str, &'static str);
+const TCP: Protocol = ("tcp", "0A");
+const UDP: Protocol = ("udp", "07");
 
 pub(super) fn observe(config: &Config, services: &[ServiceSettings], is_running: bool) -> Vec<Port> {
     let cluster = config.listen.or_else(|| {
@@ -29,13 +31,16 @@ pub(super) fn observe(config: &Config, services: &[ServiceSettings], is_running:
     let own = own.into_iter().filter_map(|(purpose, is_udp, address)| {
         address.map(|address| port(purpose.to_owned(), is_udp, address, is_running))
     });
-    let listening = if is_running { own_listening_ports() } else { BTreeSet::new() };
-    let forwards =
-        services.iter().flat_map(|service| service.forwards.iter().map(move |it| (&service.name, it.listen)));
-    let forwards = forwards.map(|(name, address)| {
-        port(format!("service {name}"), false, address, listening.contains(&address.port()))
-    });
-    own.chain(forwards).collect()
+    let mut ports: Vec<Port> = own.collect();
+    let [tcp, udp] = [TCP, UDP].map(|it| if is_running { own_listening_ports(it) } else { BTreeSet::new() });
+    for service in services {
+        let forward = |is_udp, address: SocketAddr, ours: &BTreeSet<u16>| {
+            port(format!("service {}", service.name), is_udp, address, ours.contains(&address.port()))
+        };
+        ports.extend(service.forwards.iter().map(|it| forward(false, it.listen, &tcp)));
+        ports.extend(service.udp_forwards().iter().map(|it| forward(true, it.listen, &udp)));
+    }
+    ports
 }
 
 fn port(purpose: String, is_udp: bool, address: SocketAddr, is_ours: bool) -> Port {
@@ -55,25 +60,25 @@ fn port(purpose: String, is_udp: bool, address: SocketAddr, is_ours: bool) -> Po
     Port { purpose, is_udp, address, state }
 }
 
-/// The TCP ports on which this process listens.
-fn own_listening_ports() -> BTreeSet<u16> {
+/// The ports on which this process listens.
+fn own_listening_ports((table, state): Protocol) -> BTreeSet<u16> {
     let descriptors = fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
     let inode = |entry: fs::DirEntry| {
         let target = fs::read_link(entry.path()).ok()?;
         Some(target.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.to_owned())
     };
     let ours: BTreeSet<String> = descriptors.filter_map(inode).collect();
-    let tables = ["/proc/self/net/tcp", "/proc/self/net/tcp6"]
-        .map(|path| fs::read_to_string(path).unwrap_or_default());
-    let listeners = tables.iter().flat_map(|table| table.lines()).filter_map(listener);
+    let tables = ["", "6"]
+        .map(|family| fs::read_to_string(format!("/proc/self/net/{table}{family}")).unwrap_or_default());
+    let listeners = tables.iter().flat_map(|table| table.lines()).filter_map(|line| listener(line, state));
     listeners.filter(|(_, inode)| ours.contains(*inode)).map(|(port, _)| port).collect()
 }
 
-/// The port and inode in a line of `/proc/net/tcp`, if it describes a listening socket.
-fn listener(line: &str) -> Option<(u16, &str)> {
+/// The port and inode in a line of such a table, if its socket has this state.
+fn listener<'a>(line: &'a str, state: &str) -> Option<(u16, &'a str)> {
     let fields: Vec<&str> = line.split_whitespace().collect();
     let port = u16::from_str_radix(fields.get(1)?.rsplit_once(':')?.1, 16).ok()?;
-    (*fields.get(3)? == LISTENING).then_some((port, *fields.get(9)?))
+    (*fields.get(3)? == state).then_some((port, *fields.get(9)?))
 }
 
 #[cfg(test)]
@@ -84,8 +89,21 @@ mod tests {
     fn only_listening_sockets_count_as_own_ports() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        let ports = own_listening_ports();
+        let ports = own_listening_ports(TCP);
         assert!(ports.contains(&listener.local_addr().unwrap().port()));
         assert!(!ports.contains(&client.local_addr().unwrap().port()));
+    }
+
+    #[test]
+    fn a_udp_forward_is_ours_only_in_the_daemon_that_holds_it() {
+        let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+        let service: crate::config::ServiceConfig = toml::from_str("name = 'a'\nfirst-server = 'a'").unwrap();
+        let mut services = [ServiceSettings::from(service)];
+        let forward = crate::config::UdpForward::new(socket.local_addr().unwrap(), std::num::NonZeroU16::MIN);
+        services[0].options.udp_forwards.push(forward);
+        let config = Config::new(String::new(), String::new(), Vec::new());
+        let found = |is_running| observe(&config, &services, is_running).remove(0);
+        assert!(matches!(found(true), Port { is_udp: true, state: PortState::Ours, .. }));
+        assert!(matches!(found(false), Port { is_udp: true, state: PortState::InUse, .. }));
     }
 }

@@ -85,6 +85,14 @@ pub(super) async fn check_sync(State(state): Shared, Params(call): Params<Servic
     preflight::members_can_sync(&state, &call.service).await.map(Json)
 }
 
+pub(super) async fn check_clients(State(state): Shared, Params(call): Params<ServiceCall>) -> ApiResult<()> {
+    let refusal = format!(
+        "{} cannot have real client addresses, UDP forwards, the PROXY protocol or a connection limit",
+        call.service
+    );
+    preflight::members_are_current(&state, &call.service, &refusal).await.map(Json)
+}
+
 pub(super) async fn set(State(state): Shared, Body(call): Body<SetCall>) -> ApiResult<Changed> {
     let SetCall { target, spec, force, dry_run } = call;
     let name = target.name.clone();

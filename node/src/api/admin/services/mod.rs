@@ -6,6 +6,7 @@
 //! | `GET /v1/services/definition?service=NAME` | the [`Editable`] definition, as the reachable nodes know it |
 //! | `POST /v1/services/check` [`ServiceSpec`](crate::config::ServiceSpec) | null, or why it cannot be created |
 //! | `GET /v1/services/check-sync?service=NAME` | null, or why the members cannot run a synchronous service |
+//! | `GET /v1/services/check-clients?service=NAME` | null, or why they cannot read the keys that concern clients |
 //! | `POST /v1/services/create`, an [`upload`] of a [`CreateCall`] and its files | [`Changed`] |
 //! | `GET /v1/services/create?service=NAME` | the [`CreateProgress`], or null |
 //! | `POST /v1/services/set` [`SetCall`] | [`Changed`] |
@@ -35,6 +36,7 @@ pub(super) fn routes() -> Router<Arc<AdminState>> {
         .route("/v1/services/definition", get(change::definition))
         .route("/v1/services/check", post(create::check))
         .route("/v1/services/check-sync", get(change::check_sync))
+        .route("/v1/services/check-clients", get(change::check_clients))
         .route("/v1/services/create", post(create::create).get(create::progress))
         .route("/v1/services/set", post(change::set))
         .route("/v1/services/delete", post(change::delete))

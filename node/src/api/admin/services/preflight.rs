@@ -1,6 +1,6 @@
 //! The checks that precede a change to a definition. None of them changes anything.
 
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::time::Duration;
 
 use sustain_proto::wire::{Request, Response};
@@ -103,20 +103,28 @@ pub(super) fn consent(
 
 /// Checks that this node can listen on the ports that the service does not have yet.
 pub(super) fn ports(state: &AdminState, settings: &ServiceSettings) -> Result<(), Failure> {
-    let entries = state.table.entries();
-    for listen in settings.forwards.iter().map(|forward| forward.listen) {
+    let (entries, node) = (state.table.entries(), state.current_config());
+    let listeners = |service: &ServiceSettings| -> Vec<(SocketAddr, bool)> {
+        let udp = service.udp_forwards().iter().map(|forward| (forward.listen, true));
+        service.forwards.iter().map(|forward| (forward.listen, false)).chain(udp).collect()
+    };
+    for (listen, is_udp) in listeners(settings) {
+        let competes = |other: (SocketAddr, bool)| other.1 == is_udp && overlap(other.0, listen);
         let mut services = entries.iter().map(|entry| &entry.settings);
-        let holder = services.find(|other| other.forwards.iter().any(|port| overlap(port.listen, listen)));
-        let why = match holder {
-            Some(holder) if holder.name == settings.name => continue,
-            Some(holder) => format!("the service {} uses that port", holder.name),
-            None => match TcpListener::bind(listen) {
-                Ok(_) => continue,
-                Err(error) => error.to_string(),
+        let holder = services.find(|other| listeners(other).into_iter().any(competes));
+        let bind = || if is_udp { UdpSocket::bind(listen).err() } else { TcpListener::bind(listen).err() };
+        let why = match (holder, node.own_use_of_udp(listen).filter(|_| is_udp)) {
+            (Some(holder), _) if holder.name == settings.name => continue,
+            (Some(holder), _) => format!("the service {} uses that port", holder.name),
+            (None, Some(user)) => format!("{user} uses that port"),
+            (None, None) => match bind() {
+                None => continue,
+                Some(error) => error.to_string(),
             },
         };
-        return Err(Failure::new(2, format!("cannot listen on {listen}: {why}"))
-            .with_hint("choose another port with --forward HOST:GUEST"));
+        let protocol = if is_udp { "/udp" } else { "" };
+        return Err(Failure::new(2, format!("cannot listen on {listen}{protocol}: {why}"))
+            .with_hint(format!("choose another port with --forward HOST:GUEST{protocol}")));
     }
     Ok(())
 }
@@ -145,18 +153,24 @@ async fn members(state: &AdminState, settings: &ServiceSettings) -> Result<(), F
     Ok(())
 }
 
-/// Checks that no reachable member speaks wire version 4, which has neither definitions nor the checkpoint log.
+/// Checks that all reachable members have the checkpoint log.
 pub(super) async fn members_can_sync(state: &AdminState, name: &ServiceName) -> Result<(), Failure> {
+    members_are_current(state, name, &format!("the durability of {name} cannot be sync")).await
+}
+
+/// Checks that no reachable member speaks wire version 4, which has no definitions, checkpoint log or tunnels.
+pub(super) async fn members_are_current(
+    state: &AdminState,
+    name: &ServiceName,
+    refusal: &str,
+) -> Result<(), Failure> {
     let members = state.definitions.members(name).await.into_iter();
     let outdated = members.filter(|member| member.state == MemberState::Unsupported);
     let outdated: Vec<String> = outdated.map(|member| member.name).collect();
     if outdated.is_empty() {
         return Ok(());
     }
-    let what = format!(
-        "the durability of {name} cannot be sync: an older version (wire version 4) runs on {}",
-        outdated.join(", ")
-    );
+    let what = format!("{refusal}: an older version (wire version 4) runs on {}", outdated.join(", "));
     Err(Failure::new(2, what).with_hint("upgrade all nodes first"))
 }
 

@@ -1,0 +1,77 @@
+//! The options that determine what a service learns about its clients, and how many it has.
+
+use std::num::NonZeroU16;
+use std::ops::RangeInclusive;
+
+use clap::Args;
+use sustain_node::config::{ClientAddresses, Config, ServiceOptions, ServiceSettings};
+use sustain_node::operations::Failure;
+
+use super::durability::ask_members;
+
+const CONNECTIONS: RangeInclusive<i64> = 1..=ServiceSettings::CONNECTIONS_MAX as i64;
+
+/// Options of `service add`, `create` and `set`.
+#[derive(Debug, Clone, Args)]
+pub(super) struct ClientArgs {
+    /// Source address of clients in the VM: real, or hidden behind 10.0.2.2
+    ///
+    /// `service create` chooses real for a VM, and `service add` hidden. See docs/guide/clients.md.
+    #[arg(long, value_name = "MODE")]
+    client_addresses: Option<ClientAddresses>,
+
+    /// Start connections to this TCP port of the guest with a PROXY protocol header (can be repeated)
+    ///
+    /// The header, of version 1, has the client's address. The server must be configured to expect it.
+    #[arg(long, value_name = "GUEST")]
+    proxy_protocol: Vec<NonZeroU16>,
+
+    /// Limit on concurrent TCP connections, at most 16384 [at creation: 10000]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(CONNECTIONS))]
+    max_connections: Option<u32>,
+}
+
+impl ClientArgs {
+    /// Changes the options that were given. A default is not stored.
+    pub(super) fn apply(&self, options: &mut ServiceOptions) {
+        if let Some(mode) = self.client_addresses {
+            options.client_addresses = mode.key();
+        }
+        if let Some(max) = self.max_connections {
+            options.max_connections = (max != ServiceSettings::CONNECTIONS_DEFAULT).then_some(max);
+        }
+        options.proxy_protocol.extend(&self.proxy_protocol);
+        options.proxy_protocol.sort_unstable();
+        options.proxy_protocol.dedup();
+    }
+}
+
+/// The warning for a service that does not learn the addresses of some clients.
+pub(crate) fn address_warning(service: &ServiceSettings) -> Option<String> {
+    let is_partial = !service.options.proxy_protocol.is_empty();
+    let clients = if is_partial { "the clients of ports without proxy-protocol" } else { "all clients" };
+    service.hides_addresses().then(|| hidden_warning(clients, service.vm.is_some()))
+}
+
+/// Says that the addresses of `clients` are hidden, and names the remedies.
+pub(crate) fn hidden_warning(clients: &str, is_vm: bool) -> String {
+    let (address, remedy) = if is_vm {
+        ("10.0.2.2", "set client-addresses to real, or use proxy-protocol")
+    } else {
+        ("loopback", "use proxy-protocol if the server supports it")
+    };
+    format!(
+        "{clients} appear to the service to come from one local address ({address}): a mail server that trusts that \
+         address becomes an open relay, and bans or limits by address affect all clients at once; {remedy} \
+         (docs/guide/clients.md)"
+    )
+}
+
+/// Refuses keys for a configuration file that a running member would not understand.
+pub(super) fn check_for_file(config: &Config, service: &ServiceSettings) -> Result<(), Failure> {
+    if service.options.for_clients() == ServiceOptions::default() {
+        return Ok(());
+    }
+    let feature = "real client addresses, UDP forwards, the PROXY protocol and connection limits";
+    ask_members(config, &format!("/v1/services/check-clients?service={}", service.name), feature)
+}
