@@ -1,8 +1,11 @@
-//! The checker for synchronous mode: whatever a plain PostgreSQL or SMTP client was told must survive every fault.
+//! The checker for synchronous mode: whatever a plain PostgreSQL or SMTP client was told must survive every fault,
+//! and so must its connection while its node is in contact with the quorum.
 
 mod clients;
+mod connections;
 mod ledger;
 mod nemesis;
+mod smtp;
 mod trial;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -16,6 +19,7 @@ use super::settings::{Settings, variable};
 use super::sites::{THREE_SITES, setup};
 use super::testbed::{Testbed, ensure};
 use super::workload::Postgres;
+use connections::Counts;
 use ledger::{Protocol, Tally};
 use nemesis::{FAULTS, Fault};
 use trial::Trial;
@@ -29,6 +33,8 @@ struct Summary {
     faults: usize,
     #[serde(flatten)]
     tally: Tally,
+    #[serde(flatten)]
+    connections: Counts,
     lost_without_gate: Option<usize>,
     violations: usize,
     seed: u64,
@@ -109,6 +115,10 @@ impl Checker {
         let result = faults.iter().try_for_each(|fault| self.round(trial, fault));
         let before = trial.ledger().tally();
         self.summary.tally += before;
+        let mut connections = trial.connections();
+        self.summary.connections += connections.counts;
+        self.failures.append(&mut connections.violations);
+        drop(connections);
         result?;
         if is_lan && self.is_selected("no-gate") { self.control(trial, before) } else { Ok(()) }
     }
@@ -119,6 +129,7 @@ impl Checker {
         let mut violations = Vec::from_iter(trial.inject(&label, fault.inject).err());
         let findings = trial.recover().and_then(|()| trial.verify());
         violations.extend(findings.iter().flatten().map(ToString::to_string));
+        violations.append(&mut trial.connections().violations);
         for violation in violations {
             trial.bed.note(&format!("  VIOLATION: {violation}"));
             self.failures.push(format!("{label}: {violation}"));

@@ -65,6 +65,22 @@ impl Workload for List {
 /// PostgreSQL in the VM of `testdata/guest-db`, with `psql` as its client.
 pub(super) struct Postgres;
 
+impl Postgres {
+    /// `timeout` applies to each response.
+    pub(super) fn connect_with_timeout(node: Ipv4Addr, timeout: Duration) -> io::Result<Connection> {
+        // Unlike a pipe, a socket has a read timeout.
+        let (ours, theirs) = UnixStream::pair()?;
+        ours.set_read_timeout(Some(timeout))?;
+        let theirs = OwnedFd::from(theirs);
+        let mut psql = Command::new("psql");
+        psql.args(["--no-psqlrc", "--no-align", "--tuples-only", "--no-password", "--set=ON_ERROR_STOP=1"]);
+        psql.arg(format!("hostaddr={node} port=5432 user=postgres dbname=postgres sslmode=disable"));
+        psql.env("PGOPTIONS", "-c client_min_messages=error").env("LC_ALL", "C");
+        let process = psql.stdin(theirs.try_clone()?).stdout(theirs.try_clone()?).stderr(theirs).spawn()?;
+        Ok(Connection { stream: BufReader::new(Box::new(ours)), process: Some(process) })
+    }
+}
+
 impl Workload for Postgres {
     fn define(&self, add: &mut Command, _folder: &Path) {
         let default = Path::new(REPOSITORY).join("target/guest-db");
@@ -86,16 +102,7 @@ impl Workload for Postgres {
     }
 
     fn connect(&self, node: Ipv4Addr) -> io::Result<Connection> {
-        // Unlike a pipe, a socket has a read timeout.
-        let (ours, theirs) = UnixStream::pair()?;
-        ours.set_read_timeout(Some(Duration::from_secs(15)))?;
-        let theirs = OwnedFd::from(theirs);
-        let mut psql = Command::new("psql");
-        psql.args(["--no-psqlrc", "--no-align", "--tuples-only", "--no-password", "--set=ON_ERROR_STOP=1"]);
-        psql.arg(format!("hostaddr={node} port=5432 user=postgres dbname=postgres sslmode=disable"));
-        psql.env("PGOPTIONS", "-c client_min_messages=error").env("LC_ALL", "C");
-        let process = psql.stdin(theirs.try_clone()?).stdout(theirs.try_clone()?).stderr(theirs).spawn()?;
-        Ok(Connection { stream: BufReader::new(Box::new(ours)), process: Some(process) })
+        Self::connect_with_timeout(node, Duration::from_secs(15))
     }
 
     fn write(&self, connection: &mut Connection, value: usize) -> io::Result<()> {

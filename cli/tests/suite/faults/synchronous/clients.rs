@@ -5,41 +5,57 @@ use std::net::{Ipv4Addr, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{JoinHandle, sleep};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use sustain_testkit::http;
-use sustain_testkit::mail::{MailServer, try_send};
 
+use super::connections::{ClientId, Connections};
 use super::ledger::{Ledger, Protocol};
+use super::smtp::Smtp;
 use crate::faults::testbed::Testbed;
 use crate::faults::workload::{Connection, Postgres, Workload};
 
 const SMTP_PORT: u16 = 2525;
 const HTTP_PORT: u16 = 8080;
-const TIMEOUT: Duration = Duration::from_secs(10);
+const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Far longer than a takeover, so that a connection on which a client times out has stalled.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 const INSERT_INTERVAL: Duration = Duration::from_millis(50);
 /// Postfix under emulation delivers only a few messages a second.
 const MAIL_INTERVAL: Duration = Duration::from_millis(700);
 const RECONNECT_DELAY: Duration = Duration::from_millis(300);
 /// How many of the newest values a PostgreSQL client reads back after each write.
 const READ_BACK_VALUES: usize = 20;
+/// After this many writes, a PostgreSQL client has a list of numbers echoed.
+const WRITES_PER_ECHO: usize = 8;
+/// Enough for more than one segment in each direction.
+const ECHO_NUMBERS: usize = 1_500;
+/// An SMTP client then opens a new connection, so that faults also meet connections that are opening or closing.
+const MESSAGES_PER_CONNECTION: usize = 8;
 
 /// Dropping the clients stops them.
 pub(super) struct Clients {
     pub(super) ledger: Arc<Mutex<Ledger>>,
+    pub(super) connections: Arc<Mutex<Connections>>,
     stop: Arc<AtomicBool>,
     threads: Vec<JoinHandle<()>>,
 }
 
 impl Clients {
     pub(super) fn start(bed: &Testbed) -> Self {
-        let mut clients = Self { ledger: Arc::default(), stop: Arc::default(), threads: Vec::new() };
+        let (ledger, connections, stop) = Default::default();
+        let mut clients = Self { ledger, connections, stop, threads: Vec::new() };
         for node in bed.nodes() {
             for protocol in Protocol::ALL {
-                let (address, ledger) = (bed.cluster.address(node), clients.ledger.clone());
-                let (client, stop) = (Client { node, address, ledger }, clients.stop.clone());
-                clients.threads.push(bed.network().spawn_at(node, move || client.run(protocol, &stop)));
+                let client = Client {
+                    id: (node, protocol),
+                    address: bed.cluster.address(node),
+                    ledger: clients.ledger.clone(),
+                    connections: clients.connections.clone(),
+                    stop: clients.stop.clone(),
+                };
+                clients.threads.push(bed.network().spawn_at(node, move || client.run()));
             }
         }
         clients
@@ -56,52 +72,83 @@ impl Drop for Clients {
 }
 
 struct Client {
-    node: u8,
+    id: ClientId,
     address: Ipv4Addr,
     ledger: Arc<Mutex<Ledger>>,
+    connections: Arc<Mutex<Connections>>,
+    stop: Arc<AtomicBool>,
 }
 
 impl Client {
-    fn run(&self, protocol: Protocol, stop: &AtomicBool) {
-        let mut connection = None;
-        while !stop.load(Ordering::Relaxed) {
-            let pause = match protocol {
-                Protocol::Postgres => {
-                    connection = self.insert(connection).ok();
-                    connection.as_ref().map(|_| INSERT_INTERVAL)
-                }
-                Protocol::Smtp => self.send().ok().map(|()| MAIL_INTERVAL),
+    fn run(&self) {
+        while !self.is_stopped() {
+            self.connections.lock().open(self.id, Instant::now());
+            let result = match self.id.1 {
+                Protocol::Postgres => self.insert_rows(),
+                Protocol::Smtp => self.send_mail(),
             };
-            sleep(pause.unwrap_or(RECONNECT_DELAY));
+            if let Err(error) = result {
+                self.connections.lock().failed(self.id, &error.to_string(), Instant::now());
+                sleep(RECONNECT_DELAY);
+            }
         }
     }
 
-    /// Writes a value, and reads the newest values of all clients.
-    fn insert(&self, connection: Option<Connection>) -> io::Result<Connection> {
-        let mut connection = connection.map_or_else(|| Postgres.connect(self.address), Ok)?;
-        let value = self.ledger.lock().begin(Protocol::Postgres, self.node);
-        Postgres.write(&mut connection, value)?;
-        self.ledger.lock().entries[value].is_acknowledged = true;
-        let oldest = value.saturating_sub(READ_BACK_VALUES);
-        let query = format!("SELECT string_agg(value::text, ' ') FROM writes WHERE value >= {oldest};");
-        let values = connection.query(&query)?;
-        self.ledger.lock().record_read(&values);
-        Ok(connection)
+    fn is_stopped(&self) -> bool {
+        self.stop.load(Ordering::Relaxed)
     }
 
-    fn send(&self) -> Result<(), String> {
-        let value = self.ledger.lock().begin(Protocol::Smtp, self.node);
-        let smtp = (self.address, SMTP_PORT).into();
-        let server = MailServer { smtp, pop3: smtp, imap: smtp };
-        try_send(&server, TIMEOUT, &["inbox@db.test"], &format!("{value}@checker.test"), value)?;
+    /// Writes a new value, and returns it once it is acknowledged.
+    fn write(&self, write: impl FnOnce(usize) -> io::Result<()>) -> io::Result<usize> {
+        let value = self.ledger.lock().begin(self.id.1, self.id.0);
+        write(value)?;
+        self.connections.lock().answered(self.id);
         self.ledger.lock().entries[value].is_acknowledged = true;
+        Ok(value)
+    }
+
+    /// Writes values and reads the newest values of all clients, for as long as one connection lasts.
+    fn insert_rows(&self) -> io::Result<()> {
+        let mut connection = Postgres::connect_with_timeout(self.address, RESPONSE_TIMEOUT)?;
+        for writes in (1..).take_while(|_| !self.is_stopped()) {
+            let value = self.write(|value| Postgres.write(&mut connection, value))?;
+            let oldest = value.saturating_sub(READ_BACK_VALUES);
+            let query = format!("SELECT string_agg(value::text, ' ') FROM writes WHERE value >= {oldest};");
+            let values = connection.query(&query)?;
+            self.ledger.lock().record_read(&values);
+            if writes % WRITES_PER_ECHO == 0 {
+                self.echo(&mut connection, value)?;
+            }
+            sleep(INSERT_INTERVAL);
+        }
         Ok(())
+    }
+
+    /// Sends numbers that no other request has, and compares them with the response.
+    fn echo(&self, connection: &mut Connection, value: usize) -> io::Result<()> {
+        let numbers = Vec::from_iter(value * ECHO_NUMBERS..(value + 1) * ECHO_NUMBERS);
+        let text = Vec::from_iter(numbers.iter().map(ToString::to_string)).join(" ");
+        if connection.query(&format!("SELECT '{text}';"))? != numbers {
+            self.connections.lock().corrupted(self.id);
+        }
+        Ok(())
+    }
+
+    fn send_mail(&self) -> io::Result<()> {
+        let mut smtp = Smtp::open((self.address, SMTP_PORT).into(), RESPONSE_TIMEOUT)?;
+        self.connections.lock().answered(self.id);
+        smtp.request("HELO test", "250")?;
+        for _ in 0..MESSAGES_PER_CONNECTION {
+            self.write(|value| smtp.send(value))?;
+            sleep(MAIL_INTERVAL);
+        }
+        smtp.quit()
     }
 }
 
 /// The values of the messages that Postfix has delivered.
 pub(super) fn delivered(node: Ipv4Addr) -> io::Result<Vec<usize>> {
-    let inbox = http::get((node, HTTP_PORT).into(), "/mail/inbox", TIMEOUT)?.text()?;
+    let inbox = http::get((node, HTTP_PORT).into(), "/mail/inbox", HTTP_TIMEOUT)?.text()?;
     // The last line may be incomplete.
     let value = |line: &str| line.strip_prefix("Subject: number ")?.strip_suffix('\n')?.parse().ok();
     Ok(inbox.split_inclusive('\n').filter_map(value).collect())

@@ -91,12 +91,14 @@ pub(super) const FAULTS: [Fault; 15] = [
     }),
     lan("wipe", wipe),
     everywhere("no-quorum", |trial, [primary, first, second]| {
+        trial.connections().set_away(&[primary]);
         trial.kill(&[first, second]);
         trial.expect_silence(&[primary])
     }),
 ];
 
 fn freeze(trial: &mut Trial, [target, rest @ ..]: [u8; 3]) -> Result<(), String> {
+    trial.connections().set_away(&[target]);
     let _frozen =
         Frozen::new(Pid::from_child(trial.bed.cluster.nodes[usize::from(target)].as_ref().unwrap()));
     trial.bed.note(&format!("  froze {}", name(target)));

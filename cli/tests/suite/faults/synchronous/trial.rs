@@ -9,6 +9,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use super::clients::{Clients, delivered, is_greeted};
+use super::connections::Connections;
 use super::ledger::{Finding, Ledger, Protocol};
 use crate::faults::testbed::{Testbed, ensure, name, names, retry};
 use crate::synchronous::{has_current_voters, waits_for_quorum};
@@ -25,15 +26,21 @@ pub(super) struct Trial {
     /// It is dropped first, so that no client waits for an answer.
     pub(super) bed: Testbed,
     clients: Clients,
+    /// The term after the last recovery.
+    term: Value,
 }
 
 impl Trial {
     pub(super) fn start(bed: Testbed) -> Self {
-        Self { clients: Clients::start(&bed), bed }
+        Self { clients: Clients::start(&bed), bed, term: Value::Null }
     }
 
     pub(super) fn ledger(&self) -> MutexGuard<'_, Ledger> {
         self.clients.ledger.lock()
+    }
+
+    pub(super) fn connections(&self) -> MutexGuard<'_, Connections> {
+        self.clients.connections.lock()
     }
 
     pub(super) fn inject(&mut self, label: &str, inject: Inject) -> Result<(), String> {
@@ -41,6 +48,7 @@ impl Trial {
         self.bed.note(&format!("{label}: primary {}", name(primary)));
         // The first standby has the higher priority.
         let standbys: Vec<u8> = (0..3).filter(|node| *node != primary).collect();
+        self.connections().begin_fault();
         inject(self, [primary, standbys[0], standbys[1]])
     }
 
@@ -51,14 +59,18 @@ impl Trial {
         self.bed.start_nodes();
         self.bed.note("  repaired");
         self.expect_service(&[0, 1, 2])?;
-        self.bed.wait("three current voters and no problem", || {
+        let term = self.bed.wait("three current voters and no problem", || {
             let all = (0..3).map(|node| self.status(node)).collect::<Result<Vec<_>, _>>()?;
             let problem = all.iter().map(|status| &status["problem"]).find(|problem| !problem.is_null());
             problem.map_or(Ok(()), |problem| Err(problem.to_string()))?;
             let primary = all.iter().position(|status| status["role"] == "server").ok_or("no primary")?;
             let status = || self.status(primary as u8).ok();
-            ensure(has_current_voters(3, status), || all[primary]["log"].to_string())
-        })
+            ensure(has_current_voters(3, status), || all[primary]["log"].to_string())?;
+            Ok(all[primary]["term"].clone())
+        })?;
+        self.connections().end_fault(term != self.term);
+        self.term = term;
+        Ok(())
     }
 
     /// Reads everything from the service, and compares it with what the clients were told.
@@ -145,6 +157,7 @@ impl Trial {
     }
 
     pub(super) fn kill(&mut self, nodes: &[u8]) {
+        self.connections().set_away(nodes);
         // Signal all before waiting for any, so that none of them takes over in between.
         nodes.iter().for_each(|node| self.bed.cluster.signal((*node).into(), Signal::KILL));
         nodes.iter().for_each(|node| self.bed.cluster.kill((*node).into()));
@@ -157,6 +170,7 @@ impl Trial {
     }
 
     pub(super) fn isolate(&mut self, node: u8) {
+        self.connections().set_away(&[node]);
         let rest: Vec<u8> = (0..3).filter(|other| *other != node).collect();
         match &self.bed.sites {
             Some(sites) => rest.iter().for_each(|other| sites.backbone().block(node, *other)),
@@ -165,8 +179,9 @@ impl Trial {
         self.bed.note(&format!("  cut off {}", name(node)));
     }
 
-    /// Drops packets in one direction. Not for sites.
+    /// Drops packets in one direction between a single node and the others. Not for sites.
     pub(super) fn block(&mut self, from: &[u8], to: &[u8]) {
+        self.connections().set_away(if from.len() == 1 { from } else { to });
         self.bed.cluster.network_mut().block_groups(from, to);
         self.bed.note(&format!("  blocked packets from {} to {}", names(from), names(to)));
     }
