@@ -6,12 +6,16 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use parking_lot::Mutex;
 use sustain_node::operations::Failure;
 
 use super::workload::Response;
 
-/// Clients are served one at a time, so a silent one delays the others by this much.
-const CLIENT_TIMEOUT: Duration = Duration::from_millis(500);
+/// The number of connections that are served at once.
+const WORKERS: usize = 8;
+
+/// How long a silent client keeps its connection.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum size of a request.
 const REQUEST_BYTES_MAX: u64 = 8_192;
@@ -32,7 +36,7 @@ pub(crate) fn run(args: &CounterArgs) -> Result<u8, Failure> {
 }
 
 fn serve(args: &CounterArgs) -> io::Result<u8> {
-    let mut counter = match args.state.as_ref().filter(|path| path.exists()) {
+    let counter = match args.state.as_ref().filter(|path| path.exists()) {
         Some(path) => serde_json::from_slice(&std::fs::read(path)?)?,
         None => Response { count: 0, boot_id: format!("{:032x}", rand::random::<u128>()) },
     };
@@ -40,30 +44,54 @@ fn serve(args: &CounterArgs) -> io::Result<u8> {
         Some(path) => save(&counter, path)?,
         None => super::init::set_up_guest()?,
     }
-    let listener = TcpListener::bind(args.listen)?;
+    let (listener, counter) = (TcpListener::bind(args.listen)?, Mutex::new(counter));
+    let work = || {
+        loop {
+            let served = listener.accept().and_then(|(client, _)| serve_client(&client, &counter, args));
+            if let Err(error) = served {
+                tracing::debug!(%error, "cannot answer a client");
+            }
+        }
+    };
+    std::thread::scope(|scope| {
+        (0..WORKERS).try_for_each(|_| std::thread::Builder::new().spawn_scoped(scope, work).map(drop))
+    })?;
+    Ok(0)
+}
+
+/// Answers one request of HTTP/1.0, or any number of HTTP/1.1.
+fn serve_client(mut client: &TcpStream, counter: &Mutex<Response>, args: &CounterArgs) -> io::Result<()> {
+    client.set_read_timeout(Some(CLIENT_TIMEOUT))?;
+    client.set_write_timeout(Some(CLIENT_TIMEOUT))?;
+    let mut reader = BufReader::new(client);
     loop {
-        let served = listener.accept().and_then(|(client, _)| answer(&client, &mut counter, args));
-        if let Err(error) = served {
-            tracing::debug!(%error, "cannot answer a client");
+        let lines = (&mut reader).take(REQUEST_BYTES_MAX).lines();
+        let head =
+            lines.take_while(|line| !matches!(line.as_deref(), Ok(""))).collect::<io::Result<Vec<_>>>()?;
+        let Some(request) = head.first() else { return Ok(()) };
+        let Some(body) = answer(request, &mut counter.lock(), args)? else {
+            return client.write_all(b"HTTP/1.0 404 Not Found\r\n\r\n");
+        };
+        let fields = format!("Content-Type: application/json\r\nContent-Length: {}", body.len());
+        client.write_all(format!("HTTP/1.1 200 OK\r\n{fields}\r\n\r\n{body}").as_bytes())?;
+        let wants_close = head.iter().any(|line| line.eq_ignore_ascii_case("connection: close"));
+        if wants_close || !request.ends_with(" HTTP/1.1") {
+            return Ok(());
         }
     }
 }
 
-fn answer(mut client: &TcpStream, counter: &mut Response, args: &CounterArgs) -> io::Result<()> {
-    client.set_read_timeout(Some(CLIENT_TIMEOUT))?;
-    client.set_write_timeout(Some(CLIENT_TIMEOUT))?;
-    let lines = BufReader::new(client.take(REQUEST_BYTES_MAX)).lines();
-    let head = lines.take_while(|line| !matches!(line.as_deref(), Ok(""))).collect::<io::Result<Vec<_>>>()?;
-    match head.first().and_then(|line| line.split(' ').nth(1)) {
+/// The body of the response, if the path exists.
+fn answer(request: &str, counter: &mut Response, args: &CounterArgs) -> io::Result<Option<String>> {
+    match request.split(' ').nth(1) {
         Some("/count") => {
             counter.count += 1;
             args.state.as_ref().map_or(Ok(()), |path| save(counter, path))?;
         }
         Some("/peek") => {}
-        _ => return client.write_all(b"HTTP/1.0 404 Not Found\r\n\r\n"),
+        _ => return Ok(None),
     }
-    let body = serde_json::to_string(counter)?;
-    client.write_all(format!("HTTP/1.0 200 OK\r\nContent-Type: application/json\r\n\r\n{body}\n").as_bytes())
+    Ok(Some(serde_json::to_string(counter)? + "\n"))
 }
 
 /// Replaces the file atomically, so that a snapshot can copy it at any time.

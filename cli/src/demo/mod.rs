@@ -1,6 +1,7 @@
 //! The demo: starts a cluster of processes and a VM, kills the primary, and verifies the failover.
 
 mod cluster;
+mod connection;
 pub(crate) mod counter;
 mod init;
 mod initramfs;
@@ -24,6 +25,7 @@ use crate::interrupt::signal;
 use crate::output::Output;
 
 use cluster::DemoCluster;
+use connection::Connection;
 pub(crate) use source::Source;
 use timeline::Timeline;
 use verdict::{Outcome, evaluate};
@@ -95,17 +97,19 @@ async fn run_scenario(
         timeline.note("status-page", &format!("a status page is at http://{address}/"))?;
     }
     let primary = wait_for_primary(cluster, &mut timeline, BOOT_TIMEOUT, "the first primary").await?;
-    let last = cluster.nodes.len() - 1;
-    let workload = Workload::start(cluster.nodes[last].service);
+    // A connection ends with the node through which it enters.
+    let entry = (0..cluster.nodes.len()).rfind(|node| *node != primary).unwrap_or(primary);
+    let workload = Workload::start(cluster.nodes[entry].service);
     let booted = |_: &Timeline, _: &[_]| workload.responses() > 0;
     wait_until(cluster, &mut timeline, BOOT_TIMEOUT, "the guest's first response", booted).await?;
-    let at = &cluster.nodes[last].name;
+    let at = &cluster.nodes[entry].name;
     timeline.note("serving", &format!("the service has started; a client sends requests through {at}"))?;
     watch_snapshots(settings, cluster, &mut timeline).await?;
     let wanted = workload.responses() + RESPONSES_AFTER_SNAPSHOT;
     let has_counted = |_: &Timeline, _: &[_]| workload.responses() >= wanted;
     wait_until(cluster, &mut timeline, SNAPSHOT_TIMEOUT, "further responses", has_counted).await?;
 
+    let mut connection = open_connection(settings, cluster, &mut timeline, [primary, entry]).await?;
     let vm_pid = cluster.status(primary).await?.services.first().and_then(|service| service.vm_pid);
     // Set before the kill: the first failed request may come immediately, and may be the only one.
     workload.expect_outage();
@@ -113,12 +117,20 @@ async fn run_scenario(
     workload.primary_is_dead();
     let vm = settings.source.is_vm();
     timeline.kill(&cluster.nodes[primary].name, killed.time_ms, killed.vm_pid.filter(|_| vm))?;
+    let sent = match &mut connection {
+        Some(connection) => connection.send().await,
+        None => Ok(()),
+    };
     let successor = wait_for_primary(cluster, &mut timeline, TAKEOVER_TIMEOUT, "a new primary").await?;
     let has_continued = |_: &Timeline, _: &[_]| workload.has_continued();
     wait_until(cluster, &mut timeline, TAKEOVER_TIMEOUT, "a response after the takeover", has_continued)
         .await?;
     let observations = workload.stop();
     timeline.report_client(&observations)?;
+    let connection_survived = match connection {
+        Some(connection) => Some(finish_connection(connection, sent, &timeline).await?),
+        None => None,
+    };
     let returned = rejoin(cluster, &mut timeline, primary).await?;
 
     let outcome = Outcome {
@@ -126,12 +138,56 @@ async fn run_scenario(
         successor,
         killed_ms: killed.time_ms,
         returned,
+        connection_survived,
         vm,
         durability: settings.durability,
     };
     let verdict = evaluate(&outcome, &timeline, &observations)?;
     timeline.end(&verdict)?;
     Ok(if verdict.ok { 0 } else { 1 })
+}
+
+/// Opens the connection that is to outlive the primary, unless the service has no gateway.
+async fn open_connection(
+    settings: &Settings,
+    cluster: &DemoCluster,
+    timeline: &mut Timeline,
+    [primary, entry]: [usize; 2],
+) -> Result<Option<Connection>, Failure> {
+    let status = cluster.status(primary).await?;
+    let problem = status.services.first().and_then(|service| service.problem.as_ref());
+    if !settings.source.is_vm() || problem.is_some_and(|problem| problem.what.contains("no gateway")) {
+        timeline.note("no-gateway", "the service has no gateway, so its connections end with the primary")?;
+        return Ok(None);
+    }
+    let node = &cluster.nodes[entry];
+    let connection = Connection::open(node.service).await;
+    let connection = connection
+        .map_err(|error| Failure::new(1, format!("cannot connect through {}: {error}", node.name)))?;
+    let description =
+        format!("connection {} through {} has had a response and stays open", connection.local, node.name);
+    timeline.note_of_client("connection-open", &description)?;
+    Ok(Some(connection))
+}
+
+/// Reports whether the request that was `sent` during the outage has been answered on the same connection.
+async fn finish_connection(
+    mut connection: Connection,
+    sent: std::io::Result<()>,
+    timeline: &Timeline,
+) -> Result<bool, Failure> {
+    let local = connection.local;
+    let response = async {
+        sent?;
+        connection.receive().await
+    }
+    .await;
+    let (event, what) = match &response {
+        Ok(_) => ("connection-survived", "is still open: the new primary has answered on it".to_owned()),
+        Err(error) => ("connection-broken", format!("has ended: {error}")),
+    };
+    timeline.note_of_client(event, &format!("connection {local} {what}"))?;
+    Ok(response.is_ok())
 }
 
 /// Reports events until a node becomes the primary, and returns that node.

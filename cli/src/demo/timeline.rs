@@ -57,6 +57,11 @@ impl Timeline {
         self.line(wall_ms(), "demo", event, description, Value::Null)
     }
 
+    /// Prints an event of a client.
+    pub(crate) fn note_of_client(&self, event: &str, description: &str) -> Result<(), Failure> {
+        self.line(wall_ms(), "client", event, description, Value::Null)
+    }
+
     /// Prints the kill, to which later times are relative.
     pub(crate) fn kill(&mut self, name: &str, time_ms: u64, vm_pid: Option<u32>) -> Result<(), Failure> {
         self.killed_ms = Some(time_ms);

@@ -21,6 +21,8 @@ pub(crate) struct Outcome {
     pub(crate) killed_ms: u64,
     /// Whether the killed node returned as a standby without a VM.
     pub(crate) returned: bool,
+    /// Whether a connection from before the kill was answered after it. `None` for a service without a gateway.
+    pub(crate) connection_survived: Option<bool>,
     /// Whether the service ran in a VM.
     pub(crate) vm: bool,
     /// The service's mode.
@@ -66,7 +68,10 @@ pub(crate) struct Verdict {
     pub(crate) same_boot: bool,
     /// Whether the killed node returned as a standby without a VM.
     pub(crate) returned_as_candidate: bool,
-    /// Whether the count continued from the durable snapshot in the same boot and, in synchronous mode, none was lost.
+    /// Whether a connection from before the kill was answered after it. `None` for a service without a gateway.
+    pub(crate) connection_survived: Option<bool>,
+    /// Whether the count continued from the durable snapshot in the same boot and, in synchronous mode, neither
+    /// a count nor the connection was lost.
     pub(crate) ok: bool,
 }
 
@@ -123,8 +128,8 @@ pub(crate) fn evaluate(
     let counted = after.response.count.saturating_sub(counter_durable);
     let has_continued = (1..=1 + UNANSWERED_MAX + observations.timeouts).contains(&counted);
     let acknowledged_lost = observations.acknowledged_lost().ok_or_else(|| missing("the restored count"))?;
-    let is_recent = match outcome.durability {
-        DurabilityMode::Sync => acknowledged_lost == 0,
+    let is_intact = match outcome.durability {
+        DurabilityMode::Sync => acknowledged_lost == 0 && outcome.connection_survived != Some(false),
         _ => restored_seq >= durable_seq,
     };
     Ok(Verdict {
@@ -146,7 +151,8 @@ pub(crate) fn evaluate(
         vm: outcome.vm,
         same_boot,
         returned_as_candidate: outcome.returned,
-        ok: same_boot && has_continued && from_snapshot && is_recent && outcome.returned,
+        connection_survived: outcome.connection_survived,
+        ok: same_boot && has_continued && from_snapshot && is_intact && outcome.returned,
     })
 }
 
@@ -199,6 +205,11 @@ impl Verdict {
         let same_boot = if self.same_boot { "yes" } else { "no" };
         let is_sync = self.durability == DurabilityMode::Sync;
         let log = if is_sync { " and the log" } else { "" };
+        let connection = match self.connection_survived {
+            Some(true) => "survived",
+            Some(false) => "ended",
+            None => "needs a gateway",
+        };
         let mut table = text::table(&[
             row("snapshots before the kill", self.snapshots.to_string()),
             row("guest pause, median", format!("{:.0} ms", self.pause_ms_median)),
@@ -211,12 +222,14 @@ impl Verdict {
             row("restored count", format!("{} (snapshot {}{log})", self.counter_durable, self.restored_seq)),
             row("first count after takeover", self.counter_after.to_string()),
             row("acknowledged counts lost", self.acknowledged_lost.to_string()),
+            row("open connection", connection.to_owned()),
             row("same boot of the guest", if self.vm { same_boot } else { "no VM was used" }.to_owned()),
         ]);
         table.push_str(match (self.ok, is_sync) {
             (true, true) => "The service resumed, and no acknowledged count was lost.",
             (true, false) => "The service resumed from its last durable state.",
             (false, true) if self.acknowledged_lost > 0 => "The service LOST acknowledged counts.",
+            (false, true) if self.connection_survived == Some(false) => "The open connection was LOST.",
             (false, _) => "The service did NOT resume from its last durable state.",
         });
         table

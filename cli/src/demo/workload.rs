@@ -18,7 +18,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 const REQUEST_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Maximum response size.
-const RESPONSE_BYTES_MAX: u64 = 4_096;
+pub(super) const RESPONSE_BYTES_MAX: u64 = 4_096;
 
 /// The service's response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -48,6 +48,7 @@ fn run_demos(services: &[&str]) {
         let verdict = events.last().unwrap();
         assert_eq!(verdict["ok"], true, "{verdict}");
         assert_eq!(verdict["same_boot"], true, "{verdict}");
+        assert_eq!(verdict["connection_survived"], true, "{verdict}");
         let count = |key: &str| verdict[key].as_u64().unwrap();
         // The restored guest may have counted requests that got no response: see the demo's verdict.
         let counted = count("counter_after") - count("counter_durable");
@@ -89,6 +90,7 @@ fn guest_demo_without_a_checkout_or_qemu_says_so_and_fails_over() {
     let printed = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{printed}{}", String::from_utf8_lossy(&output.stderr));
     assert!(printed.contains("without a VM: qemu-system-x86_64 is not installed"), "{printed}");
+    assert!(printed.contains("the service has no gateway"), "{printed}");
     assert!(printed.contains("The service resumed from its last durable state"), "{printed}");
     assert_nothing_is_left(temporary.path(), "no-vm");
 }
