@@ -312,6 +312,16 @@ bench-sync: setup guest-db ## Measure synchronous mode, beside PostgreSQL's own 
 		--snapctl $(or $(SNAPCTL),$(TARGET_DIR)/release/snapctl) --guest-db $(or $(SUSTAIN_GUEST_DB_DIR),target/guest-db) \
 		$(if $(QUICK),--quick) $(PARTS)
 
+.PHONY: bench-network
+bench-network: setup guest-db ## Measure throughput and connection rate, beside plain QEMU (root; QUICK=1, SNAPCTL=FILE)
+	dev/scripts/setup-packages iproute2:ip nftables:nft e2fsprogs:debugfs
+	cargo build --release $(CARGO_FLAGS) -p sustain-cli -p sustain-bench \
+		$(if $(SNAPCTL),,--bin snapctl) --example bench-network
+	rm -rf $(TARGET_DIR)/bench-network
+	PATH=$$PATH:/usr/sbin $(TARGET_DIR)/release/examples/bench-network --scratch $(TARGET_DIR)/bench-network \
+		--snapctl $(or $(SNAPCTL),$(TARGET_DIR)/release/snapctl) --guest-db $(or $(SUSTAIN_GUEST_DB_DIR),target/guest-db) \
+		$(if $(QUICK),--quick)
+
 .PHONY: bench-pause
 bench-pause: setup ## Measure snapshot pauses, beside QEMU's own methods
 	cargo build --release $(CARGO_FLAGS) -p sustain-bench --example bench-pause
