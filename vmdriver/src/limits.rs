@@ -82,7 +82,7 @@ pub(crate) const ISO_BYTES_MAX: u64 = 64 << 30;
 pub(crate) const CONSOLE_HISTORY_BYTES: usize = 256 << 10;
 
 /// How long the guest agent may take to refuse a shutdown. It does not answer if it accepts.
-pub(crate) const AGENT_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const AGENT_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long `qemu --version` may take.
 pub const VERSION_TIMEOUT: Duration = Duration::from_secs(10);

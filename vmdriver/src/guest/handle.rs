@@ -10,10 +10,10 @@ use sustain_proto::ServiceName;
 use super::agent::Agent;
 use super::clock::{Clock, ClockHistory};
 use super::ports::{self, OpenPorts};
+use super::shutdown::shut_down;
 use super::wake::wake;
 use crate::driver::{ChannelEnd, GuestAgent, WakeReport, WakeStep};
 use crate::error::{GuestError, QmpError};
-use crate::limits::AGENT_SHUTDOWN_TIMEOUT;
 use crate::qmp::Client;
 
 /// A guest's agent and channel.
@@ -126,7 +126,7 @@ impl Guest {
         }
         let agent = self.agent.clone();
         let ask = move || {
-            let outcome = agent.lock().call("guest-shutdown", &serde_json::json!({}), AGENT_SHUTDOWN_TIMEOUT);
+            let outcome = shut_down(&mut agent.lock());
             tracing::debug!(?outcome, "asked the guest agent to shut down");
         };
         self.shutdown = thread::Builder::new().name("guest-shutdown".to_owned()).spawn(ask).ok();

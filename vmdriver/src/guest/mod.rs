@@ -6,6 +6,7 @@
 //! | `ports` | attaches both ports to QEMU |
 //! | `agent` | the qemu-guest-agent client |
 //! | `clock` | keeps the guest's clock synchronized |
+//! | `shutdown` | the shutdown of a guest that ignores its power button |
 //! | `wake` | post-restore steps |
 //! | `handle` | all of the above, for one VM |
 //!
@@ -19,6 +20,7 @@ mod clock;
 
 mod handle;
 mod ports;
+mod shutdown;
 mod wake;
 
 pub use channel::{CHANNEL_PORT, ChannelInput, ChannelLink};

@@ -108,6 +108,20 @@ fn a_vm_is_shut_down_moved_resized_and_resumed_without_its_files() {
     assert!(!history.save(&mut *vm).contains_key("ram"));
 }
 
+#[test]
+fn a_guest_without_d_bus_is_shut_down_by_its_agent() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut vm = driver().start_machine(&specs(dir.path()).0, &dir.path().join("a")).unwrap();
+    wait_for_shell(&mut *vm, 0);
+    // As under systemd: the button does nothing, `shutdown` fails, and `poweroff` is orderly.
+    type_line(&*vm, "killall -9 acpid; mkdir -p /run/systemd/system; echo deaf-$?", "deaf-0");
+    type_line(&*vm, "sed -i 's|^poweroff|busybox poweroff|' /sbin/shutdown; echo full-$?", "full-0");
+    type_line(&*vm, "mv /sbin/shutdown /sbin/poweroff; touch /sbin/shutdown; echo moved-$?", "moved-0");
+    wait_for_agent(&mut *vm);
+    wait_until_off(&mut *vm, |vm| vm.request_shutdown().unwrap());
+    wait_for_text(&*vm.console().unwrap(), 0, "guest: shutting down");
+}
+
 fn forwards_change(vm: &mut dyn Vm, old: PortForward) {
     let kept = vm.forwards()[0];
     let other = PortForward { guest_port: 22, ..old };
