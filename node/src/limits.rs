@@ -469,4 +469,4 @@ pub(crate) const SAVING_POLL: Duration = Duration::from_millis(2);
 pub(crate) const LOG_FETCH_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The time until the first snapshot of a term that continues a log. The waiting clients are served first.
-pub(crate) const TERM_SNAPSHOT_WAIT: Duration = Duration::from_millis(300);
+pub(crate) const TERM_SNAPSHOT_WAIT: Duration = Duration::from_millis(600);

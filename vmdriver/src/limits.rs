@@ -299,6 +299,9 @@ pub const DEMAND_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// uncompressed, and the rest is read from the store on demand.
 pub(crate) const PREFETCH_BYTES_MAX: u64 = 8 << 30;
 
+/// The time until the prefetch begins. It occupies a core, which a restored guest needs for its waiting clients.
+pub(crate) const PREFETCH_DELAY: Duration = Duration::from_secs(1);
+
 /// Initial backoff of the prefetch after an unavailable chunk.
 pub const PREFETCH_RETRY_MIN: Duration = Duration::from_millis(200);
 /// Maximum backoff of the prefetch.

@@ -21,7 +21,7 @@ use crate::disk::storage::reserve;
 use crate::disk::storage::stack::{FreezeError, Stack, copy_down, create_layer};
 use crate::disk::storage::volume::Volume;
 use crate::driver::BlockSource;
-use crate::limits::{DISK_BLOCK_BYTES, FOLD_RETRY_INTERVAL, PREFETCH_BYTES_MAX};
+use crate::limits::{DISK_BLOCK_BYTES, FOLD_RETRY_INTERVAL, PREFETCH_BYTES_MAX, PREFETCH_DELAY};
 
 /// An open disk and its background work.
 pub(crate) struct Engine {
@@ -93,7 +93,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Starts prefetching a restored disk. Idempotent.
+    /// Starts prefetching a restored disk, after a delay. Idempotent.
     pub(crate) fn prefetch(self: &Arc<Self>) -> io::Result<()> {
         let Base::Lazy(lazy) = self.volume.base() else { return Ok(()) };
         if self.prefetching.swap(true, Ordering::SeqCst) {
@@ -102,6 +102,7 @@ impl Engine {
         let (engine, lazy) = (Arc::clone(self), Arc::clone(lazy));
         let bytes_max = PREFETCH_BYTES_MAX.min(reserve::free_bytes().unwrap_or(u64::MAX) / 4);
         let run = move || {
+            std::thread::sleep(PREFETCH_DELAY);
             if let Err(error) = lazy.prefetch(bytes_max, &engine.stop) {
                 tracing::warn!(%error, "the prefetch has ended; chunks are fetched on demand");
             }
