@@ -103,6 +103,13 @@ impl HandOver {
         self.target_until_ms = 0;
     }
 
+    /// Records that the target has loaded the memory of snapshot `seq`. It is ready if that is the first round's.
+    pub(crate) fn target_loaded(&mut self, seq: u64) {
+        if matches!(self.stage, Stage::Replicating(first) if first <= seq) {
+            self.target_ready();
+        }
+    }
+
     /// Records that the guest's last state is committed in the log, in place of the last snapshot.
     pub(crate) fn committed(&mut self) {
         if self.is_last && self.stage == Stage::Saving {
@@ -191,6 +198,19 @@ impl HandOver {
 mod tests {
     use super::HandOverStep::{Done, GiveUp, Save, SaveLast, Stay};
     use super::*;
+
+    #[test]
+    fn a_move_pauses_the_guest_only_after_its_target_has_loaded_the_first_snapshot() {
+        let mut handover = HandOver::new(0, 1, true).awaiting_target(0);
+        assert_eq!(handover.next(0, 2, false), Some(Save));
+        handover.target_loaded(6);
+        handover.saved(10, Some(7));
+        handover.spread(7, Some(1));
+        handover.target_loaded(6);
+        assert_eq!(handover.next(20, 2, false), None);
+        handover.target_loaded(7);
+        assert_eq!(handover.next(30, 2, false), Some(SaveLast));
+    }
 
     #[test]
     fn a_handover_saves_twice_and_ends_with_a_successor() {

@@ -96,6 +96,8 @@ pub struct Readiness {
     pub is_hot: bool,
     /// Whether it has failed to load that memory.
     pub stays_cold: bool,
+    /// The number of the last snapshot whose memory it has loaded completely, or 0.
+    pub loaded_seq: u64,
 }
 
 /// What only a primary can observe of its service, for display on the other nodes. No decision depends on it.

@@ -156,8 +156,9 @@ impl Driver {
         };
         let Some(target) = handover.target else { return };
         let view = self.machine.last_view(&target).filter(|_| self.machine.reaches(&target));
-        if view.is_none_or(|view| view.readiness.is_hot || view.readiness.stays_cold) {
-            handover.logic.target_ready();
+        match view.filter(|view| !view.readiness.stays_cold) {
+            Some(view) => handover.logic.target_loaded(view.readiness.loaded_seq),
+            None => handover.logic.target_ready(),
         }
     }
 

@@ -149,6 +149,7 @@ impl Host {
             problem: cx.problems.first_of(&SHARED).map(printable),
             definition: self.definition(),
             is_hot: self.hot.state().is_hot,
+            loaded_seq: self.hot.state().loaded_seq,
             stays_cold: self.hot.state().has_failed,
             ..Readiness::default()
         }

@@ -32,13 +32,14 @@ pub(in crate::service::vm) struct FollowedMemory {
     bytes: u64,
     reader: SnapshotReader,
     stale: BTreeSet<u64>,
+    loaded_seq: u64,
 }
 
 impl FollowedMemory {
     /// `file` has the size of the snapshot's memory, and contains only zeros.
     pub(super) fn new(file: File, reader: SnapshotReader) -> io::Result<Self> {
         let (bytes, stale) = (file.metadata()?.len(), reader.data_positions(&ram()?).collect());
-        Ok(Self { file, bytes, reader, stale })
+        Ok(Self { file, bytes, reader, stale, loaded_seq: 0 })
     }
 
     pub(super) const fn bytes(&self) -> u64 {
@@ -48,6 +49,11 @@ impl FollowedMemory {
     /// The number of chunks that remain to be read.
     pub(super) fn behind(&self) -> usize {
         self.stale.len()
+    }
+
+    /// The number of the last snapshot that the file has equalled, or 0.
+    pub(super) const fn loaded_seq(&self) -> u64 {
+        self.loaded_seq
     }
 
     pub(super) fn held_bytes(&self) -> u64 {
@@ -76,6 +82,9 @@ impl FollowedMemory {
         self.copy(&self.reader, &positions, &AtomicBool::new(false))?;
         for position in positions {
             self.stale.remove(&position);
+        }
+        if self.stale.is_empty() {
+            self.loaded_seq = self.reader.manifest().seq;
         }
         Ok(())
     }

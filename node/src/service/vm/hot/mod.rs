@@ -35,6 +35,8 @@ const RETRY: Duration = Duration::from_secs(30);
 pub(crate) struct HotState {
     /// The memory is loaded, except for recent changes.
     pub(crate) is_hot: bool,
+    /// The number of the last snapshot that was loaded completely, or 0.
+    pub(crate) loaded_seq: u64,
     /// The memory will not be loaded soon.
     pub(crate) has_failed: bool,
     /// The host memory that it occupies.
@@ -103,6 +105,7 @@ impl Follower {
         self.is_hot = self.memory.as_ref().is_some_and(|memory| memory.behind() <= allowed);
         *self.link.state.lock() = HotState {
             is_hot: self.is_hot,
+            loaded_seq: self.memory.as_ref().map_or(0, FollowedMemory::loaded_seq),
             has_failed: self.retry_at.is_some(),
             held_bytes: self.memory.as_ref().map_or(0, FollowedMemory::held_bytes),
         };
