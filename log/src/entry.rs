@@ -61,12 +61,28 @@ pub(crate) struct Header {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry(Arc<(Header, Vec<u8>, Hash)>);
 
+const HASH_CONTEXT: &str = "sustain 2026 log entries";
+
 /// Hashes a value's encoding, followed by raw bytes.
 pub(crate) fn hash_of(value: &impl Serialize, bytes: &[u8]) -> Hash {
-    let mut hasher = blake3::Hasher::new_derive_key("sustain 2026 log entries");
+    let mut hasher = blake3::Hasher::new_derive_key(HASH_CONTEXT);
     // These types always encode.
     hasher.update(&postcard::to_allocvec(value).unwrap_or_default());
     hasher.update(bytes).finalize().into()
+}
+
+/// Equals [`hash_of`] the concatenated parts.
+pub(crate) fn hash_of_parts<'a>(value: &impl Serialize, parts: impl Iterator<Item = &'a [u8]>) -> Hash {
+    // BLAKE3 is fastest on large, aligned inputs.
+    const STEP_BYTES: usize = 64 << 10;
+    let mut hasher = blake3::Hasher::new_derive_key(HASH_CONTEXT);
+    let mut pending = postcard::to_allocvec(value).unwrap_or_default();
+    for part in parts {
+        pending.extend_from_slice(part);
+        let bytes = pending.len() / STEP_BYTES * STEP_BYTES;
+        hasher.update(pending.drain(..bytes).as_slice());
+    }
+    hasher.update(&pending).finalize().into()
 }
 
 impl Entry {

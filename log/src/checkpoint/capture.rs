@@ -45,6 +45,8 @@ pub struct Capture {
     pub(super) buffer: Vec<u8>,
     /// The chunks that this capture adds to the overlay's unsaved ones, at most.
     added: usize,
+    /// How many it may add, once that is known.
+    room: Option<usize>,
 }
 
 /// Reads as much of the buffer as the region has, and fills the rest with zeros.
@@ -82,7 +84,8 @@ impl Capture {
             return Err(CaptureError::NeedsSnapshot);
         }
         self.buffer.reserve(count as usize * PAGE_BYTES);
-        let room = UNSAVED_CHUNKS_MAX.saturating_sub(overlay.unsaved_chunks());
+        let room =
+            *self.room.get_or_insert_with(|| UNSAVED_CHUNKS_MAX.saturating_sub(overlay.unsaved_chunks()));
         let region = self.regions.entry(name.clone()).or_default();
         match changed {
             None => *region = CapturedRegion::default(),

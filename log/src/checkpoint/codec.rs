@@ -7,7 +7,7 @@
 //! The digest covers the previous digest and the pages' new contents, so a replay proves that it has applied every
 //! checkpoint, in order, to the right snapshot.
 
-use std::io;
+use std::io::{self, Write};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -17,7 +17,7 @@ use sustain_seal::{NONCE_BYTES, SealKey};
 
 use super::capture::{CHUNK_PAGES, Capture, CaptureError};
 use super::overlay::{CHUNK, Chunk, Overlay, RegionState};
-use crate::entry::{Entry, Hash};
+use crate::entry::{Entry, Hash, hash_of, hash_of_parts};
 use crate::limits::{CHECKPOINT_BYTES_MAX, LIST_MAX, PAGE_BYTES, PAYLOAD_BYTES_MAX, SMALL_REGION_BYTES_MAX};
 
 const CONTEXT: &[u8] = b"checkpoint";
@@ -93,8 +93,25 @@ fn xor(target: &mut [u8], other: &[u8]) {
     target.iter_mut().zip(other).for_each(|(byte, other)| *byte ^= other);
 }
 
-fn zeros(page: &[u8]) -> u32 {
-    page.iter().fold(0_u32, |count, byte| count.wrapping_add(u32::from(*byte == 0)))
+/// Whether two pages have more equal bytes than the new one has zeros. A page that was replaced compresses better by
+/// itself.
+fn is_similar(old: &[u8], new: &[u8]) -> bool {
+    // Sums of 64 bytes fit into a byte, which lets the compiler use whole vectors.
+    let gain = |(old, new): (&[u8], &[u8])| {
+        let gains = old.iter().zip(new).map(|(old, new)| i8::from(old == new) - i8::from(*new == 0));
+        i32::from(gains.fold(0, i8::wrapping_add))
+    };
+    old.chunks_exact(64).zip(new.chunks_exact(64)).map(gain).sum::<i32>() > 0
+}
+
+/// Compresses the table and the pages at these offsets.
+fn compress(table: &Table, buffer: &[u8], offsets: &[usize]) -> io::Result<Vec<u8>> {
+    let table = postcard::to_allocvec(table).map_err(io::Error::other)?;
+    let mut encoder = zstd::Encoder::new(Vec::new(), 1)?;
+    encoder.set_pledged_src_size(Some((table.len() + offsets.len() * PAGE_BYTES) as u64))?;
+    encoder.write_all(&table)?;
+    offsets.iter().try_for_each(|at| encoder.write_all(&buffer[*at..][..PAGE_BYTES]))?;
+    encoder.finish()
 }
 
 /// Gives a region a new size. All of its remaining chunks are in the overlay.
@@ -105,8 +122,14 @@ fn resize(region: &mut RegionState, bytes: u64, checkpoint: u64) {
 }
 
 impl Overlay {
-    fn digest(&self, regions: &[TableRegion], pages: &[u8]) -> Hash {
-        crate::entry::hash_of(&(self.link, regions), pages)
+    /// The present contents of a table's pages.
+    fn pages<'a>(&'a self, table: &'a TableRegion) -> impl Iterator<Item = &'a [u8]> {
+        let (region, mut page) = (self.regions.get(&table.name), 0);
+        table.pages.iter().filter_map(move |code| {
+            page += code / 2;
+            let chunk = region?.chunks.get(&(page / CHUNK_PAGES))?;
+            Some(&chunk.bytes[(page % CHUNK_PAGES) as usize * PAGE_BYTES..][..PAGE_BYTES])
+        })
     }
 
     /// Applies a complete capture, and returns it as a payload.
@@ -120,8 +143,8 @@ impl Overlay {
         }
         self.count += 1;
         let (mut regions, changed) = (Vec::new(), self.count);
-        let (mut contents, mut encoded) = (Vec::with_capacity(capture.buffer.len()), Vec::new());
-        encoded.reserve(capture.buffer.len());
+        // Pages are encoded in place, because filling a second buffer takes as long as compressing it.
+        let (mut buffer, mut offsets) = (capture.buffer, Vec::new());
         for ((name, captured), region) in capture.regions.into_iter().zip(self.regions.values_mut()) {
             let fresh: Vec<u64> = captured.fresh.keys().copied().collect();
             for (position, bytes) in captured.cached {
@@ -132,20 +155,20 @@ impl Overlay {
             let (mut pages, mut previous) = (Vec::new(), 0);
             for (page, at) in captured.pages {
                 let Some(chunk) = region.chunks.get_mut(&(page / CHUNK_PAGES)) else { continue };
-                let (new, is_known) = (
-                    &capture.buffer[at..at + PAGE_BYTES],
-                    fresh.binary_search(&(page / CHUNK_PAGES)).is_err(),
-                );
+                let (new, is_known) =
+                    (&mut buffer[at..at + PAGE_BYTES], fresh.binary_search(&(page / CHUNK_PAGES)).is_err());
                 if is_known && chunk.bytes[(page % CHUNK_PAGES) as usize * PAGE_BYTES..].starts_with(new) {
                     continue;
                 }
                 let old = page_of(Arc::make_mut(&mut chunk.bytes).as_mut_slice(), page);
-                xor(old, new);
-                // A page that was replaced compresses better by itself.
-                let is_xored = is_known && zeros(old) > zeros(new);
-                encoded.extend_from_slice(if is_xored { old } else { new });
-                contents.extend_from_slice(new);
-                old.copy_from_slice(new);
+                let is_xored = is_known && is_similar(old, new);
+                if is_xored {
+                    xor(new, old);
+                    xor(old, new);
+                } else {
+                    old.copy_from_slice(new);
+                }
+                offsets.push(at);
                 chunk.changed = changed;
                 pages.push(2 * (page - std::mem::replace(&mut previous, page)) + u64::from(is_xored));
             }
@@ -157,11 +180,10 @@ impl Overlay {
                 regions.push(TableRegion { name, bytes: captured.bytes, pages });
             }
         }
-        self.link = self.digest(&regions, &contents);
-        let mut plain =
-            postcard::to_allocvec(&Table { digest: self.link, regions }).map_err(io::Error::other)?;
-        plain.extend_from_slice(&encoded);
-        let (mut body, nonce) = (zstd::bulk::compress(&plain, 1)?, key.cipher.nonce(&self.link));
+        self.link =
+            hash_of_parts(&(self.link, &regions), regions.iter().flat_map(|region| self.pages(region)));
+        let mut body = compress(&Table { digest: self.link, regions }, &buffer, &offsets)?;
+        let nonce = key.cipher.nonce(&self.link);
         key.cipher.seal(nonce, CONTEXT, &mut body).map_err(|_| io::Error::other("it is too long"))?;
         let mut payload = postcard::to_allocvec(&(key.id, nonce)).map_err(io::Error::other)?;
         payload.extend_from_slice(&body);
@@ -218,7 +240,7 @@ impl Overlay {
                 resize(region, *bytes, self.count);
             }
         }
-        self.link = self.digest(&table.regions, &contents);
+        self.link = hash_of(&(self.link, &table.regions), &contents);
         if self.link == table.digest {
             Ok(())
         } else {
