@@ -130,7 +130,7 @@ impl Clock {
         let mut checked_at = Instant::now();
         while self.wait(check_at, correct_at) {
             let pauses = std::mem::take(&mut self.state.lock().pauses);
-            let is_frequent =
+            let mut was_frequent =
                 is_frequent(pauses, std::mem::replace(&mut checked_at, Instant::now()).elapsed());
             let mut connection = agent.lock();
             let measured = self.measure(&mut connection);
@@ -139,14 +139,19 @@ impl Clock {
             if Instant::now() < correct_at && !measured.as_ref().is_ok_and(|lag| lag.min_ms < CLOCK_LAG_MS) {
                 continue;
             }
-            let attempts = if is_frequent { 1 } else { CLOCK_ATTEMPTS_MAX };
-            let corrected = measured
-                .map_err(ClockError::from)
-                .and_then(|lag| self.correct(&mut connection, lag, attempts));
+            let mut corrected = measured.map_err(ClockError::from);
+            for _ in 0..CLOCK_ATTEMPTS_MAX {
+                corrected = corrected.and_then(|lag| self.correct(&mut connection, lag, 1));
+                // The pauses of a load that has just begun are few on average since the previous check.
+                was_frequent |= is_frequent(self.state.lock().pauses, checked_at.elapsed());
+                if was_frequent {
+                    break;
+                }
+            }
             drop(connection);
             let mut state = self.state.lock();
             // Frequent pauses would keep the guest busy with corrections, and add to the lag during each.
-            let took = if is_frequent { checked_at.elapsed() } else { Duration::ZERO };
+            let took = if was_frequent { checked_at.elapsed() } else { Duration::ZERO };
             correct_at = Instant::now() + (took * CLOCK_REST_FACTOR).min(CLOCK_CHECK_INTERVAL);
             let tolerance_ms =
                 CLOCK_TOLERANCE_MS.saturating_add(took.as_millis().try_into().unwrap_or(i64::MAX));
