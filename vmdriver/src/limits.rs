@@ -117,8 +117,12 @@ pub const STAGE_PAGES_FEW: u64 = 64;
 /// QEMU saves the devices.
 pub(crate) const PAUSE_COPY_BYTES_MAX: u64 = 4 << 20;
 
+/// The same for a snapshot that begins within [`SNAPSHOT_GAP_SHORT`]. A pre-copy would copy the same pages several
+/// times, and make the guest fault on them after each round.
+pub(crate) const SERIES_COPY_BYTES_MAX: u64 = 16 << 20;
+
 /// A snapshot that begins this soon after the previous one can have few changes.
-pub(crate) const SNAPSHOT_GAP_SHORT: Duration = Duration::from_millis(60);
+pub(crate) const SNAPSHOT_GAP_SHORT: Duration = Duration::from_millis(150);
 
 /// Within this time its changes are mostly in the same chunks. It is below the default interval.
 pub(crate) const SNAPSHOT_GAP_CACHED: Duration = Duration::from_millis(750);

@@ -5,8 +5,9 @@
 
 use std::time::Duration;
 
-/// While the guest is busy, it runs this many times as long as the last checkpoint took.
-const REST_FACTOR: u32 = 4;
+/// While the guest is busy, it runs this many times as long as the last checkpoint took. A longer rest leaves it
+/// idle, because a client may be waiting for a lock that another releases only after it has been answered.
+const REST_FACTOR: u32 = 2;
 
 /// The longest wait for more output.
 const REST_MAX: Duration = Duration::from_millis(100);

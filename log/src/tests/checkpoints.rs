@@ -321,9 +321,9 @@ fn a_busy_guest_rests_in_proportion_to_the_usual_checkpoint() {
     assert_eq!(pace.due(true), ms(0));
     pace.taken(ms(0), ms(5));
     pace.taken(ms(10), ms(15));
-    assert_eq!((pace.due(false), pace.due(true)), (ms(15), ms(35)));
+    assert_eq!((pace.due(false), pace.due(true)), (ms(15), ms(25)));
     pace.taken(ms(100), ms(400));
-    assert_eq!(pace.due(true), ms(420), "one slow checkpoint does not count");
+    assert_eq!(pace.due(true), ms(410), "one slow checkpoint does not count");
     pace.taken(ms(500), ms(800));
     assert_eq!(pace.due(true), ms(900), "the rest is limited");
     pace.failed(ms(2_000));

@@ -48,10 +48,12 @@ pub(crate) struct GuestMemory {
     route: Route,
     /// Whether the current snapshot began soon after the previous one.
     is_frequent: bool,
+    /// The most that the current snapshot leaves to its pause.
+    small_bytes_max: u64,
     /// The end of the last snapshot's pause, if it succeeded. Only then has every scanned page of the staged chunks
     /// been copied.
     resumed_at: Option<Instant>,
-    /// Whether the last snapshot copied so little that the pause hid it.
+    /// Whether the last snapshot was small enough to be copied in its pause.
     was_small: bool,
 }
 
@@ -78,6 +80,7 @@ impl GuestMemory {
             taken: false,
             route: Route::PreCopy,
             is_frequent: false,
+            small_bytes_max: limits::PAUSE_COPY_BYTES_MAX,
             resumed_at: None,
             was_small: false,
         }
@@ -130,13 +133,16 @@ impl GuestMemory {
         let resumed_at = self.resumed_at.take();
         let is_within = |gap| resumed_at.is_some_and(|at| now < at + gap);
         self.is_frequent = is_within(limits::SNAPSHOT_GAP_CACHED);
+        let is_soon = is_within(limits::SNAPSHOT_GAP_SHORT);
+        self.small_bytes_max =
+            if is_soon { limits::SERIES_COPY_BYTES_MAX } else { limits::PAUSE_COPY_BYTES_MAX };
         if resumed_at.is_none() {
             self.release();
         }
         if scope == SnapshotScope::Whole {
             self.unsaved.fill();
         }
-        if is_within(limits::SNAPSHOT_GAP_SHORT) && self.was_small && self.unsaved.is_empty() {
+        if is_soon && self.was_small && self.unsaved.is_empty() {
             self.route = Route::Nothing;
             return Ok(());
         }
@@ -150,7 +156,7 @@ impl GuestMemory {
     }
 
     fn is_small(&self) -> bool {
-        self.staging.cost_bytes(&self.unsaved) <= limits::PAUSE_COPY_BYTES_MAX
+        self.staging.cost_bytes(&self.unsaved) <= self.small_bytes_max
     }
 
     fn pre_copy(&mut self, scope: SnapshotScope, sink: &mut dyn SnapshotSink) -> Result<(), SnapshotError> {
