@@ -14,7 +14,10 @@
 //! GET /reboot                  reboots immediately
 //! GET /spin                    the progress of a CPU-bound thread, which the first request starts
 //! ```
+//!
+//! Port 7 is an [echo] service.
 
+mod echo;
 mod http;
 mod instant;
 mod load;
@@ -73,6 +76,7 @@ fn main() -> io::Result<()> {
         instant_runs: AtomicBool::new(false),
         spins: AtomicU64::new(0),
     });
+    echo::start()?;
     let listener = TcpListener::bind(("0.0.0.0", PORT))?;
     println!("counter ready on port {PORT}, boot id {}", service.boot_id);
     loop {
