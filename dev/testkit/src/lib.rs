@@ -13,6 +13,7 @@ pub mod host;
 pub mod http;
 pub mod mail;
 pub mod network;
+pub mod outside;
 pub mod process;
 pub mod random;
 pub mod report;
