@@ -185,6 +185,13 @@ test-faults: guest-db ## Inject faults under PostgreSQL and check what its clien
 test-sync: setup ## Test synchronous mode with changes of mode and members, rollbacks and bulk data
 	$(SUITE) --include-ignored --test-threads 1 synchronous:: --skip soak::
 
+.PHONY: test-connections
+test-connections: setup guest-db ## Test client addresses, UDP, and connections that outlive the primary (root)
+	dev/scripts/setup-packages postgresql-client:psql openssh-client:ssh bind9-dnsutils:dig
+	old=$$($(RELEASED_SNAPCTL)); \
+	SUSTAIN_OLD_SNAPCTL="$$old" PATH=$$PATH:/usr/sbin \
+		$(SUITE) --include-ignored --nocapture --test-threads 1 connections::
+
 .PHONY: test-sites
 test-sites: ## Check a cluster behind home routers, with changing addresses and slow uplinks (root)
 	dev/scripts/setup-packages iproute2:ip nftables:nft

@@ -15,6 +15,7 @@ mod cold_standby;
 mod command_failover;
 mod compat;
 mod concurrency;
+mod connections;
 mod copies;
 mod created_services;
 mod daemons;
