@@ -102,6 +102,16 @@ mod tests {
     }
 
     #[test]
+    fn the_candidates_include_every_spare_port() {
+        for client in ["203.0.113.9:7", "203.0.113.10:7", "[2001:db8::9]:65535"].map(|it| it.parse().unwrap())
+        {
+            let others = Ends::of(client, 25, Route::Hidden).candidates(client).skip(1);
+            let ports: std::collections::BTreeSet<u16> = others.map(|ends| ends.client.port()).collect();
+            assert!(ports.into_iter().eq(SPARE_PORTS));
+        }
+    }
+
+    #[test]
     fn only_addresses_that_the_guest_cannot_route_are_mapped() {
         let both = Route::Real(Some("fec0::15".parse().unwrap()));
         for (client, expected) in [

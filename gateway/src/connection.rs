@@ -242,3 +242,19 @@ impl Connection {
         !piece.is_empty()
     }
 }
+
+#[cfg(test)]
+impl Record {
+    /// The one with the longest encoding.
+    pub(crate) fn largest() -> Self {
+        let (owner, tcp) = (Some(Owner { session: usize::MAX, number: u64::MAX }), TcpState::largest());
+        Self {
+            owner,
+            client: tcp.ends.client,
+            tcp,
+            confirmed: u64::MAX,
+            checksum: u32::MAX,
+            credit: u64::MAX,
+        }
+    }
+}

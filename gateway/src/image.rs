@@ -34,7 +34,7 @@ const BLOCKS: usize = OUTPUT_BYTES_MAX / DATA_BYTES + 2 * CONNECTIONS_MAX + 1;
 
 const SESSIONS_AT: usize = PAGE_BYTES;
 const SLOTS_AT: usize = SESSIONS_AT + SESSIONS_MAX * SESSION_BYTES;
-const BLOCKS_AT: usize = SLOTS_AT + CONNECTIONS_MAX * SLOT_BYTES;
+pub(crate) const BLOCKS_AT: usize = SLOTS_AT + CONNECTIONS_MAX * SLOT_BYTES;
 
 /// The region cannot be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -93,7 +93,7 @@ impl Image {
     /// The size of the region.
     pub const BYTES: usize = (BLOCKS_AT + BLOCKS * BLOCK_BYTES).next_multiple_of(1 << 20);
 
-    const fn of(bytes: Vec<u8>) -> Self {
+    pub(crate) const fn of(bytes: Vec<u8>) -> Self {
         Self { bytes, changed: BTreeSet::new(), chains: BTreeMap::new(), free: BTreeSet::new(), unused: 0 }
     }
 
@@ -196,10 +196,13 @@ impl Image {
     /// # Errors
     /// If the bytes are not a region that [`Image::capture`] has produced.
     pub fn restore(bytes: Vec<u8>, run: u64) -> Result<(Self, Router), ImageError> {
-        let (mut image, mut router) = (Self::of(bytes), Router::new(run));
+        if bytes.len() == Self::BYTES { Self::of(bytes).read(run) } else { Err(ImageError) }
+    }
+
+    pub(crate) fn read(self, run: u64) -> Result<(Self, Router), ImageError> {
+        let (mut image, mut router) = (self, Router::new(run));
         let header: Header = image.decode(0, SLOT_BYTES)?;
-        let is_known = header.magic == MAGIC && image.bytes.len() == Self::BYTES;
-        if !is_known || header.sessions > SESSIONS_MAX || header.slots > CONNECTIONS_MAX {
+        if header.magic != MAGIC || header.sessions > SESSIONS_MAX || header.slots > CONNECTIONS_MAX {
             return Err(ImageError);
         }
         (router.origin, router.frames.card, router.lan.ipv6) = (header.stamp, header.card, header.ipv6);
@@ -245,7 +248,7 @@ impl Image {
             }
             blocks.push_back(block);
             let (next, data) =
-                self.bytes[block_at(block)..][..BLOCK_BYTES].split_first_chunk::<LINK_BYTES>()?;
+                self.bytes.get(block_at(block)..block_at(block + 1))?.split_first_chunk::<LINK_BYTES>()?;
             let data = &data[std::mem::take(&mut skipped)..];
             output.append(&data[..(data.len() as u64).min(tcp.received - output.end()) as usize]);
             block = u32::from_le_bytes(*next);
@@ -254,5 +257,33 @@ impl Image {
             self.chains.insert(slot, Chain { blocks, range });
         }
         Some(output)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::session::Identity;
+
+    #[test]
+    fn the_largest_records_fit() {
+        fn bytes(value: &impl Serialize) -> usize {
+            postcard::to_slice(value, &mut [0; 1_024]).unwrap().len()
+        }
+        let (number, size, ip) = (u64::MAX, usize::MAX, Ipv6Addr::from([0xff; 16]));
+        let header = Header {
+            magic: MAGIC,
+            stamp: Some(number),
+            card: [0xff; 6],
+            ipv6: Some(ip),
+            sessions: size,
+            slots: size,
+        };
+        assert!(bytes(&header) <= SLOT_BYTES);
+        assert!(bytes(&Identity { node: [0xff; 32], id: number, opened: number }) <= SESSION_BYTES);
+        assert!(
+            bytes(&Some(Slot { record: Record::largest(), block: u32::MAX, skipped: u16::MAX }))
+                <= SLOT_BYTES
+        );
     }
 }

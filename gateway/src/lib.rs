@@ -15,14 +15,20 @@ mod entry;
 mod flows;
 mod fragments;
 mod frame;
+#[cfg(any(test, feature = "testing"))]
+pub mod fuzzing;
 mod image;
 mod lan;
 pub mod limits;
 mod message;
 mod queue;
+#[cfg(any(test, feature = "testing"))]
+mod rig;
 mod router;
 mod session;
 mod tcp;
+#[cfg(test)]
+mod tests;
 mod window;
 
 pub use entry::{Entry, News, Received};

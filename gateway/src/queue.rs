@@ -95,3 +95,16 @@ pub(crate) fn checksum(before: u32, bytes: &[u8]) -> u32 {
     hasher.update(bytes);
     hasher.finalize()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_buffer_that_is_nearly_empty_gives_its_memory_back() {
+        let mut buffer = Buffer::at(0);
+        buffer.append(&[1; 1 << 20]);
+        buffer.discard(buffer.end() - 1);
+        assert!(buffer.bytes.capacity() <= IDLE_BYTES);
+    }
+}

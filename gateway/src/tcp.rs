@@ -398,3 +398,25 @@ impl Tcp {
         );
     }
 }
+
+#[cfg(test)]
+impl TcpState {
+    /// The one with the longest encoding.
+    pub(crate) fn largest() -> Self {
+        let address = ([u16::MAX; 8], u16::MAX).into();
+        Self {
+            ends: Ends { client: address, guest: address },
+            phase: Phase::Closed(Ending::Lost),
+            input_base: u32::MAX,
+            output_base: u32::MAX,
+            segment_bytes: u16::MAX,
+            scale: Some(u8::MAX),
+            guest_window: u32::MAX,
+            acknowledged: u64::MAX,
+            sent: u64::MAX,
+            input_end: Some(u64::MAX),
+            received: u64::MAX,
+            has_output_end: true,
+        }
+    }
+}

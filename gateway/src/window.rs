@@ -8,7 +8,7 @@ const SHARE: u64 = 16;
 /// What the windows of one side have beyond their minimum.
 #[derive(Debug, Default)]
 pub(crate) struct Budget {
-    used: u64,
+    pub(crate) used: u64,
 }
 
 #[derive(Debug)]

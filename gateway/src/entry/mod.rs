@@ -298,3 +298,14 @@ impl Entry {
         }
     }
 }
+
+#[cfg(test)]
+impl Entry {
+    pub(crate) const fn borrowed(&self) -> u64 {
+        self.budget.used
+    }
+
+    pub(crate) fn keeps(&self, number: u64) -> bool {
+        self.clients.contains_key(&number)
+    }
+}

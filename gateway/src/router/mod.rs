@@ -60,7 +60,7 @@ pub struct Moment<'a> {
 
 /// Ends the guest's TCP connections and UDP flows, and serves them to the entry nodes.
 ///
-/// After any call, [`Router::transmit`] must be called, and [`Router::take`] for the tunnels that are due.
+/// After any call, [`Router::transmit`] must be called, and after that [`Router::take`] for the tunnels that are due.
 #[derive(Debug)]
 pub struct Router {
     settings: Settings,
@@ -286,5 +286,15 @@ impl Router {
             self.changed.insert(slot);
         }
         Some(result)
+    }
+}
+
+#[cfg(test)]
+impl Router {
+    /// The sum of all that must be zero without connections.
+    pub(crate) fn leftovers(&self) -> usize {
+        let numbers: usize = self.sessions.iter().map(|session| session.slots.len()).sum();
+        let indexes = self.by_ends.len() + self.timers.len() + self.handshakes.len() + numbers;
+        indexes + self.budget.used as usize + (self.slots.len() - self.vacant.len())
     }
 }

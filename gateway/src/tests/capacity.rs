@@ -1,0 +1,87 @@
+//! The limits on connections and memory, and the cost of a change among many connections.
+
+use smoltcp::wire::TcpControl;
+
+use super::random::stream;
+use super::{CLIENT, address, fail_over, read_all};
+use crate::limits::{CONNECTIONS_MAX, HANDSHAKES_MAX, OUTPUT_BYTES_MAX};
+use crate::rig::{Rig, Socket, TCP_PORT, settings};
+use crate::{Ending, Image, Received, Settings};
+
+/// Connections that all want the same ends. The socket at each index belongs to the next higher number.
+fn crowd(count: usize) -> (Rig, Vec<Socket>) {
+    let (mut rig, mut sockets) = (Rig::new(), Vec::new());
+    rig.router.configure(Settings { has_real_addresses: false, ..settings() });
+    (0..count as u32)
+        .for_each(|host| _ = rig.entry.open(((0xcb00_0000 + host).to_be_bytes(), 7).into(), TCP_PORT));
+    while sockets.len() < count {
+        let opened: Vec<Socket> = rig.settle().iter().filter_map(|frame| Socket::of_syn(frame)).collect();
+        assert!((1..=HANDSHAKES_MAX).contains(&opened.len()));
+        for mut socket in opened {
+            rig.frame(&socket.send(TcpControl::Syn, &[]));
+            sockets.push(socket);
+        }
+    }
+    rig.settle();
+    (rig, sockets)
+}
+
+#[test]
+fn a_client_beyond_the_limit_is_refused_without_a_commit() {
+    let mut rig = Rig::new();
+    rig.router.configure(Settings { connections_max: 1, ..settings() });
+    rig.released = 0;
+    let (first, _) = rig.connect(address(CLIENT)).unwrap();
+    assert!(rig.connect(address(CLIENT)).is_none());
+    assert_eq!(read_all(&mut rig, first + 1).1, Received::Failed(Ending::Full));
+    rig.entry.close(first);
+    assert!(rig.connect(address(CLIENT)).is_some());
+}
+
+#[test]
+fn the_most_connections_with_the_most_output_survive_a_failover() {
+    let ((mut rig, mut sockets), mut image) = (crowd(CONNECTIONS_MAX), Image::default());
+    let extra = rig.entry.open(address(CLIENT), TCP_PORT);
+    let mut send = |rig: &mut Rig, range: std::ops::Range<usize>| {
+        for (socket, number) in sockets.iter_mut().zip(1..) {
+            rig.frame(&socket.send(TcpControl::Psh, &stream(number, range.clone())));
+        }
+    };
+    // Each chain begins with the last byte of a block, so that it needs the most blocks.
+    let end = 507 + OUTPUT_BYTES_MAX / CONNECTIONS_MAX;
+    send(&mut rig, 0..507);
+    let mut confirmable = Vec::new();
+    rig.router.take(rig.tunnel.unwrap(), 1, &mut confirmable, usize::MAX).unwrap();
+    rig.released = 0;
+    send(&mut rig, 507..508);
+    image.capture(&mut rig.router);
+    rig.deliver(&[], &confirmable);
+    rig.settle();
+    send(&mut rig, 508..end);
+    send(&mut rig, end..end + 1);
+    assert_eq!(rig.router.output_bytes(), OUTPUT_BYTES_MAX);
+    assert_eq!(read_all(&mut rig, extra).1, Received::Failed(Ending::Full));
+    image.capture(&mut rig.router);
+    fail_over(&mut rig, &image);
+    rig.released = 1;
+    rig.settle();
+    assert_eq!((rig.router.connections(), rig.router.output_bytes()), (CONNECTIONS_MAX, 0));
+    for number in 1..=CONNECTIONS_MAX as u64 {
+        assert_eq!(read_all(&mut rig, number), (stream(number, 0..end), Received::Pending));
+    }
+}
+
+#[test]
+fn one_change_among_ten_thousand_connections_touches_two_pages() {
+    let ((mut rig, mut sockets), mut image) = (crowd(10_000), Image::default());
+    image.capture(&mut rig.router);
+    image.committed();
+    rig.now_ms += 60_000;
+    assert_eq!(rig.settle().len(), 0);
+    image.capture(&mut rig.router);
+    assert_eq!(image.changes(), []);
+    rig.frame(&sockets[7_000].send(TcpControl::Psh, &[1; 1_000]));
+    assert_eq!(rig.router.changed.len(), 1);
+    image.capture(&mut rig.router);
+    assert_eq!(image.changes().len(), 2);
+}
