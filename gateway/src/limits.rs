@@ -18,6 +18,10 @@ pub(crate) const WINDOWS_SHARED_BYTES: u64 = 128 << 20;
 /// Output that no entry node has confirmed. It is part of each checkpoint.
 pub(crate) const OUTPUT_BYTES_MAX: usize = 16 << 20;
 
+/// One entry node's part of that is at most this many times what is left, so that a node that has gone silent leaves
+/// room for the others.
+pub(crate) const OUTPUT_SHARE: usize = 7;
+
 /// The bytes that one connection sends on a tunnel before the next has its turn.
 pub(crate) const TURN_BYTES: usize = 16 << 10;
 

@@ -29,11 +29,21 @@ pub(crate) struct Session {
     pub(crate) slots: BTreeMap<u64, usize>,
     pub(crate) link: Option<Link>,
     pub(crate) detached_ms: u64,
+    /// The output that it has not confirmed, and the connections that have next to no window because of that.
+    pub(crate) output_bytes: usize,
+    pub(crate) starved: Queue<usize>,
 }
 
 impl Session {
-    pub(crate) const fn new(identity: Identity) -> Self {
-        Self { identity, slots: BTreeMap::new(), link: None, detached_ms: 0 }
+    pub(crate) fn new(identity: Identity) -> Self {
+        Self {
+            identity,
+            slots: BTreeMap::new(),
+            link: None,
+            detached_ms: 0,
+            output_bytes: 0,
+            starved: Queue::default(),
+        }
     }
 }
 

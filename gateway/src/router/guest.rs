@@ -9,12 +9,15 @@ use crate::address::{Ends, GUEST, ROUTER};
 use crate::connection::Connection;
 use crate::flows::Flow;
 use crate::frame::{PORT_UNREACHABLE_V6, Packet, datagram};
-use crate::limits::{ATTEMPTS_MAX, FLIGHT_BYTES, HANDSHAKES_MAX, IPV6_ATTEMPTS, WINDOW_BYTES_MAX};
+use crate::limits::{ATTEMPTS_MAX, FLIGHT_BYTES, HANDSHAKES_MAX, IPV6_ATTEMPTS, MTU};
 use crate::message::{Ending, ToEntry};
 use crate::tcp::{Phase, refuse};
 
 /// A connection is offered at most this fraction of the room that is left for all.
 const ROOM_SHARE: u64 = 4;
+
+/// A guest may send nothing into a smaller window, and must then be told when there is room.
+const STARVED_BYTES: u64 = MTU as u64;
 
 /// The ethertype of ARP, and the offset of the sender's IPv4 address in such a frame.
 const ARP: [u8; 2] = [0x08, 0x06];
@@ -63,7 +66,7 @@ impl Router {
         };
         self.timeouts = 0;
         self.update(slot, moment, |connection, router| {
-            let room = connection.room().min(router.room());
+            let room = connection.room().min(connection.owner.map_or(0, |owner| router.room(owner.session)));
             let was_connecting = connection.tcp.state.phase == Phase::Connecting;
             connection.output.append(connection.tcp.receive(&segment, room, &mut router.frames));
             if was_connecting && connection.tcp.state.phase == Phase::Closed(Ending::Refused) {
@@ -154,11 +157,7 @@ impl Router {
         if self.frames.has_room() {
             self.timers.range(..=(now_ms, usize::MAX)).for_each(|(_, slot)| self.ready.push(*slot));
         }
-        if self.room() >= ROOM_SHARE * WINDOW_BYTES_MAX {
-            while let Some(slot) = self.starved.pop() {
-                self.ready.push(slot);
-            }
-        }
+        (0..self.sessions.len()).for_each(|session| self.feed(session));
         while self.frames.has_room() {
             let has_turn = self.handshakes.len() < HANDSHAKES_MAX;
             let next = if has_turn { self.unopened.pop() } else { None };
@@ -166,6 +165,16 @@ impl Router {
             self.revise(slot, moment, |connection, router| router.send_segments(slot, connection, now_ms));
         }
         &mut self.frames.bytes
+    }
+
+    /// Reopens windows once a session has more room than output, so that they do not close again at once.
+    fn feed(&mut self, session: usize) {
+        if self.room(session) >= (self.sessions[session].output_bytes as u64).max(ROOM_SHARE * STARVED_BYTES)
+        {
+            while let Some(slot) = self.sessions[session].starved.pop() {
+                self.ready.push(slot);
+            }
+        }
     }
 
     fn send_segments(&mut self, slot: usize, connection: &mut Connection, now_ms: u64) {
@@ -180,9 +189,10 @@ impl Router {
                 self.retry_handshake(connection);
             }
         }
-        let room = connection.room().min(self.room() / ROOM_SHARE);
-        if room < connection.room() {
-            self.starved.push(slot);
+        let session = connection.owner.map(|owner| owner.session);
+        let room = connection.room().min(session.map_or(0, |session| self.room(session) / ROOM_SHARE));
+        if let Some(session) = session.filter(|_| room < connection.room().min(STARVED_BYTES)) {
+            self.sessions[session].starved.push(slot);
         }
         let flight = FLIGHT_BYTES / self.timers.len().max(1) as u64;
         if !connection.tcp.transmit(now_ms, room, flight, &mut self.frames) {

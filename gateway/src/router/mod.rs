@@ -14,7 +14,7 @@ use crate::flows::Flows;
 use crate::fragments::Fragments;
 use crate::frame::{CARD, Frames};
 use crate::lan::{Lan, Uplink};
-use crate::limits::{CONNECTIONS_MAX, OUTPUT_BYTES_MAX};
+use crate::limits::{CONNECTIONS_MAX, OUTPUT_BYTES_MAX, OUTPUT_SHARE};
 use crate::message::Ending;
 use crate::queue::Queue;
 use crate::session::Session;
@@ -89,8 +89,6 @@ pub struct Router {
     /// The connections whose first SYN is unanswered, and those that wait to send theirs.
     handshakes: BTreeSet<usize>,
     unopened: Queue<usize>,
-    /// The connections that were offered less than their entry node has room for.
-    starved: Queue<usize>,
     budget: Budget,
     totals: Totals,
     timeouts: u32,
@@ -142,7 +140,6 @@ impl Router {
             timers: BTreeSet::new(),
             handshakes: BTreeSet::new(),
             unopened: Queue::default(),
-            starved: Queue::default(),
             budget: Budget::default(),
             totals: Totals::default(),
             timeouts: 0,
@@ -217,6 +214,7 @@ impl Router {
             if session.slots.insert(owner.number, slot).is_some() {
                 return false;
             }
+            session.output_bytes += connection.output.len();
         }
         if self.by_ends.insert(connection.tcp.state.ends, slot).is_some() {
             return false;
@@ -230,9 +228,10 @@ impl Router {
         true
     }
 
-    /// The room for output, of all connections together.
-    const fn room(&self) -> u64 {
-        OUTPUT_BYTES_MAX.saturating_sub(self.totals.output_bytes) as u64
+    /// The room for output, of all connections of this session together.
+    fn room(&self, session: usize) -> u64 {
+        let reserved = self.sessions[session].output_bytes / OUTPUT_SHARE;
+        OUTPUT_BYTES_MAX.saturating_sub(self.totals.output_bytes + reserved) as u64
     }
 
     /// Changes a connection, which may then have frames to send.
@@ -261,6 +260,10 @@ impl Router {
         }
         let after = connection.record();
         self.totals.replace(totals, Totals::of(&connection));
+        if let Some(owner) = before.owner {
+            let sum = &mut self.sessions[owner.session].output_bytes;
+            *sum = *sum + connection.output.len() - totals.output_bytes;
+        }
         if due_ms != connection.tcp.due_ms {
             due_ms.inspect(|due_ms| _ = self.timers.remove(&(*due_ms, slot)));
             self.timers.extend(connection.tcp.due_ms.map(|due_ms| (due_ms, slot)));
@@ -293,7 +296,8 @@ impl Router {
 impl Router {
     /// The sum of all that must be zero without connections.
     pub(crate) fn leftovers(&self) -> usize {
-        let numbers: usize = self.sessions.iter().map(|session| session.slots.len()).sum();
+        let numbers: usize =
+            self.sessions.iter().map(|session| session.slots.len() + session.output_bytes).sum();
         let indexes = self.by_ends.len() + self.timers.len() + self.handshakes.len() + numbers;
         indexes + self.budget.used as usize + (self.slots.len() - self.vacant.len())
     }

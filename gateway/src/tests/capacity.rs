@@ -4,9 +4,12 @@ use smoltcp::wire::TcpControl;
 
 use super::random::stream;
 use super::{CLIENT, address, fail_over, read_all};
-use crate::limits::{CONNECTIONS_MAX, HANDSHAKES_MAX, OUTPUT_BYTES_MAX};
-use crate::rig::{Rig, Socket, TCP_PORT, settings};
-use crate::{Ending, Image, Received, Settings};
+use crate::limits::{CONNECTIONS_MAX, HANDSHAKES_MAX, OUTPUT_BYTES_MAX, OUTPUT_SHARE};
+use crate::rig::{Rig, Socket, TCP_PORT, segment_of, settings};
+use crate::{Ending, Entry, Image, Received, Settings};
+
+/// The output that one entry node may leave unconfirmed.
+const NODE_BYTES: usize = OUTPUT_BYTES_MAX / (OUTPUT_SHARE + 1) * OUTPUT_SHARE;
 
 /// Connections that all want the same ends. The socket at each index belongs to the next higher number.
 fn crowd(count: usize) -> (Rig, Vec<Socket>) {
@@ -48,7 +51,7 @@ fn the_most_connections_with_the_most_output_survive_a_failover() {
         }
     };
     // Each chain begins with the last byte of a block, so that it needs the most blocks.
-    let end = 507 + OUTPUT_BYTES_MAX / CONNECTIONS_MAX;
+    let end = 507 + NODE_BYTES / CONNECTIONS_MAX;
     send(&mut rig, 0..507);
     let mut confirmable = Vec::new();
     rig.router.take(rig.tunnel.unwrap(), 1, &mut confirmable, usize::MAX).unwrap();
@@ -59,7 +62,7 @@ fn the_most_connections_with_the_most_output_survive_a_failover() {
     rig.settle();
     send(&mut rig, 508..end);
     send(&mut rig, end..end + 1);
-    assert_eq!(rig.router.output_bytes(), OUTPUT_BYTES_MAX);
+    assert_eq!(rig.router.output_bytes(), NODE_BYTES);
     assert_eq!(read_all(&mut rig, extra).1, Received::Failed(Ending::Full));
     image.capture(&mut rig.router);
     fail_over(&mut rig, &image);
@@ -84,4 +87,40 @@ fn one_change_among_ten_thousand_connections_touches_two_pages() {
     assert_eq!(rig.router.changed.len(), 1);
     image.capture(&mut rig.router);
     assert_eq!(image.changes().len(), 2);
+}
+
+/// Holds back more output than there is room for. The last connection gets none through.
+fn congested() -> (Rig, Socket) {
+    let (mut rig, mut sockets) = crowd(300);
+    rig.released = 0;
+    for socket in &mut sockets {
+        rig.frame(&socket.send(TcpControl::None, &[1; 60_000]));
+    }
+    assert_eq!(window(&rig.settle(), sockets[299]), Some(0));
+    (rig, sockets[299])
+}
+
+fn window(frames: &[Vec<u8>], socket: Socket) -> Option<u16> {
+    let segments = frames.iter().filter_map(|frame| segment_of(frame));
+    segments.filter(|(ends, _)| ends.guest == socket.ends.client).map(|(_, it)| it.window_len).next_back()
+}
+
+#[test]
+fn windows_reopen_when_the_output_of_others_is_confirmed() {
+    let (mut rig, last) = congested();
+    rig.released = 1;
+    assert_eq!(window(&rig.settle(), last), Some(1_024));
+}
+
+#[test]
+fn a_silent_entry_node_leaves_room_for_the_output_of_others() {
+    let (mut rig, _) = congested();
+    (rig.tunnel, rig.entry) =
+        (rig.call(|router, moment| router.attach([8; 32], 1, moment)), Entry::default());
+    rig.entry.attach();
+    rig.released = 1;
+    let (number, mut socket) = rig.connect(address(CLIENT)).unwrap();
+    rig.frame(&socket.send(TcpControl::Psh, &[1; 60_000]));
+    rig.settle();
+    assert_eq!(read_all(&mut rig, number).0.len(), 60_000);
 }
