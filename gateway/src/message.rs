@@ -38,7 +38,7 @@ pub enum Ending {
     Finished,
     /// The guest has not accepted it.
     Refused,
-    /// The guest has reset it, or has been powered off.
+    /// The guest has reset it.
     Reset,
     /// The service has as many connections as it may.
     Full,

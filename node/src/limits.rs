@@ -79,6 +79,9 @@ pub const CLIENT_HOLD: Duration = Duration::from_secs(10);
 /// How long the connections that a gateway can resume wait for a primary.
 pub(crate) const CLIENT_PATIENCE: Duration = Duration::from_secs(120);
 
+/// How often a node with clients asks whether a VM without a gateway has gained one.
+pub(crate) const GATEWAY_RECHECK: Duration = Duration::from_secs(10);
+
 /// The bytes that are read from a tunnel or written to it at once.
 pub(crate) const TUNNEL_BATCH_BYTES: usize = 64 << 10;
 

@@ -232,6 +232,11 @@ impl GatewayTunnel {
         self.poll(context, |router| router.is_due(self.tunnel, self.gateway.released()).then_some(()))
     }
 
+    /// Ready once the tunnel is detached.
+    pub fn poll_detached(&self, context: &Context<'_>) -> Poll<()> {
+        self.poll(context, |router| (!router.is_attached(self.tunnel)).then_some(()))
+    }
+
     /// Ready with the stamp of the final state when the guest stays paused, which detaches the tunnel.
     pub fn poll_frozen(&self, context: &Context<'_>) -> Poll<u64> {
         self.poll(context, Router::frozen)

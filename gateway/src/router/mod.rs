@@ -159,7 +159,7 @@ impl Router {
     /// The guest has lost its memory, and with it all connections.
     pub fn power_off(&mut self, moment: &mut Moment<'_>) {
         for slot in 0..self.slots.len() {
-            self.update(slot, moment, |connection, _| connection.tcp.close(Ending::Reset));
+            self.update(slot, moment, |connection, _| connection.tcp.close(Ending::Lost));
         }
         (self.lan, self.flows, self.frames.card) = (Lan::default(), Flows::default(), CARD);
         self.frames.bytes.clear();

@@ -218,6 +218,13 @@ impl Router {
         self.insert(slot, connection).then_some(slot).ok_or(Ending::Full)
     }
 
+    /// Whether the tunnel has not ended.
+    #[must_use]
+    pub fn is_attached(&self, tunnel: Tunnel) -> bool {
+        let link = self.sessions.get(tunnel.session).and_then(|session| session.link.as_ref());
+        link.is_some_and(|link| link.serial == tunnel.serial)
+    }
+
     /// Whether [`Router::take`] has something for this tunnel, or fails.
     #[must_use]
     pub fn is_due(&self, tunnel: Tunnel, released: u64) -> bool {

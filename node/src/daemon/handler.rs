@@ -15,7 +15,7 @@ use sustain_store::{Store, error_chain};
 use tokio::sync::{mpsc, watch};
 use tokio_util::task::TaskTracker;
 
-use crate::api::table::ServiceTable;
+use crate::api::table::{Entry, ServiceTable};
 use crate::config::{ServiceSpec, load_secrets};
 use crate::definitions::Definitions;
 use crate::events::{EventLog, Happening};
@@ -150,10 +150,16 @@ impl Handler for NodeHandler {
         guest_port: NonZeroU16,
         incoming: IncomingForward,
     ) -> BoxFuture<()> {
-        match self.services.handle(&service) {
-            Some(it) => Box::pin(serve_forwarded(it.target(), it.entry().clone(), guest_port, incoming)),
-            None => Box::pin(incoming.refuse("there is no such service")),
+        let Some(Entry { handle, settings, .. }) = self.services.get(&service) else {
+            return Box::pin(incoming.refuse("there is no such service"));
+        };
+        // A node with wire version 4 sends no header, so its client could send a forged one.
+        if settings.uses_proxy_protocol(guest_port) && incoming.address().is_none() && !incoming.is_probe() {
+            return Box::pin(
+                incoming.refuse("the port needs the PROXY protocol, which the forwarding node lacks"),
+            );
         }
+        Box::pin(serve_forwarded(handle.target(), handle.entry().clone(), guest_port, incoming))
     }
 
     fn tunnel(

@@ -81,7 +81,6 @@ impl Instance {
             cluster: node.cluster.clone(),
             entry: handle.entry().clone(),
             target: handle.target(),
-            waiting: handle.waiting(),
             tasks: tasks.clone(),
             cancel: cancel.clone(),
         };

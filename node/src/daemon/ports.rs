@@ -45,7 +45,7 @@ impl Ports {
     /// `bound` is empty, or has a listener for each TCP port of a service that is starting.
     pub(super) async fn update(&mut self, service: &ServiceSettings, mut bound: Vec<TcpListener>) {
         let (hold, is_merged) = (Duration::from_millis(service.hold.as_millis()), service.merge.is_some());
-        self.handle.entry().with(|entry| entry.set_merged(is_merged));
+        self.handle.entry().set_merged(is_merged);
         let settings = |forward: ForwardConfig, is_udp: bool| {
             let has_header = !is_udp && service.uses_proxy_protocol(forward.guest_port);
             PortSettings { forward, hold, is_merged, is_vm: service.vm.is_some(), has_header, is_udp }

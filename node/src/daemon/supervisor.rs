@@ -48,8 +48,14 @@ pub(super) struct Supervisor {
     hosts_checked: Instant,
 }
 
-fn client_limit(node: &Resources, descriptors: u64, services: usize, wanted: &Wanted) -> usize {
-    let has_gateway = may_have_gateway(&wanted.settings, node.store.format());
+fn client_limit(
+    node: &Resources,
+    descriptors: u64,
+    services: usize,
+    wanted: &Wanted,
+    is_plain: bool,
+) -> usize {
+    let has_gateway = !is_plain && may_have_gateway(&wanted.settings, node.store.format());
     clients_max(descriptors, services, has_gateway).min(wanted.settings.max_connections())
 }
 
@@ -78,7 +84,7 @@ impl Supervisor {
     pub(super) async fn start(&mut self, wanted: Wanted, reserved: Reserved) -> std::io::Result<()> {
         let name = wanted.settings.name.clone();
         let services = self.node.config.services.len().max(self.instances.len() + 1);
-        let limit = client_limit(&self.node, self.descriptors, services, &wanted);
+        let limit = client_limit(&self.node, self.descriptors, services, &wanted, false);
         let (instance, ended) = Instance::start(&self.node, wanted, reserved, limit).await?;
         self.node.table.put(instance.wanted.entry(&instance.handle));
         self.ends.insert(name.clone(), ended);
@@ -201,7 +207,13 @@ impl Supervisor {
             if is_host_due && instance.obstacle.is_some() && instance.wanted.settings.is_created {
                 instance.check_again(&self.node).await;
             }
-            let limit = client_limit(&self.node, self.descriptors, services, &instance.wanted);
+            let limit = client_limit(
+                &self.node,
+                self.descriptors,
+                services,
+                &instance.wanted,
+                instance.handle.entry().is_plain(),
+            );
             if let Some(what) = instance.clients.check(limit) {
                 self.node.report(name, what);
             }

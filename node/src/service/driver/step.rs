@@ -65,7 +65,7 @@ impl Driver {
     fn begin_step(&mut self) -> u64 {
         self.close_gate();
         self.machine.set_conditions(Conditions {
-            has_waiting_client: self.waiting.any(),
+            has_waiting_client: self.waiting.any() || self.handle.entry().has_waiting(),
             is_disqualified: self.host.disqualification().is_some()
                 || self.cx.cluster.is_refused_as_duplicate(),
             is_last_resort: self.host.doubt().is_some(),

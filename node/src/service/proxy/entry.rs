@@ -7,6 +7,7 @@ use std::num::NonZeroU16;
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
+use std::time::Instant;
 
 use parking_lot::Mutex;
 use sustain_gateway::{Ending, Entry, News, Peer, Received, TunnelError};
@@ -14,7 +15,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
 
 use super::udp_socket::DatagramSocket;
-use crate::limits::TUNNEL_BATCH_BYTES;
+use crate::limits::{CLIENT_HOLD, CLIENT_RETRY, TUNNEL_BATCH_BYTES};
 use crate::service::types::Upstream;
 
 /// How clients reach a VM.
@@ -42,6 +43,11 @@ struct State {
     tunnel: Option<Waker>,
     /// The socket of each forwarded UDP port, by the guest's port.
     sockets: BTreeMap<u16, Weak<DatagramSocket>>,
+    /// When a client last connected or sent bytes, and when one last sent a datagram.
+    asked: Option<Instant>,
+    sent_datagram: Option<Instant>,
+    /// Whether the service merges branches.
+    is_merged: bool,
 }
 
 impl SharedEntry {
@@ -55,8 +61,34 @@ impl SharedEntry {
         result
     }
 
-    pub(crate) fn with<T>(&self, change: impl FnOnce(&mut Entry) -> T) -> T {
+    pub(super) fn with<T>(&self, change: impl FnOnce(&mut Entry) -> T) -> T {
         self.change(|state| change(&mut state.entry))
+    }
+
+    pub(crate) fn set_merged(&self, is_merged: bool) {
+        self.state.lock().is_merged = is_merged;
+    }
+
+    /// A new tunnel begins. If the primary is the same but its VM is not, it has been rolled back, and must not be given
+    /// the requests again that this was to undo.
+    pub(super) fn attach(&self, is_same_primary: bool) {
+        self.change(|state| {
+            state.entry.set_merged(state.is_merged || is_same_primary);
+            state.entry.attach();
+        });
+    }
+
+    /// Whether there is no tunnel, and a client has recently asked for something. An idle connection does not count.
+    pub(crate) fn has_waiting(&self) -> bool {
+        let (state, is_recent) =
+            (self.state.lock(), |at: Option<Instant>| at.is_some_and(|at| at.elapsed() < CLIENT_HOLD));
+        !state.entry.is_attached()
+            && (is_recent(state.sent_datagram) || is_recent(state.asked) && state.entry.has_waiting())
+    }
+
+    /// Whether the primary is known to have no gateway.
+    pub(crate) fn is_plain(&self) -> bool {
+        matches!(*self.way.borrow(), Some(Way::Plain(_)))
     }
 
     fn note_use(&self) {
@@ -74,9 +106,12 @@ impl SharedEntry {
         let is_known =
             |way: &Option<Way>| matches!(way, Some(Way::Tunnel(to) | Way::Plain(to)) if *to == upstream);
         let way = *self.way.subscribe().wait_for(is_known).await.ok()?;
-        let open =
-            || Connection { shared: self.clone(), number: self.with(|it| it.open(client, guest_port.get())) };
-        matches!(way, Some(Way::Tunnel(_))).then(open)
+        let open = |state: &mut State| {
+            state.asked = Some(Instant::now());
+            state.entry.open(client, guest_port.get())
+        };
+        matches!(way, Some(Way::Tunnel(_)))
+            .then(|| Connection { shared: self.clone(), number: self.change(open) })
     }
 
     /// Passes the datagrams of a port to the guest, and lets its replies leave from there.
@@ -87,14 +122,15 @@ impl SharedEntry {
         loop {
             match socket.receive(&mut buffer).await {
                 Ok((bytes, client, local)) => {
-                    self.with(|entry| {
-                        entry.send_datagram(Peer { client, local, guest_port }, &buffer[..bytes])
+                    self.change(|state| {
+                        state.sent_datagram = Some(Instant::now());
+                        state.entry.send_datagram(Peer { client, local, guest_port }, &buffer[..bytes]);
                     });
                     tokio::task::consume_budget().await;
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot receive a datagram");
-                    tokio::time::sleep(crate::limits::CLIENT_RETRY).await;
+                    tokio::time::sleep(CLIENT_RETRY).await;
                 }
             }
         }
@@ -154,9 +190,9 @@ fn error(ending: Ending) -> io::Error {
 }
 
 impl Connection {
-    fn poll<T>(&self, context: &Context<'_>, work: impl FnOnce(&mut Entry) -> Option<T>) -> Poll<T> {
+    fn poll<T>(&self, context: &Context<'_>, work: impl FnOnce(&mut State) -> Option<T>) -> Poll<T> {
         self.shared.change(|state| {
-            let done = work(&mut state.entry);
+            let done = work(state);
             if done.is_none() {
                 state.clients.insert(self.number, context.waker().clone());
             }
@@ -171,7 +207,7 @@ impl AsyncRead for Connection {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.poll(context, |entry| match entry.read(self.number, buffer.initialize_unfilled()) {
+        self.poll(context, |state| match state.entry.read(self.number, buffer.initialize_unfilled()) {
             Received::Bytes(count) => {
                 buffer.advance(count);
                 Some(Ok(()))
@@ -185,9 +221,12 @@ impl AsyncRead for Connection {
 
 impl AsyncWrite for Connection {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.poll(context, |entry| match entry.write(self.number, bytes) {
+        self.poll(context, |state| match state.entry.write(self.number, bytes) {
             Ok(0) if !bytes.is_empty() => None,
-            written => Some(written.map_err(error)),
+            written => {
+                state.asked = Some(Instant::now());
+                Some(written.map_err(error))
+            }
         })
     }
 

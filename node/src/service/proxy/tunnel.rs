@@ -10,7 +10,7 @@ use sustain_proto::NodeId;
 use sustain_vmdriver::GatewayTunnel;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::{NO_PRIMARY, Stream, changed, released};
 use crate::limits::{CLIENT_HOLD, TUNNEL_BATCH_BYTES};
@@ -60,6 +60,8 @@ pub(super) async fn serve(
             biased;
             stamp = poll_fn(|context| tunnel.poll_frozen(context)) => stamp,
             _ = admissions.wait_for(|target| matches!(target, Target::Local(..))) => return Ok(()),
+            // The entry node must learn that its new clients wait.
+            () = sleep(CLIENT_HOLD) => return Ok(()),
         };
         writer.write_all(&goodbye(stamp)).await?;
         writer.shutdown().await
@@ -106,7 +108,7 @@ async fn send(
             Some(gate) => tokio::select! {
                 biased;
                 taken = gate.pass(take) => taken,
-                _ = poll_fn(|context| tunnel.poll_frozen(context)) => None,
+                () = poll_fn(|context| tunnel.poll_detached(context)) => None,
             },
             None => take(),
         };

@@ -9,14 +9,14 @@ use sustain_gossip::{Cluster, RequestError};
 use sustain_proto::ServiceName;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::entry::{SharedEntry, Way};
 use super::tunnel::{self, NO_GATEWAY};
-use super::{Stream, WaitingClients, changed};
-use crate::limits::{CLIENT_PATIENCE, CLIENT_RETRY, TUNNEL_BATCH_BYTES};
+use super::{Stream, changed};
+use crate::limits::{CLIENT_PATIENCE, CLIENT_RETRY, GATEWAY_RECHECK, TUNNEL_BATCH_BYTES};
 use crate::service::types::{Target, Upstream};
 
 pub(crate) struct Uplink {
@@ -24,7 +24,6 @@ pub(crate) struct Uplink {
     pub(crate) cluster: Cluster,
     pub(crate) entry: Arc<SharedEntry>,
     pub(crate) target: watch::Receiver<Target>,
-    pub(crate) waiting: WaitingClients,
     pub(crate) tasks: TaskTracker,
     pub(crate) cancel: CancellationToken,
 }
@@ -43,10 +42,10 @@ impl Uplink {
     }
 
     async fn follow(&self, id: u64) {
-        let mut link = self.establish(id).await;
+        let (mut link, mut previous) = (self.establish(id).await, None);
         loop {
             let (stream, upstream, chosen) = link;
-            self.entry.with(Entry::attach);
+            self.entry.attach(previous.replace(upstream) == Some(upstream) && !upstream.is_copy());
             // A former primary is still read, for its goodbye.
             let next = async {
                 let _ = changed(&mut self.target.clone(), &chosen).await;
@@ -77,7 +76,7 @@ impl Uplink {
 
     /// Waits before another attempt, unless the target changes.
     async fn rest(&self, chosen: &Target) {
-        let _ = tokio::time::timeout(CLIENT_RETRY, changed(&mut self.target.clone(), chosen)).await;
+        let _ = timeout(CLIENT_RETRY, changed(&mut self.target.clone(), chosen)).await;
     }
 
     /// Returns a tunnel to the current target, as soon as there is one.
@@ -94,7 +93,7 @@ impl Uplink {
         }
     }
 
-    /// Never returns if the target takes no tunnel.
+    /// Does not return while the target takes no tunnel.
     async fn reach(&self, chosen: &Target, id: u64) -> (Box<dyn Stream>, Upstream) {
         loop {
             let attempt = match chosen {
@@ -112,7 +111,8 @@ impl Uplink {
                 (Ok(None), upstream) => {
                     self.entry.fail();
                     self.entry.way.send_replace(Some(Way::Plain(upstream)));
-                    pending().await
+                    // A restart may give the VM a gateway, which other nodes do not see in the target.
+                    sleep(GATEWAY_RECHECK).await;
                 }
                 (Err(error), _) => tracing::debug!(service = %self.service, %error, "cannot open the tunnel"),
             }
@@ -180,18 +180,13 @@ impl Uplink {
         }
     }
 
-    /// While there is no tunnel, counts the clients that wait for the guest, and in the end resets the connections.
+    /// Resets the connections when there has been no tunnel for too long.
     async fn watch_outages(&self) {
         let (mut way, is_up) =
             (self.entry.way.subscribe(), |way: &Option<Way>| matches!(way, Some(Way::Tunnel(_))));
-        while way.wait_for(is_up).await.is_ok() && way.wait_for(|way| !is_up(way)).await.is_ok() {
-            let deadline = Instant::now() + CLIENT_PATIENCE;
-            while !is_up(&way.borrow()) && self.entry.with(|entry| entry.connections()) > 0 {
-                let _waiting = self.entry.with(|entry| entry.has_waiting()).then(|| self.waiting.enter());
-                if Instant::now() >= deadline {
-                    self.entry.fail();
-                }
-                sleep(CLIENT_RETRY).await;
+        while way.wait_for(|way| !is_up(way)).await.is_ok() {
+            if timeout(CLIENT_PATIENCE, way.wait_for(is_up)).await.is_err() {
+                self.entry.fail();
             }
         }
     }

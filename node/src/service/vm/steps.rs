@@ -234,6 +234,14 @@ impl Worker {
             errors.extend(vm.set_forwards(&spec.vm.forwards).err());
             self.ports.iter().for_each(|ports| ports.replace(vm.forwards()));
         }
+        let lacks_gateway =
+            vm.power() == Power::On && vm.gateway().is_none() && vm.gateway_warning().is_none();
+        let needs_gateway =
+            spec.gateway.as_ref().is_some_and(|it| it.has_real_addresses || !it.udp_ports.is_empty());
+        if lacks_gateway && needs_gateway {
+            let what = "real client addresses and UDP forwards take effect at the next move or restart";
+            self.report(VmReport::Warning(what.to_owned()));
+        }
         for error in errors {
             self.report(VmReport::Warning(format!(
                 "a new setting takes effect only at the next start: {}",
