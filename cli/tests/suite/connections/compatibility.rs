@@ -24,11 +24,11 @@ fn assert_reachable_with_hidden_addresses(service: &Service) {
 fn guest_without_a_gateway_is_reachable_and_the_status_says_so() {
     let mut service = Service::on_loopback();
     service.launcher = ["env", "SUSTAIN_TEST_NO_GATEWAY=1", PROGRAM].map(Into::into).into();
-    let service = service.with_echo(&["--durability", "sync"]);
+    let service = service.with_echo(&["--durability", "async"]);
     let check = |primary| {
         assert_reachable_with_hidden_addresses(&service);
-        service.until("the problem", || {
-            service.state(primary)["problem"]["what"].as_str()?.contains("no gateway").then_some(())
+        service.until("the warning", || {
+            service.state(primary)["warnings"].to_string().contains("no gateway").then_some(())
         });
     };
     check(0);
