@@ -27,7 +27,7 @@ pub const VM_QUEUE: usize = 16;
 /// Reports from a VM thread that may wait for the service's driver.
 pub const VM_NOTES: usize = 64;
 
-/// Client connections that one node proxies at a time, per service without a gateway. Fewer if the limit on open files is low.
+/// Client connections that one node proxies for a service without a gateway. Fewer if the limit on open files is low.
 pub const CLIENTS_MAX: usize = 1_536;
 
 /// Connections that wait to be accepted on a service's port: Linux's default for `net.core.somaxconn`, which caps it.

@@ -15,11 +15,12 @@ const ARROWS: [(&str, &[&str]); 14] = [
     ("store", &["proto", "seal"]),
     ("gossip", &["proto", "store"]),
     ("log", &["proto", "seal", "store"]),
-    ("vmdriver", &["proto", "store"]),
+    ("gateway", &[]),
+    ("vmdriver", &["proto", "store", "gateway"]),
     ("store/inspect", &["proto", "store"]),
-    ("node", &["proto", "store", "gossip", "log", "vmdriver"]),
+    ("node", &["proto", "store", "gossip", "log", "gateway", "vmdriver"]),
     ("dev/bench", &["proto", "store", "seal", "gossip", "vmdriver", "node"]),
-    ("dev/fuzz", &["proto", "store", "gossip", "log", "vmdriver", "inspect", "node"]),
+    ("dev/fuzz", &["proto", "store", "gossip", "log", "gateway", "vmdriver", "inspect", "node"]),
     ("cli", &["proto", "store", "gossip", "vmdriver", "inspect", "node"]),
 ];
 

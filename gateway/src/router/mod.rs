@@ -183,8 +183,8 @@ impl Router {
         self.totals.unanswered > 0
     }
 
-    /// Whether connections from real addresses have timed out since the guest last answered one, as they do if it has no
-    /// default route.
+    /// Whether connections from real addresses have timed out since the guest last answered one, as they do if it has
+    /// no default route.
     #[must_use]
     pub const fn is_ignored(&self) -> bool {
         self.timeouts > 0 && self.settings.has_real_addresses

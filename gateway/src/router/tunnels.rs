@@ -19,8 +19,8 @@ pub struct Tunnel {
 }
 
 impl Router {
-    /// Begins a tunnel from an entry node, in place of any earlier one. `id` changes when that node restarts, which ends
-    /// its connections. Returns none while the router is frozen, or if it serves too many nodes.
+    /// Begins a tunnel from an entry node, in place of any earlier one. `id` changes when that node restarts, which
+    /// ends its connections. Returns none while the router is frozen, or if it serves too many nodes.
     pub fn attach(&mut self, node: [u8; 32], id: u64, moment: &mut Moment<'_>) -> Option<Tunnel> {
         if self.frozen.is_some() {
             return None;

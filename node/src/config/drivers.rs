@@ -62,7 +62,6 @@ pub fn machine_of(service: &ServiceSettings) -> MachineSpec {
     if service.is_created {
         machine.reach = service.reach;
     }
-    machine.gateway = service.vm.as_ref().map(|_| gateway_of(service));
     if let Some(cpu) = &hardware.cpu {
         machine.vm.cpu.clone_from(cpu);
     }
@@ -72,7 +71,8 @@ pub fn machine_of(service: &ServiceSettings) -> MachineSpec {
     machine
 }
 
-fn gateway_of(service: &ServiceSettings) -> sustain_gateway::Settings {
+/// The settings of the service's gateway, if it has one.
+pub(crate) fn gateway_of(service: &ServiceSettings) -> sustain_gateway::Settings {
     let mut settings = sustain_gateway::Settings::default();
     settings.has_real_addresses = service.has_real_addresses();
     settings.tcp_ports = service.forwards.iter().map(|forward| forward.guest_port.get()).collect();

@@ -12,7 +12,7 @@ use tokio_util::task::TaskTracker;
 
 use super::wanted::Wanted;
 use crate::api::table::ServiceTable;
-use crate::config::drivers::{driver_of, machine_of, may_have_gateway};
+use crate::config::drivers::{driver_of, gateway_of, machine_of, may_have_gateway};
 use crate::config::{NodeSettings, ServiceSettings};
 use crate::events::{EventLog, Happening};
 use crate::logic::MachineConfig;
@@ -102,9 +102,11 @@ impl Resources {
     }
 
     fn vm_settings(&self, service: &ServiceSettings) -> VmSettings {
+        let mut spec = machine_of(service);
+        spec.gateway = service.vm.as_ref().map(|_| gateway_of(service));
         VmSettings {
             service: service.name.clone(),
-            spec: machine_of(service),
+            spec,
             always_has_gateway: may_have_gateway(service, sustain_proto::StoreFormat::V1),
             interval: Duration::from_millis(service.interval.as_millis()),
             idle_interval: Duration::from_millis(service.idle_interval().as_millis()),

@@ -1,5 +1,5 @@
-//! Takes a guest's frames. Those of its clients' connections go to the gateway. Of the others, it drops what would reach
-//! the host or its network without consent, and delays the rest until a committed checkpoint covers them.
+//! Takes a guest's frames. Those of its clients' connections go to the gateway. Of the others, it drops what would
+//! reach the host or its network without consent, and delays the rest until a committed checkpoint covers them.
 //!
 //! ```text
 //! guest ──▶ QEMU's filter-redirector ──▶ this thread ──▶ QEMU's user network ──▶ the host's sockets

@@ -93,8 +93,8 @@ impl Chassis {
         self.network.as_ref().map(|network| &network.gateway)
     }
 
-    /// Captures the disk, the UEFI variables and the connections. The guest must be paused or powered off. `stays` tells
-    /// that a paused one will not resume.
+    /// Captures the disk, the UEFI variables and the connections. The guest must be paused or powered off. `stays`
+    /// tells that a paused one will not resume.
     pub(crate) fn freeze(&mut self, scope: SnapshotScope, stays: bool) -> Result<Frozen, SnapshotError> {
         let variables = self.boot_files.as_ref().map_or(Ok(None), BootFiles::read_variables);
         let variables = variables

@@ -239,8 +239,8 @@ impl Vm for QemuVm {
         let machine = &self.running.as_ref()?.machine;
         if let Some(why) = &machine.gateway_refusal {
             return Some(format!(
-                "the VM has no gateway, so it sees all clients as 10.0.2.2, gets no UDP, and loses its connections when \
-                 it moves: {why}"
+                "the VM has no gateway, so it sees all clients as 10.0.2.2, gets no UDP, and loses its connections \
+                 when it moves: {why}"
             ));
         }
         machine.gateway()?.quietly(|router| router.is_ignored()).then(|| {

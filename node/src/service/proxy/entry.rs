@@ -69,8 +69,8 @@ impl SharedEntry {
         self.state.lock().is_merged = is_merged;
     }
 
-    /// A new tunnel begins. If the primary is the same but its VM is not, it has been rolled back, and must not be given
-    /// the requests again that this was to undo.
+    /// A new tunnel begins. If the primary is the same but its VM is not, it has been rolled back, and must not be
+    /// given the requests again that this was to undo.
     pub(super) fn attach(&self, is_same_primary: bool) {
         self.change(|state| {
             state.entry.set_merged(state.is_merged || is_same_primary);
