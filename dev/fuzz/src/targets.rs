@@ -24,7 +24,7 @@ const fn target(name: &'static str, run: fn(&[u8])) -> Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 30] = [
+pub const TARGETS: [Target; 34] = [
     target("pack", sustain_store::fuzzing::pack),
     target("directory", sustain_store::fuzzing::directory),
     target("block", sustain_store::fuzzing::block),
@@ -55,6 +55,10 @@ pub const TARGETS: [Target; 30] = [
     target("log-messages", sustain_log::fuzzing::messages),
     target("log-file", sustain_log::fuzzing::file),
     target("checkpoint", sustain_log::fuzzing::checkpoint),
+    target("gateway-frames", sustain_gateway::fuzzing::frames),
+    target("gateway-router", sustain_gateway::fuzzing::to_router),
+    target("gateway-entry", sustain_gateway::fuzzing::to_entry),
+    target("gateway-image", sustain_gateway::fuzzing::image),
 ];
 
 /// A manifest must have exactly one encoding, or nodes would disagree on its id.

@@ -146,4 +146,8 @@ targets! {
     log_messages "log-messages"
     log_file "log-file"
     checkpoint "checkpoint"
+    gateway_frames "gateway-frames"
+    gateway_router "gateway-router"
+    gateway_entry "gateway-entry"
+    gateway_image "gateway-image"
 }

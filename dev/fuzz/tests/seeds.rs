@@ -411,6 +411,11 @@ fn every_target_accepts_real_inputs() {
     seeds.insert("log-messages", sustain_log::fuzzing::message_seeds());
     seeds.insert("log-file", sustain_log::fuzzing::file_seeds());
     seeds.insert("checkpoint", sustain_log::fuzzing::checkpoint_seeds());
+    let (to_router, to_entry) = sustain_gateway::fuzzing::tunnel_seeds();
+    seeds.insert("gateway-frames", sustain_gateway::fuzzing::frame_seeds());
+    seeds.insert("gateway-router", to_router);
+    seeds.insert("gateway-entry", to_entry);
+    seeds.insert("gateway-image", vec![sustain_gateway::fuzzing::image_seed()]);
     let writes = std::env::var_os("SUSTAIN_WRITE_FIXTURE").is_some();
     if let Err(error) = add_ext4_seeds(&mut seeds) {
         // Without mke2fs, the corpus test still covers the committed image.
