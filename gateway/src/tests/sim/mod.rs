@@ -35,13 +35,13 @@ fn run(seeds: std::ops::Range<u64>) {
 
 #[test]
 fn connections_are_exact_and_end() {
-    run(0..150);
+    run(0..100);
 }
 
 #[test]
 #[ignore = "takes minutes"]
 fn long_connections_are_exact_and_end() {
-    run(150..std::env::var("SUSTAIN_SEEDS").map_or(10_000, |seeds| seeds.parse().unwrap()));
+    run(100..std::env::var("SUSTAIN_SEEDS").map_or(10_000, |seeds| seeds.parse().unwrap()));
 }
 
 fn assert_found(bug: Bug, violation: &str) {
