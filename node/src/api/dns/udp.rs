@@ -16,7 +16,7 @@ pub(super) async fn serve(
     let (socket, mut query) = (DatagramSocket::new(socket)?, vec![0; DNS_DATAGRAM_BYTES_MAX.into()]);
     loop {
         // Errors from earlier sends are also reported here; ignore them.
-        let Ok((length, asker, local)) = socket.receive(&mut query).await else { continue };
+        let Ok((length @ 1.., asker, local)) = socket.receive(&mut query).await else { continue };
         let Some(response) = answer(asker.ip(), &query[..length]) else { continue };
         // The resolver repeats its query if this fails.
         let _ = socket.try_send(&response, asker, local);
