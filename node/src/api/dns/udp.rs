@@ -15,7 +15,7 @@ pub(super) async fn serve(
 ) -> io::Result<()> {
     let (socket, mut query) = (DatagramSocket::new(socket)?, vec![0; DNS_DATAGRAM_BYTES_MAX.into()]);
     loop {
-        // Errors from earlier sends are also reported here; ignore them.
+        // Errors from earlier sends are also reported here. Ignore them, and empty datagrams.
         let Ok((length @ 1.., asker, local)) = socket.receive(&mut query).await else { continue };
         let Some(response) = answer(asker.ip(), &query[..length]) else { continue };
         // The resolver repeats its query if this fails.

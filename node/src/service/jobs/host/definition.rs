@@ -12,6 +12,8 @@ pub(crate) fn definition_of(service: &ServiceSettings) -> Definition {
     let mut ports: Vec<u16> = service.forwards.iter().map(|forward| forward.guest_port.get()).collect();
     ports.sort_unstable();
     ports.dedup();
+    let has_header = |port: &&u16| (**port).try_into().is_ok_and(|port| service.uses_proxy_protocol(port));
+    let proxied: Vec<&u16> = ports.iter().filter(has_header).collect();
     let mut settings = vec![
         ("type", service.kind.to_string()),
         ("durability", service.durability().to_string()),
@@ -20,6 +22,7 @@ pub(crate) fn definition_of(service: &ServiceSettings) -> Definition {
         ("driver", if service.command.is_some() { "command" } else { "qemu" }.to_owned()),
         ("merge helper", presence(service.merge.is_some())),
         ("guest ports", format!("{ports:?}")),
+        ("PROXY ports", format!("{proxied:?}")),
     ];
     if let Some(vm) = &service.vm {
         settings.extend([
@@ -27,6 +30,7 @@ pub(crate) fn definition_of(service: &ServiceSettings) -> Definition {
             ("cpus", vm.cpus.to_string()),
             ("disk", presence(vm.disk.is_some())),
             ("outbound", vm.outbound.to_string()),
+            ("client addresses", if service.has_real_addresses() { "real" } else { "hidden" }.to_owned()),
         ]);
     }
     settings.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
