@@ -1,7 +1,9 @@
 //! Clients on another machine, as the unmodified servers of the database guest see them. The nodes run as `nobody`.
 
+use std::fs;
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use sustain_testkit::host::{NOBODY, Need, as_nobody, copy_for_nobody, lacks, tool};
@@ -27,6 +29,10 @@ fn guest_sees_outside_clients_over_tcp_and_udp_without_privileges() {
     let copies = copy_for_nobody(&[PROGRAM.as_ref(), &database_disk()]);
     let mut service = Service::planned(Cluster::planned_in_network(copies.path(), NODES as u8).unwrap());
     let outside = Outside::beside(service.network(), NODES as u8).unwrap();
+    for config in (0..NODES).map(|node| service.config(node)) {
+        let text = fs::read_to_string(&config).unwrap();
+        fs::write(config, format!("service-address = \"::\"\n{text}")).unwrap();
+    }
     output(tool("chown").args(["-R", &format!("{NOBODY}:{NOBODY}")]).arg(copies.path())).unwrap();
     let launcher = as_nobody(&copies.path().join("snapctl"));
     service.launcher =
@@ -34,15 +40,22 @@ fn guest_sees_outside_clients_over_tcp_and_udp_without_privileges() {
     let udp = ["--forward", &format!("{DNS}:53/udp")];
     let mut service = service.with_database(&copies.path().join("disk.raw"), &udp);
 
-    nginx_sees_addresses(&service, &outside);
-    postfix_relays_for_nobody(&service, &outside);
-    dnsmasq_answers(&service, &outside);
-    // The guest does not ask for its addresses again.
-    service.move_to(1);
-    nginx_sees_addresses(&service, &outside);
-    datagrams_wait_for_a_quorum(&mut service, &outside);
-    postfix_relays_for_hidden_clients(&service, &outside);
-    replies_come_from_the_address_that_was_asked(&service, &outside);
+    // The guest takes long to boot, so the checks share it, and a failure does not hide the later ones.
+    let checks: [fn(&mut Service, &Outside); 7] = [
+        |service, outside| nginx_sees_addresses(service, outside),
+        |service, outside| postfix_relays_for_nobody(service, outside),
+        |service, outside| dnsmasq_answers(service, outside),
+        |service, outside| replies_come_from_the_address_that_was_asked(service, outside),
+        |service, outside| {
+            // The guest does not ask for its addresses again.
+            service.move_to(1);
+            nginx_sees_addresses(service, outside);
+        },
+        datagrams_wait_for_a_quorum,
+        |service, outside| postfix_relays_for_hidden_clients(service, outside),
+    ];
+    let passed = checks.map(|check| catch_unwind(AssertUnwindSafe(|| check(&mut service, &outside))).is_ok());
+    assert_eq!(passed, [true; 7]);
 }
 
 /// The client's address according to nginx.
