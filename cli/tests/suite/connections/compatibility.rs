@@ -46,7 +46,9 @@ fn guest_of_the_release_stays_reachable_and_keeps_connections_after_the_upgrade(
     (0..NODES).for_each(|node| _ = add.arg("--config").arg(service.config(node)));
     sustain_testkit::process::output(&mut add).unwrap();
     (0..NODES).for_each(|node| service.start(node));
-    let counted = service.until("the guest", || service.ask(2, "/count"));
+    // A request that times out while the guest boots may still be counted later.
+    service.until("the guest", || service.ask(2, "/peek"));
+    let counted = service.until("an increment", || service.ask(2, "/count"));
     // The snapshot has a connection of QEMU's user network.
     let _open = service.echo(2);
     let primary = service.primary();
