@@ -6,7 +6,7 @@ use crate::{Finding, Source};
 
 /// Each crate's directory, and the crates that it may depend on, which are listed before it. Any crate may use
 /// `testkit` as a dev-dependency.
-const ARROWS: [(&str, &[&str]); 14] = [
+const ARROWS: [(&str, &[&str]); 15] = [
     ("proto", &[]),
     ("dev/tidy", &[]),
     ("dev/testkit", &[]),
