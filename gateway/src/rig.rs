@@ -1,4 +1,4 @@
-//! A router and an entry node that are joined by a tunnel, and frames as a guest would send them, for tests and fuzzing.
+//! A router and an entry node joined by a tunnel, and frames as a guest would send them, for tests and fuzzing.
 
 use std::net::{Ipv6Addr, SocketAddr};
 

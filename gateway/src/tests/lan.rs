@@ -83,9 +83,8 @@ fn the_router_is_advertised_and_answers_unless_the_user_network_does() {
     let question = discovery(GUEST_V6, NdiscRepr::NeighborSolicit { target_addr: ROUTER_V6, lladdr: None });
     rig.frame(&solicitation);
     let advertisement = only(&mut rig);
-    assert!(
-        matches!(discovery_of(&advertisement), NdiscRepr::RouterAdvert { prefix_info: Some(it), .. } if it.prefix == PREFIX_V6)
-    );
+    let found = discovery_of(&advertisement);
+    assert!(matches!(found, NdiscRepr::RouterAdvert { prefix_info: Some(it), .. } if it.prefix == PREFIX_V6));
     rig.frame(&question);
     assert!(matches!(
         discovery_of(&only(&mut rig)),
