@@ -16,7 +16,8 @@ fn guest_survives_a_failover_and_the_killed_node_returns_as_a_standby() {
     let mut cluster = Cluster::start(5, &arguments);
     let primary = cluster.server(None);
     assert_eq!(primary, 0, "the first node must be the first primary");
-    let (_, boot) = cluster.wait("the guest's first response", || cluster.ask(4, "/count"));
+    // A request that times out during the boot is still delivered later, so it must not count.
+    let (_, boot) = cluster.wait("the guest's first response", || cluster.ask(4, "/peek"));
     let mut counted = 0;
     for _ in 0..20 {
         counted = cluster.wait("a count", || cluster.ask(4, "/count")).0;
