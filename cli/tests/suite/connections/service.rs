@@ -161,7 +161,13 @@ impl Service {
 
     /// Waits until all nodes are connected, and the present state would survive the primary.
     pub(super) fn wait_until_protected(&self) {
-        (0..NODES).for_each(|node| self.wait_for_peers(node));
+        for node in 0..NODES {
+            self.wait_for_peers(node);
+            // A node that has just started votes before it can take the service.
+            self.until("the node's role", || {
+                matches!(self.state(node)["role"].as_str()?, "server" | "candidate").then_some(())
+            });
+        }
         let primary = self.primary();
         if self.state(primary)["durability"] == "sync" {
             self.wait_for_voters();
