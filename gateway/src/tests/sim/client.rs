@@ -28,7 +28,6 @@ pub(super) struct Client {
     reads_ms: u64,
     /// What the faults during its life excuse.
     pub(super) may_be_lost: bool,
-    pub(super) may_be_reset: bool,
     pub(super) was_restored: bool,
     /// The most input that the guest of an abandoned branch was given.
     pub(super) given_elsewhere: usize,
@@ -95,7 +94,7 @@ impl Client {
 
     /// Checks how it has ended. `served` is of the last guest.
     pub(super) fn check(&self, script: Script, served: Option<&Served>, is_limited: bool) -> Outcome {
-        let (port, may_be_reset) = (self.port, self.may_be_reset || script.aborts_at.is_some());
+        let (port, may_be_reset) = (self.port, script.aborts_at.is_some());
         // A refusal that a broken tunnel has swallowed is not remembered.
         let is_turned_away = served.is_none() && (is_limited || !script.is_forwarded);
         let is_allowed = match self.failure {

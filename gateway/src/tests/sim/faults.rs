@@ -55,7 +55,7 @@ impl World {
     fn power_cycle(&mut self) {
         self.former.push(self.primary.guest.served.clone());
         self.primary.power_cycle(self.seed, self.now_ms);
-        self.clients.iter_mut().for_each(|client| client.may_be_reset = true);
+        self.clients.iter_mut().for_each(|client| client.may_be_lost = true);
         self.primary.capture(self.now_ms, true);
         self.checkpoints = vec![self.primary.store()];
     }
