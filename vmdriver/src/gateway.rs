@@ -1,5 +1,5 @@
 //! A VM's [`Router`], shared by the thread that reads the guest's frames, the one that takes snapshots, and the tasks
-//! that serve the entry nodes. Whoever changes it also sends the frames that result.
+//! that serve the entry nodes. The thread that changes it also sends the resulting frames.
 
 use std::hash::{BuildHasher, RandomState};
 use std::os::unix::net::UnixStream;
