@@ -1,7 +1,7 @@
 //! The interface to a guest: running programs, the channel, and the result of the post-restore steps.
 
 use std::error::Error;
-use std::io::{Read, Write};
+use std::io::{Read, Take, Write};
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
@@ -26,6 +26,22 @@ pub trait GuestAgent: Send + Sync {
         input: &mut dyn Read,
         output: &mut dyn Write,
     ) -> Result<GuestExit, GuestError>;
+
+    /// Like [`run`](Self::run), for large input and output. The limit of `input` must be its length. Where the guest
+    /// allows it, the program's standard streams are pipes and the guest stores neither. A fatal signal is then
+    /// reported as in a shell, as the exit code 128 plus its number. If the transfer fails, the program is killed
+    /// before it sees the end of its input.
+    ///
+    /// # Errors
+    /// As for [`run`](Self::run).
+    fn stream(
+        &self,
+        command: &GuestCommand,
+        mut input: Take<&mut dyn Read>,
+        output: &mut dyn Write,
+    ) -> Result<GuestExit, GuestError> {
+        self.run(command, &mut input, output)
+    }
 
     /// Starts a program whose standard streams are connected to the caller. Any number can run at once. The command's
     /// deadline is ignored: the caller ends the program by dropping the handle.

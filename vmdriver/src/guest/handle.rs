@@ -50,6 +50,11 @@ impl Guest {
         })
     }
 
+    /// Attaches the data port: before the boot, before loading a state that has it, or to a running guest.
+    pub(crate) fn plug_data(&self, qmp: &mut Client) -> Result<(), QmpError> {
+        ports::plug_data(qmp).map(|stream| self.agent.set_data_port(stream))
+    }
+
     /// Called when the guest starts booting.
     pub(crate) fn booted(&self) {
         self.clock.booted(Instant::now());
@@ -63,7 +68,7 @@ impl Guest {
         let network = WakeStep::of(ports::announce(qmp).map_err(Into::into), started);
         let open = ports::open_ports(qmp).unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot determine which ports the restored guest has open");
-            OpenPorts { agent: true, channel: true }
+            OpenPorts { agent: true, channel: true, data: true }
         });
         if let Some(channel) = &mut self.channel {
             channel.waiting = open.channel;
@@ -76,6 +81,7 @@ impl Guest {
             let report = wake(network, agent.as_ref(), clock);
             *woken.lock() = Some(report);
             agent.iter().for_each(Agent::end_orphans);
+            agent.iter().filter(|_| open.data).for_each(Agent::end_streamed_orphan);
         });
     }
 

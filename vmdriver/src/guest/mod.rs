@@ -1,9 +1,9 @@
-//! Communication with a QEMU guest, over two virtio-serial ports that every VM has.
+//! Communication with a QEMU guest, over virtio-serial ports.
 //!
 //! | module | role |
 //! |---|---|
 //! | `channel` | the line transport of `org.sustain.0` |
-//! | `ports` | attaches both ports to QEMU |
+//! | `ports` | attaches the ports to QEMU |
 //! | `agent` | the qemu-guest-agent client |
 //! | `clock` | keeps the guest's clock synchronized |
 //! | `shutdown` | the shutdown of a guest that ignores its power button |

@@ -1,4 +1,4 @@
-//! The guest's serial ports: one for the guest agent and one for the channel.
+//! The guest's serial ports: for the guest agent, the channel, and the data of programs.
 
 use std::os::unix::net::UnixStream;
 
@@ -12,7 +12,10 @@ use crate::qmp::Client;
 /// The default port of qemu-guest-agent.
 const AGENT_PORT: &str = "org.qemu.guest_agent.0";
 
-/// The bus for both ports. These devices have fixed PCI slots, away from those that QEMU assigns automatically,
+/// The port that streams the input and output of guest programs.
+pub(crate) const DATA_PORT: &str = "org.sustain.data.0";
+
+/// The bus for the ports. These devices have fixed PCI slots, away from those that QEMU assigns automatically,
 /// because a saved state requires the same device in the same slot.
 const BUS: &str = "virtio-serial-pci,id=serial0,max_ports=4,bus=pcie.0,addr=0x10";
 
@@ -37,11 +40,17 @@ struct Port {
 /// Port 0 is reserved for consoles.
 const AGENT: Port = Port { name: AGENT_PORT, number: 1, device: "agent0", chardev: "agent-socket0" };
 const CHANNEL: Port = Port { name: CHANNEL_PORT, number: 2, device: "channel0", chardev: "channel-socket0" };
+const DATA: Port = Port { name: DATA_PORT, number: 3, device: "data0", chardev: "data-socket0" };
 
-/// Attaches both ports to a paused QEMU, before any state is loaded. Returns the host ends of the agent's port and
-/// of the channel's.
+/// Attaches the ports that every VM has to a paused QEMU, before any state is loaded. Returns the host ends of the
+/// agent's port and of the channel's.
 pub(crate) fn plug_both(qmp: &mut Client) -> Result<(UnixStream, UnixStream), QmpError> {
     Ok((plug(qmp, &AGENT)?, plug(qmp, &CHANNEL)?))
+}
+
+/// Attaches the data port and returns its host end. A state can be loaded only with the ports that it was saved with.
+pub(crate) fn plug_data(qmp: &mut Client) -> Result<UnixStream, QmpError> {
+    plug(qmp, &DATA)
 }
 
 fn plug(qmp: &mut Client, port: &Port) -> Result<UnixStream, QmpError> {
@@ -59,6 +68,7 @@ fn plug(qmp: &mut Client, port: &Port) -> Result<UnixStream, QmpError> {
 pub(crate) struct OpenPorts {
     pub(crate) agent: bool,
     pub(crate) channel: bool,
+    pub(crate) data: bool,
 }
 
 /// Asks QEMU which ports the guest has open.
@@ -68,7 +78,7 @@ pub(crate) fn open_ports(qmp: &mut Client) -> Result<OpenPorts, QmpError> {
         let found = list.as_array().into_iter().flatten().find(|entry| entry["label"] == port.chardev);
         found.and_then(|entry| entry["frontend-open"].as_bool()).unwrap_or(false)
     };
-    Ok(OpenPorts { agent: is_open(&AGENT), channel: is_open(&CHANNEL) })
+    Ok(OpenPorts { agent: is_open(&AGENT), channel: is_open(&CHANNEL), data: is_open(&DATA) })
 }
 
 /// Whether the agent's port is open, if the guest has opened or closed it since the last call. Does no I/O.

@@ -93,6 +93,11 @@ impl Chassis {
         self.network.as_ref().map(|network| &network.gateway)
     }
 
+    /// Releases before wire version 5 cannot restore a VM with the data port. A gateway already rules those out.
+    pub(crate) const fn allows_data_port(&self) -> bool {
+        self.network.is_some()
+    }
+
     /// Captures the disk, the UEFI variables and the connections. The guest must be paused or powered off. `stays`
     /// tells that a paused one will not resume.
     pub(crate) fn freeze(&mut self, scope: SnapshotScope, stays: bool) -> Result<Frozen, SnapshotError> {

@@ -57,6 +57,10 @@ pub(crate) struct MachineDescription {
     /// Whether it has an optical drive.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_drive: bool,
+    /// Whether it has the serial port for the data of guest programs. Releases before wire version 5 cannot load such
+    /// a state.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_data_port: bool,
     /// The arguments of a self-contained VM's kernel, for the guest's next reboot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) kernel_args: Option<String>,

@@ -161,6 +161,14 @@ impl Machine {
         replaced
     }
 
+    /// Adds the data port to the machine and to its description.
+    pub(crate) fn add_data_port(&mut self, description: &mut MachineDescription) -> Result<(), StartError> {
+        let plugged = self.guest.plug_data(&mut self.qmp);
+        plugged.map_err(|source| start_failure(&self.process, "adding a serial port", source))?;
+        description.has_data_port = true;
+        Ok(())
+    }
+
     /// Describes the machine, including its CPU features.
     pub(crate) fn describe(&mut self, blueprint: &Blueprint) -> Result<MachineDescription, StartError> {
         let (major, minor, micro) = self.qmp.version();

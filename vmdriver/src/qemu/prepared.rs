@@ -212,12 +212,15 @@ impl Restore {
         let (plan, launched) = self.launched.take().ok_or(StartError::RegionMissing { name: REGION_RAM })?;
         let (mut machine, memory) =
             launched.join(&plan, &self.chassis).map_err(|error| refusal(&plan, error))?;
-        let here = machine.describe(&plan.blueprint)?;
+        let mut here = machine.describe(&plan.blueprint)?;
         saved.check_features(&here.features).map_err(incompatible)?;
         let service = &self.spec.vm.service;
         if saved.qemu != here.qemu {
             let (saved, here) = (&saved.qemu, &here.qemu);
             tracing::warn!(%service, saved, here, "the snapshot was taken with a different QEMU version");
+        }
+        if saved.has_data_port {
+            machine.add_data_port(&mut here)?;
         }
         let start_ms = clock.lap_ms();
         device_state::load(&mut machine.qmp, self.target.device()?, start)
@@ -228,6 +231,9 @@ impl Restore {
             .execute("cont", json!({}), limits::QMP_COMMAND_TIMEOUT)
             .map_err(|source| start_failure(&machine.process, "resuming the restored guest", source))?;
         let timings = ResumeTimings { start_ms, load_ms, resume_ms: clock.lap_ms() };
+        if !here.has_data_port && self.chassis.allows_data_port() {
+            machine.add_data_port(&mut here)?;
+        }
         machine.guest.restored(&mut machine.qmp, saved.clock);
         tracing::info!(%service, pid = machine.process.pid(), accel = here.accel, "VM restored");
         Ok((Running::new(machine, memory, Origin::Incoming), here, timings))

@@ -90,7 +90,10 @@ impl Running {
             .map_err(|source| StartError::MemoryFile { what: "guest memory", bytes, source })?;
         let (mut machine, memory) =
             Launched::start(plan, Origin::Boot, memory, chassis)?.join(plan, chassis)?;
-        let description = machine.describe(&plan.blueprint)?;
+        let mut description = machine.describe(&plan.blueprint)?;
+        if chassis.allows_data_port() {
+            machine.add_data_port(&mut description)?;
+        }
         // QEMU was started paused, so that an unsuitable QEMU never runs the guest.
         machine
             .qmp

@@ -66,7 +66,8 @@ pub struct MachineSpec {
     /// that is left to whoever makes them.
     pub hold: Option<SharedHold>,
     /// Gives the VM a [`Gateway`](crate::Gateway), whose output the hold delays too. Releases before wire version 5
-    /// cannot restore its snapshots. Without one, a restored VM loses the connections that it had through it.
+    /// cannot restore its snapshots. Without one, a restored VM loses the connections that it had through it. A VM
+    /// with a gateway also gets the port for [`GuestAgent::stream`](crate::GuestAgent::stream).
     pub gateway: Option<sustain_gateway::Settings>,
 }
 

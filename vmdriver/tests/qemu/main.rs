@@ -20,5 +20,6 @@ mod lifecycle;
 mod power;
 mod real_guest;
 mod stored;
+mod streams;
 mod support;
 mod versions;

@@ -6,24 +6,26 @@
 //! | `connection` | commands, deadlines and resynchronization |
 //! | `file`, `shell` | guest files, and short internal scripts |
 //! | `run` | user programs whose input is complete before they start |
+//! | `stream` | the same, with their data on the data port |
 //! | `program` | user programs with connected streams |
 //!
 //! The agent can capture a program's input and output itself, but it buffers both in memory and truncates output at
-//! 16 MiB. Both therefore pass through files in the guest, one bounded part at a time. The agent cannot read or
-//! write a pipe itself: it discards a partial transfer.
+//! 16 MiB. Without the data port, both therefore pass through files in the guest, one bounded part at a time. The
+//! agent cannot read or write a pipe itself: it discards a partial transfer.
 
 mod connection;
 mod file;
 mod program;
 mod run;
 mod shell;
+mod stream;
 #[cfg(test)]
 mod tests;
 mod wire;
 
-use std::io::{Read, Write};
+use std::io::{Read, Take, Write};
 use std::os::unix::net::UnixStream;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use parking_lot::{FairMutex, FairMutexGuard, Mutex};
@@ -34,6 +36,7 @@ pub(crate) use shell::shell;
 
 use crate::driver::{GuestAgent, GuestCommand, GuestExit, GuestProgram};
 use crate::error::GuestError;
+use crate::limits::AGENT_ANSWER_TIMEOUT;
 
 /// A shared handle to one VM's agent.
 #[derive(Debug, Clone)]
@@ -45,6 +48,8 @@ struct Shared {
     connection: FairMutex<Connection>,
     /// Held while a program runs. The connection is locked per command, so the clock can be corrected meanwhile.
     program: Mutex<()>,
+    /// The host end of the data port, if the VM has one.
+    data: OnceLock<UnixStream>,
     /// Distinguishes this handle's programs from those that the guest was restored with.
     owner: String,
 }
@@ -54,7 +59,22 @@ impl Agent {
     pub(crate) fn new(stream: UnixStream) -> Self {
         let connection = FairMutex::new(Connection::new(stream));
         let owner = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos().to_string();
-        Self(Arc::new(Shared { connection, program: Mutex::default(), owner }))
+        Self(Arc::new(Shared { connection, program: Mutex::default(), data: OnceLock::new(), owner }))
+    }
+
+    /// Adds the host end of the data port.
+    pub(crate) fn set_data_port(&self, stream: UnixStream) {
+        self.0.data.get_or_init(|| stream);
+    }
+
+    /// Kills the program that [`GuestAgent::stream`] was running when the guest was saved. It would wait forever for
+    /// the rest of its input.
+    pub(crate) fn end_streamed_orphan(&self) {
+        // Preparing a run does it. If a run is under way, it has been done.
+        let Some(_program) = self.0.program.try_lock() else { return };
+        if let Err(error) = run::in_directory(self, AGENT_ANSWER_TIMEOUT, |_| Ok(())) {
+            tracing::debug!(%error, "cannot kill an orphaned guest program");
+        }
     }
 
     /// Terminates the programs that [`GuestAgent::spawn`] started before the guest was restored. Nothing reads their
@@ -79,7 +99,26 @@ impl GuestAgent for Agent {
     ) -> Result<GuestExit, GuestError> {
         command.validate()?;
         let _program = self.0.program.lock();
-        run::run(self, command, input, output)
+        run::in_directory(self, command.deadline, |run| run.through_files(command, input, output))
+    }
+
+    fn stream(
+        &self,
+        command: &GuestCommand,
+        mut input: Take<&mut dyn Read>,
+        output: &mut dyn Write,
+    ) -> Result<GuestExit, GuestError> {
+        command.validate()?;
+        let _program = self.0.program.lock();
+        run::in_directory(self, command.deadline, |run| {
+            if let Some(socket) = self.0.data.get() {
+                if let Some(device) = stream::free_port(run)? {
+                    return stream::stream(run, (socket, &device), command, input, output);
+                }
+                tracing::info!("the guest cannot use its data port, so the data passes through its agent");
+            }
+            run.through_files(command, &mut input, output)
+        })
     }
 
     fn spawn(&self, command: &GuestCommand) -> Result<Box<dyn GuestProgram>, GuestError> {

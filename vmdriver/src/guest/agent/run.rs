@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::time::{Duration, Instant};
 
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::Agent;
 use super::connection::AgentError;
@@ -32,39 +32,41 @@ pub(super) const COMMANDS: [&str; 6] = [
 /// The program search path in the guest.
 pub(super) const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// Runs the program. Its working directory is removed afterwards if the agent still responds.
-pub(super) fn run(
+/// A program's exit code and the signal that terminated it.
+pub(super) type Ending = (Option<i32>, Option<i32>);
+
+/// Creates a run's directory and calls `work`. The directory is removed afterwards if the agent still responds.
+pub(super) fn in_directory<T>(
     agent: &Agent,
-    command: &GuestCommand,
-    input: &mut dyn Read,
-    output: &mut dyn Write,
-) -> Result<GuestExit, GuestError> {
-    let deadline = Instant::now() + command.deadline;
-    let mut run = Run { agent, total: command.deadline, deadline, answered: false };
+    total: Duration,
+    work: impl FnOnce(&Run<'_>) -> Result<T, GuestError>,
+) -> Result<T, GuestError> {
+    let mut run = Run { agent, total, deadline: Instant::now() + total, answered: false, dir: String::new() };
     run.check_agent()?;
-    let dir = run.prepare()?;
-    let outcome = run.in_dir(&dir, command, input, output);
+    run.dir = run.prepare()?;
+    let outcome = work(&run);
     // Without a responsive agent, cleanup is left to the next run.
     if !matches!(&outcome, Err(GuestError::Lost { .. } | GuestError::Silent { .. })) {
-        let cleaned = shell(&mut agent.lock(), CLEAN, &[&dir], AGENT_ANSWER_TIMEOUT);
+        let cleaned = shell(&mut agent.lock(), CLEAN, &[&run.dir], AGENT_ANSWER_TIMEOUT);
         if let Err(error) = cleaned {
-            tracing::debug!(%error, dir, "cannot remove a guest program's directory");
+            tracing::debug!(%error, dir = run.dir, "cannot remove a guest program's directory");
         }
     }
     outcome
 }
 
-struct Run<'a> {
-    agent: &'a Agent,
+pub(super) struct Run<'a> {
+    pub(super) agent: &'a Agent,
     total: Duration,
     deadline: Instant,
     /// Whether the agent has responded during this run.
     answered: bool,
+    dir: String,
 }
 
 impl Run<'_> {
     /// The timeout for the next command.
-    fn timeout(&self) -> Result<Duration, GuestError> {
+    pub(super) fn timeout(&self) -> Result<Duration, GuestError> {
         let left = self.deadline.saturating_duration_since(Instant::now());
         if left.is_zero() { Err(self.timed_out()) } else { Ok(left.min(AGENT_ANSWER_TIMEOUT)) }
     }
@@ -73,7 +75,7 @@ impl Run<'_> {
         GuestError::Deadline { deadline: self.total }
     }
 
-    fn explain(&self, doing: &'static str, error: AgentError) -> GuestError {
+    pub(super) fn explain(&self, doing: &'static str, error: AgentError) -> GuestError {
         match error {
             AgentError::Closed | AgentError::Io(_) => GuestError::Lost { source: error.into() },
             AgentError::Silent { .. } if self.answered && Instant::now() >= self.deadline => self.timed_out(),
@@ -95,7 +97,7 @@ impl Run<'_> {
         }
     }
 
-    fn prepare(&mut self) -> Result<String, GuestError> {
+    fn prepare(&self) -> Result<String, GuestError> {
         let doing = "creating a directory for the program";
         let timeout = self.timeout()?;
         let made = shell(&mut self.agent.lock(), PREPARE, &[], timeout)
@@ -108,37 +110,45 @@ impl Run<'_> {
         Err(GuestError::Failed { doing, source: printable(&stderr).into() })
     }
 
-    fn in_dir(
-        &mut self,
-        dir: &str,
+    /// Runs the program with its input and output in files of the guest.
+    pub(super) fn through_files(
+        &self,
         command: &GuestCommand,
         input: &mut dyn Read,
         output: &mut dyn Write,
     ) -> Result<GuestExit, GuestError> {
-        let input_bytes = self.upload(&format!("{dir}/in"), input)?;
-        let pid = self.start(dir, command)?;
-        let watched = self.watch(dir, pid, output);
-        if matches!(&watched, Err(error) if !matches!(error, GuestError::Lost { .. })) {
-            // Kill the program, because nothing will wait for it.
-            let ended = shell(&mut self.agent.lock(), END, &[&pid.to_string()], AGENT_ANSWER_TIMEOUT);
-            if let Err(error) = ended {
-                tracing::warn!(%error, pid, "cannot kill an abandoned guest program");
-            }
+        let input_bytes = self.upload(&format!("{}/in", self.dir), input)?;
+        let pid = self.start(command)?;
+        let ((code, signal), output_bytes) =
+            self.watch(pid, output).inspect_err(|error| self.abandon(pid, error))?;
+        Ok(GuestExit { code, signal, stderr_tail: self.stderr_tail()?, input_bytes, output_bytes })
+    }
+
+    /// Kills a program for which nothing will wait after `error`.
+    pub(super) fn abandon(&self, pid: i64, error: &GuestError) {
+        if matches!(error, GuestError::Lost { .. }) {
+            return;
         }
-        let (ending, output_bytes) = watched?;
-        let stderr_tail = self.tail(&format!("{dir}/err"))?;
-        let part = |key: &str| ending[key].as_i64().and_then(|number| i32::try_from(number).ok());
-        Ok(GuestExit {
-            code: part("exitcode"),
-            signal: part("signal"),
-            stderr_tail,
-            input_bytes,
-            output_bytes,
-        })
+        if let Err(error) = shell(&mut self.agent.lock(), END, &[&pid.to_string()], AGENT_ANSWER_TIMEOUT) {
+            tracing::warn!(%error, pid, "cannot kill an abandoned guest program");
+        }
+    }
+
+    /// How the program ended, if it has. The agent reports that only once.
+    pub(super) fn exit_of(&self, pid: i64) -> Result<Option<Ending>, GuestError> {
+        let timeout = self.timeout()?;
+        let status = self.agent.lock().call("guest-exec-status", &json!({ "pid": pid }), timeout);
+        let status = status.map_err(|error| match error {
+            // The agent forgets a process only if the agent was restarted.
+            AgentError::Refused { .. } => GuestError::Lost { source: error.into() },
+            error => self.explain("polling the program's status", error),
+        })?;
+        let part = |key: &str| status[key].as_i64().and_then(|number| i32::try_from(number).ok());
+        Ok((status["exited"].as_bool() == Some(true)).then(|| (part("exitcode"), part("signal"))))
     }
 
     /// Uploads the input to a file. Empty input creates no file.
-    fn upload(&mut self, path: &str, input: &mut dyn Read) -> Result<u64, GuestError> {
+    fn upload(&self, path: &str, input: &mut dyn Read) -> Result<u64, GuestError> {
         let doing = "writing the program's input";
         let mut part = vec![0; limits::AGENT_PART_BYTES];
         let mut file = None;
@@ -169,8 +179,8 @@ impl Run<'_> {
         Ok(total)
     }
 
-    fn start(&mut self, dir: &str, command: &GuestCommand) -> Result<i64, GuestError> {
-        let doing = "starting the program";
+    pub(super) fn start(&self, command: &GuestCommand) -> Result<i64, GuestError> {
+        let (doing, dir) = ("starting the program", self.dir.as_str());
         let mut environment = BTreeMap::from([("PATH", PATH), ("HOME", "/")]);
         environment.extend(command.environment.iter().map(|(name, value)| (name.as_str(), value.as_str())));
         environment.insert("SUSTAIN_RUN", dir);
@@ -186,10 +196,10 @@ impl Run<'_> {
     }
 
     /// Copies output until the program exits. Returns its status and the number of bytes copied.
-    fn watch(&mut self, dir: &str, pid: i64, output: &mut dyn Write) -> Result<(Value, u64), GuestError> {
+    fn watch(&self, pid: i64, output: &mut dyn Write) -> Result<(Ending, u64), GuestError> {
         let doing = "reading the program's output";
         let timeout = self.timeout()?;
-        let file = GuestFile::open(&mut self.agent.lock(), &format!("{dir}/out"), "r", timeout)
+        let file = GuestFile::open(&mut self.agent.lock(), &format!("{}/out", self.dir), "r", timeout)
             .map_err(|error| self.explain(doing, error))?;
         let outcome = self.follow(file, pid, output);
         if !matches!(&outcome, Err(GuestError::Lost { .. } | GuestError::Silent { .. })) {
@@ -199,28 +209,17 @@ impl Run<'_> {
         outcome
     }
 
-    fn follow(
-        &mut self,
-        file: GuestFile,
-        pid: i64,
-        output: &mut dyn Write,
-    ) -> Result<(Value, u64), GuestError> {
+    fn follow(&self, file: GuestFile, pid: i64, output: &mut dyn Write) -> Result<(Ending, u64), GuestError> {
         let mut pause = POLL_INTERVAL;
         let mut total = 0;
         loop {
             // Query the status first, so that the read after an exit sees all output.
-            let timeout = self.timeout()?;
-            let status = self.agent.lock().call("guest-exec-status", &json!({ "pid": pid }), timeout);
-            let status = status.map_err(|error| match error {
-                // The agent forgets a process only if the agent was restarted.
-                AgentError::Refused { .. } => GuestError::Lost { source: error.into() },
-                error => self.explain("polling the program's status", error),
-            })?;
+            let ending = self.exit_of(pid)?;
             let copied = self.copy_output(file, output)?;
             total += copied;
-            if status["exited"].as_bool() == Some(true) {
+            if let Some(ending) = ending {
                 output.flush().map_err(|source| GuestError::Output { source })?;
-                return Ok((status, total));
+                return Ok((ending, total));
             }
             pause = if copied > 0 { POLL_INTERVAL } else { (pause * 2).min(limits::AGENT_POLL_INTERVAL_MAX) };
             std::thread::sleep(pause.min(self.timeout()?));
@@ -228,7 +227,7 @@ impl Run<'_> {
     }
 
     /// Copies the output that is currently available.
-    fn copy_output(&mut self, file: GuestFile, output: &mut dyn Write) -> Result<u64, GuestError> {
+    fn copy_output(&self, file: GuestFile, output: &mut dyn Write) -> Result<u64, GuestError> {
         let mut copied = 0;
         loop {
             let timeout = self.timeout()?;
@@ -243,10 +242,10 @@ impl Run<'_> {
     }
 
     /// The end of the program's standard error.
-    fn tail(&mut self, path: &str) -> Result<String, GuestError> {
-        let script = format!("tail -c {} \"$1\"", limits::GUEST_STDERR_BYTES_MAX);
+    pub(super) fn stderr_tail(&self) -> Result<String, GuestError> {
+        let script = format!("tail -c {} \"$1/err\"", limits::GUEST_STDERR_BYTES_MAX);
         let timeout = self.timeout()?;
-        let read = shell(&mut self.agent.lock(), &script, &[path], timeout);
+        let read = shell(&mut self.agent.lock(), &script, &[&self.dir], timeout);
         let read = read.map_err(|error| self.explain("reading the program's standard error", error))?;
         Ok(printable(&String::from_utf8_lossy(&read.stdout)))
     }

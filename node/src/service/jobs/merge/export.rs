@@ -71,26 +71,26 @@ impl Helper {
         directory: &Path,
     ) -> Result<File, MergeError> {
         let since = format!("{}.{:03}", since_ms / 1_000, since_ms % 1_000);
-        let export = |inventory: &str, input: &mut dyn Read| {
+        let export = |inventory: &str, input: Option<&mut File>| {
             let environment = vec![(INVENTORY_VARIABLE.to_owned(), inventory.to_owned())];
             Archive::capture(directory, |output| {
                 self.run(branch, "export", vec![since.clone()], environment, input, output)
             })
         };
-        match export("available", &mut io::empty()) {
+        match export("available", None) {
             Err(MergeError::Helper { exit, .. }) if exit.code == Some(NEEDS_INVENTORY) => {
                 let mut inventory = Archive::capture(directory, |output| {
-                    self.run(primary, "inventory", Vec::new(), Vec::new(), &mut io::empty(), output)
+                    self.run(primary, "inventory", Vec::new(), Vec::new(), None, output)
                 })?;
-                export("stdin", &mut inventory)
+                export("stdin", Some(&mut inventory))
             }
             outcome => outcome,
         }
     }
 
     /// Imports an archive into the running service.
-    pub(super) fn import(&self, agent: &dyn GuestAgent, archive: &mut dyn Read) -> Result<(), MergeError> {
-        self.run(agent, "import", Vec::new(), Vec::new(), archive, &mut io::sink())
+    pub(super) fn import(&self, agent: &dyn GuestAgent, archive: &mut File) -> Result<(), MergeError> {
+        self.run(agent, "import", Vec::new(), Vec::new(), Some(archive), &mut io::sink())
     }
 
     fn run(
@@ -99,7 +99,7 @@ impl Helper {
         verb: &'static str,
         more: Vec<String>,
         environment: Vec<(String, String)>,
-        input: &mut dyn Read,
+        input: Option<&mut File>,
         output: &mut dyn Write,
     ) -> Result<(), MergeError> {
         let command = GuestCommand {
@@ -108,7 +108,11 @@ impl Helper {
             environment,
             deadline: self.deadline,
         };
-        let exit = agent.run(&command, input, output)?;
+        let (length, input): (u64, &mut dyn Read) = match input {
+            Some(file) => (file.metadata()?.len(), file),
+            None => (0, &mut io::empty()),
+        };
+        let exit = agent.stream(&command, Read::take(input, length), output)?;
         if exit.code == Some(0) {
             return Ok(());
         }

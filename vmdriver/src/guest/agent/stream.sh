@@ -1,0 +1,19 @@
+# shellcheck shell=sh
+# Runs a program between two relays on the serial port $1. $2 is the run's nonce and $3 the length of the input. The
+# program and its arguments follow. stream.rs describes the protocol.
+exec 3<>"$1"
+sustain_nonce=$2
+sustain_length=$3
+shift 3
+printf '<%s>' "$sustain_nonce" >&3
+while IFS= read -r sustain_line <&3 && [ "$sustain_line" != "$sustain_nonce" ]; do :; done
+head -c "$sustain_length" <&3 | {
+    (exec "$@" 3>&-)
+    printf '<%s>%03d' "$sustain_nonce" $?
+} | {
+    # A process that outlives the program may keep the pipe open. Once port.sh has killed the relay, its output is
+    # discarded.
+    exec >&3 3>&-
+    (exec cat 3>&1)
+    exec cat >/dev/null
+}
