@@ -10,7 +10,7 @@ use crate::limits::{TURN_BYTES, WINDOW_BYTES_MAX, WINDOW_BYTES_MIN};
 use crate::message::{Ending, Open, ToEntry, TunnelError, put};
 use crate::queue::Buffer;
 use crate::tcp::{Phase, Tcp, TcpState};
-use crate::window::{Budget, Window};
+use crate::window::{Backlog, Budget, Window};
 
 /// The checkpoints that one connection awaits separately. The newest stands for further ones.
 const MARKS_MAX: usize = 8;
@@ -53,6 +53,7 @@ struct Attachment {
     released: Mark,
     told: Mark,
     window: Window,
+    backlog: Backlog,
 }
 
 #[derive(Debug)]
@@ -119,6 +120,13 @@ impl Connection {
         self.credit.min(self.output.start() + WINDOW_BYTES_MAX).saturating_sub(self.output.end())
     }
 
+    /// The part of [`Connection::room`] that the guest is offered.
+    pub(crate) fn offer(&self) -> u64 {
+        let limit =
+            self.attachment.as_ref().map_or(WINDOW_BYTES_MIN, |attachment| attachment.backlog.limit());
+        self.room().min(limit.saturating_sub(self.output.len() as u64))
+    }
+
     /// Continues on a new tunnel. Returns false unless this state has produced exactly what the entry node has
     /// received, and needs no input that the entry node withholds.
     pub(crate) fn attach(&mut self, open: &Open) -> bool {
@@ -131,9 +139,15 @@ impl Connection {
             (self.checksum, self.credit) = (open.checksum, open.credit);
             self.output.discard(open.received);
             let told = Mark { output: open.received, has_end: open.has_end, ..Mark::default() };
-            let window = Window::at(state.taken());
-            self.attachment =
-                Some(Attachment { marks: VecDeque::new(), marked: told, released: told, told, window });
+            let (window, backlog) = (Window::at(state.taken()), Backlog::at(open.received));
+            self.attachment = Some(Attachment {
+                marks: VecDeque::new(),
+                marked: told,
+                released: told,
+                told,
+                window,
+                backlog,
+            });
         }
         is_consistent
     }
@@ -160,10 +174,9 @@ impl Connection {
         if is_allowed && self.tcp.write(offset, bytes) { Ok(()) } else { Err(TunnelError::Violation) }
     }
 
-    pub(crate) fn confirm(&mut self, received: u64, credit: u64) -> Result<(), TunnelError> {
-        if self.attachment.as_ref().is_none_or(|attachment| received > attachment.told.output) {
-            return Err(TunnelError::Violation);
-        }
+    pub(crate) fn confirm(&mut self, received: u64, credit: u64, now_ms: u64) -> Result<(), TunnelError> {
+        let attachment = self.attachment.as_mut().filter(|attachment| received <= attachment.told.output);
+        attachment.ok_or(TunnelError::Violation)?.backlog.confirm(received, now_ms);
         (self.checksum, self.credit) = (self.output.checksum(self.checksum, received), credit);
         self.output.discard(received);
         Ok(())

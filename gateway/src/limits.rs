@@ -12,6 +12,10 @@ pub(crate) const WINDOW_BYTES_MIN: u64 = 64 << 10;
 /// The same for a connection that keeps up: 100 Mbit/s while a commit and a round trip take 160 ms.
 pub(crate) const WINDOW_BYTES_MAX: u64 = 2 << 20;
 
+/// A connection's unconfirmed output is what its tunnel delivers in this time, or in two round trips if those are
+/// longer.
+pub(crate) const BACKLOG_MS: u64 = 300;
+
 /// What the windows of one service may have in all beyond their minimum, on one node and in one direction.
 pub(crate) const WINDOWS_SHARED_BYTES: u64 = 128 << 20;
 

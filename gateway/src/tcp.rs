@@ -14,7 +14,7 @@ use crate::message::{Ending, OFFSET_MAX};
 use crate::queue::Buffer;
 
 /// The scale of the window that is offered to the guest (RFC 7323).
-const SCALE: u8 = 6;
+pub(crate) const SCALE: u8 = 6;
 
 /// The segment sizes that are used, whatever the guest asks for.
 const SEGMENT_BYTES: std::ops::RangeInclusive<u16> = 64..=MTU - 60;

@@ -1,6 +1,6 @@
 //! Logic: flow control on a tunnel. A window grows with what its connection has consumed, within a shared budget.
 
-use crate::limits::{WINDOW_BYTES_MAX, WINDOW_BYTES_MIN, WINDOWS_SHARED_BYTES};
+use crate::limits::{BACKLOG_MS, WINDOW_BYTES_MAX, WINDOW_BYTES_MIN, WINDOWS_SHARED_BYTES};
 
 /// One window takes at most this fraction of what is left of the budget.
 const SHARE: u64 = 16;
@@ -40,6 +40,39 @@ impl Window {
     /// Must be called before the window is dropped.
     pub(crate) fn give_back(&mut self, budget: &mut Budget) {
         budget.used -= std::mem::take(&mut self.borrowed);
+    }
+}
+
+/// Limits a connection's unconfirmed output to what the tunnel delivers in a short time. More would not be faster, but
+/// would delay other connections, and would be replicated with the snapshots as well as the checkpoints.
+#[derive(Debug)]
+pub(crate) struct Backlog {
+    limit: u64,
+    /// Where and when the current round began. A round ends when `limit` bytes have been confirmed.
+    round: (u64, u64),
+    /// The shortest round, which stands for the delay of a commit and a round trip.
+    shortest_ms: u64,
+}
+
+impl Backlog {
+    pub(crate) const fn at(confirmed: u64) -> Self {
+        Self { limit: WINDOW_BYTES_MIN, round: (confirmed, 0), shortest_ms: u64::MAX }
+    }
+
+    pub(crate) const fn limit(&self) -> u64 {
+        self.limit
+    }
+
+    pub(crate) fn confirm(&mut self, confirmed: u64, now_ms: u64) {
+        let (bytes, took_ms) =
+            (confirmed.saturating_sub(self.round.0), now_ms.saturating_sub(self.round.1).max(1));
+        if bytes < self.limit {
+            return;
+        }
+        self.shortest_ms = self.shortest_ms.min(took_ms);
+        let wanted = bytes.saturating_mul(BACKLOG_MS.max(self.shortest_ms.saturating_mul(2))) / took_ms;
+        self.limit = wanted.min(2 * self.limit).clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX);
+        self.round = (confirmed, now_ms);
     }
 }
 

@@ -190,8 +190,8 @@ impl Router {
             }
         }
         let session = connection.owner.map(|owner| owner.session);
-        let room = connection.room().min(session.map_or(0, |session| self.room(session) / ROOM_SHARE));
-        if let Some(session) = session.filter(|_| room < connection.room().min(STARVED_BYTES)) {
+        let room = connection.offer().min(session.map_or(0, |session| self.room(session) / ROOM_SHARE));
+        if let Some(session) = session.filter(|_| room < connection.offer().min(STARVED_BYTES)) {
             self.sessions[session].starved.push(slot);
         }
         let flight = FLIGHT_BYTES / self.timers.len().max(1) as u64;

@@ -79,6 +79,10 @@ impl Router {
         link.filter(|link| link.serial == tunnel.serial).ok_or(TunnelError::Detached)
     }
 
+    fn link_of(&self, tunnel: Tunnel) -> Option<&Link> {
+        self.sessions.get(tunnel.session)?.link.as_ref().filter(|link| link.serial == tunnel.serial)
+    }
+
     fn slots_of(&self, session: usize) -> Vec<usize> {
         self.sessions[session].slots.values().copied().collect()
     }
@@ -162,12 +166,13 @@ impl Router {
         };
         // The entry node may not know yet that a connection was refused.
         let Some(&slot) = self.sessions[tunnel.session].slots.get(&number) else { return Ok(()) };
+        let now_ms = moment.now_ms;
         let handled = self.update(slot, moment, |connection, router| match message {
             ToRouter::Data { offset, .. } => connection.write(offset, payload),
             ToRouter::End { offset, .. } => {
                 connection.tcp.shut_down(offset).then_some(()).ok_or(TunnelError::Violation)
             }
-            ToRouter::Confirm { received, credit, .. } => connection.confirm(received, credit),
+            ToRouter::Confirm { received, credit, .. } => connection.confirm(received, credit, now_ms),
             _ => {
                 connection.abandon(&mut router.budget);
                 Ok(())
@@ -221,15 +226,13 @@ impl Router {
     /// Whether the tunnel has not ended.
     #[must_use]
     pub fn is_attached(&self, tunnel: Tunnel) -> bool {
-        let link = self.sessions.get(tunnel.session).and_then(|session| session.link.as_ref());
-        link.is_some_and(|link| link.serial == tunnel.serial)
+        self.link_of(tunnel).is_some()
     }
 
     /// Whether [`Router::take`] has something for this tunnel, or fails.
     #[must_use]
     pub fn is_due(&self, tunnel: Tunnel, released: u64) -> bool {
-        let link = self.sessions.get(tunnel.session).and_then(|session| session.link.as_ref());
-        link.filter(|link| link.serial == tunnel.serial).is_none_or(|link| link.is_due(released))
+        self.link_of(tunnel).is_none_or(|link| link.is_due(released))
     }
 
     /// Appends messages whose tickets are at most `released`, until `out` has about `bytes`. Returns whether they

@@ -1,11 +1,14 @@
 //! The limits on connections and memory, and the cost of a change among many connections.
 
+use std::collections::VecDeque;
+
 use smoltcp::wire::TcpControl;
 
 use super::random::stream;
 use super::{CLIENT, address, fail_over, read_all};
 use crate::limits::{CONNECTIONS_MAX, HANDSHAKES_MAX, OUTPUT_BYTES_MAX, OUTPUT_SHARE};
-use crate::rig::{Rig, Socket, TCP_PORT, segment_of, settings};
+use crate::rig::{Rig, Socket, TCP_PORT, segment_of, settings, take_frames};
+use crate::tcp::SCALE;
 use crate::{Ending, Entry, Image, Received, Settings};
 
 /// The output that one entry node may leave unconfirmed.
@@ -123,4 +126,51 @@ fn a_silent_entry_node_leaves_room_for_the_output_of_others() {
     rig.frame(&socket.send(TcpControl::Psh, &[1; 60_000]));
     rig.settle();
     assert_eq!(read_all(&mut rig, number).0.len(), 60_000);
+}
+
+/// A download from a guest that sends all it may. The tunnel delivers `bytes_per_ms` after `delay_ms`. Returns the
+/// bytes per millisecond that arrive in the second half, and the most unconfirmed output in that time.
+fn download(bytes_per_ms: usize, delay_ms: u64) -> (usize, usize) {
+    const STEP_MS: u64 = 10;
+    const HALF_MS: u64 = 8_000;
+    let mut rig = Rig::new();
+    let (number, mut socket) = rig.connect(address(CLIENT)).unwrap();
+    let (mut edge, mut link) = (socket.output + 1_000, VecDeque::new());
+    let (mut arrived, mut backlog) = (0, 0);
+    while rig.now_ms < 2 * HALF_MS {
+        rig.now_ms += STEP_MS;
+        for frame in rig.call(|router, moment| take_frames(router.transmit(moment))) {
+            let Some((_, segment)) = segment_of(&frame) else { continue };
+            edge = segment.ack_number.unwrap() + (usize::from(segment.window_len) << SCALE);
+        }
+        while socket.output < edge {
+            let count = (edge - socket.output).min(60_000);
+            rig.frame(&socket.send(TcpControl::None, &vec![1; count]));
+        }
+        let unconfirmed = rig.router.output_bytes();
+        let (mut up, mut down) = (Vec::new(), Vec::new());
+        rig.router.take(rig.tunnel.unwrap(), 1, &mut down, bytes_per_ms * STEP_MS as usize).unwrap();
+        link.push_back(down);
+        let down =
+            if link.len() as u64 > delay_ms / STEP_MS { link.pop_front().unwrap() } else { Vec::new() };
+        rig.deliver(&[], &down);
+        let count = read_all(&mut rig, number).0.len();
+        rig.entry.take(&mut up, usize::MAX);
+        rig.deliver(&up, &[]);
+        if rig.now_ms > HALF_MS {
+            (arrived, backlog) = (arrived + count, backlog.max(unconfirmed));
+        }
+    }
+    (arrived / HALF_MS as usize, backlog)
+}
+
+#[test]
+fn a_download_fills_the_link_with_a_short_backlog() {
+    // The tunnel sends whole turns of 16 KiB, so this is its lowest rate.
+    let (rate, backlog) = download(1_600, 40);
+    assert!(rate >= 1_600 && backlog < 1_600 * 400, "{rate} bytes per ms, {backlog} bytes unconfirmed");
+    let (rate, _) = download(9_800, 100);
+    assert!(rate >= 9_800, "{rate} bytes per ms on a fast link");
+    let (rate, _) = download(1_600, 600);
+    assert!(rate >= 1_600, "{rate} bytes per ms with a long delay");
 }
