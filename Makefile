@@ -170,7 +170,7 @@ test-long: setup ## Run the long variants of the tests in make test
 	$(TEST) --lib --tests -- --ignored --test-threads 1 long_
 
 .PHONY: test-guests
-test-guests: setup ## Run all VM tests: hangs, kills, remote disks and client load
+test-guests: setup ## Test VMs with hangs, kills, remote disks and client load
 	$(TEST) --test qemu -- --include-ignored --test-threads 1
 	$(SUITE) --include-ignored --test-threads 1 \
 		guest_crashes guest_disk guest_failover guest_channel guest_demo access::guest held_clients::load
