@@ -325,6 +325,10 @@ pub const GATHERS_WATCHED_MAX: usize = 64;
 /// How long a primary may take to accept or refuse a move, for which it asks the target node.
 pub const MOVE_PATIENCE_MS: u64 = 5_000;
 
+/// How long a move waits for a target that is still starting the service, and the time between its attempts.
+pub(crate) const MOVE_START_PATIENCE: Duration = Duration::from_secs(10);
+pub(crate) const MOVE_RETRY: Duration = Duration::from_millis(100);
+
 /// How long a demoted primary delays its shutdown for the peers to fetch its branch.
 pub const MERGE_LEAVE_MS: u64 = 40_000;
 

@@ -337,3 +337,17 @@ fn long_guest_restarts_with_new_hardware_on_a_node_that_never_had_its_files() {
     expect(&cluster, 1, "service set guest --memory 160M --yes", 0, "has restarted");
     assert_ne!(peek(&cluster, 0).1, boot);
 }
+
+#[test]
+fn a_move_waits_for_a_node_that_is_still_starting_the_service() {
+    let bench = Bench::new();
+    // A starting node waits for the absent member before it starts its services.
+    let mut cluster = cluster(3, 2);
+    cluster.create_example(0, "counter", &example(&bench), &[]);
+    cluster.signal(1, Signal::TERM);
+    cluster.nodes[1].take().unwrap().wait().unwrap();
+    cluster.wait_for_peers(0);
+    cluster.spawn(1);
+    cluster.wait_for_peers(0);
+    expect(&cluster, 0, "move counter node-2", 0, "moved from node-1 to node-2");
+}

@@ -10,14 +10,14 @@ use sustain_gossip::membership::RemovedNode;
 use sustain_gossip::{BoxFuture, Handler, IncomingForward, Peer};
 use sustain_proto::join::Offered;
 use sustain_proto::wire::{Call, Message, Reply, Request, Response};
-use sustain_proto::{NodeId, ServiceName, SnapshotId};
+use sustain_proto::{NodeId, ServiceName, SnapshotId, Term};
 use sustain_store::{Store, error_chain};
 use tokio::sync::{mpsc, watch};
 use tokio_util::task::TaskTracker;
 
-use crate::api::table::{Entry, ServiceTable};
+use crate::api::table::{Entry, NOT_STARTED, ServiceTable};
 use crate::config::{ServiceSpec, load_secrets};
-use crate::definitions::Definitions;
+use crate::definitions::{Definitions, State};
 use crate::events::{EventLog, Happening};
 use crate::logic::Event;
 use crate::names::Names;
@@ -53,6 +53,15 @@ impl NodeHandler {
         let (services, definitions) = (self.services.clone(), self.definitions.clone());
         move |name| services.get(name).is_some() || definitions.get(name).is_some()
     }
+
+    /// Why a service is not in the table.
+    fn absence(&self, name: &ServiceName) -> String {
+        let is_due = self.definitions.get(name).map_or_else(
+            || !self.definitions.is_settled(),
+            |definition| definition.has_key && definition.state == State::Active,
+        );
+        if is_due { NOT_STARTED.to_owned() } else { format!("this node has no service {name}") }
+    }
 }
 
 impl Handler for NodeHandler {
@@ -84,7 +93,7 @@ impl Handler for NodeHandler {
             _ => return Box::pin(async { refused("not a control request") }),
         };
         let Some(service) = self.services.handle(name) else {
-            let reason = format!("this node has no service {name}");
+            let reason = self.absence(name);
             let Request::Poll { service, .. } = request else {
                 return Box::pin(async move { refused(&reason) });
             };
@@ -110,8 +119,7 @@ impl Handler for NodeHandler {
                     Some(greatest) => Response::Claimed { greatest },
                     None => refused(STOPPING),
                 },
-                Request::Favour { term, .. } if service.accept_handover(term).await => Response::Agreed,
-                Request::Favour { .. } => refused("it cannot take over the service now"),
+                Request::Favour { term, .. } => answer_offer(&service, term).await,
                 Request::Move { to, .. } => match service.move_to(to).await {
                     Ok(()) => Response::Agreed,
                     Err(reason) => refused(&reason),
@@ -291,6 +299,17 @@ fn follow_rebases(
         // If the queue is full, a later snapshot of the service or the next start catches up.
         let _ = returned.try_send(service);
     });
+}
+
+/// Answers the primary of `term`, which offers the service to this node.
+async fn answer_offer(service: &ServiceHandle, term: Term) -> Response {
+    // Read first, because the primary's first heartbeat may arrive just after the refusal.
+    let knows_primary = service.leader().borrow().is_some();
+    match service.accept_handover(term).await {
+        true => Response::Agreed,
+        false if knows_primary => refused("it cannot take over the service now"),
+        false => refused(NOT_STARTED),
+    }
 }
 
 fn refused(reason: &str) -> Response {

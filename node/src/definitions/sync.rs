@@ -57,6 +57,11 @@ impl Definitions {
         });
     }
 
+    /// Whether [`Self::settled`] would return at once.
+    pub(crate) fn is_settled(&self) -> bool {
+        *self.0.settled.borrow()
+    }
+
     /// Returns once this node has learnt the definitions of the peers that it can reach.
     pub(crate) async fn settled(&self) {
         // The sender lives as long as `self`.

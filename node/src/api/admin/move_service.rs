@@ -7,10 +7,12 @@ use axum::extract::State;
 use sustain_proto::wire::{Request, Response};
 use sustain_proto::{NodeId, ServiceName};
 use sustain_store::error_chain;
+use tokio::time::{Instant, sleep};
 
 use super::membership::is_named;
 use super::routes::{AdminState, ApiResult, Body, Shared};
 use super::types::{MoveCall, Moving};
+use crate::api::table::NOT_STARTED;
 use crate::failure::Failure;
 use crate::limits;
 use crate::service::ServiceHandle;
@@ -45,20 +47,36 @@ pub(super) async fn move_service(State(state): Shared, Body(call): Body<MoveCall
         let what = format!("{to} is unreachable: {service} stays on {from}");
         return Err(Failure::new(12, what).with_hint("`snapctl status` shows the reachable nodes"));
     }
-    let moving = Moving { service: service.clone(), from, to, id };
-    let agreed = if server == id {
-        Ok(())
-    } else if server == state.cluster.node_id() {
-        handle.move_to(id).await
-    } else {
-        ask(&state, server, Request::Move { service, to: id }).await
-    };
+    let moving = Moving { service, from, to, id };
+    let agreed = if server == id { Ok(()) } else { begin_move(&state, handle, server, id).await };
     let refused = |reason| {
         let what = format!("cannot move {} from {}: {reason}", moving.service, moving.from);
         Failure::new(11, what).with_hint("`snapctl status` shows the current primary")
     };
     agreed.map_err(refused)?;
     Ok(Json(moving))
+}
+
+/// Asks the primary for a handover, and again while the target is still starting the service.
+async fn begin_move(
+    state: &AdminState,
+    handle: &ServiceHandle,
+    primary: NodeId,
+    to: NodeId,
+) -> Result<(), String> {
+    let deadline = Instant::now() + limits::MOVE_START_PATIENCE;
+    loop {
+        let agreed = if primary == state.cluster.node_id() {
+            handle.move_to(to).await
+        } else {
+            ask(state, primary, Request::Move { service: handle.name().clone(), to }).await
+        };
+        let is_starting = agreed.as_ref().is_err_and(|reason| reason.ends_with(NOT_STARTED));
+        if !is_starting || Instant::now() >= deadline {
+            return agreed;
+        }
+        sleep(limits::MOVE_RETRY).await;
+    }
 }
 
 /// Finds the member that `text` names, which may be this node.
