@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use sustain_node::PlannedService;
 use sustain_node::config::{Bytes, Duration, VmConfig};
+use sustain_node::limits::REBASE_POSTPONED_MAX;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 
@@ -26,7 +27,8 @@ pub(crate) struct GuestArgs {
     pub(crate) tolerance: u32,
 
     /// Rebase after this many snapshots, dropping the older ones
-    #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u32).range(1..=500))]
+    #[arg(long, default_value_t = 60)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(REBASE_POSTPONED_MAX)))]
     rebase_after: u32,
 
     /// Guest memory

@@ -150,3 +150,13 @@ fn init_with_a_service_warns_of_hidden_client_addresses_and_of_conflicts() {
         "{stderr}"
     );
 }
+
+#[test]
+fn init_refuses_a_rebase_limit_that_no_node_would_load() {
+    let bench = Bench::new();
+    let dir = bench.path("cluster");
+    let init = ["init", "--cluster", "home", "--nodes", "3", "--dir", dir.to_str().unwrap()];
+    let reported = fails(&[&init[..], &["--rebase-after", "257"]].concat(), 2);
+    assert!(reported.contains("--rebase-after") && reported.contains("1..=256"), "{reported}");
+    assert!(!dir.exists());
+}
