@@ -65,6 +65,8 @@ pub(super) struct Port {
     pub(super) is_udp: bool,
     pub(super) address: SocketAddr,
     pub(super) state: PortState,
+    /// The daemon tries the port only when it starts, and runs without it if that fails.
+    pub(super) is_optional: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

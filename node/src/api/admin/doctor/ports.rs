@@ -33,6 +33,10 @@ pub(super) fn observe(config: &Config, services: &[ServiceSettings], is_running:
     });
     let mut ports: Vec<Port> = own.collect();
     let [tcp, udp] = [TCP, UDP].map(|it| if is_running { own_listening_ports(it) } else { BTreeSet::new() });
+    if let Some(address) = config.dns.as_ref().map(|dns| dns.listen) {
+        let found = port("DNS".to_owned(), false, address, tcp.contains(&address.port()));
+        ports.push(Port { is_optional: true, ..found });
+    }
     for service in services {
         let forward = |is_udp, address: SocketAddr, ours: &BTreeSet<u16>| {
             port(format!("service {}", service.name), is_udp, address, ours.contains(&address.port()))
@@ -57,7 +61,7 @@ fn port(purpose: String, is_udp: bool, address: SocketAddr, is_ours: bool) -> Po
             Err(kind) => PortState::Unusable(kind),
         }
     };
-    Port { purpose, is_udp, address, state }
+    Port { purpose, is_udp, address, state, is_optional: false }
 }
 
 /// The ports on which this process listens.
@@ -92,6 +96,19 @@ mod tests {
         let ports = own_listening_ports(TCP);
         assert!(ports.contains(&listener.local_addr().unwrap().port()));
         assert!(!ports.contains(&client.local_addr().unwrap().port()));
+    }
+
+    #[test]
+    fn the_tcp_port_of_the_dns_server_is_checked() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut config = Config::new(String::new(), String::new(), Vec::new());
+        config.dns = Some(crate::config::DnsConfig {
+            listen: listener.local_addr().unwrap(),
+            zone: "home.example".to_owned(),
+        });
+        let found = |is_running| observe(&config, &[], is_running).into_iter().find(|port| !port.is_udp);
+        assert!(matches!(found(true), Some(Port { state: PortState::Ours, .. })));
+        assert!(matches!(found(false), Some(Port { state: PortState::InUse, is_optional: true, .. })));
     }
 
     #[test]

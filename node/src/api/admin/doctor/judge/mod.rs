@@ -48,7 +48,7 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
     findings.extend(tools(facts));
     findings.push(memory(facts));
     findings.extend(facts.volumes.iter().map(space));
-    findings.extend(facts.ports.iter().map(port));
+    findings.extend(facts.ports.iter().map(|it| port(it, facts.is_running)));
     let is_storage_only = matches!(facts.keys, Some(Keys::Usable { is_storage_only: true }));
     findings.extend(facts.services.iter().map(|service| ability(service, is_storage_only)));
     for (service, what) in &facts.problems {
@@ -215,11 +215,14 @@ fn space(volume: &Volume) -> Finding {
     }
 }
 
-fn port(port: &Port) -> Finding {
+fn port(port: &Port, is_running: bool) -> Finding {
     let (protocol, flag) = if port.is_udp { ("UDP", 'u') } else { ("TCP", 't') };
     let what = |state: &str| format!("{protocol} {} for {} {state}", port.address, port.purpose);
     let (state, fix) = match port.state {
         PortState::Ours => return Finding::ok("port", what("is open")),
+        PortState::Free if port.is_optional && is_running => {
+            ("could not be opened when the node started".to_owned(), "restart the node".to_owned())
+        }
         PortState::Free => return Finding::ok("port", what("is free")),
         PortState::InUse => (
             "is in use by another program".to_owned(),
@@ -239,6 +242,9 @@ fn port(port: &Port) -> Finding {
         ),
         PortState::Unusable(kind) => (format!("cannot be used: {kind}"), "choose another address".to_owned()),
     };
+    if port.is_optional {
+        return Finding::warning("port", what(&state), fix);
+    }
     Finding::failure("port", what(&state), fix)
 }
 

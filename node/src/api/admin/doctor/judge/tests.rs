@@ -30,6 +30,7 @@ fn healthy() -> Facts {
             is_udp: true,
             address,
             state: PortState::Ours,
+            is_optional: false,
         }],
         keys: Some(Keys::Usable { is_storage_only: false }),
         foreign_file: None,
@@ -172,4 +173,13 @@ fn a_path_is_shown_and_a_sole_relay_is_a_warning() {
     let findings = judge(&facts);
     assert!(findings.iter().any(|it| it.what.contains("b (relayed by c) answers")), "{findings:?}");
     assert!(findings.contains(&Finding::warning("relay", "c is alone", "add one")), "{findings:?}");
+}
+
+#[test]
+fn a_port_that_the_daemon_can_do_without_is_a_warning() {
+    for (state, fix) in [(PortState::InUse, "stop the program"), (PortState::Free, "restart the node")] {
+        assert_fault("port", Level::Warning, fix, |facts| {
+            (facts.ports[0].state, facts.ports[0].is_optional) = (state, true);
+        });
+    }
 }
