@@ -112,16 +112,7 @@ pub(super) fn describe(all: &[Found]) -> String {
         let time = time_ms
             .and_then(|ms| jiff::Timestamp::try_from(UNIX_EPOCH + Duration::from_secs(ms / 1_000)).ok());
         let result = match outcome {
-            Outcome::Resumes if needs_allow.is_empty() && *has_log => {
-                format!(
-                    "resumes; if synchronous, after `snapctl service take-over {service} --accept-data-loss`"
-                )
-            }
-            Outcome::Resumes if needs_allow.is_empty() => "resumes".to_owned(),
-            Outcome::Resumes => {
-                let names: Vec<&str> = needs_allow.iter().map(|consent| consent.as_str()).collect();
-                format!("WAITS: add `allow = {names:?}` at the top of the configuration, and reload the node")
-            }
+            Outcome::Resumes => steps_to_resume(service, needs_allow, *has_log),
             Outcome::Deleted => format!("is deleted; `snapctl service undelete {service}` restores it"),
             Outcome::DataOnly => {
                 "data only: use `snapctl gather`, or `snapctl service add` to run it".to_owned()
@@ -136,4 +127,39 @@ pub(super) fn describe(all: &[Found]) -> String {
         ]);
     }
     text::table(&rows)
+}
+
+/// What the operator must do before a recovered service runs.
+fn steps_to_resume(service: &ServiceName, needs_allow: &BTreeSet<Consent>, has_log: bool) -> String {
+    let take_over = format!("`snapctl service take-over {service} --accept-data-loss`");
+    let names: Vec<&str> = needs_allow.iter().map(|consent| consent.as_str()).collect();
+    let allow =
+        format!("WAITS: add `allow = {names:?}` at the top of the configuration, and reload the node");
+    match (names.is_empty(), has_log) {
+        (true, false) => "resumes".to_owned(),
+        (true, true) => format!("resumes; if synchronous, after {take_over}"),
+        (false, false) => allow,
+        (false, true) => format!("{allow}; if synchronous, then run {take_over}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn consent_and_takeover_are_each_named_when_they_are_needed() {
+        for (needs_consent, has_log) in [(false, false), (false, true), (true, false), (true, true)] {
+            let text = describe(&[Found {
+                service: "db".parse().unwrap(),
+                outcome: Outcome::Resumes,
+                snapshot: None,
+                time_ms: None,
+                needs_allow: needs_consent.then_some(Consent::Outbound).into_iter().collect(),
+                has_log,
+            }]);
+            assert_eq!(text.contains(r#"allow = ["outbound"]"#), needs_consent, "{text}");
+            assert_eq!(text.contains("take-over db --accept-data-loss"), has_log, "{text}");
+        }
+    }
 }
