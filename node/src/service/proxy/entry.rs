@@ -248,3 +248,29 @@ impl Drop for Connection {
         });
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncWriteExt;
+
+    use super::*;
+
+    /// Such a connection once counted for as long as it was open, and let a minority take over.
+    #[tokio::test]
+    async fn an_idle_connection_is_not_a_waiting_client() {
+        let shared = Arc::new(SharedEntry::default());
+        let number = shared.with(|entry| entry.open("192.0.2.1:4000".parse().unwrap(), 25));
+        let mut connection = Connection { shared: shared.clone(), number };
+        connection.write_all(b"needs no reply").await.unwrap();
+        assert!(shared.has_waiting());
+
+        shared.change(|state| state.asked = state.asked.map(|at| at.checked_sub(CLIENT_HOLD).unwrap()));
+        assert!(shared.with(|entry| entry.has_waiting()), "the guest has not answered");
+        assert!(!shared.has_waiting());
+
+        connection.write_all(b"request").await.unwrap();
+        assert!(shared.has_waiting());
+        drop(connection);
+        assert!(!shared.has_waiting());
+    }
+}
