@@ -337,3 +337,27 @@ fn udp_forwards_and_client_options_are_written_for_each_node_and_reported() {
     let (code, reported, _) = run(format!("service check --config {first}"));
     assert!(code == Some(1) && reported.contains("port 127.9.1.1:5354/udp: in use"), "{reported}");
 }
+
+#[test]
+fn a_check_warns_when_the_files_differ_in_durability() {
+    let bench = Bench::new();
+    let (configs, kernel) = (planned(&bench), bench.write("kernel", b"never booted"));
+    let paths: Vec<&str> = configs.iter().map(|path| path.to_str().unwrap()).collect();
+    for (path, mode) in paths.iter().zip(["sync", "sync", "async"]) {
+        let service = format!(
+            "\n[[services]]\nname = 'db'\nfirst-server = 'node-1'\ndurability = '{mode}'\n\
+             [services.vm]\nmemory = '128MiB'\nkernel = {kernel:?}\n"
+        );
+        fs::write(path, fs::read_to_string(path).unwrap() + &service).unwrap();
+    }
+    let (_, reported, errors) = run(&[
+        "--json", "service", "check", "--config", paths[0], "--config", paths[1], "--config", paths[2],
+    ]);
+    let found: [Value; 3] = serde_json::from_str(&reported).unwrap_or_else(|_| panic!("{reported}{errors}"));
+    let warnings = found.map(|node| node["warnings"].to_string());
+    assert!(!warnings[..2].concat().contains("differs"), "{reported}");
+    assert!(
+        warnings[2].contains("differs from that on node-1: durability async instead of sync"),
+        "{reported}"
+    );
+}

@@ -2,6 +2,7 @@
 
 mod addresses;
 mod clients;
+pub(crate) mod comparison;
 mod consent;
 mod created;
 mod dns;

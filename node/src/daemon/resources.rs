@@ -12,15 +12,14 @@ use tokio_util::task::TaskTracker;
 
 use super::wanted::Wanted;
 use crate::api::table::ServiceTable;
+use crate::config::comparison::definition_of;
 use crate::config::drivers::{driver_of, gateway_of, machine_of, may_have_gateway};
 use crate::config::{NodeSettings, ServiceSettings};
 use crate::events::{EventLog, Happening};
 use crate::logic::MachineConfig;
 use crate::names::Names;
 use crate::replica::log::LogReplicas;
-use crate::service::{
-    self, DrillSettings, Helper, Prober, ReserveDisk, ServiceParts, ServicePolicy, VmSettings,
-};
+use crate::service::{DrillSettings, Helper, Prober, ReserveDisk, ServiceParts, ServicePolicy, VmSettings};
 
 pub(super) struct Resources {
     pub(super) config: Arc<NodeSettings>,
@@ -71,7 +70,7 @@ impl Resources {
             kind: service.kind,
             disk: self.disk.clone(),
             logs: self.logs.clone(),
-            definition: service::definition_of(service),
+            definition: definition_of(service),
             standbys: match service.is_created {
                 true => Vec::new(),
                 false => config.nodes.iter().map(|entry| entry.id).filter(|id| *id != node).collect(),

@@ -27,7 +27,7 @@ pub(crate) use driver::{ServiceParts, ServicePolicy, ServiceTask, start};
 pub(crate) use handle::{Endpoints, ServiceHandle};
 pub(crate) use jobs::drill::DrillSettings;
 pub(crate) use jobs::hook::{Hook, run_hook};
-pub(crate) use jobs::host::{ReserveDisk, definition_of, printable};
+pub(crate) use jobs::host::{ReserveDisk, printable};
 pub(crate) use jobs::merge::Helper;
 pub(crate) use jobs::probe::Prober;
 pub(crate) use proxy::{ClientPort, DatagramSocket, Uplink, serve_clients, serve_forwarded, serve_tunnel};

@@ -57,7 +57,9 @@ pub(super) fn run(args: CheckArgs, selection: &Selection, output: &Output) -> Re
             }
             _ => check_host(service),
         };
-        found.push(explain(config, service, &host, is_registered(config, service, output)));
+        let mut explanation = explain(config, service, &host, is_registered(config, service, output));
+        explanation.warnings.extend(difference(config, service, &wanted));
+        found.push(explanation);
         cached = Some((service.clone(), host));
     }
     output.result(&found, |found| {
@@ -67,6 +69,18 @@ pub(super) fn run(args: CheckArgs, selection: &Selection, output: &Output) -> Re
         found.iter().map(Explanation::describe).collect::<Vec<_>>().join("\n")
     })?;
     Ok(u8::from(found.iter().any(|explanation| !explanation.problems.is_empty())))
+}
+
+/// How a service differs from its definition in the first configuration of its cluster that has it.
+fn difference(
+    config: &Config,
+    service: &ServiceSettings,
+    all: &[(Config, ServiceSettings)],
+) -> Option<String> {
+    let (node, first) =
+        all.iter().find(|(node, it)| node.cluster == config.cluster && it.name == service.name)?;
+    let what = service.difference_from(first)?;
+    Some(format!("its definition differs from that on {}: {what}", node.name))
 }
 
 fn chosen(config: &NodeSettings, name: Option<&ServiceName>) -> Result<Vec<ServiceSettings>, Failure> {

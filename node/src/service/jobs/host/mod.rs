@@ -1,6 +1,5 @@
 //! Tracks whether this node and its peers could take over a service, and evacuates a primary whose disk is full.
 
-mod definition;
 mod monitor;
 mod reserve;
 
@@ -12,11 +11,10 @@ use sustain_store::error_chain;
 use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 
-use self::definition::difference;
-pub(crate) use self::definition::{Definition, definition_of};
 use self::monitor::{Findings, Orders, check_machine, monitor_host};
 pub(crate) use self::reserve::ReserveDisk;
 use super::Context;
+use crate::config::comparison::{Definition, difference};
 use crate::logic::{Machine, Role};
 use crate::service::status::Standby;
 use crate::service::types::{ProblemKind, VmSettings, with_hardware};
@@ -190,7 +188,8 @@ impl Host {
         }
         let theirs = primary.and_then(|node| machine.last_view(&node)).map(|view| &view.readiness);
         if primary.is_some() {
-            self.difference = theirs.and_then(|theirs| difference(&self.definition(), &theirs.definition));
+            let found = theirs.and_then(|theirs| difference(&self.definition(), &theirs.definition));
+            self.difference = found.map(|what| format!("its definition differs from the primary's: {what}"));
         }
         let problem = primary.zip(theirs.and_then(|theirs| theirs.problem.as_deref()));
         let problem =

@@ -2,7 +2,7 @@
 
 use sustain_proto::human::Size;
 
-use crate::config::ServiceSettings;
+use super::ServiceSettings;
 
 /// Names and values. Paths and addresses are left out, because they may differ.
 pub(crate) type Definition = Vec<(String, String)>;
@@ -37,11 +37,19 @@ pub(crate) fn definition_of(service: &ServiceSettings) -> Definition {
 }
 
 /// Describes the settings that both have and that differ.
-pub(super) fn difference(own: &Definition, primary: &Definition) -> Option<String> {
+pub(crate) fn difference(own: &Definition, other: &Definition) -> Option<String> {
     let differs = |(name, value): &(String, String)| {
-        let (_, theirs) = primary.iter().find(|(other, theirs)| other == name && theirs != value)?;
+        let (_, theirs) = other.iter().find(|(key, theirs)| key == name && theirs != value)?;
         Some(format!("{name} {value} instead of {theirs}"))
     };
     let all: Vec<String> = own.iter().filter_map(differs).collect();
-    (!all.is_empty()).then(|| format!("its definition differs from the primary's: {}", all.join(", ")))
+    (!all.is_empty()).then(|| all.join(", "))
+}
+
+impl ServiceSettings {
+    /// Describes the settings that must be equal on all nodes and are not, such as `durability sync instead of async`.
+    #[must_use]
+    pub fn difference_from(&self, other: &Self) -> Option<String> {
+        difference(&definition_of(self), &definition_of(other))
+    }
 }
