@@ -21,7 +21,7 @@ use crate::exit_codes::EXIT_CODES;
 pub(crate) struct Cli {
     /// Use the store in this directory, without a daemon
     ///
-    /// Applies to push, gather, rebase, gc, pin, pins, unpin, log, verify, upgrade, mount, cat, diff and key.
+    /// Applies to push, gather, rebase, gc, pin, pins, unpin, log, verify, upgrade, mount, cat, diff, export and key.
     #[arg(long, global = true, value_name = "DIR", conflicts_with = "config", help_heading = GLOBAL)]
     pub(crate) store: Option<PathBuf>,
 

@@ -15,8 +15,9 @@ use crate::output::Output;
 /// Starts a cluster of processes on loopback and a virtual machine on the first node. Its service counts requests in
 /// memory only, and a client sends requests through another node. The demo then kills the primary's daemon and QEMU
 /// with SIGKILL. The standbys detect the failure and elect a new primary, which restores a snapshot and replays the
-/// checkpoint log. The demo fails if any count that the client had received is lost. All processes and files are
-/// removed on exit, including after Ctrl-C.
+/// checkpoint log. One more connection stays open throughout, and the new primary answers on it. The demo fails if
+/// that connection or any count that the client had received is lost. All processes and files are removed on exit,
+/// including after Ctrl-C.
 ///
 /// The demo needs neither root nor a network. It builds its guest from this machine's kernel. If there is no QEMU or
 /// no readable kernel, it says so and runs the service as a plain process, in asynchronous mode.

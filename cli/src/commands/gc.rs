@@ -17,8 +17,8 @@ use crate::text;
 ///
 /// Without a rule, all snapshots are kept. The newest snapshot, the newest durable one, heads that lost an election,
 /// and pinned snapshots are always kept. Other commands can run concurrently, and Ctrl-C leaves the store unchanged.
-/// A service in a node's configuration is collected by its primary, using the rules configured there. See
-/// docs/operations/gc.md.
+/// A service that the cluster runs, whether created or configured, is collected by its primary under the service's own
+/// rules. See docs/operations/gc.md.
 ///
 /// Example: snapctl --store ./states gc mail --keep-last 3 --keep-daily 7 --dry-run
 #[derive(Debug, Args)]

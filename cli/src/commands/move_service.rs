@@ -21,7 +21,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Move a service to another node
 ///
 /// No data is lost: the primary takes a final snapshot, the new primary resumes from it, and clients wait in the
-/// meantime. Use it before maintenance, for example. Run this command on any node.
+/// meantime. Use it before maintenance, for example. Run this command on any node. If the new node is still starting
+/// the service, the command waits up to 10 s for it.
 ///
 /// Example: snapctl move mail attic --config node-1/config.toml
 #[derive(Debug, Args)]

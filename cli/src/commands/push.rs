@@ -38,7 +38,7 @@ use crate::text;
 ///
 /// With --store, the store is created if necessary. Otherwise the node stores the snapshot and replicates it in the
 /// background; use --wait to wait for replication. An installed node cannot read your files, so the command copies
-/// them to /var/cache/sustain for the time of the push.
+/// them to /var/cache/sustain for the time of the push. It reads and copies them in full, even with --changed.
 ///
 /// Example: snapctl --store ./states push mail --region ram=ram.img --region disk0=disk.img
 #[derive(Debug, Args)]

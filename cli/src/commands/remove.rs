@@ -14,8 +14,8 @@ use crate::target::Selection;
 /// Remove a node from the cluster permanently
 ///
 /// All nodes refuse the removed node from then on; if it is running, it is notified and stops. Its key can never
-/// rejoin, so the machine must join with a new one. Nodes that it admitted remain members. Run this command on any
-/// other node.
+/// rejoin, so the machine must join with a new one. Nodes that it admitted remain members if this node already
+/// knows them; any others are removed with it. Run this command on any other node.
 ///
 /// Example: snapctl remove attic --config node-1/config.toml
 #[derive(Debug, Args)]

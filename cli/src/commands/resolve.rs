@@ -17,8 +17,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Settle a conflict or rollback by choosing the branch that continues
 ///
 /// If the snapshot belongs to the running branch, the service keeps running. Otherwise it is restored from the newest
-/// snapshot of the chosen branch, and open connections end. Nothing is deleted: every node pins the other branches, and
-/// resolving to a pinned snapshot switches back. Run it at any node; `snapctl status` names the snapshots.
+/// snapshot of the chosen branch, and connections that this snapshot cannot continue are reset. Nothing is deleted:
+/// every node pins the other branches, and resolving to a pinned snapshot switches back. Run it at any node; `snapctl
+/// status` names the snapshots.
 ///
 /// Example: snapctl resolve shop --keep 9e1976efc0ce
 #[derive(Debug, Args)]

@@ -46,9 +46,10 @@ const IDENTITY: [&str; 4] = ["node.key", "node.roster", "node.invitations", "nod
 /// Use this when all nodes are lost. The store may be that of any node, including a storage-only one; its
 /// configuration and key are not needed. The recovery file comes from `snapctl key export --recovery`.
 ///
-/// This machine becomes the only node of a new cluster, and resumes each service from its newest snapshot. Add further
-/// machines with `snapctl invite` and `snapctl join`. The former nodes cannot take part: if any of them comes back,
-/// the services run twice.
+/// This machine becomes the only node of a new cluster, and resumes each service from its newest snapshot. A
+/// synchronous service waits until you run `snapctl service take-over NAME --accept-data-loss`. Add further machines
+/// with `snapctl invite` and `snapctl join`. The former nodes cannot take part: if any of them comes back, the services
+/// run twice.
 ///
 /// The store is copied to /var/lib/sustain/store, unless it is there already, and the node is installed and started
 /// as by `snapctl init`. With --dir, the command installs nothing. It exits with 3 if some service is not recovered.

@@ -17,9 +17,10 @@ use crate::text;
 
 /// Return a service to an earlier snapshot
 ///
-/// The service gets the memory, disk, hardware and power state of the snapshot, and open connections end. The state
-/// that it leaves is pinned on every node, and a rollback to that pin undoes this one. A time selects the newest
-/// snapshot up to then, which may be much older; the command shows it before it asks. Run it at any node.
+/// The service gets the memory, disk, hardware and power state of the snapshot. Connections that the snapshot cannot
+/// continue are reset, including all that have carried data since. The state that the service leaves is pinned on every
+/// node, and a rollback to that pin undoes this one. A time selects the newest snapshot up to then, which may be much
+/// older; the command shows it before it asks. Run it at any node.
 ///
 /// Example: snapctl rollback web --to '10m ago'
 #[derive(Debug, Args)]

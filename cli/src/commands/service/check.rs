@@ -19,6 +19,9 @@ use crate::target::Selection;
 ///
 /// Checks the configured services, or the service that the options describe, with the same validation as `service
 /// add`. Starts and changes nothing. Exits with 1 if a service cannot run on this node.
+///
+/// With several --config, it warns if the files differ in a setting that must be equal on all nodes, such as the
+/// durability.
 #[derive(Debug, Args)]
 pub(crate) struct CheckArgs {
     /// Service name [default: all configured services]

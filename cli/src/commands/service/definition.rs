@@ -81,7 +81,8 @@ pub(crate) struct DefinitionArgs {
 
     /// Number of node losses that a durable snapshot survives, besides the primary [default: 1]
     ///
-    /// For a created service the default falls to 0 while only two nodes are reachable.
+    /// For a created service the default falls to 0 while only two nodes are reachable. With sync, the tolerance
+    /// applies only to snapshots: replies wait for a majority of the voters, whatever its value.
     #[arg(long, value_name = "N")]
     tolerance: Option<u32>,
 
@@ -115,11 +116,13 @@ pub(crate) struct DefinitionArgs {
     /// File with the service's own secret, mode 0600 [default: derive the key from the cluster secret]
     ///
     /// A node without the file stores the service's snapshots but cannot read them. `snapctl key change` and `snapctl
-    /// key export` create such files. A created service needs none: it always has its own key.
+    /// key export` create such files. `service create` refuses this option: a created service always has its own key.
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
 
-    /// Node that first starts the service [default: the node of the first --config]
+    /// Node that first starts the service [default: the node of the first --config; for `service create`, this node]
+    ///
+    /// `service create` starts the service on this node, and then moves it to NODE.
     #[arg(long, value_name = "NODE")]
     first_server: Option<String>,
 }

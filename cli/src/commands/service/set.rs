@@ -45,7 +45,8 @@ pub(crate) struct SetArgs {
     /// Service name
     name: ServiceName,
 
-    /// Forward a port, with /udp for UDP, replacing any with the same host or guest port (can be repeated)
+    /// Forward a port, with /udp for UDP, replacing any of that protocol with the same host or guest port (can be
+    /// repeated)
     #[arg(long = "forward", value_name = "[HOST:]GUEST")]
     forwards: Vec<ForwardArg>,
 
