@@ -59,6 +59,26 @@ pub enum Call {
     },
 }
 
+impl Call {
+    /// The wire version that introduced the call. It is not sent to older peers.
+    #[must_use]
+    pub const fn since(&self) -> u16 {
+        // The match is exhaustive, so that a new variant must declare its version.
+        match self {
+            Self::View(_)
+            | Self::Arbitrate(_)
+            | Self::Resolve { .. }
+            | Self::Probe { .. }
+            | Self::Control(_)
+            | Self::Describe
+            | Self::StoreFormat(_)
+            | Self::Log
+            | Self::Tunnel { .. }
+            | Self::Client { .. } => 5,
+        }
+    }
+}
+
 fn control_bytes<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
     crate::bounded::list::<D, u8, { crate::limits::CONTROL_FRAME_BYTES_MAX }>(deserializer)
 }
@@ -130,7 +150,8 @@ impl AnyRequest {
     pub const fn since(&self) -> u16 {
         match self {
             Self::Request(request) => request.since(),
-            Self::Call(..) | Self::Definitions(_) => 5,
+            Self::Call(_, call) => call.since(),
+            Self::Definitions(_) => 5,
         }
     }
 

@@ -6,7 +6,7 @@
 
 use super::{Lane, Message, Request};
 
-/// The newest wire version that this build supports. `CONTRIBUTING.md` says when to raise it.
+/// The newest wire version that this build supports. `docs/reference/wire.md` says when to raise it.
 pub const WIRE_VERSION: u16 = 5;
 
 /// The oldest wire version that this build supports: the predecessor of [`WIRE_VERSION`].

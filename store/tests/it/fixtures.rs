@@ -80,7 +80,7 @@ fn build(dir: &Path) {
     ["journal", "reserve"].into_iter().for_each(|name| fs::remove_file(dir.join(name)).unwrap());
 }
 
-/// Once format 2 is released, a failure here means that the change needs a new format.
+/// Format 2 is frozen: a failure here means that the change needs a new format.
 #[test]
 fn the_format_2_fixture_is_read() {
     let fixture = fixture("store-v2");
