@@ -23,6 +23,9 @@ mod daemon;
 pub mod definitions;
 pub mod events;
 mod failure;
+#[cfg(test)]
+#[path = "../../testdata/frozen/mod.rs"]
+mod frozen;
 pub mod limits;
 pub mod logic;
 mod names;

@@ -2,6 +2,9 @@
 
 mod capacity;
 mod damage;
+#[path = "../../../testdata/frozen/mod.rs"]
+mod frozen;
+mod golden;
 mod image;
 mod lan;
 mod random;

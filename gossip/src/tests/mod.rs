@@ -7,6 +7,8 @@ mod connections;
 mod duplicates;
 mod format_2;
 mod forwarding;
+#[path = "../../../testdata/frozen/mod.rs"]
+pub(crate) mod frozen;
 mod gathering;
 mod harness;
 mod liars;

@@ -329,3 +329,36 @@ fn a_busy_guest_rests_in_proportion_to_the_usual_checkpoint() {
     pace.failed(ms(2_000));
     assert_eq!((pace.due(false), pace.due(true)), (ms(2_000), ms(2_000)));
 }
+
+/// Payloads are only replayed, because another version of zstd may compress differently.
+#[test]
+fn payloads_are_frozen() {
+    let first = Regions::from([(name("ram"), vec![7; 2 * CHUNK_BYTES]), (name("state"), vec![8; 10])]);
+    let changes: [fn(&mut Regions); 3] = [
+        |it| it.get_mut(&name("ram")).unwrap()[CHUNK_BYTES - PAGE_BYTES..][..2 * PAGE_BYTES].fill(1),
+        |it| it.get_mut(&name("ram")).unwrap()[CHUNK_BYTES + 5] = 2,
+        |it| it.get_mut(&name("state")).unwrap().extend([3; 5]),
+    ];
+    let (mut writer, mut state) = (overlay(41, &first), first.clone());
+    let (written, states): (Vec<_>, Vec<_>) = changes
+        .iter()
+        .map(|change| {
+            change(&mut state);
+            let (mut capture, changed) = (Capture::default(), 61_440..69_632);
+            let changed = Some(std::slice::from_ref(&changed));
+            capture.add(&writer, &name("ram"), &Bytes(&state[&name("ram")]), changed).unwrap();
+            capture.add(&writer, &name("state"), &Bytes(&state[&name("state")]), None).unwrap();
+            (writer.commit(capture, &key(1, 2)).unwrap(), state.clone())
+        })
+        .unzip();
+    let payloads = super::frozen::samples("checkpoint", &written);
+    let (mut reader, mut base) = (overlay(41, &first), Stored(&first, key(1, 2)));
+    let plain = crate::checkpoint::codec::decrypt(&payloads[1], &mut base).unwrap();
+    assert_eq!(plain.last(), Some(&0), "the second sample must have a page that is XORed");
+    for (payload, state) in payloads.into_iter().zip(states) {
+        let position = Position { term: term(1), index: 1 };
+        let header = Header { position, previous: [0; 32], voters: Vec::new(), snapshot: None };
+        reader.replay(&Entry::new(header, payload), &mut base).unwrap();
+        assert!(apply(&first, &reader.changes()) == state);
+    }
+}

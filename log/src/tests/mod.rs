@@ -2,6 +2,9 @@
 
 mod checkpoints;
 mod crashes;
+#[path = "../../../testdata/frozen/mod.rs"]
+mod frozen;
+mod golden;
 #[path = "../../../store/tests/it/power_cut.rs"]
 mod power_cut;
 mod protocol;

@@ -219,6 +219,14 @@ mod tests {
         RecoveryFile::of(&settings, keys)
     }
 
+    /// The sample is only read, because later versions may write more settings.
+    #[test]
+    fn the_format_is_frozen() {
+        let bytes =
+            crate::frozen::samples("recovery-file", &[file().format().unwrap().into_bytes()]).remove(0);
+        assert_eq!(RecoveryFile::parse(&String::from_utf8(bytes).unwrap()), Ok(file()));
+    }
+
     #[test]
     fn a_file_survives_being_copied_as_text() {
         let text = file().format().unwrap();

@@ -1,5 +1,7 @@
 //! Tests of registries that exchange facts over real connections, without services.
 
+mod golden;
+
 use std::net::UdpSocket;
 use std::num::NonZeroU16;
 use std::sync::Arc;

@@ -7,7 +7,10 @@
 mod calls;
 mod format_2;
 mod frames;
+#[path = "../../../testdata/frozen/mod.rs"]
+mod frozen;
 mod golden;
+mod golden_calls;
 mod grid;
 mod ids;
 mod limits;

@@ -11,6 +11,8 @@ pub(crate) mod host;
 mod probe;
 mod router;
 mod socket;
+#[cfg(test)]
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};

@@ -3,6 +3,8 @@
 
 mod client;
 mod envelope;
+#[cfg(test)]
+mod tests;
 
 pub(crate) use client::{ControlClient, SendError};
 pub(crate) use envelope::{ControlServer, PAYLOAD_BYTES_MAX, Topic};

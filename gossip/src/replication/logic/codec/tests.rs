@@ -228,6 +228,18 @@ fn receipt() -> Receipt {
 }
 
 #[test]
+fn receipts_staged_entries_and_coded_pages_are_frozen() {
+    use crate::tests::frozen::assert_values;
+
+    let (packs, plain) = (entry(0, 0, 1).packs, Receipt { transfer: None, ..receipt() });
+    let staged = Entry::staged(&entry(6, 10, 0), vec![Pack::list(PackId::of(b"list"), 9, &packs)]);
+    let page = Page { catalog: catalog(vec![staged]), entries: 1, since: None, kept: Ranges::default() };
+    let frames = [Frame::Receipt(receipt()), Frame::Receipt(plain), Message::Catalog(Box::new(page)).into()];
+    assert_values("replication-frame", &frames, |it| it.encode().unwrap(), |it| Frame::decode(it).unwrap());
+    assert_values("coded-page", &[packs], |it| encode_list(it).unwrap(), |it| decode_list(it).unwrap());
+}
+
+#[test]
 fn wire_version_4_gets_neither_receipts_nor_format_2() {
     let frame = Frame::Receipt(receipt());
     assert_eq!(Frame::decode(&frame.encode().unwrap()).unwrap(), frame);
