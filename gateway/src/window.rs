@@ -50,7 +50,8 @@ pub(crate) struct Backlog {
     limit: u64,
     /// Where and when the current round began. A round ends when `limit` bytes have been confirmed.
     round: (u64, u64),
-    /// The shortest round, which stands for the delay of a commit and a round trip.
+    /// The shortest round, which stands for the delay of a commit and a round trip. It is measured anew at the least
+    /// limit, because that delay can grow.
     shortest_ms: u64,
 }
 
@@ -69,7 +70,8 @@ impl Backlog {
         if bytes < self.limit {
             return;
         }
-        self.shortest_ms = self.shortest_ms.min(took_ms);
+        self.shortest_ms =
+            if self.limit == WINDOW_BYTES_MIN { took_ms } else { self.shortest_ms.min(took_ms) };
         let wanted = bytes.saturating_mul(BACKLOG_MS.max(self.shortest_ms.saturating_mul(2))) / took_ms;
         self.limit = wanted.min(2 * self.limit).clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX);
         self.round = (confirmed, now_ms);

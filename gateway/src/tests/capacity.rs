@@ -132,13 +132,14 @@ fn a_silent_entry_node_leaves_room_for_the_output_of_others() {
 /// bytes per millisecond that arrive in the second half, and the most unconfirmed output in that time.
 fn download(bytes_per_ms: usize, delay_ms: u64) -> (usize, usize) {
     const STEP_MS: u64 = 10;
-    const HALF_MS: u64 = 8_000;
+    const HALF_MS: u64 = 24_000;
     let mut rig = Rig::new();
     let (number, mut socket) = rig.connect(address(CLIENT)).unwrap();
     let (mut edge, mut link) = (socket.output + 1_000, VecDeque::new());
     let (mut arrived, mut backlog) = (0, 0);
     while rig.now_ms < 2 * HALF_MS {
-        rig.now_ms += STEP_MS;
+        // Everything stalls once.
+        rig.now_ms += if rig.now_ms / STEP_MS == 400 { 5_000 } else { STEP_MS };
         for frame in rig.call(|router, moment| take_frames(router.transmit(moment))) {
             let Some((_, segment)) = segment_of(&frame) else { continue };
             edge = segment.ack_number.unwrap() + (usize::from(segment.window_len) << SCALE);
