@@ -27,4 +27,4 @@ pub use channel::{CHANNEL_PORT, ChannelInput, ChannelLink};
 
 pub(crate) use clock::ClockHistory;
 pub(crate) use handle::Guest;
-pub(crate) use ports::DEVICES;
+pub(crate) use ports::{DEVICES, unplug_data};

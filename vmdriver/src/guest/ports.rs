@@ -53,6 +53,14 @@ pub(crate) fn plug_data(qmp: &mut Client) -> Result<UnixStream, QmpError> {
     plug(qmp, &DATA)
 }
 
+/// Removes the data port, unless a program has it open. Returns whether it did.
+pub(crate) fn unplug_data(qmp: &mut Client) -> Result<bool, QmpError> {
+    if open_ports(qmp)?.data {
+        return Ok(false);
+    }
+    qmp.execute("device_del", json!({ "id": DATA.device }), QMP_COMMAND_TIMEOUT).map(|_| true)
+}
+
 fn plug(qmp: &mut Client, port: &Port) -> Result<UnixStream, QmpError> {
     let ours = qmp.connect_chardev("chardev-add", port.chardev)?;
     let device = json!({

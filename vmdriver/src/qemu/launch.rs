@@ -21,7 +21,7 @@ use crate::driver::TrackingReport;
 use crate::error::{CheckError, ControlError, QmpError, StartError};
 use crate::firewall::{Firewall, Policy};
 use crate::gateway::Gateway;
-use crate::guest::Guest;
+use crate::guest::{Guest, unplug_data};
 use crate::limits;
 use crate::memory::page_set::PageSet;
 use crate::memory::precopy::GuestMemory;
@@ -166,6 +166,22 @@ impl Machine {
         let plugged = self.guest.plug_data(&mut self.qmp);
         plugged.map_err(|source| start_failure(&self.process, "adding a serial port", source))?;
         description.has_data_port = true;
+        Ok(())
+    }
+
+    /// Adds or removes the data port of a guest that has just resumed.
+    pub(crate) fn fit_data_port(
+        &mut self,
+        is_allowed: bool,
+        description: &mut MachineDescription,
+    ) -> Result<(), StartError> {
+        if is_allowed && !description.has_data_port {
+            self.add_data_port(description)?;
+        } else if !is_allowed && description.has_data_port {
+            let removed = unplug_data(&mut self.qmp);
+            description.has_data_port =
+                !removed.map_err(|source| start_failure(&self.process, "removing a serial port", source))?;
+        }
         Ok(())
     }
 

@@ -231,9 +231,7 @@ impl Restore {
             .execute("cont", json!({}), limits::QMP_COMMAND_TIMEOUT)
             .map_err(|source| start_failure(&machine.process, "resuming the restored guest", source))?;
         let timings = ResumeTimings { start_ms, load_ms, resume_ms: clock.lap_ms() };
-        if !here.has_data_port && self.chassis.allows_data_port() {
-            machine.add_data_port(&mut here)?;
-        }
+        machine.fit_data_port(self.chassis.allows_data_port(), &mut here)?;
         machine.guest.restored(&mut machine.qmp, saved.clock);
         tracing::info!(%service, pid = machine.process.pid(), accel = here.accel, "VM restored");
         Ok((Running::new(machine, memory, Origin::Incoming), here, timings))

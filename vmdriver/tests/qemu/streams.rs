@@ -15,6 +15,9 @@ use crate::support::{BOOT_TIMEOUT, emulated_spec, wait_for_agent};
 
 const KIND_OF_INPUT: &str = "[ -p /proc/self/fd/0 ] && echo pipe || echo file; cat";
 
+/// Reads in a process group of its own, as a command under `su` or `timeout` does.
+const IMPORT: &str = "setsid sh -c 'wc -c >/tmp/count; touch /tmp/complete'; exit";
+
 fn stream_from(
     agent: &dyn GuestAgent,
     script: &str,
@@ -69,7 +72,7 @@ fn data_is_streamed_once_a_vm_has_the_port_and_is_never_cut_short() {
     let importing = thread::scope(|scope| {
         let importing = scope.spawn(|| {
             let mut input = data.as_slice().chain(Stall(reached, released));
-            stream_from(&*agent, "wc -c >/tmp/count; touch /tmp/complete", (&mut input, 2 * data.len()))
+            stream_from(&*agent, IMPORT, (&mut input, 2 * data.len()))
         });
         has_stalled.recv().unwrap();
         history.save(&mut *vm);
@@ -81,13 +84,22 @@ fn data_is_streamed_once_a_vm_has_the_port_and_is_never_cut_short() {
     assert_eq!(stream(&*agent, aftermath, b"next").1, b"next");
     vm.stop().unwrap();
 
-    // The port is part of the saved machine, whatever the spec says. The orphan ends without another run.
+    // A port that is in use stays, whatever the spec says. The orphan ends without another run.
     spec.gateway = None;
     let mut vm = history.restore(&spec, &dir.path().join("c"), RestoreMode::AsSaved).unwrap();
     let agent = wait_for_agent(&mut *vm);
     wait_until_gone(&*agent, "wc");
     assert_eq!(stream(&*agent, aftermath, b"next").1, b"next");
     assert_eq!(stream(&*agent, KIND_OF_INPUT, b"x").1, b"pipe\nx");
+    history.save(&mut *vm);
+    vm.stop().unwrap();
+
+    // Without a gateway, a restore removes the idle port, and the next snapshot loads without it.
+    for host in ["d", "e"] {
+        let mut vm = history.restore(&spec, &dir.path().join(host), RestoreMode::AsSaved).unwrap();
+        assert_eq!(stream(&*wait_for_agent(&mut *vm), KIND_OF_INPUT, b"x").1, b"file\nx");
+        history.save(&mut *vm);
+    }
 }
 
 fn check_programs(agent: &dyn GuestAgent, data: &[u8]) {

@@ -1,6 +1,6 @@
 # shellcheck shell=sh
 # Frees the serial port named $1 and prints its device. Prints nothing if the guest cannot stream through it.
-command -v head >/dev/null && command -v setsid >/dev/null || exit 0
+head -c 1 </dev/null && command -v setsid >/dev/null || exit 0
 for entry in /sys/class/virtio-ports/*; do
     read -r name <"$entry/name" && [ "$name" = "$1" ] && port=/dev/${entry##*/}
 done

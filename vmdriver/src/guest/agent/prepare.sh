@@ -6,6 +6,7 @@ for base in "${TMPDIR:-/var/tmp}" /var/tmp /tmp /run; do
     [ -d "$base" ] && [ -w "$base" ] || continue
     for old in "$base"/sustain-run.*; do
         [ -d "$old" ] || continue
+        kill_readers "$old"
         pid=$(cat "$old/pid" 2>/dev/null)
         case $pid in
         '' | *[!0-9]*) ;;

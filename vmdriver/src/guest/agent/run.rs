@@ -14,9 +14,10 @@ use crate::driver::{GuestCommand, GuestExit};
 use crate::error::GuestError;
 use crate::limits::{self, AGENT_ANSWER_TIMEOUT};
 
-const PREPARE: &str = include_str!("prepare.sh");
+const PREPARE: &str = concat!(include_str!("readers.sh"), include_str!("prepare.sh"));
 const START: &str = include_str!("start.sh");
-const END: &str = r#"kill -KILL "-$1" 2>/dev/null || kill -KILL "$1""#;
+const END: &str =
+    concat!(include_str!("readers.sh"), r#"kill_readers "$2"; kill -KILL "-$1" || kill -KILL "$1""#);
 pub(super) const CLEAN: &str = r#"rm -rf "$1""#;
 
 /// The agent commands needed to run a program.
@@ -129,7 +130,9 @@ impl Run<'_> {
         if matches!(error, GuestError::Lost { .. }) {
             return;
         }
-        if let Err(error) = shell(&mut self.agent.lock(), END, &[&pid.to_string()], AGENT_ANSWER_TIMEOUT) {
+        if let Err(error) =
+            shell(&mut self.agent.lock(), END, &[&pid.to_string(), &self.dir], AGENT_ANSWER_TIMEOUT)
+        {
             tracing::warn!(%error, pid, "cannot kill an abandoned guest program");
         }
     }

@@ -7,7 +7,10 @@ sustain_length=$3
 shift 3
 printf '<%s>' "$sustain_nonce" >&3
 while IFS= read -r sustain_line <&3 && [ "$sustain_line" != "$sustain_nonce" ]; do :; done
-head -c "$sustain_length" <&3 | {
+# If the relay fails, the pipe stays open, so that the input does not appear to be complete.
+{ head -c "$sustain_length" || exec sleep 2147483647; } <&3 | {
+    read -r sustain_reader _ </proc/self/stat
+    echo "$sustain_reader" >"$SUSTAIN_RUN/reader"
     (exec "$@" 3>&-)
     printf '<%s>%03d' "$sustain_nonce" $?
 } | {
