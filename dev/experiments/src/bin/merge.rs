@@ -15,7 +15,7 @@ use sustain_experiments::{
 struct Options {
     #[command(flatten)]
     common: Common,
-    /// MiB of mail that the first side accepts during the partition.
+    /// MiB of mail that the second side accepts during the partition.
     #[arg(long, value_delimiter = ',', default_value = "1,10,20,50,100,200")]
     sizes: Vec<u64>,
     /// KiB per message.
@@ -24,7 +24,8 @@ struct Options {
 }
 
 const NODES: u8 = 4;
-/// The service starts on the first node.
+/// The service starts on the first node. Both sides have clients and are of equal size, so its branch continues.
+const FIRST: usize = 0;
 const SIDES: [&[u8]; 2] = [&[0, 1], &[2, 3]];
 /// The node that the first side's clients use.
 const CLIENTS: usize = 1;
@@ -66,29 +67,32 @@ fn measure(options: &Options, mib: u64) -> anyhow::Result<[Duration; 5]> {
     let mut cluster = options.common.merging_mail(NODES, INTERVAL)?;
     let smtp = cluster.port(CLIENTS, 25);
     cluster.on(CLIENTS, || wait_for_banner(smtp))?;
-    cluster.try_wait_for_durability(0, TIMEOUT)?;
+    cluster.try_wait_for_durability(FIRST, TIMEOUT)?;
     cluster.network_mut().partition(&SIDES);
     let second = cluster.wait_for("a second primary", TIMEOUT, |cluster| cluster.find_primary(2..4))?;
     let mails = (mib << 10).div_ceil(options.mail_kib);
-    cluster.on(CLIENTS, || send(smtp, mails, options.mail_kib, "alone"))?;
+    let other = cluster.port(second, 25);
+    cluster
+        .on(second, || wait_for_banner(other).and_then(|()| send(other, mails, options.mail_kib, "alone")))?;
     let monitor = cluster.on(CLIENTS, || OutageMonitor::start(smtp));
-    let seen = cluster.events(second, 0)?.last().and_then(|event| event["number"].as_u64()).unwrap_or(0);
+    cluster.on(CLIENTS, || wait_for_banner(smtp))?;
+    let seen = cluster.events(FIRST, 0)?.last().and_then(|event| event["number"].as_u64()).unwrap_or(0);
     cluster.network_mut().heal();
-    let [transfer, export, import, snapshot] = follow(&cluster, second, seen, mails)?;
+    let [transfer, export, import, snapshot] = follow(&cluster, seen, mails)?;
     Ok([transfer, export, import, snapshot, monitor.stop()?])
 }
 
-/// The time that the second primary spends in each phase until it has all messages of the first. It may merge twice:
+/// The time that the first primary spends in each phase until it has all messages of the second. It may merge twice:
 /// the snapshot that it learned of first, and then the final one.
-fn follow(cluster: &Cluster, second: usize, seen: u64, mails: u64) -> anyhow::Result<[Duration; 4]> {
+fn follow(cluster: &Cluster, seen: u64, mails: u64) -> anyhow::Result<[Duration; 4]> {
     let (mut times, mut last) = ([Duration::ZERO; 4], Instant::now());
     let deadline = last + TIMEOUT;
     let (mut exports, mut was_exporting) = (0, false);
     loop {
-        let events = cluster.events(second, seen)?;
+        let events = cluster.events(FIRST, seen)?;
         let count_of = |name: &str| events.iter().filter(|event| event["event"] == name).count();
         let (joined, merged) = (count_of("joined"), count_of("merged"));
-        let is_exporting = cluster.is_exporting(second);
+        let is_exporting = cluster.is_exporting(FIRST);
         exports += usize::from(is_exporting && !was_exporting);
         was_exporting = is_exporting;
         let phase = match () {
@@ -98,10 +102,12 @@ fn follow(cluster: &Cluster, second: usize, seen: u64, mails: u64) -> anyhow::Re
             () => 0,
         };
         times[phase] += std::mem::replace(&mut last, Instant::now()).elapsed();
-        let pop3 = cluster.port(second, 110);
-        if phase == 0 && merged > 0 && cluster.on(second, || count(pop3))? as u64 >= mails {
+        let pop3 = cluster.port(FIRST, 110);
+        if phase == 0 && merged > 0 && cluster.on(FIRST, || count(pop3))? as u64 >= mails {
             return Ok(times);
         }
+        let has_yielded = events.iter().any(|event| event["event"] == "role" && event["to"] == "merging");
+        anyhow::ensure!(!has_yielded, "the branch with the mail continues, so none of it is merged");
         anyhow::ensure!(Instant::now() < deadline, "the merge did not finish");
         std::thread::sleep(POLL_INTERVAL);
     }
