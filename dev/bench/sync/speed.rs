@@ -127,11 +127,15 @@ pub(crate) fn download(options: &Options, service: &mut Service<'_>, report: &mu
         "head -c {bytes} /dev/urandom > /var/www/html/noise; chmod 644 /var/www/html/noise; sync"
     ))?;
     service.synchronous(Place::Sites)?;
-    let mut megabits = Vec::new();
+    let (mut megabits, mut costs) = (Vec::new(), Vec::new());
     for _ in 0..options.pick(3, 1) {
         service.settle()?;
         let primary = service.primary()?;
-        let (web, started) = (service.web(primary), Instant::now());
+        let counters = || -> Outcome<[f64; 3]> {
+            let (status, sent) = (service.status()?, service.places.sites.backbone().sent_bytes(primary));
+            Ok([of_log(&status, "checkpoints"), of_log(&status, "checkpoint_bytes"), sent as f64])
+        };
+        let (before, web, started) = (counters()?, service.web(primary), Instant::now());
         let received = service.host((primary + 1) % NODES).run(move || {
             let mut stream = TcpStream::connect(web)?;
             stream.set_read_timeout(Some(TIMEOUT))?;
@@ -142,6 +146,12 @@ pub(crate) fn download(options: &Options, service: &mut Service<'_>, report: &mu
             return Err(format!("the download ended after {received} bytes").into());
         }
         megabits.push(bytes as f64 * 8.0 / 1e6 / started.elapsed().as_secs_f64());
+        costs.push((before, counters()?));
+    }
+    let names = [("checkpoints", 1), ("checkpoint_bytes_per_byte", bytes), ("link_bytes_per_byte", bytes)];
+    for (index, (name, unit)) in names.into_iter().enumerate() {
+        let growth = costs.iter().map(|(before, after)| (after[index] - before[index]) / unit as f64);
+        report.samples(name, &Vec::from_iter(growth));
     }
     let share = f64::from(UPLINK_MEGABITS) / (1.0 + REMOTE_REPLICAS);
     let ratio = report.rates("megabits_per_second", &megabits) / share;
