@@ -21,9 +21,6 @@ use crate::entry::{Entry, Hash, hash_of, hash_of_parts};
 use crate::limits::{CHECKPOINT_BYTES_MAX, LIST_MAX, PAGE_BYTES, PAYLOAD_BYTES_MAX, SMALL_REGION_BYTES_MAX};
 
 const CONTEXT: &[u8] = b"checkpoint";
-/// A checkpoint that compresses to more than this, and by less than this ratio, is searched for copies.
-const DENSE_BYTES_MIN: usize = 64 << 10;
-const DENSE_RATIO: usize = 8;
 const PAGES_MAX: usize = CHECKPOINT_BYTES_MAX / PAGE_BYTES;
 
 /// The key of a service's checkpoints.
@@ -110,19 +107,11 @@ fn is_similar(old: &[u8], new: &[u8]) -> bool {
 /// Compresses the table and the pages at these offsets.
 fn compress(table: &Table, buffer: &[u8], offsets: &[usize]) -> io::Result<Vec<u8>> {
     let table = postcard::to_allocvec(table).map_err(io::Error::other)?;
-    let bytes = table.len() + offsets.len() * PAGE_BYTES;
-    let encode = |finds_copies| {
-        let mut encoder = zstd::Encoder::new(Vec::new(), 1)?;
-        encoder.long_distance_matching(finds_copies)?;
-        encoder.set_pledged_src_size(Some(bytes as u64))?;
-        encoder.write_all(&table)?;
-        offsets.iter().try_for_each(|at| encoder.write_all(&buffer[*at..][..PAGE_BYTES]))?;
-        encoder.finish()
-    };
-    // The fast search skips over incompressible data, and so misses that a transfer's bytes are in several buffers. The
-    // thorough one is too slow for every checkpoint.
-    let frame = encode(false)?;
-    if frame.len() > DENSE_BYTES_MIN.max(bytes / DENSE_RATIO) { encode(true) } else { Ok(frame) }
+    let mut encoder = zstd::Encoder::new(Vec::new(), 1)?;
+    encoder.set_pledged_src_size(Some((table.len() + offsets.len() * PAGE_BYTES) as u64))?;
+    encoder.write_all(&table)?;
+    offsets.iter().try_for_each(|at| encoder.write_all(&buffer[*at..][..PAGE_BYTES]))?;
+    encoder.finish()
 }
 
 /// Gives a region a new size. All of its remaining chunks are in the overlay.

@@ -362,19 +362,3 @@ fn payloads_are_frozen() {
         assert!(apply(&first, &reader.changes()) == state);
     }
 }
-
-/// A download is in the guest's frames and in the gateway's blocks, cut and ordered differently.
-#[test]
-fn incompressible_data_in_two_regions_is_sent_once() {
-    let mut random = Random::new(1);
-    let data: Vec<u8> = (0..256 << 10).map(|_| random.below(256) as u8).collect();
-    let blocks: Vec<u8> = data.chunks(508).flat_map(|block| [&[1; 4], block].concat()).collect();
-    let frames: Vec<u8> = data.chunks(8_960).rev().flat_map(|frame| [frame, &[0; 3_000]].concat()).collect();
-    let changed = Regions::from([(name("network"), blocks), (name("ram"), frames)]);
-    let base: Regions = changed.iter().map(|(name, bytes)| (name.clone(), vec![0; bytes.len()])).collect();
-    let (mut primary, mut capture) = (overlay(0, &base), Capture::default());
-    changed.iter().for_each(|(name, bytes)| capture.add(&primary, name, &Bytes(bytes), None).unwrap());
-    let payload = primary.commit(capture, &key(1, 1)).unwrap();
-    assert!(payload.len() < data.len() * 5 / 4, "{} bytes for {}", payload.len(), data.len());
-    replay(0, &base, &[entry(payload, None)], key(1, 1)).unwrap();
-}
