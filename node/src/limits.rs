@@ -477,3 +477,6 @@ pub(crate) const LOG_FETCH_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The time until the first snapshot of a term that continues a log. The waiting clients are served first.
 pub(crate) const TERM_SNAPSHOT_WAIT: Duration = Duration::from_millis(600);
+
+/// A port that refuses clients at the connection limit logs that at most this often.
+pub(crate) const REFUSALS_LOG_INTERVAL: Duration = Duration::from_secs(60);

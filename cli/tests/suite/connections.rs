@@ -64,6 +64,7 @@ fn guest_answers_datagrams_and_refuses_clients_beyond_its_limit() {
     let mut clients = Vec::from([0, 1, 2].map(|node| service.echo(node)));
     // The limit applies to the service, not to each node.
     (0..3).for_each(|node| assert_refused(service.entry(node, ECHO)));
+    service.until("a warning", || service.log(1).contains("at the connection limit").then_some(()));
     clients.iter_mut().for_each(|client| client.exchange(b"still here").unwrap());
     clients.pop().unwrap().close().unwrap();
     service.until("a free place", || Echo::connect(service.entry(0, ECHO)).ok());

@@ -179,10 +179,15 @@ pub(super) struct Connection {
     number: u64,
 }
 
+/// The gateway has refused a connection.
+#[derive(Debug, thiserror::Error)]
+#[error("the service has reached its connection limit")]
+pub(super) struct Full;
+
 fn error(ending: Ending) -> io::Error {
     let (kind, why) = match ending {
         Ending::Lost => (io::ErrorKind::ConnectionAborted, "the connection cannot continue"),
-        Ending::Full => (io::ErrorKind::ConnectionAborted, "the service has as many connections as it may"),
+        Ending::Full => return io::Error::new(io::ErrorKind::ConnectionAborted, Full),
         Ending::Refused => (io::ErrorKind::ConnectionRefused, "the guest has not accepted the connection"),
         _ => (io::ErrorKind::ConnectionReset, "the guest has closed the connection"),
     };

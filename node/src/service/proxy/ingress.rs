@@ -18,6 +18,7 @@ use std::num::NonZeroU16;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use sustain_gossip::Cluster;
 use sustain_proto::ServiceName;
 use tokio::io::{AsyncWriteExt, copy_bidirectional};
@@ -28,6 +29,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::backend::connect_guest;
+use super::entry::Full;
 use super::header::proxy_header;
 use super::replay::ReplayStream;
 use super::socket::{self, ClientSocket};
@@ -66,7 +68,7 @@ pub(crate) async fn serve_clients(
     tasks: TaskTracker,
     cancel: CancellationToken,
 ) {
-    let port = Arc::new(port);
+    let (port, refusals) = (Arc::new(port), Refusals::default());
     let service = &port.service;
     let mut listener = listener;
     socket::raise_backlog(&listener);
@@ -98,14 +100,38 @@ pub(crate) async fn serve_clients(
         };
         match port.slots.clone().try_acquire_owned() {
             Ok(slot) => {
-                _ = tasks.spawn(serve(stream, Visit { port: port.clone(), address }, slot, cancel.clone()))
+                let visit = Visit { port: port.clone(), address };
+                tasks.spawn(serve(stream, visit, slot, refusals.clone(), cancel.clone()));
             }
-            Err(_) => socket::reset(&stream),
+            Err(_) => {
+                refusals.report(service);
+                socket::reset(&stream);
+            }
         }
     }
 }
 
-async fn serve(stream: TcpStream, visit: Visit, _slot: OwnedSemaphorePermit, cancel: CancellationToken) {
+/// When a port last logged that it refuses clients at the connection limit.
+#[derive(Clone, Default)]
+struct Refusals(Arc<Mutex<Option<Instant>>>);
+
+impl Refusals {
+    fn report(&self, service: &ServiceName) {
+        let mut logged = self.0.lock();
+        if logged.is_none_or(|at| at.elapsed() >= limits::REFUSALS_LOG_INTERVAL) {
+            *logged = Some(Instant::now());
+            tracing::warn!(%service, "refusing clients at the connection limit; see max-connections");
+        }
+    }
+}
+
+async fn serve(
+    stream: TcpStream,
+    visit: Visit,
+    _slot: OwnedSemaphorePermit,
+    refusals: Refusals,
+    cancel: CancellationToken,
+) {
     let (port, service) = (&visit.port, &visit.port.service);
     let served = async {
         socket::configure(&stream)?;
@@ -120,6 +146,9 @@ async fn serve(stream: TcpStream, visit: Visit, _slot: OwnedSemaphorePermit, can
         () = socket::failed(&stream) => tracing::debug!(%service, "a client disconnected"),
         result = served => if let Err(error) = result {
             tracing::debug!(%service, %error, "a client's connection ended");
+            if error.get_ref().is_some_and(|cause| cause.is::<Full>()) {
+                refusals.report(service);
+            }
             if error.kind() == io::ErrorKind::ConnectionAborted {
                 socket::reset(&stream);
             }
