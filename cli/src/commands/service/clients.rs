@@ -11,6 +11,10 @@ use super::durability::ask_members;
 
 const CONNECTIONS: RangeInclusive<i64> = 1..=ServiceSettings::CONNECTIONS_MAX as i64;
 
+fn guest_port(text: &str) -> Result<NonZeroU16, &'static str> {
+    text.parse().map_err(|_| "expected the number of a TCP port in the guest, such as 25")
+}
+
 /// Options of `service add`, `create` and `set`.
 #[derive(Debug, Clone, Args)]
 pub(super) struct ClientArgs {
@@ -23,7 +27,7 @@ pub(super) struct ClientArgs {
     /// Start connections to this TCP port of the guest with a PROXY protocol header (can be repeated)
     ///
     /// The header, of version 1, has the client's address. The server must be configured to expect it.
-    #[arg(long, value_name = "GUEST")]
+    #[arg(long, value_name = "GUEST", value_parser = guest_port)]
     proxy_protocol: Vec<NonZeroU16>,
 
     /// Limit on concurrent TCP connections, at most 16384 [at creation: 10000]
