@@ -43,8 +43,8 @@ impl Window {
     }
 }
 
-/// Limits a connection's unconfirmed output to what the tunnel delivers in a short time. More would not be faster, but
-/// would delay other connections, and would be replicated with the snapshots as well as the checkpoints.
+/// Limits a connection's unconfirmed output to what the tunnel delivers in a short time. More would delay other
+/// connections, and would be replicated with the snapshots as well as the checkpoints.
 #[derive(Debug)]
 pub(crate) struct Backlog {
     limit: u64,

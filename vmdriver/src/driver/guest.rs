@@ -29,8 +29,8 @@ pub trait GuestAgent: Send + Sync {
 
     /// Like [`run`](Self::run), for large input and output. The limit of `input` must be its length. Where the guest
     /// allows it, the program's standard streams are pipes and the guest stores neither. A fatal signal is then
-    /// reported as in a shell, as the exit code 128 plus its number. If the transfer fails, the program is killed
-    /// before it sees the end of its input.
+    /// reported as in a shell, as the exit code 128 plus its number, unless it hit the whole process group. If the
+    /// transfer fails, the program is killed before it sees the end of its input.
     ///
     /// # Errors
     /// As for [`run`](Self::run).
