@@ -69,3 +69,9 @@ pub use spec::{
 pub use sys::console::CONSOLE_FILE;
 pub use sys::space_reserve::SpaceReserve;
 pub use sys::temp_file::nameless_file;
+
+/// Items for the other crates of this workspace. They may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::sys::test_switch::is_test_switch_on;
+}

@@ -41,6 +41,7 @@ use crate::limits::{
 };
 use crate::qmp::Client;
 use crate::spec::{MachineSpec, OutputHold, PortForward, Reach, SharedHold};
+use crate::sys::test_switch::is_test_switch_on;
 use held::Held;
 use packet::{Verdict, judge};
 use routes::{Place, Routes};
@@ -108,7 +109,7 @@ impl Firewall {
     ) -> Result<Self, QmpError> {
         let inject = |(gateway, uplink)| {
             let to_guest = Arc::new(qmp.connect_chardev("chardev-add", TO_GUEST)?);
-            let is_refused = std::env::var_os(NO_GATEWAY_VARIABLE).is_some_and(|value| value == "1");
+            let is_refused = is_test_switch_on(NO_GATEWAY_VARIABLE);
             let filter = json!({
                 "qom-type": if is_refused { "filter-absent" } else { "filter-redirector" }, "id": "gateway0",
                 "netdev": netdev, "queue": "tx", "indev": TO_GUEST,

@@ -9,5 +9,6 @@ pub(crate) mod process;
 pub(crate) mod space_reserve;
 pub(crate) mod stamp;
 pub(crate) mod temp_file;
+pub(crate) mod test_switch;
 pub(crate) mod timeout;
 pub(crate) mod unix_socket;

@@ -12,6 +12,7 @@ use std::sync::{OnceLock, Weak};
 use parking_lot::Mutex;
 use sustain_log::{Leader, Reply, Request};
 use sustain_proto::{Held, NodeId, Term};
+use sustain_vmdriver::internal::is_test_switch_on;
 use sustain_vmdriver::{Gateway, OutputHold};
 use tokio::sync::watch;
 
@@ -26,7 +27,7 @@ const NO_GATE_VARIABLE: &str = "SUSTAIN_TEST_NO_OUTPUT_GATE";
 
 pub(crate) fn is_gate_disabled() -> bool {
     static IS_DISABLED: OnceLock<bool> = OnceLock::new();
-    *IS_DISABLED.get_or_init(|| std::env::var_os(NO_GATE_VARIABLE).is_some_and(|value| value == "1"))
+    *IS_DISABLED.get_or_init(|| is_test_switch_on(NO_GATE_VARIABLE))
 }
 
 /// Identifies one leader. What was prepared for an earlier one is ignored.
