@@ -17,9 +17,20 @@ SUITE = $(TEST) --test suite --
 SHOWN := --nocapture --test-threads 2
 WITHOUT_HARNESS := | grep --line-buffered -vE '^(running [0-9]+ tests?|test .* \.\.\. ok|test result: ok.*|)$$'
 
-# The last release, and a command that builds its snapctl and prints the path.
-RELEASE := cffee6f24103de63618732a201389cba667b2d1e
-RELEASED_SNAPCTL = dev/scripts/earlier $(or $(FROM),$(RELEASE)) $(TARGET_DIR)/earlier
+# The releases, oldest first. FROM=COMMIT replaces them.
+FORMAT_1_RELEASE := cffee6f24103de63618732a201389cba667b2d1e
+FORMAT_2_RELEASE := 0ad108b513020e75c0a0ea2682d953f120f33268
+RELEASES := $(or $(FROM),$(FORMAT_1_RELEASE) $(FORMAT_2_RELEASE))
+
+# A command that builds the snapctl of a commit and prints its path.
+RELEASED_SNAPCTL = dev/scripts/earlier $(1) $(TARGET_DIR)/earlier
+# A command that succeeds if a commit has store format 2, created services and synchronous mode.
+HAS_FORMAT_2 = git merge-base --is-ancestor $(FORMAT_2_RELEASE) $(1)
+# The name of a commit's records in testdata/compat.
+RECORDS = $$(git rev-parse --verify "$(1)^{commit}" | cut -c 1-8)
+
+# With AFTER_TEST=1, a suite leaves out the tests that `make test` runs.
+IGNORED := $(if $(AFTER_TEST),--ignored,--include-ignored)
 
 # Runs one test of a fault checker and prints its JSON summary last, also after a failure.
 CHECK_FAULTS = PATH=$$PATH:/usr/sbin $(SUITE) --ignored --exact $(SHOWN) \
@@ -120,21 +131,43 @@ test: ## Set up, lint and run the tests that CI runs
 	wait $$lint || { cat $(TARGET_DIR)/lint.log >&2; exit 1; }; \
 	exit $$tests
 
-##@ Compatibility with the release (FROM=COMMIT selects another)
+##@ Compatibility with the releases (FROM=COMMIT selects another commit)
 
 .PHONY: test-api
 test-api: ## Check the public Rust API with cargo-semver-checks
-	dev/scripts/check-api $(or $(FROM),$(RELEASE)) $(TARGET_DIR)/api
+	dev/scripts/check-api $(TARGET_DIR)/api $(RELEASES)
 
+.PHONY: build-releases
+build-releases: ## Build the snapctl of each release in target/earlier
+	for release in $(RELEASES); do $(call RELEASED_SNAPCTL,$$release); done
+
+# A commit that is not a release is compared with the records of the last release before it.
 .PHONY: test-upgrade
-test-upgrade: setup ## Upgrade a cluster node by node, and resume a VM that the release saved
-	old=$$($(RELEASED_SNAPCTL)); \
-	SUSTAIN_OLD_SNAPCTL="$$old" $(SUITE) --ignored --nocapture --test-threads 1 upgrade
+test-upgrade: setup ## Upgrade a cluster node by node from each release, and resume VMs that the release saved
+	failed=0; \
+	for release in $(RELEASES); do \
+		old=$$($(call RELEASED_SNAPCTL,$$release)); \
+		records=$(call RECORDS,$(FORMAT_1_RELEASE)); \
+		tests="upgrade_format:: --skip upgrade::synchronous::"; \
+		if $(call HAS_FORMAT_2,$$release); then records=$(call RECORDS,$(FORMAT_2_RELEASE)); tests=; fi; \
+		echo "Upgrades from $$release"; \
+		SUSTAIN_OLD_SNAPCTL="$$old" SUSTAIN_OLD_RELEASE=$$records $(SUITE) --ignored --nocapture --test-threads 1 \
+			upgrade:: compat::the_released_client $$tests || failed=1; \
+	done; \
+	exit $$failed
 
 .PHONY: record-compat
-record-compat: ## Rewrite testdata/compat from the release's binary
-	old=$$($(RELEASED_SNAPCTL)); \
-	SUSTAIN_OLD_SNAPCTL="$$old" $(SUITE) --ignored --exact compat::record_the_release
+record-compat: setup ## Record the last release in testdata/compat; existing records are never replaced
+	release=$(lastword $(RELEASES)); \
+	SUSTAIN_OLD_SNAPCTL=$$($(call RELEASED_SNAPCTL,$$release)); \
+	SUSTAIN_OLD_RELEASE=$(call RECORDS,$$release); \
+	export SUSTAIN_OLD_SNAPCTL SUSTAIN_OLD_RELEASE; \
+	if $(call HAS_FORMAT_2,$$release); then \
+		$(SUITE) --ignored --test-threads 1 compat::record_ compat::files::record_; \
+		$(TEST) --test released_log -- --ignored; \
+	else \
+		$(SUITE) --ignored --exact compat::record_the_release; \
+	fi
 
 ##@ The package
 
@@ -183,14 +216,22 @@ test-faults: guest-db ## Inject faults under PostgreSQL and check what its clien
 
 .PHONY: test-sync
 test-sync: setup ## Test synchronous mode with changes of mode and members, rollbacks and bulk data
-	$(SUITE) --include-ignored --test-threads 1 synchronous:: --skip soak::
+	$(SUITE) $(IGNORED) --test-threads 1 synchronous:: --skip soak:: --skip upgrade::
 
-.PHONY: test-connections
-test-connections: setup guest-db ## Test client addresses, UDP, and connections that outlive the primary (root)
+.PHONY: setup-connections
+setup-connections: guest-db
 	dev/scripts/setup-packages postgresql-client:psql openssh-client:ssh bind9-dnsutils:dig
-	old=$$($(RELEASED_SNAPCTL)); \
+
+# One test needs a release that has no gateway.
+.PHONY: test-connections
+test-connections: setup-connections ## Test client addresses, UDP, and connections that outlive the primary (root)
+	old=$$($(call RELEASED_SNAPCTL,$(firstword $(RELEASES)))); \
 	SUSTAIN_OLD_SNAPCTL="$$old" PATH=$$PATH:/usr/sbin \
-		$(SUITE) --include-ignored --nocapture --test-threads 1 connections::
+		$(SUITE) $(IGNORED) --nocapture --test-threads 1 connections::
+
+.PHONY: test-sim
+test-sim: ## Run a few seeds of the replication simulator; make test-slow runs all of its tests
+	$(TEST) --lib -- sim::tests::tiny_clusters sim::tests::small_clusters sim::tests::a_seed_replays
 
 .PHONY: test-sites
 test-sites: ## Check a cluster behind home routers, with changing addresses and slow uplinks (root)

@@ -1,4 +1,6 @@
-//! Upgrades from the released `snapctl` to this build. `make test-upgrade` runs these tests.
+//! Upgrades from a released `snapctl` to this build. `make test-upgrade` runs the tests of this file for each release.
+
+pub(crate) mod synchronous;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,7 +12,6 @@ use crate::cluster::Cluster;
 use crate::command_failover::{count_durably, example, planned_with};
 use crate::guest_disk_failover::{add_service, image, instants};
 use crate::support::{Bench, PROGRAM, noise, patch};
-use crate::upgrade_format::remove_record;
 
 const NODES: usize = 4;
 
@@ -183,28 +184,4 @@ fn guest_saved_by_the_release_resumes_with_its_memory_and_disk() {
             cluster.spawn(primary as u8);
         }
     }
-}
-
-/// A released node stores the snapshots, but not the definition, which holds their key.
-#[test]
-#[ignore = "needs the released snapctl; make test-upgrade runs it"]
-fn a_released_node_does_not_make_a_created_service_durable() {
-    let (bench, mut cluster) = (Bench::new(), Cluster::planned(3, &[]));
-    // A released node cannot connect to a cluster of store format 2.
-    (0..3).for_each(|node| remove_record(&cluster, node));
-    cluster.allow(0, &["command-driver"]);
-    [0, 2].into_iter().for_each(|node| cluster.spawn(node));
-    let options = ["--no-wait", "--interval", "0.2s", "--tolerance", "1"];
-    cluster.create_example(0, "counter", &example(&bench), &options);
-    cluster.programs[1] = released_snapctl();
-    cluster.spawn(1);
-    // Snapshots thin out while none becomes durable, so the sixth follows the first by seconds.
-    cluster.wait("replicas", || cluster.at(1, &["log", "counter"]).filter(|log| log[5].is_object()));
-    let durable = |cluster: &Cluster| cluster.status(0)?["services"][0]["durable_seq"].as_u64();
-    assert_eq!(durable(&cluster), None);
-
-    cluster.kill(1);
-    cluster.programs[1] = PROGRAM.into();
-    cluster.spawn(1);
-    cluster.wait("durability", || durable(&cluster));
 }

@@ -1,4 +1,6 @@
-//! `snapctl upgrade`, on stores and clusters of this build and of the released `snapctl`.
+//! `snapctl upgrade`, on stores and clusters of this build and of a released `snapctl`.
+//!
+//! `make test-upgrade` runs the ignored tests for each release that has only store format 1.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -153,7 +155,7 @@ fn wait_for_format(cluster: &Cluster, node: usize, format: u16) {
 }
 
 /// Makes a node like one whose configuration was written by hand.
-pub(crate) fn remove_record(cluster: &Cluster, node: usize) {
+fn remove_record(cluster: &Cluster, node: usize) {
     fs::remove_file(cluster.config(node).with_file_name("node.format")).unwrap();
 }
 
@@ -284,4 +286,28 @@ fn a_running_cluster_of_the_release_moves_to_format_2_and_shuts_the_release_out(
     let output = downgraded.arg("node").arg("--config").arg(cluster.config(primary)).output().unwrap();
     assert_eq!(output.status.code(), Some(13), "{}", stderr(&output));
     assert!(contents(&store) == before, "the release changed the store");
+}
+
+/// A released node stores the snapshots, but not the definition, which holds their key.
+#[test]
+#[ignore = "needs the released snapctl; make test-upgrade runs it"]
+fn a_released_node_does_not_make_a_created_service_durable() {
+    let (bench, mut cluster) = (Bench::new(), Cluster::planned(3, &[]));
+    // A released node cannot connect to a cluster of store format 2.
+    (0..3).for_each(|node| remove_record(&cluster, node));
+    cluster.allow(0, &["command-driver"]);
+    [0, 2].into_iter().for_each(|node| cluster.spawn(node));
+    let options = ["--no-wait", "--interval", "0.2s", "--tolerance", "1"];
+    cluster.create_example(0, "counter", &example(&bench), &options);
+    cluster.programs[1] = released_snapctl();
+    cluster.spawn(1);
+    // Snapshots thin out while none becomes durable, so the sixth follows the first by seconds.
+    cluster.wait("replicas", || cluster.at(1, &["log", "counter"]).filter(|log| log[5].is_object()));
+    let durable = |cluster: &Cluster| cluster.status(0)?["services"][0]["durable_seq"].as_u64();
+    assert_eq!(durable(&cluster), None);
+
+    cluster.kill(1);
+    cluster.programs[1] = PROGRAM.into();
+    cluster.spawn(1);
+    cluster.wait("durability", || durable(&cluster));
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use serde_json::Value;
-use sustain_testkit::http::{self, Response};
+use sustain_testkit::http;
 
 use super::surface::Surface;
 use crate::cluster::Cluster;
@@ -14,7 +14,7 @@ use crate::command_failover::{count_durably, example, planned_with};
 use crate::support::{Bench, noise, run_of};
 
 const HTTP_PORT: u16 = 7480;
-const TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A GET of a route that takes only POST is answered with 405, and that of an unknown route with 404.
 const ADMIN_ROUTES: &str = "status events?after=0&wait_ms=0 push gather rebase gc pin unpin pins keys invite remove \
@@ -27,14 +27,21 @@ struct Observation<'a> {
     surface: Surface,
 }
 
+/// Gives a node that has not started an HTTP port, and returns its address.
+pub(super) fn enable_http(cluster: &Cluster, node: u8) -> SocketAddr {
+    let address = SocketAddr::from((cluster.address(node), HTTP_PORT));
+    let config = cluster.config(node.into());
+    let text = fs::read_to_string(&config).unwrap();
+    fs::write(config, format!("http = \"{address}\"\n{text}")).unwrap();
+    address
+}
+
 /// Runs `daemon` on four nodes, and gives them commands with `client`.
 pub(super) fn observe(daemon: &Path, client: &Path) -> Surface {
     let bench = Bench::new();
     let mut cluster = planned_with(daemon, &example(&bench), &["--type", "0"]);
     for node in 0..4 {
-        let config = cluster.config(node.into());
-        let text = fs::read_to_string(&config).unwrap();
-        fs::write(config, format!("http = \"{}:{HTTP_PORT}\"\n{text}", cluster.address(node))).unwrap();
+        enable_http(&cluster, node);
         cluster.spawn(node);
     }
     assert_eq!(cluster.server(None), 0);
@@ -53,13 +60,6 @@ impl Observation<'_> {
         command.current_dir(self.bench.path("")).args(line.split(' '));
         command.arg("--config").arg(self.cluster.config(node));
         self.surface.run(&format!("node-{} {line}", node + 1), &mut command)
-    }
-
-    fn add_response(&mut self, name: &str, response: &Response) -> Value {
-        self.surface.add(format!("GET {name}: status {}", response.status));
-        let value = serde_json::from_str(&response.body).unwrap_or_default();
-        self.surface.add_json(&format!("GET {name}: $"), &value);
-        value
     }
 
     fn store_commands(&mut self) {
@@ -86,23 +86,19 @@ impl Observation<'_> {
         });
         for route in ADMIN_ROUTES.split(' ').map(|route| format!("/v1/{route}")) {
             let response = http::get_unix(&self.cluster.admin_socket(0), &route, TIMEOUT).unwrap();
-            self.add_response(&route, &response);
+            self.surface.add_response(&route, &response);
         }
         let addresses = [0, 1].map(|node| SocketAddr::from((self.cluster.address(node), HTTP_PORT)));
         let get = |node: usize, path: &str| http::get(addresses[node], path, TIMEOUT).unwrap();
-        let mark = self.add_response("/services/counter/mark", &get(1, "/services/counter/mark"));
+        let mark = self.surface.add_response("/services/counter/mark", &get(1, "/services/counter/mark"));
         let path = format!("/services/counter/marks/{}?wait_ms=30000", mark["mark"].as_str().unwrap());
-        self.add_response("/services/counter/marks/MARK", &get(1, &path));
+        self.surface.add_response("/services/counter/marks/MARK", &get(1, &path));
         for path in ["/services/unknown/mark", "/services/counter/marks/malformed"] {
-            self.add_response(path, &get(1, path));
+            self.surface.add_response(path, &get(1, path));
         }
         // The primary measures pauses, and the standby has run a drill.
-        for line in [0, 1].map(|node| get(node, "/metrics").body).iter().flat_map(|body| body.lines()) {
-            if line.starts_with("# TYPE") {
-                self.surface.add(format!("GET /metrics: {line}"));
-            } else if let Some((series, _)) = line.rsplit_once(' ').filter(|_| !line.starts_with('#')) {
-                self.surface.add(format!("GET /metrics: {series}"));
-            }
+        for node in [0, 1] {
+            self.surface.add_metrics(&get(node, "/metrics").body);
         }
     }
 

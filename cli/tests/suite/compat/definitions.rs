@@ -71,5 +71,10 @@ pub(super) fn config_keys(program: &Path) -> Surface {
     for (table, key) in [("[timing]", "profile"), ("[[services]]", "driver"), ("[[services]]", "election")] {
         refuse(&format!("{table} {key} ="), format!("{table}\n{key} = \"unknown\""));
     }
+    // A release without these keys lists the keys that it has instead.
+    refuse("[[services.udp-forwards]]", "[[services]]\n[[services.udp-forwards]]\nunknown = 1".to_owned());
+    for key in ["durability", "client-addresses"] {
+        refuse(&format!("[[services]] {key} ="), format!("[[services]]\n{key} = \"unknown\""));
+    }
     surface
 }

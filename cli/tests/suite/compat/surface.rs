@@ -2,13 +2,17 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::PathBuf;
+use std::path::Path;
 use std::process::Command;
 
 use serde_json::Value;
+use sustain_testkit::http::Response;
 
 /// JSON fields whose strings are enumerated values, which programs compare.
 const ENUMERATED: [&str; 7] = ["role", "kind", "event", "driver", "fate", "from", "to"];
+
+/// This field is null unless the machine is busy, so only its presence is observed.
+const LOAD_DEPENDENT: &str = ".pace.cause";
 
 #[derive(Debug, Default)]
 pub(super) struct Surface(BTreeSet<String>);
@@ -21,6 +25,9 @@ impl Surface {
     /// Adds the path and type of every value.
     pub(super) fn add_json(&mut self, path: &str, value: &Value) {
         self.add(path.to_owned());
+        if path.ends_with(LOAD_DEPENDENT) {
+            return;
+        }
         let kind = match value {
             Value::Null => return,
             Value::Bool(_) => "boolean",
@@ -51,12 +58,31 @@ impl Surface {
         values.last().unwrap_or_default()
     }
 
+    /// Adds the status of a response, and its JSON if it has any. Returns that value.
+    pub(super) fn add_response(&mut self, name: &str, response: &Response) -> Value {
+        self.add(format!("GET {name}: status {}", response.status));
+        let value = serde_json::from_str(&response.body).unwrap_or_default();
+        self.add_json(&format!("GET {name}: $"), &value);
+        value
+    }
+
+    /// Adds the type of each metric, and each series with its labels.
+    pub(super) fn add_metrics(&mut self, body: &str) {
+        for line in body.lines() {
+            if line.starts_with("# TYPE") {
+                self.add(format!("GET /metrics: {line}"));
+            } else if let Some((series, _)) = line.rsplit_once(' ').filter(|_| !line.starts_with('#')) {
+                self.add(format!("GET /metrics: {series}"));
+            }
+        }
+    }
+
     pub(super) fn intersection(self, other: Self) -> Self {
         Self(&self.0 & &other.0)
     }
 
     /// Omits the lines that are the beginning of a more specific one.
-    pub(super) fn save(&self, name: &str) {
+    pub(super) fn save(&self, record: &Path) {
         let is_implied = |line: &String| {
             let extends = |other: &String| {
                 other.strip_prefix(line).is_some_and(|rest| rest.starts_with([':', '.', '[']))
@@ -64,21 +90,14 @@ impl Surface {
             self.0.iter().any(extends)
         };
         let lines: Vec<&str> = self.0.iter().filter(|line| !is_implied(line)).map(String::as_str).collect();
-        fs::write(file(name), lines.join("\n") + "\n").unwrap();
+        fs::write(record, lines.join("\n") + "\n").unwrap();
     }
 
-    pub(super) fn assert_includes_release(&self, name: &str) {
-        let released = fs::read_to_string(file(name)).unwrap();
-        assert!(released.lines().count() > 50, "the record `{name}` is incomplete");
+    pub(super) fn assert_includes(&self, record: &Path) {
+        let name = record.display();
+        let released = fs::read_to_string(record).unwrap_or_else(|error| panic!("{name}: {error}"));
+        assert!(released.lines().count() > 50, "the record {name} is incomplete");
         let missing: Vec<&str> = released.lines().filter(|line| !self.0.contains(*line)).collect();
-        assert!(
-            missing.is_empty(),
-            "the release had these, and this build does not:\n{}",
-            missing.join("\n")
-        );
+        assert!(missing.is_empty(), "{name} has these, and this build does not:\n{}", missing.join("\n"));
     }
-}
-
-fn file(name: &str) -> PathBuf {
-    format!("{}/../testdata/compat/{name}.txt", env!("CARGO_MANIFEST_DIR")).into()
 }

@@ -1,4 +1,4 @@
-//! Services that have no gateway: on a host that cannot provide one, and in a cluster of the release.
+//! Services that have no gateway: on a host that cannot provide one, and in a cluster of a release without one.
 
 use std::net::Ipv4Addr;
 

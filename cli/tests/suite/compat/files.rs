@@ -1,0 +1,127 @@
+//! Files that a released `snapctl` has written: a store of format 2, and a checkpoint log with a tail.
+//!
+//! This module records both and checks the store. `node/tests/released_log.rs` completes and checks the log's record.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::time::UNIX_EPOCH;
+
+use serde_json::{Value, json};
+use sustain_testkit::process::output;
+
+use super::{FORMAT_2_RELEASES, new_record, records};
+use crate::support::{Bench, noise, patch, run_of};
+use crate::upgrade::released_snapctl;
+use crate::upgrade::synchronous::{SERVICE, WrittenTail};
+
+/// The archive has the directory `store`, and a directory `expected/ID` with the regions of each snapshot. An archive
+/// keeps the empty directories and the modes of the keys, which git does not.
+const STORE_ARCHIVE: &str = "store.tar.gz";
+const REGIONS: [&str; 2] = ["noise", "sparse"];
+
+#[test]
+fn released_stores_of_format_2_restore_their_exact_bytes() {
+    for release in FORMAT_2_RELEASES {
+        let bench = Bench::new();
+        let archive = records(release).join(STORE_ARCHIVE);
+        let mut tar = Command::new("tar");
+        output(tar.args(["--no-same-owner", "-xzf"]).arg(archive).current_dir(bench.path(""))).unwrap();
+        assert_eq!(bench.json(&["upgrade", "--dry-run"])["format"], 2, "{release}");
+        assert_eq!(bench.json(&["pins"])[0]["name"], "kept", "{release}");
+        assert_restores(&bench);
+
+        // This build continues the store, and the released snapshots stay intact.
+        let next = bench.write("next", &noise(9, 100_000));
+        bench.push("files", &[("noise", &next)]);
+        let restored = bench.gather("files@latest", "continued").join("noise");
+        assert!(fs::read(restored).unwrap() == fs::read(next).unwrap(), "{release}");
+        assert_restores(&bench);
+    }
+}
+
+fn assert_restores(bench: &Bench) {
+    let snapshots: Vec<_> = fs::read_dir(bench.path("expected")).unwrap().map(Result::unwrap).collect();
+    assert_eq!(snapshots.len(), 3);
+    for expected in snapshots {
+        let id = expected.file_name().into_string().unwrap();
+        let restored = bench.gather(&id, "out");
+        for region in REGIONS {
+            let bytes = fs::read(expected.path().join(region)).unwrap();
+            assert!(fs::read(restored.join(region)).unwrap() == bytes, "{region} of {id}");
+        }
+    }
+    assert_eq!(bench.json(&["verify"])["bad"], json!([]));
+}
+
+/// The store has a rebased snapshot, a pinned one, and one that follows them.
+#[test]
+#[ignore = "writes to testdata/compat; make record-compat runs it"]
+fn record_a_store() {
+    let archive = new_record(STORE_ARCHIVE);
+    let bench = Bench::new();
+    let run = |line: &str| {
+        let mut command = run_of(&released_snapctl());
+        command.current_dir(bench.path("")).args(["--json", "--store", "store"]).args(line.split(' '));
+        serde_json::from_str::<Value>(&output(&mut command).unwrap()).unwrap()
+    };
+    bench.write("noise", &noise(1, 140_001));
+    bench.write("sparse", &vec![0; 3 << 20]);
+    for round in 0..4 {
+        patch(&bench.path("noise"), round * 40_000, &noise(round + 2, 3_000));
+        patch(&bench.path("sparse"), round * 900_000, "compressible text ".repeat(500).as_bytes());
+        let pushed = run("push files --region noise=noise --region sparse=sparse");
+        if round == 0 {
+            continue;
+        }
+        let expected = bench.path("expected").join(pushed["snapshot"].as_str().unwrap());
+        fs::create_dir_all(&expected).unwrap();
+        for region in REGIONS {
+            fs::copy(bench.path(region), expected.join(region)).unwrap();
+        }
+        if round == 1 {
+            run("rebase files");
+        } else if round == 2 {
+            run("pin files@latest --name kept");
+        }
+    }
+    assert_eq!(run("upgrade --dry-run")["format"], 2);
+    let mut tar = Command::new("tar");
+    tar.args(["--owner=0", "--group=0", "--exclude=reserve", "-czf"])
+        .arg(archive)
+        .args(["store", "expected"]);
+    output(tar.current_dir(bench.path(""))).unwrap();
+}
+
+/// Leaves a voter's log, its key and the whole snapshot that its tail continues in `released-log` under cargo's
+/// temporary directory.
+#[test]
+#[ignore = "prepares a record for testdata/compat; make record-compat runs it"]
+fn record_a_log() {
+    let to = Path::new(env!("CARGO_TARGET_TMPDIR")).join("released-log");
+    if to.exists() {
+        fs::remove_dir_all(&to).unwrap();
+    }
+    fs::create_dir_all(&to).unwrap();
+    let mut written = WrittenTail::new(&released_snapctl());
+    let cluster = &written.cluster;
+    let snapshot = written.snapshot["id"].as_str().unwrap();
+    let committed = cluster.status(0).unwrap()["services"][0]["log"]["committed_index"].take();
+    let logs = cluster.config(1).with_file_name("store").join("logs");
+    cluster.try_at(0, &["key", "export", SERVICE, "--to", to.join("secret").to_str().unwrap()]).unwrap();
+    cluster.try_at(0, &["gather", snapshot, "--to", to.join("snapshot").to_str().unwrap()]).unwrap();
+    written.cut_the_power();
+
+    fs::copy(logs.join(format!("{SERVICE}.log")), to.join("counter.log")).unwrap();
+    // A replica knows its directory by the time of creation.
+    let place = logs.metadata().unwrap().created().unwrap().duration_since(UNIX_EPOCH).unwrap();
+    let (count, boot) = &written.acknowledged;
+    let facts = json!({
+        "place": u64::try_from(place.as_nanos()).unwrap(),
+        "term": written.snapshot["term"],
+        "seq": written.snapshot["seq"],
+        "committed_index": committed,
+        "reply": format!(r#"{{"count":{count},"boot_id":"{boot}""#),
+    });
+    fs::write(to.join("facts.json"), facts.to_string()).unwrap();
+}

@@ -1,0 +1,233 @@
+//! Upgrades of a synchronous service. `make test-upgrade` runs these tests for each release that has synchronous mode.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{self, Receiver, TryRecvError};
+use std::time::Duration;
+
+use rustix::process::Signal;
+use serde_json::Value;
+use sustain_proto::Manifest;
+use sustain_testkit::http;
+
+use super::released_snapctl;
+use crate::cluster::Cluster;
+use crate::support::{PROGRAM, files_below, guest};
+use crate::synchronous::has_current_voters;
+
+pub(crate) const SERVICE: &str = "counter";
+const NODES: usize = 3;
+const PORT: u16 = 8080;
+/// A client waits through a failover, because an abandoned increment could hide a lost one.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The count and the boot ID.
+type Reply = (u64, String);
+
+/// Configures three nodes without starting them.
+pub(crate) fn planned(program: &Path) -> Cluster {
+    Cluster::planned_with(program, &std::env::temp_dir(), NODES as u8, &[])
+}
+
+/// Starts three nodes and the counter guest, and waits until it answers.
+fn start(program: &Path, durability: &str) -> Cluster {
+    let mut cluster = planned(program);
+    (0..NODES).for_each(|node| cluster.spawn(node as u8));
+    let kernel = format!("--kernel={}", guest().join("vmlinuz").display());
+    let initramfs = format!("--initramfs={}", guest().join("initramfs.cpio.gz").display());
+    let options = [&kernel, &initramfs, "--memory=128M", "--forward=8080", "--durability", durability];
+    cluster.create_service(0, SERVICE, &options);
+    cluster.wait("the guest", || cluster.ask(0, "/peek"));
+    cluster
+}
+
+fn service(cluster: &Cluster, node: usize) -> Option<Value> {
+    cluster.admin(node, "/v1/status").ok()?["services"].get(0).cloned()
+}
+
+/// Waits until all nodes have what is committed, and each can take the service.
+pub(crate) fn wait_for_voters(cluster: &Cluster) {
+    for node in 0..NODES {
+        cluster.wait("the node's role", || {
+            matches!(service(cluster, node)?["role"].as_str()?, "server" | "candidate").then_some(())
+        });
+    }
+    let at_primary = || service(cluster, cluster.find_primary(0..NODES)?);
+    cluster.wait("current voters", || has_current_voters(NODES, at_primary).then_some(()));
+}
+
+fn entry(cluster: &Cluster, node: usize) -> SocketAddr {
+    (cluster.address(node as u8), PORT).into()
+}
+
+fn request(entry: SocketAddr, path: &str) -> Option<Reply> {
+    let value = http::get(entry, path, REQUEST_TIMEOUT).ok()?.json().ok()?;
+    Some((value["count"].as_u64()?, value["boot_id"].as_str()?.to_owned()))
+}
+
+/// Increments the counter until the sender of `stop` is dropped. Each reply must continue the last one.
+fn increment(entry: SocketAddr, mut last: Reply, done: &AtomicU64, stop: &Receiver<()>) -> Reply {
+    let mut is_increment = true;
+    while stop.try_recv() == Err(TryRecvError::Empty) {
+        let reply = request(entry, if is_increment { "/count" } else { "/peek" });
+        if let Some(reply) = &reply {
+            let least = last.0 + u64::from(is_increment);
+            assert!(reply.0 >= least && reply.1 == last.1, "{reply:?} follows the acknowledged {last:?}");
+            last.clone_from(reply);
+            done.fetch_add(u64::from(is_increment), Ordering::Relaxed);
+        }
+        // After a failure the client only reads, because unanswered increments would hide a loss.
+        is_increment = reply.is_some();
+    }
+    last
+}
+
+/// A cluster whose nodes are replaced while a client writes.
+struct Mixed {
+    cluster: Cluster,
+    acknowledged: Reply,
+}
+
+impl Mixed {
+    /// Makes a change while a client increments through a node that the change leaves running.
+    fn under_load(&mut self, through: usize, change: impl FnOnce(&mut Cluster)) {
+        let address = entry(&self.cluster, through);
+        let last = self.acknowledged.clone();
+        let done = Arc::new(AtomicU64::new(0));
+        let (running, stop) = mpsc::channel();
+        let client = std::thread::spawn({
+            let done = done.clone();
+            move || increment(address, last, &done, &stop)
+        });
+        let expect_progress = |cluster: &Cluster| {
+            let wanted = done.load(Ordering::Relaxed) + 5;
+            cluster.wait("acknowledged increments", || {
+                assert!(!client.is_finished(), "an acknowledged write was lost\n{}", cluster.logs());
+                (done.load(Ordering::Relaxed) >= wanted).then_some(())
+            });
+        };
+        expect_progress(&self.cluster);
+        change(&mut self.cluster);
+        expect_progress(&self.cluster);
+        drop(running);
+        self.acknowledged = client.join().unwrap();
+    }
+
+    /// Stops a node gracefully, and restarts it with `program`.
+    fn replace(&mut self, node: usize, program: &Path) {
+        self.under_load((node + 1) % NODES, |cluster| {
+            cluster.signal(node, Signal::TERM);
+            let status = cluster.nodes[node].take().unwrap().wait().unwrap();
+            assert!(status.success(), "{status}\n{}", cluster.logs());
+            cluster.programs[node] = program.to_owned();
+            cluster.spawn(node as u8);
+            wait_for_voters(cluster);
+        });
+    }
+
+    /// Gives both standbys the program `standbys`, which differs from the primary's, so that each commit needs both
+    /// programs. Then kills the primary, and restarts it as a standby.
+    fn fail_over_to(&mut self, standbys: &Path) {
+        let primary = self.cluster.server(None);
+        assert_ne!(self.cluster.programs[primary], standbys);
+        for node in 0..NODES {
+            if node != primary && self.cluster.programs[node] != standbys {
+                self.replace(node, standbys);
+            }
+        }
+        assert_eq!(self.cluster.server(None), primary, "{}", self.cluster.logs());
+        self.under_load((primary + 1) % NODES, |cluster| {
+            cluster.kill_with_vm(primary);
+            cluster.server(Some(primary));
+        });
+        self.cluster.spawn(primary as u8);
+        wait_for_voters(&self.cluster);
+    }
+}
+
+#[test]
+#[ignore = "needs the released snapctl; make test-upgrade runs it"]
+fn guest_keeps_every_acknowledged_write_under_an_old_and_a_new_primary() {
+    let old = released_snapctl();
+    let new = Path::new(PROGRAM);
+    let cluster = start(&old, "sync");
+    wait_for_voters(&cluster);
+    let acknowledged = cluster.wait("the count", || cluster.ask(0, "/peek"));
+    let mut mixed = Mixed { cluster, acknowledged };
+    mixed.fail_over_to(new);
+    mixed.fail_over_to(&old);
+    // The old primary is upgraded last, so it hands the service over to a new node.
+    let primary = mixed.cluster.server(None);
+    for node in [1, 2, 0].map(|step| (primary + step) % NODES) {
+        if mixed.cluster.programs[node] == old {
+            mixed.replace(node, new);
+        }
+    }
+}
+
+/// A synchronous service whose last writes are in no snapshot.
+pub(crate) struct WrittenTail {
+    pub(crate) cluster: Cluster,
+    /// The newest snapshot, as `snapctl log` describes it. It precedes the writes.
+    pub(crate) snapshot: Value,
+    /// The reply to the last write.
+    pub(crate) acknowledged: Reply,
+}
+
+fn newest(log: &Value) -> Value {
+    log.as_array().unwrap().iter().max_by_key(|snapshot| snapshot["seq"].as_u64().unwrap()).unwrap().clone()
+}
+
+impl WrittenTail {
+    pub(crate) fn new(program: &Path) -> Self {
+        // The log begins after the boot, so the tail stays too small to start a snapshot.
+        let cluster = start(program, "async");
+        let set = ["service", "set", SERVICE, "--durability", "sync", "--interval", "1h", "--yes"];
+        cluster.try_at(0, &set).unwrap();
+        wait_for_voters(&cluster);
+        let snapshot = cluster.wait("the last snapshot on all nodes", || {
+            let seq = service(&cluster, 0)?["running_seq"].take();
+            let at = |node| cluster.at(node, &["log", SERVICE]).map(|log| newest(&log));
+            (1..NODES).all(|node| at(node).is_some_and(|found| found["seq"] == seq)).then(|| at(0))?
+        });
+        let write = || request(entry(&cluster, 0), "/count").unwrap_or_else(|| panic!("{}", cluster.logs()));
+        write();
+        let acknowledged = write();
+        wait_for_voters(&cluster);
+        Self { cluster, snapshot, acknowledged }
+    }
+
+    /// Kills all nodes, and checks that no store has a snapshot with the writes.
+    pub(crate) fn cut_the_power(&mut self) {
+        (1..NODES).for_each(|node| self.cluster.kill(node));
+        self.cluster.kill_with_vm(0);
+        for node in 0..NODES {
+            let manifests = files_below(&self.cluster.config(node).with_file_name("store").join("manifests"));
+            let seq = |path| Manifest::decode(&fs::read(path).unwrap()).unwrap().1.seq;
+            assert_eq!(
+                manifests.iter().map(seq).max(),
+                self.snapshot["seq"].as_u64(),
+                "{}",
+                self.cluster.logs()
+            );
+        }
+    }
+}
+
+/// No old process is left when the new build starts, so the VM comes from the release's stores, definitions and logs.
+#[test]
+#[ignore = "needs the released snapctl; make test-upgrade runs it"]
+fn guest_saved_by_the_release_resumes_with_a_write_that_is_only_in_the_tail() {
+    let mut written = WrittenTail::new(&released_snapctl());
+    written.cut_the_power();
+    let WrittenTail { mut cluster, acknowledged, .. } = written;
+    cluster.programs.fill(PROGRAM.into());
+    (0..NODES).for_each(|node| cluster.spawn(node as u8));
+    let resumed = cluster.wait("the guest", || cluster.ask(2, "/peek"));
+    assert_eq!(resumed, acknowledged, "{}", cluster.logs());
+    let next = request(entry(&cluster, 2), "/count");
+    assert_eq!(next, Some((acknowledged.0 + 1, acknowledged.1)), "{}", cluster.logs());
+}

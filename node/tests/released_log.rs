@@ -1,0 +1,221 @@
+//! The checkpoint log that a released `snapctl` wrote for the counter guest must open whole, and its tail must replay.
+//!
+//! Each record is an archive with a voter's log, a store, and the facts that the recorder observed. The store has the
+//! service's key and those pages of the last snapshot that the tail changes, because the whole snapshot is too large.
+//! Each checkpoint has the release's digest of its pages, so a replay that yields other bytes fails.
+
+#![expect(clippy::unwrap_used, reason = "test helpers fail by panicking")]
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use sustain_log::limits::PAGE_BYTES;
+use sustain_log::{Base, CheckpointKey, Entry, LogFile, Overlay, ReplayError, Reply, Request};
+use sustain_proto::limits::CHUNK_BYTES;
+use sustain_proto::{Held, KeyId, Region, RegionName, Term, chunk_bytes_at};
+use sustain_store::disk::RealDisk;
+use sustain_store::{SnapshotReader, Store, StoreOptions};
+
+/// The releases that have synchronous mode, by the first eight digits of their commits.
+const RELEASES: &[&str] = &["0ad108b5"];
+
+#[derive(Serialize, Deserialize)]
+struct Facts {
+    /// The identity of the log's directory.
+    place: u64,
+    /// The term and the number of the snapshot that the tail continues.
+    term: Term,
+    seq: u64,
+    /// The index of that snapshot in the log.
+    #[serde(default)]
+    snapshot_index: u64,
+    /// An index that the primary had committed after the last write.
+    committed_index: u64,
+    /// The beginning of the guest's reply to the last write.
+    reply: String,
+}
+
+impl Facts {
+    fn read(directory: &Path) -> Self {
+        serde_json::from_slice(&fs::read(directory.join("facts.json")).unwrap()).unwrap()
+    }
+
+    /// The log's entries after an index.
+    fn entries(&self, directory: &Path, mut after: u64) -> Vec<Entry> {
+        let mut log =
+            LogFile::open(Arc::new(RealDisk), &directory.join("counter.log"), self.place, 1).unwrap();
+        assert_eq!(log.reset(), None);
+        let mut entries = Vec::new();
+        loop {
+            let reply = log.handle(&Request::Fetch { term: self.term, after }, &[]);
+            let Reply::Entries(batch) = reply else { panic!("{reply:?}") };
+            let Some(last) = batch.last() else { return entries };
+            after = last.position().index;
+            entries.extend(batch);
+        }
+    }
+
+    fn is_in(&self, chunk: &[u8]) -> bool {
+        chunk.windows(self.reply.len()).any(|window| window == self.reply.as_bytes())
+    }
+}
+
+/// The newest snapshot of a store.
+struct Snapshot {
+    store: Store,
+    reader: SnapshotReader,
+    key: Option<CheckpointKey>,
+}
+
+impl Snapshot {
+    fn open(directory: &Path) -> Self {
+        let store = Store::open(directory, StoreOptions::default()).unwrap();
+        let reader = store.open_snapshot(store.resolve("counter@latest").unwrap()).unwrap();
+        Self { store, reader, key: None }
+    }
+
+    fn chunk(&mut self, region: &RegionName, position: u64) -> Vec<u8> {
+        let mut chunk = vec![0; CHUNK_BYTES];
+        self.read_chunk(region, position, &mut chunk).unwrap();
+        chunk
+    }
+
+    /// The chunks that these entries change, with their contents afterwards.
+    fn replay(&mut self, facts: &Facts, entries: &[Entry]) -> Result<Chunks, ReplayError> {
+        let mut overlay = Overlay::new(Held { term: facts.term, seq: facts.seq }, self.reader.regions());
+        entries.iter().try_for_each(|entry| overlay.replay(entry, self))?;
+        let mut chunks = Chunks::new();
+        for (name, region) in overlay.changes().regions {
+            for position in region.positions_from(0) {
+                chunks.insert((name.clone(), position), region.chunk(position).unwrap().to_vec());
+            }
+        }
+        Ok(chunks)
+    }
+}
+
+type Chunks = BTreeMap<(RegionName, u64), Vec<u8>>;
+
+impl Base for Snapshot {
+    fn read_chunk(&mut self, region: &RegionName, position: u64, buffer: &mut [u8]) -> io::Result<()> {
+        let bytes = self.reader.regions().iter().find(|found| found.name == *region).unwrap().bytes;
+        let buffer = &mut buffer[..chunk_bytes_at(bytes, position)];
+        self.reader.read_chunk(region, position, buffer).map(drop).map_err(io::Error::other)
+    }
+
+    fn key(&mut self, id: KeyId) -> Option<&CheckpointKey> {
+        self.key = self.store.log_secret(id).map(|secret| CheckpointKey::new(id, &secret));
+        self.key.as_ref()
+    }
+}
+
+fn archive(release: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../testdata/compat/{release}/log.tar.gz"))
+}
+
+fn run(command: &mut Command) {
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+}
+
+fn assert_replays(directory: &Path) {
+    let facts = Facts::read(directory);
+    let tail = facts.entries(directory, facts.snapshot_index);
+    assert!(tail.last().unwrap().position().index >= facts.committed_index, "committed entries are missing");
+    let mut snapshot = Snapshot::open(&directory.join("store"));
+    let changed = snapshot.replay(&facts, &tail).unwrap();
+    assert!(changed.values().any(|chunk| facts.is_in(chunk)), "the last write is missing");
+    for (region, position) in changed.keys() {
+        assert!(!facts.is_in(&snapshot.chunk(region, *position)), "the last write precedes the tail");
+    }
+
+    // The digests are checked, so a tail without its first checkpoint is refused.
+    let first = tail.iter().position(|entry| !entry.payload().is_empty()).unwrap();
+    let refusal = snapshot.replay(&facts, &tail[first + 1..]).err();
+    assert!(matches!(refusal, Some(ReplayError::Invalid(_))), "{refusal:?}");
+}
+
+#[test]
+fn the_tails_of_released_logs_replay() {
+    for release in RELEASES {
+        let directory = tempfile::tempdir().unwrap();
+        run(Command::new("tar")
+            .args(["--no-same-owner", "-xzf"])
+            .arg(archive(release))
+            .current_dir(&directory));
+        assert_replays(directory.path());
+    }
+}
+
+/// Makes the released `snapctl` push the files in `regions` to a new store that has the service's key.
+fn push(directory: &Path, regions: &str, store: &str) {
+    let keys = directory.join(store).join("keys");
+    fs::create_dir_all(&keys).unwrap();
+    fs::copy(directory.join("secret"), keys.join("counter")).unwrap();
+    let mut push = Command::new(std::env::var_os("SUSTAIN_OLD_SNAPCTL").unwrap());
+    push.current_dir(directory).args(["--store", store, "push", "counter"]);
+    for file in fs::read_dir(directory.join(regions)).unwrap() {
+        let name = file.unwrap().file_name().into_string().unwrap();
+        push.arg(format!("--region={name}={regions}/{name}"));
+    }
+    run(&mut push);
+}
+
+/// Writes each region of the snapshot to a file, with zeros in the pages that no entry changes.
+fn write_excerpt(snapshot: &mut Snapshot, facts: &Facts, tail: &[Entry], to: &Path) {
+    fs::create_dir(to).unwrap();
+    let create = |region: &Region| {
+        let file = File::create(to.join(region.name.as_str())).unwrap();
+        file.set_len(region.bytes).unwrap();
+        (region.name.clone(), (file, region.bytes))
+    };
+    let files: BTreeMap<_, _> = snapshot.reader.regions().iter().map(create).collect();
+    for count in 1..=tail.len() {
+        for ((region, position), after) in snapshot.replay(facts, &tail[..count]).unwrap() {
+            let (file, bytes) = &files[&region];
+            let before = snapshot.chunk(&region, position);
+            let before = &before[..chunk_bytes_at(*bytes, position)];
+            let offsets = (position * CHUNK_BYTES as u64..).step_by(PAGE_BYTES);
+            for ((old, new), offset) in before.chunks(PAGE_BYTES).zip(after.chunks(PAGE_BYTES)).zip(offsets) {
+                if old != new {
+                    file.write_all_at(old, offset).unwrap();
+                }
+            }
+        }
+    }
+}
+
+/// Continues from what `compat::files::record_a_log` in the tests of `snapctl` has left.
+#[test]
+#[ignore = "writes to testdata/compat; make record-compat runs it"]
+fn record_the_log() {
+    let archive = archive(&std::env::var("SUSTAIN_OLD_RELEASE").unwrap());
+    assert!(!archive.exists(), "{} exists, and the records of a release do not change", archive.display());
+    let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join("released-log");
+    let mut facts = Facts::read(&directory);
+    let written = fs::read(directory.join("counter.log")).unwrap();
+    push(&directory, "snapshot", "whole");
+    let mut whole = Snapshot::open(&directory.join("whole"));
+    // A log does not reveal its restore points, but only the entries after the snapshot replay on it.
+    let (index, tail) = (0..facts.committed_index)
+        .map(|index| (index, facts.entries(&directory, index)))
+        .find(|(_, tail)| !tail.is_empty() && whole.replay(&facts, tail).is_ok())
+        .unwrap();
+    facts.snapshot_index = index;
+    fs::write(directory.join("facts.json"), serde_json::to_vec_pretty(&facts).unwrap()).unwrap();
+    write_excerpt(&mut whole, &facts, &tail, &directory.join("excerpt"));
+    push(&directory, "excerpt", "store");
+
+    // The archive has only what the release wrote, although opening a log may change its file.
+    fs::write(directory.join("counter.log"), written).unwrap();
+    let mut tar = Command::new("tar");
+    tar.args(["--owner=0", "--group=0", "--exclude=reserve", "-czf"]).arg(archive);
+    run(tar.args(["facts.json", "counter.log", "store"]).current_dir(&directory));
+    assert_replays(&directory);
+}
