@@ -97,7 +97,7 @@ impl Mixed {
         let address = entry(&self.cluster, through);
         let last = self.acknowledged.clone();
         let done = Arc::new(AtomicU64::new(0));
-        let (running, stop) = mpsc::channel();
+        let (running, stop) = mpsc::sync_channel(0);
         let client = std::thread::spawn({
             let done = done.clone();
             move || increment(address, last, &done, &stop)
