@@ -36,3 +36,12 @@ pub use image::{Image, ImageError};
 pub use lan::Uplink;
 pub use message::{Ending, Peer, TunnelError, goodbye};
 pub use router::{Moment, Router, Settings, Tunnel};
+
+/// Items for the other crates of this workspace. They may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    /// Limits the input that each client of a router may send ahead of the commits, or removes that limit.
+    pub const fn limit_input(router: &mut crate::Router, window_bytes_max: Option<u64>) {
+        router.limit_input(window_bytes_max);
+    }
+}

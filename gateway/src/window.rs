@@ -9,6 +9,8 @@ const SHARE: u64 = 16;
 #[derive(Debug, Default)]
 pub(crate) struct Budget {
     pub(crate) used: u64,
+    /// The size beyond which no window grows, if that is less than [`WINDOW_BYTES_MAX`].
+    pub(crate) window_bytes_max: Option<u64>,
 }
 
 #[derive(Debug)]
@@ -31,7 +33,8 @@ impl Window {
     pub(crate) fn advance(&mut self, consumed: u64, budget: &mut Budget) {
         self.give_back(budget);
         let share = WINDOWS_SHARED_BYTES.saturating_sub(budget.used) / SHARE;
-        let size = (WINDOW_BYTES_MIN + consumed.min(share)).min(WINDOW_BYTES_MAX);
+        let size_max = budget.window_bytes_max.unwrap_or(u64::MAX).clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX);
+        let size = (WINDOW_BYTES_MIN + consumed.min(share)).min(size_max);
         self.credit = self.credit.max(consumed + size);
         self.borrowed = self.credit - consumed - WINDOW_BYTES_MIN;
         budget.used += self.borrowed;
@@ -94,5 +97,17 @@ mod tests {
         assert!(sizes.iter().sum::<u64>() <= 10_000 * WINDOW_BYTES_MIN + WINDOWS_SHARED_BYTES);
         windows.iter_mut().for_each(|window| window.give_back(&mut budget));
         assert_eq!(budget.used, 0);
+    }
+
+    #[test]
+    fn a_limited_window_shrinks_without_taking_back_credit() {
+        let mut budget = Budget::default();
+        let mut window = Window::at(0);
+        window.advance(10 << 20, &mut budget);
+        budget.window_bytes_max = Some(0);
+        window.advance(11 << 20, &mut budget);
+        assert_eq!(window.credit(), (10 << 20) + WINDOW_BYTES_MAX);
+        window.advance(12 << 20, &mut budget);
+        assert_eq!(window.credit(), (12 << 20) + WINDOW_BYTES_MIN);
     }
 }

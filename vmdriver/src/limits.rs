@@ -459,3 +459,13 @@ pub(crate) const FIREWALL_ROUTES_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// The size of a routing table in text form. On a host with a larger one, a filtered guest opens no connection.
 pub(crate) const FIREWALL_ROUTES_BYTES_MAX: u64 = 4 << 20;
+
+/// The smallest disk read that waits while the guest is throttled. A database reads single pages, and read-ahead is
+/// larger than this.
+pub(crate) const HELD_READ_BYTES_MIN: u32 = 64 << 10;
+
+/// How long those reads wait for a new ration, which bounds the wait if the VM's thread is busy.
+pub(crate) const READ_RATION_LIFETIME: Duration = Duration::from_secs(1);
+
+/// The pages in a sample of the guest's changes. Reading and compressing them takes about half a millisecond.
+pub(crate) const SAMPLED_PAGES_MAX: u64 = 64;

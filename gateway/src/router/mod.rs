@@ -151,6 +151,10 @@ impl Router {
         self.settings = settings;
     }
 
+    pub(crate) const fn limit_input(&mut self, window_bytes_max: Option<u64>) {
+        self.budget.window_bytes_max = window_bytes_max;
+    }
+
     /// The guest is attached to this user network.
     pub const fn plug(&mut self, uplink: Uplink) {
         (self.lan.uplink, self.lan.advertise_ms) = (uplink, 0);

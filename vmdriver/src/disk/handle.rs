@@ -11,7 +11,7 @@ use std::sync::Arc;
 use sustain_store::RegionSource;
 
 use super::blocks::{BLOCK_SOCKET, Server};
-use super::control::message::{DiskStatus, Reply, Request};
+use super::control::message::{DiskStatus, Reply, Request, Traffic};
 use super::nbd::NBD_SOCKET;
 use super::overdue::Overdue;
 use super::ranges::union;
@@ -291,6 +291,14 @@ impl Disk {
     /// The bytes changed in the active layer and in all earlier ones.
     pub(crate) fn written_bytes(&self) -> Result<u64, DiskError> {
         Ok(self.frozen_changes_bytes + self.status()?.dirty_bytes)
+    }
+
+    /// Admits large reads until they add up to this size, or without one all.
+    pub(crate) fn ration_reads(&self, bytes: Option<u64>) -> Result<Traffic, DiskError> {
+        match self.supervisor.request(&Request::RationReads { bytes }, CONTROL_TIMEOUT) {
+            Ok(Reply::Rationed(traffic)) => Ok(traffic),
+            other => Err(unexpected("ration its reads", other)),
+        }
     }
 
     /// Shortens the timeout of reads that wait for a missing chunk, until the next freeze or for one second. Call it

@@ -29,6 +29,7 @@ pub use crate::driver::{BlockRegion, BlockSource, ChunkContent, Unavailable};
 pub use crate::error::DiskError;
 pub use blocks::SnapshotBlocks;
 pub use control::message::DiskStatus;
+pub(crate) use control::message::Traffic;
 pub(crate) use handle::remove_dir;
 pub use handle::{Disk, DiskOptions, DiskOrigin, FrozenDisk};
 pub use image::convert::raw_image;

@@ -1,6 +1,7 @@
 //! The interface between a node and a VM driver: traits, and the types in their signatures.
 
 mod blocks;
+pub(crate) mod brakes;
 mod console;
 mod guest;
 mod power;
@@ -210,6 +211,12 @@ pub trait Vm: Send {
     /// The bytes of its disk that the guest has changed, summed over the intervals between snapshots. `None` if that
     /// is unknown.
     fn disk_written_bytes(&mut self) -> Option<u64> {
+        None
+    }
+
+    /// The brakes of a VM that is powered on, if its driver has any. This method may change in any release.
+    #[doc(hidden)]
+    fn brakes(&mut self) -> Option<&mut dyn brakes::Brakes> {
         None
     }
 

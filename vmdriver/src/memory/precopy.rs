@@ -19,15 +19,17 @@ use std::io;
 
 use std::ops::Range;
 
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::Instant;
 
 use sustain_proto::RegionName;
 use sustain_store::RegionSource;
 
-use super::page_set::{CHUNK_BYTES, PageSet};
+use super::page_set::{CHUNK_BYTES, PAGE_BYTES, PageSet};
 use super::staging::Staging;
 use super::tracking::Tracker;
+use crate::driver::brakes::MemorySample;
 use crate::driver::{REGION_RAM, SnapshotScope, SnapshotSink};
 use crate::error::SnapshotError;
 use crate::limits::{self, DIRECT_ROUNDS_MAX, PAUSE_RESERVE_CHUNKS, STAGE_PAGES_FEW, STAGE_ROUNDS_MAX};
@@ -242,11 +244,29 @@ impl GuestMemory {
         Ok(())
     }
 
+    /// Reads some of the pages that were written since the last scan, and leaves them for the next one to report.
+    pub(crate) fn sample(&mut self) -> Option<MemorySample> {
+        // The comparing tracker would read all memory, and would not report those pages again.
+        if self.tracker.is_stable() {
+            return None;
+        }
+        self.scanned.clear();
+        self.tracker.scan_paused(&mut self.scanned).ok()?;
+        let written_pages = self.scanned.pages();
+        let step = written_pages.div_ceil(limits::SAMPLED_PAGES_MAX).max(1) as usize;
+        let offsets = self.scanned.ranges().into_iter().flat_map(|range| range.step_by(PAGE_BYTES as usize));
+        let mut pages = Vec::new();
+        for offset in offsets.step_by(step) {
+            let mut page = vec![0; PAGE_BYTES as usize];
+            self.file.read_exact_at(&mut page, offset).ok()?;
+            pages.push((offset, page));
+        }
+        Some(MemorySample { written_pages, pages })
+    }
+
     /// Reads all memory, for tests to compare with.
     #[cfg(any(test, feature = "testing"))]
     pub(crate) fn read_all(&self) -> Result<Vec<u8>, SnapshotError> {
-        use std::os::unix::fs::FileExt as _;
-
         let mut bytes = vec![0; usize::try_from(self.unsaved.bytes()).unwrap_or(usize::MAX)];
         let read = self.file.read_exact_at(&mut bytes, 0);
         read.map_err(|source| SnapshotError::MemoryFile { doing: "copy all of the guest's memory", source })?;
@@ -268,7 +288,6 @@ pub(crate) fn offer(
 #[cfg(test)]
 mod tests {
     use std::error::Error;
-    use std::os::unix::fs::FileExt;
     use std::sync::Arc;
 
     use parking_lot::Mutex;
@@ -277,7 +296,6 @@ mod tests {
     use sustain_store::FileSource;
 
     use super::*;
-    use crate::memory::page_set::PAGE_BYTES;
     use crate::sys::memory_file;
 
     /// More chunks than can be staged. Only the first word of each page is written.
@@ -384,6 +402,7 @@ mod tests {
             }
             let scope = if number % 120 == 70 { SnapshotScope::Whole } else { SnapshotScope::Changes };
             let mut sink = Words(stored.clone(), if rng.random() { PAGE_BYTES } else { CHUNK_BYTES });
+            assert!(memory.sample().unwrap().pages.len() as u64 <= limits::SAMPLED_PAGES_MAX);
             guest.lock().scans = 0;
             memory.before_pause(scope, now, &mut sink).unwrap();
             if rng.random_ratio(1, 15) {

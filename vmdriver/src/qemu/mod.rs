@@ -13,6 +13,7 @@
 //! | `driver` | [`QemuDriver`] |
 
 mod boot_files;
+mod braking;
 mod chassis;
 mod command_line;
 mod cpu;

@@ -6,6 +6,7 @@ use std::time::Instant;
 use serde_json::json;
 use sustain_gateway::Router;
 
+use super::braking::Braking;
 use super::chassis::{Chassis, Frozen};
 use super::command_line::{DRIVE_ID, ISO_ID, Origin};
 use super::device_header::MachineDescription;
@@ -30,7 +31,8 @@ const REGION_WITNESS: &str = "witness";
 /// A QEMU process and the guest's memory.
 pub(crate) struct Running {
     pub(crate) machine: Machine,
-    memory: GuestMemory,
+    pub(crate) braking: Braking,
+    pub(crate) memory: GuestMemory,
     /// Whether a committed snapshot has this memory. After a boot, the parent's is another, or it has none.
     is_memory_stored: bool,
     /// Whether the last snapshot succeeded.
@@ -66,9 +68,10 @@ impl Lap {
 
 impl Running {
     /// Wraps a machine whose guest is running.
-    pub(crate) fn new(machine: Machine, memory: GuestMemory, origin: Origin) -> Self {
+    pub(crate) fn new(mut machine: Machine, memory: GuestMemory, origin: Origin) -> Self {
         machine.firewall.iter().for_each(Firewall::plug_gateway);
         Self {
+            braking: Braking::new(&mut machine),
             machine,
             memory,
             is_memory_stored: origin == Origin::Incoming,
@@ -118,6 +121,7 @@ impl Running {
                 }
                 "STOP" => self.paused = true,
                 "RESUME" => self.paused = false,
+                "RESET" => self.braking.has_reset = true,
                 _ => {}
             }
         }
@@ -175,7 +179,9 @@ impl Running {
         chassis.served_iso().into_iter().chain(&chassis.disk).try_for_each(disk::before_pause)?;
         timings.before_ms = milliseconds(started.elapsed());
         self.machine.guest.clock.set_paused(true);
+        self.braking.release_reads(chassis.disk.as_ref());
         let taken = self.pause(chassis, description, scope, &mut timings);
+        self.braking.suspend_again(&mut self.machine.qmp);
         self.note_paused();
         let (frozen, witness) = taken?;
         if self.paused {
@@ -214,6 +220,7 @@ impl Running {
         let taken = self.memory.in_pause();
         let copied = Instant::now();
         let frozen = taken.and_then(|()| chassis.freeze(scope, self.stay_paused));
+        self.braking.in_pause(chassis.disk.as_ref());
         let froze = Instant::now();
         let taken = pause.finish_save().and(frozen);
         let saved = Instant::now();

@@ -20,6 +20,7 @@ use super::plan::{Plan, Qemu};
 use super::probe;
 use super::running::Running;
 use crate::disk::Disk;
+use crate::driver::brakes::{Brake, Brakes, MemorySample, Work};
 use crate::driver::{
     ChannelEnd, Console, GuestAgent, Hardware, Power, REGION_DEVICE, ResumeTimings, SnapshotScope,
     SnapshotSink, SnapshotTimings, Vm, VmState, WakeReport, milliseconds,
@@ -112,6 +113,23 @@ impl QemuVm {
     }
 }
 
+impl Brakes for QemuVm {
+    fn look(&mut self) -> Work {
+        let disk = self.chassis.disk.as_ref();
+        self.running.as_mut().map(|running| running.braking.look(disk)).unwrap_or_default()
+    }
+
+    fn sample(&mut self) -> Option<MemorySample> {
+        self.running.as_mut()?.memory.sample()
+    }
+
+    fn apply(&mut self, brake: Brake) {
+        if let Some(running) = &mut self.running {
+            running.braking.apply(brake, &mut running.machine.qmp, &self.chassis);
+        }
+    }
+}
+
 impl Vm for QemuVm {
     fn pid(&self) -> u32 {
         self.running.as_ref().map_or(0, |running| running.machine.process.pid())
@@ -157,6 +175,10 @@ impl Vm for QemuVm {
 
     fn disk_written_bytes(&mut self) -> Option<u64> {
         self.chassis.disk.as_ref().map_or(Some(0), |disk| disk.written_bytes().ok())
+    }
+
+    fn brakes(&mut self) -> Option<&mut dyn Brakes> {
+        if self.running.is_some() { Some(self) } else { None }
     }
 
     fn guest_agent(&mut self) -> Result<Arc<dyn GuestAgent>, GuestError> {

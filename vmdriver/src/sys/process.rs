@@ -124,6 +124,11 @@ impl Process {
         }
     }
 
+    /// A handle that suspends and continues the process.
+    pub(crate) fn suspension(&self) -> io::Result<super::suspension::Suspension> {
+        self.descriptor.try_clone().map(super::suspension::Suspension::new)
+    }
+
     /// The last lines of its output.
     pub(crate) fn tail(&self) -> String {
         self.tail.text()

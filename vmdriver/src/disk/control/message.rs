@@ -37,6 +37,10 @@ pub(crate) enum Request {
     Hurry,
     /// Like `Hurry`, but reads first get some seconds to complete.
     Drain,
+    /// Admit large reads until they add up to this size, or without one all.
+    RationReads {
+        bytes: Option<u64>,
+    },
     /// Shut down cleanly.
     Stop,
 }
@@ -50,6 +54,7 @@ pub(crate) enum Reply {
     Frozen {
         active: u64,
     },
+    Rationed(Traffic),
     /// The layer is empty and remains active.
     Unwritten,
     /// Too many frozen layers are waiting to be folded.
@@ -57,6 +62,16 @@ pub(crate) enum Reply {
     Refused {
         reason: String,
     },
+}
+
+/// What the guest has done with its disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Traffic {
+    /// Bytes written or zeroed since the last freeze.
+    pub(crate) dirty_bytes: u64,
+    /// Whether the previous ration of reads was used up.
+    pub(crate) wants_reads: bool,
 }
 
 /// The status of a disk.

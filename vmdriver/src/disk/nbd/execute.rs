@@ -21,6 +21,7 @@ pub(crate) fn run(job: &Job, replies: &Replies, volume: &Volume, session: Sessio
     let result = match job.action {
         Err(error) => return refuse(job, replies, session, error),
         Ok(Action::Read { in_one_chunk }) => {
+            volume.read_hold.admit(bytes);
             return if session.structured && !in_one_chunk {
                 read_in_chunks(job, replies, volume)
             } else {

@@ -155,10 +155,16 @@ impl Engine {
         self.work_added.notify_all();
     }
 
+    /// The bytes written or zeroed since the last freeze.
+    pub(crate) fn dirty_bytes(&self) -> u64 {
+        let (data, zero) = self.volume.stack().active().map().count().unwrap_or_default();
+        (data + zero) * DISK_BLOCK_BYTES
+    }
+
     pub(crate) fn status(&self) -> DiskStatus {
+        let dirty_bytes = self.dirty_bytes();
         let folding = self.work.lock().trouble.clone();
         let stack = self.volume.stack();
-        let (data, zero) = stack.active().map().count().unwrap_or_default();
         let ((chunks_here, chunks), waiting, fetching) = match self.volume.base() {
             Base::Image { .. } => ((0, 0), None, None),
             Base::Lazy(lazy) => (lazy.progress(), lazy.waiting(), lazy.last_error()),
@@ -166,7 +172,7 @@ impl Engine {
         DiskStatus {
             active: stack.active().id(),
             frozen: stack.frozen(),
-            dirty_bytes: (data + zero) * DISK_BLOCK_BYTES,
+            dirty_bytes,
             lower_bytes: stack.lower().map().count().unwrap_or_default().0 * DISK_BLOCK_BYTES,
             chunks_here,
             chunks,

@@ -38,7 +38,7 @@ struct State {
     /// The pauses since the last check.
     pauses: u32,
     has_agent: bool,
-    /// When the guest began to boot, until its agent appears.
+    /// When the guest began to boot, moved on by its pauses, until its agent appears.
     booted_at: Option<Instant>,
     /// Consecutive failed checks, and the reason for the last one.
     failures: u32,
@@ -84,6 +84,7 @@ impl Clock {
         } else if let Some(since) = state.paused_at.take() {
             state.lag_ms += i64::try_from(since.elapsed().as_micros().div_ceil(1_000)).unwrap_or_default();
             state.pauses = state.pauses.saturating_add(1);
+            state.booted_at = state.booted_at.map(|at| at + since.elapsed());
             self.changed.notify_one();
         }
     }
@@ -102,7 +103,7 @@ impl Clock {
         let state = self.state.lock();
         let reason = if state.has_agent {
             (state.failures >= CLOCK_FAILURES_MAX).then_some(state.reason.as_str())?
-        } else if state.booted_at.is_some_and(|at| now < at + CLOCK_AGENT_GRACE) {
+        } else if state.booted_at.is_some_and(|at| state.paused_at.unwrap_or(now) < at + CLOCK_AGENT_GRACE) {
             return None;
         } else {
             "no guest agent is running, so it loses time with every snapshot; install qemu-guest-agent in the guest"

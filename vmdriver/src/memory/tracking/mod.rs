@@ -32,7 +32,8 @@ pub(crate) trait Tracker: Send {
     /// If the scan fails partway. The caller must then treat every page as written.
     fn scan(&mut self, written: &mut PageSet) -> io::Result<()>;
 
-    /// The scan while the guest is paused. To keep the pause short, it may leave its pages to be reported again.
+    /// The scan while the guest is paused. To keep the pause short, a tracker that is not stable leaves its pages to be
+    /// reported again.
     ///
     /// # Errors
     /// As for [`Tracker::scan`].

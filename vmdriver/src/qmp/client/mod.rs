@@ -14,6 +14,7 @@ use super::message::{Event, Message, parse};
 use crate::error::QmpError;
 use crate::limits::{QMP_COMMAND_TIMEOUT, QMP_EVENTS_MAX, QMP_LINE_BYTES_MAX, QMP_WATCH_TIMEOUT};
 use crate::sys::lines::{LineTooLong, Lines};
+use crate::sys::suspension::Suspension;
 use crate::sys::timeout::{ActiveTimeout, STEP};
 
 /// Bytes read at once.
@@ -34,6 +35,8 @@ pub(crate) struct Client {
     is_primed: bool,
     version: (u64, u64, u64),
     unresponsive: Option<Duration>,
+    /// The client owns the suspension of QEMU, because each command must end it.
+    suspension: Option<Suspension>,
 }
 
 impl Client {
@@ -47,6 +50,7 @@ impl Client {
             has_guest_powered_off: false,
             next_id: 1,
             is_primed: false,
+            suspension: None,
             version: (0, 0, 0),
             unresponsive: None,
         };
@@ -228,6 +232,8 @@ impl Client {
         let timeout = if self.unresponsive.is_some() { timeout.min(QMP_WATCH_TIMEOUT) } else { timeout };
         let deadline = Deadline::new(command, timeout);
         self.send(line.as_bytes(), descriptor, &deadline)?;
+        // A suspended QEMU continues only now, so that it finds a `stop` before the guest gets far.
+        self.set_suspended(false);
         // Only now, because the start of a command that could not be sent has announced this id.
         (self.next_id, self.is_primed) = (id + 1, false);
         Ok(Pending { id, command, deadline })
@@ -245,6 +251,18 @@ impl Client {
             sent = send_with(&self.stream, bytes, descriptor).map_err(|error| deadline.or_io(error))?;
         }
         self.stream.write_all(&bytes[sent..]).map_err(|error| deadline.or_io(error))
+    }
+
+    /// Makes [`Client::set_suspended`] effective.
+    pub(crate) fn allow_suspension(&mut self, suspension: Suspension) {
+        self.suspension = Some(suspension);
+    }
+
+    /// Suspends QEMU's process until the next command, or continues it.
+    pub(crate) fn set_suspended(&mut self, is_suspended: bool) {
+        if let Some(suspension) = &mut self.suspension {
+            suspension.set(is_suspended);
+        }
     }
 
     /// The sum of consecutive timeouts, or `None` if QEMU has sent anything since the last one.

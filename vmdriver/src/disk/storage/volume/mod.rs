@@ -9,6 +9,7 @@ use std::ops::Range;
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 
 use super::base::Base;
+use super::read_hold::ReadHold;
 use super::stack::Stack;
 use super::view::{Location, View};
 
@@ -35,13 +36,14 @@ pub(crate) struct Volume {
     base: Base,
     stripes: Vec<Mutex<()>>,
     syncs: bool,
+    pub(crate) read_hold: ReadHold,
 }
 
 impl Volume {
     /// Creates a volume. With `syncs`, a flush syncs to stable storage.
     pub(crate) fn new(bytes: u64, stack: Stack, base: Base, syncs: bool) -> Self {
         let stripes = (0..STRIPES).map(|_| Mutex::new(())).collect();
-        Self { bytes, stack: RwLock::new(stack), base, stripes, syncs }
+        Self { bytes, stack: RwLock::new(stack), base, stripes, syncs, read_hold: ReadHold::default() }
     }
 
     pub(crate) fn bytes(&self) -> u64 {

@@ -1,0 +1,68 @@
+//! Rations the large reads of a throttled guest, whose page cache would otherwise change faster than it is replicated.
+//!
+//! The node renews the ration every few milliseconds. A node that is late therefore delays the guest, and does not let
+//! it run ahead. A ration expires, so that the guest can still read while the node's thread is busy for long.
+
+use std::time::Instant;
+
+use parking_lot::{Condvar, Mutex};
+
+use crate::limits::{HELD_READ_BYTES_MIN, READ_RATION_LIFETIME};
+
+#[derive(Debug, Clone, Copy)]
+struct Ration {
+    left_bytes: u64,
+    expires: Instant,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct ReadHold {
+    ration: Mutex<Option<Ration>>,
+    renewed: Condvar,
+}
+
+impl ReadHold {
+    /// Admits large reads until they add up to this size, or without one all. Returns whether the previous ration was
+    /// used up.
+    pub(crate) fn renew(&self, bytes: Option<u64>) -> bool {
+        let ration =
+            bytes.map(|left_bytes| Ration { left_bytes, expires: Instant::now() + READ_RATION_LIFETIME });
+        let previous = std::mem::replace(&mut *self.ration.lock(), ration);
+        self.renewed.notify_all();
+        previous.is_some_and(|previous| previous.left_bytes == 0)
+    }
+
+    /// Waits until a read of this size may proceed.
+    pub(crate) fn admit(&self, bytes: u32) {
+        if bytes < HELD_READ_BYTES_MIN {
+            return;
+        }
+        let mut ration = self.ration.lock();
+        while let Some(current) = ration.as_mut().filter(|ration| ration.expires > Instant::now()) {
+            if current.left_bytes > 0 {
+                current.left_bytes = current.left_bytes.saturating_sub(bytes.into());
+                return;
+            }
+            let expires = current.expires;
+            self.renewed.wait_until(&mut ration, expires);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_large_reads_beyond_the_ration_wait_and_only_until_it_expires() {
+        let hold = ReadHold::default();
+        hold.renew(Some(1));
+        hold.admit(HELD_READ_BYTES_MIN - 1);
+        assert!(!hold.renew(Some(1)));
+        hold.admit(HELD_READ_BYTES_MIN);
+        let began = Instant::now();
+        assert!(hold.renew(Some(0)));
+        hold.admit(HELD_READ_BYTES_MIN);
+        assert!(began.elapsed() >= READ_RATION_LIFETIME);
+    }
+}

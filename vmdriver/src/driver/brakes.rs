@@ -1,0 +1,49 @@
+//! The means by which the primary of a synchronous service slows down a guest that outruns its replication.
+
+/// How far a guest is slowed down. The default does not slow it down at all.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Brake {
+    /// The large disk reads that are admitted between two looks. Further ones wait, and the guest's scheduler gives
+    /// the processors to other work.
+    pub read_bytes: Option<u64>,
+    /// The input that each client may send ahead of the commits.
+    pub input_bytes: Option<u64>,
+    /// The guest does not run. Its clocks continue, unlike in the pause of a snapshot.
+    pub is_suspended: bool,
+}
+
+/// What a guest has done.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Work {
+    /// Its writes to the disk since the last snapshot.
+    pub disk_bytes: u64,
+    /// An estimate of the pages of memory that it has written since then.
+    pub memory_bytes: u64,
+    /// It has used up the reads that were admitted at the previous look.
+    pub wants_reads: bool,
+    /// It has reset its machine since the previous look, and boots again.
+    pub has_reset: bool,
+}
+
+/// Some of the pages of memory that a guest has written since the last snapshot. They may be torn.
+#[derive(Debug, Default)]
+pub struct MemorySample {
+    /// The number of all such pages.
+    pub written_pages: u64,
+    /// The offsets and contents of pages that are spread evenly over them.
+    pub pages: Vec<(u64, Vec<u8>)>,
+}
+
+/// Measures and limits the rate at which a guest changes its state.
+pub trait Brakes {
+    /// Looks at the guest without pausing it, and admits further reads. Reads are not limited any more if the next look
+    /// takes a second.
+    fn look(&mut self) -> Work;
+
+    /// Samples the written pages, without a pause and without protecting them again. None unless the kernel tracks
+    /// them.
+    fn sample(&mut self) -> Option<MemorySample>;
+
+    /// Applies a brake. Any other operation on the VM may end a suspension, until this is called again.
+    fn apply(&mut self, brake: Brake);
+}
