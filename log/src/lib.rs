@@ -24,3 +24,34 @@ pub use protocol::election::{Election, NoQuorum, Plan};
 pub use protocol::leader::{Leader, VoterStatus};
 pub use protocol::messages::{MessageError, Reply, Request, Standing, decode, encode};
 pub use protocol::voters::Member;
+
+/// Items for the other crates of this workspace. They may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    use crate::{Leader, Overlay, Request};
+
+    /// The size of the log that a majority of the voters keeps for lack of a later snapshot. None if no majority is
+    /// connected.
+    #[must_use]
+    pub fn quorum_tail_bytes(leader: &Leader) -> Option<u64> {
+        leader.quorum_tail_bytes()
+    }
+
+    /// The changed chunks that no stored snapshot has.
+    #[must_use]
+    pub fn unsaved_chunks(overlay: &Overlay) -> usize {
+        overlay.unsaved_chunks()
+    }
+
+    /// The size that a checkpoint would give these pages of a region, which are listed with their offsets.
+    #[must_use]
+    pub fn encoded_bytes(overlay: &Overlay, region: &str, pages: Vec<(u64, Vec<u8>)>) -> usize {
+        overlay.encoded_bytes(region, pages)
+    }
+
+    /// Adds the entries of `next` to `request` and returns true, if one sync can serve both. The reply to the combined
+    /// request then answers each of them.
+    pub fn absorb(request: &mut Request, next: &Request) -> bool {
+        request.absorb(next)
+    }
+}

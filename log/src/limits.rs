@@ -69,3 +69,13 @@ pub const VOTER_AWAY_MS: u64 = 30_000;
 
 /// Obsolete bytes in a log's file before it is rewritten.
 pub const FILE_SLACK_BYTES: u64 = 8 << 20;
+
+/// How long after its commit a replica may lack an entry before it counts as late. With the second that a report needs
+/// to reach the other nodes, they all know within three.
+pub(crate) const LATE_MS: u64 = 1_500;
+
+/// The time between two requests for the snapshots of a replica whose log has grown long.
+pub(crate) const SURVEY_MS: u64 = 100;
+
+/// The restore points for which a leader remembers how much of the log follows them.
+pub(crate) const TAILS_MAX: usize = 1_024;

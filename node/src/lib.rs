@@ -44,6 +44,7 @@ pub use daemon::Daemon;
 pub use daemon::error::DaemonError;
 pub use events::woken::Woken;
 pub use logic::pacing::PaceCause;
+pub use logic::throttle::ThrottleCause;
 pub use ops::operations::changed_list::{ChangedListError, parse_changed_list};
 pub use ops::{log, operations, upgrade, upkeep, verify};
 pub use replica::scrub::ScrubStatus;

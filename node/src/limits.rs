@@ -480,3 +480,56 @@ pub(crate) const TERM_SNAPSHOT_WAIT: Duration = Duration::from_millis(600);
 
 /// A port that refuses clients at the connection limit logs that at most this often.
 pub(crate) const REFUSALS_LOG_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The delay of a commit at which the guest is throttled. A request may wait this long for the guest to run, and as
+/// long again for the commit of its reply.
+pub(crate) const BACKLOG_DELAY_MS: u64 = 700;
+
+/// The backlog that a guest may always have: 0.6 s of a 10 Mbit/s uplink that serves two replicas.
+pub(crate) const BACKLOG_BYTES_MIN: u64 = 384 << 10;
+
+/// The backlog on the fastest link. A replica queues most of that while it syncs.
+pub(crate) const BACKLOG_BYTES_MAX: u64 = 12 << 20;
+
+/// The memory that a guest may change between two samples while it is not throttled. A first burst can exceed the
+/// window by this much.
+pub(crate) const UNSAMPLED_BYTES_MIN: u64 = 512 << 10;
+
+/// The changed pages that make a checkpoint due, however well they compress: half of what fits into one.
+pub(crate) const CHANGED_BYTES_DUE: u64 = 8 << 20;
+
+/// The tail of the quorum's logs from which the log leaves part of the link to snapshots, and the one at which it
+/// leaves most. A replica is full at 64 MiB.
+pub(crate) const TAIL_BYTES_CALM: u64 = 24 << 20;
+pub(crate) const TAIL_BYTES_FULL: u64 = 56 << 20;
+
+/// The longest time for which a commit makes the guest wait for snapshots.
+pub(crate) const REST_MS_MAX: u64 = 500;
+
+/// How long a guest runs unthrottled after its boot, unless it produces output.
+pub(crate) const BOOT_AHEAD_MS: u64 = 120_000;
+
+/// How long after a guest's last output its changes are still watched closely.
+pub(crate) const CLIENT_RECENT_MS: u64 = 60_000;
+
+/// The longest suspension of a guest. It exceeds the time that the largest checkpoint takes at 10 Mbit/s.
+pub(crate) const SUSPENSION_MS_MAX: u64 = 60_000;
+
+/// How long the status shows a throttle after its last effect.
+pub(crate) const THROTTLE_SHOWN_MS: u64 = 2_000;
+
+/// The requests that a replica reads while it syncs. They then share the next sync.
+pub(crate) const LOG_READ_AHEAD_BYTES: usize = 8 << 20;
+
+/// How long a takeover waits for the promise of a member that has accepted the request, and so only needs its disk.
+pub(crate) const PROMISE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long a voter's obstacle is still reported after it has ended, so that one that is often late never seems well.
+pub(crate) const VOTER_OBSTACLE_HELD_MS: u64 = 2_000;
+
+/// The number of deltas at which a synchronous service stops waiting for its peers to fetch a new base.
+pub(crate) const REBASE_STAGED_DELTAS_MAX: u32 = REBASE_POSTPONED_MAX * 3 / 2;
+
+/// While it waits, each delta beyond [`REBASE_POSTPONED_MAX`] adds this to the time between its periodic snapshots.
+/// They then reach that number after 11 hours.
+pub(crate) const REBASE_STAGED_STEP_MS: u64 = 5_000;

@@ -466,6 +466,11 @@ fn describe_health(health: &ServiceHealth) -> String {
     if !health.conflicts.is_empty() {
         lines.push(format!("to keep the running branch: {}", keep(health.running_snapshot)));
     }
+    if health.leaving_sync {
+        lines.push(
+            "some acknowledged writes are only in the log, until a snapshot reaches another node".to_owned(),
+        );
+    }
     for standby in &health.standbys {
         lines.extend(standby.obstacle.iter().map(|why| format!("{} cannot take over: {why}", standby.node)));
     }

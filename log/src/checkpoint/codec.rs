@@ -132,6 +132,21 @@ impl Overlay {
         })
     }
 
+    /// The size that a checkpoint would give these pages of a region, which are listed with their offsets.
+    pub(crate) fn encoded_bytes(&self, region: &str, pages: Vec<(u64, Vec<u8>)>) -> usize {
+        let chunks = self.regions.iter().find(|(name, _)| name.as_str() == region).map(|(_, it)| &it.chunks);
+        let mut plain = Vec::with_capacity(pages.len() * PAGE_BYTES);
+        for (offset, mut page) in pages {
+            let chunk = chunks.and_then(|chunks| chunks.get(&(offset / CHUNK)));
+            let old = chunk.and_then(|chunk| chunk.bytes[(offset % CHUNK) as usize..].get(..page.len()));
+            if let Some(old) = old.filter(|old| is_similar(old, &page)) {
+                xor(&mut page, old);
+            }
+            plain.append(&mut page);
+        }
+        zstd::bulk::compress(&plain, 1).map_or(plain.len(), |compressed| compressed.len())
+    }
+
     /// Applies a complete capture, and returns it as a payload.
     ///
     /// # Errors

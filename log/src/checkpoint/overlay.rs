@@ -84,7 +84,7 @@ impl Overlay {
         self.regions.values().flat_map(|region| region.chunks.values())
     }
 
-    pub(super) fn unsaved_chunks(&self) -> usize {
+    pub(crate) fn unsaved_chunks(&self) -> usize {
         self.chunks().filter(|chunk| self.is_unsaved(chunk)).count()
     }
 

@@ -6,12 +6,13 @@ use std::collections::{BTreeMap, VecDeque};
 use sustain_proto::{Held, NodeId, Term};
 
 use super::messages::{Reply, Request, Standing};
+use super::tails::Tails;
 use super::voters::{self, Member};
 use crate::chain::Chain;
 use crate::entry::{Entry, Header, Point, Position, Voter, hash_of};
 use crate::limits::{
-    CATCH_UP_MS, IN_FLIGHT_MAX, LEADER_BYTES_MAX, POINTS_OFFERED, REPLICAS_MAX, UNCOMMITTED_MAX,
-    VOTER_AWAY_MS, VOTERS_MAX,
+    CATCH_UP_MS, IN_FLIGHT_MAX, LATE_MS, LEADER_BYTES_MAX, POINTS_OFFERED, REPLICAS_MAX, SURVEY_MS,
+    TAIL_BYTES_DUE, UNCOMMITTED_MAX, VOTER_AWAY_MS, VOTERS_MAX,
 };
 
 /// The primary's record of one replica.
@@ -27,11 +28,36 @@ struct Follower {
     awaits_snapshot: bool,
     /// The newest snapshots that it held at its last probe.
     held: Vec<Held>,
-    /// When it last could follow the log.
+    /// Its list of snapshots is due to be read again, and when that was last so.
+    needs_survey: bool,
+    surveyed_ms: u64,
+    /// When it last kept up with the commits.
     followed_ms: u64,
+    /// A committed index that it has yet to acknowledge, and since when.
+    owed: Option<(u64, u64)>,
+    /// It has owed that index for [`LATE_MS`].
+    is_late: bool,
     /// The committed index that it must reach to become a voter, and when that was set.
     goal: Option<(u64, u64)>,
     failure: Option<String>,
+}
+
+impl Follower {
+    /// Judges the replica by its progress. One whose disk hangs stays connected, but acknowledges nothing.
+    fn judge(&mut self, now_ms: u64, committed: u64, is_reachable: bool) {
+        match self.owed {
+            Some((index, since_ms)) if self.matched < index => {
+                self.is_late |= now_ms.saturating_sub(since_ms) >= LATE_MS;
+            }
+            _ => {
+                if is_reachable && self.sent.is_some() && !self.is_late {
+                    self.followed_ms = now_ms;
+                }
+                self.owed = Some((committed, now_ms));
+                self.is_late = false;
+            }
+        }
+    }
 }
 
 /// A voter, for the status.
@@ -64,6 +90,7 @@ pub struct Leader {
     followers: BTreeMap<NodeId, Follower>,
     members: Vec<NodeId>,
     superseded: Option<Term>,
+    tails: Tails,
     pub(crate) bytes_max: usize,
 }
 
@@ -84,6 +111,7 @@ impl Leader {
             first,
             committed: 0,
             superseded: None,
+            tails: Tails::default(),
             bytes_max: LEADER_BYTES_MAX,
         }
     }
@@ -92,6 +120,10 @@ impl Leader {
     #[must_use]
     pub fn continuing(now_ms: u64, term: Term, voters: Vec<Voter>, chain: Chain) -> Self {
         let mut leader = Self::new(now_ms, term, voters.clone(), chain.last().index);
+        leader.tails.add_point(chain.start().snapshot);
+        for entry in chain.entries() {
+            leader.tails.add_entry(entry);
+        }
         leader.chain = Some(chain);
         leader.put(voters, None, Vec::new());
         leader
@@ -146,7 +178,9 @@ impl Leader {
     fn put(&mut self, voters: Vec<Voter>, snapshot: Option<Held>, payload: Vec<u8>) -> Option<u64> {
         let chain = self.chain.as_mut()?;
         let position = Position { term: self.term, index: chain.last().index.checked_add(1)? };
-        chain.put(Entry::new(Header { position, previous: chain.last_hash(), voters, snapshot }, payload));
+        let entry = Entry::new(Header { position, previous: chain.last_hash(), voters, snapshot }, payload);
+        self.tails.add_entry(&entry);
+        chain.put(entry);
         self.compact();
         Some(position.index)
     }
@@ -158,6 +192,7 @@ impl Leader {
         let hash = hash_of(&(position, snapshot, &self.voters), &[]);
         let before =
             self.chain.replace(Chain::new(Point { position, hash, snapshot, voters: self.voters.clone() }));
+        self.tails.add_point(snapshot);
         self.remember(before.iter().flat_map(Chain::points).cloned().collect());
         position.index
     }
@@ -195,6 +230,10 @@ impl Leader {
             follower.awaits_snapshot = true;
         }
         let request = match &mut follower.sent {
+            Some(_) if follower.in_flight < IN_FLIGHT_MAX && follower.needs_survey => {
+                follower.needs_survey = false;
+                Request::Probe { term, committed, points: Vec::new(), awaits_snapshot: false }
+            }
             Some(sent) if follower.in_flight < IN_FLIGHT_MAX && *sent < chain.last().index => {
                 let entries = chain.batch_after(*sent);
                 *sent += entries.len() as u64;
@@ -235,13 +274,17 @@ impl Leader {
 
     fn probed(&mut self, node: NodeId, standing: &Standing) {
         let (Some(chain), Some(follower)) = (&self.chain, self.followers.get_mut(&node)) else { return };
+        follower.held = standing.held.iter().map(|one| Held { term: one.term, seq: one.seq }).collect();
+        // The reply to a survey says nothing about the entries that were sent after that.
+        if follower.sent.is_some() || follower.in_flight > 0 {
+            return;
+        }
         let is_earlier =
             |index, hash| self.earlier.iter().any(|own| (own.position.index, own.hash) == (index, hash));
         let mut samples = standing.samples.iter().copied();
         let common = samples.find(|(index, hash)| chain.contains(*index, *hash) || is_earlier(*index, *hash));
         let common = common.map(|(index, _)| index);
         follower.incarnation = Some(standing.incarnation);
-        follower.held = standing.held.iter().map(|one| Held { term: one.term, seq: one.seq }).collect();
         follower.matched = common.unwrap_or(0);
         follower.sent = common.filter(|index| *index >= chain.start().position.index && !standing.is_full);
         follower.awaits_snapshot = follower.sent.is_none();
@@ -276,12 +319,14 @@ impl Leader {
     /// Adapts the replicas to the members, which include this node, and changes one voter if that is due.
     pub fn tick(&mut self, now_ms: u64, members: &[Member]) {
         self.members = members.iter().map(|member| member.node).collect();
-        for member in members.iter().filter(|member| member.is_reachable) {
-            if let Some(follower) = self.followers.get_mut(&member.node).filter(|it| it.sent.is_some()) {
-                follower.followed_ms = now_ms;
+        let is_reachable = |node| members.iter().any(|member| member.node == node && member.is_reachable);
+        for (node, follower) in &mut self.followers {
+            follower.judge(now_ms, self.committed, is_reachable(*node));
+            let is_long = self.tails.after(&follower.held) >= TAIL_BYTES_DUE as u64;
+            if is_long && now_ms >= follower.surveyed_ms + SURVEY_MS {
+                follower.needs_survey = true;
+                follower.surveyed_ms = now_ms;
             }
-        }
-        for follower in self.followers.values_mut() {
             if follower.goal.is_none_or(|(_, set_ms)| now_ms.saturating_sub(set_ms) > CATCH_UP_MS) {
                 follower.goal = Some((self.committed, now_ms));
             }
@@ -295,7 +340,6 @@ impl Leader {
         let chosen = voters::choose(self.term.node, members, is_usable, is_voter);
         // A member that has not caught up in time gives way to others, and is chosen again once it follows.
         let has_room = self.followers.len() <= REPLICAS_MAX;
-        let is_reachable = |node| members.iter().any(|member| member.node == node && member.is_reachable);
         self.followers.retain(|node, follower| {
             chosen.contains(node) || is_voter(*node) || (has_room && is_away(follower) && is_reachable(*node))
         });
@@ -327,6 +371,16 @@ impl Leader {
         (voters.len() <= VOTERS_MAX).then_some(voters)
     }
 
+    /// The size of the log that a majority of the voters keeps for lack of a later snapshot. None if no majority is
+    /// connected.
+    pub(crate) fn quorum_tail_bytes(&self) -> Option<u64> {
+        let followers = self.voters.iter().filter_map(|voter| self.follower_of(voter));
+        let connected = followers.filter(|follower| follower.sent.is_some() || follower.awaits_snapshot);
+        let mut tails: Vec<u64> = connected.map(|follower| self.tails.after(&follower.held)).collect();
+        tails.sort_unstable();
+        tails.get(self.voters.len() / 2).copied()
+    }
+
     /// The state of each voter.
     #[must_use]
     pub fn voters(&self) -> Vec<VoterStatus> {
@@ -337,6 +391,9 @@ impl Leader {
                 _ if is_lost => Some("it has lost its log".to_owned()),
                 Some(Follower { failure: Some(why), .. }) => Some(why.clone()),
                 Some(Follower { awaits_snapshot: true, .. }) => Some("it is receiving a snapshot".to_owned()),
+                Some(Follower { is_late: true, .. }) => {
+                    Some("it is slow to acknowledge checkpoints".to_owned())
+                }
                 Some(Follower { sent: Some(_), .. }) => None,
                 _ => Some("it has not answered yet".to_owned()),
             };

@@ -6,7 +6,7 @@ use sustain_proto::wire::SnapshotSummary;
 use sustain_proto::{Term, bounded};
 
 use crate::entry::{Entry, Hash, Point, Position, Voter, voter_list};
-use crate::limits::{BATCH_ENTRIES_MAX, LIST_MAX, MESSAGE_BYTES_MAX};
+use crate::limits::{BATCH_ENTRIES_MAX, LIST_MAX, MESSAGE_BYTES_MAX, PAYLOAD_BYTES_MAX};
 
 /// A request to a replica. Each one makes the replica reject all lesser terms from then on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,6 +58,24 @@ impl Request {
             | Self::Probe { term, .. }
             | Self::Append { term, .. } => *term,
         }
+    }
+
+    /// Adds the entries of the next request to this one, so that one sync serves both. Returns false, and changes
+    /// nothing, unless both are appends of consecutive entries that fit into one record.
+    pub(crate) fn absorb(&mut self, next: &Self) -> bool {
+        let Self::Append { term, committed, entries } = self else { return false };
+        let Self::Append { term: next_term, committed: next_committed, entries: more } = next else {
+            return false;
+        };
+        let Some((last, first)) = entries.last().zip(more.first()) else { return false };
+        let bytes: usize = entries.iter().chain(more).map(Entry::weight).sum();
+        let fits = bytes <= PAYLOAD_BYTES_MAX && entries.len() + more.len() <= BATCH_ENTRIES_MAX;
+        if term != next_term || first.header().previous != last.hash() || !fits {
+            return false;
+        }
+        entries.extend_from_slice(more);
+        *committed = *next_committed;
+        true
     }
 }
 

@@ -6,7 +6,7 @@ use sustain_proto::wire::SnapshotSummary;
 
 use super::{node, snapshot, summary, term};
 use crate::entry::Voter;
-use crate::limits::{LIST_MAX, VOTER_AWAY_MS};
+use crate::limits::{LATE_MS, LIST_MAX, TAIL_BYTES_DUE, VOTER_AWAY_MS};
 use crate::protocol::election::{Election, NoQuorum, Plan};
 use crate::protocol::leader::Leader;
 use crate::protocol::messages::{Reply, Request};
@@ -156,4 +156,54 @@ fn an_unusable_voter_gives_way_only_to_a_usable_member() {
     assert_eq!(choose("aabC", &[0, 2, 3]), [0, 1, 2]);
     assert_eq!(choose("aBbC", &[0, 2, 3]), [0, 2, 3]);
     assert_eq!(choose("Aabc", &[0, 2, 3]), [1, 2, 3]);
+}
+
+/// A voter whose disk hung stayed connected, so it counted as healthy and was never replaced.
+#[test]
+fn a_voter_that_acknowledges_nothing_is_reported_and_replaced() {
+    let mut cluster = Cluster::new(3);
+    cluster.exchange(0..3);
+    let late = |leader: &Leader| Vec::from_iter(leader.voters().iter().map(|voter| voter.obstacle.is_some()));
+    for now_ms in (0..VOTER_AWAY_MS + 2_000).step_by(100) {
+        cluster.leader.append(vec![1], None);
+        cluster.exchange(0..2);
+        cluster.exchange(3..4);
+        cluster.leader.tick(now_ms, &members(0..4));
+        if now_ms <= 2 * LATE_MS {
+            assert_eq!(late(&cluster.leader), [false, false, now_ms >= LATE_MS], "at {now_ms} ms");
+        }
+    }
+    let voters = Vec::from_iter(cluster.leader.voters().iter().map(|voter| voter.node));
+    assert_eq!(voters, [0, 1, 3].map(node));
+}
+
+#[test]
+fn the_leader_learns_which_snapshot_has_shortened_the_quorums_tail() {
+    let mut cluster = Cluster::new(3);
+    cluster.exchange(0..3);
+    for seq in 2..=4 {
+        cluster.leader.append(vec![1; TAIL_BYTES_DUE / 2], Some(snapshot(seq)));
+        cluster.exchange(0..3);
+    }
+    let halves = |leader: &Leader| leader.quorum_tail_bytes().unwrap() / (TAIL_BYTES_DUE as u64 / 2);
+    assert_eq!(halves(&cluster.leader), 3);
+    cluster.replicas[0].1.push(summary(snapshot(4)));
+    cluster.replicas[1].1.push(summary(snapshot(3)));
+    cluster.leader.tick(1_000, &members(0..3));
+    let index = cluster.leader.append(vec![1], None);
+    cluster.exchange(0..3);
+    assert_eq!((halves(&cluster.leader), Some(cluster.leader.committed())), (1, index));
+}
+
+#[test]
+fn only_consecutive_appends_share_a_sync() {
+    let mut cluster = Cluster::new(3);
+    cluster.exchange(0..3);
+    let [mut first, second, third] = [1, 2, 3].map(|byte| {
+        cluster.leader.append(vec![byte], None);
+        cluster.leader.request_for(node(1)).unwrap()
+    });
+    assert!(!first.absorb(&third) && !first.absorb(&Request::Promise { term: term(1) }));
+    assert!(first.absorb(&second) && first.absorb(&third));
+    assert_eq!(cluster.ask(1, &first), Reply::Appended(cluster.leader.last_index()));
 }

@@ -4,8 +4,8 @@
 //!   VM runs:     save ─▶ replicate ─┐
 //!   VM paused:                      └─▶ save the last ─▶ replicate ─▶ step down ─▶ successor heard ─▶ done
 //! ```
-//! The first round leaves little data for the second, during which the guest is paused. The move of a synchronous
-//! service also waits for its target in between, and its second round is the commit of a checkpoint.
+//! The first round leaves little data for the second, during which the guest is paused. For a synchronous service
+//! the second round is the commit of a checkpoint, and a move also waits for its target in between.
 
 /// The replication timeout, after which the primary steps down with whatever the others have. It is below the stop
 /// timeout of service managers (90 s in systemd).

@@ -43,6 +43,11 @@ impl Health {
         self.failures.is_some()
     }
 
+    /// Begins the time until the first success anew.
+    pub(crate) const fn postpone(&mut self, now_ms: u64) {
+        self.since_ms = now_ms;
+    }
+
     /// Records a probe result.
     pub fn probed(&mut self, now_ms: u64, is_good: bool) -> Verdict {
         match (&mut self.failures, is_good) {

@@ -6,6 +6,7 @@
 mod action;
 pub(crate) mod branches;
 mod channel;
+pub(crate) mod disk_health;
 mod durable;
 mod election;
 mod event;
@@ -27,6 +28,7 @@ mod quorum;
 mod rate_limit;
 mod state;
 mod succession;
+pub(crate) mod throttle;
 mod timing;
 mod view;
 mod voting;

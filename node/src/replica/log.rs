@@ -10,14 +10,15 @@ use std::time::{Instant, UNIX_EPOCH};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use sustain_gossip::IncomingForward;
-use sustain_log::limits::MESSAGE_BYTES_MAX;
+use sustain_log::internal::absorb;
+use sustain_log::limits::{IN_FLIGHT_MAX, MESSAGE_BYTES_MAX};
 use sustain_log::{LogFile, Reply, Request, decode, encode};
 use sustain_proto::wire::SnapshotSummary;
 use sustain_proto::{NodeId, ServiceName};
 use sustain_store::Store;
 use sustain_store::disk::Disk;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
-use tokio::sync::watch;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 
 use crate::limits;
 
@@ -52,6 +53,34 @@ pub(crate) async fn read_message<T: DeserializeOwned>(
     let mut body = Vec::with_capacity(bytes.min(1 << 20));
     stream.take(bytes as u64).read_to_end(&mut body).await?;
     decode(&body).map_err(io::Error::other)
+}
+
+/// A request that waits for the disk, with its share of the memory for such requests.
+struct Queued {
+    request: Request,
+    _memory: OwnedSemaphorePermit,
+}
+
+/// Reads a peer's requests into the queue, until the stream fails or ends.
+async fn read_ahead(
+    from: NodeId,
+    mut stream: impl AsyncRead + Unpin,
+    queue: mpsc::Sender<Queued>,
+) -> io::Result<()> {
+    let memory = Arc::new(Semaphore::new(limits::LOG_READ_AHEAD_BYTES));
+    loop {
+        let request: Request = read_message(&mut stream).await?;
+        if request.term().node != from {
+            return Err(io::Error::other("the request has another node's term"));
+        }
+        let bytes = match &request {
+            Request::Append { entries, .. } => entries.iter().map(|entry| entry.payload().len()).sum(),
+            _ => 0,
+        };
+        let share = memory.clone().acquire_many_owned(bytes.min(limits::LOG_READ_AHEAD_BYTES) as u32);
+        let queued = Queued { request, _memory: share.await.map_err(io::Error::other)? };
+        queue.send(queued).await.map_err(|_| io::Error::other("the replica has stopped"))?;
+    }
 }
 
 /// A number that differs for a copy of the directory: its time of creation, or else its inode.
@@ -135,22 +164,46 @@ impl LogReplicas {
         }
     }
 
-    /// Answers a peer's requests until it closes the stream.
+    /// Answers a peer's requests until it closes the stream. Requests are read while the disk syncs, so that a slow
+    /// disk needs one sync for all that has arrived meanwhile.
     pub(crate) async fn serve(self, from: NodeId, service: ServiceName, incoming: IncomingForward) {
         let serve = async {
-            let mut stream = incoming.accept().await?;
-            loop {
-                let request: Request = read_message(&mut stream).await?;
-                if request.term().node != from {
-                    return io::Result::<()>::Err(io::Error::other("the request has another node's term"));
-                }
-                let reply = self.handle(&service, request).await;
-                stream.write_all(&encode(&reply).map_err(io::Error::other)?).await?;
+            let (requests, replies) = tokio::io::split(incoming.accept().await?);
+            let (sender, queue) = mpsc::channel(IN_FLIGHT_MAX as usize);
+            tokio::select! {
+                ended = read_ahead(from, requests, sender) => ended,
+                ended = self.answer(&service, queue, replies) => ended,
             }
         };
         if let Err(error) = serve.await {
             tracing::debug!(%service, peer = %from.short(), %error, "a stream of the log ended");
         }
+    }
+
+    /// Handles the queued requests in order, and combines consecutive appends.
+    async fn answer(
+        &self,
+        service: &ServiceName,
+        mut queue: mpsc::Receiver<Queued>,
+        mut replies: impl AsyncWrite + Unpin,
+    ) -> io::Result<()> {
+        let mut next = queue.recv().await;
+        while let Some(Queued { mut request, _memory: _ }) = next.take() {
+            let mut count = 1;
+            while let Ok(queued) = queue.try_recv() {
+                if !absorb(&mut request, &queued.request) {
+                    next = Some(queued);
+                    break;
+                }
+                count += 1;
+            }
+            let reply = encode(&self.handle(service, request).await).map_err(io::Error::other)?;
+            replies.write_all(&reply.repeat(count)).await?;
+            if next.is_none() {
+                next = queue.recv().await;
+            }
+        }
+        Ok(())
     }
 
     /// Deletes the log of a purged service.

@@ -9,6 +9,7 @@ use sustain_proto::{NodeId, ServiceName, SnapshotId, Term};
 use crate::config::DurabilityMode;
 use crate::logic::Role;
 use crate::logic::pacing::PaceCause;
+use crate::logic::throttle::ThrottleCause;
 
 /// A service's status on one node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -114,6 +115,12 @@ pub struct ServiceHealth {
     /// The checkpoint log. Only the primary of a synchronous service reports it.
     #[serde(default)]
     pub log: Option<LogStatus>,
+    /// Why the primary of a synchronous service slows its guest down, if it does.
+    #[serde(default)]
+    pub throttle: Option<ThrottleCause>,
+    /// The service has become asynchronous, but some acknowledged writes are still only in its log.
+    #[serde(default)]
+    pub leaving_sync: bool,
 }
 
 /// The checkpoint log of a synchronous service.
@@ -128,6 +135,12 @@ pub struct LogStatus {
     pub voters: Vec<LogVoter>,
     /// The output that waits for a commit, or for its client.
     pub held_bytes: u64,
+    /// The changes that await their commit; none while no majority of the voters is connected.
+    #[serde(default)]
+    pub backlog_bytes: Option<u64>,
+    /// The time for which this node has slowed the guest down since it started.
+    #[serde(default)]
+    pub throttled_ms: u64,
     /// The checkpoints that this node has taken since it started.
     pub checkpoints: u64,
     /// Their size, which is what each replica receives.

@@ -1,13 +1,24 @@
-//! Chooses a service's durability mode, and warns of what a small cluster means for synchronous mode.
+//! Chooses a service's durability mode, warns of what a small cluster means for it, and waits for a change of it.
+
+use std::time::{Duration, Instant};
 
 use sustain_node::admin::{NodeHealth, NodeStatus};
 use sustain_node::config::{Config, DurabilityMode, ServiceSettings, ServiceSpec};
 use sustain_node::operations::Failure;
+use sustain_proto::ServiceName;
 
 use crate::client::{Client, unknown_route};
+use crate::commands::status;
+use crate::output::Output;
 
 /// The smallest cluster in which a synchronous service outlives a node.
 const MEMBERS_MIN: usize = 3;
+
+/// The default time for a switch to asynchronous mode, the time after which the wait is announced, and the time between
+/// two looks at the status.
+const SWITCH_TIMEOUT: Duration = Duration::from_secs(180);
+const SWITCH_QUIET: Duration = Duration::from_secs(2);
+const SWITCH_POLL: Duration = Duration::from_millis(200);
 
 /// The mode of a new service for which none was given, and the reason.
 pub(super) fn default_for(
@@ -46,6 +57,35 @@ pub(super) fn small_cluster_warning(members: usize) -> Option<String> {
         _ => return None,
     };
     Some(format!("{what}; `snapctl invite` adds a node (docs/guide/durability.md)"))
+}
+
+/// Waits until the writes that a service acknowledged in synchronous mode no longer depend on its log.
+pub(super) fn await_logged_writes(
+    client: &Client,
+    name: &ServiceName,
+    timeout: Option<Duration>,
+    output: &Output,
+) -> Result<(), Failure> {
+    let began = Instant::now();
+    let mut is_announced = false;
+    loop {
+        let (_, health) = status::parse(&client.get("/v1/status")?)?;
+        let service = health.services.iter().find(|service| service.service == *name);
+        if service.is_none_or(|service| service.durability != DurabilityMode::Sync && !service.leaving_sync) {
+            return Ok(());
+        }
+        if began.elapsed() >= timeout.unwrap_or(SWITCH_TIMEOUT) {
+            let what =
+                format!("{name} is set to async, but some acknowledged writes are still only in its log");
+            return Err(Failure::new(1, what)
+                .with_hint("keep the nodes running until `snapctl status` no longer says so"));
+        }
+        if began.elapsed() >= SWITCH_QUIET && !is_announced {
+            output.message("waiting until another node has a snapshot with all acknowledged writes");
+            is_announced = true;
+        }
+        std::thread::sleep(SWITCH_POLL);
+    }
 }
 
 /// Refuses a synchronous service for a configuration file if its settings or the cluster's members rule that out.

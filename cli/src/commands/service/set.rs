@@ -17,7 +17,7 @@ use sustain_vmdriver::Accel;
 use super::changed::{describe_members, describe_ports, editable};
 use super::clients::{ClientArgs, address_warning};
 use super::definition::{accel, merge_config};
-use super::durability::{promise, small_cluster_warning};
+use super::durability::{await_logged_writes, promise, small_cluster_warning};
 use super::explain::{marked, merge_problem};
 use super::forward::{self, ForwardArg, GuestPort};
 use super::options::{SpecArgs, assign};
@@ -123,7 +123,7 @@ pub(crate) struct SetArgs {
     #[arg(long)]
     no_restart: bool,
 
-    /// Fail if the guest has not powered off after this time [default: 3m]
+    /// Fail if the guest has not powered off, or a switch to async is not complete, after this time [default: 3m]
     #[arg(long, value_name = "TIME", value_parser = crate::sizes::timeout)]
     timeout: Option<std::time::Duration>,
 
@@ -288,6 +288,9 @@ pub(super) fn run(args: SetArgs, selection: &Selection, output: &Output) -> Resu
             "durability is {mode}, with a snapshot every {interval}\n{}\n",
             promise(mode)
         ));
+    }
+    if mode == Some(DurabilityMode::Async) {
+        await_logged_writes(&client, name, args.timeout, output)?;
     }
     if restarts {
         let shutdown = ShutdownArgs { timeout: args.timeout, force: false };

@@ -50,6 +50,12 @@ pub(crate) async fn node_vitals(state: &AdminState) -> (NodeStatus, NodeHealth, 
     problems.extend(duplicates);
     problems.extend(state.node_problems().into_iter().map(|(service, what)| format!("{service}: {what}")));
     let samples = monitor::sample(state).await;
+    for sample in samples.values().flatten().filter(|sample| sample.lacks_spare_voter()) {
+        let subject = format!("{}: ", sample.service);
+        if !problems.iter().any(|problem| problem.starts_with(&subject)) {
+            problems.push(subject + "the loss of one more voter would leave its log without a majority");
+        }
+    }
     let verdicts =
         samples.iter().map(|(service, vitals)| monitor::assess(service, vitals.as_ref())).collect();
     let transfers = monitor::transfers(state, status.keeping.as_ref()).await;

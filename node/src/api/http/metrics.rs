@@ -27,6 +27,7 @@ use crate::clock;
 use crate::config::DurabilityMode;
 use crate::logic::Role;
 use crate::logic::pacing::PaceCause;
+use crate::logic::throttle::ThrottleCause;
 use crate::service::vitals::Latencies;
 
 pub(super) async fn metrics(State(state): State<Arc<AdminState>>) -> Result<impl IntoResponse, StatusCode> {
@@ -190,6 +191,29 @@ impl Scrape {
         out.counters("sustain_service_checkpoint_bytes_total", help, &all, |log| log.checkpoint_bytes)
     }
 
+    fn encode_throttles(&self, out: &mut Gauges<'_>) -> fmt::Result {
+        let services = self.health.services.iter();
+        let synchronous: Vec<_> =
+            services.filter(|health| health.durability == DurabilityMode::Sync).collect();
+        let help = "1 for the reason why the guest is slowed down.";
+        let mut family =
+            out.0.encode_descriptor("sustain_service_throttled", help, None, MetricType::Gauge)?;
+        for health in &synchronous {
+            for cause in ThrottleCause::ALL {
+                let labels = [("service", health.service.as_str()), ("cause", cause.as_str())];
+                family.encode_family(&labels)?.encode_gauge(&u32::from(health.throttle == Some(cause)))?;
+            }
+        }
+        let logs: Vec<_> =
+            synchronous.iter().filter_map(|health| Some((&health.service, health.log.as_ref()?))).collect();
+        let help = "Changes of the guest that await their commit.";
+        out.services("sustain_service_log_backlog_bytes", help, &logs, |log| {
+            log.backlog_bytes.map(saturating)
+        })?;
+        let help = "Time for which this node has slowed the guest down.";
+        out.counters("sustain_service_throttled_seconds_total", help, &logs, |log| log.throttled_ms / 1_000)
+    }
+
     fn encode_pace(&self, out: &mut Gauges<'_>) -> fmt::Result {
         let all: Vec<_> = self.health.services.iter().map(|health| (&health.service, health)).collect();
         let help = "Current time between snapshots.";
@@ -252,6 +276,7 @@ impl Collector for Scrape {
         self.encode_pace(&mut out)?;
         self.encode_transfers(&mut out)?;
         self.encode_logs(&mut out)?;
+        self.encode_throttles(&mut out)?;
         self.encode_latencies(&mut out.0)
     }
 }

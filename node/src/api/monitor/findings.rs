@@ -74,6 +74,18 @@ pub(super) fn risks(vitals: &Sample, primary: &str, conditions: ConditionSet) ->
         let next = "Restore the network between them. Until then their data diverges.";
         all.push(Finding::new("Two primaries serve clients and cannot reach each other.", next));
     }
+    let failures = [
+        (Condition::MergeFailed, "Another branch cannot be merged, so the running service lacks its writes."),
+        (
+            Condition::NewProbeFails,
+            "The service has never passed its new probe, so its failure would go unnoticed.",
+        ),
+    ];
+    for (condition, what) in failures {
+        if conditions.has(condition) {
+            all.push(Finding::new(what, "See the cause.").command("snapctl status"));
+        }
+    }
     if is_so(Condition::Duplicate) {
         let next = "Stop one of them.";
         all.push(Finding::new("Two machines use the same node key.", next).command("snapctl status"));
@@ -180,7 +192,6 @@ pub(super) fn notes(vitals: &Sample) -> Vec<Finding> {
     let primary = vitals.primary.as_ref().map(|primary| primary.conditions).unwrap_or_default();
     let is_only_local = !primary.has(Condition::Unhealthy) && vitals.replication.running_seq > 0;
     let notes = [
-        (primary.has(Condition::MergeFailed), "Another branch cannot be merged."),
         (primary.has(Condition::RebaseFailed), "A rebase failed, so old snapshots are not dropped."),
         (vitals.local.has(Condition::Misconfigured), "This node cannot apply all of the service's settings."),
         (vitals.local.has(Condition::DrillFailed), "The last drill on this node failed."),

@@ -3,7 +3,7 @@
 use std::ops::Deref;
 
 use crate::service::LogStatus;
-use crate::service::vitals::Vitals;
+use crate::service::vitals::{Condition, Vitals};
 
 /// The most voters that a log keeps, and so the most that a node which cannot see them assumes.
 const VOTERS_ASSUMED_MAX: usize = 5;
@@ -19,30 +19,45 @@ pub(crate) struct Sample {
 /// The voters of a synchronous service.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Quorum {
-    pub(super) voters: usize,
-    pub(super) following: usize,
+    /// Whether a majority follows the log.
+    is_following: bool,
+    /// How many can be lost while a healthy majority remains.
+    spare: usize,
 }
 
 impl Quorum {
     /// How many more voters can be lost; none if output already waits.
-    pub(super) const fn spare(self) -> Option<usize> {
-        self.following.checked_sub(self.voters / 2 + 1)
+    pub(super) fn spare(self) -> Option<usize> {
+        self.is_following.then_some(self.spare)
     }
 }
 
 impl Sample {
-    /// A sample of a synchronous service. Only its primary sees the log. The other nodes assume that the voters are
-    /// among the reachable members, as they are soon after a loss.
+    /// A sample of a synchronous service. Only its primary sees the log, and reports the spare voters to the other
+    /// nodes. Those also count the healthy members themselves, because the report may be late or absent.
     pub(super) fn synchronous(vitals: Vitals, is_primary: bool, log: Option<&LogStatus>) -> Self {
-        let voters = if vitals.members == 4 { 3 } else { vitals.members.min(VOTERS_ASSUMED_MAX) };
-        let quorum = match log {
-            Some(LogStatus { voters, .. }) => {
-                Quorum { voters: voters.len(), following: voters.iter().filter(|it| it.connected).count() }
+        let (voters, following) = match log {
+            Some(LogStatus { voters, .. }) => (voters.len(), voters.iter().filter(|it| it.connected).count()),
+            None => {
+                let voters = if vitals.members == 4 { 3 } else { vitals.members.min(VOTERS_ASSUMED_MAX) };
+                (voters, if is_primary { 0 } else { voters.min(vitals.reachable) })
             }
-            None if is_primary => Quorum { voters, following: 0 },
-            None => Quorum { voters, following: voters.min(vitals.reachable) },
         };
+        let majority = voters / 2 + 1;
+        let healthy = following.min(vitals.reachable.saturating_sub(vitals.sick));
+        let mut spare = healthy.saturating_sub(majority);
+        let conditions = vitals.primary.as_ref().map(|primary| primary.conditions).unwrap_or_default();
+        if conditions.has(Condition::VotersCounted) {
+            let reported = [Condition::SpareVoter, Condition::SecondSpareVoter];
+            spare = spare.min(reported.into_iter().filter(|condition| conditions.has(*condition)).count());
+        }
+        let quorum = Quorum { is_following: following >= majority, spare };
         Self { vitals: Vitals { needs_majority: true, ..vitals }, quorum: Some(quorum) }
+    }
+
+    /// Whether the cluster has enough members for the log to survive a loss, but too few of them vote.
+    pub(crate) fn lacks_spare_voter(&self) -> bool {
+        self.members >= 3 && self.quorum.is_some_and(|quorum| quorum.spare == 0)
     }
 
     pub(crate) const fn is_sync(&self) -> bool {

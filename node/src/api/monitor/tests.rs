@@ -40,6 +40,7 @@ fn healthy(members: u8, tolerance: u32) -> Vitals {
         minority_needs_operator: false,
         members: members.into(),
         reachable: members.into(),
+        sick: 0,
         primary: primary(1, &[]),
         established: primary(1, &[]).map(|primary| primary.term),
         last_primary: Some("n1".to_owned()),
@@ -316,4 +317,26 @@ fn a_synchronous_service_loses_no_writes_and_depends_on_its_voters() {
     expect_of(&standby(healthy(1, 0)), Safety::AtRisk, 0, "Only this node's disk");
     let alone = Vitals { awaits_operator: true, ..lose_standby(healthy(2, 0)) };
     expect_of(&standby(alone), Safety::Down, 0, "A synchronous service needs a majority");
+}
+
+/// A standby called the service safe while the other one's disk was full, and the next failure stopped it.
+#[test]
+fn a_standby_says_safe_only_with_a_spare_voter() {
+    let standby = |conditions: &[Condition], sick| {
+        Sample::synchronous(Vitals { primary: primary(1, conditions), sick, ..healthy(3, 1) }, false, None)
+    };
+    let spare = [Condition::VotersCounted, Condition::SpareVoter];
+    expect_of(&standby(&spare, 0), Safety::Safe, 1, "any one node");
+    expect_of(&standby(&spare, 1), Safety::AtRisk, 0, "one more voter");
+    expect_of(&standby(&[Condition::VotersCounted], 0), Safety::AtRisk, 0, "one more voter");
+    expect_of(&standby(&[], 1), Safety::AtRisk, 0, "one more voter");
+    expect_of(&standby(&[Condition::ThrottledByReplication], 0), Safety::Safe, 1, "slowed down, because");
+}
+
+#[test]
+fn a_failing_merge_or_probe_is_not_safe() {
+    let with = |condition| Vitals { primary: primary(1, &[condition]), ..healthy(3, 1) };
+    expect(&with(Condition::MergeFailed), Safety::AtRisk, 2, "cannot be merged");
+    expect(&with(Condition::NewProbeFails), Safety::AtRisk, 2, "new probe");
+    expect(&with(Condition::Unhealthy), Safety::Down, 0, "fails its probe");
 }

@@ -331,6 +331,10 @@ fn protection(vitals: &Sample, Primary { name, power, conditions, .. }: &Primary
         summary + &site(vitals).filter(|_| vitals.replication.durable.is_some()).unwrap_or_default();
     let summary = summary + &exposure(vitals).filter(|_| survives > 0 && !is_off).unwrap_or_default();
     let summary = summary + &pace(vitals, name).filter(|_| !is_off).unwrap_or_default();
+    let summary = match conditions.throttle() {
+        Some(cause) => format!("{summary} The guest is slowed down, because {}.", cause.explanation()),
+        None => summary,
+    };
     let findings = risks;
     Verdict {
         survives,

@@ -179,6 +179,17 @@ impl Pacer {
         self.window.observe(now_ms, observation.durable_seq);
     }
 
+    /// Whether the last snapshot began at least `gap_ms` ago. If not, replication counts as the cause of the delay, and
+    /// the next decision is due later.
+    pub(crate) fn has_waited(&mut self, now_ms: u64, gap_ms: u64) -> bool {
+        let has_waited = self.is_forced || now_ms.saturating_sub(self.begun_ms) >= gap_ms;
+        if !has_waited {
+            self.due_ms = now_ms + PACE_RECHECK_MS;
+            self.delayed(PaceCause::Replication, self.due_ms);
+        }
+        has_waited
+    }
+
     /// Whether to take the snapshot that is due. If not, the next decision is due later.
     pub(crate) fn decide(&mut self, now_ms: u64) -> bool {
         self.is_idle = !self.is_forced && self.activity.is_idle() && self.settings.may_idle();

@@ -59,7 +59,7 @@ impl Driver {
 
             Command::Level { snapshot, level } => {
                 self.on_level(snapshot, level);
-                self.handover_replicated(snapshot, level);
+                self.snapshot_replicated(snapshot, level);
             }
             Command::Refresh => self.list_store(),
             Command::Listed(listing) => {
@@ -122,7 +122,11 @@ impl Driver {
             Command::ForVm(command) => drop(self.vm.send(command)),
 
             Command::Probed { term, outcome } => {
+                let is_excused = outcome.is_err() && self.throttle().is_some();
                 let Some(prober) = &mut self.prober else { return };
+                if is_excused {
+                    return prober.excuse(self.cx.now_ms());
+                }
                 if let Some(event @ Event::Silent { term }) =
                     prober.finished(&mut self.cx, &self.vm, term, outcome)
                 {

@@ -14,7 +14,7 @@ use crate::service::jobs::peers;
 use crate::service::types::{ProblemKind, Target};
 use crate::service::vm::VmCommand;
 
-/// How long a move waits for the commit of its last checkpoint, before it takes a last snapshot instead.
+/// How long a handover waits for the commit of its last checkpoint, before it takes a last snapshot instead.
 const COMMIT_MS: u64 = 2_000;
 
 /// A handover in progress.
@@ -27,6 +27,8 @@ pub(super) struct Handover {
     merge_until_ms: u64,
     /// The target, if this is the move of a synchronous service.
     target: Option<NodeId>,
+    /// The handover of a synchronous service may end with a checkpoint, and has not tried that yet.
+    may_commit: bool,
     commit: Option<Commit>,
 }
 
@@ -52,7 +54,7 @@ impl Driver {
             && (self.retiring.is_some() || self.handover.as_ref().is_some_and(Handover::is_final))
     }
 
-    /// Whether a move ends with a checkpoint, so that no further snapshot follows.
+    /// Whether a handover ends with a checkpoint, so that no further snapshot follows.
     pub(super) fn is_committing_last(&self) -> bool {
         self.handover.as_ref().is_some_and(|handover| handover.commit.is_some())
     }
@@ -102,12 +104,15 @@ impl Driver {
     pub(super) fn begin_handover(&mut self, done: Option<oneshot::Sender<()>>, target: Option<NodeId>) {
         let now_ms = self.cx.now_ms();
         self.interrupt_operation();
-        let logic = HandOver::new(now_ms, self.cx.tolerance, done.is_none());
+        // The log protects a synchronous service, so its handover need not wait for the slowest standby.
+        let may_commit = self.policy.is_sync && self.is_powered();
+        let tolerance = if may_commit { 0 } else { self.cx.tolerance };
+        let logic = HandOver::new(now_ms, tolerance, done.is_none());
         let logic = if self.host.is_disk_full() { logic.urgent(now_ms) } else { logic };
-        let target = target.filter(|_| self.policy.is_sync && self.is_powered());
+        let target = if may_commit { target } else { None };
         let logic = if target.is_some() { logic.awaiting_target(now_ms) } else { logic };
         let merge_until_ms = now_ms + limits::MERGE_LEAVE_MS;
-        self.handover = Some(Handover { logic, done, merge_until_ms, target, commit: None });
+        self.handover = Some(Handover { logic, done, merge_until_ms, target, may_commit, commit: None });
         self.advance_handover();
     }
 
@@ -167,8 +172,13 @@ impl Driver {
         // A mark becomes durable only with the snapshot that it names.
         let is_marked = self.machine.watermark().is_none_or(|mark| mark.running_seq < self.local.marked_seq);
         let has_log = self.policy.is_sync && self.local.ports.is_some() && !self.admission.is_vm_paused();
+        // When the whole cluster stops, the last snapshot is what `export` and `recover` find.
+        let has_successor =
+            self.machine.views(self.cx.now_ms()).any(|(_, view)| view.readiness.priority.is_some());
         let Some(handover) = &mut self.handover else { return };
-        if handover.target.take().is_some()
+        let has_target = handover.target.take().is_some();
+        if std::mem::take(&mut handover.may_commit)
+            && (has_target || has_successor)
             && has_log
             && !is_marked
             && self.vm.send(VmCommand::LastCheckpoint)
@@ -220,12 +230,20 @@ impl Driver {
         self.advance_handover();
     }
 
-    /// A snapshot now survives `level` node losses. The handover may be waiting for it.
-    pub(super) fn handover_replicated(&mut self, snapshot: SnapshotId, level: Option<u32>) {
-        let Some(handover) = &mut self.handover else { return };
+    /// A snapshot now survives `level` node losses. A handover or the end of synchronous mode may be waiting for it.
+    pub(super) fn snapshot_replicated(&mut self, snapshot: SnapshotId, level: Option<u32>) {
+        if self.handover.is_none() && !self.log.has_unsaved_writes() {
+            return;
+        }
         let Some(leadership) = self.machine.state().reign() else { return };
         let Ok((manifest, _)) = self.cx.store.manifest(snapshot) else { return };
-        if manifest.term == leadership.term {
+        if manifest.term != leadership.term {
+            return;
+        }
+        if level.is_some() {
+            self.log.snapshot_spread(manifest.seq);
+        }
+        if let Some(handover) = &mut self.handover {
             handover.logic.spread(manifest.seq, level);
             self.advance_handover();
         }

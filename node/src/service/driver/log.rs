@@ -14,7 +14,15 @@ impl Driver {
         let lost = self.machine.state().reign().and_then(|leadership| leadership.origin);
         let lost = lost.and_then(|origin| self.machine.last_view(&origin.parent.node));
         let mut views = self.machine.views(self.cx.now_ms()).map(|(_, view)| view).chain(lost);
-        self.policy.is_sync || views.any(|view| view.lifecycle.is_sync)
+        self.policy.is_sync || self.log.has_unsaved_writes() || views.any(|view| view.lifecycle.is_sync)
+    }
+
+    /// Whether the service is asynchronous, but some writes that it acknowledged before are only in its log.
+    pub(super) fn is_leaving_sync(&self) -> bool {
+        let primary = self.machine.live_primary(self.cx.now_ms());
+        let view = primary.and_then(|term| self.machine.last_view(&term.node));
+        !self.policy.is_sync
+            && (self.log.has_unsaved_writes() || view.is_some_and(|view| view.lifecycle.is_sync))
     }
 
     /// The point from which a primary continues, for the replay of requests. None if it may have replayed a log too,
@@ -70,7 +78,12 @@ impl Driver {
         if let Some((term, greater)) = self.machine.state().leading_term().zip(self.log.superseded()) {
             self.input(Input::Superseded { term, greater });
         }
-        self.log.tick(&mut self.cx, &self.machine);
+        self.log.tick(&mut self.cx, &self.machine, self.host.disk_trouble().as_deref());
+        if let Some(mark) = self.machine.watermark().filter(|mark| Some(mark.term) == self.primary_term()) {
+            if self.machine.reachable() == 0 {
+                self.log.snapshot_spread(mark.running_seq);
+            }
+        }
         if self.has_primary() {
             self.cx.problems.clear(&[ProblemKind::Log]);
         }

@@ -9,6 +9,7 @@
 //! | `step.rs` | runs one step of the state machine, performs its actions, and routes clients |
 //! | `log.rs` | recovers and leads the checkpoint log |
 //! | `handover.rs` | moves the service to another node |
+//! | `sick_disk.rs` | gives up the service when this node's disk is broken |
 //! | `hot.rs` | chooses the hot standby |
 //! | `operations.rs` | stops, starts and rolls back the service |
 //! | `power.rs` | tracks the power state, on every node |
@@ -24,6 +25,7 @@ mod local_vm;
 mod log;
 mod operations;
 mod power;
+mod sick_disk;
 mod status;
 mod step;
 mod takeover;
@@ -250,7 +252,7 @@ impl Driver {
             driller: Driller::new(parts.drill, settings, clock.now_ms(), &mut random),
             durability: Durability::new(parts.standbys, parts.tolerance),
             fetcher: Fetcher::new(settings),
-            host: Host::start(parts.definition, settings, parts.disk, vm.hot().clone(), &cx.tasks),
+            host: Host::start(parts.definition, settings, parts.disk, vm.hot().clone(), &cx.tasks)?,
             lag: LagMonitor::default(),
             log: LogLeader::new(vm.signals().log.clone(), parts.logs),
             losses: Losses::load(&settings.run, parts.lost_after),
@@ -307,6 +309,7 @@ impl Driver {
                     self.cx.sites.domains = self.cx.cluster.domains();
                     self.conflicts.update(&mut self.cx, &self.machine);
                     self.host.update(&mut self.cx, &self.machine);
+                    self.leave_sick_disk();
                     self.update_hot_standby();
                     let has_service = |peer: &NodeId| self.machine.last_view(peer).is_some();
                     self.handle.set_proxies(self.cx.peers.iter().copied().filter(has_service).collect());

@@ -57,7 +57,7 @@ impl Driver {
             hardware: self.local.hardware.clone(),
             restart: self.operations.restart(),
             failed: self.operations.last_failure(),
-            is_sync: self.policy.is_sync,
+            is_sync: self.policy.is_sync || self.log.has_unsaved_writes(),
             cannot_resume: self.attempts.cannot_resume(),
             cannot_run: is_unfit || self.host.is_disk_full(),
             pins: self.pins.list().to_vec(),

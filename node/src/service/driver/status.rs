@@ -86,6 +86,8 @@ impl Driver {
             site: self.site(),
             durability: if self.policy.is_sync { DurabilityMode::Sync } else { DurabilityMode::Async },
             log: self.log.status(&self.cx),
+            throttle: self.throttle(),
+            leaving_sync: self.is_leaving_sync(),
             warnings: outdated.chain(self.local.warnings.clone()).chain(ungated).collect(),
         }
     }

@@ -66,7 +66,12 @@ impl Driver {
         (self.cx.timing, self.cx.interval) = (parts.machine.timing, settings.interval);
         if parts.policy.is_sync != self.policy.is_sync {
             self.vm.signals().log.set_sync(parts.policy.is_sync);
-            // Without the log, only a snapshot protects what clients have been told.
+            // Takeovers replay the log until another node has a snapshot with all that clients have been told.
+            if self.policy.is_sync && self.is_powered() {
+                if let Some(seq) = self.vm.next_seq() {
+                    self.log.await_snapshot(seq);
+                }
+            }
             self.vm.send(VmCommand::Hasten);
         }
         (self.listen, self.policy) = (parts.listen, parts.policy);
@@ -98,7 +103,9 @@ impl Driver {
 
     /// Adapts the standbys to the members, and also the tolerance if the service's policy says so.
     pub(super) fn follow_members(&mut self) {
-        let reachable = self.policy.follows_members.then(|| self.machine.reachable());
+        // For a synchronous service a sick peer is like a dead one, or no snapshot would replace the older ones.
+        let sick = if self.policy.is_sync { self.peers_with_disk_trouble() } else { 0 };
+        let reachable = self.policy.follows_members.then(|| self.machine.reachable().saturating_sub(sick));
         // Until a peer has answered, assume that it runs a created service: a standby must not drop complete packs.
         let is_standby = |peer: &sustain_proto::NodeId| match self.policy.is_created {
             true => !self.machine.is_storage_only(peer),

@@ -10,13 +10,15 @@ use crate::clock::{self, millis};
 use crate::limits;
 use crate::logic::Role;
 use crate::logic::pacing::{PaceCause, Stretch};
+use crate::logic::throttle::ThrottleCause;
 use crate::service::jobs::durability::is_cut_off;
 use crate::service::status::{SiteStatus, SnapshotPace};
 use crate::service::types::ProblemKind;
 use crate::service::types::vitals::{Condition, ConditionSet, Fitness, Primary, Replication, Sign, Vitals};
 
 /// The problems that monitoring reports, without their text.
-const PROBLEMS: [(ProblemKind, Condition); 12] = [
+const PROBLEMS: [(ProblemKind, Condition); 13] = [
+    (ProblemKind::NewProbe, Condition::NewProbeFails),
     (ProblemKind::Log, Condition::LogRefuses),
     (ProblemKind::Output, Condition::OutputWaits),
     (ProblemKind::Power, Condition::PowerFailed),
@@ -48,6 +50,9 @@ impl Driver {
             (survives(mark.map(|mark| mark.running_seq)), Condition::NewestOffSite),
             (survives(mark.and_then(|mark| Some(mark.durable?.1))), Condition::DurableOffSite),
             (is_cut_off(&self.cx, &self.machine), Condition::NoOtherSite),
+            (self.policy.is_sync && self.machine.role() == Role::Server, Condition::VotersCounted),
+            (self.log.spare_voters() >= 1, Condition::SpareVoter),
+            (self.log.spare_voters() >= 2, Condition::SecondSpareVoter),
         ];
         let problems = PROBLEMS.map(|(kind, condition)| (self.cx.problems.has(kind), condition));
         // The VM thread notices activity only at its next tick, and not while it is stuck or failing.
@@ -57,6 +62,7 @@ impl Driver {
         let stretch = self.local.paced.0.filter(|stretch| is_current || stretch.cause != PaceCause::Idle);
         let all =
             states.into_iter().chain(problems).chain(stretch.map(|stretch| (true, stretch.cause.into())));
+        let all = all.chain(self.log.throttle().map(|cause| (true, cause.into())));
         let ConditionSet(conditions) =
             all.filter_map(|(is_so, condition)| is_so.then_some(condition)).collect();
         let last = self.meter.last_snapshot;
@@ -89,6 +95,11 @@ impl Driver {
         let is_cause = |cause: &PaceCause| ConditionSet(pulse.conditions).has((*cause).into());
         let cause = PaceCause::ALL.into_iter().find(is_cause)?;
         Some(Stretch { cause, interval_ms: pulse.interval_ms.into() })
+    }
+
+    /// Why the live primary slows its guest down, if it does.
+    pub(super) fn throttle(&self) -> Option<ThrottleCause> {
+        ConditionSet(self.current_pulse(self.machine.live_primary(self.cx.now_ms())?).conditions).throttle()
     }
 
     pub(super) fn pace(&self) -> Option<SnapshotPace> {
@@ -151,7 +162,7 @@ impl Driver {
         }
     }
 
-    fn replication(&self, now_ms: u64) -> Replication {
+    pub(super) fn replication(&self, now_ms: u64) -> Replication {
         let mark = self.machine.watermark();
         let mut replication = self.meter.replication(now_ms);
         // The snapshot is from before this node heard its primary, so only that node's wall clock tells its age.
@@ -209,6 +220,7 @@ impl Driver {
             minority_needs_operator: self.policy.minority_needs_operator,
             members: self.cx.peers.len() + 1,
             reachable: self.machine.reachable() + 1,
+            sick: self.peers_with_disk_trouble() + usize::from(self.host.disk_trouble().is_some()),
             pause_us: primary.as_ref().and_then(|primary| self.current_pulse(primary.term).pause_us),
             primary,
             established,

@@ -203,7 +203,7 @@ mod tests {
             gate.open(Instant::now() + Duration::from_secs(600));
             log.set_sync(true);
             let epoch = log.lead(Some(Leader::new(0, term, vec![Voter { node, incarnation: 7 }], 0)));
-            log.restart_at(epoch, log.begin(), Held { term, seq: 1 });
+            log.restart_at(epoch, log.begin(), Held { term, seq: 1 }, 0);
             let directory = tempfile::tempdir().unwrap();
             let file = LogFile::open(Arc::new(RealDisk), &directory.path().join("log"), 0, 7).unwrap();
             Self(gate, epoch, log.link(node, ""), file, directory)

@@ -26,6 +26,8 @@ pub(crate) enum ProblemKind {
     Level,
     /// No new snapshot becomes durable.
     Lag,
+    /// A reachable voter does not keep up with the log.
+    Voter,
     /// The primary, which is another node, has a problem.
     Primary,
     /// Admission control serves no client.

@@ -8,13 +8,18 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::SeqCst};
 use std::sync::{OnceLock, Weak};
+use std::time::Instant;
 
 use parking_lot::Mutex;
+use sustain_log::internal::quorum_tail_bytes;
 use sustain_log::{Leader, Reply, Request};
 use sustain_proto::{Held, NodeId, Term};
 use sustain_vmdriver::internal::is_test_switch_on;
 use sustain_vmdriver::{Gateway, OutputHold};
 use tokio::sync::watch;
+
+use crate::clock::since_ms;
+use crate::logic::throttle::{Backlog, Commit, CommitWindow, ThrottleCause};
 
 /// The measurements of which the status shows the median.
 const SAMPLES_KEPT: usize = 256;
@@ -64,6 +69,10 @@ pub(crate) struct LogMeter {
     pub(crate) sync_ms: Samples,
     /// Why the last checkpoint failed, if it did.
     pub(crate) failure: Option<String>,
+    /// Why the guest is slowed down, if it is.
+    pub(crate) throttle: Option<ThrottleCause>,
+    /// The time for which guests have been slowed down.
+    pub(crate) throttled_ms: u64,
 }
 
 /// An uncommitted checkpoint or snapshot.
@@ -73,6 +82,24 @@ struct Pending {
     ticket: u64,
     /// The number of its snapshot, or 0.
     seq: u64,
+    checkpoint_bytes: u64,
+    /// The new bytes of its snapshot, if the log begins anew there.
+    snapshot_bytes: u64,
+    commit: Commit,
+}
+
+/// The time on the clock that the window of commits uses.
+fn now_ms() -> u64 {
+    static START: OnceLock<Instant> = OnceLock::new();
+    since_ms(*START.get_or_init(Instant::now))
+}
+
+impl Pending {
+    fn new(index: u64, ticket: u64, seq: u64) -> Self {
+        let appended_ms = now_ms();
+        let commit = Commit { appended_ms, backlog_bytes: 0, backlog_since_ms: appended_ms };
+        Self { index, ticket, seq, checkpoint_bytes: 0, snapshot_bytes: 0, commit }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -82,6 +109,9 @@ struct State {
     /// The last index of earlier leaders. A term may have several, and must not use an index twice.
     last_index: u64,
     pending: VecDeque<Pending>,
+    window: CommitWindow,
+    /// The size of the log that the quorum keeps, as of the last change. None while no quorum is connected.
+    tail_bytes: Option<u64>,
     /// The number of the last snapshot whose restore point this leader has committed.
     committed_seq: u64,
     links: BTreeMap<NodeId, u64>,
@@ -186,6 +216,7 @@ impl SharedLog {
     /// The VM is gone, and no checkpoint will include its last output.
     pub(crate) fn forget_output(&self) {
         self.wanted.store(0, SeqCst);
+        self.meter.lock().throttle = None;
         self.set_gateway(None);
     }
 
@@ -213,6 +244,7 @@ impl SharedLog {
         state.last_index = state.leader.iter().map(Leader::last_index).fold(state.last_index, u64::max);
         (state.leader, state.epoch.0) = (leader, state.epoch.0 + 1);
         state.pending.clear();
+        state.tail_bytes = None;
         state.committed_seq = 0;
         state.links.clear();
         self.logged.store(0, SeqCst);
@@ -230,6 +262,19 @@ impl SharedLog {
     pub(crate) fn epoch(&self, term: Term) -> Option<(Epoch, bool)> {
         let state = self.state.lock();
         state.leader.as_ref().filter(|leader| leader.term() == term).map(|it| (state.epoch, it.has_room()))
+    }
+
+    /// What awaits its commit. None without a leader whose quorum is connected.
+    pub(crate) fn backlog(&self) -> Option<Backlog> {
+        let state = self.state.lock();
+        let tail_bytes = state.tail_bytes?;
+        let now_ms = now_ms();
+        Some(Backlog {
+            checkpoint_bytes: state.pending.iter().map(|one| one.checkpoint_bytes).sum(),
+            snapshot_bytes: state.pending.iter().map(|one| one.snapshot_bytes).sum(),
+            window_bytes: state.window.bytes(now_ms, tail_bytes),
+            is_resting: state.window.is_resting(now_ms),
+        })
     }
 
     pub(crate) fn read<T>(&self, read: impl FnOnce(&Leader) -> T) -> Option<T> {
@@ -250,7 +295,10 @@ impl SharedLog {
     ) {
         let mut guard = self.state.lock();
         let is_current = is_current(&guard);
-        let State { leader: Some(leader), pending, committed_seq, .. } = &mut *guard else { return };
+        let State { leader: Some(leader), pending, committed_seq, window, tail_bytes, .. } = &mut *guard
+        else {
+            return;
+        };
         if !is_current {
             return;
         }
@@ -258,14 +306,26 @@ impl SharedLog {
         if let Some(mut added) = change(leader) {
             // Without a quorum only snapshots are added. The newest stands for those before it.
             if pending.len() >= PENDING_MAX {
-                added.seq = added.seq.max(pending.pop_back().map_or(0, |last| last.seq));
+                if let Some(last) = pending.pop_back() {
+                    added.seq = added.seq.max(last.seq);
+                    added.checkpoint_bytes += last.checkpoint_bytes;
+                    added.snapshot_bytes += last.snapshot_bytes;
+                }
             }
+            added.commit.backlog_since_ms = pending.front().unwrap_or(&added).commit.appended_ms;
+            added.commit.backlog_bytes = pending.iter().chain([&added]).map(|one| one.checkpoint_bytes).sum();
             self.logged.store(added.ticket, SeqCst);
             pending.push_back(added);
         }
         let (done, mut ticket) =
             (pending.iter().take_while(|one| one.index <= leader.committed()).count(), 0);
+        *tail_bytes = quorum_tail_bytes(leader);
+        // The delay behind a snapshot says nothing about the link's rate or its round trip.
+        let is_measured = pending.iter().take(done).all(|one| one.snapshot_bytes == 0);
         for committed in pending.drain(..done) {
+            if is_measured {
+                window.committed(now_ms(), committed.commit, tail_bytes.unwrap_or(0));
+            }
             (ticket, *committed_seq) = (committed.ticket, committed.seq.max(*committed_seq));
         }
         let has_room_again = !had_room && leader.has_room();
@@ -280,15 +340,21 @@ impl SharedLog {
     /// Appends the checkpoint that began with `ticket`. `snapshot` is written from its state.
     pub(crate) fn append(&self, epoch: Epoch, ticket: u64, payload: Vec<u8>, snapshot: Option<Held>) {
         let seq = snapshot.map_or(0, |snapshot| snapshot.seq);
-        let append =
-            |leader: &mut Leader| Some(Pending { index: leader.append(payload, snapshot)?, ticket, seq });
+        let checkpoint_bytes = payload.len() as u64;
+        let append = |leader: &mut Leader| {
+            let index = leader.append(payload, snapshot)?;
+            Some(Pending { checkpoint_bytes, ..Pending::new(index, ticket, seq) })
+        };
         self.update(|state| state.epoch == epoch, append);
     }
 
-    /// Begins the log anew at the stored snapshot that began with `ticket`.
-    pub(crate) fn restart_at(&self, epoch: Epoch, ticket: u64, snapshot: Held) {
+    /// Begins the log anew at the stored snapshot that began with `ticket`, and added `snapshot_bytes` to the store.
+    pub(crate) fn restart_at(&self, epoch: Epoch, ticket: u64, snapshot: Held, snapshot_bytes: u64) {
         let restart = |leader: &mut Leader| {
-            Some(Pending { index: leader.restart_at(snapshot), ticket, seq: snapshot.seq })
+            Some(Pending {
+                snapshot_bytes,
+                ..Pending::new(leader.restart_at(snapshot), ticket, snapshot.seq)
+            })
         };
         self.update(|state| state.epoch == epoch, restart);
     }

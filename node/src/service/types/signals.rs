@@ -61,6 +61,11 @@ impl Signals {
         *self.durable_seq.lock() = seq;
     }
 
+    /// Whether enough peers can store snapshots for new ones to become durable.
+    pub(crate) fn has_peers(&self) -> bool {
+        self.durable_seq.lock().is_some()
+    }
+
     /// Returns what has happened since the last call.
     pub(crate) fn take(&self, disk_written_bytes: Option<u64>) -> Observation {
         Observation {

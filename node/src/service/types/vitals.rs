@@ -11,6 +11,7 @@ use sustain_proto::{Held, NodeId, ServiceName, Term, TermOrigin};
 
 use crate::logic::Obstacle;
 use crate::logic::pacing::{PaceCause, Stretch};
+use crate::logic::throttle::ThrottleCause;
 use crate::service::status::{Conflict, SiteStatus};
 
 /// Snapshots whose times are kept until they are durable. Later ones count as old as the last of these.
@@ -74,6 +75,25 @@ pub(crate) enum Condition {
     OutputWaits = 23,
     /// The checkpoint log has refused this node's last takeover.
     LogRefuses = 24,
+    /// The primary of a synchronous service reports its spare voters, which release 0.1 does not.
+    VotersCounted = 25,
+    /// A healthy majority of the voters remains after the loss of one, and of two.
+    SpareVoter = 26,
+    SecondSpareVoter = 27,
+    /// The guest is slowed down, for one of the reasons of [`ThrottleCause`].
+    ThrottledByReplication = 28,
+    ThrottledBySnapshots = 29,
+    /// A probe that was changed has never passed.
+    NewProbeFails = 30,
+}
+
+impl From<ThrottleCause> for Condition {
+    fn from(cause: ThrottleCause) -> Self {
+        match cause {
+            ThrottleCause::Replication => Self::ThrottledByReplication,
+            ThrottleCause::Snapshots => Self::ThrottledBySnapshots,
+        }
+    }
 }
 
 impl From<PaceCause> for Condition {
@@ -94,6 +114,10 @@ pub(crate) struct ConditionSet(pub(crate) u32);
 impl ConditionSet {
     pub(crate) const fn has(self, condition: Condition) -> bool {
         self.0 & (1 << condition as u32) != 0
+    }
+
+    pub(crate) fn throttle(self) -> Option<ThrottleCause> {
+        ThrottleCause::ALL.into_iter().find(|cause| self.has((*cause).into()))
     }
 
     pub(crate) const fn with(self, condition: Condition) -> Self {
@@ -169,6 +193,8 @@ pub(crate) struct Vitals {
     /// The members, and those that this node reaches. Both include this node.
     pub(crate) members: usize,
     pub(crate) reachable: usize,
+    /// Those of the reachable members whose disks are full, slow or broken.
+    pub(crate) sick: usize,
     pub(crate) primary: Option<Primary>,
     /// The term and the name of the last established primary.
     pub(crate) established: Option<Term>,

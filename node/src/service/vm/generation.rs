@@ -112,6 +112,16 @@ impl Generation {
         !self.full && self.deltas < limits::REBASE_POSTPONED_MAX
     }
 
+    /// Whether the generation has room for the few snapshots of a synchronous service that waits for its peers.
+    pub(super) const fn can_stage(&self) -> bool {
+        !self.full && self.deltas < limits::REBASE_STAGED_DELTAS_MAX
+    }
+
+    /// The number of deltas beyond those at which a rebase no longer waits for a durable snapshot.
+    pub(super) const fn excess_deltas(&self) -> u32 {
+        self.deltas.saturating_sub(limits::REBASE_POSTPONED_MAX)
+    }
+
     pub(super) const fn rebase_begun(&mut self) {
         self.rebasing_for = 0;
     }

@@ -469,7 +469,8 @@ impl Worker {
         let (cancelled, interrupted) = (self.cancelled.clone(), self.interrupted.clone());
         let next = NextSeq(self.next.clone());
         let (cluster, runtime) = (self.settings.cluster.clone(), self.settings.runtime.clone());
-        let stager = ClusterStager { service: service.clone(), cluster, runtime };
+        let stager =
+            ClusterStager { service: service.clone(), cluster, runtime, log: self.signals.log.clone() };
         let settings = SnapshotSettings {
             service,
             store,
@@ -477,6 +478,7 @@ impl Worker {
             signals: self.signals.clone(),
             stager: Arc::new(stager),
             awaits_probe,
+            is_outbound: self.settings.spec.vm.outbound,
             policy,
             rebases_early: self.settings.rebases_early,
             retention,
@@ -541,6 +543,8 @@ impl Worker {
         if running.is_snapshot_due(&mut reports) {
             running.begin_snapshot(&mut reports);
         }
+        // A checkpoint has changed the backlog, and any command to the VM has released its brake.
+        running.regulate();
         reports.into_iter().for_each(|report| self.report(report));
         if let Some(report) = woken {
             self.report(VmReport::Woken(report));

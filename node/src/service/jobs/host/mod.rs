@@ -1,5 +1,6 @@
 //! Tracks whether this node and its peers could take over a service, and evacuates a primary whose disk is full.
 
+mod disk_probe;
 mod monitor;
 mod reserve;
 
@@ -11,10 +12,12 @@ use sustain_store::error_chain;
 use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 
+use self::disk_probe::DiskProbe;
 use self::monitor::{Findings, Orders, check_machine, monitor_host};
 pub(crate) use self::reserve::ReserveDisk;
 use super::Context;
 use crate::config::comparison::{Definition, difference};
+use crate::logic::disk_health::{DiskFault, DiskHealth};
 use crate::logic::{Machine, Role};
 use crate::service::status::Standby;
 use crate::service::types::{ProblemKind, VmSettings, with_hardware};
@@ -27,8 +30,14 @@ const RESERVE_BYTES: (u64, u64) = (64 << 20, 1 << 30);
 const RESERVE_SNAPSHOTS: u64 = 2;
 
 /// The primary's problems that every node shows.
-const SHARED: [ProblemKind; 5] =
-    [ProblemKind::Power, ProblemKind::Snapshot, ProblemKind::Rebase, ProblemKind::Merge, ProblemKind::Lag];
+const SHARED: [ProblemKind; 6] = [
+    ProblemKind::Power,
+    ProblemKind::Snapshot,
+    ProblemKind::Rebase,
+    ProblemKind::Merge,
+    ProblemKind::Voter,
+    ProblemKind::Lag,
+];
 
 /// The state of this host.
 pub(crate) struct Host {
@@ -39,6 +48,11 @@ pub(crate) struct Host {
     orders: watch::Sender<Orders>,
     findings: watch::Receiver<Findings>,
     hot: Arc<HotLink>,
+    disk_probe: DiskProbe,
+    disk_health: DiskHealth,
+    disk_fault: Option<DiskFault>,
+    /// What the service lost when it left this node's disk, for as long as that is broken.
+    pub(crate) disk_loss: Option<String>,
     /// A failure caused by this node, and until when it disqualifies the node.
     failure: Option<(String, u64)>,
     largest_snapshot_bytes: u64,
@@ -62,12 +76,18 @@ impl Host {
         disk: ReserveDisk,
         hot: Arc<HotLink>,
         tasks: &TaskTracker,
-    ) -> Self {
+    ) -> std::io::Result<Self> {
+        let run = settings.run.parent().unwrap_or(&settings.run).to_owned();
+        let disk_probe = DiskProbe::start([settings.store.path().to_owned(), run], disk.clone())?;
         let ((orders, ordered), (found, findings)) =
             (watch::channel(Orders::default()), watch::channel(Findings::default()));
         let (settings, current) = watch::channel(settings.clone());
         tasks.spawn(monitor_host(current, disk, hot.clone(), ordered, found));
-        Self {
+        Ok(Self {
+            disk_probe,
+            disk_health: DiskHealth::default(),
+            disk_fault: None,
+            disk_loss: None,
             settings,
             definition,
             difference: None,
@@ -78,7 +98,7 @@ impl Host {
             largest_snapshot_bytes: 0,
             is_out_of_space: false,
             evacuated_until_ms: 0,
-        }
+        })
     }
 
     pub(crate) fn reconfigure(&mut self, definition: Definition, settings: &VmSettings) {
@@ -121,14 +141,31 @@ impl Host {
     /// Why this node does not stand in elections.
     pub(crate) fn disqualification(&self) -> Option<String> {
         let failure = || self.failure.as_ref().map(|(what, _)| what.clone());
-        self.findings.borrow().disk_shortage.clone().or_else(failure)
+        let broken = self.disk_fault.as_ref().filter(|fault| **fault != DiskFault::Slow);
+        let broken = broken.map(|fault| match &self.disk_loss {
+            Some(loss) => format!("{fault}; {loss}"),
+            None => fault.to_string(),
+        });
+        broken.or_else(|| self.findings.borrow().disk_shortage.clone()).or_else(failure)
+    }
+
+    pub(crate) const fn disk_fault(&self) -> Option<&DiskFault> {
+        self.disk_fault.as_ref()
+    }
+
+    /// Why this node's disk cannot be relied on to store snapshots and checkpoints.
+    pub(crate) fn disk_trouble(&self) -> Option<String> {
+        let findings = self.findings.borrow();
+        let fault = self.disk_fault.as_ref().map(DiskFault::to_string);
+        fault.or_else(|| findings.disk_shortage.clone()).or_else(|| findings.replica_error.clone())
     }
 
     /// Why it stands only after all others. These findings may be outdated, so they must not keep the service down.
     pub(crate) fn doubt(&self) -> Option<String> {
         let findings = self.findings.borrow();
         let replica = findings.replica_error.as_ref().map(|why| format!("it cannot store snapshots: {why}"));
-        self.difference.clone().or_else(|| findings.driver_error.clone()).or(replica)
+        let disk = self.disk_fault.as_ref().map(DiskFault::to_string);
+        self.difference.clone().or_else(|| findings.driver_error.clone()).or(replica).or(disk)
     }
 
     pub(crate) fn is_disk_full(&self) -> bool {
@@ -140,10 +177,9 @@ impl Host {
         let lasting = cx.problems.first_of(&[ProblemKind::Host, ProblemKind::Key]).map(str::to_owned);
         let obstacle = lasting.or_else(|| self.disqualification()).or_else(|| self.doubt());
         let obstacle = obstacle.or_else(|| cx.problems.first_of(&[ProblemKind::Start]).map(str::to_owned));
-        let Findings { disk_shortage, replica_error, .. } = self.findings.borrow().clone();
         Readiness {
             obstacle: obstacle.as_deref().map(printable),
-            is_full: disk_shortage.is_some() || replica_error.is_some(),
+            is_full: self.disk_trouble().is_some(),
             problem: cx.problems.first_of(&SHARED).map(printable),
             definition: self.definition(),
             is_hot: self.hot.state().is_hot,
@@ -175,8 +211,13 @@ impl Host {
         standbys
     }
 
-    /// Updates the problems that concern other nodes.
+    /// Judges this node's disk, and updates the problems that concern other nodes. Call this twice a second.
     pub(crate) fn update(&mut self, cx: &mut Context, machine: &Machine) {
+        self.disk_fault =
+            self.disk_health.look(&self.disk_probe.look(machine.state().kept_reign().is_some()));
+        if self.disk_fault.is_none() {
+            self.disk_loss = None;
+        }
         let (now_ms, own) = (cx.now_ms(), cx.cluster.node_id());
         // A full disk explains the failure, and disqualifies the node only for as long as it lasts.
         let is_explained = self.findings.borrow().disk_shortage.is_some();

@@ -3,19 +3,28 @@
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use sustain_store::disk::{Disk, DiskEntry, DiskFile, DiskLock, DiskStamp, RealDisk};
 use sustain_vmdriver::SpaceReserve;
 
-/// Clones share the list of reserves.
+/// Clones share the list of reserves and the count of syncs.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct ReserveDisk(Arc<Mutex<Vec<Arc<SpaceReserve>>>>);
+pub(crate) struct ReserveDisk {
+    reserves: Arc<Mutex<Vec<Arc<SpaceReserve>>>>,
+    syncs: Arc<AtomicU64>,
+}
 
 impl ReserveDisk {
+    /// The number of file syncs that have begun.
+    pub(super) fn syncs(&self) -> u64 {
+        self.syncs.load(Ordering::Relaxed)
+    }
+
     /// Allows or forbids drawing on a reserve.
     pub(super) fn allow(&self, reserve: &Arc<SpaceReserve>, is_allowed: bool) {
-        let mut reserves = self.0.lock();
+        let mut reserves = self.reserves.lock();
         reserves.retain(|other| !Arc::ptr_eq(other, reserve));
         reserves.extend(is_allowed.then(|| reserve.clone()));
     }
@@ -23,7 +32,7 @@ impl ReserveDisk {
     fn cover<T>(&self, bytes: usize, write: impl Fn() -> io::Result<T>) -> io::Result<T> {
         let mut outcome = write();
         if outcome.as_ref().is_err_and(|error| crate::service::vm::is_out_of_space(error)) {
-            let reserves = self.0.lock().clone();
+            let reserves = self.reserves.lock().clone();
             for reserve in reserves {
                 outcome = outcome.or_else(|_| reserve.cover(bytes, &write));
             }
@@ -110,6 +119,7 @@ impl DiskFile for ReserveFile {
     }
 
     fn sync(&self) -> io::Result<()> {
+        self.disk.syncs.fetch_add(1, Ordering::Relaxed);
         self.file.sync()
     }
 }

@@ -10,7 +10,7 @@ use sustain_proto::{NodeId, ServiceName, Term};
 use sustain_store::error_chain;
 use tokio::io::AsyncWriteExt;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::limits;
 use crate::replica::log::{LogReplicas, read_message};
@@ -39,6 +39,20 @@ impl Network {
         stream.write_all(&frame).await.map_err(|error| error.to_string())?;
         read_message(stream).await.map_err(|error| error.to_string())
     }
+
+    /// Asks a member for its promise. One that accepts the stream within `connect_timeout` is alive, and gets much
+    /// longer for its sync: a new term would only make it sync again.
+    async fn promise(
+        self,
+        node: NodeId,
+        term: Term,
+        connect_timeout: Duration,
+    ) -> Result<(NodeId, Reply, Option<ForwardStream>), String> {
+        let connected = timeout(connect_timeout, self.connect(node)).await;
+        let mut stream = connected.map_err(|_| "it does not answer")??;
+        let asked = timeout(limits::PROMISE_TIMEOUT, self.ask(&mut stream, Request::Promise { term })).await;
+        Ok((node, asked.map_err(|_| "its disk does not answer")??, stream))
+    }
 }
 
 /// What a candidate wants to lead.
@@ -56,7 +70,7 @@ pub(super) struct Campaign {
     pub(super) purpose: Purpose,
     pub(super) members: Vec<Member>,
     pub(super) is_forced: bool,
-    /// How long a member may take to answer.
+    /// How long a member may take to accept the request, and to answer it if its promise is not needed.
     pub(super) timeout: Duration,
 }
 
@@ -64,30 +78,30 @@ impl Campaign {
     pub(super) async fn run(self) -> Result<Elected, NotElected> {
         let (term, mut answers, mut streams) = (self.term, JoinSet::new(), BTreeMap::new());
         for node in self.members.iter().filter(|member| member.is_reachable).map(|member| member.node) {
-            let network = self.network.clone();
-            answers.spawn(timeout(self.timeout, async move {
-                let mut stream = network.connect(node).await?;
-                Ok::<_, String>((node, network.ask(&mut stream, Request::Promise { term }).await?, stream))
-            }));
+            answers.spawn(self.network.clone().promise(node, term, self.timeout));
         }
         let mut election = Election::new(term.node, self.members.clone(), self.is_forced);
-        while let Some(answer) = answers.join_next().await {
+        // A forced takeover loses least with all answers, and a new log gets its voters from them.
+        let wants_all = self.is_forced || matches!(self.purpose, Purpose::Running { .. });
+        let all_due = Instant::now() + if wants_all { self.timeout } else { Duration::ZERO };
+        loop {
+            let answer = if self.decide(&election).is_ok() {
+                timeout_at(all_due, answers.join_next()).await.ok().flatten()
+            } else {
+                answers.join_next().await
+            };
             match answer {
-                Ok(Ok(Ok((_, Reply::Superseded(greater), _)))) => {
+                None => break,
+                Some(Ok(Ok((_, Reply::Superseded(greater), _)))) => {
                     return Err(NotElected::Superseded(greater));
                 }
-                Ok(Ok(Ok((node, Reply::Standing(standing), stream)))) => {
+                Some(Ok(Ok((node, Reply::Standing(standing), stream)))) => {
                     election.promised(node, *standing);
                     streams.insert(node, stream);
                 }
-                other => {
+                Some(other) => {
                     tracing::debug!(service = %self.network.service, ?other, "a replica made no promise")
                 }
-            }
-            // A forced takeover loses least with all answers, and a new log gets its voters from them.
-            let is_decided = matches!(self.purpose, Purpose::Restore(_)) && self.decide(&election).is_ok();
-            if is_decided && !self.is_forced {
-                break;
             }
         }
         let (plan, voters) = self.decide(&election).map_err(NotElected::NoQuorum)?;

@@ -3,6 +3,7 @@
 mod election;
 mod link;
 mod report;
+mod voters;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,8 +15,10 @@ use sustain_vmdriver::OutputHold;
 use tokio::task::AbortHandle;
 
 use self::election::{Campaign, Network, Purpose};
+use self::voters::VoterHealth;
 use super::Context;
 use crate::limits;
+use crate::logic::throttle::ThrottleCause;
 use crate::logic::{Machine, Role};
 use crate::replica::log::LogReplicas;
 use crate::service::command::Command;
@@ -46,6 +49,10 @@ pub(crate) struct LogLeader {
     tail: Option<(Term, Tail)>,
     /// The last released ticket, and the last time at which no output was waiting behind it.
     progress: (u64, u64),
+    health: VoterHealth,
+    /// The service is asynchronous now, but only the log has some acknowledged writes until a snapshot with at least
+    /// this number is on another node.
+    unsaved_seq: Option<u64>,
 }
 
 fn members(cx: &Context, machine: &Machine) -> Vec<Member> {
@@ -60,7 +67,18 @@ fn members(cx: &Context, machine: &Machine) -> Vec<Member> {
 impl LogLeader {
     pub(crate) fn new(shared: Arc<SharedLog>, replicas: LogReplicas) -> Self {
         let (links, retry) = (BTreeMap::new(), (0, None));
-        Self { shared, replicas, campaign: None, retry, led: None, links, tail: None, progress: (0, 0) }
+        Self {
+            shared,
+            replicas,
+            campaign: None,
+            retry,
+            led: None,
+            links,
+            tail: None,
+            progress: (0, 0),
+            health: VoterHealth::default(),
+            unsaved_seq: None,
+        }
     }
 
     fn network(&self, cx: &Context) -> Network {
@@ -114,6 +132,9 @@ impl LogLeader {
             }
             Origin::Log(chain) => {
                 let entries = chain.entries().cloned().collect();
+                if !self.shared.is_sync() {
+                    self.unsaved_seq = Some(0);
+                }
                 (Leader::continuing(now_ms, term, voters, chain), Some(entries))
             }
         };
@@ -161,12 +182,65 @@ impl LogLeader {
         self.shared.read(Leader::superseded).flatten()
     }
 
-    pub(crate) fn tick(&mut self, cx: &mut Context, machine: &Machine) {
+    /// The service has become asynchronous on this primary. Snapshot `seq` is the first with all logged writes.
+    pub(crate) const fn await_snapshot(&mut self, seq: u64) {
+        self.unsaved_seq = Some(seq);
+    }
+
+    /// Snapshot `seq` of this primary is on another node, or there is no other node to wait for.
+    pub(crate) fn snapshot_spread(&mut self, seq: u64) {
+        self.unsaved_seq.take_if(|awaited| seq >= *awaited);
+    }
+
+    /// Whether a successor must replay the log, although the service is asynchronous.
+    pub(crate) const fn has_unsaved_writes(&self) -> bool {
+        self.unsaved_seq.is_some()
+    }
+
+    /// How many voters can be lost while a healthy majority remains.
+    pub(crate) fn spare_voters(&self) -> usize {
+        self.health.spare()
+    }
+
+    /// Why the guest on this node is slowed down, if it is.
+    pub(crate) fn throttle(&self) -> Option<ThrottleCause> {
+        self.shared.meter.lock().throttle
+    }
+
+    /// Updates the voters' health, and describes the reachable ones that are unwell. `own_trouble` is that of this
+    /// node's disk.
+    fn sick_voters(&mut self, cx: &Context, machine: &Machine, own_trouble: Option<&str>) -> Option<String> {
+        let own = cx.cluster.node_id();
+        let disk_trouble = |node: NodeId| {
+            if node == own {
+                return own_trouble.map(str::to_owned);
+            }
+            let readiness = &machine.last_view(&node)?.readiness;
+            if readiness.is_full && machine.reaches(&node) { readiness.obstacle.clone() } else { None }
+        };
+        self.health.update(cx.now_ms(), &self.shared.read(Leader::voters).unwrap_or_default(), disk_trouble);
+        // Until the first commit, the voters are expected to wait for a snapshot.
+        if self.shared.read(Leader::committed).unwrap_or(0) == 0 {
+            return None;
+        }
+        let reachable = self.health.lasting().filter(|(node, _)| *node == own || machine.reaches(node));
+        let all: Vec<String> = reachable
+            .map(|(node, what)| format!("the voter {} does not keep up: {what}", cx.names.of(&node)))
+            .collect();
+        (!all.is_empty()).then(|| super::host::printable(&all.join("; ")))
+    }
+
+    /// `own_trouble` is what is wrong with this node's disk.
+    pub(crate) fn tick(&mut self, cx: &mut Context, machine: &Machine, own_trouble: Option<&str>) {
+        if machine.live_primary(cx.now_ms()).is_some_and(|term| term.node != cx.cluster.node_id()) {
+            self.unsaved_seq = None;
+        }
         let leadership =
             machine.state().reign().filter(|_| self.shared.is_sync() && machine.role() == Role::Server);
         let Some(leadership) = leadership else {
             self.progress.1 = cx.now_ms();
-            cx.problems.clear(&[ProblemKind::Output]);
+            self.health = VoterHealth::default();
+            cx.problems.clear(&[ProblemKind::Output, ProblemKind::Voter]);
             return self.connect(cx, machine);
         };
         let (term, has_leader) = (leadership.term, self.shared.read(|_| ()).is_some());
@@ -177,6 +251,8 @@ impl LogLeader {
         self.connect(cx, machine);
         let what = self.obstacle(cx, machine).map(|why| format!("output waits: {why}"));
         cx.track(ProblemKind::Output, what);
+        let what = self.sick_voters(cx, machine, own_trouble);
+        cx.track(ProblemKind::Voter, what);
     }
 
     /// Adapts the voters to the members, and keeps a link to each reachable replica.
@@ -236,6 +312,8 @@ impl LogLeader {
             committed_index,
             voters: voters.into_iter().map(voter).collect(),
             held_bytes: self.shared.held_bytes() as u64,
+            backlog_bytes: self.shared.backlog().map(|it| it.checkpoint_bytes + it.snapshot_bytes),
+            throttled_ms: meter.throttled_ms,
             checkpoints: meter.checkpoints,
             checkpoint_bytes: meter.checkpoint_bytes,
             pause_ms: micros(meter.pause_ms.median()),

@@ -127,6 +127,15 @@ impl Prober {
         self.health = Some((term, Health::new(now_ms, millis(timeout), self.failures)));
     }
 
+    /// A probe has failed while the guest was throttled, which says nothing about the service's health.
+    pub(crate) fn excuse(&mut self, now_ms: u64) {
+        self.is_probing = false;
+        self.due_ms = now_ms + millis(self.interval);
+        if let Some((_, health)) = &mut self.health {
+            health.postpone(now_ms);
+        }
+    }
+
     /// A probe has ended: of the local VM of `term`, or of a remote primary. Returns the event for the state machine if
     /// the local VM must be abandoned.
     pub(crate) fn finished(

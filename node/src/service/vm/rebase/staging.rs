@@ -9,6 +9,7 @@ use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
 use crate::limits;
+use crate::service::types::SharedLog;
 
 /// Where files are staged. Tests substitute their own.
 pub(crate) trait Stager: Send + Sync {
@@ -22,12 +23,17 @@ pub(in crate::service::vm) struct ClusterStager {
     pub(in crate::service::vm) service: ServiceName,
     pub(in crate::service::vm) cluster: Cluster,
     pub(in crate::service::vm) runtime: Handle,
+    pub(in crate::service::vm) log: Arc<SharedLog>,
 }
 
 impl Stager for ClusterStager {
     fn stage(&self, term: Term, files: Vec<PackRef>, hurry: &CancellationToken) -> bool {
         self.runtime.block_on(async {
             let staged = hurry.run_until_cancelled(self.cluster.stage(self.service.clone(), term, files));
+            // The clients of a synchronous service would wait for whatever is left, however long that takes.
+            if self.log.is_sync() {
+                return staged.await == Some(true);
+            }
             tokio::time::timeout(limits::REBASE_STAGE_TIMEOUT, staged).await == Ok(Some(true))
         })
     }

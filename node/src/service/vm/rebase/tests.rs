@@ -151,6 +151,7 @@ impl Fixture {
         let origin = parent.map(|(_, seq)| TermOrigin { parent: term(counter - 1), seq });
         let service = ServiceName::new("memory").unwrap();
         let settings = SnapshotSettings {
+            is_outbound: false,
             awaits_probe: false,
             service,
             store: self.store.clone(),

@@ -7,8 +7,8 @@
 use std::time::{Duration, Instant};
 
 use sustain_log::{CheckpointPace, Overlay};
-use sustain_proto::{Held, SnapshotId};
-use sustain_store::error_chain;
+use sustain_proto::Held;
+use sustain_store::{PushReport, error_chain};
 use sustain_vmdriver::OutputHold;
 
 use super::{Activity, Running};
@@ -24,6 +24,8 @@ pub(super) struct Logging {
     pub(super) recorder: Option<Recorder>,
     saving: Option<Saving>,
     pace: CheckpointPace,
+    /// The last checkpoint has failed for a reason that does not pass by itself.
+    has_failed: bool,
     created: Instant,
 }
 
@@ -41,7 +43,13 @@ struct Saving {
 
 impl Logging {
     pub(super) fn new() -> Self {
-        Self { recorder: None, saving: None, pace: CheckpointPace::default(), created: Instant::now() }
+        Self {
+            recorder: None,
+            saving: None,
+            pace: CheckpointPace::default(),
+            has_failed: false,
+            created: Instant::now(),
+        }
     }
 
     pub(super) const fn is_saving(&self) -> bool {
@@ -55,7 +63,7 @@ impl Logging {
 }
 
 impl Running {
-    fn log(&self) -> &SharedLog {
+    pub(super) fn log(&self) -> &SharedLog {
         &self.settings.signals.log
     }
 
@@ -75,28 +83,39 @@ impl Running {
         logged.zip(self.log().epoch(self.term)).is_some_and(|((own, _), (epoch, _))| *own == epoch)
     }
 
+    /// Whether the next checkpoint can be expected to succeed.
+    pub(super) fn takes_checkpoints(&self) -> bool {
+        self.is_logged() && !self.logging.has_failed
+    }
+
     /// Makes the next snapshot one that is read from the VM.
     pub(super) fn stop_logging(&mut self) {
         self.logging.recorder.iter_mut().for_each(|recorder| recorder.log = None);
     }
 
     /// A snapshot that began with `ticket` was read from the VM, in the time of this leader.
-    pub(super) fn restart_log(&mut self, epoch: Option<Epoch>, ticket: u64, id: SnapshotId) {
-        let manifest = epoch.and_then(|_| self.settings.store.manifest(id).ok());
+    pub(super) fn restart_log(&mut self, epoch: Option<Epoch>, ticket: u64, push: &PushReport) {
+        self.throttle.checkpoint_taken();
+        let manifest = epoch.and_then(|_| self.settings.store.manifest(push.snapshot).ok());
         self.logging.recorder = epoch.zip(manifest).map(|(epoch, (manifest, _))| {
             let snapshot = Held { term: manifest.term, seq: manifest.seq };
-            self.log().restart_at(epoch, ticket, snapshot);
+            self.log().restart_at(epoch, ticket, snapshot, push.bytes_new);
+            self.logging.has_failed = false;
             let log = checkpoint_key(&self.settings.store, manifest.key).map(|key| (epoch, key));
             Recorder { overlay: Overlay::new(snapshot, &manifest.regions), log }
         });
     }
 
-    /// After a rebase has changed the key, the old one may be removed, so the log must not depend on it any longer.
+    /// Continues the log under the key of the parent, if a rebase has changed that. The old key may be removed, so a
+    /// snapshot follows at once, after which no replica needs the earlier checkpoints.
     pub(super) fn check_log_key(&mut self) {
-        let used = self.logging.recorder.as_ref().and_then(|recorder| Some(recorder.log.as_ref()?.1.id()));
-        let Some((used, parent)) = used.zip(self.parent) else { return };
-        if self.settings.store.manifest(parent).is_ok_and(|(manifest, _)| manifest.key != used) {
-            self.stop_logging();
+        let store = &self.settings.store;
+        let Some((manifest, _)) = self.parent.and_then(|parent| store.manifest(parent).ok()) else { return };
+        let Some(recorder) = &mut self.logging.recorder else { return };
+        let Some((epoch, used)) = &recorder.log else { return };
+        if used.id() != manifest.key {
+            recorder.log = checkpoint_key(store, manifest.key).map(|key| (*epoch, key));
+            self.pacer.force(self.clock.now_ms());
         }
     }
 
@@ -107,7 +126,7 @@ impl Running {
         };
         let is_wanted = self.log().wants_checkpoint() && self.activity == Activity::On;
         let is_due = match self.is_logged() {
-            true => is_wanted && has_room,
+            true => is_wanted && has_room && !self.throttle.is_link_busy(),
             false => is_wanted || !self.settings.awaits_probe || self.activity != Activity::On,
         };
         let due = self.logging.pace.due(self.settings.signals.has_unanswered());
@@ -117,13 +136,21 @@ impl Running {
     /// How long the VM's thread may sleep, unless it is woken.
     pub(crate) fn idle_time(&self) -> Duration {
         let snapshot = if self.logging.is_saving() { Duration::MAX } else { self.due_in() };
-        snapshot.min(self.checkpoint_due_in())
+        let poll_ms =
+            if self.log().is_sync() { self.throttle.poll_ms(self.clock.now_ms()) } else { u64::MAX };
+        snapshot.min(self.checkpoint_due_in()).min(Duration::from_millis(poll_ms))
+    }
+
+    /// Throttles the guest, and returns whether its output or the volume of its changes calls for a checkpoint now.
+    fn is_checkpoint_due(&mut self) -> bool {
+        let has_rested = self.logging.pace.due(false) <= self.logging.created.elapsed();
+        self.regulate() && has_rested || self.checkpoint_due_in().is_zero()
     }
 
     /// Completes a snapshot that has been written, and takes the checkpoint that is due.
     pub(crate) fn advance_log(&mut self, reports: &mut Vec<VmReport>) {
         self.finish_saving(Duration::ZERO, reports);
-        if !self.checkpoint_due_in().is_zero() {
+        if !self.is_checkpoint_due() {
             return;
         }
         if self.is_logged() {
@@ -150,12 +177,15 @@ impl Running {
 
     /// Takes a checkpoint. If the change does not fit into one, the VM is no longer logged.
     fn checkpoint(&mut self) {
+        self.brake_for_checkpoint();
         let (begun, Some(recorder)) = (self.logging.created.elapsed(), &mut self.logging.recorder) else {
             return;
         };
         let error = recorder.checkpoint(&mut *self.vm, &self.settings.signals.log, None).err();
+        self.throttle.checkpoint_taken();
         self.logging.pace.taken(begun, self.logging.created.elapsed());
         let is_brief = error.as_ref().is_some_and(|error| is_busy(&**error));
+        self.logging.has_failed = error.is_some() && !is_brief;
         let failure = error.map(|error| format!("no checkpoint can be taken: {}", error_chain(&*error)));
         self.note_failure(failure, if is_brief { limits::CHECKPOINT_RETRY } else { limits::LOG_RETRY });
     }
@@ -170,7 +200,7 @@ impl Running {
     /// Waits for the outcome of the snapshot that is being written, if there is one. Checkpoints continue meanwhile.
     pub(super) fn await_saving(&mut self, reports: &mut Vec<VmReport>) -> Option<Result<u64, String>> {
         while self.logging.is_saving() {
-            if self.is_logged() && self.checkpoint_due_in().is_zero() {
+            if self.is_checkpoint_due() && self.is_logged() {
                 self.checkpoint();
             }
             if let Some(outcome) = self.finish_saving(limits::SAVING_POLL, reports) {
@@ -200,12 +230,15 @@ impl Running {
         let snapshot = Held { term: self.term, seq: self.next_seq() };
         // Published before the pause, because work from now on may miss this snapshot.
         self.publish_next(snapshot.seq.saturating_add(1));
+        self.brake_for_checkpoint();
         let Some(recorder) = &mut self.logging.recorder else { return Ok(false) };
         let Some(timings) = recorder.checkpoint(&mut *self.vm, &log, Some(snapshot))? else {
             return Ok(false);
         };
         // The log now names this number, so no other state may get it, even if the snapshot fails.
         self.seq = snapshot.seq;
+        self.throttle.checkpoint_taken();
+        self.logging.has_failed = false;
         let (resumed_at, captured_ms) = (super::resumed_at(&timings), self.clock.now_ms());
         let push =
             BackgroundPush::start(self.settings.store.clone(), request, recorder.overlay.changes(), log)?;

@@ -1,6 +1,7 @@
 //! A running VM and its chain of snapshots.
 
 mod logging;
+mod throttling;
 
 use std::error::Error;
 use std::sync::Arc;
@@ -17,6 +18,7 @@ use sustain_vmdriver::{
 };
 
 use self::logging::Logging;
+use self::throttling::BootHold;
 use super::backfill::Remainder;
 use super::cancel::Cancel;
 use super::errors::{StillFetching, is_busy, is_generation_full, is_out_of_space};
@@ -31,6 +33,7 @@ use crate::clock::{self, Monotonic, millis};
 use crate::limits;
 use crate::logic::Event;
 use crate::logic::pacing::{PaceCause, PaceSettings, Pacer, Taken};
+use crate::logic::throttle::Throttle;
 use crate::service::types::{ProblemKind, Signals, VmSettings};
 
 /// The least time between two reports of an unchanged pace.
@@ -46,6 +49,8 @@ pub(super) struct SnapshotSettings {
     pub(super) stager: Arc<dyn Stager>,
     /// The service has not passed a probe yet. A state that may not work gets no periodic snapshots.
     pub(super) awaits_probe: bool,
+    /// The guest may open connections.
+    pub(super) is_outbound: bool,
     pub(super) policy: RebasePolicy,
     pub(super) rebases_early: bool,
     pub(super) retention: Retention,
@@ -127,6 +132,8 @@ pub(super) struct Running {
     backing: Option<Backing>,
     rebase: Option<BackgroundRebase>,
     logging: Logging,
+    throttle: Throttle,
+    boot_hold: BootHold,
 }
 
 /// Whether the guest is stalled, and the value last reported.
@@ -155,7 +162,7 @@ impl Running {
         if is_off {
             pacer.force(0);
         }
-        let running = Self {
+        let mut running = Self {
             vm,
             term,
             origin,
@@ -179,7 +186,12 @@ impl Running {
             backing,
             rebase: None,
             logging: Logging::new(),
+            throttle: Throttle::default(),
+            boot_hold: BootHold::Unneeded,
         };
+        if parent.is_none() {
+            running.begin_boot();
+        }
         running.publish_next(running.next_seq());
         running
     }
@@ -227,6 +239,7 @@ impl Running {
         let own = &mut self.settings;
         (own.policy, own.retention) = (settings.policy, settings.retention);
         own.awaits_probe &= settings.is_probed;
+        own.is_outbound = settings.spec.vm.outbound;
         self.generation.set_policy(settings.policy);
         self.publish_next(self.next_seq());
     }
@@ -250,6 +263,7 @@ impl Running {
     pub(super) fn powered_on(&mut self, awaits_probe: bool, pace: PaceSettings) {
         (self.activity, self.settings.awaits_probe) = (Activity::On, awaits_probe);
         self.pacer.restart(self.clock.now_ms(), pace);
+        self.begin_boot();
         self.publish_next(self.next_seq());
     }
 
@@ -301,7 +315,7 @@ impl Running {
             return false;
         }
         let now_ms = self.observe();
-        let is_due = self.pacer.decide(now_ms);
+        let is_due = self.pacer.has_waited(now_ms, self.snapshot_gap_ms()) && self.pacer.decide(now_ms);
         let stretch = self.pacer.stretch(now_ms);
         let (cause, (reported, reported_ms)) = (stretch.map(|stretch| stretch.cause), self.paced);
         if !self.is_failing && (cause != reported || now_ms >= reported_ms + PACE_REPORT_MS) {
@@ -309,6 +323,24 @@ impl Running {
             reports.push(VmReport::Paced(stretch));
         }
         is_due
+    }
+
+    /// The least time between periodic snapshots while a synchronous service waits for its peers. Its log protects the
+    /// guest's work meanwhile.
+    fn snapshot_gap_ms(&self) -> u64 {
+        if matches!(self.boot_hold, BootHold::Until(_)) {
+            u64::MAX
+        } else if self.rebase.is_some() && self.awaits_staging() {
+            u64::from(self.generation.excess_deltas()) * limits::REBASE_STAGED_STEP_MS
+        } else {
+            0
+        }
+    }
+
+    /// Whether a rebase waits for the peers to fetch its base even though the generation is long. Replicas cannot
+    /// shorten their logs without that base, and clients would wait for it once those are full.
+    fn awaits_staging(&self) -> bool {
+        self.log().is_sync() && self.settings.signals.has_peers() && self.generation.can_stage()
     }
 
     /// Tells the pacer what has happened, and returns the time.
@@ -327,6 +359,7 @@ impl Running {
             self.rebase.iter().for_each(BackgroundRebase::cancel);
         }
         (self.stays_paused, self.is_ending) = (stay, false);
+        self.boot_hold = BootHold::Unneeded;
         self.publish_next(self.next_seq());
         self.vm.stay_after_snapshot(stay)
     }
@@ -514,11 +547,12 @@ impl Running {
         }
         // Published before the pause, because work from now on may miss this snapshot.
         self.publish_next(self.next_seq().saturating_add(1));
-        let revert = self.revert.as_ref().filter(|_| scope == SnapshotScope::Changes);
         let unsaved = self.logging.recorder.as_ref().filter(|_| scope == SnapshotScope::Changes);
         let unsaved = unsaved.map(|recorder| recorder.overlay.changes()).unwrap_or_default();
         let log = &self.settings.signals.log;
         let (epoch, ticket) = (log.epoch(self.term).map(|(epoch, _)| epoch), log.begin());
+        self.hold_boot(ticket);
+        let revert = self.revert.as_ref().filter(|_| scope == SnapshotScope::Changes);
         let mut ingest = Ingest::new(&mut push, &self.settings.cancelled, revert, &unsaved);
         let timings = self.vm.snapshot(scope, &mut ingest)?;
         let (resumed_at, captured_ms) = (resumed_at(&timings), self.clock.now_ms());
@@ -526,7 +560,7 @@ impl Running {
         self.seq += u64::from(epoch.is_some());
         let report = push.commit()?;
         self.vm.committed();
-        self.restart_log(epoch, ticket, report.snapshot);
+        self.restart_log(epoch, ticket, &report);
         (self.merged, self.revert) = (None, None);
         self.stored(
             &report,
@@ -593,7 +627,8 @@ impl Running {
     /// the base, because older snapshots that peers hold must not be dropped for one that only this node has. While
     /// nothing becomes durable, the rebase waits. It is prepared on another thread while snapshots continue.
     fn rebase_if_due(&mut self, reports: &mut Vec<VmReport>) {
-        if !self.generation.can_wait() {
+        let may_stage = self.generation.can_wait() || self.awaits_staging();
+        if !may_stage {
             self.rebase.iter().for_each(BackgroundRebase::hurry);
         }
         if self.rebase.is_some() || !self.is_rebase_due() {
@@ -609,7 +644,7 @@ impl Running {
             reports.push(VmReport::Warning(what.to_owned()));
         }
         let (store, service) = (self.settings.store.clone(), self.settings.service.clone());
-        let is_staged = self.generation.can_wait() && store.format() != StoreFormat::V1;
+        let is_staged = may_stage && store.format() != StoreFormat::V1;
         let staging = is_staged.then(|| Staging { stager: self.settings.stager.clone(), term: self.term });
         match BackgroundRebase::start(store, service, self.rebase_options(promoted.or(self.parent)), staging)
         {

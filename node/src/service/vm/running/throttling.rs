@@ -1,0 +1,115 @@
+//! Slows down the guest of a synchronous service as its [`Throttle`](crate::logic::throttle::Throttle) decides, and
+//! pauses a guest with outbound access while its boot is replicated.
+
+use sustain_log::internal::{encoded_bytes, unsaved_chunks};
+use sustain_log::limits::UNSAVED_CHUNKS_MAX;
+use sustain_store::error_chain;
+use sustain_vmdriver::{OutputHold, REGION_RAM};
+
+use super::{Activity, Running};
+use crate::logic::throttle::{Load, ThrottleCause};
+
+/// The pauses of a guest with outbound access while it boots. No frame leaves before its image and the changes of its
+/// boot are on a majority of the voters, and a guest that ran meanwhile would give up on its first downloads. Its
+/// clocks stand still in a pause.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum BootHold {
+    Unneeded,
+    /// The guest stays paused after the next snapshot at which the log begins anew.
+    Due,
+    /// The guest is paused until this ticket is released.
+    Until(u64),
+}
+
+impl Running {
+    /// Records that the guest has begun to boot.
+    pub(super) fn begin_boot(&mut self) {
+        self.throttle.booted(self.clock.now_ms());
+        if self.settings.is_outbound && self.boot_hold == BootHold::Unneeded {
+            self.boot_hold = BootHold::Due;
+        }
+    }
+
+    /// Begins a pause of the boot, if that is due, with the snapshot that has this ticket.
+    pub(super) fn hold_boot(&mut self, ticket: u64) {
+        if self.boot_hold == BootHold::Due {
+            let is_held =
+                self.log().is_sync() && !self.stays_paused && self.vm.stay_after_snapshot(true).is_ok();
+            self.boot_hold = if is_held { BootHold::Until(ticket) } else { BootHold::Unneeded };
+        }
+    }
+
+    /// Ends a pause of the boot when its snapshot is committed or has failed, and ends the boot when output leaves.
+    fn advance_boot(&mut self, now_ms: u64) {
+        let is_booting = self.throttle.is_booting(now_ms);
+        match self.boot_hold {
+            BootHold::Due if !is_booting && !self.log().holds_output() => self.boot_hold = BootHold::Unneeded,
+            BootHold::Until(ticket) if self.log().released() >= ticket || self.is_failing => {
+                self.boot_hold = BootHold::Due;
+                if let Err(error) = self.vm.stay_after_snapshot(false) {
+                    // The next snapshot resumes the guest, or reports that the VM is lost.
+                    let error = error_chain(&error);
+                    tracing::warn!(service = %self.settings.service, error, "cannot resume the guest");
+                }
+            }
+            // The pause does not use up the time for which the guest may run ahead.
+            BootHold::Until(_) if is_booting => self.throttle.booted(now_ms),
+            _ => {}
+        }
+    }
+
+    /// What awaits replication. None unless checkpoints can carry the guest's changes to a quorum.
+    fn load(&mut self) -> Option<Load> {
+        if !self.takes_checkpoints() || self.activity != Activity::On || self.stays_paused {
+            return None;
+        }
+        let backlog = self.log().backlog()?;
+        let overlay = &self.logging.recorder.as_ref()?.overlay;
+        let awaits_saving = self.logging.is_saving() && unsaved_chunks(overlay) >= UNSAVED_CHUNKS_MAX * 3 / 4;
+        Some(Load { backlog, awaits_saving, work: self.vm.brakes()?.look() })
+    }
+
+    /// The size that the changed memory would have in a checkpoint, judging by a sample.
+    fn sample_memory(&mut self) -> Option<u64> {
+        let sample = self.vm.brakes()?.sample()?;
+        let overlay = &self.logging.recorder.as_ref()?.overlay;
+        let sampled_pages = sample.pages.len().max(1) as u64;
+        Some(encoded_bytes(overlay, REGION_RAM, sample.pages) as u64 * sample.written_pages / sampled_pages)
+    }
+
+    /// Keeps a throttled guest from running ahead while this thread takes a checkpoint.
+    pub(super) fn brake_for_checkpoint(&mut self) {
+        let brake = self.throttle.brake_for_checkpoint(self.clock.now_ms());
+        if let Some((brake, brakes)) = brake.zip(self.vm.brakes()) {
+            brakes.apply(brake);
+        }
+    }
+
+    /// Applies the brake that the backlog calls for. Returns whether the guest's changes make a checkpoint due.
+    pub(in crate::service::vm) fn regulate(&mut self) -> bool {
+        let now_ms = self.clock.now_ms();
+        if self.log().wants_checkpoint() {
+            self.throttle.note_output(now_ms);
+        }
+        self.advance_boot(now_ms);
+        let load = self.load();
+        if load.is_some_and(|load| load.work.has_reset) {
+            self.begin_boot();
+        }
+        if let Some(load) = load.filter(|load| self.throttle.wants_sample(now_ms, load)) {
+            let bytes = self.sample_memory().unwrap_or(load.work.memory_bytes);
+            self.throttle.sampled(&load, bytes);
+        }
+        let decision = self.throttle.decide(now_ms, load);
+        if let Some(brakes) = self.vm.brakes() {
+            brakes.apply(decision.brake);
+        }
+        let mut meter = self.settings.signals.log.meter.lock();
+        meter.throttled_ms += self.throttle.take_braked_ms();
+        meter.throttle = match self.boot_hold {
+            BootHold::Until(_) => Some(ThrottleCause::Snapshots),
+            BootHold::Unneeded | BootHold::Due => self.throttle.cause(now_ms),
+        };
+        decision.is_checkpoint_due
+    }
+}
