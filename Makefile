@@ -211,12 +211,13 @@ test-guests: setup ## Test VMs with hangs, kills, remote disks and client load
 .PHONY: test-faults
 test-faults: guest-db ## Inject faults under PostgreSQL and check what its clients wrote (root; DURABILITY=sync)
 	$(if $(filter-out sync async,$(DURABILITY)),$(error DURABILITY must be sync or async))
-	dev/scripts/setup-packages postgresql-client:psql
+	dev/scripts/setup-packages postgresql-client:psql strace:strace
 	$(call CHECK_FAULTS,guest_db$(if $(filter sync,$(DURABILITY)),_in_sync_mode))
 
 .PHONY: test-sync
-test-sync: setup ## Test synchronous mode with changes of mode and members, rollbacks and bulk data
-	$(SUITE) $(IGNORED) --test-threads 1 synchronous:: --skip soak:: --skip upgrade::
+test-sync: setup ## Test synchronous mode with changes of mode and members, rollbacks, bulk data and sick disks (root)
+	dev/scripts/setup-packages strace:strace
+	PATH=$$PATH:/usr/sbin $(SUITE) $(IGNORED) --test-threads 1 synchronous:: --skip soak:: --skip upgrade::
 
 .PHONY: setup-connections
 setup-connections: guest-db

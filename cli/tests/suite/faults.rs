@@ -4,7 +4,8 @@
 
 mod branches;
 mod clients;
-mod disk;
+pub(crate) mod disk;
+pub(crate) mod handicap;
 mod history;
 mod nemesis;
 mod processes;
@@ -13,7 +14,7 @@ mod schedule;
 mod settings;
 mod sites;
 mod synchronous;
-mod testbed;
+pub(crate) mod testbed;
 mod verdict;
 mod workload;
 

@@ -111,6 +111,11 @@ impl Network {
         std::thread::spawn(self.inside_thread(node, work))
     }
 
+    /// Moves the calling thread into a node's namespace for good, with the threads and processes that it starts.
+    pub fn enter(&self, node: u8) {
+        self.inside_thread(node, || ())();
+    }
+
     /// The closure needs its own thread, which it moves into the namespace permanently.
     fn inside_thread<T, W: FnOnce() -> T>(&self, node: u8, work: W) -> impl FnOnce() -> T + use<T, W> {
         let namespace = File::open(Path::new("/var/run/netns").join(self.namespace(node))).unwrap();
@@ -167,6 +172,29 @@ impl Network {
     /// Limits a node's upload rate with a token bucket.
     pub fn limit_upload(&self, node: u8, megabits: u32) {
         self.shape(node, megabits).unwrap();
+    }
+
+    /// Limits a node's upload and download rates with token buckets.
+    pub fn limit_link(&self, node: u8, megabits: u32) {
+        self.limit_upload(node, megabits);
+        let port = format!("port{node}");
+        let rate = format!("{megabits}mbit");
+        let shape = ["tc", "qdisc", "replace", "dev", &port, "root", "tbf", "rate", &rate];
+        self.inside_hub(&[&shape[..], &["burst", "32kb", "latency", "100ms"]].concat()).unwrap();
+    }
+
+    /// Removes the limits on a node's rates.
+    pub fn unlimit_link(&self, node: u8) {
+        // Each command fails if there is no such limit.
+        let _ = self.inside(node, &["tc", "qdisc", "delete", "dev", "eth0", "root"]);
+        let _ = self.inside_hub(&["tc", "qdisc", "delete", "dev", &format!("port{node}"), "root"]);
+    }
+
+    /// The bytes that a node has sent since its upload was first limited, as the token bucket counts them.
+    pub fn uploaded_bytes(&self, node: u8) -> u64 {
+        let statistics = self.run(node, &["tc", "-s", "qdisc", "show", "dev", "eth0"]);
+        let (_, rest) = statistics.split_once("Sent ").unwrap();
+        rest.split(' ').next().unwrap().parse().unwrap()
     }
 
     fn shape(&self, node: u8, megabits: u32) -> io::Result<()> {

@@ -1,5 +1,5 @@
-//! A node's own file system, which can be filled or lose power. It is in a private mount namespace, so it disappears
-//! with the test's processes.
+//! A node's own file system, which can be filled, fail, hang or lose power. It is in a private mount namespace, so it
+//! disappears with the test's processes.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read, Write};
@@ -18,19 +18,31 @@ const SIZE_BYTES: u64 = 4 << 30;
 const FILLER_BYTES: u64 = 32 << 20;
 const REFILL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// `EXT4_IOC_SHUTDOWN` with `EXT4_GOING_FLAGS_NOLOGFLUSH` discards everything that was not synced. The loop device
-/// is released only when the node's last process has gone.
-const CUT_POWER: &str = r#"
-    perl -e 'open(D, "<", shift) && ioctl(D, 0x8004587d, $flags = pack("L", 2)) or die $!' "$0"
-    umount "$0"
+/// `EXT4_IOC_SHUTDOWN` with `EXT4_GOING_FLAGS_NOLOGFLUSH` discards everything that was not synced, and makes all
+/// further access fail.
+const SHUT_DOWN: &str =
+    r#"perl -e 'open(D, "<", shift) && ioctl(D, 0x8004587d, $flags = pack("L", 2)) or die $!' "$0""#;
+
+/// The loop device is released only when the node's last process has gone.
+const MOUNT_AGAIN: &str = r#"
+    until umount "$0"; do sleep 0.05; done
     while losetup --associated "$0.img" | grep -q .; do sleep 0.05; done
     mount -o loop "$0.img" "$0""#;
 
-pub(super) struct Disk {
+/// What is wrong with a file system, besides a lack of space.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Condition {
+    Healthy,
+    Failed,
+    Hung,
+}
+
+pub(crate) struct Disk {
     /// Keeps the namespace alive until its standard input closes.
     holder: Child,
     directory: PathBuf,
     is_ext4: bool,
+    pub(crate) condition: Condition,
     filler: Option<(SyncSender<()>, JoinHandle<()>)>,
 }
 
@@ -45,7 +57,7 @@ impl Disk {
     }
 
     /// An ext4 on a loop device, which can lose power.
-    pub(super) fn mount_ext4(directory: PathBuf) -> Self {
+    pub(crate) fn mount_ext4(directory: PathBuf) -> Self {
         let script = format!(
             r#"truncate -s {} "$0.img" && mkfs.ext4 -q -m 0 -E assume_storage_prezeroed=1 "$0.img" &&
                mount -o loop "$0.img" "$0" && chmod 700 "$0" && sync -f "$0""#,
@@ -60,14 +72,14 @@ impl Disk {
         let mut unshare = Command::new("unshare");
         unshare.args(["--mount", "sh", "-c", &script]).arg(&directory);
         let holder = unshare.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        let mut disk = Self { holder, directory, is_ext4, filler: None };
+        let mut disk = Self { holder, directory, is_ext4, condition: Condition::Healthy, filler: None };
         let ready = disk.holder.stdout.as_mut().unwrap().read_exact(&mut [0]);
         assert!(ready.is_ok(), "cannot mount a file system: fault tests need root");
         disk
     }
 
     /// The same program and arguments, run where the file system is visible.
-    pub(super) fn wrap(&self, inner: &Command) -> Command {
+    pub(crate) fn wrap(&self, inner: &Command) -> Command {
         let mut command = Command::new("nsenter");
         command.args(["--mount", "--target", &self.holder.id().to_string()]);
         command.arg(inner.get_program()).args(inner.get_args());
@@ -112,14 +124,46 @@ impl Disk {
 
     /// Discards the writes that were not synced. The node must have been killed, and the file system must be ext4.
     pub(super) fn cut_power(&self) {
-        let mut script = Command::new("timeout");
-        output(&mut self.wrap(script.args(["60", "sh", "-ec", CUT_POWER]).arg(&self.directory))).unwrap();
+        self.run(SHUT_DOWN);
+        self.run(MOUNT_AGAIN);
+    }
+
+    /// Makes all access to an ext4 fail, while the node keeps running.
+    pub(crate) fn fail(&mut self) {
+        self.run(SHUT_DOWN);
+        self.condition = Condition::Failed;
+    }
+
+    /// Makes all writes to an ext4 block.
+    pub(crate) fn hang(&mut self) {
+        self.run(r#"fsfreeze --freeze "$0""#);
+        self.condition = Condition::Hung;
+    }
+
+    /// Undoes `hang`, or `fail` once the node has been killed.
+    pub(crate) fn repair(&mut self) {
+        match std::mem::replace(&mut self.condition, Condition::Healthy) {
+            Condition::Healthy => {}
+            Condition::Failed => self.run(MOUNT_AGAIN),
+            Condition::Hung => self.run(r#"fsfreeze --unfreeze "$0""#),
+        }
+    }
+
+    /// Runs a script with the file system's directory as `$0`.
+    fn run(&self, script: &str) {
+        let mut shell = Command::new("timeout");
+        output(&mut self.wrap(shell.args(["60", "sh", "-ec", script]).arg(&self.directory))).unwrap();
     }
 
     /// Removes all files. The node must have been killed.
     pub(super) fn wipe(&self) {
         let mut find = Command::new("find");
         output(&mut self.wrap(find.arg(&self.directory).args(["-mindepth", "1", "-delete"]))).unwrap();
+    }
+
+    /// Removes a directory, given relative to the file system. The node must have been killed.
+    pub(super) fn remove(&self, path: &str) {
+        fs::remove_dir_all(self.outside_path().join(path)).unwrap();
     }
 
     fn resize(&self, bytes: u64) {
@@ -135,6 +179,10 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
+        // A process that is blocked on a frozen file system cannot be killed.
+        if self.condition == Condition::Hung {
+            self.repair();
+        }
         let _ = self.holder.kill();
         let _ = self.holder.wait();
     }

@@ -1,13 +1,17 @@
 //! The checker for synchronous mode: whatever a plain PostgreSQL or SMTP client was told must survive every fault,
-//! and so must its connection while its node is in contact with the quorum.
+//! and so must its connection while its node is in contact with the quorum. Replies must also come in time.
 
 mod clients;
 mod connections;
+mod gaps;
 mod ledger;
 mod nemesis;
+mod sickness;
 mod smtp;
 mod trial;
+mod uplink;
 
+use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::time::Instant;
@@ -21,11 +25,17 @@ use super::testbed::{Testbed, ensure};
 use super::workload::Postgres;
 use connections::Counts;
 use ledger::{Protocol, Tally};
-use nemesis::{FAULTS, Fault};
+use nemesis::{Fault, Place};
 use trial::Trial;
 
 /// The control may happen to lose nothing of one protocol.
 const CONTROL_ATTEMPTS: usize = 3;
+
+const SCENARIOS: [&str; 3] = ["lan", "sites", "uplink"];
+
+fn all_faults() -> impl Iterator<Item = Fault> {
+    nemesis::FAULTS.into_iter().chain(sickness::FAULTS).chain(uplink::FAULTS)
+}
 
 /// The last line of output. `docs/design/fault-testing.md` defines the fields.
 #[derive(Default, Serialize)]
@@ -36,6 +46,10 @@ struct Summary {
     #[serde(flatten)]
     connections: Counts,
     lost_without_gate: Option<usize>,
+    safe_tested: usize,
+    false_safe: usize,
+    longest_gap_ms: BTreeMap<&'static str, u128>,
+    uplink_used_percent: BTreeMap<&'static str, u64>,
     violations: usize,
     seed: u64,
     seconds: u64,
@@ -52,8 +66,8 @@ struct Checker {
 /// Runs the scenarios, prints the timeline and the summary, and panics if a rule was violated.
 pub(super) fn check() {
     let settings = Settings { is_synchronous: true, fill_run: true, ..Settings::from_environment() };
-    let faults: Vec<&str> = FAULTS.iter().map(|fault| fault.name).chain(["no-gate"]).collect();
-    let scenarios = selection("SCENARIOS", &["lan", "sites"]).unwrap_or(vec!["lan".into(), "sites".into()]);
+    let faults: Vec<&str> = all_faults().map(|fault| fault.name).chain(["no-gate"]).collect();
+    let scenarios = selection("SCENARIOS", &SCENARIOS).unwrap_or(SCENARIOS.map(String::from).into());
     let logs = tempfile::TempDir::with_prefix_in("sync-", env!("CARGO_TARGET_TMPDIR")).unwrap().keep();
     println!("seed {}, logs in {}", settings.seed, logs.display());
     let (started, summary) = (Instant::now(), Summary { seed: settings.seed, ..Summary::default() });
@@ -84,6 +98,8 @@ impl Checker {
             bed.note("scenario sites");
             setup::form_cluster(&mut bed, &THREE_SITES, &self.settings)?;
             bed
+        } else if scenario == "uplink" {
+            uplink::testbed(&self.settings, logs)?
         } else {
             let mut bed = Testbed::new(&Postgres, &self.settings, 3, logs);
             bed.note("scenario lan");
@@ -91,8 +107,8 @@ impl Checker {
             bed
         };
         bed.initialize()?;
-        let mut trial = Trial::start(bed);
-        let result = self.rounds(&mut trial);
+        let mut trial = Trial::start(bed, (scenario == "uplink").then_some(uplink::MEGABITS));
+        let result = self.rounds(&mut trial, scenario);
         if let Err(error) = &result {
             trial.bed.note(&format!("  VIOLATION: {error}"));
         }
@@ -106,15 +122,22 @@ impl Checker {
         self.only.as_ref().is_none_or(|names| names.iter().any(|selected| selected == name))
     }
 
-    fn rounds(&mut self, trial: &mut Trial) -> Result<(), String> {
-        let is_lan = trial.bed.sites.is_none();
-        let mut faults = FAULTS.to_vec();
-        faults.retain(|fault| (is_lan || fault.is_for_sites) && self.is_selected(fault.name));
+    fn rounds(&mut self, trial: &mut Trial, scenario: &str) -> Result<(), String> {
+        let is_lan = scenario == "lan";
+        let belongs = |fault: &Fault| match fault.place {
+            Place::Lan => is_lan,
+            Place::LanAndSites => is_lan || scenario == "sites",
+            Place::Uplink => scenario == "uplink",
+        };
+        let mut faults: Vec<Fault> =
+            all_faults().filter(|fault| belongs(fault) && self.is_selected(fault.name)).collect();
         shuffle(&mut faults, self.settings.seed);
         trial.recover()?;
         let result = faults.iter().try_for_each(|fault| self.round(trial, fault));
         let before = trial.ledger().tally();
         self.summary.tally += before;
+        self.summary.safe_tested += trial.safe_tested;
+        self.summary.false_safe += trial.false_safe;
         let mut connections = trial.connections();
         self.summary.connections += connections.counts;
         self.failures.append(&mut connections.violations);
@@ -127,7 +150,12 @@ impl Checker {
         self.summary.faults += 1;
         let label = format!("fault {} ({})", self.summary.faults, fault.name);
         let mut violations = Vec::from_iter(trial.inject(&label, fault.inject).err());
-        let findings = trial.recover().and_then(|()| trial.verify());
+        let recovered = trial.recover();
+        violations.extend(self.judge_gaps(trial, fault));
+        if let Some(used) = trial.uplink_used.take() {
+            self.summary.uplink_used_percent.insert(fault.name, used);
+        }
+        let findings = recovered.and_then(|()| trial.verify());
         violations.extend(findings.iter().flatten().map(ToString::to_string));
         violations.append(&mut trial.connections().violations);
         for violation in violations {
@@ -135,6 +163,17 @@ impl Checker {
             self.failures.push(format!("{label}: {violation}"));
         }
         findings.map(drop).map_err(|error| format!("{label}: {error}"))
+    }
+
+    /// Records the longest gap since the fault was injected, and describes it if it exceeds the fault's bound.
+    fn judge_gaps(&mut self, trial: &Trial, fault: &Fault) -> Option<String> {
+        let [rows, mail] = Protocol::ALL.map(|protocol| trial.gaps().longest(protocol, Instant::now()));
+        trial.bed.note(&format!("  longest gaps: {rows:.2?} for PostgreSQL, {mail:.2?} for SMTP"));
+        let gap = rows.max(mail);
+        let longest_ms = self.summary.longest_gap_ms.entry(fault.name).or_default();
+        *longest_ms = gap.as_millis().max(*longest_ms);
+        (gap > fault.gap_max)
+            .then(|| format!("a client had no reply for {gap:.2?}; the bound is {:?}", fault.gap_max))
     }
 
     /// Disables the output gate, and requires that the checker then finds lost writes of each protocol.

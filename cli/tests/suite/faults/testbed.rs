@@ -9,6 +9,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use serde_json::Value;
 use sustain_testkit::network::Network;
+use sustain_testkit::process::output;
 use sustain_testkit::sites::Sites;
 
 use super::clients::{Journal, Pool};
@@ -23,8 +24,9 @@ pub(super) const SERVICE: &str = "checked";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) struct Testbed {
-    pub(super) cluster: Cluster,
+    /// They are dropped first, because a node cannot be killed while its disk hangs.
     pub(super) disks: Vec<Disk>,
+    pub(super) cluster: Cluster,
     pub(super) workload: &'static dyn Workload,
     pub(super) journal: Arc<Journal>,
     pub(super) tolerance: u8,
@@ -58,6 +60,14 @@ impl Testbed {
         json_output(&mut add).unwrap();
         let disks = configs.iter().map(|config| mount_disk(config, settings)).collect();
         Self { disks, tolerance, ..Self::empty(cluster, workload, logs) }
+    }
+
+    /// Three nodes without a service, which are not started yet.
+    pub(super) fn without_service(workload: &'static dyn Workload, settings: &Settings, logs: &Path) -> Self {
+        let mut cluster = Cluster::planned_in_network(&std::env::temp_dir(), 3).unwrap();
+        cluster.programs.fill(settings.snapctl.clone());
+        let disks = (0..3).map(|node| mount_disk(&cluster.config(node), settings)).collect();
+        Self { disks, ..Self::empty(cluster, workload, logs) }
     }
 
     /// A testbed with the default tolerance. A node becomes part of it when its disk is added.
@@ -144,8 +154,19 @@ impl Testbed {
         let mut command = run_of("timeout".as_ref());
         command.arg(self.workload.recovery_timeout().as_secs().to_string()).arg(&self.cluster.programs[0]);
         command.arg("--json").args(arguments).arg("--config").arg(self.cluster.config(node.into()));
+        // Only the commands for keys read the store, and the others must work while its disk hangs.
+        if arguments[0] == "key" {
+            command = self.disks[usize::from(node)].wrap(&command);
+        }
         json_output(&mut command)
             .map_err(|error| format!("`{}` at {}: {error}", arguments.join(" "), name(node)))
+    }
+
+    /// Runs a script in the guest through a node, and returns its output.
+    pub(super) fn shell(&self, node: u8, script: &str) -> Result<String, String> {
+        let mut command = run_of(&self.cluster.programs[0]);
+        command.args(["exec", SERVICE, "--timeout", "10m", "--config"]).arg(self.cluster.config(node.into()));
+        output(command.args(["--", "bash", "-ec", script])).map_err(|error| error.to_string())
     }
 
     /// The service's status at a node.
@@ -241,7 +262,7 @@ pub(super) fn mount_disk(config: &Path, settings: &Settings) -> Disk {
     mount(config.with_file_name("disk"))
 }
 
-fn move_to_disk(config: &Path, key: &str) {
+pub(crate) fn move_to_disk(config: &Path, key: &str) {
     let (text, line) = (fs::read_to_string(config).unwrap(), format!("{key} = \"{key}\""));
     assert!(text.contains(&line), "{line} is not in {text}");
     fs::write(config, text.replace(&line, &format!("{key} = \"disk/{key}\""))).unwrap();

@@ -78,6 +78,14 @@ impl Load {
         self.record.lock().counts.lost.iter().copied().collect()
     }
 
+    /// The longest time without an acknowledgement, from this time until now.
+    pub(super) fn longest_gap(&self, since: Instant) -> Duration {
+        let record = self.record.lock();
+        let answers = record.times.iter().map(|(_, answered)| *answered).filter(|answered| *answered > since);
+        let times: Vec<Instant> = std::iter::once(since).chain(answers).chain([Instant::now()]).collect();
+        times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap()
+    }
+
     /// The time of the first acknowledgement of an increment that was sent after this time.
     pub(super) fn first_answer(&self, since: Instant) -> Option<Instant> {
         let record = self.record.lock();

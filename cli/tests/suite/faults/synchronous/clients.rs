@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use sustain_testkit::http;
 
 use super::connections::{ClientId, Connections};
+use super::gaps::Gaps;
 use super::ledger::{Ledger, Protocol};
 use super::smtp::Smtp;
 use crate::faults::testbed::Testbed;
@@ -38,21 +39,25 @@ const MESSAGES_PER_CONNECTION: usize = 8;
 pub(super) struct Clients {
     pub(super) ledger: Arc<Mutex<Ledger>>,
     pub(super) connections: Arc<Mutex<Connections>>,
+    pub(super) gaps: Arc<Mutex<Gaps>>,
     stop: Arc<AtomicBool>,
     threads: Vec<JoinHandle<()>>,
 }
 
 impl Clients {
-    pub(super) fn start(bed: &Testbed) -> Self {
-        let (ledger, connections, stop) = Default::default();
-        let mut clients = Self { ledger, connections, stop, threads: Vec::new() };
+    /// Starts the clients, whose pauses are `slowness` times the usual ones.
+    pub(super) fn start(bed: &Testbed, slowness: u32) -> Self {
+        let (ledger, connections, gaps, stop) = Default::default();
+        let mut clients = Self { ledger, connections, gaps, stop, threads: Vec::new() };
         for node in bed.nodes() {
             for protocol in Protocol::ALL {
                 let client = Client {
                     id: (node, protocol),
+                    slowness,
                     address: bed.cluster.address(node),
                     ledger: clients.ledger.clone(),
                     connections: clients.connections.clone(),
+                    gaps: clients.gaps.clone(),
                     stop: clients.stop.clone(),
                 };
                 clients.threads.push(bed.network().spawn_at(node, move || client.run()));
@@ -73,9 +78,11 @@ impl Drop for Clients {
 
 struct Client {
     id: ClientId,
+    slowness: u32,
     address: Ipv4Addr,
     ledger: Arc<Mutex<Ledger>>,
     connections: Arc<Mutex<Connections>>,
+    gaps: Arc<Mutex<Gaps>>,
     stop: Arc<AtomicBool>,
 }
 
@@ -98,6 +105,12 @@ impl Client {
         self.stop.load(Ordering::Relaxed)
     }
 
+    /// Records a reply, and pauses before the next request.
+    fn replied(&self, pause: Duration) {
+        self.gaps.lock().replied(self.id, Instant::now(), pause);
+        sleep(pause);
+    }
+
     /// Writes a new value, and returns it once it is acknowledged.
     fn write(&self, write: impl FnOnce(usize) -> io::Result<()>) -> io::Result<usize> {
         let value = self.ledger.lock().begin(self.id.1, self.id.0);
@@ -112,14 +125,16 @@ impl Client {
         let mut connection = Postgres::connect_with_timeout(self.address, RESPONSE_TIMEOUT)?;
         for writes in (1..).take_while(|_| !self.is_stopped()) {
             let value = self.write(|value| Postgres.write(&mut connection, value))?;
+            self.replied(Duration::ZERO);
             let oldest = value.saturating_sub(READ_BACK_VALUES);
             let query = format!("SELECT string_agg(value::text, ' ') FROM writes WHERE value >= {oldest};");
             let values = connection.query(&query)?;
             self.ledger.lock().record_read(&values);
             if writes % WRITES_PER_ECHO == 0 {
+                self.replied(Duration::ZERO);
                 self.echo(&mut connection, value)?;
             }
-            sleep(INSERT_INTERVAL);
+            self.replied(self.slowness * INSERT_INTERVAL);
         }
         Ok(())
     }
@@ -135,12 +150,13 @@ impl Client {
     }
 
     fn send_mail(&self) -> io::Result<()> {
-        let mut smtp = Smtp::open((self.address, SMTP_PORT).into(), RESPONSE_TIMEOUT)?;
+        let on_reply = || self.replied(Duration::ZERO);
+        let mut smtp = Smtp::open((self.address, SMTP_PORT).into(), RESPONSE_TIMEOUT, &on_reply)?;
         self.connections.lock().answered(self.id);
         smtp.request("HELO test", "250")?;
         for _ in 0..MESSAGES_PER_CONNECTION {
             self.write(|value| smtp.send(value))?;
-            sleep(MAIL_INTERVAL);
+            self.replied(self.slowness * MAIL_INTERVAL);
         }
         smtp.quit()
     }

@@ -12,69 +12,91 @@ use crate::faults::testbed::{SERVICE, ensure, name, retry};
 /// How long the control waits for an isolated primary to acknowledge writes.
 const UNGATED_TIMEOUT: Duration = Duration::from_secs(8);
 
+/// The bounds on a client's gap. `docs/design/fault-testing.md` gives their reasons.
+pub(super) const UNNOTICED: Duration = Duration::from_secs(2);
+pub(super) const HANDOVER: Duration = Duration::from_secs(5);
+pub(super) const FAILOVER: Duration = Duration::from_secs(15);
+pub(super) const SLOW_FAILOVER: Duration = Duration::from_secs(20);
+/// For faults that leave no quorum or no guest until the checker repairs them.
+pub(super) const OUTAGE: Duration = Duration::from_secs(120);
+
+/// The scenarios in which a fault is injected.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Place {
+    Lan,
+    LanAndSites,
+    Uplink,
+}
+
 #[derive(Clone, Copy)]
 pub(super) struct Fault {
     pub(super) name: &'static str,
-    /// Whether it is also injected between sites.
-    pub(super) is_for_sites: bool,
+    pub(super) place: Place,
+    /// The longest gap that any client may see, from the injection to the end of the recovery.
+    pub(super) gap_max: Duration,
     pub(super) inject: Inject,
 }
 
-const fn lan(name: &'static str, inject: Inject) -> Fault {
-    Fault { name, is_for_sites: false, inject }
+pub(super) const fn lan(name: &'static str, gap_max: Duration, inject: Inject) -> Fault {
+    Fault { name, place: Place::Lan, gap_max, inject }
 }
 
-const fn everywhere(name: &'static str, inject: Inject) -> Fault {
-    Fault { name, is_for_sites: true, inject }
+const fn everywhere(name: &'static str, gap_max: Duration, inject: Inject) -> Fault {
+    Fault { name, place: Place::LanAndSites, gap_max, inject }
 }
 
-pub(super) const FAULTS: [Fault; 15] = [
-    everywhere("kill:primary", |trial, [primary, first, second]| {
-        trial.kill(&[primary]);
+pub(super) const FAULTS: [Fault; 17] = [
+    everywhere("kill:primary", FAILOVER, |trial, [primary, first, second]| {
+        kill_when_safe(trial, primary)?;
         trial.expect_service(&[first, second])
     }),
-    lan("kill:standby", |trial, [primary, first, second]| {
-        trial.kill(&[first]);
+    lan("kill:standby", UNNOTICED, |trial, [primary, first, second]| {
+        kill_when_safe(trial, first)?;
         trial.expect_service(&[primary, second])
     }),
-    lan("freeze:primary", freeze),
-    lan("freeze:standby", |trial, [primary, first, second]| freeze(trial, [first, primary, second])),
-    everywhere("isolate:primary", |trial, [primary, first, second]| {
+    lan("freeze:primary", FAILOVER, freeze),
+    lan("freeze:standby", UNNOTICED, |trial, [primary, first, second]| {
+        freeze(trial, [first, primary, second])
+    }),
+    everywhere("isolate:primary", FAILOVER, |trial, [primary, first, second]| {
         trial.isolate(primary);
         trial.expect_silence(&[primary])?;
         trial.expect_service(&[first, second])
     }),
-    lan("deaf:primary", |trial, [primary, first, second]| {
+    lan("deaf:primary", FAILOVER, |trial, [primary, first, second]| {
         trial.block(&[first, second], &[primary]);
         trial.expect_service(&[first, second])
     }),
-    lan("mute:primary", |trial, [primary, first, second]| {
+    lan("mute:primary", FAILOVER, |trial, [primary, first, second]| {
         trial.block(&[primary], &[first, second]);
         trial.expect_service(&[first, second])
     }),
-    lan("deaf:standby", |trial, [primary, first, second]| {
+    lan("deaf:standby", UNNOTICED, |trial, [primary, first, second]| {
         trial.block(&[primary, second], &[first]);
         trial.expect_service(&[primary, second])
     }),
-    lan("full-disk:primary", |trial, [primary, first, second]| {
+    lan("full-disk:primary", FAILOVER, |trial, [primary, first, second]| {
         trial.fill(primary);
         let has_left = || ensure(trial.bed.status(primary)?["role"] != "server", || "still primary".into());
         trial.bed.wait("the full node to hand over", has_left)?;
         trial.expect_service(&[first, second])
     }),
-    lan("full-disk:standby", |trial, [primary, first, second]| {
+    lan("full-disk:standby", FAILOVER, |trial, [primary, first, second]| {
         trial.fill(first);
         trial.expect_service(&[primary, second])?;
+        trial.expect_report(&[primary, first, second], first)?;
         // Only the second standby has the newest writes, and the first can vote again.
-        trial.kill(&[primary]);
+        if !trial.test_safety(primary, Duration::ZERO)? {
+            trial.kill(&[primary]);
+        }
         trial.bed.disks[usize::from(first)].free();
         trial.expect_service(&[first, second])
     }),
-    everywhere("move", |trial, [_, _, second]| {
+    everywhere("move", HANDOVER, |trial, [_, _, second]| {
         trial.bed.snapctl(second, &["move", SERVICE, &name(second)])?;
         ensure(trial.bed.wait_for_primary()? == second, || "the service is on another node".into())
     }),
-    everywhere("power-loss", |trial, nodes| {
+    everywhere("power-loss", OUTAGE, |trial, nodes| {
         trial.kill(&nodes);
         std::thread::scope(|scope| {
             trial.bed.disks.iter().for_each(|disk| drop(scope.spawn(|| disk.cut_power())))
@@ -82,23 +104,45 @@ pub(super) const FAULTS: [Fault; 15] = [
         trial.bed.note("  discarded all unsynced writes");
         Ok(())
     }),
-    everywhere("stale-standby", |trial, [primary, first, second]| {
+    everywhere("stale-standby", SLOW_FAILOVER, |trial, [primary, first, second]| {
         trial.isolate(first);
         trial.expect_service(&[primary, second])?;
         trial.kill(&[primary]);
         trial.heal();
         trial.expect_service(&[first, second])
     }),
-    lan("wipe", wipe),
-    everywhere("no-quorum", |trial, [primary, first, second]| {
-        trial.connections().set_away(&[primary]);
+    lan("rejoin", FAILOVER, |trial, [primary, first, second]| {
+        trial.kill(&[first]);
+        trial.bed.disks[usize::from(first)].wipe();
+        trial.bed.start_node(first);
+        trial.bed.note(&format!("  wiped and started {}", name(first)));
+        kill_when_safe(trial, primary)?;
+        trial.expect_service(&[first, second])
+    }),
+    lan("reboot", OUTAGE, |trial, [primary, first, second]| {
+        let boot_id = || trial.bed.shell(first, "cat /proc/sys/kernel/random/boot_id");
+        let before = boot_id()?;
+        trial.connections().set_away(&[primary, first, second]);
+        trial
+            .bed
+            .shell(first, "systemd-run --on-active=1 --timer-property=AccuracySec=1s systemctl reboot")?;
+        trial.bed.wait("the reboot", || ensure(boot_id()? != before, || "it has not happened".into()))
+    }),
+    lan("wipe", OUTAGE, wipe),
+    everywhere("no-quorum", OUTAGE, |trial, [primary, first, second]| {
+        trial.set_away(&[primary]);
         trial.kill(&[first, second]);
         trial.expect_silence(&[primary])
     }),
 ];
 
+/// Kills a node as soon as any node has called the service safe for long enough.
+fn kill_when_safe(trial: &mut Trial, victim: u8) -> Result<(), String> {
+    ensure(trial.test_safety(victim, OUTAGE)?, || "the service never became safe".into())
+}
+
 fn freeze(trial: &mut Trial, [target, rest @ ..]: [u8; 3]) -> Result<(), String> {
-    trial.connections().set_away(&[target]);
+    trial.set_away(&[target]);
     let _frozen =
         Frozen::new(Pid::from_child(trial.bed.cluster.nodes[usize::from(target)].as_ref().unwrap()));
     trial.bed.note(&format!("  froze {}", name(target)));

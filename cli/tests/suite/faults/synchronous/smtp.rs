@@ -4,14 +4,17 @@ use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-pub(super) struct Smtp(BufReader<TcpStream>);
+pub(super) struct Smtp<'a> {
+    stream: BufReader<TcpStream>,
+    on_reply: &'a dyn Fn(),
+}
 
-impl Smtp {
-    /// Connects and reads the greeting. `timeout` applies to each response.
-    pub(super) fn open(server: SocketAddr, timeout: Duration) -> io::Result<Self> {
+impl<'a> Smtp<'a> {
+    /// Connects and reads the greeting. `timeout` applies to each response, after which `on_reply` is called.
+    pub(super) fn open(server: SocketAddr, timeout: Duration, on_reply: &'a dyn Fn()) -> io::Result<Self> {
         let stream = TcpStream::connect_timeout(&server, timeout)?;
         stream.set_read_timeout(Some(timeout))?;
-        let mut smtp = Self(BufReader::new(stream));
+        let mut smtp = Self { stream: BufReader::new(stream), on_reply };
         smtp.expect("220").map(|()| smtp)
     }
 
@@ -27,7 +30,7 @@ impl Smtp {
     /// Requires that the server closes the connection in order.
     pub(super) fn quit(mut self) -> io::Result<()> {
         self.request("QUIT", "221")?;
-        if self.0.read(&mut [0])? == 0 {
+        if self.stream.read(&mut [0])? == 0 {
             Ok(())
         } else {
             Err(io::Error::other("data after the last response"))
@@ -35,14 +38,15 @@ impl Smtp {
     }
 
     pub(super) fn request(&mut self, command: &str, code: &str) -> io::Result<()> {
-        self.0.get_mut().write_all(format!("{command}\r\n").as_bytes())?;
+        self.stream.get_mut().write_all(format!("{command}\r\n").as_bytes())?;
         self.expect(code)
     }
 
     fn expect(&mut self, code: &str) -> io::Result<()> {
         let mut line = String::new();
-        self.0.read_line(&mut line)?;
+        self.stream.read_line(&mut line)?;
         if line.starts_with(code) {
+            (self.on_reply)();
             Ok(())
         } else {
             Err(io::Error::other(format!("{line:?} instead of {code}")))

@@ -2,15 +2,19 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::MutexGuard;
 use rustix::process::Signal;
 use serde_json::Value;
+use sustain_testkit::http;
 
 use super::clients::{Clients, delivered, is_greeted};
 use super::connections::Connections;
+use super::gaps::Gaps;
 use super::ledger::{Finding, Ledger, Protocol};
+use crate::faults::disk::Condition;
+use crate::faults::handicap::Handicap;
 use crate::faults::testbed::{Testbed, ensure, name, names, retry};
 use crate::synchronous::{has_current_voters, waits_for_quorum};
 
@@ -19,20 +23,44 @@ const SILENCE: Duration = Duration::from_secs(5);
 /// How long an accepted message may stay in Postfix's queue after a later one was delivered.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// How long a node must have called the service safe before it is taken at its word.
+const SAFE_FOR: Duration = Duration::from_secs(3);
+/// How soon after the loss of a node a service that was called safe must answer again.
+const SURVIVAL_TIMEOUT: Duration = Duration::from_secs(20);
+
 /// Causes a fault and checks the cluster's reaction. Its second argument is the primary, followed by the standbys.
 pub(super) type Inject = fn(&mut Trial, [u8; 3]) -> Result<(), String>;
 
 pub(super) struct Trial {
-    /// It is dropped first, so that no client waits for an answer.
+    handicaps: Vec<Handicap>,
+    /// It is dropped before the clients, so that none of them waits for an answer.
     pub(super) bed: Testbed,
     clients: Clients,
     /// The term after the last recovery.
     term: Value,
+    /// The rate of the nodes' uplinks between faults, if they are limited.
+    uplink_megabits: Option<u32>,
+    /// How often a node was killed after the service was called safe, and how often that stopped it.
+    pub(super) safe_tested: usize,
+    pub(super) false_safe: usize,
+    /// The share of the uplink that the current fault's work has used, in percent.
+    pub(super) uplink_used: Option<u64>,
 }
 
 impl Trial {
-    pub(super) fn start(bed: Testbed) -> Self {
-        Self { clients: Clients::start(&bed), bed, term: Value::Null }
+    pub(super) fn start(bed: Testbed, uplink_megabits: Option<u32>) -> Self {
+        // At their usual pace, the clients alone would fill a slow uplink.
+        let slowness = if uplink_megabits.is_some() { 10 } else { 1 };
+        Self {
+            clients: Clients::start(&bed, slowness),
+            bed,
+            term: Value::Null,
+            handicaps: Vec::new(),
+            uplink_megabits,
+            safe_tested: 0,
+            false_safe: 0,
+            uplink_used: None,
+        }
     }
 
     pub(super) fn ledger(&self) -> MutexGuard<'_, Ledger> {
@@ -43,20 +71,50 @@ impl Trial {
         self.clients.connections.lock()
     }
 
+    pub(super) fn gaps(&self) -> MutexGuard<'_, Gaps> {
+        self.clients.gaps.lock()
+    }
+
+    /// Excuses the clients of these nodes until the next recovery.
+    pub(super) fn set_away(&self, nodes: &[u8]) {
+        self.connections().set_away(nodes);
+        self.gaps().set_away(nodes);
+    }
+
     pub(super) fn inject(&mut self, label: &str, inject: Inject) -> Result<(), String> {
         let primary = self.bed.wait_for_primary()?;
         self.bed.note(&format!("{label}: primary {}", name(primary)));
         // The first standby has the higher priority.
         let standbys: Vec<u8> = (0..3).filter(|node| *node != primary).collect();
         self.connections().begin_fault();
+        self.gaps().begin_fault();
         inject(self, [primary, standbys[0], standbys[1]])
+    }
+
+    fn repair(&mut self) {
+        self.handicaps.clear();
+        for node in 0..3 {
+            let process = &mut self.bed.cluster.nodes[node];
+            let has_exited = process.as_mut().is_some_and(|daemon| daemon.try_wait().unwrap().is_some());
+            let has_failed = process.is_some() && self.bed.disks[node].condition == Condition::Failed;
+            if has_exited || has_failed {
+                self.bed.cluster.kill(node);
+            }
+            self.bed.disks[node].repair();
+            self.bed.disks[node].free();
+            match self.uplink_megabits {
+                Some(megabits) => self.bed.network().limit_upload(node as u8, megabits),
+                None if self.bed.sites.is_none() => self.bed.network().unlimit_link(node as u8),
+                None => {}
+            }
+        }
+        self.heal();
+        self.bed.start_nodes();
     }
 
     /// Repairs every fault, and waits until all clients are served, all voters are current and no problem is left.
     pub(super) fn recover(&mut self) -> Result<(), String> {
-        self.bed.disks.iter_mut().for_each(|disk| disk.free());
-        self.heal();
-        self.bed.start_nodes();
+        self.repair();
         self.bed.note("  repaired");
         self.expect_service(&[0, 1, 2])?;
         let term = self.bed.wait("three current voters and no problem", || {
@@ -151,13 +209,82 @@ impl Trial {
         Ok(())
     }
 
-    fn status(&self, node: u8) -> Result<Value, String> {
+    /// Lets the clients run for a while.
+    pub(super) fn observe(&self, seconds: u64) {
+        std::thread::sleep(Duration::from_secs(seconds));
+    }
+
+    fn says_safe(&self, node: u8) -> bool {
+        let status = http::get_unix(&self.bed.cluster.admin_socket(node.into()), "/v1/status", SAFE_FOR);
+        status.and_then(|status| status.json()).is_ok_and(|status| status["verdicts"][0]["safety"] == "safe")
+    }
+
+    /// Watches the verdicts of all nodes. If one says "safe" for 3 s, kills the victim, requires that the service
+    /// survives, and returns true. Gives up after `patience`, when no node says so.
+    pub(super) fn test_safety(&mut self, victim: u8, patience: Duration) -> Result<bool, String> {
+        let began = Instant::now();
+        let mut safe_since = [None; 3];
+        let claimant = loop {
+            for node in 0..3 {
+                let since = &mut safe_since[usize::from(node)];
+                let asked = Instant::now();
+                *since = self.says_safe(node).then(|| since.unwrap_or(asked));
+            }
+            let has_lasted = |since: &Option<Instant>| since.is_some_and(|since| since.elapsed() >= SAFE_FOR);
+            if let Some(node) =
+                safe_since.iter().position(has_lasted).filter(|node| self.says_safe(*node as u8))
+            {
+                break node as u8;
+            }
+            if began.elapsed() >= patience && safe_since == [None; 3] {
+                self.bed.note("  no node calls the service safe");
+                return Ok(false);
+            }
+            std::thread::sleep(Duration::from_millis(200));
+        };
+        self.bed.note(&format!("  {} calls the service safe", name(claimant)));
+        self.safe_tested += 1;
+        self.kill(&[victim]);
+        let next = self.ledger().entries.len();
+        let is_served =
+            || ensure(self.ledger().entries[next..].iter().any(|it| it.is_acknowledged), String::new);
+        if retry(SURVIVAL_TIMEOUT, "a write", is_served).is_err() {
+            self.false_safe += 1;
+            return Err(format!(
+                "{} said \"safe\", but the loss of {} stopped the service",
+                name(claimant),
+                name(victim)
+            ));
+        }
+        Ok(true)
+    }
+
+    /// Waits until the status of each of these nodes has a problem that names the sick one.
+    pub(super) fn expect_report(&self, nodes: &[u8], sick: u8) -> Result<(), String> {
+        for node in nodes {
+            let what = retry(SURVIVAL_TIMEOUT, &format!("{} to report {}", name(*node), name(sick)), || {
+                let what = self.status(*node)?["problem"]["what"].to_string();
+                ensure(what.contains(&name(sick)), || what.clone()).map(|()| what)
+            })?;
+            self.bed.note(&format!("  {} reports {what}", name(*node)));
+        }
+        Ok(())
+    }
+
+    /// Gives a node a handicap until the next recovery.
+    pub(super) fn hinder(&mut self, node: u8, what: &str, handicap: fn(u32) -> Handicap) {
+        self.set_away(&[node]);
+        self.handicaps.push(handicap(self.bed.cluster.nodes[usize::from(node)].as_ref().unwrap().id()));
+        self.bed.note(&format!("  {} {what}", name(node)));
+    }
+
+    pub(super) fn status(&self, node: u8) -> Result<Value, String> {
         let status = self.bed.cluster.admin(node.into(), "/v1/status").map_err(|error| error.to_string())?;
         Ok(status["services"][0].clone())
     }
 
     pub(super) fn kill(&mut self, nodes: &[u8]) {
-        self.connections().set_away(nodes);
+        self.set_away(nodes);
         // Signal all before waiting for any, so that none of them takes over in between.
         nodes.iter().for_each(|node| self.bed.cluster.signal((*node).into(), Signal::KILL));
         nodes.iter().for_each(|node| self.bed.cluster.kill((*node).into()));
@@ -170,7 +297,7 @@ impl Trial {
     }
 
     pub(super) fn isolate(&mut self, node: u8) {
-        self.connections().set_away(&[node]);
+        self.set_away(&[node]);
         let rest: Vec<u8> = (0..3).filter(|other| *other != node).collect();
         match &self.bed.sites {
             Some(sites) => rest.iter().for_each(|other| sites.backbone().block(node, *other)),
@@ -181,7 +308,7 @@ impl Trial {
 
     /// Drops packets in one direction between a single node and the others. Not for sites.
     pub(super) fn block(&mut self, from: &[u8], to: &[u8]) {
-        self.connections().set_away(if from.len() == 1 { from } else { to });
+        self.set_away(if from.len() == 1 { from } else { to });
         self.bed.cluster.network_mut().block_groups(from, to);
         self.bed.note(&format!("  blocked packets from {} to {}", names(from), names(to)));
     }

@@ -1,0 +1,202 @@
+//! How long a client waits while the guest is busy or a node is sick, with the default timing.
+//! `make test-faults DURABILITY=sync` makes the same demands of PostgreSQL and Postfix, in more situations.
+
+use std::fs::File;
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+use sustain_testkit::host::{Need, lacks};
+use sustain_testkit::process::{output, run_of};
+
+use super::load::Load;
+use super::{Counter, SERVICE, SYNC};
+use crate::cluster::Cluster;
+use crate::faults::disk::Disk;
+use crate::faults::handicap::Handicap;
+use crate::faults::testbed::move_to_disk;
+
+const TIMEOUT: Duration = Duration::from_secs(180);
+/// The longest wait for a reply during bulk work that needs half a minute on the link. The product misses its target
+/// of 2 s, which `make test-faults` requires, so this bound only shows that the backlog is limited.
+const BULK_GAP_SECONDS: u64 = 10;
+
+/// Runs a test in a thread of its own, which may enter a namespace.
+fn in_namespaces(test: fn()) {
+    if !lacks(Need::NetworkNamespaces) && !lacks(Need::LoopDevices) {
+        std::thread::spawn(test).join().unwrap();
+    }
+}
+
+/// Starts nodes that each have their own ext4, and moves this thread to the last node's machine.
+fn start(nodes: u8, uplink_megabits: u32) -> (Cluster, Vec<Disk>) {
+    let mut cluster = Cluster::planned_in_network(&std::env::temp_dir(), nodes).unwrap();
+    let mut disks = Vec::new();
+    for node in 0..nodes {
+        let config = cluster.config(node.into());
+        cluster.allow(node.into(), &["outbound", "outbound-lan"]);
+        move_to_disk(&config, "store");
+        move_to_disk(&config, "run");
+        let disk = Disk::mount_ext4(config.with_file_name("disk"));
+        let command = disk.wrap(&cluster.command(node, &cluster.programs[0]));
+        cluster.try_spawn_with(node, command, File::create(config.with_file_name("log")).unwrap()).unwrap();
+        disks.push(disk);
+    }
+    cluster.network().limit_upload(0, uplink_megabits);
+    cluster.network().enter(nodes - 1);
+    (cluster, disks)
+}
+
+fn empty_file_system() -> tempfile::NamedTempFile {
+    let image = tempfile::NamedTempFile::new().unwrap();
+    image.as_file().set_len(128 << 20).unwrap();
+    output(sustain_testkit::host::tool("mke2fs").args(["-q", "-t", "ext4"]).arg(image.path())).unwrap();
+    image
+}
+
+impl Counter {
+    fn safety(&self, node: usize) -> Value {
+        self.admin(node, "/v1/status").map_or(Value::Null, |status| status["verdicts"][0]["safety"].clone())
+    }
+
+    fn wait_until_safe(&self) {
+        self.until("safety", || self.live().iter().all(|node| self.safety(*node) == "safe").then_some(()));
+    }
+
+    /// Requires that the clients of `node` are served now, and have not waited longer than `seconds` since `since`.
+    fn expect_gap(&self, load: &Load, node: usize, since: Instant, seconds: u64, what: &str) {
+        self.expect_service(load, &[node]);
+        let gap = load.longest_gap(since);
+        eprintln!("{what}: the longest gap was {gap:?}");
+        assert!(gap <= Duration::from_secs(seconds), "{what}: no reply for {gap:?}\n{}", self.logs());
+    }
+
+    /// Waits until the service's problem at a node contains this text.
+    fn wait_for_problem(&self, node: usize, text: &str) {
+        self.until(text, || self.service(node)["problem"]["what"].as_str()?.contains(text).then_some(()));
+    }
+}
+
+#[test]
+#[ignore = "make test-sync runs it"]
+fn guest_answers_during_bulk_work_and_a_key_change_on_a_slow_uplink() {
+    in_namespaces(|| {
+        let (cluster, disks) = start(3, 20);
+        let image = empty_file_system();
+        let began = Instant::now();
+        let options = [&SYNC[..], &["--outbound", "--disk", image.path().to_str().unwrap()]].concat();
+        let counter = Counter::create(cluster, TIMEOUT, &options);
+        let uptime: f64 = counter.shell("cut -d ' ' -f 1 /proc/uptime").trim().parse().unwrap();
+        let unseen = began.elapsed().as_secs_f64() - uptime;
+        assert!(unseen > 5.0, "the guest's timeouts ran while its image was copied: {unseen} s");
+        counter.wait_until_safe();
+        let load = counter.load(&[2]);
+        for script in [
+            "dd if=/dev/urandom of=/data/bulk bs=1M count=12 conv=fsync; echo 1 > /proc/sys/vm/drop_caches",
+            "cat /data/bulk > /dev/null",
+        ] {
+            let since = Instant::now();
+            let bytes_before = counter.network().uploaded_bytes(0);
+            std::thread::scope(|scope| {
+                scope.spawn(|| counter.shell(script));
+                counter.until("the throttle", || counter.service(1)["throttle"].as_str().map(drop));
+            });
+            let megabits = (counter.network().uploaded_bytes(0) - bytes_before) as f64 / 125e3;
+            let rate = megabits / since.elapsed().as_secs_f64();
+            counter.expect_gap(&load, 2, since, BULK_GAP_SECONDS, script);
+            assert!(rate >= 16.0, "{script}: {rate} Mbit/s");
+        }
+        let since = Instant::now();
+        counter.run(&["service", "set", SERVICE, "--interval", "100ms"]);
+        let key = |action| {
+            counter.try_at_with(disks[0].wrap(&run_of(&counter.programs[0])), 0, &["key", action, SERVICE])
+        };
+        key("change").unwrap();
+        let forget = || key("forget").ok()?["forgotten"].get(0).cloned();
+        counter.until("the old key to be unused", forget);
+        counter.expect_gap(&load, 2, since, 2, "key change");
+        let mut counter = counter;
+        counter.kill(0);
+        counter.expect_service(&load, &[2]);
+    });
+}
+
+#[test]
+#[ignore = "make test-sync runs it"]
+fn guest_answers_while_disks_hang_fail_or_are_slow() {
+    in_namespaces(|| {
+        let (cluster, disks) = start(4, 1_000);
+        let image = empty_file_system();
+        let options = [&SYNC[..], &["--disk", image.path().to_str().unwrap()]].concat();
+        let mut counter = Counter::create(cluster, TIMEOUT, &options);
+        // The disks are dropped first, because a node cannot be killed while its disk hangs.
+        let mut disks = disks;
+        let voters = counter.wait_for_voters(3);
+        counter.wait_until_safe();
+        let sick = (1..4).find(|node| voters.contains(&format!("node-{}", node + 1))).unwrap();
+        let entry = if sick == 3 { 2 } else { 3 };
+        let load = counter.load(&[entry]);
+
+        let since = Instant::now();
+        disks[sick].hang();
+        let no_claim = || (0..4).all(|node| counter.safety(node) != "safe").then_some(());
+        counter.until("all nodes to know", no_claim);
+        assert!(since.elapsed() < Duration::from_secs(5), "it was called safe for {:?}", since.elapsed());
+        for node in 0..4 {
+            counter.wait_for_problem(node, &format!("node-{}", sick + 1));
+        }
+        counter.until("other voters", || (counter.wait_for_voters(3) != voters).then_some(()));
+        counter.expect_gap(&load, entry, since, 2, "a hung standby");
+        disks[sick].repair();
+        counter.wait_until_safe();
+
+        let since = Instant::now();
+        disks[0].fail();
+        let primary = counter.until("a takeover", || counter.find_primary(1..4));
+        counter.expect_gap(&load, entry, since, 15, "a failed primary");
+        counter.kill(0);
+        counter.run(&["remove", "node-1", "--yes"]);
+        counter.until("the remaining voters", || (counter.wait_for_voters(3)[0] != "node-1").then_some(()));
+        drop(load);
+
+        let [slow, entry] = counter.standbys()[..] else { panic!("two standbys remain") };
+        let load = counter.load(&[entry]);
+        let _handicap = Handicap::slow_syncs(counter.nodes[slow].as_ref().unwrap().id());
+        counter.wait_for_problem(entry, &format!("node-{}", slow + 1));
+        let since = Instant::now();
+        counter.kill(primary);
+        counter.expect_gap(&load, entry, since, 20, "a slow survivor");
+    });
+}
+
+#[test]
+#[ignore = "make test-sync runs it"]
+fn guest_keeps_logged_writes_when_it_becomes_asynchronous_and_then_leaves_a_failed_disk() {
+    in_namespaces(|| {
+        let (cluster, mut disks) = start(3, 1_000);
+        let mut counter = Counter::create(cluster, TIMEOUT, &[&SYNC[..], &["--interval", "1h"]].concat());
+        counter.wait_for_voters(3);
+        counter.shell("dd if=/dev/urandom of=/tmp/bulk bs=1M count=6");
+        let (count, boot) = counter.read("/count");
+        // The next snapshot needs a minute on this link.
+        counter.network().limit_upload(0, 1);
+        let switch = ["service", "set", SERVICE, "--durability", "async", "--timeout", "3s"];
+        let error = counter.try_at(1, &switch).unwrap_err().to_string();
+        assert!(error.contains("only in its log"), "{error}");
+        counter.network().unlimit_link(0);
+        counter.kill(0);
+        assert_eq!(counter.read("/peek"), (count, boot.clone()), "{}", counter.logs());
+
+        let command = disks[0].wrap(&counter.command(0, &counter.programs[0]));
+        let log = File::create(counter.config(0).with_file_name("log")).unwrap();
+        counter.try_spawn_with(0, command, log).unwrap();
+        counter.try_at(1, &["service", "set", SERVICE, "--interval", "1s"]).unwrap();
+        counter.wait_until_safe();
+        let primary = counter.primary();
+        disks[primary].fail();
+        let successor =
+            counter.until("a takeover", || counter.find_primary((0..3).filter(|node| *node != primary)));
+        let is_reported = || counter.service(successor)["standbys"].to_string().contains("has lost at most");
+        counter.until("a report of the loss", || is_reported().then_some(()));
+        assert_eq!(counter.read("/peek"), (count, boot));
+    });
+}
