@@ -58,7 +58,7 @@ pub(crate) async fn read_message<T: DeserializeOwned>(
 /// A request that waits for the disk, with its share of the memory for such requests.
 struct Queued {
     request: Request,
-    _memory: OwnedSemaphorePermit,
+    memory: OwnedSemaphorePermit,
 }
 
 /// Reads a peer's requests into the queue, until the stream fails or ends.
@@ -78,7 +78,7 @@ async fn read_ahead(
             _ => 0,
         };
         let share = memory.clone().acquire_many_owned(bytes.min(limits::LOG_READ_AHEAD_BYTES) as u32);
-        let queued = Queued { request, _memory: share.await.map_err(io::Error::other)? };
+        let queued = Queued { request, memory: share.await.map_err(io::Error::other)? };
         queue.send(queued).await.map_err(|_| io::Error::other("the replica has stopped"))?;
     }
 }
@@ -188,7 +188,7 @@ impl LogReplicas {
         mut replies: impl AsyncWrite + Unpin,
     ) -> io::Result<()> {
         let mut next = queue.recv().await;
-        while let Some(Queued { mut request, _memory: _ }) = next.take() {
+        while let Some(Queued { mut request, memory }) = next.take() {
             let mut count = 1;
             while let Ok(queued) = queue.try_recv() {
                 if !absorb(&mut request, &queued.request) {
@@ -199,6 +199,8 @@ impl LogReplicas {
             }
             let reply = encode(&self.handle(service, request).await).map_err(io::Error::other)?;
             replies.write_all(&reply.repeat(count)).await?;
+            // The next request may need all of the memory.
+            drop(memory);
             if next.is_none() {
                 next = queue.recv().await;
             }
@@ -214,6 +216,48 @@ impl LogReplicas {
         match self.disk.remove(&self.path(service)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             removed => removed.and_then(|()| self.disk.sync_folder(&self.store.path().join(DIRECTORY))),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use sustain_log::{Position, Voter};
+    use sustain_proto::{Held, Term};
+    use sustain_store::StoreOptions;
+
+    use super::*;
+
+    /// An append with a payload of this size.
+    fn append(term: Term, bytes: usize) -> Request {
+        let header = (Position { term, index: 1 }, [0_u8; 32], Vec::<Voter>::new(), None::<Held>);
+        let entry = encode(&(header, vec![1_u8; bytes])).unwrap();
+        Request::Append { term, committed: 0, entries: vec![decode(&entry[4..]).unwrap()] }
+    }
+
+    #[tokio::test]
+    async fn an_append_that_fills_the_read_ahead_is_answered_after_a_small_one() {
+        let directory = tempfile::tempdir().unwrap();
+        let options = StoreOptions { create: true, ..StoreOptions::default() };
+        let disk = options.disk.clone();
+        let replicas = LogReplicas::new(Store::open(directory.path(), options).unwrap(), disk);
+        let service = ServiceName::new("mail").unwrap();
+        let term = Term { counter: 1, node: NodeId::from_bytes([1; 32]), nonce: 0 };
+        let (mut leader, replica) = tokio::io::duplex(1 << 20);
+        let (requests, replies) = tokio::io::split(replica);
+        let (sender, queue) = mpsc::channel(1);
+        let ask = async {
+            for bytes in [1, limits::LOG_READ_AHEAD_BYTES] {
+                leader.write_all(&encode(&append(term, bytes)).unwrap()).await.unwrap();
+                assert_eq!(read_message::<Reply>(&mut leader).await.unwrap(), Reply::Rejected);
+            }
+        };
+        tokio::select! {
+            ended = read_ahead(term.node, requests, sender) => panic!("{ended:?}"),
+            ended = replicas.answer(&service, queue, replies) => panic!("{ended:?}"),
+            asked = tokio::time::timeout(Duration::from_secs(30), ask) => asked.unwrap(),
         }
     }
 }
