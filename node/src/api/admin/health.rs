@@ -4,11 +4,13 @@ use axum::Json;
 use axum::extract::State;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use sustain_proto::ServiceName;
 
 use super::paths::{PeerPath, peer_paths};
 use super::routes::{AdminState, ApiResult, Shared, node_status};
 use super::types::NodeStatus;
 use crate::api::monitor::{self, Sample, Transfer, Verdict};
+use crate::definitions;
 use crate::failure::Failure;
 use crate::service::ServiceHealth;
 
@@ -51,9 +53,14 @@ pub(crate) async fn node_vitals(state: &AdminState) -> (NodeStatus, NodeHealth, 
     problems.extend(state.node_problems().into_iter().map(|(service, what)| format!("{service}: {what}")));
     let samples = monitor::sample(state).await;
     for sample in samples.values().flatten().filter(|sample| sample.lacks_spare_voter()) {
-        let subject = format!("{}: ", sample.service);
-        if !problems.iter().any(|problem| problem.starts_with(&subject)) {
-            problems.push(subject + "the loss of one more voter would leave its log without a majority");
+        let what = "the loss of one more voter would leave its log without a majority";
+        add_first_problem(&mut problems, &sample.service, what);
+    }
+    // A rolling upgrade goes on to the next node as soon as this one has no problems.
+    for definition in state.definitions.list() {
+        let is_wanted = definition.has_key && definition.state == definitions::State::Active;
+        if is_wanted && !status.services.iter().any(|listed| listed.service == definition.name) {
+            add_first_problem(&mut problems, &definition.name, "this node has not started it yet");
         }
     }
     let verdicts =
@@ -64,6 +71,14 @@ pub(crate) async fn node_vitals(state: &AdminState) -> (NodeStatus, NodeHealth, 
     let (problems, path_warnings) = (Some(problems), state.cluster.relay_warnings());
     let health = NodeHealth { problems, services, verdicts, transfers, store_format, peers, path_warnings };
     (status, health, samples.into_values().flatten().collect())
+}
+
+/// Adds a problem of a service, unless the list has one that may explain it.
+fn add_first_problem(problems: &mut Vec<String>, service: &ServiceName, what: &str) {
+    let subject = format!("{service}: ");
+    if !problems.iter().any(|problem| problem.starts_with(&subject)) {
+        problems.push(subject + what);
+    }
 }
 
 pub(super) async fn status(State(state): Shared) -> ApiResult<Value> {
