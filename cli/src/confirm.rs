@@ -18,6 +18,11 @@ pub(crate) struct Confirm {
 }
 
 impl Confirm {
+    /// Whether the user has agreed in advance or can be asked.
+    pub(crate) fn is_possible(self) -> bool {
+        self.yes || io::stdin().is_terminal()
+    }
+
     /// States the `consequence`, a sentence without its full stop, and succeeds if the user agrees to it.
     pub(crate) fn ask(self, consequence: &str, output: &Output) -> Result<(), Failure> {
         if self.yes {

@@ -8,8 +8,9 @@ use sustain_store::RegionSource;
 
 use crate::chain::Chain;
 use crate::checkpoint::capture::Capture;
-use crate::checkpoint::codec::{Base, CheckpointKey, decrypt};
+use crate::checkpoint::codec::CheckpointKey;
 use crate::checkpoint::overlay::Overlay;
+use crate::checkpoint::replay::{Base, decrypt};
 use crate::entry::Voter;
 use crate::file::{checksummed, load};
 use crate::limits::VOTER_AWAY_MS;
@@ -193,11 +194,12 @@ pub fn checkpoint(bytes: &[u8]) {
     }
 }
 
-/// Seeds for [`checkpoint`]: a changed page, and a resized region.
+/// Seeds for [`checkpoint`]: a changed page, a page with two copies, and a resized region.
 #[must_use]
 pub fn checkpoint_seeds() -> Vec<Vec<u8>> {
     let seed = |(changed, state_bytes)| {
         let (mut overlay, regions, mut base) = restored();
+        overlay.allow_copies(true);
         let mut capture = Capture::default();
         capture.add(&overlay, &regions[0].name, &Filled(regions[0].bytes, 1), Some(&[changed])).ok()?;
         capture.add(&overlay, &regions[1].name, &Filled(state_bytes, 2), None).ok()?;
@@ -205,7 +207,7 @@ pub fn checkpoint_seeds() -> Vec<Vec<u8>> {
         Some([decrypt(&payload, &mut base).ok()?, payload])
     };
     let seeds: Vec<Vec<u8>> =
-        [(70_000..70_001, 0), (0..0, 10)].into_iter().filter_map(seed).flatten().collect();
-    assert_eq!(seeds.len(), 4);
+        [(70_000..70_001, 0), (0..0, 10), (0..12_000, 0)].into_iter().filter_map(seed).flatten().collect();
+    assert_eq!(seeds.len(), 6);
     seeds
 }

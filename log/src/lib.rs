@@ -15,9 +15,10 @@ mod tests;
 
 pub use chain::Chain;
 pub use checkpoint::capture::{Capture, CaptureError};
-pub use checkpoint::codec::{Base, CheckpointKey, ReplayError};
+pub use checkpoint::codec::CheckpointKey;
 pub use checkpoint::overlay::{ChangedRegion, Changes, Overlay};
 pub use checkpoint::pace::CheckpointPace;
+pub use checkpoint::replay::{Base, ReplayError};
 pub use entry::{Entry, Point, Position, Voter};
 pub use file::LogFile;
 pub use protocol::election::{Election, NoQuorum, Plan};
@@ -28,13 +29,44 @@ pub use protocol::voters::Member;
 /// Items for the other crates of this workspace. They may change in any release.
 #[doc(hidden)]
 pub mod internal {
-    use crate::{Leader, Overlay, Request};
+    use std::ops::Range;
 
-    /// The size of the log that a majority of the voters keeps for lack of a later snapshot. None if no majority is
-    /// connected.
+    use sustain_proto::RegionName;
+    use sustain_store::RegionSource;
+
+    pub use crate::protocol::tails::TailSize;
+    use crate::{Capture, Leader, Overlay, Request};
+
+    /// The log that a majority of the voters keeps for lack of a later snapshot. None if no majority is connected.
     #[must_use]
-    pub fn quorum_tail_bytes(leader: &Leader) -> Option<u64> {
-        leader.quorum_tail_bytes()
+    pub fn quorum_tail(leader: &Leader) -> Option<TailSize> {
+        leader.quorum_tail()
+    }
+
+    /// Sets whether checkpoints may have log format 2. No capture may be in progress.
+    pub fn allow_copies(overlay: &mut Overlay, is_allowed: bool) {
+        overlay.allow_copies(is_allowed);
+    }
+
+    /// Tells a capture which bytes of one of its regions the guest has read, so that it finds their copies.
+    pub fn add_reads(
+        capture: &mut Capture,
+        name: &RegionName,
+        source: &dyn RegionSource,
+        ranges: &[Range<u64>],
+    ) {
+        capture.add_reads(name, source, ranges);
+    }
+
+    /// The size of the pages that the last checkpoint has copied.
+    #[must_use]
+    pub const fn copied_bytes(overlay: &Overlay) -> u64 {
+        overlay.copied_bytes as u64
+    }
+
+    /// Tells a leader the size of the pages that its next entry copies, which the encryption hides from it.
+    pub const fn count_copies(leader: &mut Leader, bytes: u64) {
+        leader.tails.add_copies(bytes);
     }
 
     /// The changed chunks that no stored snapshot has.

@@ -79,3 +79,17 @@ pub(crate) const SURVEY_MS: u64 = 100;
 
 /// The restore points for which a leader remembers how much of the log follows them.
 pub(crate) const TAILS_MAX: usize = 1_024;
+
+/// The most changed bytes in a checkpoint of log format 2. A pause completes all disk requests in flight, which can be
+/// tens of megabytes of copies. The payload has the same bound as in format 1.
+pub(crate) const CHECKPOINT_2_BYTES_MAX: usize = 64 << 20;
+
+/// The largest plaintext of such a checkpoint, with its page numbers.
+pub(crate) const PLAIN_BYTES_MAX: usize = CHECKPOINT_2_BYTES_MAX + (512 << 10);
+
+/// The pages whose hashes the primary keeps: 192 MiB of them, in about 7 MB. Linux writes a file back within 35 s, in
+/// which a guest behind 20 Mbit/s changes a quarter of that.
+pub(crate) const INDEXED_PAGES_MAX: usize = 48 << 10;
+
+/// The changed bytes from which a page is worth hashing. Fewer cost the log little in any case.
+pub(crate) const INDEXED_CHANGE_BYTES_MIN: usize = 256;

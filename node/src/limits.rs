@@ -481,19 +481,23 @@ pub(crate) const TERM_SNAPSHOT_WAIT: Duration = Duration::from_millis(600);
 /// A port that refuses clients at the connection limit logs that at most this often.
 pub(crate) const REFUSALS_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The delay of a commit at which the guest is throttled. A request may wait this long for the guest to run, and as
-/// long again for the commit of its reply.
-pub(crate) const BACKLOG_DELAY_MS: u64 = 700;
+/// The delay of a commit at which the guest is throttled. A reply waits up to half as long again, which leaves most of
+/// two seconds for the request's share of the guest's time.
+pub(crate) const BACKLOG_DELAY_MS: u64 = 350;
 
-/// The backlog that a guest may always have: 0.6 s of a 10 Mbit/s uplink that serves two replicas.
-pub(crate) const BACKLOG_BYTES_MIN: u64 = 384 << 10;
+/// The backlog that a guest may always have: 0.3 s of a 10 Mbit/s uplink that serves two replicas.
+pub(crate) const BACKLOG_BYTES_MIN: u64 = 192 << 10;
 
 /// The backlog on the fastest link. A replica queues most of that while it syncs.
 pub(crate) const BACKLOG_BYTES_MAX: u64 = 12 << 20;
 
-/// The memory that a guest may change between two samples while it is not throttled. A first burst can exceed the
-/// window by this much.
-pub(crate) const UNSAMPLED_BYTES_MIN: u64 = 512 << 10;
+/// The newly changed memory for which a sample scans the page tables again, while the guest is throttled and otherwise.
+/// A burst can exceed the window by this much.
+pub(crate) const UNSCANNED_BYTES_THROTTLED: u64 = 32 << 10;
+pub(crate) const UNSCANNED_BYTES_FREE: u64 = 384 << 10;
+
+/// The guest's processor time after which a sample is read again, while it is not throttled.
+pub(crate) const UNSAMPLED_CPU_MS: u64 = 20;
 
 /// The changed pages that make a checkpoint due, however well they compress: half of what fits into one.
 pub(crate) const CHANGED_BYTES_DUE: u64 = 8 << 20;
@@ -503,8 +507,16 @@ pub(crate) const CHANGED_BYTES_DUE: u64 = 8 << 20;
 pub(crate) const TAIL_BYTES_CALM: u64 = 24 << 20;
 pub(crate) const TAIL_BYTES_FULL: u64 = 56 << 20;
 
-/// The longest time for which a commit makes the guest wait for snapshots.
-pub(crate) const REST_MS_MAX: u64 = 500;
+/// The copies in the quorum's logs from which the guest's reads wait for snapshots, and from which checkpoints make no
+/// more. Snapshots carry those pages in full, and must arrive before the clients' own work has filled the logs.
+pub(crate) const COPIED_BYTES_CALM: u64 = 96 << 20;
+pub(crate) const COPIED_BYTES_MAX: u64 = 256 << 20;
+
+/// The time between two checkpoints while reads wait for snapshots. Each pause completes the waiting reads.
+pub(crate) const HELD_READS_CHECKPOINT_MS: u64 = 800;
+
+/// The reads that make a checkpoint due on a slow link. They are taken to be copies, which only a checkpoint can tell.
+pub(crate) const READ_BYTES_DUE: u64 = 1 << 20;
 
 /// How long a guest runs unthrottled after its boot, unless it produces output.
 pub(crate) const BOOT_AHEAD_MS: u64 = 120_000;

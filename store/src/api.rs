@@ -43,6 +43,7 @@ use crate::receive::pack::PackReceiver;
 use crate::receive::partial::{self, Later, Partial};
 use crate::state::catalog::bad_packs::{self, BadPack};
 use crate::state::keys::key_files;
+use crate::state::log_format::LogFormatMark;
 use crate::state::packs::remote::RemoteChunks;
 use crate::sys::disk::Disk;
 use crate::sys::parallel::Pace;
@@ -58,6 +59,7 @@ use crate::{fragments, limits, receive, verify};
 #[derive(Clone)]
 pub struct Store {
     parts: Arc<Parts>,
+    log_format: Arc<LogFormatMark>,
 }
 
 impl fmt::Debug for Store {
@@ -762,7 +764,13 @@ impl Store {
     /// # Errors
     /// As for [`Store::open`].
     pub fn open_as(dir: &Path, options: StoreOptions, format: StoreFormat) -> Result<Self, OpenError> {
-        Ok(Self { parts: Arc::new(open::open(dir, options, format)?) })
+        let disk = options.disk.clone();
+        let parts = Arc::new(open::open(dir, options, format)?);
+        Ok(Self { parts, log_format: Arc::new(LogFormatMark::read(disk, dir)) })
+    }
+
+    pub(crate) fn log_format(&self) -> &LogFormatMark {
+        &self.log_format
     }
 
     /// The format of new generations. Older ones keep theirs until they are rebased.

@@ -98,3 +98,23 @@ pub use write::generated::Generated;
 pub use write::push::Push;
 pub use write::request::{PushLineage, PushReport, PushRequest};
 pub use write::source::{FileSource, RegionSource};
+
+/// Items for the other crates of this workspace. They may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    use crate::Store;
+
+    /// Whether the checkpoint logs of this node's cluster may have format 2. The call does not use the disk.
+    #[must_use]
+    pub fn has_log_format_2(store: &Store) -> bool {
+        store.log_format().is_set()
+    }
+
+    /// Records that the checkpoint logs of this node's cluster may have format 2.
+    ///
+    /// # Errors
+    /// If the disk is full or fails.
+    pub fn adopt_log_format_2(store: &Store) -> std::io::Result<()> {
+        store.log_format().set()
+    }
+}

@@ -418,6 +418,10 @@ pub(crate) const CLOCK_FREQUENT_PAUSES: u32 = 12;
 /// The time between rationed corrections, as a multiple of the time that the last one took.
 pub(crate) const CLOCK_REST_FACTOR: u32 = 20;
 
+/// The longest time between the corrections of a throttled guest. Each starts two programs, whose memory would take a
+/// second of a slow link.
+pub(crate) const CLOCK_THROTTLED_REST_MAX: Duration = Duration::from_secs(30);
+
 /// How often a correction is retried in a guest that denies it. Each attempt starts several processes.
 pub(crate) const CLOCK_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -467,5 +471,10 @@ pub(crate) const HELD_READ_BYTES_MIN: u32 = 64 << 10;
 /// How long those reads wait for a new ration, which bounds the wait if the VM's thread is busy.
 pub(crate) const READ_RATION_LIFETIME: Duration = Duration::from_secs(1);
 
-/// The pages in a sample of the guest's changes. Reading and compressing them takes about half a millisecond.
-pub(crate) const SAMPLED_PAGES_MAX: u64 = 64;
+/// The most pages in a sample of the guest's changes. Reading and compressing them takes under a millisecond.
+pub(crate) const SAMPLED_PAGES_MAX: u64 = 96;
+
+/// The guest's reads that the disk server lists for one checkpoint. The list fits into a control message, and hashing
+/// its bytes takes some tens of milliseconds.
+pub(crate) const LISTED_READS_MAX: usize = 1_024;
+pub(crate) const LISTED_READ_BYTES_MAX: u64 = 32 << 20;

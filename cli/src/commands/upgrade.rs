@@ -1,4 +1,4 @@
-//! `snapctl upgrade`: moves a store or a cluster to store format 2.
+//! `snapctl upgrade`: moves a store or a cluster to the newest formats.
 
 use clap::Args;
 use sustain_node::operations::Failure;
@@ -10,11 +10,14 @@ use crate::output::{Output, to_value};
 use crate::progress::Bar;
 use crate::target::{Selection, Target};
 
-/// Move a store or a cluster to store format 2
+/// Move a store or a cluster to the newest formats
 ///
-/// Format 2 holds terabytes per service, at a cost that follows what changes. Only chunks that have changed since the
-/// last rebase are stored and sent again. Snapshot IDs and pins stay valid. Releases that know only format 1 cannot use
-/// the store or join the cluster afterwards.
+/// Store format 2 holds terabytes per service, at a cost that follows what changes. Only chunks that have changed since
+/// the last rebase are stored and sent again. Snapshot IDs and pins stay valid. Releases that know only format 1 cannot
+/// use the store or join the cluster afterwards.
+///
+/// Log format 2 keeps a synchronous service answering while its guest reads or writes large files. A cluster gets it if
+/// every member responds. Releases before 0.2 cannot connect afterwards.
 ///
 /// For a cluster, run the command on any one node, once every node runs this release. Services keep running, and nodes
 /// that are offline follow when they return. An interrupted upgrade is continued by running the command again.
@@ -32,17 +35,21 @@ pub(crate) struct UpgradeArgs {
 
 pub(crate) fn run(args: UpgradeArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let target = selection.target(false)?;
-    let call = |dry_run| match &target {
+    let call = |request: &UpgradeCall| match &target {
         Target::Store(store) => {
             let bar = Bar::new("upgrade", output.is_json());
-            let report = upgrade::upgrade(store, &UpgradeCall::new(dry_run), &bar);
+            let report = upgrade::upgrade(store, request, &bar);
             bar.finish();
             report
         }
-        Target::Daemon(client) => client.post("/v1/upgrade", &UpgradeCall::new(dry_run)),
+        Target::Daemon(client) => client.post("/v1/upgrade", request),
     };
-    let mut report: UpgradeOutput = call(true)?;
+    let mut report: UpgradeOutput = call(&UpgradeCall::new(true))?;
     if !args.dry_run {
+        let mut request = UpgradeCall::new(false);
+        // A script without `--yes` still succeeds on store format 2, and leaves the logs as they are.
+        request.logs =
+            report.log_format == Some(1) && report.log_format_awaits.is_empty() && args.confirm.is_possible();
         if report.format == 1 {
             let consequence = match target {
                 Target::Store(_) => {
@@ -51,8 +58,10 @@ pub(crate) fn run(args: UpgradeArgs, selection: &Selection, output: &Output) -> 
                 Target::Daemon(_) => "no node can be downgraded after the move to store format 2",
             };
             args.confirm.ask(consequence, output)?;
+        } else if request.logs {
+            args.confirm.ask("no node can be downgraded after the move to log format 2", output)?;
         }
-        report = call(false)?;
+        report = call(&request)?;
     }
     output.result(&to_value(&report)?, |_| describe(&report))?;
     let failure = report.services.iter().find_map(|service| service.failure.as_ref());
@@ -71,7 +80,21 @@ fn describe(report: &UpgradeOutput) -> String {
         Some(format) => format!("node {}: format {format}", node.name),
         None => format!("node {}: not responding; it follows when it returns", node.name),
     }));
+    lines.extend(report.log_format.map(|format| describe_logs(format, &report.log_format_awaits)));
     lines.join("\n")
+}
+
+fn describe_logs(format: u16, awaited: &[String]) -> String {
+    if format > 1 {
+        format!("checkpoint logs: format {format}")
+    } else if awaited.is_empty() {
+        "checkpoint logs: format 1; `snapctl upgrade --yes` moves them to format 2".to_owned()
+    } else {
+        format!(
+            "checkpoint logs: format 1; start this release on {}, and run the command again",
+            awaited.join(", ")
+        )
+    }
 }
 
 fn describe_service(service: &ServiceUpgrade, store_format: u16) -> String {

@@ -230,6 +230,31 @@ fn a_cluster_is_upgraded_from_one_node_and_absent_nodes_follow() {
 fn a_new_cluster_has_format_2() {
     let cluster = Cluster::start(1, &[]);
     assert_eq!(cluster.wait("the status", || cluster.status(0))["store_format"], 2);
+    wait_for_log_format_2(&cluster, 0);
+}
+
+fn wait_for_log_format_2(cluster: &Cluster, node: usize) {
+    let mark = cluster.config(node).with_file_name("store").join("log-format-2");
+    cluster.wait("log format 2", || mark.exists().then_some(()));
+}
+
+#[test]
+fn an_existing_cluster_gets_log_format_2_only_with_consent_and_with_all_members() {
+    let mut cluster = Cluster::planned(3, &[]);
+    for node in 0..3 {
+        fs::write(cluster.config(node).with_file_name("node.format"), "format = \"V2\"\ncapable = []\n")
+            .unwrap();
+    }
+    (0..2).for_each(|node| cluster.spawn(node));
+    let lacks_one = |report: &Value| report["log_format_awaits"] == json!(["node-3"]);
+    let report = cluster.wait("the report", || cluster.at(0, &["upgrade", "--yes"]).filter(lacks_one));
+    assert_eq!(report["log_format"], 1);
+    cluster.spawn(2);
+    wait_until_healthy(&cluster, &[0, 1, 2]);
+    assert_eq!(cluster.try_at(0, &["upgrade"]).unwrap()["log_format"], 1);
+    assert_eq!(cluster.try_at(0, &["upgrade", "--yes"]).unwrap()["log_format"], 2);
+    join(&mut cluster, 0, &[]);
+    (0..4).for_each(|node| wait_for_log_format_2(&cluster, node));
 }
 
 #[test]
@@ -245,6 +270,7 @@ fn a_cluster_configured_by_hand_has_format_2_once_all_its_nodes_have_started() {
     cluster.spawn(2);
     for node in 0..3 {
         wait_for_format(&cluster, node, 2);
+        wait_for_log_format_2(&cluster, node);
         cluster.wait("the mark's removal", || (!is_marked_new(&cluster, node)).then_some(()));
     }
 }
@@ -286,6 +312,21 @@ fn a_running_cluster_of_the_release_moves_to_format_2_and_shuts_the_release_out(
     let output = downgraded.arg("node").arg("--config").arg(cluster.config(primary)).output().unwrap();
     assert_eq!(output.status.code(), Some(13), "{}", stderr(&output));
     assert!(contents(&store) == before, "the release changed the store");
+}
+
+/// `status --check` passed on a node that had just started, so a rolling upgrade stopped the next one too soon.
+#[test]
+fn a_starting_node_reports_the_services_that_it_has_not_started() {
+    let bench = Bench::new();
+    let mut cluster = Cluster::planned(2, &[]);
+    cluster.allow(0, &["command-driver"]);
+    (0..2).for_each(|node| cluster.spawn(node));
+    cluster.create_example(0, "counter", &example(&bench), &["--no-wait"]);
+    (0..2).for_each(|node| cluster.kill(node));
+    // The node waits some seconds for the definitions of the absent one.
+    cluster.spawn(0);
+    let status = cluster.wait("the status", || cluster.status(0));
+    assert!(status["problems"].to_string().contains("counter: "), "{status}");
 }
 
 /// A released node stores the snapshots, but not the definition, which holds their key.

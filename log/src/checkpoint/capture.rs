@@ -11,7 +11,11 @@ use sustain_proto::limits::CHUNK_BYTES;
 use sustain_store::RegionSource;
 
 use super::overlay::{CHUNK, Overlay};
-use crate::limits::{CHECKPOINT_BYTES_MAX, PAGE_BYTES, SMALL_REGION_BYTES_MAX, UNSAVED_CHUNKS_MAX};
+use super::page_index::hash_of_page;
+use crate::entry::Hash;
+use crate::limits::{
+    CHECKPOINT_2_BYTES_MAX, CHECKPOINT_BYTES_MAX, PAGE_BYTES, SMALL_REGION_BYTES_MAX, UNSAVED_CHUNKS_MAX,
+};
 
 pub(super) const PAGE: u64 = PAGE_BYTES as u64;
 pub(super) const CHUNK_PAGES: u64 = CHUNK / PAGE;
@@ -36,6 +40,8 @@ pub(super) struct CapturedRegion {
     pub(super) fresh: BTreeMap<u64, Vec<u8>>,
     /// The overlay's chunks that have captured pages. It may evict them before the capture is complete.
     pub(super) cached: BTreeMap<u64, Arc<Vec<u8>>>,
+    /// The hashes of pages that the guest has read.
+    pub(super) read: BTreeMap<u64, Hash>,
 }
 
 /// A checkpoint that is being taken.
@@ -80,7 +86,8 @@ impl Capture {
         let pages = |range: &Range<u64>| range.start / PAGE..range.end.min(all.end).div_ceil(PAGE);
         let ranges = || ranges.iter().filter(|range| !range.is_empty()).map(pages);
         let count: u64 = ranges().map(|pages| pages.end.saturating_sub(pages.start)).sum();
-        if count.saturating_mul(PAGE) > (CHECKPOINT_BYTES_MAX - self.buffer.len()) as u64 {
+        let bytes_max = if overlay.index.is_some() { CHECKPOINT_2_BYTES_MAX } else { CHECKPOINT_BYTES_MAX };
+        if count.saturating_mul(PAGE) > bytes_max.saturating_sub(self.buffer.len()) as u64 {
             return Err(CaptureError::NeedsSnapshot);
         }
         self.buffer.reserve(count as usize * PAGE_BYTES);
@@ -120,5 +127,22 @@ impl Capture {
             region.pages.insert(page, at);
         }
         Ok(())
+    }
+
+    /// Hashes the pages of a captured region that the guest has read, so that their copies in its memory are found.
+    /// Pages that cannot be read are left out, which only makes the checkpoint larger.
+    pub(crate) fn add_reads(&mut self, name: &RegionName, source: &dyn RegionSource, ranges: &[Range<u64>]) {
+        let Some(region) = self.regions.get_mut(name) else { return };
+        let mut buffer = vec![0; CHUNK_BYTES];
+        for range in ranges {
+            let end = range.end.min(source.bytes()) / PAGE;
+            for first in (range.start.div_ceil(PAGE)..end).step_by(CHUNK_PAGES as usize) {
+                let pages = &mut buffer[..(end - first).min(CHUNK_PAGES) as usize * PAGE_BYTES];
+                if source.read_at(first * PAGE, pages).is_err() {
+                    return;
+                }
+                region.read.extend((first..).zip(pages.chunks_exact(PAGE_BYTES).map(hash_of_page)));
+            }
+        }
     }
 }

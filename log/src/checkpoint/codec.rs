@@ -1,8 +1,8 @@
-//! Encodes a capture as the payload of an entry, and replays payloads.
+//! Encodes a capture as the payload of an entry.
 //!
 //! ```text
 //! payload:    key id · nonce · encrypted zstd frame
-//! plaintext:  table (digest, and each changed region's size and page numbers) · the pages
+//! plaintext:  table (digest, and each changed region's size and page numbers) · copies, if any · the other pages
 //! ```
 //! The digest covers the previous digest and the pages' new contents, so a replay proves that it has applied every
 //! checkpoint, in order, to the right snapshot.
@@ -11,22 +11,25 @@ use std::io::{self, Write};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use sustain_proto::limits::CHUNK_BYTES;
 use sustain_proto::{KeyId, RegionName, bounded};
-use sustain_seal::{NONCE_BYTES, SealKey};
+use sustain_seal::SealKey;
 
-use super::capture::{CHUNK_PAGES, Capture, CaptureError};
+use super::capture::{CHUNK_PAGES, Capture, CaptureError, CapturedRegion, PAGE};
+use super::copies::{Copies, PAGES_MAX};
 use super::overlay::{CHUNK, Chunk, Overlay, RegionState};
-use crate::entry::{Entry, Hash, hash_of, hash_of_parts};
-use crate::limits::{CHECKPOINT_BYTES_MAX, LIST_MAX, PAGE_BYTES, PAYLOAD_BYTES_MAX, SMALL_REGION_BYTES_MAX};
+use super::page_index::{PageIndex, Place, hash_of_page};
+use crate::entry::{Hash, hash_of_parts};
+use crate::limits::{
+    ENTRY_OVERHEAD_BYTES, INDEXED_CHANGE_BYTES_MIN, LIST_MAX, PAGE_BYTES, PAYLOAD_BYTES_MAX,
+    SMALL_REGION_BYTES_MAX,
+};
 
-const CONTEXT: &[u8] = b"checkpoint";
-const PAGES_MAX: usize = CHECKPOINT_BYTES_MAX / PAGE_BYTES;
+pub(super) const CONTEXT: &[u8] = b"checkpoint";
 
 /// The key of a service's checkpoints.
 pub struct CheckpointKey {
     id: KeyId,
-    cipher: SealKey,
+    pub(super) cipher: SealKey,
 }
 
 impl CheckpointKey {
@@ -43,53 +46,27 @@ impl CheckpointKey {
     }
 }
 
-/// What a replay needs from the store.
-pub trait Base {
-    /// Reads a chunk of the restored snapshot into the start of a buffer of zeros.
-    ///
-    /// # Errors
-    /// If it is unavailable.
-    fn read_chunk(&mut self, region: &RegionName, position: u64, buffer: &mut [u8]) -> io::Result<()>;
-
-    /// The key with this id, if this node has it.
-    fn key(&mut self, id: KeyId) -> Option<&CheckpointKey>;
-}
-
-/// Why an entry cannot be replayed. The overlay is unusable afterwards.
-#[derive(Debug, thiserror::Error)]
-pub enum ReplayError {
-    /// This node lacks its key.
-    #[error("a checkpoint is encrypted with key {0}, which this node lacks")]
-    Key(KeyId),
-    /// It is damaged, or does not continue the state.
-    #[error("a checkpoint is invalid: {0}")]
-    Invalid(&'static str),
-    /// The snapshot cannot be read.
-    #[error("cannot read the snapshot that the checkpoints change")]
-    Base(#[from] io::Error),
-}
-
 #[derive(Debug, Serialize, Deserialize)]
-struct Table {
-    digest: Hash,
+pub(super) struct Table {
+    pub(super) digest: Hash,
     #[serde(deserialize_with = "bounded::list::<_, _, LIST_MAX>")]
-    regions: Vec<TableRegion>,
+    pub(super) regions: Vec<TableRegion>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct TableRegion {
-    name: RegionName,
-    bytes: u64,
+pub(super) struct TableRegion {
+    pub(super) name: RegionName,
+    pub(super) bytes: u64,
     /// Twice the distance from the previous page's number, plus one if the page is XORed with its previous contents.
     #[serde(deserialize_with = "bounded::list::<_, _, PAGES_MAX>")]
-    pages: Vec<u64>,
+    pub(super) pages: Vec<u64>,
 }
 
-fn page_of(chunk: &mut [u8], page: u64) -> &mut [u8] {
+pub(super) fn page_of(chunk: &mut [u8], page: u64) -> &mut [u8] {
     &mut chunk[(page % CHUNK_PAGES) as usize * PAGE_BYTES..][..PAGE_BYTES]
 }
 
-fn xor(target: &mut [u8], other: &[u8]) {
+pub(super) fn xor(target: &mut [u8], other: &[u8]) {
     target.iter_mut().zip(other).for_each(|(byte, other)| *byte ^= other);
 }
 
@@ -104,9 +81,109 @@ fn is_similar(old: &[u8], new: &[u8]) -> bool {
     old.chunks_exact(64).zip(new.chunks_exact(64)).map(gain).sum::<i32>() > 0
 }
 
-/// Compresses the table and the pages at these offsets.
-fn compress(table: &Table, buffer: &[u8], offsets: &[usize]) -> io::Result<Vec<u8>> {
-    let table = postcard::to_allocvec(table).map_err(io::Error::other)?;
+/// Whether an encoded page has enough changed bytes to be worth a hash.
+fn is_costly(encoded: &[u8]) -> bool {
+    let changed = |part: &[u8]| part.iter().map(|byte| u8::from(*byte != 0)).fold(0, u8::wrapping_add);
+    encoded.chunks_exact(64).map(|part| usize::from(changed(part))).sum::<usize>() >= INDEXED_CHANGE_BYTES_MIN
+}
+
+/// Whether a page of a region of this size may be copied. A small region is no source, because it may be resized.
+pub(super) const fn is_source(region_bytes: u64, page: u64) -> bool {
+    region_bytes > SMALL_REGION_BYTES_MAX && page < region_bytes / PAGE
+}
+
+/// Encodes the pages of one checkpoint in the order in which a replay applies them. The index thus describes the state
+/// that the replay has at each page.
+struct PageEncoder<'a> {
+    index: Option<&'a mut PageIndex>,
+    /// The number of the checkpoint.
+    checkpoint: u64,
+    /// Pages are encoded in place, because filling a second buffer takes as long as compressing it.
+    buffer: Vec<u8>,
+    /// The offset in the buffer of each page that is no copy.
+    offsets: Vec<usize>,
+    /// For each page, its source if it is a copy.
+    sources: Vec<Option<Place>>,
+}
+
+impl PageEncoder<'_> {
+    /// Makes the pages that the guest has read available as sources, unless it has also changed them.
+    fn index_reads(&mut self, region: usize, captured: &CapturedRegion) {
+        let Some(index) = &mut self.index else { return };
+        for (page, hash) in &captured.read {
+            if is_source(captured.bytes, *page) && !captured.pages.contains_key(page) {
+                index.insert(Place { region, page: *page }, *hash);
+            }
+        }
+    }
+
+    /// Reports a page's new contents to the index, and returns another page that has them. The page's encoding is in
+    /// the buffer at `offset`.
+    fn find_source(
+        &mut self,
+        place: Place,
+        region_bytes: u64,
+        contents: &[u8],
+        offset: usize,
+    ) -> Option<Place> {
+        let index = self.index.as_mut()?;
+        index.forget(place);
+        if !is_costly(&self.buffer[offset..][..PAGE_BYTES]) {
+            return None;
+        }
+        let hash = hash_of_page(contents);
+        let source = index.find(&hash);
+        if is_source(region_bytes, place.page) {
+            index.insert(place, hash);
+        }
+        source
+    }
+
+    /// Applies the captured pages to the region with this number, and returns the codes of those that have changed.
+    fn encode(&mut self, number: usize, region: &mut RegionState, captured: CapturedRegion) -> Vec<u64> {
+        let fresh: Vec<u64> = captured.fresh.keys().copied().collect();
+        for (position, bytes) in captured.cached {
+            region.chunks.entry(position).or_insert(Chunk { bytes, changed: 0 });
+        }
+        for (position, bytes) in captured.fresh {
+            region.chunks.insert(position, Chunk { bytes: Arc::new(bytes), changed: self.checkpoint });
+        }
+        let mut codes = Vec::new();
+        let mut previous = 0;
+        for (page, offset) in captured.pages {
+            let Some(chunk) = region.chunks.get_mut(&(page / CHUNK_PAGES)) else { continue };
+            let new = &mut self.buffer[offset..][..PAGE_BYTES];
+            let is_known = fresh.binary_search(&(page / CHUNK_PAGES)).is_err();
+            if is_known && chunk.bytes[(page % CHUNK_PAGES) as usize * PAGE_BYTES..].starts_with(new) {
+                continue;
+            }
+            let kept = page_of(Arc::make_mut(&mut chunk.bytes).as_mut_slice(), page);
+            let is_xored = is_known && is_similar(kept, new);
+            if is_xored {
+                xor(new, kept);
+                xor(kept, new);
+            } else {
+                kept.copy_from_slice(new);
+            }
+            let source = self.find_source(Place { region: number, page }, region.bytes, kept, offset);
+            if source.is_none() {
+                self.offsets.push(offset);
+            }
+            self.sources.push(source);
+            chunk.changed = self.checkpoint;
+            codes.push(2 * (page - previous) + u64::from(is_xored && source.is_none()));
+            previous = page;
+        }
+        codes
+    }
+}
+
+/// Compresses the table, the copies and the pages at these offsets.
+fn compress(table: &Table, copies: &Copies, buffer: &[u8], offsets: &[usize]) -> io::Result<Vec<u8>> {
+    let mut table = postcard::to_allocvec(table).map_err(io::Error::other)?;
+    if copies.bytes() > 0 {
+        table.extend(postcard::to_allocvec(copies).map_err(io::Error::other)?);
+    }
     let mut encoder = zstd::Encoder::new(Vec::new(), 1)?;
     encoder.set_pledged_src_size(Some((table.len() + offsets.len() * PAGE_BYTES) as u64))?;
     encoder.write_all(&table)?;
@@ -115,7 +192,7 @@ fn compress(table: &Table, buffer: &[u8], offsets: &[usize]) -> io::Result<Vec<u
 }
 
 /// Gives a region a new size. All of its remaining chunks are in the overlay.
-fn resize(region: &mut RegionState, bytes: u64, checkpoint: u64) {
+pub(super) fn resize(region: &mut RegionState, bytes: u64, checkpoint: u64) {
     (region.bytes, region.resized) = (bytes, checkpoint);
     region.chunks.retain(|position, _| *position < bytes.div_ceil(CHUNK));
     region.chunks.values_mut().for_each(|chunk| chunk.changed = checkpoint);
@@ -136,13 +213,18 @@ impl Overlay {
     pub(crate) fn encoded_bytes(&self, region: &str, pages: Vec<(u64, Vec<u8>)>) -> usize {
         let chunks = self.regions.iter().find(|(name, _)| name.as_str() == region).map(|(_, it)| &it.chunks);
         let mut plain = Vec::with_capacity(pages.len() * PAGE_BYTES);
-        for (offset, mut page) in pages {
+        for (offset, page) in pages {
             let chunk = chunks.and_then(|chunks| chunks.get(&(offset / CHUNK)));
             let old = chunk.and_then(|chunk| chunk.bytes[(offset % CHUNK) as usize..].get(..page.len()));
+            let start = plain.len();
+            plain.extend_from_slice(&page);
             if let Some(old) = old.filter(|old| is_similar(old, &page)) {
-                xor(&mut page, old);
+                xor(&mut plain[start..], old);
             }
-            plain.append(&mut page);
+            let is_copy = |index: &PageIndex| index.find(&hash_of_page(&page)).is_some();
+            if is_costly(&plain[start..]) && self.index.as_ref().is_some_and(is_copy) {
+                plain.truncate(start);
+            }
         }
         zstd::bulk::compress(&plain, 1).map_or(plain.len(), |compressed| compressed.len())
     }
@@ -157,139 +239,43 @@ impl Overlay {
             return Err(CaptureError::NeedsSnapshot);
         }
         self.count += 1;
-        let (mut regions, changed) = (Vec::new(), self.count);
-        // Pages are encoded in place, because filling a second buffer takes as long as compressing it.
-        let (mut buffer, mut offsets) = (capture.buffer, Vec::new());
-        for ((name, captured), region) in capture.regions.into_iter().zip(self.regions.values_mut()) {
-            let fresh: Vec<u64> = captured.fresh.keys().copied().collect();
-            for (position, bytes) in captured.cached {
-                region.chunks.entry(position).or_insert(Chunk { bytes, changed: 0 });
-            }
-            let chunk = |(position, bytes)| (position, Chunk { bytes: Arc::new(bytes), changed });
-            region.chunks.extend(captured.fresh.into_iter().map(chunk));
-            let (mut pages, mut previous) = (Vec::new(), 0);
-            for (page, at) in captured.pages {
-                let Some(chunk) = region.chunks.get_mut(&(page / CHUNK_PAGES)) else { continue };
-                let (new, is_known) =
-                    (&mut buffer[at..at + PAGE_BYTES], fresh.binary_search(&(page / CHUNK_PAGES)).is_err());
-                if is_known && chunk.bytes[(page % CHUNK_PAGES) as usize * PAGE_BYTES..].starts_with(new) {
-                    continue;
-                }
-                let old = page_of(Arc::make_mut(&mut chunk.bytes).as_mut_slice(), page);
-                let is_xored = is_known && is_similar(old, new);
-                if is_xored {
-                    xor(new, old);
-                    xor(old, new);
-                } else {
-                    old.copy_from_slice(new);
-                }
-                offsets.push(at);
-                chunk.changed = changed;
-                pages.push(2 * (page - std::mem::replace(&mut previous, page)) + u64::from(is_xored));
-            }
-            let is_resized = captured.bytes != region.bytes;
+        let mut encoder = PageEncoder {
+            index: self.index.as_mut(),
+            checkpoint: self.count,
+            buffer: capture.buffer,
+            offsets: Vec::new(),
+            sources: Vec::new(),
+        };
+        for (number, captured) in capture.regions.values().enumerate() {
+            encoder.index_reads(number, captured);
+        }
+        let mut regions = Vec::new();
+        let pairs = capture.regions.into_iter().zip(self.regions.values_mut());
+        for (number, ((name, captured), region)) in pairs.enumerate() {
+            let bytes = captured.bytes;
+            let pages = encoder.encode(number, region, captured);
+            let is_resized = bytes != region.bytes;
             if is_resized {
-                resize(region, captured.bytes, changed);
+                resize(region, bytes, self.count);
             }
             if is_resized || !pages.is_empty() {
-                regions.push(TableRegion { name, bytes: captured.bytes, pages });
+                regions.push(TableRegion { name, bytes, pages });
             }
         }
+        let PageEncoder { buffer, offsets, sources, .. } = encoder;
+        let copies = Copies::new(&sources);
         self.link =
             hash_of_parts(&(self.link, &regions), regions.iter().flat_map(|region| self.pages(region)));
-        let mut body = compress(&Table { digest: self.link, regions }, &buffer, &offsets)?;
+        let mut body = compress(&Table { digest: self.link, regions }, &copies, &buffer, &offsets)?;
         let nonce = key.cipher.nonce(&self.link);
         key.cipher.seal(nonce, CONTEXT, &mut body).map_err(|_| io::Error::other("it is too long"))?;
         let mut payload = postcard::to_allocvec(&(key.id, nonce)).map_err(io::Error::other)?;
         payload.extend_from_slice(&body);
-        self.tail_bytes += payload.len() + crate::limits::ENTRY_OVERHEAD_BYTES;
+        if payload.len() > PAYLOAD_BYTES_MAX {
+            return Err(io::Error::other("it is too long").into());
+        }
+        self.copied_bytes = copies.bytes();
+        self.tail_bytes += payload.len() + ENTRY_OVERHEAD_BYTES + self.copied_bytes / 2;
         Ok(payload)
     }
-
-    /// Applies the next entry of a log.
-    ///
-    /// # Errors
-    /// If it cannot be decrypted, or does not continue this state.
-    pub fn replay(&mut self, entry: &Entry, base: &mut dyn Base) -> Result<(), ReplayError> {
-        if !entry.payload().is_empty() {
-            self.replay_plain(&decrypt(entry.payload(), base)?, base)?;
-            self.tail_bytes += entry.weight();
-        }
-        entry.header().snapshot.into_iter().for_each(|snapshot| self.mark(snapshot));
-        Ok(())
-    }
-
-    pub(crate) fn replay_plain(&mut self, plain: &[u8], base: &mut dyn Base) -> Result<(), ReplayError> {
-        let invalid = ReplayError::Invalid;
-        let (table, data): (Table, _) = postcard::take_from_bytes(plain).map_err(|_| invalid("its table"))?;
-        if table.regions.iter().map(|region| region.pages.len() * PAGE_BYTES).sum::<usize>() != data.len() {
-            return Err(invalid("its length"));
-        }
-        self.count += 1;
-        let (mut contents, mut data) = (Vec::with_capacity(data.len()), data.chunks_exact(PAGE_BYTES));
-        for TableRegion { name, bytes, pages } in &table.regions {
-            let region = self.regions.get_mut(name).ok_or(invalid("it changes an unknown region"))?;
-            let is_resized = *bytes != region.bytes;
-            if is_resized && region.bytes.max(*bytes) > SMALL_REGION_BYTES_MAX {
-                return Err(invalid("it resizes a large region"));
-            }
-            let mut page = 0_u64;
-            for (code, encoded) in pages.iter().zip(&mut data) {
-                page = page.saturating_add(code / 2);
-                if page / CHUNK_PAGES >= bytes.div_ceil(CHUNK) {
-                    return Err(invalid("a page is beyond its region"));
-                }
-                let chunk = load(region, name, page / CHUNK_PAGES, base)?;
-                chunk.changed = self.count;
-                let target = page_of(Arc::make_mut(&mut chunk.bytes).as_mut_slice(), page);
-                if code % 2 == 1 {
-                    xor(target, encoded)
-                } else {
-                    target.copy_from_slice(encoded)
-                }
-                contents.extend_from_slice(target);
-            }
-            if is_resized {
-                (0..bytes.div_ceil(CHUNK))
-                    .try_for_each(|position| load(region, name, position, base).map(drop))?;
-                resize(region, *bytes, self.count);
-            }
-        }
-        self.link = hash_of(&(self.link, &table.regions), &contents);
-        if self.link == table.digest {
-            Ok(())
-        } else {
-            Err(invalid("it does not continue the restored state"))
-        }
-    }
-}
-
-/// The overlay's chunk, which is read from the snapshot at its first change.
-fn load<'a>(
-    region: &'a mut RegionState,
-    name: &RegionName,
-    position: u64,
-    base: &mut dyn Base,
-) -> io::Result<&'a mut Chunk> {
-    Ok(match region.chunks.entry(position) {
-        std::collections::btree_map::Entry::Occupied(chunk) => chunk.into_mut(),
-        std::collections::btree_map::Entry::Vacant(place) => {
-            let mut bytes = vec![0; CHUNK_BYTES];
-            if position < region.bytes.div_ceil(CHUNK) {
-                base.read_chunk(name, position, &mut bytes)?;
-            }
-            place.insert(Chunk { bytes: Arc::new(bytes), changed: 0 })
-        }
-    })
-}
-
-pub(crate) fn decrypt(payload: &[u8], base: &mut dyn Base) -> Result<Vec<u8>, ReplayError> {
-    let ((id, nonce), body): ((KeyId, [u8; NONCE_BYTES]), _) =
-        postcard::take_from_bytes(payload).map_err(|_| ReplayError::Invalid("it is too short"))?;
-    let (key, mut body) = (base.key(id).ok_or(ReplayError::Key(id))?, body.to_vec());
-    key.cipher.open(nonce, CONTEXT, &mut body).map_err(ReplayError::Invalid)?;
-    let bytes = zstd::zstd_safe::get_frame_content_size(&body).ok().flatten();
-    let bytes = bytes.filter(|bytes| *bytes <= PAYLOAD_BYTES_MAX as u64);
-    let plain = bytes.and_then(|bytes| zstd::bulk::decompress(&body, bytes as usize).ok());
-    plain.ok_or(ReplayError::Invalid("it cannot be decompressed"))
 }

@@ -2,5 +2,8 @@
 
 pub(crate) mod capture;
 pub(crate) mod codec;
+pub(crate) mod copies;
 pub(crate) mod overlay;
 pub(crate) mod pace;
+pub(crate) mod page_index;
+pub(crate) mod replay;

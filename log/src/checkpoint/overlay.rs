@@ -12,6 +12,7 @@ use sustain_proto::limits::CHUNK_BYTES;
 use sustain_proto::{Held, Region, RegionName};
 use sustain_store::RegionSource;
 
+use super::page_index::PageIndex;
 use crate::entry::{Hash, hash_of};
 use crate::limits::{CACHED_CHUNKS_MAX, TAIL_BYTES_DUE, UNSAVED_CHUNKS_DUE};
 
@@ -43,9 +44,13 @@ pub struct Overlay {
     saved: u64,
     /// The digest of the last checkpoint, or the hash of the snapshot that was written from it.
     pub(super) link: Hash,
-    /// The size of the checkpoints since the last snapshot began.
+    /// The size of the checkpoints since the last snapshot began, and half of what they have copied.
     pub(super) tail_bytes: usize,
     pub(crate) cached_chunks_max: usize,
+    /// The pages that a checkpoint may copy. None while checkpoints have log format 1.
+    pub(super) index: Option<PageIndex>,
+    /// The size of the pages that the last checkpoint has copied.
+    pub(crate) copied_bytes: usize,
 }
 
 /// What a snapshot must store besides its parent's contents. It shares the overlay's chunks until they change.
@@ -72,7 +77,23 @@ impl Overlay {
             (region.name.clone(), RegionState { bytes: region.bytes, ..Default::default() })
         };
         let (regions, link) = (regions.iter().map(state).collect(), hash_of(&snapshot, &[]));
-        Self { regions, count: 0, saved: 0, link, tail_bytes: 0, cached_chunks_max: CACHED_CHUNKS_MAX }
+        Self {
+            regions,
+            count: 0,
+            saved: 0,
+            link,
+            tail_bytes: 0,
+            cached_chunks_max: CACHED_CHUNKS_MAX,
+            index: None,
+            copied_bytes: 0,
+        }
+    }
+
+    /// Sets whether checkpoints may have log format 2. No capture may be in progress.
+    pub(crate) fn allow_copies(&mut self, is_allowed: bool) {
+        if is_allowed != self.index.is_some() {
+            self.index = is_allowed.then(PageIndex::default);
+        }
     }
 
     /// A snapshot is written from the last checkpoint, so a replay may begin here.

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use sustain_proto::{Held, NodeId, Term};
 
 use super::messages::{Reply, Request, Standing};
-use super::tails::Tails;
+use super::tails::{TailSize, Tails};
 use super::voters::{self, Member};
 use crate::chain::Chain;
 use crate::entry::{Entry, Header, Point, Position, Voter, hash_of};
@@ -90,7 +90,7 @@ pub struct Leader {
     followers: BTreeMap<NodeId, Follower>,
     members: Vec<NodeId>,
     superseded: Option<Term>,
-    tails: Tails,
+    pub(crate) tails: Tails,
     pub(crate) bytes_max: usize,
 }
 
@@ -322,7 +322,8 @@ impl Leader {
         let is_reachable = |node| members.iter().any(|member| member.node == node && member.is_reachable);
         for (node, follower) in &mut self.followers {
             follower.judge(now_ms, self.committed, is_reachable(*node));
-            let is_long = self.tails.after(&follower.held) >= TAIL_BYTES_DUE as u64;
+            let tail = self.tails.after(&follower.held);
+            let is_long = tail.bytes + tail.copied_bytes / 2 >= TAIL_BYTES_DUE as u64;
             if is_long && now_ms >= follower.surveyed_ms + SURVEY_MS {
                 follower.needs_survey = true;
                 follower.surveyed_ms = now_ms;
@@ -373,10 +374,10 @@ impl Leader {
 
     /// The size of the log that a majority of the voters keeps for lack of a later snapshot. None if no majority is
     /// connected.
-    pub(crate) fn quorum_tail_bytes(&self) -> Option<u64> {
+    pub(crate) fn quorum_tail(&self) -> Option<TailSize> {
         let followers = self.voters.iter().filter_map(|voter| self.follower_of(voter));
         let connected = followers.filter(|follower| follower.sent.is_some() || follower.awaits_snapshot);
-        let mut tails: Vec<u64> = connected.map(|follower| self.tails.after(&follower.held)).collect();
+        let mut tails: Vec<TailSize> = connected.map(|follower| self.tails.after(&follower.held)).collect();
         tails.sort_unstable();
         tails.get(self.voters.len() / 2).copied()
     }

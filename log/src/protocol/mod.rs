@@ -6,5 +6,5 @@ pub(crate) mod election;
 pub(crate) mod leader;
 pub(crate) mod messages;
 pub(crate) mod replica;
-mod tails;
+pub(crate) mod tails;
 pub(crate) mod voters;

@@ -7,12 +7,21 @@ use sustain_proto::Held;
 use crate::entry::Entry;
 use crate::limits::TAILS_MAX;
 
+/// The size of a part of a log.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct TailSize {
+    /// The size of its entries.
+    pub bytes: u64,
+    /// The size of the pages that those copy. A replay holds them in memory, and snapshots carry them in full.
+    pub copied_bytes: u64,
+}
+
 #[derive(Debug, Default)]
-pub(super) struct Tails {
+pub(crate) struct Tails {
     /// The size of all entries so far.
-    total_bytes: u64,
+    total: TailSize,
     /// The snapshots of the restore points, oldest first, each with the size of all entries up to it.
-    points: VecDeque<(Held, u64)>,
+    points: VecDeque<(Held, TailSize)>,
 }
 
 impl Tails {
@@ -20,19 +29,27 @@ impl Tails {
         if self.points.len() == TAILS_MAX {
             self.points.pop_front();
         }
-        self.points.push_back((snapshot, self.total_bytes));
+        self.points.push_back((snapshot, self.total));
     }
 
     pub(super) fn add_entry(&mut self, entry: &Entry) {
-        self.total_bytes += entry.weight() as u64;
+        self.total.bytes += entry.weight() as u64;
         if let Some(snapshot) = entry.header().snapshot {
             self.add_point(snapshot);
         }
     }
 
-    /// The bytes after the newest of these snapshots, or else after the oldest known restore point.
-    pub(super) fn after(&self, held: &[Held]) -> u64 {
+    pub(crate) const fn add_copies(&mut self, bytes: u64) {
+        self.total.copied_bytes += bytes;
+    }
+
+    /// The log after the newest of these snapshots, or else after the oldest known restore point.
+    pub(super) fn after(&self, held: &[Held]) -> TailSize {
         let newest = self.points.iter().rfind(|(snapshot, _)| held.contains(snapshot));
-        newest.or(self.points.front()).map_or(0, |(_, bytes)| self.total_bytes - bytes)
+        let before = newest.or(self.points.front()).map_or(self.total, |(_, size)| *size);
+        TailSize {
+            bytes: self.total.bytes - before.bytes,
+            copied_bytes: self.total.copied_bytes - before.copied_bytes,
+        }
     }
 }

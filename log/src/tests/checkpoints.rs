@@ -12,23 +12,24 @@ use sustain_store::RegionSource;
 use super::simulated_disk::Random;
 use super::{snapshot, term};
 use crate::checkpoint::capture::{Capture, CaptureError};
-use crate::checkpoint::codec::{Base, CheckpointKey, ReplayError};
+use crate::checkpoint::codec::CheckpointKey;
 use crate::checkpoint::overlay::{Changes, Overlay};
 use crate::checkpoint::pace::CheckpointPace;
+use crate::checkpoint::replay::{Base, ReplayError};
 use crate::entry::{Entry, Header, Position};
 use crate::limits::{CHECKPOINT_BYTES_MAX, PAGE_BYTES, SMALL_REGION_BYTES_MAX};
 
-type Regions = BTreeMap<RegionName, Vec<u8>>;
+pub(super) type Regions = BTreeMap<RegionName, Vec<u8>>;
 
-fn name(text: &str) -> RegionName {
+pub(super) fn name(text: &str) -> RegionName {
     RegionName::new(text).unwrap()
 }
 
-fn key(id: u8, secret: u8) -> CheckpointKey {
+pub(super) fn key(id: u8, secret: u8) -> CheckpointKey {
     CheckpointKey::new(KeyId::from_bytes([id; 8]), &[secret; 32])
 }
 
-struct Bytes<'a>(&'a [u8]);
+pub(super) struct Bytes<'a>(pub(super) &'a [u8]);
 
 impl RegionSource for Bytes<'_> {
     fn bytes(&self) -> u64 {
@@ -41,7 +42,7 @@ impl RegionSource for Bytes<'_> {
     }
 }
 
-struct Stored<'a>(&'a Regions, CheckpointKey);
+pub(super) struct Stored<'a>(pub(super) &'a Regions, pub(super) CheckpointKey);
 
 impl Base for Stored<'_> {
     fn read_chunk(&mut self, region: &RegionName, position: u64, buffer: &mut [u8]) -> io::Result<()> {
@@ -55,14 +56,14 @@ impl Base for Stored<'_> {
     }
 }
 
-fn overlay(seq: u64, regions: &Regions) -> Overlay {
+pub(super) fn overlay(seq: u64, regions: &Regions) -> Overlay {
     let region =
         |(name, bytes): (&RegionName, &Vec<u8>)| Region { name: name.clone(), bytes: bytes.len() as u64 };
     Overlay::new(snapshot(seq), &regions.iter().map(region).collect::<Vec<_>>())
 }
 
 /// What a store makes of a parent snapshot and changes.
-fn apply(parent: &Regions, changes: &Changes) -> Regions {
+pub(super) fn apply(parent: &Regions, changes: &Changes) -> Regions {
     let mut regions = parent.clone();
     for (name, changed) in &changes.regions {
         let bytes = regions.get_mut(name).unwrap();
@@ -76,12 +77,17 @@ fn apply(parent: &Regions, changes: &Changes) -> Regions {
     regions
 }
 
-fn entry(payload: Vec<u8>, seq: Option<u64>) -> Entry {
+pub(super) fn entry(payload: Vec<u8>, seq: Option<u64>) -> Entry {
     let (position, snapshot) = (Position { term: term(1), index: 1 }, seq.map(snapshot));
     Entry::new(Header { position, previous: [0; 32], voters: Vec::new(), snapshot }, payload)
 }
 
-fn replay(seq: u64, base: &Regions, entries: &[Entry], key: CheckpointKey) -> Result<Overlay, ReplayError> {
+pub(super) fn replay(
+    seq: u64,
+    base: &Regions,
+    entries: &[Entry],
+    key: CheckpointKey,
+) -> Result<Overlay, ReplayError> {
     let (mut overlay, mut base) = (overlay(seq, base), Stored(base, key));
     entries.iter().try_for_each(|entry| overlay.replay(entry, &mut base))?;
     Ok(overlay)
@@ -353,7 +359,7 @@ fn payloads_are_frozen() {
         .unzip();
     let payloads = super::frozen::samples("checkpoint", &written);
     let (mut reader, mut base) = (overlay(41, &first), Stored(&first, key(1, 2)));
-    let plain = crate::checkpoint::codec::decrypt(&payloads[1], &mut base).unwrap();
+    let plain = crate::checkpoint::replay::decrypt(&payloads[1], &mut base).unwrap();
     assert_eq!(plain.last(), Some(&0), "the second sample must have a page that is XORed");
     for (payload, state) in payloads.into_iter().zip(states) {
         let position = Position { term: term(1), index: 1 };

@@ -1,6 +1,7 @@
 //! Tests of the log, and the values that they share.
 
 mod checkpoints;
+mod copies;
 mod crashes;
 #[path = "../../../testdata/frozen/mod.rs"]
 mod frozen;

@@ -185,7 +185,8 @@ fn the_leader_learns_which_snapshot_has_shortened_the_quorums_tail() {
         cluster.leader.append(vec![1; TAIL_BYTES_DUE / 2], Some(snapshot(seq)));
         cluster.exchange(0..3);
     }
-    let halves = |leader: &Leader| leader.quorum_tail_bytes().unwrap() / (TAIL_BYTES_DUE as u64 / 2);
+    let halves =
+        |leader: &Leader| leader.quorum_tail().map(|tail| tail.bytes).unwrap() / (TAIL_BYTES_DUE as u64 / 2);
     assert_eq!(halves(&cluster.leader), 3);
     cluster.replicas[0].1.push(summary(snapshot(4)));
     cluster.replicas[1].1.push(summary(snapshot(3)));

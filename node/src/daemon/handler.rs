@@ -23,6 +23,7 @@ use crate::logic::Event;
 use crate::names::Names;
 use crate::replica::follow::follow_rebase;
 use crate::replica::log::LogReplicas;
+use crate::replica::log_format;
 use crate::replica::{ballot, format};
 use crate::service::{STOPPING, ServiceHandle, serve_forwarded, serve_tunnel};
 
@@ -144,6 +145,10 @@ impl Handler for NodeHandler {
     fn call(&self, service: ServiceName, call: Call) -> BoxFuture<Reply> {
         if let Call::StoreFormat(theirs) = call {
             return Box::pin(format::answer(self.store.clone(), theirs));
+        }
+        if let Call::LogFormat(theirs) = call {
+            let store = self.store.clone();
+            return Box::pin(async move { Reply::LogFormat(log_format::adopt(&store, theirs).await) });
         }
         match self.services.handle(&service) {
             Some(service) => Box::pin(async move { service.call(call).await }),

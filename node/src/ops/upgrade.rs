@@ -14,13 +14,16 @@ use crate::ops::upkeep;
 pub struct UpgradeCall {
     /// Checks and reports without changing anything.
     pub dry_run: bool,
+    /// Also moves a cluster to log format 2, if every member supports that. Earlier releases refuse this field.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub logs: bool,
 }
 
 impl UpgradeCall {
     /// Creates a request.
     #[must_use]
     pub const fn new(dry_run: bool) -> Self {
-        Self { dry_run }
+        Self { dry_run, logs: false }
     }
 }
 
@@ -38,6 +41,11 @@ pub struct UpgradeOutput {
     pub services: Vec<ServiceUpgrade>,
     /// The other members of the cluster.
     pub nodes: Vec<NodeUpgrade>,
+    /// The format of the cluster's checkpoint logs now. None for a standalone store.
+    pub log_format: Option<u16>,
+    /// The members that keep the logs in format 1, because they run an older release or do not respond.
+    #[serde(default)]
+    pub log_format_awaits: Vec<String>,
 }
 
 /// A service after an upgrade.
@@ -102,7 +110,15 @@ pub fn upgrade(store: &Store, call: &UpgradeCall, progress: &dyn Progress) -> Re
         services.push(service);
     }
     let (format_before, format) = (number(before), number(store.format()));
-    Ok(UpgradeOutput { dry_run: call.dry_run, format_before, format, services, nodes: Vec::new() })
+    Ok(UpgradeOutput {
+        dry_run: call.dry_run,
+        format_before,
+        format,
+        services,
+        nodes: Vec::new(),
+        log_format: None,
+        log_format_awaits: Vec::new(),
+    })
 }
 
 /// Switches the store to format 2.

@@ -19,6 +19,7 @@ use sustain_proto::{NodeId, ServiceName, StoreFormat};
 use sustain_store::{OpenError, Store, StoreOptions, error_chain};
 use tokio::task::JoinSet;
 
+use super::log_format;
 use crate::clock;
 use crate::limits;
 
@@ -29,12 +30,14 @@ pub(crate) struct Record {
     pub(crate) format: StoreFormat,
     /// The members that supported format 2 when they were last asked. Empty once the cluster has that format.
     pub(crate) capable: BTreeSet<NodeId>,
+    /// The format of the cluster's checkpoint logs. Earlier releases do not record it.
+    pub(crate) log_format: Option<u16>,
 }
 
 impl Record {
     /// The record of a node in a cluster that has format 2.
     pub(crate) const fn upgraded() -> Self {
-        Self { format: StoreFormat::V2, capable: BTreeSet::new() }
+        Self { format: StoreFormat::V2, capable: BTreeSet::new(), log_format: Some(2) }
     }
 }
 
@@ -63,7 +66,7 @@ impl RecordFile {
             if error.kind() != io::ErrorKind::NotFound {
                 tracing::warn!(path = %self.0.display(), %error, "ignoring an unreadable record of the store format");
             }
-            Record { format: StoreFormat::V1, capable: BTreeSet::new() }
+            Record { format: StoreFormat::V1, capable: BTreeSet::new(), log_format: None }
         })
     }
 
@@ -90,7 +93,11 @@ pub(crate) fn open_store(
 ) -> Result<Store, OpenError> {
     let is_missing = |path: &Path| path.try_exists().is_ok_and(|exists| !exists);
     let is_first_start = is_missing(file.path()) && is_missing(&directory.join("manifests"));
-    let store = Store::open_as(directory, options, file.read().format)?;
+    let record = file.read();
+    let store = Store::open_as(directory, options, record.format)?;
+    if store.format() >= StoreFormat::V2 {
+        log_format::adopt_blocking(&store, record.log_format.unwrap_or(1));
+    }
     if is_first_start {
         let disk = store.disk();
         if let Err(error) = disk.create(&new_mark(&store)).and_then(|_| disk.sync_folder(directory)) {
@@ -141,7 +148,14 @@ pub(crate) async fn exchange(
     let mut asking = JoinSet::new();
     for status in peers.iter().filter(|status| status.reachable) {
         let (cluster, peer) = (cluster.clone(), status.peer.id);
-        asking.spawn(async move { (peer, ask(&cluster, peer, format).await) });
+        let store = store.clone();
+        asking.spawn(async move {
+            let answer = ask(&cluster, peer, format).await;
+            if answer == Answer::Has(StoreFormat::V2) {
+                log_format::exchange(&cluster, &store, peer).await;
+            }
+            (peer, answer)
+        });
     }
     let mut answers: BTreeMap<_, _> = peers.iter().map(|status| (status.peer.id, Answer::Silent)).collect();
     answers.extend(asking.join_all().await);
@@ -199,9 +213,12 @@ impl Asked {
 
 /// Decides the format of a store that is marked as new, from the last answers of all other members. Returns whether
 /// the mark is still there.
-async fn decide(store: &Store, answers: Vec<Answer>) -> bool {
+async fn decide(cluster: &Cluster, store: &Store, answers: Vec<Answer>) -> bool {
     let is_founding = answers.iter().all(|answer| *answer == Answer::New);
     let format = adopt(store, if is_founding { StoreFormat::V2 } else { StoreFormat::V1 }).await;
+    if is_founding && format == StoreFormat::V2 {
+        log_format::upgrade(cluster, store).await;
+    }
     if format == StoreFormat::V1
         && answers.iter().all(|answer| matches!(answer, Answer::New | Answer::Silent))
     {
@@ -239,9 +256,10 @@ pub(crate) async fn spread(cluster: Cluster, store: Store, file: RecordFile) {
         }
         if is_undecided {
             let answer = |peer| asked.get(peer).map_or(Answer::Silent, |asked| asked.answer);
-            is_undecided = decide(&store, members.iter().map(answer).collect()).await;
+            is_undecided = decide(&cluster, &store, members.iter().map(answer).collect()).await;
         }
         record.format = told;
+        record.log_format = Some(log_format::of(&store)).filter(|format| *format > 1);
         record.capable.retain(|peer| told == StoreFormat::V1 && members.contains(peer));
         if record != saved {
             saved.clone_from(&record);
@@ -262,9 +280,9 @@ mod tests {
     fn a_record_is_read_back_and_a_missing_or_damaged_one_means_format_1() {
         let directory = tempfile::tempdir().unwrap();
         let file = RecordFile::beside(&directory.path().join("node.key"));
-        let unknown = Record { format: StoreFormat::V1, capable: BTreeSet::new() };
+        let unknown = Record { format: StoreFormat::V1, capable: BTreeSet::new(), log_format: None };
         assert_eq!(file.read(), unknown);
-        let seen = Record { capable: [NodeId::from_bytes([3; 32])].into(), format: StoreFormat::V1 };
+        let seen = Record { capable: [NodeId::from_bytes([3; 32])].into(), ..unknown };
         for record in [seen, Record::upgraded()] {
             file.write(&record).unwrap();
             assert_eq!(file.read(), record);

@@ -5,6 +5,7 @@ pub(crate) mod ballot;
 pub(crate) mod follow;
 pub(crate) mod format;
 pub(crate) mod log;
+pub(crate) mod log_format;
 pub(crate) mod purge;
 pub(crate) mod repair;
 pub(crate) mod retain;

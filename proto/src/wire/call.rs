@@ -1,4 +1,4 @@
-//! Requests and answers added in wire version 5. [`Request`] and `Response` are exhaustive and cannot grow.
+//! Requests and answers added since wire version 5. [`Request`] and `Response` are exhaustive and cannot grow.
 
 use std::net::SocketAddr;
 use std::num::NonZeroU16;
@@ -57,6 +57,8 @@ pub enum Call {
         /// The client's address.
         address: SocketAddr,
     },
+    /// Tells the format of the sender's checkpoint logs, which the node adopts if it is newer. The service is ignored.
+    LogFormat(u16),
 }
 
 impl Call {
@@ -75,6 +77,7 @@ impl Call {
             | Self::Log
             | Self::Tunnel { .. }
             | Self::Client { .. } => 5,
+            Self::LogFormat(_) => 6,
         }
     }
 }
@@ -112,6 +115,8 @@ pub enum Reply {
     StoreFormat(crate::StoreFormat),
     /// To `StoreFormat`: the node's store has format 1, but only until all members are known to be new as well.
     NewStore,
+    /// To `LogFormat`: the format of the node's checkpoint logs afterwards.
+    LogFormat(u16),
 }
 
 /// The first frame of a bidirectional stream.

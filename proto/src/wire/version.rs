@@ -1,15 +1,15 @@
 //! Wire version negotiation.
 //!
-//! A node supports the newest version and its predecessor. The ALPN protocol name of a connection carries the lane
+//! A node supports the versions of all releases. The ALPN protocol name of a connection carries the lane
 //! and the version, and both ends choose the highest common version. If there is none, they negotiate
 //! [`VERSIONS_ALPN`], on which each only reports its supported versions.
 
 use super::{Lane, Message, Request};
 
 /// The newest wire version that this build supports. `docs/reference/wire.md` says when to raise it.
-pub const WIRE_VERSION: u16 = 5;
+pub const WIRE_VERSION: u16 = 6;
 
-/// The oldest wire version that this build supports: the predecessor of [`WIRE_VERSION`].
+/// The oldest wire version that this build supports: that of the first release.
 pub const WIRE_VERSION_MIN: u16 = 4;
 
 /// The first released version. Every later version includes its messages.
@@ -47,7 +47,8 @@ impl Versions {
     /// The versions from `least` on; `None` if there are none.
     #[must_use]
     pub fn since(self, least: u16) -> Option<Self> {
-        Self::new(self.least.max(least), self.greatest)
+        let least = self.least.max(least);
+        (least <= self.greatest).then_some(Self { least, ..self })
     }
 
     /// The protocol names of a lane, the greatest version first.

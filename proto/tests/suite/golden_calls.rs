@@ -1,4 +1,4 @@
-//! The frozen encodings of the calls of wire version 5, and of their replies.
+//! The frozen encodings of the calls since wire version 5, and of their replies.
 //!
 //! Fields of the same type have different values, so that exchanging them changes the bytes.
 
@@ -135,4 +135,12 @@ fn replies_are_frozen() {
     replies.splice(..0, small_views().map(|view| Reply::View(Box::new(view))));
     let decode = |frame: &[u8]| decode_frame(&frame[FRAME_HEADER_BYTES..], BYTES_MAX).unwrap();
     frozen::assert_values("call-reply", &replies, |reply| encode_frame(reply, BYTES_MAX).unwrap(), decode);
+}
+
+#[test]
+fn the_exchange_of_log_formats_is_frozen() {
+    let request = AnyRequest::Call("upgrade".parse().unwrap(), Call::LogFormat(2));
+    assert_eq!(request.since(), 6);
+    let frames = [request.encode().unwrap(), encode_frame(&Reply::LogFormat(2), BYTES_MAX).unwrap()];
+    frozen::assert_bytes("log-format", &frames);
 }

@@ -3,4 +3,5 @@
 pub(crate) mod catalog;
 pub(crate) mod journal;
 pub(crate) mod keys;
+pub(crate) mod log_format;
 pub(crate) mod packs;

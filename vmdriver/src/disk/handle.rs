@@ -87,6 +87,8 @@ pub struct Disk {
     uncommitted: Option<Vec<Range<u64>>>,
     /// The bytes changed in all layers that were frozen.
     frozen_changes_bytes: u64,
+    /// What the guest has read, until a snapshot passes that to its sink.
+    pub(crate) reads: Vec<Range<u64>>,
     /// A frozen layer that has not been released, possibly because its snapshot failed.
     unreleased: Option<u64>,
     /// Whether the outcome of the last freeze is unknown.
@@ -199,6 +201,7 @@ impl Disk {
             active: 1,
             uncommitted,
             frozen_changes_bytes: 0,
+            reads: Vec::new(),
             unreleased: None,
             is_freeze_unanswered: false,
             overdue: Overdue::default(),
@@ -298,6 +301,13 @@ impl Disk {
         match self.supervisor.request(&Request::RationReads { bytes }, CONTROL_TIMEOUT) {
             Ok(Reply::Rationed(traffic)) => Ok(traffic),
             other => Err(unexpected("ration its reads", other)),
+        }
+    }
+
+    /// Fetches the list of the guest's reads for the next snapshot. An error is ignored, because the list is a hint.
+    pub(crate) fn fetch_reads(&mut self) {
+        if let Ok(Reply::Reads(reads)) = self.supervisor.request(&Request::TakeReads, CONTROL_TIMEOUT) {
+            self.reads = reads;
         }
     }
 

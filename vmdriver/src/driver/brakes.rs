@@ -8,6 +8,8 @@ pub struct Brake {
     pub read_bytes: Option<u64>,
     /// The input that each client may send ahead of the commits.
     pub input_bytes: Option<u64>,
+    /// The guest has just outrun its link. It is suspended during long scans, and its clock is corrected less often.
+    pub is_tight: bool,
     /// The guest does not run. Its clocks continue, unlike in the pause of a snapshot.
     pub is_suspended: bool,
 }
@@ -17,9 +19,13 @@ pub struct Brake {
 pub struct Work {
     /// Its writes to the disk since the last snapshot.
     pub disk_bytes: u64,
+    /// Its reads from the disk since then.
+    pub read_bytes: u64,
     /// An estimate of the pages of memory that it has written since then.
     pub memory_bytes: u64,
-    /// It has used up the reads that were admitted at the previous look.
+    /// The processor time of its VM since then, in steps of 10 ms.
+    pub cpu_ms: u64,
+    /// One of its reads was waiting to be admitted.
     pub wants_reads: bool,
     /// It has reset its machine since the previous look, and boots again.
     pub has_reset: bool,
@@ -28,9 +34,9 @@ pub struct Work {
 /// Some of the pages of memory that a guest has written since the last snapshot. They may be torn.
 #[derive(Debug, Default)]
 pub struct MemorySample {
-    /// The number of all such pages.
-    pub written_pages: u64,
-    /// The offsets and contents of pages that are spread evenly over them.
+    /// The number of written pages for which each sampled one stands.
+    pub weight: u64,
+    /// The offsets and contents of the sampled pages.
     pub pages: Vec<(u64, Vec<u8>)>,
 }
 
@@ -41,8 +47,8 @@ pub trait Brakes {
     fn look(&mut self) -> Work;
 
     /// Samples the written pages, without a pause and without protecting them again. None unless the kernel tracks
-    /// them.
-    fn sample(&mut self) -> Option<MemorySample>;
+    /// them. Without `rescans`, the call only reads the pages of the previous sample again, which is faster.
+    fn sample(&mut self, rescans: bool) -> Option<MemorySample>;
 
     /// Applies a brake. Any other operation on the VM may end a suspension, until this is called again.
     fn apply(&mut self, brake: Brake);

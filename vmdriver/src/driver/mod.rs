@@ -379,6 +379,11 @@ pub trait SnapshotSink {
         self.region(name, source, None)
     }
 
+    /// Receives the ranges of a stored region that the guest has recently read, and probably has in its memory. This
+    /// method may change in any release.
+    #[doc(hidden)]
+    fn guest_reads(&mut self, _name: &RegionName, _source: &dyn RegionSource, _ranges: &[Range<u64>]) {}
+
     /// Whether the snapshot has been cancelled because the VM is stopping. Drivers poll this during long waits.
     fn is_cancelled(&self) -> bool {
         false

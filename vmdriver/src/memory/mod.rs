@@ -5,5 +5,6 @@ mod mapping;
 pub(crate) mod page_set;
 pub(crate) mod precopy;
 pub(crate) mod region_bytes;
+mod sampler;
 mod staging;
 pub(crate) mod tracking;

@@ -19,14 +19,14 @@ use std::io;
 
 use std::ops::Range;
 
-use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::Instant;
 
 use sustain_proto::RegionName;
 use sustain_store::RegionSource;
 
-use super::page_set::{CHUNK_BYTES, PAGE_BYTES, PageSet};
+use super::page_set::{CHUNK_BYTES, PageSet};
+use super::sampler::Sampler;
 use super::staging::Staging;
 use super::tracking::Tracker;
 use crate::driver::brakes::MemorySample;
@@ -57,6 +57,9 @@ pub(crate) struct GuestMemory {
     resumed_at: Option<Instant>,
     /// Whether the last snapshot was small enough to be copied in its pause.
     was_small: bool,
+    /// See [`GuestMemory::expect_few_changes`].
+    has_few_changes: bool,
+    sampler: Sampler,
 }
 
 /// What a snapshot does before its pause.
@@ -85,6 +88,8 @@ impl GuestMemory {
             small_bytes_max: limits::PAUSE_COPY_BYTES_MAX,
             resumed_at: None,
             was_small: false,
+            has_few_changes: false,
+            sampler: Sampler::new(bytes),
         }
     }
 
@@ -144,7 +149,8 @@ impl GuestMemory {
         if scope == SnapshotScope::Whole {
             self.unsaved.fill();
         }
-        if is_soon && self.was_small && self.unsaved.is_empty() {
+        let has_few_changes = std::mem::take(&mut self.has_few_changes) && !self.tracker.is_stable();
+        if (has_few_changes || (is_soon && self.was_small)) && self.unsaved.is_empty() {
             self.route = Route::Nothing;
             return Ok(());
         }
@@ -202,6 +208,7 @@ impl GuestMemory {
 
     /// Copies the remaining dirty pages while the guest is paused.
     pub(crate) fn in_pause(&mut self) -> Result<(), SnapshotError> {
+        self.sampler.restart();
         if self.route == Route::Nothing {
             // Some scan must protect the pages again.
             self.scan()?;
@@ -245,28 +252,28 @@ impl GuestMemory {
     }
 
     /// Reads some of the pages that were written since the last scan, and leaves them for the next one to report.
-    pub(crate) fn sample(&mut self) -> Option<MemorySample> {
-        // The comparing tracker would read all memory, and would not report those pages again.
-        if self.tracker.is_stable() {
-            return None;
+    /// With the number of page faults since that scan, it first looks for pages that the previous sample lacked.
+    pub(crate) fn sample(
+        &mut self,
+        faults: Option<u64>,
+        before_long_scan: impl FnOnce(),
+    ) -> Option<MemorySample> {
+        if let Some(faults) = faults {
+            self.sampler.scan(&mut *self.tracker, faults, before_long_scan).ok()?;
         }
-        self.scanned.clear();
-        self.tracker.scan_paused(&mut self.scanned).ok()?;
-        let written_pages = self.scanned.pages();
-        let step = written_pages.div_ceil(limits::SAMPLED_PAGES_MAX).max(1) as usize;
-        let offsets = self.scanned.ranges().into_iter().flat_map(|range| range.step_by(PAGE_BYTES as usize));
-        let mut pages = Vec::new();
-        for offset in offsets.step_by(step) {
-            let mut page = vec![0; PAGE_BYTES as usize];
-            self.file.read_exact_at(&mut page, offset).ok()?;
-            pages.push((offset, page));
-        }
-        Some(MemorySample { written_pages, pages })
+        if self.tracker.is_stable() { None } else { self.sampler.read(&self.file).ok() }
+    }
+
+    /// Lets the next snapshot do all of its work in the pause, because the guest is known to have written little.
+    pub(crate) const fn expect_few_changes(&mut self) {
+        self.has_few_changes = true;
     }
 
     /// Reads all memory, for tests to compare with.
     #[cfg(any(test, feature = "testing"))]
     pub(crate) fn read_all(&self) -> Result<Vec<u8>, SnapshotError> {
+        use std::os::unix::fs::FileExt as _;
+
         let mut bytes = vec![0; usize::try_from(self.unsaved.bytes()).unwrap_or(usize::MAX)];
         let read = self.file.read_exact_at(&mut bytes, 0);
         read.map_err(|source| SnapshotError::MemoryFile { doing: "copy all of the guest's memory", source })?;
@@ -288,6 +295,7 @@ pub(crate) fn offer(
 #[cfg(test)]
 mod tests {
     use std::error::Error;
+    use std::os::unix::fs::FileExt;
     use std::sync::Arc;
 
     use parking_lot::Mutex;
@@ -296,6 +304,7 @@ mod tests {
     use sustain_store::FileSource;
 
     use super::*;
+    use crate::memory::page_set::PAGE_BYTES;
     use crate::sys::memory_file;
 
     /// More chunks than can be staged. Only the first word of each page is written.
@@ -402,7 +411,9 @@ mod tests {
             }
             let scope = if number % 120 == 70 { SnapshotScope::Whole } else { SnapshotScope::Changes };
             let mut sink = Words(stored.clone(), if rng.random() { PAGE_BYTES } else { CHUNK_BYTES });
-            assert!(memory.sample().unwrap().pages.len() as u64 <= limits::SAMPLED_PAGES_MAX);
+            if number % 7 == 3 {
+                memory.expect_few_changes();
+            }
             guest.lock().scans = 0;
             memory.before_pause(scope, now, &mut sink).unwrap();
             if rng.random_ratio(1, 15) {

@@ -6,15 +6,16 @@ use super::chassis::Chassis;
 use super::launch::Machine;
 use crate::disk::{Disk, Traffic};
 use crate::driver::brakes::{Brake, Work};
+use crate::limits::SERIES_COPY_BYTES_MAX;
 use crate::memory::page_set::PAGE_BYTES;
 use crate::qmp::Client;
-use crate::sys::suspension::FaultCounter;
+use crate::sys::suspension::{Usage, UsageCounter};
 
 pub(crate) struct Braking {
     brake: Brake,
     /// Kernel tracking protects the guest's pages at each snapshot, so the first write to each causes a page fault.
-    faults: Option<FaultCounter>,
-    faults_at_pause: u64,
+    counter: Option<UsageCounter>,
+    usage_at_pause: Usage,
     /// The guest has reset its machine since the last look.
     pub(crate) has_reset: bool,
 }
@@ -24,25 +25,43 @@ impl Braking {
         let pid = machine.process.pid();
         let opened = machine.process.suspension().and_then(|suspension| {
             machine.qmp.allow_suspension(suspension);
-            FaultCounter::open(pid)
+            UsageCounter::open(pid)
         });
         if let Err(error) = &opened {
             tracing::warn!(service = %machine.service, %error, "the guest's memory writes cannot be throttled");
         }
-        let faults = opened.ok();
-        let faults_at_pause = faults.as_ref().and_then(FaultCounter::read).unwrap_or(0);
-        Self { brake: Brake::default(), faults, faults_at_pause, has_reset: false }
+        let counter = opened.ok();
+        let usage_at_pause = counter.as_ref().and_then(UsageCounter::read).unwrap_or_default();
+        Self { brake: Brake::default(), counter, usage_at_pause, has_reset: false }
     }
 
-    fn faults(&self) -> u64 {
-        self.faults.as_ref().and_then(FaultCounter::read).unwrap_or(self.faults_at_pause)
+    fn usage(&self) -> Usage {
+        self.counter.as_ref().and_then(UsageCounter::read).unwrap_or(self.usage_at_pause)
+    }
+
+    /// The page faults since the last pause.
+    pub(crate) fn faults(&self) -> u64 {
+        self.usage().faults.saturating_sub(self.usage_at_pause.faults)
+    }
+
+    /// Whether the guest is watched, and has written so little memory that a pre-copy would only delay its clients.
+    pub(crate) fn has_few_changes(&self) -> bool {
+        self.brake != Brake::default()
+            && self.counter.is_some()
+            && self.faults() * PAGE_BYTES <= SERIES_COPY_BYTES_MAX
     }
 
     pub(crate) fn look(&mut self, disk: Option<&Disk>) -> Work {
         let traffic = ration_reads(disk, self.brake.read_bytes);
-        let memory_bytes = self.faults().saturating_sub(self.faults_at_pause) * PAGE_BYTES;
-        let has_reset = std::mem::take(&mut self.has_reset);
-        Work { disk_bytes: traffic.dirty_bytes, memory_bytes, wants_reads: traffic.wants_reads, has_reset }
+        let usage = self.usage();
+        Work {
+            disk_bytes: traffic.dirty_bytes,
+            read_bytes: traffic.read_bytes,
+            memory_bytes: usage.faults.saturating_sub(self.usage_at_pause.faults) * PAGE_BYTES,
+            cpu_ms: usage.cpu_ms.saturating_sub(self.usage_at_pause.cpu_ms),
+            wants_reads: traffic.wants_reads,
+            has_reset: std::mem::take(&mut self.has_reset),
+        }
     }
 
     pub(crate) fn apply(&mut self, brake: Brake, qmp: &mut Client, chassis: &Chassis) {
@@ -64,12 +83,18 @@ impl Braking {
         }
     }
 
-    /// Restarts the estimate and rations reads again, while the guest is paused for a snapshot.
-    pub(crate) fn in_pause(&mut self, disk: Option<&Disk>) {
-        self.faults_at_pause = self.faults();
-        if self.brake.read_bytes.is_some() {
-            ration_reads(disk, self.brake.read_bytes);
+    /// Restarts the estimate, rations reads again and lists the completed ones, in the pause of a snapshot.
+    pub(crate) fn in_pause(&mut self, disk: Option<&mut Disk>) {
+        self.usage_at_pause = self.usage();
+        let Some(disk) = disk else { return };
+        if self.brake.read_bytes.is_some() && ration_reads(Some(disk), self.brake.read_bytes).read_bytes > 0 {
+            disk.fetch_reads();
         }
+    }
+
+    /// Keeps a throttled guest from running unwatched, until the next brake is applied.
+    pub(crate) fn suspend_if_tight(&self, qmp: &mut Client) {
+        qmp.set_suspended(self.brake.is_suspended || self.brake.is_tight);
     }
 
     /// Restores the suspension that a command to QEMU has ended.

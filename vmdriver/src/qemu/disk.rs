@@ -148,8 +148,8 @@ pub(crate) fn before_pause(disk: &Disk) -> Result<(), SnapshotError> {
 /// Freezes the disk while the VM is paused. Returns the layer, or `None` if the snapshot needs nothing of the disk.
 pub(crate) fn freeze(disk: &mut Disk, scope: SnapshotScope) -> Result<Option<u64>, SnapshotError> {
     let frozen = match scope {
-        SnapshotScope::Whole => disk.freeze().map(Some),
-        SnapshotScope::Changes => disk.freeze_changed(),
+        SnapshotScope::Changes if disk.reads.is_empty() => disk.freeze_changed(),
+        SnapshotScope::Changes | SnapshotScope::Whole => disk.freeze().map(Some),
     };
     frozen.map_err(|error| match error {
         DiskError::Busy => SnapshotError::Busy,
@@ -193,7 +193,8 @@ fn offer_frozen(
     sink: &mut dyn SnapshotSink,
 ) -> Result<(), SnapshotError> {
     let frozen = disk.frozen(layer).map_err(|source| SnapshotError::Disk { source })?;
-
+    let invalid = |error: NameError| SnapshotError::Save { reason: error.to_string() };
+    let region = RegionName::new(REGION_DISK).map_err(invalid)?;
     let changed = match scope {
         SnapshotScope::Whole => None,
         SnapshotScope::Changes => frozen.changed(),
@@ -201,12 +202,11 @@ fn offer_frozen(
     match changed.filter(|_| disk.has_grown()) {
         None => precopy::offer(sink, REGION_DISK, frozen.source(), changed)?,
         Some(changed) => {
-            let invalid = |error: NameError| SnapshotError::Save { reason: error.to_string() };
-            let region = RegionName::new(REGION_DISK).map_err(invalid)?;
             let stored = sink.grown_region(&region, frozen.source(), changed);
-            stored.map_err(|source| SnapshotError::Sink { region, source })?;
+            stored.map_err(|source| SnapshotError::Sink { region: region.clone(), source })?;
         }
     }
+    sink.guest_reads(&region, frozen.source(), &std::mem::take(&mut disk.reads));
     // The image may have been modified while it was read.
     disk.check_image().map_err(|source| SnapshotError::Disk { source })
 }

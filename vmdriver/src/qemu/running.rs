@@ -173,6 +173,9 @@ impl Running {
         }
         let started = Instant::now();
         let memory_scope = if self.is_memory_stored { scope } else { SnapshotScope::Whole };
+        if self.braking.has_few_changes() {
+            self.memory.expect_few_changes();
+        }
         self.memory.before_pause(memory_scope, started, sink)?;
         self.machine.state_file.rewind()?;
         // Check again, because pre-copy may have taken long.
@@ -219,8 +222,8 @@ impl Running {
         description.clock = self.machine.guest.clock.history();
         let taken = self.memory.in_pause();
         let copied = Instant::now();
+        self.braking.in_pause(chassis.disk.as_mut());
         let frozen = taken.and_then(|()| chassis.freeze(scope, self.stay_paused));
-        self.braking.in_pause(chassis.disk.as_ref());
         let froze = Instant::now();
         let taken = pause.finish_save().and(frozen);
         let saved = Instant::now();

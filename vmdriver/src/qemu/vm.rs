@@ -119,13 +119,16 @@ impl Brakes for QemuVm {
         self.running.as_mut().map(|running| running.braking.look(disk)).unwrap_or_default()
     }
 
-    fn sample(&mut self) -> Option<MemorySample> {
-        self.running.as_mut()?.memory.sample()
+    fn sample(&mut self, rescans: bool) -> Option<MemorySample> {
+        let running = self.running.as_mut()?;
+        let faults = rescans.then(|| running.braking.faults());
+        running.memory.sample(faults, || running.braking.suspend_if_tight(&mut running.machine.qmp))
     }
 
     fn apply(&mut self, brake: Brake) {
         if let Some(running) = &mut self.running {
             running.braking.apply(brake, &mut running.machine.qmp, &self.chassis);
+            running.machine.guest.clock.note_brake(brake);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Suspends a process with `SIGSTOP`, and counts its page faults.
+//! Suspends a process with `SIGSTOP`, and counts its page faults and processor time.
 
 use std::fs::File;
 use std::io;
@@ -7,8 +7,12 @@ use std::os::unix::fs::FileExt;
 
 use rustix::process::{Signal, pidfd_send_signal};
 
-/// The position of `minflt` among the fields that follow the program's name in `/proc/PID/stat`; see proc(5).
+/// The positions of `minflt` and `utime` among the fields after the program's name in `/proc/PID/stat`; see proc(5).
 const MINOR_FAULTS_FIELD: usize = 7;
+const USER_TIME_FIELD: usize = 11;
+
+/// The unit of `utime` on the supported architectures.
+const TICK_MS: u64 = 10;
 
 /// Suspends and continues one process. A signal to a process that has exited has no effect.
 #[derive(Debug)]
@@ -32,22 +36,32 @@ impl Suspension {
     }
 }
 
-/// The counter of a process's minor page faults.
-#[derive(Debug)]
-pub(crate) struct FaultCounter(File);
+/// What all threads of a process have used.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Usage {
+    /// Minor page faults.
+    pub(crate) faults: u64,
+    /// Processor time in user mode, which includes that of a guest.
+    pub(crate) cpu_ms: u64,
+}
 
-impl FaultCounter {
+/// Reads the usage of one process.
+#[derive(Debug)]
+pub(crate) struct UsageCounter(File);
+
+impl UsageCounter {
     pub(crate) fn open(pid: u32) -> io::Result<Self> {
         File::open(format!("/proc/{pid}/stat")).map(Self)
     }
 
-    /// The faults of all threads so far, or `None` if the process has exited.
-    pub(crate) fn read(&self) -> Option<u64> {
+    /// The usage so far, or `None` if the process has exited.
+    pub(crate) fn read(&self) -> Option<Usage> {
         let mut buffer = [0; 512];
         let bytes = self.0.read_at(&mut buffer, 0).ok()?;
         let text = String::from_utf8_lossy(&buffer[..bytes]);
         let (_, fields) = text.rsplit_once(") ")?;
-        fields.split(' ').nth(MINOR_FAULTS_FIELD)?.parse().ok()
+        let field = |position: usize| fields.split(' ').nth(position)?.parse::<u64>().ok();
+        Some(Usage { faults: field(MINOR_FAULTS_FIELD)?, cpu_ms: field(USER_TIME_FIELD)? * TICK_MS })
     }
 }
 
@@ -57,10 +71,10 @@ mod tests {
 
     #[test]
     fn each_page_that_is_touched_for_the_first_time_counts() {
-        let counter = FaultCounter::open(std::process::id()).unwrap();
+        let counter = UsageCounter::open(std::process::id()).unwrap();
         let mut memory = memmap2::MmapMut::map_anon(256 * 4_096).unwrap();
-        let before = counter.read().unwrap();
+        let before = counter.read().unwrap().faults;
         memory.fill(1);
-        assert!(counter.read().unwrap() >= before + 256);
+        assert!(counter.read().unwrap().faults >= before + 256);
     }
 }

@@ -16,9 +16,6 @@ use crate::faults::handicap::Handicap;
 use crate::faults::testbed::move_to_disk;
 
 const TIMEOUT: Duration = Duration::from_secs(180);
-/// The longest wait for a reply during bulk work that needs half a minute on the link. The product misses its target
-/// of 2 s, which `make test-faults` requires, so this bound only shows that the backlog is limited.
-const BULK_GAP_SECONDS: u64 = 10;
 
 /// Runs a test in a thread of its own, which may enter a namespace.
 fn in_namespaces(test: fn()) {
@@ -63,6 +60,7 @@ impl Counter {
     }
 
     /// Requires that the clients of `node` are served now, and have not waited longer than `seconds` since `since`.
+    #[expect(clippy::print_stderr, reason = "the margins show whether a bound is close to failing")]
     fn expect_gap(&self, load: &Load, node: usize, since: Instant, seconds: u64, what: &str) {
         self.expect_service(load, &[node]);
         let gap = load.longest_gap(since);
@@ -90,21 +88,21 @@ fn guest_answers_during_bulk_work_and_a_key_change_on_a_slow_uplink() {
         assert!(unseen > 5.0, "the guest's timeouts ran while its image was copied: {unseen} s");
         counter.wait_until_safe();
         let load = counter.load(&[2]);
-        for script in [
-            "dd if=/dev/urandom of=/data/bulk bs=1M count=12 conv=fsync; echo 1 > /proc/sys/vm/drop_caches",
-            "cat /data/bulk > /dev/null",
-        ] {
-            let since = Instant::now();
-            let bytes_before = counter.network().uploaded_bytes(0);
-            std::thread::scope(|scope| {
-                scope.spawn(|| counter.shell(script));
-                counter.until("the throttle", || counter.service(1)["throttle"].as_str().map(drop));
-            });
-            let megabits = (counter.network().uploaded_bytes(0) - bytes_before) as f64 / 125e3;
-            let rate = megabits / since.elapsed().as_secs_f64();
-            counter.expect_gap(&load, 2, since, BULK_GAP_SECONDS, script);
-            assert!(rate >= 16.0, "{script}: {rate} Mbit/s");
-        }
+        let since = Instant::now();
+        let bytes_before = counter.network().uploaded_bytes(0);
+        std::thread::scope(|scope| {
+            scope.spawn(|| counter.shell("dd if=/dev/urandom of=/data/bulk bs=1M count=12 conv=fsync"));
+            counter.until("the throttle", || counter.service(1)["throttle"].as_str().map(drop));
+        });
+        let megabits = (counter.network().uploaded_bytes(0) - bytes_before) as f64 / 125e3;
+        let rate = megabits / since.elapsed().as_secs_f64();
+        counter.expect_gap(&load, 2, since, 2, "bulk write");
+        assert!(rate >= 16.0, "{rate} Mbit/s");
+
+        let since = Instant::now();
+        counter.shell("echo 1 > /proc/sys/vm/drop_caches; dd if=/data/bulk of=/dev/null bs=1M");
+        counter.expect_gap(&load, 2, since, 2, "bulk read");
+
         let since = Instant::now();
         counter.run(&["service", "set", SERVICE, "--interval", "100ms"]);
         let key = |action| {

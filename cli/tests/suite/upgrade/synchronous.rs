@@ -158,6 +158,10 @@ fn guest_keeps_every_acknowledged_write_under_an_old_and_a_new_primary() {
     let acknowledged = cluster.wait("the count", || cluster.ask(0, "/peek"));
     let mut mixed = Mixed { cluster, acknowledged };
     mixed.fail_over_to(new);
+    let upgrade = |cluster: &Cluster| {
+        cluster.try_at(cluster.server(None), &["upgrade", "--yes"]).unwrap()["log_format"].take()
+    };
+    assert_eq!(upgrade(&mixed.cluster), 1, "a member cannot replay log format 2");
     mixed.fail_over_to(&old);
     // The old primary is upgraded last, so it hands the service over to a new node.
     let primary = mixed.cluster.server(None);
@@ -166,6 +170,18 @@ fn guest_keeps_every_acknowledged_write_under_an_old_and_a_new_primary() {
             mixed.replace(node, new);
         }
     }
+    mixed.under_load(0, |cluster| assert_eq!(upgrade(cluster), 2));
+    // The successor replays a tail that may have both formats, and the release cannot return.
+    let primary = mixed.cluster.server(None);
+    let other = (primary + 1) % NODES;
+    mixed.under_load(other, |cluster| {
+        cluster.kill_with_vm(primary);
+        cluster.server(Some(primary));
+    });
+    mixed.cluster.programs[primary] = old;
+    mixed.cluster.spawn(primary as u8);
+    let is_refused = |status: &Value| status["peers"].to_string().contains("upgrade it first");
+    mixed.cluster.wait("the refusal", || mixed.cluster.status(other).filter(is_refused));
 }
 
 /// A synchronous service whose last writes are in no snapshot.

@@ -1,4 +1,4 @@
-//! The route that upgrades the cluster's store format.
+//! The route that upgrades the cluster's store format and log format.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,6 +14,7 @@ use super::routes::{AdminState, ApiResult, Body, Shared, blocking, change_files,
 use crate::failure::Failure;
 use crate::ops::upgrade::{self, NodeUpgrade, UpgradeCall, UpgradeOutput, number};
 use crate::replica::format::{Answer, RecordFile, exchange};
+use crate::replica::log_format;
 
 /// Switches all reachable members to format 2, and converts the pushed files that this node holds.
 pub(super) async fn upgrade(State(state): Shared, Body(call): Body<UpgradeCall>) -> ApiResult<UpgradeOutput> {
@@ -32,6 +33,14 @@ pub(super) async fn upgrade(State(state): Shared, Body(call): Body<UpgradeCall>)
             answers = exchange(&state.cluster, &state.store, &peers).await;
         }
     }
+    let log_format_awaits = if log_format::of(&state.store) > 1 {
+        Vec::new()
+    } else if call.logs && !call.dry_run {
+        log_format::upgrade(&state.cluster, &state.store).await
+    } else {
+        log_format::exchange_with_all(&state.cluster, &state.store).await
+    };
+    let log_format = Some(log_format::of(&state.store));
     let store = state.store.clone();
     let mut services = blocking(move || upgrade::survey(&store)).await?;
     for service in services.iter_mut().filter(|service| service.format == 1) {
@@ -47,7 +56,15 @@ pub(super) async fn upgrade(State(state): Shared, Body(call): Body<UpgradeCall>)
     let mut nodes: Vec<NodeUpgrade> = peers.into_iter().map(node).collect();
     nodes.sort_by(|one, other| one.name.cmp(&other.name));
     let (format_before, format) = (number(before), number(format));
-    Ok(Json(UpgradeOutput { dry_run: call.dry_run, format_before, format, services, nodes }))
+    Ok(Json(UpgradeOutput {
+        dry_run: call.dry_run,
+        format_before,
+        format,
+        services,
+        nodes,
+        log_format,
+        log_format_awaits,
+    }))
 }
 
 /// Fails unless every member supports format 2 now or, if it is silent, did when it last responded.

@@ -279,9 +279,14 @@ fn interruption(vitals: &Sample, Primary { name, power, conditions, .. }: &Prima
     } else {
         return None;
     };
-    let verdict =
-        Verdict::new(service, Safety::Down, "is down", format!("Its primary {name} serves no clients."));
+    let summary =
+        format!("Its primary {name} serves no clients.") + &throttle(*conditions).unwrap_or_default();
+    let verdict = Verdict::new(service, Safety::Down, "is down", summary);
     Some(verdict.because(Finding::new(what, next).command(command)))
+}
+
+fn throttle(conditions: ConditionSet) -> Option<String> {
+    Some(format!(" The guest is slowed down, because {}.", conditions.throttle()?.explanation()))
 }
 
 /// A loss must leave a replica of the durable snapshot, a node that can run it and, for some types, a majority.
@@ -331,10 +336,7 @@ fn protection(vitals: &Sample, Primary { name, power, conditions, .. }: &Primary
         summary + &site(vitals).filter(|_| vitals.replication.durable.is_some()).unwrap_or_default();
     let summary = summary + &exposure(vitals).filter(|_| survives > 0 && !is_off).unwrap_or_default();
     let summary = summary + &pace(vitals, name).filter(|_| !is_off).unwrap_or_default();
-    let summary = match conditions.throttle() {
-        Some(cause) => format!("{summary} The guest is slowed down, because {}.", cause.explanation()),
-        None => summary,
-    };
+    let summary = summary + &throttle(*conditions).unwrap_or_default();
     let findings = risks;
     Verdict {
         survives,

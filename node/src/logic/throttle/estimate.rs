@@ -2,27 +2,55 @@
 //!
 //! The number of changed pages says little: a request rewrites a few bytes in each of hundreds, which cost the log
 //! almost nothing. A checkpoint would tell, but the guest then faults on all of those pages again. So the estimate
-//! comes from a sample of the pages, which is taken whenever enough further ones have changed.
+//! comes from a sample of the pages. The guest can also fill pages that it has changed before, as it does with a huge
+//! page that it has cleared, so a sample ages with the guest's processor time as well.
 
-use crate::limits::UNSAMPLED_BYTES_MIN;
+use sustain_vmdriver::internal::{Brake, Work};
+
+use crate::limits::{UNSAMPLED_CPU_MS, UNSCANNED_BYTES_FREE, UNSCANNED_BYTES_THROTTLED};
+
+/// How to take a sample.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Sampling {
+    /// Find the changed pages anew.
+    Scan,
+    /// Read the pages of the last sample again.
+    Reread,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Estimate {
-    /// The changed memory at the last sample, and its size in a checkpoint.
-    sampled_bytes: u64,
+    /// The changed memory at the last scan, and its size in a checkpoint at the last sample.
+    scanned_bytes: u64,
     encoded_bytes: u64,
+    /// The guest's processor time at the last sample.
+    cpu_ms: u64,
 }
 
 impl Estimate {
-    /// Whether to take a sample. `is_throttled` asks for one sooner, because the changes are then likely to be costly.
-    pub(super) fn is_stale(&self, memory_bytes: u64, portion_bytes: u64, is_throttled: bool) -> bool {
-        let step_bytes = if is_throttled { portion_bytes } else { portion_bytes.max(UNSAMPLED_BYTES_MIN) };
-        memory_bytes.saturating_sub(self.sampled_bytes) >= step_bytes
+    /// The sample that is needed to tell whether the changed memory exceeds `room_bytes` in a checkpoint, after the
+    /// guest has had this brake.
+    pub(super) fn sampling(&self, work: &Work, room_bytes: u64, brake: Brake) -> Option<Sampling> {
+        let unscanned_bytes = work.memory_bytes.saturating_sub(self.scanned_bytes);
+        let step_bytes = if brake.is_tight { UNSCANNED_BYTES_THROTTLED } else { UNSCANNED_BYTES_FREE };
+        let is_urgent = brake.is_tight && !brake.is_suspended;
+        if work.memory_bytes < room_bytes {
+            None
+        } else if unscanned_bytes >= room_bytes.saturating_sub(self.encoded_bytes).max(step_bytes) {
+            Some(Sampling::Scan)
+        } else if self.scanned_bytes > 0 && (is_urgent || work.cpu_ms >= self.cpu_ms + UNSAMPLED_CPU_MS) {
+            Some(Sampling::Reread)
+        } else {
+            None
+        }
     }
 
-    pub(super) const fn sampled(&mut self, memory_bytes: u64, encoded_bytes: u64) {
-        self.sampled_bytes = memory_bytes;
+    pub(super) fn sampled(&mut self, sampling: Sampling, work: &Work, encoded_bytes: u64) {
+        if sampling == Sampling::Scan {
+            self.scanned_bytes = work.memory_bytes;
+        }
         self.encoded_bytes = encoded_bytes;
+        self.cpu_ms = work.cpu_ms;
     }
 
     pub(super) const fn encoded_bytes(&self) -> u64 {

@@ -1,16 +1,17 @@
 //! Decides when the volume of a guest's changes starts a checkpoint, and when the guest is slowed down.
 //!
 //! A reply waits until all earlier changes are on a majority of the voters. The throttle keeps that *backlog* within a
-//! window, which is what the quorum commits in 0.7 s:
+//! window, which is what the quorum commits in 0.35 s:
 //!
 //! ```text
-//! changes since the last checkpoint   1/3 of the window ─▶ checkpoint, with the guest suspended until it is encoded
-//! uncommitted checkpoints             1/3 of the window ─▶ large disk reads and further checkpoints wait
-//! both together                       the whole window  ─▶ the guest is suspended until they are below a third
+//! changes since the last checkpoint   half of the window ─▶ checkpoint
+//! checkpoints that are not sent yet   half of the window ─▶ further checkpoints wait
+//! both together                       the whole window   ─▶ the guest is suspended until they are below it
 //! ```
 //!
-//! The guest thus runs in few long bursts. Short ones would interrupt each request several times, and each time give
-//! the bulk work another turn.
+//! A suspension follows at once on the changes that cause it, and lasts as long as the link needs for them. The guest's
+//! clocks run on, so its scheduler charges that time to the task that has made the changes, and prefers other tasks
+//! afterwards. Long bursts would instead give bulk work a full share of the processor during each request.
 
 mod estimate;
 #[cfg(test)]
@@ -21,9 +22,11 @@ use serde::{Deserialize, Serialize};
 use sustain_vmdriver::internal::{Brake, Work};
 
 use self::estimate::Estimate;
+pub(crate) use self::estimate::Sampling;
 pub(crate) use self::window::{Commit, CommitWindow};
 use crate::limits::{
-    BACKLOG_BYTES_MAX, BOOT_AHEAD_MS, CHANGED_BYTES_DUE, CLIENT_RECENT_MS, SUSPENSION_MS_MAX,
+    BACKLOG_BYTES_MAX, BACKLOG_BYTES_MIN, BACKLOG_DELAY_MS, BOOT_AHEAD_MS, CHANGED_BYTES_DUE,
+    CLIENT_RECENT_MS, COPIED_BYTES_CALM, HELD_READS_CHECKPOINT_MS, READ_BYTES_DUE, SUSPENSION_MS_MAX,
     THROTTLE_SHOWN_MS,
 };
 
@@ -74,12 +77,16 @@ impl ThrottleCause {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Backlog {
     pub(crate) checkpoint_bytes: u64,
+    /// See [`CommitWindow::sent_bytes`].
+    pub(crate) sent_bytes: u64,
     /// The new bytes of the snapshots at which the log has begun anew.
     pub(crate) snapshot_bytes: u64,
     /// See [`CommitWindow::bytes`].
     pub(crate) window_bytes: u64,
-    /// See [`CommitWindow::is_resting`].
-    pub(crate) is_resting: bool,
+    /// See [`CommitWindow::ahead_bytes`].
+    pub(crate) ahead_bytes: u64,
+    /// The pages that the quorum has as copies in its logs, and in no snapshot.
+    pub(crate) copied_bytes: u64,
 }
 
 impl Backlog {
@@ -87,6 +94,15 @@ impl Backlog {
     /// be suspended for all that time.
     fn allowed_bytes(&self) -> u64 {
         self.window_bytes.max(self.snapshot_bytes / 4).min(BACKLOG_BYTES_MAX)
+    }
+
+    const fn unsent_bytes(&self) -> u64 {
+        self.checkpoint_bytes.saturating_sub(self.sent_bytes)
+    }
+
+    /// The further changes at which the guest is suspended.
+    fn room_bytes(&self) -> u64 {
+        self.allowed_bytes().saturating_sub(self.unsent_bytes().max(self.ahead_bytes))
     }
 }
 
@@ -97,6 +113,8 @@ pub(crate) struct Load {
     pub(crate) work: Work,
     /// Further changes would not fit into memory before the snapshot that is being written is stored.
     pub(crate) awaits_saving: bool,
+    /// The next checkpoint may encode pages as copies.
+    pub(crate) has_copies: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -115,8 +133,7 @@ pub(crate) struct Throttle {
     output_ms: Option<u64>,
     busy_ms: Option<u64>,
     estimate: Estimate,
-    /// The backlog has reached the window, and has not yet fallen to a third of it.
-    is_draining: bool,
+    checkpoint_ms: u64,
     /// The last decision, and its time.
     decision: Decision,
     decided_ms: u64,
@@ -148,25 +165,37 @@ impl Throttle {
 
     /// The brake for the time of a checkpoint, in which no decision is made. A throttled guest must not run unwatched.
     pub(crate) fn brake_for_checkpoint(&self, now_ms: u64) -> Option<Brake> {
-        let is_tight = self.cause(now_ms).is_some() && self.decision.brake != Brake::default();
-        is_tight.then_some(Brake { read_bytes: Some(0), is_suspended: true, ..self.decision.brake })
+        let is_busy = self.busy_ms.is_some_and(|at_ms| now_ms < at_ms + BACKLOG_DELAY_MS);
+        (is_busy && self.decision.brake.is_tight).then_some(Brake {
+            read_bytes: Some(0),
+            is_suspended: true,
+            ..self.decision.brake
+        })
     }
 
-    /// Whether the next decision needs a new sample of the changed memory.
-    pub(crate) fn wants_sample(&self, now_ms: u64, load: &Load) -> bool {
-        let portion_bytes = load.backlog.allowed_bytes() / 3;
-        let is_stale =
-            self.estimate.is_stale(load.work.memory_bytes, portion_bytes, self.cause(now_ms).is_some());
-        is_stale && !self.is_booting(now_ms)
+    /// The changes that make a checkpoint due. They must not pile up until the measurement of a fast link has expired.
+    fn due_bytes(&self, now_ms: u64, backlog: &Backlog) -> u64 {
+        let is_recent = now_ms < self.checkpoint_ms + 4 * BACKLOG_DELAY_MS;
+        if is_recent { backlog.allowed_bytes() / 2 } else { BACKLOG_BYTES_MIN / 2 }
+    }
+
+    /// The sample of the changed memory that the next decision needs, if any.
+    pub(crate) fn sampling(&self, now_ms: u64, load: &Load) -> Option<Sampling> {
+        if self.is_booting(now_ms) {
+            return None;
+        }
+        let room_bytes = load.backlog.room_bytes().min(self.due_bytes(now_ms, &load.backlog));
+        self.estimate.sampling(&load.work, room_bytes, self.decision.brake)
     }
 
     /// Records that the changed memory of this load would have `encoded_bytes` in a checkpoint.
-    pub(crate) const fn sampled(&mut self, load: &Load, encoded_bytes: u64) {
-        self.estimate.sampled(load.work.memory_bytes, encoded_bytes);
+    pub(crate) fn sampled(&mut self, sampling: Sampling, load: &Load, encoded_bytes: u64) {
+        self.estimate.sampled(sampling, &load.work, encoded_bytes);
     }
 
     /// The guest's changes count from here on, because it was paused for a checkpoint or a snapshot.
-    pub(crate) fn checkpoint_taken(&mut self) {
+    pub(crate) fn checkpoint_taken(&mut self, now_ms: u64) {
+        self.checkpoint_ms = now_ms;
         self.estimate = Estimate::default();
     }
 
@@ -187,19 +216,23 @@ impl Throttle {
         self.decision
     }
 
-    fn regulate(&mut self, now_ms: u64, Load { backlog, work, awaits_saving }: Load) -> Decision {
-        let window_bytes = backlog.allowed_bytes();
-        let portion_bytes = window_bytes / 3;
-        let unlogged_bytes = work.disk_bytes + self.estimate.encoded_bytes();
-        let total_bytes = backlog.checkpoint_bytes + unlogged_bytes;
+    fn regulate(&mut self, now_ms: u64, Load { backlog, work, awaits_saving, has_copies }: Load) -> Decision {
+        let portion_bytes = backlog.allowed_bytes() / 2;
+        let copied_bytes = if has_copies { work.read_bytes } else { 0 };
+        let unlogged_bytes = work.disk_bytes + self.estimate.encoded_bytes().saturating_sub(copied_bytes);
+        let ration_bytes = if has_copies { portion_bytes.max(READ_BYTES_DUE) } else { portion_bytes };
         // While the link has work, a later checkpoint arrives just as soon, and replaces several.
-        let is_link_busy = backlog.checkpoint_bytes >= portion_bytes;
+        let has_queue = backlog.unsent_bytes() >= portion_bytes;
+        let holds_reads = if has_copies { backlog.copied_bytes >= COPIED_BYTES_CALM } else { has_queue };
+        let reads_await_snapshots = has_copies && holds_reads && work.wants_reads;
         let is_large = work.disk_bytes + work.memory_bytes >= CHANGED_BYTES_DUE;
-        let is_checkpoint_due = !is_link_busy && (is_large || unlogged_bytes >= portion_bytes);
-        self.is_draining = total_bytes >= if self.is_draining { portion_bytes } else { window_bytes };
-        let rests = backlog.is_resting && self.suspended_ms.is_some();
-        let must_wait = self.is_draining || rests || awaits_saving;
-        let is_braked = must_wait || is_link_busy || backlog.is_resting;
+        let has_volume =
+            is_large || unlogged_bytes >= self.due_bytes(now_ms, &backlog) || copied_bytes >= ration_bytes;
+        let is_early = now_ms < self.checkpoint_ms + HELD_READS_CHECKPOINT_MS;
+        let is_link_busy = has_queue || (reads_await_snapshots && is_early);
+        let is_checkpoint_due = !is_link_busy && (has_volume || reads_await_snapshots);
+        let must_wait = unlogged_bytes >= backlog.room_bytes() || awaits_saving;
+        let is_braked = must_wait || is_link_busy;
         let is_suspended = must_wait || is_large || is_checkpoint_due;
         if is_braked || is_suspended || work.wants_reads {
             self.busy_ms = Some(now_ms);
@@ -207,7 +240,10 @@ impl Throttle {
         self.braked_ms = is_braked.then(|| self.braked_ms.unwrap_or(now_ms));
         self.suspended_ms = is_suspended.then(|| self.suspended_ms.unwrap_or(now_ms));
         if self.braked_ms.is_some_and(|since_ms| now_ms >= since_ms + NOTICEABLE_MS) {
-            let awaits_snapshots = backlog.is_resting || awaits_saving || backlog.snapshot_bytes > 0;
+            let awaits_snapshots = backlog.ahead_bytes > 0
+                || reads_await_snapshots
+                || awaits_saving
+                || backlog.snapshot_bytes > 0;
             let cause = if awaits_snapshots { ThrottleCause::Snapshots } else { ThrottleCause::Replication };
             self.shown = Some((cause, now_ms));
         }
@@ -215,9 +251,13 @@ impl Throttle {
         if self.suspended_ms.is_some_and(|since_ms| now_ms >= since_ms + SUSPENSION_MS_MAX) {
             return Decision::default();
         }
-        let read_bytes = Some(if is_braked || is_suspended { 0 } else { portion_bytes });
+        let read_bytes = Some(if holds_reads || is_suspended { 0 } else { ration_bytes });
         let input_bytes = Some(portion_bytes);
-        Decision { brake: Brake { read_bytes, input_bytes, is_suspended }, is_checkpoint_due, is_link_busy }
+        Decision {
+            brake: Brake { read_bytes, input_bytes, is_tight: self.cause(now_ms).is_some(), is_suspended },
+            is_checkpoint_due,
+            is_link_busy,
+        }
     }
 
     /// See [`Decision::is_link_busy`].

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use super::*;
-use crate::limits::{BACKLOG_BYTES_MIN, BACKLOG_DELAY_MS, TAIL_BYTES_CALM, TAIL_BYTES_FULL};
+use crate::limits::{TAIL_BYTES_CALM, TAIL_BYTES_FULL};
 
 /// A guest, and the link to its quorum.
 #[derive(Clone, Copy)]
@@ -17,8 +17,17 @@ struct Setting {
 const HOME: Setting =
     Setting { guest_bytes_per_ms: 50_000, link_bytes_per_ms: 600, latency_ms: 40, tail_bytes: 0 };
 
-/// Returns the longest delay of a commit, the share of the link that the log uses in percent, and the last cause.
-fn simulate(setting: Setting) -> (u64, u64, Option<ThrottleCause>) {
+#[derive(Debug, Default)]
+struct Outcome {
+    /// The longest delay of a commit, and the longest time for which the guest has not run.
+    delay_ms: u64,
+    suspension_ms: u64,
+    /// The share of the link that the log has used.
+    used_percent: u64,
+    cause: Option<ThrottleCause>,
+}
+
+fn simulate(setting: Setting) -> Outcome {
     const END_MS: u64 = 60_000;
     let mut throttle = Throttle::default();
     let mut window = CommitWindow::default();
@@ -26,73 +35,93 @@ fn simulate(setting: Setting) -> (u64, u64, Option<ThrottleCause>) {
     let mut changed_bytes = 0;
     let mut link_free_ms = 0;
     let mut committed_bytes = 0;
-    let mut delay_ms_max = 0;
+    let mut ran_ms = 0;
+    let mut outcome = Outcome::default();
     for now_ms in 0..END_MS {
         while let Some((_, bytes, commit)) = pending.front().copied().filter(|(at_ms, ..)| *at_ms <= now_ms) {
             pending.pop_front();
-            window.committed(now_ms, commit, setting.tail_bytes);
+            window.committed(now_ms, commit);
             committed_bytes += bytes;
-            delay_ms_max = delay_ms_max.max(now_ms - commit.appended_ms);
         }
         let backlog = Backlog {
             checkpoint_bytes: pending.iter().map(|(_, bytes, _)| bytes).sum(),
-            snapshot_bytes: 0,
-            window_bytes: window.bytes(now_ms, setting.tail_bytes),
-            is_resting: window.is_resting(now_ms),
+            sent_bytes: window.sent_bytes(now_ms, pending.front().map_or(0, |(_, bytes, _)| *bytes)),
+            window_bytes: window.bytes(now_ms),
+            ahead_bytes: window.ahead_bytes(now_ms, setting.tail_bytes),
+            ..Backlog::default()
         };
         let work = Work { memory_bytes: changed_bytes, ..Work::default() };
-        let load = Load { backlog, work, awaits_saving: false };
-        if throttle.wants_sample(now_ms, &load) {
-            throttle.sampled(&load, changed_bytes);
+        let load = Load { backlog, work, ..Load::default() };
+        if let Some(sampling) = throttle.sampling(now_ms, &load) {
+            throttle.sampled(sampling, &load, changed_bytes);
         }
         let decision = throttle.decide(now_ms, Some(load));
         if decision.is_checkpoint_due {
             let bytes = std::mem::take(&mut changed_bytes);
-            throttle.checkpoint_taken();
+            throttle.checkpoint_taken(now_ms);
             link_free_ms = link_free_ms.max(now_ms) + bytes / setting.link_bytes_per_ms;
-            let backlog_since_ms = pending.front().map_or(now_ms, |(_, _, oldest)| oldest.appended_ms);
-            let commit = Commit {
-                appended_ms: now_ms,
-                backlog_bytes: backlog.checkpoint_bytes + bytes,
-                backlog_since_ms,
-            };
+            let commit = window.appended(now_ms, bytes, backlog.checkpoint_bytes, setting.tail_bytes);
+            outcome.delay_ms = outcome.delay_ms.max(link_free_ms + setting.latency_ms - now_ms);
             pending.push_back((link_free_ms + setting.latency_ms, bytes, commit));
         } else if !decision.brake.is_suspended {
             changed_bytes += setting.guest_bytes_per_ms;
+            // The first burst finds the throttle unprepared.
+            if now_ms > 2_000 {
+                outcome.suspension_ms = outcome.suspension_ms.max(now_ms - ran_ms);
+            }
+            ran_ms = now_ms;
         }
     }
-    (delay_ms_max, 100 * committed_bytes / (END_MS * setting.link_bytes_per_ms), throttle.cause(END_MS))
+    let used_percent = 100 * committed_bytes / (END_MS * setting.link_bytes_per_ms);
+    Outcome { used_percent, cause: throttle.cause(END_MS), ..outcome }
 }
 
 #[test]
-fn the_link_stays_full_and_commits_stay_prompt() {
+fn the_link_stays_full_while_commits_and_suspensions_stay_short() {
     for (link_bytes_per_ms, latency_ms) in [(600, 2), (600, 40), (1_200, 40), (12_000, 5), (12_000, 100)] {
-        let (delay_ms, used, cause) = simulate(Setting { link_bytes_per_ms, latency_ms, ..HOME });
-        assert!(delay_ms < 1_700 && used >= 90, "{link_bytes_per_ms} bytes per ms: {delay_ms} ms, {used} %");
-        assert_eq!(cause, Some(ThrottleCause::Replication));
+        let outcome = simulate(Setting { link_bytes_per_ms, latency_ms, ..HOME });
+        let is_prompt = outcome.delay_ms < 800 && outcome.suspension_ms < 200;
+        assert!(is_prompt && outcome.used_percent >= 90, "{link_bytes_per_ms} bytes per ms: {outcome:?}");
+        assert_eq!(outcome.cause, Some(ThrottleCause::Replication));
     }
 }
 
 #[test]
 fn a_guest_that_is_slower_than_its_link_is_not_reported() {
-    let (delay_ms, _, cause) =
-        simulate(Setting { guest_bytes_per_ms: 1_000, link_bytes_per_ms: 100_000, ..HOME });
-    assert!(delay_ms < 100 && cause.is_none(), "{delay_ms} ms, {cause:?}");
+    let outcome = simulate(Setting { guest_bytes_per_ms: 1_000, link_bytes_per_ms: 100_000, ..HOME });
+    assert!(outcome.delay_ms < 100 && outcome.cause.is_none(), "{outcome:?}");
 }
 
 #[test]
 fn a_long_tail_leaves_the_link_to_snapshots() {
-    let (_, used, cause) = simulate(Setting { tail_bytes: (TAIL_BYTES_CALM + TAIL_BYTES_FULL) / 2, ..HOME });
-    assert!((35..=60).contains(&used), "{used} %");
-    assert_eq!(cause, Some(ThrottleCause::Snapshots));
+    let outcome = simulate(Setting { tail_bytes: (TAIL_BYTES_CALM + TAIL_BYTES_FULL) / 2, ..HOME });
+    assert!((35..=60).contains(&outcome.used_percent), "{outcome:?}");
+    assert_eq!(outcome.cause, Some(ThrottleCause::Snapshots));
+}
+
+#[test]
+fn reads_wait_for_snapshots_while_the_guest_runs_and_answers() {
+    let backlog =
+        Backlog { window_bytes: BACKLOG_BYTES_MIN, copied_bytes: COPIED_BYTES_CALM, ..Backlog::default() };
+    let work = Work { wants_reads: true, ..Work::default() };
+    let load = Some(Load { backlog, work, has_copies: true, ..Load::default() });
+    let mut throttle = Throttle::default();
+    let early = throttle.decide(1, load);
+    assert!(
+        early.brake.read_bytes == Some(0) && early.is_link_busy && !early.brake.is_suspended,
+        "{early:?}"
+    );
+    throttle.decide(100, load);
+    assert_eq!(throttle.cause(100), Some(ThrottleCause::Snapshots));
+    assert!(throttle.decide(HELD_READS_CHECKPOINT_MS, load).is_checkpoint_due);
 }
 
 #[test]
 fn a_fast_link_is_forgotten_when_it_is_not_used() {
     let mut window = CommitWindow::default();
-    window.committed(10, Commit { appended_ms: 0, backlog_bytes: 1 << 20, backlog_since_ms: 0 }, 0);
-    assert_eq!(window.bytes(20, 0), BACKLOG_BYTES_MAX);
-    assert_eq!(window.bytes(5_000, 0), BACKLOG_BYTES_MIN);
+    window.committed(10, Commit { backlog_bytes: 1 << 20, backlog_since_ms: 0 });
+    assert_eq!(window.bytes(20), BACKLOG_BYTES_MAX);
+    assert_eq!(window.bytes(5_000), BACKLOG_BYTES_MIN);
 }
 
 #[test]
@@ -113,6 +142,8 @@ fn a_guest_runs_freely_until_its_first_output_and_when_replication_has_stopped()
 #[test]
 fn bytes_that_were_already_on_their_way_do_not_enlarge_the_window() {
     let mut window = CommitWindow::default();
-    window.committed(1_000, Commit { appended_ms: 950, backlog_bytes: 1 << 20, backlog_since_ms: 0 }, 0);
-    assert_eq!(window.bytes(1_000, 0), (1 << 20) * BACKLOG_DELAY_MS / 1_000);
+    window.appended(0, 1_000 << 10, 0, 0);
+    let small = window.appended(950, 24 << 10, 1_000 << 10, 0);
+    window.committed(1_000, small);
+    assert_eq!(window.bytes(1_000), (1 << 20) * BACKLOG_DELAY_MS / 1_000);
 }

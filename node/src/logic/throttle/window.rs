@@ -4,7 +4,7 @@
 //! burst would then keep all clients waiting.
 
 use crate::limits::{
-    BACKLOG_BYTES_MAX, BACKLOG_BYTES_MIN, BACKLOG_DELAY_MS, REST_MS_MAX, TAIL_BYTES_CALM, TAIL_BYTES_FULL,
+    BACKLOG_BYTES_MAX, BACKLOG_BYTES_MIN, BACKLOG_DELAY_MS, TAIL_BYTES_CALM, TAIL_BYTES_FULL,
 };
 
 /// A commit justifies a window of at most this many times its backlog. A shaped link passes short bursts at full speed.
@@ -16,13 +16,16 @@ const SMALL_BYTES: u64 = 32 << 10;
 /// The most time, in percent of its own, that the log leaves to snapshots.
 const REST_PERCENT_MAX: u64 = 400;
 
+/// How long a measurement stands against worse ones, and how long it is used at all, in target delays.
+const BEST_TARGETS: u64 = 3;
+const RECENT_TARGETS: u64 = 8;
+
 /// The commit of one checkpoint.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Commit {
-    pub(crate) appended_ms: u64,
     /// The uncommitted bytes when the checkpoint was appended, including its own.
     pub(crate) backlog_bytes: u64,
-    /// When the oldest of those was appended. Most of them may have crossed the link before `appended_ms`.
+    /// When the link began to carry the oldest of those.
     pub(crate) backlog_since_ms: u64,
 }
 
@@ -33,9 +36,10 @@ pub(crate) struct CommitWindow {
     measured_ms: u64,
     /// The delays of the last small commits, newest first.
     small_delays_ms: [u64; 4],
-    committed_ms: u64,
-    /// The time until which the link is left to snapshots.
-    rest_until_ms: u64,
+    /// When the link began to carry the oldest uncommitted checkpoint.
+    sending_since_ms: u64,
+    /// When the log's share of the link will have carried all checkpoints, if snapshots need the rest.
+    shared_until_ms: u64,
 }
 
 /// The time that the log leaves to snapshots, in percent of its own. Snapshots yield the link to the log, but only they
@@ -52,36 +56,63 @@ impl CommitWindow {
         BACKLOG_DELAY_MS.max(3 * self.small_delays_ms.into_iter().min().unwrap_or(0))
     }
 
-    /// Records a commit. `tail_bytes` is the size of the log that the quorum keeps.
-    pub(crate) fn committed(&mut self, now_ms: u64, commit: Commit, tail_bytes: u64) {
+    /// Records a checkpoint behind `earlier_bytes` of uncommitted ones. `tail_bytes` is the size of the log that the
+    /// quorum keeps.
+    pub(crate) fn appended(
+        &mut self,
+        now_ms: u64,
+        bytes: u64,
+        earlier_bytes: u64,
+        tail_bytes: u64,
+    ) -> Commit {
+        if earlier_bytes == 0 {
+            self.sending_since_ms = now_ms;
+        }
+        if rest_percent(tail_bytes) > 0 {
+            let share_ms = bytes * self.target_ms() / self.share_bytes(now_ms, tail_bytes);
+            let latest_ms = now_ms + RECENT_TARGETS * self.target_ms();
+            self.shared_until_ms = (self.shared_until_ms.max(now_ms) + share_ms).min(latest_ms);
+        }
+        Commit { backlog_bytes: earlier_bytes + bytes, backlog_since_ms: self.sending_since_ms }
+    }
+
+    pub(crate) fn committed(&mut self, now_ms: u64, commit: Commit) {
         let delay_ms = now_ms.saturating_sub(commit.backlog_since_ms).max(1);
         if commit.backlog_bytes <= SMALL_BYTES {
             self.small_delays_ms.rotate_right(1);
             self.small_delays_ms[0] = delay_ms;
-        } else {
-            let began_ms = commit.appended_ms.max(self.committed_ms);
-            let share_ms = now_ms.saturating_sub(began_ms) * (100 + rest_percent(tail_bytes)) / 100;
-            self.rest_until_ms = (self.rest_until_ms.max(began_ms) + share_ms).min(now_ms + REST_MS_MAX);
         }
-        self.committed_ms = now_ms;
+        self.sending_since_ms = now_ms;
         let target_ms = self.target_ms();
         let bytes = (commit.backlog_bytes * target_ms / delay_ms).min(commit.backlog_bytes * GROWTH_MAX);
-        if bytes >= self.measured_bytes || delay_ms > target_ms || now_ms >= self.measured_ms + 2 * target_ms
-        {
+        let is_outdated = delay_ms > target_ms || now_ms >= self.measured_ms + BEST_TARGETS * target_ms;
+        if bytes >= self.measured_bytes || is_outdated {
             self.measured_bytes = bytes;
             self.measured_ms = now_ms;
         }
     }
 
     /// The bytes that may await their commit.
-    pub(crate) fn bytes(&self, now_ms: u64, tail_bytes: u64) -> u64 {
-        let is_recent = now_ms < self.measured_ms + 4 * self.target_ms();
+    pub(crate) fn bytes(&self, now_ms: u64) -> u64 {
+        let is_recent = now_ms < self.measured_ms + RECENT_TARGETS * self.target_ms();
         let measured_bytes = if is_recent { self.measured_bytes } else { 0 };
-        (measured_bytes * 100 / (100 + rest_percent(tail_bytes))).clamp(BACKLOG_BYTES_MIN, BACKLOG_BYTES_MAX)
+        measured_bytes.clamp(BACKLOG_BYTES_MIN, BACKLOG_BYTES_MAX)
     }
 
-    /// Whether the link is left to snapshots now.
-    pub(crate) const fn is_resting(&self, now_ms: u64) -> bool {
-        now_ms < self.rest_until_ms
+    /// The part of the window that snapshots leave to the log.
+    fn share_bytes(&self, now_ms: u64, tail_bytes: u64) -> u64 {
+        self.bytes(now_ms) * 100 / (100 + rest_percent(tail_bytes))
+    }
+
+    /// Estimates how much of the oldest uncommitted checkpoint, which has this size, has crossed the link. The backlog
+    /// thus shrinks steadily, and not in one step at each commit.
+    pub(crate) fn sent_bytes(&self, now_ms: u64, oldest_bytes: u64) -> u64 {
+        let elapsed_ms = now_ms.saturating_sub(self.sending_since_ms);
+        (self.bytes(now_ms).saturating_mul(elapsed_ms) / self.target_ms()).min(oldest_bytes)
+    }
+
+    /// The bytes by which the log is ahead of its share of the link.
+    pub(crate) fn ahead_bytes(&self, now_ms: u64, tail_bytes: u64) -> u64 {
+        self.shared_until_ms.saturating_sub(now_ms) * self.share_bytes(now_ms, tail_bytes) / self.target_ms()
     }
 }

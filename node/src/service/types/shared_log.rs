@@ -11,7 +11,7 @@ use std::sync::{OnceLock, Weak};
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use sustain_log::internal::quorum_tail_bytes;
+use sustain_log::internal::{TailSize, count_copies, quorum_tail};
 use sustain_log::{Leader, Reply, Request};
 use sustain_proto::{Held, NodeId, Term};
 use sustain_vmdriver::internal::is_test_switch_on;
@@ -96,8 +96,7 @@ fn now_ms() -> u64 {
 
 impl Pending {
     fn new(index: u64, ticket: u64, seq: u64) -> Self {
-        let appended_ms = now_ms();
-        let commit = Commit { appended_ms, backlog_bytes: 0, backlog_since_ms: appended_ms };
+        let commit = Commit { backlog_bytes: 0, backlog_since_ms: now_ms() };
         Self { index, ticket, seq, checkpoint_bytes: 0, snapshot_bytes: 0, commit }
     }
 }
@@ -111,7 +110,7 @@ struct State {
     pending: VecDeque<Pending>,
     window: CommitWindow,
     /// The size of the log that the quorum keeps, as of the last change. None while no quorum is connected.
-    tail_bytes: Option<u64>,
+    tail: Option<TailSize>,
     /// The number of the last snapshot whose restore point this leader has committed.
     committed_seq: u64,
     links: BTreeMap<NodeId, u64>,
@@ -244,7 +243,7 @@ impl SharedLog {
         state.last_index = state.leader.iter().map(Leader::last_index).fold(state.last_index, u64::max);
         (state.leader, state.epoch.0) = (leader, state.epoch.0 + 1);
         state.pending.clear();
-        state.tail_bytes = None;
+        state.tail = None;
         state.committed_seq = 0;
         state.links.clear();
         self.logged.store(0, SeqCst);
@@ -267,13 +266,16 @@ impl SharedLog {
     /// What awaits its commit. None without a leader whose quorum is connected.
     pub(crate) fn backlog(&self) -> Option<Backlog> {
         let state = self.state.lock();
-        let tail_bytes = state.tail_bytes?;
+        let tail = state.tail?;
+        let oldest_bytes = state.pending.front().map_or(0, |oldest| oldest.checkpoint_bytes);
         let now_ms = now_ms();
         Some(Backlog {
             checkpoint_bytes: state.pending.iter().map(|one| one.checkpoint_bytes).sum(),
             snapshot_bytes: state.pending.iter().map(|one| one.snapshot_bytes).sum(),
-            window_bytes: state.window.bytes(now_ms, tail_bytes),
-            is_resting: state.window.is_resting(now_ms),
+            window_bytes: state.window.bytes(now_ms),
+            sent_bytes: state.window.sent_bytes(now_ms, oldest_bytes),
+            ahead_bytes: state.window.ahead_bytes(now_ms, tail.bytes),
+            copied_bytes: tail.copied_bytes,
         })
     }
 
@@ -295,8 +297,7 @@ impl SharedLog {
     ) {
         let mut guard = self.state.lock();
         let is_current = is_current(&guard);
-        let State { leader: Some(leader), pending, committed_seq, window, tail_bytes, .. } = &mut *guard
-        else {
+        let State { leader: Some(leader), pending, committed_seq, window, tail, .. } = &mut *guard else {
             return;
         };
         if !is_current {
@@ -312,19 +313,20 @@ impl SharedLog {
                     added.snapshot_bytes += last.snapshot_bytes;
                 }
             }
-            added.commit.backlog_since_ms = pending.front().unwrap_or(&added).commit.appended_ms;
-            added.commit.backlog_bytes = pending.iter().chain([&added]).map(|one| one.checkpoint_bytes).sum();
+            let earlier_bytes = pending.iter().map(|one| one.checkpoint_bytes).sum();
+            let tail_bytes = tail.map_or(0, |tail| tail.bytes);
+            added.commit = window.appended(now_ms(), added.checkpoint_bytes, earlier_bytes, tail_bytes);
             self.logged.store(added.ticket, SeqCst);
             pending.push_back(added);
         }
         let (done, mut ticket) =
             (pending.iter().take_while(|one| one.index <= leader.committed()).count(), 0);
-        *tail_bytes = quorum_tail_bytes(leader);
+        *tail = quorum_tail(leader);
         // The delay behind a snapshot says nothing about the link's rate or its round trip.
         let is_measured = pending.iter().take(done).all(|one| one.snapshot_bytes == 0);
         for committed in pending.drain(..done) {
             if is_measured {
-                window.committed(now_ms(), committed.commit, tail_bytes.unwrap_or(0));
+                window.committed(now_ms(), committed.commit);
             }
             (ticket, *committed_seq) = (committed.ticket, committed.seq.max(*committed_seq));
         }
@@ -334,6 +336,13 @@ impl SharedLog {
         self.changed.send_replace(());
         if has_room_again {
             self.wake_vm();
+        }
+    }
+
+    /// Records the size of the pages that the next checkpoint copies.
+    pub(crate) fn count_copies(&self, bytes: u64) {
+        if let Some(leader) = &mut self.state.lock().leader {
+            count_copies(leader, bytes);
         }
     }
 

@@ -10,6 +10,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use sustain_log::internal::{add_reads, allow_copies, copied_bytes};
 use sustain_log::{Capture, CaptureError, Changes, CheckpointKey, Overlay};
 use sustain_proto::{Held, RegionName};
 use sustain_store::{PushReport, PushRequest, RegionSource, Store};
@@ -30,6 +31,7 @@ pub(super) struct Recorder {
 struct Sink<'a> {
     overlay: &'a Overlay,
     capture: Capture,
+    has_copies: bool,
     needs_snapshot: bool,
 }
 
@@ -44,19 +46,29 @@ impl SnapshotSink for Sink<'_> {
         self.needs_snapshot |= matches!(added, Err(CaptureError::NeedsSnapshot));
         Ok(added?)
     }
+
+    fn guest_reads(&mut self, name: &RegionName, source: &dyn RegionSource, ranges: &[Range<u64>]) {
+        if self.has_copies && !ranges.is_empty() {
+            add_reads(&mut self.capture, name, source, ranges);
+        }
+    }
 }
 
 impl Recorder {
     /// Takes a checkpoint and appends it to the log. Returns none if only a snapshot can commit the VM's changes.
+    /// With `has_copies`, the checkpoint may have log format 2.
     pub(super) fn checkpoint(
         &mut self,
         vm: &mut dyn Vm,
         log: &SharedLog,
         snapshot: Option<Held>,
+        has_copies: bool,
     ) -> Result<Option<SnapshotTimings>, Failure> {
         let Some((epoch, key)) = &self.log else { return Ok(None) };
         let (began, ticket) = (Instant::now(), log.begin());
-        let mut sink = Sink { overlay: &self.overlay, capture: Capture::default(), needs_snapshot: false };
+        allow_copies(&mut self.overlay, has_copies);
+        let mut sink =
+            Sink { overlay: &self.overlay, capture: Capture::default(), has_copies, needs_snapshot: false };
         let timings = vm.snapshot(SnapshotScope::Changes, &mut sink);
         let taken = match (timings, sink.needs_snapshot) {
             (_, true) => None,
@@ -69,6 +81,7 @@ impl Recorder {
             return Ok(None);
         };
         let bytes = payload.len() as u64;
+        log.count_copies(copied_bytes(&self.overlay));
         log.append(*epoch, ticket, payload, snapshot);
         snapshot.into_iter().for_each(|snapshot| self.overlay.mark(snapshot));
         let mut meter = log.meter.lock();

@@ -3,6 +3,8 @@
 //! A message is a length (u32, little endian) followed by JSON. Each request is answered before the next is read. All
 //! requests are idempotent, so they can be repeated if the server dies before replying.
 
+use std::ops::Range;
+
 use serde::{Deserialize, Serialize};
 
 use crate::limits::CONTROL_MESSAGE_BYTES_MAX;
@@ -41,6 +43,8 @@ pub(crate) enum Request {
     RationReads {
         bytes: Option<u64>,
     },
+    /// List the reads since the last such request. A repeat may lose the list, which is only a hint.
+    TakeReads,
     /// Shut down cleanly.
     Stop,
 }
@@ -55,6 +59,7 @@ pub(crate) enum Reply {
         active: u64,
     },
     Rationed(Traffic),
+    Reads(Vec<Range<u64>>),
     /// The layer is empty and remains active.
     Unwritten,
     /// Too many frozen layers are waiting to be folded.
@@ -70,7 +75,9 @@ pub(crate) enum Reply {
 pub(crate) struct Traffic {
     /// Bytes written or zeroed since the last freeze.
     pub(crate) dirty_bytes: u64,
-    /// Whether the previous ration of reads was used up.
+    /// The size of the reads that `TakeReads` would list.
+    pub(crate) read_bytes: u64,
+    /// Whether a read was waiting for a ration.
     pub(crate) wants_reads: bool,
 }
 

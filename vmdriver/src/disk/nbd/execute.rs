@@ -22,6 +22,7 @@ pub(crate) fn run(job: &Job, replies: &Replies, volume: &Volume, session: Sessio
         Err(error) => return refuse(job, replies, session, error),
         Ok(Action::Read { in_one_chunk }) => {
             volume.read_hold.admit(bytes);
+            volume.reads.lock().add(range);
             return if session.structured && !in_one_chunk {
                 read_in_chunks(job, replies, volume)
             } else {

@@ -93,8 +93,10 @@ fn answer(engine: &Arc<Engine>, request: Request) -> Reply {
         },
         Request::RationReads { bytes } => {
             let wants_reads = engine.volume().read_hold.renew(bytes);
-            Reply::Rationed(Traffic { dirty_bytes: engine.dirty_bytes(), wants_reads })
+            let read_bytes = engine.volume().reads.lock().bytes;
+            Reply::Rationed(Traffic { dirty_bytes: engine.dirty_bytes(), read_bytes, wants_reads })
         }
+        Request::TakeReads => Reply::Reads(std::mem::take(&mut *engine.volume().reads.lock()).ranges),
         Request::Hurry | Request::Drain => {
             engine.hurry(if request == Request::Drain { DRAIN_TIMEOUT } else { Duration::ZERO });
             Reply::Done

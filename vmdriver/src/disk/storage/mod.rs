@@ -9,6 +9,7 @@ pub(crate) mod layer;
 pub(crate) mod lazy;
 mod map;
 pub(crate) mod read_hold;
+pub(crate) mod read_list;
 pub(crate) mod read_timeout;
 pub(crate) mod reserve;
 pub(crate) mod stack;

@@ -3,6 +3,7 @@
 //! The node renews the ration every few milliseconds. A node that is late therefore delays the guest, and does not let
 //! it run ahead. A ration expires, so that the guest can still read while the node's thread is busy for long.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
 use parking_lot::{Condvar, Mutex};
@@ -19,17 +20,21 @@ struct Ration {
 pub(crate) struct ReadHold {
     ration: Mutex<Option<Ration>>,
     renewed: Condvar,
+    /// The number of waiting reads. It changes only while the ration is locked.
+    waiting: AtomicUsize,
 }
 
 impl ReadHold {
-    /// Admits large reads until they add up to this size, or without one all. Returns whether the previous ration was
-    /// used up.
+    /// Admits large reads until they add up to this size, or without one all. Returns whether a read was waiting.
     pub(crate) fn renew(&self, bytes: Option<u64>) -> bool {
         let ration =
             bytes.map(|left_bytes| Ration { left_bytes, expires: Instant::now() + READ_RATION_LIFETIME });
-        let previous = std::mem::replace(&mut *self.ration.lock(), ration);
-        self.renewed.notify_all();
-        previous.is_some_and(|previous| previous.left_bytes == 0)
+        let mut current = self.ration.lock();
+        *current = ration;
+        if bytes != Some(0) {
+            self.renewed.notify_all();
+        }
+        self.waiting.load(Ordering::Relaxed) > 0
     }
 
     /// Waits until a read of this size may proceed.
@@ -44,7 +49,9 @@ impl ReadHold {
                 return;
             }
             let expires = current.expires;
+            self.waiting.fetch_add(1, Ordering::Relaxed);
             self.renewed.wait_until(&mut ration, expires);
+            self.waiting.fetch_sub(1, Ordering::Relaxed);
         }
     }
 }
@@ -56,13 +63,18 @@ mod tests {
     #[test]
     fn only_large_reads_beyond_the_ration_wait_and_only_until_it_expires() {
         let hold = ReadHold::default();
-        hold.renew(Some(1));
-        hold.admit(HELD_READ_BYTES_MIN - 1);
+        let began = Instant::now();
         assert!(!hold.renew(Some(1)));
         hold.admit(HELD_READ_BYTES_MIN);
-        let began = Instant::now();
-        assert!(hold.renew(Some(0)));
-        hold.admit(HELD_READ_BYTES_MIN);
+        hold.admit(HELD_READ_BYTES_MIN - 1);
+        assert!(began.elapsed() < READ_RATION_LIFETIME);
+        std::thread::scope(|scope| {
+            let reader = scope.spawn(|| hold.admit(HELD_READ_BYTES_MIN));
+            while !hold.renew(Some(0)) {
+                assert!(!reader.is_finished());
+                std::thread::yield_now();
+            }
+        });
         assert!(began.elapsed() >= READ_RATION_LIFETIME);
     }
 }

@@ -12,11 +12,12 @@ use parking_lot::{Condvar, Mutex};
 use sustain_store::error_chain;
 
 use super::agent::{Agent, AgentError};
+use crate::driver::brakes::Brake;
 use crate::error::GuestError;
 use crate::limits::{
     CLOCK_AGENT_GRACE, CLOCK_ATTEMPTS_MAX, CLOCK_CHECK_INTERVAL, CLOCK_CHECK_INTERVAL_MIN,
     CLOCK_FAILURES_MAX, CLOCK_FREQUENT_PAUSES, CLOCK_LAG_MS, CLOCK_REST_FACTOR, CLOCK_RETRY_INTERVAL,
-    CLOCK_TOLERANCE_MS,
+    CLOCK_THROTTLED_REST_MAX, CLOCK_TOLERANCE_MS,
 };
 
 use correction::ClockError;
@@ -37,6 +38,10 @@ struct State {
     paused_at: Option<Instant>,
     /// The pauses since the last check.
     pauses: u32,
+    /// The guest has been throttled since the last correction.
+    was_throttled: bool,
+    /// The guest pauses for each reply, so that even a few clients would keep it busy with corrections.
+    is_synchronous: bool,
     has_agent: bool,
     /// When the guest began to boot, moved on by its pauses, until its agent appears.
     booted_at: Option<Instant>,
@@ -125,6 +130,13 @@ impl Clock {
         Ok(u64::try_from(guest_ms).unwrap_or(0))
     }
 
+    /// Rations the corrections of a guest that has a brake, as every synchronous one does.
+    pub(crate) fn note_brake(&self, brake: Brake) {
+        let mut state = self.state.lock();
+        state.was_throttled |= brake.is_tight;
+        state.is_synchronous = brake != Brake::default();
+    }
+
     /// Checks and corrects the clock until the VM ends.
     pub(super) fn maintain(&self, agent: &Agent) {
         let (mut check_at, mut correct_at) = (Instant::now(), Instant::now());
@@ -145,6 +157,7 @@ impl Clock {
                 corrected = corrected.and_then(|lag| self.correct(&mut connection, lag, 1));
                 // The pauses of a load that has just begun are few on average since the previous check.
                 was_frequent |= is_frequent(self.state.lock().pauses, checked_at.elapsed());
+                was_frequent |= self.state.lock().is_synchronous;
                 if was_frequent {
                     break;
                 }
@@ -153,7 +166,9 @@ impl Clock {
             let mut state = self.state.lock();
             // Frequent pauses would keep the guest busy with corrections, and add to the lag during each.
             let took = if was_frequent { checked_at.elapsed() } else { Duration::ZERO };
-            correct_at = Instant::now() + (took * CLOCK_REST_FACTOR).min(CLOCK_CHECK_INTERVAL);
+            let was_throttled = std::mem::take(&mut state.was_throttled);
+            let rest_max = if was_throttled { CLOCK_THROTTLED_REST_MAX } else { CLOCK_CHECK_INTERVAL };
+            correct_at = Instant::now() + (took * CLOCK_REST_FACTOR).min(rest_max);
             let tolerance_ms =
                 CLOCK_TOLERANCE_MS.saturating_add(took.as_millis().try_into().unwrap_or(i64::MAX));
             match corrected.and_then(|lag| lag.within(tolerance_ms)) {

@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::os::fd::OwnedFd;
 
 use sustain_store::{FileSource, RegionSource};
@@ -47,6 +48,10 @@ impl Tracker for KernelTracker {
 
     fn scan_paused(&mut self, written: &mut PageSet) -> io::Result<()> {
         self.pagemap.list(written)
+    }
+
+    fn peek(&mut self, within: &[Range<u64>], written: &mut PageSet) -> io::Result<()> {
+        self.pagemap.list_within(within, written)
     }
 
     fn source(&self) -> &dyn RegionSource {

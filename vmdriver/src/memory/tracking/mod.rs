@@ -15,6 +15,7 @@ mod preload;
 
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 
 use sustain_store::RegionSource;
 
@@ -39,6 +40,14 @@ pub(crate) trait Tracker: Send {
     /// As for [`Tracker::scan`].
     fn scan_paused(&mut self, written: &mut PageSet) -> io::Result<()> {
         self.scan(written)
+    }
+
+    /// Adds the written pages within these ranges to the set, and leaves them to be reported again.
+    ///
+    /// # Errors
+    /// If the scan fails, or if the tracker would have to read all of that memory.
+    fn peek(&mut self, _within: &[Range<u64>], _written: &mut PageSet) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
     }
 
     /// The source from which to read the pages that a scan reported.

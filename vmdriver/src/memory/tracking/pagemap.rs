@@ -162,6 +162,13 @@ impl Pagemap {
         })
     }
 
+    /// Like [`Pagemap::list`], but only for some ranges of the memory.
+    pub(crate) fn list_within(&mut self, ranges: &[Range<u64>], written: &mut PageSet) -> io::Result<()> {
+        // Any slice can walk all of the memory.
+        let Some(slice) = self.slices.first_mut() else { return Ok(()) };
+        ranges.iter().try_for_each(|range| slice.walk(range.clone(), 0, |found| written.insert(found)))
+    }
+
     /// Scans the first slice on this thread, and each other on its own.
     fn each_slice(
         &mut self,

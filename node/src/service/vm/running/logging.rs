@@ -5,6 +5,7 @@
 //! snapshot that the log does not name is later than all of its entries.
 
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use sustain_log::{CheckpointPace, Overlay};
 use sustain_proto::Held;
@@ -95,7 +96,7 @@ impl Running {
 
     /// A snapshot that began with `ticket` was read from the VM, in the time of this leader.
     pub(super) fn restart_log(&mut self, epoch: Option<Epoch>, ticket: u64, push: &PushReport) {
-        self.throttle.checkpoint_taken();
+        self.throttle.checkpoint_taken(self.clock.now_ms());
         let manifest = epoch.and_then(|_| self.settings.store.manifest(push.snapshot).ok());
         self.logging.recorder = epoch.zip(manifest).map(|(epoch, (manifest, _))| {
             let snapshot = Held { term: manifest.term, seq: manifest.seq };
@@ -178,11 +179,12 @@ impl Running {
     /// Takes a checkpoint. If the change does not fit into one, the VM is no longer logged.
     fn checkpoint(&mut self) {
         self.brake_for_checkpoint();
+        let has_copies = self.has_copies();
         let (begun, Some(recorder)) = (self.logging.created.elapsed(), &mut self.logging.recorder) else {
             return;
         };
-        let error = recorder.checkpoint(&mut *self.vm, &self.settings.signals.log, None).err();
-        self.throttle.checkpoint_taken();
+        let error = recorder.checkpoint(&mut *self.vm, &self.settings.signals.log, None, has_copies).err();
+        self.throttle.checkpoint_taken(self.clock.now_ms());
         self.logging.pace.taken(begun, self.logging.created.elapsed());
         let is_brief = error.as_ref().is_some_and(|error| is_busy(&**error));
         self.logging.has_failed = error.is_some() && !is_brief;
@@ -210,6 +212,23 @@ impl Running {
         None
     }
 
+    /// Does slow work on the store. If the VM is logged, the work gets a thread of its own and checkpoints continue.
+    pub(super) fn beside_checkpoints<T: Send>(&mut self, work: impl FnOnce() -> T + Send) -> io::Result<T> {
+        if !self.is_logged() || self.is_ending {
+            return Ok(work());
+        }
+        thread::scope(|scope| {
+            let worker = thread::Builder::new().name("store".to_owned()).spawn_scoped(scope, work)?;
+            while !worker.is_finished() {
+                if self.is_checkpoint_due() && self.is_logged() {
+                    self.checkpoint();
+                }
+                thread::sleep(limits::SAVING_POLL);
+            }
+            worker.join().map_err(|_| io::Error::other("its thread has failed"))
+        })
+    }
+
     /// Whether snapshots wait for packs of their parent. Checkpoints continue meanwhile.
     fn awaits_parent(&mut self, now_ms: u64) -> bool {
         match self.remainder() {
@@ -231,13 +250,14 @@ impl Running {
         // Published before the pause, because work from now on may miss this snapshot.
         self.publish_next(snapshot.seq.saturating_add(1));
         self.brake_for_checkpoint();
+        let has_copies = self.has_copies();
         let Some(recorder) = &mut self.logging.recorder else { return Ok(false) };
-        let Some(timings) = recorder.checkpoint(&mut *self.vm, &log, Some(snapshot))? else {
+        let Some(timings) = recorder.checkpoint(&mut *self.vm, &log, Some(snapshot), has_copies)? else {
             return Ok(false);
         };
         // The log now names this number, so no other state may get it, even if the snapshot fails.
         self.seq = snapshot.seq;
-        self.throttle.checkpoint_taken();
+        self.throttle.checkpoint_taken(self.clock.now_ms());
         self.logging.has_failed = false;
         let (resumed_at, captured_ms) = (super::resumed_at(&timings), self.clock.now_ms());
         let push =

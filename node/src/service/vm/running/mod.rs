@@ -597,8 +597,11 @@ impl Running {
     }
 
     /// How far the generation has grown. If the store cannot tell, only the number of deltas counts.
-    fn growth(&self) -> Option<Growth> {
-        let growth = self.settings.store.growth(&self.settings.service, &self.rebase_options(None));
+    fn growth(&mut self) -> Option<Growth> {
+        let store = self.settings.store.clone();
+        let service = self.settings.service.clone();
+        let options = self.rebase_options(None);
+        let growth = self.beside_checkpoints(|| store.growth(&service, &options)).ok()?;
         growth
             .inspect_err(|error| tracing::debug!(error = error_chain(error), "cannot measure the generation"))
             .ok()
@@ -612,8 +615,11 @@ impl Running {
         let estimate = self.settings.store.rebase_estimate(&self.settings.service).unwrap_or_default();
         let pays = self.settings.rebases_early
             && self.generation.pays(estimate.overhead_bytes, estimate.write_bytes);
-        (pays || estimate.is_required) && self.generation.may_rebase()
-            || self.generation.is_due(self.growth().as_ref())
+        if (pays || estimate.is_required) && self.generation.may_rebase() {
+            return true;
+        }
+        let growth = self.growth();
+        self.generation.is_due(growth.as_ref())
     }
 
     fn rebase_options(&self, promote: Option<SnapshotId>) -> RebaseOptions {
@@ -664,7 +670,11 @@ impl Running {
         // Only this thread pushes for the VM, so there is nothing to wait for. The commit also rewrites the snapshots
         // of a rival primary, and may never catch up with them, so stepping down must be able to interrupt it.
         let interrupt = Cancel(self.settings.interrupted.clone());
-        match outcome.and_then(|prepared| prepared.commit_with(Duration::ZERO, &interrupt)) {
+        let committed = match self.beside_checkpoints(|| outcome?.commit_with(Duration::ZERO, &interrupt)) {
+            Ok(committed) => committed,
+            Err(error) => return self.rebase_failed(&error, reports),
+        };
+        match committed {
             Err(RebaseError::Cancelled) => {}
             Ok(report) => {
                 let renamed = |old: SnapshotId| {
@@ -677,7 +687,8 @@ impl Running {
                 self.parent = parent.or(self.parent);
                 self.check_log_key();
                 let following = deltas_of(self.parent, &known_snapshots(&self.settings));
-                self.generation.rebased(following, self.growth().map_or(0, |growth| growth.delta_bytes));
+                let delta_bytes = self.growth().map_or(0, |growth| growth.delta_bytes);
+                self.generation.rebased(following, delta_bytes);
                 let newest = self.parent.unwrap_or(report.base);
                 let (dropped, staging) = (report.dropped.len(), rebase.staging());
                 reports.push(VmReport::Rebased { base: report.base, newest, dropped, staging });

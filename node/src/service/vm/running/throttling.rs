@@ -4,10 +4,12 @@
 use sustain_log::internal::{encoded_bytes, unsaved_chunks};
 use sustain_log::limits::UNSAVED_CHUNKS_MAX;
 use sustain_store::error_chain;
+use sustain_store::internal::has_log_format_2;
 use sustain_vmdriver::{OutputHold, REGION_RAM};
 
 use super::{Activity, Running};
-use crate::logic::throttle::{Load, ThrottleCause};
+use crate::limits::COPIED_BYTES_MAX;
+use crate::logic::throttle::{Load, Sampling, ThrottleCause};
 
 /// The pauses of a guest with outbound access while it boots. No frame leaves before its image and the changes of its
 /// boot are on a majority of the voters, and a guest that ran meanwhile would give up on its first downloads. Its
@@ -58,6 +60,12 @@ impl Running {
         }
     }
 
+    /// Whether the next checkpoint may encode pages as copies of others.
+    pub(super) fn has_copies(&self) -> bool {
+        has_log_format_2(&self.settings.store)
+            && self.log().backlog().is_none_or(|backlog| backlog.copied_bytes < COPIED_BYTES_MAX)
+    }
+
     /// What awaits replication. None unless checkpoints can carry the guest's changes to a quorum.
     fn load(&mut self) -> Option<Load> {
         if !self.takes_checkpoints() || self.activity != Activity::On || self.stays_paused {
@@ -66,15 +74,14 @@ impl Running {
         let backlog = self.log().backlog()?;
         let overlay = &self.logging.recorder.as_ref()?.overlay;
         let awaits_saving = self.logging.is_saving() && unsaved_chunks(overlay) >= UNSAVED_CHUNKS_MAX * 3 / 4;
-        Some(Load { backlog, awaits_saving, work: self.vm.brakes()?.look() })
+        Some(Load { backlog, awaits_saving, has_copies: self.has_copies(), work: self.vm.brakes()?.look() })
     }
 
     /// The size that the changed memory would have in a checkpoint, judging by a sample.
-    fn sample_memory(&mut self) -> Option<u64> {
-        let sample = self.vm.brakes()?.sample()?;
+    fn sample_memory(&mut self, sampling: Sampling) -> Option<u64> {
+        let sample = self.vm.brakes()?.sample(sampling == Sampling::Scan)?;
         let overlay = &self.logging.recorder.as_ref()?.overlay;
-        let sampled_pages = sample.pages.len().max(1) as u64;
-        Some(encoded_bytes(overlay, REGION_RAM, sample.pages) as u64 * sample.written_pages / sampled_pages)
+        Some(encoded_bytes(overlay, REGION_RAM, sample.pages) as u64 * sample.weight)
     }
 
     /// Keeps a throttled guest from running ahead while this thread takes a checkpoint.
@@ -96,9 +103,11 @@ impl Running {
         if load.is_some_and(|load| load.work.has_reset) {
             self.begin_boot();
         }
-        if let Some(load) = load.filter(|load| self.throttle.wants_sample(now_ms, load)) {
-            let bytes = self.sample_memory().unwrap_or(load.work.memory_bytes);
-            self.throttle.sampled(&load, bytes);
+        if let Some(load) = &load {
+            if let Some(sampling) = self.throttle.sampling(now_ms, load) {
+                let bytes = self.sample_memory(sampling).unwrap_or(load.work.memory_bytes);
+                self.throttle.sampled(sampling, load, bytes);
+            }
         }
         let decision = self.throttle.decide(now_ms, load);
         if let Some(brakes) = self.vm.brakes() {

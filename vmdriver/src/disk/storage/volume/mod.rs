@@ -10,6 +10,7 @@ use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 
 use super::base::Base;
 use super::read_hold::ReadHold;
+use super::read_list::ReadList;
 use super::stack::Stack;
 use super::view::{Location, View};
 
@@ -37,13 +38,22 @@ pub(crate) struct Volume {
     stripes: Vec<Mutex<()>>,
     syncs: bool,
     pub(crate) read_hold: ReadHold,
+    pub(crate) reads: Mutex<ReadList>,
 }
 
 impl Volume {
     /// Creates a volume. With `syncs`, a flush syncs to stable storage.
     pub(crate) fn new(bytes: u64, stack: Stack, base: Base, syncs: bool) -> Self {
         let stripes = (0..STRIPES).map(|_| Mutex::new(())).collect();
-        Self { bytes, stack: RwLock::new(stack), base, stripes, syncs, read_hold: ReadHold::default() }
+        Self {
+            bytes,
+            stack: RwLock::new(stack),
+            base,
+            stripes,
+            syncs,
+            read_hold: ReadHold::default(),
+            reads: Mutex::default(),
+        }
     }
 
     pub(crate) fn bytes(&self) -> u64 {

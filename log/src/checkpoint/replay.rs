@@ -1,0 +1,171 @@
+//! Applies the checkpoints of a log to an overlay. The [codec](super::codec) describes their encoding.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+
+use sustain_proto::limits::CHUNK_BYTES;
+use sustain_proto::{KeyId, RegionName};
+use sustain_seal::NONCE_BYTES;
+
+use super::capture::{CHUNK_PAGES, PAGE};
+use super::codec::{CONTEXT, CheckpointKey, Table, TableRegion, is_source, page_of, resize, xor};
+use super::copies::Copies;
+use super::overlay::{CHUNK, Chunk, Overlay, RegionState};
+use super::page_index::Place;
+use crate::entry::{Entry, hash_of};
+use crate::limits::{CHECKPOINT_2_BYTES_MAX, PAGE_BYTES, PLAIN_BYTES_MAX, SMALL_REGION_BYTES_MAX};
+
+/// What a replay needs from the store.
+pub trait Base {
+    /// Reads a chunk of the restored snapshot into the start of a buffer of zeros.
+    ///
+    /// # Errors
+    /// If it is unavailable.
+    fn read_chunk(&mut self, region: &RegionName, position: u64, buffer: &mut [u8]) -> io::Result<()>;
+
+    /// The key with this id, if this node has it.
+    fn key(&mut self, id: KeyId) -> Option<&CheckpointKey>;
+}
+
+/// Why an entry cannot be replayed. The overlay is unusable afterwards.
+#[derive(Debug, thiserror::Error)]
+pub enum ReplayError {
+    /// This node lacks its key.
+    #[error("a checkpoint is encrypted with key {0}, which this node lacks")]
+    Key(KeyId),
+    /// It is damaged, or does not continue the state.
+    #[error("a checkpoint is invalid: {0}")]
+    Invalid(&'static str),
+    /// The snapshot cannot be read.
+    #[error("cannot read the snapshot that the checkpoints change")]
+    Base(#[from] io::Error),
+}
+
+impl Overlay {
+    /// Applies the next entry of a log.
+    ///
+    /// # Errors
+    /// If it cannot be decrypted, or does not continue this state.
+    pub fn replay(&mut self, entry: &Entry, base: &mut dyn Base) -> Result<(), ReplayError> {
+        if !entry.payload().is_empty() {
+            self.replay_plain(&decrypt(entry.payload(), base)?, base)?;
+            self.tail_bytes += entry.weight();
+        }
+        entry.header().snapshot.into_iter().for_each(|snapshot| self.mark(snapshot));
+        Ok(())
+    }
+
+    pub(crate) fn replay_plain(&mut self, plain: &[u8], base: &mut dyn Base) -> Result<(), ReplayError> {
+        let invalid = ReplayError::Invalid;
+        let (table, data): (Table, _) = postcard::take_from_bytes(plain).map_err(|_| invalid("its table"))?;
+        let pages_bytes: usize = table.regions.iter().map(|region| region.pages.len() * PAGE_BYTES).sum();
+        let (copies, data): (Copies, _) = if data.len() < pages_bytes {
+            postcard::take_from_bytes(data).map_err(|_| invalid("its list of copies"))?
+        } else {
+            (Copies::default(), data)
+        };
+        if pages_bytes > CHECKPOINT_2_BYTES_MAX || data.len() + copies.bytes() != pages_bytes {
+            return Err(invalid("its length"));
+        }
+        self.count += 1;
+        // A replay does not report its changes to the index.
+        self.index = None;
+        let mut contents = Vec::with_capacity(pages_bytes);
+        let mut data = data.chunks_exact(PAGE_BYTES);
+        let mut sources = copies.sources();
+        let mut copied = [0; PAGE_BYTES];
+        for TableRegion { name, bytes, pages } in &table.regions {
+            let region = region_named(&mut self.regions, name)?;
+            let is_resized = *bytes != region.bytes;
+            if is_resized && region.bytes.max(*bytes) > SMALL_REGION_BYTES_MAX {
+                return Err(invalid("it resizes a large region"));
+            }
+            let mut page = 0_u64;
+            for code in pages {
+                page = page.saturating_add(code / 2);
+                if page / CHUNK_PAGES >= bytes.div_ceil(CHUNK) {
+                    return Err(invalid("a page is beyond its region"));
+                }
+                let encoded = if let Some(source) = sources.next().flatten() {
+                    self.read_source(source, base, &mut copied)?;
+                    &copied
+                } else {
+                    data.next().ok_or(invalid("its list of copies"))?
+                };
+                let chunk = load(region_named(&mut self.regions, name)?, name, page / CHUNK_PAGES, base)?;
+                chunk.changed = self.count;
+                let target = page_of(Arc::make_mut(&mut chunk.bytes).as_mut_slice(), page);
+                if code % 2 == 1 {
+                    xor(target, encoded)
+                } else {
+                    target.copy_from_slice(encoded)
+                }
+                contents.extend_from_slice(target);
+            }
+            if is_resized {
+                let region = region_named(&mut self.regions, name)?;
+                (0..bytes.div_ceil(CHUNK))
+                    .try_for_each(|position| load(region, name, position, base).map(drop))?;
+                resize(region, *bytes, self.count);
+            }
+        }
+        self.link = hash_of(&(self.link, &table.regions), &contents);
+        if self.link == table.digest {
+            Ok(())
+        } else {
+            Err(invalid("it does not continue the restored state"))
+        }
+    }
+
+    /// Reads the present contents of a page that a checkpoint copies.
+    fn read_source(&mut self, place: Place, base: &mut dyn Base, page: &mut [u8]) -> Result<(), ReplayError> {
+        match self.regions.iter_mut().nth(place.region) {
+            Some((name, region)) if is_source(region.bytes, place.page) => {
+                let chunk = load(region, name, place.page / CHUNK_PAGES, base)?;
+                page.copy_from_slice(
+                    &chunk.bytes[(place.page % CHUNK_PAGES * PAGE) as usize..][..PAGE_BYTES],
+                );
+                Ok(())
+            }
+            _ => Err(ReplayError::Invalid("it copies a page that cannot be a source")),
+        }
+    }
+}
+
+fn region_named<'a>(
+    regions: &'a mut BTreeMap<RegionName, RegionState>,
+    name: &RegionName,
+) -> Result<&'a mut RegionState, ReplayError> {
+    regions.get_mut(name).ok_or(ReplayError::Invalid("it changes an unknown region"))
+}
+
+/// The overlay's chunk, which is read from the snapshot at its first change.
+fn load<'a>(
+    region: &'a mut RegionState,
+    name: &RegionName,
+    position: u64,
+    base: &mut dyn Base,
+) -> io::Result<&'a mut Chunk> {
+    Ok(match region.chunks.entry(position) {
+        std::collections::btree_map::Entry::Occupied(chunk) => chunk.into_mut(),
+        std::collections::btree_map::Entry::Vacant(place) => {
+            let mut bytes = vec![0; CHUNK_BYTES];
+            if position < region.bytes.div_ceil(CHUNK) {
+                base.read_chunk(name, position, &mut bytes)?;
+            }
+            place.insert(Chunk { bytes: Arc::new(bytes), changed: 0 })
+        }
+    })
+}
+
+pub(crate) fn decrypt(payload: &[u8], base: &mut dyn Base) -> Result<Vec<u8>, ReplayError> {
+    let ((id, nonce), body): ((KeyId, [u8; NONCE_BYTES]), _) =
+        postcard::take_from_bytes(payload).map_err(|_| ReplayError::Invalid("it is too short"))?;
+    let (key, mut body) = (base.key(id).ok_or(ReplayError::Key(id))?, body.to_vec());
+    key.cipher.open(nonce, CONTEXT, &mut body).map_err(ReplayError::Invalid)?;
+    let bytes = zstd::zstd_safe::get_frame_content_size(&body).ok().flatten();
+    let bytes = bytes.filter(|bytes| *bytes <= PLAIN_BYTES_MAX as u64);
+    let plain = bytes.and_then(|bytes| zstd::bulk::decompress(&body, bytes as usize).ok());
+    plain.ok_or(ReplayError::Invalid("it cannot be decompressed"))
+}

@@ -1,0 +1,212 @@
+//! Checkpoints of log format 2, against a guest that moves pages between its memory and its disk.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use super::checkpoints::{Bytes, Regions, Stored, apply, entry, key, name, overlay, replay};
+use super::simulated_disk::Random;
+use super::snapshot;
+use crate::checkpoint::capture::Capture;
+use crate::checkpoint::overlay::Overlay;
+use crate::checkpoint::replay::{ReplayError, decrypt};
+use crate::entry::Entry;
+use crate::limits::{CHECKPOINT_BYTES_MAX, PAGE_BYTES, SMALL_REGION_BYTES_MAX};
+
+const REGIONS: [&str; 2] = ["disk", "ram"];
+const LARGE_BYTES: usize = SMALL_REGION_BYTES_MAX as usize + PAGE_BYTES;
+
+/// The pages of each region that the guest uses. The disk has data in all of them.
+const USED_PAGES: usize = 40;
+
+type Page = (&'static str, usize);
+
+struct Guest {
+    random: Random,
+    regions: Regions,
+    written: BTreeMap<&'static str, Vec<Range<u64>>>,
+    read: Vec<Range<u64>>,
+    overlay: Overlay,
+    /// The last snapshot with its number, and the entries after it.
+    base: Regions,
+    seq: u64,
+    entries: Vec<Entry>,
+}
+
+fn bytes_of(page: usize) -> Range<u64> {
+    (page * PAGE_BYTES) as u64..((page + 1) * PAGE_BYTES) as u64
+}
+
+impl Guest {
+    fn new(seed: u64, region_bytes: usize) -> Self {
+        let mut regions = Regions::from(REGIONS.map(|region| (name(region), vec![0; region_bytes])));
+        let data = &mut regions.get_mut(&name("disk")).unwrap()[..USED_PAGES * PAGE_BYTES];
+        blake3::Hasher::new().finalize_xof().fill(data);
+        let mut overlay = overlay(0, &regions);
+        overlay.allow_copies(true);
+        Self {
+            random: Random::new(seed),
+            base: regions.clone(),
+            regions,
+            written: BTreeMap::new(),
+            read: Vec::new(),
+            overlay,
+            seq: 0,
+            entries: Vec::new(),
+        }
+    }
+
+    fn write(&mut self, (region, page): Page, bytes: &[u8]) {
+        self.regions.get_mut(&name(region)).unwrap()[page * PAGE_BYTES..][..bytes.len()]
+            .copy_from_slice(bytes);
+        self.written.entry(region).or_default().push(bytes_of(page));
+    }
+
+    fn write_noise(&mut self, page: Page, bytes: usize) {
+        let noise: Vec<u8> = (0..bytes).map(|_| self.random.below(256) as u8).collect();
+        self.write(page, &noise);
+    }
+
+    fn copy(&mut self, (region, page): Page, to: Page) {
+        if region == "disk" {
+            self.read.push(bytes_of(page));
+        }
+        let contents = self.regions[&name(region)][page * PAGE_BYTES..][..PAGE_BYTES].to_vec();
+        self.write(to, &contents);
+    }
+
+    fn any_page(&mut self) -> Page {
+        (REGIONS[self.random.below(2) as usize], self.random.below(USED_PAGES as u64) as usize)
+    }
+
+    /// Takes a checkpoint, and returns its size.
+    fn checkpoint(&mut self) -> usize {
+        let mut capture = Capture::default();
+        for region in REGIONS {
+            let changed = self.written.remove(region).unwrap_or_default();
+            capture
+                .add(&self.overlay, &name(region), &Bytes(&self.regions[&name(region)]), Some(&changed))
+                .unwrap();
+        }
+        capture.add_reads(
+            &name("disk"),
+            &Bytes(&self.regions[&name("disk")]),
+            &std::mem::take(&mut self.read),
+        );
+        let payload = self.overlay.commit(capture, &key(1, 1)).unwrap();
+        let bytes = payload.len();
+        self.entries.push(entry(payload, None));
+        bytes
+    }
+
+    /// Requires that a replay yields the guest's state.
+    fn replayed(&self) -> Overlay {
+        let replayed = replay(self.seq, &self.base, &self.entries, key(1, 1)).unwrap();
+        assert!(apply(&self.base, &replayed.changes()) == self.regions);
+        replayed
+    }
+
+    /// Stores a snapshot, after which sources must come from that and not from the log.
+    fn save(&mut self) {
+        self.replayed();
+        self.seq += 1;
+        self.base = apply(&self.base, &self.overlay.changes());
+        self.entries.clear();
+        self.overlay.mark(snapshot(self.seq));
+        self.overlay.cached_chunks_max = self.random.below(6) as usize;
+        self.overlay.saved(self.overlay.changes());
+    }
+}
+
+#[test]
+fn a_replay_is_exact_however_sources_are_overwritten_or_trimmed() {
+    for seed in 0..12 {
+        let mut guest = Guest::new(seed, LARGE_BYTES);
+        let mut copied_bytes = 0;
+        for _ in 0..40 {
+            for _ in 0..guest.random.below(40) {
+                let from = guest.any_page();
+                let to = guest.any_page();
+                match guest.random.below(8) {
+                    0 => guest.write(to, &[0; PAGE_BYTES]),
+                    1 => guest.write_noise(to, 3),
+                    2 => guest.write_noise(to, 900),
+                    3 => guest.write_noise(to, PAGE_BYTES),
+                    _ => guest.copy(from, to),
+                }
+            }
+            guest.checkpoint();
+            copied_bytes += guest.overlay.copied_bytes;
+            match guest.random.below(16) {
+                0 => guest.overlay = guest.replayed(),
+                1 | 2 => guest.save(),
+                _ => {}
+            }
+            guest.overlay.allow_copies(guest.random.below(16) > 0);
+        }
+        guest.replayed();
+        assert!(copied_bytes > 100 * PAGE_BYTES, "seed {seed}: {copied_bytes}");
+    }
+}
+
+#[test]
+fn reading_a_file_and_writing_one_back_cost_almost_nothing_but_only_in_format_2() {
+    for has_copies in [false, true] {
+        let mut guest = Guest::new(0, LARGE_BYTES);
+        guest.overlay.allow_copies(has_copies);
+        (0..USED_PAGES).for_each(|page| guest.copy(("disk", page), ("ram", page)));
+        let read = guest.checkpoint();
+        (0..USED_PAGES).for_each(|page| guest.write_noise(("ram", page), PAGE_BYTES));
+        guest.checkpoint();
+        guest.save();
+        (0..USED_PAGES).for_each(|page| guest.copy(("ram", page), ("disk", page)));
+        let written = guest.checkpoint();
+        guest.replayed();
+        let expected = if has_copies { 0..300 } else { USED_PAGES * PAGE_BYTES..usize::MAX };
+        assert!(expected.contains(&read) && expected.contains(&written), "{read} and {written} bytes");
+    }
+}
+
+#[test]
+fn a_checkpoint_takes_more_copies_than_format_1_has_room_for() {
+    let mut guest = Guest::new(0, 2 * CHECKPOINT_BYTES_MAX);
+    for page in 0..2 * CHECKPOINT_BYTES_MAX / PAGE_BYTES {
+        guest.copy(("disk", page % USED_PAGES), ("ram", page));
+    }
+    assert!(guest.checkpoint() < PAGE_BYTES);
+    guest.replayed();
+}
+
+/// A guest with one checkpoint, in which two copies surround another page.
+fn with_two_copies() -> Guest {
+    let mut guest = Guest::new(0, LARGE_BYTES);
+    guest.copy(("disk", 20), ("ram", 1));
+    guest.write(("ram", 2), b"text");
+    guest.copy(("disk", 3), ("ram", 30));
+    guest.checkpoint();
+    guest
+}
+
+#[test]
+fn a_wrong_source_or_a_damaged_list_is_an_error() {
+    let Guest { mut base, entries, .. } = with_two_copies();
+    let mut stored = Stored(&base, key(1, 1));
+    let plain = decrypt(entries[0].payload(), &mut stored).unwrap();
+    for bit in 0..8 * (plain.len() - PAGE_BYTES) {
+        let mut damaged = plain.clone();
+        damaged[bit / 8] ^= 1 << (bit % 8);
+        assert!(overlay(0, &base).replay_plain(&damaged, &mut stored).is_err(), "bit {bit}");
+    }
+    base.get_mut(&name("disk")).unwrap()[3 * PAGE_BYTES] ^= 1;
+    assert!(matches!(replay(0, &base, &entries, key(1, 1)), Err(ReplayError::Invalid(_))));
+}
+
+/// The payload is only replayed, because another version of zstd may compress differently.
+#[test]
+fn copies_are_frozen() {
+    let mut guest = with_two_copies();
+    let payload =
+        super::frozen::samples("checkpoint-copies", &[guest.entries[0].payload().to_vec()]).remove(0);
+    assert!(payload.len() < PAGE_BYTES);
+    guest.entries = vec![entry(payload, None)];
+    guest.replayed();
+}
