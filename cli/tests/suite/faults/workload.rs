@@ -81,12 +81,26 @@ impl Postgres {
     }
 }
 
+/// Copies the database guest's disk into a directory, and turns off page table isolation and address randomisation.
+/// Under emulation those make a message take Postfix seconds, which would hide the delays that the checkers judge.
+fn copy_for_emulation(disk: &Path, directory: &Path) -> PathBuf {
+    let script = r#"mkdir -p "$1" && cp --sparse=always "$0" "$1/disk.raw" && cd "$1"
+        root='disk.raw?offset=1048576'
+        debugfs -R 'cat /boot/grub/grub.cfg' "$root" | sed '/^linux /s/$/ mitigations=off norandmaps/' > grub.cfg
+        printf 'cd /boot/grub\nrm grub.cfg\nwrite grub.cfg grub.cfg\n' | debugfs -w -f - "$root"
+        debugfs -R 'cat /boot/grub/grub.cfg' "$root" | grep norandmaps"#;
+    sustain_testkit::process::output(Command::new("sh").args(["-ec", script]).arg(disk).arg(directory))
+        .unwrap();
+    directory.join("disk.raw")
+}
+
 impl Workload for Postgres {
-    fn define(&self, add: &mut Command, _folder: &Path) {
+    fn define(&self, add: &mut Command, directory: &Path) {
         let default = Path::new(REPOSITORY).join("target/guest-db");
         let disk = std::env::var_os("SUSTAIN_GUEST_DB_DIR").map_or(default, PathBuf::from).join("disk.raw");
         assert!(disk.exists(), "{} is missing: run `make guest-db`", disk.display());
-        add.args(["--forward", "5432", "--forward", "8080:80", "--forward", "2525:25", "--disk"]).arg(disk);
+        add.args(["--forward", "5432", "--forward", "8080:80", "--forward", "2525:25", "--disk"]);
+        add.arg(copy_for_emulation(&disk, directory));
     }
 
     fn recovery_timeout(&self) -> Duration {

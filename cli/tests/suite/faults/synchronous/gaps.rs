@@ -32,6 +32,14 @@ impl Gaps {
         self.longest.clear();
     }
 
+    /// Excuses all waiting until now.
+    pub(super) fn restart(&mut self, now: Instant) {
+        self.longest.clear();
+        for began in self.began.values_mut() {
+            *began = now.max(*began);
+        }
+    }
+
     pub(super) fn set_away(&mut self, nodes: &[u8]) {
         self.away.extend(nodes);
     }

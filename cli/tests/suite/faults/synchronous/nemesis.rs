@@ -1,6 +1,6 @@
 //! The faults of synchronous mode, each with the reaction that it requires. The trial repairs them afterwards.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::process::Pid;
 
@@ -12,12 +12,15 @@ use crate::faults::testbed::{SERVICE, ensure, name, retry};
 /// How long the control waits for an isolated primary to acknowledge writes.
 const UNGATED_TIMEOUT: Duration = Duration::from_secs(8);
 
+/// How long the emulated guest may take to shut down and boot.
+const REBOOT_TIMEOUT: Duration = Duration::from_secs(300);
+
 /// The bounds on a client's gap. `docs/design/fault-testing.md` gives their reasons.
 pub(super) const UNNOTICED: Duration = Duration::from_secs(2);
 pub(super) const HANDOVER: Duration = Duration::from_secs(5);
 pub(super) const FAILOVER: Duration = Duration::from_secs(15);
 pub(super) const SLOW_FAILOVER: Duration = Duration::from_secs(20);
-/// For faults that leave no quorum or no guest until the checker repairs them.
+/// For faults that leave no quorum until the checker repairs them.
 pub(super) const OUTAGE: Duration = Duration::from_secs(120);
 
 /// The scenarios in which a fault is injected.
@@ -119,15 +122,7 @@ pub(super) const FAULTS: [Fault; 17] = [
         kill_when_safe(trial, primary)?;
         trial.expect_service(&[first, second])
     }),
-    lan("reboot", OUTAGE, |trial, [primary, first, second]| {
-        let boot_id = || trial.bed.shell(first, "cat /proc/sys/kernel/random/boot_id");
-        let before = boot_id()?;
-        trial.connections().set_away(&[primary, first, second]);
-        trial
-            .bed
-            .shell(first, "systemd-run --on-active=1 --timer-property=AccuracySec=1s systemctl reboot")?;
-        trial.bed.wait("the reboot", || ensure(boot_id()? != before, || "it has not happened".into()))
-    }),
+    lan("reboot", FAILOVER, reboot),
     lan("wipe", OUTAGE, wipe),
     everywhere("no-quorum", OUTAGE, |trial, [primary, first, second]| {
         trial.set_away(&[primary]);
@@ -147,6 +142,27 @@ fn freeze(trial: &mut Trial, [target, rest @ ..]: [u8; 3]) -> Result<(), String>
         Frozen::new(Pid::from_child(trial.bed.cluster.nodes[usize::from(target)].as_ref().unwrap()));
     trial.bed.note(&format!("  froze {}", name(target)));
     trial.expect_service(&rest)
+}
+
+/// Reboots the guest. Its boot takes minutes under emulation, so gaps count from when its servers listen again. The
+/// checker learns that through `snapctl exec`, which does not wait for replication.
+fn reboot(trial: &mut Trial, [primary, first, second]: [u8; 3]) -> Result<(), String> {
+    let boot_id = "/proc/sys/kernel/random/boot_id";
+    let before = trial.bed.shell(first, &format!("cat {boot_id}"))?;
+    trial.connections().set_away(&[primary, first, second]);
+    trial.bed.shell(first, "systemd-run --on-active=1 --timer-property=AccuracySec=1s systemctl reboot")?;
+    let is_up = format!(
+        "[[ $(< {boot_id}) != {} ]]; until [[ $(< /var/lib/postgresql/*/main/postmaster.pid) == *ready* ]] \
+         && : < /dev/tcp/127.0.0.1/25; do sleep 1; done",
+        before.trim()
+    );
+    retry(REBOOT_TIMEOUT, "the guest's servers", || {
+        trial.observe(3);
+        trial.bed.shell(first, &is_up)
+    })?;
+    trial.bed.note("  the guest's servers listen again");
+    trial.gaps().restart(Instant::now());
+    Ok(())
 }
 
 /// Leaves a stale voter and a wiped one. They are a majority, but only the killed primary has the newest writes.

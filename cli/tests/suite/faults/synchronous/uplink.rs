@@ -33,11 +33,7 @@ const fn work(name: &'static str, gap_max: Duration, inject: Inject) -> Fault {
 }
 
 pub(super) const FAULTS: [Fault; 10] = [
-    work("bulk-read", UNNOTICED, |trial, nodes| {
-        // The kernel and its initramfs are compressed, and nothing else reads them.
-        let script = "dd if=$(ls /boot/initrd.img-* | head -n 1) of=/dev/null bs=1M count=10";
-        fill_uplink(trial, nodes[0], 10, |trial| trial.bed.shell(nodes[0], script).map(drop))
-    }),
+    work("bulk-read", UNNOTICED, |trial, nodes| bulk_read(trial, nodes[0])),
     work("bulk-write", UNNOTICED, |trial, nodes| {
         let script = "dd if=/dev/urandom of=/var/tmp/bulk bs=1M count=16 conv=fsync; rm /var/tmp/bulk";
         fill_uplink(trial, nodes[0], MEGABITS, |trial| trial.bed.shell(nodes[0], script).map(drop))
@@ -158,6 +154,19 @@ fn fill_uplink(
     trial.uplink_used = Some(used);
     ensure(used >= USED_MIN, || format!("the work used only {used} % of the uplink"))?;
     ensure(is_reported, || "the status never said that the guest is throttled".into())
+}
+
+/// Reads the kernel and its initramfs, which are compressed and which nothing else reads. Checkpoints name those blocks
+/// instead of sending them, so the read must be faster than the link. Clients are judged while snapshots carry them.
+fn bulk_read(trial: &mut Trial, primary: u8) -> Result<(), String> {
+    trial.bed.network().limit_upload(primary, 10);
+    let began = Instant::now();
+    let script = "for file in /vmlinuz /initrd.img; do dd if=$file of=/dev/null bs=1M count=12; done";
+    trial.bed.shell(primary, script)?;
+    let megabits = 8 * (24 << 20) / began.elapsed().as_micros();
+    trial.bed.note(&format!("  the guest has read at {megabits} Mbit/s"));
+    trial.observe(15);
+    ensure(megabits >= 10, || format!("the guest has read at only {megabits} Mbit/s"))
 }
 
 /// Sends random bytes through a node to a program in the guest, which keeps them in memory.
