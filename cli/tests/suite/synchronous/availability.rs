@@ -45,7 +45,8 @@ fn start(nodes: u8, uplink_megabits: u32) -> (Cluster, Vec<Disk>) {
 
 fn empty_file_system() -> tempfile::NamedTempFile {
     let image = tempfile::NamedTempFile::new().unwrap();
-    image.as_file().set_len(128 << 20).unwrap();
+    // A smaller file system would get blocks of 1 KiB, among which checkpoints find no copies.
+    image.as_file().set_len(512 << 20).unwrap();
     output(sustain_testkit::host::tool("mke2fs").args(["-q", "-t", "ext4"]).arg(image.path())).unwrap();
     image
 }
