@@ -217,7 +217,8 @@ test-faults: guest-db ## Inject faults under PostgreSQL and check what its clien
 .PHONY: test-sync
 test-sync: setup ## Test synchronous mode with changes of mode and members, rollbacks, bulk data and sick disks (root)
 	dev/scripts/setup-packages strace:strace
-	PATH=$$PATH:/usr/sbin $(SUITE) $(IGNORED) --test-threads 1 synchronous:: --skip soak:: --skip upgrade::
+	PATH=$$PATH:/usr/sbin $(SUITE) $(IGNORED) --test-threads 1 synchronous:: \
+		--skip soak:: --skip upgrade:: --skip connections::
 
 .PHONY: setup-connections
 setup-connections: guest-db
