@@ -32,10 +32,15 @@ impl Default for Versions {
 }
 
 impl Versions {
-    /// Creates an inclusive range; `None` if it is empty or has more than two versions.
+    /// Creates an inclusive range; `None` if it is empty, or has more than two versions and is not this build's.
     #[must_use]
     pub const fn new(least: u16, greatest: u16) -> Option<Self> {
-        if least <= greatest && greatest - least <= 1 { Some(Self { least, greatest }) } else { None }
+        let is_own = least == WIRE_VERSION_MIN && greatest == WIRE_VERSION;
+        if is_own || (least <= greatest && greatest - least <= 1) {
+            Some(Self { least, greatest })
+        } else {
+            None
+        }
     }
 
     /// The lowest version.
@@ -47,8 +52,7 @@ impl Versions {
     /// The versions from `least` on; `None` if there are none.
     #[must_use]
     pub fn since(self, least: u16) -> Option<Self> {
-        let least = self.least.max(least);
-        (least <= self.greatest).then_some(Self { least, ..self })
+        Self::new(self.least.max(least), self.greatest)
     }
 
     /// The protocol names of a lane, the greatest version first.
@@ -181,6 +185,8 @@ mod tests {
         assert_eq!(versions(3, 3).common(versions(3, 4)), Some(3));
         assert_eq!(versions(2, 3).common(versions(4, 5)), None);
         assert!(Versions::new(3, 5).is_none() && Versions::new(4, 3).is_none());
+        assert_eq!(Versions::new(WIRE_VERSION_MIN, WIRE_VERSION), Some(Versions::default()));
+        assert_eq!(Versions::default().since(5), Some(versions(5, 6)));
     }
 
     #[test]
