@@ -353,13 +353,13 @@ bench-failover: setup ## Measure failover, beside keepalived with a booting VM (
 		bench_failover::guest_failover_times $(WITHOUT_HARNESS)
 
 .PHONY: bench-sync
-bench-sync: setup guest-db ## Measure synchronous mode, beside PostgreSQL's own (root; PARTS=latency,wan, QUICK=1, SNAPCTL=FILE)
+bench-sync: setup guest-bench ## Measure synchronous mode, beside PostgreSQL's own (root; PARTS=latency,wan, QUICK=1, SNAPCTL=FILE)
 	dev/scripts/setup-packages iproute2:ip nftables:nft postgresql-client:psql postgresql:pgbench
 	cargo build --release $(CARGO_FLAGS) -p sustain-cli -p sustain-bench \
 		$(if $(SNAPCTL),,--bin snapctl) --example bench-sync --example bench-pause
 	rm -rf $(TARGET_DIR)/bench-sync
 	PATH=$$PATH:/usr/sbin $(TARGET_DIR)/release/examples/bench-sync --scratch $(TARGET_DIR)/bench-sync \
-		--snapctl $(or $(SNAPCTL),$(TARGET_DIR)/release/snapctl) --guest-db $(or $(SUSTAIN_GUEST_DB_DIR),target/guest-db) \
+		--snapctl $(or $(SNAPCTL),$(TARGET_DIR)/release/snapctl) --guest-db target/guest-bench \
 		$(if $(QUICK),--quick) $(PARTS)
 
 .PHONY: bench-network
@@ -502,6 +502,11 @@ guest-db: setup-mail ## Build the database guest: a self-booting Debian disk wit
 	dev/scripts/setup-packages fdisk:sfdisk
 	testdata/guest-db/build
 
+.PHONY: guest-bench
+guest-bench: setup-mail ## Build the benchmark guest: the database guest with Redis and Docker
+	dev/scripts/setup-packages fdisk:sfdisk
+	testdata/guest-bench/build
+
 .PHONY: guest-cloud
 guest-cloud: setup-mail ## Build the cloud guest: Debian with cloud-init, bootable by BIOS and UEFI
 	dev/scripts/setup-packages fdisk:sfdisk mtools:mformat
@@ -509,7 +514,8 @@ guest-cloud: setup-mail ## Build the cloud guest: Debian with cloud-init, bootab
 
 .PHONY: clean-guest
 clean-guest: ## Remove the built guests
-	rm -rf $(TARGET_DIR)/guest $(TARGET_DIR)/guest-mail $(TARGET_DIR)/guest-db $(TARGET_DIR)/guest-cloud
+	rm -rf $(TARGET_DIR)/guest $(TARGET_DIR)/guest-mail $(TARGET_DIR)/guest-db $(TARGET_DIR)/guest-cloud \
+		$(TARGET_DIR)/guest-bench
 
 # store/tests/store-v1 is never rewritten.
 .PHONY: fixture

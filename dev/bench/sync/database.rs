@@ -14,7 +14,7 @@ use crate::places::Host;
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(300);
 /// Lets the work that follows a write end before the next one begins.
-const WRITE_PAUSE: Duration = Duration::from_millis(20);
+pub(crate) const WRITE_PAUSE: Duration = Duration::from_millis(20);
 
 /// pgbench's built-in transaction, on as many branches as there are clients. Scale 16 would also have 1.6 million
 /// accounts, which take minutes to create under emulation.

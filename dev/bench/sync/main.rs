@@ -4,12 +4,17 @@
 //! A part that fails is reported, and the others still run. The last line of output is a JSON object with all figures.
 
 mod database;
+mod idle;
 mod native;
+#[expect(dead_code, reason = "the benchmark of scale uses more of it")]
+#[path = "../scale/observe.rs"]
+mod observe;
 mod options;
 mod outage;
 mod places;
 mod service;
 mod speed;
+mod traffic;
 
 use std::error::Error;
 use std::fs;
@@ -28,18 +33,33 @@ pub(crate) type Outcome<T> = Result<T, Box<dyn Error>>;
 type Measure = fn(&Options, &mut Service<'_>, &mut Report) -> Outcome<()>;
 
 /// The parts that share one booted service, in the order in which they run.
-const SERVICE_PARTS: [(&str, Measure); 6] = [
+const SERVICE_PARTS: [(&str, Measure); 11] = [
     ("latency", speed::latency),
     ("pgbench", speed::pgbench),
     ("wan", speed::wan),
-    ("download", speed::download),
+    ("write", traffic::write),
+    ("read", traffic::read),
+    ("download", traffic::download),
+    ("idle", idle::database),
+    ("far", traffic::far),
     ("outage", outage::small),
+    ("docker", idle::docker),
     ("large", outage::large),
 ];
 
 /// They are null if their part does not run.
-const HEADLINES: [&str; 6] =
-    ["added_ms_median", "added_ms_p99", "wan_added_ms", "bytes_per_write", "pgbench_ratio", "move_ms"];
+const HEADLINES: [&str; 10] = [
+    "added_ms_median",
+    "added_ms_p99",
+    "wan_added_ms",
+    "bytes_per_write",
+    "pgbench_ratio",
+    "move_ms",
+    "write_amplification",
+    "read_amplification",
+    "uplink_copies",
+    "idle_gb_day",
+];
 
 fn main() -> Outcome<ExitCode> {
     let parts = [SERVICE_PARTS.map(|part| part.0).as_slice(), &["postgres", "pause"]].concat();

@@ -49,6 +49,11 @@ impl Places {
         Ok(Self { loopback, sites })
     }
 
+    /// Gives all sites uplinks of this rate.
+    pub(crate) fn limit_uploads(&self, megabits: u32) {
+        (0..NODES).for_each(|node| self.sites.limit_upload(node, megabits));
+    }
+
     pub(crate) fn address(&self, node: u8) -> Ipv4Addr {
         self.sites.public_address(node)
     }

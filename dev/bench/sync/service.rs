@@ -18,6 +18,7 @@ use crate::options::Options;
 use crate::places::{Host, NODES, Place, Places};
 
 pub(crate) const NAME: &str = "db";
+pub(crate) const REDIS_PORT: u16 = 6379;
 const HTTP_PORT: u16 = 8080;
 /// No snapshot falls into a measurement, so nothing is paused or sent.
 const UNREPLICATED: [&str; 4] = ["--durability", "async", "--interval", "1h"];
@@ -43,7 +44,7 @@ impl<'a> Service<'a> {
             nodes: NODES,
             layout: Layout::SharedAddress,
             init_arguments: &Vec::from_iter(addresses.iter().map(String::as_str)),
-            log_filter: "info",
+            log_filter: std::env::var("SUSTAIN_BENCH_LOG").map_or("info", |filter| filter.leak()),
         })?;
         let mut service =
             Self { cluster, places, place: Place::Loopback, is_synchronous: false, unreplicated_ms: None };
@@ -55,7 +56,11 @@ impl<'a> Service<'a> {
         }
         let disk = options.disk.display().to_string();
         let hardware = ["--disk", &disk, "--memory", "768M", "--forward", "5432", "--forward", "8080:80"];
-        service.cluster.create_service(0, NAME, &[&hardware[..], &UNREPLICATED, &["--no-wait"]].concat());
+        service.cluster.create_service(
+            0,
+            NAME,
+            &[&hardware[..], &UNREPLICATED, &["--forward", &REDIS_PORT.to_string(), "--no-wait"]].concat(),
+        );
         service.database()?.initialize()?;
         service.settle()?;
         report.figure("boot_seconds", started.elapsed().as_secs_f64());

@@ -1,6 +1,6 @@
 //! The latency, traffic and throughput of the service.
 
-use std::io::{self, Read, Write};
+use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Instant;
 
@@ -8,12 +8,13 @@ use serde_json::Value;
 use sustain_testkit::report::{Report, Target, median, percentile};
 
 use crate::Outcome;
-use crate::database::TIMEOUT;
+use crate::database::{TIMEOUT, WRITE_PAUSE};
 use crate::options::Options;
-use crate::places::{NODES, Place, ROUND_TRIP_MS, UPLINK_MEGABITS};
-use crate::service::Service;
+use crate::places::{NODES, Place, ROUND_TRIP_MS};
+use crate::service::{REDIS_PORT, Service};
+use crate::traffic::Counters;
 
-const REMOTE_REPLICAS: f64 = (NODES - 1) as f64;
+const ADDED_MS_MAX: f64 = 10.0;
 const BYTES_PER_WRITE_MAX: f64 = 20_000.0;
 
 /// Records the median and the 99th percentile of latencies, and returns the median.
@@ -23,12 +24,12 @@ pub(crate) fn latencies(report: &mut Report, name: &str, values: &[f64]) -> f64 
     median
 }
 
-fn judge_headline(report: &mut Report, name: &str, value: f64, target: Target) {
+pub(crate) fn judge_headline(report: &mut Report, name: &str, value: f64, target: Target) {
     report.judge(name, value, target);
     report.headline(name, value);
 }
 
-fn of_log(status: &Value, name: &str) -> f64 {
+pub(crate) fn of_log(status: &Value, name: &str) -> f64 {
     status["log"][name].as_f64().unwrap_or(f64::NAN)
 }
 
@@ -45,41 +46,69 @@ fn unreplicated_ms(options: &Options, service: &mut Service<'_>, report: &mut Re
 /// Small writes in synchronous mode.
 struct Writes {
     latencies_ms: Vec<f64>,
-    /// What the primary's site sent for each, to each replica.
+    /// What a standby's site received for each.
     link_bytes: f64,
     /// The status afterwards.
     status: Value,
 }
 
 fn synchronous_writes(service: &Service<'_>, count: usize, report: &mut Report) -> Outcome<Writes> {
-    let (mut session, primary) = (service.database()?.warm_session()?, service.primary()?);
+    let mut session = service.database()?.warm_session()?;
     service.settle()?;
-    let sent_bytes = || service.places.sites.backbone().sent_bytes(primary) as f64;
-    let (before, sent_before) = (service.status()?, sent_bytes());
+    let before = Counters::read(service)?;
     let latencies_ms = session.writes(count)?;
-    let (status, link_bytes) =
-        (service.status()?, (sent_bytes() - sent_before) / count as f64 / REMOTE_REPLICAS);
-    let per_write = |name| (of_log(&status, name) - of_log(&before, name)) / count as f64;
+    let cost = Counters::read(service)?.since(&before);
+    let status = service.status()?;
+    let link_bytes = cost.standby(|node| node.received_bytes) / count as f64;
+    cost.report_cpu_per_checkpoint(report);
     latencies(report, "sync", &latencies_ms);
-    report.figure("checkpoints_per_write", per_write("checkpoints"));
+    report.figure("checkpoints_per_write", cost.checkpoints / count as f64);
     report.figure("pause_ms", of_log(&status, "pause_ms"));
     report.figure("append_ms", of_log(&status, "sync_ms"));
     judge_headline(
         report,
         "bytes_per_write",
-        per_write("checkpoint_bytes"),
+        cost.checkpoint_bytes / count as f64,
         Target::AtMost(BYTES_PER_WRITE_MAX),
     );
     Ok(Writes { latencies_ms, link_bytes, status })
 }
 
+/// The milliseconds that each of some increments takes in Redis, for a client that enters through a standby.
+fn redis_writes(options: &Options, service: &Service<'_>) -> Outcome<Vec<f64>> {
+    let standby = (service.primary()? + 1) % NODES;
+    let server = (service.places.address(standby), REDIS_PORT);
+    let mut stream = service.host(standby).run(move || TcpStream::connect(server))?;
+    stream.set_nodelay(true)?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    let write = |_| {
+        std::thread::sleep(WRITE_PAUSE);
+        let sent = Instant::now();
+        let mut reply = [0; 32];
+        stream.write_all(b"INCR writes\r\n")?;
+        if stream.read(&mut reply)? == 0 || reply[0] != b':' {
+            return Err("Redis has not counted the write".into());
+        }
+        Ok(sent.elapsed().as_secs_f64() * 1e3)
+    };
+    (0..options.pick(300, 30)).map(write).collect()
+}
+
 pub(crate) fn latency(options: &Options, service: &mut Service<'_>, report: &mut Report) -> Outcome<()> {
     let baseline = unreplicated_ms(options, service, report)?;
+    service.unreplicated()?;
+    service.shell(
+        "redis-server --protected-mode no --save '' --daemonize yes; until redis-cli ping; do sleep 1; done",
+    )?;
+    let redis_baseline = latencies(report, "redis_unreplicated", &redis_writes(options, service)?);
     service.synchronous(Place::Loopback)?;
+    let redis_added = latencies(report, "redis_sync", &redis_writes(options, service)?) - redis_baseline;
+    report.judge("redis_added_ms_median", redis_added, Target::AtMost(ADDED_MS_MAX));
+    service.shell("redis-cli shutdown")?;
     let Writes { latencies_ms, status, .. } = synchronous_writes(service, options.pick(500, 30), report)?;
     let floor = of_log(&status, "pause_ms") + of_log(&status, "sync_ms");
     let added = median(&latencies_ms) - baseline;
-    judge_headline(report, "added_ms_median", added, Target::AtMost(15.0));
+    judge_headline(report, "added_ms_median", added, Target::AtMost(ADDED_MS_MAX));
     report.judge("added_to_pause_and_append", added / floor, Target::AtMost(2.0));
     judge_headline(report, "added_ms_p99", percentile(&latencies_ms, 99) - baseline, Target::AtMost(50.0));
     Ok(())
@@ -99,62 +128,31 @@ pub(crate) fn wan(options: &Options, service: &mut Service<'_>, report: &mut Rep
 pub(crate) fn pgbench(options: &Options, service: &mut Service<'_>, report: &mut Report) -> Outcome<()> {
     service.unreplicated()?;
     service.database()?.prepare_pgbench(options)?;
-    let (mut unreplicated, mut synchronous, mut checkpoints) = (Vec::new(), Vec::new(), Vec::new());
+    let mut unreplicated = Vec::new();
+    let mut asynchronous = Vec::new();
+    let mut synchronous = Vec::new();
+    let mut costs = Vec::new();
     for _ in 0..options.pick(3, 1) {
         service.unreplicated()?;
         unreplicated.push(service.database()?.pgbench(options)?);
+        service.set(&["--interval", "1s"])?;
+        asynchronous.push(service.database()?.pgbench(options)?);
         service.synchronous(Place::Loopback)?;
-        let before = service.status()?;
+        let before = Counters::read(service)?;
         synchronous.push(service.database()?.pgbench(options)?);
-        let after = service.status()?;
-        checkpoints
-            .push(["checkpoints", "checkpoint_bytes"].map(|it| of_log(&after, it) - of_log(&before, it)));
+        costs.push(Counters::read(service)?.since(&before));
     }
     let baseline = report.rates("unreplicated_tps", &unreplicated);
+    let async_ratio = report.rates("async_tps", &asynchronous) / baseline;
+    report.judge("async_ratio", async_ratio, Target::AtLeast(0.9));
     let ratio = report.rates("sync_tps", &synchronous) / baseline;
-    report.samples("checkpoints_per_run", &Vec::from_iter(checkpoints.iter().map(|[count, _]| *count)));
-    report
-        .samples("checkpoint_bytes", &Vec::from_iter(checkpoints.iter().map(|[count, bytes]| bytes / count)));
+    report.samples("checkpoints_per_run", &Vec::from_iter(costs.iter().map(|cost| cost.checkpoints)));
+    let sizes = Vec::from_iter(costs.iter().map(|cost| cost.checkpoint_bytes / cost.checkpoints));
+    report.samples("checkpoint_bytes", &sizes);
+    if let Some(cost) = costs.last() {
+        cost.report_cpu_per_checkpoint(report);
+    }
     report.figure("pause_ms", of_log(&service.status()?, "pause_ms"));
     judge_headline(report, "pgbench_ratio", ratio, Target::AtLeast(0.7));
-    Ok(())
-}
-
-/// A client in another site downloads random data, which shares the primary's uplink with the log.
-pub(crate) fn download(options: &Options, service: &mut Service<'_>, report: &mut Report) -> Outcome<()> {
-    let bytes: u64 = options.pick(4 << 20, 1 << 20);
-    service.shell(&format!(
-        "head -c {bytes} /dev/urandom > /var/www/html/noise; chmod 644 /var/www/html/noise; sync"
-    ))?;
-    service.synchronous(Place::Sites)?;
-    let (mut megabits, mut costs) = (Vec::new(), Vec::new());
-    for _ in 0..options.pick(3, 1) {
-        service.settle()?;
-        let primary = service.primary()?;
-        let counters = || -> Outcome<[f64; 3]> {
-            let (status, sent) = (service.status()?, service.places.sites.backbone().sent_bytes(primary));
-            Ok([of_log(&status, "checkpoints"), of_log(&status, "checkpoint_bytes"), sent as f64])
-        };
-        let (before, web, started) = (counters()?, service.web(primary), Instant::now());
-        let received = service.host((primary + 1) % NODES).run(move || {
-            let mut stream = TcpStream::connect(web)?;
-            stream.set_read_timeout(Some(TIMEOUT))?;
-            stream.write_all(b"GET /noise HTTP/1.0\r\n\r\n")?;
-            io::copy(&mut stream.take(bytes), &mut io::sink())
-        })?;
-        if received < bytes {
-            return Err(format!("the download ended after {received} bytes").into());
-        }
-        megabits.push(bytes as f64 * 8.0 / 1e6 / started.elapsed().as_secs_f64());
-        costs.push((before, counters()?));
-    }
-    let names = [("checkpoints", 1), ("checkpoint_bytes_per_byte", bytes), ("link_bytes_per_byte", bytes)];
-    for (index, (name, unit)) in names.into_iter().enumerate() {
-        let growth = costs.iter().map(|(before, after)| (after[index] - before[index]) / unit as f64);
-        report.samples(name, &Vec::from_iter(growth));
-    }
-    let share = f64::from(UPLINK_MEGABITS) / (1.0 + REMOTE_REPLICAS);
-    let ratio = report.rates("megabits_per_second", &megabits) / share;
-    judge_headline(report, "download_ratio", ratio, Target::AtLeast(0.7));
     Ok(())
 }

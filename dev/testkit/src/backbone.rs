@@ -35,6 +35,7 @@ pub struct Conditions {
 pub struct Backbone {
     devices: Vec<File>,
     sent_bytes: Vec<AtomicU64>,
+    received_bytes: Vec<AtomicU64>,
     /// Pairs of source and destination between which nothing is carried.
     blocked: Mutex<BTreeSet<(u8, u8)>>,
 }
@@ -48,7 +49,8 @@ struct Packet {
 impl Backbone {
     pub(crate) fn start(devices: Vec<File>, conditions: Conditions) -> Arc<Self> {
         let sent_bytes = devices.iter().map(|_| AtomicU64::new(0)).collect();
-        let backbone = Arc::new(Self { devices, sent_bytes, blocked: Mutex::default() });
+        let received_bytes = devices.iter().map(|_| AtomicU64::new(0)).collect();
+        let backbone = Arc::new(Self { devices, sent_bytes, received_bytes, blocked: Mutex::default() });
         for (site, _) in (0..).zip(&backbone.devices) {
             let (queue, packets) = sync_channel(PACKETS_IN_FLIGHT_MAX);
             let (reader, writer) = (backbone.clone(), backbone.clone());
@@ -61,6 +63,11 @@ impl Backbone {
     /// The bytes that have left a site, including IP headers.
     pub fn sent_bytes(&self, site: u8) -> u64 {
         self.sent_bytes[usize::from(site)].load(Ordering::Relaxed)
+    }
+
+    /// The bytes that have reached a site, including IP headers.
+    pub fn received_bytes(&self, site: u8) -> u64 {
+        self.received_bytes[usize::from(site)].load(Ordering::Relaxed)
     }
 
     /// Drops all packets between two sites.
@@ -92,6 +99,7 @@ impl Backbone {
         for Packet { due, to, bytes } in packets {
             std::thread::sleep(due.saturating_duration_since(Instant::now()));
             if let Some(mut device) = self.devices.get(usize::from(to)) {
+                self.received_bytes[usize::from(to)].fetch_add(bytes.len() as u64, Ordering::Relaxed);
                 // The device may be down or deleted.
                 let _ = device.write(&bytes);
             }
