@@ -5,7 +5,8 @@
 //! ```
 //! The header begins with `SUSTNET1`. Header, sessions and connections are encoded with postcard and padded with zeros.
 //! A connection's unconfirmed output is a chain of blocks, each of which begins with the number of the next, in four
-//! bytes, little endian. The lowest free slots and blocks are used first, so most of the region stays zero.
+//! bytes, little endian. The lowest free slots, blocks and runs of blocks are used first,
+//! so most of the region stays zero.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::Ipv6Addr;
@@ -31,6 +32,10 @@ const DATA_BYTES: usize = BLOCK_BYTES - LINK_BYTES;
 
 /// Each chain may have a partly used block at either end.
 const BLOCKS: usize = OUTPUT_BYTES_MAX / DATA_BYTES + 2 * CONNECTIONS_MAX + 1;
+
+/// A connection with this much output gets runs of this many adjacent blocks.
+const LONG_BYTES: usize = 16 << 10;
+const RUN_BLOCKS: u32 = 512;
 
 const SESSIONS_AT: usize = PAGE_BYTES;
 const SLOTS_AT: usize = SESSIONS_AT + SESSIONS_MAX * SESSION_BYTES;
@@ -146,6 +151,19 @@ impl Image {
         self.chains.insert(slot, chain);
     }
 
+    /// Chooses the block after `last` in a long chain, if there is room to keep the chain in long runs. Checkpoints
+    /// find the pages of a file only in such runs.
+    fn block_for_long(&self, last: Option<u32>) -> Option<u32> {
+        let unused = ((self.unused as usize) < BLOCKS).then_some(self.unused);
+        if let Some(next) = last.map(|last| last + 1) {
+            if self.free.contains(&next) || (Some(next) == unused && next % RUN_BLOCKS != 0) {
+                return Some(next);
+            }
+        }
+        let is_free = |first: &u32| (*first..first + RUN_BLOCKS).all(|block| self.free.contains(&block));
+        (0..self.unused).step_by(RUN_BLOCKS as usize).find(is_free).or(unused)
+    }
+
     fn extend(&mut self, slot: usize, connection: &mut Connection) -> Slot {
         connection.is_saved = true;
         let (output, record) = (&connection.output, connection.record());
@@ -156,7 +174,9 @@ impl Image {
             let block = match chain.blocks.back().copied() {
                 Some(last) if used > 0 => last,
                 last => {
-                    let block = self.free.pop_first().unwrap_or(self.unused);
+                    let adjacent = if output.len() >= LONG_BYTES { self.block_for_long(last) } else { None };
+                    let block = adjacent.or(self.free.first().copied()).unwrap_or(self.unused);
+                    self.free.remove(&block);
                     self.unused = self.unused.max(block + 1);
                     last.into_iter().for_each(|last| self.write(block_at(last), &block.to_le_bytes()));
                     chain.blocks.push_back(block);

@@ -175,3 +175,31 @@ fn a_download_fills_the_link_with_a_short_backlog() {
     let (rate, _) = download(1_600, 600);
     assert!(rate >= 1_600, "{rate} bytes per ms with a long delay");
 }
+
+#[test]
+fn the_saved_output_of_a_download_stays_in_long_runs() {
+    let mut rig = Rig::new();
+    let mut image = Image::default();
+    let (number, mut socket) = rig.connect(address(CLIENT)).unwrap();
+    let mut link = VecDeque::new();
+    let mut runs = 0;
+    for round in 1..=250_u8 {
+        let count = 9_000 + usize::from(round) * 7_919 % 7_000;
+        rig.frame(&socket.send(TcpControl::None, &vec![round; count]));
+        image.capture(&mut rig.router);
+        let blocks = image.bytes()[crate::image::BLOCKS_AT..].chunks(512).take(2_000);
+        let is_new = Vec::from_iter(blocks.map(|block| block[256] == round));
+        runs += is_new.chunk_by(|one, next| one == next).filter(|run| run[0]).count();
+        let mut down = Vec::new();
+        rig.router.take(rig.tunnel.unwrap(), 1, &mut down, usize::MAX).unwrap();
+        link.push_back(down);
+        if link.len() > 2 {
+            rig.deliver(&[], &link.pop_front().unwrap());
+            read_all(&mut rig, number);
+            let mut up = Vec::new();
+            rig.entry.take(&mut up, usize::MAX);
+            rig.deliver(&up, &[]);
+        }
+    }
+    assert!((250..280).contains(&runs), "{runs} runs");
+}
