@@ -26,6 +26,8 @@ const INSERT_INTERVAL: Duration = Duration::from_millis(50);
 /// Postfix under emulation delivers only a few messages a second.
 const MAIL_INTERVAL: Duration = Duration::from_millis(700);
 const RECONNECT_DELAY: Duration = Duration::from_millis(300);
+/// The delay grows to this while connections keep failing, because each attempt slows down a guest that is booting.
+const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(3);
 /// How many of the newest values a PostgreSQL client reads back after each write.
 const READ_BACK_VALUES: usize = 20;
 /// After this many writes, a PostgreSQL client has a list of numbers echoed.
@@ -88,15 +90,21 @@ struct Client {
 
 impl Client {
     fn run(&self) {
+        let mut delay = RECONNECT_DELAY;
         while !self.is_stopped() {
-            self.connections.lock().open(self.id, Instant::now());
+            let opened = Instant::now();
+            self.connections.lock().open(self.id, opened);
             let result = match self.id.1 {
                 Protocol::Postgres => self.insert_rows(),
                 Protocol::Smtp => self.send_mail(),
             };
             if let Err(error) = result {
                 self.connections.lock().failed(self.id, &error.to_string(), Instant::now());
-                sleep(RECONNECT_DELAY);
+                if opened.elapsed() > RECONNECT_DELAY_MAX {
+                    delay = RECONNECT_DELAY;
+                }
+                sleep(delay);
+                delay = RECONNECT_DELAY_MAX.min(delay + RECONNECT_DELAY);
             }
         }
     }
