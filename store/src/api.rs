@@ -769,6 +769,10 @@ impl Store {
         Ok(Self { parts, log_format: Arc::new(LogFormatMark::read(disk, dir)) })
     }
 
+    pub(crate) fn shared_catalog(&self) -> &Arc<crate::state::catalog::Catalog> {
+        &self.parts.catalog
+    }
+
     pub(crate) fn log_format(&self) -> &LogFormatMark {
         &self.log_format
     }

@@ -102,7 +102,35 @@ pub use write::source::{FileSource, RegionSource};
 /// Items for the other crates of this workspace. They may change in any release.
 #[doc(hidden)]
 pub mod internal {
-    use crate::Store;
+    use std::sync::Arc;
+
+    use sustain_proto::{KeyId, ServiceName};
+
+    pub use crate::receive::reproduce::Reproduction;
+    pub use crate::state::packs::logged::LoggedChunks;
+    pub use crate::sys::parallel::behind;
+    use crate::{Fault, ForeignDirectory, ReadError, Store};
+
+    /// Makes replayed chunks available to [`reproduce_pack`] and to readers of snapshots under this key.
+    ///
+    /// # Errors
+    /// If the store lacks the key.
+    pub fn offer_chunks(store: &Store, key: KeyId, chunks: Vec<Arc<Vec<u8>>>) -> Result<LoggedChunks, Fault> {
+        let catalog = store.shared_catalog();
+        Ok(catalog.pack_store.logged.add(&catalog.keys.find(key)?, chunks))
+    }
+
+    /// Encodes the blocks of an absent pack whose chunks are logged, or are in the service's newest generation.
+    ///
+    /// # Errors
+    /// If the service has no complete snapshot here, or the newest one cannot be opened.
+    pub fn reproduce_pack(
+        store: &Store,
+        service: &ServiceName,
+        directory: &ForeignDirectory,
+    ) -> Result<Reproduction, ReadError> {
+        crate::receive::reproduce::reproduce_pack(store.shared_catalog(), service, directory)
+    }
 
     /// Whether the checkpoint logs of this node's cluster may have format 2. The call does not use the disk.
     #[must_use]

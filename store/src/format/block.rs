@@ -146,6 +146,31 @@ impl Encoder {
         }
     }
 
+    /// Adds a chunk as another node's directory describes it. `plain` must have its size, unless it stores no page.
+    pub(crate) fn add_described(&mut self, chunk: StoredChunk, plain: &[u8]) {
+        chunk.pages.append_data(plain, &mut self.data);
+        self.chunks.push(chunk);
+    }
+
+    /// Adds the reference of a described chunk to the block's dictionary.
+    pub(crate) fn add_reference(&mut self, chunk: &StoredChunk, reference: &[u8]) {
+        chunk.pages.append_prefix(chunk.plain_bytes as usize, reference, &mut self.prefix);
+    }
+
+    /// Returns the stored bytes of the current block, unless it is empty or would get another encoding.
+    pub(crate) fn finish_as(&mut self, encoding: Encoding) -> Option<&[u8]> {
+        if self.chunks.is_empty() {
+            return None;
+        }
+        if encoding == Encoding::Raw {
+            self.stored.clone_from(&self.data);
+        } else if self.compress() != encoding {
+            return None;
+        }
+        encrypt(&self.key, BlockContent::Chunks(&self.chunks), encoding, &mut self.stored).ok()?;
+        Some(&self.stored)
+    }
+
     /// The number of chunks in the current block.
     pub(crate) fn chunk_count(&self) -> usize {
         self.chunks.len()

@@ -105,6 +105,13 @@ impl SnapshotReader {
             let selector = format!("{}, chunk {position} of region {region}", self.snapshot());
             return Err(ReadError::NotFound { selector });
         }
+        if let [(_, Some(id))] = self.view.changed(region, position..position + 1) {
+            let logged = self.view.catalog.pack_store.logged.get(id);
+            if let Some(plain) = logged.filter(|plain| plain.len() == buf.len()) {
+                buf.copy_from_slice(&plain);
+                return Ok(ChunkRead::Data);
+            }
+        }
         let from = Chunks { fetches: true, ..self.view.chunks() };
         self.readers.with(|reader| match self.view.read(from, reader, region, position)? {
             Some((_, plain)) => {

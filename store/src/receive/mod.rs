@@ -6,3 +6,4 @@ pub(crate) mod import;
 pub(crate) mod incoming;
 pub(crate) mod pack;
 pub(crate) mod partial;
+pub(crate) mod reproduce;

@@ -114,7 +114,7 @@ pub(crate) fn concurrently<T: Sync, E: Send>(
 }
 
 /// Runs unbatched work at low priority on its own thread.
-pub(crate) fn behind<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+pub fn behind<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     let outcome = thread::scope(|scope| {
         let work = || {
             lower_priority();

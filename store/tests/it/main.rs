@@ -39,6 +39,7 @@ mod receive_groups;
 mod replica_keys;
 mod replicas;
 mod replication;
+mod reproduction;
 mod retention;
 mod round_trip;
 mod scrubbing;

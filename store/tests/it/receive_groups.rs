@@ -22,7 +22,7 @@ pub(crate) fn listed(id: PackId, bytes: &[u8]) -> (PackRef, GroupList) {
     (PackRef { id, bytes: bytes.len() as u64 }, list)
 }
 
-fn bytes_of(store: &Store, id: PackId) -> Vec<u8> {
+pub(crate) fn bytes_of(store: &Store, id: PackId) -> Vec<u8> {
     let reader = store.read_pack(id).unwrap();
     let mut bytes = vec![0; reader.len() as usize];
     reader.read_at(0, &mut bytes).unwrap();

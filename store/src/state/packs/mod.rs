@@ -6,6 +6,7 @@ pub(crate) mod directory_cache;
 pub(crate) mod file;
 pub(crate) mod id_table;
 pub(crate) mod index_cache;
+pub(crate) mod logged;
 pub(crate) mod quarantine;
 pub(crate) mod remote;
 pub(crate) mod shelf;
@@ -33,6 +34,7 @@ use block_cache::BlockCache;
 use directory_cache::DirectoryCache;
 use file::PackFile;
 use index_cache::IndexCache;
+use logged::Logged;
 use remote::Remotes;
 use writer::PackSink;
 
@@ -46,6 +48,7 @@ pub(crate) struct PackStore {
     pub(crate) directories: DirectoryCache,
     pub(crate) blocks: BlockCache,
     pub(crate) indexes: IndexCache,
+    pub(crate) logged: Logged,
     pub(crate) remotes: Remotes,
     pages: Cache<PackId, Arc<PackPage>>,
     /// The subdirectories of `packs/` that are known to be durable.
@@ -64,6 +67,7 @@ impl PackStore {
             directories,
             blocks,
             indexes: IndexCache::default(),
+            logged: Logged::default(),
             remotes: Remotes::default(),
             pages,
             pack_dirs: Mutex::default(),
