@@ -69,3 +69,10 @@ pub use replication::{audit, logic as keeper};
 
 // Names under which these types were first released.
 pub use replication::driver::{BranchView as LineView, ReplicationStatus as KeepingStatus};
+
+/// Items for the other crates of this workspace. They may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::cluster::logs::{log_carriers, reproduce_from};
+    pub use crate::replication::driver::reproduction::LogSource;
+}

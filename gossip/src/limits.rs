@@ -488,3 +488,19 @@ pub(crate) const ROUND_TRIP_MS_MAX: u64 = 1_000;
 
 /// How long the round-trip time of a silent peer counts: longer than any heartbeat timeout by default.
 pub(crate) const ROUND_TRIP_KEPT: Duration = Duration::from_secs(15);
+
+/// The sizes of the packs that a replica tries to reproduce. A smaller one is not worth two further round trips, and a
+/// larger one is mostly an index.
+pub(crate) const REPRODUCED_BYTES: std::ops::RangeInclusive<u64> = 32 << 10..=32 << 20;
+
+/// The packs for which a replica remembers that it has tried.
+pub(crate) const REPRODUCTIONS_KEPT: usize = 256;
+
+/// The most ranges that a reproduction fetches. Each takes a round trip.
+pub(crate) const REPRODUCTION_GAPS_MAX: usize = 128;
+
+/// How often a request that waits for a reproduction renews its deadline.
+pub(crate) const REPRODUCTION_RENEWAL: Duration = Duration::from_secs(1);
+
+/// Maximum unread bytes of a checkpoint log's stream: 1 Gbit/s over 130 ms, and more than a primary leaves uncommitted.
+pub(crate) const LOG_STREAM_WINDOW_BYTES: u32 = 16 << 20;

@@ -13,6 +13,7 @@ use crate::cluster::control;
 use crate::cluster::serve;
 use crate::limits;
 use crate::membership::driver::join_server;
+use crate::net::channel::Channel;
 use crate::net::congestion::Congestion;
 use crate::net::duplicates;
 use crate::net::forward::{self, Purpose};
@@ -46,8 +47,13 @@ pub(crate) async fn run(layers: Arc<Layers>, endpoint: Endpoint) {
 async fn admit(layers: &Arc<Layers>, incoming: Incoming, number: u64, permit: OwnedSemaphorePermit) {
     let address = incoming.remote_address();
     let congestion = Arc::<Congestion>::default();
-    let config =
-        quic::with_congestion(layers.net.links.server_config(), &layers.net.tuning, congestion.clone());
+    let forward = Channel::of_forward(&incoming.orig_dst_cid());
+    let config = quic::with_congestion(
+        layers.net.links.server_config(),
+        &layers.net.tuning,
+        congestion.clone(),
+        forward,
+    );
     let connecting = match incoming.accept_with(config) {
         Ok(connecting) => connecting,
         Err(error) => {
@@ -87,17 +93,18 @@ async fn admit(layers: &Arc<Layers>, incoming: Incoming, number: u64, permit: Ow
     // The permit is held until here, so that it also bounds the connections that wait for the duplicate check.
     drop(permit);
     tracing::debug!(peer = %peer.short(), ?lane, version, "peer connected");
-    layers.net.inbound.replace(peer, lane, InboundConnection { number, connection: connection.clone() });
+    let channel = if lane == Lane::Forward { forward } else { lane.into() };
+    layers.net.inbound.replace(peer, channel, InboundConnection { number, connection: connection.clone() });
     // The peer may have been removed or banned just before this connection was registered.
     if refuse(layers, peer, &connection) {
-        layers.net.inbound.remove(peer, lane, number);
+        layers.net.inbound.remove(peer, channel, number);
         return;
     }
     if quic::yields(lane, address) {
         congestion.yield_to_others();
     }
     serve_lane(layers, peer, lane, &connection).await;
-    layers.net.inbound.remove(peer, lane, number);
+    layers.net.inbound.remove(peer, channel, number);
     layers.net.inspect_close(peer, &connection);
 }
 

@@ -3,6 +3,7 @@
 mod accept;
 mod control;
 pub(crate) mod handler;
+pub(crate) mod logs;
 mod paths;
 pub(crate) mod peer_status;
 mod serve;

@@ -6,10 +6,11 @@ use std::time::Duration;
 use quinn::{RecvStream, SendStream};
 use serde::de::DeserializeOwned;
 use sustain_proto::NodeId;
-use sustain_proto::wire::{AnyRequest, Request, Response};
+use sustain_proto::wire::{AnyRequest, Call, Request, Response};
 
 use crate::error::RequestError;
 use crate::net::Net;
+use crate::net::channel::Channel;
 use crate::net::frames::{self, StreamError};
 use crate::net::peer_score::Violation;
 use crate::net::protocol;
@@ -76,7 +77,11 @@ impl Exchange {
     ) -> Result<(SendStream, RecvStream), RequestError> {
         let unsendable = |source| RequestError::Unsendable { what: self.what, source };
         let frame = request.encode().map_err(|error| unsendable(Box::new(error)))?;
-        let connection = net.links.get(self.to, request.lane()).await?;
+        let channel = match request {
+            AnyRequest::Call(_, Call::Log) if net.links.has_log_channel(self.to) => Channel::Logs,
+            _ => request.lane().into(),
+        };
+        let connection = net.links.get(self.to, channel).await?;
         let version = protocol::version(&connection);
         if request.since() > version {
             return Err(RequestError::Unspoken { node: self.to, what: self.what, version });

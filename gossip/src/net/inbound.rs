@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use parking_lot::Mutex;
 use quinn::{Connection, VarInt};
 use sustain_proto::NodeId;
-use sustain_proto::wire::Lane;
 
+use super::channel::Channel;
 use super::quic;
 
-/// The newest inbound connection for each peer and lane.
+/// The newest inbound connection for each peer and channel.
 #[derive(Default)]
 pub(crate) struct Inbound {
-    connections: Mutex<BTreeMap<(NodeId, Lane), InboundConnection>>,
+    connections: Mutex<BTreeMap<(NodeId, Channel), InboundConnection>>,
 }
 
 /// An inbound connection, numbered in order of arrival.
@@ -24,11 +24,11 @@ pub(crate) struct InboundConnection {
 impl Inbound {
     /// Registers a connection and closes the older of the two. A peer that dials again has abandoned its old
     /// connection, even if this side has not noticed. The old one may be admitted after the new one.
-    pub(crate) fn replace(&self, peer: NodeId, lane: Lane, call: InboundConnection) {
+    pub(crate) fn replace(&self, peer: NodeId, channel: Channel, call: InboundConnection) {
         let mut connections = self.connections.lock();
-        let old = match connections.get(&(peer, lane)) {
+        let old = match connections.get(&(peer, channel)) {
             Some(newer) if newer.number > call.number => Some(call),
-            _ => connections.insert((peer, lane), call),
+            _ => connections.insert((peer, channel), call),
         };
         drop(connections);
         if let Some(old) = old {
@@ -36,22 +36,22 @@ impl Inbound {
         }
     }
 
-    pub(crate) fn remove(&self, peer: NodeId, lane: Lane, number: u64) {
+    pub(crate) fn remove(&self, peer: NodeId, channel: Channel, number: u64) {
         let mut connections = self.connections.lock();
-        if connections.get(&(peer, lane)).is_some_and(|call| call.number == number) {
-            connections.remove(&(peer, lane));
+        if connections.get(&(peer, channel)).is_some_and(|call| call.number == number) {
+            connections.remove(&(peer, channel));
         }
     }
 
     /// The connection that a peer has dialled, if there is one.
-    pub(crate) fn live(&self, peer: NodeId, lane: Lane) -> Option<Connection> {
-        self.connections.lock().get(&(peer, lane)).map(|call| call.connection.clone())
+    pub(crate) fn live(&self, peer: NodeId, channel: impl Into<Channel>) -> Option<Connection> {
+        self.connections.lock().get(&(peer, channel.into())).map(|call| call.connection.clone())
     }
 
     /// Closes the connections of a peer.
     pub(crate) fn close(&self, peer: NodeId, code: VarInt, reason: &[u8]) {
-        for lane in Lane::ALL {
-            let old = self.connections.lock().remove(&(peer, lane));
+        for channel in Channel::ALL {
+            let old = self.connections.lock().remove(&(peer, channel));
             if let Some(old) = old {
                 old.connection.close(code, reason);
             }

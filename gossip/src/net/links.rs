@@ -1,4 +1,4 @@
-//! Outbound connections: at most one per peer and lane.
+//! Outbound connections: at most one per peer and channel.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,6 +16,7 @@ use crate::config::ClusterConfig;
 use crate::config::tuning::Tuning;
 use crate::error::{RequestError, StartError, TlsError};
 use crate::identity::NodeKey;
+use crate::net::channel::{Channel, LOGS_SINCE};
 use crate::net::duplicates::Duplicates;
 use crate::net::paths::{Paths, dial_address};
 use crate::net::protocol::{Protocol, negotiated, version};
@@ -53,7 +54,7 @@ pub(crate) struct Links {
     server: Mutex<ServerConfig>,
     paths: Arc<Paths>,
     reachability: Arc<Reachability>,
-    links: Mutex<BTreeMap<(NodeId, Lane), Arc<Link>>>,
+    links: Mutex<BTreeMap<(NodeId, Channel), Arc<Link>>>,
     key: NodeKey,
     duplicates: Arc<Duplicates>,
     tuning: Tuning,
@@ -93,18 +94,18 @@ impl Links {
     /// # Errors
     /// Fails if TLS cannot be set up.
     pub(crate) fn add(&self, peer: NodeId) -> Result<(), StartError> {
-        for lane in Lane::ALL {
+        for channel in Channel::ALL {
             let state = LinkState {
                 current: None,
                 backoff: Backoff::new(self.tuning.retry_ms_min, self.tuning.retry_ms_max),
                 pause: None,
             };
             let link = Link {
-                config: Mutex::new(quic::client_config(&self.key, peer, lane, &self.tuning())?),
+                config: Mutex::new(quic::client_config(&self.key, peer, channel, &self.tuning())?),
                 dialling: tokio::sync::Mutex::new(()),
                 state: Mutex::new(state),
             };
-            self.links.lock().insert((peer, lane), Arc::new(link));
+            self.links.lock().insert((peer, channel), Arc::new(link));
         }
         Ok(())
     }
@@ -129,9 +130,9 @@ impl Links {
         let tuning = self.tuning();
         *self.server.lock() = quic::server_config(&self.key, pinned, &tuning)?;
         let links = self.links.lock().clone();
-        for ((peer, lane), link) in links {
-            *link.config.lock() = quic::client_config(&self.key, peer, lane, &tuning)?;
-            if self.live(peer, lane).is_some_and(|connection| version(&connection) < versions.least()) {
+        for ((peer, channel), link) in links {
+            *link.config.lock() = quic::client_config(&self.key, peer, channel, &tuning)?;
+            if self.live(peer, channel).is_some_and(|connection| version(&connection) < versions.least()) {
                 link.close(quic::CLOSE_VERSION, versions.to_text().as_bytes());
             }
         }
@@ -141,8 +142,8 @@ impl Links {
     /// Closes the connections to a peer, and refuses to dial it for `time`.
     pub(crate) fn bar(&self, peer: NodeId, time: Duration, code: VarInt, reason: &str) {
         self.barred.lock().insert(peer, (Instant::now() + time, reason.to_owned()));
-        for lane in Lane::ALL {
-            if let Some(link) = self.link(peer, lane) {
+        for channel in Channel::ALL {
+            if let Some(link) = self.link(peer, channel) {
                 link.close(code, reason.as_bytes());
             }
         }
@@ -170,29 +171,39 @@ impl Links {
     /// Forgets a peer and closes its connections.
     pub(crate) fn remove(&self, peer: NodeId, code: VarInt, reason: &[u8]) {
         self.barred.lock().remove(&peer);
-        for lane in Lane::ALL {
-            let old = self.links.lock().remove(&(peer, lane));
+        for channel in Channel::ALL {
+            let old = self.links.lock().remove(&(peer, channel));
             if let Some(old) = old {
                 old.close(code, reason);
             }
         }
     }
 
-    fn link(&self, peer: NodeId, lane: Lane) -> Option<Arc<Link>> {
-        self.links.lock().get(&(peer, lane)).cloned()
+    fn link(&self, peer: NodeId, channel: Channel) -> Option<Arc<Link>> {
+        self.links.lock().get(&(peer, channel)).cloned()
     }
 
     /// Returns the open connection, if any, without dialling.
-    pub(crate) fn live(&self, peer: NodeId, lane: Lane) -> Option<Connection> {
-        let link = self.link(peer, lane)?;
+    pub(crate) fn live(&self, peer: NodeId, channel: impl Into<Channel>) -> Option<Connection> {
+        let link = self.link(peer, channel.into())?;
         let state = link.state.lock();
         let (connection, _) = state.current.as_ref()?;
         connection.close_reason().is_none().then(|| connection.clone())
     }
 
+    /// Whether a peer is connected in a wire version that has [`Channel::Logs`].
+    pub(crate) fn has_log_channel(&self, peer: NodeId) -> bool {
+        self.live(peer, Lane::Control).is_some_and(|connection| version(&connection) >= LOGS_SINCE)
+    }
+
     /// Returns the connection, dialling if necessary. Fails immediately while a retry delay is running.
-    pub(crate) async fn get(&self, peer: NodeId, lane: Lane) -> Result<Connection, RequestError> {
-        let link = &self.link(peer, lane).ok_or(RequestError::UnknownNode { node: peer })?;
+    pub(crate) async fn get(
+        &self,
+        peer: NodeId,
+        channel: impl Into<Channel>,
+    ) -> Result<Connection, RequestError> {
+        let channel = channel.into();
+        let link = &self.link(peer, channel).ok_or(RequestError::UnknownNode { node: peer })?;
         if let Some(connection) = self.ready(peer, link)? {
             return Ok(connection);
         }
@@ -202,10 +213,10 @@ impl Links {
             return Ok(connection);
         }
         let endpoint = self.endpoints.lock().clone().ok_or(RequestError::Stopped)?.client;
-        match self.dial(&endpoint, (peer, lane), link).await {
+        match self.dial(&endpoint, (peer, channel), link).await {
             Ok(connection) => {
                 link.state.lock().current = Some((connection.clone(), Instant::now()));
-                if self.link(peer, lane).is_none_or(|now| !Arc::ptr_eq(&now, link)) {
+                if self.link(peer, channel).is_none_or(|now| !Arc::ptr_eq(&now, link)) {
                     // The peer was removed during the dial.
                     link.close(quic::CLOSE_REPLACED, b"the peer was removed");
                 } else if let Some((_, reason)) = self.barred(peer) {
@@ -224,7 +235,7 @@ impl Links {
 
     /// The remaining delay before the next attempt.
     pub(crate) fn pause(&self, peer: NodeId, lane: Lane) -> Duration {
-        let pause = self.link(peer, lane).and_then(|link| {
+        let pause = self.link(peer, lane.into()).and_then(|link| {
             // Notice a closed connection that no caller has asked for since it closed.
             let _ = self.ready(peer, &link);
             link.state.lock().pause.clone()
@@ -233,10 +244,10 @@ impl Links {
         pause.map_or(Duration::ZERO, |(until, _)| until.saturating_duration_since(Instant::now()))
     }
 
-    /// Resets the backoff on all lanes, because the peer has responded.
+    /// Resets the backoff on all channels, because the peer has responded.
     pub(crate) fn answered(&self, peer: NodeId) {
-        for lane in Lane::ALL {
-            if let Some(link) = self.link(peer, lane) {
+        for channel in Channel::ALL {
+            if let Some(link) = self.link(peer, channel) {
                 let mut state = link.state.lock();
                 state.backoff.succeeded();
                 state.pause = None;
@@ -292,13 +303,13 @@ impl Links {
     async fn dial(
         &self,
         endpoint: &Endpoint,
-        (peer, lane): (NodeId, Lane),
+        (peer, channel): (NodeId, Channel),
         link: &Link,
     ) -> Result<Connection, DialError> {
         let failed = |error: String| DialError::Unreachable(error);
         let (mut config, address) = (link.config.lock().clone(), dial_address(peer));
-        if quic::yields(lane, self.paths.real(address)) {
-            quic::dial_yielding(&mut config, lane, &self.tuning);
+        if quic::yields(channel.lane(), self.paths.real(address)) {
+            quic::dial_yielding(&mut config, channel.lane(), &self.tuning);
         }
         let connecting = endpoint
             .connect_with(config, address, &self.duplicates.server_name())

@@ -5,6 +5,7 @@
 //! the roster or the store.
 
 pub(crate) mod bans;
+pub(crate) mod channel;
 pub(crate) mod congestion;
 pub(crate) mod connection_ids;
 mod delay_window;
@@ -134,7 +135,9 @@ impl Net {
             return Ok(());
         }
         self.links.restrict(versions, self.pinned.clone())?;
-        for (peer, lane) in self.peers.ids().into_iter().flat_map(|peer| Lane::ALL.map(|lane| (peer, lane))) {
+        for (peer, lane) in
+            self.peers.ids().into_iter().flat_map(|peer| channel::Channel::ALL.map(|lane| (peer, lane)))
+        {
             let old = self.inbound.live(peer, lane).filter(|live| protocol::version(live) < versions.least());
             old.iter().for_each(|old| old.close(quic::CLOSE_VERSION, versions.to_text().as_bytes()));
         }

@@ -19,6 +19,7 @@ use crate::config::tuning::Tuning;
 use crate::error::{StartError, TlsError};
 use crate::identity::NodeKey;
 use crate::limits;
+use crate::net::channel::{Channel, first_id_for_logs};
 use crate::net::congestion::Congestion;
 use crate::net::connection_ids::{RandomIds, tagged};
 use crate::net::paths::{Paths, Side};
@@ -104,13 +105,15 @@ pub(crate) fn socket(
     quinn::default_runtime().ok_or(StartError::NoRuntime)?.wrap_udp_socket(socket).map_err(listen)
 }
 
-/// Gives an inbound connection a congestion setting of its own.
+/// Gives an inbound connection a congestion setting of its own, and the stream window of `forward`.
 pub(crate) fn with_congestion(
     mut server: ServerConfig,
     tuning: &Tuning,
     congestion: Arc<Congestion>,
+    forward: Channel,
 ) -> Arc<ServerConfig> {
     let mut transport = inbound_transport(tuning);
+    transport.stream_receive_window(VarInt::from_u32(forward.stream_window_bytes()));
     transport.congestion_controller_factory(congestion);
     server.transport_config(Arc::new(transport));
     Arc::new(server)
@@ -123,7 +126,7 @@ pub(crate) fn yields(lane: Lane, remote: SocketAddr) -> bool {
 
 /// Makes one dial yield to other traffic.
 pub(crate) fn dial_yielding(config: &mut ClientConfig, lane: Lane, tuning: &Tuning) {
-    let (mut transport, congestion) = (outbound_transport(lane, tuning), Arc::<Congestion>::default());
+    let (mut transport, congestion) = (outbound_transport(lane.into(), tuning), Arc::<Congestion>::default());
     congestion.yield_to_others();
     transport.congestion_controller_factory(congestion);
     config.transport_config(Arc::new(transport));
@@ -143,15 +146,18 @@ pub(crate) fn server_config(
     Ok(server)
 }
 
-/// Settings for dialling one peer on one lane.
+/// Settings for dialling one channel to a peer.
 pub(crate) fn client_config(
     key: &NodeKey,
     peer: NodeId,
-    lane: Lane,
+    channel: Channel,
     tuning: &Tuning,
 ) -> Result<ClientConfig, TlsError> {
-    let mut config = ClientConfig::new(Arc::new(tls::client(key, peer, lane, tuning.versions)?));
-    config.transport_config(Arc::new(outbound_transport(lane, tuning)));
+    let mut config = ClientConfig::new(Arc::new(tls::client(key, peer, channel.lane(), tuning.versions)?));
+    config.transport_config(Arc::new(outbound_transport(channel, tuning)));
+    if channel == Channel::Logs {
+        config.initial_dst_cid_provider(Arc::new(move || first_id_for_logs(peer, &mut rand::rng())));
+    }
     Ok(config)
 }
 
@@ -159,7 +165,7 @@ pub(crate) fn client_config(
 pub(crate) fn join_config(key: &NodeKey, inviter: NodeId, tuning: &Tuning) -> Result<ClientConfig, TlsError> {
     let mut config =
         ClientConfig::new(Arc::new(tls::client_with_alpn(key, inviter, vec![JOIN_ALPN.to_vec()])?));
-    config.transport_config(Arc::new(outbound_transport(Lane::Bulk, tuning)));
+    config.transport_config(Arc::new(outbound_transport(Lane::Bulk.into(), tuning)));
     // The tag lets a relay pass the first packet on to the inviter.
     config.initial_dst_cid_provider(Arc::new(move || tagged(Side::Server.tag(inviter), &mut rand::rng())));
     Ok(config)
@@ -170,14 +176,13 @@ pub(crate) fn admit_one(connection: &quinn::Connection) {
     connection.set_max_concurrent_bi_streams(VarInt::from_u32(1));
 }
 
-fn outbound_transport(lane: Lane, tuning: &Tuning) -> TransportConfig {
+fn outbound_transport(channel: Channel, tuning: &Tuning) -> TransportConfig {
+    let lane = channel.lane();
     let mut transport = common_transport(tuning);
     // The only streams that the peer may open carry probe replies.
     let messages = if lane == Lane::Control { limits::CONTROL_STREAMS_MAX } else { 0 };
-    if lane == Lane::Forward {
-        transport.stream_receive_window(VarInt::from_u32(limits::FORWARD_STREAM_WINDOW_BYTES));
-    }
     transport
+        .stream_receive_window(VarInt::from_u32(channel.stream_window_bytes()))
         .max_concurrent_bidi_streams(VarInt::from_u32(0))
         .max_concurrent_uni_streams(VarInt::from_u32(messages))
         .receive_window(VarInt::from_u32(window_bytes(lane)));
@@ -228,7 +233,6 @@ fn common_transport(tuning: &Tuning) -> TransportConfig {
         .max_idle_timeout(Some(IdleTimeout::from(VarInt::from_u32(idle_ms))))
         .keep_alive_interval(Some(Duration::from_millis(tuning.keep_alive_ms)))
         .initial_rtt(Duration::from_millis(tuning.rtt_guess_ms))
-        .stream_receive_window(VarInt::from_u32(limits::STREAM_WINDOW_BYTES))
         .send_window(u64::from(limits::DATA_WINDOW_BYTES))
         // Datagrams carry SWIM packets on the control lane. They are dropped if not read in time.
         .datagram_receive_buffer_size(Some(limits::DATAGRAM_BUFFER_BYTES))

@@ -18,10 +18,10 @@ async fn a_connection_admitted_late_does_not_close_its_successor() {
     let first = links.get(peer, Lane::Control).await.unwrap();
     let second = links.get(peer, Lane::Bulk).await.unwrap();
     let served = Inbound::default();
-    served.replace(peer, Lane::Bulk, InboundConnection { number: 2, connection: second.clone() });
-    served.replace(peer, Lane::Bulk, InboundConnection { number: 1, connection: first.clone() });
+    served.replace(peer, Lane::Bulk.into(), InboundConnection { number: 2, connection: second.clone() });
+    served.replace(peer, Lane::Bulk.into(), InboundConnection { number: 1, connection: first.clone() });
     assert!(first.close_reason().is_some() && second.close_reason().is_none());
-    served.remove(peer, Lane::Bulk, 1);
+    served.remove(peer, Lane::Bulk.into(), 1);
     assert!(served.live(peer, Lane::Bulk).is_some(), "removing the old connection keeps the new one");
     harness::stop(&nodes).await;
 }

@@ -306,3 +306,24 @@ async fn snapshots_over_a_remote_base_are_durable_only_once_the_peers_have_that_
     assert!(started.remote.is_none() && started.report.bytes_fetched == 0);
     harness::stop(&nodes[2..]).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replicas_reproduce_the_packs_of_a_rebase() {
+    let nodes = harness::start_as(3, &patient(), StoreFormat::V2).await;
+    let mut bytes = harness::noise(0, 4 << 20);
+    for round in 0..2 {
+        bytes.iter_mut().step_by(1 << 16).for_each(|byte| *byte ^= round);
+        let pushed = nodes[0].push("mail", &bytes);
+        nodes[0].retain("mail", 1);
+        nodes[0].wait_level(pushed.snapshot, 1).await;
+    }
+    let before = uploaded(&nodes);
+    let prepared = nodes[0].store.prepare_rebase(&service_name("mail"), None, &NoProgress);
+    let base = prepared.unwrap().commit(TIMEOUT).unwrap().base;
+    nodes[0].retain("mail", 1);
+    nodes[0].wait_level(base, 1).await;
+    assert!(nodes.iter().all(|node| node.restored(base) == bytes));
+    let sent = uploaded(&nodes) - before;
+    assert!(sent < bytes.len() as u64 / 50, "{sent} bytes");
+    harness::stop(&nodes).await;
+}

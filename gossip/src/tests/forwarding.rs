@@ -83,3 +83,15 @@ async fn a_hundred_stalled_streams_do_not_block_another() {
     assert_eq!(timeout(TIMEOUT, stream.read_u8()).await.unwrap().unwrap(), 42);
     harness::stop(&nodes).await;
 }
+
+/// The bytes are what 1 Gbit/s has in transit at a round trip of 40 ms.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_log_has_a_wide_window_and_leaves_the_connection_of_clients_open() {
+    let nodes = harness::start(2, &Tuning::default()).await;
+    let mut client = nodes[0].cluster.forward(nodes[1].id(), service_name("echo"), ECHO_PORT).await.unwrap();
+    let mut log = nodes[0].cluster.open_log(nodes[1].id(), service_name("echo")).await.unwrap();
+    timeout(TIMEOUT, log.write_all(&vec![0; 5_000_000])).await.unwrap().unwrap();
+    client.write_u8(7).await.unwrap();
+    assert_eq!(client.read_u8().await.unwrap(), 7);
+    harness::stop(&nodes).await;
+}

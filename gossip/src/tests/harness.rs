@@ -132,6 +132,11 @@ impl Handler for Recorder {
         })
     }
 
+    /// Accepts the stream, and never reads it.
+    fn log(&self, _from: NodeId, _service: ServiceName, incoming: IncomingForward) -> BoxFuture<()> {
+        Box::pin(async move { incoming.accept().await.unwrap().aborted().await })
+    }
+
     fn peer_changed(&self, peer: NodeId, reachable: bool) {
         self.note(Event::Changed(peer, reachable));
     }

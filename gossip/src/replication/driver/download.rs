@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use sustain_proto::NodeId;
 use sustain_proto::limits::GROUP_BYTES;
 use sustain_proto::wire::{Denial, Granted, Request as WireRequest, Response};
+use sustain_proto::{NodeId, PackRef};
 use sustain_store::error_chain;
 use tokio::sync::oneshot;
 
+use super::reproduction::Origin;
 use super::{Input, Replication, wire};
 use crate::limits;
 use crate::net::peer_score::Violation;
@@ -26,6 +27,8 @@ pub(super) struct Download {
     pub(super) is_stuck: bool,
     /// The part's receiver, if some of it has already arrived.
     pub(super) receiver: Option<Arc<PartReceiver>>,
+    /// The pack's origin, if this node may be able to reproduce it.
+    pub(super) origin: Option<Origin>,
 }
 
 /// The reason why a download failed.
@@ -62,9 +65,9 @@ pub(super) async fn run(replication: Arc<Replication>, download: Download) {
 }
 
 async fn fetch(replication: &Arc<Replication>, download: Download) -> Result<(), Failure> {
-    let Download { request, to, pack, part, missing, is_stuck, receiver } = download;
-    if receiver.is_none() && pack.cut.is_none() && is_stored(replication, &pack).await {
-        // It was gathered, or was listed before. No other node need have it.
+    let is_local = obtain_locally(replication, &download).await;
+    let Download { request, to, pack, part, missing, is_stuck, receiver, .. } = download;
+    if is_local {
         let event = Event::Fetched { request, range: (0, pack.bytes), is_last: true };
         replication.submit(Input::Event(event)).await;
         return Ok(());
@@ -108,6 +111,31 @@ async fn fetch(replication: &Arc<Replication>, download: Download) -> Result<(),
         at = written.to;
     }
     Ok(())
+}
+
+/// Returns whether the store has the pack without a download: it was gathered, was listed before, or is reproduced now.
+async fn obtain_locally(replication: &Replication, download: &Download) -> bool {
+    let Download { request, to, pack, .. } = *download;
+    if download.receiver.is_some() || pack.cut.is_some() {
+        return false;
+    }
+    if is_stored(replication, &pack).await {
+        return true;
+    }
+    let Some(origin) = download.origin.clone() else { return false };
+    // Each grant renews the request's deadline.
+    let renew = async {
+        loop {
+            tokio::time::sleep(limits::REPRODUCTION_RENEWAL).await;
+            replication.submit(Input::Event(wire::granted(to, request, (0, pack.bytes)))).await;
+        }
+    };
+    let reference = PackRef { id: pack.id, bytes: pack.bytes };
+    tokio::select! {
+        () = Box::pin(replication.reproducer.attempt(&replication.transfers, reference, origin)) => {}
+        () = renew => {}
+    }
+    is_stored(replication, &pack).await
 }
 
 async fn is_stored(replication: &Replication, pack: &Pack) -> bool {

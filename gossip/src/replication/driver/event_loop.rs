@@ -17,6 +17,7 @@ use super::levels::Level;
 use super::member_changes::{MemberChanges, MemberStates};
 use super::pending_requests::PendingRequests;
 use super::persistence::Step;
+use super::reproduction::Origin;
 use super::staging::Stage;
 use super::wire;
 use super::{BranchView, Inbox, Input, Opened, Retain, levels};
@@ -277,7 +278,9 @@ impl EventLoop {
                     return events.push_back(wire::denied(to, request, Denial::Busy));
                 }
                 let receiver = self.receivers.get(&part).cloned();
-                let download = Download { request, to, pack, part, missing, is_stuck, receiver };
+                let origin =
+                    self.replicator.catalogs_of(&pack).find_map(|catalog| Origin::of(&pack, catalog));
+                let download = Download { request, to, pack, part, missing, is_stuck, receiver, origin };
                 let end = CancellationToken::new();
                 self.flights.insert(request, end.clone());
                 let work = download::run(self.replication.clone(), download);

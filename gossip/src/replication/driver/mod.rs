@@ -22,6 +22,7 @@ mod member_changes;
 pub(crate) mod messages;
 mod pending_requests;
 mod persistence;
+pub(crate) mod reproduction;
 mod retention;
 mod signing;
 mod staging;
@@ -132,6 +133,7 @@ pub(crate) struct Replication {
     pub(crate) membership: Arc<Membership>,
     pub(crate) transfers: Arc<Transfers>,
     pub(crate) audits: Mutex<Audits>,
+    pub(crate) reproducer: reproduction::Reproducer,
     observer: Arc<dyn ReplicationObserver>,
     local: mpsc::Sender<Input>,
     messages: mpsc::Sender<Input>,
@@ -198,6 +200,7 @@ impl Replication {
             membership: transfers.membership.clone(),
             transfers,
             audits: Mutex::new(Audits::new(StdRng::seed_from_u64(random()?))),
+            reproducer: reproduction::Reproducer::default(),
             observer,
             local,
             messages,

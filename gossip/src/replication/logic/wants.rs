@@ -331,7 +331,7 @@ impl Replicator {
     }
 
     /// The catalogs that list a pack, greatest term first.
-    pub(super) fn catalogs_of(&self, pack: &Pack) -> impl Iterator<Item = &Catalog> {
+    pub(crate) fn catalogs_of(&self, pack: &Pack) -> impl Iterator<Item = &Catalog> {
         let branches = self.listing.branches(&pack.id).into_iter();
         branches.filter_map(|branch| self.branches.get(branch)).map(|catalog| &**catalog)
     }

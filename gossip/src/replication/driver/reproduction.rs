@@ -1,0 +1,161 @@
+//! Reproduces a pack from data that this node has already, instead of downloading it.
+//!
+//! A voter has the contents of a synchronous service's snapshot in its log, and every replica has the chunks that a
+//! rebase rewrites. Each pack gets one attempt, after whose failure it is downloaded.
+
+use std::collections::VecDeque;
+use std::error::Error;
+use std::ops::Range;
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::Mutex;
+use sustain_proto::{Held, NodeId, PackId, PackRef, ServiceName};
+use sustain_store::internal::{Reproduction, behind, reproduce_pack};
+use sustain_store::{ForeignError, Store, error_chain};
+use tokio::sync::OnceCell;
+
+use crate::limits;
+use crate::replication::logic::{Catalog, Entry, Pack};
+use crate::transfer::Transfers;
+use crate::transfer::fetch::read_part;
+
+/// Replays this node's log of a service up to a snapshot, and offers the changed chunks to the store. It yields
+/// false if the log does not lead there.
+pub type LogSource =
+    Box<dyn Fn(ServiceName, Held) -> Pin<Box<dyn Future<Output = bool> + Send>> + Send + Sync>;
+
+type Failure = Box<dyn Error + Send + Sync>;
+
+/// Where a pack comes from.
+#[derive(Debug, Clone)]
+pub(super) struct Origin {
+    service: ServiceName,
+    primary: NodeId,
+    /// The snapshot that it was written for. For a staged pack, this is the newest that the rebase may have rewritten.
+    snapshot: Held,
+    is_staged: bool,
+}
+
+impl Origin {
+    /// The origin of a pack, if its size makes it worth reproducing. The holder of an erasure-coded pack also needs
+    /// the fragment manifest, which arrives with a download.
+    pub(super) fn of(pack: &Pack, catalog: &Catalog) -> Option<Self> {
+        if pack.cut.is_some() || !limits::REPRODUCED_BYTES.contains(&pack.bytes) {
+            return None;
+        }
+        // The entry that has listed it first may be gone, as a staged one is after each round of its rebase.
+        let lists = |entry: &&Entry| entry.added == pack.added || entry.packs.contains(pack);
+        let first = catalog.entries.iter().filter(|entry| entry.added >= pack.added).find(lists)?;
+        let is_staged = first.is_staged();
+        let entry = if is_staged {
+            catalog.entries.iter().max_by_key(|entry| (entry.term, entry.seq))?
+        } else {
+            first
+        };
+        Some(Self {
+            service: catalog.service.clone(),
+            primary: catalog.server,
+            snapshot: entry.held(),
+            is_staged,
+        })
+    }
+
+    /// Whether a rebase has written the pack from snapshots that this node has and can decrypt.
+    fn is_rewritten(&self, store: &Store) -> bool {
+        let complete = store.snapshots(Some(&self.service)).unwrap_or_default();
+        let mut sources = complete
+            .iter()
+            .filter(|info| self.is_staged || Held { term: info.term, seq: info.seq } == self.snapshot);
+        let manifest = sources.next_back().and_then(|info| store.manifest(info.id).ok());
+        manifest.is_some_and(|(manifest, _)| store.log_secret(manifest.key).is_some())
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Reproducer {
+    pub(crate) log: OnceLock<LogSource>,
+    /// The latest attempts. All requests for a pack share one.
+    attempts: Mutex<VecDeque<(PackId, Arc<OnceCell<()>>)>>,
+    /// One pack of a rebase and one of a new snapshot are encoded at a time.
+    rebase_turn: tokio::sync::Mutex<()>,
+    snapshot_turn: tokio::sync::Mutex<()>,
+}
+
+impl Reproducer {
+    /// Returns when the attempt for this pack has ended. The store has the pack if it has succeeded.
+    pub(super) async fn attempt(&self, transfers: &Transfers, pack: PackRef, origin: Origin) {
+        let attempt = || async {
+            if let Err(error) = self.reproduce(transfers, pack, origin).await {
+                let why = error_chain(&*error);
+                tracing::debug!(pack = %pack.id.short(), pack.bytes, why, "a pack is not reproduced");
+            }
+        };
+        self.cell_of(pack.id).get_or_init(attempt).await;
+    }
+
+    fn cell_of(&self, pack: PackId) -> Arc<OnceCell<()>> {
+        let mut attempts = self.attempts.lock();
+        if let Some((_, cell)) = attempts.iter().find(|(id, _)| *id == pack) {
+            return cell.clone();
+        }
+        let cell = Arc::new(OnceCell::new());
+        attempts.push_front((pack, cell.clone()));
+        attempts.truncate(limits::REPRODUCTIONS_KEPT);
+        cell
+    }
+
+    async fn reproduce(&self, transfers: &Transfers, pack: PackRef, origin: Origin) -> Result<(), Failure> {
+        let Transfers { net, store, .. } = transfers;
+        if !net.reachability.view(&origin.primary).reachable {
+            return Ok(());
+        }
+        let is_rewritten = {
+            let origin = origin.clone();
+            let store = store.clone();
+            net.tasks.blocking(move || origin.is_rewritten(&store)).await?
+        };
+        let Origin { service, primary, snapshot, .. } = origin;
+        let is_logged = match self.log.get() {
+            Some(replay) => replay(service.clone(), snapshot).await,
+            None => false,
+        };
+        if !is_logged && !is_rewritten {
+            return Err("this node does not have its contents".into());
+        }
+        let read = |range: Range<u64>| read_part(transfers, primary, pack, range, net.stall_timeout());
+        let mut tail = Vec::new();
+        let directory = loop {
+            match store.open_directory(pack, &tail) {
+                Err(ForeignError::Short { bytes }) if bytes <= pack.bytes => {
+                    tail = [read(pack.bytes - bytes..pack.bytes - tail.len() as u64).await?, tail].concat();
+                }
+                opened => break opened?,
+            }
+        };
+        let Reproduction { mut bytes, gaps } = {
+            let _turn = if is_rewritten { &self.rebase_turn } else { &self.snapshot_turn }.lock().await;
+            let store = store.clone();
+            let encode = move || reproduce_pack(&store, &service, &directory);
+            net.tasks.blocking(move || if is_rewritten { behind(encode) } else { encode() }).await??
+        };
+        // The replicas share a download, whereas each of them would fetch the gaps from the primary.
+        let gap_bytes: usize = gaps.iter().map(Range::len).sum();
+        if gap_bytes > bytes.len() / 2 || gaps.len() > limits::REPRODUCTION_GAPS_MAX {
+            return Err(format!("this node lacks {gap_bytes} bytes of it, in {} ranges", gaps.len()).into());
+        }
+        for gap in gaps {
+            let received = read(gap.start as u64..gap.end as u64).await?;
+            bytes.splice(gap, received);
+        }
+        let store = store.clone();
+        let keep = move || {
+            let mut receiver = store.receive_pack(pack.id, pack.bytes)?;
+            receiver.write(&bytes)?;
+            receiver.finish()
+        };
+        net.tasks.blocking(keep).await??;
+        tracing::debug!(pack = %pack.id.short(), pack.bytes, gap_bytes, directory_bytes = tail.len(), "reproduced");
+        Ok(())
+    }
+}
