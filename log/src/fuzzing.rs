@@ -18,6 +18,7 @@ use crate::protocol::election::{Election, Plan};
 use crate::protocol::leader::Leader;
 use crate::protocol::messages::{Reply, Request, decode, encode};
 use crate::protocol::replica::Replica;
+use crate::protocol::route::{Inbox, Route, ToReplica};
 use crate::protocol::voters::Member;
 
 const NODES: [NodeId; 2] = [NodeId::from_bytes([1; 32]), NodeId::from_bytes([2; 32])];
@@ -89,9 +90,15 @@ fn elect(reply: &Reply, is_forced: bool) {
 /// Messages, each of which is passed to a replica as a request, and to a leader and elections as a reply.
 pub fn messages(bytes: &[u8]) {
     let (mut replica, mut leader) = (Replica::new(0), leader());
+    let mut inbox = Inbox::default();
     for (number, message) in split(bytes).enumerate() {
-        if let Ok(request) = decode(&message[4..]) {
-            elect(&serve(&mut replica, &request), false);
+        match ToReplica::decode(&message[4..]) {
+            Ok(ToReplica::Request(request)) => elect(&serve(&mut replica, &request), false),
+            Ok(ToReplica::Pass(pass)) => inbox.put(number as u64, &pass),
+            Ok(ToReplica::Named(named)) => {
+                serve(&mut replica, &inbox.take(&named).unwrap_or_else(|| named.expired()));
+            }
+            Err(_) => {}
         }
         if let Ok(reply) = decode(&message[4..]) {
             [false, true].into_iter().for_each(|is_forced| elect(&reply, is_forced));
@@ -122,7 +129,17 @@ fn conversation() -> [Vec<u8>; 3] {
 /// Seeds for [`messages`].
 #[must_use]
 pub fn message_seeds() -> Vec<Vec<u8>> {
-    conversation()[..2].to_vec()
+    let [requests, replies, _] = conversation();
+    let mut route = Route::default();
+    route.committed(0, 1_000);
+    route.choose(0, NODES.into(), 0);
+    let mut routed = Vec::new();
+    for request in split(&requests).flat_map(|message| decode(&message[4..])) {
+        let (message, pass) = route.send(NODES[0], request, 0);
+        routed
+            .extend(pass.map(ToReplica::Pass).iter().chain([&message]).flat_map(ToReplica::encode).flatten());
+    }
+    vec![requests, replies, routed]
 }
 
 fn with_checksums(bytes: &[u8]) -> Vec<u8> {

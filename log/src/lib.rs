@@ -31,11 +31,21 @@ pub use protocol::voters::Member;
 pub mod internal {
     use std::ops::Range;
 
-    use sustain_proto::RegionName;
+    use sustain_proto::wire::SnapshotSummary;
+    use sustain_proto::{Held, RegionName};
     use sustain_store::RegionSource;
 
+    pub use crate::checkpoint::mirror::Mirror;
+    pub use crate::protocol::replica::Approach;
+    pub use crate::protocol::route::{Inbox, NamedAppend, Pass, Route, ToReplica};
     pub use crate::protocol::tails::TailSize;
-    use crate::{Capture, Leader, Overlay, Request};
+    use crate::{Capture, Leader, LogFile, Overlay, Request};
+
+    /// Finds the shortest replay that yields a snapshot. `held` lists the service's snapshots in this node's store.
+    #[must_use]
+    pub fn approach(file: &LogFile, snapshot: Held, held: &[SnapshotSummary]) -> Approach {
+        file.replica.approach(snapshot, held)
+    }
 
     /// The log that a majority of the voters keeps for lack of a later snapshot. None if no majority is connected.
     #[must_use]

@@ -93,3 +93,33 @@ pub(crate) const INDEXED_PAGES_MAX: usize = 48 << 10;
 
 /// The changed bytes from which a page is worth hashing. Fewer cost the log little in any case.
 pub(crate) const INDEXED_CHANGE_BYTES_MIN: usize = 256;
+
+/// The slots for samples of the indexed pages, in 512 KiB. A full index has overwritten a tenth of its samples.
+pub(crate) const SAMPLE_SLOTS: usize = 256 << 10;
+
+/// The hashes that a search for excerpts computes in vain for a page of offsets. Uniform data matches many samples.
+pub(crate) const EXCERPT_MISSES_MAX: usize = 3;
+
+/// A search for excerpts that finds nothing tries the offsets of one in this many pages.
+pub(crate) const EXCERPT_SKIP_PAGES_MAX: usize = 16;
+
+/// The chunks beyond which a voter gives up a replay, and downloads the snapshots instead: 768 MiB.
+pub(crate) const MIRRORED_CHUNKS_MAX: usize = 3 * UNSAVED_CHUNKS_MAX;
+
+/// The largest batch of entries that the voters pass on.
+pub(crate) const PASSED_BYTES_MAX: usize = 4 << 20;
+
+/// The passed entries that a node keeps until their primaries name them, and for how long.
+pub(crate) const INBOX_BYTES_MAX: usize = 16 << 20;
+pub(crate) const INBOX_MS: u64 = 10_000;
+
+/// How long a voter waits for a passed entry, beyond the time that the entry should need.
+pub(crate) const PASS_MARGIN_MS: u64 = 400;
+
+/// The delay of commits from which the uplink counts as narrow, and for how long it then does.
+pub(crate) const NARROW_DELAY_MS: u64 = 25;
+pub(crate) const NARROW_MS: u64 = 10_000;
+
+/// How long a voter is not the first of a route after one has failed. The time doubles with each failure in a row.
+pub(crate) const CARRIER_REST_MS: u64 = 10_000;
+pub(crate) const CARRIER_REST_MS_MAX: u64 = 640_000;

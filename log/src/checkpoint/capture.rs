@@ -11,7 +11,7 @@ use sustain_proto::limits::CHUNK_BYTES;
 use sustain_store::RegionSource;
 
 use super::overlay::{CHUNK, Overlay};
-use super::page_index::hash_of_page;
+use super::page_index::{Sample, hash_of_page};
 use crate::entry::Hash;
 use crate::limits::{
     CHECKPOINT_2_BYTES_MAX, CHECKPOINT_BYTES_MAX, PAGE_BYTES, SMALL_REGION_BYTES_MAX, UNSAVED_CHUNKS_MAX,
@@ -41,7 +41,7 @@ pub(super) struct CapturedRegion {
     /// The overlay's chunks that have captured pages. It may evict them before the capture is complete.
     pub(super) cached: BTreeMap<u64, Arc<Vec<u8>>>,
     /// The hashes of pages that the guest has read.
-    pub(super) read: BTreeMap<u64, Hash>,
+    pub(super) read: BTreeMap<u64, (Hash, Sample)>,
 }
 
 /// A checkpoint that is being taken.
@@ -141,7 +141,9 @@ impl Capture {
                 if source.read_at(first * PAGE, pages).is_err() {
                     return;
                 }
-                region.read.extend((first..).zip(pages.chunks_exact(PAGE_BYTES).map(hash_of_page)));
+                let hashes =
+                    pages.chunks_exact(PAGE_BYTES).map(|page| (hash_of_page(page), Sample::of(page)));
+                region.read.extend((first..).zip(hashes));
             }
         }
     }

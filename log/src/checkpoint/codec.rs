@@ -2,12 +2,13 @@
 //!
 //! ```text
 //! payload:    key id · nonce · encrypted zstd frame
-//! plaintext:  table (digest, and each changed region's size and page numbers) · copies, if any · the other pages
+//! plaintext:  table (digest, and each changed region's size and page numbers) · copies · excerpts · the other bytes
 //! ```
 //! The digest covers the previous digest and the pages' new contents, so a replay proves that it has applied every
 //! checkpoint, in order, to the right snapshot.
 
 use std::io::{self, Write};
+use std::ops::Range;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -16,8 +17,9 @@ use sustain_seal::SealKey;
 
 use super::capture::{CHUNK_PAGES, Capture, CaptureError, CapturedRegion, PAGE};
 use super::copies::{Copies, PAGES_MAX};
+use super::excerpts::{Excerpt, Excerpts, Framing, search, uncovered};
 use super::overlay::{CHUNK, Chunk, Overlay, RegionState};
-use super::page_index::{PageIndex, Place, hash_of_page};
+use super::page_index::{PageIndex, Place, Sample, hash_of_page};
 use crate::entry::{Hash, hash_of_parts};
 use crate::limits::{
     ENTRY_OVERHEAD_BYTES, INDEXED_CHANGE_BYTES_MIN, LIST_MAX, PAGE_BYTES, PAYLOAD_BYTES_MAX,
@@ -100,8 +102,13 @@ struct PageEncoder<'a> {
     checkpoint: u64,
     /// Pages are encoded in place, because filling a second buffer takes as long as compressing it.
     buffer: Vec<u8>,
-    /// The offset in the buffer of each page that is no copy.
-    offsets: Vec<usize>,
+    /// The parts of the buffer that the checkpoint stores.
+    stored: Vec<Range<usize>>,
+    /// The pages of the current region that are no copies, with their offsets in the buffer.
+    literal: Vec<(u64, usize)>,
+    /// Those of them that have changed enough to be searched for excerpts.
+    costly: Vec<u64>,
+    excerpts: Excerpts,
     /// For each page, its source if it is a copy.
     sources: Vec<Option<Place>>,
 }
@@ -110,9 +117,9 @@ impl PageEncoder<'_> {
     /// Makes the pages that the guest has read available as sources, unless it has also changed them.
     fn index_reads(&mut self, region: usize, captured: &CapturedRegion) {
         let Some(index) = &mut self.index else { return };
-        for (page, hash) in &captured.read {
+        for (page, (hash, sample)) in &captured.read {
             if is_source(captured.bytes, *page) && !captured.pages.contains_key(page) {
-                index.insert(Place { region, page: *page }, *hash);
+                index.insert(Place { region, page: *page }, *hash, *sample);
             }
         }
     }
@@ -134,9 +141,33 @@ impl PageEncoder<'_> {
         let hash = hash_of_page(contents);
         let source = index.find(&hash);
         if is_source(region_bytes, place.page) {
-            index.insert(place, hash);
+            index.insert(place, hash, Sample::of(contents));
+        }
+        if source.is_none() {
+            self.costly.push(place.page);
         }
         source
+    }
+
+    /// Finds the excerpts in a region that has just been encoded, and lists the bytes that remain to be stored.
+    fn finish_region(&mut self, number: usize, region: &RegionState, framing: Framing) {
+        let costly = std::mem::take(&mut self.costly);
+        let mut stream = Vec::new();
+        for run in costly.chunk_by(|page, next| page + 1 == *next).filter(|run| run.len() > 1) {
+            let Some(index) = &self.index else { break };
+            stream.clear();
+            for page in run.iter().map_while(|page| region.page(*page)) {
+                framing.parts().for_each(|part| stream.extend_from_slice(&page[part]));
+            }
+            for (at, source) in search(&stream, number, index) {
+                let offset = framing.offset_of(run[0]) + at as u64;
+                self.excerpts.0.push(Excerpt { region: number, offset, source });
+            }
+        }
+        for (page, offset) in self.literal.drain(..) {
+            let covered = self.excerpts.covering(Place { region: number, page }, framing);
+            self.stored.extend(uncovered(&covered).map(|part| offset + part.start..offset + part.end));
+        }
     }
 
     /// Applies the captured pages to the region with this number, and returns the codes of those that have changed.
@@ -167,7 +198,7 @@ impl PageEncoder<'_> {
             }
             let source = self.find_source(Place { region: number, page }, region.bytes, kept, offset);
             if source.is_none() {
-                self.offsets.push(offset);
+                self.literal.push((page, offset));
             }
             self.sources.push(source);
             chunk.changed = self.checkpoint;
@@ -178,16 +209,23 @@ impl PageEncoder<'_> {
     }
 }
 
-/// Compresses the table, the copies and the pages at these offsets.
-fn compress(table: &Table, copies: &Copies, buffer: &[u8], offsets: &[usize]) -> io::Result<Vec<u8>> {
-    let mut table = postcard::to_allocvec(table).map_err(io::Error::other)?;
-    if copies.bytes() > 0 {
-        table.extend(postcard::to_allocvec(copies).map_err(io::Error::other)?);
+/// Encodes what precedes the pages. Empty lists at the end are left out, which yields log format 1 if both are.
+fn encode_lists(table: &Table, copies: &Copies, excerpts: &Excerpts) -> postcard::Result<Vec<u8>> {
+    if excerpts.bytes() > 0 {
+        postcard::to_allocvec(&(table, copies, excerpts))
+    } else if copies.bytes() > 0 {
+        postcard::to_allocvec(&(table, copies))
+    } else {
+        postcard::to_allocvec(table)
     }
+}
+
+/// Compresses the lists, followed by these parts of the buffer.
+fn compress(lists: &[u8], buffer: &[u8], parts: &[Range<usize>]) -> io::Result<Vec<u8>> {
     let mut encoder = zstd::Encoder::new(Vec::new(), 1)?;
-    encoder.set_pledged_src_size(Some((table.len() + offsets.len() * PAGE_BYTES) as u64))?;
-    encoder.write_all(&table)?;
-    offsets.iter().try_for_each(|at| encoder.write_all(&buffer[*at..][..PAGE_BYTES]))?;
+    encoder.set_pledged_src_size(Some((lists.len() + parts.iter().map(Range::len).sum::<usize>()) as u64))?;
+    encoder.write_all(lists)?;
+    parts.iter().try_for_each(|part| encoder.write_all(&buffer[part.clone()]))?;
     encoder.finish()
 }
 
@@ -204,8 +242,7 @@ impl Overlay {
         let (region, mut page) = (self.regions.get(&table.name), 0);
         table.pages.iter().filter_map(move |code| {
             page += code / 2;
-            let chunk = region?.chunks.get(&(page / CHUNK_PAGES))?;
-            Some(&chunk.bytes[(page % CHUNK_PAGES) as usize * PAGE_BYTES..][..PAGE_BYTES])
+            region?.page(page)
         })
     }
 
@@ -243,7 +280,10 @@ impl Overlay {
             index: self.index.as_mut(),
             checkpoint: self.count,
             buffer: capture.buffer,
-            offsets: Vec::new(),
+            stored: Vec::new(),
+            literal: Vec::new(),
+            costly: Vec::new(),
+            excerpts: Excerpts::default(),
             sources: Vec::new(),
         };
         for (number, captured) in capture.regions.values().enumerate() {
@@ -254,6 +294,7 @@ impl Overlay {
         for (number, ((name, captured), region)) in pairs.enumerate() {
             let bytes = captured.bytes;
             let pages = encoder.encode(number, region, captured);
+            encoder.finish_region(number, region, Framing::of(&name));
             let is_resized = bytes != region.bytes;
             if is_resized {
                 resize(region, bytes, self.count);
@@ -262,11 +303,12 @@ impl Overlay {
                 regions.push(TableRegion { name, bytes, pages });
             }
         }
-        let PageEncoder { buffer, offsets, sources, .. } = encoder;
+        let PageEncoder { buffer, stored, sources, excerpts, .. } = encoder;
         let copies = Copies::new(&sources);
         self.link =
             hash_of_parts(&(self.link, &regions), regions.iter().flat_map(|region| self.pages(region)));
-        let mut body = compress(&Table { digest: self.link, regions }, &copies, &buffer, &offsets)?;
+        let lists = encode_lists(&Table { digest: self.link, regions }, &copies, &excerpts);
+        let mut body = compress(&lists.map_err(io::Error::other)?, &buffer, &stored)?;
         let nonce = key.cipher.nonce(&self.link);
         key.cipher.seal(nonce, CONTEXT, &mut body).map_err(|_| io::Error::other("it is too long"))?;
         let mut payload = postcard::to_allocvec(&(key.id, nonce)).map_err(io::Error::other)?;
@@ -274,7 +316,7 @@ impl Overlay {
         if payload.len() > PAYLOAD_BYTES_MAX {
             return Err(io::Error::other("it is too long").into());
         }
-        self.copied_bytes = copies.bytes();
+        self.copied_bytes = copies.bytes() + excerpts.bytes();
         self.tail_bytes += payload.len() + ENTRY_OVERHEAD_BYTES + self.copied_bytes / 2;
         Ok(payload)
     }

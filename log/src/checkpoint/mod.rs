@@ -3,6 +3,8 @@
 pub(crate) mod capture;
 pub(crate) mod codec;
 pub(crate) mod copies;
+mod excerpts;
+pub(crate) mod mirror;
 pub(crate) mod overlay;
 pub(crate) mod pace;
 pub(crate) mod page_index;

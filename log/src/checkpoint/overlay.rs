@@ -14,7 +14,7 @@ use sustain_store::RegionSource;
 
 use super::page_index::PageIndex;
 use crate::entry::{Hash, hash_of};
-use crate::limits::{CACHED_CHUNKS_MAX, TAIL_BYTES_DUE, UNSAVED_CHUNKS_DUE};
+use crate::limits::{CACHED_CHUNKS_MAX, PAGE_BYTES, TAIL_BYTES_DUE, UNSAVED_CHUNKS_DUE};
 
 pub(super) const CHUNK: u64 = CHUNK_BYTES as u64;
 
@@ -32,6 +32,14 @@ pub(super) struct RegionState {
     pub(super) chunks: BTreeMap<u64, Chunk>,
     /// The number of the checkpoint that last changed the size, and with it every chunk.
     pub(super) resized: u64,
+}
+
+impl RegionState {
+    /// The contents of a page, if the overlay has its chunk.
+    pub(super) fn page(&self, page: u64) -> Option<&[u8]> {
+        let offset = page * PAGE_BYTES as u64;
+        Some(&self.chunks.get(&(offset / CHUNK))?.bytes[(offset % CHUNK) as usize..][..PAGE_BYTES])
+    }
 }
 
 /// The chunks that differ from the last stored snapshot, and a cache of others.
@@ -101,7 +109,7 @@ impl Overlay {
         (self.link, self.tail_bytes) = (hash_of(&snapshot, &[]), 0);
     }
 
-    fn chunks(&self) -> impl Iterator<Item = &Chunk> {
+    pub(super) fn chunks(&self) -> impl Iterator<Item = &Chunk> {
         self.regions.values().flat_map(|region| region.chunks.values())
     }
 
@@ -133,7 +141,12 @@ impl Overlay {
 
     /// A snapshot with these changes is stored. The most recently changed of its chunks stay in the cache.
     pub fn saved(&mut self, changes: Changes) {
-        self.saved = self.saved.max(changes.checkpoint);
+        self.saved_up_to(changes.checkpoint);
+    }
+
+    /// The same for the snapshot that was written from the checkpoint with this number.
+    pub(super) fn saved_up_to(&mut self, checkpoint: u64) {
+        self.saved = self.saved.max(checkpoint);
         let cached = self.chunks().filter(|chunk| !self.is_unsaved(chunk));
         let mut ages: Vec<u64> = cached.map(|chunk| chunk.changed).collect();
         ages.sort_unstable_by(|one, other| other.cmp(one));

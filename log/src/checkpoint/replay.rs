@@ -1,7 +1,7 @@
 //! Applies the checkpoints of a log to an overlay. The [codec](super::codec) describes their encoding.
 
 use std::collections::BTreeMap;
-use std::io;
+use std::io::{self, Read};
 use std::sync::Arc;
 
 use sustain_proto::limits::CHUNK_BYTES;
@@ -11,6 +11,7 @@ use sustain_seal::NONCE_BYTES;
 use super::capture::{CHUNK_PAGES, PAGE};
 use super::codec::{CONTEXT, CheckpointKey, Table, TableRegion, is_source, page_of, resize, xor};
 use super::copies::Copies;
+use super::excerpts::{Excerpts, Framing, uncovered};
 use super::overlay::{CHUNK, Chunk, Overlay, RegionState};
 use super::page_index::Place;
 use crate::entry::{Entry, hash_of};
@@ -42,6 +43,35 @@ pub enum ReplayError {
     Base(#[from] io::Error),
 }
 
+/// The parts of a checkpoint's plaintext.
+struct Parsed<'a> {
+    table: Table,
+    copies: Copies,
+    excerpts: Excerpts,
+    /// The bytes of the pages that neither list supplies.
+    data: &'a [u8],
+}
+
+fn parse(plain: &[u8]) -> Result<Parsed<'_>, &'static str> {
+    let (table, mut data): (Table, _) = postcard::take_from_bytes(plain).map_err(|_| "its table")?;
+    let pages_bytes: usize = table.regions.iter().map(|region| region.pages.len() * PAGE_BYTES).sum();
+    let mut copies = Copies::default();
+    if data.len() < pages_bytes {
+        (copies, data) = postcard::take_from_bytes(data).map_err(|_| "its list of copies")?;
+    }
+    let mut excerpts = Excerpts::default();
+    if data.len() + copies.bytes() < pages_bytes {
+        (excerpts, data) = postcard::take_from_bytes(data).map_err(|_| "its list of excerpts")?;
+    }
+    if !excerpts.is_valid() {
+        return Err("its list of excerpts");
+    }
+    if pages_bytes > CHECKPOINT_2_BYTES_MAX || data.len() + copies.bytes() + excerpts.bytes() != pages_bytes {
+        return Err("its length");
+    }
+    Ok(Parsed { table, copies, excerpts, data })
+}
+
 impl Overlay {
     /// Applies the next entry of a log.
     ///
@@ -58,24 +88,15 @@ impl Overlay {
 
     pub(crate) fn replay_plain(&mut self, plain: &[u8], base: &mut dyn Base) -> Result<(), ReplayError> {
         let invalid = ReplayError::Invalid;
-        let (table, data): (Table, _) = postcard::take_from_bytes(plain).map_err(|_| invalid("its table"))?;
-        let pages_bytes: usize = table.regions.iter().map(|region| region.pages.len() * PAGE_BYTES).sum();
-        let (copies, data): (Copies, _) = if data.len() < pages_bytes {
-            postcard::take_from_bytes(data).map_err(|_| invalid("its list of copies"))?
-        } else {
-            (Copies::default(), data)
-        };
-        if pages_bytes > CHECKPOINT_2_BYTES_MAX || data.len() + copies.bytes() != pages_bytes {
-            return Err(invalid("its length"));
-        }
+        let Parsed { table, copies, excerpts, mut data } = parse(plain).map_err(invalid)?;
         self.count += 1;
         // A replay does not report its changes to the index.
         self.index = None;
-        let mut contents = Vec::with_capacity(pages_bytes);
-        let mut data = data.chunks_exact(PAGE_BYTES);
+        let mut contents = Vec::with_capacity(data.len() + copies.bytes() + excerpts.bytes());
         let mut sources = copies.sources();
-        let mut copied = [0; PAGE_BYTES];
         for TableRegion { name, bytes, pages } in &table.regions {
+            let number = self.regions.range(..name).count();
+            let framing = Framing::of(name);
             let region = region_named(&mut self.regions, name)?;
             let is_resized = *bytes != region.bytes;
             if is_resized && region.bytes.max(*bytes) > SMALL_REGION_BYTES_MAX {
@@ -87,21 +108,28 @@ impl Overlay {
                 if page / CHUNK_PAGES >= bytes.div_ceil(CHUNK) {
                     return Err(invalid("a page is beyond its region"));
                 }
-                let encoded = if let Some(source) = sources.next().flatten() {
-                    self.read_source(source, base, &mut copied)?;
-                    &copied
+                let start = contents.len();
+                contents.resize(start + PAGE_BYTES, 0);
+                let new = &mut contents[start..];
+                let covered = excerpts.covering(Place { region: number, page }, framing);
+                if let Some(source) = sources.next().flatten() {
+                    new.copy_from_slice(self.read_source(source, base)?);
                 } else {
-                    data.next().ok_or(invalid("its list of copies"))?
-                };
+                    for part in uncovered(&covered) {
+                        data.read_exact(&mut new[part]).map_err(|_| invalid("its length"))?;
+                    }
+                }
+                for part in &covered {
+                    let source = &self.read_source(part.source, base)?[part.source_offset..];
+                    new[part.range.clone()].copy_from_slice(&source[..part.range.len()]);
+                }
                 let chunk = load(region_named(&mut self.regions, name)?, name, page / CHUNK_PAGES, base)?;
                 chunk.changed = self.count;
                 let target = page_of(Arc::make_mut(&mut chunk.bytes).as_mut_slice(), page);
                 if code % 2 == 1 {
-                    xor(target, encoded)
-                } else {
-                    target.copy_from_slice(encoded)
+                    uncovered(&covered).for_each(|part| xor(&mut new[part.clone()], &target[part]));
                 }
-                contents.extend_from_slice(target);
+                target.copy_from_slice(new);
             }
             if is_resized {
                 let region = region_named(&mut self.regions, name)?;
@@ -119,14 +147,11 @@ impl Overlay {
     }
 
     /// Reads the present contents of a page that a checkpoint copies.
-    fn read_source(&mut self, place: Place, base: &mut dyn Base, page: &mut [u8]) -> Result<(), ReplayError> {
+    fn read_source(&mut self, place: Place, base: &mut dyn Base) -> Result<&[u8], ReplayError> {
         match self.regions.iter_mut().nth(place.region) {
             Some((name, region)) if is_source(region.bytes, place.page) => {
                 let chunk = load(region, name, place.page / CHUNK_PAGES, base)?;
-                page.copy_from_slice(
-                    &chunk.bytes[(place.page % CHUNK_PAGES * PAGE) as usize..][..PAGE_BYTES],
-                );
-                Ok(())
+                Ok(&chunk.bytes[(place.page % CHUNK_PAGES * PAGE) as usize..][..PAGE_BYTES])
             }
             _ => Err(ReplayError::Invalid("it copies a page that cannot be a source")),
         }

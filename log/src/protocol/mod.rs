@@ -6,5 +6,6 @@ pub(crate) mod election;
 pub(crate) mod leader;
 pub(crate) mod messages;
 pub(crate) mod replica;
+pub(crate) mod route;
 pub(crate) mod tails;
 pub(crate) mod voters;

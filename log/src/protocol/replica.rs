@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use sustain_proto::wire::SnapshotSummary;
-use sustain_proto::{Term, bounded};
+use sustain_proto::{Held, Term, bounded};
 
 use super::messages::{Reply, Request, Standing};
 use crate::chain::Chain;
@@ -29,6 +29,17 @@ pub(crate) struct Replica {
     pub(crate) bytes_max: usize,
 }
 
+/// How a replica's log leads to a snapshot that its store lacks.
+#[derive(Debug)]
+pub enum Approach {
+    /// A replay of these entries turns the stored snapshot into it.
+    Replay(SnapshotSummary, Vec<Entry>),
+    /// Its entry may still arrive.
+    Awaited,
+    /// The log does not lead there.
+    Absent,
+}
+
 fn holds(held: &[SnapshotSummary], point: &Point) -> bool {
     held.iter().any(|one| one.whole && (one.term, one.seq) == (point.snapshot.term, point.snapshot.seq))
 }
@@ -47,6 +58,26 @@ impl Replica {
 
     fn is_full(&self) -> bool {
         self.chain.as_ref().is_some_and(|chain| chain.bytes() >= self.bytes_max)
+    }
+
+    /// Finds the shortest replay that yields a snapshot. `held` lists the service's snapshots in this node's store.
+    pub(crate) fn approach(&self, snapshot: Held, held: &[SnapshotSummary]) -> Approach {
+        let Some(chain) = &self.chain else { return Approach::Absent };
+        let Some(goal) = chain.points().find(|point| point.snapshot == snapshot) else {
+            let is_next = chain.last().term == snapshot.term
+                && chain.points().all(|point| point.snapshot.seq < snapshot.seq);
+            return if is_next && !self.is_full() { Approach::Awaited } else { Approach::Absent };
+        };
+        let mut earlier = chain.points().rev().filter(|point| point.position <= goal.position);
+        let start = earlier.find_map(|point| Some((point, held.iter().rfind(|one| holds(&[**one], point))?)));
+        match start {
+            Some((start, stored)) if start != goal => {
+                let indexes = start.position.index + 1..=goal.position.index;
+                let entries = chain.entries().filter(|entry| indexes.contains(&entry.position().index));
+                Approach::Replay(*stored, entries.cloned().collect())
+            }
+            _ => Approach::Absent,
+        }
     }
 
     /// The change that a request calls for. `held` lists the service's snapshots in this node's store.

@@ -13,6 +13,7 @@ use super::simulated_disk::Random;
 use super::{snapshot, term};
 use crate::checkpoint::capture::{Capture, CaptureError};
 use crate::checkpoint::codec::CheckpointKey;
+use crate::checkpoint::mirror::Mirror;
 use crate::checkpoint::overlay::{Changes, Overlay};
 use crate::checkpoint::pace::CheckpointPace;
 use crate::checkpoint::replay::{Base, ReplayError};
@@ -366,5 +367,47 @@ fn payloads_are_frozen() {
         let header = Header { position, previous: [0; 32], voters: Vec::new(), snapshot: None };
         reader.replay(&Entry::new(header, payload), &mut base).unwrap();
         assert!(apply(&first, &reader.changes()) == state);
+    }
+}
+
+/// The voter's store lags behind its replay, or overtakes it by a download.
+#[test]
+fn a_mirror_yields_every_changed_chunk_of_a_snapshot() {
+    for seed in 0..10 {
+        let mut primary = Primary::new(seed);
+        let mut mirror = None;
+        let mut stored = 0;
+        let mut previous = 0;
+        for _ in 0..30 {
+            for is_marked in [false, true] {
+                let capture = primary.capture();
+                primary.commit(capture, is_marked);
+            }
+            primary.finish_snapshot();
+            if primary.random.below(4) > 0 {
+                let base = &primary.stored[&stored];
+                let regions = Vec::from_iter(
+                    base.iter().map(|(name, bytes)| Region { name: name.clone(), bytes: bytes.len() as u64 }),
+                );
+                let start = snapshot(stored as u64);
+                let last = std::cell::Cell::new(Vec::new());
+                let earlier = mirror.unwrap_or_else(|| Mirror::new(start, &regions));
+                let entries = &primary.entries[stored..];
+                let advanced =
+                    earlier.advance((start, &regions), entries, &mut Stored(base, key(1, 1)), |chunks| {
+                        last.set(chunks)
+                    });
+                mirror = Some(advanced.unwrap());
+                let yielded = last.take();
+                for (name, bytes) in &primary.regions {
+                    let mut before = primary.stored[&previous][name].chunks(CHUNK_BYTES);
+                    for chunk in bytes.chunks(CHUNK_BYTES).filter(|chunk| before.next() != Some(chunk)) {
+                        assert!(yielded.iter().any(|one| **one == chunk), "seed {seed}: {name}");
+                    }
+                }
+            }
+            stored = [stored, previous, primary.parent][primary.random.below(3) as usize];
+            previous = primary.parent;
+        }
     }
 }

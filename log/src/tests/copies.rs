@@ -12,7 +12,8 @@ use crate::checkpoint::replay::{ReplayError, decrypt};
 use crate::entry::Entry;
 use crate::limits::{CHECKPOINT_BYTES_MAX, PAGE_BYTES, SMALL_REGION_BYTES_MAX};
 
-const REGIONS: [&str; 2] = ["disk", "ram"];
+const REGIONS: &[&str] = &["disk", "ram"];
+const WITH_NETWORK: &[&str] = &["disk", "network", "ram"];
 const LARGE_BYTES: usize = SMALL_REGION_BYTES_MAX as usize + PAGE_BYTES;
 
 /// The pages of each region that the guest uses. The disk has data in all of them.
@@ -21,6 +22,7 @@ const USED_PAGES: usize = 40;
 type Page = (&'static str, usize);
 
 struct Guest {
+    names: &'static [&'static str],
     random: Random,
     regions: Regions,
     written: BTreeMap<&'static str, Vec<Range<u64>>>,
@@ -38,12 +40,17 @@ fn bytes_of(page: usize) -> Range<u64> {
 
 impl Guest {
     fn new(seed: u64, region_bytes: usize) -> Self {
-        let mut regions = Regions::from(REGIONS.map(|region| (name(region), vec![0; region_bytes])));
+        Self::with(REGIONS, seed, region_bytes)
+    }
+
+    fn with(names: &'static [&'static str], seed: u64, region_bytes: usize) -> Self {
+        let mut regions: Regions = names.iter().map(|region| (name(region), vec![0; region_bytes])).collect();
         let data = &mut regions.get_mut(&name("disk")).unwrap()[..USED_PAGES * PAGE_BYTES];
         blake3::Hasher::new().finalize_xof().fill(data);
         let mut overlay = overlay(0, &regions);
         overlay.allow_copies(true);
         Self {
+            names,
             random: Random::new(seed),
             base: regions.clone(),
             regions,
@@ -74,14 +81,32 @@ impl Guest {
         self.write(to, &contents);
     }
 
+    /// Copies pages to any offset of a region. In the network's blocks, they are interrupted by headers.
+    fn send(&mut self, (region, page): Page, pages: usize, target: &'static str, offset: usize) {
+        if region == "disk" {
+            self.read.extend((page..page + pages).map(bytes_of));
+        }
+        let contents = self.regions[&name(region)][page * PAGE_BYTES..][..pages * PAGE_BYTES].to_vec();
+        let bytes = self.regions.get_mut(&name(target)).unwrap();
+        let mut end = offset;
+        for (at, byte) in (offset..).filter(|at| target != "network" || at % 512 >= 4).zip(contents) {
+            bytes[at] = byte;
+            end = at + 1;
+        }
+        self.written.entry(target).or_default().push(offset as u64..end as u64);
+    }
+
     fn any_page(&mut self) -> Page {
-        (REGIONS[self.random.below(2) as usize], self.random.below(USED_PAGES as u64) as usize)
+        (
+            self.names[self.random.below(self.names.len() as u64) as usize],
+            self.random.below(USED_PAGES as u64) as usize,
+        )
     }
 
     /// Takes a checkpoint, and returns its size.
     fn checkpoint(&mut self) -> usize {
         let mut capture = Capture::default();
-        for region in REGIONS {
+        for region in self.names {
             let changed = self.written.remove(region).unwrap_or_default();
             capture
                 .add(&self.overlay, &name(region), &Bytes(&self.regions[&name(region)]), Some(&changed))
@@ -120,17 +145,21 @@ impl Guest {
 #[test]
 fn a_replay_is_exact_however_sources_are_overwritten_or_trimmed() {
     for seed in 0..12 {
-        let mut guest = Guest::new(seed, LARGE_BYTES);
+        let mut guest = Guest::with(WITH_NETWORK, seed, LARGE_BYTES);
         let mut copied_bytes = 0;
         for _ in 0..40 {
             for _ in 0..guest.random.below(40) {
                 let from = guest.any_page();
                 let to = guest.any_page();
-                match guest.random.below(8) {
+                match guest.random.below(10) {
                     0 => guest.write(to, &[0; PAGE_BYTES]),
                     1 => guest.write_noise(to, 3),
                     2 => guest.write_noise(to, 900),
                     3 => guest.write_noise(to, PAGE_BYTES),
+                    4 | 5 => {
+                        let offset = guest.random.below((USED_PAGES * PAGE_BYTES) as u64);
+                        guest.send(from, 3, to.0, offset as usize);
+                    }
                     _ => guest.copy(from, to),
                 }
             }
@@ -206,6 +235,51 @@ fn copies_are_frozen() {
     let mut guest = with_two_copies();
     let payload =
         super::frozen::samples("checkpoint-copies", &[guest.entries[0].payload().to_vec()]).remove(0);
+    assert!(payload.len() < PAGE_BYTES);
+    guest.entries = vec![entry(payload, None)];
+    guest.replayed();
+}
+
+#[test]
+fn sending_a_file_costs_almost_nothing_at_any_offset_but_only_in_format_2() {
+    for (has_copies, target) in [(false, "network"), (true, "network"), (true, "ram")] {
+        let mut guest = Guest::with(WITH_NETWORK, 0, LARGE_BYTES);
+        guest.overlay.allow_copies(has_copies);
+        guest.send(("disk", 0), USED_PAGES, target, 777);
+        let bytes = guest.checkpoint();
+        guest.replayed();
+        let expected = if has_copies { 0..1_000 } else { USED_PAGES * PAGE_BYTES..usize::MAX };
+        assert!(expected.contains(&bytes), "{bytes} bytes in {target}");
+    }
+}
+
+fn with_two_excerpts() -> Guest {
+    let mut guest = Guest::with(WITH_NETWORK, 0, LARGE_BYTES);
+    guest.send(("disk", 20), 1, "network", 2_000);
+    guest.send(("disk", 3), 1, "ram", 7_000);
+    guest.checkpoint();
+    guest
+}
+
+#[test]
+fn a_wrong_source_or_a_damaged_list_of_excerpts_is_an_error() {
+    let Guest { mut base, entries, .. } = with_two_excerpts();
+    let mut stored = Stored(&base, key(1, 1));
+    let plain = decrypt(entries[0].payload(), &mut stored).unwrap();
+    for bit in 0..8 * (plain.len() - 2 * PAGE_BYTES) {
+        let mut damaged = plain.clone();
+        damaged[bit / 8] ^= 1 << (bit % 8);
+        assert!(overlay(0, &base).replay_plain(&damaged, &mut stored).is_err(), "bit {bit}");
+    }
+    base.get_mut(&name("disk")).unwrap()[21 * PAGE_BYTES - 1] ^= 1;
+    assert!(matches!(replay(0, &base, &entries, key(1, 1)), Err(ReplayError::Invalid(_))));
+}
+
+#[test]
+fn excerpts_are_frozen() {
+    let mut guest = with_two_excerpts();
+    let payload =
+        super::frozen::samples("checkpoint-excerpts", &[guest.entries[0].payload().to_vec()]).remove(0);
     assert!(payload.len() < PAGE_BYTES);
     guest.entries = vec![entry(payload, None)];
     guest.replayed();

@@ -9,6 +9,7 @@ mod golden;
 #[path = "../../../store/tests/it/power_cut.rs"]
 mod power_cut;
 mod protocol;
+mod routes;
 mod sim;
 #[expect(dead_code, reason = "the store's tests use more of it")]
 #[path = "../../../store/tests/it/simulated_disk/mod.rs"]

@@ -1,0 +1,219 @@
+//! Logic: sends each entry through a narrow uplink once, along a *route* of voters that pass it on.
+//!
+//! ```text
+//! primary ── Pass: entries ──▶ voter ── Pass: entries ──▶ voter
+//!    └──────── Append: their hashes ──▶ each voter, which replies to the primary
+//! ```
+//! A voter appends only what its primary has named, so no voter can speak for another. If the entries are late, it
+//! rejects the request, and the primary sends them directly.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use serde::{Deserialize, Serialize};
+use sustain_proto::{NodeId, Term, bounded};
+
+use super::messages::{MessageError, Request, decode, encode};
+use crate::entry::{Entry, Hash};
+use crate::limits::{
+    BATCH_ENTRIES_MAX, CARRIER_REST_MS, CARRIER_REST_MS_MAX, INBOX_BYTES_MAX, INBOX_MS, NARROW_DELAY_MS,
+    NARROW_MS, PASS_MARGIN_MS, PASSED_BYTES_MAX, VOTERS_MAX,
+};
+
+/// The first bytes of the messages of wire version 6. That of a [`Request`] is the number of its variant.
+const PASS_TAG: u8 = 64;
+const NAMED_TAG: u8 = 65;
+
+/// Entries on their way along a route. The message has no reply.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pass {
+    /// The voters that have yet to get them, in order.
+    #[serde(deserialize_with = "bounded::list::<_, _, VOTERS_MAX>")]
+    route: Vec<NodeId>,
+    #[serde(deserialize_with = "bounded::list::<_, _, BATCH_ENTRIES_MAX>")]
+    entries: Vec<Entry>,
+}
+
+impl Pass {
+    /// Removes the next voter from the route, and returns it. An oversized message goes no further.
+    pub fn next_hop(&mut self) -> Option<NodeId> {
+        (!self.route.is_empty() && weight(&self.entries) <= PASSED_BYTES_MAX).then(|| self.route.remove(0))
+    }
+}
+
+/// A [`Request::Append`] whose entries arrive along the route.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NamedAppend {
+    term: Term,
+    committed: u64,
+    #[serde(deserialize_with = "bounded::list::<_, _, BATCH_ENTRIES_MAX>")]
+    hashes: Vec<Hash>,
+    /// How long the voter waits for them.
+    pub wait_ms: u16,
+}
+
+impl NamedAppend {
+    /// The request that takes its place when the entries are late. A replica rejects it.
+    #[must_use]
+    pub const fn expired(&self) -> Request {
+        Request::Append { term: self.term, committed: self.committed, entries: Vec::new() }
+    }
+}
+
+/// A message on a stream to a replica.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ToReplica {
+    /// A request of any wire version.
+    Request(Request),
+    /// See [`Pass`].
+    Pass(Pass),
+    /// See [`NamedAppend`].
+    Named(NamedAppend),
+}
+
+impl ToReplica {
+    /// Encodes the message after its length.
+    ///
+    /// # Errors
+    /// If it is too long.
+    pub fn encode(&self) -> Result<Vec<u8>, MessageError> {
+        match self {
+            Self::Request(request) => encode(request),
+            Self::Pass(pass) => encode(&(PASS_TAG, pass)),
+            Self::Named(named) => encode(&(NAMED_TAG, named)),
+        }
+    }
+
+    /// Decodes the bytes that follow a message's length.
+    ///
+    /// # Errors
+    /// If they are not exactly one message.
+    pub fn decode(body: &[u8]) -> Result<Self, MessageError> {
+        match body {
+            [PASS_TAG, rest @ ..] => decode(rest).map(Self::Pass),
+            [NAMED_TAG, rest @ ..] => decode(rest).map(Self::Named),
+            _ => decode(body).map(Self::Request),
+        }
+    }
+}
+
+fn weight(entries: &[Entry]) -> usize {
+    entries.iter().map(Entry::weight).sum()
+}
+
+/// The entries that were passed to a node, of all services, until their primaries name them.
+#[derive(Debug, Default)]
+pub struct Inbox {
+    /// Each has the time of its arrival. The oldest is first.
+    entries: VecDeque<(u64, Entry)>,
+    bytes: usize,
+}
+
+impl Inbox {
+    /// Keeps the entries of a message, and drops old ones that no primary has named.
+    pub fn put(&mut self, now_ms: u64, pass: &Pass) {
+        self.entries.extend(pass.entries.iter().map(|entry| (now_ms, entry.clone())));
+        self.bytes += weight(&pass.entries);
+        while let Some((at_ms, oldest)) = self.entries.front() {
+            if self.bytes <= INBOX_BYTES_MAX && now_ms < at_ms + INBOX_MS {
+                break;
+            }
+            self.bytes -= oldest.weight();
+            self.entries.pop_front();
+        }
+    }
+
+    /// Takes the named entries as a request, if all of them have arrived.
+    pub fn take(&mut self, named: &NamedAppend) -> Option<Request> {
+        let mut arrived = self.entries.iter().enumerate();
+        let find = |hash: &Hash| Some(arrived.find(|(_, (_, entry))| entry.hash() == *hash)?.0);
+        let places = named.hashes.iter().map(find).collect::<Option<Vec<usize>>>()?;
+        let take = |(taken, place): (usize, usize)| Some(self.entries.remove(place - taken)?.1);
+        let entries: Vec<Entry> = places.into_iter().enumerate().filter_map(take).collect();
+        self.bytes -= weight(&entries);
+        Some(Request::Append { term: named.term, committed: named.committed, entries })
+    }
+}
+
+/// The time for which a voter is not the first of a route.
+#[derive(Debug, Clone, Copy)]
+struct Rest {
+    until_ms: u64,
+    length_ms: u64,
+}
+
+/// A primary's route.
+#[derive(Debug, Default)]
+pub struct Route {
+    /// It is empty while all entries are sent directly.
+    voters: Vec<NodeId>,
+    /// The entries after the first of these indexes, up to the second, were passed to all of those voters.
+    begun: u64,
+    passed: u64,
+    rests: BTreeMap<NodeId, Rest>,
+    /// Eight times the moving average of the commits' delay.
+    delays_ms: u64,
+    narrow_until_ms: u64,
+}
+
+impl Route {
+    /// Records how long an entry has waited for its commit. A route is used only while commits are slow.
+    pub const fn committed(&mut self, now_ms: u64, delay_ms: u64) {
+        self.delays_ms = self.delays_ms - self.delays_ms / 8 + delay_ms;
+        if self.delays_ms >= 8 * NARROW_DELAY_MS {
+            self.narrow_until_ms = now_ms + NARROW_MS;
+        }
+    }
+
+    /// Chooses the route for the entries after `last_index`. `voters` are the other voters that keep up, nearest first.
+    pub fn choose(&mut self, now_ms: u64, mut voters: Vec<NodeId>, last_index: u64) {
+        self.rests.retain(|_, rest| now_ms < rest.until_ms + CARRIER_REST_MS_MAX);
+        let is_resting = |node: &NodeId| self.rests.get(node).is_some_and(|rest| now_ms < rest.until_ms);
+        voters.sort_by_key(is_resting);
+        let is_narrow = self.delays_ms >= 8 * NARROW_DELAY_MS || now_ms < self.narrow_until_ms;
+        if !is_narrow || voters.len() < 2 || is_resting(&voters[0]) {
+            voters.clear();
+        }
+        if voters.len() != self.voters.len() || voters.iter().any(|node| !self.voters.contains(node)) {
+            self.voters = voters;
+            self.begun = last_index;
+            self.passed = last_index;
+        }
+    }
+
+    /// Ends the route if one of its voters has rejected entries, and lets its first voter rest.
+    pub fn rejected(&mut self, now_ms: u64, node: NodeId) {
+        if self.voters.contains(&node) {
+            let doubled = |rest: &Rest| (2 * rest.length_ms).min(CARRIER_REST_MS_MAX);
+            let length_ms = self.rests.get(&self.voters[0]).map_or(CARRIER_REST_MS, doubled);
+            self.rests.insert(self.voters[0], Rest { until_ms: now_ms + length_ms, length_ms });
+            self.voters.clear();
+        }
+    }
+
+    /// Returns the message that carries a request to a voter, and the entries that must start along the route for it.
+    /// `hop_ms` is the time that the uncommitted entries need from one node to the next.
+    pub fn send(&mut self, node: NodeId, request: Request, hop_ms: u64) -> (ToReplica, Option<Pass>) {
+        let Request::Append { term, committed, entries } = &request else {
+            return (ToReplica::Request(request), None);
+        };
+        let is_routed = entries.first().is_some_and(|first| first.position().index > self.begun);
+        if !is_routed || !self.voters.contains(&node) {
+            return (ToReplica::Request(request), None);
+        }
+        let new = &entries[entries.partition_point(|entry| entry.position().index <= self.passed)..];
+        self.passed = new.last().map_or(self.passed, |last| last.position().index);
+        if weight(new) > PASSED_BYTES_MAX {
+            self.begun = self.passed;
+            return (ToReplica::Request(request), None);
+        }
+        let wait_ms = PASS_MARGIN_MS.saturating_add(hop_ms.saturating_mul(self.voters.len() as u64));
+        let named = NamedAppend {
+            term: *term,
+            committed: *committed,
+            hashes: entries.iter().map(Entry::hash).collect(),
+            wait_ms: wait_ms.min(INBOX_MS) as u16,
+        };
+        let pass = (!new.is_empty()).then(|| Pass { route: self.voters.clone(), entries: new.to_vec() });
+        (ToReplica::Named(named), pass)
+    }
+}
