@@ -545,3 +545,25 @@ pub(crate) const REBASE_STAGED_DELTAS_MAX: u32 = REBASE_POSTPONED_MAX * 3 / 2;
 /// While it waits, each delta beyond [`REBASE_POSTPONED_MAX`] adds this to the time between its periodic snapshots.
 /// They then reach that number after 11 hours.
 pub(crate) const REBASE_STAGED_STEP_MS: u64 = 5_000;
+
+/// How long a voter waits for the entry that names a snapshot before it downloads the snapshot, and how often it looks.
+pub(crate) const RESTORE_POINT_WAIT: Duration = Duration::from_secs(5);
+pub(crate) const RESTORE_POINT_POLL: Duration = Duration::from_millis(20);
+
+/// How long a voter keeps a replay that no further snapshot has continued.
+pub(crate) const REPLAY_KEPT: Duration = Duration::from_secs(30);
+
+/// The messages with entries that may wait for one hop of a route.
+pub(crate) const PASSES_QUEUED_MAX: usize = 32;
+
+/// The time after which the stream of a hop is closed if it is unused or stalled.
+pub(crate) const PASS_STREAM_IDLE: Duration = Duration::from_secs(120);
+
+/// The window of commits from which every voter gets its entries directly: about 100 Mbit/s.
+pub(crate) const WIDE_WINDOW_BYTES: u64 = 4 << 20;
+
+/// The encoded changes by which a quiet guest without recent clients may run ahead of its log: 0.8 s at 10 Mbit/s.
+pub(crate) const UNATTENDED_BYTES_MAX: u64 = 1 << 20;
+
+/// The time between the snapshots of an idle service whose checkpoints save its background work.
+pub(crate) const LOGGED_IDLE_INTERVAL_MS: u64 = 600_000;

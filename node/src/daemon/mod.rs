@@ -47,6 +47,7 @@ use crate::limits;
 use crate::names::Names;
 use crate::replica::format::{self, RecordFile};
 use crate::replica::log::LogReplicas;
+use crate::replica::logged;
 use crate::replica::purge;
 use crate::replica::repair::Repairer;
 use crate::replica::retain::{retain_at_start, retain_returned};
@@ -284,6 +285,8 @@ impl Daemon {
             RecordFile::beside(&state.config.key_file),
         ));
         self.spawn(purge::run(state.definitions.clone(), cluster.clone(), handler.logs.clone()));
+        self.spawn(handler.logs.carrier.clone().run(cluster.clone()));
+        self.spawn(logged::run(cluster.clone(), store.clone(), handler.logs.clone()));
     }
 
     /// Starts scrubbing and repair.

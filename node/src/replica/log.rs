@@ -4,22 +4,23 @@ use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Instant, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use sustain_gossip::IncomingForward;
-use sustain_log::internal::absorb;
+use sustain_log::internal::{Approach, ToReplica, absorb, approach};
 use sustain_log::limits::{IN_FLIGHT_MAX, MESSAGE_BYTES_MAX};
 use sustain_log::{LogFile, Reply, Request, decode, encode};
 use sustain_proto::wire::SnapshotSummary;
-use sustain_proto::{NodeId, ServiceName};
+use sustain_proto::{Held, NodeId, ServiceName};
 use sustain_store::Store;
 use sustain_store::disk::Disk;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 
+use super::carrier::Carrier;
 use crate::limits;
 
 /// The subdirectory of the store.
@@ -32,6 +33,7 @@ pub(crate) struct LogReplicas {
     disk: Arc<dyn Disk>,
     open: Arc<Mutex<BTreeMap<ServiceName, Slot>>>,
     imports: watch::Sender<()>,
+    pub(crate) carrier: Arc<Carrier>,
 }
 
 type Slot = Arc<Mutex<Option<Replica>>>;
@@ -40,19 +42,26 @@ struct Replica {
     file: LogFile,
     /// The service's snapshots in the store, and when they were listed.
     held: Option<(Vec<SnapshotSummary>, Instant)>,
+    /// The stream on which a primary sends it further entries, if it can take them.
+    feed: Weak<()>,
 }
 
-/// Reads one message. Memory is allocated as its bytes arrive.
+/// Reads one message.
 pub(crate) async fn read_message<T: DeserializeOwned>(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> io::Result<T> {
+    decode(&read_body(stream).await?).map_err(io::Error::other)
+}
+
+/// Reads the bytes of one message. Memory is allocated as they arrive.
+async fn read_body(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
     let bytes = stream.read_u32_le().await? as usize;
     if bytes > MESSAGE_BYTES_MAX {
         return Err(io::Error::other(format!("a log message has {bytes} bytes")));
     }
     let mut body = Vec::with_capacity(bytes.min(1 << 20));
     stream.take(bytes as u64).read_to_end(&mut body).await?;
-    decode(&body).map_err(io::Error::other)
+    Ok(body)
 }
 
 /// A request that waits for the disk, with its share of the memory for such requests.
@@ -63,13 +72,31 @@ struct Queued {
 
 /// Reads a peer's requests into the queue, until the stream fails or ends.
 async fn read_ahead(
+    carrier: &Carrier,
     from: NodeId,
+    service: &ServiceName,
     mut stream: impl AsyncRead + Unpin,
     queue: mpsc::Sender<Queued>,
 ) -> io::Result<()> {
     let memory = Arc::new(Semaphore::new(limits::LOG_READ_AHEAD_BYTES));
+    // The entries that follow late ones cannot be appended either, so they are not awaited.
+    let mut is_route_late = false;
     loop {
-        let request: Request = read_message(&mut stream).await?;
+        let request = match ToReplica::decode(&read_body(&mut stream).await?).map_err(io::Error::other)? {
+            ToReplica::Pass(pass) => {
+                carrier.receive(service, pass);
+                continue;
+            }
+            ToReplica::Named(named) => {
+                let resolved = if is_route_late { None } else { carrier.resolve(&named).await };
+                is_route_late = resolved.is_none();
+                resolved.unwrap_or_else(|| named.expired())
+            }
+            ToReplica::Request(request) => {
+                is_route_late = false;
+                request
+            }
+        };
         if request.term().node != from {
             return Err(io::Error::other("the request has another node's term"));
         }
@@ -92,7 +119,13 @@ fn place_of(directory: &Path) -> io::Result<u64> {
 
 impl LogReplicas {
     pub(crate) fn new(store: Store, disk: Arc<dyn Disk>) -> Self {
-        Self { store, disk, open: Arc::default(), imports: watch::Sender::default() }
+        Self {
+            store,
+            disk,
+            open: Arc::default(),
+            imports: watch::Sender::default(),
+            carrier: Arc::new(Carrier::new()),
+        }
     }
 
     fn path(&self, service: &ServiceName) -> PathBuf {
@@ -113,7 +146,23 @@ impl LogReplicas {
         if let Some(why) = file.reset() {
             tracing::warn!(%service, why, "the replica of the log votes again only after it has caught up");
         }
-        Ok(Replica { file, held: None })
+        Ok(Replica { file, held: None, feed: Weak::new() })
+    }
+
+    fn complete_snapshots(&self, service: &ServiceName) -> Vec<SnapshotSummary> {
+        let known = self.store.snapshots_known(service).into_iter();
+        known.filter_map(|(info, is_complete)| is_complete.then(|| info.summary())).collect()
+    }
+
+    /// How a service's log leads to a snapshot. Returns none if no log of it is open. It waits for a running sync.
+    pub(super) fn approach(&self, service: &ServiceName, snapshot: Held) -> Option<Approach> {
+        let slot = self.open.lock().get(service)?.clone();
+        let slot = slot.lock();
+        let replica = slot.as_ref()?;
+        match approach(&replica.file, snapshot, &self.complete_snapshots(service)) {
+            Approach::Awaited if replica.feed.strong_count() == 0 => Some(Approach::Absent),
+            approach => Some(approach),
+        }
     }
 
     /// Handles a request, unless it would change nothing and `needs_change`.
@@ -121,6 +170,7 @@ impl LogReplicas {
         &self,
         service: &ServiceName,
         request: &Request,
+        stream: Weak<()>,
         needs_change: bool,
     ) -> io::Result<Option<Reply>> {
         let slot = {
@@ -131,30 +181,35 @@ impl LogReplicas {
             open.entry(service.clone()).or_default().clone()
         };
         let mut slot = slot.lock();
-        let Replica { file, held } = match &mut *slot {
+        let Replica { file, held, feed } = match &mut *slot {
             Some(replica) => replica,
             none => none.insert(self.open(service)?),
+        };
+        *feed = match request {
+            Request::Append { .. } | Request::Probe { awaits_snapshot: false, .. } => stream,
+            _ => Weak::new(),
         };
         // An append needs the list only to drop old entries.
         let is_append = matches!(request, Request::Append { .. });
         held.take_if(|(_, listed)| !is_append || listed.elapsed() >= limits::LOG_LISTING_AGE_MAX);
-        let (held, _) = held.get_or_insert_with(|| {
-            let known = self.store.snapshots_known(service).into_iter();
-            (
-                known.filter_map(|(info, is_complete)| is_complete.then(|| info.summary())).collect(),
-                Instant::now(),
-            )
-        });
+        let (held, _) = held.get_or_insert_with(|| (self.complete_snapshots(service), Instant::now()));
         Ok((!needs_change || file.is_changed_by(request, held)).then(|| file.handle(request, held)))
     }
 
-    /// Handles a request of this node or a peer, and returns when its effect is on the disk.
+    /// Handles a request of this node, and returns when its effect is on the disk.
     pub(crate) async fn handle(&self, service: &ServiceName, request: Request) -> Reply {
+        self.handle_from(&Weak::new(), service, request).await
+    }
+
+    /// The same for a peer's request. `stream` lives as long as the stream that has carried it.
+    async fn handle_from(&self, stream: &Weak<()>, service: &ServiceName, request: Request) -> Reply {
         let (request, mut imports) = (Arc::new(request), self.imports.subscribe());
         let mut waits = matches!(*request, Request::Probe { awaits_snapshot: true, .. });
         loop {
             let (replicas, service, request) = (self.clone(), service.clone(), request.clone());
-            let handled = tokio::task::spawn_blocking(move || replicas.try_handle(&service, &request, waits));
+            let stream = stream.clone();
+            let handled =
+                tokio::task::spawn_blocking(move || replicas.try_handle(&service, &request, stream, waits));
             match handled.await.map_err(io::Error::other).and_then(|reply| reply) {
                 Ok(Some(reply)) => return reply,
                 Ok(None) => drop(tokio::time::timeout(limits::LOG_PROBE_WAIT, imports.changed()).await),
@@ -171,7 +226,7 @@ impl LogReplicas {
             let (requests, replies) = tokio::io::split(incoming.accept().await?);
             let (sender, queue) = mpsc::channel(IN_FLIGHT_MAX as usize);
             tokio::select! {
-                ended = read_ahead(from, requests, sender) => ended,
+                ended = read_ahead(&self.carrier, from, &service, requests, sender) => ended,
                 ended = self.answer(&service, queue, replies) => ended,
             }
         };
@@ -187,6 +242,7 @@ impl LogReplicas {
         mut queue: mpsc::Receiver<Queued>,
         mut replies: impl AsyncWrite + Unpin,
     ) -> io::Result<()> {
+        let stream = Arc::new(());
         let mut next = queue.recv().await;
         while let Some(Queued { mut request, memory }) = next.take() {
             let mut count = 1;
@@ -197,7 +253,8 @@ impl LogReplicas {
                 }
                 count += 1;
             }
-            let reply = encode(&self.handle(service, request).await).map_err(io::Error::other)?;
+            let reply = self.handle_from(&Arc::downgrade(&stream), service, request).await;
+            let reply = encode(&reply).map_err(io::Error::other)?;
             replies.write_all(&reply.repeat(count)).await?;
             // The next request may need all of the memory.
             drop(memory);
@@ -225,7 +282,7 @@ mod tests {
     use std::time::Duration;
 
     use sustain_log::{Position, Voter};
-    use sustain_proto::{Held, Term};
+    use sustain_proto::Term;
     use sustain_store::StoreOptions;
 
     use super::*;
@@ -255,7 +312,7 @@ mod tests {
             }
         };
         tokio::select! {
-            ended = read_ahead(term.node, requests, sender) => panic!("{ended:?}"),
+            ended = read_ahead(&replicas.carrier, term.node, &service, requests, sender) => panic!("{ended:?}"),
             ended = replicas.answer(&service, queue, replies) => panic!("{ended:?}"),
             asked = tokio::time::timeout(Duration::from_secs(30), ask) => asked.unwrap(),
         }

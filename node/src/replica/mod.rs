@@ -2,10 +2,12 @@
 //! marks, following a rebase, scrubbing and repair. Also the replicas of checkpoint logs.
 
 pub(crate) mod ballot;
+pub(crate) mod carrier;
 pub(crate) mod follow;
 pub(crate) mod format;
 pub(crate) mod log;
 pub(crate) mod log_format;
+pub(crate) mod logged;
 pub(crate) mod purge;
 pub(crate) mod repair;
 pub(crate) mod retain;

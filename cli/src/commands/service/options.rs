@@ -28,7 +28,8 @@ pub(super) struct SpecArgs {
     /// Longest time between snapshots while there is no traffic, disk write or mark
     ///
     /// At most 60s; a time as short as the interval turns this off. The default is 60s, or off with --outbound or
-    /// --command-dir, whose activity the node cannot see in full.
+    /// --command-dir, whose activity the node cannot see in full. At 60s, an idle synchronous VM takes a checkpoint
+    /// that often, and a snapshot every 10 minutes.
     #[arg(long, value_name = "TIME")]
     idle_interval: Option<Duration>,
 

@@ -99,6 +99,13 @@ fn guest_answers_during_bulk_work_and_a_key_change_on_a_slow_uplink() {
         let rate = megabits / since.elapsed().as_secs_f64();
         counter.expect_gap(&load, 2, since, 2, "bulk write");
         assert!(rate >= 16.0, "{rate} Mbit/s");
+        let written_seq = counter.service(0)["running_seq"].as_u64();
+        counter.until("its snapshot", || {
+            (counter.service(0)["durable_seq"].as_u64() > written_seq).then_some(())
+        });
+        // Two copies of the log and one of the snapshots would be four times the data, besides the client's work.
+        let factor = (counter.network().uploaded_bytes(0) - bytes_before) as f64 / f64::from(12 << 20);
+        assert!(factor < 3.0, "the uplink has carried {factor} times the data\n{}", counter.logs());
 
         let since = Instant::now();
         counter.shell("echo 1 > /proc/sys/vm/drop_caches; dd if=/data/bulk of=/dev/null bs=1M");

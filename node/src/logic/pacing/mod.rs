@@ -24,7 +24,9 @@ use serde::{Deserialize, Serialize};
 
 use self::activity::Activity;
 use self::window::Window;
-use crate::limits::{PACE_CAUSE_HELD_MS, PACE_RECHECK_MS, PACE_REST_MS_MAX};
+use crate::limits::{
+    IDLE_INTERVAL_MS, LOGGED_IDLE_INTERVAL_MS, PACE_CAUSE_HELD_MS, PACE_RECHECK_MS, PACE_REST_MS_MAX,
+};
 
 /// Why a service's snapshots are further apart than its interval.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,6 +87,8 @@ pub(crate) struct Observation {
     pub(crate) is_active: bool,
     /// The guest has not answered some client's last bytes, so it may not have read them yet.
     pub(crate) has_unanswered: bool,
+    /// A quorum commits the guest's checkpoints, of which there is at least one in [`IDLE_INTERVAL_MS`].
+    pub(crate) is_logged: bool,
     /// Peers have come or gone.
     pub(crate) is_unsettled: bool,
     /// The guest's counter of bytes written to its disk, if the VM driver has one.
@@ -118,6 +122,8 @@ pub(crate) struct Pacer {
     costs_ms: (u64, u64),
     rested_ms: u64,
     is_idle: bool,
+    /// Checkpoints save what the guest does without a client, so that work needs few snapshots.
+    relies_on_log: bool,
     /// The resource that last delayed a snapshot, and until when.
     bottleneck: Option<(PaceCause, u64)>,
 }
@@ -136,6 +142,7 @@ impl Pacer {
             costs_ms: (0, 0),
             rested_ms: 0,
             is_idle: false,
+            relies_on_log: false,
             bottleneck: None,
         }
     }
@@ -174,7 +181,14 @@ impl Pacer {
     }
 
     /// Call this before each decision, and before each requested snapshot.
-    pub(crate) fn observe(&mut self, now_ms: u64, observation: Observation) {
+    pub(crate) fn observe(&mut self, now_ms: u64, mut observation: Observation) {
+        let settings = &self.settings;
+        self.relies_on_log = observation.is_logged
+            && settings.sees_all_traffic
+            && settings.idle_interval_ms == IDLE_INTERVAL_MS;
+        if self.relies_on_log {
+            observation.disk_written_bytes = None;
+        }
         self.activity.observe(now_ms, &observation, &self.settings);
         self.window.observe(now_ms, observation.durable_seq);
     }
@@ -190,6 +204,10 @@ impl Pacer {
         has_waited
     }
 
+    const fn idle_interval_ms(&self) -> u64 {
+        if self.relies_on_log { LOGGED_IDLE_INTERVAL_MS } else { self.settings.idle_interval_ms }
+    }
+
     /// Whether to take the snapshot that is due. If not, the next decision is due later.
     pub(crate) fn decide(&mut self, now_ms: u64) -> bool {
         self.is_idle = !self.is_forced && self.activity.is_idle() && self.settings.may_idle();
@@ -197,7 +215,7 @@ impl Pacer {
         if self.is_forced {
             return true;
         }
-        if self.is_idle && next_tick_ms.saturating_sub(self.begun_ms) <= self.settings.idle_interval_ms {
+        if self.is_idle && next_tick_ms.saturating_sub(self.begun_ms) <= self.idle_interval_ms() {
             self.due_ms = next_tick_ms;
         } else if now_ms < self.rested_ms {
             self.due_ms = self.rested_ms;
@@ -257,7 +275,7 @@ impl Pacer {
     /// How the pace differs from the configured one, if it does.
     pub(crate) fn stretch(&self, now_ms: u64) -> Option<Stretch> {
         if self.is_idle {
-            return Some(Stretch { cause: PaceCause::Idle, interval_ms: self.settings.idle_interval_ms });
+            return Some(Stretch { cause: PaceCause::Idle, interval_ms: self.idle_interval_ms() });
         }
         let (cause, until_ms) = self.bottleneck.filter(|(_, at_ms)| now_ms < at_ms + PACE_CAUSE_HELD_MS)?;
         let interval_ms = self.gap_ms.max(until_ms.saturating_sub(self.begun_ms));

@@ -298,3 +298,19 @@ fn requested_snapshots_postpone_the_periodic_one_by_at_most_an_interval() {
     assert_eq!(pacer.next_tick_ms(6_000, 7_000), 7_000);
     assert_eq!(pacer.next_tick_ms(1_020, 1_020), 2_000);
 }
+
+/// Docker's health check writes to the disk in two ticks out of six, which counts as work without a log.
+#[test]
+fn background_work_that_checkpoints_save_needs_few_snapshots() {
+    for (is_logged, expected) in [(true, 6..8), (false, 120..720)] {
+        let checks = (0..200).flat_map(|check| [1_000, 6_000].map(|at_ms| 30_000 * check + at_ms));
+        let script = checks.map(|at_ms| (at_ms, Sign::Write(20_000)));
+        let mut world = World::new(5_000, MINUTE_MS, script.chain([(65 * MINUTE_MS, Sign::Exchange)]));
+        world.seen.is_logged = is_logged;
+        world.run(2 * MINUTE_MS);
+        let count = world.count(60 * MINUTE_MS);
+        assert!(expected.contains(&count), "{count}");
+        world.run(20 * MINUTE_MS);
+        assert!(world.durable_ms(65 * MINUTE_MS) < 65 * MINUTE_MS + 6_000);
+    }
+}

@@ -26,8 +26,8 @@ pub(crate) use self::estimate::Sampling;
 pub(crate) use self::window::{Commit, CommitWindow};
 use crate::limits::{
     BACKLOG_BYTES_MAX, BACKLOG_BYTES_MIN, BACKLOG_DELAY_MS, BOOT_AHEAD_MS, CHANGED_BYTES_DUE,
-    CLIENT_RECENT_MS, COPIED_BYTES_CALM, HELD_READS_CHECKPOINT_MS, READ_BYTES_DUE, SUSPENSION_MS_MAX,
-    THROTTLE_SHOWN_MS,
+    CLIENT_RECENT_MS, COPIED_BYTES_CALM, HELD_READS_CHECKPOINT_MS, IDLE_INTERVAL_MS, READ_BYTES_DUE,
+    SUSPENSION_MS_MAX, THROTTLE_SHOWN_MS, UNATTENDED_BYTES_MAX,
 };
 
 /// The time between two decisions: while the guest changes much, while it has clients, and otherwise.
@@ -175,8 +175,30 @@ impl Throttle {
 
     /// The changes that make a checkpoint due. They must not pile up until the measurement of a fast link has expired.
     fn due_bytes(&self, now_ms: u64, backlog: &Backlog) -> u64 {
-        let is_recent = now_ms < self.checkpoint_ms + 4 * BACKLOG_DELAY_MS;
-        if is_recent { backlog.allowed_bytes() / 2 } else { BACKLOG_BYTES_MIN / 2 }
+        if self.has_recent_checkpoint(now_ms) {
+            backlog.allowed_bytes() / 2
+        } else if self.runs_ahead(now_ms, backlog) {
+            UNATTENDED_BYTES_MAX
+        } else {
+            BACKLOG_BYTES_MIN / 2
+        }
+    }
+
+    /// The changes at which the guest is suspended.
+    fn room_bytes(&self, now_ms: u64, backlog: &Backlog) -> u64 {
+        if self.runs_ahead(now_ms, backlog) { UNATTENDED_BYTES_MAX } else { backlog.room_bytes() }
+    }
+
+    const fn has_recent_checkpoint(&self, now_ms: u64) -> bool {
+        now_ms < self.checkpoint_ms + 4 * BACKLOG_DELAY_MS
+    }
+
+    /// Whether the guest is quiet and has had no client for a while. Its background work rewrites the same pages, which
+    /// one late checkpoint sends once.
+    fn runs_ahead(&self, now_ms: u64, backlog: &Backlog) -> bool {
+        now_ms >= self.output_ms.unwrap_or(0) + CLIENT_RECENT_MS
+            && !self.has_recent_checkpoint(now_ms)
+            && backlog.checkpoint_bytes + backlog.snapshot_bytes + backlog.ahead_bytes == 0
     }
 
     /// The sample of the changed memory that the next decision needs, if any.
@@ -184,7 +206,7 @@ impl Throttle {
         if self.is_booting(now_ms) {
             return None;
         }
-        let room_bytes = load.backlog.room_bytes().min(self.due_bytes(now_ms, &load.backlog));
+        let room_bytes = self.room_bytes(now_ms, &load.backlog).min(self.due_bytes(now_ms, &load.backlog));
         self.estimate.sampling(&load.work, room_bytes, self.decision.brake)
     }
 
@@ -230,11 +252,12 @@ impl Throttle {
             is_large || unlogged_bytes >= self.due_bytes(now_ms, &backlog) || copied_bytes >= ration_bytes;
         let is_early = now_ms < self.checkpoint_ms + HELD_READS_CHECKPOINT_MS;
         let is_link_busy = has_queue || (reads_await_snapshots && is_early);
-        let is_checkpoint_due = !is_link_busy && (has_volume || reads_await_snapshots);
-        let must_wait = unlogged_bytes >= backlog.room_bytes() || awaits_saving;
+        let is_old = now_ms >= self.checkpoint_ms + IDLE_INTERVAL_MS;
+        let is_checkpoint_due = !is_link_busy && (has_volume || is_old || reads_await_snapshots);
+        let must_wait = unlogged_bytes >= self.room_bytes(now_ms, &backlog) || awaits_saving;
         let is_braked = must_wait || is_link_busy;
         let is_suspended = must_wait || is_large || is_checkpoint_due;
-        if is_braked || is_suspended || work.wants_reads {
+        if is_braked || has_volume || work.wants_reads {
             self.busy_ms = Some(now_ms);
         }
         self.braked_ms = is_braked.then(|| self.braked_ms.unwrap_or(now_ms));

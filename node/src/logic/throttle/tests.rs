@@ -147,3 +147,21 @@ fn bytes_that_were_already_on_their_way_do_not_enlarge_the_window() {
     window.committed(1_000, small);
     assert_eq!(window.bytes(1_000), (1 << 20) * BACKLOG_DELAY_MS / 1_000);
 }
+
+#[test]
+fn a_guest_without_clients_runs_ahead_by_a_bounded_volume_and_time() {
+    let is_due = |output_ms, after_ms, disk_bytes| {
+        let mut throttle = Throttle::default();
+        throttle.note_output(output_ms);
+        throttle.checkpoint_taken(CLIENT_RECENT_MS);
+        let backlog = Backlog { window_bytes: BACKLOG_BYTES_MIN, ..Backlog::default() };
+        let load = Load { backlog, work: Work { disk_bytes, ..Work::default() }, ..Load::default() };
+        let decision = throttle.decide(CLIENT_RECENT_MS + after_ms, Some(load));
+        assert_eq!(decision.brake.is_suspended, decision.is_checkpoint_due);
+        decision.is_checkpoint_due
+    };
+    assert!(!is_due(0, 5_000, UNATTENDED_BYTES_MAX - 1));
+    assert!(is_due(0, 5_000, UNATTENDED_BYTES_MAX));
+    assert!(is_due(0, IDLE_INTERVAL_MS, 0));
+    assert!(is_due(CLIENT_RECENT_MS, 5_000, BACKLOG_BYTES_MIN));
+}

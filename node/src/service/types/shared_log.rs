@@ -11,7 +11,7 @@ use std::sync::{OnceLock, Weak};
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use sustain_log::internal::{TailSize, count_copies, quorum_tail};
+use sustain_log::internal::{Pass, Route, TailSize, ToReplica, count_copies, quorum_tail};
 use sustain_log::{Leader, Reply, Request};
 use sustain_proto::{Held, NodeId, Term};
 use sustain_vmdriver::internal::is_test_switch_on;
@@ -19,6 +19,7 @@ use sustain_vmdriver::{Gateway, OutputHold};
 use tokio::sync::watch;
 
 use crate::clock::since_ms;
+use crate::limits::{BACKLOG_DELAY_MS, WIDE_WINDOW_BYTES};
 use crate::logic::throttle::{Backlog, Commit, CommitWindow, ThrottleCause};
 
 /// The measurements of which the status shows the median.
@@ -109,6 +110,7 @@ struct State {
     last_index: u64,
     pending: VecDeque<Pending>,
     window: CommitWindow,
+    route: Route,
     /// The size of the log that the quorum keeps, as of the last change. None while no quorum is connected.
     tail: Option<TailSize>,
     /// The number of the last snapshot whose restore point this leader has committed.
@@ -246,6 +248,7 @@ impl SharedLog {
         state.tail = None;
         state.committed_seq = 0;
         state.links.clear();
+        state.route = Route::default();
         self.logged.store(0, SeqCst);
         self.wake_vm();
         state.epoch
@@ -297,7 +300,8 @@ impl SharedLog {
     ) {
         let mut guard = self.state.lock();
         let is_current = is_current(&guard);
-        let State { leader: Some(leader), pending, committed_seq, window, tail, .. } = &mut *guard else {
+        let State { leader: Some(leader), pending, committed_seq, window, tail, route, .. } = &mut *guard
+        else {
             return;
         };
         if !is_current {
@@ -327,6 +331,7 @@ impl SharedLog {
         for committed in pending.drain(..done) {
             if is_measured {
                 window.committed(now_ms(), committed.commit);
+                route.committed(now_ms(), now_ms().saturating_sub(committed.commit.backlog_since_ms));
             }
             (ticket, *committed_seq) = (committed.ticket, committed.seq.max(*committed_seq));
         }
@@ -396,8 +401,38 @@ impl SharedLog {
         state.leader.as_mut().filter(|_| is_current)?.request_for(node)
     }
 
+    /// Chooses the route of further entries among these voters, unless the uplink has room for a copy to each.
+    pub(crate) fn choose_route(&self, voters: Vec<NodeId>) {
+        let mut state = self.state.lock();
+        let Some(last_index) = state.leader.as_ref().map(Leader::last_index) else { return };
+        let is_wide = state.window.bytes(now_ms()) >= WIDE_WINDOW_BYTES;
+        state.route.choose(now_ms(), if is_wide { Vec::new() } else { voters }, last_index);
+    }
+
+    /// Returns the message that carries a request. `start` gets the entries that take the route, in the log's order.
+    pub(crate) fn route(
+        &self,
+        node: NodeId,
+        request: Request,
+        round_trip_ms: u64,
+        start: impl FnOnce(Pass),
+    ) -> ToReplica {
+        let mut state = self.state.lock();
+        let backlog_bytes: u64 = state.pending.iter().map(|one| one.checkpoint_bytes).sum();
+        let hop_ms = round_trip_ms + backlog_bytes * BACKLOG_DELAY_MS / state.window.bytes(now_ms());
+        let (message, pass) = state.route.send(node, request, hop_ms);
+        if let Some(pass) = pass {
+            start(pass);
+        }
+        message
+    }
+
     /// Passes on a replica's reply, or the end of the connection with its reason.
     pub(crate) fn replied(&self, Link(node, number): Link, reply: Result<Reply, String>) {
+        if reply == Ok(Reply::Rejected) {
+            tracing::debug!(peer = %node.short(), "a replica has rejected entries");
+            self.state.lock().route.rejected(now_ms(), node);
+        }
         let pass = |leader: &mut Leader| {
             match reply {
                 Ok(reply) => leader.replied(node, reply),

@@ -71,6 +71,7 @@ impl Signals {
         Observation {
             is_active: self.is_active.swap(false, Ordering::SeqCst),
             has_unanswered: self.has_unanswered(),
+            is_logged: self.log.backlog().is_some(),
             is_unsettled: self.is_unsettled.swap(false, Ordering::SeqCst),
             disk_written_bytes,
             durable_seq: *self.durable_seq.lock(),

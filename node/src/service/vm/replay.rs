@@ -14,6 +14,7 @@ use sustain_proto::{Held, KeyId, Manifest, Region, RegionName, chunk_bytes_at};
 use sustain_store::{RegionSource, RestoreTarget, Store};
 use sustain_vmdriver::disk::{BlockSource, ChunkContent, Unavailable};
 
+use crate::replica::logged::checkpoint_key;
 use crate::service::types::Epoch;
 
 /// The entries that follow the snapshot of a takeover.
@@ -24,10 +25,6 @@ pub(crate) struct Tail {
     pub(crate) epoch: Epoch,
     /// An operator accepts the snapshot alone if they cannot be replayed.
     pub(crate) is_optional: bool,
-}
-
-pub(super) fn checkpoint_key(store: &Store, id: KeyId) -> Option<CheckpointKey> {
-    store.log_secret(id).map(|secret| CheckpointKey::new(id, &secret))
 }
 
 /// Opens a region of the restored snapshot.

@@ -5,12 +5,13 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use sustain_gossip::ForwardStream;
-use sustain_log::{Reply, Request, encode};
+use sustain_log::{Reply, Request};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::election::Network;
+use crate::clock::millis;
 use crate::limits::LOG_RETRY;
 use crate::replica::log::read_message;
 use crate::service::types::{Link, SharedLog};
@@ -19,7 +20,7 @@ use crate::service::types::{Link, SharedLog};
 pub(super) async fn run(network: Network, log: Arc<SharedLog>, link: Link) {
     loop {
         let Err(why) = match network.connect(link.0).await {
-            Ok(Some(stream)) => remote(&log, link, stream).await,
+            Ok(Some(stream)) => remote(&log, link, &network, stream).await,
             Ok(None) => local(&log, link, &network).await,
             Err(why) => Err(why),
         };
@@ -60,13 +61,19 @@ async fn local(log: &SharedLog, link: Link, network: &Network) -> Result<Infalli
 }
 
 /// Requests do not wait for replies.
-async fn remote(log: &SharedLog, link: Link, stream: ForwardStream) -> Result<Infallible, String> {
+async fn remote(
+    log: &SharedLog,
+    link: Link,
+    network: &Network,
+    stream: ForwardStream,
+) -> Result<Infallible, String> {
     let ((mut replies, mut requests), mut changes) = (tokio::io::split(stream), log.changes());
     let send = async {
         loop {
-            let frame =
-                encode(&next_request(log, link, &mut changes).await).map_err(std::io::Error::other)?;
-            requests.write_all(&frame).await?;
+            let request = next_request(log, link, &mut changes).await;
+            let start = |pass| network.local.carrier.send(&network.service, pass);
+            let message = log.route(link.0, request, millis(network.cluster.round_trip()), start);
+            requests.write_all(&message.encode().map_err(std::io::Error::other)?).await?;
         }
     };
     let receive = async {

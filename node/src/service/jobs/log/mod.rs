@@ -8,6 +8,7 @@ mod voters;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use sustain_gossip::internal::log_carriers;
 use sustain_log::{Leader, Member, VoterStatus};
 use sustain_proto::wire::SnapshotSummary;
 use sustain_proto::{Held, NodeId, Term, site_of};
@@ -262,6 +263,9 @@ impl LogLeader {
         }
         let members = members(cx, machine);
         self.shared.tick(cx.now_ms(), &members);
+        let voters = self.shared.read(Leader::voters).unwrap_or_default();
+        let following = voters.iter().filter(|voter| voter.obstacle.is_none()).map(|voter| voter.node);
+        self.shared.choose_route(log_carriers(&cx.cluster, following.collect()));
         let replicas: Vec<NodeId> =
             self.shared.read(|leader| leader.replicas().collect()).unwrap_or_default();
         self.links.retain(|node, _| replicas.contains(node));

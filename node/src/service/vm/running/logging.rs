@@ -15,11 +15,11 @@ use sustain_vmdriver::OutputHold;
 use super::{Activity, Running};
 use crate::limits;
 use crate::logic::pacing::Taken;
+use crate::replica::logged::checkpoint_key;
 use crate::service::types::{Epoch, SharedLog};
 use crate::service::vm::errors::{StillFetching, is_busy};
 use crate::service::vm::messages::{SnapshotReport, VmReport};
 use crate::service::vm::recorder::{BackgroundPush, Failure, NoParent, Recorder};
-use crate::service::vm::replay::checkpoint_key;
 
 pub(super) struct Logging {
     pub(super) recorder: Option<Recorder>,

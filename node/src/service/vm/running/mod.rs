@@ -348,7 +348,9 @@ impl Running {
         let may_idle = self.pacer.settings().may_idle();
         let disk_written_bytes = may_idle.then(|| self.vm.disk_written_bytes()).flatten();
         let now_ms = self.clock.now_ms();
-        self.pacer.observe(now_ms, self.settings.signals.take(disk_written_bytes));
+        let mut observation = self.settings.signals.take(disk_written_bytes);
+        observation.is_logged &= self.takes_checkpoints() && self.vm.brakes().is_some();
+        self.pacer.observe(now_ms, observation);
         now_ms
     }
 

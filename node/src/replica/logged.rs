@@ -1,0 +1,123 @@
+//! Replays a voter's log up to a snapshot, so that replication can reproduce the snapshot's packs.
+
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::io;
+use std::sync::Arc;
+
+use sustain_gossip::Cluster;
+use sustain_gossip::internal::reproduce_from;
+use sustain_log::internal::{Approach, Mirror};
+use sustain_log::{Base, CheckpointKey, Entry};
+use sustain_proto::wire::SnapshotSummary;
+use sustain_proto::{Held, KeyId, RegionName, ServiceName, chunk_bytes_at};
+use sustain_store::internal::{LoggedChunks, offer_chunks};
+use sustain_store::{SnapshotReader, Store, error_chain};
+use tokio::sync::Mutex;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
+
+use super::log::LogReplicas;
+use crate::limits;
+
+pub(crate) fn checkpoint_key(store: &Store, id: KeyId) -> Option<CheckpointKey> {
+    store.log_secret(id).map(|secret| CheckpointKey::new(id, &secret))
+}
+
+/// The snapshot at which a replay begins.
+struct Stored<'a> {
+    store: &'a Store,
+    reader: SnapshotReader,
+    key: Option<CheckpointKey>,
+}
+
+impl Base for Stored<'_> {
+    fn read_chunk(&mut self, region: &RegionName, position: u64, buffer: &mut [u8]) -> io::Result<()> {
+        let stored = self.reader.regions().iter().find(|stored| stored.name == *region);
+        let buffer = &mut buffer[..chunk_bytes_at(stored.map_or(0, |stored| stored.bytes), position)];
+        self.reader.read_chunk(region, position, buffer).map(drop).map_err(io::Error::other)
+    }
+
+    fn key(&mut self, id: KeyId) -> Option<&CheckpointKey> {
+        self.key = checkpoint_key(self.store, id);
+        self.key.as_ref()
+    }
+}
+
+type Replay = Mirror<Option<LoggedChunks>>;
+
+/// Replays the entries that follow a stored snapshot, as far as an earlier replay has not.
+fn replay(
+    store: &Store,
+    earlier: Option<Replay>,
+    start: SnapshotSummary,
+    entries: &[Entry],
+) -> Result<Replay, Box<dyn Error + Send + Sync>> {
+    let reader = store.open_snapshot(start.id)?;
+    let key = reader.manifest().key;
+    let regions = reader.regions().to_vec();
+    let stored = Held { term: start.term, seq: start.seq };
+    let mirror = earlier.unwrap_or_else(|| Mirror::new(stored, &regions));
+    let offer = |chunks| offer_chunks(store, key, chunks).ok();
+    Ok(mirror.advance((stored, &regions), entries, &mut Stored { store, reader, key: None }, offer)?)
+}
+
+#[derive(Clone)]
+struct Replayer {
+    store: Store,
+    logs: LogReplicas,
+    /// Each service's replay, and when it is dropped. The map stays locked during a replay, so one runs at a time.
+    replays: Arc<Mutex<BTreeMap<ServiceName, (Replay, Instant)>>>,
+}
+
+impl Replayer {
+    /// Finds the way to a snapshot, and waits for its entry, which the snapshot's announcement may have overtaken.
+    async fn approach(&self, service: &ServiceName, snapshot: Held) -> Option<Approach> {
+        let deadline = Instant::now() + limits::RESTORE_POINT_WAIT;
+        loop {
+            let logs = self.logs.clone();
+            let service = service.clone();
+            match spawn_blocking(move || logs.approach(&service, snapshot)).await.ok()? {
+                Some(Approach::Awaited) if Instant::now() < deadline => {
+                    sleep(limits::RESTORE_POINT_POLL).await
+                }
+                approach => return approach,
+            }
+        }
+    }
+
+    /// Offers the chunks that a snapshot has changed to the store. Returns false if the log does not lead there.
+    async fn reach(self, service: ServiceName, snapshot: Held) -> bool {
+        let Some(approach) = self.approach(&service, snapshot).await else { return false };
+        let mut replays = self.replays.lock().await;
+        if replays.get(&service).is_some_and(|(replay, _)| replay.has(snapshot)) {
+            return true;
+        }
+        let Approach::Replay(start, entries) = approach else { return false };
+        let earlier = replays.remove(&service).map(|(replay, _)| replay);
+        let store = self.store.clone();
+        let replayed = spawn_blocking(move || replay(&store, earlier, start, &entries)).await;
+        match replayed.unwrap_or_else(|error| Err(error.into())) {
+            Ok(replay) => replays.insert(service, (replay, Instant::now() + limits::REPLAY_KEPT)),
+            Err(error) => {
+                tracing::debug!(%service, error = error_chain(&*error), "the log does not yield a snapshot");
+                return false;
+            }
+        };
+        true
+    }
+}
+
+/// Makes this node's logs a source of chunks for replication, and drops unused replays. It runs until it is dropped.
+pub(crate) async fn run(cluster: Cluster, store: Store, logs: LogReplicas) {
+    let replayer = Replayer { store, logs, replays: Arc::default() };
+    let replays = replayer.replays.clone();
+    reproduce_from(
+        &cluster,
+        Box::new(move |service, snapshot| Box::pin(replayer.clone().reach(service, snapshot))),
+    );
+    loop {
+        sleep(limits::REPLAY_KEPT / 4).await;
+        replays.lock().await.retain(|_, (_, expires)| *expires > Instant::now());
+    }
+}
