@@ -111,6 +111,11 @@ pub mod internal {
     pub use crate::sys::parallel::behind;
     use crate::{Fault, ForeignDirectory, ReadError, Store};
 
+    /// Frees the cache that has grown under load, if no snapshot has needed it for a minute.
+    pub fn shrink_idle_cache(store: &Store) {
+        store.shared_catalog().pack_store.blocks.shrink_if_idle(std::time::Instant::now());
+    }
+
     /// Makes replayed chunks available to [`reproduce_pack`] and to readers of snapshots under this key.
     ///
     /// # Errors

@@ -81,6 +81,9 @@ pub(crate) const BUSY_CHUNKS_PER_SECOND: u64 = 150;
 /// The time over which that rate is measured.
 pub(crate) const LOAD_PERIOD: std::time::Duration = std::time::Duration::from_secs(10);
 
+/// The longest such time while nothing is pushed.
+pub(crate) const LOAD_PERIOD_MAX: std::time::Duration = std::time::Duration::from_secs(60);
+
 /// The block cache per worker for the first push after opening, which is the only push of a short-lived process. It
 /// is small because faulting in new memory costs as much as decoding its contents. With half this size, pushing a
 /// mail guest's changes took 1.4 times the CPU time.

@@ -11,7 +11,7 @@ use sustain_log::internal::{Approach, Mirror};
 use sustain_log::{Base, CheckpointKey, Entry};
 use sustain_proto::wire::SnapshotSummary;
 use sustain_proto::{Held, KeyId, RegionName, ServiceName, chunk_bytes_at};
-use sustain_store::internal::{LoggedChunks, offer_chunks};
+use sustain_store::internal::{LoggedChunks, offer_chunks, shrink_idle_cache};
 use sustain_store::{SnapshotReader, Store, error_chain};
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
@@ -108,9 +108,9 @@ impl Replayer {
     }
 }
 
-/// Makes this node's logs a source of chunks for replication, and drops unused replays. It runs until it is dropped.
+/// Makes this node's logs a source of chunks for replication, and frees unused replays and their cache.
 pub(crate) async fn run(cluster: Cluster, store: Store, logs: LogReplicas) {
-    let replayer = Replayer { store, logs, replays: Arc::default() };
+    let replayer = Replayer { store: store.clone(), logs, replays: Arc::default() };
     let replays = replayer.replays.clone();
     reproduce_from(
         &cluster,
@@ -119,5 +119,6 @@ pub(crate) async fn run(cluster: Cluster, store: Store, logs: LogReplicas) {
     loop {
         sleep(limits::REPLAY_KEPT / 4).await;
         replays.lock().await.retain(|_, (_, expires)| *expires > Instant::now());
+        shrink_idle_cache(&store);
     }
 }

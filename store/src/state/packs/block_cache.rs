@@ -118,6 +118,14 @@ impl BlockCache {
         }
     }
 
+    /// Ends a period of measurement that no push has ended for long, so that an idle node frees the larger cache.
+    pub(crate) fn shrink_if_idle(&self, now: Instant) {
+        let load = *self.load.lock();
+        if load.is_some_and(|(since, _)| now >= since + limits::LOAD_PERIOD_MAX) {
+            self.follow_load(0, now);
+        }
+    }
+
     /// Offers a block that a sequential read has yet to reach, and returns whether it is kept.
     pub(crate) fn keep_ahead(&self, key: BlockKey, block: &Arc<Vec<u8>>) -> bool {
         let Some(mut ahead) = self.ahead.as_ref().map(Mutex::lock) else { return false };
@@ -171,6 +179,11 @@ mod tests {
         let pushes = [(0, 1_000), (1, 1_000), (10, 1_000), (11, 50), (21, 50), (81, 2_000), (82, 50)];
         let sizes = pushes.map(|(seconds, chunks)| is_large(seconds, chunks));
         assert_eq!(sizes, [false, false, true, true, false, false, false]);
+        is_large(91, 9_000);
+        for (seconds, bytes) in [(121, limits::BUSY_CACHE_BYTES), (152, limits::RESIDENT_CACHE_BYTES)] {
+            cache.shrink_if_idle(start + std::time::Duration::from_secs(seconds));
+            assert_eq!(cache.blocks.capacity(), bytes);
+        }
     }
 
     #[test]

@@ -12,7 +12,6 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use sustain_proto::SnapshotId;
-use sustain_store::internal::behind;
 use sustain_store::{ErrorKind, error_chain};
 
 use self::memory::ram_bytes;
@@ -125,10 +124,6 @@ impl Follower {
         if now >= self.room_due {
             settings.driver.check_memory(&settings.spec, memory.bytes(), memory.held_bytes())?;
             self.room_due = now + ROOM_INTERVAL;
-        }
-        // Loading all of the memory must not slow down the guests on this host.
-        if !self.is_hot {
-            return Ok(behind(|| memory.advance(STEP_CHUNKS))?);
         }
         Ok(memory.advance(STEP_CHUNKS)?)
     }
