@@ -69,6 +69,22 @@ impl Counter {
         assert!(gap <= Duration::from_secs(seconds), "{what}: no reply for {gap:?}\n{}", self.logs());
     }
 
+    /// Requires that new data leaves the primary about once. A second copy of the log, or the page cache and the disk
+    /// in a snapshot, would each bring that above two.
+    #[expect(clippy::print_stderr, reason = "the margin shows whether the bound is close to failing")]
+    fn expect_one_copy_of_a_write(&self) {
+        let uploaded_when_saved = || {
+            let seq = self.service(0)["running_seq"].as_u64();
+            self.until("a snapshot", || (self.service(0)["durable_seq"].as_u64() > seq).then_some(()));
+            self.network().uploaded_bytes(0)
+        };
+        let before = uploaded_when_saved();
+        self.shell("dd if=/dev/urandom of=/data/bulk bs=1M count=12 conv=fsync");
+        let copies = (uploaded_when_saved() - before) as f64 / f64::from(12 << 20);
+        eprintln!("the uplink has carried {copies:.2} times the data");
+        assert!(copies < 2.0, "{copies} copies\n{}", self.logs());
+    }
+
     /// Waits until the service's problem at a node contains this text.
     fn wait_for_problem(&self, node: usize, text: &str) {
         self.until(text, || self.service(node)["problem"]["what"].as_str()?.contains(text).then_some(()));
@@ -88,6 +104,7 @@ fn guest_answers_during_bulk_work_and_a_key_change_on_a_slow_uplink() {
         let unseen = began.elapsed().as_secs_f64() - uptime;
         assert!(unseen > 5.0, "the guest's timeouts ran while its image was copied: {unseen} s");
         counter.wait_until_safe();
+        counter.expect_one_copy_of_a_write();
         let load = counter.load(&[2]);
         let since = Instant::now();
         let bytes_before = counter.network().uploaded_bytes(0);
@@ -99,13 +116,6 @@ fn guest_answers_during_bulk_work_and_a_key_change_on_a_slow_uplink() {
         let rate = megabits / since.elapsed().as_secs_f64();
         counter.expect_gap(&load, 2, since, 2, "bulk write");
         assert!(rate >= 16.0, "{rate} Mbit/s");
-        let written_seq = counter.service(0)["running_seq"].as_u64();
-        counter.until("its snapshot", || {
-            (counter.service(0)["durable_seq"].as_u64() > written_seq).then_some(())
-        });
-        // Two copies of the log and one of the snapshots would be four times the data, besides the client's work.
-        let factor = (counter.network().uploaded_bytes(0) - bytes_before) as f64 / f64::from(12 << 20);
-        assert!(factor < 3.0, "the uplink has carried {factor} times the data\n{}", counter.logs());
 
         let since = Instant::now();
         counter.shell("echo 1 > /proc/sys/vm/drop_caches; dd if=/data/bulk of=/dev/null bs=1M");
