@@ -79,9 +79,15 @@ impl Counter {
             self.network().uploaded_bytes(0)
         };
         let before = uploaded_when_saved();
-        self.shell("dd if=/dev/urandom of=/data/bulk bs=1M count=12 conv=fsync");
+        let logged = || self.service(0)["log"]["checkpoint_bytes"].as_u64().unwrap();
+        let logged_before = logged();
+        // Checkpoints would also carry the contents of a large buffer, because BusyBox does not align it to pages.
+        self.shell("dd if=/dev/urandom of=/data/bulk bs=8k count=1536 conv=fsync");
         let copies = (uploaded_when_saved() - before) as f64 / f64::from(12 << 20);
-        eprintln!("the uplink has carried {copies:.2} times the data");
+        eprintln!(
+            "the uplink has carried {copies:.2} times the data, and the log {} bytes",
+            logged() - logged_before
+        );
         assert!(copies < 2.0, "{copies} copies\n{}", self.logs());
     }
 
