@@ -76,12 +76,15 @@ impl Counter {
         let uploaded_when_saved = || {
             let seq = self.service(0)["running_seq"].as_u64();
             self.until("a snapshot", || (self.service(0)["durable_seq"].as_u64() > seq).then_some(()));
+            // The rebase that follows the boot may still be on its way.
+            let is_complete =
+                |node| self.admin(node, "/v1/status").is_ok_and(|it| it["keeping"]["missing_parts"] == 0);
+            self.until("complete replicas", || (1..3).all(is_complete).then_some(()));
             self.network().uploaded_bytes(0)
         };
         let before = uploaded_when_saved();
         let logged = || self.service(0)["log"]["checkpoint_bytes"].as_u64().unwrap();
         let logged_before = logged();
-        // Checkpoints would also carry the contents of a large buffer, because BusyBox does not align it to pages.
         self.shell("dd if=/dev/urandom of=/data/bulk bs=8k count=1536 conv=fsync");
         let copies = (uploaded_when_saved() - before) as f64 / f64::from(12 << 20);
         eprintln!(
@@ -120,7 +123,7 @@ fn guest_answers_during_bulk_work_and_a_key_change_on_a_slow_uplink() {
         });
         let megabits = (counter.network().uploaded_bytes(0) - bytes_before) as f64 / 125e3;
         let rate = megabits / since.elapsed().as_secs_f64();
-        counter.expect_gap(&load, 2, since, 2, "bulk write");
+        counter.expect_gap(&load, 2, since, 2, &format!("bulk write at {rate:.1} Mbit/s"));
         assert!(rate >= 16.0, "{rate} Mbit/s");
 
         let since = Instant::now();
