@@ -73,6 +73,6 @@ pub use sys::temp_file::nameless_file;
 /// Items for the other crates of this workspace. They may change in any release.
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::driver::brakes::{Brake, Brakes, MemorySample, Work};
+    pub use crate::driver::brakes::{Brake, Brakes, CpuTimes, MemorySample, Work};
     pub use crate::sys::test_switch::is_test_switch_on;
 }

@@ -1,7 +1,7 @@
 //! Logic: decides when waiting output starts a checkpoint.
 //!
-//! A checkpoint takes processor time from the guest. If the guest has answered all of its clients, it has no use for
-//! that time, and the checkpoint begins at once. Otherwise more output is on its way, and is worth waiting for.
+//! A checkpoint takes processor time from the guest. If the guest has no use for that time, the checkpoint begins at
+//! once. Otherwise the guest runs first, so that its other work advances and more output shares the checkpoint.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ pub struct CheckpointPace {
 }
 
 impl CheckpointPace {
-    /// When the next checkpoint may begin. `is_busy`: some client awaits an answer that the guest has not sent.
+    /// When the next checkpoint may begin. `is_busy`: the guest has work, such as a request that it has not answered.
     #[must_use]
     pub fn due(&self, is_busy: bool) -> Duration {
         let rest = if is_busy { (self.costs.0 * REST_FACTOR).min(REST_MAX) } else { Duration::ZERO };

@@ -6,6 +6,7 @@
 mod action;
 pub(crate) mod branches;
 mod channel;
+pub(crate) mod cpu;
 pub(crate) mod disk_health;
 mod durable;
 mod election;

@@ -100,7 +100,7 @@ pub struct Readiness {
     pub loaded_seq: u64,
 }
 
-/// What only a primary can observe of its service, for display on the other nodes. No decision depends on it.
+/// What only one node can observe of a service. Most of it comes from the primary, for display on the other nodes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pulse {
     /// A set of conditions, one per bit. The node defines them, and ignores those that it does not know.

@@ -31,6 +31,17 @@ pub struct Work {
     pub has_reset: bool,
 }
 
+/// How the virtual processors of a guest have spent their time since its QEMU started, in milliseconds.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct CpuTimes {
+    /// The time for which they have run, added over all of them.
+    pub running_ms: u64,
+    /// The time for which they have waited for a processor of the host, added in the same way.
+    pub waiting_ms: u64,
+    /// The time for which snapshots have paused the guest.
+    pub paused_ms: u64,
+}
+
 /// Some of the pages of memory that a guest has written since the last snapshot. They may be torn.
 #[derive(Debug, Default)]
 pub struct MemorySample {
@@ -49,6 +60,9 @@ pub trait Brakes {
     /// Samples the written pages, without a pause and without protecting them again. None unless the kernel tracks
     /// them. Without `rescans`, the call only reads the pages of the previous sample again, which is faster.
     fn sample(&mut self, rescans: bool) -> Option<MemorySample>;
+
+    /// Reads the times of the virtual processors. They stay zero on a kernel that does not count them.
+    fn cpu_times(&self) -> CpuTimes;
 
     /// Applies a brake. Any other operation on the VM may end a suspension, until this is called again.
     fn apply(&mut self, brake: Brake);

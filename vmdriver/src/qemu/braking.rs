@@ -1,15 +1,16 @@
 //! Applies a [`Brake`] to a QEMU, and estimates how much its guest has changed.
 
+use serde_json::json;
 use sustain_gateway::internal::limit_input;
 
 use super::chassis::Chassis;
 use super::launch::Machine;
 use crate::disk::{Disk, Traffic};
-use crate::driver::brakes::{Brake, Work};
-use crate::limits::SERIES_COPY_BYTES_MAX;
+use crate::driver::brakes::{Brake, CpuTimes, Work};
+use crate::limits::{QMP_COMMAND_TIMEOUT, SERIES_COPY_BYTES_MAX};
 use crate::memory::page_set::PAGE_BYTES;
 use crate::qmp::Client;
-use crate::sys::suspension::{Usage, UsageCounter};
+use crate::sys::suspension::{Usage, UsageCounter, scheduled_times};
 
 pub(crate) struct Braking {
     brake: Brake,
@@ -18,6 +19,11 @@ pub(crate) struct Braking {
     usage_at_pause: Usage,
     /// The guest has reset its machine since the last look.
     pub(crate) has_reset: bool,
+    pid: u32,
+    /// The host's threads that run the virtual processors.
+    cpu_threads: Vec<u64>,
+    /// The sum of the pauses for snapshots.
+    pub(crate) paused_ms: f64,
 }
 
 impl Braking {
@@ -32,7 +38,30 @@ impl Braking {
         }
         let counter = opened.ok();
         let usage_at_pause = counter.as_ref().and_then(UsageCounter::read).unwrap_or_default();
-        Self { brake: Brake::default(), counter, usage_at_pause, has_reset: false }
+        // A QEMU that does not answer is reported by its watchdog.
+        let cpus = machine.qmp.execute("query-cpus-fast", json!({}), QMP_COMMAND_TIMEOUT).unwrap_or_default();
+        let cpu_threads =
+            cpus.as_array().into_iter().flatten().filter_map(|cpu| cpu["thread-id"].as_u64()).collect();
+        Self {
+            brake: Brake::default(),
+            counter,
+            usage_at_pause,
+            has_reset: false,
+            pid,
+            cpu_threads,
+            paused_ms: 0.0,
+        }
+    }
+
+    pub(crate) fn cpu_times(&self) -> CpuTimes {
+        let mut times = CpuTimes { paused_ms: self.paused_ms as u64, ..CpuTimes::default() };
+        for (running, waiting) in
+            self.cpu_threads.iter().filter_map(|thread| scheduled_times(self.pid, *thread))
+        {
+            times.running_ms += running.as_millis() as u64;
+            times.waiting_ms += waiting.as_millis() as u64;
+        }
+        times
     }
 
     fn usage(&self) -> Usage {

@@ -185,6 +185,7 @@ impl Running {
         self.braking.release_reads(chassis.disk.as_ref());
         let taken = self.pause(chassis, description, scope, &mut timings);
         self.braking.suspend_again(&mut self.machine.qmp);
+        self.braking.paused_ms += timings.pause_ms;
         self.note_paused();
         let (frozen, witness) = taken?;
         if self.paused {

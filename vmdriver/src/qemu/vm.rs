@@ -20,7 +20,7 @@ use super::plan::{Plan, Qemu};
 use super::probe;
 use super::running::Running;
 use crate::disk::Disk;
-use crate::driver::brakes::{Brake, Brakes, MemorySample, Work};
+use crate::driver::brakes::{Brake, Brakes, CpuTimes, MemorySample, Work};
 use crate::driver::{
     ChannelEnd, Console, GuestAgent, Hardware, Power, REGION_DEVICE, ResumeTimings, SnapshotScope,
     SnapshotSink, SnapshotTimings, Vm, VmState, WakeReport, milliseconds,
@@ -123,6 +123,10 @@ impl Brakes for QemuVm {
         let running = self.running.as_mut()?;
         let faults = rescans.then(|| running.braking.faults());
         running.memory.sample(faults, || running.braking.suspend_if_tight(&mut running.machine.qmp))
+    }
+
+    fn cpu_times(&self) -> CpuTimes {
+        self.running.as_ref().map(|running| running.braking.cpu_times()).unwrap_or_default()
     }
 
     fn apply(&mut self, brake: Brake) {

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
+use std::time::Duration;
 
 use rustix::process::{Signal, pidfd_send_signal};
 
@@ -63,6 +64,14 @@ impl UsageCounter {
         let field = |position: usize| fields.split(' ').nth(position)?.parse::<u64>().ok();
         Some(Usage { faults: field(MINOR_FAULTS_FIELD)?, cpu_ms: field(USER_TIME_FIELD)? * TICK_MS })
     }
+}
+
+/// How long a thread has run, and how long it has waited for a processor. The kernel's `sched-stats.rst` describes
+/// the file.
+pub(crate) fn scheduled_times(pid: u32, thread: u64) -> Option<(Duration, Duration)> {
+    let text = std::fs::read_to_string(format!("/proc/{pid}/task/{thread}/schedstat")).ok()?;
+    let mut times = text.split(' ').map_while(|field| field.parse().ok()).map(Duration::from_nanos);
+    times.next().zip(times.next())
 }
 
 #[cfg(test)]

@@ -94,6 +94,17 @@ impl Counter {
         assert!(copies < 2.0, "{copies} copies\n{}", self.logs());
     }
 
+    /// The rate at which the next `bytes` leave the first node, in Mbit/s.
+    fn uplink_megabits(&self, bytes: u64) -> f64 {
+        let began = Instant::now();
+        let before = self.network().uploaded_bytes(0);
+        let sent = self.until("the upload", || {
+            std::thread::sleep(Duration::from_millis(200));
+            Some(self.network().uploaded_bytes(0) - before).filter(|sent| *sent >= bytes)
+        });
+        sent as f64 / 125e3 / began.elapsed().as_secs_f64()
+    }
+
     /// Waits until the service's problem at a node contains this text.
     fn wait_for_problem(&self, node: usize, text: &str) {
         self.until(text, || self.service(node)["problem"]["what"].as_str()?.contains(text).then_some(()));
@@ -116,15 +127,16 @@ fn guest_answers_during_bulk_work_and_a_key_change_on_a_slow_uplink() {
         counter.expect_one_copy_of_a_write();
         let load = counter.load(&[2]);
         let since = Instant::now();
-        let bytes_before = counter.network().uploaded_bytes(0);
-        std::thread::scope(|scope| {
+        // On a slow host, the emulated guest cannot fill a faster link while it serves the client.
+        counter.network().limit_upload(0, 10);
+        let rate = std::thread::scope(|scope| {
             scope.spawn(|| counter.shell("dd if=/dev/urandom of=/data/bulk bs=1M count=12 conv=fsync"));
             counter.until("the throttle", || counter.service(1)["throttle"].as_str().map(drop));
+            counter.uplink_megabits(9 << 20)
         });
-        let megabits = (counter.network().uploaded_bytes(0) - bytes_before) as f64 / 125e3;
-        let rate = megabits / since.elapsed().as_secs_f64();
         counter.expect_gap(&load, 2, since, 2, &format!("bulk write at {rate:.1} Mbit/s"));
-        assert!(rate >= 16.0, "{rate} Mbit/s");
+        assert!(rate >= 8.0, "{rate} Mbit/s");
+        counter.network().limit_upload(0, 20);
 
         let since = Instant::now();
         counter.shell("echo 1 > /proc/sys/vm/drop_caches; dd if=/data/bulk of=/dev/null bs=1M");

@@ -35,6 +35,9 @@ const BUSY_POLL_MS: u64 = 1;
 const ATTENDED_POLL_MS: u64 = 4;
 const UNATTENDED_POLL_MS: u64 = 100;
 
+/// For this long after a burst of changes, a guest is watched as if it had clients.
+const BUSY_RECENT_MS: u64 = 2_000;
+
 /// A brake that lasts for less than this is not reported.
 const NOTICEABLE_MS: u64 = 50;
 
@@ -293,7 +296,7 @@ impl Throttle {
         let is_within = |at_ms: Option<u64>, span_ms| at_ms.is_some_and(|at_ms| now_ms < at_ms + span_ms);
         if is_within(self.busy_ms, UNATTENDED_POLL_MS) {
             BUSY_POLL_MS
-        } else if is_within(self.output_ms, CLIENT_RECENT_MS) || is_within(self.busy_ms, CLIENT_RECENT_MS) {
+        } else if is_within(self.output_ms, CLIENT_RECENT_MS) || is_within(self.busy_ms, BUSY_RECENT_MS) {
             ATTENDED_POLL_MS
         } else {
             UNATTENDED_POLL_MS

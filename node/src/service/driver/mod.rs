@@ -9,7 +9,7 @@
 //! | `step.rs` | runs one step of the state machine, performs its actions, and routes clients |
 //! | `log.rs` | recovers and leads the checkpoint log |
 //! | `handover.rs` | moves the service to another node |
-//! | `sick_disk.rs` | gives up the service when this node's disk is broken |
+//! | `sick_host.rs` | gives up the service when this node's disk is broken or its processors are taken |
 //! | `hot.rs` | chooses the hot standby |
 //! | `operations.rs` | stops, starts and rolls back the service |
 //! | `power.rs` | tracks the power state, on every node |
@@ -25,7 +25,7 @@ mod local_vm;
 mod log;
 mod operations;
 mod power;
-mod sick_disk;
+mod sick_host;
 mod status;
 mod step;
 mod takeover;
@@ -303,26 +303,27 @@ impl Driver {
         let mut releases = self.vm.signals().log.releases();
         loop {
             tokio::select! {
-                () = self.cx.cancel.cancelled() => break,
-                _ = ticks.tick() => self.tick(),
-                _ = health.tick() => {
-                    self.cx.sites.domains = self.cx.cluster.domains();
-                    self.conflicts.update(&mut self.cx, &self.machine);
-                    self.host.update(&mut self.cx, &self.machine);
-                    self.leave_sick_disk();
-                    self.update_hot_standby();
-                    let has_service = |peer: &NodeId| self.machine.last_view(peer).is_some();
-                    self.handle.set_proxies(self.cx.peers.iter().copied().filter(has_service).collect());
-                }
-                _ = listings.tick() => self.list_store(),
-                Some(command) = self.inbox.recv() => self.on_command(command),
-                Some((parts, done)) = updates.recv() => {
-                    self.reconfigure(*parts);
-                    let _ = done.send(());
-                }
-                Ok(()) = releases.changed(), if self.handover.is_some() => self.advance_handover(),
-                Some(report) = self.reports.recv() => self.on_report(report),
-            }
+                            () = self.cx.cancel.cancelled() => break,
+                            _ = ticks.tick() => self.tick(),
+                            _ = health.tick() => {
+                                self.cx.sites.domains = self.cx.cluster.domains();
+                                self.conflicts.update(&mut self.cx, &self.machine);
+                                self.host.update(&mut self.cx, &self.machine);
+                                self.leave_sick_disk();
+            self.leave_overloaded_host();
+                                self.update_hot_standby();
+                                let has_service = |peer: &NodeId| self.machine.last_view(peer).is_some();
+                                self.handle.set_proxies(self.cx.peers.iter().copied().filter(has_service).collect());
+                            }
+                            _ = listings.tick() => self.list_store(),
+                            Some(command) = self.inbox.recv() => self.on_command(command),
+                            Some((parts, done)) = updates.recv() => {
+                                self.reconfigure(*parts);
+                                let _ = done.send(());
+                            }
+                            Ok(()) = releases.changed(), if self.handover.is_some() => self.advance_handover(),
+                            Some(report) = self.reports.recv() => self.on_report(report),
+                        }
         }
         self.run_log.flush(&self.cx, &self.machine);
         self.fetcher.abort_takeover();

@@ -53,6 +53,7 @@ impl Driver {
             (self.policy.is_sync && self.machine.role() == Role::Server, Condition::VotersCounted),
             (self.log.spare_voters() >= 1, Condition::SpareVoter),
             (self.log.spare_voters() >= 2, Condition::SecondSpareVoter),
+            (self.host.cpu.has_spare_time(), Condition::SpareCpu),
         ];
         let problems = PROBLEMS.map(|(kind, condition)| (self.cx.problems.has(kind), condition));
         // The VM thread notices activity only at its next tick, and not while it is stuck or failing.

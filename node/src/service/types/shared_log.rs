@@ -20,6 +20,7 @@ use tokio::sync::watch;
 
 use crate::clock::since_ms;
 use crate::limits::{BACKLOG_DELAY_MS, WIDE_WINDOW_BYTES};
+use crate::logic::cpu::Demand;
 use crate::logic::throttle::{Backlog, Commit, CommitWindow, ThrottleCause};
 
 /// The measurements of which the status shows the median.
@@ -74,6 +75,8 @@ pub(crate) struct LogMeter {
     pub(crate) throttle: Option<ThrottleCause>,
     /// The time for which guests have been slowed down.
     pub(crate) throttled_ms: u64,
+    /// The guest's demand for processor time. It counts as light unless checkpoints reach a quorum.
+    pub(crate) demand: Demand,
 }
 
 /// An uncommitted checkpoint or snapshot.

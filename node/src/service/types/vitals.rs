@@ -85,6 +85,8 @@ pub(crate) enum Condition {
     ThrottledBySnapshots = 29,
     /// A probe that was changed has never passed.
     NewProbeFails = 30,
+    /// The node's host has an idle processor. Standbys report this too.
+    SpareCpu = 31,
 }
 
 impl From<ThrottleCause> for Condition {

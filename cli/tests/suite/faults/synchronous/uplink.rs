@@ -35,11 +35,11 @@ const fn work(name: &'static str, gap_max: Duration, inject: Inject) -> Fault {
 pub(super) const FAULTS: [Fault; 10] = [
     work("bulk-read", UNNOTICED, |trial, nodes| bulk_read(trial, nodes[0])),
     work("bulk-write", UNNOTICED, |trial, nodes| {
-        let script = "dd if=/dev/urandom of=/var/tmp/bulk bs=1M count=16 conv=fsync; rm /var/tmp/bulk";
+        let script = "dd if=/dev/urandom of=/var/tmp/bulk bs=1M count=48 conv=fsync; rm /var/tmp/bulk";
         fill_uplink(trial, nodes[0], MEGABITS, |trial| trial.bed.shell(nodes[0], script).map(drop))
     }),
     work("memory-churn", UNNOTICED, |trial, nodes| {
-        let script = "dd if=/dev/urandom of=/dev/null bs=8M count=3 iflag=fullblock";
+        let script = "dd if=/dev/urandom of=/dev/null bs=8M count=6 iflag=fullblock";
         fill_uplink(trial, nodes[0], MEGABITS, |trial| trial.bed.shell(nodes[0], script).map(drop))
     }),
     work("upload", UNNOTICED, |trial, nodes| {
@@ -171,7 +171,7 @@ fn bulk_read(trial: &mut Trial, primary: u8) -> Result<(), String> {
 
 /// Sends random bytes through a node to a program in the guest, which keeps them in memory.
 fn upload(trial: &Trial, node: u8) -> Result<(), String> {
-    let mut bytes = vec![0; 4 << 20];
+    let mut bytes = vec![0; 12 << 20];
     rand::rng().fill_bytes(&mut bytes);
     let server = format!(
         "perl -MIO::Socket::INET -e '$c = IO::Socket::INET->new(LocalPort => {UPLOAD_PORT}, Listen => 1, \

@@ -17,6 +17,7 @@ use self::monitor::{Findings, Orders, check_machine, monitor_host};
 pub(crate) use self::reserve::ReserveDisk;
 use super::Context;
 use crate::config::comparison::{Definition, difference};
+use crate::logic::cpu::CpuHealth;
 use crate::logic::disk_health::{DiskFault, DiskHealth};
 use crate::logic::{Machine, Role};
 use crate::service::status::Standby;
@@ -50,6 +51,7 @@ pub(crate) struct Host {
     hot: Arc<HotLink>,
     disk_probe: DiskProbe,
     disk_health: DiskHealth,
+    pub(crate) cpu: CpuHealth,
     disk_fault: Option<DiskFault>,
     /// What the service lost when it left this node's disk, for as long as that is broken.
     pub(crate) disk_loss: Option<String>,
@@ -66,6 +68,13 @@ pub(crate) struct Host {
 pub(crate) fn printable(text: &str) -> String {
     let kept = text.char_indices().take_while(|(at, _)| *at < limits::MESSAGE_TEXT_BYTES_MAX);
     kept.map(|(_, character)| if character.is_control() { ' ' } else { character }).collect()
+}
+
+/// The time for which the host's processors have been idle, added over all of them; see `proc_uptime(5)`.
+fn idle_ms() -> Option<u64> {
+    let uptime = std::fs::read_to_string("/proc/uptime").ok()?;
+    let seconds: f64 = uptime.split_whitespace().nth(1)?.parse().ok()?;
+    Some((seconds * 1e3) as u64)
 }
 
 impl Host {
@@ -86,6 +95,7 @@ impl Host {
         Ok(Self {
             disk_probe,
             disk_health: DiskHealth::default(),
+            cpu: CpuHealth::default(),
             disk_fault: None,
             disk_loss: None,
             settings,
@@ -211,7 +221,7 @@ impl Host {
         standbys
     }
 
-    /// Judges this node's disk, and updates the problems that concern other nodes. Call this twice a second.
+    /// Judges this node's host, and updates the problems that concern other nodes. Call this twice a second.
     pub(crate) fn update(&mut self, cx: &mut Context, machine: &Machine) {
         self.disk_fault =
             self.disk_health.look(&self.disk_probe.look(machine.state().kept_reign().is_some()));
@@ -219,6 +229,7 @@ impl Host {
             self.disk_loss = None;
         }
         let (now_ms, own) = (cx.now_ms(), cx.cluster.node_id());
+        self.cpu.note_idle_time(now_ms, idle_ms().unwrap_or(0));
         // A full disk explains the failure, and disqualifies the node only for as long as it lasts.
         let is_explained = self.findings.borrow().disk_shortage.is_some();
         self.failure.take_if(|(_, until_ms)| is_explained || now_ms >= *until_ms);

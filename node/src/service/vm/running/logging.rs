@@ -130,7 +130,7 @@ impl Running {
             true => is_wanted && has_room && !self.throttle.is_link_busy(),
             false => is_wanted || !self.settings.awaits_probe || self.activity != Activity::On,
         };
-        let due = self.logging.pace.due(self.settings.signals.has_unanswered());
+        let due = self.logging.pace.due(self.has_work());
         if is_due { due.saturating_sub(self.logging.created.elapsed()) } else { Duration::MAX }
     }
 

@@ -32,6 +32,7 @@ use super::revert::Revert;
 use crate::clock::{self, Monotonic, millis};
 use crate::limits;
 use crate::logic::Event;
+use crate::logic::cpu::DemandMeter;
 use crate::logic::pacing::{PaceCause, PaceSettings, Pacer, Taken};
 use crate::logic::throttle::Throttle;
 use crate::service::types::{ProblemKind, Signals, VmSettings};
@@ -133,6 +134,7 @@ pub(super) struct Running {
     rebase: Option<BackgroundRebase>,
     logging: Logging,
     throttle: Throttle,
+    cpu: DemandMeter,
     boot_hold: BootHold,
 }
 
@@ -187,6 +189,7 @@ impl Running {
             rebase: None,
             logging: Logging::new(),
             throttle: Throttle::default(),
+            cpu: DemandMeter::default(),
             boot_hold: BootHold::Unneeded,
         };
         if parent.is_none() {

@@ -9,6 +9,7 @@ use sustain_vmdriver::{OutputHold, REGION_RAM};
 
 use super::{Activity, Running};
 use crate::limits::COPIED_BYTES_MAX;
+use crate::logic::cpu::Demand;
 use crate::logic::throttle::{Load, Sampling, ThrottleCause};
 
 /// The pauses of a guest with outbound access while it boots. No frame leaves before its image and the changes of its
@@ -84,6 +85,13 @@ impl Running {
         Some(encoded_bytes(overlay, REGION_RAM, sample.pages) as u64 * sample.weight)
     }
 
+    /// Whether the guest has work from which a checkpoint would take time.
+    pub(super) fn has_work(&self) -> bool {
+        self.settings.signals.has_unanswered()
+            || self.cpu.demand() != Demand::Light
+            || self.throttle.cause(self.clock.now_ms()).is_some()
+    }
+
     /// Keeps a throttled guest from running ahead while this thread takes a checkpoint.
     pub(super) fn brake_for_checkpoint(&mut self) {
         let brake = self.throttle.brake_for_checkpoint(self.clock.now_ms());
@@ -112,8 +120,12 @@ impl Running {
         let decision = self.throttle.decide(now_ms, load);
         if let Some(brakes) = self.vm.brakes() {
             brakes.apply(decision.brake);
+            if self.cpu.is_due(now_ms) {
+                self.cpu.measure(now_ms, brakes.cpu_times());
+            }
         }
         let mut meter = self.settings.signals.log.meter.lock();
+        meter.demand = if load.is_some() { self.cpu.demand() } else { Demand::Light };
         meter.throttled_ms += self.throttle.take_braked_ms();
         meter.throttle = match self.boot_hold {
             BootHold::Until(_) => Some(ThrottleCause::Snapshots),

@@ -1,12 +1,16 @@
-//! Gives up the service when this node's disk has failed or hangs. Neither the decision nor the step down uses the
-//! disk.
+//! Gives up the service when this node's disk has failed or hangs, or when its host rarely runs the guest. Neither the
+//! decision nor the step down uses the disk.
 
 use super::Driver;
 use crate::logic::branches::Input;
 use crate::logic::disk_health::DiskFault;
+use crate::service::types::vitals::{Condition, ConditionSet};
 
 /// How long the disk of an asynchronous service may hang. Leaving it loses work, which a disk that recovers would keep.
 const ASYNC_HUNG_SECONDS: u32 = 30;
+
+/// How long a node that has left its overloaded host stays out of elections.
+const OVERLOADED_MS: u64 = 10_000;
 
 impl Driver {
     /// Whether the other nodes could run the service without this node's disk.
@@ -38,6 +42,29 @@ impl Driver {
             None => {
                 "the service has left it, and has lost the work that no other node had received".to_owned()
             }
+        }
+    }
+
+    /// Ends this node's term if its synchronous guest is starved of processor time while the hot standby has some. A
+    /// handover would take as long as everything else on this host, and the log has all that clients were told.
+    pub(super) fn leave_overloaded_host(&mut self) {
+        let Some(term) = self.primary_term() else { return };
+        let now_ms = self.cx.now_ms();
+        let is_standby_idle = self.machine.views(now_ms).any(|(_, view)| {
+            view.readiness.is_hot
+                && view.readiness.obstacle.is_none()
+                && ConditionSet(view.readiness.pulse.conditions).has(Condition::SpareCpu)
+        });
+        let may_leave = self.policy.is_sync
+            && self.handover.is_none()
+            && self.operations.logic().is_none()
+            && self.log.spare_voters() > 0;
+        let demand = self.vm.signals().log.meter.lock().demand;
+        if self.host.cpu.must_leave(now_ms, demand, may_leave && is_standby_idle) {
+            let cause = "its host is short of CPU time";
+            self.cx.warn(format!("this node steps down because {cause}; {}", self.describe_loss()));
+            self.host.disqualify(cause.to_owned(), now_ms + OVERLOADED_MS);
+            self.input(Input::NodeFailed { term });
         }
     }
 
