@@ -10,7 +10,6 @@ use super::policy::RebasePolicy;
 use super::rebase::error::RebaseError;
 use crate::error::Fault;
 use crate::format::service_key::ServiceKey;
-use crate::limits;
 use crate::read::chunk_reader::Chunks;
 use crate::read::diff::differing;
 use crate::read::loaded::{Absent, LoadedSnapshot};
@@ -126,7 +125,7 @@ impl Draft {
     fn against(twin: View, base: Arc<Snapshot>, tools: Tools) -> Self {
         let is_remote = twin.tree().is_some_and(|tree| tree.remote.is_some());
         let absent = if is_remote { Absent::Fetched } else { Absent::Damage };
-        let marks = Arc::new(MarkCache::new(limits::MARKED_CHUNKS_MAX));
+        let marks = Arc::new(MarkCache::new());
         Self { base, absent, twin, described: BTreeMap::new(), previous: None, marks, tools }
     }
 

@@ -18,6 +18,7 @@ use super::error::PushError;
 use super::ingest::{ChunkSink, Coder, Tools, Window};
 use super::listing::Listing;
 use super::page_marks::{MarkCache, PageMark, PageMarks};
+use super::page_owners::Owner;
 use crate::error::{Fault, ReadError};
 use crate::format::block::{Encoder, Spot, StoredChunk};
 use crate::format::directory::PackDirectory;
@@ -54,6 +55,11 @@ impl Parent {
         found.is_some_and(|at| {
             self.orphaned.get_or_init(|| index.orphaned_blocks()).contains(&index.block_of(at))
         })
+    }
+
+    /// Whether the generation stores a page there, in a block that a new delta can use.
+    fn can_share(&self, page: SharedPage) -> bool {
+        self.view.chunk_index.owners(&[page]).all(|owner| owner.is_some()) && !self.is_orphaned(&page.chunk)
     }
 
     /// Adds the packs of other snapshots of the generation, so that their chunks are reused. Returns `false` if they
@@ -96,13 +102,16 @@ pub(crate) struct DeltaWriter {
     packs: Vec<(PackRef, Arc<PackDirectory>)>,
     new: HashSet<ChunkId>,
     aliases: u64,
+    /// The number of this delta among the owners of pages.
+    number: u64,
 }
 
 impl DeltaWriter {
     pub(crate) fn new(tools: &Tools, parent: Parent, caches: Caches) -> Self {
         let sink = tools.catalog.pack_store.sink(tools.key.clone());
         let (changes, shadows, packs, new) = Default::default();
-        Self { parent, caches, changes, shadows, sink, packs, new, aliases: 0 }
+        let number = caches.marks.owners.lock().begin_delta();
+        Self { parent, caches, changes, shadows, sink, packs, new, aliases: 0, number }
     }
 
     pub(crate) fn parent(&self) -> &View {
@@ -203,6 +212,7 @@ impl DeltaWriter {
             },
             marks: &self.caches.marks,
             key: &key,
+            delta: self.number,
             sink: Mutex::new(&mut self.sink),
             new: Mutex::new(&mut self.new),
             aliases: AtomicU64::new(0),
@@ -334,6 +344,7 @@ struct DeltaSink<'a> {
     from: Chunks<'a>,
     marks: &'a MarkCache,
     key: &'a ServiceKey,
+    delta: u64,
     sink: Mutex<&'a mut PackSink>,
     new: Mutex<&'a mut HashSet<ChunkId>>,
     aliases: AtomicU64,
@@ -379,16 +390,18 @@ impl ChunkSink for DeltaSink<'_> {
         // A reference must be self-contained, as a base's chunks are.
         let base = base.filter(|at| self.from.is_self_contained(*at));
         let reference = base.and_then(|at| usable(self.from.identify(at).1, reader.referred(self.from, at)));
+        let slot = view.tree().and_then(|tree| tree.slot(self.region));
         let mut marks = PageMarks::default();
         encoder.add(id, plain, reference.as_ref().map(|(id, part)| (*id, part.get())), |number, page| {
             let mark = PageMark::of(self.key, page);
             marks[number] = Some(mark);
-            before.as_ref().and_then(|before| before.has(number, mark))
+            let unchanged = before.as_ref().and_then(|before| before.has(number, mark));
+            unchanged.or_else(|| self.share_or_own(mark, SharedPage { chunk: id, page: number as u8 }, slot?))
         });
-        if let Some(region) = view.tree().and_then(|tree| tree.slot(self.region)) {
+        if let Some(region) = slot {
             encoder.locate_reference(Spot { region, position: position as u32 });
         }
-        self.marks.insert(id, Arc::new(marks));
+        self.marks.chunks.insert(id, Arc::new(marks));
         Ok(())
     }
 
@@ -398,11 +411,23 @@ impl ChunkSink for DeltaSink<'_> {
 }
 
 impl DeltaSink<'_> {
+    /// Returns where another region stores a page with this mark. Without one, the caller must store it as `page`.
+    fn share_or_own(&self, mark: PageMark, page: SharedPage, region: u8) -> Option<SharedPage> {
+        let found = self.marks.owners.lock().find(mark);
+        if let Some(owner) = found.filter(|owner| owner.region != region) {
+            if owner.delta == self.delta || self.parent.can_share(owner.page) {
+                return Some(owner.page);
+            }
+        }
+        self.marks.owners.lock().insert(mark, Owner { page, region, delta: self.delta });
+        None
+    }
+
     /// Describes the parent's chunk at a position that is changing, so its marks are not needed again.
     fn parent_chunk(&self, reader: &mut ChunkReader, place: Place) -> Option<ParentChunk> {
         let chunk = self.from.chunk_index.entry(place);
         let stored = stored_pages(&chunk);
-        if let Some((_, marks)) = self.marks.remove(&chunk.id) {
+        if let Some((_, marks)) = self.marks.chunks.remove(&chunk.id) {
             return Some(ParentChunk { marks, stored });
         }
         let pages = stored.iter().flatten().count();

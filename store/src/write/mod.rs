@@ -12,6 +12,7 @@ pub(crate) mod generated;
 pub(crate) mod ingest;
 pub(crate) mod listing;
 pub(crate) mod page_marks;
+pub(crate) mod page_owners;
 pub(crate) mod push;
 pub(crate) mod request;
 pub(crate) mod source;
@@ -40,6 +41,6 @@ impl Writer {
     pub(crate) fn new(catalog: Arc<Catalog>) -> Self {
         let recent =
             Shelf::new(limits::RECENT_SERVICES_MAX..=limits::CACHED_SERVICES_MAX, limits::RECENT_CHUNKS_MAX);
-        Self { catalog, marks: Arc::new(MarkCache::new(limits::MARKED_CHUNKS_MAX)), recent }
+        Self { catalog, marks: Arc::new(MarkCache::new()), recent }
     }
 }

@@ -6,16 +6,19 @@
 
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use quick_cache::sync::Cache;
 use sustain_proto::ChunkId;
 
+use super::page_owners::PageOwners;
 use crate::format::pages::PAGES_MAX;
 use crate::format::service_key::ServiceKey;
 use crate::format::truncated;
+use crate::limits::MARKED_CHUNKS_MAX;
 
 /// A page's truncated hash under the service's key. Two pages collide with probability 2^-128, and a collision cannot
 /// be constructed without the key.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct PageMark([u8; 16]);
 
 impl PageMark {
@@ -28,4 +31,14 @@ impl PageMark {
 pub(crate) type PageMarks = [Option<PageMark>; PAGES_MAX];
 
 /// The marks of the most recently stored chunks.
-pub(crate) type MarkCache = Cache<ChunkId, Arc<PageMarks>>;
+#[derive(Debug)]
+pub(crate) struct MarkCache {
+    pub(crate) chunks: Cache<ChunkId, Arc<PageMarks>>,
+    pub(crate) owners: Mutex<PageOwners>,
+}
+
+impl MarkCache {
+    pub(crate) fn new() -> Self {
+        Self { chunks: Cache::new(MARKED_CHUNKS_MAX), owners: Mutex::default() }
+    }
+}

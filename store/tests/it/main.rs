@@ -44,6 +44,7 @@ mod retention;
 mod round_trip;
 mod scrubbing;
 mod several_packs;
+mod shared_pages;
 mod simulated_disk;
 mod space;
 mod stray_files;
