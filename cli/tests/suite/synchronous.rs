@@ -6,6 +6,7 @@ mod limits;
 mod load;
 mod members;
 mod operations;
+mod references;
 mod soak;
 
 use std::fs::{self, File};
@@ -82,6 +83,14 @@ fn use_fast_timing(cluster: &Cluster, node: usize) {
     fs::write(cluster.config(node), config + "\n[timing]\nprofile = \"fast\"\n").unwrap();
 }
 
+fn empty_file_system() -> tempfile::NamedTempFile {
+    let image = tempfile::NamedTempFile::new().unwrap();
+    // A smaller file system would get blocks of 1 KiB, among which checkpoints find no copies.
+    image.as_file().set_len(512 << 20).unwrap();
+    output(sustain_testkit::host::tool("mke2fs").args(["-q", "-t", "ext4"]).arg(image.path())).unwrap();
+    image
+}
+
 impl Counter {
     /// Creates the service at the first node, and waits until it answers.
     pub(crate) fn create(cluster: Cluster, timeout: Duration, options: &[&str]) -> Self {
@@ -101,9 +110,7 @@ impl Counter {
 
     /// Like [`Self::on_three_nodes`], in synchronous mode and with a file system at `/data`.
     fn with_disk(options: &[&str]) -> Self {
-        let image = tempfile::NamedTempFile::new().unwrap();
-        image.as_file().set_len(512 << 20).unwrap();
-        output(sustain_testkit::host::tool("mke2fs").args(["-q", "-t", "ext4"]).arg(image.path())).unwrap();
+        let image = empty_file_system();
         Self::on_three_nodes(&[&SYNC, &["--disk", image.path().to_str().unwrap()], options].concat())
     }
 

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use sustain_testkit::host::{Need, lacks};
-use sustain_testkit::process::{output, run_of};
+use sustain_testkit::process::run_of;
 
 use super::load::Load;
-use super::{Counter, SERVICE, SYNC};
+use super::{Counter, SERVICE, SYNC, empty_file_system};
 use crate::cluster::Cluster;
 use crate::faults::disk::Disk;
 use crate::faults::handicap::Handicap;
@@ -18,7 +18,7 @@ use crate::faults::testbed::move_to_disk;
 const TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Runs a test in a thread of its own, which may enter a namespace.
-fn in_namespaces(test: fn()) {
+pub(super) fn in_namespaces(test: fn()) {
     if !lacks(Need::NetworkNamespaces) && !lacks(Need::LoopDevices) {
         std::thread::spawn(test).join().unwrap();
     }
@@ -41,14 +41,6 @@ fn start(nodes: u8, uplink_megabits: u32) -> (Cluster, Vec<Disk>) {
     cluster.network().limit_upload(0, uplink_megabits);
     cluster.network().enter(nodes - 1);
     (cluster, disks)
-}
-
-fn empty_file_system() -> tempfile::NamedTempFile {
-    let image = tempfile::NamedTempFile::new().unwrap();
-    // A smaller file system would get blocks of 1 KiB, among which checkpoints find no copies.
-    image.as_file().set_len(512 << 20).unwrap();
-    output(sustain_testkit::host::tool("mke2fs").args(["-q", "-t", "ext4"]).arg(image.path())).unwrap();
-    image
 }
 
 impl Counter {

@@ -88,31 +88,3 @@ fn guest_keeps_a_bulk_write_that_the_log_cannot_take() {
     assert_eq!(counter.read("/peek"), counted);
     assert_eq!(counter.shell("sync; echo 3 > /proc/sys/vm/drop_caches; md5sum < /data/bulk"), sum);
 }
-
-#[test]
-#[ignore = "make test-sync runs it"]
-fn guest_resumes_with_pages_that_its_log_has_only_as_copies() {
-    let mut counter = Counter::with_disk(&["--interval", "1h"]);
-    counter.wait_for_voters(3);
-    let sum = counter.shell("dd if=/dev/urandom bs=1M count=4 2>/dev/null | tee /data/first | md5sum; sync");
-    // A successor has no hashes of earlier pages, so it can find them only through the guest's reads.
-    counter.read("/count");
-    let first = counter.kill_primary();
-    counter.restart(first);
-    counter.wait_for_voters(3);
-    let logged = |counter: &Counter| {
-        counter.read("/count");
-        counter.service(counter.primary())["log"]["checkpoint_bytes"].as_u64().unwrap()
-    };
-    counter.shell("echo 1 > /proc/sys/vm/drop_caches");
-    let before = logged(&counter);
-    counter.shell("cp /data/first /data/second; sync");
-    let bytes = logged(&counter) - before;
-    assert!(bytes < 3 << 20, "copying 4 MiB has cost {bytes} bytes");
-    counter.shell("dd if=/dev/zero of=/data/first bs=1M count=4 conv=notrunc,fsync");
-    let counted = counter.read("/count");
-    counter.kill_primary();
-    assert_eq!(counter.read("/peek"), counted);
-    assert_eq!(counter.shell("md5sum < /data/second"), sum, "in memory");
-    assert_eq!(counter.shell("echo 3 > /proc/sys/vm/drop_caches; md5sum < /data/second"), sum, "on the disk");
-}

@@ -13,7 +13,7 @@ fn name(node: usize) -> String {
     format!("node-{}", node + 1)
 }
 
-fn join(cluster: &mut Cluster, options: &[&str]) {
+pub(super) fn join(cluster: &mut Cluster, options: &[&str]) {
     let node = cluster.join_node(0, options);
     use_fast_timing(cluster, node.into());
     cluster.spawn(node);
