@@ -33,7 +33,7 @@ pub(crate) type Outcome<T> = Result<T, Box<dyn Error>>;
 type Measure = fn(&Options, &mut Service<'_>, &mut Report) -> Outcome<()>;
 
 /// The parts that share one booted service, in the order in which they run.
-const SERVICE_PARTS: [(&str, Measure); 11] = [
+const SERVICE_PARTS: [(&str, Measure); 12] = [
     ("latency", speed::latency),
     ("pgbench", speed::pgbench),
     ("wan", speed::wan),
@@ -41,6 +41,7 @@ const SERVICE_PARTS: [(&str, Measure); 11] = [
     ("read", traffic::read),
     ("download", traffic::download),
     ("idle", idle::database),
+    ("async-write", traffic::async_write),
     ("far", traffic::far),
     ("outage", outage::small),
     ("docker", idle::docker),

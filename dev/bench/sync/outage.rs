@@ -18,7 +18,7 @@ use crate::service::{NAME, Service};
 const OUTAGE_MS_MAX: f64 = 400.0;
 const REQUEST_PAUSE: Duration = Duration::from_millis(10);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long the client runs before a fault, which also lets a standby prepare its VM.
+/// How long the client runs before a fault.
 const LEAD: Duration = Duration::from_secs(2);
 
 /// Fills a tmpfs with this many MiB of data that neither compresses nor repeats. `/dev/urandom` is too slow under
@@ -86,8 +86,11 @@ fn measure(service: &mut Service<'_>, rounds: usize, report: &mut Report) -> Out
     Ok(move_ms)
 }
 
-/// The primary, and the standbys by priority.
+/// Waits for a hot standby, as a cluster in its steady state has. Returns the primary, and the standbys by priority.
 fn roles(service: &Service<'_>) -> Outcome<[u8; 3]> {
+    try_wait(TIMEOUT, "a hot standby", || {
+        service.status().ok()?["standbys"].as_array()?.iter().find(|standby| standby["hot"] == true).map(drop)
+    })?;
     let primary = service.primary()?;
     let standbys: Vec<u8> = (0..NODES).filter(|node| *node != primary).collect();
     Ok([primary, standbys[0], standbys[1]])

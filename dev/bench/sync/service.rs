@@ -135,6 +135,13 @@ impl<'a> Service<'a> {
         Ok(())
     }
 
+    /// Switches a synchronous service to asynchronous mode, with that mode's default interval.
+    pub(crate) fn asynchronous(&mut self) -> Outcome<()> {
+        self.set(&["--durability", "async"])?;
+        self.is_synchronous = false;
+        self.settle()
+    }
+
     /// Turns replication off, on loopback.
     pub(crate) fn unreplicated(&mut self) -> Outcome<()> {
         if self.is_synchronous {

@@ -162,6 +162,17 @@ pub(crate) fn write(options: &Options, service: &mut Service<'_>, report: &mut R
     Ok(())
 }
 
+/// Measures a bulk write of an asynchronous service, which only its snapshots carry.
+pub(crate) fn async_write(_: &Options, service: &mut Service<'_>, report: &mut Report) -> Outcome<()> {
+    let mib = 48;
+    service.synchronous(Place::Sites)?;
+    service.asynchronous()?;
+    let cost = cost_of(service, HOME_MEGABITS, || write_noise(service, "async", mib).map(drop))?;
+    let amplification = cost.standby(|node| node.received_bytes) / (f64::from(mib) * MIB);
+    report.judge("amplification", amplification, Target::AtMost(1.25));
+    service.synchronous(Place::Sites)
+}
+
 /// Reads the large files of the guest's system, which the replicas have.
 pub(crate) fn read(options: &Options, service: &mut Service<'_>, report: &mut Report) -> Outcome<()> {
     service.synchronous(Place::Sites)?;
