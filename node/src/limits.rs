@@ -478,6 +478,9 @@ pub(crate) const LOG_FETCH_TIMEOUT: Duration = Duration::from_secs(180);
 /// The time until the first snapshot of a term that continues a log. The waiting clients are served first.
 pub(crate) const TERM_SNAPSHOT_WAIT: Duration = Duration::from_millis(600);
 
+/// The longest time until the first snapshot of such a term, while the guest is busy and its log has a quorum.
+pub(crate) const TERM_SNAPSHOT_WAIT_MAX_MS: u64 = 4_000;
+
 /// A port that refuses clients at the connection limit logs that at most this often.
 pub(crate) const REFUSALS_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -503,8 +506,8 @@ pub(crate) const UNSAMPLED_CPU_MS: u64 = 20;
 pub(crate) const CHANGED_BYTES_DUE: u64 = 8 << 20;
 
 /// The tail of the quorum's logs from which the log leaves part of the link to snapshots, and the one at which it
-/// leaves most. A replica is full at 64 MiB.
-pub(crate) const TAIL_BYTES_CALM: u64 = 24 << 20;
+/// leaves most. A replica is full at 64 MiB. Bulk work has a tail of two snapshots even if those need no link.
+pub(crate) const TAIL_BYTES_CALM: u64 = 40 << 20;
 pub(crate) const TAIL_BYTES_FULL: u64 = 56 << 20;
 
 /// The copies in the quorum's logs from which the guest's reads wait for snapshots, and from which checkpoints make no

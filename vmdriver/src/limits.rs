@@ -303,8 +303,11 @@ pub const DEMAND_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// uncompressed, and the rest is read from the store on demand.
 pub(crate) const PREFETCH_BYTES_MAX: u64 = 8 << 30;
 
-/// The time until the prefetch begins. It occupies a core, which a restored guest needs for its waiting clients.
+/// The time until the prefetch begins. A restored guest needs the processors for its waiting clients.
 pub(crate) const PREFETCH_DELAY: Duration = Duration::from_secs(1);
+
+/// The prefetch rests this many times as long as a chunk took, so that it uses an eighth of a core and of the disk.
+pub(crate) const PREFETCH_REST_FACTOR: u32 = 7;
 
 /// Initial backoff of the prefetch after an unavailable chunk.
 pub const PREFETCH_RETRY_MIN: Duration = Duration::from_millis(200);

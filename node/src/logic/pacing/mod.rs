@@ -193,12 +193,19 @@ impl Pacer {
         self.window.observe(now_ms, observation.durable_seq);
     }
 
+    /// Makes the decision about the snapshot that is due a moment later. Returns false if that snapshot is forced.
+    pub(crate) const fn postpone(&mut self, now_ms: u64) -> bool {
+        if !self.is_forced {
+            self.due_ms = now_ms + PACE_RECHECK_MS;
+        }
+        !self.is_forced
+    }
+
     /// Whether the last snapshot began at least `gap_ms` ago. If not, replication counts as the cause of the delay, and
     /// the next decision is due later.
     pub(crate) fn has_waited(&mut self, now_ms: u64, gap_ms: u64) -> bool {
-        let has_waited = self.is_forced || now_ms.saturating_sub(self.begun_ms) >= gap_ms;
+        let has_waited = now_ms.saturating_sub(self.begun_ms) >= gap_ms || !self.postpone(now_ms);
         if !has_waited {
-            self.due_ms = now_ms + PACE_RECHECK_MS;
             self.delayed(PaceCause::Replication, self.due_ms);
         }
         has_waited

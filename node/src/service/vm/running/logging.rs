@@ -7,7 +7,7 @@
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-use sustain_log::{CheckpointPace, Overlay};
+use sustain_log::{CheckpointPace, Leader, Overlay};
 use sustain_proto::Held;
 use sustain_store::{PushReport, error_chain};
 use sustain_vmdriver::OutputHold;
@@ -28,6 +28,8 @@ pub(super) struct Logging {
     /// The last checkpoint has failed for a reason that does not pass by itself.
     has_failed: bool,
     created: Instant,
+    /// Until when the first snapshot after a takeover may wait for the guest.
+    catches_up_until_ms: u64,
 }
 
 /// A snapshot that is being written.
@@ -50,6 +52,7 @@ impl Logging {
             pace: CheckpointPace::default(),
             has_failed: false,
             created: Instant::now(),
+            catches_up_until_ms: 0,
         }
     }
 
@@ -76,6 +79,17 @@ impl Running {
         self.logging.recorder = Some(Recorder { overlay, log: epoch.zip(key) });
         // A replica whose log has diverged can rejoin only at a snapshot of this term.
         self.hasten(limits::TERM_SNAPSHOT_WAIT);
+        self.logging.catches_up_until_ms = self.clock.now_ms() + limits::TERM_SNAPSHOT_WAIT_MAX_MS;
+    }
+
+    /// Whether the guest is still serving the clients that waited for a takeover, and needs no snapshot for that. The
+    /// first snapshot finds the store's caches empty, and would occupy a core for seconds.
+    pub(super) fn is_catching_up(&self, now_ms: u64) -> bool {
+        if now_ms >= self.logging.catches_up_until_ms || !self.takes_checkpoints() || !self.has_work() {
+            return false;
+        }
+        let voters = self.log().read(Leader::voters).unwrap_or_default();
+        2 * voters.iter().filter(|voter| voter.obstacle.is_none()).count() > voters.len()
     }
 
     /// Whether the log ends in the state of the last checkpoint, so that it can take the next.

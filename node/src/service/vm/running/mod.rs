@@ -318,6 +318,9 @@ impl Running {
             return false;
         }
         let now_ms = self.observe();
+        if self.is_catching_up(now_ms) && self.pacer.postpone(now_ms) {
+            return false;
+        }
         let is_due = self.pacer.has_waited(now_ms, self.snapshot_gap_ms()) && self.pacer.decide(now_ms);
         let stretch = self.pacer.stretch(now_ms);
         let (cause, (reported, reported_ms)) = (stretch.map(|stretch| stretch.cause), self.paced);

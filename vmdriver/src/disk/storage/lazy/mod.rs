@@ -20,7 +20,9 @@ use super::layer::Layer;
 use super::map::{Geometry, Unit};
 use super::read_timeout::ReadTimeout;
 use crate::driver::{BlockSource, ChunkContent, Unavailable, chunk_bytes};
-use crate::limits::{DEMAND_LOOK_INTERVAL, DEMAND_RETRY_INTERVAL, PREFETCH_RETRY_MAX, PREFETCH_RETRY_MIN};
+use crate::limits::{
+    DEMAND_LOOK_INTERVAL, DEMAND_RETRY_INTERVAL, PREFETCH_REST_FACTOR, PREFETCH_RETRY_MAX, PREFETCH_RETRY_MIN,
+};
 
 /// File name of the cache, which is a layer whose units are chunks.
 pub(crate) const CACHE: &str = "base";
@@ -255,9 +257,11 @@ impl Lazy {
                 continue;
             };
             next = chunk + 1;
+            let began = Instant::now();
             match self.prefetch_one(chunk, stop) {
                 Ok(false) => break,
                 Ok(true) => {
+                    std::thread::sleep((began.elapsed() * PREFETCH_REST_FACTOR).min(PREFETCH_RETRY_MIN));
                     pause = PREFETCH_RETRY_MIN;
                     if self.cache.map().get(chunk)? == Unit::Zero {
                         next = self.mark_hole(next)?;
