@@ -36,14 +36,14 @@ pub(super) const FAULTS: [Fault; 10] = [
     work("bulk-read", UNNOTICED, |trial, nodes| bulk_read(trial, nodes[0])),
     work("bulk-write", UNNOTICED, |trial, nodes| {
         let script = "dd if=/dev/urandom of=/var/tmp/bulk bs=1M count=48 conv=fsync; rm /var/tmp/bulk";
-        fill_uplink(trial, nodes[0], MEGABITS, |trial| trial.bed.shell(nodes[0], script).map(drop))
+        fill_uplink(trial, nodes[0], MEGABITS, 48, |trial| trial.bed.shell(nodes[0], script).map(drop))
     }),
     work("memory-churn", UNNOTICED, |trial, nodes| {
         let script = "dd if=/dev/urandom of=/dev/null bs=8M count=6 iflag=fullblock";
-        fill_uplink(trial, nodes[0], MEGABITS, |trial| trial.bed.shell(nodes[0], script).map(drop))
+        fill_uplink(trial, nodes[0], MEGABITS, 48, |trial| trial.bed.shell(nodes[0], script).map(drop))
     }),
     work("upload", UNNOTICED, |trial, nodes| {
-        fill_uplink(trial, nodes[0], 10, |trial| upload(trial, nodes[1]))
+        fill_uplink(trial, nodes[0], 10, 12, |trial| upload(trial, nodes[1]))
     }),
     work("index-build", UNNOTICED, |trial, [primary, ..]| {
         let sql = "CREATE TABLE big AS SELECT md5(n::text) AS sum FROM generate_series(1, 40000) n; \
@@ -125,35 +125,48 @@ fn stop(trial: &mut Trial, node: u8) {
     trial.bed.note(&format!("  stopped {}", name(node)));
 }
 
-/// Runs work that outruns the primary's uplink. It must use the link well, and a standby's status must say why it
-/// waits.
+/// Runs work that makes `mib` of new data faster than the primary's uplink carries it. A standby's status must say why
+/// the guest waits, and from then on the link must be well used until it has carried that much. Starting the program
+/// and writing its data back take the emulated guest seconds, in which it has nothing new to send.
 fn fill_uplink(
     trial: &mut Trial,
     primary: u8,
     megabits: u32,
+    mib: u64,
     work: impl FnOnce(&Trial) -> Result<(), String> + Send,
 ) -> Result<(), String> {
     let network = trial.bed.network();
     network.limit_upload(primary, megabits);
-    let bytes_before = network.uploaded_bytes(primary);
-    let began = Instant::now();
-    let mut is_reported = false;
-    std::thread::scope(|scope| {
+    let reading = || (Instant::now(), network.uploaded_bytes(primary));
+    let percent_since = |(began, bytes): (Instant, u64)| {
+        800 * (network.uploaded_bytes(primary) - bytes)
+            / (u64::from(megabits) * began.elapsed().as_micros() as u64)
+    };
+    let start = reading();
+    let used = std::thread::scope(|scope| {
         let worker = scope.spawn(|| work(trial));
-        while !worker.is_finished() {
-            is_reported = is_reported || trial.status((primary + 1) % 3)?["throttle"].is_string();
-            std::thread::sleep(Duration::from_millis(200));
+        let pause = || std::thread::sleep(Duration::from_millis(300));
+        while !trial.status((primary + 1) % 3)?["throttle"].is_string() {
+            if worker.is_finished() {
+                worker.join().unwrap()?;
+                return Err("the status never said that the guest is throttled".into());
+            }
+            pause();
         }
-        worker.join().unwrap()
+        let throttled = reading();
+        while !worker.is_finished() && network.uploaded_bytes(primary) < throttled.1 + (mib << 20) {
+            pause();
+        }
+        let used = percent_since(throttled);
+        worker.join().unwrap().map(|()| used)
     })?;
-    let bits = 8 * (network.uploaded_bytes(primary) - bytes_before);
-    let used = 100 * bits / (u64::from(megabits) * began.elapsed().as_micros() as u64);
-    trial
-        .bed
-        .note(&format!("  the work took {:.0?} and used {used} % of {megabits} Mbit/s", began.elapsed()));
+    let overall = percent_since(start);
+    trial.bed.note(&format!(
+        "  the data used {used} % of {megabits} Mbit/s; the whole work took {:.0?} and used {overall} %",
+        start.0.elapsed()
+    ));
     trial.uplink_used = Some(used);
-    ensure(used >= USED_MIN, || format!("the work used only {used} % of the uplink"))?;
-    ensure(is_reported, || "the status never said that the guest is throttled".into())
+    ensure(used >= USED_MIN, || format!("the work used only {used} % of the uplink"))
 }
 
 /// Reads the kernel and its initramfs, which are compressed and which nothing else reads. Checkpoints name those blocks
