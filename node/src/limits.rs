@@ -506,8 +506,8 @@ pub(crate) const UNSAMPLED_CPU_MS: u64 = 20;
 pub(crate) const CHANGED_BYTES_DUE: u64 = 8 << 20;
 
 /// The tail of the quorum's logs from which the log leaves part of the link to snapshots, and the one at which it
-/// leaves most. A replica is full at 64 MiB. Bulk work has a tail of two snapshots even if those need no link.
-pub(crate) const TAIL_BYTES_CALM: u64 = 40 << 20;
+/// leaves most. A replica is full at 64 MiB.
+pub(crate) const TAIL_BYTES_CALM: u64 = 24 << 20;
 pub(crate) const TAIL_BYTES_FULL: u64 = 56 << 20;
 
 /// The copies in the quorum's logs from which the guest's reads wait for snapshots, and from which checkpoints make no

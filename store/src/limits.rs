@@ -99,7 +99,7 @@ pub const BLOCK_CACHE_ITEMS: usize = 512;
 /// throughout. Other chunks are read again when they change.
 pub const MARKED_CHUNKS_MAX: usize = 1 << 16;
 
-/// The stored pages that a delta can find by their contents: the last 224 to 448 MiB. They fill two hash tables of 4 MiB.
+/// The stored pages that a delta can find by their contents: the last 224 to 448 MiB, in two tables of 4 MiB.
 pub(crate) const OWNED_PAGES_MAX: usize = 7 << 14;
 
 /// The services for which the last push's state is cached however large it is. An estimate.

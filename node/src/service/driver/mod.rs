@@ -303,27 +303,27 @@ impl Driver {
         let mut releases = self.vm.signals().log.releases();
         loop {
             tokio::select! {
-                            () = self.cx.cancel.cancelled() => break,
-                            _ = ticks.tick() => self.tick(),
-                            _ = health.tick() => {
-                                self.cx.sites.domains = self.cx.cluster.domains();
-                                self.conflicts.update(&mut self.cx, &self.machine);
-                                self.host.update(&mut self.cx, &self.machine);
-                                self.leave_sick_disk();
-            self.leave_overloaded_host();
-                                self.update_hot_standby();
-                                let has_service = |peer: &NodeId| self.machine.last_view(peer).is_some();
-                                self.handle.set_proxies(self.cx.peers.iter().copied().filter(has_service).collect());
-                            }
-                            _ = listings.tick() => self.list_store(),
-                            Some(command) = self.inbox.recv() => self.on_command(command),
-                            Some((parts, done)) = updates.recv() => {
-                                self.reconfigure(*parts);
-                                let _ = done.send(());
-                            }
-                            Ok(()) = releases.changed(), if self.handover.is_some() => self.advance_handover(),
-                            Some(report) = self.reports.recv() => self.on_report(report),
-                        }
+                () = self.cx.cancel.cancelled() => break,
+                _ = ticks.tick() => self.tick(),
+                _ = health.tick() => {
+                    self.cx.sites.domains = self.cx.cluster.domains();
+                    self.conflicts.update(&mut self.cx, &self.machine);
+                    self.host.update(&mut self.cx, &self.machine);
+                    self.leave_sick_disk();
+                    self.leave_overloaded_host();
+                    self.update_hot_standby();
+                    let has_service = |peer: &NodeId| self.machine.last_view(peer).is_some();
+                    self.handle.set_proxies(self.cx.peers.iter().copied().filter(has_service).collect());
+                }
+                _ = listings.tick() => self.list_store(),
+                Some(command) = self.inbox.recv() => self.on_command(command),
+                Some((parts, done)) = updates.recv() => {
+                    self.reconfigure(*parts);
+                    let _ = done.send(());
+                }
+                Ok(()) = releases.changed(), if self.handover.is_some() => self.advance_handover(),
+                Some(report) = self.reports.recv() => self.on_report(report),
+            }
         }
         self.run_log.flush(&self.cx, &self.machine);
         self.fetcher.abort_takeover();

@@ -120,7 +120,7 @@ impl Running {
         let decision = self.throttle.decide(now_ms, load);
         if let Some(brakes) = self.vm.brakes() {
             brakes.apply(decision.brake);
-            if self.cpu.is_due(now_ms) {
+            if load.is_some() && self.cpu.is_due(now_ms) {
                 self.cpu.measure(now_ms, brakes.cpu_times());
             }
         }
