@@ -58,6 +58,11 @@ pub mod internal {
         overlay.allow_copies(is_allowed);
     }
 
+    /// Keeps at most this many of the chunks that a stored snapshot has: those that have changed last.
+    pub fn shrink_cache(overlay: &mut Overlay, chunks_max: usize) {
+        overlay.shrink_cache(chunks_max);
+    }
+
     /// Tells a capture which bytes of one of its regions the guest has read, so that it finds their copies.
     pub fn add_reads(
         capture: &mut Capture,

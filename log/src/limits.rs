@@ -94,6 +94,11 @@ pub(crate) const INDEXED_PAGES_MAX: usize = 48 << 10;
 /// The changed bytes from which a page is worth hashing. Fewer cost the log little in any case.
 pub(crate) const INDEXED_CHANGE_BYTES_MIN: usize = 256;
 
+/// A checkpoint has bulk data if it has this many such pages in runs of this length. Only then is the search for
+/// distant repetitions worth its time.
+pub(crate) const BULK_PAGES_MIN: usize = 16;
+pub(crate) const BULK_RUN_PAGES_MIN: usize = 4;
+
 /// The slots for samples of the indexed pages, in 512 KiB. A full index has overwritten a tenth of its samples.
 pub(crate) const SAMPLE_SLOTS: usize = 256 << 10;
 
@@ -102,6 +107,10 @@ pub(crate) const EXCERPT_MISSES_MAX: usize = 3;
 
 /// A search for excerpts that finds nothing tries the offsets of one in this many pages.
 pub(crate) const EXCERPT_SKIP_PAGES_MAX: usize = 16;
+
+/// The saved chunks that a voter's replay keeps: 128 MiB. The primary reads a chunk that it lacks from the guest, but a
+/// voter decodes it from many blocks of a delta.
+pub(crate) const MIRROR_CACHED_CHUNKS_MAX: usize = 2 * CACHED_CHUNKS_MAX;
 
 /// The chunks beyond which a voter gives up a replay, and downloads the snapshots instead: 768 MiB.
 pub(crate) const MIRRORED_CHUNKS_MAX: usize = 3 * UNSAVED_CHUNKS_MAX;

@@ -22,8 +22,8 @@ use super::overlay::{CHUNK, Chunk, Overlay, RegionState};
 use super::page_index::{PageIndex, Place, Sample, hash_of_page};
 use crate::entry::{Hash, hash_of_parts};
 use crate::limits::{
-    ENTRY_OVERHEAD_BYTES, INDEXED_CHANGE_BYTES_MIN, LIST_MAX, PAGE_BYTES, PAYLOAD_BYTES_MAX,
-    SMALL_REGION_BYTES_MAX,
+    BULK_PAGES_MIN, BULK_RUN_PAGES_MIN, ENTRY_OVERHEAD_BYTES, INDEXED_CHANGE_BYTES_MIN, LIST_MAX, PAGE_BYTES,
+    PAYLOAD_BYTES_MAX, SMALL_REGION_BYTES_MAX,
 };
 
 pub(super) const CONTEXT: &[u8] = b"checkpoint";
@@ -108,6 +108,8 @@ struct PageEncoder<'a> {
     literal: Vec<(u64, usize)>,
     /// Those of them that have changed enough to be searched for excerpts.
     costly: Vec<u64>,
+    /// The pages of all regions that lie in long runs of such pages.
+    bulk_pages: usize,
     excerpts: Excerpts,
     /// For each page, its source if it is a copy.
     sources: Vec<Option<Place>>,
@@ -155,6 +157,9 @@ impl PageEncoder<'_> {
         let mut stream = Vec::new();
         for run in costly.chunk_by(|page, next| page + 1 == *next).filter(|run| run.len() > 1) {
             let Some(index) = &self.index else { break };
+            if run.len() >= BULK_RUN_PAGES_MIN {
+                self.bulk_pages += run.len();
+            }
             stream.clear();
             for page in run.iter().map_while(|page| region.page(*page)) {
                 framing.parts().for_each(|part| stream.extend_from_slice(&page[part]));
@@ -220,9 +225,13 @@ fn encode_lists(table: &Table, copies: &Copies, excerpts: &Excerpts) -> postcard
     }
 }
 
-/// Compresses the lists, followed by these parts of the buffer.
-fn compress(lists: &[u8], buffer: &[u8], parts: &[Range<usize>]) -> io::Result<Vec<u8>> {
+/// Compresses the lists, followed by these parts of the buffer. With `is_bulk`, it also finds repetitions that are far
+/// apart, such as received data in a socket's buffer and in a program's.
+fn compress(lists: &[u8], buffer: &[u8], parts: &[Range<usize>], is_bulk: bool) -> io::Result<Vec<u8>> {
     let mut encoder = zstd::Encoder::new(Vec::new(), 1)?;
+    if is_bulk {
+        encoder.long_distance_matching(true)?;
+    }
     encoder.set_pledged_src_size(Some((lists.len() + parts.iter().map(Range::len).sum::<usize>()) as u64))?;
     encoder.write_all(lists)?;
     parts.iter().try_for_each(|part| encoder.write_all(&buffer[part.clone()]))?;
@@ -283,6 +292,7 @@ impl Overlay {
             stored: Vec::new(),
             literal: Vec::new(),
             costly: Vec::new(),
+            bulk_pages: 0,
             excerpts: Excerpts::default(),
             sources: Vec::new(),
         };
@@ -303,12 +313,13 @@ impl Overlay {
                 regions.push(TableRegion { name, bytes, pages });
             }
         }
-        let PageEncoder { buffer, stored, sources, excerpts, .. } = encoder;
+        let PageEncoder { buffer, stored, sources, excerpts, bulk_pages, .. } = encoder;
         let copies = Copies::new(&sources);
         self.link =
             hash_of_parts(&(self.link, &regions), regions.iter().flat_map(|region| self.pages(region)));
         let lists = encode_lists(&Table { digest: self.link, regions }, &copies, &excerpts);
-        let mut body = compress(&lists.map_err(io::Error::other)?, &buffer, &stored)?;
+        let mut body =
+            compress(&lists.map_err(io::Error::other)?, &buffer, &stored, bulk_pages >= BULK_PAGES_MIN)?;
         let nonce = key.cipher.nonce(&self.link);
         key.cipher.seal(nonce, CONTEXT, &mut body).map_err(|_| io::Error::other("it is too long"))?;
         let mut payload = postcard::to_allocvec(&(key.id, nonce)).map_err(io::Error::other)?;

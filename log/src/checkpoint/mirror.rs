@@ -12,7 +12,7 @@ use sustain_proto::{Held, Region, chunk_bytes_at};
 use super::overlay::Overlay;
 use super::replay::{Base, ReplayError};
 use crate::entry::Entry;
-use crate::limits::MIRRORED_CHUNKS_MAX;
+use crate::limits::{MIRROR_CACHED_CHUNKS_MAX, MIRRORED_CHUNKS_MAX};
 
 /// A snapshot that the replay has passed.
 struct Passed<T> {
@@ -35,7 +35,9 @@ impl<T> Mirror<T> {
     #[must_use]
     pub fn new(snapshot: Held, regions: &[Region]) -> Self {
         let start = Passed { snapshot, checkpoint: 0, chunk_count: 0, _kept: None };
-        Self { overlay: Overlay::new(snapshot, regions), passed: VecDeque::from([start]) }
+        let mut overlay = Overlay::new(snapshot, regions);
+        overlay.cached_chunks_max = MIRROR_CACHED_CHUNKS_MAX;
+        Self { overlay, passed: VecDeque::from([start]) }
     }
 
     /// Whether the replay has passed this snapshot, and still keeps its chunks.

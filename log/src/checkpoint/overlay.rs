@@ -147,10 +147,15 @@ impl Overlay {
     /// The same for the snapshot that was written from the checkpoint with this number.
     pub(super) fn saved_up_to(&mut self, checkpoint: u64) {
         self.saved = self.saved.max(checkpoint);
+        self.shrink_cache(self.cached_chunks_max);
+    }
+
+    /// Keeps at most this many of the chunks that a stored snapshot has: those that have changed last.
+    pub(crate) fn shrink_cache(&mut self, chunks_max: usize) {
         let cached = self.chunks().filter(|chunk| !self.is_unsaved(chunk));
         let mut ages: Vec<u64> = cached.map(|chunk| chunk.changed).collect();
         ages.sort_unstable_by(|one, other| other.cmp(one));
-        if let Some(evicted) = ages.get(self.cached_chunks_max) {
+        if let Some(evicted) = ages.get(chunks_max) {
             self.regions.values_mut().for_each(|region| region.chunks.retain(|_, it| it.changed > *evicted));
         }
     }

@@ -4,13 +4,15 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use super::checkpoints::{Bytes, Regions, Stored, apply, entry, key, name, overlay, replay};
-use super::simulated_disk::Random;
-use super::snapshot;
+use super::simulated_disk::{Fault, Random};
+use super::{empty_disk, node, open, snapshot, summary, term};
 use crate::checkpoint::capture::Capture;
 use crate::checkpoint::overlay::Overlay;
 use crate::checkpoint::replay::{ReplayError, decrypt};
-use crate::entry::Entry;
+use crate::entry::{Entry, Voter};
 use crate::limits::{CHECKPOINT_BYTES_MAX, PAGE_BYTES, SMALL_REGION_BYTES_MAX};
+use crate::protocol::leader::Leader;
+use crate::protocol::messages::Reply;
 
 const REGIONS: &[&str] = &["disk", "ram"];
 const WITH_NETWORK: &[&str] = &["disk", "network", "ram"];
@@ -168,6 +170,7 @@ fn a_replay_is_exact_however_sources_are_overwritten_or_trimmed() {
             match guest.random.below(16) {
                 0 => guest.overlay = guest.replayed(),
                 1 | 2 => guest.save(),
+                3 => guest.overlay.shrink_cache(1),
                 _ => {}
             }
             guest.overlay.allow_copies(guest.random.below(16) > 0);
@@ -283,4 +286,56 @@ fn excerpts_are_frozen() {
     assert!(payload.len() < PAGE_BYTES);
     guest.entries = vec![entry(payload, None)];
     guest.replayed();
+}
+
+#[test]
+fn a_power_cut_at_any_call_leaves_references_that_replay_to_an_acknowledged_state() {
+    let mut guest = Guest::with(WITH_NETWORK, 0, LARGE_BYTES);
+    let mut states = vec![guest.regions.clone()];
+    for page in 0..3 {
+        guest.copy(("disk", page + 1), ("ram", page));
+        guest.send(("disk", page + 1), 2, "network", 4 * page * PAGE_BYTES + 999);
+        guest.write_noise(("disk", page), PAGE_BYTES);
+        assert!(guest.checkpoint() < 2 * PAGE_BYTES);
+        states.push(guest.regions.clone());
+    }
+    for call in 1.. {
+        let disk = empty_disk();
+        let mut log = open(&disk, 1);
+        let mut leader = Leader::new(0, term(1), vec![Voter { node: node(0), incarnation: 1 }], 0);
+        leader.restart_at(snapshot(0));
+        disk.arm(call, Fault::PowerCut, call);
+        let is_stored = |entry: &&Entry| {
+            leader.append(entry.payload().to_vec(), None);
+            while let Some(request) = leader.request_for(node(0)) {
+                match log.handle(&request, &[summary(snapshot(0))]) {
+                    Reply::Failed(_) => return false,
+                    reply => leader.replied(node(0), reply),
+                }
+            }
+            true
+        };
+        let acknowledged = guest.entries.iter().take_while(is_stored).count();
+        if !disk.struck() {
+            assert!(acknowledged == 3 && call > 6, "{acknowledged} entries in {call} calls");
+            return;
+        }
+        disk.restart(call);
+        let chain = open(&disk, 2).replica.chain.clone();
+        let entries = Vec::from_iter(chain.iter().flat_map(|chain| chain.entries().cloned()));
+        let replayed = replay(0, &guest.base, &entries, key(1, 1)).unwrap();
+        assert!(states[acknowledged..].contains(&apply(&guest.base, &replayed.changes())), "call {call}");
+    }
+}
+
+#[test]
+fn received_data_is_stored_once_although_the_guest_has_it_in_two_buffers() {
+    let mut guest = Guest::new(0, LARGE_BYTES);
+    for page in 0..200 {
+        guest.write_noise(("ram", page), PAGE_BYTES);
+    }
+    guest.send(("ram", 0), 200, "ram", 500 * PAGE_BYTES + 54);
+    let bytes = guest.checkpoint();
+    guest.replayed();
+    assert!(bytes < 210 * PAGE_BYTES, "{bytes} bytes");
 }
