@@ -493,6 +493,10 @@ pub(crate) const ROUND_TRIP_KEPT: Duration = Duration::from_secs(15);
 /// larger one is mostly an index.
 pub(crate) const REPRODUCED_BYTES: std::ops::RangeInclusive<u64> = 32 << 10..=32 << 20;
 
+/// A pack of a rebase that is smaller in relation to its directory has a few pages of each of many chunks. Reading one
+/// such chunk from a delta takes milliseconds, in which a slow link carries more than the pack has of it.
+pub(crate) const REWRITTEN_BYTES_PER_DIRECTORY_BYTE_MIN: u64 = 32;
+
 /// The packs for which a replica remembers that it has tried.
 pub(crate) const REPRODUCTIONS_KEPT: usize = 256;
 

@@ -499,6 +499,9 @@ pub(crate) const BACKLOG_BYTES_MAX: u64 = 12 << 20;
 pub(crate) const UNSCANNED_BYTES_THROTTLED: u64 = 32 << 10;
 pub(crate) const UNSCANNED_BYTES_FREE: u64 = 384 << 10;
 
+/// The time after which a throttled guest's sample is read again. Reading and encoding it takes up to a millisecond.
+pub(crate) const REREAD_MS: u64 = 4;
+
 /// The guest's processor time after which a sample is read again, while it is not throttled.
 pub(crate) const UNSAMPLED_CPU_MS: u64 = 20;
 
@@ -526,6 +529,9 @@ pub(crate) const BOOT_AHEAD_MS: u64 = 120_000;
 
 /// How long after a guest's last output its changes are still watched closely.
 pub(crate) const CLIENT_RECENT_MS: u64 = 60_000;
+
+/// The saved chunks that a primary keeps when that time ends: 16 MiB, or about what one request changes.
+pub(crate) const UNATTENDED_CACHED_CHUNKS_MAX: usize = 256;
 
 /// The longest suspension of a guest. It exceeds the time that the largest checkpoint takes at 10 Mbit/s.
 pub(crate) const SUSPENSION_MS_MAX: u64 = 60_000;

@@ -133,9 +133,13 @@ impl Reproducer {
                 opened => break opened?,
             }
         };
+        if is_rewritten && pack.bytes < tail.len() as u64 * limits::REWRITTEN_BYTES_PER_DIRECTORY_BYTE_MIN {
+            return Err("reading its chunks would take longer than a download".into());
+        }
         let Reproduction { mut bytes, gaps } = {
             let _turn = if is_rewritten { &self.rebase_turn } else { &self.snapshot_turn }.lock().await;
             let store = store.clone();
+            // A new snapshot keeps the normal priority, because clients wait if the log fills up before it is stored.
             let encode = move || reproduce_pack(&store, &service, &directory);
             net.tasks.blocking(move || if is_rewritten { behind(encode) } else { encode() }).await??
         };

@@ -7,7 +7,7 @@
 
 use sustain_vmdriver::internal::{Brake, Work};
 
-use crate::limits::{UNSAMPLED_CPU_MS, UNSCANNED_BYTES_FREE, UNSCANNED_BYTES_THROTTLED};
+use crate::limits::{REREAD_MS, UNSAMPLED_CPU_MS, UNSCANNED_BYTES_FREE, UNSCANNED_BYTES_THROTTLED};
 
 /// How to take a sample.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,17 +23,24 @@ pub(super) struct Estimate {
     /// The changed memory at the last scan, and its size in a checkpoint at the last sample.
     scanned_bytes: u64,
     encoded_bytes: u64,
-    /// The guest's processor time at the last sample.
+    /// The time of the last sample, and the guest's processor time then.
+    sampled_ms: u64,
     cpu_ms: u64,
 }
 
 impl Estimate {
     /// The sample that is needed to tell whether the changed memory exceeds `room_bytes` in a checkpoint, after the
     /// guest has had this brake.
-    pub(super) fn sampling(&self, work: &Work, room_bytes: u64, brake: Brake) -> Option<Sampling> {
+    pub(super) fn sampling(
+        &self,
+        now_ms: u64,
+        work: &Work,
+        room_bytes: u64,
+        brake: Brake,
+    ) -> Option<Sampling> {
         let unscanned_bytes = work.memory_bytes.saturating_sub(self.scanned_bytes);
         let step_bytes = if brake.is_tight { UNSCANNED_BYTES_THROTTLED } else { UNSCANNED_BYTES_FREE };
-        let is_urgent = brake.is_tight && !brake.is_suspended;
+        let is_urgent = brake.is_tight && !brake.is_suspended && now_ms >= self.sampled_ms + REREAD_MS;
         if work.memory_bytes < room_bytes {
             None
         } else if unscanned_bytes >= room_bytes.saturating_sub(self.encoded_bytes).max(step_bytes) {
@@ -45,11 +52,12 @@ impl Estimate {
         }
     }
 
-    pub(super) fn sampled(&mut self, sampling: Sampling, work: &Work, encoded_bytes: u64) {
+    pub(super) fn sampled(&mut self, now_ms: u64, sampling: Sampling, work: &Work, encoded_bytes: u64) {
         if sampling == Sampling::Scan {
             self.scanned_bytes = work.memory_bytes;
         }
         self.encoded_bytes = encoded_bytes;
+        self.sampled_ms = now_ms;
         self.cpu_ms = work.cpu_ms;
     }
 

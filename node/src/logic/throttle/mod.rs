@@ -38,6 +38,9 @@ const UNATTENDED_POLL_MS: u64 = 100;
 /// For this long after a burst of changes, a guest is watched as if it had clients.
 const BUSY_RECENT_MS: u64 = 2_000;
 
+/// Bulk work often has several phases, with up to this time between them.
+const CALM_MS: u64 = 60_000;
+
 /// A brake that lasts for less than this is not reported.
 const NOTICEABLE_MS: u64 = 50;
 
@@ -196,10 +199,15 @@ impl Throttle {
         now_ms < self.checkpoint_ms + 4 * BACKLOG_DELAY_MS
     }
 
+    /// Whether the guest has had no client for a while.
+    pub(crate) fn is_unattended(&self, now_ms: u64) -> bool {
+        now_ms >= self.output_ms.unwrap_or(0) + CLIENT_RECENT_MS
+    }
+
     /// Whether the guest is quiet and has had no client for a while. Its background work rewrites the same pages, which
     /// one late checkpoint sends once.
     fn runs_ahead(&self, now_ms: u64, backlog: &Backlog) -> bool {
-        now_ms >= self.output_ms.unwrap_or(0) + CLIENT_RECENT_MS
+        self.is_unattended(now_ms)
             && !self.has_recent_checkpoint(now_ms)
             && backlog.checkpoint_bytes + backlog.snapshot_bytes + backlog.ahead_bytes == 0
     }
@@ -210,12 +218,12 @@ impl Throttle {
             return None;
         }
         let room_bytes = self.room_bytes(now_ms, &load.backlog).min(self.due_bytes(now_ms, &load.backlog));
-        self.estimate.sampling(&load.work, room_bytes, self.decision.brake)
+        self.estimate.sampling(now_ms, &load.work, room_bytes, self.decision.brake)
     }
 
     /// Records that the changed memory of this load would have `encoded_bytes` in a checkpoint.
-    pub(crate) fn sampled(&mut self, sampling: Sampling, load: &Load, encoded_bytes: u64) {
-        self.estimate.sampled(sampling, &load.work, encoded_bytes);
+    pub(crate) fn sampled(&mut self, now_ms: u64, sampling: Sampling, load: &Load, encoded_bytes: u64) {
+        self.estimate.sampled(now_ms, sampling, &load.work, encoded_bytes);
     }
 
     /// The guest's changes count from here on, because it was paused for a checkpoint or a snapshot.
@@ -278,7 +286,7 @@ impl Throttle {
             return Decision::default();
         }
         let read_bytes = Some(if holds_reads || is_suspended { 0 } else { ration_bytes });
-        let input_bytes = Some(portion_bytes);
+        let input_bytes = Some(backlog.allowed_bytes() * 3 / 4);
         Decision {
             brake: Brake { read_bytes, input_bytes, is_tight: self.cause(now_ms).is_some(), is_suspended },
             is_checkpoint_due,
@@ -307,6 +315,11 @@ impl Throttle {
     pub(crate) fn cause(&self, now_ms: u64) -> Option<ThrottleCause> {
         let (cause, at_ms) = self.shown?;
         (now_ms < at_ms + THROTTLE_SHOWN_MS).then_some(cause)
+    }
+
+    /// Whether the guest has not been slowed down for so long that its bulk work is probably over.
+    pub(crate) fn is_calm(&self, now_ms: u64) -> bool {
+        self.shown.is_none_or(|(_, at_ms)| now_ms >= at_ms + CALM_MS)
     }
 
     /// Returns the time for which the guest was slowed down since the last call.

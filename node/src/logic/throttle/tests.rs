@@ -53,7 +53,7 @@ fn simulate(setting: Setting) -> Outcome {
         let work = Work { memory_bytes: changed_bytes, ..Work::default() };
         let load = Load { backlog, work, ..Load::default() };
         if let Some(sampling) = throttle.sampling(now_ms, &load) {
-            throttle.sampled(sampling, &load, changed_bytes);
+            throttle.sampled(now_ms, sampling, &load, changed_bytes);
         }
         let decision = throttle.decide(now_ms, Some(load));
         if decision.is_checkpoint_due {
@@ -164,4 +164,17 @@ fn a_guest_without_clients_runs_ahead_by_a_bounded_volume_and_time() {
     assert!(is_due(0, 5_000, UNATTENDED_BYTES_MAX));
     assert!(is_due(0, IDLE_INTERVAL_MS, 0));
     assert!(is_due(CLIENT_RECENT_MS, 5_000, BACKLOG_BYTES_MIN));
+}
+
+#[test]
+fn bulk_work_counts_as_over_only_a_minute_after_the_last_brake() {
+    let backlog =
+        Backlog { checkpoint_bytes: 1 << 20, window_bytes: BACKLOG_BYTES_MIN, ..Backlog::default() };
+    let load = Some(Load { backlog, ..Load::default() });
+    let mut throttle = Throttle::default();
+    throttle.decide(0, load);
+    assert!(throttle.is_calm(0));
+    throttle.decide(1_000, load);
+    assert!(throttle.cause(60_000).is_none() && !throttle.is_calm(60_000));
+    assert!(throttle.is_calm(61_000));
 }

@@ -7,6 +7,7 @@
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
+use sustain_log::internal::shrink_cache;
 use sustain_log::{CheckpointPace, Leader, Overlay};
 use sustain_proto::Held;
 use sustain_store::{PushReport, error_chain};
@@ -30,6 +31,8 @@ pub(super) struct Logging {
     created: Instant,
     /// Until when the first snapshot after a takeover may wait for the guest.
     catches_up_until_ms: u64,
+    /// The guest had no recent client at the last checkpoint.
+    was_unattended: bool,
 }
 
 /// A snapshot that is being written.
@@ -53,6 +56,7 @@ impl Logging {
             has_failed: false,
             created: Instant::now(),
             catches_up_until_ms: 0,
+            was_unattended: false,
         }
     }
 
@@ -198,6 +202,12 @@ impl Running {
             return;
         };
         let error = recorder.checkpoint(&mut *self.vm, &self.settings.signals.log, None, has_copies).err();
+        // The cache is full of what clients have changed. Background work refills as much of it as it needs.
+        let is_unattended = self.throttle.is_unattended(self.clock.now_ms());
+        if is_unattended && !self.logging.was_unattended {
+            shrink_cache(&mut recorder.overlay, limits::UNATTENDED_CACHED_CHUNKS_MAX);
+        }
+        self.logging.was_unattended = is_unattended;
         self.throttle.checkpoint_taken(self.clock.now_ms());
         self.logging.pace.taken(begun, self.logging.created.elapsed());
         let is_brief = error.as_ref().is_some_and(|error| is_busy(&**error));

@@ -621,7 +621,9 @@ impl Running {
             return self.generation.is_due(None);
         }
         let estimate = self.settings.store.rebase_estimate(&self.settings.service).unwrap_or_default();
+        // A base from the middle of bulk work is outdated at once, and writing it slows that work down.
         let pays = self.settings.rebases_early
+            && self.throttle.is_calm(self.clock.now_ms())
             && self.generation.pays(estimate.overhead_bytes, estimate.write_bytes);
         if (pays || estimate.is_required) && self.generation.may_rebase() {
             return true;

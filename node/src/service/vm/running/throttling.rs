@@ -114,7 +114,7 @@ impl Running {
         if let Some(load) = &load {
             if let Some(sampling) = self.throttle.sampling(now_ms, load) {
                 let bytes = self.sample_memory(sampling).unwrap_or(load.work.memory_bytes);
-                self.throttle.sampled(sampling, load, bytes);
+                self.throttle.sampled(now_ms, sampling, load, bytes);
             }
         }
         let decision = self.throttle.decide(now_ms, load);
