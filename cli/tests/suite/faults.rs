@@ -16,7 +16,7 @@ mod sites;
 mod synchronous;
 pub(crate) mod testbed;
 mod verdict;
-mod workload;
+pub(crate) mod workload;
 
 use schedule::{Clients, parse_kinds};
 use settings::Settings;

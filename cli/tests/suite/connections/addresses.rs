@@ -11,8 +11,9 @@ use sustain_testkit::http;
 use sustain_testkit::outside::{Outside, Subnet};
 use sustain_testkit::process::output;
 
-use super::service::{DNS, HTTP, NAME, NODES, SMTP, Service, TIMEOUT, database_disk};
+use super::service::{DNS, HTTP, NAME, NODES, SMTP, Service, TIMEOUT};
 use crate::cluster::Cluster;
+use crate::faults::workload::copy_database_disk;
 use crate::support::PROGRAM;
 
 const ALL_NODES: std::ops::Range<u8> = 0..NODES as u8;
@@ -26,7 +27,8 @@ fn guest_sees_outside_clients_over_tcp_and_udp_without_privileges() {
     if lacks(Need::NetworkNamespaces) || lacks(Need::Routers) || lacks(Need::OtherUser) {
         return;
     }
-    let copies = copy_for_nobody(&[PROGRAM.as_ref(), &database_disk()]);
+    let copies = copy_for_nobody(&[PROGRAM.as_ref()]);
+    let disk = copy_database_disk(copies.path());
     let mut service = Service::planned(Cluster::planned_in_network(copies.path(), NODES as u8).unwrap());
     let outside = Outside::beside(service.network(), NODES as u8).unwrap();
     for config in (0..NODES).map(|node| service.config(node)) {
@@ -38,7 +40,7 @@ fn guest_sees_outside_clients_over_tcp_and_udp_without_privileges() {
     service.launcher =
         [launcher.get_program()].into_iter().chain(launcher.get_args()).map(Into::into).collect();
     let udp = ["--forward", &format!("{DNS}:53/udp")];
-    let mut service = service.with_database(&copies.path().join("disk.raw"), &udp);
+    let mut service = service.with_database(&disk, &udp);
 
     // The guest takes long to boot, so the checks share it, and a failure does not hide the later ones.
     let checks: [fn(&mut Service, &Outside); 7] = [

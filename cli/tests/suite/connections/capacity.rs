@@ -7,7 +7,7 @@ use std::time::Instant;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::assert_refused;
-use super::service::{HTTP, NODES, Service, TIMEOUT, database_disk};
+use super::service::{HTTP, NODES, Service, TIMEOUT};
 
 const CONNECTIONS: usize = 10_000;
 /// The number of clients that wait for a response at the same time.
@@ -47,7 +47,7 @@ fn resident_kib(service: &Service, node: usize) -> Option<u64> {
 #[ignore = "needs the database guest; make test-connections runs it"]
 #[expect(clippy::print_stdout, reason = "measurements, shown by --nocapture")]
 fn guest_keeps_ten_thousand_connections_through_a_failover() {
-    let mut service = Service::on_loopback().with_database(&database_disk(), &[]);
+    let mut service = Service::database_on_loopback();
     // The nodes have started, so they do not inherit this.
     let limit = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: limit, maximum: limit }).unwrap();

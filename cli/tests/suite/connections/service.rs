@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::fs::{self, File};
 use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use rustix::process::Signal;
@@ -13,6 +13,7 @@ use sustain_testkit::process::output;
 
 use super::echo::Echo;
 use crate::cluster::{Cluster, get_text};
+use crate::faults::workload::copy_database_disk;
 use crate::support::{PROGRAM, guest, run_of};
 use crate::synchronous::has_current_voters;
 
@@ -29,14 +30,6 @@ pub(super) const SMTP: u16 = 2525;
 pub(super) const DNS: u16 = 5300;
 pub(super) const POSTGRES: u16 = 5432;
 pub(super) const HTTP: u16 = 8080;
-
-/// The disk of `testdata/guest-db`.
-pub(super) fn database_disk() -> PathBuf {
-    let default = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/guest-db");
-    let disk = std::env::var_os("SUSTAIN_GUEST_DB_DIR").map_or(default, PathBuf::from).join("disk.raw");
-    assert!(disk.exists(), "{} is missing: run `make guest-db`", disk.display());
-    disk
-}
 
 /// The options of `service create` and `service add` for the counter guest and its echo service.
 pub(super) fn echo_options() -> Vec<String> {
@@ -76,6 +69,13 @@ impl Service {
 
     pub(super) fn on_loopback() -> Self {
         Self::planned(Cluster::planned(NODES as u8, &[]))
+    }
+
+    /// Starts the database guest with its usual options, and with all nodes on loopback.
+    pub(super) fn database_on_loopback() -> Self {
+        let service = Self::on_loopback();
+        let disk = copy_database_disk(service.directory());
+        service.with_database(&disk, &[])
     }
 
     /// Starts the nodes with the fast timing profile, and the counter guest on the first.

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use sustain_testkit::process::{Process, output};
 
-use super::service::{HTTP, POSTGRES, SSH, Service, TIMEOUT, database_disk};
+use super::service::{HTTP, POSTGRES, SSH, Service, TIMEOUT};
 use crate::support::Bench;
 
 /// The node with the lowest priority.
@@ -122,7 +122,8 @@ impl Download {
 #[ignore = "needs the database guest; make test-connections runs it"]
 #[expect(clippy::print_stdout, reason = "measurements, shown by --nocapture")]
 fn guest_keeps_a_transaction_a_login_and_a_download_through_ten_failovers() {
-    let (bench, mut service) = (Bench::new(), Service::on_loopback().with_database(&database_disk(), &[]));
+    let bench = Bench::new();
+    let mut service = Service::database_on_loopback();
     let mut download = Download::start(&service);
     let mut login = Dialogue::ssh(&service, &bench);
     login.expect(&service, "n=0; echo $n", "0");

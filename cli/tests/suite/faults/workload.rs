@@ -83,7 +83,10 @@ impl Postgres {
 
 /// Copies the database guest's disk into a directory, and turns off page table isolation and address randomisation.
 /// Under emulation those make a message take Postfix seconds, which would hide the delays that the checkers judge.
-fn copy_for_emulation(disk: &Path, directory: &Path) -> PathBuf {
+pub(crate) fn copy_database_disk(directory: &Path) -> PathBuf {
+    let default = Path::new(REPOSITORY).join("target/guest-db");
+    let disk = std::env::var_os("SUSTAIN_GUEST_DB_DIR").map_or(default, PathBuf::from).join("disk.raw");
+    assert!(disk.exists(), "{} is missing: run `make guest-db`", disk.display());
     let script = r#"mkdir -p "$1" && cp --sparse=always "$0" "$1/disk.raw" && cd "$1"
         root='disk.raw?offset=1048576'
         debugfs -R 'cat /boot/grub/grub.cfg' "$root" | sed '/^linux /s/$/ mitigations=off norandmaps/' > grub.cfg
@@ -96,11 +99,8 @@ fn copy_for_emulation(disk: &Path, directory: &Path) -> PathBuf {
 
 impl Workload for Postgres {
     fn define(&self, add: &mut Command, directory: &Path) {
-        let default = Path::new(REPOSITORY).join("target/guest-db");
-        let disk = std::env::var_os("SUSTAIN_GUEST_DB_DIR").map_or(default, PathBuf::from).join("disk.raw");
-        assert!(disk.exists(), "{} is missing: run `make guest-db`", disk.display());
         add.args(["--forward", "5432", "--forward", "8080:80", "--forward", "2525:25", "--disk"]);
-        add.arg(copy_for_emulation(&disk, directory));
+        add.arg(copy_database_disk(directory));
     }
 
     fn recovery_timeout(&self) -> Duration {

@@ -22,9 +22,6 @@ const HTTP_PORT: u16 = 8080;
 const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Far longer than a takeover, so that a connection on which a client times out has stalled.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
-const INSERT_INTERVAL: Duration = Duration::from_millis(50);
-/// Postfix under emulation delivers only a few messages a second.
-const MAIL_INTERVAL: Duration = Duration::from_millis(700);
 const RECONNECT_DELAY: Duration = Duration::from_millis(300);
 /// The delay grows to this while connections keep failing, because each attempt slows down a guest that is booting.
 const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(3);
@@ -37,6 +34,21 @@ const ECHO_NUMBERS: usize = 1_500;
 /// An SMTP client then opens a new connection, so that faults also meet connections that are opening or closing.
 const MESSAGES_PER_CONNECTION: usize = 8;
 
+/// How long a client pauses after a row and after a message.
+#[derive(Clone, Copy)]
+pub(super) struct Pauses {
+    row: Duration,
+    mail: Duration,
+}
+
+impl Pauses {
+    /// Postfix under emulation delivers about one message a second. If more arrive, its queue grows without a bound,
+    /// and it delays its own replies by a second (`in_flow_delay`).
+    pub(super) const USUAL: Self = Self { row: Duration::from_millis(50), mail: Duration::from_secs(2) };
+    /// At their usual pace, the clients alone would fill a slow uplink.
+    pub(super) const LONG: Self = Self { row: Duration::from_millis(500), mail: Duration::from_secs(7) };
+}
+
 /// Dropping the clients stops them.
 pub(super) struct Clients {
     pub(super) ledger: Arc<Mutex<Ledger>>,
@@ -47,15 +59,14 @@ pub(super) struct Clients {
 }
 
 impl Clients {
-    /// Starts the clients, whose pauses are `slowness` times the usual ones.
-    pub(super) fn start(bed: &Testbed, slowness: u32) -> Self {
+    pub(super) fn start(bed: &Testbed, pauses: Pauses) -> Self {
         let (ledger, connections, gaps, stop) = Default::default();
         let mut clients = Self { ledger, connections, gaps, stop, threads: Vec::new() };
         for node in bed.nodes() {
             for protocol in Protocol::ALL {
                 let client = Client {
                     id: (node, protocol),
-                    slowness,
+                    pauses,
                     address: bed.cluster.address(node),
                     ledger: clients.ledger.clone(),
                     connections: clients.connections.clone(),
@@ -80,7 +91,7 @@ impl Drop for Clients {
 
 struct Client {
     id: ClientId,
-    slowness: u32,
+    pauses: Pauses,
     address: Ipv4Addr,
     ledger: Arc<Mutex<Ledger>>,
     connections: Arc<Mutex<Connections>>,
@@ -142,7 +153,7 @@ impl Client {
                 self.replied(Duration::ZERO);
                 self.echo(&mut connection, value)?;
             }
-            self.replied(self.slowness * INSERT_INTERVAL);
+            self.replied(self.pauses.row);
         }
         Ok(())
     }
@@ -164,7 +175,7 @@ impl Client {
         smtp.request("HELO test", "250")?;
         for _ in 0..MESSAGES_PER_CONNECTION {
             self.write(|value| smtp.send(value))?;
-            self.replied(self.slowness * MAIL_INTERVAL);
+            self.replied(self.pauses.mail);
         }
         smtp.quit()
     }

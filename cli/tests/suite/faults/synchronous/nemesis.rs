@@ -150,7 +150,9 @@ fn reboot(trial: &mut Trial, [primary, first, second]: [u8; 3]) -> Result<(), St
     let boot_id = "/proc/sys/kernel/random/boot_id";
     let before = trial.bed.shell(first, &format!("cat {boot_id}"))?;
     trial.connections().set_away(&[primary, first, second]);
-    trial.bed.shell(first, "systemd-run --on-active=1 --timer-property=AccuracySec=1s systemctl reboot")?;
+    // Postfix delivers a message again if it is terminated between the delivery and its record in the queue.
+    let script = "kill -STOP $(pidof qmgr); systemd-run --on-active=3 --timer-property=AccuracySec=1s systemctl reboot";
+    trial.bed.shell(first, script)?;
     let is_up = format!(
         "[[ $(< {boot_id}) != {} ]]; until [[ $(< /var/lib/postgresql/*/main/postmaster.pid) == *ready* ]] \
          && : < /dev/tcp/127.0.0.1/25; do sleep 1; done",

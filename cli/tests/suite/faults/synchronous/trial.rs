@@ -9,7 +9,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use sustain_testkit::http;
 
-use super::clients::{Clients, delivered, is_greeted};
+use super::clients::{Clients, Pauses, delivered, is_greeted};
 use super::connections::Connections;
 use super::gaps::Gaps;
 use super::ledger::{Finding, Ledger, Protocol};
@@ -49,10 +49,9 @@ pub(super) struct Trial {
 
 impl Trial {
     pub(super) fn start(bed: Testbed, uplink_megabits: Option<u32>) -> Self {
-        // At their usual pace, the clients alone would fill a slow uplink.
-        let slowness = if uplink_megabits.is_some() { 10 } else { 1 };
+        let pauses = if uplink_megabits.is_some() { Pauses::LONG } else { Pauses::USUAL };
         Self {
-            clients: Clients::start(&bed, slowness),
+            clients: Clients::start(&bed, pauses),
             bed,
             term: Value::Null,
             handicaps: Vec::new(),

@@ -35,7 +35,10 @@ const fn work(name: &'static str, gap_max: Duration, inject: Inject) -> Fault {
 pub(super) const FAULTS: [Fault; 10] = [
     work("bulk-read", UNNOTICED, |trial, nodes| bulk_read(trial, nodes[0])),
     work("bulk-write", UNNOTICED, |trial, nodes| {
-        let script = "dd if=/dev/urandom of=/var/tmp/bulk bs=1M count=48 conv=fsync; rm /var/tmp/bulk";
+        // The write-back has nothing new to send, so it is left to the sync at the end.
+        let script = "period=/proc/sys/vm/dirty_writeback_centisecs; echo 0 > $period; \
+                      dd if=/dev/urandom of=/var/tmp/bulk bs=1M count=48 conv=fsync; \
+                      rm /var/tmp/bulk; echo 500 > $period";
         fill_uplink(trial, nodes[0], MEGABITS, 48, |trial| trial.bed.shell(nodes[0], script).map(drop))
     }),
     work("memory-churn", UNNOTICED, |trial, nodes| {
