@@ -180,6 +180,22 @@ impl RegionSource for Filled {
     }
 }
 
+/// A region of this size, which has one fixed stream of random bytes from this offset on.
+struct Noise(u64, u64);
+
+impl RegionSource for Noise {
+    fn bytes(&self) -> u64 {
+        self.0
+    }
+
+    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        let mut stream = blake3::Hasher::new().finalize_xof();
+        stream.set_position(self.1 + offset);
+        stream.fill(buffer);
+        Ok(())
+    }
+}
+
 /// A snapshot of zeros.
 struct Zeros(CheckpointKey);
 
@@ -211,7 +227,7 @@ pub fn checkpoint(bytes: &[u8]) {
     }
 }
 
-/// Seeds for [`checkpoint`]: a changed page, a page with two copies, and a resized region.
+/// Seeds for [`checkpoint`]: a changed page, a resized region, a page with two copies, and an excerpt.
 #[must_use]
 pub fn checkpoint_seeds() -> Vec<Vec<u8>> {
     let seed = |(changed, state_bytes)| {
@@ -223,8 +239,22 @@ pub fn checkpoint_seeds() -> Vec<Vec<u8>> {
         let payload = overlay.commit(capture, &base.0).ok()?;
         Some([decrypt(&payload, &mut base).ok()?, payload])
     };
-    let seeds: Vec<Vec<u8>> =
+    let mut seeds: Vec<Vec<u8>> =
         [(70_000..70_001, 0), (0..0, 10), (0..12_000, 0)].into_iter().filter_map(seed).flatten().collect();
-    assert_eq!(seeds.len(), 6);
+    seeds.extend(excerpt_seed());
+    assert_eq!(seeds.len(), 7);
     seeds
+}
+
+/// The plaintext of a checkpoint with two pages, across whose boundary lies an excerpt.
+fn excerpt_seed() -> Option<Vec<u8>> {
+    let (mut overlay, regions, mut base) = restored();
+    overlay.allow_copies(true);
+    let mut capture = Capture::default();
+    let page = 4_096..8_192;
+    capture.add(&overlay, &regions[0].name, &Noise(regions[0].bytes, 0), Some(&[page])).ok()?;
+    capture.add(&overlay, &regions[1].name, &Noise(8_192, 777), None).ok()?;
+    let payload = overlay.commit(capture, &base.0).ok()?;
+    assert!(payload.len() < 9_000, "the seed has no excerpt");
+    decrypt(&payload, &mut base).ok()
 }
