@@ -500,6 +500,11 @@ pub(crate) const REWRITTEN_BYTES_PER_DIRECTORY_BYTE_MIN: u64 = 32;
 /// The packs for which a replica remembers that it has tried.
 pub(crate) const REPRODUCTIONS_KEPT: usize = 256;
 
+/// The largest range of a pack that does not yield to other traffic, and what it adds to the congestion window: 50 ms
+/// at 10 Mbit/s. A voter needs about 300 KB of each snapshot, while its log fills the link with a queue of 0.3 s.
+pub(crate) const URGENT_BYTES_MAX: u64 = 1 << 20;
+pub(crate) const URGENT_WINDOW_BYTES: u64 = 64 << 10;
+
 /// The most ranges that a reproduction fetches. Each takes a round trip.
 pub(crate) const REPRODUCTION_GAPS_MAX: usize = 128;
 

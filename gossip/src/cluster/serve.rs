@@ -7,6 +7,7 @@ use sustain_proto::wire::{AnyRequest, Lane, Request, Response};
 use sustain_proto::{NodeId, ServiceName};
 
 use crate::cluster::Layers;
+use crate::net::congestion::expedite;
 use crate::net::responder::{read_any, respond};
 use crate::replication::driver::{self, messages};
 use crate::transfer::{queries, serve};
@@ -19,7 +20,8 @@ pub(crate) async fn serve(layers: &Arc<Layers>, peer: NodeId, connection: &Conne
             streams = connection.accept_bi() => {
                 let Ok((send, receive)) = streams else { return };
                 let known = layers.clone();
-                layers.net.tasks.spawn(async move { answer(&known, peer, send, receive).await });
+                let connection = connection.clone();
+                layers.net.tasks.spawn(async move { answer(&known, peer, &connection, send, receive).await });
             }
             stream = connection.accept_uni() => {
                 let Ok(stream) = stream else { return };
@@ -31,13 +33,21 @@ pub(crate) async fn serve(layers: &Arc<Layers>, peer: NodeId, connection: &Conne
     }
 }
 
-async fn answer(layers: &Arc<Layers>, peer: NodeId, mut send: SendStream, mut receive: RecvStream) {
+async fn answer(
+    layers: &Arc<Layers>,
+    peer: NodeId,
+    connection: &Connection,
+    mut send: SendStream,
+    mut receive: RecvStream,
+) {
     let request = read_any(&layers.net, peer, Lane::Bulk, &mut send, &mut receive).await;
     let Some(AnyRequest::Request(request)) = request else { return };
     // The semaphore is never closed.
     let Ok(_permit) = layers.transfers.bulk_served.acquire().await else { return };
     let response = match request {
         Request::GetPack { id, offset, bytes } => {
+            // A guest's read waits for this range, or a voter that cannot shorten its log without it.
+            expedite(connection, bytes);
             let part = offset..offset.saturating_add(bytes);
             return serve::get_pack(&layers.transfers, peer, id, part, &mut send).await;
         }

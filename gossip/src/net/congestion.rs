@@ -2,25 +2,45 @@
 
 use std::any::Any;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
 
+use quinn::Connection;
 use quinn::congestion::{Controller, ControllerFactory, CubicConfig};
 use quinn_proto::RttEstimator;
 
 use super::delay_window::DelayWindow;
+use crate::limits::{URGENT_BYTES_MAX, URGENT_WINDOW_BYTES};
 use crate::util::wall_ms;
 
 /// The setting of one connection. The called node learns the lane only after the controller was built.
 #[derive(Debug, Default)]
 pub(crate) struct Congestion {
     is_yielding: AtomicBool,
+    /// The bytes of urgent responses that the peer has yet to acknowledge.
+    urgent_bytes: AtomicU64,
 }
 
 impl Congestion {
     /// Makes the connection keep queues short, and yield to other traffic.
     pub(crate) fn yield_to_others(&self) {
         self.is_yielding.store(true, Ordering::Relaxed);
+    }
+
+    fn change_urgent_bytes(&self, change: impl Fn(u64) -> u64) {
+        let bounded = |bytes| Some(change(bytes).min(URGENT_BYTES_MAX));
+        // An update fails only if its closure returns none.
+        let _ = self.urgent_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, bounded);
+    }
+}
+
+/// Keeps other traffic from displacing the next bytes of a connection, unless they are many.
+pub(crate) fn expedite(connection: &Connection, bytes: u64) {
+    if bytes > URGENT_BYTES_MAX {
+        return;
+    }
+    if let Ok(controller) = connection.congestion_state().into_any().downcast::<Limited>() {
+        controller.setting.change_urgent_bytes(|urgent| urgent + bytes);
     }
 }
 
@@ -46,7 +66,11 @@ impl Limited {
     }
 
     fn limit(&self) -> u64 {
-        if self.setting.is_yielding.load(Ordering::Relaxed) { self.window.bytes() } else { u64::MAX }
+        if !self.setting.is_yielding.load(Ordering::Relaxed) {
+            return u64::MAX;
+        }
+        let urgent_bytes = self.setting.urgent_bytes.load(Ordering::Relaxed);
+        self.window.bytes() + urgent_bytes.min(URGENT_WINDOW_BYTES)
     }
 }
 
@@ -61,6 +85,7 @@ impl Controller for Limited {
         if sent >= self.start {
             self.window.acknowledged(self.wall_us(now), self.wall_us(sent), bytes);
         }
+        self.setting.change_urgent_bytes(|urgent| urgent.saturating_sub(bytes));
         // CUBIC must not grow far beyond what is sent, or a loss would have no effect.
         let is_limited = app_limited || self.cubic.window() / 2 > self.limit();
         self.cubic.on_ack(now, sent, bytes, is_limited, rtt);
