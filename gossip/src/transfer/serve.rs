@@ -175,9 +175,9 @@ pub(crate) async fn get_pack(
         Err(_) => return,
     };
     let header = Response::Pack { bytes: reader.len() };
-    if part.end < reader.len() {
-        // A guest is waiting for this range, whereas complete packs are fetched in the background. Fails only on a
-        // closed stream.
+    if part.start > 0 || part.end < reader.len() {
+        // A guest or a voter is waiting for this range, whereas complete packs are fetched in the background. Fails
+        // only on a closed stream.
         let _ = send.set_priority(PART_PRIORITY);
     }
     let part = part.start..part.end.min(reader.len());

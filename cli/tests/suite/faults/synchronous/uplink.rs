@@ -34,13 +34,7 @@ const fn work(name: &'static str, gap_max: Duration, inject: Inject) -> Fault {
 
 pub(super) const FAULTS: [Fault; 10] = [
     work("bulk-read", UNNOTICED, |trial, nodes| bulk_read(trial, nodes[0])),
-    work("bulk-write", UNNOTICED, |trial, nodes| {
-        // The write-back has nothing new to send, so it is left to the sync at the end.
-        let script = "period=/proc/sys/vm/dirty_writeback_centisecs; echo 0 > $period; \
-                      dd if=/dev/urandom of=/var/tmp/bulk bs=1M count=48 conv=fsync; \
-                      rm /var/tmp/bulk; echo 500 > $period";
-        fill_uplink(trial, nodes[0], MEGABITS, 48, |trial| trial.bed.shell(nodes[0], script).map(drop))
-    }),
+    work("bulk-write", UNNOTICED, |trial, nodes| bulk_write(trial, nodes[0])),
     work("memory-churn", UNNOTICED, |trial, nodes| {
         let script = "dd if=/dev/urandom of=/dev/null bs=8M count=6 iflag=fullblock";
         fill_uplink(trial, nodes[0], MEGABITS, 48, |trial| trial.bed.shell(nodes[0], script).map(drop))
@@ -170,6 +164,20 @@ fn fill_uplink(
     ));
     trial.uplink_used = Some(used);
     ensure(used >= USED_MIN, || format!("the work used only {used} % of the uplink"))
+}
+
+/// Writes more than a voter's log holds, behind the long queue of a home router, in which checkpoints displace other
+/// replication. The write-back has nothing new to send, so it is left to the sync at the end.
+fn bulk_write(trial: &mut Trial, primary: u8) -> Result<(), String> {
+    let queue = format!("qdisc change dev eth0 root tbf rate {MEGABITS}mbit burst 32kb latency 1s");
+    let script = "period=/proc/sys/vm/dirty_writeback_centisecs; echo 0 > $period; \
+                  dd if=/dev/urandom of=/var/tmp/bulk bs=1M count=100 conv=fsync; \
+                  rm /var/tmp/bulk; echo 500 > $period";
+    fill_uplink(trial, primary, MEGABITS, 100, |trial| {
+        let mut tc = trial.bed.network().command(primary, "tc".as_ref());
+        sustain_testkit::process::output(tc.args(queue.split(' '))).map_err(|error| error.to_string())?;
+        trial.bed.shell(primary, script).map(drop)
+    })
 }
 
 /// Reads the kernel and its initramfs, which are compressed and which nothing else reads. Checkpoints name those blocks
