@@ -89,13 +89,15 @@ impl PageIndex {
         }
     }
 
-    /// Records the contents of a page. A full index first forgets its older pages.
+    /// Records the contents of a page. A full index first forgets the oldest quarter of its pages.
     pub(super) fn insert(&mut self, place: Place, hash: Hash, sample: Sample) {
         self.samples.resize(SAMPLE_SLOTS, 0);
         self.samples[sample.slot] = sample.check;
         self.forget(place);
         if self.pages.len() >= INDEXED_PAGES_MAX {
-            let oldest = self.added - INDEXED_PAGES_MAX * 3 / 4;
+            // The numbers have gaps, because each change of a page gives it a new one.
+            let mut numbers: Vec<usize> = self.pages.values().map(|indexed| indexed.number).collect();
+            let oldest = *numbers.select_nth_unstable(INDEXED_PAGES_MAX / 4).1;
             self.pages.retain(|_, indexed| indexed.number >= oldest);
             self.places.retain(|(_, place)| self.pages.contains_key(place));
         }
@@ -120,5 +122,18 @@ mod tests {
         assert!(index.pages.len() <= INDEXED_PAGES_MAX && index.places.len() == index.pages.len());
         assert_eq!(index.find(&hash(0)), None);
         assert_eq!(index.find(&hash(last / 2)), Some(Place { region: 0, page: last / 2 }));
+    }
+
+    #[test]
+    fn a_buffer_that_is_often_rewritten_does_not_displace_other_pages() {
+        let mut index = PageIndex::default();
+        let hash = |page: u64| hash_of_page(&page.to_le_bytes());
+        let sample = Sample::of(&[0; PAGE_BYTES]);
+        let last = INDEXED_PAGES_MAX as u64;
+        for page in 0..=last {
+            index.insert(Place { region: 1, page: 0 }, hash(page), sample);
+            index.insert(Place { region: 0, page }, hash(page), sample);
+        }
+        assert_eq!(index.find(&hash(last / 3)), Some(Place { region: 0, page: last / 3 }));
     }
 }
