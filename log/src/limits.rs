@@ -102,6 +102,9 @@ pub(crate) const BULK_RUN_PAGES_MIN: usize = 4;
 /// The slots for samples of the indexed pages, in 512 KiB. A full index has overwritten a tenth of its samples.
 pub(crate) const SAMPLE_SLOTS: usize = 256 << 10;
 
+/// The shortest excerpt. It is longer than its own encoding, because a plaintext's length tells which lists it has.
+pub(crate) const EXCERPT_BYTES_MIN: usize = 128;
+
 /// The hashes that a search for excerpts computes in vain for a page of offsets. Uniform data matches many samples.
 pub(crate) const EXCERPT_MISSES_MAX: usize = 3;
 

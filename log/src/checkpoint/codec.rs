@@ -17,9 +17,10 @@ use sustain_seal::SealKey;
 
 use super::capture::{CHUNK_PAGES, Capture, CaptureError, CapturedRegion, PAGE};
 use super::copies::{Copies, PAGES_MAX};
-use super::excerpts::{Excerpt, Excerpts, Framing, search, uncovered};
+use super::excerpts::{Excerpt, Excerpts, Framing, Piece, search, uncovered};
 use super::overlay::{CHUNK, Chunk, Overlay, RegionState};
 use super::page_index::{PageIndex, Place, Sample, hash_of_page};
+use super::pieces::KnownPages;
 use crate::entry::{Hash, hash_of_parts};
 use crate::limits::{
     BULK_PAGES_MIN, BULK_RUN_PAGES_MIN, ENTRY_OVERHEAD_BYTES, INDEXED_CHANGE_BYTES_MIN, LIST_MAX, PAGE_BYTES,
@@ -111,6 +112,7 @@ struct PageEncoder<'a> {
     /// The pages of all regions that lie in long runs of such pages.
     bulk_pages: usize,
     excerpts: Excerpts,
+    known: KnownPages,
     /// For each page, its source if it is a copy.
     sources: Vec<Option<Place>>,
 }
@@ -151,12 +153,33 @@ impl PageEncoder<'_> {
         source
     }
 
+    /// Finds whole pages in a part of a region's stream, and pieces of known pages between them.
+    fn find_excerpts(&mut self, stream: &[u8], region: usize) -> Vec<(usize, Piece)> {
+        let Some(index) = &self.index else { return Vec::new() };
+        let pages = search(stream, region, index).into_iter().map(|(at, source)| (at, Some(source)));
+        let mut found = Vec::new();
+        let mut next = 0;
+        for (end, source) in pages.chain([(stream.len(), None)]) {
+            while let Some((skipped, piece)) = self.known.first_in(&stream[next..end]) {
+                found.push((next + skipped, piece));
+                next += skipped + piece.bytes;
+            }
+            let Some(source) = source else { break };
+            next = end + PAGE_BYTES;
+            found.push((end, Piece { source, start: 0, bytes: PAGE_BYTES }));
+            if source.region < region {
+                self.known.add(source, &stream[end..next]);
+            }
+        }
+        found
+    }
+
     /// Finds the excerpts in a region that has just been encoded, and lists the bytes that remain to be stored.
     fn finish_region(&mut self, number: usize, region: &RegionState, framing: Framing) {
         let costly = std::mem::take(&mut self.costly);
         let mut stream = Vec::new();
-        for run in costly.chunk_by(|page, next| page + 1 == *next).filter(|run| run.len() > 1) {
-            let Some(index) = &self.index else { break };
+        self.known.index();
+        for run in costly.chunk_by(|page, next| page + 1 == *next) {
             if run.len() >= BULK_RUN_PAGES_MIN {
                 self.bulk_pages += run.len();
             }
@@ -164,11 +187,12 @@ impl PageEncoder<'_> {
             for page in run.iter().map_while(|page| region.page(*page)) {
                 framing.parts().for_each(|part| stream.extend_from_slice(&page[part]));
             }
-            for (at, source) in search(&stream, number, index) {
+            for (at, piece) in self.find_excerpts(&stream, number) {
                 let offset = framing.offset_of(run[0]) + at as u64;
-                self.excerpts.0.push(Excerpt { region: number, offset, source });
+                self.excerpts.0.push(Excerpt { region: number, offset, piece });
             }
         }
+        self.excerpts.0.truncate(PAGES_MAX);
         for (page, offset) in self.literal.drain(..) {
             let covered = self.excerpts.covering(Place { region: number, page }, framing);
             self.stored.extend(uncovered(&covered).map(|part| offset + part.start..offset + part.end));
@@ -294,6 +318,7 @@ impl Overlay {
             costly: Vec::new(),
             bulk_pages: 0,
             excerpts: Excerpts::default(),
+            known: KnownPages::default(),
             sources: Vec::new(),
         };
         for (number, captured) in capture.regions.values().enumerate() {

@@ -10,7 +10,7 @@ use sustain_proto::{RegionName, bounded};
 
 use super::copies::PAGES_MAX;
 use super::page_index::{PageIndex, Place, hash_of_page};
-use crate::limits::{EXCERPT_MISSES_MAX, EXCERPT_SKIP_PAGES_MAX, PAGE_BYTES};
+use crate::limits::{EXCERPT_BYTES_MIN, EXCERPT_MISSES_MAX, EXCERPT_SKIP_PAGES_MAX, PAGE_BYTES};
 
 /// How a region holds a stream of bytes: in blocks, each of which begins with a header that is no part of the stream.
 #[derive(Debug, Clone, Copy)]
@@ -45,12 +45,27 @@ pub(super) struct Excerpt {
     /// The position of its region in the order of the regions' names, and its offset in that region's stream.
     pub(super) region: usize,
     pub(super) offset: u64,
+    pub(super) piece: Piece,
+}
+
+/// A part of a page.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) struct Piece {
     pub(super) source: Place,
+    pub(super) start: usize,
+    pub(super) bytes: usize,
 }
 
 impl Excerpt {
     const fn end(&self) -> u64 {
-        self.offset.saturating_add(PAGE_BYTES as u64)
+        self.offset.saturating_add(self.piece.bytes as u64)
+    }
+
+    const fn is_valid(&self) -> bool {
+        let Piece { source, start, bytes } = self.piece;
+        source.region != self.region
+            && bytes >= EXCERPT_BYTES_MIN
+            && start.saturating_add(bytes) <= PAGE_BYTES
     }
 }
 
@@ -67,14 +82,15 @@ pub(super) struct Excerpts(
 );
 
 impl Excerpts {
+    /// The bytes that valid excerpts supply.
     pub(super) fn bytes(&self) -> usize {
-        self.0.len() * PAGE_BYTES
+        self.0.iter().map(|excerpt| excerpt.piece.bytes).sum()
     }
 
-    /// Whether the excerpts ascend without overlapping, and have their sources in other regions.
+    /// Whether the excerpts ascend without overlapping, and are parts of pages in other regions.
     pub(super) fn is_valid(&self) -> bool {
         self.0.is_sorted_by(|one, next| (one.region, one.end()) <= (next.region, next.offset))
-            && self.0.iter().all(|excerpt| excerpt.region != excerpt.source.region)
+            && self.0.iter().all(Excerpt::is_valid)
     }
 
     /// The ascending parts of a page that valid excerpts cover.
@@ -91,8 +107,8 @@ impl Excerpts {
                 let to = excerpt.end().min(end);
                 covered.push(Covered {
                     range: part.start + (from - start) as usize..part.start + (to - start) as usize,
-                    source: excerpt.source,
-                    source_offset: (from - excerpt.offset) as usize,
+                    source: excerpt.piece.source,
+                    source_offset: excerpt.piece.start + (from - excerpt.offset) as usize,
                 });
             }
             start = end;

@@ -8,4 +8,5 @@ pub(crate) mod mirror;
 pub(crate) mod overlay;
 pub(crate) mod pace;
 pub(crate) mod page_index;
+mod pieces;
 pub(crate) mod replay;

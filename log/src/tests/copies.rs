@@ -98,6 +98,18 @@ impl Guest {
         self.written.entry(target).or_default().push(offset as u64..end as u64);
     }
 
+    /// Sends pages of the disk to the gateway, and leaves them in the memory as frames of this size behind headers.
+    fn transmit(&mut self, page: usize, pages: usize, frame_bytes: usize) {
+        self.send(("disk", page), pages, "network", 777);
+        let contents = self.regions[&name("disk")][page * PAGE_BYTES..][..pages * PAGE_BYTES].to_vec();
+        let ram = self.regions.get_mut(&name("ram")).unwrap();
+        for (number, frame) in contents.chunks(frame_bytes).rev().enumerate() {
+            let start = number * (frame_bytes + 70).next_power_of_two() + 70;
+            ram[start..][..frame.len()].copy_from_slice(frame);
+            self.written.entry("ram").or_default().push(start as u64..(start + frame.len()) as u64);
+        }
+    }
+
     fn any_page(&mut self) -> Page {
         (
             self.names[self.random.below(self.names.len() as u64) as usize],
@@ -153,7 +165,7 @@ fn a_replay_is_exact_however_sources_are_overwritten_or_trimmed() {
             for _ in 0..guest.random.below(40) {
                 let from = guest.any_page();
                 let to = guest.any_page();
-                match guest.random.below(10) {
+                match guest.random.below(11) {
                     0 => guest.write(to, &[0; PAGE_BYTES]),
                     1 => guest.write_noise(to, 3),
                     2 => guest.write_noise(to, 900),
@@ -162,6 +174,7 @@ fn a_replay_is_exact_however_sources_are_overwritten_or_trimmed() {
                         let offset = guest.random.below((USED_PAGES * PAGE_BYTES) as u64);
                         guest.send(from, 3, to.0, offset as usize);
                     }
+                    6 => guest.transmit(from.1, 3, 100 + 200 * to.1),
                     _ => guest.copy(from, to),
                 }
             }
@@ -256,20 +269,34 @@ fn sending_a_file_costs_almost_nothing_at_any_offset_but_only_in_format_2() {
     }
 }
 
-fn with_two_excerpts() -> Guest {
+#[test]
+fn the_frames_of_a_sent_file_cost_little_in_the_memory() {
+    for frame_bytes in [1_448, 8_948] {
+        let mut guest = Guest::with(WITH_NETWORK, 0, LARGE_BYTES);
+        guest.transmit(0, USED_PAGES, frame_bytes);
+        let bytes = guest.checkpoint();
+        guest.replayed();
+        assert!(bytes < USED_PAGES * PAGE_BYTES / 25, "{bytes} bytes with frames of {frame_bytes}");
+    }
+}
+
+/// A guest with one checkpoint, whose four pages have two whole excerpts and a part of one of them.
+fn with_excerpts() -> Guest {
     let mut guest = Guest::with(WITH_NETWORK, 0, LARGE_BYTES);
     guest.send(("disk", 20), 1, "network", 2_000);
     guest.send(("disk", 3), 1, "ram", 7_000);
+    let piece = guest.regions[&name("disk")][20 * PAGE_BYTES + 100..][..1_000].to_vec();
+    guest.write(("ram", 1), &piece);
     guest.checkpoint();
     guest
 }
 
 #[test]
 fn a_wrong_source_or_a_damaged_list_of_excerpts_is_an_error() {
-    let Guest { mut base, entries, .. } = with_two_excerpts();
+    let Guest { mut base, entries, .. } = with_excerpts();
     let mut stored = Stored(&base, key(1, 1));
     let plain = decrypt(entries[0].payload(), &mut stored).unwrap();
-    for bit in 0..8 * (plain.len() - 2 * PAGE_BYTES) {
+    for bit in 0..8 * (plain.len() + 1_000 - 2 * PAGE_BYTES) {
         let mut damaged = plain.clone();
         damaged[bit / 8] ^= 1 << (bit % 8);
         assert!(overlay(0, &base).replay_plain(&damaged, &mut stored).is_err(), "bit {bit}");
@@ -280,7 +307,7 @@ fn a_wrong_source_or_a_damaged_list_of_excerpts_is_an_error() {
 
 #[test]
 fn excerpts_are_frozen() {
-    let mut guest = with_two_excerpts();
+    let mut guest = with_excerpts();
     let payload =
         super::frozen::samples("checkpoint-excerpts", &[guest.entries[0].payload().to_vec()]).remove(0);
     assert!(payload.len() < PAGE_BYTES);
