@@ -127,7 +127,10 @@ pub(crate) const SNAPSHOT_GAP_SHORT: Duration = Duration::from_millis(150);
 /// Within this time its changes are mostly in the same chunks. It is below the default interval.
 pub(crate) const SNAPSHOT_GAP_CACHED: Duration = Duration::from_millis(750);
 
-/// Staged chunks that are kept between such snapshots, so that only their written pages are copied.
+/// Snapshots that are further apart than this do not keep their staging buffer, because the guest is probably idle.
+pub(crate) const SNAPSHOT_GAP_IDLE: Duration = Duration::from_secs(10);
+
+/// Staged chunks that are kept between frequent snapshots, so that only their written pages are copied.
 pub(crate) const STAGING_CACHED_CHUNKS_MAX: usize = 2_048;
 
 /// Maximum staging space preallocated for chunks that are first written just before the pause. Beyond it, the pause

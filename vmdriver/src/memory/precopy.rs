@@ -50,6 +50,8 @@ pub(crate) struct GuestMemory {
     route: Route,
     /// Whether the current snapshot began soon after the previous one.
     is_frequent: bool,
+    /// The most of the staging buffer that stays allocated after the current snapshot.
+    kept_bytes: usize,
     /// The most that the current snapshot leaves to its pause.
     small_bytes_max: u64,
     /// The end of the last snapshot's pause, if it succeeded. Only then has every scanned page of the staged chunks
@@ -85,6 +87,7 @@ impl GuestMemory {
             taken: false,
             route: Route::PreCopy,
             is_frequent: false,
+            kept_bytes: 0,
             small_bytes_max: limits::PAUSE_COPY_BYTES_MAX,
             resumed_at: None,
             was_small: false,
@@ -140,6 +143,7 @@ impl GuestMemory {
         let resumed_at = self.resumed_at.take();
         let is_within = |gap| resumed_at.is_some_and(|at| now < at + gap);
         self.is_frequent = is_within(limits::SNAPSHOT_GAP_CACHED);
+        self.kept_bytes = if is_within(limits::SNAPSHOT_GAP_IDLE) { limits::STAGING_KEPT_BYTES } else { 0 };
         let is_soon = is_within(limits::SNAPSHOT_GAP_SHORT);
         self.small_bytes_max =
             if is_soon { limits::SERIES_COPY_BYTES_MAX } else { limits::PAUSE_COPY_BYTES_MAX };
@@ -203,7 +207,7 @@ impl GuestMemory {
 
     fn release(&mut self) {
         self.staged.clear();
-        self.staging.clear(limits::STAGING_KEPT_BYTES);
+        self.staging.clear(self.kept_bytes);
     }
 
     /// Copies the remaining dirty pages while the guest is paused.
@@ -385,20 +389,45 @@ mod tests {
         }
     }
 
-    #[test]
-    fn every_route_passes_the_memory_as_of_the_pause() {
-        let (dir, file) = (tempfile::tempdir().unwrap(), memory_file::create_sized("test", BYTES).unwrap());
-        let (mut stored, mut rng) = (vec![0; (BYTES / PAGE_BYTES) as usize], StdRng::seed_from_u64(7));
+    fn tracked_guest(dir: &Path) -> (Arc<Mutex<Guest>>, GuestMemory) {
+        let file = memory_file::create_sized("test", BYTES).unwrap();
         let guest = Arc::new(Mutex::new(Guest {
             file: file.try_clone().unwrap(),
-            words: stored.clone(),
+            words: vec![0; (BYTES / PAGE_BYTES) as usize],
             written: PageSet::empty(BYTES),
             is_paused: false,
             scans: 0,
             rng: StdRng::seed_from_u64(8),
         }));
         let tracker = Tracking(Arc::clone(&guest), FileSource::from_file(file.try_clone().unwrap()).unwrap());
-        let mut memory = GuestMemory::new(file, Box::new(tracker), PageSet::empty(BYTES), dir.path());
+        (guest, GuestMemory::new(file, Box::new(tracker), PageSet::empty(BYTES), dir))
+    }
+
+    #[test]
+    fn rare_snapshots_do_not_keep_their_buffer() {
+        let dir = tempfile::tempdir().unwrap();
+        let (guest, mut memory) = tracked_guest(dir.path());
+        let mut sink = Words(guest.lock().words.clone(), PAGE_BYTES);
+        let mut now = Instant::now();
+        for (gap, is_kept) in [(limits::SNAPSHOT_GAP_CACHED, true), (limits::SNAPSHOT_GAP_IDLE, false)] {
+            for _ in 0..3 {
+                now += gap;
+                (0..200).for_each(|chunk| guest.lock().write(chunk * 16));
+                memory.before_pause(SnapshotScope::Changes, now, &mut sink).unwrap();
+                memory.in_pause().unwrap();
+                memory.after_pause(SnapshotScope::Changes, now, &mut sink).unwrap();
+                memory.committed();
+            }
+            assert_eq!(memory.staging.allocated_chunks() >= 200, is_kept);
+        }
+    }
+
+    #[test]
+    fn every_route_passes_the_memory_as_of_the_pause() {
+        let dir = tempfile::tempdir().unwrap();
+        let (guest, mut memory) = tracked_guest(dir.path());
+        let mut stored = guest.lock().words.clone();
+        let mut rng = StdRng::seed_from_u64(7);
         let (mut now, mut scans) = (Instant::now(), Vec::new());
         for number in 0..300 {
             now += limits::SNAPSHOT_GAP_SHORT / if rng.random_ratio(1, 8) { 1 } else { 2 };

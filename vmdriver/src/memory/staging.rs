@@ -80,6 +80,12 @@ impl Staging {
         Ok(())
     }
 
+    /// The number of chunks for which the buffer has room.
+    #[cfg(test)]
+    pub(super) fn allocated_chunks(&self) -> usize {
+        self.segments.len() * SEGMENT_SLOTS
+    }
+
     /// The number of staged chunks.
     pub(crate) fn chunks(&self) -> usize {
         self.slots.len()

@@ -118,11 +118,12 @@ impl BlockCache {
         }
     }
 
-    /// Ends a period of measurement that no push has ended for long, so that an idle node frees the larger cache.
+    /// Ends a period of measurement that no push has ended for long, so that an idle node frees the cache.
     pub(crate) fn shrink_if_idle(&self, now: Instant) {
         let load = *self.load.lock();
         if load.is_some_and(|(since, _)| now >= since + limits::LOAD_PERIOD_MAX) {
             self.follow_load(0, now);
+            self.blocks.clear();
         }
     }
 
@@ -184,6 +185,18 @@ mod tests {
             cache.shrink_if_idle(start + std::time::Duration::from_secs(seconds));
             assert_eq!(cache.blocks.capacity(), bytes);
         }
+    }
+
+    #[test]
+    fn the_resident_cache_is_emptied_when_nothing_is_pushed_for_long() {
+        let cache = BlockCache::resident();
+        let start = Instant::now();
+        cache.follow_load(1, start);
+        cache.put(PackId::from_bytes([1; 32]), Cached::Block(0), Arc::new(vec![0; 100]));
+        cache.shrink_if_idle(start + limits::LOAD_PERIOD);
+        assert_eq!(cache.blocks.len(), 1);
+        cache.shrink_if_idle(start + limits::LOAD_PERIOD_MAX);
+        assert_eq!(cache.blocks.len(), 0);
     }
 
     #[test]
