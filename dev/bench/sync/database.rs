@@ -92,7 +92,8 @@ impl Database<'_> {
         let script = options.scratch.join("transaction.sql");
         std::fs::write(&script, TRANSACTION)?;
         let mut pgbench = self.command("pgbench");
-        pgbench.args(["--client", "16", "--no-vacuum", "--time", options.pick("8", "3"), "--file"]);
+        // The time includes the connections, for which the emulated guest needs up to 5 s.
+        pgbench.args(["--client", "16", "--no-vacuum", "--time", options.pick("16", "10"), "--file"]);
         let text = output(pgbench.arg(script))?;
         let rate = text.lines().find_map(|line| line.strip_prefix("tps = ")?.split(' ').next());
         Ok(rate.ok_or("pgbench printed no rate")?.parse()?)

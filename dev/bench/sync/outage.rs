@@ -88,9 +88,7 @@ fn measure(service: &mut Service<'_>, rounds: usize, report: &mut Report) -> Out
 
 /// Waits for a hot standby, as a cluster in its steady state has. Returns the primary, and the standbys by priority.
 fn roles(service: &Service<'_>) -> Outcome<[u8; 3]> {
-    try_wait(TIMEOUT, "a hot standby", || {
-        service.status().ok()?["standbys"].as_array()?.iter().find(|standby| standby["hot"] == true).map(drop)
-    })?;
+    service.await_hot_standby()?;
     let primary = service.primary()?;
     let standbys: Vec<u8> = (0..NODES).filter(|node| *node != primary).collect();
     Ok([primary, standbys[0], standbys[1]])

@@ -108,6 +108,17 @@ impl<'a> Service<'a> {
             .map(drop)
     }
 
+    /// Waits until a standby has loaded the guest's memory, as it has in a cluster's steady state.
+    pub(crate) fn await_hot_standby(&self) -> io::Result<()> {
+        try_wait(TIMEOUT, "a hot standby", || {
+            self.status().ok()?["standbys"]
+                .as_array()?
+                .iter()
+                .find(|standby| standby["hot"] == true)
+                .map(drop)
+        })
+    }
+
     /// Runs a script in the guest.
     pub(crate) fn shell(&self, script: &str) -> io::Result<String> {
         let mut exec = run_of(&self.cluster.programs[0]);

@@ -102,6 +102,7 @@ pub(crate) fn latency(options: &Options, service: &mut Service<'_>, report: &mut
     )?;
     let redis_baseline = latencies(report, "redis_unreplicated", &redis_writes(options, service)?);
     service.synchronous(Place::Loopback)?;
+    service.await_hot_standby()?;
     let redis_added = latencies(report, "redis_sync", &redis_writes(options, service)?) - redis_baseline;
     report.judge("redis_added_ms_median", redis_added, Target::AtMost(ADDED_MS_MAX));
     service.shell("redis-cli shutdown")?;
@@ -138,6 +139,7 @@ pub(crate) fn pgbench(options: &Options, service: &mut Service<'_>, report: &mut
         service.set(&["--interval", "1s"])?;
         asynchronous.push(service.database()?.pgbench(options)?);
         service.synchronous(Place::Loopback)?;
+        service.await_hot_standby()?;
         let before = Counters::read(service)?;
         synchronous.push(service.database()?.pgbench(options)?);
         costs.push(Counters::read(service)?.since(&before));
