@@ -1,13 +1,11 @@
-//! Line charts with a legend, as SVG and PNG files that are legible at half size.
+//! Line charts with a legend, as SVG files that are legible at half size.
 
 use std::path::Path;
-use std::process::Command;
 
-use anyhow::{Context, anyhow};
+use anyhow::anyhow;
 use plotters::coord::Shift;
 use plotters::coord::ranged1d::{AsRangedCoord, ValueFormatter};
 use plotters::prelude::*;
-use sustain_testkit::process::output;
 
 use crate::spread::Spread;
 
@@ -133,18 +131,6 @@ impl Chart {
         anyhow::ensure!(colours.max() < Some(COLOURS.len()), "more series than colours");
         let area = SVGBackend::new(path, SIZE).into_drawing_area();
         self.draw(&area).map_err(|error| anyhow!("cannot draw {}: {error}", path.display()))
-    }
-
-    /// Writes an SVG file, and a PNG file beside it.
-    ///
-    /// # Errors
-    /// As [`Chart::save`], or if `rsvg-convert` fails.
-    pub fn save_both(&self, path: &Path) -> anyhow::Result<()> {
-        self.save(path)?;
-        let mut convert = Command::new("rsvg-convert");
-        output(convert.arg("--output").arg(path.with_extension("png")).arg(path))
-            .context("Debian's package librsvg2-bin makes PNGs")?;
-        Ok(())
     }
 
     fn draw(&self, area: &Area<'_>) -> anyhow::Result<()> {

@@ -141,5 +141,5 @@ fn draw(table: &Table, common: &Common) -> anyhow::Result<()> {
     let x = Axis::over("MiB of mail that only one side accepted", sizes.iter().copied(), false);
     let title = "Merging two mail servers (the paper's figure 10)".to_owned();
     let note = table.runs();
-    Chart { title, x, y, series, note, ..Chart::default() }.save_both(&common.plot("merge"))
+    Chart { title, x, y, series, note, ..Chart::default() }.save(&common.plot("merge"))
 }

@@ -119,5 +119,5 @@ fn draw(table: &Table, options: &Options) -> anyhow::Result<()> {
     let x = Axis::over("MiB of memory, half of it in use", sizes.iter().copied(), false);
     let title = "Outage after the primary fails".to_owned();
     let note = table.runs();
-    Chart { title, x, y, series, note, ..Chart::default() }.save_both(&options.common.plot("outage"))
+    Chart { title, x, y, series, note, ..Chart::default() }.save(&options.common.plot("outage"))
 }

@@ -176,7 +176,7 @@ fn draw(table: &Table, options: &Options) -> anyhow::Result<()> {
         );
         let note = format!("8 neighbours, one loss; {}", table.runs());
         Chart { title: title.to_owned(), x, y, series, note, ..Chart::default() }
-            .save_both(&options.common.plot(file))
+            .save(&options.common.plot(file))
     };
     let stored = vec![line("simulated", "", "stored"), line("daemons", "", "stored")];
     save("scale-storage", "Storage per node", "share of all data that a node stores", stored)?;

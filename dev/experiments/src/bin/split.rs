@@ -199,5 +199,5 @@ fn draw(table: &Table, common: &Common) -> anyhow::Result<()> {
     let title = "A mail cluster is partitioned and healed".to_owned();
     let marks = ["cut", "mended"].into_iter().filter_map(begins).collect();
     let note = format!("{}; vertical lines: partition and healing", table.runs());
-    Chart { title, x, y, series, marks, note }.save_both(&common.plot("split"))
+    Chart { title, x, y, series, marks, note }.save(&common.plot("split"))
 }

@@ -94,5 +94,5 @@ fn draw(table: &Table, options: &Options) -> anyhow::Result<()> {
     let x = Axis::over("Mbit/s that each node can send", megabits.iter().copied(), true);
     let title = "Time until a change is durable".to_owned();
     let note = format!("{} nodes, {}; dashed: time to send it once", options.nodes, table.runs());
-    Chart { title, x, y, series, note, ..Chart::default() }.save_both(&options.common.plot("uplink"))
+    Chart { title, x, y, series, note, ..Chart::default() }.save(&options.common.plot("uplink"))
 }

@@ -192,7 +192,7 @@ impl Plots<'_> {
         let x = Axis { label: "snapshot".to_owned(), from: 0.0, to: last, is_logarithmic: false };
         let y = Axis::over(label, extremes(&series), log);
         let note = format!("{}{dashed}", self.note);
-        Chart { title: title.to_owned(), x, y, series, marks, note }.save_both(&self.common.plot(file))
+        Chart { title: title.to_owned(), x, y, series, marks, note }.save(&self.common.plot(file))
     }
 
     fn against_number(&self, measure: &Measure) -> anyhow::Result<()> {
@@ -273,7 +273,7 @@ impl Plots<'_> {
         let y = Axis::over(label, extremes(&series), log);
         let chart =
             Chart { title: title.to_owned(), x, y, series, note: self.note.clone(), ..Chart::default() };
-        chart.save_both(&self.common.plot(file))
+        chart.save(&self.common.plot(file))
     }
 
     /// Plots the fraction of peak throughput that snapshots cost.
