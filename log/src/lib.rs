@@ -47,6 +47,12 @@ pub mod internal {
         file.replica.approach(snapshot, held)
     }
 
+    /// The restore point from which a takeover that replays after `from` fetches the log, for the replicas that lag.
+    #[must_use]
+    pub fn fetch_start(election: &crate::Election, from: &crate::Point) -> crate::Point {
+        election.fetch_start(from)
+    }
+
     /// The log that a majority of the voters keeps for lack of a later snapshot. None if no majority is connected.
     #[must_use]
     pub fn quorum_tail(leader: &Leader) -> Option<TailSize> {

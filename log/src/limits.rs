@@ -74,6 +74,9 @@ pub const FILE_SLACK_BYTES: u64 = 8 << 20;
 /// to reach the other nodes, they all know within three.
 pub(crate) const LATE_MS: u64 = 1_500;
 
+/// The longest log that replicas keep for a voter that lags, although their snapshots have replaced some of it.
+pub(crate) const RETAINED_BYTES_MAX: u64 = 24 << 20;
+
 /// The time between two requests for the snapshots of a replica whose log has grown long.
 pub(crate) const SURVEY_MS: u64 = 100;
 

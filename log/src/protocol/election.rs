@@ -6,6 +6,7 @@ use sustain_proto::NodeId;
 use sustain_proto::wire::SnapshotSummary;
 
 use super::messages::Standing;
+use super::replica::holds;
 use super::voters::{self, Member};
 use crate::entry::{Point, Position, Voter};
 
@@ -81,6 +82,19 @@ impl Election {
     #[must_use]
     pub fn last_index(&self) -> u64 {
         self.best().map_or(0, |(_, _, last)| last.index)
+    }
+
+    /// The restore point from which a takeover that replays after `from` fetches the log. It is earlier if another
+    /// replica has neither reached `from` nor stored its snapshot, so that entries bring that replica up to date.
+    pub(crate) fn fetch_start(&self, from: &Point) -> Point {
+        let points = self.best().map_or(&[][..], |(_, best, _)| &best.points);
+        let others = self
+            .promises
+            .iter()
+            .filter(|(node, standing)| **node != self.own && !holds(&standing.held, from));
+        let reached = others
+            .filter_map(|(_, standing)| points.iter().rfind(|point| Some(point.position) <= standing.last));
+        reached.chain([from]).min_by_key(|point| point.position.index).unwrap_or(from).clone()
     }
 
     fn check_members(&self) -> Result<(), NoQuorum> {

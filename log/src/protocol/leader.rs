@@ -11,8 +11,8 @@ use super::voters::{self, Member};
 use crate::chain::Chain;
 use crate::entry::{Entry, Header, Point, Position, Voter, hash_of};
 use crate::limits::{
-    CATCH_UP_MS, IN_FLIGHT_MAX, LATE_MS, LEADER_BYTES_MAX, POINTS_OFFERED, REPLICAS_MAX, SURVEY_MS,
-    TAIL_BYTES_DUE, UNCOMMITTED_MAX, VOTER_AWAY_MS, VOTERS_MAX,
+    CATCH_UP_MS, IN_FLIGHT_MAX, LATE_MS, LEADER_BYTES_MAX, POINTS_OFFERED, REPLICAS_MAX, RETAINED_BYTES_MAX,
+    SURVEY_MS, TAIL_BYTES_DUE, UNCOMMITTED_MAX, VOTER_AWAY_MS, VOTERS_MAX,
 };
 
 /// The primary's record of one replica.
@@ -222,10 +222,23 @@ impl Leader {
         self.remember(dropped);
     }
 
+    /// The committed index that the replicas are told, up to which they drop entries. It waits for a voter that lags a
+    /// little, because a successor that cannot send it those entries commits nothing until it has stored a snapshot.
+    fn announced_commit(&self) -> u64 {
+        let is_retained = |matched: &u64| {
+            let point =
+                self.chain.iter().flat_map(Chain::points).rfind(|point| point.position.index <= *matched);
+            point.is_some_and(|point| self.tails.after(&[point.snapshot]).bytes <= RETAINED_BYTES_MAX)
+        };
+        let followers = self.voters.iter().filter_map(|voter| self.follower_of(voter));
+        followers.map(|follower| follower.matched).filter(is_retained).fold(self.committed, u64::min)
+    }
+
     /// The next request for a replica, if one is due. Replies must be passed to [`Leader::replied`] in order.
     pub fn request_for(&mut self, node: NodeId) -> Option<Request> {
+        let term = self.term;
+        let committed = self.announced_commit();
         let (chain, follower) = (self.chain.as_ref()?, self.followers.get_mut(&node)?);
-        let (term, committed) = (self.term, self.committed);
         if follower.sent.take_if(|sent| *sent < chain.start().position.index).is_some() {
             follower.awaits_snapshot = true;
         }

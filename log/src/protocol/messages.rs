@@ -28,7 +28,7 @@ pub enum Request {
     Probe {
         /// The primary's term.
         term: Term,
-        /// The last committed index.
+        /// A committed index, up to which the replica may drop entries.
         committed: u64,
         /// Restore points of the primary's log, oldest first.
         #[serde(deserialize_with = "bounded::list::<_, _, LIST_MAX>")]
@@ -40,7 +40,7 @@ pub enum Request {
     Append {
         /// The primary's term.
         term: Term,
-        /// The last committed index.
+        /// A committed index, up to which the replica may drop entries.
         committed: u64,
         /// Consecutive entries.
         #[serde(deserialize_with = "bounded::list::<_, _, BATCH_ENTRIES_MAX>")]

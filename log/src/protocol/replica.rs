@@ -40,7 +40,7 @@ pub enum Approach {
     Absent,
 }
 
-fn holds(held: &[SnapshotSummary], point: &Point) -> bool {
+pub(super) fn holds(held: &[SnapshotSummary], point: &Point) -> bool {
     held.iter().any(|one| one.whole && (one.term, one.seq) == (point.snapshot.term, point.snapshot.seq))
 }
 

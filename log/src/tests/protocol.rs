@@ -5,8 +5,9 @@ use std::ops::Range;
 use sustain_proto::wire::SnapshotSummary;
 
 use super::{node, snapshot, summary, term};
+use crate::chain::Chain;
 use crate::entry::Voter;
-use crate::limits::{LATE_MS, LIST_MAX, TAIL_BYTES_DUE, VOTER_AWAY_MS};
+use crate::limits::{LATE_MS, LIST_MAX, RETAINED_BYTES_MAX, TAIL_BYTES_DUE, VOTER_AWAY_MS};
 use crate::protocol::election::{Election, NoQuorum, Plan};
 use crate::protocol::leader::Leader;
 use crate::protocol::messages::{Reply, Request};
@@ -207,4 +208,43 @@ fn only_consecutive_appends_share_a_sync() {
     assert!(!first.absorb(&third) && !first.absorb(&Request::Promise { term: term(1) }));
     assert!(first.absorb(&second) && first.absorb(&third));
     assert_eq!(cluster.ask(1, &first), Reply::Appended(cluster.leader.last_index()));
+}
+
+/// Replica 2 has yet to acknowledge the entry of snapshot 2, which the others have stored.
+fn with_a_slow_voter() -> Cluster {
+    let mut cluster = Cluster::new(3);
+    cluster.exchange(0..3);
+    cluster.leader.append(vec![1], Some(snapshot(2)));
+    cluster.exchange(0..2);
+    cluster.replicas[0].1.push(summary(snapshot(2)));
+    cluster.replicas[1].1.push(summary(snapshot(2)));
+    cluster.leader.append(vec![2], None);
+    cluster.exchange(0..2);
+    cluster
+}
+
+#[test]
+fn a_successor_commits_without_sending_a_snapshot_to_a_slow_survivor() {
+    let mut cluster = with_a_slow_voter();
+    let election = cluster.elect(0..3, 1..3);
+    let (Plan::Replay { from, .. }, voters) = election.decide(&summary(snapshot(2))).unwrap() else {
+        panic!()
+    };
+    let mut chain = Chain::new(election.fetch_start(&from));
+    let fetch = Request::Fetch { term: term(2), after: chain.last().index };
+    let Reply::Entries(entries) = cluster.ask(1, &fetch) else { panic!() };
+    assert!(entries.into_iter().all(|entry| chain.put(entry)));
+    cluster.leader = Leader::continuing(0, term(2), voters, chain);
+    cluster.exchange(1..3);
+    assert_eq!(cluster.leader.committed(), cluster.leader.last_index());
+}
+
+#[test]
+fn replicas_keep_a_bounded_log_for_a_slow_voter() {
+    let mut cluster = with_a_slow_voter();
+    for first in [1, 2] {
+        cluster.leader.append(vec![3; RETAINED_BYTES_MAX as usize / 2], None);
+        cluster.exchange(0..2);
+        assert_eq!(cluster.replicas[1].0.chain.as_ref().unwrap().start().snapshot, snapshot(first));
+    }
 }

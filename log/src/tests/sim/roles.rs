@@ -141,7 +141,8 @@ impl World {
                         return self.restore(own, leader, proposed, None);
                     }
                     Ok((Plan::Replay { source, from, until }, voters)) => {
-                        *fetch = Some((number(source), Chain::new(from), until, voters));
+                        *fetch =
+                            Some((number(source), Chain::new(election.fetch_start(&from)), until, voters));
                     }
                     Err(_) => {}
                 }
@@ -166,6 +167,10 @@ impl World {
         match fetch {
             Some((_, chain, until, voters)) if chain.last() == *until => {
                 let leader = Leader::continuing(self.now_ms, *term, voters.clone(), chain.clone());
+                let is_restored =
+                    |snapshot: Held| matches!(*goal, Goal::Restore(proposed) if proposed == snapshot);
+                let from = chain.points().rfind(|point| is_restored(point.snapshot)).unwrap().position.index;
+                chain.compact(from);
                 return self.restore(own, leader, chain.start().snapshot, Some(chain));
             }
             Some((source, chain, ..)) => {

@@ -53,8 +53,8 @@ impl Driver {
                     self.cx.warn(
                         "an operator has accepted the loss of data: acknowledged writes may be missing",
                     );
-                } else if let Origin::Log(chain) = &elected.origin {
-                    self.machine.log_recovered([chain.start().snapshot.term, chain.last().term]);
+                } else if let Origin::Log { chain, from } = &elected.origin {
+                    self.machine.log_recovered([from.snapshot.term, chain.last().term]);
                 }
                 self.cx.problems.clear(&[ProblemKind::Log]);
                 self.log.elected(&self.cx, &self.machine, term, elected);

@@ -1,6 +1,6 @@
 //! The outcome of an election among the replicas of a checkpoint log.
 
-use sustain_log::{Chain, NoQuorum, Voter};
+use sustain_log::{Chain, NoQuorum, Point, Voter};
 use sustain_proto::Term;
 use sustain_proto::wire::SnapshotSummary;
 
@@ -22,8 +22,8 @@ pub(crate) enum Origin {
     Running,
     /// A snapshot that includes the whole log.
     Snapshot(SnapshotSummary),
-    /// A snapshot and the entries after it.
-    Log(Chain),
+    /// The snapshot of the restore point `from`, and the chain's entries after it. The chain may begin earlier.
+    Log { chain: Chain, from: Point },
 }
 
 #[derive(Debug)]

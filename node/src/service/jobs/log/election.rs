@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use sustain_gossip::{Cluster, ForwardStream};
+use sustain_log::internal::fetch_start;
 use sustain_log::{Chain, Election, Member, NoQuorum, Plan, Point, Position, Reply, Request, Voter, encode};
 use sustain_proto::wire::SnapshotSummary;
 use sustain_proto::{NodeId, ServiceName, Term};
@@ -110,7 +111,9 @@ impl Campaign {
             (Plan::Restore, Purpose::Restore(snapshot)) => Origin::Snapshot(snapshot),
             (Plan::Propose(snapshot), _) => return Err(NotElected::Propose(snapshot)),
             (Plan::Replay { source, from, until }, _) => {
-                Origin::Log(self.fetch(streams.remove(&source).flatten(), from, until).await?)
+                let start = fetch_start(&election, &from);
+                let chain = self.fetch(streams.remove(&source).flatten(), start, until).await?;
+                Origin::Log { chain, from }
             }
         };
         Ok(Elected { voters, last_index: election.last_index(), origin, is_forced: self.is_forced })

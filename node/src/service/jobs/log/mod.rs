@@ -131,8 +131,9 @@ impl LogLeader {
                 leader.restart_at(Held { term: snapshot.term, seq: snapshot.seq });
                 (leader, Some(Vec::new()))
             }
-            Origin::Log(chain) => {
-                let entries = chain.entries().cloned().collect();
+            Origin::Log { chain, from } => {
+                let tail = chain.entries().filter(|entry| entry.position().index > from.position.index);
+                let entries = tail.cloned().collect();
                 if !self.shared.is_sync() {
                     self.unsaved_seq = Some(0);
                 }
