@@ -39,7 +39,8 @@ pub use api::admin;
 #[doc(hidden)]
 pub use api::dns::fuzzing as dns_fuzzing;
 pub use api::monitor::{Finding, Safety, Transfer, Verdict};
-pub use config::drivers::{driver_of, machine_of, of_pushed_files, spec_of};
+pub use config::compat::machine_of;
+pub use config::drivers::{driver_of, of_pushed_files, spec_of};
 pub use daemon::Daemon;
 pub use daemon::error::DaemonError;
 pub use events::woken::Woken;
@@ -56,3 +57,11 @@ pub use setup::addresses::{default_listen, first_ip};
 pub use setup::join::{JoinedError, NewNode};
 pub use setup::offer::{Adoptable, adopt};
 pub use setup::plan::{ClusterPlan, NODES_MAX, PlanError, PlannedNode, PlannedService};
+
+/// Items for the other crates of this workspace. They may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::config::compat::into_spec;
+    pub use crate::config::keys::{AssignError, add_arguments, assign, lines_without_flag, names_hardware};
+    pub use crate::config::service::default_service;
+}

@@ -5,8 +5,10 @@
 use std::path::Path;
 
 use sustain_node::config::{
-    Consent, EditError, add_service, give_secret, parse, parse_settings, remove_service, save,
+    Consent, EditError, ServiceSettings, add_service, give_secret, parse, parse_settings, remove_service,
+    save,
 };
+use sustain_node::{Adoptable, adopt};
 
 const EXAMPLE: &str = include_str!("../../docs/config.toml");
 const PATH: &str = "/etc/sustain/config.toml";
@@ -245,4 +247,29 @@ fn invalid_dns_records_are_named() {
         let error = error_of(&EXAMPLE.replace(from, to));
         assert!(EXAMPLE.contains(from) && error.contains(expected), "{from}: {error}");
     }
+}
+
+/// The first service of the example, after one replacement in its text.
+fn service_with(from: &str, to: &str) -> ServiceSettings {
+    assert!(EXAMPLE.contains(from));
+    parse_settings(&EXAMPLE.replacen(from, to, 1), Path::new(PATH)).unwrap().file_services().remove(0)
+}
+
+/// Regression: the offer lacked the key, so the new standby differed from its primary.
+#[test]
+fn a_joining_node_adopts_site_durability() {
+    let service = service_with("site-durability = false", "site-durability = true");
+    let joining = parse(EXAMPLE, Path::new(PATH)).unwrap().nodes.remove(1);
+    let offer = (&service).into();
+    let mut adopted = ServiceSettings::from(adopt(&offer, &joining).service.unwrap());
+    adopted.options = Adoptable::options(&offer, &joining);
+    assert_eq!(adopted.difference_from(&service), None);
+}
+
+/// Regression: nodes with different rules could prefer different winners, and nothing reported that.
+#[test]
+fn nodes_compare_their_election_rules() {
+    let newest = service_with("election = \"priority\"", "election = \"newest\"");
+    let default = service_with("election = \"priority\"", "");
+    assert_eq!(newest.difference_from(&default).as_deref(), Some("election newest instead of priority"));
 }

@@ -8,6 +8,7 @@ use serde::Serialize;
 use serde_json::json;
 use sustain_gossip::JoinError;
 use sustain_node::config::{self, Config, NodeConfig, ServiceSettings, add_service_with, save};
+use sustain_node::internal::lines_without_flag;
 use sustain_node::operations::Failure;
 use sustain_node::{Adoptable, JoinedError, NewNode, adopt};
 use sustain_proto::address::Address;
@@ -146,7 +147,7 @@ struct ServiceReport {
     problems: Vec<String>,
     /// The command that adds the service.
     command: Option<String>,
-    /// What to know about the added service.
+    /// What to know about the added service, or about the command that adds it.
     #[serde(skip)]
     warning: Option<String>,
 }
@@ -231,6 +232,10 @@ fn adopt_service(
     let command = service.as_ref().map(|service| as_command(service, offered.has_own_secret, path));
     let mut report =
         ServiceReport { service: offered.name.clone(), added: false, problems, command, warning: None };
+    let lines = service.as_ref().map(lines_without_flag).unwrap_or_default().join("` and `");
+    if !lines.is_empty() {
+        report.warning = Some(format!("after `service add`, write `{lines}` in its [[services]] table"));
+    }
     let Some(service) = service.filter(|_| add && report.problems.is_empty()) else {
         return Ok(report);
     };

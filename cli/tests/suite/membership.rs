@@ -274,6 +274,33 @@ fn join_lists_the_services_and_how_to_run_them() {
     cluster.kill(0);
 }
 
+/// Regression: `join` dropped `site-durability`, so the new standby differed from its primary.
+#[test]
+fn join_writes_or_names_the_keys_that_service_add_lacks() {
+    let bench = Bench::new();
+    let mut cluster = crate::command_failover::planned(&crate::command_failover::example(&bench));
+    let key = "site-durability = true";
+    let text = fs::read_to_string(cluster.config(0)).unwrap();
+    fs::write(cluster.config(0), text.replace("[[services]]", &format!("[[services]]\n{key}"))).unwrap();
+    cluster.spawn(0);
+    cluster.wait("the first node", || cluster.status(0));
+    for (number, adds) in [(4, false), (5, true)] {
+        let invited = cluster.at(0, &["invite"]).unwrap();
+        let name = format!("joined-{number}");
+        let dir = bench.path(&name);
+        let output = snapctl()
+            .args(["join", invited["token"].as_str().unwrap(), "--name", &name])
+            .args(["--address", &format!("{}:7411", cluster.address(number)), "--dir", dir.to_str().unwrap()])
+            .args(adds.then_some("--with-services"))
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{}", stderr(&output));
+        assert_eq!(fs::read_to_string(dir.join("config.toml")).unwrap().contains(key), adds);
+        assert_eq!(stderr(&output).contains(key), !adds, "{}", stderr(&output));
+    }
+    cluster.kill(0);
+}
+
 #[test]
 fn an_address_that_cannot_work_is_refused_before_the_token_is_used() {
     let (directory, inviter) = (tempfile::tempdir().unwrap(), sustain_proto::NodeId::from_bytes([1; 32]));

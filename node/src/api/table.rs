@@ -8,7 +8,7 @@ use parking_lot::RwLock;
 use sustain_proto::{NodeId, ServiceName};
 use tokio::sync::watch;
 
-use crate::config::ServiceSettings;
+use crate::config::ResolvedService;
 use crate::definitions::Target;
 use crate::logic::Event;
 use crate::service::ServiceHandle;
@@ -35,7 +35,7 @@ struct Table {
 #[derive(Clone)]
 pub(crate) struct Entry {
     pub(crate) handle: ServiceHandle,
-    pub(crate) settings: Arc<ServiceSettings>,
+    pub(crate) settings: Arc<ResolvedService>,
     /// The version of the definition that is in effect; none for a service of the configuration.
     pub(crate) applied: Option<Target>,
 }

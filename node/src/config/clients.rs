@@ -8,7 +8,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use sustain_vmdriver::limits::FORWARDS_MAX;
 
-use super::{NodeSettings, ServiceOptions, ServiceSettings, overlap};
+use super::{NodeSettings, ServiceSettings, overlap};
 
 /// The source address with which a client's connections arrive in the guest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -73,62 +73,12 @@ impl UdpForward {
     }
 }
 
-impl ServiceOptions {
-    /// The keys that concern clients, without those that have their default.
-    #[must_use]
-    pub fn for_clients(&self) -> Self {
-        Self {
-            client_addresses: self.client_addresses.and_then(ClientAddresses::key),
-            proxy_protocol: self.proxy_protocol.clone(),
-            max_connections: self.max_connections.filter(|max| *max != ServiceSettings::CONNECTIONS_DEFAULT),
-            udp_forwards: self.udp_forwards.clone(),
-            ..Self::default()
-        }
-    }
-}
-
 impl ServiceSettings {
     /// The default of `max-connections`.
     pub const CONNECTIONS_DEFAULT: u32 = 10_000;
 
     /// The largest value of `max-connections`.
     pub const CONNECTIONS_MAX: u32 = 16_384;
-
-    /// The source address of clients in the guest. By default it is hidden.
-    #[must_use]
-    pub fn client_addresses(&self) -> ClientAddresses {
-        self.options.client_addresses.unwrap_or_default()
-    }
-
-    /// Whether the guest sees each client's own address.
-    #[must_use]
-    pub fn has_real_addresses(&self) -> bool {
-        self.client_addresses() == ClientAddresses::Real
-    }
-
-    /// The UDP ports through which clients reach the service.
-    #[must_use]
-    pub fn udp_forwards(&self) -> &[UdpForward] {
-        &self.options.udp_forwards
-    }
-
-    /// Whether connections to this TCP port of the guest start with a PROXY protocol header.
-    #[must_use]
-    pub fn uses_proxy_protocol(&self, guest_port: NonZeroU16) -> bool {
-        self.options.proxy_protocol.contains(&guest_port)
-    }
-
-    /// The number of TCP connections that the service may have at once.
-    #[must_use]
-    pub fn max_connections(&self) -> usize {
-        self.options.max_connections.unwrap_or(Self::CONNECTIONS_DEFAULT) as usize
-    }
-
-    /// Whether a setting works only with a gateway.
-    #[must_use]
-    pub fn needs_gateway(&self) -> bool {
-        self.has_real_addresses() || !self.udp_forwards().is_empty()
-    }
 
     /// Whether some clients reach the service without their address, neither as the source nor in a PROXY header.
     #[must_use]

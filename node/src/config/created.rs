@@ -5,13 +5,13 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use sustain_proto::human::Size;
 use sustain_vmdriver::{CPU_PORTABLE, KERNEL_ARGS_PORTABLE, MACHINE_DEFAULT, Reach};
 
-use super::drivers::machine_of;
+use super::compat::machine_of;
 use super::load::check_service;
 use super::{
-    Consent, DurabilityMode, NodeSettings, ServiceConfig, ServiceOptions, ServiceSettings, VmOptions,
+    Consent, DurabilityMode, NodeSettings, ResolvedService, ServiceConfig, ServiceOptions, ServiceSettings,
+    VmOptions,
 };
 use crate::limits;
 
@@ -182,60 +182,21 @@ impl ServiceSpec {
         ServiceSettings { reach, ..spec.settings() }
     }
 
-    /// Whether replacing `old` with these settings changes which nodes may serve or what counts as durable. Two sides
-    /// of a partition must not disagree on that.
-    pub(crate) fn needs_majority(&self, old: &Self) -> bool {
-        let rules = |spec: &Self| {
-            let service = spec.settings();
-            let durability = (service.tolerance, service.adapts_tolerance, service.site_durability());
-            (service.kind, service.durability(), durability, service.election, service.minority_takeover())
-        };
-        rules(self) != rules(old)
+    /// Applies the defaults, but no node's addresses and paths.
+    pub(crate) fn resolve(&self) -> ResolvedService {
+        self.settings().resolve()
     }
 
     /// The settings that differ from `old` and that the guest sees only after a restart.
     #[must_use]
     pub fn hardware_changes(&self, old: &Self) -> Vec<&'static str> {
-        let (Some(vm), Some(old_vm)) = (&self.service.vm, &old.service.vm) else { return Vec::new() };
-        let (hardware, old) = (&self.hardware, &old.hardware);
-        let all = [
-            ("memory", vm.memory != old_vm.memory),
-            ("CPUs", vm.cpus != old_vm.cpus),
-            ("disk size", hardware.disk_size != old.disk_size),
-            ("CPU model", hardware.cpu != old.cpu),
-            ("machine type", hardware.machine != old.machine),
-            ("kernel arguments", vm.kernel_args != old_vm.kernel_args),
-            ("accelerator", vm.accel != old_vm.accel),
-            ("outbound access", vm.outbound != old_vm.outbound),
-        ];
-        all.into_iter().filter_map(|(name, differs)| differs.then_some(name)).collect()
+        self.resolve().restart_reasons(&old.resolve())
     }
 
     /// Checks that a service with the settings `old` can be given these.
     pub(crate) fn check_change(&self, old: &Self) -> Result<(), String> {
         self.check()?;
-        let bytes = |spec: &Self| spec.hardware.disk_size.map(|size| size.get());
-        match (bytes(old), bytes(self)) {
-            (Some(now), new) if new < Some(now) => {
-                return Err(format!("a disk cannot shrink, and this one has {}", Size(now)));
-            }
-            (None, Some(_)) => return Err("it has no disk to resize".to_owned()),
-            _ => {}
-        }
-        let files =
-            |spec: &Self| spec.clone().boot_files().into_iter().map(|(file, _)| file).collect::<Vec<_>>();
-        let mut kept = files(old);
-        kept.retain(|file| *file != BootFile::Iso || self.hardware.iso.is_some());
-        let fixed = [
-            ("name", self.service.name != old.service.name),
-            ("driver", self.service.command != old.service.command),
-            ("firmware", self.hardware.firmware != old.hardware.firmware),
-            ("boot files", files(self) != kept),
-        ];
-        match fixed.into_iter().find(|(_, differs)| *differs) {
-            Some((what, _)) => Err(format!("its {what} cannot be changed")),
-            None => Ok(()),
-        }
+        self.resolve().change_obstacle(&old.resolve()).map_or(Ok(()), Err)
     }
 }
 
@@ -367,7 +328,8 @@ mod tests {
         let changed = |change: fn(&mut ServiceSpec)| {
             let mut new = spec();
             change(&mut new);
-            new.check_change(&spec()).map(|()| (new.needs_majority(&spec()), new.hardware_changes(&spec())))
+            new.check_change(&spec())
+                .map(|()| (new.resolve().needs_majority(&spec().resolve()), new.hardware_changes(&spec())))
         };
         assert_eq!(changed(|spec| spec.service.keep_daily = 1), Ok((false, vec![])));
         assert_eq!(changed(|spec| spec.hardware.iso = None), Ok((false, vec![])));

@@ -10,7 +10,7 @@ use sustain_vmdriver::{
     CommandDriver, CommandSettings, DiskSpec, Firmware, MachineSpec, PortForward, VmDriver, VmSpec, limits,
 };
 
-use crate::config::{ServiceConfig, ServiceSettings};
+use crate::config::{ClientAddresses, ResolvedService, ServiceConfig};
 
 /// The service's driver: `vms`, or a new command driver for its programs.
 #[must_use]
@@ -49,42 +49,40 @@ pub fn spec_of(service: &ServiceConfig) -> VmSpec {
 }
 
 /// Like [`spec_of`], with firmware, media and disk size.
-#[must_use]
-pub fn machine_of(service: &ServiceSettings) -> MachineSpec {
-    let hardware = &service.hardware;
+pub(crate) fn machine_of(service: &ResolvedService) -> MachineSpec {
     let mut machine = MachineSpec::from(spec_of(service));
-    machine.firmware = hardware.firmware.unwrap_or_default();
-    machine.seed = hardware.cloud_init_seed.clone();
-    machine.iso = hardware.iso.clone();
-    machine.disk_bytes = hardware.disk_size.map(|size| size.get());
+    machine.firmware = service.firmware.unwrap_or_default();
+    machine.seed = service.cloud_init_seed.clone();
+    machine.iso = service.iso.clone();
+    machine.disk_bytes = service.disk_size.map(|size| size.get());
     let needs_regions = machine.firmware == Firmware::Uefi || machine.seed.is_some() || machine.iso.is_some();
     machine.self_contained = service.is_created || needs_regions;
     if service.is_created {
         machine.reach = service.reach;
     }
-    if let Some(cpu) = &hardware.cpu {
+    if let Some(cpu) = &service.cpu {
         machine.vm.cpu.clone_from(cpu);
     }
-    if let Some(name) = &hardware.machine {
+    if let Some(name) = &service.machine {
         machine.vm.machine.clone_from(name);
     }
     machine
 }
 
 /// The settings of the service's gateway, if it has one.
-pub(crate) fn gateway_of(service: &ServiceSettings) -> sustain_gateway::Settings {
+pub(crate) fn gateway_of(service: &ResolvedService) -> sustain_gateway::Settings {
     let mut settings = sustain_gateway::Settings::default();
-    settings.has_real_addresses = service.has_real_addresses();
+    settings.has_real_addresses = service.client_addresses == ClientAddresses::Real;
     settings.tcp_ports = service.forwards.iter().map(|forward| forward.guest_port.get()).collect();
-    settings.udp_ports = service.udp_forwards().iter().map(|forward| forward.guest_port.get()).collect();
-    settings.connections_max = service.max_connections();
+    settings.udp_ports = service.udp_forwards.iter().map(|forward| forward.guest_port.get()).collect();
+    settings.connections_max = service.max_connections;
     settings.grace_ms = settings.grace_ms.max(service.hold.as_millis());
     settings
 }
 
 /// Whether the service's VM may have a gateway. Nodes before wire version 5 cannot restore its snapshots, so it needs
 /// something that rules those out.
-pub(crate) fn may_have_gateway(service: &ServiceSettings, format: StoreFormat) -> bool {
+pub(crate) fn may_have_gateway(service: &ResolvedService, format: StoreFormat) -> bool {
     let excludes_old_nodes =
         service.needs_gateway() || service.is_sync() || machine_of(service).self_contained;
     service.vm.is_some() && (format != StoreFormat::V1 || excludes_old_nodes)

@@ -62,18 +62,6 @@ impl fmt::Display for DurabilityMode {
 }
 
 impl ServiceSettings {
-    /// The durability mode. By default it is asynchronous.
-    #[must_use]
-    pub fn durability(&self) -> DurabilityMode {
-        self.options.durability.unwrap_or_default()
-    }
-
-    /// Whether output waits until the state that produced it is committed.
-    #[must_use]
-    pub fn is_sync(&self) -> bool {
-        self.durability() == DurabilityMode::Sync
-    }
-
     /// The setting that rules out synchronous mode, if any, and why.
     #[must_use]
     pub fn sync_obstacle(&self) -> Option<&'static str> {

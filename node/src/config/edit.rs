@@ -12,7 +12,7 @@ use toml_edit::{ArrayOfTables, DocumentMut, Item, Table};
 use super::durability::DurabilityMode;
 use super::load::{ConfigError, parse};
 use super::service::ServiceConfig;
-use super::settings::ServiceOptions;
+use super::table::ServiceOptions;
 
 /// An error from editing a configuration. The file is unchanged.
 #[derive(Debug, thiserror::Error)]

@@ -3,22 +3,28 @@
 mod addresses;
 mod clients;
 pub(crate) mod comparison;
+pub(crate) mod compat;
 mod consent;
 mod created;
 mod dns;
 pub(crate) mod drivers;
 mod durability;
 mod edit;
+pub(crate) mod keys;
 mod kind;
 mod load;
 mod overlay;
 mod probe;
 mod read;
+mod rules;
 mod scrub;
 mod secret;
-mod service;
+pub(crate) mod service;
 mod settings;
 mod share;
+mod table;
+#[cfg(test)]
+mod tests;
 mod timing;
 mod units;
 
@@ -29,6 +35,7 @@ use serde::{Deserialize, Serialize};
 use sustain_proto::{Details, NodeId};
 
 pub use clients::{ClientAddresses, UdpForward};
+pub use compat::ServiceSettings;
 pub use consent::Consent;
 pub use created::{BootFile, ServiceSpec, overlap};
 pub use dns::DnsConfig;
@@ -41,11 +48,14 @@ pub use kind::{ServiceType, TypeError};
 pub use load::{ConfigError, load, load_settings, parse, parse_settings};
 pub use overlay::OverlayConfig;
 pub use probe::ProbeConfig;
+pub(crate) use rules::Section;
 pub use scrub::ScrubConfig;
 pub use secret::{SecretError, lacks_secret, load_secrets, replace_secrets, save_secrets};
 pub use service::{CommandConfig, DriverKind, Election, ForwardConfig, MergeConfig, ServiceConfig, VmConfig};
-pub use settings::{NodeOptions, NodeSettings, ServiceOptions, ServiceSettings, VmOptions};
+pub use settings::{NodeOptions, NodeSettings};
 pub use share::ShareConfig;
+pub(crate) use table::ResolvedService;
+pub use table::{ServiceOptions, VmOptions};
 pub use units::{Bytes, Duration, UnitError};
 
 use crate::logic::Timing;

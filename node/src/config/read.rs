@@ -5,7 +5,7 @@ use serde::Deserialize;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue, Deserializer, Error};
 
-use super::{Config, DnsRecords, NodeOptions, NodeSettings, ServiceOptions, VmOptions};
+use super::{Config, DnsRecords, NodeOptions, NodeSettings, Section, ServiceOptions, VmOptions};
 
 /// Deserializes a node's file, without validating it.
 pub(super) fn node(text: &str) -> Result<NodeSettings, Error> {
@@ -39,14 +39,17 @@ pub(super) fn node(text: &str) -> Result<NodeSettings, Error> {
 
 fn take_from_service(service: &mut DeTable<'_>) -> Result<(ServiceOptions, VmOptions), Error> {
     let hardware = match service.get_mut("vm").map(Spanned::get_mut) {
-        Some(DeValue::Table(vm)) => take(vm, VmOptions::KEYS)?,
+        Some(DeValue::Table(vm)) => take(vm, &Section::Hardware.keys())?,
         _ => VmOptions::default(),
     };
-    Ok((take(service, ServiceOptions::KEYS)?, hardware))
+    Ok((take(service, &Section::Options.keys())?, hardware))
 }
 
 /// Removes `keys` from the table and deserializes them.
-fn take<'text, T: Deserialize<'text>>(table: &mut DeTable<'text>, keys: &[&str]) -> Result<T, Error> {
-    let taken: DeTable<'text> = keys.iter().filter_map(|key| table.remove_entry(*key)).collect();
+fn take<'text, T: Deserialize<'text>>(
+    table: &mut DeTable<'text>,
+    keys: &[impl AsRef<str>],
+) -> Result<T, Error> {
+    let taken: DeTable<'text> = keys.iter().filter_map(|key| table.remove_entry(key.as_ref())).collect();
     T::deserialize(Deserializer::from(Spanned::new(0..0, taken)))
 }

@@ -91,6 +91,36 @@ pub struct ServiceConfig {
     pub probe: Option<ProbeConfig>,
 }
 
+/// Returns a service in which every key has its default. It still needs a VM or programs to run.
+#[must_use]
+pub fn default_service(name: ServiceName, first_server: String) -> ServiceConfig {
+    ServiceConfig {
+        name,
+        first_server,
+        kind: ServiceType::default(),
+        secret_file: None,
+        interval: ServiceConfig::default_interval(),
+        tolerance: ServiceConfig::default_tolerance(),
+        rebase_after: ServiceConfig::default_rebase_after(),
+        rebase_delta_percent: ServiceConfig::default_rebase_delta_percent(),
+        rebase_dead_percent: ServiceConfig::default_rebase_dead_percent(),
+        keep_last: 0,
+        keep_hourly: 0,
+        keep_daily: 0,
+        hold: ServiceConfig::default_hold(),
+        drill_every: None,
+        election: Election::default(),
+        lost_after: ServiceConfig::default_lost_after(),
+        driver: DriverKind::default(),
+        forwards: Vec::new(),
+        vm: None,
+        command: None,
+        merge: None,
+        hook: Vec::new(),
+        probe: None,
+    }
+}
+
 /// The helper that merges two branches after a partition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]

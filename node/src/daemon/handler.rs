@@ -167,7 +167,10 @@ impl Handler for NodeHandler {
             return Box::pin(incoming.refuse("there is no such service"));
         };
         // A node with wire version 4 sends no header, so its client could send a forged one.
-        if settings.uses_proxy_protocol(guest_port) && incoming.address().is_none() && !incoming.is_probe() {
+        if settings.proxy_protocol.contains(&guest_port)
+            && incoming.address().is_none()
+            && !incoming.is_probe()
+        {
             return Box::pin(
                 incoming.refuse("the port needs the PROXY protocol, which the forwarding node lacks"),
             );
@@ -273,10 +276,9 @@ impl Handler for NodeHandler {
     fn needs_other_site(&self, service: &ServiceName) -> bool {
         // The definition exists before a created service starts here, and changes before its entry in the table.
         match self.services.get(service).filter(|entry| !entry.settings.is_created) {
-            Some(entry) => entry.settings.site_durability(),
+            Some(entry) => entry.settings.site_durability,
             None => self.definitions.get(service).is_some_and(|definition| {
-                ServiceSpec::parse(&definition.settings)
-                    .map_or(true, |spec| spec.settings().site_durability())
+                ServiceSpec::parse(&definition.settings).map_or(true, |spec| spec.resolve().site_durability)
             }),
         }
     }

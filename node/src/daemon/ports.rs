@@ -10,7 +10,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::config::{ForwardConfig, ServiceSettings};
+use crate::config::{ForwardConfig, ResolvedService};
 use crate::service::{self, ClientPort, DatagramSocket, ServiceHandle};
 
 pub(super) struct Ports {
@@ -43,14 +43,14 @@ struct PortSettings {
 impl Ports {
     /// Listens on exactly the service's ports. A port that is unchanged stays open, and no connection is ended.
     /// `bound` is empty, or has a listener for each TCP port of a service that is starting.
-    pub(super) async fn update(&mut self, service: &ServiceSettings, mut bound: Vec<TcpListener>) {
+    pub(super) async fn update(&mut self, service: &ResolvedService, mut bound: Vec<TcpListener>) {
         let (hold, is_merged) = (Duration::from_millis(service.hold.as_millis()), service.merge.is_some());
         self.handle.entry().set_merged(is_merged);
         let settings = |forward: ForwardConfig, is_udp: bool| {
-            let has_header = !is_udp && service.uses_proxy_protocol(forward.guest_port);
+            let has_header = !is_udp && service.proxy_protocol.contains(&forward.guest_port);
             PortSettings { forward, hold, is_merged, is_vm: service.vm.is_some(), has_header, is_udp }
         };
-        let udp = service.udp_forwards().iter().map(|forward| {
+        let udp = service.udp_forwards.iter().map(|forward| {
             settings(
                 ForwardConfig { listen: forward.listen, guest_port: forward.guest_port, refusal: None },
                 true,

@@ -12,9 +12,8 @@ use tokio_util::task::TaskTracker;
 
 use super::wanted::Wanted;
 use crate::api::table::ServiceTable;
-use crate::config::comparison::definition_of;
 use crate::config::drivers::{driver_of, gateway_of, machine_of, may_have_gateway};
-use crate::config::{NodeSettings, ServiceSettings};
+use crate::config::{NodeSettings, ResolvedService};
 use crate::events::{EventLog, Happening};
 use crate::logic::MachineConfig;
 use crate::names::Names;
@@ -70,7 +69,7 @@ impl Resources {
             kind: service.kind,
             disk: self.disk.clone(),
             logs: self.logs.clone(),
-            definition: definition_of(service),
+            definition: service.agreed(),
             standbys: match service.is_created {
                 true => Vec::new(),
                 false => config.nodes.iter().map(|entry| entry.id).filter(|id| *id != node).collect(),
@@ -87,9 +86,9 @@ impl Resources {
                 is_created: service.is_created,
                 follows_members: service.adapts_tolerance || is_sync,
                 is_sync,
-                cold_boot: service.hardware.cold_boot && !is_sync,
-                minority_needs_operator: !service.minority_takeover(),
-                site_durability: service.site_durability(),
+                cold_boot: service.cold_boot,
+                minority_needs_operator: !service.minority_takeover,
+                site_durability: service.site_durability,
             },
             lost_after: service.lost_after,
             prober: Prober::of(service),
@@ -100,7 +99,7 @@ impl Resources {
         }
     }
 
-    fn vm_settings(&self, service: &ServiceSettings) -> VmSettings {
+    fn vm_settings(&self, service: &ResolvedService) -> VmSettings {
         let mut spec = machine_of(service);
         spec.gateway = service.vm.as_ref().map(|_| gateway_of(service));
         VmSettings {
@@ -108,7 +107,7 @@ impl Resources {
             spec,
             always_has_gateway: may_have_gateway(service, sustain_proto::StoreFormat::V1),
             interval: Duration::from_millis(service.interval.as_millis()),
-            idle_interval: Duration::from_millis(service.idle_interval().as_millis()),
+            idle_interval: Duration::from_millis(service.idle_interval.as_millis()),
             is_probed: service.probe.is_some(),
             policy: service.policy(),
             rebases_early: service.is_created,

@@ -56,7 +56,7 @@ fn client_limit(
     is_plain: bool,
 ) -> usize {
     let has_gateway = !is_plain && may_have_gateway(&wanted.settings, node.store.format());
-    clients_max(descriptors, services, has_gateway).min(wanted.settings.max_connections())
+    clients_max(descriptors, services, has_gateway).min(wanted.settings.max_connections)
 }
 
 impl Supervisor {

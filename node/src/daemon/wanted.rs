@@ -3,7 +3,7 @@
 use sustain_proto::{NodeId, ServiceName};
 
 use crate::api::boot_files::BootFiles;
-use crate::config::{Consent, NodeSettings, ServiceSettings, ServiceSpec, lacks_secret};
+use crate::config::{Consent, NodeSettings, ResolvedService, ServiceSettings, ServiceSpec, lacks_secret};
 use crate::definitions::{Definition, State};
 
 /// Replaces a directory of programs that the node does not allow, so that not even a drill can run them.
@@ -12,7 +12,7 @@ const NO_PROGRAMS: &str = "/dev/null";
 /// A service as this node should run it.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Wanted {
-    pub(super) settings: ServiceSettings,
+    pub(super) settings: ResolvedService,
     /// None for a service of the configuration.
     pub(super) definition: Option<Definition>,
     /// Whether this node boots it if there is no snapshot.
@@ -36,7 +36,7 @@ pub(super) fn in_file(node: &NodeSettings) -> Vec<Wanted> {
         is_first: settings.first_server == node.name,
         refusal: lacks_secret(node, &settings),
         definition: None,
-        settings,
+        settings: settings.resolve(),
     };
     node.file_services().into_iter().map(wanted).collect()
 }
@@ -69,7 +69,7 @@ pub(super) fn created(
                 let refusal = withhold(&mut settings, node);
                 let is_first = definition.creator == own;
                 let definition = Some(definition);
-                created.wanted.push(Wanted { settings, definition, is_first, refusal });
+                created.wanted.push(Wanted { settings: settings.resolve(), definition, is_first, refusal });
             }
             parsed => {
                 let why = parsed.err().unwrap_or_else(|| "it names another service".to_owned());

@@ -5,7 +5,7 @@ use std::path::Path;
 use sustain_proto::join::Offered;
 use sustain_proto::limits;
 
-use crate::config::{DurabilityMode, NodeConfig, ServiceConfig, ServiceOptions, ServiceSettings};
+use crate::config::{NodeConfig, Section, ServiceConfig, ServiceOptions, ServiceSettings};
 
 /// The offer for a service. It includes neither the secret nor its path.
 pub(crate) fn offered(service: &ServiceConfig) -> Offered {
@@ -17,27 +17,23 @@ pub(crate) fn offered(service: &ServiceConfig) -> Offered {
     }
 }
 
-/// The options on which all nodes must agree, without those that have their default.
-fn shared(options: &ServiceOptions) -> ServiceOptions {
-    ServiceOptions { durability: options.durability.and_then(DurabilityMode::key), ..options.for_clients() }
-}
-
-/// The offer includes the shared options. A release that lacks one of them cannot parse the offer, and so does not
-/// adopt the service.
+/// The offer includes the options that nodes share. A release that lacks one of them cannot parse the offer, and so
+/// does not adopt the service.
 impl From<&ServiceSettings> for Offered {
     fn from(service: &ServiceSettings) -> Self {
         let offer = offered(service);
         // Each key takes one line, so that it can precede the service's tables.
-        let keys = toml_edit::ser::to_string(&shared(&service.options)).ok();
+        let keys = toml_edit::ser::to_string(&service.offered_options()).ok();
         Self { definition: keys.zip(offer.definition).map(|(keys, text)| keys + &text), ..offer }
     }
 }
 
-fn parse(definition: &str) -> Option<(ServiceConfig, ServiceOptions)> {
-    let table: toml::Table = definition.parse().ok()?;
-    let (options, service): (toml::Table, toml::Table) =
-        table.into_iter().partition(|(key, _)| ServiceOptions::KEYS.contains(&key.as_str()));
-    Some((service.try_into().ok()?, shared(&options.try_into().ok()?)))
+fn parse(definition: &str) -> Option<ServiceSettings> {
+    let mut table: toml::Table = definition.parse().ok()?;
+    let options: toml::Table =
+        Section::Options.keys().iter().filter_map(|key| table.remove_entry(key)).collect();
+    let config: ServiceConfig = table.try_into().ok()?;
+    Some(ServiceSettings { options: options.try_into().ok()?, ..config.into() })
 }
 
 /// An offered service, as checked by the node that has joined.
@@ -54,7 +50,7 @@ impl Adoptable {
     #[must_use]
     pub fn options(offered: &Offered, own: &NodeConfig) -> ServiceOptions {
         let parsed = offered.definition.as_deref().and_then(parse);
-        let mut options = parsed.map(|(_, options)| options).unwrap_or_default();
+        let mut options = parsed.map(|service| service.offered_options()).unwrap_or_default();
         options.udp_forwards.iter_mut().for_each(|forward| forward.listen.set_ip(own.address.ip()));
         options
     }
@@ -70,7 +66,7 @@ pub fn adopt(offered: &Offered, own: &NodeConfig) -> Adoptable {
     if text.len() > limits::DEFINITION_BYTES_MAX {
         return none("its definition is too long");
     }
-    let Some((mut service, _)) = parse(text) else {
+    let Some(ServiceSettings { config: mut service, .. }) = parse(text) else {
         return none("this version cannot parse its definition");
     };
     if service.name != offered.name || service.secret_file.is_some() {

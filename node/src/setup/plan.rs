@@ -10,9 +10,9 @@ use sustain_gossip::NodeKey;
 use sustain_proto::ServiceName;
 use sustain_store::{Secret, Secrets};
 
+use crate::config::service::default_service;
 use crate::config::{
-    Config, DriverKind, Duration, Election, ForwardConfig, NodeConfig, SecretError, ServiceConfig,
-    ServiceType, VmConfig, save_secrets,
+    Config, Duration, ForwardConfig, NodeConfig, SecretError, ServiceConfig, VmConfig, save_secrets,
 };
 use crate::replica::format::{Record, RecordFile};
 
@@ -131,33 +131,16 @@ impl ClusterPlan {
 
     fn config(&self, nodes: &[NodeConfig], number: usize) -> Config {
         let service = |planned: &PlannedService| ServiceConfig {
-            name: planned.name.clone(),
-            first_server: nodes[0].name.clone(),
-            kind: ServiceType::default(),
-            secret_file: None,
             interval: planned.interval,
             tolerance: planned.tolerance,
             rebase_after: planned.rebase_after,
-            rebase_delta_percent: ServiceConfig::default_rebase_delta_percent(),
-            rebase_dead_percent: ServiceConfig::default_rebase_dead_percent(),
-            keep_last: 0,
-            keep_hourly: 0,
-            keep_daily: 0,
-            hold: ServiceConfig::default_hold(),
-            drill_every: None,
-            hook: Vec::new(),
-            election: Election::default(),
-            lost_after: ServiceConfig::default_lost_after(),
-            driver: DriverKind::Qemu,
             forwards: vec![ForwardConfig {
                 listen: planned.listen[number],
                 guest_port: planned.guest_port,
                 refusal: None,
             }],
             vm: Some(planned.vm.clone()),
-            command: None,
-            merge: None,
-            probe: None,
+            ..default_service(planned.name.clone(), nodes[0].name.clone())
         };
         Config {
             secret_file: Some("cluster.secret".into()),

@@ -4,10 +4,12 @@ use std::num::NonZeroU16;
 use std::ops::RangeInclusive;
 
 use clap::Args;
+use serde::Serialize;
 use sustain_node::config::{ClientAddresses, Config, ServiceOptions, ServiceSettings};
 use sustain_node::operations::Failure;
 
 use super::durability::ask_members;
+use super::options::assign;
 
 const CONNECTIONS: RangeInclusive<i64> = 1..=ServiceSettings::CONNECTIONS_MAX as i64;
 
@@ -16,7 +18,7 @@ fn guest_port(text: &str) -> Result<NonZeroU16, &'static str> {
 }
 
 /// Options of `service add`, `create` and `set`.
-#[derive(Debug, Clone, Args)]
+#[derive(Debug, Clone, Args, Serialize)]
 pub(super) struct ClientArgs {
     /// Source address of clients in the VM: real, or hidden behind 10.0.2.2
     ///
@@ -28,6 +30,7 @@ pub(super) struct ClientArgs {
     ///
     /// The header, of version 1, has the client's address. The server must be configured to expect it.
     #[arg(long, value_name = "GUEST", value_parser = guest_port)]
+    #[serde(skip)]
     proxy_protocol: Vec<NonZeroU16>,
 
     /// Limit on concurrent TCP connections, at most 16384 [at creation: 10000]
@@ -37,16 +40,12 @@ pub(super) struct ClientArgs {
 
 impl ClientArgs {
     /// Changes the options that were given. A default is not stored.
-    pub(super) fn apply(&self, options: &mut ServiceOptions) {
-        if let Some(mode) = self.client_addresses {
-            options.client_addresses = mode.key();
-        }
-        if let Some(max) = self.max_connections {
-            options.max_connections = (max != ServiceSettings::CONNECTIONS_DEFAULT).then_some(max);
-        }
-        options.proxy_protocol.extend(&self.proxy_protocol);
-        options.proxy_protocol.sort_unstable();
-        options.proxy_protocol.dedup();
+    pub(super) fn apply(&self, service: &mut ServiceSettings) -> Result<(), Failure> {
+        let proxied = &mut service.options.proxy_protocol;
+        proxied.extend(&self.proxy_protocol);
+        proxied.sort_unstable();
+        proxied.dedup();
+        assign(service, self)
     }
 }
 

@@ -11,6 +11,7 @@ use sustain_node::Standby;
 use sustain_node::admin::services::{Changed, CreateCall, CreateProgress};
 use sustain_node::admin::{MoveCall, Moving, NodeStatus};
 use sustain_node::config::{Bytes, DurabilityMode, ServiceSpec};
+use sustain_node::internal::into_spec;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 use sustain_proto::human::escaped;
@@ -118,17 +119,19 @@ struct Created {
 impl CreateArgs {
     /// The service's settings and its open files.
     fn prepare(&self) -> Result<(ServiceSpec, Vec<Source>), Failure> {
-        let mut spec = self.definition.spec(&self.name, self.iso.is_some())?;
-        if let Some(what) = merge_problem(&spec.service) {
+        let mut service = self.definition.created(&self.name, self.iso.is_some())?;
+        if let Some(what) = merge_problem(&service) {
             return Err(Failure::new(2, what));
         }
         let seed = boot_files::seed(&self.name, &self.ssh_keys, self.cloud_init.as_deref())?;
-        spec.hardware.cloud_init_seed = seed.as_ref().map(|_| "cloud-init seed".into());
-        (spec.hardware.firmware, spec.hardware.iso) = (self.firmware, self.iso.clone());
-        if self.iso.is_some() && spec.service.vm.as_ref().is_some_and(|vm| vm.disk.is_none()) {
-            spec.hardware.disk_size = Some(Bytes::new(INSTALL_DISK_BYTES));
+        service.hardware.cloud_init_seed = seed.as_ref().map(|_| "cloud-init seed".into());
+        service.hardware.firmware = self.firmware;
+        service.hardware.iso = self.iso.clone();
+        if self.iso.is_some() && service.vm.as_ref().is_some_and(|vm| vm.disk.is_none()) {
+            service.hardware.disk_size = Some(Bytes::new(INSTALL_DISK_BYTES));
         }
-        self.spec.apply(&mut spec)?;
+        self.spec.apply(&mut service)?;
+        let mut spec = into_spec(service);
         let sources = boot_files::open(&mut spec, seed)?;
         Ok((spec, sources))
     }

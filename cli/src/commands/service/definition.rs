@@ -5,10 +5,10 @@ use std::path::{Component, Path, PathBuf};
 
 use clap::Args;
 use sustain_node::config::{
-    Bytes, ClientAddresses, CommandConfig, Config, DriverKind, DurabilityMode, Duration, Election,
-    ForwardConfig, MergeConfig, ProbeConfig, ServiceConfig, ServiceSettings, ServiceSpec, ServiceType,
-    VmConfig,
+    Bytes, ClientAddresses, CommandConfig, Config, DriverKind, DurabilityMode, Duration, ForwardConfig,
+    MergeConfig, ProbeConfig, ServiceConfig, ServiceSettings, ServiceSpec, ServiceType, VmConfig,
 };
+use sustain_node::internal::default_service;
 use sustain_node::operations::{Failure, is_process_relative};
 use sustain_proto::ServiceName;
 use sustain_proto::address::is_placeholder;
@@ -172,14 +172,14 @@ impl DefinitionArgs {
                 ServiceSettings::from(self.service(name, first_server.clone(), tcp, absolute)?);
             service.options.udp_forwards = udp;
             service.options.durability = self.durability.and_then(DurabilityMode::key);
-            self.clients.apply(&mut service.options);
+            self.clients.apply(&mut service)?;
             services.push(service);
         }
         Ok(services)
     }
 
     /// Builds the settings of a created service. Its boot files keep the paths that were given.
-    pub(super) fn spec(&self, name: &ServiceName, has_iso: bool) -> Result<ServiceSpec, Failure> {
+    pub(super) fn created(&self, name: &ServiceName, has_iso: bool) -> Result<ServiceSettings, Failure> {
         if !self.is_given() && !has_iso {
             return Err(Failure::new(2, "nothing to run").with_hint(
                 "name a disk image with --disk, an installer with --iso, a kernel with --kernel, or your own programs \
@@ -197,8 +197,9 @@ impl DefinitionArgs {
         spec.adapts_tolerance = self.tolerance.is_none();
         spec.options.udp_forwards = udp;
         spec.options.client_addresses = spec.service.vm.is_some().then_some(ClientAddresses::Real);
-        self.clients.apply(&mut spec.options);
-        Ok(spec)
+        let mut service = spec.settings();
+        self.clients.apply(&mut service)?;
+        Ok(service)
     }
 
     pub(super) fn interval_for(&self, mode: DurabilityMode) -> Duration {
@@ -237,29 +238,18 @@ impl DefinitionArgs {
         let merge =
             self.merge_helper.as_deref().map(|helper| merge_config(helper, command.is_some())).transpose()?;
         Ok(ServiceConfig {
-            name: name.clone(),
-            first_server,
             kind: self.kind,
             secret_file: self.secret_file.as_deref().map(absolute).transpose()?,
             interval: self.interval_for(self.durability.unwrap_or_default()),
             tolerance: self.tolerance.unwrap_or(ServiceConfig::default_tolerance()),
-            rebase_after: ServiceConfig::default_rebase_after(),
-            rebase_delta_percent: ServiceConfig::default_rebase_delta_percent(),
-            rebase_dead_percent: ServiceConfig::default_rebase_dead_percent(),
-            keep_last: 0,
-            keep_hourly: 0,
-            keep_daily: 0,
-            hold: ServiceConfig::default_hold(),
             drill_every: self.drill_every,
-            hook: Vec::new(),
-            election: Election::default(),
-            lost_after: ServiceConfig::default_lost_after(),
             driver: if command.is_some() { DriverKind::Command } else { DriverKind::Qemu },
             forwards,
             vm,
             command,
             merge,
             probe: self.probe.clone(),
+            ..default_service(name.clone(), first_server)
         })
     }
 }
@@ -310,7 +300,7 @@ mod tests {
         }
         let stored = |words: &str| {
             let line: Line = clap::Parser::parse_from(format!("create {words}").split(' '));
-            toml::to_string(&line.definition.spec(&"a".parse().unwrap(), false).unwrap().options).unwrap()
+            toml::to_string(&line.definition.created(&"a".parse().unwrap(), false).unwrap().options).unwrap()
         };
         assert_eq!(stored("--disk d"), "client-addresses = \"real\"\n");
         assert_eq!(stored("--disk d --client-addresses hidden --max-connections 10000"), "");

@@ -1,13 +1,16 @@
 //! The options that `service create` and `service set` share.
 
 use clap::Args;
-use sustain_node::config::{Bytes, Duration, ServiceSpec};
+use serde::Serialize;
+use sustain_node::config::{Bytes, Duration, ServiceSettings};
+use sustain_node::internal::{self, AssignError};
 use sustain_node::operations::Failure;
+use sustain_store::error_chain;
 
 use super::definition::absolute;
 
 /// Settings that `service add` has no options for.
-#[derive(Debug, Args)]
+#[derive(Debug, Args, Serialize)]
 pub(super) struct SpecArgs {
     /// Size of the disk, which can only grow [at creation: the image's size, or 16GiB with only --iso]
     #[arg(long, value_name = "SIZE")]
@@ -53,10 +56,12 @@ pub(super) struct SpecArgs {
     ///
     /// It must exist at the same path on every node. See docs/guide/clients.md.
     #[arg(long, value_name = "PROGRAM")]
+    #[serde(skip)]
     hook: Option<String>,
 
     /// Leading argument of the hook (can be repeated)
     #[arg(long = "hook-arg", value_name = "ARG", requires = "hook", allow_hyphen_values = true)]
+    #[serde(skip)]
     hook_args: Vec<String>,
 
     /// Let fewer than half of the nodes take over without `service take-over`
@@ -73,39 +78,30 @@ pub(super) struct SpecArgs {
     site_durability: Option<bool>,
 }
 
-/// Replaces `value` if an option was given.
-pub(super) fn assign<T: Clone>(value: &mut T, option: &Option<T>) {
-    if let Some(given) = option {
-        value.clone_from(given);
-    }
+/// Stores each option that was given in the setting that has the name of its field.
+pub(super) fn assign(service: &mut ServiceSettings, options: &impl Serialize) -> Result<(), Failure> {
+    let what = match internal::assign(service, options) {
+        Ok(()) => return Ok(()),
+        Err(AssignError::NoVm) => {
+            format!("{} runs through the command driver, and has no virtual hardware", service.name)
+        }
+        Err(error) => error_chain(&error),
+    };
+    Err(Failure::new(2, what))
 }
 
 impl SpecArgs {
-    pub(super) const fn names_hardware(&self) -> bool {
-        self.disk_size.is_some() || self.cpu.is_some() || self.machine.is_some()
-    }
-
     /// Applies the options that were given.
-    pub(super) fn apply(&self, spec: &mut ServiceSpec) -> Result<(), Failure> {
-        let (service, hardware) = (&mut spec.service, &mut spec.hardware);
-        assign(&mut hardware.disk_size, &self.disk_size.map(Some));
-        assign(&mut hardware.cpu, &self.cpu.clone().map(Some));
-        assign(&mut hardware.machine, &self.machine.clone().map(Some));
-        assign(&mut hardware.cold_boot, &self.cold_boot);
-        assign(&mut service.keep_last, &self.keep_last);
-        assign(&mut service.keep_hourly, &self.keep_hourly);
-        assign(&mut service.keep_daily, &self.keep_daily);
-        assign(&mut service.rebase_after, &self.rebase_after);
-        assign(&mut spec.options.idle_interval, &self.idle_interval.map(Some));
-        assign(&mut spec.options.minority_takeover, &self.minority_takeover.map(Some));
-        assign(&mut spec.options.site_durability, &self.site_durability.map(Some));
+    pub(super) fn apply(&self, service: &mut ServiceSettings) -> Result<(), Failure> {
+        assign(service, self)?;
         let program = match self.hook.as_deref() {
             None => return Ok(()),
             Some("none") => None,
             Some(name) if !name.contains('/') => Some(name.to_owned()),
             Some(path) => Some(absolute(path.as_ref())?.display().to_string()),
         };
-        service.hook = program.map(|program| [&[program], &self.hook_args[..]].concat()).unwrap_or_default();
+        service.config.hook =
+            program.map(|program| [&[program], &self.hook_args[..]].concat()).unwrap_or_default();
         Ok(())
     }
 }

@@ -5,11 +5,13 @@ use std::num::NonZeroU16;
 use std::str::FromStr;
 
 use clap::Args;
+use serde::Serialize;
 use sustain_node::admin::NodeStatus;
 use sustain_node::admin::services::{Changed, Editable, SetCall};
 use sustain_node::config::{
     Bytes, DurabilityMode, Duration, ProbeConfig, ServiceConfig, ServiceSettings, ServiceSpec, ServiceType,
 };
+use sustain_node::internal::{into_spec, names_hardware};
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 use sustain_vmdriver::Accel;
@@ -96,25 +98,8 @@ pub(crate) struct SetArgs {
     #[arg(long)]
     eject: bool,
 
-    /// Memory of the VM
-    #[arg(long, value_name = "SIZE")]
-    memory: Option<Bytes>,
-
-    /// Number of virtual CPUs
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
-    cpus: Option<u32>,
-
-    /// Kernel command line, for a service that was created with --kernel
-    #[arg(long, value_name = "TEXT")]
-    kernel_args: Option<String>,
-
-    /// Accelerator: kvm or tcg (emulation)
-    #[arg(long, value_parser = accel)]
-    accel: Option<Accel>,
-
-    /// Allow the VM to open connections
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    outbound: Option<bool>,
+    #[command(flatten)]
+    vm: VmArgs,
 
     #[command(flatten)]
     spec: SpecArgs,
@@ -135,6 +120,30 @@ pub(crate) struct SetArgs {
     confirm: Confirm,
 }
 
+/// The options that only a service with a VM accepts.
+#[derive(Debug, Args, Serialize)]
+struct VmArgs {
+    /// Memory of the VM
+    #[arg(long, value_name = "SIZE")]
+    memory: Option<Bytes>,
+
+    /// Number of virtual CPUs
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
+    cpus: Option<u32>,
+
+    /// Kernel command line, for a service that was created with --kernel
+    #[arg(long, value_name = "TEXT")]
+    kernel_args: Option<String>,
+
+    /// Accelerator: kvm or tcg (emulation)
+    #[arg(long, value_parser = accel)]
+    accel: Option<Accel>,
+
+    /// Allow the VM to open connections
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    outbound: Option<bool>,
+}
+
 /// A value, or none for the keyword that stands for its absence.
 #[derive(Debug, Clone)]
 struct OrKeyword<T>(Option<T>);
@@ -146,48 +155,41 @@ fn or_keyword<T: FromStr<Err: std::fmt::Display>>(text: &str, keyword: &str) -> 
 
 impl SetArgs {
     fn apply(&self, spec: &mut ServiceSpec) -> Result<(), Failure> {
-        self.spec.apply(spec)?;
-        self.apply_ports(spec)?;
         if let Some(mode) = self.durability {
             spec.set_durability(mode);
         }
-        let service = &mut spec.service;
-        assign(&mut service.interval, &self.interval);
-        assign(&mut service.kind, &self.kind);
-        assign(&mut service.probe, &self.probe.clone().map(|probe| probe.0));
-        assign(&mut service.drill_every, &self.drill_every.clone().map(|interval| interval.0));
+        let mut settings = spec.settings();
+        self.spec.apply(&mut settings)?;
+        self.apply_ports(&mut settings)?;
+        let service = &mut settings.config;
+        service.interval = self.interval.unwrap_or(service.interval);
+        service.kind = self.kind.unwrap_or(service.kind);
+        if let Some(OrKeyword(probe)) = &self.probe {
+            service.probe.clone_from(probe);
+        }
+        if let Some(OrKeyword(interval)) = self.drill_every {
+            service.drill_every = interval;
+        }
         if let Some(OrKeyword(tolerance)) = self.tolerance {
             service.tolerance = tolerance.unwrap_or(ServiceConfig::default_tolerance());
-            spec.adapts_tolerance = tolerance.is_none();
+            settings.adapts_tolerance = tolerance.is_none();
         }
         if let Some(OrKeyword(helper)) = &self.merge_helper {
             let is_on_host = service.command.is_some();
             service.merge = helper.as_deref().map(|helper| merge_config(helper, is_on_host)).transpose()?;
             merge_problem(service).map_or(Ok(()), |what| Err(Failure::new(2, what)))?;
         }
-        if self.eject && spec.hardware.iso.take().is_none() {
+        if self.eject && settings.hardware.iso.take().is_none() {
             return Err(Failure::new(2, format!("{} has no ISO image to eject", self.name)));
         }
-        let given = [self.memory.is_some(), self.cpus.is_some(), self.kernel_args.is_some()];
-        let is_for_vm = given.contains(&true) || self.accel.is_some() || self.outbound.is_some();
-        let Some(vm) = &mut service.vm else {
-            let what = format!("{} runs through the command driver, and has no virtual hardware", self.name);
-            return if is_for_vm { Err(Failure::new(2, what)) } else { Ok(()) };
-        };
-        assign(&mut vm.memory, &self.memory);
-        assign(&mut vm.cpus, &self.cpus);
-        assign(&mut vm.kernel_args, &self.kernel_args.clone().map(Some));
-        assign(&mut vm.accel, &self.accel);
-        assign(&mut vm.outbound, &self.outbound);
+        assign(&mut settings, &self.vm)?;
+        *spec = into_spec(settings);
         Ok(())
     }
 
-    fn names_hardware(&self) -> bool {
-        self.memory.is_some() || self.cpus.is_some() || self.accel.is_some() || self.spec.names_hardware()
-    }
-
-    fn apply_ports(&self, spec: &mut ServiceSpec) -> Result<(), Failure> {
-        let (tcp, options) = (&mut spec.service.forwards, &mut spec.options);
+    fn apply_ports(&self, service: &mut ServiceSettings) -> Result<(), Failure> {
+        let tcp = &mut service.config.forwards;
+        let options = &mut service.options;
         for port in &self.removed_proxy_ports {
             if !options.proxy_protocol.contains(port) {
                 return Err(Failure::new(2, format!("port {port} of {} gets no PROXY header", self.name))
@@ -209,8 +211,7 @@ impl SetArgs {
         options.proxy_protocol.retain(|port| {
             !self.removed_proxy_ports.contains(port) && tcp.iter().any(|forward| forward.guest_port == *port)
         });
-        self.clients.apply(options);
-        Ok(())
+        self.clients.apply(service)
     }
 }
 
@@ -256,7 +257,10 @@ pub(super) fn run(args: SetArgs, selection: &Selection, output: &Output) -> Resu
     args.apply(&mut call.spec)?;
     let mut hardware = call.spec.hardware_changes(&old).join(", ");
     // The same command may have changed the settings before, and then failed to restart the guest.
-    if hardware.is_empty() && args.names_hardware() && is_pending(&client, name)? {
+    if hardware.is_empty()
+        && (names_hardware(&args.vm) || names_hardware(&args.spec))
+        && is_pending(&client, name)?
+    {
         "hardware".clone_into(&mut hardware);
     }
     let is_unchanged = call.spec == old && definition.conflicts.is_empty();
@@ -342,6 +346,22 @@ mod tests {
     fn spec() -> ServiceSpec {
         let service = "name = 'a'\nfirst-server = 'a'\nvm = { memory = '1GiB', disk = 'd' }";
         ServiceSpec::new(toml::from_str(service).unwrap())
+    }
+
+    #[test]
+    fn options_reach_the_settings_of_their_names() {
+        let mut spec = spec();
+        let words = "--memory 1.5G --cpus 2 --kernel-args quiet --accel tcg --outbound --disk-size 3G --cpu max \
+                     --machine q35 --cold-boot --idle-interval 60s --keep-last 1 --keep-hourly 2 --keep-daily 3 \
+                     --rebase-after 4 --minority-takeover=false --site-durability --max-connections 5";
+        set(&mut spec, words).unwrap();
+        let expected = "adapts-tolerance = true
+            hardware = { disk-size = '3G', cpu = 'max', machine = 'q35', cold-boot = true }
+            options = { idle-interval = '60s', minority-takeover = false, site-durability = true, max-connections = 5 }
+            [service]
+            name = 'a'\nfirst-server = 'a'\nkeep-last = 1\nkeep-hourly = 2\nkeep-daily = 3\nrebase-after = 4
+            vm = { memory = '1.5G', cpus = 2, kernel-args = 'quiet', accel = 'tcg', outbound = true, disk = 'd' }";
+        assert_eq!(spec, toml::from_str(expected).unwrap());
     }
 
     #[test]

@@ -26,7 +26,7 @@ use super::move_service::ask;
 use super::routes::{AdminState, ApiResult, Body, Params, Shared};
 use super::types::ServiceCall;
 use crate::clock::millis;
-use crate::config::ServiceSettings;
+use crate::config::ResolvedService;
 use crate::config::drivers::machine_of;
 use crate::failure::Failure;
 use crate::limits;
@@ -260,7 +260,7 @@ async fn power(State(state): Shared, Body(call): Body<PowerCall>) -> ApiResult<O
 pub(super) async fn check_hardware(
     state: &AdminState,
     handle: &ServiceHandle,
-    settings: &ServiceSettings,
+    settings: &ResolvedService,
 ) -> Result<(), Failure> {
     match send(control(state, handle), &Request::Check(hardware_of(&machine_of(settings)))).await {
         Ok(response) => response.map(drop),

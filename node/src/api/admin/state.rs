@@ -15,7 +15,7 @@ use super::gather::Gathers;
 use crate::api::boot_files::BootFiles;
 use crate::api::monitor::Monitor;
 use crate::api::table::ServiceTable;
-use crate::config::{NodeSettings, ServiceSettings};
+use crate::config::{NodeSettings, ResolvedService};
 use crate::definitions::{Definitions, State};
 use crate::events::EventLog;
 use crate::failure::Failure;
@@ -62,7 +62,7 @@ impl AdminState {
     }
 
     /// The current settings of one of them, whether it is in this node's file or defined in the cluster.
-    pub(crate) fn settings_of(&self, service: &ServiceName) -> Option<Arc<ServiceSettings>> {
+    pub(crate) fn settings_of(&self, service: &ServiceName) -> Option<Arc<ResolvedService>> {
         self.table.get(service).map(|entry| entry.settings)
     }
 

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::admin::AdminState;
-use crate::config::ServiceSettings;
+use crate::config::ResolvedService;
 use crate::definitions::State;
 use crate::limits;
 use budget::Budget;
@@ -78,8 +78,8 @@ pub(crate) async fn serve(
     cancel.run_until_cancelled(async { tokio::join!(datagrams, connections) }).await;
 }
 
-fn first_listen(service: &ServiceSettings) -> Option<SocketAddr> {
-    let udp = service.udp_forwards().first().map(|forward| forward.listen);
+fn first_listen(service: &ResolvedService) -> Option<SocketAddr> {
+    let udp = service.udp_forwards.first().map(|forward| forward.listen);
     service.forwards.first().map(|forward| forward.listen).or(udp)
 }
 

@@ -16,7 +16,7 @@ use super::Context;
 use super::probe::Request;
 use super::state_file::StateFile;
 use crate::clock::{self, millis};
-use crate::config::ServiceSettings;
+use crate::config::ResolvedService;
 use crate::limits;
 use crate::logic::{Machine, Role};
 use crate::service::command::{Answer, Command};
@@ -35,7 +35,7 @@ pub(crate) struct DrillSettings {
 }
 
 impl DrillSettings {
-    pub(crate) fn of(service: &ServiceSettings) -> Self {
+    pub(crate) fn of(service: &ResolvedService) -> Self {
         // Without a probe there is no meaningful request: an accepted connection says nothing about the guest.
         let forward = service.probe.as_ref().and_then(|probe| probe.forward(&service.forwards));
         let probe = service.probe.clone().unwrap_or_default();

@@ -18,7 +18,7 @@ use sustain_vmdriver::{
 use super::facts::{Account, Facts, Keys, Qemu, Service, ServiceState, Space, Volume};
 use super::ports;
 use crate::config::drivers::{driver_of, machine_of};
-use crate::config::{Config, NodeSettings, SecretError, ServiceSettings, lacks_secret};
+use crate::config::{Config, NodeSettings, ResolvedService, SecretError, lacks_secret};
 
 /// The user and the directory of a node that the package installs.
 const INSTALLED_USER: &str = "sustain";
@@ -29,7 +29,7 @@ const ENTRIES_CHECKED_MAX: usize = 1_000;
 
 /// A service, and what the caller knows about it.
 pub(super) struct Known {
-    pub(super) settings: ServiceSettings,
+    pub(super) settings: ResolvedService,
     pub(super) has_key: bool,
     pub(super) runs_here: bool,
     /// How to give the consent that it needs on this node, if that is missing.
@@ -38,11 +38,11 @@ pub(super) struct Known {
 
 /// The facts about a node that is not running, or about a machine without one.
 pub(super) fn stopped(node: Option<&NodeSettings>) -> Facts {
-    let known = |settings: ServiceSettings| {
+    let known = |settings: ResolvedService| {
         let has_key = node.is_some_and(|node| lacks_secret(node, &settings).is_none());
         Known { settings, has_key, runs_here: false, consent_remedy: None }
     };
-    let services = node.iter().flat_map(|node| node.file_services()).map(known).collect();
+    let services = node.iter().flat_map(|node| node.file_services()).map(|it| known(it.resolve())).collect();
     let mut facts = host(node.map(|node| &node.config), services, false);
     // The daemon runs as the owner of its key.
     let user = match node {
@@ -67,7 +67,7 @@ pub(super) fn stopped(node: Option<&NodeSettings>) -> Facts {
 /// The facts as this process sees them.
 pub(super) fn host(config: Option<&Config>, services: Vec<Known>, is_running: bool) -> Facts {
     let uid = rustix::process::geteuid().as_raw();
-    let settings: Vec<ServiceSettings> = services.iter().map(|known| known.settings.clone()).collect();
+    let settings: Vec<ResolvedService> = services.iter().map(|known| known.settings.clone()).collect();
     let vms =
         || services.iter().filter(|known| known.has_key).filter(|known| known.settings.command.is_none());
     let is_storage_only = config.is_some_and(|config| config.secret_file.is_none())

@@ -5,14 +5,14 @@ use std::fs;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 
 use super::facts::{Port, PortState};
-use crate::config::{Config, ServiceSettings};
+use crate::config::{Config, ResolvedService};
 
 /// A table in `/proc/net`, and the state that a socket in it has while it waits for clients.
 type Protocol = (&'static str, &'static str);
 const TCP: Protocol = ("tcp", "0A");
 const UDP: Protocol = ("udp", "07");
 
-pub(super) fn observe(config: &Config, services: &[ServiceSettings], is_running: bool) -> Vec<Port> {
+pub(super) fn observe(config: &Config, services: &[ResolvedService], is_running: bool) -> Vec<Port> {
     let cluster = config.listen.or_else(|| {
         // The daemon listens on all addresses if the host lacks the node's.
         let own = config.own()?.address;
@@ -42,7 +42,7 @@ pub(super) fn observe(config: &Config, services: &[ServiceSettings], is_running:
             port(format!("service {}", service.name), is_udp, address, ours.contains(&address.port()))
         };
         ports.extend(service.forwards.iter().map(|it| forward(false, it.listen, &tcp)));
-        ports.extend(service.udp_forwards().iter().map(|it| forward(true, it.listen, &udp)));
+        ports.extend(service.udp_forwards.iter().map(|it| forward(true, it.listen, &udp)));
     }
     ports
 }
@@ -115,9 +115,9 @@ mod tests {
     fn a_udp_forward_is_ours_only_in_the_daemon_that_holds_it() {
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
         let service: crate::config::ServiceConfig = toml::from_str("name = 'a'\nfirst-server = 'a'").unwrap();
-        let mut services = [ServiceSettings::from(service)];
+        let mut services = [crate::config::ServiceSettings::from(service).resolve()];
         let forward = crate::config::UdpForward::new(socket.local_addr().unwrap(), std::num::NonZeroU16::MIN);
-        services[0].options.udp_forwards.push(forward);
+        services[0].udp_forwards.push(forward);
         let config = Config::new(String::new(), String::new(), Vec::new());
         let found = |is_running| observe(&config, &services, is_running).remove(0);
         assert!(matches!(found(true), Port { is_udp: true, state: PortState::Ours, .. }));

@@ -105,7 +105,7 @@ pub(super) async fn set(State(state): Shared, Body(call): Body<SetCall>) -> ApiR
     let (text, settings) = (spec.to_text().map_err(refused)?, preflight::local(&state, &spec));
     preflight::consent(&state, &settings, Some(&old))?;
     preflight::ports(&state, &settings)?;
-    if settings.is_sync() && !old.settings().is_sync() {
+    if settings.is_sync() && !old.resolve().is_sync() {
         preflight::members_can_sync(&state, &name).await?;
         if !force {
             preflight::all_members_reachable(&state, &name).await?;
@@ -119,7 +119,7 @@ pub(super) async fn set(State(state): Shared, Body(call): Body<SetCall>) -> ApiR
         let (definition, settings) = (Some(definition), Some(spec.shown_on(&state.current_config())));
         return Ok(Json(Changed { service: name, definition, settings, members, warnings }));
     }
-    let quorum = match (spec.needs_majority(&old), force) {
+    let quorum = match (spec.resolve().needs_majority(&old.resolve()), force) {
         (false, _) => Quorum::Any,
         (true, false) => Quorum::Majority,
         (true, true) => Quorum::Override,

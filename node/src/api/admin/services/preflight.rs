@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 
 use crate::api::admin::routes::{AdminState, blocking};
 use crate::config::drivers::{driver_of, machine_of};
-use crate::config::{Consent, ServiceSettings, ServiceSpec, overlap};
+use crate::config::{Consent, ResolvedService, ServiceSpec, overlap};
 use crate::definitions::{MemberState, State};
 use crate::failure::Failure;
 
@@ -35,8 +35,8 @@ pub(super) async fn new_service(state: &AdminState, spec: &ServiceSpec) -> Resul
 }
 
 /// The settings on this node.
-pub(super) fn local(state: &AdminState, spec: &ServiceSpec) -> ServiceSettings {
-    spec.on(&state.current_config(), &state.boot_files.directory(&spec.service.name))
+pub(super) fn local(state: &AdminState, spec: &ServiceSpec) -> ResolvedService {
+    spec.on(&state.current_config(), &state.boot_files.directory(&spec.service.name)).resolve()
 }
 
 async fn name_is_free(state: &AdminState, name: &ServiceName) -> Result<(), Failure> {
@@ -87,7 +87,7 @@ pub(super) async fn peers_running(state: &AdminState, name: &ServiceName) -> Vec
 /// Checks that this node allows what the service needs, except what it needed `before`.
 pub(super) fn consent(
     state: &AdminState,
-    settings: &ServiceSettings,
+    settings: &ResolvedService,
     before: Option<&ServiceSpec>,
 ) -> Result<(), Failure> {
     let mut allowed = state.current_config().options.allow.clone();
@@ -102,10 +102,10 @@ pub(super) fn consent(
 }
 
 /// Checks that this node can listen on the ports that the service does not have yet.
-pub(super) fn ports(state: &AdminState, settings: &ServiceSettings) -> Result<(), Failure> {
+pub(super) fn ports(state: &AdminState, settings: &ResolvedService) -> Result<(), Failure> {
     let (entries, node) = (state.table.entries(), state.current_config());
-    let listeners = |service: &ServiceSettings| -> Vec<(SocketAddr, bool)> {
-        let udp = service.udp_forwards().iter().map(|forward| (forward.listen, true));
+    let listeners = |service: &ResolvedService| -> Vec<(SocketAddr, bool)> {
+        let udp = service.udp_forwards.iter().map(|forward| (forward.listen, true));
         service.forwards.iter().map(|forward| (forward.listen, false)).chain(udp).collect()
     };
     for (listen, is_udp) in listeners(settings) {
@@ -130,7 +130,7 @@ pub(super) fn ports(state: &AdminState, settings: &ServiceSettings) -> Result<()
 }
 
 /// Checks that all members understand definitions, and that enough are reachable for the service to start.
-async fn members(state: &AdminState, settings: &ServiceSettings) -> Result<(), Failure> {
+async fn members(state: &AdminState, settings: &ResolvedService) -> Result<(), Failure> {
     let (name, members) = (&settings.name, state.definitions.members(&settings.name).await);
     let named = |wanted: MemberState| {
         members
@@ -191,7 +191,7 @@ pub(super) async fn all_members_reachable(state: &AdminState, name: &ServiceName
 /// Asks the service's driver whether this host can run it.
 pub(super) async fn host(
     state: &AdminState,
-    settings: &ServiceSettings,
+    settings: &ResolvedService,
 ) -> Result<Result<CheckReport, CheckError>, Failure> {
     let (driver, machine) = (driver_of(settings, &state.driver), machine_of(settings));
     blocking(move || Ok(driver.check_machine(&machine))).await

@@ -17,7 +17,7 @@ use self::request::ProbeError;
 pub(super) use self::request::Request;
 use super::Context;
 use crate::clock::millis;
-use crate::config::ServiceSettings;
+use crate::config::ResolvedService;
 use crate::limits;
 use crate::logic::{Event, Health, Machine, Role, Verdict};
 use crate::service::command::Command;
@@ -42,7 +42,7 @@ pub(crate) struct Prober {
 
 impl Prober {
     /// Returns none if the service has no probe.
-    pub(crate) fn of(service: &ServiceSettings) -> Option<Self> {
+    pub(crate) fn of(service: &ResolvedService) -> Option<Self> {
         let config = service.probe.as_ref()?;
         let forward = config.forward(&service.forwards)?;
         let time = |time: crate::config::Duration| Duration::from_millis(time.as_millis());

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::config::{ProbeConfig, ServiceSettings};
+use crate::config::{ProbeConfig, ResolvedService};
 use crate::service::proxy::dial::connect_with_priority;
 use crate::service::proxy::header::proxy_header;
 
@@ -65,7 +65,7 @@ pub(crate) enum ProbeError {
 impl Request {
     /// The probe that the configuration describes.
     #[must_use]
-    pub(crate) fn of(config: &ProbeConfig, service: &ServiceSettings) -> Self {
+    pub(crate) fn of(config: &ProbeConfig, service: &ResolvedService) -> Self {
         let kind = match config {
             ProbeConfig { http: Some(path), .. } => Kind::Http(path.clone()),
             ProbeConfig { banner: Some(text), .. } => Kind::Banner(text.clone()),
@@ -75,7 +75,7 @@ impl Request {
         let forward = config.forward(&service.forwards);
         Self {
             kind,
-            has_header: forward.is_some_and(|forward| service.uses_proxy_protocol(forward.guest_port)),
+            has_header: forward.is_some_and(|forward| service.proxy_protocol.contains(&forward.guest_port)),
         }
     }
 
@@ -178,10 +178,10 @@ mod tests {
     #[tokio::test]
     async fn only_a_port_with_the_proxy_protocol_gets_a_header_first() {
         let service = "name = 'a'\nfirst-server = 'a'\nforwards = [{ listen = '0.0.0.0:1', guest-port = 1 }]";
-        let mut service =
-            ServiceSettings::from(toml::from_str::<crate::config::ServiceConfig>(service).unwrap());
+        let service: crate::config::ServiceConfig = toml::from_str(service).unwrap();
+        let mut service = crate::config::ServiceSettings::from(service).resolve();
         for (probe, proxied) in [("tcp", "1"), ("http:/", "1"), ("banner:HTTP", "1"), ("http:/", "2")] {
-            service.options.proxy_protocol = vec![proxied.parse().unwrap()];
+            service.proxy_protocol = vec![proxied.parse().unwrap()];
             let request = Request::of(&probe.parse().unwrap(), &service);
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = listener.local_addr().unwrap();

@@ -1,0 +1,120 @@
+//! Assigns, selects and prints the stored keys of a service, as the table of settings describes them.
+
+use serde::Serialize;
+use serde_json::{Map, Value};
+
+use super::rules::{Agree, Change, Flag, Section, Setting, text};
+use super::table::SETTINGS;
+use super::{ServiceOptions, ServiceSettings};
+
+/// An error from assigning settings.
+#[derive(Debug, thiserror::Error)]
+pub enum AssignError {
+    /// The table has no row for a field.
+    #[error("there is no setting `{0}`")]
+    Unknown(String),
+    /// A setting of the VM was given for a service of the command driver.
+    #[error("the service has no virtual hardware")]
+    NoVm,
+    /// A value does not have the type of its setting.
+    #[error("the value of a setting is invalid")]
+    Value(#[from] serde_json::Error),
+}
+
+impl Section {
+    /// The section's keys, as a configuration file spells them.
+    pub(crate) fn keys(self) -> Vec<String> {
+        SETTINGS.iter().filter(|setting| setting.section == self).map(Setting::key).collect()
+    }
+}
+
+impl Setting {
+    fn key(&self) -> String {
+        self.field.replace('_', "-")
+    }
+
+    /// Whether the key is an option that the service could omit without effect.
+    fn is_redundant(&self, service: &ServiceSettings) -> bool {
+        let mut without = service.clone();
+        (self.clear)(&mut without);
+        self.section == Section::Options
+            && (self.value)(&without.resolve()) == (self.value)(&service.resolve())
+    }
+}
+
+impl ServiceSettings {
+    /// The options that a joining node adopts, without those that have their default.
+    pub(crate) fn offered_options(&self) -> ServiceOptions {
+        self.select(|setting| setting.is_for_clients || !matches!(setting.agree, Agree::No))
+    }
+
+    /// The wanted options, without those that have their default.
+    pub(super) fn select(&self, is_wanted: fn(&Setting) -> bool) -> ServiceOptions {
+        let mut selected = self.clone();
+        for setting in SETTINGS {
+            if !is_wanted(setting) || setting.is_redundant(self) {
+                (setting.clear)(&mut selected);
+            }
+        }
+        selected.options
+    }
+}
+
+/// Stores each field of `given` that is not `None` in the setting of the same name.
+///
+/// # Errors
+/// If a field is not a setting of this service, or has the wrong type.
+pub fn assign(service: &mut ServiceSettings, given: &impl Serialize) -> Result<(), AssignError> {
+    let fields: Map<String, Value> = serde_json::from_value(serde_json::to_value(given)?)?;
+    for (field, value) in fields {
+        let setting = SETTINGS.iter().find(|it| it.field == field).ok_or(AssignError::Unknown(field))?;
+        if value.is_null() {
+            continue;
+        }
+        (setting.store)(service, value)?;
+        if !setting.stores_default && setting.is_redundant(service) {
+            (setting.clear)(service);
+        }
+    }
+    Ok(())
+}
+
+/// Whether `given` has a value for a setting whose pending restart `service set` retries.
+pub fn names_hardware(given: &impl Serialize) -> bool {
+    let fields = serde_json::to_value(given).unwrap_or_default();
+    SETTINGS.iter().any(|it| matches!(it.change, Change::Hardware(_)) && !fields[it.field].is_null())
+}
+
+/// The unquoted arguments with which `service add` reproduces the service.
+#[must_use]
+pub fn add_arguments(service: &ServiceSettings) -> Vec<String> {
+    let resolved = service.resolve();
+    let mut words = Vec::new();
+    for setting in SETTINGS.iter().filter(|setting| !setting.is_redundant(service)) {
+        let (name, given) = match setting.flag {
+            Flag::None => continue,
+            Flag::Key => (setting.key(), (setting.value)(&resolved).unwrap_or_default()),
+            Flag::Named(name, values) => (name.to_owned(), values(&resolved).into()),
+        };
+        let flag = format!("--{name}");
+        match given {
+            Value::Null | Value::Bool(false) => {}
+            Value::Bool(true) => words.push(flag),
+            Value::Array(all) => words.extend(all.iter().flat_map(|value| [flag.clone(), text(value)])),
+            value => words.extend([flag, text(&value)]),
+        }
+    }
+    words
+}
+
+/// The lines of the service's table that nodes must agree on, and that `service add` cannot write.
+#[must_use]
+pub fn lines_without_flag(service: &ServiceSettings) -> Vec<String> {
+    let mut plain = super::service::default_service(service.name.clone(), String::new());
+    plain.driver = service.driver;
+    let plain = ServiceSettings::from(plain).resolve();
+    let service = service.resolve();
+    let lacking =
+        service.changes(&plain).filter(|it| matches!(it.flag, Flag::None) && !matches!(it.agree, Agree::No));
+    lacking.filter_map(|it| Some(format!("{} = {}", it.key(), (it.value)(&service)?))).collect()
+}
