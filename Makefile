@@ -1,4 +1,4 @@
-# `make` lists the targets.
+# `make` lists the main targets, and `make help-all` lists all of them.
 
 .DEFAULT_GOAL := help
 SHELL := bash
@@ -36,6 +36,9 @@ IGNORED := $(if $(AFTER_TEST),--ignored,--include-ignored)
 CHECK_FAULTS = PATH=$$PATH:/usr/sbin $(SUITE) --ignored --exact $(SHOWN) \
 	$(or $(2),faults)::$(1)_survives_the_nemesis $(WITHOUT_HARNESS) | sed -un '/^{/h; /^{/!p; $${x;p}'
 
+# dev/scripts/summarise fails a suite that reports no tests, so a suite that is one script ends with this command.
+COUNT_AS_ONE_TEST := @echo "1 passed, 0 failed"
+
 # Debian 12 has promtool only in the server's package.
 PROMTOOL_PACKAGE = $(if $(shell apt-cache pkgnames promtool),promtool,prometheus)
 
@@ -46,12 +49,29 @@ EXPERIMENTS := $(TARGET_DIR)/experiments
 EXPERIMENTS_USE = --snapctl $(TARGET_DIR)/release/snapctl --scratch $(EXPERIMENTS)/scratch \
 	--guest $(or $(SUSTAIN_GUEST_MAIL_DIR),target/guest-mail)
 
+MAIN_TARGETS := help help-all setup build deb demo lint check test test-api test-upgrade test-install test-all \
+	test-slow test-faults test-sync test-connections test-page sim fuzz bench-failover bench-sync bench-store \
+	experiments fixture
+
+# A command that prints the named targets under their headings, or all targets if none is named.
+LIST_TARGETS = awk -F ':.*\#\# ' -v names='$(1)' '/^\#\#@ / { heading = "\n" substr($$0, 5) "\n" } \
+	/^[a-z-]+:.*\#\# / && (names == "" || index(" " names " ", " " $$1 " ")) { \
+		printf "%s  %-20s %s\n", heading, $$1, $$2; heading = "" }' $(firstword $(MAKEFILE_LIST))
+
+# The suites of `make test-all` are read from this file, so that a new one cannot be forgotten. `make test` includes
+# test-doc, and test-slow includes test-sim.
+SUITES = $(filter-out test-all test-doc test-sim, \
+	$(shell sed -nE 's/^\.PHONY: (test-.*|soak-.*|lint-deb|sim|fuzz)$$/\1/p' $(firstword $(MAKEFILE_LIST))))
+
 ##@ Getting started
 
 .PHONY: help
-help: ## List the targets
-	@awk -F ':.*## ' '/^##@ / { printf "\n%s\n", substr($$0, 5) } \
-		/^[a-z-]+:.*## / { printf "  %-20s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
+help: ## List the main targets
+	@$(call LIST_TARGETS,$(MAIN_TARGETS))
+
+.PHONY: help-all
+help-all: ## List all targets, with every suite, soak test, benchmark and guest
+	@$(call LIST_TARGETS)
 
 .PHONY: setup
 setup: ## Install missing packages on Debian 12 or 13, and build the test guest
@@ -88,6 +108,7 @@ lint-code:
 	@dev/scripts/require-cargo-tools fmt clippy
 	cargo fmt --all --check
 	dev/scripts/lint-shell
+	if command -v git > /dev/null; then dev/scripts/check-test-all; fi
 	cargo clippy --workspace --all-targets $(CARGO_FLAGS) -- -D warnings
 	cargo tree -p sustain-cli --edges normal --format '{p} {f}' $(CARGO_FLAGS) \
 		| awk '/sustain-.*testing/ { print "snapctl must not enable the testing feature:", $$0; found = 1 } END { exit found }'
@@ -180,18 +201,25 @@ lint-deb: deb ## Check the package with lintian
 test-install: deb setup guest-cloud ## Follow the README's quick start on three containers (root)
 	dev/scripts/setup-packages systemd-container:systemd-nspawn
 	packaging/tests/quick-start $(TARGET_DIR)/deb/sustain_*.deb $(GUEST_CLOUD)/disk.qcow2 $(TARGET_DIR)/package-tests
+	$(COUNT_AS_ONE_TEST)
 
 .PHONY: test-package
 test-package: deb setup setup-mail ## Test hooks, the demo, root's commands and a rolling upgrade in containers (root)
 	dev/scripts/setup-packages systemd-container:systemd-nspawn
 	packaging/tests/features $(TARGET_DIR)/deb/sustain_*.deb $(GUEST) $(TARGET_DIR)/package-tests
+	$(COUNT_AS_ONE_TEST)
 
 .PHONY: test-systemd
 test-systemd: deb setup setup-mail ## Install, upgrade and remove the package in a VM, and let its OOM killer strike (root)
 	dev/scripts/setup-packages curl:curl
 	packaging/tests/systemd $(TARGET_DIR)/deb/sustain_*.deb $(GUEST) $(TARGET_DIR)/package-tests
+	$(COUNT_AS_ONE_TEST)
 
 ##@ Long test suites
+
+.PHONY: test-all
+test-all: ## Run every long suite and print a table (root; hours; resumes, unless ANEW=1; SUITES="sim fuzz")
+	@dev/scripts/test-all $(TARGET_DIR)/test-all $(SUITES)
 
 .PHONY: test-slow
 test-slow: setup ## Run the tests that make test leaves out for time
@@ -213,6 +241,10 @@ test-faults: guest-db ## Inject faults under PostgreSQL and check what its clien
 	$(if $(filter-out sync async,$(DURABILITY)),$(error DURABILITY must be sync or async))
 	dev/scripts/setup-packages postgresql-client:psql strace:strace
 	$(call CHECK_FAULTS,guest_db$(if $(filter sync,$(DURABILITY)),_in_sync_mode))
+
+.PHONY: test-faults-sync
+test-faults-sync: ## Run test-faults with DURABILITY=sync (root)
+	$(MAKE) test-faults DURABILITY=sync
 
 .PHONY: test-sync
 test-sync: setup ## Test synchronous mode with changes of mode and members, rollbacks, bulk data and sick disks (root)
