@@ -13,6 +13,7 @@ mod demo;
 mod exit_codes;
 mod graph;
 mod guest;
+mod help;
 mod install;
 mod interrupt;
 mod output;
@@ -26,11 +27,13 @@ mod text;
 use std::io::IsTerminal;
 use std::process::ExitCode;
 
+use clap::CommandFactory;
+
 use crate::args::{Cli, Command};
 use crate::output::Output;
 
 fn main() -> ExitCode {
-    let cli = match output::parse_arguments::<Cli>() {
+    let cli = match output::parse_arguments::<Cli>(help::grouped(Cli::command())) {
         Ok(cli) => cli,
         Err(code) => return ExitCode::from(code),
     };

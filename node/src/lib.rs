@@ -61,6 +61,10 @@ pub use setup::plan::{ClusterPlan, NODES_MAX, PlanError, PlannedNode, PlannedSer
 /// Items for the other crates of this workspace. They may change in any release.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::api::monitor::Failover;
+    pub use crate::api::monitor::overview::{Overview, Port, Protocol};
+    pub use crate::api::monitor::restore_points::RestorePoint;
+    pub use crate::api::monitor::traffic::Traffic;
     pub use crate::config::compat::into_spec;
     pub use crate::config::keys::{AssignError, add_arguments, assign, lines_without_flag, names_hardware};
     pub use crate::config::service::default_service;

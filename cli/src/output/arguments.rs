@@ -2,16 +2,17 @@
 
 use std::ffi::OsString;
 
-use clap::Parser;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
+use clap::{Command, FromArgMatches};
 use sustain_proto::human::{escaped, escaped_lines, quoted};
 
 use super::Output;
 
 /// Parses the process's arguments, or prints the help, version or error and returns the exit code.
-pub(crate) fn parse_arguments<P: Parser>() -> Result<P, u8> {
+pub(crate) fn parse_arguments<P: FromArgMatches>(grammar: Command) -> Result<P, u8> {
     let arguments: Vec<OsString> = std::env::args_os().collect();
-    P::try_parse_from(&arguments).map_err(|error| {
+    let matches = grammar.try_get_matches_from(&arguments);
+    matches.and_then(|matches| P::from_arg_matches(&matches)).map_err(|error| {
         let code = u8::try_from(error.exit_code()).unwrap_or(2);
         if error.use_stderr() && arguments.iter().any(is_private_key) {
             Output::new(false)

@@ -4,6 +4,7 @@
 mod browser;
 mod endpoints;
 mod notifications;
+mod overview;
 mod rendering;
 
 use std::path::Path;

@@ -44,6 +44,22 @@ fn every_command_has_help() {
 }
 
 #[test]
+fn help_groups_the_commands_and_starts_with_init_and_service() {
+    for argument in ["-h", "--help", "help"] {
+        let text = String::from_utf8(snapctl().arg(argument).output().unwrap().stdout).unwrap();
+        let (_, commands) = text.split_once("\nMain commands:\n").expect(&text);
+        let first: Vec<_> =
+            commands.lines().take(2).filter_map(|line| line.split_whitespace().next()).collect();
+        assert_eq!(first, ["init", "service"]);
+        assert!(
+            commands.contains("\nStore commands:\n  push          Create a snapshot from files\n"),
+            "{text}"
+        );
+        assert!(commands.contains("--config <FILE>") && !text.contains('\x1b'), "{text}");
+    }
+}
+
+#[test]
 fn errors_have_hints_and_exit_codes() {
     let bench = Bench::new();
     let store = bench.store();

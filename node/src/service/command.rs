@@ -84,6 +84,8 @@ pub(crate) enum Command {
     Forks(Box<Forks>),
     /// Asks for the forks that this node knows.
     GetForks { answer: oneshot::Sender<Forks> },
+    /// Asks for the stored snapshots that the running service descends from.
+    GetBranch { answer: oneshot::Sender<BTreeSet<Held>> },
     /// A merge has ended, with the number of the first snapshot that includes it and the size of the export.
     Merged { term: Term, head: Head, outcome: Result<(u64, u64), String> },
     /// These heads of other branches are not in this node's store.

@@ -1,5 +1,6 @@
 //! The interface through which the rest of the node reaches a service's driver.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -227,6 +228,11 @@ impl ServiceHandle {
     /// Where the service's branches diverged, as far as this node knows.
     pub(crate) async fn forks(&self) -> Option<Forks> {
         self.ask(|answer| Command::GetForks { answer }).await
+    }
+
+    /// The stored snapshots that the running service descends from.
+    pub(crate) async fn branch(&self) -> Option<BTreeSet<Held>> {
+        self.ask(|answer| Command::GetBranch { answer }).await
     }
 
     /// Answers an operator's request on this node. The caller has checked that its sender has the service's key.

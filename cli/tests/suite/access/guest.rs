@@ -57,8 +57,9 @@ fn guest_console_exec_and_export_follow_a_failover() {
     assert_eq!((output.status.code(), text(&output.stderr)), (Some(3), "oops\n".to_owned()));
     assert!(output.stdout == data);
 
-    let status = succeeds(&mut at(&cluster, primary, &["status"]));
-    assert!(status.contains("web: log at entry") && status.contains("web: voters: node-"), "{status}");
+    let status = succeeds(&mut at(&cluster, primary, &["status", "--verbose"]));
+    assert!(status.contains("\nweb (sync, running)\n"), "{status}");
+    assert!(status.contains("\n  log at entry") && status.contains("\n  voters: node-"), "{status}");
 
     // The terminal is raw, so Ctrl-C reaches the guest's shell.
     let mut console = attach(&cluster, node);

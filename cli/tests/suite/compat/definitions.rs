@@ -20,6 +20,8 @@ pub(super) fn commands(program: &Path) -> Surface {
             // The description follows two spaces, or is on lines that are indented further.
             let item = line.trim_start().split("  ").next().unwrap_or("");
             match (section, indent) {
+                // The top-level help has several groups of commands.
+                (_, 0) if line.ends_with(" commands:") => section = "Commands:",
                 (_, 0) => section = line,
                 ("Commands:", 2) if item != "help" => pending.push([&words[..], &[item.to_owned()]].concat()),
                 ("Arguments:", 2) => {

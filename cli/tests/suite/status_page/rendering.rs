@@ -34,6 +34,10 @@ fn pages_on_the_primary_and_on_a_standby_follow_a_failover() {
         tab.expect(".branches", &["node-1 Snapshots 1 to", "Current"]);
     }
     standby.expect(".nodes", &["Primary node-2", "node-3 This node Standby"]);
+    standby.expect(".facts", &["None seen since", "8080 to 80/tcp", "See the page of node-1"]);
+    primary.expect(".facts", &["of snapshots"]);
+    cluster.wait("a pin", || cluster.at(2, &["pin", "counter@latest", "--name", "kept"]));
+    standby.expect(".restore-points", &["Pinned"]);
     standby.inspect("safe");
 
     cluster.kill(0);
@@ -53,6 +57,7 @@ fn pages_on_the_primary_and_on_a_standby_follow_a_failover() {
     standby.expect(".branches", &["node-2 Snapshots", "Current", "node-1 Snapshots 1 to", "Continued"]);
     standby.expect(".events", &["counter failed over from node-1 to node-2 after"]);
     standby.expect(".chart", &["hatched: not serving"]);
+    standby.expect(".facts", &["from node-1 to node-2 after"]);
     standby.inspect("failed-over");
 
     cluster.kill(3);
@@ -90,6 +95,7 @@ fn hostile_names_stay_text_and_a_minority_does_not_claim_safety() {
     tab.expect(".verdict", &[&format!("It runs on {markup} and survives the loss of any one node.")]);
     tab.expect("header", &["Cluster <b>c</b>", &long]);
     tab.expect(".nodes", &[markup, &long, "a\u{fffd}b"]);
+    tab.expect(".facts", &[markup]);
     tab.expect(".branches", &[markup]);
     tab.expect(".events", &[markup]);
     assert_eq!(tab.evaluate("document.querySelectorAll('main img, main script, b').length"), 0);

@@ -7,8 +7,10 @@ use serde_json::Value;
 use sustain_proto::ServiceName;
 
 use super::paths::{PeerPath, peer_paths};
-use super::routes::{AdminState, ApiResult, Shared, node_status};
+use super::routes::{AdminState, ApiResult, Params, Shared, node_status};
 use super::types::NodeStatus;
+use crate::api::monitor::overview::Overview;
+use crate::api::monitor::restore_points::{self, RestorePoints};
 use crate::api::monitor::{self, Sample, Transfer, Verdict};
 use crate::definitions;
 use crate::failure::Failure;
@@ -81,11 +83,29 @@ fn add_first_problem(problems: &mut Vec<String>, service: &ServiceName, what: &s
     }
 }
 
-pub(super) async fn status(State(state): Shared) -> ApiResult<Value> {
+#[derive(Deserialize)]
+pub(super) struct StatusQuery {
+    /// Whether to list the restore points. That reads the store, which callers that poll the status should avoid.
+    #[serde(default)]
+    restore_points: bool,
+}
+
+#[derive(Serialize)]
+struct Overviews {
+    /// The services, in the order of [`NodeStatus::services`].
+    services: Vec<Overview>,
+}
+
+pub(super) async fn status(State(state): Shared, Params(query): Params<StatusQuery>) -> ApiResult<Value> {
+    let mut points =
+        if query.restore_points { restore_points::list(&state).await } else { RestorePoints::new() };
     let (status, health, _) = node_vitals(&state).await;
+    let names = status.services.iter().map(|listed| &listed.service);
+    let services = names.map(|name| Overview::new(&state, name, points.remove(name))).collect();
     let failed = |error: serde_json::Error| Failure::new(1, error.to_string());
     let mut all = serde_json::to_value(status).map_err(failed)?;
     overlay(&mut all, serde_json::to_value(health).map_err(failed)?);
+    overlay(&mut all, serde_json::to_value(Overviews { services }).map_err(failed)?);
     Ok(Json(all))
 }
 

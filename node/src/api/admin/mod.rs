@@ -2,7 +2,7 @@
 //!
 //! | route | response |
 //! |---|---|
-//! | `GET /v1/status` | [`NodeStatus`] and [`NodeHealth`] in one object |
+//! | `GET /v1/status` | [`NodeStatus`] and [`NodeHealth`] in one object; `?restore_points=true` adds those |
 //! | `GET /v1/events?after=N&wait_ms=T` | the events after number N; waits up to T for the first |
 //! | `POST /v1/push` [`PushCall`] | the stored snapshot, which is then replicated |
 //! | `POST /v1/gather` [`GatherCall`] | the restored snapshot; cancelled if the caller disconnects |

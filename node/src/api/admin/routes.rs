@@ -295,6 +295,6 @@ async fn drill(State(state): Shared, Body(call): Body<ServiceCall>) -> ApiResult
     let report = state.handle_of(&service)?.drill().await;
     report.map(Json).map_err(|reason| {
         Failure::new(11, format!("cannot drill {service}: {reason}"))
-            .with_hint("`snapctl status` shows the primary and the newest durable snapshot")
+            .with_hint("`snapctl status --verbose` shows the primary and the newest durable snapshot")
     })
 }

@@ -2,15 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use sustain_proto::wire::PowerState;
 use sustain_proto::{NodeId, ServiceName};
 
 use super::alarm::{Alarm, Alarms};
 use super::findings::Finding;
 use super::history::{History, Point};
+use super::restore_points::RestorePoints;
 use super::sample::Sample;
 use super::timeline::{Entry, Timeline};
+use super::traffic::{Traffic, TrafficMeter};
 use super::transfers::Transfer;
 use super::verdict::{Safety, Verdict, assess, duration, losses};
 use crate::service::vitals::{Fitness, Takeover};
@@ -41,6 +43,19 @@ pub(crate) struct Notification {
     pub(crate) verdict: Verdict,
 }
 
+/// An unplanned change of a service's primary, as one node saw it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Failover {
+    /// When the service resumed, in milliseconds since 1970.
+    pub time_ms: u64,
+    /// The name of the node on which the service failed.
+    pub from: String,
+    /// The name of the node on which it resumed, which may be the same node.
+    pub to: String,
+    /// The time from the last sign of the old primary until the service resumed.
+    pub outage_ms: u64,
+}
+
 /// What is known of one service.
 #[derive(Debug)]
 pub(crate) struct Tracked {
@@ -48,6 +63,9 @@ pub(crate) struct Tracked {
     pub(crate) vitals: Option<Sample>,
     pub(crate) verdict: Verdict,
     pub(crate) history: History,
+    pub(crate) last_failover: Option<Failover>,
+    /// The meter exists only while this node is the primary.
+    meter: Option<TrafficMeter>,
     answered_ms: u64,
     takeover: Option<Takeover>,
     /// The name of the last established primary.
@@ -64,9 +82,17 @@ pub(crate) struct Board {
     /// The services and pushed files that this node stores and does not run.
     pub(crate) stored: Vec<ServiceName>,
     pub(crate) transfers: Vec<Transfer>,
+    pub(crate) restore_points: RestorePoints,
 }
 
 impl Board {
+    /// Counts a snapshot that this node has taken.
+    pub(super) fn add_snapshot(&mut self, service: &ServiceName, bytes: u64) {
+        if let Some(meter) = self.services.get_mut(service).and_then(|tracked| tracked.meter.as_mut()) {
+            meter.add_snapshot(bytes);
+        }
+    }
+
     /// Takes a sample of every service, which is none if its task did not answer, and forgets all other services.
     pub(super) fn update(
         &mut self,
@@ -81,6 +107,8 @@ impl Board {
                 vitals: None,
                 verdict: assess(service, None),
                 history: History::default(),
+                last_failover: None,
+                meter: None,
                 answered_ms: now.monotonic_ms,
                 takeover: None,
                 last_primary: None,
@@ -98,6 +126,10 @@ impl Board {
 }
 
 impl Tracked {
+    pub(crate) fn traffic(&self) -> Option<Traffic> {
+        self.meter.as_ref().map(TrafficMeter::traffic)
+    }
+
     pub(crate) fn is_powered_off(&self) -> bool {
         let primary = self.vitals.as_ref().and_then(|vitals| vitals.primary.as_ref());
         primary.is_some_and(|primary| matches!(primary.power, PowerState::Stopping | PowerState::Stopped))
@@ -114,6 +146,7 @@ impl Tracked {
         self.history.record(now.monotonic_ms, self.point(vitals.as_ref(), verdict.safety));
         let before = std::mem::replace(&mut self.verdict, verdict);
         self.vitals = vitals;
+        self.measure_traffic(now.monotonic_ms, own);
         let mut due = Vec::from_iter(self.note_takeover(now, own, timeline));
         if (&before.headline, before.survives) != (&self.verdict.headline, self.verdict.survives) {
             let Verdict { safety, headline, summary, survives, findings, .. } = &self.verdict;
@@ -129,6 +162,18 @@ impl Tracked {
         let alarms = self.alarms.update(now.monotonic_ms, self.verdict.safety, conflicts);
         due.extend(alarms.into_iter().map(|alarm| self.notification(now, own, alarm)));
         due
+    }
+
+    /// The measurement begins after the service's first snapshot, which holds its whole disk.
+    fn measure_traffic(&mut self, now_ms: u64, own: NodeId) {
+        let Some(sample) = &self.vitals else { return };
+        let Some(primary) = &sample.primary else { return };
+        if primary.term.node != own {
+            self.meter = None;
+        } else if sample.replication.running_seq > 0 {
+            let meter = self.meter.get_or_insert_with(|| TrafficMeter::start(now_ms));
+            meter.advance(now_ms, sample.checkpoint_bytes);
+        }
     }
 
     /// The lag peaks between two samples, just before a snapshot becomes durable.
@@ -159,7 +204,12 @@ impl Tracked {
         let service = &vitals.service;
         let message = format!("{service} {text}.");
         timeline.add(Entry { time_ms: now.wall_ms, state: None, text: message.clone() });
-        (!takeover.is_planned).then(|| Notification {
+        if takeover.is_planned {
+            return None;
+        }
+        self.last_failover =
+            Some(Failover { time_ms: now.wall_ms, from: from.clone(), to, outage_ms: takeover.outage_ms });
+        Some(Notification {
             message,
             previous_primary: Some(from),
             outage_ms: Some(takeover.outage_ms),

@@ -1,17 +1,20 @@
 //! Samples this node's services, for the status page, the health endpoints and notifications.
 //!
-//! HTTP requests only read the last sample, so their number does not affect the services. Everything but this file and
-//! `transfers` is logic.
+//! HTTP requests only read the last sample, so their number does not affect the services. Everything but this file,
+//! `overview`, `restore_points` and `transfers` is logic.
 
 mod alarm;
 mod board;
 mod findings;
 pub(crate) mod graph;
 pub(crate) mod history;
+pub(crate) mod overview;
+pub(crate) mod restore_points;
 mod sample;
 #[cfg(test)]
 mod tests;
 pub(crate) mod timeline;
+pub(crate) mod traffic;
 mod transfers;
 mod verdict;
 
@@ -26,6 +29,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
+pub use self::board::Failover;
 pub(crate) use self::board::{Board, Notification, Tracked};
 use self::board::{Now, STALE_MS};
 pub use self::findings::Finding;
@@ -39,6 +43,7 @@ use super::admin::AdminState;
 use super::notify;
 use crate::clock::{self, Monotonic};
 use crate::definitions::State;
+use crate::events::Happening;
 use crate::logic::Role;
 use crate::service::ServiceHandle;
 use crate::service::vitals::Condition;
@@ -54,13 +59,24 @@ const STORE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The last sample, and when it was taken.
 #[derive(Debug, Default)]
-pub(crate) struct Monitor(Mutex<(Board, Option<Instant>)>);
+struct Sampled {
+    board: Board,
+    at: Option<Instant>,
+}
+
+/// The state that the monitor shares with the APIs.
+#[derive(Debug, Default)]
+pub(crate) struct Monitor {
+    sampled: Mutex<Sampled>,
+    /// The thread that lists restore points holds this lock, so that a hung disk blocks only one thread.
+    listing: Arc<tokio::sync::Mutex<()>>,
+}
 
 impl Monitor {
     /// Reads the last sample. Returns none if there is no recent one.
     pub(crate) fn read<T>(&self, read: impl FnOnce(&Board) -> T) -> Option<T> {
-        let (board, sampled) = &*self.0.lock();
-        sampled.filter(|sampled| clock::since_ms(*sampled) < STALE_MS).map(|_| read(board))
+        let sampled = self.sampled.lock();
+        if clock::since_ms(sampled.at?) < STALE_MS { Some(read(&sampled.board)) } else { None }
     }
 }
 
@@ -109,21 +125,24 @@ async fn watch_services(state: &AdminState, queue: notify::Queue) {
         ticks.tick().await;
         let (samples, events) = (sample(state).await, state.events.after(last_event));
         let now = Now { monotonic_ms: clock.now_ms(), wall_ms: clock::wall_ms() };
-        let (board, sampled) = &mut *state.monitor.0.lock();
+        let Sampled { board, at } = &mut *state.monitor.sampled.lock();
         for event in events {
             last_event = event.number;
             board.timeline.add_event(event.time_ms, &event.what);
+            if let Happening::Snapshot { service, bytes_new, .. } = &event.what {
+                board.add_snapshot(service, *bytes_new);
+            }
         }
         for notice in state.events.notices_after(last_notice) {
             last_notice = notice.number;
             board.timeline.add_notice(&notice);
         }
         board.update(now, state.cluster.node_id(), samples).into_iter().for_each(|due| queue.push(due));
-        *sampled = Some(Instant::now());
+        *at = Some(Instant::now());
     }
 }
 
-/// Tracks what `snapctl status --check` reports besides the services, for the status page.
+/// Tracks what `snapctl status --check` reports besides the services, and the restore points, for the status page.
 async fn watch_node(state: &AdminState) {
     while state.config.http.is_some() {
         let (keeping, store) = (state.cluster.keeping().await.unwrap_or_default(), state.store.clone());
@@ -149,10 +168,12 @@ async fn watch_node(state: &AdminState) {
         let stored = stored
             .filter(|name| !is_deleted(name) && services.iter().all(|service| service.name() != name))
             .collect();
+        let restore_points = restore_points::list(state).await;
         {
-            let board = &mut state.monitor.0.lock().0;
+            let board = &mut state.monitor.sampled.lock().board;
             (board.findings, board.stored) = (findings.into_iter().flatten().collect(), stored);
             board.transfers = transfers;
+            board.restore_points = restore_points;
         }
         tokio::time::sleep(STORE_INTERVAL).await;
     }

@@ -14,6 +14,8 @@ pub(crate) struct Sample {
     pub(crate) vitals: Vitals,
     /// None if the service is asynchronous.
     pub(super) quorum: Option<Quorum>,
+    /// The size of all checkpoints that this node has taken; none unless it leads the service's log.
+    pub(super) checkpoint_bytes: Option<u64>,
 }
 
 /// The voters of a synchronous service.
@@ -52,7 +54,11 @@ impl Sample {
             spare = spare.min(reported.into_iter().filter(|condition| conditions.has(*condition)).count());
         }
         let quorum = Quorum { is_following: following >= majority, spare };
-        Self { vitals: Vitals { needs_majority: true, ..vitals }, quorum: Some(quorum) }
+        Self {
+            vitals: Vitals { needs_majority: true, ..vitals },
+            quorum: Some(quorum),
+            checkpoint_bytes: log.map(|log| log.checkpoint_bytes),
+        }
     }
 
     /// Whether the cluster has enough members for the log to survive a loss, but too few of them vote.
@@ -72,7 +78,7 @@ impl Sample {
 
 impl From<Vitals> for Sample {
     fn from(vitals: Vitals) -> Self {
-        Self { vitals, quorum: None }
+        Self { vitals, quorum: None, checkpoint_bytes: None }
     }
 }
 

@@ -340,3 +340,38 @@ fn a_failing_merge_or_probe_is_not_safe() {
     expect(&with(Condition::NewProbeFails), Safety::AtRisk, 2, "new probe");
     expect(&with(Condition::Unhealthy), Safety::Down, 0, "fails its probe");
 }
+
+#[test]
+fn the_last_failover_outlasts_a_later_move() {
+    let mut board = Board::default();
+    sample(&mut board, 0, Some(healthy(3, 1)));
+    for (node, is_planned) in [(2, false), (3, true)] {
+        let to = primary(node, &[]).unwrap().term;
+        let vitals = Vitals {
+            primary: primary(node, &[]),
+            last_primary: Some(format!("n{node}")),
+            takeover: Some(Takeover { from: id(node - 1), to, is_planned, outage_ms: 2_000 }),
+            ..healthy(3, 1)
+        };
+        sample(&mut board, u64::from(node) * 500, Some(vitals));
+    }
+    let expected = Failover { time_ms: 1_000, from: "n1".to_owned(), to: "n2".to_owned(), outage_ms: 2_000 };
+    assert_eq!(board.services.values().next().unwrap().last_failover, Some(expected));
+}
+
+/// The first snapshot holds the whole disk, so it would make the first day's rate absurd.
+#[test]
+fn only_the_primary_measures_traffic_and_its_first_snapshot_does_not_count() {
+    let mut board = Board::default();
+    let service = "mail".parse().unwrap();
+    let mut step = |ms, snapshot_bytes, vitals: &Vitals| {
+        board.add_snapshot(&service, snapshot_bytes);
+        sample(&mut board, ms, Some(vitals.clone()));
+        board.services[&service].traffic().map(|traffic| traffic.snapshot_bytes)
+    };
+    let here = Vitals { primary: primary(2, &[]), ..healthy(3, 1) };
+    assert_eq!(step(0, 0, &Vitals { replication: Replication::default(), ..here.clone() }), None);
+    assert_eq!(step(500, 1 << 30, &here), Some(0));
+    assert_eq!(step(1_000, 700, &here), Some(700));
+    assert_eq!(step(1_500, 0, &healthy(3, 1)), None);
+}

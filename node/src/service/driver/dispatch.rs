@@ -95,6 +95,7 @@ impl Driver {
 
             Command::Forks(forks) => self.merger.learn_forks(&self.cx, &forks),
             Command::GetForks { answer } => drop(answer.send(self.merger.forks().clone())),
+            Command::GetBranch { answer } => drop(answer.send(self.branch())),
             Command::Merged { term, head, outcome } => {
                 self.merger.finished(&mut self.cx, term, head, outcome)
             }

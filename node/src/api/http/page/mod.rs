@@ -14,8 +14,10 @@ use sustain_proto::{NodeId, ServiceName};
 use super::probes::unresponsive;
 use crate::api::admin::AdminState;
 use crate::api::monitor::history::{Range, Series};
+use crate::api::monitor::overview::{self, Protocol};
+use crate::api::monitor::restore_points::RestorePoint;
 use crate::api::monitor::timeline::Timeline;
-use crate::api::monitor::{Board, Finding, Tracked, Verdict, graph};
+use crate::api::monitor::{Board, Failover, Finding, Tracked, Verdict, graph};
 use crate::service::vitals::{Fitness, Vitals};
 
 /// The path, media type and contents of each file.
@@ -68,6 +70,25 @@ struct Service<'a> {
     is_sync: bool,
     lag_ms: Option<u64>,
     durable_seq: Option<u64>,
+    ports: Vec<PublicPort>,
+    last_failover: Option<&'a Failover>,
+    traffic: Option<String>,
+}
+
+/// A port without its address, because the page needs no authentication.
+#[derive(Serialize)]
+struct PublicPort {
+    protocol: Protocol,
+    host_port: u16,
+    guest_port: u16,
+}
+
+/// A restore point without the names of its pins, because the page needs no authentication.
+#[derive(Serialize)]
+struct PublicRestorePoint {
+    time_ms: u64,
+    snapshot: String,
+    is_pinned: bool,
 }
 
 #[derive(Serialize)]
@@ -88,6 +109,7 @@ struct Detail<'a> {
     service: &'a ServiceName,
     history: Series,
     branches: Vec<graph::Row>,
+    restore_points: Option<Vec<PublicRestorePoint>>,
 }
 
 async fn data(State(state): State<Arc<AdminState>>, Query(selection): Query<Selection>) -> Response {
@@ -131,7 +153,7 @@ fn assemble<'a>(
     Data {
         cluster: &state.config.cluster,
         node: &state.config.name,
-        services: all.into_iter().map(service).collect(),
+        services: all.into_iter().map(|tracked| service(state, tracked)).collect(),
         stored: &board.stored,
         findings: &board.findings,
         transfers: board.transfers.iter().map(|it| (it.to_string(), it.bytes_done, it.bytes_total)).collect(),
@@ -142,12 +164,27 @@ fn assemble<'a>(
             service: &tracked.verdict.service,
             history: tracked.history.series(selection.range),
             branches: vitals.map(graph::of).unwrap_or_default(),
+            restore_points: restore_points(board, &tracked.verdict.service),
         }),
         events: &board.timeline,
     }
 }
 
-fn service(tracked: &Tracked) -> Service<'_> {
+fn restore_points(board: &Board, service: &ServiceName) -> Option<Vec<PublicRestorePoint>> {
+    let public = |point: &RestorePoint| PublicRestorePoint {
+        time_ms: point.time_ms,
+        snapshot: point.snapshot.short(),
+        is_pinned: !point.pins.is_empty(),
+    };
+    Some(board.restore_points.get(service)?.iter().map(public).collect())
+}
+
+fn service<'a>(state: &AdminState, tracked: &'a Tracked) -> Service<'a> {
+    let ports = overview::ports(state, &tracked.verdict.service).into_iter().map(|port| PublicPort {
+        protocol: port.protocol,
+        host_port: port.listen.port(),
+        guest_port: port.guest_port,
+    });
     let vitals = tracked.vitals.as_ref();
     let primary = vitals.and_then(|vitals| vitals.primary.as_ref()).filter(|primary| primary.is_established);
     let replication = vitals.map(|vitals| vitals.replication).unwrap_or_default();
@@ -157,6 +194,9 @@ fn service(tracked: &Tracked) -> Service<'_> {
         is_sync: vitals.is_some_and(|vitals| vitals.is_sync()),
         lag_ms: replication.lag_ms.max(replication.peak_lag_ms),
         durable_seq: replication.durable.map(|(seq, _)| seq),
+        ports: ports.collect(),
+        last_failover: tracked.last_failover.as_ref(),
+        traffic: tracked.traffic().map(|traffic| traffic.to_string()),
     }
 }
 

@@ -117,6 +117,10 @@ function clock(ms) {
   return time.toLocaleString([], { ...day, hour: "2-digit", minute: "2-digit", second: "2-digit", hourCycle: "h23" });
 }
 
+// A date is rounded up to a second, so that a rollback to it does not select the snapshot before it.
+const date = (ms) => new Date(Math.ceil(ms / 1000) * 1000)
+  .toLocaleString([], { dateStyle: "medium", timeStyle: "medium", hourCycle: "h23" });
+
 // The selected service and range are in the URL's fragment.
 
 function selection() {
@@ -142,6 +146,24 @@ const card = (tone, level, headline, summary, ...more) =>
   html("article", `card verdict ${tone}`,
     html("div", "answer", icon(tone), html("div", "", html(level, "", headline), html("p", "", summary))), more);
 
+const definitions = (name, entries) =>
+  html("dl", name, entries.map(([term, value]) => html("div", "", html("dt", "", term), html("dd", "", value))));
+
+function failover({ time_ms, from, to, outage_ms }) {
+  const place = from === to ? `restored on ${to}` : `from ${from} to ${to}`;
+  return `${date(time_ms)}, ${place} after ${duration(outage_ms)}`;
+}
+
+function facts({ last_failover, ports, traffic, primary }) {
+  const port = ({ protocol, host_port, guest_port }) => `${host_port} to ${guest_port}/${protocol}`;
+  const unmeasured = primary === null || primary === data.node ? "Not measured yet" : `See the page of ${primary}`;
+  return definitions("facts", [
+    ["Last failover", last_failover ? failover(last_failover) : "None seen since this node started"],
+    ["Ports", ports.map(port).join(", ") || "None"],
+    ["Traffic", traffic ?? unmeasured],
+  ]);
+}
+
 function serviceCard(service, level) {
   const figures = [
     ["Primary", service.primary ?? "None"],
@@ -151,9 +173,8 @@ function serviceCard(service, level) {
       : ["Replication lag", service.lag_ms === null ? "\u2013" : duration(service.lag_ms)],
     ["Durable snapshot", service.durable_seq ?? "None"],
   ];
-  const list = figures.map(([name, value]) => html("div", "", html("dt", "", name), html("dd", "", value)));
   return card(STATES[service.safety][0], level, service.headline, service.summary,
-    findings(service.findings), service.primary !== null && html("dl", "figures", list));
+    findings(service.findings), service.primary !== null && definitions("figures", figures), facts(service));
 }
 
 // One line for all services, the most urgent first.
@@ -319,6 +340,19 @@ const branches = () =>
   section(`Branches of ${data.detail.service}`, null,
     list("branches", data.detail.branches.map(branchRow), "The service has not run yet."));
 
+// Restore points
+
+const restorePointRow = ({ time_ms, snapshot, is_pinned }) =>
+  html("li", "", html("span", "", date(time_ms)), html("code", "", snapshot),
+    is_pinned && html("span", "tag info", "Pinned"));
+
+function restorePoints() {
+  const { service, restore_points } = data.detail;
+  const empty = restore_points ? "This node knows of none." : "This node has not read them from its store.";
+  return section(`Restore points of ${service}`, html("code", "", `snapctl rollback ${service} --to SNAPSHOT`),
+    list("restore-points", (restore_points ?? []).map(restorePointRow), empty));
+}
+
 // Events
 
 function eventRow({ time_ms, state, text }) {
@@ -357,7 +391,8 @@ function render() {
   if (!data) return show("content");
   show("place", "Cluster ", html("strong", "", data.cluster), ", seen from ", html("strong", "", data.node));
   show("content", html("div", "verdicts", !isStale && [verdicts(), transfers()]), nodes(), data.detail && charts(),
-    html("div", data.detail ? "pair uneven" : "", data.detail && branches(), events()));
+    html("div", data.detail ? "pair uneven" : "", data.detail && branches(), events()),
+    data.detail && restorePoints());
 }
 
 async function poll() {

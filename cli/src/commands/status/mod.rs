@@ -1,0 +1,174 @@
+//! `snapctl status`: shows whether each service is safe, and what needs attention.
+
+mod nodes;
+mod restore_points;
+mod services;
+mod storage;
+#[cfg(test)]
+mod tests;
+
+use clap::Args;
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
+use serde::Deserialize;
+use serde_json::Value;
+use sustain_node::admin::services::ServiceView;
+use sustain_node::admin::{NodeHealth, NodeStatus};
+use sustain_node::config::DurabilityMode;
+use sustain_node::internal::Overview;
+use sustain_node::operations::Failure;
+use sustain_node::{ServiceHealth, ServiceStatus};
+use sustain_proto::human::{counted, escaped};
+use sustain_proto::wire::PowerState;
+use sustain_proto::{NodeId, ServiceName};
+
+use super::service;
+use crate::output::Output;
+use crate::target::Selection;
+use crate::text;
+
+/// Show whether each service is safe, and what needs attention
+///
+/// Starts with one verdict for each service. Each service's last failover, problems, ports, traffic and restore points
+/// follow, and then the nodes. All of it is the view of one node.
+#[derive(Debug, Args)]
+pub(crate) struct StatusArgs {
+    /// Exit with 1 if there is any problem, such as a conflict, an unreachable node, or a standby that could not take
+    /// over
+    #[arg(long)]
+    check: bool,
+
+    /// Also show all restore points, terms, snapshot numbers, log indexes, packs and scrubs
+    #[arg(long, short)]
+    verbose: bool,
+}
+
+pub(crate) fn run(args: StatusArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
+    let client = selection.client()?;
+    let json: Value = client.get("/v1/status?restore_points=true")?;
+    let views = if output.is_json() { Vec::new() } else { service::views(&client)? };
+    let detail = if args.verbose { Detail::Verbose } else { Detail::Brief };
+    let report = Report::new(&json, views, detail)?;
+    output.result(&json, |_| report.describe())?;
+    if !args.check {
+        return Ok(0);
+    }
+    let outdated =
+        || Failure::new(1, "the daemon is too old for --check").with_hint("restart it with this version");
+    let problems = report.health.problems.ok_or_else(outdated)?;
+    problems.iter().for_each(|problem| output.message(&format!("problem: {problem}")));
+    Ok(u8::from(!problems.is_empty()))
+}
+
+/// Parses the response to `/v1/status`.
+pub(super) fn parse(json: &Value) -> Result<(NodeStatus, NodeHealth), Failure> {
+    let both = NodeStatus::deserialize(json).and_then(|status| Ok((status, NodeHealth::deserialize(json)?)));
+    both.map_err(unreadable)
+}
+
+fn unreadable(error: serde_json::Error) -> Failure {
+    Failure::new(1, format!("cannot read the daemon's status: {error}"))
+}
+
+/// How much the text shows. Whatever needs attention is shown at both levels.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Detail {
+    Brief,
+    Verbose,
+}
+
+/// Everything from which the text is made.
+struct Report {
+    status: NodeStatus,
+    health: NodeHealth,
+    /// The overviews are in the order of the services in `status` and `health`.
+    overviews: Vec<Overview>,
+    views: Vec<ServiceView>,
+    detail: Detail,
+    now_ms: u64,
+    zone: TimeZone,
+}
+
+impl Report {
+    fn new(json: &Value, views: Vec<ServiceView>, detail: Detail) -> Result<Self, Failure> {
+        let (status, health) = parse(json)?;
+        let overviews = Vec::deserialize(&json["services"]).map_err(unreadable)?;
+        let now_ms = sustain_node::clock::wall_ms();
+        Ok(Self { status, health, overviews, views, detail, now_ms, zone: TimeZone::system() })
+    }
+
+    /// Joins all paragraphs. Each line is escaped, so that a line feed in a name or a message cannot forge a verdict.
+    fn describe(&self) -> String {
+        let mut paragraphs = services::paragraphs(self);
+        paragraphs.push(nodes::lines(self));
+        paragraphs.push(storage::files_table(&self.status));
+        paragraphs.push(storage::lines(self));
+        paragraphs.retain(|lines| !lines.is_empty());
+        let lines = paragraphs.join(&String::new());
+        lines.iter().map(|line| escaped(line).into_owned() + "\n").collect()
+    }
+
+    /// Formats a time in the local zone. It is rounded up to a second, so that `rollback --to` with the date of a
+    /// snapshot does not select the snapshot before it.
+    fn date(&self, time_ms: u64) -> String {
+        let second = i64::try_from(time_ms.div_ceil(1_000)).unwrap_or(i64::MAX);
+        match Timestamp::from_second(second) {
+            Ok(time) => self.zone.to_datetime(time).strftime("%Y-%m-%d %H:%M:%S").to_string(),
+            Err(_) => "an invalid date".to_owned(),
+        }
+    }
+
+    fn ago(&self, time_ms: u64) -> String {
+        format!("{} ago", text::millis(self.now_ms.saturating_sub(time_ms)))
+    }
+}
+
+fn table_lines(rows: &[Vec<String>]) -> Vec<String> {
+    text::table(rows).lines().map(str::to_owned).collect()
+}
+
+/// Puts lines under a heading, and indents them.
+fn section(heading: String, lines: &[String]) -> Vec<String> {
+    std::iter::once(heading).chain(lines.iter().map(|line| format!("  {line}"))).collect()
+}
+
+/// The name of this node, a peer or a removed node, or else the short ID.
+fn name_of(status: &NodeStatus, id: NodeId) -> String {
+    let peers = status.peers.iter().map(|peer| (peer.id, Some(&peer.name)));
+    let removed = status.removed.iter().map(|removed| (removed.id, removed.name.as_ref()));
+    let mut all = std::iter::once((status.id, Some(&status.name))).chain(peers).chain(removed);
+    let name = all.find(|(known, _)| *known == id).and_then(|(_, name)| name.cloned());
+    name.unwrap_or_else(|| id.short())
+}
+
+/// A service's mode. A daemon that reports none has only asynchronous services.
+pub(super) fn durability(health: &NodeHealth, service: &ServiceName) -> DurabilityMode {
+    health.services.iter().find(|it| it.service == *service).map(|it| it.durability).unwrap_or_default()
+}
+
+/// What a service is doing, in a word.
+pub(super) fn state(status: &ServiceStatus, health: Option<&ServiceHealth>) -> &'static str {
+    let power = health.and_then(|health| health.power).map(|power| power.as_str());
+    // An older primary reports no power state.
+    power.unwrap_or(if status.server.is_some() { "running" } else { "no primary" })
+}
+
+/// The hardware that takes effect at the next boot.
+pub(super) fn pending_restart(health: &ServiceHealth) -> Option<String> {
+    let (now, next) =
+        health.hardware.as_ref().zip(health.next_hardware.as_ref()).filter(|_| health.needs_restart())?;
+    let changes = [
+        (next.memory_bytes != now.memory_bytes, format!("{} of memory", text::bytes(next.memory_bytes))),
+        (next.uses_kvm == Some(true) && now.uses_kvm != Some(true), "KVM".to_owned()),
+        (next.cpus != now.cpus, counted(next.cpus.into(), "CPU", "CPUs")),
+        (
+            next.disk_bytes > now.disk_bytes,
+            format!("a disk of {}", text::bytes(next.disk_bytes.unwrap_or(0))),
+        ),
+    ];
+    let changes: Vec<String> =
+        changes.into_iter().filter_map(|(differs, what)| differs.then_some(what)).collect();
+    let what = if changes.is_empty() { "new hardware".to_owned() } else { changes.join(", ") };
+    let command = if health.power == Some(PowerState::Stopped) { "start" } else { "restart" };
+    Some(format!("pending until `snapctl service {command} {}`: {what}", health.service))
+}

@@ -1,0 +1,212 @@
+//! This node's store in `snapctl status`: pushed files, redundancy and scrubs.
+
+use std::collections::BTreeMap;
+
+use sustain_gossip::{KeepingStatus, NewestKept, SnapshotLevel};
+use sustain_node::ScrubStatus;
+use sustain_node::admin::NodeStatus;
+use sustain_proto::ServiceName;
+use sustain_proto::human::counted;
+
+use super::{Detail, Report, name_of, table_lines};
+use crate::text;
+
+/// Describes the store. Without `--verbose`, a healthy store has no lines.
+pub(super) fn lines(Report { status, health, detail, .. }: &Report) -> Vec<String> {
+    let mut lines = match &status.keeping {
+        Some(keeping) => replication_lines(keeping, *detail),
+        None => vec!["replication status is currently unavailable".to_owned()],
+    };
+    // A repair is an early sign of a failing disk.
+    if *detail == Detail::Verbose || status.scrub.mended > 0 {
+        lines.push(describe_scrub(&status.scrub));
+    }
+    for bad in &status.scrub.bad {
+        let snapshots = counted(bad.snapshots.len() as u64, "snapshot needs", "snapshots need");
+        lines.push(format!("bad: pack {}: {}; {snapshots} it", bad.id.short(), bad.reason));
+    }
+    match health.store_format {
+        Some(1) => lines.push("store format 1; `snapctl upgrade` moves the cluster to format 2".to_owned()),
+        Some(format) if *detail == Detail::Verbose => lines.push(format!("store format {format}")),
+        _ => {}
+    }
+    lines
+}
+
+/// The table of pushed files: everything replicated here that is not a service of this node.
+pub(super) fn files_table(status: &NodeStatus) -> Vec<String> {
+    let header = ["files", "newest", "snapshot", "pushed at", "survives"];
+    let mut rows = vec![header.map(str::to_owned).to_vec()];
+    for NewestKept { level, node, is_counted } in status.keeping.iter().flat_map(|keeping| &keeping.newest) {
+        if status.services.iter().any(|service| service.service == level.service) {
+            continue;
+        }
+        let survives = match level.survives {
+            None if *is_counted => "on no other node".to_owned(),
+            None => "?".to_owned(),
+            Some(losses) => {
+                let losses = text::losses(losses);
+                if *is_counted { losses } else { format!("{losses} or more") }
+            }
+        };
+        let name = level.service.to_string();
+        rows.push(vec![
+            name,
+            level.seq.to_string(),
+            level.snapshot.short(),
+            name_of(status, *node),
+            survives,
+        ]);
+    }
+    if rows.len() > 1 { table_lines(&rows) } else { Vec::new() }
+}
+
+/// Describes what the node stores and lacks, and the durability of the snapshots for which it is the primary.
+fn replication_lines(keeping: &KeepingStatus, detail: Detail) -> Vec<String> {
+    let mut lines = Vec::new();
+    if detail == Detail::Verbose || keeping.margin < 0 || keeping.short_bytes > 0 {
+        lines.push(describe_share(keeping));
+    }
+    for (service, parts) in &keeping.given_by_nobody {
+        let parts = counted(*parts as u64, "part", "parts");
+        lines.push(format!("{parts} of {service} unavailable: no reachable node has supplied them recently"));
+    }
+    if let Some(trouble) = &keeping.trouble {
+        lines.push(format!("problem: this node cannot write replicated data: {trouble}"));
+    }
+    if detail == Detail::Brief {
+        return lines;
+    }
+    for (service, counts) in levels(&keeping.snapshots) {
+        let counts: Vec<String> = counts
+            .into_iter()
+            .map(|(survives, count)| match survives {
+                None => format!("{count} on no other node"),
+                Some(losses) => format!("{count} can survive {}", text::losses(losses)),
+            })
+            .collect();
+        lines.push(format!("snapshots of {service}: {}", counts.join(", ")));
+    }
+    lines
+}
+
+/// Describes this node's share of the replicated data.
+fn describe_share(keeping: &KeepingStatus) -> String {
+    let mut text = format!("this node stores {} as packs", text::bytes(keeping.pack_bytes));
+    if keeping.needed > 1 || keeping.fragment_bytes > 0 {
+        let index = keeping.index.map_or_else(|| "none yet".to_owned(), |index| index.to_string());
+        let bytes = text::bytes(keeping.fragment_bytes);
+        let needed = keeping.needed;
+        text.push_str(&format!(
+            " and {bytes} as fragments with index {index}, of which {needed} rebuild a pack"
+        ));
+    }
+    text.push_str(&format!("; {}", describe_margin(keeping)));
+    if keeping.missing_parts > 0 {
+        let parts = counted(keeping.missing_parts as u64, "part is", "parts are");
+        text.push_str(&format!("; {parts} still missing"));
+    }
+    if keeping.short_bytes > 0 {
+        let bytes = text::bytes(keeping.short_bytes);
+        text.push_str(&format!("; the storage limit excludes {bytes}"));
+    }
+    text
+}
+
+/// Describes the redundancy that this node and its neighbours have above or below the target.
+fn describe_margin(keeping: &KeepingStatus) -> String {
+    let (one, several) = if keeping.needed > 1 { ("fragment", "fragments") } else { ("copy", "copies") };
+    let count = counted(keeping.margin.unsigned_abs(), one, several);
+    match keeping.margin {
+        0 => "it and its neighbours hold exactly what they need".to_owned(),
+        1.. => format!("it and its neighbours hold {count} more than they need"),
+        _ => format!("it and its neighbours lack {count}: redundancy is below the target"),
+    }
+}
+
+/// Counts each service's snapshots by the number of node losses that they survive.
+fn levels(snapshots: &[SnapshotLevel]) -> BTreeMap<&ServiceName, BTreeMap<Option<u32>, usize>> {
+    let mut levels: BTreeMap<_, BTreeMap<_, usize>> = BTreeMap::new();
+    for snapshot in snapshots {
+        *levels.entry(&snapshot.service).or_default().entry(snapshot.survives).or_default() += 1;
+    }
+    levels
+}
+
+/// Describes when the packs were last scrubbed, and how many were repaired.
+fn describe_scrub(scrub: &ScrubStatus) -> String {
+    let now_ms = sustain_node::clock::wall_ms();
+    let ago = |ms: u64| format!("{} ago", text::millis(now_ms.saturating_sub(ms)));
+    let all = scrub.packs;
+    let checked = all.saturating_sub(scrub.packs_unchecked);
+    let mut text = match scrub.full_ms {
+        _ if all == 0 => "there are no packs to check yet".to_owned(),
+        Some(ms) if checked == all => format!("all packs were last checked {}", ago(ms)),
+        Some(ms) if checked == 0 => {
+            format!("no pack was checked yet: all are newer than the last scrub, {}", ago(ms))
+        }
+        Some(ms) => {
+            let ago = ago(ms);
+            format!("{checked} of {all} packs were checked; the others arrived after the last pass, {ago}")
+        }
+        None => format!("{checked} of {all} packs were checked so far"),
+    };
+    if scrub.began_ms.is_some() && scrub.bytes_total > 0 {
+        let percent = u128::from(scrub.bytes_done) * 100 / u128::from(scrub.bytes_total);
+        text.push_str(&format!("; the current pass is {percent}% done"));
+    }
+    if !scrub.enabled {
+        text.push_str("; scrubbing is off");
+    }
+    if scrub.mended > 0 {
+        let packs = counted(scrub.mended, "bad pack was", "bad packs were");
+        text.push_str(&format!("; {packs} repaired"));
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression: the margin was shown only with erasure coding, and a deficit as "-2 more than it needs".
+    #[test]
+    fn redundancy_margin_is_described() {
+        for (needed, margin, expected) in [
+            (1, 3, "it and its neighbours hold 3 copies more than they need"),
+            (1, -1, "it and its neighbours lack 1 copy: redundancy is below the target"),
+            (6, 0, "it and its neighbours hold exactly what they need"),
+            (6, -2, "it and its neighbours lack 2 fragments: redundancy is below the target"),
+        ] {
+            let status = KeepingStatus { needed, margin, ..KeepingStatus::default() };
+            let is_shown = |detail| replication_lines(&status, detail).concat().contains(expected);
+            assert!(is_shown(Detail::Verbose), "{expected}");
+            assert_eq!(is_shown(Detail::Brief), margin < 0, "{expected}");
+        }
+    }
+
+    /// Regression: after a pass over an empty store, all later packs counted as checked.
+    #[test]
+    fn only_packs_that_a_pass_visited_count_as_checked() {
+        let describe = |full_ms, packs, packs_unchecked| {
+            describe_scrub(&ScrubStatus {
+                enabled: true,
+                full_ms,
+                packs,
+                packs_unchecked,
+                mended: 2,
+                ..ScrubStatus::default()
+            })
+        };
+        for (full_ms, packs, unchecked, expected) in [
+            (Some(1), 0, 0, "there are no packs to check yet; 2 bad packs were repaired"),
+            (Some(1), 3, 0, "all packs were last checked"),
+            (Some(1), 3, 3, "no pack was checked yet: all are newer than the last scrub"),
+            (Some(1), 3, 1, "2 of 3 packs were checked; the others arrived after the last pass"),
+            (None, 3, 1, "2 of 3 packs were checked so far"),
+        ] {
+            let text = describe(full_ms, packs, unchecked);
+            assert!(text.contains(expected), "{text}");
+        }
+    }
+}

@@ -1,0 +1,73 @@
+//! What `snapctl status` and the status page show about a service besides its verdict.
+
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+use sustain_proto::ServiceName;
+
+use super::board::{Failover, Tracked};
+use super::restore_points::RestorePoint;
+use super::traffic::Traffic;
+use crate::api::admin::AdminState;
+
+/// Further fields of a service in `/v1/status`. An older daemon reports none of them.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Overview {
+    /// All ports of the service on this node.
+    pub ports: Vec<Port>,
+    /// The last failover that this node has seen since it started.
+    pub last_failover: Option<Failover>,
+    /// The recent traffic. Only the primary measures it.
+    pub traffic: Option<Traffic>,
+    /// The restore points, newest first; none if they were not requested or could not be read.
+    pub restore_points: Option<Vec<RestorePoint>>,
+}
+
+/// A port through which clients reach a service.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct Port {
+    /// The transport protocol.
+    pub protocol: Protocol,
+    /// The address on this node.
+    pub listen: SocketAddr,
+    /// The port in the guest.
+    pub guest_port: u16,
+}
+
+/// The transport protocol of a [`Port`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Protocol {
+    /// The port accepts connections.
+    Tcp,
+    /// The port accepts datagrams.
+    Udp,
+}
+
+impl Overview {
+    pub(crate) fn new(
+        state: &AdminState,
+        service: &ServiceName,
+        restore_points: Option<Vec<RestorePoint>>,
+    ) -> Self {
+        let ports = ports(state, service);
+        let sampled = state.monitor.sampled.lock();
+        let tracked = sampled.board.services.get(service);
+        Self {
+            ports,
+            last_failover: tracked.and_then(|tracked| tracked.last_failover.clone()),
+            traffic: tracked.and_then(Tracked::traffic),
+            restore_points,
+        }
+    }
+}
+
+/// Lists the TCP ports of a service, and then its UDP ports.
+pub(crate) fn ports(state: &AdminState, service: &ServiceName) -> Vec<Port> {
+    let Some(settings) = state.settings_of(service) else { return Vec::new() };
+    let port = |protocol, listen, guest_port| Port { protocol, listen, guest_port };
+    let tcp = settings.forwards.iter().map(|it| port(Protocol::Tcp, it.listen, it.guest_port.get()));
+    let udp = settings.udp_forwards.iter().map(|it| port(Protocol::Udp, it.listen, it.guest_port.get()));
+    tcp.chain(udp).collect()
+}
