@@ -485,14 +485,14 @@ bench-codes: ## Compare erasure coding libraries
 
 .PHONY: build-experiments
 build-experiments: guest-mail
-	dev/scripts/setup-packages postal:postal zstd:zstd librsvg2-bin:rsvg-convert iproute2:ip nftables:nft \
+	dev/scripts/setup-packages postal:postal zstd:zstd iproute2:ip nftables:nft \
 		fonts-dejavu-core:/usr/share/fonts/truetype/dejavu/DejaVuSans.ttf
 	cargo build --release $(CARGO_FLAGS) -p sustain-cli --bin snapctl
 	cargo build $(CARGO_FLAGS) --manifest-path dev/experiments/Cargo.toml --target-dir $(EXPERIMENTS)
 
 .PHONY: experiments
 experiments: build-experiments ## Repeat the paper's experiments (root; hours for each of ROUNDS=2; resumes, unless ANEW=1)
-	dev/scripts/count-code $(EXPERIMENTS)/count-code > docs/experiments/code.csv
+	dev/scripts/count-code $(EXPERIMENTS)/count-code
 	$(if $(ANEW),rm -rf $(EXPERIMENTS)/parts)
 	export PATH=$$PATH:/usr/sbin; \
 	for rounds in $$(seq $(or $(ROUNDS),2)); do \
