@@ -23,7 +23,7 @@ pub(crate) enum Origin {
     /// A snapshot that includes the whole log.
     Snapshot(SnapshotSummary),
     /// The snapshot of the restore point `from`, and the chain's entries after it. The chain may begin earlier.
-    Log { chain: Chain, from: Point },
+    Log { chain: Box<Chain>, from: Point },
 }
 
 #[derive(Debug)]

@@ -113,7 +113,7 @@ impl Campaign {
             (Plan::Replay { source, from, until }, _) => {
                 let start = fetch_start(&election, &from);
                 let chain = self.fetch(streams.remove(&source).flatten(), start, until).await?;
-                Origin::Log { chain, from }
+                Origin::Log { chain: Box::new(chain), from }
             }
         };
         Ok(Elected { voters, last_index: election.last_index(), origin, is_forced: self.is_forced })

@@ -137,7 +137,7 @@ impl LogLeader {
                 if !self.shared.is_sync() {
                     self.unsaved_seq = Some(0);
                 }
-                (Leader::continuing(now_ms, term, voters, chain), Some(entries))
+                (Leader::continuing(now_ms, term, voters, *chain), Some(entries))
             }
         };
         self.links.clear();
