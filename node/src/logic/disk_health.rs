@@ -45,6 +45,7 @@ pub(crate) struct DiskHealth {
     running: Option<u64>,
     /// The looks that have found that probe still in progress.
     looks: u32,
+    is_slow: bool,
 }
 
 impl DiskHealth {
@@ -53,11 +54,14 @@ impl DiskHealth {
         let is_stuck = probes.running.is_some() && probes.running == self.running;
         self.looks = if is_stuck { self.looks.saturating_add(1) } else { 0 };
         self.running = probes.running;
+        // A disk must not seem healthy between two slow syncs, because its node could then win an election.
+        let has_recovered = probes.running.is_none() && probes.slow == 0;
+        self.is_slow = self.looks >= SLOW_LOOKS || probes.slow >= 2 || (self.is_slow && !has_recovered);
         if probes.failures >= FAILURES_MIN {
             Some(DiskFault::Failed(probes.error.clone()))
         } else if self.looks >= HUNG_LOOKS {
             Some(DiskFault::Hung { seconds: self.looks / 2 })
-        } else if self.looks >= SLOW_LOOKS || probes.slow >= 2 {
+        } else if self.is_slow {
             Some(DiskFault::Slow)
         } else {
             None
@@ -68,6 +72,17 @@ impl DiskHealth {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_disk_stays_slow_until_a_probe_is_fast() {
+        let mut health = DiskHealth::default();
+        let mut look = |running, slow| health.look(&Probes { running, slow, ..Probes::default() });
+        assert_eq!([0; 3].map(|number| look(Some(number), 0)), [None, None, Some(DiskFault::Slow)]);
+        for (running, slow) in [(Some(1), 0), (None, 1), (Some(2), 1)] {
+            assert_eq!(look(running, slow), Some(DiskFault::Slow));
+        }
+        assert_eq!([look(None, 0), look(Some(4), 0)], [None, None]);
+    }
 
     #[test]
     fn only_a_lasting_fault_counts() {
