@@ -155,8 +155,11 @@ pub(super) fn state(status: &ServiceStatus, health: Option<&ServiceHealth>) -> &
 
 /// The hardware that takes effect at the next boot.
 pub(super) fn pending_restart(health: &ServiceHealth) -> Option<String> {
-    let (now, next) =
-        health.hardware.as_ref().zip(health.next_hardware.as_ref()).filter(|_| health.needs_restart())?;
+    if !health.needs_restart() {
+        return None;
+    }
+    let now = health.hardware.as_ref()?;
+    let next = health.next_hardware.as_ref()?;
     let changes = [
         (next.memory_bytes != now.memory_bytes, format!("{} of memory", text::bytes(next.memory_bytes))),
         (next.uses_kvm == Some(true) && now.uses_kvm != Some(true), "KVM".to_owned()),
