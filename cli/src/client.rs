@@ -15,6 +15,7 @@ use hyper_util::rt::TokioIo;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use sustain_node::admin::SocketAddress;
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use tokio::net::UnixStream;
 use tokio::runtime::{Builder, Runtime};
@@ -68,7 +69,7 @@ impl Client {
 
     fn timed_out(&self) -> Failure {
         let (socket, seconds) = (self.socket.display(), RESPONSE_TIMEOUT.as_secs());
-        Failure::new(12, format!("the daemon on {socket} did not respond within {seconds} s"))
+        Failure::new(exit::UNREACHABLE, format!("the daemon on {socket} did not respond within {seconds} s"))
             .with_hint("check its state with `ps`, and its log: it may be stopped or hung")
     }
 
@@ -150,8 +151,9 @@ impl Client {
         body: impl RequestBody,
     ) -> Result<T, Failure> {
         let body = self.exchange(method, path, body, async |body| self.collect(body).await).await?;
-        serde_json::from_slice(&body)
-            .map_err(|error| Failure::new(1, format!("invalid response from the daemon: {error}")))
+        serde_json::from_slice(&body).map_err(|error| {
+            Failure::new(exit::FAILURE, format!("invalid response from the daemon: {error}"))
+        })
     }
 
     /// Sends a request, and gives the body of a successful response to `read`.
@@ -172,7 +174,7 @@ impl Client {
             .header("host", "localhost")
             .header(CONTENT_TYPE, "application/json")
             .body(body)
-            .map_err(|error| Failure::new(1, error.to_string()))?;
+            .map_err(|error| Failure::new(exit::FAILURE, error.to_string()))?;
         let query = async {
             let response = sender.send_request(request).await.map_err(lost)?;
             if response.status().is_success() {
@@ -183,7 +185,10 @@ impl Client {
                 return Err(unknown_route());
             }
             Err(serde_json::from_slice(&body).unwrap_or_else(|_| {
-                Failure::new(1, format!("the daemon refused the request: {}", String::from_utf8_lossy(&body)))
+                Failure::new(
+                    exit::FAILURE,
+                    format!("the daemon refused the request: {}", String::from_utf8_lossy(&body)),
+                )
             }))
         };
         let transport = async {
@@ -230,12 +235,12 @@ impl Body for Parts {
 }
 
 fn json(call: &impl Serialize) -> Result<Full<Bytes>, Failure> {
-    serde_json::to_vec(call).map(Full::from).map_err(|error| Failure::new(1, error.to_string()))
+    serde_json::to_vec(call).map(Full::from).map_err(|error| Failure::new(exit::FAILURE, error.to_string()))
 }
 
 /// The failure for a route that the daemon does not have.
 pub(crate) fn unknown_route() -> Failure {
-    Failure::new(1, "the daemon runs an older version, which lacks this command")
+    Failure::new(exit::FAILURE, "the daemon runs an older version, which lacks this command")
         .with_hint("restart the node with this version")
 }
 
@@ -253,7 +258,7 @@ fn unreachable(socket: &Path, why: &dyn std::fmt::Display) -> Failure {
     } else {
         "snapctl node --config FILE"
     };
-    Failure::new(12, format!("cannot reach the daemon on {}: {why}", socket.display()))
+    Failure::new(exit::UNREACHABLE, format!("cannot reach the daemon on {}: {why}", socket.display()))
         .with_hint(format!("start it with `{start}`"))
 }
 
@@ -264,5 +269,5 @@ fn block_on<T>(future: impl Future<Output = Result<T, Failure>>) -> Result<T, Fa
 /// Builds a runtime with I/O and timers enabled.
 pub(crate) fn runtime(builder: &mut Builder) -> Result<Runtime, Failure> {
     let runtime = builder.enable_all().build();
-    runtime.map_err(|error| Failure::new(1, format!("cannot start the runtime: {error}")))
+    runtime.map_err(|error| Failure::new(exit::FAILURE, format!("cannot start the runtime: {error}")))
 }

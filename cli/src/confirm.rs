@@ -3,6 +3,7 @@
 use std::io::{self, BufRead, IsTerminal, Read};
 
 use clap::Args;
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 
 use crate::output::Output;
@@ -29,16 +30,16 @@ impl Confirm {
             return Ok(());
         }
         if !io::stdin().is_terminal() {
-            return Err(Failure::new(2, format!("confirmation is required: {consequence}"))
+            return Err(Failure::new(exit::USAGE, format!("confirmation is required: {consequence}"))
                 .with_hint("run the command in a terminal, or pass --yes"));
         }
         output.message(&format!("warning: {consequence}.\nContinue? [y/N]"));
         let mut answer = String::new();
         let read = io::stdin().lock().take(ANSWER_BYTES_MAX).read_line(&mut answer);
-        read.map_err(|error| Failure::new(1, format!("cannot read the answer: {error}")))?;
+        read.map_err(|error| Failure::new(exit::FAILURE, format!("cannot read the answer: {error}")))?;
         if matches!(answer.trim().to_lowercase().as_str(), "y" | "yes") {
             return Ok(());
         }
-        Err(Failure::new(1, "cancelled; nothing was changed"))
+        Err(Failure::new(exit::FAILURE, "cancelled; nothing was changed"))
     }
 }

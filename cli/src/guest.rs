@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use sustain_node::PlannedService;
 use sustain_node::config::{Bytes, Duration, VmConfig};
+use sustain_node::internal::exit;
 use sustain_node::limits::REBASE_POSTPONED_MAX;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
@@ -67,7 +68,7 @@ pub(crate) fn boot_files(vm: &mut VmConfig, directory: &Path) -> Result<(), Fail
     let file = |name: &str| -> Result<PathBuf, Failure> {
         let path = directory.join(name);
         let missing = |error| {
-            Failure::new(1, format!("guest not found: {}: {error}", path.display())).with_hint(
+            Failure::new(exit::FAILURE, format!("guest not found: {}: {error}", path.display())).with_hint(
                 "run `make setup` to build one in target/guest, or name another directory with --guest",
             )
         };

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use sustain_node::config::{self, Config, NodeSettings};
 use sustain_node::definitions::StoredDefinitions;
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::human::decode_text;
 use sustain_store::{Fault, KeySource, OpenError, Store, StoreOptions, error_chain};
@@ -40,7 +41,7 @@ impl Selection {
     /// Loads the configuration for a command that accepts a store as well, and was given none.
     fn config_instead_of_store(&self) -> Result<Config, Failure> {
         if self.config.is_empty() && find_config().is_none() {
-            return Err(Failure::new(2, "no store and no configuration given")
+            return Err(Failure::new(exit::USAGE, "no store and no configuration given")
                 .with_hint("name a store with --store DIR, or a node's configuration with --config FILE"));
         }
         Ok(self.load_config()?.1)
@@ -60,7 +61,7 @@ impl Selection {
         if self.store.is_none() && self.config.is_empty() {
             return Ok(());
         }
-        Err(Failure::new(2, format!("`{command}` does not accept {given}"))
+        Err(Failure::new(exit::USAGE, format!("`{command}` does not accept {given}"))
             .with_hint(format!("omit it; `snapctl {command} --help` lists the options")))
     }
 
@@ -68,8 +69,10 @@ impl Selection {
     fn reject_store(&self) -> Result<(), Failure> {
         match &self.store {
             None => Ok(()),
-            Some(_) => Err(Failure::new(2, "this command does not accept --store: it applies to a node")
-                .with_hint("name the node's configuration with --config FILE instead")),
+            Some(_) => {
+                Err(Failure::new(exit::USAGE, "this command does not accept --store: it applies to a node")
+                    .with_hint("name the node's configuration with --config FILE instead"))
+            }
         }
     }
 
@@ -89,14 +92,14 @@ impl Selection {
         self.reject_store()?;
         match self.config.as_slice() {
             [] => load(find_config().ok_or_else(|| {
-                Failure::new(2, "no configuration given")
+                Failure::new(exit::USAGE, "no configuration given")
                     .with_hint(
                     "name a node's configuration with --config FILE, or in SUSTAIN_CONFIG; `sudo snapctl init` \
                      creates a cluster on this machine, and `sudo snapctl join TOKEN` joins one",
                 )
             })?),
             [path] => load(path.clone()),
-            _ => Err(Failure::new(2, "several configurations given").with_hint(
+            _ => Err(Failure::new(exit::USAGE, "several configurations given").with_hint(
                 "only `service add`, `service rm`, `service check` and `key change` accept several nodes",
             )),
         }
@@ -116,8 +119,11 @@ impl Selection {
         for path in &self.config {
             // A missing file is reported when it is read.
             if !seen.insert(path.canonicalize().unwrap_or_else(|_| path.clone())) {
-                return Err(Failure::new(2, format!("the configuration {} is given twice", path.display()))
-                    .with_hint("name each node's configuration once"));
+                return Err(Failure::new(
+                    exit::USAGE,
+                    format!("the configuration {} is given twice", path.display()),
+                )
+                .with_hint("name each node's configuration once"));
             }
         }
         self.config.iter().map(|path| load(path.clone())).collect()
@@ -127,7 +133,7 @@ impl Selection {
 /// Opens a node's store, whether or not the node is running.
 pub(crate) fn store_of(config: &Config) -> Result<Store, Failure> {
     let keys = config.cluster_keys();
-    let keys = keys.map_err(|error| Failure::new(1, error_chain(&error)))?;
+    let keys = keys.map_err(|error| Failure::new(exit::FAILURE, error_chain(&error)))?;
     let (secrets, key) = (keys.secrets.clone(), KeySource::Cluster(keys));
     let store =
         Store::open(&config.store, StoreOptions { key, ..StoreOptions::default() }).map_err(|error| {
@@ -145,7 +151,7 @@ pub(crate) fn store_of(config: &Config) -> Result<Store, Failure> {
 /// Reads a configuration.
 fn load(path: PathBuf) -> Result<(PathBuf, NodeSettings), Failure> {
     let config = config::load_settings(&path).map_err(|error| {
-        Failure::new(1, error_chain(&error))
+        Failure::new(exit::FAILURE, error_chain(&error))
             .with_hint("`snapctl init` writes configurations; docs/config.toml explains every key")
     })?;
     Ok((path, config))
@@ -164,7 +170,7 @@ fn open_store(directory: &Path, create: bool) -> Result<Store, Failure> {
     let options = StoreOptions { create, ..StoreOptions::default() };
     if directory.metadata().is_ok_and(|found| !found.is_dir()) {
         return Err(Failure::new(
-            2,
+            exit::USAGE,
             format!("{} is not a store: it is not a directory", directory.display()),
         )
         .with_hint("name the directory of an existing or new store, such as --store ./states"));
@@ -218,7 +224,8 @@ fn hint_for_damaged(path: &Path) -> String {
 
 /// Reads the text of a configuration file, to edit it.
 pub(crate) fn read_config(path: &Path) -> Result<String, Failure> {
-    let failed =
-        |error: &dyn std::fmt::Display| Failure::new(1, format!("cannot read {}: {error}", path.display()));
+    let failed = |error: &dyn std::fmt::Display| {
+        Failure::new(exit::FAILURE, format!("cannot read {}: {error}", path.display()))
+    };
     decode_text(&std::fs::read(path).map_err(|error| failed(&error))?).map_err(|error| failed(&error))
 }

@@ -5,6 +5,8 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use sustain_store::{ErrorKind, error_chain};
 
+use crate::exit;
+
 /// A failure as a user sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
@@ -73,12 +75,12 @@ const KEY_HINT: &str = "`snapctl key list` shows the keys that are here; restore
 #[must_use]
 pub const fn exit_code(kind: ErrorKind) -> u8 {
     match kind {
-        ErrorKind::NotFound => 10,
-        ErrorKind::Busy => 11,
-        ErrorKind::Corrupt => 13,
-        ErrorKind::Key => 14,
-        ErrorKind::Refused => 2,
-        ErrorKind::NoSpace | ErrorKind::ReadOnly | ErrorKind::Failed => 1,
+        ErrorKind::NotFound => exit::NOT_FOUND,
+        ErrorKind::Busy => exit::BUSY,
+        ErrorKind::Corrupt => exit::CORRUPT,
+        ErrorKind::Key => exit::KEY,
+        ErrorKind::Refused => exit::USAGE,
+        ErrorKind::NoSpace | ErrorKind::ReadOnly | ErrorKind::Failed => exit::FAILURE,
     }
 }
 

@@ -5,10 +5,11 @@
 //!
 //! | layer | responsibility |
 //! |---|---|
-//! | [`limits`], [`clock`], `failure`, `names` | bounds, time, command errors, node names |
+//! | [`limits`], [`clock`], `exit`, `failure`, `names` | bounds, time, exit codes, command errors, node names |
 //! | [`logic`] | elections, handover, branches and merges, without I/O |
 //! | [`config`] | the configuration file |
 //! | [`events`] | the event log |
+//! | [`definitions`] | the replicated definitions and keys of created services |
 //! | `ops` | store commands that run with or without a daemon |
 //! | `replica` | maintenance of this node's replicas: retention, scrubbing, repair |
 //! | `service` | one service at run time: client proxy, VM thread, background jobs, driver task |
@@ -22,6 +23,7 @@ pub mod config;
 mod daemon;
 pub mod definitions;
 pub mod events;
+mod exit;
 mod failure;
 #[cfg(test)]
 #[path = "../../testdata/frozen/mod.rs"]
@@ -68,4 +70,9 @@ pub mod internal {
     pub use crate::config::compat::into_spec;
     pub use crate::config::keys::{AssignError, add_arguments, assign, lines_without_flag, names_hardware};
     pub use crate::config::service::default_service;
+
+    /// The exit codes of `snapctl`.
+    pub mod exit {
+        pub use crate::exit::*;
+    }
 }

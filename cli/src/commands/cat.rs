@@ -2,6 +2,7 @@
 
 use clap::Args;
 use sustain_inspect::{CatError, cat};
+use sustain_node::internal::exit;
 use sustain_node::operations::{self, Failure};
 use sustain_proto::RegionName;
 use sustain_store::error_chain;
@@ -36,7 +37,7 @@ pub(crate) struct CatArgs {
 
 pub(crate) fn run(args: &CatArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     if output.is_json() {
-        return Err(Failure::new(2, "`cat` prints raw bytes and does not support JSON")
+        return Err(Failure::new(exit::USAGE, "`cat` prints raw bytes and does not support JSON")
             .with_hint("omit --json; `snapctl log SERVICE --json` describes snapshots"));
     }
     let store = selection.readable_store()?;
@@ -47,10 +48,11 @@ pub(crate) fn run(args: &CatArgs, selection: &Selection, output: &Output) -> Res
         Err(CatError::Write(error)) => Err(Output::write_failure(&error)),
         Err(CatError::Read(fault)) => Err(Failure::of(&fault, fault.source.kind())),
         Err(error @ CatError::NoRegion { .. }) => {
-            Err(Failure::new(10, error.to_string()).with_hint("choose one of the listed regions"))
+            Err(Failure::new(exit::NOT_FOUND, error.to_string())
+                .with_hint("choose one of the listed regions"))
         }
-        Err(error @ CatError::Outside { .. }) => Err(Failure::new(2, error.to_string())
+        Err(error @ CatError::Outside { .. }) => Err(Failure::new(exit::USAGE, error.to_string())
             .with_hint("reduce --offset or --length, or omit --length to read to the end")),
-        Err(error) => Err(Failure::new(1, error_chain(&error))),
+        Err(error) => Err(Failure::new(exit::FAILURE, error_chain(&error))),
     }
 }

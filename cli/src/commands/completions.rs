@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use clap::{Args, CommandFactory};
 use clap_complete::Shell;
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 
 use crate::args::Cli;
@@ -47,6 +48,8 @@ pub(crate) struct ManPagesArgs {
 pub(crate) fn man_pages(args: &ManPagesArgs) -> Result<u8, Failure> {
     std::fs::create_dir_all(&args.dir)
         .and_then(|()| clap_mangen::generate_to(Cli::command(), &args.dir))
-        .map_err(|error| Failure::new(1, format!("cannot write to {}: {error}", args.dir.display())))?;
+        .map_err(|error| {
+            Failure::new(exit::FAILURE, format!("cannot write to {}: {error}", args.dir.display()))
+        })?;
     Ok(0)
 }

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use sustain_node::admin::{CopyCall, Copying, NodeStatus};
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 
@@ -98,7 +99,8 @@ fn wait(client: &Client, copying: &Copying, is_stop: bool, timeout: Duration) ->
         if started.elapsed() >= timeout {
             let state = if is_stop { "still runs" } else { "does not run yet" };
             let what = format!("the copy of {} {state} after {} s", copying.service, timeout.as_secs_f64());
-            return Err(Failure::new(3, what).with_hint("run `snapctl status` on its node for the reason"));
+            return Err(Failure::new(exit::PARTIAL, what)
+                .with_hint("run `snapctl status` on its node for the reason"));
         }
         std::thread::sleep(POLL_INTERVAL);
     }

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use sustain_node::config::DurabilityMode;
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 
 use crate::demo::{self, Source};
@@ -71,7 +72,7 @@ pub(crate) fn run(args: DemoArgs, output: &Output) -> Result<u8, Failure> {
     };
     let durability = match (&source, args.durability) {
         (Source::Process { why }, Some(DurabilityMode::Sync)) => {
-            return Err(Failure::new(2, format!("synchronous mode needs a VM, but {why}")));
+            return Err(Failure::new(exit::USAGE, format!("synchronous mode needs a VM, but {why}")));
         }
         (Source::Process { .. }, _) => DurabilityMode::Async,
         (_, given) => given.unwrap_or(DurabilityMode::Sync),

@@ -7,6 +7,7 @@ use serde::Serialize;
 use sustain_inspect::{
     DiffError, DiskDiff, FileChange, FileKind, FilesDiff, PartitionDiff, RegionDiff, Span, compare_disks,
 };
+use sustain_node::internal::exit;
 use sustain_node::operations::{self, Failure};
 use sustain_proto::human::{counted, escaped};
 use sustain_proto::{ServiceName, SnapshotId};
@@ -62,10 +63,10 @@ pub(crate) fn run(args: &DiffArgs, selection: &Selection, output: &Output) -> Re
     bar.finish();
     let regions = compared.map_err(|error| match &error {
         DiffError::Read(fault) => Failure::of(fault, fault.source.kind()),
-        DiffError::Cancelled => Failure::new(130, "interrupted"),
-        DiffError::Services { .. } => Failure::new(2, error_chain(&error))
+        DiffError::Cancelled => Failure::new(exit::INTERRUPTED, "interrupted"),
+        DiffError::Services { .. } => Failure::new(exit::USAGE, error_chain(&error))
             .with_hint("name two snapshots of the same service, such as mail@-1 and mail@latest"),
-        _ => Failure::new(1, error_chain(&error)),
+        _ => Failure::new(exit::FAILURE, error_chain(&error)),
     })?;
     let service = after.manifest().service.clone();
     let found = Differences { service, before: before.snapshot(), after: after.snapshot(), regions };

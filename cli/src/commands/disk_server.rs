@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_store::error_chain;
 
@@ -15,6 +16,7 @@ pub(crate) struct DiskServerArgs {
 }
 
 pub(crate) fn run(args: &DiskServerArgs) -> Result<u8, Failure> {
-    sustain_vmdriver::disk::serve(&args.folder).map_err(|error| Failure::new(1, error_chain(&error)))?;
+    sustain_vmdriver::disk::serve(&args.folder)
+        .map_err(|error| Failure::new(exit::FAILURE, error_chain(&error)))?;
     Ok(0)
 }

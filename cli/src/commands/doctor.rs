@@ -10,6 +10,7 @@ use serde::Serialize;
 use serde_json::Value;
 use sustain_node::admin::doctor::{self, Finding, Level};
 use sustain_node::config::NodeSettings;
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::human::{counted, escaped, quoted_path};
 use tokio::runtime::Builder;
@@ -49,7 +50,7 @@ pub(crate) fn run(_: DoctorArgs, selection: &Selection, output: &Output) -> Resu
                 format!("{} configures node {} of cluster {}", path.display(), node.name, node.cluster);
             [vec![Finding::ok("config", what)], of_node(&path, &node)].concat()
         }
-        Err(failure) if failure.exit_code == 2 && is_named => return Err(failure),
+        Err(failure) if failure.exit_code == exit::USAGE && is_named => return Err(failure),
         Err(failure) => [vec![without_config(failure)], examine(None)].concat(),
     };
     findings.push(synchronization(is_synchronized()));
@@ -64,7 +65,7 @@ fn examine(node: Option<&NodeSettings>) -> Vec<Finding> {
 }
 
 fn without_config(failure: Failure) -> Finding {
-    if failure.exit_code == 2 {
+    if failure.exit_code == exit::USAGE {
         let fix = "`sudo snapctl init` creates a cluster, and `sudo snapctl join TOKEN` joins one";
         return Finding::warning("config", "this machine has no node yet", fix);
     }
@@ -108,7 +109,12 @@ fn of_daemon(client: &Client, restart: &str) -> Vec<Finding> {
     };
     let checks =
         async { tokio::time::timeout(CHECKS_TIMEOUT, client.get_async::<Vec<Finding>>("/v1/doctor")).await };
-    let late = || Failure::new(12, format!("its checks did not end within {} s", CHECKS_TIMEOUT.as_secs()));
+    let late = || {
+        Failure::new(
+            exit::UNREACHABLE,
+            format!("its checks did not end within {} s", CHECKS_TIMEOUT.as_secs()),
+        )
+    };
     let found = runtime(&mut Builder::new_current_thread())
         .and_then(|it| it.block_on(checks).unwrap_or_else(|_| Err(late())));
     let version = status["version"].as_str().unwrap_or("unknown");
@@ -120,7 +126,9 @@ fn of_daemon(client: &Client, restart: &str) -> Vec<Finding> {
             found,
         ]
         .concat(),
-        Err(failure) if failure.exit_code == 12 => alone(Finding::failure("daemon", failure.error, restart)),
+        Err(failure) if failure.exit_code == exit::UNREACHABLE => {
+            alone(Finding::failure("daemon", failure.error, restart))
+        }
         Err(_) => alone(Finding::warning(
             "daemon",
             format!("{what}, a release that cannot examine itself"),

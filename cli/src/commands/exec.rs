@@ -10,6 +10,7 @@ use clap::Args;
 use sustain_node::admin::access::{
     ACCESS_PART_BYTES, AccessCall, AccessReply, AccessRequest, Data, SESSION_LEASE,
 };
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 
@@ -62,12 +63,18 @@ fn variable(text: &str) -> Result<(String, String), &'static str> {
 
 pub(crate) fn run(args: ExecArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     if output.is_json() {
-        return Err(Failure::new(2, "`exec` prints the command's own output and does not support JSON")
-            .with_hint("omit --json, or put it after -- if it is meant for the command"));
+        return Err(Failure::new(
+            exit::USAGE,
+            "`exec` prints the command's own output and does not support JSON",
+        )
+        .with_hint("omit --json, or put it after -- if it is meant for the command"));
     }
     if serde_json::json!([args.command, args.env]).to_string().len() > ACCESS_PART_BYTES {
-        return Err(Failure::new(2, format!("the command is longer than {} KiB", ACCESS_PART_BYTES >> 10))
-            .with_hint("pass long data on its standard input"));
+        return Err(Failure::new(
+            exit::USAGE,
+            format!("the command is longer than {} KiB", ACCESS_PART_BYTES >> 10),
+        )
+        .with_hint("pass long data on its standard input"));
     }
     let session = Arc::new(Session {
         client: selection.client()?,
@@ -91,10 +98,11 @@ pub(crate) fn run(args: ExecArgs, selection: &Selection, output: &Output) -> Res
     let ended = session.ask(AccessRequest::End { session: session.id });
     match outcome {
         Err(_) if session.interrupt.is_set() => Err(match ended {
-            Ok(_) => Failure::new(130, "interrupted; the command was terminated"),
-            Err(failure) => {
-                Failure::new(130, format!("interrupted; the command may still run: {}", failure.error))
-            }
+            Ok(_) => Failure::new(exit::INTERRUPTED, "interrupted; the command was terminated"),
+            Err(failure) => Failure::new(
+                exit::INTERRUPTED,
+                format!("interrupted; the command may still run: {}", failure.error),
+            ),
         }),
         Err(failure) => Err(session.input_failure.get().cloned().unwrap_or(failure)),
         status => status,
@@ -132,7 +140,7 @@ fn start_input(session: &Arc<Session>) -> Result<(), Failure> {
         }
     };
     let started = thread::Builder::new().spawn(read).and_then(|_| thread::Builder::new().spawn(send));
-    started.map(drop).map_err(|error| Failure::new(1, format!("cannot start a thread: {error}")))
+    started.map(drop).map_err(|error| Failure::new(exit::FAILURE, format!("cannot start a thread: {error}")))
 }
 
 impl Session {
@@ -141,11 +149,11 @@ impl Session {
     }
 
     fn check_interrupt(&self) -> Result<(), Failure> {
-        if self.interrupt.is_set() { Err(Failure::new(130, "interrupted")) } else { Ok(()) }
+        if self.interrupt.is_set() { Err(Failure::new(exit::INTERRUPTED, "interrupted")) } else { Ok(()) }
     }
 
     fn unknown_outcome(why: &str) -> Failure {
-        Failure::new(12, format!("the command's outcome is unknown: {why}"))
+        Failure::new(exit::UNREACHABLE, format!("the command's outcome is unknown: {why}"))
             .with_hint("it is not run again; check its effects in the guest")
     }
 
@@ -159,7 +167,7 @@ impl Session {
                     let why = format!("{} has failed over or moved, or the session expired", self.service);
                     return Err(Self::unknown_outcome(&why));
                 }
-                Err(failure) if failure.exit_code == 12 => {
+                Err(failure) if failure.exit_code == exit::UNREACHABLE => {
                     if started.elapsed() > SESSION_LEASE || !self.client.is_listening() {
                         return Err(Self::unknown_outcome(&failure.error));
                     }
@@ -198,7 +206,7 @@ impl Session {
                 // The command must not take truncated input for complete.
                 Ok(Err(error)) => {
                     let what = format!("cannot read standard input, so the command was terminated: {error}");
-                    return Err(self.input_failure.get_or_init(|| Failure::new(1, what)).clone());
+                    return Err(self.input_failure.get_or_init(|| Failure::new(exit::FAILURE, what)).clone());
                 }
                 Err(_) if sent.elapsed() >= RENEWAL_INTERVAL => (Data::default(), false),
                 Err(RecvTimeoutError::Timeout) => continue,

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use serde_json::Value;
 use sustain_node::admin::{GatherCall, GatherProgress};
+use sustain_node::internal::exit;
 use sustain_node::operations::{self, Failure};
 use sustain_store::Progress;
 
@@ -49,11 +50,10 @@ pub(crate) struct GatherArgs {
 
 pub(crate) fn run(args: GatherArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let to = std::path::absolute(&args.to)
-        .map_err(|error| Failure::new(2, format!("{}: {error}", args.to.display())))?;
+        .map_err(|error| Failure::new(exit::USAGE, format!("{}: {error}", args.to.display())))?;
     if args.events && !output.is_json() {
-        return Err(
-            Failure::new(2, "--events requires --json").with_hint("on a terminal, a bar shows the progress")
-        );
+        return Err(Failure::new(exit::USAGE, "--events requires --json")
+            .with_hint("on a terminal, a bar shows the progress"));
     }
     let target = selection.target(false)?;
     let bar =
@@ -119,7 +119,7 @@ fn gather_on_daemon(client: &Client, query: &str, call: GatherCall, bar: &Bar) -
                 } else {
                     "nothing was written"
                 };
-                return Err(Failure::new(130, format!("interrupted; {outcome}"))
+                return Err(Failure::new(exit::INTERRUPTED, format!("interrupted; {outcome}"))
                     .with_hint("data fetched from other nodes is kept: run the command again to resume"));
             }
             if let Some(GatherProgress { doing: phase, bytes, bytes_total }) = progress {

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::{ArgGroup, Args};
 use serde_json::json;
 use sustain_node::config::ServiceType;
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_node::{ClusterPlan, NewNode, PlanError, PlannedNode};
 use sustain_proto::Details;
@@ -110,7 +111,7 @@ pub(crate) fn run(args: InitArgs, output: &Output) -> Result<u8, Failure> {
 fn install(args: InitArgs, output: &Output) -> Result<u8, Failure> {
     let parse = |text: &String| {
         Address::parse(text, Some(args.port))
-            .map_err(|error| Failure::new(2, format!("--address {}: {error}", escaped(text))))
+            .map_err(|error| Failure::new(exit::USAGE, format!("--address {}: {error}", escaped(text))))
     };
     let given = args.addresses.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
     let addresses = Addresses::new(&given, args.listen, args.port, output)?;
@@ -121,9 +122,9 @@ fn install(args: InitArgs, output: &Output) -> Result<u8, Failure> {
         domain: args.domain,
         priority: PRIORITY,
     };
-    details.check().map_err(|error| Failure::new(2, error.to_string()))?;
+    details.check().map_err(|error| Failure::new(exit::USAGE, error.to_string()))?;
     installation.check_new_node(&addresses)?;
-    let failed = |error| Failure::new(1, error_chain(&error));
+    let failed = |error| Failure::new(exit::FAILURE, error_chain(&error));
     let mut node = NewNode::prepare(installation.directory()).map_err(failed)?;
     node.options.clone_from(&addresses.options);
     node.create_cluster(&args.cluster, details.clone(), addresses.listen(details.address, &[]))
@@ -190,7 +191,7 @@ fn warn(args: &InitArgs, nodes: u16, output: &Output) {
 fn planned_ips(given: &[String], nodes: u16) -> Result<Vec<IpAddr>, Failure> {
     let parse = |text: &String| {
         text.parse().map_err(|_| {
-            Failure::new(2, format!("--address {} is not an IP address", escaped(text))).with_hint(
+            Failure::new(exit::USAGE, format!("--address {} is not an IP address", escaped(text))).with_hint(
                 "with --dir, give IP addresses; `address` in the written files may then be changed to a name",
             )
         })
@@ -199,11 +200,11 @@ fn planned_ips(given: &[String], nodes: u16) -> Result<Vec<IpAddr>, Failure> {
     if !addresses.is_empty() && addresses.len() != usize::from(nodes) {
         let given = counted(addresses.len() as u64, "address", "addresses");
         let nodes = counted(nodes.into(), "node", "nodes");
-        return Err(Failure::new(2, format!("{given} for {nodes}"))
+        return Err(Failure::new(exit::USAGE, format!("{given} for {nodes}"))
             .with_hint("give --address once per node, in order"));
     }
     match addresses.iter().find(|address| address.is_unspecified()) {
-        Some(address) => Err(Failure::new(2, format!("other nodes cannot connect to {address}"))
+        Some(address) => Err(Failure::new(exit::USAGE, format!("other nodes cannot connect to {address}"))
             .with_hint("give the address at which the other machines reach each node")),
         None => Ok(addresses),
     }
@@ -217,7 +218,7 @@ fn plan(args: &InitArgs, ips: &[IpAddr], nodes: usize) -> Result<ClusterPlan, Fa
         let port = u16::try_from(before).ok().and_then(|before| port.checked_add(before));
         let port = port.ok_or_else(|| {
             let what = format!("not enough ports for all nodes at {}", address(number));
-            Failure::new(2, what).with_hint("use a lower --port and --service-port")
+            Failure::new(exit::USAGE, what).with_hint("use a lower --port and --service-port")
         })?;
         Ok(SocketAddr::new(address(number), port))
     };
@@ -233,7 +234,7 @@ fn plan(args: &InitArgs, ips: &[IpAddr], nodes: usize) -> Result<ClusterPlan, Fa
 }
 
 fn failure(error: &PlanError) -> Failure {
-    let failure = Failure::new(1, error_chain(error));
+    let failure = Failure::new(exit::FAILURE, error_chain(error));
     match error {
         PlanError::Exists { .. } => failure.with_hint("choose another --dir, or move the old cluster away"),
         _ => failure,

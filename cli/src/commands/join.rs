@@ -8,6 +8,7 @@ use serde::Serialize;
 use serde_json::json;
 use sustain_gossip::JoinError;
 use sustain_node::config::{self, Config, NodeConfig, ServiceSettings, add_service_with, save};
+use sustain_node::internal::exit;
 use sustain_node::internal::lines_without_flag;
 use sustain_node::operations::Failure;
 use sustain_node::{Adoptable, JoinedError, NewNode, adopt};
@@ -112,7 +113,7 @@ fn own_details(args: &JoinArgs, token: &Token, output: &Output) -> Result<(Addre
     let is_remote = !token.addresses.iter().any(|address| sustain_gossip::is_local(address.ip()));
     if let Some(own) = args.listen.or(addresses.first).filter(|own| is_remote && own.ip().is_loopback()) {
         return Err(Failure::new(
-            2,
+            exit::USAGE,
             format!("a node at {own} cannot reach the cluster, which is on other machines"),
         )
         .with_hint("omit --address and --listen; the token is still valid"));
@@ -121,7 +122,7 @@ fn own_details(args: &JoinArgs, token: &Token, output: &Output) -> Result<(Addre
     let (name, domain) = (args.name.clone().map_or_else(machine_name, Ok)?, args.domain.clone());
     let address = addresses.first.unwrap_or_else(|| (Ipv4Addr::LOCALHOST, port).into());
     let mut details = Details { name, address, domain, priority: args.priority };
-    details.check().map_err(|error| Failure::new(2, error.to_string()))?;
+    details.check().map_err(|error| Failure::new(exit::USAGE, error.to_string()))?;
     if addresses.first.is_none() {
         details.address.set_ip(Ipv4Addr::UNSPECIFIED.into());
     }
@@ -154,7 +155,7 @@ struct ServiceReport {
 
 pub(crate) fn run(args: JoinArgs, output: &Output) -> Result<u8, Failure> {
     let token: Token = args.token.parse().map_err(|error| {
-        Failure::new(2, error_chain(&error))
+        Failure::new(exit::USAGE, error_chain(&error))
             .with_hint("copy the complete token that `snapctl invite` printed")
     })?;
     let (addresses, details) = own_details(&args, &token, output)?;
@@ -208,7 +209,7 @@ pub(crate) fn run(args: JoinArgs, output: &Output) -> Result<u8, Failure> {
 
 /// Checks which of the cluster's services can run here. With `add`, adds those to the configuration.
 fn adopt_services(services: &[Offered], path: &Path, add: bool) -> Result<Vec<ServiceReport>, Failure> {
-    let config = config::load(path).map_err(|error| Failure::new(1, error_chain(&error)))?;
+    let config = config::load(path).map_err(|error| Failure::new(exit::FAILURE, error_chain(&error)))?;
     services.iter().map(|offered| adopt_service(offered, path, &config, add)).collect()
 }
 
@@ -218,9 +219,9 @@ fn adopt_service(
     config: &Config,
     add: bool,
 ) -> Result<ServiceReport, Failure> {
-    let own = config
-        .own()
-        .ok_or_else(|| Failure::new(1, format!("{} does not list its own node", path.display())))?;
+    let own = config.own().ok_or_else(|| {
+        Failure::new(exit::FAILURE, format!("{} does not list its own node", path.display()))
+    })?;
     // The node's address may be its router's.
     let own = NodeConfig { address: config.listen.unwrap_or(own.address), ..own.clone() };
     let Adoptable { service, problems } = adopt(offered, &own);
@@ -243,7 +244,7 @@ fn adopt_service(
     // This can fail, for example if another service on this node uses the port.
     match add_service_with(&text, path, &service, &service.options) {
         Ok(text) => {
-            save(path, &text).map_err(|error| Failure::new(1, error_chain(&error)))?;
+            save(path, &text).map_err(|error| Failure::new(exit::FAILURE, error_chain(&error)))?;
             (report.added, report.warning) = (true, address_warning(&service));
         }
         Err(error) => report.problems.push(error_chain(&error)),
@@ -271,7 +272,7 @@ fn describe_services(services: &[ServiceReport], holder: bool) -> String {
 }
 
 fn local_failure(error: &JoinedError) -> Failure {
-    let failure = Failure::new(1, error_chain(error));
+    let failure = Failure::new(exit::FAILURE, error_chain(error));
     match error {
         JoinedError::Exists { .. } => {
             failure.with_hint("the directory already contains a node; choose another --dir")
@@ -285,20 +286,20 @@ const NEW_TOKEN_HINT: &str = "create another token with `snapctl invite` on any 
 fn failure(error: &JoinError) -> Failure {
     let text = error_chain(error);
     match error {
-        JoinError::Unreachable { .. } => Failure::new(12, text).with_hint(
+        JoinError::Unreachable { .. } => Failure::new(exit::UNREACHABLE, text).with_hint(
             "check that the inviter is running, and that it or another member is reachable over UDP; the token \
              remains valid until it is used or expires",
         ),
-        JoinError::OtherNode { .. } => Failure::new(1, text).with_hint(
+        JoinError::OtherNode { .. } => Failure::new(exit::FAILURE, text).with_hint(
             "the inviter may have moved, or the address belongs to another cluster; request a new token",
         ),
         JoinError::Refused(JoinRefusal::NameTaken { .. }) => {
-            Failure::new(2, text).with_hint("choose another name with --name; the token is still valid")
+            Failure::new(exit::USAGE, text).with_hint("choose another name with --name; the token is still valid")
         }
-        JoinError::Refused(JoinRefusal::Removed) => Failure::new(15, text).with_hint(format!(
+        JoinError::Refused(JoinRefusal::Removed) => Failure::new(exit::REMOVED, text).with_hint(format!(
             "join with a new key and a new token: move {STATE} away, or use another --dir"
         )),
-        JoinError::Refused(JoinRefusal::Other { .. }) | JoinError::Here { .. } => Failure::new(1, text),
-        _ => Failure::new(1, text).with_hint(NEW_TOKEN_HINT),
+        JoinError::Refused(JoinRefusal::Other { .. }) | JoinError::Here { .. } => Failure::new(exit::FAILURE, text),
+        _ => Failure::new(exit::FAILURE, text).with_hint(NEW_TOKEN_HINT),
     }
 }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use clap::Args;
 use serde_json::Value;
 use sustain_node::admin::NodeStatus;
+use sustain_node::internal::exit;
 use sustain_node::log;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
@@ -74,7 +75,7 @@ fn report_unreadable(service: &ServiceName, value: &Value, output: &Output) -> u
     let why = "cannot be read completely: files are missing or damaged";
     if bad > 0 && bad == all {
         let what = counted(bad as u64, "snapshot", "snapshots");
-        let failure = Failure::new(13, format!("{what} of {service} {why}"));
+        let failure = Failure::new(exit::CORRUPT, format!("{what} of {service} {why}"));
         output.report(&failure.with_hint("`snapctl verify` names every damaged file"));
         return 13;
     }

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use serde::Serialize;
 use sustain_node::admin::{MoveCall, Moving};
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 use sustain_proto::wire::PowerState;
@@ -81,7 +82,9 @@ fn wait_until_running(client: &Client, moving: &Moving, timeout: Duration) -> Re
         }
         if started.elapsed() >= timeout {
             let message = format!("{} is not running {} yet", moving.to, moving.service);
-            return Err(Failure::new(3, message).with_hint("`snapctl status` shows the current primary"));
+            return Err(
+                Failure::new(exit::PARTIAL, message).with_hint("`snapctl status` shows the current primary")
+            );
         }
         std::thread::sleep(POLL_INTERVAL);
     }

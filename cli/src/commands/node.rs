@@ -7,6 +7,7 @@ use std::sync::Arc;
 use clap::Args;
 use sd_notify::NotifyState;
 use sustain_node::config::{self, NodeSettings};
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_node::{Daemon, DaemonError};
 use sustain_store::error_chain;
@@ -41,7 +42,7 @@ pub(crate) fn run(args: NodeArgs, selection: &Selection, _output: &Output) -> Re
     switch_to_daemon_user(&config)?;
     if let Some(cores) = config.share.cores {
         cores::restrict_to(cores).map_err(|error| {
-            Failure::new(1, format!("cannot restrict the process to {cores} cores: {error}"))
+            Failure::new(exit::FAILURE, format!("cannot restrict the process to {cores} cores: {error}"))
         })?;
     }
     allocator::economise();
@@ -63,7 +64,7 @@ pub(crate) fn run(args: NodeArgs, selection: &Selection, _output: &Output) -> Re
             biased;
             by = daemon.removed() => removed_by = Some(by),
             result = signal() => {
-                result.map_err(|error| Failure::new(1, format!("cannot watch for signals: {error}")))?;
+                result.map_err(|error| Failure::new(exit::FAILURE, format!("cannot watch for signals: {error}")))?;
                 is_signalled = true;
             }
             () = stdin_closed(), if args.stop_with_stdin => {}
@@ -89,7 +90,7 @@ pub(crate) fn run(args: NodeArgs, selection: &Selection, _output: &Output) -> Re
                 daemon.hand_over().await;
                 daemon.stop().await;
             } => Ok(0),
-            _ = second_signal => Err(Failure::new(130, "stopped immediately; QEMU exits with this process")),
+            _ = second_signal => Err(Failure::new(exit::INTERRUPTED, "stopped immediately; QEMU exits with this process")),
         }
     })
 }
@@ -113,8 +114,8 @@ struct Hangups {
 impl Hangups {
     fn watch(path: PathBuf, config: NodeSettings) -> Result<Self, Failure> {
         let signals = unix::signal(SignalKind::hangup());
-        let signals =
-            signals.map_err(|error| Failure::new(1, format!("cannot watch for signals: {error}")))?;
+        let signals = signals
+            .map_err(|error| Failure::new(exit::FAILURE, format!("cannot watch for signals: {error}")))?;
         Ok(Self { signals, on_terminal: std::io::stderr().is_terminal(), path, config })
     }
 
@@ -159,7 +160,7 @@ fn failure(error: &DaemonError) -> Failure {
     let failure = Failure::new(error.exit_code(), error_chain(error));
     match error {
         DaemonError::Cluster(_) if failure.exit_code == REMOVED => removed(failure.error),
-        DaemonError::Cluster(_) if failure.exit_code == 13 => failure
+        DaemonError::Cluster(_) if failure.exit_code == exit::CORRUPT => failure
             .with_hint("move that file away: it is rebuilt from the configuration and from other nodes"),
         DaemonError::Bind { source, .. } => failure.with_hint(match source.kind() {
             std::io::ErrorKind::InvalidInput => {

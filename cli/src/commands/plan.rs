@@ -3,6 +3,7 @@
 use clap::Args;
 use serde::Serialize;
 use sustain_gossip::{Answer, Lines, Question, Study};
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 
 use crate::output::Output;
@@ -94,7 +95,10 @@ fn round_trip(text: &str) -> Result<u32, String> {
 
 pub(crate) fn run(args: &PlanArgs, output: &Output) -> Result<u8, Failure> {
     if args.tolerate >= args.nodes {
-        return Err(Failure::new(2, "--tolerate must be less than --nodes: at least one node must remain"));
+        return Err(Failure::new(
+            exit::USAGE,
+            "--tolerate must be less than --nodes: at least one node must remain",
+        ));
     }
     let question = Question {
         nodes: args.nodes as usize,

@@ -17,6 +17,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use sustain_node::admin::PushCall;
 use sustain_node::config::Config;
+use sustain_node::internal::exit;
 use sustain_node::limits::CHANGED_LIST_BYTES_MAX;
 use sustain_node::operations::{self, Failure, PushFiles, RegionFile, is_process_relative};
 use sustain_proto::human::counted;
@@ -91,18 +92,21 @@ fn with_lists(mut regions: Vec<RegionFile>, lists: Vec<RegionFile>) -> Result<Ve
         // The second reader would find the pipe empty, and an empty list means that nothing changed.
         let pipe = path.metadata().ok().filter(|found| found.file_type().is_fifo());
         if pipe.is_some_and(|pipe| !pipes.insert((pipe.dev(), pipe.ino()))) {
-            return Err(Failure::new(2, format!("--changed names the pipe {} twice", path.display()))
-                .with_hint("a pipe can be read only once: give each region its own list"));
+            return Err(Failure::new(
+                exit::USAGE,
+                format!("--changed names the pipe {} twice", path.display()),
+            )
+            .with_hint("a pipe can be read only once: give each region its own list"));
         }
         let Some(region) = regions.iter_mut().find(|region| region.name == name) else {
             return Err(Failure::new(
-                2,
+                exit::USAGE,
                 format!("--changed names {name}, which is not a region of this push"),
             )
             .with_hint(format!("give its file too: --region {name}=FILE")));
         };
         if region.changed.replace(path).is_some() {
-            return Err(Failure::new(2, format!("--changed names {name} twice")));
+            return Err(Failure::new(exit::USAGE, format!("--changed names {name} twice")));
         }
     }
     Ok(regions)
@@ -113,8 +117,11 @@ pub(crate) fn run(args: PushArgs, selection: &Selection, output: &Output) -> Res
     let regions = with_lists(regions, changed)?;
     let value = match selection.target(true)? {
         Target::Store(_) if wait.is_some() => {
-            return Err(Failure::new(2, "--wait requires a node: a standalone store does not replicate")
-                .with_hint("omit --store or --wait"));
+            return Err(Failure::new(
+                exit::USAGE,
+                "--wait requires a node: a standalone store does not replicate",
+            )
+            .with_hint("omit --store or --wait"));
         }
         Target::Store(store) => {
             let bar = Bar::new("push", output.is_json());
@@ -151,14 +158,14 @@ pub(crate) fn run(args: PushArgs, selection: &Selection, output: &Output) -> Res
 }
 
 fn pushed(value: &Value) -> Result<Pushed, Failure> {
-    let no_answer = |_| Failure::new(1, "the node did not report which snapshot it stored");
+    let no_answer = |_| Failure::new(exit::FAILURE, "the node did not report which snapshot it stored");
     Pushed::deserialize(value).map_err(no_answer)
 }
 
 fn for_daemon(region: &RegionFile, paths: &mut DaemonPaths) -> Result<RegionFile, Failure> {
     let RegionFile { name, path, changed } = region;
     let unreadable = |path: &Path, error| {
-        Failure::new(1, format!("cannot read {} for region {name}: {error}", path.display()))
+        Failure::new(exit::FAILURE, format!("cannot read {} for region {name}: {error}", path.display()))
             .with_hint("regions and lists are given as NAME=FILE, such as --region ram=memory.img")
     };
     let path = paths.file(path).map_err(|error| unreadable(path, error))?;
@@ -197,8 +204,9 @@ struct DaemonPaths {
 impl DaemonPaths {
     fn new(config: &Config) -> Result<Self, Failure> {
         let handoff = is_root_at_installed_node(config).then(Handoff::new).transpose();
-        let unusable =
-            |error| Failure::new(1, format!("cannot create a directory for the daemon's copies: {error}"));
+        let unusable = |error| {
+            Failure::new(exit::FAILURE, format!("cannot create a directory for the daemon's copies: {error}"))
+        };
         Ok(Self { shared: Vec::new(), handoff: handoff.map_err(unusable)? })
     }
 

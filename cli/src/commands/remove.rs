@@ -5,6 +5,7 @@ use std::io::{BufRead, IsTerminal};
 use clap::Args;
 use serde_json::Value;
 use sustain_node::admin::RemoveCall;
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 
 use crate::exit_codes::EXIT_CODES;
@@ -54,15 +55,14 @@ pub(crate) fn run(args: RemoveArgs, selection: &Selection, output: &Output) -> R
 
 fn confirm(question: &str, output: &Output) -> Result<(), Failure> {
     if !std::io::stdin().is_terminal() {
-        return Err(
-            Failure::new(2, "cannot ask for confirmation without a terminal").with_hint("use `--yes`")
-        );
+        return Err(Failure::new(exit::USAGE, "cannot ask for confirmation without a terminal")
+            .with_hint("use `--yes`"));
     }
     output.message(&format!("{question} [y/N]"));
     let mut answer = String::new();
     let read = std::io::stdin().lock().read_line(&mut answer);
     match (read, answer.trim()) {
         (Ok(_), "y" | "Y" | "yes") => Ok(()),
-        _ => Err(Failure::new(130, "nothing was removed")),
+        _ => Err(Failure::new(exit::INTERRUPTED, "nothing was removed")),
     }
 }

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use sustain_node::admin::{NodeHealth, NodeStatus, ResolveCall, Resolved};
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 
@@ -50,7 +51,7 @@ pub(crate) fn run(args: ResolveArgs, selection: &Selection, output: &Output) -> 
         if started.elapsed() >= args.timeout {
             let message =
                 format!("the branch is chosen, but {} is not running from it yet", resolved.service);
-            return Err(Failure::new(3, message).with_hint("`snapctl status` shows the progress"));
+            return Err(Failure::new(exit::PARTIAL, message).with_hint("`snapctl status` shows the progress"));
         }
         std::thread::sleep(POLL_INTERVAL);
     }

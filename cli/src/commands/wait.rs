@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use serde::Deserialize;
 use sustain_gossip::SnapshotLevel;
 use sustain_node::admin::NodeStatus;
+use sustain_node::internal::exit;
 use sustain_node::limits::FILES_TOLERANCE;
 use sustain_node::operations::Failure;
 use sustain_proto::human::counted;
@@ -67,7 +68,7 @@ pub(super) fn check_possible(client: &Client, Losses(wanted): Losses) -> Result<
         "nothing was pushed: in a cluster of {nodes} no snapshot survives {losses} besides this node's"
     );
     let most = others.saturating_sub(1);
-    Err(Failure::new(2, message).with_hint(match others {
+    Err(Failure::new(exit::USAGE, message).with_hint(match others {
         0 => "add another machine with `snapctl invite`".to_owned(),
         _ => format!("the highest possible value is --wait {most}"),
     }))
@@ -105,7 +106,7 @@ pub(super) fn wait_until_durable(
                 timeout.as_secs(),
                 text::losses(wanted)
             );
-            return Err(Failure::new(3, message).with_hint(
+            return Err(Failure::new(exit::PARTIAL, message).with_hint(
                 "replication continues; `snapctl status` shows which nodes are unreachable or refuse data",
             ));
         }

@@ -11,6 +11,7 @@ use sustain_node::admin::NodeStatus;
 use sustain_node::clock::wall_ms;
 use sustain_node::config::{Config, DurabilityMode, ServiceConfig, add_service_in_mode};
 use sustain_node::events::NodeEvent;
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_node::{ClusterPlan, PlannedNode};
 use sustain_proto::NodeId;
@@ -67,7 +68,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn failed(action: &str, error: &dyn std::fmt::Display) -> Failure {
-    Failure::new(1, format!("cannot {action}: {error}"))
+    Failure::new(exit::FAILURE, format!("cannot {action}: {error}"))
 }
 
 /// Finds one address per node in an unused /24 of 127/8.
@@ -89,7 +90,7 @@ fn free_addresses(nodes: usize) -> Result<Vec<IpAddr>, Failure> {
         }
     }
     Err(Failure::new(
-        1,
+        exit::FAILURE,
         format!("cannot find free loopback addresses (UDP {NODE_PORT}, TCP {SERVICE_PORT} and {HTTP_PORT})"),
     ))
 }
@@ -124,7 +125,8 @@ impl DemoCluster {
         settings.source.prepare(directory.path())?;
         let services = vec![planned_service(&settings.guest, at(SERVICE_PORT).collect())];
         let plan = ClusterPlan { cluster: "demo".to_owned(), addresses: at(NODE_PORT).collect(), services };
-        let written = plan.write(directory.path()).map_err(|error| Failure::new(1, error_chain(&error)))?;
+        let written =
+            plan.write(directory.path()).map_err(|error| Failure::new(exit::FAILURE, error_chain(&error)))?;
         for (planned, http) in written.iter().zip(at(HTTP_PORT)) {
             complete(&planned.config, http, settings.durability, |service| {
                 settings.source.configure(service, directory.path())
@@ -165,7 +167,10 @@ impl DemoCluster {
             };
             let node = &mut self.nodes[number];
             if let Some(Ok(Some(status))) = node.process.as_mut().map(Child::try_wait) {
-                return Err(Failure::new(1, format!("{} exited at startup: {status}", node.name)));
+                return Err(Failure::new(
+                    exit::FAILURE,
+                    format!("{} exited at startup: {status}", node.name),
+                ));
             }
             if Instant::now() > deadline {
                 return Err(failure);
@@ -191,7 +196,8 @@ impl DemoCluster {
     /// Kills a node and its QEMU with SIGKILL, simulating a power failure.
     pub(crate) async fn kill(&mut self, number: usize, vm_pid: Option<u32>) -> Result<Killed, Failure> {
         let node = &mut self.nodes[number];
-        let mut process = node.process.take().ok_or_else(|| Failure::new(1, "the primary is not running"))?;
+        let mut process =
+            node.process.take().ok_or_else(|| Failure::new(exit::FAILURE, "the primary is not running"))?;
         let time_ms = wall_ms();
         process.start_kill().map_err(|error| failed("kill the primary", &error))?;
         let qemu = vm_pid.and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?));
@@ -203,7 +209,7 @@ impl DemoCluster {
         let deadline = Instant::now() + EXIT_TIMEOUT;
         while vm_pid.is_some_and(is_running) {
             if Instant::now() > deadline {
-                return Err(Failure::new(1, "the killed QEMU process is still running"));
+                return Err(Failure::new(exit::FAILURE, "the killed QEMU process is still running"));
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -219,7 +225,7 @@ impl DemoCluster {
 
     /// Appends the last lines of each node's log to a failure.
     pub(crate) fn attach_logs(&self, mut failure: Failure) -> Failure {
-        if failure.exit_code == 130 {
+        if failure.exit_code == exit::INTERRUPTED {
             return failure;
         }
         for node in &self.nodes {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use clap::Args;
 use parking_lot::Mutex;
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 
 use super::workload::Response;
@@ -32,7 +33,7 @@ pub(crate) struct CounterArgs {
 }
 
 pub(crate) fn run(args: &CounterArgs) -> Result<u8, Failure> {
-    serve(args).map_err(|error| Failure::new(1, format!("the demo's service failed: {error}")))
+    serve(args).map_err(|error| Failure::new(exit::FAILURE, format!("the demo's service failed: {error}")))
 }
 
 fn serve(args: &CounterArgs) -> io::Result<u8> {

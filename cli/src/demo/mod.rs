@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 use sustain_node::clock::wall_ms;
 use sustain_node::config::DurabilityMode;
 use sustain_node::events::{Happening, NodeEvent};
+use sustain_node::internal::exit;
 use sustain_node::logic::Role;
 use sustain_node::operations::Failure;
 
@@ -69,7 +70,7 @@ pub(crate) fn run(settings: &Settings, output: &Output) -> Result<u8, Failure> {
         let mut cluster = DemoCluster::start(settings).await?;
         let result = tokio::select! {
             result = run_scenario(settings, output, &mut cluster) => result,
-            _ = signal() => Err(Failure::new(130, "interrupted; nothing is left behind")),
+            _ = signal() => Err(Failure::new(exit::INTERRUPTED, "interrupted; nothing is left behind")),
         };
         let result = result.map_err(|failure| cluster.attach_logs(failure));
         let directory = cluster.stop(settings.keep).await;
@@ -162,8 +163,9 @@ async fn open_connection(
     }
     let node = &cluster.nodes[entry];
     let connection = Connection::open(node.service).await;
-    let connection = connection
-        .map_err(|error| Failure::new(1, format!("cannot connect through {}: {error}", node.name)))?;
+    let connection = connection.map_err(|error| {
+        Failure::new(exit::FAILURE, format!("cannot connect through {}: {error}", node.name))
+    })?;
     let description =
         format!("connection {} through {} has had a response and stays open", connection.local, node.name);
     timeline.note_of_client("connection-open", &description)?;
@@ -206,7 +208,7 @@ async fn wait_for_primary(
         primary.is_some()
     })
     .await?;
-    primary.ok_or_else(|| Failure::new(1, format!("timed out waiting for {what}")))
+    primary.ok_or_else(|| Failure::new(exit::FAILURE, format!("timed out waiting for {what}")))
 }
 
 /// Reports the nodes' events in time order until `holds` returns true.
@@ -225,7 +227,7 @@ async fn wait_until(
         }
         if Instant::now() > deadline {
             return Err(Failure::new(
-                1,
+                exit::FAILURE,
                 format!("timed out waiting for {what} after {} s", timeout.as_secs()),
             ));
         }
@@ -266,7 +268,7 @@ async fn rejoin(cluster: &mut DemoCluster, timeline: &mut Timeline, node: usize)
             }
         }
         if Instant::now() > deadline {
-            return Err(Failure::new(1, "the killed node did not return as a standby in time"));
+            return Err(Failure::new(exit::FAILURE, "the killed node did not return as a standby in time"));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

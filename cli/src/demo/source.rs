@@ -6,6 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use sustain_node::config::{CommandConfig, DriverKind, ServiceConfig};
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_vmdriver::KERNEL_ARGS_DEFAULT;
 
@@ -73,7 +74,9 @@ impl Source {
             }
             Self::Process { .. } => write_programs(directory),
         };
-        prepare().map_err(|error| Failure::new(1, format!("cannot prepare the demo's service: {error}")))
+        prepare().map_err(|error| {
+            Failure::new(exit::FAILURE, format!("cannot prepare the demo's service: {error}"))
+        })
     }
 
     /// Makes `service` run from the files that were prepared in `directory`.

@@ -4,6 +4,7 @@
 use serde::Serialize;
 use sustain_node::config::DurabilityMode;
 use sustain_node::events::{Happening, NodeEvent};
+use sustain_node::internal::exit;
 use sustain_node::logic::Role;
 use sustain_node::operations::Failure;
 
@@ -76,7 +77,7 @@ pub(crate) struct Verdict {
 }
 
 fn missing(what: &str) -> Failure {
-    Failure::new(1, format!("the demo did not observe {what}"))
+    Failure::new(exit::FAILURE, format!("the demo did not observe {what}"))
 }
 
 /// Requests that the restored guest may count without the client receiving a response: one in the guest's socket

@@ -3,6 +3,7 @@
 use std::net::{Ipv6Addr, SocketAddr};
 
 use sustain_node::config::NodeOptions;
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::address::Address;
 use sustain_proto::limits::{NODE_ADDRESSES_MAX, NODE_HOST_NAMES_MAX};
@@ -54,7 +55,7 @@ impl Addresses {
                 "too many addresses: a node has at most {NODE_ADDRESSES_MAX}, of which {NODE_HOST_NAMES_MAX} may be \
                  host names; a name in the first place counts twice"
             );
-            return Err(Failure::new(2, what)
+            return Err(Failure::new(exit::USAGE, what)
                 .with_hint("the node announces the addresses of its interfaces by itself"));
         }
         let port = listen.map(|it| it.port()).or(given.first().map(Address::port)).unwrap_or(default_port);
@@ -77,7 +78,7 @@ impl Addresses {
         let is_free = |address: &SocketAddr| sustain_gossip::bind(*address).is_ok();
         let listen = self.listen.or(self.first.filter(is_free)).unwrap_or(all);
         sustain_gossip::bind(listen).map(drop).map_err(|error| {
-            Failure::new(1, format!("cannot listen on UDP {listen}: {error}"))
+            Failure::new(exit::FAILURE, format!("cannot listen on UDP {listen}: {error}"))
                 .with_hint("give an address of this machine and a free port with --listen")
         })
     }

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use toml::{Table, Value};
 
@@ -24,7 +25,9 @@ const HEADER: &str = "# Configuration of this sustain node. /usr/share/doc/susta
 
 /// Converts a configuration that was written for [`STATE`] to one for [`CONFIG`].
 pub(super) fn installed_config(text: &str, options: &NodeOptions) -> Result<String, Failure> {
-    let invalid = |error: &dyn std::fmt::Display| Failure::new(1, format!("invalid configuration: {error}"));
+    let invalid = |error: &dyn std::fmt::Display| {
+        Failure::new(exit::FAILURE, format!("invalid configuration: {error}"))
+    };
     let mut table: Table = text.parse().map_err(|error| invalid(&error))?;
     make_absolute(&mut table);
     let services = table.get_mut("services").and_then(Value::as_array_mut);

@@ -19,6 +19,7 @@ use std::process::Command;
 
 use serde::Serialize;
 use sustain_node::config::{self, Config};
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_store::error_chain;
 
@@ -48,17 +49,23 @@ impl Installation {
     pub(crate) fn begin(options: &NodeOptions) -> Result<Self, Failure> {
         check_host(rustix::process::geteuid().is_root(), sd_notify::booted().unwrap_or(false))?;
         if Path::new(CONFIG).symlink_metadata().is_ok() {
-            return Err(Failure::new(1, format!("this machine is a node already: {CONFIG} exists"))
-                .with_hint(format!(
-                    "`sudo systemctl enable --now sustain` starts it; to replace it, stop it and move \
+            return Err(Failure::new(
+                exit::FAILURE,
+                format!("this machine is a node already: {CONFIG} exists"),
+            )
+            .with_hint(format!(
+                "`sudo systemctl enable --now sustain` starts it; to replace it, stop it and move \
                      /etc/sustain and {STATE} away"
-                )));
+            )));
         }
         systemd::check()?;
         if let Some(address) = options.http() {
             TcpListener::bind(address).map_err(|error| {
-                Failure::new(1, format!("cannot listen on {address} for the status page: {error}"))
-                    .with_hint("choose another address with --http, or pass --http off")
+                Failure::new(
+                    exit::FAILURE,
+                    format!("cannot listen on {address} for the status page: {error}"),
+                )
+                .with_hint("choose another address with --http, or pass --http off")
             })?;
         }
         Ok(Self { options: options.clone() })
@@ -72,7 +79,7 @@ impl Installation {
     /// Refuses a directory in which a node has run, and an address on which a new node could not listen.
     pub(crate) fn check_new_node(&self, addresses: &Addresses) -> Result<(), Failure> {
         if ["store", "config.toml"].iter().any(|name| self.directory().join(name).exists()) {
-            return Err(Failure::new(1, format!("{STATE} contains the data of an earlier node"))
+            return Err(Failure::new(exit::FAILURE, format!("{STATE} contains the data of an earlier node"))
                 .with_hint(format!("restore its configuration as {CONFIG}, or move the directory away")));
         }
         addresses.check()
@@ -90,7 +97,7 @@ impl Installation {
         let text = fs::read_to_string(&staged).map_err(failed("read", &staged))?;
         let text = layout::installed_config(&text, &self.options)?;
         let parsed = config::parse(&text, Path::new(CONFIG));
-        parsed.map_err(|error| Failure::new(1, error_chain(&error)))?;
+        parsed.map_err(|error| Failure::new(exit::FAILURE, error_chain(&error)))?;
         let owner = systemd::prepare()?;
         fs::set_permissions(directory, fs::Permissions::from_mode(0o700))
             .and_then(|()| give_tree(&directory.canonicalize()?, owner))
@@ -120,9 +127,11 @@ fn check_host(is_root: bool, has_systemd: bool) -> Result<(), Failure> {
     let by_hand = "pass --dir DIR to write the node's files there, and start it with `snapctl node`";
     match (is_root, has_systemd) {
         (true, true) => Ok(()),
-        (_, false) => Err(Failure::new(2, "installing a node requires systemd, which is not running here")
-            .with_hint(by_hand)),
-        (false, true) => Err(Failure::new(2, "installing a node requires root")
+        (_, false) => {
+            Err(Failure::new(exit::USAGE, "installing a node requires systemd, which is not running here")
+                .with_hint(by_hand))
+        }
+        (false, true) => Err(Failure::new(exit::USAGE, "installing a node requires root")
             .with_hint(format!("run the command with sudo, or {by_hand}"))),
     }
 }
@@ -148,7 +157,7 @@ pub(crate) fn switch_to_daemon_user(config: &Config) -> Result<(), Failure> {
         .args(std::env::args_os().skip(1))
         .env("HOME", STATE)
         .exec();
-    Err(Failure::new(1, format!("cannot run setpriv to become the user {USER}: {error}"))
+    Err(Failure::new(exit::FAILURE, format!("cannot run setpriv to become the user {USER}: {error}"))
         .with_hint("start the node with `systemctl start sustain`"))
 }
 
@@ -183,7 +192,7 @@ fn write_file(path: &Path, mut contents: impl io::Read, mode: u32) -> Result<(),
 }
 
 fn failed<'a>(action: &'a str, path: &'a Path) -> impl FnOnce(io::Error) -> Failure + 'a {
-    move |error| Failure::new(1, format!("cannot {action} {}: {error}", path.display()))
+    move |error| Failure::new(exit::FAILURE, format!("cannot {action} {}: {error}", path.display()))
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 use clap::{Args, ValueEnum};
 use sustain_node::config::Consent;
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 
 /// Default UDP port for cluster traffic.
@@ -96,7 +97,7 @@ pub(super) fn default_address() -> Result<IpAddr, Failure> {
         Some(socket.local_addr().ok()?.ip())
     };
     families.into_iter().find_map(source).ok_or_else(|| {
-        Failure::new(2, "cannot choose an address: this machine has no default route")
+        Failure::new(exit::USAGE, "cannot choose an address: this machine has no default route")
             .with_hint("give the address at which the other machines reach this one with --address HOST")
     })
 }
@@ -105,9 +106,8 @@ pub(super) fn default_address() -> Result<IpAddr, Failure> {
 pub(crate) fn machine_name() -> Result<String, Failure> {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     match name.trim() {
-        "" => {
-            Err(Failure::new(2, "this machine has no host name").with_hint("name the node with --name NAME"))
-        }
+        "" => Err(Failure::new(exit::USAGE, "this machine has no host name")
+            .with_hint("name the node with --name NAME")),
         name => Ok(name.to_owned()),
     }
 }

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 
 use super::layout::USER;
@@ -51,7 +52,8 @@ fn owner() -> Result<(u32, u32), Failure> {
 pub(super) fn user() -> Result<(u32, u32), Failure> {
     let number = |option| {
         let text = run("id", &[option, USER])?;
-        text.parse().map_err(|_| Failure::new(1, format!("the user {USER} has the invalid ID {text}")))
+        text.parse()
+            .map_err(|_| Failure::new(exit::FAILURE, format!("the user {USER} has the invalid ID {text}")))
     };
     Ok((number("-u")?, number("-g")?))
 }
@@ -62,8 +64,11 @@ pub(super) fn enable_and_start() -> Result<(), Failure> {
     started.map(drop).map_err(|failure| {
         let log = run("journalctl", &["--unit", UNIT, "--lines=8", "--output=cat", "--no-pager"]);
         let log = log.unwrap_or_default().replace('\n', "\n  ");
-        Failure::new(3, format!("the node is configured, but did not start: {}\n  {log}", failure.error))
-            .with_hint("fix the cause, and run `sudo systemctl enable --now sustain`")
+        Failure::new(
+            exit::PARTIAL,
+            format!("the node is configured, but did not start: {}\n  {log}", failure.error),
+        )
+        .with_hint("fix the cause, and run `sudo systemctl enable --now sustain`")
     })
 }
 
@@ -76,7 +81,7 @@ fn run(program: &str, arguments: &[&str]) -> Result<String, Failure> {
     }
     let reason = String::from_utf8_lossy(&output.stderr);
     let reason = reason.lines().next().unwrap_or_default();
-    Err(Failure::new(1, format!("`{program} {}` failed: {reason}", arguments.join(" "))))
+    Err(Failure::new(exit::FAILURE, format!("`{program} {}` failed: {reason}", arguments.join(" "))))
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ use std::os::fd::AsFd;
 
 use serde::Serialize;
 use serde_json::Value;
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::human::{escaped_json, escaped_lines};
 
@@ -21,7 +22,8 @@ use crate::exit_codes::BROKEN_PIPE;
 
 /// Converts a local result to JSON, so that it is printed like a daemon's response.
 pub(crate) fn to_value(value: &impl Serialize) -> Result<Value, Failure> {
-    serde_json::to_value(value).map_err(|error| Failure::new(1, format!("cannot encode JSON: {error}")))
+    serde_json::to_value(value)
+        .map_err(|error| Failure::new(exit::FAILURE, format!("cannot encode JSON: {error}")))
 }
 
 /// The only writer to the standard streams.
@@ -49,7 +51,7 @@ impl Output {
     ) -> Result<(), Failure> {
         let text = if self.json {
             serde_json::to_string(value)
-                .map_err(|error| Failure::new(1, format!("cannot print JSON: {error}")))?
+                .map_err(|error| Failure::new(exit::FAILURE, format!("cannot print JSON: {error}")))?
         } else {
             describe(value)
         };

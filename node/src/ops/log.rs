@@ -7,6 +7,7 @@ use sustain_proto::human::counted;
 use sustain_proto::{Forks, Held, Lineage, ServiceName, SnapshotId};
 use sustain_store::{BadPack, SnapshotInfo, Store};
 
+use crate::exit;
 use crate::ops::operations::{Failure, VERIFY_HINT, contents_hint};
 
 /// A snapshot in a list.
@@ -87,10 +88,13 @@ fn nothing(store: &Store, service: &ServiceName) -> Failure {
     match bad.find(|bad| bad.path.extension().is_some_and(is_manifest)) {
         Some(bad) => {
             let (path, reason) = (bad.path.display(), &bad.reason);
-            Failure::new(13, format!("no snapshot of {service} can be read: {path} is damaged: {reason}"))
-                .with_hint(VERIFY_HINT)
+            Failure::new(
+                exit::CORRUPT,
+                format!("no snapshot of {service} can be read: {path} is damaged: {reason}"),
+            )
+            .with_hint(VERIFY_HINT)
         }
-        None => Failure::new(10, format!("there is no snapshot of {service} here"))
+        None => Failure::new(exit::NOT_FOUND, format!("there is no snapshot of {service} here"))
             .with_hint(contents_hint(store, None)),
     }
 }

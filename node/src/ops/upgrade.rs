@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use sustain_proto::{NodeId, ServiceName, SnapshotId, StoreFormat, VersionedManifest};
 use sustain_store::{Fault, Progress, Store};
 
+use crate::exit;
 use crate::ops::operations::Failure;
 use crate::ops::upkeep;
 
@@ -89,10 +90,13 @@ pub(crate) fn number(format: StoreFormat) -> u16 {
 pub fn upgrade(store: &Store, call: &UpgradeCall, progress: &dyn Progress) -> Result<UpgradeOutput, Failure> {
     // The store of a storage-only node names no cluster key, so it can be opened on its own.
     if store.disk().stamp(&store.path().join("keeping")).is_ok() {
-        return Err(Failure::new(2, format!("the store at {} belongs to a cluster", store.path().display()))
-            .with_hint(
-                "upgrade the cluster: name a running node's configuration with --config instead of --store",
-            ));
+        return Err(Failure::new(
+            exit::USAGE,
+            format!("the store at {} belongs to a cluster", store.path().display()),
+        )
+        .with_hint(
+            "upgrade the cluster: name a running node's configuration with --config instead of --store",
+        ));
     }
     let before = store.format();
     if !call.dry_run {
@@ -104,7 +108,7 @@ pub fn upgrade(store: &Store, call: &UpgradeCall, progress: &dyn Progress) -> Re
             service.record(convert(store, &service.service, progress));
         }
         if progress.cancelled() {
-            return Err(Failure::new(130, "interrupted; nothing was lost")
+            return Err(Failure::new(exit::INTERRUPTED, "interrupted; nothing was lost")
                 .with_hint("`snapctl upgrade` continues from here"));
         }
         services.push(service);

@@ -8,6 +8,7 @@ use sustain_store::{
 };
 
 use crate::clock;
+use crate::exit;
 use crate::ops::operations::{self, Failure, VERIFY_HINT};
 
 /// The retention rules for older snapshots.
@@ -124,18 +125,19 @@ fn pace(is_followed: bool) -> Pace {
 
 pub(super) fn failed(store: &Store, service: &ServiceName, error: &RebaseError) -> Failure {
     match error {
-        RebaseError::Cancelled => {
-            Failure::new(130, "interrupted; nothing was lost, and the unfinished part is unchanged")
-        }
+        RebaseError::Cancelled => Failure::new(
+            exit::INTERRUPTED,
+            "interrupted; nothing was lost, and the unfinished part is unchanged",
+        ),
         RebaseError::Read(ReadError::NotFound { .. }) if !store.snapshots_known(service).is_empty() => {
             Failure::new(
-                13,
+                exit::CORRUPT,
                 format!("no snapshot of {service} can be read completely: files are missing or damaged"),
             )
             .with_hint(VERIFY_HINT)
         }
         RebaseError::Read(ReadError::NotFound { .. }) => {
-            Failure::new(10, format!("there is no snapshot of {service} here"))
+            Failure::new(exit::NOT_FOUND, format!("there is no snapshot of {service} here"))
                 .with_hint(operations::contents_hint(store, Some(service.as_str())))
         }
         error => Failure::of(error, error.kind()),
@@ -219,7 +221,9 @@ pub fn pin(store: &Store, call: &PinCall) -> Result<NamedPin, Failure> {
     let snapshot = operations::resolve(store, &call.snapshot)?;
     let name = match &call.name {
         Some(name) => name.clone(),
-        None => PinName::new(snapshot.short()).map_err(|error| Failure::new(1, error.to_string()))?,
+        None => {
+            PinName::new(snapshot.short()).map_err(|error| Failure::new(exit::FAILURE, error.to_string()))?
+        }
     };
     store.pin(snapshot, &name).map_err(|error| match &error {
         sustain_store::PinError::Exists { .. } => {

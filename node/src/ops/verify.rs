@@ -6,6 +6,7 @@ use sustain_store::{
     Depth, Pace, Progress, ReadError, Sample, Scope, Store, VerifyError, VerifyOptions, VerifyReport,
 };
 
+use crate::exit;
 use crate::ops::operations::{self, Failure};
 
 /// The scope and options of a verification.
@@ -62,7 +63,7 @@ fn run(
     };
     store.verify_with(&options, progress).map_err(|error| match error {
         VerifyError::Cancelled => {
-            let failure = Failure::new(130, "interrupted");
+            let failure = Failure::new(exit::INTERRUPTED, "interrupted");
             if call.dry_run || call.sample.is_some() {
                 return failure;
             }
@@ -85,7 +86,7 @@ fn scope(store: &Store, what: Option<&str>) -> Result<Scope, Failure> {
         Ok(snapshot) => Ok(Scope::Snapshot(snapshot)),
         // Neither a service nor a snapshot.
         Err(ReadError::NotFound { .. } | ReadError::Selector { .. }) if is_name => {
-            Err(Failure::new(10, format!("there is no service and no snapshot {what} here"))
+            Err(Failure::new(exit::NOT_FOUND, format!("there is no service and no snapshot {what} here"))
                 .with_hint(operations::contents_hint(store, None)))
         }
         Err(_) => operations::resolve(store, what).map(Scope::Snapshot),

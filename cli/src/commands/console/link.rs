@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use sustain_node::admin::access::{
     ACCESS_PART_BYTES, AccessCall, AccessReply, AccessRequest, ConsolePart, Data,
 };
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 use sustain_proto::human::escaped;
@@ -85,7 +86,7 @@ impl Link {
     fn read_part(&self, console: Option<u64>, offset: u64) -> Result<ConsolePart, Failure> {
         match self.ask(AccessRequest::ReadConsole { console, offset })? {
             AccessReply::Console(part) => Ok(part),
-            _ => Err(Failure::new(1, "the primary's reply is invalid")),
+            _ => Err(Failure::new(exit::FAILURE, "the primary's reply is invalid")),
         }
     }
 
@@ -96,7 +97,7 @@ impl Link {
         loop {
             match self.read(None, 0) {
                 Err(failure)
-                    if failure.exit_code == 12
+                    if failure.exit_code == exit::UNREACHABLE
                         && (is_interactive || started.elapsed() < PATIENCE)
                         && self.client.is_listening() =>
                 {
@@ -114,13 +115,18 @@ impl Link {
         while !bytes.is_empty() {
             match self.ask(AccessRequest::Type { console, bytes: Data(bytes.to_vec()) })? {
                 AccessReply::Accepted(0) if progressed.elapsed() > PATIENCE => {
-                    return Err(Failure::new(1, "the guest does not read its console"));
+                    return Err(Failure::new(exit::FAILURE, "the guest does not read its console"));
                 }
                 AccessReply::Accepted(0) => {}
                 AccessReply::Accepted(count) => {
                     (bytes, progressed) = (bytes.get(count as usize..).unwrap_or_default(), Instant::now());
                 }
-                _ => return Err(Failure::new(12, format!("{} has failed over or moved", self.service))),
+                _ => {
+                    return Err(Failure::new(
+                        exit::UNREACHABLE,
+                        format!("{} has failed over or moved", self.service),
+                    ));
+                }
             }
         }
         Ok(())

@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use serde_json::json;
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 use tokio::runtime::Builder;
@@ -59,7 +60,7 @@ pub(crate) struct ConsoleArgs {
 
 pub(crate) fn run(args: ConsoleArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     if output.is_json() && !args.log {
-        return Err(Failure::new(2, "an attached console does not support JSON")
+        return Err(Failure::new(exit::USAGE, "an attached console does not support JSON")
             .with_hint("omit --json, or add --log"));
     }
     let link = Arc::new(Link::new(selection.client()?, args.service));
@@ -75,7 +76,8 @@ pub(crate) fn run(args: ConsoleArgs, selection: &Selection, output: &Output) -> 
         return Ok(0);
     }
     let screen = Screen::new(link.clone(), output.data()?, is_interactive);
-    let failed = |error: io::Error| Failure::new(1, format!("cannot attach to the console: {error}"));
+    let failed =
+        |error: io::Error| Failure::new(exit::FAILURE, format!("cannot attach to the console: {error}"));
     let outcome = runtime(&mut Builder::new_current_thread())?.block_on(async {
         let watch = |kind| signal(kind).map_err(failed);
         let (mut interrupt, mut terminate) =
@@ -117,7 +119,9 @@ fn read_input(keys: &mpsc::SyncSender<Vec<u8>>, is_interactive: bool) -> Option<
             Ok(0) => return is_interactive.then_some(Ok(())),
             Ok(bytes) => &buffer[..bytes],
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-            Err(error) => return Some(Err(Failure::new(1, format!("cannot read standard input: {error}")))),
+            Err(error) => {
+                return Some(Err(Failure::new(exit::FAILURE, format!("cannot read standard input: {error}"))));
+            }
         };
         if !is_interactive {
             keys.send(part.to_vec()).ok()?;

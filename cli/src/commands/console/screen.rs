@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::thread;
 
 use sustain_node::admin::access::ConsolePart;
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 
 use super::history::{Shown, plain};
@@ -41,7 +42,7 @@ impl Screen {
             match link.read(Some(console), self.shown.end()) {
                 Ok(next) => part = next,
                 // Besides the primary, this node's daemon may be restarting.
-                Err(failure) if [11, 12].contains(&failure.exit_code) => {
+                Err(failure) if [exit::BUSY, exit::UNREACHABLE].contains(&failure.exit_code) => {
                     if !std::mem::replace(&mut is_lost, true) {
                         link.notice(&format!("reconnecting: {}", failure.error));
                     }

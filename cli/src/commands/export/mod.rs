@@ -13,6 +13,7 @@ use serde::Serialize;
 use sustain_node::admin::access::{
     ExportCall, ExportDecoder, ExportEvent, ExportSink, Exported, export_from_store,
 };
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::{RegionName, ServiceName, SnapshotId};
 use sustain_store::Progress;
@@ -76,8 +77,11 @@ fn format_of(path: &Path) -> Result<Format, Failure> {
     match path.extension().unwrap_or_default().to_ascii_lowercase().to_str() {
         Some("qcow2") => Ok(Format::Qcow2),
         Some("raw" | "img") => Ok(Format::Raw),
-        _ => Err(Failure::new(2, format!("the name {} does not show the image format", path.display()))
-            .with_hint("end it in .qcow2, .raw or .img, or give --format qcow2 or --format raw")),
+        _ => Err(Failure::new(
+            exit::USAGE,
+            format!("the name {} does not show the image format", path.display()),
+        )
+        .with_hint("end it in .qcow2, .raw or .img, or give --format qcow2 or --format raw")),
     }
 }
 
@@ -110,9 +114,8 @@ pub(crate) fn run(args: ExportArgs, selection: &Selection, output: &Output) -> R
         files.push(Destination::open(path, args.confirm, output)?);
         regions.extend(RegionName::new(REGION_UEFI_VARIABLES));
         if files[0].path == files[1].path {
-            return Err(
-                Failure::new(2, "--to and --uefi-vars name the same file").with_hint("name two files")
-            );
+            return Err(Failure::new(exit::USAGE, "--to and --uefi-vars name the same file")
+                .with_hint("name two files"));
         }
     }
     let (service, snapshot) = args.source;
@@ -174,7 +177,7 @@ fn describe(report: &Report) -> String {
 }
 
 fn interrupted() -> Failure {
-    Failure::new(130, "interrupted; nothing was written")
+    Failure::new(exit::INTERRUPTED, "interrupted; nothing was written")
 }
 
 /// A file to write.
@@ -187,7 +190,7 @@ struct Destination {
 }
 
 fn write_failure(path: &Path, error: &io::Error) -> Failure {
-    Failure::new(1, format!("cannot write {}: {error}", path.display()))
+    Failure::new(exit::FAILURE, format!("cannot write {}: {error}", path.display()))
         .with_hint("name a file in a writable directory with enough free space")
 }
 
@@ -197,9 +200,10 @@ impl Destination {
         let existing = given.metadata().ok();
         let name = given.file_name().filter(|_| !given.as_os_str().as_encoded_bytes().ends_with(b"/"));
         let Some(name) = name.filter(|_| existing.as_ref().is_none_or(std::fs::Metadata::is_file)) else {
-            return Err(Failure::new(2, format!("{} is not a regular file", given.display())).with_hint(
-                "name a file; `snapctl cat SERVICE@latest disk0` writes a raw disk to a pipe or a device",
-            ));
+            return Err(Failure::new(exit::USAGE, format!("{} is not a regular file", given.display()))
+                .with_hint(
+                    "name a file; `snapctl cat SERVICE@latest disk0` writes a raw disk to a pipe or a device",
+                ));
         };
         let path = match (given.symlink_metadata(), given.parent()) {
             (Ok(_), _) => given.canonicalize(),
@@ -231,7 +235,7 @@ impl Destination {
                 let (directory, free, needed) =
                     (self.directory.display(), text::bytes(free), text::bytes(needed));
                 Err(Failure::new(
-                    1,
+                    exit::FAILURE,
                     format!("{directory} has {free} free, and the export needs {needed}{why}"),
                 )
                 .with_hint("free some space, or name a file on another file system"))
@@ -264,7 +268,7 @@ impl Receiver<'_> {
         }
         let exported = self.exported.filter(|it| self.is_done && it.data_bytes == self.received_bytes);
         let exported = exported.ok_or_else(|| {
-            Failure::new(12, "the daemon ended the export early; nothing was written")
+            Failure::new(exit::UNREACHABLE, "the daemon ended the export early; nothing was written")
                 .with_hint("check that it is running, and run the command again")
         })?;
         if let (Format::Qcow2, Some(image)) = (self.format, self.files.first_mut()) {

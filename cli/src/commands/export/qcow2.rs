@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_store::Progress;
 
@@ -20,7 +21,7 @@ const POLL_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
 const MESSAGE_BYTES_MAX: u64 = 1_024;
 
 fn cannot_run(error: &io::Error) -> Failure {
-    Failure::new(1, format!("cannot run {PROGRAM}, which writes qcow2 images: {error}"))
+    Failure::new(exit::FAILURE, format!("cannot run {PROGRAM}, which writes qcow2 images: {error}"))
         .with_hint("install it with `sudo apt install qemu-utils`, or export with --format raw")
 }
 
@@ -41,7 +42,7 @@ pub(super) fn convert(raw: &Path, qcow2: &Path, bar: &Bar, data_bytes: u64) -> R
             return Err(super::interrupted());
         }
         outcome.map_err(|why| {
-            Failure::new(1, format!("`{PROGRAM} {phase}` failed, and nothing was written: {why}"))
+            Failure::new(exit::FAILURE, format!("`{PROGRAM} {phase}` failed, and nothing was written: {why}"))
         })?;
     }
     Ok(())

@@ -8,6 +8,7 @@ use serde_json::json;
 use sustain_node::admin::ServiceCall;
 use sustain_node::config::{Config, give_secret, load_secrets, replace_secrets, save, save_secrets};
 use sustain_node::definitions::{KeyChange, MemberState};
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 use sustain_store::{ChangeKeyError, Secret, Secrets, error_chain};
@@ -64,7 +65,7 @@ pub(super) fn run(args: ChangeArgs, selection: &Selection, output: &Output) -> R
 fn distribute(service: &ServiceName, config: &Config, output: &Output) -> Result<u8, Failure> {
     if config.services.iter().any(|known| known.name == *service && known.secret_file.is_some()) {
         return Err(Failure::new(
-            2,
+            exit::USAGE,
             format!("{service} has its own secret file, so not every node may have its key"),
         )
         .with_hint("omit --distribute, and copy the file to the nodes that may run the service"));
@@ -98,7 +99,7 @@ fn describe_change(KeyChange { service, key, encrypts, members, .. }: &KeyChange
 
 fn in_store(args: ChangeArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let service = args.service.ok_or_else(|| {
-        Failure::new(2, "no service given")
+        Failure::new(exit::USAGE, "no service given")
             .with_hint("name the service whose key to change; `snapctl key list` lists them")
     })?;
     let store = selection.readable_store()?;
@@ -131,7 +132,7 @@ fn in_files(args: &ChangeArgs, configs: &[(PathBuf, Config)], output: &Output) -
     let files = configs.iter().map(|(path, config)| file_of(path, config, service));
     let files: Vec<SecretFile> = files.collect::<Result<_, _>>()?;
     if files.iter().any(|file| file.before != files[0].before) {
-        return Err(Failure::new(14, "these nodes do not have the same secrets")
+        return Err(Failure::new(exit::KEY, "these nodes do not have the same secrets")
             .with_hint("copy the primary's secret file to the other nodes, and try again"));
     }
     let new = Secret::generate().map_err(|fault| Failure::of(&fault, fault.kind()))?;
@@ -140,7 +141,7 @@ fn in_files(args: &ChangeArgs, configs: &[(PathBuf, Config)], output: &Output) -
         Some(mut secrets) => {
             let hint = "let the services rebase, then remove the old secrets with `snapctl key forget`";
             let added = secrets.add(new);
-            added.map_err(|error| Failure::new(2, error.to_string()).with_hint(hint))?;
+            added.map_err(|error| Failure::new(exit::USAGE, error.to_string()).with_hint(hint))?;
             secrets
         }
     };
@@ -165,7 +166,7 @@ fn file_of(path: &Path, config: &Config, service: Option<&ServiceName>) -> Resul
         (None, Some(service)) => {
             Ok(SecretFile { path: path.with_file_name(secret_file_name(service)), before: None })
         }
-        (None, None) => Err(Failure::new(14, format!("{} has no `secret-file`", config.name))
+        (None, None) => Err(Failure::new(exit::KEY, format!("{} has no `secret-file`", config.name))
             .with_hint("run the command on a node that has the secret, or name a service")),
     }
 }
@@ -187,13 +188,13 @@ fn create_service_secret(
     if let (Ok(key), true) = (node.key_file.metadata(), rustix::process::geteuid().is_root()) {
         let given = chown(file, Some(key.uid()), Some(key.gid()));
         given.map_err(|error| {
-            Failure::new(1, format!("cannot change the owner of {}: {error}", file.display()))
+            Failure::new(exit::FAILURE, format!("cannot change the owner of {}: {error}", file.display()))
         })?;
     }
     let text = read_config(config)?;
     let text = give_secret(&text, config, service, &secret_file_name(service));
     let text = text.map_err(|error| edit_failure(&error))?;
-    save(config, &text).map_err(|error| Failure::new(1, error_chain(&error)))
+    save(config, &text).map_err(|error| Failure::new(exit::FAILURE, error_chain(&error)))
 }
 
 /// What remains to be done after a change of the cluster's secret.

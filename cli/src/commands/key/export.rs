@@ -9,6 +9,7 @@ use clap::Args;
 use serde_json::json;
 use sustain_node::config::{Config, SecretError, save_secrets};
 use sustain_node::definitions::RecoveryFile;
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 use sustain_store::Secrets;
@@ -57,7 +58,7 @@ pub(super) fn run(args: ExportArgs, selection: &Selection, output: &Output) -> R
         secrets_of(&selection.load_config()?.1, &service)?
     };
     let secrets = secrets.ok_or_else(|| {
-        Failure::new(14, format!("no key for {service} here"))
+        Failure::new(exit::KEY, format!("no key for {service} here"))
             .with_hint("export it on a node that has it; check with `snapctl key list`")
     })?;
     save_secrets(&to, &secrets).map_err(|error| secret_failure(&error))?;
@@ -84,7 +85,7 @@ fn secrets_of(config: &Config, service: &ServiceName) -> Result<Option<Secrets>,
     let mut all = all.into_iter().flatten();
     let Some(mut secrets) = all.next().map(Secrets::one) else { return Ok(None) };
     all.try_for_each(|secret| secrets.add(secret)).map_err(|error| {
-        Failure::new(2, error.to_string())
+        Failure::new(exit::USAGE, error.to_string())
             .with_hint(format!("remove unused ones with `snapctl key forget {service}`"))
     })?;
     Ok(Some(secrets))
@@ -94,13 +95,14 @@ fn export_recovery(to: &Path, selection: &Selection, output: &Output) -> Result<
     let (_, settings) = selection.load_settings()?;
     let keys = settings.cluster_keys().map_err(|error| secret_failure(&error))?;
     if keys.secrets.is_none() {
-        return Err(Failure::new(14, format!("{} does not have the cluster's secret", settings.name))
+        return Err(Failure::new(exit::KEY, format!("{} does not have the cluster's secret", settings.name))
             .with_hint("run the command on a node that can run services"));
     }
     let missing: Vec<_> =
         keys.services.iter().filter(|(_, own)| own.is_none()).map(|(name, _)| name.clone()).collect();
-    let text =
-        RecoveryFile::of(&settings, keys).format().map_err(|error| Failure::new(1, error.to_string()))?;
+    let text = RecoveryFile::of(&settings, keys)
+        .format()
+        .map_err(|error| Failure::new(exit::FAILURE, error.to_string()))?;
     write_new(to, &text)
         .map_err(|source| secret_failure(&SecretError::File { path: to.to_owned(), source }))?;
     for service in &missing {

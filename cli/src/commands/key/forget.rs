@@ -7,6 +7,7 @@ use serde_json::json;
 use sustain_node::admin::ServiceCall;
 use sustain_node::config::{Config, load_secrets, replace_secrets};
 use sustain_node::definitions::{KeysForgotten, StoredDefinitions};
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::{KeyId, ServiceName};
 use sustain_store::{Secret, Secrets, ServiceKeys};
@@ -34,10 +35,13 @@ pub(crate) struct ForgetArgs {
 
 pub(super) fn run(args: ForgetArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     if selection.store.is_some() {
-        return Err(Failure::new(2, "a standalone store removes an old key automatically once it is unused")
-            .with_hint(
-                "run `snapctl rebase SERVICE` to re-encrypt; `snapctl key list` shows how each key is used",
-            ));
+        return Err(Failure::new(
+            exit::USAGE,
+            "a standalone store removes an old key automatically once it is unused",
+        )
+        .with_hint(
+            "run `snapctl rebase SERVICE` to re-encrypt; `snapctl key list` shows how each key is used",
+        ));
     }
     let (_, config) = selection.load_config()?;
     let service = args.service.as_ref();
@@ -46,7 +50,7 @@ pub(super) fn run(args: ForgetArgs, selection: &Selection, output: &Output) -> R
         _ => {}
     }
     let path = secret_file(&config, service)?.ok_or_else(|| {
-        Failure::new(2, "no secret file is configured for this")
+        Failure::new(exit::USAGE, "no secret file is configured for this")
             .with_hint("omit the service name to use the cluster's secret file")
     })?;
     let mut secrets = load_secrets(&path).map_err(|error| secret_failure(&error))?;
@@ -115,7 +119,7 @@ fn check_definitions(config: &Config, kept: &Secrets) -> Result<(), Failure> {
     match after.unreadable().difference(before.unreadable()).next() {
         None => Ok(()),
         Some(service) => {
-            Err(Failure::new(2, format!("the key of {service} still needs the old cluster secret"))
+            Err(Failure::new(exit::USAGE, format!("the key of {service} still needs the old cluster secret"))
                 .with_hint("restart this node, so that it uses the new secret, and run the command again"))
         }
     }

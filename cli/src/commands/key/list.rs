@@ -1,6 +1,7 @@
 //! `snapctl key list`: lists keys and their use.
 
 use clap::Args;
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 use sustain_store::{KeyInfo, ServiceKeys};
@@ -32,7 +33,7 @@ pub(super) fn run(args: ListArgs, selection: &Selection, output: &Output) -> Res
     if let Some(service) = &args.service {
         all.retain(|keys| keys.service == *service);
         if all.is_empty() {
-            return Err(Failure::new(10, format!("no snapshots or keys of {service} here"))
+            return Err(Failure::new(exit::NOT_FOUND, format!("no snapshots or keys of {service} here"))
                 .with_hint("omit the name to list all keys"));
         }
     }

@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use sustain_node::config::{Config, SecretError, load_secrets};
 use sustain_node::definitions::StoredDefinitions;
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 use sustain_store::error_chain;
@@ -46,13 +47,13 @@ pub(crate) fn run(args: KeyArgs, selection: &Selection, output: &Output) -> Resu
 }
 
 fn secret_failure(error: &SecretError) -> Failure {
-    let failure = Failure::new(1, error_chain(error));
+    let failure = Failure::new(exit::FAILURE, error_chain(error));
     match error {
         SecretError::File { source, .. } if source.kind() == std::io::ErrorKind::AlreadyExists => {
             failure.with_hint("secrets are never overwritten: choose another name")
         }
         SecretError::File { source, .. } if source.kind() == std::io::ErrorKind::NotFound => {
-            Failure::new(14, error_chain(error))
+            Failure::new(exit::KEY, error_chain(error))
                 .with_hint("restore it from a backup, or copy it from another node")
         }
         _ => failure,
@@ -64,7 +65,7 @@ fn secret_file(config: &Config, service: Option<&ServiceName>) -> Result<Option<
     let Some(name) = service else { return Ok(config.secret_file.clone()) };
     let known = config.services.iter().find(|known| known.name == *name);
     let known = known.ok_or_else(|| {
-        Failure::new(10, format!("{} has no service {name}", config.name))
+        Failure::new(exit::NOT_FOUND, format!("{} has no service {name}", config.name))
             .with_hint("`snapctl service ls` lists the services; omit the name to use the cluster secret")
     })?;
     Ok(known.secret_file.clone())

@@ -6,6 +6,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, flock};
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 
 use crate::output::Output;
@@ -30,7 +31,7 @@ pub(super) fn find_store(path: &Path) -> Result<PathBuf, Failure> {
             _ => {}
         }
     }
-    Err(Failure::new(10, format!("cannot find a store in {shown}: {reason}"))
+    Err(Failure::new(exit::NOT_FOUND, format!("cannot find a store in {shown}: {reason}"))
         .with_hint("give --from the directory `store` of a node, such as /mnt/old/var/lib/sustain/store"))
 }
 
@@ -39,7 +40,7 @@ pub(super) fn refuse_running(store: &Path) -> Result<(), Failure> {
     let locked =
         File::open(store.join("fragments")).map(|it| flock(&it, FlockOperation::NonBlockingLockShared));
     if matches!(locked, Ok(Err(rustix::io::Errno::WOULDBLOCK))) {
-        return Err(Failure::new(11, format!("a node is running on {}", store.display())).with_hint(
+        return Err(Failure::new(exit::BUSY, format!("a node is running on {}", store.display())).with_hint(
             "stop it first: recovery makes a separate cluster, which would run the same services",
         ));
     }
@@ -113,5 +114,5 @@ pub(super) fn copy_store(from: &Path, to: &Path, output: &Output) -> Result<(), 
 }
 
 pub(super) fn failed<'a>(action: &'a str, path: &'a Path) -> impl FnOnce(io::Error) -> Failure + 'a {
-    move |error| Failure::new(1, format!("cannot {action} {}: {error}", path.display()))
+    move |error| Failure::new(exit::FAILURE, format!("cannot {action} {}: {error}", path.display()))
 }

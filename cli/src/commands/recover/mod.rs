@@ -16,6 +16,7 @@ use serde_json::json;
 use sustain_gossip::{NodeKey, replace_file};
 use sustain_node::config::{NodeConfig, save_secrets};
 use sustain_node::definitions::RecoveryFile;
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::Details;
 use sustain_proto::address::Address;
@@ -123,7 +124,7 @@ pub(crate) fn run(args: RecoverArgs, selection: &Selection, output: &Output) -> 
     let own = write_secrets(directory, &file, details)?;
     let text = file.configuration(&own, addresses.listen(own.address, &[]), is_kept);
     let text = toml::to_string(&addresses.options).and_then(|options| Ok(options + &text?));
-    let text = text.map_err(|error| Failure::new(1, error.to_string()))?;
+    let text = text.map_err(|error| Failure::new(exit::FAILURE, error.to_string()))?;
     for found in &mut found {
         found.needs_allow = &stored.consents(&found.service) - &args.node.allowed();
     }
@@ -163,7 +164,7 @@ fn read_file(path: &Path) -> Result<RecoveryFile, Failure> {
     let parsed =
         decode_text(&bytes).map_err(|_| "it is not text").and_then(|text| RecoveryFile::parse(&text));
     parsed.map_err(|reason| {
-        Failure::new(2, format!("{} is not a recovery file: {reason}", path.display())).with_hint(
+        Failure::new(exit::USAGE, format!("{} is not a recovery file: {reason}", path.display())).with_hint(
             "use the whole file that `snapctl key export --recovery` wrote, up to the line `check`",
         )
     })
@@ -176,7 +177,7 @@ fn details(args: &RecoverArgs, addresses: &Addresses) -> Result<Details, Failure
         domain: args.domain.clone(),
         priority: PRIORITY,
     };
-    details.check().map_err(|error| Failure::new(2, error.to_string()))?;
+    details.check().map_err(|error| Failure::new(exit::USAGE, error.to_string()))?;
     Ok(details)
 }
 
@@ -184,15 +185,14 @@ fn details(args: &RecoverArgs, addresses: &Addresses) -> Result<Details, Failure
 fn check_directory(directory: &Path, source: &Path) -> Result<bool, Failure> {
     let (config, store) = (directory.join("config.toml"), directory.join("store"));
     if config.symlink_metadata().is_ok() {
-        return Err(Failure::new(1, format!("{} already exists", config.display()))
+        return Err(Failure::new(exit::FAILURE, format!("{} already exists", config.display()))
             .with_hint("move that configuration away, or choose another --dir"));
     }
     match store.canonicalize() {
         Ok(store) if store == source => Ok(true),
-        Ok(_) => Err(Failure::new(1, format!("{} already exists", store.display())).with_hint(format!(
-            "move it away, or continue an interrupted recovery with --from {}",
-            quoted_path(&store)
-        ))),
+        Ok(_) => Err(Failure::new(exit::FAILURE, format!("{} already exists", store.display())).with_hint(
+            format!("move it away, or continue an interrupted recovery with --from {}", quoted_path(&store)),
+        )),
         Err(_) => Ok(false),
     }
 }
@@ -212,7 +212,7 @@ fn stage<T>(
         .map_err(failed("create", directory))?;
     let overlaps = |path: &Path| path.canonicalize().is_ok_and(|path| path.starts_with(source));
     let outcome = if overlaps(directory) || overlaps(&staging) {
-        Err(Failure::new(2, format!("cannot copy {} into itself", source.display()))
+        Err(Failure::new(exit::USAGE, format!("cannot copy {} into itself", source.display()))
             .with_hint("choose another --dir"))
     } else {
         // An interrupted run may have left it, and a successful one renames it.
@@ -243,12 +243,12 @@ fn write_secrets(directory: &Path, file: &RecoveryFile, details: Details) -> Res
     };
     IDENTITY.into_iter().try_for_each(|name| set_aside(name).map(drop))?;
     let key = NodeKey::generate().and_then(|key| key.save(&directory.join(IDENTITY[0])).map(|()| key));
-    let key = key.map_err(|error| Failure::new(1, error_chain(&error)))?;
+    let key = key.map_err(|error| Failure::new(exit::FAILURE, error_chain(&error)))?;
     let own = file.keys().services.iter().map(|(service, secrets)| (Some(service), secrets));
     for (service, secrets) in own.chain([(None, &file.keys().secrets)]) {
         if let Some(secrets) = secrets {
             let path = set_aside(&RecoveryFile::secret_file(service))?;
-            save_secrets(&path, secrets).map_err(|error| Failure::new(1, error_chain(&error)))?;
+            save_secrets(&path, secrets).map_err(|error| Failure::new(exit::FAILURE, error_chain(&error)))?;
         }
     }
     let Details { name, address, domain, priority } = details;

@@ -7,6 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use serde::Serialize;
 use sustain_node::config::Consent;
 use sustain_node::definitions::{RecoveryFile, State, StoredDefinitions};
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::{ServiceName, SnapshotId};
 use sustain_store::{ErrorKind, KeySource, Store, StoreOptions};
@@ -44,7 +45,7 @@ pub(super) struct Found {
 }
 
 fn mismatch(store: &Path) -> Failure {
-    Failure::new(14, format!("the recovery file does not unlock {}", store.display())).with_hint(
+    Failure::new(exit::KEY, format!("the recovery file does not unlock {}", store.display())).with_hint(
         "use a file of this store's cluster that was exported after the last change of the cluster's secret",
     )
 }
@@ -96,7 +97,7 @@ pub(super) fn services(
     if all.iter().any(|found| found.outcome == Outcome::NoKey) {
         return Err(mismatch(original));
     }
-    Err(Failure::new(10, format!("{} has no complete snapshot", original.display()))
+    Err(Failure::new(exit::NOT_FOUND, format!("{} has no complete snapshot", original.display()))
         .with_hint("use another node's store; in a cluster of more than nine nodes, that of a primary"))
 }
 

@@ -6,6 +6,7 @@ use clap::Args;
 use jiff::{Timestamp, Zoned};
 use serde::Serialize;
 use sustain_node::admin::lifecycle::{ChooseCall, Chosen, Outcome, RollbackCall};
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 
@@ -62,7 +63,7 @@ pub(crate) fn run(args: RollbackArgs, selection: &Selection, output: &Output) ->
     let RollbackArgs { service, to, dry_run, force, cold_boot, confirm } = args;
     let (to, now) = (to.trim(), Zoned::now());
     let time_ms = time::parse(to, &now).map_err(|why| {
-        Failure::new(2, why)
+        Failure::new(exit::USAGE, why)
             .with_hint("give a time such as '10m ago', 14:30, '2027-03-01 14:30' or 2027-03-01T13:30:00Z")
     })?;
     let client = selection.client()?;

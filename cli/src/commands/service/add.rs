@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use clap::Args;
 use serde::Serialize;
 use sustain_node::config::save;
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 use sustain_store::error_chain;
@@ -62,8 +63,11 @@ pub(super) fn run(args: AddArgs, selection: &Selection, output: &Output) -> Resu
     let explanations: Vec<Explanation> = proposals.iter().map(explained).collect();
     let problems = all_problems(&proposals, &explanations);
     if !problems.is_empty() && !args.force {
-        return Err(Failure::new(1, format!("{} was not added: {}", args.name, problems.join("; ")))
-            .with_hint("fix the problem, or add the service anyway with --force"));
+        return Err(Failure::new(
+            exit::FAILURE,
+            format!("{} was not added: {}", args.name, problems.join("; ")),
+        )
+        .with_hint("fix the problem, or add the service anyway with --force"));
     }
     // All configurations were validated before the first is written.
     for (number, proposal) in proposals.iter().enumerate() {

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use rustix::fs::{SeekFrom, seek};
 use sustain_node::admin::services::{CreateCall, upload};
 use sustain_node::config::{BootFile, ServiceSpec};
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 use sustain_store::error_chain;
@@ -63,7 +64,8 @@ pub(super) fn seed(
     if ssh_keys.is_empty() && user_data.is_none() {
         return Ok(None);
     }
-    let failed = |error: SeedError| Failure { hint: error.hint(), ..Failure::new(2, error_chain(&error)) };
+    let failed =
+        |error: SeedError| Failure { hint: error.hint(), ..Failure::new(exit::USAGE, error_chain(&error)) };
     let mut keys = SshKeys::default();
     ssh_keys.iter().try_for_each(|key| keys.add_argument(key)).map_err(failed)?;
     let user_data = user_data.map(UserData::read).transpose().map_err(failed)?;
@@ -89,7 +91,7 @@ pub(super) fn open(spec: &mut ServiceSpec, seed: Option<Vec<u8>>) -> Result<Vec<
 
 fn open_file(kind: BootFile, path: PathBuf) -> Result<Source, Failure> {
     let unreadable = |why: &dyn std::fmt::Display| {
-        Failure::new(2, format!("cannot read the {} {}: {why}", kind.as_str(), path.display()))
+        Failure::new(exit::USAGE, format!("cannot read the {} {}: {why}", kind.as_str(), path.display()))
             .with_hint("check the path; nothing was changed")
     };
     let file = File::open(&path).map_err(|error| unreadable(&error))?;
@@ -105,7 +107,9 @@ fn open_file(kind: BootFile, path: PathBuf) -> Result<Source, Failure> {
         match kind {
             BootFile::Disk => drop(images::check_disk(&file, &path).map_err(|error| import_failure(&error))?),
             BootFile::Iso => images::check_iso(&file, &path).map_err(|error| import_failure(&error))?,
-            BootFile::Kernel => check_kernel(&path).map_or(Ok(()), |what| Err(Failure::new(2, what)))?,
+            BootFile::Kernel => {
+                check_kernel(&path).map_or(Ok(()), |what| Err(Failure::new(exit::USAGE, what)))?
+            }
             _ => {}
         }
     }
@@ -133,8 +137,9 @@ impl Upload {
         sources: Vec<Source>,
         sends_holes: bool,
     ) -> Result<(Arc<Self>, mpsc::Receiver<Vec<u8>>), Failure> {
-        let failed =
-            |error: &dyn std::fmt::Display| Failure::new(1, format!("cannot start the upload: {error}"));
+        let failed = |error: &dyn std::fmt::Display| {
+            Failure::new(exit::FAILURE, format!("cannot start the upload: {error}"))
+        };
         let call = serde_json::to_vec(call).map_err(|error| failed(&error))?;
         let bytes_total = sources.iter().map(|source| source.bytes).sum();
         let upload = Arc::new(Self {
@@ -161,8 +166,10 @@ impl Upload {
             let hole = match read {
                 Ok(hole) => hole,
                 Err(error) => {
-                    *self.error.lock() =
-                        Some(Failure::new(1, format!("cannot read {}: {error}", source.path.display())));
+                    *self.error.lock() = Some(Failure::new(
+                        exit::FAILURE,
+                        format!("cannot read {}: {error}", source.path.display()),
+                    ));
                     return false;
                 }
             };

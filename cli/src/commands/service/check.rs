@@ -4,6 +4,7 @@ use clap::Args;
 use sustain_node::admin::services::ServiceView;
 use sustain_node::config::{Config, NodeSettings, ServiceSettings};
 use sustain_node::definitions::State;
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 
@@ -34,7 +35,7 @@ pub(crate) struct CheckArgs {
 pub(super) fn run(args: CheckArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let wanted: Vec<(Config, ServiceSettings)> = if args.definition.is_given() {
         let name = args.name.ok_or_else(|| {
-            Failure::new(2, "the service has no name")
+            Failure::new(exit::USAGE, "the service has no name")
                 .with_hint("give one before the options, as for `service add`")
         })?;
         let proposals = propose(&args.definition, &name, selection.load_configs()?)?;
@@ -94,7 +95,7 @@ fn chosen(config: &NodeSettings, name: Option<&ServiceName>) -> Result<Vec<Servi
         config.file_services().into_iter().chain(created).filter(wanted).collect();
     match name {
         Some(name) if services.is_empty() => {
-            Err(Failure::new(10, format!("no service {name} is configured"))
+            Err(Failure::new(exit::NOT_FOUND, format!("no service {name} is configured"))
                 .with_hint("describe it with the options of `service add`, or see `service ls`"))
         }
         _ => Ok(services),

@@ -11,6 +11,7 @@ use sustain_node::Standby;
 use sustain_node::admin::services::{Changed, CreateCall, CreateProgress};
 use sustain_node::admin::{MoveCall, Moving, NodeStatus};
 use sustain_node::config::{Bytes, DurabilityMode, ServiceSpec};
+use sustain_node::internal::exit;
 use sustain_node::internal::into_spec;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
@@ -121,7 +122,7 @@ impl CreateArgs {
     fn prepare(&self) -> Result<(ServiceSpec, Vec<Source>), Failure> {
         let mut service = self.definition.created(&self.name, self.iso.is_some())?;
         if let Some(what) = merge_problem(&service) {
-            return Err(Failure::new(2, what));
+            return Err(Failure::new(exit::USAGE, what));
         }
         let seed = boot_files::seed(&self.name, &self.ssh_keys, self.cloud_init.as_deref())?;
         service.hardware.cloud_init_seed = seed.as_ref().map(|_| "cloud-init seed".into());
@@ -144,7 +145,7 @@ pub(super) fn run(args: CreateArgs, selection: &Selection, output: &Output) -> R
     let elsewhere = args.definition.first_server().filter(|name| *name != node.name);
     if let Some(name) = elsewhere.filter(|name| !node.peers.iter().any(|it| it.name == *name && it.reachable))
     {
-        return Err(Failure::new(2, format!("--first-server: {name} is not a reachable node"))
+        return Err(Failure::new(exit::USAGE, format!("--first-server: {name} is not a reachable node"))
             .with_hint("`snapctl status` lists the nodes"));
     }
     let (durability, durability_reason) = match args.definition.durability {
@@ -188,7 +189,7 @@ fn move_to(client: &Client, service: &ServiceName, to: &str) -> Result<Moving, F
         }
         std::thread::sleep(POLL_INTERVAL);
     }
-    Err(Failure::new(3, format!("{service} was created, but {to} does not run it yet"))
+    Err(Failure::new(exit::PARTIAL, format!("{service} was created, but {to} does not run it yet"))
         .with_hint("`snapctl status` shows the current primary"))
 }
 
@@ -218,7 +219,10 @@ impl Steps<'_> {
             (format!("/v1/services/create?service={}", call.spec.service.name), String::new());
         let on_progress = |progress: Option<CreateProgress>| {
             if self.bar.cancelled() {
-                return Err(Failure::new(130, "cancelled; the node removes what it has created"));
+                return Err(Failure::new(
+                    exit::INTERRUPTED,
+                    "cancelled; the node removes what it has created",
+                ));
             }
             let CreateProgress { doing, is_importing, bytes, bytes_total, .. } = progress.unwrap_or_default();
             if is_importing && std::io::stderr().is_terminal() {
@@ -273,7 +277,7 @@ impl Steps<'_> {
                 let problem = service.and_then(|service| service.problem.as_ref());
                 let why = problem.map(|problem| format!(": {}", problem.what)).unwrap_or_default();
                 return Err(Failure::new(
-                    3,
+                    exit::PARTIAL,
                     format!("{name} was created, but no snapshot is durable yet{why}"),
                 )
                 .with_hint("replication continues; `snapctl status` shows its progress"));

@@ -9,6 +9,7 @@ use sustain_node::config::{
     MergeConfig, ProbeConfig, ServiceConfig, ServiceSettings, ServiceSpec, ServiceType, VmConfig,
 };
 use sustain_node::internal::default_service;
+use sustain_node::internal::exit;
 use sustain_node::operations::{Failure, is_process_relative};
 use sustain_proto::ServiceName;
 use sustain_proto::address::is_placeholder;
@@ -145,7 +146,7 @@ impl DefinitionArgs {
         configs: &[(PathBuf, Config)],
     ) -> Result<Vec<ServiceSettings>, Failure> {
         if !self.is_given() {
-            return Err(Failure::new(2, "nothing to run").with_hint(
+            return Err(Failure::new(exit::USAGE, "nothing to run").with_hint(
                 "name a disk image with --disk, a kernel with --kernel, or your own programs with --command-dir",
             ));
         }
@@ -153,9 +154,9 @@ impl DefinitionArgs {
         let first_server = self.first_server.clone().or(first).unwrap_or_default();
         let mut services = Vec::new();
         for (path, config) in configs {
-            let own = config
-                .own()
-                .ok_or_else(|| Failure::new(1, format!("{} does not list its own node", path.display())))?;
+            let own = config.own().ok_or_else(|| {
+                Failure::new(exit::FAILURE, format!("{} does not list its own node", path.display()))
+            })?;
             // Behind a router, the node's address is not this machine's, and other machines share it.
             let is_translated = config.listen.is_some() && !sustain_gossip::is_local(own.address.ip());
             let listen = config.listen.filter(|listen| is_translated || listen.ip() == Ipv6Addr::UNSPECIFIED);
@@ -181,13 +182,13 @@ impl DefinitionArgs {
     /// Builds the settings of a created service. Its boot files keep the paths that were given.
     pub(super) fn created(&self, name: &ServiceName, has_iso: bool) -> Result<ServiceSettings, Failure> {
         if !self.is_given() && !has_iso {
-            return Err(Failure::new(2, "nothing to run").with_hint(
+            return Err(Failure::new(exit::USAGE, "nothing to run").with_hint(
                 "name a disk image with --disk, an installer with --iso, a kernel with --kernel, or your own programs \
                  with --command-dir",
             ));
         }
         if self.secret_file.is_some() {
-            return Err(Failure::new(2, "--secret-file does not apply to a created service").with_hint(
+            return Err(Failure::new(exit::USAGE, "--secret-file does not apply to a created service").with_hint(
                 "it gets a random key of its own, which reaches every node that has the cluster secret; `snapctl \
                  service add` keeps a service's key off some of those nodes",
             ));
@@ -263,11 +264,14 @@ pub(super) fn merge_config(helper: &str, is_on_host: bool) -> Result<MergeConfig
 
 /// Returns an absolute path without `..`, to keep the configuration readable.
 pub(super) fn absolute(path: &Path) -> Result<PathBuf, Failure> {
-    let full =
-        std::path::absolute(path).map_err(|error| Failure::new(2, format!("{}: {error}", path.display())))?;
+    let full = std::path::absolute(path)
+        .map_err(|error| Failure::new(exit::USAGE, format!("{}: {error}", path.display())))?;
     if is_process_relative(&full) {
-        return Err(Failure::new(2, format!("{} names a different file in each process", path.display()))
-            .with_hint("give the file's real path: the daemon opens it later"));
+        return Err(Failure::new(
+            exit::USAGE,
+            format!("{} names a different file in each process", path.display()),
+        )
+        .with_hint("give the file's real path: the daemon opens it later"));
     }
     let mut plain = PathBuf::new();
     for part in full.components() {
@@ -280,9 +284,10 @@ pub(super) fn absolute(path: &Path) -> Result<PathBuf, Failure> {
         }
     }
     if plain.to_str().is_none() {
-        return Err(Failure::new(2, format!("the path {} is not UTF-8", quoted_path(&plain))).with_hint(
-            "a service's settings are text: rename the file, or name it through a symbolic link",
-        ));
+        return Err(Failure::new(exit::USAGE, format!("the path {} is not UTF-8", quoted_path(&plain)))
+            .with_hint(
+                "a service's settings are text: rename the file, or name it through a symbolic link",
+            ));
     }
     Ok(plain)
 }

@@ -3,6 +3,7 @@
 use clap::Args;
 use sustain_node::admin::services::{Changed, DeleteCall};
 use sustain_node::definitions::{MemberState, State};
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 
@@ -60,7 +61,7 @@ pub(super) fn delete(args: DeleteArgs, selection: &Selection, output: &Output) -
             ("delete", format!("{name} will stop on every node, and be purged after seven days"))
         }
         _ => {
-            return Err(Failure::new(10, format!("{name} is already deleted"))
+            return Err(Failure::new(exit::NOT_FOUND, format!("{name} is already deleted"))
                 .with_hint(format!("`snapctl service delete {name} --purge` frees its space now")));
         }
     };
@@ -89,7 +90,7 @@ pub(super) fn undelete(args: UndeleteArgs, selection: &Selection, output: &Outpu
     let (client, name) = (selection.client()?, &args.name);
     let definition = editable(&client, name)?.definition;
     if definition.state == State::Active {
-        return Err(Failure::new(2, format!("{name} is not deleted"))
+        return Err(Failure::new(exit::USAGE, format!("{name} is not deleted"))
             .with_hint(format!("`snapctl service start {name}` starts a service that is stopped")));
     }
     let changed: Changed =

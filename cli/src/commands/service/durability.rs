@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use sustain_node::admin::{NodeHealth, NodeStatus};
 use sustain_node::config::{Config, DurabilityMode, ServiceSettings, ServiceSpec};
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 
@@ -77,7 +78,7 @@ pub(super) fn await_logged_writes(
         if began.elapsed() >= timeout.unwrap_or(SWITCH_TIMEOUT) {
             let what =
                 format!("{name} is set to async, but some acknowledged writes are still only in its log");
-            return Err(Failure::new(1, what)
+            return Err(Failure::new(exit::FAILURE, what)
                 .with_hint("keep the nodes running until `snapctl status` no longer says so"));
         }
         if began.elapsed() >= SWITCH_QUIET && !is_announced {
@@ -94,7 +95,10 @@ pub(super) fn check_for_file(config: &Config, service: &ServiceSettings) -> Resu
         return Ok(());
     }
     if let Some(why) = service.sync_obstacle() {
-        return Err(Failure::new(2, format!("the durability of {} cannot be sync: {why}", service.name)));
+        return Err(Failure::new(
+            exit::USAGE,
+            format!("the durability of {} cannot be sync: {why}", service.name),
+        ));
     }
     ask_members(config, &format!("/v1/services/check-sync?service={}", service.name), "synchronous mode")
 }
@@ -104,7 +108,7 @@ pub(super) fn ask_members(config: &Config, route: &str, feature: &str) -> Result
     let client = Client::new(config.admin_socket.clone());
     match client.get_slowly(route) {
         Err(failure) if failure == unknown_route() => {
-            Err(Failure::new(2, format!("{} runs a version without {feature}", config.name))
+            Err(Failure::new(exit::USAGE, format!("{} runs a version without {feature}", config.name))
                 .with_hint("upgrade and restart all nodes first"))
         }
         Err(_) if !client.is_listening() => Ok(()),

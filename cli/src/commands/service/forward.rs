@@ -6,6 +6,7 @@ use std::num::NonZeroU16;
 use std::str::FromStr;
 
 use sustain_node::config::{ForwardConfig, UdpForward};
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 
 /// A parsed `--forward` option.
@@ -65,7 +66,7 @@ impl ForwardArg {
     /// The forward on the node with the address `own`, which `before` earlier nodes share.
     pub(super) fn at(&self, own: IpAddr, before: usize) -> Result<Self, Failure> {
         let step = u16::try_from(before).ok().and_then(|before| self.host.checked_add(before));
-        let host = step.ok_or_else(|| Failure::new(2, "not enough ports for all nodes"))?;
+        let host = step.ok_or_else(|| Failure::new(exit::USAGE, "not enough ports for all nodes"))?;
         Ok(Self { address: self.address.or(Some(own)), host, guest: self.guest })
     }
 }

@@ -3,6 +3,7 @@
 use clap::Args;
 use serde::Serialize;
 use sustain_node::config::{Bytes, Duration, ServiceSettings};
+use sustain_node::internal::exit;
 use sustain_node::internal::{self, AssignError};
 use sustain_node::operations::Failure;
 use sustain_store::error_chain;
@@ -87,7 +88,7 @@ pub(super) fn assign(service: &mut ServiceSettings, options: &impl Serialize) ->
         }
         Err(error) => error_chain(&error),
     };
-    Err(Failure::new(2, what))
+    Err(Failure::new(exit::USAGE, what))
 }
 
 impl SpecArgs {

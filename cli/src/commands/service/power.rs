@@ -6,6 +6,7 @@ use clap::{Args, Subcommand};
 use serde::Serialize;
 use sustain_node::admin::lifecycle::{Outcome, PowerAction, PowerCall, TakeOverCall};
 use sustain_node::config::DurabilityMode;
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 use sustain_proto::wire::PowerState;
@@ -208,11 +209,13 @@ fn take_over(
     let (has_primary, is_sync) = (power(client, &service)?.is_some(), is_sync(client, &service)?);
     if accept_data_loss && !is_sync {
         let what = format!("--accept-data-loss is for synchronous services, and {service} is asynchronous");
-        return Err(Failure::new(2, what).with_hint("run the command without it"));
+        return Err(Failure::new(exit::USAGE, what).with_hint("run the command without it"));
     }
     if has_primary && !cold_boot && !accept_data_loss {
         let message = format!("{service} already has a primary");
-        return Err(Failure::new(11, message).with_hint(format!("`snapctl move {service} NODE` moves it")));
+        return Err(
+            Failure::new(exit::BUSY, message).with_hint(format!("`snapctl move {service} NODE` moves it"))
+        );
     }
     let consequences = [
         cold_boot.then(|| format!("{service} loses its memory, as in a power cut")),

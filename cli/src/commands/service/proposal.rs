@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use sustain_node::config::{Config, EditError, ServiceSettings, add_service_with, overlap, parse_settings};
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 use sustain_store::error_chain;
@@ -40,16 +41,16 @@ pub(super) fn propose(
     let services = definition.services(name, &configs)?;
     let image = services.first().and_then(|service| service.vm.as_ref()?.disk.as_deref());
     if let Some(Err(error)) = image.map(images::check_unconverted) {
-        return Err(Failure { hint: error.hint(), ..Failure::new(1, error_chain(&error)) });
+        return Err(Failure { hint: error.hint(), ..Failure::new(exit::FAILURE, error_chain(&error)) });
     }
     if let Some(Err(error)) = image.map(inspect_image) {
         let hint = "`qemu-img convert -O qcow2 OLD NEW` converts any image to a standalone one";
-        return Err(Failure::new(1, error_chain(&error)).with_hint(hint));
+        return Err(Failure::new(exit::FAILURE, error_chain(&error)).with_hint(hint));
     }
     let mut proposals = Vec::new();
     for ((path, config), service) in configs.into_iter().zip(services) {
         if created_services(&config).iter().any(|view| view.service == *name) {
-            return Err(Failure::new(1, format!("the cluster already defines a service {name}"))
+            return Err(Failure::new(exit::FAILURE, format!("the cluster already defines a service {name}"))
                 .with_hint(format!("`snapctl service set {name}` changes it; or choose another name")));
         }
         durability::check_for_file(&config, &service)?;
@@ -65,12 +66,11 @@ pub(super) fn propose(
 
 pub(crate) fn edit_failure(error: &EditError) -> Failure {
     match error {
-        EditError::Exists { .. } => Failure::new(1, error_chain(error))
+        EditError::Exists { .. } => Failure::new(exit::FAILURE, error_chain(error))
             .with_hint("`snapctl service rm` removes it and keeps its snapshots"),
-        EditError::Absent { .. } => {
-            Failure::new(10, error_chain(error)).with_hint("`snapctl service ls` lists the services")
-        }
-        _ => Failure::new(1, error_chain(error)).with_hint("docs/config.toml explains every key"),
+        EditError::Absent { .. } => Failure::new(exit::NOT_FOUND, error_chain(error))
+            .with_hint("`snapctl service ls` lists the services"),
+        _ => Failure::new(exit::FAILURE, error_chain(error)).with_hint("docs/config.toml explains every key"),
     }
 }
 
@@ -85,7 +85,7 @@ fn reject_mixed_clusters(configs: &[(PathBuf, Config)]) -> Result<(), Failure> {
         None => Ok(()),
         Some((path, _)) => {
             let (path, first) = (path.display(), first_path.display());
-            Err(Failure::new(1, format!("{first} and {path} belong to different clusters"))
+            Err(Failure::new(exit::FAILURE, format!("{first} and {path} belong to different clusters"))
                 .with_hint("run the command once per cluster"))
         }
     }
@@ -95,7 +95,8 @@ fn reject_mixed_clusters(configs: &[(PathBuf, Config)]) -> Result<(), Failure> {
 fn reject_collisions(proposals: &[Proposal]) -> Result<(), Failure> {
     let services = |proposal: &Proposal| {
         let node = parse_settings(&proposal.text, &proposal.path);
-        node.map(|node| node.file_services()).map_err(|error| Failure::new(1, error_chain(&error)))
+        node.map(|node| node.file_services())
+            .map_err(|error| Failure::new(exit::FAILURE, error_chain(&error)))
     };
     let services = proposals.iter().map(services).collect::<Result<Vec<_>, _>>()?;
     let mut listeners = Vec::new();
@@ -115,7 +116,7 @@ fn reject_collisions(proposals: &[Proposal]) -> Result<(), Failure> {
     }
     let Some((one, two)) = collision(&listeners) else { return Ok(()) };
     let what = format!("{} and {} would listen on the same address of one machine", one, two);
-    Err(Failure::new(1, what).with_hint(
+    Err(Failure::new(exit::FAILURE, what).with_hint(
         "nodes that share an address use consecutive ports from the given one: space the ports by at least \
          the number of nodes",
     ))

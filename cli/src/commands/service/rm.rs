@@ -3,6 +3,7 @@
 use clap::Args;
 use serde_json::json;
 use sustain_node::config::{Config, remove_service, save};
+use sustain_node::internal::exit;
 use sustain_node::logic::Role;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
@@ -34,7 +35,7 @@ pub(super) fn run(args: RmArgs, selection: &Selection, output: &Output) -> Resul
         let is_in_file = config.services.iter().any(|service| service.name == args.name);
         if !is_in_file && created_services(config).iter().any(|view| view.service == args.name) {
             return Err(Failure::new(
-                2,
+                exit::USAGE,
                 format!("{} is defined in the cluster, not in a configuration", args.name),
             )
             .with_hint(format!("`snapctl service delete {}` deletes it on all nodes", args.name)));
@@ -43,7 +44,7 @@ pub(super) fn run(args: RmArgs, selection: &Selection, output: &Output) -> Resul
         texts.push(remove_service(&text, path, &args.name).map_err(|error| edit_failure(&error))?);
         if !args.force && runs_here(config, &args.name)? {
             let node = &config.name;
-            return Err(Failure::new(11, format!("service {} runs on node {node}", args.name))
+            return Err(Failure::new(exit::BUSY, format!("service {} runs on node {node}", args.name))
                 .with_hint("stop the node first, or give --force"));
         }
     }

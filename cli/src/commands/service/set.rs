@@ -11,6 +11,7 @@ use sustain_node::admin::services::{Changed, Editable, SetCall};
 use sustain_node::config::{
     Bytes, DurabilityMode, Duration, ProbeConfig, ServiceConfig, ServiceSettings, ServiceSpec, ServiceType,
 };
+use sustain_node::internal::exit;
 use sustain_node::internal::{into_spec, names_hardware};
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
@@ -177,10 +178,10 @@ impl SetArgs {
         if let Some(OrKeyword(helper)) = &self.merge_helper {
             let is_on_host = service.command.is_some();
             service.merge = helper.as_deref().map(|helper| merge_config(helper, is_on_host)).transpose()?;
-            merge_problem(service).map_or(Ok(()), |what| Err(Failure::new(2, what)))?;
+            merge_problem(service).map_or(Ok(()), |what| Err(Failure::new(exit::USAGE, what)))?;
         }
         if self.eject && settings.hardware.iso.take().is_none() {
-            return Err(Failure::new(2, format!("{} has no ISO image to eject", self.name)));
+            return Err(Failure::new(exit::USAGE, format!("{} has no ISO image to eject", self.name)));
         }
         assign(&mut settings, &self.vm)?;
         *spec = into_spec(settings);
@@ -192,8 +193,11 @@ impl SetArgs {
         let options = &mut service.options;
         for port in &self.removed_proxy_ports {
             if !options.proxy_protocol.contains(port) {
-                return Err(Failure::new(2, format!("port {port} of {} gets no PROXY header", self.name))
-                    .with_hint(GUEST_PORT_HINT));
+                return Err(Failure::new(
+                    exit::USAGE,
+                    format!("port {port} of {} gets no PROXY header", self.name),
+                )
+                .with_hint(GUEST_PORT_HINT));
             }
         }
         for port in &self.removed_forwards {
@@ -201,8 +205,11 @@ impl SetArgs {
             tcp.retain(|forward| port.is_udp || forward.guest_port != port.number);
             options.udp_forwards.retain(|forward| !port.is_udp || forward.guest_port != port.number);
             if tcp.len() + options.udp_forwards.len() == before {
-                return Err(Failure::new(2, format!("no port is forwarded to port {port} of {}", self.name))
-                    .with_hint(GUEST_PORT_HINT));
+                return Err(Failure::new(
+                    exit::USAGE,
+                    format!("no port is forwarded to port {port} of {}", self.name),
+                )
+                .with_hint(GUEST_PORT_HINT));
             }
         }
         let (new_tcp, new_udp) = forward::by_protocol(&self.forwards);

@@ -16,6 +16,7 @@ use sustain_node::admin::services::ServiceView;
 use sustain_node::admin::{NodeHealth, NodeStatus};
 use sustain_node::config::DurabilityMode;
 use sustain_node::internal::Overview;
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_node::{ServiceHealth, ServiceStatus};
 use sustain_proto::human::{counted, escaped};
@@ -53,8 +54,10 @@ pub(crate) fn run(args: StatusArgs, selection: &Selection, output: &Output) -> R
     if !args.check {
         return Ok(0);
     }
-    let outdated =
-        || Failure::new(1, "the daemon is too old for --check").with_hint("restart it with this version");
+    let outdated = || {
+        Failure::new(exit::FAILURE, "the daemon is too old for --check")
+            .with_hint("restart it with this version")
+    };
     let problems = report.health.problems.ok_or_else(outdated)?;
     problems.iter().for_each(|problem| output.message(&format!("problem: {problem}")));
     Ok(u8::from(!problems.is_empty()))
@@ -67,7 +70,7 @@ pub(super) fn parse(json: &Value) -> Result<(NodeStatus, NodeHealth), Failure> {
 }
 
 fn unreadable(error: serde_json::Error) -> Failure {
-    Failure::new(1, format!("cannot read the daemon's status: {error}"))
+    Failure::new(exit::FAILURE, format!("cannot read the daemon's status: {error}"))
 }
 
 /// How much the text shows. Whatever needs attention is shown at both levels.

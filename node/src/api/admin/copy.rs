@@ -8,6 +8,7 @@ use sustain_proto::wire::Request;
 use super::move_service::{ask, find, handle_of};
 use super::routes::{AdminState, ApiResult, Body, Shared};
 use super::types::{CopyCall, CopyNode, Copying};
+use crate::exit;
 use crate::failure::Failure;
 use crate::service::ServiceHandle;
 
@@ -18,7 +19,7 @@ pub(super) async fn copy(State(state): Shared, Body(call): Body<CopyCall>) -> Ap
     let nodes = match node {
         Some(node) => vec![find(&state, &node)?],
         None if is_to_end => nodes_with_copies(&state, handle).await,
-        None => return Err(Failure::new(2, "no node was given for the copy")),
+        None => return Err(Failure::new(exit::USAGE, "no node was given for the copy")),
     };
     for (id, name) in &nodes {
         let agreed = if *id == state.cluster.node_id() {
@@ -28,7 +29,7 @@ pub(super) async fn copy(State(state): Shared, Body(call): Body<CopyCall>) -> Ap
         };
         agreed.map_err(|reason| {
             let verb = if is_to_end { "stop" } else { "start" };
-            Failure::new(11, format!("cannot {verb} the copy of {service} on {name}: {reason}"))
+            Failure::new(exit::BUSY, format!("cannot {verb} the copy of {service} on {name}: {reason}"))
                 .with_hint("`snapctl status` shows the primary and the reachable nodes")
         })?;
     }

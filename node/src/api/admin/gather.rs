@@ -17,6 +17,7 @@ use tokio::sync::oneshot;
 use super::catch_up::wait_for_peers;
 use super::routes::{AdminState, ApiResult, Body, Params, Shared, blocking};
 use super::types::{GatherCall, GatherProgress, GatherQuery};
+use crate::exit;
 use crate::limits;
 use crate::ops::operations::{self, CallerView, Failure, GatherOutput, PassedOver};
 
@@ -176,12 +177,12 @@ pub(super) async fn gather(
     }
     Err(operations::resolve(&state.store, &call.snapshot)
         .err()
-        .unwrap_or_else(|| Failure::new(10, format!("there is no {}", call.snapshot))))
+        .unwrap_or_else(|| Failure::new(exit::NOT_FOUND, format!("there is no {}", call.snapshot))))
 }
 
 /// Whether an older snapshot may be available after this failure to get a newer one.
 pub(super) fn may_spare_older(failure: &Failure) -> bool {
-    [10, 12, 13].contains(&failure.exit_code)
+    [exit::NOT_FOUND, exit::UNREACHABLE, exit::CORRUPT].contains(&failure.exit_code)
 }
 
 /// Makes a snapshot complete in the store.
@@ -302,7 +303,8 @@ async fn resolve_in_cluster(
     selector: &str,
     failure: Failure,
 ) -> Result<SnapshotId, Failure> {
-    let listed = if failure.exit_code == 10 { find_by_prefix(state, selector).await? } else { None };
+    let listed =
+        if failure.exit_code == exit::NOT_FOUND { find_by_prefix(state, selector).await? } else { None };
     if let Some(id) = listed {
         return Ok(id);
     }
@@ -321,7 +323,7 @@ async fn find_by_prefix(state: &AdminState, prefix: &str) -> Result<Option<Snaps
     }
     if found.len() > 1 {
         let what = format!("the prefix {prefix} matches {} snapshots", found.len());
-        return Err(Failure::new(2, what).with_hint("give more digits of the ID"));
+        return Err(Failure::new(exit::USAGE, what).with_hint("give more digits of the ID"));
     }
     Ok(found.pop_first())
 }

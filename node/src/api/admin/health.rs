@@ -13,6 +13,7 @@ use crate::api::monitor::overview::Overview;
 use crate::api::monitor::restore_points::{self, RestorePoints};
 use crate::api::monitor::{self, Sample, Transfer, Verdict};
 use crate::definitions;
+use crate::exit;
 use crate::failure::Failure;
 use crate::service::ServiceHealth;
 
@@ -102,7 +103,7 @@ pub(super) async fn status(State(state): Shared, Params(query): Params<StatusQue
     let (status, health, _) = node_vitals(&state).await;
     let names = status.services.iter().map(|listed| &listed.service);
     let services = names.map(|name| Overview::new(&state, name, points.remove(name))).collect();
-    let failed = |error: serde_json::Error| Failure::new(1, error.to_string());
+    let failed = |error: serde_json::Error| Failure::new(exit::FAILURE, error.to_string());
     let mut all = serde_json::to_value(status).map_err(failed)?;
     overlay(&mut all, serde_json::to_value(health).map_err(failed)?);
     overlay(&mut all, serde_json::to_value(Overviews { services }).map_err(failed)?);

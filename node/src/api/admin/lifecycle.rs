@@ -28,6 +28,7 @@ use super::types::ServiceCall;
 use crate::clock::millis;
 use crate::config::ResolvedService;
 use crate::config::drivers::machine_of;
+use crate::exit;
 use crate::failure::Failure;
 use crate::limits;
 use crate::logic::operation::{Goal, Shutdown};
@@ -187,7 +188,7 @@ fn handle_with_key(state: &AdminState, service: &ServiceName) -> Result<ServiceH
 
 async fn send(control: ControlClient<'_>, request: &Request) -> Result<Response, SendError> {
     let invalid = |error: serde_json::Error| {
-        SendError::Refused(Failure::new(1, format!("invalid control message: {error}")))
+        SendError::Refused(Failure::new(exit::FAILURE, format!("invalid control message: {error}")))
     };
     let timeout = if matches!(request, Request::Check(_)) { CHECK_TIMEOUT } else { ANSWER_TIMEOUT };
     let reply =
@@ -210,13 +211,13 @@ async fn run(control: ControlClient<'_>, goal: Goal, if_running: bool) -> Result
                 Progress::Done(outcome) => {
                     return Ok(Outcome { changed: outcome.changed || !primaries.is_empty(), ..outcome });
                 }
-                Progress::Busy(why) => Failure::new(11, format!("{service} is busy: {why}")),
+                Progress::Busy(why) => Failure::new(exit::BUSY, format!("{service} is busy: {why}")),
                 _ => {
                     primaries.extend((*handle.leader().borrow()).map(|term| term.run()));
                     // The service may be off now because of this very command.
                     (order.if_running, deadline) = (false, Instant::now() + FAILOVER_TIMEOUT);
                     Failure::new(
-                        1,
+                        exit::FAILURE,
                         format!("{service} has failed over {PRIMARIES_MAX} times during the command"),
                     )
                 }
@@ -272,7 +273,7 @@ pub(super) async fn check_hardware(
 fn chosen(response: Response) -> Result<Chosen, Failure> {
     match response? {
         Progress::Chosen(chosen) => Ok(chosen),
-        _ => Err(Failure::new(11, "the node is stopping")),
+        _ => Err(Failure::new(exit::BUSY, "the node is stopping")),
     }
 }
 
@@ -287,7 +288,7 @@ async fn choose(State(state): Shared, Body(call): Body<ChooseCall>) -> ApiResult
     match (chosen(theirs), chosen(handle.operate(request).await)) {
         (_, own) if is_own_pin => own,
         (Ok(theirs), Ok(own)) if time_ms.is_some() && own.position.seq > theirs.position.seq => Ok(own),
-        (Err(failure), Ok(own)) if failure.exit_code == 10 => Ok(own),
+        (Err(failure), Ok(own)) if failure.exit_code == exit::NOT_FOUND => Ok(own),
         (theirs, _) => theirs,
     }
     .map(Json)
@@ -301,12 +302,12 @@ async fn roll_back(State(state): Shared, Body(call): Body<RollbackCall>) -> ApiR
     let stored = state.store.snapshots_known(&service);
     let is_here =
         stored.iter().any(|(info, is_whole)| *is_whole && (info.term, info.seq) == (to.term, to.seq));
-    if !is_here || !outcome.as_ref().is_err_and(|failure| failure.exit_code == 10) {
+    if !is_here || !outcome.as_ref().is_err_and(|failure| failure.exit_code == exit::NOT_FOUND) {
         return outcome.map(Json);
     }
     move_here(&state, &handle).await.map_err(|why| {
         Failure::new(
-            11,
+            exit::BUSY,
             format!("only this node has snapshot {}, but {service} cannot move here: {why}", to.seq),
         )
     })?;
@@ -332,17 +333,18 @@ async fn take_over(State(state): Shared, Body(call): Body<TakeOverCall>) -> ApiR
     let handle = handle_with_key(&state, &service)?;
     if accept_data_loss && state.settings_of(&service).is_some_and(|settings| !settings.is_sync()) {
         let what = format!("--accept-data-loss is for synchronous services, and {service} is asynchronous");
-        return Err(Failure::new(2, what).with_hint("run the command without it"));
+        return Err(Failure::new(exit::USAGE, what).with_hint("run the command without it"));
     }
     let control = control(&state, &handle);
     let has_taken_over = handle.take_over(cold_boot, accept_data_loss).await.map_err(|why| {
-        Failure::new(1, format!("cannot take over {service}: {why}"))
+        Failure::new(exit::FAILURE, format!("cannot take over {service}: {why}"))
             .with_hint("`snapctl status` shows each node's state")
     })?;
     if cold_boot && !has_taken_over {
         return run(control, Goal::Restart(Shutdown::Force), false).await.map(Json);
     }
-    let (status, health) = handle.report().await.ok_or_else(|| Failure::new(12, "the node is stopping"))?;
+    let (status, health) =
+        handle.report().await.ok_or_else(|| Failure::new(exit::UNREACHABLE, "the node is stopping"))?;
     Ok(Json(Outcome {
         running: health.power != Some(PowerState::Stopped),
         changed: has_taken_over,

@@ -9,6 +9,7 @@ use sustain_proto::{Held, SnapshotId};
 use super::move_service::{handle_of, primary_of};
 use super::routes::{AdminState, ApiResult, Body, Shared, blocking};
 use super::types::DeclareLostCall;
+use crate::exit;
 use crate::failure::Failure;
 use crate::logic::Head;
 use crate::service::Loss;
@@ -21,14 +22,13 @@ pub(super) async fn declare(State(state): Shared, Body(call): Body<DeclareLostCa
     let (server, name) = primary_of(&state, handle).await?;
     if server != state.cluster.node_id() {
         let what = format!("{} runs on {name}", call.service);
-        return Err(
-            Failure::new(11, what).with_hint("run the command there: only the primary can abandon a branch")
-        );
+        return Err(Failure::new(exit::BUSY, what)
+            .with_hint("run the command there: only the primary can abandon a branch"));
     }
     let head = find_head(&state, &call).await?;
     handle.declare_lost(head, "declared lost".to_owned()).await.map(Json).map_err(|reason| {
         let what = format!("cannot abandon snapshot {}: {reason}", head.snapshot.short());
-        Failure::new(11, what)
+        Failure::new(exit::BUSY, what)
             .with_hint(format!("`snapctl log {} --graph` shows the unmerged branches", call.service))
     })
 }
@@ -48,15 +48,21 @@ async fn find_head(state: &AdminState, call: &DeclareLostCall) -> Result<Head, F
         [(snapshot, held)] if call.snapshot.len() >= ID_CHARS_MIN => (*snapshot, *held),
         [] => {
             let what = format!("no snapshot of {} matches {}", call.service, call.snapshot);
-            return Err(Failure::new(10, what).with_hint("`snapctl log` lists the snapshots on this node"));
+            return Err(Failure::new(exit::NOT_FOUND, what)
+                .with_hint("`snapctl log` lists the snapshots on this node"));
         }
-        _ => return Err(Failure::new(2, format!("the prefix {} is too short or ambiguous", call.snapshot))),
+        _ => {
+            return Err(Failure::new(
+                exit::USAGE,
+                format!("the prefix {} is too short or ambiguous", call.snapshot),
+            ));
+        }
     };
     let last = known.iter().filter(|(_, other)| other.term == held.term).max_by_key(|(_, other)| other.seq);
     match last {
         Some((last, other)) if other.seq > held.seq => {
             let what = format!("snapshot {} is not the last one of its branch", snapshot.short());
-            Err(Failure::new(2, what).with_hint(format!("the last one is {}", last.short())))
+            Err(Failure::new(exit::USAGE, what).with_hint(format!("the last one is {}", last.short())))
         }
         _ => {
             // If the last snapshot is not stored here, the store must release the newest one that is.

@@ -11,19 +11,20 @@ use sustain_store::error_chain;
 use super::routes::{AdminState, ApiResult, Body, Shared};
 use super::types::{InviteCall, Invited, RemoveCall, Removed};
 use crate::clock;
+use crate::exit;
 use crate::failure::Failure;
 
 /// Creates an invitation.
 pub(super) async fn invite(State(state): Shared, Body(call): Body<InviteCall>) -> ApiResult<Invited> {
     let InviteCall { holder, valid_ms } = call;
     if !holder && state.config.secret_file.is_none() {
-        return Err(Failure::new(2, "this node has no cluster secret to share").with_hint(
+        return Err(Failure::new(exit::USAGE, "this node has no cluster secret to share").with_hint(
             "invite a storage-only node with `--holder`, or invite on a node that has a `secret-file`",
         ));
     }
     let token = state.cluster.invite(holder, Duration::from_millis(valid_ms)).await;
     let token = token.map_err(|error| failure(&error))?;
-    let text = token.to_text().map_err(|error| Failure::new(1, error.to_string()))?;
+    let text = token.to_text().map_err(|error| Failure::new(exit::FAILURE, error.to_string()))?;
     let expires_ms = clock::wall_ms().saturating_add(valid_ms);
     Ok(Json(Invited { token: text, expires_ms, holder, addresses: token.addresses }))
 }
@@ -51,7 +52,7 @@ fn find(state: &AdminState, text: &str) -> Result<Peer, Failure> {
     let own = state.cluster.node_id();
     if is_named(text, &own, &state.config.name) {
         return Err(Failure::new(
-            2,
+            exit::USAGE,
             "a node cannot remove itself: that would also remove the nodes it admitted",
         )
         .with_hint("run `snapctl remove` on another node, with that node's --config"));
@@ -60,7 +61,7 @@ fn find(state: &AdminState, text: &str) -> Result<Peer, Failure> {
     let mut found: Vec<Peer> = peers.filter(|peer| is_named(text, &peer.id, &peer.name)).collect();
     match (found.pop(), found.len()) {
         (Some(peer), 0) => Ok(peer),
-        (Some(_), _) => Err(Failure::new(2, format!("several nodes match {text}"))
+        (Some(_), _) => Err(Failure::new(exit::USAGE, format!("several nodes match {text}"))
             .with_hint("use the node's ID, which `snapctl status --json` shows in full")),
         (None, _) => {
             let has_name =
@@ -68,7 +69,8 @@ fn find(state: &AdminState, text: &str) -> Result<Peer, Failure> {
             let was_removed =
                 state.cluster.removed().into_iter().any(|(id, it)| has_name(&it) || id.to_string() == text);
             let what = if was_removed { "was already removed" } else { "is not a member of this cluster" };
-            Err(Failure::new(10, format!("{text} {what}")).with_hint("`snapctl status` lists the members"))
+            Err(Failure::new(exit::NOT_FOUND, format!("{text} {what}"))
+                .with_hint("`snapctl status` lists the members"))
         }
     }
 }
@@ -76,14 +78,17 @@ fn find(state: &AdminState, text: &str) -> Result<Peer, Failure> {
 /// Refuses a removal that requires `--force`.
 async fn check_removable(state: &AdminState, peer: &Peer) -> Result<(), Failure> {
     if state.cluster.peers().len() == 1 {
-        return Err(Failure::new(2, format!("{} is the last other node", peer.name))
+        return Err(Failure::new(exit::USAGE, format!("{} is the last other node", peer.name))
             .with_hint("`--force` removes it anyway; nothing is durable on a single node"));
     }
     for service in state.services() {
         let server = service.status().await.and_then(|status| status.server);
         if server == Some(peer.id) {
-            return Err(Failure::new(2, format!("{} is the primary of {}", peer.name, service.name()))
-                .with_hint("`--force` removes it anyway: its VM stops, and another node takes over"));
+            return Err(Failure::new(
+                exit::USAGE,
+                format!("{} is the primary of {}", peer.name, service.name()),
+            )
+            .with_hint("`--force` removes it anyway: its VM stops, and another node takes over"));
         }
     }
     Ok(())

@@ -13,6 +13,7 @@ use super::membership::is_named;
 use super::routes::{AdminState, ApiResult, Body, Shared};
 use super::types::{MoveCall, Moving};
 use crate::api::table::NOT_STARTED;
+use crate::exit;
 use crate::failure::Failure;
 use crate::limits;
 use crate::service::ServiceHandle;
@@ -29,7 +30,7 @@ pub(super) async fn primary_of(
 ) -> Result<(NodeId, String), Failure> {
     let Some(server) = handle.status().await.and_then(|status| status.server) else {
         let what = format!("{} currently has no primary", handle.name());
-        return Err(Failure::new(11, what).with_hint("`snapctl status` shows the reason"));
+        return Err(Failure::new(exit::BUSY, what).with_hint("`snapctl status` shows the reason"));
     };
     let mut peers = state.cluster.peers().into_iter().map(|status| status.peer);
     let name = peers.find(|peer| peer.id == server).map(|peer| peer.name);
@@ -45,13 +46,15 @@ pub(super) async fn move_service(State(state): Shared, Body(call): Body<MoveCall
     let mut peers = state.cluster.peers().into_iter();
     if peers.any(|status| status.peer.id == id && !status.reachable) {
         let what = format!("{to} is unreachable: {service} stays on {from}");
-        return Err(Failure::new(12, what).with_hint("`snapctl status` shows the reachable nodes"));
+        return Err(
+            Failure::new(exit::UNREACHABLE, what).with_hint("`snapctl status` shows the reachable nodes")
+        );
     }
     let moving = Moving { service, from, to, id };
     let agreed = if server == id { Ok(()) } else { begin_move(&state, handle, server, id).await };
     let refused = |reason| {
         let what = format!("cannot move {} from {}: {reason}", moving.service, moving.from);
-        Failure::new(11, what).with_hint("`snapctl status` shows the current primary")
+        Failure::new(exit::BUSY, what).with_hint("`snapctl status` shows the current primary")
     };
     agreed.map_err(refused)?;
     Ok(Json(moving))
@@ -87,8 +90,8 @@ pub(super) fn find(state: &AdminState, text: &str) -> Result<(NodeId, String), F
         peers.chain([own]).filter(|(id, name)| is_named(text, id, name)).collect();
     let failure = match (found.pop(), found.len()) {
         (Some(node), 0) => return Ok(node),
-        (Some(_), _) => Failure::new(2, format!("several nodes match {text}")),
-        (None, _) => Failure::new(10, format!("{text} is not a member of this cluster")),
+        (Some(_), _) => Failure::new(exit::USAGE, format!("several nodes match {text}")),
+        (None, _) => Failure::new(exit::NOT_FOUND, format!("{text} is not a member of this cluster")),
     };
     Err(failure.with_hint("`snapctl status` lists the members"))
 }

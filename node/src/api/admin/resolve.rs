@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep};
 
 use super::move_service::{handle_of, primary_of};
 use super::routes::{AdminState, ApiResult, Body, Shared, blocking};
+use crate::exit;
 use crate::failure::Failure;
 use crate::service::{ServiceHandle, printable};
 
@@ -91,9 +92,8 @@ async fn find(
 ) -> Result<(SnapshotId, Held), Failure> {
     let hint = "give a snapshot id: `snapctl status` names one for each branch, and `snapctl pins` for resolved ones";
     if text.contains('@') {
-        return Err(
-            Failure::new(2, "SERVICE@... does not identify a branch: give a snapshot id").with_hint(hint)
-        );
+        return Err(Failure::new(exit::USAGE, "SERVICE@... does not identify a branch: give a snapshot id")
+            .with_hint(hint));
     }
     let (store, selector) = (state.store.clone(), text.clone());
     let stored =
@@ -104,7 +104,7 @@ async fn find(
         }
         Ok((id, manifest)) => {
             let what = format!("snapshot {} belongs to {}, not to {service}", id.short(), manifest.service);
-            return Err(Failure::new(2, what).with_hint(hint));
+            return Err(Failure::new(exit::USAGE, what).with_hint(hint));
         }
         Err(error) => error,
     };

@@ -24,6 +24,7 @@ use super::types::{
 };
 use super::{copy, health, losses, membership, move_service, resolve, upkeep};
 use crate::events::NodeEvent;
+use crate::exit;
 use crate::limits;
 use crate::ops::log::{self, Listed};
 use crate::ops::operations::{self, CallerView, Failure, PushFiles, PushOutput, RegionFile};
@@ -86,7 +87,7 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Body<T> {
 
     async fn from_request(request: Request, state: &S) -> Result<Self, Failure> {
         let parsed = Json::from_request(request, state).await;
-        parsed.map(|Json(call)| Self(call)).map_err(|error| Failure::new(2, error.body_text()))
+        parsed.map(|Json(call)| Self(call)).map_err(|error| Failure::new(exit::USAGE, error.body_text()))
     }
 }
 
@@ -98,7 +99,7 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Params<T> {
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Failure> {
         let parsed = Query::from_request_parts(parts, state).await;
-        parsed.map(|Query(call)| Self(call)).map_err(|error| Failure::new(2, error.body_text()))
+        parsed.map(|Query(call)| Self(call)).map_err(|error| Failure::new(exit::USAGE, error.body_text()))
     }
 }
 
@@ -106,7 +107,7 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Params<T> {
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
 ) -> Result<T, Failure> {
-    tokio::task::spawn_blocking(work).await.map_err(|error| Failure::new(1, error.to_string()))?
+    tokio::task::spawn_blocking(work).await.map_err(|error| Failure::new(exit::FAILURE, error.to_string()))?
 }
 
 /// Runs an operation that changes pushed files, then updates the replication of the services that `changed` returns.
@@ -132,7 +133,7 @@ pub(super) fn retry_while_busy<T>(mut work: impl FnMut() -> Result<T, Failure>) 
     let began = std::time::Instant::now();
     loop {
         match work() {
-            Err(failure) if failure.exit_code == 11 && began.elapsed() < limits::BUSY_PATIENCE => {
+            Err(failure) if failure.exit_code == exit::BUSY && began.elapsed() < limits::BUSY_PATIENCE => {
                 std::thread::sleep(limits::BUSY_PAUSE);
             }
             outcome => return outcome,
@@ -199,8 +200,11 @@ pub(super) fn reject_configured_service(
     hint: &str,
 ) -> Result<(), Failure> {
     if state.is_service(service) {
-        return Err(Failure::new(2, format!("{service} is a service of this cluster: its primary {what}"))
-            .with_hint(hint));
+        return Err(Failure::new(
+            exit::USAGE,
+            format!("{service} is a service of this cluster: its primary {what}"),
+        )
+        .with_hint(hint));
     }
     Ok(())
 }
@@ -246,10 +250,12 @@ async fn not_local_failure(state: &AdminState, service: &ServiceName) -> Option<
         let what = format!(
             "{what}, currently unavailable: only {primaries} had all of the data, as far as is known"
         );
-        return Some(Failure::new(10, what).with_hint(format!("restart {primaries}, if possible")));
+        return Some(
+            Failure::new(exit::NOT_FOUND, what).with_hint(format!("restart {primaries}, if possible")),
+        );
     }
     let hint = format!("`snapctl gather {service}@latest --to DIR` fetches the newest");
-    (replicated > 0).then(|| Failure::new(10, what).with_hint(hint))
+    (replicated > 0).then(|| Failure::new(exit::NOT_FOUND, what).with_hint(hint))
 }
 
 async fn log(State(state): Shared, Params(call): Params<ServiceCall>) -> ApiResult<Vec<LogEntry>> {
@@ -259,7 +265,7 @@ async fn log(State(state): Shared, Params(call): Params<ServiceCall>) -> ApiResu
     let is_configured = state.is_service(&call.service);
     let service = call.service.clone();
     let list = match blocking(move || log::log(&store, &call.service)).await {
-        Err(failure) if failure.exit_code == 10 => {
+        Err(failure) if failure.exit_code == exit::NOT_FOUND => {
             return Err(not_local_failure(&state, &service).await.unwrap_or(failure));
         }
         list => list?,
@@ -294,7 +300,7 @@ async fn drill(State(state): Shared, Body(call): Body<ServiceCall>) -> ApiResult
     let ServiceCall { service } = call;
     let report = state.handle_of(&service)?.drill().await;
     report.map(Json).map_err(|reason| {
-        Failure::new(11, format!("cannot drill {service}: {reason}"))
+        Failure::new(exit::BUSY, format!("cannot drill {service}: {reason}"))
             .with_hint("`snapctl status --verbose` shows the primary and the newest durable snapshot")
     })
 }

@@ -18,6 +18,7 @@ use crate::api::table::ServiceTable;
 use crate::config::{NodeSettings, ResolvedService};
 use crate::definitions::{Definitions, State};
 use crate::events::EventLog;
+use crate::exit;
 use crate::failure::Failure;
 use crate::replica::scrub::ScrubWatch;
 use crate::service::ServiceHandle;
@@ -79,17 +80,17 @@ impl AdminState {
     /// Explains why this node takes no part in a service.
     pub(super) fn not_running(&self, service: &ServiceName) -> Failure {
         match self.definitions.get(service) {
-            None => Failure::new(10, format!("this node has no service {service}"))
+            None => Failure::new(exit::NOT_FOUND, format!("this node has no service {service}"))
                 .with_hint("`snapctl service ls` lists its services"),
             Some(definition) if !definition.has_key => {
-                Failure::new(14, format!("this node is storage-only: it lacks the key of {service}"))
+                Failure::new(exit::KEY, format!("this node is storage-only: it lacks the key of {service}"))
                     .with_hint("run the command on a node that has the cluster secret")
             }
             Some(definition) if definition.state != State::Active => {
-                Failure::new(10, format!("{service} is deleted"))
+                Failure::new(exit::NOT_FOUND, format!("{service} is deleted"))
                     .with_hint(format!("`snapctl service undelete {service}` brings it back"))
             }
-            Some(_) => Failure::new(11, format!("this node has not started {service} yet"))
+            Some(_) => Failure::new(exit::BUSY, format!("this node has not started {service} yet"))
                 .with_hint("try again in a few seconds; `snapctl status` shows any problem"),
         }
     }

@@ -11,6 +11,7 @@ use sustain_store::NoProgress;
 
 use super::catch_up::{before_collection, wait_for_peers};
 use super::routes::{AdminState, ApiResult, Body, Shared, blocking, change_files, retry_while_busy};
+use crate::exit;
 use crate::failure::Failure;
 use crate::ops::upgrade::{self, NodeUpgrade, UpgradeCall, UpgradeOutput, number};
 use crate::replica::format::{Answer, RecordFile, exchange};
@@ -87,8 +88,11 @@ fn require_support(
         return Ok(());
     }
     obstacles.sort_unstable();
-    Err(Failure::new(12, format!("the cluster cannot move to store format 2: {}", obstacles.join("; ")))
-        .with_hint("start every node with this release, or remove a lost one with `snapctl remove`"))
+    Err(Failure::new(
+        exit::UNREACHABLE,
+        format!("the cluster cannot move to store format 2: {}", obstacles.join("; ")),
+    )
+    .with_hint("start every node with this release, or remove a lost one with `snapctl remove`"))
 }
 
 async fn convert(state: &Arc<AdminState>, service: ServiceName) -> Result<Option<SnapshotId>, Failure> {

@@ -24,6 +24,7 @@ use sustain_store::{
 use self::changed_list::parse_changed_list;
 use self::recheck::Recheck;
 use self::source::ProgressSource;
+use crate::exit;
 use crate::{clock, limits};
 
 pub(crate) use crate::failure::VERIFY_HINT;
@@ -192,7 +193,7 @@ fn try_push(
     if since.is_some() && push.continued() != since {
         return Err(AttemptError::Other(
             Failure::new(
-                2,
+                exit::USAGE,
                 format!("the lists of changes refer to a snapshot other than the newest of {service}"),
             )
             .with_hint("without lists of changes the entire files are read"),
@@ -201,10 +202,11 @@ fn try_push(
     let before = push.continued().and_then(|id| store.manifest(id).ok());
     let before = before.into_iter().flat_map(|(manifest, _)| manifest.regions).map(|region| region.name);
     let left_out = before.filter(|name| !regions.iter().any(|((pushed, _), _)| *pushed == name)).collect();
-    let interrupted = || AttemptError::Other(Failure::new(130, "interrupted; nothing was stored"));
+    let interrupted =
+        || AttemptError::Other(Failure::new(exit::INTERRUPTED, "interrupted; nothing was stored"));
     let unchecked = |name: &RegionName, error: io::Error| {
         AttemptError::Other(Failure::new(
-            1,
+            exit::FAILURE,
             format!("cannot check region {name} for concurrent writes: {error}"),
         ))
     };
@@ -232,7 +234,7 @@ fn try_push(
         if has_changed.map_err(|error| unchecked(name, error))? || source.has_changed().unwrap_or(true) {
             let what = format!("the file of region {name} changed while it was read; nothing was stored");
             let hint = "stop the process that writes to it, or push a stable copy, such as an LVM snapshot";
-            return Err(AttemptError::Other(Failure::new(1, what).with_hint(hint)));
+            return Err(AttemptError::Other(Failure::new(exit::FAILURE, what).with_hint(hint)));
         }
     }
     Ok((push.commit()?, left_out))
@@ -241,7 +243,7 @@ fn try_push(
 fn open_region(region: &RegionFile) -> Result<FileSource, Failure> {
     FileSource::open(&region.path).map_err(|error| {
         let what = format!("cannot read {} for region {}: {error}", region.path.display(), region.name);
-        Failure::new(1, what).with_hint(match error.kind() {
+        Failure::new(exit::FAILURE, what).with_hint(match error.kind() {
             io::ErrorKind::InvalidInput => "copy its contents to a file, and push that",
             _ => "a region is given as NAME=FILE, such as --region ram=memory.img",
         })
@@ -326,7 +328,7 @@ pub fn with_snapshot<T>(
         match work(snapshot) {
             // Its files may be gone too, if the disk was too full to record that they were being read.
             Err(failure)
-                if [10, 13].contains(&failure.exit_code)
+                if [exit::NOT_FOUND, exit::CORRUPT].contains(&failure.exit_code)
                     && tries < limits::CHOICES_MAX
                     && store.manifest(snapshot).is_err() =>
             {
@@ -370,18 +372,18 @@ pub(crate) fn write_regions(
 ) -> Result<GatherOutput, Failure> {
     let started = Instant::now();
     if to.metadata().is_ok_and(|found| !found.is_dir()) {
-        return Err(Failure::new(2, format!("{} is not a directory", to.display())).with_hint(
+        return Err(Failure::new(exit::USAGE, format!("{} is not a directory", to.display())).with_hint(
             "name a directory: it is created if necessary, and each region becomes a file in it",
         ));
     }
     let target = DirectoryTarget::new(to);
     let target = if replaces { target } else { target.keeping() };
     let report = restore(&target).map_err(|error| match error {
-        RestoreError::Cancelled => Failure::new(130, "interrupted; nothing was written"),
+        RestoreError::Cancelled => Failure::new(exit::INTERRUPTED, "interrupted; nothing was written"),
         RestoreError::Target { source, .. } | RestoreError::Finish { source }
             if source.kind() == io::ErrorKind::AlreadyExists =>
         {
-            Failure::new(2, format!("nothing was written: {source}"))
+            Failure::new(exit::USAGE, format!("nothing was written: {source}"))
                 .with_hint("name another directory, or replace the files with --force")
         }
         error @ (RestoreError::Target { .. } | RestoreError::Finish { .. }) => {

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 
 use super::Failure;
+use crate::exit;
 
 /// The number of symbolic links that Linux follows in one path: path_resolution(7).
 const LINKS_MAX: usize = 40;
@@ -69,7 +70,7 @@ impl CallerView {
     pub(crate) fn check<'a>(&self, paths: impl IntoIterator<Item = &'a PathBuf>) -> Result<(), Failure> {
         let mut stated = self.identities.iter().flat_map(|list| list.split(','));
         for path in paths {
-            let refused = |reason: &str| Failure::new(2, format!("{} {reason}", path.display()));
+            let refused = |reason: &str| Failure::new(exit::USAGE, format!("{} {reason}", path.display()));
             if !path.is_absolute() {
                 return Err(refused("is not an absolute path"));
             }

@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::protocol::{ACCESS_PART_BYTES, AccessReply, ConsolePart, Data};
 use super::{POLL_WAIT, no_vm, pass_as_client, powered_off, unavailable};
+use crate::exit;
 use crate::failure::Failure;
 use crate::service::handle::ServiceHandle;
 
@@ -40,7 +41,7 @@ impl ConsoleReaders {
         }
         let console = handle.with_vm(|vm| vm.console()).await.ok_or_else(|| no_vm(handle))?;
         let console = console.ok_or_else(|| {
-            Failure::new(2, format!("{} has no console, because it is not a VM", handle.name()))
+            Failure::new(exit::USAGE, format!("{} has no console, because it is not a VM", handle.name()))
                 .with_hint("its output is in start.log, in the primary's directory `run`")
         })?;
         Ok(known.insert((rand::random(), console)).clone())
@@ -53,8 +54,11 @@ impl ConsoleReaders {
         offset: u64,
     ) -> Result<AccessReply, Failure> {
         let _permit = self.readers.try_acquire().map_err(|_| {
-            Failure::new(11, format!("the console of {} already has {READERS_MAX} readers", handle.name()))
-                .with_hint("detach one of them")
+            Failure::new(
+                exit::BUSY,
+                format!("the console of {} already has {READERS_MAX} readers", handle.name()),
+            )
+            .with_hint("detach one of them")
         })?;
         let (current, console) = self.current(handle).await?;
         let (offset, wait) = if id == Some(current) { (offset, POLL_WAIT) } else { (0, Duration::ZERO) };

@@ -17,6 +17,7 @@ use self::programs::Programs;
 use self::protocol::{AccessReply, AccessRequest};
 use super::handle::ServiceHandle;
 use super::types::Target;
+use crate::exit;
 use crate::failure::Failure;
 
 /// How long a request waits for output, or for room for its input.
@@ -34,9 +35,10 @@ impl Sessions {
     pub(crate) async fn serve(&self, handle: &ServiceHandle, request: &[u8]) -> Vec<u8> {
         let reply = match serde_json::from_slice(request) {
             Ok(request) => self.answer(handle, request).await,
-            Err(error) => {
-                Err(Failure::new(2, format!("the primary does not understand the request: {error}")))
-            }
+            Err(error) => Err(Failure::new(
+                exit::USAGE,
+                format!("the primary does not understand the request: {error}"),
+            )),
         };
         serde_json::to_vec(&reply).unwrap_or_default()
     }
@@ -92,7 +94,7 @@ async fn pass_as_client(handle: &ServiceHandle, wait: Duration) -> Result<(), Fa
 
 /// A failure that may be temporary.
 fn unavailable(what: String) -> Failure {
-    Failure::new(12, what).with_hint("`snapctl status` shows the reason")
+    Failure::new(exit::UNREACHABLE, what).with_hint("`snapctl status` shows the reason")
 }
 
 fn no_vm(handle: &ServiceHandle) -> Failure {
@@ -101,6 +103,6 @@ fn no_vm(handle: &ServiceHandle) -> Failure {
 
 fn powered_off(handle: &ServiceHandle) -> Failure {
     let service = handle.name();
-    Failure::new(1, format!("{service} is stopped"))
+    Failure::new(exit::FAILURE, format!("{service} is stopped"))
         .with_hint(format!("`snapctl service start {service}` starts it"))
 }

@@ -15,6 +15,7 @@ use tokio::time::timeout;
 use super::protocol::{AccessReply, SESSION_LEASE, START_WAIT};
 use super::streams::Streams;
 use super::{POLL_WAIT, no_vm, pass_as_client, powered_off};
+use crate::exit;
 use crate::failure::Failure;
 use crate::service::handle::ServiceHandle;
 
@@ -71,7 +72,7 @@ impl Programs {
         if all.len() >= SESSIONS_MAX || all.contains_key(&id) {
             let what =
                 format!("the command was not run: {} already runs {} others", handle.name(), all.len());
-            return Err(Failure::new(11, what).with_hint("run it again when one of them has ended"));
+            return Err(Failure::new(exit::BUSY, what).with_hint("run it again when one of them has ended"));
         }
         let session = Arc::new(Session {
             streams: watch::Sender::default(),
@@ -85,7 +86,8 @@ impl Programs {
             let outcome = shared.run(&*agent, &command);
             shared.streams.send_modify(|streams| streams.outcome = Some(outcome));
         });
-        let spawned = spawned.map_err(|error| Failure::new(1, format!("cannot start a thread: {error}")))?;
+        let spawned = spawned
+            .map_err(|error| Failure::new(exit::FAILURE, format!("cannot start a thread: {error}")))?;
         session.thread.get_or_init(|| spawned.thread().clone());
         all.insert(id, session);
         // The arguments may contain secrets.
@@ -119,7 +121,7 @@ impl Programs {
         offsets: [u64; 2],
     ) -> Result<AccessReply, Failure> {
         let Some(session) = self.find(id) else { return Ok(AccessReply::Unknown) };
-        let outdated = || Failure::new(2, "the requested output is not in the buffer");
+        let outdated = || Failure::new(exit::USAGE, "the requested output is not in the buffer");
         if !session.change(|streams| streams.acknowledge_output(offsets)) {
             return Err(outdated());
         }
@@ -140,7 +142,7 @@ impl Programs {
         session.cancel();
         session.wait_until(END_WAIT, |streams| streams.outcome.is_some()).await;
         if !session.is_over() {
-            return Err(Failure::new(1, "the guest has not confirmed the end of the program"));
+            return Err(Failure::new(exit::FAILURE, "the guest has not confirmed the end of the program"));
         }
         self.0.lock().remove(&id);
         Ok(AccessReply::Done)
@@ -205,12 +207,12 @@ impl Session {
         let (started, mut pause) = (Instant::now(), PAUSE_MIN);
         loop {
             if self.is_cancelled.load(Ordering::Acquire) {
-                return Err(Failure::new(130, "the command was terminated"));
+                return Err(Failure::new(exit::INTERRUPTED, "the command was terminated"));
             }
             if self.is_abandoned() {
                 let seconds = SESSION_LEASE.as_secs();
                 return Err(Failure::new(
-                    12,
+                    exit::UNREACHABLE,
                     format!("the command was terminated after {seconds} s without its caller"),
                 ));
             }

@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::envelope::{Exchange, PAYLOAD_BYTES_MAX, Rejection, Topic};
 use crate::clock::millis;
+use crate::exit;
 use crate::failure::Failure;
 use crate::service::handle::ServiceHandle;
 
@@ -37,7 +38,7 @@ impl SendError {
             Self::Unanswered(why) => format!("the primary of {service} did not answer: {why}"),
             Self::Refused(failure) => return failure,
         };
-        Failure::new(12, what).with_hint("`snapctl status` shows the reason")
+        Failure::new(exit::UNREACHABLE, what).with_hint("`snapctl status` shows the reason")
     }
 }
 
@@ -55,7 +56,7 @@ impl ControlClient<'_> {
         let service = self.handle.name();
         self.store.control_key(service).ok_or_else(|| {
             Failure::new(
-                14,
+                exit::KEY,
                 format!("this node lacks the key of {service}, so it may only store its snapshots"),
             )
             .with_hint("run the command on a node that can run the service")
@@ -72,7 +73,7 @@ impl ControlClient<'_> {
         self.key().map_err(SendError::Refused)?;
         let same_key_by = Instant::now() + KEY_CHANGE;
         if payload.len() > PAYLOAD_BYTES_MAX {
-            return Err(SendError::Refused(Failure::new(2, "the request is too large")));
+            return Err(SendError::Refused(Failure::new(exit::USAGE, "the request is too large")));
         }
         let (deadline, service) = (Instant::now() + timeout, self.handle.name());
         while Instant::now() < deadline {
@@ -102,7 +103,7 @@ impl ControlClient<'_> {
                 }
             };
             let hint = "compare `snapctl key list` on both nodes, or run the command on the primary";
-            return Err(SendError::Refused(Failure::new(14, what).with_hint(hint)));
+            return Err(SendError::Refused(Failure::new(exit::KEY, what).with_hint(hint)));
         }
         Err(SendError::NoPrimary)
     }
@@ -133,7 +134,7 @@ impl ControlClient<'_> {
                 let what =
                     format!("the primary of {service} runs an older version, which lacks this command");
                 let hint = "upgrade that node, or `snapctl move` the service to an upgraded one";
-                Err(SendError::Refused(Failure::new(1, what).with_hint(hint)))
+                Err(SendError::Refused(Failure::new(exit::FAILURE, what).with_hint(hint)))
             }
             Err(error) => Err(SendError::Unanswered(error_chain(&error))),
         }

@@ -4,6 +4,7 @@ use sustain_proto::wire::Reply;
 use tokio::sync::oneshot;
 
 use super::Driver;
+use crate::exit;
 use crate::failure::Failure;
 use crate::service::control::Topic;
 use crate::service::handle::ServiceHandle;
@@ -11,7 +12,9 @@ use crate::service::handle::ServiceHandle;
 async fn operate(handle: &ServiceHandle, request: &[u8]) -> Vec<u8> {
     let response = match serde_json::from_slice(request) {
         Ok(request) => handle.operate(request).await,
-        Err(error) => Err(Failure::new(1, format!("the primary does not understand the request: {error}"))),
+        Err(error) => {
+            Err(Failure::new(exit::FAILURE, format!("the primary does not understand the request: {error}")))
+        }
     };
     // These types always encode.
     serde_json::to_vec(&response).unwrap_or_default()

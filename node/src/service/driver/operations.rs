@@ -8,6 +8,7 @@ use tokio::sync::oneshot;
 
 use super::Driver;
 use crate::events::NoticeKind;
+use crate::exit;
 use crate::failure::Failure;
 use crate::limits;
 use crate::logic::Role;
@@ -87,8 +88,9 @@ impl Driver {
                 let running = self.local.hardware.as_ref().filter(|_| !self.local.is_off);
                 let check = self.host.check(hardware, running.map_or(0, |hardware| hardware.memory_bytes));
                 let name = self.cx.names.of(&self.cx.cluster.node_id());
-                let refused =
-                    move |why| Failure::new(2, format!("the primary {name} cannot run this hardware: {why}"));
+                let refused = move |why| {
+                    Failure::new(exit::USAGE, format!("the primary {name} cannot run this hardware: {why}"))
+                };
                 self.cx.tasks.spawn_blocking(move || {
                     drop(answer.send(check().map(|()| Progress::Fits).map_err(refused)))
                 });
@@ -111,7 +113,7 @@ impl Driver {
         let mut failures =
             self.cx.peers.iter().filter_map(|peer| self.machine.last_view(peer)?.lifecycle.failed.as_ref());
         if let Some((_, why)) = failures.find(|(of, _)| *of == id) {
-            return Err(Failure::new(1, printable(why)));
+            return Err(Failure::new(exit::FAILURE, printable(why)));
         }
         let term = match (&self.operations.current, self.merging_term()) {
             (Some(current), _) if current.id == id => return Ok(Progress::Pending),
@@ -376,7 +378,7 @@ impl Driver {
         } else {
             self.cx.warn(what.clone());
         }
-        Failure::new(1, what).with_hint(hint)
+        Failure::new(exit::FAILURE, what).with_hint(hint)
     }
 
     /// The state of the service, if this node is its primary.

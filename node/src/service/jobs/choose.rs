@@ -7,6 +7,7 @@ use sustain_proto::human::quoted;
 use sustain_proto::{Held, ServiceName, SnapshotId};
 use sustain_store::{ReadError, Store};
 
+use crate::exit;
 use crate::failure::Failure;
 use crate::service::types::requests::{Chosen, Selector};
 
@@ -25,7 +26,7 @@ pub(crate) fn choose(
         "`snapctl log {service}` lists its snapshots, and `snapctl pins` the pins; a time is like \
          '10m ago', 14:30 or '2027-03-01 14:30'"
     );
-    let missing = |what: String| Failure::new(10, what).with_hint(hint.clone());
+    let missing = |what: String| Failure::new(exit::NOT_FOUND, what).with_hint(hint.clone());
     let pins = store.pins().map_err(|error| Failure::of(&error, error.kind()))?;
     let snapshot: SnapshotId = match (pins.iter().find(|pin| pin.name.as_str() == text), time_ms) {
         (Some(pin), _) => {
@@ -56,7 +57,7 @@ pub(crate) fn choose(
     let (manifest, _) = store.manifest(snapshot).map_err(failed)?;
     if manifest.service != *service {
         let what = format!("snapshot {} belongs to {}, not to {service}", snapshot.short(), manifest.service);
-        return Err(Failure::new(2, what).with_hint(hint));
+        return Err(Failure::new(exit::USAGE, what).with_hint(hint));
     }
     Ok(Chosen {
         snapshot,

@@ -17,6 +17,7 @@ use super::export_stream::{ExportEvent, ExportSink, Exported, encode};
 use crate::api::admin::current::{Place, wait_for_current};
 use crate::api::admin::gather::{self, Call, may_spare_older};
 use crate::api::admin::routes::{AdminState, Body, Shared};
+use crate::exit;
 use crate::failure::Failure;
 use crate::ops::operations;
 
@@ -59,10 +60,13 @@ impl ExportCall {
         if !snapshot.is_empty() && snapshot.bytes().all(|digit| digit.is_ascii_hexdigit()) {
             return Ok(snapshot.to_ascii_lowercase());
         }
-        Err(Failure::new(10, format!("{service} has no snapshot or pin named \"{snapshot}\" here"))
-            .with_hint(format!(
-                "after @, give latest, -N, an ID from `snapctl log {service}`, or a name from `snapctl pins`"
-            )))
+        Err(Failure::new(
+            exit::NOT_FOUND,
+            format!("{service} has no snapshot or pin named \"{snapshot}\" here"),
+        )
+        .with_hint(format!(
+            "after @, give latest, -N, an ID from `snapctl log {service}`, or a name from `snapctl pins`"
+        )))
     }
 }
 
@@ -78,8 +82,11 @@ fn region_of<'a>(reader: &'a SnapshotReader, name: &RegionName) -> Result<&'a Re
     reader.regions().iter().find(|region| region.name == *name).ok_or_else(|| {
         let all: Vec<&str> = reader.regions().iter().map(|region| region.name.as_str()).collect();
         let (service, all) = (&reader.manifest().service, all.join(", "));
-        Failure::new(10, format!("the snapshot of {service} has no region {name}; it has: {all}"))
-            .with_hint("--region NAME exports another region than the disk; only a UEFI guest has variables")
+        Failure::new(
+            exit::NOT_FOUND,
+            format!("the snapshot of {service} has no region {name}; it has: {all}"),
+        )
+        .with_hint("--region NAME exports another region than the disk; only a UEFI guest has variables")
     })
 }
 
@@ -88,9 +95,8 @@ fn send(reader: &SnapshotReader, call: &ExportCall, sink: &mut ExportSink<'_>) -
     if manifest.service != call.service {
         let what =
             format!("snapshot {} belongs to {}, not to {}", snapshot.short(), manifest.service, call.service);
-        return Err(
-            Failure::new(10, what).with_hint(format!("`snapctl log {}` lists its snapshots", call.service))
-        );
+        return Err(Failure::new(exit::NOT_FOUND, what)
+            .with_hint(format!("`snapctl log {}` lists its snapshots", call.service)));
     }
     let regions = call.regions.iter().map(|name| region_of(reader, name)).collect::<Result<Vec<_>, _>>()?;
     let chunks = || {
@@ -125,7 +131,9 @@ pub(super) async fn export(State(state): Shared, Body(call): Body<ExportCall>) -
         let mut sink = |event: ExportEvent, data: &[u8]| {
             let written =
                 runtime.block_on(state.cancel.run_until_cancelled(ours.write_all(&encode(&event, data)?)));
-            written.and_then(Result::ok).ok_or_else(|| Failure::new(130, "the export was cancelled"))
+            written
+                .and_then(Result::ok)
+                .ok_or_else(|| Failure::new(exit::INTERRUPTED, "the export was cancelled"))
         };
         let reader = fetch_and_open(&state, &runtime, &call, &mut sink);
         if let Err(failure) = reader.and_then(|reader| send(&reader, &call, &mut sink)) {
@@ -150,7 +158,9 @@ fn fetch_and_open(
     let mut waiting = runtime.block_on(gather::candidates(state, &selector))?.into_iter().peekable();
     if waiting.peek().is_some() && !state.store.keys(&call.service).keys.iter().any(|key| key.here) {
         let what = format!("this node lacks the key of {}, so it may only store its snapshots", call.service);
-        return Err(Failure::new(14, what).with_hint("run the command on a node that can run the service"));
+        return Err(
+            Failure::new(exit::KEY, what).with_hint("run the command on a node that can run the service")
+        );
     }
     while let Some(candidate) = waiting.next() {
         let fetched = fetch(state, runtime, candidate.id, sink);

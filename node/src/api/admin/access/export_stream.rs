@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use sustain_proto::limits::CHUNK_BYTES;
 use sustain_proto::{RegionName, SnapshotId};
 
+use crate::exit;
 use crate::failure::Failure;
 
 /// The longest line that is accepted.
@@ -68,7 +69,8 @@ pub struct Exported {
 pub type ExportSink<'a> = dyn FnMut(ExportEvent, &[u8]) -> Result<(), Failure> + 'a;
 
 pub(super) fn encode(event: &ExportEvent, data: &[u8]) -> Result<Vec<u8>, Failure> {
-    let mut encoded = serde_json::to_vec(event).map_err(|error| Failure::new(1, error.to_string()))?;
+    let mut encoded =
+        serde_json::to_vec(event).map_err(|error| Failure::new(exit::FAILURE, error.to_string()))?;
     encoded.push(b'\n');
     encoded.extend_from_slice(data);
     Ok(encoded)
@@ -87,8 +89,9 @@ impl ExportDecoder {
     /// # Errors
     /// If the response is malformed, or `sink` fails.
     pub fn push(&mut self, part: &[u8], sink: &mut ExportSink<'_>) -> Result<(), Failure> {
-        let invalid =
-            |why: &dyn std::fmt::Display| Failure::new(1, format!("invalid response from the daemon: {why}"));
+        let invalid = |why: &dyn std::fmt::Display| {
+            Failure::new(exit::FAILURE, format!("invalid response from the daemon: {why}"))
+        };
         self.pending.extend_from_slice(part);
         let mut rest = self.pending.as_slice();
         while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {

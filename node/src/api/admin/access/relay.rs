@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::api::admin::lifecycle::control;
 use crate::api::admin::routes::{ApiResult, Body, Shared};
+use crate::exit;
 use crate::failure::Failure;
 use crate::service::access::protocol::{AccessReply, AccessRequest, START_WAIT};
 use crate::service::{PAYLOAD_BYTES_MAX, Topic};
@@ -82,18 +83,22 @@ pub(super) async fn relay(
     Body(AccessCall { service, request }): Body<AccessCall>,
 ) -> ApiResult<AccessReply> {
     let handle = state.handle_of(&service)?;
-    let encoded = serde_json::to_vec(&request).map_err(|error| Failure::new(1, error.to_string()))?;
+    let encoded =
+        serde_json::to_vec(&request).map_err(|error| Failure::new(exit::FAILURE, error.to_string()))?;
     if encoded.len() > PAYLOAD_BYTES_MAX {
-        return Err(Failure::new(2, format!("the request is longer than {} KiB", PAYLOAD_BYTES_MAX >> 10))
-            .with_hint("pass long data to a command on its standard input"));
+        return Err(Failure::new(
+            exit::USAGE,
+            format!("the request is longer than {} KiB", PAYLOAD_BYTES_MAX >> 10),
+        )
+        .with_hint("pass long data to a command on its standard input"));
     }
     let timeout = if matches!(request, AccessRequest::Start { .. }) { START_WAIT + TIMEOUT } else { TIMEOUT };
     let _permit = throttle.admit().await;
     let reply = control(&state, &handle).send(Topic::Access, &encoded, timeout).await;
     let reply =
         serde_json::from_slice::<Result<_, Failure>>(&reply.map_err(|error| error.into_failure(&service))?);
-    let mut reply =
-        reply.map_err(|error| Failure::new(1, format!("invalid reply from the primary: {error}")))??;
+    let mut reply = reply
+        .map_err(|error| Failure::new(exit::FAILURE, format!("invalid reply from the primary: {error}")))??;
     if let AccessReply::Console(part) = &mut reply {
         let primary = handle.leader().borrow().map(|term| term.node);
         let peer = state.cluster.peers().into_iter().find(|peer| Some(peer.peer.id) == primary);

@@ -15,6 +15,7 @@ use crate::api::admin::routes::{AdminState, ApiResult, Body, Params, Shared};
 use crate::api::admin::types::ServiceCall;
 use crate::config::{Consent, ServiceSpec};
 use crate::definitions::{self, Definition, Quorum, Written};
+use crate::exit;
 use crate::failure::Failure;
 
 /// The time between two looks at the progress of a change.
@@ -59,7 +60,7 @@ fn editable(state: &AdminState, name: &ServiceName) -> Result<Editable, Failure>
                  then restart the nodes"
             );
             let what = format!("{name} is defined in the nodes' configuration files, not in the cluster");
-            return Err(Failure::new(2, what).with_hint(hint));
+            return Err(Failure::new(exit::USAGE, what).with_hint(hint));
         }
         return Err(state.not_running(name));
     };
@@ -67,7 +68,7 @@ fn editable(state: &AdminState, name: &ServiceName) -> Result<Editable, Failure>
         return Err(state.not_running(name));
     }
     let spec = ServiceSpec::parse(&definition.settings).map_err(|why| {
-        Failure::new(1, format!("this version cannot read the definition of {name}: {why}"))
+        Failure::new(exit::FAILURE, format!("this version cannot read the definition of {name}: {why}"))
             .with_hint("upgrade this node, or run the command on one that is upgraded")
     })?;
     Ok(Editable { definition, spec })
@@ -100,7 +101,7 @@ pub(super) async fn set(State(state): Shared, Body(call): Body<SetCall>) -> ApiR
     if definition.state != definitions::State::Active {
         return Err(state.not_running(&name));
     }
-    let refused = |what| Failure::new(2, format!("cannot change {name}: {what}"));
+    let refused = |what| Failure::new(exit::USAGE, format!("cannot change {name}: {what}"));
     spec.check_change(&old).map_err(refused)?;
     let (text, settings) = (spec.to_text().map_err(refused)?, preflight::local(&state, &spec));
     preflight::consent(&state, &settings, Some(&old))?;

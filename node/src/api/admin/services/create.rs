@@ -20,6 +20,7 @@ use crate::api::boot_files::{CreateProgress, Creation, CreationWatch};
 use crate::config::ServiceSpec;
 use crate::definitions::{Definition, MemberState};
 use crate::events::Happening;
+use crate::exit;
 use crate::failure::Failure;
 use crate::logic::Role;
 
@@ -54,7 +55,7 @@ pub(super) async fn create(State(state): Shared, body: axum::body::Body) -> ApiR
     let (call, upload) = blocking(move || Ok((import::read_call(&mut upload)?, upload))).await?;
     let name = call.spec.service.name.clone();
     let creation = state.boot_files.begin(&name).map(Arc::new).ok_or_else(|| {
-        Failure::new(11, format!("{name} is already being created"))
+        Failure::new(exit::BUSY, format!("{name} is already being created"))
             .with_hint("wait for the other command to finish")
     })?;
     let _cancel = CancelOnDrop(creation.watch.clone());
@@ -66,7 +67,7 @@ pub(super) async fn create(State(state): Shared, body: axum::body::Body) -> ApiR
         }
         outcome
     });
-    task.await.map_err(|error| Failure::new(1, error.to_string()))?.map(Json)
+    task.await.map_err(|error| Failure::new(exit::FAILURE, error.to_string()))?.map(Json)
 }
 
 async fn run(
@@ -84,7 +85,8 @@ async fn run(
     for (_, path) in spec.boot_files() {
         *path = path.file_name().unwrap_or_default().into();
     }
-    let text = spec.to_text().map_err(|what| Failure::new(2, format!("cannot create {name}: {what}")))?;
+    let text =
+        spec.to_text().map_err(|what| Failure::new(exit::USAGE, format!("cannot create {name}: {what}")))?;
     if creation.watch.cancelled() {
         return Err(cancelled());
     }
@@ -136,7 +138,7 @@ async fn check_boot(state: &AdminState, spec: &mut ServiceSpec) -> Result<Vec<St
 }
 
 fn cancelled() -> Failure {
-    Failure::new(130, "the creation was cancelled")
+    Failure::new(exit::INTERRUPTED, "the creation was cancelled")
 }
 
 /// Purges a service that never served. No majority is needed: a node that misses this learns of it with the service.
@@ -163,7 +165,7 @@ impl FirstBoot<'_> {
     /// Returns when the service runs, or has its first snapshot. The driver's own timeouts bound the boot.
     async fn follow(&self, mut seen: u64) -> Result<(), Failure> {
         let (state, name) = (self.state, &self.definition.name);
-        let failed = |why: &str| Failure::new(1, format!("{name} did not start: {why}"));
+        let failed = |why: &str| Failure::new(exit::FAILURE, format!("{name} did not start: {why}"));
         let deadline =
             Instant::now() + ELECTION_TIMEOUT + Duration::from_millis(state.config.timing.lonely_ms);
         applied(state, self.definition).await;

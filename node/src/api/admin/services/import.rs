@@ -16,6 +16,7 @@ use super::types::CreateCall;
 use super::upload::NextFile;
 use crate::api::boot_files::Creation;
 use crate::config::{self, BootFile, ServiceSpec};
+use crate::exit;
 use crate::failure::Failure;
 use crate::limits;
 
@@ -61,7 +62,8 @@ impl Drop for BodyReader {
 /// Reads the call at the start of an upload.
 pub(super) fn read_call(upload: &mut BodyReader) -> Result<CreateCall, Failure> {
     let text = NextFile::new(upload).take(limits::ADMIN_BODY_BYTES_MAX as u64);
-    serde_json::from_reader(text).map_err(|error| Failure::new(2, format!("invalid request: {error}")))
+    serde_json::from_reader(text)
+        .map_err(|error| Failure::new(exit::USAGE, format!("invalid request: {error}")))
 }
 
 /// Stores the files of the upload, and completes `spec` from them.
@@ -75,13 +77,16 @@ pub(super) fn receive(
         return Ok(());
     }
     let directory = creation.directory();
-    let cannot_write = |error| Failure::new(1, format!("cannot write to {}: {error}", directory.display()));
+    let cannot_write =
+        |error| Failure::new(exit::FAILURE, format!("cannot write to {}: {error}", directory.display()));
     creation.prepare().map_err(cannot_write)?;
     let mut boots = Vec::new();
     for (file, name) in files {
         creation.watch.begin_import(&name);
         let (mut source, target) = (NextFile::new(upload), directory.join(file.as_str()));
-        let failed = |error: io::Error| Failure::new(1, format!("cannot import {}: {error}", name.display()));
+        let failed = |error: io::Error| {
+            Failure::new(exit::FAILURE, format!("cannot import {}: {error}", name.display()))
+        };
         if file == BootFile::Disk {
             boots.push(import_disk(&mut source, (&name, &target), spec, creation)?);
             continue;
@@ -127,8 +132,11 @@ fn import_disk(
     let size = spec.hardware.disk_size.get_or_insert(config::Bytes::new(imported.disk_bytes)).get();
     if size < imported.disk_bytes {
         let (name, has, size) = (name.display(), Size(imported.disk_bytes), Size(size));
-        return Err(Failure::new(2, format!("the disk in {name} has {has}, and cannot shrink to {size}"))
-            .with_hint("omit --disk-size, or give a larger one"));
+        return Err(Failure::new(
+            exit::USAGE,
+            format!("the disk in {name} has {has}, and cannot shrink to {size}"),
+        )
+        .with_hint("omit --disk-size, or give a larger one"));
     }
     Ok(imported.boot)
 }
@@ -142,7 +150,7 @@ fn choose_firmware(spec: &mut ServiceSpec, boots: &[BootSupport]) -> Result<(), 
         (None, Some(boot)) if boot.bios => Firmware::Bios,
         (None, Some(_)) => Firmware::Uefi,
         (None, None) => {
-            return Err(Failure::new(2, "the image has no boot loader for BIOS or UEFI").with_hint(
+            return Err(Failure::new(exit::USAGE, "the image has no boot loader for BIOS or UEFI").with_hint(
                 "give a kernel with --kernel or an installer with --iso; --firmware boots the image regardless",
             ));
         }

@@ -13,6 +13,7 @@ use crate::api::admin::routes::{AdminState, blocking};
 use crate::config::drivers::{driver_of, machine_of};
 use crate::config::{Consent, ResolvedService, ServiceSpec, overlap};
 use crate::definitions::{MemberState, State};
+use crate::exit;
 use crate::failure::Failure;
 
 /// How long a peer may take to say whether it runs a service.
@@ -22,10 +23,10 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) async fn new_service(state: &AdminState, spec: &ServiceSpec) -> Result<(), Failure> {
     let name = &spec.service.name;
     if !state.definitions.can_author() {
-        return Err(Failure::new(14, format!("cannot create {name}: this node is storage-only"))
+        return Err(Failure::new(exit::KEY, format!("cannot create {name}: this node is storage-only"))
             .with_hint("run the command on a node that has the cluster secret"));
     }
-    spec.check().map_err(|what| Failure::new(2, format!("cannot create {name}: {what}")))?;
+    spec.check().map_err(|what| Failure::new(exit::USAGE, format!("cannot create {name}: {what}")))?;
     let settings = local(state, spec);
     name_is_free(state, name).await?;
     consent(state, &settings, None)?;
@@ -40,7 +41,7 @@ pub(super) fn local(state: &AdminState, spec: &ServiceSpec) -> ResolvedService {
 }
 
 async fn name_is_free(state: &AdminState, name: &ServiceName) -> Result<(), Failure> {
-    let taken = |what: String, hint: String| Err(Failure::new(2, what).with_hint(hint));
+    let taken = |what: String, hint: String| Err(Failure::new(exit::USAGE, what).with_hint(hint));
     let another = || "choose another name".to_owned();
     if state.config.services.iter().any(|service| service.name == *name) {
         return taken(format!("this node's configuration already has a service {name}"), another());
@@ -94,10 +95,11 @@ pub(super) fn consent(
     allowed.extend(before.into_iter().flat_map(|before| Consent::needed_by(&before.service)));
     match Consent::missing(settings, &allowed) {
         None => Ok(()),
-        Some(missing) => {
-            Err(Failure::new(2, format!("{} needs {missing}, which this node does not allow", settings.name))
-                .with_hint(missing.remedy()))
-        }
+        Some(missing) => Err(Failure::new(
+            exit::USAGE,
+            format!("{} needs {missing}, which this node does not allow", settings.name),
+        )
+        .with_hint(missing.remedy())),
     }
 }
 
@@ -123,7 +125,7 @@ pub(super) fn ports(state: &AdminState, settings: &ResolvedService) -> Result<()
             },
         };
         let protocol = if is_udp { "/udp" } else { "" };
-        return Err(Failure::new(2, format!("cannot listen on {listen}{protocol}: {why}"))
+        return Err(Failure::new(exit::USAGE, format!("cannot listen on {listen}{protocol}: {why}"))
             .with_hint(format!("choose another port with --forward HOST:GUEST{protocol}")));
     }
     Ok(())
@@ -142,13 +144,14 @@ async fn members(state: &AdminState, settings: &ResolvedService) -> Result<(), F
     let (outdated, unreachable) = (named(MemberState::Unsupported), named(MemberState::Unreachable));
     if !outdated.is_empty() {
         let what = format!("cannot create {name}: an older version runs on {}", outdated.join(", "));
-        return Err(Failure::new(2, what).with_hint("upgrade all nodes first, or use `snapctl service add`"));
+        return Err(Failure::new(exit::USAGE, what)
+            .with_hint("upgrade all nodes first, or use `snapctl service add`"));
     }
     let (all, reachable) = (members.len(), members.len() - unreachable.len());
     if 2 * reachable < all + usize::from(settings.kind.wants_one_server() || settings.is_sync()) {
         let what = format!("cannot create {name}: only {reachable} of {all} nodes are reachable");
         let hint = format!("start {}; `snapctl remove` removes a node that is gone", unreachable.join(", "));
-        return Err(Failure::new(12, what).with_hint(hint));
+        return Err(Failure::new(exit::UNREACHABLE, what).with_hint(hint));
     }
     Ok(())
 }
@@ -171,7 +174,7 @@ pub(super) async fn members_are_current(
         return Ok(());
     }
     let what = format!("{refusal}: an older version (wire version 4) runs on {}", outdated.join(", "));
-    Err(Failure::new(2, what).with_hint("upgrade all nodes first"))
+    Err(Failure::new(exit::USAGE, what).with_hint("upgrade all nodes first"))
 }
 
 /// Checks that every member will learn that a service becomes synchronous. One that does not may take over with a
@@ -185,7 +188,8 @@ pub(super) async fn all_members_reachable(state: &AdminState, name: &ServiceName
     }
     let what =
         format!("{name} cannot become synchronous while members that may run it are unreachable: {absent}");
-    Err(Failure::new(12, what).with_hint("start them, or `snapctl remove` them; --force overrides this"))
+    Err(Failure::new(exit::UNREACHABLE, what)
+        .with_hint("start them, or `snapctl remove` them; --force overrides this"))
 }
 
 /// Asks the service's driver whether this host can run it.
@@ -198,6 +202,6 @@ pub(super) async fn host(
 }
 
 pub(super) fn cannot_run(name: &ServiceName, why: &str) -> Failure {
-    Failure::new(1, format!("this node cannot run {name}: {why}"))
+    Failure::new(exit::FAILURE, format!("this node cannot run {name}: {why}"))
         .with_hint("nothing was changed; `snapctl doctor` checks this host")
 }
