@@ -41,6 +41,35 @@ pub mod internal {
     pub use crate::protocol::tails::TailSize;
     use crate::{Capture, Leader, LogFile, Overlay, Request};
 
+    /// A replica without a file, for simulators.
+    #[cfg(feature = "testing")]
+    #[derive(Debug)]
+    pub struct MemoryReplica(crate::protocol::replica::Replica);
+
+    #[cfg(feature = "testing")]
+    impl MemoryReplica {
+        /// Creates an empty replica. Another incarnation is another voter.
+        #[must_use]
+        pub const fn new(incarnation: u64) -> Self {
+            Self(crate::protocol::replica::Replica::new(incarnation))
+        }
+
+        /// Answers a request as [`LogFile::handle`] does.
+        pub fn handle(&mut self, request: &Request, held: &[SnapshotSummary]) -> crate::Reply {
+            if let Some(record) = self.0.decide(request, held) {
+                self.0.apply(record);
+            }
+            self.0.answer(request, held)
+        }
+    }
+
+    #[cfg(feature = "testing")]
+    impl Default for MemoryReplica {
+        fn default() -> Self {
+            Self::new(0)
+        }
+    }
+
     /// Finds the shortest replay that yields a snapshot. `held` lists the service's snapshots in this node's store.
     #[must_use]
     pub fn approach(file: &LogFile, snapshot: Held, held: &[SnapshotSummary]) -> Approach {

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 
 use crate::config::ResolvedService;
 use crate::definitions::Target;
-use crate::logic::Event;
+use crate::logic::Input;
 use crate::service::ServiceHandle;
 
 /// Why a node that has just started refuses a request for a service. A move waits while this is the reason.
@@ -66,9 +66,9 @@ impl ServiceTable {
             return;
         }
         if let Some(members) = &table.members {
-            entry.handle.offer(Event::Members(members.clone()));
+            entry.handle.offer(Input::Members(members.clone()));
         }
-        table.reachable.iter().for_each(|&node| entry.handle.offer(Event::Peer { node, reachable: true }));
+        table.reachable.iter().for_each(|&node| entry.handle.offer(Input::Peer { node, reachable: true }));
         table.entries.push(entry);
         table.entries.sort_by_key(|entry| entry.settings.is_created.then(|| entry.handle.name().clone()));
     }
@@ -85,13 +85,13 @@ impl ServiceTable {
         } else {
             table.reachable.remove(&node);
         }
-        table.entries.iter().for_each(|entry| entry.handle.offer(Event::Peer { node, reachable }));
+        table.entries.iter().for_each(|entry| entry.handle.offer(Input::Peer { node, reachable }));
     }
 
     /// Tells all services, present and future, who the other members are.
     pub(crate) fn members_changed(&self, members: BTreeSet<NodeId>) {
         let mut table = self.0.write();
-        table.entries.iter().for_each(|entry| entry.handle.offer(Event::Members(members.clone())));
+        table.entries.iter().for_each(|entry| entry.handle.offer(Input::Members(members.clone())));
         table.members = Some(members);
         table.members_changed.send_replace(());
     }

@@ -19,7 +19,7 @@ use crate::api::table::{Entry, NOT_STARTED, ServiceTable};
 use crate::config::{ServiceSpec, load_secrets};
 use crate::definitions::{Definitions, State};
 use crate::events::{EventLog, Happening};
-use crate::logic::Event;
+use crate::logic::Input;
 use crate::names::Names;
 use crate::replica::follow::follow_rebase;
 use crate::replica::log::LogReplicas;
@@ -70,7 +70,7 @@ impl Handler for NodeHandler {
         match message {
             Message::Heartbeat(heartbeat) => {
                 if let Some(service) = self.services.handle(&heartbeat.service) {
-                    service.offer(Event::Heartbeat(heartbeat));
+                    service.offer(Input::Heartbeat(heartbeat));
                 }
             }
             Message::Copy { service } => {

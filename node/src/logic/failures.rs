@@ -6,7 +6,7 @@ use sustain_proto::wire::Heartbeat;
 use sustain_proto::{SnapshotId, Term, limits};
 
 use super::machine::Machine;
-use super::{Action, State};
+use super::{Effect, State};
 use crate::limits::EARLY_EXIT;
 
 /// Maximum number of snapshots with recorded fetch failures. Beyond that, retries depend on what the peers' ballots
@@ -90,22 +90,22 @@ impl Machine {
             self.failures.note(parent);
         }
         self.penalty_until_ms = now_ms + self.config.timing.penalty_ms;
-        self.actions.push(Action::Stop);
+        self.effects.push(Effect::Stop);
         self.elect(now_ms, Some(term), "the VM could not be started");
     }
 
     pub(super) fn leave(&mut self, now_ms: u64) {
         self.leaving = true;
         if let State::Gathering(leadership) | State::Restoring(leadership) = self.state {
-            self.actions.push(Action::Stop);
+            self.effects.push(Effect::Stop);
             self.elect(now_ms, Some(leadership.term), "this node is shutting down");
         }
     }
 
     pub(super) fn handed_over(&mut self, now_ms: u64, term: Term) {
         if matches!(self.state, State::Server(leadership) if leadership.term == term) {
-            self.actions.push(Action::Follow { term: None });
-            self.actions.push(Action::Stop);
+            self.effects.push(Effect::Follow { term: None });
+            self.effects.push(Effect::Stop);
             self.elect(now_ms, Some(term), "the service was handed over");
         }
     }
@@ -123,8 +123,8 @@ impl Machine {
             }
         }
         self.penalty_until_ms = now_ms + self.config.timing.penalty_ms;
-        self.actions.push(Action::Follow { term: None });
-        self.actions.push(Action::Stop);
+        self.effects.push(Effect::Follow { term: None });
+        self.effects.push(Effect::Stop);
         self.elect(now_ms, Some(term), "the service failed its health check");
     }
 
@@ -142,7 +142,7 @@ impl Machine {
         if self.watermark().is_none_or(|mark| mark.running_seq <= leadership.begun_seq()) {
             self.penalty_until_ms = now_ms + self.config.timing.penalty_ms;
         }
-        self.actions.push(Action::Follow { term: None });
+        self.effects.push(Effect::Follow { term: None });
         self.elect(now_ms, Some(term), "the VM exited");
     }
 }

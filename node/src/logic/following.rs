@@ -4,7 +4,7 @@ use sustain_proto::wire::Heartbeat;
 use sustain_proto::{NodeId, Term, TermOrigin};
 
 use super::machine::{Heard, Machine};
-use super::{Action, State};
+use super::{Effect, State};
 
 impl Machine {
     pub(super) fn heartbeat(&mut self, now_ms: u64, heartbeat: Heartbeat) {
@@ -53,7 +53,7 @@ impl Machine {
             Some(heard) => self.jitter.add(now_ms.saturating_sub(heard.at_ms)),
             None => {
                 self.jitter.forget();
-                self.actions.push(Action::Follow { term: Some(term) });
+                self.effects.push(Effect::Follow { term: Some(term) });
             }
         }
         match &mut self.state {

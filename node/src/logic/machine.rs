@@ -32,8 +32,9 @@ use super::branches::Branches;
 use super::failures::Failures;
 use super::jitter::Jitter;
 use super::state::{Leadership, is_legal};
+use super::synchronous::SyncMode;
 use super::view::Obstacle;
-use super::{Action, ElectionRule, Event, Role, State, Timing};
+use super::{Effect, ElectionRule, Input, Role, State, Timing};
 
 /// The initial configuration of a [`Machine`].
 #[derive(Debug, Clone)]
@@ -42,7 +43,7 @@ pub struct MachineConfig {
     pub service: ServiceName,
     /// This node.
     pub node: NodeId,
-    /// All other members at startup. [`Event::Members`] reports changes.
+    /// All other members at startup. The event `Members` reports changes.
     pub peers: BTreeSet<NodeId>,
     /// This node's static priority.
     pub priority: u32,
@@ -87,6 +88,7 @@ pub struct Machine {
     /// The number of failures to gather each snapshot since the last successful restore.
     pub(super) fetch_failures: BTreeMap<SnapshotId, u32>,
     pub(super) branches: Branches,
+    pub(super) sync: SyncMode,
     /// When this node last heard or was a primary, or else when it started.
     pub(super) primary_seen_ms: u64,
     pub(super) failures: Failures,
@@ -98,7 +100,7 @@ pub struct Machine {
     /// The term whose primary is handing the service over to this node.
     pub(super) favoured: Option<Term>,
     pub(super) round: u64,
-    pub(super) actions: Vec<Action>,
+    pub(super) effects: Vec<Effect>,
     pub(super) started_ms: u64,
     pub(super) watermark: Option<Heartbeat>,
     pub(super) obstacle: Option<Obstacle>,
@@ -127,6 +129,7 @@ impl Machine {
             known: Vec::new(),
             fetch_failures: BTreeMap::new(),
             branches: Branches::default(),
+            sync: SyncMode::default(),
             primary_seen_ms: now_ms,
             failures: Failures::default(),
             penalty_until_ms: 0,
@@ -134,7 +137,7 @@ impl Machine {
             leaving: false,
             favoured: None,
             round: 0,
-            actions: Vec::new(),
+            effects: Vec::new(),
             started_ms: now_ms,
             watermark: None,
             obstacle: None,
@@ -144,35 +147,46 @@ impl Machine {
         }
     }
 
-    /// Handles one event and returns the resulting actions. `random` is used only for the nonces of terms.
-    pub fn handle(&mut self, now_ms: u64, event: Event, random: &mut dyn RngCore) -> Vec<Action> {
-        match event {
-            Event::Tick => self.tick(now_ms, random),
-            Event::Heartbeat(heartbeat) => self.heartbeat(now_ms, heartbeat),
-            Event::Peer { node, reachable } => self.peer(now_ms, node, reachable),
-            Event::Members(peers) => self.members(now_ms, peers, random),
-            Event::Polled { from, lost } => self.polled(now_ms, from, lost),
-            Event::Ballot { from, round, ballot } => self.ballot_arrived(now_ms, from, round, ballot, random),
-            Event::Claimed { term, origin } => self.observe_primary(now_ms, term, origin),
-            Event::Acknowledged { from, term } => self.acknowledge(from, term),
-            Event::Known(known) => self.learn(known),
-            Event::Readable(readable) => self.readable = readable,
-            Event::Gathered { term } => self.gathered(term),
-            Event::GatherFailed { term, snapshot } => self.gather_failed(now_ms, term, snapshot),
-            Event::Prepared { term } => self.prepared(now_ms, term),
-            Event::Running { term } => self.running(now_ms, term),
-            Event::StartFailed { term } => self.start_failed(now_ms, term),
-            Event::Exited { term } => self.exited(now_ms, term),
-            Event::Silent { term } => self.unhealthy(now_ms, term),
-            Event::Leaving => self.leave(now_ms),
-            Event::Favoured { term } => self.favour(now_ms, term),
-            Event::HandedOver { term } => self.handed_over(now_ms, term),
-            Event::Kept { term } => self.end_merging(term, "the other nodes have stored this branch"),
-            Event::Stopped => self.stopped(now_ms),
-            Event::Taken { seq } => self.taken(seq),
-            Event::Durable { snapshot, seq, level } => self.durable(snapshot, seq, level),
+    /// Handles one input, after which the caller takes the effects. `random` is used only for the nonces of terms.
+    pub(crate) fn input(&mut self, now_ms: u64, input: Input, random: &mut dyn RngCore) {
+        match input {
+            Input::Tick => self.tick(now_ms, random),
+            Input::Heartbeat(heartbeat) => self.heartbeat(now_ms, heartbeat),
+            Input::Peer { node, reachable } => self.peer(now_ms, node, reachable),
+            Input::Members(peers) => self.members(now_ms, peers, random),
+            Input::Polled { from, lost } => self.polled(now_ms, from, lost),
+            Input::Ballot { from, round, ballot } => self.ballot_arrived(now_ms, from, round, ballot, random),
+            Input::Claimed { term, origin } => self.observe_primary(now_ms, term, origin),
+            Input::Acknowledged { from, term } => self.acknowledge(from, term),
+            Input::Known(known) => self.learn(known),
+            Input::Readable(readable) => self.readable = readable,
+            Input::Gathered { term } => self.gathered(term),
+            Input::GatherFailed { term, snapshot } => self.gather_failed(now_ms, term, snapshot),
+            Input::Prepared { term } => self.prepared(now_ms, term),
+            Input::Running { term } => self.running(now_ms, term),
+            Input::StartFailed { term } => self.start_failed(now_ms, term),
+            Input::Exited { term } => self.exited(now_ms, term),
+            Input::Silent { term } => self.unhealthy(now_ms, term),
+            Input::Leaving => self.leave(now_ms),
+            Input::Favoured { term } => self.favour(now_ms, term),
+            Input::HandedOver { term } => self.handed_over(now_ms, term),
+            Input::Kept { term } => self.end_merging(term, "the other nodes have stored this branch"),
+            Input::Stopped => self.stopped(now_ms),
+            Input::Taken { seq } => self.taken(seq),
+            Input::Durable { snapshot, seq, level } => self.durable(snapshot, seq, level),
+            Input::Answer { from, answer } => self.answered(now_ms, from, answer),
+            Input::Verdict { attempt, winner } => self.verdict(now_ms, attempt, winner),
+            Input::Renewed { term, origin } => self.renewed(now_ms, term, origin),
+            Input::Paused(seq) => self.paused(now_ms, seq, random),
+            Input::NodeFailed { term } => self.abandon(now_ms, term, "this node cannot run the service"),
+            Input::LogElection { term, outcome } => self.campaign_ended(now_ms, term, *outcome, random),
+            Input::Superseded(greater) => self.superseded(now_ms, greater),
         }
-        std::mem::take(&mut self.actions)
+    }
+
+    /// Removes and returns the instructions for the driver, oldest first.
+    pub(crate) fn take_effects(&mut self) -> Vec<Effect> {
+        std::mem::take(&mut self.effects)
     }
 
     /// Takes the round-trip time to the most distant peer. Timeouts grow with it.
@@ -200,11 +214,12 @@ impl Machine {
     }
 
     pub(super) fn enter(&mut self, state: State, term: Option<Term>, why: &'static str) {
-        let (from, to) = (self.state.role(), state.role());
+        let from = self.state.role();
+        let to = state.role();
         debug_assert!(from == to || is_legal(from, to), "{from:?} to {to:?} is not in the diagram");
         self.state = state;
         if from != to {
-            self.actions.push(Action::Changed { from, to, term, why });
+            self.effects.push(Effect::Changed { from, to, term, why });
         }
     }
 
@@ -226,11 +241,13 @@ impl Machine {
             self.primary_seen_ms += gap_ms;
         }
         self.tick_branches(now_ms, gap_ms);
+        self.tick_sync_mode(now_ms);
         match &self.state {
             // Without a majority, it would otherwise poll every few seconds for as long as the others are away.
             State::Candidate { patient_until_ms } if !self.reaches_enough() => {
                 if self.is_sync() && now_ms >= *patient_until_ms && self.live_primary(now_ms).is_none() {
-                    let (answered, nodes) = (self.reachable.len() + 1, self.config.peers.len() + 1);
+                    let answered = self.reachable.len() + 1;
+                    let nodes = self.config.peers.len() + 1;
                     self.obstacle = Some(Obstacle::TooFewAnswer { answered, nodes, for_ever: true });
                 }
             }
@@ -273,7 +290,7 @@ impl Machine {
             self.failures.forget_if_alive(now_ms, &heartbeat);
         }
         self.watermark = Some(heartbeat.clone());
-        self.actions.push(Action::Heartbeat(heartbeat));
+        self.effects.push(Effect::Heartbeat(heartbeat));
         self.request_acknowledgements(leadership);
     }
 
@@ -289,7 +306,7 @@ impl Machine {
         let State::Gathering(leadership) = self.state else { return };
         let Some(snapshot) = leadership.parent.filter(|_| leadership.term == term) else { return };
         self.enter(State::Restoring(leadership), Some(term), "the snapshot can be restored");
-        self.actions.push(Action::Prepare { term, snapshot });
+        self.effects.push(Effect::Prepare { term, snapshot });
     }
 
     fn prepared(&mut self, now_ms: u64, term: Term) {
@@ -298,11 +315,11 @@ impl Machine {
         if self.greatest > Some(term) && !self.arbitrates() {
             // Another node's claim arrived in the meantime. Its heartbeats will identify it.
             self.enter(State::Yielding, self.greatest, "a greater term is known");
-            self.actions.push(Action::Stop);
+            self.effects.push(Effect::Stop);
             return;
         }
         self.send_heartbeat(now_ms, &leadership);
-        self.actions.push(Action::Resume { term, origin: leadership.origin, parent });
+        self.effects.push(Effect::Resume { term, origin: leadership.origin, parent });
     }
 
     fn running(&mut self, now_ms: u64, term: Term) {
@@ -311,7 +328,18 @@ impl Machine {
             self.fetch_failures.clear();
             self.failures.see(now_ms, term);
             self.enter(State::Server(leadership), Some(term), "the VM is running");
-            self.actions.push(Action::Follow { term: Some(term) });
+            self.effects.push(Effect::Follow { term: Some(term) });
+        }
+    }
+
+    /// Ends this node's term without counting a failure against the snapshot.
+    pub(super) fn abandon(&mut self, now_ms: u64, term: Term, why: &'static str) {
+        if self.state.leading_term() == Some(term) {
+            if self.role() == Role::Server {
+                self.effects.push(Effect::Follow { term: None });
+            }
+            self.effects.push(Effect::Stop);
+            self.elect(now_ms, Some(term), why);
         }
     }
 

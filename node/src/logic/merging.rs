@@ -4,7 +4,7 @@
 use sustain_proto::Term;
 
 use super::machine::{Heard, Machine};
-use super::{Action, State};
+use super::{Effect, State};
 
 impl Machine {
     /// Ends this node's term and follows the winner.
@@ -14,12 +14,12 @@ impl Machine {
         self.heard = Some(Heard { term: winner, at_ms: now_ms });
         if self.config.changes && matches!(self.state, State::Server(_)) {
             self.enter(State::Merging(leadership), Some(winner), why);
-            self.actions.push(Action::StandStill);
+            self.effects.push(Effect::StandStill);
         } else {
             self.enter(State::Yielding, Some(winner), why);
-            self.actions.push(Action::Stop);
+            self.effects.push(Effect::Stop);
         }
-        self.actions.push(Action::Follow { term: Some(winner) });
+        self.effects.push(Effect::Follow { term: Some(winner) });
     }
 
     /// Waits for as long as the winner's heartbeats arrive. If they stop, the next primary, possibly this node,
@@ -35,7 +35,7 @@ impl Machine {
     pub(super) fn end_merging(&mut self, term: Term, why: &'static str) {
         if matches!(self.state, State::Merging(leadership) if leadership.term.run() == term.run()) {
             self.enter(State::Yielding, Some(term), why);
-            self.actions.push(Action::Stop);
+            self.effects.push(Effect::Stop);
         }
     }
 }

@@ -3,19 +3,21 @@
 //! This layer performs no I/O, reads no clock and generates no randomness, so an entire cluster can run in one
 //! process from a seed. The daemon turns actions into I/O, and I/O into events.
 
-mod action;
 pub(crate) mod branches;
 mod channel;
+mod compat;
 pub(crate) mod cpu;
+pub(crate) mod departure;
 pub(crate) mod disk_health;
 mod durable;
+mod effect;
 mod election;
-mod event;
 mod failures;
 mod following;
 mod handover;
 mod health;
 mod history;
+mod input;
 mod jitter;
 mod machine;
 mod membership;
@@ -29,6 +31,7 @@ mod quorum;
 mod rate_limit;
 mod state;
 mod succession;
+pub(crate) mod synchronous;
 pub(crate) mod throttle;
 mod timing;
 mod view;
@@ -37,13 +40,14 @@ mod voting;
 #[cfg(test)]
 mod tests;
 
-pub use action::Action;
 pub use channel::{Channel, ChannelOutput, ChannelView, SnapshotToken};
+pub use compat::{Action, Event};
+pub(crate) use effect::Effect;
 pub use election::{ElectionRule, NewestFirst, Stand, StaticPriority};
-pub use event::Event;
 pub use handover::{HandOver, HandOverStep};
 pub use health::{Health, Verdict};
 pub use history::{implied_durable, newest_of_lineage};
+pub(crate) use input::Input;
 pub use machine::{Machine, MachineConfig};
 pub use merges::{Head, Merges, heads};
 pub use missing::Missing;

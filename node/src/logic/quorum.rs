@@ -9,7 +9,7 @@ use sustain_proto::{NodeId, Term};
 
 use super::machine::Machine;
 use super::state::Leadership;
-use super::{Action, Role, Timing};
+use super::{Effect, Role, Timing};
 
 impl Machine {
     /// Whether this node and `others` more form a majority of the members.
@@ -51,7 +51,7 @@ impl Machine {
     /// Repeats the claim until a majority has confirmed that there is no greater term.
     pub(super) fn request_acknowledgements(&mut self, leadership: &Leadership) {
         if self.role() == Role::Server && self.reaches_enough() && !self.is_acknowledged() {
-            self.actions.push(Action::Claim { term: leadership.term, origin: leadership.origin });
+            self.effects.push(Effect::Claim { term: leadership.term, origin: leadership.origin });
         }
     }
 }

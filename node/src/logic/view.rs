@@ -82,6 +82,14 @@ impl Machine {
         self.state.role()
     }
 
+    /// This node's term, if it is the primary.
+    pub(crate) const fn primary_term(&self) -> Option<Term> {
+        match &self.state {
+            State::Server(leadership) => Some(leadership.term),
+            _ => None,
+        }
+    }
+
     /// The term of the primary that this node follows or is.
     #[must_use]
     pub fn following(&self) -> Option<Term> {

@@ -10,13 +10,13 @@ use super::machine::Machine;
 use super::state::Leadership;
 use super::succession::{Candidate, Choice, Inputs};
 use super::view::Obstacle;
-use super::{Action, Stand, State, newest_of_lineage};
+use super::{Effect, Stand, State, newest_of_lineage};
 
 impl Machine {
     /// Starts an election and polls all nodes. Allowed from any state except yielding.
     pub(super) fn elect(&mut self, now_ms: u64, lost: Option<Term>, why: &'static str) {
         self.enter_election(now_ms, lost, why);
-        self.actions.push(Action::Poll { round: self.round, lost });
+        self.effects.push(Effect::Poll { round: self.round, lost });
     }
 
     pub(super) fn enter_election(&mut self, now_ms: u64, lost: Option<Term>, why: &'static str) {
@@ -60,7 +60,8 @@ impl Machine {
     /// Decides the election with the ballots received so far.
     pub(super) fn count_ballots(&mut self, now_ms: u64, random: &mut dyn RngCore) {
         let State::Electing { lost, ballots, .. } = &mut self.state else { return };
-        let (lost, ballots) = (*lost, std::mem::take(ballots));
+        let lost = *lost;
+        let ballots = std::mem::take(ballots);
         for ballot in ballots.values() {
             self.greatest = self.greatest.max(ballot.term_known);
             for summary in &ballot.snapshots {
@@ -74,7 +75,7 @@ impl Machine {
             return;
         }
         let is_allowed = !self.config.quorum || self.is_majority(ballots.len());
-        if self.branches.is_ordered && is_allowed && self.claim_as_ordered(now_ms, lost, &ballots, random) {
+        if self.is_ordered() && is_allowed && self.claim_as_ordered(now_ms, lost, &ballots, random) {
             return;
         }
         let needs_operator = self.needs_operator(&ballots);
@@ -106,7 +107,7 @@ impl Machine {
                     self.branches
                         .ledger
                         .add(RunRecord { failed_seq: passed.seq, ..RunRecord::new(passed.term) });
-                    self.actions.push(Action::PassedOver { passed, instead });
+                    self.effects.push(Effect::PassedOver { passed, instead });
                 }
                 self.claim(now_ms, Some(instead), &ballots, random);
             }
@@ -130,12 +131,13 @@ impl Machine {
         random: &mut dyn RngCore,
     ) -> bool {
         let known = self.all_known(ballots);
-        let (lineage, lost) = (&self.lineage, self.branch_to_restore(&known, lost));
+        let lineage = &self.lineage;
+        let lost = self.branch_to_restore(&known, lost);
         let Some(chosen) = newest_of_lineage(&known, lineage, lost).filter(|_| self.able()) else {
             return false;
         };
         let snapshot = self.newest_descendant(&known, chosen);
-        self.branches.is_ordered = false;
+        self.transfer_order();
         self.claim(now_ms, Some(snapshot), ballots, random);
         true
     }
@@ -170,7 +172,8 @@ impl Machine {
             candidates.iter_mut().for_each(|candidate| candidate.failed.clear());
         }
         let unheard = self.reachable.iter().any(|peer| !ballots.contains_key(peer));
-        let (lineage, lost) = (&self.lineage, self.branch_to_restore(known, lost));
+        let lineage = &self.lineage;
+        let lost = self.branch_to_restore(known, lost);
         let mut choice = Inputs { known, lineage, lost, candidates: &candidates, unheard }.choose()?;
         for stand in &mut choice.stands {
             let held = ballots.get(&stand.node).map_or(&self.known, |ballot| &ballot.snapshots);
@@ -252,22 +255,23 @@ impl Machine {
         self.learn_term(term, origin);
         self.acknowledged.clear();
         self.branches.claimed = Some(term);
+        self.assign_order(term);
         self.watermark = Some(self.first_watermark(&leadership, ballots));
         self.heard = None;
         self.obstacle = None;
         match from {
             Some(summary) => {
                 self.enter(State::Gathering(leadership), Some(term), "elected");
-                self.actions.push(Action::Claim { term, origin });
-                self.actions.push(Action::Gather { term, snapshot: summary.id });
+                self.effects.push(Effect::Claim { term, origin });
+                self.begin_takeover(now_ms, term, summary);
             }
             None => {
                 self.enter(State::Restoring(leadership), Some(term), "first start of a new service");
-                self.actions.push(Action::Claim { term, origin });
-                self.actions.push(Action::Boot { term });
+                self.effects.push(Effect::Claim { term, origin });
+                self.effects.push(Effect::Boot { term });
             }
         }
-        self.actions.push(Action::Follow { term: None });
+        self.effects.push(Effect::Follow { term: None });
         self.note_observed(leadership.begun_seq());
         self.send_heartbeat(now_ms, &leadership);
         term

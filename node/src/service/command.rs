@@ -9,13 +9,11 @@ use sustain_proto::{Forks, Held, KeyId, NodeId, SnapshotId, Stored, Term, TermOr
 use tokio::sync::oneshot;
 
 use super::status::{DrillReport, Fate, Loss, ServiceHealth, ServiceStatus};
-use super::types::log_election::{Elected, NotElected};
 use super::types::requests::{Request, Response};
 use super::types::vitals::Vitals;
 use super::types::{Ports, ProblemKind};
 use super::vm::VmCommand;
-use crate::logic::branches::Input;
-use crate::logic::{Event, Head};
+use crate::logic::{Head, Input};
 
 /// The refusal for a request that the driver will never answer.
 pub(crate) const STOPPING: &str = "the node is stopping";
@@ -24,9 +22,7 @@ pub(crate) const STOPPING: &str = "the node is stopping";
 pub(crate) type Answer<T> = oneshot::Sender<Result<T, String>>;
 
 pub(crate) enum Command {
-    /// An event for the state machine.
-    Event(Event),
-    /// An input for the state machine's branch logic.
+    /// An input for the state machine.
     Input(Input),
     /// A call from a peer or from the admin API.
     Call(Call, oneshot::Sender<Reply>),
@@ -75,29 +71,13 @@ pub(crate) enum Command {
     Request(Request, oneshot::Sender<Response>),
     /// An operator orders this node to take over. The answer is false if there was a primary already.
     TakeOver { cold_boot: bool, accepts_loss: bool, answer: Answer<bool> },
-    /// The replicas of the checkpoint log have answered this node's campaign in a term.
-    LogElection(Term, Box<Result<Elected, NotElected>>),
     /// The pins of rollbacks were compared with the store.
     PinsChecked(Vec<SharedPin>),
 
-    /// The forks that a peer knows.
-    Forks(Box<Forks>),
-    /// Asks for the forks that this node knows.
-    GetForks { answer: oneshot::Sender<Forks> },
     /// Asks for the stored snapshots that the running service descends from.
     GetBranch { answer: oneshot::Sender<BTreeSet<Held>> },
-    /// A merge has ended, with the number of the first snapshot that includes it and the size of the export.
-    Merged { term: Term, head: Head, outcome: Result<(u64, u64), String> },
-    /// These heads of other branches are not in this node's store.
-    Missing(Vec<Head>),
-    /// Asks this primary to declare a branch lost.
-    DeclareLost(LossRequest),
-    /// The snapshots from number `seq` on have the lost head as an ancestor; none if the VM thread did not answer.
-    DeclaredLost { term: Term, head: Head, seq: Option<u64>, loss: Box<Loss>, answer: Option<Answer<Loss>> },
-    /// The outcome of pinning a branch that a resolution has left behind.
-    Pinned(Result<Held, String>),
-    /// The snapshots from number `seq` on have this head as an ancestor, so the stores may prune it.
-    Pruned { term: Term, head: Head, seq: Option<u64> },
+    /// A message for the jobs that merge, resolve or give up other branches.
+    Merge(MergeCommand),
     /// A command to pass on to the VM thread.
     ForVm(VmCommand),
 
@@ -111,6 +91,25 @@ pub(crate) enum Command {
     Copy { is_wanted: bool, answer: Answer<()> },
     /// This node's copy has started or ended.
     Copied(CopyUpdate),
+}
+
+pub(crate) enum MergeCommand {
+    /// The forks that a peer knows.
+    Forks(Box<Forks>),
+    /// Asks for the forks that this node knows.
+    GetForks { answer: oneshot::Sender<Forks> },
+    /// A merge has ended, with the number of the first snapshot that includes it and the size of the export.
+    Merged { term: Term, head: Head, outcome: Result<(u64, u64), String> },
+    /// These heads of other branches are not in this node's store.
+    Missing(Vec<Head>),
+    /// Asks this primary to declare a branch lost.
+    DeclareLost(LossRequest),
+    /// The snapshots from number `seq` on have the lost head as an ancestor; none if the VM thread did not answer.
+    DeclaredLost { term: Term, head: Head, seq: Option<u64>, loss: Box<Loss>, answer: Option<Answer<Loss>> },
+    /// The outcome of pinning a branch that a resolution has left behind.
+    Pinned(Result<Held, String>),
+    /// The snapshots from number `seq` on have this head as an ancestor, so the stores may prune it.
+    Pruned { term: Term, head: Head, seq: Option<u64> },
 }
 
 /// The service's snapshots in the store.

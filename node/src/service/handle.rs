@@ -10,7 +10,7 @@ use sustain_vmdriver::Vm;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-use super::command::{Answer, Command, LossRequest, STOPPING};
+use super::command::{Answer, Command, LossRequest, MergeCommand, STOPPING};
 use super::proxy::{Copies, SharedEntry, WaitingClients};
 use super::status::{DrillReport, Fate, Loss, ServiceHealth, ServiceStatus};
 use super::types::requests::{Progress, Request, Response};
@@ -18,7 +18,7 @@ use super::types::vitals::Vitals;
 use super::types::{NewestSnapshot, Target};
 use super::vm::VmCommand;
 use crate::limits;
-use crate::logic::{Event, Head};
+use crate::logic::{Head, Input};
 
 /// A handle on a service's driver; clones share it. Methods that return an `Option` return none once the driver has
 /// ended, and those that return a `Result` give the reason for a refusal.
@@ -142,8 +142,8 @@ impl ServiceHandle {
     }
 
     /// Queues an event that may be dropped when the inbox is full, such as a heartbeat.
-    pub(crate) fn offer(&self, event: Event) {
-        if self.commands.try_send(Command::Event(event)).is_err() {
+    pub(crate) fn offer(&self, event: Input) {
+        if self.commands.try_send(Command::Input(event)).is_err() {
             tracing::warn!(service = %self.name, "the service's task is overloaded or has ended; dropping an event");
         }
     }
@@ -211,7 +211,10 @@ impl ServiceHandle {
 
     /// Makes this primary declare the branch that ends in `head` lost.
     pub(crate) async fn declare_lost(&self, head: Head, why: String) -> Result<Loss, String> {
-        self.request(|answer| Command::DeclareLost(LossRequest { head, why, answer: Some(answer) })).await
+        self.request(|answer| {
+            Command::Merge(MergeCommand::DeclareLost(LossRequest { head, why, answer: Some(answer) }))
+        })
+        .await
     }
 
     /// The first snapshot of this primary that includes all that the service has done so far.
@@ -227,7 +230,7 @@ impl ServiceHandle {
 
     /// Where the service's branches diverged, as far as this node knows.
     pub(crate) async fn forks(&self) -> Option<Forks> {
-        self.ask(|answer| Command::GetForks { answer }).await
+        self.ask(|answer| Command::Merge(MergeCommand::GetForks { answer })).await
     }
 
     /// The stored snapshots that the running service descends from.

@@ -120,7 +120,10 @@ fn read_input(keys: &mpsc::SyncSender<Vec<u8>>, is_interactive: bool) -> Option<
             Ok(bytes) => &buffer[..bytes],
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
             Err(error) => {
-                return Some(Err(Failure::new(exit::FAILURE, format!("cannot read standard input: {error}"))));
+                return Some(Err(Failure::new(
+                    exit::FAILURE,
+                    format!("cannot read standard input: {error}"),
+                )));
             }
         };
         if !is_interactive {

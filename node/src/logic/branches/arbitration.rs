@@ -14,10 +14,9 @@ use std::collections::BTreeMap;
 use sustain_proto::wire::BranchReport;
 use sustain_proto::{NodeId, Term, TermOrigin};
 
-use super::Effect;
 use super::ledger::live;
 use crate::logic::machine::Heard;
-use crate::logic::{Action, Machine, State};
+use crate::logic::{Effect, Machine, State};
 
 #[derive(Debug, Default)]
 pub(super) struct Arbitration {
@@ -112,20 +111,21 @@ impl Machine {
             priority: self.config.priority,
             runs: self.runs(),
         };
-        self.branches.effects.push(Effect::Report { to: rival.node, report });
+        self.effects.push(Effect::Report { to: rival.node, report });
     }
 
     /// Decides on a rival's report, and returns the winner. The caller holds the VM's output meanwhile.
-    pub(crate) fn decide(&mut self, now_ms: u64, report: BranchReport) -> (Option<Term>, Vec<Action>) {
+    pub(crate) fn decide(&mut self, now_ms: u64, report: BranchReport) -> Option<Term> {
         let BranchReport { term: rival, attempt, has_majority, priority, runs } = report;
         self.learn_runs(runs);
         let (arbitration, ledger) = (&self.branches.arbitration, &self.branches.ledger);
         let is_current = arbitration.decided.get(&rival.node).is_none_or(|last| *last < (rival, attempt))
             && self.heard_primaries(now_ms).any(|term| term == rival);
         let is_free = self.arbitrates() && arbitration.open.is_none() && !self.is_switching();
-        let Some(own) = self.state.leading_term().filter(|_| is_current && is_free) else {
-            return (None, Vec::new());
-        };
+        if !is_current || !is_free {
+            return None;
+        }
+        let own = self.state.leading_term()?;
         let rank = |term: Term, other: Term, has_majority: bool, priority: u32| {
             let traffic = ledger.traffic(live(term), live(other));
             (traffic.exists, has_majority, traffic, priority, term.node)
@@ -136,10 +136,10 @@ impl Machine {
         if winner == rival {
             self.step_down(now_ms, rival, "the other primary's branch continues");
         }
-        (Some(winner), std::mem::take(&mut self.actions))
+        Some(winner)
     }
 
-    pub(super) fn verdict(&mut self, now_ms: u64, attempt: u64, winner: Option<Term>) {
+    pub(in crate::logic) fn verdict(&mut self, now_ms: u64, attempt: u64, winner: Option<Term>) {
         let arbitration = &mut self.branches.arbitration;
         let Some((own, _)) = arbitration.open.take_if(|_| attempt == arbitration.attempt) else { return };
         arbitration.retry_ms = now_ms + self.config.timing.heartbeat_ms;
@@ -155,13 +155,11 @@ impl Machine {
         let is_free = matches!(self.state, State::Server(_)) && !self.branches.conditions.is_busy;
         if is_free && self.rival(now_ms).is_none() && self.releases_output(now_ms) {
             self.branches.arbitration.retry_ms = now_ms + self.config.timing.claim_ms;
-            self.branches
-                .effects
-                .push(Effect::Renew(Term { counter: greatest.counter.saturating_add(1), ..own }));
+            self.effects.push(Effect::Renew(Term { counter: greatest.counter.saturating_add(1), ..own }));
         }
     }
 
-    pub(super) fn renewed(&mut self, now_ms: u64, term: Term, origin: Option<TermOrigin>) {
+    pub(in crate::logic) fn renewed(&mut self, now_ms: u64, term: Term, origin: Option<TermOrigin>) {
         self.learn_term(term, origin);
         let (State::Server(leadership) | State::Merging(leadership)) = &mut self.state else { return };
         if leadership.term.run() != term.run() {

@@ -9,10 +9,7 @@
 //! | `orders` | takeovers that need an operator |
 //! | `arbitration` | the protocol between two live primaries |
 //! | `switching` | a primary moves to a stored branch, automatically or at the operator's command |
-//! | `synchronous` | takeovers whose state the checkpoint log chooses |
 //! | `conflicts` | branches with writes that the running service lacks |
-//!
-//! [`Event`] and [`Action`] are released and cannot grow, so this part of the machine has [`Input`] and [`Effect`].
 
 mod ancestry;
 mod arbitration;
@@ -20,21 +17,20 @@ mod conflicts;
 mod ledger;
 mod orders;
 mod switching;
-mod synchronous;
 mod takeover;
 #[cfg(test)]
 mod tests;
 mod views;
 
-use rand::RngCore;
-use sustain_proto::wire::{BranchReport, Cursor, RunRecord, SnapshotSummary};
-use sustain_proto::{NodeId, SnapshotId, Term, TermOrigin};
+use sustain_proto::Term;
+use sustain_proto::wire::{RunRecord, SnapshotSummary};
 
 pub(crate) use conflicts::Divergence;
+pub(crate) use orders::{OrderOptions, OrderOutcome};
 pub(crate) use switching::Refusal;
 pub(crate) use views::PeerAnswer;
 
-use super::{Action, ElectionRule, Event, Machine, MachineConfig};
+use super::{ElectionRule, Machine, MachineConfig};
 
 /// The properties of a service that the machine needs in order to compare its branches.
 #[derive(Debug, Clone, Copy, Default)]
@@ -45,8 +41,6 @@ pub(crate) struct BranchSettings {
     pub(crate) sees_all_output: bool,
     /// Fewer than half of the members take over only on an operator's command.
     pub(crate) minority_needs_operator: bool,
-    /// A checkpoint log has everything that clients were told.
-    pub(crate) is_sync: bool,
     /// Distinguishes this start of the node from earlier ones.
     pub(crate) incarnation: u64,
 }
@@ -63,69 +57,6 @@ pub(crate) struct Conditions {
     pub(crate) is_busy: bool,
 }
 
-/// Any input to the machine.
-#[derive(Debug, Clone)]
-pub(crate) enum Input {
-    Event(Event),
-    /// A peer answered [`Effect::AskView`].
-    Answer {
-        from: NodeId,
-        answer: PeerAnswer,
-    },
-    /// A rival primary answered [`Effect::Report`].
-    Verdict {
-        attempt: u64,
-        winner: Option<Term>,
-    },
-    /// The VM takes its snapshots in this term from now on.
-    Renewed {
-        term: Term,
-        origin: Option<TermOrigin>,
-    },
-    /// The outcome of [`Effect::Pause`]: the number of the last snapshot, or none if it failed.
-    Paused(Option<u64>),
-    /// The takeover in this term failed for a reason that lies in this node, not in the snapshot.
-    NodeFailed {
-        term: Term,
-    },
-    /// The checkpoint log continues another snapshot than the one of the takeover in this term.
-    Propose {
-        term: Term,
-        snapshot: SnapshotSummary,
-    },
-    /// A replica of that log has promised a greater term than this one.
-    Superseded {
-        term: Term,
-        greater: Term,
-    },
-    /// That log has no quorum for the takeover in this term.
-    NoQuorum {
-        term: Term,
-    },
-}
-
-/// An instruction for the driver that is not an [`Action`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Effect {
-    AskView {
-        peer: NodeId,
-        cursor: Cursor,
-    },
-    /// Send a report to a rival primary.
-    Report {
-        to: NodeId,
-        report: BranchReport,
-    },
-    /// Continue the running VM in this term.
-    Renew(Term),
-    /// Copy a snapshot into this node's store.
-    Fetch(SnapshotId),
-    /// Take a last snapshot and leave the VM paused.
-    Pause,
-    /// Undo [`Effect::Pause`].
-    Resume,
-}
-
 /// The machine's state for this module.
 #[derive(Debug, Default)]
 pub(super) struct Branches {
@@ -138,9 +69,8 @@ pub(super) struct Branches {
     views: views::Views,
     arbitration: arbitration::Arbitration,
     switching: switching::Switching,
-    effects: Vec<Effect>,
-    /// An operator has ordered this node to take over.
-    pub(super) is_ordered: bool,
+    /// An operator's order that this node take over.
+    pub(super) order: Option<orders::Order>,
     /// The last term that this process has claimed.
     pub(super) claimed: Option<Term>,
 }
@@ -165,27 +95,8 @@ impl Machine {
             settings.sees_all_output &= old.sees_all_output || self.state.reign().is_none();
         }
         self.config = MachineConfig { peers: std::mem::take(&mut self.config.peers), ..config };
-        (self.rule, self.branches.settings) = (rule, Some(settings));
-    }
-
-    /// As [`Machine::handle`], for any input. [`Machine::take_effects`] returns the rest of the outcome.
-    pub(crate) fn input(&mut self, now_ms: u64, input: Input, random: &mut dyn RngCore) -> Vec<Action> {
-        match input {
-            Input::Event(event) => return self.handle(now_ms, event, random),
-            Input::Answer { from, answer } => self.answered(now_ms, from, answer),
-            Input::Verdict { attempt, winner } => self.verdict(now_ms, attempt, winner),
-            Input::Renewed { term, origin } => self.renewed(now_ms, term, origin),
-            Input::Paused(seq) => self.paused(now_ms, seq, random),
-            Input::NodeFailed { term } => self.abandon(now_ms, term, "this node cannot run the service"),
-            Input::Propose { term, snapshot } => self.propose(now_ms, term, snapshot, random),
-            Input::Superseded { term, greater } => self.superseded(now_ms, term, greater),
-            Input::NoQuorum { term } => self.no_quorum(now_ms, term),
-        }
-        std::mem::take(&mut self.actions)
-    }
-
-    pub(crate) fn take_effects(&mut self) -> Vec<Effect> {
-        std::mem::take(&mut self.branches.effects)
+        self.rule = rule;
+        self.branches.settings = Some(settings);
     }
 
     pub(crate) const fn set_conditions(&mut self, conditions: Conditions) {
@@ -194,7 +105,11 @@ impl Machine {
 
     /// The VM has released output that snapshot `seq`, and at the earliest the next one, will cover.
     pub(crate) fn note_traffic(&mut self, seq: u64) {
-        let Some(leadership) = self.state.reign().filter(|_| !self.is_sync()) else { return };
+        // The log of a synchronous service has all of its traffic, so no branch can lose any.
+        if self.is_sync() {
+            return;
+        }
+        let Some(leadership) = self.state.reign() else { return };
         let next_seq = self.watermark.as_ref().map_or(0, |mark| mark.running_seq).saturating_add(1);
         self.branches
             .ledger

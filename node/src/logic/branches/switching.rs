@@ -7,10 +7,9 @@ use rand::RngCore;
 use sustain_proto::wire::{RunRecord, SnapshotSummary};
 use sustain_proto::{Held, Term};
 
-use super::Effect;
 use super::ancestry::position;
 use super::ledger::live;
-use crate::logic::{Action, Machine, Role};
+use crate::logic::{Effect, Machine, Role};
 
 #[derive(Debug, Default)]
 pub(super) struct Switching {
@@ -119,14 +118,14 @@ impl Machine {
         self.branches.switching.retry_ms = now_ms + self.config.timing.fresh_ms;
         match self.newest_stored(tip.term).filter(|stored| stored.seq >= tip.seq) {
             Some(stored) => self.begin_switch(stored, None),
-            None => self.branches.effects.push(Effect::Fetch(tip.id)),
+            None => self.effects.push(Effect::Fetch(tip.id)),
         }
     }
 
     fn begin_switch(&mut self, to: SnapshotSummary, resolves: Option<Vec<Held>>) {
         self.branches.switching.pending =
             self.state.reign().map(|leadership| Switch { from: leadership.term, to, resolves });
-        self.branches.effects.push(Effect::Pause);
+        self.effects.push(Effect::Pause);
     }
 
     /// Continues from the branch of `keep` and settles all conflicts. Returns the snapshot that will be restored, or
@@ -172,7 +171,7 @@ impl Machine {
         }
         let of_run = self.available_tips(now_ms).filter(|tip| tip.term.run() == state.term.run());
         let fetch = of_run.max_by_key(|tip| tip.seq).map(|tip| Effect::Fetch(tip.id));
-        self.branches.effects.extend(fetch);
+        self.effects.extend(fetch);
         Err(Refusal::Unavailable(state.seq))
     }
 
@@ -184,7 +183,7 @@ impl Machine {
         self.settle(tip);
     }
 
-    pub(super) fn paused(&mut self, now_ms: u64, seq: Option<u64>, random: &mut dyn RngCore) {
+    pub(in crate::logic) fn paused(&mut self, now_ms: u64, seq: Option<u64>, random: &mut dyn RngCore) {
         let is_switching = self.is_switching();
         let Some(Switch { from, to, resolves }) =
             self.branches.switching.pending.take().filter(|_| is_switching)
@@ -193,11 +192,11 @@ impl Machine {
         };
         let Some(seq) = seq else {
             self.branches.switching.retry_ms = now_ms + self.config.timing.penalty_ms;
-            return self.branches.effects.push(Effect::Resume);
+            return self.effects.push(Effect::Unpause);
         };
         // A rebase may have given the snapshot another id.
         let to = self.newest_stored(to.term).unwrap_or(to);
-        self.actions.extend([Action::Follow { term: None }, Action::Stop]);
+        self.effects.extend([Effect::Follow { term: None }, Effect::Stop]);
         self.enter_election(now_ms, Some(from), "the service continues from another branch");
         let term = self.claim(now_ms, Some(to), &BTreeMap::new(), random);
         self.branches.ledger.note_defeat(from, term);

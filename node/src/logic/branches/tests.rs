@@ -7,10 +7,10 @@ use rand::seq::SliceRandom;
 use sustain_proto::wire::{Cursor, RunRecord};
 use sustain_proto::{Held, Term, TermOrigin, limits};
 
-use super::{Divergence, Input, Refusal};
+use super::{Divergence, Refusal};
 use crate::logic::tests::sim::cluster::{Cluster, NODES, id};
 use crate::logic::tests::stores::seeds;
-use crate::logic::{Event, Role, Timing};
+use crate::logic::{Input, Role, Timing};
 
 const JOINED: [u8; NODES] = [0; NODES];
 
@@ -130,9 +130,9 @@ impl Cluster {
                 self.kill(primary);
             }
             3 => {
-                self.handle(standby, Event::Favoured { term });
+                self.input(standby, Input::Favoured { term });
                 self.take_snapshot(primary, term);
-                self.handle(primary, Event::HandedOver { term });
+                self.input(primary, Input::HandedOver { term });
             }
             4 => nodes.iter().for_each(|node| self.kill(*node)),
             _ => return self.inject_partition(&nodes, duration_ms),
@@ -357,7 +357,7 @@ fn the_records_are_bounded_keep_open_conflicts_and_travel_as_changes() {
     let machine = cluster.nodes[0].machine.as_mut().unwrap();
     let mut cursor = Cursor::default();
     for counter in 10..1_000 {
-        cursor = machine.view(0, cursor, Default::default()).cursor;
+        cursor = machine.view(0, cursor, Default::default(), Default::default()).cursor;
         let (term, seq) = (Term { counter, node: id(1), nonce: counter }, tip.seq + 5);
         let origin = Some(TermOrigin { parent: tip.term, seq: tip.seq });
         machine.learn_runs(vec![RunRecord {
@@ -369,6 +369,6 @@ fn the_records_are_bounded_keep_open_conflicts_and_travel_as_changes() {
         tip = Held { term, seq };
     }
     assert_eq!(machine.runs().len(), limits::RUNS_MAX);
-    assert_eq!(machine.view(0, cursor, Default::default()).runs.len(), 1);
+    assert_eq!(machine.view(0, cursor, Default::default(), Default::default()).runs.len(), 1);
     assert_eq!(machine.divergences(tip.term), open);
 }

@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 use sustain_proto::wire::{Cursor, Lifecycle, Readiness, View};
 use sustain_proto::{NodeId, Term, limits};
 
-use super::Effect;
-use crate::logic::Machine;
+use crate::logic::{Effect, Machine};
 
 /// Heartbeat intervals between two requests to a peer: one second by default.
 const ASK_HEARTBEATS: u64 = 5;
@@ -58,8 +57,14 @@ fn backs(view: &View, term: Term) -> bool {
 }
 
 impl Machine {
-    /// This node's view, for a peer that has the records up to `since`.
-    pub(crate) fn view(&self, now_ms: u64, since: Cursor, readiness: Readiness) -> View {
+    /// This node's view, for a peer that has the records up to `since`. The machine completes the driver's reports.
+    pub(crate) fn view(
+        &self,
+        now_ms: u64,
+        since: Cursor,
+        readiness: Readiness,
+        lifecycle: Lifecycle,
+    ) -> View {
         let ledger = &self.branches.ledger;
         let incarnation = self.branches.settings.map_or(0, |settings| settings.incarnation);
         View {
@@ -69,9 +74,39 @@ impl Machine {
             backs_primary: !self.awaits_better_branch(now_ms),
             has_waiting_client: self.branches.conditions.has_waiting_client,
             tips: self.branches.tips.iter().take(limits::TIPS_MAX).copied().collect(),
-            readiness,
-            lifecycle: Lifecycle::default(),
+            readiness: Readiness { priority: self.candidate_priority(now_ms), ..readiness },
+            lifecycle: Lifecycle {
+                is_primary: self.primary_term().is_some(),
+                is_sync: self.sync.needs_replay(),
+                ..lifecycle
+            },
         }
+    }
+
+    /// The last report of the primary, if that is another node.
+    pub(crate) fn primary_lifecycle(&self, now_ms: u64) -> Option<&Lifecycle> {
+        let primary = self.live_primary(now_ms)?;
+        let view = self.last_view(&primary.node)?;
+        let is_current = view.primary?.run() == primary.run() && view.lifecycle.is_primary;
+        is_current.then_some(&view.lifecycle)
+    }
+
+    /// Whether any node has completed its takeover and is live.
+    pub(crate) fn has_primary(&self, now_ms: u64) -> bool {
+        let is_outdated = |term: Term| self.outdated_peers().any(|peer| *peer == term.node);
+        self.primary_term().is_some()
+            || self.primary_lifecycle(now_ms).is_some()
+            || self.live_primary(now_ms).is_some_and(is_outdated)
+    }
+
+    /// The number of reachable peers whose disks are full, slow or broken.
+    pub(crate) fn sick_peers(&self, now_ms: u64) -> usize {
+        self.views(now_ms).filter(|(_, view)| view.readiness.is_full).count()
+    }
+
+    /// The number of reachable peers that report no trouble with their disks.
+    pub(crate) fn healthy_peers(&self, now_ms: u64) -> usize {
+        self.reachable.len().saturating_sub(self.sick_peers(now_ms))
     }
 
     /// The last view of a peer, however old.
@@ -111,16 +146,18 @@ impl Machine {
             let cursor = self.cursor(node);
             let peer = self.branches.views.0.entry(*node).or_default();
             if !self.reachable.contains(node) {
-                (peer.expires_ms, peer.ask_ms) = (0, 0);
+                peer.expires_ms = 0;
+                peer.ask_ms = 0;
             } else if now_ms >= peer.ask_ms {
                 peer.ask_ms = now_ms + ASK_HEARTBEATS * self.config.timing.heartbeat_ms;
-                self.branches.effects.push(Effect::AskView { peer: *node, cursor });
+                self.effects.push(Effect::AskView { peer: *node, cursor });
             }
         }
     }
 
-    pub(super) fn answered(&mut self, now_ms: u64, from: NodeId, mut answer: PeerAnswer) {
-        let (timing, mut ask_ms) = (self.config.timing, u64::MAX);
+    pub(in crate::logic) fn answered(&mut self, now_ms: u64, from: NodeId, mut answer: PeerAnswer) {
+        let timing = self.config.timing;
+        let mut ask_ms = u64::MAX;
         if let PeerAnswer::View(view) = &mut answer {
             self.learn_runs(std::mem::take(&mut view.runs));
             if self.live_primary(now_ms).is_none_or(|term| !backs(view, term)) {

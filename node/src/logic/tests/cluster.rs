@@ -75,7 +75,7 @@ fn a_primary_whose_vm_exits_restores_it_itself() {
         let mut cluster = Cluster::new(seed);
         cluster.run(8_000 + 7 * seed);
         let (term, ..) = cluster.nodes[0].vm.take().unwrap();
-        cluster.send(0, 1, Delivery::Event(Event::Exited { term }));
+        cluster.send(0, 1, Delivery::Input(Input::Exited { term }));
         cluster.run(5_000);
         assert_eq!(cluster.only_primary(), 0, "seed {seed}");
     }
@@ -86,7 +86,7 @@ fn a_primary_whose_vm_exits_restores_it_itself() {
 fn a_vm_moves_to_another_node_only_if_it_exits_immediately() {
     let crash = |cluster: &mut Cluster, node: usize| {
         let (term, ..) = cluster.nodes[node].vm.take().unwrap();
-        cluster.send(node, 1, Delivery::Event(Event::Exited { term }));
+        cluster.send(node, 1, Delivery::Input(Input::Exited { term }));
     };
     let mut cluster = Cluster::new(7);
     cluster.run(8_000);
@@ -395,7 +395,7 @@ fn a_stalled_standby_does_not_suspect_the_primary() {
 fn a_node_without_the_key_stores_replicas_but_is_never_elected() {
     let mut cluster = Cluster::new(8);
     cluster.run(5_000);
-    cluster.handle(1, Event::Readable(false));
+    cluster.input(1, Input::Readable(false));
     cluster.kill(0);
     cluster.run(4_000);
     assert_eq!(cluster.only_primary(), 2);
@@ -410,7 +410,7 @@ fn a_node_without_the_key_stores_replicas_but_is_never_elected() {
     assert!(cluster.primaries().is_empty());
     assert_eq!(cluster.machine(1).obstacle(), Some(Obstacle::NobodyStands));
     // The key is installed.
-    cluster.handle(1, Event::Readable(true));
+    cluster.input(1, Input::Readable(true));
     cluster.run(90_000);
     assert_eq!(cluster.only_primary(), 1);
 }
@@ -428,7 +428,7 @@ fn removed_nodes_do_not_count_towards_a_majority() {
     assert_eq!(cluster.primaries(), BTreeSet::new(), "two of five do not know the newest state");
     for node in [3, 4] {
         let others = [3, 4].into_iter().filter(|other| *other != node).map(id).collect();
-        cluster.send(node, 1, Delivery::Event(Event::Members(others)));
+        cluster.send(node, 1, Delivery::Input(Input::Members(others)));
     }
     cluster.run(5_000);
     cluster.only_primary();

@@ -9,7 +9,7 @@ impl Cluster {
     /// Shuts the primary down with a handover. Returns the number of its last snapshot.
     fn handover(&mut self) -> u64 {
         let primary = self.only_primary();
-        self.handle(primary, Event::Leaving);
+        self.input(primary, Input::Leaving);
         self.step_down(primary)
     }
 
@@ -17,7 +17,7 @@ impl Cluster {
     fn move_to(&mut self, node: usize) -> u64 {
         let primary = self.only_primary();
         let (term, ..) = self.nodes[primary].vm.unwrap();
-        self.handle(node, Event::Favoured { term });
+        self.input(node, Input::Favoured { term });
         self.step_down(primary)
     }
 
@@ -25,7 +25,7 @@ impl Cluster {
         let (term, ..) = self.nodes[primary].vm.unwrap();
         self.take_snapshot(primary, term);
         let (_, _, seq) = self.nodes[primary].vm.unwrap();
-        self.handle(primary, Event::HandedOver { term });
+        self.input(primary, Input::HandedOver { term });
         seq
     }
 }
@@ -60,12 +60,12 @@ fn the_last_snapshot_over_a_remote_base_is_restored_before_any_standby_lists_it(
     cluster.run(8_000);
     let (term, ..) = cluster.nodes[0].vm.unwrap();
     let before = cluster.nodes[0].store.clone();
-    cluster.handle(0, Event::Leaving);
+    cluster.input(0, Input::Leaving);
     cluster.take_snapshot(0, term);
     let last = *cluster.nodes[0].store.last().unwrap();
-    (1..NODES).for_each(|node| cluster.handle(node, Event::Known(before.clone())));
-    cluster.handle(0, Event::Known(vec![SnapshotSummary { whole: false, ..last }]));
-    cluster.handle(0, Event::HandedOver { term });
+    (1..NODES).for_each(|node| cluster.input(node, Input::Known(before.clone())));
+    cluster.input(0, Input::Known(vec![SnapshotSummary { whole: false, ..last }]));
+    cluster.input(0, Input::HandedOver { term });
     cluster.run(1_500);
     assert_eq!((cluster.only_primary(), cluster.restored.last().unwrap().1), (1, last.seq));
 }
@@ -102,7 +102,7 @@ fn a_node_that_shuts_down_during_a_takeover_defers_to_the_next() {
         }
         cluster.run(pause_ms);
         assert!(cluster.primaries().is_empty(), "after {pause_ms} ms");
-        cluster.handle(1, Event::Leaving);
+        cluster.input(1, Input::Leaving);
         cluster.run(4_000);
         assert_eq!(cluster.only_primary(), 2, "after {pause_ms} ms");
     }

@@ -7,3 +7,4 @@ mod merging;
 mod orders;
 pub(super) mod sim;
 pub(super) mod stores;
+mod synchronous;

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::sim::cluster::{Cluster, NODES};
-use crate::logic::{Event, Timing};
+use crate::logic::branches::OrderOptions;
+use crate::logic::{Input, Timing};
 
 impl Cluster {
     /// A running cluster in which a minority needs an operator.
@@ -19,7 +20,7 @@ impl Cluster {
     }
 
     fn order(&mut self, node: usize) {
-        self.nodes[node].machine.as_mut().unwrap().order_takeover(self.now_ms, true);
+        self.nodes[node].machine.as_mut().unwrap().order_takeover(self.now_ms, OrderOptions::default());
     }
 }
 
@@ -60,7 +61,7 @@ fn the_last_node_restores_its_own_crashed_vm_without_an_order() {
     (1..3).for_each(|node| cluster.kill(node));
     cluster.run(3_000);
     let (term, ..) = cluster.nodes[0].vm.take().unwrap();
-    cluster.handle(0, Event::Exited { term });
+    cluster.input(0, Input::Exited { term });
     cluster.run(5_000);
     assert!(cluster.machine(0).following().is_some_and(|new| new > term));
 }

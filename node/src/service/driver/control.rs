@@ -1,13 +1,17 @@
 //! The primary's end of the control path: authenticates a request and passes it on.
 
+use std::sync::Arc;
+
+use sustain_proto::Term;
 use sustain_proto::wire::Reply;
 use tokio::sync::oneshot;
 
-use super::Driver;
 use crate::exit;
 use crate::failure::Failure;
-use crate::service::control::Topic;
+use crate::service::access::Sessions;
+use crate::service::control::{ControlServer, Topic};
 use crate::service::handle::ServiceHandle;
+use crate::service::jobs::Context;
 
 async fn operate(handle: &ServiceHandle, request: &[u8]) -> Vec<u8> {
     let response = match serde_json::from_slice(request) {
@@ -20,16 +24,33 @@ async fn operate(handle: &ServiceHandle, request: &[u8]) -> Vec<u8> {
     serde_json::to_vec(&response).unwrap_or_default()
 }
 
-impl Driver {
-    pub(super) fn control(&mut self, request: &[u8], answer: oneshot::Sender<Reply>) {
-        let (key, term) = (self.cx.store.control_key(&self.cx.service), self.machine.state().leading_term());
-        let accepted = match self.control.accept(self.cx.now_ms(), key, term, request) {
+#[derive(Default)]
+pub(super) struct Control {
+    server: ControlServer,
+    sessions: Arc<Sessions>,
+}
+
+impl Control {
+    /// Authenticates a request to the primary of `term`, and answers it in the background.
+    pub(super) fn serve(
+        &mut self,
+        cx: &Context,
+        handle: ServiceHandle,
+        term: Option<Term>,
+        request: &[u8],
+        answer: oneshot::Sender<Reply>,
+    ) {
+        let key = cx.store.control_key(&cx.service);
+        let accepted = match self.server.accept(cx.now_ms(), key, term, request) {
             Ok(accepted) => accepted,
-            // The caller may have gone.
-            Err(rejection) => return drop(answer.send(Reply::Control(rejection.reply()))),
+            Err(rejection) => {
+                // The caller may have gone.
+                let _ = answer.send(Reply::Control(rejection.reply()));
+                return;
+            }
         };
-        let (sessions, handle) = (self.sessions.clone(), self.handle.clone());
-        self.cx.tasks.spawn(self.cx.cancel.clone().run_until_cancelled_owned(async move {
+        let sessions = self.sessions.clone();
+        cx.tasks.spawn(cx.cancel.clone().run_until_cancelled_owned(async move {
             let reply = match accepted.topic {
                 Topic::Access => sessions.serve(&handle, &accepted.payload).await,
                 Topic::Lifecycle => operate(&handle, &accepted.payload).await,

@@ -4,10 +4,11 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use sustain_proto::wire::Hardware;
+use sustain_vmdriver::MachineSpec;
 
 use crate::logic::pacing::Stretch;
-use crate::service::types::Ports;
-use crate::service::vm::Remainder;
+use crate::service::types::{Ports, VmSettings, hardware_of};
+use crate::service::vm::{Remainder, VmCommand, VmThread};
 
 /// Pauses kept for the median: the last quarter of an hour at one snapshot per second.
 const PAUSES_KEPT: usize = 900;
@@ -34,11 +35,40 @@ pub(super) struct LocalVm {
     pauses_ms: VecDeque<f64>,
     /// The time of the last snapshot, or of the VM's start: a VM that takes no first snapshot is late too.
     saved_ms: u64,
-    /// The pace as the VM thread last reported it, and when.
-    pub(super) paced: (Option<Stretch>, u64),
+    /// The pace as the VM thread last reported it.
+    pub(super) stretch: Option<Stretch>,
+    /// The time of the VM thread's last report of its pace.
+    pub(super) paced_ms: u64,
+    /// The hardware that a self-contained VM gets at its next boot.
+    pub(super) next_hardware: Option<Hardware>,
+    /// New settings that the VM thread has not accepted yet.
+    unsent_settings: Option<VmSettings>,
+}
+
+/// The hardware that a self-contained VM gets at its next boot. Nodes may configure any other VM differently.
+fn next_hardware(spec: &MachineSpec) -> Option<Hardware> {
+    spec.self_contained.then(|| hardware_of(spec))
 }
 
 impl LocalVm {
+    pub(super) fn new(settings: &VmSettings) -> Self {
+        Self { next_hardware: next_hardware(&settings.spec), ..Self::default() }
+    }
+
+    pub(super) fn reconfigure(&mut self, vm: &VmThread, settings: VmSettings) {
+        self.next_hardware = next_hardware(&settings.spec);
+        self.unsent_settings = Some(settings);
+        self.send_settings(vm);
+    }
+
+    /// Passes new settings to the VM thread, unless its queue is full.
+    pub(super) fn send_settings(&mut self, vm: &VmThread) {
+        let Some(settings) = &self.unsent_settings else { return };
+        if vm.send(VmCommand::Reconfigure(Box::new(settings.clone()))) {
+            self.unsent_settings = None;
+        }
+    }
+
     pub(super) fn started(
         &mut self,
         now_ms: u64,
@@ -46,11 +76,14 @@ impl LocalVm {
         pid: u32,
         remainder: Option<Arc<Remainder>>,
     ) {
-        (self.is_off, self.pid) = (ports.is_none(), ports.is_some().then_some(pid));
-        (self.ports, self.saved_ms) = (ports, now_ms);
-        // The report of its arrival comes from another task, and may have overtaken that of the start.
+        self.is_off = ports.is_none();
+        self.pid = ports.is_some().then_some(pid);
+        self.ports = ports;
+        self.saved_ms = now_ms;
+        // The report of the remainder's arrival comes from another task, and may have overtaken that of the start.
         self.remainder = remainder.filter(|remainder| remainder.is_pending());
-        self.paced = (None, now_ms);
+        self.stretch = None;
+        self.paced_ms = now_ms;
     }
 
     /// Whether the VM takes no snapshots until the rest of its state has arrived.
@@ -67,7 +100,7 @@ impl LocalVm {
         self.is_stalled = false;
         self.warnings.clear();
         self.remainder = None;
-        self.paced.0 = None;
+        self.stretch = None;
     }
 
     pub(super) fn snapshot_taken(&mut self, now_ms: u64, pause_ms: f64) {
@@ -79,14 +112,14 @@ impl LocalVm {
         self.saved_ms = now_ms;
     }
 
-    /// None if no VM runs.
+    /// The age of the newest snapshot, if a VM runs.
     pub(super) fn snapshot_age_ms(&self, now_ms: u64) -> Option<u64> {
         self.pid.map(|_| now_ms.saturating_sub(self.saved_ms))
     }
 
-    /// The same, not counting the time in which the pacer has waited on purpose.
+    /// The age of the newest snapshot, without the time in which the pacer has waited on purpose.
     pub(super) fn overdue_ms(&self, now_ms: u64) -> Option<u64> {
-        self.snapshot_age_ms(now_ms).map(|age_ms| age_ms.min(now_ms.saturating_sub(self.paced.1)))
+        self.snapshot_age_ms(now_ms).map(|age_ms| age_ms.min(now_ms.saturating_sub(self.paced_ms)))
     }
 
     pub(super) fn median_pause_ms(&self) -> Option<f64> {

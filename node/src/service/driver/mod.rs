@@ -1,30 +1,31 @@
-//! The task that drives a service. It owns the state machine and the jobs, and fixes the order in which they run.
+//! The task that drives a service. It passes events to the state machine and the jobs, in a fixed order, and carries out
+//! their decisions.
 //!
 //! | file | responsibility |
 //! |---|---|
 //! | `mod.rs` | the event loop and the tick |
 //! | `task.rs` | starts, reconfigures and stops the driver |
-//! | `control.rs` | authenticates operators' requests |
 //! | `dispatch.rs` | passes commands and VM reports to the state machine and the jobs |
-//! | `step.rs` | runs one step of the state machine, performs its actions, and routes clients |
-//! | `log.rs` | recovers and leads the checkpoint log |
+//! | `step.rs` | runs one step of the state machine, and carries out its effects |
 //! | `handover.rs` | moves the service to another node |
 //! | `sick_host.rs` | gives up the service when this node's disk is broken or its processors are taken |
-//! | `hot.rs` | chooses the hot standby |
 //! | `operations.rs` | stops, starts and rolls back the service |
 //! | `power.rs` | tracks the power state, on every node |
 //! | `takeover.rs` | cold boots, and takeovers on an operator's order |
 //! | `status.rs` | assembles the status, and answers for marks |
 //! | `vitals.rs` | measures lag and takeovers for monitoring |
+//!
+//! The types in `control.rs`, `listing.rs`, `local_vm.rs`, `merging.rs` and `routing.rs` do not depend on the driver.
 
 mod control;
 mod dispatch;
 mod handover;
-mod hot;
+mod listing;
 mod local_vm;
-mod log;
+mod merging;
 mod operations;
 mod power;
+mod routing;
 mod sick_host;
 mod status;
 mod step;
@@ -32,7 +33,6 @@ mod takeover;
 mod task;
 mod vitals;
 
-use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -41,53 +41,49 @@ use std::time::Duration;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use sustain_gossip::Cluster;
-use sustain_proto::wire::{Hardware, PowerState};
+use sustain_proto::wire::PowerState;
 use sustain_proto::{NodeId, Term};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use self::dispatch::Lister;
+use self::control::Control;
 use self::handover::Handover;
+use self::listing::Lister;
 use self::local_vm::LocalVm;
+use self::merging::Merging;
 use self::operations::Operations;
-use self::power::next_hardware;
-use self::takeover::Order;
+use self::routing::Routing;
+use self::takeover::Takeover;
 pub(crate) use self::task::{ServiceTask, start};
 use self::task::{Update, branch_settings};
-use super::access::Sessions;
 use super::command::Command;
-use super::control::ControlServer;
 use super::handle::{Endpoints, ServiceHandle};
 use super::jobs::Context;
 use super::jobs::admission::Admission;
-use super::jobs::cold_boot::Attempts;
-use super::jobs::conflicts::Conflicts;
 use super::jobs::copy::Copier;
-use super::jobs::demotion::Demotion;
 use super::jobs::drill::{DrillSettings, Driller};
 use super::jobs::durability::Durability;
-use super::jobs::fetch::Fetcher;
 use super::jobs::guest_channel::GuestChannel;
 use super::jobs::host::{Host, ReserveDisk};
 use super::jobs::lag::LagMonitor;
 use super::jobs::log::LogLeader;
-use super::jobs::merge::{Helper, Losses, Merger, Resolver};
+use super::jobs::merge::Helper;
 use super::jobs::probe::Prober;
 use super::jobs::role_log::RoleLog;
 use super::jobs::run_log::RunLog;
 use super::jobs::shared_pins::SharedPins;
-use super::proxy::{Copies, WaitingClients};
 use super::types::sites::Sites;
 use super::types::vitals::Meter;
-use super::types::{NewestSnapshot, ProblemKind, Problems, Target, VmSettings};
+use super::types::{ProblemKind, Problems, VmSettings};
 use super::vm::{VmReport, VmThread};
 use crate::clock::{Monotonic, shared_ticks};
 use crate::config::ServiceType;
 use crate::config::comparison::Definition;
 use crate::events::EventLog;
 use crate::logic::operation::Operation;
-use crate::logic::{ElectionRule, Event, Machine, MachineConfig, Role};
+use crate::logic::synchronous::HotMemory;
+use crate::logic::{ElectionRule, Input, Machine, MachineConfig, Role};
 use crate::names::Names;
 use crate::replica::log::LogReplicas;
 
@@ -149,69 +145,47 @@ struct Driver {
     cx: Context,
     policy: ServicePolicy,
     handle: ServiceHandle,
-    leader: watch::Sender<Option<Term>>,
-    control: ControlServer,
-    sessions: Arc<Sessions>,
-    /// New settings that the VM thread has not accepted yet.
-    unsent_settings: Option<VmSettings>,
     machine: Machine,
     random: StdRng,
-    inbox: mpsc::Receiver<Command>,
-    /// Peers that refused a poll.
-    refusing: BTreeSet<NodeId>,
-    handover: Option<Handover>,
-    /// The node to which the service was last offered.
-    offered_to: Option<NodeId>,
-    /// Waits for the last snapshot of a service that is being deleted.
-    retiring: Option<oneshot::Sender<()>>,
-
     vm: VmThread,
-    reports: mpsc::Receiver<VmReport>,
     local: LocalVm,
-    listing: Lister,
-
-    listen: Option<SocketAddr>,
-    target: watch::Sender<Target>,
-    newest: watch::Sender<Option<NewestSnapshot>>,
-    copies: Arc<Copies>,
-    waiting: WaitingClients,
-
-    operations: Operations,
-    /// The last state that a primary reported.
+    /// The last power state that a primary reported.
     known_power: Option<PowerState>,
-    /// What happens to all clients because of that state.
-    diversion: Option<Target>,
-    next_hardware: Option<Hardware>,
-    order: Option<Order>,
-    /// The wait for an operator has been reported.
-    awaits_operator: bool,
+
+    control: Control,
+    handover: Handover,
+    listing: Lister,
+    merging: Merging,
+    operations: Operations,
+    routing: Routing,
+    takeover: Takeover,
 
     admission: Admission,
-    attempts: Attempts,
-    pins: SharedPins,
     channel: GuestChannel,
-    conflicts: Conflicts,
     copier: Copier,
-    demotion: Demotion,
     driller: Driller,
     durability: Durability,
-    fetcher: Fetcher,
     host: Host,
     lag: LagMonitor,
     log: LogLeader,
-    losses: Losses,
-    merger: Merger,
     meter: Meter,
+    pins: SharedPins,
     prober: Option<Prober>,
-    resolver: Resolver,
     role_log: RoleLog,
     run_log: RunLog,
 }
 
+/// The queues that the driver's event loop reads.
+struct Queues {
+    inbox: mpsc::Receiver<Command>,
+    reports: mpsc::Receiver<VmReport>,
+}
+
 impl Driver {
     #[expect(clippy::too_many_lines, reason = "one line for each field")]
-    fn new(parts: ServiceParts, endpoints: Endpoints) -> io::Result<Self> {
-        let (clock, settings) = (Monotonic::start(), &parts.vm);
+    fn new(parts: ServiceParts, endpoints: Endpoints) -> io::Result<(Self, Queues)> {
+        let clock = Monotonic::start();
+        let settings = &parts.vm;
         let (run_log, runs) = RunLog::load(&settings.run);
         let mut machine = Machine::new(parts.machine.clone(), parts.rule, clock.now_ms());
         machine.track_branches(
@@ -220,7 +194,10 @@ impl Driver {
         );
         let mut random = StdRng::seed_from_u64(parts.seed);
         let (vm, reports) = VmThread::start(settings.clone())?;
-        vm.signals().log.set_sync(parts.policy.is_sync);
+        if parts.policy.is_sync {
+            machine.sync_mode().enter();
+            vm.signals().log.set_sync(true);
+        }
         let mut cx = Context {
             service: parts.machine.service,
             timing: parts.machine.timing,
@@ -243,104 +220,110 @@ impl Driver {
         if let Some(problem) = parts.problem {
             cx.show(ProblemKind::Host, problem);
         }
-        Ok(Self {
+        let driver = Self {
             admission: Admission::new(parts.kind),
             channel: GuestChannel::default(),
-            conflicts: Conflicts::default(),
             copier: Copier::new(parts.kind, settings, endpoints.copies.clone()),
-            demotion: Demotion::default(),
             driller: Driller::new(parts.drill, settings, clock.now_ms(), &mut random),
             durability: Durability::new(parts.standbys, parts.tolerance),
-            fetcher: Fetcher::new(settings),
             host: Host::start(parts.definition, settings, parts.disk, vm.hot().clone(), &cx.tasks)?,
             lag: LagMonitor::default(),
             log: LogLeader::new(vm.signals().log.clone(), parts.logs),
-            losses: Losses::load(&settings.run, parts.lost_after),
-            merger: Merger::new(parts.helper, settings),
             meter: Meter::default(),
             prober: parts.prober,
-            resolver: Resolver::load(&settings.run),
             role_log: RoleLog::default(),
             run_log,
             operations: Operations::default(),
             known_power: None,
-            diversion: None,
-            next_hardware: next_hardware(&settings.spec),
-            order: None,
-            awaits_operator: false,
-            attempts: Attempts::default(),
             pins: SharedPins::load(&settings.run),
             policy: parts.policy,
             handle: endpoints.handle,
-            leader: endpoints.leader,
-            control: ControlServer::default(),
-            sessions: Arc::default(),
-            unsent_settings: None,
+            control: Control::default(),
+            handover: Handover::default(),
+            listing: Lister::Idle,
+            local: LocalVm::new(settings),
+            merging: Merging::load(settings, parts.helper, parts.lost_after),
+            takeover: Takeover::new(settings),
+            routing: Routing {
+                listen: parts.listen,
+                target: endpoints.target,
+                leader: endpoints.leader,
+                newest: endpoints.newest,
+                copies: endpoints.copies,
+                waiting: endpoints.waiting,
+                diversion: None,
+            },
             cx,
             machine,
             random,
-            inbox: endpoints.inbox,
-            refusing: BTreeSet::new(),
-            handover: None,
-            offered_to: None,
-            retiring: None,
             vm,
-            reports,
-            local: LocalVm::default(),
-            listing: Lister::Idle,
-            listen: parts.listen,
-            target: endpoints.target,
-            newest: endpoints.newest,
-            copies: endpoints.copies,
-            waiting: endpoints.waiting,
-        })
+        };
+        Ok((driver, Queues { inbox: endpoints.inbox, reports }))
     }
 
-    async fn run(mut self, mut updates: mpsc::Receiver<Update>) {
-        self.list_store();
+    async fn run(mut self, mut queues: Queues, mut updates: mpsc::Receiver<Update>) {
+        self.listing.start(&self.cx);
         let mut ticks = shared_ticks(Duration::from_millis((self.cx.timing.heartbeat_ms / 4).max(1)));
-        let (mut health, mut listings) = (shared_ticks(HEALTH_INTERVAL), shared_ticks(LISTING_INTERVAL));
+        let mut health = shared_ticks(HEALTH_INTERVAL);
+        let mut listings = shared_ticks(LISTING_INTERVAL);
         let mut releases = self.vm.signals().log.releases();
         loop {
             tokio::select! {
                 () = self.cx.cancel.cancelled() => break,
                 _ = ticks.tick() => self.tick(),
-                _ = health.tick() => {
-                    self.cx.sites.domains = self.cx.cluster.domains();
-                    self.conflicts.update(&mut self.cx, &self.machine);
-                    self.host.update(&mut self.cx, &self.machine);
-                    self.leave_sick_disk();
-                    self.leave_overloaded_host();
-                    self.update_hot_standby();
-                    let has_service = |peer: &NodeId| self.machine.last_view(peer).is_some();
-                    self.handle.set_proxies(self.cx.peers.iter().copied().filter(has_service).collect());
-                }
-                _ = listings.tick() => self.list_store(),
-                Some(command) = self.inbox.recv() => self.on_command(command),
+                _ = health.tick() => self.check_health(),
+                _ = listings.tick() => self.listing.start(&self.cx),
+                Some(command) = queues.inbox.recv() => self.on_command(command),
                 Some((parts, done)) = updates.recv() => {
                     self.reconfigure(*parts);
                     let _ = done.send(());
                 }
-                Ok(()) = releases.changed(), if self.handover.is_some() => self.advance_handover(),
-                Some(report) = self.reports.recv() => self.on_report(report),
+                Ok(()) = releases.changed(), if self.handover.is_active() => self.advance_handover(),
+                Some(report) = queues.reports.recv() => self.on_report(report),
             }
         }
         self.run_log.flush(&self.cx, &self.machine);
-        self.fetcher.abort_takeover();
+        self.takeover.fetcher.abort_takeover();
         self.log.follow(None);
-        // Closed first, so that the VM thread cannot block on a report while it is being joined.
-        self.reports.close();
+        // The queue is closed first, so that the VM thread cannot block on a report while it is being joined.
+        queues.reports.close();
         let vm = self.vm;
         if tokio::task::spawn_blocking(move || vm.join()).await.is_err() {
             tracing::error!("cannot join the VM thread");
         }
     }
 
+    fn check_health(&mut self) {
+        self.cx.sites.domains = self.cx.cluster.domains();
+        self.merging.conflicts.update(&mut self.cx, &self.machine);
+        self.host.update(&mut self.cx, &self.machine);
+        self.leave_sick_disk();
+        self.leave_overloaded_host();
+        self.update_hot_standby();
+        let has_service = |peer: &NodeId| self.machine.last_view(peer).is_some();
+        self.handle.set_proxies(self.cx.peers.iter().copied().filter(has_service).collect());
+    }
+
+    /// Tells the VM thread which snapshot's memory to hold for a takeover.
+    fn update_hot_standby(&self) {
+        let wanted = match self.machine.hot_memory(self.cx.now_ms(), &self.cx.held) {
+            HotMemory::Keep => return,
+            HotMemory::Load(snapshot) => Some(snapshot),
+            HotMemory::Release => None,
+        };
+        if self.vm.hot().want(wanted) {
+            self.cx.log.wake_vm();
+        }
+    }
+
     fn tick(&mut self) {
         self.machine.set_round_trip_ms(self.cx.cluster.round_trip().as_millis().try_into().unwrap_or(0));
-        self.event(Event::Tick);
-        self.send_settings();
-        self.tick_log();
+        self.input(Input::Tick);
+        self.local.send_settings(&self.vm);
+        if let Some(greater) = self.log.superseded() {
+            self.input(Input::Superseded(greater));
+        }
+        self.log.tick(&mut self.cx, &self.machine, self.host.disk_trouble().as_deref());
         self.follow_members();
         self.channel.tick(&self.cx, &self.machine, &self.vm);
         self.lag.tick(&mut self.cx, &self.machine);
@@ -348,16 +331,17 @@ impl Driver {
         self.advance_operation();
         self.tick_order();
         self.advance_handover();
-        self.demotion.tick(&self.cx, &self.machine, &self.vm);
-        if self.host.manage_reserve(&self.cx, &self.machine, self.handover.is_some()) {
+        self.merging.demotion.tick(&self.cx, &self.machine, &self.vm);
+        if self.host.manage_reserve(&self.cx, &self.machine, self.handover.is_active()) {
             self.cx.warn("the disk is full: handing the service over to a standby");
             self.begin_handover(None, None);
         }
         self.retry_deferred_level();
         self.tick_resolver();
-        self.merger.tick(&self.cx, &self.machine, self.serving_term().filter(|_| self.is_powered()));
+        let powered_term = if self.is_powered() { self.serving_term() } else { None };
+        self.merging.merger.tick(&self.cx, &self.machine, powered_term);
         if let Some(term) = self.merging_term() {
-            self.losses.tick(&self.cx, term);
+            self.merging.losses.tick(&self.cx, term);
         }
         self.tick_admission();
         self.tick_prober();
@@ -365,61 +349,59 @@ impl Driver {
         self.tick_copier();
     }
 
-    /// This node's term, if it is the primary.
-    fn primary_term(&self) -> Option<Term> {
-        self.machine.state().leading_term().filter(|_| self.machine.role() == Role::Server)
-    }
-
     /// This node's term, if it serves clients, can take snapshots and is not handing over.
     fn serving_term(&self) -> Option<Term> {
         let is_serving = self.machine.serves()
             && !self.local.awaits_remainder()
-            && self.handover.is_none()
-            && self.retiring.is_none();
-        self.machine.state().leading_term().filter(|_| is_serving)
+            && !self.handover.is_active()
+            && !self.handover.is_retiring();
+        if is_serving { self.machine.primary_term() } else { None }
     }
 
     /// The serving term, unless the primary is switching branches.
     fn merging_term(&self) -> Option<Term> {
-        self.serving_term().filter(|_| !self.machine.is_switching())
+        if self.machine.is_switching() { None } else { self.serving_term() }
     }
 
     fn tick_resolver(&mut self) {
         let term = self.merging_term();
-        self.resolver.tick(&self.cx, &self.machine, &mut self.merger, term);
+        self.merging.resolver.tick(&self.cx, &self.machine, &mut self.merging.merger, term);
     }
 
     fn tick_admission(&mut self) {
-        let has_changed = self.admission.update(&mut self.cx, &self.machine, self.merger.has_unmerged());
+        let has_changed =
+            self.admission.update(&mut self.cx, &self.machine, self.merging.merger.has_unmerged());
         // A handover routes the clients itself.
-        if has_changed && self.handover.is_none() {
+        if has_changed && !self.handover.is_active() {
             self.route_clients(self.machine.following());
         }
-        let is_primary = self.machine.role() == Role::Server && self.handover.is_none();
+        let is_primary = self.machine.role() == Role::Server && !self.handover.is_active();
         self.admission.pause_or_resume(self.cx.now_ms(), &self.vm, is_primary);
     }
 
     fn tick_prober(&mut self) {
+        let is_powered = self.is_powered();
+        let Some(prober) = &mut self.prober else { return };
         let has_booted = !self.local.is_off && self.operations.logic().is_some_and(Operation::is_saving);
-        if !self.is_powered() && !has_booted {
+        if !is_powered && !has_booted {
             // The health of a VM that a command has just started is kept for its first probe.
             if self.local.ports.is_none() || self.operations.logic().is_none() {
-                self.prober.iter_mut().for_each(|prober| prober.suspend(&mut self.cx));
+                prober.suspend(&mut self.cx);
             }
             return;
         }
         let is_served = self.admission.is_open()
-            && self.handover.is_none()
+            && !self.handover.is_active()
             && !self.local.is_stalled
             && !self.machine.is_switching();
-        if let Some(prober) = self.prober.as_mut().filter(|_| is_served) {
-            prober.tick(&self.cx, &self.machine, self.local.ports.as_ref(), &self.target.borrow());
+        if is_served {
+            prober.tick(&self.cx, &self.machine, self.local.ports.as_ref(), &self.routing.target.borrow());
         }
     }
 
     fn tick_copier(&mut self) {
         let needs_rerouting =
-            self.copier.tick(&self.cx, &self.machine, &self.target.borrow(), self.is_powered());
+            self.copier.tick(&self.cx, &self.machine, &self.routing.target.borrow(), self.is_powered());
         if needs_rerouting {
             self.route_clients(self.machine.following());
         }

@@ -83,21 +83,25 @@ impl Driver {
     pub(super) fn request(&mut self, request: Request, answer: oneshot::Sender<Response>) {
         match request {
             // The caller may have gone.
-            Request::Run(order) => drop(answer.send(self.run_order(order))),
+            Request::Run(order) => _ = answer.send(self.run_order(order)),
             Request::Check(hardware) => {
-                let running = self.local.hardware.as_ref().filter(|_| !self.local.is_off);
-                let check = self.host.check(hardware, running.map_or(0, |hardware| hardware.memory_bytes));
+                let used_bytes = match &self.local.hardware {
+                    Some(running) if !self.local.is_off => running.memory_bytes,
+                    _ => 0,
+                };
+                let check = self.host.check(hardware, used_bytes);
                 let name = self.cx.names.of(&self.cx.cluster.node_id());
                 let refused = move |why| {
                     Failure::new(exit::USAGE, format!("the primary {name} cannot run this hardware: {why}"))
                 };
                 self.cx.tasks.spawn_blocking(move || {
-                    drop(answer.send(check().map(|()| Progress::Fits).map_err(refused)))
+                    let _ = answer.send(check().map(|()| Progress::Fits).map_err(refused));
                 });
             }
             Request::Choose(selector) => {
-                let (store, service, branch) =
-                    (self.cx.store.clone(), self.cx.service.clone(), self.branch());
+                let store = self.cx.store.clone();
+                let service = self.cx.service.clone();
+                let branch = self.branch();
                 self.cx.tasks.spawn_blocking(move || {
                     let _ = answer.send(choose(&store, &service, &branch, &selector).map(Progress::Chosen));
                 });
@@ -126,14 +130,14 @@ impl Driver {
                 }
                 return Ok(Progress::Busy(what));
             }
-            (None, Some(term)) if !self.merger.is_running() && !self.admission.is_vm_paused() => term,
+            (None, Some(term)) if !self.merging.merger.is_running() && !self.admission.is_vm_paused() => term,
             _ => {
                 return Ok(Progress::Busy(
                     "it is being restored, moved or merged, or has no majority".to_owned(),
                 ));
             }
         };
-        if hardware.is_some() && hardware != self.next_hardware {
+        if hardware.is_some() && hardware != self.local.next_hardware {
             return Ok(Progress::Busy("the primary has not received the new settings".to_owned()));
         }
         let is_done = match goal {
@@ -155,21 +159,27 @@ impl Driver {
         let refusal =
             |code, why: &str| Failure::new(code, format!("cannot {} {}: {why}", verb(goal), self.cx.service));
         let is_forced = matches!(goal, Goal::Start | Goal::RollBack { force: true, .. });
-        if let Some(peer) = self.machine.outdated_peers().next().filter(|_| !is_forced) {
+        let outdated = if is_forced { None } else { self.machine.outdated_peers().next() };
+        if let Some(peer) = outdated {
             let why = format!(
                 "{} runs an older version, which could not take over afterwards",
                 self.cx.names.of(peer)
             );
-            return Err(refusal(1, &why).with_hint("upgrade that node first"));
+            return Err(refusal(exit::FAILURE, &why).with_hint("upgrade that node first"));
         }
         let Goal::RollBack { to, force, .. } = goal else { return Ok(()) };
-        let (reached, nodes) = (self.machine.reachable() + 1, self.cx.peers.len() + 1);
+        let reached = self.machine.reachable() + 1;
+        let nodes = self.cx.peers.len() + 1;
         if !force && 2 * reached <= nodes {
             let why = format!("the primary reaches {reached} of {nodes} nodes, which is no majority");
-            return Err(refusal(12, &why).with_hint("--force overrides this, if the other nodes are down"));
+            return Err(refusal(exit::UNREACHABLE, &why)
+                .with_hint("--force overrides this, if the other nodes are down"));
         }
         if !self.cx.held.iter().any(|one| (one.term, one.seq) == (to.term, to.seq)) {
-            return Err(refusal(10, &format!("the primary no longer stores snapshot {}", to.seq)));
+            return Err(refusal(
+                exit::NOT_FOUND,
+                &format!("the primary no longer stores snapshot {}", to.seq),
+            ));
         }
         Ok(())
     }
@@ -190,7 +200,9 @@ impl Driver {
     }
 
     fn facts(&self) -> Facts {
-        let (now_ms, mark, power) = (self.cx.now_ms(), self.machine.watermark(), self.known_power);
+        let now_ms = self.cx.now_ms();
+        let mark = self.machine.watermark();
+        let power = self.known_power;
         let left = self.operations.current.as_ref().and_then(|current| current.left);
         let holds = |pins: &[SharedPin]| pins.iter().any(|pin| Some(pin.snapshot) == left && pin.is_held);
         let views = || self.machine.views(now_ms).map(|(_, view)| &view.lifecycle);
@@ -235,10 +247,14 @@ impl Driver {
             return;
         };
         if term.is_none_or(|term| term.run() != current.term.run()) {
-            return self.interrupt_operation();
+            self.interrupt_operation();
+            return;
         }
-        self.cx.peers.iter().for_each(|peer| self.machine.ask_soon(*peer));
-        let (now_ms, facts) = (self.cx.now_ms(), self.facts());
+        for peer in &self.cx.peers {
+            self.machine.ask_soon(*peer);
+        }
+        let now_ms = self.cx.now_ms();
+        let facts = self.facts();
         let next = self.operations.current.as_mut().and_then(|current| current.logic.next(now_ms, &facts));
         self.perform(next);
     }
@@ -280,7 +296,9 @@ impl Driver {
 
     /// The VM is booted from a snapshot's disk. Returns whether that is part of a command.
     pub(super) fn operation_boots_cold(&mut self) -> bool {
-        self.operations.current.as_mut().map(|current| current.is_cold_boot = true).is_some()
+        let Some(current) = &mut self.operations.current else { return false };
+        current.is_cold_boot = true;
+        true
     }
 
     /// The service has failed its probes. Returns whether the current command deals with that.
@@ -288,7 +306,11 @@ impl Driver {
         let why = self.cx.problems.first_of(&[ProblemKind::Unhealthy]).unwrap_or_default().to_owned();
         let now_ms = self.cx.now_ms();
         let next = self.operations.current.as_mut().and_then(|current| current.logic.unhealthy(now_ms, why));
-        next.map(|next| self.perform(Some(next))).is_some()
+        if next.is_none() {
+            return false;
+        }
+        self.perform(next);
+        true
     }
 
     /// The VM has failed. A command that booted it has failed with it, and must not be repeated on every node.
@@ -306,9 +328,11 @@ impl Driver {
         self.operations.unfinished = self.operations.restart();
         let Some(Current { id, logic, left, .. }) = self.operations.current.take() else { return };
         if logic.is_frozen() {
-            left.into_iter().for_each(|left| self.pins.record(&self.cx, left, true));
+            if let Some(left) = left {
+                self.pins.record(&self.cx, left, true);
+            }
             let is_paused_anyway =
-                self.handover.is_some() || self.machine.is_switching() || self.admission.is_vm_paused();
+                self.handover.is_active() || self.machine.is_switching() || self.admission.is_vm_paused();
             if self.machine.role() == Role::Server && !is_paused_anyway {
                 self.vm.send(VmCommand::Step { id, step: Step::Thaw });
             }
@@ -322,8 +346,15 @@ impl Driver {
         else {
             return;
         };
-        let (goal, pinned) = (logic.goal(), left.filter(|_| has_left).and_then(pin_name));
-        left.filter(|_| !has_left).into_iter().for_each(|left| self.pins.record(&self.cx, left, true));
+        let goal = logic.goal();
+        let pinned = match left {
+            Some(left) if has_left => pin_name(left),
+            Some(left) => {
+                self.pins.record(&self.cx, left, true);
+                None
+            }
+            None => None,
+        };
         match (goal, &pinned) {
             (Goal::RollBack { to, .. }, Some(pin)) => {
                 let what =
@@ -383,11 +414,12 @@ impl Driver {
 
     /// The state of the service, if this node is its primary.
     pub(super) fn own_power(&self) -> Option<PowerState> {
+        self.machine.primary_term()?;
         let settled = match (self.local.is_off, self.operations.unfinished) {
             (_, Some(_)) => PowerState::Restarting,
             (true, None) => PowerState::Stopped,
             (false, None) => PowerState::Running,
         };
-        self.primary_term().map(|_| self.operations.logic().and_then(Operation::power).unwrap_or(settled))
+        Some(self.operations.logic().and_then(Operation::power).unwrap_or(settled))
     }
 }

@@ -1,24 +1,18 @@
 //! The service's power state as every node knows it, and what follows from it for clients and for the other jobs.
 
 use sustain_proto::wire::{Hardware, Lifecycle, PowerState, SharedPin};
-use sustain_vmdriver::MachineSpec;
 
 use super::Driver;
 use crate::events::{Happening, NoticeKind};
 use crate::logic::operation::Operation;
 use crate::service::jobs::shared_pins::proof;
-use crate::service::types::{ProblemKind, Target, hardware_of};
+use crate::service::types::{ProblemKind, Target};
 use crate::service::vm::{Start, Started};
-
-/// The hardware that a self-contained VM gets at its next boot. Nodes may configure any other VM differently.
-pub(super) fn next_hardware(spec: &MachineSpec) -> Option<Hardware> {
-    spec.self_contained.then(|| hardware_of(spec))
-}
 
 impl Driver {
     /// The service's state; none until a primary has completed its takeover.
     pub(super) fn power(&self) -> Option<PowerState> {
-        self.known_power.filter(|_| self.has_primary())
+        if self.machine.has_primary(self.cx.now_ms()) { self.known_power } else { None }
     }
 
     /// Whether the service is meant to serve, and no command is changing that.
@@ -26,42 +20,27 @@ impl Driver {
         matches!(self.known_power, None | Some(PowerState::Running))
     }
 
-    /// The last report of the primary, if that is another node.
-    fn primary_lifecycle(&self) -> Option<&Lifecycle> {
-        let primary = self.machine.live_primary(self.cx.now_ms())?;
-        let view = self.machine.last_view(&primary.node)?;
-        view.primary.filter(|term| term.run() == primary.run() && view.lifecycle.is_primary)?;
-        Some(&view.lifecycle)
-    }
-
-    /// Whether any node has completed its takeover and is live.
-    pub(super) fn has_primary(&self) -> bool {
-        let is_outdated =
-            |term: sustain_proto::Term| self.machine.outdated_peers().any(|peer| *peer == term.node);
-        self.primary_term().is_some()
-            || self.primary_lifecycle().is_some()
-            || self.machine.live_primary(self.cx.now_ms()).is_some_and(is_outdated)
-    }
-
     pub(super) fn hardware(&self) -> Option<Hardware> {
-        self.local.hardware.clone().or_else(|| self.primary_lifecycle()?.hardware.clone())
+        self.local
+            .hardware
+            .clone()
+            .or_else(|| self.machine.primary_lifecycle(self.cx.now_ms())?.hardware.clone())
     }
 
-    /// What this node tells its peers.
+    /// The driver's part of what this node tells its peers.
     pub(super) fn lifecycle(&self) -> Lifecycle {
         let is_unfit =
             [ProblemKind::Host, ProblemKind::Key].into_iter().any(|kind| self.cx.problems.has(kind));
         Lifecycle {
-            is_primary: self.primary_term().is_some(),
             power: self.known_power,
             hardware: self.local.hardware.clone(),
             restart: self.operations.restart(),
             failed: self.operations.last_failure(),
-            is_sync: self.policy.is_sync || self.log.has_unsaved_writes(),
-            cannot_resume: self.attempts.cannot_resume(),
+            cannot_resume: self.takeover.attempts.cannot_resume(),
             cannot_run: is_unfit || self.host.is_disk_full(),
             pins: self.pins.list().to_vec(),
             pins_proof: self.prove(self.pins.list()).map(Into::into).unwrap_or_default(),
+            ..Lifecycle::default()
         }
     }
 
@@ -75,36 +54,42 @@ impl Driver {
         for (_, view) in self.machine.views(self.cx.now_ms()) {
             let Lifecycle { pins, pins_proof, .. } = &view.lifecycle;
             if self.prove(pins).is_some_and(|proof| proof == *pins_proof) {
-                pins.iter().for_each(|pin| self.pins.record(&self.cx, pin.snapshot, pin.is_released));
+                for pin in pins {
+                    self.pins.record(&self.cx, pin.snapshot, pin.is_released);
+                }
             }
         }
         self.pins.tick(&self.cx);
-        if self.primary_lifecycle().is_some() {
-            (self.operations.unfinished, self.operations.primary_heard_ms) = (None, self.cx.now_ms());
+        if self.machine.primary_lifecycle(self.cx.now_ms()).is_some() {
+            self.operations.unfinished = None;
+            self.operations.primary_heard_ms = self.cx.now_ms();
             self.cx.problems.clear(&[ProblemKind::Power]);
         }
         self.route_by_power();
         let is_changing = !self.is_powered() && self.known_power != Some(PowerState::Stopped);
-        if let Some(primary) = self.machine.live_primary(self.cx.now_ms()).filter(|_| is_changing) {
-            self.machine.ask_soon(primary.node);
+        if is_changing {
+            if let Some(primary) = self.machine.live_primary(self.cx.now_ms()) {
+                self.machine.ask_soon(primary.node);
+            }
         }
     }
 
     /// Updates the known state, and routes clients again if that changes what happens to them. The state outlasts its
     /// primary, so a stopped service refuses clients during a failover too.
     pub(super) fn route_by_power(&mut self) {
-        let of_peer = || match self.primary_lifecycle() {
+        let of_peer = || match self.machine.primary_lifecycle(self.cx.now_ms()) {
             Some(lifecycle) => lifecycle.power,
-            None => self.has_primary().then_some(PowerState::Running),
+            None => self.machine.has_primary(self.cx.now_ms()).then_some(PowerState::Running),
         };
         self.known_power = self.own_power().or_else(of_peer).or(self.known_power);
-        let is_off_here = self.primary_term().is_some() && self.local.is_off;
+        let is_off_here = self.machine.primary_term().is_some() && self.local.is_off;
         let diversion = match self.known_power {
             Some(PowerState::Stopped) => Some(Target::Refuse),
             Some(PowerState::Stopping) if is_off_here => Some(Target::Refuse),
             _ => self.operations.logic().is_some_and(Operation::holds_clients).then_some(Target::Hold),
         };
-        if std::mem::replace(&mut self.diversion, diversion) != self.diversion {
+        if diversion != self.routing.diversion {
+            self.routing.diversion = diversion;
             self.reroute();
         }
     }
@@ -119,10 +104,12 @@ impl Driver {
     /// The VM on this node has started, been replaced, or powered on or off.
     pub(super) fn on_started(&mut self, started: Started) {
         let Started { start, ports, pid, channel, remainder, hardware, since_seq } = started;
-        let (now_ms, is_takeover) = (self.cx.now_ms(), self.primary_term().is_none());
+        let now_ms = self.cx.now_ms();
+        let is_takeover = self.machine.primary_term().is_none();
         let ports = ports.map(|ports| ports.gated(self.vm.signals().clone()));
         self.local.started(now_ms, ports, pid, remainder);
-        (self.local.hardware, self.local.since_seq) = (hardware, since_seq);
+        self.local.hardware = hardware;
+        self.local.since_seq = since_seq;
         match channel {
             Some(channel) => self.channel.open(&self.cx, &self.vm, channel),
             None => self.channel.close(&self.cx),
@@ -134,7 +121,8 @@ impl Driver {
             self.replicate();
         }
         if is_takeover {
-            return self.took_over();
+            self.took_over();
+            return;
         }
         let is_commanded = self.operations.logic().is_some_and(|logic| logic.power().is_some());
         if start == Start::Off && !is_commanded && !self.cx.problems.has(ProblemKind::Unhealthy) {
@@ -146,7 +134,9 @@ impl Driver {
 
     /// Records a notice, and an event with the same text.
     pub(super) fn notify(&self, kind: NoticeKind, what: String) {
-        let (service, role, term) = (self.cx.service.clone(), self.machine.role(), self.machine.following());
+        let service = self.cx.service.clone();
+        let role = self.machine.role();
+        let term = self.machine.following();
         self.cx.events.add(match kind {
             NoticeKind::ColdBoot | NoticeKind::AwaitsOperator => {
                 Happening::Problem { service: Some(service), what: what.clone() }

@@ -25,22 +25,23 @@ impl Driver {
     }
 
     pub(super) fn status(&self) -> ServiceStatus {
-        let (watermark, term, now_ms) =
-            (self.machine.watermark(), self.machine.following(), self.cx.now_ms());
+        let watermark = self.machine.watermark();
+        let term = self.machine.following();
+        let now_ms = self.cx.now_ms();
         let durable = watermark.and_then(|heartbeat| heartbeat.durable);
         let snapshot_age_ms = self.local.snapshot_age_ms(now_ms);
-        let own_copy = self.target.borrow().is_local_copy().then(|| self.cx.cluster.node_id());
+        let own_copy = self.routing.target.borrow().is_local_copy().then(|| self.cx.cluster.node_id());
         ServiceStatus {
             service: self.cx.service.clone(),
             role: self.machine.role(),
             term,
             // While an election cannot proceed, the term is only the last one that this node followed.
-            server: term.filter(|_| self.machine.obstacle().is_none()).map(|term| term.node),
+            server: if self.machine.obstacle().is_none() { term.map(|term| term.node) } else { None },
             running_seq: watermark.map(|heartbeat| heartbeat.running_seq),
             durable_seq: durable.map(|(_, seq)| seq),
             durable: durable.map(|(snapshot, _)| snapshot),
             durable_survives: durable.and(watermark).map(|heartbeat| heartbeat.level),
-            listen: self.listen,
+            listen: self.routing.listen,
             vm_pid: self.local.pid,
             snapshots_taken: self.local.snapshots_taken,
             snapshot_age_ms,
@@ -51,13 +52,13 @@ impl Driver {
             snapshots_held: self.cx.held.len(),
             problem: self.cx.problems.worst(now_ms),
             drill: self.driller.last().cloned(),
-            copies: own_copy.into_iter().chain(self.copies.remote(Instant::now())).collect(),
-            unmerged: if self.admission.is_stateful() && !self.policy.is_sync {
-                self.merger.unmerged(&self.machine)
+            copies: own_copy.into_iter().chain(self.routing.copies.remote(Instant::now())).collect(),
+            unmerged: if self.admission.is_stateful() && !self.machine.is_sync() {
+                self.merging.merger.unmerged(&self.machine)
             } else {
                 Vec::new()
             },
-            losses: self.losses.list().to_vec(),
+            losses: self.merging.losses.list().to_vec(),
         }
     }
 
@@ -70,24 +71,24 @@ impl Driver {
             let name = self.cx.names.of(peer);
             format!("{name} runs an older version, so the greater term wins after a partition")
         });
-        let ungated = (self.policy.is_sync && is_gate_disabled())
+        let ungated = (self.machine.is_sync() && is_gate_disabled())
             .then(|| "the output gate is disabled for a test, so acknowledged writes can be lost".to_owned());
         ServiceHealth {
             service: self.cx.service.clone(),
-            conflicts: self.conflicts.list().to_vec(),
+            conflicts: self.merging.conflicts.list().to_vec(),
             running_snapshot: on_branch.max_by_key(|one| one.seq).map(|one| one.id),
             standbys: self.host.standbys(&self.cx, &self.machine),
             power: self.power(),
             hardware: self.hardware(),
-            next_hardware: self.next_hardware.clone(),
+            next_hardware: self.local.next_hardware.clone(),
             tolerance: Some(self.cx.tolerance),
             awaits_operator: self.machine.awaits_operator(),
             pace: self.pace(),
             site: self.site(),
-            durability: if self.policy.is_sync { DurabilityMode::Sync } else { DurabilityMode::Async },
+            durability: if self.machine.is_sync() { DurabilityMode::Sync } else { DurabilityMode::Async },
             log: self.log.status(&self.cx),
             throttle: self.throttle(),
-            leaving_sync: self.is_leaving_sync(),
+            leaving_sync: self.machine.is_leaving_sync(self.cx.now_ms()),
             warnings: outdated.chain(self.local.warnings.clone()).chain(ungated).collect(),
         }
     }
@@ -95,7 +96,8 @@ impl Driver {
     /// The stored snapshots that the running service descends from.
     pub(super) fn branch(&self) -> BTreeSet<Held> {
         let Some(term) = self.machine.following() else { return BTreeSet::new() };
-        let (lineage, tip) = (self.merger.lineage(&self.machine), Held { term, seq: u64::MAX });
+        let lineage = self.merging.merger.lineage(&self.machine);
+        let tip = Held { term, seq: u64::MAX };
         let stored = self.cx.held.iter().map(|one| Held { term: one.term, seq: one.seq });
         stored
             .filter(|one| {
@@ -107,7 +109,8 @@ impl Driver {
     /// Shows why there is no primary, for as long as the machine cannot elect one.
     pub(super) fn show_election_obstacle(&mut self) {
         let Some(obstacle) = self.machine.obstacle() else {
-            return self.cx.problems.clear(&[ProblemKind::NoPrimary]);
+            self.cx.problems.clear(&[ProblemKind::NoPrimary]);
+            return;
         };
         let seconds = self.cx.timing.lonely_ms / 1_000;
         let mut what = match obstacle {
@@ -116,7 +119,7 @@ impl Driver {
                  they are down, `snapctl service take-over {}` resumes it here",
                 self.cx.service
             ),
-            Obstacle::TooFewAnswer { answered, nodes, .. } if self.policy.is_sync => format!(
+            Obstacle::TooFewAnswer { answered, nodes, .. } if self.machine.is_sync() => format!(
                 "no primary: {answered} of {nodes} nodes answer, and a synchronous service needs a majority; \
                  `snapctl remove` removes nodes that are permanently gone"
             ),
@@ -138,8 +141,9 @@ impl Driver {
             }
             Obstacle::NobodyStands => "no primary: no node that answers can run the service now".to_owned(),
         };
-        if !self.refusing.is_empty() {
-            let names: Vec<String> = self.refusing.iter().map(|peer| self.cx.names.of(peer)).collect();
+        if !self.takeover.refusing.is_empty() {
+            let names: Vec<String> =
+                self.takeover.refusing.iter().map(|peer| self.cx.names.of(peer)).collect();
             what.push_str(&format!(
                 "; refused to vote (is the service in their configuration?): {}",
                 names.join(", ")
@@ -150,11 +154,11 @@ impl Driver {
 
     /// The first snapshot that includes all that the service has done so far.
     pub(super) fn mark(&mut self) -> Result<Held, String> {
-        let leadership =
-            self.machine.state().reign().filter(|_| self.machine.serves() && !self.is_committing_last());
-        let next =
-            leadership.and_then(|leadership| Some(Held { term: leadership.term, seq: self.vm.next_seq()? }));
-        // After reading the number, or a snapshot that begins in between would use up the signal.
+        let mut next = None;
+        if self.machine.serves() && !self.handover.is_committing() {
+            next = self.machine.primary_term().zip(self.vm.next_seq()).map(|(term, seq)| Held { term, seq });
+        }
+        // The signal follows the reading of the number, because a snapshot that began in between would use it up.
         self.vm.signals().note_activity();
         self.local.marked_seq = self.local.marked_seq.max(next.map_or(0, |next| next.seq));
         next.ok_or_else(|| "the service does not run here now".to_owned())
@@ -162,7 +166,7 @@ impl Driver {
 
     /// Whether a mark is durable, according to the primary's last heartbeat.
     pub(super) fn fate(&self, mark: Held) -> Fate {
-        let lineage = self.merger.lineage(&self.machine);
+        let lineage = self.merging.merger.lineage(&self.machine);
         let includes = |term, seq| {
             lineage.contains(&term, seq, &mark.term, mark.seq)
                 || self.machine.includes(Held { term, seq }, mark)

@@ -6,7 +6,6 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use super::power::next_hardware;
 use super::{Driver, ServiceParts, ServicePolicy};
 use crate::logic::branches::BranchSettings;
 use crate::service::handle::{Endpoints, ServiceHandle};
@@ -28,10 +27,12 @@ pub(crate) struct ServiceTask {
 /// Starts the driver and the VM thread.
 pub(crate) fn start(mut parts: ServiceParts, endpoints: Endpoints) -> io::Result<ServiceTask> {
     parts.cancel = parts.cancel.child_token();
-    let (tasks, cancel) = (parts.tasks.clone(), parts.cancel.clone());
+    let tasks = parts.tasks.clone();
+    let cancel = parts.cancel.clone();
     let (updates, updated) = mpsc::channel(1);
     let handle = endpoints.handle.clone();
-    let task = tasks.spawn(Driver::new(parts, endpoints)?.run(updated));
+    let (driver, queues) = Driver::new(parts, endpoints)?;
+    let task = tasks.spawn(driver.run(queues, updated));
     Ok(ServiceTask { updates, handle, cancel, task })
 }
 
@@ -63,53 +64,55 @@ impl ServiceTask {
 impl Driver {
     pub(super) fn reconfigure(&mut self, parts: ServiceParts) {
         let settings = &parts.vm;
-        (self.cx.timing, self.cx.interval) = (parts.machine.timing, settings.interval);
-        if parts.policy.is_sync != self.policy.is_sync {
-            self.vm.signals().log.set_sync(parts.policy.is_sync);
-            // Takeovers replay the log until another node has a snapshot with all that clients have been told.
-            if self.policy.is_sync && self.is_powered() {
-                if let Some(seq) = self.vm.next_seq() {
-                    self.log.await_snapshot(seq);
-                }
-            }
-            self.vm.send(VmCommand::Hasten);
-        }
-        (self.listen, self.policy) = (parts.listen, parts.policy);
+        self.cx.timing = parts.machine.timing;
+        self.cx.interval = settings.interval;
+        self.change_mode(parts.policy.is_sync);
+        self.routing.listen = parts.listen;
+        self.policy = parts.policy;
         self.cx.sites.is_wanted = parts.policy.site_durability;
         let branches = branch_settings(settings, parts.helper.is_some(), parts.policy, parts.seed);
         self.machine.reconfigure(parts.machine, parts.rule, branches);
         self.cx.track(ProblemKind::Host, parts.problem);
-        self.next_hardware = next_hardware(&settings.spec);
         self.admission.set_kind(parts.kind);
         self.copier.reconfigure(parts.kind, settings);
         self.driller.reconfigure(parts.drill, settings, self.cx.now_ms());
-        self.fetcher.reconfigure(settings);
+        self.takeover.fetcher.reconfigure(settings);
         self.host.reconfigure(parts.definition, settings);
-        self.losses.set_timeout(parts.lost_after);
-        self.merger.reconfigure(parts.helper, settings);
+        self.merging.losses.set_timeout(parts.lost_after);
+        self.merging.merger.reconfigure(parts.helper, settings);
         self.prober = Prober::replace(self.prober.take(), parts.prober, &mut self.cx);
         self.durability.reconfigure(parts.standbys, parts.tolerance);
-        self.unsent_settings = Some(parts.vm);
-        self.send_settings();
+        self.local.reconfigure(&self.vm, parts.vm);
         self.follow_members();
         self.replicate();
     }
 
-    /// Passes new settings to the VM thread, unless its queue is full.
-    pub(super) fn send_settings(&mut self) {
-        let vm = &self.vm;
-        self.unsent_settings.take_if(|settings| vm.send(VmCommand::Reconfigure(Box::new(settings.clone()))));
+    /// Makes the service synchronous or asynchronous, unless it is so already.
+    fn change_mode(&mut self, is_sync: bool) {
+        if is_sync == self.machine.is_sync() {
+            return;
+        }
+        self.cx.log.set_sync(is_sync);
+        if is_sync {
+            self.machine.sync_mode().enter();
+        } else {
+            // The number is read after the log has ended, so its snapshot has all that clients have been told.
+            let next_seq = if self.is_powered() { self.vm.next_seq() } else { None };
+            self.machine.sync_mode().leave(next_seq);
+        }
+        self.vm.send(VmCommand::Hasten);
     }
 
     /// Adapts the standbys to the members, and also the tolerance if the service's policy says so.
     pub(super) fn follow_members(&mut self) {
-        // For a synchronous service a sick peer is like a dead one, or no snapshot would replace the older ones.
-        let sick = if self.policy.is_sync { self.peers_with_disk_trouble() } else { 0 };
-        let reachable = self.policy.follows_members.then(|| self.machine.reachable().saturating_sub(sick));
+        let reachable = self.policy.follows_members.then(|| self.machine.awaited_peers(self.cx.now_ms()));
         // Until a peer has answered, assume that it runs a created service: a standby must not drop complete packs.
-        let is_standby = |peer: &sustain_proto::NodeId| match self.policy.is_created {
-            true => !self.machine.is_storage_only(peer),
-            false => self.durability.is_configured(peer) || self.machine.last_view(peer).is_some(),
+        let is_standby = |peer: &sustain_proto::NodeId| {
+            if self.policy.is_created {
+                !self.machine.is_storage_only(peer)
+            } else {
+                self.durability.is_configured(peer) || self.machine.last_view(peer).is_some()
+            }
         };
         let standbys = self.cx.peers.iter().copied();
         let standbys = standbys.filter(|peer| is_standby(peer) || self.log.is_replica(peer)).collect();
@@ -128,5 +131,5 @@ pub(super) fn branch_settings(
 ) -> BranchSettings {
     let ServicePolicy { minority_needs_operator, is_sync, .. } = policy;
     let sees_all_output = is_sync || !vm.spec.vm.outbound;
-    BranchSettings { has_helper, sees_all_output, minority_needs_operator, is_sync, incarnation }
+    BranchSettings { has_helper, sees_all_output, minority_needs_operator, incarnation }
 }

@@ -38,11 +38,12 @@ impl Driver {
     pub(super) fn pulse(&self) -> Pulse {
         // The status calls a snapshot late sooner, which a loaded host causes now and then.
         let is_old = self.local.overdue_ms(self.cx.now_ms()) > Some(millis(limits::DURABLE_LATE_MIN));
-        let (mark, surviving_seq) = (self.machine.watermark(), self.surviving_seq());
+        let mark = self.machine.watermark();
+        let surviving_seq = self.surviving_seq();
         let survives = |seq: Option<u64>| seq.is_some() && surviving_seq >= seq;
         let states = [
             (self.machine.role() == Role::Server, Condition::Established),
-            (self.handover.is_some() || self.machine.is_switching(), Condition::HandingOver),
+            (self.handover.is_active() || self.machine.is_switching(), Condition::HandingOver),
             (self.local.is_stalled, Condition::Stalled),
             (is_old && self.is_snapshot_late(), Condition::NoSnapshots),
             (self.local.awaits_remainder(), Condition::Loading),
@@ -50,7 +51,7 @@ impl Driver {
             (survives(mark.map(|mark| mark.running_seq)), Condition::NewestOffSite),
             (survives(mark.and_then(|mark| Some(mark.durable?.1))), Condition::DurableOffSite),
             (is_cut_off(&self.cx, &self.machine), Condition::NoOtherSite),
-            (self.policy.is_sync && self.machine.role() == Role::Server, Condition::VotersCounted),
+            (self.machine.commits_output(), Condition::VotersCounted),
             (self.log.spare_voters() >= 1, Condition::SpareVoter),
             (self.log.spare_voters() >= 2, Condition::SecondSpareVoter),
             (self.host.cpu.has_spare_time(), Condition::SpareCpu),
@@ -60,7 +61,7 @@ impl Driver {
         let is_current = !self.vm.signals().has_activity()
             && !self.is_snapshot_late()
             && !self.cx.problems.has(ProblemKind::Snapshot);
-        let stretch = self.local.paced.0.filter(|stretch| is_current || stretch.cause != PaceCause::Idle);
+        let stretch = self.local.stretch.filter(|stretch| is_current || stretch.cause != PaceCause::Idle);
         let all =
             states.into_iter().chain(problems).chain(stretch.map(|stretch| (true, stretch.cause.into())));
         let all = all.chain(self.log.throttle().map(|cause| (true, cause.into())));
@@ -105,7 +106,7 @@ impl Driver {
 
     pub(super) fn pace(&self) -> Option<SnapshotPace> {
         let stretch = self.stretch();
-        self.has_primary().then(|| SnapshotPace {
+        self.machine.has_primary(self.cx.now_ms()).then(|| SnapshotPace {
             interval_ms: stretch.map_or(millis(self.cx.interval), |stretch| stretch.interval_ms),
             cause: stretch.map(|stretch| stretch.cause),
             lag_ms: self.replication(self.cx.now_ms()).lag_ms,
@@ -135,7 +136,7 @@ impl Driver {
                 self.meter.set_handed_over(!leads);
             }
         }
-        let own = self.machine.watermark().filter(|mark| Some(mark.term) == self.primary_term());
+        let own = self.machine.watermark().filter(|mark| Some(mark.term) == self.machine.primary_term());
         if let Some(sign) = own.map(|mark| self.sign(mark)) {
             self.meter.observe(self.cx.now_ms(), sign);
         }
@@ -193,7 +194,9 @@ impl Driver {
     }
 
     pub(super) fn vitals(&self) -> Vitals {
-        let (now_ms, own, names) = (self.cx.now_ms(), self.cx.cluster.node_id(), &self.cx.names);
+        let now_ms = self.cx.now_ms();
+        let own = self.cx.cluster.node_id();
+        let names = &self.cx.names;
         let established = self.meter.established();
         let primary = self.machine.live_primary(now_ms).map(|term| Primary {
             term,
@@ -221,7 +224,7 @@ impl Driver {
             minority_needs_operator: self.policy.minority_needs_operator,
             members: self.cx.peers.len() + 1,
             reachable: self.machine.reachable() + 1,
-            sick: self.peers_with_disk_trouble() + usize::from(self.host.disk_trouble().is_some()),
+            sick: self.machine.sick_peers(now_ms) + usize::from(self.host.disk_trouble().is_some()),
             pause_us: primary.as_ref().and_then(|primary| self.current_pulse(primary.term).pause_us),
             primary,
             established,
@@ -233,7 +236,7 @@ impl Driver {
             replication: if is_served { self.replication(now_ms) } else { Replication::default() },
             site: self.site(),
             standbys: standbys.collect(),
-            conflicts: self.conflicts.list().to_vec(),
+            conflicts: self.merging.conflicts.list().to_vec(),
             takeover: self.meter.takeover,
             runs: self.runs(),
             latencies: self.meter.latencies.clone(),

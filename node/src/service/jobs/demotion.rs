@@ -5,7 +5,7 @@ use sustain_proto::Term;
 
 use super::Context;
 use crate::limits;
-use crate::logic::{Event, Machine, State};
+use crate::logic::{Input, Machine, State};
 use crate::service::command::Command;
 use crate::service::vm::{VmCommand, VmThread};
 
@@ -47,7 +47,7 @@ impl Demotion {
             // The list is empty if the replicator is too busy to answer.
             let branches = cluster.lines(&service).await;
             let is_covered = !branches.is_empty() && !branches.iter().any(|branch| branch.term == term);
-            is_covered.then_some(Command::Event(Event::Kept { term }))
+            is_covered.then_some(Command::Input(Input::Kept { term }))
         });
     }
 

@@ -10,7 +10,7 @@ use tokio::task::AbortHandle;
 
 use super::Context;
 use crate::events::Happening;
-use crate::logic::Event;
+use crate::logic::Input;
 use crate::service::command::Command;
 use crate::service::types::{ProblemKind, VmSettings};
 
@@ -49,7 +49,7 @@ impl Fetcher {
                 Ok(Started { report, remote: None }) => {
                     let bytes_fetched = report.bytes_fetched;
                     events.add(Happening::Gathered { service, snapshot, bytes_fetched });
-                    Command::Event(Event::Gathered { term })
+                    Command::Input(Input::Gathered { term })
                 }
                 Ok(Started { report, remote: Some(remote) }) => {
                     let (bytes_fetched, bytes_left) = (report.bytes_fetched, remote.bytes_left());
@@ -64,7 +64,7 @@ impl Fetcher {
                         Command::NodeFailed(term, what)
                     } else {
                         tokio::time::sleep(backoff).await;
-                        Command::Event(Event::GatherFailed { term, snapshot })
+                        Command::Input(Input::GatherFailed { term, snapshot })
                     }
                 }
             })

@@ -8,8 +8,8 @@ use sustain_proto::{NodeId, Term, TermOrigin};
 use sustain_store::error_chain;
 
 use super::Context;
-use crate::logic::branches::{Input, PeerAnswer};
-use crate::logic::{Event, Machine};
+use crate::logic::branches::PeerAnswer;
+use crate::logic::{Input, Machine};
 use crate::service::command::{Answer, Command, STOPPING};
 
 /// Asks every peer for its ballot.
@@ -29,7 +29,7 @@ pub(crate) fn poll(cx: &Context, machine: &Machine, round: u64, lost: Option<Ter
                 }
                 _ => None,
             };
-            Some(Command::Event(Event::Ballot { from: peer, round, ballot }))
+            Some(Command::Input(Input::Ballot { from: peer, round, ballot }))
         });
     }
 }
@@ -44,10 +44,10 @@ pub(crate) fn claim(cx: &Context, term: Term, origin: Option<TermOrigin>) {
             let Ok(Response::Claimed { greatest }) = cluster.request(peer, request, timeout).await else {
                 return None;
             };
-            Some(Command::Event(if greatest > term {
-                Event::Claimed { term: greatest, origin: None }
+            Some(Command::Input(if greatest > term {
+                Input::Claimed { term: greatest, origin: None }
             } else {
-                Event::Acknowledged { from: peer, term }
+                Input::Acknowledged { from: peer, term }
             }))
         });
     }

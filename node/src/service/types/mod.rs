@@ -2,7 +2,6 @@
 
 mod hardware;
 mod held_output;
-pub(crate) mod log_election;
 mod output_gate;
 mod problems;
 pub(crate) mod requests;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::logic::Event;
+use crate::logic::Input;
 use crate::service::status::Problem;
 
 /// The kinds of problem, in rising order of importance. The status shows the most important one.
@@ -62,12 +62,12 @@ pub(crate) enum ProblemKind {
 
 impl ProblemKind {
     /// The problems that an event from the VM thread ends.
-    pub(crate) fn ended_by(event: &Event) -> &'static [Self] {
+    pub(crate) fn ended_by(event: &Input) -> &'static [Self] {
         match event {
-            Event::Running { .. } => &[Self::Start, Self::Lost, Self::Gather, Self::Drill],
-            Event::Gathered { .. } => &[Self::Gather],
+            Input::Running { .. } => &[Self::Start, Self::Lost, Self::Gather, Self::Drill],
+            Input::Gathered { .. } => &[Self::Gather],
             // These problems belong to the VM that is gone.
-            Event::Exited { .. } | Event::StartFailed { .. } | Event::Stopped => {
+            Input::Exited { .. } | Input::StartFailed { .. } | Input::Stopped => {
                 &[Self::Snapshot, Self::Rebase, Self::Merge]
             }
             _ => &[],

@@ -14,7 +14,7 @@ use super::rebase::Staging;
 use super::replay::Tail;
 use crate::logic::operation::Step;
 use crate::logic::pacing::Stretch;
-use crate::logic::{Event, SnapshotToken};
+use crate::logic::{Input, SnapshotToken};
 use crate::service::types::{Ports, ProblemKind, VmSettings};
 
 /// A command to the VM thread.
@@ -93,7 +93,7 @@ pub(crate) enum ColdBoot {
 
 /// A report from the VM thread.
 pub(crate) enum VmReport {
-    Event(Event),
+    Input(Input),
     Renewed {
         term: Term,
         origin: Option<TermOrigin>,

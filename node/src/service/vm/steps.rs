@@ -17,7 +17,7 @@ use super::restore::{PrepareError, Prepared, Restorer};
 use super::revert::Revert;
 use super::running::{Position, Running};
 use super::thread::{Slot, Worker};
-use crate::logic::Event;
+use crate::logic::Input;
 use crate::logic::operation::Step;
 use crate::service::types::{ProblemKind, current_hardware, with_hardware};
 
@@ -144,7 +144,7 @@ impl Worker {
             // An election restores the same snapshot, on any node.
             Err(error) => {
                 self.report(VmReport::Problem(ProblemKind::Lost, format!("the VM is lost: {}", text(error))));
-                self.report(VmReport::Event(Event::Exited { term: position.term }));
+                self.report(VmReport::Input(Input::Exited { term: position.term }));
             }
         }
         Err(why)

@@ -26,7 +26,7 @@ use super::replay::Tail;
 use super::restore::{PrepareError, Prepared, Restorer};
 use super::running::{NextSeq, Position, Running, SnapshotSettings};
 use crate::limits;
-use crate::logic::Event;
+use crate::logic::Input;
 use crate::service::types::{
     COPY_DIRECTORY, DRILL_DIRECTORY, MERGE_DIRECTORY, Ports, ProblemKind, Signals, VmSettings,
     current_hardware,
@@ -273,7 +273,7 @@ impl Worker {
             VmCommand::Stop => {
                 self.stop();
                 self.cancelled.store(false, Ordering::Release);
-                self.report(VmReport::Event(Event::Stopped));
+                self.report(VmReport::Input(Input::Stopped));
             }
         }
     }
@@ -294,7 +294,7 @@ impl Worker {
         self.report(if is_node_failure(error) {
             VmReport::NodeFailed(term, what)
         } else {
-            VmReport::Event(Event::StartFailed { term })
+            VmReport::Input(Input::StartFailed { term })
         });
     }
 
@@ -330,7 +330,7 @@ impl Worker {
         match prepared {
             Ok(prepared) => {
                 self.vm = Slot::Prepared { term, prepared: Box::new(prepared), cold_boot, tail };
-                self.report(VmReport::Event(Event::Prepared { term }));
+                self.report(VmReport::Input(Input::Prepared { term }));
             }
             Err(error) => self.failed(term, "cannot restore the VM", &error),
         }
@@ -384,7 +384,7 @@ impl Worker {
             other => {
                 drop(other);
                 self.report(VmReport::Warning("cannot resume a VM that was not prepared".to_owned()));
-                return self.report(VmReport::Event(Event::StartFailed { term }));
+                return self.report(VmReport::Input(Input::StartFailed { term }));
             }
         };
         let (resumed, start) = match cold_boot {
@@ -436,7 +436,7 @@ impl Worker {
     /// Completes a takeover.
     fn started(&mut self, position: Position, start: Start) {
         self.announce(start, Some(position.seq));
-        self.report(VmReport::Event(Event::Running { term: position.term }));
+        self.report(VmReport::Input(Input::Running { term: position.term }));
     }
 
     /// Tells the driver of the VM's new state, which the next snapshot will have. `restored` is the number of the
@@ -529,7 +529,7 @@ impl Worker {
             let term = running.term();
             let lost = std::mem::replace(&mut self.vm, Slot::Nothing);
             self.report(VmReport::Problem(ProblemKind::Lost, format!("the VM is lost: {how}")));
-            self.report(VmReport::Event(Event::Exited { term }));
+            self.report(VmReport::Input(Input::Exited { term }));
             // Dropped last, because that waits for a running rebase.
             drop(lost);
             return;

@@ -4,21 +4,22 @@ use rand::RngCore;
 use sustain_proto::wire::SnapshotSummary;
 use sustain_proto::{SnapshotId, Term, TermOrigin};
 
+use super::clients::index;
 use super::cluster::{Cluster, Delivery, NODES, id};
-use crate::logic::branches::Input;
 use crate::logic::tests::stores::Position;
-use crate::logic::{Action, Event};
+use crate::logic::{Effect, Input};
 
 impl Cluster {
-    pub(crate) fn act(&mut self, node: usize, action: Action) {
+    #[expect(clippy::too_many_lines, reason = "one arm for each effect")]
+    pub(crate) fn act(&mut self, node: usize, action: Effect) {
         let others: Vec<usize> = (0..self.size).filter(|other| *other != node).collect();
         match action {
-            Action::Heartbeat(heartbeat) => {
+            Effect::Heartbeat(heartbeat) => {
                 for other in others {
-                    self.transmit(node, other, Delivery::Event(Event::Heartbeat(heartbeat.clone())));
+                    self.transmit(node, other, Delivery::Input(Input::Heartbeat(heartbeat.clone())));
                 }
             }
-            Action::Poll { round, lost } => {
+            Effect::Poll { round, lost } => {
                 for other in others {
                     self.transmit(
                         node,
@@ -32,39 +33,50 @@ impl Cluster {
                     );
                 }
             }
-            Action::Claim { term, origin } => {
+            Effect::Claim { term, origin } => {
                 for other in others {
                     self.transmit(node, other, Delivery::Claim { from: node, term, origin });
                 }
             }
-            Action::Gather { term, snapshot } => self.gather(node, term, snapshot),
-            Action::Prepare { term, snapshot } => {
+            Effect::Gather { term, snapshot } => self.gather(node, term, snapshot),
+            Effect::Prepare { term, snapshot } => {
                 let is_gone = self.world.as_mut().is_some_and(|world| !world.prepare(node, snapshot));
                 let failed = is_gone || self.is_corrupt && self.is_doomed(node, snapshot);
-                let event = if failed { Event::StartFailed { term } } else { Event::Prepared { term } };
-                self.send(node, 100, Delivery::Event(event));
+                let event = if failed { Input::StartFailed { term } } else { Input::Prepared { term } };
+                self.send(node, 100, Delivery::Input(event));
             }
-            Action::Resume { term, origin, parent } => {
+            Effect::Resume { term, origin, parent } => {
                 self.restored.push((term, origin.unwrap().seq));
                 self.run_vm(node, term, origin, Some(parent));
                 if self.is_doomed(node, parent) {
                     self.send(node, 300, Delivery::PowerOff(term));
                 }
             }
-            Action::PassedOver { passed, instead } => self.passed_over.push((passed.id, instead.seq)),
-            Action::Boot { term } => {
+            Effect::PassedOver { passed, instead } => self.passed_over.push((passed.id, instead.seq)),
+            Effect::Boot { term } => {
                 self.boots += 1;
                 self.run_vm(node, term, None, None);
             }
-            Action::Stop => {
+            Effect::Stop => {
                 self.nodes[node].vm = None;
                 if let Some(world) = &mut self.world {
                     world.end(node);
                 }
-                self.send(node, 30, Delivery::Event(Event::Stopped));
+                self.send(node, 30, Delivery::Input(Input::Stopped));
             }
-            Action::StandStill => self.pause_for_merge(node),
-            Action::Follow { .. } | Action::Changed { .. } => {}
+            Effect::StandStill => self.pause_for_merge(node),
+            Effect::AskView { peer, cursor } => {
+                self.transmit(node, index(peer), Delivery::AskView { from: node, cursor })
+            }
+            Effect::Report { to, report } => {
+                self.transmit(node, index(to), Delivery::Report { from: node, report })
+            }
+            Effect::Renew(term) => self.send(node, 10, Delivery::Renew(term)),
+            Effect::Fetch(snapshot) => drop(self.fetch_snapshot(node, snapshot)),
+            Effect::Pause => self.send(node, 30, Delivery::Pause),
+            Effect::Campaign(campaign) => self.campaign(node, campaign),
+            Effect::Lead(elected) => self.lead(node, *elected),
+            Effect::Unpause | Effect::NotElected { .. } | Effect::Follow { .. } | Effect::Changed { .. } => {}
         }
     }
 
@@ -77,7 +89,8 @@ impl Cluster {
         self.history.in_vm[node] =
             parent.and_then(|id| self.history.in_snapshot.get(&id).cloned()).unwrap_or_default();
         self.nodes[node].vm = Some((term, origin, seq));
-        self.send(node, 50, Delivery::Event(Event::Running { term }));
+        self.replay(node, term);
+        self.send(node, 50, Delivery::Input(Input::Running { term }));
         self.send(node, 1_000, Delivery::Snapshot(term));
     }
 
@@ -86,9 +99,9 @@ impl Cluster {
         let input = if self.nodes[node].is_full {
             Input::NodeFailed { term }
         } else if self.fetch_snapshot(node, snapshot) {
-            Input::Event(Event::Gathered { term })
+            Input::Gathered { term }
         } else {
-            Input::Event(Event::GatherFailed { term, snapshot })
+            Input::GatherFailed { term, snapshot }
         };
         self.send(node, 150, Delivery::Input(input));
     }
@@ -105,6 +118,9 @@ impl Cluster {
         if self.world.as_ref().is_some_and(|world| world.is_paused(node)) {
             return;
         }
+        if self.logs.nodes[node].is_paused {
+            return;
+        }
         let Some((running, origin, seq)) = self.nodes[node].vm.as_mut().filter(|vm| vm.0 == term) else {
             return;
         };
@@ -119,8 +135,9 @@ impl Cluster {
         let Position { term, origin, seq } = position;
         let summary = SnapshotSummary { id, term, origin, seq, durable: false, whole: true };
         self.history.in_snapshot.insert(id, self.history.in_vm[node].clone());
+        self.log_snapshot(node, summary);
         self.store_snapshot(node, node, summary);
-        self.handle(node, Event::Taken { seq: summary.seq });
+        self.input(node, Input::Taken { seq: summary.seq });
         let mut copies = 0;
         for other in (0..NODES).filter(|other| *other != node) {
             if self.reaches(node, other) && !self.nodes[other].is_full {
@@ -128,12 +145,13 @@ impl Cluster {
                 self.store_snapshot(other, node, summary);
             }
         }
+        self.snapshot_replicated(node, seq, copies);
         let replicas = (self.size - 1).min(2);
         if copies >= replicas && self.machine(node).may_report_durable(self.now_ms, replicas) {
             self.history.durable.extend(&self.history.in_vm[node]);
             self.durable_seq = summary.seq;
-            let durable = Event::Durable { snapshot: summary.id, seq: summary.seq, level: 1 };
-            self.handle(node, durable);
+            let durable = Input::Durable { snapshot: summary.id, seq: summary.seq, level: 1 };
+            self.input(node, durable);
             self.is_durable(node, &summary);
         }
         if let Some(world) = &mut self.world {
@@ -152,6 +170,6 @@ impl Cluster {
             self.nodes[node].store.push(summary);
         }
         let known = self.nodes[node].store.clone();
-        self.handle(node, Event::Known(known));
+        self.input(node, Input::Known(known));
     }
 }

@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use rand::seq::IndexedRandom;
-use sustain_proto::wire::{BranchReport, Cursor, Readiness};
+use sustain_proto::wire::{BranchReport, Cursor, Lifecycle};
 use sustain_proto::{NodeId, SnapshotId, Term, TermOrigin};
 
 use super::cluster::{Cluster, Delivery, NODES, id};
-use crate::logic::branches::{Conditions, Effect, Input, PeerAnswer};
+use crate::logic::Input;
+use crate::logic::branches::{Conditions, PeerAnswer};
 
 /// Interval between writes.
 const WRITE_MS: u64 = 150;
@@ -24,7 +25,7 @@ pub(crate) struct History {
     pub(crate) in_snapshot: BTreeMap<SnapshotId, BTreeSet<usize>>,
 }
 
-fn index(node: NodeId) -> usize {
+pub(crate) fn index(node: NodeId) -> usize {
     (0..NODES).find(|index| id(*index) == node).unwrap()
 }
 
@@ -66,23 +67,8 @@ impl Cluster {
         }
     }
 
-    pub(crate) fn effect(&mut self, node: usize, effect: Effect) {
-        match effect {
-            Effect::AskView { peer, cursor } => {
-                self.transmit(node, index(peer), Delivery::AskView { from: node, cursor })
-            }
-            Effect::Report { to, report } => {
-                self.transmit(node, index(to), Delivery::Report { from: node, report })
-            }
-            Effect::Renew(term) => self.send(node, 10, Delivery::Renew(term)),
-            Effect::Fetch(snapshot) => drop(self.fetch_snapshot(node, snapshot)),
-            Effect::Pause => self.send(node, 30, Delivery::Pause),
-            Effect::Resume => {}
-        }
-    }
-
     pub(crate) fn answer(&self, node: usize, cursor: Cursor) -> Input {
-        let view = self.machine(node).view(self.now_ms, cursor, Readiness::default());
+        let view = self.machine(node).view(self.now_ms, cursor, self.readiness(node), Lifecycle::default());
         let answer =
             if self.nodes[node].is_outdated { PeerAnswer::Outdated } else { PeerAnswer::View(view.into()) };
         Input::Answer { from: id(node), answer }
@@ -90,8 +76,8 @@ impl Cluster {
 
     pub(crate) fn decide(&mut self, node: usize, from: usize, report: BranchReport) {
         let attempt = report.attempt;
-        let (winner, actions) = self.nodes[node].machine.as_mut().unwrap().decide(self.now_ms, report);
-        actions.into_iter().for_each(|action| self.act(node, action));
+        let winner = self.nodes[node].machine.as_mut().unwrap().decide(self.now_ms, report);
+        self.end_step(node);
         self.transmit(node, from, Delivery::Input(Input::Verdict { attempt, winner }));
     }
 

@@ -9,8 +9,9 @@ use sustain_proto::wire::{Ballot, BranchReport, Cursor, RunRecord, SnapshotSumma
 use sustain_proto::{NodeId, ServiceName, SnapshotId, Term, TermOrigin};
 
 use super::clients::History;
+use super::logs::{LogDelivery, Logs};
 use super::merges::World;
-use crate::logic::branches::{BranchSettings, Input};
+use crate::logic::branches::BranchSettings;
 use crate::logic::*;
 
 pub(crate) const NODES: usize = 5;
@@ -20,7 +21,7 @@ const FOUND_MS: u64 = 500;
 const NOTICED_MS: u64 = 2 * FOUND_MS;
 
 pub(crate) enum Delivery {
-    Event(Event),
+    Log(LogDelivery),
     Poll { from: usize, round: u64, lost: Option<Term>, cursor: Cursor },
     Ballot { from: usize, round: u64, ballot: Ballot, view: Input },
     Input(Input),
@@ -81,6 +82,7 @@ pub(crate) struct Cluster {
     /// The number of members; the other nodes never start.
     pub(crate) size: usize,
     pub(crate) history: History,
+    pub(crate) logs: Logs,
     /// A countdown of arbitration messages, and the node to kill when it ends.
     pub(crate) crash: Option<(usize, usize)>,
 }
@@ -133,6 +135,7 @@ impl Cluster {
             world,
             size,
             history: History::default(),
+            logs: Logs::default(),
             crash: None,
         };
         for node in 0..size {
@@ -150,8 +153,8 @@ impl Cluster {
             priority: 100 - u32::try_from(node).unwrap(),
             eligible: true,
             first: node == 0,
-            changes: true,
-            quorum: self.quorum,
+            changes: !self.logs.nodes[node].is_sync,
+            quorum: self.quorum || self.logs.nodes[node].is_sync,
             timing: if self.quorum { timing.for_one_server(NOTICED_MS) } else { timing },
         };
         if let Some(stores) = self.world.as_mut().and_then(|world| world.stores.as_mut()) {
@@ -161,18 +164,20 @@ impl Cluster {
         let settings = BranchSettings {
             has_helper: self.world.is_some(),
             sees_all_output: true,
-            is_sync: false,
             minority_needs_operator: self.minority_needs_operator,
             incarnation: self.nodes[node].incarnation,
         };
         if !self.nodes[node].is_outdated {
             machine.track_branches(settings, self.nodes[node].runs.clone());
         }
+        if self.logs.nodes[node].is_sync {
+            machine.sync_mode().enter();
+        }
         let known = Event::Known(self.nodes[node].store.clone());
         assert!(machine.handle(self.now_ms, known, &mut self.random).is_empty());
         self.nodes[node].machine = Some(machine);
         self.nodes[node].incarnation += 1;
-        self.send(node, 1, Delivery::Event(Event::Tick));
+        self.send(node, 1, Delivery::Input(Input::Tick));
         if self.world.is_some() {
             self.send(node, 100, Delivery::Replicate);
         }
@@ -184,6 +189,7 @@ impl Cluster {
             self.nodes[node].runs = machine.runs();
         }
         self.nodes[node].vm = None;
+        self.logs.nodes[node].kill();
         self.nodes[node].incarnation += 1;
         if let Some(world) = &mut self.world {
             world.kill(node);
@@ -214,7 +220,7 @@ impl Cluster {
         for node in 0..NODES {
             for other in (0..NODES).filter(|other| *other != node) {
                 let reachable = self.reaches(node, other);
-                self.send(node, FOUND_MS, Delivery::Event(Event::Peer { node: id(other), reachable }));
+                self.send(node, FOUND_MS, Delivery::Input(Input::Peer { node: id(other), reachable }));
             }
         }
     }
@@ -259,7 +265,7 @@ impl Cluster {
             Delivery::Report { .. }
                 | Delivery::Input(Input::Verdict { .. })
                 | Delivery::Renew(_)
-                | Delivery::Event(Event::Kept { .. })
+                | Delivery::Input(Input::Kept { .. })
         );
         match self.crash.take_if(|_| counts) {
             Some((0, node)) => self.kill(node),
@@ -270,12 +276,12 @@ impl Cluster {
 
     fn deliver(&mut self, node: usize, delivery: Delivery) {
         match delivery {
-            Delivery::Event(event) => {
-                if event == Event::Tick {
-                    self.send(node, 50, Delivery::Event(Event::Tick));
-                }
-                self.handle(node, event);
+            Delivery::Input(Input::Tick) => {
+                self.send(node, 50, Delivery::Input(Input::Tick));
+                self.input(node, Input::Tick);
+                self.tick_log(node);
             }
+            Delivery::Log(delivery) => self.deliver_log(node, delivery),
             Delivery::Input(input) => self.input(node, input),
             Delivery::AskView { from, cursor } => {
                 self.transmit(node, from, Delivery::Input(self.answer(node, cursor)))
@@ -285,20 +291,20 @@ impl Cluster {
             Delivery::Pause => self.pause(node),
             Delivery::Ballot { from, round, ballot, view } => {
                 self.input(node, view);
-                self.handle(node, Event::Ballot { from: id(from), round, ballot: Some(ballot) });
+                self.input(node, Input::Ballot { from: id(from), round, ballot: Some(ballot) });
             }
             Delivery::Poll { from, round, lost, cursor } => {
                 let (ballot, view) = (self.machine(node).ballot(self.now_ms), self.answer(node, cursor));
                 self.transmit(node, from, Delivery::Ballot { from: node, round, ballot, view });
-                self.handle(node, Event::Polled { from: id(from), lost });
+                self.input(node, Input::Polled { from: id(from), lost });
             }
             Delivery::Claim { from, term, origin } => {
-                self.handle(node, Event::Claimed { term, origin });
+                self.input(node, Input::Claimed { term, origin });
                 let answer = match self.machine(node).greatest() {
-                    Some(greatest) if greatest > term => Event::Claimed { term: greatest, origin: None },
-                    _ => Event::Acknowledged { from: id(node), term },
+                    Some(greatest) if greatest > term => Input::Claimed { term: greatest, origin: None },
+                    _ => Input::Acknowledged { from: id(node), term },
                 };
-                self.transmit(node, from, Delivery::Event(answer));
+                self.transmit(node, from, Delivery::Input(answer));
             }
             Delivery::Snapshot(term) => {
                 if self.nodes[node].vm.is_some_and(|vm| vm.0 == term) {
@@ -316,18 +322,24 @@ impl Cluster {
         self.nodes[node].machine.as_ref().unwrap()
     }
 
-    pub(crate) fn handle(&mut self, node: usize, event: Event) {
-        self.input(node, Input::Event(event));
+    pub(crate) fn machine_mut(&mut self, node: usize) -> &mut Machine {
+        self.nodes[node].machine.as_mut().unwrap()
     }
 
     pub(crate) fn input(&mut self, node: usize, input: Input) {
         let conditions = self.conditions(node);
         let machine = self.nodes[node].machine.as_mut().unwrap();
         machine.set_conditions(conditions);
-        let (actions, effects) =
-            (machine.input(self.now_ms, input, &mut self.random), machine.take_effects());
-        actions.into_iter().for_each(|action| self.act(node, action));
-        effects.into_iter().for_each(|effect| self.effect(node, effect));
+        machine.input(self.now_ms, input, &mut self.random);
+        self.end_step(node);
+    }
+
+    pub(crate) fn end_step(&mut self, node: usize) {
+        let leading = self.machine(node).state().leading_term();
+        self.logs.nodes[node].follow(leading);
+        for effect in self.machine_mut(node).take_effects() {
+            self.act(node, effect);
+        }
     }
 
     pub(crate) fn primaries(&self) -> BTreeSet<usize> {

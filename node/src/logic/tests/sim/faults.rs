@@ -43,7 +43,7 @@ impl Cluster {
 
     pub(crate) fn power_off(&mut self, node: usize, term: Term) {
         if self.nodes[node].vm.take_if(|vm| vm.0 == term).is_some() {
-            self.handle(node, Event::Exited { term });
+            self.input(node, Input::Exited { term });
         }
     }
 
@@ -64,7 +64,7 @@ impl Cluster {
         let unhealthy = self.nodes[primary].store.iter().filter(|summary| summary.seq + snapshots > newest);
         self.doomed.extend(unhealthy.map(|summary| (summary.id, (0..NODES).collect())));
         let term = self.nodes[primary].vm.as_ref().unwrap().0;
-        self.handle(primary, Event::Silent { term });
+        self.input(primary, Input::Silent { term });
         newest
     }
 }

@@ -187,7 +187,7 @@ impl Cluster {
         let Some((term, ..)) = self.nodes[node].vm else { return };
         self.take_snapshot(node, term);
         if self.world.is_none() {
-            self.send(node, 500, Delivery::Event(Event::Kept { term }));
+            self.send(node, 500, Delivery::Input(Input::Kept { term }));
         }
         let seq = self.nodes[node].vm.map_or(0, |(_, _, seq)| seq);
         let Some(vm) = self.world.as_mut().and_then(|world| world.vms.get_mut(&node)) else { return };
@@ -251,7 +251,7 @@ impl Cluster {
         store.retain(is_needed);
         store.sort_by_key(|summary| (summary.term, summary.seq));
         self.nodes[node].store.clone_from(&store);
-        self.handle(node, Event::Known(store));
+        self.input(node, Input::Known(store));
         self.continue_merging(node);
     }
 
@@ -288,7 +288,7 @@ impl Cluster {
         let Some(World { stores: Some(stores), .. }) = &self.world else { return };
         let known: Vec<SnapshotSummary> = stores.list(node).into_iter().map(|one| one.summary).collect();
         self.nodes[node].store.clone_from(&known);
-        self.handle(node, Event::Known(known));
+        self.input(node, Input::Known(known));
     }
 
     fn continue_merging(&mut self, node: usize) {
@@ -309,7 +309,7 @@ impl Cluster {
                 others.iter().any(|held| lineage.contains(&held.term, held.seq, &last.term, last.seq))
             };
             if let Some(last) = last.filter(is_listed) {
-                self.handle(node, Event::Kept { term: last.term });
+                self.input(node, Input::Kept { term: last.term });
             }
             return;
         }

@@ -4,4 +4,5 @@ mod actions;
 mod clients;
 pub(crate) mod cluster;
 pub(crate) mod faults;
+pub(crate) mod logs;
 pub(crate) mod merges;

@@ -10,21 +10,20 @@ use std::sync::Arc;
 
 use sustain_gossip::internal::log_carriers;
 use sustain_log::{Leader, Member, VoterStatus};
-use sustain_proto::wire::SnapshotSummary;
-use sustain_proto::{Held, NodeId, Term, site_of};
+use sustain_proto::{NodeId, Term, site_of};
 use sustain_vmdriver::OutputHold;
 use tokio::task::AbortHandle;
 
-use self::election::{Campaign, Network, Purpose};
+use self::election::Network;
 use self::voters::VoterHealth;
 use super::Context;
 use crate::limits;
+use crate::logic::synchronous::{Campaign, Elected, NotElected};
 use crate::logic::throttle::ThrottleCause;
-use crate::logic::{Machine, Role};
+use crate::logic::{Input, Machine};
 use crate::replica::log::LogReplicas;
 use crate::service::command::Command;
 use crate::service::status::{LogStatus, LogVoter};
-use crate::service::types::log_election::{Elected, NotElected, Origin};
 use crate::service::types::{ProblemKind, SharedLog};
 use crate::service::vm::Tail;
 
@@ -41,19 +40,16 @@ pub(crate) struct LogLeader {
     shared: Arc<SharedLog>,
     replicas: LogReplicas,
     campaign: Option<(Term, Task)>,
-    /// The earliest time for a running primary's next campaign, and why its last one failed.
-    retry: (u64, Option<String>),
-    /// The last term in which this process has led the log.
-    led: Option<Term>,
+    /// Why the last campaign failed.
+    failure: Option<String>,
     links: BTreeMap<NodeId, Task>,
     /// The entries to replay, until the VM is prepared.
     tail: Option<(Term, Tail)>,
-    /// The last released ticket, and the last time at which no output was waiting behind it.
-    progress: (u64, u64),
+    /// The last released ticket.
+    released: u64,
+    /// The last time at which no output was waiting behind the last released ticket.
+    progress_ms: u64,
     health: VoterHealth,
-    /// The service is asynchronous now, but only the log has some acknowledged writes until a snapshot with at least
-    /// this number is on another node.
-    unsaved_seq: Option<u64>,
 }
 
 fn members(cx: &Context, machine: &Machine) -> Vec<Member> {
@@ -67,18 +63,16 @@ fn members(cx: &Context, machine: &Machine) -> Vec<Member> {
 
 impl LogLeader {
     pub(crate) fn new(shared: Arc<SharedLog>, replicas: LogReplicas) -> Self {
-        let (links, retry) = (BTreeMap::new(), (0, None));
         Self {
             shared,
             replicas,
             campaign: None,
-            retry,
-            led: None,
-            links,
+            failure: None,
+            links: BTreeMap::new(),
             tail: None,
-            progress: (0, 0),
+            released: 0,
+            progress_ms: 0,
             health: VoterHealth::default(),
-            unsaved_seq: None,
         }
     }
 
@@ -86,76 +80,50 @@ impl LogLeader {
         Network { service: cx.service.clone(), cluster: cx.cluster.clone(), local: self.replicas.clone() }
     }
 
-    fn campaign(&mut self, cx: &Context, machine: &Machine, term: Term, purpose: Purpose, is_forced: bool) {
-        let (network, members) = (self.network(cx), members(cx, machine));
+    /// Runs a campaign in the background. Its outcome arrives in the driver's inbox.
+    pub(crate) fn campaign(&mut self, cx: &Context, machine: &Machine, campaign: Campaign) {
+        let term = campaign.term;
         let timeout = cx.request_timeout() + 4 * cx.cluster.round_trip();
-        let campaign = Campaign { network, term, purpose, members, is_forced, timeout };
-        let task = cx.spawn(async move { Some(Command::LogElection(term, Box::new(campaign.run().await))) });
+        let outcome = self.network(cx).campaign(campaign, members(cx, machine), timeout);
+        let task = cx.spawn(async move {
+            Some(Command::Input(Input::LogElection { term, outcome: Box::new(outcome.await) }))
+        });
         self.campaign = Some((term, Task(task)));
     }
 
-    /// Begins the takeover that the machine has claimed, by finding out which state the log requires.
-    pub(crate) fn recover(&mut self, cx: &Context, machine: &Machine, is_forced: bool) {
-        let Some(leadership) = machine.state().reign() else { return };
-        let Some((origin, id)) = leadership.origin.zip(leadership.parent) else { return };
-        let (term, seq) = (origin.parent, origin.seq);
-        let proposed = SnapshotSummary { id, term, origin: None, seq, durable: false, whole: true };
-        self.campaign(cx, machine, leadership.term, Purpose::Restore(proposed), is_forced);
-    }
-
-    /// Makes a running primary begin a new log, if its own can commit nothing until an operator says so. Returns
-    /// whether it does.
-    pub(crate) fn force(&mut self, cx: &Context, machine: &Machine, term: Term) -> bool {
-        let voters = self.shared.read(Leader::voters);
-        let is_stuck =
-            voters.is_none_or(|all| 2 * all.iter().filter(|voter| voter.is_lost).count() >= all.len());
-        if is_stuck && self.shared.is_sync() {
-            self.campaign(cx, machine, term, Purpose::Running { is_first_boot: false }, true);
+    /// Takes the lead, unless the service is asynchronous now, and keeps the entries that the takeover replays.
+    pub(crate) fn elected(&mut self, cx: &mut Context, machine: &Machine, elected: Elected) {
+        let Campaign { term, is_forced, .. } = elected.campaign;
+        if is_forced {
+            cx.warn("an operator has accepted the loss of data: acknowledged writes may be missing");
         }
-        is_stuck && self.shared.is_sync()
-    }
-
-    /// Ends the campaign for this term. Returns false if it had been abandoned.
-    pub(crate) fn concludes(&mut self, term: Term) -> bool {
-        self.campaign.take_if(|(of, _)| *of == term).is_some()
-    }
-
-    /// Takes the lead, unless the service is asynchronous now.
-    pub(crate) fn elected(&mut self, cx: &Context, machine: &Machine, term: Term, elected: Elected) {
-        let Elected { voters, last_index, origin, is_forced } = elected;
-        let (now_ms, last_index) = (cx.now_ms(), last_index.max(self.shared.last_index()));
-        let (leader, entries) = match origin {
-            Origin::Running => (Leader::new(now_ms, term, voters, last_index), None),
-            Origin::Snapshot(snapshot) => {
-                let mut leader = Leader::new(now_ms, term, voters, last_index);
-                leader.restart_at(Held { term: snapshot.term, seq: snapshot.seq });
-                (leader, Some(Vec::new()))
-            }
-            Origin::Log { chain, from } => {
-                let tail = chain.entries().filter(|entry| entry.position().index > from.position.index);
-                let entries = tail.cloned().collect();
-                if !self.shared.is_sync() {
-                    self.unsaved_seq = Some(0);
-                }
-                (Leader::continuing(now_ms, term, voters, *chain), Some(entries))
-            }
-        };
+        cx.problems.clear(&[ProblemKind::Log]);
+        self.campaign = None;
+        self.failure = None;
         self.links.clear();
-        let epoch = self.shared.lead(Some(leader).filter(|_| self.shared.is_sync()));
+        let entries = elected.tail();
+        let leader = elected.into_leader(cx.now_ms(), self.shared.last_index());
+        let epoch = self.shared.lead(machine.is_sync().then_some(leader));
         self.tail = entries.map(|entries| (term, Tail { entries, epoch, is_optional: is_forced }));
-        (self.led, self.retry.1) = (Some(term), None);
         self.connect(cx, machine);
     }
 
-    /// Describes a failed campaign. A running primary tries again later.
-    pub(crate) fn not_elected(&mut self, cx: &Context, why: &NotElected) -> Option<String> {
-        let what = match why {
+    /// Reports why a campaign has failed.
+    pub(crate) fn not_elected(&mut self, cx: &mut Context, why: &NotElected, is_takeover: bool) {
+        self.campaign = None;
+        self.failure = match why {
             NotElected::NoQuorum(why) => Some(report::no_quorum(cx, why)),
             NotElected::Fetch(why) => Some(format!("its log cannot be fetched: {why}")),
             NotElected::Superseded(_) | NotElected::Propose(_) => None,
         };
-        self.retry = (cx.now_ms() + cx.timing.poll_ms, what.clone());
-        what
+        if is_takeover {
+            cx.track(ProblemKind::Log, self.failure.as_ref().map(|what| format!("no primary: {what}")));
+        }
+    }
+
+    /// The state of each voter. The list is empty unless this node leads the log.
+    pub(crate) fn voters(&self) -> Vec<VoterStatus> {
+        self.shared.read(Leader::voters).unwrap_or_default()
     }
 
     pub(crate) fn take_tail(&mut self, term: Term) -> Option<Tail> {
@@ -184,21 +152,6 @@ impl LogLeader {
         self.shared.read(Leader::superseded).flatten()
     }
 
-    /// The service has become asynchronous on this primary. Snapshot `seq` is the first with all logged writes.
-    pub(crate) const fn await_snapshot(&mut self, seq: u64) {
-        self.unsaved_seq = Some(seq);
-    }
-
-    /// Snapshot `seq` of this primary is on another node, or there is no other node to wait for.
-    pub(crate) fn snapshot_spread(&mut self, seq: u64) {
-        self.unsaved_seq.take_if(|awaited| seq >= *awaited);
-    }
-
-    /// Whether a successor must replay the log, although the service is asynchronous.
-    pub(crate) const fn has_unsaved_writes(&self) -> bool {
-        self.unsaved_seq.is_some()
-    }
-
     /// How many voters can be lost while a healthy majority remains.
     pub(crate) fn spare_voters(&self) -> usize {
         self.health.spare()
@@ -220,7 +173,7 @@ impl LogLeader {
             let readiness = &machine.last_view(&node)?.readiness;
             if readiness.is_full && machine.reaches(&node) { readiness.obstacle.clone() } else { None }
         };
-        self.health.update(cx.now_ms(), &self.shared.read(Leader::voters).unwrap_or_default(), disk_trouble);
+        self.health.update(cx.now_ms(), &self.voters(), disk_trouble);
         // Until the first commit, the voters are expected to wait for a snapshot.
         if self.shared.read(Leader::committed).unwrap_or(0) == 0 {
             return None;
@@ -232,25 +185,18 @@ impl LogLeader {
         (!all.is_empty()).then(|| super::host::printable(&all.join("; ")))
     }
 
-    /// `own_trouble` is what is wrong with this node's disk.
+    /// Keeps the links to the replicas, and reports what delays output. `own_trouble` describes this node's disk.
     pub(crate) fn tick(&mut self, cx: &mut Context, machine: &Machine, own_trouble: Option<&str>) {
-        if machine.live_primary(cx.now_ms()).is_some_and(|term| term.node != cx.cluster.node_id()) {
-            self.unsaved_seq = None;
+        self.connect(cx, machine);
+        if machine.has_primary(cx.now_ms()) {
+            cx.problems.clear(&[ProblemKind::Log]);
         }
-        let leadership =
-            machine.state().reign().filter(|_| self.shared.is_sync() && machine.role() == Role::Server);
-        let Some(leadership) = leadership else {
-            self.progress.1 = cx.now_ms();
+        if !machine.commits_output() {
+            self.progress_ms = cx.now_ms();
             self.health = VoterHealth::default();
             cx.problems.clear(&[ProblemKind::Output, ProblemKind::Voter]);
-            return self.connect(cx, machine);
-        };
-        let (term, has_leader) = (leadership.term, self.shared.read(|_| ()).is_some());
-        if !has_leader && self.campaign.is_none() && cx.now_ms() >= self.retry.0 {
-            let is_first_boot = leadership.origin.is_none() && self.led != Some(term);
-            self.campaign(cx, machine, term, Purpose::Running { is_first_boot }, false);
+            return;
         }
-        self.connect(cx, machine);
         let what = self.obstacle(cx, machine).map(|why| format!("output waits: {why}"));
         cx.track(ProblemKind::Output, what);
         let what = self.sick_voters(cx, machine, own_trouble);
@@ -264,7 +210,7 @@ impl LogLeader {
         }
         let members = members(cx, machine);
         self.shared.tick(cx.now_ms(), &members);
-        let voters = self.shared.read(Leader::voters).unwrap_or_default();
+        let voters = self.voters();
         let following = voters.iter().filter(|voter| voter.obstacle.is_none()).map(|voter| voter.node);
         self.shared.choose_route(log_carriers(&cx.cluster, following.collect()));
         let replicas: Vec<NodeId> =
@@ -284,15 +230,17 @@ impl LogLeader {
 
     /// Why output has waited for long, or would.
     fn obstacle(&mut self, cx: &Context, machine: &Machine) -> Option<String> {
-        let (now_ms, released) = (cx.now_ms(), self.shared.released());
-        if released != self.progress.0 || !self.shared.holds_output() {
-            self.progress = (released, now_ms);
+        let now_ms = cx.now_ms();
+        let released = self.shared.released();
+        if released != self.released || !self.shared.holds_output() {
+            self.released = released;
+            self.progress_ms = now_ms;
         }
-        let Some(voters) = self.shared.read(Leader::voters) else { return self.retry.1.clone() };
+        let Some(voters) = self.shared.read(Leader::voters) else { return self.failure.clone() };
         let is_away = |voter: &&VoterStatus| {
             voter.is_lost || (voter.node != cx.cluster.node_id() && !machine.reaches(&voter.node))
         };
-        let is_late = now_ms >= self.progress.1 + limits::OUTPUT_LATE_MS;
+        let is_late = now_ms >= self.progress_ms + limits::OUTPUT_LATE_MS;
         if !is_late && 2 * voters.iter().filter(is_away).count() < voters.len() {
             return None;
         }

@@ -15,7 +15,7 @@ use crate::config::Duration;
 use crate::events::Happening;
 use crate::limits;
 use crate::logic::{Head, Machine, Missing};
-use crate::service::command::{Answer, Command, LossRequest};
+use crate::service::command::{Answer, Command, LossRequest, MergeCommand};
 use crate::service::jobs::Context;
 use crate::service::jobs::state_file::StateFile;
 use crate::service::status::Loss;
@@ -98,7 +98,7 @@ impl Losses {
             }
             let mut missing = other_heads(branches, term);
             missing.retain(|head| !store.has_snapshot(&head.snapshot));
-            Some(Command::Missing(missing))
+            Some(Command::Merge(MergeCommand::Missing(missing)))
         });
     }
 
@@ -132,7 +132,7 @@ impl Losses {
                 | GatherError::Missing { .. }
                 | GatherError::TooFew { .. }
                 | GatherError::Damaged { .. } => {
-                    Some(Command::DeclareLost(LossRequest { head, why, answer: None }))
+                    Some(Command::Merge(MergeCommand::DeclareLost(LossRequest { head, why, answer: None })))
                 }
                 // Some node may still have it. The next check tries again.
                 error => {
@@ -164,7 +164,7 @@ impl Losses {
         let inbox = cx.inbox.clone();
         cx.spawn(async move {
             let seq = absorb(&inbox, head.snapshot).await.ok();
-            Some(Command::DeclaredLost { term, head, seq, loss: Box::new(loss), answer })
+            Some(Command::Merge(MergeCommand::DeclaredLost { term, head, seq, loss: Box::new(loss), answer }))
         });
     }
 

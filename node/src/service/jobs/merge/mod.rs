@@ -31,7 +31,7 @@ use super::state_file::StateFile;
 use crate::events::Happening;
 use crate::limits;
 use crate::logic::{Head, Machine, Merges, heads};
-use crate::service::command::Command;
+use crate::service::command::{Command, MergeCommand};
 use crate::service::status::Unmerged;
 use crate::service::types::{MERGE_DIRECTORY, ProblemKind, VmSettings};
 use crate::service::vm::{CancelOnDrop, VmCommand};
@@ -148,7 +148,7 @@ impl Merger {
         let (cluster, timeout) = (cx.cluster.clone(), cx.request_timeout());
         cx.spawn(async move {
             match cluster.request(peer, request, timeout).await {
-                Ok(Response::Forks(forks)) => Some(Command::Forks(forks)),
+                Ok(Response::Forks(forks)) => Some(Command::Merge(MergeCommand::Forks(forks))),
                 _ => None,
             }
         });
@@ -199,7 +199,7 @@ impl Merger {
         tracing::info!(service = %cx.service, seq = head.held.seq, since_ms, "merging another branch");
         let task = cx.spawn(async move {
             let outcome = merge(export, &inbox, cancelled, lock).await.map_err(|error| error_chain(&error));
-            Some(Command::Merged { term, head, outcome })
+            Some(Command::Merge(MergeCommand::Merged { term, head, outcome }))
         });
         self.running = Some(RunningMerge { cancel, task });
     }

@@ -12,7 +12,7 @@ use super::{Merger, absorb};
 use crate::clock;
 use crate::logic::branches::Refusal;
 use crate::logic::{Head, Machine};
-use crate::service::command::Command;
+use crate::service::command::{Command, MergeCommand};
 use crate::service::jobs::Context;
 use crate::service::jobs::state_file::StateFile;
 
@@ -118,7 +118,7 @@ impl Resolver {
         let (store, inbox) = (cx.store.clone(), cx.inbox.clone());
         cx.tasks.spawn_blocking(move || {
             let outcome = store.pin(snapshot, &name).map(|_| held).map_err(|error| error_chain(&error));
-            let _ = inbox.blocking_send(Command::Pinned(outcome));
+            let _ = inbox.blocking_send(Command::Merge(MergeCommand::Pinned(outcome)));
         });
     }
 
@@ -186,7 +186,11 @@ impl Resolver {
         self.pruned = Some(head.held);
         let inbox = cx.inbox.clone();
         cx.spawn(async move {
-            Some(Command::Pruned { term, head, seq: absorb(&inbox, head.snapshot).await.ok() })
+            Some(Command::Merge(MergeCommand::Pruned {
+                term,
+                head,
+                seq: absorb(&inbox, head.snapshot).await.ok(),
+            }))
         });
     }
 }

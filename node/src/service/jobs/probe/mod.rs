@@ -19,7 +19,7 @@ use super::Context;
 use crate::clock::millis;
 use crate::config::ResolvedService;
 use crate::limits;
-use crate::logic::{Event, Health, Machine, Role, Verdict};
+use crate::logic::{Health, Input, Machine, Role, Verdict};
 use crate::service::command::Command;
 use crate::service::types::{Ports, ProblemKind, Target};
 use crate::service::vm::{VmCommand, VmThread};
@@ -144,7 +144,7 @@ impl Prober {
         vm: &VmThread,
         term: Option<Term>,
         outcome: Result<(), String>,
-    ) -> Option<Event> {
+    ) -> Option<Input> {
         let now_ms = cx.now_ms();
         self.is_probing = false;
         self.due_ms = now_ms + millis(self.interval);
@@ -180,7 +180,7 @@ impl Prober {
                     ProblemKind::Unhealthy,
                     format!("the service is unhealthy and is stopped on this node: {why}"),
                 );
-                return Some(Event::Silent { term });
+                return Some(Input::Silent { term });
             }
             (_, Err(why)) => cx.show(ProblemKind::Unhealthy, format!("the service is unhealthy: {why}")),
             (verdict, Ok(())) => {

@@ -31,7 +31,7 @@ use super::recorder::Failure;
 use super::revert::Revert;
 use crate::clock::{self, Monotonic, millis};
 use crate::limits;
-use crate::logic::Event;
+use crate::logic::Input;
 use crate::logic::cpu::DemandMeter;
 use crate::logic::pacing::{PaceCause, PaceSettings, Pacer, Taken};
 use crate::logic::throttle::Throttle;
@@ -484,7 +484,7 @@ impl Running {
                 report.seconds = started.elapsed().as_secs_f64();
                 let seq = report.push.seq;
                 reports.push(VmReport::Snapshot(Box::new(report)));
-                reports.push(VmReport::Event(Event::Taken { seq }));
+                reports.push(VmReport::Input(Input::Taken { seq }));
                 // After a last snapshot a rebase would only take up space.
                 if !self.stays_paused {
                     self.rebase_if_due(reports);

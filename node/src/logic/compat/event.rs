@@ -1,4 +1,4 @@
-//! The inputs of a service's state machine.
+//! The released inputs of a service's state machine.
 
 use std::collections::BTreeSet;
 

@@ -1,9 +1,9 @@
-//! The outputs of a service's state machine.
+//! The released outputs of a service's state machine.
 
 use sustain_proto::wire::{Heartbeat, SnapshotSummary};
 use sustain_proto::{SnapshotId, Term, TermOrigin};
 
-use super::Role;
+use crate::logic::Role;
 
 /// An instruction for the driver.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,0 +1,193 @@
+//! Decides how a primary gives up its service: by a handover, or at once because its disk is broken.
+//!
+//! [`HandOver`] orders the rounds of snapshots. [`Departure`] adds what depends on the cluster and on the mode: the wait
+//! for the target of a move, and a last checkpoint in place of the last snapshot.
+
+use sustain_proto::NodeId;
+
+use super::disk_health::DiskFault;
+use super::{HandOver, HandOverStep, Machine, Role};
+use crate::limits;
+
+/// How long a handover waits for the commit of its last checkpoint, before it takes a last snapshot instead.
+const COMMIT_MS: u64 = 2_000;
+
+/// How long the disk of an asynchronous service may hang. Leaving it loses work, which a disk that recovers would keep.
+const ASYNC_HUNG_SECONDS: u32 = 30;
+
+/// The circumstances in which a handover begins.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Circumstances {
+    /// The standby that has agreed to take over.
+    pub(crate) target: Option<NodeId>,
+    /// The node losses that a durable snapshot must survive.
+    pub(crate) tolerance: u32,
+    /// The service stays on this node if it cannot be saved.
+    pub(crate) may_stay: bool,
+    pub(crate) is_powered: bool,
+    pub(crate) is_disk_full: bool,
+}
+
+/// The state of the VM that the driver samples before each step.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct VmFacts {
+    /// The guest runs, so it can take a checkpoint.
+    pub(crate) is_running: bool,
+    /// The number of the snapshot that the last mark waits for.
+    pub(crate) marked_seq: u64,
+    /// The last ticket whose output the log has released.
+    pub(crate) released_ticket: u64,
+}
+
+/// The next step of a handover.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Step {
+    /// Take a snapshot while the guest keeps running.
+    Snapshot,
+    /// Hold the clients, take a checkpoint and leave the guest paused.
+    LastCheckpoint,
+    /// Hold the clients, take a snapshot and leave the guest paused.
+    LastSnapshot,
+    /// End the term. With `is_committed`, the log has everything that follows the last durable snapshot.
+    Resign { is_committed: bool },
+    /// Keep the service, because its state could not be saved or replicated.
+    Stay,
+    /// The handover is over, and the node may exit.
+    Done,
+}
+
+/// How the guest's last state reaches the other nodes.
+#[derive(Debug, Clone, Copy)]
+enum Ending {
+    Snapshot,
+    /// The handover will try a checkpoint. `target` is the standby that should load the guest's memory before that.
+    Checkpoint {
+        target: Option<NodeId>,
+    },
+    /// The last checkpoint awaits its commit. It has no ticket until the VM thread has answered.
+    Committing {
+        ticket: Option<u64>,
+        until_ms: u64,
+    },
+}
+
+/// A handover in progress.
+#[derive(Debug)]
+pub(crate) struct Departure {
+    pub(crate) rounds: HandOver,
+    ending: Ending,
+    /// How long a demoted primary waits for the peers to fetch its branch.
+    merge_until_ms: u64,
+}
+
+impl Departure {
+    pub(crate) fn begin(now_ms: u64, machine: &Machine, circumstances: Circumstances) -> Self {
+        let Circumstances { target, tolerance, may_stay, is_powered, is_disk_full } = circumstances;
+        // The log protects a synchronous service, so its handover need not wait for the slowest standby.
+        let has_log = machine.is_sync() && is_powered;
+        let mut rounds = HandOver::new(now_ms, if has_log { 0 } else { tolerance }, may_stay);
+        if is_disk_full {
+            rounds = rounds.urgent(now_ms);
+        }
+        if has_log && target.is_some() {
+            rounds = rounds.awaiting_target(now_ms);
+        }
+        let ending = if has_log { Ending::Checkpoint { target } } else { Ending::Snapshot };
+        Self { rounds, ending, merge_until_ms: now_ms + limits::MERGE_LEAVE_MS }
+    }
+
+    /// Whether the handover ends with a checkpoint, so that no further snapshot follows.
+    pub(crate) const fn is_committing(&self) -> bool {
+        matches!(self.ending, Ending::Committing { .. })
+    }
+
+    /// Records the ticket of the last checkpoint, or that the VM takes none.
+    pub(crate) const fn checkpoint_begun(&mut self, begun: Option<u64>) {
+        if let Ending::Committing { ticket, until_ms } = &mut self.ending {
+            *ticket = begun;
+            if begun.is_none() {
+                *until_ms = 0;
+            }
+        }
+    }
+
+    /// Returns the next step, if one is due.
+    pub(crate) fn next(&mut self, now_ms: u64, machine: &Machine, vm: VmFacts) -> Option<Step> {
+        match self.ending {
+            Ending::Checkpoint { target: Some(target) } if self.rounds.awaits_target(now_ms) => {
+                self.check_target(machine, target);
+            }
+            Ending::Committing { ticket, until_ms } if machine.role() == Role::Server => {
+                // The end of synchronous mode releases tickets that are not committed.
+                if !machine.is_sync() || now_ms >= until_ms {
+                    self.ending = Ending::Snapshot;
+                    return Some(Step::LastSnapshot);
+                }
+                if ticket.is_some_and(|ticket| vm.released_ticket >= ticket) {
+                    self.rounds.committed();
+                }
+            }
+            _ => {}
+        }
+        match machine.role() {
+            Role::Server => {}
+            // The peers are still fetching the demoted primary's last snapshot.
+            Role::Merging if now_ms < self.merge_until_ms => return None,
+            _ => self.rounds.gone(now_ms),
+        }
+        let has_successor = machine.following().is_some_and(|term| term.node != machine.config.node);
+        // A peer with a full disk will not store the last snapshot, however long the clients wait.
+        Some(match self.rounds.next(now_ms, machine.healthy_peers(now_ms), has_successor)? {
+            HandOverStep::Save => Step::Snapshot,
+            HandOverStep::SaveLast => self.choose_ending(now_ms, machine, vm),
+            HandOverStep::GiveUp => {
+                let is_committed = self.is_committing();
+                self.ending = Ending::Snapshot;
+                Step::Resign { is_committed }
+            }
+            HandOverStep::Stay => Step::Stay,
+            HandOverStep::Done => Step::Done,
+        })
+    }
+
+    /// Ends the wait for a move's target once the target has loaded the guest's memory, or never will.
+    fn check_target(&mut self, machine: &Machine, target: NodeId) {
+        match machine.last_view(&target) {
+            Some(view) if machine.reaches(&target) && !view.readiness.stays_cold => {
+                self.rounds.target_loaded(view.readiness.loaded_seq);
+            }
+            _ => self.rounds.target_ready(),
+        }
+    }
+
+    /// Puts the guest's last state into the log if that suffices, and otherwise into a snapshot.
+    fn choose_ending(&mut self, now_ms: u64, machine: &Machine, vm: VmFacts) -> Step {
+        let Ending::Checkpoint { target } = self.ending else { return Step::LastSnapshot };
+        // A mark becomes durable only with the snapshot that it names.
+        let is_marked = machine.watermark().is_none_or(|mark| mark.running_seq < vm.marked_seq);
+        // When the whole cluster stops, the last snapshot is what `export` and `recover` find.
+        let has_successor =
+            target.is_some() || machine.views(now_ms).any(|(_, view)| view.readiness.priority.is_some());
+        if machine.is_sync() && vm.is_running && has_successor && !is_marked {
+            self.ending = Ending::Committing { ticket: None, until_ms: now_ms + COMMIT_MS };
+            Step::LastCheckpoint
+        } else {
+            self.ending = Ending::Snapshot;
+            Step::LastSnapshot
+        }
+    }
+}
+
+/// Whether a node whose disk has this fault ends its term, because the other nodes can run the service without it.
+pub(crate) fn must_leave_disk(now_ms: u64, machine: &Machine, fault: &DiskFault) -> bool {
+    let has_log = machine.is_sync();
+    let is_hopeless = match fault {
+        DiskFault::Slow => false,
+        DiskFault::Hung { seconds } => has_log || *seconds >= ASYNC_HUNG_SECONDS,
+        DiskFault::Failed(_) => true,
+    };
+    let is_ready = machine.views(now_ms).any(|(_, view)| view.readiness.obstacle.is_none());
+    let has_quorum = !has_log || 2 * machine.healthy_peers(now_ms) > machine.config.peers.len() + 1;
+    let has_state = machine.views(now_ms).any(|(_, view)| !view.tips.is_empty());
+    is_hopeless && is_ready && has_quorum && has_state
+}

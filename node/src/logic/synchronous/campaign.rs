@@ -1,0 +1,168 @@
+//! A campaign for the leadership of a checkpoint log: from the replicas' promises to a leader and its state.
+
+use sustain_log::internal::fetch_start;
+use sustain_log::limits::REPLICA_BYTES_MAX;
+use sustain_log::{Chain, Election, Entry, Leader, NoQuorum, Plan, Point, Position, Reply, Request, Voter};
+use sustain_proto::wire::SnapshotSummary;
+use sustain_proto::{Held, NodeId, Term};
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Campaign {
+    pub(crate) term: Term,
+    pub(crate) purpose: Purpose,
+    /// An operator accepts the loss of data.
+    pub(crate) is_forced: bool,
+}
+
+/// What a candidate wants to lead.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Purpose {
+    /// A takeover, for which the failover machine proposes this snapshot.
+    Restore(SnapshotSummary),
+    /// A VM that runs already.
+    Running { is_first_boot: bool },
+}
+
+/// The outcome of a campaign after which this node may lead the log.
+#[derive(Debug, Clone)]
+pub(crate) struct Elected {
+    pub(crate) campaign: Campaign,
+    pub(crate) origin: Origin,
+    voters: Vec<Voter>,
+    /// The last index that a replica has reported.
+    last_index: u64,
+}
+
+/// The state from which a term continues.
+#[derive(Debug, Clone)]
+pub(crate) enum Origin {
+    /// The state of the VM that runs on this node.
+    Running,
+    /// A snapshot that includes the whole log.
+    Snapshot(Held),
+    /// A snapshot and the entries that follow it.
+    Log(Box<Recovery>),
+}
+
+/// The log that a takeover fetches from a replica, whose promise keeps it from changing.
+#[derive(Debug, Clone)]
+pub(crate) struct Recovery {
+    pub(crate) source: NodeId,
+    /// The entries so far. They may begin before `from`, for the replicas that lag.
+    chain: Chain,
+    /// The restore point of the snapshot that the takeover restores.
+    from: Point,
+    until: Position,
+    fetched_bytes: usize,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) enum NotElected {
+    Superseded(Term),
+    /// The log continues this snapshot, not the proposed one.
+    Propose(Box<SnapshotSummary>),
+    NoQuorum(NoQuorum),
+    /// The log cannot be fetched, for this reason.
+    Fetch(String),
+}
+
+impl Campaign {
+    /// Whether promises beyond a quorum are worth a wait. A forced takeover loses least with all of them, and a new log
+    /// chooses its voters from them.
+    pub(crate) const fn wants_all_promises(&self) -> bool {
+        self.is_forced || matches!(self.purpose, Purpose::Running { .. })
+    }
+
+    /// Decides the campaign from the promises so far. The caller must complete the recovery of an [`Origin::Log`].
+    pub(crate) fn decide(self, election: &Election) -> Result<Elected, NotElected> {
+        let elected =
+            |origin, voters| Elected { campaign: self, origin, voters, last_index: election.last_index() };
+        let proposed = match self.purpose {
+            Purpose::Restore(proposed) => proposed,
+            Purpose::Running { is_first_boot } => {
+                let voters = election.begin(is_first_boot).map_err(NotElected::NoQuorum)?;
+                return Ok(elected(Origin::Running, voters));
+            }
+        };
+        let (plan, voters) = election.decide(&proposed).map_err(NotElected::NoQuorum)?;
+        let origin = match plan {
+            Plan::Restore => Origin::Snapshot(Held { term: proposed.term, seq: proposed.seq }),
+            Plan::Propose(snapshot) => return Err(NotElected::Propose(Box::new(snapshot))),
+            Plan::Replay { source, from, until } => {
+                let chain = Chain::new(fetch_start(election, &from));
+                Origin::Log(Box::new(Recovery { source, chain, from, until, fetched_bytes: 0 }))
+            }
+        };
+        Ok(elected(origin, voters))
+    }
+}
+
+impl Recovery {
+    /// The next request for the source, until the log is complete.
+    pub(crate) fn next_request(&self, term: Term) -> Option<Request> {
+        let last = self.chain.last();
+        if last == self.until {
+            return None;
+        }
+        Some(Request::Fetch { term, after: last.index })
+    }
+
+    /// Adds the entries in the source's reply to the log.
+    pub(crate) fn receive(&mut self, reply: Reply) -> Result<(), NotElected> {
+        let entries = match reply {
+            Reply::Entries(entries) => entries,
+            Reply::Superseded(greater) => return Err(NotElected::Superseded(greater)),
+            Reply::Failed(why) => return Err(NotElected::Fetch(why)),
+            _ => return Err(NotElected::Fetch("the reply is unexpected".to_owned())),
+        };
+        let before = self.chain.last().index;
+        self.fetched_bytes += entries.iter().map(|entry| entry.payload().len() + 1).sum::<usize>();
+        let is_intact = entries.into_iter().all(|entry| self.chain.put(entry));
+        let last = self.chain.last().index;
+        let is_within = last <= self.until.index && self.fetched_bytes <= 2 * REPLICA_BYTES_MAX;
+        if !is_intact || !is_within || last <= before {
+            return Err(NotElected::Fetch("the entries do not form the promised log".to_owned()));
+        }
+        Ok(())
+    }
+}
+
+impl Elected {
+    /// The terms of which this takeover has recovered all committed entries.
+    pub(super) fn recovered_terms(&self) -> Vec<Term> {
+        match &self.origin {
+            Origin::Log(log) if !self.campaign.is_forced => {
+                vec![log.from.snapshot.term, log.chain.last().term]
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    /// The entries that a takeover replays after its snapshot, or none if the VM runs already.
+    pub(crate) fn tail(&self) -> Option<Vec<Entry>> {
+        match &self.origin {
+            Origin::Running => None,
+            Origin::Snapshot(_) => Some(Vec::new()),
+            Origin::Log(log) => {
+                let tail =
+                    log.chain.entries().filter(|entry| entry.position().index > log.from.position.index);
+                Some(tail.cloned().collect())
+            }
+        }
+    }
+
+    /// Builds the leader of the term. `used_index` is the greatest index that any leader of this process has used.
+    pub(crate) fn into_leader(self, now_ms: u64, used_index: u64) -> Leader {
+        let term = self.campaign.term;
+        let last_index = self.last_index.max(used_index);
+        match self.origin {
+            Origin::Running => Leader::new(now_ms, term, self.voters, last_index),
+            Origin::Snapshot(snapshot) => {
+                let mut leader = Leader::new(now_ms, term, self.voters, last_index);
+                leader.restart_at(snapshot);
+                leader
+            }
+            Origin::Log(log) => Leader::continuing(now_ms, term, self.voters, log.chain),
+        }
+    }
+}
