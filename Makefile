@@ -326,7 +326,8 @@ test-qemu-versions: setup ## Restore across QEMU versions (SUSTAIN_QEMU_OTHER=/p
 .PHONY: sim
 sim: ## Simulate 1,000 clusters of up to 1,000 nodes (SEED=N replays one)
 	[[ -n "$(SEED)" ]] || SUSTAIN_SEEDS=$(or $(SERVICES),1000) \
-		cargo test -p sustain-node --lib $(CARGO_FLAGS) -- logic::tests::stores logic::branches --nocapture
+		cargo test -p sustain-node --lib $(CARGO_FLAGS) -- --nocapture \
+		logic::tests::stores logic::tests::synchronous logic::branches
 	cargo run --release $(CARGO_FLAGS) -p sustain-bench --example sim
 
 .PHONY: fuzz
