@@ -18,4 +18,4 @@ pub mod process;
 pub mod random;
 pub mod report;
 pub mod sites;
-mod tun;
+pub mod tun;

@@ -47,7 +47,7 @@ impl Network {
     }
 
     /// Namespaces without any link, for a caller that connects them itself.
-    pub(crate) fn unconnected(nodes: u8) -> io::Result<Self> {
+    pub fn unconnected(nodes: u8) -> io::Result<Self> {
         let network = Self::named(nodes);
         (0..nodes).try_for_each(|node| run("ip", &["netns", "add", &network.namespace(node)]))?;
         Ok(network)

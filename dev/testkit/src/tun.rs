@@ -19,7 +19,7 @@ struct Request {
 
 /// Creates a device in this thread's network namespace. It has no offloads, so packets are complete and fit the MTU.
 #[expect(unsafe_code, reason = "TUNSETIFF has no safe wrapper")]
-pub(crate) fn create(name: &str) -> io::Result<File> {
+pub fn create(name: &str) -> io::Result<File> {
     let file = File::options().read(true).write(true).open("/dev/net/tun")?;
     let mut request = Request { name: [0; 16], flags: IFF_TUN | IFF_NO_PI, rest: [0; 22] };
     request.name[..name.len()].copy_from_slice(name.as_bytes());
