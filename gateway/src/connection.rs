@@ -68,6 +68,8 @@ pub(crate) struct Connection {
     /// Whether its last bytes went to the guest.
     pub(crate) is_unanswered: bool,
     pub(crate) opened_ms: u64,
+    /// Whether the handshake uses IPv4 because the guest seems to have lost its IPv6 address.
+    pub(crate) is_ipv6_unheard: bool,
     /// Whether the image has this connection in its slot, and not an earlier one.
     pub(crate) is_saved: bool,
 }
@@ -85,6 +87,7 @@ impl Connection {
             attachment: None,
             is_unanswered: false,
             opened_ms,
+            is_ipv6_unheard: false,
             is_saved: false,
         }
     }
@@ -102,6 +105,7 @@ impl Connection {
             attachment: None,
             is_unanswered: false,
             opened_ms: 0,
+            is_ipv6_unheard: false,
             is_saved: true,
         }
     }

@@ -21,8 +21,6 @@ pub(crate) struct Flows {
     young: BTreeMap<Ends, Flow>,
     old: BTreeMap<Ends, Flow>,
     begun_ms: u64,
-    /// The ports that the guest has refused over IPv6, and when.
-    refused_ms: BTreeMap<u16, u64>,
 }
 
 impl Flows {
@@ -52,13 +50,5 @@ impl Flows {
         if age_ms >= 2 * FLOW_MS {
             self.old.clear();
         }
-    }
-
-    pub(crate) fn refuse_ipv6(&mut self, guest_port: u16, now_ms: u64) {
-        self.refused_ms.insert(guest_port, now_ms);
-    }
-
-    pub(crate) fn accepts_ipv6(&self, guest_port: u16, now_ms: u64) -> bool {
-        self.refused_ms.get(&guest_port).is_none_or(|refused_ms| now_ms >= refused_ms + FLOW_MS)
     }
 }

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use smoltcp::phy::ChecksumCapabilities;
 use smoltcp::wire::{
-    EthernetAddress, EthernetFrame, EthernetProtocol, IPV6_HEADER_LEN, Icmpv4Message, Icmpv4Packet,
+    EthernetAddress, EthernetFrame, EthernetProtocol, IPV4_HEADER_LEN, IPV6_HEADER_LEN, Icmpv4Packet,
     Icmpv6Packet, Icmpv6Repr, IpProtocol, IpRepr, Ipv4Packet, Ipv6Packet, TcpPacket, TcpRepr, UdpPacket,
     UdpRepr,
 };
@@ -19,6 +19,14 @@ pub(crate) const ROUTER_CARD_V6: EthernetAddress = EthernetAddress([0x52, 0x56, 
 
 const ETHERNET_BYTES: usize = 14;
 const UDP_BYTES: usize = 8;
+
+/// The types of "destination unreachable" in ICMP and ICMPv6, and the ICMP code that only asks for smaller packets.
+const UNREACHABLE: u8 = 3;
+const UNREACHABLE_V6: u8 = 1;
+const FRAGMENTATION_NEEDED: u8 = 4;
+
+/// The type and code of "port unreachable" in ICMPv6.
+pub(crate) const PORT_UNREACHABLE_V6: [u8; 2] = [UNREACHABLE_V6, 4];
 
 /// The data in one fragment: a multiple of 8 that fits the usual MTU with either IP version.
 const FRAGMENT_BYTES: usize = 1_448;
@@ -64,11 +72,26 @@ impl<'a> Packet<'a> {
         Some(Self { from, to, protocol: ip.next_header(), fragment, whole, payload: ip.payload() })
     }
 
-    /// The start of an IPv6 packet, as an ICMPv6 error quotes it.
-    pub(crate) fn quoted(whole: &'a [u8]) -> Option<Self> {
-        let (payload, ip) = (whole.get(IPV6_HEADER_LEN..)?, Ipv6Packet::new_unchecked(whole));
-        let (from, to) = (ip.src_addr().into(), ip.dst_addr().into());
-        Some(Self { from, to, protocol: ip.next_header(), fragment: None, whole, payload })
+    /// If this is an ICMP or ICMPv6 "destination unreachable", returns the start of the packet that it rejects.
+    pub(crate) fn rejected(&self) -> Option<Self> {
+        let (&[kind, code, ..], whole) = self.payload.split_first_chunk::<8>()?;
+        match (self.protocol, kind) {
+            (IpProtocol::Icmp, UNREACHABLE) if code != FRAGMENTATION_NEEDED => {
+                let ip = Ipv4Packet::new_unchecked(whole.get(..IPV4_HEADER_LEN)?);
+                let payload = whole.get(ip.header_len().into()..)?;
+                let from = ip.src_addr().into();
+                let to = ip.dst_addr().into();
+                Some(Self { from, to, protocol: ip.next_header(), fragment: None, whole, payload })
+            }
+            (IpProtocol::Icmpv6, UNREACHABLE_V6) => {
+                let payload = whole.get(IPV6_HEADER_LEN..)?;
+                let ip = Ipv6Packet::new_unchecked(whole);
+                let from = ip.src_addr().into();
+                let to = ip.dst_addr().into();
+                Some(Self { from, to, protocol: ip.next_header(), fragment: None, whole, payload })
+            }
+            _ => None,
+        }
     }
 
     fn ipv6(whole: &'a [u8]) -> Option<Self> {
@@ -253,12 +276,9 @@ impl Frames {
                 bytes[..2].copy_from_slice(&PORT_UNREACHABLE_V6);
                 Icmpv6Packet::new_unchecked(bytes).fill_checksum(&from, &to);
             } else {
-                bytes[..2].copy_from_slice(&[Icmpv4Message::DstUnreachable.into(), 3]);
+                bytes[..2].copy_from_slice(&[UNREACHABLE, 3]);
                 Icmpv4Packet::new_unchecked(bytes).fill_checksum();
             }
         });
     }
 }
-
-/// The type and code of that ICMPv6 message.
-pub(crate) const PORT_UNREACHABLE_V6: [u8; 2] = [1, 4];

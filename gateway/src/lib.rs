@@ -29,6 +29,7 @@ mod session;
 mod tcp;
 #[cfg(test)]
 mod tests;
+mod udp_ports;
 mod window;
 
 pub use entry::{Entry, News, Received};

@@ -42,7 +42,8 @@ pub enum Ending {
     Reset,
     /// The service has as many connections as it may.
     Full,
-    /// The VM's state does not match what the client has seen and sent, or there is no VM.
+    /// The VM's state does not match what the client has seen and sent, there is no VM, or the guest has stopped
+    /// answering.
     Lost,
 }
 

@@ -9,9 +9,9 @@ use smoltcp::wire::{TcpControl, TcpRepr, TcpSeqNumber};
 
 use crate::address::Ends;
 use crate::frame::Frames;
-use crate::limits::{ATTEMPTS_MAX, MTU, RETRANSMIT_MS, RETRANSMIT_MS_MAX};
+use crate::limits::{ATTEMPTS_MAX, MTU, RETRANSMIT_MS, RETRANSMIT_MS_MAX, SILENT_ATTEMPTS_MAX};
 use crate::message::{Ending, OFFSET_MAX};
-use crate::queue::Buffer;
+use crate::queue::{Buffer, checksum};
 
 /// The scale of the window that is offered to the guest (RFC 7323).
 pub(crate) const SCALE: u8 = 6;
@@ -21,6 +21,23 @@ const SEGMENT_BYTES: std::ops::RangeInclusive<u16> = 64..=MTU - 60;
 
 /// The duplicate acknowledgments that signal a loss.
 const DUPLICATES: u8 = 3;
+
+/// How far a connection starts beyond the end of an earlier one that the guest still has.
+const REUSE_GAP: u32 = 1 << 16;
+
+/// How far in the past a segment starts that must not pass for the answer to a SYN cookie.
+const COOKIE_GAP: u64 = 16;
+
+/// How the guest has reacted to an open connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Contact {
+    /// The guest has sent only what may be a SYN cookie. If its backlog was full, it has no trace of the connection,
+    /// and only a segment at position 0 can still establish it.
+    Cookie,
+    Established,
+    /// The guest's firewall has rejected a segment since the guest last sent one.
+    Rejected,
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Phase {
@@ -59,6 +76,16 @@ impl TcpState {
         self.acknowledged.min(self.input_end.unwrap_or(u64::MAX))
     }
 
+    /// Without timestamps, a cookie from Linux has no room for a window scale.
+    fn initial_contact(&self) -> Contact {
+        let is_unused = self.acknowledged == 0 && self.received == 0 && !self.has_output_end;
+        if self.phase == Phase::Open && self.scale.is_none() && is_unused {
+            Contact::Cookie
+        } else {
+            Contact::Established
+        }
+    }
+
     pub(crate) fn is_valid(&self) -> bool {
         let is_ordered = self.acknowledged <= self.sent
             && self.sent <= self.input_end.map_or(OFFSET_MAX, |end| end.min(OFFSET_MAX) + 1);
@@ -82,6 +109,11 @@ pub(crate) struct Tcp {
     pub(crate) due_ms: Option<u64>,
     /// The timeouts since the guest last made progress.
     pub(crate) attempts: u8,
+    /// The timeouts since the guest last sent any segment.
+    silent_attempts: u16,
+    contact: Contact,
+    /// While this is set, the SYNs come from this witness instead of the client.
+    pub(crate) witness: Option<Ends>,
     duplicates: u8,
     /// The end of what was in flight at the last loss. Duplicates up to there are echoes of the retransmission.
     recovered: u64,
@@ -154,6 +186,9 @@ impl Tcp {
             next,
             due_ms: None,
             attempts: 0,
+            silent_attempts: 0,
+            contact: state.initial_contact(),
+            witness: None,
             duplicates: 0,
             recovered: 0,
             acks_owed: 0,
@@ -164,6 +199,19 @@ impl Tcp {
     /// Starts the handshake over with other ends.
     pub(crate) const fn redirect(&mut self, ends: Ends) {
         (self.state.ends, self.state.phase, self.due_ms, self.attempts) = (ends, Phase::Connecting, None, 0);
+        self.witness = None;
+    }
+
+    /// Handles an ICMP error that quotes a segment with this sequence number.
+    pub(crate) fn reject(&mut self, number: TcpSeqNumber) {
+        match self.state.phase {
+            Phase::Connecting if number + 1 == sequence(self.state.input_base, 0) => {
+                self.close(Ending::Refused)
+            }
+            // An open connection outlasts the reload of a firewall.
+            Phase::Open if self.contact == Contact::Established => self.contact = Contact::Rejected,
+            _ => {}
+        }
     }
 
     /// Queues input, of which it may have some. Returns false if that would leave a gap or pass the end.
@@ -216,11 +264,17 @@ impl Tcp {
         frames: &mut Frames,
     ) -> &'a [u8] {
         let is_reset = from_guest.control == TcpControl::Rst;
+        self.silent_attempts = 0;
         match (self.state.phase, from_guest.ack_number) {
             (Phase::Connecting, _) => self.handshake(from_guest, frames),
             (Phase::Open | Phase::Resetting, _) if is_reset => self.close(Ending::Reset),
             (Phase::Open, _) if from_guest.control == TcpControl::Syn => self.acks_owed = 1,
             (Phase::Open, Some(number)) => {
+                if self.contact == Contact::Cookie {
+                    self.due_ms = None;
+                    self.attempts = 0;
+                }
+                self.contact = Contact::Established;
                 let output =
                     if self.acknowledge(from_guest, number) { self.accept(from_guest, room) } else { &[] };
                 let state = &self.state;
@@ -241,20 +295,27 @@ impl Tcp {
 
     fn handshake(&mut self, from_guest: &TcpRepr<'_>, frames: &mut Frames) {
         let state = &mut self.state;
-        if from_guest.ack_number != Some(sequence(state.input_base, 0)) {
-            if from_guest.ack_number.is_some() && from_guest.control != TcpControl::Rst {
-                // The guest has an earlier connection with these ends. The reset removes it, and the SYN follows.
-                refuse(state.ends, from_guest, frames);
-                self.due_ms = self.due_ms.map(|due_ms| if self.attempts < DUPLICATES { 0 } else { due_ms });
+        let Some(number) = from_guest.ack_number else { return };
+        let is_answer = number == sequence(state.input_base, 0);
+        if from_guest.control == TcpControl::Rst {
+            if is_answer {
+                self.close(Ending::Refused);
             }
-        } else if from_guest.control == TcpControl::Rst {
-            self.close(Ending::Refused);
-        } else if from_guest.control == TcpControl::Syn {
+        } else if from_guest.control == TcpControl::Syn && is_answer {
             let wanted = from_guest.max_seg_size.unwrap_or(state.segment_bytes);
             state.segment_bytes = wanted.clamp(*SEGMENT_BYTES.start(), *SEGMENT_BYTES.end());
             state.output_base = (from_guest.seq_number.0 as u32).wrapping_add(1);
             (state.scale, state.guest_window) = (from_guest.window_scale, from_guest.window_len.into());
             (state.phase, self.due_ms, self.attempts, self.acks_owed) = (Phase::Open, None, 0, 1);
+            self.contact = state.initial_contact();
+        } else {
+            // The guest has an earlier connection with these ends. The reset removes it, and the SYN follows.
+            refuse(state.ends, from_guest, frames);
+            self.due_ms = self.due_ms.map(|due_ms| if self.attempts < DUPLICATES { 0 } else { due_ms });
+            // TIME-WAIT may ignore resets (RFC 1337), but yields to a SYN with a later number (RFC 1122).
+            if from_guest.control != TcpControl::Syn {
+                state.input_base = (number.0 as u32).wrapping_add(REUSE_GAP);
+            }
         }
     }
 
@@ -307,8 +368,23 @@ impl Tcp {
     pub(crate) fn transmit(&mut self, now_ms: u64, room: u64, flight: u64, frames: &mut Frames) -> bool {
         let is_late = self.due_ms.take_if(|due_ms| *due_ms <= now_ms).is_some();
         self.attempts = self.attempts.saturating_add(is_late.into());
+        self.silent_attempts = self.silent_attempts.saturating_add(is_late.into());
+        let patience =
+            if self.contact == Contact::Rejected { ATTEMPTS_MAX.into() } else { SILENT_ATTEMPTS_MAX };
         let (ends, base) = (self.state.ends, self.state.input_base);
         let is_waiting = match self.state.phase {
+            Phase::Open if self.silent_attempts >= patience => {
+                frames.tcp(ends, &segment(ends, TcpControl::Rst, sequence(base, self.state.sent)));
+                self.close(Ending::Lost);
+                false
+            }
+            Phase::Open if self.contact == Contact::Cookie => {
+                self.send_input(is_late, room, flight, frames);
+                if is_late && self.next == 0 {
+                    self.answer_cookie(room, frames);
+                }
+                true
+            }
             Phase::Open => self.send_input(is_late, room, flight, frames),
             Phase::Closed(_) => false,
             _ if self.attempts >= ATTEMPTS_MAX => {
@@ -317,10 +393,7 @@ impl Tcp {
             }
             _ if self.due_ms.is_some() => true,
             Phase::Connecting => {
-                let syn = segment(ends, TcpControl::Syn, sequence(base.wrapping_sub(1), 0));
-                let (window_scale, max_seg_size) = (Some(SCALE), Some(*SEGMENT_BYTES.end()));
-                let window_len = room.min(u16::MAX.into()) as u16;
-                frames.tcp(ends, &TcpRepr { window_len, window_scale, max_seg_size, ..syn });
+                self.send_syn(self.witness.unwrap_or(ends), room, frames);
                 true
             }
             // The guest answers the probe with a reset if the first has worked, and else with the number that it wants.
@@ -337,13 +410,43 @@ impl Tcp {
             self.acks_owed = self.acks_owed.max((is_wider && !self.state.has_output_end).into());
         }
         // A guest that has taken back its window ignores an acknowledgment from beyond it.
-        let position = self.state.sent.min(self.state.acknowledged + u64::from(self.state.guest_window));
+        let window_end = self.state.acknowledged + u64::from(self.state.guest_window);
+        let position = if self.contact == Contact::Cookie { 0 } else { self.state.sent.min(window_end) };
         for _ in 0..std::mem::take(&mut self.acks_owed) {
             self.send(TcpControl::None, position, 0, room, frames);
         }
-        let wait_ms = (RETRANSMIT_MS << self.attempts.min(8)).min(RETRANSMIT_MS_MAX);
-        self.due_ms = is_waiting.then(|| self.due_ms.unwrap_or(now_ms + wait_ms));
+        self.due_ms = is_waiting.then(|| self.due_ms.unwrap_or_else(|| now_ms + self.wait_ms()));
         frames.has_room()
+    }
+
+    /// The time until the next retransmission. Repeated handshakes are spread out, because a burst that has overflowed
+    /// the guest's backlog would do so each time.
+    fn wait_ms(&self) -> u64 {
+        let wait_ms = (RETRANSMIT_MS << self.attempts.min(8)).min(RETRANSMIT_MS_MAX);
+        let is_handshake = self.state.phase == Phase::Connecting || self.contact == Contact::Cookie;
+        if !is_handshake || self.attempts == 0 {
+            return wait_ms;
+        }
+        let hash = checksum(self.attempts.into(), &self.state.ends.client.port().to_le_bytes());
+        wait_ms * 3 / 4 + u64::from(hash) % (wait_ms / 2)
+    }
+
+    /// Sends this connection's SYN between the given ends.
+    pub(crate) fn send_syn(&self, ends: Ends, room: u64, frames: &mut Frames) {
+        let syn = TcpRepr {
+            window_len: room.min(u16::MAX.into()) as u16,
+            window_scale: Some(SCALE),
+            max_seg_size: Some(*SEGMENT_BYTES.end()),
+            ..segment(ends, TcpControl::Syn, sequence(self.state.input_base.wrapping_sub(1), 0))
+        };
+        frames.tcp(ends, &syn);
+    }
+
+    /// Repeats the last acknowledgment of the handshake, which the guest does not answer. In the end, a segment from
+    /// the past draws out either an acknowledgment or a reset.
+    fn answer_cookie(&mut self, room: u64, frames: &mut Frames) {
+        let position = if self.attempts < ATTEMPTS_MAX { 0 } else { COOKIE_GAP.wrapping_neg() };
+        self.send(TcpControl::None, position, 0, room, frames);
     }
 
     /// Returns whether it waits for an acknowledgment or for the guest's window.
@@ -360,6 +463,9 @@ impl Tcp {
         let flight = if self.attempts > 0 { segment_bytes } else { flight.max(2 * segment_bytes) };
         let limit = acknowledged + flight.min(guest_window.into());
         while self.next < limit && frames.has_room() {
+            if self.contact == Contact::Cookie && self.next > 0 {
+                break;
+            }
             let ready = self.input.end().saturating_sub(self.next);
             let count = self.input.piece(self.next, segment_bytes as usize).len() as u64;
             let control = match count {

@@ -2,16 +2,17 @@
 
 use std::net::IpAddr;
 
-use smoltcp::wire::{DHCP_SERVER_PORT, IpProtocol};
+use smoltcp::wire::{DHCP_SERVER_PORT, IpProtocol, TcpControl};
 
 use super::{Moment, Router};
 use crate::address::{Ends, GUEST, ROUTER};
 use crate::connection::Connection;
 use crate::flows::Flow;
 use crate::frame::{PORT_UNREACHABLE_V6, Packet, datagram};
-use crate::limits::{ATTEMPTS_MAX, FLIGHT_BYTES, HANDSHAKES_MAX, IPV6_ATTEMPTS, MTU};
-use crate::message::{Ending, ToEntry};
+use crate::limits::{FLIGHT_BYTES, HANDSHAKES_MAX, MTU};
+use crate::message::ToEntry;
 use crate::tcp::{Phase, refuse};
+use crate::udp_ports::PortState;
 
 /// A connection is offered at most this fraction of the room that is left for all.
 const ROOM_SHARE: u64 = 4;
@@ -41,7 +42,7 @@ impl Router {
         let is_taken = match (packet.protocol, packet.fragment) {
             (IpProtocol::Udp, _) => self.receive_udp(&packet, moment),
             (IpProtocol::Tcp, None) => self.receive_tcp(&packet, moment),
-            (IpProtocol::Icmpv6, None) => self.receive_icmpv6(&packet, moment),
+            (IpProtocol::Icmp | IpProtocol::Icmpv6, None) => self.receive_icmp(&packet, moment),
             _ => None,
         };
         is_taken.is_some()
@@ -60,29 +61,23 @@ impl Router {
     fn receive_tcp(&mut self, packet: &Packet<'_>, moment: &mut Moment<'_>) -> Option<()> {
         let (ends, segment) = (packet.ends()?, packet.segment()?);
         let Some(&slot) = self.by_ends.get(&ends) else {
+            if let Some(slot) = ends.witness_slot() {
+                refuse(ends, &segment, &mut self.frames);
+                self.witness_answered(slot, ends, segment.control == TcpControl::Rst, moment);
+                return Some(());
+            }
             // The user network's own connections come from the router's address.
             let is_refused = packet.to != ROUTER && !self.lan.uplink.is_outbound;
             return is_refused.then(|| refuse(ends, &segment, &mut self.frames));
         };
-        self.timeouts = 0;
+        self.note_answer(moment.now_ms);
         self.update(slot, moment, |connection, router| {
-            let room = connection.room().min(connection.owner.map_or(0, |owner| router.room(owner.session)));
-            let was_connecting = connection.tcp.state.phase == Phase::Connecting;
-            connection.output.append(connection.tcp.receive(&segment, room, &mut router.frames));
-            if was_connecting && connection.tcp.state.phase == Phase::Closed(Ending::Refused) {
-                router.fall_back(connection);
+            if connection.tcp.state.phase == Phase::Connecting {
+                return router.receive_handshake(slot, connection, &segment);
             }
+            let room = connection.room().min(connection.owner.map_or(0, |owner| router.room(owner.session)));
+            connection.output.append(connection.tcp.receive(&segment, room, &mut router.frames));
         })
-    }
-
-    /// Tries IPv4 for a connection that the guest does not accept over IPv6.
-    fn fall_back(&self, connection: &mut Connection) {
-        let guest = connection.tcp.state.ends.guest;
-        if let Some(ends) =
-            guest.is_ipv6().then(|| self.free_ends(connection.client, guest.port(), false)).flatten()
-        {
-            connection.tcp.redirect(ends);
-        }
     }
 
     fn receive_udp(&mut self, packet: &Packet<'_>, moment: &mut Moment<'_>) -> Option<()> {
@@ -96,7 +91,7 @@ impl Router {
             return Some(());
         }
         let (ends, data) = (packet.ends()?, datagram(packet.payload)?);
-        if self.reply(ends, data, moment).is_some() {
+        if self.reply(ends, data, moment).is_some() || ends.witness_slot().is_some() {
             return Some(());
         }
         let is_local =
@@ -125,25 +120,36 @@ impl Router {
     pub(super) fn send_datagram(&mut self, flow: Flow, data: &[u8], now_ms: u64) {
         let port = flow.peer.guest_port;
         // A flood must leave the connections their turn.
-        if self.settings.udp_ports.contains(&port) && self.frames.has_room() {
-            let wanted = Ends::of(flow.peer.client, port, self.route(self.flows.accepts_ipv6(port, now_ms)));
-            self.flows.enter(wanted, flow, now_ms).into_iter().for_each(|ends| self.frames.udp(ends, data));
+        if !self.settings.udp_ports.contains(&port) || !self.frames.has_room() {
+            return;
+        }
+        let state = self.udp_ports.state(port, now_ms);
+        let wanted = Ends::of(flow.peer.client, port, self.route(state != PortState::Closed));
+        if state == PortState::Stale && wanted.guest.is_ipv6() {
+            self.check_udp_port(wanted.guest, flow, Some(data), now_ms);
+        } else if let Some(ends) = self.flows.enter(wanted, flow, now_ms) {
+            self.frames.udp(ends, data);
         }
     }
 
-    fn receive_icmpv6(&mut self, packet: &Packet<'_>, moment: &Moment<'_>) -> Option<()> {
-        if !packet.payload.starts_with(&PORT_UNREACHABLE_V6) {
-            let is_router = self.is_ipv6_router();
-            self.lan.discovery(packet, is_router, moment.now_ms, &mut self.frames);
+    fn receive_icmp(&mut self, packet: &Packet<'_>, moment: &mut Moment<'_>) -> Option<()> {
+        let Some(rejected) = packet.rejected() else {
+            if packet.protocol == IpProtocol::Icmpv6 {
+                let is_router = self.is_ipv6_router();
+                self.lan.discovery(packet, is_router, moment.now_ms, &mut self.frames);
+            }
             return None;
+        };
+        // The rejected packet went to the guest, so its ends are reversed.
+        let Ends { client: guest, guest: client } = rejected.ends()?;
+        let ends = Ends { client, guest };
+        match rejected.protocol {
+            IpProtocol::Tcp => self.segment_rejected(ends, rejected.payload, moment),
+            IpProtocol::Udp if packet.payload.starts_with(&PORT_UNREACHABLE_V6) => {
+                self.datagram_refused(ends, datagram(rejected.payload), moment.now_ms)
+            }
+            _ => None,
         }
-        // The message quotes the client's datagram, which is sent again over IPv4 unless the quotation is cut short.
-        let quoted = Packet::quoted(packet.payload.get(8..)?).filter(|it| it.protocol == IpProtocol::Udp)?;
-        let Ends { client: guest, guest: client } = quoted.ends()?;
-        let flow = self.flows.find(&Ends { client, guest }, moment.now_ms)?;
-        self.flows.refuse_ipv6(guest.port(), moment.now_ms);
-        datagram(quoted.payload).into_iter().for_each(|data| self.send_datagram(flow, data, moment.now_ms));
-        Some(())
     }
 
     /// Acts on timeouts, and returns the frames for the guest, each preceded by its length in four bytes, big endian.
@@ -151,6 +157,9 @@ impl Router {
     pub fn transmit(&mut self, moment: &mut Moment<'_>) -> &mut Vec<u8> {
         let now_ms = moment.now_ms;
         self.expire(moment);
+        for (flow, data) in self.udp_ports.expire(now_ms) {
+            self.send_datagram(flow, &data, now_ms);
+        }
         if self.is_ipv6_router() && self.lan.advertise_ms <= now_ms {
             self.lan.advertise(now_ms, &mut self.frames);
         }
@@ -186,7 +195,7 @@ impl Router {
                 }
                 self.handshakes.insert(slot);
             } else if tcp.due_ms.is_some_and(|due_ms| due_ms <= now_ms) {
-                self.retry_handshake(connection);
+                self.retry_handshake(slot, connection);
             }
         }
         let session = connection.owner.map(|owner| owner.session);
@@ -194,22 +203,9 @@ impl Router {
         if let Some(session) = session.filter(|_| room < connection.offer().min(STARVED_BYTES)) {
             self.sessions[session].starved.push(slot);
         }
-        let flight = FLIGHT_BYTES / self.timers.len().max(1) as u64;
+        let flight = FLIGHT_BYTES / self.timers.len().saturating_sub(self.totals.stalled).max(1) as u64;
         if !connection.tcp.transmit(now_ms, room, flight, &mut self.frames) {
             self.ready.push(slot);
-        }
-    }
-
-    /// A guest that has its IPv6 address and still does not answer has a reason, such as a ban, which IPv4 must not
-    /// circumvent.
-    fn retry_handshake(&mut self, connection: &mut Connection) {
-        let tcp = &connection.tcp;
-        self.timeouts = self.timeouts.saturating_add((tcp.attempts == ATTEMPTS_MAX / 2).into());
-        if tcp.state.ends.guest.is_ipv6() && self.lan.heard_ms < connection.opened_ms {
-            self.lan.solicit(&mut self.frames);
-            if tcp.attempts >= IPV6_ATTEMPTS {
-                self.fall_back(connection);
-            }
         }
     }
 
@@ -218,6 +214,7 @@ impl Router {
     pub fn due_ms(&self) -> Option<u64> {
         let timer = self.timers.first().filter(|_| self.frames.has_room()).map(|(due_ms, _)| *due_ms);
         let advertisement = self.is_ipv6_router().then_some(self.lan.advertise_ms);
-        [timer, advertisement, self.expiry().map(|(due_ms, _)| due_ms)].into_iter().flatten().min()
+        let expiry = self.expiry().map(|(due_ms, _)| due_ms);
+        [timer, advertisement, expiry, self.udp_ports.due_ms()].into_iter().flatten().min()
     }
 }

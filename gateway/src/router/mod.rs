@@ -1,7 +1,8 @@
-//! Logic: the primary's side of a service's connections. This file holds their table; `guest` handles frames, and
-//! `tunnels` the entry nodes.
+//! Logic: the primary's side of a service's connections. This file holds their table; `guest` handles frames,
+//! `refusals` the clients that the guest does not accept, and `tunnels` the entry nodes.
 
 mod guest;
+mod refusals;
 mod tunnels;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,11 +15,12 @@ use crate::flows::Flows;
 use crate::fragments::Fragments;
 use crate::frame::{CARD, Frames};
 use crate::lan::{Lan, Uplink};
-use crate::limits::{CONNECTIONS_MAX, OUTPUT_BYTES_MAX, OUTPUT_SHARE};
+use crate::limits::{CONNECTIONS_MAX, OUTPUT_BYTES_MAX, OUTPUT_SHARE, STALLED_ATTEMPTS};
 use crate::message::Ending;
 use crate::queue::Queue;
 use crate::session::Session;
 use crate::tcp::Phase;
+use crate::udp_ports::UdpPorts;
 use crate::window::Budget;
 
 /// What a service's configuration says about its clients.
@@ -72,6 +74,7 @@ pub struct Router {
     pub(crate) frames: Frames,
     pub(crate) lan: Lan,
     flows: Flows,
+    udp_ports: UdpPorts,
     fragments: Fragments,
     pub(crate) sessions: Vec<Session>,
     /// Since when some entry node has been attached. Others expire only in that time.
@@ -91,7 +94,9 @@ pub struct Router {
     unopened: Queue<usize>,
     budget: Budget,
     totals: Totals,
-    timeouts: u32,
+    /// When the guest last answered a client or a witness, and whether it has ignored both since.
+    answered_ms: u64,
+    is_ignored: bool,
 }
 
 /// Sums over the connections.
@@ -100,18 +105,22 @@ struct Totals {
     owned: usize,
     output_bytes: usize,
     unanswered: usize,
+    /// The connections whose timers keep expiring.
+    stalled: usize,
 }
 
 impl Totals {
     fn of(connection: &Connection) -> Self {
         let (owned, unanswered) = (connection.owner.is_some().into(), connection.is_unanswered.into());
-        Self { owned, output_bytes: connection.output.len(), unanswered }
+        let is_stalled = connection.tcp.due_ms.is_some() && connection.tcp.attempts >= STALLED_ATTEMPTS;
+        Self { owned, output_bytes: connection.output.len(), unanswered, stalled: is_stalled.into() }
     }
 
     const fn replace(&mut self, old: Self, new: Self) {
         self.owned = self.owned + new.owned - old.owned;
         self.output_bytes = self.output_bytes + new.output_bytes - old.output_bytes;
         self.unanswered = self.unanswered + new.unanswered - old.unanswered;
+        self.stalled = self.stalled + new.stalled - old.stalled;
     }
 }
 
@@ -127,6 +136,7 @@ impl Router {
             frames: Frames::new(),
             lan: Lan::default(),
             flows: Flows::default(),
+            udp_ports: UdpPorts::default(),
             fragments: Fragments::default(),
             sessions: Vec::new(),
             attended_ms: None,
@@ -142,7 +152,8 @@ impl Router {
             unopened: Queue::default(),
             budget: Budget::default(),
             totals: Totals::default(),
-            timeouts: 0,
+            answered_ms: 0,
+            is_ignored: false,
         }
     }
 
@@ -166,6 +177,7 @@ impl Router {
             self.update(slot, moment, |connection, _| connection.tcp.close(Ending::Lost));
         }
         (self.lan, self.flows, self.frames.card) = (Lan::default(), Flows::default(), CARD);
+        self.udp_ports = UdpPorts::default();
         self.frames.bytes.clear();
     }
 
@@ -188,10 +200,10 @@ impl Router {
     }
 
     /// Whether connections from real addresses have timed out since the guest last answered one, as they do if it has
-    /// no default route.
+    /// no default route. A ban of single clients does not count.
     #[must_use]
     pub const fn is_ignored(&self) -> bool {
-        self.timeouts > 0 && self.settings.has_real_addresses
+        self.is_ignored && self.settings.has_real_addresses
     }
 
     fn route(&self, may_use_ipv6: bool) -> Route {
@@ -303,6 +315,6 @@ impl Router {
         let numbers: usize =
             self.sessions.iter().map(|session| session.slots.len() + session.output_bytes).sum();
         let indexes = self.by_ends.len() + self.timers.len() + self.handshakes.len() + numbers;
-        indexes + self.budget.used as usize + (self.slots.len() - self.vacant.len())
+        indexes + self.totals.stalled + self.budget.used as usize + (self.slots.len() - self.vacant.len())
     }
 }

@@ -203,3 +203,17 @@ fn the_saved_output_of_a_download_stays_in_long_runs() {
     }
     assert!((250..280).contains(&runs), "{runs} runs");
 }
+
+#[test]
+fn connections_that_the_guest_ignores_do_not_slow_an_upload() {
+    let (mut rig, _) = crowd(200);
+    for number in 2..=200 {
+        rig.entry.write(number, b"banned").unwrap();
+    }
+    for _ in 0..10 {
+        rig.now_ms += 1_000;
+        rig.settle();
+    }
+    rig.entry.write(1, &[1; 60_000]).unwrap();
+    assert!(rig.settle().concat().len() > 60_000);
+}

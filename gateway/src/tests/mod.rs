@@ -6,6 +6,7 @@ mod damage;
 mod frozen;
 mod golden;
 mod image;
+mod kernel;
 mod lan;
 mod random;
 mod sim;

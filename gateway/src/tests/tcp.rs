@@ -69,6 +69,7 @@ fn a_connection_replaces_one_that_the_guest_still_has() {
     rig.frame(&from_guest(socket.ends, bare(TcpControl::None, socket.output, Some(stale))));
     let frames = rig.settle();
     let sent: Vec<_> = segments(&frames).iter().map(|it| (it.control, it.seq_number)).collect();
+    socket.input = stale + (1 << 16);
     assert_eq!(sent, [(TcpControl::Rst, stale), (TcpControl::Syn, socket.input - 1)]);
     rig.frame(&socket.send(TcpControl::Syn, &[]));
     rig.frame(&socket.send(TcpControl::Fin, b"hello"));
@@ -121,6 +122,8 @@ fn an_ipv6_client_that_is_refused_or_unheard_arrives_over_ipv4() {
         assert_eq!((socket.ends.client, socket.ends.guest.ip()), (address(CLIENT_V6), GUEST_V6.into()));
         if is_refused {
             rig.frame(&socket.send(TcpControl::Rst, &[]));
+            let mut witness = wait(&mut rig, 0)[0];
+            rig.frame(&witness.send(TcpControl::Rst, &[]));
         }
         let last = wait(&mut rig, if is_refused { 0 } else { 10_000 }).pop().unwrap();
         assert!(last.ends.client.to_string().starts_with("198.19."), "{last:?}");
@@ -138,4 +141,17 @@ fn a_ban_of_an_ipv6_client_is_not_circumvented() {
     assert!(wait(&mut rig, 60_000).iter().all(|socket| socket.ends.guest.is_ipv6()));
     assert_eq!(read_all(&mut rig, number).1, Received::Failed(Ending::Refused));
     assert!(rig.router.is_ignored());
+}
+
+#[test]
+fn a_guest_that_answers_may_keep_its_window_closed_for_hours() {
+    let mut rig = Rig::new();
+    let (number, mut socket) = rig.connect(address(CLIENT)).unwrap();
+    socket.window = 0;
+    rig.entry.write(number, b"request").unwrap();
+    for _ in 0..120 {
+        rig.frame(&socket.send(TcpControl::None, &[]));
+        wait(&mut rig, 60_000);
+    }
+    assert_eq!(read_all(&mut rig, number).1, Received::Pending);
 }

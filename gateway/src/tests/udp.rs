@@ -111,10 +111,15 @@ fn a_port_that_is_closed_over_ipv6_is_tried_over_ipv4() {
     for (bytes, is_repeated) in [(100, true), (1_200, false)] {
         let (mut rig, data) = (Rig::new(), vec![1; bytes]);
         rig.entry.send_datagram(peer(address(CLIENT_V6)), &data);
-        let question = rig.settle().concat();
-        assert!(
-            rig.frame(&sent(|frames| frames.port_unreachable(&Packet::of_frame(&question).unwrap().1))[0])
-        );
+        // The guest refuses the client, and then the witness.
+        for _ in 0..2 {
+            let question = rig.settle().concat();
+            assert!(
+                rig.frame(
+                    &sent(|frames| frames.port_unreachable(&Packet::of_frame(&question).unwrap().1))[0]
+                )
+            );
+        }
         let (ends, received) =
             if is_repeated { reassemble(&rig.settle()) } else { ask(&mut rig, address(CLIENT_V6), &data) };
         assert!(ends.client.is_ipv4() && received == data);
