@@ -10,7 +10,7 @@ mod proxy_protocol;
 mod service;
 mod sessions;
 
-use std::io::{ErrorKind, Read};
+use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
@@ -79,5 +79,28 @@ fn guest_answers_datagrams_and_refuses_clients_beyond_its_limit() {
         let sender = format!("{}\n", mapped(socket.local_addr().unwrap()));
         let expected = [sender.as_bytes(), &request].concat();
         assert!(reply[..bytes] == expected, "{}", reply[..bytes].escape_ascii());
+    }
+}
+
+#[test]
+fn guest_resets_reach_clients_as_resets() {
+    const DYING: u16 = 9000;
+    let service = Service::on_loopback().with_echo(&["--forward", &DYING.to_string()]);
+    // Nothing listens on the port yet.
+    (0..2).for_each(|node| assert_refused(service.entry(node, DYING)));
+
+    // The server exits with the second line unread, so its kernel sends a reset.
+    service.shell(&format!(
+        "printf '#!/bin/sh\\nread line; echo half\\n' > /tmp/dies; chmod +x /tmp/dies
+        (setsid nc -ll -p {DYING} -e /tmp/dies &) > /dev/null 2>&1 < /dev/null
+        until netstat -ltn 2> /dev/null | grep -q :{DYING}; do sleep 1; done"
+    ));
+    for node in 0..2 {
+        let mut client = TcpStream::connect(service.entry(node, DYING)).unwrap();
+        client.set_read_timeout(Some(service::TIMEOUT)).unwrap();
+        client.write_all(b"first\nsecond\n").unwrap();
+        let mut answer = String::new();
+        let end = client.read_to_string(&mut answer).map_err(|error| error.kind());
+        assert_eq!((answer.as_str(), end), ("half\n", Err(ErrorKind::ConnectionReset)), "at node {node}");
     }
 }

@@ -1,4 +1,4 @@
-//! A client's TCP socket: bounded buffering, and detection of clients that have gone.
+//! A client's TCP socket: bounded buffering, resets, and detection of clients that have gone.
 
 use std::io;
 use std::net::Shutdown;
@@ -22,6 +22,8 @@ pub(super) fn raise_backlog(listener: &TcpListener) {
 
 /// Sets the options of an accepted socket. `TCP_USER_TIMEOUT` is deliberately not one of them: it also disconnects
 /// a live client that has paused a download.
+///
+/// Until the guest's own end has been passed on, closing the socket sends a reset, even if the daemon is killed.
 pub(super) fn configure(stream: &TcpStream) -> io::Result<()> {
     let keepalive = TcpKeepalive::new()
         .with_time(limits::CLIENT_KEEPALIVE_IDLE)
@@ -30,6 +32,7 @@ pub(super) fn configure(stream: &TcpStream) -> io::Result<()> {
     let socket = SockRef::from(stream);
     socket.set_tcp_keepalive(&keepalive)?;
     socket.set_tcp_notsent_lowat(limits::CLIENT_BUFFER_BYTES)?;
+    reset(stream);
     stream.set_nodelay(true)
 }
 
@@ -37,6 +40,13 @@ pub(super) fn configure(stream: &TcpStream) -> io::Result<()> {
 pub(super) fn reset(stream: &TcpStream) {
     // Fails only if the connection is gone already.
     let _ = SockRef::from(stream).set_linger(Some(Duration::ZERO));
+}
+
+/// Closes the sending side in order. Closing the socket then no longer sends a reset.
+pub(super) fn finish(stream: &TcpStream) -> io::Result<()> {
+    let socket = SockRef::from(stream);
+    socket.set_linger(None)?;
+    socket.shutdown(Shutdown::Write)
 }
 
 /// Resolves shortly after the connection is reset or times out. Copying does not notice that while it waits for
@@ -111,7 +121,7 @@ impl AsyncWrite for ClientSocket<'_> {
         self.closing = Some(Box::pin(sleep(self.linger)));
         // A pending read must be polled again to register the timer.
         context.waker().wake_by_ref();
-        Poll::Ready(SockRef::from(self.stream).shutdown(Shutdown::Write))
+        Poll::Ready(finish(self.stream))
     }
 }
 
