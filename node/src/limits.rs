@@ -49,6 +49,9 @@ pub(crate) const CLIENT_KEEPALIVE_PROBES: u32 = 6;
 /// How long a client may be idle after the guest has closed its side: Linux's default for `tcp_fin_timeout`.
 pub(crate) const CLIENT_LINGER: Duration = Duration::from_secs(60);
 
+/// Time for a client to take the data that the guest sent before a reset.
+pub(crate) const CLIENT_FLUSH: Duration = Duration::from_secs(5);
+
 /// Time for the guest to take the data that a client sent before its connection failed.
 pub(crate) const CLIENT_DRAIN: Duration = Duration::from_secs(1);
 

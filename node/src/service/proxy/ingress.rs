@@ -139,7 +139,12 @@ async fn serve(
         if port.has_header {
             client.header = proxy_header(visit.address, stream.local_addr()?);
         }
-        serve_client(client, port.target.clone(), port.newest.clone(), port.hold, &visit).await
+        let result = serve_client(client, port.target.clone(), port.newest.clone(), port.hold, &visit).await;
+        if result.as_ref().is_err_and(|error| error.kind() != io::ErrorKind::ConnectionAborted) {
+            // The connection ends whether or not the client takes the rest.
+            let _ = socket::flush(&stream).await;
+        }
+        result
     };
     tokio::select! {
         () = cancel.cancelled() => socket::reset(&stream),

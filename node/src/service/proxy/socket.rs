@@ -9,7 +9,7 @@ use std::time::Duration;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::time::{Instant, Sleep, sleep};
+use tokio::time::{Instant, Sleep, sleep, timeout};
 
 use crate::limits;
 
@@ -47,6 +47,15 @@ pub(super) fn finish(stream: &TcpStream) -> io::Result<()> {
     let socket = SockRef::from(stream);
     socket.set_linger(None)?;
     socket.shutdown(Shutdown::Write)
+}
+
+/// Waits for a limited time until the socket has sent all its data, which a reset would discard.
+pub(super) async fn flush(stream: &TcpStream) -> io::Result<()> {
+    let socket = SockRef::from(stream);
+    socket.set_tcp_notsent_lowat(1)?;
+    // The runtime remembers that the stream was writable. For a new descriptor, it asks the kernel.
+    let duplicate = TcpStream::from_std(socket.try_clone()?.into())?;
+    timeout(limits::CLIENT_FLUSH, duplicate.writable()).await?
 }
 
 /// Resolves shortly after the connection is reset or times out. Copying does not notice that while it waits for
@@ -128,7 +137,6 @@ impl AsyncWrite for ClientSocket<'_> {
 #[cfg(test)]
 mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional, duplex};
-    use tokio::time::timeout;
 
     use super::*;
 
@@ -155,6 +163,21 @@ mod tests {
         SockRef::from(&client).attach_filter(&[socket2::SockFilter::new(0x06, 0, 0, 0)]).unwrap();
         timeout(TIMEOUT, failed(&accepted)).await.unwrap();
         assert_eq!(accepted.take_error().unwrap().unwrap().kind(), io::ErrorKind::TimedOut);
+    }
+
+    #[tokio::test]
+    async fn a_slow_client_gets_all_data_before_the_reset() {
+        let (mut client, accepted) = pair().await;
+        accepted.writable().await.unwrap();
+        let written: usize = std::iter::from_fn(|| accepted.try_write(&[1; 4_096]).ok()).sum();
+        let close = async move {
+            flush(&accepted).await.unwrap();
+            drop(accepted);
+        };
+        let mut received = Vec::new();
+        let ((), end) = tokio::join!(close, client.read_to_end(&mut received));
+        assert_eq!(end.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
+        assert_eq!(received.len(), written);
     }
 
     #[tokio::test]
