@@ -1,7 +1,7 @@
-//! The PROXY protocol with the command driver. The test itself is the server.
+//! The PROXY protocol and resets with the command driver. The test itself is the server.
 
 use std::fs;
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::num::NonZeroU16;
 use std::os::unix::fs::PermissionsExt;
@@ -73,6 +73,27 @@ fn a_header_with_the_clients_address_comes_first_on_the_chosen_port_only() {
             assert_eq!(service.expect("the end", std::io::read_to_string(client)), "");
         }
     }
+}
+
+#[test]
+fn resets_pass_in_both_directions_without_a_gateway() {
+    let bench = Bench::new();
+    let (service, addresses) = start(&bench, 2);
+    let listener = TcpListener::bind(addresses.split_whitespace().last().unwrap()).unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let ends = [(0, true), (0, false), (1, true), (1, false)].map(|(node, server_dies)| {
+        let client = service.until("the node's port", || TcpStream::connect(service.entry(node, 8080)).ok());
+        let (server, _) = service.until("the client", || listener.accept().ok());
+        client.set_read_timeout(Some(TIMEOUT)).unwrap();
+        server.set_read_timeout(Some(TIMEOUT)).unwrap();
+        let (dying, mut other) = if server_dies { (server, client) } else { (client, server) };
+        // Closing a socket with unread data sends a reset.
+        other.write_all(b"unread").unwrap();
+        service.expect("the data", dying.peek(&mut [0]));
+        drop(dying);
+        other.read(&mut [0]).map_err(|error| error.kind())
+    });
+    assert_eq!(ends, [Err(ErrorKind::ConnectionReset); 4]);
 }
 
 /// A member that runs no service.

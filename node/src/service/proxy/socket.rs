@@ -1,4 +1,5 @@
-//! A client's TCP socket: bounded buffering, resets, and detection of clients that have gone.
+//! A client's TCP socket: bounded buffering, resets, and detection of clients that have gone. Without a gateway,
+//! the socket to the server passes resets on in the same way.
 
 use std::io;
 use std::net::Shutdown;
@@ -43,7 +44,7 @@ pub(super) fn reset(stream: &TcpStream) {
 }
 
 /// Closes the sending side in order. Closing the socket then no longer sends a reset.
-pub(super) fn finish(stream: &TcpStream) -> io::Result<()> {
+fn finish(stream: &TcpStream) -> io::Result<()> {
     let socket = SockRef::from(stream);
     socket.set_linger(None)?;
     socket.shutdown(Shutdown::Write)
@@ -134,6 +135,55 @@ impl AsyncWrite for ClientSocket<'_> {
     }
 }
 
+/// A connection to a server on this host. Dropping it before `shutdown` sends a reset.
+pub(super) struct ServerSocket {
+    stream: TcpStream,
+    /// Whether a write has reported the server's reset. The kernel then shows the reader a normal end.
+    is_reset: bool,
+}
+
+impl ServerSocket {
+    pub(super) fn new(stream: TcpStream) -> Self {
+        reset(&stream);
+        Self { stream, is_reset: false }
+    }
+}
+
+impl AsyncRead for ServerSocket {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let room = buffer.remaining();
+        ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
+        if self.is_reset && buffer.remaining() == room {
+            return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for ServerSocket {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let written = ready!(Pin::new(&mut self.stream).poll_write(context, buffer));
+        self.is_reset |= written.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::ConnectionReset);
+        Poll::Ready(written)
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, _context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(finish(&self.stream))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional, duplex};
@@ -178,6 +228,16 @@ mod tests {
         let ((), end) = tokio::join!(close, client.read_to_end(&mut received));
         assert_eq!(end.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
         assert_eq!(received.len(), written);
+    }
+
+    #[tokio::test]
+    async fn a_failed_write_does_not_hide_the_servers_reset_from_the_reader() {
+        let (stream, server) = pair().await;
+        drop(server);
+        stream.ready(Interest::ERROR).await.unwrap();
+        let mut socket = ServerSocket::new(stream);
+        socket.write_all(b"request").await.unwrap_err();
+        assert_eq!(socket.read_u8().await.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
     }
 
     #[tokio::test]
