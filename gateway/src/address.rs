@@ -13,9 +13,9 @@ pub(crate) const RESOLVER: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 3);
 pub(crate) const ROUTER_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 2);
 pub(crate) const PREFIX_V6: Ipv6Addr = Ipv6Addr::new(0xfec0, 0, 0, 0, 0, 0, 0, 0);
 
-/// The addresses of witnesses. See [`Ends::of_witness`].
-const WITNESS: Ipv4Addr = Ipv4Addr::new(198, 19, 0, 0);
-const WITNESS_PREFIX: [u16; 4] = [0x2001, 2, 0, 1];
+/// The addresses of canaries. See [`Ends::of_canary`].
+const CANARY: Ipv4Addr = Ipv4Addr::new(198, 19, 0, 0);
+const CANARY_PREFIX: [u16; 4] = [0x2001, 2, 0, 1];
 
 /// The ports that replace a client's own. The user network connects from the host's ephemeral ports, which are higher.
 const SPARE_PORTS: std::ops::Range<u16> = 1_024..32_768;
@@ -48,22 +48,22 @@ impl Ends {
         if matches!(route, Route::Hidden) || client.port() == 0 { ends.spare(0) } else { ends }
     }
 
-    /// The ends of a witness: a made-up client that shows whether the guest treats everybody as it has treated a real
+    /// The ends of a canary: a made-up client that shows whether the guest treats everybody as it has treated a real
     /// one. Over IPv6, each `serial` gives another address, which earlier bans and rate limits do not cover.
-    pub(crate) fn of_witness(guest: SocketAddr, slot: usize, serial: u64) -> Self {
-        let [a, b, c, d] = WITNESS_PREFIX;
+    pub(crate) fn of_canary(guest: SocketAddr, slot: usize, serial: u64) -> Self {
+        let [a, b, c, d] = CANARY_PREFIX;
         let ipv6 = Ipv6Addr::new(a, b, c, d, 0, guest.port(), (serial >> 16) as u16, serial as u16);
-        let ip: IpAddr = if guest.is_ipv4() { WITNESS.into() } else { ipv6.into() };
+        let ip: IpAddr = if guest.is_ipv4() { CANARY.into() } else { ipv6.into() };
         Self { client: (ip, SPARE_PORTS.start + slot as u16).into(), guest }
     }
 
-    /// The slot that [`Ends::of_witness`] was given, or none if the client is no witness.
-    pub(crate) fn witness_slot(self) -> Option<usize> {
-        let is_witness = match self.client.ip() {
-            IpAddr::V4(ip) => ip == WITNESS,
-            IpAddr::V6(ip) => ip.segments().starts_with(&WITNESS_PREFIX),
+    /// The slot that [`Ends::of_canary`] was given, or none if the client is no canary.
+    pub(crate) fn canary_slot(self) -> Option<usize> {
+        let is_canary = match self.client.ip() {
+            IpAddr::V4(ip) => ip == CANARY,
+            IpAddr::V6(ip) => ip.segments().starts_with(&CANARY_PREFIX),
         };
-        if is_witness { self.client.port().checked_sub(SPARE_PORTS.start).map(usize::from) } else { None }
+        if is_canary { self.client.port().checked_sub(SPARE_PORTS.start).map(usize::from) } else { None }
     }
 
     /// The same ends with another port for the client. Consecutive numbers give different ports.
@@ -102,7 +102,7 @@ fn routable_v4(ip: Ipv4Addr) -> Ipv4Addr {
 fn routable_v6(ip: Ipv6Addr) -> Ipv6Addr {
     match ip.segments() {
         [0 | 0xfe80..=0xffff, _, _, _, a, b, c, d] => Ipv6Addr::new(0x2001, 2, 0, 0, a, b, c, d),
-        [prefix @ .., a, b, c, d] if prefix == WITNESS_PREFIX => Ipv6Addr::new(0x2001, 2, 0, 0, a, b, c, d),
+        [prefix @ .., a, b, c, d] if prefix == CANARY_PREFIX => Ipv6Addr::new(0x2001, 2, 0, 0, a, b, c, d),
         _ => ip,
     }
 }

@@ -70,11 +70,11 @@ pub(crate) const SILENT_ATTEMPTS_MAX: u16 = 285;
 /// The timeouts after which a connection no longer takes a share of [`FLIGHT_BYTES`].
 pub(crate) const STALLED_ATTEMPTS: u8 = 3;
 
-/// How long the guest has to refuse a witness's datagram, and how long that refusal is relied on.
-pub(crate) const WITNESS_MS: u64 = 1_000;
+/// How long the guest has to refuse a canary's datagram, and how long that refusal is relied on.
+pub(crate) const CANARY_MS: u64 = 1_000;
 
 /// The datagrams that wait for such refusals, on all ports together. Further ones are dropped.
-pub(crate) const WITNESS_QUEUE_BYTES_MAX: usize = 256 << 10;
+pub(crate) const CANARY_QUEUE_BYTES_MAX: usize = 256 << 10;
 
 /// The unanswered SYNs after which a guest that is silent on IPv6 is tried over IPv4.
 pub(crate) const IPV6_ATTEMPTS: u8 = 4;

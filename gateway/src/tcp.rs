@@ -112,8 +112,8 @@ pub(crate) struct Tcp {
     /// The timeouts since the guest last sent any segment.
     silent_attempts: u16,
     contact: Contact,
-    /// While this is set, the SYNs come from this witness instead of the client.
-    pub(crate) witness: Option<Ends>,
+    /// While this is set, the SYNs come from this canary instead of the client.
+    pub(crate) canary: Option<Ends>,
     duplicates: u8,
     /// The end of what was in flight at the last loss. Duplicates up to there are echoes of the retransmission.
     recovered: u64,
@@ -188,7 +188,7 @@ impl Tcp {
             attempts: 0,
             silent_attempts: 0,
             contact: state.initial_contact(),
-            witness: None,
+            canary: None,
             duplicates: 0,
             recovered: 0,
             acks_owed: 0,
@@ -199,7 +199,7 @@ impl Tcp {
     /// Starts the handshake over with other ends.
     pub(crate) const fn redirect(&mut self, ends: Ends) {
         (self.state.ends, self.state.phase, self.due_ms, self.attempts) = (ends, Phase::Connecting, None, 0);
-        self.witness = None;
+        self.canary = None;
     }
 
     /// Handles an ICMP error that quotes a segment with this sequence number.
@@ -393,7 +393,7 @@ impl Tcp {
             }
             _ if self.due_ms.is_some() => true,
             Phase::Connecting => {
-                self.send_syn(self.witness.unwrap_or(ends), room, frames);
+                self.send_syn(self.canary.unwrap_or(ends), room, frames);
                 true
             }
             // The guest answers the probe with a reset if the first has worked, and else with the number that it wants.

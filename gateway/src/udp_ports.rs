@@ -1,12 +1,12 @@
 //! Logic: which UDP ports the guest serves only over IPv4.
 //!
 //! A closed port and a ban cause the same ICMPv6 error. A port therefore counts as closed only if the guest also
-//! refuses a witness, and only for a short time, because its server may merely be restarting.
+//! refuses a canary, and only for a short time, because its server may merely be restarting.
 
 use std::collections::BTreeMap;
 
 use crate::flows::Flow;
-use crate::limits::{WITNESS_MS, WITNESS_QUEUE_BYTES_MAX};
+use crate::limits::{CANARY_MS, CANARY_QUEUE_BYTES_MAX};
 
 /// What a held datagram costs besides its data.
 const OVERHEAD_BYTES: usize = 128;
@@ -22,7 +22,7 @@ pub(crate) enum PortState {
     Stale,
 }
 
-/// A witness's datagram that the guest has not refused yet.
+/// A canary's datagram that the guest has not refused yet.
 #[derive(Debug)]
 struct Check {
     due_ms: u64,
@@ -31,7 +31,7 @@ struct Check {
 
 #[derive(Debug, Default)]
 pub(crate) struct UdpPorts {
-    /// When the guest last refused a witness, for each port that is not open.
+    /// When the guest last refused a canary, for each port that is not open.
     refused_ms: BTreeMap<u16, u64>,
     checks: BTreeMap<u16, Check>,
     held_bytes: usize,
@@ -41,20 +41,19 @@ impl UdpPorts {
     pub(crate) fn state(&self, port: u16, now_ms: u64) -> PortState {
         match self.refused_ms.get(&port) {
             None => PortState::Open,
-            Some(refused_ms) if now_ms < refused_ms + WITNESS_MS => PortState::Closed,
+            Some(refused_ms) if now_ms < refused_ms + CANARY_MS => PortState::Closed,
             Some(_) => PortState::Stale,
         }
     }
 
     /// Holds a datagram until the flow's port has been checked. Returns whether that begins a check, for which the
-    /// caller must send a witness.
+    /// caller must send a canary.
     pub(crate) fn hold(&mut self, flow: Flow, data: Option<&[u8]>, now_ms: u64) -> bool {
         let port = flow.peer.guest_port;
         let is_new = !self.checks.contains_key(&port);
-        let check =
-            self.checks.entry(port).or_insert(Check { due_ms: now_ms + WITNESS_MS, held: Vec::new() });
+        let check = self.checks.entry(port).or_insert(Check { due_ms: now_ms + CANARY_MS, held: Vec::new() });
         if let Some(data) = data {
-            if self.held_bytes < WITNESS_QUEUE_BYTES_MAX {
+            if self.held_bytes < CANARY_QUEUE_BYTES_MAX {
                 self.held_bytes += OVERHEAD_BYTES + data.len();
                 check.held.push((flow, data.to_vec()));
             }
@@ -62,13 +61,13 @@ impl UdpPorts {
         is_new
     }
 
-    /// Records that the guest has refused a witness. Returns the datagrams to send over IPv4.
+    /// Records that the guest has refused a canary. Returns the datagrams to send over IPv4.
     pub(crate) fn close(&mut self, port: u16, now_ms: u64) -> Datagrams {
         self.refused_ms.insert(port, now_ms);
         self.end_check(port)
     }
 
-    /// Opens the ports whose witnesses were not refused in time. Returns the datagrams to send over IPv6.
+    /// Opens the ports whose canaries were not refused in time. Returns the datagrams to send over IPv6.
     pub(crate) fn expire(&mut self, now_ms: u64) -> Datagrams {
         let mut unsent = Vec::new();
         while let Some((&port, _)) = self.checks.iter().find(|(_, check)| check.due_ms <= now_ms) {

@@ -61,9 +61,9 @@ impl Router {
     fn receive_tcp(&mut self, packet: &Packet<'_>, moment: &mut Moment<'_>) -> Option<()> {
         let (ends, segment) = (packet.ends()?, packet.segment()?);
         let Some(&slot) = self.by_ends.get(&ends) else {
-            if let Some(slot) = ends.witness_slot() {
+            if let Some(slot) = ends.canary_slot() {
                 refuse(ends, &segment, &mut self.frames);
-                self.witness_answered(slot, ends, segment.control == TcpControl::Rst, moment);
+                self.canary_answered(slot, ends, segment.control == TcpControl::Rst, moment);
                 return Some(());
             }
             // The user network's own connections come from the router's address.
@@ -91,7 +91,7 @@ impl Router {
             return Some(());
         }
         let (ends, data) = (packet.ends()?, datagram(packet.payload)?);
-        if self.reply(ends, data, moment).is_some() || ends.witness_slot().is_some() {
+        if self.reply(ends, data, moment).is_some() || ends.canary_slot().is_some() {
             return Some(());
         }
         let is_local =

@@ -94,7 +94,7 @@ pub struct Router {
     unopened: Queue<usize>,
     budget: Budget,
     totals: Totals,
-    /// When the guest last answered a client or a witness, and whether it has ignored both since.
+    /// When the guest last answered a client or a canary, and whether it has ignored both since.
     answered_ms: u64,
     is_ignored: bool,
 }

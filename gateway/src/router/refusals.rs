@@ -1,7 +1,7 @@
 //! Logic: the clients that the guest refuses or ignores.
 //!
 //! An IPv6 client is tried over IPv4 if the guest serves nobody on that port over IPv6, but not if it has banned the
-//! client. Both can look the same, so the router repeats the attempt as a witness ([`Ends::of_witness`]).
+//! client. Both can look the same, so the router repeats the attempt as a canary ([`Ends::of_canary`]).
 
 use std::net::SocketAddr;
 
@@ -16,7 +16,7 @@ use crate::message::Ending;
 use crate::tcp::{Phase, refuse};
 use crate::udp_ports::PortState;
 
-/// The unanswered SYNs after which the guest is reported to ignore its clients. A witness accompanies the last one.
+/// The unanswered SYNs after which the guest is reported to ignore its clients. A canary accompanies the last one.
 const IGNORED_ATTEMPTS: u8 = ATTEMPTS_MAX / 2;
 
 impl Router {
@@ -43,7 +43,7 @@ impl Router {
         connection.tcp.receive(segment, 0, &mut self.frames);
         if ends.guest.is_ipv6() && connection.tcp.state.phase == Phase::Closed(Ending::Refused) {
             connection.tcp.redirect(ends);
-            connection.tcp.witness = Some(Ends::of_witness(ends.guest, slot, connection.opened_ms));
+            connection.tcp.canary = Some(Ends::of_canary(ends.guest, slot, connection.opened_ms));
         }
     }
 
@@ -54,8 +54,8 @@ impl Router {
         }
     }
 
-    /// Handles the guest's answer to a witness's SYN. Only a reset shows that the port is closed.
-    pub(super) fn witness_answered(
+    /// Handles the guest's answer to a canary's SYN. Only a reset shows that the port is closed.
+    pub(super) fn canary_answered(
         &mut self,
         slot: usize,
         ends: Ends,
@@ -64,7 +64,7 @@ impl Router {
     ) {
         self.note_answer(moment.now_ms);
         let Some(Some(connection)) = self.slots.get(slot) else { return };
-        if connection.tcp.state.phase != Phase::Connecting || connection.tcp.witness != Some(ends) {
+        if connection.tcp.state.phase != Phase::Connecting || connection.tcp.canary != Some(ends) {
             return;
         }
         self.update(slot, moment, |connection, router| {
@@ -81,12 +81,12 @@ impl Router {
         let tcp = &connection.tcp;
         let guest = tcp.state.ends.guest;
         if self.settings.has_real_addresses
-            && tcp.witness.is_none()
+            && tcp.canary.is_none()
             && self.answered_ms <= connection.opened_ms
         {
             if tcp.attempts == IGNORED_ATTEMPTS - 1 {
-                let witness = Ends::of_witness(guest, slot, connection.opened_ms);
-                tcp.send_syn(witness, WINDOW_BYTES_MIN, &mut self.frames);
+                let canary = Ends::of_canary(guest, slot, connection.opened_ms);
+                tcp.send_syn(canary, WINDOW_BYTES_MIN, &mut self.frames);
             }
             self.is_ignored |= tcp.attempts == IGNORED_ATTEMPTS;
         }
@@ -109,7 +109,7 @@ impl Router {
         moment: &mut Moment<'_>,
     ) -> Option<()> {
         let Some(&slot) = self.by_ends.get(&ends) else {
-            self.witness_answered(ends.witness_slot()?, ends, false, moment);
+            self.canary_answered(ends.canary_slot()?, ends, false, moment);
             return Some(());
         };
         let number = TcpSeqNumber(i32::from_be_bytes(*header.get(4..)?.first_chunk()?));
@@ -121,7 +121,7 @@ impl Router {
     /// if the datagram was not the router's.
     pub(super) fn datagram_refused(&mut self, ends: Ends, data: Option<&[u8]>, now_ms: u64) -> Option<()> {
         let port = ends.guest.port();
-        if ends.witness_slot().is_some() && self.settings.udp_ports.contains(&port) {
+        if ends.canary_slot().is_some() && self.settings.udp_ports.contains(&port) {
             for (flow, data) in self.udp_ports.close(port, now_ms) {
                 self.send_datagram(flow, &data, now_ms);
             }
@@ -136,10 +136,10 @@ impl Router {
         Some(())
     }
 
-    /// Holds a client's datagram until an empty one from a witness has shown whether the port is closed over IPv6.
+    /// Holds a client's datagram until an empty one from a canary has shown whether the port is closed over IPv6.
     pub(super) fn check_udp_port(&mut self, guest: SocketAddr, flow: Flow, data: Option<&[u8]>, now_ms: u64) {
         if self.udp_ports.hold(flow, data, now_ms) {
-            self.frames.udp(Ends::of_witness(guest, 0, now_ms), &[]);
+            self.frames.udp(Ends::of_canary(guest, 0, now_ms), &[]);
         }
     }
 }

@@ -122,8 +122,8 @@ fn an_ipv6_client_that_is_refused_or_unheard_arrives_over_ipv4() {
         assert_eq!((socket.ends.client, socket.ends.guest.ip()), (address(CLIENT_V6), GUEST_V6.into()));
         if is_refused {
             rig.frame(&socket.send(TcpControl::Rst, &[]));
-            let mut witness = wait(&mut rig, 0)[0];
-            rig.frame(&witness.send(TcpControl::Rst, &[]));
+            let mut canary = wait(&mut rig, 0)[0];
+            rig.frame(&canary.send(TcpControl::Rst, &[]));
         }
         let last = wait(&mut rig, if is_refused { 0 } else { 10_000 }).pop().unwrap();
         assert!(last.ends.client.to_string().starts_with("198.19."), "{last:?}");

@@ -111,7 +111,7 @@ fn a_port_that_is_closed_over_ipv6_is_tried_over_ipv4() {
     for (bytes, is_repeated) in [(100, true), (1_200, false)] {
         let (mut rig, data) = (Rig::new(), vec![1; bytes]);
         rig.entry.send_datagram(peer(address(CLIENT_V6)), &data);
-        // The guest refuses the client, and then the witness.
+        // The guest refuses the client, and then the canary.
         for _ in 0..2 {
             let question = rig.settle().concat();
             assert!(
