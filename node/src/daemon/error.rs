@@ -5,6 +5,8 @@ use std::path::PathBuf;
 
 use sustain_proto::NodeId;
 
+use crate::exit;
+
 /// Why a daemon does not start.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -58,13 +60,13 @@ impl DaemonError {
     pub fn exit_code(&self) -> u8 {
         match self {
             Self::Store(error) => crate::ops::operations::exit_code(error.kind()),
-            Self::Cluster(sustain_gossip::StartError::Removed { .. }) => 15,
-            Self::Cluster(error) if error.kind() == sustain_gossip::ErrorKind::Corrupt => 13,
+            Self::Cluster(sustain_gossip::StartError::Removed { .. }) => exit::REMOVED,
+            Self::Cluster(error) if error.kind() == sustain_gossip::ErrorKind::Corrupt => exit::CORRUPT,
             Self::Bind { source, .. } => match source.kind() {
-                io::ErrorKind::AddrInUse | io::ErrorKind::ResourceBusy => 11,
-                _ => 1,
+                io::ErrorKind::AddrInUse | io::ErrorKind::ResourceBusy => exit::BUSY,
+                _ => exit::FAILURE,
             },
-            _ => 1,
+            _ => exit::FAILURE,
         }
     }
 }

@@ -7,6 +7,7 @@ use sustain_proto::{CodecError, ServiceName};
 use sustain_store::error_chain;
 
 use crate::config::SecretError;
+use crate::exit;
 use crate::failure::Failure;
 
 /// An error from reading or changing service definitions.
@@ -99,28 +100,36 @@ impl From<DefinitionError> for Failure {
     fn from(error: DefinitionError) -> Self {
         use DefinitionError as E;
         let (code, hint) = match &error {
-            E::Exists { name } => (2, format!("choose another name, or change it with `snapctl service set {name}`")),
+            E::Exists { name } => {
+                (exit::USAGE, format!("choose another name, or change it with `snapctl service set {name}`"))
+            }
             E::Deleted { name } => (
-                2,
+                exit::USAGE,
                 format!(
                     "`snapctl service undelete {name}` restores it; `snapctl service delete {name} --purge` removes \
                      its data and frees the name"
                 ),
             ),
-            E::NotDeleted { .. } => (2, "`snapctl service ls` lists the services".to_owned()),
-            E::NotFound { .. } => (10, "`snapctl service ls` lists the services".to_owned()),
-            E::Changed { .. } => (11, "check the service's settings, and run the command again".to_owned()),
-            E::NoSecret => (14, "run the command on a node that can run services".to_owned()),
+            E::NotDeleted { .. } => (exit::USAGE, "`snapctl service ls` lists the services".to_owned()),
+            E::NotFound { .. } => (exit::NOT_FOUND, "`snapctl service ls` lists the services".to_owned()),
+            E::Changed { .. } => {
+                (exit::BUSY, "check the service's settings, and run the command again".to_owned())
+            }
+            E::NoSecret => (exit::KEY, "run the command on a node that can run services".to_owned()),
             E::NoMajority { .. } => (
-                12,
+                exit::UNREACHABLE,
                 "start the missing nodes (`snapctl status` names them); if they are lost for good, add `--force`"
                     .to_owned(),
             ),
-            E::Unanswered { .. } => (12, "start or upgrade them, or remove them with `snapctl remove`".to_owned()),
-            E::TooManyKeys { name } => (2, format!("remove the unused ones with `snapctl key forget {name}`")),
-            E::Stopped => (12, "run the command again when the node is running".to_owned()),
-            E::Limit { .. } | E::Encoding(_) => return Self::new(2, error_chain(&error)),
-            E::Secret(_) | E::Disk { .. } => return Self::new(1, error_chain(&error)),
+            E::Unanswered { .. } => {
+                (exit::UNREACHABLE, "start or upgrade them, or remove them with `snapctl remove`".to_owned())
+            }
+            E::TooManyKeys { name } => {
+                (exit::USAGE, format!("remove the unused ones with `snapctl key forget {name}`"))
+            }
+            E::Stopped => (exit::UNREACHABLE, "run the command again when the node is running".to_owned()),
+            E::Limit { .. } | E::Encoding(_) => return Self::new(exit::USAGE, error_chain(&error)),
+            E::Secret(_) | E::Disk { .. } => return Self::new(exit::FAILURE, error_chain(&error)),
         };
         Self::new(code, error_chain(&error)).with_hint(hint)
     }
