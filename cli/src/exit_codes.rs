@@ -1,7 +1,4 @@
-//! The exit codes of `snapctl`.
-
-/// The exit code after a write to a closed pipe. Shells report the same code for a process killed by SIGPIPE.
-pub(crate) const BROKEN_PIPE: u8 = 141;
+//! The help text on the exit codes of `snapctl`.
 
 /// The table of exit codes in `--help` and in the reference.
 pub(crate) const EXIT_CODES: &str = "Exit codes:

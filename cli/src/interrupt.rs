@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread;
 
+use sustain_node::internal::exit;
 use tokio::signal::unix;
 
 /// Whether the user wants the command to stop.
@@ -44,7 +45,7 @@ fn wait(flag: &AtomicBool, ready: mpsc::SyncSender<()>) {
         signals.next().await;
         flag.store(true, Ordering::Release);
         signals.next().await;
-        std::process::exit(130);
+        std::process::exit(exit::INTERRUPTED.into());
     });
 }
 

@@ -44,7 +44,7 @@ pub(crate) fn run(args: &CatArgs, selection: &Selection, output: &Output) -> Res
     let reader = operations::open(&store, &args.snapshot)?;
     let mut out = output.data()?;
     match cat(&reader, &args.region, args.offset, args.length, &mut out) {
-        Ok(_) => Ok(0),
+        Ok(_) => Ok(exit::SUCCESS),
         Err(CatError::Write(error)) => Err(Output::write_failure(&error)),
         Err(CatError::Read(fault)) => Err(Failure::of(&fault, fault.source.kind())),
         Err(error @ CatError::NoRegion { .. }) => {

@@ -34,7 +34,7 @@ pub(crate) fn run(args: &CompletionsArgs, output: &Output) -> Result<u8, Failure
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut grammar, "snapctl", &mut script);
     output.data()?.write_all(&script).map_err(|error| Output::write_failure(&error))?;
-    Ok(0)
+    Ok(exit::SUCCESS)
 }
 
 /// Write one manual page per command, for packagers
@@ -51,5 +51,5 @@ pub(crate) fn man_pages(args: &ManPagesArgs) -> Result<u8, Failure> {
         .map_err(|error| {
             Failure::new(exit::FAILURE, format!("cannot write to {}: {error}", args.dir.display()))
         })?;
-    Ok(0)
+    Ok(exit::SUCCESS)
 }

@@ -83,7 +83,7 @@ fn execute(
             (false, _) => format!("{service} now also runs on {names}"),
         }
     })?;
-    Ok(0)
+    Ok(exit::SUCCESS)
 }
 
 /// Waits until this node's status shows the change.

@@ -3,6 +3,7 @@
 use clap::Args;
 use sustain_node::Loss;
 use sustain_node::admin::DeclareLostCall;
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 
@@ -35,5 +36,5 @@ pub(crate) fn run(args: DeclareLostArgs, selection: &Selection, output: &Output)
     output.result(&loss, |Loss { node, seq, .. }| {
         format!("abandoned {node}'s branch of {}, up to snapshot {seq}", call.service)
     })?;
-    Ok(0)
+    Ok(exit::SUCCESS)
 }

@@ -71,7 +71,7 @@ pub(crate) fn run(args: &DiffArgs, selection: &Selection, output: &Output) -> Re
     let service = after.manifest().service.clone();
     let found = Differences { service, before: before.snapshot(), after: after.snapshot(), regions };
     output.result(&found, |found| describe(found, args.all))?;
-    Ok(0)
+    Ok(exit::SUCCESS)
 }
 
 fn describe(found: &Differences, all: bool) -> String {

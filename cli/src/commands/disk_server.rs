@@ -18,5 +18,5 @@ pub(crate) struct DiskServerArgs {
 pub(crate) fn run(args: &DiskServerArgs) -> Result<u8, Failure> {
     sustain_vmdriver::disk::serve(&args.folder)
         .map_err(|error| Failure::new(exit::FAILURE, error_chain(&error)))?;
-    Ok(0)
+    Ok(exit::SUCCESS)
 }

@@ -56,7 +56,7 @@ pub(crate) fn run(_: DoctorArgs, selection: &Selection, output: &Output) -> Resu
     findings.push(synchronization(is_synchronized()));
     let level = findings.iter().map(|finding| finding.level).max().unwrap_or(Level::Ok);
     output.result(&Report { level, findings }, describe)?;
-    Ok(u8::from(level == Level::Failure))
+    Ok(if level == Level::Failure { exit::FAILURE } else { exit::SUCCESS })
 }
 
 /// Makes the checks in this process. What the probes would log is in the findings.

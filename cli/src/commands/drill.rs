@@ -3,6 +3,7 @@
 use clap::Args;
 use sustain_node::DrillReport;
 use sustain_node::admin::ServiceCall;
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 
@@ -29,7 +30,7 @@ pub(crate) fn run(args: DrillArgs, selection: &Selection, output: &Output) -> Re
     let service = args.service.clone();
     let report: DrillReport = selection.client()?.post("/v1/drill", &ServiceCall { service })?;
     output.result(&report, |report| format!("{} {}", args.service, describe(report)))?;
-    Ok(u8::from(report.failure.is_some()))
+    Ok(if report.failure.is_some() { exit::FAILURE } else { exit::SUCCESS })
 }
 
 /// Describes the result of a drill. The text follows the service's name.

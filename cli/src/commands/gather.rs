@@ -81,7 +81,7 @@ pub(crate) fn run(args: GatherArgs, selection: &Selection, output: &Output) -> R
         output.message(&describe_skipped(skipped));
     }
     output.result(&value, describe)?;
-    Ok(0)
+    Ok(exit::SUCCESS)
 }
 
 /// Lets the daemon fetch the snapshot, and writes it from its store, for a directory that the daemon cannot use.

@@ -2,6 +2,7 @@
 
 use clap::Args;
 use serde_json::Value;
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_node::upkeep::{self, GcCall, Keep};
 use sustain_proto::ServiceName;
@@ -64,7 +65,7 @@ pub(crate) fn run(args: GcArgs, selection: &Selection, output: &Output) -> Resul
         Target::Daemon(client) => client.post("/v1/gc", &call)?,
     };
     output.result(&value, describe)?;
-    Ok(0)
+    Ok(exit::SUCCESS)
 }
 
 /// Opens the store directly even if a node is running, so that it stops expecting the lost snapshots from peers.
@@ -77,7 +78,7 @@ fn forget_lost(dry_run: bool, selection: &Selection, output: &Output) -> Result<
         let ids: Vec<String> = forgotten.iter().map(|id| format!("  {id}\n")).collect();
         format!("{} {outcome}\n{}", counted(ids.len() as u64, "snapshot", "snapshots"), ids.concat())
     })?;
-    Ok(0)
+    Ok(exit::SUCCESS)
 }
 
 fn list(value: &Value) -> impl Iterator<Item = &Value> {

@@ -143,7 +143,7 @@ fn install(args: InitArgs, output: &Output) -> Result<u8, Failure> {
             started.describe()
         )
     })?;
-    Ok(0)
+    Ok(exit::SUCCESS)
 }
 
 fn write_nodes(args: &InitArgs, directory: &Path, nodes: u16, output: &Output) -> Result<u8, Failure> {
@@ -156,7 +156,7 @@ fn write_nodes(args: &InitArgs, directory: &Path, nodes: u16, output: &Output) -
         "nodes": written.iter().map(node_value).collect::<Vec<_>>(),
     });
     output.result(&value, |_| describe(&written))?;
-    Ok(0)
+    Ok(exit::SUCCESS)
 }
 
 /// Warns about settings that are valid but probably unintended.

@@ -4,6 +4,7 @@ use clap::Args;
 use serde_json::Value;
 use sustain_node::admin::InviteCall;
 use sustain_node::config::Duration;
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 
 use crate::exit_codes::EXIT_CODES;
@@ -37,5 +38,5 @@ pub(crate) fn run(args: InviteArgs, selection: &Selection, output: &Output) -> R
         output.message(&format!("the token is valid once, for {}; on the new machine, run:", args.valid));
         output.message("sudo snapctl join TOKEN");
     }
-    Ok(0)
+    Ok(exit::SUCCESS)
 }

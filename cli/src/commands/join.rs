@@ -204,7 +204,7 @@ pub(crate) fn run(args: JoinArgs, output: &Output) -> Result<u8, Failure> {
         let services = describe_services(&services, holder);
         format!("{} at {} {role} cluster {cluster}\n{services}{next}", details.name, details.address)
     })?;
-    Ok(0)
+    Ok(exit::SUCCESS)
 }
 
 /// Checks which of the cluster's services can run here. With `add`, adds those to the configuration.

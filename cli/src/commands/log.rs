@@ -77,12 +77,12 @@ fn report_unreadable(service: &ServiceName, value: &Value, output: &Output) -> u
         let what = counted(bad as u64, "snapshot", "snapshots");
         let failure = Failure::new(exit::CORRUPT, format!("{what} of {service} {why}"));
         output.report(&failure.with_hint("`snapctl verify` names every damaged file"));
-        return 13;
+        return exit::CORRUPT;
     }
     if bad > 0 {
         output.message(&format!("warning: {bad} of {all} snapshots {why}"));
     }
-    0
+    exit::SUCCESS
 }
 
 fn describe(value: &Value) -> String {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use serde::Serialize;
 use sustain_inspect::{Mount, MountError, Unmounted};
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::human::escaped;
 use sustain_store::error_chain;
@@ -68,7 +69,7 @@ pub(crate) fn run(args: &MountArgs, selection: &Selection, output: &Output) -> R
     }
     if !mount.is_alive() {
         output.message(&format!("{} was unmounted externally", path.display()));
-        return Ok(0);
+        return Ok(exit::SUCCESS);
     }
     match mount.unmount().map_err(|error| failure(&error))? {
         Unmounted::Clean => output.message(&format!("unmounted {}", path.display())),
@@ -77,14 +78,14 @@ pub(crate) fn run(args: &MountArgs, selection: &Selection, output: &Output) -> R
             path.display()
         )),
     }
-    Ok(0)
+    Ok(exit::SUCCESS)
 }
 
 fn failure(error: &MountError) -> Failure {
     let code = match error {
-        MountError::Mounted { .. } => 11,
-        MountError::NoFolder { .. } | MountError::NotEmpty { .. } => 2,
-        _ => 1,
+        MountError::Mounted { .. } => exit::BUSY,
+        MountError::NoFolder { .. } | MountError::NotEmpty { .. } => exit::USAGE,
+        _ => exit::FAILURE,
     };
     let failure = Failure::new(code, error_chain(error));
     match error.hint() {

@@ -61,7 +61,7 @@ pub(crate) fn run(args: MoveArgs, selection: &Selection, output: &Output) -> Res
         }
         format!("{service} moved from {from} to {to} in {}", text::seconds(*seconds))
     })?;
-    Ok(0)
+    Ok(exit::SUCCESS)
 }
 
 /// Waits until the service runs on its new node.

@@ -89,7 +89,7 @@ pub(crate) fn run(args: NodeArgs, selection: &Selection, _output: &Output) -> Re
             () = async {
                 daemon.hand_over().await;
                 daemon.stop().await;
-            } => Ok(0),
+            } => Ok(exit::SUCCESS),
             _ = second_signal => Err(Failure::new(exit::INTERRUPTED, "stopped immediately; QEMU exits with this process")),
         }
     })
@@ -148,18 +148,15 @@ impl Hangups {
     }
 }
 
-/// The exit code of a node that no longer belongs to its cluster.
-const REMOVED: u8 = 15;
-
 fn removed(error: String) -> Failure {
-    Failure::new(REMOVED, error)
+    Failure::new(exit::REMOVED, error)
         .with_hint("to rejoin with a new key, run `snapctl invite` on a member and `snapctl join` here")
 }
 
 fn failure(error: &DaemonError) -> Failure {
     let failure = Failure::new(error.exit_code(), error_chain(error));
     match error {
-        DaemonError::Cluster(_) if failure.exit_code == REMOVED => removed(failure.error),
+        DaemonError::Cluster(_) if failure.exit_code == exit::REMOVED => removed(failure.error),
         DaemonError::Cluster(_) if failure.exit_code == exit::CORRUPT => failure
             .with_hint("move that file away: it is rebuilt from the configuration and from other nodes"),
         DaemonError::Bind { source, .. } => failure.with_hint(match source.kind() {

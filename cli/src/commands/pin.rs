@@ -2,6 +2,7 @@
 
 use clap::Args;
 use serde_json::Value;
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_node::upkeep::{self, PinCall, UnpinCall};
 use sustain_proto::PinName;
@@ -37,7 +38,7 @@ pub(crate) fn pin(args: PinArgs, selection: &Selection, output: &Output) -> Resu
         let of = |key: &str| value[key].as_str().unwrap_or("?").to_owned();
         format!("pinned {} as {}", of("snapshot"), of("name"))
     })?;
-    Ok(0)
+    Ok(exit::SUCCESS)
 }
 
 /// List the pins, by name
@@ -53,7 +54,7 @@ pub(crate) fn pins(_args: PinsArgs, selection: &Selection, output: &Output) -> R
         Target::Daemon(client) => client.get("/v1/pins")?,
     };
     output.result(&value, describe)?;
-    Ok(0)
+    Ok(exit::SUCCESS)
 }
 
 fn describe(value: &Value) -> String {
@@ -84,5 +85,5 @@ pub(crate) fn unpin(args: UnpinArgs, selection: &Selection, output: &Output) -> 
         Target::Daemon(client) => client.post::<()>("/v1/unpin", &call)?,
     }
     output.result(&serde_json::json!({ "unpinned": call.name }), |_| format!("unpinned {}", call.name))?;
-    Ok(0)
+    Ok(exit::SUCCESS)
 }

@@ -123,7 +123,7 @@ pub(crate) fn run(args: &PlanArgs, output: &Output) -> Result<u8, Failure> {
         gather_ms,
     };
     output.result(&plan, |plan| describe(plan, args))?;
-    Ok(0)
+    Ok(exit::SUCCESS)
 }
 
 fn describe(plan: &Plan, args: &PlanArgs) -> String {

@@ -154,7 +154,7 @@ pub(crate) fn run(args: PushArgs, selection: &Selection, output: &Output) -> Res
         ));
     }
     output.result(&value, describe)?;
-    Ok(0)
+    Ok(exit::SUCCESS)
 }
 
 fn pushed(value: &Value) -> Result<Pushed, Failure> {

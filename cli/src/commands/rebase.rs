@@ -2,6 +2,7 @@
 
 use clap::Args;
 use serde_json::Value;
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_node::upkeep::{self, RebaseCall};
 use sustain_proto::ServiceName;
@@ -48,7 +49,7 @@ pub(crate) fn run(args: RebaseArgs, selection: &Selection, output: &Output) -> R
         Target::Daemon(client) => client.post("/v1/rebase", &call)?,
     };
     output.result(&value, |value| describe(value, dry_run))?;
-    Ok(0)
+    Ok(exit::SUCCESS)
 }
 
 fn describe(value: &Value, dry_run: bool) -> String {

@@ -50,7 +50,7 @@ pub(crate) fn run(args: RemoveArgs, selection: &Selection, output: &Output) -> R
     let removed: Value =
         client.post("/v1/remove", &RemoveCall { node: id, force: args.force, dry_run: false })?;
     output.result(&removed, |removed| format!("removed {}", shown(removed)))?;
-    Ok(0)
+    Ok(exit::SUCCESS)
 }
 
 fn confirm(question: &str, output: &Output) -> Result<(), Failure> {

@@ -56,7 +56,7 @@ pub(crate) fn run(args: ResolveArgs, selection: &Selection, output: &Output) -> 
         std::thread::sleep(POLL_INTERVAL);
     }
     output.result(&resolved, describe)?;
-    Ok(0)
+    Ok(exit::SUCCESS)
 }
 
 /// Whether this node reports no conflict, and the restored VM has taken a snapshot.

@@ -1,6 +1,7 @@
 //! `snapctl upgrade`: moves a store or a cluster to the newest formats.
 
 use clap::Args;
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_node::upgrade::{self, ServiceUpgrade, UpgradeCall, UpgradeOutput};
 
@@ -65,7 +66,7 @@ pub(crate) fn run(args: UpgradeArgs, selection: &Selection, output: &Output) -> 
     }
     output.result(&to_value(&report)?, |_| describe(&report))?;
     let failure = report.services.iter().find_map(|service| service.failure.as_ref());
-    Ok(failure.map_or(0, |failure| failure.exit_code))
+    Ok(failure.map_or(exit::SUCCESS, |failure| failure.exit_code))
 }
 
 fn describe(report: &UpgradeOutput) -> String {

@@ -2,6 +2,7 @@
 
 use clap::Args;
 use serde_json::Value;
+use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_node::verify::{self, VerifyCall};
 use sustain_proto::human::counted;
@@ -85,7 +86,7 @@ pub(crate) fn run(args: VerifyArgs, selection: &Selection, output: &Output) -> R
     };
     output.result(&value, describe)?;
     let good = value["bad"].as_array().is_none_or(Vec::is_empty);
-    Ok(if good { 0 } else { 13 })
+    Ok(if good { exit::SUCCESS } else { exit::CORRUPT })
 }
 
 fn describe(value: &Value) -> String {

@@ -57,7 +57,7 @@ fn serve(args: &CounterArgs) -> io::Result<u8> {
     std::thread::scope(|scope| {
         (0..WORKERS).try_for_each(|_| std::thread::Builder::new().spawn_scoped(scope, work).map(drop))
     })?;
-    Ok(0)
+    Ok(exit::SUCCESS)
 }
 
 /// Answers one request of HTTP/1.0, or any number of HTTP/1.1.

@@ -145,7 +145,7 @@ async fn run_scenario(
     };
     let verdict = evaluate(&outcome, &timeline, &observations)?;
     timeline.end(&verdict)?;
-    Ok(if verdict.ok { 0 } else { 1 })
+    Ok(if verdict.ok { exit::SUCCESS } else { exit::FAILURE })
 }
 
 /// Opens the connection that is to outlive the primary, unless the service has no gateway.

@@ -4,6 +4,7 @@ use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Command, FromArgMatches};
+use sustain_node::internal::exit;
 use sustain_proto::human::{escaped, escaped_lines, quoted};
 
 use super::Output;
@@ -13,7 +14,7 @@ pub(crate) fn parse_arguments<P: FromArgMatches>(grammar: Command) -> Result<P, 
     let arguments: Vec<OsString> = std::env::args_os().collect();
     let matches = grammar.try_get_matches_from(&arguments);
     matches.and_then(|matches| P::from_arg_matches(&matches)).map_err(|error| {
-        let code = u8::try_from(error.exit_code()).unwrap_or(2);
+        let code = u8::try_from(error.exit_code()).unwrap_or(exit::USAGE);
         if error.use_stderr() && arguments.iter().any(is_private_key) {
             Output::new(false)
                 .message("error: an argument is a private key\nhint: use the matching .pub file");

@@ -18,7 +18,6 @@ use sustain_proto::human::{escaped_json, escaped_lines};
 
 pub(crate) use self::arguments::parse_arguments;
 pub(crate) use self::log::EscapedFields;
-use crate::exit_codes::BROKEN_PIPE;
 
 /// Converts a local result to JSON, so that it is printed like a daemon's response.
 pub(crate) fn to_value(value: &impl Serialize) -> Result<Value, Failure> {
@@ -76,7 +75,8 @@ impl Output {
     /// Converts a write error to a failure. A closed pipe ends the command silently.
     pub(crate) fn write_failure(error: &io::Error) -> Failure {
         let gone = error.kind() == io::ErrorKind::BrokenPipe;
-        Failure::new(if gone { BROKEN_PIPE } else { 1 }, format!("cannot write to standard output: {error}"))
+        let code = if gone { exit::BROKEN_PIPE } else { exit::FAILURE };
+        Failure::new(code, format!("cannot write to standard output: {error}"))
     }
 
     /// Prints a message to standard error.
@@ -87,7 +87,7 @@ impl Output {
 
     /// Prints a failure to standard error, and also as JSON if requested.
     pub(crate) fn failure(&self, failure: &Failure) {
-        if failure.exit_code == BROKEN_PIPE {
+        if failure.exit_code == exit::BROKEN_PIPE {
             return;
         }
         if self.json {

@@ -73,7 +73,7 @@ pub(crate) fn run(args: ConsoleArgs, selection: &Selection, output: &Output) -> 
                 text.clone()
             })?;
         }
-        return Ok(0);
+        return Ok(exit::SUCCESS);
     }
     let screen = Screen::new(link.clone(), output.data()?, is_interactive);
     let failed =
@@ -97,13 +97,13 @@ pub(crate) fn run(args: ConsoleArgs, selection: &Selection, output: &Output) -> 
         spawn(Box::new(move || read_input(&keys, is_interactive)))?;
         spawn(Box::new(move || type_input(&typist, &typed, is_interactive)))?;
         tokio::select! {
-            Some(outcome) = ends.recv() => return outcome.map(|()| 0),
+            Some(outcome) = ends.recv() => return outcome.map(|()| exit::SUCCESS),
             _ = interrupt.recv() => {}
             _ = terminate.recv() => {}
             _ = hangup.recv() => {}
             _ = quit.recv() => {}
         }
-        Ok(130)
+        Ok(exit::INTERRUPTED)
     });
     if is_interactive {
         output.message(&format!("\n[detached from {}]", link.service));

@@ -142,7 +142,7 @@ pub(crate) fn run(args: ExportArgs, selection: &Selection, output: &Output) -> R
         seconds: started.elapsed().as_secs_f64(),
     };
     output.result(&report, describe)?;
-    Ok(0)
+    Ok(exit::SUCCESS)
 }
 
 /// The store or the daemon. The store of a stopped node is read directly.

@@ -73,7 +73,7 @@ fn distribute(service: &ServiceName, config: &Config, output: &Output) -> Result
     let call = ServiceCall { service: service.clone() };
     let change: KeyChange = Client::new(config.admin_socket.clone()).post("/v1/keys/change", &call)?;
     output.result(&change, describe_change)?;
-    Ok(0)
+    Ok(exit::SUCCESS)
 }
 
 fn describe_change(KeyChange { service, key, encrypts, members, .. }: &KeyChange) -> String {
@@ -118,7 +118,7 @@ fn in_store(args: ChangeArgs, selection: &Selection, output: &Output) -> Result<
              both keys are needed until then; back them up with `snapctl key export`"
         )
     })?;
-    Ok(0)
+    Ok(exit::SUCCESS)
 }
 
 /// A node's secret file and its current contents.
@@ -154,7 +154,7 @@ fn in_files(args: &ChangeArgs, configs: &[(PathBuf, Config)], output: &Output) -
     let paths: Vec<_> = files.iter().map(|file| file.path.to_string_lossy()).collect();
     let value = json!({ "service": service, "key": secrets.newest().id(), "files": paths });
     output.result(&value, |_| describe(service, &secrets, &files))?;
-    Ok(0)
+    Ok(exit::SUCCESS)
 }
 
 fn file_of(path: &Path, config: &Config, service: Option<&ServiceName>) -> Result<SecretFile, Failure> {

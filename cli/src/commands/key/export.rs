@@ -69,7 +69,7 @@ pub(super) fn run(args: ExportArgs, selection: &Selection, output: &Output) -> R
             "{to} decrypts the snapshots of {service} (key {keys}): keep it secret, and away from the nodes"
         )
     })?;
-    Ok(0)
+    Ok(exit::SUCCESS)
 }
 
 /// All secrets of a service on a node: those from its files and those that the cluster distributes.
@@ -119,7 +119,7 @@ fn export_recovery(to: &Path, selection: &Selection, output: &Output) -> Result<
             settings.cluster
         )
     })?;
-    Ok(0)
+    Ok(exit::SUCCESS)
 }
 
 /// Durably writes a new private file. An incomplete one is removed, so that it is not taken for a backup.

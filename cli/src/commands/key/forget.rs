@@ -96,7 +96,7 @@ pub(super) fn run(args: ForgetArgs, selection: &Selection, output: &Output) -> R
             }
         },
     )?;
-    Ok(0)
+    Ok(exit::SUCCESS)
 }
 
 fn in_cluster(service: &ServiceName, selection: &Selection, output: &Output) -> Result<u8, Failure> {
@@ -110,7 +110,7 @@ fn in_cluster(service: &ServiceName, selection: &Selection, output: &Output) -> 
             (false, _) => format!("removed {} from every member", removed.join(", ")),
         }
     })?;
-    Ok(0)
+    Ok(exit::SUCCESS)
 }
 
 /// Refuses to keep only the cluster secrets `kept` if a definition, and with it a service's key, needs another one.

@@ -39,7 +39,7 @@ pub(super) fn run(args: ListArgs, selection: &Selection, output: &Output) -> Res
     }
     output.result(&all, |all| describe(all))?;
     let is_missing = all.iter().flat_map(|keys| &keys.keys).any(|key| !key.here);
-    Ok(if is_missing { 14 } else { 0 })
+    Ok(if is_missing { exit::KEY } else { exit::SUCCESS })
 }
 
 fn describe(all: &[ServiceKeys]) -> String {

@@ -151,7 +151,7 @@ pub(crate) fn run(args: RecoverArgs, selection: &Selection, output: &Output) -> 
             file.cluster()
         )
     })?;
-    Ok(if found.iter().any(Found::is_lost) { 3 } else { 0 })
+    Ok(if found.iter().any(Found::is_lost) { exit::PARTIAL } else { exit::SUCCESS })
 }
 
 fn read_file(path: &Path) -> Result<RecoveryFile, Failure> {

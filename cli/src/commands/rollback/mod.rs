@@ -74,7 +74,9 @@ pub(crate) fn run(args: RollbackArgs, selection: &Selection, output: &Output) ->
     (call.force, call.cold_boot) = (force, cold_boot);
     if dry_run {
         let text = format!("{service} would return to {snapshot}");
-        return output.result(&Report { service, to: chosen, outcome: None }, |_| text).map(|()| 0);
+        return output
+            .result(&Report { service, to: chosen, outcome: None }, |_| text)
+            .map(|()| exit::SUCCESS);
     }
     confirm
         .ask(&format!("{service} returns to {snapshot}, and no longer has anything written since"), output)?;
@@ -97,12 +99,12 @@ pub(crate) fn run(args: RollbackArgs, selection: &Selection, output: &Output) ->
 /// Warns of a result that is not durable. That is only a partial success if the cluster could have made it durable.
 pub(crate) fn exit_code(outcome: &Outcome, output: &Output) -> u8 {
     if outcome.durable {
-        return 0;
+        return exit::SUCCESS;
     }
     let (why, code) = if outcome.enough_members {
-        ("too few other nodes have stored it", 3)
+        ("too few other nodes have stored it", exit::PARTIAL)
     } else {
-        ("the cluster has too few nodes", 0)
+        ("the cluster has too few nodes", exit::SUCCESS)
     };
     output.message(&format!(
         "warning: this is not durable, because {why}; the loss of the primary may undo it"

@@ -72,7 +72,8 @@ pub(super) fn run(args: AddArgs, selection: &Selection, output: &Output) -> Resu
     // All configurations were validated before the first is written.
     for (number, proposal) in proposals.iter().enumerate() {
         save(&proposal.path, &proposal.text).map_err(|error| {
-            let failure = Failure::new(if number == 0 { 1 } else { 3 }, error_chain(&error));
+            let code = if number == 0 { exit::FAILURE } else { exit::PARTIAL };
+            let failure = Failure::new(code, error_chain(&error));
             failure.with_hint(format!("{number} of {} configurations have the service now", proposals.len()))
         })?;
     }
@@ -88,7 +89,7 @@ pub(super) fn run(args: AddArgs, selection: &Selection, output: &Output) -> Resu
         problems,
     };
     output.result(&added, |added| describe(added, &proposals))?;
-    Ok(if added.problems.is_empty() { 0 } else { 3 })
+    Ok(if added.problems.is_empty() { exit::SUCCESS } else { exit::PARTIAL })
 }
 
 /// Lists the problems that prevent the service from running: those of the first node, followed by any that are

@@ -119,7 +119,8 @@ fn open_file(kind: BootFile, path: PathBuf) -> Result<Source, Failure> {
 }
 
 fn import_failure(error: &ImportError) -> Failure {
-    Failure { hint: error.hint(), ..Failure::new(if error.is_refusal() { 2 } else { 1 }, error_chain(error)) }
+    let code = if error.is_refusal() { exit::USAGE } else { exit::FAILURE };
+    Failure { hint: error.hint(), ..Failure::new(code, error_chain(error)) }
 }
 
 /// An upload that a thread feeds.

@@ -72,7 +72,8 @@ pub(super) fn run(args: CheckArgs, selection: &Selection, output: &Output) -> Re
         }
         found.iter().map(Explanation::describe).collect::<Vec<_>>().join("\n")
     })?;
-    Ok(u8::from(found.iter().any(|explanation| !explanation.problems.is_empty())))
+    let has_problems = found.iter().any(|explanation| !explanation.problems.is_empty());
+    Ok(if has_problems { exit::FAILURE } else { exit::SUCCESS })
 }
 
 /// How a service differs from its definition in the first configuration of its cluster that has it.

@@ -175,7 +175,7 @@ pub(super) fn run(args: CreateArgs, selection: &Selection, output: &Output) -> R
         outcome = move_to(&client, &args.name, to).map(|moving| created.primary = moving.to);
     }
     output.result(&created, |created| describe(created, &node))?;
-    Ok(outcome.inspect_err(|failure| output.report(failure)).map_or(3, |()| 0))
+    Ok(outcome.inspect_err(|failure| output.report(failure)).map_or(exit::PARTIAL, |()| exit::SUCCESS))
 }
 
 fn move_to(client: &Client, service: &ServiceName, to: &str) -> Result<Moving, Failure> {

@@ -83,7 +83,7 @@ pub(super) fn delete(args: DeleteArgs, selection: &Selection, output: &Output) -
         };
         format!("{done}\n{}", describe_members(changed))
     })?;
-    Ok(0)
+    Ok(exit::SUCCESS)
 }
 
 pub(super) fn undelete(args: UndeleteArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
@@ -99,5 +99,5 @@ pub(super) fn undelete(args: UndeleteArgs, selection: &Selection, output: &Outpu
         let (members, warnings) = (describe_members(changed), marked("warning", &changed.warnings));
         format!("undeleted {name}; it resumes from its last saved state\n{members}{warnings}")
     })?;
-    Ok(0)
+    Ok(exit::SUCCESS)
 }

@@ -11,6 +11,7 @@ use sustain_node::config::{
     ServiceType, UdpForward,
 };
 use sustain_node::definitions::{Conflict, State};
+use sustain_node::internal::exit;
 use sustain_node::logic::Role;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
@@ -183,7 +184,7 @@ pub(super) fn run(_args: LsArgs, selection: &Selection, output: &Output) -> Resu
         }
     }
     output.result(&rows, |rows| describe(rows, node.is_some()))?;
-    Ok(0)
+    Ok(exit::SUCCESS)
 }
 
 fn describe(rows: &[Row], is_running: bool) -> String {

@@ -238,5 +238,5 @@ fn take_over(
         (true, false, false) => "is on this node, and is stopped",
     };
     output.result(&Report { service: &service, outcome: &outcome }, |_| format!("{service} {what}"))?;
-    Ok(0)
+    Ok(exit::SUCCESS)
 }

@@ -50,7 +50,8 @@ pub(super) fn run(args: RmArgs, selection: &Selection, output: &Output) -> Resul
     }
     for (number, ((path, _), text)) in configs.iter().zip(&texts).enumerate() {
         save(path, text).map_err(|error| {
-            let failure = Failure::new(if number == 0 { 1 } else { 3 }, error_chain(&error));
+            let code = if number == 0 { exit::FAILURE } else { exit::PARTIAL };
+            let failure = Failure::new(code, error_chain(&error));
             failure.with_hint(format!(
                 "the service was removed from {number} of {} configurations",
                 configs.len()
@@ -76,7 +77,7 @@ pub(super) fn run(args: RmArgs, selection: &Selection, output: &Output) -> Resul
         );
         text
     })?;
-    Ok(0)
+    Ok(exit::SUCCESS)
 }
 
 fn runs_here(config: &Config, name: &ServiceName) -> Result<bool, Failure> {

@@ -325,7 +325,7 @@ pub(super) fn run(args: SetArgs, selection: &Selection, output: &Output) -> Resu
     output.result(&changed, |changed| {
         text + &describe_members(changed) + &marked("warning", &changed.warnings)
     })?;
-    Ok(0)
+    Ok(exit::SUCCESS)
 }
 
 #[cfg(test)]

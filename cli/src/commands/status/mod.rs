@@ -52,7 +52,7 @@ pub(crate) fn run(args: StatusArgs, selection: &Selection, output: &Output) -> R
     let report = Report::new(&json, views, detail)?;
     output.result(&json, |_| report.describe())?;
     if !args.check {
-        return Ok(0);
+        return Ok(exit::SUCCESS);
     }
     let outdated = || {
         Failure::new(exit::FAILURE, "the daemon is too old for --check")
@@ -60,7 +60,7 @@ pub(crate) fn run(args: StatusArgs, selection: &Selection, output: &Output) -> R
     };
     let problems = report.health.problems.ok_or_else(outdated)?;
     problems.iter().for_each(|problem| output.message(&format!("problem: {problem}")));
-    Ok(u8::from(!problems.is_empty()))
+    Ok(if problems.is_empty() { exit::SUCCESS } else { exit::FAILURE })
 }
 
 /// Parses the response to `/v1/status`.

@@ -263,11 +263,11 @@ async fn fetch_and_write(
 
 pub(super) fn failed(error: &GatherError) -> Failure {
     let exit_code = match error.kind() {
-        ErrorKind::NotFound => 10,
-        ErrorKind::Unreachable => 12,
-        ErrorKind::Corrupt => 13,
-        ErrorKind::Cancelled => 130,
-        _ => 1,
+        ErrorKind::NotFound => exit::NOT_FOUND,
+        ErrorKind::Unreachable => exit::UNREACHABLE,
+        ErrorKind::Corrupt => exit::CORRUPT,
+        ErrorKind::Cancelled => exit::INTERRUPTED,
+        _ => exit::FAILURE,
     };
     Failure::new(exit_code, error_chain(error)).with_hint("`snapctl status` shows which nodes can be reached")
 }

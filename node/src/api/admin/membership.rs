@@ -96,9 +96,9 @@ async fn check_removable(state: &AdminState, peer: &Peer) -> Result<(), Failure>
 
 fn failure(error: &MembershipError) -> Failure {
     let exit_code = match error.kind() {
-        ErrorKind::NotFound => 10,
-        ErrorKind::Refused => 2,
-        _ => 1,
+        ErrorKind::NotFound => exit::NOT_FOUND,
+        ErrorKind::Refused => exit::USAGE,
+        _ => exit::FAILURE,
     };
     Failure::new(exit_code, error_chain(error))
 }

@@ -135,13 +135,13 @@ async fn ask_primary(state: &AdminState, handle: &ServiceHandle, call: Call) -> 
                 .map_err(|error| error_chain(&error))
         };
         match reply.map_err(|why| {
-            failure(12, &format!("the primary did not answer, and may still proceed: {why}"))
+            failure(exit::UNREACHABLE, &format!("the primary did not answer, and may still proceed: {why}"))
         })? {
             Reply::Resolved(resolution) => return Ok(*resolution),
             Reply::Busy(_) if Instant::now() < deadline => sleep(RETRY).await,
-            Reply::Busy(why) => return Err(failure(11, &why)),
-            Reply::Refused(why) => return Err(failure(1, &why)),
-            _ => return Err(failure(1, "the primary sent an unexpected reply")),
+            Reply::Busy(why) => return Err(failure(exit::BUSY, &why)),
+            Reply::Refused(why) => return Err(failure(exit::FAILURE, &why)),
+            _ => return Err(failure(exit::FAILURE, "the primary sent an unexpected reply")),
         }
     }
 }

@@ -70,9 +70,9 @@ pub(super) fn router(state: Arc<AdminState>) -> Router {
 impl IntoResponse for Failure {
     fn into_response(self) -> Response {
         let status = match self.exit_code {
-            2 => StatusCode::BAD_REQUEST,
-            10 => StatusCode::NOT_FOUND,
-            11 => StatusCode::CONFLICT,
+            exit::USAGE => StatusCode::BAD_REQUEST,
+            exit::NOT_FOUND => StatusCode::NOT_FOUND,
+            exit::BUSY => StatusCode::CONFLICT,
             _ => StatusCode::INTERNAL_SERVER_ERROR,
         };
         (status, Json(self)).into_response()

@@ -259,17 +259,19 @@ fn read_list(region: &RegionFile, region_bytes: u64) -> Result<Option<Vec<Range<
         let what = format!("cannot use {source} as the list of changes in {}: {error}", region.name);
         Failure::new(exit_code, what)
     };
-    let file = File::open(path).map_err(|error| failed(1, &error).with_hint(LIST_HINT))?;
+    let file = File::open(path).map_err(|error| failed(exit::FAILURE, &error).with_hint(LIST_HINT))?;
     let (mut bytes, bytes_max) = (Vec::new(), limits::CHANGED_LIST_BYTES_MAX);
     file.take(bytes_max + 1)
         .read_to_end(&mut bytes)
-        .map_err(|error| failed(1, &error).with_hint(LIST_HINT))?;
+        .map_err(|error| failed(exit::FAILURE, &error).with_hint(LIST_HINT))?;
     if bytes.len() as u64 > bytes_max {
-        return Err(failed(2, &format_args!("it has more than {bytes_max} bytes")).with_hint(LIST_HINT));
+        return Err(
+            failed(exit::USAGE, &format_args!("it has more than {bytes_max} bytes")).with_hint(LIST_HINT)
+        );
     }
-    let text = decode_text(&bytes).map_err(|error| failed(2, &error).with_hint(LIST_HINT))?;
+    let text = decode_text(&bytes).map_err(|error| failed(exit::USAGE, &error).with_hint(LIST_HINT))?;
     let ranges = parse_changed_list(&text, region_bytes);
-    ranges.map(Some).map_err(|error| failed(2, &error).with_hint(LIST_HINT))
+    ranges.map(Some).map_err(|error| failed(exit::USAGE, &error).with_hint(LIST_HINT))
 }
 
 const LIST_HINT: &str = "a list is a file: each of its lines is the offset and the length of a range in bytes, such as \

@@ -29,9 +29,6 @@ const PAUSE_MAX: Duration = Duration::from_millis(200);
 /// How long a request to end a session waits for its program to terminate.
 const END_WAIT: Duration = Duration::from_secs(10);
 
-/// The exit code after a timeout, as of timeout(1).
-const TIMED_OUT: u8 = 124;
-
 #[derive(Default)]
 pub(super) struct Programs(Mutex<BTreeMap<u64, Arc<Session>>>);
 
@@ -160,15 +157,17 @@ async fn agent_of(handle: &ServiceHandle) -> Result<Arc<dyn GuestAgent>, Failure
 fn failure_of(error: &GuestError) -> Failure {
     let failure = |exit_code| Failure::new(exit_code, error_chain(error));
     match error {
-        GuestError::Absent => failure(1)
+        GuestError::Absent => failure(exit::FAILURE)
             .with_hint("wait if the guest is still booting; `snapctl console` works without the agent"),
         GuestError::Unsupported => {
-            failure(2).with_hint("add a program `run-in-guest` to the service's folder")
+            failure(exit::USAGE).with_hint("add a program `run-in-guest` to the service's folder")
         }
-        GuestError::Invalid { .. } => failure(2),
-        GuestError::Lost { .. } => failure(12).with_hint("check its effects before you run it again"),
-        GuestError::Deadline { .. } => failure(TIMED_OUT),
-        _ => failure(1),
+        GuestError::Invalid { .. } => failure(exit::USAGE),
+        GuestError::Lost { .. } => {
+            failure(exit::UNREACHABLE).with_hint("check its effects before you run it again")
+        }
+        GuestError::Deadline { .. } => failure(exit::TIMED_OUT),
+        _ => failure(exit::FAILURE),
     }
 }
 

@@ -127,7 +127,7 @@ fn import_disk(
     options.progress = &*creation.watch;
     let imported = images::import(Source::SparseStream(source), &options).map_err(|error| Failure {
         hint: error.hint(),
-        ..Failure::new(if error.is_refusal() { 2 } else { 1 }, error_chain(&error))
+        ..Failure::new(if error.is_refusal() { exit::USAGE } else { exit::FAILURE }, error_chain(&error))
     })?;
     let size = spec.hardware.disk_size.get_or_insert(config::Bytes::new(imported.disk_bytes)).get();
     if size < imported.disk_bytes {
