@@ -1,21 +1,26 @@
 //! The client for a daemon's admin API, which is HTTP over a Unix socket.
+//!
+//! The generic methods only encode and decode, so that hyper and the runtime are compiled once for all routes.
 
+use std::convert::Infallible;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::{Body, Frame, Incoming};
 use hyper::header::CONTENT_TYPE;
-use hyper::{Method, Request, StatusCode};
+use hyper::{Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use sustain_node::admin::SocketAddress;
-use sustain_node::internal::exit;
+use sustain_node::internal::routes::{self, Endpoint, Get, Post, StatusQuery, Stream, Upload};
+use sustain_node::internal::{NodeReport, exit};
 use sustain_node::operations::Failure;
 use tokio::net::UnixStream;
 use tokio::runtime::{Builder, Runtime};
@@ -28,13 +33,44 @@ const RESPONSE_BYTES_MAX: usize = 64 << 20;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout for queries; operations have none. An estimate for the slowest query, a log of 100,000 snapshots.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Interval between progress queries during an operation.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The directory of a node that the package installed.
 const INSTALLED_DIRECTORY: &str = "/var/lib/sustain";
+
+type RequestBody = BoxBody<Bytes, Infallible>;
+type Response = Result<Bytes, CallError>;
+type Sink<'a> = &'a mut dyn FnMut(&[u8]) -> Result<(), Failure>;
+
+/// Why a call has no result.
+#[derive(Debug)]
+pub(crate) enum CallError {
+    /// The daemon is of a release that lacks the route.
+    UnknownRoute,
+    /// The daemon is unreachable, or has reported a failure.
+    Failed(Failure),
+}
+
+impl From<Failure> for CallError {
+    fn from(failure: Failure) -> Self {
+        Self::Failed(failure)
+    }
+}
+
+impl From<CallError> for Failure {
+    fn from(error: CallError) -> Self {
+        match error {
+            CallError::UnknownRoute => {
+                Self::new(exit::FAILURE, "the daemon runs an older version, which lacks this command")
+                    .with_hint("restart the node with this version")
+            }
+            CallError::Failed(failure) => failure,
+        }
+    }
+}
 
 /// A client of one daemon.
 #[derive(Debug, Clone)]
@@ -48,17 +84,29 @@ impl Client {
         Self { socket }
     }
 
-    /// Sends a query and waits for the response.
-    pub(crate) fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
-        block_on(async {
-            let query = tokio::time::timeout(RESPONSE_TIMEOUT, self.get_async(path));
-            query.await.unwrap_or_else(|_| Err(self.timed_out()))
-        })
+    /// Returns the node's status, without restore points.
+    pub(crate) fn status(&self) -> Result<NodeReport, Failure> {
+        self.get(routes::STATUS.query(&StatusQuery::default()))
     }
 
-    /// Like [`Client::get`], for a query that waits for other nodes. The daemon bounds its time.
-    pub(crate) fn get_slowly<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
-        block_on(self.get_async(path))
+    /// Sends a query and waits for the response.
+    pub(crate) fn get<R: DeserializeOwned>(&self, route: Get<(), R>) -> Result<R, Failure> {
+        Ok(self.try_get(route, Some(RESPONSE_TIMEOUT))?)
+    }
+
+    /// Sends a query that an older daemon may lack, or that needs another timeout. A query that waits for other nodes
+    /// needs none, because the daemon bounds its time.
+    pub(crate) fn try_get<R: DeserializeOwned>(
+        &self,
+        route: Get<(), R>,
+        timeout: Option<Duration>,
+    ) -> Result<R, CallError> {
+        Ok(decode(&self.call(&route.endpoint, empty(), timeout)?)?)
+    }
+
+    /// Sends a query from inside a runtime, without a timeout.
+    pub(crate) async fn get_async<R: DeserializeOwned>(&self, route: Get<(), R>) -> Result<R, Failure> {
+        decode(&self.send(&route.endpoint, empty(), None).await?)
     }
 
     /// Whether a daemon holds the socket, even if it does not respond.
@@ -67,129 +115,117 @@ impl Client {
         SocketAddress::of(&self.socket).and_then(|address| address.connect()).is_ok()
     }
 
-    fn timed_out(&self) -> Failure {
-        let (socket, seconds) = (self.socket.display(), RESPONSE_TIMEOUT.as_secs());
+    fn timed_out(&self, timeout: Duration) -> Failure {
+        let socket = self.socket.display();
+        let seconds = timeout.as_secs();
         Failure::new(exit::UNREACHABLE, format!("the daemon on {socket} did not respond within {seconds} s"))
             .with_hint("check its state with `ps`, and its log: it may be stopped or hung")
     }
 
     /// Starts an operation and waits for its result.
-    pub(crate) fn post<T: DeserializeOwned>(&self, path: &str, call: &impl Serialize) -> Result<T, Failure> {
-        block_on(self.send(Method::POST, path, json(call)?))
+    pub(crate) fn post<B: Serialize, R: DeserializeOwned>(
+        &self,
+        route: Post<B, R>,
+        call: &B,
+    ) -> Result<R, Failure> {
+        decode(&self.call(&route.endpoint, json(call)?, None)?)
     }
 
     /// Starts an operation, and passes each part of its response to `on_part` as it arrives. If that fails, the
     /// connection closes, which the daemon detects.
-    pub(crate) fn post_streamed(
+    pub(crate) fn post_streamed<B: Serialize>(
         &self,
-        path: &str,
-        call: &impl Serialize,
+        route: Post<B, Stream>,
+        call: &B,
         mut on_part: impl FnMut(&[u8]) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
-        block_on(self.exchange(Method::POST, path, json(call)?, async |mut body| {
-            while let Some(frame) = body.frame().await {
-                let frame = frame.map_err(|error| unreachable(&self.socket, &error))?;
-                frame.data_ref().map_or(Ok(()), |part| on_part(part))?;
-            }
-            Ok(())
-        }))
+        block_on(pin!(self.send(&route.endpoint, json(call)?, Some(&mut on_part))))?;
+        Ok(())
     }
 
-    /// Like [`Client::post`], but polls the path `watch` meanwhile and passes each response to `on_progress`. If that
+    /// Starts an operation, polls the route `watch` meanwhile, and passes each response to `on_progress`. If that
     /// fails, the connection closes, which the daemon detects.
-    pub(crate) fn post_with_progress<T: DeserializeOwned, W: DeserializeOwned>(
+    pub(crate) fn post_with_progress<B: Serialize, R: DeserializeOwned, W: DeserializeOwned>(
         &self,
-        path: &str,
-        call: &impl Serialize,
-        watch: &str,
-        on_progress: impl FnMut(Option<W>) -> Result<(), Failure>,
-    ) -> Result<T, Failure> {
-        self.post_watched(path, json(call)?, watch, on_progress)
+        route: Post<B, R>,
+        call: &B,
+        watch: Get<(), Option<W>>,
+        mut on_progress: impl FnMut(Option<W>) -> Result<(), Failure>,
+    ) -> Result<R, Failure> {
+        let mut on_poll = |body: &[u8]| on_progress(decode(body).unwrap_or(None));
+        decode(&self.call_watched(&route.endpoint, json(call)?, &watch.endpoint, &mut on_poll)?)
     }
 
     /// Like [`Client::post_with_progress`], with a body that another thread supplies in parts.
-    pub(crate) fn upload<T: DeserializeOwned, W: DeserializeOwned>(
+    pub(crate) fn upload<R: DeserializeOwned, W: DeserializeOwned>(
         &self,
-        path: &str,
+        route: Post<Upload, R>,
         parts: mpsc::Receiver<Vec<u8>>,
-        watch: &str,
-        on_progress: impl FnMut(Option<W>) -> Result<(), Failure>,
-    ) -> Result<T, Failure> {
-        self.post_watched(path, Parts(parts), watch, on_progress)
+        watch: Get<(), Option<W>>,
+        mut on_progress: impl FnMut(Option<W>) -> Result<(), Failure>,
+    ) -> Result<R, Failure> {
+        let mut on_poll = |body: &[u8]| on_progress(decode(body).unwrap_or(None));
+        decode(&self.call_watched(&route.endpoint, Parts(parts).boxed(), &watch.endpoint, &mut on_poll)?)
     }
 
-    fn post_watched<T: DeserializeOwned, W: DeserializeOwned>(
+    fn call(&self, endpoint: &Endpoint, body: RequestBody, timeout: Option<Duration>) -> Response {
+        let timed = async {
+            let response = self.send(endpoint, body, None);
+            let Some(timeout) = timeout else { return response.await };
+            tokio::time::timeout(timeout, response).await.map_err(|_| self.timed_out(timeout))?
+        };
+        block_on(pin!(timed))
+    }
+
+    fn call_watched(
         &self,
-        path: &str,
-        body: impl RequestBody,
-        watch: &str,
-        mut on_progress: impl FnMut(Option<W>) -> Result<(), Failure>,
-    ) -> Result<T, Failure> {
-        block_on(async {
-            let mut operation = std::pin::pin!(self.send(Method::POST, path, body));
+        endpoint: &Endpoint,
+        body: RequestBody,
+        watch: &Endpoint,
+        on_poll: Sink<'_>,
+    ) -> Response {
+        let watched = async {
+            let mut operation = pin!(self.send(endpoint, body, None));
             loop {
                 tokio::select! {
                     response = &mut operation => return response,
                     () = tokio::time::sleep(PROGRESS_INTERVAL) => {
-                        // A failed progress query is retried at the next interval.
-                        on_progress(self.get_async(watch).await.unwrap_or(None))?;
+                        // A failed progress query counts as an empty response, and is retried at the next interval.
+                        on_poll(&self.send(watch, empty(), None).await.unwrap_or_default())?;
                     }
                 }
             }
-        })
+        };
+        block_on(pin!(watched))
     }
 
-    /// As [`Client::get`], inside a runtime.
-    pub(crate) async fn get_async<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
-        self.send(Method::GET, path, Full::default()).await
-    }
-
-    async fn send<T: DeserializeOwned>(
-        &self,
-        method: Method,
-        path: &str,
-        body: impl RequestBody,
-    ) -> Result<T, Failure> {
-        let body = self.exchange(method, path, body, async |body| self.collect(body).await).await?;
-        serde_json::from_slice(&body).map_err(|error| {
-            Failure::new(exit::FAILURE, format!("invalid response from the daemon: {error}"))
-        })
-    }
-
-    /// Sends a request, and gives the body of a successful response to `read`.
-    async fn exchange<T>(
-        &self,
-        method: Method,
-        path: &str,
-        body: impl RequestBody,
-        read: impl AsyncFnOnce(Incoming) -> Result<T, Failure>,
-    ) -> Result<T, Failure> {
+    /// Sends a request. The body of a successful response goes to `on_part` if given, and is returned otherwise.
+    async fn send(&self, endpoint: &Endpoint, body: RequestBody, on_part: Option<Sink<'_>>) -> Response {
         let stream = self.connect().await.map_err(|error| cannot_connect(&self.socket, &error))?;
         let lost = |error: hyper::Error| unreachable(&self.socket, &error);
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(lost)?;
         let request = Request::builder()
-            .method(method)
-            .uri(path)
+            .method(&endpoint.method)
+            .uri(endpoint.uri())
             .header("host", "localhost")
             .header(CONTENT_TYPE, "application/json")
             .body(body)
             .map_err(|error| Failure::new(exit::FAILURE, error.to_string()))?;
         let query = async {
             let response = sender.send_request(request).await.map_err(lost)?;
-            if response.status().is_success() {
-                return read(response.into_body()).await;
+            let status = response.status();
+            let mut body = response.into_body();
+            if !status.is_success() {
+                return Err(refusal(status, &self.collect(body).await?));
             }
-            let (status, body) = (response.status(), self.collect(response.into_body()).await?);
-            if status == StatusCode::NOT_FOUND && body.is_empty() {
-                return Err(unknown_route());
+            let Some(on_part) = on_part else { return Ok(self.collect(body).await?) };
+            while let Some(frame) = body.frame().await {
+                if let Some(part) = frame.map_err(lost)?.data_ref() {
+                    on_part(part)?;
+                }
             }
-            Err(serde_json::from_slice(&body).unwrap_or_else(|_| {
-                Failure::new(
-                    exit::FAILURE,
-                    format!("the daemon refused the request: {}", String::from_utf8_lossy(&body)),
-                )
-            }))
+            Ok(Bytes::new())
         };
         let transport = async {
             // The query reports an error of the connection.
@@ -214,17 +250,12 @@ impl Client {
     }
 }
 
-trait RequestBody: Body<Data = Bytes, Error = std::convert::Infallible> + 'static {}
-
-impl RequestBody for Full<Bytes> {}
-impl RequestBody for Parts {}
-
 /// A request body that ends when its sender is dropped.
 struct Parts(mpsc::Receiver<Vec<u8>>);
 
 impl Body for Parts {
     type Data = Bytes;
-    type Error = std::convert::Infallible;
+    type Error = Infallible;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
@@ -234,14 +265,33 @@ impl Body for Parts {
     }
 }
 
-fn json(call: &impl Serialize) -> Result<Full<Bytes>, Failure> {
-    serde_json::to_vec(call).map(Full::from).map_err(|error| Failure::new(exit::FAILURE, error.to_string()))
+fn empty() -> RequestBody {
+    Full::default().boxed()
 }
 
-/// The failure for a route that the daemon does not have.
-pub(crate) fn unknown_route() -> Failure {
-    Failure::new(exit::FAILURE, "the daemon runs an older version, which lacks this command")
-        .with_hint("restart the node with this version")
+fn json(call: &impl Serialize) -> Result<RequestBody, Failure> {
+    match serde_json::to_vec(call) {
+        Ok(body) => Ok(Full::from(body).boxed()),
+        Err(error) => Err(Failure::new(exit::FAILURE, error.to_string())),
+    }
+}
+
+fn decode<R: DeserializeOwned>(body: &[u8]) -> Result<R, Failure> {
+    serde_json::from_slice(body).map_err(invalid_response)
+}
+
+fn invalid_response(error: serde_json::Error) -> Failure {
+    Failure::new(exit::FAILURE, format!("invalid response from the daemon: {error}"))
+}
+
+fn refusal(status: StatusCode, body: &[u8]) -> CallError {
+    if status == StatusCode::NOT_FOUND && body.is_empty() {
+        return CallError::UnknownRoute;
+    }
+    CallError::Failed(serde_json::from_slice(body).unwrap_or_else(|_| {
+        let text = String::from_utf8_lossy(body);
+        Failure::new(exit::FAILURE, format!("the daemon refused the request: {text}"))
+    }))
 }
 
 fn cannot_connect(socket: &Path, error: &io::Error) -> Failure {
@@ -262,7 +312,7 @@ fn unreachable(socket: &Path, why: &dyn std::fmt::Display) -> Failure {
         .with_hint(format!("start it with `{start}`"))
 }
 
-fn block_on<T>(future: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+fn block_on(future: Pin<&mut (dyn Future<Output = Response> + '_)>) -> Response {
     runtime(&mut Builder::new_current_thread())?.block_on(future)
 }
 

@@ -63,6 +63,7 @@ pub use setup::plan::{ClusterPlan, NODES_MAX, PlanError, PlannedNode, PlannedSer
 /// Items for the other crates of this workspace. They may change in any release.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::api::admin::report::{NodeReport, PeerReport, ServiceReport};
     pub use crate::api::monitor::Failover;
     pub use crate::api::monitor::overview::{Overview, Port, Protocol};
     pub use crate::api::monitor::restore_points::RestorePoint;
@@ -70,6 +71,11 @@ pub mod internal {
     pub use crate::config::compat::into_spec;
     pub use crate::config::keys::{AssignError, add_arguments, assign, lines_without_flag, names_hardware};
     pub use crate::config::service::default_service;
+
+    /// The routes of the admin API.
+    pub mod routes {
+        pub use crate::api::admin::routes::*;
+    }
 
     /// The exit codes of `snapctl`.
     pub mod exit {

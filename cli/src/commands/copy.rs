@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use sustain_node::admin::{CopyCall, Copying, NodeStatus};
-use sustain_node::internal::exit;
+use sustain_node::admin::{CopyCall, Copying};
+use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 
@@ -72,7 +72,7 @@ fn execute(
     output: &Output,
 ) -> Result<u8, Failure> {
     let client = selection.client()?;
-    let copying: Copying = client.post("/v1/copy", call)?;
+    let copying = client.post(routes::COPY, call)?;
     wait(&client, &copying, call.is_to_end, timeout)?;
     output.result(&copying, |copying| {
         let names: Vec<&str> = copying.nodes.iter().map(|node| node.name.as_str()).collect();
@@ -90,9 +90,9 @@ fn execute(
 fn wait(client: &Client, copying: &Copying, is_stop: bool, timeout: Duration) -> Result<(), Failure> {
     let started = Instant::now();
     loop {
-        let status: NodeStatus = client.get("/v1/status")?;
-        let service = status.services.iter().find(|service| service.service == copying.service);
-        let copies: BTreeSet<_> = service.iter().flat_map(|service| &service.copies).collect();
+        let status = client.status()?;
+        let service = status.service(&copying.service);
+        let copies: BTreeSet<_> = service.iter().flat_map(|service| &service.status.copies).collect();
         if copying.nodes.iter().all(|node| copies.contains(&node.id) != is_stop) {
             return Ok(());
         }

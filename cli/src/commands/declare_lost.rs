@@ -3,7 +3,7 @@
 use clap::Args;
 use sustain_node::Loss;
 use sustain_node::admin::DeclareLostCall;
-use sustain_node::internal::exit;
+use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 
@@ -32,7 +32,7 @@ pub(crate) struct DeclareLostArgs {
 pub(crate) fn run(args: DeclareLostArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let DeclareLostArgs { service, snapshot } = args;
     let call = DeclareLostCall { service, snapshot };
-    let loss: Loss = selection.client()?.post("/v1/declare-lost", &call)?;
+    let loss = selection.client()?.post(routes::DECLARE_LOST, &call)?;
     output.result(&loss, |Loss { node, seq, .. }| {
         format!("abandoned {node}'s branch of {}, up to snapshot {seq}", call.service)
     })?;

@@ -11,6 +11,7 @@ use serde_json::Value;
 use sustain_node::admin::doctor::{self, Finding, Level};
 use sustain_node::config::NodeSettings;
 use sustain_node::internal::exit;
+use sustain_node::internal::routes::{self, StatusQuery};
 use sustain_node::operations::Failure;
 use sustain_proto::human::{counted, escaped, quoted_path};
 use tokio::runtime::Builder;
@@ -103,12 +104,11 @@ fn of_node(path: &Path, node: &NodeSettings) -> Vec<Finding> {
 
 fn of_daemon(client: &Client, restart: &str) -> Vec<Finding> {
     let alone = |finding| [vec![finding], examine(None)].concat();
-    let status: Value = match client.get("/v1/status") {
+    let status: Value = match client.get(routes::STATUS.query(&StatusQuery::default()).untyped()) {
         Ok(status) => status,
         Err(failure) => return alone(Finding::failure("daemon", failure.error, restart)),
     };
-    let checks =
-        async { tokio::time::timeout(CHECKS_TIMEOUT, client.get_async::<Vec<Finding>>("/v1/doctor")).await };
+    let checks = async { tokio::time::timeout(CHECKS_TIMEOUT, client.get_async(routes::DOCTOR)).await };
     let late = || {
         Failure::new(
             exit::UNREACHABLE,

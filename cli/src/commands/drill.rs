@@ -3,7 +3,7 @@
 use clap::Args;
 use sustain_node::DrillReport;
 use sustain_node::admin::ServiceCall;
-use sustain_node::internal::exit;
+use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 
@@ -28,7 +28,7 @@ pub(crate) struct DrillArgs {
 
 pub(crate) fn run(args: DrillArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let service = args.service.clone();
-    let report: DrillReport = selection.client()?.post("/v1/drill", &ServiceCall { service })?;
+    let report = selection.client()?.post(routes::DRILL, &ServiceCall { service })?;
     output.result(&report, |report| format!("{} {}", args.service, describe(report)))?;
     Ok(if report.failure.is_some() { exit::FAILURE } else { exit::SUCCESS })
 }

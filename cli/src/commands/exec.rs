@@ -10,7 +10,7 @@ use clap::Args;
 use sustain_node::admin::access::{
     ACCESS_PART_BYTES, AccessCall, AccessReply, AccessRequest, Data, SESSION_LEASE,
 };
-use sustain_node::internal::exit;
+use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 
@@ -145,7 +145,7 @@ fn start_input(session: &Arc<Session>) -> Result<(), Failure> {
 
 impl Session {
     fn ask(&self, request: AccessRequest) -> Result<AccessReply, Failure> {
-        self.client.post("/v1/access", &AccessCall::new(self.service.clone(), request))
+        self.client.post(routes::ACCESS, &AccessCall::new(self.service.clone(), request))
     }
 
     fn check_interrupt(&self) -> Result<(), Failure> {

@@ -7,6 +7,7 @@ use clap::Args;
 use serde_json::Value;
 use sustain_node::admin::{GatherCall, GatherProgress};
 use sustain_node::internal::exit;
+use sustain_node::internal::routes::{self, CallerView, GatherOptions, GatherQuery};
 use sustain_node::operations::{self, Failure};
 use sustain_store::Progress;
 
@@ -71,7 +72,8 @@ pub(crate) fn run(args: GatherArgs, selection: &Selection, output: &Output) -> R
             if is_root_at_installed_node(&selection.load_config()?.1) || call.to.to_str().is_none() {
                 fetch_and_write_here(&client, selection, call, &bar)
             } else {
-                gather_on_daemon(&client, &operations::identity_query([&call.to]), call, &bar)
+                let identities = CallerView::of([&call.to]).identities;
+                gather_on_daemon(&client, &GatherOptions { identities, fetch_only: false }, call, &bar)
             }
         }
     };
@@ -92,7 +94,8 @@ fn fetch_and_write_here(
     bar: &Bar,
 ) -> Result<Value, Failure> {
     let fetch = GatherCall { to: PathBuf::new(), ..call.clone() };
-    let mut value = gather_on_daemon(client, "fetch_only=true", fetch, bar)?;
+    let options = GatherOptions { identities: None, fetch_only: true };
+    let mut value = gather_on_daemon(client, &options, fetch, bar)?;
     let store = selection.readable_store()?;
     bar.show("write", 0, 0);
     let written =
@@ -105,13 +108,18 @@ fn fetch_and_write_here(
 }
 
 /// Asks the daemon to gather, and shows its progress.
-fn gather_on_daemon(client: &Client, query: &str, call: GatherCall, bar: &Bar) -> Result<Value, Failure> {
+fn gather_on_daemon(
+    client: &Client,
+    options: &GatherOptions,
+    call: GatherCall,
+    bar: &Bar,
+) -> Result<Value, Failure> {
     let watch = rand::random();
     let call = GatherCall { watch: Some(watch), ..call };
     client.post_with_progress(
-        &format!("/v1/gather?{query}"),
+        routes::GATHER.query(options).untyped(),
         &call,
-        &format!("/v1/gather?watch={watch}"),
+        routes::GATHER_PROGRESS.query(&GatherQuery { watch }),
         |progress: Option<GatherProgress>| {
             if bar.cancelled() {
                 let outcome = if call.force && has_device(&call.to) {

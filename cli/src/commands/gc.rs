@@ -2,7 +2,7 @@
 
 use clap::Args;
 use serde_json::Value;
-use sustain_node::internal::exit;
+use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
 use sustain_node::upkeep::{self, GcCall, Keep};
 use sustain_proto::ServiceName;
@@ -62,7 +62,7 @@ pub(crate) fn run(args: GcArgs, selection: &Selection, output: &Output) -> Resul
             bar.finish();
             to_value(&report?)?
         }
-        Target::Daemon(client) => client.post("/v1/gc", &call)?,
+        Target::Daemon(client) => client.post(routes::GC.untyped(), &call)?,
     };
     output.result(&value, describe)?;
     Ok(exit::SUCCESS)

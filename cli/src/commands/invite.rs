@@ -1,10 +1,9 @@
 //! `snapctl invite`: creates a single-use join token.
 
 use clap::Args;
-use serde_json::Value;
 use sustain_node::admin::InviteCall;
 use sustain_node::config::Duration;
-use sustain_node::internal::exit;
+use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
 
 use crate::exit_codes::EXIT_CODES;
@@ -32,7 +31,7 @@ pub(crate) struct InviteArgs {
 
 pub(crate) fn run(args: InviteArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let call = InviteCall { holder: args.holder, valid_ms: args.valid.as_millis() };
-    let value: Value = selection.client()?.post("/v1/invite", &call)?;
+    let value = selection.client()?.post(routes::INVITE.untyped(), &call)?;
     output.result(&value, |value| value["token"].as_str().unwrap_or_default().to_owned())?;
     if !output.is_json() {
         output.message(&format!("the token is valid once, for {}; on the new machine, run:", args.valid));

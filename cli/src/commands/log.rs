@@ -4,8 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
 use serde_json::Value;
-use sustain_node::admin::NodeStatus;
-use sustain_node::internal::exit;
+use sustain_node::internal::{exit, routes};
 use sustain_node::log;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
@@ -46,11 +45,11 @@ pub(crate) fn run(args: LogArgs, selection: &Selection, output: &Output) -> Resu
         }
         Target::Daemon(client) => {
             if args.graph {
-                let status: NodeStatus = client.get("/v1/status")?;
-                let peers = status.peers.into_iter().map(|peer| (peer.id.to_string(), peer.name));
+                let status = client.status()?;
+                let peers = status.peers.into_iter().map(|peer| (peer.view.id.to_string(), peer.view.name));
                 names = peers.chain([(status.id.to_string(), status.name)]).collect();
             }
-            client.get(&format!("/v1/log?service={}", args.service))?
+            client.get(routes::LOG.of(&args.service).untyped())?
         }
     };
     output.result(&value, |value| if args.graph { graph(value, &names) } else { describe(value) })?;

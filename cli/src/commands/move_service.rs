@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use serde::Serialize;
 use sustain_node::admin::{MoveCall, Moving};
-use sustain_node::internal::exit;
+use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 use sustain_proto::wire::PowerState;
@@ -50,7 +50,7 @@ struct Moved {
 pub(crate) fn run(args: MoveArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let (client, started) = (selection.client()?, Instant::now());
     let call = MoveCall { service: args.service.clone(), to: args.node };
-    let moving: Moving = client.post("/v1/move", &call)?;
+    let moving = client.post(routes::MOVE, &call)?;
     if moving.from != moving.to {
         wait_until_running(&client, &moving, args.timeout)?;
     }
@@ -68,14 +68,12 @@ pub(crate) fn run(args: MoveArgs, selection: &Selection, output: &Output) -> Res
 fn wait_until_running(client: &Client, moving: &Moving, timeout: Duration) -> Result<(), Failure> {
     let (started, mut initial_seq) = (Instant::now(), None);
     loop {
-        let (status, health) = super::status::parse(&client.get("/v1/status")?)?;
+        let node = client.status()?;
+        let service = node.service(&moving.service);
         // A stopped service takes no further snapshots. Its state is known once the takeover is complete.
-        let is_stopped = health
-            .services
-            .iter()
-            .any(|it| it.service == moving.service && it.power == Some(PowerState::Stopped));
-        let service = status.services.iter().find(|service| service.service == moving.service);
-        let seq = service.filter(|it| it.server == Some(moving.id)).and_then(|it| it.running_seq);
+        let is_stopped = service.is_some_and(|it| it.health.power == Some(PowerState::Stopped));
+        let seq =
+            service.filter(|it| it.status.server == Some(moving.id)).and_then(|it| it.status.running_seq);
         // During a takeover the reported number stays constant until the new primary takes its first snapshot.
         if seq.is_some_and(|seq| is_stopped || seq > *initial_seq.get_or_insert(seq)) {
             return Ok(());

@@ -2,7 +2,7 @@
 
 use clap::Args;
 use serde_json::Value;
-use sustain_node::internal::exit;
+use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
 use sustain_node::upkeep::{self, PinCall, UnpinCall};
 use sustain_proto::PinName;
@@ -32,7 +32,7 @@ pub(crate) fn pin(args: PinArgs, selection: &Selection, output: &Output) -> Resu
     let call = PinCall { snapshot: args.snapshot, name: args.name };
     let value = match selection.target(false)? {
         Target::Store(store) => to_value(&upkeep::pin(&store, &call)?)?,
-        Target::Daemon(client) => client.post("/v1/pin", &call)?,
+        Target::Daemon(client) => client.post(routes::PIN.untyped(), &call)?,
     };
     output.result(&value, |value| {
         let of = |key: &str| value[key].as_str().unwrap_or("?").to_owned();
@@ -51,7 +51,7 @@ pub(crate) struct PinsArgs {}
 pub(crate) fn pins(_args: PinsArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let value: Value = match selection.target(false)? {
         Target::Store(store) => to_value(&upkeep::pins(&store)?)?,
-        Target::Daemon(client) => client.get("/v1/pins")?,
+        Target::Daemon(client) => client.get(routes::PINS.untyped())?,
     };
     output.result(&value, describe)?;
     Ok(exit::SUCCESS)
@@ -82,7 +82,7 @@ pub(crate) fn unpin(args: UnpinArgs, selection: &Selection, output: &Output) -> 
     let call = UnpinCall { name: args.name };
     match selection.target(false)? {
         Target::Store(store) => upkeep::unpin(&store, &call)?,
-        Target::Daemon(client) => client.post::<()>("/v1/unpin", &call)?,
+        Target::Daemon(client) => client.post(routes::UNPIN, &call)?,
     }
     output.result(&serde_json::json!({ "unpinned": call.name }), |_| format!("unpinned {}", call.name))?;
     Ok(exit::SUCCESS)

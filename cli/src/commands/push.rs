@@ -18,6 +18,7 @@ use serde_json::Value;
 use sustain_node::admin::PushCall;
 use sustain_node::config::Config;
 use sustain_node::internal::exit;
+use sustain_node::internal::routes::{self, CallerView};
 use sustain_node::limits::CHANGED_LIST_BYTES_MAX;
 use sustain_node::operations::{self, Failure, PushFiles, RegionFile, is_process_relative};
 use sustain_proto::human::counted;
@@ -136,9 +137,10 @@ pub(crate) fn run(args: PushArgs, selection: &Selection, output: &Output) -> Res
             let mut paths = DaemonPaths::new(&selection.load_config()?.1)?;
             let regions = regions.iter().map(|region| for_daemon(region, &mut paths));
             let regions = regions.collect::<Result<Vec<_>, _>>()?;
-            let query = operations::identity_query(regions.iter().flat_map(RegionFile::paths));
+            let view = CallerView::of(regions.iter().flat_map(RegionFile::paths));
             wait.map_or(Ok(()), |losses| check_possible(&client, losses))?;
-            let posted = client.post(&format!("/v1/push?{query}"), &PushCall { service, regions, since });
+            let call = PushCall { service, regions, since };
+            let posted = client.post(routes::PUSH.query(&view).untyped(), &call);
             let mut value: Value = posted.map_err(|failure| paths.with_original_names(failure))?;
             if let Some(losses) = wait {
                 value["survives"] =

@@ -2,7 +2,7 @@
 
 use clap::Args;
 use serde_json::Value;
-use sustain_node::internal::exit;
+use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
 use sustain_node::upkeep::{self, RebaseCall};
 use sustain_proto::ServiceName;
@@ -46,7 +46,7 @@ pub(crate) fn run(args: RebaseArgs, selection: &Selection, output: &Output) -> R
             bar.finish();
             to_value(&report?)?
         }
-        Target::Daemon(client) => client.post("/v1/rebase", &call)?,
+        Target::Daemon(client) => client.post(routes::REBASE.untyped(), &call)?,
     };
     output.result(&value, |value| describe(value, dry_run))?;
     Ok(exit::SUCCESS)

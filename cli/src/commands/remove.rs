@@ -5,7 +5,7 @@ use std::io::{BufRead, IsTerminal};
 use clap::Args;
 use serde_json::Value;
 use sustain_node::admin::RemoveCall;
-use sustain_node::internal::exit;
+use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
 
 use crate::exit_codes::EXIT_CODES;
@@ -37,7 +37,7 @@ pub(crate) struct RemoveArgs {
 pub(crate) fn run(args: RemoveArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let client = selection.client()?;
     let call = |dry_run| RemoveCall { node: args.node.clone(), force: args.force, dry_run };
-    let found: Value = client.post("/v1/remove", &call(true))?;
+    let found = client.post(routes::REMOVE.untyped(), &call(true))?;
     let shown = |value: &Value| {
         let of = |key: &str| value[key].as_str().unwrap_or("?").to_owned();
         format!("{} ({} at {})", of("name"), of("id").get(..12).unwrap_or("?"), of("address"))
@@ -47,8 +47,8 @@ pub(crate) fn run(args: RemoveArgs, selection: &Selection, output: &Output) -> R
     }
     // Remove by ID: the name may refer to another node by now.
     let id = found["id"].as_str().unwrap_or_default().to_owned();
-    let removed: Value =
-        client.post("/v1/remove", &RemoveCall { node: id, force: args.force, dry_run: false })?;
+    let removed =
+        client.post(routes::REMOVE.untyped(), &RemoveCall { node: id, force: args.force, dry_run: false })?;
     output.result(&removed, |removed| format!("removed {}", shown(removed)))?;
     Ok(exit::SUCCESS)
 }

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use sustain_node::admin::{NodeHealth, NodeStatus, ResolveCall, Resolved};
-use sustain_node::internal::exit;
+use sustain_node::admin::{ResolveCall, Resolved};
+use sustain_node::internal::{NodeReport, ServiceReport, exit, routes};
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 
@@ -44,10 +44,9 @@ pub(crate) struct ResolveArgs {
 
 pub(crate) fn run(args: ResolveArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let client = selection.client()?;
-    let resolved: Resolved =
-        client.post("/v1/resolve", &ResolveCall::new(args.service, args.keep, args.force))?;
+    let resolved = client.post(routes::RESOLVE, &ResolveCall::new(args.service, args.keep, args.force))?;
     let started = Instant::now();
-    while !is_in_effect(&super::status::parse(&client.get("/v1/status")?)?, &resolved) {
+    while !is_in_effect(&client.status()?, &resolved) {
         if started.elapsed() >= args.timeout {
             let message =
                 format!("the branch is chosen, but {} is not running from it yet", resolved.service);
@@ -60,13 +59,10 @@ pub(crate) fn run(args: ResolveArgs, selection: &Selection, output: &Output) -> 
 }
 
 /// Whether this node reports no conflict, and the restored VM has taken a snapshot.
-fn is_in_effect((status, health): &(NodeStatus, NodeHealth), resolved: &Resolved) -> bool {
-    status.services.iter().zip(&health.services).any(|(status, health)| {
-        let has_saved = |seq: u64| status.term >= Some(resolved.term) && status.running_seq > Some(seq);
-        status.service == resolved.service
-            && health.conflicts.is_empty()
-            && resolved.restored_seq.is_none_or(has_saved)
-    })
+fn is_in_effect(node: &NodeReport, resolved: &Resolved) -> bool {
+    let Some(ServiceReport { status, health, .. }) = node.service(&resolved.service) else { return false };
+    let has_saved = |seq: u64| status.term >= Some(resolved.term) && status.running_seq > Some(seq);
+    health.conflicts.is_empty() && resolved.restored_seq.is_none_or(has_saved)
 }
 
 fn describe(resolved: &Resolved) -> String {

@@ -1,7 +1,7 @@
 //! `snapctl upgrade`: moves a store or a cluster to the newest formats.
 
 use clap::Args;
-use sustain_node::internal::exit;
+use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
 use sustain_node::upgrade::{self, ServiceUpgrade, UpgradeCall, UpgradeOutput};
 
@@ -43,7 +43,7 @@ pub(crate) fn run(args: UpgradeArgs, selection: &Selection, output: &Output) -> 
             bar.finish();
             report
         }
-        Target::Daemon(client) => client.post("/v1/upgrade", request),
+        Target::Daemon(client) => client.post(routes::UPGRADE, request),
     };
     let mut report: UpgradeOutput = call(&UpgradeCall::new(true))?;
     if !args.dry_run {

@@ -2,7 +2,7 @@
 
 use clap::Args;
 use serde_json::Value;
-use sustain_node::internal::exit;
+use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
 use sustain_node::verify::{self, VerifyCall};
 use sustain_proto::human::counted;
@@ -82,7 +82,7 @@ pub(crate) fn run(args: VerifyArgs, selection: &Selection, output: &Output) -> R
             bar.finish();
             to_value(&report?)?
         }
-        Target::Daemon(client) => client.post("/v1/verify", &call)?,
+        Target::Daemon(client) => client.post(routes::VERIFY.untyped(), &call)?,
     };
     output.result(&value, describe)?;
     let good = value["bad"].as_array().is_none_or(Vec::is_empty);

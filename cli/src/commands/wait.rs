@@ -4,7 +4,6 @@ use std::time::{Duration, Instant};
 
 use serde::Deserialize;
 use sustain_gossip::SnapshotLevel;
-use sustain_node::admin::NodeStatus;
 use sustain_node::internal::exit;
 use sustain_node::limits::FILES_TOLERANCE;
 use sustain_node::operations::Failure;
@@ -58,7 +57,7 @@ impl Pushed {
 
 /// Fails if the cluster has too few nodes to survive the requested losses.
 pub(super) fn check_possible(client: &Client, Losses(wanted): Losses) -> Result<(), Failure> {
-    let status: NodeStatus = client.get("/v1/status")?;
+    let status = client.status()?;
     let others = status.peers.len();
     if others > wanted as usize {
         return Ok(());
@@ -84,7 +83,7 @@ pub(super) fn wait_until_durable(
     let started = Instant::now();
     let mut reported = None;
     loop {
-        let status: NodeStatus = client.get("/v1/status")?;
+        let status = client.status()?;
         let survives = pushed.survives(&status.keeping.unwrap_or_default().snapshots);
         match survives {
             Some(losses) if losses >= wanted => return Ok(losses),

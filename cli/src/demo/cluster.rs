@@ -7,11 +7,12 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
-use sustain_node::admin::NodeStatus;
+use sustain_node::admin::EventsQuery;
 use sustain_node::clock::wall_ms;
 use sustain_node::config::{Config, DurabilityMode, ServiceConfig, add_service_in_mode};
 use sustain_node::events::NodeEvent;
-use sustain_node::internal::exit;
+use sustain_node::internal::routes::{self, StatusQuery};
+use sustain_node::internal::{NodeReport, exit};
 use sustain_node::operations::Failure;
 use sustain_node::{ClusterPlan, PlannedNode};
 use sustain_proto::NodeId;
@@ -180,15 +181,15 @@ impl DemoCluster {
     }
 
     /// A node's status.
-    pub(crate) async fn status(&self, node: usize) -> Result<NodeStatus, Failure> {
-        self.nodes[node].client.get_async("/v1/status").await
+    pub(crate) async fn status(&self, node: usize) -> Result<NodeReport, Failure> {
+        self.nodes[node].client.get_async(routes::STATUS.query(&StatusQuery::default())).await
     }
 
     /// Returns a node's events since the previous call.
     pub(crate) async fn drain_events(&mut self, node: usize) -> Result<Vec<NodeEvent>, Failure> {
         let node = &mut self.nodes[node];
-        let path = format!("/v1/events?after={}", node.seen);
-        let events: Vec<NodeEvent> = node.client.get_async(&path).await?;
+        let query = EventsQuery { after: node.seen, wait_ms: 0 };
+        let events = node.client.get_async(routes::EVENTS.query(&query)).await?;
         node.seen = events.last().map_or(node.seen, |event| event.number);
         Ok(events)
     }

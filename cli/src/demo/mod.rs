@@ -111,7 +111,7 @@ async fn run_scenario(
     wait_until(cluster, &mut timeline, SNAPSHOT_TIMEOUT, "further responses", has_counted).await?;
 
     let mut connection = open_connection(settings, cluster, &mut timeline, [primary, entry]).await?;
-    let vm_pid = cluster.status(primary).await?.services.first().and_then(|service| service.vm_pid);
+    let vm_pid = cluster.status(primary).await?.services.first().and_then(|service| service.status.vm_pid);
     // Set before the kill: the first failed request may come immediately, and may be the only one.
     workload.expect_outage();
     let killed = cluster.kill(primary, vm_pid).await?;
@@ -156,7 +156,7 @@ async fn open_connection(
     [primary, entry]: [usize; 2],
 ) -> Result<Option<Connection>, Failure> {
     let status = cluster.status(primary).await?;
-    let problem = status.services.first().and_then(|service| service.problem.as_ref());
+    let problem = status.services.first().and_then(|service| service.status.problem.as_ref());
     if !settings.source.is_vm() || problem.is_some_and(|problem| problem.what.contains("no gateway")) {
         timeline.note("no-gateway", "the service has no gateway, so its connections end with the primary")?;
         return Ok(None);
@@ -259,7 +259,7 @@ async fn rejoin(cluster: &mut DemoCluster, timeline: &mut Timeline, node: usize)
     let own = cluster.nodes[node].id;
     loop {
         if let Ok(status) = cluster.status(node).await {
-            let service = status.services.first();
+            let service = status.services.first().map(|service| &service.status);
             let follows = service.and_then(|service| service.server).is_some_and(|primary| primary != own);
             if follows && service.is_some_and(|service| service.role == Role::Candidate) {
                 let name = &cluster.nodes[node].name;

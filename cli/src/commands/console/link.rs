@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use sustain_node::admin::access::{
     ACCESS_PART_BYTES, AccessCall, AccessReply, AccessRequest, ConsolePart, Data,
 };
-use sustain_node::internal::exit;
+use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 use sustain_proto::human::escaped;
@@ -42,7 +42,7 @@ impl Link {
     }
 
     fn ask(&self, request: AccessRequest) -> Result<AccessReply, Failure> {
-        self.client.post("/v1/access", &AccessCall::new(self.service.clone(), request))
+        self.client.post(routes::ACCESS, &AccessCall::new(self.service.clone(), request))
     }
 
     pub(super) fn console(&self) -> u64 {

@@ -13,7 +13,7 @@ use serde::Serialize;
 use sustain_node::admin::access::{
     ExportCall, ExportDecoder, ExportEvent, ExportSink, Exported, export_from_store,
 };
-use sustain_node::internal::exit;
+use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
 use sustain_proto::{RegionName, ServiceName, SnapshotId};
 use sustain_store::Progress;
@@ -263,7 +263,7 @@ impl Receiver<'_> {
             Target::Store(store) => export_from_store(store, call, sink)?,
             Target::Daemon(client) => {
                 let mut decoder = ExportDecoder::default();
-                client.post_streamed("/v1/export", call, |part| decoder.push(part, sink))?;
+                client.post_streamed(routes::EXPORT, call, |part| decoder.push(part, sink))?;
             }
         }
         let exported = self.exported.filter(|it| self.is_done && it.data_bytes == self.received_bytes);

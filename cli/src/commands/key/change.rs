@@ -8,7 +8,7 @@ use serde_json::json;
 use sustain_node::admin::ServiceCall;
 use sustain_node::config::{Config, give_secret, load_secrets, replace_secrets, save, save_secrets};
 use sustain_node::definitions::{KeyChange, MemberState};
-use sustain_node::internal::exit;
+use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 use sustain_store::{ChangeKeyError, Secret, Secrets, error_chain};
@@ -71,7 +71,7 @@ fn distribute(service: &ServiceName, config: &Config, output: &Output) -> Result
         .with_hint("omit --distribute, and copy the file to the nodes that may run the service"));
     }
     let call = ServiceCall { service: service.clone() };
-    let change: KeyChange = Client::new(config.admin_socket.clone()).post("/v1/keys/change", &call)?;
+    let change: KeyChange = Client::new(config.admin_socket.clone()).post(routes::CHANGE_KEY, &call)?;
     output.result(&change, describe_change)?;
     Ok(exit::SUCCESS)
 }

@@ -6,8 +6,8 @@ use clap::Args;
 use serde_json::json;
 use sustain_node::admin::ServiceCall;
 use sustain_node::config::{Config, load_secrets, replace_secrets};
-use sustain_node::definitions::{KeysForgotten, StoredDefinitions};
-use sustain_node::internal::exit;
+use sustain_node::definitions::StoredDefinitions;
+use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
 use sustain_proto::{KeyId, ServiceName};
 use sustain_store::{Secret, Secrets, ServiceKeys};
@@ -54,7 +54,7 @@ pub(super) fn run(args: ForgetArgs, selection: &Selection, output: &Output) -> R
             .with_hint("omit the service name to use the cluster's secret file")
     })?;
     let mut secrets = load_secrets(&path).map_err(|error| secret_failure(&error))?;
-    let all: Vec<ServiceKeys> = selection.client()?.get("/v1/keys")?;
+    let all = selection.client()?.get(routes::KEYS)?;
     let used: BTreeSet<KeyId> = used(&all);
     let is_used = |secret: &Secret| match service {
         Some(_) => used.contains(&secret.id()),
@@ -100,8 +100,7 @@ pub(super) fn run(args: ForgetArgs, selection: &Selection, output: &Output) -> R
 }
 
 fn in_cluster(service: &ServiceName, selection: &Selection, output: &Output) -> Result<u8, Failure> {
-    let done: KeysForgotten =
-        selection.client()?.post("/v1/keys/forget", &ServiceCall { service: service.clone() })?;
+    let done = selection.client()?.post(routes::FORGET_KEYS, &ServiceCall { service: service.clone() })?;
     output.result(&done, |done| {
         let removed: Vec<String> = done.forgotten.iter().map(KeyId::to_string).collect();
         match (removed.is_empty(), done.still_needed) {

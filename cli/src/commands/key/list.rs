@@ -1,7 +1,7 @@
 //! `snapctl key list`: lists keys and their use.
 
 use clap::Args;
-use sustain_node::internal::exit;
+use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 use sustain_store::{KeyInfo, ServiceKeys};
@@ -28,7 +28,7 @@ pub(crate) struct ListArgs {
 pub(super) fn run(args: ListArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let mut all: Vec<ServiceKeys> = match selection.target(false)? {
         Target::Store(store) => store.all_keys(),
-        Target::Daemon(client) => client.get("/v1/keys")?,
+        Target::Daemon(client) => client.get(routes::KEYS)?,
     };
     if let Some(service) = &args.service {
         all.retain(|keys| keys.service == *service);

@@ -6,7 +6,7 @@ use clap::Args;
 use jiff::{Timestamp, Zoned};
 use serde::Serialize;
 use sustain_node::admin::lifecycle::{ChooseCall, Chosen, Outcome, RollbackCall};
-use sustain_node::internal::exit;
+use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 
@@ -67,8 +67,8 @@ pub(crate) fn run(args: RollbackArgs, selection: &Selection, output: &Output) ->
             .with_hint("give a time such as '10m ago', 14:30, '2027-03-01 14:30' or 2027-03-01T13:30:00Z")
     })?;
     let client = selection.client()?;
-    let chosen: Chosen =
-        client.post("/v1/rollback/choose", &ChooseCall::new(service.clone(), to.to_owned(), time_ms))?;
+    let chosen =
+        client.post(routes::CHOOSE_ROLLBACK, &ChooseCall::new(service.clone(), to.to_owned(), time_ms))?;
     let snapshot = describe(&chosen, &now);
     let mut call = RollbackCall::new(service.clone(), chosen.position);
     (call.force, call.cold_boot) = (force, cold_boot);
@@ -80,7 +80,7 @@ pub(crate) fn run(args: RollbackArgs, selection: &Selection, output: &Output) ->
     }
     confirm
         .ask(&format!("{service} returns to {snapshot}, and no longer has anything written since"), output)?;
-    let outcome: Outcome = client.post("/v1/rollback", &call)?;
+    let outcome = client.post(routes::ROLLBACK, &call)?;
     let state = match (outcome.running, outcome.cold_boot) {
         (false, _) => "\nit was stopped then, and is stopped now",
         (true, true) => "\nits memory could not be restored, so it has booted from its disk",

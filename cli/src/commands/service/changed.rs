@@ -2,9 +2,9 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use sustain_node::admin::NodeStatus;
 use sustain_node::admin::services::{Changed, Editable};
 use sustain_node::definitions::MemberState;
+use sustain_node::internal::{NodeReport, routes};
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 
@@ -16,11 +16,11 @@ const SSH_PORT: u16 = 22;
 
 /// The definition of a created service that this node may change.
 pub(super) fn editable(client: &Client, name: &ServiceName) -> Result<Editable, Failure> {
-    client.get_slowly(&format!("/v1/services/definition?service={name}"))
+    Ok(client.try_get(routes::DEFINITION.of(name), None)?)
 }
 
 /// Describes how clients reach the service through this node.
-pub(super) fn describe_ports(changed: &Changed, node: &NodeStatus) -> String {
+pub(super) fn describe_ports(changed: &Changed, node: &NodeReport) -> String {
     let Some(settings) = &changed.settings else { return String::new() };
     let name = &changed.service;
     if settings.forwards.is_empty() && settings.udp_forwards().is_empty() {

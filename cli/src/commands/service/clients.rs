@@ -6,6 +6,7 @@ use std::ops::RangeInclusive;
 use clap::Args;
 use serde::Serialize;
 use sustain_node::config::{ClientAddresses, Config, ServiceOptions, ServiceSettings};
+use sustain_node::internal::routes;
 use sustain_node::operations::Failure;
 
 use super::durability::ask_members;
@@ -76,5 +77,5 @@ pub(super) fn check_for_file(config: &Config, service: &ServiceSettings) -> Resu
         return Ok(());
     }
     let feature = "real client addresses, UDP forwards, the PROXY protocol and connection limits";
-    ask_members(config, &format!("/v1/services/check-clients?service={}", service.name), feature)
+    ask_members(config, routes::CHECK_CLIENTS.of(&service.name), feature)
 }

@@ -9,10 +9,10 @@ use clap::Args;
 use serde::Serialize;
 use sustain_node::Standby;
 use sustain_node::admin::services::{Changed, CreateCall, CreateProgress};
-use sustain_node::admin::{MoveCall, Moving, NodeStatus};
+use sustain_node::admin::{MoveCall, Moving};
 use sustain_node::config::{Bytes, DurabilityMode, ServiceSpec};
-use sustain_node::internal::exit;
 use sustain_node::internal::into_spec;
+use sustain_node::internal::{NodeReport, exit, routes};
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 use sustain_proto::human::escaped;
@@ -27,7 +27,6 @@ use super::durability::{default_for, promise, small_cluster_warning};
 use super::explain::{marked, merge_problem, peers_needed};
 use super::options::SpecArgs;
 use crate::client::Client;
-use crate::commands::status;
 use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;
 use crate::progress::Bar;
@@ -141,26 +140,25 @@ impl CreateArgs {
 pub(super) fn run(args: CreateArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let client = selection.client()?;
     let (mut spec, sources) = args.prepare()?;
-    let (node, health) = status::parse(&client.get("/v1/status")?)?;
+    let node = client.status()?;
     let elsewhere = args.definition.first_server().filter(|name| *name != node.name);
-    if let Some(name) = elsewhere.filter(|name| !node.peers.iter().any(|it| it.name == *name && it.reachable))
-    {
+    if let Some(name) = elsewhere.filter(|name| !node.reachable_peers().any(|it| it.name == *name)) {
         return Err(Failure::new(exit::USAGE, format!("--first-server: {name} is not a reachable node"))
             .with_hint("`snapctl status` lists the nodes"));
     }
     let (durability, durability_reason) = match args.definition.durability {
         Some(mode) => (mode, "as requested".to_owned()),
-        None => default_for(&spec, &node, &health),
+        None => default_for(&spec, &node),
     };
     spec.options.durability = durability.key();
     spec.service.interval = args.definition.interval_for(durability);
-    client.post::<()>("/v1/services/check", &spec)?;
+    client.post(routes::CHECK_SERVICE, &spec)?;
     if let Some(warning) = small_cluster_warning(node.peers.len() + 1).filter(|_| spec.settings().is_sync()) {
         output.message(&format!("warning: {warning}"));
     }
     let steps = Steps { bar: Bar::new("importing", output.is_json()), output };
     let changed =
-        steps.upload(&client, &CreateCall::new(spec, !args.no_wait), sources, health.store_format.is_some());
+        steps.upload(&client, &CreateCall::new(spec, !args.no_wait), sources, node.store_format.is_some());
     steps.bar.finish();
     let mut created = Created {
         changed: changed?,
@@ -179,12 +177,11 @@ pub(super) fn run(args: CreateArgs, selection: &Selection, output: &Output) -> R
 }
 
 fn move_to(client: &Client, service: &ServiceName, to: &str) -> Result<Moving, Failure> {
-    let moving: Moving =
-        client.post("/v1/move", &MoveCall { service: service.clone(), to: to.to_owned() })?;
+    let moving = client.post(routes::MOVE, &MoveCall { service: service.clone(), to: to.to_owned() })?;
     let began = Instant::now();
     while began.elapsed() < MOVE_TIMEOUT {
-        let node: NodeStatus = client.get("/v1/status")?;
-        if node.services.iter().any(|it| it.service == *service && it.server == Some(moving.id)) {
+        let node = client.status()?;
+        if node.service(service).is_some_and(|it| it.status.server == Some(moving.id)) {
             return Ok(moving);
         }
         std::thread::sleep(POLL_INTERVAL);
@@ -215,8 +212,8 @@ impl Steps<'_> {
         sends_holes: bool,
     ) -> Result<Changed, Failure> {
         let (upload, parts) = Upload::start(call, sources, sends_holes)?;
-        let (watch, mut last) =
-            (format!("/v1/services/create?service={}", call.spec.service.name), String::new());
+        let watch = routes::CREATE_PROGRESS.of(&call.spec.service.name);
+        let mut last = String::new();
         let on_progress = |progress: Option<CreateProgress>| {
             if self.bar.cancelled() {
                 return Err(Failure::new(
@@ -236,7 +233,7 @@ impl Steps<'_> {
             }
             Ok(())
         };
-        let changed = client.upload("/v1/services/create", parts, &watch, on_progress);
+        let changed = client.upload(routes::CREATE_SERVICE, parts, watch, on_progress);
         changed.map_err(|failure| upload.take_error().unwrap_or(failure))
     }
 
@@ -251,30 +248,28 @@ impl Steps<'_> {
         let needed = created.changed.settings.as_ref().map_or(1, peers_needed) as usize;
         let mut told = began;
         loop {
-            let (node, health) = status::parse(&client.get("/v1/status")?)?;
-            let service = node.services.iter().find(|service| service.service == name);
-            created.durable_survives = service.and_then(|service| service.durable_survives);
-            let reachable = node.peers.iter().filter(|peer| peer.reachable).count();
-            let own = health.services.iter().filter(|health| health.service == name);
-            let site = own.clone().find_map(|health| health.site.as_ref());
+            let node = client.status()?;
+            let service = node.service(&name);
+            created.durable_survives = service.and_then(|service| service.status.durable_survives);
+            let reachable = node.reachable_peers().count();
+            let site = service.and_then(|service| service.health.site.as_ref());
             // A service that has just started may not know yet which nodes are reachable.
             let is_cut_off = site.is_some_and(|site| {
-                site.is_cut_off && !node.peers.iter().any(|peer| peer.reachable && peer.domain != site.domain)
+                site.is_cut_off && !node.reachable_peers().any(|peer| peer.domain != site.domain)
             });
             if created.durable_survives.is_some() || reachable < needed || is_cut_off {
                 let site = site.filter(|site| is_cut_off || site.is_only_site);
                 created.changed.warnings.extend(site.map(ToString::to_string));
-                let is_reachable =
-                    |standby: &&Standby| node.peers.iter().any(|it| it.id == standby.id && it.reachable);
-                let unready =
-                    own.flat_map(|health| &health.standbys).filter(is_reachable).filter_map(|standby| {
-                        Some(format!("{} cannot take over: {}", standby.node, standby.obstacle.as_ref()?))
-                    });
+                let is_reachable = |standby: &&Standby| node.reachable_peers().any(|it| it.id == standby.id);
+                let standbys = service.iter().flat_map(|service| &service.health.standbys);
+                let unready = standbys.filter(is_reachable).filter_map(|standby| {
+                    Some(format!("{} cannot take over: {}", standby.node, standby.obstacle.as_ref()?))
+                });
                 created.changed.warnings.extend(unready);
                 return Ok(());
             }
             if self.bar.cancelled() || began.elapsed() >= timeout {
-                let problem = service.and_then(|service| service.problem.as_ref());
+                let problem = service.and_then(|service| service.status.problem.as_ref());
                 let why = problem.map(|problem| format!(": {}", problem.what)).unwrap_or_default();
                 return Err(Failure::new(
                     exit::PARTIAL,
@@ -285,7 +280,7 @@ impl Steps<'_> {
             self.announce(&mut last, "copying the first snapshot to the other nodes");
             if told.elapsed() >= TRANSFER_INTERVAL {
                 told = Instant::now();
-                let transfers = health.transfers.iter().filter(|transfer| transfer.service == name);
+                let transfers = node.transfers.iter().filter(|transfer| transfer.service == name);
                 transfers.for_each(|transfer| self.announce(&mut String::new(), &transfer.to_string()));
             }
             std::thread::sleep(POLL_INTERVAL);
@@ -293,9 +288,9 @@ impl Steps<'_> {
     }
 }
 
-fn describe(created: &Created, node: &NodeStatus) -> String {
+fn describe(created: &Created, node: &NodeReport) -> String {
     let Created { changed, primary, durable_survives, durability, durability_reason } = created;
-    let (name, reachable) = (&changed.service, node.peers.iter().filter(|peer| peer.reachable).count());
+    let (name, reachable) = (&changed.service, node.reachable_peers().count());
     let needed = changed.settings.as_ref().map_or(1, peers_needed) as usize;
     let protection = match durable_survives {
         // The log's voters, and not the copies of a snapshot, determine what a synchronous service survives.

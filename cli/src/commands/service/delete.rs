@@ -1,9 +1,9 @@
 //! `snapctl service delete` and `undelete`.
 
 use clap::Args;
-use sustain_node::admin::services::{Changed, DeleteCall};
+use sustain_node::admin::services::DeleteCall;
 use sustain_node::definitions::{MemberState, State};
-use sustain_node::internal::exit;
+use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 
@@ -54,12 +54,14 @@ pub(super) fn delete(args: DeleteArgs, selection: &Selection, output: &Output) -
     let (client, name) = (selection.client()?, &args.name);
     let definition = editable(&client, name)?.definition;
     let (route, consequence) = match definition.state {
-        _ if args.purge => {
-            ("purge", format!("{name} and all of its snapshots will be destroyed on every node, for good"))
-        }
-        State::Active => {
-            ("delete", format!("{name} will stop on every node, and be purged after seven days"))
-        }
+        _ if args.purge => (
+            routes::PURGE_SERVICE,
+            format!("{name} and all of its snapshots will be destroyed on every node, for good"),
+        ),
+        State::Active => (
+            routes::DELETE_SERVICE,
+            format!("{name} will stop on every node, and be purged after seven days"),
+        ),
         _ => {
             return Err(Failure::new(exit::NOT_FOUND, format!("{name} is already deleted"))
                 .with_hint(format!("`snapctl service delete {name} --purge` frees its space now")));
@@ -67,7 +69,7 @@ pub(super) fn delete(args: DeleteArgs, selection: &Selection, output: &Output) -
     };
     args.confirm.ask(&consequence, output)?;
     let call = DeleteCall::new(definition.target(), args.force);
-    let changed: Changed = client.post(&format!("/v1/services/{route}"), &call)?;
+    let changed = client.post(route, &call)?;
     output.result(&changed, |changed| {
         let done = match changed.definition.as_ref().map(|definition| definition.state) {
             Some(State::Deleted { purge_ms }) => format!(
@@ -93,8 +95,7 @@ pub(super) fn undelete(args: UndeleteArgs, selection: &Selection, output: &Outpu
         return Err(Failure::new(exit::USAGE, format!("{name} is not deleted"))
             .with_hint(format!("`snapctl service start {name}` starts a service that is stopped")));
     }
-    let changed: Changed =
-        client.post("/v1/services/undelete", &DeleteCall::new(definition.target(), args.force))?;
+    let changed = client.post(routes::UNDELETE_SERVICE, &DeleteCall::new(definition.target(), args.force))?;
     output.result(&changed, |changed| {
         let (members, warnings) = (describe_members(changed), marked("warning", &changed.warnings));
         format!("undeleted {name}; it resumes from its last saved state\n{members}{warnings}")

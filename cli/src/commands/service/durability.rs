@@ -2,14 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use sustain_node::admin::{NodeHealth, NodeStatus};
 use sustain_node::config::{Config, DurabilityMode, ServiceSettings, ServiceSpec};
-use sustain_node::internal::exit;
+use sustain_node::internal::routes::{self, Get};
+use sustain_node::internal::{NodeReport, exit};
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 
-use crate::client::{Client, unknown_route};
-use crate::commands::status;
+use crate::client::{CallError, Client};
 use crate::output::Output;
 
 /// The smallest cluster in which a synchronous service outlives a node.
@@ -22,20 +21,16 @@ const SWITCH_QUIET: Duration = Duration::from_secs(2);
 const SWITCH_POLL: Duration = Duration::from_millis(200);
 
 /// The mode of a new service for which none was given, and the reason.
-pub(super) fn default_for(
-    spec: &ServiceSpec,
-    node: &NodeStatus,
-    health: &NodeHealth,
-) -> (DurabilityMode, String) {
+pub(super) fn default_for(spec: &ServiceSpec, node: &NodeReport) -> (DurabilityMode, String) {
     let members = node.peers.len() + 1;
     // Only members with wire version 5 can be in a cluster with store format 2.
-    let unknown = node.peers.iter().find(|peer| !peer.reachable && health.store_format < Some(2));
+    let unknown = node.peers.iter().find(|peer| !peer.view.reachable && node.store_format < Some(2));
     let why = if let Some(why) = spec.settings().sync_obstacle() {
         why.to_owned()
     } else if members < MEMBERS_MIN {
         format!("sync needs {MEMBERS_MIN} nodes to survive the loss of one, and the cluster has {members}")
     } else if let Some(peer) = unknown {
-        format!("{} is unreachable, and may run a version without synchronous mode", peer.name)
+        format!("{} is unreachable, and may run a version without synchronous mode", peer.view.name)
     } else {
         return (DurabilityMode::Sync, format!("the default for a VM on {MEMBERS_MIN} or more nodes"));
     };
@@ -70,8 +65,8 @@ pub(super) fn await_logged_writes(
     let began = Instant::now();
     let mut is_announced = false;
     loop {
-        let (_, health) = status::parse(&client.get("/v1/status")?)?;
-        let service = health.services.iter().find(|service| service.service == *name);
+        let node = client.status()?;
+        let service = node.service(name).map(|service| &service.health);
         if service.is_none_or(|service| service.durability != DurabilityMode::Sync && !service.leaving_sync) {
             return Ok(());
         }
@@ -100,19 +95,19 @@ pub(super) fn check_for_file(config: &Config, service: &ServiceSettings) -> Resu
             format!("the durability of {} cannot be sync: {why}", service.name),
         ));
     }
-    ask_members(config, &format!("/v1/services/check-sync?service={}", service.name), "synchronous mode")
+    ask_members(config, routes::CHECK_SYNC.of(&service.name), "synchronous mode")
 }
 
 /// Asks the node at `route` whether all members have a feature. Only a running node knows their versions.
-pub(super) fn ask_members(config: &Config, route: &str, feature: &str) -> Result<(), Failure> {
+pub(super) fn ask_members(config: &Config, route: Get<(), ()>, feature: &str) -> Result<(), Failure> {
     let client = Client::new(config.admin_socket.clone());
-    match client.get_slowly(route) {
-        Err(failure) if failure == unknown_route() => {
+    match client.try_get(route, None) {
+        Err(CallError::UnknownRoute) => {
             Err(Failure::new(exit::USAGE, format!("{} runs a version without {feature}", config.name))
                 .with_hint("upgrade and restart all nodes first"))
         }
         Err(_) if !client.is_listening() => Ok(()),
-        outcome => outcome,
+        outcome => Ok(outcome?),
     }
 }
 
@@ -137,8 +132,8 @@ mod tests {
             "cluster": "home", "name": "a", "id": id, "address": "192.0.2.1:7411", "version": "0", "pid": 1,
             "peers": peers.iter().map(peer).collect::<Vec<_>>(), "services": [], "store_format": store_format,
         });
-        let (node, health) = crate::commands::status::parse(&node).unwrap();
-        default_for(&ServiceSpec::new(toml::from_str(&service).unwrap()), &node, &health)
+        let node = serde_json::from_value(node).unwrap();
+        default_for(&ServiceSpec::new(toml::from_str(&service).unwrap()), &node)
     }
 
     #[test]

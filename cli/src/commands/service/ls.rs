@@ -5,18 +5,17 @@ use std::num::NonZeroU16;
 use clap::Args;
 use serde::Serialize;
 use sustain_node::admin::services::ServiceView;
-use sustain_node::admin::{NodeHealth, NodeStatus};
 use sustain_node::config::{
     ClientAddresses, Config, DriverKind, DurabilityMode, ForwardConfig, ServiceConfig, ServiceSettings,
     ServiceType, UdpForward,
 };
 use sustain_node::definitions::{Conflict, State};
-use sustain_node::internal::exit;
+use sustain_node::internal::{NodeReport, exit, routes};
 use sustain_node::logic::Role;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 
-use crate::client::{Client, unknown_route};
+use crate::client::{CallError, Client, RESPONSE_TIMEOUT};
 use crate::commands::status;
 use crate::output::Output;
 use crate::target::Selection;
@@ -63,14 +62,10 @@ struct Row {
 }
 
 /// Returns the daemon's status, or `None` if it is not running. Fails if it runs but does not respond.
-pub(super) fn daemon_status(config: &Config) -> Result<Option<NodeStatus>, Failure> {
-    Ok(daemon_health(config)?.map(|(status, _)| status))
-}
-
-fn daemon_health(config: &Config) -> Result<Option<(NodeStatus, NodeHealth)>, Failure> {
+pub(super) fn daemon_status(config: &Config) -> Result<Option<NodeReport>, Failure> {
     let client = Client::new(config.admin_socket.clone());
-    match client.get("/v1/status") {
-        Ok(json) => status::parse(&json).map(Some),
+    match client.status() {
+        Ok(status) => Ok(Some(status)),
         Err(failure) if client.is_listening() => Err(failure),
         Err(_) => Ok(None),
     }
@@ -87,14 +82,14 @@ fn or_warn<T>(outcome: Result<Option<T>, Failure>, output: &Output) -> Option<T>
 /// Whether the node's daemon already runs with this service, and therefore holds its ports.
 pub(super) fn is_registered(config: &Config, service: &ServiceConfig, output: &Output) -> bool {
     let status = or_warn(daemon_status(config), output);
-    status.is_some_and(|status| status.services.iter().any(|known| known.service == service.name))
+    status.is_some_and(|status| status.service(&service.name).is_some())
 }
 
 /// The services that a daemon knows. Empty if it is too old to create services.
 pub(crate) fn views(client: &Client) -> Result<Vec<ServiceView>, Failure> {
-    match client.get("/v1/services") {
-        Err(failure) if failure == unknown_route() => Ok(Vec::new()),
-        outcome => outcome,
+    match client.try_get(routes::SERVICES, Some(RESPONSE_TIMEOUT)) {
+        Err(CallError::UnknownRoute) => Ok(Vec::new()),
+        outcome => Ok(outcome?),
     }
 }
 
@@ -125,20 +120,15 @@ pub(crate) fn definition_notes(view: &ServiceView) -> Vec<String> {
 }
 
 impl Row {
-    fn new(
-        service: &ServiceSettings,
-        view: Option<&ServiceView>,
-        node: Option<&(NodeStatus, NodeHealth)>,
-    ) -> Self {
-        let status = node.and_then(|(node, _)| node.services.iter().find(|it| it.service == service.name));
-        let health = node.and_then(|(_, node)| node.services.iter().find(|it| it.service == service.name));
+    fn new(service: &ServiceSettings, view: Option<&ServiceView>, node: Option<&NodeReport>) -> Self {
+        let report = node.and_then(|node| node.service(&service.name));
         let definition = view.and_then(|view| view.definition.clone());
         let state = match &definition {
             Some(definition) if definition.state != State::Active => Some("deleted"),
-            _ => status.map(|status| status::state(status, health)),
+            _ => report.map(status::state),
         };
         let mut notes = view.map(definition_notes).unwrap_or_default();
-        notes.extend(health.and_then(status::pending_restart));
+        notes.extend(report.and_then(status::pending_restart));
         Self {
             service: service.name.clone(),
             kind: service.kind,
@@ -155,7 +145,7 @@ impl Row {
             proxy_protocol: service.options.proxy_protocol.clone(),
             max_connections: service.max_connections(),
             first_server: service.first_server.clone(),
-            role: status.map(|status| status.role),
+            role: report.map(|report| report.status.role),
             state,
             created: service.is_created,
             version: definition.as_ref().map(|definition| definition.version),
@@ -168,7 +158,7 @@ impl Row {
 
 pub(super) fn run(_args: LsArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let (_, config) = selection.load_settings()?;
-    let node = or_warn(daemon_health(&config), output);
+    let node = or_warn(daemon_status(&config), output);
     let views = if node.is_some() { views(&Client::new(config.admin_socket.clone()))? } else { Vec::new() };
     let view_of =
         |name: &ServiceName| views.iter().find(|view| view.service == *name && view.definition.is_none());

@@ -6,14 +6,13 @@ use clap::{Args, Subcommand};
 use serde::Serialize;
 use sustain_node::admin::lifecycle::{Outcome, PowerAction, PowerCall, TakeOverCall};
 use sustain_node::config::DurabilityMode;
-use sustain_node::internal::exit;
+use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 use sustain_proto::wire::PowerState;
 
 use crate::client::Client;
 use crate::commands::rollback::exit_code;
-use crate::commands::status;
 use crate::confirm::Confirm;
 use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;
@@ -167,7 +166,7 @@ impl ShutdownCommand {
 
 /// The service's state. Fails unless the node may command it, so that nobody confirms in vain.
 fn power(client: &Client, service: &ServiceName) -> Result<Option<PowerState>, Failure> {
-    client.get(&format!("/v1/power?service={service}"))
+    client.get(routes::POWER_STATE.of(service))
 }
 
 fn change(
@@ -179,7 +178,7 @@ fn change(
     let mut call = PowerCall::new(service.clone(), action);
     call.force = shutdown.force;
     call.timeout_ms = shutdown.timeout.map(|timeout| u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX));
-    client.post("/v1/power", &call)
+    client.post(routes::POWER, &call)
 }
 
 /// Restarts a running service with the hardware in this node's settings. A stopped service is left unchanged.
@@ -195,8 +194,7 @@ pub(super) fn reboot(
 }
 
 fn is_sync(client: &Client, service: &ServiceName) -> Result<bool, Failure> {
-    let (_, health) = status::parse(&client.get("/v1/status")?)?;
-    Ok(status::durability(&health, service) == DurabilityMode::Sync)
+    Ok(client.status()?.service(service).is_some_and(|it| it.health.durability == DurabilityMode::Sync))
 }
 
 fn take_over(
@@ -229,7 +227,7 @@ fn take_over(
     }
     let mut call = TakeOverCall::new(service.clone(), cold_boot);
     call.accept_data_loss = accept_data_loss;
-    let outcome: Outcome = client.post("/v1/take-over", &call)?;
+    let outcome = client.post(routes::TAKE_OVER, &call)?;
     let what = match (outcome.changed, cold_boot, outcome.running) {
         (false, ..) => "already has a primary",
         (true, false, _) if has_primary => "continues with the remaining nodes",

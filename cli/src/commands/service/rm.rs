@@ -83,6 +83,5 @@ pub(super) fn run(args: RmArgs, selection: &Selection, output: &Output) -> Resul
 fn runs_here(config: &Config, name: &ServiceName) -> Result<bool, Failure> {
     let Some(status) = daemon_status(config)? else { return Ok(false) };
     let runs = |role: Role| !matches!(role, Role::Candidate | Role::Electing);
-    let mut services = status.services.iter().filter(|service| service.service == *name);
-    Ok(services.any(|service| runs(service.role) || service.vm_pid.is_some()))
+    Ok(status.service(name).is_some_and(|it| runs(it.status.role) || it.status.vm_pid.is_some()))
 }

@@ -6,12 +6,11 @@ use std::str::FromStr;
 
 use clap::Args;
 use serde::Serialize;
-use sustain_node::admin::NodeStatus;
-use sustain_node::admin::services::{Changed, Editable, SetCall};
+use sustain_node::admin::services::{Editable, SetCall};
 use sustain_node::config::{
     Bytes, DurabilityMode, Duration, ProbeConfig, ServiceConfig, ServiceSettings, ServiceSpec, ServiceType,
 };
-use sustain_node::internal::exit;
+use sustain_node::internal::{exit, routes};
 use sustain_node::internal::{into_spec, names_hardware};
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
@@ -26,7 +25,6 @@ use super::forward::{self, ForwardArg, GuestPort};
 use super::options::{SpecArgs, assign};
 use super::power::{self, ShutdownArgs};
 use crate::client::Client;
-use crate::commands::status;
 use crate::confirm::Confirm;
 use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;
@@ -253,8 +251,7 @@ fn describe_addresses(new: &ServiceSettings, old: &ServiceSettings) -> String {
 
 /// Whether the service runs with other hardware than its settings describe.
 fn is_pending(client: &Client, name: &ServiceName) -> Result<bool, Failure> {
-    let (_, health) = status::parse(&client.get("/v1/status")?)?;
-    Ok(health.services.iter().any(|health| health.service == *name && health.needs_restart()))
+    Ok(client.status()?.service(name).is_some_and(|service| service.health.needs_restart()))
 }
 
 pub(super) fn run(args: SetArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
@@ -273,10 +270,10 @@ pub(super) fn run(args: SetArgs, selection: &Selection, output: &Output) -> Resu
     let is_unchanged = call.spec == old && definition.conflicts.is_empty();
     let restarts = !hardware.is_empty() && !args.no_restart;
     (call.force, call.dry_run) = (args.force, true);
-    let mut changed: Changed = client.post("/v1/services/set", &call)?;
+    let mut changed = client.post(routes::SET_SERVICE, &call)?;
     let mode = Some(call.spec.settings().durability()).filter(|mode| *mode != old.settings().durability());
     if mode == Some(DurabilityMode::Sync) {
-        let members = client.get::<NodeStatus>("/v1/status")?.peers.len() + 1;
+        let members = client.status()?.peers.len() + 1;
         small_cluster_warning(members).inspect(|warning| output.message(&format!("warning: {warning}")));
     }
     if restarts {
@@ -285,7 +282,7 @@ pub(super) fn run(args: SetArgs, selection: &Selection, output: &Output) -> Resu
     }
     if !is_unchanged {
         call.dry_run = false;
-        changed = client.post("/v1/services/set", &call)?;
+        changed = client.post(routes::SET_SERVICE, &call)?;
     }
     let mut text = match &changed.definition {
         Some(definition) if !is_unchanged => {
@@ -319,7 +316,7 @@ pub(super) fn run(args: SetArgs, selection: &Selection, output: &Output) -> Resu
         || new.udp_forwards() != old.udp_forwards()
         || new.options.proxy_protocol != old.options.proxy_protocol
     {
-        text.push_str(&describe_ports(&changed, &client.get::<NodeStatus>("/v1/status")?));
+        text.push_str(&describe_ports(&changed, &client.status()?));
     }
     text.push_str(&describe_addresses(&new, &old));
     output.result(&changed, |changed| {

@@ -10,18 +10,14 @@ mod tests;
 use clap::Args;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use serde::Deserialize;
 use serde_json::Value;
 use sustain_node::admin::services::ServiceView;
-use sustain_node::admin::{NodeHealth, NodeStatus};
-use sustain_node::config::DurabilityMode;
-use sustain_node::internal::Overview;
-use sustain_node::internal::exit;
+use sustain_node::internal::routes::{self, StatusQuery};
+use sustain_node::internal::{NodeReport, ServiceReport, exit};
 use sustain_node::operations::Failure;
-use sustain_node::{ServiceHealth, ServiceStatus};
+use sustain_proto::NodeId;
 use sustain_proto::human::{counted, escaped};
 use sustain_proto::wire::PowerState;
-use sustain_proto::{NodeId, ServiceName};
 
 use super::service;
 use crate::output::Output;
@@ -46,7 +42,7 @@ pub(crate) struct StatusArgs {
 
 pub(crate) fn run(args: StatusArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let client = selection.client()?;
-    let json: Value = client.get("/v1/status?restore_points=true")?;
+    let json = client.get(routes::STATUS.query(&StatusQuery { restore_points: true }).untyped())?;
     let views = if output.is_json() { Vec::new() } else { service::views(&client)? };
     let detail = if args.verbose { Detail::Verbose } else { Detail::Brief };
     let report = Report::new(&json, views, detail)?;
@@ -58,15 +54,9 @@ pub(crate) fn run(args: StatusArgs, selection: &Selection, output: &Output) -> R
         Failure::new(exit::FAILURE, "the daemon is too old for --check")
             .with_hint("restart it with this version")
     };
-    let problems = report.health.problems.ok_or_else(outdated)?;
+    let problems = report.node.problems.ok_or_else(outdated)?;
     problems.iter().for_each(|problem| output.message(&format!("problem: {problem}")));
     Ok(if problems.is_empty() { exit::SUCCESS } else { exit::FAILURE })
-}
-
-/// Parses the response to `/v1/status`.
-pub(super) fn parse(json: &Value) -> Result<(NodeStatus, NodeHealth), Failure> {
-    let both = NodeStatus::deserialize(json).and_then(|status| Ok((status, NodeHealth::deserialize(json)?)));
-    both.map_err(unreadable)
 }
 
 fn unreadable(error: serde_json::Error) -> Failure {
@@ -82,10 +72,7 @@ enum Detail {
 
 /// Everything from which the text is made.
 struct Report {
-    status: NodeStatus,
-    health: NodeHealth,
-    /// The overviews are in the order of the services in `status` and `health`.
-    overviews: Vec<Overview>,
+    node: NodeReport,
     views: Vec<ServiceView>,
     detail: Detail,
     now_ms: u64,
@@ -94,17 +81,16 @@ struct Report {
 
 impl Report {
     fn new(json: &Value, views: Vec<ServiceView>, detail: Detail) -> Result<Self, Failure> {
-        let (status, health) = parse(json)?;
-        let overviews = Vec::deserialize(&json["services"]).map_err(unreadable)?;
+        let node = NodeReport::deserialize(json).map_err(unreadable)?;
         let now_ms = sustain_node::clock::wall_ms();
-        Ok(Self { status, health, overviews, views, detail, now_ms, zone: TimeZone::system() })
+        Ok(Self { node, views, detail, now_ms, zone: TimeZone::system() })
     }
 
     /// Joins all paragraphs. Each line is escaped, so that a line feed in a name or a message cannot forge a verdict.
     fn describe(&self) -> String {
         let mut paragraphs = services::paragraphs(self);
         paragraphs.push(nodes::lines(self));
-        paragraphs.push(storage::files_table(&self.status));
+        paragraphs.push(storage::files_table(&self.node));
         paragraphs.push(storage::lines(self));
         paragraphs.retain(|lines| !lines.is_empty());
         let lines = paragraphs.join(&String::new());
@@ -136,28 +122,26 @@ fn section(heading: String, lines: &[String]) -> Vec<String> {
 }
 
 /// The name of this node, a peer or a removed node, or else the short ID.
-fn name_of(status: &NodeStatus, id: NodeId) -> String {
-    let peers = status.peers.iter().map(|peer| (peer.id, Some(&peer.name)));
-    let removed = status.removed.iter().map(|removed| (removed.id, removed.name.as_ref()));
-    let mut all = std::iter::once((status.id, Some(&status.name))).chain(peers).chain(removed);
-    let name = all.find(|(known, _)| *known == id).and_then(|(_, name)| name.cloned());
-    name.unwrap_or_else(|| id.short())
-}
-
-/// A service's mode. A daemon that reports none has only asynchronous services.
-pub(super) fn durability(health: &NodeHealth, service: &ServiceName) -> DurabilityMode {
-    health.services.iter().find(|it| it.service == *service).map(|it| it.durability).unwrap_or_default()
+fn name_of(node: &NodeReport, id: NodeId) -> String {
+    if id == node.id {
+        return node.name.clone();
+    }
+    if let Some(peer) = node.peers.iter().find(|peer| peer.view.id == id) {
+        return peer.view.name.clone();
+    }
+    let removed = node.removed.iter().find(|removed| removed.id == id);
+    removed.and_then(|removed| removed.name.clone()).unwrap_or_else(|| id.short())
 }
 
 /// What a service is doing, in a word.
-pub(super) fn state(status: &ServiceStatus, health: Option<&ServiceHealth>) -> &'static str {
-    let power = health.and_then(|health| health.power).map(|power| power.as_str());
+pub(super) fn state(ServiceReport { status, health, .. }: &ServiceReport) -> &'static str {
+    let power = health.power.map(|power| power.as_str());
     // An older primary reports no power state.
     power.unwrap_or(if status.server.is_some() { "running" } else { "no primary" })
 }
 
 /// The hardware that takes effect at the next boot.
-pub(super) fn pending_restart(health: &ServiceHealth) -> Option<String> {
+pub(super) fn pending_restart(ServiceReport { health, .. }: &ServiceReport) -> Option<String> {
     if !health.needs_restart() {
         return None;
     }

@@ -1,7 +1,8 @@
 //! The cluster's nodes in `snapctl status`.
 
 use sustain_gossip::membership::Health;
-use sustain_node::admin::{PeerPath, PeerView, RemovedView, ShutOutView};
+use sustain_node::admin::{PeerView, RemovedView, ShutOutView};
+use sustain_node::internal::PeerReport;
 use sustain_proto::human::counted;
 
 use super::{Detail, Report, section, table_lines};
@@ -13,30 +14,27 @@ const COLUMNS: [&str; 10] =
 /// The number of leading columns that are shown without `--verbose`.
 const BRIEF_COLUMNS: usize = 4;
 
-pub(super) fn lines(Report { status, health, detail, .. }: &Report) -> Vec<String> {
-    let mut own = format!("{} at {}", status.name, status.address);
+pub(super) fn lines(Report { node, detail, .. }: &Report) -> Vec<String> {
+    let mut own = format!("{} at {}", node.name, node.address);
     if *detail == Detail::Verbose {
-        own += &format!(", id {}", status.id.short());
+        own += &format!(", id {}", node.id.short());
     }
-    let reachable = 1 + status.peers.iter().filter(|peer| peer.reachable).count();
-    let members = counted(1 + status.peers.len() as u64, "node", "nodes");
-    let mut lines = peer_table(&status.peers, &health.peers, *detail);
-    lines.extend(removed(&status.removed));
-    lines.extend(health.path_warnings.iter().map(|warning| format!("warning: {warning}")));
-    lines.extend(status.peers.iter().flat_map(problems));
-    lines.extend(health.transfers.iter().map(ToString::to_string));
-    section(
-        format!("cluster {}, seen from {own}: {reachable} of {members} reachable", status.cluster),
-        &lines,
-    )
+    let reachable = 1 + node.reachable_peers().count();
+    let members = counted(1 + node.peers.len() as u64, "node", "nodes");
+    let mut lines = peer_table(&node.peers, *detail);
+    lines.extend(removed(&node.removed));
+    lines.extend(node.path_warnings.iter().map(|warning| format!("warning: {warning}")));
+    lines.extend(node.peers.iter().flat_map(|peer| problems(&peer.view)));
+    lines.extend(node.transfers.iter().map(ToString::to_string));
+    section(format!("cluster {}, seen from {own}: {reachable} of {members} reachable", node.cluster), &lines)
 }
 
-fn peer_table(peers: &[PeerView], paths: &[PeerPath], detail: Detail) -> Vec<String> {
+fn peer_table(peers: &[PeerReport], detail: Detail) -> Vec<String> {
     if peers.is_empty() {
         return Vec::new();
     }
     let mut rows = vec![COLUMNS.map(str::to_owned).to_vec()];
-    rows.extend(peers.iter().enumerate().map(|(at, peer)| peer_row(peer, paths.get(at))));
+    rows.extend(peers.iter().map(peer_row));
     if detail == Detail::Brief {
         for row in &mut rows {
             row.truncate(BRIEF_COLUMNS);
@@ -45,11 +43,9 @@ fn peer_table(peers: &[PeerView], paths: &[PeerPath], detail: Detail) -> Vec<Str
     table_lines(&rows)
 }
 
-fn peer_row(peer: &PeerView, path: Option<&PeerPath>) -> Vec<String> {
-    let path = match path {
-        Some(path) if path.path_address.as_ref() == Some(&peer.address) => Some("direct".to_owned()),
-        path => path.and_then(PeerPath::describe),
-    };
+fn peer_row(PeerReport { view: peer, path }: &PeerReport) -> Vec<String> {
+    let is_at_listed_address = path.path_address.as_ref() == Some(&peer.address);
+    let path = if is_at_listed_address { Some("direct".to_owned()) } else { path.describe() };
     let state = if peer.reachable {
         "reachable".to_owned()
     } else {
@@ -112,6 +108,8 @@ fn problems(peer: &PeerView) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    use sustain_node::admin::PeerPath;
+
     use super::*;
 
     fn peer(name: &str, reachable: bool) -> PeerView {
@@ -138,7 +136,9 @@ mod tests {
     fn lost_nodes_are_listed_with_their_downtime() {
         let mut path = PeerPath::default();
         path.relay = Some("shed".to_owned());
-        let lines = peer_table(&[peer("attic", true), peer("cellar", false)], &[path], Detail::Brief);
+        let attic = PeerReport { view: peer("attic", true), path };
+        let cellar = PeerReport { view: peer("cellar", false), path: PeerPath::default() };
+        let lines = peer_table(&[attic, cellar], Detail::Brief);
         assert!(lines[1].ends_with("relayed by shed") && !lines[1].contains("lost"), "{lines:?}");
         assert!(lines[2].starts_with("cellar") && lines[2].contains("lost for 1 m 5 s"), "{lines:?}");
     }

@@ -2,16 +2,13 @@
 
 use std::cmp::Reverse;
 
-use sustain_node::admin::{NodeHealth, NodeStatus};
 use sustain_node::config::DurabilityMode;
-use sustain_node::internal::{Failover, Overview, Port, Protocol};
-use sustain_node::{ConflictKind, Finding, LogStatus, Problem, ServiceHealth, ServiceStatus, Unmerged};
+use sustain_node::internal::{Failover, NodeReport, Port, Protocol, ServiceReport};
+use sustain_node::{ConflictKind, Finding, LogStatus, Problem, Unmerged};
 use sustain_proto::SnapshotId;
 use sustain_proto::human::counted;
 
-use super::{
-    Detail, Report, durability, name_of, pending_restart, restore_points, section, state, table_lines,
-};
+use super::{Detail, Report, name_of, pending_restart, restore_points, section, state, table_lines};
 use crate::commands::{drill, service};
 use crate::text;
 
@@ -20,12 +17,11 @@ const THIS_COMMAND: &str = "snapctl status";
 
 pub(super) fn paragraphs(report: &Report) -> Vec<Vec<String>> {
     let mut paragraphs = vec![verdicts(report)];
-    let services = report.status.services.iter().zip(&report.health.services).zip(&report.overviews);
-    for ((status, health), overview) in services {
-        let heading = format!("{} ({}, {})", status.service, health.durability, state(status, Some(health)));
-        paragraphs.push(section(heading, &Service { report, status, health, overview }.lines()));
+    for service in &report.node.services {
+        let heading = format!("{} ({}, {})", service.name(), service.health.durability, state(service));
+        paragraphs.push(section(heading, &Section { report, service }.lines()));
     }
-    if report.detail == Detail::Verbose && !report.status.services.is_empty() {
+    if report.detail == Detail::Verbose && !report.node.services.is_empty() {
         paragraphs.push(service_table(report));
     }
     paragraphs
@@ -33,19 +29,19 @@ pub(super) fn paragraphs(report: &Report) -> Vec<Vec<String>> {
 
 /// Lists the verdicts, the most urgent first, and then the notes on services that this node does not run.
 fn verdicts(report: &Report) -> Vec<String> {
-    let mut verdicts: Vec<_> = report.health.verdicts.iter().collect();
+    let mut verdicts: Vec<_> = report.node.verdicts.iter().collect();
     verdicts.sort_by_key(|verdict| Reverse(verdict.safety));
     let mut lines: Vec<String> =
         verdicts.iter().map(|it| format!("{}. {}", it.headline, it.summary)).collect();
     if lines.is_empty() {
         // An older daemon gives no verdicts.
-        lines.extend(report.status.services.iter().map(|status| match status.server {
-            Some(id) => format!("{} runs on {}.", status.service, name_of(&report.status, id)),
+        lines.extend(report.node.services.iter().map(|ServiceReport { status, .. }| match status.server {
+            Some(id) => format!("{} runs on {}.", status.service, name_of(&report.node, id)),
             None => format!("{} has no primary.", status.service),
         }));
     }
     for view in &report.views {
-        if report.status.services.iter().all(|status| status.service != view.service) {
+        if report.node.service(&view.service).is_none() {
             let notes = service::definition_notes(view);
             lines.extend(notes.iter().map(|note| format!("{}: {note}", view.service)));
         }
@@ -56,19 +52,17 @@ fn verdicts(report: &Report) -> Vec<String> {
     lines
 }
 
-/// One service's parts of a report.
-struct Service<'a> {
+/// The section on one service.
+struct Section<'a> {
     report: &'a Report,
-    status: &'a ServiceStatus,
-    health: &'a ServiceHealth,
-    overview: &'a Overview,
+    service: &'a ServiceReport,
 }
 
-impl Service<'_> {
+impl Section<'_> {
     fn lines(&self) -> Vec<String> {
-        let name = &self.status.service;
+        let name = self.service.name();
         let mut lines = Vec::from_iter(self.last_failover());
-        if let Some(verdict) = self.report.health.verdicts.iter().find(|verdict| verdict.service == *name) {
+        if let Some(verdict) = self.report.node.verdict(name) {
             lines.extend(verdict.findings.iter().map(describe_finding));
         }
         lines.extend(self.problems());
@@ -77,15 +71,19 @@ impl Service<'_> {
         lines.extend(self.notes());
         lines.push(format!("ports: {}", self.ports()));
         lines.push(format!("traffic: {}", self.traffic()));
-        lines.extend(restore_points::lines(self.report, name, self.overview.restore_points.as_deref()));
+        lines.extend(restore_points::lines(
+            self.report,
+            name,
+            self.service.overview.restore_points.as_deref(),
+        ));
         if self.report.detail == Detail::Verbose {
-            lines.extend(self.health.log.iter().flat_map(describe_log));
+            lines.extend(self.service.health.log.iter().flat_map(describe_log));
         }
         lines
     }
 
     fn last_failover(&self) -> Option<String> {
-        let Failover { time_ms, from, to, outage_ms } = self.overview.last_failover.as_ref()?;
+        let Failover { time_ms, from, to, outage_ms } = self.service.overview.last_failover.as_ref()?;
         let date = self.report.date(*time_ms);
         let ago = self.report.ago(*time_ms);
         let place = if from == to { format!("restored on {to}") } else { format!("from {from} to {to}") };
@@ -94,39 +92,39 @@ impl Service<'_> {
 
     fn problems(&self) -> Vec<String> {
         let mut lines = Vec::new();
-        if let Some(Problem { what, age_ms }) = &self.status.problem {
+        if let Some(Problem { what, age_ms }) = &self.service.status.problem {
             lines.push(format!("problem: {what} (for {})", text::millis(*age_ms)));
         }
-        let views = self.report.views.iter().filter(|view| view.service == self.status.service);
+        let views = self.report.views.iter().filter(|view| view.service == *self.service.name());
         lines.extend(views.flat_map(service::definition_notes));
-        if self.status.stalled {
+        if self.service.status.stalled {
             lines.push("the guest is paused because its disk cannot be read or written".to_owned());
         }
-        if self.status.snapshot_late {
-            let effect = match self.health.durability {
+        if self.service.status.snapshot_late {
+            let effect = match self.service.health.durability {
                 DurabilityMode::Sync => "the log cannot be truncated",
                 _ => "changes since then exist on this node only",
             };
-            let age = self.status.snapshot_age_ms.map(text::millis);
+            let age = self.service.status.snapshot_age_ms.map(text::millis);
             lines.extend(age.map(|age| format!("no snapshot for {age}; {effect}")));
         }
-        if self.health.leaving_sync {
+        if self.service.health.leaving_sync {
             let what = "some acknowledged writes are only in the log, until a snapshot reaches another node";
             lines.push(what.to_owned());
         }
-        lines.extend(self.health.warnings.iter().map(|what| format!("warning: {what}")));
+        lines.extend(self.service.health.warnings.iter().map(|what| format!("warning: {what}")));
         lines
     }
 
     /// Lists the standbys and voters that cannot do their part.
     fn obstacles(&self) -> Vec<String> {
         let mut lines = Vec::new();
-        for standby in &self.health.standbys {
+        for standby in &self.service.health.standbys {
             if let Some(why) = &standby.obstacle {
                 lines.push(format!("{} cannot take over: {why}", standby.node));
             }
         }
-        for voter in self.health.log.iter().flat_map(|log| &log.voters) {
+        for voter in self.service.health.log.iter().flat_map(|log| &log.voters) {
             if let Some(why) = &voter.obstacle {
                 lines.push(format!("{} does not follow the log: {why}", voter.name));
             }
@@ -136,27 +134,26 @@ impl Service<'_> {
 
     /// Lists the conflicts with the commands that resolve them, and the unmerged and abandoned branches.
     fn branches(&self) -> Vec<String> {
-        let name = &self.status.service;
+        let name = self.service.name();
         let keep = |snapshot: Option<SnapshotId>| match snapshot {
             Some(id) => format!("`snapctl resolve {name} --keep {}`", id.short()),
             None => "this node has no snapshot of it".to_owned(),
         };
         let mut lines = Vec::new();
-        for conflict in &self.health.conflicts {
+        for conflict in &self.service.health.conflicts {
             let kind = if conflict.kind == ConflictKind::Rollback { "rollback" } else { "conflict" };
             let branch = format!("the branch of {}, up to snapshot {}", conflict.node, conflict.seq);
             lines.push(format!("{kind}: to continue from {branch}: {}", keep(conflict.snapshot)));
         }
-        if !self.health.conflicts.is_empty() {
-            lines.push(format!("to keep the running branch: {}", keep(self.health.running_snapshot)));
+        if !self.service.health.conflicts.is_empty() {
+            lines.push(format!("to keep the running branch: {}", keep(self.service.health.running_snapshot)));
         }
-        for Unmerged { node, seq } in &self.status.unmerged {
-            let branch =
-                format!("the branch of {}, up to snapshot {seq}", name_of(&self.report.status, *node));
+        for Unmerged { node, seq } in &self.service.status.unmerged {
+            let branch = format!("the branch of {}, up to snapshot {seq}", name_of(&self.report.node, *node));
             lines.push(format!("{branch}, is not merged (`snapctl log {name} --graph`)"));
         }
-        if let Some(loss) = self.status.losses.last() {
-            let branches = counted(self.status.losses.len() as u64, "branch was", "branches were");
+        if let Some(loss) = self.service.status.losses.last() {
+            let branches = counted(self.service.status.losses.len() as u64, "branch was", "branches were");
             let last = format!("{}'s, up to snapshot {}, {}", loss.node, loss.seq, loss.why);
             lines.push(format!("{branches} abandoned here; the last was {last}"));
         }
@@ -164,46 +161,46 @@ impl Service<'_> {
     }
 
     fn notes(&self) -> Vec<String> {
-        let mut lines = Vec::from_iter(pending_restart(self.health));
-        if let Some(site) = &self.health.site {
+        let mut lines = Vec::from_iter(pending_restart(self.service));
+        if let Some(site) = &self.service.health.site {
             // The verdict already says whether the durable data survives the loss of the site.
             if site.is_cut_off || self.report.detail == Detail::Verbose {
                 lines.push(site.to_string());
             }
         }
-        if let Some(left) = self.status.bytes_left {
+        if let Some(left) = self.service.status.bytes_left {
             lines.push(format!("{} of the restored disk are still loading", text::bytes(left)));
         }
-        if !self.status.copies.is_empty() {
+        if !self.service.status.copies.is_empty() {
             let names: Vec<_> =
-                self.status.copies.iter().map(|id| name_of(&self.report.status, *id)).collect();
+                self.service.status.copies.iter().map(|id| name_of(&self.report.node, *id)).collect();
             lines.push(format!("copies run on {}", names.join(", ")));
         }
-        if let Some(last) = &self.status.drill {
+        if let Some(last) = &self.service.status.drill {
             let ago = self.report.ago(last.at_ms);
-            lines.push(format!("drill {ago}: {} {}", self.status.service, drill::describe(last)));
+            lines.push(format!("drill {ago}: {} {}", self.service.name(), drill::describe(last)));
         }
         lines
     }
 
     fn ports(&self) -> String {
-        if self.overview.ports.is_empty() {
+        if self.service.overview.ports.is_empty() {
             // An older daemon reports only the address of the first port.
-            return self.status.listen.map_or_else(|| "none".to_owned(), |listen| listen.to_string());
+            return self.service.status.listen.map_or_else(|| "none".to_owned(), |listen| listen.to_string());
         }
         let describe = |Port { protocol, listen, guest_port }: &Port| match protocol {
             Protocol::Tcp => format!("{listen} to {guest_port}"),
             Protocol::Udp => format!("{listen} to {guest_port}/udp"),
         };
-        self.overview.ports.iter().map(describe).collect::<Vec<_>>().join(", ")
+        self.service.overview.ports.iter().map(describe).collect::<Vec<_>>().join(", ")
     }
 
     fn traffic(&self) -> String {
-        if let Some(traffic) = self.overview.traffic {
+        if let Some(traffic) = self.service.overview.traffic {
             return traffic.to_string();
         }
-        let node = &self.report.status;
-        match self.status.server {
+        let node = &self.report.node;
+        match self.service.status.server {
             Some(primary) if primary != node.id => format!("see the status on {}", name_of(node, primary)),
             _ => "not measured yet".to_owned(),
         }
@@ -239,36 +236,36 @@ fn describe_log(log: &LogStatus) -> Vec<String> {
     ]
 }
 
-fn service_table(Report { status, health, .. }: &Report) -> Vec<String> {
+fn service_table(Report { node, .. }: &Report) -> Vec<String> {
     // The losses refer to the newest durable snapshot or to the log, and not to the newest snapshot.
     let header =
         ["service", "role", "term", "primary", "newest", "durable", "survives loss of", "stored", "pause"];
     let mut rows = vec![header.map(str::to_owned).to_vec()];
-    rows.extend(status.services.iter().map(|service| service_row(status, health, service)));
+    rows.extend(node.services.iter().map(|service| service_row(node, service)));
     table_lines(&rows)
 }
 
-fn service_row(status: &NodeStatus, health: &NodeHealth, service: &ServiceStatus) -> Vec<String> {
-    let mode = durability(health, &service.service);
-    let verdict = health.verdicts.iter().find(|verdict| verdict.service == service.service);
-    let survives = match mode {
+fn service_row(node: &NodeReport, service: &ServiceReport) -> Vec<String> {
+    let status = &service.status;
+    let verdict = node.verdict(service.name());
+    let survives = match service.health.durability {
         DurabilityMode::Sync => verdict.and_then(|verdict| verdict.survives.checked_sub(1)),
-        _ => service.durable_survives,
+        _ => status.durable_survives,
     };
     let number = |number: Option<u64>| number.map_or_else(|| "-".to_owned(), |number| number.to_string());
     vec![
-        service.service.to_string(),
-        text::role(service.role).to_owned(),
-        service.term.map_or_else(|| "-".to_owned(), |term| term.counter.to_string()),
-        service.server.map_or_else(|| "-".to_owned(), |id| name_of(status, id)),
-        number(service.running_seq),
-        number(service.durable_seq),
+        status.service.to_string(),
+        text::role(status.role).to_owned(),
+        status.term.map_or_else(|| "-".to_owned(), |term| term.counter.to_string()),
+        status.server.map_or_else(|| "-".to_owned(), |id| name_of(node, id)),
+        number(status.running_seq),
+        number(status.durable_seq),
         match survives {
             None => "-".to_owned(),
             Some(0) => "primary".to_owned(),
             Some(losses) => format!("primary+{losses}"),
         },
-        service.snapshots_held.to_string(),
-        service.pause_ms_median.map_or_else(|| "-".to_owned(), |pause| format!("{pause:.0} ms")),
+        status.snapshots_held.to_string(),
+        status.pause_ms_median.map_or_else(|| "-".to_owned(), |pause| format!("{pause:.0} ms")),
     ]
 }

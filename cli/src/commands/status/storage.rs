@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use sustain_gossip::{KeepingStatus, NewestKept, SnapshotLevel};
 use sustain_node::ScrubStatus;
-use sustain_node::admin::NodeStatus;
+use sustain_node::internal::NodeReport;
 use sustain_proto::ServiceName;
 use sustain_proto::human::counted;
 
@@ -12,20 +12,20 @@ use super::{Detail, Report, name_of, table_lines};
 use crate::text;
 
 /// Describes the store. Without `--verbose`, a healthy store has no lines.
-pub(super) fn lines(Report { status, health, detail, .. }: &Report) -> Vec<String> {
-    let mut lines = match &status.keeping {
+pub(super) fn lines(Report { node, detail, .. }: &Report) -> Vec<String> {
+    let mut lines = match &node.keeping {
         Some(keeping) => replication_lines(keeping, *detail),
         None => vec!["replication status is currently unavailable".to_owned()],
     };
     // A repair is an early sign of a failing disk.
-    if *detail == Detail::Verbose || status.scrub.mended > 0 {
-        lines.push(describe_scrub(&status.scrub));
+    if *detail == Detail::Verbose || node.scrub.mended > 0 {
+        lines.push(describe_scrub(&node.scrub));
     }
-    for bad in &status.scrub.bad {
+    for bad in &node.scrub.bad {
         let snapshots = counted(bad.snapshots.len() as u64, "snapshot needs", "snapshots need");
         lines.push(format!("bad: pack {}: {}; {snapshots} it", bad.id.short(), bad.reason));
     }
-    match health.store_format {
+    match node.store_format {
         Some(1) => lines.push("store format 1; `snapctl upgrade` moves the cluster to format 2".to_owned()),
         Some(format) if *detail == Detail::Verbose => lines.push(format!("store format {format}")),
         _ => {}
@@ -34,11 +34,13 @@ pub(super) fn lines(Report { status, health, detail, .. }: &Report) -> Vec<Strin
 }
 
 /// The table of pushed files: everything replicated here that is not a service of this node.
-pub(super) fn files_table(status: &NodeStatus) -> Vec<String> {
+pub(super) fn files_table(node: &NodeReport) -> Vec<String> {
     let header = ["files", "newest", "snapshot", "pushed at", "survives"];
     let mut rows = vec![header.map(str::to_owned).to_vec()];
-    for NewestKept { level, node, is_counted } in status.keeping.iter().flat_map(|keeping| &keeping.newest) {
-        if status.services.iter().any(|service| service.service == level.service) {
+    for NewestKept { level, node: pusher, is_counted } in
+        node.keeping.iter().flat_map(|keeping| &keeping.newest)
+    {
+        if node.service(&level.service).is_some() {
             continue;
         }
         let survives = match level.survives {
@@ -54,7 +56,7 @@ pub(super) fn files_table(status: &NodeStatus) -> Vec<String> {
             name,
             level.seq.to_string(),
             level.snapshot.short(),
-            name_of(status, *node),
+            name_of(node, *pusher),
             survives,
         ]);
     }

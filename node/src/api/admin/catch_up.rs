@@ -8,7 +8,7 @@ use sustain_store::PushLineage;
 use tokio::time::Instant;
 
 use super::gather::Watch;
-use super::routes::AdminState;
+use super::state::AdminState;
 use crate::limits;
 use crate::ops::operations::{Failure, from_newest};
 use crate::replica::spread::mark_now;

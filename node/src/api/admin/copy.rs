@@ -1,19 +1,19 @@
 //! The route that starts and stops copies of a service.
 
-use axum::Json;
-use axum::extract::State;
+use std::sync::Arc;
+
 use sustain_proto::NodeId;
 use sustain_proto::wire::Request;
 
 use super::move_service::{ask, find, handle_of};
-use super::routes::{AdminState, ApiResult, Body, Shared};
+use super::state::AdminState;
 use super::types::{CopyCall, CopyNode, Copying};
 use crate::exit;
 use crate::failure::Failure;
 use crate::service::ServiceHandle;
 
 /// Starts or stops the copy on a node. Without a node, stops all copies.
-pub(super) async fn copy(State(state): Shared, Body(call): Body<CopyCall>) -> ApiResult<Copying> {
+pub(super) async fn copy(state: Arc<AdminState>, call: CopyCall) -> Result<Copying, Failure> {
     let CopyCall { service, node, is_to_end } = call;
     let handle = &handle_of(&state, &service)?;
     let nodes = match node {
@@ -33,7 +33,7 @@ pub(super) async fn copy(State(state): Shared, Body(call): Body<CopyCall>) -> Ap
                 .with_hint("`snapctl status` shows the primary and the reachable nodes")
         })?;
     }
-    Ok(Json(Copying { service, nodes: nodes.into_iter().map(|(id, name)| CopyNode { id, name }).collect() }))
+    Ok(Copying { service, nodes: nodes.into_iter().map(|(id, name)| CopyNode { id, name }).collect() })
 }
 
 /// The nodes that are known to run a copy.

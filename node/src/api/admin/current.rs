@@ -6,7 +6,7 @@ use sustain_proto::wire::{Request, Response};
 use sustain_proto::{Held, ServiceName};
 
 use super::gather;
-use super::routes::AdminState;
+use super::state::AdminState;
 
 /// The longest wait for such a snapshot.
 const TIMEOUT: Duration = Duration::from_secs(10);

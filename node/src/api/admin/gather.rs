@@ -5,18 +5,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
 
-use axum::Json;
-use axum::extract::State;
 use parking_lot::Mutex;
-use serde::Deserialize;
 use sustain_gossip::{ErrorKind, GatherError, GatherReport};
 use sustain_proto::{Held, ServiceName, SnapshotId};
 use sustain_store::{Progress, SnapshotInfo, SnapshotReader, error_chain};
 use tokio::sync::oneshot;
 
 use super::catch_up::wait_for_peers;
-use super::routes::{AdminState, ApiResult, Body, Params, Shared, blocking};
-use super::types::{GatherCall, GatherProgress, GatherQuery};
+use super::state::AdminState;
+use super::types::{GatherCall, GatherOptions, GatherProgress, GatherQuery};
+use super::work::blocking;
 use crate::exit;
 use crate::limits;
 use crate::ops::operations::{self, CallerView, Failure, GatherOutput, PassedOver};
@@ -116,11 +114,11 @@ impl Drop for Call<'_> {
 
 /// Returns the progress of the gather with the given number.
 pub(super) async fn progress(
-    State(state): Shared,
-    Params(call): Params<GatherQuery>,
-) -> ApiResult<Option<GatherProgress>> {
+    state: Arc<AdminState>,
+    call: GatherQuery,
+) -> Result<Option<GatherProgress>, Failure> {
     let watch = state.gathers.0.lock().get(&call.watch).cloned();
-    Ok(Json(watch.map(|watch| {
+    Ok(watch.map(|watch| {
         let writes = watch.writing.load(Ordering::Relaxed);
         let (doing, meter) = if writes { ("write", &watch.written) } else { ("fetch", &watch.fetched) };
         GatherProgress {
@@ -128,32 +126,25 @@ pub(super) async fn progress(
             bytes: meter.done.load(Ordering::Relaxed),
             bytes_total: meter.total.load(Ordering::Relaxed),
         }
-    })))
-}
-
-/// The query of a caller that writes the files itself, because a confined daemon cannot.
-#[derive(Debug, Deserialize)]
-pub(super) struct Mode {
-    #[serde(default)]
-    fetch_only: bool,
+    }))
 }
 
 pub(super) async fn gather(
-    State(state): Shared,
-    view: Result<Params<CallerView>, Failure>,
-    mode: Result<Params<Mode>, Failure>,
-    Body(call): Body<GatherCall>,
-) -> ApiResult<GatherOutput> {
-    let (Params(view), Params(mode), to) = (view?, mode?, call.to.clone());
-    if !mode.fetch_only {
-        blocking(move || view.check([&to])).await?;
+    state: Arc<AdminState>,
+    options: Result<GatherOptions, Failure>,
+    call: GatherCall,
+) -> Result<GatherOutput, Failure> {
+    let GatherOptions { identities, fetch_only } = options?;
+    if !fetch_only {
+        let to = call.to.clone();
+        blocking(move || CallerView { identities }.check([&to])).await?;
     }
     let started = Instant::now();
     let watched = Call::begin(&state.gathers, call.watch);
     let mut waiting = candidates(&state, &call.snapshot).await?.into_iter().peekable();
     let mut passed_over = Vec::new();
     while let Some(candidate) = waiting.next() {
-        let gathered = if mode.fetch_only {
+        let gathered = if fetch_only {
             fetch_one(&state, candidate.id, &watched.watch).await
         } else {
             gather_one(&state, candidate.id, &call, &watched.watch).await
@@ -165,7 +156,7 @@ pub(super) async fn gather(
                 output.liars = report.liars.into_iter().collect();
                 output.passed_over = passed_over;
                 output.seconds = started.elapsed().as_secs_f64();
-                return Ok(Json(output));
+                return Ok(output);
             }
             Err(failure) => failure,
         };

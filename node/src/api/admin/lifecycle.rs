@@ -1,29 +1,20 @@
 //! The routes that stop, start, restart, roll back and take over a service. All need the service's key.
 //!
-//! | route | response |
-//! |---|---|
-//! | `GET /v1/power?service=NAME` | the [`PowerState`], or null while there is no primary |
-//! | `POST /v1/power` [`PowerCall`] | the [`Outcome`], once it is durable |
-//! | `POST /v1/rollback/choose` [`ChooseCall`] | the [`Chosen`] snapshot; nothing changes |
-//! | `POST /v1/rollback` [`RollbackCall`] | the [`Outcome`], once it is durable |
-//! | `POST /v1/take-over` [`TakeOverCall`] | the [`Outcome`], once the service has a primary |
-//!
 //! A command continues on the primary if its caller disconnects.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::extract::State;
-use axum::routing::post;
-use axum::{Json, Router};
 use serde::{Deserialize, Serialize};
 use sustain_proto::wire::{self, PowerState};
 use sustain_proto::{Held, ServiceName};
 use tokio::time::{Instant, sleep};
 
+use super::dispatch::Handlers;
 use super::move_service::ask;
-use super::routes::{AdminState, ApiResult, Body, Params, Shared};
+use super::routes;
+use super::state::AdminState;
 use super::types::ServiceCall;
 use crate::clock::millis;
 use crate::config::ResolvedService;
@@ -166,12 +157,12 @@ impl TakeOverCall {
     }
 }
 
-pub(super) fn routes() -> Router<Arc<AdminState>> {
-    Router::new()
-        .route("/v1/power", post(power).get(power_state))
-        .route("/v1/rollback/choose", post(choose))
-        .route("/v1/rollback", post(roll_back))
-        .route("/v1/take-over", post(take_over))
+pub(super) fn register(handlers: &mut Handlers) {
+    handlers.post(routes::POWER, power);
+    handlers.query(routes::POWER_STATE, power_state);
+    handlers.post(routes::CHOOSE_ROLLBACK, choose);
+    handlers.post(routes::ROLLBACK, roll_back);
+    handlers.post(routes::TAKE_OVER, take_over);
 }
 
 /// This node's end of a service's control path.
@@ -237,15 +228,12 @@ async fn run(control: ControlClient<'_>, goal: Goal, if_running: bool) -> Result
     }
 }
 
-async fn power_state(
-    State(state): Shared,
-    Params(call): Params<ServiceCall>,
-) -> ApiResult<Option<PowerState>> {
+async fn power_state(state: Arc<AdminState>, call: ServiceCall) -> Result<Option<PowerState>, Failure> {
     let handle = handle_with_key(&state, &call.service)?;
-    Ok(Json(handle.report().await.and_then(|(_, health)| health.power)))
+    Ok(handle.report().await.and_then(|(_, health)| health.power))
 }
 
-async fn power(State(state): Shared, Body(call): Body<PowerCall>) -> ApiResult<Outcome> {
+async fn power(state: Arc<AdminState>, call: PowerCall) -> Result<Outcome, Failure> {
     let handle = handle_with_key(&state, &call.service)?;
     let timeout_ms = call.timeout_ms.unwrap_or(millis(limits::SHUTDOWN_TIMEOUT));
     let shutdown = if call.force { Shutdown::Force } else { Shutdown::Clean { timeout_ms } };
@@ -254,7 +242,7 @@ async fn power(State(state): Shared, Body(call): Body<PowerCall>) -> ApiResult<O
         PowerAction::Start => Goal::Start,
         PowerAction::Restart | PowerAction::RestartIfRunning => Goal::Restart(shutdown),
     };
-    run(control(&state, &handle), goal, call.action == PowerAction::RestartIfRunning).await.map(Json)
+    run(control(&state, &handle), goal, call.action == PowerAction::RestartIfRunning).await
 }
 
 /// Refuses settings whose hardware the primary could not boot. A service without a primary passes.
@@ -278,7 +266,7 @@ fn chosen(response: Response) -> Result<Chosen, Failure> {
 }
 
 /// Looks in the primary's store and in this node's. Pins belong to one node, so each may have snapshots of its own.
-async fn choose(State(state): Shared, Body(call): Body<ChooseCall>) -> ApiResult<Chosen> {
+async fn choose(state: Arc<AdminState>, call: ChooseCall) -> Result<Chosen, Failure> {
     let ChooseCall { service, to, time_ms } = call;
     let handle = handle_with_key(&state, &service)?;
     let is_own_pin = state.store.pins().is_ok_and(|pins| pins.iter().any(|pin| pin.name.as_str() == to));
@@ -291,10 +279,9 @@ async fn choose(State(state): Shared, Body(call): Body<ChooseCall>) -> ApiResult
         (Err(failure), Ok(own)) if failure.exit_code == exit::NOT_FOUND => Ok(own),
         (theirs, _) => theirs,
     }
-    .map(Json)
 }
 
-async fn roll_back(State(state): Shared, Body(call): Body<RollbackCall>) -> ApiResult<Outcome> {
+async fn roll_back(state: Arc<AdminState>, call: RollbackCall) -> Result<Outcome, Failure> {
     let RollbackCall { service, to, force, cold_boot } = call;
     let handle = handle_with_key(&state, &service)?;
     let (control, goal) = (control(&state, &handle), Goal::RollBack { to, force, cold_boot });
@@ -303,7 +290,7 @@ async fn roll_back(State(state): Shared, Body(call): Body<RollbackCall>) -> ApiR
     let is_here =
         stored.iter().any(|(info, is_whole)| *is_whole && (info.term, info.seq) == (to.term, to.seq));
     if !is_here || !outcome.as_ref().is_err_and(|failure| failure.exit_code == exit::NOT_FOUND) {
-        return outcome.map(Json);
+        return outcome;
     }
     move_here(&state, &handle).await.map_err(|why| {
         Failure::new(
@@ -311,7 +298,7 @@ async fn roll_back(State(state): Shared, Body(call): Body<RollbackCall>) -> ApiR
             format!("only this node has snapshot {}, but {service} cannot move here: {why}", to.seq),
         )
     })?;
-    run(control, goal, false).await.map(Json)
+    run(control, goal, false).await
 }
 
 /// Hands the service over to this node, without loss.
@@ -328,7 +315,7 @@ async fn move_here(state: &AdminState, handle: &ServiceHandle) -> Result<(), Str
         .map_err(|_| "the handover timed out".to_owned())
 }
 
-async fn take_over(State(state): Shared, Body(call): Body<TakeOverCall>) -> ApiResult<Outcome> {
+async fn take_over(state: Arc<AdminState>, call: TakeOverCall) -> Result<Outcome, Failure> {
     let TakeOverCall { service, cold_boot, accept_data_loss } = call;
     let handle = handle_with_key(&state, &service)?;
     if accept_data_loss && state.settings_of(&service).is_some_and(|settings| !settings.is_sync()) {
@@ -341,11 +328,11 @@ async fn take_over(State(state): Shared, Body(call): Body<TakeOverCall>) -> ApiR
             .with_hint("`snapctl status` shows each node's state")
     })?;
     if cold_boot && !has_taken_over {
-        return run(control, Goal::Restart(Shutdown::Force), false).await.map(Json);
+        return run(control, Goal::Restart(Shutdown::Force), false).await;
     }
     let (status, health) =
         handle.report().await.ok_or_else(|| Failure::new(exit::UNREACHABLE, "the node is stopping"))?;
-    Ok(Json(Outcome {
+    Ok(Outcome {
         running: health.power != Some(PowerState::Stopped),
         changed: has_taken_over,
         durable: status.durable_seq.is_some() && status.durable_seq == status.running_seq && !has_taken_over,
@@ -354,5 +341,5 @@ async fn take_over(State(state): Shared, Body(call): Body<TakeOverCall>) -> ApiR
             .is_some_and(|tolerance| state.cluster.peers().len() > tolerance as usize),
         pinned: None,
         cold_boot,
-    }))
+    })
 }

@@ -1,14 +1,14 @@
 //! The route that abandons an unmerged branch.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use axum::Json;
-use axum::extract::State;
 use sustain_proto::{Held, SnapshotId};
 
 use super::move_service::{handle_of, primary_of};
-use super::routes::{AdminState, ApiResult, Body, Shared, blocking};
+use super::state::AdminState;
 use super::types::DeclareLostCall;
+use super::work::blocking;
 use crate::exit;
 use crate::failure::Failure;
 use crate::logic::Head;
@@ -17,7 +17,7 @@ use crate::service::Loss;
 /// Minimum length of an ID prefix.
 const ID_CHARS_MIN: usize = 4;
 
-pub(super) async fn declare(State(state): Shared, Body(call): Body<DeclareLostCall>) -> ApiResult<Loss> {
+pub(super) async fn declare(state: Arc<AdminState>, call: DeclareLostCall) -> Result<Loss, Failure> {
     let handle = &handle_of(&state, &call.service)?;
     let (server, name) = primary_of(&state, handle).await?;
     if server != state.cluster.node_id() {
@@ -26,7 +26,7 @@ pub(super) async fn declare(State(state): Shared, Body(call): Body<DeclareLostCa
             .with_hint("run the command there: only the primary can abandon a branch"));
     }
     let head = find_head(&state, &call).await?;
-    handle.declare_lost(head, "declared lost".to_owned()).await.map(Json).map_err(|reason| {
+    handle.declare_lost(head, "declared lost".to_owned()).await.map_err(|reason| {
         let what = format!("cannot abandon snapshot {}: {reason}", head.snapshot.short());
         Failure::new(exit::BUSY, what)
             .with_hint(format!("`snapctl log {} --graph` shows the unmerged branches", call.service))

@@ -1,21 +1,20 @@
 //! The routes that change the cluster's membership.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Json;
-use axum::extract::State;
 use sustain_gossip::{ErrorKind, MembershipError, Peer};
 use sustain_proto::NodeId;
 use sustain_store::error_chain;
 
-use super::routes::{AdminState, ApiResult, Body, Shared};
+use super::state::AdminState;
 use super::types::{InviteCall, Invited, RemoveCall, Removed};
 use crate::clock;
 use crate::exit;
 use crate::failure::Failure;
 
 /// Creates an invitation.
-pub(super) async fn invite(State(state): Shared, Body(call): Body<InviteCall>) -> ApiResult<Invited> {
+pub(super) async fn invite(state: Arc<AdminState>, call: InviteCall) -> Result<Invited, Failure> {
     let InviteCall { holder, valid_ms } = call;
     if !holder && state.config.secret_file.is_none() {
         return Err(Failure::new(exit::USAGE, "this node has no cluster secret to share").with_hint(
@@ -26,11 +25,11 @@ pub(super) async fn invite(State(state): Shared, Body(call): Body<InviteCall>) -
     let token = token.map_err(|error| failure(&error))?;
     let text = token.to_text().map_err(|error| Failure::new(exit::FAILURE, error.to_string()))?;
     let expires_ms = clock::wall_ms().saturating_add(valid_ms);
-    Ok(Json(Invited { token: text, expires_ms, holder, addresses: token.addresses }))
+    Ok(Invited { token: text, expires_ms, holder, addresses: token.addresses })
 }
 
 /// Removes a node.
-pub(super) async fn remove(State(state): Shared, Body(call): Body<RemoveCall>) -> ApiResult<Removed> {
+pub(super) async fn remove(state: Arc<AdminState>, call: RemoveCall) -> Result<Removed, Failure> {
     let RemoveCall { node, force, dry_run } = call;
     let peer = find(&state, &node)?;
     if !force {
@@ -39,7 +38,7 @@ pub(super) async fn remove(State(state): Shared, Body(call): Body<RemoveCall>) -
     if !dry_run {
         state.cluster.remove(peer.id).await.map_err(|error| failure(&error))?;
     }
-    Ok(Json(Removed { id: peer.id, name: peer.name, address: peer.address.to_string() }))
+    Ok(Removed { id: peer.id, name: peer.name, address: peer.address.to_string() })
 }
 
 /// Whether `text` is the node's name, or a prefix of its ID of at least four characters.

@@ -1,16 +1,15 @@
 //! The route that moves a service to another node.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Json;
-use axum::extract::State;
 use sustain_proto::wire::{Request, Response};
 use sustain_proto::{NodeId, ServiceName};
 use sustain_store::error_chain;
 use tokio::time::{Instant, sleep};
 
 use super::membership::is_named;
-use super::routes::{AdminState, ApiResult, Body, Shared};
+use super::state::AdminState;
 use super::types::{MoveCall, Moving};
 use crate::api::table::NOT_STARTED;
 use crate::exit;
@@ -38,7 +37,7 @@ pub(super) async fn primary_of(
 }
 
 /// Starts a handover, forwarding the request to the primary if necessary.
-pub(super) async fn move_service(State(state): Shared, Body(call): Body<MoveCall>) -> ApiResult<Moving> {
+pub(super) async fn move_service(state: Arc<AdminState>, call: MoveCall) -> Result<Moving, Failure> {
     let MoveCall { service, to } = call;
     let (id, to) = find(&state, &to)?;
     let handle = &handle_of(&state, &service)?;
@@ -57,7 +56,7 @@ pub(super) async fn move_service(State(state): Shared, Body(call): Body<MoveCall
         Failure::new(exit::BUSY, what).with_hint("`snapctl status` shows the current primary")
     };
     agreed.map_err(refused)?;
-    Ok(Json(moving))
+    Ok(moving)
 }
 
 /// Asks the primary for a handover, and again while the target is still starting the service.

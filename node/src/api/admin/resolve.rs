@@ -1,9 +1,8 @@
 //! The route that chooses the branch from which a service continues.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Json;
-use axum::extract::State;
 use serde::{Deserialize, Serialize};
 use sustain_proto::wire::{Call, Reply, Resolution};
 use sustain_proto::{Held, PinName, ServiceName, SnapshotId, Term};
@@ -11,7 +10,8 @@ use sustain_store::{ReadError, error_chain};
 use tokio::time::{Instant, sleep};
 
 use super::move_service::{handle_of, primary_of};
-use super::routes::{AdminState, ApiResult, Body, Shared, blocking};
+use super::state::AdminState;
+use super::work::blocking;
 use crate::exit;
 use crate::failure::Failure;
 use crate::service::{ServiceHandle, printable};
@@ -69,19 +69,19 @@ pub struct PinnedBranch {
     pub snapshot: SnapshotId,
 }
 
-pub(super) async fn resolve(State(state): Shared, Body(call): Body<ResolveCall>) -> ApiResult<Resolved> {
+pub(super) async fn resolve(state: Arc<AdminState>, call: ResolveCall) -> Result<Resolved, Failure> {
     let ResolveCall { service, keep, force } = call;
     let handle = &handle_of(&state, &service)?;
     let (named, keep) = find(&state, &service, keep).await?;
     let Resolution { term, restored, pinned } =
         ask_primary(&state, handle, Call::Resolve { keep, force }).await?;
-    Ok(Json(Resolved {
+    Ok(Resolved {
         service,
         kept: restored.map_or(named, |summary| summary.id),
         restored_seq: restored.map(|summary| summary.seq),
         term,
         pinned: pinned.into_iter().map(|(name, snapshot)| PinnedBranch { name, snapshot }).collect(),
-    }))
+    })
 }
 
 /// Looks a snapshot up in this node's store, and then among those that the cluster replicates.

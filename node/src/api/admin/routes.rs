@@ -1,306 +1,261 @@
-//! The routes of the admin API.
+//! The table of admin routes. The daemon's handlers and the calls of `snapctl` are both checked against its types.
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
-use std::time::Duration;
+use std::marker::PhantomData;
 
-use axum::extract::{DefaultBodyLimit, FromRequest, FromRequestParts, Query, Request, State};
-use axum::http::StatusCode;
-use axum::http::request::Parts;
-use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
-use axum::{Json, Router};
-use serde::de::DeserializeOwned;
-use sustain_gossip::LineView;
-use sustain_proto::human::counted;
-use sustain_proto::{Forks, NodeId, ServiceName};
-use sustain_store::{NoProgress, Pace, ServiceKeys, VerifyReport};
+use axum::http::Method;
+use serde::Serialize;
+use serde_json::Value;
+use sustain_proto::ServiceName;
+use sustain_proto::wire::PowerState;
+use sustain_store::{NamedPin, ServiceKeys, VerifyReport};
 
-use super::catch_up::before_push;
-use super::gather;
-pub(crate) use super::state::AdminState;
+use super::access::{AccessCall, AccessReply, ExportCall};
+use super::doctor::Finding;
+use super::lifecycle::{ChooseCall, Chosen, Outcome, PowerCall, RollbackCall, TakeOverCall};
+use super::report::NodeReport;
+use super::resolve::{ResolveCall, Resolved};
+use super::services::{Changed, CreateProgress, DeleteCall, Editable, ServiceView, SetCall};
 use super::types::{
-    EventsQuery, LogEntry, NodeStatus, PeerView, PushCall, RemovedView, ServiceCall, ShutOutView,
+    CopyCall, Copying, DeclareLostCall, EventsQuery, GatherCall, GatherProgress, InviteCall, Invited,
+    MoveCall, Moving, PushCall, RemoveCall, Removed, ServiceCall,
 };
-use super::{copy, health, losses, membership, move_service, resolve, upkeep};
+pub use super::types::{GatherOptions, GatherQuery, LogEntry, StatusQuery};
+use crate::config::ServiceSpec;
+use crate::definitions::{KeyChange, KeysForgotten};
 use crate::events::NodeEvent;
-use crate::exit;
-use crate::limits;
-use crate::ops::log::{self, Listed};
-use crate::ops::operations::{self, CallerView, Failure, PushFiles, PushOutput, RegionFile};
-use crate::ops::verify::{self, VerifyCall};
-use crate::replica::retain::retain_files;
-use crate::service::{DrillReport, ServiceStatus};
+pub use crate::ops::operations::paths::CallerView;
+use crate::ops::operations::{GatherOutput, PushOutput};
+use crate::ops::upgrade::{UpgradeCall, UpgradeOutput};
+use crate::ops::upkeep::{GcCall, GcOutput, PinCall, RebaseCall, RebaseOutput, UnpinCall};
+use crate::ops::verify::VerifyCall;
+use crate::service::{DrillReport, Loss};
 
-pub(super) type Shared = State<Arc<AdminState>>;
-pub(super) type ApiResult<T> = Result<Json<T>, Failure>;
+macro_rules! routes {
+    (@method Get) => { Method::GET };
+    (@method Post) => { Method::POST };
+    ($(#[$doc:meta] $name:ident: $method:ident<$($types:ty),*> = $path:literal;)*) => {
+        $(
+            #[$doc]
+            pub const $name: $method<$($types),*> =
+                Route::new(Endpoint { method: routes!(@method $method), path: $path, query: String::new() });
+        )*
 
-/// All routes.
-pub(super) fn router(state: Arc<AdminState>) -> Router {
-    Router::new()
-        .route("/v1/status", get(health::status))
-        .route("/v1/events", get(events))
-        .route("/v1/push", post(push))
-        .route("/v1/gather", post(gather::gather).get(gather::progress))
-        .route("/v1/rebase", post(upkeep::rebase))
-        .route("/v1/gc", post(upkeep::gc))
-        .route("/v1/pin", post(upkeep::pin))
-        .route("/v1/unpin", post(upkeep::unpin))
-        .route("/v1/pins", get(upkeep::pins))
-        .route("/v1/keys", get(keys))
-        .route("/v1/invite", post(membership::invite))
-        .route("/v1/remove", post(membership::remove))
-        .route("/v1/move", post(move_service::move_service))
-        .route("/v1/copy", post(copy::copy))
-        .route("/v1/resolve", post(resolve::resolve))
-        .route("/v1/drill", post(drill))
-        .route("/v1/declare-lost", post(losses::declare))
-        .route("/v1/log", get(log))
-        .route("/v1/verify", post(verify))
-        .route("/v1/upgrade", post(super::upgrade::upgrade))
-        .merge(super::lifecycle::routes())
-        .merge(super::access::routes())
-        .merge(super::doctor::routes())
-        .merge(super::secrets::routes())
-        .merge(super::services::routes())
-        .layer(DefaultBodyLimit::max(limits::ADMIN_BODY_BYTES_MAX))
-        .with_state(state)
-}
-
-impl IntoResponse for Failure {
-    fn into_response(self) -> Response {
-        let status = match self.exit_code {
-            exit::USAGE => StatusCode::BAD_REQUEST,
-            exit::NOT_FOUND => StatusCode::NOT_FOUND,
-            exit::BUSY => StatusCode::CONFLICT,
-            _ => StatusCode::INTERNAL_SERVER_ERROR,
-        };
-        (status, Json(self)).into_response()
-    }
-}
-
-/// A JSON request body. A malformed one is a usage error.
-pub(super) struct Body<T>(pub(super) T);
-
-impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Body<T> {
-    type Rejection = Failure;
-
-    async fn from_request(request: Request, state: &S) -> Result<Self, Failure> {
-        let parsed = Json::from_request(request, state).await;
-        parsed.map(|Json(call)| Self(call)).map_err(|error| Failure::new(exit::USAGE, error.body_text()))
-    }
-}
-
-/// The parameters of a query string. Malformed ones are a usage error.
-pub(super) struct Params<T>(pub(super) T);
-
-impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Params<T> {
-    type Rejection = Failure;
-
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Failure> {
-        let parsed = Query::from_request_parts(parts, state).await;
-        parsed.map(|Query(call)| Self(call)).map_err(|error| Failure::new(exit::USAGE, error.body_text()))
-    }
-}
-
-/// Runs `work` on the blocking thread pool.
-pub(super) async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
-) -> Result<T, Failure> {
-    tokio::task::spawn_blocking(work).await.map_err(|error| Failure::new(exit::FAILURE, error.to_string()))?
-}
-
-/// Runs an operation that changes pushed files, then updates the replication of the services that `changed` returns.
-/// Both steps complete even if the caller disconnects.
-pub(super) async fn change_files<T: Send + 'static>(
-    state: &Arc<AdminState>,
-    changed: impl FnOnce(&T) -> Vec<ServiceName> + Send + 'static,
-    work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
-) -> Result<T, Failure> {
-    let (state, runtime) = (state.clone(), tokio::runtime::Handle::current());
-    blocking(move || {
-        let done = work()?;
-        for service in changed(&done) {
-            runtime.block_on(retain_files(&state.cluster, &state.store, &service));
+        #[cfg(test)]
+        pub(super) fn all() -> Vec<Endpoint> {
+            vec![$($name.endpoint),*]
         }
-        Ok(done)
-    })
-    .await
-}
-
-/// Retries for a limited time while the store is busy, for example because the node is pruning an old generation.
-pub(super) fn retry_while_busy<T>(mut work: impl FnMut() -> Result<T, Failure>) -> Result<T, Failure> {
-    let began = std::time::Instant::now();
-    loop {
-        match work() {
-            Err(failure) if failure.exit_code == exit::BUSY && began.elapsed() < limits::BUSY_PATIENCE => {
-                std::thread::sleep(limits::BUSY_PAUSE);
-            }
-            outcome => return outcome,
-        }
-    }
-}
-
-/// The node's status, given those of its services.
-pub(super) async fn node_status(state: &AdminState, services: Vec<ServiceStatus>) -> NodeStatus {
-    let view = |peer: sustain_gossip::PeerStatus| PeerView {
-        name: peer.peer.name,
-        id: peer.peer.id,
-        address: peer.peer.address.to_string(),
-        priority: peer.peer.priority,
-        reachable: peer.reachable,
-        neighbour: peer.neighbour,
-        domain: peer.peer.domain,
-        health: peer.health,
-        health_for_ms: peer.health_for_ms,
-        for_ms: peer.for_ms,
-        rtt_ms: peer.rtt_ms,
-        refuses: peer.refuses,
-        shut_out: peer.shut_out.map(|(reason, left_ms)| ShutOutView { reason, left_ms }),
-        fails_audits: peer.fails_audits,
-        obstacle: peer.obstacle,
     };
-    let mut peers = state.cluster.peers();
-    peers.sort_by(|one, other| one.peer.name.cmp(&other.peer.name));
-    let removed = state.cluster.removed().into_iter();
-    let removed = removed.map(|(id, it)| RemovedView { id, name: it.name, by: it.by });
-    let mut address = state.cluster.local_address();
-    if let Some(ip) =
-        state.cluster.client_address(state.cluster.node_id()).filter(|_| address.ip().is_unspecified())
+}
+
+routes! {
+    /// Reports the node's status.
+    STATUS: Get<StatusQuery, NodeReport> = "/v1/status";
+    /// Lists recent events, and can wait for the next one.
+    EVENTS: Get<EventsQuery, Vec<NodeEvent>> = "/v1/events";
+    /// Examines the daemon, with its user, sandbox and peers.
+    DOCTOR: Get<(), Vec<Finding>> = "/v1/doctor";
+
+    /// Stores files as a snapshot, which is then replicated.
+    PUSH: Post<PushCall, PushOutput, CallerView> = "/v1/push";
+    /// Restores a snapshot. The gather is cancelled if the caller disconnects.
+    GATHER: Post<GatherCall, GatherOutput, GatherOptions> = "/v1/gather";
+    /// Reports the progress of a gather.
+    GATHER_PROGRESS: Get<GatherQuery, Option<GatherProgress>> = "/v1/gather";
+    /// Lists a service's snapshots on this node, oldest first.
+    LOG: Get<ServiceCall, Vec<LogEntry>> = "/v1/log";
+    /// Turns the newest delta of pushed files into a base.
+    REBASE: Post<RebaseCall, RebaseOutput> = "/v1/rebase";
+    /// Collects garbage.
+    GC: Post<GcCall, GcOutput> = "/v1/gc";
+    /// Pins a snapshot.
+    PIN: Post<PinCall, NamedPin> = "/v1/pin";
+    /// Removes a pin.
+    UNPIN: Post<UnpinCall, ()> = "/v1/unpin";
+    /// Lists this node's pins.
+    PINS: Get<(), Vec<NamedPin>> = "/v1/pins";
+    /// Verifies the store.
+    VERIFY: Post<VerifyCall, VerifyReport> = "/v1/verify";
+    /// Moves the cluster to the newest formats.
+    UPGRADE: Post<UpgradeCall, UpgradeOutput> = "/v1/upgrade";
+
+    /// Lists the keys of each service.
+    KEYS: Get<(), Vec<ServiceKeys>> = "/v1/keys";
+    /// Gives a created service a new key.
+    CHANGE_KEY: Post<ServiceCall, KeyChange> = "/v1/keys/change";
+    /// Removes the unused keys of a created service.
+    FORGET_KEYS: Post<ServiceCall, KeysForgotten> = "/v1/keys/forget";
+    /// Issues a single-use join token.
+    INVITE: Post<InviteCall, Invited> = "/v1/invite";
+    /// Removes a member permanently.
+    REMOVE: Post<RemoveCall, Removed> = "/v1/remove";
+
+    /// Lists the services, including deleted ones.
+    SERVICES: Get<(), Vec<ServiceView>> = "/v1/services";
+    /// Returns a service's definition, as the reachable nodes know it.
+    DEFINITION: Get<ServiceCall, Editable> = "/v1/services/definition";
+    /// Fails if a service cannot be created.
+    CHECK_SERVICE: Post<ServiceSpec, ()> = "/v1/services/check";
+    /// Fails if the members cannot run a synchronous service.
+    CHECK_SYNC: Get<ServiceCall, ()> = "/v1/services/check-sync";
+    /// Fails if the members cannot read the settings that concern clients.
+    CHECK_CLIENTS: Get<ServiceCall, ()> = "/v1/services/check-clients";
+    /// Creates a service from a [`CreateCall`](super::services::CreateCall) and its files.
+    CREATE_SERVICE: Post<Upload, Changed> = "/v1/services/create";
+    /// Reports the progress of a creation.
+    CREATE_PROGRESS: Get<ServiceCall, Option<CreateProgress>> = "/v1/services/create";
+    /// Replaces a service's settings.
+    SET_SERVICE: Post<SetCall, Changed> = "/v1/services/set";
+    /// Deletes a service, and keeps its snapshots for a while.
+    DELETE_SERVICE: Post<DeleteCall, Changed> = "/v1/services/delete";
+    /// Brings a deleted service back.
+    UNDELETE_SERVICE: Post<DeleteCall, Changed> = "/v1/services/undelete";
+    /// Destroys a service and its snapshots.
+    PURGE_SERVICE: Post<DeleteCall, Changed> = "/v1/services/purge";
+
+    /// Stops, starts or restarts a service, and responds once that is durable.
+    POWER: Post<PowerCall, Outcome> = "/v1/power";
+    /// Reports a service's power state, if the service has a primary.
+    POWER_STATE: Get<ServiceCall, Option<PowerState>> = "/v1/power";
+    /// Finds the snapshot for a rollback, and changes nothing.
+    CHOOSE_ROLLBACK: Post<ChooseCall, Chosen> = "/v1/rollback/choose";
+    /// Returns a service to a snapshot, and responds once that is durable.
+    ROLLBACK: Post<RollbackCall, Outcome> = "/v1/rollback";
+    /// Orders a takeover, and responds once the service has a primary.
+    TAKE_OVER: Post<TakeOverCall, Outcome> = "/v1/take-over";
+    /// Begins a handover.
+    MOVE: Post<MoveCall, Moving> = "/v1/move";
+    /// Starts or stops copies of a service.
+    COPY: Post<CopyCall, Copying> = "/v1/copy";
+    /// Chooses the branch that continues, and pins the others.
+    RESOLVE: Post<ResolveCall, Resolved> = "/v1/resolve";
+    /// Abandons an unmerged branch.
+    DECLARE_LOST: Post<DeclareLostCall, Loss> = "/v1/declare-lost";
+    /// Tests whether this node could take over.
+    DRILL: Post<ServiceCall, DrillReport> = "/v1/drill";
+    /// Passes a console or exec request to the primary.
+    ACCESS: Post<AccessCall, AccessReply> = "/v1/access";
+    /// Streams a disk as [`ExportEvent`](super::access::ExportEvent)s, until the caller disconnects.
+    EXPORT: Post<ExportCall, Stream> = "/v1/export";
+}
+
+/// A `GET` route with the query `Q` and the response `R`. The query `()` has no parameters.
+pub type Get<Q, R> = Route<Q, NoBody, R>;
+
+/// A `POST` route with the body `B`, the response `R` and the query `Q`.
+pub type Post<B, R, Q = ()> = Route<Q, B, R>;
+
+/// The body of a `GET` request.
+pub enum NoBody {}
+
+/// A request body in the format of an [upload](super::services::upload), and of any length.
+pub enum Upload {}
+
+/// A response that is a stream of bytes, and not one JSON value.
+pub enum Stream {}
+
+/// A route with the types of its query, request body and response.
+pub struct Route<Q, B, R> {
+    /// The part of the route that does not depend on those types.
+    pub endpoint: Endpoint,
+    types: PhantomData<fn(Q, B) -> R>,
+}
+
+impl<Q, B, R> Route<Q, B, R> {
+    const fn new(endpoint: Endpoint) -> Self {
+        Self { endpoint, types: PhantomData }
+    }
+
+    /// Fills in the query, as a client must before it calls a route that has one.
+    #[must_use]
+    pub fn query(self, query: &Q) -> Route<(), B, R>
+    where
+        Q: Serialize,
     {
-        address.set_ip(ip);
+        // A query is a struct of strings, numbers and flags, which always converts.
+        let fields = serde_json::to_value(query).unwrap_or_default();
+        Route::new(Endpoint { query: query_string(&fields), ..self.endpoint })
     }
-    NodeStatus {
-        cluster: state.config.cluster.clone(),
-        name: state.config.name.clone(),
-        id: state.cluster.node_id(),
-        address: address.to_string(),
-        version: env!("CARGO_PKG_VERSION").to_owned(),
-        pid: std::process::id(),
-        domain: state.config.own().map(|own| own.domain.clone()).unwrap_or_default(),
-        peers: peers.into_iter().map(view).collect(),
-        removed: removed.collect(),
-        keeping: state.cluster.keeping().await,
-        services,
-        scrub: state.scrub.status(state.config.scrub.enabled, &state.store),
+
+    /// Leaves the response as JSON, for a client that prints it with the fields of any release.
+    #[must_use]
+    pub fn untyped(self) -> Route<Q, B, Value> {
+        Route::new(self.endpoint)
     }
 }
 
-async fn events(State(state): Shared, Params(call): Params<EventsQuery>) -> ApiResult<Vec<NodeEvent>> {
-    let timeout = Duration::from_millis(call.wait_ms).min(limits::EVENTS_WAIT_MAX);
-    Ok(Json(state.events.wait_after(call.after, timeout).await))
-}
-
-/// Rejects an operation on a configured service. Only its primary may snapshot and rebase it: pushed files would be
-/// restored as if they were its state.
-pub(super) fn reject_configured_service(
-    state: &AdminState,
-    service: &ServiceName,
-    what: &str,
-    hint: &str,
-) -> Result<(), Failure> {
-    if state.is_service(service) {
-        return Err(Failure::new(
-            exit::USAGE,
-            format!("{service} is a service of this cluster: its primary {what}"),
-        )
-        .with_hint(hint));
+impl<R> Get<ServiceCall, R> {
+    /// Fills in a query that names only a service.
+    #[must_use]
+    pub fn of(self, service: &ServiceName) -> Get<(), R> {
+        self.query(&ServiceCall { service: service.clone() })
     }
-    Ok(())
 }
 
-async fn push(
-    State(state): Shared,
-    view: Result<Params<CallerView>, Failure>,
-    Body(call): Body<PushCall>,
-) -> ApiResult<PushOutput> {
-    let hint = "push files under another service name";
-    reject_configured_service(&state, &call.service, "takes its snapshots", hint)?;
-    let (Params(view), regions) = (view?, call.regions.clone());
-    blocking(move || view.check(regions.iter().flat_map(RegionFile::paths))).await?;
-    let (store, service) = (state.store.clone(), call.service.clone());
-    let lineage = before_push(&state, &service).await;
-    let caller = gather::Call::begin(&state.gathers, None);
-    let watch = caller.watch.clone();
-    let push = move || {
-        let files =
-            PushFiles { service: &call.service, regions: &call.regions, since: call.since.as_deref() };
-        operations::push(&store, &files, &lineage, &*watch)
-    };
-    change_files(&state, |_| vec![service], || retry_while_busy(push)).await.map(Json)
+/// The method and the target of a request.
+#[derive(Debug)]
+pub struct Endpoint {
+    /// The HTTP method.
+    pub method: Method,
+    pub(super) path: &'static str,
+    query: String,
 }
 
-/// The error for a service with replicated snapshots but no complete one on this node.
-async fn not_local_failure(state: &AdminState, service: &ServiceName) -> Option<Failure> {
-    let lines = state.cluster.lines(service).await;
-    let replicated = lines.iter().map(|line| line.snapshots.len() as u64).sum::<u64>();
-    let what = format!(
-        "no snapshot of {service} is complete on this node; the cluster stores {}",
-        counted(replicated, "snapshot", "snapshots")
-    );
-    let peers = state.cluster.peers();
-    let lost = |line: &&LineView| !peers.iter().any(|peer| peer.peer.id == line.server && peer.reachable);
-    if replicated > 0 && lines.iter().all(|line| line.spread.is_empty() && lost(&line)) {
-        let name = |id: &NodeId| {
-            let peer = peers.iter().find(|peer| peer.peer.id == *id);
-            peer.map_or_else(|| id.short(), |peer| peer.peer.name.clone())
-        };
-        let primaries: BTreeSet<String> = lines.iter().map(|line| name(&line.server)).collect();
-        let primaries = primaries.into_iter().collect::<Vec<_>>().join(", ");
-        let what = format!(
-            "{what}, currently unavailable: only {primaries} had all of the data, as far as is known"
-        );
-        return Some(
-            Failure::new(exit::NOT_FOUND, what).with_hint(format!("restart {primaries}, if possible")),
-        );
+impl Endpoint {
+    /// The path, followed by the query.
+    #[must_use]
+    pub fn uri(&self) -> String {
+        format!("{}{}", self.path, self.query)
     }
-    let hint = format!("`snapctl gather {service}@latest --to DIR` fetches the newest");
-    (replicated > 0).then(|| Failure::new(exit::NOT_FOUND, what).with_hint(hint))
 }
 
-async fn log(State(state): Shared, Params(call): Params<ServiceCall>) -> ApiResult<Vec<LogEntry>> {
-    let (store, node) = (state.store.clone(), state.cluster.node_id());
-    // A primary announces durability to all nodes that configure the service. For pushed files, the node that stored
-    // them learns it immediately, and the others some time after all nodes have them.
-    let is_configured = state.is_service(&call.service);
-    let service = call.service.clone();
-    let list = match blocking(move || log::log(&store, &call.service)).await {
-        Err(failure) if failure.exit_code == exit::NOT_FOUND => {
-            return Err(not_local_failure(&state, &service).await.unwrap_or(failure));
+/// Encodes the fields that are not null. Service names and file identities, the only strings, need no escaping.
+fn query_string(fields: &Value) -> String {
+    let mut query = String::new();
+    for (name, value) in fields.as_object().into_iter().flatten() {
+        let separator = if query.is_empty() { '?' } else { '&' };
+        match value {
+            Value::Null => {}
+            Value::String(text) => query += &format!("{separator}{name}={text}"),
+            other => query += &format!("{separator}{name}={other}"),
         }
-        list => list?,
-    };
-    let forks = match state.handle_of(&service) {
-        Ok(handle) => handle.forks().await.unwrap_or_default(),
-        Err(_) => Forks::default(),
-    };
-    let mergers = log::mergers(&list, &forks);
-    let entry = |listed: Listed| {
-        let info = &listed.info;
-        let is_known = is_configured || info.durable || info.term.node == node;
-        let merged_by = mergers.get(&info.id).copied();
-        LogEntry { durable: is_known.then_some(info.durable), merged_by, listed }
-    };
-    Ok(Json(list.into_iter().map(entry).collect()))
+    }
+    query
 }
 
-async fn keys(State(state): Shared) -> ApiResult<Vec<ServiceKeys>> {
-    let store = state.store.clone();
-    blocking(move || Ok(store.all_keys())).await.map(Json)
-}
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
 
-/// Verifies the store while services keep running. Other nodes then resend quarantined packs.
-async fn verify(State(state): Shared, Body(call): Body<VerifyCall>) -> ApiResult<VerifyReport> {
-    let store = state.store.clone();
-    blocking(move || verify::verify(&store, &call, Pace::Behind, &NoProgress)).await.map(Json)
-}
+    use super::*;
 
-/// Runs a drill: a trial restore of a service's newest durable snapshot on this node.
-async fn drill(State(state): Shared, Body(call): Body<ServiceCall>) -> ApiResult<DrillReport> {
-    let ServiceCall { service } = call;
-    let report = state.handle_of(&service)?.drill().await;
-    report.map(Json).map_err(|reason| {
-        Failure::new(exit::BUSY, format!("cannot drill {service}: {reason}"))
-            .with_hint("`snapctl status --verbose` shows the primary and the newest durable snapshot")
-    })
+    /// The first column of a table has a method in its heading, and paths in its rows.
+    #[test]
+    fn the_reference_lists_exactly_these_routes() {
+        let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/admin-api.md");
+        let page = std::fs::read_to_string(page).unwrap();
+        let (admin, _) = page.split_once("## The HTTP port").unwrap();
+        let cells = admin.lines().filter_map(|line| line.strip_prefix('|')?.split('|').next());
+        let mut method = "";
+        let mut documented = BTreeSet::new();
+        for code in cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)) {
+            if code.starts_with('/') {
+                documented.insert(format!("{method} {}", code.split('?').next().unwrap()));
+            } else {
+                method = code;
+            }
+        }
+        let defined = all().iter().map(|it| format!("{} {}", it.method, it.path)).collect();
+        let differing = &documented ^ &defined;
+        assert!(differing.is_empty(), "only the reference or only the table has {differing:?}");
+    }
+
+    #[test]
+    fn queries_are_encoded_as_released_daemons_expect() {
+        assert_eq!(PINS.endpoint.uri(), "/v1/pins");
+        assert_eq!(LOG.of(&"mail".parse().unwrap()).endpoint.uri(), "/v1/log?service=mail");
+        let gather = |identities, fetch_only| GATHER.query(&GatherOptions { identities, fetch_only });
+        assert_eq!(gather(None, true).endpoint.uri(), "/v1/gather?fetch_only=true");
+        let identified = gather(Some("0-1-2".to_owned()), false);
+        assert_eq!(identified.endpoint.uri(), "/v1/gather?fetch_only=false&identities=0-1-2");
+    }
 }

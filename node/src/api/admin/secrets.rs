@@ -1,28 +1,32 @@
-//! The routes that rotate the keys that the cluster distributes.
-//!
-//! | route | response |
-//! |---|---|
-//! | `POST /v1/keys/change` [`ServiceCall`] | [`KeyChange`] |
-//! | `POST /v1/keys/forget` [`ServiceCall`] | [`KeysForgotten`] |
+//! The routes that list the keys, and rotate those that the cluster distributes.
 
 use std::sync::Arc;
 
-use axum::extract::State;
-use axum::routing::post;
-use axum::{Json, Router};
+use sustain_store::ServiceKeys;
 
-use super::routes::{AdminState, ApiResult, Body, Shared};
+use super::dispatch::Handlers;
+use super::routes;
+use super::state::AdminState;
 use super::types::ServiceCall;
+use super::work::blocking;
 use crate::definitions::{KeyChange, KeysForgotten};
+use crate::failure::Failure;
 
-pub(super) fn routes() -> Router<Arc<AdminState>> {
-    Router::new().route("/v1/keys/change", post(change)).route("/v1/keys/forget", post(forget))
+pub(super) fn register(handlers: &mut Handlers) {
+    handlers.get(routes::KEYS, list);
+    handlers.post(routes::CHANGE_KEY, change);
+    handlers.post(routes::FORGET_KEYS, forget);
 }
 
-async fn change(State(state): Shared, Body(call): Body<ServiceCall>) -> ApiResult<KeyChange> {
-    Ok(Json(state.definitions.change_key(&call.service).await?))
+async fn change(state: Arc<AdminState>, call: ServiceCall) -> Result<KeyChange, Failure> {
+    Ok(state.definitions.change_key(&call.service).await?)
 }
 
-async fn forget(State(state): Shared, Body(call): Body<ServiceCall>) -> ApiResult<KeysForgotten> {
-    Ok(Json(state.definitions.forget_keys(&call.service).await?))
+async fn forget(state: Arc<AdminState>, call: ServiceCall) -> Result<KeysForgotten, Failure> {
+    Ok(state.definitions.forget_keys(&call.service).await?)
+}
+
+async fn list(state: Arc<AdminState>) -> Result<Vec<ServiceKeys>, Failure> {
+    let store = state.store.clone();
+    blocking(move || Ok(store.all_keys())).await
 }

@@ -1,4 +1,4 @@
-//! The Unix socket of the admin API.
+//! The Unix socket of the admin API, and the handler of each route.
 
 use std::io;
 use std::os::unix::fs::PermissionsExt;
@@ -8,8 +8,13 @@ use std::sync::Arc;
 use tokio::net::UnixListener;
 use tokio_util::sync::CancellationToken;
 
-use super::routes::{AdminState, router};
+use super::dispatch::Handlers;
 use super::socket::{SocketAddress, listen};
+use super::state::AdminState;
+use super::{
+    access, copy, doctor, gather, lifecycle, losses, membership, move_service, resolve, routes, secrets,
+    services, snapshots, status, upgrade, upkeep,
+};
 
 /// Binds the socket with mode 0600. Replaces a stale socket, but not one on which a daemon is listening.
 pub(crate) fn bind(path: &Path) -> io::Result<UnixListener> {
@@ -28,8 +33,39 @@ pub(crate) fn bind(path: &Path) -> io::Result<UnixListener> {
 
 /// Serves requests until cancelled.
 pub(crate) async fn serve(listener: UnixListener, state: Arc<AdminState>, cancel: CancellationToken) {
-    let serving = axum::serve(listener, router(state)).with_graceful_shutdown(cancel.cancelled_owned());
+    let router = handlers().into_router(state);
+    let serving = axum::serve(listener, router).with_graceful_shutdown(cancel.cancelled_owned());
     if let Err(error) = serving.await {
         tracing::error!(%error, "the admin API failed");
     }
+}
+
+pub(super) fn handlers() -> Handlers {
+    let mut handlers = Handlers::default();
+    handlers.query(routes::STATUS, status::status);
+    handlers.query(routes::EVENTS, status::events);
+    handlers.post_with_query(routes::PUSH, snapshots::push);
+    handlers.query(routes::LOG, snapshots::log);
+    handlers.post(routes::VERIFY, snapshots::verify);
+    handlers.post(routes::DRILL, snapshots::drill);
+    handlers.post_with_query(routes::GATHER, gather::gather);
+    handlers.query(routes::GATHER_PROGRESS, gather::progress);
+    handlers.post(routes::REBASE, upkeep::rebase);
+    handlers.post(routes::GC, upkeep::gc);
+    handlers.post(routes::PIN, upkeep::pin);
+    handlers.post(routes::UNPIN, upkeep::unpin);
+    handlers.get(routes::PINS, upkeep::pins);
+    handlers.post(routes::UPGRADE, upgrade::upgrade);
+    handlers.post(routes::INVITE, membership::invite);
+    handlers.post(routes::REMOVE, membership::remove);
+    handlers.post(routes::MOVE, move_service::move_service);
+    handlers.post(routes::COPY, copy::copy);
+    handlers.post(routes::RESOLVE, resolve::resolve);
+    handlers.post(routes::DECLARE_LOST, losses::declare);
+    lifecycle::register(&mut handlers);
+    access::register(&mut handlers);
+    doctor::register(&mut handlers);
+    secrets::register(&mut handlers);
+    services::register(&mut handlers);
+    handlers
 }

@@ -5,14 +5,11 @@ use std::path::PathBuf;
 
 use serde::ser::Error;
 use serde::{Deserialize, Serialize, Serializer};
-use sustain_gossip::KeepingStatus;
 use sustain_gossip::membership::Health;
 use sustain_proto::{NodeId, ServiceName, SnapshotId};
 
 use crate::ops::log::Listed;
 use crate::ops::operations::RegionFile;
-use crate::replica::scrub::ScrubStatus;
-use crate::service::ServiceStatus;
 
 /// A request to create a snapshot from files.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,12 +42,30 @@ pub struct GatherCall {
     pub watch: Option<u64>,
 }
 
+/// The query that accompanies a [`GatherCall`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GatherOptions {
+    /// The identity of the directory, as in [`identity_query`](crate::ops::operations::identity_query).
+    pub identities: Option<String>,
+    /// Whether the caller writes the files itself, because a confined daemon cannot.
+    #[serde(default)]
+    pub fetch_only: bool,
+}
+
+/// A query for the node's status.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct StatusQuery {
+    /// Whether to list the restore points. That reads the store, which callers that poll the status should avoid.
+    #[serde(default)]
+    pub restore_points: bool,
+}
+
 /// A query for the progress of a gather.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct GatherQuery {
+pub struct GatherQuery {
     /// The value of [`GatherCall::watch`].
-    pub(super) watch: u64,
+    pub watch: u64,
 }
 
 /// The progress of a gather.
@@ -149,7 +164,7 @@ pub struct EventsQuery {
 
 /// A snapshot in a node's log.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct LogEntry {
+pub struct LogEntry {
     /// The snapshot and its problem, if any.
     pub(super) listed: Listed,
     /// Whether enough other nodes have it. `None` if this node is not informed of that.
@@ -274,37 +289,4 @@ pub struct Removed {
     pub name: String,
     /// Its last address.
     pub address: String,
-}
-
-/// A node's status.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct NodeStatus {
-    /// The cluster's name.
-    pub cluster: String,
-    /// The node's name.
-    pub name: String,
-    /// The node's id.
-    pub id: NodeId,
-    /// Its cluster address.
-    pub address: String,
-    /// Its failure domain; empty if it has none.
-    #[serde(default)]
-    pub domain: String,
-    /// Version of the software.
-    pub version: String,
-    /// Process id of the daemon.
-    pub pid: u32,
-    /// The other nodes.
-    pub peers: Vec<PeerView>,
-    /// The removed nodes that this node knows of.
-    #[serde(default)]
-    pub removed: Vec<RemovedView>,
-    /// Its replication status. `None` if that is currently unavailable.
-    #[serde(default)]
-    pub keeping: Option<KeepingStatus>,
-    /// The services.
-    pub services: Vec<ServiceStatus>,
-    /// The scrub status of its store.
-    #[serde(default)]
-    pub scrub: ScrubStatus,
 }

@@ -3,14 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use axum::Json;
-use axum::extract::State;
 use sustain_gossip::PeerStatus;
 use sustain_proto::{NodeId, ServiceName, SnapshotId, StoreFormat};
 use sustain_store::NoProgress;
 
 use super::catch_up::{before_collection, wait_for_peers};
-use super::routes::{AdminState, ApiResult, Body, Shared, blocking, change_files, retry_while_busy};
+use super::state::AdminState;
+use super::work::{blocking, change_files, retry_while_busy};
 use crate::exit;
 use crate::failure::Failure;
 use crate::ops::upgrade::{self, NodeUpgrade, UpgradeCall, UpgradeOutput, number};
@@ -18,7 +17,7 @@ use crate::replica::format::{Answer, RecordFile, exchange};
 use crate::replica::log_format;
 
 /// Switches all reachable members to format 2, and converts the pushed files that this node holds.
-pub(super) async fn upgrade(State(state): Shared, Body(call): Body<UpgradeCall>) -> ApiResult<UpgradeOutput> {
+pub(super) async fn upgrade(state: Arc<AdminState>, call: UpgradeCall) -> Result<UpgradeOutput, Failure> {
     wait_for_peers(&state).await;
     let peers = state.cluster.peers();
     let mut answers = exchange(&state.cluster, &state.store, &peers).await;
@@ -57,7 +56,7 @@ pub(super) async fn upgrade(State(state): Shared, Body(call): Body<UpgradeCall>)
     let mut nodes: Vec<NodeUpgrade> = peers.into_iter().map(node).collect();
     nodes.sort_by(|one, other| one.name.cmp(&other.name));
     let (format_before, format) = (number(before), number(format));
-    Ok(Json(UpgradeOutput {
+    Ok(UpgradeOutput {
         dry_run: call.dry_run,
         format_before,
         format,
@@ -65,7 +64,7 @@ pub(super) async fn upgrade(State(state): Shared, Body(call): Body<UpgradeCall>)
         nodes,
         log_format,
         log_format_awaits,
-    }))
+    })
 }
 
 /// Fails unless every member supports format 2 now or, if it is silent, did when it last responded.

@@ -2,22 +2,20 @@
 
 use std::sync::Arc;
 
-use axum::Json;
-use axum::extract::State;
 use sustain_proto::ServiceName;
 use sustain_store::{NamedPin, NoProgress, RebasePolicy};
 
 use super::catch_up::before_collection;
 use super::current::{Place, wait_for_current};
-use super::routes::{
-    AdminState, ApiResult, Body, Shared, blocking, change_files, reject_configured_service, retry_while_busy,
-};
+use super::snapshots::reject_configured_service;
+use super::state::AdminState;
+use super::work::{blocking, change_files, retry_while_busy};
 use crate::failure::Failure;
 use crate::ops::upkeep::{
     self, GcCall, GcOutput, Keep, Manner, PinCall, RebaseCall, RebaseOutput, UnpinCall,
 };
 
-pub(super) async fn rebase(State(state): Shared, Body(call): Body<RebaseCall>) -> ApiResult<RebaseOutput> {
+pub(super) async fn rebase(state: Arc<AdminState>, call: RebaseCall) -> Result<RebaseOutput, Failure> {
     let hint = "`rebase-after` in its configuration sets the number of snapshots between rebases";
     reject_configured_service(&state, &call.service, "rebases it automatically", hint)?;
     before_collection(&state, &call.service).await?;
@@ -27,11 +25,11 @@ pub(super) async fn rebase(State(state): Shared, Body(call): Body<RebaseCall>) -
         _ => Vec::new(),
     };
     let rebase = move || retry_while_busy(|| upkeep::rebase(&store, &call, true, &NoProgress));
-    change_files(&state, changed, rebase).await.map(Json)
+    change_files(&state, changed, rebase).await
 }
 
 /// Collects pushed files. Configured services are collected by their primaries; for those, only a dry run is allowed.
-pub(super) async fn gc(State(state): Shared, Body(call): Body<GcCall>) -> ApiResult<GcOutput> {
+pub(super) async fn gc(state: Arc<AdminState>, call: GcCall) -> Result<GcOutput, Failure> {
     if let (Some(service), false) = (&call.service, call.dry_run) {
         let hint = "`--dry-run` shows what its next rebase drops; the `keep-*` keys in its configuration control \
              that";
@@ -47,7 +45,7 @@ pub(super) async fn gc(State(state): Shared, Body(call): Body<GcCall>) -> ApiRes
         let services = output.services.iter().filter(|_| !output.dry_run);
         services.map(|report| report.service.clone()).collect()
     };
-    change_files(&state, changed, move || collect(&known, &call)).await.map(Json)
+    change_files(&state, changed, move || collect(&known, &call)).await
 }
 
 fn services(state: &AdminState, call: &GcCall) -> Result<Vec<ServiceName>, Failure> {
@@ -79,20 +77,20 @@ fn collect(state: &Arc<AdminState>, call: &GcCall) -> Result<GcOutput, Failure> 
     Ok(output)
 }
 
-pub(super) async fn pin(State(state): Shared, Body(call): Body<PinCall>) -> ApiResult<NamedPin> {
+pub(super) async fn pin(state: Arc<AdminState>, call: PinCall) -> Result<NamedPin, Failure> {
     if let Some(service) = call.snapshot.strip_suffix("@latest").and_then(|name| name.parse().ok()) {
         wait_for_current(&state, &service, Place::ThisNode).await;
     }
     let store = state.store.clone();
-    blocking(move || upkeep::pin(&store, &call)).await.map(Json)
+    blocking(move || upkeep::pin(&store, &call)).await
 }
 
-pub(super) async fn unpin(State(state): Shared, Body(call): Body<UnpinCall>) -> ApiResult<()> {
+pub(super) async fn unpin(state: Arc<AdminState>, call: UnpinCall) -> Result<(), Failure> {
     let store = state.store.clone();
-    blocking(move || upkeep::unpin(&store, &call)).await.map(Json)
+    blocking(move || upkeep::unpin(&store, &call)).await
 }
 
-pub(super) async fn pins(State(state): Shared) -> ApiResult<Vec<NamedPin>> {
+pub(super) async fn pins(state: Arc<AdminState>) -> Result<Vec<NamedPin>, Failure> {
     let store = state.store.clone();
-    blocking(move || upkeep::pins(&store)).await.map(Json)
+    blocking(move || upkeep::pins(&store)).await
 }

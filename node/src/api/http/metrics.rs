@@ -21,7 +21,8 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 use sustain_proto::ServiceName;
 
-use crate::api::admin::{AdminState, NodeHealth, NodeStatus, node_vitals};
+use crate::api::admin::report::NodeReport;
+use crate::api::admin::{AdminState, node_report};
 use crate::api::monitor::{Safety, Sample, Transfer};
 use crate::clock;
 use crate::config::DurabilityMode;
@@ -31,16 +32,15 @@ use crate::logic::throttle::ThrottleCause;
 use crate::service::vitals::Latencies;
 
 pub(super) async fn metrics(State(state): State<Arc<AdminState>>) -> Result<impl IntoResponse, StatusCode> {
-    let (status, health, vitals) = node_vitals(&state).await;
-    let text = Scrape { status, health, vitals, now_ms: clock::wall_ms() }.render();
+    let (node, vitals) = node_report(&state).await;
+    let text = Scrape { node, vitals, now_ms: clock::wall_ms() }.render();
     Ok(([(CONTENT_TYPE, "text/plain; version=0.0.4")], text.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?))
 }
 
 /// The node's state at the time of one request.
 #[derive(Debug)]
 struct Scrape {
-    status: NodeStatus,
-    health: NodeHealth,
+    node: NodeReport,
     vitals: Vec<Sample>,
     now_ms: u64,
 }
@@ -54,9 +54,9 @@ impl Scrape {
     }
 
     fn encode_node(&self, out: &mut Gauges<'_>) -> fmt::Result {
-        let (peers, replication) = (&self.status.peers, self.status.keeping.as_ref());
+        let (peers, replication) = (&self.node.peers, self.node.keeping.as_ref());
         out.node("sustain_peers", "Other members of the cluster.", Some(peers.len()))?;
-        let reachable = peers.iter().filter(|peer| peer.reachable).count();
+        let reachable = self.node.reachable_peers().count();
         out.node("sustain_peers_reachable", "Peers that respond to probes.", Some(reachable))?;
         out.node(
             "sustain_keeping_margin",
@@ -73,13 +73,13 @@ impl Scrape {
             "Parts of packs that this node should store and that no node has supplied recently.",
             replication.map(|status| status.given_by_nobody.values().sum::<usize>()),
         )?;
-        out.node("sustain_bad_packs", "Damaged packs on this node.", Some(self.status.scrub.bad.len()))?;
-        let problems = self.health.problems.as_ref().map(Vec::len);
+        out.node("sustain_bad_packs", "Damaged packs on this node.", Some(self.node.scrub.bad.len()))?;
+        let problems = self.node.problems.as_ref().map(Vec::len);
         out.node("sustain_problems", "Problems that make snapctl status --check fail.", problems)
     }
 
     fn encode_services(&self, out: &mut Gauges<'_>) -> fmt::Result {
-        let all: Vec<_> = self.status.services.iter().map(|status| (&status.service, status)).collect();
+        let all: Vec<_> = self.node.services.iter().map(|it| (it.name(), &it.status)).collect();
         out.services("sustain_service_is_server", "Whether this node is the primary.", &all, |status| {
             Some(u32::from(status.role == Role::Server))
         })?;
@@ -122,7 +122,7 @@ impl Scrape {
             |status| Some(self.now_ms.saturating_sub(status.drill.as_ref()?.at_ms) as f64 / 1e3),
         )?;
 
-        let all: Vec<_> = self.health.services.iter().map(|health| (&health.service, health)).collect();
+        let all: Vec<_> = self.node.services.iter().map(|it| (it.name(), &it.health)).collect();
         let help = "Conflicts and rollbacks that wait for snapctl resolve.";
         out.services("sustain_service_conflicts", help, &all, |health| Some(health.conflicts.len()))?;
         let help = "Whether the newest durable snapshot survives the loss of the primary's failure domain.";
@@ -137,13 +137,13 @@ impl Scrape {
     fn encode_safety(&self, out: &mut Gauges<'_>) -> fmt::Result {
         let help = "1 for the state that the status page shows, and 0 for the others.";
         let mut family = out.0.encode_descriptor("sustain_service_safety", help, None, MetricType::Gauge)?;
-        for verdict in &self.health.verdicts {
+        for verdict in &self.node.verdicts {
             for safety in Safety::ALL {
                 let labels = [("service", verdict.service.as_str()), ("state", safety.as_str())];
                 family.encode_family(&labels)?.encode_gauge(&u32::from(safety == verdict.safety))?;
             }
         }
-        let all: Vec<_> = self.health.verdicts.iter().map(|verdict| (&verdict.service, verdict)).collect();
+        let all: Vec<_> = self.node.verdicts.iter().map(|verdict| (&verdict.service, verdict)).collect();
         let help = "Nodes, the primary included, whose simultaneous loss the service survives.";
         out.services("sustain_service_survivable_losses", help, &all, |verdict| Some(verdict.survives))?;
         let all: Vec<_> = self.vitals.iter().map(|vitals| (&vitals.service, vitals)).collect();
@@ -155,7 +155,7 @@ impl Scrape {
     }
 
     fn encode_logs(&self, out: &mut Gauges<'_>) -> fmt::Result {
-        let all: Vec<_> = self.health.services.iter().map(|health| (&health.service, health)).collect();
+        let all: Vec<_> = self.node.services.iter().map(|it| (it.name(), &it.health)).collect();
         out.services(
             "sustain_service_synchronous",
             "Whether output waits for replication.",
@@ -192,7 +192,7 @@ impl Scrape {
     }
 
     fn encode_throttles(&self, out: &mut Gauges<'_>) -> fmt::Result {
-        let services = self.health.services.iter();
+        let services = self.node.services.iter().map(|service| &service.health);
         let synchronous: Vec<_> =
             services.filter(|health| health.durability == DurabilityMode::Sync).collect();
         let help = "1 for the reason why the guest is slowed down.";
@@ -215,7 +215,7 @@ impl Scrape {
     }
 
     fn encode_pace(&self, out: &mut Gauges<'_>) -> fmt::Result {
-        let all: Vec<_> = self.health.services.iter().map(|health| (&health.service, health)).collect();
+        let all: Vec<_> = self.node.services.iter().map(|it| (it.name(), &it.health)).collect();
         let help = "Current time between snapshots.";
         out.services("sustain_service_snapshot_interval_seconds", help, &all, |health| {
             Some(health.pace?.interval_ms as f64 / 1e3)
@@ -235,7 +235,7 @@ impl Scrape {
     fn encode_transfers(&self, out: &mut Gauges<'_>) -> fmt::Result {
         // The slowest node of each service.
         let mut all: Vec<(&ServiceName, &Transfer)> =
-            self.health.transfers.iter().map(|it| (&it.service, it)).collect();
+            self.node.transfers.iter().map(|it| (&it.service, it)).collect();
         let missing = |transfer: &Transfer| transfer.bytes_total.saturating_sub(transfer.bytes_done);
         all.sort_by_key(|(service, transfer)| (*service, std::cmp::Reverse(missing(transfer))));
         all.dedup_by_key(|(service, _)| *service);
@@ -365,9 +365,9 @@ mod tests {
             "peers": [], "problems": ["wiki: there is no primary"], "services": [mail, wiki],
             "transfers": [transfer(90, 1_000), transfer(25, 7_500)],
         });
-        let mut status: NodeStatus = serde_json::from_value(node.clone()).unwrap();
-        status.keeping = Some(KeepingStatus { margin: -2, missing_parts: 3, ..KeepingStatus::default() });
-        Scrape { status, health: serde_json::from_value(node).unwrap(), vitals: Vec::new(), now_ms: 3_500 }
+        let mut node: NodeReport = serde_json::from_value(node).unwrap();
+        node.keeping = Some(KeepingStatus { margin: -2, missing_parts: 3, ..KeepingStatus::default() });
+        Scrape { node, vitals: Vec::new(), now_ms: 3_500 }
     }
 
     #[test]
@@ -432,7 +432,7 @@ mod tests {
             "last_index": 9, "committed_index": 8, "voters": [voter(true), voter(true), voter(false)],
             "held_bytes": 70, "checkpoints": 6, "checkpoint_bytes": 5_000, "pause_ms": 4.0, "sync_ms": 0.5,
         });
-        let mail = &mut scrape.health.services[0];
+        let mail = &mut scrape.node.services[0].health;
         (mail.durability, mail.log) = (DurabilityMode::Sync, serde_json::from_value(log).unwrap());
         let text = scrape.render().unwrap();
         for (name, kind, value) in [
@@ -456,7 +456,7 @@ mod tests {
     #[test]
     fn unknown_node_values_are_omitted() {
         let mut scrape = scrape();
-        (scrape.status.keeping, scrape.health.problems) = (None, None);
+        (scrape.node.keeping, scrape.node.problems) = (None, None);
         let text = scrape.render().unwrap();
         assert!(!text.contains("sustain_keeping") && !text.contains("sustain_problems"), "{text}");
     }

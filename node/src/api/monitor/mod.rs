@@ -41,6 +41,7 @@ pub(crate) use self::verdict::assess;
 pub use self::verdict::{Safety, Verdict};
 use super::admin::AdminState;
 use super::notify;
+use crate::api::admin::report::ServiceReport;
 use crate::clock::{self, Monotonic};
 use crate::definitions::State;
 use crate::events::Happening;
@@ -114,8 +115,8 @@ async fn sample_of(service: &ServiceHandle, is_sync: bool) -> Option<Sample> {
     if !is_sync {
         return Some(vitals.into());
     }
-    let (status, health) = service.report().await?;
-    Some(Sample::synchronous(vitals, status.role == Role::Server, health.log.as_ref()))
+    let report = ServiceReport::of(service).await?;
+    Some(Sample::synchronous(vitals, report.status.role == Role::Server, report.health.log.as_ref()))
 }
 
 async fn watch_services(state: &AdminState, queue: notify::Queue) {

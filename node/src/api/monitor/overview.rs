@@ -10,7 +10,7 @@ use super::restore_points::RestorePoint;
 use super::traffic::Traffic;
 use crate::api::admin::AdminState;
 
-/// Further fields of a service in `/v1/status`. An older daemon reports none of them.
+/// Further fields of a service in a node's status. An older daemon reports none of them.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Overview {

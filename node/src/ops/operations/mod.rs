@@ -3,7 +3,7 @@
 //! Every function blocks. Failures carry the exit code and, where one helps, the next command to try.
 
 pub(crate) mod changed_list;
-mod paths;
+pub(crate) mod paths;
 mod recheck;
 mod source;
 

@@ -3,7 +3,7 @@
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use super::Failure;
 use crate::exit;
@@ -44,8 +44,7 @@ pub fn is_process_relative(path: &Path) -> bool {
 /// does not exist yet is identified by its nearest existing ancestor. Daemons that predate the check ignore the query.
 #[must_use]
 pub fn identity_query<'a>(paths: impl IntoIterator<Item = &'a PathBuf>) -> String {
-    let nearest = |path: &PathBuf| identities(path).next().unwrap_or_default();
-    format!("identities={}", paths.into_iter().map(nearest).collect::<Vec<_>>().join(","))
+    format!("identities={}", CallerView::of(paths).identities.unwrap_or_default())
 }
 
 /// Identifies the path and each ancestor, as far as they exist, by distance from the path and by inode.
@@ -59,13 +58,21 @@ fn identities(path: &Path) -> impl Iterator<Item = String> {
     })
 }
 
-/// The daemon's side of [`identity_query`].
-#[derive(Debug, Deserialize)]
-pub(crate) struct CallerView {
-    identities: Option<String>,
+/// The query that [`identity_query`] describes.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct CallerView {
+    /// The identity of each path, separated by commas.
+    pub identities: Option<String>,
 }
 
 impl CallerView {
+    /// Identifies the files that these paths name for this process.
+    #[must_use]
+    pub fn of<'a>(paths: impl IntoIterator<Item = &'a PathBuf>) -> Self {
+        let nearest = |path: &PathBuf| identities(path).next().unwrap_or_default();
+        Self { identities: Some(paths.into_iter().map(nearest).collect::<Vec<_>>().join(",")) }
+    }
+
     /// Refuses any path that would lead the daemon to a different file than the caller.
     pub(crate) fn check<'a>(&self, paths: impl IntoIterator<Item = &'a PathBuf>) -> Result<(), Failure> {
         let mut stated = self.identities.iter().flat_map(|list| list.split(','));

@@ -4,7 +4,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::extract::State;
 use serde::{Deserialize, Serialize};
 use sustain_proto::limits::CHUNK_BYTES;
 use sustain_proto::{Region, RegionName, ServiceName, SnapshotId, chunk_bytes_at};
@@ -16,7 +15,7 @@ use tokio_util::io::ReaderStream;
 use super::export_stream::{ExportEvent, ExportSink, Exported, encode};
 use crate::api::admin::current::{Place, wait_for_current};
 use crate::api::admin::gather::{self, Call, may_spare_older};
-use crate::api::admin::routes::{AdminState, Body, Shared};
+use crate::api::admin::state::AdminState;
 use crate::exit;
 use crate::failure::Failure;
 use crate::ops::operations;
@@ -124,7 +123,7 @@ fn send(reader: &SnapshotReader, call: &ExportCall, sink: &mut ExportSink<'_>) -
     sink(ExportEvent::Done, &[])
 }
 
-pub(super) async fn export(State(state): Shared, Body(call): Body<ExportCall>) -> axum::body::Body {
+pub(super) fn export(state: Arc<AdminState>, call: ExportCall) -> axum::body::Body {
     let ((mut ours, theirs), runtime) = (tokio::io::duplex(BUFFER_BYTES), Handle::current());
     // The task ends at its next event after the response is dropped or the node begins to stop.
     drop(state.tasks.clone().spawn_blocking(move || {

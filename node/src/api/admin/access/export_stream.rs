@@ -1,4 +1,4 @@
-//! Logic: the response of `/v1/export`. Each event is one line of JSON, and [`ExportEvent::Data`] is followed by its
+//! Logic: the response of an export. Each event is one line of JSON, and [`ExportEvent::Data`] is followed by its
 //! bytes.
 
 use serde::{Deserialize, Serialize};

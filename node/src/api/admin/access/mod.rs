@@ -1,9 +1,4 @@
 //! The routes that reach a guest: its console, its programs and its disk.
-//!
-//! | route | response |
-//! |---|---|
-//! | `POST /v1/access` [`AccessCall`] | the [`AccessReply`] of the primary |
-//! | `POST /v1/export` [`ExportCall`] | a stream of [`ExportEvent`]s; cancelled if the caller disconnects |
 
 mod export;
 mod export_stream;
@@ -11,10 +6,8 @@ mod relay;
 
 use std::sync::Arc;
 
-use axum::routing::post;
-use axum::{Extension, Router};
-
-use super::routes::AdminState;
+use super::dispatch::Handlers;
+use super::routes;
 
 pub use export::{ExportCall, export_from_store};
 pub use export_stream::{ExportDecoder, ExportEvent, ExportSink, Exported};
@@ -24,7 +17,8 @@ pub use crate::service::access::protocol::{
     ACCESS_PART_BYTES, AccessReply, AccessRequest, ConsolePart, Data, ExecOutput, SESSION_LEASE,
 };
 
-pub(super) fn routes() -> Router<Arc<AdminState>> {
-    let access = post(relay::relay).layer(Extension(Arc::new(relay::Throttle::default())));
-    Router::new().route("/v1/access", access).route("/v1/export", post(export::export))
+pub(super) fn register(handlers: &mut Handlers) {
+    let throttle = Arc::new(relay::Throttle::default());
+    handlers.post(routes::ACCESS, move |state, call| relay::relay(state, throttle.clone(), call));
+    handlers.stream(routes::EXPORT, export::export);
 }

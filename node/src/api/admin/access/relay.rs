@@ -3,8 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::extract::State;
-use axum::{Extension, Json};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use sustain_proto::ServiceName;
@@ -12,7 +10,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep_until};
 
 use crate::api::admin::lifecycle::control;
-use crate::api::admin::routes::{ApiResult, Body, Shared};
+use crate::api::admin::state::AdminState;
 use crate::exit;
 use crate::failure::Failure;
 use crate::service::access::protocol::{AccessReply, AccessRequest, START_WAIT};
@@ -78,10 +76,10 @@ impl Throttle {
 }
 
 pub(super) async fn relay(
-    State(state): Shared,
-    Extension(throttle): Extension<Arc<Throttle>>,
-    Body(AccessCall { service, request }): Body<AccessCall>,
-) -> ApiResult<AccessReply> {
+    state: Arc<AdminState>,
+    throttle: Arc<Throttle>,
+    AccessCall { service, request }: AccessCall,
+) -> Result<AccessReply, Failure> {
     let handle = state.handle_of(&service)?;
     let encoded =
         serde_json::to_vec(&request).map_err(|error| Failure::new(exit::FAILURE, error.to_string()))?;
@@ -104,7 +102,7 @@ pub(super) async fn relay(
         let peer = state.cluster.peers().into_iter().find(|peer| Some(peer.peer.id) == primary);
         part.node = peer.map_or_else(|| state.config.name.clone(), |peer| peer.peer.name);
     }
-    Ok(Json(reply))
+    Ok(reply)
 }
 
 #[cfg(test)]

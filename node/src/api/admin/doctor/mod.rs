@@ -1,8 +1,4 @@
 //! The checks of `snapctl doctor`. `observe` collects `facts`, and `judge` turns them into [`Finding`]s.
-//!
-//! | route | response |
-//! |---|---|
-//! | `GET /v1/doctor` | the [`Finding`]s of the daemon, with its user, sandbox and peers |
 
 mod facts;
 mod finding;
@@ -13,21 +9,20 @@ mod running;
 
 use std::sync::Arc;
 
-use axum::extract::State;
-use axum::routing::get;
-use axum::{Json, Router};
-
-use super::routes::{AdminState, ApiResult, Shared};
+use super::dispatch::Handlers;
+use super::routes;
+use super::state::AdminState;
 use crate::config::NodeSettings;
+use crate::failure::Failure;
 
 pub use finding::{Finding, Level};
 
-pub(super) fn routes() -> Router<Arc<AdminState>> {
-    Router::new().route("/v1/doctor", get(doctor))
+pub(super) fn register(handlers: &mut Handlers) {
+    handlers.get(routes::DOCTOR, doctor);
 }
 
-async fn doctor(State(state): Shared) -> ApiResult<Vec<Finding>> {
-    Ok(Json(judge::judge(&running::facts(state).await?)))
+async fn doctor(state: Arc<AdminState>) -> Result<Vec<Finding>, Failure> {
+    Ok(judge::judge(&running::facts(state).await?))
 }
 
 /// Examines this machine from the calling process, for a node that is not running or does not exist yet. Blocks for

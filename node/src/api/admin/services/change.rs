@@ -1,9 +1,8 @@
 //! Changes, deletes and undeletes a created service.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Json;
-use axum::extract::State;
 use sustain_proto::ServiceName;
 use sustain_vmdriver::Accel;
 use tokio::time::{Instant, sleep};
@@ -11,7 +10,7 @@ use tokio::time::{Instant, sleep};
 use super::preflight;
 use super::types::{Changed, DeleteCall, Editable, SetCall};
 use crate::api::admin::lifecycle::check_hardware;
-use crate::api::admin::routes::{AdminState, ApiResult, Body, Params, Shared};
+use crate::api::admin::state::AdminState;
 use crate::api::admin::types::ServiceCall;
 use crate::config::{Consent, ServiceSpec};
 use crate::definitions::{self, Definition, Quorum, Written};
@@ -74,27 +73,24 @@ fn editable(state: &AdminState, name: &ServiceName) -> Result<Editable, Failure>
     Ok(Editable { definition, spec })
 }
 
-pub(super) async fn definition(
-    State(state): Shared,
-    Params(call): Params<ServiceCall>,
-) -> ApiResult<Editable> {
+pub(super) async fn definition(state: Arc<AdminState>, call: ServiceCall) -> Result<Editable, Failure> {
     state.definitions.refresh().await;
-    editable(&state, &call.service).map(Json)
+    editable(&state, &call.service)
 }
 
-pub(super) async fn check_sync(State(state): Shared, Params(call): Params<ServiceCall>) -> ApiResult<()> {
-    preflight::members_can_sync(&state, &call.service).await.map(Json)
+pub(super) async fn check_sync(state: Arc<AdminState>, call: ServiceCall) -> Result<(), Failure> {
+    preflight::members_can_sync(&state, &call.service).await
 }
 
-pub(super) async fn check_clients(State(state): Shared, Params(call): Params<ServiceCall>) -> ApiResult<()> {
+pub(super) async fn check_clients(state: Arc<AdminState>, call: ServiceCall) -> Result<(), Failure> {
     let refusal = format!(
         "{} cannot have real client addresses, UDP forwards, the PROXY protocol or a connection limit",
         call.service
     );
-    preflight::members_are_current(&state, &call.service, &refusal).await.map(Json)
+    preflight::members_are_current(&state, &call.service, &refusal).await
 }
 
-pub(super) async fn set(State(state): Shared, Body(call): Body<SetCall>) -> ApiResult<Changed> {
+pub(super) async fn set(state: Arc<AdminState>, call: SetCall) -> Result<Changed, Failure> {
     let SetCall { target, spec, force, dry_run } = call;
     let name = target.name.clone();
     let Editable { definition, spec: old } = editable(&state, &name)?;
@@ -118,7 +114,7 @@ pub(super) async fn set(State(state): Shared, Body(call): Body<SetCall>) -> ApiR
     if dry_run {
         let (members, warnings) = (Vec::new(), Vec::new());
         let (definition, settings) = (Some(definition), Some(spec.shown_on(&state.current_config())));
-        return Ok(Json(Changed { service: name, definition, settings, members, warnings }));
+        return Ok(Changed { service: name, definition, settings, members, warnings });
     }
     let quorum = match (spec.resolve().needs_majority(&old.resolve()), force) {
         (false, _) => Quorum::Any,
@@ -131,7 +127,7 @@ pub(super) async fn set(State(state): Shared, Body(call): Body<SetCall>) -> ApiR
     }
     let mut changed = Changed::of(&state, name, written);
     changed.warnings.extend(new_demands(&spec, &old));
-    Ok(Json(changed))
+    Ok(changed)
 }
 
 /// Warns of changes after which other nodes may be unable to take over.
@@ -145,14 +141,14 @@ fn new_demands(spec: &ServiceSpec, old: &ServiceSpec) -> impl Iterator<Item = St
     consent.into_iter().chain(kvm).map(warning)
 }
 
-pub(super) async fn delete(State(state): Shared, Body(call): Body<DeleteCall>) -> ApiResult<Changed> {
+pub(super) async fn delete(state: Arc<AdminState>, call: DeleteCall) -> Result<Changed, Failure> {
     let written = state.definitions.delete(&call.target, call.force).await?;
-    Ok(Json(stopped(&state, call.target.name, written).await))
+    Ok(stopped(&state, call.target.name, written).await)
 }
 
-pub(super) async fn purge(State(state): Shared, Body(call): Body<DeleteCall>) -> ApiResult<Changed> {
+pub(super) async fn purge(state: Arc<AdminState>, call: DeleteCall) -> Result<Changed, Failure> {
     let written = state.definitions.purge(&call.target, call.force).await?;
-    Ok(Json(stopped(&state, call.target.name, written).await))
+    Ok(stopped(&state, call.target.name, written).await)
 }
 
 async fn stopped(state: &AdminState, name: ServiceName, written: Written) -> Changed {
@@ -160,10 +156,10 @@ async fn stopped(state: &AdminState, name: ServiceName, written: Written) -> Cha
     Changed::of(state, name, written)
 }
 
-pub(super) async fn undelete(State(state): Shared, Body(call): Body<DeleteCall>) -> ApiResult<Changed> {
+pub(super) async fn undelete(state: Arc<AdminState>, call: DeleteCall) -> Result<Changed, Failure> {
     let written = state.definitions.undelete(&call.target, call.force).await?;
     if let Some(definition) = &written.definition {
         applied(&state, definition).await;
     }
-    Ok(Json(Changed::of(&state, call.target.name, written)))
+    Ok(Changed::of(&state, call.target.name, written))
 }

@@ -4,8 +4,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Json;
-use axum::extract::State;
 use sustain_store::{Progress, error_chain};
 use sustain_vmdriver::Accel;
 use tokio::time::{Instant, sleep};
@@ -14,8 +12,9 @@ use super::change::{POLL_INTERVAL, applied};
 use super::import::{self, BodyReader};
 use super::preflight;
 use super::types::{Changed, CreateCall};
-use crate::api::admin::routes::{AdminState, ApiResult, Body, Params, Shared, blocking};
+use crate::api::admin::state::AdminState;
 use crate::api::admin::types::ServiceCall;
+use crate::api::admin::work::blocking;
 use crate::api::boot_files::{CreateProgress, Creation, CreationWatch};
 use crate::config::ServiceSpec;
 use crate::definitions::{Definition, MemberState};
@@ -30,15 +29,15 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the reachable peers may take to open the service's ports.
 const PEERS_TIMEOUT: Duration = Duration::from_secs(15);
 
-pub(super) async fn check(State(state): Shared, Body(spec): Body<ServiceSpec>) -> ApiResult<()> {
-    preflight::new_service(&state, &spec).await.map(Json)
+pub(super) async fn check(state: Arc<AdminState>, spec: ServiceSpec) -> Result<(), Failure> {
+    preflight::new_service(&state, &spec).await
 }
 
 pub(super) async fn progress(
-    State(state): Shared,
-    Params(call): Params<ServiceCall>,
-) -> ApiResult<Option<CreateProgress>> {
-    Ok(Json(state.boot_files.progress(&call.service)))
+    state: Arc<AdminState>,
+    call: ServiceCall,
+) -> Result<Option<CreateProgress>, Failure> {
+    Ok(state.boot_files.progress(&call.service))
 }
 
 /// Cancels a creation when the request's future is dropped, which happens when the caller disconnects.
@@ -50,7 +49,7 @@ impl Drop for CancelOnDrop {
     }
 }
 
-pub(super) async fn create(State(state): Shared, body: axum::body::Body) -> ApiResult<Changed> {
+pub(super) async fn create(state: Arc<AdminState>, body: axum::body::Body) -> Result<Changed, Failure> {
     let mut upload = BodyReader::new(body);
     let (call, upload) = blocking(move || Ok((import::read_call(&mut upload)?, upload))).await?;
     let name = call.spec.service.name.clone();
@@ -67,7 +66,7 @@ pub(super) async fn create(State(state): Shared, body: axum::body::Body) -> ApiR
         }
         outcome
     });
-    task.await.map_err(|error| Failure::new(exit::FAILURE, error.to_string()))?.map(Json)
+    task.await.map_err(|error| Failure::new(exit::FAILURE, error.to_string()))?
 }
 
 async fn run(

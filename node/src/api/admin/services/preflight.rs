@@ -9,7 +9,8 @@ use sustain_store::error_chain;
 use sustain_vmdriver::{CheckError, CheckReport};
 use tokio::task::JoinSet;
 
-use crate::api::admin::routes::{AdminState, blocking};
+use crate::api::admin::state::AdminState;
+use crate::api::admin::work::blocking;
 use crate::config::drivers::{driver_of, machine_of};
 use crate::config::{Consent, ResolvedService, ServiceSpec, overlap};
 use crate::definitions::{MemberState, State};

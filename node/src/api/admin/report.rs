@@ -1,0 +1,148 @@
+//! The model of a node's status, which the status route, the metrics, the monitor and `snapctl` share.
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
+use serde_json::Value;
+use sustain_gossip::KeepingStatus;
+use sustain_proto::{NodeId, ServiceName};
+
+use super::paths::PeerPath;
+use super::types::{PeerView, RemovedView};
+use crate::api::monitor::overview::Overview;
+use crate::api::monitor::{Transfer, Verdict};
+use crate::replica::scrub::ScrubStatus;
+use crate::service::{ServiceHandle, ServiceHealth, ServiceStatus};
+
+/// A node's status. The fields that the first release lacks have defaults.
+#[derive(Debug, Serialize, Deserialize)]
+// This attribute makes the derived functions inherent ones, which the implementations of the traits below call.
+#[serde(remote = "Self")]
+pub struct NodeReport {
+    /// The cluster's name.
+    pub cluster: String,
+    /// The node's name.
+    pub name: String,
+    /// The node's id.
+    pub id: NodeId,
+    /// The node's cluster address.
+    pub address: String,
+    /// The node's failure domain; empty if it has none.
+    #[serde(default)]
+    pub domain: String,
+    /// Version of the software.
+    pub version: String,
+    /// Process id of the daemon.
+    pub pid: u32,
+    /// The other nodes.
+    pub peers: Vec<PeerReport>,
+    /// The removed nodes that this node knows of.
+    #[serde(default)]
+    pub removed: Vec<RemovedView>,
+    /// The node's replication status. `None` if that is currently unavailable.
+    #[serde(default)]
+    pub keeping: Option<KeepingStatus>,
+    /// The services that this node takes part in.
+    pub services: Vec<ServiceReport>,
+    /// The scrub status of the node's store.
+    #[serde(default)]
+    pub scrub: ScrubStatus,
+    /// Everything that needs the operator's attention; none if the daemon is too old to report that.
+    pub problems: Option<Vec<String>>,
+    /// Whether each service is safe, sorted by name; empty if the daemon is too old to report that. A service whose
+    /// task has ended has a verdict, but no entry in `services`.
+    #[serde(default)]
+    pub verdicts: Vec<Verdict>,
+    /// The first copies and other large transfers that are in progress.
+    #[serde(default)]
+    pub transfers: Vec<Transfer>,
+    /// The format of the node's store; none if the daemon is too old to report that.
+    pub store_format: Option<u16>,
+    /// The relays whose loss would split the cluster.
+    #[serde(default)]
+    pub path_warnings: Vec<String>,
+}
+
+/// Everything that a node reports about one service. In JSON, the parts form one object.
+#[derive(Debug, Serialize)]
+pub struct ServiceReport {
+    /// The service's primary, snapshots and problem.
+    #[serde(flatten)]
+    pub status: ServiceStatus,
+    /// The service's mode, power state, standbys and log.
+    #[serde(flatten)]
+    pub health: ServiceHealth,
+    /// The service's ports and recent past. Only the status route fills this in.
+    #[serde(flatten)]
+    pub overview: Overview,
+}
+
+/// Everything that a node reports about one peer. In JSON, the parts form one object.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct PeerReport {
+    /// The peer's identity and state.
+    #[serde(flatten)]
+    pub view: PeerView,
+    /// The path to the peer.
+    #[serde(flatten)]
+    pub path: PeerPath,
+}
+
+impl NodeReport {
+    /// Finds a service that this node takes part in.
+    #[must_use]
+    pub fn service(&self, name: &ServiceName) -> Option<&ServiceReport> {
+        self.services.iter().find(|service| service.name() == name)
+    }
+
+    /// Finds the verdict on a service.
+    #[must_use]
+    pub fn verdict(&self, name: &ServiceName) -> Option<&Verdict> {
+        self.verdicts.iter().find(|verdict| verdict.service == *name)
+    }
+
+    /// The peers that respond to probes.
+    pub fn reachable_peers(&self) -> impl Iterator<Item = &PeerView> {
+        self.peers.iter().map(|peer| &peer.view).filter(|peer| peer.reachable)
+    }
+}
+
+impl ServiceReport {
+    /// Asks a service's driver for its state. Returns none once the driver has ended.
+    pub(crate) async fn of(handle: &ServiceHandle) -> Option<Self> {
+        let (status, health) = handle.report().await?;
+        Some(Self { status, health, overview: Overview::default() })
+    }
+
+    /// The service's name.
+    #[must_use]
+    pub const fn name(&self) -> &ServiceName {
+        &self.status.service
+    }
+}
+
+impl Serialize for NodeReport {
+    /// A [`Value`] sorts the keys, and merges the key `service` that two parts of a [`ServiceReport`] have.
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let json = Self::serialize(self, serde_json::value::Serializer).map_err(ser::Error::custom)?;
+        json.serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for NodeReport {
+    /// The derived code is large, so it is compiled only for a [`Value`].
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let json = Value::deserialize(deserializer)?;
+        Self::deserialize(&json).map_err(de::Error::custom)
+    }
+}
+
+impl<'de> Deserialize<'de> for ServiceReport {
+    /// Each part reads the whole object, because `flatten` would give the key `service` to the first part only.
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let json = Value::deserialize(deserializer)?;
+        Ok(Self {
+            status: ServiceStatus::deserialize(&json).map_err(de::Error::custom)?,
+            health: ServiceHealth::deserialize(&json).map_err(de::Error::custom)?,
+            overview: Overview::deserialize(&json).map_err(de::Error::custom)?,
+        })
+    }
+}
