@@ -1,9 +1,12 @@
 //! A command's failure: the message for the user, and the exit code.
 
-use std::path::Path;
+use std::error::Error;
 
 use serde::{Deserialize, Serialize};
-use sustain_store::{ErrorKind, error_chain};
+use sustain_store::{
+    ChangeKeyError, ErrorKind, Fault, ForeignError, FragmentError, ImportError, OpenError, PinError,
+    PushError, ReadError, RebaseError, RestoreError, VerifyError, error_chain,
+};
 
 use crate::exit;
 
@@ -35,11 +38,11 @@ impl Failure {
 
     /// Converts a store error, with the hint for its kind.
     #[must_use]
-    pub fn of(error: &(dyn std::error::Error + 'static), kind: ErrorKind) -> Self {
+    pub fn of(error: &(dyn Error + 'static), kind: ErrorKind) -> Self {
         let failure = Self::new(exit_code(kind), error_chain(error));
         match kind {
             ErrorKind::Busy => failure.with_hint("run the command again when that operation has finished"),
-            ErrorKind::Corrupt if is_of_key(&failure.error) => failure.with_hint(KEY_FILE_HINT),
+            ErrorKind::Corrupt if is_damaged_key_file(error) => failure.with_hint(KEY_FILE_HINT),
             ErrorKind::Corrupt => failure.with_hint(VERIFY_HINT),
             ErrorKind::NotFound => {
                 failure.with_hint("`snapctl log SERVICE` lists the snapshots that are here")
@@ -56,10 +59,35 @@ impl Failure {
     }
 }
 
-/// Whether an error reports a key file as damaged.
-fn is_of_key(error: &str) -> bool {
-    let path = error.split_once(" is damaged: ").map(|(path, _)| Path::new(path));
-    path.and_then(Path::parent).is_some_and(|directory| directory.ends_with("keys"))
+/// Whether an error or one of its causes is a damaged key file.
+fn is_damaged_key_file(error: &(dyn Error + 'static)) -> bool {
+    let mut causes = std::iter::successors(Some(error), |&error| error.source());
+    match causes.find_map(fault_of) {
+        Some(Fault::Damaged { path, .. }) => {
+            path.parent().is_some_and(|directory| directory.ends_with("keys"))
+        }
+        _ => false,
+    }
+}
+
+/// The fault that an error is or wraps. The store's errors wrap a fault transparently, so `source` skips it.
+fn fault_of<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a Fault> {
+    macro_rules! look_inside {
+        ($($variant:path),*) => {$(
+            if let Some($variant(inner)) = error.downcast_ref() {
+                return fault_of(inner);
+            }
+        )*};
+    }
+    look_inside!(ChangeKeyError::Fault, ForeignError::Fault, OpenError::Fault, ReadError::Fault);
+    look_inside!(FragmentError::Fault, FragmentError::Read, ImportError::Fault, ImportError::Read);
+    look_inside!(PinError::Fault, PinError::Read, PushError::Fault, PushError::Parent);
+    look_inside!(RebaseError::Fault, RebaseError::Read, RestoreError::Fault, RestoreError::Read);
+    look_inside!(VerifyError::Fault, VerifyError::Scope);
+    if let Some(RebaseError::Write(push)) = error.downcast_ref() {
+        return fault_of(&**push);
+    }
+    error.downcast_ref()
 }
 
 const KEY_FILE_HINT: &str =
@@ -87,6 +115,25 @@ pub const fn exit_code(kind: ErrorKind) -> u8 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_hint_for_damage_follows_the_path_and_not_the_message() {
+        for (path, hint) in [
+            ("/store/keys/mail", KEY_FILE_HINT),
+            ("/store/journal", VERIFY_HINT),
+            ("/it is damaged: a copy/keys/mail", KEY_FILE_HINT),
+        ] {
+            let fault = || Fault::Damaged { path: path.into(), reason: "it is empty".to_owned() };
+            let errors: [Box<dyn Error>; 3] = [
+                Box::new(fault()),
+                Box::new(RestoreError::Read(fault().into())),
+                Box::new(RebaseError::Write(Box::new(fault().into()))),
+            ];
+            for error in errors {
+                assert_eq!(Failure::of(&*error, ErrorKind::Corrupt).hint.as_deref(), Some(hint), "{error:?}");
+            }
+        }
+    }
 
     /// The hint once told a daemon's caller to omit `--store`, which it had not given.
     #[test]

@@ -73,12 +73,18 @@ async fn begin_move(
         } else {
             ask(state, primary, Request::Move { service: handle.name().clone(), to }).await
         };
-        let is_starting = agreed.as_ref().is_err_and(|reason| reason.ends_with(NOT_STARTED));
+        let is_starting = agreed.as_ref().is_err_and(|reason| says_not_started(reason));
         if !is_starting || Instant::now() >= deadline {
             return agreed;
         }
         sleep(limits::MOVE_RETRY).await;
     }
+}
+
+/// Whether the target refused because it is still starting the service. The released wire format gives a refusal only
+/// as text, which the primary passes on.
+fn says_not_started(reason: &str) -> bool {
+    reason.ends_with(NOT_STARTED)
 }
 
 /// Finds the member that `text` names, which may be this node.

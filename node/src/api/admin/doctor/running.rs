@@ -41,10 +41,9 @@ pub(super) async fn facts(state: Arc<AdminState>) -> Result<Facts, Failure> {
         problems.extend(problem.map(|what| (status.service, what)));
         let missing = Consent::missing(&settings, &config.options.allow).filter(|_| settings.is_created);
         let consent_remedy = missing.map(|missing| missing.remedy());
-        // The finding about the consent says the same.
-        problems.retain(|(name, what)| {
-            name != handle.name() || consent_remedy.as_ref().is_none_or(|remedy| !what.contains(remedy))
-        });
+        if let Some(remedy) = &consent_remedy {
+            omit_repeated_remedy(&mut problems, handle.name(), remedy);
+        }
         let (settings, runs_here) = ((*settings).clone(), status.vm_pid.is_some());
         services.push(Known { settings, has_key: true, runs_here, consent_remedy });
     }
@@ -60,6 +59,12 @@ pub(super) async fn facts(state: Arc<AdminState>) -> Result<Facts, Failure> {
         Ok(Facts { peers: Some(peers), relay_warnings: state.cluster.relay_warnings(), problems, ..facts })
     })
     .await
+}
+
+/// Omits the problems of a service that quote a remedy, because the finding about the consent shows that remedy. Such a
+/// problem may come from a peer, which reports it only as text.
+fn omit_repeated_remedy(problems: &mut Vec<(ServiceName, String)>, service: &ServiceName, remedy: &str) {
+    problems.retain(|(name, what)| name != service || !what.contains(remedy));
 }
 
 async fn peers(cluster: &Cluster) -> Vec<Peer> {
