@@ -185,6 +185,13 @@ impl DemoCluster {
         self.nodes[node].client.get_async(routes::STATUS.query(&StatusQuery::default())).await
     }
 
+    /// Whether the service runs on a node with a gateway.
+    pub(crate) async fn has_gateway(&self, node: usize) -> Result<bool, Failure> {
+        let status = self.status(node).await?;
+        let Some(service) = status.services.first() else { return Ok(false) };
+        self.nodes[node].client.get_async(routes::HAS_GATEWAY.of(service.name())).await
+    }
+
     /// Returns a node's events since the previous call.
     pub(crate) async fn drain_events(&mut self, node: usize) -> Result<Vec<NodeEvent>, Failure> {
         let node = &mut self.nodes[node];

@@ -110,7 +110,7 @@ async fn run_scenario(
     let has_counted = |_: &Timeline, _: &[_]| workload.responses() >= wanted;
     wait_until(cluster, &mut timeline, SNAPSHOT_TIMEOUT, "further responses", has_counted).await?;
 
-    let mut connection = open_connection(settings, cluster, &mut timeline, [primary, entry]).await?;
+    let mut connection = open_connection(cluster, &mut timeline, [primary, entry]).await?;
     let vm_pid = cluster.status(primary).await?.services.first().and_then(|service| service.status.vm_pid);
     // Set before the kill: the first failed request may come immediately, and may be the only one.
     workload.expect_outage();
@@ -150,14 +150,11 @@ async fn run_scenario(
 
 /// Opens the connection that is to outlive the primary, unless the service has no gateway.
 async fn open_connection(
-    settings: &Settings,
     cluster: &DemoCluster,
     timeline: &mut Timeline,
     [primary, entry]: [usize; 2],
 ) -> Result<Option<Connection>, Failure> {
-    let status = cluster.status(primary).await?;
-    let problem = status.services.first().and_then(|service| service.status.problem.as_ref());
-    if !settings.source.is_vm() || problem.is_some_and(|problem| problem.what.contains("no gateway")) {
+    if !cluster.has_gateway(primary).await? {
         timeline.note("no-gateway", "the service has no gateway, so its connections end with the primary")?;
         return Ok(None);
     }

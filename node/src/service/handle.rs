@@ -257,6 +257,11 @@ impl ServiceHandle {
             .unwrap_or_else(|| Reply::Refused(STOPPING.to_owned()))
     }
 
+    /// Whether clients are sent to a VM on this node that has a gateway.
+    pub(crate) fn has_local_gateway(&self) -> bool {
+        matches!(&*self.target.borrow(), Target::Local(_, ports) if ports.gateway().is_some())
+    }
+
     pub(crate) async fn vitals(&self) -> Option<Vitals> {
         self.ask(|answer| Command::Vitals { answer }).await
     }

@@ -52,6 +52,8 @@ routes! {
     STATUS: Get<StatusQuery, NodeReport> = "/v1/status";
     /// Lists recent events, and can wait for the next one.
     EVENTS: Get<EventsQuery, Vec<NodeEvent>> = "/v1/events";
+    /// Tells whether a service runs on this node with a gateway.
+    HAS_GATEWAY: Get<ServiceCall, bool> = "/v1/gateway";
     /// Examines the daemon, with its user, sandbox and peers.
     DOCTOR: Get<(), Vec<Finding>> = "/v1/doctor";
 

@@ -44,6 +44,7 @@ pub(super) fn handlers() -> Handlers {
     let mut handlers = Handlers::default();
     handlers.query(routes::STATUS, status::status);
     handlers.query(routes::EVENTS, status::events);
+    handlers.query(routes::HAS_GATEWAY, status::has_gateway);
     handlers.post_with_query(routes::PUSH, snapshots::push);
     handlers.query(routes::LOG, snapshots::log);
     handlers.post(routes::VERIFY, snapshots::verify);

@@ -11,7 +11,7 @@ use sustain_proto::ServiceName;
 use super::paths::peer_paths;
 use super::report::{NodeReport, PeerReport, ServiceReport};
 use super::state::AdminState;
-use super::types::{EventsQuery, PeerView, RemovedView, ShutOutView, StatusQuery};
+use super::types::{EventsQuery, PeerView, RemovedView, ServiceCall, ShutOutView, StatusQuery};
 use crate::api::monitor::overview::Overview;
 use crate::api::monitor::restore_points::{self, RestorePoints};
 use crate::api::monitor::{self, Sample};
@@ -32,6 +32,10 @@ pub(super) async fn status(state: Arc<AdminState>, query: StatusQuery) -> Result
 pub(super) async fn events(state: Arc<AdminState>, call: EventsQuery) -> Result<Vec<NodeEvent>, Failure> {
     let timeout = Duration::from_millis(call.wait_ms).min(limits::EVENTS_WAIT_MAX);
     Ok(state.events.wait_after(call.after, timeout).await)
+}
+
+pub(super) async fn has_gateway(state: Arc<AdminState>, call: ServiceCall) -> Result<bool, Failure> {
+    Ok(state.handle_of(&call.service)?.has_local_gateway())
 }
 
 /// The node's status, and the samples on which its verdicts are based.
