@@ -68,6 +68,7 @@ pub mod internal {
     pub use crate::api::monitor::overview::{Overview, Port, Protocol};
     pub use crate::api::monitor::restore_points::RestorePoint;
     pub use crate::api::monitor::traffic::Traffic;
+    pub use crate::api::monitor::verdict::losses;
     pub use crate::config::compat::into_spec;
     pub use crate::config::keys::{AssignError, add_arguments, assign, lines_without_flag, names_hardware};
     pub use crate::config::service::default_service;

@@ -13,7 +13,7 @@ use jiff::tz::TimeZone;
 use serde_json::Value;
 use sustain_node::admin::services::ServiceView;
 use sustain_node::internal::routes::{self, StatusQuery};
-use sustain_node::internal::{NodeReport, ServiceReport, exit};
+use sustain_node::internal::{NodeReport, ServiceReport, exit, losses};
 use sustain_node::operations::Failure;
 use sustain_proto::NodeId;
 use sustain_proto::human::{counted, escaped};
@@ -55,7 +55,9 @@ pub(crate) fn run(args: StatusArgs, selection: &Selection, output: &Output) -> R
             .with_hint("restart it with this version")
     };
     let problems = report.node.problems.ok_or_else(outdated)?;
-    problems.iter().for_each(|problem| output.message(&format!("problem: {problem}")));
+    for problem in &problems {
+        output.message(&format!("problem: {problem}"));
+    }
     Ok(if problems.is_empty() { exit::SUCCESS } else { exit::FAILURE })
 }
 
@@ -110,6 +112,17 @@ impl Report {
     fn ago(&self, time_ms: u64) -> String {
         format!("{} ago", text::millis(self.now_ms.saturating_sub(time_ms)))
     }
+}
+
+/// Words the number of nodes whose loss something survives, as the verdicts do.
+fn tolerance(nodes: u32) -> String {
+    if nodes == 0 { "no loss".to_owned() } else { losses(nodes) }
+}
+
+/// The number of nodes whose loss a snapshot survives. Its level leaves out the node that took the snapshot, which
+/// counts only if it is known to have all of the data.
+fn survivable(level: Option<u32>, is_origin_complete: bool) -> u32 {
+    level.map_or(0, |level| level.saturating_add(is_origin_complete.into()))
 }
 
 fn table_lines(rows: &[Vec<String>]) -> Vec<String> {

@@ -8,7 +8,10 @@ use sustain_node::{ConflictKind, Finding, LogStatus, Problem, Unmerged};
 use sustain_proto::SnapshotId;
 use sustain_proto::human::counted;
 
-use super::{Detail, Report, name_of, pending_restart, restore_points, section, state, table_lines};
+use super::{
+    Detail, Report, name_of, pending_restart, restore_points, section, state, survivable, table_lines,
+    tolerance,
+};
 use crate::commands::{drill, service};
 use crate::text;
 
@@ -238,8 +241,7 @@ fn describe_log(log: &LogStatus) -> Vec<String> {
 
 fn service_table(Report { node, .. }: &Report) -> Vec<String> {
     // The losses refer to the newest durable snapshot or to the log, and not to the newest snapshot.
-    let header =
-        ["service", "role", "term", "primary", "newest", "durable", "survives loss of", "stored", "pause"];
+    let header = ["service", "role", "term", "primary", "newest", "durable", "stored", "pause", "survives"];
     let mut rows = vec![header.map(str::to_owned).to_vec()];
     rows.extend(node.services.iter().map(|service| service_row(node, service)));
     table_lines(&rows)
@@ -247,10 +249,10 @@ fn service_table(Report { node, .. }: &Report) -> Vec<String> {
 
 fn service_row(node: &NodeReport, service: &ServiceReport) -> Vec<String> {
     let status = &service.status;
-    let verdict = node.verdict(service.name());
-    let survives = match service.health.durability {
-        DurabilityMode::Sync => verdict.and_then(|verdict| verdict.survives.checked_sub(1)),
-        _ => status.durable_survives,
+    let survives = match node.verdict(service.name()) {
+        Some(verdict) => verdict.survives,
+        // An older daemon gives no verdicts.
+        None => survivable(status.durable_survives, status.bytes_left.is_none()),
     };
     let number = |number: Option<u64>| number.map_or_else(|| "-".to_owned(), |number| number.to_string());
     vec![
@@ -260,12 +262,8 @@ fn service_row(node: &NodeReport, service: &ServiceReport) -> Vec<String> {
         status.server.map_or_else(|| "-".to_owned(), |id| name_of(node, id)),
         number(status.running_seq),
         number(status.durable_seq),
-        match survives {
-            None => "-".to_owned(),
-            Some(0) => "primary".to_owned(),
-            Some(losses) => format!("primary+{losses}"),
-        },
         status.snapshots_held.to_string(),
         status.pause_ms_median.map_or_else(|| "-".to_owned(), |pause| format!("{pause:.0} ms")),
+        if survives == 0 { "-".to_owned() } else { tolerance(survives) },
     ]
 }

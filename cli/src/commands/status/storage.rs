@@ -2,24 +2,27 @@
 
 use std::collections::BTreeMap;
 
-use sustain_gossip::{KeepingStatus, NewestKept, SnapshotLevel};
+use sustain_gossip::{KeepingStatus, NewestKept};
 use sustain_node::ScrubStatus;
 use sustain_node::internal::NodeReport;
 use sustain_proto::ServiceName;
 use sustain_proto::human::counted;
 
-use super::{Detail, Report, name_of, table_lines};
+use super::{Detail, Report, name_of, survivable, table_lines, tolerance};
 use crate::text;
 
 /// Describes the store. Without `--verbose`, a healthy store has no lines.
-pub(super) fn lines(Report { node, detail, .. }: &Report) -> Vec<String> {
+pub(super) fn lines(Report { node, detail, now_ms, .. }: &Report) -> Vec<String> {
     let mut lines = match &node.keeping {
         Some(keeping) => replication_lines(keeping, *detail),
         None => vec!["replication status is currently unavailable".to_owned()],
     };
+    if *detail == Detail::Verbose {
+        lines.extend(level_lines(node));
+    }
     // A repair is an early sign of a failing disk.
     if *detail == Detail::Verbose || node.scrub.mended > 0 {
-        lines.push(describe_scrub(&node.scrub));
+        lines.push(describe_scrub(*now_ms, &node.scrub));
     }
     for bad in &node.scrub.bad {
         let snapshots = counted(bad.snapshots.len() as u64, "snapshot needs", "snapshots need");
@@ -43,13 +46,11 @@ pub(super) fn files_table(node: &NodeReport) -> Vec<String> {
         if node.service(&level.service).is_some() {
             continue;
         }
-        let survives = match level.survives {
-            None if *is_counted => "on no other node".to_owned(),
-            None => "?".to_owned(),
-            Some(losses) => {
-                let losses = text::losses(losses);
-                if *is_counted { losses } else { format!("{losses} or more") }
-            }
+        let is_pusher_present = *pusher == node.id || node.reachable_peers().any(|peer| peer.id == *pusher);
+        let survives = match survivable(level.survives, is_pusher_present) {
+            nodes if *is_counted => tolerance(nodes),
+            0 => "?".to_owned(),
+            nodes => format!("at least {}", tolerance(nodes)),
         };
         let name = level.service.to_string();
         rows.push(vec![
@@ -63,7 +64,7 @@ pub(super) fn files_table(node: &NodeReport) -> Vec<String> {
     if rows.len() > 1 { table_lines(&rows) } else { Vec::new() }
 }
 
-/// Describes what the node stores and lacks, and the durability of the snapshots for which it is the primary.
+/// Describes what the node stores and lacks.
 fn replication_lines(keeping: &KeepingStatus, detail: Detail) -> Vec<String> {
     let mut lines = Vec::new();
     if detail == Detail::Verbose || keeping.margin < 0 || keeping.short_bytes > 0 {
@@ -76,17 +77,23 @@ fn replication_lines(keeping: &KeepingStatus, detail: Detail) -> Vec<String> {
     if let Some(trouble) = &keeping.trouble {
         lines.push(format!("problem: this node cannot write replicated data: {trouble}"));
     }
-    if detail == Detail::Brief {
-        return lines;
+    lines
+}
+
+/// Describes the durability of the snapshots that this node has taken.
+fn level_lines(node: &NodeReport) -> Vec<String> {
+    let mut counts: BTreeMap<&ServiceName, BTreeMap<u32, u64>> = BTreeMap::new();
+    for snapshot in node.keeping.iter().flat_map(|keeping| &keeping.snapshots) {
+        let is_complete = node.service(&snapshot.service).is_none_or(|it| it.status.bytes_left.is_none());
+        let nodes = survivable(snapshot.survives, is_complete);
+        *counts.entry(&snapshot.service).or_default().entry(nodes).or_default() += 1;
     }
-    for (service, counts) in levels(&keeping.snapshots) {
-        let counts: Vec<String> = counts
-            .into_iter()
-            .map(|(survives, count)| match survives {
-                None => format!("{count} on no other node"),
-                Some(losses) => format!("{count} can survive {}", text::losses(losses)),
-            })
-            .collect();
+    let describe = |(nodes, count): (u32, u64)| {
+        format!("{} {}", counted(count, "survives", "survive"), tolerance(nodes))
+    };
+    let mut lines = Vec::new();
+    for (service, counts) in counts {
+        let counts: Vec<String> = counts.into_iter().map(describe).collect();
         lines.push(format!("snapshots of {service}: {}", counts.join(", ")));
     }
     lines
@@ -126,18 +133,8 @@ fn describe_margin(keeping: &KeepingStatus) -> String {
     }
 }
 
-/// Counts each service's snapshots by the number of node losses that they survive.
-fn levels(snapshots: &[SnapshotLevel]) -> BTreeMap<&ServiceName, BTreeMap<Option<u32>, usize>> {
-    let mut levels: BTreeMap<_, BTreeMap<_, usize>> = BTreeMap::new();
-    for snapshot in snapshots {
-        *levels.entry(&snapshot.service).or_default().entry(snapshot.survives).or_default() += 1;
-    }
-    levels
-}
-
 /// Describes when the packs were last scrubbed, and how many were repaired.
-fn describe_scrub(scrub: &ScrubStatus) -> String {
-    let now_ms = sustain_node::clock::wall_ms();
+fn describe_scrub(now_ms: u64, scrub: &ScrubStatus) -> String {
     let ago = |ms: u64| format!("{} ago", text::millis(now_ms.saturating_sub(ms)));
     let all = scrub.packs;
     let checked = all.saturating_sub(scrub.packs_unchecked);
@@ -191,14 +188,17 @@ mod tests {
     #[test]
     fn only_packs_that_a_pass_visited_count_as_checked() {
         let describe = |full_ms, packs, packs_unchecked| {
-            describe_scrub(&ScrubStatus {
-                enabled: true,
-                full_ms,
-                packs,
-                packs_unchecked,
-                mended: 2,
-                ..ScrubStatus::default()
-            })
+            describe_scrub(
+                1_000,
+                &ScrubStatus {
+                    enabled: true,
+                    full_ms,
+                    packs,
+                    packs_unchecked,
+                    mended: 2,
+                    ..ScrubStatus::default()
+                },
+            )
         };
         for (full_ms, packs, unchecked, expected) in [
             (Some(1), 0, 0, "there are no packs to check yet; 2 bad packs were repaired"),

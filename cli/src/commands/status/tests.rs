@@ -1,7 +1,7 @@
 //! Tests of the status text, made from a daemon's JSON.
 
 use serde_json::json;
-use sustain_gossip::KeepingStatus;
+use sustain_gossip::{KeepingStatus, NewestKept, SnapshotLevel};
 use sustain_proto::SnapshotId;
 
 use super::*;
@@ -151,4 +151,28 @@ fn text_and_dates_from_other_nodes_cannot_break_the_output() {
     service["restore_points"][0]["time_ms"] = json!(u64::MAX);
     let text = describe(&status, Detail::Brief);
     assert_contains(&text, &["problem: x\\nmail is safe.\\u{1b}[2J", "an invalid date"]);
+}
+
+#[test]
+fn every_loss_tolerance_is_worded_and_counted_like_the_verdict() {
+    let level = |service: &str, survives| SnapshotLevel {
+        service: service.parse().unwrap(),
+        snapshot: SnapshotId::from_bytes([1; 32]),
+        term: None,
+        seq: 1,
+        survives,
+    };
+    let mut status = healthy();
+    status["keeping"]["snapshots"] = json!([level("apps", None), level("apps", Some(1))]);
+    let pushed = NewestKept { level: level("photos", Some(1)), node: id(2), is_counted: false };
+    status["keeping"]["newest"] = json!([pushed]);
+    let snapshots = "apps: 1 survives no loss, 1 survives the loss of any 2 nodes at once";
+    let parts = ["  the loss of any one node\n", snapshots, "at least the loss of any 2 nodes at once"];
+    assert_contains(&describe(&status, Detail::Verbose), &parts);
+
+    // A primary that is still loading its disk and a lost node do not count as copies.
+    status["services"][0]["bytes_left"] = json!(1);
+    status["peers"][0]["reachable"] = json!(false);
+    let parts = ["1 survives the loss of any one node", "at least the loss of any one node"];
+    assert_contains(&describe(&status, Detail::Verbose), &parts);
 }

@@ -16,7 +16,7 @@ mod tests;
 pub(crate) mod timeline;
 pub(crate) mod traffic;
 mod transfers;
-mod verdict;
+pub(crate) mod verdict;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -351,7 +351,9 @@ fn needs_operator(vitals: &Sample, losses: u32) -> bool {
     vitals.minority_needs_operator && 2 * vitals.reachable.saturating_sub(losses as usize) < vitals.members
 }
 
-pub(super) fn losses(count: u32) -> String {
+/// Words a number of nodes, the primary included, as the object of "survives".
+#[must_use]
+pub fn losses(count: u32) -> String {
     if count == 1 {
         "the loss of any one node".to_owned()
     } else {
