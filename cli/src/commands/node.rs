@@ -90,7 +90,9 @@ pub(crate) fn run(args: NodeArgs, selection: &Selection, _output: &Output) -> Re
                 daemon.hand_over().await;
                 daemon.stop().await;
             } => Ok(exit::SUCCESS),
-            _ = second_signal => Err(Failure::new(exit::INTERRUPTED, "stopped immediately; QEMU exits with this process")),
+            _ = second_signal => {
+                Err(Failure::new(exit::INTERRUPTED, "stopped immediately; QEMU exits with this process"))
+            }
         }
     })
 }
