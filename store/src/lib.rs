@@ -38,6 +38,7 @@ mod read;
 mod receive;
 mod state;
 mod sys;
+mod v1;
 mod verify;
 mod write;
 
@@ -109,6 +110,7 @@ pub mod internal {
     pub use crate::receive::reproduce::Reproduction;
     pub use crate::state::packs::logged::LoggedChunks;
     pub use crate::sys::parallel::behind;
+    pub use crate::v1::{ASSUMED_FORMAT, Capabilities};
     use crate::{Fault, ForeignDirectory, ReadError, Store};
 
     /// Frees the cache that has grown under load, if no snapshot has needed it for a minute.

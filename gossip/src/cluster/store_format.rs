@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use sustain_proto::StoreFormat;
 use sustain_proto::wire::Versions;
+use sustain_store::internal::Capabilities;
 use sustain_store::internal::has_log_format_2;
 use sustain_store::{Store, error_chain};
 
@@ -21,10 +21,10 @@ const LOG_FORMAT_2_SINCE: u16 = 6;
 pub(super) fn versions(supported: Versions, store: &Store) -> Versions {
     let least = if has_log_format_2(store) {
         LOG_FORMAT_2_SINCE
-    } else if store.format() >= StoreFormat::V2 {
-        FORMAT_2_SINCE
-    } else {
+    } else if store.format().admits_wire_version_4() {
         supported.least()
+    } else {
+        FORMAT_2_SINCE
     };
     supported.since(least).unwrap_or(supported)
 }
@@ -38,7 +38,7 @@ pub(super) async fn follow(layers: Arc<Layers>) {
             tracing::warn!(error = error_chain(&error), "cannot refuse peers of an earlier release");
         }
     };
-    while store.format() < StoreFormat::V2 {
+    while store.format().admits_wire_version_4() {
         tokio::time::sleep(limits::STORE_FORMAT_LOOK).await;
     }
     restrict();

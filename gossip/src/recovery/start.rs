@@ -22,7 +22,8 @@ use std::sync::Arc;
 
 use sustain_proto::limits::MESSAGE_PACKS_MAX;
 use sustain_proto::wire::{Request, Response};
-use sustain_proto::{NodeId, PackId, PackRef, RegionName, SnapshotId, StoreFormat, VersionedManifest};
+use sustain_proto::{NodeId, PackId, PackRef, RegionName, SnapshotId, VersionedManifest};
+use sustain_store::internal::Capabilities;
 use sustain_store::{ForeignDirectory, ImportError, Later, NoProgress, Partial, SnapshotReader, error_chain};
 use tokio::task::JoinSet;
 
@@ -56,7 +57,7 @@ pub(crate) async fn gather_to_start(
 ) -> Result<Started, GatherError> {
     let manifests = gather::manifests(&transfers, id).await?;
     let decoded = gather::decode(&manifests);
-    if !lazy.is_empty() && decoded.iter().all(|manifest| manifest.format() >= StoreFormat::V2) {
+    if !lazy.is_empty() && decoded.iter().all(|manifest| manifest.format().has_trees()) {
         return start_from_tree(&transfers, id, (manifests, &decoded), &lazy).await;
     }
     let (mut lacking, mut report) = gather::lacking(&transfers, id, &manifests).await?;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sustain_proto::{Manifest, StoreFormat};
+use sustain_store::internal::Capabilities;
 use sustain_vmdriver::{
     CommandDriver, CommandSettings, DiskSpec, Firmware, MachineSpec, PortForward, VmDriver, VmSpec, limits,
 };
@@ -80,12 +81,16 @@ pub(crate) fn gateway_of(service: &ResolvedService) -> sustain_gateway::Settings
     settings
 }
 
-/// Whether the service's VM may have a gateway. Nodes before wire version 5 cannot restore its snapshots, so it needs
-/// something that rules those out.
+/// Whether the service's VM may have a gateway. Nodes before wire version 5 cannot restore its snapshots, so either
+/// the store's format or the service's settings must rule those nodes out.
 pub(crate) fn may_have_gateway(service: &ResolvedService, format: StoreFormat) -> bool {
-    let excludes_old_nodes =
-        service.needs_gateway() || service.is_sync() || machine_of(service).self_contained;
-    service.vm.is_some() && (format != StoreFormat::V1 || excludes_old_nodes)
+    always_has_gateway(service) || (service.vm.is_some() && !format.admits_wire_version_4())
+}
+
+/// Whether the service has a VM, and settings that rule out nodes before wire version 5.
+pub(crate) fn always_has_gateway(service: &ResolvedService) -> bool {
+    service.vm.is_some()
+        && (service.needs_gateway() || service.is_sync() || machine_of(service).self_contained)
 }
 
 /// Returns an error message if `driver` cannot have taken this snapshot, which means that files were pushed under the

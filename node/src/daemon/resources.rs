@@ -12,7 +12,7 @@ use tokio_util::task::TaskTracker;
 
 use super::wanted::Wanted;
 use crate::api::table::ServiceTable;
-use crate::config::drivers::{driver_of, gateway_of, machine_of, may_have_gateway};
+use crate::config::drivers::{always_has_gateway, driver_of, gateway_of, machine_of};
 use crate::config::{NodeSettings, ResolvedService};
 use crate::events::{EventLog, Happening};
 use crate::logic::MachineConfig;
@@ -105,7 +105,7 @@ impl Resources {
         VmSettings {
             service: service.name.clone(),
             spec,
-            always_has_gateway: may_have_gateway(service, sustain_proto::StoreFormat::V1),
+            always_has_gateway: always_has_gateway(service),
             interval: Duration::from_millis(service.interval.as_millis()),
             idle_interval: Duration::from_millis(service.idle_interval.as_millis()),
             is_probed: service.probe.is_some(),

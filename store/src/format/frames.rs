@@ -9,6 +9,7 @@ use serde::de::DeserializeOwned;
 use sustain_proto::StoreFormat;
 
 use super::truncated;
+use crate::v1::{Capabilities, READABLE_FORMATS};
 
 /// The size of the journal header: magic number, version, two zero bytes and the salt.
 pub(crate) const HEADER_BYTES: usize = 24;
@@ -26,9 +27,8 @@ pub struct Salt(pub [u8; 16]);
 
 /// Encodes a journal header. Its version is the format of the store.
 pub(crate) fn header(format: StoreFormat, salt: Salt) -> Vec<u8> {
-    let version: u16 = if format == StoreFormat::V1 { 1 } else { 2 };
     let mut bytes = MAGIC.to_vec();
-    bytes.extend_from_slice(&version.to_le_bytes());
+    bytes.extend_from_slice(&format.number().to_le_bytes());
     bytes.extend_from_slice(&[0; 2]);
     bytes.extend_from_slice(&salt.0);
     bytes
@@ -40,10 +40,9 @@ pub(crate) fn read_header(bytes: &[u8]) -> Result<(StoreFormat, Salt), String> {
     if header[..4] != MAGIC {
         return Err("it is not a journal".to_owned());
     }
-    let format = match u16::from_le_bytes([header[4], header[5]]) {
-        1 => StoreFormat::V1,
-        2 => StoreFormat::V2,
-        version => return Err(format!("it has version {version}, this build reads versions 1 and 2")),
+    let version = u16::from_le_bytes([header[4], header[5]]);
+    let Some(format) = READABLE_FORMATS.into_iter().find(|format| format.number() == version) else {
+        return Err(format!("it has version {version}, this build reads versions 1 and 2"));
     };
     let mut salt = [0; 16];
     salt.copy_from_slice(&header[8..HEADER_BYTES]);

@@ -20,6 +20,7 @@ use crate::state::catalog::paging::packs_of;
 use crate::sys::disk::list_if_exists;
 use crate::sys::layout::Layout;
 use crate::sys::temporary::TemporaryFile;
+use crate::v1::Capabilities;
 
 impl Fragments {
     /// Stores manifests durably: either all of them or no new ones. A delta's base may be supplied earlier, in the
@@ -39,7 +40,7 @@ impl Fragments {
         let ids = given.iter().map(|(id, ..)| *id).collect();
         // Only a cluster that has been upgraded sends format 2, and an older release must not sweep by it.
         let is_newer = |(_, manifest, _): &(_, VersionedManifest, _)| manifest.format() == StoreFormat::V2;
-        if inner.catalog.format() == StoreFormat::V1 && given.iter().any(is_newer) {
+        if inner.catalog.format().is_upgradable() && given.iter().any(is_newer) {
             inner.catalog.begin_commit()?.upgrade()?;
         }
         let _syncing = inner.sync_lock.lock();

@@ -20,6 +20,7 @@ use crate::state::catalog::view::{Snapshot, State};
 use crate::state::packs::block_cache::BlockCache;
 use crate::sys::parallel::Pace;
 use crate::sys::progress::Progress;
+use crate::v1::Capabilities;
 use crate::write::builder::{Builder, Built};
 use crate::write::delta::{Caches, Parent};
 use crate::write::fold::Fold;
@@ -82,13 +83,13 @@ impl Draft {
         let from = Chunks { cache, fetches: true, ..promoted.chunks() };
         let keeps = &|live, bytes| policy.keeps(live, bytes);
         let fold = Fold { view: &promoted, from, keeps, progress };
-        let built = match (format, promoted.tree()) {
-            (StoreFormat::V1, _) => fold.into_flat(&mut tools)?,
+        let built = match promoted.tree() {
+            _ if !format.has_trees() => fold.into_flat(&mut tools)?,
             // A change of format keeps every pack, and leaves compaction to later rebases.
-            (_, None) => Fold { keeps: &|live, _| live > 0, ..fold }
+            None => Fold { keeps: &|live, _| live > 0, ..fold }
                 .into_tree(&mut tools)?
                 .finish(&mut tools, &promoted.regions)?,
-            (_, Some(old)) => {
+            Some(old) => {
                 let mut writer = fold.into_tree(&mut tools)?;
                 if old.remote.is_none() && old.key == tools.key {
                     writer.compact(

@@ -30,6 +30,7 @@ use crate::sys::lock::lock_dir;
 use crate::sys::owner::preserve_owner;
 use crate::sys::read_only::ReadOnlyOverlay;
 use crate::sys::reserve;
+use crate::v1::{ASSUMED_FORMAT, Capabilities};
 use crate::verify::scrub_log::ScrubSummary;
 use crate::write::Writer;
 use join::join;
@@ -93,7 +94,7 @@ pub(crate) fn open(dir: &Path, options: StoreOptions, format: StoreFormat) -> Re
     let layout = Layout::new(dir, new_process(node)?);
     let lock = prepare(&disk, &layout, create)?;
     let noted = open_note(disk.as_ref(), &layout, &key, || format_of(disk.as_ref(), &layout.journal()))?;
-    let formats = Formats { noted: noted.format, new: if create { format } else { StoreFormat::V1 } };
+    let formats = Formats { noted: noted.format, new: if create { format } else { ASSUMED_FORMAT } };
     let (mut ring, note) = read_keys(disk.as_ref(), &layout, key, noted.given)?;
     let mut report = OpenReport::default();
     let others = OtherProcesses::probe(disk.as_ref(), &layout)?;
@@ -157,7 +158,7 @@ fn load_state(
         others.dead.is_empty() && condition == Condition::Intact && journal.format() == formats.noted;
     let contents = journal.contents();
     let is_large = !contents.paging.open.is_empty() || contents.packs.len() > limits::SCANNED_PACKS_MAX;
-    if is_sound && others.living.is_empty() && is_large && !is_node && formats.noted == StoreFormat::V2 {
+    if is_sound && others.living.is_empty() && is_large && !is_node && formats.noted.journals_pages() {
         if let Some(state) = join(disk, layout, &mut journal, true)? {
             report.swept = sweep_temporaries(disk.as_ref(), layout, &others)?;
             return Ok((journal, state));

@@ -4,15 +4,13 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use sustain_proto::limits::{DELTA_CHUNKS_MAX, INDEX_ENTRIES_MAX};
-use sustain_proto::{
-    ChunkId, IndexRoot, PackRef, RegionName, ServiceName, SnapshotId, SnapshotIndex, StoreFormat,
-};
+use sustain_proto::{ChunkId, IndexRoot, PackRef, RegionName, ServiceName, SnapshotId, SnapshotIndex};
 
 use super::chunk_reader::Location;
 use super::content::content;
-use super::located::Located;
 use super::supplied::Supplied;
 use super::tree::Tree;
+use super::v1::Located;
 use super::view::{BaseIndex, View, absent, chunks_in, clipped};
 use crate::error::{Fault, ReadError};
 use crate::format::index_parts::{self, IndexPart, merged};
@@ -21,6 +19,7 @@ use crate::state::catalog::lost::Lost;
 use crate::state::catalog::view::{Snapshot, State};
 use crate::state::packs::PackStore;
 use crate::state::packs::chunk_index::{BlockPlace, ChunkIndex};
+use crate::v1::Capabilities;
 
 /// What an absent pack of a format 2 base means.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -121,13 +120,13 @@ impl LoadedSnapshot {
         };
         let supplied =
             Supplied::new(catalog, (absent == Absent::Fetched).then(|| base.manifest.service.clone()));
-        let index = if base.manifest.format() == StoreFormat::V1 {
+        let index = if base.manifest.format().has_trees() {
+            BaseIndex::Tree(Tree::open(catalog, base, (absent != Absent::Damage).then(|| supplied.clone()))?)
+        } else {
             let find = |name: &RegionName, _, chunk: &ChunkId| {
                 chunk_index.number(chunk).ok_or_else(|| inconsistent(self::absent(name, chunk)))
             };
             BaseIndex::Flat(Located::new(&clipped(merge_parts(&read(base)?), &base.manifest.regions), find)?)
-        } else {
-            BaseIndex::Tree(Tree::open(catalog, base, (absent != Absent::Damage).then(|| supplied.clone()))?)
         };
         let parts = if base.id == snapshot.id { Vec::new() } else { read(snapshot)? };
         let regions = snapshot.manifest.regions.clone();

@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use sustain_proto::{ChunkId, Region, RegionIndex, RegionName, SnapshotIndex, chunk_bytes_at, chunk_count};
+use sustain_proto::{ChunkId, Region, RegionName, SnapshotIndex, chunk_bytes_at, chunk_count};
 
 use super::chunk_reader::{ChunkReader, Chunks, Location};
-use super::located::Located;
 use super::supplied::Supplied;
 use super::tree::Tree;
+use super::v1::Located;
 use crate::error::ReadError;
 use crate::format::node::{LeafIds, WIDTH, slot_of};
 use crate::state::catalog::Catalog;
@@ -230,20 +230,6 @@ impl View {
             expected => Err(self
                 .inconsistent(format!("chunk {position} of region {region} does not have {expected} bytes"))),
         }
-    }
-
-    /// The complete index. Only format 1, whose indexes are limited in size, needs it.
-    pub(crate) fn flat_index(&self) -> Result<SnapshotIndex, ReadError> {
-        let mut index = SnapshotIndex::default();
-        for Region { name, .. } in &self.regions {
-            let mut chunks = RegionIndex::new();
-            for leaf in self.leaves(name, 0) {
-                let leaf = leaf?;
-                chunks_in(leaf, self.leaf(name, leaf)?).for_each(|(at, id)| chunks.insert(at, Some(id)));
-            }
-            index.regions.insert(name.clone(), chunks);
-        }
-        Ok(index)
     }
 }
 

@@ -8,19 +8,20 @@
 
 use sustain_proto::limits::DELTA_CHUNKS_MAX;
 use sustain_proto::{
-    ContentHash, IndexRoot, ManifestV2, PackRef, Region, ServiceName, SnapshotId, StoreFormat, chunk_count,
+    ContentHash, IndexRoot, ManifestV2, PackRef, Region, ServiceName, SnapshotId, chunk_count,
 };
 
 use super::delta::{Caches, DeltaWriter, Parent};
 use super::error::PushError;
-use super::flat::FlatWriter;
 use super::fold::Fold;
 use super::ingest::{Spans, Tools, Window};
 use super::source::ChunkSource;
 use super::tree::TreeWriter;
+use super::v1::FlatWriter;
 use crate::read::chunk_reader::Chunks;
 use crate::read::view::chunks_in;
 use crate::sys::progress::NoProgress;
+use crate::v1::Capabilities;
 
 /// The part of a manifest that describes where a snapshot's contents are.
 pub(crate) struct Built {
@@ -54,16 +55,17 @@ pub(crate) struct Builder {
 impl Builder {
     /// Starts a base in the store's format.
     pub(crate) fn base(tools: &Tools, service: &ServiceName) -> Result<Self, PushError> {
-        let writer = match tools.catalog.format() {
-            StoreFormat::V1 => Writer::Flat(Box::new(FlatWriter::new(tools, service, Vec::new()))),
-            _ => Writer::Tree(Box::new(TreeWriter::new(tools, None, &[])?.0)),
+        let writer = if tools.catalog.format().has_trees() {
+            Writer::Tree(Box::new(TreeWriter::new(tools, None, &[])?.0))
+        } else {
+            Writer::Flat(Box::new(FlatWriter::new(tools, service, Vec::new())))
         };
         Ok(Self { writer, regions: Vec::new(), may_fold: false })
     }
 
     /// Starts a delta in the generation of `parent`, under whose key the tools write.
     pub(crate) fn delta(tools: &Tools, parent: Parent, caches: Caches) -> Self {
-        let may_fold = parent.view.tree().is_some() || tools.catalog.format() != StoreFormat::V1;
+        let may_fold = parent.view.tree().is_some() || tools.catalog.format().has_trees();
         Self {
             writer: Writer::Delta(Box::new(DeltaWriter::new(tools, parent, caches))),
             regions: Vec::new(),

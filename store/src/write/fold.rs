@@ -7,9 +7,7 @@ use std::collections::{BTreeMap, HashSet};
 
 use sustain_proto::{Region, chunk_bytes_at};
 
-use super::builder::Built;
 use super::error::PushError;
-use super::flat::FlatWriter;
 use super::ingest::{Tools, Window};
 use super::source::{Stored, check_cancelled};
 use super::tree::list::Keeps;
@@ -36,7 +34,7 @@ type Visit<'a> = &'a mut dyn FnMut(&Region, &[u64]) -> Result<(), PushError>;
 
 impl Fold<'_> {
     /// Passes the positions of the delta, or else all non-zero positions, to `visit`, a window at a time.
-    fn windows(&self, only_delta: bool, visit: Visit<'_>) -> Result<(), PushError> {
+    pub(super) fn windows(&self, only_delta: bool, visit: Visit<'_>) -> Result<(), PushError> {
         for region in &self.view.regions {
             let name = &region.name;
             let mut visit = |positions: &[u64]| {
@@ -61,7 +59,7 @@ impl Fold<'_> {
     }
 
     /// Reports the size of the positions that [`windows`](Self::windows) visits.
-    fn announce(&self, only_delta: bool) -> Result<(), ReadError> {
+    pub(super) fn announce(&self, only_delta: bool) -> Result<(), ReadError> {
         let bytes = |region: &Region| match only_delta {
             true => {
                 let changed = self.view.changed(&region.name, 0..u64::MAX).iter();
@@ -73,12 +71,12 @@ impl Fold<'_> {
         Ok(())
     }
 
-    fn advance(&self, region: &Region, positions: &[u64]) {
+    pub(super) fn advance(&self, region: &Region, positions: &[u64]) {
         self.progress.advance(positions.iter().map(|at| chunk_bytes_at(region.bytes, *at) as u64).sum());
     }
 
     /// The packs of the chunk index that are worth keeping. None is kept across a key change.
-    fn kept_packs(&self, tools: &Tools) -> Result<Vec<u32>, PushError> {
+    pub(super) fn kept_packs(&self, tools: &Tools) -> Result<Vec<u32>, PushError> {
         if self.view.base.manifest.key != tools.key.id() {
             return Ok(Vec::new());
         }
@@ -104,12 +102,12 @@ impl Fold<'_> {
         Ok((0..live.len() as u32).filter(is_kept).collect())
     }
 
-    fn source<'a>(&'a self, region: &'a Region) -> Stored<'a> {
+    pub(super) fn source<'a>(&'a self, region: &'a Region) -> Stored<'a> {
         Stored { view: self.view, from: self.from, region: &region.name, progress: self.progress }
     }
 
     /// Reads and verifies the chunks at these positions.
-    fn verify(&self, pace: Pace, region: &Region, positions: &[u64]) -> Result<(), PushError> {
+    pub(super) fn verify(&self, pace: Pace, region: &Region, positions: &[u64]) -> Result<(), PushError> {
         let make = || Ok(ChunkReader::new()?);
         let work = |reader: &mut ChunkReader, batch: std::ops::Range<u64>| {
             check_cancelled(self.progress, &region.name)?;
@@ -133,35 +131,6 @@ impl Fold<'_> {
             self.advance(region, positions);
             Ok(())
         })
-    }
-
-    /// Writes a format 1 base. Every chunk is read, so the entire base is verified before the old one is dropped.
-    pub(crate) fn into_flat(self, tools: &mut Tools) -> Result<Built, PushError> {
-        let (kept, index) = (self.kept_packs(tools)?, &self.view.chunk_index);
-        let packs = kept.iter().map(|number| index.pack(*number)).collect();
-        let mut writer = FlatWriter::new(tools, &self.view.base.manifest.service, packs);
-        self.announce(false)?;
-        self.windows(false, &mut |region, positions| {
-            let (mut stays, mut moves) = (Vec::new(), Vec::new());
-            for &position in positions {
-                match self.view.locate(&region.name, position)? {
-                    Some(Location::Indexed(place)) if kept.binary_search(&place.pack).is_ok() => {
-                        stays.push((position, Some(index.id_at(place))));
-                    }
-                    _ => moves.push(position),
-                }
-            }
-            self.verify(
-                tools.pace,
-                region,
-                &stays.iter().map(|(position, _)| *position).collect::<Vec<_>>(),
-            )?;
-            writer.set(&region.name, stays);
-            writer.store(tools, Window { region, source: &self.source(region), positions: &moves })?;
-            self.advance(region, positions);
-            Ok(())
-        })?;
-        writer.finish(tools, &self.view.regions)
     }
 
     /// Starts a format 2 base. The data that the old base does not have is verified, and the rest is not read.

@@ -5,7 +5,6 @@ pub(crate) mod builder;
 pub(crate) mod delta;
 pub(crate) mod error;
 pub(crate) mod files;
-pub(crate) mod flat;
 pub(crate) mod fold;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) mod generated;
@@ -17,6 +16,7 @@ pub(crate) mod push;
 pub(crate) mod request;
 pub(crate) mod source;
 pub(crate) mod tree;
+mod v1;
 
 use std::sync::Arc;
 

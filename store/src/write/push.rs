@@ -8,7 +8,7 @@ use std::time::Instant;
 use sustain_proto::limits::{CHUNK_BYTES, DATA_BYTES_MAX, REGION_BYTES_MAX, REGIONS_MAX};
 use sustain_proto::{
     Manifest, ManifestError, NodeId, PackRef, Region, RegionName, ServiceName, SnapshotId, SnapshotKind,
-    StoreFormat, Term, TermOrigin, VersionedManifest,
+    Term, TermOrigin, VersionedManifest,
 };
 
 use super::Writer;
@@ -18,6 +18,7 @@ use super::error::PushError;
 use super::ingest::{Spans, Tools};
 use super::request::{PushLineage, PushReport, PushRequest};
 use super::source::{ChunkSource, Given, RegionSource};
+use super::v1;
 use crate::error::ReadError;
 use crate::limits;
 use crate::read::loaded::{Absent, LoadedSnapshot, base_of, is_usable};
@@ -391,14 +392,7 @@ impl Push {
         let (spans, bytes) = data_of(name, source)?;
         let before = self.data_bytes;
         self.data_bytes = self.within_limit(before + bytes)?;
-        let is_at_risk = (before..self.data_bytes).contains(&limits::FORMAT_1_DATA_BYTES);
-        // How well the data compresses is not known yet, so it cannot be refused.
-        if is_at_risk && self.writer.catalog.format() == StoreFormat::V1 {
-            tracing::warn!(
-                service = %self.service,
-                "store format 1 holds at most 23 GiB after compression; `snapctl upgrade` lifts this limit"
-            );
-        }
+        v1::warn_at_size_limit(&self.writer.catalog, &self.service, before..self.data_bytes);
         self.build(|builder, tools| {
             builder.begin_region(tools, &region)?;
             builder.clear_except(tools, &region, &spans)?;

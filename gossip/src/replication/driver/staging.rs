@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use sustain_proto::{PackRef, ServiceName, SnapshotId, StoreFormat};
+use sustain_proto::{PackRef, ServiceName, SnapshotId};
+use sustain_store::internal::Capabilities;
 use tokio::sync::oneshot;
 
 use super::event_loop::EventLoop;
@@ -22,8 +23,7 @@ impl EventLoop {
     /// Replaces or removes the staged packs of one of this node's branches.
     pub(super) fn stage(&mut self, branch: &Branch, staged: Option<(Vec<PackRef>, oneshot::Sender<()>)>) {
         let Some(retain) = self.branches.get(branch).cloned() else { return };
-        // Nodes with wire version 4 would take the entry for a snapshot.
-        let staged = staged.filter(|_| self.replication.transfers.store.format() >= StoreFormat::V2);
+        let staged = staged.filter(|_| self.replication.transfers.store.format().allows_staging());
         let has_changed = self.stages.remove(branch).is_some() || staged.is_some();
         if let Some((packs, waiter)) = staged {
             self.stages

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sustain_gossip::Cluster;
-use sustain_proto::{RegionName, ServiceName, StoreFormat};
+use sustain_proto::{RegionName, ServiceName};
+use sustain_store::internal::Capabilities;
 use sustain_store::{RebasePolicy, Retention, Store};
 use sustain_vmdriver::{MachineSpec, VmDriver};
 use tokio::runtime::Handle;
@@ -27,7 +28,7 @@ pub(crate) struct VmSettings {
     pub(crate) service: ServiceName,
     /// See [`VmSettings::machine`].
     pub(crate) spec: MachineSpec,
-    /// Whether the VM has a gateway even while the store has format 1.
+    /// Whether the VM has a gateway even while the store's format admits nodes with wire version 4.
     pub(crate) always_has_gateway: bool,
     /// The time between snapshots.
     pub(crate) interval: Duration,
@@ -51,7 +52,9 @@ impl VmSettings {
     /// The spec with which to start the VM now.
     pub(crate) fn machine(&self) -> MachineSpec {
         let mut spec = self.spec.clone();
-        spec.gateway.take_if(|_| !self.always_has_gateway && self.store.format() == StoreFormat::V1);
+        if spec.gateway.is_some() && !self.always_has_gateway && self.store.format().admits_wire_version_4() {
+            spec.gateway = None;
+        }
         spec
     }
 

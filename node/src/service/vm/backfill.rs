@@ -12,7 +12,8 @@ use std::{fmt, io};
 
 use parking_lot::Mutex;
 use sustain_gossip::RemoteSnapshot;
-use sustain_proto::{ChunkId, PackRef, SnapshotId, StoreFormat, VersionedManifest};
+use sustain_proto::{ChunkId, PackRef, SnapshotId, VersionedManifest};
+use sustain_store::internal::Capabilities;
 use sustain_store::{NoProgress, RemoteChunks, SnapshotReader, error_chain};
 use sustain_vmdriver::disk::Unavailable;
 use tokio::sync::mpsc;
@@ -129,7 +130,7 @@ impl Backfill {
         let (Repairer { store, runtime, .. }, snapshot) = (&peers.repairer, reader.snapshot());
         let stored = store.manifest(snapshot).ok();
         let stored = stored.and_then(|(_, bytes)| VersionedManifest::decode(&bytes).ok());
-        let blocks_snapshots = stored.is_none_or(|(_, manifest)| manifest.format() == StoreFormat::V1);
+        let blocks_snapshots = stored.is_none_or(|(_, manifest)| !manifest.format().allows_remote_base());
         if !blocks_snapshots {
             store.set_remote(&reader.manifest().service, Some(Arc::new(peers.clone())));
         }

@@ -34,6 +34,7 @@ use crate::state::catalog::write_key::key_to_write;
 use crate::state::packs::block_cache::BlockCache;
 use crate::sys::parallel::Pace;
 use crate::sys::progress::{NoProgress, Progress};
+use crate::v1::Capabilities;
 use crate::write::fold::Fold;
 use error::RebaseError;
 use report::report;
@@ -241,7 +242,7 @@ impl PreparedRebase {
         purpose: Purpose,
     ) -> Result<(), RebaseError> {
         let all = state.all_of_service(&self.service);
-        if format == StoreFormat::V1 || purpose == Purpose::Upgrade {
+        if !format.has_trees() || purpose == Purpose::Upgrade {
             let stays = all.iter().filter(|s| purpose == Purpose::Upgrade || s.manifest.v2.is_some());
             self.sparing.generations = stays.map(|snapshot| snapshot.generation()).collect();
             self.sparing.keeps_all = purpose == Purpose::Upgrade;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::MutexGuard;
-use sustain_proto::{PackId, StoreFormat};
+use sustain_proto::PackId;
 
 use super::Catalog;
 use super::inventory::Turnover;
@@ -17,6 +17,7 @@ use crate::state::journal::Journal;
 use crate::state::journal::contents::Changes;
 use crate::sys::disk::DiskLock;
 use crate::sys::lock::lock_dir;
+use crate::v1::Capabilities;
 
 /// A guard for the commit lock. While it lives, the visible state includes every process's commits.
 #[derive(Debug)]
@@ -53,7 +54,7 @@ impl<'a> Commit<'a> {
             return Ok(());
         }
         self.catalog.keys.require_keys(new.iter().map(|snapshot| &*snapshot.manifest))?;
-        if self.journal.format() == StoreFormat::V1 {
+        if !self.journal.format().journals_pages() {
             return self.record(changes, new, None);
         }
         let (given, mut changes) = (changes, changes.clone());

@@ -6,6 +6,7 @@ use super::commit::Commit;
 use super::processes::OtherProcesses;
 use crate::error::Fault;
 use crate::state::journal::contents::Changes;
+use crate::v1::Capabilities;
 
 impl Commit<'_> {
     /// Switches the store to format 2, unless it has that format.
@@ -13,7 +14,7 @@ impl Commit<'_> {
     /// The key note is the point of no return: it shuts out older releases, and the next open completes the rest.
     pub(crate) fn upgrade(&mut self) -> Result<(), Fault> {
         let catalog = self.catalog;
-        if catalog.format() == StoreFormat::V2 {
+        if !catalog.format().is_upgradable() {
             return Ok(());
         }
         let others = OtherProcesses::probe(catalog.disk.as_ref(), &catalog.layout)?;

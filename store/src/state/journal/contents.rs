@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use sustain_proto::{PackId, SnapshotId, StoreFormat};
 
 use crate::format::frames::{self, Salt};
+use crate::v1::Capabilities;
 
 /// The state that the journal records.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -130,9 +131,10 @@ pub(crate) fn without<K: Ord, V, W>(map: &mut BTreeMap<K, V>, keys: &BTreeMap<K,
 impl Changes {
     /// Encodes the frame for the offset `place`. Returns `None` if it is too large.
     pub(crate) fn frame(&self, (format, salt): (StoreFormat, Salt), place: u64) -> Option<Vec<u8>> {
-        match format {
-            StoreFormat::V1 => frames::frame(salt, place, self),
-            _ => frames::frame(salt, place, &(self, &self.remove.paging, &self.add.paging)),
+        if format.journals_pages() {
+            frames::frame(salt, place, &(self, &self.remove.paging, &self.add.paging))
+        } else {
+            frames::frame(salt, place, self)
         }
     }
 
@@ -142,7 +144,7 @@ impl Changes {
         place: u64,
         bytes: &[u8],
     ) -> Option<(Self, usize)> {
-        if format == StoreFormat::V1 {
+        if !format.journals_pages() {
             return frames::read_frame(salt, place, bytes);
         }
         let ((mut changes, remove, add), length): ((Self, _, _), _) = frames::read_frame(salt, place, bytes)?;
@@ -152,9 +154,10 @@ impl Changes {
 
     /// Whether a valid frame follows anywhere after an offset that has none.
     pub(crate) fn follows((format, salt): (StoreFormat, Salt), place: u64, bytes: &[u8]) -> bool {
-        match format {
-            StoreFormat::V1 => frames::follows::<Self>(salt, place, bytes),
-            _ => frames::follows::<(Self, Paging, Paging)>(salt, place, bytes),
+        if format.journals_pages() {
+            frames::follows::<(Self, Paging, Paging)>(salt, place, bytes)
+        } else {
+            frames::follows::<Self>(salt, place, bytes)
         }
     }
 

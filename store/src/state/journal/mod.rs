@@ -22,6 +22,7 @@ use crate::sys::layout::Layout;
 use crate::sys::random;
 use crate::sys::reserve::with_reserve;
 use crate::sys::temporary::TemporaryFile;
+use crate::v1::ASSUMED_FORMAT;
 use contents::{Changes, Contents};
 use load::{Loaded, load, read};
 
@@ -118,7 +119,7 @@ impl Journal {
         let (disk, layout) = (disk.clone(), layout.clone());
         let contents = contents.unwrap_or_default();
         let updates = Updates::None;
-        let format = current.as_ref().map_or(StoreFormat::V1, |current| current.header.0);
+        let format = current.as_ref().map_or(ASSUMED_FORMAT, |current| current.header.0);
         let journal =
             Self { disk, layout, path, current, format, contents, needs_rewrite, failed: None, updates };
         Ok((journal, condition))

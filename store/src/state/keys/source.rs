@@ -22,6 +22,7 @@ use crate::limits;
 use crate::sys::disk::Disk;
 use crate::sys::layout::Layout;
 use crate::sys::temporary::TemporaryFile;
+use crate::v1::{ASSUMED_FORMAT, Capabilities, READABLE_FORMATS};
 
 /// The prefix of the title in every version.
 const TITLE_START: &str = "sustain store key, version ";
@@ -70,7 +71,7 @@ pub(crate) struct Note {
 impl Default for Note {
     /// The meaning of a missing note.
     fn default() -> Self {
-        Self { format: StoreFormat::V1, given: None }
+        Self { format: ASSUMED_FORMAT, given: None }
     }
 }
 
@@ -84,7 +85,7 @@ pub(crate) fn open_note(
 ) -> Result<Note, Fault> {
     let can_be_rewritten = || {
         matches!(source, KeySource::Given(_) | KeySource::Cluster(_))
-            || (journal() == Some(StoreFormat::V2) && disk.stamp(&layout.keys()).is_ok())
+            || (journal().is_some_and(StoreFormat::always_has_key_note) && disk.stamp(&layout.keys()).is_ok())
     };
     match read_note(disk, layout) {
         Err(Fault::Damaged { path, reason }) if reason != OTHER_VERSION && can_be_rewritten() => {
@@ -191,16 +192,15 @@ fn format(Note { format, given }: Note) -> String {
 
 pub(crate) fn parse(text: &str) -> Result<Note, &'static str> {
     let mut lines = text.lines();
-    let version = lines.next().unwrap_or_default().strip_prefix(TITLE_START);
-    let store_format = match version {
-        Some("1") => StoreFormat::V1,
-        Some("2") => StoreFormat::V2,
-        Some(version) if version.parse::<u32>().is_ok() => return Err(OTHER_VERSION),
-        _ => return Err("it does not start with a key file header"),
+    let version = lines.next().and_then(|title| title.strip_prefix(TITLE_START)).unwrap_or_default();
+    let store_format = match READABLE_FORMATS.into_iter().find(|format| format.to_string() == version) {
+        Some(format) => format,
+        None if version.parse::<u32>().is_ok() => return Err(OTHER_VERSION),
+        None => return Err("it does not start with a key file header"),
     };
     let line = lines.next().ok_or("it is truncated")?;
     let given = line.strip_prefix("given ").and_then(|digits| digits.parse().ok());
-    if given.is_none() && store_format == StoreFormat::V1 {
+    if given.is_none() && !store_format.always_has_key_note() {
         return Err("it names no key");
     }
     let note = Note { format: store_format, given };

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use sustain_proto::{ServiceName, SnapshotId, StoreFormat, Term, TermOrigin};
+use sustain_proto::{ServiceName, SnapshotId, Term, TermOrigin};
+use sustain_store::internal::Capabilities;
 use sustain_store::{
     Growth, Pace, PushLineage, PushReport, PushRequest, RebaseError, RebaseOptions, RebasePolicy, Retention,
     SnapshotInfo, Store, error_chain,
@@ -660,7 +661,7 @@ impl Running {
             reports.push(VmReport::Warning(what.to_owned()));
         }
         let (store, service) = (self.settings.store.clone(), self.settings.service.clone());
-        let is_staged = may_stage && store.format() != StoreFormat::V1;
+        let is_staged = may_stage && store.format().allows_staging();
         let staging = is_staged.then(|| Staging { stager: self.settings.stager.clone(), term: self.term });
         match BackgroundRebase::start(store, service, self.rebase_options(promoted.or(self.parent)), staging)
         {

@@ -2,9 +2,8 @@
 //!
 //! Each node's store records its own format. Nodes tell each other theirs whenever they connect, and the lower one
 //! upgrades. One upgraded node therefore upgrades all members, including those that return or join later.
-//!
-//! A node with a hand-written configuration cannot tell whether it founds a cluster or joins one. It creates its store
-//! in format 1 and marks it as new. If all members turn out to be new, the cluster upgrades itself.
+
+mod v1;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -16,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use sustain_gossip::{Cluster, PeerStatus, RequestError, replace_file};
 use sustain_proto::wire::{Call, Reply};
 use sustain_proto::{NodeId, ServiceName, StoreFormat};
+use sustain_store::internal::{ASSUMED_FORMAT, Capabilities};
 use sustain_store::{OpenError, Store, StoreOptions, error_chain};
 use tokio::task::JoinSet;
 
@@ -66,23 +66,13 @@ impl RecordFile {
             if error.kind() != io::ErrorKind::NotFound {
                 tracing::warn!(path = %self.0.display(), %error, "ignoring an unreadable record of the store format");
             }
-            Record { format: StoreFormat::V1, capable: BTreeSet::new(), log_format: None }
+            Record { format: ASSUMED_FORMAT, capable: BTreeSet::new(), log_format: None }
         })
     }
 
     pub(crate) fn write(&self, record: &Record) -> io::Result<()> {
         replace_file(&self.0, toml::to_string(record).map_err(io::Error::other)?.as_bytes())
     }
-}
-
-/// The file that marks a store as new, until a member is found that is not. It is in the store, because the directory
-/// of the record may be read-only.
-fn new_mark(store: &Store) -> PathBuf {
-    store.path().join("new")
-}
-
-fn is_new(store: &Store) -> bool {
-    store.disk().stamp(&new_mark(store)).is_ok()
 }
 
 /// Opens a node's store, or creates it in the recorded format.
@@ -99,10 +89,7 @@ pub(crate) fn open_store(
         log_format::adopt_blocking(&store, record.log_format.unwrap_or(1));
     }
     if is_first_start {
-        let disk = store.disk();
-        if let Err(error) = disk.create(&new_mark(&store)).and_then(|_| disk.sync_folder(directory)) {
-            tracing::warn!(%error, "cannot mark the store as new; a new cluster then needs `snapctl upgrade`");
-        }
+        v1::mark_as_new(&store);
     }
     Ok(store)
 }
@@ -125,7 +112,7 @@ impl Answer {
     pub(crate) const fn format(self) -> Option<StoreFormat> {
         match self {
             Self::Has(format) => Some(format),
-            Self::New => Some(StoreFormat::V1),
+            Self::New => Some(ASSUMED_FORMAT),
             Self::Older | Self::Silent => None,
         }
     }
@@ -134,7 +121,7 @@ impl Answer {
 /// Answers a peer that has told its format.
 pub(crate) async fn answer(store: Store, theirs: StoreFormat) -> Reply {
     let format = adopt(&store, theirs).await;
-    let is_new = tokio::task::spawn_blocking(move || format == StoreFormat::V1 && is_new(&store)).await;
+    let is_new = tokio::task::spawn_blocking(move || format.is_upgradable() && v1::is_new(&store)).await;
     if is_new.unwrap_or(false) { Reply::NewStore } else { Reply::StoreFormat(format) }
 }
 
@@ -144,10 +131,11 @@ pub(crate) async fn exchange(
     store: &Store,
     peers: &[PeerStatus],
 ) -> BTreeMap<NodeId, Answer> {
-    let format = adopt(store, StoreFormat::V1).await;
+    let format = current(store).await;
     let mut asking = JoinSet::new();
     for status in peers.iter().filter(|status| status.reachable) {
-        let (cluster, peer) = (cluster.clone(), status.peer.id);
+        let cluster = cluster.clone();
+        let peer = status.peer.id;
         let store = store.clone();
         asking.spawn(async move {
             let answer = ask(&cluster, peer, format).await;
@@ -175,6 +163,11 @@ async fn ask(cluster: &Cluster, peer: NodeId, format: StoreFormat) -> Answer {
     }
 }
 
+/// Reads the store's format on a thread that may block.
+async fn current(store: &Store) -> StoreFormat {
+    adopt(store, ASSUMED_FORMAT).await
+}
+
 /// Upgrades the store if `format` is newer, and returns its format. A failure is logged, and the next exchange tries
 /// again.
 async fn adopt(store: &Store, format: StoreFormat) -> StoreFormat {
@@ -188,7 +181,7 @@ async fn adopt(store: &Store, format: StoreFormat) -> StoreFormat {
         }
         store.format()
     };
-    tokio::task::spawn_blocking(adopt).await.unwrap_or(StoreFormat::V1)
+    tokio::task::spawn_blocking(adopt).await.unwrap_or(ASSUMED_FORMAT)
 }
 
 /// The last exchange with a peer.
@@ -203,40 +196,26 @@ struct Asked {
 impl Asked {
     /// Whether to ask again a peer that has been reachable for this long. After a restart it may run another release.
     fn is_stale(&self, format: StoreFormat, reachable_ms: u64) -> bool {
-        let patience = match self.answer {
+        let interval = match self.answer {
             Answer::Has(theirs) if theirs == format => limits::FORMAT_ASK_EVERY,
             _ => limits::FORMAT_RETRY,
         };
-        self.told != format || reachable_ms < clock::since_ms(self.at) || self.at.elapsed() >= patience
+        self.told != format || reachable_ms < clock::since_ms(self.at) || self.at.elapsed() >= interval
     }
-}
-
-/// Decides the format of a store that is marked as new, from the last answers of all other members. Returns whether
-/// the mark is still there.
-async fn decide(cluster: &Cluster, store: &Store, answers: Vec<Answer>) -> bool {
-    let is_founding = answers.iter().all(|answer| *answer == Answer::New);
-    let format = adopt(store, if is_founding { StoreFormat::V2 } else { StoreFormat::V1 }).await;
-    if is_founding && format == StoreFormat::V2 {
-        log_format::upgrade(cluster, store).await;
-    }
-    if format == StoreFormat::V1
-        && answers.iter().all(|answer| matches!(answer, Answer::New | Answer::Silent))
-    {
-        return true;
-    }
-    let store = store.clone();
-    let unmark = move || store.disk().remove(&new_mark(&store)).is_err() && is_new(&store);
-    tokio::task::spawn_blocking(unmark).await.unwrap_or(true)
 }
 
 /// Exchanges formats with the peers, and keeps the record up to date, until it is dropped.
 pub(crate) async fn spread(cluster: Cluster, store: Store, file: RecordFile) {
-    let (reader, marked) = (file.clone(), store.clone());
-    let read = tokio::task::spawn_blocking(move || (reader.read(), is_new(&marked)));
+    let reader = file.clone();
+    let marked = store.clone();
+    let read = tokio::task::spawn_blocking(move || (reader.read(), v1::is_new(&marked)));
     let Ok((mut saved, mut is_undecided)) = read.await else { return };
-    let (mut record, mut asked) = (saved.clone(), BTreeMap::<NodeId, Asked>::new());
+    let mut record = saved.clone();
+    let mut asked = BTreeMap::<NodeId, Asked>::new();
     loop {
-        let (mut peers, at, told) = (cluster.peers(), Instant::now(), adopt(&store, StoreFormat::V1).await);
+        let mut peers = cluster.peers();
+        let at = Instant::now();
+        let told = current(&store).await;
         let members: BTreeSet<NodeId> = peers.iter().map(|status| status.peer.id).collect();
         asked.retain(|peer, _| members.contains(peer));
         let is_due = |status: &PeerStatus| {
@@ -256,14 +235,15 @@ pub(crate) async fn spread(cluster: Cluster, store: Store, file: RecordFile) {
         }
         if is_undecided {
             let answer = |peer| asked.get(peer).map_or(Answer::Silent, |asked| asked.answer);
-            is_undecided = decide(&cluster, &store, members.iter().map(answer).collect()).await;
+            is_undecided = v1::decide(&cluster, &store, members.iter().map(answer).collect()).await;
         }
         record.format = told;
         record.log_format = Some(log_format::of(&store)).filter(|format| *format > 1);
-        record.capable.retain(|peer| told == StoreFormat::V1 && members.contains(peer));
+        record.capable.retain(|peer| told.is_upgradable() && members.contains(peer));
         if record != saved {
             saved.clone_from(&record);
-            let (file, record) = (file.clone(), record.clone());
+            let file = file.clone();
+            let record = record.clone();
             if let Ok(Err(error)) = tokio::task::spawn_blocking(move || file.write(&record)).await {
                 tracing::warn!(%error, "cannot save the record of the store format");
             }

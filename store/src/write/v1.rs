@@ -1,18 +1,24 @@
 //! Writes a format 1 base, whose index and pack list are each written whole.
 
 use std::collections::HashSet;
+use std::ops::Range;
 
 use parking_lot::Mutex;
 use sustain_proto::limits::{INDEX_ENTRIES_MAX, MANIFEST_PACKS_MAX};
-use sustain_proto::{ChunkId, PackRef, Region, RegionIndex, RegionName, ServiceName, SnapshotIndex};
+use sustain_proto::{
+    ChunkId, PackRef, Region, RegionIndex, RegionName, ServiceName, SnapshotIndex, StoreFormat,
+};
 
 use super::builder::Built;
 use super::error::PushError;
+use super::fold::Fold;
 use super::ingest::{ChunkSink, Coder, Tools, Window};
 use crate::error::Fault;
 use crate::format::block::Encoder;
 use crate::format::index_parts::entries;
 use crate::limits;
+use crate::read::chunk_reader::Location;
+use crate::state::catalog::Catalog;
 use crate::state::packs::writer::PackSink;
 
 /// A format 1 base under construction.
@@ -37,7 +43,7 @@ impl FlatWriter {
     }
 
     /// Records the contents of ascending positions, whose chunks are in its packs.
-    pub(crate) fn set(&mut self, region: &RegionName, found: Vec<(u64, Option<ChunkId>)>) {
+    fn set(&mut self, region: &RegionName, found: Vec<(u64, Option<ChunkId>)>) {
         let chunks = self.index.regions.entry(region.clone()).or_default();
         // Only the entries from the first position on are affected.
         let Some(first) = found.first().map(|(position, _)| *position) else { return };
@@ -70,7 +76,9 @@ impl FlatWriter {
 
     /// Writes the index, and describes the base.
     pub(crate) fn finish(mut self, tools: &mut Tools, regions: &[Region]) -> Result<Built, PushError> {
-        regions.iter().for_each(|region| _ = self.index.regions.entry(region.name.clone()).or_default());
+        for region in regions {
+            self.index.regions.entry(region.name.clone()).or_default();
+        }
         let (root, encoded) = self.index.encode().map_err(PushError::Index)?;
         // If a kept pack already holds this index, listing that pack is enough.
         let pack_store = &tools.catalog.pack_store;
@@ -119,5 +127,49 @@ impl ChunkSink for FlatSink<'_> {
 
     fn flush(&self, encoder: &mut Encoder) -> Result<(), Fault> {
         encoder.flush(|block| self.sink.lock().append(block))
+    }
+}
+
+impl Fold<'_> {
+    /// Writes a format 1 base. Every chunk is read, so the entire base is verified before the old one is dropped.
+    pub(crate) fn into_flat(self, tools: &mut Tools) -> Result<Built, PushError> {
+        let kept = self.kept_packs(tools)?;
+        let index = &self.view.chunk_index;
+        let packs = kept.iter().map(|number| index.pack(*number)).collect();
+        let mut writer = FlatWriter::new(tools, &self.view.base.manifest.service, packs);
+        self.announce(false)?;
+        self.windows(false, &mut |region, positions| {
+            let mut stays = Vec::new();
+            let mut moves = Vec::new();
+            for &position in positions {
+                match self.view.locate(&region.name, position)? {
+                    Some(Location::Indexed(place)) if kept.binary_search(&place.pack).is_ok() => {
+                        stays.push((position, Some(index.id_at(place))));
+                    }
+                    _ => moves.push(position),
+                }
+            }
+            self.verify(
+                tools.pace,
+                region,
+                &stays.iter().map(|(position, _)| *position).collect::<Vec<_>>(),
+            )?;
+            writer.set(&region.name, stays);
+            writer.store(tools, Window { region, source: &self.source(region), positions: &moves })?;
+            self.advance(region, positions);
+            Ok(())
+        })?;
+        writer.finish(tools, &self.view.regions)
+    }
+}
+
+/// Warns if a push has just grown, by the range `data_bytes`, beyond what format 1 is certain to hold. The push cannot
+/// be refused, because it is not known yet how well its data compresses.
+pub(super) fn warn_at_size_limit(catalog: &Catalog, service: &ServiceName, data_bytes: Range<u64>) {
+    if data_bytes.contains(&limits::FORMAT_1_DATA_BYTES) && catalog.format() == StoreFormat::V1 {
+        tracing::warn!(
+            %service,
+            "store format 1 holds at most 23 GiB after compression; `snapctl upgrade` lifts this limit"
+        );
     }
 }

@@ -3,8 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use sustain_proto::{ChunkId, RegionName, SnapshotIndex};
+use sustain_proto::{ChunkId, Region, RegionIndex, RegionName, SnapshotIndex};
 
+use super::view::{View, chunks_in};
+use crate::error::ReadError;
 use crate::state::packs::chunk_index::ChunkNumber;
 
 /// The chunks of a region, by position.
@@ -66,5 +68,23 @@ impl Located {
         first: u64,
     ) -> impl Iterator<Item = (u64, ChunkNumber)> + use<'a> {
         self.regions.get(name).into_iter().flat_map(move |region| region.chunks_from(first))
+    }
+}
+
+impl View {
+    /// The complete index. Only format 1, whose indexes are limited in size, needs it.
+    pub(crate) fn flat_index(&self) -> Result<SnapshotIndex, ReadError> {
+        let mut index = SnapshotIndex::default();
+        for Region { name, .. } in &self.regions {
+            let mut chunks = RegionIndex::new();
+            for leaf in self.leaves(name, 0) {
+                let leaf = leaf?;
+                for (position, id) in chunks_in(leaf, self.leaf(name, leaf)?) {
+                    chunks.insert(position, Some(id));
+                }
+            }
+            index.regions.insert(name.clone(), chunks);
+        }
+        Ok(index)
     }
 }
