@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use sustain_proto::{NodeId, ServiceName, SnapshotId, StoreFormat, VersionedManifest};
+use sustain_store::internal::Capabilities;
 use sustain_store::{Fault, Progress, Store};
 
 use crate::exit;
@@ -79,7 +80,7 @@ pub struct NodeUpgrade {
 
 /// The number by which users know a format.
 pub(crate) fn number(format: StoreFormat) -> u16 {
-    if format == StoreFormat::V1 { 1 } else { 2 }
+    format.number()
 }
 
 /// Upgrades a standalone store, and converts the newest snapshot of each service. A service that cannot be converted

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use sustain_gossip::PeerStatus;
 use sustain_proto::{NodeId, ServiceName, SnapshotId, StoreFormat};
 use sustain_store::NoProgress;
+use sustain_store::internal::Capabilities;
 
 use super::catch_up::{before_collection, wait_for_peers};
 use super::state::AdminState;
@@ -24,7 +25,7 @@ pub(super) async fn upgrade(state: Arc<AdminState>, call: UpgradeCall) -> Result
     let (store, file) = (state.store.clone(), RecordFile::beside(&state.config.key_file));
     let (before, record) = blocking(move || Ok((store.format(), file.read()))).await?;
     let mut format = before;
-    if before == StoreFormat::V1 {
+    if before.is_upgradable() {
         require_support(&peers, &answers, &record.capable)?;
         if !call.dry_run {
             let store = state.store.clone();
