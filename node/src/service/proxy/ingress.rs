@@ -1,15 +1,7 @@
 //! The proxy's side on the node that a client connects to: accepts the client and forwards it to the current primary.
 //!
-//! ```text
-//! accepted ─▶ held until there is a primary ─▶ connected ─▶ bytes both ways ─▶ closed
-//!                 ▲          ▲                    │            │ the primary fails before it answers
-//!                 │          └── no connection ───┘            │
-//!                 └────────────────────────────────────────────┘ the request is replayed
-//! ```
-//! That is the way to a VM without a gateway. A connection through a gateway follows the primary by itself.
-//!
-//! No byte is sent before the primary has accepted the connection, so a failed attempt can be repeated. `replay.rs`
-//! decides when a request may be replayed to a successor.
+//! A client is held until there is a primary. A connection through a gateway then follows the primary by itself. If
+//! the VM has no gateway, the client gets a [`direct`] stream.
 
 use std::future::Future;
 use std::io;
@@ -24,14 +16,13 @@ use sustain_proto::ServiceName;
 use tokio::io::{AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::backend::connect_guest;
+use super::direct::{self, Ending, ReplayStream};
 use super::entry::Full;
 use super::header::proxy_header;
-use super::replay::ReplayStream;
 use super::socket::{self, ClientSocket};
 use super::{Copies, NO_PRIMARY, SharedEntry, Stream, WaitingClients, changed, released};
 use crate::limits;
@@ -219,7 +210,7 @@ impl Connector for Visit {
         let ClientPort { cluster, service, guest_port, copies, .. } = &*self.port;
         match upstream {
             Target::Hold | Target::Refuse => Err(io::Error::new(io::ErrorKind::NotFound, NO_PRIMARY)),
-            Target::Local(_, ports) => connect_guest(ports, *guest_port).await,
+            Target::Local(_, ports) => direct::connect_guest(ports, *guest_port).await,
             Target::Remote(upstream) => {
                 let connect = |node| cluster.forward_from(node, service.clone(), *guest_port, self.address);
                 Ok(Box::new(copies.reach(upstream.term.node, connect).await.map_err(io::Error::other)?))
@@ -281,49 +272,13 @@ pub(super) async fn serve_client(
             client.answered();
             return copy_bidirectional(&mut client, &mut guest).await.map(drop);
         }
-        let Some(mut upstream) = reach(&mut target, &chosen, deadline, connector).await? else { continue };
+        let reached = direct::reach(&mut target, &chosen, deadline, || connector.reach(&chosen)).await?;
+        let Some(upstream) = reached else { continue };
         drop(waiting);
-        tokio::select! {
-            changed = changed(&mut target, &chosen) => changed?,
-            result = copy_bidirectional(&mut client, &mut upstream) => match result {
-                Ok(_) => return Ok(()),
-                // This may be the first sign that the primary has failed.
-                Err(error) if client.is_replayable() => {
-                    let news = timeout(limits::CLIENT_DOUBT, changed(&mut target, &chosen)).await;
-                    news.map_err(|_| error)??;
-                }
-                Err(error) => return Err(error),
-            }
+        match direct::relay(&mut client, upstream, &mut target, &chosen).await? {
+            Ending::Closed => return Ok(()),
+            Ending::Lost => return Err(lost()),
+            Ending::Replayable => deadline = Instant::now() + hold,
         }
-        if !client.is_replayable() {
-            return Err(lost());
-        }
-        deadline = Instant::now() + hold;
-    }
-}
-
-/// Connects to the target, retrying until the deadline. Returns none if the target changes meanwhile.
-async fn reach(
-    target: &mut watch::Receiver<Target>,
-    chosen: &Target,
-    deadline: Instant,
-    connector: &impl Connector,
-) -> io::Result<Option<Box<dyn Stream>>> {
-    let mut reason = io::Error::from(io::ErrorKind::TimedOut);
-    let trying = async {
-        loop {
-            match connector.reach(chosen).await {
-                Ok(upstream) => return upstream,
-                Err(error) => reason = error,
-            }
-            sleep(limits::CLIENT_RETRY).await;
-        }
-    };
-    tokio::select! {
-        changed = changed(target, chosen) => changed.map(|()| None),
-        tried = timeout_at(deadline, trying) => match tried {
-            Ok(upstream) => Ok(Some(upstream)),
-            Err(_) => Err(reason),
-        },
     }
 }

@@ -2,15 +2,13 @@
 //! runs the VM, which passes them to the guest.
 //!
 //! If the VM has a gateway, a node's connections (`entry`) share one tunnel (`uplink` to `tunnel`) and outlast the
-//! primary. Otherwise each has a stream of its own, to the VM's forwarded port (`backend`).
+//! primary. Otherwise each has a stream of its own, to the VM's forwarded port (`direct`).
 
-mod backend;
 mod copies;
-pub(super) mod dial;
+pub(super) mod direct;
 mod entry;
 pub(super) mod header;
 mod ingress;
-mod replay;
 mod socket;
 #[cfg(test)]
 mod tests;
@@ -25,8 +23,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-pub(crate) use self::backend::serve_forwarded;
 pub(super) use self::copies::Copies;
+pub(crate) use self::direct::serve_forwarded;
 pub(crate) use self::entry::SharedEntry;
 pub(crate) use self::ingress::{ClientPort, serve_clients};
 pub(crate) use self::tunnel::serve_tunnel;

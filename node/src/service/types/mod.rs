@@ -1,7 +1,7 @@
 //! Types that the proxy, the VM thread and the driver share.
 
+mod direct;
 mod hardware;
-mod held_output;
 mod output_gate;
 mod problems;
 pub(crate) mod requests;

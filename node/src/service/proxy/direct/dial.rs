@@ -41,7 +41,7 @@ fn queue_of(address: SocketAddr) -> Arc<Queue> {
 }
 
 /// Connects for a client. The caller limits the time spent in the queue.
-pub(crate) async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
+pub(super) async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
     let queue = queue_of(address);
     let _first = queue.clients.lock().await;
     timeout(limits::CLIENT_CONNECT, connect_with_priority(address)).await?

@@ -19,7 +19,7 @@ use crate::service::types::{NewestSnapshot, Upstream};
 
 /// A client that can be passed from one primary to the next until one answers.
 #[derive(Debug)]
-pub(super) struct ReplayStream<S> {
+pub(crate) struct ReplayStream<S> {
     stream: S,
     newest: watch::Receiver<Option<NewestSnapshot>>,
     is_merged: bool,
@@ -35,7 +35,7 @@ pub(super) struct ReplayStream<S> {
 }
 
 impl<S> ReplayStream<S> {
-    pub(super) fn new(stream: S, newest: watch::Receiver<Option<NewestSnapshot>>, is_merged: bool) -> Self {
+    pub(crate) fn new(stream: S, newest: watch::Receiver<Option<NewestSnapshot>>, is_merged: bool) -> Self {
         Self {
             stream,
             newest,
@@ -55,11 +55,13 @@ impl<S> ReplayStream<S> {
 
     /// Starts over with this upstream. Returns false if it may already have processed what the client sent to
     /// another.
-    pub(super) fn switch_to(&mut self, upstream: Upstream) -> bool {
+    pub(crate) fn switch_to(&mut self, upstream: Upstream) -> bool {
         let is_unaffected = |since| !self.is_merged && resumes_before(&upstream, &since);
         let safe = self.replayable && self.since.is_none_or(is_unaffected);
         if safe {
-            (self.forwarded, self.current, self.since) = (0, Some(upstream), None);
+            self.forwarded = 0;
+            self.current = Some(upstream);
+            self.since = None;
         }
         safe
     }
@@ -73,10 +75,11 @@ impl<S> ReplayStream<S> {
     }
 
     /// The request will not be replayed again.
-    pub(super) fn answered(&mut self) {
+    pub(crate) fn answered(&mut self) {
         self.replayable = false;
         if self.forwarded == self.request.len() {
-            (self.request, self.forwarded) = (Vec::new(), 0);
+            self.request = Vec::new();
+            self.forwarded = 0;
         }
     }
 

@@ -10,8 +10,8 @@ use std::task::{Context, Poll, ready};
 use sustain_vmdriver::OutputHold;
 use tokio::io::ReadBuf;
 
-use super::shared_log::SharedLog;
 use crate::limits::{HELD_BYTES_MAX, HELD_CONNECTION_BYTES_MAX};
+use crate::service::types::SharedLog;
 
 /// What a piece counts towards the bounds besides its bytes.
 const PIECE_BYTES: usize = 64;
@@ -70,7 +70,8 @@ impl HeldOutput {
     ) -> Poll<io::Result<()>> {
         let Some((ticket, piece)) = self.pieces.front_mut() else { return Poll::Pending };
         while *ticket > self.log.released() {
-            let (log, ticket) = (&self.log, *ticket);
+            let log = &self.log;
+            let ticket = *ticket;
             let release = self.release.get_or_insert_with(|| {
                 let mut releases = log.releases();
                 Box::pin(async move { drop(releases.wait_for(|released| *released >= ticket).await) })

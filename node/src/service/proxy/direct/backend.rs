@@ -10,13 +10,17 @@ use tokio::io::copy_bidirectional;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::{NO_PRIMARY, SharedEntry, Stream, changed, dial, released};
+use super::dial;
 use crate::limits;
 use crate::service::proxy::socket::ServerSocket;
+use crate::service::proxy::{NO_PRIMARY, SharedEntry, Stream, changed, released};
 use crate::service::types::{Ports, Target};
 
 /// Connects a client to a forwarded port of the VM on this node.
-pub(super) async fn connect_guest(ports: &Ports, guest_port: NonZeroU16) -> io::Result<Box<dyn Stream>> {
+pub(in crate::service::proxy) async fn connect_guest(
+    ports: &Ports,
+    guest_port: NonZeroU16,
+) -> io::Result<Box<dyn Stream>> {
     let missing = || io::Error::new(io::ErrorKind::NotFound, "the VM has no such port");
     let address = ports.address(guest_port).ok_or_else(missing)?;
     let guest = ServerSocket::new(dial::connect(address).await?);
