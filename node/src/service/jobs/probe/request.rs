@@ -10,7 +10,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::config::{ProbeConfig, ResolvedService};
-use crate::service::proxy::dial::connect_with_priority;
+use crate::service::proxy::direct::connect_with_priority;
 use crate::service::proxy::header::proxy_header;
 
 /// The bytes read of an HTTP status line: the version, the code and a space.
