@@ -73,6 +73,7 @@ pub use replication::driver::{BranchView as LineView, ReplicationStatus as Keepi
 /// Items for the other crates of this workspace. They may change in any release.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::cluster::control::service_of;
     pub use crate::cluster::logs::{log_carriers, reproduce_from};
     pub use crate::replication::driver::reproduction::LogSource;
 }

@@ -23,8 +23,9 @@ const FRAME_MAX: usize = Lane::Control.frame_bytes_max();
 /// The reason for refusing a request about a service that the two nodes do not share.
 pub(super) const UNSHARED: &str = "an earlier service of this name is still being purged";
 
-/// The service that a request is about.
-pub(super) fn service_of(request: &Request) -> Option<&ServiceName> {
+/// The service that a control request is about.
+#[must_use]
+pub fn service_of(request: &Request) -> Option<&ServiceName> {
     match request {
         Request::Poll { service, .. }
         | Request::Claim { service, .. }

@@ -1,7 +1,7 @@
 //! The top layer: [`Cluster`] starts the lower layers, exposes their operations, and routes inbound streams to them.
 
 mod accept;
-mod control;
+pub(crate) mod control;
 pub(crate) mod handler;
 pub(crate) mod logs;
 mod paths;

@@ -5,7 +5,10 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::ServiceConfig;
+use super::{NodeSettings, ServiceConfig, ServiceSettings};
+
+/// Replaces a directory of programs that the node does not allow, so that not even a drill can run them.
+const NO_PROGRAMS: &str = "/dev/null";
 
 /// An entry of `allow`. Services in the node's own file need none, because its operator wrote them there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -56,6 +59,31 @@ impl Consent {
     pub(crate) fn missing(service: &ServiceConfig, allowed: &BTreeSet<Self>) -> Option<MissingConsent> {
         let missing = &Self::needed_by(service) - allowed;
         (!missing.is_empty()).then_some(MissingConsent(missing))
+    }
+}
+
+impl ServiceSettings {
+    /// Removes what the node does not allow from the settings, and returns the reason that the node cannot take over.
+    pub(crate) fn withhold(&mut self, node: &NodeSettings) -> Option<String> {
+        let missing = Consent::missing(self, &node.options.allow)?;
+        let service = &mut self.config;
+        if missing.contains(Consent::CommandDriver) {
+            if let Some(command) = &mut service.command {
+                command.folder = NO_PROGRAMS.into();
+            }
+        }
+        if missing.contains(Consent::Hooks) {
+            service.hook.clear();
+        }
+        if missing.contains(Consent::CommandProbes) {
+            service.probe = None;
+        }
+        if missing.contains(Consent::Outbound) {
+            if let Some(vm) = &mut service.vm {
+                vm.outbound = false;
+            }
+        }
+        Some(format!("the service needs {missing}, which {} does not allow: {}", node.name, missing.remedy()))
     }
 }
 

@@ -13,6 +13,9 @@ use super::{Bytes, Duration, ProbeConfig, ServiceType};
 use crate::limits;
 use crate::logic::{ElectionRule, NewestFirst, StaticPriority};
 
+/// The node losses that a durable snapshot survives unless the service says otherwise.
+pub(crate) const TOLERANCE_DEFAULT: u32 = 1;
+
 /// An entry of `services`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
@@ -262,7 +265,7 @@ impl ServiceConfig {
     /// One loss besides the primary.
     #[must_use]
     pub const fn default_tolerance() -> u32 {
-        1
+        TOLERANCE_DEFAULT
     }
 
     /// The store's default.

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use sustain_gossip::internal::service_of;
 use sustain_gossip::membership::RemovedNode;
 use sustain_gossip::{BoxFuture, Handler, IncomingForward, Peer};
 use sustain_proto::join::Offered;
@@ -83,15 +84,8 @@ impl Handler for NodeHandler {
     }
 
     fn control(&self, from: NodeId, request: Request) -> BoxFuture<Response> {
-        let name = match &request {
-            Request::Poll { service, .. }
-            | Request::Claim { service, .. }
-            | Request::Favour { service, .. }
-            | Request::Move { service, .. }
-            | Request::Forks { service }
-            | Request::Mark { service }
-            | Request::Copy { service, .. } => service,
-            _ => return Box::pin(async { refused("not a control request") }),
+        let Some(name) = service_of(&request) else {
+            return Box::pin(async { refused("not a control request") });
         };
         let Some(service) = self.services.handle(name) else {
             let reason = self.absence(name);

@@ -40,7 +40,8 @@ use crate::api::admin::{self, AdminState, Gathers};
 use crate::api::boot_files::BootFiles;
 use crate::api::monitor::{self, Monitor};
 use crate::api::table::ServiceTable;
-use crate::config::{Config, NodeSettings, ServiceConfig, ServiceSpec};
+use crate::config::service::TOLERANCE_DEFAULT;
+use crate::config::{Config, NodeSettings, ServiceSpec};
 use crate::definitions::Definitions;
 use crate::events::EventLog;
 use crate::limits;
@@ -269,7 +270,7 @@ impl Daemon {
         let in_file = state.config.services.iter().map(|service| (service.name.clone(), service.tolerance));
         let created = state.definitions.list().into_iter().map(|definition| {
             let spec = ServiceSpec::parse(&definition.settings);
-            (definition.name, spec.map_or(ServiceConfig::default_tolerance(), |spec| spec.service.tolerance))
+            (definition.name, spec.map_or(TOLERANCE_DEFAULT, |spec| spec.resolve().tolerance))
         });
         self.spawn(retain_at_start(cluster.clone(), store.clone(), in_file.chain(created).collect()));
         self.spawn(mark_spread(

@@ -3,11 +3,8 @@
 use sustain_proto::{NodeId, ServiceName};
 
 use crate::api::boot_files::BootFiles;
-use crate::config::{Consent, NodeSettings, ResolvedService, ServiceSettings, ServiceSpec, lacks_secret};
+use crate::config::{NodeSettings, ResolvedService, ServiceSpec, lacks_secret};
 use crate::definitions::{Definition, State};
-
-/// Replaces a directory of programs that the node does not allow, so that not even a drill can run them.
-const NO_PROGRAMS: &str = "/dev/null";
 
 /// A service as this node should run it.
 #[derive(Debug, Clone, PartialEq)]
@@ -32,13 +29,13 @@ pub(super) struct Created {
 
 /// The services of the configuration.
 pub(super) fn in_file(node: &NodeSettings) -> Vec<Wanted> {
-    let wanted = |settings: ServiceSettings| Wanted {
+    let wanted = |settings: ResolvedService| Wanted {
         is_first: settings.first_server == node.name,
         refusal: lacks_secret(node, &settings),
         definition: None,
-        settings: settings.resolve(),
+        settings,
     };
-    node.file_services().into_iter().map(wanted).collect()
+    node.file_services().iter().map(|service| wanted(service.resolve())).collect()
 }
 
 /// The created services. A node without a service's key runs nothing for it, and only stores its snapshots.
@@ -66,7 +63,7 @@ pub(super) fn created(
             _ if !definition.has_key => created.unusable.push(definition),
             Ok(spec) if spec.service.name == name => {
                 let mut settings = spec.on(node, &files.directory(&name));
-                let refusal = withhold(&mut settings, node);
+                let refusal = settings.withhold(node);
                 let is_first = definition.creator == own;
                 let definition = Some(definition);
                 created.wanted.push(Wanted { settings: settings.resolve(), definition, is_first, refusal });
@@ -82,23 +79,4 @@ pub(super) fn created(
         }
     }
     created
-}
-
-/// Removes what the node does not allow from the settings, and returns the reason that it cannot take over.
-fn withhold(settings: &mut ServiceSettings, node: &NodeSettings) -> Option<String> {
-    let missing = Consent::missing(settings, &node.options.allow)?;
-    let service = &mut settings.config;
-    if let Some(command) = service.command.as_mut().filter(|_| missing.contains(Consent::CommandDriver)) {
-        command.folder = NO_PROGRAMS.into();
-    }
-    if missing.contains(Consent::Hooks) {
-        service.hook.clear();
-    }
-    if missing.contains(Consent::CommandProbes) {
-        service.probe = None;
-    }
-    if let Some(vm) = service.vm.as_mut().filter(|_| missing.contains(Consent::Outbound)) {
-        vm.outbound = false;
-    }
-    Some(format!("the service needs {missing}, which {} does not allow: {}", node.name, missing.remedy()))
 }
