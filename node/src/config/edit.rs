@@ -9,6 +9,7 @@ use sustain_proto::ServiceName;
 use toml_edit::ser::to_document;
 use toml_edit::{ArrayOfTables, DocumentMut, Item, Table};
 
+use super::compat::ServiceSettings;
 use super::durability::DurabilityMode;
 use super::load::{ConfigError, parse};
 use super::service::ServiceConfig;
@@ -97,17 +98,26 @@ pub fn add_service_with(
     service: &ServiceConfig,
     options: &ServiceOptions,
 ) -> Result<String, EditError> {
+    add_settings(text, path, &ServiceSettings { options: options.clone(), ..service.clone().into() })
+}
+
+/// Appends a service with all of its keys to a configuration's text.
+///
+/// # Errors
+/// As [`add_service`].
+pub fn add_settings(text: &str, path: &Path, service: &ServiceSettings) -> Result<String, EditError> {
     let mut document = open(text, path)?;
     let services = services(&mut document, path)?;
     if position(services, &service.name).is_some() {
         return Err(EditError::Exists { path: path.to_owned(), service: service.name.clone() });
     }
-    let (Ok(service), Ok(options)) = (to_document(service), to_document(options)) else {
-        return Err(EditError::Layout { path: path.to_owned(), what: "the service cannot be serialized" });
-    };
-    let mut table = service.as_table().clone();
-    table.extend(options.as_table().clone());
+    let failed = |_| EditError::Layout { path: path.to_owned(), what: "the service cannot be serialized" };
+    let mut table = to_document(&service.config).map_err(failed)?.as_table().clone();
+    table.extend(to_document(&service.options).map_err(failed)?.as_table().clone());
     expand_inline_tables(&mut table);
+    if let Some(vm) = table.get_mut("vm").and_then(Item::as_table_mut) {
+        vm.extend(to_document(&service.hardware).map_err(failed)?.as_table().clone());
+    }
     table.decor_mut().set_prefix("\n");
     services.push(table);
     close(&document, path)

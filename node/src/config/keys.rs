@@ -5,7 +5,7 @@ use serde_json::{Map, Value};
 
 use super::rules::{Agree, Change, Flag, Section, Setting, text};
 use super::table::SETTINGS;
-use super::{ServiceOptions, ServiceSettings};
+use super::{ResolvedService, ServiceOptions, ServiceSettings};
 
 /// An error from assigning settings.
 #[derive(Debug, thiserror::Error)]
@@ -33,6 +33,16 @@ impl Setting {
         self.field.replace('_', "-")
     }
 
+    /// The setting as a line of a configuration file.
+    fn line(&self, service: &ResolvedService) -> Option<String> {
+        Some(format!("{} = {}", self.key(), (self.value)(service)?))
+    }
+
+    /// Whether a node that lacks the setting would differ from its peers or treat clients differently.
+    fn is_essential(&self) -> bool {
+        self.is_for_clients || !matches!(self.agree, Agree::No)
+    }
+
     /// Whether the key is an option that the service could omit without effect.
     fn is_redundant(&self, service: &ServiceSettings) -> bool {
         let mut without = service.clone();
@@ -43,9 +53,19 @@ impl Setting {
 }
 
 impl ServiceSettings {
-    /// The options that a joining node adopts, without those that have their default.
-    pub(crate) fn offered_options(&self) -> ServiceOptions {
-        self.select(|setting| setting.is_for_clients || !matches!(setting.agree, Agree::No))
+    /// The options without which a joining node must not run the service, except those that have their default.
+    pub(crate) fn essential_options(&self) -> ServiceOptions {
+        self.select(Setting::is_essential)
+    }
+
+    /// The options that are neither essential nor have their default.
+    pub(crate) fn other_options(&self) -> ServiceOptions {
+        self.select(|setting| !setting.is_essential())
+    }
+
+    /// The options that do not have their default.
+    pub(crate) fn effective_options(&self) -> ServiceOptions {
+        self.select(|_| true)
     }
 
     /// The wanted options, without those that have their default.
@@ -107,14 +127,27 @@ pub fn add_arguments(service: &ServiceSettings) -> Vec<String> {
     words
 }
 
-/// The lines of the service's table that nodes must agree on, and that `service add` cannot write.
+/// The lines of the service's table that `service add` cannot write: its options, and what nodes must agree on.
 #[must_use]
 pub fn lines_without_flag(service: &ServiceSettings) -> Vec<String> {
     let mut plain = super::service::default_service(service.name.clone(), String::new());
     plain.driver = service.driver;
     let plain = ServiceSettings::from(plain).resolve();
-    let service = service.resolve();
-    let lacking =
-        service.changes(&plain).filter(|it| matches!(it.flag, Flag::None) && !matches!(it.agree, Agree::No));
-    lacking.filter_map(|it| Some(format!("{} = {}", it.key(), (it.value)(&service)?))).collect()
+    let resolved = service.resolve();
+    let is_needed = |setting: &Setting| match setting.section {
+        Section::Frozen => setting.is_essential() && (setting.value)(&resolved) != (setting.value)(&plain),
+        Section::Options => !setting.is_redundant(service),
+        Section::Hardware => false,
+    };
+    let lacking = SETTINGS.iter().filter(|it| matches!(it.flag, Flag::None) && is_needed(it));
+    lacking.filter_map(|setting| setting.line(&resolved)).collect()
+}
+
+/// The lines of the service's table `vm` that `service add` cannot write.
+#[must_use]
+pub fn vm_lines_without_flag(service: &ServiceSettings) -> Vec<String> {
+    let plain = ServiceSettings::from(service.config.clone()).resolve();
+    let resolved = service.resolve();
+    let lacking = resolved.changes(&plain).filter(|setting| setting.section == Section::Hardware);
+    lacking.filter_map(|setting| setting.line(&resolved)).collect()
 }

@@ -9,7 +9,7 @@ mod created;
 mod dns;
 pub(crate) mod drivers;
 mod durability;
-mod edit;
+pub(crate) mod edit;
 pub(crate) mod keys;
 mod kind;
 mod load;

@@ -21,7 +21,7 @@ pub(super) struct Setting {
     pub(super) agree: Agree,
     pub(super) change: Change,
     pub(super) flag: Flag,
-    /// Whether the setting concerns clients, which any node may accept. A joining node adopts such a setting.
+    /// Whether the setting concerns clients, which any node may accept. A joining node must adopt such a setting.
     pub(super) is_for_clients: bool,
     /// Whether a command stores a given value that equals the default, because that default varies. Other defaults
     /// are left out, so that a release without the key can read the settings.

@@ -74,7 +74,7 @@ fn only_a_default_that_varies_is_stored_and_none_is_offered() {
     let given = json!({ "max_connections": 10_000, "site_durability": false, "idle_interval": null });
     let service = with(service(VM), &given);
     assert_eq!(toml::to_string(&service.options).unwrap(), "site-durability = false\n");
-    assert_eq!(service.offered_options(), ServiceOptions::default());
+    assert_eq!(service.essential_options(), ServiceOptions::default());
 }
 
 #[test]

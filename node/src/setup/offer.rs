@@ -5,7 +5,11 @@ use std::path::Path;
 use sustain_proto::join::Offered;
 use sustain_proto::limits;
 
-use crate::config::{NodeConfig, Section, ServiceConfig, ServiceOptions, ServiceSettings};
+use crate::config::{NodeConfig, Section, ServiceConfig, ServiceOptions, ServiceSettings, VmOptions};
+
+/// Starts each line of an offer's *extension*: a second TOML document, in the comments at the top of the definition.
+/// Earlier releases refuse unknown keys, but skip comments.
+const EXTENSION_PREFIX: &str = "#+ ";
 
 /// The offer for a service. It includes neither the secret nor its path.
 pub(crate) fn offered(service: &ServiceConfig) -> Offered {
@@ -17,23 +21,56 @@ pub(crate) fn offered(service: &ServiceConfig) -> Offered {
     }
 }
 
-/// The offer includes the options that nodes share. A release that lacks one of them cannot parse the offer, and so
-/// does not adopt the service.
+/// The essential options are keys of the offer. A release that lacks one of them cannot parse the offer, and so does
+/// not adopt the service. The other newer keys are in its extension, which such a release ignores.
 impl From<&ServiceSettings> for Offered {
     fn from(service: &ServiceSettings) -> Self {
         let offer = offered(service);
-        // Each key takes one line, so that it can precede the service's tables.
-        let keys = toml_edit::ser::to_string(&service.offered_options()).ok();
-        Self { definition: keys.zip(offer.definition).map(|(keys, text)| keys + &text), ..offer }
+        let definition = offer.definition.and_then(|text| {
+            // Each key takes one line, so that it can precede the service's tables.
+            let keys = toml_edit::ser::to_string(&service.essential_options()).ok()?;
+            Some(extension(service)? + &keys + &text)
+        });
+        Self { definition, ..offer }
     }
 }
 
+/// Formats the extension of a service's offer. It is empty if the service has no keys for it.
+fn extension(service: &ServiceSettings) -> Option<String> {
+    let mut text = toml::to_string(&service.other_options()).ok()?;
+    if service.hardware != VmOptions::default() {
+        text.push_str("[vm]\n");
+        text.push_str(&toml::to_string(&service.hardware).ok()?);
+    }
+    Some(text.split_inclusive('\n').flat_map(|line| [EXTENSION_PREFIX, line]).collect())
+}
+
 fn parse(definition: &str) -> Option<ServiceSettings> {
+    let extension: String =
+        definition.split_inclusive('\n').map_while(|line| line.strip_prefix(EXTENSION_PREFIX)).collect();
+    let mut options: toml::Table = extension.parse().ok()?;
+    let hardware = match options.remove("vm") {
+        Some(vm) => vm.try_into().ok()?,
+        None => VmOptions::default(),
+    };
     let mut table: toml::Table = definition.parse().ok()?;
-    let options: toml::Table =
-        Section::Options.keys().iter().filter_map(|key| table.remove_entry(key)).collect();
+    options.extend(Section::Options.keys().iter().filter_map(|key| table.remove_entry(key)));
     let config: ServiceConfig = table.try_into().ok()?;
-    Some(ServiceSettings { options: options.try_into().ok()?, ..config.into() })
+    Some(ServiceSettings { options: options.try_into().ok()?, hardware, ..config.into() })
+}
+
+/// All settings of an offered service, with its ports at the address of the node `own`. [`adopt`] checks the offer.
+#[must_use]
+pub fn offered_settings(offered: &Offered, own: &NodeConfig) -> Option<ServiceSettings> {
+    let mut service = parse(offered.definition.as_deref()?)?;
+    service.options = service.effective_options();
+    for forward in &mut service.config.forwards {
+        forward.listen.set_ip(own.address.ip());
+    }
+    for forward in &mut service.options.udp_forwards {
+        forward.listen.set_ip(own.address.ip());
+    }
+    Some(service)
 }
 
 /// An offered service, as checked by the node that has joined.
@@ -49,10 +86,7 @@ impl Adoptable {
     /// The options with which the node `own` must configure an offered service.
     #[must_use]
     pub fn options(offered: &Offered, own: &NodeConfig) -> ServiceOptions {
-        let parsed = offered.definition.as_deref().and_then(parse);
-        let mut options = parsed.map(|service| service.offered_options()).unwrap_or_default();
-        options.udp_forwards.iter_mut().for_each(|forward| forward.listen.set_ip(own.address.ip()));
-        options
+        offered_settings(offered, own).map(|service| service.options).unwrap_or_default()
     }
 }
 
@@ -66,7 +100,7 @@ pub fn adopt(offered: &Offered, own: &NodeConfig) -> Adoptable {
     if text.len() > limits::DEFINITION_BYTES_MAX {
         return none("its definition is too long");
     }
-    let Some(ServiceSettings { config: mut service, .. }) = parse(text) else {
+    let Some(ServiceSettings { config: service, .. }) = offered_settings(offered, own) else {
         return none("this version cannot parse its definition");
     };
     if service.name != offered.name || service.secret_file.is_some() {
@@ -76,10 +110,7 @@ pub fn adopt(offered: &Offered, own: &NodeConfig) -> Adoptable {
     if offered.has_own_secret {
         problems.push("it has its own secret, which must be copied here manually".to_owned());
     }
-    for forward in &mut service.forwards {
-        forward.listen.set_ip(own.address.ip());
-    }
-    // The disk image is not checked: only the first primary reads it, when it boots the service.
+    // The disk image, seed and ISO are not checked: only the first primary reads them, when it boots the service.
     let vm = service.vm.iter().flat_map(|vm| [&vm.kernel, &vm.initramfs]).flatten();
     problems.extend(vm.filter_map(|path| missing(path, Path::is_file, "file")));
     let directories = service.command.iter().map(|command| &command.folder);
@@ -173,6 +204,19 @@ mod tests {
     }
 
     #[test]
+    fn earlier_releases_read_the_same_keys_with_and_without_the_extension() {
+        let mut service = ServiceSettings::from(service("/".into()));
+        service.options = toml::from_str("minority-takeover = false\nidle-interval = '30s'").unwrap();
+        service.hardware.iso = Some("/a\nname = 'b'\r\n\u{7f}.iso".into());
+        let offer = Offered::from(&service);
+        // Release cffee6f2 parses a definition like this, and so refuses every newer key.
+        let released: ServiceConfig = toml::from_str(offer.definition.as_ref().unwrap()).unwrap();
+        assert_eq!(released, service.config);
+        assert_eq!(Adoptable::options(&offer, &own()), service.options);
+        assert_eq!(offered_settings(&offer, &own()).unwrap().hardware, service.hardware);
+    }
+
+    #[test]
     fn missing_files_are_named_and_no_secret_is_sent() {
         let mut service = service("/nowhere/programs".into());
         service.secret_file = Some("/etc/mail.secret".into());
@@ -196,6 +240,9 @@ mod tests {
             with(&text.replace("mail", "post")),
             with(&format!("secret-file = \"/etc/shadow\"\n{text}")),
             with(&format!("unknown = 1\n{text}")),
+            with(&format!("#+ unknown = 1\n{text}")),
+            with(&format!("#+ [vm]\n#+ unknown = 1\n{text}")),
+            with(&format!("#+ =\n{text}")),
             with(&format!("{text}{}", "# more\n".repeat(1_000))),
             Offered { definition: None, ..good.clone() },
         ] {
