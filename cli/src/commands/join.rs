@@ -7,9 +7,9 @@ use clap::Args;
 use serde::Serialize;
 use serde_json::json;
 use sustain_gossip::JoinError;
-use sustain_node::config::{self, Config, NodeConfig, ServiceSettings, add_service_with, save};
+use sustain_node::config::{self, Config, NodeConfig, ServiceSettings, save};
 use sustain_node::internal::exit;
-use sustain_node::internal::lines_without_flag;
+use sustain_node::internal::{add_settings, lines_without_flag, offered_settings, vm_lines_without_flag};
 use sustain_node::operations::Failure;
 use sustain_node::{Adoptable, JoinedError, NewNode, adopt};
 use sustain_proto::address::Address;
@@ -225,24 +225,17 @@ fn adopt_service(
     // The node's address may be its router's.
     let own = NodeConfig { address: config.listen.unwrap_or(own.address), ..own.clone() };
     let Adoptable { service, problems } = adopt(offered, &own);
-    let service = service.map(|service| {
-        let mut service = ServiceSettings::from(service);
-        service.options = Adoptable::options(offered, &own);
-        service
-    });
+    let service = service.and_then(|_| offered_settings(offered, &own));
     let command = service.as_ref().map(|service| as_command(service, offered.has_own_secret, path));
     let mut report =
         ServiceReport { service: offered.name.clone(), added: false, problems, command, warning: None };
-    let lines = service.as_ref().map(lines_without_flag).unwrap_or_default().join("` and `");
-    if !lines.is_empty() {
-        report.warning = Some(format!("after `service add`, write `{lines}` in its [[services]] table"));
-    }
+    report.warning = service.as_ref().and_then(manual_edits);
     let Some(service) = service.filter(|_| add && report.problems.is_empty()) else {
         return Ok(report);
     };
     let text = read_config(path)?;
     // This can fail, for example if another service on this node uses the port.
-    match add_service_with(&text, path, &service, &service.options) {
+    match add_settings(&text, path, &service) {
         Ok(text) => {
             save(path, &text).map_err(|error| Failure::new(exit::FAILURE, error_chain(&error)))?;
             (report.added, report.warning) = (true, address_warning(&service));
@@ -250,6 +243,19 @@ fn adopt_service(
         Err(error) => report.problems.push(error_chain(&error)),
     }
     Ok(report)
+}
+
+/// Names the keys of a service that the command which adds it leaves out, if there are any.
+fn manual_edits(service: &ServiceSettings) -> Option<String> {
+    let tables =
+        [("[[services]]", lines_without_flag(service)), ("[services.vm]", vm_lines_without_flag(service))];
+    let mut edits = Vec::new();
+    for (table, lines) in tables {
+        if !lines.is_empty() {
+            edits.push(format!("`{}` in its {table} table", lines.join("` and `")));
+        }
+    }
+    (!edits.is_empty()).then(|| format!("after `service add`, write {}", edits.join(", and ")))
 }
 
 fn describe_services(services: &[ServiceReport], holder: bool) -> String {

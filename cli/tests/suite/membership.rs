@@ -274,14 +274,19 @@ fn join_lists_the_services_and_how_to_run_them() {
     cluster.kill(0);
 }
 
-/// Regression: `join` dropped `site-durability`, so the new standby differed from its primary.
+/// Regression: `join` dropped these keys, so the new standby differed from its primary.
 #[test]
 fn join_writes_or_names_the_keys_that_service_add_lacks() {
     let bench = Bench::new();
     let mut cluster = crate::command_failover::planned(&crate::command_failover::example(&bench));
-    let key = "site-durability = true";
+    let keys = "site-durability = true\nminority-takeover = false\nidle-interval = \"30s\"";
+    let vm_keys =
+        "firmware = \"uefi\"\ncpu = \"max\"\ndisk-size = \"1GiB\"\niso = \"/a.iso\"\ncold-boot = true";
     let text = fs::read_to_string(cluster.config(0)).unwrap();
-    fs::write(cluster.config(0), text.replace("[[services]]", &format!("[[services]]\n{key}"))).unwrap();
+    let text = text.replace("[[services]]", &format!("[[services]]\n{keys}"));
+    // The VM never boots, because its first node is not started.
+    let vm = "[[services]]\nname = 'vm'\nfirst-server = 'node-2'\n[services.vm]\nmemory = '128MiB'";
+    fs::write(cluster.config(0), format!("{text}\n{vm}\n{vm_keys}\n")).unwrap();
     cluster.spawn(0);
     cluster.wait("the first node", || cluster.status(0));
     for (number, adds) in [(4, false), (5, true)] {
@@ -295,8 +300,11 @@ fn join_writes_or_names_the_keys_that_service_add_lacks() {
             .output()
             .unwrap();
         assert!(output.status.success(), "{}", stderr(&output));
-        assert_eq!(fs::read_to_string(dir.join("config.toml")).unwrap().contains(key), adds);
-        assert_eq!(stderr(&output).contains(key), !adds, "{}", stderr(&output));
+        let written = fs::read_to_string(dir.join("config.toml")).unwrap();
+        for key in keys.lines().chain(vm_keys.lines()) {
+            assert_eq!(written.contains(key), adds, "{key}: {written}");
+            assert_eq!(stderr(&output).contains(key), !adds, "{key}: {}", stderr(&output));
+        }
     }
     cluster.kill(0);
 }
