@@ -3,13 +3,17 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic, its helpers too")]
 
 use sustain_tidy::{
-    Finding, Source, check_arrows, check_header, check_layers, check_length, check_links, check_logic,
-    check_skips, check_unsafety, check_words, is_logic, read_sources, root,
+    Finding, Source, check_arrows, check_confined, check_header, check_layers, check_length, check_links,
+    check_logic, check_skips, check_unsafety, check_words, is_logic, read_sources, root,
 };
 
 /// Runs a check over every file and reports all findings.
 fn run(check: impl Fn(&Source) -> Vec<Finding>) {
     let findings: Vec<Finding> = read_sources(&root()).unwrap().iter().flat_map(check).collect();
+    report(&findings);
+}
+
+fn report(findings: &[Finding]) {
     let list: Vec<String> = findings.iter().map(Finding::to_string).collect();
     assert!(findings.is_empty(), "{} places to tidy:\n{}\n", list.len(), list.join("\n"));
 }
@@ -68,6 +72,11 @@ fn logic_is_pure() {
 #[test]
 fn unsafe_code_is_confined() {
     run(check_unsafety);
+}
+
+#[test]
+fn superseded_names_are_confined() {
+    report(&check_confined(&read_sources(&root()).unwrap()));
 }
 
 #[test]

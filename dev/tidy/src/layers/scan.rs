@@ -2,6 +2,8 @@
 
 use proc_macro2::{Delimiter, LexError, TokenStream, TokenTree};
 
+use crate::tokens::{is, is_block, is_cfg_test, item_length, line};
+
 /// A path that starts with `crate` or `super`, made absolute.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Reference {
@@ -32,9 +34,7 @@ impl Scan {
         let mut rest = tokens.as_slice();
         while !rest.is_empty() {
             let used = match rest {
-                [hash, TokenTree::Group(attribute), item @ ..]
-                    if is(hash, "#") && attribute.stream().to_string() == "cfg (test)" =>
-                {
+                [hash, attribute, item @ ..] if is(hash, "#") && is_cfg_test(attribute) => {
                     2 + item_length(item)
                 }
                 [keyword, name, TokenTree::Group(body), ..] if is(keyword, "mod") => {
@@ -94,36 +94,9 @@ impl Scan {
     }
 }
 
-fn is(token: &TokenTree, text: &str) -> bool {
-    match token {
-        TokenTree::Ident(ident) => ident == text,
-        TokenTree::Punct(punct) => text.chars().eq([punct.as_char()]),
-        _ => false,
-    }
-}
-
-fn line(token: &TokenTree) -> usize {
-    token.span().start().line
-}
-
-fn is_block(token: &TokenTree) -> bool {
-    matches!(token, TokenTree::Group(group) if group.delimiter() == Delimiter::Brace)
-}
-
 /// Whether an item may follow this token, which tells an `impl` block from an `impl Trait` type.
 fn ends_item(token: &TokenTree) -> bool {
     is(token, ";") || matches!(token, TokenTree::Group(_))
-}
-
-/// The length of the item, field or statement that starts `tokens`.
-fn item_length(tokens: &[TokenTree]) -> usize {
-    // A comma ends a field, but not the generic arguments in a signature.
-    let mut in_signature = false;
-    let end = tokens.iter().position(|token| {
-        in_signature |= ["fn", "impl", "struct", "type"].iter().any(|keyword| is(token, keyword));
-        is(token, ";") || is_block(token) || (is(token, ",") && !in_signature)
-    });
-    end.map_or(tokens.len(), |end| end + 1)
 }
 
 /// The type of an `impl` header, unless the header implements a trait.
