@@ -60,16 +60,25 @@ impl CommandDriver {
         Self { settings }
     }
 
-    fn programs(&self, spec: &VmSpec) -> Result<Programs, CheckError> {
-        let failed = |source| CheckError::Program { service: spec.service.clone(), source };
-        Programs::find(&self.settings, &spec.service).map_err(failed)
+    fn programs(&self, spec: &MachineSpec) -> Result<Programs, CheckError> {
+        let failed = |source| CheckError::Program { service: spec.vm.service.clone(), source };
+        Programs::find(&self.settings, &spec.vm.service).map_err(failed)
+    }
+
+    /// Finds the service's programs, and sets up their directories and ports.
+    fn set_up(&self, spec: &MachineSpec, run_dir: &Path) -> Result<Programs, StartError> {
+        Ok(self.programs(spec)?.with_dirs(run_dir)?.with_ports(&spec.vm.forwards)?)
     }
 }
 
 impl VmDriver for CommandDriver {
     fn check(&self, spec: &VmSpec) -> Result<CheckReport, CheckError> {
+        self.check_machine(&spec.clone().into())
+    }
+
+    fn check_machine(&self, spec: &MachineSpec) -> Result<CheckReport, CheckError> {
         let programs = self.programs(spec)?;
-        let failed = |source| CheckError::Program { service: spec.service.clone(), source };
+        let failed = |source| CheckError::Program { service: spec.vm.service.clone(), source };
         // No directories are set up: a check must not touch those of a running service.
         let stdout = match programs.call(Verb::Check) {
             Some(call) => call.run(limits::COMMAND_CHECK_TIMEOUT).map_err(failed)?.stdout,
@@ -89,17 +98,17 @@ impl VmDriver for CommandDriver {
     }
 
     fn start(&self, spec: &VmSpec, run_dir: &Path) -> Result<Box<dyn Vm>, StartError> {
-        let programs = self.programs(spec)?.with_dirs(run_dir)?.with_ports(&spec.forwards)?;
+        let programs = self.set_up(&spec.clone().into(), run_dir)?;
         Ok(Box::new(CommandVm::start(programs, false)?))
     }
 
     fn prepare(&self, spec: &VmSpec, run_dir: &Path) -> Result<Box<dyn PreparedVm>, StartError> {
-        let programs = self.programs(spec)?.with_dirs(run_dir)?.with_ports(&spec.forwards)?;
+        let programs = self.set_up(&spec.clone().into(), run_dir)?;
         Ok(Box::new(PreparedCommand::new(programs)?))
     }
 
     fn start_machine(&self, spec: &MachineSpec, run_dir: &Path) -> Result<Box<dyn Vm>, StartError> {
-        let programs = self.programs(&spec.vm)?.with_dirs(run_dir)?.with_ports(&spec.vm.forwards)?;
+        let programs = self.set_up(spec, run_dir)?;
         Ok(Box::new(CommandMachine::start(programs)?))
     }
 
@@ -109,7 +118,7 @@ impl VmDriver for CommandDriver {
         run_dir: &Path,
         mode: RestoreMode,
     ) -> Result<Box<dyn PreparedVm>, StartError> {
-        let programs = self.programs(&spec.vm)?.with_dirs(run_dir)?.with_ports(&spec.vm.forwards)?;
+        let programs = self.set_up(spec, run_dir)?;
         Ok(Box::new(PreparedMachine { prepared: PreparedCommand::new(programs)?, mode }))
     }
 }

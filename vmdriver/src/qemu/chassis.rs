@@ -15,7 +15,7 @@ use crate::disk::Disk;
 use crate::driver::{SnapshotScope, SnapshotSink};
 use crate::error::{SnapshotError, StartError};
 use crate::gateway::Gateway;
-use crate::spec::{Accel, VmSpec};
+use crate::spec::{Accel, MachineSpec};
 use crate::sys::console::ConsoleFile;
 
 /// The region that holds the console's history.
@@ -79,7 +79,7 @@ impl Chassis {
     }
 
     /// The machine that consists of this chassis and the spec's hardware.
-    pub(crate) fn blueprint(&self, spec: VmSpec, accel: Accel, has_drive: bool) -> Blueprint {
+    pub(crate) fn blueprint(&self, spec: MachineSpec, accel: Accel, has_drive: bool) -> Blueprint {
         let is_iso_served = self.served_iso().is_some();
         let carried = self.boot_files.as_ref().map(|files| Carried {
             files: files.present().clone(),

@@ -15,7 +15,7 @@ use super::device_header::MachineDescription;
 use super::{cpu, disk, serial};
 use crate::guest;
 use crate::limits::{NBD_RECONNECT_SECONDS, TCG_BUFFER_MIB};
-use crate::spec::{Accel, PortForward, VmSpec};
+use crate::spec::{Accel, MachineSpec, PortForward};
 
 /// QEMU's id for guest memory. It also names the RAM block in the device state.
 const MEMORY_ID: &str = "ram0";
@@ -58,8 +58,8 @@ pub(crate) enum Origin {
 /// The machine that QEMU builds. A saved state fits only the devices that it was saved with.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Blueprint {
-    /// Its disk image is not used, and its kernel only if `carried` is `None`.
-    pub(crate) spec: VmSpec,
+    /// Of the files that the spec names, only the kernel and the initramfs are used, and only if `carried` is `None`.
+    pub(crate) spec: MachineSpec,
     pub(crate) accel: Accel,
     pub(crate) has_disk: bool,
     /// `None` unless the VM is self-contained.
@@ -80,12 +80,12 @@ impl Blueprint {
     /// Describes the machine, without QEMU's version and the CPU features.
     pub(crate) fn description(&self) -> MachineDescription {
         MachineDescription {
-            machine: self.spec.machine.clone(),
-            cpu: self.spec.cpu.clone(),
+            machine: self.spec.vm.machine.clone(),
+            cpu: self.spec.vm.cpu.clone(),
             accel: self.accel.as_str().to_owned(),
-            cpus: self.spec.cpus,
-            memory_bytes: self.spec.memory_bytes,
-            kernel_args: self.carried.as_ref().map(|_| self.spec.kernel_args.clone()),
+            cpus: self.spec.vm.cpus,
+            memory_bytes: self.spec.vm.memory_bytes,
+            kernel_args: self.carried.as_ref().map(|_| self.spec.vm.kernel_args.clone()),
             has_drive: self.carried.as_ref().is_some_and(|carried| carried.has_drive),
             ..MachineDescription::default()
         }
@@ -94,7 +94,10 @@ impl Blueprint {
     /// What the user network does for the guest. Without outbound access its DHCP server names no router and no DNS
     /// server, so a guest's attempts to connect fail at once. IPv6 would still advertise both, and each would time out.
     pub(crate) const fn uplink(&self) -> Uplink {
-        Uplink { is_outbound: self.spec.outbound, has_ipv6: self.carried.is_none() || self.spec.outbound }
+        Uplink {
+            is_outbound: self.spec.vm.outbound,
+            has_ipv6: self.carried.is_none() || self.spec.vm.outbound,
+        }
     }
 
     /// The path of a carried file.
@@ -109,7 +112,7 @@ pub(crate) fn arguments(blueprint: &Blueprint, qemu: &QemuFeatures, origin: Orig
     let spec = &blueprint.spec;
     let mut line = Arguments::default();
     // Shown in process listings.
-    line.option("-name", format!("sustain:{}", spec.service));
+    line.option("-name", format!("sustain:{}", spec.vm.service));
     line.flag("-nodefaults").flag("-no-user-config");
     line.option("-display", "none");
     if qemu.sandbox {
@@ -117,14 +120,14 @@ pub(crate) fn arguments(blueprint: &Blueprint, qemu: &QemuFeatures, origin: Orig
     }
     board(&mut line, blueprint, qemu);
     line.option("-accel", accelerator(blueprint.accel));
-    line.option("-cpu", cpu::argument(&spec.cpu));
-    line.option("-smp", spec.cpus.to_string());
-    line.option("-m", format!("{}M", spec.memory_bytes >> 20));
+    line.option("-cpu", cpu::argument(&spec.vm.cpu));
+    line.option("-smp", spec.vm.cpus.to_string());
+    line.option("-m", format!("{}M", spec.vm.memory_bytes >> 20));
     line.option(
         "-object",
         format!(
             "memory-backend-file,id={MEMORY_ID},size={}M,share=on,mem-path=/proc/self/fd/0",
-            spec.memory_bytes >> 20
+            spec.vm.memory_bytes >> 20
         ),
     );
     kernel(&mut line, blueprint);
@@ -156,7 +159,7 @@ fn board(line: &mut Arguments, blueprint: &Blueprint, qemu: &QemuFeatures) {
     // Saved states omit the description and configuration sections; see `device_state`.
     let mut machine = format!(
         "{},memory-backend={MEMORY_ID},pflash0={FIRMWARE_ID},suppress-vmdesc=on",
-        blueprint.spec.machine
+        blueprint.spec.vm.machine
     );
     if let Some(path) = blueprint.carried_path(BootFile::Variables) {
         machine += ",pflash1=variables0";
@@ -179,14 +182,14 @@ fn board(line: &mut Arguments, blueprint: &Blueprint, qemu: &QemuFeatures) {
 fn kernel(line: &mut Arguments, blueprint: &Blueprint) {
     let (kernel, initramfs) = match blueprint.carried {
         Some(_) => (blueprint.carried_path(BootFile::Kernel), blueprint.carried_path(BootFile::Initramfs)),
-        None => (blueprint.spec.kernel.clone(), blueprint.spec.initramfs.clone()),
+        None => (blueprint.spec.vm.kernel.clone(), blueprint.spec.vm.initramfs.clone()),
     };
     if let Some(kernel) = kernel {
         line.option("-kernel", kernel);
         if let Some(initramfs) = initramfs {
             line.option("-initrd", initramfs);
         }
-        line.option("-append", &blueprint.spec.kernel_args);
+        line.option("-append", &blueprint.spec.vm.kernel_args);
     }
 }
 
@@ -233,11 +236,11 @@ fn accelerator(accel: Accel) -> String {
 /// forwards, but cannot reach the host or anything beyond it.
 fn network(blueprint: &Blueprint) -> String {
     let spec = &blueprint.spec;
-    let mut text = format!("user,id={NETWORK_ID},restrict={}", if spec.outbound { "off" } else { "on" });
+    let mut text = format!("user,id={NETWORK_ID},restrict={}", if spec.vm.outbound { "off" } else { "on" });
     if !blueprint.uplink().has_ipv6 {
         text += ",ipv6=off";
     }
-    for forward in &spec.forwards {
+    for forward in &spec.vm.forwards {
         text += &format!(",hostfwd={}", forward_rule(forward));
     }
     text
@@ -286,13 +289,14 @@ mod tests {
     use sustain_proto::ServiceName;
 
     use super::*;
-    use crate::spec::PortForward;
+    use crate::spec::plain_machine;
 
-    fn spec() -> VmSpec {
-        let mut spec = VmSpec::new(ServiceName::new("mail").unwrap(), "/guest/vm,linuz");
-        spec.initramfs = Some("/guest/init ramfs".into());
-        spec.kernel_args = "console=ttyS0 quiet".into();
-        spec.forwards = vec![
+    fn spec() -> MachineSpec {
+        let mut spec = plain_machine(ServiceName::new("mail").unwrap());
+        spec.vm.kernel = Some("/guest/vm,linuz".into());
+        spec.vm.initramfs = Some("/guest/init ramfs".into());
+        spec.vm.kernel_args = "console=ttyS0 quiet".into();
+        spec.vm.forwards = vec![
             PortForward { host: "127.0.0.1:0".parse().unwrap(), guest_port: 8080 },
             PortForward { host: "0.0.0.0:2525".parse().unwrap(), guest_port: 25 },
         ];
@@ -363,7 +367,7 @@ mod tests {
     fn outbound_connections_are_blocked_by_default() {
         let mut blueprint = blueprint(Accel::Tcg);
         assert!(network(&blueprint).starts_with("user,id=net0,restrict=on,"));
-        blueprint.spec.outbound = true;
+        blueprint.spec.vm.outbound = true;
         assert!(network(&blueprint).starts_with("user,id=net0,restrict=off,"));
     }
 

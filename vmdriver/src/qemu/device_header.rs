@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::guest::ClockHistory;
 use crate::limits::DEVICE_HEADER_BYTES_MAX;
-use crate::spec::{Accel, VmSpec};
+use crate::spec::{Accel, MachineSpec};
 
 /// First bytes of the region.
 const MAGIC: [u8; 8] = *b"SUSTDEVC";
@@ -158,15 +158,16 @@ impl MachineDescription {
     }
 
     /// The spec, with this machine's hardware.
-    pub(crate) fn applied_to(&self, spec: &VmSpec) -> VmSpec {
-        VmSpec {
-            machine: self.machine.clone(),
-            cpu: self.cpu.clone(),
-            cpus: self.cpus,
-            memory_bytes: self.memory_bytes,
-            kernel_args: self.kernel_args.clone().unwrap_or_else(|| spec.kernel_args.clone()),
-            ..spec.clone()
+    pub(crate) fn applied_to(&self, spec: &MachineSpec) -> MachineSpec {
+        let mut spec = spec.clone();
+        spec.vm.machine.clone_from(&self.machine);
+        spec.vm.cpu.clone_from(&self.cpu);
+        spec.vm.cpus = self.cpus;
+        spec.vm.memory_bytes = self.memory_bytes;
+        if let Some(kernel_args) = &self.kernel_args {
+            spec.vm.kernel_args.clone_from(kernel_args);
         }
+        spec
     }
 
     /// Checks that a state saved on `self` fits the spec of another machine. QEMU versions may differ, and CPU

@@ -16,7 +16,7 @@ use crate::limits::{
     DISK_FOLD_PATIENCE, DISK_STILL_PATIENCE, DISK_WAIT_MAX, FROZEN_LAYERS_MAX, POLL_INTERVAL,
 };
 use crate::memory::precopy;
-use crate::spec::{MachineSpec, VmSpec};
+use crate::spec::MachineSpec;
 
 /// The disk's directory, inside the VM's.
 const DISK_DIR: &str = "disk";
@@ -76,8 +76,8 @@ fn create(
 }
 
 /// Why the VM cannot currently boot from its image. A restore does not need the image.
-pub(crate) fn boot_problem(spec: &VmSpec) -> Option<String> {
-    let disk = spec.disk.as_ref()?;
+pub(crate) fn boot_problem(spec: &MachineSpec) -> Option<String> {
+    let disk = spec.vm.disk.as_ref()?;
     inspect_image(&disk.image).err().map(|error| sustain_store::error_chain(&error))
 }
 
@@ -215,21 +215,19 @@ fn offer_frozen(
 mod tests {
     use sustain_proto::ServiceName;
 
-    use super::*;
     use crate::driver::VmDriver;
     use crate::qemu::driver::QemuDriver;
-    use crate::spec::{Accel, DiskSpec};
+    use crate::spec::{Accel, DiskSpec, plain_machine};
 
     /// Regression: a node without the image never ran for election, although a restore does not need the image.
     #[test]
     fn a_node_without_the_image_can_restore_and_reports_that_it_cannot_boot() {
         let dir = tempfile::tempdir().unwrap();
-        let mut spec = VmSpec::new(ServiceName::new("mail").unwrap(), "");
-        spec.kernel = None;
+        let mut spec = plain_machine(ServiceName::new("mail").unwrap());
         let image = dir.path().join("image");
-        spec.accel = Accel::Tcg;
-        spec.disk = Some(DiskSpec { image: image.clone() });
-        let check = || QemuDriver::new().comparing().check(&spec).unwrap().boot_problem;
+        spec.vm.accel = Accel::Tcg;
+        spec.vm.disk = Some(DiskSpec { image: image.clone() });
+        let check = || QemuDriver::new().comparing().check_machine(&spec).unwrap().boot_problem;
         let problem = check().unwrap();
         assert!(problem.contains(&image.display().to_string()), "{problem}");
         // The result is not cached.

@@ -82,11 +82,11 @@ impl QemuDriver {
             spec.validate_boot().map_err(invalid(spec))?;
         }
         if boots || !spec.self_contained {
-            host::check_guest_files(&spec.vm, boots)?;
+            host::check_guest_files(spec, boots)?;
         }
-        let qemu = Qemu::find(&spec.vm, &self.settings)?;
+        let qemu = Qemu::find(spec, &self.settings)?;
         let accel = qemu.choose_accel(spec.vm.accel)?;
-        let memory_available_bytes = qemu.check_memory(&spec.vm)?;
+        let memory_available_bytes = qemu.check_memory(spec)?;
         Ok(Checked { qemu, accel, memory_available_bytes })
     }
 
@@ -97,10 +97,10 @@ impl QemuDriver {
         at_power_off: AtPowerOff,
     ) -> Result<QemuVm, StartError> {
         let Checked { qemu, accel, .. } = self.check_host(spec, true)?;
-        let mut hardware = spec.vm.clone();
+        let mut hardware = spec.clone();
         let sources = spec.self_contained.then(|| qemu.boot_sources(spec)).transpose()?;
         if spec.self_contained {
-            hardware.machine = probe::machine::check(&qemu.path, &spec.vm, accel)?;
+            hardware.vm.machine = probe::machine::check(&qemu.path, spec, accel)?;
         }
         let mut chassis = Chassis::empty(&self.settings, run_dir)?;
         let files = sources.map(|sources| BootFiles::import(&chassis.run_dir, &sources)).transpose();
@@ -122,9 +122,9 @@ fn boot_problem(spec: &MachineSpec, qemu: &Qemu, accel: Accel) -> Option<String>
         if spec.self_contained {
             qemu.boot_sources(spec)?;
         }
-        probe::machine::check_kernel(&qemu.path, &spec.vm, accel)
+        probe::machine::check_kernel(&qemu.path, spec, accel)
     };
-    disk::boot_problem(&spec.vm).or_else(|| files().err().map(|error| error_chain(&error)))
+    disk::boot_problem(spec).or_else(|| files().err().map(|error| error_chain(&error)))
 }
 
 impl VmDriver for QemuDriver {
@@ -137,7 +137,7 @@ impl VmDriver for QemuDriver {
     fn check_machine(&self, spec: &MachineSpec) -> Result<CheckReport, CheckError> {
         let Checked { qemu, accel, memory_available_bytes } = self.check_host(spec, false)?;
         let qemu_version = host::qemu_version(&qemu.path)?;
-        probe::machine::check(&qemu.path, &spec.vm, accel)?;
+        probe::machine::check(&qemu.path, spec, accel)?;
         let boot_problem = boot_problem(spec, &qemu, accel);
         let (qemu, tracking) = (qemu.path, Some(qemu.tracking));
         Ok(CheckReport { qemu, qemu_version, accel, memory_available_bytes, tracking, boot_problem })
@@ -184,7 +184,7 @@ impl VmDriver for QemuDriver {
     }
 
     fn check_memory(&self, spec: &MachineSpec, memory_bytes: u64, held_bytes: u64) -> Result<(), StartError> {
-        Ok(check_room(&self.settings, &spec.vm, memory_bytes, held_bytes)?)
+        Ok(check_room(&self.settings, spec, memory_bytes, held_bytes)?)
     }
 
     fn create_memory(&self, bytes: u64) -> Result<File, StartError> {

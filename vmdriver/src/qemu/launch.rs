@@ -89,24 +89,24 @@ impl Launched {
         check_version(plan, &qmp)?;
         device_state::configure(&mut qmp).map_err(explain)?;
         let memory_failed =
-            |what| move |source| StartError::MemoryFile { what, bytes: spec.memory_bytes, source };
+            |what| move |source| StartError::MemoryFile { what, bytes: spec.vm.memory_bytes, source };
         let state_file = StateFile::create().map_err(memory_failed("device state"))?;
         state_file.send_to(&mut qmp).map_err(explain)?;
-        let forwards = Forwards::find(&mut qmp, &spec.forwards).map_err(explain)?;
+        let forwards = Forwards::find(&mut qmp, &spec.vm.forwards).map_err(explain)?;
         let (firewall, gateway_refusal) = attach_firewall(&mut qmp, plan, chassis).map_err(explain)?;
         firewall.iter().for_each(|firewall| firewall.set_forwards(forwards.assigned()));
         let guest = Guest::plug(&mut qmp).map_err(explain)?;
         let console = chassis.serial.attach(&mut qmp, chassis.log.clone(), process.tail_buffer());
         let console = console.map_err(explain)?;
         // All memory of a booting guest is unsaved. For a restored guest, only what the tracker reports is.
-        let mut unsaved = PageSet::empty(spec.memory_bytes);
+        let mut unsaved = PageSet::empty(spec.vm.memory_bytes);
         if origin == Origin::Boot {
             unsaved.fill();
         }
         let tracker = tracking::choose(preload, process.pid(), plan.blueprint.accel, &memory, &mut unsaved)
             .map_err(memory_failed("a copy of the guest's memory"))?;
         let memory = GuestMemory::new(memory, tracker, unsaved, &plan.run_dir);
-        let service = spec.service.clone();
+        let service = spec.vm.service.clone();
         let _console = console;
         Ok((
             Machine {
@@ -133,10 +133,10 @@ fn attach_firewall(
     chassis: &Chassis,
 ) -> Result<(Option<Firewall>, Option<String>), QmpError> {
     let (spec, uplink) = (&plan.blueprint.spec, plan.blueprint.uplink());
-    let is_filtered = spec.outbound && plan.policy.needs_filter();
+    let is_filtered = spec.vm.outbound && plan.policy.needs_filter();
     let policy = if is_filtered { plan.policy.clone() } else { Policy { reach: Reach::ALL, hold: None } };
     let mut attach =
-        |gateway| Firewall::attach(qmp, NETWORK_ID, spec.service.clone(), policy.clone(), gateway);
+        |gateway| Firewall::attach(qmp, NETWORK_ID, spec.vm.service.clone(), policy.clone(), gateway);
     let refusal = match chassis.gateway().map(|gateway| attach(Some((gateway.clone(), uplink)))) {
         Some(Ok(firewall)) => return Ok((Some(firewall), None)),
         Some(Err(error @ QmpError::Refused { .. })) => Some(error_chain(&error)),
@@ -144,7 +144,7 @@ fn attach_firewall(
         None => None,
     };
     chassis.gateway().into_iter().for_each(Gateway::power_off);
-    refusal.iter().for_each(|why| tracing::warn!(service = %spec.service, why, "the VM has no gateway"));
+    refusal.iter().for_each(|why| tracing::warn!(service = %spec.vm.service, why, "the VM has no gateway"));
     Ok((is_filtered.then(|| attach(None)).transpose()?, refusal))
 }
 

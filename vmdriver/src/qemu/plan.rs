@@ -14,7 +14,7 @@ use crate::driver::TrackingReport;
 use crate::error::CheckError;
 use crate::firewall::Policy;
 use crate::limits;
-use crate::spec::{Accel, CPU_DEFAULT, Firmware, MachineSpec, VmSpec};
+use crate::spec::{Accel, CPU_DEFAULT, Firmware, MachineSpec};
 
 /// Options of a driver.
 #[derive(Debug, Clone, Default)]
@@ -36,7 +36,7 @@ pub(crate) struct Qemu {
 }
 
 impl Qemu {
-    pub(crate) fn find(spec: &VmSpec, settings: &Settings) -> Result<Self, CheckError> {
+    pub(crate) fn find(spec: &MachineSpec, settings: &Settings) -> Result<Self, CheckError> {
         let path = host::find_qemu(spec)?;
         let features = features::of(&path)?;
         let obstacle = if settings.compare {
@@ -50,10 +50,10 @@ impl Qemu {
     }
 
     /// Checks that there is memory for the VM and its snapshots, and returns the available amount.
-    pub(crate) fn check_memory(&self, spec: &VmSpec) -> Result<u64, CheckError> {
+    pub(crate) fn check_memory(&self, spec: &MachineSpec) -> Result<u64, CheckError> {
         let copy_bytes = match self.tracking {
-            TrackingReport::Kernel => limits::staging_bytes_max(spec.memory_bytes),
-            TrackingReport::Comparison { .. } => spec.memory_bytes,
+            TrackingReport::Kernel => limits::staging_bytes_max(spec.vm.memory_bytes),
+            TrackingReport::Comparison { .. } => spec.vm.memory_bytes,
         };
         host::check_memory(spec, copy_bytes)
     }
@@ -120,7 +120,7 @@ impl Plan {
         let spec = &mut blueprint.spec;
         if blueprint.carried.is_none() {
             host::check_guest_files(spec, false)?;
-            for (what, path) in [("kernel", &mut spec.kernel), ("initramfs", &mut spec.initramfs)] {
+            for (what, path) in [("kernel", &mut spec.vm.kernel), ("initramfs", &mut spec.vm.initramfs)] {
                 if let Some(path) = path {
                     let failed = |source| CheckError::GuestFile { what, path: path.clone(), source };
                     *path = std::path::absolute(&*path).map_err(failed)?;

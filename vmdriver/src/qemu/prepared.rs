@@ -41,7 +41,7 @@ use crate::firewall::Policy;
 use crate::gateway::Gateway;
 use crate::limits;
 use crate::qmp::exit_report;
-use crate::spec::{Accel, MachineSpec, VmSpec};
+use crate::spec::{Accel, MachineSpec};
 
 /// What a restore makes of the snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -102,8 +102,7 @@ impl Restore {
             }
             REGION_RAM if self.goal == Goal::PoweredOff => return Ok(None),
             REGION_RAM if self.target.ram().is_none() => {
-                check_room(&self.chassis.settings, &self.spec.vm, region.bytes, 0)
-                    .map_err(io::Error::other)?;
+                check_room(&self.chassis.settings, &self.spec, region.bytes, 0).map_err(io::Error::other)?;
                 self.target.create_ram(region.bytes)?;
                 // `resume` tries again, and reports the error.
                 let _ = self.launch_on_a_guess();
@@ -118,7 +117,8 @@ impl Restore {
         let Some((_, memory_bytes)) = self.target.ram().filter(|_| !self.spec.self_contained) else {
             return Ok(());
         };
-        let spec = VmSpec { memory_bytes: *memory_bytes, ..self.spec.vm.clone() };
+        let mut spec = self.spec.clone();
+        spec.vm.memory_bytes = *memory_bytes;
         let qemu = Qemu::find(&spec, &self.chassis.settings)?;
         let blueprint = self.chassis.blueprint(spec, qemu.choose_accel(self.spec.vm.accel)?, false);
         self.launch(qemu, blueprint)
@@ -126,15 +126,15 @@ impl Restore {
 
     /// Starts QEMU with the snapshot's hardware.
     fn launch_as(&mut self, saved: &MachineDescription) -> Result<(), StartError> {
-        let spec = saved.applied_to(&self.spec.vm);
+        let spec = saved.applied_to(&self.spec);
         // The values become QEMU's arguments.
-        spec.validate_settings().map_err(|error| StartError::DeviceHeader { reason: error.to_string() })?;
+        spec.validate_arguments().map_err(|error| StartError::DeviceHeader { reason: error.to_string() })?;
         let qemu = Qemu::find(&spec, &self.chassis.settings)?;
-        let accel = match (spec.accel, saved.accelerator()) {
+        let accel = match (spec.vm.accel, saved.accelerator()) {
             // Emulation is slower, but a cold boot would lose the guest's memory.
             (Accel::Auto, Some(Accel::Tcg)) => Accel::Tcg,
             // A changed setting applies at the next boot.
-            (_, Some(saved)) if self.spec.self_contained && spec.accel != Accel::Auto => {
+            (_, Some(saved)) if self.spec.self_contained && spec.vm.accel != Accel::Auto => {
                 qemu.choose_accel(saved)?
             }
             (wanted, _) => qemu.choose_accel(wanted)?,
@@ -170,7 +170,7 @@ impl Restore {
         }
         let (saved, start) = self.target.description()?;
         if let Goal::Exactly(accel) = self.goal {
-            let here = self.chassis.blueprint(self.spec.vm.clone(), accel, false).description();
+            let here = self.chassis.blueprint(self.spec.clone(), accel, false).description();
             saved.check_spec(&here).map_err(incompatible)?;
         } else if saved.is_off || self.goal == Goal::PoweredOff {
             return Ok((saved, None));
@@ -241,11 +241,12 @@ impl Restore {
 /// Checks that the host has room for a VM with `memory_bytes`, of which `held_bytes` are allocated already.
 pub(crate) fn check_room(
     settings: &Settings,
-    spec: &VmSpec,
+    spec: &MachineSpec,
     memory_bytes: u64,
     held_bytes: u64,
 ) -> Result<(), CheckError> {
-    let spec = VmSpec { memory_bytes, ..spec.clone() };
+    let mut spec = spec.clone();
+    spec.vm.memory_bytes = memory_bytes;
     match Qemu::find(&spec, settings)?.check_memory(&spec) {
         Err(CheckError::Memory { needed_bytes, available_bytes, .. })
             if needed_bytes <= available_bytes.saturating_add(held_bytes) =>
@@ -349,7 +350,7 @@ impl PreparedVm for PreparedQemu {
             bytes,
             source,
         })?;
-        check_room(&restore.chassis.settings, &restore.spec.vm, size.len(), size.blocks() * 512)?;
+        check_room(&restore.chassis.settings, &restore.spec, size.len(), size.blocks() * 512)?;
         restore.target.set_loaded_ram(memory, size.len());
         // `resume` tries again, and reports the error.
         let _ = restore.launch_on_a_guess();

@@ -30,7 +30,7 @@ use crate::firewall::Policy;
 use crate::gateway::Gateway;
 use crate::memory::precopy::offer;
 use crate::memory::region_bytes::RegionBytes;
-use crate::spec::{Accel, Firmware, MachineSpec, PortForward, SpecError, VmSpec, check_forwards};
+use crate::spec::{Accel, Firmware, MachineSpec, PortForward, SpecError, check_forwards};
 
 /// What becomes of a VM whose guest powers off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -103,11 +103,11 @@ impl QemuVm {
         if !has_kernel && chassis.disk.is_none() {
             return Err(invalid(SpecError::NothingToBoot));
         }
-        let qemu = Qemu::find(&spec.vm, &chassis.settings)?;
+        let qemu = Qemu::find(spec, &chassis.settings)?;
         let accel = qemu.choose_accel(spec.vm.accel)?;
-        qemu.check_memory(&spec.vm)?;
-        let machine = probe::machine::check(&qemu.path, &spec.vm, accel)?;
-        let hardware = VmSpec { machine, ..spec.vm.clone() };
+        qemu.check_memory(spec)?;
+        let mut hardware = spec.clone();
+        hardware.vm.machine = probe::machine::check(&qemu.path, spec, accel)?;
         let blueprint = chassis.blueprint(hardware, accel, chassis.carries(BootFile::Iso));
         Plan::new(qemu, blueprint, Policy::of(spec), &chassis.run_dir)
     }

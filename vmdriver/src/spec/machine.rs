@@ -1,10 +1,11 @@
-//! [`MachineSpec`]: a [`VmSpec`] plus firmware, media and disk size.
+//! [`MachineSpec`]: the description of a VM that the drivers work with.
 
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use super::{SharedHold, SpecError, VmSpec};
+use super::compat::{VmSpec, plain_machine};
+use super::{SharedHold, SpecError, check_forwards, check_model};
 use crate::limits;
 
 /// The CPU model of self-contained VMs: x86-64-v2 with AES, and nothing that only Intel or only AMD has. The vendor
@@ -71,34 +72,15 @@ pub struct MachineSpec {
     pub gateway: Option<sustain_gateway::Settings>,
 }
 
-impl From<VmSpec> for MachineSpec {
-    /// A VM that boots from files on its host, by BIOS.
-    fn from(vm: VmSpec) -> Self {
-        Self {
-            vm,
-            self_contained: false,
-            firmware: Firmware::Bios,
-            seed: None,
-            iso: None,
-            disk_bytes: None,
-            reach: Reach::ALL,
-            hold: None,
-            gateway: None,
-        }
-    }
-}
-
 impl MachineSpec {
     /// A self-contained VM with [`CPU_PORTABLE`] and [`KERNEL_ARGS_PORTABLE`], and nothing to boot from yet.
     #[must_use]
     pub fn self_contained(service: sustain_proto::ServiceName) -> Self {
-        let vm = VmSpec {
-            kernel: None,
-            cpu: CPU_PORTABLE.to_owned(),
-            kernel_args: KERNEL_ARGS_PORTABLE.to_owned(),
-            ..VmSpec::new(service, PathBuf::new())
-        };
-        Self { self_contained: true, ..vm.into() }
+        let mut spec = plain_machine(service);
+        spec.self_contained = true;
+        spec.vm.cpu = CPU_PORTABLE.to_owned();
+        spec.vm.kernel_args = KERNEL_ARGS_PORTABLE.to_owned();
+        spec
     }
 
     /// Performs the checks that do not depend on the host. The VM may lack something to boot from, because a restore
@@ -107,7 +89,7 @@ impl MachineSpec {
     /// # Errors
     /// Names the first invalid field.
     pub fn validate(&self) -> Result<(), SpecError> {
-        self.vm.validate_settings()?;
+        self.validate_arguments()?;
         let max = limits::DISK_BYTES_MAX;
         if let Some(found) = self.disk_bytes.filter(|bytes| *bytes == 0 || *bytes > max) {
             return Err(SpecError::DiskSize { found, max });
@@ -121,6 +103,27 @@ impl MachineSpec {
             Some((what, _)) => Err(SpecError::NotSelfContained { what }),
             None => Ok(()),
         }
+    }
+
+    /// Checks the values that become QEMU's arguments.
+    pub(crate) fn validate_arguments(&self) -> Result<(), SpecError> {
+        let max = limits::MEMORY_BYTES_MAX;
+        let min = limits::MEMORY_BYTES_MIN;
+        let found = self.vm.memory_bytes;
+        if found < min || found > max || found % limits::MEMORY_BYTES_STEP != 0 {
+            return Err(SpecError::Memory { found, min, max });
+        }
+        if self.vm.cpus == 0 || self.vm.cpus > limits::CPUS_MAX {
+            return Err(SpecError::Cpus { found: self.vm.cpus, max: limits::CPUS_MAX });
+        }
+        // A comma would start another machine property. The CPU model needs commas for its flags.
+        check_model("machine", &self.vm.machine, "._-")?;
+        check_model("cpu", &self.vm.cpu, "._-,+=")?;
+        let arguments = &self.vm.kernel_args;
+        if arguments.len() > limits::KERNEL_ARGS_BYTES_MAX || arguments.contains(['\0', '\n', '\r']) {
+            return Err(SpecError::KernelArgs { bytes: arguments.len(), max: limits::KERNEL_ARGS_BYTES_MAX });
+        }
+        check_forwards(&self.vm.forwards)
     }
 
     /// Checks that a first boot has something to boot from.

@@ -1,5 +1,6 @@
 //! The description of a VM, and its validation.
 
+mod compat;
 mod hold;
 mod machine;
 
@@ -8,11 +9,11 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
-use sustain_proto::ServiceName;
 use sustain_proto::human::Size;
 
 use crate::limits;
 
+pub use compat::{VmSpec, plain_machine};
 pub use hold::{OutputHold, SharedHold};
 pub use machine::{CPU_PORTABLE, Firmware, KERNEL_ARGS_PORTABLE, MachineSpec, Reach};
 
@@ -67,74 +68,12 @@ pub struct PortForward {
     pub guest_port: u16,
 }
 
-/// Everything needed to start a VM. A restore needs the spec that the VM was booted with, except that the forwards
-/// may differ per host.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct VmSpec {
-    /// The service that the VM runs; it is part of QEMU's command line.
-    pub service: ServiceName,
-    /// Bytes of guest memory.
-    #[serde(default = "memory_bytes_default")]
-    pub memory_bytes: u64,
-    /// Number of virtual CPUs.
-    #[serde(default = "cpus_default")]
-    pub cpus: u32,
-    /// The guest's kernel. Without one the machine's firmware boots from the disk.
-    #[serde(default)]
-    pub kernel: Option<PathBuf>,
-    /// The initramfs.
-    #[serde(default)]
-    pub initramfs: Option<PathBuf>,
-    /// The kernel's command line.
-    #[serde(default = "kernel_args_default")]
-    pub kernel_args: String,
-    /// QEMU's machine type, with its version.
-    #[serde(default = "machine_default")]
-    pub machine: String,
-    /// QEMU's CPU model.
-    #[serde(default = "cpu_default")]
-    pub cpu: String,
-    /// The accelerator.
-    #[serde(default)]
-    pub accel: Accel,
-    /// The QEMU program. Defaults to `qemu-system-x86_64` from `PATH`.
-    #[serde(default)]
-    pub qemu: Option<PathBuf>,
-    /// The guest's disk.
-    #[serde(default)]
-    pub disk: Option<DiskSpec>,
-    /// Host ports forwarded to the guest.
-    #[serde(default)]
-    pub forwards: Vec<PortForward>,
-    /// Whether the guest may open connections, also to the host and its network unless
-    /// [`MachineSpec::reach`] excludes them.
-    #[serde(default)]
-    pub outbound: bool,
-}
-
 /// The initial content of a guest's disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DiskSpec {
     /// The image that the service first starts from, raw or qcow2. It is never written to.
     pub image: PathBuf,
-}
-
-fn memory_bytes_default() -> u64 {
-    MEMORY_BYTES_DEFAULT
-}
-fn cpus_default() -> u32 {
-    1
-}
-fn kernel_args_default() -> String {
-    KERNEL_ARGS_DEFAULT.to_owned()
-}
-fn machine_default() -> String {
-    MACHINE_DEFAULT.to_owned()
-}
-fn cpu_default() -> String {
-    CPU_DEFAULT.to_owned()
 }
 
 /// Why a spec is invalid.
@@ -217,60 +156,6 @@ pub enum SpecError {
     },
 }
 
-impl VmSpec {
-    /// A spec with the defaults for everything else.
-    #[must_use]
-    pub fn new(service: ServiceName, kernel: impl Into<PathBuf>) -> Self {
-        Self {
-            service,
-            memory_bytes: MEMORY_BYTES_DEFAULT,
-            cpus: 1,
-            kernel: Some(kernel.into()),
-            initramfs: None,
-            kernel_args: kernel_args_default(),
-            machine: machine_default(),
-            cpu: cpu_default(),
-            accel: Accel::Auto,
-            qemu: None,
-            disk: None,
-            forwards: Vec::new(),
-            outbound: false,
-        }
-    }
-
-    /// Performs the checks that do not depend on the host.
-    ///
-    /// # Errors
-    /// Names the first invalid field.
-    pub fn validate(&self) -> Result<(), SpecError> {
-        self.validate_settings()?;
-        if self.kernel.is_none() && self.disk.is_none() {
-            return Err(SpecError::NothingToBoot);
-        }
-        Ok(())
-    }
-
-    pub(crate) fn validate_settings(&self) -> Result<(), SpecError> {
-        let max = limits::MEMORY_BYTES_MAX;
-        let min = limits::MEMORY_BYTES_MIN;
-        let found = self.memory_bytes;
-        if found < min || found > max || found % limits::MEMORY_BYTES_STEP != 0 {
-            return Err(SpecError::Memory { found, min, max });
-        }
-        if self.cpus == 0 || self.cpus > limits::CPUS_MAX {
-            return Err(SpecError::Cpus { found: self.cpus, max: limits::CPUS_MAX });
-        }
-        // A comma would start another machine property. The CPU model needs commas for its flags.
-        check_model("machine", &self.machine, "._-")?;
-        check_model("cpu", &self.cpu, "._-,+=")?;
-        let arguments = &self.kernel_args;
-        if arguments.len() > limits::KERNEL_ARGS_BYTES_MAX || arguments.contains(['\0', '\n', '\r']) {
-            return Err(SpecError::KernelArgs { bytes: arguments.len(), max: limits::KERNEL_ARGS_BYTES_MAX });
-        }
-        check_forwards(&self.forwards)
-    }
-}
-
 fn check_model(field: &'static str, text: &str, also: &'static str) -> Result<(), SpecError> {
     let legal = |c: char| c.is_ascii_alphanumeric() || also.contains(c);
     let begins = text.starts_with(|c: char| c.is_ascii_alphanumeric());
@@ -303,6 +188,8 @@ pub(crate) fn check_forwards(forwards: &[PortForward]) -> Result<(), SpecError> 
 
 #[cfg(test)]
 mod tests {
+    use sustain_proto::ServiceName;
+
     use super::*;
 
     fn spec() -> VmSpec {

@@ -10,7 +10,7 @@ use sustain_proto::human::Size;
 
 use crate::error::CheckError;
 use crate::limits;
-use crate::spec::VmSpec;
+use crate::spec::MachineSpec;
 use crate::sys::host::{is_program, memory_available};
 use crate::sys::process::run_for_output;
 
@@ -22,8 +22,8 @@ const QEMU_OLDEST: (u64, u64) = (7, 2);
 pub(crate) const QEMU_OLDEST_TEXT: &str = "7.2";
 
 /// Resolves the spec's QEMU to an executable path.
-pub(crate) fn find_qemu(spec: &VmSpec) -> Result<PathBuf, CheckError> {
-    let wanted = spec.qemu.clone().unwrap_or_else(|| QEMU_DEFAULT.into());
+pub(crate) fn find_qemu(spec: &MachineSpec) -> Result<PathBuf, CheckError> {
+    let wanted = spec.vm.qemu.clone().unwrap_or_else(|| QEMU_DEFAULT.into());
     let path = std::env::var_os("PATH").unwrap_or_default();
     // Absolute, because QEMU runs in the VM's directory.
     let found = find_program(&wanted, &path)
@@ -79,9 +79,10 @@ fn parse_version(line: &str) -> Option<(u64, u64)> {
 
 /// Checks that the guest's boot files can be opened. The disk image is needed only for booting, because a restore
 /// takes the disk from the snapshot.
-pub(crate) fn check_guest_files(spec: &VmSpec, boots: bool) -> Result<(), CheckError> {
-    let disk = spec.disk.as_ref().filter(|_| boots).map(|disk| &disk.image);
-    let files = [("kernel", spec.kernel.as_ref()), ("initramfs", spec.initramfs.as_ref()), ("disk", disk)];
+pub(crate) fn check_guest_files(spec: &MachineSpec, boots: bool) -> Result<(), CheckError> {
+    let disk = spec.vm.disk.as_ref().filter(|_| boots).map(|disk| &disk.image);
+    let files =
+        [("kernel", spec.vm.kernel.as_ref()), ("initramfs", spec.vm.initramfs.as_ref()), ("disk", disk)];
     for (what, path) in files.into_iter().filter_map(|(what, path)| Some((what, path?))) {
         check_file(what, path, 0..=u64::MAX)?;
     }
@@ -108,12 +109,12 @@ pub(crate) fn check_file(
 
 /// Checks that the host has enough memory for the VM plus `copy_bytes` for snapshots, and returns the available
 /// amount. Guest memory is allocated on demand, so a later shortage would kill the guest.
-pub(crate) fn check_memory(spec: &VmSpec, copy_bytes: u64) -> Result<u64, CheckError> {
+pub(crate) fn check_memory(spec: &MachineSpec, copy_bytes: u64) -> Result<u64, CheckError> {
     let available_bytes = memory_available()?;
     let needed_bytes =
-        spec.memory_bytes.saturating_add(limits::QEMU_OVERHEAD_BYTES).saturating_add(copy_bytes);
+        spec.vm.memory_bytes.saturating_add(limits::QEMU_OVERHEAD_BYTES).saturating_add(copy_bytes);
     if available_bytes < needed_bytes {
-        return Err(CheckError::Memory { service: spec.service.clone(), needed_bytes, available_bytes });
+        return Err(CheckError::Memory { service: spec.vm.service.clone(), needed_bytes, available_bytes });
     }
     Ok(available_bytes)
 }
@@ -123,6 +124,7 @@ mod tests {
     use sustain_proto::ServiceName;
 
     use super::*;
+    use crate::spec::plain_machine;
 
     #[test]
     fn versions_are_parsed_and_other_output_is_rejected() {
@@ -137,9 +139,10 @@ mod tests {
 
     #[test]
     fn a_vm_larger_than_the_host_is_refused() {
-        let mut spec = VmSpec::new(ServiceName::new("mail").unwrap(), "/nowhere/vmlinuz");
+        let mut spec = plain_machine(ServiceName::new("mail").unwrap());
+        spec.vm.kernel = Some("/nowhere/vmlinuz".into());
         assert!(check_memory(&spec, 0).is_ok(), "the test host must have 256 MiB free");
-        spec.memory_bytes = 1 << 50;
+        spec.vm.memory_bytes = 1 << 50;
         let error = check_memory(&spec, 0).unwrap_err();
         assert!(
             matches!(error, CheckError::Memory { needed_bytes, .. } if needed_bytes > 1 << 50),
@@ -160,9 +163,10 @@ mod tests {
 
     #[test]
     fn missing_files_and_programs_are_named() {
-        let mut spec = VmSpec::new(ServiceName::new("mail").unwrap(), "/nowhere/vmlinuz");
+        let mut spec = plain_machine(ServiceName::new("mail").unwrap());
+        spec.vm.kernel = Some("/nowhere/vmlinuz".into());
         assert!(check_guest_files(&spec, true).unwrap_err().to_string().contains("kernel /nowhere/vmlinuz"));
-        spec.kernel = Some("/".into());
+        spec.vm.kernel = Some("/".into());
         assert!(check_guest_files(&spec, true).is_err(), "a directory is not a kernel");
         let error = qemu_version(Path::new("/nowhere/qemu")).unwrap_err();
         assert!(error.to_string().contains("/nowhere/qemu"), "{error}");

@@ -17,7 +17,7 @@ use crate::guest::DEVICES;
 use crate::limits::{MACHINE_PROBES_MAX, QEMU_START_TIMEOUT, QMP_COMMAND_TIMEOUT};
 use crate::qemu::cpu;
 use crate::qmp::{Client, exit_report};
-use crate::spec::{Accel, VmSpec};
+use crate::spec::{Accel, MachineSpec};
 use crate::sys::process::{Launch, Process};
 use crate::sys::stamp::Stamp;
 
@@ -29,27 +29,27 @@ static FOUND: Mutex<BTreeMap<Vec<OsString>, Verdict>> = Mutex::new(BTreeMap::new
 
 /// Checks the machine type and the CPUs. Returns the versioned name of the type: an alias such as `q35` means another
 /// machine in each QEMU release.
-pub(crate) fn check(qemu: &Path, spec: &VmSpec, accel: Accel) -> Result<String, CheckError> {
+pub(crate) fn check(qemu: &Path, spec: &MachineSpec, accel: Accel) -> Result<String, CheckError> {
     probe(qemu, command_line(qemu, spec, accel, 16 << 20), &[qemu])?.map_err(|reason| CheckError::Machine {
-        machine: spec.machine.clone(),
-        cpu: spec.cpu.clone(),
+        machine: spec.vm.machine.clone(),
+        cpu: spec.vm.cpu.clone(),
         reason,
     })
 }
 
 /// Checks that QEMU can load the spec's kernel and initramfs, if it has any.
-pub(crate) fn check_kernel(qemu: &Path, spec: &VmSpec, accel: Accel) -> Result<(), CheckError> {
-    let Some(kernel) = &spec.kernel else { return Ok(()) };
+pub(crate) fn check_kernel(qemu: &Path, spec: &MachineSpec, accel: Accel) -> Result<(), CheckError> {
+    let Some(kernel) = &spec.vm.kernel else { return Ok(()) };
     // The initramfs must fit into the memory below 2 GiB.
-    let mut line = command_line(qemu, spec, accel, spec.memory_bytes.min(2 << 30));
+    let mut line = command_line(qemu, spec, accel, spec.vm.memory_bytes.min(2 << 30));
     let mut files = vec![qemu];
-    for (option, path) in [("-kernel", Some(kernel)), ("-initrd", spec.initramfs.as_ref())] {
+    for (option, path) in [("-kernel", Some(kernel)), ("-initrd", spec.vm.initramfs.as_ref())] {
         if let Some(path) = path {
             line.extend([option.into(), path.into()]);
             files.push(path);
         }
     }
-    line.extend(["-append".into(), spec.kernel_args.as_str().into()]);
+    line.extend(["-append".into(), spec.vm.kernel_args.as_str().into()]);
     probe(qemu, line, &files)?.map(drop).map_err(|reason| CheckError::Kernel { path: kernel.clone(), reason })
 }
 
@@ -96,14 +96,14 @@ fn ask(control: UnixStream) -> Result<Verdict, QmpError> {
     Ok(Ok(name.ok_or(QmpError::Protocol { what: "an invalid machine type" })?.to_owned()))
 }
 
-fn command_line(qemu: &Path, spec: &VmSpec, accel: Accel, memory_bytes: u64) -> Vec<OsString> {
+fn command_line(qemu: &Path, spec: &MachineSpec, accel: Accel, memory_bytes: u64) -> Vec<OsString> {
     let (cpu, cpus, memory) =
-        (cpu::argument(&spec.cpu), spec.cpus.to_string(), format!("{}M", memory_bytes >> 20));
+        (cpu::argument(&spec.vm.cpu), spec.vm.cpus.to_string(), format!("{}M", memory_bytes >> 20));
     let mut arguments = [
         ["-name", "sustain:probe"].as_slice(),
         &["-nodefaults", "-no-user-config", "-S"],
         &["-display", "none"],
-        &["-machine", &spec.machine],
+        &["-machine", &spec.vm.machine],
         &["-accel", if accel == Accel::Kvm { "kvm" } else { "tcg,thread=multi,tb-size=16" }],
         &["-cpu", &cpu],
         &["-smp", &cpus],
