@@ -41,8 +41,8 @@ pub use api::admin;
 #[doc(hidden)]
 pub use api::dns::fuzzing as dns_fuzzing;
 pub use api::monitor::{Finding, Safety, Transfer, Verdict};
-pub use config::compat::machine_of;
-pub use config::drivers::{driver_of, of_pushed_files, spec_of};
+pub use config::compat::{machine_of, spec_of};
+pub use config::drivers::{driver_of, of_pushed_files};
 pub use daemon::Daemon;
 pub use daemon::error::DaemonError;
 pub use events::woken::Woken;

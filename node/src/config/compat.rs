@@ -6,7 +6,7 @@ use std::ops::Deref;
 
 use serde::{Deserialize, Serialize};
 use sustain_proto::ServiceName;
-use sustain_vmdriver::{MachineSpec, Reach};
+use sustain_vmdriver::{MachineSpec, Reach, VmSpec};
 
 use super::comparison::difference;
 use super::service::default_service;
@@ -148,7 +148,13 @@ pub fn into_spec(settings: ServiceSettings) -> ServiceSpec {
     ServiceSpec { adapts_tolerance, service: config, options, hardware }
 }
 
-/// Like [`spec_of`](crate::spec_of), with firmware, media and disk size.
+/// The specification that the service's driver runs.
+#[must_use]
+pub fn spec_of(service: &ServiceConfig) -> VmSpec {
+    super::drivers::basic_machine_of(service).vm
+}
+
+/// Like [`spec_of`], with firmware, media and disk size.
 #[must_use]
 pub fn machine_of(service: &ServiceSettings) -> MachineSpec {
     super::drivers::machine_of(&service.resolve())

@@ -1,14 +1,14 @@
 //! Translates a service's configuration into its driver and VM specification.
 
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use sustain_proto::{Manifest, StoreFormat};
 use sustain_store::internal::Capabilities;
+use sustain_vmdriver::internal::plain_machine;
 use sustain_vmdriver::{
-    CommandDriver, CommandSettings, DiskSpec, Firmware, MachineSpec, PortForward, VmDriver, VmSpec, limits,
+    CommandDriver, CommandSettings, DiskSpec, Firmware, MachineSpec, PortForward, VmDriver, limits,
 };
 
 use crate::config::{ClientAddresses, ResolvedService, ServiceConfig};
@@ -25,33 +25,31 @@ pub fn driver_of(service: &ServiceConfig, vms: &Arc<dyn VmDriver>) -> Arc<dyn Vm
     }))
 }
 
-/// The specification that the service's driver runs.
-#[must_use]
-pub fn spec_of(service: &ServiceConfig) -> VmSpec {
-    let mut spec = VmSpec::new(service.name.clone(), PathBuf::new());
-    spec.kernel = None;
+/// The VM that the keys of [`ServiceConfig`] describe.
+pub(super) fn basic_machine_of(service: &ServiceConfig) -> MachineSpec {
+    let mut spec = plain_machine(service.name.clone());
     if let Some(vm) = &service.vm {
-        spec.kernel = vm.kernel.clone();
-        spec.disk = vm.disk.clone().map(|image| DiskSpec { image });
-        spec.memory_bytes = vm.memory.get();
-        spec.cpus = vm.cpus;
-        spec.initramfs = vm.initramfs.clone();
-        spec.accel = vm.accel;
-        spec.outbound = vm.outbound;
+        spec.vm.kernel = vm.kernel.clone();
+        spec.vm.disk = vm.disk.clone().map(|image| DiskSpec { image });
+        spec.vm.memory_bytes = vm.memory.get();
+        spec.vm.cpus = vm.cpus;
+        spec.vm.initramfs = vm.initramfs.clone();
+        spec.vm.accel = vm.accel;
+        spec.vm.outbound = vm.outbound;
         if let Some(arguments) = &vm.kernel_args {
-            spec.kernel_args = arguments.clone();
+            spec.vm.kernel_args = arguments.clone();
         }
     }
     // Port 0 selects a free port, so that any number of nodes can share a machine.
     let host = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let forward = |port: u16| PortForward { host, guest_port: port };
-    spec.forwards = service.forwards.iter().map(|entry| forward(entry.guest_port.get())).collect();
+    spec.vm.forwards = service.forwards.iter().map(|entry| forward(entry.guest_port.get())).collect();
     spec
 }
 
-/// Like [`spec_of`], with firmware, media and disk size.
+/// The specification that the service's driver runs.
 pub(crate) fn machine_of(service: &ResolvedService) -> MachineSpec {
-    let mut machine = MachineSpec::from(spec_of(service));
+    let mut machine = basic_machine_of(service);
     machine.firmware = service.firmware.unwrap_or_default();
     machine.seed = service.cloud_init_seed.clone();
     machine.iso = service.iso.clone();

@@ -10,9 +10,10 @@ use rustix::fs::StatVfsMountFlags;
 use sustain_gossip::{KeyError, NodeKey};
 use sustain_proto::ServiceName;
 use sustain_store::error_chain;
+use sustain_vmdriver::internal::plain_machine;
 use sustain_vmdriver::limits::MEMORY_BYTES_MIN;
 use sustain_vmdriver::{
-    Accel, CPU_DEFAULT, CheckError, DiskSpec, KvmState, QemuDriver, VmDriver, VmSpec, find_ovmf, kvm_state,
+    Accel, CPU_DEFAULT, CheckError, DiskSpec, KvmState, QemuDriver, VmDriver, find_ovmf, kvm_state,
 };
 
 use super::facts::{Account, Facts, Keys, Qemu, Service, ServiceState, Space, Volume};
@@ -103,11 +104,12 @@ pub(super) fn host(config: Option<&Config>, services: Vec<Known>, is_running: bo
 /// Checks the smallest VM. Also returns the available memory, which respects the process's cgroup.
 fn qemu() -> (Result<Qemu, String>, Option<u64>) {
     let Ok(name) = ServiceName::new("doctor") else { return (Err("the probe has no name".to_owned()), None) };
-    let mut spec = VmSpec::new(name, PathBuf::new());
+    let mut spec = plain_machine(name);
     // The check concerns a restore, which reads no image.
-    (spec.kernel, spec.disk) = (None, Some(DiskSpec { image: "/dev/null".into() }));
-    (spec.memory_bytes, spec.accel) = (MEMORY_BYTES_MIN, Accel::Tcg);
-    match QemuDriver::default().check(&spec) {
+    spec.vm.disk = Some(DiskSpec { image: "/dev/null".into() });
+    spec.vm.memory_bytes = MEMORY_BYTES_MIN;
+    spec.vm.accel = Accel::Tcg;
+    match QemuDriver::default().check_machine(&spec) {
         Ok(report) => {
             let kvm = kvm_state(&report.qemu, CPU_DEFAULT);
             let qemu = Qemu { version: report.qemu_version, kvm, tracking: report.tracking };
