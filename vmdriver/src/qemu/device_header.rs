@@ -31,6 +31,11 @@ const PADDED_BYTES: usize = 16 << 10;
 /// hosts only, but they stand for no feature of their own.
 const AMD_ALIASES: u32 = 0x0183_f3ff;
 
+/// The bits of CPUID 1 EDX and CPUID 0x80000001 ECX that announce a package with several CPUs. Every QEMU derives them
+/// from the number of CPUs, but only version 10 and later list them among the features.
+const HT: u32 = 1 << 28;
+const CMP_LEGACY: u32 = 1 << 1;
+
 /// The machine that a state was saved on, or would be loaded into.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MachineDescription {
@@ -80,13 +85,15 @@ pub(crate) struct FeatureWord {
 }
 
 impl FeatureWord {
-    /// The bits that stand for features.
-    pub(crate) fn without_aliases(&self) -> u32 {
-        if (self.eax, self.register.as_str()) == (0x8000_0001, "EDX") {
-            self.bits & !AMD_ALIASES
-        } else {
-            self.bits
-        }
+    /// The bits that stand for features, which the next host must have too.
+    pub(crate) fn required_bits(&self) -> u32 {
+        let ignored = match (self.eax, self.register.as_str()) {
+            (1, "EDX") => HT,
+            (0x8000_0001, "ECX") => CMP_LEGACY,
+            (0x8000_0001, "EDX") => AMD_ALIASES,
+            _ => 0,
+        };
+        self.bits & !ignored
     }
 }
 
@@ -194,7 +201,7 @@ impl MachineDescription {
                 (word.eax, word.ecx, &word.register) == (saved.eax, saved.ecx, &saved.register)
             };
             let found = here.iter().find(same).map_or(0, |word| word.bits);
-            if saved.without_aliases() & !found != 0 {
+            if saved.required_bits() & !found != 0 {
                 let leaf = format!("{:#x}", saved.eax);
                 let part = saved.ecx.map_or(String::new(), |ecx| format!(".{ecx}"));
                 let name = |bits: u32| format!("CPUID {leaf}{part} {} = {bits:#010x}", saved.register);
@@ -305,5 +312,21 @@ mod tests {
         here = description().features;
         here[0].ecx = Some(0);
         assert!(description().check_features(&here).is_err());
+    }
+
+    /// Regression: QEMU 7.2 refused a guest with two CPUs from QEMU 10, which lists HT and CMP_LEG.
+    #[test]
+    fn recorded_topology_bits_are_not_required() {
+        for (eax, register, bit, is_required) in [
+            (1, "EDX", 28, false),
+            (0x8000_0001, "ECX", 1, false),
+            (1, "ECX", 28, true),
+            (1, "ECX", 1, true),
+            (0x8000_0001, "ECX", 0, true),
+        ] {
+            let mut saved = description();
+            saved.features = vec![FeatureWord { eax, ecx: None, register: register.into(), bits: 1 << bit }];
+            assert_eq!(saved.check_features(&[]).is_err(), is_required, "{:?}", saved.features);
+        }
     }
 }

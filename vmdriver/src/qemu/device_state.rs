@@ -112,8 +112,8 @@ pub(crate) fn features(qmp: &mut Client) -> Result<Vec<FeatureWord>, QmpError> {
         return Err(WRONG);
     }
     let mut features = words.iter().map(read).collect::<Option<Vec<_>>>().ok_or(WRONG)?;
-    // Earlier releases would demand the aliases of the next host.
-    features.iter_mut().for_each(|word| word.bits = word.without_aliases());
+    // Earlier releases demand every recorded bit of the next host.
+    features.iter_mut().for_each(|word| word.bits = word.required_bits());
     // Most of the twenty or so registers are empty, and empty ones need no comparison.
     features.retain(|word| word.bits != 0);
     Ok(features)

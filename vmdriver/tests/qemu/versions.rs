@@ -25,7 +25,9 @@ fn a_guest_moves_between_qemu_versions_and_back() {
     }
     let other = PathBuf::from(env::var_os("SUSTAIN_QEMU_OTHER").unwrap());
     let dir = tempfile::tempdir().unwrap();
-    let one = spec_with_disk("versions", dir.path());
+    let mut one = spec_with_disk("versions", dir.path());
+    // The versions describe a package with several CPUs differently.
+    one.cpus = 2;
     let mut two = one.clone();
     two.qemu = Some(other);
     let version = |spec: &VmSpec| {
