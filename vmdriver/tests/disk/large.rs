@@ -3,6 +3,7 @@
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -10,7 +11,7 @@ use sustain_vmdriver::disk::{BlockSource, ChunkContent, Disk, DiskError, DiskOri
 use sustain_vmdriver::limits::DISK_BYTES_MAX;
 
 use crate::client::Client;
-use crate::support::{MIB, options, wait_for};
+use crate::support::{MIB, kill_server, options, wait_for};
 
 const CHUNK: u64 = 65_536;
 const GIB: u64 = 1 << 30;
@@ -114,4 +115,33 @@ fn the_holes_of_a_restored_disk_are_skipped() {
     assert_eq!(client.read((3 << 40) - 1, 2).unwrap().unwrap(), [0, 1]);
     let requests = source.requests.load(Ordering::Relaxed);
     assert!(requests < 40, "{requests} requests");
+}
+
+/// Regression: each snapshot searched the frozen map with `SEEK_DATA`, for which ZFS first commits its pool. Maps are
+/// read at explicit offsets, so only such a search moves their file position.
+#[test]
+fn a_snapshot_finds_the_changes_without_seeking() {
+    let dir = tempfile::tempdir().unwrap();
+    let origin = DiskOrigin::Blocks(Arc::new(Sparse::default()));
+    let mut disk = Disk::create(&dir.path().join("disk"), origin, &options()).unwrap();
+    for is_killed in [false, false, true] {
+        let written = [0, 5 * GIB - 4_096, DISK_BYTES_MAX - 8_192].map(|offset| offset..offset + 8_192);
+        for range in &written {
+            if is_killed {
+                kill_server(&disk);
+            }
+            assert_eq!(Client::connect(disk.socket()).unwrap().write(range.start, &[2; 8_192]).unwrap(), 0);
+        }
+        let layer = disk.freeze().unwrap();
+        let frozen = disk.frozen(layer).unwrap();
+        assert_eq!(frozen.changed().unwrap(), written);
+        let map = dir.path().join(format!("disk/layer-{layer}.map")).canonicalize().unwrap();
+        let mut descriptors = fs::read_dir("/proc/self/fd").unwrap().flatten();
+        let open = descriptors.find(|entry| entry.path().read_link().is_ok_and(|path| path == map)).unwrap();
+        let info = fs::read_to_string(Path::new("/proc/self/fdinfo").join(open.file_name())).unwrap();
+        assert!(info.starts_with("pos:\t0\n"), "{info}");
+        disk.taken(layer);
+        disk.committed();
+        wait_for("end of folding", || disk.status().unwrap().frozen.is_empty());
+    }
 }

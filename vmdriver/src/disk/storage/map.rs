@@ -3,6 +3,8 @@
 //! ```text
 //! 0     magic, version, layer id, disk bytes, unit bytes
 //! 56    1 if the layer is in use; 0 if it is only prepared
+//! 57    1 if the layer is frozen and has a summary; earlier releases neither write nor read one
+//! 2048  the summary
 //! 4096  two bits per unit: 0 absent · 1 data · 2 zero; sparse where all units are absent
 //! ```
 //! Only the page cache holds it in memory, so neither opening a map nor keeping it open costs more for a large disk.
@@ -19,12 +21,16 @@ use rustix::fs::{Advice, SeekFrom};
 use rustix::io::Errno;
 
 use super::reserve;
+use super::summary::{SUMMARY_BYTES, Summary};
 
 const MAGIC: &[u8; 8] = b"SUSTLAYR";
 const VERSION: u32 = 1;
 const HEAD_BYTES: u64 = 4_096;
 /// Offset of the in-use flag.
 const IN_USE_AT: u64 = 56;
+/// Offsets of the flag that announces a summary, and of the summary.
+const HAS_SUMMARY_AT: u64 = 57;
+const SUMMARY_AT: u64 = HEAD_BYTES - SUMMARY_BYTES as u64;
 
 /// The most that is read or written at once.
 const PAGE_BYTES: u64 = 4_096;
@@ -80,6 +86,8 @@ pub(crate) struct Map {
     units: u64,
     /// The numbers of data units and zero units, once they are known. Held while the file is changed.
     counts: Mutex<Option<(u64, u64)>>,
+    /// The summary is known to the process that changes the map, and to every reader of a frozen map.
+    summary: Mutex<Option<Summary>>,
 }
 
 impl Map {
@@ -89,7 +97,9 @@ impl Map {
         file.set_len(geometry.map_bytes())?;
         reserve::write_at(&file, &geometry.head(), 0)?;
         file.write_all_at(&[u8::from(in_use)], IN_USE_AT)?;
-        Ok(Self::new(file, path, geometry, Some((0, 0))))
+        let map = Self::new(file, path, geometry, Some((0, 0)));
+        *map.summary.lock() = Some(Summary::empty());
+        Ok(map)
     }
 
     /// Opens an existing file, and validates its header.
@@ -103,7 +113,40 @@ impl Map {
         if head != geometry.head() || map.file.metadata()?.len() != geometry.map_bytes() {
             return Err(damaged(path, "is not the map of this layer"));
         }
+        *map.summary.lock() = map.load_summary()?;
         Ok(map)
+    }
+
+    fn load_summary(&self) -> io::Result<Option<Summary>> {
+        if !self.has_flag(HAS_SUMMARY_AT)? {
+            return Ok(None);
+        }
+        let mut summary = Summary::empty();
+        self.file.read_exact_at(&mut summary.0, SUMMARY_AT)?;
+        Ok(Some(summary))
+    }
+
+    /// Stores the summary for other processes. The map must never change again.
+    pub(crate) fn store_summary(&self) -> io::Result<()> {
+        if let Some(summary) = &*self.summary.lock() {
+            self.file.write_all_at(&summary.0, SUMMARY_AT)?;
+            self.file.write_all_at(&[1], HAS_SUMMARY_AT)?;
+        }
+        Ok(())
+    }
+
+    /// The first of these units that may be marked, or the end of the range. Does not read the map.
+    fn skip_absent(&self, units: &Range<u64>) -> u64 {
+        if let Some(summary) = &*self.summary.lock() {
+            return summary.first_in(units).unwrap_or(units.end);
+        }
+        let offset = HEAD_BYTES + units.start / UNITS_PER_BYTE;
+        match rustix::fs::seek(&self.file, SeekFrom::Data(offset)) {
+            Ok(data) if data > offset => units.end.min((data - HEAD_BYTES) * UNITS_PER_BYTE),
+            Err(Errno::NXIO) => units.end,
+            // There is data here, or the file system does not report holes.
+            _ => units.start,
+        }
     }
 
     /// Changes the disk size in a map that nobody has open. Added units are absent.
@@ -116,7 +159,13 @@ impl Map {
     fn new(file: File, path: &Path, geometry: &Geometry, counts: Option<(u64, u64)>) -> Self {
         // Read-ahead would fill the page cache with holes. It is only a hint.
         let _ = rustix::fs::fadvise(&file, 0, None, Advice::Random);
-        Self { file, path: path.to_owned(), units: geometry.units(), counts: Mutex::new(counts) }
+        Self {
+            file,
+            path: path.to_owned(),
+            units: geometry.units(),
+            counts: Mutex::new(counts),
+            summary: Mutex::new(None),
+        }
     }
 
     /// The state of a unit.
@@ -124,7 +173,7 @@ impl Map {
         self.runs(unit..unit + 1).next().map_or(Ok(Unit::Absent), |run| run.map(|(_, state)| state))
     }
 
-    /// Splits a range into maximal runs of one state. Holes in the file are not read.
+    /// Splits a range into maximal runs of one state. Large holes in the file are not read.
     pub(crate) fn runs(&self, range: Range<u64>) -> Runs<'_> {
         debug_assert!(range.end <= self.units, "a range past the end of the disk");
         Runs { map: self, left: range, window: Vec::new(), window_start: 0 }
@@ -140,6 +189,9 @@ impl Map {
     pub(crate) fn set(&self, range: Range<u64>, to: Unit) -> io::Result<()> {
         debug_assert!(range.end <= self.units, "a mark past the end of the disk");
         let mut counts = self.counts.lock();
+        if let Some(summary) = &mut *self.summary.lock() {
+            summary.add(&range);
+        }
         let mut at = range.start;
         while at < range.end {
             let end = range.end.min((at / UNITS_PER_PAGE + 1) * UNITS_PER_PAGE);
@@ -158,24 +210,31 @@ impl Map {
     }
 
     /// The numbers of data units and zero units, for the process that changes the map. The first call for an opened
-    /// map reads and validates all of it.
+    /// map reads, validates and summarizes all of it.
     pub(crate) fn count(&self) -> io::Result<(u64, u64)> {
         let mut counts = self.counts.lock();
         if let Some(known) = *counts {
             return Ok(known);
         }
         let (mut data, mut zero) = (0, 0);
+        let mut summary = Summary::empty();
         for run in self.present() {
             let (units, state) = run?;
+            summary.add(&units);
             *(if state == Unit::Data { &mut data } else { &mut zero }) += units.end - units.start;
         }
+        *self.summary.lock() = Some(summary);
         Ok(*counts.insert((data, zero)))
     }
 
     /// Reads the in-use flag.
     pub(crate) fn is_in_use(&self) -> io::Result<bool> {
+        self.has_flag(IN_USE_AT)
+    }
+
+    fn has_flag(&self, offset: u64) -> io::Result<bool> {
         let mut byte = [0];
-        self.file.read_exact_at(&mut byte, IN_USE_AT)?;
+        self.file.read_exact_at(&mut byte, offset)?;
         Ok(byte[0] == 1)
     }
 
@@ -221,13 +280,9 @@ impl Runs<'_> {
         if byte >= self.window_start + self.window.len() as u64 {
             let bytes = self.left.end.div_ceil(UNITS_PER_BYTE) - byte;
             if bytes > PAGE_BYTES {
-                match rustix::fs::seek(&self.map.file, SeekFrom::Data(HEAD_BYTES + byte)) {
-                    Ok(data) if data > HEAD_BYTES + byte => {
-                        return Ok((Unit::Absent, (data - HEAD_BYTES) * UNITS_PER_BYTE));
-                    }
-                    Err(Errno::NXIO) => return Ok((Unit::Absent, u64::MAX)),
-                    // There is data here, or the file system does not report holes.
-                    _ => {}
+                let absent_end = self.map.skip_absent(&self.left);
+                if absent_end > at {
+                    return Ok((Unit::Absent, absent_end));
                 }
             }
             self.window.resize(bytes.min(PAGE_BYTES - byte % PAGE_BYTES) as usize, 0);
@@ -276,12 +331,37 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::disk::storage::summary::SECTION_UNITS;
 
     fn geometry(units: u64) -> Geometry {
         Geometry { layer: 3, disk_bytes: units * 4_096, unit_bytes: 4_096 }
     }
 
     proptest! {
+        /// The marks are near the borders of sections. Only `SEEK_DATA` would move a file's position.
+        #[test]
+        fn a_summary_hides_no_mark_and_replaces_seeking(
+            marks in prop::collection::vec((1_u64..18, 0_u64..3, 0_u64..2, 0_u64..3, 0_u8..3), 1..5)
+        ) {
+            let dir = tempfile::tempdir().unwrap();
+            let path = dir.path().join("map");
+            let geometry = geometry(20 * SECTION_UNITS);
+            let created = Map::create(&path, &geometry, true).unwrap();
+            for (section, before, sections, after, to) in marks {
+                let range = section * SECTION_UNITS - before..(section + sections) * SECTION_UNITS + after;
+                created.set(range, [Unit::Absent, Unit::Data, Unit::Zero][to as usize]).unwrap();
+            }
+            let present = |map: &Map| map.present().map(Result::unwrap).collect::<Vec<_>>();
+            let reopened = Map::open(&path, &geometry).unwrap();
+            let expected = present(&reopened);
+            reopened.count().unwrap();
+            reopened.store_summary().unwrap();
+            for map in [created, Map::open(&path, &geometry).unwrap()] {
+                prop_assert_eq!(&present(&map), &expected);
+                prop_assert_eq!(rustix::fs::tell(&map.file).unwrap(), 0);
+            }
+        }
+
         /// After any marks, both the open map and a reopened one match an array.
         #[test]
         fn a_map_matches_an_array_after_reopening(

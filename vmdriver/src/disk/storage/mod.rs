@@ -13,5 +13,6 @@ pub(crate) mod read_list;
 pub(crate) mod read_timeout;
 pub(crate) mod reserve;
 pub(crate) mod stack;
+mod summary;
 mod view;
 pub(crate) mod volume;

@@ -178,6 +178,10 @@ impl Stack {
             None => create_layer(&self.dir, active + 1, self.disk_bytes)?,
         };
         next.map().activate()?;
+        // The summary follows the activation, because until then a restarted server would write to the layer again.
+        if let Err(error) = self.active.map().store_summary() {
+            tracing::debug!(%error, layer, "a frozen layer has no summary, so its readers search its map");
+        }
         self.frozen.push_front(std::mem::replace(&mut self.active, next));
         Ok(())
     }
