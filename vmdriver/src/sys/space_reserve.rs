@@ -2,19 +2,32 @@
 
 use std::fs::File;
 use std::io;
+use std::ops::Range;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::panic::RefUnwindSafe;
 use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 use rustix::fs::FallocateFlags;
+use rustix::io::Errno;
 
 use super::temp_file::nameless_file;
+use crate::gateway::random;
 
 /// A reserve takes at most this part of the space that would be free without it.
 const SHARE_DIVISOR: u64 = 8;
 
 /// Freed in addition to the size of a write, for partial blocks and metadata.
 const SLACK_BYTES: u64 = 32 << 10;
+
+/// The most data that one call writes, because a write that needs the reserve waits meanwhile.
+const FILL_BYTES_MAX: u64 = 32 << 20;
+
+/// The data is written in parts of this size.
+const FILL_PART_BYTES: u64 = 1 << 20;
+
+/// Calls `fallocate` for this many bytes at the start of a file.
+type Allocate = fn(&File, u64) -> Result<(), Errno>;
 
 /// A reserve in one directory. Its file is unlinked, so the space is freed when the process exits. All methods block.
 #[derive(Debug)]
@@ -48,8 +61,15 @@ impl SpaceReserve {
         Some(if has_inodes { blocks.saturating_mul(found.f_frsize) } else { 0 })
     }
 
-    /// Grows the reserve towards this size, as far as the free space allows.
+    /// Grows the reserve towards this size, as far as the free space allows. On a file system that cannot allocate
+    /// space without data, such as ZFS, one call adds at most 32 MiB.
     pub fn grow(&self, wanted_bytes: u64) {
+        self.grow_with(wanted_bytes, |file, bytes| {
+            rustix::fs::fallocate(file, FallocateFlags::empty(), 0, bytes)
+        });
+    }
+
+    fn grow_with(&self, wanted_bytes: u64, allocate: Allocate) {
         let mut held = self.file.lock();
         let held_bytes = held.as_ref().map_or(0, |(_, bytes)| *bytes);
         let bytes =
@@ -59,10 +79,11 @@ impl SpaceReserve {
         }
         let file = held.take().map_or_else(|| nameless_file(&self.dir), |(file, _)| Ok(file));
         *held = file.ok().map(|file| {
-            // The size is recorded even so, which keeps a file system without `fallocate` from repeating this.
-            if let Err(error) = rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, bytes) {
+            let bytes = extend(&file, held_bytes..bytes, allocate).unwrap_or_else(|error| {
                 tracing::warn!(dir = %self.dir.display(), %error, "cannot reserve disk space");
-            }
+                // The size is recorded even so, which keeps every later call from repeating the attempt.
+                bytes
+            });
             (file, bytes)
         });
     }
@@ -94,6 +115,27 @@ impl SpaceReserve {
     }
 }
 
+/// Makes the file occupy the added range, or the start of that range. Returns the new size.
+fn extend(file: &File, added: Range<u64>, allocate: Allocate) -> io::Result<u64> {
+    match allocate(file, added.end) {
+        Ok(()) if file.metadata()?.blocks() * 512 >= added.end => return Ok(added.end),
+        // ZFS reports success, but only checks the free space and leaves a hole.
+        Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS) => {}
+        Err(error) => return Err(error.into()),
+    }
+    let end = added.end.min(added.start + FILL_BYTES_MAX);
+    file.set_len(end)?;
+    // Random data can be neither compressed nor deduplicated.
+    let mut noise = blake3::Hasher::new().update(&random().to_le_bytes()).finalize_xof();
+    let mut part = Vec::new();
+    for offset in (added.start..end).step_by(FILL_PART_BYTES as usize) {
+        part.resize(FILL_PART_BYTES.min(end - offset) as usize, 0);
+        noise.fill(&mut part);
+        file.write_all_at(&part, offset)?;
+    }
+    Ok(end)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -111,5 +153,42 @@ mod tests {
             });
             assert_eq!((outcome.unwrap_err().kind(), tries), (kind, expected));
         }
+    }
+
+    fn content(reserve: &SpaceReserve) -> Vec<u8> {
+        let held = reserve.file.lock();
+        let file = &held.as_ref().unwrap().0;
+        let mut content = vec![0; file.metadata().unwrap().len() as usize];
+        file.read_exact_at(&mut content, 0).unwrap();
+        content
+    }
+
+    /// Regression: the reserve was a hole on ZFS, whose `fallocate` only sets the size or is switched off.
+    #[test]
+    fn a_reserve_has_unique_data_where_fallocate_does_not_allocate() {
+        let file_systems: [Allocate; 2] =
+            [|file, bytes| rustix::fs::ftruncate(file, bytes), |_, _| Err(Errno::OPNOTSUPP)];
+        for allocate in file_systems {
+            let dir = tempfile::tempdir().unwrap();
+            let reserve = SpaceReserve::new(dir.path().to_owned());
+            for bytes in [1 << 20, 3 << 20] {
+                reserve.grow_with(bytes, allocate);
+                let content = content(&reserve);
+                let blocks: std::collections::BTreeSet<&[u8]> = content.chunks(4_096).collect();
+                assert_eq!(blocks.len() as u64 * 4_096, bytes);
+                assert_eq!(reserve.release(100_000), 100_000);
+            }
+        }
+    }
+
+    #[test]
+    fn nothing_is_written_where_fallocate_allocates() {
+        let dir = tempfile::tempdir().unwrap();
+        let reserve = SpaceReserve::new(dir.path().to_owned());
+        reserve.grow(1 << 20);
+        let probe = nameless_file(dir.path()).unwrap();
+        let _ = rustix::fs::fallocate(&probe, FallocateFlags::empty(), 0, 1 << 20);
+        let allocates = probe.metadata().unwrap().blocks() * 512 >= 1 << 20;
+        assert_eq!(content(&reserve) == vec![0; 1 << 20], allocates);
     }
 }
