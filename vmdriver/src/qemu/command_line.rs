@@ -141,7 +141,7 @@ pub(crate) fn arguments(blueprint: &Blueprint, qemu: &QemuFeatures, origin: Orig
     line.option("-chardev", format!("null,id={}", serial::CHARDEV));
     line.option("-serial", format!("chardev:{}", serial::CHARDEV));
     line.option("-chardev", "socket,id=control0,fd=1");
-    line.option("-mon", "chardev=control0,mode=control");
+    line.option("-qmp", "chardev:control0");
     // Start paused, until the driver has checked that this QEMU is suitable.
     line.flag("-S");
     if origin == Origin::Incoming {
@@ -347,7 +347,7 @@ mod tests {
             &["-chardev", "null,id=console0"],
             &["-serial", "chardev:console0"],
             &["-chardev", "socket,id=control0,fd=1"],
-            &["-mon", "chardev=control0,mode=control"],
+            &["-qmp", "chardev:control0"],
             &["-S"],
         ]
         .concat();

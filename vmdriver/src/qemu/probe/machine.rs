@@ -109,7 +109,7 @@ fn command_line(qemu: &Path, spec: &MachineSpec, accel: Accel, memory_bytes: u64
         &["-smp", &cpus],
         &["-m", &memory],
         &["-chardev", "socket,id=control0,fd=1"],
-        &["-mon", "chardev=control0,mode=control"],
+        &["-qmp", "chardev:control0"],
     ]
     .concat();
     arguments.extend(DEVICES.into_iter().flat_map(|device| ["-device", device]));

@@ -73,7 +73,7 @@ fn command_line(qemu: &Path, features: &QemuFeatures) -> Vec<OsString> {
         &["-machine", "none"],
         &["-object", &memory],
         &["-chardev", "socket,id=control0,fd=1"],
-        &["-mon", "chardev=control0,mode=control"],
+        &["-qmp", "chardev:control0"],
     ];
     let program = std::iter::once(qemu.as_os_str().to_owned());
     program.chain(arguments.concat().into_iter().map(OsString::from)).collect()
