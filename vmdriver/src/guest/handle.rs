@@ -10,6 +10,7 @@ use sustain_proto::ServiceName;
 use super::agent::Agent;
 use super::clock::{Clock, ClockHistory};
 use super::ports::{self, OpenPorts};
+use super::read_gate::ReadGate;
 use super::shutdown::shut_down;
 use super::wake::wake;
 use crate::driver::{ChannelEnd, GuestAgent, WakeReport, WakeStep};
@@ -136,6 +137,10 @@ impl Guest {
             tracing::debug!(?outcome, "asked the guest agent to shut down");
         };
         self.shutdown = thread::Builder::new().name("guest-shutdown".to_owned()).spawn(ask).ok();
+    }
+
+    pub(crate) fn read_gate(&self) -> &ReadGate {
+        self.agent.read_gate()
     }
 
     pub(crate) fn take_channel(&mut self) -> Option<ChannelEnd> {

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `channel` | the line transport of `org.sustain.0` |
 //! | `ports` | attaches the ports to QEMU |
+//! | `read_gate` | keeps the ports unread during the pause of a snapshot |
 //! | `agent` | the qemu-guest-agent client |
 //! | `clock` | keeps the guest's clock synchronized |
 //! | `shutdown` | the shutdown of a guest that ignores its power button |
@@ -20,6 +21,7 @@ mod clock;
 
 mod handle;
 mod ports;
+mod read_gate;
 mod shutdown;
 mod wake;
 

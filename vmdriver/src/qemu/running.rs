@@ -215,6 +215,12 @@ impl Running {
         scope: SnapshotScope,
         timings: &mut SnapshotTimings,
     ) -> Result<InPause, SnapshotError> {
+        let _closed_gate = self
+            .machine
+            .guest
+            .read_gate()
+            .close(&mut self.machine.qmp)
+            .map_err(|source| SnapshotError::Qmp { doing: "pausing the guest", source })?;
         let started = Instant::now();
         let mut pause = Pause::begin(&mut self.machine.qmp, &mut self.paused)?;
         let stopped_at = pause.since;

@@ -3,19 +3,23 @@
 
 use std::env;
 use std::error::Error;
+use std::io::{self, Read, Write};
 use std::ops::Range;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
+use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
 use std::time::Duration;
 
-use crate::support::{MEMORY_BYTES, Regions, ask, emulated_spec, set_load, spec, wait_for_boot};
+use crate::support::{
+    BOOT_TIMEOUT, MEMORY_BYTES, Regions, ask, emulated_spec, set_load, spec, wait_for_agent, wait_for_boot,
+};
 use sustain_proto::RegionName;
 use sustain_store::RegionSource;
 use sustain_testkit::host::{Need, as_nobody, copy_for_nobody, lacks};
 use sustain_vmdriver::{
-    QemuDriver, SnapshotError, SnapshotScope, SnapshotSink, SnapshotTimings, TrackingReport, Vm, VmDriver,
-    VmSpec,
+    GuestCommand, MachineSpec, QemuDriver, SnapshotError, SnapshotScope, SnapshotSink, SnapshotTimings,
+    TrackingReport, Vm, VmDriver, VmSpec,
 };
 
 /// Snapshots per run, unless `SUSTAIN_SOAK_SNAPSHOTS` overrides it.
@@ -285,4 +289,57 @@ fn kernel_tracking_needs_no_privileges() {
     let text = String::from_utf8_lossy(&output.stdout);
     println!("{text}{}", String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success() && text.contains("ordinary user done"));
+}
+
+/// Takes a program's output more slowly than the guest writes it, and reports progress. Fails once nobody listens.
+struct SlowOutput(SyncSender<()>);
+
+impl Write for SlowOutput {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        std::thread::sleep(Duration::from_millis(50));
+        match self.0.try_send(()) {
+            Err(TrySendError::Disconnected(())) => Err(io::ErrorKind::BrokenPipe.into()),
+            _ => Ok(bytes.len()),
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Regression: a read from a full port during the pause made QEMU complete the guest's queued output, so that memory
+/// and the device state disagreed about the queue.
+#[test]
+fn reading_a_programs_output_does_not_change_memory_during_a_pause() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spec = MachineSpec::from(emulated_spec("output"));
+    spec.gateway = Some(sustain_gateway::Settings::default());
+    let mut vm = QemuDriver::new().comparing().with_witness().start_machine(&spec, dir.path()).unwrap();
+    let agent = wait_for_agent(&mut *vm);
+    let (sender, progress) = sync_channel(0);
+    let streaming = std::thread::spawn(move || {
+        let arguments = vec!["/dev/zero".to_owned()];
+        let command = GuestCommand {
+            program: "cat".to_owned(),
+            arguments,
+            environment: Vec::new(),
+            deadline: 5 * BOOT_TIMEOUT,
+        };
+        let input: &mut dyn Read = &mut io::empty();
+        agent.stream(&command, Read::take(input, 0), &mut SlowOutput(sender))
+    });
+    let mut sink = Assembled::default();
+    for number in 0..snapshots() {
+        for _ in 0..3 {
+            progress.recv_timeout(BOOT_TIMEOUT).unwrap();
+        }
+        let scope = if number == 0 { SnapshotScope::Whole } else { SnapshotScope::Changes };
+        take(&mut *vm, scope, &mut sink).unwrap();
+        sink.assert_equals_witness(number);
+        vm.committed();
+    }
+    drop(progress);
+    vm.stop().unwrap();
+    streaming.join().unwrap().unwrap_err();
 }

@@ -1,12 +1,14 @@
 //! A connection to the guest agent. Commands run one at a time, each with a deadline.
 
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::os::unix::net::UnixStream;
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use serde_json::{Value, json};
 
 use super::wire::{self, Answer};
+use crate::guest::read_gate::ReadGate;
 use crate::limits::{AGENT_LINE_BYTES_MAX, AGENT_STALE_LINES_MAX};
 use crate::sys::lines::Lines;
 
@@ -54,6 +56,7 @@ pub(crate) enum AgentError {
 #[derive(Debug)]
 pub(crate) struct Connection {
     stream: UnixStream,
+    gate: Arc<ReadGate>,
     lines: Lines,
     synced: bool,
     next_id: u64,
@@ -61,11 +64,11 @@ pub(crate) struct Connection {
 
 impl Connection {
     /// Wraps the host end of the port. Does not check whether an agent is listening.
-    pub(crate) fn new(stream: UnixStream) -> Self {
+    pub(crate) fn new(stream: UnixStream, gate: Arc<ReadGate>) -> Self {
         // Responses to an earlier connection may still arrive, so start from a different id each time.
         let time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let next_id = u64::try_from(time.as_nanos()).unwrap_or_default() >> 11;
-        Self { stream, lines: Lines::new(AGENT_LINE_BYTES_MAX), synced: false, next_id }
+        Self { stream, gate, lines: Lines::new(AGENT_LINE_BYTES_MAX), synced: false, next_id }
     }
 
     /// Executes a command. After any failure other than an error response, the next call resynchronizes first.
@@ -135,7 +138,7 @@ impl Connection {
                 return Ok(line);
             }
             self.stream.set_read_timeout(Some(waiting.left()?))?;
-            match self.stream.read(&mut buffer) {
+            match self.gate.read(&self.stream, &mut buffer) {
                 Ok(0) => return Err(AgentError::Closed),
                 Ok(bytes) => self.lines.push(&buffer[..bytes]),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}

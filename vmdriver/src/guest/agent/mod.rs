@@ -36,6 +36,7 @@ pub(crate) use shell::shell;
 
 use crate::driver::{GuestAgent, GuestCommand, GuestExit, GuestProgram};
 use crate::error::GuestError;
+use crate::guest::read_gate::ReadGate;
 use crate::limits::AGENT_ANSWER_TIMEOUT;
 
 /// A shared handle to one VM's agent.
@@ -50,6 +51,8 @@ struct Shared {
     program: Mutex<()>,
     /// The host end of the data port, if the VM has one.
     data: OnceLock<UnixStream>,
+    /// Every read from the agent's port or the data port passes this gate.
+    gate: Arc<ReadGate>,
     /// Distinguishes this handle's programs from those that the guest was restored with.
     owner: String,
 }
@@ -57,9 +60,14 @@ struct Shared {
 impl Agent {
     /// Wraps the host end of the port.
     pub(crate) fn new(stream: UnixStream) -> Self {
-        let connection = FairMutex::new(Connection::new(stream));
+        let gate = Arc::default();
+        let connection = FairMutex::new(Connection::new(stream, Arc::clone(&gate)));
         let owner = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos().to_string();
-        Self(Arc::new(Shared { connection, program: Mutex::default(), data: OnceLock::new(), owner }))
+        Self(Arc::new(Shared { connection, program: Mutex::default(), data: OnceLock::new(), gate, owner }))
+    }
+
+    pub(crate) fn read_gate(&self) -> &ReadGate {
+        &self.0.gate
     }
 
     /// Adds the host end of the data port.

@@ -21,6 +21,7 @@ use crate::driver::{GuestCommand, GuestExit};
 use crate::error::GuestError;
 use crate::gateway::random;
 use crate::guest::ports::DATA_PORT;
+use crate::guest::read_gate::ReadGate;
 use crate::limits::AGENT_PART_BYTES;
 
 const PORT: &str = include_str!("port.sh");
@@ -99,7 +100,7 @@ impl Transfer<'_, '_> {
                 return Ok((Some(status), None));
             }
             if self.wait(run.timeout()?.min(SILENCE))? {
-                self.receive(&mut buffer)?;
+                self.receive(run.agent.read_gate(), &mut buffer)?;
                 self.send()?;
                 continue;
             }
@@ -129,8 +130,8 @@ impl Transfer<'_, '_> {
         }
     }
 
-    fn receive(&mut self, buffer: &mut [u8]) -> Result<(), GuestError> {
-        let count = moved(self.socket.read(buffer))?;
+    fn receive(&mut self, gate: &ReadGate, buffer: &mut [u8]) -> Result<(), GuestError> {
+        let count = moved(gate.read(self.socket, buffer))?;
         let output = self.decoder.push(&buffer[..count]);
         self.output_bytes += output.len() as u64;
         self.output.write_all(&output).map_err(|source| GuestError::Output { source })

@@ -209,7 +209,7 @@ fn stale_data_on_the_connection_is_discarded() {
     stream.write_all(b"{\"execute\": \"guest-ping\"}\n{\"execute\": \"guest-get-host-name\"}\n").unwrap();
     stream.write_all(b"{\"execute\": \"guest-sync-delimited\", \"arguments\": {\"id\": 12}}\n").unwrap();
     stream.write_all(b"{\"execute\": \"guest-file-wri").unwrap();
-    let mut connection = Connection::new(stream.try_clone().unwrap());
+    let mut connection = Connection::new(stream.try_clone().unwrap(), std::sync::Arc::default());
     let info = connection.info(TIMEOUT).unwrap();
     assert!(info.commands.iter().any(|command| command == "guest-exec"), "{info:?}");
     // A timeout leaves the same state in an established connection.
