@@ -2,7 +2,8 @@
 //! `meta-data` and `user-data`.
 //!
 //! SSH keys go into the meta-data, as on a public cloud. cloud-init adds them to those in the user-data and installs
-//! them for the image's default user, so the user-data is never parsed or merged here.
+//! them for the image's default user, so the user-data is never parsed or merged here. FreeBSD's nuageinit reads
+//! keys only from the user-data, so the default user-data lists them too.
 
 mod error;
 mod file;
@@ -29,6 +30,9 @@ const ALIGNMENT_BYTES: usize = 64 << 10;
 /// Maximum length of a label in a host name (RFC 1123).
 const HOST_NAME_BYTES_MAX: usize = 63;
 
+/// Characters that YAML forbids, besides control characters.
+const NOT_IN_YAML: [char; 2] = ['\u{fffe}', '\u{ffff}'];
+
 /// Builds a seed image. The same arguments give the same bytes.
 ///
 /// cloud-init repeats its first-boot setup, including new SSH host keys, whenever `instance_id` changes. Characters
@@ -49,9 +53,23 @@ pub fn seed(
         "public-keys": keys.lines(),
     });
     // YAML does not allow control characters, even in strings.
-    let meta_data = escaped_json(&format!("{meta_data:#}\n")).replace(['\u{fffe}', '\u{ffff}'], "?");
-    let user_data = user_data.map_or(&b"#cloud-config\n{}\n"[..], UserData::bytes);
+    let meta_data = escaped_json(&format!("{meta_data:#}\n")).replace(NOT_IN_YAML, "?");
+    let default = default_user_data(keys);
+    let user_data = user_data.map_or(default.as_bytes(), UserData::bytes);
     file_system(&[("meta-data", meta_data.as_bytes()), ("user-data", user_data)]).map_err(SeedError::Build)
+}
+
+fn default_user_data(keys: &SshKeys) -> String {
+    if keys.lines().is_empty() {
+        return "#cloud-config\n{}\n".to_owned();
+    }
+    let mut text = "#cloud-config\nssh_authorized_keys:\n".to_owned();
+    for key in keys.lines() {
+        // The YAML parser of nuageinit knows no escapes, so each key gets the kind of quotes that it does not contain.
+        let quoted = if key.contains('\'') { serde_json::json!(key).to_string() } else { format!("'{key}'") };
+        text += &format!("  - {quoted}\n");
+    }
+    text.replace(NOT_IN_YAML, "?")
 }
 
 fn valid_host_name(name: &str) -> String {

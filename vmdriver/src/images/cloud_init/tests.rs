@@ -132,6 +132,20 @@ fn the_seed_holds_keys_and_user_data_together() {
     assert!(file_in(&seed("web", "1", &keys, None).unwrap(), "user-data").starts_with(b"#cloud-config\n"));
 }
 
+/// Regression: the keys were only in the meta-data, where FreeBSD's nuageinit ignores them.
+#[test]
+fn the_default_user_data_lists_the_keys() {
+    let user_data = |keys: &SshKeys| {
+        String::from_utf8(file_in(&seed("web", "1", keys, None).unwrap(), "user-data")).unwrap()
+    };
+    let mut keys = SshKeys::default();
+    assert_eq!(user_data(&keys), "#cloud-config\n{}\n");
+    let restricted = format!(r#"from="10.0.0.1" {KEY} a: #b"#);
+    keys.add_text(format!("{restricted}\n{KEY} José's").as_bytes(), "keys").unwrap();
+    let expected = format!("#cloud-config\nssh_authorized_keys:\n  - '{restricted}'\n  - \"{KEY} José's\"\n");
+    assert_eq!(user_data(&keys), expected);
+}
+
 proptest! {
     #[test]
     fn accepted_keys_are_single_lines_that_parse_again(
