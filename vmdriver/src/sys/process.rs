@@ -157,6 +157,17 @@ impl Drop for Process {
     }
 }
 
+/// The last arguments of an `env` that runs this command line. `env` takes a path with `=` for a variable, even after
+/// `--`, so such a program is started through `setpriv`, which without options only executes it.
+pub(crate) fn command_for_env(command_line: &[OsString]) -> Vec<OsString> {
+    let mut arguments = Vec::new();
+    if command_line.first().is_some_and(|program| program.as_encoded_bytes().contains(&b'=')) {
+        arguments.extend(["setpriv", "--"].map(OsString::from));
+    }
+    arguments.extend_from_slice(command_line);
+    arguments
+}
+
 fn spawn(
     command_line: &[OsString],
     dir: Option<PathBuf>,
@@ -165,7 +176,7 @@ fn spawn(
 ) -> io::Result<Child> {
     let mut command = Command::new("setpriv");
     command.args(["--pdeathsig", "KILL", "--", "/bin/sh", "-c", STARTER, "sh"]);
-    command.arg(std::process::id().to_string()).args(command_line);
+    command.arg(std::process::id().to_string()).args(command_for_env(command_line));
     // A separate process group keeps Ctrl-C from the child; the node stops its VMs itself.
     command.process_group(0);
     if let Some(dir) = dir {
@@ -428,5 +439,18 @@ mod tests {
         let output =
             Command::new("/bin/sh").args(["-c", STARTER, "sh", &own, "echo", "started"]).output().unwrap();
         assert_eq!((output.status.code(), output.stdout.as_slice()), (Some(0), b"started\n".as_slice()));
+    }
+
+    /// Regression: `env` took the program for a variable.
+    #[test]
+    fn a_program_with_an_equals_sign_in_its_path_starts_like_any_other() {
+        let dir = tempfile::Builder::new().prefix("stage=prod").tempdir().unwrap();
+        let program = dir.path().join("grep");
+        std::os::unix::fs::symlink("/bin/grep", &program).unwrap();
+        let blocked_signals = |grep: OsString| {
+            run_for_output(&[grep, "SigBlk".into(), "/proc/self/status".into()], Duration::from_secs(20))
+                .unwrap()
+        };
+        assert_eq!(blocked_signals(program.into()), blocked_signals("grep".into()));
     }
 }

@@ -21,7 +21,7 @@ use super::output::Output;
 use crate::error::{ExitReport, ProgramError};
 use crate::limits;
 use crate::sys::console::ConsoleFile;
-use crate::sys::process::{Launch, Process};
+use crate::sys::process::{Launch, Process, command_for_env};
 
 /// Arguments: the working directory, the input file, `log` or `answer`, then the program. The program starts once the
 /// watcher has left its group.
@@ -94,7 +94,7 @@ impl Call {
             pair.push(value);
             line.push(pair);
         }
-        line.push(self.program.clone().into());
+        line.extend(command_for_env(&[self.program.clone().into()]));
         line.extend(self.arguments.iter().cloned());
         line
     }

@@ -120,3 +120,13 @@ fn a_call_can_be_aborted() {
     assert!(matches!(ended, Err(ProgramError::Cancelled)), "{ended:?}");
     assert!(began.elapsed() < Duration::from_secs(60));
 }
+
+/// Regression: `env` took the program for a variable, printed the environment and succeeded.
+#[test]
+fn a_program_with_an_equals_sign_in_its_path_is_run() {
+    let dir = tempfile::Builder::new().prefix("stage=prod").tempdir().unwrap();
+    let program = dir.path().join("echo");
+    std::os::unix::fs::symlink("/bin/echo", &program).unwrap();
+    let finished = minimal_call(&program, dir.path()).run(Duration::from_secs(20)).unwrap();
+    assert!(finished.stdout == b"\n");
+}

@@ -21,6 +21,7 @@ use rustix::process::getpgid;
 use self::message::{REPORT_BYTES, Report, Step, VARIABLE};
 use crate::limits::{PRELOAD_REPORT_TIMEOUT, PRELOAD_STRANGERS_MAX};
 use crate::sys::memory_file;
+use crate::sys::process::command_for_env;
 
 #[path = "../../../preload/src/message.rs"]
 mod message;
@@ -174,7 +175,7 @@ impl Preload {
             setting.push(value);
             line.push(setting);
         }
-        line.extend(command_line);
+        line.extend(command_for_env(&command_line));
         line
     }
 
