@@ -70,6 +70,12 @@ pub enum ImportError {
     /// The caller cancelled the import.
     #[error("the import was cancelled")]
     Cancelled,
+    /// A running QEMU has the image open for writing.
+    #[error("the image {} is in use by a running VM, so a copy would be inconsistent", path.display())]
+    InUse {
+        /// The image.
+        path: PathBuf,
+    },
 }
 
 fn within(compression: Option<FileKind>) -> String {
@@ -85,7 +91,7 @@ impl ImportError {
     pub const fn is_refusal(&self) -> bool {
         match self {
             Self::Image(error) => !matches!(error, ImageError::Read { .. }),
-            Self::Format { .. } | Self::Damaged { .. } | Self::TooLarge { .. } => true,
+            Self::Format { .. } | Self::Damaged { .. } | Self::TooLarge { .. } | Self::InUse { .. } => true,
             Self::NoSpace { .. } | Self::MissingProgram { .. } | Self::Failed { .. } | Self::Cancelled => {
                 false
             }
@@ -115,6 +121,7 @@ impl ImportError {
                 Some("decrypt it with `qemu-img convert`; snapshots are encrypted in any case".to_owned())
             }
             Self::Image(ImageError::Size { .. }) | Self::Damaged { .. } => Some(DOWNLOAD_AGAIN.to_owned()),
+            Self::InUse { .. } => Some("shut that VM down and run the command again".to_owned()),
             Self::NoSpace { .. } => Some("free some space and run the command again".to_owned()),
             Self::MissingProgram { compression, .. } => {
                 let package = if *compression == FileKind::Xz { "xz-utils" } else { compression.name() };

@@ -9,6 +9,7 @@ mod error;
 #[doc(hidden)]
 pub mod fuzzing;
 mod import;
+pub(crate) mod in_use;
 mod scratch;
 #[cfg(test)]
 mod tests;
