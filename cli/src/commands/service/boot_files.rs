@@ -17,6 +17,7 @@ use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 use sustain_store::error_chain;
 use sustain_vmdriver::images::{self, ImportError, SeedError, SshKeys, UserData};
+use sustain_vmdriver::internal::check_not_in_use;
 use tokio::sync::mpsc;
 
 use super::host::check_kernel;
@@ -101,6 +102,9 @@ fn open_file(kind: BootFile, path: PathBuf) -> Result<Source, Failure> {
     }
     if std::os::unix::fs::FileTypeExt::is_char_device(&metadata.file_type()) {
         return Err(unreadable(&"it is a character device"));
+    }
+    if kind == BootFile::Disk {
+        check_not_in_use(&file, &path).map_err(|error| import_failure(&error))?;
     }
     // The daemon checks what arrives through a pipe.
     if metadata.is_file() {
