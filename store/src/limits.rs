@@ -27,21 +27,19 @@ pub const CORES_LEFT_BEHIND: usize = 1;
 pub const NICE_BEHIND: i32 = 10;
 
 /// The zstd level for bases. With [`ZSTD_MATCH_BYTES`], a guest's state is 1 % larger than at level 2 and compresses
-/// 1.1 times as fast. With this level's default minimum match of 6, it would be 1.8 % larger
-/// (docs/performance/benchmarks.md).
+/// 1.1 times as fast. With this level's default minimum match of 6, it would be 1.8 % larger.
 pub const ZSTD_LEVEL: i32 = 1;
 /// The minimum match length in bytes; see [`ZSTD_LEVEL`].
 pub const ZSTD_MATCH_BYTES: u32 = 5;
 /// The log2 of the size of zstd's hash table at [`ZSTD_LEVEL`]. Twice the default size saves 0.6 % of the space and
-/// costs 1 % of the speed (docs/performance/benchmarks.md).
+/// costs 1 % of the speed.
 pub const ZSTD_HASH_LOG: u32 = 15;
 
 /// The zstd level for blocks with a dictionary. On a mail guest's changes, level 3 saves 4 % but takes a third
-/// longer, which is slower than sending them at 1 Gbit/s. Level 1 is no faster and needs a quarter more space
-/// (docs/performance/benchmarks.md).
+/// longer, which is slower than sending them at 1 Gbit/s. Level 1 is no faster and needs a quarter more space.
 pub const ZSTD_DELTA_LEVEL: i32 = 2;
 
-/// The maximum chunks per block. More gain almost nothing (docs/performance/benchmarks.md), and reading one chunk
+/// The maximum chunks per block. More gain almost nothing, and reading one chunk
 /// decodes the entire block and all its references.
 pub const BLOCK_CHUNKS_MAX: usize = 16;
 
@@ -49,8 +47,8 @@ pub const BLOCK_CHUNKS_MAX: usize = 16;
 /// disk is restored on demand.
 pub const BASE_BLOCK_CHUNKS: usize = 8;
 
-/// The chunks per block that a format 2 base is written with. It is 2 % larger than with 8
-/// (docs/performance/benchmarks.md), but each scattered change or read decodes half as much.
+/// The chunks per block that a format 2 base is written with. It is 2 % larger than with 8,
+/// but each scattered change or read decodes half as much.
 pub(crate) const TREE_BLOCK_CHUNKS: usize = 4;
 
 /// The size of the blocks that a restore has decoded early, for their references, and keeps until it reaches them.

@@ -2,7 +2,7 @@
 //!
 //! The pages are concatenated. If the chunks refer to other chunks, the referenced pages form the compression
 //! dictionary. Neighbouring chunks are similar, so the larger window helps: for a mail server's snapshots, blocks
-//! were 20 to 60 % smaller than individually compressed chunks (docs/performance/benchmarks.md).
+//! were 20 to 60 % smaller than individually compressed chunks.
 
 use sustain_proto::limits::CHUNK_BYTES;
 use sustain_proto::{ChunkId, IndexRoot};

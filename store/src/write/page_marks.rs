@@ -1,7 +1,7 @@
 //! Hashes of the pages of stored chunks. When a chunk changes, they tell a push which pages it need not store again.
 //!
 //! Reading the old chunk would give the same answer, but each of its pages may be in a different block with its own
-//! dictionary. At one snapshot per second, those reads dominate the time (docs/performance/benchmarks.md). A chunk
+//! dictionary. At one snapshot per second, those reads dominate the time. A chunk
 //! without marks, as after opening the store, is still read.
 
 use std::sync::Arc;

@@ -48,4 +48,37 @@ pub(super) const RULES: &[Rule] = &[
             ("node/src/api/admin/services/types.rs", "the released JSON contains the stored settings"),
         ],
     },
+    Rule {
+        names: &["logic::Event", "logic::Action"],
+        scope: &["node/", "cli/"],
+        home: "compat",
+        remedy: "use `Input` and `Effect`",
+        exceptions: &[],
+    },
+    Rule {
+        names: &["Event", "Action"],
+        scope: &["node/src/logic/"],
+        home: "compat",
+        remedy: "use `Input` and `Effect`",
+        exceptions: &[],
+    },
+    Rule {
+        names: &["NodeStatus", "NodeHealth"],
+        scope: &["node/", "cli/"],
+        home: "compat",
+        remedy: "use the status model that has one entry for each service",
+        exceptions: &[],
+    },
+    Rule {
+        names: &["VmSpec"],
+        scope: &["vmdriver/", "node/", "cli/"],
+        home: "compat",
+        remedy: "use `MachineSpec`",
+        exceptions: &[
+            ("vmdriver/src/spec/", "it defines the type, which is a released field of `MachineSpec`"),
+            ("vmdriver/src/driver/mod.rs", "the released trait `VmDriver` takes the type"),
+            ("vmdriver/src/command/mod.rs", "it implements `VmDriver`"),
+            ("vmdriver/src/qemu/driver.rs", "it implements `VmDriver`"),
+        ],
+    },
 ];
