@@ -317,11 +317,10 @@ test-page: ## Watch a failover on the status page in Chromium, and check the met
 	$(SUITE) --include-ignored --nocapture --test-threads 1 status_page::
 
 .PHONY: test-qemu-versions
-test-qemu-versions: setup ## Restore across QEMU versions (SUSTAIN_QEMU_OTHER=/path/to/qemu)
-	$(TEST) --test qemu -- versions:: --nocapture
-	if [[ -n "$${SUSTAIN_QEMU_OTHER:-}" ]]; then \
-		SUSTAIN_QEMU="$$SUSTAIN_QEMU_OTHER" $(TEST) --test qemu -- --test-threads 1; \
-	fi
+test-qemu-versions: setup ## Restore across QEMU 7.2 and 10 (or SUSTAIN_QEMU_OTHER=/path/to/qemu)
+	other=$${SUSTAIN_QEMU_OTHER:-$$(dev/scripts/other-qemu $(TARGET_DIR)/qemu)}; \
+	SUSTAIN_QEMU_OTHER="$$other" $(TEST) --test qemu -- versions:: --nocapture; \
+	SUSTAIN_QEMU="$$other" $(TEST) --test qemu -- --test-threads 1
 
 .PHONY: sim
 sim: ## Simulate 1,000 clusters of up to 1,000 nodes (SEED=N replays one)
