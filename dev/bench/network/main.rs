@@ -71,8 +71,8 @@ impl Bench<'_> {
     /// Plain QEMU against the service without replication.
     fn compare(&self, report: &mut Report) -> Outcome<()> {
         let (service, status) = (&self.service, self.service.status()?);
-        if status["problem"].to_string().contains("no gateway") {
-            return Err(format!("the service would use the fallback: {}", status["problem"]).into());
+        if status["warnings"].to_string().contains("no gateway") {
+            return Err(format!("the service would use the fallback: {}", status["warnings"]).into());
         }
         let primary = service.primary()?;
         let vm_pid = status["vm_pid"].as_u64().ok_or("the service has no VM")?;
