@@ -1,7 +1,7 @@
 //! Decides how a primary gives up its service: by a handover, or at once because its disk is broken.
 //!
-//! [`HandOver`] orders the rounds of snapshots. [`Departure`] adds what depends on the cluster and on the mode: the wait
-//! for the target of a move, and a last checkpoint in place of the last snapshot.
+//! [`HandOver`] orders the rounds of snapshots. [`Departure`] adds what depends on the cluster and on the mode: the
+//! wait for the target of a move, and a last checkpoint in place of the last snapshot.
 
 use sustain_proto::NodeId;
 

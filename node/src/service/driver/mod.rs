@@ -1,5 +1,5 @@
-//! The task that drives a service. It passes events to the state machine and the jobs, in a fixed order, and carries out
-//! their decisions.
+//! The task that drives a service. It passes events to the state machine and the jobs, in a fixed order, and carries
+//! out their decisions.
 //!
 //! | file | responsibility |
 //! |---|---|

@@ -10,7 +10,6 @@ use crate::logic::tests::stores::Position;
 use crate::logic::{Effect, Input};
 
 impl Cluster {
-    #[expect(clippy::too_many_lines, reason = "one arm for each effect")]
     pub(crate) fn act(&mut self, node: usize, action: Effect) {
         let others: Vec<usize> = (0..self.size).filter(|other| *other != node).collect();
         match action {
