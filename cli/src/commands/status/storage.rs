@@ -127,9 +127,9 @@ fn describe_margin(keeping: &KeepingStatus) -> String {
     let (one, several) = if keeping.needed > 1 { ("fragment", "fragments") } else { ("copy", "copies") };
     let count = counted(keeping.margin.unsigned_abs(), one, several);
     match keeping.margin {
-        0 => "it and its neighbours hold exactly what they need".to_owned(),
-        1.. => format!("it and its neighbours hold {count} more than they need"),
-        _ => format!("it and its neighbours lack {count}: redundancy is below the target"),
+        0 => "this node and its neighbours hold exactly what they need".to_owned(),
+        1.. => format!("this node and its neighbours hold {count} more than they need"),
+        _ => format!("this node and its neighbours lack {count}: redundancy is below the target"),
     }
 }
 
@@ -172,10 +172,10 @@ mod tests {
     #[test]
     fn redundancy_margin_is_described() {
         for (needed, margin, expected) in [
-            (1, 3, "it and its neighbours hold 3 copies more than they need"),
-            (1, -1, "it and its neighbours lack 1 copy: redundancy is below the target"),
-            (6, 0, "it and its neighbours hold exactly what they need"),
-            (6, -2, "it and its neighbours lack 2 fragments: redundancy is below the target"),
+            (1, 3, "this node and its neighbours hold 3 copies more than they need"),
+            (1, -1, "this node and its neighbours lack 1 copy: redundancy is below the target"),
+            (6, 0, "this node and its neighbours hold exactly what they need"),
+            (6, -2, "this node and its neighbours lack 2 fragments: redundancy is below the target"),
         ] {
             let status = KeepingStatus { needed, margin, ..KeepingStatus::default() };
             let is_shown = |detail| replication_lines(&status, detail).concat().contains(expected);

@@ -66,7 +66,8 @@ pub(super) fn risks(vitals: &Sample, primary: &str, conditions: ConditionSet) ->
         all.push(Finding::new(what, "Bring the missing nodes back, or add a node."));
     } else if vitals.members > 1 && vitals.quorum.map(Quorum::spare).is_some_and(|spare| spare < Some(1)) {
         let what = "The loss of one more voter would leave its log without a majority.";
-        all.push(Finding::new(what, "See which voters do not follow the log.").command("snapctl status"));
+        let advice = "See on the primary which voters do not follow the log.";
+        all.push(Finding::new(what, advice).command("snapctl status --verbose"));
     }
     let is_so = |condition| conditions.has(condition) || vitals.local.has(condition);
     // Only one primary of a synchronous service can commit its output.
