@@ -351,3 +351,29 @@ fn a_move_waits_for_a_node_that_is_still_starting_the_service() {
     cluster.wait_for_peers(0);
     expect(&cluster, 0, "move counter node-2", 0, "moved from node-1 to node-2");
 }
+
+#[test]
+fn two_services_never_share_a_port() {
+    let bench = Bench::new();
+    let programs = example(&bench);
+    let mut cluster = cluster(2, 2);
+    cluster.create_example(0, "archive", &programs, &[]);
+    expect(&cluster, 0, "service delete archive --yes", 0, "deleted");
+    cluster.create_example(0, "web", &programs, &[]);
+    let (_, web) = peek(&cluster, 0);
+    expect(&cluster, 1, "service undelete archive", 2, "snapctl service set web --forward");
+    expect(&cluster, 0, "service set web --forward 9090:80", 0, "changed web");
+    expect(&cluster, 0, "service undelete archive", 0, "resumes");
+
+    // Each node gives the same port to another service while its peer is down.
+    cluster.kill(1);
+    expect(&cluster, 0, "service set web --forward 9191:80", 0, "changed web");
+    cluster.kill(0);
+    cluster.spawn(1);
+    wait_for_text(&cluster, 1, "service set archive --forward 9191:80", "changed archive");
+    cluster.spawn(0);
+    for node in 0..2 {
+        cluster.wait("web", || cluster.text_from(node, 9191, "/peek").filter(|text| text.contains(&web)));
+        wait_for_text(&cluster, node.into(), "status", "leads to the service web");
+    }
+}

@@ -4,6 +4,7 @@ pub mod admin;
 pub(crate) mod boot_files;
 pub(crate) mod dns;
 pub(crate) mod http;
+pub(crate) mod listeners;
 pub(crate) mod monitor;
 mod notify;
 pub(crate) mod table;

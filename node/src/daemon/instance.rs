@@ -94,7 +94,7 @@ impl Instance {
             cancel: cancel.clone(),
             open: Vec::new(),
         };
-        ports.update(&wanted.settings, listeners).await;
+        ports.update(&wanted, listeners).await;
         let has_had_outbound = wanted.is_outbound();
         let mut instance = Self {
             wanted,
@@ -122,7 +122,7 @@ impl Instance {
         }
         let has_new_hook = old.hook != new.hook;
         self.send_settings(node).await;
-        self.ports.update(&self.wanted.settings, Vec::new()).await;
+        self.ports.update(&self.wanted, Vec::new()).await;
         if has_new_hook {
             self.restart_hook(node);
         }

@@ -10,7 +10,9 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::config::{ForwardConfig, ResolvedService};
+use super::wanted::Wanted;
+use crate::api::listeners::Listener;
+use crate::config::ForwardConfig;
 use crate::service::{self, ClientPort, DatagramSocket, ServiceHandle};
 
 pub(super) struct Ports {
@@ -43,7 +45,8 @@ struct PortSettings {
 impl Ports {
     /// Listens on exactly the service's ports. A port that is unchanged stays open, and no connection is ended.
     /// `bound` is empty, or has a listener for each TCP port of a service that is starting.
-    pub(super) async fn update(&mut self, service: &ResolvedService, mut bound: Vec<TcpListener>) {
+    pub(super) async fn update(&mut self, wanted: &Wanted, mut bound: Vec<TcpListener>) {
+        let Wanted { settings: service, yielded, .. } = wanted;
         let (hold, is_merged) = (Duration::from_millis(service.hold.as_millis()), service.merge.is_some());
         self.handle.entry().set_merged(is_merged);
         let settings = |forward: ForwardConfig, is_udp: bool| {
@@ -57,7 +60,10 @@ impl Ports {
             )
         });
         let tcp = service.forwards.iter().map(|forward| settings(forward.clone(), false));
-        let wanted: Vec<PortSettings> = tcp.chain(udp).collect();
+        let mut wanted: Vec<PortSettings> = tcp.chain(udp).collect();
+        wanted.retain(|port| {
+            !yielded.contains(&Listener { address: port.forward.listen, is_udp: port.is_udp })
+        });
         for port in std::mem::take(&mut self.open) {
             match port.accepting {
                 Ok(_) if wanted.contains(&port.settings) => self.open.push(port),

@@ -202,7 +202,7 @@ impl Supervisor {
         let services = self.instances.len();
         for (name, instance) in &mut self.instances {
             if instance.ports.problems().next().is_some() {
-                instance.ports.update(&instance.wanted.settings, Vec::new()).await;
+                instance.ports.update(&instance.wanted, Vec::new()).await;
             }
             if is_host_due && instance.obstacle.is_some() && instance.wanted.settings.is_created {
                 instance.check_again(&self.node).await;

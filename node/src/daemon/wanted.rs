@@ -3,6 +3,7 @@
 use sustain_proto::{NodeId, ServiceName};
 
 use crate::api::boot_files::BootFiles;
+use crate::api::listeners::Listener;
 use crate::config::{NodeSettings, ResolvedService, ServiceSpec, lacks_secret};
 use crate::definitions::{Definition, State};
 
@@ -16,6 +17,8 @@ pub(super) struct Wanted {
     pub(super) is_first: bool,
     /// Why this node must not be its primary.
     pub(super) refusal: Option<String>,
+    /// The ports of the service that stay closed, because they belong to another service.
+    pub(super) yielded: Vec<Listener>,
 }
 
 /// What follows from the definitions.
@@ -33,6 +36,7 @@ pub(super) fn in_file(node: &NodeSettings) -> Vec<Wanted> {
         is_first: settings.first_server == node.name,
         refusal: lacks_secret(node, &settings),
         definition: None,
+        yielded: Vec::new(),
         settings,
     };
     node.file_services().iter().map(|service| wanted(service.resolve())).collect()
@@ -66,7 +70,13 @@ pub(super) fn created(
                 let refusal = settings.withhold(node);
                 let is_first = definition.creator == own;
                 let definition = Some(definition);
-                created.wanted.push(Wanted { settings: settings.resolve(), definition, is_first, refusal });
+                created.wanted.push(Wanted {
+                    settings: settings.resolve(),
+                    definition,
+                    is_first,
+                    refusal,
+                    yielded: Vec::new(),
+                });
             }
             parsed => {
                 let why = parsed.err().unwrap_or_else(|| "it names another service".to_owned());
@@ -78,5 +88,31 @@ pub(super) fn created(
             }
         }
     }
+    created.settle_ports();
     created
+}
+
+impl Created {
+    /// Gives a port that several services claim after concurrent edits to the one whose last edit is the oldest. Only
+    /// the definitions decide, so all nodes agree, in whatever order they have learned of the edits.
+    fn settle_ports(&mut self) {
+        let mut claimants: Vec<&mut Wanted> = self.wanted.iter_mut().collect();
+        claimants.sort_by_key(|wanted| wanted.definition.as_ref().map(|it| (it.changed_ms, it.id)));
+        let mut earlier: Vec<&ResolvedService> = Vec::new();
+        for Wanted { settings, yielded, .. } in claimants {
+            let name = &settings.name;
+            for listener in Listener::all_of(settings) {
+                let Some(holder) = earlier.iter().find(|other| listener.is_used_by(other)) else { continue };
+                let what = format!(
+                    "its port {listener} leads to the service {}; choose another with \
+                     `snapctl service set {name} --forward HOST:GUEST{}`",
+                    holder.name,
+                    listener.suffix()
+                );
+                self.problems.push((name.clone(), what));
+                yielded.push(listener);
+            }
+            earlier.push(settings);
+        }
+    }
 }

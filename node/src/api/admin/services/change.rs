@@ -157,9 +157,31 @@ async fn stopped(state: &AdminState, name: ServiceName, written: Written) -> Cha
 }
 
 pub(super) async fn undelete(state: Arc<AdminState>, call: DeleteCall) -> Result<Changed, Failure> {
+    state.definitions.refresh().await;
+    check_ports_are_free(&state, &call.target.name)?;
     let written = state.definitions.undelete(&call.target, call.force).await?;
     if let Some(definition) = &written.definition {
         applied(&state, definition).await;
     }
     Ok(Changed::of(&state, call.target.name, written))
+}
+
+/// Checks that no other service has taken a port of a deleted one.
+fn check_ports_are_free(state: &AdminState, name: &ServiceName) -> Result<(), Failure> {
+    // The registry gives its own reasons for a service that this node cannot change.
+    let Ok(Editable { spec, .. }) = editable(state, name) else { return Ok(()) };
+    let Some((listener, holder)) = preflight::taken_port(state, &preflight::local(state, &spec)) else {
+        return Ok(());
+    };
+    let hint = if state.config.services.iter().any(|service| service.name == holder) {
+        format!("first give {holder} another port in the nodes' configuration files, and restart the nodes")
+    } else {
+        format!(
+            "first give {holder} another port with `snapctl service set {holder} --forward HOST:GUEST{}`, or run \
+             `snapctl service delete {holder}`",
+            listener.suffix()
+        )
+    };
+    let what = format!("cannot undelete {name}: the service {holder} now uses its port {listener}");
+    Err(Failure::new(exit::USAGE, what).with_hint(hint))
 }

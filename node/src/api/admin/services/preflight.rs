@@ -1,6 +1,6 @@
 //! The checks that precede a change to a definition. None of them changes anything.
 
-use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::net::{TcpListener, UdpSocket};
 use std::time::Duration;
 
 use sustain_proto::wire::{Request, Response};
@@ -11,8 +11,9 @@ use tokio::task::JoinSet;
 
 use crate::api::admin::state::AdminState;
 use crate::api::admin::work::blocking;
+use crate::api::listeners::Listener;
 use crate::config::drivers::{driver_of, machine_of};
-use crate::config::{Consent, ResolvedService, ServiceSpec, overlap};
+use crate::config::{Consent, ResolvedService, ServiceSpec};
 use crate::definitions::{MemberState, State};
 use crate::exit;
 use crate::failure::Failure;
@@ -104,30 +105,47 @@ pub(super) fn consent(
     }
 }
 
-/// Checks that this node can listen on the ports that the service does not have yet.
+/// Finds a port of the service that another service uses, and that service. The definitions count even if this node has
+/// not applied them yet.
+pub(super) fn taken_port(state: &AdminState, settings: &ResolvedService) -> Option<(Listener, ServiceName)> {
+    let in_file = state.config.file_services();
+    let mut others: Vec<ResolvedService> = in_file.iter().map(|service| service.resolve()).collect();
+    for definition in state.definitions.list() {
+        if let (State::Active, Ok(spec)) = (definition.state, ServiceSpec::parse(&definition.settings)) {
+            others.push(local(state, &spec));
+        }
+    }
+    others.retain(|other| other.name != settings.name);
+    Listener::all_of(settings).find_map(|listener| {
+        let holder = others.iter().find(|other| listener.is_used_by(other))?;
+        Some((listener, holder.name.clone()))
+    })
+}
+
+/// Checks that no other service has a port of this one, and that this node can listen on the new ports.
 pub(super) fn ports(state: &AdminState, settings: &ResolvedService) -> Result<(), Failure> {
-    let (entries, node) = (state.table.entries(), state.current_config());
-    let listeners = |service: &ResolvedService| -> Vec<(SocketAddr, bool)> {
-        let udp = service.udp_forwards.iter().map(|forward| (forward.listen, true));
-        service.forwards.iter().map(|forward| (forward.listen, false)).chain(udp).collect()
+    let refusal = |listener: Listener, why: String| {
+        Failure::new(exit::USAGE, format!("cannot listen on {listener}: {why}"))
+            .with_hint(format!("choose another port with --forward HOST:GUEST{}", listener.suffix()))
     };
-    for (listen, is_udp) in listeners(settings) {
-        let competes = |other: (SocketAddr, bool)| other.1 == is_udp && overlap(other.0, listen);
-        let mut services = entries.iter().map(|entry| &entry.settings);
-        let holder = services.find(|other| listeners(other).into_iter().any(competes));
-        let bind = || if is_udp { UdpSocket::bind(listen).err() } else { TcpListener::bind(listen).err() };
-        let why = match (holder, node.own_use_of_udp(listen).filter(|_| is_udp)) {
-            (Some(holder), _) if holder.name == settings.name => continue,
-            (Some(holder), _) => format!("the service {} uses that port", holder.name),
-            (None, Some(user)) => format!("{user} uses that port"),
-            (None, None) => match bind() {
-                None => continue,
-                Some(error) => error.to_string(),
-            },
+    if let Some((listener, holder)) = taken_port(state, settings) {
+        return Err(refusal(listener, format!("the service {holder} uses that port")));
+    }
+    let node = state.current_config();
+    let current = state.settings_of(&settings.name);
+    for listener in Listener::all_of(settings) {
+        if current.as_ref().is_some_and(|current| listener.is_used_by(current)) {
+            continue;
+        }
+        let bound = if listener.is_udp {
+            if let Some(user) = node.own_use_of_udp(listener.address) {
+                return Err(refusal(listener, format!("{user} uses that port")));
+            }
+            UdpSocket::bind(listener.address).map(drop)
+        } else {
+            TcpListener::bind(listener.address).map(drop)
         };
-        let protocol = if is_udp { "/udp" } else { "" };
-        return Err(Failure::new(exit::USAGE, format!("cannot listen on {listen}{protocol}: {why}"))
-            .with_hint(format!("choose another port with --forward HOST:GUEST{protocol}")));
+        bound.map_err(|error| refusal(listener, error.to_string()))?;
     }
     Ok(())
 }
