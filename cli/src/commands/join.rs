@@ -299,9 +299,10 @@ fn failure(error: &JoinError) -> Failure {
         JoinError::OtherNode { .. } => Failure::new(exit::FAILURE, text).with_hint(
             "the inviter may have moved, or the address belongs to another cluster; request a new token",
         ),
-        JoinError::Refused(JoinRefusal::NameTaken { .. }) => {
-            Failure::new(exit::USAGE, text).with_hint("choose another name with --name; the token is still valid")
-        }
+        JoinError::Refused(JoinRefusal::NameTaken { name }) => Failure::new(exit::USAGE, text).with_hint(format!(
+            "if this machine was {name} before it was reinstalled, first run `snapctl remove {name}` on another \
+             node; otherwise choose another name with --name; the token is still valid"
+        )),
         JoinError::Refused(JoinRefusal::Removed) => Failure::new(exit::REMOVED, text).with_hint(format!(
             "join with a new key and a new token: move {STATE} away, or use another --dir"
         )),
