@@ -34,6 +34,9 @@ pub(crate) fn run(args: InviteArgs, selection: &Selection, output: &Output) -> R
     let value = selection.client()?.post(routes::INVITE.untyped(), &call)?;
     output.result(&value, |value| value["token"].as_str().unwrap_or_default().to_owned())?;
     if !output.is_json() {
+        for warning in value["warnings"].as_array().into_iter().flatten().filter_map(|it| it.as_str()) {
+            output.message(&format!("warning: {warning}"));
+        }
         output.message(&format!("the token is valid once, for {}; on the new machine, run:", args.valid));
         output.message("sudo snapctl join TOKEN");
     }
