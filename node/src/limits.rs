@@ -332,6 +332,15 @@ pub const MOVE_PATIENCE_MS: u64 = 5_000;
 pub(crate) const MOVE_START_PATIENCE: Duration = Duration::from_secs(10);
 pub(crate) const MOVE_RETRY: Duration = Duration::from_millis(100);
 
+/// How long a removal waits for a service that it has handed over to be durable on its new primary.
+pub(crate) const REMOVAL_HANDOVER_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How long a command that cannot be refused waits for the services' reports, from which it derives its warnings.
+pub(crate) const FORECAST_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a standby assumes that an unreachable node is still a voter. The primary begins to replace one after 30 s.
+pub(crate) const VOTER_ASSUMED_MS: u64 = 60_000;
+
 /// How long a demoted primary delays its shutdown for the peers to fetch its branch.
 pub const MERGE_LEAVE_MS: u64 = 40_000;
 

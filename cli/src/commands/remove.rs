@@ -18,6 +18,9 @@ use crate::target::Selection;
 /// rejoin, so the machine must join with a new one. Nodes that it admitted remain members if this node already
 /// knows them; any others are removed with it. Run this command on any other node.
 ///
+/// The node first hands its services over. The command refuses a removal that would stop a service, and warns if a
+/// service could not survive another failure afterwards.
+///
 /// Example: snapctl remove attic --config node-1/config.toml
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_CODES)]
@@ -29,7 +32,7 @@ pub(crate) struct RemoveArgs {
     #[arg(long)]
     yes: bool,
 
-    /// Remove the node even if it is a primary or the last other node
+    /// Remove the node without a handover, even if that stops a service or it is the last other node
     #[arg(long)]
     force: bool,
 }
@@ -42,6 +45,9 @@ pub(crate) fn run(args: RemoveArgs, selection: &Selection, output: &Output) -> R
         let of = |key: &str| value[key].as_str().unwrap_or("?").to_owned();
         format!("{} ({} at {})", of("name"), of("id").get(..12).unwrap_or("?"), of("address"))
     };
+    for warning in found["warnings"].as_array().into_iter().flatten().filter_map(Value::as_str) {
+        output.message(&format!("warning: {warning}"));
+    }
     if !args.yes {
         confirm(&format!("remove {} permanently?", shown(&found)), output)?;
     }

@@ -12,6 +12,7 @@ use serde_json::Value;
 
 use crate::cluster::{Cluster, get_text};
 use crate::command_failover::example;
+use crate::membership::wait_until_healthy;
 use crate::support::{Bench, files_below, guest, noise, snapctl};
 
 /// Configures nodes that allow the command driver, and starts the first `running` of them.
@@ -376,4 +377,27 @@ fn two_services_never_share_a_port() {
         cluster.wait("web", || cluster.text_from(node, 9191, "/peek").filter(|text| text.contains(&web)));
         wait_for_text(&cluster, node.into(), "status", "leads to the service web");
     }
+}
+
+#[test]
+fn a_removal_hands_over_first_and_keeps_a_majority() {
+    let bench = Bench::new();
+    let mut cluster = cluster(4, 4);
+    wait_until_healthy(&cluster, &[0, 1, 2, 3]);
+    cluster.create_example(3, "counter", &example(&bench), &["--type", "3"]);
+    let state = count(&cluster, 0);
+    cluster.wait("a healthy service", || cluster.at(0, &["status", "--check"]));
+    expect(&cluster, 0, "remove node-4 --yes", 0, "moves to another node first");
+    assert_eq!(peek(&cluster, 0), state);
+
+    cluster.kill(2);
+    cluster.wait("the loss of node-3", || {
+        let status = cluster.status(0)?;
+        let is_lost = |peer: &Value| peer["name"] == "node-3" && peer["reachable"] == false;
+        status["peers"].as_array()?.iter().any(is_lost).then_some(())
+    });
+    expect(&cluster, 0, "remove node-2 --yes", 2, "first start node-3");
+    expect(&cluster, 0, "invite", 0, "counter cannot serve clients");
+    expect(&cluster, 0, "remove node-3 --yes", 0, "counter may stop if one more node fails");
+    assert_eq!(peek(&cluster, 0), state);
 }

@@ -118,7 +118,8 @@ impl From<DefinitionError> for Failure {
             E::NoSecret => (exit::KEY, "run the command on a node that can run services".to_owned()),
             E::NoMajority { .. } => (
                 exit::UNREACHABLE,
-                "start the missing nodes (`snapctl status` names them); if they are lost for good, add `--force`"
+                "start the missing nodes (`snapctl status` names them); if they are lost for good or were reinstalled, \
+                 `snapctl remove` them; `--force` proceeds without a majority"
                     .to_owned(),
             ),
             E::Unanswered { .. } => {

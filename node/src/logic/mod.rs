@@ -26,6 +26,7 @@ mod merging;
 mod missing;
 mod moving;
 pub(crate) mod operation;
+pub(crate) mod outlook;
 pub(crate) mod pacing;
 mod quorum;
 mod rate_limit;

@@ -4,17 +4,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sustain_gossip::{ErrorKind, MembershipError, Peer};
-use sustain_proto::NodeId;
+use sustain_proto::wire::PowerState;
+use sustain_proto::{NodeId, ServiceName};
 use sustain_store::error_chain;
+use tokio::time::{Instant, sleep, timeout};
 
+use super::forecast::Forecast;
+use super::gather;
+use super::move_service::move_service;
+use super::report::ServiceReport;
 use super::state::AdminState;
-use super::types::{InviteCall, Invited, RemoveCall, Removed};
+use super::types::{InviteCall, Invited, MoveCall, RemoveCall, Removed, Warned};
 use crate::clock;
 use crate::exit;
 use crate::failure::Failure;
+use crate::limits;
+use crate::service::ServiceHandle;
 
 /// Creates an invitation.
-pub(super) async fn invite(state: Arc<AdminState>, call: InviteCall) -> Result<Invited, Failure> {
+pub(super) async fn invite(state: Arc<AdminState>, call: InviteCall) -> Result<Warned<Invited>, Failure> {
     let InviteCall { holder, valid_ms } = call;
     if !holder && state.config.secret_file.is_none() {
         return Err(Failure::new(exit::USAGE, "this node has no cluster secret to share").with_hint(
@@ -25,20 +33,53 @@ pub(super) async fn invite(state: Arc<AdminState>, call: InviteCall) -> Result<I
     let token = token.map_err(|error| failure(&error))?;
     let text = token.to_text().map_err(|error| Failure::new(exit::FAILURE, error.to_string()))?;
     let expires_ms = clock::wall_ms().saturating_add(valid_ms);
-    Ok(Invited { token: text, expires_ms, holder, addresses: token.addresses })
+    let mut warnings = Vec::new();
+    for forecast in timeout(limits::FORECAST_TIMEOUT, Forecast::all(&state, None)).await.unwrap_or_default() {
+        let after = forecast.with_newcomer();
+        if after.stops() && !forecast.now().stops() {
+            let warning = after.warning(&forecast.service);
+            warnings.extend(warning.map(|what| format!("between the new node's join and its start, {what}")));
+        }
+    }
+    Ok(Warned { result: Invited { token: text, expires_ms, holder, addresses: token.addresses }, warnings })
 }
 
-/// Removes a node.
-pub(super) async fn remove(state: Arc<AdminState>, call: RemoveCall) -> Result<Removed, Failure> {
+/// Removes a node, after it has handed its services over. A forced removal waits for nothing from the node, whose key
+/// may be stolen.
+pub(super) async fn remove(state: Arc<AdminState>, call: RemoveCall) -> Result<Warned<Removed>, Failure> {
     let RemoveCall { node, force, dry_run } = call;
     let peer = find(&state, &node)?;
-    if !force {
-        check_removable(&state, &peer).await?;
-    }
+    let forecasts = Forecast::all(&state, Some(peer.id));
+    let forecasts = if force {
+        timeout(limits::FORECAST_TIMEOUT, forecasts).await.unwrap_or_default()
+    } else {
+        forecasts.await
+    };
+    let handovers = if force { Vec::new() } else { plan_removal(&state, &peer, &forecasts)? };
+    let warnings = removal_warnings(&peer, &forecasts, force);
     if !dry_run {
+        if !handovers.is_empty() {
+            hand_over(&state, &peer, handovers).await?;
+        }
         state.cluster.remove(peer.id).await.map_err(|error| failure(&error))?;
     }
-    Ok(Removed { id: peer.id, name: peer.name, address: peer.address.to_string() })
+    Ok(Warned {
+        result: Removed { id: peer.id, name: peer.name, address: peer.address.to_string() },
+        warnings,
+    })
+}
+
+fn removal_warnings(peer: &Peer, forecasts: &[Forecast], force: bool) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for forecast in forecasts {
+        if forecast.primary == Some(peer.id) {
+            let fate = if force { "stops there without a handover" } else { "moves to another node first" };
+            warnings.push(format!("{} is the primary of {}, which {fate}", peer.name, forecast.service));
+        }
+        let warning = forecast.without(peer.id).warning(&forecast.service);
+        warnings.extend(warning.map(|what| format!("without {}, {what}", peer.name)));
+    }
+    warnings
 }
 
 /// Whether `text` is the node's name, or a prefix of its ID of at least four characters.
@@ -74,23 +115,98 @@ fn find(state: &AdminState, text: &str) -> Result<Peer, Failure> {
     }
 }
 
-/// Refuses a removal that requires `--force`.
-async fn check_removable(state: &AdminState, peer: &Peer) -> Result<(), Failure> {
-    if state.cluster.peers().len() == 1 {
+/// Returns the handovers that must precede a removal, or refuses a removal that requires `--force`.
+fn plan_removal(state: &AdminState, peer: &Peer, forecasts: &[Forecast]) -> Result<Vec<MoveCall>, Failure> {
+    let peers = state.cluster.peers();
+    if peers.len() == 1 {
         return Err(Failure::new(exit::USAGE, format!("{} is the last other node", peer.name))
             .with_hint("`--force` removes it anyway; nothing is durable on a single node"));
     }
-    for service in state.services() {
-        let server = service.status().await.and_then(|status| status.server);
-        if server == Some(peer.id) {
-            return Err(Failure::new(
-                exit::USAGE,
-                format!("{} is the primary of {}", peer.name, service.name()),
-            )
-            .with_hint("`--force` removes it anyway: its VM stops, and another node takes over"));
+    let absent: Vec<&str> = peers.iter().filter(|it| !it.reachable).map(|it| it.peer.name.as_str()).collect();
+    let mut handovers = Vec::new();
+    for forecast in forecasts {
+        let service = &forecast.service;
+        if forecast.primary == Some(peer.id) {
+            if absent.contains(&peer.name.as_str()) {
+                let remedy = "it is unreachable, so wait until another node has taken over";
+                return Err(still_primary(peer, service, remedy));
+            }
+            let Some(successor) = forecast.successor else {
+                let remedy = "no standby can take over, and `snapctl status` shows what each lacks";
+                return Err(still_primary(peer, service, remedy));
+            };
+            handovers.push(MoveCall { service: service.clone(), to: successor.to_string() });
+        }
+        let after = forecast.without(peer.id);
+        if after.stops() && !forecast.now().stops() {
+            let why = after.warning(service).unwrap_or_default();
+            let remedy = if absent.is_empty() {
+                "first repair the other nodes: `snapctl status --verbose` shows what each lacks".to_owned()
+            } else {
+                format!(
+                    "first start {}, or `snapctl remove` each node that is gone for good or was reinstalled",
+                    absent.join(", ")
+                )
+            };
+            return Err(Failure::new(exit::USAGE, format!("cannot remove {}: without it, {why}", peer.name))
+                .with_hint(format!("{remedy}; `--force` removes {} anyway", peer.name)));
         }
     }
-    Ok(())
+    Ok(handovers)
+}
+
+fn still_primary(peer: &Peer, service: &ServiceName, remedy: &str) -> Failure {
+    Failure::new(exit::USAGE, format!("{} is the primary of {service}", peer.name))
+        .with_hint(format!("{remedy}; `--force` removes it anyway, which stops its VM"))
+}
+
+/// Moves services away from a node, and checks that the node can still be removed afterwards.
+async fn hand_over(state: &Arc<AdminState>, peer: &Peer, handovers: Vec<MoveCall>) -> Result<(), Failure> {
+    for call in handovers {
+        let handle = state.handle_of(&call.service)?;
+        let moving = move_service(state.clone(), call).await;
+        let moving = moving.map_err(|failure| still_primary(peer, handle.name(), &failure.error))?;
+        if timeout(limits::REMOVAL_HANDOVER_TIMEOUT, wait_until_durable(state, &handle, moving.id))
+            .await
+            .is_err()
+        {
+            let what = format!(
+                "{} was not removed: {} is not durable on {} yet",
+                peer.name, moving.service, moving.to
+            );
+            return Err(Failure::new(exit::BUSY, what)
+                .with_hint("run the command again when `snapctl status` shows the service as safe"));
+        }
+    }
+    // The voters need a moment to follow a new primary.
+    let deadline = Instant::now() + limits::MOVE_START_PATIENCE;
+    loop {
+        match plan_removal(state, peer, &Forecast::all(state, Some(peer.id)).await).map(|mut left| left.pop())
+        {
+            Ok(None) => return Ok(()),
+            Ok(Some(call)) => return Err(still_primary(peer, &call.service, "run the command again")),
+            Err(failure) if Instant::now() >= deadline => return Err(failure),
+            Err(_) => sleep(limits::MOVE_RETRY).await,
+        }
+    }
+}
+
+/// Waits until a snapshot that the new primary has taken is durable, or until that primary has a stopped service.
+async fn wait_until_durable(state: &AdminState, handle: &ServiceHandle, primary: NodeId) {
+    loop {
+        sleep(limits::MOVE_RETRY).await;
+        let Some(ServiceReport { status, health, .. }) = ServiceReport::of(handle).await else { continue };
+        if status.server != Some(primary) {
+            continue;
+        }
+        let known = gather::sorted(state, handle.name()).await.unwrap_or_default();
+        let is_durable = known
+            .iter()
+            .any(|(_, held)| Some(held.term) == status.term && Some(held.seq) <= status.durable_seq);
+        if is_durable || health.power == Some(PowerState::Stopped) {
+            return;
+        }
+    }
 }
 
 fn failure(error: &MembershipError) -> Failure {

@@ -13,6 +13,7 @@ mod copy;
 mod current;
 mod dispatch;
 pub mod doctor;
+mod forecast;
 mod gather;
 pub mod lifecycle;
 mod losses;

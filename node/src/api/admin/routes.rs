@@ -19,7 +19,7 @@ use super::types::{
     CopyCall, Copying, DeclareLostCall, EventsQuery, GatherCall, GatherProgress, InviteCall, Invited,
     MoveCall, Moving, PushCall, RemoveCall, Removed, ServiceCall,
 };
-pub use super::types::{GatherOptions, GatherQuery, LogEntry, StatusQuery};
+pub use super::types::{GatherOptions, GatherQuery, LogEntry, StatusQuery, Warned};
 use crate::config::ServiceSpec;
 use crate::definitions::{KeyChange, KeysForgotten};
 use crate::events::NodeEvent;
@@ -87,9 +87,9 @@ routes! {
     /// Removes the unused keys of a created service.
     FORGET_KEYS: Post<ServiceCall, KeysForgotten> = "/v1/keys/forget";
     /// Issues a single-use join token.
-    INVITE: Post<InviteCall, Invited> = "/v1/invite";
+    INVITE: Post<InviteCall, Warned<Invited>> = "/v1/invite";
     /// Removes a member permanently.
-    REMOVE: Post<RemoveCall, Removed> = "/v1/remove";
+    REMOVE: Post<RemoveCall, Warned<Removed>> = "/v1/remove";
 
     /// Lists the services, including deleted ones.
     SERVICES: Get<(), Vec<ServiceView>> = "/v1/services";

@@ -272,7 +272,7 @@ pub struct Invited {
 pub struct RemoveCall {
     /// Its name or ID prefix.
     pub node: String,
-    /// Remove it even if it is a primary or the last other node.
+    /// Remove it at once, even if that stops a service or it is the last other node.
     #[serde(default)]
     pub force: bool,
     /// Only identify the node.
@@ -289,4 +289,15 @@ pub struct Removed {
     pub name: String,
     /// Its last address.
     pub address: String,
+}
+
+/// A response with what the command means for the services. In JSON, the parts form one object.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Warned<T> {
+    /// The response.
+    #[serde(flatten)]
+    pub result: T,
+    /// The consequences for the services.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }

@@ -9,6 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use super::preflight;
 use super::types::{Changed, DeleteCall, Editable, SetCall};
+use crate::api::admin::forecast::Forecast;
 use crate::api::admin::lifecycle::check_hardware;
 use crate::api::admin::state::AdminState;
 use crate::api::admin::types::ServiceCall;
@@ -27,11 +28,23 @@ impl Changed {
     pub(super) fn of(state: &AdminState, service: ServiceName, written: Written) -> Self {
         let Written { definition, members, .. } = written;
         let spec = definition.as_ref().and_then(|definition| ServiceSpec::parse(&definition.settings).ok());
+        let is_active = definition.as_ref().is_some_and(|it| it.state == definitions::State::Active);
+        let stop = if is_active { spec.as_ref().and_then(|spec| stop_warning(state, spec)) } else { None };
         let settings = spec.map(|spec| spec.shown_on(&state.current_config()));
         let problems = state.node_problems().into_iter().filter(|(name, _)| *name == service);
-        let warnings = problems.map(|(_, what)| what).collect();
+        let warnings = problems.map(|(_, what)| what).chain(stop).collect();
         Self { service, definition, settings, members, warnings }
     }
+}
+
+/// Warns of a service that cannot run with these settings on the members that are reachable.
+fn stop_warning(state: &AdminState, spec: &ServiceSpec) -> Option<String> {
+    let outlook = Forecast::of(state, &spec.resolve()).now();
+    if !outlook.stops() {
+        return None;
+    }
+    let what = outlook.warning(&spec.service.name)?;
+    Some(format!("{what}; start the missing nodes, or `snapctl remove` those that are gone for good"))
 }
 
 /// Waits for a limited time until this node runs the service with this definition or a later one.
@@ -112,7 +125,8 @@ pub(super) async fn set(state: Arc<AdminState>, call: SetCall) -> Result<Changed
         check_hardware(&state, &state.handle_of(&name)?, &settings).await?;
     }
     if dry_run {
-        let (members, warnings) = (Vec::new(), Vec::new());
+        let members = Vec::new();
+        let warnings = Vec::from_iter(stop_warning(&state, &spec));
         let (definition, settings) = (Some(definition), Some(spec.shown_on(&state.current_config())));
         return Ok(Changed { service: name, definition, settings, members, warnings });
     }

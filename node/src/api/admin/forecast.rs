@@ -1,0 +1,128 @@
+//! Collects what this node knows of the services, to judge the cluster as a command would leave it.
+
+use std::collections::BTreeMap;
+
+use sustain_proto::{NodeId, ServiceName};
+
+use super::report::ServiceReport;
+use super::state::AdminState;
+use crate::config::{ResolvedService, ServiceSpec};
+use crate::definitions::State;
+use crate::limits;
+use crate::logic::outlook::{Member, Outlook, Vote, outlook};
+
+/// One service and the members on which it depends.
+pub(super) struct Forecast {
+    pub(super) service: ServiceName,
+    pub(super) primary: Option<NodeId>,
+    /// The standby that is best placed to take over.
+    pub(super) successor: Option<NodeId>,
+    needs_majority: bool,
+    members: BTreeMap<NodeId, Member>,
+}
+
+impl Forecast {
+    /// Describes a service from its settings alone, on the assumption that every member can run it.
+    pub(super) fn of(state: &AdminState, settings: &ResolvedService) -> Self {
+        let member = |is_reachable| Member { is_reachable, can_run: true, vote: Vote::NoVoter };
+        let peers = state.cluster.peers().into_iter().map(|it| (it.peer.id, member(it.reachable)));
+        Self {
+            service: settings.name.clone(),
+            primary: None,
+            successor: None,
+            needs_majority: settings.kind.wants_one_server() || settings.is_sync(),
+            members: peers.chain([(state.cluster.node_id(), member(true))]).collect(),
+        }
+    }
+
+    /// Describes all services, including the created ones that this node only stores. `leaving` is the node that the
+    /// command would remove.
+    pub(super) async fn all(state: &AdminState, leaving: Option<NodeId>) -> Vec<Self> {
+        let mut all = Vec::new();
+        for entry in state.table.entries() {
+            let mut forecast = Self::of(state, &entry.settings);
+            if let Some(report) = ServiceReport::of(&entry.handle).await {
+                forecast.add_report(state, &report);
+                if entry.settings.is_sync() && report.health.log.is_none() {
+                    forecast.assume_voters(state, leaving);
+                }
+            }
+            all.push(forecast);
+        }
+        for definition in state.definitions.list() {
+            if definition.state != State::Active || all.iter().any(|it| it.service == definition.name) {
+                continue;
+            }
+            let Ok(spec) = ServiceSpec::parse(&definition.settings) else { continue };
+            let settings = spec.resolve();
+            let mut forecast = Self::of(state, &settings);
+            if settings.is_sync() {
+                forecast.assume_voters(state, leaving);
+            }
+            all.push(forecast);
+        }
+        all
+    }
+
+    fn add_report(&mut self, state: &AdminState, report: &ServiceReport) {
+        self.primary = report.status.server;
+        let standbys = report.health.standbys.iter();
+        let ready: Vec<_> =
+            standbys.filter(|it| it.obstacle.is_none() && Some(it.id) != self.primary).collect();
+        let own = state.cluster.node_id();
+        self.successor = ready.iter().max_by_key(|it| (it.hot, it.id == own)).map(|it| it.id);
+        let peers = state.cluster.peers();
+        for (id, member) in &mut self.members {
+            member.can_run = self.primary == Some(*id) || ready.iter().any(|standby| standby.id == *id);
+            let name =
+                peers.iter().find(|it| it.peer.id == *id).map_or(&state.config.name, |it| &it.peer.name);
+            let mut voters = report.health.log.iter().flat_map(|log| &log.voters);
+            if let Some(voter) = voters.find(|voter| voter.name == *name) {
+                member.vote = if voter.connected { Vote::Following } else { Vote::Behind };
+            }
+        }
+    }
+
+    /// Only the primary knows the voters. Another node assumes the worst set with which the service still runs: it has
+    /// the leaving node, and nodes that were lost too recently to have been replaced.
+    fn assume_voters(&mut self, state: &AdminState, leaving: Option<NodeId>) {
+        let count = if self.members.len() >= 5 { 5 } else { 3 };
+        let peers = state.cluster.peers().into_iter();
+        let lost = peers.filter(|it| !it.reachable && it.for_ms < limits::VOTER_ASSUMED_MS);
+        let reachable = self.members.iter().filter(|(_, member)| member.is_reachable);
+        let mut reachable: Vec<NodeId> = reachable.map(|(id, _)| *id).collect();
+        reachable.sort_by_key(|id| Some(*id) != leaving);
+        for id in lost.map(|it| it.peer.id).take(count / 2).chain(reachable).take(count) {
+            self.members.entry(id).and_modify(|member| member.vote = Vote::Following);
+        }
+    }
+
+    /// The outlook with the current members.
+    pub(super) fn now(&self) -> Outlook {
+        outlook(self.needs_majority, &Vec::from_iter(self.members.values().copied()))
+    }
+
+    /// The outlook after the removal of a node.
+    pub(super) fn without(&self, node: NodeId) -> Outlook {
+        let remaining = self.members.iter().filter(|(id, _)| **id != node);
+        let mut remaining: Vec<Member> = remaining.map(|(_, member)| *member).collect();
+        let at_first = outlook(self.needs_majority, &remaining);
+        if at_first.stops() {
+            return at_first;
+        }
+        // A log that still commits replaces the voter that it has lost.
+        if self.members.get(&node).is_some_and(|member| member.vote != Vote::NoVoter) {
+            let spare = remaining.iter_mut().find(|it| it.is_reachable && it.vote == Vote::NoVoter);
+            if let Some(spare) = spare {
+                spare.vote = Vote::Following;
+            }
+        }
+        outlook(self.needs_majority, &remaining)
+    }
+
+    /// The outlook while a node has joined but does not run yet.
+    pub(super) fn with_newcomer(&self) -> Outlook {
+        let newcomer = Member { is_reachable: false, can_run: false, vote: Vote::NoVoter };
+        outlook(self.needs_majority, &Vec::from_iter(self.members.values().copied().chain([newcomer])))
+    }
+}
