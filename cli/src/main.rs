@@ -14,6 +14,7 @@ mod exit_codes;
 mod graph;
 mod guest;
 mod help;
+mod image_lock;
 mod install;
 mod interrupt;
 mod output;

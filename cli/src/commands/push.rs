@@ -116,6 +116,9 @@ fn with_lists(mut regions: Vec<RegionFile>, lists: Vec<RegionFile>) -> Result<Ve
 pub(crate) fn run(args: PushArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let PushArgs { service, regions, changed, since, wait, timeout } = args;
     let regions = with_lists(regions, changed)?;
+    for warning in regions.iter().filter_map(|region| crate::image_lock::warning(&region.path)) {
+        output.message(&format!("warning: {warning}, unless that VM is paused"));
+    }
     let value = match selection.target(true)? {
         Target::Store(_) if wait.is_some() => {
             return Err(Failure::new(

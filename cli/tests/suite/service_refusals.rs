@@ -1,7 +1,9 @@
 //! The refusals of `snapctl service add` and `check`, and port assignment for nodes that share a machine.
 
 use std::fs;
+use std::io::Read;
 use std::path::PathBuf;
+use std::process::{Command, Stdio};
 
 use crate::cluster::Cluster;
 use crate::command_failover::example;
@@ -95,6 +97,37 @@ fn a_service_that_cannot_run_here_is_added_only_with_force() {
     let directory =
         format!("folder = \"{}\"", bench.folder.path().canonicalize().unwrap().join("nosuch").display());
     assert!(text.contains(&directory) && !text.contains(".."), "paths must be normalised: {text}");
+}
+
+#[test]
+fn commands_name_an_image_that_qemu_may_write_to() {
+    const IN_USE: &str = "disk.qcow2 is in use by a running VM";
+    let bench = Bench::new();
+    let cluster = Cluster::start(1, &[]);
+    cluster.wait("the node", || cluster.admin(0, "/v1/status").ok());
+    let config = cluster.config(0).to_str().unwrap().to_owned();
+    let image = disk(&bench);
+    let service = |verb| ["service", verb, "web", "--disk", &image, "--accel", "tcg", "--config", &config];
+    let store = format!("--store={}", bench.path("store").display());
+    let region = format!("--region=disk0={image}");
+    let push = [&store, "push", "files", &region];
+    let warns = |arguments: &[&str]| {
+        let (code, reported, errors) = run(arguments);
+        assert_eq!(code, Some(0), "{reported}{errors}");
+        (reported + &errors).contains(IN_USE)
+    };
+
+    // qemu-io takes the locks of a VM before it prompts, and exits when its input closes.
+    let mut writer =
+        Command::new("qemu-io").arg(&image).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    writer.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+    let reported = fails(&service("create"), 2);
+    assert!(reported.contains(IN_USE), "{reported}");
+    assert!(warns(&service("check")));
+    assert!(warns(&service("add")));
+    assert!(warns(&push));
+    writer.wait().unwrap();
+    assert!(!warns(&push));
 }
 
 /// Configurations are often written on one machine and copied to others.

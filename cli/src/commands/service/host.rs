@@ -33,6 +33,9 @@ pub(super) fn check_host(service: &ServiceSettings) -> HostReport {
     view.problems.extend(files.and_then(|vm| check_kernel(vm.kernel.as_deref()?)));
     let disk = files.and_then(|vm| inspect_image(vm.disk.as_deref()?).err());
     view.problems.extend(disk.as_ref().map(|error| error_chain(error)));
+    if let Some(warning) = files.and_then(|vm| crate::image_lock::warning(vm.disk.as_deref()?)) {
+        view.warnings.push(format!("{warning}; shut that VM down before the service first starts"));
+    }
     let vms: Arc<dyn VmDriver> = Arc::new(QemuDriver::default());
     match driver_of(service, &vms).check_machine(&machine_of(service)) {
         Ok(mut report) => {
