@@ -24,6 +24,7 @@ mod reference;
 mod sizes;
 mod target;
 mod text;
+mod tilde;
 
 use std::io::IsTerminal;
 use std::process::ExitCode;
@@ -34,13 +35,13 @@ use crate::args::{Cli, Command};
 use crate::output::Output;
 
 fn main() -> ExitCode {
-    let cli = match output::parse_arguments::<Cli>(help::grouped(Cli::command())) {
-        Ok(cli) => cli,
+    let (cli, matches) = match output::parse_arguments::<Cli>(help::grouped(Cli::command())) {
+        Ok(parsed) => parsed,
         Err(code) => return ExitCode::from(code),
     };
     let output = Output::new(cli.json);
     start_logging(&cli.command);
-    match run(cli, &output) {
+    match tilde::check_arguments(&matches).and_then(|()| run(cli, &output)) {
         Ok(code) => ExitCode::from(code),
         Err(failure) => {
             output.failure(&failure);

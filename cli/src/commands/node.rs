@@ -39,6 +39,7 @@ pub(crate) struct NodeArgs {
 
 pub(crate) fn run(args: NodeArgs, selection: &Selection, _output: &Output) -> Result<u8, Failure> {
     let (path, config) = selection.load_settings()?;
+    crate::tilde::check_node(&config)?;
     switch_to_daemon_user(&config)?;
     if let Some(cores) = config.share.cores {
         cores::restrict_to(cores).map_err(|error| {

@@ -3,17 +3,17 @@
 use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::{Command, FromArgMatches};
+use clap::{ArgMatches, Command, FromArgMatches};
 use sustain_node::internal::exit;
 use sustain_proto::human::{escaped, escaped_lines, quoted};
 
 use super::Output;
 
 /// Parses the process's arguments, or prints the help, version or error and returns the exit code.
-pub(crate) fn parse_arguments<P: FromArgMatches>(grammar: Command) -> Result<P, u8> {
+pub(crate) fn parse_arguments<P: FromArgMatches>(grammar: Command) -> Result<(P, ArgMatches), u8> {
     let arguments: Vec<OsString> = std::env::args_os().collect();
     let matches = grammar.try_get_matches_from(&arguments);
-    matches.and_then(|matches| P::from_arg_matches(&matches)).map_err(|error| {
+    matches.and_then(|matches| Ok((P::from_arg_matches(&matches)?, matches))).map_err(|error| {
         let code = u8::try_from(error.exit_code()).unwrap_or(exit::USAGE);
         if error.use_stderr() && arguments.iter().any(is_private_key) {
             Output::new(false)

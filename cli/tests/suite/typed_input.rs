@@ -81,6 +81,29 @@ fn service_add_names_a_file_that_is_not_a_disk() {
     assert_eq!(fs::read(bench.path(CONFIG)).unwrap(), before);
 }
 
+/// Regression: a directory named `~` was created.
+#[test]
+fn a_tilde_is_refused_unless_such_a_directory_exists() {
+    let bench = Bench::new();
+    succeeds(&bench, &["init", "--nodes=1", "--address=127.9.45.1", "--dir=c"]);
+    let written = fs::read_to_string(bench.path(CONFIG)).unwrap();
+    let edited = format!("notify = ['/~/notify']\n{}", written.replace("store = \"", "store = \"~/"));
+    bench.write(CONFIG, edited.as_bytes());
+    let node = ["node", "--stop-with-stdin", "--config", CONFIG];
+    for arguments in
+        [&node[..], &["init", "--nodes=1", "--dir=~/c"], &["--store=~/s", "push", "s", "--region=r=r"]]
+    {
+        let (output, text) = run(&bench, arguments);
+        assert!(output.status.code() == Some(2) && text.contains("home directory"), "{text}");
+    }
+    assert!(!bench.path("~").exists());
+
+    fs::create_dir(bench.path("c/node-1/~")).unwrap();
+    let text = succeeds(&bench, &node);
+    assert!(bench.path("c/node-1/~/store").is_dir());
+    assert!(text.contains("/~/notify"), "{text}");
+}
+
 #[test]
 fn a_change_list_may_come_from_windows() {
     let bench = Bench::new();

@@ -264,6 +264,7 @@ pub(super) fn merge_config(helper: &str, is_on_host: bool) -> Result<MergeConfig
 
 /// Returns an absolute path without `..`, to keep the configuration readable.
 pub(super) fn absolute(path: &Path) -> Result<PathBuf, Failure> {
+    crate::tilde::check(path)?;
     let full = std::path::absolute(path)
         .map_err(|error| Failure::new(exit::USAGE, format!("{}: {error}", path.display())))?;
     if is_process_relative(&full) {
