@@ -11,6 +11,7 @@ mod confirm;
 mod cores;
 mod demo;
 mod exit_codes;
+mod families;
 mod graph;
 mod guest;
 mod help;

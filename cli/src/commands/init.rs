@@ -151,6 +151,12 @@ fn write_nodes(args: &InitArgs, directory: &Path, nodes: u16, output: &Output) -
         .write(directory)
         .map_err(|error| failure(&error))?;
     warn(args, nodes, output);
+    for PlannedNode { node, .. } in &written {
+        let mismatch = |other: &PlannedNode| crate::families::warning(node.address, other.node.address);
+        if let Some(warning) = written.iter().find_map(mismatch) {
+            output.message(&format!("warning: {}: {warning}", node.name));
+        }
+    }
     let value = json!({
         "cluster": args.cluster,
         "nodes": written.iter().map(node_value).collect::<Vec<_>>(),

@@ -51,9 +51,13 @@ pub(crate) fn run(args: NodeArgs, selection: &Selection, _output: &Output) -> Re
     runtime.block_on(async {
         let mut hangups = Hangups::watch(path.clone(), config.clone())?;
         let name = config.name.clone();
+        let nodes = config.nodes.clone();
         let daemon = Daemon::start_with(config, Arc::new(QemuDriver::default()))
             .await
             .map_err(|error| failure(&error))?;
+        if let Some(warning) = nodes.iter().find_map(|node| crate::families::warning(daemon.address(), node.address)) {
+            tracing::warn!("{warning}");
+        }
         let announce = async {
             tracing::info!(config = %path.display(), node = %name, address = %daemon.address(), "ready");
             notify(&[NotifyState::Ready]);

@@ -46,6 +46,9 @@ impl Addresses {
                 "warning: {name} does not resolve here to an address that other machines can use"
             ));
         }
+        for warning in given.iter().filter_map(|address| crate::families::warning(listen?, address.ip()?)) {
+            output.message(&format!("warning: {warning}"));
+        }
         let first = resolved.first().copied().flatten();
         let mut options = NodeOptions::default();
         options.addresses = given.iter().filter(|it| first.is_none() || it.ip() != first).cloned().collect();

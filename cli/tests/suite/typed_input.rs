@@ -161,6 +161,16 @@ fn a_private_key_in_place_of_a_public_one_is_not_echoed() {
     assert!(!output.status.success() && text.contains("private key") && !text.contains("c2VjcmV0"), "{text}");
 }
 
+/// Regression: the nodes never met, and nothing said why.
+#[test]
+fn init_and_the_node_warn_of_mixed_address_families() {
+    let bench = Bench::new();
+    let text = succeeds(&bench, &["init", "--nodes=2", "--address=127.9.45.2", "--address=::1", "--dir=c"]);
+    assert!(text.contains("has only IPv4") && text.contains("has only IPv6"), "{text}");
+    let text = succeeds(&bench, &["node", "--stop-with-stdin", "--config", CONFIG]);
+    assert!(text.contains("cannot use the IPv6 address [::1]:7411"), "{text}");
+}
+
 #[test]
 fn diff_escapes_the_names_of_a_guest() {
     if lacks(Need::E2fsprogs) {
