@@ -11,8 +11,8 @@ use sustain_proto::ServiceName;
 use super::forward::GuestPort;
 use crate::client::Client;
 
-/// The guest port for which an `ssh` command is shown.
-const SSH_PORT: u16 = 22;
+/// The usual port of a guest's SSH server.
+pub(super) const SSH_PORT: u16 = 22;
 
 /// The definition of a created service that this node may change.
 pub(super) fn editable(client: &Client, name: &ServiceName) -> Result<Editable, Failure> {

@@ -140,6 +140,11 @@ impl CreateArgs {
 pub(super) fn run(args: CreateArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let client = selection.client()?;
     let (mut spec, sources) = args.prepare()?;
+    if !args.ssh_keys.is_empty() {
+        if let Some(why) = super::login::obstacle(&spec.settings(), args.cloud_init.as_deref()) {
+            output.message(&format!("warning: --ssh-key may let nobody log in: {why}"));
+        }
+    }
     let node = client.status()?;
     let elsewhere = args.definition.first_server().filter(|name| *name != node.name);
     if let Some(name) = elsewhere.filter(|name| !node.reachable_peers().any(|it| it.name == *name)) {
