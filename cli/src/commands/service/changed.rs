@@ -8,7 +8,7 @@ use sustain_node::internal::{NodeReport, routes};
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 
-use super::forward::GuestPort;
+use super::forward::GuestPorts;
 use crate::client::Client;
 
 /// The usual port of a guest's SSH server.
@@ -35,7 +35,7 @@ pub(super) fn describe_ports(changed: &Changed, node: &NodeReport) -> String {
         let port = listen.port();
         let address =
             host.map_or_else(|| format!("localhost:{port}"), |ip| SocketAddr::new(ip, port).to_string());
-        text.push_str(&format!("{address} leads to its port {}", GuestPort { number, is_udp }));
+        text.push_str(&format!("{address} leads to its port {}", GuestPorts::one(number, is_udp)));
         if !is_udp && settings.uses_proxy_protocol(number) {
             text.push_str(", with a PROXY header");
         } else if !is_udp && number.get() == SSH_PORT {

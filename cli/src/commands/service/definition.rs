@@ -53,7 +53,8 @@ pub(crate) struct DefinitionArgs {
     /// Forward a port: PORT, HOST:GUEST or ADDRESS:HOST:GUEST, with /udp for UDP (can be repeated)
     ///
     /// ADDRESS defaults to the node's address, and for a created service to its `service-address`, normally all
-    /// addresses. Nodes that share an address use HOST, HOST + 1 and so on. UDP needs a VM.
+    /// addresses. Nodes that share an address use HOST, HOST + 1 and so on. UDP needs a VM. HOST and GUEST may be
+    /// ranges of equal length, such as 6000-6009.
     #[arg(long = "forward", value_name = "[HOST:]GUEST")]
     forwards: Vec<ForwardArg>,
 

@@ -21,7 +21,7 @@ use super::clients::{ClientArgs, address_warning};
 use super::definition::{accel, merge_config};
 use super::durability::{await_logged_writes, promise, small_cluster_warning};
 use super::explain::{marked, merge_problem};
-use super::forward::{self, ForwardArg, GuestPort};
+use super::forward::{self, ForwardArg, GuestPorts};
 use super::options::{SpecArgs, assign};
 use super::power::{self, ShutdownArgs};
 use crate::client::Client;
@@ -46,14 +46,14 @@ pub(crate) struct SetArgs {
     /// Service name
     name: ServiceName,
 
-    /// Forward a port, with /udp for UDP, replacing any of that protocol with the same host or guest port (can be
-    /// repeated)
+    /// Forward a port or a range, with /udp for UDP, replacing any of that protocol with the same host or guest port
+    /// (can be repeated)
     #[arg(long = "forward", value_name = "[HOST:]GUEST")]
     forwards: Vec<ForwardArg>,
 
-    /// Stop forwarding to this guest port, such as 25 or 53/udp (can be repeated)
+    /// Stop forwarding to these guest ports, such as 25, 53/udp or 6000-6009 (can be repeated)
     #[arg(long = "remove-forward", value_name = "GUEST")]
-    removed_forwards: Vec<GuestPort>,
+    removed_forwards: Vec<GuestPorts>,
 
     #[command(flatten)]
     clients: ClientArgs,
@@ -200,8 +200,8 @@ impl SetArgs {
         }
         for port in &self.removed_forwards {
             let before = tcp.len() + options.udp_forwards.len();
-            tcp.retain(|forward| port.is_udp || forward.guest_port != port.number);
-            options.udp_forwards.retain(|forward| !port.is_udp || forward.guest_port != port.number);
+            tcp.retain(|forward| port.is_udp || !port.contains(forward.guest_port));
+            options.udp_forwards.retain(|forward| !port.is_udp || !port.contains(forward.guest_port));
             if tcp.len() + options.udp_forwards.len() == before {
                 return Err(Failure::new(
                     exit::USAGE,
@@ -381,6 +381,17 @@ mod tests {
         assert_eq!(error, "no port is forwarded to port 53/udp of a");
         set(&mut spec, "--remove-forward 53").unwrap();
         assert_eq!(spec, self::spec(), "the header goes with its port");
+    }
+
+    #[test]
+    fn a_range_of_forwards_is_removed_in_part() {
+        let mut spec = spec();
+        set(&mut spec, "--forward 10-13 --forward 10-13/udp").unwrap();
+        set(&mut spec, "--remove-forward 11-12/udp").unwrap();
+        let udp: Vec<u16> = spec.options.udp_forwards.iter().map(|it| it.listen.port()).collect();
+        assert_eq!(udp, [10, 13]);
+        assert_eq!(spec.service.forwards.len(), 4);
+        assert!(set(&mut spec, "--remove-forward 11-12/udp").unwrap_err().contains("11-12/udp"));
     }
 
     #[test]
