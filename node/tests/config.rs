@@ -122,14 +122,15 @@ fn contradictions_and_unknown_keys_are_refused_by_name() {
 }
 
 #[test]
-fn ports_of_one_service_differ_inside_the_guest_and_are_bounded() {
+fn forwards_may_share_a_guest_port_and_are_bounded() {
     let forward = |listen: u16, guest: u16| {
         format!("[[services.forwards]]\nlisten = \"192.0.2.1:{listen}\"\nguest-port = {guest}\n\n")
     };
     let with = |more: &str| EXAMPLE.replacen("[services.vm]", &format!("{more}[services.vm]"), 1);
     let config = parse(&with(&forward(25, 25)), Path::new(PATH)).unwrap();
     assert_eq!(config.services[0].forwards.len(), 2);
-    assert!(error_of(&with(&forward(25, 8080))).contains("same guest-port"));
+    let shared = parse(&with(&forward(25, 8080)), Path::new(PATH)).unwrap();
+    assert_eq!(shared.services[0].forwards[0].guest_port, shared.services[0].forwards[1].guest_port);
     let many: String = (1..=64).map(|port| forward(1000 + port, port)).collect();
     assert!(error_of(&with(&many)).contains("65 forwards"));
 }

@@ -100,6 +100,28 @@ fn nodes_that_were_offline_or_joined_later_take_over() {
 }
 
 #[test]
+fn several_host_ports_lead_to_one_port_of_the_service() {
+    let bench = Bench::new();
+    let cluster = cluster(2, 2);
+    cluster.create_example(0, "counter", &example(&bench), &[]);
+    let (_, boot) = peek(&cluster, 0);
+    expect(
+        &cluster,
+        0,
+        "service set counter --forward 8080:80 --forward 9090:80",
+        0,
+        ":9090 leads to its port 80",
+    );
+    for (node, port) in [(0, 8080), (0, 9090), (1, 8080), (1, 9090)] {
+        cluster.wait("a response", || {
+            let mut client = TcpStream::connect((cluster.address(node), port)).ok()?;
+            client.write_all(b"GET /peek HTTP/1.0\r\n\r\n").ok()?;
+            std::io::read_to_string(client).ok()?.contains(&boot).then_some(())
+        });
+    }
+}
+
+#[test]
 fn two_nodes_change_delete_and_recreate_a_service() {
     let bench = Bench::new();
     let (mut cluster, programs) = (cluster(2, 2), example(&bench));

@@ -218,8 +218,8 @@ fn an_invalid_definition_is_refused_with_the_reason() {
     assert!(refused(&["--disk", &image, "--command-dir", "x"], 2).contains("cannot be used with"));
     let reported = refused(&["--disk", &image, "--first-server", "moon"], 1);
     assert!(reported.contains("first-server `moon` is not a node"), "{reported}");
-    let reported = refused(&["--disk", &image, "--forward", "25", "--forward", "26:25"], 1);
-    assert!(reported.contains("same guest-port"), "{reported}");
+    let reported = refused(&["--disk", &image, "--forward", "25", "--forward", "25:26"], 1);
+    assert!(reported.contains("same listen address"), "{reported}");
     assert!(refused(&["--disk", &image, "--interval", "1ms"], 1).contains("under 100 ms"));
     // An image with a backing file on the host.
     let backed = bench.path("backed").to_str().unwrap().to_owned();

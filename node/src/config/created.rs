@@ -105,9 +105,6 @@ impl ServiceSpec {
         let (settings, service) = (self.settings(), &self.service);
         for (position, forward) in service.forwards.iter().enumerate() {
             let earlier = &service.forwards[..position];
-            if earlier.iter().any(|other| other.guest_port == forward.guest_port) {
-                return Err(format!("guest port {} is forwarded twice", forward.guest_port));
-            }
             if earlier.iter().any(|other| overlap(other.listen, forward.listen)) {
                 return Err(format!("host port {} is used twice", forward.listen.port()));
             }

@@ -11,6 +11,7 @@ use sustain_vmdriver::{
     CommandDriver, CommandSettings, DiskSpec, Firmware, MachineSpec, PortForward, VmDriver, limits,
 };
 
+use crate::config::forwards::distinct_guest_ports;
 use crate::config::{ClientAddresses, ResolvedService, ServiceConfig};
 
 /// The service's driver: `vms`, or a new command driver for its programs.
@@ -43,7 +44,7 @@ pub(super) fn basic_machine_of(service: &ServiceConfig) -> MachineSpec {
     // Port 0 selects a free port, so that any number of nodes can share a machine.
     let host = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let forward = |port: u16| PortForward { host, guest_port: port };
-    spec.vm.forwards = service.forwards.iter().map(|entry| forward(entry.guest_port.get())).collect();
+    spec.vm.forwards = distinct_guest_ports(service).into_iter().map(forward).collect();
     spec
 }
 
@@ -72,7 +73,7 @@ pub(crate) fn machine_of(service: &ResolvedService) -> MachineSpec {
 pub(crate) fn gateway_of(service: &ResolvedService) -> sustain_gateway::Settings {
     let mut settings = sustain_gateway::Settings::default();
     settings.has_real_addresses = service.client_addresses == ClientAddresses::Real;
-    settings.tcp_ports = service.forwards.iter().map(|forward| forward.guest_port.get()).collect();
+    settings.tcp_ports = distinct_guest_ports(service);
     settings.udp_ports = service.udp_forwards.iter().map(|forward| forward.guest_port.get()).collect();
     settings.connections_max = service.max_connections;
     settings.grace_ms = settings.grace_ms.max(service.hold.as_millis());

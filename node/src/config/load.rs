@@ -180,7 +180,6 @@ pub(crate) fn check_service(service: &ServiceSettings) -> Result<(), String> {
     if service.forwards.len() > FORWARDS_MAX {
         return Err(format!("{} forwards; at most {FORWARDS_MAX} are allowed", service.forwards.len()));
     }
-    unique("guest-port", service.forwards.iter().map(|forward| forward.guest_port))?;
     super::clients::check_service(service)?;
     if let Some(probe) = &service.probe {
         probe.check(&service.forwards)?;

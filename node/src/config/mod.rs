@@ -10,6 +10,7 @@ mod dns;
 pub(crate) mod drivers;
 mod durability;
 pub(crate) mod edit;
+mod forwards;
 pub(crate) mod keys;
 mod kind;
 mod load;

@@ -1,0 +1,82 @@
+//! The guest ports behind a service's forwards, and the forwards that released nodes reject.
+
+use std::collections::BTreeSet;
+
+use super::{ServiceConfig, ServiceSpec};
+use crate::exit;
+use crate::failure::Failure;
+
+/// The most forwards per protocol that a node of wire version 5 accepts in a definition.
+const WIRE_5_FORWARDS_MAX: usize = 64;
+
+/// Lists each forwarded TCP port of the guest once. The order is kept, because the first is the service's main port.
+pub(super) fn distinct_guest_ports(service: &ServiceConfig) -> Vec<u16> {
+    let mut seen = BTreeSet::new();
+    service
+        .forwards
+        .iter()
+        .map(|forward| forward.guest_port.get())
+        .filter(|port| seen.insert(*port))
+        .collect()
+}
+
+impl ServiceSpec {
+    /// Checks that every possible member of a cluster with this log format can read the definition. Log format 2 shuts
+    /// out the nodes of wire version 5, including those that are offline or downgraded later.
+    pub(crate) fn check_readable(&self, log_format: u16) -> Result<(), Failure> {
+        if log_format >= 2 {
+            return Ok(());
+        }
+        let tcp_count = self.service.forwards.len();
+        let feature = if distinct_guest_ports(&self.service).len() < tcp_count {
+            "several host ports for one guest port".to_owned()
+        } else if tcp_count.max(self.options.udp_forwards.len()) > WIRE_5_FORWARDS_MAX {
+            format!("more than {WIRE_5_FORWARDS_MAX} forwards")
+        } else {
+            return Ok(());
+        };
+        let what =
+            format!("{} cannot have {feature} while the cluster admits older releases", self.service.name);
+        Err(Failure::new(exit::USAGE, what)
+            .with_hint("install this release on all nodes, and run `snapctl upgrade`"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::ForwardConfig;
+    use crate::config::drivers::machine_of;
+
+    fn spec(guest_ports: impl IntoIterator<Item = u16>) -> ServiceSpec {
+        let service = "name = 'a'\nfirst-server = 'a'\nvm = { memory = '1GiB', disk = 'd' }";
+        let mut spec = ServiceSpec::new(toml::from_str(service).unwrap());
+        for (host, guest) in (1..).zip(guest_ports) {
+            let listen = ([0, 0, 0, 0], host).into();
+            spec.service.forwards.push(ForwardConfig {
+                listen,
+                guest_port: guest.try_into().unwrap(),
+                refusal: None,
+            });
+        }
+        spec
+    }
+
+    #[test]
+    fn the_driver_gets_each_guest_port_once() {
+        let spec = spec([80, 22, 80]);
+        spec.check().unwrap();
+        let ports: Vec<u16> =
+            machine_of(&spec.resolve()).vm.forwards.iter().map(|it| it.guest_port).collect();
+        assert_eq!(ports, [80, 22]);
+    }
+
+    #[test]
+    fn forwards_that_a_release_rejects_need_log_format_2() {
+        assert!(spec(1..=64).check_readable(1).is_ok());
+        for newer in [spec([80, 80]), spec(1..=65)] {
+            assert!(newer.check_readable(1).is_err());
+            assert!(newer.check_readable(2).is_ok());
+        }
+    }
+}
