@@ -131,8 +131,8 @@ fn forwards_may_share_a_guest_port_and_are_bounded() {
     assert_eq!(config.services[0].forwards.len(), 2);
     let shared = parse(&with(&forward(25, 8080)), Path::new(PATH)).unwrap();
     assert_eq!(shared.services[0].forwards[0].guest_port, shared.services[0].forwards[1].guest_port);
-    let many: String = (1..=64).map(|port| forward(1000 + port, port)).collect();
-    assert!(error_of(&with(&many)).contains("65 forwards"));
+    let many: String = (1..=128).map(|port| forward(1000 + port, port)).collect();
+    assert!(error_of(&with(&many)).contains("129 forwards"));
 }
 
 #[test]

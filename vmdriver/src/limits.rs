@@ -26,7 +26,7 @@ pub const CPUS_MAX: u32 = 64;
 pub const KERNEL_ARGS_BYTES_MAX: usize = 2047;
 
 /// Maximum number of port forwards.
-pub const FORWARDS_MAX: usize = 64;
+pub const FORWARDS_MAX: usize = 128;
 
 /// Maximum length of a machine type or CPU model name.
 pub const MODEL_NAME_BYTES_MAX: usize = 256;

@@ -219,7 +219,7 @@ mod tests {
 
     #[test]
     fn invalid_keys_are_explained() {
-        let many: Vec<(u16, u16)> = (1..=65).map(|port| (port, port)).collect();
+        let many: Vec<(u16, u16)> = (1..=129).map(|port| (port, port)).collect();
         let second = format!("{0}[[services]]\nname = 't'\nfirst-server = 'a'\n{VM}\n{0}", udp(&[(1, 1)]));
         for (driver, keys, expected) in [
             (COMMAND, "client-addresses = 'real'", "real client addresses need a VM"),
@@ -230,7 +230,7 @@ mod tests {
             (VM, "proxy-protocol = [53, 53]", "listed twice"),
             (VM, &udp(&[(1, 53), (2, 53)]), "guest port 53/udp is forwarded twice"),
             (VM, &udp(&[(53, 1), (53, 2)]), "host port 53/udp is used twice"),
-            (VM, &udp(&many), "at most 64"),
+            (VM, &udp(&many), "at most 128"),
             (VM, &udp(&[(5353, 53)]), "the built-in DNS server also listens on 0.0.0.0:5353/udp"),
             (VM, &udp(&[(7411, 53)]), "the cluster also listens"),
             (VM, &second, "service `t`: service `s` also listens"),
