@@ -74,6 +74,7 @@ pub use sys::temp_file::nameless_file;
 #[doc(hidden)]
 pub mod internal {
     pub use crate::driver::brakes::{Brake, Brakes, CpuTimes, MemorySample, Work};
+    pub use crate::driver::{KernelState, PortReader};
     pub use crate::images::in_use::check_not_in_use;
     pub use crate::spec::plain_machine;
     pub use crate::sys::test_switch::is_test_switch_on;

@@ -148,6 +148,9 @@ pub struct GuestExit {
     pub output_bytes: u64,
 }
 
+/// A function that reads from the socket of a guest's port, as [`Read::read`] does.
+pub type PortReader = Box<dyn FnMut(&UnixStream, &mut [u8]) -> std::io::Result<usize> + Send>;
+
 /// The host end of a VM's channel, not yet in use.
 #[derive(Debug)]
 pub struct ChannelEnd {

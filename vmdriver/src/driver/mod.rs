@@ -25,9 +25,9 @@ pub(crate) use blocks::chunk_bytes;
 pub use blocks::{BlockRegion, BlockSource, ChunkContent, Unavailable};
 pub use console::{Console, ConsoleOutput};
 pub use guest::{ChannelEnd, GuestAgent, GuestCommand, GuestExit, WakeReport, WakeStep};
-pub use guest::{GuestProgram, ProgramOutput};
+pub use guest::{GuestProgram, PortReader, ProgramOutput};
 pub(crate) use guest::{PROGRAM_GRACE, shell_status};
-pub use power::{Hardware, Power, RestoreMode};
+pub use power::{Hardware, KernelState, Power, RestoreMode};
 
 /// The region that holds the guest's memory.
 pub const REGION_RAM: &str = "ram";
@@ -230,6 +230,28 @@ pub trait Vm: Send {
     /// Takes the guest channel. Returns `None` if the VM has none or it was already taken.
     fn take_channel(&mut self) -> Option<ChannelEnd> {
         None
+    }
+
+    /// Returns a reader for the channel that waits while a snapshot captures the VM. This method may change in any
+    /// release.
+    #[doc(hidden)]
+    fn channel_reader(&self) -> Option<PortReader> {
+        None
+    }
+
+    /// Reports panics and reboots, as of the last call of [`Vm::state`]. This method may change in any release.
+    #[doc(hidden)]
+    fn kernel_state(&self) -> KernelState {
+        KernelState::default()
+    }
+
+    /// Gives a self-contained VM that is powered off this cloud-init seed. This method may change in any release.
+    ///
+    /// # Errors
+    /// If the VM is of another kind or runs, or the seed cannot be written. The previous seed then remains.
+    #[doc(hidden)]
+    fn replace_seed(&mut self, _image: &[u8]) -> Result<(), StartError> {
+        Err(StartError::Unsupported { what: "use a cloud-init seed" })
     }
 
     /// Takes the result of the post-restore steps. Returns `None` if the VM was not restored, the steps are still

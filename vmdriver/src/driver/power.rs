@@ -45,3 +45,14 @@ pub struct Hardware {
     /// Whether an ISO is in the optical drive.
     pub has_iso: bool,
 }
+
+/// What a guest has reported about its kernel since QEMU started.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct KernelState {
+    /// Whether the kernel has panicked, and the machine has not been reset since.
+    pub is_halted: bool,
+    /// The number of panics.
+    pub panics: u64,
+    /// The number of times that the guest has reset the machine.
+    pub resets: u64,
+}

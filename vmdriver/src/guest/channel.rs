@@ -12,7 +12,7 @@ use std::os::unix::net::UnixStream;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::{self, JoinHandle};
 
-use crate::driver::ChannelEnd;
+use crate::driver::{ChannelEnd, PortReader};
 use crate::limits::{CHANNEL_LINE_BYTES_MAX, CHANNEL_LINES_WAITING_MAX};
 use crate::sys::lines::{LineTooLong, Lines};
 
@@ -45,13 +45,27 @@ impl ChannelLink {
     /// # Errors
     /// If a thread cannot be started.
     pub fn start(end: ChannelEnd, input: impl FnMut(ChannelInput) + Send + 'static) -> io::Result<Self> {
+        Self::start_with(end, None, input)
+    }
+
+    /// Like [`ChannelLink::start`], with the VM's reader. This function may change in any release.
+    ///
+    /// # Errors
+    /// If a thread cannot be started.
+    #[doc(hidden)]
+    pub fn start_with(
+        end: ChannelEnd,
+        reader: Option<PortReader>,
+        input: impl FnMut(ChannelInput) + Send + 'static,
+    ) -> io::Result<Self> {
+        let reader = reader.unwrap_or_else(|| Box::new(|mut socket, buffer| socket.read(buffer)));
         let stream = end.stream;
         let (queue, lines) = sync_channel(CHANNEL_LINES_WAITING_MAX);
         let mut link = Self { stream: stream.try_clone()?, queue: Some(queue), threads: Vec::new() };
         let (reading, writing) = (stream.try_clone()?, stream);
         let spawn = |name: &str| thread::Builder::new().name(name.to_owned());
         link.threads.push(spawn("channel-writer").spawn(move || write(writing, &lines))?);
-        link.threads.push(spawn("channel-reader").spawn(move || read(reading, input))?);
+        link.threads.push(spawn("channel-reader").spawn(move || read(&reading, reader, input))?);
         Ok(link)
     }
 
@@ -86,11 +100,11 @@ fn write(mut stream: UnixStream, lines: &Receiver<String>) {
     }
 }
 
-fn read(mut stream: UnixStream, mut input: impl FnMut(ChannelInput)) {
+fn read(stream: &UnixStream, mut reader: PortReader, mut input: impl FnMut(ChannelInput)) {
     let mut lines = Lines::new(CHANNEL_LINE_BYTES_MAX);
     let mut buffer = [0; CHANNEL_LINE_BYTES_MAX];
     loop {
-        match stream.read(&mut buffer) {
+        match reader(stream, &mut buffer) {
             Ok(0) => break,
             Ok(bytes) => lines.push(&buffer[..bytes]),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}

@@ -13,7 +13,7 @@ use super::ports::{self, OpenPorts};
 use super::read_gate::ReadGate;
 use super::shutdown::shut_down;
 use super::wake::wake;
-use crate::driver::{ChannelEnd, GuestAgent, WakeReport, WakeStep};
+use crate::driver::{ChannelEnd, GuestAgent, PortReader, WakeReport, WakeStep};
 use crate::error::{GuestError, QmpError};
 use crate::qmp::Client;
 
@@ -141,6 +141,12 @@ impl Guest {
 
     pub(crate) fn read_gate(&self) -> &ReadGate {
         self.agent.read_gate()
+    }
+
+    /// Returns a reader whose reads pass the gate.
+    pub(crate) fn port_reader(&self) -> PortReader {
+        let agent = self.agent.clone();
+        Box::new(move |socket, buffer| agent.read_gate().read(socket, buffer))
     }
 
     pub(crate) fn take_channel(&mut self) -> Option<ChannelEnd> {

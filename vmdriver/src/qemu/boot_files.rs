@@ -1,7 +1,7 @@
 //! The files that a self-contained VM carries in its snapshots: firmware, UEFI variables, kernel, seed and ISO.
 //!
-//! Each is a region of the same name, and a file in the VM's directory for QEMU to open. Only the variables change.
-//! A restored ISO may instead be served like a disk, so that the restore does not copy its gigabytes.
+//! Each is a region of the same name, and a file in the VM's directory for QEMU to open. Only the variables change
+//! while it runs. A restored ISO may instead be served like a disk, so that the restore does not copy its gigabytes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -82,6 +82,8 @@ pub(crate) struct BootFiles {
     files: BTreeSet<BootFile>,
     /// Whether the constant files are in a committed snapshot.
     is_stored: bool,
+    /// Whether the seed has been replaced since then.
+    has_new_seed: bool,
     variables: SmallRegion,
     /// The server of the ISO, whose directory takes the place of the file, and its source.
     served_iso: Option<(Disk, BlockRegion)>,
@@ -98,6 +100,7 @@ impl BootFiles {
             run_dir: run_dir.to_owned(),
             files: BTreeSet::new(),
             is_stored: false,
+            has_new_seed: false,
             variables,
             served_iso: None,
         })
@@ -123,6 +126,17 @@ impl BootFiles {
             File::options().read(true).write(true).create_new(true).mode(0o600).open(self.path(file))?;
         self.files.insert(file);
         Ok(created)
+    }
+
+    /// Adds or replaces the seed. After a failure the previous one is intact.
+    pub(crate) fn replace_seed(&mut self, image: &[u8]) -> io::Result<()> {
+        let path = self.path(BootFile::Seed);
+        let staged = path.with_extension("new");
+        fs::write(&staged, image)?;
+        fs::rename(staged, path)?;
+        self.files.insert(BootFile::Seed);
+        self.has_new_seed = true;
+        Ok(())
     }
 
     /// Adds an ISO that is read on demand.
@@ -179,6 +193,7 @@ impl BootFiles {
         let changed = (self.is_stored && scope == SnapshotScope::Changes).then_some([].as_slice());
         for file in self.files.iter().filter(|file| **file != BootFile::Variables) {
             let failed = |source| SnapshotError::MemoryFile { doing: "open a boot file", source };
+            let changed = if *file == BootFile::Seed && self.has_new_seed { None } else { changed };
             match self.served_iso.as_ref().filter(|_| *file == BootFile::Iso) {
                 Some((_, source)) => offer(sink, file.name(), source, changed)?,
                 None => {
@@ -191,6 +206,7 @@ impl BootFiles {
 
     pub(crate) fn committed(&mut self) {
         self.is_stored = true;
+        self.has_new_seed = false;
         self.variables.committed();
     }
 

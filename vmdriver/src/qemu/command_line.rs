@@ -87,6 +87,7 @@ impl Blueprint {
             memory_bytes: self.spec.vm.memory_bytes,
             kernel_args: self.carried.as_ref().map(|_| self.spec.vm.kernel_args.clone()),
             has_drive: self.carried.as_ref().is_some_and(|carried| carried.has_drive),
+            has_panic_device: self.spec.has_panic_device,
             ..MachineDescription::default()
         }
     }
@@ -136,6 +137,12 @@ pub(crate) fn arguments(blueprint: &Blueprint, qemu: &QemuFeatures, origin: Orig
     drives(&mut line, blueprint);
     for device in guest::DEVICES {
         line.option("-device", device);
+    }
+    if spec.has_panic_device {
+        // The events are those of QEMU 7.2. Later versions add one, which a guest must not come to rely on.
+        line.option("-device", "pvpanic,events=3");
+        // By default QEMU exits at a panic, and a VM that it pauses instead cannot resume after a snapshot.
+        line.option("-action", "panic=none");
     }
     // Replaced by a socket before the guest runs.
     line.option("-chardev", format!("null,id={}", serial::CHARDEV));

@@ -38,6 +38,7 @@ const CMP_LEGACY: u32 = 1 << 1;
 
 /// The machine that a state was saved on, or would be loaded into.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "independent keys of a stored format")]
 pub(crate) struct MachineDescription {
     /// QEMU's machine type.
     pub(crate) machine: String,
@@ -66,6 +67,12 @@ pub(crate) struct MachineDescription {
     /// a state.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_data_port: bool,
+    /// Whether it has a pvpanic device. That device has no state, so a release without it can load the stream.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_panic_device: bool,
+    /// Whether its kernel has reported a panic, which it does only once.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_panicked: bool,
     /// The arguments of a self-contained VM's kernel, for the guest's next reboot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) kernel_args: Option<String>,
@@ -170,6 +177,7 @@ impl MachineDescription {
         spec.vm.machine.clone_from(&self.machine);
         spec.vm.cpu.clone_from(&self.cpu);
         spec.vm.cpus = self.cpus;
+        spec.has_panic_device = self.has_panic_device;
         spec.vm.memory_bytes = self.memory_bytes;
         if let Some(kernel_args) = &self.kernel_args {
             spec.vm.kernel_args.clone_from(kernel_args);

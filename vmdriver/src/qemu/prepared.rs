@@ -225,6 +225,7 @@ impl Restore {
         let start_ms = clock.lap_ms();
         device_state::load(&mut machine.qmp, self.target.device()?, start)
             .map_err(|failure| load_failure(&machine, failure))?;
+        machine.qmp.kernel.is_halted = saved.has_panicked;
         let load_ms = clock.lap_ms();
         machine
             .qmp

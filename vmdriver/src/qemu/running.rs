@@ -195,6 +195,7 @@ impl Running {
             asked.map_err(|source| SnapshotError::Qmp { doing: "reporting its status", source })?;
         }
         let started = Instant::now();
+        description.has_panicked = self.machine.qmp.kernel.is_halted;
         let device = RegionBytes(self.machine.state_file.region(description)?);
         offer(sink, REGION_DEVICE, &device, None)?;
         self.memory.after_pause(memory_scope, started, sink)?;

@@ -22,8 +22,8 @@ use super::running::Running;
 use crate::disk::Disk;
 use crate::driver::brakes::{Brake, Brakes, CpuTimes, MemorySample, Work};
 use crate::driver::{
-    ChannelEnd, Console, GuestAgent, Hardware, Power, REGION_DEVICE, ResumeTimings, SnapshotScope,
-    SnapshotSink, SnapshotTimings, Vm, VmState, WakeReport, milliseconds,
+    ChannelEnd, Console, GuestAgent, Hardware, KernelState, PortReader, Power, REGION_DEVICE, ResumeTimings,
+    SnapshotScope, SnapshotSink, SnapshotTimings, Vm, VmState, WakeReport, milliseconds,
 };
 use crate::error::{CheckError, ControlError, GuestError, SnapshotError, StartError, StopError};
 use crate::firewall::Policy;
@@ -195,6 +195,26 @@ impl Vm for QemuVm {
 
     fn take_channel(&mut self) -> Option<ChannelEnd> {
         self.running.as_mut()?.machine.guest.take_channel()
+    }
+
+    fn channel_reader(&self) -> Option<PortReader> {
+        Some(self.running.as_ref()?.machine.guest.port_reader())
+    }
+
+    fn kernel_state(&self) -> KernelState {
+        self.running.as_ref().map(|running| running.machine.qmp.kernel).unwrap_or_default()
+    }
+
+    fn replace_seed(&mut self, image: &[u8]) -> Result<(), StartError> {
+        if self.running.is_some() {
+            return Err(StartError::Unsupported { what: "replace the seed of a running VM" });
+        }
+        let Some(files) = &mut self.chassis.boot_files else {
+            return Err(StartError::Unsupported { what: "add a seed to a VM that is not self-contained" });
+        };
+        files
+            .replace_seed(image)
+            .map_err(|source| StartError::BootFiles { path: self.chassis.run_dir.clone(), source })
     }
 
     fn take_wake_report(&mut self) -> Option<WakeReport> {

@@ -119,6 +119,7 @@ impl From<VmSpec> for MachineSpec {
             reach: Reach::ALL,
             hold: None,
             gateway: None,
+            has_panic_device: false,
         }
     }
 }

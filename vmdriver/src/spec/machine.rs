@@ -70,6 +70,8 @@ pub struct MachineSpec {
     /// cannot restore its snapshots. Without one, a restored VM loses the connections that it had through it. A VM
     /// with a gateway also gets the port for [`GuestAgent::stream`](crate::GuestAgent::stream).
     pub gateway: Option<sustain_gateway::Settings>,
+    /// Whether the VM boots with a pvpanic device, through which its kernel reports a panic.
+    pub has_panic_device: bool,
 }
 
 impl MachineSpec {

@@ -66,7 +66,9 @@ impl UserData {
         Ok(Self(format!("{text}{ending}").into_bytes()))
     }
 
-    pub(super) fn bytes(&self) -> &[u8] {
+    /// The content as the guest receives it.
+    #[must_use]
+    pub fn bytes(&self) -> &[u8] {
         &self.0
     }
 }

@@ -26,6 +26,9 @@ use crate::sys::process::command_for_env;
 #[path = "../../../preload/src/message.rs"]
 mod message;
 
+/// The remedy for a kernel that lacks asynchronous write protection.
+const NEWER_KERNEL: &str = "boot Linux 6.7 or newer, as in Debian 13 or in Debian 12's backports";
+
 /// The library, compiled by `build.rs`.
 const LIBRARY: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/libsustain_preload.so"));
 
@@ -84,13 +87,13 @@ impl TrackingError {
             Self::Refused { step: OPENING, .. } => {
                 "allow userfaultfd in the container's seccomp profile, or give this user access to /dev/userfaultfd"
             }
-            Self::Refused { .. } => "Linux 6.7 or newer is needed",
+            Self::Refused { .. } => NEWER_KERNEL,
             Self::Scan { source } => match source.kind() {
                 io::ErrorKind::PermissionDenied => {
                     "/proc/PID/pagemap of a child must be readable: run as the same user as QEMU, with no fewer \
                      capabilities"
                 }
-                _ => "Linux 6.7 or newer is needed",
+                _ => NEWER_KERNEL,
             },
         }
     }

@@ -80,7 +80,7 @@ fn parse_version(line: &str) -> Option<(u64, u64)> {
 /// Checks that the guest's boot files can be opened. The disk image is needed only for booting, because a restore
 /// takes the disk from the snapshot.
 pub(crate) fn check_guest_files(spec: &MachineSpec, boots: bool) -> Result<(), CheckError> {
-    let disk = spec.vm.disk.as_ref().filter(|_| boots).map(|disk| &disk.image);
+    let disk = if boots { spec.vm.disk.as_ref().map(|disk| &disk.image) } else { None };
     let files =
         [("kernel", spec.vm.kernel.as_ref()), ("initramfs", spec.vm.initramfs.as_ref()), ("disk", disk)];
     for (what, path) in files.into_iter().filter_map(|(what, path)| Some((what, path?))) {

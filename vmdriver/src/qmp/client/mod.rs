@@ -11,6 +11,7 @@ use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, send, se
 use serde_json::{Value, json};
 
 use super::message::{Event, Message, parse};
+use crate::driver::KernelState;
 use crate::error::QmpError;
 use crate::limits::{QMP_COMMAND_TIMEOUT, QMP_EVENTS_MAX, QMP_LINE_BYTES_MAX, QMP_WATCH_TIMEOUT};
 use crate::sys::lines::{LineTooLong, Lines};
@@ -30,6 +31,8 @@ pub(crate) struct Client {
     port_changes: BTreeMap<String, bool>,
     /// Whether the guest has powered off. Separate from `events` too.
     has_guest_powered_off: bool,
+    /// The guest's panics and resets, which must not be dropped with `events` either.
+    pub(crate) kernel: KernelState,
     next_id: u64,
     /// Whether the start of the next command has been sent.
     is_primed: bool,
@@ -48,6 +51,7 @@ impl Client {
             events: VecDeque::new(),
             port_changes: BTreeMap::new(),
             has_guest_powered_off: false,
+            kernel: KernelState::default(),
             next_id: 1,
             is_primed: false,
             suspension: None,
@@ -312,6 +316,17 @@ impl Client {
     fn keep(&mut self, event: Event) {
         self.has_guest_powered_off |=
             event.name == "SHUTDOWN" && event.text("reason") == Some("guest-shutdown");
+        match event.name.as_str() {
+            "GUEST_PANICKED" => {
+                self.kernel.is_halted = true;
+                self.kernel.panics += 1;
+            }
+            "RESET" => {
+                self.kernel.is_halted = false;
+                self.kernel.resets += 1;
+            }
+            _ => {}
+        }
         if let ("VSERPORT_CHANGE", Some(device)) = (event.name.as_str(), event.text("id")) {
             self.port_changes.insert(device.to_owned(), event.data.get("open") == Some(&Value::Bool(true)));
         }
