@@ -409,6 +409,13 @@ bench-pause: setup ## Measure snapshot pauses, beside QEMU's own methods
 	cargo build --release $(CARGO_FLAGS) -p sustain-bench --example bench-pause
 	$(TARGET_DIR)/release/examples/bench-pause
 
+.PHONY: bench-tracking
+bench-tracking: setup ## Measure synchronous replies on kernels without write tracking (root; SNAPCTL=FILE)
+	dev/scripts/setup-packages iproute2:ip curl:curl
+	$(if $(SNAPCTL),,cargo build --release -p sustain-cli $(CARGO_FLAGS))
+	PATH=$$PATH:/usr/sbin dev/scripts/bench-tracking $(or $(SNAPCTL),$(TARGET_DIR)/release/snapctl) $(GUEST) \
+		$(TARGET_DIR)/bench-tracking
+
 .PHONY: bench-pause-mail
 bench-pause-mail: guest-mail ## Measure the mail guest's pauses at 800 messages a minute
 	command -v postal > /dev/null || { echo "postal is missing: apt-get install postal" >&2; exit 1; }

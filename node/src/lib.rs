@@ -75,6 +75,7 @@ pub mod internal {
         AssignError, add_arguments, assign, lines_without_flag, names_hardware, vm_lines_without_flag,
     };
     pub use crate::config::service::default_service;
+    pub use crate::config::tracking::tracking_warning;
     pub use crate::setup::offer::offered_settings;
 
     /// The routes of the admin API.

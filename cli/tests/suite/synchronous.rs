@@ -1,6 +1,7 @@
 //! Synchronous mode as the clients of the counter guest see it. `make test-sync` runs the ignored tests.
 
 mod availability;
+mod dead_guest;
 mod hot;
 mod limits;
 mod load;
@@ -8,11 +9,13 @@ mod members;
 mod operations;
 mod references;
 mod soak;
+mod updates;
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::ops::{Deref, DerefMut};
+use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use rustix::process::Signal;
@@ -198,6 +201,26 @@ impl Counter {
     /// Runs `snapctl` at the first running node.
     fn run(&self, arguments: &[&str]) -> Value {
         self.try_at(self.live()[0], arguments).unwrap_or_else(|error| panic!("{error}\n{}", self.logs()))
+    }
+
+    /// The names of a node's pins.
+    fn pins(&self, node: usize) -> Vec<String> {
+        let pins = self.admin(node, "/v1/pins").unwrap();
+        pins.as_array().unwrap().iter().map(|pin| pin["name"].as_str().unwrap().to_owned()).collect()
+    }
+
+    /// Sends a request to a node's admin API, and returns a function that waits for its successful response.
+    fn post(&self, node: usize, path: &str, body: &Value) -> impl FnOnce(&Self) -> Value + use<> {
+        let mut stream = UnixStream::connect(self.admin_socket(node)).unwrap();
+        stream.set_read_timeout(Some(2 * self.timeout)).unwrap();
+        let body = body.to_string();
+        let headers = format!("Content-Type: application/json\r\nContent-Length: {}", body.len());
+        write!(stream, "POST {path} HTTP/1.0\r\n{headers}\r\n\r\n{body}").unwrap();
+        move |counter| {
+            let response = std::io::read_to_string(stream).unwrap_or_else(|error| error.to_string());
+            assert!(response.contains(" 200 OK"), "{response}\n{}", counter.logs());
+            serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap()
+        }
     }
 
     /// Runs a script in the guest, and returns its output.

@@ -53,6 +53,7 @@ pub(crate) fn machine_of(service: &ResolvedService) -> MachineSpec {
     let mut machine = basic_machine_of(service);
     machine.firmware = service.firmware.unwrap_or_default();
     machine.seed = service.cloud_init_seed.clone();
+    machine.has_panic_device = service.auto_reboot;
     machine.iso = service.iso.clone();
     machine.disk_bytes = service.disk_size.map(|size| size.get());
     let needs_regions = machine.firmware == Firmware::Uefi || machine.seed.is_some() || machine.iso.is_some();

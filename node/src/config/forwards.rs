@@ -28,7 +28,9 @@ impl ServiceSpec {
             return Ok(());
         }
         let tcp_count = self.service.forwards.len();
-        let feature = if distinct_guest_ports(&self.service).len() < tcp_count {
+        let feature = if self.hardware.auto_reboot.is_some() {
+            "--auto-reboot".to_owned()
+        } else if distinct_guest_ports(&self.service).len() < tcp_count {
             "several host ports for one guest port".to_owned()
         } else if tcp_count.max(self.options.udp_forwards.len()) > WIRE_5_FORWARDS_MAX {
             format!("more than {WIRE_5_FORWARDS_MAX} forwards")

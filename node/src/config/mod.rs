@@ -27,6 +27,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 mod timing;
+pub(crate) mod tracking;
 mod units;
 
 use std::net::SocketAddr;

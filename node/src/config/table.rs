@@ -90,6 +90,7 @@ settings! {
     hardware.machine: Option<String> = given => { change: Change::Hardware("machine type") }
     hardware.firmware: Option<Firmware> = given => { change: Change::Never("firmware") }
     hardware.cold_boot: bool = given && durability != DurabilityMode::Sync => {}
+    hardware.auto_reboot: bool = given.unwrap_or_default() => { stores_default: true }
     hardware.cloud_init_seed: Option<PathBuf> = given => { change: Change::BootFile }
     hardware.iso: Option<PathBuf> = given => { change: Change::Eject }
     vm.disk => { agree: Agree::Presence("disk"), change: Change::BootFile, flag: Flag::Key }
@@ -194,4 +195,7 @@ pub struct VmOptions {
     /// Whether a node that cannot restore the saved memory boots from the snapshot's disk instead.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub cold_boot: bool,
+    /// Whether a guest that has panicked, or fails its probe on every node, is rebooted from its disk.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub auto_reboot: Option<bool>,
 }

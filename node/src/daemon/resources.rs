@@ -87,6 +87,7 @@ impl Resources {
                 follows_members: service.adapts_tolerance || is_sync,
                 is_sync,
                 cold_boot: service.cold_boot,
+                auto_reboot: service.auto_reboot,
                 minority_needs_operator: !service.minority_takeover,
                 site_durability: service.site_durability,
             },

@@ -34,4 +34,10 @@ pub enum NoticeKind {
     Started,
     /// There is no primary, and only an operator's command can change that. Every node reports this.
     AwaitsOperator,
+    /// The guest reboots because it has panicked, or has failed its probe on every node.
+    Reboot,
+    /// An update was committed.
+    Updated,
+    /// An update did not become healthy, and was undone.
+    UpdateUndone,
 }

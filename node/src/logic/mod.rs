@@ -30,6 +30,7 @@ pub(crate) mod outlook;
 pub(crate) mod pacing;
 mod quorum;
 mod rate_limit;
+pub(crate) mod revival;
 mod state;
 mod succession;
 pub(crate) mod synchronous;

@@ -69,6 +69,8 @@ pub(crate) enum Command {
 
     /// An operator's request, from this node or authenticated.
     Request(Request, oneshot::Sender<Response>),
+    /// The program of the update with this ID has ended.
+    Applied { id: u64, outcome: Result<(), String> },
     /// An operator orders this node to take over. The answer is false if there was a primary already.
     TakeOver { cold_boot: bool, accepts_loss: bool, answer: Answer<bool> },
     /// The pins of rollbacks were compared with the store.

@@ -1,10 +1,9 @@
 //! Opens the files of a new service and sends them to the daemon, which may be unable to read them itself.
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Cursor, Read};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -14,9 +13,8 @@ use sustain_node::admin::services::{CreateCall, upload};
 use sustain_node::config::{BootFile, ServiceSpec};
 use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
-use sustain_proto::ServiceName;
 use sustain_store::error_chain;
-use sustain_vmdriver::images::{self, ImportError, SeedError, SshKeys, UserData};
+use sustain_vmdriver::images::{self, ImportError};
 use sustain_vmdriver::internal::check_not_in_use;
 use tokio::sync::mpsc;
 
@@ -54,25 +52,6 @@ impl Source {
             Err(_) => 0,
         })
     }
-}
-
-/// Builds the cloud-init seed, if there is anything to put into it.
-pub(super) fn seed(
-    name: &ServiceName,
-    ssh_keys: &[OsString],
-    user_data: Option<&Path>,
-) -> Result<Option<Vec<u8>>, Failure> {
-    if ssh_keys.is_empty() && user_data.is_none() {
-        return Ok(None);
-    }
-    let failed =
-        |error: SeedError| Failure { hint: error.hint(), ..Failure::new(exit::USAGE, error_chain(&error)) };
-    let mut keys = SshKeys::default();
-    ssh_keys.iter().try_for_each(|key| keys.add_argument(key)).map_err(failed)?;
-    let user_data = user_data.map(UserData::read).transpose().map_err(failed)?;
-    // A new ID makes cloud-init configure even an image that has been booted before.
-    let instance = format!("{name}-{:016x}", rand::random::<u64>());
-    images::seed(name.as_str(), &instance, &keys, user_data.as_ref()).map(Some).map_err(failed)
 }
 
 /// Opens and checks the boot files, in the order of the upload. Their paths in `spec` are made text.

@@ -26,6 +26,7 @@ use super::definition::DefinitionArgs;
 use super::durability::{default_for, promise, small_cluster_warning};
 use super::explain::{marked, merge_problem, peers_needed};
 use super::options::SpecArgs;
+use super::seed;
 use crate::client::Client;
 use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;
@@ -118,12 +119,13 @@ struct Created {
 
 impl CreateArgs {
     /// The service's settings and its open files.
-    fn prepare(&self) -> Result<(ServiceSpec, Vec<Source>), Failure> {
+    fn prepare(&self, output: &Output) -> Result<(ServiceSpec, Vec<Source>), Failure> {
         let mut service = self.definition.created(&self.name, self.iso.is_some())?;
         if let Some(what) = merge_problem(&service) {
             return Err(Failure::new(exit::USAGE, what));
         }
-        let seed = boot_files::seed(&self.name, &self.ssh_keys, self.cloud_init.as_deref())?;
+        let seed = seed::read(&service, &self.ssh_keys, self.cloud_init.as_deref(), output)?;
+        let seed = seed.map(|seed| seed.image(&self.name)).transpose().map_err(seed::failure)?;
         service.hardware.cloud_init_seed = seed.as_ref().map(|_| "cloud-init seed".into());
         service.hardware.firmware = self.firmware;
         service.hardware.iso = self.iso.clone();
@@ -139,12 +141,7 @@ impl CreateArgs {
 
 pub(super) fn run(args: CreateArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let client = selection.client()?;
-    let (mut spec, sources) = args.prepare()?;
-    if !args.ssh_keys.is_empty() {
-        if let Some(why) = super::login::obstacle(&spec.settings(), args.cloud_init.as_deref()) {
-            output.message(&format!("warning: --ssh-key may let nobody log in: {why}"));
-        }
-    }
+    let (mut spec, sources) = args.prepare(output)?;
     let node = client.status()?;
     let elsewhere = args.definition.first_server().filter(|name| *name != node.name);
     if let Some(name) = elsewhere.filter(|name| !node.reachable_peers().any(|it| it.name == *name)) {
@@ -295,7 +292,8 @@ impl Steps<'_> {
 
 fn describe(created: &Created, node: &NodeReport) -> String {
     let Created { changed, primary, durable_survives, durability, durability_reason } = created;
-    let (name, reachable) = (&changed.service, node.reachable_peers().count());
+    let name = &changed.service;
+    let reachable = node.reachable_peers().count();
     let needed = changed.settings.as_ref().map_or(1, peers_needed) as usize;
     let protection = match durable_survives {
         // The log's voters, and not the copies of a snapshot, determine what a synchronous service survives.

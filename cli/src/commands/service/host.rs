@@ -8,10 +8,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use sustain_node::config::ServiceSettings;
+use sustain_node::internal::tracking_warning;
 use sustain_node::{driver_of, machine_of};
 use sustain_proto::human::counted;
 use sustain_store::error_chain;
-use sustain_vmdriver::{Accel, CheckError, CheckReport, QemuDriver, TrackingReport, VmDriver, inspect_image};
+use sustain_vmdriver::{Accel, CheckError, CheckReport, QemuDriver, VmDriver, inspect_image};
 
 /// The result of the host check, which applies to all nodes on this machine.
 #[derive(Debug, Clone, Default)]
@@ -49,12 +50,7 @@ pub(super) fn check_host(service: &ServiceSettings) -> HostReport {
         Err(error) => view.problems.push(error_chain(&error)),
     }
     let tracking = view.report.as_ref().and_then(|report| report.tracking.clone());
-    if let Some(TrackingReport::Comparison { reason, hint }) = tracking {
-        let hint = if hint.is_empty() { String::new() } else { format!(" ({hint})") };
-        view.warnings.push(format!(
-            "writes to guest memory are detected by comparison, which doubles memory use: {reason}{hint}"
-        ));
-    }
+    view.warnings.extend(tracking_warning(service, tracking.as_ref()));
     let accel = view.report.as_ref().map(|report| report.accel);
     if (vm.map(|vm| vm.accel), accel) == (Some(Accel::Auto), Some(Accel::Tcg)) {
         view.warnings.push(format!("{}: the guest is emulated, many times slower", why_no_kvm()));

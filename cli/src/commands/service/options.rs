@@ -29,6 +29,10 @@ pub(super) struct SpecArgs {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     cold_boot: Option<bool>,
 
+    /// Reboot a guest that has panicked, or fails its probe on every node [at creation: true, with a disk or sync]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    auto_reboot: Option<bool>,
+
     /// Longest time between snapshots while there is no traffic, disk write or mark
     ///
     /// At most 60s; a time as short as the interval turns this off. The default is 60s, or off with --outbound or

@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use clap::Args;
 use serde::Serialize;
-use sustain_node::admin::services::{Editable, SetCall};
+use sustain_node::admin::services::{Changed, Editable, SetCall};
 use sustain_node::config::{
     Bytes, DurabilityMode, Duration, ProbeConfig, ServiceConfig, ServiceSettings, ServiceSpec, ServiceType,
 };
@@ -24,7 +24,9 @@ use super::explain::{marked, merge_problem};
 use super::forward::{self, ForwardArg, GuestPorts};
 use super::options::{SpecArgs, assign};
 use super::power::{self, ShutdownArgs};
+use super::seed::SeedArgs;
 use crate::client::Client;
+use crate::commands::rollback::exit_code;
 use crate::confirm::Confirm;
 use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;
@@ -96,6 +98,9 @@ pub(crate) struct SetArgs {
     /// Remove the ISO image from the drive, and from later snapshots
     #[arg(long)]
     eject: bool,
+
+    #[command(flatten)]
+    seed: SeedArgs,
 
     #[command(flatten)]
     vm: VmArgs,
@@ -254,6 +259,35 @@ fn is_pending(client: &Client, name: &ServiceName) -> Result<bool, Failure> {
     Ok(client.status()?.service(name).is_some_and(|service| service.health.needs_restart()))
 }
 
+/// Restarts the service for its new hardware, and describes the result.
+fn restart(client: &Client, args: &SetArgs, hardware: &str, output: &Output) -> Result<String, Failure> {
+    let name = &args.name;
+    let shutdown = ShutdownArgs { timeout: args.timeout, force: false };
+    let outcome = power::reboot(client, name, shutdown, output).map_err(|failure| Failure {
+        error: format!("the settings of {name} were changed, but are not in effect: {}", failure.error),
+        ..failure
+    })?;
+    let when = if outcome.changed { "has restarted" } else { "is stopped, and will start" };
+    Ok(format!("{name} {when} with its new {hardware}\n"))
+}
+
+/// Describes what has changed in the way that clients reach the service.
+fn describe_clients(
+    client: &Client,
+    changed: &Changed,
+    new: &ServiceSettings,
+    old: &ServiceSettings,
+) -> Result<String, Failure> {
+    let mut text = String::new();
+    if new.forwards != old.forwards
+        || new.udp_forwards() != old.udp_forwards()
+        || new.options.proxy_protocol != old.options.proxy_protocol
+    {
+        text.push_str(&describe_ports(changed, &client.status()?));
+    }
+    Ok(text + &describe_addresses(new, old))
+}
+
 pub(super) fn run(args: SetArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let (client, name) = (selection.client()?, &args.name);
     let Editable { definition, spec: old, .. } = editable(&client, name)?;
@@ -276,7 +310,13 @@ pub(super) fn run(args: SetArgs, selection: &Selection, output: &Output) -> Resu
         let members = client.status()?.peers.len() + 1;
         small_cluster_warning(members).inspect(|warning| output.message(&format!("warning: {warning}")));
     }
-    if restarts {
+    let seed = args.seed.checked_call(&client, &call.spec.settings(), args.timeout, output)?;
+    if seed.is_some() {
+        args.confirm.ask(
+            &format!("{name} restarts, and cloud-init sets it up anew, with new SSH host keys"),
+            output,
+        )?;
+    } else if restarts {
         args.confirm
             .ask(&format!("if {name} is running, it restarts to apply its new {hardware}"), output)?;
     }
@@ -288,6 +328,7 @@ pub(super) fn run(args: SetArgs, selection: &Selection, output: &Output) -> Resu
         Some(definition) if !is_unchanged => {
             format!("changed {name}; its definition is at version {}\n", definition.version)
         }
+        _ if seed.is_some() => String::new(),
         _ => format!("{name} already has these settings\n"),
     };
     if let Some(mode) = mode {
@@ -300,25 +341,17 @@ pub(super) fn run(args: SetArgs, selection: &Selection, output: &Output) -> Resu
     if mode == Some(DurabilityMode::Async) {
         await_logged_writes(&client, name, args.timeout, output)?;
     }
-    if restarts {
-        let shutdown = ShutdownArgs { timeout: args.timeout, force: false };
-        let outcome = power::reboot(&client, name, shutdown, output).map_err(|failure| Failure {
-            error: format!("the settings of {name} were changed, but are not in effect: {}", failure.error),
-            ..failure
-        })?;
-        let when = if outcome.changed { "has restarted" } else { "is stopped, and will start" };
-        text.push_str(&format!("{name} {when} with its new {hardware}\n"));
+    if let Some(seed) = &seed {
+        if let Some(outcome) = client.post(routes::REPLACE_SEED, seed)? {
+            exit_code(&outcome, output);
+        }
+        text.push_str(&format!("{name} has booted with its new cloud-init seed\n"));
+    } else if restarts {
+        text.push_str(&restart(&client, &args, &hardware, output)?);
     } else if !hardware.is_empty() {
         text.push_str(&format!("pending until `snapctl service restart {name}`: {hardware}\n"));
     }
-    let (new, old) = (call.spec.settings(), old.settings());
-    if new.forwards != old.forwards
-        || new.udp_forwards() != old.udp_forwards()
-        || new.options.proxy_protocol != old.options.proxy_protocol
-    {
-        text.push_str(&describe_ports(&changed, &client.status()?));
-    }
-    text.push_str(&describe_addresses(&new, &old));
+    text.push_str(&describe_clients(&client, &changed, &call.spec.settings(), &old.settings())?);
     output.result(&changed, |changed| {
         text + &describe_members(changed) + &marked("warning", &changed.warnings)
     })?;

@@ -63,3 +63,17 @@ fn guest_stays_rolled_back_after_a_failover() {
     counter.kill_primary();
     counter.expect_service(&load, &counter.live());
 }
+
+#[test]
+#[ignore = "make test-sync runs it"]
+fn guest_keeps_a_replaced_seed_through_a_failover() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let option = ["--cloud-init", file.path().to_str().unwrap()];
+    std::fs::write(&file, "#cloud-config\nfqdn: old\n").unwrap();
+    let mut counter = Counter::with_disk(&option);
+    std::fs::write(&file, "#cloud-config\nfqdn: new\n").unwrap();
+    counter.try_at(1, &[["service", "set", SERVICE, "--yes"].as_slice(), &option].concat()).unwrap();
+    counter.kill_primary();
+    counter.read("/peek");
+    assert_eq!(counter.shell("strings /dev/vdb | grep fqdn"), "fqdn: new\n");
+}

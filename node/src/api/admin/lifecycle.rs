@@ -171,7 +171,7 @@ pub(super) fn control<'a>(state: &'a AdminState, handle: &'a ServiceHandle) -> C
 }
 
 /// Finds a service whose key this node has.
-fn handle_with_key(state: &AdminState, service: &ServiceName) -> Result<ServiceHandle, Failure> {
+pub(super) fn handle_with_key(state: &AdminState, service: &ServiceName) -> Result<ServiceHandle, Failure> {
     let handle = state.handle_of(service)?;
     control(state, &handle).key()?;
     Ok(handle)
@@ -188,7 +188,21 @@ async fn send(control: ControlClient<'_>, request: &Request) -> Result<Response,
 }
 
 /// Has the primary carry out a command, and repeats it on the successor of a primary that is lost meanwhile.
-async fn run(control: ControlClient<'_>, goal: Goal, if_running: bool) -> Result<Outcome, Failure> {
+pub(super) async fn run(
+    control: ControlClient<'_>,
+    goal: Goal,
+    if_running: bool,
+) -> Result<Outcome, Failure> {
+    run_as(control, goal, if_running, Request::Run).await
+}
+
+/// Like [`run`], with the request that `wrap` makes of the order.
+pub(super) async fn run_as(
+    control: ControlClient<'_>,
+    goal: Goal,
+    if_running: bool,
+    wrap: impl Fn(Order) -> Request,
+) -> Result<Outcome, Failure> {
     let (handle, service) = (control.handle, control.handle.name());
     let boots = matches!(goal, Goal::Start | Goal::Restart(_));
     let mut order = Order { id: rand::random(), goal, if_running, hardware: None };
@@ -197,7 +211,7 @@ async fn run(control: ControlClient<'_>, goal: Goal, if_running: bool) -> Result
         if boots {
             order.hardware = handle.report().await.and_then(|(_, health)| health.next_hardware);
         }
-        let failure = match send(control, &Request::Run(order.clone())).await {
+        let failure = match send(control, &wrap(order.clone())).await {
             Ok(response) => match response? {
                 Progress::Done(outcome) => {
                     return Ok(Outcome { changed: outcome.changed || !primaries.is_empty(), ..outcome });
@@ -341,5 +355,6 @@ async fn take_over(state: Arc<AdminState>, call: TakeOverCall) -> Result<Outcome
             .is_some_and(|tolerance| state.cluster.peers().len() > tolerance as usize),
         pinned: None,
         cold_boot,
+        undone: None,
     })
 }

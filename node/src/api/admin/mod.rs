@@ -31,6 +31,7 @@ mod socket;
 mod state;
 mod status;
 mod types;
+mod update;
 mod upgrade;
 mod upkeep;
 mod work;

@@ -20,6 +20,7 @@ use super::types::{
     MoveCall, Moving, PushCall, RemoveCall, Removed, ServiceCall,
 };
 pub use super::types::{GatherOptions, GatherQuery, LogEntry, StatusQuery, Warned};
+pub use super::update::{SeedCall, UpdateCall};
 use crate::config::ServiceSpec;
 use crate::definitions::{KeyChange, KeysForgotten};
 use crate::events::NodeEvent;
@@ -28,6 +29,7 @@ use crate::ops::operations::{GatherOutput, PushOutput};
 use crate::ops::upgrade::{UpgradeCall, UpgradeOutput};
 use crate::ops::upkeep::{GcCall, GcOutput, PinCall, RebaseCall, RebaseOutput, UnpinCall};
 use crate::ops::verify::VerifyCall;
+pub use crate::service::requests::{Outcome as Updated, Seed};
 use crate::service::{DrillReport, Loss};
 
 macro_rules! routes {
@@ -122,6 +124,10 @@ routes! {
     CHOOSE_ROLLBACK: Post<ChooseCall, Chosen> = "/v1/rollback/choose";
     /// Returns a service to a snapshot, and responds once that is durable.
     ROLLBACK: Post<RollbackCall, Outcome> = "/v1/rollback";
+    /// Switches to a staged version, or returns to the previous state if that does not become healthy.
+    UPDATE: Post<UpdateCall, Outcome> = "/v1/update";
+    /// Shuts a guest down, and boots it with a new cloud-init seed.
+    REPLACE_SEED: Post<SeedCall, Option<Outcome>> = "/v1/seed";
     /// Orders a takeover, and responds once the service has a primary.
     TAKE_OVER: Post<TakeOverCall, Outcome> = "/v1/take-over";
     /// Begins a handover.

@@ -13,7 +13,7 @@ use super::socket::{SocketAddress, listen};
 use super::state::AdminState;
 use super::{
     access, copy, doctor, gather, lifecycle, losses, membership, move_service, resolve, routes, secrets,
-    services, snapshots, status, upgrade, upkeep,
+    services, snapshots, status, update, upgrade, upkeep,
 };
 
 /// Binds the socket with mode 0600. Replaces a stale socket, but not one on which a daemon is listening.
@@ -64,6 +64,7 @@ pub(super) fn handlers() -> Handlers {
     handlers.post(routes::RESOLVE, resolve::resolve);
     handlers.post(routes::DECLARE_LOST, losses::declare);
     lifecycle::register(&mut handlers);
+    update::register(&mut handlers);
     access::register(&mut handlers);
     doctor::register(&mut handlers);
     secrets::register(&mut handlers);

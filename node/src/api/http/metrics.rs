@@ -54,7 +54,8 @@ impl Scrape {
     }
 
     fn encode_node(&self, out: &mut Gauges<'_>) -> fmt::Result {
-        let (peers, replication) = (&self.node.peers, self.node.keeping.as_ref());
+        let peers = &self.node.peers;
+        let replication = self.node.keeping.as_ref();
         out.node("sustain_peers", "Other members of the cluster.", Some(peers.len()))?;
         let reachable = self.node.reachable_peers().count();
         out.node("sustain_peers_reachable", "Peers that respond to probes.", Some(reachable))?;

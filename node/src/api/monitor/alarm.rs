@@ -25,6 +25,7 @@ const RESTORED_MS: u64 = 3_000;
 #[serde(into = "&'static str")]
 pub(crate) enum Alarm {
     Failover,
+    Reboot,
     Conflict,
     ProtectionLost,
     Down,
@@ -35,6 +36,7 @@ impl From<Alarm> for &'static str {
     fn from(alarm: Alarm) -> Self {
         match alarm {
             Alarm::Failover => "failover",
+            Alarm::Reboot => "reboot",
             Alarm::Conflict => "conflict",
             Alarm::ProtectionLost => "protection-lost",
             Alarm::Down => "down",

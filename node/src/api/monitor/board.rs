@@ -15,6 +15,7 @@ use super::timeline::{Entry, Timeline};
 use super::traffic::{Traffic, TrafficMeter};
 use super::transfers::Transfer;
 use super::verdict::{Safety, Verdict, assess, duration, losses};
+use crate::events::{Notice, NoticeKind};
 use crate::service::vitals::{Fitness, Takeover};
 
 /// How long a service's last sample stands in for a missing one.
@@ -91,6 +92,20 @@ impl Board {
         if let Some(meter) = self.services.get_mut(service).and_then(|tracked| tracked.meter.as_mut()) {
             meter.add_snapshot(bytes);
         }
+    }
+
+    /// Records a notice of this node, and returns the notification that it deserves.
+    pub(super) fn add_notice(&mut self, now: Now, own: NodeId, notice: &Notice) -> Option<Notification> {
+        self.timeline.add_notice(notice);
+        if notice.kind != NoticeKind::Reboot {
+            return None;
+        }
+        Some(Notification {
+            message: format!("{}: {}.", notice.service, notice.what),
+            // No other node has the notice.
+            is_reporter: true,
+            ..self.services.get(&notice.service)?.notification(now, own, Alarm::Reboot)
+        })
     }
 
     /// Takes a sample of every service, which is none if its task did not answer, and forgets all other services.

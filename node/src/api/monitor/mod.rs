@@ -136,7 +136,9 @@ async fn watch_services(state: &AdminState, queue: notify::Queue) {
         }
         for notice in state.events.notices_after(last_notice) {
             last_notice = notice.number;
-            board.timeline.add_notice(&notice);
+            if let Some(due) = board.add_notice(now, state.cluster.node_id(), &notice) {
+                queue.push(due);
+            }
         }
         board.update(now, state.cluster.node_id(), samples).into_iter().for_each(|due| queue.push(due));
         *at = Some(Instant::now());

@@ -52,6 +52,9 @@ impl Timeline {
             NoticeKind::ColdBoot => "was booted from a snapshot's disk, without its memory",
             NoticeKind::RolledBack => "was rolled back to an earlier snapshot",
             NoticeKind::Started => "was started",
+            NoticeKind::Reboot => "was rebooted, because its guest had failed",
+            NoticeKind::Updated => "was updated",
+            NoticeKind::UpdateUndone => "was returned to its previous version, because an update had failed",
             // The verdicts show these.
             NoticeKind::Stopped | NoticeKind::AwaitsOperator => return,
         };

@@ -272,8 +272,8 @@ fn interruption(vitals: &Sample, Primary { name, power, conditions, .. }: &Prima
             );
         }
         (
-            format!("It fails its probe on {name}."),
-            "If that continues, a standby takes over.",
+            format!("It fails its probe on {name}, or has panicked."),
+            "Unless a takeover or a reboot cures that, `snapctl service restart --force` reboots it.",
             "snapctl status",
         )
     } else {

@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 
 use crate::failure::Failure;
+pub use crate::service::types::data::Data;
 
 /// The most stream data in one request or reply. Encoded, it fits the control path's limit.
 pub const ACCESS_PART_BYTES: usize = 42 << 10;
@@ -16,29 +15,6 @@ pub const SESSION_LEASE: Duration = Duration::from_secs(30);
 
 /// How long a request to start a program may wait for the VM. It is not started later than that.
 pub(crate) const START_WAIT: Duration = Duration::from_secs(30);
-
-/// Bytes of a stream, encoded as base64.
-#[derive(Clone, Default, PartialEq, Eq)]
-pub struct Data(pub Vec<u8>);
-
-impl std::fmt::Debug for Data {
-    /// Omits the bytes, which may be a password.
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} bytes", self.0.len())
-    }
-}
-
-impl Serialize for Data {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(&STANDARD.encode(&self.0))
-    }
-}
-
-impl<'de> Deserialize<'de> for Data {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        STANDARD.decode(String::deserialize(deserializer)?).map(Self).map_err(serde::de::Error::custom)
-    }
-}
 
 /// A request to a service's primary.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

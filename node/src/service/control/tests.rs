@@ -84,6 +84,7 @@ fn lifecycle_requests_are_frozen() {
     ];
     assert_json("lifecycle-request", &requests);
     let outcome = Outcome {
+        undone: None,
         running: true,
         changed: false,
         durable: true,

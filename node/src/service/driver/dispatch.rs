@@ -1,7 +1,7 @@
 //! Passes the commands in the inbox and the reports of the VM thread to the state machine and the jobs.
 
+use sustain_proto::SnapshotId;
 use sustain_proto::wire::PowerState;
-use sustain_proto::{SnapshotId, Term};
 
 use super::Driver;
 use super::listing::offered;
@@ -68,6 +68,7 @@ impl Driver {
             Command::HandOver(term) => self.offer_accepted(term),
 
             Command::Request(request, answer) => self.request(request, answer),
+            Command::Applied { id, outcome } => self.work_ended(id, outcome),
             Command::TakeOver { cold_boot, accepts_loss, answer } => {
                 self.order_takeover(OrderOptions { cold_boot, accepts_loss }, answer)
             }
@@ -106,6 +107,9 @@ impl Driver {
             VmReport::Started(started) => self.on_started(*started),
             VmReport::ColdBooting(why) => self.boots_cold(why),
             VmReport::Frozen(left) => self.frozen(left),
+            VmReport::Awaits(seq) => self.operations.awaits(seq),
+            VmReport::Pinned(name) => self.operations.pinned(name),
+            VmReport::Kernel(state) => self.on_kernel_state(state),
             VmReport::Stepped { id, step, outcome } => self.stepped(id, step, outcome),
             VmReport::Renewed { term, origin } => {
                 tracing::info!(%service, %term, "the primary continues in a greater term");
@@ -202,22 +206,6 @@ impl Driver {
         match input {
             Input::StartFailed { term } | Input::Exited { term } => self.on_vm_failure(term, input),
             input => self.input(input),
-        }
-    }
-
-    /// Handles the outcome of a probe. A failure does not count while the guest is slowed down on purpose.
-    fn on_probe(&mut self, term: Option<Term>, outcome: Result<(), String>) {
-        let is_excused = outcome.is_err() && self.throttle().is_some();
-        let Some(prober) = &mut self.prober else { return };
-        if is_excused {
-            prober.excuse(self.cx.now_ms());
-            return;
-        }
-        let Some(Input::Silent { term }) = prober.finished(&mut self.cx, &self.vm, term, outcome) else {
-            return;
-        };
-        if !self.operation_unhealthy() {
-            self.on_vm_failure(term, Input::Silent { term });
         }
     }
 

@@ -78,7 +78,9 @@ impl Driver {
             Some(_) if self.handover.is_active() || self.machine.is_switching() => {
                 "a handover is already in progress"
             }
-            Some(_) if self.operations.logic().is_some() => "it is being stopped, started or rolled back",
+            Some(_) if self.operations.logic().is_some() => {
+                "it is being stopped, started, updated or rolled back"
+            }
             Some(_) if self.cx.problems.has(ProblemKind::Snapshot) && !self.host.is_disk_full() => {
                 "no snapshot of it can be taken now"
             }

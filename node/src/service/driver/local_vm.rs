@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use sustain_proto::wire::Hardware;
 use sustain_vmdriver::MachineSpec;
+use sustain_vmdriver::internal::KernelState;
 
 use crate::logic::pacing::Stretch;
 use crate::service::types::{Ports, VmSettings, hardware_of};
@@ -26,6 +27,7 @@ pub(super) struct LocalVm {
     pub(super) hardware: Option<Hardware>,
     /// The guest is paused because its disk is unavailable.
     pub(super) is_stalled: bool,
+    pub(super) kernel: KernelState,
     /// What is wrong with the guest's clock and network.
     pub(super) warnings: Vec<String>,
     /// The part of the VM's state that is still on peers.
@@ -83,6 +85,7 @@ impl LocalVm {
         // The report of the remainder's arrival comes from another task, and may have overtaken that of the start.
         self.remainder = remainder.filter(|remainder| remainder.is_pending());
         self.stretch = None;
+        self.kernel = KernelState::default();
         self.paced_ms = now_ms;
     }
 
@@ -101,6 +104,7 @@ impl LocalVm {
         self.warnings.clear();
         self.remainder = None;
         self.stretch = None;
+        self.kernel = KernelState::default();
     }
 
     pub(super) fn snapshot_taken(&mut self, now_ms: u64, pause_ms: f64) {

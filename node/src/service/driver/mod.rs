@@ -9,7 +9,8 @@
 //! | `step.rs` | runs one step of the state machine, and carries out its effects |
 //! | `handover.rs` | moves the service to another node |
 //! | `sick_host.rs` | gives up the service when this node's disk is broken or its processors are taken |
-//! | `operations.rs` | stops, starts and rolls back the service |
+//! | `dead_guest.rs` | reacts to failed probes and to panics, by a failover or a reboot |
+//! | `operations/` | stops, starts, updates and rolls back the service |
 //! | `power.rs` | tracks the power state, on every node |
 //! | `takeover.rs` | cold boots, and takeovers on an operator's order |
 //! | `status.rs` | assembles the status, and answers for marks |
@@ -18,6 +19,7 @@
 //! The types in `control.rs`, `listing.rs`, `local_vm.rs`, `merging.rs` and `routing.rs` do not depend on the driver.
 
 mod control;
+mod dead_guest;
 mod dispatch;
 mod handover;
 mod listing;
@@ -82,6 +84,7 @@ use crate::config::ServiceType;
 use crate::config::comparison::Definition;
 use crate::events::EventLog;
 use crate::logic::operation::Operation;
+use crate::logic::revival::Revival;
 use crate::logic::synchronous::HotMemory;
 use crate::logic::{ElectionRule, Input, Machine, MachineConfig, Role};
 use crate::names::Names;
@@ -135,6 +138,8 @@ pub(crate) struct ServicePolicy {
     pub(crate) is_sync: bool,
     /// If no reachable node can resume the newest snapshot, the service boots from its disk.
     pub(crate) cold_boot: bool,
+    /// A guest that has panicked, or fails its probe on every node, is rebooted.
+    pub(crate) auto_reboot: bool,
     /// Fewer than half of the members take over only on `snapctl service take-over`.
     pub(crate) minority_needs_operator: bool,
     /// A durable snapshot survives the loss of the primary's site, if the cluster has another.
@@ -157,6 +162,7 @@ struct Driver {
     listing: Lister,
     merging: Merging,
     operations: Operations,
+    revival: Revival,
     routing: Routing,
     takeover: Takeover,
 
@@ -234,6 +240,7 @@ impl Driver {
             role_log: RoleLog::default(),
             run_log,
             operations: Operations::default(),
+            revival: Revival::default(),
             known_power: None,
             pins: SharedPins::load(&settings.run),
             policy: parts.policy,
@@ -345,6 +352,7 @@ impl Driver {
         }
         self.tick_admission();
         self.tick_prober();
+        self.tick_panic();
         self.driller.tick(&self.cx, &self.machine, self.is_powered());
         self.tick_copier();
     }

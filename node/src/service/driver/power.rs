@@ -4,7 +4,6 @@ use sustain_proto::wire::{Hardware, Lifecycle, PowerState, SharedPin};
 
 use super::Driver;
 use crate::events::{Happening, NoticeKind};
-use crate::logic::operation::Operation;
 use crate::service::jobs::shared_pins::proof;
 use crate::service::types::{ProblemKind, Target};
 use crate::service::vm::{Start, Started};
@@ -86,7 +85,7 @@ impl Driver {
         let diversion = match self.known_power {
             Some(PowerState::Stopped) => Some(Target::Refuse),
             Some(PowerState::Stopping) if is_off_here => Some(Target::Refuse),
-            _ => self.operations.logic().is_some_and(Operation::holds_clients).then_some(Target::Hold),
+            _ => self.operations.holds_clients().then_some(Target::Hold),
         };
         if diversion != self.routing.diversion {
             self.routing.diversion = diversion;
@@ -138,9 +137,10 @@ impl Driver {
         let role = self.machine.role();
         let term = self.machine.following();
         self.cx.events.add(match kind {
-            NoticeKind::ColdBoot | NoticeKind::AwaitsOperator => {
-                Happening::Problem { service: Some(service), what: what.clone() }
-            }
+            NoticeKind::ColdBoot
+            | NoticeKind::AwaitsOperator
+            | NoticeKind::Reboot
+            | NoticeKind::UpdateUndone => Happening::Problem { service: Some(service), what: what.clone() },
             _ => Happening::Role { service, from: role, to: role, term, why: what.clone() },
         });
         self.cx.events.notify(self.cx.service.clone(), kind, what);

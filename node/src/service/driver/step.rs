@@ -9,7 +9,6 @@ use tokio::sync::oneshot;
 use super::Driver;
 use crate::events::Happening;
 use crate::logic::branches::Conditions;
-use crate::logic::operation::Operation;
 use crate::logic::{Effect, Input};
 use crate::service::command::Command;
 use crate::service::jobs::durability::awaited_durable_seq;
@@ -66,7 +65,7 @@ impl Driver {
             is_last_resort: self.host.doubt().is_some(),
             is_busy: self.handover.is_active()
                 || self.merging.merger.is_running()
-                || self.operations.logic().is_some_and(Operation::holds_clients),
+                || self.operations.holds_clients(),
         });
         self.cx.now_ms()
     }

@@ -17,7 +17,8 @@ use crate::service::types::ProblemKind;
 use crate::service::types::vitals::{Condition, ConditionSet, Fitness, Primary, Replication, Sign, Vitals};
 
 /// The problems that monitoring reports, without their text.
-const PROBLEMS: [(ProblemKind, Condition); 13] = [
+const PROBLEMS: [(ProblemKind, Condition); 14] = [
+    (ProblemKind::Panic, Condition::Unhealthy),
     (ProblemKind::NewProbe, Condition::NewProbeFails),
     (ProblemKind::Log, Condition::LogRefuses),
     (ProblemKind::Output, Condition::OutputWaits),

@@ -2,6 +2,7 @@
 //! of the state machine. Slow work runs in spawned tasks, whose results return through the driver's inbox.
 
 pub(super) mod admission;
+pub(super) mod apply;
 pub(super) mod choose;
 pub(super) mod cold_boot;
 pub(super) mod conflicts;

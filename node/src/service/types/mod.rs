@@ -1,5 +1,6 @@
 //! Types that the proxy, the VM thread and the driver share.
 
+pub(crate) mod data;
 mod direct;
 mod hardware;
 mod output_gate;

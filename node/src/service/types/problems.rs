@@ -36,6 +36,8 @@ pub(crate) enum ProblemKind {
     NewProbe,
     /// The service fails its probes.
     Unhealthy,
+    /// The guest's kernel has panicked.
+    Panic,
     /// Another branch cannot be merged.
     Merge,
     /// A rebase failed, so older snapshots cannot be dropped.

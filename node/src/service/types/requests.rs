@@ -2,8 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 use sustain_proto::wire::Hardware;
-use sustain_proto::{Held, PinName, SnapshotId};
+use sustain_proto::{Held, PinName, ServiceName, SnapshotId};
+use sustain_vmdriver::images::{self, SeedError, SshKeys, UserData};
 
+use super::data::Data;
 use crate::failure::Failure;
 use crate::logic::operation::Goal;
 
@@ -15,6 +17,41 @@ pub(crate) enum Request {
     Check(Hardware),
     /// Begins a command on the primary, or asks for its progress if it has begun.
     Run(Order),
+    /// Does the same for a start with a new cloud-init seed.
+    RunWithSeed(Order, Seed),
+}
+
+/// The contents of a cloud-init seed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Seed {
+    /// A random number for the instance ID. A new ID makes cloud-init configure even a system that has booted before.
+    pub instance: u64,
+    /// The public keys, each as a line of `authorized_keys`.
+    pub ssh_keys: Vec<String>,
+    /// The user data, in base64.
+    pub user_data: Option<Data>,
+}
+
+impl Seed {
+    /// Builds the seed's file system.
+    ///
+    /// # Errors
+    /// If a key or the user data is invalid.
+    pub fn image(&self, service: &ServiceName) -> Result<Vec<u8>, SeedError> {
+        let mut keys = SshKeys::default();
+        for key in &self.ssh_keys {
+            keys.add_text(key.as_bytes(), "an SSH key")?;
+        }
+        let user_data =
+            self.user_data.as_ref().map(|data| UserData::parse(&data.0, "the user data")).transpose()?;
+        images::seed(
+            service.as_str(),
+            &format!("{service}-{:016x}", self.instance),
+            &keys,
+            user_data.as_ref(),
+        )
+    }
 }
 
 /// An operator's command.
@@ -75,8 +112,11 @@ pub struct Outcome {
     pub durable: bool,
     /// Whether the cluster has enough members for any snapshot to be durable.
     pub enough_members: bool,
-    /// The pin of the state that a rollback has left.
+    /// The pin of the state that a rollback or an update has left.
     pub pinned: Option<PinName>,
     /// Whether the guest was booted because its saved memory could not be restored.
     pub cold_boot: bool,
+    /// Why an update was undone, if it was.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub undone: Option<String>,
 }

@@ -5,7 +5,8 @@ use std::time::Instant;
 
 use sustain_gossip::RemoteSnapshot;
 use sustain_proto::wire::Hardware;
-use sustain_proto::{Held, SnapshotId, Term, TermOrigin};
+use sustain_proto::{Held, PinName, SnapshotId, Term, TermOrigin};
+use sustain_vmdriver::internal::KernelState;
 use sustain_vmdriver::{ChannelInput, ChannelLink, GuestAgent, GuestError, Vm, WakeReport};
 use tokio::sync::oneshot;
 
@@ -15,6 +16,7 @@ use super::replay::Tail;
 use crate::logic::operation::Step;
 use crate::logic::pacing::Stretch;
 use crate::logic::{Input, SnapshotToken};
+use crate::service::types::requests::Seed;
 use crate::service::types::{Ports, ProblemKind, VmSettings};
 
 /// A command to the VM thread.
@@ -61,6 +63,16 @@ pub(crate) enum VmCommand {
     /// Return the guest agent, which runs programs in the guest.
     Agent {
         answer: oneshot::Sender<Result<Arc<dyn GuestAgent>, GuestError>>,
+    },
+    /// Return the guest agent if the VM is on trial and powered on, and otherwise drop `answer`.
+    TrialAgent {
+        answer: oneshot::Sender<Result<Arc<dyn GuestAgent>, GuestError>>,
+    },
+    /// Replace the cloud-init seed, and then do a step that powers the VM on.
+    StepWithSeed {
+        id: u64,
+        step: Step,
+        seed: Seed,
     },
     /// Do a step of an operator's command.
     Step {
@@ -109,6 +121,12 @@ pub(crate) enum VmReport {
     ColdBooting(String),
     /// A rollback has saved this state and paused the guest.
     Frozen(Held),
+    /// The current command depends on the snapshot with this number.
+    Awaits(u64),
+    /// The current command has pinned the state that it leaves.
+    Pinned(PinName),
+    /// The guest has panicked or reset its machine.
+    Kernel(KernelState),
     /// The outcome of [`VmCommand::Step`].
     Stepped {
         id: u64,

@@ -10,6 +10,7 @@ mod hot;
 mod ingest;
 mod lazy;
 mod messages;
+mod pins;
 mod rebase;
 mod recorder;
 mod replay;
@@ -18,6 +19,7 @@ mod revert;
 mod running;
 mod steps;
 mod thread;
+mod trial;
 
 pub(super) use backfill::Remainder;
 pub(super) use cancel::CancelOnDrop;

@@ -19,6 +19,7 @@ use super::running::{Position, Running};
 use super::thread::{Slot, Worker};
 use crate::logic::Input;
 use crate::logic::operation::Step;
+use crate::service::types::requests::Seed;
 use crate::service::types::{ProblemKind, current_hardware, with_hardware};
 
 /// Whether `spec` would change the hardware of a VM that `current` describes. A disk never shrinks.
@@ -34,7 +35,7 @@ impl Worker {
     pub(super) fn step(&mut self, step: Step) -> Result<(), String> {
         let running = self.running()?;
         // The guest must not run again after the last snapshot of a handover.
-        if running.stays_paused() && !matches!(step, Step::Thaw | Step::Restore { .. }) {
+        if running.stays_paused() && !matches!(step, Step::Thaw | Step::Restore { .. } | Step::BeginTrial) {
             return Err("the service is being handed over".to_owned());
         }
         let outcome = match step {
@@ -44,12 +45,17 @@ impl Worker {
             Step::Freeze { to } => self.freeze(to),
             Step::Thaw => running.stay_after_snapshot(false).map_err(text),
             Step::Restore { to, cold_boot } => self.roll_back(to, cold_boot),
+            Step::Snapshot => self.take_snapshot().map(|seq| self.report(VmReport::Awaits(seq))),
+            Step::Pin(occasion) => self.pin(occasion),
+            Step::BeginTrial => self.begin_trial(),
+            Step::Commit => self.commit_trial(),
+            Step::Undo => self.undo_trial(),
         };
         self.notice_power_off();
         outcome
     }
 
-    fn running(&mut self) -> Result<&mut Running, String> {
+    pub(super) fn running(&mut self) -> Result<&mut Running, String> {
         match &mut self.vm {
             Slot::Running(running) => Ok(running),
             _ => Err("the VM is not on this node any more".to_owned()),
@@ -92,6 +98,12 @@ impl Worker {
         outcome
     }
 
+    /// Gives the VM, which is powered off, a new cloud-init seed.
+    pub(super) fn replace_seed(&mut self, seed: &Seed) -> Result<(), String> {
+        let image = seed.image(&self.settings.service).map_err(text)?;
+        self.running()?.vm().replace_seed(&image).map_err(text)
+    }
+
     /// The current id of a snapshot in this node's store.
     fn find(&self, snapshot: Held) -> Result<SnapshotId, String> {
         let list = self.settings.store.snapshots_usable(&self.settings.service);
@@ -104,15 +116,20 @@ impl Worker {
         let old = self.find(to)?;
         // If the peers cannot supply it, the VM is left alone.
         self.restorer(RestoreMode::AsSaved).gather(old).map_err(text)?;
+        let Position { term, seq, .. } = self.save_paused()?;
+        self.report(VmReport::Frozen(Held { term, seq }));
+        Ok(())
+    }
+
+    /// Takes a snapshot, after which the guest stays paused unless that fails.
+    pub(super) fn save_paused(&mut self) -> Result<Position, String> {
         let frozen =
             self.running()?.stay_after_snapshot(true).map_err(text).and_then(|()| self.take_snapshot());
         if let Err(why) = frozen {
             self.running()?.stay_after_snapshot(false).map_err(text)?;
             return Err(format!("the current state cannot be saved: {why}"));
         }
-        let Position { term, seq, .. } = self.running()?.position();
-        self.report(VmReport::Frozen(Held { term, seq }));
-        Ok(())
+        Ok(self.running()?.position())
     }
 
     /// Replaces the frozen VM. After a failure it is restored as it was frozen.
@@ -134,20 +151,29 @@ impl Worker {
         let Err(why) = self.continue_from(old, revert, (position, remote), cold_boot) else { return Ok(()) };
         // The number of a snapshot whose commit has failed is not used again.
         let seq = self.running().map_or(position.seq, |failed| failed.position().seq);
+        // The first failure is the one to report.
+        let _ = self.return_to(left, position, seq);
+        Err(why)
+    }
+
+    /// Replaces the VM by its newest snapshot `left`, which is at `position`. Snapshots continue after number `seq`.
+    pub(super) fn return_to(&mut self, left: SnapshotId, position: Position, seq: u64) -> Result<(), String> {
         self.stop();
         match self.restore(left, RestoreMode::AsSaved) {
             Ok((vm, mut backing)) => {
                 backing.fill(self.reports.clone());
                 self.install(vm, Position { seq, ..position }, Some(backing));
                 self.announce(Start::Resumed, Some(position.seq));
+                Ok(())
             }
             // An election restores the same snapshot, on any node.
             Err(error) => {
-                self.report(VmReport::Problem(ProblemKind::Lost, format!("the VM is lost: {}", text(error))));
+                let what = format!("the VM is lost: {}", text(error));
+                self.report(VmReport::Problem(ProblemKind::Lost, what.clone()));
                 self.report(VmReport::Input(Input::Exited { term: position.term }));
+                Err(what)
             }
         }
-        Err(why)
     }
 
     /// `remote` is given if part of the snapshot at `at` is still on peers.

@@ -12,6 +12,7 @@ use std::{io, thread};
 use sustain_gossip::RemoteSnapshot;
 use sustain_proto::{SnapshotId, Term, TermOrigin};
 use sustain_store::error_chain;
+use sustain_vmdriver::internal::{KernelState, PortReader};
 use sustain_vmdriver::{
     ChannelEnd, ChannelLink, GuestError, Power, RestoreMode, SharedHold, Vm, remove_left_behind,
 };
@@ -74,6 +75,7 @@ impl VmThread {
             signals: signals.clone(),
             vm: Slot::Nothing,
             ports: None,
+            kernel: KernelState::default(),
         };
         let thread = thread::Builder::new().name("vm".to_owned()).spawn(move || worker.run())?;
         Ok((Self { commands, cancelled, interrupted, next, signals, hot, thread }, outbox))
@@ -147,6 +149,8 @@ pub(super) struct Worker {
     follower: Follower,
     /// The ports of the running VM, as the proxy has them.
     pub(super) ports: Option<Ports>,
+    /// The state of the guest's kernel, as the driver knows it.
+    kernel: KernelState,
 }
 
 impl Worker {
@@ -189,6 +193,10 @@ impl Worker {
     fn execute(&mut self, command: VmCommand) {
         if ends_run(&command) {
             self.interrupted.store(false, Ordering::Release);
+        }
+        if matches!(command, VmCommand::Save { .. } | VmCommand::LastCheckpoint) {
+            // Half an update must not be saved. A VM that cannot be restored is reported as lost.
+            let _ = self.undo_trial();
         }
         match command {
             VmCommand::Boot { term } => self.boot(term),
@@ -245,6 +253,15 @@ impl Worker {
                     _ => Err(GuestError::Absent),
                 };
                 drop(answer.send(agent));
+            }
+            VmCommand::TrialAgent { answer } => {
+                if let Ok(running) = self.on_trial() {
+                    drop(answer.send(running.guest_agent()));
+                }
+            }
+            VmCommand::StepWithSeed { id, step, seed } => {
+                let outcome = self.replace_seed(&seed).and_then(|()| self.step(step));
+                self.report(VmReport::Stepped { id, step, outcome });
             }
             VmCommand::With(work) => {
                 if let Slot::Running(running) = &mut self.vm {
@@ -454,7 +471,9 @@ impl Worker {
         let hardware = current_hardware(vm);
         self.ports = (start != Start::Off).then(|| Ports::of(vm));
         let (ports, pid, end) = (self.ports.clone(), vm.pid(), vm.take_channel());
-        let channel = end.and_then(|end| self.open_channel(term, restored, end));
+        let reader = vm.channel_reader();
+        self.kernel = KernelState::default();
+        let channel = end.and_then(|end| self.open_channel(term, restored, end, reader));
         let started = Started { start, ports, pid, channel, remainder, hardware, since_seq };
         self.report(VmReport::Started(Box::new(started)));
         // A restored VM may have an ISO that was ejected since.
@@ -493,7 +512,13 @@ impl Worker {
         self.vm = Slot::Running(Box::new(running));
     }
 
-    fn open_channel(&self, term: Term, restored: Option<u64>, end: ChannelEnd) -> Option<OpenChannel> {
+    fn open_channel(
+        &self,
+        term: Term,
+        restored: Option<u64>,
+        end: ChannelEnd,
+        reader: Option<PortReader>,
+    ) -> Option<OpenChannel> {
         let restored = restored.filter(|_| end.waiting);
         let reports = self.reports.clone();
         // Blocks while the driver is behind, which makes the guest wait.
@@ -501,7 +526,7 @@ impl Worker {
             let _ = reports.blocking_send(VmReport::GuestInput { term, input });
             thread::sleep(limits::CHANNEL_LINE_PAUSE);
         };
-        match ChannelLink::start(end, input) {
+        match ChannelLink::start_with(end, reader, input) {
             Ok(link) => Some(OpenChannel { term, link, restored }),
             Err(error) => {
                 self.report(VmReport::Warning(format!("the guest has no channel: {error}")));
@@ -539,6 +564,11 @@ impl Worker {
         let woken = running.wake_report();
         let mut reports: Vec<_> = running.stall_change().map(VmReport::Stalled).into_iter().collect();
         reports.extend(running.warnings_change());
+        let kernel = running.vm().kernel_state();
+        if kernel != self.kernel {
+            self.kernel = kernel;
+            reports.push(VmReport::Kernel(kernel));
+        }
         running.finish_rebase(&mut reports);
         if running.is_snapshot_due(&mut reports) {
             running.begin_snapshot(&mut reports);

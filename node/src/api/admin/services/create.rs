@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use sustain_store::internal::has_log_format_2;
 use sustain_store::{Progress, error_chain};
 use sustain_vmdriver::Accel;
 use tokio::time::{Instant, sleep};
@@ -17,6 +18,7 @@ use crate::api::admin::types::ServiceCall;
 use crate::api::admin::work::blocking;
 use crate::api::boot_files::{CreateProgress, Creation, CreationWatch};
 use crate::config::ServiceSpec;
+use crate::config::tracking::tracking_warning;
 use crate::definitions::{Definition, MemberState};
 use crate::events::Happening;
 use crate::exit;
@@ -79,6 +81,10 @@ async fn run(
     let (name, shared) = (spec.service.name.clone(), creation.clone());
     spec.service.first_server.clone_from(&state.config.name);
     let mut spec = blocking(move || import::receive(&mut upload, &mut spec, &shared).map(|()| spec)).await?;
+    // A node of an older release could not read the key.
+    if reboots_by_default(&spec) && has_log_format_2(&state.store) {
+        spec.hardware.auto_reboot.get_or_insert(true);
+    }
     let warnings = check_boot(state, &mut spec).await?;
     // The caller's directories are of no use to other nodes.
     for (_, path) in spec.boot_files() {
@@ -110,6 +116,13 @@ async fn run(
     Ok(changed)
 }
 
+/// Whether a reboot is the best cure for a new service's dead guest. Without a disk, an older snapshot keeps more, but
+/// a synchronous service never returns to one.
+fn reboots_by_default(spec: &ServiceSpec) -> bool {
+    let Some(vm) = &spec.service.vm else { return false };
+    vm.disk.is_some() || spec.hardware.disk_size.is_some() || spec.resolve().is_sync()
+}
+
 /// Checks that this host can boot the imported files, and fixes the accelerator: memory that one saved cannot be
 /// restored by the other, so the nodes must not choose separately. Returns warnings.
 async fn check_boot(state: &AdminState, spec: &mut ServiceSpec) -> Result<Vec<String>, Failure> {
@@ -122,8 +135,9 @@ async fn check_boot(state: &AdminState, spec: &mut ServiceSpec) -> Result<Vec<St
     if let Some(problem) = &report.boot_problem {
         return Err(preflight::cannot_run(&name, problem));
     }
+    let mut warnings = Vec::from_iter(tracking_warning(&spec.settings(), report.tracking.as_ref()));
     let Some(vm) = spec.service.vm.as_mut().filter(|vm| vm.accel == Accel::Auto) else {
-        return Ok(Vec::new());
+        return Ok(warnings);
     };
     // A service that may boot from its disk can move between accelerators.
     if !spec.hardware.cold_boot {
@@ -133,7 +147,10 @@ async fn check_boot(state: &AdminState, spec: &mut ServiceSpec) -> Result<Vec<St
         "KVM does not work on this node, so {name} is emulated, many times slower: `snapctl doctor` shows why, and \
          `snapctl service set {name} --accel kvm` switches later"
     );
-    Ok((report.accel == Accel::Tcg).then_some(emulated).into_iter().collect())
+    if report.accel == Accel::Tcg {
+        warnings.push(emulated);
+    }
+    Ok(warnings)
 }
 
 fn cancelled() -> Failure {

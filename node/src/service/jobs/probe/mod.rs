@@ -19,7 +19,7 @@ use super::Context;
 use crate::clock::millis;
 use crate::config::ResolvedService;
 use crate::limits;
-use crate::logic::{Health, Input, Machine, Role, Verdict};
+use crate::logic::{Health, Machine, Role, Verdict};
 use crate::service::command::Command;
 use crate::service::types::{Ports, ProblemKind, Target};
 use crate::service::vm::{VmCommand, VmThread};
@@ -33,6 +33,8 @@ pub(crate) struct Prober {
     start_timeout: Duration,
     /// The health of the VM that this node runs in this term.
     health: Option<(Term, Health)>,
+    /// The term of the last remote primary that was probed.
+    remote_term: Option<Term>,
     due_ms: u64,
     is_probing: bool,
     /// The probe was added or changed while the service ran, and has never passed. It may be mistaken, so its failures
@@ -54,6 +56,7 @@ impl Prober {
             failures: config.failures,
             start_timeout: time(config.start_timeout),
             health: None,
+            remote_term: None,
             due_ms: 0,
             is_probing: false,
             is_on_trial: false,
@@ -92,6 +95,7 @@ impl Prober {
             }
             (None, Target::Remote(_)) => {
                 let Some(Term { node, .. }) = machine.following() else { return };
+                self.remote_term = machine.following();
                 let remote =
                     Remote { cluster: cx.cluster.clone(), node, service: cx.service.clone(), guest_port };
                 Box::pin(remote.probe(request, timeout))
@@ -111,6 +115,15 @@ impl Prober {
             return;
         }
         self.restart(now_ms, term, is_restored);
+    }
+
+    pub(crate) const fn remote_term(&self) -> Option<Term> {
+        self.remote_term
+    }
+
+    /// Whether the local VM has passed a probe since it was booted or restored.
+    pub(crate) fn has_passed(&self) -> bool {
+        self.health.is_some_and(|(_, health)| health.has_answered())
     }
 
     /// Forgets the service's health while it is stopped or being stopped.
@@ -136,15 +149,15 @@ impl Prober {
         }
     }
 
-    /// A probe has ended: of the local VM of `term`, or of a remote primary. Returns the event for the state machine if
-    /// the local VM must be abandoned.
+    /// A probe has ended: of the local VM of `term`, or of a remote primary. Returns the term and the cause if the
+    /// local VM has failed too often.
     pub(crate) fn finished(
         &mut self,
         cx: &mut Context,
         vm: &VmThread,
         term: Option<Term>,
         outcome: Result<(), String>,
-    ) -> Option<Input> {
+    ) -> Option<(Term, String)> {
         let now_ms = cx.now_ms();
         self.is_probing = false;
         self.due_ms = now_ms + millis(self.interval);
@@ -170,18 +183,11 @@ impl Prober {
             return None;
         }
         let verdict = health.probed(now_ms, outcome.is_ok());
-        if !health.has_answered() {
+        if !health.has_answered() && verdict != Verdict::Sick {
             self.due_ms = self.due_ms.min(now_ms + limits::PROBE_FIRST_MS);
         }
         match (verdict, outcome) {
-            (Verdict::Sick, outcome) => {
-                let why = outcome.err().unwrap_or_default();
-                cx.raise(
-                    ProblemKind::Unhealthy,
-                    format!("the service is unhealthy and is stopped on this node: {why}"),
-                );
-                return Some(Input::Silent { term });
-            }
+            (Verdict::Sick, outcome) => return Some((term, outcome.err().unwrap_or_default())),
             (_, Err(why)) => cx.show(ProblemKind::Unhealthy, format!("the service is unhealthy: {why}")),
             (verdict, Ok(())) => {
                 cx.problems.clear(&PROBLEMS);

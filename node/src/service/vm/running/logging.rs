@@ -104,7 +104,7 @@ impl Running {
 
     /// Whether the next checkpoint can be expected to succeed.
     pub(super) fn takes_checkpoints(&self) -> bool {
-        self.is_logged() && !self.logging.has_failed
+        self.is_logged() && !self.logging.has_failed && !self.is_on_trial
     }
 
     /// Makes the next snapshot one that is read from the VM.
@@ -140,7 +140,10 @@ impl Running {
 
     /// Time left until the log needs a checkpoint, or a snapshot to begin at.
     fn checkpoint_due_in(&self) -> Duration {
-        let Some((_, has_room)) = self.log().epoch(self.term).filter(|_| !self.stays_paused) else {
+        if self.stays_paused || self.is_on_trial {
+            return Duration::MAX;
+        }
+        let Some((_, has_room)) = self.log().epoch(self.term) else {
             return Duration::MAX;
         };
         let is_wanted = self.log().wants_checkpoint() && self.activity == Activity::On;
@@ -169,7 +172,7 @@ impl Running {
     /// Completes a snapshot that has been written, and takes the checkpoint that is due.
     pub(crate) fn advance_log(&mut self, reports: &mut Vec<VmReport>) {
         self.finish_saving(Duration::ZERO, reports);
-        if !self.is_checkpoint_due() {
+        if self.is_on_trial || !self.is_checkpoint_due() {
             return;
         }
         if self.is_logged() {

@@ -101,6 +101,7 @@ enum Activity {
 }
 
 /// A VM and the lineage of its next snapshot.
+#[expect(clippy::struct_excessive_bools, reason = "any combination can occur")]
 pub(super) struct Running {
     settings: SnapshotSettings,
     vm: Box<dyn Vm>,
@@ -120,6 +121,8 @@ pub(super) struct Running {
     stays_paused: bool,
     /// The guest will stay paused after its next checkpoint.
     is_ending: bool,
+    /// The guest tries an update, of which neither a snapshot nor a checkpoint may exist before its commit.
+    is_on_trial: bool,
     activity: Activity,
     /// The rollback that the next snapshot completes.
     revert: Option<Revert>,
@@ -182,6 +185,7 @@ impl Running {
             warnings: Vec::new(),
             stays_paused: false,
             is_ending: false,
+            is_on_trial: false,
             settings,
             generation,
             skipped: 0,
@@ -306,7 +310,7 @@ impl Running {
             Activity::OffUnsaved => false,
             Activity::Off => true,
         };
-        if self.stays_paused || self.is_ending || is_idle {
+        if self.stays_paused || self.is_ending || self.is_on_trial || is_idle {
             Duration::MAX
         } else {
             Duration::from_millis(self.pacer.due_ms().saturating_sub(self.clock.now_ms()))
@@ -373,6 +377,23 @@ impl Running {
         self.vm.stay_after_snapshot(stay)
     }
 
+    pub(super) const fn is_on_trial(&self) -> bool {
+        self.is_on_trial
+    }
+
+    /// Resumes a guest that has stayed paused after its snapshot, and saves nothing more of it.
+    pub(super) fn begin_trial(&mut self) -> Result<(), SnapshotError> {
+        self.is_on_trial = true;
+        self.stay_after_snapshot(false)
+    }
+
+    /// Ends a trial by making a snapshot of its state due.
+    pub(super) fn commit_trial(&mut self) {
+        self.is_on_trial = false;
+        self.pacer.force(self.clock.now_ms());
+        self.healthy();
+    }
+
     /// The service has passed its first probe.
     pub(super) fn healthy(&mut self) {
         self.settings.awaits_probe = false;
@@ -435,6 +456,9 @@ impl Running {
     /// Takes one snapshot and returns its number. After a failure, which is reported, the guest keeps running and the
     /// next snapshot is tried on schedule.
     pub(super) fn take_snapshot(&mut self, reports: &mut Vec<VmReport>) -> Result<u64, String> {
+        if self.is_on_trial {
+            return Err("an update is being applied".to_owned());
+        }
         self.await_saving(reports);
         loop {
             // A snapshot that cannot be written from a checkpoint is read from the VM in the second round.

@@ -8,6 +8,7 @@ use sustain_vmdriver::{KvmState, TrackingReport};
 
 use super::facts::{Facts, Keys, Peer, PeerState, Port, PortState, Qemu, Service, ServiceState, Volume};
 use super::finding::Finding;
+use crate::config::tracking::comparison_delay;
 
 /// With less free space, a busy guest's next few snapshots may not fit. An estimate.
 const FREE_BYTES_MIN: u64 = 256 << 20;
@@ -134,7 +135,11 @@ fn tracking(facts: &Facts, report: &TrackingReport) -> Finding {
         TrackingReport::Kernel => Finding::ok("write-tracking", "the kernel tracks writes to guest memory"),
         TrackingReport::Comparison { reason, hint } => Finding::warning(
             "write-tracking",
-            format!("guest memory is compared instead, which doubles its use and lengthens pauses: {reason}"),
+            format!(
+                "guest memory is compared instead, which doubles its use, and delays every synchronous reply by {} per \
+                 GiB: {reason}",
+                comparison_delay(1 << 30)
+            ),
             then_restart(facts, hint),
         ),
     }

@@ -4,8 +4,13 @@
 //!                ┌─ stop ───── shut down or cut ──────────────┐
 //!   announcing ──┼─ restart ── shut down or cut ── power on ──┼─▶ saving ──▶ confirming ──▶ done
 //!                ├─ start ──────────────────────── power on ──┤
-//!                └─ rollback ─ freeze ── pinning ── restore ──┘
+//!                ├─ rollback ─ freeze ── pinning ── restore ──┤
+//!                ├─ reboot ─── pin ── shut down ── power on ──┤
+//!                └─ update ─── pin ── trial ── commit ────────┘
+//!                                       └───── undo ─────────────────────────▶ confirming
 //! ```
+//!
+//! The primary itself orders a reboot, for a dead guest. An update first waits until the running state is durable.
 //!
 //! The standbys learn of the command before it begins and of its result before it returns, so that each node treats
 //! clients accordingly by then. A failure skips to confirming.
@@ -53,6 +58,24 @@ pub(crate) enum Goal {
         force: bool,
         cold_boot: bool,
     },
+    /// Pins the state of a dead guest and restarts it, by a power cut if it does not shut down.
+    Reboot(Shutdown),
+    Update(Update),
+}
+
+/// A new version that has been staged in the guest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Update {
+    pub(crate) revision: u64,
+    /// How long the version may take to become healthy.
+    pub(crate) timeout_ms: u64,
+}
+
+/// The reason for which the primary pins a state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Occasion {
+    Reboot,
+    Update,
 }
 
 /// Work for the VM.
@@ -75,6 +98,16 @@ pub(crate) enum Step {
         to: Held,
         cold_boot: bool,
     },
+    /// Take a snapshot of the running guest.
+    Snapshot,
+    /// Take a snapshot, pin it, and leave the guest paused.
+    Pin(Occasion),
+    /// Resume the paused guest without snapshots or checkpoints, so that any successor resumes the pinned state.
+    BeginTrial,
+    /// End the trial, and replicate its state.
+    Commit,
+    /// End the trial, if there is one, by restoring the pinned state.
+    Undo,
 }
 
 /// The state of the service.
@@ -107,6 +140,8 @@ pub(crate) enum Setback {
     },
     /// Too few nodes pinned the state that a rollback would leave.
     NotPinned,
+    /// An update did not become healthy, for this reason, and the previous state runs again.
+    Undone(String),
     Failed(String),
 }
 
@@ -114,18 +149,26 @@ pub(crate) enum Setback {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Next {
     Do(Step),
+    /// Run the update's program in the guest, and report its outcome like that of a step.
+    Apply(Update),
     /// The command has ended. Success says whether its result is durable.
     Done(Result<bool, Setback>),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Phase {
+    Unsaved,
+    Settling,
     Announcing,
     ShuttingDown { request_ms: u64 },
     PoweringOn,
     Freezing,
     Pinning,
     Restoring,
+    BeginningTrial,
+    Applying,
+    Applied(Result<(), String>),
+    Committing,
     Saving,
     Confirming(Result<bool, Setback>),
 }
@@ -143,7 +186,8 @@ pub(crate) struct Operation {
 
 impl Operation {
     pub(crate) const fn new(goal: Goal, now_ms: u64) -> Self {
-        Self { goal, phase: Phase::Announcing, since_ms: now_ms, is_waiting: false }
+        let phase = if matches!(goal, Goal::Update(_)) { Phase::Unsaved } else { Phase::Announcing };
+        Self { goal, phase, since_ms: now_ms, is_waiting: false }
     }
 
     pub(crate) const fn goal(&self) -> Goal {
@@ -153,17 +197,22 @@ impl Operation {
     /// The state to report, until the result is known.
     pub(crate) const fn power(&self) -> Option<PowerState> {
         match (&self.phase, self.goal) {
-            (Phase::Confirming(_), _) => None,
+            (Phase::Unsaved | Phase::Settling | Phase::Confirming(_), _) => None,
             (_, Goal::Stop(_)) => Some(PowerState::Stopping),
             (_, Goal::Start) => Some(PowerState::Starting),
-            (_, Goal::Restart(_)) => Some(PowerState::Restarting),
+            (_, Goal::Restart(_) | Goal::Reboot(_) | Goal::Update(_)) => Some(PowerState::Restarting),
             (_, Goal::RollBack { .. }) => Some(PowerState::RollingBack),
         }
     }
 
     /// Whether clients must wait, because what they do would be discarded.
     pub(crate) const fn holds_clients(&self) -> bool {
-        matches!(self.phase, Phase::Freezing | Phase::Pinning | Phase::Restoring)
+        match self.phase {
+            Phase::Freezing | Phase::Pinning | Phase::Restoring => true,
+            Phase::BeginningTrial | Phase::Applying | Phase::Applied(_) | Phase::Committing => true,
+            Phase::ShuttingDown { .. } => matches!(self.goal, Goal::Reboot(_)),
+            _ => false,
+        }
     }
 
     /// Whether the guest is paused, or about to be, and only [`Step::Thaw`] resumes it.
@@ -189,10 +238,16 @@ impl Operation {
     pub(crate) fn stepped(&mut self, now_ms: u64, outcome: Result<(), String>) {
         self.is_waiting = false;
         match (&self.phase, outcome) {
+            (Phase::Confirming(Err(Setback::Undone(_))), Err(why)) => {
+                self.end(now_ms, Err(Setback::Failed(why)), None)
+            }
             (Phase::Confirming(_), _) => None,
+            (Phase::Applying, outcome) => self.enter(now_ms, Phase::Applied(outcome), None),
             (_, Err(why)) => self.end(now_ms, Err(Setback::Failed(why)), None),
             (Phase::Freezing, Ok(())) => self.enter(now_ms, Phase::Pinning, None),
-            (Phase::PoweringOn | Phase::Restoring, Ok(())) => self.enter(now_ms, Phase::Saving, None),
+            (Phase::PoweringOn | Phase::Restoring | Phase::Committing, Ok(())) => {
+                self.enter(now_ms, Phase::Saving, None)
+            }
             _ => None,
         };
     }
@@ -214,17 +269,27 @@ impl Operation {
             (Phase::Announcing, Goal::RollBack { to, .. }) => {
                 self.enter(now_ms, Phase::Freezing, Some(Step::Freeze { to }))
             }
+            (Phase::Announcing, Goal::Reboot(_)) => {
+                self.enter(now_ms, Phase::Freezing, Some(Step::Pin(Occasion::Reboot)))
+            }
+            (Phase::Announcing, Goal::Update(_)) => {
+                self.enter(now_ms, Phase::Freezing, Some(Step::Pin(Occasion::Update)))
+            }
+            (Phase::Pinning, Goal::Reboot(_)) => {
+                self.enter(now_ms, Phase::ShuttingDown { request_ms: now_ms }, Some(Step::Thaw))
+            }
             (Phase::Announcing, Goal::Start) => {
                 self.enter(now_ms, Phase::PoweringOn, Some(Step::PowerOn { fall_back: false }))
             }
             (Phase::Announcing, _) => self.enter(now_ms, Phase::ShuttingDown { request_ms: now_ms }, None),
-            (Phase::ShuttingDown { .. }, Goal::Restart(_)) if facts.is_off => {
+            (Phase::ShuttingDown { .. }, Goal::Restart(_) | Goal::Reboot(_)) if facts.is_off => {
                 self.enter(now_ms, Phase::PoweringOn, Some(Step::PowerOn { fall_back: true }))
             }
             (Phase::ShuttingDown { .. }, _) if facts.is_off => self.enter(now_ms, Phase::Saving, None),
-            (&Phase::ShuttingDown { request_ms }, Goal::Stop(how) | Goal::Restart(how)) => {
-                self.shut_down(now_ms, how, request_ms)
-            }
+            (
+                &Phase::ShuttingDown { request_ms },
+                Goal::Stop(how) | Goal::Restart(how) | Goal::Reboot(how),
+            ) => self.shut_down(now_ms, how, request_ms),
             (Phase::Pinning, Goal::RollBack { to, force, cold_boot }) => {
                 if facts.is_pinned_here
                     && (facts.is_pinned_elsewhere || (force && elapsed_ms >= AGREEMENT_MS))
@@ -241,6 +306,30 @@ impl Operation {
                 self.end(now_ms, result, None)
             }
             (Phase::Confirming(result), _) => agreed.then(|| Next::Done(result.clone())),
+            (_, Goal::Update(update)) => self.next_of_update(now_ms, update, facts),
+            _ => None,
+        }
+    }
+
+    /// Decides in the phases that only an update has, or treats differently.
+    fn next_of_update(&mut self, now_ms: u64, update: Update, facts: &Facts) -> Option<Next> {
+        let elapsed_ms = now_ms.saturating_sub(self.since_ms);
+        let has_spread = facts.is_durable || (!facts.can_be_durable && elapsed_ms >= SPREADING_MS);
+        match self.phase.clone() {
+            Phase::Unsaved => self.enter(now_ms, Phase::Settling, Some(Step::Snapshot)),
+            Phase::Settling if has_spread => self.enter(now_ms, Phase::Announcing, None),
+            Phase::Settling if elapsed_ms >= SAVING_MS => self.end(now_ms, Err(Setback::NotPinned), None),
+            Phase::Pinning if has_spread => self.enter(now_ms, Phase::BeginningTrial, Some(Step::BeginTrial)),
+            Phase::Pinning if elapsed_ms >= PINNING_MS => {
+                self.end(now_ms, Err(Setback::NotPinned), Some(Step::Thaw))
+            }
+            Phase::BeginningTrial => {
+                self.phase = Phase::Applying;
+                self.is_waiting = true;
+                Some(Next::Apply(update))
+            }
+            Phase::Applied(Ok(())) => self.enter(now_ms, Phase::Committing, Some(Step::Commit)),
+            Phase::Applied(Err(why)) => self.end(now_ms, Err(Setback::Undone(why)), Some(Step::Undo)),
             _ => None,
         }
     }
@@ -252,7 +341,10 @@ impl Operation {
             Shutdown::Clean { timeout_ms }
                 if request_ms > self.since_ms && now_ms.saturating_sub(self.since_ms) >= timeout_ms =>
             {
-                return self.end(now_ms, Err(Setback::StillRunning { timeout_ms }), None);
+                if !matches!(self.goal, Goal::Reboot(_)) {
+                    return self.end(now_ms, Err(Setback::StillRunning { timeout_ms }), None);
+                }
+                Step::PowerOff
             }
             Shutdown::Clean { .. } if now_ms < request_ms => return None,
             Shutdown::Clean { .. } => Step::RequestShutdown,
@@ -264,7 +356,7 @@ impl Operation {
 
     fn saved(&self, elapsed_ms: u64, facts: &Facts) -> Option<Result<bool, Setback>> {
         let failed = |why: String| Some(Err(Setback::Failed(why)));
-        if facts.is_off && matches!(self.goal, Goal::Start | Goal::Restart(_)) {
+        if facts.is_off && matches!(self.goal, Goal::Start | Goal::Restart(_) | Goal::Reboot(_)) {
             return failed("the guest powered off again while it booted".to_owned());
         }
         if facts.is_durable {
@@ -281,80 +373,4 @@ impl Operation {
 }
 
 #[cfg(test)]
-mod tests {
-    use sustain_proto::{NodeId, Term};
-
-    use super::*;
-
-    const TO: Held = Held { term: Term { counter: 1, node: NodeId::from_bytes([1; 32]), nonce: 0 }, seq: 4 };
-
-    fn agreed() -> Facts {
-        Facts { peers_agree: true, can_be_durable: true, ..Facts::default() }
-    }
-
-    /// Runs a command with constant facts until it ends or the time is up. Every step succeeds at once.
-    fn run(operation: &mut Operation, times_ms: std::ops::Range<u64>, facts: &Facts) -> Vec<Next> {
-        let mut all = Vec::new();
-        for now_ms in times_ms.step_by(100) {
-            all.extend(operation.next(now_ms, facts));
-            match all.last() {
-                Some(Next::Done(_)) => break,
-                _ if operation.is_waiting => operation.stepped(now_ms, Ok(())),
-                _ => {}
-            }
-        }
-        all
-    }
-
-    #[test]
-    fn a_guest_that_ignores_the_request_is_asked_again_and_never_cut_off() {
-        let mut stop = Operation::new(Goal::Stop(Shutdown::Clean { timeout_ms: 7_000 }), 0);
-        let mut expected = vec![Next::Do(Step::RequestShutdown); 3];
-        expected.push(Next::Done(Err(Setback::StillRunning { timeout_ms: 7_000 })));
-        assert_eq!(run(&mut stop, 0..60_000, &agreed()), expected);
-    }
-
-    #[test]
-    fn a_stop_returns_only_when_it_is_durable_and_the_standbys_know() {
-        let mut stop = Operation::new(Goal::Stop(Shutdown::Force), 0);
-        assert_eq!(run(&mut stop, 0..200, &agreed()), [Next::Do(Step::PowerOff)]);
-        let saved = Facts { is_off: true, is_saved: true, ..agreed() };
-        assert_eq!(run(&mut stop, 200..60_000, &saved), []);
-        let durable = Facts { is_durable: true, ..saved };
-        assert_eq!(run(&mut stop, 60_000..61_000, &Facts { peers_agree: false, ..durable.clone() }), []);
-        assert_eq!(stop.power(), None);
-        assert_eq!(run(&mut stop, 61_000..61_100, &durable), [Next::Done(Ok(true))]);
-    }
-
-    #[test]
-    fn a_command_does_not_wait_for_peers_that_do_not_exist() {
-        let facts = Facts { is_saved: true, can_be_durable: false, ..agreed() };
-        let steps = run(&mut Operation::new(Goal::Start, 0), 0..2_000, &facts);
-        assert_eq!(steps, [Next::Do(Step::PowerOn { fall_back: false }), Next::Done(Ok(false))]);
-    }
-
-    #[test]
-    fn a_rollback_restores_only_once_the_state_that_it_leaves_is_pinned() {
-        let goal = |force| Goal::RollBack { to: TO, force, cold_boot: false };
-        let (freeze, restore) =
-            (Next::Do(Step::Freeze { to: TO }), Next::Do(Step::Restore { to: TO, cold_boot: false }));
-        let refused = [freeze.clone(), Next::Do(Step::Thaw), Next::Done(Err(Setback::NotPinned))];
-        let only_here = Facts { is_pinned_here: true, ..agreed() };
-        assert_eq!(run(&mut Operation::new(goal(false), 0), 0..99_000, &only_here), refused);
-        assert_eq!(run(&mut Operation::new(goal(true), 0), 0..99_000, &agreed()), refused);
-        let proceeds = [freeze, restore];
-        assert_eq!(run(&mut Operation::new(goal(true), 0), 0..9_000, &only_here), proceeds);
-        let pinned = Facts { is_pinned_elsewhere: true, ..only_here };
-        assert_eq!(run(&mut Operation::new(goal(false), 0), 0..300, &pinned), proceeds);
-    }
-
-    #[test]
-    fn a_boot_that_never_passes_its_probe_is_powered_off() {
-        let mut start = Operation::new(Goal::Start, 0);
-        assert_eq!(start.unhealthy(0, "refused".to_owned()), None);
-        run(&mut start, 0..500, &agreed());
-        assert_eq!(start.unhealthy(500, "refused".to_owned()), Some(Next::Do(Step::PowerOff)));
-        start.stepped(600, Ok(()));
-        assert_eq!(start.next(700, &agreed()), Some(Next::Done(Err(Setback::Failed("refused".to_owned())))));
-    }
-}
+mod tests;

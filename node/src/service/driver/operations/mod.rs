@@ -1,28 +1,30 @@
 //! Carries out operators' commands on the primary: admits them, feeds [`Operation`], and keeps their results.
 
+mod results;
+
 use std::collections::VecDeque;
 
 use sustain_proto::wire::{PendingRestart, PowerState, SharedPin};
-use sustain_proto::{Held, Term};
+use sustain_proto::{Held, PinName, Term};
 use tokio::sync::oneshot;
+use tokio::task::AbortHandle;
 
 use super::Driver;
-use crate::events::NoticeKind;
 use crate::exit;
 use crate::failure::Failure;
 use crate::limits;
 use crate::logic::Role;
 use crate::logic::operation::{Facts, Goal, Next, Operation, Setback, Shutdown, Step};
+use crate::service::jobs::apply;
 use crate::service::jobs::choose::choose;
 use crate::service::jobs::durability::is_cut_off;
 use crate::service::jobs::host::printable;
-use crate::service::jobs::shared_pins::pin_name;
 use crate::service::types::ProblemKind;
-use crate::service::types::requests::{Order, Outcome, Progress, Request, Response};
+use crate::service::types::requests::{Order, Outcome, Progress, Request, Response, Seed};
 use crate::service::vm::VmCommand;
 
-/// Results kept for callers that have not asked yet.
-const RESULTS_KEPT: usize = 8;
+/// The ID of a step that belongs to no command.
+const ABANDONED_ID: u64 = 0;
 
 /// The commands of this node.
 #[derive(Default)]
@@ -33,6 +35,19 @@ pub(super) struct Operations {
     pub(super) unfinished: Option<PendingRestart>,
     /// When another node was last known to be the primary.
     pub(super) primary_heard_ms: u64,
+    trial: Trial,
+}
+
+/// Whether the VM may have the state of an update that is not committed. No client may reach that state, also after the
+/// command has ended.
+#[derive(Default)]
+enum Trial {
+    #[default]
+    None,
+    /// The trial has begun. This task, if any, runs the update's program.
+    Open(Option<AbortHandle>),
+    /// The VM thread has been told to undo the trial of a command that has ended.
+    Abandoned,
 }
 
 struct Current {
@@ -44,11 +59,34 @@ struct Current {
     /// The rollback has replaced the VM.
     has_left: bool,
     is_cold_boot: bool,
+    /// The number of the snapshot that must be durable, if that is later than the VM's first.
+    awaited_seq: u64,
+    /// The pin of the state that a reboot or an update leaves.
+    pinned: Option<PinName>,
+    /// The seed with which the VM is powered on.
+    seed: Option<Seed>,
 }
 
 impl Operations {
     pub(super) fn logic(&self) -> Option<&Operation> {
         self.current.as_ref().map(|current| &current.logic)
+    }
+
+    /// Whether clients must wait, because what they do may be discarded.
+    pub(super) fn holds_clients(&self) -> bool {
+        !matches!(self.trial, Trial::None) || self.logic().is_some_and(Operation::holds_clients)
+    }
+
+    pub(super) fn awaits(&mut self, seq: u64) {
+        if let Some(current) = &mut self.current {
+            current.awaited_seq = seq;
+        }
+    }
+
+    pub(super) fn pinned(&mut self, name: PinName) {
+        if let Some(current) = &mut self.current {
+            current.pinned = Some(name);
+        }
     }
 
     /// The restart that a successor must complete.
@@ -57,6 +95,10 @@ impl Operations {
         let running = current.and_then(|current| match current.logic.goal() {
             Goal::Restart(how) => {
                 Some(PendingRestart { term: current.term, id: current.id, force: how == Shutdown::Force })
+            }
+            // Before the pin, a successor finds the dead guest by itself, and pins it.
+            Goal::Reboot(_) if current.pinned.is_some() => {
+                Some(PendingRestart { term: current.term, id: current.id, force: true })
             }
             _ => None,
         });
@@ -75,6 +117,8 @@ const fn verb(goal: Goal) -> &'static str {
         Goal::Start => "start",
         Goal::Restart(_) => "restart",
         Goal::RollBack { .. } => "roll back",
+        Goal::Reboot(_) => "reboot",
+        Goal::Update(_) => "update",
     }
 }
 
@@ -83,7 +127,8 @@ impl Driver {
     pub(super) fn request(&mut self, request: Request, answer: oneshot::Sender<Response>) {
         match request {
             // The caller may have gone.
-            Request::Run(order) => _ = answer.send(self.run_order(order)),
+            Request::Run(order) => _ = answer.send(self.run_order(order, None)),
+            Request::RunWithSeed(order, seed) => _ = answer.send(self.run_order(order, Some(seed))),
             Request::Check(hardware) => {
                 let used_bytes = match &self.local.hardware {
                     Some(running) if !self.local.is_off => running.memory_bytes,
@@ -109,7 +154,7 @@ impl Driver {
         }
     }
 
-    fn run_order(&mut self, Order { id, goal, if_running, hardware }: Order) -> Response {
+    fn run_order(&mut self, Order { id, goal, if_running, hardware }: Order, seed: Option<Seed>) -> Response {
         if let Some((_, result)) = self.operations.results.iter().find(|(of, _)| *of == id) {
             return result.clone().map(Progress::Done);
         }
@@ -119,18 +164,21 @@ impl Driver {
         if let Some((_, why)) = failures.find(|(of, _)| *of == id) {
             return Err(Failure::new(exit::FAILURE, printable(why)));
         }
-        let term = match (&self.operations.current, self.merging_term()) {
+        let term = match (&self.operations.current, self.idle_term()) {
             (Some(current), _) if current.id == id => return Ok(Progress::Pending),
             (Some(current), _) => {
                 let what = format!("another command to {} it is in progress", verb(current.logic.goal()));
                 // A power cut is the way out of a shutdown that hangs.
                 let is_forced = matches!(goal, Goal::Stop(Shutdown::Force) | Goal::Restart(Shutdown::Force));
-                if is_forced && !matches!(current.logic.goal(), Goal::RollBack { .. }) {
+                if is_forced
+                    && !current.logic.is_frozen()
+                    && !matches!(current.logic.goal(), Goal::RollBack { .. })
+                {
                     self.finish(Err(Setback::Failed("another command has cut the power".to_owned())));
                 }
                 return Ok(Progress::Busy(what));
             }
-            (None, Some(term)) if !self.merging.merger.is_running() && !self.admission.is_vm_paused() => term,
+            (None, Some(term)) => term,
             _ => {
                 return Ok(Progress::Busy(
                     "it is being restored, moved or merged, or has no majority".to_owned(),
@@ -151,8 +199,17 @@ impl Driver {
             return Ok(Progress::Done(Outcome { changed: false, ..self.outcome(true) }));
         }
         self.admit(goal)?;
-        self.begin_operation(id, term, goal);
+        self.begin_operation(id, term, goal, seed);
         Ok(Progress::Pending)
+    }
+
+    /// This node's term, if a command can begin in it now.
+    pub(super) fn idle_term(&self) -> Option<Term> {
+        let is_busy = self.operations.current.is_some()
+            || self.operations.holds_clients()
+            || self.merging.merger.is_running()
+            || self.admission.is_vm_paused();
+        if is_busy { None } else { self.merging_term() }
     }
 
     fn admit(&self, goal: Goal) -> Result<(), Failure> {
@@ -166,6 +223,10 @@ impl Driver {
                 self.cx.names.of(peer)
             );
             return Err(refusal(exit::FAILURE, &why).with_hint("upgrade that node first"));
+        }
+        if matches!(goal, Goal::Update(_)) && self.local.is_off {
+            let hint = format!("`snapctl service start {}` starts it", self.cx.service);
+            return Err(refusal(exit::FAILURE, "it is stopped").with_hint(hint));
         }
         let Goal::RollBack { to, force, .. } = goal else { return Ok(()) };
         let reached = self.machine.reachable() + 1;
@@ -184,7 +245,7 @@ impl Driver {
         Ok(())
     }
 
-    fn begin_operation(&mut self, id: u64, term: Term, mut goal: Goal) {
+    pub(super) fn begin_operation(&mut self, id: u64, term: Term, mut goal: Goal, seed: Option<Seed>) {
         if let Goal::RollBack { cold_boot, .. } = &mut goal {
             *cold_boot |= self.policy.cold_boot;
         }
@@ -192,8 +253,17 @@ impl Driver {
         // Like a client's write, the command must not be discarded silently after a partition.
         self.machine.note_traffic(0);
         let logic = Operation::new(goal, self.cx.now_ms());
-        self.operations.current =
-            Some(Current { id, term, logic, left: None, has_left: false, is_cold_boot: false });
+        self.operations.current = Some(Current {
+            id,
+            term,
+            logic,
+            left: None,
+            has_left: false,
+            is_cold_boot: false,
+            awaited_seq: 0,
+            pinned: None,
+            seed,
+        });
         self.operations.unfinished = None;
         self.cx.problems.clear(&[ProblemKind::Power]);
         self.route_by_power();
@@ -209,12 +279,12 @@ impl Driver {
         let needed = self.cx.tolerance as usize + 1;
         let is_standby = |peer: &&_| self.machine.reaches(peer) && !self.machine.is_storage_only(peer);
         let standbys = self.cx.peers.iter().filter(is_standby).count();
+        let awaited_seq = self.operations.current.as_ref().map_or(0, |current| current.awaited_seq);
+        let awaited_seq = awaited_seq.max(self.local.since_seq);
         Facts {
             is_off: self.local.is_off,
-            is_saved: mark.is_some_and(|mark| mark.running_seq >= self.local.since_seq),
-            is_durable: mark
-                .and_then(|mark| mark.durable)
-                .is_some_and(|(_, seq)| seq >= self.local.since_seq),
+            is_saved: mark.is_some_and(|mark| mark.running_seq >= awaited_seq),
+            is_durable: mark.and_then(|mark| mark.durable).is_some_and(|(_, seq)| seq >= awaited_seq),
             can_be_durable: self.machine.reachable() >= needed && !is_cut_off(&self.cx, &self.machine),
             peers_agree: views().all(|view| view.power == power),
             is_pinned_here: holds(self.pins.list()),
@@ -232,6 +302,7 @@ impl Driver {
             enough_members: self.cx.peers.len() > self.cx.tolerance as usize,
             pinned: None,
             cold_boot: false,
+            undone: None,
         }
     }
 
@@ -239,10 +310,11 @@ impl Driver {
     pub(super) fn advance_operation(&mut self) {
         let term = self.merging_term();
         let Some(current) = &self.operations.current else {
+            self.abandon_trial();
             if let Some((term, restart)) = term.zip(self.operations.unfinished) {
                 let timeout_ms = crate::clock::millis(limits::SHUTDOWN_TIMEOUT);
                 let how = if restart.force { Shutdown::Force } else { Shutdown::Clean { timeout_ms } };
-                self.begin_operation(restart.id, term, Goal::Restart(how));
+                self.begin_operation(restart.id, term, Goal::Restart(how), None);
             }
             return;
         };
@@ -263,10 +335,21 @@ impl Driver {
         // Clients are held before a freeze begins.
         self.route_by_power();
         match (next, &self.operations.current) {
-            (Some(Next::Do(step)), Some(Current { id, .. })) => {
-                let is_queued = self.vm.send(VmCommand::Step { id: *id, step });
+            (Some(Next::Apply(update)), Some(current)) => {
+                self.operations.trial = Trial::Open(Some(apply::start(&self.cx, current.id, update)));
+            }
+            (Some(Next::Do(step)), Some(Current { id, seed, .. })) => {
+                if step == Step::BeginTrial {
+                    self.operations.trial = Trial::Open(None);
+                }
+                let is_queued = self.vm.send(match seed {
+                    Some(seed) if matches!(step, Step::PowerOn { .. }) => {
+                        VmCommand::StepWithSeed { id: *id, step, seed: seed.clone() }
+                    }
+                    _ => VmCommand::Step { id: *id, step },
+                });
                 if !is_queued {
-                    self.stepped(*id, step, Err("the VM is too busy".to_owned()));
+                    self.work_ended(*id, Err("the VM is too busy".to_owned()));
                 }
             }
             (Some(Next::Done(result)), _) => self.finish(result),
@@ -276,14 +359,46 @@ impl Driver {
 
     /// The VM thread has finished a step of command `id`.
     pub(super) fn stepped(&mut self, id: u64, step: Step, outcome: Result<(), String>) {
-        let now_ms = self.cx.now_ms();
-        let Some(current) = self.operations.current.as_mut().filter(|current| current.id == id) else {
-            return;
+        let is_committed = step == Step::Commit && outcome.is_ok();
+        let has_trial_ended = match self.operations.trial {
+            Trial::Open(_) => is_committed || step == Step::Undo,
+            Trial::Abandoned => step == Step::Undo && id == ABANDONED_ID,
+            Trial::None => false,
         };
-        current.has_left |= matches!(step, Step::Restore { .. }) && outcome.is_ok();
-        current.is_cold_boot &= outcome.is_ok();
-        current.logic.stepped(now_ms, outcome);
+        if has_trial_ended {
+            self.operations.trial = Trial::None;
+        }
+        if let Some(current) = self.operations.current.as_mut().filter(|current| current.id == id) {
+            current.has_left |= matches!(step, Step::Restore { .. }) && outcome.is_ok();
+            current.is_cold_boot &= outcome.is_ok();
+            if matches!(step, Step::PowerOn { .. }) && matches!(current.logic.goal(), Goal::Reboot(_)) {
+                // The guest may never pass its probe, and a successor must not find it powered off.
+                self.vm.send(VmCommand::Healthy);
+            }
+        }
+        if is_committed {
+            self.expect_boot();
+        }
+        self.work_ended(id, outcome);
+    }
+
+    /// The step or the program for which command `id` waits has ended.
+    pub(super) fn work_ended(&mut self, id: u64, outcome: Result<(), String>) {
+        if let Some(current) = self.operations.current.as_mut().filter(|current| current.id == id) {
+            current.logic.stepped(self.cx.now_ms(), outcome);
+        }
         self.route_by_power();
+    }
+
+    /// Undoes the trial of an update that has ended without a commit. The next tick tries again if the VM is too busy.
+    fn abandon_trial(&mut self) {
+        let Trial::Open(program) = &self.operations.trial else { return };
+        if let Some(program) = program {
+            program.abort();
+        }
+        if self.vm.send(VmCommand::Step { id: ABANDONED_ID, step: Step::Undo }) {
+            self.operations.trial = Trial::Abandoned;
+        }
     }
 
     /// A rollback has saved the state that it leaves.
@@ -327,6 +442,7 @@ impl Driver {
     pub(super) fn interrupt_operation(&mut self) {
         self.operations.unfinished = self.operations.restart();
         let Some(Current { id, logic, left, .. }) = self.operations.current.take() else { return };
+        self.abandon_trial();
         if logic.is_frozen() {
             if let Some(left) = left {
                 self.pins.record(&self.cx, left, true);
@@ -338,78 +454,6 @@ impl Driver {
             }
         }
         self.route_by_power();
-    }
-
-    fn finish(&mut self, result: Result<bool, Setback>) {
-        let is_pinned_here = self.facts().is_pinned_here;
-        let Some(Current { id, logic, left, has_left, is_cold_boot, .. }) = self.operations.current.take()
-        else {
-            return;
-        };
-        let goal = logic.goal();
-        let pinned = match left {
-            Some(left) if has_left => pin_name(left),
-            Some(left) => {
-                self.pins.record(&self.cx, left, true);
-                None
-            }
-            None => None,
-        };
-        match (goal, &pinned) {
-            (Goal::RollBack { to, .. }, Some(pin)) => {
-                let what =
-                    format!("rolled back to snapshot {}; the previous state is pinned as {pin}", to.seq);
-                self.notify(NoticeKind::RolledBack, what);
-            }
-            (Goal::Start, _) if result.is_ok() => self.notify(NoticeKind::Started, "started".to_owned()),
-            (Goal::Restart(_), _) if result.is_ok() => {
-                self.notify(NoticeKind::Started, "restarted".to_owned())
-            }
-            (Goal::Stop(_), _) if result.is_ok() => self.notify(NoticeKind::Stopped, "stopped".to_owned()),
-            _ => {}
-        }
-        let result = match result {
-            Ok(durable) => Ok(Outcome { pinned, cold_boot: is_cold_boot, ..self.outcome(durable) }),
-            Err(setback) => Err(self.report_setback(goal, setback, is_pinned_here)),
-        };
-        if self.operations.results.len() == RESULTS_KEPT {
-            self.operations.results.pop_front();
-        }
-        self.operations.results.push_back((id, result));
-        self.route_by_power();
-    }
-
-    fn report_setback(&mut self, goal: Goal, setback: Setback, is_pinned_here: bool) -> Failure {
-        let service = &self.cx.service;
-        let (why, hint) = match setback {
-            Setback::StillRunning { timeout_ms } => (
-                format!(
-                    "the guest did not power off within {}",
-                    crate::config::Duration::from_millis(timeout_ms)
-                ),
-                "it may ignore the ACPI power button, or power off later; --force cuts the power".to_owned(),
-            ),
-            Setback::NotPinned if !is_pinned_here => (
-                "the primary could not pin its current state".to_owned(),
-                "its log has the cause; `snapctl unpin` makes room for a pin".to_owned(),
-            ),
-            Setback::NotPinned => (
-                "too few nodes stored and pinned its current state in time".to_owned(),
-                "`snapctl status` shows the standbys; --force proceeds without them".to_owned(),
-            ),
-            Setback::Failed(why) if self.local.is_off => (
-                why,
-                format!("it is stopped and its data is intact; `snapctl service start {service}` starts it"),
-            ),
-            Setback::Failed(why) => (why, "`snapctl status` shows the service's state".to_owned()),
-        };
-        let what = format!("cannot {} {service}: {why}", verb(goal));
-        if self.local.is_off && matches!(goal, Goal::Start | Goal::Restart(_)) {
-            self.cx.raise(ProblemKind::Power, what.clone());
-        } else {
-            self.cx.warn(what.clone());
-        }
-        Failure::new(exit::FAILURE, what).with_hint(hint)
     }
 
     /// The state of the service, if this node is its primary.
