@@ -69,3 +69,25 @@ fn a_snapshot_does_not_make_read_pages_fault_again() {
     assert!(starting > 0, "the counter does not count");
     assert!(reading < starting + pages / 4, "read pages fault after a snapshot");
 }
+
+/// A guest chooses the instruction for its hypercalls by the vendor string, and `ptp_kvm` makes one when it is loaded.
+#[test]
+#[ignore = "needs KVM on AMD: make test-kvm"]
+fn hypercalls_on_amd_need_the_hosts_vendor_string() {
+    assert!(fs::read_to_string("/proc/cpuinfo").unwrap().contains("AuthenticAMD"));
+    let load_module = |cpu: &str| {
+        let dir = tempfile::tempdir().unwrap();
+        let mut vm =
+            QemuDriver::new().start(&VmSpec { cpu: cpu.to_owned(), ..spec("vendor") }, dir.path()).unwrap();
+        wait_for_boot(&mut *vm);
+        let script = "grep -m1 vendor_id /proc/cpuinfo; ls /modules/ptp_kvm.ko
+                      insmod /modules/ptp_kvm.ko; dmesg | tail -n 70";
+        let output = run(&*wait_for_agent(&mut *vm), script).unwrap().1;
+        assert!(output.contains("/modules/ptp_kvm.ko"), "{output}");
+        output
+    };
+    let portable = load_module("x86-64-v2");
+    assert!(portable.contains("GenuineIntel") && portable.contains("Oops"), "{portable}");
+    let native = load_module("x86-64-v2,vendor=AuthenticAMD");
+    assert!(native.contains("AuthenticAMD") && !native.contains("Oops"), "{native}");
+}
