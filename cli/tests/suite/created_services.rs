@@ -423,3 +423,32 @@ fn a_removal_hands_over_first_and_keeps_a_majority() {
     expect(&cluster, 0, "remove node-3 --yes", 0, "counter may stop if one more node fails");
     assert_eq!(peek(&cluster, 0), state);
 }
+
+#[test]
+fn commands_warn_before_they_stop_or_endanger_a_service() {
+    let bench = Bench::new();
+    let mut cluster = cluster(2, 2);
+    let holder = cluster.join_node(0, &["--holder"]);
+    cluster.spawn(holder);
+    (0..3).for_each(|node| cluster.wait_for_peers(node));
+    let programs = example(&bench);
+    cluster.create_example(0, "counter", &programs, &[]);
+    wait_for_text(&cluster, 2, "service ls", "counter");
+    expect(&cluster, 2, "remove node-1 --yes", 2, "run the command on one of its standbys");
+
+    cluster.kill(1);
+    cluster.wait_for_peers(0);
+    let create = format!("service create other --command-dir {}", programs.display());
+    expect(&cluster, 0, &create, 0, "other may stop if one more node fails: it needs a node that can run it");
+    expect(&cluster, 0, "service delete other --yes", 0, "deleted");
+    assert!(!run(&cluster, 0, "service set counter --keep-daily 2").1.contains("may stop"));
+
+    // A change that is refused has no result, so its warning must have come first.
+    cluster.kill(2);
+    cluster.wait_for_peers(0);
+    for words in ["service set counter --type 3", "service undelete other"] {
+        expect(&cluster, 0, words, 12, "cannot serve clients");
+        let (code, text) = run(&cluster, 0, &format!("{words} --force"));
+        assert_eq!((code, text.matches("cannot serve clients").count()), (0, 1), "{text}");
+    }
+}

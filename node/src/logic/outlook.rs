@@ -36,6 +36,15 @@ pub(crate) enum Need {
     Host,
 }
 
+/// The number of voters that a log chooses in a cluster of this size, for the nodes that cannot see the log.
+pub(crate) const fn voter_count(members: usize) -> usize {
+    match members {
+        5.. => 5,
+        3.. => 3,
+        fewer => fewer,
+    }
+}
+
 /// Judges a service on these members.
 pub(crate) fn outlook(needs_majority: bool, members: &[Member]) -> Outlook {
     let reachable = || members.iter().filter(|member| member.is_reachable);

@@ -155,6 +155,7 @@ pub(super) fn run(args: CreateArgs, selection: &Selection, output: &Output) -> R
     spec.options.durability = durability.key();
     spec.service.interval = args.definition.interval_for(durability);
     client.post(routes::CHECK_SERVICE, &spec)?;
+    super::forecast::announce_start(&client, &spec, output);
     if let Some(warning) = small_cluster_warning(node.peers.len() + 1).filter(|_| spec.settings().is_sync()) {
         output.message(&format!("warning: {warning}"));
     }

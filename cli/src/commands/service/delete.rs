@@ -1,14 +1,14 @@
 //! `snapctl service delete` and `undelete`.
 
 use clap::Args;
-use sustain_node::admin::services::DeleteCall;
+use sustain_node::admin::services::{DeleteCall, Editable};
 use sustain_node::definitions::{MemberState, State};
 use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 
 use super::changed::{describe_members, editable};
-use super::explain::marked;
+use super::forecast::announce_start;
 use super::ls::purge_time;
 use crate::confirm::Confirm;
 use crate::exit_codes::EXIT_CODES;
@@ -90,14 +90,16 @@ pub(super) fn delete(args: DeleteArgs, selection: &Selection, output: &Output) -
 
 pub(super) fn undelete(args: UndeleteArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let (client, name) = (selection.client()?, &args.name);
-    let definition = editable(&client, name)?.definition;
+    let Editable { definition, spec, .. } = editable(&client, name)?;
     if definition.state == State::Active {
         return Err(Failure::new(exit::USAGE, format!("{name} is not deleted"))
             .with_hint(format!("`snapctl service start {name}` starts a service that is stopped")));
     }
+    let announced = announce_start(&client, &spec, output);
     let changed = client.post(routes::UNDELETE_SERVICE, &DeleteCall::new(definition.target(), args.force))?;
     output.result(&changed, |changed| {
-        let (members, warnings) = (describe_members(changed), marked("warning", &changed.warnings));
+        let members = describe_members(changed);
+        let warnings = announced.remaining(&changed.warnings);
         format!("undeleted {name}; it resumes from its last saved state\n{members}{warnings}")
     })?;
     Ok(exit::SUCCESS)

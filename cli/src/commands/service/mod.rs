@@ -12,6 +12,7 @@ mod definition;
 mod delete;
 mod durability;
 mod explain;
+mod forecast;
 mod forward;
 mod host;
 mod ls;

@@ -305,6 +305,7 @@ pub(super) fn run(args: SetArgs, selection: &Selection, output: &Output) -> Resu
     let restarts = !hardware.is_empty() && !args.no_restart;
     (call.force, call.dry_run) = (args.force, true);
     let mut changed = client.post(routes::SET_SERVICE, &call)?;
+    let announced = super::forecast::announce(&changed.warnings, output);
     let mode = Some(call.spec.settings().durability()).filter(|mode| *mode != old.settings().durability());
     if mode == Some(DurabilityMode::Sync) {
         let members = client.status()?.peers.len() + 1;
@@ -353,7 +354,7 @@ pub(super) fn run(args: SetArgs, selection: &Selection, output: &Output) -> Resu
     }
     text.push_str(&describe_clients(&client, &changed, &call.spec.settings(), &old.settings())?);
     output.result(&changed, |changed| {
-        text + &describe_members(changed) + &marked("warning", &changed.warnings)
+        text + &describe_members(changed) + &announced.remaining(&changed.warnings)
     })?;
     Ok(exit::SUCCESS)
 }

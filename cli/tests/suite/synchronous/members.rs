@@ -1,6 +1,6 @@
 //! Voters that join, leave or lack the key.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::load::request;
 use super::{Counter, SERVICE, SYNC, TIMEOUT, fast, use_fast_timing, waits_for_quorum};
@@ -42,6 +42,35 @@ fn guest_has_voters_that_follow_the_membership() {
     let load = counter.load(&counter.live());
     counter.kill_primary();
     counter.expect_service(&load, &counter.live());
+}
+
+#[test]
+#[ignore = "make test-sync runs it"]
+fn guest_keeps_answering_while_its_primary_is_removed() {
+    // The removal must not wait for a periodic snapshot.
+    let options = [&SYNC[..], &["--interval", "1h"]].concat();
+    let mut counter = Counter::create(fast(Cluster::planned(4, &[])), TIMEOUT, &options);
+    let (_, boot) = counter.read("/count");
+    counter.wait_for_voters(3);
+    for remaining in [3, 2] {
+        let primary = counter.primary();
+        let standbys = counter.standbys();
+        counter.until("a healthy service", || counter.at(standbys[0], &["status", "--check"]));
+        let load = counter.load(&standbys);
+        let began = Instant::now();
+        let removed = counter.try_at(standbys[0], &["remove", &name(primary), "--yes"]);
+        assert!(removed.is_ok(), "{removed:?}\n{}", counter.logs());
+        assert!(counter.find_primary(standbys.clone()).is_some(), "{}", counter.logs());
+        counter.kill(primary);
+        counter.expect_service(&load, &standbys);
+        counter.until("new voters", || {
+            (!counter.wait_for_voters(remaining).contains(&name(primary))).then_some(())
+        });
+        let gap = load.longest_gap(began);
+        eprintln!("the removal took {:?}, and clients waited up to {gap:?}", began.elapsed());
+        assert!(gap < 2 * SILENCE, "clients waited {gap:?}\n{}", counter.logs());
+    }
+    assert_eq!(counter.read("/peek").1, boot);
 }
 
 #[test]

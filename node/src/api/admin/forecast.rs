@@ -2,14 +2,16 @@
 
 use std::collections::BTreeMap;
 
+use sustain_proto::wire::{Call, Cursor, Reply};
 use sustain_proto::{NodeId, ServiceName};
+use tokio::task::JoinSet;
 
 use super::report::ServiceReport;
 use super::state::AdminState;
 use crate::config::{ResolvedService, ServiceSpec};
-use crate::definitions::State;
+use crate::definitions::{MemberState, State};
 use crate::limits;
-use crate::logic::outlook::{Member, Outlook, Vote, outlook};
+use crate::logic::outlook::{Member, Outlook, Vote, outlook, voter_count};
 
 /// One service and the members on which it depends.
 pub(super) struct Forecast {
@@ -23,7 +25,7 @@ pub(super) struct Forecast {
 
 impl Forecast {
     /// Describes a service from its settings alone, on the assumption that every member can run it.
-    pub(super) fn of(state: &AdminState, settings: &ResolvedService) -> Self {
+    fn of(state: &AdminState, settings: &ResolvedService) -> Self {
         let member = |is_reachable| Member { is_reachable, can_run: true, vote: Vote::NoVoter };
         let peers = state.cluster.peers().into_iter().map(|it| (it.peer.id, member(it.reachable)));
         Self {
@@ -56,12 +58,83 @@ impl Forecast {
             let Ok(spec) = ServiceSpec::parse(&definition.settings) else { continue };
             let settings = spec.resolve();
             let mut forecast = Self::of(state, &settings);
+            forecast.ask_peers(state).await;
             if settings.is_sync() {
                 forecast.assume_voters(state, leaving);
             }
             all.push(forecast);
         }
         all
+    }
+
+    /// Warns if these settings would stop or endanger a service, whether it runs, is deleted or does not exist yet.
+    pub(super) async fn warning_for(state: &AdminState, settings: &ResolvedService) -> Option<String> {
+        let mut forecast = Self::of(state, settings);
+        let mut before = Outlook::Safe;
+        if let Some(entry) = state.table.get(&settings.name) {
+            let report = ServiceReport::of(&entry.handle).await?;
+            let mut current = Self::of(state, &entry.settings);
+            current.add_report(state, &report);
+            before = current.now();
+            forecast.members = current.members;
+            if !settings.is_sync() {
+                forecast.members.values_mut().for_each(|member| member.vote = Vote::NoVoter);
+            }
+        } else {
+            forecast.plan_start(state, settings).await;
+        }
+        let after = forecast.now();
+        // The commands have their own words for a cluster that is too small to protect the service at all.
+        let is_too_small = forecast.members.len() < if settings.is_sync() { 3 } else { 2 };
+        if !after.stops() && (after == before || is_too_small) {
+            return None;
+        }
+        let remedy = if forecast.members.values().all(|member| member.is_reachable) {
+            "`snapctl status --verbose` shows what each node lacks, and `snapctl invite` adds one"
+        } else {
+            "start the missing nodes, or `snapctl remove` those that are gone for good"
+        };
+        Some(format!("{}; {remedy}", after.warning(&settings.name)?))
+    }
+
+    /// Adapts the forecast to a service that no node runs yet, and that therefore needs an election.
+    async fn plan_start(&mut self, state: &AdminState, settings: &ResolvedService) {
+        for found in state.definitions.members(&self.service).await {
+            if let Some(member) = self.members.get_mut(&found.node) {
+                member.is_reachable = found.state != MemberState::Unreachable;
+                member.can_run = found.has_secret;
+            }
+        }
+        let reachable = self.members.values().filter(|member| member.is_reachable).count();
+        self.needs_majority |= !settings.minority_takeover && 2 * reachable < self.members.len();
+    }
+
+    /// Asks the peers for the primary and the standbys of a service that this node does not run.
+    async fn ask_peers(&mut self, state: &AdminState) {
+        self.members.entry(state.cluster.node_id()).and_modify(|own| own.can_run = false);
+        let mut calls = JoinSet::new();
+        for status in state.cluster.peers().into_iter().filter(|it| it.reachable) {
+            let cluster = state.cluster.clone();
+            let service = self.service.clone();
+            let peer = status.peer.id;
+            let call = Call::View(Cursor::default());
+            calls.spawn(async move {
+                (peer, cluster.call(peer, service, call, limits::FORECAST_TIMEOUT / 2).await)
+            });
+        }
+        let mut newest = None;
+        for (peer, reply) in calls.join_all().await {
+            let can_run = match reply {
+                Ok(Reply::View(view)) => {
+                    newest = newest.max(view.primary);
+                    view.lifecycle.is_primary || view.readiness.obstacle.is_none()
+                }
+                Ok(Reply::NoService) => false,
+                _ => continue,
+            };
+            self.members.entry(peer).and_modify(|member| member.can_run = can_run);
+        }
+        self.primary = newest.map(|term| term.node);
     }
 
     fn add_report(&mut self, state: &AdminState, report: &ServiceReport) {
@@ -86,13 +159,13 @@ impl Forecast {
     /// Only the primary knows the voters. Another node assumes the worst set with which the service still runs: it has
     /// the leaving node, and nodes that were lost too recently to have been replaced.
     fn assume_voters(&mut self, state: &AdminState, leaving: Option<NodeId>) {
-        let count = if self.members.len() >= 5 { 5 } else { 3 };
+        let count = voter_count(self.members.len());
         let peers = state.cluster.peers().into_iter();
         let lost = peers.filter(|it| !it.reachable && it.for_ms < limits::VOTER_ASSUMED_MS);
         let reachable = self.members.iter().filter(|(_, member)| member.is_reachable);
         let mut reachable: Vec<NodeId> = reachable.map(|(id, _)| *id).collect();
         reachable.sort_by_key(|id| Some(*id) != leaving);
-        for id in lost.map(|it| it.peer.id).take(count / 2).chain(reachable).take(count) {
+        for id in lost.map(|it| it.peer.id).take((count - 1) / 2).chain(reachable).take(count) {
             self.members.entry(id).and_modify(|member| member.vote = Vote::Following);
         }
     }

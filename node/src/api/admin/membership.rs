@@ -131,6 +131,12 @@ fn plan_removal(state: &AdminState, peer: &Peer, forecasts: &[Forecast]) -> Resu
                 let remedy = "it is unreachable, so wait until another node has taken over";
                 return Err(still_primary(peer, service, remedy));
             }
+            if state.table.handle(service).is_none() {
+                let remedy = format!(
+                    "this node does not run {service} and cannot move it, so run the command on one of its standbys"
+                );
+                return Err(still_primary(peer, service, &remedy));
+            }
             let Some(successor) = forecast.successor else {
                 let remedy = "no standby can take over, and `snapctl status` shows what each lacks";
                 return Err(still_primary(peer, service, remedy));

@@ -99,6 +99,8 @@ routes! {
     DEFINITION: Get<ServiceCall, Editable> = "/v1/services/definition";
     /// Fails if a service cannot be created.
     CHECK_SERVICE: Post<ServiceSpec, ()> = "/v1/services/check";
+    /// Warns if a service with these settings could not run, or could not survive a failure.
+    FORECAST: Post<ServiceSpec, Vec<String>> = "/v1/services/forecast";
     /// Fails if the members cannot run a synchronous service.
     CHECK_SYNC: Get<ServiceCall, ()> = "/v1/services/check-sync";
     /// Fails if the members cannot read the settings that concern clients.

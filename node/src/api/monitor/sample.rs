@@ -2,11 +2,9 @@
 
 use std::ops::Deref;
 
+use crate::logic::outlook::voter_count;
 use crate::service::LogStatus;
 use crate::service::vitals::{Condition, Vitals};
-
-/// The most voters that a log keeps, and so the most that a node which cannot see them assumes.
-const VOTERS_ASSUMED_MAX: usize = 5;
 
 /// What a verdict is based on.
 #[derive(Debug, Clone)]
@@ -41,7 +39,7 @@ impl Sample {
         let (voters, following) = match log {
             Some(LogStatus { voters, .. }) => (voters.len(), voters.iter().filter(|it| it.connected).count()),
             None => {
-                let voters = if vitals.members == 4 { 3 } else { vitals.members.min(VOTERS_ASSUMED_MAX) };
+                let voters = voter_count(vitals.members);
                 (voters, if is_primary { 0 } else { voters.min(vitals.reachable) })
             }
         };

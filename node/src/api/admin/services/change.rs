@@ -28,23 +28,20 @@ impl Changed {
     pub(super) fn of(state: &AdminState, service: ServiceName, written: Written) -> Self {
         let Written { definition, members, .. } = written;
         let spec = definition.as_ref().and_then(|definition| ServiceSpec::parse(&definition.settings).ok());
-        let is_active = definition.as_ref().is_some_and(|it| it.state == definitions::State::Active);
-        let stop = if is_active { spec.as_ref().and_then(|spec| stop_warning(state, spec)) } else { None };
         let settings = spec.map(|spec| spec.shown_on(&state.current_config()));
         let problems = state.node_problems().into_iter().filter(|(name, _)| *name == service);
-        let warnings = problems.map(|(_, what)| what).chain(stop).collect();
+        let warnings = problems.map(|(_, what)| what).collect();
         Self { service, definition, settings, members, warnings }
     }
 }
 
-/// Warns of a service that cannot run with these settings on the members that are reachable.
-fn stop_warning(state: &AdminState, spec: &ServiceSpec) -> Option<String> {
-    let outlook = Forecast::of(state, &spec.resolve()).now();
-    if !outlook.stops() {
-        return None;
-    }
-    let what = outlook.warning(&spec.service.name)?;
-    Some(format!("{what}; start the missing nodes, or `snapctl remove` those that are gone for good"))
+/// Warns if a service with these settings could not run, or could not survive a failure.
+pub(super) async fn forecast(state: Arc<AdminState>, spec: ServiceSpec) -> Result<Vec<String>, Failure> {
+    Ok(dangers(&state, &spec).await)
+}
+
+async fn dangers(state: &AdminState, spec: &ServiceSpec) -> Vec<String> {
+    Vec::from_iter(Forecast::warning_for(state, &spec.resolve()).await)
 }
 
 /// Waits for a limited time until this node runs the service with this definition or a later one.
@@ -125,9 +122,10 @@ pub(super) async fn set(state: Arc<AdminState>, call: SetCall) -> Result<Changed
     if !spec.hardware_changes(&old).is_empty() {
         check_hardware(&state, &state.handle_of(&name)?, &settings).await?;
     }
+    let mut warnings = dangers(&state, &spec).await;
+    warnings.extend(new_demands(&spec, &old));
     if dry_run {
         let members = Vec::new();
-        let warnings = Vec::from_iter(stop_warning(&state, &spec));
         let (definition, settings) = (Some(definition), Some(spec.shown_on(&state.current_config())));
         return Ok(Changed { service: name, definition, settings, members, warnings });
     }
@@ -141,7 +139,7 @@ pub(super) async fn set(state: Arc<AdminState>, call: SetCall) -> Result<Changed
         applied(&state, definition).await;
     }
     let mut changed = Changed::of(&state, name, written);
-    changed.warnings.extend(new_demands(&spec, &old));
+    changed.warnings.extend(warnings);
     Ok(changed)
 }
 
@@ -173,19 +171,25 @@ async fn stopped(state: &AdminState, name: ServiceName, written: Written) -> Cha
 
 pub(super) async fn undelete(state: Arc<AdminState>, call: DeleteCall) -> Result<Changed, Failure> {
     state.definitions.refresh().await;
-    check_ports_are_free(&state, &call.target.name)?;
+    let mut warnings = Vec::new();
+    // The registry gives its own reasons for a service that this node cannot change.
+    if let Ok(Editable { spec, .. }) = editable(&state, &call.target.name) {
+        check_ports_are_free(&state, &spec)?;
+        warnings = dangers(&state, &spec).await;
+    }
     let written = state.definitions.undelete(&call.target, call.force).await?;
     if let Some(definition) = &written.definition {
         applied(&state, definition).await;
     }
-    Ok(Changed::of(&state, call.target.name, written))
+    let mut changed = Changed::of(&state, call.target.name, written);
+    changed.warnings.extend(warnings);
+    Ok(changed)
 }
 
 /// Checks that no other service has taken a port of a deleted one.
-fn check_ports_are_free(state: &AdminState, name: &ServiceName) -> Result<(), Failure> {
-    // The registry gives its own reasons for a service that this node cannot change.
-    let Ok(Editable { spec, .. }) = editable(state, name) else { return Ok(()) };
-    let Some((listener, holder)) = preflight::taken_port(state, &preflight::local(state, &spec)) else {
+fn check_ports_are_free(state: &AdminState, spec: &ServiceSpec) -> Result<(), Failure> {
+    let name = &spec.service.name;
+    let Some((listener, holder)) = preflight::taken_port(state, &preflight::local(state, spec)) else {
         return Ok(());
     };
     let hint = if state.config.services.iter().any(|service| service.name == holder) {

@@ -21,6 +21,7 @@ pub(super) fn register(handlers: &mut Handlers) {
     handlers.get(routes::SERVICES, list);
     handlers.query(routes::DEFINITION, change::definition);
     handlers.post(routes::CHECK_SERVICE, create::check);
+    handlers.post(routes::FORECAST, change::forecast);
     handlers.query(routes::CHECK_SYNC, change::check_sync);
     handlers.query(routes::CHECK_CLIENTS, change::check_clients);
     handlers.upload(routes::CREATE_SERVICE, create::create);
