@@ -47,6 +47,9 @@ pub use daemon::Daemon;
 pub use daemon::error::DaemonError;
 pub use events::woken::Woken;
 pub use logic::pacing::PaceCause;
+#[cfg(any(test, feature = "testing"))]
+#[doc(hidden)]
+pub use logic::pins::fuzzing as pin_fuzzing;
 pub use logic::throttle::ThrottleCause;
 pub use ops::operations::changed_list::{ChangedListError, parse_changed_list};
 pub use ops::{log, operations, upgrade, upkeep, verify};

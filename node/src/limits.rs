@@ -574,6 +574,25 @@ pub(crate) const RESTORE_POINT_POLL: Duration = Duration::from_millis(20);
 /// How long a voter keeps a replay that no further snapshot has continued.
 pub(crate) const REPLAY_KEPT: Duration = Duration::from_secs(30);
 
+/// The pins that the nodes of a service share, and the releases that they remember. Both fit one report.
+pub(crate) const SHARED_PINS_MAX: usize = 128;
+
+/// The size of a node's encoded report of its pins, which must fit a control request.
+pub(crate) const PIN_REPORT_BYTES_MAX: usize = 59 * 1024;
+
+/// The time between two comparisons of the shared pins with the store, and between two attempts to tell a peer.
+pub(crate) const PINS_CHECK: Duration = Duration::from_secs(3);
+
+/// The time after which unchanged pins are exchanged again, and the longest pause between two attempts to fetch one.
+pub(crate) const PINS_REFRESH: Duration = Duration::from_secs(600);
+
+/// How long a node waits for its peers to apply a change of the pins, and how often it asks them.
+pub(crate) const PINS_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const PINS_POLL: Duration = Duration::from_millis(200);
+
+/// The requests that may wait for one comparison of the pins with the store.
+pub(crate) const PINS_WAITING_MAX: usize = 64;
+
 /// The messages with entries that may wait for one hop of a route.
 pub(crate) const PASSES_QUEUED_MAX: usize = 32;
 

@@ -14,7 +14,8 @@ use crate::text;
 
 /// Keep a snapshot until it is unpinned
 ///
-/// Neither `rebase` nor `gc` removes a pinned snapshot. A pin applies to this store only; other nodes have their own.
+/// Neither `rebase` nor `gc` removes a pinned snapshot. Every node that has the key of a created service holds its
+/// pins: the command waits up to 5 s for them, and names those that do. Other pins apply to this store only.
 ///
 /// Example: snapctl --store ./states pin mail@latest --name before-upgrade
 #[derive(Debug, Args)]
@@ -36,7 +37,14 @@ pub(crate) fn pin(args: PinArgs, selection: &Selection, output: &Output) -> Resu
     };
     output.result(&value, |value| {
         let of = |key: &str| value[key].as_str().unwrap_or("?").to_owned();
-        format!("pinned {} as {}", of("snapshot"), of("name"))
+        let list = |key: &str| value[key].as_array().into_iter().flatten().filter_map(Value::as_str);
+        let mut lines = vec![format!("pinned {} as {}", of("snapshot"), of("name"))];
+        let holders: Vec<&str> = list("held_by").collect();
+        if !holders.is_empty() {
+            lines.push(format!("held by {}", holders.join(", ")));
+        }
+        lines.extend(list("warnings").map(|warning| format!("warning: {warning}")));
+        lines.join("\n")
     })?;
     Ok(exit::SUCCESS)
 }
@@ -68,7 +76,8 @@ fn describe(value: &Value) -> String {
 
 /// Remove the pin from a snapshot
 ///
-/// The next `rebase` or `gc` removes data that only this pin retained. The pin of a rollback is removed on every node.
+/// The next `rebase` or `gc` removes data that only this pin retained. A pin of a created service or of a rollback is
+/// removed on every node.
 ///
 /// Example: snapctl --store ./states unpin before-upgrade
 #[derive(Debug, Args)]

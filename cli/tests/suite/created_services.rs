@@ -1,5 +1,7 @@
 //! Services that are created, changed and deleted on a running cluster, as their clients see them.
 
+mod pins;
+
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -438,7 +440,7 @@ fn commands_warn_before_they_stop_or_endanger_a_service() {
 
     cluster.kill(1);
     cluster.wait_for_peers(0);
-    let create = format!("service create other --command-dir {}", programs.display());
+    let create = format!("service create other --forward 9090:80 --command-dir {}", programs.display());
     expect(&cluster, 0, &create, 0, "other may stop if one more node fails: it needs a node that can run it");
     expect(&cluster, 0, "service delete other --yes", 0, "deleted");
     assert!(!run(&cluster, 0, "service set counter --keep-daily 2").1.contains("may stop"));

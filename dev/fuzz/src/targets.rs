@@ -24,7 +24,7 @@ const fn target(name: &'static str, run: fn(&[u8])) -> Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 34] = [
+pub const TARGETS: [Target; 35] = [
     target("pack", sustain_store::fuzzing::pack),
     target("directory", sustain_store::fuzzing::directory),
     target("block", sustain_store::fuzzing::block),
@@ -34,6 +34,7 @@ pub const TARGETS: [Target; 34] = [
     target("page", page),
     target("frame", frame),
     target("pin", sustain_store::fuzzing::pin),
+    target("pin-report", sustain_node::pin_fuzzing::report),
     target("checked", sustain_store::fuzzing::checked),
     target("key-file", sustain_store::fuzzing::key_file),
     target("journal", sustain_store::fuzzing::journal),

@@ -125,6 +125,7 @@ targets! {
     page "page"
     frame "frame"
     pin "pin"
+    pin_report "pin-report"
     checked "checked"
     key_file "key-file"
     journal "journal"

@@ -28,6 +28,7 @@ mod moving;
 pub(crate) mod operation;
 pub(crate) mod outlook;
 pub(crate) mod pacing;
+pub(crate) mod pins;
 mod quorum;
 mod rate_limit;
 pub(crate) mod revival;

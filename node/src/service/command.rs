@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use sustain_gossip::RemoteSnapshot;
-use sustain_proto::wire::{Ballot, Call, Reply, SharedPin, SnapshotSummary};
+use sustain_proto::wire::{Ballot, Call, Reply, SnapshotSummary};
 use sustain_proto::{Forks, Held, KeyId, NodeId, SnapshotId, Stored, Term, TermOrigin};
 use tokio::sync::oneshot;
 
@@ -13,6 +13,7 @@ use super::types::requests::{Request, Response};
 use super::types::vitals::Vitals;
 use super::types::{Ports, ProblemKind};
 use super::vm::VmCommand;
+use crate::logic::pins::{Mirror, PinReport, PinTable};
 use crate::logic::{Head, Input};
 
 /// The refusal for a request that the driver will never answer.
@@ -73,8 +74,8 @@ pub(crate) enum Command {
     Applied { id: u64, outcome: Result<(), String> },
     /// An operator orders this node to take over. The answer is false if there was a primary already.
     TakeOver { cold_boot: bool, accepts_loss: bool, answer: Answer<bool> },
-    /// The pins of rollbacks were compared with the store.
-    PinsChecked(Vec<SharedPin>),
+    /// Concerns the shared pins.
+    Pins(PinCommand),
 
     /// Asks for the stored snapshots that the running service descends from.
     GetBranch { answer: oneshot::Sender<BTreeSet<Held>> },
@@ -133,4 +134,20 @@ pub(crate) enum CopyUpdate {
     Running(Ports),
     /// With the reason, unless it was stopped on purpose.
     Ended(Result<(), String>),
+}
+
+/// The messages for the shared pins.
+pub(crate) enum PinCommand {
+    /// Merges a table into this node's. The answer follows the next comparison with the store.
+    Merge { table: PinTable, answer: oneshot::Sender<PinReport> },
+    /// The pins were compared with the store.
+    Checked(Box<CheckedPins>),
+}
+
+/// The result of a comparison of the shared pins with the store.
+pub(crate) struct CheckedPins {
+    pub(crate) mirror: Mirror,
+    /// None if the store's pins are unreadable.
+    pub(crate) report: Option<PinReport>,
+    pub(crate) error: Option<String>,
 }

@@ -10,7 +10,7 @@ use sustain_vmdriver::Vm;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-use super::command::{Answer, Command, LossRequest, MergeCommand, STOPPING};
+use super::command::{Answer, Command, LossRequest, MergeCommand, PinCommand, STOPPING};
 use super::proxy::{Copies, SharedEntry, WaitingClients};
 use super::status::{DrillReport, Fate, Loss, ServiceHealth, ServiceStatus};
 use super::types::requests::{Progress, Request, Response};
@@ -18,6 +18,7 @@ use super::types::vitals::Vitals;
 use super::types::{NewestSnapshot, Target};
 use super::vm::VmCommand;
 use crate::limits;
+use crate::logic::pins::{PinReport, PinTable};
 use crate::logic::{Head, Input};
 
 /// A handle on a service's driver; clones share it. Methods that return an `Option` return none once the driver has
@@ -248,6 +249,16 @@ impl ServiceHandle {
     /// primary, and false if there was one already.
     pub(crate) async fn take_over(&self, cold_boot: bool, accepts_loss: bool) -> Result<bool, String> {
         self.request(|answer| Command::TakeOver { cold_boot, accepts_loss, answer }).await
+    }
+
+    /// Merges a table of pins into this node's, and returns the result once the store has been updated.
+    pub(crate) async fn merge_pins(&self, table: PinTable) -> Option<PinReport> {
+        self.ask(|answer| Command::Pins(PinCommand::Merge { table, answer })).await
+    }
+
+    /// Compares the shared pins with the store now, instead of within a few seconds.
+    pub(crate) async fn check_pins(&self) -> Option<PinReport> {
+        self.merge_pins(PinTable::default()).await
     }
 
     /// Answers a call about this service.

@@ -59,6 +59,7 @@ fn guest_keeps_answering_while_its_primary_is_removed() {
         let load = counter.load(&standbys);
         let began = Instant::now();
         let removed = counter.try_at(standbys[0], &["remove", &name(primary), "--yes"]);
+        let ended = Instant::now();
         assert!(removed.is_ok(), "{removed:?}\n{}", counter.logs());
         assert!(counter.find_primary(standbys.clone()).is_some(), "{}", counter.logs());
         counter.kill(primary);
@@ -67,8 +68,12 @@ fn guest_keeps_answering_while_its_primary_is_removed() {
             (!counter.wait_for_voters(remaining).contains(&name(primary))).then_some(())
         });
         let gap = load.longest_gap(began);
-        eprintln!("the removal took {:?}, and clients waited up to {gap:?}", began.elapsed());
-        assert!(gap < 2 * SILENCE, "clients waited {gap:?}\n{}", counter.logs());
+        let later = load.longest_gap(ended);
+        assert!(
+            gap < 2 * SILENCE,
+            "clients waited {gap:?}, and {later:?} after the removal\n{}",
+            counter.logs()
+        );
     }
     assert_eq!(counter.read("/peek").1, boot);
 }

@@ -20,6 +20,7 @@ mod losses;
 mod membership;
 mod move_service;
 mod paths;
+mod pins;
 pub(crate) mod report;
 mod resolve;
 pub(crate) mod routes;

@@ -12,6 +12,7 @@ use sustain_store::{NamedPin, ServiceKeys, VerifyReport};
 use super::access::{AccessCall, AccessReply, ExportCall};
 use super::doctor::Finding;
 use super::lifecycle::{ChooseCall, Chosen, Outcome, PowerCall, RollbackCall, TakeOverCall};
+pub use super::pins::Pinned;
 use super::report::NodeReport;
 use super::resolve::{ResolveCall, Resolved};
 use super::services::{Changed, CreateProgress, DeleteCall, Editable, ServiceView, SetCall};
@@ -72,10 +73,10 @@ routes! {
     /// Collects garbage.
     GC: Post<GcCall, GcOutput> = "/v1/gc";
     /// Pins a snapshot.
-    PIN: Post<PinCall, NamedPin> = "/v1/pin";
+    PIN: Post<PinCall, Warned<Pinned>> = "/v1/pin";
     /// Removes a pin.
     UNPIN: Post<UnpinCall, ()> = "/v1/unpin";
-    /// Lists this node's pins.
+    /// Lists the pins that this node knows.
     PINS: Get<(), Vec<NamedPin>> = "/v1/pins";
     /// Verifies the store.
     VERIFY: Post<VerifyCall, VerifyReport> = "/v1/verify";

@@ -12,8 +12,8 @@ use super::dispatch::Handlers;
 use super::socket::{SocketAddress, listen};
 use super::state::AdminState;
 use super::{
-    access, copy, doctor, gather, lifecycle, losses, membership, move_service, resolve, routes, secrets,
-    services, snapshots, status, update, upgrade, upkeep,
+    access, copy, doctor, gather, lifecycle, losses, membership, move_service, pins, resolve, routes,
+    secrets, services, snapshots, status, update, upgrade, upkeep,
 };
 
 /// Binds the socket with mode 0600. Replaces a stale socket, but not one on which a daemon is listening.
@@ -53,9 +53,9 @@ pub(super) fn handlers() -> Handlers {
     handlers.query(routes::GATHER_PROGRESS, gather::progress);
     handlers.post(routes::REBASE, upkeep::rebase);
     handlers.post(routes::GC, upkeep::gc);
-    handlers.post(routes::PIN, upkeep::pin);
-    handlers.post(routes::UNPIN, upkeep::unpin);
-    handlers.get(routes::PINS, upkeep::pins);
+    handlers.post(routes::PIN, pins::pin);
+    handlers.post(routes::UNPIN, pins::unpin);
+    handlers.get(routes::PINS, pins::pins);
     handlers.post(routes::UPGRADE, upgrade::upgrade);
     handlers.post(routes::INVITE, membership::invite);
     handlers.post(routes::REMOVE, membership::remove);

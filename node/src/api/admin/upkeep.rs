@@ -1,19 +1,16 @@
-//! The routes for rebase, garbage collection and pins.
+//! The routes for rebase and garbage collection.
 
 use std::sync::Arc;
 
 use sustain_proto::ServiceName;
-use sustain_store::{NamedPin, NoProgress, RebasePolicy};
+use sustain_store::{NoProgress, RebasePolicy};
 
 use super::catch_up::before_collection;
-use super::current::{Place, wait_for_current};
 use super::snapshots::reject_configured_service;
 use super::state::AdminState;
-use super::work::{blocking, change_files, retry_while_busy};
+use super::work::{change_files, retry_while_busy};
 use crate::failure::Failure;
-use crate::ops::upkeep::{
-    self, GcCall, GcOutput, Keep, Manner, PinCall, RebaseCall, RebaseOutput, UnpinCall,
-};
+use crate::ops::upkeep::{self, GcCall, GcOutput, Keep, Manner, RebaseCall, RebaseOutput};
 
 pub(super) async fn rebase(state: Arc<AdminState>, call: RebaseCall) -> Result<RebaseOutput, Failure> {
     let hint = "`rebase-after` in its configuration sets the number of snapshots between rebases";
@@ -75,22 +72,4 @@ fn collect(state: &Arc<AdminState>, call: &GcCall) -> Result<GcOutput, Failure> 
             .push(retry_while_busy(|| upkeep::collect(store, &service, rules, options, &NoProgress))?);
     }
     Ok(output)
-}
-
-pub(super) async fn pin(state: Arc<AdminState>, call: PinCall) -> Result<NamedPin, Failure> {
-    if let Some(service) = call.snapshot.strip_suffix("@latest").and_then(|name| name.parse().ok()) {
-        wait_for_current(&state, &service, Place::ThisNode).await;
-    }
-    let store = state.store.clone();
-    blocking(move || upkeep::pin(&store, &call)).await
-}
-
-pub(super) async fn unpin(state: Arc<AdminState>, call: UnpinCall) -> Result<(), Failure> {
-    let store = state.store.clone();
-    blocking(move || upkeep::unpin(&store, &call)).await
-}
-
-pub(super) async fn pins(state: Arc<AdminState>) -> Result<Vec<NamedPin>, Failure> {
-    let store = state.store.clone();
-    blocking(move || upkeep::pins(&store)).await
 }

@@ -3,6 +3,7 @@
 //! ```text
 //! request = term tag (8) · primary's clock in ms (8) · random id (16) · sealed(topic (1) · payload)
 //! reply   = SEALED · sealed(payload)  |  CLOCK · primary's clock in ms (8)  |  NO_KEY  |  OTHER_KEY
+//! note    = recipient's tag (8) · random id (16) · sealed(sender (32) · payload)
 //! ```
 //!
 //! Each exchange has a key of its own, derived from the service's key, the term and the header. A term belongs to one
@@ -11,7 +12,7 @@
 use std::collections::BTreeSet;
 
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
-use sustain_proto::Term;
+use sustain_proto::{NodeId, Term};
 
 /// The largest payload in either direction. The rest of a control frame is left to the headers.
 pub(crate) const PAYLOAD_BYTES_MAX: usize = 60 * 1024;
@@ -111,6 +112,37 @@ impl Exchange {
     }
 }
 
+/// A message between any two holders of the key. It has no defence against replays, so a repetition must be harmless.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Note {
+    pub(super) from: NodeId,
+    pub(super) payload: Vec<u8>,
+}
+
+impl Note {
+    /// No primary has this term, so a release without notes rejects one as a request for another term.
+    const fn term(to: NodeId) -> Term {
+        Term { counter: 0, node: to, nonce: 0 }
+    }
+
+    pub(crate) fn is_for(node: NodeId, bytes: &[u8]) -> bool {
+        bytes.starts_with(&term_tag(Self::term(node)))
+    }
+
+    pub(super) fn seal(&self, key: &[u8; 32], to: NodeId, id: [u8; 16]) -> Vec<u8> {
+        let plain = [&self.from.as_bytes()[..], &self.payload].concat();
+        let sealed = Exchange::new(key, Self::term(to), 0, &id).seal(Direction::Request, plain);
+        [&term_tag(Self::term(to))[..], &id, &sealed].concat()
+    }
+
+    pub(super) fn open(key: &[u8; 32], to: NodeId, bytes: &[u8]) -> Option<Self> {
+        let (id, sealed) = bytes.strip_prefix(&term_tag(Self::term(to)))?.split_first_chunk()?;
+        let plain = Exchange::new(key, Self::term(to), 0, id).open(Direction::Request, sealed)?;
+        let (from, payload) = plain.split_first_chunk()?;
+        Some(Self { from: NodeId::from_bytes(*from), payload: payload.to_vec() })
+    }
+}
+
 /// Why a node does not act on a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Rejection {
@@ -192,7 +224,6 @@ impl ControlServer {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use sustain_proto::NodeId;
 
     use super::*;
 
@@ -251,6 +282,20 @@ mod tests {
         let (_, early) = request(200_000, 0);
         assert_eq!(rejection(&mut server, 99_000, &early), Some(Rejection::Clock(99_000)));
         assert_eq!(rejection(&mut server, 200_000, &early), Some(Rejection::Clock(200_000)));
+    }
+
+    #[test]
+    fn a_note_needs_the_key_and_opens_only_for_its_recipient() {
+        let note = Note { from: NodeId::from_bytes([2; 32]), payload: b"pins".to_vec() };
+        let bytes = note.seal(&KEY, TERM.node, [3; 16]);
+        assert_eq!(Note::open(&[8; 32], TERM.node, &bytes), None);
+        let relabelled = [&term_tag(Note::term(note.from))[..], &bytes[8..]].concat();
+        assert_eq!(Note::open(&KEY, note.from, &relabelled), None);
+        for length in 0..bytes.len() {
+            assert_eq!(Note::open(&KEY, TERM.node, &bytes[..length]), None);
+        }
+        assert_eq!(rejection(&mut ControlServer::default(), 5, &bytes), Some(Rejection::OtherTerm));
+        assert_eq!(Note::open(&KEY, TERM.node, &bytes), Some(note));
     }
 
     proptest! {

@@ -8,7 +8,7 @@ use sustain_proto::wire::{Hardware, SharedPin};
 use sustain_proto::{Held, NodeId, PinName, SnapshotId, Term};
 use sustain_store::{KeySource, Secret, Store, StoreOptions};
 
-use super::envelope::{ControlServer, Exchange, Rejection, Topic};
+use super::envelope::{ControlServer, Exchange, Note, Rejection, Topic};
 use crate::failure::Failure;
 use crate::frozen;
 use crate::logic::operation::{Goal, Shutdown};
@@ -109,6 +109,15 @@ fn the_pins_of_rollbacks_are_frozen() {
     let pin = SharedPin { snapshot: HELD, is_released: true, is_held: false };
     frozen::assert_bytes("rollback-pins-proof", &[proof(&KEY, &[pin]).as_bytes().to_vec()]);
     assert_eq!(pin_name(HELD), PinName::new("before-rollback-42-0000012c").ok());
+}
+
+#[test]
+fn the_report_of_pins_is_frozen() {
+    let note = Note { from: TERM.node, payload: crate::logic::pins::fuzzing::seed() };
+    frozen::assert_bytes(
+        "pin-report",
+        &[note.seal(&KEY, NodeId::from_bytes([2; 32]), [9; 16]), note.payload],
+    );
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The primary's end of the control path: authenticates a request and passes it on.
+//! The receiving end of the control path: authenticates a request and passes it on.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use crate::exit;
 use crate::failure::Failure;
 use crate::service::access::Sessions;
-use crate::service::control::{ControlServer, Topic};
+use crate::service::control::{ControlClient, ControlServer, Note, Topic};
 use crate::service::handle::ServiceHandle;
 use crate::service::jobs::Context;
 
@@ -22,6 +22,16 @@ async fn operate(handle: &ServiceHandle, request: &[u8]) -> Vec<u8> {
     };
     // These types always encode.
     serde_json::to_vec(&response).unwrap_or_default()
+}
+
+fn serve_pins(cx: &Context, handle: ServiceHandle, request: Vec<u8>, answer: oneshot::Sender<Reply>) {
+    let cluster = cx.cluster.clone();
+    let store = cx.store.clone();
+    cx.tasks.spawn(cx.cancel.clone().run_until_cancelled_owned(async move {
+        let control = ControlClient { handle: &handle, cluster: &cluster, store: &store };
+        let refusal = || Reply::Refused("this node has another key, or cannot read its pins".to_owned());
+        let _ = answer.send(control.answer_pins(&request).await.map_or_else(refusal, Reply::Control));
+    }));
 }
 
 #[derive(Default)]
@@ -40,6 +50,10 @@ impl Control {
         request: &[u8],
         answer: oneshot::Sender<Reply>,
     ) {
+        if Note::is_for(cx.cluster.node_id(), request) {
+            serve_pins(cx, handle, request.to_vec(), answer);
+            return;
+        }
         let key = cx.store.control_key(&cx.service);
         let accepted = match self.server.accept(cx.now_ms(), key, term, request) {
             Ok(accepted) => accepted,

@@ -72,7 +72,7 @@ impl Driver {
             Command::TakeOver { cold_boot, accepts_loss, answer } => {
                 self.order_takeover(OrderOptions { cold_boot, accepts_loss }, answer)
             }
-            Command::PinsChecked(pins) => self.pins.checked(&self.cx, &pins),
+            Command::Pins(command) => self.pins.on_command(&self.cx, command),
 
             Command::GetBranch { answer } => _ = answer.send(self.branch()),
             Command::Merge(command) => {

@@ -270,6 +270,9 @@ impl Driver {
 
     async fn run(mut self, mut queues: Queues, mut updates: mpsc::Receiver<Update>) {
         self.listing.start(&self.cx);
+        if self.policy.is_created {
+            self.pins.share_all(&self.cx, self.handle.clone());
+        }
         let mut ticks = shared_ticks(Duration::from_millis((self.cx.timing.heartbeat_ms / 4).max(1)));
         let mut health = shared_ticks(HEALTH_INTERVAL);
         let mut listings = shared_ticks(LISTING_INTERVAL);
