@@ -51,6 +51,9 @@ pub use logic::throttle::ThrottleCause;
 pub use ops::operations::changed_list::{ChangedListError, parse_changed_list};
 pub use ops::{log, operations, upgrade, upkeep, verify};
 pub use replica::scrub::ScrubStatus;
+#[cfg(any(test, feature = "testing"))]
+#[doc(hidden)]
+pub use service::opening_fuzzing;
 pub use service::{
     Conflict, ConflictKind, DrillReport, Fate, LogStatus, LogVoter, Loss, Problem, ServiceHealth,
     ServiceStatus, SiteStatus, SnapshotPace, Standby, Unmerged,
@@ -71,6 +74,7 @@ pub mod internal {
     pub use crate::api::monitor::verdict::losses;
     pub use crate::config::compat::into_spec;
     pub use crate::config::edit::add_settings;
+    pub use crate::config::hostnames::shared_ports;
     pub use crate::config::keys::{
         AssignError, add_arguments, assign, lines_without_flag, names_hardware, vm_lines_without_flag,
     };

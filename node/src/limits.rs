@@ -55,6 +55,33 @@ pub(crate) const CLIENT_FLUSH: Duration = Duration::from_secs(5);
 /// Time for the guest to take the data that a client sent before its connection failed.
 pub(crate) const CLIENT_DRAIN: Duration = Duration::from_secs(1);
 
+/// The hostnames of one service. A wildcard serves where more are needed.
+pub(crate) const HOSTNAMES_MAX: usize = 64;
+
+/// The longest name in the DNS, without its trailing dot.
+pub(crate) const HOSTNAME_BYTES_MAX: usize = 253;
+
+/// The longest label in the DNS.
+pub(crate) const HOSTNAME_LABEL_BYTES_MAX: usize = 63;
+
+/// The bytes within which a client of a shared port must name a host. A post-quantum ClientHello has about 2 KiB.
+pub(crate) const OPENING_BYTES_MAX: usize = 32 << 10;
+
+/// The size of one read from an undecided client, which holds a usual opening.
+pub(crate) const OPENING_READ_BYTES: usize = 4 << 10;
+
+/// The time within which a client of a shared port must name a host. It allows for several retransmissions.
+pub(crate) const OPENING_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The time for which an undecided client keeps its slot although others wait for one. The value is a guess.
+pub(crate) const OPENING_GRACE: Duration = Duration::from_secs(1);
+
+/// The clients of all shared ports that have not named a host yet. Each holds its opening, and its parser a copy.
+pub(crate) const UNDECIDED_CLIENTS_MAX: u64 = 1_024;
+
+/// Undecided clients get at most the limit on open files divided by this number.
+pub(crate) const UNDECIDED_DESCRIPTORS_DIVISOR: u64 = 8;
+
 /// Shortest wait before a connection attempt to a guest is repeated: the resolution of the runtime's timers.
 pub(crate) const GUEST_CONNECT_RETRY: Duration = Duration::from_millis(1);
 

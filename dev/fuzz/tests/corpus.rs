@@ -142,6 +142,7 @@ targets! {
     definitions "definitions"
     recovery_file "recovery-file"
     dns "dns"
+    opening "opening"
     guest_frames "guest-frames"
     log_messages "log-messages"
     log_file "log-file"

@@ -174,6 +174,8 @@ impl ServiceSpec {
             }
             listen.set_port(listen.port().saturating_add(offset));
         }
+        let shared = super::hostnames::shared_ports(&self.settings());
+        spec.options.shared_ports = shared.iter().map(|port| port.saturating_add(offset)).collect();
         let allows = |consent| node.options.allow.contains(&consent);
         let reach = Reach { host: allows(Consent::OutboundHost), lan: allows(Consent::OutboundLan) };
         ServiceSettings { reach, ..spec.settings() }

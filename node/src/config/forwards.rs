@@ -30,6 +30,8 @@ impl ServiceSpec {
         let tcp_count = self.service.forwards.len();
         let feature = if distinct_guest_ports(&self.service).len() < tcp_count {
             "several host ports for one guest port".to_owned()
+        } else if !self.options.hostnames.is_empty() {
+            "hostnames".to_owned()
         } else if tcp_count.max(self.options.udp_forwards.len()) > WIRE_5_FORWARDS_MAX {
             format!("more than {WIRE_5_FORWARDS_MAX} forwards")
         } else {

@@ -181,6 +181,7 @@ pub(crate) fn check_service(service: &ServiceSettings) -> Result<(), String> {
         return Err(format!("{} forwards; at most {FORWARDS_MAX} are allowed", service.forwards.len()));
     }
     super::clients::check_service(service)?;
+    super::hostnames::check_service(service)?;
     if let Some(probe) = &service.probe {
         probe.check(&service.forwards)?;
     }

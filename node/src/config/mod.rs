@@ -11,6 +11,7 @@ pub(crate) mod drivers;
 mod durability;
 pub(crate) mod edit;
 mod forwards;
+pub(crate) mod hostnames;
 pub(crate) mod keys;
 mod kind;
 mod load;
@@ -45,6 +46,7 @@ pub use durability::DurabilityMode;
 pub use edit::{
     EditError, add_service, add_service_in_mode, add_service_with, give_secret, remove_service, save,
 };
+pub use hostnames::Hostname;
 pub use kind::{ServiceType, TypeError};
 pub use load::{ConfigError, load, load_settings, parse, parse_settings};
 pub use overlay::OverlayConfig;

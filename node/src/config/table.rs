@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use sustain_proto::human::Size;
 use sustain_vmdriver::{Firmware, Reach};
 
+use super::hostnames::{Hostname, ports_in_effect};
 use super::rules::{Agree, Change, Flag, Section, Setting, access, parse, settings, value};
 use super::{
     Bytes, ClientAddresses, DurabilityMode, Duration, ServiceConfig, ServiceSettings, ServiceType, UdpForward,
@@ -78,6 +79,8 @@ settings! {
         is_for_clients: true,
         flag: Flag::Key,
     }
+    options.hostnames: Vec<Hostname> = given => {}
+    options.shared_ports: Vec<NonZeroU16> = ports_in_effect(&stored.config, &hostnames, &given) => {}
 
     vm.memory => {
         agree: Agree::Text("memory", |it| Some(Size(it.vm.as_ref()?.memory.get()).to_string())),
@@ -160,6 +163,12 @@ pub struct ServiceOptions {
     /// The guest's TCP ports whose connections start with a PROXY protocol header.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub proxy_protocol: Vec<NonZeroU16>,
+    /// The names for which the shared ports lead to this service. Only a created service can have any.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub hostnames: Vec<Hostname>,
+    /// The host ports that a service with hostnames shares. Defaults to 80 and 443, where it forwards them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub shared_ports: Vec<NonZeroU16>,
     /// The limit on concurrent TCP connections. See [`ServiceSettings::max_connections`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_connections: Option<u32>,

@@ -1,5 +1,6 @@
 //! One service on this node with everything that belongs to it: its driver, ports, hook and tasks.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
@@ -93,6 +94,7 @@ impl Instance {
             tasks: tasks.clone(),
             cancel: cancel.clone(),
             open: Vec::new(),
+            shared: BTreeMap::new(),
         };
         ports.update(&wanted, listeners).await;
         let has_had_outbound = wanted.is_outbound();

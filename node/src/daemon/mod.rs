@@ -11,6 +11,7 @@ mod ports;
 mod public_ports;
 mod resources;
 mod run_directory;
+mod shared_ports;
 mod supervisor;
 mod wanted;
 

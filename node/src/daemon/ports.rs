@@ -1,5 +1,9 @@
 //! The ports on which this node accepts one service's clients.
 
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +17,7 @@ use tokio_util::task::TaskTracker;
 use super::wanted::Wanted;
 use crate::api::listeners::Listener;
 use crate::config::ForwardConfig;
-use crate::service::{self, ClientPort, DatagramSocket, ServiceHandle};
+use crate::service::{self, ClientPort, DatagramSocket, Destination, Refusals, ServiceHandle};
 
 pub(super) struct Ports {
     pub(super) handle: ServiceHandle,
@@ -24,6 +28,8 @@ pub(super) struct Ports {
     /// Ends the clients' connections too.
     pub(super) cancel: CancellationToken,
     pub(super) open: Vec<Port>,
+    /// The service's side of the ports that it shares. The node listens on those.
+    pub(super) shared: BTreeMap<SocketAddr, Arc<ClientPort>>,
 }
 
 pub(super) struct Port {
@@ -39,7 +45,17 @@ struct PortSettings {
     is_merged: bool,
     is_vm: bool,
     has_header: bool,
-    is_udp: bool,
+    listener: Listener,
+}
+
+/// Ends the task that accepts a port's clients, and waits until the port is free.
+pub(super) async fn stop_accepting(task: JoinHandle<()>) {
+    task.abort();
+    let _ = task.await;
+}
+
+pub(super) fn cannot_listen(port: impl Display, error: &io::Error) -> String {
+    format!("this node cannot listen on {port}: {error}")
 }
 
 impl Ports {
@@ -47,11 +63,14 @@ impl Ports {
     /// `bound` is empty, or has a listener for each TCP port of a service that is starting.
     pub(super) async fn update(&mut self, wanted: &Wanted, mut bound: Vec<TcpListener>) {
         let Wanted { settings: service, yielded, .. } = wanted;
-        let (hold, is_merged) = (Duration::from_millis(service.hold.as_millis()), service.merge.is_some());
+        let hold = Duration::from_millis(service.hold.as_millis());
+        let is_merged = service.merge.is_some();
         self.handle.entry().set_merged(is_merged);
         let settings = |forward: ForwardConfig, is_udp: bool| {
             let has_header = !is_udp && service.proxy_protocol.contains(&forward.guest_port);
-            PortSettings { forward, hold, is_merged, is_vm: service.vm.is_some(), has_header, is_udp }
+            let listener =
+                if is_udp { Listener::udp(forward.listen) } else { Listener::tcp(service, &forward) };
+            PortSettings { forward, hold, is_merged, is_vm: service.vm.is_some(), has_header, listener }
         };
         let udp = service.udp_forwards.iter().map(|forward| {
             settings(
@@ -61,17 +80,14 @@ impl Ports {
         });
         let tcp = service.forwards.iter().map(|forward| settings(forward.clone(), false));
         let mut wanted: Vec<PortSettings> = tcp.chain(udp).collect();
-        wanted.retain(|port| {
-            !yielded.contains(&Listener { address: port.forward.listen, is_udp: port.is_udp })
-        });
+        wanted.retain(|port| !yielded.contains(&port.listener));
+        let shared = wanted.iter().filter(|port| port.listener.is_shared);
+        self.shared = shared.map(|port| (port.forward.listen, self.client_port(port))).collect();
+        wanted.retain(|port| !port.listener.is_shared);
         for port in std::mem::take(&mut self.open) {
             match port.accepting {
                 Ok(_) if wanted.contains(&port.settings) => self.open.push(port),
-                Ok(task) => {
-                    task.abort();
-                    // The port is free once the task has ended.
-                    let _ = task.await;
-                }
+                Ok(task) => stop_accepting(task).await,
                 Err(_) => {}
             }
         }
@@ -80,16 +96,14 @@ impl Ports {
                 continue;
             }
             let listen = settings.forward.listen;
-            let accepting = if settings.is_udp {
+            let accepting = if settings.listener.is_udp {
                 DatagramSocket::bind(listen).await.map(|socket| self.receive(socket, &settings))
             } else {
                 let listener =
                     if bound.is_empty() { TcpListener::bind(listen).await } else { Ok(bound.remove(0)) };
                 listener.map(|listener| self.accept(listener, &settings))
             };
-            let suffix = if settings.is_udp { "/udp" } else { "" };
-            let accepting =
-                accepting.map_err(|error| format!("this node cannot listen on {listen}{suffix}: {error}"));
+            let accepting = accepting.map_err(|error| cannot_listen(settings.listener, &error));
             self.open.push(Port { settings, accepting });
         }
     }
@@ -101,8 +115,13 @@ impl Ports {
     }
 
     fn accept(&self, listener: TcpListener, settings: &PortSettings) -> JoinHandle<()> {
+        let destination = Destination::Service(self.client_port(settings));
+        self.tasks.spawn(service::serve_clients(listener, destination, self.cancel.clone()))
+    }
+
+    fn client_port(&self, settings: &PortSettings) -> Arc<ClientPort> {
         let handle = &self.handle;
-        let port = ClientPort {
+        Arc::new(ClientPort {
             service: handle.name().clone(),
             guest_port: settings.forward.guest_port,
             cluster: self.cluster.clone(),
@@ -116,15 +135,16 @@ impl Ports {
             hold: settings.hold,
             refusal: settings.forward.refusal.as_deref().map(Into::into),
             is_merged: settings.is_merged,
-        };
-        self.tasks.spawn(service::serve_clients(listener, port, self.tasks.clone(), self.cancel.clone()))
+            refusals: Refusals::default(),
+            tasks: self.tasks.clone(),
+            cancel: self.cancel.clone(),
+        })
     }
 
     /// Stops accepting clients.
     pub(super) async fn close(&mut self) {
         for task in self.open.drain(..).filter_map(|port| port.accepting.ok()) {
-            task.abort();
-            let _ = task.await;
+            stop_accepting(task).await;
         }
     }
 

@@ -18,6 +18,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use super::descriptors::clients_max;
 use super::instance::{Instance, Reserved};
 use super::resources::Resources;
+use super::shared_ports::SharedPorts;
 use super::wanted::{self, Wanted};
 use crate::api::boot_files::BootFiles;
 use crate::config::drivers::may_have_gateway;
@@ -37,6 +38,7 @@ pub(super) struct Supervisor {
     /// The limit on open files.
     descriptors: u64,
     instances: BTreeMap<ServiceName, Instance>,
+    shared: SharedPorts,
     /// For each service that runs or is stopping, a task that ends after all of its tasks.
     ends: BTreeMap<ServiceName, JoinHandle<()>>,
     /// The problems that the last comparison found.
@@ -72,6 +74,7 @@ impl Supervisor {
             boot_files,
             descriptors,
             instances: BTreeMap::new(),
+            shared: SharedPorts::new(descriptors),
             ends: BTreeMap::new(),
             problems: Vec::new(),
             is_behind: false,
@@ -80,15 +83,22 @@ impl Supervisor {
         }
     }
 
+    /// The limit on open files, less the share of the clients that belong to no service yet.
+    fn service_descriptors(&self) -> u64 {
+        self.descriptors.saturating_sub(self.shared.descriptors())
+    }
+
     /// Starts a service.
     pub(super) async fn start(&mut self, wanted: Wanted, reserved: Reserved) -> std::io::Result<()> {
         let name = wanted.settings.name.clone();
         let services = self.node.config.services.len().max(self.instances.len() + 1);
-        let limit = client_limit(&self.node, self.descriptors, services, &wanted, false);
+        let limit = client_limit(&self.node, self.service_descriptors(), services, &wanted, false);
         let (instance, ended) = Instance::start(&self.node, wanted, reserved, limit).await?;
-        self.node.table.put(instance.wanted.entry(&instance.handle));
+        let entry = instance.wanted.entry(&instance.handle);
         self.ends.insert(name.clone(), ended);
         self.instances.insert(name, instance);
+        self.shared.update(&self.node, &self.instances).await;
+        self.node.table.put(entry);
         Ok(())
     }
 
@@ -130,6 +140,10 @@ impl Supervisor {
         let is_gone = |definition: &Definition| !active.contains(&definition.id);
         let gone = self.instances.values().filter_map(|instance| instance.wanted.definition.as_ref());
         let gone: Vec<ServiceName> = gone.filter(|it| is_gone(it)).map(|it| it.name.clone()).collect();
+        let unusable: Vec<_> = created.unusable.iter().map(|definition| &definition.name).collect();
+        self.shared.assign(created.owners, &unusable);
+        // A port that is no longer shared must be free before a service binds it.
+        self.shared.update(&self.node, &self.instances).await;
         for name in gone {
             self.stop(&name, false).await;
         }
@@ -149,6 +163,7 @@ impl Supervisor {
             instance.handle.leave().await;
         }
         instance.retire(&self.node).await;
+        self.shared.update(&self.node, &self.instances).await;
         self.node.table.remove(name);
     }
 
@@ -168,7 +183,9 @@ impl Supervisor {
         if let Some(instance) = self.instances.get_mut(&name) {
             if instance.wanted != wanted {
                 instance.reconfigure(&self.node, wanted).await;
-                self.node.table.put(instance.wanted.entry(&instance.handle));
+                let entry = instance.wanted.entry(&instance.handle);
+                self.shared.update(&self.node, &self.instances).await;
+                self.node.table.put(entry);
             }
             return;
         }
@@ -199,6 +216,10 @@ impl Supervisor {
         if is_host_due {
             self.hosts_checked = Instant::now();
         }
+        if !self.shared.problems().is_empty() {
+            self.shared.update(&self.node, &self.instances).await;
+        }
+        let descriptors = self.service_descriptors();
         let services = self.instances.len();
         for (name, instance) in &mut self.instances {
             if instance.ports.problems().next().is_some() {
@@ -209,7 +230,7 @@ impl Supervisor {
             }
             let limit = client_limit(
                 &self.node,
-                self.descriptors,
+                descriptors,
                 services,
                 &instance.wanted,
                 instance.handle.entry().is_plain(),
@@ -225,7 +246,7 @@ impl Supervisor {
         let ports = self.instances.iter().flat_map(|(name, instance)| {
             instance.ports.problems().map(move |what| (name.clone(), what.clone()))
         });
-        let all = self.problems.iter().cloned().chain(ports).collect();
+        let all = self.problems.iter().chain(self.shared.problems()).cloned().chain(ports).collect();
         for (name, what) in self.node.table.set_problems(all) {
             self.node.report(&name, what);
         }

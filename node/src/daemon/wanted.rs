@@ -1,10 +1,13 @@
 //! Derives the services that this node should run from its configuration and the cluster's definitions.
 
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
 use sustain_proto::{NodeId, ServiceName};
 
 use crate::api::boot_files::BootFiles;
 use crate::api::listeners::Listener;
-use crate::config::{NodeSettings, ResolvedService, ServiceSpec, lacks_secret};
+use crate::config::{Hostname, NodeSettings, ResolvedService, ServiceSpec, lacks_secret};
 use crate::definitions::{Definition, State};
 
 /// A service as this node should run it.
@@ -21,12 +24,16 @@ pub(super) struct Wanted {
     pub(super) yielded: Vec<Listener>,
 }
 
+/// The service that has each hostname on each shared port.
+pub(super) type Owners = BTreeMap<SocketAddr, BTreeMap<Hostname, ServiceName>>;
+
 /// What follows from the definitions.
 #[derive(Debug, Default)]
 pub(super) struct Created {
     pub(super) wanted: Vec<Wanted>,
     /// Active services whose definitions this node cannot use. Those that run already keep their settings.
     pub(super) unusable: Vec<Definition>,
+    pub(super) owners: Owners,
     pub(super) problems: Vec<(ServiceName, String)>,
 }
 
@@ -93,26 +100,75 @@ pub(super) fn created(
 }
 
 impl Created {
-    /// Gives a port that several services claim after concurrent edits to the one whose last edit is the oldest. Only
-    /// the definitions decide, so all nodes agree, in whatever order they have learned of the edits.
+    /// Gives a port or a hostname that several services claim after concurrent edits to the one whose last edit is the
+    /// oldest. Only the definitions decide, so all nodes agree, in whatever order they have learned of the edits.
     fn settle_ports(&mut self) {
         let mut claimants: Vec<&mut Wanted> = self.wanted.iter_mut().collect();
         claimants.sort_by_key(|wanted| wanted.definition.as_ref().map(|it| (it.changed_ms, it.id)));
-        let mut earlier: Vec<&ResolvedService> = Vec::new();
+        let mut held: Vec<(Listener, &ServiceName)> = Vec::new();
         for Wanted { settings, yielded, .. } in claimants {
             let name = &settings.name;
             for listener in Listener::all_of(settings) {
-                let Some(holder) = earlier.iter().find(|other| listener.is_used_by(other)) else { continue };
-                let what = format!(
-                    "its port {listener} leads to the service {}; choose another with \
-                     `snapctl service set {name} --forward HOST:GUEST{}`",
-                    holder.name,
-                    listener.suffix()
-                );
-                self.problems.push((name.clone(), what));
-                yielded.push(listener);
+                if let Some((_, holder)) = held.iter().find(|(other, _)| listener.competes_with(*other)) {
+                    let what = format!(
+                        "its port {listener} leads to the service {holder}; choose another with \
+                         `snapctl service set {name} --forward HOST:GUEST{}`",
+                        listener.suffix()
+                    );
+                    self.problems.push((name.clone(), what));
+                    yielded.push(listener);
+                    continue;
+                }
+                held.push((listener, name));
+                if !listener.is_shared {
+                    continue;
+                }
+                let owners = self.owners.entry(listener.address).or_default();
+                for hostname in &settings.hostnames {
+                    let owner = owners.entry(hostname.clone()).or_insert_with(|| name.clone());
+                    if owner != name {
+                        let what = format!(
+                            "its hostname {hostname} on {listener} leads to the service {owner}; remove it with \
+                             `snapctl service set {name} --remove-hostname '{hostname}'`"
+                        );
+                        self.problems.push((name.clone(), what));
+                    }
+                }
             }
-            earlier.push(settings);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn wanted(name: &str, address: &str, hostnames: &[&str]) -> Wanted {
+        let spec = ServiceSpec::parse(&format!(
+            "adapts-tolerance = true\noptions.hostnames = {hostnames:?}\n[service]\nname = '{name}'\n\
+             first-server = 'a'\ndriver = 'command'\ncommand.folder = '/'\n\
+             forwards = [{{ listen = '{address}:80', guest-port = 80 }}]"
+        ));
+        let settings = spec.unwrap().resolve();
+        Wanted { settings, definition: None, is_first: false, refusal: None, yielded: Vec::new() }
+    }
+
+    #[test]
+    fn a_later_claimant_loses_only_the_contested_hostnames() {
+        let wanted = vec![
+            wanted("first", "0.0.0.0", &["a.org"]),
+            wanted("unshared", "0.0.0.0", &[]),
+            wanted("narrow", "127.0.0.1", &["b.org"]),
+            wanted("last", "0.0.0.0", &["a.org", "*.org"]),
+        ];
+        let mut created = Created { wanted, ..Created::default() };
+        created.settle_ports();
+        let owners: Vec<_> =
+            created.owners.values().flatten().map(|(name, owner)| format!("{name} {owner}")).collect();
+        assert_eq!(owners, ["*.org last", "a.org first"]);
+        let yielded: Vec<_> = created.wanted.iter().map(|wanted| wanted.yielded.len()).collect();
+        assert_eq!(yielded, [0, 1, 1, 0]);
+        assert_eq!(created.problems.len(), 3);
+        assert!(created.problems.iter().all(|(_, what)| what.contains("leads to the service first")));
     }
 }

@@ -30,7 +30,12 @@ pub(crate) use jobs::hook::{Hook, run_hook};
 pub(crate) use jobs::host::{ReserveDisk, printable};
 pub(crate) use jobs::merge::Helper;
 pub(crate) use jobs::probe::Prober;
-pub(crate) use proxy::{ClientPort, DatagramSocket, Uplink, serve_clients, serve_forwarded, serve_tunnel};
+#[cfg(any(test, feature = "testing"))]
+pub use proxy::opening::fuzzing as opening_fuzzing;
+pub(crate) use proxy::{
+    ClientPort, DatagramSocket, Destination, Refusals, Routes, SharedPort, Undecided, Uplink, serve_clients,
+    serve_forwarded, serve_tunnel,
+};
 pub use status::{
     Conflict, ConflictKind, DrillReport, Fate, LogStatus, LogVoter, Loss, Problem, ServiceHealth,
     ServiceStatus, SiteStatus, SnapshotPace, Standby, Unmerged,

@@ -3,12 +3,14 @@
 use std::net::{IpAddr, SocketAddr};
 
 use sustain_node::admin::services::{Changed, Editable};
+use sustain_node::config::ServiceSettings;
 use sustain_node::definitions::MemberState;
 use sustain_node::internal::{NodeReport, routes};
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 
 use super::forward::GuestPorts;
+use super::hostnames::is_shared;
 use crate::client::Client;
 
 /// The usual port of a guest's SSH server.
@@ -17,6 +19,15 @@ pub(super) const SSH_PORT: u16 = 22;
 /// The definition of a created service that this node may change.
 pub(super) fn editable(client: &Client, name: &ServiceName) -> Result<Editable, Failure> {
     Ok(client.try_get(routes::DEFINITION.of(name), None)?)
+}
+
+/// Whether a change affects what [`describe_ports`] says.
+pub(super) fn ports_differ(new: &ServiceSettings, old: &ServiceSettings) -> bool {
+    new.forwards != old.forwards
+        || new.udp_forwards() != old.udp_forwards()
+        || new.options.proxy_protocol != old.options.proxy_protocol
+        || new.options.hostnames != old.options.hostnames
+        || new.options.shared_ports != old.options.shared_ports
 }
 
 /// Describes how clients reach the service through this node.
@@ -36,6 +47,9 @@ pub(super) fn describe_ports(changed: &Changed, node: &NodeReport) -> String {
         let address =
             host.map_or_else(|| format!("localhost:{port}"), |ip| SocketAddr::new(ip, port).to_string());
         text.push_str(&format!("{address} leads to its port {}", GuestPorts::one(number, is_udp)));
+        if !is_udp && is_shared(settings, listen) {
+            text.push_str(&format!(" for {}", settings.options.hostnames.join(", ")));
+        }
         if !is_udp && settings.uses_proxy_protocol(number) {
             text.push_str(", with a PROXY header");
         } else if !is_udp && number.get() == SSH_PORT {

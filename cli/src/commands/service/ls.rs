@@ -15,6 +15,7 @@ use sustain_node::logic::Role;
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 
+use super::hostnames::is_shared;
 use crate::client::{CallError, Client, RESPONSE_TIMEOUT};
 use crate::commands::status;
 use crate::output::Output;
@@ -129,6 +130,9 @@ impl Row {
         };
         let mut notes = view.map(definition_notes).unwrap_or_default();
         notes.extend(report.and_then(status::pending_restart));
+        if !service.options.hostnames.is_empty() {
+            notes.push(format!("hostnames: {}", service.options.hostnames.join(", ")));
+        }
         Self {
             service: service.name.clone(),
             kind: service.kind,
@@ -204,7 +208,8 @@ fn describe(rows: &[Row], is_running: bool) -> String {
         let runs = runs.or_else(|| Some(format!("a disk of {}", text::bytes(row.disk_bytes?))));
         let tcp = row.forwards.iter().map(|forward| {
             let header = if row.proxy_protocol.contains(&forward.guest_port) { " (PROXY)" } else { "" };
-            format!("{} to {}{header}", forward.listen, forward.guest_port)
+            let shared = if is_shared(&row.settings, forward.listen) { " (shared)" } else { "" };
+            format!("{} to {}{shared}{header}", forward.listen, forward.guest_port)
         });
         let udp = row.udp_forwards.iter().map(|it| format!("{} to {}/udp", it.listen, it.guest_port));
         let forwards: Vec<String> = tcp.chain(udp).collect();

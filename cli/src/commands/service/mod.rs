@@ -13,6 +13,7 @@ mod durability;
 mod explain;
 mod forward;
 mod host;
+mod hostnames;
 mod login;
 mod ls;
 mod options;

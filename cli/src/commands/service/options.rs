@@ -9,10 +9,15 @@ use sustain_node::operations::Failure;
 use sustain_store::error_chain;
 
 use super::definition::absolute;
+use super::hostnames::HostnameArgs;
 
 /// Settings that `service add` has no options for.
 #[derive(Debug, Args, Serialize)]
 pub(super) struct SpecArgs {
+    #[command(flatten)]
+    #[serde(skip)]
+    hostnames: HostnameArgs,
+
     /// Size of the disk, which can only grow [at creation: the image's size, or 16GiB with only --iso]
     #[arg(long, value_name = "SIZE")]
     disk_size: Option<Bytes>,
@@ -95,6 +100,7 @@ impl SpecArgs {
     /// Applies the options that were given.
     pub(super) fn apply(&self, service: &mut ServiceSettings) -> Result<(), Failure> {
         assign(service, self)?;
+        self.hostnames.apply(service);
         let program = match self.hook.as_deref() {
             None => return Ok(()),
             Some("none") => None,

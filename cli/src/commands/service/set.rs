@@ -8,7 +8,8 @@ use clap::Args;
 use serde::Serialize;
 use sustain_node::admin::services::{Editable, SetCall};
 use sustain_node::config::{
-    Bytes, DurabilityMode, Duration, ProbeConfig, ServiceConfig, ServiceSettings, ServiceSpec, ServiceType,
+    Bytes, DurabilityMode, Duration, Hostname, ProbeConfig, ServiceConfig, ServiceSettings, ServiceSpec,
+    ServiceType,
 };
 use sustain_node::internal::{exit, routes};
 use sustain_node::internal::{into_spec, names_hardware};
@@ -16,7 +17,7 @@ use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 use sustain_vmdriver::Accel;
 
-use super::changed::{describe_members, describe_ports, editable};
+use super::changed::{describe_members, describe_ports, editable, ports_differ};
 use super::clients::{ClientArgs, address_warning};
 use super::definition::{accel, merge_config};
 use super::durability::{await_logged_writes, promise, small_cluster_warning};
@@ -102,6 +103,10 @@ pub(crate) struct SetArgs {
 
     #[command(flatten)]
     spec: SpecArgs,
+
+    /// Give up this hostname; without any, the service needs its ports to itself (can be repeated)
+    #[arg(long = "remove-hostname", value_name = "NAME")]
+    removed_hostnames: Vec<Hostname>,
 
     /// Leave new hardware pending until the next `service restart` or `service start`
     #[arg(long)]
@@ -216,6 +221,7 @@ impl SetArgs {
         options.proxy_protocol.retain(|port| {
             !self.removed_proxy_ports.contains(port) && tcp.iter().any(|forward| forward.guest_port == *port)
         });
+        super::hostnames::remove(service, &self.removed_hostnames)?;
         self.clients.apply(service)
     }
 }
@@ -312,10 +318,7 @@ pub(super) fn run(args: SetArgs, selection: &Selection, output: &Output) -> Resu
         text.push_str(&format!("pending until `snapctl service restart {name}`: {hardware}\n"));
     }
     let (new, old) = (call.spec.settings(), old.settings());
-    if new.forwards != old.forwards
-        || new.udp_forwards() != old.udp_forwards()
-        || new.options.proxy_protocol != old.options.proxy_protocol
-    {
+    if ports_differ(&new, &old) {
         text.push_str(&describe_ports(&changed, &client.status()?));
     }
     text.push_str(&describe_addresses(&new, &old));

@@ -191,7 +191,9 @@ impl Section<'_> {
             // An older daemon reports only the address of the first port.
             return self.service.status.listen.map_or_else(|| "none".to_owned(), |listen| listen.to_string());
         }
-        let describe = |Port { protocol, listen, guest_port }: &Port| match protocol {
+        let hostnames = self.service.overview.hostnames.join(" ");
+        let describe = |Port { protocol, listen, guest_port, is_shared }: &Port| match protocol {
+            Protocol::Tcp if *is_shared => format!("{listen} to {guest_port} (for {hostnames})"),
             Protocol::Tcp => format!("{listen} to {guest_port}"),
             Protocol::Udp => format!("{listen} to {guest_port}/udp"),
         };

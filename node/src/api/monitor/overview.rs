@@ -9,6 +9,7 @@ use super::board::{Failover, Tracked};
 use super::restore_points::RestorePoint;
 use super::traffic::Traffic;
 use crate::api::admin::AdminState;
+use crate::config::Hostname;
 
 /// Further fields of a service in a node's status. An older daemon reports none of them.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -16,6 +17,8 @@ use crate::api::admin::AdminState;
 pub struct Overview {
     /// All ports of the service on this node.
     pub ports: Vec<Port>,
+    /// The names for which the shared ports lead to the service.
+    pub hostnames: Vec<Hostname>,
     /// The last failover that this node has seen since it started.
     pub last_failover: Option<Failover>,
     /// The recent traffic. Only the primary measures it.
@@ -33,6 +36,9 @@ pub struct Port {
     pub listen: SocketAddr,
     /// The port in the guest.
     pub guest_port: u16,
+    /// Whether the port leads to the service only for its hostnames.
+    #[serde(default)]
+    pub is_shared: bool,
 }
 
 /// The transport protocol of a [`Port`].
@@ -52,10 +58,12 @@ impl Overview {
         restore_points: Option<Vec<RestorePoint>>,
     ) -> Self {
         let ports = ports(state, service);
+        let hostnames = state.settings_of(service).map(|it| it.hostnames.clone()).unwrap_or_default();
         let sampled = state.monitor.sampled.lock();
         let tracked = sampled.board.services.get(service);
         Self {
             ports,
+            hostnames,
             last_failover: tracked.and_then(|tracked| tracked.last_failover.clone()),
             traffic: tracked.and_then(Tracked::traffic),
             restore_points,
@@ -66,8 +74,11 @@ impl Overview {
 /// Lists the TCP ports of a service, and then its UDP ports.
 pub(crate) fn ports(state: &AdminState, service: &ServiceName) -> Vec<Port> {
     let Some(settings) = state.settings_of(service) else { return Vec::new() };
-    let port = |protocol, listen, guest_port| Port { protocol, listen, guest_port };
-    let tcp = settings.forwards.iter().map(|it| port(Protocol::Tcp, it.listen, it.guest_port.get()));
+    let port = |protocol, listen, guest_port| Port { protocol, listen, guest_port, is_shared: false };
+    let tcp = settings.forwards.iter().map(|it| Port {
+        is_shared: settings.shares(it),
+        ..port(Protocol::Tcp, it.listen, it.guest_port.get())
+    });
     let udp = settings.udp_forwards.iter().map(|it| port(Protocol::Udp, it.listen, it.guest_port.get()));
     tcp.chain(udp).collect()
 }

@@ -23,8 +23,9 @@ use tokio_util::task::TaskTracker;
 use super::direct::{self, Ending, ReplayStream};
 use super::entry::Full;
 use super::header::proxy_header;
+use super::opening::{Opening, Refusal};
 use super::socket::{self, ClientSocket};
-use super::{Copies, NO_PRIMARY, SharedEntry, Stream, WaitingClients, changed, released};
+use super::{Copies, NO_PRIMARY, SharedEntry, SharedPort, Stream, WaitingClients, changed, released};
 use crate::limits;
 use crate::service::types::{NewestSnapshot, Target};
 
@@ -50,61 +51,73 @@ pub(crate) struct ClientPort {
     pub(crate) refusal: Option<Arc<str>>,
     /// Whether the service merges a lost primary's branch when that node returns.
     pub(crate) is_merged: bool,
+    pub(crate) refusals: Refusals,
+    pub(crate) tasks: TaskTracker,
+    /// Ends the clients' connections.
+    pub(crate) cancel: CancellationToken,
+}
+
+impl ClientPort {
+    /// Serves a client in the background, or resets it at the connection limit. A client of a shared port comes with
+    /// the opening that has been read from it.
+    pub(super) fn admit(self: &Arc<Self>, stream: TcpStream, address: SocketAddr, opening: Option<Opening>) {
+        let Ok(slot) = self.slots.clone().try_acquire_owned() else {
+            self.refusals.report(&self.service);
+            socket::reset(&stream);
+            return;
+        };
+        let refusal = opening.as_ref().map(|opening| opening.response(Refusal::Unavailable));
+        let visit = Visit { port: self.clone(), address, refusal };
+        self.tasks.spawn(serve(stream, opening.map(Opening::into_bytes).unwrap_or_default(), visit, slot));
+    }
+}
+
+/// Where the clients of a listener go.
+pub(crate) enum Destination {
+    Service(Arc<ClientPort>),
+    ByName(SharedPort),
 }
 
 /// Accepts clients until cancelled.
 pub(crate) async fn serve_clients(
     listener: TcpListener,
-    port: ClientPort,
-    tasks: TaskTracker,
+    destination: Destination,
     cancel: CancellationToken,
 ) {
-    let (port, refusals) = (Arc::new(port), Refusals::default());
-    let service = &port.service;
-    let mut listener = listener;
+    // An error means that the service's driver has ended.
+    let _ = cancel.run_until_cancelled(accept_clients(listener, &destination)).await;
+}
+
+async fn accept_clients(mut listener: TcpListener, destination: &Destination) -> io::Result<()> {
+    let listen = listener.local_addr()?;
     socket::raise_backlog(&listener);
     loop {
         let accepted = tokio::select! {
-            () = cancel.cancelled() => return,
-            closed = closed(&port) => match closed.and_then(|()| listener.local_addr()) {
-                Ok(address) => {
-                    drop(listener);
-                    listener = tokio::select! {
-                        () = cancel.cancelled() => return,
-                        opened = reopen(address, &port) => opened,
-                    };
-                    socket::raise_backlog(&listener);
-                    continue;
-                }
-                Err(_) => return,
-            },
-            accepted = listener.accept() => accepted,
-        };
-        let (stream, address) = match accepted {
-            Ok(accepted) => accepted,
-            Err(error) => {
-                // Usually out of file descriptors: other connections must end first.
-                tracing::warn!(%service, %error, "cannot accept a client");
-                sleep(Duration::from_millis(100)).await;
+            refusing = closed(destination) => {
+                drop(listener);
+                listener = reopen(listen, refusing?).await;
+                socket::raise_backlog(&listener);
                 continue;
             }
+            accepted = listener.accept() => accepted,
         };
-        match port.slots.clone().try_acquire_owned() {
-            Ok(slot) => {
-                let visit = Visit { port: port.clone(), address };
-                tasks.spawn(serve(stream, visit, slot, refusals.clone(), cancel.clone()));
-            }
-            Err(_) => {
-                refusals.report(service);
-                socket::reset(&stream);
+        match accepted {
+            Ok((stream, address)) => match destination {
+                Destination::Service(port) => port.admit(stream, address, None),
+                Destination::ByName(port) => port.admit(stream, address).await,
+            },
+            Err(error) => {
+                // Usually out of file descriptors: other connections must end first.
+                tracing::warn!(%listen, %error, "cannot accept a client");
+                sleep(Duration::from_millis(100)).await;
             }
         }
     }
 }
 
 /// When a port last logged that it refuses clients at the connection limit.
-#[derive(Clone, Default)]
-struct Refusals(Arc<Mutex<Option<Instant>>>);
+#[derive(Default)]
+pub(crate) struct Refusals(Mutex<Option<Instant>>);
 
 impl Refusals {
     fn report(&self, service: &ServiceName) {
@@ -116,34 +129,33 @@ impl Refusals {
     }
 }
 
-async fn serve(
-    stream: TcpStream,
-    visit: Visit,
-    _slot: OwnedSemaphorePermit,
-    refusals: Refusals,
-    cancel: CancellationToken,
-) {
-    let (port, service) = (&visit.port, &visit.port.service);
+async fn serve(stream: TcpStream, opening: Vec<u8>, visit: Visit, _slot: OwnedSemaphorePermit) {
+    let port = &visit.port;
+    let service = &port.service;
     let served = async {
         socket::configure(&stream)?;
         let mut client = ClientSocket::new(&stream, limits::CLIENT_LINGER);
         if port.has_header {
             client.header = proxy_header(visit.address, stream.local_addr()?);
         }
+        client.header.extend(opening);
         let result = serve_client(client, port.target.clone(), port.newest.clone(), port.hold, &visit).await;
         if result.as_ref().is_err_and(|error| error.kind() != io::ErrorKind::ConnectionAborted) {
             // The connection ends whether or not the client takes the rest.
             let _ = socket::flush(&stream).await;
         }
+        if result.is_ok() && visit.refusal.is_some() {
+            socket::discard_input(&stream).await;
+        }
         result
     };
     tokio::select! {
-        () = cancel.cancelled() => socket::reset(&stream),
+        () = port.cancel.cancelled() => socket::reset(&stream),
         () = socket::failed(&stream) => tracing::debug!(%service, "a client disconnected"),
         result = served => if let Err(error) = result {
             tracing::debug!(%service, %error, "a client's connection ended");
             if error.get_ref().is_some_and(|cause| cause.is::<Full>()) {
-                refusals.report(service);
+                port.refusals.report(service);
             }
             if error.kind() == io::ErrorKind::ConnectionAborted {
                 socket::reset(&stream);
@@ -152,12 +164,19 @@ async fn serve(
     }
 }
 
-/// Returns when the port must be closed.
-async fn closed(port: &ClientPort) -> io::Result<()> {
-    if port.refusal.is_some() {
-        return std::future::pending().await;
+/// Waits until the listener must be closed, and returns the port that refuses clients. A shared port stays open.
+async fn closed(destination: &Destination) -> io::Result<&ClientPort> {
+    match destination {
+        Destination::Service(port) if port.refusal.is_none() => {
+            port.target
+                .clone()
+                .wait_for(|target| *target == Target::Refuse)
+                .await
+                .map_err(io::Error::other)?;
+            Ok(port)
+        }
+        _ => std::future::pending().await,
     }
-    port.target.clone().wait_for(|target| *target == Target::Refuse).await.map(drop).map_err(io::Error::other)
 }
 
 /// Waits until clients are admitted again, and reopens the port.
@@ -177,6 +196,8 @@ async fn reopen(address: SocketAddr, port: &ClientPort) -> TcpListener {
 struct Visit {
     port: Arc<ClientPort>,
     address: SocketAddr,
+    /// On a shared port, the refusal in the client's protocol.
+    refusal: Option<Vec<u8>>,
 }
 
 /// Connects to a target. Tests substitute in-memory servers.
@@ -227,7 +248,10 @@ impl Connector for Visit {
     }
 
     fn refusal(&self) -> &[u8] {
-        self.port.refusal.as_deref().unwrap_or_default().as_bytes()
+        match &self.refusal {
+            Some(response) => response,
+            None => self.port.refusal.as_deref().unwrap_or_default().as_bytes(),
+        }
     }
 
     fn is_merged(&self) -> bool {

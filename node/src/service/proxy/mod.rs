@@ -1,14 +1,17 @@
 //! The client proxy. Every node accepts clients on the service's ports (`ingress`) and connects them to the node that
-//! runs the VM, which passes them to the guest.
+//! runs the VM, which passes them to the guest. On a shared port, the client's `opening` first chooses the service
+//! (`by_name`).
 //!
 //! If the VM has a gateway, a node's connections (`entry`) share one tunnel (`uplink` to `tunnel`) and outlast the
 //! primary. Otherwise each has a stream of its own, to the VM's forwarded port (`direct`).
 
+mod by_name;
 mod copies;
 pub(super) mod direct;
 mod entry;
 pub(super) mod header;
 mod ingress;
+pub(super) mod opening;
 mod socket;
 #[cfg(test)]
 mod tests;
@@ -23,10 +26,11 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
+pub(crate) use self::by_name::{Routes, SharedPort, Undecided};
 pub(super) use self::copies::Copies;
 pub(crate) use self::direct::serve_forwarded;
 pub(crate) use self::entry::SharedEntry;
-pub(crate) use self::ingress::{ClientPort, serve_clients};
+pub(crate) use self::ingress::{ClientPort, Destination, Refusals, serve_clients};
 pub(crate) use self::tunnel::serve_tunnel;
 pub(crate) use self::udp_socket::DatagramSocket;
 pub(crate) use self::uplink::Uplink;

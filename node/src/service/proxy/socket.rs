@@ -59,6 +59,13 @@ pub(super) async fn flush(stream: &TcpStream) -> io::Result<()> {
     timeout(limits::CLIENT_FLUSH, duplicate.writable()).await?
 }
 
+/// Reads for a limited time until the client closes its side. Closing a socket with unread input sends a reset, which
+/// may destroy a refusal before the client has read it.
+pub(super) async fn discard_input(stream: &TcpStream) {
+    let mut client = ClientSocket::new(stream, limits::CLIENT_LINGER);
+    let _ = timeout(limits::CLIENT_DRAIN, tokio::io::copy(&mut client, &mut tokio::io::sink())).await;
+}
+
 /// Resolves shortly after the connection is reset or times out. Copying does not notice that while it waits for
 /// the guest in both directions.
 pub(super) async fn failed(stream: &TcpStream) {
@@ -73,7 +80,7 @@ pub(super) struct ClientSocket<'a> {
     /// How long the client may be idle after the guest has closed its side.
     linger: Duration,
     closing: Option<Pin<Box<Sleep>>>,
-    /// What is read before the client's own bytes.
+    /// What is read before the socket's own bytes.
     pub(super) header: Vec<u8>,
 }
 
@@ -93,6 +100,7 @@ impl AsyncRead for ClientSocket<'_> {
         if !this.header.is_empty() {
             let count = this.header.len().min(buffer.remaining());
             buffer.put_slice(this.header.drain(..count).as_slice());
+            this.header.shrink_to_fit();
             return Poll::Ready(Ok(()));
         }
         while this.stream.poll_read_ready(context)?.is_ready() {

@@ -185,6 +185,7 @@ pub(super) async fn undelete(state: Arc<AdminState>, call: DeleteCall) -> Result
 fn check_ports_are_free(state: &AdminState, name: &ServiceName) -> Result<(), Failure> {
     // The registry gives its own reasons for a service that this node cannot change.
     let Ok(Editable { spec, .. }) = editable(state, name) else { return Ok(()) };
+    preflight::hostnames(state, &preflight::local(state, &spec))?;
     let Some((listener, holder)) = preflight::taken_port(state, &preflight::local(state, &spec)) else {
         return Ok(());
     };

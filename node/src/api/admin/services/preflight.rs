@@ -106,36 +106,79 @@ pub(super) fn consent(
     }
 }
 
-/// Finds a port of the service that another service uses, and that service. The definitions count even if this node has
-/// not applied them yet.
-pub(super) fn taken_port(state: &AdminState, settings: &ResolvedService) -> Option<(Listener, ServiceName)> {
+/// Lists all services but one. The definitions count even if this node has not applied them yet.
+fn other_services(state: &AdminState, name: &ServiceName) -> Vec<ResolvedService> {
     let in_file = state.config.file_services();
     let mut others: Vec<ResolvedService> = in_file.iter().map(|service| service.resolve()).collect();
     for definition in state.definitions.list() {
-        if let (State::Active, Ok(spec)) = (definition.state, ServiceSpec::parse(&definition.settings)) {
+        if definition.state != State::Active {
+            continue;
+        }
+        if let Ok(spec) = ServiceSpec::parse(&definition.settings) {
             others.push(local(state, &spec));
         }
     }
-    others.retain(|other| other.name != settings.name);
+    others.retain(|other| other.name != *name);
+    others
+}
+
+/// Finds a port of the service that another service uses and does not share with it, and that service.
+pub(super) fn taken_port(state: &AdminState, settings: &ResolvedService) -> Option<(Listener, ServiceName)> {
+    let others = other_services(state, &settings.name);
     Listener::all_of(settings).find_map(|listener| {
-        let holder = others.iter().find(|other| listener.is_used_by(other))?;
+        let holder =
+            others.iter().find(|other| Listener::all_of(other).any(|it| listener.competes_with(it)))?;
         Some((listener, holder.name.clone()))
     })
 }
 
-/// Checks that no other service has a port of this one, and that this node can listen on the new ports.
+/// Checks that no other service has a hostname of this one on a port that they share.
+pub(super) fn hostnames(state: &AdminState, settings: &ResolvedService) -> Result<(), Failure> {
+    let name = &settings.name;
+    for other in other_services(state, name) {
+        let Some(listener) = Listener::all_of(settings).find(|it| it.is_shared_with(&other)) else {
+            continue;
+        };
+        if let Some(hostname) = settings.hostnames.iter().find(|it| other.hostnames.contains(it)) {
+            let holder = &other.name;
+            let what = format!(
+                "{name} cannot have the hostname {hostname} on {listener}: the service {holder} has it"
+            );
+            let replacement = if other.hostnames.len() == 1 { " --hostname OTHER" } else { "" };
+            let hint = format!(
+                "`snapctl service set {holder} --remove-hostname '{hostname}'{replacement}` frees it"
+            );
+            return Err(Failure::new(exit::USAGE, what).with_hint(hint));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that no other service has a port or hostname of this one, and that this node can listen on the new ports.
 pub(super) fn ports(state: &AdminState, settings: &ResolvedService) -> Result<(), Failure> {
     let refusal = |listener: Listener, why: String| {
         Failure::new(exit::USAGE, format!("cannot listen on {listener}: {why}"))
             .with_hint(format!("choose another port with --forward HOST:GUEST{}", listener.suffix()))
     };
     if let Some((listener, holder)) = taken_port(state, settings) {
-        return Err(refusal(listener, format!("the service {holder} uses that port")));
+        let failure = refusal(listener, format!("the service {holder} uses that port"));
+        if listener.is_udp {
+            return Err(failure);
+        }
+        return Err(failure.with_hint(
+            "choose another port with --forward HOST:GUEST; created services can share an address for HTTP or TLS if \
+             each has a --hostname (docs/guide/clients.md#shared-ports)",
+        ));
     }
+    hostnames(state, settings)?;
+    let others = other_services(state, &settings.name);
     let node = state.current_config();
     let current = state.settings_of(&settings.name);
     for listener in Listener::all_of(settings) {
         if current.as_ref().is_some_and(|current| listener.is_used_by(current)) {
+            continue;
+        }
+        if others.iter().any(|other| listener.is_shared_with(other)) {
             continue;
         }
         let bound = if listener.is_udp {
