@@ -261,7 +261,12 @@ setup-connections: guest-db
 test-connections: setup-connections ## Test client addresses, UDP, and connections that outlive the primary (root)
 	old=$$($(call RELEASED_SNAPCTL,$(firstword $(RELEASES)))); \
 	SUSTAIN_OLD_SNAPCTL="$$old" PATH=$$PATH:/usr/sbin \
-		$(SUITE) $(IGNORED) --nocapture --test-threads 1 connections::
+		$(SUITE) $(IGNORED) --nocapture --test-threads 1 connections:: --skip certificates::
+
+.PHONY: test-certificates
+test-certificates: setup ## Test that Caddy in a VM gets certificates from a local Pebble through shared ports (root)
+	dev/scripts/setup-packages caddy:caddy pebble:pebble curl:curl openssl:openssl
+	PATH=$$PATH:/usr/sbin $(SUITE) --ignored --nocapture connections::certificates::
 
 .PHONY: test-sim
 test-sim: ## Run a few seeds of the replication simulator; make test-slow runs all of its tests

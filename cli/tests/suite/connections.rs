@@ -1,14 +1,16 @@
 //! What clients see: their own addresses in the service, and connections that outlive the primary.
-//! `make test-connections` runs the ignored tests.
+//! `make test-connections` runs the ignored tests, except that of `certificates`.
 
 mod addresses;
 mod asynchronous;
 mod capacity;
+mod certificates;
 mod compatibility;
 mod echo;
 mod proxy_protocol;
 mod service;
 mod sessions;
+mod shared_ports;
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};

@@ -17,7 +17,7 @@ use crate::cluster::Cluster;
 use crate::support::Bench;
 
 /// The service only reports where its server must listen.
-const PROGRAMS: [(&str, &str); 3] = [
+pub(super) const PROGRAMS: [(&str, &str); 3] = [
     (
         "start",
         r#"echo "$SUSTAIN_LISTEN_25 $SUSTAIN_LISTEN_80" > "$(dirname "$0")/addresses"; exec sleep 600"#,
