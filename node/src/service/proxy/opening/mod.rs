@@ -22,7 +22,7 @@ const TLS_FATAL_ALERT: [u8; 6] = [21, 3, 3, 0, 2, 2];
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Asked {
     Undecided,
-    /// The name is spelled as the client sent it, without a port.
+    /// The name has no port, but may have capitals and a trailing dot.
     Name(String),
     NoName,
 }

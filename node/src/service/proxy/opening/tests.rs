@@ -54,13 +54,14 @@ proptest! {
 
     #[test]
     fn a_client_hello_of_any_shape_gives_its_name(
-        name in "([a-z0-9]{1,20}\\.){0,4}[a-z]{2,6}\\.?",
+        name in "([a-z0-9]{1,20}\\.){0,4}[a-z]{2,6}",
+        dot in "\\.?",
         key_bytes in 1..24_000_usize,
         record_bytes in prop_oneof![20..200_usize, 200..=16_384_usize],
         piece_bytes in prop_oneof![1..10_usize, 10..9_000_usize],
         early_data: Vec<u8>,
     ) {
-        let hello = client_hello(Some(&name), key_bytes, record_bytes);
+        let hello = client_hello(Some(&format!("{name}{dot}")), key_bytes, record_bytes);
         prop_assert_eq!(read(&hello[..hello.len() - 1], piece_bytes), Ok(Asked::Undecided));
         prop_assert_eq!(read(&[hello, early_data].concat(), piece_bytes), named(&name));
     }
