@@ -15,6 +15,7 @@ mod explain;
 mod forecast;
 mod forward;
 mod host;
+mod hostnames;
 mod ls;
 mod options;
 mod power;

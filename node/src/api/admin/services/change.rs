@@ -189,6 +189,7 @@ pub(super) async fn undelete(state: Arc<AdminState>, call: DeleteCall) -> Result
 /// Checks that no other service has taken a port of a deleted one.
 fn check_ports_are_free(state: &AdminState, spec: &ServiceSpec) -> Result<(), Failure> {
     let name = &spec.service.name;
+    preflight::hostnames(state, &preflight::local(state, spec))?;
     let Some((listener, holder)) = preflight::taken_port(state, &preflight::local(state, spec)) else {
         return Ok(());
     };
