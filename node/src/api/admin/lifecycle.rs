@@ -279,7 +279,7 @@ fn chosen(response: Response) -> Result<Chosen, Failure> {
     }
 }
 
-/// Looks in the primary's store and in this node's. Pins belong to one node, so each may have snapshots of its own.
+/// Looks in the primary's store and in this node's. Each may have pins and snapshots that the other lacks.
 async fn choose(state: Arc<AdminState>, call: ChooseCall) -> Result<Chosen, Failure> {
     let ChooseCall { service, to, time_ms } = call;
     let handle = handle_with_key(&state, &service)?;
