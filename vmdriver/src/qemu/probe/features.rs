@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
@@ -25,7 +26,7 @@ pub(crate) fn of(qemu: &Path) -> Result<QemuFeatures, CheckError> {
         return Ok(known.clone());
     }
     let failed = |source| CheckError::Qemu { path: qemu.to_owned(), source };
-    let features = find(qemu).map_err(failed)?;
+    let features = find(qemu, limits::VERSION_TIMEOUT).map_err(failed)?;
     if !features.sandbox {
         tracing::warn!(qemu = %qemu.display(), "this QEMU has no seccomp sandbox: VMs run without it");
     }
@@ -33,14 +34,16 @@ pub(crate) fn of(qemu: &Path) -> Result<QemuFeatures, CheckError> {
     Ok(features)
 }
 
-fn find(qemu: &Path) -> io::Result<QemuFeatures> {
+fn find(qemu: &Path, timeout: Duration) -> io::Result<QemuFeatures> {
     let list = |options: &[&str]| {
         let mut line = vec![qemu.as_os_str().to_owned()];
         line.extend(options.iter().chain(&["-L", "help"]).map(OsString::from));
-        run_for_output(&line, limits::VERSION_TIMEOUT)
+        run_for_output(&line, timeout)
     };
     let (dirs, sandbox) = match list(&["-sandbox", SANDBOX]) {
         Ok(dirs) => (dirs, true),
+        // A busy host must not run VMs without the sandbox for as long as the result is cached.
+        Err(error) if error.kind() == io::ErrorKind::TimedOut => return Err(error),
         Err(_) => (list(&[])?, false),
     };
     let firmware = dirs.lines().map(|dir| Path::new(dir).join(FIRMWARE)).find(|path| path.is_file());
@@ -54,8 +57,20 @@ mod tests {
 
     #[test]
     fn the_installed_qemu_has_a_firmware_and_other_programs_have_none() {
-        let found = find(Path::new("qemu-system-x86_64")).expect("is QEMU installed? run `make setup`");
+        let found = find(Path::new("qemu-system-x86_64"), limits::VERSION_TIMEOUT)
+            .expect("is QEMU installed? run `make setup`");
         assert_eq!(found.firmware.metadata().unwrap().len(), 256 << 10);
-        assert!(find(Path::new("/bin/true")).unwrap_err().to_string().contains(FIRMWARE));
+        assert!(
+            find(Path::new("/bin/true"), limits::VERSION_TIMEOUT).unwrap_err().to_string().contains(FIRMWARE)
+        );
+    }
+
+    #[test]
+    fn a_slow_probe_does_not_turn_the_sandbox_off() {
+        let dir = tempfile::tempdir().unwrap();
+        let qemu = dir.path().join("qemu");
+        std::fs::write(&qemu, "#!/bin/sh\n[ \"$1\" != -sandbox ] || exec sleep 60\n").unwrap();
+        std::fs::set_permissions(&qemu, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+        assert_eq!(find(&qemu, Duration::from_millis(500)).unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 }
