@@ -1,0 +1,197 @@
+//! Replaces the contents of bind mounts by uploaded files, unless the application has written there.
+//!
+//! A ledger records the path, size and time of each installed file. A mount with any other content is left alone as a
+//! whole, because a mixture of two states of a database would be neither.
+
+use std::collections::BTreeSet;
+use std::fs::{self, Metadata};
+use std::io;
+use std::os::unix::fs::{MetadataExt, chown};
+use std::path::{Path, PathBuf};
+
+/// A file, link or directory.
+struct Entry {
+    path: PathBuf,
+    metadata: Metadata,
+}
+
+/// Installs each staged mount, and returns those that belong to the application.
+///
+/// A line of `mounts` has the ID of an upload, the mount's name inside that upload, and its path, separated by tabs.
+/// Outer mounts come first.
+pub(crate) fn install(data: &Path, mounts: &str) -> io::Result<Vec<PathBuf>> {
+    let mounts: Vec<Vec<&str>> = mounts.lines().map(|line| line.split('\t').collect()).collect();
+    let roots: Vec<&Path> = mounts.iter().filter_map(|fields| fields.last()).map(Path::new).collect();
+    let mut ledger = Ledger::read(data.join("ledger"))?;
+    let mut kept = Vec::new();
+    for fields in &mounts {
+        let [id, name, root] = fields[..] else {
+            return Err(io::Error::other("the list of mounts is invalid"));
+        };
+        let upload = data.join("staged").join(id);
+        if !upload.exists() {
+            continue;
+        }
+        let explain = |error| io::Error::other(format!("cannot install {root}: {error}"));
+        let mut old = list(Path::new(root), &roots).map_err(explain)?;
+        old.retain(|entry| entry.metadata.is_file() || entry.metadata.is_symlink());
+        let (installed, foreign): (Vec<_>, Vec<_>) = old.into_iter().partition(|entry| ledger.has(entry));
+        // Docker creates empty files as mount points.
+        if foreign.iter().any(|entry| entry.metadata.len() > 0) {
+            kept.push(root.into());
+        } else {
+            replace(&mut ledger, &installed, &upload.join(name), Path::new(root)).map_err(explain)?;
+        }
+    }
+    Ok(kept)
+}
+
+/// Removes the `old` files, and links those of `source` into `root`. An interrupted call can be repeated.
+fn replace(ledger: &mut Ledger, old: &[Entry], source: &Path, root: &Path) -> io::Result<()> {
+    for entry in old {
+        fs::remove_file(&entry.path)?;
+        ledger.lines.remove(&Ledger::line(&entry.path, &entry.metadata));
+    }
+    let new = list(source, &[])?;
+    let depth = source.components().count();
+    let target =
+        |entry: &Entry| -> PathBuf { root.components().chain(entry.path.components().skip(depth)).collect() };
+    for entry in new.iter().filter(|entry| !entry.metadata.is_dir()) {
+        ledger.lines.insert(Ledger::line(&target(entry), &entry.metadata));
+    }
+    ledger.write()?;
+    fs::create_dir_all(root.parent().unwrap_or(root))?;
+    new.iter().try_for_each(|entry| place(entry, &target(entry)))
+}
+
+fn place(entry: &Entry, target: &Path) -> io::Result<()> {
+    match fs::symlink_metadata(target) {
+        // The application may have given the directory another owner.
+        Ok(found) if found.is_dir() && entry.metadata.is_dir() => return Ok(()),
+        Ok(found) if found.is_dir() => {
+            for inner in list(target, &[])?.iter().rev() {
+                fs::remove_dir(&inner.path)?;
+            }
+        }
+        Ok(_) => fs::remove_file(target)?,
+        Err(_) => {}
+    }
+    if !entry.metadata.is_dir() {
+        return fs::hard_link(&entry.path, target);
+    }
+    fs::create_dir(target)?;
+    chown(target, Some(entry.metadata.uid()), Some(entry.metadata.gid()))?;
+    fs::set_permissions(target, entry.metadata.permissions())
+}
+
+/// Lists `root` and everything in it except the other `mounts`, each directory before its contents.
+fn list(root: &Path, mounts: &[&Path]) -> io::Result<Vec<Entry>> {
+    let mut entries = Vec::new();
+    let mut pending = vec![root.to_owned()];
+    while let Some(path) = pending.pop() {
+        let metadata = match fs::symlink_metadata(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            metadata => metadata?,
+        };
+        if metadata.is_dir() {
+            for child in fs::read_dir(&path)? {
+                let child = child?.path();
+                if !mounts.contains(&child.as_path()) {
+                    pending.push(child);
+                }
+            }
+        }
+        entries.push(Entry { path, metadata });
+    }
+    Ok(entries)
+}
+
+struct Ledger {
+    path: PathBuf,
+    lines: BTreeSet<String>,
+}
+
+impl Ledger {
+    fn read(path: PathBuf) -> io::Result<Self> {
+        let text = if path.exists() { fs::read_to_string(&path)? } else { String::new() };
+        Ok(Self { path, lines: text.lines().map(str::to_owned).collect() })
+    }
+
+    fn line(path: &Path, metadata: &Metadata) -> String {
+        let path = path.as_os_str().as_encoded_bytes().escape_ascii();
+        format!("{} {} {} {path}", metadata.len(), metadata.mtime(), metadata.mtime_nsec())
+    }
+
+    fn has(&self, entry: &Entry) -> bool {
+        self.lines.contains(&Self::line(&entry.path, &entry.metadata))
+    }
+
+    fn write(&self) -> io::Result<()> {
+        let next = self.path.with_extension("next");
+        let lines: Vec<&str> = self.lines.iter().map(String::as_str).collect();
+        fs::write(&next, lines.join("\n"))?;
+        fs::rename(next, &self.path)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    struct Data(tempfile::TempDir);
+
+    impl Data {
+        fn write(&self, path: &str, text: &str) {
+            let path = self.0.path().join(path);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, text).unwrap();
+        }
+
+        fn read(&self, path: &str) -> Option<String> {
+            fs::read_to_string(self.0.path().join(path)).ok()
+        }
+
+        /// Installs twice, as after a failover, and returns the number of mounts that were kept.
+        fn install(&self, mounts: &str) -> usize {
+            let mounts = mounts.replace(' ', "\t").replace('@', self.0.path().to_str().unwrap());
+            let kept = install(self.0.path(), &mounts).unwrap();
+            assert_eq!(install(self.0.path(), &mounts).unwrap(), kept);
+            fs::remove_dir_all(self.0.path().join("staged")).unwrap();
+            kept.len()
+        }
+    }
+
+    #[test]
+    fn an_untouched_mount_follows_the_upload() {
+        let data = Data(tempfile::tempdir().unwrap());
+        data.write("staged/1/old\n", "1");
+        data.write("staged/1/a/b/c", "1");
+        data.write("staged/2/real", "1");
+        assert_eq!(data.install("1 . @/site\n2 real @/etc/file"), 0);
+        data.write("site/mount-point", "");
+        data.write("staged/3/a", "2");
+        data.write("staged/4/real", "2");
+        assert_eq!(data.install("3 . @/site\n4 real @/etc/file"), 0);
+        assert_eq!(data.read("site/old\n"), None);
+        assert_eq!(data.read("site/a").unwrap(), "2");
+        assert_eq!(data.read("etc/file").unwrap(), "2");
+    }
+
+    #[test]
+    fn a_mount_that_the_application_wrote_to_is_kept_inside_one_that_changes() {
+        for written in ["app/db/table", "app/db/journal"] {
+            let data = Data(tempfile::tempdir().unwrap());
+            data.write("staged/1/code", "1");
+            data.write("staged/2/table", "1");
+            data.install("1 . @/app\n2 . @/app/db");
+            data.write(written, "precious");
+            data.write("staged/3/code", "2");
+            data.write("staged/4/table", "2");
+            data.write("staged/4/index", "2");
+            assert_eq!(data.install("3 . @/app\n4 . @/app/db"), 1);
+            assert_eq!(data.read("app/code").unwrap(), "2");
+            assert_eq!(data.read(written).unwrap(), "precious");
+            assert_eq!(data.read("app/db/index"), None);
+        }
+    }
+}

@@ -1,0 +1,32 @@
+//! The helper inside the appliance. `monitor` answers the nodes' probes, and `install MOUNTS` puts uploaded files in
+//! place.
+
+mod files;
+mod monitor;
+
+use std::io::{self, Write};
+use std::path::Path;
+use std::process::ExitCode;
+
+fn main() -> ExitCode {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    let outcome = match arguments.as_slice() {
+        [command] if command == "monitor" => monitor::run(),
+        [command, mounts] if command == "install" => install(mounts),
+        _ => Err(io::Error::other("usage: helper monitor | install MOUNTS")),
+    };
+    if let Err(error) = outcome {
+        let _ = writeln!(io::stderr(), "{error}");
+        return ExitCode::FAILURE;
+    }
+    ExitCode::SUCCESS
+}
+
+/// Installs the files, and prints the mounts that were left as they are.
+fn install(mounts: &str) -> io::Result<()> {
+    let mounts = std::fs::read_to_string(mounts)?;
+    for kept in files::install(Path::new("/data"), &mounts)? {
+        writeln!(io::stdout(), "{}", kept.display())?;
+    }
+    Ok(())
+}

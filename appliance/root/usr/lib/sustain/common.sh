@@ -1,0 +1,71 @@
+# shellcheck shell=dash disable=SC2034 # The scripts that source this file use the variables.
+# The layout of the disk, and what the appliance's scripts share. docs/design/appliance.md describes both.
+
+first_slot_mib=1
+slot_mib=768
+data_mib=$((first_slot_mib + 2 * slot_mib))
+repository=sustain.invalid/image
+
+fail() {
+    echo "$*" >&2
+    exit 1
+}
+
+spare_slot_mib() {
+    echo $((2 * first_slot_mib + slot_mib - $(cat /sys/block/vda/vda1/start) / 2048))
+}
+
+edit_partitions() {
+    sfdisk --quiet --no-reread --no-tell-kernel --wipe never --wipe-partitions never "$@"
+}
+
+# Waits for Docker, and for any other script that changes the application.
+take_turn() {
+    local tries=0
+    until [ -S /run/docker.sock ] && docker version >/dev/null 2>&1; do
+        tries=$((tries + 1))
+        [ $tries -lt 300 ] || fail "Docker does not start: $(tail -n 5 /run/docker.log)"
+        sleep 1
+    done
+    exec 9>/run/sustain.lock
+    flock 9
+}
+
+loaded_images() {
+    docker images --format '{{.Tag}}' "$repository"
+}
+
+# needs_system REVISION_DIR: whether the revision asks for another appliance than the running one.
+needs_system() {
+    [ -e "$1/system" ] && ! cmp -s "$1/system" /usr/lib/sustain/version
+}
+
+# missing REVISION_DIR: lists what must be staged before the revision can be applied.
+missing() {
+    local id loaded
+    loaded=$(loaded_images)
+    while read -r id; do
+        case $loaded in *"$id"*) ;; *) echo "image $id" ;; esac
+    done <"$1/images"
+    while read -r id _; do
+        [ "$id" = - ] || [ -e "/data/staged/$id" ] || grep -qs "^$id" /data/current/mounts || echo "files $id"
+    done <"$1/mounts"
+    if needs_system "$1" && ! cmp -s "$1/system" /data/spare; then
+        echo "system $(cat "$1/system")"
+    fi
+}
+
+# prune REVISION_DIR: removes what neither this revision nor the current one needs. Volumes always stay.
+prune() {
+    local path id
+    for path in /data/revisions/*; do
+        [ "$path" = "$1" ] || [ "$path" -ef /data/current ] || rm -rf "$path"
+    done
+    for path in /data/staged/*; do
+        grep -qF "${path##*/}" "$1/mounts" || rm -rf "$path"
+    done
+    for id in $(loaded_images); do
+        # Docker keeps an image that one of the operator's own containers uses.
+        grep -qsx "$id" /data/revisions/*/images || docker rmi "$repository:$id" >/dev/null 2>&1 || :
+    done
+}
