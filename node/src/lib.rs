@@ -70,12 +70,14 @@ pub mod internal {
     pub use crate::api::monitor::traffic::Traffic;
     pub use crate::api::monitor::verdict::losses;
     pub use crate::config::compat::into_spec;
+    pub use crate::config::compose::appliance_probe;
     pub use crate::config::edit::add_settings;
     pub use crate::config::keys::{
         AssignError, add_arguments, assign, lines_without_flag, names_hardware, vm_lines_without_flag,
     };
     pub use crate::config::service::default_service;
     pub use crate::config::tracking::tracking_warning;
+    pub use crate::service::access::containers::{Application, Container};
     pub use crate::setup::offer::offered_settings;
 
     /// The routes of the admin API.

@@ -41,16 +41,21 @@ pub(super) fn basic_machine_of(service: &ServiceConfig) -> MachineSpec {
             spec.vm.kernel_args = arguments.clone();
         }
     }
-    // Port 0 selects a free port, so that any number of nodes can share a machine.
-    let host = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-    let forward = |port: u16| PortForward { host, guest_port: port };
-    spec.vm.forwards = distinct_guest_ports(service).into_iter().map(forward).collect();
+    spec.vm.forwards = distinct_guest_ports(service).into_iter().map(loopback_forward).collect();
     spec
+}
+
+/// Port 0 selects a free port, so that any number of nodes can share a machine.
+fn loopback_forward(guest_port: u16) -> PortForward {
+    PortForward { host: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), guest_port }
 }
 
 /// The specification that the service's driver runs.
 pub(crate) fn machine_of(service: &ResolvedService) -> MachineSpec {
     let mut machine = basic_machine_of(service);
+    if service.compose {
+        machine.vm.forwards.push(loopback_forward(super::compose::STATUS_PORT.get()));
+    }
     machine.firmware = service.firmware.unwrap_or_default();
     machine.seed = service.cloud_init_seed.clone();
     machine.has_panic_device = service.auto_reboot;

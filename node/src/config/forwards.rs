@@ -32,6 +32,8 @@ impl ServiceSpec {
             "--auto-reboot".to_owned()
         } else if distinct_guest_ports(&self.service).len() < tcp_count {
             "several host ports for one guest port".to_owned()
+        } else if self.options.compose {
+            "containers".to_owned()
         } else if tcp_count.max(self.options.udp_forwards.len()) > WIRE_5_FORWARDS_MAX {
             format!("more than {WIRE_5_FORWARDS_MAX} forwards")
         } else {

@@ -182,8 +182,9 @@ pub(crate) fn check_service(service: &ServiceSettings) -> Result<(), String> {
     }
     super::clients::check_service(service)?;
     if let Some(probe) = &service.probe {
-        probe.check(&service.forwards)?;
+        probe.check(service.resolve().probe_port())?;
     }
+    super::compose::check_service(service)?;
     if let Some(why) = service.sync_obstacle().filter(|_| service.is_sync()) {
         return Err(format!("durability cannot be sync: {why}"));
     }

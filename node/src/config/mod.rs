@@ -4,6 +4,7 @@ mod addresses;
 mod clients;
 pub(crate) mod comparison;
 pub(crate) mod compat;
+pub(crate) mod compose;
 mod consent;
 mod created;
 mod dns;

@@ -84,8 +84,8 @@ impl ProbeConfig {
         forwards.iter().find(is_probed)
     }
 
-    /// Validates the values.
-    pub(super) fn check(&self, forwards: &[ForwardConfig]) -> Result<(), String> {
+    /// Validates the values. `port` is the guest port that they select.
+    pub(super) fn check(&self, port: Option<NonZeroU16>) -> Result<(), String> {
         let checks = [self.http.is_some(), self.banner.is_some(), self.command.is_some()];
         if checks.into_iter().filter(|is_given| *is_given).count() > 1 {
             return Err("`probe`: at most one of http, banner and command is allowed".to_owned());
@@ -93,7 +93,7 @@ impl ProbeConfig {
         if self.failures == 0 || self.interval.as_millis() == 0 || self.timeout.as_millis() == 0 {
             return Err("`probe`: failures, interval and timeout must not be 0".to_owned());
         }
-        if self.forward(forwards).is_none() {
+        if port.is_none() {
             return Err("`probe`: its port is not among the service's forwards".to_owned());
         }
         let is_path = |path: &str| path.starts_with('/') && !path.contains(char::is_whitespace);

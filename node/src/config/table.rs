@@ -56,6 +56,7 @@ settings! {
         change: Change::Never("driver"),
         flag: Flag::Named("command-dir", |it| it.command.iter().map(|it| it.folder.display().to_string()).collect()),
     }
+    options.compose: bool = given => { change: Change::Never("appliance") }
     config.merge => {
         agree: Agree::Presence("merge helper"),
         flag: Flag::Named("merge-helper", |it| it.merge.iter().map(|merge| merge.helper.clone()).collect()),
@@ -152,6 +153,9 @@ pub struct ServiceOptions {
     /// [`ServiceSettings::site_durability`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub site_durability: Option<bool>,
+    /// Whether the guest is the appliance, which runs a Compose application.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub compose: bool,
     /// Whether output waits for replication. See [`ServiceSettings::is_sync`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub durability: Option<DurabilityMode>,

@@ -12,7 +12,7 @@ use super::paths::peer_paths;
 use super::report::{NodeReport, PeerReport, ServiceReport};
 use super::state::AdminState;
 use super::types::{EventsQuery, PeerView, RemovedView, ServiceCall, ShutOutView, StatusQuery};
-use crate::api::monitor::overview::Overview;
+use crate::api::monitor::overview::{self, Applications, Overview};
 use crate::api::monitor::restore_points::{self, RestorePoints};
 use crate::api::monitor::{self, Sample};
 use crate::events::NodeEvent;
@@ -22,9 +22,12 @@ use crate::{definitions, limits};
 pub(super) async fn status(state: Arc<AdminState>, query: StatusQuery) -> Result<NodeReport, Failure> {
     let mut points =
         if query.restore_points { restore_points::list(&state).await } else { RestorePoints::new() };
+    let mut applications =
+        if query.restore_points { overview::applications(&state).await } else { Applications::new() };
     let (mut node, _) = node_report(&state).await;
     for service in &mut node.services {
-        service.overview = Overview::new(&state, service.name(), points.remove(service.name()));
+        let name = service.name();
+        service.overview = Overview::new(&state, name, points.remove(name), applications.remove(name));
     }
     Ok(node)
 }

@@ -55,7 +55,8 @@ pub struct GatherOptions {
 /// A query for the node's status.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct StatusQuery {
-    /// Whether to list the restore points. That reads the store, which callers that poll the status should avoid.
+    /// Whether to list the restore points and containers. That reads the store and asks the guests, which callers that
+    /// poll the status should avoid.
     #[serde(default)]
     pub restore_points: bool,
 }

@@ -9,6 +9,7 @@ use sustain_proto::{NodeId, ServiceName};
 use super::alarm::{Alarm, Alarms};
 use super::findings::Finding;
 use super::history::{History, Point};
+use super::overview::Applications;
 use super::restore_points::RestorePoints;
 use super::sample::Sample;
 use super::timeline::{Entry, Timeline};
@@ -84,6 +85,7 @@ pub(crate) struct Board {
     pub(crate) stored: Vec<ServiceName>,
     pub(crate) transfers: Vec<Transfer>,
     pub(crate) restore_points: RestorePoints,
+    pub(crate) applications: Applications,
 }
 
 impl Board {

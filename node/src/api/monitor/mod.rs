@@ -172,11 +172,13 @@ async fn watch_node(state: &AdminState) {
             .filter(|name| !is_deleted(name) && services.iter().all(|service| service.name() != name))
             .collect();
         let restore_points = restore_points::list(state).await;
+        let applications = overview::applications(state).await;
         {
             let board = &mut state.monitor.sampled.lock().board;
             (board.findings, board.stored) = (findings.into_iter().flatten().collect(), stored);
             board.transfers = transfers;
             board.restore_points = restore_points;
+            board.applications = applications;
         }
         tokio::time::sleep(STORE_INTERVAL).await;
     }

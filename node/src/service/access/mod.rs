@@ -4,6 +4,7 @@
 //! request whose reply was lost can be repeated. Only starting a program and typing cannot.
 
 mod console;
+pub(crate) mod containers;
 mod programs;
 pub(crate) mod protocol;
 mod streams;
@@ -13,7 +14,7 @@ use std::time::Duration;
 use tokio::io::AsyncReadExt;
 
 use self::console::ConsoleReaders;
-use self::programs::Programs;
+use self::programs::{Mode, Programs};
 use self::protocol::{AccessReply, AccessRequest};
 use super::handle::ServiceHandle;
 use super::types::Target;
@@ -50,8 +51,13 @@ impl Sessions {
             }
             AccessRequest::Type { console, bytes } => self.console.write(handle, console, &bytes.0).await,
             AccessRequest::Start { session, command, environment, timeout_ms } => {
-                let timeout = timeout_ms.map(Duration::from_millis);
-                self.programs.start(handle, session, command, environment, timeout).await
+                let timeout = timeout_ms.map_or(Duration::MAX, Duration::from_millis);
+                self.programs
+                    .start(handle, session, command, environment, Mode::Interactive { timeout })
+                    .await
+            }
+            AccessRequest::Upload { session, command, input_bytes } => {
+                self.programs.start(handle, session, command, Vec::new(), Mode::Upload { input_bytes }).await
             }
             AccessRequest::Input { session, offset, bytes, is_last } => {
                 self.programs.input(session, offset, &bytes.0, is_last).await

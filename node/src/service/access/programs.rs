@@ -1,6 +1,7 @@
 //! The programs that operators run in the guest. Each has a thread that moves data between it and its buffers.
 
 use std::collections::BTreeMap;
+use std::io::{self, Read, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::thread::{self, Thread};
@@ -29,6 +30,17 @@ const PAUSE_MAX: Duration = Duration::from_millis(200);
 /// How long a request to end a session waits for its program to terminate.
 const END_WAIT: Duration = Duration::from_secs(10);
 
+/// An upload may take this long, and one more second for each [`UPLOAD_RATE_MIN`] bytes.
+const UPLOAD_WAIT: Duration = Duration::from_secs(900);
+const UPLOAD_RATE_MIN: u64 = 64 << 10;
+
+/// How a program's streams reach the guest.
+#[derive(Clone, Copy)]
+pub(super) enum Mode {
+    Interactive { timeout: Duration },
+    Upload { input_bytes: u64 },
+}
+
 #[derive(Default)]
 pub(super) struct Programs(Mutex<BTreeMap<u64, Arc<Session>>>);
 
@@ -53,10 +65,14 @@ impl Programs {
         id: u64,
         command: Vec<String>,
         environment: Vec<(String, String)>,
-        time_max: Option<Duration>,
+        mode: Mode,
     ) -> Result<AccessReply, Failure> {
         let mut words = command.into_iter();
-        let (program, deadline) = (words.next().unwrap_or_default(), time_max.unwrap_or(Duration::MAX));
+        let program = words.next().unwrap_or_default();
+        let deadline = match mode {
+            Mode::Interactive { timeout } => timeout,
+            Mode::Upload { input_bytes } => UPLOAD_WAIT + Duration::from_secs(input_bytes / UPLOAD_RATE_MIN),
+        };
         let command = GuestCommand { program, arguments: words.collect(), environment, deadline };
         let agent =
             timeout(START_WAIT, agent_of(handle)).await.map_err(|_| no_vm(handle)).and_then(|agent| agent);
@@ -78,9 +94,13 @@ impl Programs {
             thread: OnceLock::new(),
         });
         let shared = session.clone();
-        // The thread ends soon after the session is cancelled, because every agent command has a timeout.
+        // The thread ends soon after the session is cancelled, because every agent command has a timeout. An upload
+        // that has all of its input runs to its end.
         let spawned = thread::Builder::new().name("exec".to_owned()).spawn(move || {
-            let outcome = shared.run(&*agent, &command);
+            let outcome = match mode {
+                Mode::Interactive { .. } => shared.run(&*agent, &command),
+                Mode::Upload { input_bytes } => shared.upload(&*agent, &command, input_bytes),
+            };
             shared.streams.send_modify(|streams| streams.outcome = Some(outcome));
         });
         let spawned = spawned
@@ -229,6 +249,20 @@ impl Session {
         }
     }
 
+    /// Runs the program on the data port. It has ended when this returns.
+    fn upload(
+        &self,
+        agent: &dyn GuestAgent,
+        command: &GuestCommand,
+        input_bytes: u64,
+    ) -> Result<u8, Failure> {
+        let input: &mut dyn Read = &mut Blocking(self);
+        let ended = agent.stream(command, input.take(input_bytes), &mut Blocking(self));
+        let ended = ended.map_err(|error| failure_of(&error))?;
+        self.change(|streams| streams.push_output([&[], ended.stderr_tail.as_bytes()]));
+        Ok(ended.code.and_then(|code| u8::try_from(code).ok()).unwrap_or(u8::MAX))
+    }
+
     fn step(&self, program: &mut dyn GuestProgram) -> Result<Step, GuestError> {
         let input = self.streams.borrow().pending_input();
         let accepted = match input {
@@ -246,6 +280,47 @@ impl Session {
             });
         }
         Ok(output.exit.map_or(if has_moved { Step::Moved } else { Step::Idle }, Step::Exited))
+    }
+}
+
+/// A session's standard input and output, for its own thread.
+struct Blocking<'a>(&'a Session);
+
+impl Blocking<'_> {
+    fn wait_for_caller(&self) -> io::Result<()> {
+        if self.0.is_cancelled.load(Ordering::Acquire) || self.0.is_abandoned() {
+            return Err(io::Error::other("the caller has gone"));
+        }
+        thread::park_timeout(PAUSE_MAX);
+        Ok(())
+    }
+}
+
+impl Read for Blocking<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        loop {
+            let Some(input) = self.0.streams.borrow().pending_input() else { return Ok(0) };
+            if !input.is_empty() {
+                let count = input.as_slice().read(buffer)?;
+                self.0.change(|streams| streams.consume_input(count));
+                return Ok(count);
+            }
+            self.wait_for_caller()?;
+        }
+    }
+}
+
+impl Write for Blocking<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        while !self.0.streams.borrow().has_room_for_output() {
+            self.wait_for_caller()?;
+        }
+        self.0.change(|streams| streams.push_output([bytes, &[]]));
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 

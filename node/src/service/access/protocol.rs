@@ -70,6 +70,16 @@ pub enum AccessRequest {
         /// The session.
         session: u64,
     },
+    /// Starts a program whose input has a known length, and can therefore take the guest's fast data port. Its
+    /// standard error is truncated, and arrives at the end. The reply is [`AccessReply::Done`].
+    Upload {
+        /// A random number that names the session.
+        session: u64,
+        /// The program and its arguments.
+        command: Vec<String>,
+        /// The length of the input.
+        input_bytes: u64,
+    },
 }
 
 /// The primary's reply.

@@ -36,13 +36,12 @@ pub(crate) struct DrillSettings {
 
 impl DrillSettings {
     pub(crate) fn of(service: &ResolvedService) -> Self {
-        // Without a probe there is no meaningful request: an accepted connection says nothing about the guest.
-        let forward = service.probe.as_ref().and_then(|probe| probe.forward(&service.forwards));
         let probe = service.probe.clone().unwrap_or_default();
         let time = |time: crate::config::Duration| Duration::from_millis(time.as_millis());
         Self {
             request: Request::of(&probe, service),
-            guest_port: forward.map(|forward| forward.guest_port),
+            // Without a probe there is no meaningful request: an accepted connection says nothing about the guest.
+            guest_port: service.probe_port(),
             timeout: time(probe.timeout),
             every: service.drill_every.map(time),
         }

@@ -90,7 +90,10 @@ pub(super) async fn relay(
         )
         .with_hint("pass long data to a command on its standard input"));
     }
-    let timeout = if matches!(request, AccessRequest::Start { .. }) { START_WAIT + TIMEOUT } else { TIMEOUT };
+    let timeout = match request {
+        AccessRequest::Start { .. } | AccessRequest::Upload { .. } => START_WAIT + TIMEOUT,
+        _ => TIMEOUT,
+    };
     let _permit = throttle.admit().await;
     let reply = control(&state, &handle).send(Topic::Access, &encoded, timeout).await;
     let reply =

@@ -154,13 +154,19 @@ function failover({ time_ms, from, to, outage_ms }) {
   return `${date(time_ms)}, ${place} after ${duration(outage_ms)}`;
 }
 
-function facts({ last_failover, ports, traffic, primary }) {
+function containerStates({ containers }) {
+  if (containers === null) return "Unknown: Docker does not answer";
+  return containers.map(({ name, state }) => `${name} (${state})`).join(", ") || "None";
+}
+
+function facts({ last_failover, ports, traffic, primary, application }) {
   const port = ({ protocol, host_port, guest_port }) => `${host_port} to ${guest_port}/${protocol}`;
   const unmeasured = primary === null || primary === data.node ? "Not measured yet" : `See the page of ${primary}`;
   return definitions("facts", [
     ["Last failover", last_failover ? failover(last_failover) : "None seen since this node started"],
     ["Ports", ports.map(port).join(", ") || "None"],
     ["Traffic", traffic ?? unmeasured],
+    ...(application ? [["Containers", containerStates(application)]] : []),
   ]);
 }
 

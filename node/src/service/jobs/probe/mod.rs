@@ -46,11 +46,10 @@ impl Prober {
     /// Returns none if the service has no probe.
     pub(crate) fn of(service: &ResolvedService) -> Option<Self> {
         let config = service.probe.as_ref()?;
-        let forward = config.forward(&service.forwards)?;
         let time = |time: crate::config::Duration| Duration::from_millis(time.as_millis());
         Some(Self {
             request: Request::of(config, service),
-            guest_port: forward.guest_port,
+            guest_port: service.probe_port()?,
             interval: time(config.interval),
             timeout: time(config.timeout),
             failures: config.failures,
