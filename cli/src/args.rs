@@ -59,6 +59,7 @@ pub(crate) enum Command {
     Plan(commands::plan::PlanArgs),
     Console(commands::console::ConsoleArgs),
     Exec(commands::exec::ExecArgs),
+    Logs(commands::logs::LogsArgs),
     Move(commands::move_service::MoveArgs),
     Copy(commands::copy::CopyArgs),
     Shrink(commands::copy::ShrinkArgs),

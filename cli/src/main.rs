@@ -7,6 +7,7 @@ mod allocator;
 mod args;
 mod client;
 mod commands;
+mod compose;
 mod confirm;
 mod cores;
 mod demo;
@@ -22,6 +23,7 @@ mod output;
 mod progress;
 #[cfg(test)]
 mod reference;
+mod session;
 mod sizes;
 mod target;
 mod text;
@@ -94,6 +96,7 @@ fn run(cli: Cli, output: &Output) -> Result<u8, sustain_node::operations::Failur
         Command::Service(args) => commands::service::run(*args, &selection, output),
         Command::Console(args) => commands::console::run(args, &selection, output),
         Command::Exec(args) => commands::exec::run(args, &selection, output),
+        Command::Logs(args) => commands::logs::run(args, &selection, output),
         Command::Export(args) => commands::export::run(args, &selection, output),
         Command::Rollback(args) => commands::rollback::run(args, &selection, output),
         Command::Recover(args) => commands::recover::run(args, &selection, output),

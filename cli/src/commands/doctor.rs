@@ -54,6 +54,7 @@ pub(crate) fn run(_: DoctorArgs, selection: &Selection, output: &Output) -> Resu
         Err(failure) if failure.exit_code == exit::USAGE && is_named => return Err(failure),
         Err(failure) => [vec![without_config(failure)], examine(None)].concat(),
     };
+    findings.push(crate::compose::appliance::finding());
     findings.push(synchronization(is_synchronized()));
     let level = findings.iter().map(|finding| finding.level).max().unwrap_or(Level::Ok);
     output.result(&Report { level, findings }, describe)?;

@@ -19,6 +19,7 @@ pub(crate) mod invite;
 pub(crate) mod join;
 pub(crate) mod key;
 pub(crate) mod log;
+pub(crate) mod logs;
 pub(crate) mod mount;
 pub(crate) mod move_service;
 pub(crate) mod node;

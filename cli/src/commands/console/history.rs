@@ -15,7 +15,7 @@ const BACKSPACE: char = '\x08';
 
 /// Converts output to plain text. Escape sequences are removed: a replayed query would make the terminal type its
 /// answer into the guest. Other control characters are shown as escapes.
-pub(super) fn plain(output: &[u8]) -> String {
+pub(crate) fn plain(output: &[u8]) -> String {
     let (output, mut text) = (String::from_utf8_lossy(output), String::new());
     let (mut characters, mut has_returned) = (output.chars().peekable(), false);
     while let Some(character) = characters.next() {

@@ -3,7 +3,7 @@
 //! One thread shows the output, one reads standard input, and one types it. The main thread waits for the first of
 //! them to end, or for a signal, and restores the terminal.
 
-mod history;
+pub(super) mod history;
 mod link;
 mod screen;
 mod terminal;

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use clap::builder::ArgPredicate;
 use serde::Serialize;
 use sustain_node::Standby;
 use sustain_node::admin::services::{Changed, CreateCall, CreateProgress};
@@ -19,6 +20,7 @@ use sustain_proto::human::escaped;
 use sustain_store::Progress;
 use sustain_vmdriver::Firmware;
 
+use super::application::{ApplicationArgs, NewApplication};
 use super::boot_files::{self, Source, Upload};
 use super::changed::{describe_members, describe_ports};
 use super::clients::address_warning;
@@ -31,10 +33,15 @@ use crate::client::Client;
 use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;
 use crate::progress::Bar;
+use crate::session::Guest;
 use crate::target::Selection;
 
 /// The size of the empty disk that an ISO installs to. Unwritten space costs nothing.
 const INSTALL_DISK_BYTES: u64 = 16 << 30;
+
+/// The options that --compose and --image exclude.
+const NOT_FOR_APPLICATIONS: [&str; 9] =
+    ["disk", "kernel", "command_dir", "iso", "firmware", "ssh_keys", "cloud_init", "probe", "no_wait"];
 
 /// How long the move to --first-server may take.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -54,12 +61,22 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 ///
 /// A disk image may be raw, qcow2, vmdk, vdi, vhd or vhdx, and compressed.
 ///
+/// With --compose or --image, the VM is the appliance, with 1GiB of memory and a disk of 16GiB by default. Published
+/// ports become forwards, and the command returns when the containers are healthy. See docs/guide/compose.md.
+///
+/// Example: snapctl service create git --compose compose.yaml
+///
 /// Example: snapctl service create web --disk debian.qcow2 --ssh-key ~/.ssh/id_ed25519.pub --forward 2222:22
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_CODES)]
+#[command(mut_arg("memory", |it| it.default_value_if("application", ArgPredicate::IsPresent, "1GiB")))]
+#[command(mut_group("application", |it| it.conflicts_with_all(NOT_FOR_APPLICATIONS)))]
 pub(crate) struct CreateArgs {
     /// Service name
     name: ServiceName,
+
+    #[command(flatten)]
+    application: ApplicationArgs,
 
     #[command(flatten)]
     definition: DefinitionArgs,
@@ -119,8 +136,12 @@ struct Created {
 
 impl CreateArgs {
     /// The service's settings and its open files.
-    fn prepare(&self, output: &Output) -> Result<(ServiceSpec, Vec<Source>), Failure> {
-        let mut service = self.definition.created(&self.name, self.iso.is_some())?;
+    fn prepare(
+        &self,
+        application: Option<&mut NewApplication>,
+        output: &Output,
+    ) -> Result<(ServiceSpec, Vec<Source>), Failure> {
+        let mut service = self.definition.created(&self.name, self.iso.is_some() || application.is_some())?;
         if let Some(what) = merge_problem(&service) {
             return Err(Failure::new(exit::USAGE, what));
         }
@@ -134,6 +155,9 @@ impl CreateArgs {
         }
         self.spec.apply(&mut service)?;
         let mut spec = into_spec(service);
+        if let Some(application) = application {
+            application.configure(&mut spec)?;
+        }
         let sources = boot_files::open(&mut spec, seed)?;
         Ok((spec, sources))
     }
@@ -141,7 +165,12 @@ impl CreateArgs {
 
 pub(super) fn run(args: CreateArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let client = selection.client()?;
-    let (mut spec, sources) = args.prepare(output)?;
+    let mut application = None;
+    if args.application.is_given() {
+        let guest = Guest::new(client.clone(), args.name.clone());
+        application = Some(NewApplication::read(&args.application, guest, output)?);
+    }
+    let (mut spec, sources) = args.prepare(application.as_mut(), output)?;
     let node = client.status()?;
     let elsewhere = args.definition.first_server().filter(|name| *name != node.name);
     if let Some(name) = elsewhere.filter(|name| !node.reachable_peers().any(|it| it.name == *name)) {
@@ -158,6 +187,9 @@ pub(super) fn run(args: CreateArgs, selection: &Selection, output: &Output) -> R
     if let Some(warning) = small_cluster_warning(node.peers.len() + 1).filter(|_| spec.settings().is_sync()) {
         output.message(&format!("warning: {warning}"));
     }
+    if let Some(application) = &mut application {
+        application.fetch(&spec)?;
+    }
     let steps = Steps { bar: Bar::new("importing", output.is_json()), output };
     let changed =
         steps.upload(&client, &CreateCall::new(spec, !args.no_wait), sources, node.store_format.is_some());
@@ -169,8 +201,15 @@ pub(super) fn run(args: CreateArgs, selection: &Selection, output: &Output) -> R
         durability,
         durability_reason,
     };
-    let mut outcome =
-        if args.no_wait { Ok(()) } else { steps.wait_until_durable(&client, &mut created, args.timeout) };
+    let mut seq_min = 0;
+    if let Some(application) = &mut application {
+        seq_min = application.start(&created.changed, durability)?;
+    }
+    let mut outcome = if args.no_wait {
+        Ok(())
+    } else {
+        steps.wait_until_durable(&client, &mut created, seq_min, args.timeout)
+    };
     if let Some(to) = elsewhere.filter(|_| outcome.is_ok()) {
         outcome = move_to(&client, &args.name, to).map(|moving| created.primary = moving.to);
     }
@@ -239,11 +278,13 @@ impl Steps<'_> {
         changed.map_err(|failure| upload.take_error().unwrap_or(failure))
     }
 
-    /// Returns at once if too few nodes or sites are reachable for a durable snapshot.
+    /// Waits for a durable snapshot whose number is at least `seq_min`. Returns at once if too few nodes or sites are
+    /// reachable for that.
     fn wait_until_durable(
         &self,
         client: &Client,
         created: &mut Created,
+        seq_min: u64,
         timeout: Duration,
     ) -> Result<(), Failure> {
         let (name, began, mut last) = (created.changed.service.clone(), Instant::now(), String::new());
@@ -252,7 +293,8 @@ impl Steps<'_> {
         loop {
             let node = client.status()?;
             let service = node.service(&name);
-            created.durable_survives = service.and_then(|service| service.status.durable_survives);
+            let current = service.filter(|service| service.status.durable_seq.unwrap_or(0) >= seq_min);
+            created.durable_survives = current.and_then(|service| service.status.durable_survives);
             let reachable = node.reachable_peers().count();
             let site = service.and_then(|service| service.health.site.as_ref());
             // A service that has just started may not know yet which nodes are reachable.

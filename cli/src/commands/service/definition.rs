@@ -181,11 +181,15 @@ impl DefinitionArgs {
     }
 
     /// Builds the settings of a created service. Its boot files keep the paths that were given.
-    pub(super) fn created(&self, name: &ServiceName, has_iso: bool) -> Result<ServiceSettings, Failure> {
-        if !self.is_given() && !has_iso {
+    pub(super) fn created(
+        &self,
+        name: &ServiceName,
+        has_other_source: bool,
+    ) -> Result<ServiceSettings, Failure> {
+        if !self.is_given() && !has_other_source {
             return Err(Failure::new(exit::USAGE, "nothing to run").with_hint(
-                "name a disk image with --disk, an installer with --iso, a kernel with --kernel, or your own programs \
-                 with --command-dir",
+                "name a Compose file with --compose, a disk image with --disk, an installer with --iso, a kernel with \
+                 --kernel, or your own programs with --command-dir",
             ));
         }
         if self.secret_file.is_some() {

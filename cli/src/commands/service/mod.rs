@@ -1,6 +1,7 @@
 //! `snapctl service`: manages services, in the cluster or in node configurations.
 
 mod add;
+mod application;
 mod as_command;
 mod boot_files;
 mod changed;
@@ -21,6 +22,7 @@ mod proposal;
 mod rm;
 mod seed;
 mod set;
+mod update;
 
 pub(crate) use as_command::as_command;
 pub(crate) use clients::{address_warning, hidden_warning};
@@ -35,8 +37,9 @@ use crate::target::Selection;
 
 /// Create, change, control and delete services
 ///
-/// A service is a disk image or kernel that runs as a virtual machine, or a directory of your own programs that run
-/// anything else. `create`, `set` and `delete` are given to any one running node, and take effect on all.
+/// A service is a Compose file, disk image or kernel that runs as a virtual machine, or a directory of your own
+/// programs that run anything else. `create`, `set`, `update` and `delete` are given to any one running node, and take
+/// effect on all.
 ///
 /// `add` and `rm` instead edit the `[[services]]` of configuration files. Every node then needs the same service in its
 /// file: repeat --config to update the nodes on this machine, and run the same command on the others.
@@ -50,6 +53,7 @@ pub(crate) struct ServiceArgs {
 enum ServiceCommand {
     Create(Box<create::CreateArgs>),
     Set(Box<set::SetArgs>),
+    Update(update::UpdateArgs),
     Delete(delete::DeleteArgs),
     Undelete(delete::UndeleteArgs),
     Add(add::AddArgs),
@@ -64,6 +68,7 @@ pub(crate) fn run(args: ServiceArgs, selection: &Selection, output: &Output) -> 
     match args.command {
         ServiceCommand::Create(args) => create::run(*args, selection, output),
         ServiceCommand::Set(args) => set::run(*args, selection, output),
+        ServiceCommand::Update(args) => update::run(&args, selection, output),
         ServiceCommand::Delete(args) => delete::delete(args, selection, output),
         ServiceCommand::Undelete(args) => delete::undelete(args, selection, output),
         ServiceCommand::Add(args) => add::run(args, selection, output),

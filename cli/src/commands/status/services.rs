@@ -72,6 +72,7 @@ impl Section<'_> {
         lines.extend(self.obstacles());
         lines.extend(self.branches());
         lines.extend(self.notes());
+        lines.extend(self.containers());
         lines.push(format!("ports: {}", self.ports()));
         lines.push(format!("traffic: {}", self.traffic()));
         lines.extend(restore_points::lines(
@@ -83,6 +84,17 @@ impl Section<'_> {
             lines.extend(self.service.health.log.iter().flat_map(describe_log));
         }
         lines
+    }
+
+    fn containers(&self) -> Option<String> {
+        let states = match self.service.overview.application.as_ref()?.containers.as_deref() {
+            None => "unknown, because Docker does not answer".to_owned(),
+            Some([]) => "none".to_owned(),
+            Some(all) => {
+                Vec::from_iter(all.iter().map(|it| format!("{} ({})", it.name, it.state))).join(", ")
+            }
+        };
+        Some(format!("containers: {states}"))
     }
 
     fn last_failover(&self) -> Option<String> {

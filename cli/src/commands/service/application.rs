@@ -1,0 +1,188 @@
+//! The options that name a Compose application, and the steps that they add to `service create`.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{ArgGroup, Args};
+use sustain_node::admin::services::{Changed, DeleteCall};
+use sustain_node::config::{Bytes, DurabilityMode, ServiceSpec};
+use sustain_node::internal::{appliance_probe, exit, routes};
+use sustain_node::operations::Failure;
+
+use crate::commands::exec::variable;
+use crate::compose::appliance::Appliance;
+use crate::compose::ports::adapt_forwards;
+use crate::compose::project::{Project, Reader, Record};
+use crate::compose::revision::Revision;
+use crate::compose::stage::Stager;
+use crate::output::Output;
+use crate::session::Guest;
+
+/// The default size of the disk. Unwritten space costs nothing.
+const DISK_BYTES: u64 = 16 << 30;
+
+/// The part of the disk that the appliance's two slots take.
+const SYSTEM_BYTES: u64 = 1_537 << 20;
+
+const DISK_BYTES_MIN: u64 = 2 << 30;
+const MEMORY_BYTES_MIN: u64 = 384 << 20;
+
+#[derive(Debug, Clone, Args)]
+#[command(group(ArgGroup::new("application").args(["compose", "image"])))]
+pub(super) struct ApplicationArgs {
+    /// Compose file of the application; later files override earlier ones (can be repeated)
+    #[arg(long, value_name = "FILE")]
+    compose: Vec<PathBuf>,
+
+    /// Enable a profile of the Compose file (can be repeated)
+    #[arg(long = "profile", value_name = "NAME", requires = "compose", conflicts_with = "image")]
+    profiles: Vec<String>,
+
+    /// Container image to run on its own, instead of a Compose file
+    #[arg(long, value_name = "REF")]
+    image: Option<String>,
+
+    /// Set an environment variable for --image; updates keep it (can be repeated)
+    #[arg(long, value_name = "NAME=VALUE", value_parser = variable, requires = "image", conflicts_with = "compose")]
+    env: Vec<(String, String)>,
+
+    /// Directory in the container of --image whose contents updates keep, besides the image's volumes (can be repeated)
+    #[arg(long = "volume", value_name = "PATH", value_parser = volume, requires = "image", conflicts_with = "compose")]
+    volumes: Vec<String>,
+
+    /// Take images from this archive of `docker save` instead of their registries (can be repeated)
+    #[arg(long = "image-archive", value_name = "FILE", requires = "application")]
+    pub(super) archives: Vec<PathBuf>,
+
+    /// Give up if the containers are not healthy this long after their images are loaded
+    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = health_timeout)]
+    pub(super) health_timeout: Duration,
+}
+
+fn volume(text: &str) -> Result<String, &'static str> {
+    let path = text.trim_end_matches('/');
+    if !path.starts_with('/') || path.contains(':') {
+        return Err(
+            "expected a directory in the container, such as /data; only --compose can mount local files",
+        );
+    }
+    Ok(path.to_owned())
+}
+
+fn health_timeout(text: &str) -> Result<Duration, String> {
+    let timeout = crate::sizes::timeout(text)?;
+    if timeout.is_zero() { Err("expected more than 0".to_owned()) } else { Ok(timeout) }
+}
+
+impl ApplicationArgs {
+    pub(super) fn is_given(&self) -> bool {
+        !self.compose.is_empty() || self.image.is_some()
+    }
+
+    /// Reads the project. `earlier` describes the one that it replaces.
+    pub(super) fn read(
+        &self,
+        stager: &Stager,
+        appliance: &Appliance,
+        earlier: Option<&Record>,
+    ) -> Result<Project, Failure> {
+        let service = &stager.guest.service;
+        let own_name = service.as_str().to_ascii_lowercase().replace('.', "-");
+        let name = earlier.map_or(&own_name, |record| &record.name);
+        let reader = Reader { host: &stager.host, appliance, name };
+        if earlier.is_some_and(|record| record.single.is_some() != self.image.is_some()) {
+            let option = if self.image.is_some() { "--compose" } else { "--image" };
+            let what =
+                format!("{service} was created with {option}, and needs that option to keep its volumes");
+            return Err(Failure::new(exit::USAGE, what));
+        }
+        let Some(image) = &self.image else { return reader.files(&self.compose, &self.profiles) };
+        let mut single = earlier.and_then(|record| record.single.clone()).unwrap_or_default();
+        single.environment.extend(self.env.iter().cloned());
+        single.volumes.extend(self.volumes.iter().cloned());
+        reader.single(image, single)
+    }
+}
+
+/// The size of a service's data partition.
+pub(super) fn room_bytes(spec: &ServiceSpec) -> u64 {
+    spec.hardware.disk_size.map_or(DISK_BYTES, Bytes::get).saturating_sub(SYSTEM_BYTES)
+}
+
+/// An application that is being created.
+pub(super) struct NewApplication {
+    args: ApplicationArgs,
+    appliance: Appliance,
+    stager: Stager,
+    project: Project,
+    revision: Revision,
+}
+
+impl NewApplication {
+    pub(super) fn read(args: &ApplicationArgs, guest: Guest, output: &Output) -> Result<Self, Failure> {
+        let appliance = Appliance::find()?;
+        let stager = Stager::new(guest, output)?;
+        let project = args.read(&stager, &appliance, None)?;
+        Ok(Self { args: args.clone(), appliance, stager, project, revision: Revision::new() })
+    }
+
+    /// Adds the disk, the probe and the forwards to the settings.
+    pub(super) fn configure(&mut self, spec: &mut ServiceSpec) -> Result<(), Failure> {
+        let disk = spec.hardware.disk_size.get_or_insert(Bytes::new(DISK_BYTES));
+        if let Some(vm) = &mut spec.service.vm {
+            if vm.memory.get() < MEMORY_BYTES_MIN || disk.get() < DISK_BYTES_MIN {
+                let memory = Bytes::new(MEMORY_BYTES_MIN);
+                let disk = Bytes::new(DISK_BYTES_MIN);
+                let what = format!("the appliance needs at least --memory {memory} and --disk-size {disk}");
+                return Err(Failure::new(exit::USAGE, what));
+            }
+            vm.disk = Some(self.appliance.disk.clone());
+            if !vm.outbound {
+                self.stager.host.say("without --outbound, the containers cannot connect to other machines");
+            }
+        }
+        spec.options.compose = true;
+        spec.service.probe = Some(appliance_probe());
+        adapt_forwards(spec, &[], &self.project.record.ports);
+        self.project.expect_ports(spec.service.forwards.iter().map(|forward| forward.guest_port));
+        Ok(())
+    }
+
+    /// Collects all files and images, so that a missing one is found before anything is created.
+    pub(super) fn fetch(&mut self, spec: &ServiceSpec) -> Result<(), Failure> {
+        self.revision.set_project(&self.stager.host, &self.project, &self.args.archives, room_bytes(spec))?;
+        self.revision.fetch_images(&self.stager.host)?;
+        self.stager.guest.check_interrupt()
+    }
+
+    /// Starts the containers in the new service, or purges that. Returns the number of the first snapshot that must be
+    /// durable for the application to be.
+    pub(super) fn start(&self, created: &Changed, mode: DurabilityMode) -> Result<u64, Failure> {
+        let Guest { client, service, .. } = &self.stager.guest;
+        let outcome = self.stager.insist(|| {
+            self.stager.stage(&self.revision)?;
+            self.stager.start(&self.revision, self.args.health_timeout)?;
+            self.stager.finish(&self.revision)?;
+            if mode == DurabilityMode::Sync {
+                // The guest's answer has already waited for the log.
+                return Ok(0);
+            }
+            let newest = client.status()?.service(service).and_then(|it| it.status.running_seq);
+            // This request keeps the service from idling, so another snapshot follows.
+            self.stager.installed()?;
+            Ok(newest.unwrap_or(0) + 1)
+        });
+        outcome.map_err(|failure| {
+            let call =
+                created.definition.as_ref().map(|definition| DeleteCall::new(definition.target(), true));
+            let hint = match call.map(|call| client.post(routes::PURGE_SERVICE, &call)) {
+                Some(Ok(_)) => {
+                    "the service was not created; fix the cause and run the command again".to_owned()
+                }
+                _ => format!("`snapctl service delete {service} --purge` removes what is left of it"),
+            };
+            Failure::new(failure.exit_code, format!("{service} did not start: {}", failure.error))
+                .with_hint(hint)
+        })
+    }
+}

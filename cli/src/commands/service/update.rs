@@ -1,0 +1,171 @@
+//! `snapctl service update`: gives a Compose application new files, images or a new appliance, as one transaction.
+
+use clap::Args;
+use serde::Serialize;
+use sustain_node::admin::services::{Changed, SetCall};
+use sustain_node::internal::exit;
+use sustain_node::internal::routes::{self, UpdateCall, Updated};
+use sustain_node::operations::Failure;
+use sustain_proto::{PinName, ServiceName};
+
+use super::application::{ApplicationArgs, room_bytes};
+use super::changed::describe_ports;
+use super::explain::marked;
+use crate::compose;
+use crate::compose::appliance::Appliance;
+use crate::compose::ports::{Published, adapt_forwards};
+use crate::compose::revision::Revision;
+use crate::compose::stage::Stager;
+use crate::exit_codes::EXIT_CODES;
+use crate::output::Output;
+use crate::session::Guest;
+use crate::target::Selection;
+
+/// How often a revision is staged. A failover of an asynchronous service can lose what was staged.
+const STAGINGS_MAX: u32 = 3;
+
+/// Update a Compose application, and undo that if it does not become healthy
+///
+/// Run it on any node that has the cluster secret and the appliance. Files and images are uploaded while the old
+/// version serves, and a tag is looked up anew. Clients then wait while the VM is pinned and the new version starts. If
+/// that does not become healthy, code and data return to the pin, and the command exits with 1. Forwards follow the
+/// published ports. See docs/guide/compose.md.
+///
+/// Example: snapctl service update git --compose compose.yaml
+#[derive(Debug, Args)]
+#[command(after_help = EXIT_CODES)]
+pub(crate) struct UpdateArgs {
+    /// Service name
+    name: ServiceName,
+
+    #[command(flatten)]
+    application: ApplicationArgs,
+
+    /// Replace the guest's kernel and Docker by this machine's appliance, with a reboot; volumes stay
+    #[arg(long)]
+    appliance: bool,
+}
+
+/// The command's result.
+#[derive(Serialize)]
+struct Report<'a> {
+    service: &'a ServiceName,
+    /// The pin of the state before the update.
+    pinned: Option<PinName>,
+    durable: bool,
+    /// Why the update was undone, if it was.
+    undone: Option<String>,
+    warnings: Vec<String>,
+}
+
+struct Update<'a> {
+    args: &'a UpdateArgs,
+    stager: Stager,
+    revision: Revision,
+    old_ports: Vec<Published>,
+    new_ports: Vec<Published>,
+}
+
+pub(super) fn run(args: &UpdateArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
+    let name = &args.name;
+    if !args.application.is_given() && !args.appliance {
+        return Err(Failure::new(exit::USAGE, "nothing to update")
+            .with_hint("give --compose, --image or --appliance"));
+    }
+    let client = selection.client()?;
+    let update = Update::prepare(args, Stager::new(Guest::new(client.clone(), name.clone()), output)?)?;
+    if let Some(mut call) = update.change_of_forwards()? {
+        call.dry_run = true;
+        client.post(routes::SET_SERVICE, &call)?;
+    }
+    let Updated { pinned, durable, undone, .. } = update.apply()?;
+    let mut report = Report { service: name, pinned, durable, undone, warnings: Vec::new() };
+    if let Some(why) = &report.undone {
+        output.report(&Failure::new(exit::FAILURE, format!("the new version of {name} has failed:\n{why}")));
+        output
+            .result(&report, |_| format!("the update was undone: {name} has its previous code and data"))?;
+        return Ok(exit::FAILURE);
+    }
+    let changed = update.finish(&mut report.warnings).map_err(|failure| {
+        let what = format!("{name} was updated, but its forwards may be the old ones: {}", failure.error);
+        Failure::new(exit::PARTIAL, what).with_hint("run the command again")
+    })?;
+    let mut text = format!("updated {name}\n");
+    if let Some(pin) = &report.pinned {
+        text += &format!("`snapctl rollback {name} --to {pin}` returns to the previous code and data\n");
+    }
+    if let Some(changed) = changed {
+        text += &describe_ports(&changed, &client.status()?);
+        report.warnings.extend(changed.warnings);
+    }
+    if !report.durable {
+        report.warnings.push("the update is not durable yet: `snapctl status` shows when it is".to_owned());
+    }
+    output.result(&report, |report| text + &marked("warning", &report.warnings))?;
+    Ok(exit::SUCCESS)
+}
+
+impl<'a> Update<'a> {
+    fn prepare(args: &'a UpdateArgs, stager: Stager) -> Result<Self, Failure> {
+        let spec = compose::definition(&stager.guest)?.spec;
+        let appliance = Appliance::find()?;
+        let installed = stager.insist(|| stager.installed())?;
+        let mut revision = Revision::new();
+        if args.appliance {
+            revision.set_system(&appliance);
+        } else if installed.system != appliance.version {
+            stager
+                .host
+                .say("this machine has another version of the appliance, which --appliance would install");
+        }
+        let mut old_ports = Vec::new();
+        let mut new_ports = Vec::new();
+        if args.application.is_given() {
+            let mut project = args.application.read(&stager, &appliance, installed.record.as_ref())?;
+            if let Some(record) = installed.record {
+                record.check_successor(&project.record)?;
+                old_ports = record.ports;
+            }
+            project.expect_ports(spec.service.forwards.iter().map(|forward| forward.guest_port));
+            revision.set_project(&stager.host, &project, &args.application.archives, room_bytes(&spec))?;
+            new_ports = project.record.ports;
+        }
+        Ok(Self { args, stager, revision, old_ports, new_ports })
+    }
+
+    fn change_of_forwards(&self) -> Result<Option<SetCall>, Failure> {
+        let current = compose::definition(&self.stager.guest)?;
+        let mut spec = current.spec.clone();
+        adapt_forwards(&mut spec, &self.old_ports, &self.new_ports);
+        Ok((spec != current.spec).then(|| SetCall::new(current.definition.target(), spec)))
+    }
+
+    fn apply(&self) -> Result<Updated, Failure> {
+        let Stager { guest, host } = &self.stager;
+        let timeout_ms = u64::try_from(self.args.application.health_timeout.as_millis()).unwrap_or(u64::MAX);
+        let call = UpdateCall { service: guest.service.clone(), revision: self.revision.id, timeout_ms };
+        let not_staged = format!("revision {:016x} is not staged", call.revision);
+        let mut stagings = 0;
+        loop {
+            self.stager.insist(|| self.stager.stage(&self.revision))?;
+            stagings += 1;
+            guest.check_interrupt()?;
+            host.say("starting the new version while clients wait; this step cannot be cancelled");
+            let updated = guest.client.post(routes::UPDATE, &call)?;
+            if stagings == STAGINGS_MAX
+                || !updated.undone.as_ref().is_some_and(|why| why.contains(&not_staged))
+            {
+                return Ok(updated);
+            }
+        }
+    }
+
+    /// Adapts the forwards, and returns the new definition if they have changed.
+    fn finish(&self, warnings: &mut Vec<String>) -> Result<Option<Changed>, Failure> {
+        let client = &self.stager.guest.client;
+        let changed =
+            self.change_of_forwards()?.map(|call| client.post(routes::SET_SERVICE, &call)).transpose()?;
+        warnings.extend(self.stager.insist(|| self.stager.finish(&self.revision))?);
+        Ok(changed)
+    }
+}

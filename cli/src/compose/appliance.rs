@@ -1,0 +1,66 @@
+//! Finds this machine's copy of the appliance.
+
+use std::path::PathBuf;
+use std::process::Command;
+
+use sustain_node::admin::doctor::Finding;
+use sustain_node::internal::exit;
+use sustain_node::operations::Failure;
+
+use super::host::cannot;
+
+const INSTALLED: &str = "/usr/lib/sustain/appliance";
+const HOW_TO_GET: &str = "install the package sustain-appliance, which `make appliance` builds";
+
+/// The system's file system lies between this offset and the end of the disk image.
+pub(super) const SYSTEM_OFFSET: u64 = 1 << 20;
+
+pub(crate) struct Appliance {
+    pub(crate) disk: PathBuf,
+    pub(super) compose: PathBuf,
+    pub(crate) version: String,
+}
+
+impl Appliance {
+    pub(crate) fn find() -> Result<Self, Failure> {
+        let named = std::env::var_os("SUSTAIN_APPLIANCE_DIR").map(PathBuf::from);
+        let directory = named.or_else(in_build_directory).unwrap_or_else(|| INSTALLED.into());
+        let disk = directory.join("disk.raw");
+        let compose = directory.join("docker-compose");
+        let version = directory.join("version");
+        if let Some(missing) = [&disk, &compose, &version].into_iter().find(|path| !path.is_file()) {
+            let what = format!("the appliance is missing: there is no {}", missing.display());
+            return Err(Failure::new(exit::FAILURE, what).with_hint(HOW_TO_GET));
+        }
+        let version = std::fs::read_to_string(&version).map_err(cannot("read", &version))?;
+        Ok(Self { disk, compose, version: version.trim().to_owned() })
+    }
+}
+
+/// Finds `target/appliance` for a program in `target/PROFILE`. Any user could create such a directory under /tmp, so
+/// it must have the program's owner.
+fn in_build_directory() -> Option<PathBuf> {
+    use std::os::unix::fs::MetadataExt;
+
+    let program = std::env::current_exe().ok()?;
+    let directory = program.parent()?.parent()?.join("appliance");
+    (directory.symlink_metadata().ok()?.uid() == program.metadata().ok()?.uid()).then_some(directory)
+}
+
+/// The finding of `snapctl doctor`. A node needs no appliance to run or take over an existing application.
+pub(crate) fn finding() -> Finding {
+    match Appliance::find() {
+        Err(failure) => Finding::ok(
+            "appliance",
+            format!("{}; only for --compose and --image, {HOW_TO_GET}", failure.error),
+        ),
+        Ok(_) if Command::new("skopeo").arg("--version").output().is_err() => Finding::warning(
+            "appliance",
+            "skopeo, which fetches images, is missing",
+            "`sudo apt install skopeo`",
+        ),
+        Ok(found) => {
+            Finding::ok("appliance", format!("{} has version {}", found.disk.display(), found.version))
+        }
+    }
+}

@@ -1,0 +1,43 @@
+//! Compose applications. `docs/design/appliance.md` describes the guest's side.
+//!
+//! | module | role |
+//! |---|---|
+//! | `host`, `appliance` | this machine's programs, and its copy of the appliance |
+//! | `project` | reads a project with Compose itself |
+//! | `translate`, `ports` | adapt the result to the guest, and derive the forwards |
+//! | `images`, `files` | turn images and bind mounts into archives |
+//! | `revision` | one version of the application, with everything that it needs |
+//! | `stage` | sends a revision to the guest |
+
+pub(crate) mod appliance;
+mod files;
+pub(crate) mod host;
+mod images;
+pub(crate) mod lines;
+pub(crate) mod ports;
+pub(crate) mod project;
+pub(crate) mod revision;
+pub(crate) mod stage;
+mod translate;
+
+use sustain_node::admin::services::Editable;
+use sustain_node::internal::{exit, routes};
+use sustain_node::operations::Failure;
+
+use crate::session::Guest;
+
+/// Returns the definition of a service, or fails if that is no Compose application.
+pub(crate) fn definition(guest: &Guest) -> Result<Editable, Failure> {
+    let name = &guest.service;
+    let editable = guest.client.try_get(routes::DEFINITION.of(name), None)?;
+    if !editable.spec.options.compose {
+        return Err(Failure::new(exit::USAGE, format!("{name} was not created with --compose or --image"))
+            .with_hint(format!("`snapctl console {name}` and `snapctl exec {name}` reach its guest")));
+    }
+    Ok(editable)
+}
+
+/// The name by which the guest knows an image or an upload.
+fn short_id(hash: blake3::Hash) -> String {
+    hash.to_hex().chars().take(32).collect()
+}

@@ -1,0 +1,194 @@
+//! Sends a revision to the guest, through the appliance's script `stage`. Every step can be repeated.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{self, Read, Seek, SeekFrom};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use serde::Deserialize;
+use sustain_node::admin::access::AccessRequest;
+use sustain_node::internal::exit;
+use sustain_node::operations::Failure;
+
+use super::host::{Host, cannot};
+use super::lines::Lines;
+use super::project::Record;
+use super::revision::{Part, Revision};
+use crate::output::Output;
+use crate::progress::Bar;
+use crate::session::{Guest, Sink};
+use crate::text;
+
+const STAGE: &str = "/usr/lib/sustain/stage";
+const APPLY: &str = "/usr/lib/sustain/apply";
+
+/// How often a step is tried while the primary changes, and how long each attempt waits for a primary.
+const ATTEMPTS_MAX: u32 = 5;
+const PRIMARY_WAIT: Duration = Duration::from_secs(120);
+const PRIMARY_POLL: Duration = Duration::from_secs(1);
+
+/// The time allowed for a step that moves no data.
+const STEP_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The most that is kept of a step's output, and of the end of its messages.
+const OUTPUT_BYTES_MAX: usize = 1 << 20;
+const MESSAGE_BYTES_MAX: usize = 4 << 10;
+
+/// What the guest runs.
+#[derive(Deserialize)]
+pub(crate) struct Installed {
+    /// The version of the appliance.
+    pub(crate) system: String,
+    pub(crate) record: Option<Record>,
+}
+
+pub(crate) struct Stager {
+    pub(crate) guest: Guest,
+    pub(crate) host: Host,
+}
+
+impl Stager {
+    pub(crate) fn new(guest: Guest, output: &Output) -> Result<Self, Failure> {
+        Ok(Self { host: Host::new(guest.interrupt.clone(), *output)?, guest })
+    }
+
+    /// Repeats `work` if the primary changes meanwhile.
+    pub(crate) fn insist<T>(&self, mut work: impl FnMut() -> Result<T, Failure>) -> Result<T, Failure> {
+        for _ in 1..ATTEMPTS_MAX {
+            match work() {
+                Err(failure) if self.is_temporary(&failure) => self.wait_for_guest()?,
+                outcome => return outcome,
+            }
+        }
+        work()
+    }
+
+    fn is_temporary(&self, failure: &Failure) -> bool {
+        failure.exit_code == exit::UNREACHABLE && self.guest.client.is_listening()
+    }
+
+    fn wait_for_guest(&self) -> Result<(), Failure> {
+        self.host.say(&format!("waiting for {} to answer again", self.guest.service));
+        let began = Instant::now();
+        loop {
+            std::thread::sleep(PRIMARY_POLL);
+            match self.installed() {
+                Err(failure) if self.is_temporary(&failure) && began.elapsed() < PRIMARY_WAIT => {}
+                outcome => return outcome.map(drop),
+            }
+        }
+    }
+
+    pub(crate) fn installed(&self) -> Result<Installed, Failure> {
+        let answer = self.ask(&[STAGE, "describe"], STEP_TIMEOUT, &mut |_| Ok(()))?;
+        serde_json::from_str(&answer).map_err(|error| {
+            Failure::new(exit::FAILURE, format!("cannot read the appliance's answer: {error}"))
+        })
+    }
+
+    /// Sends the revision's description, and then the parts that the guest lacks.
+    pub(crate) fn stage(&self, revision: &Revision) -> Result<(), Failure> {
+        let missing = self.upload("revision", &revision.name(), &revision.pack_description(&self.host)?)?;
+        let missing: BTreeSet<_> = missing.lines().filter_map(|line| line.split_once(' ')).collect();
+        for (kind, id) in missing {
+            self.upload(kind, id, &revision.part(&self.host, kind, id)?)?;
+        }
+        Ok(())
+    }
+
+    /// Starts the first revision. It needs no transaction, because there is nothing to return to.
+    pub(crate) fn start(&self, revision: &Revision, timeout: Duration) -> Result<(), Failure> {
+        self.host.say("starting the containers");
+        let mut lines = Lines::default();
+        let outcome = self.ask(&[APPLY, &revision.name()], timeout, &mut |part| {
+            let complete = lines.push(&part.stderr.0, false);
+            let complete = String::from_utf8_lossy(&complete);
+            for line in
+                complete.lines().filter(|line| line.starts_with("waiting for") || line.ends_with(" Started"))
+            {
+                self.host.say(line.trim());
+            }
+            Ok(())
+        });
+        match outcome {
+            Err(failure) if failure.exit_code == exit::TIMED_OUT => {
+                let revision = format!("SUSTAIN_REVISION=/data/revisions/{}", revision.name());
+                let logs =
+                    self.ask(&["env", &revision, "compose", "logs", "--tail=10"], STEP_TIMEOUT, &mut |_| {
+                        Ok(())
+                    });
+                let what = format!(
+                    "the containers were not healthy within --health-timeout\n{}",
+                    logs.unwrap_or_default()
+                );
+                Err(Failure::new(exit::FAILURE, what))
+            }
+            outcome => outcome.map(drop),
+        }
+    }
+
+    /// Records that the forwards match the revision. Returns warnings about the files that it has not replaced.
+    pub(crate) fn finish(&self, revision: &Revision) -> Result<Vec<String>, Failure> {
+        let kept = self.ask(&[STAGE, "finish", &revision.name()], STEP_TIMEOUT, &mut |_| Ok(()))?;
+        let warning = |path: &str| {
+            let source = revision.mounts.get(Path::new(path))?.source.display();
+            Some(format!(
+                "the changes to {source} were not applied, because the application has written to {path}"
+            ))
+        };
+        Ok(kept.lines().filter_map(warning).collect())
+    }
+
+    fn ask(&self, command: &[&str], timeout: Duration, watch: Sink<'_>) -> Result<String, Failure> {
+        let command = command.iter().map(|word| (*word).to_owned()).collect();
+        let timeout_ms = u64::try_from(timeout.as_millis()).ok();
+        let start = |session| AccessRequest::Start { session, command, environment: Vec::new(), timeout_ms };
+        self.collect(start, Box::new(io::empty()), watch)
+    }
+
+    fn upload(&self, kind: &str, id: &str, Part { label, path, offset }: &Part) -> Result<String, Failure> {
+        let unreadable = cannot("read", path);
+        let mut file = File::open(path).map_err(&unreadable)?;
+        let input_bytes = file.metadata().map_err(&unreadable)?.len().saturating_sub(*offset);
+        file.seek(SeekFrom::Start(*offset)).map_err(&unreadable)?;
+        self.host.say(&format!("uploading {label} ({})", text::bytes(input_bytes)));
+        let command = [STAGE, kind, id].map(str::to_owned).into();
+        let start = |session| AccessRequest::Upload { session, command, input_bytes };
+        let bar = Bar::new("uploading", self.host.output.is_json());
+        // The clone shares the file's position.
+        let outcome = self.collect(start, Box::new(file.try_clone().map_err(&unreadable)?), &mut |_| {
+            bar.show("uploading", file.stream_position().unwrap_or(0).saturating_sub(*offset), input_bytes);
+            Ok(())
+        });
+        bar.finish();
+        outcome.map_err(|failure| Failure {
+            error: format!("cannot upload {label}: {}", failure.error),
+            ..failure
+        })
+    }
+
+    /// Runs a program, and returns its output. If it fails, the error is the end of its messages.
+    fn collect(
+        &self,
+        start: impl FnOnce(u64) -> AccessRequest,
+        input: Box<dyn Read + Send>,
+        watch: Sink<'_>,
+    ) -> Result<String, Failure> {
+        self.guest.check_interrupt()?;
+        let mut data = Vec::new();
+        let mut messages = Vec::new();
+        let code = self.guest.run(start, input, &mut |part| {
+            data.extend_from_slice(&part.stdout.0);
+            data.truncate(OUTPUT_BYTES_MAX);
+            messages.extend_from_slice(&part.stderr.0);
+            messages.drain(..messages.len().saturating_sub(MESSAGE_BYTES_MAX));
+            watch(part)
+        })?;
+        if code != 0 {
+            let what = format!("the guest reports exit code {code}:\n{}", String::from_utf8_lossy(&messages));
+            return Err(Failure::new(exit::FAILURE, what));
+        }
+        Ok(String::from_utf8_lossy(&data).into_owned())
+    }
+}

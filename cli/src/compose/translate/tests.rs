@@ -1,0 +1,127 @@
+//! Tests of the translation, on models in the form that `compose config` prints.
+
+use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
+use serde_json::json;
+
+use super::*;
+
+fn translated(model: &Value) -> Translation {
+    translate(model.as_object().unwrap().clone(), Path::new("/home/me/app"), &json!({ "TOKEN": "a$$b" }))
+}
+
+fn bind(source: &str) -> Value {
+    json!({ "type": "bind", "source": source, "bind": { "create_host_path": true } })
+}
+
+fn example() -> Value {
+    json!({
+        "services": {
+            "web": {
+                "image": "web", "profiles": ["a"], "cap_add": ["NET_ADMIN"], "networks": { "front": null },
+                "devices": [{ "source": "/dev/net/tun" }],
+                "secrets": [{ "source": "key" }, { "source": "token" }],
+                "volumes": [bind("/home/me/app/a$$b"), bind("/home/me/application"), bind("/var/run/docker.sock")],
+                "ports": [
+                    { "target": 80, "published": "8080", "host_ip": "0.0.0.0" },
+                    { "target": 80, "published": "8080", "host_ip": "::" },
+                    { "target": 53, "published": "53-60", "host_ip": "127.0.0.1", "protocol": "udp" },
+                    { "target": 9 },
+                ],
+            },
+            "db": { "image": "db", "networks": { "back": null } },
+        },
+        "networks": { "front": {}, "back": {} },
+        "volumes": { "data": {} },
+        "secrets": { "key": { "file": "/home/me/app/key" }, "token": { "environment": "TOKEN" } },
+    })
+}
+
+#[test]
+fn addresses_move_to_the_nodes() {
+    let result = translated(&example());
+    let ports =
+        Vec::from_iter(result.ports.iter().map(|it| format!("{}:{} {}", it.address, it.port, it.is_udp)));
+    assert_eq!(ports, ["0.0.0.0:8080 false", "127.0.0.1:53 true"]);
+    let expected = json!([{ "target": 80, "published": "8080" }, { "target": 53, "published": "53", "protocol": "udp" }]);
+    assert_eq!(result.model["services"]["web"]["ports"], expected);
+    assert_eq!(result.model["networks"], json!({ "front": { "enable_ipv6": true }, "back": {} }));
+    assert_eq!(result.warnings, ["services.web: port 9 is not forwarded, because it names no host port"]);
+}
+
+#[test]
+fn paths_and_secrets_move_to_the_guest() {
+    let result = translated(&example());
+    assert_eq!(result.obstacles, [""; 0]);
+    let web = &result.model["services"]["web"];
+    let sources =
+        ["/data/files/project/a$$b", "/data/files/host/home/me/application", "/var/run/docker.sock"];
+    assert_eq!(web["volumes"], json!(sources.map(bind)));
+    assert!(web["profiles"].is_null() && web["cap_add"].is_array());
+    assert_eq!(result.mounts[Path::new("/data/files/project/a$b")].source, Path::new("/home/me/app/a$b"));
+    assert!(result.mounts[Path::new("/data/files/project/key")].is_required);
+    assert_eq!(result.services["web"].paths.len(), 3);
+    assert_eq!(result.secrets["SUSTAIN_SECRET_0"], "a$b");
+    assert!(result.services["web"].contents.contains(&"a$b".to_owned()));
+}
+
+#[test]
+fn each_obstacle_is_named() {
+    for (place, key, value, expected) in [
+        ("services.db", "image", Value::Null, "no image"),
+        ("services.db", "devices", json!(["/dev/ttyUSB0:/dev/a"]), "/dev/ttyUSB0"),
+        ("services.db", "deploy", json!({ "resources": { "reservations": { "devices": [{}] } } }), "GPU"),
+        ("services.db", "runtime", json!("nvidia"), "nvidia"),
+        ("services.db", "platform", json!("linux/arm64"), "arm64"),
+        ("services.db", "logging", json!({ "driver": "journald" }), "journald"),
+        ("services.db", "volumes", json!([bind("/")]), "/ belongs"),
+        ("services.db", "volumes", json!([bind("/srv/../run/dbus")]), "dbus belongs"),
+        ("services.db", "volumes", json!([bind("/a\nb")]), "control"),
+        ("services.db", "ports", json!([{ "target": 1, "published": "1", "protocol": "sctp" }]), "1/sctp"),
+        ("services.db", "ports", json!([{ "target": 80, "published": "8080" }]), "already leads"),
+        ("networks.back", "driver", json!("macvlan"), "macvlan"),
+        ("volumes.data", "external", json!(true), "external"),
+        ("volumes.data", "driver_opts", json!({ "device": ":/export", "type": "nfs" }), "outside"),
+        ("secrets.token", "environment", json!("OTHER"), "OTHER is not set"),
+    ] {
+        let mut model = example();
+        let (section, name) = place.split_once('.').unwrap();
+        model[section][name][key] = value;
+        let found = translated(&model).obstacles;
+        assert!(
+            found.len() == 1 && found[0].contains(place) && found[0].contains(expected),
+            "{key}: {found:?}"
+        );
+    }
+}
+
+/// Lists the JSON pointers of everything inside a value.
+fn pointers(value: &Value) -> Vec<String> {
+    let children: Vec<(String, &Value)> = match value {
+        Value::Object(object) => object.iter().map(|(key, child)| (format!("/{key}"), child)).collect(),
+        other => list(other).iter().enumerate().map(|(index, child)| (format!("/{index}"), child)).collect(),
+    };
+    let mut all = Vec::new();
+    for (pointer, child) in children {
+        all.extend(pointers(child).iter().map(|rest| format!("{pointer}{rest}")));
+        all.push(pointer);
+    }
+    all
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), cases: 32, ..ProptestConfig::default() })]
+
+    #[test]
+    fn no_value_causes_a_panic_or_a_mount_outside_the_uploads(text in r"(/|\.\.|\$|-|7|é|\t|/home/me/app){0,8}") {
+        for pointer in pointers(&example()) {
+            for value in [json!(text), json!([text]), json!({ "type": "bind" }), json!(-1), Value::Null] {
+                let mut model = example();
+                *model.pointer_mut(&pointer).unwrap() = value;
+                for path in translated(&model).mounts.keys() {
+                    prop_assert!(cleaned(path).starts_with(PROJECT_FILES) || cleaned(path).starts_with(HOST_FILES));
+                }
+            }
+        }
+    }
+}
