@@ -40,7 +40,9 @@ const MESSAGE_BYTES_MAX: usize = 4 << 10;
 pub(crate) struct Installed {
     /// The version of the appliance.
     pub(crate) system: String,
-    pub(crate) record: Option<Record>,
+    pub(crate) current: Option<Record>,
+    /// The last project to which the forwards were adapted.
+    pub(crate) finished: Option<Record>,
 }
 
 pub(crate) struct Stager {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::{ArgGroup, Args};
 use sustain_node::admin::services::{Changed, DeleteCall};
-use sustain_node::config::{Bytes, DurabilityMode, ServiceSpec};
+use sustain_node::config::{Bytes, ServiceSpec};
 use sustain_node::internal::{appliance_probe, exit, routes};
 use sustain_node::operations::Failure;
 
@@ -155,18 +155,22 @@ impl NewApplication {
         self.stager.guest.check_interrupt()
     }
 
+    /// Starts the containers again if a failover has returned the guest to an earlier state.
+    pub(super) fn confirm(&self, created: &Changed) -> Result<(), Failure> {
+        if self.stager.installed().is_ok_and(|installed| installed.finished.is_none()) {
+            self.start(created)?;
+        }
+        Ok(())
+    }
+
     /// Starts the containers in the new service, or purges that. Returns the number of the first snapshot that must be
     /// durable for the application to be.
-    pub(super) fn start(&self, created: &Changed, mode: DurabilityMode) -> Result<u64, Failure> {
+    pub(super) fn start(&self, created: &Changed) -> Result<u64, Failure> {
         let Guest { client, service, .. } = &self.stager.guest;
         let outcome = self.stager.insist(|| {
             self.stager.stage(&self.revision)?;
             self.stager.start(&self.revision, self.args.health_timeout)?;
             self.stager.finish(&self.revision)?;
-            if mode == DurabilityMode::Sync {
-                // The guest's answer has already waited for the log.
-                return Ok(0);
-            }
             let newest = client.status()?.service(service).and_then(|it| it.status.running_seq);
             // This request keeps the service from idling, so another snapshot follows.
             self.stager.installed()?;

@@ -202,14 +202,17 @@ pub(super) fn run(args: CreateArgs, selection: &Selection, output: &Output) -> R
         durability_reason,
     };
     let mut seq_min = 0;
-    if let Some(application) = &mut application {
-        seq_min = application.start(&created.changed, durability)?;
+    if let Some(application) = &application {
+        seq_min = application.start(&created.changed)?;
     }
     let mut outcome = if args.no_wait {
         Ok(())
     } else {
         steps.wait_until_durable(&client, &mut created, seq_min, args.timeout)
     };
+    if let Some(application) = &application {
+        application.confirm(&created.changed)?;
+    }
     if let Some(to) = elsewhere.filter(|_| outcome.is_ok()) {
         outcome = move_to(&client, &args.name, to).map(|moving| created.primary = moving.to);
     }

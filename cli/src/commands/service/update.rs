@@ -118,13 +118,12 @@ impl<'a> Update<'a> {
                 .host
                 .say("this machine has another version of the appliance, which --appliance would install");
         }
-        let mut old_ports = Vec::new();
-        let mut new_ports = Vec::new();
+        let old_ports = installed.finished.unwrap_or_default().ports;
+        let mut new_ports = installed.current.clone().unwrap_or_default().ports;
         if args.application.is_given() {
-            let mut project = args.application.read(&stager, &appliance, installed.record.as_ref())?;
-            if let Some(record) = installed.record {
+            let mut project = args.application.read(&stager, &appliance, installed.current.as_ref())?;
+            if let Some(record) = installed.current {
                 record.check_successor(&project.record)?;
-                old_ports = record.ports;
             }
             project.expect_ports(spec.service.forwards.iter().map(|forward| forward.guest_port));
             revision.set_project(&stager.host, &project, &args.application.archives, room_bytes(&spec))?;
