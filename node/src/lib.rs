@@ -76,6 +76,7 @@ pub mod internal {
     pub use crate::api::monitor::traffic::Traffic;
     pub use crate::api::monitor::verdict::losses;
     pub use crate::config::compat::into_spec;
+    pub use crate::config::compose::appliance_probe;
     pub use crate::config::edit::add_settings;
     pub use crate::config::hostnames::shared_ports;
     pub use crate::config::keys::{
@@ -83,6 +84,7 @@ pub mod internal {
     };
     pub use crate::config::service::default_service;
     pub use crate::config::tracking::tracking_warning;
+    pub use crate::service::access::containers::{Application, Container};
     pub use crate::setup::offer::offered_settings;
 
     /// The routes of the admin API.
