@@ -12,27 +12,6 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 /// The accepted error of the guest's clock.
 const CLOCK_TOLERANCE_MS: u64 = 500;
 
-/// With the usual intervals, idle nodes would take all of the emulated CPU.
-const TIMING: &str = "
-[timing]
-heartbeat-ms = 2000
-suspect-ms = 12000
-fresh-ms = 7000
-poll-ms = 4000
-claim-ms = 15000
-stall-ms = 6000
-";
-
-fn start_nodes(count: u8) -> Cluster {
-    let mut cluster = Cluster::planned(count, &[]);
-    for node in 0..count {
-        let path = cluster.config(node.into());
-        std::fs::write(&path, std::fs::read_to_string(&path).unwrap() + TIMING).unwrap();
-        cluster.spawn(node);
-    }
-    cluster
-}
-
 fn host_ms() -> u64 {
     UNIX_EPOCH.elapsed().unwrap().as_millis().try_into().unwrap()
 }
@@ -52,7 +31,7 @@ fn assert_has_kvm_cpu(pid: u64) {
 #[test]
 #[ignore = "needs KVM: make test-kvm"]
 fn guest_under_kvm_survives_a_failover_with_a_correct_clock_and_restarts() {
-    let (mut cluster, name) = (start_nodes(2), format!("kvm-{}", std::process::id()));
+    let (mut cluster, name) = (Cluster::start(2, &[]), format!("kvm-{}", std::process::id()));
     let (kernel, initramfs) = (guest().join("vmlinuz"), guest().join("initramfs.cpio.gz"));
     let files = ["--kernel", kernel.to_str().unwrap(), "--initramfs", initramfs.to_str().unwrap()];
     // With a single emulated CPU, periodic snapshots would keep the guest from booting.
@@ -91,12 +70,8 @@ fn guest_under_kvm_survives_a_failover_with_a_correct_clock_and_restarts() {
 #[test]
 #[ignore = "needs KVM: make test-kvm"]
 fn guest_under_kvm_loses_no_acknowledged_write_in_sync_mode() {
-    // Checkpoints would keep the guest from booting on a single emulated CPU.
-    let options = ["--durability", "async", "--interval", "1h"];
-    let mut counter = Counter::create(start_nodes(3), TIMEOUT, &options);
-    counter.wait_up_to(TIMEOUT, "synchronous mode", || {
-        counter.at(0, &["service", "set", "counter", "--durability", "sync"])
-    });
+    let options = ["--durability", "sync", "--interval", "1h"];
+    let mut counter = Counter::create(Cluster::start(3, &[]), TIMEOUT, &options);
     let vm = |counter: &Counter| counter.service(counter.primary())["vm_pid"].as_u64().unwrap();
     assert_has_kvm_cpu(vm(&counter));
     survives_the_loss_of_nodes(&mut counter);
