@@ -45,13 +45,18 @@ const EVENT_INTERVAL: Duration = Duration::from_millis(250);
 impl Bar {
     /// Creates a bar labelled `phase`.
     pub(crate) fn new(phase: &'static str, json: bool) -> Self {
+        Self::with_interrupt(phase, json, Interrupt::watch())
+    }
+
+    /// Creates a bar for a command that already watches for Ctrl-C.
+    pub(crate) fn with_interrupt(phase: &'static str, json: bool, interrupt: Interrupt) -> Self {
         let target = if json { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr_with_hz(8) };
         let bar = ProgressBar::with_draw_target(Some(0), target).with_message(phase);
         let style = "{msg} {bar:30} {bytes}/{total_bytes}  {bytes_per_sec}  {eta} left";
         if let Ok(style) = ProgressStyle::with_template(style) {
             bar.set_style(style);
         }
-        Self { bar, interrupt: Interrupt::watch(), events: None }
+        Self { bar, interrupt, events: None }
     }
 
     /// Reports progress as JSON events instead of drawing a bar.

@@ -1,5 +1,6 @@
 //! Finds this machine's copy of the appliance.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::process::Command;
 
@@ -40,8 +41,6 @@ impl Appliance {
 /// Finds `target/appliance` for a program in `target/PROFILE`. Any user could create such a directory under /tmp, so
 /// it must have the program's owner.
 fn in_build_directory() -> Option<PathBuf> {
-    use std::os::unix::fs::MetadataExt;
-
     let program = std::env::current_exe().ok()?;
     let directory = program.parent()?.parent()?.join("appliance");
     (directory.symlink_metadata().ok()?.uid() == program.metadata().ok()?.uid()).then_some(directory)

@@ -157,7 +157,7 @@ impl Stager {
         self.host.say(&format!("uploading {label} ({})", text::bytes(input_bytes)));
         let command = [STAGE, kind, id].map(str::to_owned).into();
         let start = |session| AccessRequest::Upload { session, command, input_bytes };
-        let bar = Bar::new("uploading", self.host.output.is_json());
+        let bar = Bar::with_interrupt("uploading", self.host.output.is_json(), self.guest.interrupt.clone());
         // The clone shares the file's position.
         let outcome = self.collect(start, Box::new(file.try_clone().map_err(&unreadable)?), &mut |_| {
             bar.show("uploading", file.stream_position().unwrap_or(0).saturating_sub(*offset), input_bytes);

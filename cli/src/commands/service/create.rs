@@ -70,7 +70,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_CODES)]
 #[command(mut_arg("memory", |it| it.default_value_if("application", ArgPredicate::IsPresent, "1GiB")))]
-#[command(mut_group("application", |it| it.conflicts_with_all(NOT_FOR_APPLICATIONS)))]
+#[command(mut_group("ApplicationArgs", |it| it.conflicts_with_all(NOT_FOR_APPLICATIONS)))]
 pub(crate) struct CreateArgs {
     /// Service name
     name: ServiceName,
