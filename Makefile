@@ -49,7 +49,7 @@ EXPERIMENTS := $(TARGET_DIR)/experiments
 EXPERIMENTS_USE = --snapctl $(TARGET_DIR)/release/snapctl --scratch $(EXPERIMENTS)/scratch \
 	--guest $(or $(SUSTAIN_GUEST_MAIL_DIR),target/guest-mail)
 
-MAIN_TARGETS := help help-all setup build deb demo lint check test test-api test-upgrade test-install test-all \
+MAIN_TARGETS := help help-all setup build deb appliance demo lint check test test-api test-upgrade test-install test-all \
 	test-slow test-faults test-sync test-connections test-page sim fuzz bench-failover bench-sync bench-store \
 	experiments fixture
 
@@ -86,6 +86,16 @@ deb: ## Build the Debian package in target/deb (SNAPCTL=FILE packages that binar
 	dev/scripts/setup-packages dpkg-dev:dpkg-shlibdeps binutils:strip
 	$(if $(SNAPCTL),,cargo build --release -p sustain-cli $(CARGO_FLAGS))
 	packaging/build-deb $(or $(SNAPCTL),$(TARGET_DIR)/release/snapctl) $(TARGET_DIR)/deb
+
+.PHONY: appliance
+appliance: appliance-disk ## Build the guest for Compose applications, and its Debian package in target/deb
+	packaging/build-appliance-deb $(TARGET_DIR)/appliance $(TARGET_DIR)/deb
+
+.PHONY: appliance-disk
+appliance-disk:
+	dev/scripts/setup-packages mmdebstrap:mmdebstrap fakeroot:fakeroot fdisk:/sbin/sfdisk e2fsprogs:/sbin/mke2fs \
+		binutils:readelf cpio:cpio xz-utils:xz
+	appliance/build $(TARGET_DIR)/appliance
 
 .PHONY: demo
 demo: setup build ## Kill the primary of a five-node cluster and watch its VM fail over
@@ -262,6 +272,12 @@ test-connections: setup-connections ## Test client addresses, UDP, and connectio
 	old=$$($(call RELEASED_SNAPCTL,$(firstword $(RELEASES)))); \
 	SUSTAIN_OLD_SNAPCTL="$$old" PATH=$$PATH:/usr/sbin \
 		$(SUITE) $(IGNORED) --nocapture --test-threads 1 connections::
+
+.PHONY: test-compose
+test-compose: setup appliance-disk ## Run a Compose application through kills and updates, and measure its cost (root; IDLE_SECONDS=180)
+	dev/scripts/setup-packages skopeo:skopeo docker-registry:docker-registry openssl:openssl iproute2:ip nftables:nft
+	testdata/compose/build $(TARGET_DIR)/compose-images
+	SUSTAIN_IDLE_SECONDS=$(IDLE_SECONDS) $(call CHECK_FAULTS,guest_application,compose)
 
 .PHONY: test-sim
 test-sim: ## Run a few seeds of the replication simulator; make test-slow runs all of its tests
@@ -554,7 +570,7 @@ guest-cloud: setup-mail ## Build the cloud guest: Debian with cloud-init, bootab
 .PHONY: clean-guest
 clean-guest: ## Remove the built guests
 	rm -rf $(TARGET_DIR)/guest $(TARGET_DIR)/guest-mail $(TARGET_DIR)/guest-db $(TARGET_DIR)/guest-cloud \
-		$(TARGET_DIR)/guest-bench
+		$(TARGET_DIR)/guest-bench $(TARGET_DIR)/appliance $(TARGET_DIR)/compose-images
 
 # store/tests/store-v1 is never rewritten.
 .PHONY: fixture

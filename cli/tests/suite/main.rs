@@ -14,6 +14,7 @@ mod cluster;
 mod cold_standby;
 mod command_failover;
 mod compat;
+mod compose;
 mod concurrency;
 mod connections;
 mod copies;
