@@ -23,6 +23,7 @@ const DOCKER_PATIENCE: Duration = Duration::from_secs(180);
 
 /// The bounds of the time between two listings. Each one starts a process, whose memory is replicated.
 const PAUSE_MIN: Duration = Duration::from_secs(2);
+const PAUSE_BUSY: Duration = Duration::from_secs(20);
 const PAUSE_MAX: Duration = Duration::from_secs(600);
 
 const CONTAINERS_MAX: usize = 128;
@@ -139,16 +140,19 @@ fn follow_events() -> io::Result<()> {
     events.set_read_timeout(Some(PAUSE_MAX))?;
     write!(events, "GET /events?filters={EVENTS} HTTP/1.0\r\n\r\n")?;
     let mut buffer = vec![0; 64 << 10];
+    let mut cost = Duration::ZERO;
     loop {
         match events.read(&mut buffer) {
             Ok(0) => return Ok(()),
             Err(error) if error.kind() != io::ErrorKind::WouldBlock => return Err(error),
             _ => {}
         }
-        // Docker sends some events before its list shows their effect.
-        thread::sleep(PAUSE_MIN);
+        // Docker sends some events before its list shows their effect. A busy guest is asked less often.
+        thread::sleep((cost * 8).clamp(PAUSE_MIN, PAUSE_BUSY));
+        let began = Instant::now();
         let listing =
             Command::new("timeout").args(["60", "docker", "ps", "--all", "--format", FORMAT]).output()?;
+        cost = began.elapsed();
         if !listing.status.success() {
             return Ok(());
         }

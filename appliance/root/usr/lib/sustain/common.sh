@@ -22,7 +22,8 @@ edit_partitions() {
 # Waits for Docker, and for any other script that changes the application.
 take_turn() {
     local tries=0
-    until [ -S /run/docker.sock ] && docker version >/dev/null 2>&1; do
+    # Requests wait in the socket until Docker is ready.
+    until [ -S /run/docker.sock ]; do
         tries=$((tries + 1))
         [ $tries -lt 300 ] || fail "Docker does not start: $(tail -n 5 /run/docker.log)"
         sleep 1
