@@ -24,6 +24,9 @@ const DISK_BYTES: u64 = 16 << 30;
 /// The part of the disk that the appliance's two slots take.
 const SYSTEM_BYTES: u64 = 1_537 << 20;
 
+/// How long a new client waits for the service. The usual time suits a failover, but an update takes longer.
+const HOLD_MS: u64 = 120_000;
+
 const DISK_BYTES_MIN: u64 = 2 << 30;
 const MEMORY_BYTES_MIN: u64 = 384 << 20;
 
@@ -142,6 +145,7 @@ impl NewApplication {
             }
         }
         spec.options.compose = true;
+        spec.service.hold = sustain_node::config::Duration::from_millis(HOLD_MS);
         spec.service.probe = Some(appliance_probe());
         adapt_forwards(spec, &[], &self.project.record.ports);
         self.project.expect_ports(spec.service.forwards.iter().map(|forward| forward.guest_port));
