@@ -10,6 +10,7 @@ use serde::Deserialize;
 use sustain_node::admin::access::AccessRequest;
 use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
+use sustain_vmdriver::GuestError;
 
 use super::host::{Host, cannot};
 use super::lines::Lines;
@@ -25,7 +26,7 @@ const APPLY: &str = "/usr/lib/sustain/apply";
 
 /// How often a step is tried while the primary changes, and how long each attempt waits for a primary.
 const ATTEMPTS_MAX: u32 = 5;
-const PRIMARY_WAIT: Duration = Duration::from_secs(120);
+const PRIMARY_WAIT: Duration = Duration::from_secs(600);
 const PRIMARY_POLL: Duration = Duration::from_secs(1);
 
 /// The time allowed for a step that moves no data.
@@ -55,7 +56,7 @@ impl Stager {
         Ok(Self { host: Host::new(guest.interrupt.clone(), *output)?, guest })
     }
 
-    /// Repeats `work` if the primary changes meanwhile.
+    /// Repeats `work` if the primary changes or pauses meanwhile.
     pub(crate) fn insist<T>(&self, mut work: impl FnMut() -> Result<T, Failure>) -> Result<T, Failure> {
         for _ in 1..ATTEMPTS_MAX {
             match work() {
@@ -67,7 +68,10 @@ impl Stager {
     }
 
     fn is_temporary(&self, failure: &Failure) -> bool {
-        failure.exit_code == exit::UNREACHABLE && self.guest.client.is_listening()
+        // The agent is also silent while the primary holds the guest back for its voters.
+        let silence = GuestError::Silent { source: "".into() }.to_string();
+        (failure.exit_code == exit::UNREACHABLE || failure.error.contains(&silence))
+            && self.guest.client.is_listening()
     }
 
     fn wait_for_guest(&self) -> Result<(), Failure> {

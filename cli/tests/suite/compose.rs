@@ -52,7 +52,8 @@ fn guest_application_survives_the_nemesis() {
     refusals(&bed);
     bed.script(r#"skopeo login --authfile .docker/config.json -u operator -p "$PASSWORD" "$REGISTRY""#);
     let began = Instant::now();
-    let create = format!("service create app {PROJECT} --memory {MEMORY_MIB}M --disk-size 3G");
+    // Emulated, this model is an AMD processor, for which Linux needs no page table isolation.
+    let create = format!("service create app {PROJECT} --cpu qemu64 --memory {MEMORY_MIB}M --disk-size 3G");
     Running::start(&bed, 0, &create).finish(&bed, 0);
     assert!(get_at(&bed, Subnet::Ipv4.node(1), WEBDIS, "/PING").unwrap().contains("PONG"));
     let mut report = json!({ "first_answer_s": began.elapsed().as_secs(), "bad_update_undone": false });

@@ -121,7 +121,7 @@ fn firmware(text: &str) -> Result<Firmware, String> {
 }
 
 /// The command's result.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Clone, Serialize)]
 struct Created {
     #[serde(flatten)]
     changed: Changed,
@@ -203,6 +203,10 @@ pub(super) fn run(args: CreateArgs, selection: &Selection, output: &Output) -> R
     };
     let mut seq_min = 0;
     if let Some(application) = &application {
+        if durability == DurabilityMode::Sync {
+            // The guest runs no command until the voters have its first snapshot. If this wait fails, so does the start.
+            let _ = steps.wait_until_durable(&client, &mut created.clone(), 0, args.timeout);
+        }
         seq_min = application.start(&created.changed)?;
     }
     let mut outcome = if args.no_wait {
@@ -324,7 +328,8 @@ impl Steps<'_> {
                 )
                 .with_hint("replication continues; `snapctl status` shows its progress"));
             }
-            self.announce(&mut last, "copying the first snapshot to the other nodes");
+            let what = if seq_min == 0 { "the first snapshot" } else { "the application" };
+            self.announce(&mut last, &format!("copying {what} to the other nodes"));
             if told.elapsed() >= TRANSFER_INTERVAL {
                 told = Instant::now();
                 let transfers = node.transfers.iter().filter(|transfer| transfer.service == name);
