@@ -250,8 +250,8 @@ fn bad_update(bed: &mut Bed, report: &mut Value) {
 
 fn no_credential_is_saved(bed: &mut Bed, _: &mut Value) {
     // Finding a line of the project shows that the search works.
-    let search = r#"tr -s '\0' '\n' <region.raw | grep -aoF -e "$PASSWORD" -e "$(printf "operator:$PASSWORD" | base64)" \
-        -e 'protected-mode no' | sort -u; rm region.raw"#;
+    let search = r#"tr -s '\0' '\n' <region.raw | grep -aoF -e "$PASSWORD" \
+        -e "$(printf "operator:$PASSWORD" | base64)" -e 'protected-mode no' | sort -u; rm region.raw"#;
     for region in ["ram", "disk0"] {
         bed.run(&format!("export app --region {region} --to region.raw"));
         assert_eq!(bed.script(search).trim(), "protected-mode no", "{region}");
@@ -261,7 +261,8 @@ fn no_credential_is_saved(bed: &mut Bed, _: &mut Value) {
 fn new_appliance(bed: &mut Bed, _: &mut Value) {
     bed.script(
         "mkdir next; cd next; cp ../appliance/disk.raw ../appliance/docker-compose .; echo next >version
-        printf 'cd /usr/lib/sustain\\nrm version\\nwrite version version\\n' | debugfs -w -f - 'disk.raw?offset=1048576'",
+        printf 'cd /usr/lib/sustain\\nrm version\\nwrite version version\\n' |
+            debugfs -w -f - 'disk.raw?offset=1048576'",
     );
     let mut update = bed.snapctl(bed.primary(), "service update app --appliance");
     output(update.env("SUSTAIN_APPLIANCE_DIR", "next")).unwrap();

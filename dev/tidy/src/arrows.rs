@@ -6,11 +6,12 @@ use crate::{Finding, Source};
 
 /// Each crate's directory, and the crates that it may depend on, which are listed before it. Any crate may use
 /// `testkit` as a dev-dependency.
-const ARROWS: [(&str, &[&str]); 15] = [
+const ARROWS: [(&str, &[&str]); 16] = [
     ("proto", &[]),
     ("dev/tidy", &[]),
     ("dev/testkit", &[]),
     ("vmdriver/preload", &[]),
+    ("appliance/guest", &[]),
     ("store/seal", &[]),
     ("store", &["proto", "seal"]),
     ("gossip", &["proto", "store"]),

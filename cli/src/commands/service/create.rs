@@ -204,7 +204,7 @@ pub(super) fn run(args: CreateArgs, selection: &Selection, output: &Output) -> R
     let mut seq_min = 0;
     if let Some(application) = &application {
         if durability == DurabilityMode::Sync {
-            // The guest runs no command until the voters have its first snapshot. If this wait fails, so does the start.
+            // The guest runs no command until the voters have its first snapshot. The start reports any failure.
             let _ = steps.wait_until_durable(&client, &mut created.clone(), 0, args.timeout);
         }
         seq_min = application.start(&created.changed)?;

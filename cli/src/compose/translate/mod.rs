@@ -1,6 +1,6 @@
 //! Logic: adapts the output of `compose config` to the guest, and names what cannot work there.
 //!
-//! That output is itself a Compose file, in which `$$` stands for `$`. Keys that this module does not know pass through.
+//! That output is itself a Compose file, in which `$$` stands for `$`. Unknown keys pass through.
 
 #[cfg(test)]
 mod tests;

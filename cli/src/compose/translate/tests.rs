@@ -43,7 +43,10 @@ fn addresses_move_to_the_nodes() {
     let ports =
         Vec::from_iter(result.ports.iter().map(|it| format!("{}:{} {}", it.address, it.port, it.is_udp)));
     assert_eq!(ports, ["0.0.0.0:8080 false", "127.0.0.1:53 true"]);
-    let expected = json!([{ "target": 80, "published": "8080" }, { "target": 53, "published": "53", "protocol": "udp" }]);
+    let expected = json!([
+        { "target": 80, "published": "8080" },
+        { "target": 53, "published": "53", "protocol": "udp" },
+    ]);
     assert_eq!(result.model["services"]["web"]["ports"], expected);
     assert_eq!(result.model["networks"], json!({ "front": { "enable_ipv6": true }, "back": {} }));
     assert_eq!(result.warnings, ["services.web: port 9 is not forwarded, because it names no host port"]);
