@@ -84,11 +84,7 @@ fn warning(service: &ServiceSettings, seed: &Seed) -> Option<String> {
         Ok(config) => config,
         // The parser of cloud-init accepts a few things that YAML 1.2 forbids, so this is not an error.
         Err(why) => {
-            return Some(format!(
-                "cloud-init will probably ignore the user data, or part of it: {why}; `snapctl service set {} \
-                 --cloud-init FILE` replaces it",
-                service.name
-            ));
+            return Some(format!("cloud-init will probably ignore the user data, or part of it: {why}"));
         }
     };
     if seed.ssh_keys.is_empty() {

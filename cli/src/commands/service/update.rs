@@ -2,9 +2,10 @@
 
 use clap::Args;
 use serde::Serialize;
+use sustain_node::admin::lifecycle::Outcome;
 use sustain_node::admin::services::{Changed, SetCall};
 use sustain_node::internal::exit;
-use sustain_node::internal::routes::{self, UpdateCall, Updated};
+use sustain_node::internal::routes::{self, UpdateCall};
 use sustain_node::operations::Failure;
 use sustain_proto::{PinName, ServiceName};
 
@@ -78,7 +79,7 @@ pub(super) fn run(args: &UpdateArgs, selection: &Selection, output: &Output) -> 
         call.dry_run = true;
         client.post(routes::SET_SERVICE, &call)?;
     }
-    let Updated { pinned, durable, undone, .. } = update.apply()?;
+    let Outcome { pinned, durable, undone, .. } = update.apply()?;
     let mut report = Report { service: name, pinned, durable, undone, warnings: Vec::new() };
     if let Some(why) = &report.undone {
         output.report(&Failure::new(exit::FAILURE, format!("the new version of {name} has failed:\n{why}")));
@@ -139,7 +140,7 @@ impl<'a> Update<'a> {
         Ok((spec != current.spec).then(|| SetCall::new(current.definition.target(), spec)))
     }
 
-    fn apply(&self) -> Result<Updated, Failure> {
+    fn apply(&self) -> Result<Outcome, Failure> {
         let Stager { guest, host } = &self.stager;
         let timeout_ms = u64::try_from(self.args.application.health_timeout.as_millis()).unwrap_or(u64::MAX);
         let call = UpdateCall { service: guest.service.clone(), revision: self.revision.id, timeout_ms };

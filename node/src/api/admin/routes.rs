@@ -30,7 +30,7 @@ use crate::ops::operations::{GatherOutput, PushOutput};
 use crate::ops::upgrade::{UpgradeCall, UpgradeOutput};
 use crate::ops::upkeep::{GcCall, GcOutput, PinCall, RebaseCall, RebaseOutput, UnpinCall};
 use crate::ops::verify::VerifyCall;
-pub use crate::service::requests::{Outcome as Updated, Seed};
+pub use crate::service::requests::Seed;
 use crate::service::{DrillReport, Loss};
 
 macro_rules! routes {

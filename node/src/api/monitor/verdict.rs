@@ -237,7 +237,7 @@ fn interruption(vitals: &Sample, Primary { name, power, conditions, .. }: &Prima
     let (what, next, command) = if !matches!(power, PowerState::Running | PowerState::Stopped) {
         return starting(
             &format!("is {}", power.as_str()),
-            format!("{name} is carrying out an operator's command."),
+            format!("{name} is carrying out an operator's command, or rebooting a dead guest."),
         );
     } else if conditions.has(Condition::PowerFailed) {
         (
@@ -273,7 +273,7 @@ fn interruption(vitals: &Sample, Primary { name, power, conditions, .. }: &Prima
         }
         (
             format!("It fails its probe on {name}, or has panicked."),
-            "Unless a takeover or a reboot cures that, `snapctl service restart --force` reboots it.",
+            "See the cause on that node. `snapctl service restart SERVICE --force` reboots it.",
             "snapctl status",
         )
     } else {
