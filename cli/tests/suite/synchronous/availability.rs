@@ -86,15 +86,15 @@ impl Counter {
         assert!(copies < 2.0, "{copies} copies\n{}", self.logs());
     }
 
-    /// The rate at which the next `bytes` leave the first node, in Mbit/s.
-    fn uplink_megabits(&self, bytes: u64) -> f64 {
+    /// The times at which each of the next MiB has left the first node.
+    fn upload_times(&self, mib: u64) -> Vec<Duration> {
         let began = Instant::now();
         let before = self.network().uploaded_bytes(0);
-        let sent = self.until("the upload", || {
-            std::thread::sleep(Duration::from_millis(200));
-            Some(self.network().uploaded_bytes(0) - before).filter(|sent| *sent >= bytes)
-        });
-        sent as f64 / 125e3 / began.elapsed().as_secs_f64()
+        let time_of = |mib: u64| {
+            let has_left = || self.network().uploaded_bytes(0) - before >= mib << 20;
+            self.until("the upload", || has_left().then(|| began.elapsed()))
+        };
+        (1..=mib).map(time_of).collect()
     }
 
     /// Waits until the service's problem at a node contains this text.
@@ -121,12 +121,16 @@ fn guest_answers_during_bulk_work_and_a_key_change_on_a_slow_uplink() {
         let since = Instant::now();
         // On a slow host, the emulated guest cannot fill a faster link while it serves the client.
         counter.network().limit_upload(0, 10);
-        let rate = std::thread::scope(|scope| {
+        let times = std::thread::scope(|scope| {
             scope.spawn(|| counter.shell("dd if=/dev/urandom of=/data/bulk bs=1M count=12 conv=fsync"));
-            counter.until("the throttle", || counter.service(1)["throttle"].as_str().map(drop));
-            counter.uplink_megabits(9 << 20)
+            scope.spawn(|| {
+                counter.until("the throttle", || counter.service(1)["throttle"].as_str().map(drop))
+            });
+            counter.upload_times(11)
         });
-        counter.expect_gap(&load, 2, since, 2, &format!("bulk write at {rate:.1} Mbit/s"));
+        // These 9 MiB lie within the write, however long the guest takes to start it.
+        let rate = f64::from(9 << 20) / 125e3 / (times[10] - times[1]).as_secs_f64();
+        counter.expect_gap(&load, 2, since, 2, &format!("bulk write at {rate:.1} Mbit/s ({times:.1?})"));
         assert!(rate >= 8.0, "{rate} Mbit/s");
         counter.network().limit_upload(0, 20);
 
