@@ -632,5 +632,8 @@ pub(crate) const WIDE_WINDOW_BYTES: u64 = 4 << 20;
 /// The encoded changes by which a quiet guest without recent clients may run ahead of its log: 0.8 s at 10 Mbit/s.
 pub(crate) const UNATTENDED_BYTES_MAX: u64 = 1 << 20;
 
+/// The changed pages by which such a guest may run ahead: half of what fits into a checkpoint of log format 2.
+pub(crate) const UNATTENDED_CHANGED_BYTES_DUE: u64 = 32 << 20;
+
 /// The time between the snapshots of an idle service whose checkpoints save its background work.
 pub(crate) const LOGGED_IDLE_INTERVAL_MS: u64 = 600_000;

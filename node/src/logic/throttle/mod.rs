@@ -27,7 +27,7 @@ pub(crate) use self::window::{Commit, CommitWindow};
 use crate::limits::{
     BACKLOG_BYTES_MAX, BACKLOG_BYTES_MIN, BACKLOG_DELAY_MS, BOOT_AHEAD_MS, CHANGED_BYTES_DUE,
     CLIENT_RECENT_MS, COPIED_BYTES_CALM, HELD_READS_CHECKPOINT_MS, IDLE_INTERVAL_MS, READ_BYTES_DUE,
-    SUSPENSION_MS_MAX, THROTTLE_SHOWN_MS, UNATTENDED_BYTES_MAX,
+    SUSPENSION_MS_MAX, THROTTLE_SHOWN_MS, UNATTENDED_BYTES_MAX, UNATTENDED_CHANGED_BYTES_DUE,
 };
 
 /// The time between two decisions: while the guest changes much, while it has clients, and otherwise.
@@ -40,6 +40,9 @@ const BUSY_RECENT_MS: u64 = 2_000;
 
 /// Bulk work often has several phases, with up to this time between them.
 const CALM_MS: u64 = 60_000;
+
+/// A checkpoint that follows the previous one after this long is no sign of bulk work.
+const ISOLATED_MS: u64 = 10_000;
 
 /// A brake that lasts for less than this is not reported.
 const NOTICEABLE_MS: u64 = 50;
@@ -139,7 +142,9 @@ pub(crate) struct Throttle {
     output_ms: Option<u64>,
     busy_ms: Option<u64>,
     estimate: Estimate,
+    /// The time of the last checkpoint, and the time between the last two.
     checkpoint_ms: u64,
+    checkpoint_gap_ms: u64,
     /// The last decision, and its time.
     decision: Decision,
     decided_ms: u64,
@@ -181,10 +186,10 @@ impl Throttle {
 
     /// The changes that make a checkpoint due. They must not pile up until the measurement of a fast link has expired.
     fn due_bytes(&self, now_ms: u64, backlog: &Backlog) -> u64 {
-        if self.has_recent_checkpoint(now_ms) {
-            backlog.allowed_bytes() / 2
-        } else if self.runs_ahead(now_ms, backlog) {
+        if self.runs_ahead(now_ms, backlog) {
             UNATTENDED_BYTES_MAX
+        } else if self.has_recent_checkpoint(now_ms) {
+            backlog.allowed_bytes() / 2
         } else {
             BACKLOG_BYTES_MIN / 2
         }
@@ -192,7 +197,11 @@ impl Throttle {
 
     /// The changes at which the guest is suspended.
     fn room_bytes(&self, now_ms: u64, backlog: &Backlog) -> u64 {
-        if self.runs_ahead(now_ms, backlog) { UNATTENDED_BYTES_MAX } else { backlog.room_bytes() }
+        if self.runs_ahead(now_ms, backlog) {
+            UNATTENDED_BYTES_MAX.saturating_sub(backlog.unsent_bytes())
+        } else {
+            backlog.room_bytes()
+        }
     }
 
     const fn has_recent_checkpoint(&self, now_ms: u64) -> bool {
@@ -207,9 +216,9 @@ impl Throttle {
     /// Whether the guest is quiet and has had no client for a while. Its background work rewrites the same pages, which
     /// one late checkpoint sends once.
     fn runs_ahead(&self, now_ms: u64, backlog: &Backlog) -> bool {
-        self.is_unattended(now_ms)
-            && !self.has_recent_checkpoint(now_ms)
-            && backlog.checkpoint_bytes + backlog.snapshot_bytes + backlog.ahead_bytes == 0
+        let has_settled = !self.has_recent_checkpoint(now_ms) && backlog.checkpoint_bytes == 0;
+        let is_quiet = has_settled || self.checkpoint_gap_ms >= ISOLATED_MS;
+        self.is_unattended(now_ms) && is_quiet && backlog.snapshot_bytes + backlog.ahead_bytes == 0
     }
 
     /// The sample of the changed memory that the next decision needs, if any.
@@ -228,6 +237,7 @@ impl Throttle {
 
     /// The guest's changes count from here on, because it was paused for a checkpoint or a snapshot.
     pub(crate) fn checkpoint_taken(&mut self, now_ms: u64) {
+        self.checkpoint_gap_ms = now_ms.saturating_sub(self.checkpoint_ms);
         self.checkpoint_ms = now_ms;
         self.estimate = Estimate::default();
     }
@@ -258,7 +268,12 @@ impl Throttle {
         let has_queue = backlog.unsent_bytes() >= portion_bytes;
         let holds_reads = if has_copies { backlog.copied_bytes >= COPIED_BYTES_CALM } else { has_queue };
         let reads_await_snapshots = has_copies && holds_reads && work.wants_reads;
-        let is_large = work.disk_bytes + work.memory_bytes >= CHANGED_BYTES_DUE;
+        let large_bytes = if has_copies && self.runs_ahead(now_ms, &backlog) {
+            UNATTENDED_CHANGED_BYTES_DUE
+        } else {
+            CHANGED_BYTES_DUE
+        };
+        let is_large = work.disk_bytes + work.memory_bytes >= large_bytes;
         let has_volume =
             is_large || unlogged_bytes >= self.due_bytes(now_ms, &backlog) || copied_bytes >= ration_bytes;
         let is_early = now_ms < self.checkpoint_ms + HELD_READS_CHECKPOINT_MS;

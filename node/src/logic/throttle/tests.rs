@@ -166,6 +166,25 @@ fn a_guest_without_clients_runs_ahead_by_a_bounded_volume_and_time() {
     assert!(is_due(CLIENT_RECENT_MS, 5_000, BACKLOG_BYTES_MIN));
 }
 
+/// Each health check of a container touches thousands of pages, and clears most of them again when it ends.
+#[test]
+fn a_short_job_in_a_guest_without_clients_causes_no_series_of_checkpoints() {
+    let decide = |checkpoints_ms: &[u64], checkpoint_bytes, memory_bytes| {
+        let mut throttle = Throttle::default();
+        checkpoints_ms.iter().for_each(|at_ms| throttle.checkpoint_taken(*at_ms));
+        let backlog = Backlog { window_bytes: BACKLOG_BYTES_MIN, checkpoint_bytes, ..Backlog::default() };
+        let work = Work { memory_bytes, ..Work::default() };
+        let load = Load { backlog, work, has_copies: true, ..Load::default() };
+        throttle.sampled(100_000, Sampling::Scan, &load, UNATTENDED_BYTES_MAX / 2);
+        throttle.decide(100_000, Some(load))
+    };
+    assert!(!decide(&[70_000], 0, 20 << 20).brake.is_suspended);
+    assert!(!decide(&[70_000, 99_900], 50 << 10, 4 << 20).brake.is_suspended);
+    assert!(decide(&[70_000], 0, 32 << 20).is_checkpoint_due, "the pages must fit into one checkpoint");
+    assert!(decide(&[99_000, 99_900], 0, 4 << 20).is_checkpoint_due, "bulk work keeps to the window");
+    assert!(decide(&[70_000, 99_900], UNATTENDED_BYTES_MAX / 2, 4 << 20).brake.is_suspended);
+}
+
 #[test]
 fn bulk_work_counts_as_over_only_a_minute_after_the_last_brake() {
     let backlog =
