@@ -70,8 +70,8 @@ pub(crate) struct Project {
 impl Project {
     /// Gives the container of --image the ports of which one must answer. It publishes none itself.
     pub(crate) fn expect_ports(&mut self, ports: impl Iterator<Item = NonZeroU16>) {
-        if let (Some(_), Some(needs)) = (&self.record.single, self.translation.services.get_mut(SINGLE_NAME))
-        {
+        let Some(needs) = self.translation.services.get_mut(SINGLE_NAME) else { return };
+        if self.record.single.is_some() {
             needs.tcp_ports.extend(ports);
         }
     }

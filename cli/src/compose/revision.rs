@@ -122,18 +122,28 @@ impl Revision {
 
     /// Returns a part that the guest asks for.
     pub(super) fn part(&self, host: &Host, kind: &str, id: &str) -> Result<Part, Failure> {
-        if let ("image", Some(image)) = (kind, self.images.values().find(|image| image.id == id)) {
-            return Ok(Part { label: image.reference.clone(), path: image.fetch(host)?, offset: 0 });
-        }
-        if let ("files", Some(packed)) = (kind, self.mounts.values().find(|packed| packed.id == id)) {
-            return Ok(Part {
-                label: packed.source.display().to_string(),
-                path: host.path(&packed.id),
-                offset: 0,
-            });
-        }
-        if let ("system", Some(disk)) = (kind, &self.system_disk) {
-            return Ok(Part { label: "the appliance".to_owned(), path: disk.clone(), offset: SYSTEM_OFFSET });
+        match kind {
+            "image" => {
+                if let Some(image) = self.images.values().find(|image| image.id == id) {
+                    return Ok(Part { label: image.reference.clone(), path: image.fetch(host)?, offset: 0 });
+                }
+            }
+            "files" => {
+                if let Some(packed) = self.mounts.values().find(|packed| packed.id == id) {
+                    let label = packed.source.display().to_string();
+                    return Ok(Part { label, path: host.path(&packed.id), offset: 0 });
+                }
+            }
+            "system" => {
+                if let Some(disk) = &self.system_disk {
+                    return Ok(Part {
+                        label: "the appliance".to_owned(),
+                        path: disk.clone(),
+                        offset: SYSTEM_OFFSET,
+                    });
+                }
+            }
+            _ => {}
         }
         Err(Failure::new(
             exit::FAILURE,

@@ -56,7 +56,8 @@ impl Mirror {
         }
         for (name, pin) in &self.stored {
             let awaits_removal = self.table.is_released(pin) && before.get(name) == Some(pin);
-            if let (false, Some(id)) = (awaits_removal, stock.snapshots.get(&pin.snapshot)) {
+            let Some(id) = stock.snapshots.get(&pin.snapshot) else { continue };
+            if !awaits_removal {
                 self.table.set(pin, *id);
             }
         }

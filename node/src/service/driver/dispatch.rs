@@ -108,7 +108,10 @@ impl Driver {
             VmReport::ColdBooting(why) => self.boots_cold(why),
             VmReport::Frozen(left) => self.frozen(left),
             VmReport::Awaits(seq) => self.operations.awaits(seq),
-            VmReport::Pinned(name) => self.operations.pinned(name),
+            VmReport::Pinned(name) => {
+                self.pins.check_now(&self.cx);
+                self.operations.pinned(name);
+            }
             VmReport::Kernel(state) => self.on_kernel_state(state),
             VmReport::Stepped { id, step, outcome } => self.stepped(id, step, outcome),
             VmReport::Renewed { term, origin } => {

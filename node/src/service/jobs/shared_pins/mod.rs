@@ -129,6 +129,12 @@ impl SharedPins {
         }
     }
 
+    /// Shares a pin that was just set in the store, without waiting for the next periodic comparison.
+    pub(crate) fn check_now(&mut self, cx: &Context) {
+        self.due_ms = 0;
+        self.tick(cx);
+    }
+
     /// Starts a comparison with the store, if one is due.
     pub(crate) fn tick(&mut self, cx: &Context) {
         let is_unused = self.scope == Scope::Rollbacks && self.mirror.table.is_empty();
