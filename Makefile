@@ -259,7 +259,7 @@ test-faults-sync: ## Run test-faults with DURABILITY=sync (root)
 .PHONY: test-sync
 test-sync: setup ## Test synchronous mode with changes of mode and members, rollbacks, bulk data and sick disks (root)
 	dev/scripts/setup-packages strace:strace
-	PATH=$$PATH:/usr/sbin $(SUITE) $(IGNORED) --test-threads 1 synchronous:: \
+	PATH=$$PATH:/usr/sbin $(SUITE) $(IGNORED) --test-threads 1 synchronous:: probes:: \
 		--skip soak:: --skip upgrade:: --skip connections::
 
 .PHONY: setup-connections

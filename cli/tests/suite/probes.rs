@@ -3,9 +3,11 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
+use std::time::Duration;
 
 use crate::cluster::Cluster;
 use crate::command_failover::{count_durably, example, planned_with};
+use crate::faults::handicap::Handicap;
 use crate::merge::process_address;
 use crate::support::{Bench, PROGRAM};
 
@@ -38,13 +40,27 @@ fn start(programs: &Path) -> Cluster {
 /// Regression: the process kept running, its node kept sending heartbeats, and clients waited forever.
 #[test]
 fn a_service_that_fails_its_probe_moves_to_another_node() {
+    fail_the_probe(None);
+}
+
+/// Regression: a snapshot was committed after the election had chosen its parent, which all nodes called a conflict.
+#[test]
+#[ignore = "needs strace and root; make test-sync runs it"]
+fn the_successor_continues_from_a_snapshot_that_a_slow_disk_was_committing() {
+    fail_the_probe(Some(Duration::from_millis(300)));
+}
+
+fn fail_the_probe(sync_delay: Option<Duration>) {
     let bench = Bench::new();
     let programs = example(&bench);
     let cluster = start(&programs);
     let primary = cluster.server(None);
     let (counted, id) = count_durably(&cluster, primary);
+    let daemon = cluster.nodes[primary].as_ref().unwrap().id();
+    let handicap = sync_delay.map(|delay| Handicap::delayed_syncs(daemon, delay));
     fs::write(programs.join("broken"), process_address(&cluster, primary)).unwrap();
     let next = cluster.server(Some(primary));
+    drop(handicap);
     let (restored, same) = cluster.wait("a response", || cluster.ask(3, "/peek"));
     assert!(same == id && restored >= counted, "{counted} was durable, but {restored} was restored");
     let log = cluster.log(primary);
@@ -53,6 +69,8 @@ fn a_service_that_fails_its_probe_moves_to_another_node() {
             && log.contains("exit status: 7"),
         "{log}"
     );
+    cluster.wait_for_durability(next);
+    assert!(!cluster.logs().contains("snapctl resolve"), "{}", cluster.logs());
     cluster.wait("the old primary to become a standby", || {
         let service = cluster.status(primary)?["services"][0].clone();
         (service["role"] == "candidate" && service["problem"].is_null()).then_some(())

@@ -25,9 +25,14 @@ pub(crate) enum Handicap {
 impl Handicap {
     /// Delays each `fsync` and `fdatasync` of the daemon by 2 s.
     pub(crate) fn slow_syncs(daemon: u32) -> Self {
+        Self::delayed_syncs(daemon, Duration::from_secs(2))
+    }
+
+    pub(crate) fn delayed_syncs(daemon: u32, delay: Duration) -> Self {
+        let injection = format!("inject=fsync,fdatasync:delay_enter={}", delay.as_micros());
         let mut strace = Command::new("strace");
         strace.args(["-q", "-f", "-b", "execve", "-o", "/dev/null", "-e", "trace=fsync,fdatasync"]);
-        strace.args(["-e", "inject=fsync,fdatasync:delay_enter=2000000", "-p", &daemon.to_string()]);
+        strace.args(["-e", &injection, "-p", &daemon.to_string()]);
         let handicap = Self::Syncs(strace.stdin(Stdio::null()).spawn().unwrap());
         let is_traced = || {
             let status = fs::read_to_string(format!("/proc/{daemon}/status")).ok()?;

@@ -115,6 +115,10 @@ impl Driver {
             VmReport::Kernel(state) => self.on_kernel_state(state),
             VmReport::Stepped { id, step, outcome } => self.stepped(id, step, outcome),
             VmReport::Renewed { term, origin } => {
+                // A resignation names the present term, so the state machine must keep that.
+                if self.resignation.is_some() {
+                    return;
+                }
                 tracing::info!(%service, %term, "the primary continues in a greater term");
                 self.input(Input::Renewed { term, origin });
                 self.replicate();
@@ -208,6 +212,10 @@ impl Driver {
         }
         match input {
             Input::StartFailed { term } | Input::Exited { term } => self.on_vm_failure(term, input),
+            Input::Stopped => {
+                self.input(input);
+                self.on_vm_stopped();
+            }
             input => self.input(input),
         }
     }

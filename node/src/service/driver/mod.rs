@@ -10,6 +10,7 @@
 //! | `handover.rs` | moves the service to another node |
 //! | `sick_host.rs` | gives up the service when this node's disk is broken or its processors are taken |
 //! | `dead_guest.rs` | reacts to failed probes and to panics, by a failover or a reboot |
+//! | `resignation.rs` | ends a term after its VM has failed |
 //! | `operations/` | stops, starts, updates and rolls back the service |
 //! | `power.rs` | tracks the power state, on every node |
 //! | `takeover.rs` | cold boots, and takeovers on an operator's order |
@@ -27,6 +28,7 @@ mod local_vm;
 mod merging;
 mod operations;
 mod power;
+mod resignation;
 mod routing;
 mod sick_host;
 mod status;
@@ -55,6 +57,7 @@ use self::listing::Lister;
 use self::local_vm::LocalVm;
 use self::merging::Merging;
 use self::operations::Operations;
+use self::resignation::Resignation;
 use self::routing::Routing;
 use self::takeover::Takeover;
 pub(crate) use self::task::{ServiceTask, start};
@@ -162,6 +165,7 @@ struct Driver {
     listing: Lister,
     merging: Merging,
     operations: Operations,
+    resignation: Option<Resignation>,
     revival: Revival,
     routing: Routing,
     takeover: Takeover,
@@ -240,6 +244,7 @@ impl Driver {
             role_log: RoleLog::default(),
             run_log,
             operations: Operations::default(),
+            resignation: None,
             revival: Revival::default(),
             known_power: None,
             pins: SharedPins::load(&settings.run),
@@ -338,6 +343,7 @@ impl Driver {
         self.channel.tick(&self.cx, &self.machine, &self.vm);
         self.lag.tick(&mut self.cx, &self.machine);
         self.follow_power();
+        self.advance_resignation();
         self.advance_operation();
         self.tick_order();
         self.advance_handover();
@@ -363,6 +369,7 @@ impl Driver {
     /// This node's term, if it serves clients, can take snapshots and is not handing over.
     fn serving_term(&self) -> Option<Term> {
         let is_serving = self.machine.serves()
+            && self.resignation.is_none()
             && !self.local.awaits_remainder()
             && !self.handover.is_active()
             && !self.handover.is_retiring();

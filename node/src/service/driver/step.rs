@@ -64,6 +64,7 @@ impl Driver {
                 || self.cx.cluster.is_refused_as_duplicate(),
             is_last_resort: self.host.doubt().is_some(),
             is_busy: self.handover.is_active()
+                || self.resignation.is_some()
                 || self.merging.merger.is_running()
                 || self.operations.holds_clients(),
         });

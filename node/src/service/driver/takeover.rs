@@ -171,7 +171,7 @@ impl Driver {
                 let what = self.cx.problems.first_of(&causes).unwrap_or("the VM has failed").to_owned();
                 self.on_node_failure(term, what);
             }
-            _ => self.input(input),
+            _ => self.resign(term, input),
         }
     }
 
@@ -183,7 +183,7 @@ impl Driver {
             if !self.machine.has_waiting_order() {
                 self.host.disqualify(what, self.cx.now_ms() + self.cx.timing.penalty_ms);
             }
-            self.input(Input::NodeFailed { term });
+            self.resign(term, Input::NodeFailed { term });
         }
     }
 }
