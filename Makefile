@@ -279,7 +279,7 @@ test-certificates: setup ## Test that Caddy in a VM gets certificates from a loc
 	PATH=$$PATH:/usr/sbin $(SUITE) --ignored --nocapture connections::certificates::
 
 .PHONY: test-compose
-test-compose: setup appliance-disk ## Run a Compose application through kills and updates, and measure its cost (root; IDLE_SECONDS=180)
+test-compose: setup appliance-disk ## Run a Compose application through kills and updates, and measure its cost (root; IDLE_SECONDS=600)
 	dev/scripts/setup-packages skopeo:skopeo docker-registry:docker-registry openssl:openssl iproute2:ip nftables:nft
 	testdata/compose/build $(TARGET_DIR)/compose-images
 	SUSTAIN_IDLE_SECONDS=$(IDLE_SECONDS) $(call CHECK_FAULTS,guest_application,compose)

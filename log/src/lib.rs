@@ -125,6 +125,12 @@ pub mod internal {
         overlay.unsaved_chunks()
     }
 
+    /// Whether an idle guest has changed so much that a snapshot is due.
+    #[must_use]
+    pub fn is_large_for_idle_guest(overlay: &Overlay) -> bool {
+        overlay.is_large_for_idle_guest()
+    }
+
     /// The size that a checkpoint would give these pages of a region, which are listed with their offsets.
     #[must_use]
     pub fn encoded_bytes(overlay: &Overlay, region: &str, pages: Vec<(u64, Vec<u8>)>) -> usize {

@@ -138,3 +138,6 @@ pub(crate) const NARROW_MS: u64 = 10_000;
 /// How long a voter is not the first of a route after one has failed. The time doubles with each failure in a row.
 pub(crate) const CARRIER_REST_MS: u64 = 10_000;
 pub(crate) const CARRIER_REST_MS_MAX: u64 = 640_000;
+
+/// Changed chunks that make a snapshot of an idle guest due: 160 MiB, as much as a busy one has with its cache.
+pub(crate) const IDLE_UNSAVED_CHUNKS_DUE: usize = UNSAVED_CHUNKS_DUE + CACHED_CHUNKS_MAX;

@@ -5,6 +5,7 @@
 mod bed;
 mod writer;
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::net::IpAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -72,16 +73,20 @@ fn guest_application_survives_the_nemesis() {
     }
     let writer = Writer::start(&bed);
     let mut lost = writer.lost(&bed);
+    let mut gaps_ms = BTreeMap::new();
     for step in STEPS_WITH_WRITES {
         take(&mut bed, step);
         lost = lost.max(writer.lost(&bed));
+        gaps_ms.insert(step.0, writer.take_longest_gap().as_millis());
     }
+    report["longest_gap_ms"] = json!(gaps_ms);
     report["acknowledged"] = writer.count().into();
     report["acknowledged_lost"] = lost.into();
     report["failed_steps"] = json!(failed);
     writer.stop();
     println!("{report}");
     assert!(lost == 0 && failed.is_empty());
+    assert!(gaps_ms["kill"] <= 15_000);
 }
 
 /// A `snapctl` command whose output can be watched.
@@ -169,8 +174,9 @@ fn day_two(bed: &mut Bed, _: &mut Value) {
 }
 
 fn idle_cost(bed: &mut Bed, report: &mut Value) {
+    // An idle service takes a snapshot every ten minutes, so a shorter time could miss its cost.
     let seconds =
-        std::env::var("SUSTAIN_IDLE_SECONDS").ok().and_then(|text| text.parse().ok()).unwrap_or(180);
+        std::env::var("SUSTAIN_IDLE_SECONDS").ok().and_then(|text| text.parse().ok()).unwrap_or(600);
     let received = |node| -> u64 {
         bed.cluster
             .network()

@@ -14,7 +14,9 @@ use sustain_store::RegionSource;
 
 use super::page_index::PageIndex;
 use crate::entry::{Hash, hash_of};
-use crate::limits::{CACHED_CHUNKS_MAX, PAGE_BYTES, TAIL_BYTES_DUE, UNSAVED_CHUNKS_DUE};
+use crate::limits::{
+    CACHED_CHUNKS_MAX, IDLE_UNSAVED_CHUNKS_DUE, PAGE_BYTES, TAIL_BYTES_DUE, UNSAVED_CHUNKS_DUE,
+};
 
 pub(super) const CHUNK: u64 = CHUNK_BYTES as u64;
 
@@ -125,6 +127,11 @@ impl Overlay {
     #[must_use]
     pub fn is_large(&self) -> bool {
         self.tail_bytes >= TAIL_BYTES_DUE || self.unsaved_chunks() >= UNSAVED_CHUNKS_DUE
+    }
+
+    /// Whether a snapshot of an idle guest is due. Its background work keeps changing a few bytes of the same chunks.
+    pub(crate) fn is_large_for_idle_guest(&self) -> bool {
+        self.tail_bytes >= TAIL_BYTES_DUE || self.unsaved_chunks() >= IDLE_UNSAVED_CHUNKS_DUE
     }
 
     /// The changes since the last stored snapshot.

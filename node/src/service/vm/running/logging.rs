@@ -7,7 +7,7 @@
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-use sustain_log::internal::shrink_cache;
+use sustain_log::internal::{is_large_for_idle_guest, shrink_cache};
 use sustain_log::{CheckpointPace, Leader, Overlay};
 use sustain_proto::Held;
 use sustain_store::{PushReport, error_chain};
@@ -178,15 +178,25 @@ impl Running {
         if self.is_logged() {
             self.checkpoint();
         }
-        let is_large = self.logging.recorder.as_ref().is_some_and(|recorder| recorder.overlay.is_large());
         if !self.is_logged() {
             let failure =
                 self.take_snapshot(reports).err().map(|why| format!("no snapshot can be taken: {why}"));
             self.note_failure(failure, limits::LOG_RETRY);
-        } else if is_large && !self.is_failing && !self.is_ending && !self.logging.is_saving() {
+        } else if self.has_large_changes() && !self.is_failing && !self.is_ending && !self.logging.is_saving()
+        {
             self.begin_snapshot(reports);
         }
         self.stays_paused |= self.is_ending && !self.log().wants_checkpoint();
+    }
+
+    /// Whether the changes since the last snapshot make another one due, whatever the interval.
+    fn has_large_changes(&self) -> bool {
+        let Some(recorder) = &self.logging.recorder else { return false };
+        if self.throttle.is_unattended(self.clock.now_ms()) {
+            is_large_for_idle_guest(&recorder.overlay)
+        } else {
+            recorder.overlay.is_large()
+        }
     }
 
     /// Requests a checkpoint after which the guest stays paused, and returns its ticket.
