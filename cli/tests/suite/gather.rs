@@ -69,7 +69,8 @@ fn a_gather_resumes_after_its_node_was_killed() {
         let mut child = command.stdout(Stdio::null()).spawn().unwrap();
         let until = Instant::now() + Duration::from_secs(60);
         while child.try_wait().unwrap().is_none() && Instant::now() < until {
-            if bytes_in(&incoming) > 30 << 20 {
+            // Two packs of 16 MiB that arrive side by side reach this sum, however they are staggered.
+            if bytes_in(&incoming) > 20 << 20 {
                 break;
             }
             std::thread::sleep(Duration::from_millis(2));
