@@ -89,8 +89,8 @@ impl Drop for Handicap {
     fn drop(&mut self) {
         match self {
             Self::Syncs(strace) => {
-                // It has already exited if the daemon has.
-                let _ = kill_process(Pid::from_child(strace), Signal::TERM);
+                // An orderly detach hangs while the daemon starts a process, so the kernel must do it.
+                let _ = kill_process(Pid::from_child(strace), Signal::KILL);
                 let _ = strace.wait();
             }
             Self::Group(group) => {
