@@ -92,7 +92,9 @@ fn install_from_an_iso(firmware: &str) {
     let build = Path::new(env!("CARGO_MANIFEST_DIR")).join("../testdata/guest/build-installer");
     output(Command::new(build).arg(guest()).arg(&iso)).unwrap();
     let options = ["--firmware", firmware, "--memory", "384M", "--forward", "8080", "--durability", "sync"];
-    cluster.create_service(0, "new", &[["--iso", iso.to_str().unwrap()].as_slice(), &options].concat());
+    // Frequent snapshots pause the VM while its firmware reads the ISO.
+    let source = ["--iso", iso.to_str().unwrap(), "--interval", "500ms"];
+    cluster.create_service(0, "new", &[source.as_slice(), &options].concat());
     std::fs::remove_file(iso).unwrap();
     let (_, installed) = cluster.wait_up_to(BOOT_TIMEOUT, "the installed system", || cluster.ask(2, "/peek"));
 
@@ -105,6 +107,7 @@ fn install_from_an_iso(firmware: &str) {
     let (_, restarted) =
         cluster.wait_up_to(BOOT_TIMEOUT, "a boot without the ISO", || cluster.ask(2, "/peek"));
     assert_ne!(restarted, installed);
+    assert!(!cluster.logs().contains("the VM is lost"), "{}", cluster.logs());
 }
 
 #[test]

@@ -87,6 +87,7 @@ impl Blueprint {
             memory_bytes: self.spec.vm.memory_bytes,
             kernel_args: self.carried.as_ref().map(|_| self.spec.vm.kernel_args.clone()),
             has_drive: self.carried.as_ref().is_some_and(|carried| carried.has_drive),
+            has_scsi_drive: self.has_scsi_drive(),
             has_panic_device: self.spec.has_panic_device,
             ..MachineDescription::default()
         }
@@ -99,6 +100,12 @@ impl Blueprint {
             is_outbound: self.spec.vm.outbound,
             has_ipv6: self.carried.is_none() || self.spec.vm.outbound,
         }
+    }
+
+    /// Whether there is an optical drive on SCSI. QEMU 7.2 hangs if it is paused while UEFI reads from one on SATA.
+    fn has_scsi_drive(&self) -> bool {
+        let Some(carried) = &self.carried else { return false };
+        self.spec.allows_scsi_drive && carried.has_drive && carried.files.contains(&BootFile::Variables)
     }
 
     /// The path of a carried file.
@@ -214,7 +221,12 @@ fn drives(line: &mut Arguments, blueprint: &Blueprint) {
         line.option("-device", "virtio-blk-pci,drive=seed0,bus=pcie.0,addr=0x12");
     }
     if let Some(carried) = blueprint.carried.as_ref().filter(|carried| carried.has_drive) {
-        let mut drive = format!("ide-cd,id={DRIVE_ID},bus=ide.0,bootindex=2");
+        let mut drive = if blueprint.has_scsi_drive() {
+            line.option("-device", "virtio-scsi-pci,id=scsi0,bus=pcie.0,addr=0x14");
+            format!("scsi-cd,id={DRIVE_ID},bus=scsi0.0,bootindex=2")
+        } else {
+            format!("ide-cd,id={DRIVE_ID},bus=ide.0,bootindex=2")
+        };
         if carried.is_iso_served {
             line.option("-blockdev", nbd_backend(ISO_ID, &iso_socket_path(), ("read-only", true.into())));
             drive += &format!(",drive={ISO_ID},rerror=stop");

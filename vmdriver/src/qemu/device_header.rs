@@ -63,6 +63,9 @@ pub(crate) struct MachineDescription {
     /// Whether it has an optical drive.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_drive: bool,
+    /// Whether that drive is on SCSI instead of SATA.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_scsi_drive: bool,
     /// Whether it has the serial port for the data of guest programs. Releases before wire version 5 cannot load such
     /// a state.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -178,6 +181,7 @@ impl MachineDescription {
         spec.vm.cpu.clone_from(&self.cpu);
         spec.vm.cpus = self.cpus;
         spec.has_panic_device = self.has_panic_device;
+        spec.allows_scsi_drive = self.has_scsi_drive;
         spec.vm.memory_bytes = self.memory_bytes;
         if let Some(kernel_args) = &self.kernel_args {
             spec.vm.kernel_args.clone_from(kernel_args);

@@ -120,6 +120,7 @@ impl From<VmSpec> for MachineSpec {
             hold: None,
             gateway: None,
             has_panic_device: false,
+            allows_scsi_drive: false,
         }
     }
 }

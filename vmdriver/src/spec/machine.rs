@@ -72,6 +72,8 @@ pub struct MachineSpec {
     pub gateway: Option<sustain_gateway::Settings>,
     /// Whether the VM boots with a pvpanic device, through which its kernel reports a panic.
     pub has_panic_device: bool,
+    /// Whether a UEFI guest boots with its optical drive on SCSI. Releases before wire version 6 cannot restore that.
+    pub allows_scsi_drive: bool,
 }
 
 impl MachineSpec {

@@ -151,10 +151,24 @@ fn a_check_finds_what_would_not_start() {
 
 #[test]
 fn uefi_variables_and_an_ejection_survive_restores() {
+    restore_and_eject(false);
+}
+
+#[test]
+fn an_optical_drive_on_scsi_survives_restores_and_an_ejection() {
+    restore_and_eject(true);
+}
+
+fn restore_and_eject(is_scsi: bool) {
     let dir = tempfile::tempdir().unwrap();
     let mut spec = installer(dir.path());
     spec.vm.machine = "q35".into();
+    spec.allows_scsi_drive = is_scsi;
     let mut vm = driver().start_machine(&spec, &dir.path().join("a")).unwrap();
+    let arguments = std::fs::read_to_string(format!("/proc/{}/cmdline", vm.pid())).unwrap();
+    assert_eq!(arguments.contains("scsi-cd"), is_scsi);
+    // A restore must take the drive from the snapshot.
+    spec.allows_scsi_drive = !is_scsi;
     let found = vm.hardware().unwrap();
     assert!(found.machine.starts_with("pc-q35-") && found.has_iso, "{found:?}");
     assert_eq!((found.firmware, found.disk_bytes), (Firmware::Uefi, Some(10_240)));

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use sustain_gossip::Cluster;
 use sustain_proto::{RegionName, ServiceName};
-use sustain_store::internal::Capabilities;
+use sustain_store::internal::{Capabilities, has_log_format_2};
 use sustain_store::{RebasePolicy, Retention, Store};
 use sustain_vmdriver::{MachineSpec, VmDriver};
 use tokio::runtime::Handle;
@@ -55,6 +55,7 @@ impl VmSettings {
         if spec.gateway.is_some() && !self.always_has_gateway && self.store.format().admits_wire_version_4() {
             spec.gateway = None;
         }
+        spec.allows_scsi_drive = has_log_format_2(&self.store);
         spec
     }
 
