@@ -1,7 +1,7 @@
 //! Passes the commands in the inbox and the reports of the VM thread to the state machine and the jobs.
 
-use sustain_proto::SnapshotId;
 use sustain_proto::wire::PowerState;
+use sustain_proto::{SnapshotId, Term, TermOrigin};
 
 use super::Driver;
 use super::listing::offered;
@@ -114,15 +114,7 @@ impl Driver {
             }
             VmReport::Kernel(state) => self.on_kernel_state(state),
             VmReport::Stepped { id, step, outcome } => self.stepped(id, step, outcome),
-            VmReport::Renewed { term, origin } => {
-                // A resignation names the present term, so the state machine must keep that.
-                if self.resignation.is_some() {
-                    return;
-                }
-                tracing::info!(%service, %term, "the primary continues in a greater term");
-                self.input(Input::Renewed { term, origin });
-                self.replicate();
-            }
+            VmReport::Renewed { term, origin } => self.on_renewed(term, origin),
             VmReport::NodeFailed(term, what) => self.on_node_failure(term, what),
             VmReport::GuestWarnings(what) => self.local.warnings = what,
             VmReport::OutOfSpace => self.host.is_out_of_space = true,
@@ -177,6 +169,15 @@ impl Driver {
             VmReport::Problem(kind @ ProblemKind::Snapshot, what)
                 if self.cx.problems.first_of(&[kind]) == Some(&what) => {}
             VmReport::Problem(kind, what) => self.cx.raise(kind, what),
+        }
+    }
+
+    fn on_renewed(&mut self, term: Term, origin: Option<TermOrigin>) {
+        // A resignation names the present term, so the state machine must keep that.
+        if self.resignation.is_none() {
+            tracing::info!(service = %self.cx.service, %term, "the primary continues in a greater term");
+            self.input(Input::Renewed { term, origin });
+            self.replicate();
         }
     }
 
