@@ -264,14 +264,18 @@ test-sync: setup ## Test synchronous mode with changes of mode and members, roll
 
 .PHONY: setup-connections
 setup-connections: guest-db
-	dev/scripts/setup-packages postgresql-client:psql openssh-client:ssh bind9-dnsutils:dig
+	dev/scripts/setup-packages postgresql-client:psql openssh-client:ssh bind9-dnsutils:dig dnsmasq-base:/usr/sbin/dnsmasq
 
 # One test needs a release that has no gateway.
 .PHONY: test-connections
 test-connections: setup-connections ## Test client addresses, UDP, and connections that outlive the primary (root)
 	old=$$($(call RELEASED_SNAPCTL,$(firstword $(RELEASES)))); \
 	SUSTAIN_OLD_SNAPCTL="$$old" PATH=$$PATH:/usr/sbin \
-		$(SUITE) $(IGNORED) --nocapture --test-threads 1 connections:: --skip certificates::
+		$(SUITE) $(IGNORED) --nocapture --test-threads 1 connections:: --skip certificates:: --skip real_sessions
+
+.PHONY: test-lan
+test-lan: setup-connections ## Test a guest on a LAN, with DHCP, IPv6, SSH and PostgreSQL through the loss of each node (root)
+	PATH=$$PATH:/usr/sbin $(SUITE) --ignored --nocapture --test-threads 1 connections::lan::
 
 .PHONY: test-certificates
 test-certificates: setup ## Test that Caddy in a VM gets certificates from a local Pebble through shared ports (root)

@@ -22,3 +22,16 @@ pub fn frames(bytes: &[u8]) {
 pub fn frames_seed() -> Vec<u8> {
     crate::firewall::fuzzing::seed()
 }
+
+/// Turns a packet from the LAN into frames.
+pub fn lan_packet(bytes: &[u8]) {
+    crate::firewall::lan::offload::unpack(&mut bytes.to_vec(), |frame| assert!(frame.len() < bytes.len()));
+}
+
+/// Valid inputs for [`lan_packet`].
+#[must_use]
+pub fn lan_packet_seeds() -> Vec<Vec<u8>> {
+    use crate::firewall::fuzzing::merged;
+
+    vec![merged(6, [1_u8; 4].into(), 4, b"segments"), merged(17, [1_u8; 16].into(), 4, b"datagrams")]
+}

@@ -63,8 +63,8 @@ pub use qemu::{KvmState, Ovmf, QemuDriver, find_ovmf, kvm_state};
 pub use run_dir::remove_left_behind;
 pub use spec::{
     Accel, CPU_DEFAULT, CPU_PORTABLE, DiskSpec, Firmware, KERNEL_ARGS_DEFAULT, KERNEL_ARGS_PORTABLE,
-    MACHINE_DEFAULT, MEMORY_BYTES_DEFAULT, MachineSpec, OutputHold, PortForward, Reach, SharedHold,
-    SpecError, VmSpec,
+    MACHINE_DEFAULT, MEMORY_BYTES_DEFAULT, MacAddress, MachineSpec, OutputHold, PortForward, Reach,
+    SharedHold, SpecError, VmSpec,
 };
 pub use sys::console::CONSOLE_FILE;
 pub use sys::space_reserve::SpaceReserve;
@@ -75,6 +75,7 @@ pub use sys::temp_file::nameless_file;
 pub mod internal {
     pub use crate::driver::brakes::{Brake, Brakes, CpuTimes, MemorySample, Work};
     pub use crate::driver::{KernelState, PortReader};
+    pub use crate::firewall::lan::check_lan_interface;
     pub use crate::images::in_use::check_not_in_use;
     pub use crate::spec::plain_machine;
     pub use crate::sys::test_switch::is_test_switch_on;

@@ -24,7 +24,7 @@ const fn target(name: &'static str, run: fn(&[u8])) -> Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 36] = [
+pub const TARGETS: [Target; 37] = [
     target("pack", sustain_store::fuzzing::pack),
     target("directory", sustain_store::fuzzing::directory),
     target("block", sustain_store::fuzzing::block),
@@ -54,6 +54,7 @@ pub const TARGETS: [Target; 36] = [
     target("dns", sustain_node::dns_fuzzing::message),
     target("opening", sustain_node::opening_fuzzing::opening),
     target("guest-frames", sustain_vmdriver::fuzzing::frames),
+    target("lan-packet", sustain_vmdriver::fuzzing::lan_packet),
     target("log-messages", sustain_log::fuzzing::messages),
     target("log-file", sustain_log::fuzzing::file),
     target("checkpoint", sustain_log::fuzzing::checkpoint),

@@ -145,6 +145,7 @@ targets! {
     dns "dns"
     opening "opening"
     guest_frames "guest-frames"
+    lan_packet "lan-packet"
     log_messages "log-messages"
     log_file "log-file"
     checkpoint "checkpoint"

@@ -410,6 +410,7 @@ fn every_target_accepts_real_inputs() {
     add_dns_seeds(&mut seeds);
     seeds.insert("opening", sustain_node::opening_fuzzing::seeds());
     seeds.insert("guest-frames", vec![sustain_vmdriver::fuzzing::frames_seed()]);
+    seeds.insert("lan-packet", sustain_vmdriver::fuzzing::lan_packet_seeds());
     seeds.insert("log-messages", sustain_log::fuzzing::message_seeds());
     seeds.insert("log-file", sustain_log::fuzzing::file_seeds());
     seeds.insert("checkpoint", sustain_log::fuzzing::checkpoint_seeds());

@@ -125,6 +125,12 @@ impl Network {
         }
     }
 
+    /// Like [`Self::enter`], for the namespace of the switch, whose interface is `bridge`.
+    pub fn enter_hub(&self) {
+        let namespace = File::open(Path::new("/var/run/netns").join(self.hub())).unwrap();
+        move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network)).unwrap();
+    }
+
     /// Partitions the network into groups. A node that is in no group is isolated.
     pub fn partition(&mut self, groups: &[&[u8]]) {
         for node in 0..self.nodes {

@@ -3,7 +3,7 @@
 use crate::{Finding, Source};
 
 /// Files that may hold unsafe code, each with its reason.
-const ALLOWED: [(&str, &str); 10] = [
+const ALLOWED: [(&str, &str); 11] = [
     ("cli/src/allocator.rs", "the settings of the C library's allocator have no safe wrapper"),
     ("store/src/format/coding/product.rs", "vector instructions that are selected at run time"),
     ("dev/fuzz/tests/corpus.rs", "an allocator that counts, to see that parsers stay within bounds"),
@@ -12,6 +12,7 @@ const ALLOWED: [(&str, &str); 10] = [
     ("vmdriver/preload/src/libc.rs", "declares functions of the C library"),
     ("vmdriver/preload/src/protect.rs", "userfaultfd is system calls without a safe wrapper"),
     ("testdata/guest-load/server.rs", "a test guest without dependencies needs epoll and a listen backlog"),
+    ("vmdriver/src/firewall/lan/port.rs", "the address and options of a packet socket have no safe wrapper"),
     ("vmdriver/src/memory/mapping.rs", "reads guest memory, which changes concurrently, through a mapping"),
     ("vmdriver/src/memory/tracking/pagemap.rs", "PAGEMAP_SCAN is a system call without a safe wrapper"),
 ];

@@ -33,12 +33,23 @@ pub struct ServiceSettings {
     /// What this node lets the guest of a created service reach besides the Internet.
     #[serde(skip)]
     pub(crate) reach: Reach,
+    /// This node's interface for the guest, if that is on the LAN.
+    #[serde(skip)]
+    pub(crate) lan_interface: Option<String>,
 }
 
 impl From<ServiceConfig> for ServiceSettings {
     fn from(config: ServiceConfig) -> Self {
         let (options, hardware, reach) = Default::default();
-        Self { config, options, hardware, is_created: false, adapts_tolerance: false, reach }
+        Self {
+            config,
+            options,
+            hardware,
+            is_created: false,
+            adapts_tolerance: false,
+            reach,
+            lan_interface: None,
+        }
     }
 }
 

@@ -178,7 +178,9 @@ impl ServiceSpec {
         spec.options.shared_ports = shared.iter().map(|port| port.saturating_add(offset)).collect();
         let allows = |consent| node.options.allow.contains(&consent);
         let reach = Reach { host: allows(Consent::OutboundHost), lan: allows(Consent::OutboundLan) };
-        ServiceSettings { reach, ..spec.settings() }
+        let lan_interface =
+            if spec.options.lan_mac.is_some() { node.options.lan_interface.clone() } else { None };
+        ServiceSettings { reach, lan_interface, ..spec.settings() }
     }
 
     /// Applies the defaults, but no node's addresses and paths.

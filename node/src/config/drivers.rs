@@ -59,6 +59,8 @@ pub(crate) fn machine_of(service: &ResolvedService) -> MachineSpec {
     machine.firmware = service.firmware.unwrap_or_default();
     machine.seed = service.cloud_init_seed.clone();
     machine.has_panic_device = service.auto_reboot;
+    machine.lan_mac = service.lan_mac;
+    machine.lan_interface = service.lan_interface.clone();
     machine.iso = service.iso.clone();
     machine.disk_bytes = service.disk_size.map(|size| size.get());
     let needs_regions = machine.firmware == Firmware::Uefi || machine.seed.is_some() || machine.iso.is_some();

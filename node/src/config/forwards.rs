@@ -34,6 +34,8 @@ impl ServiceSpec {
             "several host ports for one guest port".to_owned()
         } else if !self.options.hostnames.is_empty() {
             "hostnames".to_owned()
+        } else if self.options.lan_mac.is_some() {
+            "--network lan".to_owned()
         } else if self.options.compose {
             "containers".to_owned()
         } else if tcp_count.max(self.options.udp_forwards.len()) > WIRE_5_FORWARDS_MAX {

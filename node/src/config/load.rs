@@ -180,6 +180,7 @@ pub(crate) fn check_service(service: &ServiceSettings) -> Result<(), String> {
     if service.forwards.len() > FORWARDS_MAX {
         return Err(format!("{} forwards; at most {FORWARDS_MAX} are allowed", service.forwards.len()));
     }
+    super::lan::check_service(service)?;
     super::clients::check_service(service)?;
     super::hostnames::check_service(service)?;
     if let Some(probe) = &service.probe {

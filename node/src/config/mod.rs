@@ -15,6 +15,7 @@ mod forwards;
 pub(crate) mod hostnames;
 pub(crate) mod keys;
 mod kind;
+mod lan;
 mod load;
 mod overlay;
 mod probe;

@@ -160,6 +160,7 @@ macro_rules! settings {
             pub(crate) is_created: bool,
             pub(crate) adapts_tolerance: bool,
             pub(crate) reach: Reach,
+            pub(crate) lan_interface: Option<String>,
             $($(pub(crate) $field: $type,)?)*
         }
 
@@ -171,9 +172,11 @@ macro_rules! settings {
                     let $given = $stored.$place.$field;
                     let $field: $type = $value;
                 )?)*
-                let Self { config, is_created, adapts_tolerance, reach, .. } = $stored;
+                let Self { config, is_created, adapts_tolerance, reach, lan_interface, .. } = $stored;
                 // The cast changes nothing. It limits the repetition to the rows that have a type.
-                ResolvedService { config, is_created, adapts_tolerance, reach, $($($field: $field as $type,)?)* }
+                ResolvedService {
+                    config, is_created, adapts_tolerance, reach, lan_interface, $($($field: $field as $type,)?)*
+                }
             }
         }
     };

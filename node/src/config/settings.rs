@@ -41,6 +41,9 @@ pub struct NodeOptions {
     /// The IP address on which those services accept clients. See [`NodeSettings::service_address`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service_address: Option<IpAddr>,
+    /// The interface through which those services' guests may join this host's LAN.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lan_interface: Option<String>,
     /// Further addresses and host names at which this node is reached.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<Address>,
@@ -54,7 +57,7 @@ pub struct NodeOptions {
 
 impl NodeOptions {
     pub(super) const KEYS: &[&str] =
-        &["notify", "allow", "service-address", "addresses", "behind-nat", "relay"];
+        &["notify", "allow", "service-address", "lan-interface", "addresses", "behind-nat", "relay"];
 }
 
 impl NodeSettings {

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 use sustain_proto::human::Size;
-use sustain_vmdriver::{Firmware, Reach};
+use sustain_vmdriver::{Firmware, MacAddress, Reach};
 
 use super::hostnames::{Hostname, ports_in_effect};
 use super::rules::{Agree, Change, Flag, Section, Setting, access, parse, settings, value};
@@ -80,6 +80,7 @@ settings! {
         is_for_clients: true,
         flag: Flag::Key,
     }
+    options.lan_mac: Option<MacAddress> = given => { change: Change::Never("network") }
     options.hostnames: Vec<Hostname> = given => {}
     options.shared_ports: Vec<NonZeroU16> = ports_in_effect(&stored.config, &hostnames, &given) => {}
 
@@ -168,6 +169,9 @@ pub struct ServiceOptions {
     /// The guest's TCP ports whose connections start with a PROXY protocol header.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub proxy_protocol: Vec<NonZeroU16>,
+    /// The guest's MAC address, if it is a machine on the nodes' LAN. Only a created service can have one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lan_mac: Option<MacAddress>,
     /// The names for which the shared ports lead to this service. Only a created service can have any.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub hostnames: Vec<Hostname>,

@@ -74,7 +74,10 @@ pub(super) fn created(
             _ if !definition.has_key => created.unusable.push(definition),
             Ok(spec) if spec.service.name == name => {
                 let mut settings = spec.on(node, &files.directory(&name));
-                let refusal = settings.withhold(node);
+                let refusal = settings.withhold(node).or_else(|| {
+                    let remedy = settings.resolve().lan_remedy()?;
+                    Some(format!("{} allows no guest on its LAN: {remedy}", node.name))
+                });
                 let is_first = definition.creator == own;
                 let definition = Some(definition);
                 created.wanted.push(Wanted {

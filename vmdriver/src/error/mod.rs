@@ -145,6 +145,14 @@ pub enum CheckError {
         /// QEMU's message.
         reason: String,
     },
+    /// A guest cannot join the LAN through this interface.
+    #[error("cannot use the interface {interface:?} for guests: {why}")]
+    Lan {
+        /// The interface's name.
+        interface: String,
+        /// The cause and its remedy.
+        why: String,
+    },
 }
 
 /// Why a VM did not boot or resume from a snapshot.
@@ -372,7 +380,7 @@ impl CheckError {
     pub fn kind(&self) -> ErrorKind {
         match self {
             Self::Spec { .. } | Self::Kernel { .. } => ErrorKind::Invalid,
-            Self::Machine { .. } | Self::NoOvmf => ErrorKind::Missing,
+            Self::Machine { .. } | Self::NoOvmf | Self::Lan { .. } => ErrorKind::Missing,
             Self::KvmUndecided => ErrorKind::Busy,
             Self::GuestFile { .. } | Self::Qemu { .. } | Self::QemuVersion { .. } | Self::NoKvm => {
                 ErrorKind::Missing

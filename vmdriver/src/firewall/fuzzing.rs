@@ -102,3 +102,14 @@ fn holds(bytes: &[u8]) {
     }
     assert!(!held.is_due(u64::MAX));
 }
+
+/// A packet as a packet socket delivers it, with a payload that is to be cut into parts of this size.
+pub(crate) fn merged(protocol: u8, to: IpAddr, part_bytes: u16, payload: &[u8]) -> Vec<u8> {
+    let mut headers = frame(protocol, (to, 7).into(), 0x99);
+    let transport_at = headers.len() - 20;
+    headers[transport_at + 12] = 5 << 4;
+    if protocol == UDP {
+        headers.truncate(transport_at + 8);
+    }
+    [&[1, 1, 0, 0][..], &part_bytes.to_le_bytes(), &[0; 4], &headers, payload].concat()
+}

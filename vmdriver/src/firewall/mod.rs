@@ -11,6 +11,7 @@
 #[cfg(any(test, feature = "testing"))]
 pub(crate) mod fuzzing;
 mod held;
+pub(crate) mod lan;
 mod packet;
 mod routes;
 mod stream;
@@ -139,11 +140,27 @@ impl Firewall {
         policy: Policy,
         gateway: Option<Attached>,
     ) -> io::Result<Self> {
-        let (frames, forwarded) = (from_guest.try_clone()?, Arc::new(Mutex::new(Vec::new())));
+        let attached = gateway.clone();
+        let mut firewall = Self::spawn(from_guest, service.clone(), move |frames, woken, forwarded| {
+            relay(frames, &to_network, woken, &service, &policy, forwarded, attached.as_ref())
+        })?;
+        firewall.gateway = gateway;
+        Ok(firewall)
+    }
+
+    /// Starts the thread. `work` gets the guest's frames, the counter that wakes it, and the forwarded ports.
+    fn spawn(
+        from_guest: UnixStream,
+        service: ServiceName,
+        work: impl FnOnce(&UnixStream, &Arc<OwnedFd>, &Mutex<Vec<u16>>) -> Result<(), Errno> + Send + 'static,
+    ) -> io::Result<Self> {
+        let frames = from_guest.try_clone()?;
+        let forwarded = Arc::new(Mutex::new(Vec::new()));
+        let ports = Arc::clone(&forwarded);
         let woken = Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
-        let (ports, counter, attached) = (Arc::clone(&forwarded), Arc::clone(&woken), gateway.clone());
+        let counter = Arc::clone(&woken);
         let thread = thread::Builder::new().name("vm-firewall".into()).spawn(move || {
-            match relay(&frames, &to_network, &counter, &service, &policy, &ports, attached.as_ref()) {
+            match work(&frames, &counter, &ports) {
                 Ok(()) | Err(Errno::PIPE | Errno::CONNRESET) => {}
                 Err(error) => {
                     tracing::error!(%service, %error, "the firewall failed; the guest has no network")
@@ -152,7 +169,7 @@ impl Firewall {
             // QEMU would otherwise block in its next write.
             let _ = frames.shutdown(std::net::Shutdown::Both);
         })?;
-        Ok(Self { from_guest, forwarded, gateway, woken, thread: Some(thread) })
+        Ok(Self { from_guest, forwarded, gateway: None, woken, thread: Some(thread) })
     }
 
     pub(crate) fn gateway(&self) -> Option<&Gateway> {

@@ -39,9 +39,9 @@ fn start(policy: Policy) -> (Firewall, UnixStream, UnixStream) {
 }
 
 #[derive(Debug, Default)]
-struct Tickets {
-    issued: AtomicU64,
-    released: AtomicU64,
+pub(super) struct Tickets {
+    pub(super) issued: AtomicU64,
+    pub(super) released: AtomicU64,
     wake: Mutex<Option<Weak<dyn Fn() + Send + Sync>>>,
 }
 

@@ -36,7 +36,7 @@ pub(crate) const SANDBOX: &str = "on,obsolete=deny,elevateprivileges=deny,spawn=
 /// The guest's network address. QEMU's user network gives 10.0.2.0/24 and answers as 10.0.2.2.
 const GUEST_ADDRESS: &str = "10.0.2.15";
 
-/// The MAC address. It is fixed because the guest's driver caches it across a restore.
+/// The MAC address of a guest that is not on a LAN. It is fixed because the guest's driver caches it across a restore.
 const CARD_ADDRESS: &str = "52:54:00:12:34:56";
 
 /// The features of one QEMU binary.
@@ -140,7 +140,8 @@ pub(crate) fn arguments(blueprint: &Blueprint, qemu: &QemuFeatures, origin: Orig
     );
     kernel(&mut line, blueprint);
     line.option("-netdev", network(blueprint));
-    line.option("-device", format!("virtio-net-pci,netdev={NETWORK_ID},romfile=,mac={CARD_ADDRESS}"));
+    let mac = spec.lan_mac.map_or_else(|| CARD_ADDRESS.to_owned(), String::from);
+    line.option("-device", format!("virtio-net-pci,netdev={NETWORK_ID},romfile=,mac={mac}"));
     drives(&mut line, blueprint);
     for device in guest::DEVICES {
         line.option("-device", device);

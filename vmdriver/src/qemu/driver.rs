@@ -22,6 +22,7 @@ use crate::driver::{
 };
 use crate::error::{CheckError, StartError};
 use crate::firewall::Policy;
+use crate::firewall::lan::check_lan_interface;
 use crate::spec::{Accel, MachineSpec, SpecError, VmSpec};
 
 /// Runs VMs with QEMU 7.2 or newer.
@@ -83,6 +84,9 @@ impl QemuDriver {
         }
         if boots || !spec.self_contained {
             host::check_guest_files(spec, boots)?;
+        }
+        if let Some(interface) = &spec.lan_interface {
+            check_lan_interface(interface)?;
         }
         let qemu = Qemu::find(spec, &self.settings)?;
         let accel = qemu.choose_accel(spec.vm.accel)?;

@@ -19,6 +19,7 @@ use super::probe;
 use super::serial::Attached;
 use crate::driver::TrackingReport;
 use crate::error::{CheckError, ControlError, QmpError, StartError};
+use crate::firewall::lan::Lan;
 use crate::firewall::{Firewall, Policy};
 use crate::gateway::Gateway;
 use crate::guest::{Guest, unplug_data};
@@ -93,7 +94,12 @@ impl Launched {
         let state_file = StateFile::create().map_err(memory_failed("device state"))?;
         state_file.send_to(&mut qmp).map_err(explain)?;
         let forwards = Forwards::find(&mut qmp, &spec.vm.forwards).map_err(explain)?;
-        let (firewall, gateway_refusal) = attach_firewall(&mut qmp, plan, chassis).map_err(explain)?;
+        let (firewall, gateway_refusal) = match Lan::open(spec)? {
+            Some(lan) => {
+                (Some(lan.attach(&mut qmp, NETWORK_ID, origin == Origin::Incoming).map_err(explain)?), None)
+            }
+            None => attach_firewall(&mut qmp, plan, chassis).map_err(explain)?,
+        };
         firewall.iter().for_each(|firewall| firewall.set_forwards(forwards.assigned()));
         let guest = Guest::plug(&mut qmp).map_err(explain)?;
         let console = chassis.serial.attach(&mut qmp, chassis.log.clone(), process.tail_buffer());

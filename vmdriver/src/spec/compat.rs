@@ -121,6 +121,8 @@ impl From<VmSpec> for MachineSpec {
             gateway: None,
             has_panic_device: false,
             allows_scsi_drive: false,
+            lan_mac: None,
+            lan_interface: None,
         }
     }
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 use super::compat::{VmSpec, plain_machine};
-use super::{SharedHold, SpecError, check_forwards, check_model};
+use super::{MacAddress, SharedHold, SpecError, check_forwards, check_model};
 use crate::limits;
 
 /// The CPU model of self-contained VMs: x86-64-v2 with AES, and nothing that only Intel or only AMD has. The vendor
@@ -74,6 +74,11 @@ pub struct MachineSpec {
     pub has_panic_device: bool,
     /// Whether a UEFI guest boots with its optical drive on SCSI. Releases before wire version 6 cannot restore that.
     pub allows_scsi_drive: bool,
+    /// The guest's own MAC address, which it needs on a LAN.
+    pub lan_mac: Option<MacAddress>,
+    /// The host's interface through which a guest with such an address joins the LAN. All of its frames then wait for
+    /// the hold, and it has no gateway. Without a hold, the guest stays off the LAN.
+    pub lan_interface: Option<String>,
 }
 
 impl MachineSpec {

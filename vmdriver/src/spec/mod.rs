@@ -2,6 +2,7 @@
 
 mod compat;
 mod hold;
+mod mac;
 mod machine;
 
 use std::collections::BTreeSet;
@@ -15,6 +16,7 @@ use crate::limits;
 
 pub use compat::{VmSpec, plain_machine};
 pub use hold::{OutputHold, SharedHold};
+pub use mac::MacAddress;
 pub use machine::{CPU_PORTABLE, Firmware, KERNEL_ARGS_PORTABLE, MachineSpec, Reach};
 
 /// The default machine type. It is pinned because device state fits only the type that it was saved on. This type

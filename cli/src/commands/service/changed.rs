@@ -34,6 +34,9 @@ pub(super) fn ports_differ(new: &ServiceSettings, old: &ServiceSettings) -> bool
 pub(super) fn describe_ports(changed: &Changed, node: &NodeReport) -> String {
     let Some(settings) = &changed.settings else { return String::new() };
     let name = &changed.service;
+    if let Some(mac) = settings.options.lan_mac {
+        return format!("it is on the LAN as {mac}: reserve an IP address for that in the DHCP server\n");
+    }
     if settings.forwards.is_empty() && settings.udp_forwards().is_empty() {
         return format!("no port is forwarded: `snapctl service set {name} --forward HOST:GUEST` adds one\n");
     }

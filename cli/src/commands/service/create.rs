@@ -5,8 +5,8 @@ use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use clap::Args;
 use clap::builder::ArgPredicate;
+use clap::{Args, ValueEnum};
 use serde::Serialize;
 use sustain_node::Standby;
 use sustain_node::admin::services::{Changed, CreateCall, CreateProgress};
@@ -18,7 +18,7 @@ use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 use sustain_proto::human::escaped;
 use sustain_store::Progress;
-use sustain_vmdriver::Firmware;
+use sustain_vmdriver::{Firmware, MacAddress};
 
 use super::application::{ApplicationArgs, NewApplication};
 use super::boot_files::{self, Source, Upload};
@@ -97,6 +97,16 @@ pub(crate) struct CreateArgs {
     #[arg(long, value_name = "FILE", conflicts_with = "command_dir")]
     iso: Option<PathBuf>,
 
+    /// How clients reach the guest: through the nodes' forwards, or at its own address on their LAN
+    ///
+    /// With `lan`, connections survive the loss of any node. Each node needs a `lan-interface`; see docs/guide/lan.md.
+    #[arg(long, value_enum, default_value_t = Network::Gateway)]
+    network: Network,
+
+    /// MAC address of a guest on the LAN [default: a random one]
+    #[arg(long, value_name = "ADDRESS")]
+    mac: Option<MacAddress>,
+
     #[command(flatten)]
     spec: SpecArgs,
 
@@ -107,6 +117,12 @@ pub(crate) struct CreateArgs {
     /// Wait this long for the first snapshot to become durable, and exit with 3 after that
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = crate::sizes::timeout)]
     timeout: Duration,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Network {
+    Gateway,
+    Lan,
 }
 
 /// The time between two reports on the progress of the first copies.
@@ -144,6 +160,13 @@ impl CreateArgs {
         let mut service = self.definition.created(&self.name, self.iso.is_some() || application.is_some())?;
         if let Some(what) = merge_problem(&service) {
             return Err(Failure::new(exit::USAGE, what));
+        }
+        if self.network == Network::Lan {
+            service.options.lan_mac = Some(self.mac.unwrap_or_else(|| MacAddress::local(rand::random())));
+            // No gateway stands between the guest and its clients.
+            service.options.client_addresses = None;
+        } else if self.mac.is_some() {
+            return Err(Failure::new(exit::USAGE, "--mac needs --network lan"));
         }
         let seed = seed::read(&service, &self.ssh_keys, self.cloud_init.as_deref(), output)?;
         let seed = seed.map(|seed| seed.image(&self.name)).transpose().map_err(seed::failure)?;

@@ -101,7 +101,7 @@ fn login_obstacle(service: &ServiceSettings, config: Option<&CloudConfig>) -> Op
     match config {
         // User data may move the SSH server to another port, so it needs no forward to the usual one.
         Some(config) => config.key_obstacle(),
-        None if ssh.is_none() => {
+        None if ssh.is_none() && service.options.lan_mac.is_none() => {
             Some("no port leads to the guest's port 22; `service set --forward 2222:22` adds one")
         }
         None => None,

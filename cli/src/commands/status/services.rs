@@ -199,6 +199,9 @@ impl Section<'_> {
     }
 
     fn ports(&self) -> String {
+        if let Some(mac) = self.service.overview.lan_mac {
+            return format!("all, on the LAN as {mac}");
+        }
         if self.service.overview.ports.is_empty() {
             // An older daemon reports only the address of the first port.
             return self.service.status.listen.map_or_else(|| "none".to_owned(), |listen| listen.to_string());

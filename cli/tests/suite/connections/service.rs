@@ -101,10 +101,14 @@ impl Service {
         let forwards = forwards.each_ref().map(String::as_str);
         let usual = ["--durability", "sync", "--disk", disk.to_str().unwrap()];
         self.create_service(0, NAME, &[&usual[..], &forwards, options].concat());
+        self.wait_for_database();
+        self
+    }
+
+    pub(super) fn wait_for_database(&self) {
         let script = "systemctl is-system-running --wait || :; pg_isready";
         self.wait_up_to(BOOT_TIMEOUT, "the guest's servers", || self.try_shell(script).ok());
         self.wait_until_protected();
-        self
     }
 
     /// Starts a node. Its log continues.

@@ -23,7 +23,7 @@ const REST_BYTES_MIN: u64 = 24 << 20;
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// A client program that answers each line with one line, and does not reconnect.
-struct Dialogue {
+pub(super) struct Dialogue {
     stream: BufReader<UnixStream>,
     _process: Process,
 }
@@ -38,7 +38,7 @@ impl Dialogue {
         Self { stream: BufReader::new(ours), _process: process }
     }
 
-    fn psql(entry: SocketAddr) -> Self {
+    pub(super) fn psql(entry: SocketAddr) -> Self {
         let mut psql = Command::new("psql");
         psql.args(["--no-psqlrc", "--no-align", "--tuples-only", "--no-password", "--set=ON_ERROR_STOP=1"]);
         let (address, port) = (entry.ip(), entry.port());
@@ -47,7 +47,7 @@ impl Dialogue {
     }
 
     /// Authorises a new key in the guest, and starts a shell with it.
-    fn ssh(service: &Service, bench: &Bench) -> Self {
+    pub(super) fn ssh(service: &Service, bench: &Bench, entry: SocketAddr) -> Self {
         let key = bench.path("key");
         output(
             Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-C", "test", "-f"]).arg(&key),
@@ -56,14 +56,14 @@ impl Dialogue {
         let public = std::fs::read_to_string(key.with_extension("pub")).unwrap();
         service.shell(&format!("mkdir -p /root/.ssh; echo '{public}' > /root/.ssh/authorized_keys"));
         let mut ssh = Command::new("ssh");
-        ssh.args(["-T", "-F", "none", "-p", &SSH.to_string(), "-i"]).arg(key);
+        ssh.args(["-T", "-F", "none", "-p", &entry.port().to_string(), "-i"]).arg(key);
         ssh.args(["-oBatchMode=yes", "-oIdentityAgent=none", "-oLogLevel=error"]);
         ssh.args(["-oStrictHostKeyChecking=no", "-oUserKnownHostsFile=/dev/null"]);
-        ssh.args([&format!("root@{}", service.address(ENTRY as u8)), "sh"]);
+        ssh.args([&format!("root@{}", entry.ip()), "sh"]);
         Self::start(ssh)
     }
 
-    fn send(&mut self, service: &Service, request: &str) {
+    pub(super) fn send(&mut self, service: &Service, request: &str) {
         service.expect(request, writeln!(self.stream.get_mut(), "{request}"));
     }
 
@@ -73,11 +73,11 @@ impl Dialogue {
         reply.trim_end().to_owned()
     }
 
-    fn expect_reply(&mut self, service: &Service, expected: &str) {
+    pub(super) fn expect_reply(&mut self, service: &Service, expected: &str) {
         assert_eq!(self.receive(service), expected, "{}", service.logs());
     }
 
-    fn expect(&mut self, service: &Service, request: &str, expected: &str) {
+    pub(super) fn expect(&mut self, service: &Service, request: &str, expected: &str) {
         self.send(service, request);
         self.expect_reply(service, expected);
     }
@@ -125,7 +125,7 @@ fn guest_keeps_a_transaction_a_login_and_a_download_through_ten_failovers() {
     let bench = Bench::new();
     let mut service = Service::database_on_loopback();
     let mut download = Download::start(&service);
-    let mut login = Dialogue::ssh(&service, &bench);
+    let mut login = Dialogue::ssh(&service, &bench, service.entry(ENTRY, SSH));
     login.expect(&service, "n=0; echo $n", "0");
     let mut transaction = Dialogue::psql(service.entry(ENTRY, POSTGRES));
     // No unique constraint: it would hide a statement that is delivered twice.

@@ -18,7 +18,7 @@ use crate::faults::testbed::move_to_disk;
 const TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Runs a test in a thread of its own, which may enter a namespace.
-pub(super) fn in_namespaces(test: fn()) {
+pub(crate) fn in_namespaces(test: fn()) {
     if !lacks(Need::NetworkNamespaces) && !lacks(Need::LoopDevices) {
         std::thread::spawn(test).join().unwrap();
     }

@@ -22,6 +22,9 @@ pub struct Overview {
     pub ports: Vec<Port>,
     /// The names for which the shared ports lead to the service.
     pub hostnames: Vec<Hostname>,
+    /// The guest's MAC address, if it is a machine on the LAN.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lan_mac: Option<sustain_vmdriver::MacAddress>,
     /// The last failover that this node has seen since it started.
     pub last_failover: Option<Failover>,
     /// The recent traffic. Only the primary measures it.
@@ -66,9 +69,11 @@ impl Overview {
     ) -> Self {
         let ports = ports(state, service);
         let hostnames = state.settings_of(service).map(|it| it.hostnames.clone()).unwrap_or_default();
+        let lan_mac = state.settings_of(service).and_then(|it| it.lan_mac);
         let sampled = state.monitor.sampled.lock();
         let tracked = sampled.board.services.get(service);
         Self {
+            lan_mac,
             ports,
             hostnames,
             last_failover: tracked.and_then(|tracked| tracked.last_failover.clone()),

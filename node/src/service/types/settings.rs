@@ -67,6 +67,11 @@ impl VmSettings {
         }
     }
 
+    /// Whether the guest can open connections to other machines.
+    pub(crate) const fn is_outbound(&self) -> bool {
+        self.spec.vm.outbound || self.spec.lan_interface.is_some()
+    }
+
     /// The regions that may be fetched after the VM has resumed.
     pub(crate) fn lazy_regions(&self) -> Vec<RegionName> {
         self.driver.lazy_regions(&self.spec.vm)
@@ -77,6 +82,7 @@ impl VmSettings {
     pub(crate) fn isolated(&self, directory: &str) -> Self {
         let mut spec = self.spec.clone();
         spec.vm.outbound = false;
+        spec.lan_interface = None;
         Self { run: self.run.join(directory), spec, ..self.clone() }
     }
 }

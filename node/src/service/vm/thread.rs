@@ -497,7 +497,7 @@ impl Worker {
             signals: self.signals.clone(),
             stager: Arc::new(stager),
             awaits_probe,
-            is_outbound: self.settings.spec.vm.outbound,
+            is_outbound: self.settings.is_outbound(),
             policy,
             rebases_early: self.settings.rebases_early,
             retention,

@@ -3,6 +3,7 @@
 mod facts;
 mod finding;
 mod judge;
+mod lan;
 mod observe;
 mod ports;
 mod running;
@@ -22,7 +23,11 @@ pub(super) fn register(handlers: &mut Handlers) {
 }
 
 async fn doctor(state: Arc<AdminState>) -> Result<Vec<Finding>, Failure> {
-    Ok(judge::judge(&running::facts(state).await?))
+    let config = state.current_config();
+    let facts = running::facts(state).await?;
+    let mut findings = judge::judge(&facts);
+    findings.extend(lan::examine(&config, facts.peers.as_deref().unwrap_or_default()));
+    Ok(findings)
 }
 
 /// Examines this machine from the calling process, for a node that is not running or does not exist yet. Blocks for

@@ -40,7 +40,7 @@ pub(super) async fn facts(state: Arc<AdminState>) -> Result<Facts, Failure> {
         let problem = status.problem.map(|problem| problem.what).or(no_primary);
         problems.extend(problem.map(|what| (status.service, what)));
         let missing = Consent::missing(&settings, &config.options.allow).filter(|_| settings.is_created);
-        let consent_remedy = missing.map(|missing| missing.remedy());
+        let consent_remedy = missing.map(|missing| missing.remedy()).or_else(|| settings.lan_remedy());
         if let Some(remedy) = &consent_remedy {
             omit_repeated_remedy(&mut problems, handle.name(), remedy);
         }

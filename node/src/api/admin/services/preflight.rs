@@ -33,6 +33,7 @@ pub(super) async fn new_service(state: &AdminState, spec: &ServiceSpec) -> Resul
     let settings = local(state, spec);
     name_is_free(state, name).await?;
     consent(state, &settings, None)?;
+    lan(state, &settings)?;
     ports(state, &settings)?;
     members(state, &settings).await?;
     host(state, &settings).await?.map(drop).map_err(|error| cannot_run(name, &error_chain(&error)))
@@ -103,6 +104,20 @@ pub(super) fn consent(
             format!("{} needs {missing}, which this node does not allow", settings.name),
         )
         .with_hint(missing.remedy())),
+    }
+}
+
+/// Checks that this node allows a guest on its LAN, and that no other service has that guest's address.
+fn lan(state: &AdminState, settings: &ResolvedService) -> Result<(), Failure> {
+    let Some(mac) = settings.lan_mac else { return Ok(()) };
+    if let Some(remedy) = settings.lan_remedy() {
+        return Err(Failure::new(exit::USAGE, "this node allows no guest on its LAN").with_hint(remedy));
+    }
+    match other_services(state, &settings.name).iter().find(|other| other.lan_mac == Some(mac)) {
+        Some(other) => {
+            Err(Failure::new(exit::USAGE, format!("{} already has the MAC address {mac}", other.name)))
+        }
+        None => Ok(()),
     }
 }
 

@@ -247,7 +247,7 @@ impl Running {
         let own = &mut self.settings;
         (own.policy, own.retention) = (settings.policy, settings.retention);
         own.awaits_probe &= settings.is_probed;
-        own.is_outbound = settings.spec.vm.outbound;
+        own.is_outbound = settings.is_outbound();
         self.generation.set_policy(settings.policy);
         self.publish_next(self.next_seq());
     }
