@@ -386,7 +386,13 @@ impl Shared {
         self.store.ban_keys(view.purged.values().flatten().copied());
         // A namesake in the configuration must not use a created service's key: a purge would remove its snapshots.
         let is_namesake = view.definition.is_some() && self.configured.contains_key(name);
-        self.store.share_keys(name, &view.secrets(), view.ring.sealing().filter(|_| !is_namesake));
+        let sealing = match view.purged.iter().find(|(id, _)| known.leases.contains_key(id)) {
+            // A purged service that still runs must not get another key, because the purge would miss its snapshots.
+            Some((_, keys)) => keys.first().copied(),
+            None if is_namesake => None,
+            None => view.ring.sealing(),
+        };
+        self.store.share_keys(name, &view.secrets(), sealing);
         let before = known.views.get(name).and_then(|view| view.definition.as_ref());
         for conflict in view.definition.iter().flat_map(|definition| &definition.conflicts) {
             if before.is_none_or(|before| !before.conflicts.contains(conflict)) {

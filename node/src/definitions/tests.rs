@@ -260,6 +260,8 @@ async fn a_name_is_shared_only_with_nodes_that_have_finished_its_purge() {
     let new = one.create(mail(), "new".to_owned()).await.unwrap().definition.unwrap();
     until("the new definition", || other.get(&mail()).is_some_and(|it| it.id == new.id)).await;
     assert!(other.purges().is_empty() && other.lease(&new).is_none(), "the old service still runs there");
+    let can_seal = || world.nodes[1].2.keys(&mail()).can_seal();
+    assert!(!can_seal(), "the purge would miss a snapshot of the old service under another key");
     let (cluster, peer) = (one.cluster().unwrap(), other.0.node);
     let poll = Request::Poll { service: mail(), lost: None };
     let refused = cluster.request(peer, poll, Duration::from_secs(60)).await.unwrap_err();
@@ -267,7 +269,7 @@ async fn a_name_is_shared_only_with_nodes_that_have_finished_its_purge() {
 
     drop(lease);
     other.finish_purge(other.purges().remove(0)).unwrap();
-    assert!(other.lease(&new).is_some());
+    assert!(other.lease(&new).is_some() && can_seal());
     until("sharing", || one.shares(peer, &mail()) && other.shares(one.0.node, &mail())).await;
 }
 
