@@ -37,10 +37,11 @@ type Step = (&'static str, fn(&mut Bed, &mut Value));
 const QUIET_STEPS: [Step; 3] =
     [("addresses", addresses), ("status, logs and exec", day_two), ("idle cost", idle_cost)];
 
-const STEPS_WITH_WRITES: [Step; 5] = [
+const STEPS_WITH_WRITES: [Step; 6] = [
     ("kill", plain_kill),
     ("good update, killed while staging", good_update),
     ("bad update, killed while applying", bad_update),
+    ("updates that crash or time out", broken_updates),
     ("credentials", no_credential_is_saved),
     ("new appliance", new_appliance),
 ];
@@ -252,6 +253,24 @@ fn bad_update(bed: &mut Bed, report: &mut Value) {
     assert_eq!(bed.run("exec app -c api -- cat /version").trim(), "2");
     assert_ne!(get(bed, WEBDIS, "/SCARD/numbers"), r#"{"SCARD":0}"#);
     report["bad_update_undone"] = true.into();
+}
+
+fn broken_updates(bed: &mut Bed, _: &mut Value) {
+    bed.write_env(2, NEW_SITE);
+    let pins =
+        |bed: &Bed| bed.cluster.admin(bed.primary().into(), "/v1/pins").unwrap().as_array().unwrap().len();
+    let before = pins(bed);
+    for (end, timeout, verdict) in
+        [("exit 3", "10m", "site keeps exiting"), ("sleep 999", "70s", "app-site-1: Up")]
+    {
+        let site = format!("{{ restart: always, command: [sh, -c, 'echo a typo; {end}'] }}");
+        fs::write(bed.path("more.yaml"), format!("services: {{ site: {site} }}")).unwrap();
+        let words = format!("service update app {PROJECT} --compose more.yaml --health-timeout {timeout}");
+        let printed = Running::start(bed, bed.standby(), &words).finish(bed, 1);
+        assert_has(&printed, verdict);
+        assert_has(&printed, "a typo");
+    }
+    assert_eq!(pins(bed), before);
 }
 
 fn no_credential_is_saved(bed: &mut Bed, _: &mut Value) {

@@ -51,7 +51,7 @@ pub(crate) struct UpdateArgs {
 #[derive(Serialize)]
 struct Report<'a> {
     service: &'a ServiceName,
-    /// The pin of the state before the update.
+    /// The pin of the state before the update, unless that was undone.
     pinned: Option<PinName>,
     durable: bool,
     /// Why the update was undone, if it was.

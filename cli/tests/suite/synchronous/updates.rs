@@ -66,12 +66,15 @@ fn guest_is_updated_or_returned_to_its_pin_whenever_the_primary_fails() {
             _ => {}
         }
         let outcome = outcome(&counter);
-        assert!(outcome["pinned"].as_str().unwrap().starts_with("before-update-"), "{outcome}");
         if revision % 2 == 0 {
+            assert!(outcome["pinned"].as_str().unwrap().starts_with("before-update-"), "{outcome}");
             assert_eq!(outcome["undone"], Value::Null);
             applied += &format!("{revision}\n");
         } else {
             assert_eq!(outcome["undone"], "the database is damaged");
+        }
+        if revision == 1 {
+            assert_eq!(counter.pins(primary), pins, "the pins of failed updates would displace the others");
         }
         // Otherwise the primary dies just after the commit or the undo.
         if counter.live().contains(&primary) {

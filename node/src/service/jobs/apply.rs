@@ -15,6 +15,10 @@ use crate::service::command::Command;
 use crate::service::vm::VmCommand;
 
 const PROGRAM: &str = "/usr/lib/sustain/apply";
+const STAGE: &str = "/usr/lib/sustain/stage";
+
+/// How much longer clients wait after a timeout, while the guest describes its containers.
+const EXPLAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The exit code with which the program asks to be run again, for example after a reboot: `EX_TEMPFAIL`.
 const RUN_AGAIN: i32 = 75;
@@ -32,13 +36,10 @@ pub(crate) fn start(cx: &Context, id: u64, update: Update) -> AbortHandle {
 
 async fn apply(inbox: &mpsc::Sender<Command>, update: Update) -> Result<(), String> {
     let deadline = Instant::now() + Duration::from_millis(update.timeout_ms).min(TIMEOUT_MAX);
+    let revision = format!("{:016x}", update.revision);
     loop {
-        let command = GuestCommand {
-            program: PROGRAM.to_owned(),
-            arguments: vec![format!("{:016x}", update.revision)],
-            environment: Vec::new(),
-            deadline: deadline.saturating_duration_since(Instant::now()),
-        };
+        let command =
+            guest_command(PROGRAM, &[&revision], deadline.saturating_duration_since(Instant::now()));
         let last = match run(inbox, command).await {
             None => return Err("the guest powered off, or its node interrupted the update".to_owned()),
             Some(Ok(GuestExit { code: Some(0), .. })) => return Ok(()),
@@ -53,9 +54,19 @@ async fn apply(inbox: &mpsc::Sender<Command>, update: Update) -> Result<(), Stri
         sleep(RETRY_INTERVAL).await;
         if Instant::now() >= deadline {
             let timeout = crate::config::Duration::from_millis(update.timeout_ms);
-            return Err(format!("it did not become healthy within {timeout}: {last}"));
+            // The containers' logs are lost when the update is undone.
+            let why = match run(inbox, guest_command(STAGE, &["explain", &revision], EXPLAIN_TIMEOUT)).await {
+                Some(Ok(exit @ GuestExit { code: Some(0), .. })) => exit.stderr_tail,
+                _ => last,
+            };
+            return Err(format!("it did not become healthy within {timeout}:\n{}", why.trim()));
         }
     }
+}
+
+fn guest_command(program: &str, arguments: &[&str], deadline: Duration) -> GuestCommand {
+    let arguments = arguments.iter().map(|word| (*word).to_owned()).collect();
+    GuestCommand { program: program.to_owned(), arguments, environment: Vec::new(), deadline }
 }
 
 /// Runs the command in the guest. Returns none if the VM is no longer on trial, so that its changes would be saved.

@@ -21,6 +21,10 @@ fn prefix(occasion: Occasion, seq: u64) -> String {
     }
 }
 
+fn name_of(occasion: Occasion, position: Position) -> Result<PinName, Box<dyn Error>> {
+    Ok(PinName::new(format!("{}{:08x}", prefix(occasion, position.seq), position.term.nonce as u32))?)
+}
+
 /// Selects the pins to remove from those of one service, which are given with the numbers of their snapshots.
 fn surplus(occasion: Occasion, mut pins: Vec<(u64, PinName)>) -> Vec<PinName> {
     pins.retain(|(seq, name)| {
@@ -52,17 +56,41 @@ impl Worker {
     }
 
     fn set_pin(&self, occasion: Occasion, position: Position) -> Result<PinName, Box<dyn Error>> {
+        let name = name_of(occasion, position)?;
+        self.settings.store.pin(position.parent.ok_or("there is no snapshot")?, &name)?;
+        if occasion == Occasion::Reboot {
+            self.remove_surplus(occasion, &name)?;
+        }
+        Ok(name)
+    }
+
+    fn remove_surplus(&self, occasion: Occasion, newest: &PinName) -> Result<(), Box<dyn Error>> {
         let store = &self.settings.store;
-        let name =
-            PinName::new(format!("{}{:08x}", prefix(occasion, position.seq), position.term.nonce as u32))?;
-        store.pin(position.parent.ok_or("there is no snapshot")?, &name)?;
         let own = store.pins()?.into_iter().filter(|pin| pin.service == self.settings.service);
         for old in surplus(occasion, own.map(|pin| (pin.seq, pin.name)).collect()) {
-            if old != name {
+            if old != *newest {
                 store.unpin(&old)?;
             }
         }
-        Ok(name)
+        Ok(())
+    }
+
+    /// Removes the pins that are obsolete after the update that began at `position`. The pin of a failed update has the
+    /// version that is running, and must not displace those of earlier versions.
+    pub(super) fn tidy_update_pins(&self, position: Position, has_succeeded: bool) {
+        let removed = name_of(Occasion::Update, position).and_then(|name| {
+            if has_succeeded {
+                return self.remove_surplus(Occasion::Update, &name);
+            }
+            self.settings.store.unpin(&name)?;
+            Ok(())
+        });
+        if let Err(error) = removed {
+            self.report(VmReport::Warning(format!(
+                "cannot remove the pin of an update: {}",
+                error_chain(&*error)
+            )));
+        }
     }
 }
 

@@ -32,7 +32,9 @@ impl Worker {
         let running = self.on_trial()?;
         running.commit_trial();
         let seq = running.next_seq();
+        let position = running.position();
         self.report(VmReport::Awaits(seq));
+        self.tidy_update_pins(position, true);
         Ok(())
     }
 
@@ -41,7 +43,11 @@ impl Worker {
         let Slot::Running(running) = &self.vm else { return Ok(()) };
         let position = running.position();
         match position.parent {
-            Some(pinned) if running.is_on_trial() => self.return_to(pinned, position, position.seq),
+            Some(pinned) if running.is_on_trial() => {
+                self.return_to(pinned, position, position.seq)?;
+                self.tidy_update_pins(position, false);
+                Ok(())
+            }
             _ => Ok(()),
         }
     }

@@ -32,6 +32,11 @@ take_turn() {
     flock 9
 }
 
+# show_logs [SERVICE]: writes the end of the containers' logs to standard error, without colours.
+show_logs() {
+    compose logs --tail 10 "$@" | sed "s/$(printf '\033')\[[0-9;]*[A-Za-z]//g" >&2
+}
+
 loaded_images() {
     docker images --format '{{.Tag}}' "$repository"
 }

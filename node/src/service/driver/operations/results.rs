@@ -57,7 +57,7 @@ impl Driver {
                     NoticeKind::UpdateUndone,
                     "an update did not become healthy, and was undone".to_owned(),
                 );
-                Ok(Outcome { pinned, undone: Some(why), ..self.outcome(self.facts().can_be_durable) })
+                Ok(Outcome { undone: Some(why), ..self.outcome(self.facts().can_be_durable) })
             }
             Err(setback) => Err(self.report_setback(goal, setback, is_pinned_here)),
         };
