@@ -271,11 +271,12 @@ setup-connections: guest-db
 test-connections: setup-connections ## Test client addresses, UDP, and connections that outlive the primary (root)
 	old=$$($(call RELEASED_SNAPCTL,$(firstword $(RELEASES)))); \
 	SUSTAIN_OLD_SNAPCTL="$$old" PATH=$$PATH:/usr/sbin \
-		$(SUITE) $(IGNORED) --nocapture --test-threads 1 connections:: --skip certificates:: --skip real_sessions
+		$(SUITE) $(IGNORED) --nocapture --test-threads 1 connections:: \
+		--skip certificates:: --skip real_sessions --skip benchmark::
 
 .PHONY: test-lan
 test-lan: setup-connections ## Test a guest on a LAN, with DHCP, IPv6, SSH and PostgreSQL through the loss of each node (root)
-	PATH=$$PATH:/usr/sbin $(SUITE) --ignored --nocapture --test-threads 1 connections::lan::
+	PATH=$$PATH:/usr/sbin $(SUITE) --ignored --nocapture --test-threads 1 connections::lan::guest_
 
 .PHONY: test-certificates
 test-certificates: setup ## Test that Caddy in a VM gets certificates from a local Pebble through shared ports (root)
@@ -428,6 +429,13 @@ bench-network: setup guest-db ## Measure throughput and connection rate, beside 
 	PATH=$$PATH:/usr/sbin $(TARGET_DIR)/release/examples/bench-network --scratch $(TARGET_DIR)/bench-network \
 		--snapctl $(or $(SNAPCTL),$(TARGET_DIR)/release/snapctl) --guest-db $(or $(SUSTAIN_GUEST_DB_DIR),target/guest-db) \
 		$(if $(QUICK),--quick)
+
+.PHONY: bench-lan
+bench-lan: setup ## Measure a guest on a LAN, beside the gateway and a bridged QEMU (root; SNAPCTL=FILE)
+	dev/scripts/setup-packages iproute2:ip nftables:nft dnsmasq-base:/usr/sbin/dnsmasq
+	$(if $(SNAPCTL),,cargo build --release -p sustain-cli $(CARGO_FLAGS))
+	SUSTAIN_BENCH_SNAPCTL=$(abspath $(or $(SNAPCTL),$(TARGET_DIR)/release/snapctl)) PATH=$$PATH:/usr/sbin \
+		$(SUITE) --ignored $(SHOWN) connections::lan::benchmark:: $(WITHOUT_HARNESS)
 
 .PHONY: bench-pause
 bench-pause: setup ## Measure snapshot pauses, beside QEMU's own methods

@@ -2,6 +2,8 @@
 
 #![expect(clippy::print_stdout, reason = "measurements, shown by --nocapture")]
 
+mod benchmark;
+
 use std::fs;
 use std::io::{BufRead, BufReader, ErrorKind, Write};
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
@@ -16,7 +18,7 @@ use super::service::{NAME, NODES, POSTGRES, Service, TIMEOUT, echo_options};
 use super::sessions::Dialogue;
 use crate::cluster::Cluster;
 use crate::faults::workload::copy_database_disk;
-use crate::support::Bench;
+use crate::support::{Bench, PROGRAM};
 use crate::synchronous::availability::in_namespaces;
 
 const MAC: &str = "02:00:00:00:00:47";
@@ -34,9 +36,10 @@ fn sh(script: &str) -> String {
 }
 
 /// Starts the nodes with these interfaces and the DHCP server, and moves this thread to the router.
-fn start(interfaces: [Option<&str>; NODES]) -> (Service, Process) {
+fn start(snapctl: &str, interfaces: [Option<&str>; NODES]) -> (Service, Process) {
     let mut service =
         Service::planned(Cluster::planned_in_network(&std::env::temp_dir(), NODES as u8).unwrap());
+    service.launcher = vec![snapctl.into()];
     service.network().enter_hub();
     sh(&format!("ip address add {ROUTER}/24 dev bridge; ip address add fd77::1/64 dev bridge nodad"));
     sh("ip link set lo up; ip route add 224.0.0.0/4 dev bridge");
@@ -120,7 +123,7 @@ fn create_counter(service: &Service) {
 #[ignore = "needs dnsmasq and root; make test-connections runs it"]
 fn guest_on_the_lan_sends_only_through_a_primary_that_commits() {
     in_namespaces(|| {
-        let (mut service, _dhcp) = start([Some("eth0"), None, Some("lo")]);
+        let (mut service, _dhcp) = start(PROGRAM, [Some("eth0"), None, Some("lo")]);
         create_counter(&service);
         for node in 1..NODES {
             service.shut_down(node);
@@ -175,7 +178,7 @@ fn guest_on_the_lan_sends_only_through_a_primary_that_commits() {
 fn guest_on_the_lan_keeps_real_sessions_through_the_loss_of_each_node() {
     in_namespaces(|| {
         let bench = Bench::new();
-        let (mut service, _dhcp) = start([Some("eth0"); NODES]);
+        let (mut service, _dhcp) = start(PROGRAM, [Some("eth0"); NODES]);
         let disk = copy_database_disk(service.directory());
         service.run(&[&["service", "create", NAME, "--disk", disk.to_str().unwrap()], &LAN[..]].concat());
         service.wait_for_database();
@@ -222,7 +225,8 @@ fn guest_on_the_lan_keeps_real_sessions_through_the_loss_of_each_node() {
 /// Exchanges datagrams on the group and port of mDNS.
 fn multicast_passes_both_ways(service: &Service, login: &mut Dialogue) {
     let group = Ipv4Addr::new(224, 0, 0, 251);
-    let responder = r#"$g = inet_aton("224.0.0.251"); $to = pack_sockaddr_in(5353, $g); socket(S, AF_INET, SOCK_DGRAM, 0);
+    let responder = r#"$g = inet_aton("224.0.0.251"); $to = pack_sockaddr_in(5353, $g);
+        socket(S, AF_INET, SOCK_DGRAM, 0);
         bind(S, $to); setsockopt(S, 0, Socket::IP_ADD_MEMBERSHIP, $g . INADDR_ANY); syswrite(STDOUT, "joined\n");
         recv(S, $m, 99, 0); send(S, uc($m), 0, $to)"#;
     login.expect(service, &format!("perl -MSocket -e '{responder}'"), "joined");

@@ -138,7 +138,7 @@ impl Lan {
             }
             self.run_timers();
             let is_blocked = self.exchange(&mut buffer).unwrap_or_else(|error| {
-                tracing::warn!(service = %self.service, interface = self.interface, %error, "the guest has lost its LAN");
+                tracing::warn!(service = %self.service, interface = self.interface, %error, "the LAN is lost");
                 self.port = Port::Lost { retry_ms: now_ms() + REOPEN_MS };
                 false
             });

@@ -103,7 +103,7 @@ fn set_option<T>(socket: &OwnedFd, level: i32, name: i32, value: &T) -> io::Resu
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// A BPF program that passes untagged frames to the guest or to a group, so that the guest never sees the host's traffic.
+/// A BPF program that passes untagged frames to the guest or to a group, and so hides the host's own traffic.
 fn filter(MacAddress(mac): MacAddress) -> [libc::sock_filter; 10] {
     // A jump skips `jt` instructions if its condition holds, and `jf` otherwise.
     let instruction = |code: u32, k: u32, jt: u8, jf: u8| libc::sock_filter { code: code as u16, jt, jf, k };
