@@ -18,9 +18,9 @@ trap '((BASH_SUBSHELL)) || say "FAILED: $BASH_COMMAND, in ${FUNCNAME[*]}"' ERR
 [[ $(id -u) -eq 0 ]] || fail "this test needs root"
 
 # build_root PACKAGE DIR: sets `root` to a minimal Debian with a kernel, an administrator `alice`, and only those
-# packages that PACKAGE depends on. It is built once, and has no sources for apt. SUITE=trixie selects Debian 13.
+# packages that PACKAGE depends on. It is built once, and has no sources for apt. DEBIAN_SUITE=trixie selects Debian 13.
 build_root() {
-    local suite=${SUITE:-bookworm} depends mirror stamp
+    local suite=${DEBIAN_SUITE:-bookworm} depends mirror stamp
     local packages=systemd-sysv,udev,dbus,sudo,openssh-server,iproute2,iputils-arping,curl,procps,zstd
     packages+=,linux-image-cloud-amd64
     depends=$(dpkg-deb --field "$1" Depends)
