@@ -175,8 +175,6 @@ fn spawn(
     stdout: OwnedFd,
 ) -> io::Result<Child> {
     let mut command = Command::new("setpriv");
-    // The node may have this capability for guests on a LAN. A guest that breaks into QEMU must not find it there.
-    command.arg("--ambient-caps=-net_raw");
     command.args(["--pdeathsig", "KILL", "--", "/bin/sh", "-c", STARTER, "sh"]);
     command.arg(std::process::id().to_string()).args(command_for_env(command_line));
     // A separate process group keeps Ctrl-C from the child; the node stops its VMs itself.
