@@ -75,5 +75,7 @@ pub use replication::driver::{BranchView as LineView, ReplicationStatus as Keepi
 pub mod internal {
     pub use crate::cluster::control::service_of;
     pub use crate::cluster::logs::{log_carriers, reproduce_from};
+    pub use crate::cluster::witnesses::{invite_witness, witnesses};
+    pub use crate::membership::witness::{WITNESS_DOMAIN, is_witness};
     pub use crate::replication::driver::reproduction::LogSource;
 }

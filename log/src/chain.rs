@@ -94,6 +94,28 @@ impl Chain {
         self.entries.range(from..).take_while(fits).cloned().collect()
     }
 
+    /// Whether the log has the entries after one index up to another, and they weigh at most `bytes_max`.
+    pub(crate) fn spans(&self, after: u64, until: u64, bytes_max: usize) -> bool {
+        let Some(from) = self.count(after) else { return false };
+        let mut bytes = 0;
+        let mut entries = self.entries.iter().skip(from).take_while(|entry| entry.position().index <= until);
+        entries.all(|entry| {
+            bytes += entry.weight();
+            bytes <= bytes_max
+        })
+    }
+
+    /// The bookmark at an index, if the log has that index.
+    pub(crate) fn bookmark(&self, index: u64) -> Option<Point> {
+        let position = match self.count(index)?.checked_sub(1) {
+            None => self.start.position,
+            Some(at) => self.entries.get(at)?.position(),
+        };
+        let change = self.changes.iter().rfind(|(at, _)| *at <= index);
+        let voters = change.map_or(&self.start.voters, |(_, voters)| voters);
+        Some(Point::bookmark(position, self.hash_at(index)?, voters.clone()))
+    }
+
     /// Adds an entry after its predecessor, and drops any others that followed that. Returns false if the predecessor
     /// is not in this log.
     pub fn put(&mut self, entry: Entry) -> bool {
@@ -121,12 +143,25 @@ impl Chain {
 
     /// Makes the log begin at its restore point with this index, if it has one.
     pub(crate) fn compact(&mut self, index: u64) {
-        let Some(at) = self.points.iter().position(|point| point.position.index == index) else { return };
+        if let Some(point) = self.points.iter().find(|point| point.position.index == index) {
+            self.begin_at(point.clone());
+        }
+    }
+
+    /// Makes the log begin at a bookmark with this index, if it has that index.
+    pub(crate) fn compact_to_bookmark(&mut self, index: u64) {
+        if let Some(bookmark) = self.bookmark(index) {
+            self.begin_at(bookmark);
+        }
+    }
+
+    /// Drops everything up to a point of this log.
+    fn begin_at(&mut self, start: Point) {
+        let index = start.position.index;
         let count = self.count(index).unwrap_or(0);
         self.bytes -= self.entries.drain(..count).map(|entry| entry.weight()).sum::<usize>();
         self.changes.retain(|(at, _)| *at > index);
-        if let Some(start) = self.points.drain(..=at).next_back() {
-            self.start = start;
-        }
+        self.points.retain(|point| point.position.index > index);
+        self.start = start;
     }
 }

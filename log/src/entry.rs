@@ -46,6 +46,18 @@ pub struct Point {
     pub voters: Vec<Voter>,
 }
 
+impl Point {
+    /// Creates a *bookmark*, at which a witness's log begins. Its snapshot never exists, and no snapshot of its term
+    /// is later, so no takeover restores a state from before it.
+    pub(crate) const fn bookmark(position: Position, hash: Hash, voters: Vec<Voter>) -> Self {
+        Self { position, hash, snapshot: Held { term: position.term, seq: u64::MAX }, voters }
+    }
+
+    pub(crate) const fn is_bookmark(&self) -> bool {
+        self.snapshot.seq == u64::MAX
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Header {
     pub(crate) position: Position,

@@ -32,13 +32,15 @@ pub mod internal {
     use std::ops::Range;
 
     use sustain_proto::wire::SnapshotSummary;
-    use sustain_proto::{Held, RegionName};
+    use sustain_proto::{Held, NodeId, RegionName};
     use sustain_store::RegionSource;
 
     pub use crate::checkpoint::mirror::Mirror;
+    pub use crate::protocol::election::Head;
     pub use crate::protocol::replica::Approach;
     pub use crate::protocol::route::{Inbox, NamedAppend, Pass, Route, ToReplica};
     pub use crate::protocol::tails::TailSize;
+    pub use crate::protocol::voters::WITNESS_SITE;
     use crate::{Capture, Leader, LogFile, Overlay, Request};
 
     /// A replica without a file, for simulators.
@@ -80,6 +82,23 @@ pub mod internal {
     #[must_use]
     pub fn fetch_start(election: &crate::Election, from: &crate::Point) -> crate::Point {
         election.fetch_start(from)
+    }
+
+    /// The part of the log that a takeover fetches from another replica than the source in its plan.
+    #[must_use]
+    pub fn head(election: &crate::Election) -> Option<Head> {
+        election.head()
+    }
+
+    /// The primary that has written the newest state, if only a witness among the replicas knows of that state.
+    #[must_use]
+    pub fn witnessed_primary(election: &crate::Election) -> Option<NodeId> {
+        election.witnessed_primary()
+    }
+
+    /// Tells a leader which nodes report a full, slow or broken disk, so that a witness substitutes for them.
+    pub fn set_sick(leader: &mut Leader, nodes: Vec<NodeId>) {
+        leader.need.sick = nodes;
     }
 
     /// The log that a majority of the voters keeps for lack of a later snapshot. None if no majority is connected.

@@ -141,3 +141,27 @@ pub(crate) const CARRIER_REST_MS_MAX: u64 = 640_000;
 
 /// Changed chunks that make a snapshot of an idle guest due: 160 MiB, as much as a busy one has with its cache.
 pub(crate) const IDLE_UNSAVED_CHUNKS_DUE: usize = UNSAVED_CHUNKS_DUE + CACHED_CHUNKS_MAX;
+
+/// A witness with this much in its log takes no further entries. It keeps its log in memory too.
+pub(crate) const WITNESS_BYTES_MAX: usize = 16 << 20;
+
+/// The time between two bookmarks for a witness that gets nothing else. Each costs it one small write.
+pub(crate) const WITNESS_SURVEY_MS: u64 = 2_000;
+
+/// How long the full voters may commit nothing before the witness gets the entries. It is above the usual delay on a
+/// saturated uplink, which a second copy would only lengthen.
+pub(crate) const CARRY_AFTER_MS: u64 = 800;
+
+/// How long a full voter that seems well may acknowledge nothing before it may become stale, and the same while it
+/// receives a snapshot.
+pub(crate) const SUBSTITUTE_AFTER_MS: u64 = 10_000;
+pub(crate) const SNAPSHOT_AWAITED_MS: u64 = 60_000;
+
+/// The largest backlog that a witness is sent: 1.3 s at 20 Mbit/s.
+pub(crate) const CARRIED_BACKLOG_BYTES_MAX: usize = 3 << 20;
+
+/// The most copied pages in the log that a returning voter would replay, and hold in memory, with a witness's help.
+pub(crate) const CARRIED_COPIES_BYTES_MAX: u64 = 320 << 20;
+
+/// How far a full voter may lag when commits begin to wait for it again: 0.2 s at 20 Mbit/s.
+pub(crate) const CAUGHT_UP_BYTES: usize = 512 << 10;

@@ -14,7 +14,8 @@ use crate::target::Selection;
 ///
 /// Anyone with the token can join once, so treat it as a password. The node that creates it must be running when
 /// the new node joins; if it is behind a router, a reachable member relays. The new node receives the cluster secret
-/// and can read and run the services. With --holder it receives no secret and only stores encrypted data.
+/// and can read and run the services. With --holder it receives no secret and only stores encrypted data. With
+/// --witness it receives no secret and stores no snapshots, but its vote lets either of two PCs serve alone.
 ///
 /// Example: sudo snapctl invite
 #[derive(Debug, Args)]
@@ -24,6 +25,10 @@ pub(crate) struct InviteArgs {
     #[arg(long)]
     holder: bool,
 
+    /// Invite a witness, such as a Raspberry Pi or a small rented server, to complete two PCs
+    #[arg(long, conflicts_with = "holder")]
+    witness: bool,
+
     /// Lifetime of the token, measured by the clock of the node that creates it
     #[arg(long, value_name = "TIME", default_value = "24h")]
     valid: Duration,
@@ -31,7 +36,8 @@ pub(crate) struct InviteArgs {
 
 pub(crate) fn run(args: InviteArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let call = InviteCall { holder: args.holder, valid_ms: args.valid.as_millis() };
-    let value = selection.client()?.post(routes::INVITE.untyped(), &call)?;
+    let route = if args.witness { routes::INVITE_WITNESS } else { routes::INVITE };
+    let value = selection.client()?.post(route.untyped(), &call)?;
     output.result(&value, |value| value["token"].as_str().unwrap_or_default().to_owned())?;
     if !output.is_json() {
         for warning in value["warnings"].as_array().into_iter().flatten().filter_map(|it| it.as_str()) {

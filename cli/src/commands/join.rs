@@ -7,6 +7,7 @@ use clap::Args;
 use serde::Serialize;
 use serde_json::json;
 use sustain_gossip::JoinError;
+use sustain_gossip::internal::is_witness;
 use sustain_node::config::{self, Config, NodeConfig, ServiceSettings, save};
 use sustain_node::internal::exit;
 use sustain_node::internal::{add_settings, lines_without_flag, offered_settings, vm_lines_without_flag};
@@ -178,6 +179,7 @@ pub(crate) fn run(args: JoinArgs, output: &Output) -> Result<u8, Failure> {
     let services = std::mem::take(&mut welcome.services);
     let (cluster, details, holder) =
         (welcome.cluster.clone(), welcome.details.clone(), welcome.secrets.is_none());
+    let witness = is_witness(&details.domain);
     let seed = token.addresses.first().copied().unwrap_or(details.address);
     let listen = addresses.listen(details.address, &other_addresses(&welcome, node.key.node_id()));
     (node.options, node.token_addresses) = (addresses.options, token.addresses.clone());
@@ -200,14 +202,21 @@ pub(crate) fn run(args: JoinArgs, output: &Output) -> Result<u8, Failure> {
         "address": details.address,
         "config": config.to_string_lossy(),
         "holder": holder,
+        "witness": witness,
         "services": services,
         "status_page": started.as_ref().and_then(|started| started.status_page.as_ref()),
     });
     output.result(&value, |_| {
-        let role = if holder { "stores data for" } else { "is a node of" };
+        let role = if witness {
+            "is the witness of"
+        } else if holder {
+            "stores data for"
+        } else {
+            "is a node of"
+        };
         let by_hand = || format!("start it with: snapctl node --config {}", quoted_path(&config));
         let next = started.as_ref().map_or_else(by_hand, Started::describe);
-        let services = describe_services(&services, holder);
+        let services = if witness { String::new() } else { describe_services(&services, holder) };
         format!("{} at {} {role} cluster {cluster}\n{services}{next}", details.name, details.address)
     })?;
     Ok(exit::SUCCESS)

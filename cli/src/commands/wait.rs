@@ -58,7 +58,7 @@ impl Pushed {
 /// Fails if the cluster has too few nodes to survive the requested losses.
 pub(super) fn check_possible(client: &Client, Losses(wanted): Losses) -> Result<(), Failure> {
     let status = client.status()?;
-    let others = status.peers.len();
+    let others = status.storing_peers().count();
     if others > wanted as usize {
         return Ok(());
     }

@@ -10,6 +10,7 @@ mod operations;
 mod references;
 mod soak;
 mod updates;
+mod witness;
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read, Write};

@@ -9,6 +9,7 @@ pub(crate) mod peer_status;
 mod serve;
 mod sites;
 mod store_format;
+pub(crate) mod witnesses;
 
 use std::collections::BTreeSet;
 use std::net::{SocketAddr, UdpSocket};
@@ -30,6 +31,7 @@ use crate::error::{ChunkError, GatherError, MembershipError, PurgeError, Request
 use crate::limits;
 use crate::membership::RemovedNode;
 use crate::membership::driver::health::HealthEvent;
+use crate::membership::driver::invitations::Invitee;
 use crate::membership::driver::{Membership, join_server, registry, startup};
 use crate::net::exchange::{self, Exchange};
 use crate::net::forward::{self, ForwardStream};
@@ -172,12 +174,16 @@ impl Cluster {
     /// # Errors
     /// Fails if the invitation cannot be saved, or too many are open.
     pub async fn invite(&self, holder: bool, valid_for: Duration) -> Result<Token, MembershipError> {
+        self.invite_as(if holder { Invitee::Holder } else { Invitee::Full }, valid_for).await
+    }
+
+    async fn invite_as(&self, invitee: Invitee, valid_for: Duration) -> Result<Token, MembershipError> {
         let layers = self.layers.clone();
         let valid_ms = u64::try_from(valid_for.as_millis()).unwrap_or(u64::MAX);
         let make = move || {
             let now_ms = wall_ms();
             let secret =
-                layers.membership.invitations.create(holder, now_ms, now_ms.saturating_add(valid_ms));
+                layers.membership.invitations.create(invitee, now_ms, now_ms.saturating_add(valid_ms));
             join_server::update_admission(&layers.membership);
             secret
         };

@@ -13,6 +13,7 @@ mod neighbour_view;
 pub(crate) mod probe;
 pub(crate) mod roster;
 pub(crate) mod swim;
+pub(crate) mod witness;
 
 #[cfg(test)]
 pub(crate) use {roster::statement::sign, swim::incarnation::Incarnation, swim::packet::Packet};

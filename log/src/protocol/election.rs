@@ -59,6 +59,57 @@ pub enum NoQuorum {
     NoSnapshot,
 }
 
+/// The first part of a log whose end only a witness has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Head {
+    /// The replica that has this part.
+    pub source: NodeId,
+    /// The last index of this part.
+    pub until: u64,
+}
+
+/// A log that a takeover can continue.
+#[derive(Debug)]
+struct Log<'a> {
+    /// The replica that has its end.
+    source: NodeId,
+    last: Position,
+    voters: &'a [Voter],
+    points: Vec<&'a Point>,
+    head: Option<Head>,
+}
+
+impl<'a> Log<'a> {
+    fn of(source: NodeId, standing: &'a Standing) -> Option<Self> {
+        let points = standing.points.iter().collect();
+        Some(Self { source, last: standing.last?, voters: &standing.voters, points, head: None })
+    }
+
+    /// The position at which the log begins, if that is a witness's bookmark.
+    fn bookmark(&self) -> Option<Position> {
+        self.points.first().filter(|point| point.is_bookmark()).map(|point| point.position)
+    }
+
+    /// Joins a witness's log to that of a full replica, if that reaches the witness's bookmark. Two logs that have a
+    /// position in common agree up to it, and the fetch verifies that by the entries' hashes.
+    fn after(&self, full: &Self) -> Option<Self> {
+        let bookmark = self.bookmark()?;
+        let until = if full.last.index < bookmark.index {
+            return None;
+        } else if full.last.term == self.last.term {
+            full.last.index
+        } else if full.last.term == bookmark.term {
+            bookmark.index
+        } else {
+            return None;
+        };
+        let earlier = full.points.iter().filter(|point| point.position.index <= until);
+        let later = self.points.iter().filter(|point| point.position.index > until);
+        let points = earlier.chain(later).copied().collect();
+        Some(Self { points, head: Some(Head { source: full.source, until }), ..*self })
+    }
+}
+
 impl Election {
     /// An election without promises. `members` includes this node.
     #[must_use]
@@ -71,30 +122,57 @@ impl Election {
         self.promises.insert(node, standing);
     }
 
-    /// The most up-to-date log. Among equals, this node's needs no transfer.
-    fn best(&self) -> Option<(NodeId, &Standing, Position)> {
-        let logs =
-            self.promises.iter().filter_map(|(node, standing)| Some((*node, standing, standing.last?)));
-        logs.max_by_key(|(node, _, last)| (*last, *node == self.own))
+    /// The most up-to-date log. Among equals, a full replica's has its state, and this node's needs no transfer.
+    fn best(&self) -> Option<Log<'_>> {
+        let mut logs: Vec<Log> = self.promises.iter().filter_map(|(node, it)| Log::of(*node, it)).collect();
+        logs.sort_by_key(|log| (log.last, log.bookmark().is_none(), log.source == self.own));
+        let newest = logs.pop()?;
+        if newest.bookmark().is_none() {
+            return Some(newest);
+        }
+        let Some(full) = logs.into_iter().rfind(|log| log.bookmark().is_none()) else { return Some(newest) };
+        // Any majority has all committed entries, so one without the witness need not continue the witness's log.
+        let mut others = self.clone();
+        others.promises.retain(|_, standing| standing.bookmark().is_none());
+        if others.check_members().is_ok() && others.check_voters(full.voters, false).is_ok() {
+            return Some(full);
+        }
+        let newest = newest.after(&full).unwrap_or(newest);
+        let is_held = |point: &&Point| self.promises.values().any(|standing| holds(&standing.held, point));
+        if self.is_forced && newest.head.is_none() && !newest.points.iter().any(is_held) {
+            return Some(Log { voters: newest.voters, ..full });
+        }
+        Some(newest)
+    }
+
+    /// The part of the log that a takeover fetches from another replica than the source in its plan.
+    pub(crate) fn head(&self) -> Option<Head> {
+        self.best()?.head
+    }
+
+    /// The primary that has written the newest state, if only a witness among the replicas knows of that state.
+    pub(crate) fn witnessed_primary(&self) -> Option<NodeId> {
+        let best = self.best()?;
+        best.bookmark().map(|_| best.last.term.node)
     }
 
     /// The last index of the most up-to-date log, or 0.
     #[must_use]
     pub fn last_index(&self) -> u64 {
-        self.best().map_or(0, |(_, _, last)| last.index)
+        self.best().map_or(0, |best| best.last.index)
     }
 
     /// The restore point from which a takeover that replays after `from` fetches the log. It is earlier if another
     /// replica has neither reached `from` nor stored its snapshot, so that entries bring that replica up to date.
     pub(crate) fn fetch_start(&self, from: &Point) -> Point {
-        let points = self.best().map_or(&[][..], |(_, best, _)| &best.points);
-        let others = self
-            .promises
-            .iter()
-            .filter(|(node, standing)| **node != self.own && !holds(&standing.held, from));
+        let mut points = self.best().map(|best| best.points).unwrap_or_default();
+        points.retain(|point| !point.is_bookmark());
+        let others = self.promises.iter().filter(|(node, standing)| {
+            **node != self.own && standing.bookmark().is_none() && !holds(&standing.held, from)
+        });
         let reached = others
             .filter_map(|(_, standing)| points.iter().rfind(|point| Some(point.position) <= standing.last));
-        reached.chain([from]).min_by_key(|point| point.position.index).unwrap_or(from).clone()
+        reached.copied().chain([from]).min_by_key(|point| point.position.index).unwrap_or(from).clone()
     }
 
     fn check_members(&self) -> Result<(), NoQuorum> {
@@ -130,10 +208,10 @@ impl Election {
     }
 
     /// The voters of the term after this log. They change only if lost ones prevent a majority.
-    fn voters_after(&self, log: &Standing, is_forced: bool) -> Result<Vec<Voter>, NoQuorum> {
-        self.check_voters(&log.voters, is_forced)?;
-        let is_intact = self.check_voters(&log.voters, false).is_ok();
-        Ok(if is_intact { log.voters.clone() } else { self.new_voters() })
+    fn voters_after(&self, log: &Log, is_forced: bool) -> Result<Vec<Voter>, NoQuorum> {
+        self.check_voters(log.voters, is_forced)?;
+        let is_intact = self.check_voters(log.voters, false).is_ok();
+        Ok(if is_intact { log.voters.to_vec() } else { self.new_voters() })
     }
 
     /// The voters of a new log for a VM that runs already. `is_first_boot`: its state does not descend from any
@@ -146,7 +224,7 @@ impl Election {
         match self.best() {
             Some(_) if is_first_boot && !self.is_forced => Err(NoQuorum::NoSnapshot),
             // Without a majority of its voters, they could later continue the earlier log.
-            Some((_, best, _)) => self.voters_after(best, true),
+            Some(best) => self.voters_after(&best, true),
             None => Ok(self.new_voters()),
         }
     }
@@ -157,7 +235,7 @@ impl Election {
     /// If the promises so far cannot show that the state includes every committed entry.
     pub fn decide(&self, proposed: &SnapshotSummary) -> Result<(Plan, Vec<Voter>), NoQuorum> {
         self.check_members()?;
-        let Some((source, best, until)) = self.best() else {
+        let Some(best) = self.best() else {
             let all = self.members.iter().map(|member| member.node);
             let silent: Vec<NodeId> = all.filter(|node| !self.promises.contains_key(node)).collect();
             let is_certain = silent.is_empty() || self.is_forced;
@@ -167,7 +245,8 @@ impl Election {
                 Err(NoQuorum::NoLog(silent))
             };
         };
-        let voters = self.voters_after(best, self.is_forced)?;
+        let voters = self.voters_after(&best, self.is_forced)?;
+        let until = best.last;
         // A primary logs every snapshot in order, so one that this log does not know yet is later than all of it.
         let newest = best.points.last().map(|point| point.snapshot).filter(|held| held.term == until.term);
         let is_later =
@@ -179,7 +258,7 @@ impl Election {
         let usable = held.filter(|one| is_later(one) || point_of(one).is_some());
         let plan = match (point_of(proposed), usable.max_by_key(|one| (one.term, one.seq))) {
             _ if is_later(proposed) => Plan::Restore,
-            (Some(from), _) => Plan::Replay { source, from: from.clone(), until },
+            (Some(from), _) => Plan::Replay { source: best.source, from: Point::clone(from), until },
             (None, Some(other)) => Plan::Propose(*other),
             (None, None) if self.is_forced => Plan::Restore,
             (None, None) => return Err(NoQuorum::NoSnapshot),

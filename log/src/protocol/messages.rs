@@ -99,6 +99,13 @@ pub struct Standing {
     pub(crate) held: Vec<SnapshotSummary>,
 }
 
+impl Standing {
+    /// The bookmark at which the log begins, if this is the promise of a witness that has a log.
+    pub(crate) fn bookmark(&self) -> Option<&Point> {
+        self.points.first().filter(|point| point.is_bookmark())
+    }
+}
+
 /// A replica's reply.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]

@@ -7,7 +7,7 @@ use sustain_proto::{Held, Term, bounded};
 use super::messages::{Reply, Request, Standing};
 use crate::chain::Chain;
 use crate::entry::{Entry, Point};
-use crate::limits::{BATCH_ENTRIES_MAX, LIST_MAX, POINTS_OFFERED, REPLICA_BYTES_MAX};
+use crate::limits::{BATCH_ENTRIES_MAX, LIST_MAX, POINTS_OFFERED, REPLICA_BYTES_MAX, WITNESS_BYTES_MAX};
 
 /// An atomic change of a replica.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,6 +44,11 @@ pub(super) fn holds(held: &[SnapshotSummary], point: &Point) -> bool {
     held.iter().any(|one| one.whole && (one.term, one.seq) == (point.snapshot.term, point.snapshot.seq))
 }
 
+/// Whether a replica whose store has these snapshots can begin its log at a point. Only a witness gets bookmarks.
+fn can_begin_at(held: &[SnapshotSummary], point: &Point) -> bool {
+    point.is_bookmark() || holds(held, point)
+}
+
 fn newest(held: &[SnapshotSummary], count: usize) -> Vec<SnapshotSummary> {
     let mut whole: Vec<SnapshotSummary> = held.iter().filter(|one| one.whole).copied().collect();
     whole.sort_unstable_by_key(|one| std::cmp::Reverse((one.term, one.seq)));
@@ -57,7 +62,8 @@ impl Replica {
     }
 
     fn is_full(&self) -> bool {
-        self.chain.as_ref().is_some_and(|chain| chain.bytes() >= self.bytes_max)
+        let Some(chain) = &self.chain else { return false };
+        chain.bytes() >= self.bytes_max || (chain.start().is_bookmark() && chain.bytes() >= WITNESS_BYTES_MAX)
     }
 
     /// Finds the shortest replay that yields a snapshot. `held` lists the service's snapshots in this node's store.
@@ -91,7 +97,7 @@ impl Replica {
             Request::Probe { points, .. } => {
                 // The log never moves back: a majority may rely on its entries.
                 let last = self.chain.as_ref().map(Chain::last);
-                let is_usable = |point: &&Point| Some(point.position) > last && holds(held, point);
+                let is_usable = |point: &&Point| Some(point.position) > last && can_begin_at(held, point);
                 record.start = points.iter().rfind(is_usable).cloned();
             }
             Request::Append { entries, .. } if !self.is_full() => record.entries = self.missing(entries),
@@ -132,7 +138,7 @@ impl Replica {
                 let mut points: Vec<&Point> = self.chain.iter().flat_map(Chain::points).collect();
                 // Its own snapshot may be the only one that was written.
                 let excess = points.len().saturating_sub(LIST_MAX);
-                if let Some(own) = points.iter().rposition(|point| holds(held, point)) {
+                if let Some(own) = points.iter().rposition(|point| can_begin_at(held, point)) {
                     points.swap(own, own.max(excess));
                 }
                 let points = points.drain(excess..).cloned().collect();
@@ -149,8 +155,12 @@ impl Replica {
                 let is_common = |point: &&Point| {
                     self.chain.iter().any(|own| own.contains(point.position.index, point.hash))
                 };
-                let common = points.iter().rfind(is_common).map_or(0, |point| point.position.index);
-                self.compact(common.min(*committed), held);
+                let common = points.iter().rfind(is_common);
+                let index = common.map_or(0, |point| point.position.index);
+                match &mut self.chain {
+                    Some(chain) if common.is_some_and(Point::is_bookmark) => chain.compact_to_bookmark(index),
+                    _ => self.compact(index.min(*committed), held),
+                }
                 Reply::Standing(Box::new(Standing {
                     held: newest(held, POINTS_OFFERED),
                     ..self.standing(points)

@@ -13,6 +13,15 @@ pub struct Member {
     pub is_reachable: bool,
 }
 
+/// The value of [`Member::site`] that marks a witness. The label of a real site has no control characters.
+pub const WITNESS_SITE: &str = "\0witness";
+
+impl Member {
+    pub(crate) fn is_witness(&self) -> bool {
+        self.site.as_deref() == Some(WITNESS_SITE)
+    }
+}
+
 /// The number of voters in a cluster of this size. A fourth would slow commits and survive no further loss.
 pub(crate) const fn count(members: usize) -> usize {
     match members {
@@ -22,8 +31,8 @@ pub(crate) const fn count(members: usize) -> usize {
     }
 }
 
-/// The best voters: usable ones before others, then the primary, then those at the sites with the fewest so far, and
-/// then the present ones.
+/// The best voters: usable ones before others, then the primary, then those that store snapshots, then those at the
+/// sites with the fewest so far, and then the present ones.
 pub(crate) fn choose(
     own: NodeId,
     members: &[Member],
@@ -35,7 +44,8 @@ pub(crate) fn choose(
         let rank = |member: &Member| {
             let neighbours = chosen.iter().filter(|other| other.site.is_some() && other.site == member.site);
             let (is_unusable, is_new) = (!is_usable(member), !is_voter(member.node));
-            (is_unusable, is_unusable && is_new, member.node != own, neighbours.count(), is_new, member.node)
+            let role = (member.node != own, member.is_witness());
+            (is_unusable, is_unusable && is_new, role, neighbours.count(), is_new, member.node)
         };
         let Some(best) = (0..rest.len()).min_by_key(|at| rank(rest[*at])) else { break };
         chosen.push(rest.swap_remove(best));

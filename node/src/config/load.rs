@@ -140,6 +140,12 @@ fn check(config: &NodeSettings) -> Result<(), String> {
                     least heartbeat-ms"
             .to_owned());
     }
+    if config.is_witness() && (config.secret_file.is_some() || !config.services.is_empty()) {
+        return Err(
+            "the `domain` of this node makes it a witness, which has no `secret-file` and no services"
+                .to_owned(),
+        );
+    }
     super::addresses::check(config)?;
     config.overlay.check()?;
     config.share.check()?;

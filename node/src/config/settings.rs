@@ -61,6 +61,11 @@ impl NodeOptions {
 }
 
 impl NodeSettings {
+    /// Whether this node votes without storing snapshots.
+    pub(crate) fn is_witness(&self) -> bool {
+        self.own().is_some_and(|own| sustain_gossip::internal::is_witness(&own.domain))
+    }
+
     /// The services in the file.
     #[must_use]
     pub fn file_services(&self) -> Vec<ServiceSettings> {

@@ -1,6 +1,7 @@
 //! Passes the cluster's callbacks on to the services that they concern.
 
 use std::collections::BTreeSet;
+use std::future::ready;
 use std::num::NonZeroU16;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use sustain_gossip::internal::service_of;
 use sustain_gossip::membership::RemovedNode;
 use sustain_gossip::{BoxFuture, Handler, IncomingForward, Peer};
 use sustain_proto::join::Offered;
-use sustain_proto::wire::{Call, Message, Reply, Request, Response};
+use sustain_proto::wire::{Ballot, Call, Message, Reply, Request, Response};
 use sustain_proto::{NodeId, ServiceName, SnapshotId, Term};
 use sustain_store::{Store, error_chain};
 use tokio::sync::{mpsc, watch};
@@ -25,6 +26,7 @@ use crate::names::Names;
 use crate::replica::follow::follow_rebase;
 use crate::replica::log::LogReplicas;
 use crate::replica::log_format;
+use crate::replica::observers::Observers;
 use crate::replica::{ballot, format};
 use crate::service::{STOPPING, ServiceHandle, serve_forwarded, serve_tunnel};
 
@@ -45,6 +47,8 @@ pub(crate) struct NodeHandler {
     pub(crate) offered: Vec<Offered>,
     pub(crate) store: Store,
     pub(crate) logs: LogReplicas,
+    pub(crate) observers: Observers,
+    pub(crate) is_witness: bool,
     pub(crate) events: Arc<EventLog>,
     pub(crate) tasks: TaskTracker,
 }
@@ -64,6 +68,41 @@ impl NodeHandler {
         );
         if is_due { NOT_STARTED.to_owned() } else { format!("this node has no service {name}") }
     }
+
+    /// Takes part in an election for a service that this node does not run, and refuses other requests.
+    fn answer_as_observer(
+        &self,
+        from: NodeId,
+        service: ServiceName,
+        request: &Request,
+    ) -> BoxFuture<Response> {
+        let refusal = refused(&self.absence(&service));
+        let definition = self.definitions.get(&service);
+        let lost = match *request {
+            Request::Poll { lost, .. } => lost,
+            // Only a definition tells for how long this node must veto elections once it has confirmed a claim.
+            Request::Claim { term, .. } if definition.as_ref().is_some_and(|it| !it.has_key) => {
+                let greatest = self.observers.hear(&service, term);
+                return Box::pin(ready(greatest.map_or(refusal, |greatest| Response::Claimed { greatest })));
+            }
+            _ => return Box::pin(ready(refusal)),
+        };
+        let greatest = self.observers.polled(&service, from, lost);
+        let hears = self.observers.primary(&service);
+        let store = self.store.clone();
+        let is_expected = definition.is_some() || self.is_witness;
+        let read = self.tasks.spawn_blocking(move || ballot::ballot(&store, &service, is_expected));
+        Box::pin(async move {
+            match read.await {
+                Ok(Ok(Some(ballot))) => {
+                    Response::Ballot(Ballot { hears, term_known: ballot.term_known.max(greatest), ..ballot })
+                }
+                Ok(Ok(None)) => refusal,
+                Ok(Err(error)) => refused(&error_chain(&error)),
+                Err(_) => refused(STOPPING),
+            }
+        })
+    }
 }
 
 impl Handler for NodeHandler {
@@ -72,6 +111,8 @@ impl Handler for NodeHandler {
             Message::Heartbeat(heartbeat) => {
                 if let Some(service) = self.services.handle(&heartbeat.service) {
                     service.offer(Input::Heartbeat(heartbeat));
+                } else {
+                    self.observers.hear(&heartbeat.service, heartbeat.term);
                 }
             }
             Message::Copy { service } => {
@@ -88,21 +129,7 @@ impl Handler for NodeHandler {
             return Box::pin(async { refused("not a control request") });
         };
         let Some(service) = self.services.handle(name) else {
-            let reason = self.absence(name);
-            let Request::Poll { service, .. } = request else {
-                return Box::pin(async move { refused(&reason) });
-            };
-            let store = self.store.clone();
-            let is_defined = self.definitions.get(&service).is_some();
-            let read = self.tasks.spawn_blocking(move || ballot::ballot(&store, &service, is_defined));
-            return Box::pin(async move {
-                match read.await {
-                    Ok(Ok(Some(ballot))) => Response::Ballot(ballot),
-                    Ok(Ok(None)) => refused(&reason),
-                    Ok(Err(error)) => refused(&error_chain(&error)),
-                    Err(_) => refused(STOPPING),
-                }
-            });
+            return self.answer_as_observer(from, name.clone(), &request);
         };
         Box::pin(async move {
             match request {

@@ -50,6 +50,7 @@ use crate::names::Names;
 use crate::replica::format::{self, RecordFile};
 use crate::replica::log::LogReplicas;
 use crate::replica::logged;
+use crate::replica::observers::Observers;
 use crate::replica::purge;
 use crate::replica::repair::Repairer;
 use crate::replica::retain::{retain_at_start, retain_returned};
@@ -186,6 +187,8 @@ impl Daemon {
             offered: config.file_services().iter().map(Into::into).collect(),
             store: store.clone(),
             logs: LogReplicas::new(store.clone(), Arc::new(disk.clone())),
+            observers: Observers::new(definitions.clone(), config.timing),
+            is_witness: config.is_witness(),
             events: events.clone(),
             tasks: tasks.clone(),
         });
@@ -286,7 +289,12 @@ impl Daemon {
             store.clone(),
             RecordFile::beside(&state.config.key_file),
         ));
-        self.spawn(purge::run(state.definitions.clone(), cluster.clone(), handler.logs.clone()));
+        self.spawn(purge::run(
+            state.definitions.clone(),
+            cluster.clone(),
+            handler.logs.clone(),
+            handler.observers.clone(),
+        ));
         self.spawn(handler.logs.carrier.clone().run(cluster.clone()));
         self.spawn(logged::run(cluster.clone(), store.clone(), handler.logs.clone()));
     }

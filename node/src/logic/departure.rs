@@ -137,7 +137,7 @@ impl Departure {
         }
         let has_successor = machine.following().is_some_and(|term| term.node != machine.config.node);
         // A peer with a full disk will not store the last snapshot, however long the clients wait.
-        Some(match self.rounds.next(now_ms, machine.healthy_peers(now_ms), has_successor)? {
+        Some(match self.rounds.next(now_ms, machine.healthy_stores(now_ms), has_successor)? {
             HandOverStep::Save => Step::Snapshot,
             HandOverStep::SaveLast => self.choose_ending(now_ms, machine, vm),
             HandOverStep::GiveUp => {

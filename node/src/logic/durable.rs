@@ -63,7 +63,7 @@ impl Machine {
 
     /// Caps the durability level by the number of reachable nodes.
     pub(super) fn bound_level(&mut self) {
-        let most = u32::try_from(self.reachable.len().saturating_sub(1)).unwrap_or(u32::MAX);
+        let most = u32::try_from(self.reachable_stores().saturating_sub(1)).unwrap_or(u32::MAX);
         if let (Some(_), Some(mark)) = (self.state.reign(), &mut self.watermark) {
             mark.level = mark.level.min(most);
         }

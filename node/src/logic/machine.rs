@@ -73,6 +73,8 @@ pub struct Machine {
     pub(super) rule: Box<dyn ElectionRule>,
     pub(super) state: State,
     pub(super) reachable: BTreeSet<NodeId>,
+    /// The peers that vote, but store no snapshots.
+    pub(super) witnesses: BTreeSet<NodeId>,
     /// The peers that recently confirmed that they know of no greater term than this node's.
     pub(super) acknowledged: BTreeSet<NodeId>,
     pub(super) heard: Option<Heard>,
@@ -119,6 +121,7 @@ impl Machine {
             rule,
             state: State::Candidate { patient_until_ms },
             reachable: BTreeSet::new(),
+            witnesses: BTreeSet::new(),
             acknowledged: BTreeSet::new(),
             heard: None,
             jitter: Jitter::default(),

@@ -23,6 +23,29 @@ impl Machine {
         self.end_startup_delay(now_ms);
     }
 
+    pub(crate) fn set_witnesses(&mut self, witnesses: BTreeSet<NodeId>) {
+        self.witnesses = witnesses;
+    }
+
+    pub(crate) fn is_witness(&self, node: &NodeId) -> bool {
+        self.witnesses.contains(node)
+    }
+
+    /// The number of peers that store snapshots.
+    pub(crate) fn storing_peers(&self) -> usize {
+        self.config.peers.difference(&self.witnesses).count()
+    }
+
+    /// The number of reachable peers that store snapshots.
+    pub(crate) fn reachable_stores(&self) -> usize {
+        self.reachable.difference(&self.witnesses).count()
+    }
+
+    /// The number of reachable peers that store snapshots, and report no trouble with their disks.
+    pub(crate) fn healthy_stores(&self, now_ms: u64) -> usize {
+        self.reachable_stores().saturating_sub(self.sick_peers(now_ms))
+    }
+
     /// Ends the startup delay once every node that could know of a primary can be polled.
     fn end_startup_delay(&mut self, now_ms: u64) {
         if self.starting && self.reachable == self.config.peers {

@@ -25,6 +25,7 @@ mod merges;
 mod merging;
 mod missing;
 mod moving;
+pub(crate) mod observer;
 pub(crate) mod operation;
 pub(crate) mod outlook;
 pub(crate) mod pacing;

@@ -8,6 +8,7 @@ pub(crate) mod format;
 pub(crate) mod log;
 pub(crate) mod log_format;
 pub(crate) mod logged;
+pub(crate) mod observers;
 pub(crate) mod purge;
 pub(crate) mod repair;
 pub(crate) mod retain;

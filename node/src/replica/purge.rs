@@ -9,6 +9,7 @@ use sustain_gossip::{Cluster, PurgeError};
 use sustain_store::error_chain;
 
 use super::log::LogReplicas;
+use super::observers::Observers;
 use crate::definitions::{DefinitionError, Definitions, Purge};
 
 /// The delay before a purge is tried again while other work on the service ends.
@@ -30,12 +31,13 @@ enum Unfinished {
 }
 
 /// Carries out purges as they become known.
-pub(crate) async fn run(definitions: Definitions, cluster: Cluster, logs: LogReplicas) {
+pub(crate) async fn run(definitions: Definitions, cluster: Cluster, logs: LogReplicas, observers: Observers) {
     let mut changes = definitions.watch();
     loop {
         let mut pause = Duration::MAX;
         for purge in definitions.purges() {
             let service = purge.name.clone();
+            observers.remove(&service);
             match carry_out(&definitions, &cluster, logs.clone(), purge).await {
                 Ok(()) => tracing::info!(%service, "purged"),
                 Err(Unfinished::Data(PurgeError::Busy)) => pause = BUSY_PAUSE,

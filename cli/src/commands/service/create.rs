@@ -196,7 +196,7 @@ pub(super) fn run(args: CreateArgs, selection: &Selection, output: &Output) -> R
     let (mut spec, sources) = args.prepare(application.as_mut(), output)?;
     let node = client.status()?;
     let elsewhere = args.definition.first_server().filter(|name| *name != node.name);
-    if let Some(name) = elsewhere.filter(|name| !node.reachable_peers().any(|it| it.name == *name)) {
+    if let Some(name) = elsewhere.filter(|name| !node.reachable_stores().any(|it| it.name == *name)) {
         return Err(Failure::new(exit::USAGE, format!("--first-server: {name} is not a reachable node"))
             .with_hint("`snapctl status` lists the nodes"));
     }
@@ -326,16 +326,16 @@ impl Steps<'_> {
             let service = node.service(&name);
             let current = service.filter(|service| service.status.durable_seq.unwrap_or(0) >= seq_min);
             created.durable_survives = current.and_then(|service| service.status.durable_survives);
-            let reachable = node.reachable_peers().count();
+            let reachable = node.reachable_stores().count();
             let site = service.and_then(|service| service.health.site.as_ref());
             // A service that has just started may not know yet which nodes are reachable.
             let is_cut_off = site.is_some_and(|site| {
-                site.is_cut_off && !node.reachable_peers().any(|peer| peer.domain != site.domain)
+                site.is_cut_off && !node.reachable_stores().any(|peer| peer.domain != site.domain)
             });
             if created.durable_survives.is_some() || reachable < needed || is_cut_off {
                 let site = site.filter(|site| is_cut_off || site.is_only_site);
                 created.changed.warnings.extend(site.map(ToString::to_string));
-                let is_reachable = |standby: &&Standby| node.reachable_peers().any(|it| it.id == standby.id);
+                let is_reachable = |standby: &&Standby| node.reachable_stores().any(|it| it.id == standby.id);
                 let standbys = service.iter().flat_map(|service| &service.health.standbys);
                 let unready = standbys.filter(is_reachable).filter_map(|standby| {
                     Some(format!("{} cannot take over: {}", standby.node, standby.obstacle.as_ref()?))
@@ -367,7 +367,7 @@ impl Steps<'_> {
 fn describe(created: &Created, node: &NodeReport) -> String {
     let Created { changed, primary, durable_survives, durability, durability_reason } = created;
     let name = &changed.service;
-    let reachable = node.reachable_peers().count();
+    let reachable = node.reachable_stores().count();
     let needed = changed.settings.as_ref().map_or(1, peers_needed) as usize;
     let protection = match durable_survives {
         // The log's voters, and not the copies of a snapshot, determine what a synchronous service survives.

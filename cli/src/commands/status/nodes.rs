@@ -1,5 +1,6 @@
 //! The cluster's nodes in `snapctl status`.
 
+use sustain_gossip::internal::is_witness;
 use sustain_gossip::membership::Health;
 use sustain_node::admin::{PeerView, RemovedView, ShutOutView};
 use sustain_node::internal::PeerReport;
@@ -15,7 +16,7 @@ const COLUMNS: [&str; 10] =
 const BRIEF_COLUMNS: usize = 4;
 
 pub(super) fn lines(Report { node, detail, .. }: &Report) -> Vec<String> {
-    let mut own = format!("{} at {}", node.name, node.address);
+    let mut own = format!("{} at {}", titled(&node.name, &node.domain), node.address);
     if *detail == Detail::Verbose {
         own += &format!(", id {}", node.id.short());
     }
@@ -27,6 +28,11 @@ pub(super) fn lines(Report { node, detail, .. }: &Report) -> Vec<String> {
     lines.extend(node.peers.iter().flat_map(|peer| problems(&peer.view)));
     lines.extend(node.transfers.iter().map(ToString::to_string));
     section(format!("cluster {}, seen from {own}: {reachable} of {members} reachable", node.cluster), &lines)
+}
+
+/// A member's name, with a remark if the member is a witness.
+fn titled(name: &str, domain: &str) -> String {
+    if is_witness(domain) { format!("{name} (witness)") } else { name.to_owned() }
 }
 
 fn peer_table(peers: &[PeerReport], detail: Detail) -> Vec<String> {
@@ -63,7 +69,7 @@ fn peer_row(PeerReport { view: peer, path }: &PeerReport) -> Vec<String> {
         _ => "-".to_owned(),
     };
     vec![
-        peer.name.clone(),
+        titled(&peer.name, &peer.domain),
         peer.address.clone(),
         state,
         path.unwrap_or_else(|| "-".to_owned()),

@@ -13,6 +13,7 @@ use crate::membership::driver::Membership;
 use crate::membership::neighbour_view::NeighbourView;
 use crate::membership::swim::packet::{Fault, fault};
 use crate::membership::swim::{Health, Swim, SwimAction};
+use crate::membership::witness::is_witness;
 use crate::net::peer_score::Violation;
 use crate::placement::overlay::Members;
 
@@ -69,6 +70,15 @@ impl HealthTable {
 /// The members of the roster, including this node, with their failure domains.
 pub(crate) fn members_of(membership: &Membership) -> Members {
     membership.registry.members().into_iter().map(|(node, details)| (node, details.domain)).collect()
+}
+
+/// The members among which this node places snapshots. A witness is alone there, and in no other node's list.
+pub(crate) fn storing_members(membership: &Membership) -> Members {
+    let own = membership.net.id;
+    let mut members = members_of(membership);
+    let is_alone = members.get(&own).is_some_and(|domain| is_witness(domain));
+    members.retain(|node, domain| *node == own || !(is_alone || is_witness(domain)));
+    members
 }
 
 /// Runs until the cluster stops.

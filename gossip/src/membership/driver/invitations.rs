@@ -19,6 +19,16 @@ const FORMAT: Format = Format {
     bytes_max: limits::INVITATIONS_FILE_BYTES_MAX,
 };
 
+/// The kind of member that an invitation admits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Invitee {
+    Full,
+    /// The node stores snapshots, and receives no secrets.
+    Holder,
+    /// The node only votes, and receives no secrets.
+    Witness,
+}
+
 /// An issued invitation.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct Invitation {
@@ -29,6 +39,17 @@ struct Invitation {
     holder: bool,
     /// The node that redeemed the invitation. It may retry, because the response may have been lost.
     used_by: Option<NodeId>,
+}
+
+impl Invitation {
+    /// The kind of member that this invitation admits, if it has this secret and has not expired.
+    fn admits(&self, secret: &[u8; 16], now_ms: u64) -> Option<Invitee> {
+        if self.expires_ms <= now_ms {
+            return None;
+        }
+        let usual = if self.holder { Invitee::Holder } else { Invitee::Full };
+        [usual, Invitee::Witness].into_iter().find(|invitee| hash(secret, *invitee) == self.hash)
+    }
 }
 
 /// The invitations that have not expired.
@@ -52,7 +73,7 @@ impl Invitations {
     /// Creates an invitation and returns its secret. Blocks on the disk.
     pub(crate) fn create(
         &self,
-        holder: bool,
+        invitee: Invitee,
         now_ms: u64,
         expires_ms: u64,
     ) -> Result<[u8; 16], MembershipError> {
@@ -63,7 +84,8 @@ impl Invitations {
         if list.len() >= limits::INVITATIONS_MAX {
             return Err(MembershipError::TooManyInvitations { max: limits::INVITATIONS_MAX });
         }
-        list.push(Invitation { hash: hash(&secret), expires_ms, holder, used_by: None });
+        let holder = invitee != Invitee::Full;
+        list.push(Invitation { hash: hash(&secret, invitee), expires_ms, holder, used_by: None });
         self.save(&list)?;
         Ok(secret)
     }
@@ -73,22 +95,20 @@ impl Invitations {
         self.list.lock().iter().any(|it| it.used_by.is_none() && it.expires_ms > now_ms)
     }
 
-    /// Checks that `node` may join with `secret`, without redeeming it.
-    pub(crate) fn check(&self, secret: &[u8; 16], node: NodeId, now_ms: u64) -> Result<(), JoinRefusal> {
-        let hash = hash(secret);
+    /// Checks that `node` may join with `secret`, without redeeming it, and returns what the node would become.
+    pub(crate) fn check(&self, secret: &[u8; 16], node: NodeId, now_ms: u64) -> Result<Invitee, JoinRefusal> {
         let list = self.list.lock();
-        let found = list.iter().find(|it| it.hash == hash && it.expires_ms > now_ms);
-        match found.ok_or(JoinRefusal::Unknown)?.used_by {
-            Some(by) if by != node => Err(JoinRefusal::Used),
-            _ => Ok(()),
+        let found = list.iter().find_map(|it| Some((it.used_by, it.admits(secret, now_ms)?)));
+        match found.ok_or(JoinRefusal::Unknown)? {
+            (Some(by), _) if by != node => Err(JoinRefusal::Used),
+            (_, invitee) => Ok(invitee),
         }
     }
 
-    /// Redeems an invitation for `node`, and returns whether it is for a holder. Blocks on the disk.
+    /// Redeems an invitation for `node`, and returns whether the node receives no secrets. Blocks on the disk.
     pub(crate) fn redeem(&self, secret: &[u8; 16], node: NodeId, now_ms: u64) -> Result<bool, JoinRefusal> {
         let mut list = self.list.lock();
-        let hash = hash(secret);
-        let found = list.iter_mut().find(|it| it.hash == hash && it.expires_ms > now_ms);
+        let found = list.iter_mut().find(|it| it.admits(secret, now_ms).is_some());
         let invitation = found.ok_or(JoinRefusal::Unknown)?;
         let holder = invitation.holder;
         match invitation.used_by {
@@ -113,8 +133,13 @@ impl Invitations {
     }
 }
 
-fn hash(secret: &[u8; 16]) -> [u8; 32] {
-    blake3::derive_key("sustain 2026 invitation v1", secret)
+/// Hashes a secret. That of a witness has its own context, so a release without witnesses does not find it in the file.
+fn hash(secret: &[u8; 16], invitee: Invitee) -> [u8; 32] {
+    let context = match invitee {
+        Invitee::Full | Invitee::Holder => "sustain 2026 invitation v1",
+        Invitee::Witness => "sustain 2026 witness invitation v1",
+    };
+    blake3::derive_key(context, secret)
 }
 
 #[cfg(test)]
@@ -128,13 +153,13 @@ mod tests {
         let (one, other) = (NodeId::from_bytes([1; 32]), NodeId::from_bytes([2; 32]));
         let invitations = Invitations::load(file.clone()).unwrap();
         assert!(!invitations.any_open(0));
-        let secret = invitations.create(true, 0, 1_000).unwrap();
+        let secret = invitations.create(Invitee::Holder, 0, 1_000).unwrap();
         let bytes = std::fs::read(file.as_ref().unwrap()).unwrap();
         assert!(!bytes.windows(16).any(|window| window == secret), "the file contains no usable secret");
         assert_eq!(invitations.redeem(&[0; 16], one, 5), Err(JoinRefusal::Unknown));
         let again = Invitations::load(file.clone()).unwrap();
         assert!(again.any_open(5));
-        assert_eq!(again.check(&secret, other, 5), Ok(()));
+        assert_eq!(again.check(&secret, other, 5), Ok(Invitee::Holder));
         assert_eq!(again.redeem(&secret, one, 5), Ok(true));
         assert_eq!(again.check(&secret, other, 5), Err(JoinRefusal::Used));
         assert!(!again.any_open(5));
@@ -148,9 +173,9 @@ mod tests {
     fn open_invitations_are_bounded() {
         let invitations = Invitations::load(None).unwrap();
         for _ in 0..limits::INVITATIONS_MAX {
-            invitations.create(false, 0, 1_000).unwrap();
+            invitations.create(Invitee::Full, 0, 1_000).unwrap();
         }
-        assert!(invitations.create(false, 0, 1_000).is_err());
-        invitations.create(false, 1_000, 2_000).unwrap();
+        assert!(invitations.create(Invitee::Full, 0, 1_000).is_err());
+        invitations.create(Invitee::Full, 1_000, 2_000).unwrap();
     }
 }

@@ -13,7 +13,9 @@ use tokio::time::timeout;
 use crate::error::{MembershipError, RosterError};
 use crate::limits;
 use crate::membership::driver::Membership;
+use crate::membership::driver::invitations::Invitee;
 use crate::membership::driver::registry;
+use crate::membership::witness::{WITNESS_DOMAIN, is_witness};
 use crate::net::{frames, paths, quic};
 use crate::util::wall_ms;
 
@@ -85,7 +87,12 @@ async fn admit(
         }
     }
     // Check the invitation first, so that an uninvited node learns nothing about the members.
-    membership.invitations.check(&secret, node, wall_ms())?;
+    if membership.invitations.check(&secret, node, wall_ms())? == Invitee::Witness {
+        WITNESS_DOMAIN.clone_into(&mut details.domain);
+    } else if is_witness(&details.domain) {
+        let reason = format!("the domain {WITNESS_DOMAIN} needs a token from `snapctl invite --witness`");
+        return Err(JoinRefusal::Other { reason });
+    }
     check(membership, node, &details)?;
     let known = membership.clone();
     let redeemed =
@@ -133,6 +140,12 @@ fn check(membership: &Membership, node: NodeId, details: &Details) -> Result<(),
     {
         let (name, address) = (&known.name, known.address);
         return Err(JoinRefusal::Other { reason: format!("{name} already has the address {address}") });
+    }
+    let witness = members.iter().find(|(other, known)| **other != node && is_witness(&known.domain));
+    if let (Some((_, known)), true) = (witness, is_witness(&details.domain)) {
+        return Err(JoinRefusal::Other {
+            reason: format!("the cluster already has the witness {}", known.name),
+        });
     }
     Ok(())
 }

@@ -22,7 +22,7 @@ use super::staging::Stage;
 use super::wire;
 use super::{BranchView, Inbox, Input, Opened, Retain, levels};
 use crate::limits;
-use crate::membership::driver::health::members_of;
+use crate::membership::driver::health::storing_members;
 use crate::net::peer_score::Violation;
 use crate::replication::driver::Replication;
 use crate::replication::logic::codec::Frame;
@@ -303,7 +303,7 @@ impl EventLoop {
     fn update_members(&mut self) {
         let membership = &self.replication.membership;
         let with_liveness = |(node, label)| (node, (label, membership.is_alive(&node)));
-        let standing: MemberStates = members_of(membership).into_iter().map(with_liveness).collect();
+        let standing: MemberStates = storing_members(membership).into_iter().map(with_liveness).collect();
         for event in self.member_changes.changes(standing) {
             self.handle(event);
         }

@@ -66,7 +66,15 @@ impl World {
 
     fn lose(&mut self, own: usize) -> Outcome {
         let is_whole = !self.nodes.iter().any(|node| node.is_destroyed);
+        let has_witness = self.witness_bytes_max.is_some();
+        let is_other_pc =
+            |other: &usize| *other != own && !self.is_witness(*other) && !self.nodes[*other].is_destroyed;
+        if has_witness && !self.members.iter().any(is_other_pc) {
+            return Ok(());
+        }
         match self.random.below(4) {
+            // With a witness, a node that kept running could become the only one that has the state.
+            0 if has_witness && !self.setup.is_reckless => {}
             // A removed node keeps running, and does not learn of it.
             0 if self.members.len() > if is_whole { 1 } else { 3 } => drop(self.members.remove(&own)),
             1 if is_whole && self.members.len() > 2 => {
@@ -85,7 +93,7 @@ impl World {
     }
 
     /// The primary whose term no running replica has superseded.
-    fn current(&self) -> Option<&Primary> {
+    pub(super) fn current(&self) -> Option<&Primary> {
         self.nodes.iter().find_map(|node| match &node.role {
             Some(Role::Primary(it)) if Some(it.leader.term()) >= self.greatest_promise() => Some(&**it),
             _ => None,
@@ -93,7 +101,7 @@ impl World {
     }
 
     /// Whether there are enough voters, all of which are intact and know each other.
-    fn can_lose_one(&self) -> bool {
+    pub(super) fn can_lose_one(&self) -> bool {
         let Some(Primary { leader, .. }) = self.current() else { return false };
         let voters = leader.voters();
         let is_intact = |own: usize| {
@@ -109,12 +117,13 @@ impl World {
                 && self.members.contains(&own)
         };
         voters.len() >= 3
+            && (self.witness_bytes_max.is_none() || voters.iter().all(|voter| voter.obstacle.is_none()))
             && voters.iter().all(|voter| is_intact(number(voter.node)))
             && self.members.iter().all(|own| self.nodes[*own].view == self.members)
     }
 
     /// Cuts the power, and checks that the disk has what the replica has acknowledged.
-    fn crash(&mut self, own: usize) -> Outcome {
+    pub(super) fn crash(&mut self, own: usize) -> Outcome {
         self.resign(own);
         for at in 0..self.streams.len() {
             if self.streams[at].to == own {
@@ -136,7 +145,7 @@ impl World {
         Err(format!("node {own} has acknowledged what it had not synced"))
     }
 
-    fn repair(&mut self, own: usize) {
+    pub(super) fn repair(&mut self, own: usize) {
         let incarnation = if self.bug == Some(Bug::KeepsIncarnation) { 0 } else { self.round };
         let node = &mut self.nodes[own];
         (node.is_frozen, node.side) = (false, 0);
@@ -196,7 +205,7 @@ impl World {
     }
 
     /// Runs until further entries are committed, and as many voters follow as should and can.
-    fn settle(&mut self, rounds: u64) -> Result<bool, String> {
+    pub(super) fn settle(&mut self, rounds: u64) -> Result<bool, String> {
         let alive: Vec<usize> = (0..NODES).filter(|own| self.runs(*own)).collect();
         let (count, mut goal) = (voters::count(self.members.len()), None);
         for _ in 0..if alive.is_empty() { 0 } else { rounds } {

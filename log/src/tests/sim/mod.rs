@@ -3,6 +3,7 @@
 mod faults;
 mod history;
 mod roles;
+mod witness;
 mod world;
 
 use self::world::{Bug, Outcome, World};

@@ -82,6 +82,9 @@ impl World {
 
     /// Begins a takeover from a snapshot that the node can reach, or the first boot.
     pub(super) fn take_over(&mut self, own: usize) {
+        if self.is_witness(own) {
+            return;
+        }
         let peers = (0..self.nodes.len()).filter(|other| self.reaches(own, *other));
         let known: Vec<Held> = peers.flat_map(|other| self.nodes[other].held.iter().copied()).collect();
         if known.is_empty() {
@@ -128,7 +131,10 @@ impl World {
     fn count(&mut self, own: usize, mut candidate: Box<Candidate>, from: usize, reply: Reply) -> Outcome {
         let Candidate { term, goal, election, fetch, .. } = &mut *candidate;
         match (reply, &mut *fetch, *goal) {
-            (Reply::Standing(standing), None, Goal::Restore(proposed)) => {
+            (Reply::Standing(mut standing), None, Goal::Restore(proposed)) => {
+                if self.bug == Some(Bug::IgnoresWitness) && self.is_witness(from) {
+                    standing.last = None;
+                }
                 election.promised(node(from), *standing);
                 match election.decide(&summary(proposed)) {
                     Ok((Plan::Propose(other), _)) => {
@@ -154,7 +160,10 @@ impl World {
                     return self.begin(own, leader, *goal);
                 }
             }
-            (Reply::Entries(entries), Some((_, chain, ..)), _) if !entries.is_empty() => {
+            (Reply::Entries(mut entries), Some((_, chain, ..)), _) if !entries.is_empty() => {
+                if let Some(head) = election.head().filter(|head| head.source == node(from)) {
+                    entries.retain(|entry| entry.position().index <= head.until);
+                }
                 if !entries.into_iter().all(|entry| chain.put(entry)) {
                     return Err("fetched entries do not continue the restore point".to_owned());
                 }
@@ -174,7 +183,9 @@ impl World {
                 return self.restore(own, leader, chain.start().snapshot, Some(chain));
             }
             Some((source, chain, ..)) => {
-                self.send(own, *source, Request::Fetch { term: *term, after: chain.last().index });
+                let head = election.head().filter(|head| chain.last().index < head.until);
+                let source = head.map_or(*source, |head| number(head.source));
+                self.send(own, source, Request::Fetch { term: *term, after: chain.last().index });
             }
             None => {}
         }

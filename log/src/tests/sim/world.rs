@@ -13,7 +13,7 @@ use crate::chain::Chain;
 use crate::file::LogFile;
 use crate::limits::{LEADER_BYTES_MAX, REPLICA_BYTES_MAX};
 use crate::protocol::messages::{Reply, Request, decode, encode};
-use crate::protocol::voters::Member;
+use crate::protocol::voters::{Member, WITNESS_SITE};
 
 pub(super) const NODES: usize = 7;
 pub(super) const ROUND_MS: u64 = 200;
@@ -29,6 +29,7 @@ pub(super) enum Bug {
     CommitsEarlierTerms,
     KeepsIncarnation,
     PrunesEarly,
+    IgnoresWitness,
 }
 
 /// What a seed decides for a whole run. Odds are one in so many per round.
@@ -64,7 +65,7 @@ pub(super) struct Node {
     pub(super) is_destroyed: bool,
     /// Its last request failed, so its disk may have a record more than its memory.
     pub(super) has_failed: bool,
-    delay_rounds: u64,
+    pub(super) delay_rounds: u64,
 }
 
 #[derive(Debug)]
@@ -100,6 +101,8 @@ pub(super) struct World {
     pub(super) is_calm: bool,
     /// The operator has accepted a loss of data.
     pub(super) is_forced: bool,
+    /// The room in the log of the witness, if the cluster has one.
+    pub(super) witness_bytes_max: Option<usize>,
 }
 
 impl World {
@@ -151,6 +154,7 @@ impl World {
             history,
             is_calm,
             is_forced,
+            witness_bytes_max: None,
         }
     }
 
@@ -159,7 +163,10 @@ impl World {
             self.inject()?;
             self.step()?;
             if !self.setup.is_reckless {
-                self.check_restorable()?;
+                match self.witness_bytes_max {
+                    Some(_) => self.check_claim_of_safety()?,
+                    None => self.check_restorable()?,
+                }
             }
         }
         self.recover()
@@ -177,7 +184,7 @@ impl World {
     pub(super) fn step(&mut self) -> Outcome {
         (self.round, self.now_ms) = (self.round + 1, self.now_ms + ROUND_MS);
         for own in 0..NODES {
-            if self.runs(own) {
+            if self.runs(own) && !self.is_witness(own) {
                 self.replicate(own);
                 self.act(own)?;
             }
@@ -202,7 +209,11 @@ impl World {
     pub(super) fn members_of(&self, own: usize) -> Vec<Member> {
         let member = |other: &usize| Member {
             node: node(*other),
-            site: other.checked_rem(self.setup.sites).map(|site| site.to_string()),
+            site: if self.is_witness(*other) {
+                Some(WITNESS_SITE.to_owned())
+            } else {
+                other.checked_rem(self.setup.sites).map(|site| site.to_string())
+            },
             is_reachable: self.reaches(own, *other),
         };
         self.nodes[own].view.iter().map(member).collect()
@@ -287,16 +298,20 @@ impl World {
 
     fn serve(&mut self, own: usize, request: &Request) -> Result<Reply, String> {
         let is_encoded = self.chance(16);
+        let bytes_max = match self.witness_bytes_max {
+            Some(bytes) if self.is_witness(own) => bytes,
+            _ => self.setup.replica_bytes_max,
+        };
         let node = &mut self.nodes[own];
         let held: Vec<SnapshotSummary> = node.held.iter().copied().map(summary).collect();
         let log = node.log.as_mut().unwrap();
-        log.replica.bytes_max = self.setup.replica_bytes_max;
+        log.replica.bytes_max = bytes_max;
         if self.bug == Some(Bug::IgnoresPromises) {
             log.replica.promised = log.replica.promised.min(Some(request.term()));
         }
         let bytes = |log: &LogFile| log.replica.chain.as_ref().map_or(0, Chain::bytes);
         let (before, reply) = (bytes(log), log.handle(request, &held));
-        if before >= self.setup.replica_bytes_max && bytes(log) > before {
+        if before >= bytes_max && bytes(log) > before {
             return Err(format!("the full log of node {own} grows"));
         }
         node.has_failed = matches!(reply, Reply::Failed(_));

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use sustain_gossip::internal::is_witness;
 use sustain_proto::wire::{self, PowerState};
 use sustain_proto::{Held, ServiceName};
 use tokio::time::{Instant, sleep};
@@ -346,13 +347,12 @@ async fn take_over(state: Arc<AdminState>, call: TakeOverCall) -> Result<Outcome
     }
     let (status, health) =
         handle.report().await.ok_or_else(|| Failure::new(exit::UNREACHABLE, "the node is stopping"))?;
+    let storing_peers = state.cluster.peers().iter().filter(|it| !is_witness(&it.peer.domain)).count();
     Ok(Outcome {
         running: health.power != Some(PowerState::Stopped),
         changed: has_taken_over,
         durable: status.durable_seq.is_some() && status.durable_seq == status.running_seq && !has_taken_over,
-        enough_members: health
-            .tolerance
-            .is_some_and(|tolerance| state.cluster.peers().len() > tolerance as usize),
+        enough_members: health.tolerance.is_some_and(|tolerance| storing_peers > tolerance as usize),
         pinned: None,
         cold_boot,
         undone: None,

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use sustain_gossip::internal::{self, is_witness};
 use sustain_gossip::{ErrorKind, MembershipError, Peer};
+use sustain_proto::join::Token;
 use sustain_proto::wire::PowerState;
 use sustain_proto::{NodeId, ServiceName};
 use sustain_store::error_chain;
@@ -19,6 +21,7 @@ use crate::clock;
 use crate::exit;
 use crate::failure::Failure;
 use crate::limits;
+use crate::replica::log_format;
 use crate::service::ServiceHandle;
 
 /// Creates an invitation.
@@ -30,11 +33,40 @@ pub(super) async fn invite(state: Arc<AdminState>, call: InviteCall) -> Result<W
         ));
     }
     let token = state.cluster.invite(holder, Duration::from_millis(valid_ms)).await;
-    let token = token.map_err(|error| failure(&error))?;
+    invited(&state, token.map_err(|error| failure(&error))?, call).await
+}
+
+/// Creates an invitation for a witness, which never receives the secret.
+pub(super) async fn invite_witness(
+    state: Arc<AdminState>,
+    call: InviteCall,
+) -> Result<Warned<Invited>, Failure> {
+    let peer =
+        state.cluster.peers().into_iter().map(|status| status.peer).find(|peer| is_witness(&peer.domain));
+    let witness =
+        if state.config.is_witness() { Some(state.config.name.clone()) } else { peer.map(|it| it.name) };
+    if let Some(name) = witness {
+        return Err(Failure::new(exit::USAGE, format!("the cluster already has the witness {name}"))
+            .with_hint(format!("to replace it, first run `snapctl remove {name}` on another node")));
+    }
+    if log_format::of(&state.store) < 2 {
+        return Err(Failure::new(
+            exit::USAGE,
+            "a witness needs log format 2, which this cluster does not use yet",
+        )
+        .with_hint("install this release on every node, and run `snapctl upgrade`"));
+    }
+    let token = internal::invite_witness(&state.cluster, Duration::from_millis(call.valid_ms)).await;
+    invited(&state, token.map_err(|error| failure(&error))?, InviteCall { holder: true, ..call }).await
+}
+
+/// Describes a new invitation, with its consequences for the services.
+async fn invited(state: &AdminState, token: Token, call: InviteCall) -> Result<Warned<Invited>, Failure> {
+    let InviteCall { holder, valid_ms } = call;
     let text = token.to_text().map_err(|error| Failure::new(exit::FAILURE, error.to_string()))?;
     let expires_ms = clock::wall_ms().saturating_add(valid_ms);
     let mut warnings = Vec::new();
-    for forecast in timeout(limits::FORECAST_TIMEOUT, Forecast::all(&state, None)).await.unwrap_or_default() {
+    for forecast in timeout(limits::FORECAST_TIMEOUT, Forecast::all(state, None)).await.unwrap_or_default() {
         let after = forecast.with_newcomer();
         if after.stops() && !forecast.now().stops() {
             let warning = after.warning(&forecast.service);

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 use serde_json::Value;
 use sustain_gossip::KeepingStatus;
+use sustain_gossip::internal::is_witness;
 use sustain_proto::{NodeId, ServiceName};
 
 use super::paths::PeerPath;
@@ -102,6 +103,16 @@ impl NodeReport {
     /// The peers that respond to probes.
     pub fn reachable_peers(&self) -> impl Iterator<Item = &PeerView> {
         self.peers.iter().map(|peer| &peer.view).filter(|peer| peer.reachable)
+    }
+
+    /// The peers that store snapshots, which a witness does not.
+    pub fn storing_peers(&self) -> impl Iterator<Item = &PeerView> {
+        self.peers.iter().map(|peer| &peer.view).filter(|peer| !is_witness(&peer.domain))
+    }
+
+    /// The peers that store snapshots and respond to probes.
+    pub fn reachable_stores(&self) -> impl Iterator<Item = &PeerView> {
+        self.storing_peers().filter(|peer| peer.reachable)
     }
 }
 

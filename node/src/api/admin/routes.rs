@@ -91,6 +91,8 @@ routes! {
     FORGET_KEYS: Post<ServiceCall, KeysForgotten> = "/v1/keys/forget";
     /// Issues a single-use join token.
     INVITE: Post<InviteCall, Warned<Invited>> = "/v1/invite";
+    /// Issues a single-use join token for a witness.
+    INVITE_WITNESS: Post<InviteCall, Warned<Invited>> = "/v1/invite/witness";
     /// Removes a member permanently.
     REMOVE: Post<RemoveCall, Warned<Removed>> = "/v1/remove";
 

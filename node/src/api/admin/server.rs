@@ -58,6 +58,7 @@ pub(super) fn handlers() -> Handlers {
     handlers.get(routes::PINS, pins::pins);
     handlers.post(routes::UPGRADE, upgrade::upgrade);
     handlers.post(routes::INVITE, membership::invite);
+    handlers.post(routes::INVITE_WITNESS, membership::invite_witness);
     handlers.post(routes::REMOVE, membership::remove);
     handlers.post(routes::MOVE, move_service::move_service);
     handlers.post(routes::COPY, copy::copy);

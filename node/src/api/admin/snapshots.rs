@@ -42,6 +42,11 @@ pub(super) async fn push(
     view: Result<CallerView, Failure>,
     call: PushCall,
 ) -> Result<PushOutput, Failure> {
+    if state.config.is_witness() {
+        return Err(
+            Failure::new(exit::USAGE, "a witness stores no snapshots").with_hint("push on another node")
+        );
+    }
     let hint = "push files under another service name";
     reject_configured_service(&state, &call.service, "takes its snapshots", hint)?;
     let view = view?;

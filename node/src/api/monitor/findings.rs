@@ -111,7 +111,8 @@ fn cut_off(vitals: &Sample, site: &str) -> Finding {
 
 /// The first reason why new work does not reach enough other nodes.
 fn replication(vitals: &Sample, primary: &str, conditions: ConditionSet) -> Option<Finding> {
-    let (needed, others) = (u64::from(vitals.tolerance) + 1, vitals.reachable.saturating_sub(1) as u64);
+    let needed = u64::from(vitals.tolerance) + 1;
+    let others = vitals.reachable_stores as u64;
     let needs = counted(needed, "other node", "other nodes");
     let interval = Duration::from_millis(vitals.interval_ms);
     let late = interval.saturating_mul(limits::DURABLE_LATE_INTERVALS).max(limits::DURABLE_LATE_MIN);
@@ -121,11 +122,20 @@ fn replication(vitals: &Sample, primary: &str, conditions: ConditionSet) -> Opti
             Finding::new("Only this node's disk protects its writes.", "Add nodes.")
                 .command("snapctl invite"),
         )
-    } else if vitals.members as u64 <= needed {
-        let has = counted(vitals.members as u64, "node", "nodes");
+    } else if (vitals.stores as u64) < needed {
+        let mut has = counted(vitals.stores as u64 + 1, "node", "nodes");
+        if vitals.members > vitals.stores + 1 {
+            has += " besides its witness";
+        }
         let what =
             format!("No snapshot can become durable: that takes {needs}, and the cluster has only {has}.");
         Some(Finding::new(what, "Add a node.").command("snapctl invite"))
+    } else if others == 0 && vitals.reachable > 1 && vitals.is_sync() {
+        let what = format!(
+            "Only {primary} and the witness are left, so one more loss stops the service. New writes may be only on \
+             the disk of {primary}."
+        );
+        Some(Finding::new(what, "Bring the missing nodes back, or add a node.").command("snapctl invite"))
     } else if others < needed {
         let reachable =
             if others == 0 { "none is".to_owned() } else { format!("only {}", counted(others, "is", "are")) };

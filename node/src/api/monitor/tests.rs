@@ -40,6 +40,8 @@ fn healthy(members: u8, tolerance: u32) -> Vitals {
         minority_needs_operator: false,
         members: members.into(),
         reachable: members.into(),
+        stores: usize::from(members) - 1,
+        reachable_stores: usize::from(members) - 1,
         sick: 0,
         primary: primary(1, &[]),
         established: primary(1, &[]).map(|primary| primary.term),
@@ -68,6 +70,7 @@ fn healthy(members: u8, tolerance: u32) -> Vitals {
 /// The last standby is lost, and the primary has not lowered the level yet.
 fn lose_standby(mut vitals: Vitals) -> Vitals {
     vitals.reachable -= 1;
+    vitals.reachable_stores -= 1;
     vitals.standbys[vitals.reachable - 1].2 = Fitness::Unreachable;
     vitals
 }

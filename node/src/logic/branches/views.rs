@@ -131,7 +131,7 @@ impl Machine {
     }
 
     pub(crate) fn is_storage_only(&self, node: &NodeId) -> bool {
-        matches!(self.branches.views.last(node), Some(PeerAnswer::StorageOnly))
+        self.is_witness(node) || matches!(self.branches.views.last(node), Some(PeerAnswer::StorageOnly))
     }
 
     /// The members that were last seen to speak wire version 4.
@@ -190,9 +190,9 @@ impl Machine {
     /// The peers that back no other primary than this one.
     fn backers(&self, now_ms: u64) -> impl Iterator<Item = NodeId> {
         let term = self.state.reign().map(|leadership| leadership.term);
-        let agrees = move |(_, answer): &(NodeId, &PeerAnswer)| match answer {
+        let agrees = move |(node, answer): &(NodeId, &PeerAnswer)| match answer {
             PeerAnswer::View(view) => term.is_some_and(|term| backs(view, term)),
-            PeerAnswer::StorageOnly | PeerAnswer::Outdated => true,
+            PeerAnswer::StorageOnly | PeerAnswer::Outdated => !self.is_witness(node),
         };
         self.branches.views.current(now_ms).filter(agrees).map(|(node, _)| node)
     }

@@ -1,6 +1,6 @@
 //! A campaign for the leadership of a checkpoint log: from the replicas' promises to a leader and its state.
 
-use sustain_log::internal::fetch_start;
+use sustain_log::internal::{Head, fetch_start, head, witnessed_primary};
 use sustain_log::limits::REPLICA_BYTES_MAX;
 use sustain_log::{Chain, Election, Entry, Leader, NoQuorum, Plan, Point, Position, Reply, Request, Voter};
 use sustain_proto::wire::SnapshotSummary;
@@ -47,7 +47,9 @@ pub(crate) enum Origin {
 /// The log that a takeover fetches from a replica, whose promise keeps it from changing.
 #[derive(Debug, Clone)]
 pub(crate) struct Recovery {
-    pub(crate) source: NodeId,
+    source: NodeId,
+    /// The entries that come from another replica, because the source is a witness.
+    head: Option<Head>,
     /// The entries so far. They may begin before `from`, for the replicas that lag.
     chain: Chain,
     /// The restore point of the snapshot that the takeover restores.
@@ -62,6 +64,8 @@ pub(crate) enum NotElected {
     /// The log continues this snapshot, not the proposed one.
     Propose(Box<SnapshotSummary>),
     NoQuorum(NoQuorum),
+    /// A witness knows that this primary has committed more than the other replicas that have answered can restore.
+    Stale(NodeId),
     /// The log cannot be fetched, for this reason.
     Fetch(String),
 }
@@ -84,13 +88,17 @@ impl Campaign {
                 return Ok(elected(Origin::Running, voters));
             }
         };
-        let (plan, voters) = election.decide(&proposed).map_err(NotElected::NoQuorum)?;
+        let (plan, voters) = election.decide(&proposed).map_err(|why| match witnessed_primary(election) {
+            Some(primary) if why == NoQuorum::NoSnapshot => NotElected::Stale(primary),
+            _ => NotElected::NoQuorum(why),
+        })?;
         let origin = match plan {
             Plan::Restore => Origin::Snapshot(Held { term: proposed.term, seq: proposed.seq }),
             Plan::Propose(snapshot) => return Err(NotElected::Propose(Box::new(snapshot))),
             Plan::Replay { source, from, until } => {
                 let chain = Chain::new(fetch_start(election, &from));
-                Origin::Log(Box::new(Recovery { source, chain, from, until, fetched_bytes: 0 }))
+                let head = head(election);
+                Origin::Log(Box::new(Recovery { source, head, chain, from, until, fetched_bytes: 0 }))
             }
         };
         Ok(elected(origin, voters))
@@ -98,6 +106,19 @@ impl Campaign {
 }
 
 impl Recovery {
+    /// The replica that has the next entries, and the last index to take from it.
+    fn part(&self) -> Head {
+        match self.head {
+            Some(head) if self.chain.last().index < head.until => head,
+            _ => Head { source: self.source, until: u64::MAX },
+        }
+    }
+
+    /// The replica that gets the next request.
+    pub(crate) fn source(&self) -> NodeId {
+        self.part().source
+    }
+
     /// The next request for the source, until the log is complete.
     pub(crate) fn next_request(&self, term: Term) -> Option<Request> {
         let last = self.chain.last();
@@ -109,12 +130,13 @@ impl Recovery {
 
     /// Adds the entries in the source's reply to the log.
     pub(crate) fn receive(&mut self, reply: Reply) -> Result<(), NotElected> {
-        let entries = match reply {
+        let mut entries = match reply {
             Reply::Entries(entries) => entries,
             Reply::Superseded(greater) => return Err(NotElected::Superseded(greater)),
             Reply::Failed(why) => return Err(NotElected::Fetch(why)),
             _ => return Err(NotElected::Fetch("the reply is unexpected".to_owned())),
         };
+        entries.retain(|entry| entry.position().index <= self.part().until);
         let before = self.chain.last().index;
         self.fetched_bytes += entries.iter().map(|entry| entry.payload().len() + 1).sum::<usize>();
         let is_intact = entries.into_iter().all(|entry| self.chain.put(entry));

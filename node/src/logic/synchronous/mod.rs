@@ -129,7 +129,7 @@ impl Machine {
     /// The number of peers for which the durability of a snapshot may wait. A synchronous service treats a peer with a
     /// sick disk as dead, because otherwise no snapshot would replace the older ones.
     pub(crate) fn awaited_peers(&self, now_ms: u64) -> usize {
-        if self.is_sync() { self.healthy_peers(now_ms) } else { self.reachable() }
+        if self.is_sync() { self.healthy_stores(now_ms) } else { self.reachable_stores() }
     }
 
     /// Begins the takeover from `snapshot` that this node has claimed. The takeover recovers the log if any node says

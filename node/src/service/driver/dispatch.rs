@@ -190,6 +190,7 @@ impl Driver {
             Input::Peer { .. } => self.vm.signals().note_unsettled(),
             Input::Members(peers) => {
                 self.cx.peers = peers.iter().copied().collect();
+                self.read_roster();
                 self.takeover.refusing.retain(|peer| peers.contains(peer));
             }
             Input::Heartbeat(received) => heartbeat = Some(received.clone()),

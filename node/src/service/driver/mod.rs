@@ -274,6 +274,7 @@ impl Driver {
     }
 
     async fn run(mut self, mut queues: Queues, mut updates: mpsc::Receiver<Update>) {
+        self.read_roster();
         self.listing.start(&self.cx);
         if self.policy.is_created {
             self.pins.share_all(&self.cx, self.handle.clone());
@@ -308,8 +309,15 @@ impl Driver {
         }
     }
 
-    fn check_health(&mut self) {
+    /// Reads the members' sites, and which of them are witnesses. A witness stores no snapshot for any site.
+    fn read_roster(&mut self) {
+        self.machine.set_witnesses(sustain_gossip::internal::witnesses(&self.cx.cluster));
         self.cx.sites.domains = self.cx.cluster.domains();
+        self.cx.sites.domains.retain(|node, _| !self.machine.is_witness(node));
+    }
+
+    fn check_health(&mut self) {
+        self.read_roster();
         self.merging.conflicts.update(&mut self.cx, &self.machine);
         self.host.update(&mut self.cx, &self.machine);
         self.leave_sick_disk();

@@ -114,7 +114,7 @@ impl Driver {
                 self.durability.is_configured(peer) || self.machine.last_view(peer).is_some()
             }
         };
-        let standbys = self.cx.peers.iter().copied();
+        let standbys = self.cx.peers.iter().copied().filter(|peer| !self.machine.is_witness(peer));
         let standbys = standbys.filter(|peer| is_standby(peer) || self.log.is_replica(peer)).collect();
         if self.durability.adapt(&mut self.cx, reachable, standbys) {
             self.replicate();

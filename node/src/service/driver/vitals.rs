@@ -225,6 +225,8 @@ impl Driver {
             minority_needs_operator: self.policy.minority_needs_operator,
             members: self.cx.peers.len() + 1,
             reachable: self.machine.reachable() + 1,
+            stores: self.machine.storing_peers(),
+            reachable_stores: self.machine.reachable_stores(),
             sick: self.machine.sick_peers(now_ms) + usize::from(self.host.disk_trouble().is_some()),
             pause_us: primary.as_ref().and_then(|primary| self.current_pulse(primary.term).pause_us),
             primary,

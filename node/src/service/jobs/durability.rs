@@ -66,7 +66,7 @@ pub(crate) fn awaited_durable_seq(cx: &Context, machine: &Machine) -> Option<u64
     machine.state().reign()?;
     let full = machine.views(cx.now_ms()).filter(|(_, view)| view.readiness.is_full);
     let full: BTreeSet<NodeId> = full.map(|(node, _)| node).collect();
-    let has_peers = machine.reachable().saturating_sub(full.len()) > cx.tolerance as usize
+    let has_peers = machine.reachable_stores().saturating_sub(full.len()) > cx.tolerance as usize
         && cx.sites.has_room(cx.cluster.node_id(), |node| machine.reaches(node), &full);
     let durable = machine.watermark().filter(|_| has_peers && may_report(cx, machine))?.durable;
     Some(durable.map_or(0, |(_, seq)| seq))

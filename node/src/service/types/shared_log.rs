@@ -11,7 +11,7 @@ use std::sync::{OnceLock, Weak};
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use sustain_log::internal::{Pass, Route, TailSize, ToReplica, count_copies, quorum_tail};
+use sustain_log::internal::{Pass, Route, TailSize, ToReplica, count_copies, quorum_tail, set_sick};
 use sustain_log::{Leader, Reply, Request};
 use sustain_proto::{Held, NodeId, Term};
 use sustain_vmdriver::internal::is_test_switch_on;
@@ -376,8 +376,10 @@ impl SharedLog {
         self.update(|state| state.epoch == epoch, restart);
     }
 
-    pub(crate) fn tick(&self, now_ms: u64, members: &[sustain_log::Member]) {
+    /// Tells the leader the members, and those of them whose disks are `sick`.
+    pub(crate) fn tick(&self, now_ms: u64, members: &[sustain_log::Member], sick: Vec<NodeId>) {
         let tick = |leader: &mut Leader| {
+            set_sick(leader, sick);
             leader.tick(now_ms, members);
             None
         };

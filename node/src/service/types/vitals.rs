@@ -195,6 +195,9 @@ pub(crate) struct Vitals {
     /// The members, and those that this node reaches. Both include this node.
     pub(crate) members: usize,
     pub(crate) reachable: usize,
+    /// The peers that store snapshots, which a witness does not, and those of them that this node reaches.
+    pub(crate) stores: usize,
+    pub(crate) reachable_stores: usize,
     /// Those of the reachable members whose disks are full, slow or broken.
     pub(crate) sick: usize,
     pub(crate) primary: Option<Primary>,

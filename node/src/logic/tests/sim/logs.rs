@@ -221,7 +221,7 @@ impl Cluster {
         let outcome = campaign.decide(&election).and_then(|mut elected| {
             if let Origin::Log(recovery) = &mut elected.origin {
                 while let Some(request) = recovery.next_request(term) {
-                    recovery.receive(self.ask(node, index(recovery.source), &request))?;
+                    recovery.receive(self.ask(node, index(recovery.source()), &request))?;
                 }
             }
             Ok(elected)

@@ -285,7 +285,7 @@ impl Driver {
             is_off: self.local.is_off,
             is_saved: mark.is_some_and(|mark| mark.running_seq >= awaited_seq),
             is_durable: mark.and_then(|mark| mark.durable).is_some_and(|(_, seq)| seq >= awaited_seq),
-            can_be_durable: self.machine.reachable() >= needed && !is_cut_off(&self.cx, &self.machine),
+            can_be_durable: self.machine.reachable_stores() >= needed && !is_cut_off(&self.cx, &self.machine),
             peers_agree: views().all(|view| view.power == power),
             is_pinned_here: holds(self.pins.list()),
             is_pinned_elsewhere: 2 * (self.machine.reachable() + 1) > self.cx.peers.len() + 1
@@ -299,7 +299,7 @@ impl Driver {
             running: !self.local.is_off,
             changed: true,
             durable,
-            enough_members: self.cx.peers.len() > self.cx.tolerance as usize,
+            enough_members: self.machine.storing_peers() > self.cx.tolerance as usize,
             pinned: None,
             cold_boot: false,
             undone: None,

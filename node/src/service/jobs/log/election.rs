@@ -72,7 +72,7 @@ impl Network {
             Instant::now() + if campaign.wants_all_promises() { answer_timeout } else { Duration::ZERO };
         loop {
             let answer = match campaign.decide(&election) {
-                Err(NotElected::NoQuorum(_)) => answers.join_next().await,
+                Err(NotElected::NoQuorum(_) | NotElected::Stale(_)) => answers.join_next().await,
                 _ => timeout_at(all_due, answers.join_next()).await.ok().flatten(),
             };
             match answer {
@@ -89,20 +89,21 @@ impl Network {
         }
         let mut elected = campaign.decide(&election)?;
         if let Origin::Log(recovery) = &mut elected.origin {
-            self.fetch(streams.remove(&recovery.source).flatten(), term, recovery).await?;
+            self.fetch(streams, term, recovery).await?;
         }
         Ok(elected)
     }
 
-    /// Fetches the log of the replica at the other end of `stream`, or without a stream that of this node.
+    /// Fetches the log through the streams on which the replicas have promised. This node's replica has no stream.
     async fn fetch(
         &self,
-        mut stream: Option<ForwardStream>,
+        mut streams: BTreeMap<NodeId, Option<ForwardStream>>,
         term: Term,
         recovery: &mut Recovery,
     ) -> Result<(), NotElected> {
         while let Some(request) = recovery.next_request(term) {
-            let Ok(reply) = timeout(limits::LOG_FETCH_TIMEOUT, self.ask(&mut stream, request)).await else {
+            let stream = streams.entry(recovery.source()).or_default();
+            let Ok(reply) = timeout(limits::LOG_FETCH_TIMEOUT, self.ask(stream, request)).await else {
                 return Err(NotElected::Fetch("it timed out".to_owned()));
             };
             recovery.receive(reply.map_err(NotElected::Fetch)?)?;

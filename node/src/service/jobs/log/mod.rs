@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use sustain_gossip::internal::log_carriers;
+use sustain_log::internal::WITNESS_SITE;
 use sustain_log::{Leader, Member, VoterStatus};
 use sustain_proto::{NodeId, Term, site_of};
 use sustain_vmdriver::OutputHold;
@@ -55,7 +56,11 @@ pub(crate) struct LogLeader {
 fn members(cx: &Context, machine: &Machine) -> Vec<Member> {
     let own = cx.cluster.node_id();
     let member = |node: NodeId| {
-        let site = cx.sites.domains.get(&node).map(|label| site_of(label)).filter(|site| !site.is_empty());
+        let site = if machine.is_witness(&node) {
+            Some(WITNESS_SITE.to_owned())
+        } else {
+            cx.sites.domains.get(&node).map(|label| site_of(label)).filter(|site| !site.is_empty())
+        };
         Member { node, site, is_reachable: node == own || machine.reaches(&node) }
     };
     cx.peers.iter().copied().chain([own]).map(member).collect()
@@ -105,7 +110,7 @@ impl LogLeader {
         let leader = elected.into_leader(cx.now_ms(), self.shared.last_index());
         let epoch = self.shared.lead(machine.is_sync().then_some(leader));
         self.tail = entries.map(|entries| (term, Tail { entries, epoch, is_optional: is_forced }));
-        self.connect(cx, machine);
+        self.connect(cx, machine, false);
     }
 
     /// Reports why a campaign has failed.
@@ -113,6 +118,7 @@ impl LogLeader {
         self.campaign = None;
         self.failure = match why {
             NotElected::NoQuorum(why) => Some(report::no_quorum(cx, why)),
+            NotElected::Stale(primary) => Some(report::stale(cx, *primary)),
             NotElected::Fetch(why) => Some(format!("its log cannot be fetched: {why}")),
             NotElected::Superseded(_) | NotElected::Propose(_) => None,
         };
@@ -187,7 +193,7 @@ impl LogLeader {
 
     /// Keeps the links to the replicas, and reports what delays output. `own_trouble` describes this node's disk.
     pub(crate) fn tick(&mut self, cx: &mut Context, machine: &Machine, own_trouble: Option<&str>) {
-        self.connect(cx, machine);
+        self.connect(cx, machine, own_trouble.is_some());
         if machine.has_primary(cx.now_ms()) {
             cx.problems.clear(&[ProblemKind::Log]);
         }
@@ -204,15 +210,22 @@ impl LogLeader {
     }
 
     /// Adapts the voters to the members, and keeps a link to each reachable replica.
-    fn connect(&mut self, cx: &Context, machine: &Machine) {
+    fn connect(&mut self, cx: &Context, machine: &Machine, is_own_disk_sick: bool) {
         if self.shared.read(|_| ()).is_none() {
             return;
         }
         let members = members(cx, machine);
-        self.shared.tick(cx.now_ms(), &members);
+        let views = machine.views(cx.now_ms());
+        let mut sick: Vec<NodeId> =
+            views.filter(|(_, view)| view.readiness.is_full).map(|(node, _)| node).collect();
+        if is_own_disk_sick {
+            sick.push(cx.cluster.node_id());
+        }
+        self.shared.tick(cx.now_ms(), &members, sick);
         let voters = self.voters();
         let following = voters.iter().filter(|voter| voter.obstacle.is_none()).map(|voter| voter.node);
-        self.shared.choose_route(log_carriers(&cx.cluster, following.collect()));
+        let carriers = following.filter(|node| !machine.is_witness(node)).collect();
+        self.shared.choose_route(log_carriers(&cx.cluster, carriers));
         let replicas: Vec<NodeId> =
             self.shared.read(|leader| leader.replicas().collect()).unwrap_or_default();
         self.links.retain(|node, _| replicas.contains(node));

@@ -38,6 +38,19 @@ pub(super) fn no_quorum(cx: &Context, why: &NoQuorum) -> String {
     }
 }
 
+/// Why a node that was away may not take over from `primary`.
+pub(super) fn stale(cx: &Context, primary: NodeId) -> String {
+    let name = cx.names.of(&primary);
+    if primary == cx.cluster.node_id() {
+        return format!("the witness knows of newer data than the disk of {name} has; {}", force(cx));
+    }
+    format!(
+        "the witness knows that {name} has newer data than any node that answers; start {name}, or if it is gone for \
+         good, {}",
+        force(cx)
+    )
+}
+
 /// Why a primary commits nothing, if too few of its voters follow the log.
 pub(super) fn too_few_voters(cx: &Context, voters: &[VoterStatus]) -> Option<String> {
     let describe =

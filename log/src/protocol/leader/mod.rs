@@ -1,10 +1,13 @@
 //! Logic: the primary's side of the log. It sends entries to the replicas, counts their acknowledgements, and changes
 //! the voters. The primary's own disk is one of the replicas.
 
+mod witness;
+
 use std::collections::{BTreeMap, VecDeque};
 
 use sustain_proto::{Held, NodeId, Term};
 
+use self::witness::{Duty, Need, Witness};
 use super::messages::{Reply, Request, Standing};
 use super::tails::{TailSize, Tails};
 use super::voters::{self, Member};
@@ -12,7 +15,7 @@ use crate::chain::Chain;
 use crate::entry::{Entry, Header, Point, Position, Voter, hash_of};
 use crate::limits::{
     CATCH_UP_MS, IN_FLIGHT_MAX, LATE_MS, LEADER_BYTES_MAX, POINTS_OFFERED, REPLICAS_MAX, RETAINED_BYTES_MAX,
-    SURVEY_MS, TAIL_BYTES_DUE, UNCOMMITTED_MAX, VOTER_AWAY_MS, VOTERS_MAX,
+    SURVEY_MS, TAIL_BYTES_DUE, UNCOMMITTED_MAX, VOTER_AWAY_MS, VOTERS_MAX, WITNESS_SURVEY_MS,
 };
 
 /// The primary's record of one replica.
@@ -40,6 +43,8 @@ struct Follower {
     /// The committed index that it must reach to become a voter, and when that was set.
     goal: Option<(u64, u64)>,
     failure: Option<String>,
+    /// None if the replica stores snapshots.
+    witness: Option<Witness>,
 }
 
 impl Follower {
@@ -53,7 +58,9 @@ impl Follower {
                 if is_reachable && self.sent.is_some() && !self.is_late {
                     self.followed_ms = now_ms;
                 }
-                self.owed = Some((committed, now_ms));
+                // A witness is not sent every committed entry.
+                let index = if self.witness.is_some() { self.sent.unwrap_or(0) } else { committed };
+                self.owed = Some((index, now_ms));
                 self.is_late = false;
             }
         }
@@ -90,6 +97,7 @@ pub struct Leader {
     followers: BTreeMap<NodeId, Follower>,
     members: Vec<NodeId>,
     superseded: Option<Term>,
+    pub(crate) need: Need,
     pub(crate) tails: Tails,
     pub(crate) bytes_max: usize,
 }
@@ -111,6 +119,7 @@ impl Leader {
             first,
             committed: 0,
             superseded: None,
+            need: Need::new(now_ms),
             tails: Tails::default(),
             bytes_max: LEADER_BYTES_MAX,
         }
@@ -125,6 +134,8 @@ impl Leader {
             leader.tails.add_entry(entry);
         }
         leader.chain = Some(chain);
+        // A full voter may have been away for long, and the first commit must not wait for it.
+        leader.need.duty = Duty::Substituting;
         leader.put(voters, None, Vec::new());
         leader
     }
@@ -206,7 +217,7 @@ impl Leader {
     /// reconnects, and all stay while one awaits a snapshot, which may arrive after several later ones were taken.
     fn compact(&mut self) {
         let Some(chain) = &mut self.chain else { return };
-        let following = self.followers.values().filter(|follower| follower.sent.is_some());
+        let following = self.followers.values().filter(|it| it.sent.is_some() && it.witness.is_none());
         let needed = following.map(|follower| follower.matched).fold(self.committed, u64::min);
         let is_awaited = self.followers.values().any(|follower| follower.awaits_snapshot);
         let mut dropped = Vec::new();
@@ -230,12 +241,17 @@ impl Leader {
                 self.chain.iter().flat_map(Chain::points).rfind(|point| point.position.index <= *matched);
             point.is_some_and(|point| self.tails.after(&[point.snapshot]).bytes <= RETAINED_BYTES_MAX)
         };
-        let followers = self.voters.iter().filter_map(|voter| self.follower_of(voter));
-        followers.map(|follower| follower.matched).filter(is_retained).fold(self.committed, u64::min)
+        self.full_followers()
+            .map(|follower| follower.matched)
+            .filter(is_retained)
+            .fold(self.committed, u64::min)
     }
 
     /// The next request for a replica, if one is due. Replies must be passed to [`Leader::replied`] in order.
     pub fn request_for(&mut self, node: NodeId) -> Option<Request> {
+        if self.followers.get(&node)?.witness.is_some() {
+            return self.witness_request(node);
+        }
         let term = self.term;
         let committed = self.announced_commit();
         let (chain, follower) = (self.chain.as_ref()?, self.followers.get_mut(&node)?);
@@ -280,7 +296,12 @@ impl Leader {
             Reply::Appended(index) => follower.matched = follower.matched.max(index.min(last)),
             Reply::Superseded(term) => self.superseded = self.superseded.max(Some(term)),
             Reply::Failed(why) => (follower.sent, follower.failure) = (None, Some(why)),
-            Reply::Rejected | Reply::Entries(_) => follower.sent = None,
+            Reply::Rejected | Reply::Entries(_) => {
+                follower.sent = None;
+                if let Some(witness) = &mut follower.witness {
+                    witness.is_blocked = true;
+                }
+            }
         }
         self.commit();
     }
@@ -288,17 +309,24 @@ impl Leader {
     fn probed(&mut self, node: NodeId, standing: &Standing) {
         let (Some(chain), Some(follower)) = (&self.chain, self.followers.get_mut(&node)) else { return };
         follower.held = standing.held.iter().map(|one| Held { term: one.term, seq: one.seq }).collect();
-        // The reply to a survey says nothing about the entries that were sent after that.
-        if follower.sent.is_some() || follower.in_flight > 0 {
-            return;
-        }
         let is_earlier =
             |index, hash| self.earlier.iter().any(|own| (own.position.index, own.hash) == (index, hash));
         let mut samples = standing.samples.iter().copied();
         let common = samples.find(|(index, hash)| chain.contains(*index, *hash) || is_earlier(*index, *hash));
         let common = common.map(|(index, _)| index);
+        // The reply to a survey says nothing about the entries that were sent after that.
+        if follower.sent.is_some() || follower.in_flight > 0 {
+            if follower.witness.is_some() && follower.incarnation == Some(standing.incarnation) {
+                follower.matched = follower.matched.max(common.unwrap_or(0));
+            }
+            return;
+        }
         follower.incarnation = Some(standing.incarnation);
         follower.matched = common.unwrap_or(0);
+        if follower.witness.is_some() {
+            follower.sent = Some(follower.matched);
+            return;
+        }
         follower.sent = common.filter(|index| *index >= chain.start().position.index && !standing.is_full);
         follower.awaits_snapshot = follower.sent.is_none();
     }
@@ -337,7 +365,11 @@ impl Leader {
             follower.judge(now_ms, self.committed, is_reachable(*node));
             let tail = self.tails.after(&follower.held);
             let is_long = tail.bytes + tail.copied_bytes / 2 >= TAIL_BYTES_DUE as u64;
-            if is_long && now_ms >= follower.surveyed_ms + SURVEY_MS {
+            let is_due = match follower.witness {
+                Some(_) => now_ms >= follower.surveyed_ms + WITNESS_SURVEY_MS,
+                None => is_long && now_ms >= follower.surveyed_ms + SURVEY_MS,
+            };
+            if is_due {
                 follower.needs_survey = true;
                 follower.surveyed_ms = now_ms;
             }
@@ -360,11 +392,18 @@ impl Leader {
         for node in &chosen {
             self.followers.entry(*node).or_insert(Follower { followed_ms: now_ms, ..Follower::default() });
         }
+        for member in members.iter().filter(|member| member.is_witness()) {
+            if let Some(follower) = self.followers.get_mut(&member.node) {
+                follower.witness.get_or_insert_default();
+                follower.awaits_snapshot = false;
+            }
+        }
         // Majorities of two sets that differ in one voter overlap, so each change waits for the one before.
         if let Some(voters) = self.next_voters(&chosen).filter(|_| self.committed >= self.changed) {
             self.voters.clone_from(&voters);
             self.changed = self.put(voters, None, Vec::new()).unwrap_or(u64::MAX);
         }
+        self.judge_need(now_ms, members);
     }
 
     fn next_voters(&self, chosen: &[NodeId]) -> Option<Vec<Voter>> {
@@ -378,7 +417,8 @@ impl Leader {
         let joining = chosen.iter().filter(|node| !self.voters.iter().any(|voter| voter.node == **node));
         let mut caught_up = joining.filter_map(|node| {
             let follower = self.followers.get(node)?;
-            let is_close = follower.sent.is_some() && follower.matched >= follower.goal?.0;
+            let has_entries = follower.witness.is_some() || follower.matched >= follower.goal?.0;
+            let is_close = follower.sent.is_some() && has_entries;
             Some(Voter { node: *node, incarnation: follower.incarnation.filter(|_| is_close)? })
         });
         voters.push(caught_up.next()?);
@@ -390,7 +430,18 @@ impl Leader {
     pub(crate) fn quorum_tail(&self) -> Option<TailSize> {
         let followers = self.voters.iter().filter_map(|voter| self.follower_of(voter));
         let connected = followers.filter(|follower| follower.sent.is_some() || follower.awaits_snapshot);
-        let mut tails: Vec<TailSize> = connected.map(|follower| self.tails.after(&follower.held)).collect();
+        let mut tails = Vec::new();
+        let mut witnesses = 0;
+        for follower in connected {
+            match follower.witness {
+                Some(_) => witnesses += 1,
+                None => tails.push(self.tails.after(&follower.held)),
+            }
+        }
+        // A witness relieves the slowest full voter only while that may become stale.
+        let longest = tails.iter().max().copied().unwrap_or_default();
+        let tail = if self.need.duty == Duty::Substituting { TailSize::default() } else { longest };
+        tails.extend(std::iter::repeat_n(tail, witnesses));
         tails.sort_unstable();
         tails.get(self.voters.len() / 2).copied()
     }
@@ -407,6 +458,9 @@ impl Leader {
                 Some(Follower { awaits_snapshot: true, .. }) => Some("it is receiving a snapshot".to_owned()),
                 Some(Follower { is_late: true, .. }) => {
                     Some("it is slow to acknowledge checkpoints".to_owned())
+                }
+                Some(follower @ Follower { sent: Some(_), .. }) if self.is_stale(follower) => {
+                    Some("it is catching up".to_owned())
                 }
                 Some(Follower { sent: Some(_), .. }) => None,
                 _ => Some("it has not answered yet".to_owned()),

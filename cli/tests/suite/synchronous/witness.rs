@@ -1,0 +1,120 @@
+//! Two PCs and a witness, with the default timing.
+
+use std::fs;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use sustain_testkit::process::output;
+
+use super::load::request;
+use super::{Counter, SERVICE, TIMEOUT};
+use crate::cluster::Cluster;
+use crate::support::guest;
+
+const WITNESS: usize = 2;
+
+fn two_pcs_and_a_witness() -> Cluster {
+    let mut cluster = Cluster::start(2, &[]);
+    let witness = cluster.join_node(0, &["--witness"]);
+    cluster.spawn(witness);
+    (0..3).for_each(|node| cluster.wait_for_peers(node));
+    cluster
+}
+
+impl Counter {
+    /// Creates the service without choosing its durability.
+    fn with_witness() -> Self {
+        let counter = Self { cluster: two_pcs_and_a_witness(), timeout: 2 * TIMEOUT };
+        let kernel = guest().join("vmlinuz");
+        let initramfs = guest().join("initramfs.cpio.gz");
+        let files = ["--kernel", kernel.to_str().unwrap(), "--initramfs", initramfs.to_str().unwrap()];
+        let hardware = ["--memory", "128M", "--accel", "tcg", "--forward", "8080"];
+        let created = counter.run(&[&["service", "create", SERVICE][..], &files, &hardware].concat());
+        assert_eq!(created["durability"], "sync");
+        counter.read("/peek");
+        counter
+    }
+
+    /// Waits until a node's verdict contains this text.
+    fn wait_for_verdict(&self, node: usize, text: &str) {
+        let has_text = || Some(self.admin(node, "/v1/status").ok()?["verdicts"].to_string().contains(text));
+        self.until(text, || has_text()?.then_some(()));
+    }
+
+    fn wait_until_both_pcs_are_safe(&self) {
+        (0..2).for_each(|node| self.wait_for_verdict(node, "survives the loss of any one node"));
+    }
+
+    /// Requires that the witness has no snapshot, and has stayed within its bounds.
+    fn expect_small_witness(&self) {
+        let store = self.config(WITNESS).with_file_name("store");
+        let used = output(Command::new("du").args(["-sk", "--exclude=logs"]).arg(store)).unwrap();
+        let disk_kib: u64 = used.split_whitespace().next().unwrap().parse().unwrap();
+        assert!(disk_kib < 1_024, "the witness stores {disk_kib} KiB besides its log");
+        let pid = self.nodes[WITNESS].as_ref().unwrap().id();
+        let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+        let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
+        let memory_kib: u64 = peak.split_whitespace().next().unwrap().parse().unwrap();
+        assert!(memory_kib << 10 < 100_000_000, "the witness has used {memory_kib} KiB of memory");
+    }
+}
+
+#[test]
+fn a_witness_joins_once_and_gets_neither_the_secret_nor_snapshots() {
+    let cluster = two_pcs_and_a_witness();
+    assert!(!cluster.config(WITNESS).with_file_name("cluster.secret").exists());
+    let refusal = |node, arguments: &[&str]| cluster.try_at(node, arguments).unwrap_err().to_string();
+    for node in [0, WITNESS] {
+        assert!(refusal(node, &["invite", "--witness"]).contains("already has the witness node-3"));
+    }
+    let region = format!("data={}", guest().join("vmlinuz").display());
+    let push = |losses| ["push", "files", "--region", &region, "--wait", losses];
+    assert!(refusal(0, &push("1")).contains("--wait 0"));
+    assert!(refusal(WITNESS, &push("0")).contains("a witness stores no snapshots"));
+    cluster.try_at(0, &push("0")).unwrap();
+    Counter { cluster, timeout: TIMEOUT }.expect_small_witness();
+}
+
+#[test]
+#[ignore = "make test-sync runs it"]
+fn guest_serves_without_any_one_of_two_pcs_and_a_witness_but_never_from_a_stale_pc() {
+    let mut counter = Counter::with_witness();
+    let load = counter.load(&[0, 1]);
+    for (lost, entry, seconds) in [(WITNESS, 0, 3), (1, 0, 3), (0, 1, 15)] {
+        counter.wait_until_both_pcs_are_safe();
+        let since = Instant::now();
+        counter.kill(lost);
+        counter.wait_for_verdict(entry, "is at risk");
+        counter.expect_service(&load, &[entry]);
+        let gap = load.longest_gap(since);
+        assert!(
+            gap <= Duration::from_secs(seconds),
+            "no reply for {gap:?} without node {lost}\n{}",
+            counter.logs()
+        );
+        counter.restart(lost);
+    }
+    counter.wait_until_both_pcs_are_safe();
+    drop(load);
+
+    // The witness has what a PC has missed in a short absence.
+    counter.kill(0);
+    let told = counter.read("/count");
+    counter.kill(1);
+    counter.restart(0);
+    assert_eq!(counter.read("/peek"), told);
+
+    counter.shell("for n in $(seq 24); do dd if=/dev/urandom of=/tmp/$n bs=1M count=1; done");
+    let told = counter.read("/count");
+    counter.wait_for_verdict(0, "one more loss stops the service");
+    counter.expect_small_witness();
+    counter.kill(0);
+    counter.restart(1);
+    let refuses =
+        || counter.service(1)["problem"].to_string().contains("node-1 has newer data").then_some(());
+    counter.until("the refusal of the stale PC", refuses);
+    assert_eq!(request(counter.entry(1), "/peek", Duration::from_secs(3)), None);
+    counter.restart(0);
+    assert_eq!(counter.read("/peek"), told);
+    counter.wait_until_both_pcs_are_safe();
+}
