@@ -96,7 +96,7 @@ pub mod internal {
         election.witnessed_primary()
     }
 
-    /// Tells a leader which nodes report a full, slow or broken disk, so that a witness substitutes for them.
+    /// Tells a leader which peers report a full, slow or broken disk, so that a witness substitutes for them.
     pub fn set_sick(leader: &mut Leader, nodes: Vec<NodeId>) {
         leader.need.sick = nodes;
     }

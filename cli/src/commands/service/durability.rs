@@ -52,7 +52,7 @@ pub(super) fn small_cluster_warning(members: usize) -> Option<String> {
         2 => "with two nodes, the loss of either stalls a synchronous service until that node returns",
         _ => return None,
     };
-    Some(format!("{what}; `snapctl invite` adds a node (docs/guide/durability.md)"))
+    Some(format!("{what}; `snapctl invite` adds a node or a witness (docs/guide/layouts.md)"))
 }
 
 /// Waits until the writes that a service acknowledged in synchronous mode no longer depend on its log.

@@ -109,7 +109,11 @@ fn create_counter(service: &Service) {
     ] {
         assert!(refusal(node, more).contains(why), "{}", refusal(node, more));
     }
+    service.run(&[&["service", "create", "deleted"], &options[..]].concat());
+    service.run(&["service", "delete", "deleted", "--yes"]);
     service.run(&[&["service", "create", NAME], &options[..]].concat());
+    let error = service.try_at(0, &["service", "undelete", "deleted"]).unwrap_err().to_string();
+    assert!(error.contains("already has the MAC address"), "{error}");
     assert!(refusal(0, &[]).contains("already has the MAC address"));
     assert_eq!(service.state(1)["lan_mac"], MAC);
     service.until("the obstacles", || {

@@ -79,6 +79,8 @@ fn a_witness_joins_once_and_gets_neither_the_secret_nor_snapshots() {
 #[ignore = "make test-sync runs it"]
 fn guest_serves_without_any_one_of_two_pcs_and_a_witness_but_never_from_a_stale_pc() {
     let mut counter = Counter::with_witness();
+    let refusal = counter.try_at(0, &["move", SERVICE, "node-3"]).unwrap_err().to_string();
+    assert!(refusal.contains("node-3 is a witness"), "{refusal}");
     let load = counter.load(&[0, 1]);
     for (lost, entry, seconds) in [(WITNESS, 0, 3), (1, 0, 3), (0, 1, 15)] {
         counter.wait_until_both_pcs_are_safe();

@@ -296,12 +296,14 @@ impl Leader {
             Reply::Appended(index) => follower.matched = follower.matched.max(index.min(last)),
             Reply::Superseded(term) => self.superseded = self.superseded.max(Some(term)),
             Reply::Failed(why) => (follower.sent, follower.failure) = (None, Some(why)),
-            Reply::Rejected | Reply::Entries(_) => {
-                follower.sent = None;
-                if let Some(witness) = &mut follower.witness {
+            Reply::Rejected | Reply::Entries(_) => match &mut follower.witness {
+                // A probe would only add a round trip before the bookmark that the witness needs.
+                Some(witness) => {
                     witness.is_blocked = true;
+                    follower.sent = follower.sent.min(Some(follower.matched));
                 }
-            }
+                None => follower.sent = None,
+            },
         }
         self.commit();
     }

@@ -29,7 +29,7 @@ pub(super) enum Duty {
 #[derive(Debug)]
 pub(crate) struct Need {
     pub(super) duty: Duty,
-    /// The nodes that report a full, slow or broken disk.
+    /// The peers that report a full, slow or broken disk.
     pub(crate) sick: Vec<NodeId>,
     /// The last value of [`Reach::shared`], and the last time at which it had grown or had nothing to wait for.
     shared: u64,
@@ -125,8 +125,10 @@ impl Leader {
         }
     }
 
-    /// What a witness needs for the next commit, if its log will end at the index `sent`.
-    fn step_to_commit(&self, witness: Witness, sent: u64) -> Option<Step> {
+    /// What a witness needs for the next commit.
+    fn step_to_commit(&self, follower: &Follower) -> Option<Step> {
+        let witness = follower.witness?;
+        let sent = follower.sent?;
         let chain = self.chain.as_ref()?;
         let start = chain.start().position.index;
         let Reach { shared, stored } = self.reach();
@@ -143,7 +145,8 @@ impl Leader {
         }
         let has_gap = witness.bookmark > base;
         let can_replay = |it: &Follower| self.tails.after(&it.held).copied_bytes <= CARRIED_COPIES_BYTES_MAX;
-        let has_room = !witness.is_blocked && chain.spans(sent, stored, CARRIED_BACKLOG_BYTES_MAX);
+        let settled = follower.matched.max(witness.bookmark).max(start).min(sent);
+        let has_room = !witness.is_blocked && chain.spans(settled, stored, CARRIED_BACKLOG_BYTES_MAX);
         if !has_gap && has_room && self.full_followers().all(can_replay) {
             return Some(Step::Entries { after: sent, until: stored });
         }
@@ -160,7 +163,7 @@ impl Leader {
         let step = match follower.sent {
             None if follower.in_flight > 0 => return None,
             Some(_) if follower.in_flight >= IN_FLIGHT_MAX => return None,
-            Some(sent) if !follower.needs_survey => self.step_to_commit(follower.witness?, sent)?,
+            Some(_) if !follower.needs_survey => self.step_to_commit(follower)?,
             // This bookmark tests the witness's disk, and lets it drop the entries that the full voters have.
             _ => Step::Bookmark(self.reach().shared),
         };

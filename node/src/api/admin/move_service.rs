@@ -41,6 +41,9 @@ pub(super) async fn move_service(state: Arc<AdminState>, call: MoveCall) -> Resu
     let MoveCall { service, to } = call;
     let (id, to) = find(&state, &to)?;
     let handle = &handle_of(&state, &service)?;
+    if sustain_gossip::internal::witnesses(&state.cluster).contains(&id) {
+        return Err(Failure::new(exit::USAGE, format!("{to} is a witness, which runs no services")));
+    }
     let (server, from) = primary_of(&state, handle).await?;
     let mut peers = state.cluster.peers().into_iter();
     if peers.any(|status| status.peer.id == id && !status.reachable) {

@@ -175,6 +175,7 @@ pub(super) async fn undelete(state: Arc<AdminState>, call: DeleteCall) -> Result
     // The registry gives its own reasons for a service that this node cannot change.
     if let Ok(Editable { spec, .. }) = editable(&state, &call.target.name) {
         check_ports_are_free(&state, &spec)?;
+        preflight::mac_address(&state, &preflight::local(&state, &spec))?;
         warnings = dangers(&state, &spec).await;
     }
     let written = state.definitions.undelete(&call.target, call.force).await?;

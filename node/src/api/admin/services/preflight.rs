@@ -109,10 +109,15 @@ pub(super) fn consent(
 
 /// Checks that this node allows a guest on its LAN, and that no other service has that guest's address.
 fn lan(state: &AdminState, settings: &ResolvedService) -> Result<(), Failure> {
-    let Some(mac) = settings.lan_mac else { return Ok(()) };
     if let Some(remedy) = settings.lan_remedy() {
         return Err(Failure::new(exit::USAGE, "this node allows no guest on its LAN").with_hint(remedy));
     }
+    mac_address(state, settings)
+}
+
+/// Checks that no other service has the MAC address of a guest on the LAN.
+pub(super) fn mac_address(state: &AdminState, settings: &ResolvedService) -> Result<(), Failure> {
+    let Some(mac) = settings.lan_mac else { return Ok(()) };
     match other_services(state, &settings.name).iter().find(|other| other.lan_mac == Some(mac)) {
         Some(other) => {
             Err(Failure::new(exit::USAGE, format!("{} already has the MAC address {mac}", other.name)))

@@ -110,7 +110,7 @@ impl LogLeader {
         let leader = elected.into_leader(cx.now_ms(), self.shared.last_index());
         let epoch = self.shared.lead(machine.is_sync().then_some(leader));
         self.tail = entries.map(|entries| (term, Tail { entries, epoch, is_optional: is_forced }));
-        self.connect(cx, machine, false);
+        self.connect(cx, machine);
     }
 
     /// Reports why a campaign has failed.
@@ -193,7 +193,7 @@ impl LogLeader {
 
     /// Keeps the links to the replicas, and reports what delays output. `own_trouble` describes this node's disk.
     pub(crate) fn tick(&mut self, cx: &mut Context, machine: &Machine, own_trouble: Option<&str>) {
-        self.connect(cx, machine, own_trouble.is_some());
+        self.connect(cx, machine);
         if machine.has_primary(cx.now_ms()) {
             cx.problems.clear(&[ProblemKind::Log]);
         }
@@ -210,17 +210,13 @@ impl LogLeader {
     }
 
     /// Adapts the voters to the members, and keeps a link to each reachable replica.
-    fn connect(&mut self, cx: &Context, machine: &Machine, is_own_disk_sick: bool) {
+    fn connect(&mut self, cx: &Context, machine: &Machine) {
         if self.shared.read(|_| ()).is_none() {
             return;
         }
         let members = members(cx, machine);
         let views = machine.views(cx.now_ms());
-        let mut sick: Vec<NodeId> =
-            views.filter(|(_, view)| view.readiness.is_full).map(|(node, _)| node).collect();
-        if is_own_disk_sick {
-            sick.push(cx.cluster.node_id());
-        }
+        let sick = views.filter(|(_, view)| view.readiness.is_full).map(|(node, _)| node).collect();
         self.shared.tick(cx.now_ms(), &members, sick);
         let voters = self.voters();
         let following = voters.iter().filter(|voter| voter.obstacle.is_none()).map(|voter| voter.node);
