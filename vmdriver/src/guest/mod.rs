@@ -21,7 +21,7 @@ mod clock;
 
 mod handle;
 mod ports;
-mod read_gate;
+pub(crate) mod read_gate;
 mod shutdown;
 mod wake;
 

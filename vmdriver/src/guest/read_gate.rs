@@ -21,7 +21,7 @@ const SETTLING_TURNS: usize = 3;
 /// The gate of one VM's ports.
 #[derive(Debug, Default)]
 pub(crate) struct ReadGate {
-    /// Whether a port has been read since the gate was last closed. The gate is closed while this is locked.
+    /// Whether a port has been read since the gate last settled. The gate is closed while this is locked.
     has_read: FairMutex<bool>,
 }
 
@@ -36,15 +36,31 @@ impl ReadGate {
         Ok(bytes)
     }
 
-    /// Blocks reads until the guard is dropped, and lets QEMU fill the room that earlier reads have made.
-    pub(crate) fn close(&self, qmp: &mut Client) -> Result<FairMutexGuard<'_, bool>, QmpError> {
-        let mut has_read = self.has_read.lock();
-        if *has_read {
+    /// Blocks reads until the guard is dropped.
+    pub(crate) fn close(&self) -> ClosedGate<'_> {
+        ClosedGate { has_read: self.has_read.lock() }
+    }
+}
+
+/// A guard that keeps the ports unread.
+pub(crate) struct ClosedGate<'a> {
+    has_read: FairMutexGuard<'a, bool>,
+}
+
+impl ClosedGate<'_> {
+    /// Whether QEMU has filled the room that earlier reads have made.
+    pub(crate) fn is_settled(&self) -> bool {
+        !*self.has_read
+    }
+
+    /// Lets QEMU fill the room that earlier reads have made.
+    pub(crate) fn settle(&mut self, qmp: &mut Client) -> Result<(), QmpError> {
+        if *self.has_read {
             for _ in 0..SETTLING_TURNS {
                 qmp.execute("query-status", json!({}), QMP_COMMAND_TIMEOUT)?;
             }
-            *has_read = false;
+            *self.has_read = false;
         }
-        Ok(has_read)
+        Ok(())
     }
 }

@@ -121,9 +121,14 @@ impl Braking {
         }
     }
 
+    /// Whether the guest is suspended, or has just outrun its link.
+    pub(crate) const fn is_throttled(&self) -> bool {
+        self.brake.is_suspended || self.brake.is_tight
+    }
+
     /// Keeps a throttled guest from running unwatched, until the next brake is applied.
     pub(crate) fn suspend_if_tight(&self, qmp: &mut Client) {
-        qmp.set_suspended(self.brake.is_suspended || self.brake.is_tight);
+        qmp.set_suspended(self.is_throttled());
     }
 
     /// Restores the suspension that a command to QEMU has ended.

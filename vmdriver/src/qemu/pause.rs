@@ -6,6 +6,7 @@ use serde_json::json;
 
 use super::device_state;
 use crate::error::SnapshotError;
+use crate::guest::read_gate::ClosedGate;
 use crate::limits::QMP_COMMAND_TIMEOUT;
 use crate::qmp::{Client, Event, Pending};
 
@@ -21,18 +22,24 @@ pub(crate) struct Pause<'a> {
 
 impl<'a> Pause<'a> {
     /// Pauses the guest and makes QEMU save the device state while the caller copies memory. The two commands are
-    /// pipelined, so that QEMU does not wait between them.
+    /// pipelined, so that QEMU does not wait between them, unless the gate has yet to settle.
     ///
     /// # Errors
     /// If the guest cannot be paused, or a disk request fails during the pause.
-    pub(crate) fn begin(qmp: &'a mut Client, paused: &'a mut bool) -> Result<Self, SnapshotError> {
+    pub(crate) fn begin(
+        qmp: &'a mut Client,
+        paused: &'a mut bool,
+        gate: &mut ClosedGate<'_>,
+    ) -> Result<Self, SnapshotError> {
         let failed = |source| SnapshotError::Qmp { doing: "pausing the guest", source };
         // Create the guard before sending, so that the guest is resumed even if the response is lost.
         let mut pause = Self { qmp, paused, saving: None, stay_paused: false, since: Duration::ZERO };
         *pause.paused = true;
         let qmp = &mut *pause.qmp;
         let stopping = qmp.begin("stop", &json!({}), QMP_COMMAND_TIMEOUT).map_err(failed)?;
-        pause.saving = Some(device_state::begin_save(qmp).map_err(failed)?);
+        if gate.is_settled() {
+            pause.saving = Some(device_state::begin_save(qmp).map_err(failed)?);
+        }
         qmp.prime();
         // The STOP event precedes the completion of pending disk requests; the response follows it.
         pause.qmp.finish(stopping).map_err(failed)?;
@@ -42,6 +49,10 @@ impl<'a> Pause<'a> {
         }
         let stopped = pause.qmp.wait_for_event("STOP", QMP_COMMAND_TIMEOUT, |event| event.name == "STOP");
         pause.since = stopped.map_err(failed)?.at;
+        if !gate.is_settled() {
+            gate.settle(pause.qmp).map_err(failed)?;
+            pause.saving = Some(device_state::begin_save(pause.qmp).map_err(failed)?);
+        }
         Ok(pause)
     }
 

@@ -216,14 +216,14 @@ impl Running {
         scope: SnapshotScope,
         timings: &mut SnapshotTimings,
     ) -> Result<InPause, SnapshotError> {
-        let _closed_gate = self
-            .machine
-            .guest
-            .read_gate()
-            .close(&mut self.machine.qmp)
-            .map_err(|source| SnapshotError::Qmp { doing: "pausing the guest", source })?;
+        let mut gate = self.machine.guest.read_gate().close();
+        // Settling first shortens the pause, but a throttled guest would use that time to outrun its link.
+        if !self.braking.is_throttled() {
+            let settled = gate.settle(&mut self.machine.qmp);
+            settled.map_err(|source| SnapshotError::Qmp { doing: "pausing the guest", source })?;
+        }
         let started = Instant::now();
-        let mut pause = Pause::begin(&mut self.machine.qmp, &mut self.paused)?;
+        let mut pause = Pause::begin(&mut self.machine.qmp, &mut self.paused, &mut gate)?;
         let stopped_at = pause.since;
         let stopped = Instant::now();
         // During the pause, so that the history has no reading from after the snapshot.

@@ -17,6 +17,7 @@ use crate::support::{
 use sustain_proto::RegionName;
 use sustain_store::RegionSource;
 use sustain_testkit::host::{Need, as_nobody, copy_for_nobody, lacks};
+use sustain_vmdriver::internal::Brake;
 use sustain_vmdriver::{
     GuestCommand, MachineSpec, QemuDriver, SnapshotError, SnapshotScope, SnapshotSink, SnapshotTimings,
     TrackingReport, Vm, VmDriver, VmSpec,
@@ -335,6 +336,8 @@ fn reading_a_programs_output_does_not_change_memory_during_a_pause() {
             progress.recv_timeout(BOOT_TIMEOUT).unwrap();
         }
         let scope = if number == 0 { SnapshotScope::Whole } else { SnapshotScope::Changes };
+        // The ports of a throttled guest settle within the pause.
+        vm.brakes().unwrap().apply(Brake { is_tight: number % 2 == 1, ..Brake::default() });
         take(&mut *vm, scope, &mut sink).unwrap();
         sink.assert_equals_witness(number);
         vm.committed();
