@@ -525,7 +525,7 @@ pub(crate) const REFUSALS_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The delay of a commit at which the guest is throttled. A reply waits up to half as long again, which leaves most of
 /// two seconds for the request's share of the guest's time.
-pub(crate) const BACKLOG_DELAY_MS: u64 = 350;
+pub(crate) const BACKLOG_DELAY_MS: u64 = 250;
 
 /// The backlog that a guest may always have: 0.3 s of a 10 Mbit/s uplink that serves two replicas.
 pub(crate) const BACKLOG_BYTES_MIN: u64 = 192 << 10;
@@ -627,7 +627,7 @@ pub(crate) const PASSES_QUEUED_MAX: usize = 32;
 pub(crate) const PASS_STREAM_IDLE: Duration = Duration::from_secs(120);
 
 /// The window of commits from which every voter gets its entries directly: about 100 Mbit/s.
-pub(crate) const WIDE_WINDOW_BYTES: u64 = 4 << 20;
+pub(crate) const WIDE_WINDOW_BYTES: u64 = 3 << 20;
 
 /// The encoded changes by which a quiet guest without recent clients may run ahead of its log: 0.8 s at 10 Mbit/s.
 pub(crate) const UNATTENDED_BYTES_MAX: u64 = 1 << 20;

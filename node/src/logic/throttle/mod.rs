@@ -1,7 +1,7 @@
 //! Decides when the volume of a guest's changes starts a checkpoint, and when the guest is slowed down.
 //!
 //! A reply waits until all earlier changes are on a majority of the voters. The throttle keeps that *backlog* within a
-//! window, which is what the quorum commits in 0.35 s:
+//! window, which is what the quorum commits in 0.25 s:
 //!
 //! ```text
 //! changes since the last checkpoint   half of the window ─▶ checkpoint

@@ -13,6 +13,9 @@ const GROWTH_MAX: u64 = 16;
 /// The delay of a commit with at most this backlog is due to the round trip and the sync, and not to the link's rate.
 const SMALL_BYTES: u64 = 32 << 10;
 
+/// The least that a link is assumed to carry in the target delay: 4.5 Mbit/s. The smallest window is larger.
+const CARRIED_BYTES_MIN: u64 = 560 * BACKLOG_DELAY_MS;
+
 /// The most time, in percent of its own, that the log leaves to snapshots.
 const REST_PERCENT_MAX: u64 = 400;
 
@@ -94,21 +97,26 @@ impl CommitWindow {
 
     /// The bytes that may await their commit.
     pub(crate) fn bytes(&self, now_ms: u64) -> u64 {
-        let is_recent = now_ms < self.measured_ms + RECENT_TARGETS * self.target_ms();
-        let measured_bytes = if is_recent { self.measured_bytes } else { 0 };
-        measured_bytes.clamp(BACKLOG_BYTES_MIN, BACKLOG_BYTES_MAX)
+        self.carried_bytes(now_ms).max(BACKLOG_BYTES_MIN)
     }
 
-    /// The part of the window that snapshots leave to the log.
+    /// The bytes that the link carries in the target delay.
+    pub(crate) fn carried_bytes(&self, now_ms: u64) -> u64 {
+        let is_recent = now_ms < self.measured_ms + RECENT_TARGETS * self.target_ms();
+        let measured_bytes = if is_recent { self.measured_bytes } else { 0 };
+        measured_bytes.clamp(CARRIED_BYTES_MIN, BACKLOG_BYTES_MAX)
+    }
+
+    /// The part of the carried bytes that snapshots leave to the log.
     fn share_bytes(&self, now_ms: u64, tail_bytes: u64) -> u64 {
-        self.bytes(now_ms) * 100 / (100 + rest_percent(tail_bytes))
+        self.carried_bytes(now_ms) * 100 / (100 + rest_percent(tail_bytes))
     }
 
     /// Estimates how much of the oldest uncommitted checkpoint, which has this size, has crossed the link. The backlog
     /// thus shrinks steadily, and not in one step at each commit.
     pub(crate) fn sent_bytes(&self, now_ms: u64, oldest_bytes: u64) -> u64 {
         let elapsed_ms = now_ms.saturating_sub(self.sending_since_ms);
-        (self.bytes(now_ms).saturating_mul(elapsed_ms) / self.target_ms()).min(oldest_bytes)
+        (self.carried_bytes(now_ms).saturating_mul(elapsed_ms) / self.target_ms()).min(oldest_bytes)
     }
 
     /// The bytes by which the log is ahead of its share of the link.

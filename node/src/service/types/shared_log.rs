@@ -424,7 +424,7 @@ impl SharedLog {
     ) -> ToReplica {
         let mut state = self.state.lock();
         let backlog_bytes: u64 = state.pending.iter().map(|one| one.checkpoint_bytes).sum();
-        let hop_ms = round_trip_ms + backlog_bytes * BACKLOG_DELAY_MS / state.window.bytes(now_ms());
+        let hop_ms = round_trip_ms + backlog_bytes * BACKLOG_DELAY_MS / state.window.carried_bytes(now_ms());
         let (message, pass) = state.route.send(node, request, hop_ms);
         if let Some(pass) = pass {
             start(pass);
