@@ -1,6 +1,9 @@
 //! An operator's commands on a synchronous service.
 
-use super::{Counter, SERVICE, SYNC};
+use serde_json::Value;
+
+use super::{Counter, SERVICE, SYNC, TIMEOUT};
+use crate::cluster::Cluster;
 
 #[test]
 #[ignore = "make test-sync runs it"]
@@ -23,6 +26,27 @@ fn guest_changes_its_durability_under_load() {
             counter.wait_for_voters(3);
         }
     }
+}
+
+/// Regression: a reply just before the switch counted as traffic that the log lacks, so a failover ended in a conflict.
+#[test]
+#[ignore = "make test-sync runs it"]
+fn guest_that_becomes_asynchronous_has_no_unlogged_traffic_on_record() {
+    let mut cluster = Cluster::planned(1, &[]);
+    // The primary records traffic four times per heartbeat, which must be slower than the command.
+    let timing = "\n[timing]\nheartbeat-ms = 4000\nsuspect-ms = 24000\nstall-ms = 12000\n";
+    std::fs::write(cluster.config(0), std::fs::read_to_string(cluster.config(0)).unwrap() + timing).unwrap();
+    cluster.spawn(0);
+    let counter = Counter::create(cluster, TIMEOUT, &SYNC);
+    counter.read("/count");
+    counter.run(&["service", "set", SERVICE, "--yes", "--durability", "async"]);
+    let seq = counter.service(0)["running_seq"].as_u64();
+    let records = counter.config(0).with_file_name("run").join(SERVICE).join("runs.json");
+    let runs = counter.until("the record of a later snapshot", || {
+        let runs: Value = serde_json::from_slice(&std::fs::read(&records).ok()?).ok()?;
+        (runs[0]["observed_seq"].as_u64() > seq).then_some(runs)
+    });
+    assert_eq!(runs[0]["traffic_seq"], 0);
 }
 
 #[test]

@@ -92,6 +92,8 @@ impl Driver {
         if is_sync == self.machine.is_sync() {
             return;
         }
+        // The output so far must be recorded under the mode in which it has left.
+        self.begin_step();
         self.cx.log.set_sync(is_sync);
         if is_sync {
             self.machine.sync_mode().enter();
@@ -100,6 +102,7 @@ impl Driver {
             let next_seq = if self.is_powered() { self.vm.next_seq() } else { None };
             self.machine.sync_mode().leave(next_seq);
         }
+        self.end_step();
         self.vm.send(VmCommand::Hasten);
     }
 
