@@ -48,7 +48,7 @@ pub(crate) struct Disk {
 
 impl Disk {
     /// A tmpfs.
-    pub(super) fn mount(directory: PathBuf) -> Self {
+    pub(crate) fn mount(directory: PathBuf) -> Self {
         Self::mount_with(
             directory,
             &format!("mount -t tmpfs -o size={SIZE_BYTES},mode=700 disk \"$0\""),
