@@ -72,8 +72,11 @@ fn routes(cluster: &Cluster, address: SocketAddr, surface: &mut Surface) {
     for field in ["durability", "log"] {
         surface.add_json(&format!("status: $.services[].{field}"), &status["services"][0][field]);
     }
+    // These routes read a periodic sample, which may be older than the service's first reply.
     for path in ["/", "/page/data", "/healthz", "/readyz"] {
-        surface.add(format!("GET {path}: status {}", http::get(address, path, TIMEOUT).unwrap().status));
+        let response =
+            cluster.wait(path, || http::get(address, path, TIMEOUT).ok().filter(|it| it.status != 503));
+        surface.add(format!("GET {path}: status {}", response.status));
     }
     surface.add_metrics(&http::get(address, "/metrics", TIMEOUT).unwrap().body);
 }

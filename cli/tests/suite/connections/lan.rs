@@ -115,7 +115,7 @@ fn create_counter(service: &Service) {
     let error = service.try_at(0, &["service", "undelete", "deleted"]).unwrap_err().to_string();
     assert!(error.contains("already has the MAC address"), "{error}");
     assert!(refusal(0, &[]).contains("already has the MAC address"));
-    assert_eq!(service.state(1)["lan_mac"], MAC);
+    service.until("the MAC address on a standby", || (service.state(1)["lan_mac"] == MAC).then_some(()));
     service.until("the obstacles", || {
         let standbys = service.state(0)["standbys"].to_string();
         (standbys.contains("lan-interface") && standbys.contains("not Ethernet")).then_some(())
