@@ -24,6 +24,12 @@ pub(crate) const QEMU_OLDEST_TEXT: &str = "7.2";
 /// Resolves the spec's QEMU to an executable path.
 pub(crate) fn find_qemu(spec: &MachineSpec) -> Result<PathBuf, CheckError> {
     let wanted = spec.vm.qemu.clone().unwrap_or_else(|| QEMU_DEFAULT.into());
+    // QEMU could emulate the guest on another architecture, but write tracking assumes the page size of x86.
+    if !cfg!(target_arch = "x86_64") {
+        let why = format!("VMs need an x86-64 machine, and this one is {}", std::env::consts::ARCH);
+        let source = io::Error::new(io::ErrorKind::Unsupported, why);
+        return Err(CheckError::Qemu { path: wanted, source });
+    }
     let path = std::env::var_os("PATH").unwrap_or_default();
     // Absolute, because QEMU runs in the VM's directory.
     let found = find_program(&wanted, &path)
