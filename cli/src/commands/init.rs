@@ -129,6 +129,7 @@ fn install(args: InitArgs, output: &Output) -> Result<u8, Failure> {
     node.options.clone_from(&addresses.options);
     node.create_cluster(&args.cluster, details.clone(), addresses.listen(details.address, &[]))
         .map_err(failed)?;
+    warn_of_architecture(output);
     let started = installation.finish()?;
     let Details { name, address, .. } = details;
     let value = json!({
@@ -144,6 +145,18 @@ fn install(args: InitArgs, output: &Output) -> Result<u8, Failure> {
         )
     })?;
     Ok(exit::SUCCESS)
+}
+
+/// Warns if this machine, which has become a full node, cannot run VMs.
+pub(super) fn warn_of_architecture(output: &Output) {
+    if !cfg!(target_arch = "x86_64") {
+        output.message(&format!(
+            "warning: this {} machine cannot run VMs, which need x86-64, but it is now a full node with the \
+             cluster's secret; it should join with a token from `snapctl invite --witness` or \
+             `snapctl invite --holder` instead",
+            std::env::consts::ARCH
+        ));
+    }
 }
 
 fn write_nodes(args: &InitArgs, directory: &Path, nodes: u16, output: &Output) -> Result<u8, Failure> {

@@ -194,6 +194,9 @@ pub(crate) fn run(args: JoinArgs, output: &Output) -> Result<u8, Failure> {
     for (service, warning) in services.iter().filter_map(|it| Some((&it.service, it.warning.as_ref()?))) {
         output.message(&format!("warning: service {service}: {warning}"));
     }
+    if !holder {
+        super::init::warn_of_architecture(output);
+    }
     let started = installation.map(Installation::start).transpose()?;
     let value = json!({
         "cluster": cluster,

@@ -12,6 +12,8 @@ pub(super) struct Facts {
     pub(super) user: String,
     /// Whether the daemon made the observations. It probes the host only once.
     pub(super) is_running: bool,
+    /// The machine's architecture, as Rust names it.
+    pub(super) architecture: &'static str,
     /// Whether the node may be asked to run a VM.
     pub(super) needs_qemu: bool,
     pub(super) qemu: Result<Qemu, String>,

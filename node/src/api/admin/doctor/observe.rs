@@ -84,6 +84,7 @@ pub(super) fn host(config: Option<&Config>, services: Vec<Known>, is_running: bo
     Facts {
         user: account_of(&uid.to_string()).map_or_else(|| uid.to_string(), |(name, _)| name),
         is_running,
+        architecture: std::env::consts::ARCH,
         needs_qemu: vms().next().is_some() || (services.is_empty() && !is_storage_only),
         qemu,
         qemu_img: first_line("qemu-img", &["--version"]),

@@ -35,18 +35,12 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
             format!("`sudo chown -R {}: {}`", quoted(&facts.user), quoted_path(root)),
         )
     }));
-    match &facts.qemu {
-        Ok(qemu) => {
-            findings.extend([Finding::ok("qemu", &qemu.version), kvm(facts, qemu)]);
-            findings.extend(qemu.tracking.as_ref().map(|report| tracking(facts, report)));
-        }
-        Err(why) => {
-            let finding = if facts.needs_qemu { Finding::failure } else { Finding::warning };
-            let what = format!("no VM can run here: {why}");
-            findings.push(finding("qemu", what, "`sudo apt install qemu-system-x86`, version 7.2 or later"));
-        }
+    if facts.architecture == "x86_64" {
+        findings.extend(qemu(facts));
+        findings.extend(tools(facts));
+    } else {
+        findings.push(other_architecture(facts));
     }
-    findings.extend(tools(facts));
     findings.push(memory(facts));
     findings.extend(facts.volumes.iter().map(space));
     findings.extend(facts.ports.iter().map(|it| port(it, facts.is_running)));
@@ -93,6 +87,33 @@ fn keys(keys: &Keys) -> Finding {
              remove this node with `snapctl remove` and join again",
         ),
     }
+}
+
+fn qemu(facts: &Facts) -> Vec<Finding> {
+    match &facts.qemu {
+        Ok(qemu) => {
+            let mut findings = vec![Finding::ok("qemu", &qemu.version), kvm(facts, qemu)];
+            findings.extend(qemu.tracking.as_ref().map(|report| tracking(facts, report)));
+            findings
+        }
+        Err(why) => {
+            let finding = if facts.needs_qemu { Finding::failure } else { Finding::warning };
+            let what = format!("no VM can run here: {why}");
+            vec![finding("qemu", what, "`sudo apt install qemu-system-x86`, version 7.2 or later")]
+        }
+    }
+}
+
+/// Judges a machine that is not x86-64, where installing QEMU would not help.
+fn other_architecture(facts: &Facts) -> Finding {
+    let what = format!("this {} machine cannot run VMs", facts.architecture);
+    let is_full_node = matches!(facts.keys, Some(Keys::Usable { is_storage_only: false }));
+    if is_full_node && facts.needs_qemu {
+        let fix = "remove it with `snapctl remove`, and join again with a token from `snapctl invite --witness` or \
+                   `snapctl invite --holder`";
+        return Finding::failure("qemu", format!("{what}, but it is a full node"), fix);
+    }
+    Finding::ok("qemu", format!("{what}; a witness or a storage-only node needs none"))
 }
 
 /// Adds the restart that a daemon needs before it probes again.

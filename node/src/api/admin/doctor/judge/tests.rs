@@ -14,6 +14,7 @@ fn healthy() -> Facts {
     Facts {
         user: "sustain".to_owned(),
         is_running: true,
+        architecture: "x86_64",
         needs_qemu: true,
         qemu: Ok(Qemu {
             version: "7.2".to_owned(),
@@ -96,6 +97,22 @@ fn a_slow_or_limited_host_gets_warnings() {
     });
     assert_fault("ovmf", Level::Warning, "install ovmf", |facts| facts.ovmf = Err(String::new()));
     assert_fault("memory", Level::Warning, "--memory", |facts| facts.standby_memory_bytes += 1);
+}
+
+#[test]
+fn an_arm_machine_is_at_fault_only_as_a_full_node() {
+    let on_arm = |keys: Option<Keys>| {
+        move |facts: &mut Facts| {
+            facts.architecture = "aarch64";
+            facts.keys = keys;
+            facts.qemu = Err(String::new());
+            facts.qemu_img = Err(String::new());
+            facts.ovmf = Err(String::new());
+        }
+    };
+    assert_eq!(faults(on_arm(None)), []);
+    assert_eq!(faults(on_arm(Some(Keys::Usable { is_storage_only: true }))), []);
+    assert_fault("qemu", Level::Failure, "--witness", on_arm(Some(Keys::Usable { is_storage_only: false })));
 }
 
 #[test]
