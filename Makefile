@@ -55,7 +55,7 @@ MAIN_TARGETS := help help-all setup build deb appliance demo lint check test tes
 
 # A command that prints the named targets under their headings, or all targets if none is named.
 LIST_TARGETS = awk -F ':.*\#\# ' -v names='$(1)' '/^\#\#@ / { heading = "\n" substr($$0, 5) "\n" } \
-	/^[a-z-]+:.*\#\# / && (names == "" || index(" " names " ", " " $$1 " ")) { \
+	/^[a-z0-9-]+:.*\#\# / && (names == "" || index(" " names " ", " " $$1 " ")) { \
 		printf "%s  %-20s %s\n", heading, $$1, $$2; heading = "" }' $(firstword $(MAKEFILE_LIST))
 
 # The suites of `make test-all` are read from this file, so that a new one cannot be forgotten. `make test` includes
@@ -86,6 +86,13 @@ deb: ## Build the Debian package in target/deb (SNAPCTL=FILE packages that binar
 	dev/scripts/setup-packages dpkg-dev:dpkg-shlibdeps binutils:strip
 	$(if $(SNAPCTL),,cargo build --release -p sustain-cli $(CARGO_FLAGS))
 	packaging/build-deb $(or $(SNAPCTL),$(TARGET_DIR)/release/snapctl) $(TARGET_DIR)/deb
+
+.PHONY: deb-arm64
+deb-arm64: ## Cross-build the package for arm64 witnesses and storage-only nodes in target/deb-arm64
+	packaging/setup-arm64
+	CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc \
+		cargo build --release -p sustain-cli --target aarch64-unknown-linux-gnu $(CARGO_FLAGS)
+	packaging/build-deb $(TARGET_DIR)/aarch64-unknown-linux-gnu/release/snapctl $(TARGET_DIR)/deb-arm64
 
 .PHONY: appliance
 appliance: appliance-disk ## Build the guest for Compose applications, and its Debian package in target/deb
@@ -223,6 +230,14 @@ test-package: deb setup setup-mail ## Test hooks, the demo, root's commands and 
 test-systemd: deb setup setup-mail ## Install, upgrade and remove the package in a VM, and let its OOM killer strike (root)
 	dev/scripts/setup-packages curl:curl
 	packaging/tests/systemd $(TARGET_DIR)/deb/sustain_*.deb $(GUEST) $(TARGET_DIR)/package-tests
+	$(COUNT_AS_ONE_TEST)
+
+.PHONY: test-arm64
+test-arm64: setup deb-arm64 ## Emulate the arm64 package in a cluster of x86-64 nodes (root; SNAPCTL=FILE for those)
+	dev/scripts/setup-packages curl:curl
+	$(if $(SNAPCTL),,cargo build -p sustain-cli $(CARGO_FLAGS))
+	packaging/tests/arm64 $(TARGET_DIR)/deb-arm64/sustain_*.deb $(or $(SNAPCTL),$(TARGET_DIR)/debug/snapctl) $(GUEST) \
+		$(TARGET_DIR)/package-tests
 	$(COUNT_AS_ONE_TEST)
 
 ##@ Long test suites
