@@ -69,7 +69,7 @@ pub use setup::plan::{ClusterPlan, NODES_MAX, PlanError, PlannedNode, PlannedSer
 /// Items for the other crates of this workspace. They may change in any release.
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::api::admin::report::{NodeReport, PeerReport, ServiceReport};
+    pub use crate::api::admin::report::{NodeReport, PeerReport, PublicEntryReport, ServiceReport};
     pub use crate::api::monitor::Failover;
     pub use crate::api::monitor::overview::{Overview, Port, Protocol};
     pub use crate::api::monitor::restore_points::RestorePoint;

@@ -129,6 +129,13 @@ pub const CLIENT_DOUBT: Duration = Duration::from_secs(1);
 /// The timeout for connecting to a service inside its VM.
 pub const CLIENT_CONNECT: Duration = Duration::from_secs(5);
 
+/// A public entry node holds its clients once the primary has been silent for this long, or for `suspect-ms` if that
+/// is longer. The value does not delay a failover, because the node follows a successor at once.
+pub(crate) const PUBLIC_ENTRY_SILENCE_MS: u64 = 3_000;
+
+/// How often a public entry node checks for that silence, and asks the primary whether the service is stopped.
+pub(crate) const PUBLIC_ENTRY_INTERVAL: Duration = Duration::from_millis(500);
+
 /// The longest `idle-interval`, which is a created service's default.
 pub(crate) const IDLE_INTERVAL_MS: u64 = 60_000;
 

@@ -1,6 +1,7 @@
 //! `snapctl join`: adds this machine to a cluster.
 
 use std::net::{Ipv4Addr, SocketAddr};
+use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -31,6 +32,9 @@ use crate::target::read_config;
 
 /// Default election priority. It is below those that `init` assigns, so a new node is not the first to take over.
 const PRIORITY: u32 = 100;
+
+const SECRET_DISCARDED: &str = "warning: the token is for a full node; because of --public-entry, this machine \
+                                discards the cluster's secret and joins as a storage-only node";
 
 /// Join a cluster with a token from `snapctl invite`
 ///
@@ -81,6 +85,13 @@ pub(crate) struct JoinArgs {
     /// Also copy the services in the inviter's configuration file, if this machine can run them
     #[arg(long)]
     with_services: bool,
+
+    /// Accept the services' clients on these ports, such as `80,443`, without having the services' keys
+    ///
+    /// This is for a witness or a storage-only node, which otherwise opens no port of a service. Each number is the
+    /// host port of a forward, and covers TCP and UDP.
+    #[arg(long, value_name = "PORTS", value_delimiter = ',')]
+    public_entry: Vec<NonZeroU16>,
 
     #[command(flatten)]
     node: NodeOptions,
@@ -176,6 +187,11 @@ pub(crate) fn run(args: JoinArgs, output: &Output) -> Result<u8, Failure> {
     let runtime = runtime(&mut tokio::runtime::Builder::new_current_thread())?;
     let joined = runtime.block_on(sustain_gossip::join(&node.key, &token, details));
     let mut welcome = joined.map_err(|error| failure(&error))?;
+    if !args.public_entry.is_empty() && welcome.secrets.is_some() {
+        // With the secret, the node would open every port of every service.
+        welcome.secrets = None;
+        output.message(SECRET_DISCARDED);
+    }
     let services = std::mem::take(&mut welcome.services);
     let (cluster, details, holder) =
         (welcome.cluster.clone(), welcome.details.clone(), welcome.secrets.is_none());
@@ -184,6 +200,7 @@ pub(crate) fn run(args: JoinArgs, output: &Output) -> Result<u8, Failure> {
     let listen = addresses.listen(details.address, &other_addresses(&welcome, node.key.node_id()));
     (node.options, node.token_addresses) = (addresses.options, token.addresses.clone());
     node.options.behind_nat = addresses.first.is_none() && !sustain_gossip::is_local(details.address.ip());
+    node.options.public_entry.extend(&args.public_entry);
     let config = node.finish((token.inviter, seed), welcome, listen);
     let mut config = config.map_err(|error| local_failure(&error))?;
     if let Some(installation) = &installation {

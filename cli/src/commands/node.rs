@@ -28,8 +28,8 @@ use crate::{allocator, cores};
 ///
 /// `snapctl init` and `snapctl join` set up sustain.service, which runs this command as the user `sustain`.
 ///
-/// SIGHUP applies changes of `allow` and `service-address`, and logs whether other changes need a restart. If standard
-/// error is a terminal, SIGHUP means that the terminal closed, and stops the node.
+/// SIGHUP applies changes of `allow`, `service-address` and `public-entry`, and logs whether other changes need a
+/// restart. If standard error is a terminal, SIGHUP means that the terminal closed, and stops the node.
 #[derive(Debug, Args)]
 pub(crate) struct NodeArgs {
     /// Stop when standard input closes, so that the node never outlives its parent

@@ -7,6 +7,7 @@ mod limits;
 mod load;
 mod members;
 mod operations;
+mod public_entry;
 mod references;
 mod soak;
 mod updates;

@@ -8,6 +8,7 @@ use parking_lot::RwLock;
 use sustain_proto::{NodeId, ServiceName};
 use tokio::sync::watch;
 
+use super::listeners::Listener;
 use crate::config::ResolvedService;
 use crate::definitions::Target;
 use crate::logic::Input;
@@ -24,6 +25,7 @@ pub(crate) struct ServiceTable(Arc<RwLock<Table>>);
 struct Table {
     /// The services of the configuration in its order, then the created ones by name.
     entries: Vec<Entry>,
+    public: Vec<PublicService>,
     problems: Vec<(ServiceName, String)>,
     /// The members and the reachable peers as last announced, for services that start later.
     members: Option<BTreeSet<NodeId>>,
@@ -40,7 +42,26 @@ pub(crate) struct Entry {
     pub(crate) applied: Option<Target>,
 }
 
+/// A service whose clients this node accepts as a public entry node.
+#[derive(Clone)]
+pub(crate) struct PublicService {
+    /// The handle has no driver, and only tells where clients go.
+    pub(crate) handle: ServiceHandle,
+    /// The ports that are open unless the service is stopped.
+    pub(crate) ports: Vec<Listener>,
+    /// Whether every port that should be open could be bound.
+    pub(crate) has_all_ports: bool,
+}
+
 impl ServiceTable {
+    pub(crate) fn public(&self) -> Vec<PublicService> {
+        self.0.read().public.clone()
+    }
+
+    pub(crate) fn set_public(&self, services: Vec<PublicService>) {
+        self.0.write().public = services;
+    }
+
     pub(crate) fn get(&self, service: &ServiceName) -> Option<Entry> {
         self.0.read().entries.iter().find(|entry| entry.handle.name() == service).cloned()
     }

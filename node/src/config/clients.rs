@@ -80,6 +80,15 @@ impl ServiceSettings {
     /// The largest value of `max-connections`.
     pub const CONNECTIONS_MAX: u32 = 16_384;
 
+    /// Removes the forwards whose ports the node's `public-entry` does not list. Returns whether any are left.
+    pub(crate) fn keep_public_forwards(&mut self, node: &NodeSettings) -> bool {
+        let is_public =
+            |listen: SocketAddr| node.options.public_entry.iter().any(|port| port.get() == listen.port());
+        self.config.forwards.retain(|forward| is_public(forward.listen));
+        self.options.udp_forwards.retain(|forward| is_public(forward.listen));
+        !self.forwards.is_empty() || !self.udp_forwards().is_empty()
+    }
+
     /// Whether some clients reach the service without their address, neither as the source nor in a PROXY header.
     #[must_use]
     pub fn hides_addresses(&self) -> bool {

@@ -146,6 +146,13 @@ fn check(config: &NodeSettings) -> Result<(), String> {
                 .to_owned(),
         );
     }
+    if config.secret_file.is_some() && !config.options.public_entry.is_empty() {
+        return Err(
+            "`public-entry` is for a witness or a storage-only node; a node with a `secret-file` opens \
+                    all ports of its services"
+                .to_owned(),
+        );
+    }
     super::addresses::check(config)?;
     config.overlay.check()?;
     config.share.check()?;

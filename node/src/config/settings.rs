@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::num::NonZeroU16;
 use std::ops::Deref;
 
 use serde::{Deserialize, Serialize};
@@ -41,6 +42,9 @@ pub struct NodeOptions {
     /// The IP address on which those services accept clients. See [`NodeSettings::service_address`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service_address: Option<IpAddr>,
+    /// The ports, TCP and UDP, on which a node without the cluster's secret accepts those services' clients.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub public_entry: BTreeSet<NonZeroU16>,
     /// The interface through which those services' guests may join this host's LAN.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lan_interface: Option<String>,
@@ -56,8 +60,16 @@ pub struct NodeOptions {
 }
 
 impl NodeOptions {
-    pub(super) const KEYS: &[&str] =
-        &["notify", "allow", "service-address", "lan-interface", "addresses", "behind-nat", "relay"];
+    pub(super) const KEYS: &[&str] = &[
+        "notify",
+        "allow",
+        "service-address",
+        "public-entry",
+        "lan-interface",
+        "addresses",
+        "behind-nat",
+        "relay",
+    ];
 }
 
 impl NodeSettings {

@@ -1,6 +1,5 @@
 //! One service on this node with everything that belongs to it: its driver, ports, hook and tasks.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
@@ -16,7 +15,7 @@ use super::wanted::Wanted;
 use crate::api::table::Entry;
 use crate::config::drivers::machine_of;
 use crate::definitions::{Definition, Lease};
-use crate::service::{self, Endpoints, Hook, ServiceHandle, ServiceTask, Uplink};
+use crate::service::{self, Endpoints, Hook, ServiceHandle, ServiceTask};
 
 pub(super) struct Instance {
     pub(super) wanted: Wanted,
@@ -77,25 +76,8 @@ impl Instance {
             all.wait().await;
             drop(lease);
         });
-        let uplink = Uplink {
-            service: handle.name().clone(),
-            cluster: node.cluster.clone(),
-            entry: handle.entry().clone(),
-            target: handle.target(),
-            tasks: tasks.clone(),
-            cancel: cancel.clone(),
-        };
-        tasks.spawn(uplink.run());
         let clients = ClientLimit::new(clients_max);
-        let mut ports = Ports {
-            handle: handle.clone(),
-            cluster: node.cluster.clone(),
-            slots: clients.slots(),
-            tasks: tasks.clone(),
-            cancel: cancel.clone(),
-            open: Vec::new(),
-            shared: BTreeMap::new(),
-        };
+        let mut ports = Ports::start(&handle, &node.cluster, clients.slots(), &tasks, &cancel);
         ports.update(&wanted, listeners).await;
         let has_had_outbound = wanted.is_outbound();
         let mut instance = Self {

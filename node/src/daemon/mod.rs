@@ -8,6 +8,7 @@ mod handler;
 mod instance;
 mod network;
 mod ports;
+mod public_entry;
 mod public_ports;
 mod resources;
 mod run_directory;
@@ -247,6 +248,7 @@ impl Daemon {
             events: state.events.clone(),
             names: handler.names.clone(),
             logs: handler.logs.clone(),
+            observers: handler.observers.clone(),
             disk,
             vms: state.driver.clone(),
             table: self.services.clone(),
@@ -318,12 +320,13 @@ impl Daemon {
         self.tasks.spawn(admin::serve(admin, state, self.cancel.clone()));
     }
 
-    /// Applies `allow` and `service-address` from a configuration that was read again. The other keys are read only
-    /// at startup. Returns whether `config` is now fully in effect.
+    /// Applies `allow`, `service-address` and `public-entry` from a configuration that was read again. The other keys
+    /// are read only at startup. Returns whether `config` is now fully in effect.
     pub fn reload(&self, config: &NodeSettings) -> bool {
         let mut current = NodeSettings::clone(&self.config.borrow());
         current.options.allow.clone_from(&config.options.allow);
         current.options.service_address = config.options.service_address;
+        current.options.public_entry.clone_from(&config.options.public_entry);
         let is_complete = current == *config;
         self.config.send_replace(Arc::new(current));
         is_complete

@@ -17,22 +17,22 @@ use tokio_util::task::TaskTracker;
 use super::wanted::Wanted;
 use crate::api::listeners::Listener;
 use crate::config::ForwardConfig;
-use crate::service::{self, ClientPort, DatagramSocket, Destination, Refusals, ServiceHandle};
+use crate::service::{self, ClientPort, DatagramSocket, Destination, Refusals, ServiceHandle, Uplink};
 
 pub(super) struct Ports {
     pub(super) handle: ServiceHandle,
-    pub(super) cluster: Cluster,
+    cluster: Cluster,
     /// The client limit, shared by all ports.
-    pub(super) slots: Arc<Semaphore>,
-    pub(super) tasks: TaskTracker,
+    slots: Arc<Semaphore>,
+    tasks: TaskTracker,
     /// Ends the clients' connections too.
-    pub(super) cancel: CancellationToken,
-    pub(super) open: Vec<Port>,
+    cancel: CancellationToken,
+    open: Vec<Port>,
     /// The service's side of the ports that it shares. The node listens on those.
     pub(super) shared: BTreeMap<SocketAddr, Arc<ClientPort>>,
 }
 
-pub(super) struct Port {
+struct Port {
     settings: PortSettings,
     /// The task that accepts clients, or why the port cannot be bound.
     accepting: Result<JoinHandle<()>, String>,
@@ -59,6 +59,34 @@ pub(super) fn cannot_listen(port: impl Display, error: &io::Error) -> String {
 }
 
 impl Ports {
+    /// Starts the task that keeps the tunnel to the primary. No port is open before [`Self::update`].
+    pub(super) fn start(
+        handle: &ServiceHandle,
+        cluster: &Cluster,
+        slots: Arc<Semaphore>,
+        tasks: &TaskTracker,
+        cancel: &CancellationToken,
+    ) -> Self {
+        let uplink = Uplink {
+            service: handle.name().clone(),
+            cluster: cluster.clone(),
+            entry: handle.entry().clone(),
+            target: handle.target(),
+            tasks: tasks.clone(),
+            cancel: cancel.clone(),
+        };
+        tasks.spawn(uplink.run());
+        Self {
+            handle: handle.clone(),
+            cluster: cluster.clone(),
+            slots,
+            tasks: tasks.clone(),
+            cancel: cancel.clone(),
+            open: Vec::new(),
+            shared: BTreeMap::new(),
+        }
+    }
+
     /// Listens on exactly the service's ports. A port that is unchanged stays open, and no connection is ended.
     /// `bound` is empty, or has a listener for each TCP port of a service that is starting.
     pub(super) async fn update(&mut self, wanted: &Wanted, mut bound: Vec<TcpListener>) {
@@ -146,6 +174,11 @@ impl Ports {
         for task in self.open.drain(..).filter_map(|port| port.accepting.ok()) {
             stop_accepting(task).await;
         }
+    }
+
+    /// Whether a port that the service does not share has been bound.
+    pub(super) fn is_bound(&self, listener: Listener) -> bool {
+        self.open.iter().any(|port| port.settings.listener == listener && port.accepting.is_ok())
     }
 
     /// The ports that cannot be bound.

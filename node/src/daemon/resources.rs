@@ -18,6 +18,7 @@ use crate::events::{EventLog, Happening};
 use crate::logic::MachineConfig;
 use crate::names::Names;
 use crate::replica::log::LogReplicas;
+use crate::replica::observers::Observers;
 use crate::service::{DrillSettings, Helper, Prober, ReserveDisk, ServiceParts, ServicePolicy, VmSettings};
 
 pub(super) struct Resources {
@@ -27,6 +28,7 @@ pub(super) struct Resources {
     pub(super) events: Arc<EventLog>,
     pub(super) names: Names,
     pub(super) logs: LogReplicas,
+    pub(super) observers: Observers,
     pub(super) disk: ReserveDisk,
     pub(super) vms: Arc<dyn VmDriver>,
     pub(super) table: ServiceTable,

@@ -10,8 +10,7 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::instance::Instance;
-use super::ports::{cannot_listen, stop_accepting};
+use super::ports::{Ports, cannot_listen, stop_accepting};
 use super::resources::Resources;
 use super::wanted::Owners;
 use crate::limits::{UNDECIDED_CLIENTS_MAX, UNDECIDED_DESCRIPTORS_DIVISOR};
@@ -61,7 +60,7 @@ impl SharedPorts {
 
     /// Leads each hostname to its owner. A port opens with its first service, and closes with its last hostname. No
     /// connection is ended.
-    pub(super) async fn update(&mut self, node: &Resources, instances: &BTreeMap<ServiceName, Instance>) {
+    pub(super) async fn update(&mut self, node: &Resources, services: &BTreeMap<&ServiceName, &Ports>) {
         for (address, port) in std::mem::take(&mut self.open) {
             if self.owners.contains_key(&address) {
                 self.open.insert(address, port);
@@ -71,7 +70,7 @@ impl SharedPorts {
         }
         self.problems.clear();
         for (address, names) in &self.owners {
-            let port_of = |owner| instances.get(owner)?.ports.shared.get(address).cloned();
+            let port_of = |owner: &ServiceName| services.get(owner)?.shared.get(address).cloned();
             let routes: Routes = names.iter().map(|(name, owner)| (name.clone(), port_of(owner))).collect();
             if let Some(port) = self.open.get(address) {
                 port.routes.send_replace(routes);
@@ -100,6 +99,10 @@ impl SharedPorts {
         };
         let accepting = service::serve_clients(listener, Destination::ByName(port), node.cancel.clone());
         Ok(OpenPort { routes, accepting: node.tasks.spawn(accepting) })
+    }
+
+    pub(super) fn is_bound(&self, address: SocketAddr) -> bool {
+        self.open.contains_key(&address)
     }
 
     pub(super) fn problems(&self) -> &BTreeSet<(ServiceName, String)> {

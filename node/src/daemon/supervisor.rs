@@ -17,6 +17,8 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 use super::descriptors::clients_max;
 use super::instance::{Instance, Reserved};
+use super::ports::Ports;
+use super::public_entry::PublicEntry;
 use super::resources::Resources;
 use super::shared_ports::SharedPorts;
 use super::wanted::{self, Wanted};
@@ -38,6 +40,7 @@ pub(super) struct Supervisor {
     /// The limit on open files.
     descriptors: u64,
     instances: BTreeMap<ServiceName, Instance>,
+    public: BTreeMap<ServiceName, PublicEntry>,
     shared: SharedPorts,
     /// For each service that runs or is stopping, a task that ends after all of its tasks.
     ends: BTreeMap<ServiceName, JoinHandle<()>>,
@@ -61,6 +64,15 @@ fn client_limit(
     clients_max(descriptors, services, has_gateway).min(wanted.settings.max_connections)
 }
 
+/// The ports of every service whose clients this node accepts.
+fn all_ports<'a>(
+    instances: &'a BTreeMap<ServiceName, Instance>,
+    public: &'a BTreeMap<ServiceName, PublicEntry>,
+) -> BTreeMap<&'a ServiceName, &'a Ports> {
+    let running = instances.iter().map(|(name, instance)| (name, &instance.ports));
+    running.chain(public.iter().map(|(name, entry)| (name, &entry.ports))).collect()
+}
+
 impl Supervisor {
     pub(super) fn new(
         node: Resources,
@@ -74,6 +86,7 @@ impl Supervisor {
             boot_files,
             descriptors,
             instances: BTreeMap::new(),
+            public: BTreeMap::new(),
             shared: SharedPorts::new(descriptors),
             ends: BTreeMap::new(),
             problems: Vec::new(),
@@ -88,6 +101,10 @@ impl Supervisor {
         self.descriptors.saturating_sub(self.shared.descriptors())
     }
 
+    async fn update_shared(&mut self) {
+        self.shared.update(&self.node, &all_ports(&self.instances, &self.public)).await;
+    }
+
     /// Starts a service.
     pub(super) async fn start(&mut self, wanted: Wanted, reserved: Reserved) -> std::io::Result<()> {
         let name = wanted.settings.name.clone();
@@ -97,7 +114,7 @@ impl Supervisor {
         let entry = instance.wanted.entry(&instance.handle);
         self.ends.insert(name.clone(), ended);
         self.instances.insert(name, instance);
-        self.shared.update(&self.node, &self.instances).await;
+        self.update_shared().await;
         self.node.table.put(entry);
         Ok(())
     }
@@ -112,7 +129,7 @@ impl Supervisor {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         self.reconcile().await;
         loop {
-            self.publish_problems();
+            self.publish();
             tokio::select! {
                 Ok(()) = definitions.changed() => self.reconcile().await,
                 Ok(()) = config.changed() => {
@@ -140,10 +157,12 @@ impl Supervisor {
         let is_gone = |definition: &Definition| !active.contains(&definition.id);
         let gone = self.instances.values().filter_map(|instance| instance.wanted.definition.as_ref());
         let gone: Vec<ServiceName> = gone.filter(|it| is_gone(it)).map(|it| it.name.clone()).collect();
-        let unusable: Vec<_> = created.unusable.iter().map(|definition| &definition.name).collect();
+        let mut unusable: Vec<_> = created.unusable.iter().map(|definition| &definition.name).collect();
+        // A public entry node closes the ports of a service that it cannot or may no longer pass clients to.
+        unusable.retain(|name| !self.public.contains_key(*name));
         self.shared.assign(created.owners, &unusable);
         // A port that is no longer shared must be free before a service binds it.
-        self.shared.update(&self.node, &self.instances).await;
+        self.update_shared().await;
         for name in gone {
             self.stop(&name, false).await;
         }
@@ -151,9 +170,33 @@ impl Supervisor {
         for wanted in created.wanted {
             self.apply(wanted).await;
         }
+        self.apply_public(created.public).await;
         let files = self.boot_files.clone();
         self.with_files = tokio::task::spawn_blocking(move || files.services()).await.unwrap_or_default();
         self.remove_boot_files().await;
+    }
+
+    /// Makes this node the public entry node of exactly these services.
+    async fn apply_public(&mut self, all: Vec<Wanted>) {
+        for (name, mut entry) in std::mem::take(&mut self.public) {
+            if all.iter().any(|wanted| entry.is_for(wanted)) {
+                self.public.insert(name, entry);
+            } else {
+                entry.ports.close().await;
+            }
+        }
+        let services = self.instances.len() + all.len();
+        for wanted in all {
+            let name = wanted.settings.name.clone();
+            if let Some(entry) = self.public.get_mut(&name) {
+                entry.ports.update(&wanted, Vec::new()).await;
+                entry.wanted = wanted;
+            } else {
+                let limit = client_limit(&self.node, self.service_descriptors(), services, &wanted, false);
+                self.public.insert(name, PublicEntry::start(&self.node, wanted, limit).await);
+            }
+        }
+        self.update_shared().await;
     }
 
     async fn stop(&mut self, name: &ServiceName, hands_over: bool) {
@@ -163,7 +206,7 @@ impl Supervisor {
             instance.handle.leave().await;
         }
         instance.retire(&self.node).await;
-        self.shared.update(&self.node, &self.instances).await;
+        self.update_shared().await;
         self.node.table.remove(name);
     }
 
@@ -184,7 +227,7 @@ impl Supervisor {
             if instance.wanted != wanted {
                 instance.reconfigure(&self.node, wanted).await;
                 let entry = instance.wanted.entry(&instance.handle);
-                self.shared.update(&self.node, &self.instances).await;
+                self.update_shared().await;
                 self.node.table.put(entry);
             }
             return;
@@ -217,35 +260,39 @@ impl Supervisor {
             self.hosts_checked = Instant::now();
         }
         if !self.shared.problems().is_empty() {
-            self.shared.update(&self.node, &self.instances).await;
+            self.update_shared().await;
         }
         let descriptors = self.service_descriptors();
-        let services = self.instances.len();
-        for (name, instance) in &mut self.instances {
-            if instance.ports.problems().next().is_some() {
-                instance.ports.update(&instance.wanted, Vec::new()).await;
-            }
+        let services = self.instances.len() + self.public.len();
+        let mut proxies = Vec::new();
+        for instance in self.instances.values_mut() {
             if is_host_due && instance.obstacle.is_some() && instance.wanted.settings.is_created {
                 instance.check_again(&self.node).await;
             }
-            let limit = client_limit(
-                &self.node,
-                descriptors,
-                services,
-                &instance.wanted,
-                instance.handle.entry().is_plain(),
-            );
-            if let Some(what) = instance.clients.check(limit) {
-                self.node.report(name, what);
+            proxies.push((&instance.wanted, &mut instance.ports, &mut instance.clients));
+        }
+        for entry in self.public.values_mut() {
+            proxies.push((&entry.wanted, &mut entry.ports, &mut entry.clients));
+        }
+        for (wanted, ports, clients) in proxies {
+            if ports.problems().next().is_some() {
+                ports.update(wanted, Vec::new()).await;
+            }
+            let limit =
+                client_limit(&self.node, descriptors, services, wanted, ports.handle.entry().is_plain());
+            if let Some(what) = clients.check(limit) {
+                self.node.report(&wanted.settings.name, what);
             }
         }
         self.remove_boot_files().await;
     }
 
-    fn publish_problems(&self) {
-        let ports = self.instances.iter().flat_map(|(name, instance)| {
-            instance.ports.problems().map(move |what| (name.clone(), what.clone()))
-        });
+    /// Writes the public entry node's services and all problems to the table.
+    fn publish(&self) {
+        self.node.table.set_public(self.public.values().map(|entry| entry.describe(&self.shared)).collect());
+        let ports = all_ports(&self.instances, &self.public)
+            .into_iter()
+            .flat_map(|(name, ports)| ports.problems().map(move |what| (name.clone(), what.clone())));
         let all = self.problems.iter().chain(self.shared.problems()).cloned().chain(ports).collect();
         for (name, what) in self.node.table.set_problems(all) {
             self.node.report(&name, what);

@@ -31,6 +31,8 @@ pub(super) type Owners = BTreeMap<SocketAddr, BTreeMap<Hostname, ServiceName>>;
 #[derive(Debug, Default)]
 pub(super) struct Created {
     pub(super) wanted: Vec<Wanted>,
+    /// The services whose clients this node accepts as a public entry node.
+    pub(super) public: Vec<Wanted>,
     /// Active services whose definitions this node cannot use. Those that run already keep their settings.
     pub(super) unusable: Vec<Definition>,
     pub(super) owners: Owners,
@@ -49,7 +51,7 @@ pub(super) fn in_file(node: &NodeSettings) -> Vec<Wanted> {
     node.file_services().iter().map(|service| wanted(service.resolve())).collect()
 }
 
-/// The created services. A node without a service's key runs nothing for it, and only stores its snapshots.
+/// The created services. A node without a service's key does not run it, and opens only the ports in `public-entry`.
 pub(super) fn created(
     node: &NodeSettings,
     own: NodeId,
@@ -71,7 +73,21 @@ pub(super) fn created(
             continue;
         }
         match ServiceSpec::parse(&definition.settings) {
-            _ if !definition.has_key => created.unusable.push(definition),
+            _ if !definition.has_key && node.options.public_entry.is_empty() => {
+                created.unusable.push(definition)
+            }
+            Ok(spec) if spec.service.name == name && !definition.has_key => {
+                let mut settings = spec.shown_on(node);
+                if settings.keep_public_forwards(node) {
+                    created.public.push(Wanted {
+                        settings: settings.resolve(),
+                        definition: Some(definition),
+                        is_first: false,
+                        refusal: None,
+                        yielded: Vec::new(),
+                    });
+                }
+            }
             Ok(spec) if spec.service.name == name => {
                 let mut settings = spec.on(node, &files.directory(&name));
                 let refusal = settings.withhold(node).or_else(|| {
@@ -106,7 +122,7 @@ impl Created {
     /// Gives a port or a hostname that several services claim after concurrent edits to the one whose last edit is the
     /// oldest. Only the definitions decide, so all nodes agree, in whatever order they have learned of the edits.
     fn settle_ports(&mut self) {
-        let mut claimants: Vec<&mut Wanted> = self.wanted.iter_mut().collect();
+        let mut claimants: Vec<&mut Wanted> = self.wanted.iter_mut().chain(&mut self.public).collect();
         claimants.sort_by_key(|wanted| wanted.definition.as_ref().map(|it| (it.changed_ms, it.id)));
         let mut held: Vec<(Listener, &ServiceName)> = Vec::new();
         for Wanted { settings, yielded, .. } in claimants {

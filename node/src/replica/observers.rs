@@ -6,6 +6,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use sustain_gossip::Tuning;
 use sustain_proto::{NodeId, ServiceName, Term};
+use tokio::sync::watch;
 
 use crate::clock::Monotonic;
 use crate::config::ServiceSpec;
@@ -21,11 +22,18 @@ pub(crate) struct Observers {
     timing: Timing,
     clock: Monotonic,
     all: Arc<Mutex<BTreeMap<ServiceName, Observer>>>,
+    changed: watch::Sender<()>,
 }
 
 impl Observers {
     pub(crate) fn new(definitions: Definitions, timing: Timing) -> Self {
-        Self { definitions, timing, clock: Monotonic::start(), all: Arc::default() }
+        Self {
+            definitions,
+            timing,
+            clock: Monotonic::start(),
+            all: Arc::default(),
+            changed: watch::Sender::default(),
+        }
     }
 
     /// Records a heartbeat or a claim, and returns the greatest term of the service that this node has heard of.
@@ -35,7 +43,11 @@ impl Observers {
             return None;
         }
         let observer = all.entry(service.clone()).or_default();
+        let before = self.followed_by(observer);
         observer.hear(self.clock.now_ms(), term);
+        if self.followed_by(observer) != before {
+            self.changed.send_replace(());
+        }
         observer.greatest()
     }
 
@@ -44,6 +56,7 @@ impl Observers {
         let mut all = self.all.lock();
         let observer = all.get_mut(service)?;
         observer.polled(from, lost);
+        self.changed.send_replace(());
         observer.greatest()
     }
 
@@ -55,6 +68,20 @@ impl Observers {
             timing = timing.for_one_server(Tuning::default().noticed_ms());
         }
         self.all.lock().get(service)?.primary(self.clock.now_ms(), timing.fresh_ms)
+    }
+
+    /// The term of the primary to which a public entry node sends the service's clients.
+    pub(crate) fn followed(&self, service: &ServiceName) -> Option<Term> {
+        self.followed_by(self.all.lock().get(service)?)
+    }
+
+    fn followed_by(&self, observer: &Observer) -> Option<Term> {
+        observer.primary(self.clock.now_ms(), self.timing.suspect_ms.max(limits::PUBLIC_ENTRY_SILENCE_MS))
+    }
+
+    /// Signals that a message may have changed the result of [`Self::followed`] for some service.
+    pub(crate) fn watch(&self) -> watch::Receiver<()> {
+        self.changed.subscribe()
     }
 
     /// Forgets a purged service. The terms of a later service with its name begin anew.

@@ -93,6 +93,11 @@ impl ServiceHandle {
         self.target.borrow().upstream().map(|upstream| upstream.term.node)
     }
 
+    /// Whether this node refuses clients, as it does while the service is stopped.
+    pub(crate) fn refuses_clients(&self) -> bool {
+        *self.target.borrow() == Target::Refuse
+    }
+
     /// The peers that are known to accept the service's clients when they are up.
     pub(crate) fn proxies(&self) -> Vec<NodeId> {
         self.proxies.lock().clone()

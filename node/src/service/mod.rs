@@ -23,6 +23,7 @@ mod vm;
 
 pub(crate) use command::STOPPING;
 pub(crate) use control::{ControlClient, PAYLOAD_BYTES_MAX, PinAnswer, SendError, Topic};
+pub(crate) use driver::keyless::follow_primary;
 pub(crate) use driver::{ServiceParts, ServicePolicy, ServiceTask, start};
 pub(crate) use handle::{Endpoints, ServiceHandle};
 pub(crate) use jobs::drill::DrillSettings;

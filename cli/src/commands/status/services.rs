@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use sustain_node::config::DurabilityMode;
-use sustain_node::internal::{Failover, NodeReport, Port, Protocol, ServiceReport};
+use sustain_node::internal::{Failover, NodeReport, Port, Protocol, PublicEntryReport, ServiceReport};
 use sustain_node::{ConflictKind, Finding, LogStatus, Problem, Unmerged};
 use sustain_proto::SnapshotId;
 use sustain_proto::human::counted;
@@ -43,8 +43,12 @@ fn verdicts(report: &Report) -> Vec<String> {
             None => format!("{} has no primary.", status.service),
         }));
     }
+    let public = &report.node.public_entry;
+    lines.extend(public.iter().map(|entry| describe_public_entry(&report.node, entry)));
     for view in &report.views {
-        if report.node.service(&view.service).is_none() {
+        if public.iter().any(|entry| entry.service == view.service) {
+            lines.extend(view.problems.iter().map(|what| format!("{}: problem: {what}", view.service)));
+        } else if report.node.service(&view.service).is_none() {
             let notes = service::definition_notes(view);
             lines.extend(notes.iter().map(|note| format!("{}: {note}", view.service)));
         }
@@ -53,6 +57,16 @@ fn verdicts(report: &Report) -> Vec<String> {
         lines.push("This node runs no service. `snapctl service create` creates one.".to_owned());
     }
     lines
+}
+
+fn describe_public_entry(node: &NodeReport, entry: &PublicEntryReport) -> String {
+    let state = match entry.primary {
+        Some(id) => format!("runs on {}", name_of(node, id)),
+        None if entry.stopped => "is stopped, so its clients are refused".to_owned(),
+        None => "has no primary, so its clients wait".to_owned(),
+    };
+    let ports = if entry.ports.is_empty() { "none".to_owned() } else { entry.ports.join(", ") };
+    format!("{} {state}. Public ports: {ports}.", entry.service)
 }
 
 /// The section on one service.

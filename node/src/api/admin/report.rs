@@ -60,6 +60,22 @@ pub struct NodeReport {
     /// The relays whose loss would split the cluster.
     #[serde(default)]
     pub path_warnings: Vec<String>,
+    /// The services whose clients this node accepts without having their keys.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub public_entry: Vec<PublicEntryReport>,
+}
+
+/// What a public entry node reports about one service.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct PublicEntryReport {
+    /// The service's name.
+    pub service: ServiceName,
+    /// The node to which clients are passed; none while they wait or are refused.
+    pub primary: Option<NodeId>,
+    /// Whether the service is stopped.
+    pub stopped: bool,
+    /// The addresses on which the node accepts clients. Those for UDP end in `/udp`.
+    pub ports: Vec<String>,
 }
 
 /// Everything that a node reports about one service. In JSON, the parts form one object.

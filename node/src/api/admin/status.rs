@@ -9,12 +9,13 @@ use sustain_gossip::{Cluster, PeerStatus};
 use sustain_proto::ServiceName;
 
 use super::paths::peer_paths;
-use super::report::{NodeReport, PeerReport, ServiceReport};
+use super::report::{NodeReport, PeerReport, PublicEntryReport, ServiceReport};
 use super::state::AdminState;
 use super::types::{EventsQuery, PeerView, RemovedView, ServiceCall, ShutOutView, StatusQuery};
 use crate::api::monitor::overview::{self, Applications, Overview};
 use crate::api::monitor::restore_points::{self, RestorePoints};
 use crate::api::monitor::{self, Sample};
+use crate::api::table::PublicService;
 use crate::events::NodeEvent;
 use crate::failure::Failure;
 use crate::{definitions, limits};
@@ -70,10 +71,20 @@ pub(crate) async fn node_report(state: &AdminState) -> (NodeReport, Vec<Sample>)
         transfers,
         store_format: Some(crate::ops::upgrade::number(state.store.format())),
         path_warnings: state.cluster.relay_warnings(),
+        public_entry: state.table.public().iter().map(public_entry_report).collect(),
     };
     let samples: Vec<Sample> = samples.into_values().flatten().collect();
     node.problems = Some(problems(state, &node, &samples));
     (node, samples)
+}
+
+fn public_entry_report(PublicService { handle, ports, .. }: &PublicService) -> PublicEntryReport {
+    PublicEntryReport {
+        service: handle.name().clone(),
+        primary: handle.primary(),
+        stopped: handle.refuses_clients(),
+        ports: ports.iter().map(ToString::to_string).collect(),
+    }
 }
 
 fn own_address(cluster: &Cluster) -> SocketAddr {
@@ -144,6 +155,11 @@ impl ProblemList {
         for service in &node.services {
             if let Some(what) = service_problem(service) {
                 list.add(service.name(), what);
+            }
+        }
+        for entry in &node.public_entry {
+            if entry.primary.is_none() && !entry.stopped {
+                list.add(&entry.service, "there is no primary");
             }
         }
         for peer in &node.peers {

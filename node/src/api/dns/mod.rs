@@ -104,9 +104,18 @@ fn current_view(state: &AdminState) -> View {
         listen: first_listen(&entry.settings).map(|listen| listen.ip().to_canonical()),
         keeps_connections: entry.settings.vm.is_some(),
     });
+    let mut public = state.table.public();
+    public.retain(|service| !service.ports.is_empty());
+    // A public entry node names only itself, because it exists for clients that cannot reach the other nodes.
+    let public = public.iter().map(|service| Service {
+        name: service.handle.name().to_string(),
+        proxies: vec![0],
+        listen: service.ports.first().map(|port| port.address.ip().to_canonical()),
+        ..Service::default()
+    });
     // The first entry of a name is used.
     let defined = state.definitions.list().into_iter().filter(|definition| definition.state == State::Active);
     let defined =
         defined.map(|definition| Service { name: definition.name.to_string(), ..Service::default() });
-    View { nodes, services: running.chain(defined).collect() }
+    View { nodes, services: running.chain(public).chain(defined).collect() }
 }

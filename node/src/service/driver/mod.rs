@@ -23,6 +23,7 @@ mod control;
 mod dead_guest;
 mod dispatch;
 mod handover;
+pub(super) mod keyless;
 mod listing;
 mod local_vm;
 mod merging;

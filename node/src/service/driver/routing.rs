@@ -23,7 +23,7 @@ pub(super) struct Routing {
 }
 
 /// Sets a watched value, and wakes its receivers only if it has changed.
-fn update<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
+pub(super) fn update<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
     sender.send_if_modified(|current| {
         let is_new = *current != value;
         *current = value;
