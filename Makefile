@@ -264,7 +264,7 @@ test-guests: setup ## Test VMs with hangs, kills, remote disks and client load
 .PHONY: test-faults
 test-faults: guest-db ## Inject faults under PostgreSQL and check what its clients wrote (root; DURABILITY=sync)
 	$(if $(filter-out sync async,$(DURABILITY)),$(error DURABILITY must be sync or async))
-	dev/scripts/setup-packages postgresql-client:psql strace:strace
+	dev/scripts/setup-packages postgresql-client:psql strace:strace dnsmasq-base:/usr/sbin/dnsmasq
 	$(call CHECK_FAULTS,guest_db$(if $(filter sync,$(DURABILITY)),_in_sync_mode))
 
 .PHONY: test-faults-sync

@@ -7,7 +7,7 @@ mod capacity;
 mod certificates;
 mod compatibility;
 mod echo;
-mod lan;
+pub(crate) mod lan;
 mod proxy_protocol;
 mod service;
 mod sessions;

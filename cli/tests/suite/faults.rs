@@ -59,7 +59,7 @@ fn list_survives_the_nemesis() {
 #[test]
 #[ignore = "takes many minutes and needs the database guest; make test-faults runs it"]
 fn guest_db_survives_the_nemesis() {
-    run::check(&Postgres, &Settings::from_environment());
+    run::check(&Postgres::Forwarded, &Settings::from_environment());
 }
 
 #[test]

@@ -7,10 +7,12 @@ mod benchmark;
 use std::fs;
 use std::io::{BufRead, BufReader, ErrorKind, Write};
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
+use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
+use sustain_testkit::network::Network;
 use sustain_testkit::process::{Process, output};
 
 use super::echo::{Echo, Traffic};
@@ -22,9 +24,9 @@ use crate::support::{Bench, PROGRAM};
 use crate::synchronous::availability::in_namespaces;
 
 const MAC: &str = "02:00:00:00:00:47";
-const LAN: [&str; 4] = ["--network", "lan", "--mac", MAC];
+pub(crate) const LAN: [&str; 4] = ["--network", "lan", "--mac", MAC];
 const ROUTER: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 254);
-const GUEST: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 147);
+pub(crate) const GUEST: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 147);
 /// The address that the guest derives from the router's prefix.
 const GUEST_IPV6: &str = "[fd77::ff:fe00:47]";
 
@@ -35,12 +37,9 @@ fn sh(script: &str) -> String {
     output(Command::new("sh").args(["-ec", script])).unwrap()
 }
 
-/// Starts the nodes with these interfaces and the DHCP server, and moves this thread to the router.
-fn start(snapctl: &str, interfaces: [Option<&str>; NODES]) -> (Service, Process) {
-    let mut service =
-        Service::planned(Cluster::planned_in_network(&std::env::temp_dir(), NODES as u8).unwrap());
-    service.launcher = vec![snapctl.into()];
-    service.network().enter_hub();
+/// Moves this thread to the router for good, and starts the DHCP server with its log in this directory.
+pub(crate) fn become_router(network: &Network, logs: &Path) -> Process {
+    network.enter_hub();
     sh(&format!("ip address add {ROUTER}/24 dev bridge; ip address add fd77::1/64 dev bridge nodad"));
     sh("ip link set lo up; ip route add 224.0.0.0/4 dev bridge");
     let mut dnsmasq = Command::new("dnsmasq");
@@ -56,7 +55,15 @@ fn start(snapctl: &str, interfaces: [Option<&str>; NODES]) -> (Service, Process)
         "--dhcp-range=fd77::,ra-only",
         &format!("--dhcp-host={MAC},{GUEST}"),
     ]);
-    let dhcp = Process::start_logged(&mut dnsmasq, &service.directory().join("dnsmasq.log")).unwrap();
+    Process::start_logged(&mut dnsmasq, &logs.join("dnsmasq.log")).unwrap()
+}
+
+/// Starts the nodes with these interfaces and the DHCP server, and moves this thread to the router.
+fn start(snapctl: &str, interfaces: [Option<&str>; NODES]) -> (Service, Process) {
+    let mut service =
+        Service::planned(Cluster::planned_in_network(&std::env::temp_dir(), NODES as u8).unwrap());
+    service.launcher = vec![snapctl.into()];
+    let dhcp = become_router(service.network(), service.directory());
     for (node, interface) in interfaces.into_iter().enumerate() {
         start_node(&mut service, node, interface);
     }

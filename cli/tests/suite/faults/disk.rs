@@ -172,7 +172,8 @@ impl Disk {
         assert!(remount.status().unwrap().success(), "cannot resize {}", self.directory.display());
     }
 
-    fn outside_path(&self) -> PathBuf {
+    /// The directory of the file system, as this process reaches it.
+    pub(super) fn outside_path(&self) -> PathBuf {
         Path::new(&format!("/proc/{}/root", self.holder.id())).join(self.directory.strip_prefix("/").unwrap())
     }
 }

@@ -15,7 +15,7 @@ use super::run::{Run, Summary};
 use super::settings::{Settings, variable};
 use super::workload::List;
 use scenarios::{ALL, Scenario};
-pub(super) use scenarios::{SHORT, THREE_SITES};
+pub(super) use scenarios::{HOME_AND_WITNESS, SHORT, THREE_SITES};
 
 /// What the scenarios measure. A figure is `None` if no scenario has produced it.
 #[derive(Default, Serialize)]

@@ -1,18 +1,21 @@
 //! The checker for synchronous mode: whatever a plain PostgreSQL or SMTP client was told must survive every fault,
 //! and so must its connection while its node is in contact with the quorum. Replies must also come in time.
 
+mod bridged;
 mod clients;
 mod connections;
+mod footprint;
 mod gaps;
 mod ledger;
 mod nemesis;
+mod partition;
 mod sickness;
 mod smtp;
 mod trial;
 mod uplink;
+mod witness;
 
 use std::collections::BTreeMap;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::time::Instant;
 
@@ -24,6 +27,7 @@ use super::sites::{THREE_SITES, setup};
 use super::testbed::{Testbed, ensure};
 use super::workload::Postgres;
 use connections::Counts;
+use footprint::Footprint;
 use ledger::{Protocol, Tally};
 use nemesis::{Fault, Place};
 use trial::Trial;
@@ -31,10 +35,33 @@ use trial::Trial;
 /// The control may happen to lose nothing of one protocol.
 const CONTROL_ATTEMPTS: usize = 3;
 
-const SCENARIOS: [&str; 3] = ["lan", "sites", "uplink"];
+const SCENARIOS: [&str; 5] = ["lan", "sites", "uplink", "bridged", "witness"];
 
 fn all_faults() -> impl Iterator<Item = Fault> {
-    nemesis::FAULTS.into_iter().chain(sickness::FAULTS).chain(uplink::FAULTS)
+    nemesis::FAULTS
+        .into_iter()
+        .chain(sickness::FAULTS)
+        .chain(uplink::FAULTS)
+        .chain(bridged::FAULTS)
+        .chain(witness::FAULTS)
+}
+
+/// The faults of a scenario.
+fn faults_of(scenario: &str) -> Vec<Fault> {
+    let belongs = |fault: &Fault| match fault.place {
+        Place::Lan => scenario == "lan",
+        Place::LanAndSites => scenario == "lan" || scenario == "sites",
+        Place::Uplink => scenario == "uplink",
+        Place::Bridged => scenario == "bridged",
+        Place::Witness => scenario == "witness",
+    };
+    let borrowed: &[&str] = match scenario {
+        "bridged" => &bridged::BORROWED,
+        "witness" => &witness::BORROWED,
+        _ => &[],
+    };
+    let borrow = |name: &&str| faults_of("lan").into_iter().find(|fault| fault.name == *name).unwrap();
+    all_faults().filter(belongs).chain(borrowed.iter().map(borrow)).collect()
 }
 
 /// The last line of output. `docs/design/fault-testing.md` defines the fields.
@@ -50,6 +77,7 @@ struct Summary {
     false_safe: usize,
     longest_gap_ms: BTreeMap<&'static str, u128>,
     uplink_used_percent: BTreeMap<&'static str, u64>,
+    witness: Option<Footprint>,
     violations: usize,
     seed: u64,
     seconds: u64,
@@ -73,7 +101,9 @@ pub(super) fn check() {
     let (started, summary) = (Instant::now(), Summary { seed: settings.seed, ..Summary::default() });
     let mut checker = Checker { settings, only: selection("ONLY", &faults), summary, failures: Vec::new() };
     for scenario in &scenarios {
-        let result = catch_unwind(AssertUnwindSafe(|| checker.scenario(scenario, &logs.join(scenario))));
+        // A scenario may move its thread into another network namespace.
+        let run = || checker.scenario(scenario, &logs.join(scenario));
+        let result = std::thread::scope(|scope| scope.spawn(run).join());
         if let Err(error) = result.unwrap_or_else(|_| Err("a panic".into())) {
             checker.failures.push(format!("scenario {scenario} was abandoned: {error}"));
         }
@@ -94,14 +124,18 @@ fn selection(name: &str, known: &[&str]) -> Option<Vec<String>> {
 impl Checker {
     fn scenario(&mut self, scenario: &str, logs: &Path) -> Result<(), String> {
         let bed = if scenario == "sites" {
-            let mut bed = setup::testbed(&THREE_SITES, &Postgres, &self.settings, logs);
+            let mut bed = setup::testbed(&THREE_SITES, &Postgres::Forwarded, &self.settings, logs);
             bed.note("scenario sites");
             setup::form_cluster(&mut bed, &THREE_SITES, &self.settings)?;
             bed
         } else if scenario == "uplink" {
             uplink::testbed(&self.settings, logs)?
+        } else if scenario == "bridged" {
+            bridged::testbed(&self.settings, logs)?
+        } else if scenario == "witness" {
+            witness::testbed(&self.settings, logs)?
         } else {
-            let mut bed = Testbed::new(&Postgres, &self.settings, 3, logs);
+            let mut bed = Testbed::new(&Postgres::Forwarded, &self.settings, 3, logs);
             bed.note("scenario lan");
             bed.start_nodes();
             bed
@@ -115,6 +149,10 @@ impl Checker {
         if result.is_err() || !self.failures.is_empty() {
             trial.save_state();
         }
+        if trial.bed.is_bridged() {
+            // Once the guest is gone, nothing would close their connections.
+            trial.clients.stop();
+        }
         result
     }
 
@@ -123,14 +161,8 @@ impl Checker {
     }
 
     fn rounds(&mut self, trial: &mut Trial, scenario: &str) -> Result<(), String> {
-        let is_lan = scenario == "lan";
-        let belongs = |fault: &Fault| match fault.place {
-            Place::Lan => is_lan,
-            Place::LanAndSites => is_lan || scenario == "sites",
-            Place::Uplink => scenario == "uplink",
-        };
-        let mut faults: Vec<Fault> =
-            all_faults().filter(|fault| belongs(fault) && self.is_selected(fault.name)).collect();
+        let mut faults = faults_of(scenario);
+        faults.retain(|fault| self.is_selected(fault.name));
         shuffle(&mut faults, self.settings.seed);
         trial.recover()?;
         let result = faults.iter().try_for_each(|fault| self.round(trial, fault));
@@ -142,8 +174,13 @@ impl Checker {
         self.summary.connections += connections.counts;
         self.failures.append(&mut connections.violations);
         drop(connections);
+        if let Some(meter) = trial.meter.take() {
+            let footprint = meter.finish(&trial.bed);
+            self.failures.extend(footprint.violations());
+            self.summary.witness = Some(footprint);
+        }
         result?;
-        if is_lan && self.is_selected("no-gate") { self.control(trial, before) } else { Ok(()) }
+        if scenario == "lan" && self.is_selected("no-gate") { self.control(trial, before) } else { Ok(()) }
     }
 
     fn round(&mut self, trial: &mut Trial, fault: &Fault) -> Result<(), String> {

@@ -2,14 +2,16 @@
 
 use std::fs::{self, File};
 use std::io::Write;
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};
 
 use serde_json::Value;
 use sustain_testkit::network::Network;
-use sustain_testkit::process::output;
+use sustain_testkit::process::{Process, output};
 use sustain_testkit::sites::Sites;
 
 use super::clients::{Journal, Pool};
@@ -17,6 +19,7 @@ use super::disk::Disk;
 use super::settings::Settings;
 use super::workload::Workload;
 use crate::cluster::Cluster;
+use crate::connections::lan::GUEST;
 use crate::marks::enable_http;
 use crate::support::{run_of, set_environment};
 
@@ -32,6 +35,10 @@ pub(super) struct Testbed {
     pub(super) tolerance: u8,
     /// The network, if the nodes are in different places and not on the cluster's own bridge.
     pub(super) sites: Option<Sites>,
+    /// The DHCP server, if the guest is on the LAN. The testbed's thread and all clients are then on the router.
+    pub(super) dhcp: Option<Process>,
+    /// The node that votes, but neither runs the service nor has clients.
+    pub(super) witness: Option<u8>,
     /// Whether daemons that start from now on hold a synchronous service's output.
     pub(super) has_output_gate: bool,
     pub(super) logs: PathBuf,
@@ -81,6 +88,8 @@ impl Testbed {
             journal,
             tolerance: 1,
             sites: None,
+            dhcp: None,
+            witness: None,
             has_output_gate: true,
             logs,
         }
@@ -92,6 +101,40 @@ impl Testbed {
 
     pub(super) fn nodes(&self) -> Vec<u8> {
         (0..self.disks.len() as u8).collect()
+    }
+
+    /// The nodes that can run the service.
+    pub(super) fn pcs(&self) -> Vec<u8> {
+        self.pcs_among(&self.nodes())
+    }
+
+    pub(super) fn pcs_among(&self, nodes: &[u8]) -> Vec<u8> {
+        nodes.iter().copied().filter(|node| Some(*node) != self.witness).collect()
+    }
+
+    pub(super) fn is_bridged(&self) -> bool {
+        self.dhcp.is_some()
+    }
+
+    /// Runs `work` on the machine of a node's clients, with the address at which they reach the service.
+    pub(super) fn as_client<T: Send>(&self, node: u8, work: impl FnOnce(Ipv4Addr) -> T + Send) -> T {
+        if self.is_bridged() {
+            return work(GUEST);
+        }
+        self.network().at(node, || work(self.cluster.address(node)))
+    }
+
+    /// Runs the work of [`Self::as_client`] in the background.
+    pub(super) fn spawn_client<T: Send + 'static>(
+        &self,
+        node: u8,
+        work: impl FnOnce(Ipv4Addr) -> T + Send + 'static,
+    ) -> JoinHandle<T> {
+        if self.is_bridged() {
+            return std::thread::spawn(|| work(GUEST));
+        }
+        let address = self.cluster.address(node);
+        self.network().spawn_at(node, move || work(address))
     }
 
     /// Starts every daemon that is not running.
@@ -115,9 +158,9 @@ impl Testbed {
 
     /// Waits until the service has booted and has a durable snapshot.
     pub(super) fn initialize(&self) -> Result<(), String> {
-        let (address, timeout) = (self.cluster.address(0), 5 * self.workload.recovery_timeout());
-        let initialize = || self.workload.initialize(address).map_err(|error| error.to_string());
-        retry(timeout, "the service to start", || self.network().at(0, initialize))?;
+        let timeout = 5 * self.workload.recovery_timeout();
+        let initialize = |address| self.workload.initialize(address).map_err(|error| error.to_string());
+        retry(timeout, "the service to start", || self.as_client(0, initialize))?;
         self.note("the service answers");
         retry(timeout, "a durable snapshot", || {
             let status = self.status(0)?;
@@ -182,11 +225,10 @@ impl Testbed {
         retry(self.workload.recovery_timeout(), what, attempt)
     }
 
-    /// Waits until one node is the primary and all others are its standbys, and returns that node.
+    /// Waits until one node is the primary and all other PCs are its standbys, and returns that node.
     pub(super) fn wait_for_primary(&self) -> Result<u8, String> {
         self.wait("all nodes to follow one primary", || {
-            let all =
-                self.nodes().into_iter().map(|node| self.status(node)).collect::<Result<Vec<_>, _>>()?;
+            let all = self.pcs().into_iter().map(|node| self.status(node)).collect::<Result<Vec<_>, _>>()?;
             let standbys = all.iter().filter(|status| status["role"] == "candidate").count();
             let agree =
                 standbys + 1 == all.len() && all.iter().all(|status| status["term"] == all[0]["term"]);
@@ -194,7 +236,7 @@ impl Testbed {
             let describe =
                 |status: &Value| format!("{} in term {}", status["role"], status["term"]["counter"]);
             primary
-                .map(|node| node as u8)
+                .map(|position| self.pcs()[position])
                 .ok_or_else(|| all.iter().map(describe).collect::<Vec<_>>().join(", "))
         })
     }
@@ -214,8 +256,8 @@ impl Testbed {
 
     /// Reads all values from the running service through a node.
     pub(super) fn read(&self, node: u8) -> Result<Vec<usize>, String> {
-        let read = || self.workload.read(&mut self.workload.connect(self.cluster.address(node))?);
-        self.wait("a read", || self.network().at(node, read).map_err(|error| error.to_string()))
+        let read = |address| self.workload.read(&mut self.workload.connect(address)?);
+        self.wait("a read", || self.as_client(node, read).map_err(|error| error.to_string()))
     }
 }
 

@@ -9,6 +9,7 @@ use std::process::{Child, Command};
 use std::time::Duration;
 
 use crate::cluster::get_text;
+use crate::connections::lan::LAN;
 
 const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
@@ -63,9 +64,29 @@ impl Workload for List {
 }
 
 /// PostgreSQL in the VM of `testdata/guest-db`, with `psql` as its client.
-pub(super) struct Postgres;
+#[derive(Clone, Copy)]
+pub(super) enum Postgres {
+    /// Clients connect to a node.
+    Forwarded,
+    /// Clients connect to the guest's own address.
+    Bridged,
+}
 
 impl Postgres {
+    pub(super) const fn http_port(self) -> u16 {
+        match self {
+            Self::Forwarded => 8080,
+            Self::Bridged => 80,
+        }
+    }
+
+    pub(super) const fn smtp_port(self) -> u16 {
+        match self {
+            Self::Forwarded => 2525,
+            Self::Bridged => 25,
+        }
+    }
+
     /// `timeout` applies to each response.
     pub(super) fn connect_with_timeout(node: Ipv4Addr, timeout: Duration) -> io::Result<Connection> {
         // Unlike a pipe, a socket has a read timeout.
@@ -99,8 +120,13 @@ pub(crate) fn copy_database_disk(directory: &Path) -> PathBuf {
 
 impl Workload for Postgres {
     fn define(&self, add: &mut Command, directory: &Path) {
-        add.args(["--forward", "5432", "--forward", "8080:80", "--forward", "2525:25", "--disk"]);
-        add.arg(copy_database_disk(directory));
+        match self {
+            Self::Forwarded => {
+                add.args(["--forward", "5432", "--forward", "8080:80", "--forward", "2525:25"])
+            }
+            Self::Bridged => add.args(LAN),
+        };
+        add.arg("--disk").arg(copy_database_disk(directory));
     }
 
     fn recovery_timeout(&self) -> Duration {
@@ -108,7 +134,7 @@ impl Workload for Postgres {
     }
 
     fn initialize(&self, node: Ipv4Addr) -> io::Result<()> {
-        if !get_text((node, 8080).into(), "/").is_some_and(|page| page.contains("nginx")) {
+        if !get_text((node, self.http_port()).into(), "/").is_some_and(|page| page.contains("nginx")) {
             return Err(io::Error::other("nginx does not answer"));
         }
         // No unique constraint: it would hide a request that is delivered twice.

@@ -46,6 +46,10 @@ pub(in crate::faults) const SHORT: Scenario = Scenario {
 pub(in crate::faults) const THREE_SITES: Scenario =
     Scenario { sites: &[site(Public), site(KeepsPorts), site(KeepsPorts)], round_trip_ms: 40, ..SHORT };
 
+/// Two PCs on one LAN, and a third node far away, for the same checker.
+pub(in crate::faults) const HOME_AND_WITNESS: Scenario =
+    Scenario { sites: &[Site { hosts: 2, ..site(Public) }, site(Public)], ..THREE_SITES };
+
 const HOMES: Scenario = Scenario {
     name: "homes",
     sites: &[

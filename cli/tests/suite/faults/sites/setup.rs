@@ -74,10 +74,14 @@ pub(in crate::faults) fn form_cluster(
 }
 
 fn join(bed: &mut Testbed, node: u8) -> Result<(), String> {
-    let invitation = bed.wait("an invitation", || bed.snapctl(node - 1, &["invite"]))?;
-    let domain = format!("site-{}", bed.sites().site_of(node) + 1);
+    let is_witness = bed.witness == Some(node);
+    let invite: &[&str] = if is_witness { &["invite", "--witness"] } else { &["invite"] };
+    let invitation = bed.wait("an invitation", || bed.snapctl(node - 1, invite))?;
     let mut join = command_at(bed, node);
-    join.args(["join", invitation["token"].as_str().unwrap(), "--name", &name(node), "--domain", &domain]);
+    join.args(["join", invitation["token"].as_str().unwrap(), "--name", &name(node)]);
+    if !is_witness {
+        join.args(["--domain", &format!("site-{}", bed.sites().site_of(node) + 1)]);
+    }
     join.arg("--dir").arg(bed.cluster.config(node.into()).parent().unwrap());
     json_output(&mut join).map_err(|error| format!("`join` at {}: {error}", name(node)))?;
     bed.cluster.nodes.push(None);

@@ -1,4 +1,4 @@
-//! Plain PostgreSQL and SMTP clients, one of each in the network namespace of every node.
+//! Plain PostgreSQL and SMTP clients, one of each for every PC.
 
 use std::io::{self, Read};
 use std::net::{Ipv4Addr, TcpStream};
@@ -17,8 +17,6 @@ use super::smtp::Smtp;
 use crate::faults::testbed::Testbed;
 use crate::faults::workload::{Connection, Postgres, Workload};
 
-const SMTP_PORT: u16 = 2525;
-const HTTP_PORT: u16 = 8080;
 const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Far longer than a takeover, so that a connection on which a client times out has stalled.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -59,29 +57,29 @@ pub(super) struct Clients {
 }
 
 impl Clients {
-    pub(super) fn start(bed: &Testbed, pauses: Pauses) -> Self {
+    pub(super) fn start(bed: &Testbed, guest: Postgres, pauses: Pauses) -> Self {
         let (ledger, connections, gaps, stop) = Default::default();
         let mut clients = Self { ledger, connections, gaps, stop, threads: Vec::new() };
-        for node in bed.nodes() {
+        clients.connections.lock().are_direct = bed.is_bridged();
+        for node in bed.pcs() {
             for protocol in Protocol::ALL {
                 let client = Client {
                     id: (node, protocol),
                     pauses,
-                    address: bed.cluster.address(node),
+                    guest,
                     ledger: clients.ledger.clone(),
                     connections: clients.connections.clone(),
                     gaps: clients.gaps.clone(),
                     stop: clients.stop.clone(),
                 };
-                clients.threads.push(bed.network().spawn_at(node, move || client.run()));
+                clients.threads.push(bed.spawn_client(node, move |address| client.run(address)));
             }
         }
         clients
     }
-}
 
-impl Drop for Clients {
-    fn drop(&mut self) {
+    /// Waits until each client has finished its requests.
+    pub(super) fn stop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         for thread in self.threads.drain(..) {
             assert!(thread.join().is_ok() || std::thread::panicking(), "a client panicked");
@@ -89,10 +87,16 @@ impl Drop for Clients {
     }
 }
 
+impl Drop for Clients {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
 struct Client {
     id: ClientId,
     pauses: Pauses,
-    address: Ipv4Addr,
+    guest: Postgres,
     ledger: Arc<Mutex<Ledger>>,
     connections: Arc<Mutex<Connections>>,
     gaps: Arc<Mutex<Gaps>>,
@@ -100,14 +104,14 @@ struct Client {
 }
 
 impl Client {
-    fn run(&self) {
+    fn run(&self, address: Ipv4Addr) {
         let mut delay = RECONNECT_DELAY;
         while !self.is_stopped() {
             let opened = Instant::now();
             self.connections.lock().open(self.id, opened);
             let result = match self.id.1 {
-                Protocol::Postgres => self.insert_rows(),
-                Protocol::Smtp => self.send_mail(),
+                Protocol::Postgres => self.insert_rows(address),
+                Protocol::Smtp => self.send_mail(address),
             };
             if let Err(error) = result {
                 self.connections.lock().failed(self.id, &error.to_string(), Instant::now());
@@ -140,10 +144,10 @@ impl Client {
     }
 
     /// Writes values and reads the newest values of all clients, for as long as one connection lasts.
-    fn insert_rows(&self) -> io::Result<()> {
-        let mut connection = Postgres::connect_with_timeout(self.address, RESPONSE_TIMEOUT)?;
+    fn insert_rows(&self, address: Ipv4Addr) -> io::Result<()> {
+        let mut connection = Postgres::connect_with_timeout(address, RESPONSE_TIMEOUT)?;
         for writes in (1..).take_while(|_| !self.is_stopped()) {
-            let value = self.write(|value| Postgres.write(&mut connection, value))?;
+            let value = self.write(|value| self.guest.write(&mut connection, value))?;
             self.replied(Duration::ZERO);
             let oldest = value.saturating_sub(READ_BACK_VALUES);
             let query = format!("SELECT string_agg(value::text, ' ') FROM writes WHERE value >= {oldest};");
@@ -168,9 +172,9 @@ impl Client {
         Ok(())
     }
 
-    fn send_mail(&self) -> io::Result<()> {
+    fn send_mail(&self, address: Ipv4Addr) -> io::Result<()> {
         let on_reply = || self.replied(Duration::ZERO);
-        let mut smtp = Smtp::open((self.address, SMTP_PORT).into(), RESPONSE_TIMEOUT, &on_reply)?;
+        let mut smtp = Smtp::open((address, self.guest.smtp_port()).into(), RESPONSE_TIMEOUT, &on_reply)?;
         self.connections.lock().answered(self.id);
         smtp.request("HELO test", "250")?;
         for _ in 0..MESSAGES_PER_CONNECTION {
@@ -182,16 +186,16 @@ impl Client {
 }
 
 /// The values of the messages that Postfix has delivered.
-pub(super) fn delivered(node: Ipv4Addr) -> io::Result<Vec<usize>> {
-    let inbox = http::get((node, HTTP_PORT).into(), "/mail/inbox", HTTP_TIMEOUT)?.text()?;
+pub(super) fn delivered(guest: Postgres, address: Ipv4Addr) -> io::Result<Vec<usize>> {
+    let inbox = http::get((address, guest.http_port()).into(), "/mail/inbox", HTTP_TIMEOUT)?.text()?;
     // The last line may be incomplete.
     let value = |line: &str| line.strip_prefix("Subject: number ")?.strip_suffix('\n')?.parse().ok();
     Ok(inbox.split_inclusive('\n').filter_map(value).collect())
 }
 
 /// Whether a new SMTP connection receives any byte in this time.
-pub(super) fn is_greeted(node: Ipv4Addr, time: Duration) -> bool {
-    TcpStream::connect_timeout(&(node, SMTP_PORT).into(), time).is_ok_and(|mut stream| {
+pub(super) fn is_greeted(guest: Postgres, address: Ipv4Addr, time: Duration) -> bool {
+    TcpStream::connect_timeout(&(address, guest.smtp_port()).into(), time).is_ok_and(|mut stream| {
         stream.set_read_timeout(Some(time)).unwrap();
         stream.read(&mut [0]).is_ok_and(|bytes| bytes > 0)
     })

@@ -50,6 +50,8 @@ pub(super) struct Connections {
     open: BTreeMap<ClientId, Open>,
     /// The nodes that are not away.
     present: BTreeSet<u8>,
+    /// The clients connect to the guest itself, so no node can excuse or refuse a connection.
+    pub(super) are_direct: bool,
     pub(super) counts: Counts,
     /// The violations that have not been reported yet.
     pub(super) violations: Vec<String>,
@@ -79,7 +81,7 @@ impl Connections {
         let (age, hold) =
             (now - open.since, Duration::from_millis(ServiceConfig::default_hold().as_millis()));
         // A node gives up a new connection after `hold`. One that it keeps for much longer has stalled.
-        if !open.is_answered && (hold..2 * hold).contains(&age) {
+        if !self.are_direct && !open.is_answered && (hold..2 * hold).contains(&age) {
             self.counts.refused += 1;
             return;
         }
@@ -102,7 +104,9 @@ impl Connections {
     }
 
     pub(super) fn set_away(&mut self, nodes: &[u8]) {
-        self.present.retain(|node| !nodes.contains(node));
+        if !self.are_direct {
+            self.present.retain(|node| !nodes.contains(node));
+        }
     }
 
     /// Records that every client has been served since the repair.
@@ -155,4 +159,17 @@ fn only_a_new_connection_may_be_refused_and_only_after_the_hold_time() {
         connections.failed(client, "closed", now + age);
         assert_eq!(connections.counts, Counts { judged: broken, broken, resumed: 0, refused: 1 - broken });
     }
+}
+
+#[test]
+fn nothing_excuses_the_end_of_a_direct_connection() {
+    let now = Instant::now();
+    let client = (0, Protocol::Smtp);
+    let hold = Duration::from_millis(ServiceConfig::default_hold().as_millis());
+    let mut connections = Connections { are_direct: true, ..Connections::default() };
+    connections.end_fault(false);
+    connections.set_away(&[0]);
+    connections.open(client, now);
+    connections.failed(client, "closed", now + hold);
+    assert_eq!(connections.counts, Counts { judged: 1, broken: 1, resumed: 0, refused: 0 });
 }

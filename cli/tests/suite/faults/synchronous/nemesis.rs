@@ -23,12 +23,14 @@ pub(super) const SLOW_FAILOVER: Duration = Duration::from_secs(20);
 /// For faults that leave no quorum until the checker repairs them.
 pub(super) const OUTAGE: Duration = Duration::from_secs(120);
 
-/// The scenarios in which a fault is injected.
+/// The scenarios in which a fault is injected. `bridged` and `witness` also borrow faults of `lan` by name.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Place {
     Lan,
     LanAndSites,
     Uplink,
+    Bridged,
+    Witness,
 }
 
 #[derive(Clone, Copy)]
@@ -132,7 +134,7 @@ pub(super) const FAULTS: [Fault; 17] = [
 ];
 
 /// Kills a node as soon as any node has called the service safe for long enough.
-fn kill_when_safe(trial: &mut Trial, victim: u8) -> Result<(), String> {
+pub(super) fn kill_when_safe(trial: &mut Trial, victim: u8) -> Result<(), String> {
     ensure(trial.test_safety(victim, OUTAGE)?, || "the service never became safe".into())
 }
 

@@ -11,11 +11,14 @@ use sustain_testkit::http;
 
 use super::clients::{Clients, Pauses, delivered, is_greeted};
 use super::connections::Connections;
+use super::footprint::Meter;
 use super::gaps::Gaps;
 use super::ledger::{Finding, Ledger, Protocol};
+use super::partition;
 use crate::faults::disk::Condition;
 use crate::faults::handicap::Handicap;
 use crate::faults::testbed::{Testbed, ensure, name, names, retry};
+use crate::faults::workload::Postgres;
 use crate::synchronous::{has_current_voters, waits_for_quorum};
 
 /// How long clients must stay without an answer. It is longer than a takeover.
@@ -29,13 +32,17 @@ const SAFE_FOR: Duration = Duration::from_secs(3);
 const SURVIVAL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Causes a fault and checks the cluster's reaction. Its second argument is the primary, followed by the standbys.
+/// A witness takes the place of the second standby.
 pub(super) type Inject = fn(&mut Trial, [u8; 3]) -> Result<(), String>;
 
 pub(super) struct Trial {
     handicaps: Vec<Handicap>,
     /// It is dropped before the clients, so that none of them waits for an answer.
     pub(super) bed: Testbed,
-    clients: Clients,
+    pub(super) clients: Clients,
+    guest: Postgres,
+    /// Measures the witness, if there is one.
+    pub(super) meter: Option<Meter>,
     /// The term after the last recovery.
     term: Value,
     /// The rate of the nodes' uplinks between faults, if they are limited.
@@ -50,8 +57,11 @@ pub(super) struct Trial {
 impl Trial {
     pub(super) fn start(bed: Testbed, uplink_megabits: Option<u32>) -> Self {
         let pauses = if uplink_megabits.is_some() { Pauses::LONG } else { Pauses::USUAL };
+        let guest = if bed.is_bridged() { Postgres::Bridged } else { Postgres::Forwarded };
         Self {
-            clients: Clients::start(&bed, pauses),
+            clients: Clients::start(&bed, guest, pauses),
+            guest,
+            meter: bed.witness.map(|node| Meter::start(&bed, node)),
             bed,
             term: Value::Null,
             handicaps: Vec::new(),
@@ -74,10 +84,12 @@ impl Trial {
         self.clients.gaps.lock()
     }
 
-    /// Excuses the clients of these nodes until the next recovery.
+    /// Excuses the clients of these nodes until the next recovery, unless they connect to the guest itself.
     pub(super) fn set_away(&self, nodes: &[u8]) {
         self.connections().set_away(nodes);
-        self.gaps().set_away(nodes);
+        if !self.bed.is_bridged() {
+            self.gaps().set_away(nodes);
+        }
     }
 
     pub(super) fn inject(&mut self, label: &str, inject: Inject) -> Result<(), String> {
@@ -90,7 +102,15 @@ impl Trial {
         inject(self, [primary, standbys[0], standbys[1]])
     }
 
+    /// Records the peak memory of the witness, which is forgotten when its process ends.
+    fn measure_witness(&mut self) {
+        if let Some(meter) = &mut self.meter {
+            meter.read_memory(&self.bed);
+        }
+    }
+
     fn repair(&mut self) {
+        self.measure_witness();
         self.handicaps.clear();
         for node in 0..3 {
             let process = &mut self.bed.cluster.nodes[node];
@@ -117,11 +137,12 @@ impl Trial {
         self.bed.note("  repaired");
         self.expect_service(&[0, 1, 2])?;
         let term = self.bed.wait("three current voters and no problem", || {
-            let all = (0..3).map(|node| self.status(node)).collect::<Result<Vec<_>, _>>()?;
+            let pcs = self.bed.pcs();
+            let all = pcs.iter().map(|node| self.status(*node)).collect::<Result<Vec<_>, _>>()?;
             let problem = all.iter().map(|status| &status["problem"]).find(|problem| !problem.is_null());
             problem.map_or(Ok(()), |problem| Err(problem.to_string()))?;
             let primary = all.iter().position(|status| status["role"] == "server").ok_or("no primary")?;
-            let status = || self.status(primary as u8).ok();
+            let status = || self.status(pcs[primary]).ok();
             ensure(has_current_voters(3, status), || all[primary]["log"].to_string())?;
             Ok(all[primary]["term"].clone())
         })?;
@@ -133,7 +154,8 @@ impl Trial {
     /// Reads everything from the service, and compares it with what the clients were told.
     pub(super) fn verify(&self) -> Result<Vec<Finding>, String> {
         let next = self.ledger().entries.len();
-        let node = (next % 3) as u8;
+        let pcs = self.bed.pcs();
+        let node = pcs[next % pcs.len()];
         let [rows, mail] = Protocol::ALL.map(|protocol| self.ledger().told(protocol));
         let (read_rows, read_mail) = (self.bed.read(node)?, self.read_mail(node, &mail, next)?);
         self.bed.note(&format!("  read {} rows and {} messages", read_rows.len(), read_mail.len()));
@@ -144,8 +166,11 @@ impl Trial {
 
     /// Reads the mailbox once it has all expected messages, or once Postfix has long been delivering later ones.
     fn read_mail(&self, node: u8, expected: &BTreeSet<usize>, next: usize) -> Result<Vec<usize>, String> {
-        let address = self.bed.cluster.address(node);
-        let read = || self.bed.network().at(node, || delivered(address)).map_err(|error| error.to_string());
+        let read = || {
+            self.bed
+                .as_client(node, |address| delivered(self.guest, address))
+                .map_err(|error| error.to_string())
+        };
         let is_complete = |values: &[usize]| expected.is_subset(&values.iter().copied().collect());
         let mut values = self.bed.wait("the delivery of mail", || {
             let values = read()?;
@@ -169,26 +194,36 @@ impl Trial {
             .any(|it| it.is_acknowledged && (it.node, it.protocol) == (node, protocol))
     }
 
-    /// Waits until each client of these nodes has a new write acknowledged.
+    /// Waits until each client of these nodes has a new write acknowledged. A guest on the LAN must serve all clients.
     pub(super) fn expect_service(&self, nodes: &[u8]) -> Result<(), String> {
         let next = self.ledger().entries.len();
+        let nodes = if self.bed.is_bridged() { self.bed.pcs() } else { self.bed.pcs_among(nodes) };
         let mut clients = nodes.iter().flat_map(|node| Protocol::ALL.map(|protocol| (*node, protocol)));
         clients.try_for_each(|(node, protocol)| {
             self.bed.wait(&format!("a write of {protocol:?} through {}", name(node)), || {
                 ensure(self.is_acknowledged(next, node, protocol), || "none was acknowledged".into())
             })
         })?;
-        self.bed.note(&format!("  clients are served through {}", names(nodes)));
+        let path = if self.bed.is_bridged() { "the LAN".to_owned() } else { names(&nodes) };
+        self.bed.note(&format!("  clients are served through {path}"));
         Ok(())
     }
 
-    /// Requires that no new request through these nodes is answered, and that one of them gives the reason.
+    /// Requires that no new request through these nodes is answered, and that one of them reports a lack of quorum.
     pub(super) fn expect_silence(&self, nodes: &[u8]) -> Result<(), String> {
+        self.expect_silence_because(nodes, waits_for_quorum)
+    }
+
+    /// Requires that no new request through these nodes is answered, and that the status of one gives the reason.
+    pub(super) fn expect_silence_because(
+        &self,
+        nodes: &[u8],
+        gives_reason: impl Fn(&Value) -> bool,
+    ) -> Result<(), String> {
         let next = self.ledger().entries.len();
-        let probe = |node: &u8| {
-            let address = self.bed.cluster.address(*node);
-            self.bed.network().spawn_at(*node, move || is_greeted(address, SILENCE))
-        };
+        let guest = self.guest;
+        let probe =
+            |node: &u8| self.bed.spawn_client(*node, move |address| is_greeted(guest, address, SILENCE));
         let probes: Vec<_> = nodes.iter().map(probe).collect();
         std::thread::sleep(SILENCE);
         let greeted = probes.into_iter().filter_map(|probe| probe.join().unwrap().then_some(())).count();
@@ -197,7 +232,7 @@ impl Trial {
             let all = nodes.iter().map(|node| self.status(*node)).collect::<Result<Vec<_>, _>>()?;
             let problems = || all.iter().map(|status| status["problem"].to_string()).collect::<String>();
             all.iter()
-                .find(|status| waits_for_quorum(status))
+                .find(|status| gives_reason(status))
                 .map(|it| it["problem"].clone())
                 .ok_or_else(problems)
         });
@@ -224,7 +259,7 @@ impl Trial {
         let began = Instant::now();
         let mut safe_since = [None; 3];
         let claimant = loop {
-            for node in 0..3 {
+            for node in self.bed.pcs() {
                 let since = &mut safe_since[usize::from(node)];
                 let asked = Instant::now();
                 *since = self.says_safe(node).then(|| since.unwrap_or(asked));
@@ -258,9 +293,9 @@ impl Trial {
         Ok(true)
     }
 
-    /// Waits until the status of each of these nodes has a problem that names the sick one.
+    /// Waits until the status of each PC among these nodes has a problem that names the sick one.
     pub(super) fn expect_report(&self, nodes: &[u8], sick: u8) -> Result<(), String> {
-        for node in nodes {
+        for node in &self.bed.pcs_among(nodes) {
             let what = retry(SURVIVAL_TIMEOUT, &format!("{} to report {}", name(*node), name(sick)), || {
                 let what = self.status(*node)?["problem"]["what"].to_string();
                 ensure(what.contains(&name(sick)), || what.clone()).map(|()| what)
@@ -284,6 +319,7 @@ impl Trial {
 
     pub(super) fn kill(&mut self, nodes: &[u8]) {
         self.set_away(nodes);
+        self.measure_witness();
         // Signal all before waiting for any, so that none of them takes over in between.
         nodes.iter().for_each(|node| self.bed.cluster.signal((*node).into(), Signal::KILL));
         nodes.iter().for_each(|node| self.bed.cluster.kill((*node).into()));
@@ -299,7 +335,7 @@ impl Trial {
         self.set_away(&[node]);
         let rest: Vec<u8> = (0..3).filter(|other| *other != node).collect();
         match &self.bed.sites {
-            Some(sites) => rest.iter().for_each(|other| sites.backbone().block(node, *other)),
+            Some(sites) => partition::isolate(sites, node),
             None => self.bed.cluster.network_mut().partition(&[&[node], &rest]),
         }
         self.bed.note(&format!("  cut off {}", name(node)));
@@ -314,7 +350,7 @@ impl Trial {
 
     pub(super) fn heal(&mut self) {
         match &self.bed.sites {
-            Some(sites) => sites.backbone().heal(),
+            Some(sites) => partition::heal(sites),
             None => self.bed.cluster.network_mut().heal(),
         }
     }

@@ -89,7 +89,7 @@ pub(super) const FAULTS: [Fault; 10] = [
 
 /// Creates a guest of 4 GiB with outbound access, and requires that its first connection does not wait for its image.
 pub(super) fn testbed(settings: &Settings, logs: &Path) -> Result<Testbed, String> {
-    let mut bed = Testbed::without_service(&Postgres, settings, logs);
+    let mut bed = Testbed::without_service(&Postgres::Forwarded, settings, logs);
     bed.note("scenario uplink");
     for node in bed.nodes() {
         bed.cluster.allow(node.into(), &["outbound", "outbound-lan"]);
