@@ -196,6 +196,11 @@ pub(crate) fn run(args: JoinArgs, output: &Output) -> Result<u8, Failure> {
     let (cluster, details, holder) =
         (welcome.cluster.clone(), welcome.details.clone(), welcome.secrets.is_none());
     let witness = is_witness(&details.domain);
+    if witness && !args.domain.is_empty() {
+        output.message(
+            "warning: a witness stores no snapshots, so it needs no --domain; do not change it later",
+        );
+    }
     let seed = token.addresses.first().copied().unwrap_or(details.address);
     let listen = addresses.listen(details.address, &other_addresses(&welcome, node.key.node_id()));
     (node.options, node.token_addresses) = (addresses.options, token.addresses.clone());

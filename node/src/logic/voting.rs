@@ -10,7 +10,7 @@ use super::machine::Machine;
 use super::state::Leadership;
 use super::succession::{Candidate, Choice, Inputs};
 use super::view::Obstacle;
-use super::{Effect, Stand, State, newest_of_lineage};
+use super::{Effect, ElectionRule, NewestFirst, Stand, State, newest_of_lineage};
 
 impl Machine {
     /// Starts an election and polls all nodes. Allowed from any state except yielding.
@@ -100,7 +100,7 @@ impl Machine {
             let patient_until_ms = now_ms + self.config.timing.fresh_ms / 2;
             return self.enter(State::Candidate { patient_until_ms }, lost, why);
         }
-        match self.rule.pick(&choice.stands) {
+        match self.pick(&choice.stands) {
             Some(node) if node == self.config.node => {
                 let instead = choice.snapshot;
                 for passed in choice.passed_over {
@@ -120,6 +120,14 @@ impl Machine {
                 self.back_off(now_ms, "no node can take over");
             }
         }
+    }
+
+    /// Picks the winner. Beside a witness, one of two nodes may be far behind, and clients would wait for its download.
+    fn pick(&self, stands: &[Stand]) -> Option<NodeId> {
+        if self.is_sync() && !self.witnesses.is_empty() && self.storing_peers() == 1 {
+            return NewestFirst.pick(stands);
+        }
+        self.rule.pick(stands)
     }
 
     /// Claims the newest snapshot for this node, whatever has failed before. Returns false if that is impossible.

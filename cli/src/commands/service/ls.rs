@@ -114,7 +114,7 @@ pub(crate) fn definition_notes(view: &ServiceView) -> Vec<String> {
             "deleted; `snapctl service undelete {name}` resumes it until it is purged {}",
             purge_time(purge_ms)
         )),
-        _ if !definition.has_key => Some("this node lacks its key, and only stores its snapshots".to_owned()),
+        _ if !definition.has_key => Some("this node lacks its key, so it does not run it".to_owned()),
         _ => None,
     });
     state.into_iter().chain(view.problems.iter().map(|what| format!("problem: {what}"))).collect()

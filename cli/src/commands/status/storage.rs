@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use sustain_gossip::internal::is_witness;
 use sustain_gossip::{KeepingStatus, NewestKept};
 use sustain_node::ScrubStatus;
 use sustain_node::internal::NodeReport;
@@ -14,6 +15,9 @@ use crate::text;
 /// Describes the store. Without `--verbose`, a healthy store has no lines.
 pub(super) fn lines(Report { node, detail, now_ms, .. }: &Report) -> Vec<String> {
     let mut lines = match &node.keeping {
+        _ if is_witness(&node.domain) => {
+            vec!["this node is a witness: it votes, and stores no snapshots".to_owned()]
+        }
         Some(keeping) => replication_lines(keeping, *detail),
         None => vec!["replication status is currently unavailable".to_owned()],
     };

@@ -116,6 +116,8 @@ fn guest_serves_without_any_one_of_two_pcs_and_a_witness_but_never_from_a_stale_
         || counter.service(1)["problem"].to_string().contains("node-1 has newer data").then_some(());
     counter.until("the refusal of the stale PC", refuses);
     assert_eq!(request(counter.entry(1), "/peek", Duration::from_secs(3)), None);
+    let refusal = counter.try_at(1, &["remove", "node-1", "--yes"]).unwrap_err().to_string();
+    assert!(refusal.contains("may have its newest data"), "{refusal}");
     counter.restart(0);
     assert_eq!(counter.read("/peek"), told);
     counter.wait_until_both_pcs_are_safe();

@@ -19,7 +19,7 @@ pub(super) struct Forecast {
     pub(super) primary: Option<NodeId>,
     /// The standby that is best placed to take over.
     pub(super) successor: Option<NodeId>,
-    needs_majority: bool,
+    pub(super) needs_majority: bool,
     members: BTreeMap<NodeId, Member>,
 }
 

@@ -155,9 +155,19 @@ fn plan_removal(state: &AdminState, peer: &Peer, forecasts: &[Forecast]) -> Resu
             .with_hint("`--force` removes it anyway; nothing is durable on a single node"));
     }
     let absent: Vec<&str> = peers.iter().filter(|it| !it.reachable).map(|it| it.peer.name.as_str()).collect();
+    let has_other_witness = internal::witnesses(&state.cluster).iter().any(|witness| *witness != peer.id);
     let mut handovers = Vec::new();
     for forecast in forecasts {
         let service = &forecast.service;
+        if has_other_witness && forecast.needs_majority && forecast.primary.is_none() {
+            let name = &peer.name;
+            let what = format!(
+                "cannot remove {name}: {service} has no primary, and {name} may have its newest data"
+            );
+            let hint =
+                format!("start {name} if you can; `--force` removes it anyway, and it can never return");
+            return Err(Failure::new(exit::USAGE, what).with_hint(hint));
+        }
         if forecast.primary == Some(peer.id) {
             if absent.contains(&peer.name.as_str()) {
                 let remedy = "it is unreachable, so wait until another node has taken over";

@@ -131,6 +131,9 @@ fn problems(state: &AdminState, node: &NodeReport, samples: &[Sample]) -> Vec<St
         let what = "the loss of one more voter would leave its log without a majority";
         problems.add_if_first(&sample.service, what);
     }
+    for sample in samples.iter().filter(|sample| sample.stores == 0 && sample.members > 1) {
+        problems.add_if_first(&sample.service, "only this node stores it, because a witness keeps no copy");
+    }
     // A rolling upgrade goes on to the next node as soon as this one has no problems.
     for definition in state.definitions.list() {
         let is_wanted = definition.has_key && definition.state == definitions::State::Active;

@@ -125,7 +125,7 @@ fn replication(vitals: &Sample, primary: &str, conditions: ConditionSet) -> Opti
     } else if (vitals.stores as u64) < needed {
         let mut has = counted(vitals.stores as u64 + 1, "node", "nodes");
         if vitals.members > vitals.stores + 1 {
-            has += " besides its witness";
+            has += " that can store it, the primary included";
         }
         let what =
             format!("No snapshot can become durable: that takes {needs}, and the cluster has only {has}.");

@@ -172,7 +172,7 @@ fn without_majority(vitals: &Sample) -> Verdict {
 /// Takeovers keep beginning, but none can succeed.
 fn refused_by_log(vitals: &Sample) -> Verdict {
     let summary = "No node takes over, because acknowledged writes might be missing.".to_owned();
-    let what = "The reachable nodes lack a majority of its voters, or a snapshot that its log continues.";
+    let what = "The reachable nodes lack a majority of its voters, or its newest data.";
     let next =
         "Start the missing nodes. If they are gone for good, remove them and accept the possible loss:";
     let command = format!("snapctl service take-over {} --accept-data-loss", vitals.service);

@@ -183,9 +183,12 @@ function serviceCard(service, level) {
     findings(service.findings), service.primary !== null && definitions("figures", figures), facts(service));
 }
 
+const isWitness = (node) => node.domain === "sustain:witness";
+
 // One line for all services, the most urgent first.
 function headline() {
   const { services, stored } = data;
+  if (data.nodes.some((node) => node.is_own && isWitness(node))) return "This node is a witness";
   if (services.length === 0) return stored.length > 0 ? "This node only stores data" : "No services yet";
   if (services.length === 1) return services[0].headline;
   if (services.every(({ safety }) => safety === "safe")) {
@@ -200,6 +203,9 @@ function headline() {
 function verdicts() {
   const { services, stored } = data;
   const others = `${stored.join(", ")}. A node that runs a service can tell whether it is safe.`;
+  if (data.nodes.some((node) => node.is_own && isWitness(node))) {
+    return card("info", "h1", headline(), "It only votes. A node that runs a service can tell whether that is safe.");
+  }
   if (services.length === 0) {
     const create = ["Create the first with ", html("code", "", "snapctl service create"), "."];
     return card("info", "h1", headline(), stored.length > 0 ? `It has snapshots of ${others}` : create);
@@ -219,10 +225,12 @@ function nodeTile(node) {
   const rtt = node.rtt_ms === null ? "" : `, ${node.rtt_ms < 1 ? "under 1 ms" : duration(node.rtt_ms)}`;
   const reach = node.is_reachable ? `Reachable${rtt}` : `Unreachable for ${elapsed(node.for_ms)}`;
   const tone = !node.is_reachable ? "bad" : node.role === "unfit" ? "warn" : "good";
+  const role = isWitness(node) ? "Witness" : ROLES[node.role];
+  const domain = isWitness(node) ? "" : node.domain;
   return html("li", "card node", icon(tone),
     html("div", "", html("strong", "", node.name),
-      html("span", "quiet", node.is_own ? "This node" : reach, node.domain && ` \u00b7 ${node.domain}`)),
-    ROLES[node.role] && html("span", `tag ${node.role}`, ROLES[node.role]));
+      html("span", "quiet", node.is_own ? "This node" : reach, domain && ` \u00b7 ${domain}`)),
+    role && html("span", `tag ${node.role}`, role));
 }
 
 const section = (title, aside, ...body) =>

@@ -41,8 +41,8 @@ pub(super) fn no_quorum(cx: &Context, why: &NoQuorum) -> String {
 /// Why a node that was away may not take over from `primary`.
 pub(super) fn stale(cx: &Context, primary: NodeId) -> String {
     let name = cx.names.of(&primary);
-    if primary == cx.cluster.node_id() {
-        return format!("the witness knows of newer data than the disk of {name} has; {}", force(cx));
+    if !cx.peers.contains(&primary) {
+        return format!("the witness knows of newer data than any member that answers has; {}", force(cx));
     }
     format!(
         "the witness knows that {name} has newer data than any node that answers; start {name}, or if it is gone for \
