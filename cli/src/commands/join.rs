@@ -232,19 +232,24 @@ pub(crate) fn run(args: JoinArgs, output: &Output) -> Result<u8, Failure> {
         "status_page": started.as_ref().and_then(|started| started.status_page.as_ref()),
     });
     output.result(&value, |_| {
-        let role = if witness {
-            "is the witness of"
-        } else if holder {
-            "stores data for"
-        } else {
-            "is a node of"
-        };
+        let role = describe_role(witness, holder);
         let by_hand = || format!("start it with: snapctl node --config {}", quoted_path(&config));
         let next = started.as_ref().map_or_else(by_hand, Started::describe);
         let services = if witness { String::new() } else { describe_services(&services, holder) };
         format!("{} at {} {role} cluster {cluster}\n{services}{next}", details.name, details.address)
     })?;
     Ok(exit::SUCCESS)
+}
+
+/// The words between the new node's name and its cluster's.
+const fn describe_role(is_witness: bool, is_holder: bool) -> &'static str {
+    if is_witness {
+        "is the witness of"
+    } else if is_holder {
+        "stores data for"
+    } else {
+        "is a node of"
+    }
 }
 
 /// Checks which of the cluster's services can run here. With `add`, adds those to the configuration.
