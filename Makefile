@@ -42,6 +42,9 @@ COUNT_AS_ONE_TEST := @echo "1 passed, 0 failed"
 # Debian 12 has promtool only in the server's package.
 PROMTOOL_PACKAGE = $(if $(shell apt-cache pkgnames promtool),promtool,prometheus)
 
+# Commands that install the S3 server, and tell the tests where it is.
+WITH_SEAWEEDFS = SUSTAIN_WEED=$$(dev/scripts/setup-seaweedfs $(TARGET_DIR)/seaweedfs); export SUSTAIN_WEED;
+
 GUEST := $(or $(SUSTAIN_GUEST_DIR),target/guest)
 GUEST_CLOUD := $(or $(SUSTAIN_GUEST_CLOUD_DIR),target/guest-cloud)
 
@@ -274,8 +277,12 @@ test-faults-sync: ## Run test-faults with DURABILITY=sync (root)
 .PHONY: test-sync
 test-sync: setup ## Test synchronous mode with changes of mode and members, rollbacks, bulk data and sick disks (root)
 	dev/scripts/setup-packages strace:strace
-	PATH=$$PATH:/usr/sbin $(SUITE) $(IGNORED) --test-threads 1 synchronous:: probes:: \
+	$(WITH_SEAWEEDFS) PATH=$$PATH:/usr/sbin $(SUITE) $(IGNORED) --test-threads 1 synchronous:: probes:: \
 		--skip soak:: --skip upgrade:: --skip connections::
+
+.PHONY: test-archive
+test-archive: setup ## Test the archive on SeaweedFS, with kills, throttling, paged listings and a full bucket (root)
+	$(WITH_SEAWEEDFS) PATH=$$PATH:/usr/sbin $(SUITE) --ignored --test-threads 3 archive::s3::
 
 .PHONY: setup-connections
 setup-connections: guest-db
@@ -451,6 +458,14 @@ bench-lan: setup ## Measure a guest on a LAN, beside the gateway and a bridged Q
 	$(if $(SNAPCTL),,cargo build --release -p sustain-cli $(CARGO_FLAGS))
 	SUSTAIN_BENCH_SNAPCTL=$(abspath $(or $(SNAPCTL),$(TARGET_DIR)/release/snapctl)) PATH=$$PATH:/usr/sbin \
 		$(SUITE) --ignored $(SHOWN) connections::lan::benchmark:: $(WITHOUT_HARNESS)
+
+.PHONY: bench-archive
+bench-archive: setup guest-db ## Measure uploads to SeaweedFS, beside restic (root; SNAPCTL=FILE)
+	dev/scripts/setup-packages restic:restic
+	$(if $(SNAPCTL),,cargo build --release -p sustain-cli $(CARGO_FLAGS))
+	$(WITH_SEAWEEDFS) SUSTAIN_BENCH_SNAPCTL=$(abspath $(or $(SNAPCTL),$(TARGET_DIR)/release/snapctl)) \
+		SUSTAIN_BENCH_IMAGE=$(abspath $(or $(SUSTAIN_GUEST_DB_DIR),target/guest-db))/disk.raw PATH=$$PATH:/usr/sbin \
+		$(SUITE) --ignored $(SHOWN) archive::benchmark:: $(WITHOUT_HARNESS)
 
 .PHONY: bench-pause
 bench-pause: setup ## Measure snapshot pauses, beside QEMU's own methods

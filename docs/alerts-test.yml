@@ -107,6 +107,8 @@ tests:
         values: 0x41
       - series: sustain_problems{job="sustain", instance="a"}
         values: 0 1x40
+      - series: sustain_archive_stale{job="sustain", instance="a", service="mail"}
+        values: 0 1x40
       - series: up{job="sustain", instance="b"}
         values: 1 0x40
     alert_rule_test:
@@ -134,3 +136,9 @@ tests:
         exp_alerts:
           - exp_labels: {job: sustain, severity: warning}
             exp_annotations: {summary: "A problem has lasted for 30 minutes. snapctl status --check names it."}
+      - {eval_time: 2m, alertname: SustainArchiveStale, exp_alerts: []}
+      - eval_time: 35m
+        alertname: SustainArchiveStale
+        exp_alerts:
+          - exp_labels: {job: sustain, service: mail, severity: warning}
+            exp_annotations: {summary: "The archive of mail is stale. snapctl status shows the cause."}

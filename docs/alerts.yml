@@ -83,6 +83,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has damaged or missing data that no peer has replaced."
 
+      - alert: SustainArchiveStale
+        expr: max by (job, service) (sustain_archive_stale) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The archive of {{ $labels.service }} is stale. snapctl status shows the cause."
+
       - alert: SustainProblem
         expr: max by (job) (sustain_problems) > 0
         for: 30m

@@ -68,6 +68,7 @@ pub(crate) enum Command {
     Drill(commands::drill::DrillArgs),
     Resolve(commands::resolve::ResolveArgs),
     DeclareLost(commands::declare_lost::DeclareLostArgs),
+    Archive(commands::archive::ArchiveArgs),
     Recover(commands::recover::RecoverArgs),
     Log(commands::log::LogArgs),
     Pin(commands::pin::PinArgs),

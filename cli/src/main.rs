@@ -99,6 +99,7 @@ fn run(cli: Cli, output: &Output) -> Result<u8, sustain_node::operations::Failur
         Command::Logs(args) => commands::logs::run(args, &selection, output),
         Command::Export(args) => commands::export::run(args, &selection, output),
         Command::Rollback(args) => commands::rollback::run(args, &selection, output),
+        Command::Archive(args) => commands::archive::run(args, &selection, output),
         Command::Recover(args) => commands::recover::run(args, &selection, output),
         Command::Doctor(args) => commands::doctor::run(args, &selection, output),
         Command::Completions(args) => commands::completions::run(&args, output),

@@ -59,6 +59,15 @@ pub(crate) fn millis(value: u64) -> String {
     seconds(value as f64 / 1_000.0)
 }
 
+/// Formats the time of a snapshot. It is rounded up to a second, so that it does not name the snapshot before.
+pub(crate) fn date(zone: &jiff::tz::TimeZone, time_ms: u64) -> String {
+    let second = i64::try_from(time_ms.div_ceil(1_000)).unwrap_or(i64::MAX);
+    match jiff::Timestamp::from_second(second) {
+        Ok(time) => zone.to_datetime(time).strftime("%Y-%m-%d %H:%M:%S").to_string(),
+        Err(_) => "an invalid date".to_owned(),
+    }
+}
+
 /// Formats a number of node losses.
 pub(crate) fn losses(count: u32) -> String {
     sustain_proto::human::counted(count.into(), "loss", "losses")

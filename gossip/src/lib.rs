@@ -77,5 +77,6 @@ pub mod internal {
     pub use crate::cluster::logs::{log_carriers, reproduce_from};
     pub use crate::cluster::witnesses::{invite_witness, witnesses};
     pub use crate::membership::witness::{WITNESS_DOMAIN, is_witness};
+    pub use crate::net::delay_window::DelayWindow;
     pub use crate::replication::driver::reproduction::LogSource;
 }

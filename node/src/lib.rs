@@ -13,7 +13,7 @@
 //! | `ops` | store commands that run with or without a daemon |
 //! | `replica` | maintenance of this node's replicas: retention, scrubbing, repair |
 //! | `service` | one service at run time: client proxy, VM thread, background jobs, driver task |
-//! | `api` | the [`admin`] socket, public HTTP and DNS |
+//! | `api` | the [`admin`] socket, public HTTP, DNS and the off-site archive |
 //! | `setup` | planning and joining a cluster |
 //! | `daemon` | startup and shutdown |
 
@@ -70,6 +70,9 @@ pub use setup::plan::{ClusterPlan, NODES_MAX, PlanError, PlannedNode, PlannedSer
 #[doc(hidden)]
 pub mod internal {
     pub use crate::api::admin::report::{NodeReport, PeerReport, PublicEntryReport, ServiceReport};
+    pub use crate::api::archive::schedule::ArchivedService;
+    pub use crate::api::archive::settings::ArchiveSettings;
+    pub use crate::api::archive::{ArchiveCall, ArchiveOutcome, ArchiveReport, Sending, no_archive};
     pub use crate::api::monitor::Failover;
     pub use crate::api::monitor::overview::{Overview, Port, Protocol};
     pub use crate::api::monitor::restore_points::RestorePoint;
@@ -84,6 +87,7 @@ pub mod internal {
     };
     pub use crate::config::service::default_service;
     pub use crate::config::tracking::tracking_warning;
+    pub use crate::definitions::stored::import_definition;
     pub use crate::service::access::containers::{Application, Container};
     pub use crate::setup::offer::offered_settings;
 

@@ -644,3 +644,18 @@ pub(crate) const UNATTENDED_CHANGED_BYTES_DUE: u64 = 32 << 20;
 
 /// The time between the snapshots of an idle service whose checkpoints save its background work.
 pub(crate) const LOGGED_IDLE_INTERVAL_MS: u64 = 600_000;
+
+/// The snapshots of one service that an archive's rules may keep. Each upload reads all their manifests.
+pub(crate) const ARCHIVE_KEEP_MAX: u32 = 1_000;
+
+/// The size of the files with a node's archive settings and their state.
+pub(crate) const ARCHIVE_FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// The longest time between two looks at the archive, and thus before a failed upload is tried again.
+pub(crate) const ARCHIVE_POLL_MS_MAX: u64 = 300_000;
+
+/// The pause before `snapctl archive run` tries a service again that is busy.
+pub(crate) const ARCHIVE_BUSY_PAUSE: Duration = Duration::from_secs(1);
+
+/// How long the archive waits for a service's task.
+pub(crate) const ARCHIVE_ASK_TIMEOUT: Duration = Duration::from_secs(10);

@@ -5,6 +5,7 @@
 #![expect(clippy::unwrap_used, reason = "test helpers fail by panicking")]
 
 mod access;
+mod archive;
 mod bad_input;
 mod bench_failover;
 mod branches;

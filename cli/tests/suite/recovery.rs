@@ -9,7 +9,7 @@ use crate::cluster::Cluster;
 use crate::command_failover::{add_to, count_durably, example, start};
 use crate::definitions::{self, STORAGE_ONLY, count_up_to, create};
 use crate::keys::change_key;
-use crate::support::{Bench, PROGRAM, files_below, noise, snapctl};
+use crate::support::{Bench, PROGRAM, files_below, noise, run_of, snapctl};
 
 /// All nodes fail at once and return one by one. The old primary returns last, or only after a new one was elected.
 #[test]
@@ -103,9 +103,21 @@ fn one_surviving_disk_restores_the_data() {
 
 /// Runs `snapctl recover` to make a node's directory, and returns the exit code and all output.
 fn recover(cluster: &Cluster, node: u8, file: &Path, store: &Path) -> (Option<i32>, String) {
-    let mut command = snapctl();
+    recover_with(cluster, node, file, store, &[])
+}
+
+/// Like [`recover`], with further options.
+pub(crate) fn recover_with(
+    cluster: &Cluster,
+    node: u8,
+    file: &Path,
+    store: &Path,
+    options: &[&str],
+) -> (Option<i32>, String) {
+    let mut command = run_of(&cluster.programs[0]);
     command.args(["recover", "--yes", "--name", "phoenix", "--address", &cluster.address(node).to_string()]);
     command
+        .args(options)
         .arg(file)
         .arg("--from")
         .arg(store)
@@ -115,7 +127,7 @@ fn recover(cluster: &Cluster, node: u8, file: &Path, store: &Path) -> (Option<i3
     (output.status.code(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
 }
 
-fn export(cluster: &Cluster, to: &Path) {
+pub(crate) fn export(cluster: &Cluster, to: &Path) {
     cluster.try_at(0, &["key", "export", "--recovery", "--to", to.to_str().unwrap()]).unwrap();
     assert_eq!(fs::metadata(to).unwrap().permissions().mode() & 0o777, 0o600);
 }

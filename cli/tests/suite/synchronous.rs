@@ -1,5 +1,6 @@
 //! Synchronous mode as the clients of the counter guest see it. `make test-sync` runs the ignored tests.
 
+mod archive;
 pub(crate) mod availability;
 mod dead_guest;
 mod hot;

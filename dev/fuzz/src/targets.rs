@@ -24,7 +24,7 @@ const fn target(name: &'static str, run: fn(&[u8])) -> Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 37] = [
+pub const TARGETS: [Target; 38] = [
     target("pack", sustain_store::fuzzing::pack),
     target("directory", sustain_store::fuzzing::directory),
     target("block", sustain_store::fuzzing::block),
@@ -51,6 +51,7 @@ pub const TARGETS: [Target; 37] = [
     target("boot-files", sustain_vmdriver::images::fuzzing::boot_files),
     target("definitions", sustain_node::definitions::fuzzing::messages),
     target("recovery-file", sustain_node::definitions::fuzzing::recovery_file),
+    target("archive", sustain_archive::fuzzing::texts),
     target("dns", sustain_node::dns_fuzzing::message),
     target("opening", sustain_node::opening_fuzzing::opening),
     target("guest-frames", sustain_vmdriver::fuzzing::frames),

@@ -142,6 +142,7 @@ targets! {
     boot_files "boot-files"
     definitions "definitions"
     recovery_file "recovery-file"
+    archive "archive"
     dns "dns"
     opening "opening"
     guest_frames "guest-frames"

@@ -408,6 +408,7 @@ fn every_target_accepts_real_inputs() {
     add_replication_seeds(&mut seeds);
     add_definition_seeds(&mut seeds);
     add_dns_seeds(&mut seeds);
+    seeds.insert("archive", sustain_archive::fuzzing::seeds());
     seeds.insert("opening", sustain_node::opening_fuzzing::seeds());
     seeds.insert("guest-frames", vec![sustain_vmdriver::fuzzing::frames_seed()]);
     seeds.insert("lan-packet", sustain_vmdriver::fuzzing::lan_packet_seeds());

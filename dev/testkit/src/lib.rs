@@ -17,5 +17,7 @@ pub mod outside;
 pub mod process;
 pub mod random;
 pub mod report;
+pub mod s3_proxy;
+pub mod seaweed;
 pub mod sites;
 pub mod tun;

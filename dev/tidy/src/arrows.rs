@@ -6,7 +6,7 @@ use crate::{Finding, Source};
 
 /// Each crate's directory, and the crates that it may depend on, which are listed before it. Any crate may use
 /// `testkit` as a dev-dependency.
-const ARROWS: [(&str, &[&str]); 16] = [
+const ARROWS: [(&str, &[&str]); 17] = [
     ("proto", &[]),
     ("dev/tidy", &[]),
     ("dev/testkit", &[]),
@@ -15,14 +15,15 @@ const ARROWS: [(&str, &[&str]); 16] = [
     ("store/seal", &[]),
     ("store", &["proto", "seal"]),
     ("gossip", &["proto", "store"]),
+    ("archive", &["proto", "store", "gossip"]),
     ("log", &["proto", "seal", "store"]),
     ("gateway", &[]),
     ("vmdriver", &["proto", "store", "gateway"]),
     ("store/inspect", &["proto", "store"]),
-    ("node", &["proto", "store", "gossip", "log", "gateway", "vmdriver"]),
+    ("node", &["proto", "store", "gossip", "archive", "log", "gateway", "vmdriver"]),
     ("dev/bench", &["proto", "store", "seal", "gossip", "vmdriver", "node"]),
-    ("dev/fuzz", &["proto", "store", "gossip", "log", "gateway", "vmdriver", "inspect", "node"]),
-    ("cli", &["proto", "store", "gossip", "vmdriver", "inspect", "node"]),
+    ("dev/fuzz", &["proto", "store", "gossip", "archive", "log", "gateway", "vmdriver", "inspect", "node"]),
+    ("cli", &["proto", "store", "gossip", "archive", "vmdriver", "inspect", "node"]),
 ];
 
 /// A package is named after its directory, with this prefix.

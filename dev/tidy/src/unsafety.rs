@@ -3,7 +3,8 @@
 use crate::{Finding, Source};
 
 /// Files that may hold unsafe code, each with its reason.
-const ALLOWED: [(&str, &str); 11] = [
+const ALLOWED: [(&str, &str); 12] = [
+    ("archive/src/socket.rs", "SIOCOUTQ is a system call without a safe wrapper"),
     ("cli/src/allocator.rs", "the settings of the C library's allocator have no safe wrapper"),
     ("store/src/format/coding/product.rs", "vector instructions that are selected at run time"),
     ("dev/fuzz/tests/corpus.rs", "an allocator that counts, to see that parsers stay within bounds"),

@@ -36,7 +36,7 @@ const RATE_MIN: u64 = 16 << 10;
 
 /// The window of one connection. Times are microseconds of the wall clock, and never decrease.
 #[derive(Debug, Clone)]
-pub(super) struct DelayWindow {
+pub struct DelayWindow {
     bytes: u64,
     /// The least round-trip time of each recent period, with the period's number.
     least_us: [(u64, u64); PERIODS],
@@ -63,7 +63,8 @@ impl Round {
 }
 
 impl DelayWindow {
-    pub(super) const fn new(now_us: u64) -> Self {
+    /// The window of a connection that has sent nothing yet.
+    pub const fn new(now_us: u64) -> Self {
         Self {
             bytes: INITIAL_BYTES,
             least_us: [(0, u64::MAX); PERIODS],
@@ -82,14 +83,15 @@ impl DelayWindow {
     }
 
     /// The bytes that may be in flight.
-    pub(super) fn bytes(&self) -> u64 {
+    pub fn bytes(&self) -> u64 {
         match self.base_us().filter(|base_us| self.is_draining(*base_us)) {
             Some(base_us) => (self.bytes * base_us / (base_us + TARGET_US) * 3 / 4).max(WINDOW_BYTES_MIN),
             None => self.bytes,
         }
     }
 
-    pub(super) fn sent(&mut self, now_us: u64) {
+    /// Records that the connection sends data.
+    pub fn sent(&mut self, now_us: u64) {
         // Connections that had the link to themselves in turn must not all return with a full window.
         if self.base_us().is_some_and(|base_us| now_us > self.active_us + 2 * (base_us + TARGET_US)) {
             (self.bytes, self.round) = (self.bytes.min(INITIAL_BYTES), Round::new(now_us));
@@ -97,7 +99,8 @@ impl DelayWindow {
         self.active_us = now_us;
     }
 
-    pub(super) fn acknowledged(&mut self, now_us: u64, sent_us: u64, bytes: u64) {
+    /// Records the acknowledgement of `bytes` that were sent at `sent_us`.
+    pub fn acknowledged(&mut self, now_us: u64, sent_us: u64, bytes: u64) {
         let (rtt_us, period) = (now_us.saturating_sub(sent_us), now_us / PERIOD_US);
         for (number, least_us) in &mut self.least_us {
             if period >= *number + PERIODS as u64 {
@@ -113,7 +116,7 @@ impl DelayWindow {
     }
 
     /// Call this after each batch of acknowledgements.
-    pub(super) fn adapt(&mut self, now_us: u64) {
+    pub fn adapt(&mut self, now_us: u64) {
         let Some(base_us) = self.base_us() else { return };
         self.round.is_drained |= self.is_draining(base_us);
         if !self.round.is_over {

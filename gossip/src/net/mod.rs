@@ -8,7 +8,7 @@ pub(crate) mod bans;
 pub(crate) mod channel;
 pub(crate) mod congestion;
 pub(crate) mod connection_ids;
-mod delay_window;
+pub(crate) mod delay_window;
 pub(crate) mod duplicate_log;
 pub(crate) mod duplicates;
 pub(crate) mod exchange;

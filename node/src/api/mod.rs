@@ -1,6 +1,7 @@
 //! The node's interfaces: the admin socket, public HTTP, DNS and notifications.
 
 pub mod admin;
+pub(crate) mod archive;
 pub(crate) mod boot_files;
 pub(crate) mod dns;
 pub(crate) mod http;

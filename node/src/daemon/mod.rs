@@ -39,6 +39,7 @@ use self::run_directory::RunDirectory;
 use self::supervisor::Supervisor;
 use self::wanted::Wanted;
 use crate::api::admin::{self, AdminState, Gathers};
+use crate::api::archive::{self, Archiver};
 use crate::api::boot_files::BootFiles;
 use crate::api::monitor::{self, Monitor};
 use crate::api::table::ServiceTable;
@@ -211,6 +212,7 @@ impl Daemon {
             scrub: node.scrub(&config, &store, &events),
             gathers: Gathers::default(),
             monitor: Monitor::default(),
+            archiver: Archiver::load(&config),
             started: Instant::now(),
             config,
             store,
@@ -224,6 +226,7 @@ impl Daemon {
         });
         node.supervise(&state, in_file, &handler, disk).await?;
         node.keep_replicas(&state, &handler, own_files);
+        node.spawn(archive::run(state.clone()));
         node.answer(state, admin, open);
         Ok(node)
     }

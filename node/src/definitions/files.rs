@@ -56,24 +56,42 @@ impl Files {
         Self(store.join(DIRECTORY))
     }
 
-    /// Reads all records, and lists the files of which both copies are damaged. The peers replace those.
-    pub(super) fn read_all(&self) -> Result<(Vec<Record>, Vec<PathBuf>), DefinitionError> {
-        let (mut records, mut damaged) = (Vec::new(), Vec::new());
+    /// Lists the services that have a file.
+    fn services(&self) -> Result<BTreeSet<(ServiceName, ServiceId)>, DefinitionError> {
+        let mut services = BTreeSet::new();
         let entries = match fs::read_dir(&self.0) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok((records, damaged)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(services),
             entries => entries.map_err(failed("list", &self.0))?,
         };
-        let mut services = BTreeSet::new();
         for entry in entries {
             services.extend(parse_name(&entry.map_err(failed("list", &self.0))?.path()));
         }
-        for (name, id) in services {
+        Ok(services)
+    }
+
+    /// Reads all records, and lists the files of which both copies are damaged. The peers replace those.
+    pub(super) fn read_all(&self) -> Result<(Vec<Record>, Vec<PathBuf>), DefinitionError> {
+        let (mut records, mut damaged) = (Vec::new(), Vec::new());
+        for (name, id) in self.services()? {
             match self.copies(&name, id).flatten().next() {
                 Some(record) => records.push(record),
                 None => damaged.push(self.0.join(format!("{name}.{id}"))),
             }
         }
         Ok((records, damaged))
+    }
+
+    /// Returns the name and an intact copy of each file about services of this name, including purged ones.
+    pub(super) fn export(&self, name: &ServiceName) -> Result<Vec<(String, Vec<u8>)>, DefinitionError> {
+        let mut files = Vec::new();
+        for (_, id) in self.services()?.into_iter().filter(|(service, _)| service == name) {
+            let file = format!("{name}.{id}");
+            let path = self.0.join(&file);
+            let bytes = read_intact(&path).or_else(|| read_intact(&self.0.join(format!("{file}{COPY}"))));
+            let bytes = bytes.ok_or_else(|| failed("read", &path)(io::ErrorKind::InvalidData.into()))?;
+            files.push((file, bytes));
+        }
+        Ok(files)
     }
 
     /// Whether both copies of a service's file are readable.
@@ -121,15 +139,19 @@ impl Files {
     }
 
     fn replace(&self, name: &str, body: &impl Serialize) -> Result<(), DefinitionError> {
+        let mut bytes = sustain_proto::encode(FORMAT, body)?;
+        bytes.extend_from_slice(blake3::hash(&bytes).as_bytes());
+        self.replace_encoded(name, &bytes)
+    }
+
+    pub(super) fn replace_encoded(&self, name: &str, bytes: &[u8]) -> Result<(), DefinitionError> {
         if !self.0.is_dir() {
             let store = self.0.parent().unwrap_or(&self.0);
             let created = fs::create_dir_all(&self.0).and_then(|()| File::open(store)?.sync_all());
             created.map_err(failed("create", &self.0))?;
         }
-        let mut bytes = sustain_proto::encode(FORMAT, body)?;
-        bytes.extend_from_slice(blake3::hash(&bytes).as_bytes());
         let path = self.0.join(name);
-        replace_file(&path, &bytes).map_err(failed("write", &path))
+        replace_file(&path, bytes).map_err(failed("write", &path))
     }
 }
 
@@ -138,12 +160,18 @@ fn parse_name(path: &Path) -> Option<(ServiceName, ServiceId)> {
     Some((name.parse().ok()?, id.strip_suffix(COPY).unwrap_or(id).parse().ok()?))
 }
 
-/// Reads a file that ends in the hash of its contents.
 fn read<T: DeserializeOwned>(path: &Path) -> Option<T> {
+    let bytes = read_intact(path)?;
+    let (body, _hash) = bytes.split_last_chunk::<32>()?;
+    sustain_proto::decode(FORMAT, body).ok()
+}
+
+/// Reads a file if it ends in the hash of its contents.
+fn read_intact(path: &Path) -> Option<Vec<u8>> {
     let mut bytes = Vec::new();
     File::open(path).ok()?.take(limits::FILE_BYTES_MAX as u64 + 32).read_to_end(&mut bytes).ok()?;
     let (body, hash) = bytes.split_last_chunk::<32>()?;
-    sustain_proto::decode(FORMAT, body).ok().filter(|_| blake3::hash(body) == *hash)
+    (blake3::hash(body) == *hash).then_some(bytes)
 }
 
 fn record(name: ServiceName, id: ServiceId, body: Body) -> Option<Record> {

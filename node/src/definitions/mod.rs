@@ -20,7 +20,7 @@ mod limits;
 mod logic;
 mod recovery_file;
 mod registry;
-mod stored;
+pub(crate) mod stored;
 mod sync;
 #[cfg(test)]
 mod tests;

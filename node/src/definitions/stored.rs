@@ -13,6 +13,22 @@ use super::logic::ledger::{Namesakes, merge};
 use super::logic::view::{Definition, View};
 use crate::config::{Consent, ServiceSpec};
 
+/// Returns the names and contents of a store's definition files about services of this name.
+pub(crate) fn export_definitions(
+    store: &Path,
+    name: &ServiceName,
+) -> Result<Vec<(String, Vec<u8>)>, DefinitionError> {
+    Files::in_store(store).export(name)
+}
+
+/// Writes an exported definition file into a store. The node adds the second copy.
+///
+/// # Errors
+/// If the disk is full or fails.
+pub fn import_definition(store: &Path, file: &str, contents: &[u8]) -> Result<(), DefinitionError> {
+    Files::in_store(store).replace_encoded(file, contents)
+}
+
 /// The definitions and keys that a store holds at one moment. Reading them changes nothing.
 #[derive(Debug)]
 pub struct StoredDefinitions {

@@ -31,8 +31,9 @@ pub(super) fn find_store(path: &Path) -> Result<PathBuf, Failure> {
             _ => {}
         }
     }
-    Err(Failure::new(exit::NOT_FOUND, format!("cannot find a store in {shown}: {reason}"))
-        .with_hint("give --from the directory `store` of a node, such as /mnt/old/var/lib/sustain/store"))
+    Err(Failure::new(exit::NOT_FOUND, format!("cannot find a store in {shown}: {reason}")).with_hint(
+        "give --from the directory `store` of a node, such as /mnt/old/var/lib/sustain/store, or an archive",
+    ))
 }
 
 /// Refuses the store of a running node, which locks this directory.

@@ -1,8 +1,10 @@
-//! `snapctl recover`: makes a new cluster of one node from a surviving store and a recovery file.
+//! `snapctl recover`: makes a new cluster of one node from a recovery file and a surviving store or an archive.
 //!
 //! The configuration is written last, so an interrupted run leaves no node and can be repeated.
 
+mod choice;
 mod copy;
+mod download;
 mod survey;
 
 use std::fs::{self, File};
@@ -13,6 +15,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use serde_json::json;
+use sustain_archive::internal::{Bucket, Options, is_archive_folder};
 use sustain_gossip::{NodeKey, replace_file};
 use sustain_node::config::{NodeConfig, save_secrets};
 use sustain_node::definitions::RecoveryFile;
@@ -23,6 +26,7 @@ use sustain_proto::address::Address;
 use sustain_proto::human::{decode_text, quoted_path};
 use sustain_store::error_chain;
 
+use super::archive::access::{Access, is_url, read_all};
 use crate::confirm::Confirm;
 use crate::exit_codes::EXIT_CODES;
 use crate::install::{
@@ -30,6 +34,7 @@ use crate::install::{
 };
 use crate::output::Output;
 use crate::target::Selection;
+use choice::Choice;
 use copy::failed;
 use survey::{Found, Outcome};
 
@@ -42,29 +47,39 @@ const STAGING: &str = "store.recovering";
 /// The files of an earlier node that would tie the new one to the old members.
 const IDENTITY: [&str; 4] = ["node.key", "node.roster", "node.invitations", "node.addresses"];
 
-/// Rebuild a cluster from one surviving store and a recovery file
+/// Rebuild a cluster from a recovery file, and one surviving store or an archive
 ///
 /// Use this when all nodes are lost. The store may be that of any node, including a storage-only one; its
 /// configuration and key are not needed. The recovery file comes from `snapctl key export --recovery`.
 ///
 /// This machine becomes the only node of a new cluster, and resumes each service from its newest snapshot. A
-/// synchronous service waits until you run `snapctl service take-over NAME --accept-data-loss`. Add further machines
-/// with `snapctl invite` and `snapctl join`. The former nodes cannot take part: if any of them comes back, the services
-/// run twice.
+/// synchronous service from a store waits until you run `snapctl service take-over NAME --accept-data-loss`. Add
+/// further machines with `snapctl invite` and `snapctl join`. The former nodes cannot take part: if any of them comes
+/// back, the services run twice.
 ///
 /// The store is copied to /var/lib/sustain/store, unless it is there already, and the node is installed and started
 /// as by `snapctl init`. With --dir, the command installs nothing. It exits with 3 if some service is not recovered.
 ///
 /// Example: sudo snapctl recover home.recovery --from /mnt/old/var/lib/sustain/store
+///
+/// Example: sudo snapctl recover home.recovery --from s3://backups/home --region eu-west-1 --credentials key.txt
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_CODES)]
 pub(crate) struct RecoverArgs {
     /// Recovery file, or `-` for standard input
     file: PathBuf,
 
-    /// The surviving store, or its node's directory
+    /// The surviving store or its node's directory, or an archive: `s3://BUCKET/PREFIX` or a folder
     #[arg(long, value_name = "DIR")]
     from: PathBuf,
+
+    #[command(flatten)]
+    access: Access,
+
+    /// Recover only this snapshot of an archive, such as `mail@2027-03-01` (can be repeated for other services)
+    /// [default: the latest of each service]
+    #[arg(long)]
+    snapshot: Vec<String>,
 
     /// Write the node's files to this directory, instead of installing it
     #[arg(long, value_name = "DIR")]
@@ -94,34 +109,65 @@ pub(crate) struct RecoverArgs {
     confirm: Confirm,
 }
 
+/// Where the snapshots come from.
+enum Source<'a> {
+    Store(PathBuf),
+    Archive(Vec<Choice<'a>>),
+}
+
 pub(crate) fn run(args: RecoverArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     selection.reject_options("recover")?;
     let file = read_file(&args.file)?;
-    let source = copy::find_store(&args.from)?;
-    copy::refuse_running(&source)?;
-    let stored = survey::definitions(&source, &file)?;
-    for path in stored.damaged() {
+    if is_url(&args.from) || is_archive_folder(&args.from) {
+        let bucket = Bucket::open(&args.access.locate(&args.from)?, Options::default())?;
+        let all = read_all(&bucket)?;
+        let chosen = choice::choose(&all, &args.snapshot, output)?;
+        return recover(&args, &file, &Source::Archive(chosen), output);
+    }
+    let store = copy::find_store(&args.from)?;
+    if !args.snapshot.is_empty() {
+        return Err(Failure::new(exit::USAGE, "--snapshot applies only to an archive")
+            .with_hint("a store is recovered with all its snapshots; use `snapctl rollback` afterwards"));
+    }
+    copy::refuse_running(&store)?;
+    for path in survey::definitions(&store, &file)?.damaged() {
         output.message(&format!("warning: {} is damaged, so the key in it is lost", path.display()));
     }
+    recover(&args, &file, &Source::Store(store), output)
+}
+
+fn recover(
+    args: &RecoverArgs,
+    file: &RecoveryFile,
+    source: &Source<'_>,
+    output: &Output,
+) -> Result<u8, Failure> {
     let addresses = Addresses::new(&args.address, args.listen, PORT, output)?;
-    let details = details(&args, &addresses)?;
+    let details = details(args, &addresses)?;
     let installation = args.dir.is_none().then(|| Installation::begin(&args.node)).transpose()?;
     if installation.is_some() {
         addresses.check()?;
     }
     let directory = args.dir.as_deref().unwrap_or(Path::new(STATE));
-    let is_in_place = check_directory(directory, &source)?;
+    let is_in_place = check_directory(directory, source)?;
     let consequence =
         "the former nodes cannot join the recovered cluster, and its services run twice if they return";
     args.confirm.ask(consequence, output)?;
-    let look = |store: &Path| survey::services(store, &source, &file, &stored);
-    let mut found = if is_in_place { look(&source)? } else { stage(&source, directory, output, look)? };
+    let look = |store: &Path| {
+        let stored = survey::definitions(store, file)?;
+        Ok((survey::services(store, &args.from, file, &stored)?, stored))
+    };
+    let (mut found, stored) = if is_in_place {
+        look(&directory.join("store"))?
+    } else {
+        stage(source, file, directory, output, look)?
+    };
     stored.postpone_purges(&directory.join("store"))?;
     let is_kept = |name: &_| {
         !stored.list().any(|it| it.name == *name)
             && found.iter().any(|it| it.service == *name && it.outcome == Outcome::Resumes)
     };
-    let own = write_secrets(directory, &file, details)?;
+    let own = write_secrets(directory, file, details)?;
     let text = file.configuration(&own, addresses.listen(own.address, &[]), is_kept);
     let text = toml::to_string(&addresses.options).and_then(|options| Ok(options + &text?));
     let text = text.map_err(|error| Failure::new(exit::FAILURE, error.to_string()))?;
@@ -151,6 +197,9 @@ pub(crate) fn run(args: RecoverArgs, selection: &Selection, output: &Output) -> 
             file.cluster()
         )
     })?;
+    if matches!(source, Source::Archive(_)) {
+        output.message("note: the new node archives nothing until you run `snapctl archive set`");
+    }
     Ok(if found.iter().any(Found::is_lost) { exit::PARTIAL } else { exit::SUCCESS })
 }
 
@@ -182,14 +231,14 @@ fn details(args: &RecoverArgs, addresses: &Addresses) -> Result<Details, Failure
 }
 
 /// Refuses a directory with a node or another store. Returns whether it contains the surviving store.
-fn check_directory(directory: &Path, source: &Path) -> Result<bool, Failure> {
+fn check_directory(directory: &Path, source: &Source<'_>) -> Result<bool, Failure> {
     let (config, store) = (directory.join("config.toml"), directory.join("store"));
     if config.symlink_metadata().is_ok() {
         return Err(Failure::new(exit::FAILURE, format!("{} already exists", config.display()))
             .with_hint("move that configuration away, or choose another --dir"));
     }
     match store.canonicalize() {
-        Ok(store) if store == source => Ok(true),
+        Ok(store) if matches!(source, Source::Store(surviving) if *surviving == store) => Ok(true),
         Ok(_) => Err(Failure::new(exit::FAILURE, format!("{} already exists", store.display())).with_hint(
             format!("move it away, or continue an interrupted recovery with --from {}", quoted_path(&store)),
         )),
@@ -197,9 +246,10 @@ fn check_directory(directory: &Path, source: &Path) -> Result<bool, Failure> {
     }
 }
 
-/// Copies the store into the directory, and keeps the copy if `look` accepts it.
+/// Copies or downloads the store into the directory, and keeps the copy if `look` accepts it.
 fn stage<T>(
-    source: &Path,
+    source: &Source<'_>,
+    file: &RecoveryFile,
     directory: &Path,
     output: &Output,
     look: impl FnOnce(&Path) -> Result<T, Failure>,
@@ -210,14 +260,20 @@ fn stage<T>(
         .mode(0o700)
         .create(directory)
         .map_err(failed("create", directory))?;
-    let overlaps = |path: &Path| path.canonicalize().is_ok_and(|path| path.starts_with(source));
+    let overlaps = |path: &Path| match source {
+        Source::Store(surviving) => path.canonicalize().is_ok_and(|path| path.starts_with(surviving)),
+        Source::Archive(_) => false,
+    };
     let outcome = if overlaps(directory) || overlaps(&staging) {
-        Err(Failure::new(exit::USAGE, format!("cannot copy {} into itself", source.display()))
-            .with_hint("choose another --dir"))
+        Err(Failure::new(exit::USAGE, "cannot copy the store into itself").with_hint("choose another --dir"))
     } else {
         // An interrupted run may have left it, and a successful one renames it.
         let _ = fs::remove_dir_all(&staging);
-        let found = copy::copy_store(source, &staging, output).and_then(|()| look(&staging));
+        let filled = match source {
+            Source::Store(surviving) => copy::copy_store(surviving, &staging, output),
+            Source::Archive(chosen) => download::download(chosen, file, &staging, output),
+        };
+        let found = filled.and_then(|()| look(&staging));
         let kept = found
             .and_then(|found| fs::rename(&staging, &store).map(|()| found).map_err(failed("create", &store)));
         let _ = fs::remove_dir_all(&staging);

@@ -1,6 +1,6 @@
 //! `snapctl rollback`: returns a service to an earlier snapshot.
 
-mod time;
+pub(crate) mod time;
 
 use clap::Args;
 use jiff::{Timestamp, Zoned};

@@ -8,7 +8,7 @@ use sustain_proto::human::quoted;
 /// Returns the time in milliseconds since 1970, or none if the text is meant as a pin, an id or a selector.
 ///
 /// A time without an offset is in the zone of `now`, and a time of day alone is the most recent such time.
-pub(super) fn parse(text: &str, now: &Zoned) -> Result<Option<u64>, String> {
+pub(crate) fn parse(text: &str, now: &Zoned) -> Result<Option<u64>, String> {
     let invalid = |why: &dyn std::fmt::Display| format!("{} is not a valid time: {why}", quoted(text));
     let lower = text.to_ascii_lowercase();
     let now_ms = now.timestamp().as_millisecond();

@@ -1,5 +1,6 @@
 //! `snapctl status`: shows whether each service is safe, and what needs attention.
 
+mod archive;
 mod nodes;
 mod restore_points;
 mod services;
@@ -8,7 +9,6 @@ mod storage;
 mod tests;
 
 use clap::Args;
-use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use serde_json::Value;
 use sustain_node::admin::services::ServiceView;
@@ -94,19 +94,14 @@ impl Report {
         paragraphs.push(nodes::lines(self));
         paragraphs.push(storage::files_table(&self.node));
         paragraphs.push(storage::lines(self));
+        paragraphs.extend(self.node.archive.as_ref().map(archive::lines));
         paragraphs.retain(|lines| !lines.is_empty());
         let lines = paragraphs.join(&String::new());
         lines.iter().map(|line| escaped(line).into_owned() + "\n").collect()
     }
 
-    /// Formats a time in the local zone. It is rounded up to a second, so that `rollback --to` with the date of a
-    /// snapshot does not select the snapshot before it.
     fn date(&self, time_ms: u64) -> String {
-        let second = i64::try_from(time_ms.div_ceil(1_000)).unwrap_or(i64::MAX);
-        match Timestamp::from_second(second) {
-            Ok(time) => self.zone.to_datetime(time).strftime("%Y-%m-%d %H:%M:%S").to_string(),
-            Err(_) => "an invalid date".to_owned(),
-        }
+        text::date(&self.zone, time_ms)
     }
 
     fn ago(&self, time_ms: u64) -> String {

@@ -55,7 +55,7 @@ impl Counter {
         self.verdict(node)["safety"].take()
     }
 
-    fn wait_until_safe(&self) {
+    pub(super) fn wait_until_safe(&self) {
         let is_safe = || self.live().iter().all(|node| self.safety(*node) == "safe").then_some(());
         let Err(error) = try_wait(self.timeout, "safety", is_safe) else { return };
         let mut verdicts = String::new();
@@ -69,7 +69,7 @@ impl Counter {
 
     /// Requires that the clients of `node` are served now, and have not waited longer than `seconds` since `since`.
     #[expect(clippy::print_stderr, reason = "the margins show whether a bound is close to failing")]
-    fn expect_gap(&self, load: &Load, node: usize, since: Instant, seconds: u64, what: &str) {
+    pub(super) fn expect_gap(&self, load: &Load, node: usize, since: Instant, seconds: u64, what: &str) {
         self.expect_service(load, &[node]);
         let gap = load.longest_gap(since);
         eprintln!("{what}: the longest gap was {gap:?}");

@@ -7,6 +7,7 @@
 //! An error is a [`Failure`](crate::ops::operations::Failure) with status 400, 404, 409 or 500.
 
 pub mod access;
+mod archive;
 mod catch_up;
 mod compat;
 mod copy;
@@ -50,3 +51,4 @@ pub use types::{
     Invited, MoveCall, Moving, PeerView, PushCall, RemoveCall, Removed, RemovedView, ServiceCall,
     ShutOutView,
 };
+pub(crate) use work::blocking;

@@ -8,6 +8,7 @@ use sustain_proto::{NodeId, ServiceName};
 
 use super::paths::PeerPath;
 use super::types::{PeerView, RemovedView};
+use crate::api::archive::ArchiveReport;
 use crate::api::monitor::overview::Overview;
 use crate::api::monitor::{Transfer, Verdict};
 use crate::replica::scrub::ScrubStatus;
@@ -63,6 +64,9 @@ pub struct NodeReport {
     /// The services whose clients this node accepts without having their keys.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub public_entry: Vec<PublicEntryReport>,
+    /// The off-site archive, if this node has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub archive: Option<ArchiveReport>,
 }
 
 /// What a public entry node reports about one service.

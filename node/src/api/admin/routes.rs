@@ -22,6 +22,8 @@ use super::types::{
 };
 pub use super::types::{GatherOptions, GatherQuery, LogEntry, StatusQuery, Warned};
 pub use super::update::{SeedCall, UpdateCall};
+use crate::api::archive::settings::ArchiveSettings;
+use crate::api::archive::{ArchiveCall, ArchiveOutcome, ArchiveReport};
 use crate::config::ServiceSpec;
 use crate::definitions::{KeyChange, KeysForgotten};
 use crate::events::NodeEvent;
@@ -82,6 +84,13 @@ routes! {
     VERIFY: Post<VerifyCall, VerifyReport> = "/v1/verify";
     /// Moves the cluster to the newest formats.
     UPGRADE: Post<UpgradeCall, UpgradeOutput> = "/v1/upgrade";
+
+    /// Reports the state of the archive, if this node has one.
+    ARCHIVE: Get<(), Option<ArchiveReport>> = "/v1/archive";
+    /// Replaces or removes this node's archive settings.
+    SET_ARCHIVE: Post<Option<ArchiveSettings>, ()> = "/v1/archive";
+    /// Uploads all services now. The upload continues if the caller disconnects.
+    RUN_ARCHIVE: Post<ArchiveCall, ArchiveOutcome> = "/v1/archive/run";
 
     /// Lists the keys of each service.
     KEYS: Get<(), Vec<ServiceKeys>> = "/v1/keys";

@@ -12,8 +12,8 @@ use super::dispatch::Handlers;
 use super::socket::{SocketAddress, listen};
 use super::state::AdminState;
 use super::{
-    access, copy, doctor, gather, lifecycle, losses, membership, move_service, pins, resolve, routes,
-    secrets, services, snapshots, status, update, upgrade, upkeep,
+    access, archive, copy, doctor, gather, lifecycle, losses, membership, move_service, pins, resolve,
+    routes, secrets, services, snapshots, status, update, upgrade, upkeep,
 };
 
 /// Binds the socket with mode 0600. Replaces a stale socket, but not one on which a daemon is listening.
@@ -67,6 +67,7 @@ pub(super) fn handlers() -> Handlers {
     lifecycle::register(&mut handlers);
     update::register(&mut handlers);
     access::register(&mut handlers);
+    archive::register(&mut handlers);
     doctor::register(&mut handlers);
     secrets::register(&mut handlers);
     services::register(&mut handlers);

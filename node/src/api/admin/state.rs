@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::gather::Gathers;
+use crate::api::archive::Archiver;
 use crate::api::boot_files::BootFiles;
 use crate::api::monitor::Monitor;
 use crate::api::table::ServiceTable;
@@ -39,6 +40,7 @@ pub(crate) struct AdminState {
     pub(crate) scrub: Arc<ScrubWatch>,
     pub(crate) gathers: Gathers,
     pub(crate) monitor: Monitor,
+    pub(crate) archiver: Archiver,
     /// When the node started.
     pub(crate) started: Instant,
     pub(crate) tasks: TaskTracker,

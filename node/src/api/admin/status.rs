@@ -72,6 +72,7 @@ pub(crate) async fn node_report(state: &AdminState) -> (NodeReport, Vec<Sample>)
         store_format: Some(crate::ops::upgrade::number(state.store.format())),
         path_warnings: state.cluster.relay_warnings(),
         public_entry: state.table.public().iter().map(public_entry_report).collect(),
+        archive: state.archiver.report(),
     };
     let samples: Vec<Sample> = samples.into_values().flatten().collect();
     node.problems = Some(problems(state, &node, &samples));
@@ -141,6 +142,7 @@ fn problems(state: &AdminState, node: &NodeReport, samples: &[Sample]) -> Vec<St
             problems.add_if_first(&definition.name, "this node has not started it yet");
         }
     }
+    problems.lines.extend(state.archiver.problems());
     problems.lines
 }
 

@@ -14,7 +14,7 @@ use crate::replica::retain::retain_files;
 type Erased = Box<dyn Any + Send>;
 
 /// Runs `work` on the blocking thread pool.
-pub(super) async fn blocking<T: Send + 'static>(
+pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
 ) -> Result<T, Failure> {
     match run_erased(Box::new(move || Box::new(work()))).await?.downcast() {

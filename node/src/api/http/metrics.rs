@@ -155,6 +155,15 @@ impl Scrape {
         })
     }
 
+    fn encode_archive(&self, out: &mut Gauges<'_>) -> fmt::Result {
+        let archived = self.node.archive.iter().flat_map(|archive| &archive.services);
+        let all: Vec<_> = archived.map(|it| (&it.service, it)).collect();
+        let help = "Time since the archive last had the newest snapshot.";
+        out.services("sustain_archive_age_seconds", help, &all, |it| Some(it.age_ms? as f64 / 1e3))?;
+        let help = "Whether the archive has been outdated or failing for longer than its limit.";
+        out.services("sustain_archive_stale", help, &all, |it| Some(u32::from(it.is_stale)))
+    }
+
     fn encode_logs(&self, out: &mut Gauges<'_>) -> fmt::Result {
         let all: Vec<_> = self.node.services.iter().map(|it| (it.name(), &it.health)).collect();
         out.services(
@@ -276,6 +285,7 @@ impl Collector for Scrape {
         self.encode_safety(&mut out)?;
         self.encode_pace(&mut out)?;
         self.encode_transfers(&mut out)?;
+        self.encode_archive(&mut out)?;
         self.encode_logs(&mut out)?;
         self.encode_throttles(&mut out)?;
         self.encode_latencies(&mut out.0)

@@ -30,6 +30,7 @@ pub(crate) enum Alarm {
     ProtectionLost,
     Down,
     ProtectionRestored,
+    ArchiveStale,
 }
 
 impl From<Alarm> for &'static str {
@@ -41,6 +42,7 @@ impl From<Alarm> for &'static str {
             Alarm::ProtectionLost => "protection-lost",
             Alarm::Down => "down",
             Alarm::ProtectionRestored => "protection-restored",
+            Alarm::ArchiveStale => "archive-stale",
         }
     }
 }

@@ -73,6 +73,7 @@ pub(crate) struct Tracked {
     /// The name of the last established primary.
     last_primary: Option<String>,
     alarms: Alarms,
+    is_archive_stale: bool,
 }
 
 #[derive(Debug, Default)]
@@ -110,6 +111,29 @@ impl Board {
         })
     }
 
+    /// Takes the descriptions of all stale archives, and returns a notification for each that was not stale before.
+    pub(super) fn update_archives(
+        &mut self,
+        now: Now,
+        own: NodeId,
+        stale: &BTreeMap<ServiceName, String>,
+    ) -> Vec<Notification> {
+        let mut due = Vec::new();
+        for (service, tracked) in &mut self.services {
+            let was_stale = std::mem::replace(&mut tracked.is_archive_stale, stale.contains_key(service));
+            let Some(what) = stale.get(service) else { continue };
+            if !was_stale {
+                due.push(Notification {
+                    message: format!("{service}: {what}."),
+                    // The other nodes may have other archives, or none.
+                    is_reporter: true,
+                    ..tracked.notification(now, own, Alarm::ArchiveStale)
+                });
+            }
+        }
+        due
+    }
+
     /// Takes a sample of every service, which is none if its task did not answer, and forgets all other services.
     pub(super) fn update(
         &mut self,
@@ -130,6 +154,7 @@ impl Board {
                 takeover: None,
                 last_primary: None,
                 alarms: Alarms::default(),
+                is_archive_stale: false,
             });
             if vitals.is_some() {
                 tracked.answered_ms = now.monotonic_ms;

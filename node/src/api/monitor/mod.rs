@@ -141,6 +141,9 @@ async fn watch_services(state: &AdminState, queue: notify::Queue) {
             }
         }
         board.update(now, state.cluster.node_id(), samples).into_iter().for_each(|due| queue.push(due));
+        for due in board.update_archives(now, state.cluster.node_id(), &state.archiver.stale()) {
+            queue.push(due);
+        }
         *at = Some(Instant::now());
     }
 }
@@ -156,6 +159,8 @@ async fn watch_node(state: &AdminState) {
         });
         let faulty: Vec<&str> = faulty.map(|peer| peer.peer.name.as_str()).collect();
         let unavailable: Vec<&str> = keeping.given_by_nobody.keys().map(ServiceName::as_str).collect();
+        let stale = state.archiver.stale();
+        let stale: Vec<&str> = stale.keys().map(ServiceName::as_str).collect();
         let all = [
             keeping.trouble.as_ref().map(|_| "This node cannot store replicas.".to_owned()),
             (bad > 0)
@@ -163,6 +168,7 @@ async fn watch_node(state: &AdminState) {
             listed(&unavailable)
                 .map(|names| format!("No reachable node supplies some of the data of {names}.")),
             listed(&faulty).map(|names| format!("Replication to {names} is refused or cannot be trusted.")),
+            listed(&stale).map(|names| format!("The archive of {names} is stale.")),
         ];
         let findings = all.map(|what| Some(Finding::new(what?, "See the cause.").command("snapctl status")));
         let (services, transfers) = (state.services(), transfers(state, Some(&keeping)).await);

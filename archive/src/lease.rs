@@ -1,0 +1,90 @@
+//! Lets one node at a time change a series, so that none prunes a pack on which another's upload relies.
+//!
+//! A node writes its lease, and then lists all leases. Of two nodes, at least one therefore sees the other. This needs
+//! no conditional writes, which some servers lack, and it compares only the storage's own timestamps.
+
+use std::sync::mpsc::{RecvTimeoutError, sync_channel};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use sustain_proto::NodeId;
+
+use crate::bucket::{Bucket, Listed};
+use crate::error::ArchiveError;
+use crate::layout::SeriesName;
+use crate::limits;
+
+/// One node's claim to a series.
+pub(crate) struct Lease<'a> {
+    bucket: &'a Bucket,
+    directory: String,
+    own: String,
+    /// The timestamp of the last renewal; none before the lease is acquired.
+    renewed_ms: Mutex<Option<u64>>,
+}
+
+impl<'a> Lease<'a> {
+    /// Prepares a lease, which the first [`Self::renew`] acquires.
+    pub(crate) fn new(bucket: &'a Bucket, series: &SeriesName, node: NodeId) -> Self {
+        let directory = format!("{series}/leases");
+        Self { bucket, own: format!("{directory}/{node}"), directory, renewed_ms: Mutex::new(None) }
+    }
+
+    /// Acquires or extends the lease. Once it has lapsed, every further call fails.
+    pub(crate) fn renew(&self) -> Result<(), ArchiveError> {
+        let mut renewed_ms = self.renewed_ms.lock();
+        self.bucket.put(&self.own, Bytes::new())?;
+        let all = self.bucket.list(&self.directory)?;
+        let now_ms =
+            all.iter().find(|lease| lease.name == self.own).ok_or(ArchiveError::LeaseExpired)?.modified_ms;
+        match *renewed_ms {
+            None => self.check_others(&all, now_ms)?,
+            Some(before_ms) if has_lapsed(before_ms, now_ms) => return Err(ArchiveError::LeaseExpired),
+            Some(_) => {}
+        }
+        *renewed_ms = Some(now_ms);
+        Ok(())
+    }
+
+    /// Checks, without writing, that no other node has a valid lease. This node's clock stands in for the storage's.
+    pub(crate) fn check_vacant(&self) -> Result<(), ArchiveError> {
+        let now_ms = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
+        self.check_others(&self.bucket.list(&self.directory)?, now_ms)
+    }
+
+    fn check_others(&self, all: &[Listed], now_ms: u64) -> Result<(), ArchiveError> {
+        if all
+            .iter()
+            .any(|lease| !lease.name.starts_with(&self.own) && !has_lapsed(lease.modified_ms, now_ms))
+        {
+            return Err(ArchiveError::Busy);
+        }
+        Ok(())
+    }
+
+    /// Acquires the lease, and renews it in the background while `work` runs.
+    pub(crate) fn hold<T>(&self, work: impl FnOnce() -> Result<T, ArchiveError>) -> Result<T, ArchiveError> {
+        self.renew()?;
+        std::thread::scope(|scope| {
+            let (_working, finished) = sync_channel::<()>(0);
+            scope.spawn(move || {
+                while finished.recv_timeout(limits::RENEWAL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                    // The work renews the lease before each step that needs it, and then learns of a lapse.
+                    let _ = self.renew();
+                }
+            });
+            work()
+        })
+    }
+}
+
+impl Drop for Lease<'_> {
+    fn drop(&mut self) {
+        self.bucket.discard(&self.own);
+    }
+}
+
+/// A lease from the far future has lapsed too, so that a corrected clock does not block the archive.
+fn has_lapsed(renewed_ms: u64, now_ms: u64) -> bool {
+    u128::from(now_ms.abs_diff(renewed_ms)) >= limits::LEASE.as_millis()
+}

@@ -1,0 +1,48 @@
+//! The bounds of the archive.
+
+use std::time::Duration;
+
+/// How long a lease lasts without renewal. A successor waits this long for a node that died during an upload.
+pub const LEASE: Duration = Duration::from_secs(120);
+
+/// The time between two renewals of a lease.
+pub(crate) const RENEWAL_INTERVAL: Duration = Duration::from_secs(20);
+
+/// How long a cancelled upload tries to give up its lease.
+pub(crate) const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a connection may take to open.
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a connection may transfer nothing.
+pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How long an unused connection is kept.
+pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// How long one operation may take with its retries: enough for the largest pack at the least rate of an upload.
+pub(crate) const OPERATION_TIMEOUT: Duration = Duration::from_secs(3 * 3_600);
+
+/// How often a request is repeated, with growing pauses. The next run continues after a longer outage.
+pub(crate) const RETRIES_MAX: usize = 10;
+
+/// The time after its first attempt within which a request is repeated.
+pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(180);
+
+/// The objects in one listing: five times the packs of the largest snapshot.
+pub(crate) const OBJECTS_MAX: usize = 2_000_000;
+
+/// The length of an object's name. Longer names belong to other programs, and are ignored.
+pub(crate) const NAME_BYTES_MAX: usize = 400;
+
+/// The objects that are deleted after one check of the lease. S3 takes this many in one request.
+pub(crate) const DELETE_BATCH_MAX: usize = 1_000;
+
+/// The size of an object that is not a pack.
+pub(crate) const METADATA_BYTES_MAX: u64 = 16 << 20;
+
+/// The part of a server's error document that is read.
+pub(crate) const ERROR_BYTES_MAX: usize = 64 << 10;
+
+/// The characters of one field of that document that are shown.
+pub(crate) const ERROR_FIELD_CHARACTERS_MAX: usize = 300;

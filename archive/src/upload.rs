@@ -1,0 +1,337 @@
+//! Brings the series of one service up to date: its newest snapshot first, then its pins, then older snapshots.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+use sustain_proto::{PackId, PackRef, ServiceName, SnapshotId, VersionedManifest};
+use sustain_store::{
+    Fault, ImportError, NamedPin, ReadError, Retention, SnapshotInfo, SnapshotReader, Store,
+};
+
+use crate::bucket::Bucket;
+use crate::error::ArchiveError;
+use crate::layout::{Object, SeriesName, Summary};
+use crate::lease::Lease;
+use crate::plan::{self, Taken};
+use crate::prune::{Prune, taken};
+use crate::series::{Series, write_summary};
+
+/// The parameters of an upload.
+pub struct Upload<'a> {
+    /// The store that has the snapshots.
+    pub store: &'a Store,
+    /// The destination.
+    pub series: &'a SeriesName,
+    /// The summary to write once its snapshot is archived.
+    pub summary: Summary,
+    /// The complete local snapshots of the service's current branch.
+    pub branch: &'a [SnapshotInfo],
+    /// The names and contents of the service's definition files.
+    pub definitions: &'a [(String, Vec<u8>)],
+    /// The archive's retention.
+    pub retention: Retention,
+    /// The time after which no further older snapshot is begun, so that new ones do not wait for long.
+    pub backfill_max: Duration,
+    /// The full names of damaged objects. They are replaced if the store still has them.
+    pub damaged: &'a [String],
+    /// Receives the bytes done and the total of the snapshot that is being sent.
+    pub progress: &'a dyn Fn(u64, u64),
+}
+
+/// The result of an upload.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Uploaded {
+    /// The service.
+    pub service: ServiceName,
+    /// Its newest archived snapshot.
+    pub latest: SnapshotId,
+    /// The number of snapshots that the archive now has.
+    pub snapshots: usize,
+    /// The number of snapshots that were removed.
+    pub pruned: usize,
+    /// The size of the packs that the archive lacked.
+    pub pack_bytes: u64,
+    /// All bytes that were sent, including requests and retries.
+    pub sent_bytes: u64,
+    /// The space that the service now takes in the archive.
+    pub stored_bytes: u64,
+}
+
+/// A local snapshot whose packs stay readable, however many rebases happen during its upload.
+struct Source {
+    reader: SnapshotReader,
+    /// The manifest of its base, if it is a delta, and then its own.
+    manifests: Vec<Vec<u8>>,
+    packs: Vec<PackRef>,
+}
+
+impl Source {
+    /// Opens a snapshot, or the one that has taken its place in a rebase.
+    fn open(store: &Store, id: SnapshotId) -> Result<Self, ReadError> {
+        let id = store.resolve(&id.to_string())?;
+        Ok(Self {
+            reader: store.open_snapshot(id)?,
+            manifests: store.manifests_for(id)?,
+            packs: store.packs_needed(id)?,
+        })
+    }
+
+    fn objects(&self) -> impl Iterator<Item = Object> {
+        self.packs.iter().map(|pack| Object::Pack(pack.id))
+    }
+}
+
+impl Upload<'_> {
+    /// Uploads what the archive lacks, and prunes it. After a failure, the next call continues with the missing packs.
+    ///
+    /// # Errors
+    /// If another node is writing, the archive is unavailable or full, or a needed file is damaged.
+    pub fn run(&self, bucket: &Bucket) -> Result<Uploaded, ArchiveError> {
+        let sent_before = bucket.sent_bytes();
+        let latest = Source::open(self.store, self.summary.latest)?;
+        let mut spared: BTreeSet<Object> = latest.objects().collect();
+        let lease = Lease::new(bucket, self.series, self.summary.node);
+        let outcome = lease.hold(|| {
+            let series = Series::read(bucket, self.series)?;
+            let mut writer =
+                Writer { upload: self, lease: &lease, series, spared: &mut spared, pack_bytes: 0 };
+            writer.replace_damaged()?;
+            let latest = writer.send_latest(latest)?;
+            let backfill = writer.send_pins().and_then(|()| writer.fill_gaps());
+            let Writer { mut series, pack_bytes, .. } = writer;
+            // A write that seems to have failed may have happened, so the listing is no basis for a prune.
+            if matches!(backfill, Err(ArchiveError::Storage { .. })) {
+                series = Series::read(bucket, self.series)?;
+            }
+            let pruned = self.prune(&mut series, &spared, &|| lease.renew());
+            backfill?;
+            Ok(Uploaded {
+                service: self.series.service.clone(),
+                latest,
+                snapshots: series.manifests.len(),
+                pruned: pruned?,
+                pack_bytes,
+                sent_bytes: bucket.sent_bytes() - sent_before,
+                stored_bytes: series.bytes(),
+            })
+        });
+        if matches!(outcome, Err(ArchiveError::Storage { action: "write", .. })) {
+            // The upload's error says more than one from this attempt would.
+            let _ = self.make_room(bucket, &lease, &spared);
+        }
+        outcome
+    }
+
+    /// Applies retention to a bucket that may be full. It then refuses leases too, so this only checks that no other
+    /// node has one, and that none has added a snapshot since the listing.
+    fn make_room(
+        &self,
+        bucket: &Bucket,
+        lease: &Lease<'_>,
+        spared: &BTreeSet<Object>,
+    ) -> Result<(), ArchiveError> {
+        lease.check_vacant()?;
+        let mut series = Series::read(bucket, self.series)?;
+        let known: BTreeSet<String> =
+            series.listed_snapshots().into_iter().map(|id| self.series.path(&Object::Manifest(id))).collect();
+        let check = || {
+            lease.check_vacant()?;
+            let listed = bucket.list(&format!("{}/manifests", self.series))?;
+            if listed.iter().any(|it| it.name.ends_with(".manifest") && !known.contains(&it.name)) {
+                return Err(ArchiveError::Busy);
+            }
+            Ok(())
+        };
+        self.prune(&mut series, spared, &check)?;
+        Ok(())
+    }
+
+    fn prune(
+        &self,
+        series: &mut Series<'_>,
+        spared: &BTreeSet<Object>,
+        check_lease: &dyn Fn() -> Result<(), ArchiveError>,
+    ) -> Result<usize, ArchiveError> {
+        Prune { retention: self.retention, now_ms: self.summary.began_ms, spared, check_lease }.run(series)
+    }
+}
+
+/// An upload that has the lease.
+struct Writer<'a, 'b> {
+    upload: &'a Upload<'a>,
+    lease: &'a Lease<'a>,
+    series: Series<'b>,
+    /// The packs of all snapshots that this upload has begun to send.
+    spared: &'a mut BTreeSet<Object>,
+    pack_bytes: u64,
+}
+
+impl Writer<'_, '_> {
+    fn send_latest(&mut self, source: Source) -> Result<SnapshotId, ArchiveError> {
+        let latest = self.send(&source)?;
+        let summary = Summary { latest, ..self.upload.summary };
+        write_summary(self.series.bucket, &self.series.name, &summary)?;
+        self.series.summary = Some(summary);
+        Ok(latest)
+    }
+
+    /// Archives the pinned snapshots. This node takes over the pins that it has, and removes only its own.
+    fn send_pins(&mut self) -> Result<(), ArchiveError> {
+        let own = self.upload.summary.node;
+        let mut local = self.upload.store.pins()?;
+        local.retain(|pin| pin.service == self.series.name.service);
+        let mut current = BTreeSet::new();
+        let mut awaited = Vec::new();
+        for pin in local {
+            let Some(snapshot) = self.send_pinned(&pin)? else {
+                awaited.push(pin.name);
+                continue;
+            };
+            let object = Object::Pin { snapshot, node: own, name: pin.name };
+            if !self.series.objects.contains_key(&object) {
+                self.put(object.clone(), Vec::new())?;
+            }
+            current.insert(object);
+        }
+        let mut obsolete = Vec::new();
+        for object in self.series.objects.keys() {
+            let Object::Pin { snapshot, node, name } = object else { continue };
+            let is_current =
+                current.contains(&Object::Pin { snapshot: *snapshot, node: own, name: name.clone() });
+            let is_removed = *node == own && !is_current && !awaited.contains(name);
+            let is_taken_over = *node != own && is_current;
+            if is_removed || is_taken_over {
+                obsolete.push(object.clone());
+            }
+        }
+        for object in obsolete {
+            self.series.bucket.delete(&[self.series.name.path(&object)])?;
+            self.series.objects.remove(&object);
+        }
+        Ok(())
+    }
+
+    /// Returns the ID under which a pinned snapshot is archived, which may be one from before a rebase. Returns none
+    /// if this node lacks the snapshot.
+    fn send_pinned(&mut self, pin: &NamedPin) -> Result<Option<SnapshotId>, ArchiveError> {
+        let Some(id) = pin.snapshot else { return Ok(None) };
+        let Ok((local, _)) = self.upload.store.manifest(id) else { return Ok(None) };
+        for (archived, manifest) in &self.series.manifests {
+            if manifest.term == local.term
+                && manifest.seq == local.seq
+                && manifest.identity() == local.identity()
+            {
+                return Ok(Some(*archived));
+            }
+        }
+        self.send_older(id)
+    }
+
+    fn fill_gaps(&mut self) -> Result<(), ArchiveError> {
+        let Upload { branch, retention, summary, backfill_max, .. } = self.upload;
+        let began = Instant::now();
+        let local: Vec<Taken> = branch.iter().map(|it| Taken { id: it.id, time_ms: it.time_ms }).collect();
+        for id in plan::gaps(*retention, &taken(&self.series), &local, summary.began_ms) {
+            self.send_older(id)?;
+            if began.elapsed() > *backfill_max {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends a snapshot, unless the store has dropped it or still lacks some of its packs.
+    fn send_older(&mut self, id: SnapshotId) -> Result<Option<SnapshotId>, ArchiveError> {
+        let store = self.upload.store;
+        if store.packs_absent(id, 1).is_ok_and(|absent| !absent.is_empty()) {
+            return Ok(None);
+        }
+        match Source::open(store, id) {
+            Err(ReadError::NotFound { .. }) => Ok(None),
+            source => self.send(&source?).map(Some),
+        }
+    }
+
+    /// Sends the missing objects of a snapshot. Its manifest comes last, so that every listed snapshot is complete.
+    fn send(&mut self, source: &Source) -> Result<SnapshotId, ArchiveError> {
+        let snapshot = source.reader.snapshot();
+        self.spared.extend(source.objects());
+        let mut missing = source.packs.clone();
+        missing.retain(|pack| self.series.objects.get(&Object::Pack(pack.id)) != Some(&pack.bytes));
+        let total = missing.iter().map(|pack| pack.bytes).sum();
+        let mut done = 0;
+        for pack in missing {
+            (self.upload.progress)(done, total);
+            self.put(Object::Pack(pack.id), read_pack(self.upload.store, pack.id)?)?;
+            done += pack.bytes;
+        }
+        self.pack_bytes += total;
+        for (file, contents) in self.upload.definitions {
+            self.put_if_different(Object::Definition { snapshot, file: file.clone() }, contents)?;
+        }
+        for encoded in &source.manifests {
+            let (id, manifest) = VersionedManifest::decode(encoded).map_err(ImportError::from)?;
+            if id == snapshot {
+                self.lease.renew()?;
+                self.put_if_different(Object::Manifest(id), encoded)?;
+                self.series.manifests.insert(id, manifest);
+            } else {
+                self.put_if_different(Object::Base(id), encoded)?;
+            }
+        }
+        Ok(snapshot)
+    }
+
+    fn replace_damaged(&mut self) -> Result<(), ArchiveError> {
+        let Upload { store, damaged, definitions, .. } = self.upload;
+        let directory = format!("{}/", self.series.name);
+        for object in damaged.iter().filter_map(|name| Object::parse(name.strip_prefix(&directory)?)) {
+            let contents = match &object {
+                Object::Pack(id) => read_pack(store, *id).ok(),
+                Object::Base(id) | Object::Manifest(id) => {
+                    store.manifest(*id).ok().map(|(_, encoded)| encoded)
+                }
+                Object::Definition { file, .. } => {
+                    definitions.iter().find(|(name, _)| name == file).map(|(_, contents)| contents.clone())
+                }
+                Object::Pin { .. } => None,
+            };
+            if let Some(contents) = contents.filter(|contents| object.is_intact(contents)) {
+                self.put(object, contents)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn put_if_different(&mut self, object: Object, contents: &[u8]) -> Result<(), ArchiveError> {
+        if self.series.objects.contains_key(&object)
+            && self.series.get(&object).is_ok_and(|old| old == contents)
+        {
+            return Ok(());
+        }
+        self.put(object, contents.to_vec())
+    }
+
+    fn put(&mut self, object: Object, contents: Vec<u8>) -> Result<(), ArchiveError> {
+        let bytes = contents.len() as u64;
+        self.series.bucket.put(&self.series.name.path(&object), contents.into())?;
+        self.series.objects.insert(object, bytes);
+        Ok(())
+    }
+}
+
+/// Reads a pack, which a rebase may have dropped. A damaged one is quarantined, so that the node repairs it.
+fn read_pack(store: &Store, id: PackId) -> Result<Vec<u8>, ReadError> {
+    let object = Object::Pack(id);
+    let reader = store.read_remains(id)?;
+    let mut contents = vec![0; reader.len().min(object.bytes_max()) as usize];
+    let outcome = reader.read_at(0, &mut contents);
+    if outcome.is_ok() && object.is_intact(&contents) {
+        return Ok(contents);
+    }
+    store.set_aside_if_damaged(id)?;
+    outcome?;
+    let path = store.path().join(object.to_string());
+    Err(Fault::Damaged { path, reason: "it does not match its hash".to_owned() }.into())
+}

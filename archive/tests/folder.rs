@@ -1,0 +1,332 @@
+//! Uploads, prunes and downloads between real stores and an archive in a folder.
+
+#![cfg(test)]
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
+use sustain_archive::internal::{
+    ArchiveError, Bucket, Credentials, LEASE, Location, Options, Series, SeriesName, Summary, Upload,
+    Uploaded, Verified, fetch, verify,
+};
+use sustain_proto::{NodeId, SnapshotId, VersionedManifest};
+use sustain_store::{
+    ClusterKeys, DirectoryTarget, ErrorKind, FileSource, Generated, KeySource, NoProgress, Push, PushLineage,
+    PushRequest, Retention, Secret, Secrets, Store, StoreOptions,
+};
+use sustain_testkit::random::noise;
+
+const HOUR_MS: u64 = 3_600_000;
+
+struct Rig {
+    directory: tempfile::TempDir,
+    store: Store,
+    name: SeriesName,
+    now_ms: u64,
+    retention: Retention,
+    state: Vec<u8>,
+    /// The contents of the snapshot that was pushed at each time.
+    pushed: BTreeMap<u64, Vec<u8>>,
+}
+
+fn new_store(path: &Path) -> Store {
+    let keys =
+        ClusterKeys { secrets: Some(Secrets::one(Secret::from_bytes([7; 32]))), services: BTreeMap::new() };
+    Store::open(path, StoreOptions { key: KeySource::Cluster(keys), create: true, ..StoreOptions::default() })
+        .unwrap()
+}
+
+fn node(number: u8) -> NodeId {
+    NodeId::from_bytes([number; 32])
+}
+
+fn files_below(directory: &Path) -> Vec<PathBuf> {
+    let paths = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
+    paths.flat_map(|path| if path.is_dir() { files_below(&path) } else { vec![path] }).collect()
+}
+
+impl Rig {
+    fn new(retention: Retention) -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        Self {
+            store: new_store(&directory.path().join("store")),
+            directory,
+            name: SeriesName::created("mail".parse().unwrap(), "0123".to_owned()),
+            now_ms: 2_400 * HOUR_MS,
+            retention,
+            state: noise(0, 256 << 10),
+            pushed: BTreeMap::new(),
+        }
+    }
+
+    fn bucket(&self, options: Options) -> Bucket {
+        let url = self.directory.path().join("archive").to_str().unwrap().to_owned();
+        Bucket::create(&Location { url, endpoint: None, region: None, credentials: None }, options).unwrap()
+    }
+
+    fn files(&self, kind: &str) -> Vec<PathBuf> {
+        files_below(&self.directory.path().join(format!("archive/{}/{kind}", self.name)))
+    }
+
+    fn begin_push(&self) -> Push {
+        let lineage = PushLineage::ContinueNewest { node: node(1), nonce: 1 };
+        self.store
+            .begin_push(PushRequest { service: self.name.service.clone(), lineage, time_ms: self.now_ms })
+            .unwrap()
+    }
+
+    fn push_after(&mut self, minutes: u64) -> SnapshotId {
+        self.now_ms += minutes * 60_000;
+        let offset = self.pushed.len() % 4 * (64 << 10);
+        self.state[offset..][..64 << 10].copy_from_slice(&noise(self.now_ms, 64 << 10));
+        self.pushed.insert(self.now_ms, self.state.clone());
+        let file = self.directory.path().join("state");
+        fs::write(&file, &self.state).unwrap();
+        let mut push = self.begin_push();
+        push.ingest(&"state".parse().unwrap(), &FileSource::open(&file).unwrap()).unwrap();
+        push.commit().unwrap().snapshot
+    }
+
+    /// Pushes a base whose pack list has pages.
+    fn push_paged(&self) {
+        let mut push = self.begin_push();
+        push.ingest_generated(&"state".parse().unwrap(), Generated { bytes: 160 << 20 }, Some(1)).unwrap();
+        let (_, encoded) = self.store.manifest(push.commit().unwrap().snapshot).unwrap();
+        assert!(!VersionedManifest::decode(&encoded).unwrap().1.pages().is_empty());
+    }
+
+    /// Uploads as a node, and calls `before_pack` with the means to cancel.
+    fn upload_as(
+        &self,
+        own: u8,
+        damaged: &[String],
+        before_pack: &dyn Fn(&Options, u64),
+    ) -> Result<Uploaded, ArchiveError> {
+        let options = Options::default();
+        let branch = self.store.snapshots(None).unwrap();
+        let latest = branch.last().unwrap().id;
+        let definition = [&b"facts"[..], blake3::hash(b"facts").as_bytes()].concat();
+        let upload = Upload {
+            store: &self.store,
+            series: &self.name,
+            summary: Summary {
+                latest,
+                node: node(own),
+                began_ms: self.now_ms,
+                current_ms: 0,
+                is_deleted: false,
+            },
+            branch: &branch,
+            definitions: &[(self.name.to_string(), definition)],
+            retention: self.retention,
+            backfill_max: Duration::MAX,
+            damaged,
+            progress: &|done, _| before_pack(&options, done),
+        };
+        upload.run(&self.bucket(options.clone()))
+    }
+
+    fn upload(&self) -> Uploaded {
+        self.upload_as(1, &[], &|_, _| ()).unwrap()
+    }
+
+    fn verify(&self) -> Verified {
+        let mut report = Verified::default();
+        verify(
+            &Series::read(&self.bucket(Options::default()), &self.name).unwrap(),
+            &NoProgress,
+            &mut report,
+        )
+        .unwrap();
+        report
+    }
+
+    /// Downloads each snapshot into a store of its own, and checks it. Returns the snapshots' ages in minutes.
+    fn recover_all(&self) -> Result<Vec<u64>, ArchiveError> {
+        let bucket = self.bucket(Options::default());
+        let series = Series::read(&bucket, &self.name)?;
+        let mut ages = Vec::new();
+        for archived in series.snapshots() {
+            let scratch = tempfile::tempdir().unwrap();
+            let store = new_store(&scratch.path().join("store"));
+            fetch(&series, archived.snapshot, &store, &|_, _| Ok(()))?;
+            assert_eq!(store.verify(&NoProgress).unwrap().bad, []);
+            if let Some(expected) = self.pushed.get(&archived.time_ms) {
+                store
+                    .restore(
+                        archived.snapshot,
+                        &DirectoryTarget::new(scratch.path().join("out")),
+                        &NoProgress,
+                    )
+                    .unwrap();
+                assert!(fs::read(scratch.path().join("out/state")).unwrap() == *expected);
+            }
+            ages.push((self.now_ms - archived.time_ms) / 60_000);
+        }
+        Ok(ages)
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 12, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+    #[test]
+    fn every_listed_snapshot_is_complete_after_any_history(
+        steps in prop::collection::vec((0..6_u8, 1..900_u64), 4..14),
+        (keep_last, keep_hourly, keep_daily) in (0..3_u32, 0..3_u32, 0..3_u32),
+    ) {
+        let mut rig = Rig::new(Retention { keep_last, keep_hourly, keep_daily });
+        rig.push_after(1);
+        let mut pins = 0;
+        for (action, minutes) in steps {
+            let id = rig.push_after(minutes);
+            match action {
+                0 => drop(rig.store.rebase(&rig.name.service, None).unwrap()),
+                1 => {
+                    pins += 1;
+                    rig.store.pin(id, &format!("pin-{pins}").parse().unwrap()).unwrap();
+                }
+                2 => drop(rig.upload_as(2, &[], &|options, done| if done > 0 { options.cancel.cancel() })),
+                _ => drop(rig.upload()),
+            }
+            prop_assert_eq!(rig.verify().damaged_objects, BTreeMap::new());
+        }
+        let uploaded = rig.upload();
+        let ages = rig.recover_all().unwrap();
+        prop_assert_eq!(ages.last(), Some(&0));
+        prop_assert!((pins..=pins + 1 + keep_last + keep_hourly + keep_daily).contains(&(ages.len() as u32)));
+        prop_assert!(uploaded.stored_bytes < rig.verify().bytes + 20_000, "unused packs remain");
+        prop_assert_eq!(rig.upload().pack_bytes, 0);
+    }
+}
+
+#[test]
+fn retained_snapshots_fill_the_hours_that_the_archive_lacks_and_outlive_the_local_ones() {
+    let mut rig = Rig::new(Retention { keep_hourly: 3, ..Retention::NOTHING });
+    rig.push_after(10);
+    rig.upload();
+    for minutes in [40, 20, 30, 30] {
+        rig.push_after(minutes);
+    }
+    rig.upload();
+    assert_eq!(rig.recover_all().unwrap(), [120, 30, 0]);
+    rig.push_after(60);
+    rig.store.rebase(&rig.name.service, None).unwrap();
+    assert_eq!(rig.upload().pruned, 1);
+    assert_eq!(rig.recover_all().unwrap(), [90, 60, 0]);
+    rig.now_ms = 0;
+    assert_eq!(rig.upload().pruned, 0, "a clock that was reset must not cost the history");
+}
+
+#[test]
+fn a_pin_stays_until_a_node_that_had_it_has_removed_it() {
+    let mut rig = Rig::new(Retention::NOTHING);
+    let name = "before".parse().unwrap();
+    let pinned = rig.push_after(1);
+    rig.store.pin(pinned, &name).unwrap();
+    rig.push_after(1);
+    assert_eq!(rig.upload().snapshots, 2);
+    rig.store.rebase(&rig.name.service, None).unwrap();
+    assert_eq!(rig.upload_as(2, &[], &|_, _| ()).unwrap().snapshots, 2);
+    rig.store.unpin(&name).unwrap();
+    assert_eq!(rig.upload_as(3, &[], &|_, _| ()).unwrap().snapshots, 2, "a recovered node knows no pins");
+    assert_eq!(rig.upload_as(2, &[], &|_, _| ()).unwrap().snapshots, 1);
+}
+
+#[test]
+fn a_large_base_survives_a_rebase_during_its_upload_and_later_prunes() {
+    let mut rig = Rig::new(Retention { keep_last: 2, ..Retention::NOTHING });
+    rig.push_paged();
+    let replace_everything = |_: &Options, done| {
+        if done == 0 {
+            let mut push = rig.begin_push();
+            push.ingest_generated(&"state".parse().unwrap(), Generated { bytes: 1 }, None).unwrap();
+            push.commit().unwrap();
+            rig.store.rebase(&rig.name.service, None).unwrap();
+        }
+    };
+    rig.upload_as(1, &[], &replace_everything).unwrap();
+    rig.push_after(1);
+    rig.upload();
+    assert_eq!(rig.recover_all().unwrap(), [1, 0]);
+    rig.push_after(1);
+    rig.upload();
+    assert!(rig.files("packs").len() < 10);
+}
+
+#[test]
+fn damage_to_any_object_is_found_frees_nothing_and_is_repaired() {
+    let mut rig = Rig::new(Retention { keep_last: 2, ..Retention::NOTHING });
+    for _ in 0..3 {
+        rig.push_after(1);
+        rig.upload();
+    }
+    for file in ["packs", "bases", "manifests", "definitions"].map(|kind| rig.files(kind)).concat() {
+        let mut contents = fs::read(&file).unwrap();
+        contents[4] ^= 1;
+        fs::write(&file, contents).unwrap();
+        let damaged: Vec<String> = rig.verify().damaged_objects.into_keys().collect();
+        assert!(damaged.len() == 1 && file.ends_with(&damaged[0]), "{file:?}: {damaged:?}");
+        rig.upload_as(1, &damaged, &|_, _| ()).unwrap();
+        assert_eq!(rig.verify().damaged_objects, BTreeMap::new());
+    }
+    let packs = rig.files("packs");
+    for file in rig.files("manifests") {
+        fs::write(file, "a bad sector").unwrap();
+    }
+    for _ in 0..4 {
+        rig.push_after(1);
+    }
+    rig.store.rebase(&rig.name.service, None).unwrap();
+    assert_eq!(rig.upload_as(1, &[], &|_, _| ()).unwrap_err().kind(), ErrorKind::Corrupt);
+    assert!(packs.iter().all(|pack| pack.exists()));
+    assert_eq!(rig.recover_all().unwrap(), [0], "new snapshots are still archived");
+}
+
+#[test]
+fn a_pack_that_has_rotted_on_the_node_is_not_archived() {
+    let mut rig = Rig::new(Retention::NOTHING);
+    rig.push_after(1);
+    let packs = files_below(&rig.store.path().join("packs"));
+    let largest = packs.iter().max_by_key(|pack| pack.metadata().unwrap().len()).unwrap();
+    let mut contents = fs::read(largest).unwrap();
+    contents[100_000] ^= 1;
+    fs::write(largest, contents).unwrap();
+    assert_eq!(rig.upload_as(1, &[], &|_, _| ()).unwrap_err().kind(), ErrorKind::Corrupt);
+    assert_eq!(rig.verify().snapshots, 0);
+    assert_eq!(rig.store.bad_packs().len(), 1);
+}
+
+#[test]
+fn a_second_node_waits_until_the_lease_is_released_or_has_lapsed() {
+    let mut rig = Rig::new(Retention::NOTHING);
+    rig.push_after(1);
+    let second = || rig.upload_as(2, &[], &|_, _| ());
+    rig.upload_as(1, &[], &|_, _| assert!(matches!(second(), Err(ArchiveError::Busy)))).unwrap();
+    second().unwrap();
+    let dead =
+        File::create(rig.directory.path().join(format!("archive/{}/leases/{}", rig.name, node(3)))).unwrap();
+    assert!(matches!(second(), Err(ArchiveError::Busy)));
+    dead.set_modified(SystemTime::now() - LEASE - Duration::from_secs(1)).unwrap();
+    second().unwrap();
+}
+
+#[test]
+fn credentials_are_read_as_people_save_them_and_never_quoted() {
+    for text in [
+        "AWS_ACCESS_KEY_ID=id\nAWS_SECRET_ACCESS_KEY=hush/+=",
+        "[default]\r\naws_access_key_id = id \r\n# AWS_ACCESS_KEY_ID=old\r\naws_secret_access_key = hush/+=\r\n",
+        "export AWS_SECRET_ACCESS_KEY='hush/+=' # backups\n\nexport AWS_ACCESS_KEY_ID=\"id\"\n",
+    ] {
+        let credentials = Credentials::parse(text).unwrap();
+        assert_eq!([&credentials.id, &credentials.secret], ["id", "hush/+="]);
+        assert!(!format!("{credentials:?}").contains("hush"));
+        for bad in [format!("{text}\n{text}"), text.replace("/+", " é"), "hush".to_owned()] {
+            assert!(!Credentials::parse(&bad).unwrap_err().to_string().contains("hush"));
+        }
+    }
+}

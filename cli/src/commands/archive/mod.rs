@@ -1,0 +1,51 @@
+//! `snapctl archive`: keeps copies of snapshots in a bucket or a folder.
+
+pub(super) mod access;
+mod ls;
+mod set;
+mod upload;
+mod verify;
+
+use clap::{Args, Subcommand};
+use sustain_node::operations::Failure;
+
+use crate::exit_codes::EXIT_CODES;
+use crate::output::Output;
+use crate::target::Selection;
+
+/// Keep encrypted copies of snapshots in S3-compatible storage or a folder
+///
+/// The archive and the recovery file are enough to bring all services back with `snapctl recover`, after every node is
+/// lost. `snapctl status` shows the archive's age.
+#[derive(Debug, Args)]
+#[command(after_help = EXIT_CODES)]
+pub(crate) struct ArchiveArgs {
+    #[command(subcommand)]
+    command: ArchiveCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum ArchiveCommand {
+    Set(set::SetArgs),
+    /// Upload everything that the services have written so far, and apply the retention
+    ///
+    /// The node continues the upload if this command is interrupted. The exit code is 3 if only some services were
+    /// uploaded.
+    Run,
+    Ls(ls::LsArgs),
+    Verify(verify::VerifyArgs),
+    /// Stop archiving on this node, and forget the credentials
+    ///
+    /// The archive itself stays as it is.
+    Off,
+}
+
+pub(crate) fn run(args: ArchiveArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
+    match args.command {
+        ArchiveCommand::Set(args) => set::run(&args, selection, output),
+        ArchiveCommand::Run => upload::run(selection, output),
+        ArchiveCommand::Ls(args) => ls::run(&args, selection, output),
+        ArchiveCommand::Verify(args) => verify::run(&args, selection, output),
+        ArchiveCommand::Off => set::off(selection, output),
+    }
+}

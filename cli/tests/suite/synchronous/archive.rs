@@ -1,0 +1,67 @@
+//! The archive of a synchronous guest whose uplink is slow, and has a long queue.
+
+use std::net::TcpStream;
+use std::time::{Duration, Instant};
+
+use sustain_testkit::report::median;
+use sustain_testkit::seaweed::Seaweed;
+
+use super::availability::in_namespaces;
+use super::{Counter, SYNC};
+use crate::archive::burn_down;
+use crate::cluster::Cluster;
+use crate::recovery::{export, recover_with};
+use crate::support::Bench;
+
+const LOCATION: &str = "s3://backups";
+
+#[test]
+#[ignore = "make test-sync runs it"]
+fn guest_answers_during_an_upload_and_resumes_from_the_archive_alone() {
+    in_namespaces(|| {
+        let bench = Bench::new();
+        // The bound assumes healthy voters, but the server's writes would stall a disk that all of them share.
+        let mut cluster = Cluster::planned_in_network("/dev/shm".as_ref(), 3).unwrap();
+        cluster.network().enter(2);
+        export(&cluster, &bench.path("recovery"));
+        let server = Seaweed::start(cluster.network(), 1);
+        (0..3).for_each(|node| cluster.spawn(node));
+        let mut counter = Counter::create(cluster, Duration::from_secs(180), &SYNC);
+        counter.wait_until_safe();
+        let queue = "tc qdisc replace dev eth0 root tbf rate 20mbit burst 32kb latency 2s";
+        counter.network().run(0, &queue.split(' ').collect::<Vec<_>>());
+        // Like Debian's default, and unlike BBR, Reno fills the queue.
+        counter
+            .network()
+            .at(0, || std::fs::write("/proc/sys/net/ipv4/tcp_congestion_control", "reno").unwrap());
+        let load = counter.load(&[2]);
+        let since = Instant::now();
+        let [endpoint, credentials] = server.options(server.address());
+        counter.run(&["archive", "set", LOCATION, &endpoint, &credentials]);
+        let mut round_trips_ms = Vec::new();
+        counter.until("the upload", || {
+            let sent = Instant::now();
+            TcpStream::connect((counter.address(0), 1)).unwrap_err();
+            round_trips_ms.push(sent.elapsed().as_secs_f64() * 1e3);
+            counter.admin(0, "/v1/archive").ok()?["services"][0]["age_ms"].as_u64()
+        });
+        let megabits = counter.network().uploaded_bytes(0) as f64 / 125e3 / since.elapsed().as_secs_f64();
+        let what = format!(
+            "an upload at {megabits:.1} Mbit/s, with round trips of {:.0} ms",
+            median(&round_trips_ms)
+        );
+        counter.expect_gap(&load, 2, since, 2, &what);
+        assert!(median(&round_trips_ms) < 80.0 && megabits > 8.0, "{what}");
+        drop(load);
+
+        counter.network().unlimit_link(0);
+        let (count, boot) = counter.read("/count");
+        counter.run(&["archive", "run"]);
+        burn_down(&mut counter);
+        let (code, output) =
+            recover_with(&counter, 2, &bench.path("recovery"), LOCATION.as_ref(), &[&endpoint, &credentials]);
+        assert_eq!(code, Some(0), "{output}");
+        counter.spawn(2);
+        assert_eq!(counter.read("/peek"), (count, boot));
+    });
+}

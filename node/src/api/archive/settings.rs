@@ -1,0 +1,115 @@
+//! A node's archive settings. They contain credentials, so they are a private file beside the node's key, and are
+//! neither replicated nor offered to joining nodes.
+
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use sustain_archive::internal::Location;
+use sustain_gossip::replace_file;
+use sustain_store::Retention;
+
+use crate::config::{Config, Duration};
+use crate::failure::Failure;
+use crate::{exit, limits};
+
+const HOUR_MS: u64 = 3_600_000;
+
+/// Where and how often a node archives, and what the archive keeps.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ArchiveSettings {
+    /// The archive.
+    pub location: Location,
+    /// The time between two uploads.
+    pub every: Duration,
+    /// The age above which the archive is a problem, if the operator has chosen one.
+    pub stale_after: Option<Duration>,
+    /// The number of the newest uploads to keep.
+    pub keep_last: u32,
+    /// The number of hours of which to keep a snapshot.
+    pub keep_hourly: u32,
+    /// The number of days of which to keep a snapshot.
+    pub keep_daily: u32,
+}
+
+impl ArchiveSettings {
+    /// The default settings for a location.
+    #[must_use]
+    pub const fn new(location: Location) -> Self {
+        Self {
+            location,
+            every: Duration::from_millis(HOUR_MS),
+            stale_after: None,
+            keep_last: 3,
+            keep_hourly: 24,
+            keep_daily: 30,
+        }
+    }
+
+    /// Reads a node's settings, if it has any.
+    ///
+    /// # Errors
+    /// If their file is unreadable or damaged.
+    pub fn load(config: &Config) -> Result<Option<Self>, Failure> {
+        read_json(&Self::path(config))
+    }
+
+    pub(super) fn path(config: &Config) -> PathBuf {
+        config.key_file.with_extension("archive")
+    }
+
+    /// The age above which the archive is a problem. By default, two uploads may fail.
+    #[must_use]
+    pub fn stale_ms(&self) -> u64 {
+        let default_ms = self.every.as_millis().saturating_mul(3).max(HOUR_MS);
+        self.stale_after.map_or(default_ms, Duration::as_millis)
+    }
+
+    pub(super) const fn retention(&self) -> Retention {
+        Retention { keep_last: self.keep_last, keep_hourly: self.keep_hourly, keep_daily: self.keep_daily }
+    }
+
+    pub(super) fn check(&self) -> Result<(), Failure> {
+        let refuse = |why: String| Err(Failure::new(exit::USAGE, why));
+        if self.every.as_millis() < 1_000 {
+            return refuse("uploads must be at least a second apart".to_owned());
+        }
+        if self.stale_ms() <= self.every.as_millis() {
+            return refuse(format!("--stale-after must be longer than the {} between uploads", self.every));
+        }
+        if self.keep_last.saturating_add(self.keep_hourly).saturating_add(self.keep_daily)
+            > limits::ARCHIVE_KEEP_MAX
+        {
+            return refuse(format!("the --keep options may add up to at most {}", limits::ARCHIVE_KEEP_MAX));
+        }
+        Ok(())
+    }
+}
+
+/// Reads a file, if it exists. An error quotes nothing of its contents.
+pub(super) fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, Failure> {
+    let mut bytes = Vec::new();
+    match File::open(path).and_then(|file| file.take(limits::ARCHIVE_FILE_BYTES_MAX).read_to_end(&mut bytes))
+    {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(Failure::new(exit::FAILURE, format!("cannot read {}: {error}", path.display()))),
+        Ok(_) => serde_json::from_slice(&bytes).map(Some).map_err(|_| {
+            Failure::new(exit::CORRUPT, format!("{} is damaged", path.display()))
+                .with_hint("run `snapctl archive off`, and then `snapctl archive set` with all options")
+        }),
+    }
+}
+
+/// Replaces a file with one that only its owner can read, or removes it.
+pub(super) fn write_json(path: &Path, value: Option<&impl Serialize>) -> Result<(), Failure> {
+    let outcome = match value {
+        Some(value) => {
+            serde_json::to_vec(value).map_err(io::Error::other).and_then(|json| replace_file(path, &json))
+        }
+        None if path.exists() => fs::remove_file(path),
+        None => Ok(()),
+    };
+    outcome.map_err(|error| Failure::new(exit::FAILURE, format!("cannot write {}: {error}", path.display())))
+}

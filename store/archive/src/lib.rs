@@ -1,1 +1,0 @@
-//! The off-site archive.
