@@ -13,6 +13,9 @@ mod cores;
 mod demo;
 mod exit_codes;
 mod families;
+#[cfg(test)]
+#[path = "../../testdata/frozen/mod.rs"]
+mod frozen;
 mod graph;
 mod guest;
 mod help;

@@ -30,6 +30,9 @@ pub mod disk;
 mod driver;
 mod error;
 mod firewall;
+#[cfg(test)]
+#[path = "../../testdata/frozen/mod.rs"]
+mod frozen;
 #[cfg(any(test, feature = "testing"))]
 #[doc(hidden)]
 pub mod fuzzing;

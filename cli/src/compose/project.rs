@@ -204,4 +204,24 @@ mod tests {
             old.check_successor(&record("/a/app", "/elsewhere")).unwrap();
         }
     }
+
+    #[test]
+    fn the_record_is_frozen() {
+        let record = Record {
+            name: "shop".to_owned(),
+            ports: vec![Published { address: [192, 0, 2, 1].into(), port: NonZeroU16::MAX, is_udp: true }],
+            single: Some(Single {
+                environment: BTreeMap::from([("TZ".to_owned(), "UTC".to_owned())]),
+                volumes: BTreeSet::from(["/db".to_owned()]),
+            }),
+            home: "/a".into(),
+            ..record("/a/app", "/srv/db")
+        };
+        crate::frozen::assert_values(
+            "compose-record",
+            &[json!(record)],
+            |value| value.to_string().into_bytes(),
+            |bytes| json!(serde_json::from_slice::<Record>(bytes).unwrap()),
+        );
+    }
 }

@@ -10,6 +10,7 @@ mod forwarding;
 #[path = "../../../testdata/frozen/mod.rs"]
 pub(crate) mod frozen;
 mod gathering;
+mod golden;
 mod harness;
 mod liars;
 mod lost_packs;

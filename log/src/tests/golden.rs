@@ -94,3 +94,41 @@ fn messages_are_frozen() {
     ];
     frozen::assert_values("log-reply", &replies, |it| encode(it).unwrap(), |it| decode(&it[4..]).unwrap());
 }
+
+fn bookmark() -> Point {
+    Point::bookmark(position(200), point().hash, voters(0x22))
+}
+
+fn probe_of_witness() -> Request {
+    Request::Probe { term: term(3), committed: 199, points: vec![bookmark()], awaits_snapshot: false }
+}
+
+#[test]
+fn a_bookmark_is_frozen() {
+    frozen::assert_values(
+        "log-bookmark",
+        &[probe_of_witness()],
+        |it| encode(it).unwrap(),
+        |it| decode(&it[4..]).unwrap(),
+    );
+}
+
+#[test]
+fn the_file_of_a_witness_is_frozen() {
+    let disk = empty_disk();
+    let path = Path::new(PATH);
+    let place = 5;
+    let mut log = LogFile::open(Arc::new(disk.clone()), path, place, 7).unwrap();
+    log.handle(&probe_of_witness(), &[]);
+    log.handle(&Request::Append { term: term(3), committed: 200, entries: entries() }, &[]);
+    let file = disk.open(path, false).unwrap();
+    let mut written = vec![0; file.bytes().unwrap() as usize];
+    file.read_at(0, &mut written).unwrap();
+
+    let bytes = frozen::assert_bytes("witness-log-file", &[written]).remove(0);
+    let mut replica = Replica::new(0);
+    assert_eq!(load(&mut replica, place, &bytes).unwrap().end, bytes.len());
+    let chain = replica.chain.unwrap();
+    assert!(chain.start().is_bookmark());
+    assert_eq!((chain.start(), chain.entries().cloned().collect()), (&bookmark(), entries()));
+}

@@ -250,4 +250,17 @@ mod tests {
             assert!(adopted.service.is_none() && adopted.problems.len() == 1, "{invalid:?}");
         }
     }
+
+    #[test]
+    fn the_extension_is_frozen() {
+        let mut service = ServiceSettings::from(service("/".into()));
+        service.options = toml::from_str("minority-takeover = false\nidle-interval = '30s'").unwrap();
+        service.hardware = toml::from_str("firmware = 'uefi'\nauto-reboot = true").unwrap();
+        let current = extension(&service).unwrap().into_bytes();
+        let bytes = crate::frozen::assert_bytes("offer-extension", &[current]).remove(0);
+        let text = String::from_utf8(bytes).unwrap() + &offered(&service).definition.unwrap();
+        let read = parse(&text).unwrap();
+        assert_eq!(read.options, service.options);
+        assert_eq!(read.hardware, service.hardware);
+    }
 }

@@ -341,4 +341,30 @@ mod tests {
             assert_eq!(saved.check_features(&[]).is_err(), is_required, "{:?}", saved.features);
         }
     }
+
+    /// The samples leave out the padding, which their length fields still count.
+    #[test]
+    fn the_header_is_frozen() {
+        let clock = serde_json::json!({
+            "spans": [{ "until_ms": 9, "lag_min_ms": -1, "lag_max_ms": 2, "floor_ms": 3 }],
+            "last": { "host_ms": 9, "guest_ms": 7 },
+        });
+        let full = MachineDescription {
+            clock: serde_json::from_value(clock).unwrap(),
+            has_drive: true,
+            has_scsi_drive: true,
+            has_data_port: true,
+            has_panic_device: true,
+            has_panicked: true,
+            kernel_args: Some("quiet".to_owned()),
+            ..description()
+        };
+        let encode = |machine: &MachineDescription| machine.to_header().unwrap().trim_ascii_end().to_vec();
+        let decode = |bytes: &[u8]| {
+            let mut header = bytes.to_vec();
+            header.resize(PADDED_BYTES, b' ');
+            MachineDescription::from_header(&header).unwrap().0
+        };
+        crate::frozen::assert_values("device-header", &[description().powered_off(), full], encode, decode);
+    }
 }

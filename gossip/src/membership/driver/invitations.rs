@@ -178,4 +178,17 @@ mod tests {
         assert!(invitations.create(Invitee::Full, 0, 1_000).is_err());
         invitations.create(Invitee::Full, 1_000, 2_000).unwrap();
     }
+
+    #[test]
+    fn the_invitation_of_a_witness_is_frozen() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("node.invitations");
+        let load = || Invitations::load(Some(path.clone())).unwrap();
+        let secret = [7; 16];
+        let node = NodeId::from_bytes([0x11; 32]);
+        let hash = hash(&secret, Invitee::Witness);
+        load().save(&vec![Invitation { hash, expires_ms: 300, holder: true, used_by: Some(node) }]).unwrap();
+        crate::tests::frozen::assert_bytes("witness-invitation", &[std::fs::read(&path).unwrap()]);
+        assert_eq!(load().check(&secret, node, 5), Ok(Invitee::Witness));
+    }
 }

@@ -7,6 +7,8 @@ use std::sync::Arc;
 use sustain_proto::{KeyId, NodeId, ServiceName, decode, encode};
 use sustain_store::{Secret, Secrets};
 
+use crate::config::compose::appliance_probe;
+use crate::config::{Election, ServiceSpec};
 use crate::definitions::files::{Files, Record};
 use crate::definitions::logic::authority::{Credentials, Signer, unwrap};
 use crate::definitions::logic::fact::{Clock, Content, Key, KeyStage, Revision, ServiceId, Settings, Stage};
@@ -104,4 +106,42 @@ fn messages_are_frozen() {
         |response| encode(FORMAT, response).unwrap(),
         |bytes| decode(FORMAT, bytes).unwrap(),
     );
+}
+
+fn spec(options: &str, forwards: &str) -> ServiceSpec {
+    let text = format!(
+        "adapts-tolerance = true\noptions = {{ {options} }}\nhardware.auto-reboot = true\n[service]\n\
+         name = 'mail'\nfirst-server = 'attic'\nforwards = [{forwards}]\nvm = {{ memory = '1GiB', disk = 'd' }}"
+    );
+    ServiceSpec::parse(&text).unwrap()
+}
+
+/// The samples are read and written again, because the defaults of a new definition may change.
+#[test]
+fn the_settings_of_version_6_are_frozen() {
+    let mut application = spec(
+        "compose = true, hostnames = ['example.org', '*.example.org'], shared-ports = [8080]",
+        "{ listen = '0.0.0.0:80', guest-port = 3000 }, { listen = '0.0.0.0:8080', guest-port = 3000 }",
+    );
+    application.service.probe = Some(appliance_probe());
+    let specs = [application, spec("durability = 'sync', lan-mac = '02:5a:31:0c:77:e4'", "")];
+    let current = specs.each_ref().map(|spec| spec.to_text().unwrap().into_bytes());
+    for (spec, bytes) in specs.iter().zip(frozen::samples("definition-settings-6", &current)) {
+        let text = String::from_utf8(bytes).unwrap();
+        let read = ServiceSpec::parse(&text).unwrap();
+        assert_eq!(read.options, spec.options);
+        assert_eq!(read.hardware, spec.hardware);
+        assert_eq!(read.to_text().unwrap(), text);
+    }
+}
+
+#[test]
+fn the_compared_election_rules_are_frozen() {
+    let rows = [Election::Priority, Election::Newest].map(|election| {
+        let mut spec = spec("", "");
+        spec.service.election = election;
+        let (_, value) = spec.resolve().agreed().into_iter().find(|(name, _)| name == "election").unwrap();
+        value.into_bytes()
+    });
+    frozen::assert_bytes("compared-election", &rows);
 }

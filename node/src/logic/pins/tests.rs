@@ -160,3 +160,36 @@ fn nodes_agree_after_random_commands_and_messages() {
         }
     }
 }
+
+/// One pin is released in its third round, and another is stored under its alias.
+fn sample_mirror() -> Mirror {
+    let term = Term { counter: 3, node: NodeId::from_bytes([0x11; 32]), nonce: 300 };
+    let released = Pin { name: name("gone"), snapshot: Held { term, seq: 41 } };
+    let kept = Pin { name: name("kept"), snapshot: Held { term, seq: 42 } };
+    let mut mirror = Mirror::default();
+    for _ in 0..3 {
+        mirror.table.set(&released, SnapshotId::from_bytes([0x22; 32]));
+        mirror.table.release(&released);
+    }
+    mirror.table.set(&kept, SnapshotId::from_bytes([0x33; 32]));
+    mirror.stored.insert(kept.alias().unwrap(), kept);
+    mirror
+}
+
+#[test]
+fn the_file_is_frozen() {
+    crate::frozen::assert_values(
+        "pins-file",
+        &[sample_mirror()],
+        |mirror| serde_json::to_vec(mirror).unwrap(),
+        |bytes| serde_json::from_slice(bytes).unwrap(),
+    );
+}
+
+#[test]
+fn the_report_of_a_release_is_frozen() {
+    let report = PinReport { table: sample_mirror().table, held: Vec::new() };
+    crate::frozen::assert_values("pin-release", &[report], PinReport::encode, |bytes| {
+        PinReport::decode(bytes).unwrap()
+    });
+}

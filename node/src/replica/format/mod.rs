@@ -272,4 +272,14 @@ mod tests {
             assert_eq!(file.read(), unknown);
         }
     }
+
+    #[test]
+    fn the_record_of_log_format_2_is_frozen() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = RecordFile::beside(&directory.path().join("node.key"));
+        let record = Record { format: StoreFormat::V2, capable: BTreeSet::new(), log_format: Some(2) };
+        file.write(&record).unwrap();
+        crate::frozen::assert_bytes("node-format", &[std::fs::read(file.path()).unwrap()]);
+        assert_eq!(file.read(), record);
+    }
 }

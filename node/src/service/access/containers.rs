@@ -71,4 +71,12 @@ mod tests {
         }
         assert_eq!(read(report[..9].chain(tokio::io::repeat(b'['))).await, None);
     }
+
+    #[tokio::test]
+    async fn the_report_is_frozen() {
+        let containers = vec![Container { name: "db".to_owned(), state: "healthy".to_owned() }];
+        let report = format!("working\n{}\n", serde_json::to_string(&containers).unwrap());
+        let bytes = crate::frozen::assert_bytes("appliance-report", &[report.into_bytes()]).remove(0);
+        assert_eq!(read(&bytes[..]).await, Some(containers));
+    }
 }

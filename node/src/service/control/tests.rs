@@ -11,10 +11,10 @@ use sustain_store::{KeySource, Secret, Store, StoreOptions};
 use super::envelope::{ControlServer, Exchange, Note, Rejection, Topic};
 use crate::failure::Failure;
 use crate::frozen;
-use crate::logic::operation::{Goal, Shutdown};
+use crate::logic::operation::{Goal, Shutdown, Update};
 use crate::service::access::protocol::{AccessReply, AccessRequest, ConsolePart, Data, ExecOutput};
 use crate::service::jobs::shared_pins::{pin_name, proof};
-use crate::service::types::requests::{Chosen, Order, Outcome, Progress, Request, Selector};
+use crate::service::types::requests::{Chosen, Order, Outcome, Progress, Request, Seed, Selector};
 
 const KEY: [u8; 32] = [7; 32];
 const TERM: Term = Term { counter: 3, node: NodeId::from_bytes([0x11; 32]), nonce: 300 };
@@ -146,4 +146,39 @@ fn access_requests_are_frozen() {
         Ok(AccessReply::Unknown),
     ];
     assert_json("access-reply", &replies);
+}
+
+#[test]
+fn lifecycle_requests_of_version_6_are_frozen() {
+    let order = |goal| Order { id: 300, goal, if_running: false, hardware: None };
+    let seed =
+        |user_data| Seed { instance: u64::MAX, ssh_keys: vec!["ssh-ed25519 AAAA".to_owned()], user_data };
+    let requests = [
+        Request::RunWithSeed(order(Goal::Start), seed(Some(Data(vec![0xfb, 0xff])))),
+        Request::RunWithSeed(order(Goal::Start), seed(None)),
+        Request::Run(order(Goal::Update(Update { revision: u64::MAX, timeout_ms: 5 }))),
+        Request::Run(order(Goal::Reboot(Shutdown::Clean { timeout_ms: 6 }))),
+    ];
+    assert_json("lifecycle-request-6", &requests);
+}
+
+#[test]
+fn the_outcome_of_an_undone_update_is_frozen() {
+    let outcome = Outcome {
+        undone: Some("unhealthy".to_owned()),
+        running: true,
+        changed: false,
+        durable: true,
+        enough_members: true,
+        pinned: None,
+        cold_boot: false,
+    };
+    assert_json("lifecycle-response-6", &[Ok::<_, Failure>(Progress::Done(outcome))]);
+}
+
+#[test]
+fn an_upload_is_frozen() {
+    let upload =
+        AccessRequest::Upload { session: 300, command: vec!["cat".to_owned()], input_bytes: 1 << 40 };
+    assert_json("access-request-6", &[upload]);
 }

@@ -512,4 +512,19 @@ mod tests {
         meter.observe(5_000, sign(1, 9, None));
         assert_eq!(meter.takeover, Some(takeover), "the first primary won after a partition");
     }
+
+    #[test]
+    fn the_conditions_of_version_6_are_frozen() {
+        let conditions = [
+            Condition::VotersCounted,
+            Condition::SpareVoter,
+            Condition::SecondSpareVoter,
+            Condition::ThrottledByReplication,
+            Condition::ThrottledBySnapshots,
+            Condition::NewProbeFails,
+            Condition::SpareCpu,
+        ];
+        let masks = conditions.map(|it| ConditionSet::default().with(it).0.to_le_bytes().to_vec());
+        crate::frozen::assert_bytes("condition-6", &masks);
+    }
 }

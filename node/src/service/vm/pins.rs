@@ -110,4 +110,10 @@ mod tests {
         assert_eq!(surplus(Occasion::Update, pins.clone()), ["before-update-8-0000abcd".parse().unwrap()]);
         assert_eq!(surplus(Occasion::Reboot, pins), ["before-reboot-9-0000abcd".parse().unwrap()]);
     }
+
+    #[test]
+    fn the_prefixes_are_frozen() {
+        let prefixes = [Occasion::Reboot, Occasion::Update].map(|occasion| prefix(occasion, 42).into_bytes());
+        crate::frozen::assert_bytes("pin-prefix", &prefixes);
+    }
 }

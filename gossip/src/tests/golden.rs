@@ -1,0 +1,23 @@
+//! The frozen marks of a witness and of a connection for logs.
+
+use quinn::ConnectionId;
+use sustain_proto::NodeId;
+
+use super::frozen;
+use crate::membership::witness::{WITNESS_DOMAIN, is_witness};
+use crate::net::channel::{Channel, first_id_for_logs};
+
+#[test]
+fn the_domain_of_a_witness_is_frozen() {
+    let bytes = frozen::assert_bytes("witness-domain", &[WITNESS_DOMAIN.as_bytes().to_vec()]).remove(0);
+    assert!(is_witness(&String::from_utf8(bytes).unwrap()));
+}
+
+#[test]
+fn the_first_id_of_a_connection_for_logs_is_frozen() {
+    let mut id = first_id_for_logs(NodeId::from_bytes([0x11; 32]), &mut rand::rng()).to_vec();
+    // These bytes are random.
+    id[4..12].fill(9);
+    let bytes = frozen::assert_bytes("log-connection-id", &[id]).remove(0);
+    assert_eq!(Channel::of_forward(&ConnectionId::new(&bytes)), Channel::Logs);
+}
