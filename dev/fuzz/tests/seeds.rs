@@ -373,16 +373,29 @@ fn add_dns_seeds(seeds: &mut Seeds) {
     );
 }
 
-/// A minimal file system with a directory and files, without its trailing zeros.
-fn add_ext4_seeds(seeds: &mut Seeds) -> io::Result<()> {
+/// A minimal file system with a directory, files and links, without its trailing zeros.
+fn add_ext4_seed(seeds: &mut Seeds, features: &str) -> io::Result<()> {
     let dir = tempfile::tempdir()?;
     let (tree, image) = (dir.path().join("tree"), dir.path().join("image"));
     fs::create_dir_all(tree.join("folder"))?;
     fs::write(tree.join("folder/file"), vec![5; 30_000])?;
     fs::write(tree.join("small"), b"hello")?;
+    std::os::unix::fs::symlink("../small", tree.join("folder/link"))?;
+    std::os::unix::fs::symlink("/folder/..".repeat(9), tree.join("long"))?;
     let mut make = Command::new("mke2fs");
     make.env("PATH", "/usr/sbin:/sbin:/usr/bin:/bin");
-    make.args(["-q", "-t", "ext4", "-b", "1024", "-N", "32", "-O", "^has_journal,^resize_inode", "-d"]);
+    make.args([
+        "-q",
+        "-t",
+        "ext4",
+        "-b",
+        "1024",
+        "-N",
+        "32",
+        "-O",
+        &format!("^has_journal,^resize_inode,{features}"),
+        "-d",
+    ]);
     let done = make.arg(&tree).arg(&image).arg("256k").status()?;
     assert!(done.success());
     let mut bytes = fs::read(image)?;
@@ -421,7 +434,8 @@ fn every_target_accepts_real_inputs() {
     seeds.insert("gateway-entry", to_entry);
     seeds.insert("gateway-image", vec![sustain_gateway::fuzzing::image_seed()]);
     let writes = std::env::var_os("SUSTAIN_WRITE_FIXTURE").is_some();
-    if let Err(error) = add_ext4_seeds(&mut seeds) {
+    let layouts = ["extent", "inline_data,meta_bg", "^extent,^64bit"];
+    if let Err(error) = layouts.iter().try_for_each(|features| add_ext4_seed(&mut seeds, features)) {
         // Without mke2fs, the corpus test still covers the committed image.
         assert!(!writes && error.kind() == io::ErrorKind::NotFound, "mke2fs: {error}");
     }

@@ -1,16 +1,24 @@
 //! The fuzzing entry points for the ext4 and partition table parsers. Not a stable interface.
 
+use std::collections::VecDeque;
+use std::path::PathBuf;
+
+use crate::bytes::Bytes;
 use crate::diff;
 use crate::diff::Span;
-use crate::ext4::{self, Bytes};
+use crate::ext4::{self, Ext4Fault, InodeKind};
+use crate::files::{Disk, LastLink};
 use crate::view::ChunkFault;
 
 /// The minimum size of the image; shorter input is padded with zeros.
 const IMAGE_BYTES: u64 = 8 << 20;
 
-struct Padded<'a>(&'a [u8]);
+/// The maximum number of paths that are read from one input.
+const PATHS_MAX: usize = 64;
 
-impl Bytes for Padded<'_> {
+struct Padded(Vec<u8>);
+
+impl Bytes for Padded {
     fn bytes(&self) -> u64 {
         IMAGE_BYTES.max(self.0.len() as u64)
     }
@@ -25,9 +33,10 @@ impl Bytes for Padded<'_> {
     }
 }
 
-/// Attributes every block of an image. Must not panic.
+/// Attributes every block of an image, and reads its files. Must not panic.
 pub fn ext4(image: &[u8]) {
-    let image = Padded(image);
+    read_files(image);
+    let image = Padded(image.to_vec());
     let all = [Span { offset: 0, bytes: image.bytes() }];
     let mut head = vec![0; 2_048];
     if image.read(0, &mut head).is_ok() {
@@ -36,8 +45,35 @@ pub fn ext4(image: &[u8]) {
     let _ = diff::fuzz_map(image, &all);
 }
 
-/// Attributes every block of a partitioned disk. Must not panic.
+/// Attributes every block of a partitioned disk, and reads the files of its root file system. Must not panic.
 pub fn partitions(disk: &[u8]) {
-    let disk = Padded(disk);
+    read_files(disk);
+    let disk = Padded(disk.to_vec());
     let _ = diff::fuzz_partitions(&disk, &[Span { offset: 0, bytes: disk.bytes() }]);
+}
+
+/// Checks what a copy relies on: a name is one component, and data comes in order and within the file's size.
+fn read_files(disk: &[u8]) {
+    let Ok(disk) = Disk::new(Box::new(Padded(disk.to_vec()))) else { return };
+    let Ok(file_system) = disk.file_system(None) else { return };
+    let mut paths = VecDeque::from([PathBuf::from("/")]);
+    for _ in 0..PATHS_MAX {
+        let Some(path) = paths.pop_front() else { return };
+        let Ok(node) = file_system.find(&path, LastLink::Follow) else { continue };
+        if node.inode.kind == InodeKind::Directory {
+            for file in file_system.list(&path).unwrap_or_default().files.iter().take(PATHS_MAX) {
+                let child = path.join(&file.name);
+                assert_eq!(child.file_name(), Some(&*file.name));
+                paths.push_back(child);
+            }
+            continue;
+        }
+        let mut end = 0;
+        let _ = file_system.image.data::<Ext4Fault>(&node.inode, &mut |offset, data| {
+            assert!(offset >= end);
+            end = offset + data.len() as u64;
+            assert!(end <= node.inode.bytes);
+            Ok(())
+        });
+    }
 }

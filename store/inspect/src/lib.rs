@@ -1,5 +1,5 @@
-//! Read-only inspection of a store: mounting snapshots as files, streaming a region, and comparing two snapshots down
-//! to the files of an ext4 file system.
+//! Read-only inspection of a store: mounting snapshots as files, streaming a region, listing and copying a guest's
+//! files, and comparing two snapshots down to the files of an ext4 file system.
 //!
 //! Nothing here modifies a store. Every byte returned has been verified against its chunk id.
 
@@ -8,10 +8,12 @@
 pub mod fuzzing;
 pub mod limits;
 
+mod bytes;
 mod cache;
 mod cat;
 mod diff;
 mod ext4;
+mod files;
 mod mount;
 mod readers;
 mod view;
@@ -23,3 +25,13 @@ pub use diff::{
 };
 pub use mount::{Mount, MountError, Unmounted};
 pub use view::ChunkFault;
+
+/// Items for the other crates of this workspace. They may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::ext4::InodeKind;
+    pub use crate::files::{
+        Content, Copied, CopyOptions, Disk, DiskError, FileError, FileInfo, FileSystem, Listing, Remark,
+        Remarks, Volume, copy, stream,
+    };
+}

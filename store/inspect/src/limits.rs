@@ -99,3 +99,26 @@ pub const EXT4_CACHE_BYTES: usize = 16 << 20;
 
 /// Maximum changed file systems read per disk. The limits above apply to each, and partitions may overlap.
 pub const FILE_SYSTEMS_MAX: usize = 16;
+
+/// A file system may cost this many reads of extents or directory blocks per block of its size, so that a small,
+/// damaged image fails quickly. An intact one needs about one.
+pub(crate) const EXT4_READS_PER_BLOCK: u64 = 16;
+
+/// Maximum data read from a file system, as a multiple of its size. More than once is needed only for hard links that
+/// the host cannot keep.
+pub(crate) const EXT4_DATA_PASSES_MAX: u64 = 2;
+
+/// Bytes of a guest's file that are read at a time. It is a multiple of every block size.
+pub(crate) const FILE_PIECE_BYTES: u64 = 1 << 20;
+
+/// Maximum symbolic links followed in one path, as in Linux.
+pub(crate) const LINKS_FOLLOWED_MAX: usize = 40;
+
+/// Maximum size of a directory's listing in memory: about a million files.
+pub(crate) const LISTING_BYTES_MAX: usize = 128 << 20;
+
+/// Maximum size of the paths that a copy remembers for hard links: about a million of them.
+pub(crate) const HARD_LINK_BYTES_MAX: usize = 256 << 20;
+
+/// Maximum problems or warnings that a listing or a copy names. Further ones are only counted.
+pub(crate) const REMARKS_MAX: usize = 1_000;

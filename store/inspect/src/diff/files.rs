@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use super::paths::{self, ROOT_INODE};
+use super::paths;
 use super::spans::{self, Span};
-use crate::ext4::{Bytes, Ext4Fault, Image, Inode, InodeKind, damaged, holds_ext4};
+use crate::bytes::Bytes;
+use crate::ext4::{Ext4Fault, Image, Inode, InodeKind, ROOT_INODE, damaged, holds_ext4};
 use crate::limits;
 use crate::view::ChunkFault;
 
@@ -153,7 +154,7 @@ impl<B: Bytes> Mapping<'_, B> {
             let outcome = image.inodes_of_group(group, &mut |number, inode| {
                 left = left.checked_sub(1).ok_or_else(|| damaged("too many inodes"))?;
                 let reserved = number < FIRST_UNRESERVED && number != ROOT_INODE;
-                if reserved || number == journal || inode.kind == InodeKind::Other {
+                if reserved || number == journal {
                     return Ok(());
                 }
                 let outcome = self.inode(number, inode);
@@ -169,9 +170,6 @@ impl<B: Bytes> Mapping<'_, B> {
     }
 
     fn inode(&mut self, number: u32, inode: &Inode) -> Result<(), Ext4Fault> {
-        if inode.uses_block_map() {
-            return Err(Ext4Fault::Unsupported("ext2-style block maps".to_owned()));
-        }
         let block_bytes = self.image.superblock().block_bytes;
         let (changed, mut ranges, mut owned) = (self.changed, Vec::new(), Vec::new());
         let outcome = self.image.extents(inode, &mut |extent| {
@@ -183,6 +181,7 @@ impl<B: Bytes> Mapping<'_, B> {
                 spans::append(&mut ranges, from..end);
                 spans::append(&mut owned, part);
             }
+            Ok(())
         });
         if !owned.is_empty() {
             self.record_change(number, inode, ranges);
@@ -208,7 +207,7 @@ impl<B: Bytes> Mapping<'_, B> {
         let kind = match inode.kind {
             InodeKind::Directory => FileKind::Folder,
             InodeKind::Link => FileKind::Link,
-            InodeKind::File | InodeKind::Other => FileKind::File,
+            _ => FileKind::File,
         };
         let change =
             FileChange { path: None, inode: number, kind, bytes: inode.bytes, bytes_changed, ranges };

@@ -3,11 +3,9 @@
 use std::collections::{BTreeMap, HashSet};
 
 use super::files::{FileChange, tolerate};
-use crate::ext4::{Bytes, Ext4Fault, Image, InodeKind, damaged, entries};
+use crate::bytes::Bytes;
+use crate::ext4::{Ext4Fault, Image, InodeKind, ROOT_INODE, damaged};
 use crate::limits;
-
-/// The inode number of the root directory.
-pub(super) const ROOT_INODE: u32 = 2;
 
 /// A directory that was visited or is queued.
 struct Directory {
@@ -34,12 +32,12 @@ pub(super) fn find<B: Bytes>(
     }
     let mut directories = vec![Directory { inode: ROOT_INODE, parent: 0, depth: 0, name: Box::default() }];
     let mut seen = HashSet::from([ROOT_INODE]);
-    let (mut blocks_left, mut path_bytes) = (limits::EXT4_FOLDER_BLOCKS_MAX, 0);
+    let mut path_bytes = 0;
     let mut next = 0;
     while missing > 0 && next < directories.len() {
         let (inode, depth) = (directories[next].inode, directories[next].depth);
         let mut children = Vec::new();
-        let outcome = for_each_entry(image, inode, &mut blocks_left, &mut |number, name| {
+        let outcome = for_each_entry(image, inode, &mut |number, name| {
             if let Some(change) = found.get_mut(&number).filter(|change| change.path.is_none()) {
                 let path = path(&directories, next, name);
                 path_bytes += path.len();
@@ -95,25 +93,8 @@ fn is_directory<B: Bytes>(image: &Image<B>, number: u32) -> Result<bool, Ext4Fau
 fn for_each_entry<B: Bytes>(
     image: &Image<B>,
     number: u32,
-    blocks_left: &mut u64,
     each: &mut EntryVisitor<'_>,
 ) -> Result<(), Ext4Fault> {
     let Some(inode) = image.inode(number)? else { return Ok(()) };
-    if inode.inline || inode.uses_block_map() {
-        return Err(Ext4Fault::Unsupported("directories without extents".to_owned()));
-    }
-    let end = inode.bytes.div_ceil(image.superblock().block_bytes);
-    let mut blocks = Vec::new();
-    image.extents(&inode, &mut |extent| {
-        let used = end.saturating_sub(extent.logical).min(extent.blocks);
-        blocks.push(extent.physical..extent.physical + used);
-    })?;
-    for block in blocks.into_iter().flatten() {
-        *blocks_left = blocks_left.checked_sub(1).ok_or_else(|| damaged("too many directory blocks"))?;
-        for entry in entries(&image.block(block)?) {
-            let entry = entry?;
-            each(entry.inode, entry.name)?;
-        }
-    }
-    Ok(())
+    image.entries(&inode, &mut |entry| each(entry.inode, entry.name))
 }

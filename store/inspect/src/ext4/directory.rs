@@ -25,17 +25,15 @@ pub(crate) fn entries(block: &[u8]) -> impl Iterator<Item = Result<Entry<'_>, Ex
             } else {
                 length
             };
-            let name =
-                HEADER_BYTES.checked_add(usize::from(entry[6])).and_then(|end| entry.get(HEADER_BYTES..end));
-            if length < HEADER_BYTES || length % 4 != 0 || length > rest.len() {
+            let name_end = HEADER_BYTES + if inode == 0 { 0 } else { usize::from(entry[6]) };
+            if length < name_end || length % 4 != 0 || length > rest.len() {
                 rest = &[];
                 return Some(Err(damaged("invalid directory entry length")));
             }
             rest = &rest[length..];
-            match name {
-                Some(b"." | b".." | b"") => {}
-                Some(name) if inode != 0 => return Some(Ok(Entry { inode, name })),
-                _ => {}
+            let name = &entry[HEADER_BYTES..name_end];
+            if inode != 0 && !matches!(name, b"." | b"..") {
+                return Some(Ok(Entry { inode, name }));
             }
         }
         None

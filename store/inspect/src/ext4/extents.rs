@@ -1,9 +1,10 @@
 //! Extent trees, which map a file's blocks to disk blocks.
 
 use super::fields::{le16, le32};
-use super::image::{Bytes, Image};
-use super::inode::Inode;
-use super::{Ext4Fault, damaged};
+use super::image::Image;
+use super::inode::{Inode, Layout};
+use super::{Ext4Fault, block_map, damaged};
+use crate::bytes::Bytes;
 use crate::limits;
 
 const MAGIC: u16 = 0xF30A;
@@ -23,33 +24,42 @@ pub(crate) struct Extent {
     pub(crate) physical: u64,
     /// The length in blocks.
     pub(crate) blocks: u64,
+    /// Blocks that are allocated but unwritten read as zeros, whatever the disk holds.
+    pub(crate) is_written: bool,
 }
+
+/// A callback that receives each extent of a file, and may end the walk with an error.
+pub(super) type ExtentVisitor<'a, E> = dyn FnMut(Extent) -> Result<(), E> + 'a;
 
 impl<B: Bytes> Image<B> {
     /// Calls `each` for every extent of a file, in logical order.
-    pub(crate) fn extents(&self, inode: &Inode, each: &mut dyn FnMut(Extent)) -> Result<(), Ext4Fault> {
-        if !inode.extents || inode.inline {
-            return Ok(());
+    pub(crate) fn extents<E: From<Ext4Fault>>(
+        &self,
+        inode: &Inode,
+        each: &mut ExtentVisitor<'_, E>,
+    ) -> Result<(), E> {
+        match inode.layout {
+            Layout::Extents => Walk { image: self, nodes: 0, next: 0, each }.node(&inode.root, None),
+            Layout::BlockMap => block_map::walk(self, inode, each),
+            Layout::Inline { .. } | Layout::Empty => Ok(()),
         }
-        let mut walk = Walk { image: self, nodes: 0, next: 0, each };
-        walk.node(&inode.root, None)
     }
 }
 
-struct Walk<'a, B> {
+struct Walk<'a, B, E> {
     image: &'a Image<B>,
     /// The number of nodes visited.
     nodes: usize,
     /// The first logical block not yet visited. An extent that starts before it is corrupt.
     next: u64,
-    each: &'a mut dyn FnMut(Extent),
+    each: &'a mut ExtentVisitor<'a, E>,
 }
 
-impl<B: Bytes> Walk<'_, B> {
-    fn node(&mut self, node: &[u8], expected_depth: Option<u16>) -> Result<(), Ext4Fault> {
+impl<B: Bytes, E: From<Ext4Fault>> Walk<'_, B, E> {
+    fn node(&mut self, node: &[u8], expected_depth: Option<u16>) -> Result<(), E> {
         self.nodes += 1;
         if self.nodes > limits::EXT4_EXTENT_NODES_MAX {
-            return Err(damaged("extent tree is too large"));
+            return Err(damaged("extent tree is too large").into());
         }
         let (magic, entries, depth) = (le16(node, 0), usize::from(le16(node, 2)), le16(node, 6));
         let fits = HEADER_BYTES + entries * ENTRY_BYTES <= node.len();
@@ -58,10 +68,10 @@ impl<B: Bytes> Walk<'_, B> {
             || depth > DEPTH_MAX
             || expected_depth.is_some_and(|expected| expected != depth)
         {
-            return Err(damaged("invalid extent tree node"));
+            return Err(damaged("invalid extent tree node").into());
         }
         for entry in node[HEADER_BYTES..].chunks_exact(ENTRY_BYTES).take(entries) {
-            self.image.count_extent()?;
+            self.image.extent_budget.spend(1)?;
             if depth == 0 {
                 self.leaf(entry)?;
             } else {
@@ -73,20 +83,21 @@ impl<B: Bytes> Walk<'_, B> {
         Ok(())
     }
 
-    fn leaf(&mut self, entry: &[u8]) -> Result<(), Ext4Fault> {
+    fn leaf(&mut self, entry: &[u8]) -> Result<(), E> {
         let length = le16(entry, 4);
-        let blocks = if length > WRITTEN_BLOCKS_MAX { length - WRITTEN_BLOCKS_MAX } else { length };
+        let is_written = length <= WRITTEN_BLOCKS_MAX;
+        let blocks = if is_written { length } else { length - WRITTEN_BLOCKS_MAX };
         let extent = Extent {
             logical: u64::from(le32(entry, 0)),
             physical: u64::from(le32(entry, 8)) | u64::from(le16(entry, 6)) << 32,
             blocks: u64::from(blocks),
+            is_written,
         };
         let end = extent.physical + extent.blocks;
-        if extent.logical < self.next || end > self.image.superblock().blocks {
-            return Err(damaged("extent is out of order or out of bounds"));
+        if blocks == 0 || extent.logical < self.next || end > self.image.superblock().blocks {
+            return Err(damaged("extent is empty, out of order or out of bounds").into());
         }
         self.next = extent.logical + extent.blocks;
-        (self.each)(extent);
-        Ok(())
+        (self.each)(extent)
     }
 }

@@ -1,36 +1,14 @@
 //! Access to the blocks and inodes of a file system image, with its journal applied.
 
-use std::cell::Cell;
-
+use super::budget::Budget;
 use super::fields::{le16, le32};
 use super::group::Group;
 use super::inode::Inode;
 use super::journal::{self, Log};
 use super::superblock::{SUPERBLOCK_AT, SUPERBLOCK_BYTES, Superblock};
 use super::{Ext4Fault, Extent, damaged};
+use crate::bytes::Bytes;
 use crate::limits;
-use crate::view::{ChunkFault, RegionView};
-
-/// Random read access to an image.
-pub(crate) trait Bytes {
-    /// Its size.
-    fn bytes(&self) -> u64;
-
-    /// Fills `buf` from `offset`; bytes past the end are zero.
-    fn read(&self, offset: u64, buf: &mut [u8]) -> Result<(), ChunkFault>;
-}
-
-impl Bytes for RegionView {
-    fn bytes(&self) -> u64 {
-        Self::bytes(self)
-    }
-
-    fn read(&self, offset: u64, buf: &mut [u8]) -> Result<(), ChunkFault> {
-        let read = self.read_at(offset, buf, false)?;
-        buf[read..].fill(0);
-        Ok(())
-    }
-}
 
 /// An open file system.
 pub(crate) struct Image<B> {
@@ -39,8 +17,9 @@ pub(crate) struct Image<B> {
     /// The journal's blocks on the disk.
     journal: Vec<Extent>,
     log: Log,
-    /// The remaining budget of extents to read.
-    extents_left: Cell<u64>,
+    pub(super) extent_budget: Budget,
+    pub(super) directory_budget: Budget,
+    pub(super) data_budget: Budget,
 }
 
 impl<B: Bytes> Image<B> {
@@ -49,12 +28,16 @@ impl<B: Bytes> Image<B> {
         let mut head = vec![0; SUPERBLOCK_BYTES];
         bytes.read(SUPERBLOCK_AT, &mut head)?;
         let superblock = Superblock::parse(&head, bytes.bytes())?;
+        let blocks = bytes.bytes() / superblock.block_bytes;
+        let reads = blocks * limits::EXT4_READS_PER_BLOCK;
         let mut image = Self {
             bytes,
             superblock,
             journal: Vec::new(),
             log: Log::new(),
-            extents_left: Cell::new(limits::EXT4_EXTENTS_MAX),
+            extent_budget: Budget::new("extents", reads.min(limits::EXT4_EXTENTS_MAX)),
+            directory_budget: Budget::new("directory blocks", reads.min(limits::EXT4_FOLDER_BLOCKS_MAX)),
+            data_budget: Budget::new("data blocks", blocks * limits::EXT4_DATA_PASSES_MAX),
         };
         if image.superblock.journal_inode != 0 {
             image.open_journal()?;
@@ -67,22 +50,44 @@ impl<B: Bytes> Image<B> {
             return Err(damaged("the journal's inode is not in use"));
         };
         let mut extents = Vec::new();
-        self.extents(&inode, &mut |extent| extents.push(extent))?;
+        self.extents(&inode, &mut |extent| {
+            if extents.len() == limits::EXT4_JOURNAL_BLOCKS_MAX as usize {
+                return Err(damaged("the journal has too many extents"));
+            }
+            extents.push(extent);
+            Ok(())
+        })?;
         self.journal = extents;
         if self.superblock.recover {
-            let read = &mut |number| self.raw_block(self.journal_block(number)?);
+            let read = &mut |number| self.raw_blocks(self.journal_block(number)?, 1);
             let log = journal::replay(read)?;
             self.log = log;
+            self.reload_superblock()?;
         }
+        Ok(())
+    }
+
+    /// Reads the superblock through the journal, which has the new size of a file system that has just grown.
+    fn reload_superblock(&mut self) -> Result<(), Ext4Fault> {
+        let block_bytes = self.superblock.block_bytes;
+        let block = self.block(SUPERBLOCK_AT / block_bytes)?;
+        let superblock =
+            Superblock::parse(&block[(SUPERBLOCK_AT % block_bytes) as usize..], self.bytes.bytes())?;
+        if superblock.block_bytes != block_bytes {
+            return Err(damaged("the journal changes the block size"));
+        }
+        self.superblock = superblock;
         Ok(())
     }
 
     /// Maps a journal block to its disk block.
     fn journal_block(&self, number: u32) -> Result<u64, Ext4Fault> {
         let number = u64::from(number);
-        let holds = |extent: &&Extent| (extent.logical..extent.logical + extent.blocks).contains(&number);
-        let extent = self.journal.iter().find(holds).ok_or_else(|| damaged("the journal has a hole"))?;
-        Ok(extent.physical + (number - extent.logical))
+        let index = self.journal.partition_point(|extent| extent.logical + extent.blocks <= number);
+        match self.journal.get(index) {
+            Some(extent) if extent.logical <= number => Ok(extent.physical + (number - extent.logical)),
+            _ => Err(damaged("the journal has a hole")),
+        }
     }
 
     pub(crate) const fn superblock(&self) -> &Superblock {
@@ -94,40 +99,39 @@ impl<B: Bytes> Image<B> {
         &self.journal
     }
 
-    /// Charges one extent to the budget, which bounds the work on a malicious image.
-    pub(super) fn count_extent(&self) -> Result<(), Ext4Fault> {
-        let left = self.extents_left.get().checked_sub(1).ok_or_else(|| damaged("too many extents"))?;
-        self.extents_left.set(left);
-        Ok(())
-    }
-
-    fn raw_block(&self, number: u64) -> Result<Vec<u8>, Ext4Fault> {
-        if number >= self.superblock.blocks {
-            return Err(damaged(format!(
-                "block {number} is out of range ({} blocks)",
-                self.superblock.blocks
-            )));
+    fn raw_blocks(&self, first: u64, count: u64) -> Result<Vec<u8>, Ext4Fault> {
+        let Superblock { blocks, block_bytes, .. } = self.superblock;
+        if first.saturating_add(count) > blocks {
+            return Err(damaged(format!("block {first} is out of range ({blocks} blocks)")));
         }
-        let mut block = vec![0; self.superblock.block_bytes as usize];
-        self.bytes.read(number * self.superblock.block_bytes, &mut block)?;
-        Ok(block)
+        let mut data = vec![0; (count * block_bytes) as usize];
+        self.bytes.read(first * block_bytes, &mut data)?;
+        Ok(data)
     }
 
-    /// Reads a metadata block, preferring the journal's version.
+    /// Reads adjacent blocks, preferring the journal's versions. With `data=journal`, it has file contents too.
+    pub(super) fn blocks(&self, first: u64, count: u64) -> Result<Vec<u8>, Ext4Fault> {
+        let mut data = self.raw_blocks(first, count)?;
+        for (number, block) in (first..).zip(data.chunks_exact_mut(self.superblock.block_bytes as usize)) {
+            let Some(logged) = self.log.get(&number) else { continue };
+            block.copy_from_slice(&self.raw_blocks(self.journal_block(logged.block)?, 1)?);
+            if logged.escaped {
+                block[..journal::ESCAPED_BYTES.len()].copy_from_slice(&journal::ESCAPED_BYTES);
+            }
+        }
+        Ok(data)
+    }
+
+    /// Reads one block, preferring the journal's version.
     pub(crate) fn block(&self, number: u64) -> Result<Vec<u8>, Ext4Fault> {
-        let Some(logged) = self.log.get(&number) else { return self.raw_block(number) };
-        let mut block = self.raw_block(self.journal_block(logged.block)?)?;
-        if let (true, Some(first)) = (logged.escaped, block.get_mut(..4)) {
-            first.copy_from_slice(&journal::ESCAPED_BYTES);
-        }
-        Ok(block)
+        self.blocks(number, 1)
     }
 
     /// Reads a group descriptor.
     pub(crate) fn group(&self, number: u64) -> Result<Group, Ext4Fault> {
-        let Superblock { block_bytes, descriptor_bytes, first_block, .. } = self.superblock;
+        let Superblock { block_bytes, descriptor_bytes, .. } = self.superblock;
         let at = number * descriptor_bytes;
-        let block = self.block(first_block + 1 + at / block_bytes)?;
+        let block = self.block(self.superblock.descriptor_block(at / block_bytes))?;
         let from = (at % block_bytes) as usize;
         let bytes = block.get(from..from + descriptor_bytes as usize);
         Ok(Group::parse(bytes.unwrap_or_default(), &self.superblock))

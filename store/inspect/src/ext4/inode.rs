@@ -1,18 +1,65 @@
-//! Logic: inodes: a file's type, its size and the root of its extent tree.
+//! Logic: inodes, which hold a file's attributes and say where its contents are.
 
-use super::fields::{le16, le32};
+use serde::Serialize;
 
+use super::Ext4Fault;
+use super::fields::{joined, le16, le32};
+
+/// The inode number of the root directory.
+pub(crate) const ROOT_INODE: u32 = 2;
+
+const ENCRYPTED: u32 = 0x800;
 const EXTENTS: u32 = 0x8_0000;
 const INLINE: u32 = 0x1000_0000;
 
+const ROOT_BYTES: usize = 60;
+/// The size of the fields that every inode has. The next field gives the size of the optional ones.
+const BASIC_BYTES: usize = 128;
+
+const ATTRIBUTES_MAGIC: u32 = 0xEA02_0000;
+const ATTRIBUTE_HEADER_BYTES: usize = 16;
+/// The number that stands for the prefix `system.` in an attribute's name.
+const SYSTEM_PREFIX: u8 = 7;
+
 /// A file type.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum InodeKind {
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum InodeKind {
+    /// A regular file.
     File,
+    /// A directory, which has the same name in JSON as in a diff.
+    #[serde(rename = "folder")]
     Directory,
+    /// A symbolic link.
     Link,
-    /// Devices, pipes and sockets, which have no blocks.
-    Other,
+    /// A named pipe.
+    Pipe,
+    /// A Unix socket.
+    Socket,
+    /// A character device.
+    CharacterDevice,
+    /// A block device.
+    BlockDevice,
+}
+
+/// Where an inode's contents are.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Layout {
+    /// The inode's `root` is the root of an extent tree.
+    Extents,
+    /// The inode's `root` has the pointers of a block map.
+    BlockMap,
+    /// The contents start in `root` and continue in `rest`, which is `None` if the inode is damaged.
+    Inline { rest: Option<Vec<u8>> },
+    /// Devices, pipes and sockets have no contents.
+    Empty,
+}
+
+/// A time since 1970.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Time {
+    pub(crate) seconds: i64,
+    pub(crate) nanoseconds: u32,
 }
 
 /// An inode that is in use.
@@ -21,47 +68,94 @@ pub(crate) struct Inode {
     pub(crate) kind: InodeKind,
     /// The size recorded in the inode.
     pub(crate) bytes: u64,
-    /// Whether it uses an extent tree.
-    pub(crate) extents: bool,
-    /// Whether its data is stored in the inode.
-    pub(crate) inline: bool,
-    /// The root node of the extent tree.
-    pub(crate) root: [u8; 60],
+    /// The permissions, with the setuid, setgid and sticky bits.
+    pub(crate) mode: u16,
+    pub(crate) links: u16,
+    pub(crate) uid: u32,
+    pub(crate) gid: u32,
+    pub(crate) accessed: Time,
+    pub(crate) modified: Time,
+    pub(super) layout: Layout,
+    pub(super) root: [u8; ROOT_BYTES],
+    is_encrypted: bool,
 }
 
 impl Inode {
-    /// Parses an inode; `None` if it is not in use.
+    /// Parses an inode; `None` if it is not in use or has no valid type.
     pub(crate) fn parse(bytes: &[u8]) -> Option<Self> {
-        let (mode, links) = (le16(bytes, 0), le16(bytes, 0x1A));
-        if mode == 0 || links == 0 {
+        let mode = le16(bytes, 0);
+        let links = le16(bytes, 0x1A);
+        if links == 0 {
             return None;
         }
         let kind = match mode & 0xF000 {
-            0x8000 => InodeKind::File,
+            0x1000 => InodeKind::Pipe,
+            0x2000 => InodeKind::CharacterDevice,
             0x4000 => InodeKind::Directory,
+            0x6000 => InodeKind::BlockDevice,
+            0x8000 => InodeKind::File,
             0xA000 => InodeKind::Link,
-            _ => InodeKind::Other,
+            0xC000 => InodeKind::Socket,
+            _ => return None,
         };
         let flags = le32(bytes, 0x20);
-        let mut root = [0; 60];
-        root.copy_from_slice(bytes.get(0x28..0x64)?);
-        let file_bytes = u64::from(le32(bytes, 0x4)) | u64::from(le32(bytes, 0x6C)) << 32;
-        // A short symbolic link stores its target in the inode.
-        let short = kind == InodeKind::Link && file_bytes < 60 && flags & EXTENTS == 0;
+        let file_bytes = joined(le32(bytes, 0x6C), le32(bytes, 0x4));
+        let fields_end = BASIC_BYTES + usize::from(le16(bytes, BASIC_BYTES));
+        let (fields, attributes) = bytes.split_at(fields_end.min(bytes.len()));
+        let layout = if !matches!(kind, InodeKind::File | InodeKind::Directory | InodeKind::Link) {
+            Layout::Empty
+        } else if flags & INLINE != 0 {
+            Layout::Inline { rest: inline_data(attributes).map(<[u8]>::to_vec) }
+        } else if flags & EXTENTS != 0 {
+            Layout::Extents
+        } else if kind == InodeKind::Link && file_bytes < ROOT_BYTES as u64 {
+            Layout::Inline { rest: Some(Vec::new()) }
+        } else {
+            Layout::BlockMap
+        };
+        let id = |high, low| u32::from(le16(fields, high)) << 16 | u32::from(le16(fields, low));
         Some(Self {
             kind,
             bytes: file_bytes,
-            extents: flags & EXTENTS != 0,
-            inline: flags & INLINE != 0 || short,
-            root,
+            mode: mode & 0o7777,
+            links,
+            uid: id(0x78, 0x2),
+            gid: id(0x7A, 0x18),
+            accessed: time(le32(fields, 0x8), le32(fields, 0x8C)),
+            modified: time(le32(fields, 0x10), le32(fields, 0x88)),
+            layout,
+            root: fields.get(0x28..0x28 + ROOT_BYTES)?.try_into().ok()?,
+            is_encrypted: flags & ENCRYPTED != 0,
         })
     }
 
-    /// Whether it uses an ext2/ext3 block map, which is not supported.
-    pub(crate) fn uses_block_map(&self) -> bool {
-        !self.extents
-            && !self.inline
-            && self.kind != InodeKind::Other
-            && self.root.iter().any(|byte| *byte != 0)
+    /// Fails if the guest has encrypted the contents.
+    pub(crate) fn check_unencrypted(&self) -> Result<(), Ext4Fault> {
+        if self.is_encrypted {
+            return Err(Ext4Fault::Unsupported("files that are encrypted with fscrypt".to_owned()));
+        }
+        Ok(())
     }
+}
+
+/// Decodes a time. The lowest two bits of `extra` extend the signed seconds, and the others count nanoseconds.
+fn time(seconds: u32, extra: u32) -> Time {
+    Time {
+        seconds: i64::from(seconds as i32) + (i64::from(extra & 3) << 32),
+        nanoseconds: (extra >> 2).min(999_999_999),
+    }
+}
+
+/// Finds the value of `system.data` among the extended attributes at the end of an inode.
+fn inline_data(attributes: &[u8]) -> Option<&[u8]> {
+    let table = attributes.strip_prefix(&ATTRIBUTES_MAGIC.to_le_bytes())?;
+    let mut entry = table;
+    while le32(entry, 0) != 0 {
+        let name_end = ATTRIBUTE_HEADER_BYTES + usize::from(entry[0]);
+        if entry[1] == SYSTEM_PREFIX && entry.get(ATTRIBUTE_HEADER_BYTES..name_end)? == b"data" {
+            return table.get(usize::from(le16(entry, 2))..)?.get(..le32(entry, 8) as usize);
+        }
+        entry = entry.get(name_end.next_multiple_of(4)..)?;
+    }
+    None
 }

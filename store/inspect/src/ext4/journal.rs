@@ -93,7 +93,9 @@ pub(crate) fn replay(read: &mut dyn FnMut(u32) -> Result<Vec<u8>, Ext4Fault>) ->
             }
             _ => break,
         }
-        if pending.len() + revoking.len() + log.len() > limits::EXT4_JOURNAL_BLOCKS_MAX as usize * 2 {
+        if pending.len() + revoking.len() + log.len() + revoked.len()
+            > limits::EXT4_JOURNAL_BLOCKS_MAX as usize * 2
+        {
             return Err(damaged("the journal lists more blocks than it can hold"));
         }
         at = after(at, consumed);

@@ -1,10 +1,13 @@
-//! A read-only ext4 parser that finds each file's blocks and name. It applies the journal, so a file system that was
-//! in use appears as it would after its next mount. Images are untrusted: every walk is bounded and every field is
-//! validated before use.
+//! A read-only parser of ext2, ext3 and ext4 that finds each file's name, blocks and contents. It applies the journal,
+//! so a file system that was in use appears as it would after its next mount. Images are untrusted: every walk is
+//! bounded and every field is validated before use.
 //!
 //! Existing read-only libraries do not expose a file's location on disk. The format follows the kernel documentation
 //! (`filesystems/ext4`). Unsupported features that affect the layout are rejected by name.
 
+mod block_map;
+mod budget;
+mod contents;
 mod directory;
 mod extents;
 mod fields;
@@ -14,11 +17,12 @@ mod inode;
 mod journal;
 mod superblock;
 
-pub(crate) use directory::entries;
+pub(crate) use budget::Budget;
 pub(crate) use extents::Extent;
-pub(crate) use image::{Bytes, Image};
-pub(crate) use inode::{Inode, InodeKind};
-pub(crate) use superblock::holds_ext4;
+pub(crate) use image::Image;
+pub use inode::InodeKind;
+pub(crate) use inode::{Inode, ROOT_INODE, Time};
+pub(crate) use superblock::{SUPERBLOCK_AT, SUPERBLOCK_BYTES, holds_ext4, label};
 
 use crate::view::ChunkFault;
 

@@ -12,23 +12,46 @@ const MAGIC: u16 = 0xEF53;
 
 /// Incompatible features, which a reader must understand.
 const RECOVER: u32 = 0x4;
+const META_GROUPS: u32 = 0x10;
 const WIDE: u32 = 0x80;
-/// Supported: `filetype`, `needs_recovery`, `extent`, `64bit`, `mmp`, `flex_bg`, `ea_inode`, `metadata_csum_seed`,
-/// `large_dir`, `inline_data`, `encrypt` and `casefold`.
-const KNOWN: u32 =
-    0x2 | RECOVER | 0x40 | WIDE | 0x100 | 0x200 | 0x400 | 0x2000 | 0x4000 | 0x8000 | 0x1_0000 | 0x2_0000;
+/// Supported: `filetype`, `needs_recovery`, `meta_bg`, `extent`, `64bit`, `mmp`, `flex_bg`, `ea_inode`,
+/// `metadata_csum_seed`, `large_dir`, `inline_data`, `encrypt` and `casefold`.
+const KNOWN: u32 = 0x2
+    | RECOVER
+    | META_GROUPS
+    | 0x40
+    | WIDE
+    | 0x100
+    | 0x200
+    | 0x400
+    | 0x2000
+    | 0x4000
+    | 0x8000
+    | 0x1_0000
+    | 0x2_0000;
 /// Unsupported features and their names.
-const UNSUPPORTED: [(u32, &str); 4] = [
-    (0x1, "compression"),
-    (0x8, "a journal device"),
-    (0x10, "meta block groups"),
-    (0x1000, "data in directory entries"),
-];
+const UNSUPPORTED: [(u32, &str); 3] =
+    [(0x1, "compression"), (0x8, "a journal device"), (0x1000, "data in directory entries")];
 
-/// Read-only compatible features that change the meaning of group descriptors.
+/// Read-only compatible features that change the place or the meaning of group descriptors.
+const SPARSE_BACKUPS: u32 = 0x1;
 const GROUP_CHECKSUMS: u32 = 0x10;
 const CLUSTERS: u32 = 0x200;
 const METADATA_CHECKSUMS: u32 = 0x400;
+
+/// Compatible features.
+const JOURNAL: u32 = 0x4;
+const LISTED_BACKUPS: u32 = 0x200;
+const FAST_COMMITS: u32 = 0x400;
+
+/// The groups that start with a backup of the superblock.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Backups {
+    All,
+    /// The groups whose numbers are powers of 3, 5 or 7.
+    Sparse,
+    Listed([u64; 2]),
+}
 
 /// The layout of a file system.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,11 +69,21 @@ pub(crate) struct Superblock {
     pub(crate) recover: bool,
     /// Whether group descriptors flag their uninitialized parts.
     pub(crate) has_group_flags: bool,
+    has_fast_commits: bool,
+    /// With `meta_bg`, the blocks of descriptors from this one on are in the first group that they describe.
+    first_meta_group: Option<u64>,
+    backups: Backups,
 }
 
 /// Whether the superblock has the ext4 magic number.
 pub(crate) fn holds_ext4(superblock: &[u8]) -> bool {
     le16(superblock, 0x38) == MAGIC
+}
+
+/// The label of the file system, if it has one.
+pub(crate) fn label(superblock: &[u8]) -> Option<String> {
+    let label = superblock.get(0x78..0x88)?.split(|byte| *byte == 0).next()?;
+    if label.is_empty() { None } else { Some(String::from_utf8_lossy(label).into_owned()) }
 }
 
 impl Superblock {
@@ -68,6 +101,14 @@ impl Superblock {
         }
         let high = if wide { le32(bytes, 0x150) } else { 0 };
         let is_revision_0 = le32(bytes, 0x4C) == 0;
+        let compatible = le32(bytes, 0x5C);
+        let backups = if compatible & LISTED_BACKUPS != 0 {
+            Backups::Listed([le32(bytes, 0x24C).into(), le32(bytes, 0x250).into()])
+        } else if ro_compatible & SPARSE_BACKUPS != 0 {
+            Backups::Sparse
+        } else {
+            Backups::All
+        };
         let superblock = Self {
             block_bytes: 1024 << shift,
             blocks: joined(high, le32(bytes, 0x4)),
@@ -77,9 +118,16 @@ impl Superblock {
             inodes_per_group: u64::from(le32(bytes, 0x28)),
             inode_bytes: if is_revision_0 { 128 } else { u64::from(le16(bytes, 0x58)) },
             descriptor_bytes: if wide { u64::from(le16(bytes, 0xFE)) } else { 32 },
-            journal_inode: if le32(bytes, 0x5C) & 0x4 != 0 { le32(bytes, 0xE0) } else { 0 },
+            journal_inode: if compatible & JOURNAL != 0 { le32(bytes, 0xE0) } else { 0 },
             recover: incompatible & RECOVER != 0,
             has_group_flags: ro_compatible & (GROUP_CHECKSUMS | METADATA_CHECKSUMS) != 0,
+            has_fast_commits: compatible & FAST_COMMITS != 0,
+            first_meta_group: if incompatible & META_GROUPS != 0 {
+                Some(le32(bytes, 0x104).into())
+            } else {
+                None
+            },
+            backups,
         };
         superblock.check(image_bytes)?;
         Ok(superblock)
@@ -110,6 +158,31 @@ impl Superblock {
             )));
         }
         Ok(())
+    }
+
+    /// Locates the block of group descriptors with this index.
+    pub(crate) fn descriptor_block(&self, index: u64) -> u64 {
+        if index == 0 || self.first_meta_group.is_none_or(|first| index < first) {
+            return self.first_block + 1 + index;
+        }
+        let group = index * (self.block_bytes / self.descriptor_bytes);
+        let has_backup = match self.backups {
+            Backups::All => true,
+            Backups::Sparse => [3_u64, 5, 7].into_iter().any(|base| base.pow(group.ilog(base)) == group),
+            Backups::Listed(groups) => groups.contains(&group),
+        };
+        self.first_block + group * self.blocks_per_group + u64::from(has_backup)
+    }
+
+    /// Names a part of the journal that a mount would replay and this reader does not.
+    pub(crate) const fn unapplied_journal(&self) -> Option<&'static str> {
+        if self.recover && self.journal_inode == 0 {
+            Some("an external journal")
+        } else if self.recover && self.has_fast_commits {
+            Some("fast commits")
+        } else {
+            None
+        }
     }
 
     /// The number of block groups.

@@ -1,4 +1,4 @@
-//! Tests of the public API: mounting, `cat` and `diff`.
+//! Tests of the public API: mounting, `cat`, `diff`, `ls` and `cp`.
 //!
 //! Mount tests need /dev/fuse and permission to mount; otherwise they print `skipped` and the reason.
 
@@ -7,6 +7,9 @@
 mod bytes;
 mod differences;
 mod ext4;
+mod files;
+mod files_damaged;
+mod images;
 mod mounted;
 mod partitions;
 mod reading;

@@ -1,0 +1,17 @@
+//! Lists and copies the files on a guest's disk. A [`Disk`] has volumes, of which one is opened as a [`FileSystem`].
+
+mod copy;
+mod destination;
+mod disk;
+mod error;
+mod file_system;
+mod host;
+mod volume;
+
+pub use copy::{Copied, CopyOptions, copy, stream};
+pub use disk::Disk;
+pub use error::{DiskError, FileError, Remark, Remarks};
+#[cfg(any(test, feature = "testing"))]
+pub(crate) use file_system::LastLink;
+pub use file_system::{FileInfo, FileSystem, Listing};
+pub use volume::{Content, Volume};

@@ -1,0 +1,100 @@
+//! Recognises what a partition or an unpartitioned disk holds.
+
+use std::fmt;
+
+use serde::Serialize;
+use sustain_proto::human::{Size, quoted};
+
+use crate::bytes::{Bytes, Window};
+use crate::ext4::{SUPERBLOCK_AT, SUPERBLOCK_BYTES, holds_ext4, label};
+use crate::view::ChunkFault;
+
+/// The magic numbers of other formats, with their offsets.
+const SIGNATURES: [(u64, &[u8], Content); 10] = [
+    (0, b"LUKS\xBA\xBE", Content::Unsupported("LUKS encryption")),
+    (3, b"-FVE-FS-", Content::Unsupported("BitLocker encryption")),
+    (512, b"LABELONE", Content::Unsupported("LVM")),
+    (4_096, b"\xFC\x4E\x2B\xA9", Content::Unsupported("RAID")),
+    (0, b"XFSB", Content::Unsupported("XFS")),
+    (65_600, b"_BHRfS_M", Content::Unsupported("Btrfs")),
+    (3, b"NTFS    ", Content::Unsupported("NTFS")),
+    (54, b"FAT1", Content::Auxiliary("FAT")),
+    (82, b"FAT32", Content::Auxiliary("FAT")),
+    (4_086, b"SWAPSPACE2", Content::Auxiliary("swap")),
+];
+
+/// The format of a volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(into = "&'static str")]
+pub enum Content {
+    /// An ext2, ext3 or ext4 file system.
+    Ext4,
+    /// Another format, which may hold the root file system.
+    Unsupported(&'static str),
+    /// Another format, which is not expected to hold the root file system.
+    Auxiliary(&'static str),
+}
+
+impl From<Content> for &'static str {
+    fn from(content: Content) -> Self {
+        match content {
+            Content::Ext4 => "ext4",
+            Content::Unsupported(name) | Content::Auxiliary(name) => name,
+        }
+    }
+}
+
+/// A partition, or a disk without partitions.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Volume {
+    /// The partition's number in the guest; `None` for a whole disk.
+    pub number: Option<u32>,
+    /// Its offset on the disk.
+    pub offset: u64,
+    /// Its size.
+    pub bytes: u64,
+    /// Its format.
+    pub content: Content,
+    /// The label of its ext4 file system.
+    pub label: Option<String>,
+}
+
+impl Volume {
+    pub(super) fn probe(number: Option<u32>, window: Window<'_>) -> Result<Self, ChunkFault> {
+        let volume =
+            |content, label| Self { number, offset: window.offset, bytes: window.bytes, content, label };
+        let mut superblock = [0; SUPERBLOCK_BYTES];
+        window.read(SUPERBLOCK_AT, &mut superblock)?;
+        if holds_ext4(&superblock) {
+            return Ok(volume(Content::Ext4, label(&superblock)));
+        }
+        for (offset, magic, content) in SIGNATURES {
+            let mut found = vec![0; magic.len()];
+            window.read(offset, &mut found)?;
+            if found == magic {
+                return Ok(volume(content, None));
+            }
+        }
+        Ok(volume(Content::Auxiliary("unknown format"), None))
+    }
+
+    /// Whether the volume may hold the guest's system or data.
+    #[must_use]
+    pub const fn may_hold_files(&self) -> bool {
+        !matches!(self.content, Content::Auxiliary(_))
+    }
+}
+
+impl fmt::Display for Volume {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.number {
+            Some(number) => write!(f, "partition {number}")?,
+            None => write!(f, "the unpartitioned disk")?,
+        }
+        write!(f, " ({}, {}", <&str>::from(self.content), Size(self.bytes))?;
+        if let Some(label) = &self.label {
+            write!(f, ", label {}", quoted(label))?;
+        }
+        write!(f, ")")
+    }
+}
