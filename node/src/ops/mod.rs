@@ -2,6 +2,7 @@
 
 pub mod log;
 pub mod operations;
+pub(crate) mod snapshot_name;
 pub mod upgrade;
 pub mod upkeep;
 pub mod verify;

@@ -198,7 +198,7 @@ pub fn gc(store: &Store, call: &GcCall, progress: &dyn Progress) -> Result<GcOut
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PinCall {
-    /// An id, an id prefix, `SERVICE@latest`, `SERVICE@-1` and so on.
+    /// The snapshot, in the syntax of [`operations::resolve`].
     pub snapshot: String,
     /// The pin's name; by default the prefix of the snapshot's id.
     #[serde(default)]

@@ -82,13 +82,17 @@ fn scope(store: &Store, what: Option<&str>) -> Result<Scope, Failure> {
         Ok(service) if services.contains(&service) => return Ok(Scope::Service(service)),
         name => name.is_ok(),
     };
-    match store.resolve(what) {
-        Ok(snapshot) => Ok(Scope::Snapshot(snapshot)),
-        // Neither a service nor a snapshot.
-        Err(ReadError::NotFound { .. } | ReadError::Selector { .. }) if is_name => {
-            Err(Failure::new(exit::NOT_FOUND, format!("there is no service and no snapshot {what} here"))
-                .with_hint(operations::contents_hint(store, None)))
-        }
-        Err(_) => operations::resolve(store, what).map(Scope::Snapshot),
+    let failure = match operations::resolve(store, what) {
+        Ok(snapshot) => return Ok(Scope::Snapshot(snapshot)),
+        Err(failure) => failure,
+    };
+    if is_name && matches!(store.resolve(what), Err(ReadError::NotFound { .. } | ReadError::Selector { .. }))
+    {
+        return Err(Failure::new(
+            exit::NOT_FOUND,
+            format!("there is no service and no snapshot {what} here"),
+        )
+        .with_hint(operations::contents_hint(store, None)));
     }
+    Err(failure)
 }

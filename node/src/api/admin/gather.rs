@@ -18,6 +18,7 @@ use super::work::blocking;
 use crate::exit;
 use crate::limits;
 use crate::ops::operations::{self, CallerView, Failure, GatherOutput, PassedOver};
+use crate::ops::snapshot_name::{Branch, SnapshotName};
 
 /// The gathers whose progress can be queried, by the number that the caller chose.
 #[derive(Debug, Default)]
@@ -272,17 +273,21 @@ pub(super) struct Candidate {
 /// Resolves a selector. `SERVICE@latest` yields all local and replicated snapshots of the service, newest first.
 /// Other selectors yield a local snapshot or an ID that other nodes may know.
 pub(super) async fn candidates(state: &AdminState, selector: &str) -> Result<Vec<Candidate>, Failure> {
-    if let Some(service) = selector.strip_suffix("@latest").and_then(|name| ServiceName::new(name).ok()) {
-        return newest_first(state, &service).await;
+    let store = state.store.clone();
+    let text = selector.to_owned();
+    let name = blocking(move || SnapshotName::parse(&store, &text, None)).await?;
+    if let SnapshotName::Latest(service) = &name {
+        return newest_first(state, service).await;
     }
     // Do not count only the complete local snapshots: this node may have only fragments of some.
-    if let Some(candidates) = nth_newest(state, selector).await {
+    if let Some(candidates) = nth_newest(state, &name).await {
         return Ok(candidates);
     }
-    let (store, requested) = (state.store.clone(), selector.to_owned());
-    let id = match blocking(move || operations::resolve(&store, &requested)).await {
+    let store = state.store.clone();
+    let requested = name.clone();
+    let id = match blocking(move || requested.find(&store, Branch::Newest)).await {
         Ok(id) => id,
-        Err(failure) => resolve_in_cluster(state, selector, failure).await?,
+        Err(failure) => resolve_in_cluster(state, &name, failure).await?,
     };
     Ok(vec![Candidate { id, seq: None }])
 }
@@ -291,23 +296,39 @@ pub(super) async fn candidates(state: &AdminState, selector: &str) -> Result<Vec
 /// Returns `failure` if the selector is neither.
 async fn resolve_in_cluster(
     state: &AdminState,
-    selector: &str,
+    name: &SnapshotName,
     failure: Failure,
 ) -> Result<SnapshotId, Failure> {
-    let listed =
-        if failure.exit_code == exit::NOT_FOUND { find_by_prefix(state, selector).await? } else { None };
+    let Some(prefix) = name.id_prefix() else { return Err(failure) };
+    let service = if let SnapshotName::Id { service, .. } = name { service.as_ref() } else { None };
+    let listed = if failure.exit_code == exit::NOT_FOUND {
+        find_by_prefix(state, service, &prefix).await?
+    } else {
+        None
+    };
     if let Some(id) = listed {
         return Ok(id);
     }
-    let requested: SnapshotId = selector.parse().map_err(|_| failure)?;
+    // If the store has the snapshot, it was refused because it belongs to another service.
+    if service.is_some() && state.store.resolve(&prefix).is_ok() {
+        return Err(failure);
+    }
+    let requested: SnapshotId = prefix.parse().map_err(|_| failure)?;
     wait_for_peers(state).await;
     Ok(state.cluster.renamed(requested).await.unwrap_or(requested))
 }
 
 /// Finds the replicated snapshot with this ID prefix, for snapshots that are not complete on this node.
-async fn find_by_prefix(state: &AdminState, prefix: &str) -> Result<Option<SnapshotId>, Failure> {
+async fn find_by_prefix(
+    state: &AdminState,
+    service: Option<&ServiceName>,
+    prefix: &str,
+) -> Result<Option<SnapshotId>, Failure> {
     let mut found = BTreeSet::new();
     for newest in state.cluster.keeping().await.into_iter().flat_map(|keeping| keeping.newest) {
+        if service.is_some_and(|service| *service != newest.level.service) {
+            continue;
+        }
         let lines = state.cluster.lines(&newest.level.service).await;
         let ids = lines.into_iter().flat_map(|line| line.snapshots).map(|(id, _)| id);
         found.extend(ids.filter(|id| id.to_string().starts_with(prefix)));
@@ -320,12 +341,11 @@ async fn find_by_prefix(state: &AdminState, prefix: &str) -> Result<Option<Snaps
 }
 
 /// Resolves `SERVICE@-N` across the cluster. Returns every ID that rebases have given that snapshot.
-async fn nth_newest(state: &AdminState, selector: &str) -> Option<Vec<Candidate>> {
-    let (service, back) = selector.split_once("@-")?;
-    let (service, back) = (ServiceName::new(service).ok()?, back.parse::<usize>().ok()?);
-    let sorted = sorted(state, &service).await.ok()?;
+async fn nth_newest(state: &AdminState, name: &SnapshotName) -> Option<Vec<Candidate>> {
+    let SnapshotName::Before { service, count } = name else { return None };
+    let sorted = sorted(state, service).await.ok()?;
     let all: BTreeSet<Held> = sorted.iter().map(|(_, held)| *held).collect();
-    let wanted = all.into_iter().rev().nth(back)?;
+    let wanted = all.into_iter().rev().nth(*count)?;
     let versions = sorted.into_iter().rev().filter(|(_, held)| *held == wanted);
     Some(versions.map(|(id, held)| Candidate { id, seq: Some(held.seq) }).collect())
 }

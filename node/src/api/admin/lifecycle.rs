@@ -24,6 +24,7 @@ use crate::exit;
 use crate::failure::Failure;
 use crate::limits;
 use crate::logic::operation::{Goal, Shutdown};
+use crate::ops::snapshot_name::SnapshotName;
 pub use crate::service::requests::{Chosen, Outcome};
 use crate::service::requests::{Order, Progress, Request, Response, Selector};
 use crate::service::{ControlClient, SendError, ServiceHandle, Topic, hardware_of};
@@ -284,7 +285,8 @@ fn chosen(response: Response) -> Result<Chosen, Failure> {
 async fn choose(state: Arc<AdminState>, call: ChooseCall) -> Result<Chosen, Failure> {
     let ChooseCall { service, to, time_ms } = call;
     let handle = handle_with_key(&state, &service)?;
-    let is_own_pin = state.store.pins().is_ok_and(|pins| pins.iter().any(|pin| pin.name.as_str() == to));
+    let name = SnapshotName::parse(&state.store, &to, Some(&service));
+    let is_own_pin = matches!(name, Ok(SnapshotName::Pinned(_)));
     let request = Request::Choose(Selector { text: to, time_ms });
     let theirs =
         send(control(&state, &handle), &request).await.map_err(|error| error.into_failure(&service))?;

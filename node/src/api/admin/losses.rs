@@ -12,6 +12,7 @@ use super::work::blocking;
 use crate::exit;
 use crate::failure::Failure;
 use crate::logic::Head;
+use crate::ops::snapshot_name::branch_id;
 use crate::service::Loss;
 
 /// Minimum length of an ID prefix.
@@ -35,6 +36,7 @@ pub(super) async fn declare(state: Arc<AdminState>, call: DeclareLostCall) -> Re
 
 /// Resolves the requested snapshot, which must be the last one of its term.
 async fn find_head(state: &AdminState, call: &DeclareLostCall) -> Result<Head, Failure> {
+    let prefix = branch_id(&state.store, &call.service, &call.snapshot)?;
     let (store, service) = (state.store.clone(), call.service.clone());
     let stored =
         blocking(move || store.snapshots(Some(&service)).map_err(|error| Failure::of(&error, error.kind())));
@@ -43,9 +45,9 @@ async fn find_head(state: &AdminState, call: &DeclareLostCall) -> Result<Head, F
     let lines = state.cluster.lines(&call.service).await.into_iter().flat_map(|line| line.snapshots);
     let known: BTreeMap<SnapshotId, Held> = lines.chain(stored.clone()).collect();
     let named: Vec<(&SnapshotId, &Held)> =
-        known.iter().filter(|(id, _)| id.to_string().starts_with(&call.snapshot)).collect();
+        known.iter().filter(|(id, _)| id.to_string().starts_with(&prefix)).collect();
     let (snapshot, held) = match named[..] {
-        [(snapshot, held)] if call.snapshot.len() >= ID_CHARS_MIN => (*snapshot, *held),
+        [(snapshot, held)] if prefix.len() >= ID_CHARS_MIN => (*snapshot, *held),
         [] => {
             let what = format!("no snapshot of {} matches {}", call.service, call.snapshot);
             return Err(Failure::new(exit::NOT_FOUND, what)

@@ -14,6 +14,7 @@ use super::state::AdminState;
 use super::work::blocking;
 use crate::exit;
 use crate::failure::Failure;
+use crate::ops::snapshot_name::branch_id;
 use crate::service::{ServiceHandle, printable};
 
 /// How long to retry while the primary is busy, and how long it may take for its last snapshot.
@@ -28,7 +29,7 @@ const RETRY: Duration = Duration::from_millis(250);
 pub struct ResolveCall {
     /// The service.
     pub service: ServiceName,
-    /// A snapshot of the branch: its id, or a prefix of that.
+    /// A snapshot of the branch: its id, a prefix of that, or a pin.
     pub keep: String,
     /// Proceed without a majority, and without snapshots that are unavailable.
     #[serde(default)]
@@ -91,10 +92,7 @@ async fn find(
     text: String,
 ) -> Result<(SnapshotId, Held), Failure> {
     let hint = "give a snapshot id: `snapctl status` names one for each branch, and `snapctl pins` for resolved ones";
-    if text.contains('@') {
-        return Err(Failure::new(exit::USAGE, "SERVICE@... does not identify a branch: give a snapshot id")
-            .with_hint(hint));
-    }
+    let text = branch_id(&state.store, service, &text)?;
     let (store, selector) = (state.store.clone(), text.clone());
     let stored =
         blocking(move || Ok(store.resolve(&selector).and_then(|id| Ok((id, store.manifest(id)?.0)))));

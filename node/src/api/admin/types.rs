@@ -29,7 +29,7 @@ pub struct PushCall {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GatherCall {
-    /// An ID, an ID prefix or `SERVICE@-N`. `SERVICE@latest` selects the newest snapshot that is completely
+    /// An ID, a pin or `SERVICE@WHEN`. `SERVICE@latest` selects the newest snapshot that is completely
     /// available.
     pub snapshot: String,
     /// The absolute path of the directory.

@@ -17,16 +17,18 @@ use serde::{Deserialize, Serialize};
 use sustain_proto::human::decode_text;
 use sustain_proto::{NodeId, RegionName, ServiceName, SnapshotId};
 use sustain_store::{
-    DirectoryTarget, FileSource, Progress, PushError, PushLineage, PushReport, PushRequest, ReadError,
-    RegionSource, RestoreError, RestoreReport, SnapshotReader, Store,
+    DirectoryTarget, FileSource, Progress, PushError, PushLineage, PushReport, PushRequest, RegionSource,
+    RestoreError, RestoreReport, SnapshotReader, Store,
 };
 
 use self::changed_list::parse_changed_list;
 use self::recheck::Recheck;
 use self::source::ProgressSource;
+use super::snapshot_name::{Branch, SnapshotName};
 use crate::exit;
 use crate::{clock, limits};
 
+pub(crate) use super::snapshot_name::contents_hint;
 pub(crate) use crate::failure::VERIFY_HINT;
 pub use crate::failure::{Failure, exit_code};
 pub(crate) use paths::CallerView;
@@ -182,7 +184,8 @@ fn try_push(
     progress: &dyn Progress,
 ) -> Result<(PushReport, Vec<RegionName>), AttemptError> {
     let PushFiles { service, since, .. } = *files;
-    let since = since.map(|since| resolve(store, since)).transpose().map_err(AttemptError::Other)?;
+    let find = |name| SnapshotName::parse(store, name, Some(service))?.find(store, Branch::Newest);
+    let since = since.map(find).transpose().map_err(AttemptError::Other)?;
     let request =
         PushRequest { service: service.clone(), lineage: lineage.clone(), time_ms: clock::wall_ms() };
     let mut push = store.begin_push(request)?;
@@ -277,41 +280,13 @@ fn read_list(region: &RegionFile, region_bytes: u64) -> Result<Option<Vec<Range<
 const LIST_HINT: &str = "a list is a file: each of its lines is the offset and the length of a range in bytes, such as \
     `65536 4096`; without a list the entire region is read";
 
-/// Resolves a selector: an id, an id prefix, `SERVICE@latest` or `SERVICE@-1`.
+/// Resolves a selector: an ID, an ID prefix or a pin, or `SERVICE@` followed by one of these, `latest`, `-N` or a
+/// time such as `2027-03-01T13:30:00Z`.
 ///
 /// # Errors
 /// If it matches no snapshot, or several.
 pub fn resolve(store: &Store, selector: &str) -> Result<SnapshotId, Failure> {
-    store.resolve(selector).map_err(|error| {
-        let failure = Failure::of(&error, error.kind());
-        match &error {
-            ReadError::NotFound { .. } | ReadError::Selector { .. } => {
-                failure.with_hint(contents_hint(store, Some(selector)))
-            }
-            ReadError::Ambiguous { .. } => failure.with_hint("give more digits of the id"),
-            _ => failure,
-        }
-    })
-}
-
-/// A hint for a service or snapshot that is not in the store.
-pub(crate) fn contents_hint(store: &Store, selector: Option<&str>) -> String {
-    let services = store.services().unwrap_or_default();
-    let asked = selector.map(|selector| selector.split('@').next().unwrap_or_default());
-    if let Some(asked) = services.iter().find(|service| Some(service.as_str()) == asked) {
-        return format!("`snapctl log {asked}` lists its snapshots; the newest is {asked}@latest");
-    }
-    let Some(first) = services.first() else {
-        return "the store holds no snapshot yet: `snapctl push SERVICE --region NAME=FILE` takes the first one"
-            .to_owned();
-    };
-    let mut names: Vec<&str> =
-        services.iter().map(ServiceName::as_str).take(limits::SERVICES_NAMED_MAX).collect();
-    if services.len() > names.len() {
-        names.push("...");
-    }
-    let lists = if names.len() == 1 { "lists them" } else { "lists those of one" };
-    format!("the store has snapshots of: {}; `snapctl log {first}` {lists}", names.join(", "))
+    SnapshotName::parse(store, selector, None)?.find(store, Branch::Newest)
 }
 
 /// Runs `work` on the snapshot that a selector names. If another process drops or renames the snapshot meanwhile, the

@@ -33,9 +33,9 @@ const BUFFER_BYTES: usize = 4 * CHUNK_BYTES;
 pub struct ExportCall {
     /// The service.
     pub service: ServiceName,
-    /// `latest`, `-N`, the name of a pin on this node, or an ID or ID prefix.
+    /// `latest`, `-N`, a time in RFC 3339 and UTC, the name of a pin on this node, or an ID or ID prefix.
     pub snapshot: String,
-    /// The regions, which must all exist.
+    /// The regions, which must all exist. Without any, the snapshot is only chosen and fetched.
     pub regions: Vec<RegionName>,
 }
 
@@ -47,25 +47,8 @@ impl ExportCall {
     }
 
     /// The snapshot in the syntax of [`operations::resolve`].
-    fn selector(&self, store: &Store) -> Result<String, Failure> {
-        let Self { service, snapshot, .. } = self;
-        if snapshot == "latest" || snapshot.starts_with('-') {
-            return Ok(format!("{service}@{snapshot}"));
-        }
-        let pins = store.pins().map_err(|error| Failure::of(&error, error.kind()))?;
-        if let Some(pin) = pins.iter().find(|pin| pin.service == *service && pin.name.as_str() == snapshot) {
-            return Ok(pin.snapshot.unwrap_or(pin.pinned_as).to_string());
-        }
-        if !snapshot.is_empty() && snapshot.bytes().all(|digit| digit.is_ascii_hexdigit()) {
-            return Ok(snapshot.to_ascii_lowercase());
-        }
-        Err(Failure::new(
-            exit::NOT_FOUND,
-            format!("{service} has no snapshot or pin named \"{snapshot}\" here"),
-        )
-        .with_hint(format!(
-            "after @, give latest, -N, an ID from `snapctl log {service}`, or a name from `snapctl pins`"
-        )))
+    fn selector(&self) -> String {
+        format!("{}@{}", self.service, self.snapshot)
     }
 }
 
@@ -74,7 +57,7 @@ impl ExportCall {
 /// # Errors
 /// If the snapshot or a region is missing, the data is damaged or its key is missing, or `sink` fails.
 pub fn export_from_store(store: &Store, call: &ExportCall, sink: &mut ExportSink<'_>) -> Result<(), Failure> {
-    send(&operations::open(store, &call.selector(store)?)?, call, sink)
+    send(&operations::open(store, &call.selector())?, call, sink)
 }
 
 fn region_of<'a>(reader: &'a SnapshotReader, name: &RegionName) -> Result<&'a Region, Failure> {
@@ -150,7 +133,7 @@ fn fetch_and_open(
     call: &ExportCall,
     sink: &mut ExportSink<'_>,
 ) -> Result<SnapshotReader, Failure> {
-    let selector = call.selector(&state.store)?;
+    let selector = call.selector();
     if call.snapshot == "latest" {
         runtime.block_on(wait_for_current(state, &call.service, Place::AnyNode));
     }
