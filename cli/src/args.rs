@@ -21,7 +21,8 @@ use crate::exit_codes::EXIT_CODES;
 pub(crate) struct Cli {
     /// Use the store in this directory, without a daemon
     ///
-    /// Applies to push, gather, rebase, gc, pin, pins, unpin, log, verify, upgrade, mount, cat, diff, export and key.
+    /// Applies to push, gather, rebase, gc, pin, pins, unpin, log, verify, upgrade, ls, cp, mount, cat, diff, export
+    /// and key.
     #[arg(long, global = true, value_name = "DIR", conflicts_with = "config", help_heading = GLOBAL)]
     pub(crate) store: Option<PathBuf>,
 
@@ -74,6 +75,8 @@ pub(crate) enum Command {
     Pin(commands::pin::PinArgs),
     Pins(commands::pin::PinsArgs),
     Unpin(commands::pin::UnpinArgs),
+    Ls(commands::files::ls::LsArgs),
+    Cp(commands::files::cp::CpArgs),
     Diff(commands::diff::DiffArgs),
     Mount(commands::mount::MountArgs),
     Cat(commands::cat::CatArgs),

@@ -8,7 +8,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Cluster commands", &["invite", "join", "remove", "node", "upgrade", "key", "plan"]),
     ("Guest commands", &["console", "exec", "logs", "move", "copy", "shrink"]),
     ("Recovery commands", &["rollback", "export", "drill", "resolve", "declare-lost", "archive", "recover"]),
-    ("Snapshot commands", &["log", "pin", "pins", "unpin", "diff", "mount", "cat"]),
+    ("Snapshot commands", &["log", "pin", "pins", "unpin", "ls", "cp", "diff", "mount", "cat"]),
     ("Store commands", &["push", "gather", "rebase", "gc", "verify"]),
     ("Shell commands", &["completions"]),
 ];

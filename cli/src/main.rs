@@ -28,6 +28,7 @@ mod progress;
 mod reference;
 mod session;
 mod sizes;
+mod snapshot_name;
 mod target;
 mod text;
 mod tilde;
@@ -72,6 +73,8 @@ fn run(cli: Cli, output: &Output) -> Result<u8, sustain_node::operations::Failur
         Command::Upgrade(args) => commands::upgrade::run(args, &selection, output),
         Command::Verify(args) => commands::verify::run(args, &selection, output),
         Command::Mount(args) => commands::mount::run(&args, &selection, output),
+        Command::Ls(args) => commands::files::ls::run(&args, &selection, output),
+        Command::Cp(args) => commands::files::cp::run(&args, &selection, output),
         Command::Cat(args) => commands::cat::run(&args, &selection, output),
         Command::Diff(args) => commands::diff::run(&args, &selection, output),
         Command::Plan(args) => {

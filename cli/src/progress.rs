@@ -59,6 +59,15 @@ impl Bar {
         Self { bar, interrupt, events: None }
     }
 
+    /// Creates a counter of bytes, for work whose size is not known in advance.
+    pub(crate) fn without_total(phase: &'static str, json: bool) -> Self {
+        let counter = Self::new(phase, json);
+        if let Ok(style) = ProgressStyle::with_template("{msg} {bytes}  {bytes_per_sec}") {
+            counter.bar.set_style(style);
+        }
+        counter
+    }
+
     /// Reports progress as JSON events instead of drawing a bar.
     pub(crate) fn with_events(phase: &'static str, output: &Output) -> Self {
         let events = Events { output: *output, phase, since: Mutex::new(Instant::now()) };

@@ -11,6 +11,7 @@ use sustain_proto::human::decode_text;
 use sustain_store::{Fault, KeySource, OpenError, Store, StoreOptions, error_chain};
 
 use crate::client::Client;
+use crate::output::Output;
 
 /// The global options `--store` and `--config`.
 #[derive(Debug, Clone)]
@@ -35,6 +36,20 @@ impl Selection {
         match &self.store {
             Some(directory) => open_store(directory, create).map(Target::Store),
             None => Ok(Target::Daemon(Client::new(self.config_instead_of_store()?.admin_socket))),
+        }
+    }
+
+    /// Opens the store or locates a running daemon. The store of a stopped node is read directly.
+    pub(crate) fn running_target(&self, output: &Output) -> Result<Target, Failure> {
+        match self.target(false)? {
+            Target::Daemon(client) if !client.is_listening() => {
+                let store = self.readable_store()?;
+                output.message(
+                    "warning: the node is not running; other nodes may have newer snapshots than its store",
+                );
+                Ok(Target::Store(store))
+            }
+            target => Ok(target),
         }
     }
 

@@ -10,6 +10,7 @@ use sustain_store::error_chain;
 use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;
 use crate::sizes::size;
+use crate::snapshot_name;
 use crate::target::Selection;
 
 /// Write a region of a snapshot to standard output
@@ -20,7 +21,7 @@ use crate::target::Selection;
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_CODES)]
 pub(crate) struct CatArgs {
-    /// Snapshot ID, ID prefix, SERVICE@latest, or SERVICE@-N for the Nth before the latest
+    #[arg(help = snapshot_name::HELP)]
     snapshot: String,
 
     /// Region name, such as ram, device or disk0
@@ -41,7 +42,7 @@ pub(crate) fn run(args: &CatArgs, selection: &Selection, output: &Output) -> Res
             .with_hint("omit --json; `snapctl log SERVICE --json` describes snapshots"));
     }
     let store = selection.readable_store()?;
-    let reader = operations::open(&store, &args.snapshot)?;
+    let reader = operations::open(&store, &snapshot_name::absolute(selection, &args.snapshot)?)?;
     let mut out = output.data()?;
     match cat(&reader, &args.region, args.offset, args.length, &mut out) {
         Ok(_) => Ok(exit::SUCCESS),

@@ -9,6 +9,7 @@ use sustain_proto::ServiceName;
 
 use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;
+use crate::snapshot_name;
 use crate::target::Selection;
 
 /// Abandon an unmerged branch permanently
@@ -25,13 +26,13 @@ pub(crate) struct DeclareLostArgs {
     /// Service name
     service: ServiceName,
 
-    /// ID or ID prefix of the last snapshot of the branch
+    /// ID, ID prefix or pin of the last snapshot of the branch
     snapshot: String,
 }
 
 pub(crate) fn run(args: DeclareLostArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let DeclareLostArgs { service, snapshot } = args;
-    let call = DeclareLostCall { service, snapshot };
+    let call = DeclareLostCall { service, snapshot: snapshot_name::absolute(selection, &snapshot)? };
     let loss = selection.client()?.post(routes::DECLARE_LOST, &call)?;
     output.result(&loss, |Loss { node, seq, .. }| {
         format!("abandoned {node}'s branch of {}, up to snapshot {seq}", call.service)

@@ -16,6 +16,7 @@ use sustain_store::error_chain;
 use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;
 use crate::progress::Bar;
+use crate::snapshot_name;
 use crate::target::Selection;
 use crate::text;
 
@@ -34,10 +35,10 @@ const FILE_RANGES: usize = 3;
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_CODES)]
 pub(crate) struct DiffArgs {
-    /// Earlier snapshot: ID, ID prefix, SERVICE@latest, or SERVICE@-N for the Nth before the latest
+    #[arg(help = snapshot_name::HELP)]
     before: String,
 
-    /// Later snapshot
+    /// Later snapshot, named in the same way
     after: String,
 
     /// Print all files and ranges instead of the first few (implied by --json)
@@ -56,8 +57,8 @@ struct Differences {
 
 pub(crate) fn run(args: &DiffArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let store = selection.readable_store()?;
-    let (before, after) =
-        (operations::open(&store, &args.before)?, Arc::new(operations::open(&store, &args.after)?));
+    let before = operations::open(&store, &snapshot_name::absolute(selection, &args.before)?)?;
+    let after = Arc::new(operations::open(&store, &snapshot_name::absolute(selection, &args.after)?)?);
     let bar = Bar::new("diff", output.is_json());
     let compared = compare_disks(&before, &after, &bar);
     bar.finish();

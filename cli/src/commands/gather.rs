@@ -16,6 +16,7 @@ use crate::exit_codes::EXIT_CODES;
 use crate::install::is_root_at_installed_node;
 use crate::output::{Output, to_value};
 use crate::progress::Bar;
+use crate::snapshot_name;
 use crate::target::{Selection, Target};
 use crate::text;
 
@@ -30,7 +31,7 @@ use crate::text;
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_CODES)]
 pub(crate) struct GatherArgs {
-    /// Snapshot ID, ID prefix, SERVICE@latest, or SERVICE@-N for the Nth before the latest
+    #[arg(help = snapshot_name::HELP)]
     snapshot: String,
 
     /// Write one file per region to this directory, creating it if necessary
@@ -56,18 +57,19 @@ pub(crate) fn run(args: GatherArgs, selection: &Selection, output: &Output) -> R
         return Err(Failure::new(exit::USAGE, "--events requires --json")
             .with_hint("on a terminal, a bar shows the progress"));
     }
+    let name = snapshot_name::absolute(selection, &args.snapshot)?;
     let target = selection.target(false)?;
     let bar =
         if args.events { Bar::with_events("write", output) } else { Bar::new("gather", output.is_json()) };
     let value = match target {
         Target::Store(store) => {
-            let gathered = operations::with_snapshot(&store, &args.snapshot, |snapshot| {
+            let gathered = operations::with_snapshot(&store, &name, |snapshot| {
                 operations::gather(&store, snapshot, &to, args.force, &bar)
             });
             gathered.and_then(|gathered| to_value(&gathered))
         }
         Target::Daemon(client) => {
-            let call = GatherCall { snapshot: args.snapshot, to, force: args.force, watch: None };
+            let call = GatherCall { snapshot: name, to, force: args.force, watch: None };
             // A request is JSON, which cannot hold a path that is not UTF-8.
             if is_root_at_installed_node(&selection.load_config()?.1) || call.to.to_str().is_none() {
                 fetch_and_write_here(&client, selection, call, &bar)

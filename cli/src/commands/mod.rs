@@ -13,6 +13,7 @@ pub(crate) mod doctor;
 pub(crate) mod drill;
 pub(crate) mod exec;
 pub(crate) mod export;
+pub(crate) mod files;
 pub(crate) mod gather;
 pub(crate) mod gc;
 pub(crate) mod init;

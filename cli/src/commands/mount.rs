@@ -25,11 +25,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// DIR/SERVICE/SNAPSHOT/ contains manifest.json and one file per region (ram, disk0, ...), and DIR/SERVICE/latest
 /// links to the newest snapshot. A former snapshot ID or an ID prefix also works as a name. Data is decoded and
 /// verified on demand; corrupt data causes an I/O error. Pushes and rebases can run concurrently: new snapshots appear
-/// within a second, and open files stay readable.
+/// within a second, and open files stay readable. To read a guest's files, use `snapctl ls` and `snapctl cp`.
 ///
 /// Example: snapctl --store ./states mount m
-///
-/// Example (read a file from the guest's disk): debugfs -R 'cat /etc/hostname' m/mail/latest/disk0
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_CODES)]
 pub(crate) struct MountArgs {

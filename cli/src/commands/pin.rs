@@ -9,6 +9,7 @@ use sustain_proto::PinName;
 
 use crate::exit_codes::EXIT_CODES;
 use crate::output::{Output, to_value};
+use crate::snapshot_name;
 use crate::target::{Selection, Target};
 use crate::text;
 
@@ -21,7 +22,7 @@ use crate::text;
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_CODES)]
 pub(crate) struct PinArgs {
-    /// Snapshot ID, ID prefix, SERVICE@latest, or SERVICE@-N for the Nth before the latest
+    #[arg(help = snapshot_name::HELP)]
     snapshot: String,
 
     /// Name of the pin [default: a prefix of the snapshot ID]
@@ -30,7 +31,7 @@ pub(crate) struct PinArgs {
 }
 
 pub(crate) fn pin(args: PinArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
-    let call = PinCall { snapshot: args.snapshot, name: args.name };
+    let call = PinCall { snapshot: snapshot_name::absolute(selection, &args.snapshot)?, name: args.name };
     let value = match selection.target(false)? {
         Target::Store(store) => to_value(&upkeep::pin(&store, &call)?)?,
         Target::Daemon(client) => client.post(routes::PIN.untyped(), &call)?,

@@ -29,6 +29,7 @@ use crate::exit_codes::EXIT_CODES;
 use crate::install::{Handoff, is_root_at_installed_node};
 use crate::output::{Output, to_value};
 use crate::progress::Bar;
+use crate::snapshot_name;
 use crate::target::{Selection, Target};
 use crate::text;
 
@@ -62,8 +63,8 @@ pub(crate) struct PushArgs {
     #[arg(long = "changed", value_name = "NAME=LIST", value_parser = OsStringValueParser::new().try_map(parse_region))]
     changed: Vec<RegionFile>,
 
-    /// Snapshot that the lists are relative to; the push fails if a newer one exists
-    #[arg(long, value_name = "SNAPSHOT", requires = "changed")]
+    /// Snapshot that the lists are relative to, named as for `rollback`; the push fails if a newer one exists
+    #[arg(long, value_name = "SNAPSHOT", requires = "changed", allow_negative_numbers = true)]
     since: Option<String>,
 
     /// Wait until the snapshot survives the loss of this node and LOSSES others: a number, or `durable` for the
@@ -115,6 +116,7 @@ fn with_lists(mut regions: Vec<RegionFile>, lists: Vec<RegionFile>) -> Result<Ve
 
 pub(crate) fn run(args: PushArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let PushArgs { service, regions, changed, since, wait, timeout } = args;
+    let since = since.map(|name| snapshot_name::absolute(selection, &name)).transpose()?;
     let regions = with_lists(regions, changed)?;
     for warning in regions.iter().filter_map(|region| crate::image_lock::warning(&region.path)) {
         output.message(&format!("warning: {warning}, unless that VM is paused"));

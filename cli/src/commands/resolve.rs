@@ -10,6 +10,7 @@ use sustain_proto::ServiceName;
 
 use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;
+use crate::snapshot_name;
 use crate::target::Selection;
 
 /// Interval between status queries.
@@ -29,7 +30,7 @@ pub(crate) struct ResolveArgs {
     /// Service name
     service: ServiceName,
 
-    /// ID or ID prefix of a snapshot on the branch to continue
+    /// ID, ID prefix or pin of a snapshot on the branch to continue
     #[arg(long, value_name = "SNAPSHOT")]
     keep: String,
 
@@ -43,8 +44,9 @@ pub(crate) struct ResolveArgs {
 }
 
 pub(crate) fn run(args: ResolveArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
+    let keep = snapshot_name::absolute(selection, &args.keep)?;
     let client = selection.client()?;
-    let resolved = client.post(routes::RESOLVE, &ResolveCall::new(args.service, args.keep, args.force))?;
+    let resolved = client.post(routes::RESOLVE, &ResolveCall::new(args.service, keep, args.force))?;
     let started = Instant::now();
     while !is_in_effect(&client.status()?, &resolved) {
         if started.elapsed() >= args.timeout {

@@ -12,6 +12,7 @@ use crate::exit_codes::EXIT_CODES;
 use crate::output::{Output, to_value};
 use crate::progress::Bar;
 use crate::sizes::size;
+use crate::snapshot_name;
 use crate::target::{Selection, Target};
 use crate::text;
 
@@ -74,6 +75,11 @@ fn rate(text: &str) -> Result<u64, String> {
 
 pub(crate) fn run(args: VerifyArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let VerifyArgs { what, sample, seed, rate, resume, dry_run } = args;
+    // A word alone is not a time here: a service may have a date as its name.
+    let what = match what {
+        Some(name) if name.contains('@') => Some(snapshot_name::absolute(selection, &name)?),
+        word => word,
+    };
     let call = VerifyCall { what, sample, seed, rate_bytes: rate, resume, dry_run };
     let value: Value = match selection.target(false)? {
         Target::Store(store) => {

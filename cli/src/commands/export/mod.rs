@@ -24,6 +24,7 @@ use crate::confirm::Confirm;
 use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;
 use crate::progress::Bar;
+use crate::snapshot_name;
 use crate::target::{Selection, Target};
 use crate::text;
 
@@ -37,9 +38,9 @@ use crate::text;
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_CODES)]
 pub(crate) struct ExportArgs {
-    /// Service, optionally with a snapshot: an ID prefix, a pin's name, or -N for the Nth before the latest
-    #[arg(value_name = "SERVICE[@SNAPSHOT]", value_parser = source)]
-    source: (ServiceName, String),
+    #[arg(value_name = "SERVICE[@SNAPSHOT]")]
+    #[arg(help = format!("{}. A service alone means its latest snapshot", snapshot_name::HELP))]
+    source: String,
 
     /// Write the image to this file
     #[arg(long, value_name = "FILE")]
@@ -66,11 +67,6 @@ pub(crate) struct ExportArgs {
 enum Format {
     Qcow2,
     Raw,
-}
-
-fn source(text: &str) -> Result<(ServiceName, String), String> {
-    let (service, snapshot) = text.split_once('@').unwrap_or((text, "latest"));
-    Ok((ServiceName::new(service).map_err(|error| error.to_string())?, snapshot.to_owned()))
 }
 
 fn format_of(path: &Path) -> Result<Format, Failure> {
@@ -107,7 +103,8 @@ pub(crate) fn run(args: ExportArgs, selection: &Selection, output: &Output) -> R
     if format == Format::Qcow2 {
         qcow2::require()?;
     }
-    let target = target_of(selection, output)?;
+    let (service, snapshot) = snapshot_name::with_service(selection, &args.source)?;
+    let target = selection.running_target(output)?;
     let mut files = vec![Destination::open(&args.to, args.confirm, output)?];
     let mut regions = vec![args.region];
     if let Some(path) = &args.uefi_vars {
@@ -118,7 +115,6 @@ pub(crate) fn run(args: ExportArgs, selection: &Selection, output: &Output) -> R
                 .with_hint("name two files"));
         }
     }
-    let (service, snapshot) = args.source;
     let call = ExportCall::new(service.clone(), snapshot, regions);
     let (started, bar) = (Instant::now(), Bar::new("export", output.is_json()));
     let receiver =
@@ -143,20 +139,6 @@ pub(crate) fn run(args: ExportArgs, selection: &Selection, output: &Output) -> R
     };
     output.result(&report, describe)?;
     Ok(exit::SUCCESS)
-}
-
-/// The store or the daemon. The store of a stopped node is read directly.
-fn target_of(selection: &Selection, output: &Output) -> Result<Target, Failure> {
-    match selection.target(false)? {
-        Target::Daemon(client) if !client.is_listening() => {
-            let store = selection.readable_store()?;
-            output.message(
-                "warning: the node is not running; other nodes may have newer snapshots than its store",
-            );
-            Ok(Target::Store(store))
-        }
-        target => Ok(target),
-    }
 }
 
 fn describe(report: &Report) -> String {

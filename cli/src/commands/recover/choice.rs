@@ -9,8 +9,8 @@ use sustain_node::operations::Failure;
 use sustain_proto::human::quoted;
 use sustain_proto::{ServiceName, SnapshotId};
 
-use crate::commands::rollback::time;
 use crate::output::Output;
+use crate::snapshot_name::time;
 
 /// The shortest prefix that names a snapshot, as in a store.
 const PREFIX_DIGITS_MIN: usize = 4;

@@ -56,6 +56,8 @@ fn guest_console_exec_and_export_follow_a_failover() {
     let output = with_input(&mut shell(&cluster, node, "tee /data/file; sync; echo oops >&2; exit 3"), &data);
     assert_eq!((output.status.code(), text(&output.stderr)), (Some(3), "oops\n".to_owned()));
     assert!(output.stdout == data);
+    let copied = at(&cluster, node, &["cp", "web@latest:/file", "-"]).output().unwrap();
+    assert!(copied.stdout == data, "{}", text(&copied.stderr));
 
     let status = succeeds(&mut at(&cluster, primary, &["status", "--verbose"]));
     assert!(status.contains("\nweb (sync, running)\n"), "{status}");

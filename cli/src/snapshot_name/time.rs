@@ -1,4 +1,4 @@
-//! Logic: reads the time of `rollback --to`.
+//! Logic: reads the time in the name of a snapshot.
 
 use jiff::civil::{DateTime, Time};
 use jiff::{Timestamp, Zoned};

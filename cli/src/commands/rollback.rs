@@ -1,7 +1,5 @@
 //! `snapctl rollback`: returns a service to an earlier snapshot.
 
-pub(crate) mod time;
-
 use clap::Args;
 use jiff::{Timestamp, Zoned};
 use serde::Serialize;
@@ -13,6 +11,7 @@ use sustain_proto::ServiceName;
 use crate::confirm::Confirm;
 use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;
+use crate::snapshot_name;
 use crate::target::Selection;
 use crate::text;
 
@@ -30,8 +29,8 @@ pub(crate) struct RollbackArgs {
     /// Service name
     service: ServiceName,
 
-    /// Pin, snapshot ID or prefix, SERVICE@-N, or a time: '2h ago', 14:30, '2027-03-01 14:30', 2027-03-01T13:30:00Z
-    #[arg(long, value_name = "SNAPSHOT|TIME")]
+    #[arg(long, value_name = "SNAPSHOT|TIME", allow_negative_numbers = true)]
+    #[arg(help = format!("{}. SERVICE@ is optional", snapshot_name::HELP))]
     to: String,
 
     /// Only show which snapshot would be restored
@@ -61,15 +60,13 @@ struct Report {
 
 pub(crate) fn run(args: RollbackArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let RollbackArgs { service, to, dry_run, force, cold_boot, confirm } = args;
-    let (to, now) = (to.trim(), Zoned::now());
-    let time_ms = time::parse(to, &now).map_err(|why| {
-        Failure::new(exit::USAGE, why)
-            .with_hint("give a time such as '10m ago', 14:30, '2027-03-01 14:30' or 2027-03-01T13:30:00Z")
-    })?;
+    let to = to.trim();
+    // The time goes beside the text, which may name a pin that only the primary has.
+    let time_ms = snapshot_name::time_ms(selection, to.strip_prefix(&format!("{service}@")).unwrap_or(to))?;
     let client = selection.client()?;
     let chosen =
         client.post(routes::CHOOSE_ROLLBACK, &ChooseCall::new(service.clone(), to.to_owned(), time_ms))?;
-    let snapshot = describe(&chosen, &now);
+    let snapshot = describe(&chosen, &Zoned::now());
     let mut call = RollbackCall::new(service.clone(), chosen.position);
     (call.force, call.cold_boot) = (force, cold_boot);
     if dry_run {

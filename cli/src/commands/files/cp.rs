@@ -1,0 +1,130 @@
+//! `snapctl cp`: copies a guest's files to this machine.
+
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use clap::Args;
+use serde::Serialize;
+use sustain_inspect::internal::{CopyOptions, FileError, copy, stream};
+use sustain_node::internal::exit;
+use sustain_node::operations::Failure;
+use sustain_proto::human::{counted, quoted_path};
+
+use super::report::{self, Origin, Reported};
+use super::source::SourceArgs;
+use crate::exit_codes::EXIT_CODES;
+use crate::output::Output;
+use crate::progress::Bar;
+use crate::target::Selection;
+use crate::text;
+
+/// Copy a guest's file or directory out of a snapshot
+///
+/// Reads ext2, ext3 and ext4 from the snapshot's disk, without a mount or a running guest. Links in PATH are followed
+/// within the guest, and those below it are copied as links. The copy keeps hard links, holes, times and permissions,
+/// except setuid and setgid. Nothing is written outside DEST. If some files cannot be copied, the command names them
+/// and exits with 3.
+///
+/// Example: snapctl cp web@before-upgrade:/etc/nginx ./nginx
+#[derive(Debug, Args)]
+#[command(after_help = EXIT_CODES)]
+pub(crate) struct CpArgs {
+    #[command(flatten)]
+    source: SourceArgs,
+
+    /// Path of the copy, an existing directory to put it in, or - to write a file to standard output
+    #[arg(value_name = "DEST")]
+    destination: PathBuf,
+
+    /// Replace existing files, and add to existing directories
+    #[arg(long, short)]
+    force: bool,
+
+    /// Keep the guest's numeric owners and groups, which usually needs root
+    #[arg(long)]
+    keep_owners: bool,
+}
+
+#[derive(Serialize)]
+struct Report {
+    #[serde(flatten)]
+    origin: Origin,
+    path: String,
+    to: String,
+    files: u64,
+    folders: u64,
+    links: u64,
+    data_bytes: u64,
+    warnings: Vec<Reported>,
+    warning_count: u64,
+    problems: Vec<Reported>,
+    problem_count: u64,
+    seconds: f64,
+}
+
+pub(crate) fn run(args: &CpArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
+    let Some(path) = &args.source.location.path else {
+        return Err(Failure::new(exit::USAGE, "the source has no path in the guest").with_hint(
+            "add one, as in web@latest:/etc; to run a copy of a service on another node, use `snapctl copy`",
+        ));
+    };
+    if args.destination.as_os_str() == "-" {
+        return print(&args.source, path, selection, output);
+    }
+    let started = Instant::now();
+    args.source.read(selection, output, |file_system, origin| {
+        let options = CopyOptions { replaces: args.force, keeps_owners: args.keep_owners };
+        let bar = Bar::without_total("copy", output.is_json());
+        let copied = copy(file_system, path, &args.destination, options, &bar);
+        bar.finish();
+        let copied = copied.map_err(|error| report::failure(path, &error))?;
+        let report = Report {
+            origin,
+            path: path.display().to_string(),
+            to: copied.path.display().to_string(),
+            files: copied.files,
+            folders: copied.directories,
+            links: copied.links,
+            data_bytes: copied.data_bytes,
+            warnings: report::remarks(&copied.warnings, "warning", output),
+            warning_count: copied.warnings.count,
+            problems: report::remarks(&copied.problems, "error", output),
+            problem_count: copied.problems.count,
+            seconds: started.elapsed().as_secs_f64(),
+        };
+        output.result(&report, |report| describe(report, &copied.path))?;
+        Ok(if report.problem_count == 0 { exit::SUCCESS } else { exit::PARTIAL })
+    })
+}
+
+fn print(source: &SourceArgs, path: &Path, selection: &Selection, output: &Output) -> Result<u8, Failure> {
+    if output.is_json() {
+        return Err(Failure::new(
+            exit::USAGE,
+            "the destination - prints raw bytes and does not support JSON",
+        )
+        .with_hint("omit --json, or name a path"));
+    }
+    source.read(selection, output, |file_system, _| match stream(file_system, path, &mut output.data()?) {
+        Ok(()) => Ok(exit::SUCCESS),
+        Err(FileError::Write(error)) => Err(Output::write_failure(&error)),
+        Err(error) => Err(report::failure(path, &error)),
+    })
+}
+
+fn describe(report: &Report, to: &Path) -> String {
+    let mut text = format!(
+        "copied {}, {} and {} from {} to {}: {} of data, {}",
+        counted(report.files, "file", "files"),
+        counted(report.folders, "directory", "directories"),
+        counted(report.links, "link", "links"),
+        report.origin.describe(),
+        quoted_path(to),
+        text::bytes(report.data_bytes),
+        text::seconds(report.seconds),
+    );
+    if report.problem_count > 0 {
+        text += &format!("\nthe copy is incomplete: {}", counted(report.problem_count, "error", "errors"));
+    }
+    text
+}

@@ -1,0 +1,6 @@
+//! `snapctl ls` and `snapctl cp`, which read a guest's files from a snapshot.
+
+pub(crate) mod cp;
+pub(crate) mod ls;
+mod report;
+mod source;

@@ -1,0 +1,171 @@
+//! The argument `SNAPSHOT:/PATH`, and the way from it to a file system.
+
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use clap::Args;
+use clap::builder::{OsStringValueParser, TypedValueParser};
+use sustain_inspect::internal::{Disk, DiskError, FileSystem, Volume};
+use sustain_node::admin::access::{ExportCall, ExportDecoder, ExportEvent};
+use sustain_node::internal::{exit, routes};
+use sustain_node::operations::{self, Failure};
+use sustain_proto::{RegionName, SnapshotId};
+use sustain_store::{SnapshotReader, error_chain};
+use sustain_vmdriver::REGION_DISK;
+
+use super::report::{self, Origin};
+use crate::client::Client;
+use crate::interrupt::Interrupt;
+use crate::output::Output;
+use crate::progress::Bar;
+use crate::snapshot_name;
+use crate::target::{Selection, Target};
+
+#[derive(Debug, Args)]
+pub(super) struct SourceArgs {
+    #[arg(
+        value_name = "SNAPSHOT:/PATH",
+        value_parser = OsStringValueParser::new().try_map(parse_location),
+        help = format!("{}. A service alone means its latest snapshot. PATH is in the guest", snapshot_name::HELP),
+    )]
+    pub(super) location: Location,
+
+    /// Read this partition, with PATH relative to its top [default: the root file system]
+    #[arg(long, value_name = "NUMBER|LABEL")]
+    partition: Option<String>,
+
+    /// Read the disk in this region of the snapshot
+    #[arg(long, value_name = "NAME", default_value = REGION_DISK)]
+    region: RegionName,
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Location {
+    snapshot: String,
+    pub(super) path: Option<PathBuf>,
+}
+
+/// Splits the argument at the first `:/`, because both a time and a path may contain colons.
+fn parse_location(text: OsString) -> Result<Location, &'static str> {
+    let mut snapshot = text.as_bytes();
+    let mut path = None;
+    if let Some(at) = snapshot.windows(2).position(|pair| pair == b":/") {
+        path = Some(OsStr::from_bytes(&snapshot[at + 1..]).into());
+        snapshot = &snapshot[..at];
+    }
+    let snapshot = String::from_utf8_lossy(snapshot).into_owned();
+    let has_stray_colon =
+        snapshot.split(':').skip(1).any(|part| !part.starts_with(|it: char| it.is_ascii_digit()));
+    if snapshot.is_empty() || snapshot.contains('/') || has_stray_colon {
+        return Err("expected a snapshot and an absolute path in the guest, such as web@latest:/etc");
+    }
+    Ok(Location { snapshot, path })
+}
+
+impl SourceArgs {
+    /// Opens the file system and passes it to `work`.
+    pub(super) fn read(
+        &self,
+        selection: &Selection,
+        output: &Output,
+        work: impl FnOnce(&FileSystem<'_>, Origin) -> Result<u8, Failure>,
+    ) -> Result<u8, Failure> {
+        let reader = Arc::new(open_snapshot(selection, &self.location.snapshot, output)?);
+        let disk = Disk::open(reader.clone(), &self.region)
+            .map_err(|fault| Failure::of(&fault, fault.source.kind()))?;
+        let disk = disk.ok_or_else(|| no_region(&reader, &self.region))?;
+        let file_system =
+            disk.file_system(self.partition.as_deref()).map_err(|error| disk_failure(&error, &disk))?;
+        let volume = file_system.volume;
+        let others = listed(disk.volumes().iter().filter(|other| *other != volume && other.may_hold_files()));
+        // The mount point of another partition looks like an empty directory.
+        if self.partition.is_none() && !others.is_empty() {
+            output.message(&format!("note: reading only {volume}; --partition selects another: {others}"));
+        }
+        if let Some(what) = file_system.unapplied_journal() {
+            output.message(&format!(
+                "warning: the guest's last changes may be missing, because {what} cannot be replayed"
+            ));
+        }
+        let manifest = reader.manifest();
+        let origin = Origin {
+            service: manifest.service.clone(),
+            snapshot: reader.snapshot(),
+            seq: manifest.seq,
+            time_ms: manifest.time_ms,
+            partition: volume.number,
+            partitions: disk.volumes().to_vec(),
+        };
+        work(&file_system, origin)
+    }
+}
+
+fn open_snapshot(selection: &Selection, name: &str, output: &Output) -> Result<SnapshotReader, Failure> {
+    let (service, when) = snapshot_name::with_service(selection, name)?;
+    match selection.running_target(output)? {
+        Target::Store(store) => operations::open(&store, &format!("{service}@{when}")),
+        Target::Daemon(client) => {
+            // The store is opened first, to leave a rebase little time to drop the fetched snapshot.
+            let store = selection.readable_store()?;
+            let snapshot = fetch(&client, &ExportCall::new(service, when, Vec::new()), output)?;
+            operations::open(&store, &snapshot.to_string())
+        }
+    }
+}
+
+/// Lets the daemon choose the snapshot and complete it in its store, through an export of no regions.
+fn fetch(client: &Client, call: &ExportCall, output: &Output) -> Result<SnapshotId, Failure> {
+    // There is nothing to clean up yet, so Ctrl-C keeps its default action.
+    let bar = Bar::with_interrupt("fetch", output.is_json(), Interrupt::default());
+    let mut opened = None;
+    let mut sink = |event, _: &[u8]| {
+        match event {
+            ExportEvent::Fetching { bytes, bytes_total } => bar.show("fetch", bytes, bytes_total),
+            ExportEvent::Skipped { snapshot, reason } => {
+                output
+                    .message(&format!("warning: skipped the newer snapshot {}: {reason}", snapshot.short()));
+            }
+            ExportEvent::Opened(exported) => opened = Some(exported.snapshot),
+            ExportEvent::Failed(failure) => return Err(failure),
+            _ => {}
+        }
+        Ok(())
+    };
+    let mut decoder = ExportDecoder::default();
+    let outcome = client.post_streamed(routes::EXPORT, call, |part| decoder.push(part, &mut sink));
+    bar.finish();
+    outcome?;
+    opened.ok_or_else(|| {
+        Failure::new(exit::UNREACHABLE, "the daemon ended the request early")
+            .with_hint("check that it is running, and run the command again")
+    })
+}
+
+fn no_region(reader: &SnapshotReader, region: &RegionName) -> Failure {
+    let all: Vec<&str> = reader.regions().iter().map(|region| region.name.as_str()).collect();
+    let what =
+        format!("snapshot {} has no region {region}; it has: {}", reader.snapshot().short(), all.join(", "));
+    Failure::new(exit::NOT_FOUND, what).with_hint("if one of these is a disk, name it with --region")
+}
+
+fn disk_failure(error: &DiskError, disk: &Disk) -> Failure {
+    let choice = format!("--partition takes a number or a label; there is {}", listed(disk.volumes().iter()));
+    let mut alternative = report::EXPORT_HINT.to_owned();
+    if disk.volumes().len() > 1 {
+        alternative += &format!("\n{choice}");
+    }
+    let (code, hint) = match error {
+        DiskError::Read(fault) => return Failure::of(fault, fault.source.kind()),
+        DiskError::NoPartition(_) => (exit::NOT_FOUND, choice),
+        DiskError::Ambiguous => (exit::USAGE, choice),
+        DiskError::NotExt4(_) => (exit::FAILURE, alternative),
+        DiskError::Open(_, cause) => (report::exit_code(cause), alternative),
+    };
+    Failure::new(code, error_chain(error)).with_hint(hint)
+}
+
+fn listed<'a>(volumes: impl Iterator<Item = &'a Volume>) -> String {
+    volumes.map(Volume::to_string).collect::<Vec<_>>().join(", ")
+}
