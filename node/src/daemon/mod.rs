@@ -212,7 +212,7 @@ impl Daemon {
             scrub: node.scrub(&config, &store, &events),
             gathers: Gathers::default(),
             monitor: Monitor::default(),
-            archiver: Archiver::load(&config),
+            archiver: Archiver::load(&config, &cancel),
             started: Instant::now(),
             config,
             store,

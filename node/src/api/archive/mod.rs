@@ -74,7 +74,7 @@ struct Shared {
     load_error: Option<String>,
     records: BTreeMap<ServiceName, Record>,
     sending: Option<Sending>,
-    /// Cancels the current round.
+    /// Cancels the running round, and those that wait for their turn with the same settings.
     cancel: CancellationToken,
 }
 
@@ -93,8 +93,8 @@ fn records_path(config: &Config) -> PathBuf {
 
 impl Archiver {
     /// Reads the settings. Damaged ones are reported as a problem, and do not keep the node from serving.
-    pub(crate) fn load(config: &Config) -> Self {
-        let mut shared = Shared::default();
+    pub(crate) fn load(config: &Config, cancel: &CancellationToken) -> Self {
+        let mut shared = Shared { cancel: cancel.child_token(), ..Shared::default() };
         match ArchiveSettings::load(config) {
             Ok(settings) => shared.settings = settings,
             Err(failure) => shared.load_error = Some(failure.error),
@@ -164,12 +164,8 @@ pub(crate) async fn round(
     call: Option<ArchiveCall>,
 ) -> Result<ArchiveOutcome, Failure> {
     let turn = state.archiver.turn.clone().lock_owned().await;
-    let cancel = state.cancel.child_token();
-    let settings = {
-        let mut shared = state.archiver.shared.lock();
-        shared.cancel = cancel.clone();
-        shared.settings.clone().ok_or_else(no_archive)?
-    };
+    let settings = state.archiver.shared.lock().settings.clone().ok_or_else(no_archive)?;
+    let cancel = state.archiver.shared.lock().cancel.clone();
     let options = Options { rate_bytes: state.config.share.upload.map(Bytes::get), cancel };
     let runtime = tokio::runtime::Handle::current();
     blocking(move || {
@@ -209,10 +205,10 @@ pub(crate) async fn configure(
             blocking(move || Ok(Bucket::create(&settings.location, options).map(drop)?)).await?;
         }
     }
-    state.archiver.shared.lock().cancel.cancel();
-    let turn = state.archiver.turn.clone().lock_owned().await;
     blocking(move || {
-        let _turn = turn;
+        state.archiver.shared.lock().cancel.cancel();
+        let _turn = state.archiver.turn.blocking_lock();
+        state.archiver.shared.lock().cancel = state.cancel.child_token();
         write_json(&ArchiveSettings::path(&state.config), settings.as_ref())?;
         let place =
             |settings: &ArchiveSettings| (settings.location.url.clone(), settings.location.endpoint.clone());
