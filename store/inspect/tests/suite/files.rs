@@ -182,7 +182,7 @@ fn links_are_resolved_inside_the_guest() {
     guest.write("root/usr/lib/file", "guest");
     guest.write("host", "host");
     guest.link("root/lib", "usr/lib");
-    guest.link("root/usr/absolute", "/lib/file");
+    guest.link("root/usr/absolute", "/usr/lib/file");
     guest.link("root/usr/up", "../../../../usr");
     guest.link("root/loop", "loop");
     guest.link("root/host", guest.path("host"));

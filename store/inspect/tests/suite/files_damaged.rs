@@ -104,7 +104,9 @@ fn any_damage_leaves_the_surroundings_of_the_destination_unchanged() {
     let damage = prop::collection::vec((any::<prop::sample::Index>(), 0..4_usize, byte), 1..24);
     proptest!(config, |(layout in 0..images.len(), damage in damage)| {
         let mut image = images[layout].clone();
-        let used: Vec<usize> = (0..image.len() - 4).filter(|at| !matches!(image[*at], 0 | 0xFF)).collect();
+        // Whole words are chosen, so that the places do not depend on the times and the UUID in the image.
+        let is_used = |at: &usize| !matches!(image[*at..][..4], [0, 0, 0, 0] | [0xFF, 0xFF, 0xFF, 0xFF]);
+        let used: Vec<usize> = (0..image.len()).step_by(4).filter(is_used).collect();
         for (place, offset, byte) in damage {
             image[place.get(&used) + offset] = byte;
         }
