@@ -127,9 +127,12 @@ impl Subject<'_> {
             for form in &forms {
                 self.check(words, proof, form, &forms.last().unwrap().id);
             }
-            let too_old = if matches!(proof, Proof::Branch) { 2 } else { 10 };
+            // Each command keeps the code that it was released with. `ls` and `cp` share that of `export`.
+            let is_missing = ["export", "declare-lost", "ls", "cp"].iter().any(|it| words.starts_with(it));
+            let unknown = if is_missing { 10 } else { 2 };
+            let too_old = if matches!(proof, Proof::Branch) { unknown } else { 10 };
             for (name, code) in
-                [("web@unknown", 10), ("web@2002-02-02", too_old), ("web@25:00", 2), ("web@", 2)]
+                [("web@unknown", unknown), ("web@2002-02-02", too_old), ("web@25:00", 2), ("web@", unknown)]
             {
                 let output = self.run(words, name);
                 assert_eq!(output.status.code(), Some(code), "{words} with {name}: {output:?}");
@@ -147,7 +150,7 @@ impl Subject<'_> {
         let code = output.status.code();
         let holds = match proof {
             Proof::AsForId => code == Some(0) && timeless(&output) == timeless(&self.run(words, id)),
-            Proof::Branch if *is_relative => code == Some(2),
+            Proof::Branch if *is_relative => code != Some(0) && text.contains("does not identify a branch"),
             Proof::Newest if id == newest => code == Some(0),
             Proof::Newest => text.contains("other than the newest"),
             Proof::Branch | Proof::Id(_) => text.contains(&id[..12]),
@@ -226,7 +229,7 @@ fn a_time_skips_abandoned_branches_and_a_name_stays_within_its_service() {
         ]);
         assert_eq!(pin["snapshot"], json!(ids[expected]), "second {second}");
     }
-    for name in ["shop@pin0", &format!("shop@{}", ids[0])] {
-        assert_eq!(bench.run(&["pin", name]).status.code(), Some(10), "{name}");
+    for (name, code) in [("shop@pin0", 2), (&format!("shop@{}", ids[0]), 10)] {
+        assert_eq!(bench.run(&["pin", name]).status.code(), Some(code), "{name}");
     }
 }

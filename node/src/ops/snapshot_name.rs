@@ -88,7 +88,8 @@ impl SnapshotName {
         if when.is_empty() || when.starts_with('-') {
             return Err(invalid("expected latest, -N, a time, a pin or an ID"));
         }
-        Err(missing(&service, format!("{service} has no snapshot or pin named {}", quoted(when))))
+        let what = format!("{service} has no snapshot or pin named {}", quoted(when));
+        Err(Failure { exit_code: exit::USAGE, ..missing(&service, what) })
     }
 
     /// Finds the snapshot in a store. Blocks.
@@ -134,6 +135,11 @@ pub(crate) fn branch_id(store: &Store, service: &ServiceName, text: &str) -> Res
                 "`snapctl log {service} --graph` shows the branches, and `snapctl pins` the pins"
             ))
     })
+}
+
+/// Gives the refusal of a name the exit code of a missing snapshot, for the commands that were released with that code.
+pub(crate) fn as_missing(failure: Failure) -> Failure {
+    if failure.exit_code == exit::USAGE { Failure { exit_code: exit::NOT_FOUND, ..failure } } else { failure }
 }
 
 fn is_hexadecimal(text: &str) -> bool {

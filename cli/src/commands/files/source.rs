@@ -8,7 +8,7 @@ use std::sync::Arc;
 use clap::Args;
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use sustain_inspect::internal::{Disk, DiskError, FileSystem, Volume};
-use sustain_node::admin::access::{ExportCall, ExportDecoder, ExportEvent};
+use sustain_node::admin::access::{ExportCall, ExportDecoder, ExportEvent, export_from_store};
 use sustain_node::internal::{exit, routes};
 use sustain_node::operations::{self, Failure};
 use sustain_proto::{RegionName, SnapshotId};
@@ -16,7 +16,6 @@ use sustain_store::{SnapshotReader, error_chain};
 use sustain_vmdriver::REGION_DISK;
 
 use super::report::{self, Origin};
-use crate::client::Client;
 use crate::interrupt::Interrupt;
 use crate::output::Output;
 use crate::progress::Bar;
@@ -104,19 +103,18 @@ impl SourceArgs {
 
 fn open_snapshot(selection: &Selection, name: &str, output: &Output) -> Result<SnapshotReader, Failure> {
     let (service, when) = snapshot_name::with_service(selection, name)?;
-    match selection.running_target(output)? {
-        Target::Store(store) => operations::open(&store, &format!("{service}@{when}")),
-        Target::Daemon(client) => {
-            // The store is opened first, to leave a rebase little time to drop the fetched snapshot.
-            let store = selection.readable_store()?;
-            let snapshot = fetch(&client, &ExportCall::new(service, when, Vec::new()), output)?;
-            operations::open(&store, &snapshot.to_string())
-        }
-    }
+    let target = selection.running_target(output)?;
+    // The store is opened first, to leave a rebase little time to drop the fetched snapshot.
+    let store = match &target {
+        Target::Store(store) => store.clone(),
+        Target::Daemon(_) => selection.readable_store()?,
+    };
+    let snapshot = fetch(&target, &ExportCall::new(service, when, Vec::new()), output)?;
+    operations::open(&store, &snapshot.to_string())
 }
 
-/// Lets the daemon choose the snapshot and complete it in its store, through an export of no regions.
-fn fetch(client: &Client, call: &ExportCall, output: &Output) -> Result<SnapshotId, Failure> {
+/// Chooses the snapshot through an export of no regions. A daemon also completes it in its store.
+fn fetch(target: &Target, call: &ExportCall, output: &Output) -> Result<SnapshotId, Failure> {
     // There is nothing to clean up yet, so Ctrl-C keeps its default action.
     let bar = Bar::with_interrupt("fetch", output.is_json(), Interrupt::default());
     let mut opened = None;
@@ -134,7 +132,12 @@ fn fetch(client: &Client, call: &ExportCall, output: &Output) -> Result<Snapshot
         Ok(())
     };
     let mut decoder = ExportDecoder::default();
-    let outcome = client.post_streamed(routes::EXPORT, call, |part| decoder.push(part, &mut sink));
+    let outcome = match target {
+        Target::Store(store) => export_from_store(store, call, &mut sink),
+        Target::Daemon(client) => {
+            client.post_streamed(routes::EXPORT, call, |part| decoder.push(part, &mut sink))
+        }
+    };
     bar.finish();
     outcome?;
     opened.ok_or_else(|| {

@@ -8,12 +8,10 @@ use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::human::quoted;
 use sustain_proto::{ServiceName, SnapshotId};
+use sustain_store::limits::PREFIX_DIGITS_MIN;
 
 use crate::output::Output;
 use crate::snapshot_name::time;
-
-/// The shortest prefix that names a snapshot, as in a store.
-const PREFIX_DIGITS_MIN: usize = 4;
 
 /// A snapshot, and the series that has it.
 #[derive(Clone, Copy)]

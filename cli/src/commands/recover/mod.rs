@@ -49,7 +49,7 @@ const IDENTITY: [&str; 4] = ["node.key", "node.roster", "node.invitations", "nod
 
 /// Rebuild a cluster from a recovery file, and one surviving store or an archive
 ///
-/// Use this when all nodes are lost. The store may be that of any node, including a storage-only one; its
+/// Use this when all nodes are lost. The store may be that of any node but a witness; its
 /// configuration and key are not needed. The recovery file comes from `snapctl key export --recovery`.
 ///
 /// This machine becomes the only node of a new cluster, and resumes each service from its newest snapshot. A
@@ -70,7 +70,7 @@ pub(crate) struct RecoverArgs {
     file: PathBuf,
 
     /// The surviving store or its node's directory, or an archive: `s3://BUCKET/PREFIX` or a folder
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "SOURCE")]
     from: PathBuf,
 
     #[command(flatten)]

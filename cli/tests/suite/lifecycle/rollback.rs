@@ -47,6 +47,7 @@ fn a_rollback_and_the_state_that_it_left_survive_the_primary() {
     counter.wait("a rebase that drops it", || (!counter.stored(primary).contains(&seq)).then_some(()));
     counter.refused(standby, &to("2001-01-01"), 10, "that old");
     counter.refused(standby, &to("nonsense"), 10, "no snapshot or pin");
+    counter.refused(standby, &to("ab"), 10, "4 digits");
     counter.refused(
         standby,
         &["rollback", "counter", "--to", "before-upgrade"],

@@ -12,7 +12,7 @@ use super::work::blocking;
 use crate::exit;
 use crate::failure::Failure;
 use crate::logic::Head;
-use crate::ops::snapshot_name::branch_id;
+use crate::ops::snapshot_name::{as_missing, branch_id};
 use crate::service::Loss;
 
 /// Minimum length of an ID prefix.
@@ -36,7 +36,7 @@ pub(super) async fn declare(state: Arc<AdminState>, call: DeclareLostCall) -> Re
 
 /// Resolves the requested snapshot, which must be the last one of its term.
 async fn find_head(state: &AdminState, call: &DeclareLostCall) -> Result<Head, Failure> {
-    let prefix = branch_id(&state.store, &call.service, &call.snapshot)?;
+    let prefix = branch_id(&state.store, &call.service, &call.snapshot).map_err(as_missing)?;
     let (store, service) = (state.store.clone(), call.service.clone());
     let stored =
         blocking(move || store.snapshots(Some(&service)).map_err(|error| Failure::of(&error, error.kind())));

@@ -19,6 +19,7 @@ use crate::api::admin::state::AdminState;
 use crate::exit;
 use crate::failure::Failure;
 use crate::ops::operations;
+use crate::ops::snapshot_name::{SnapshotName, as_missing};
 
 /// The interval between progress events during a fetch. Sending one also detects a caller that has gone.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
@@ -47,8 +48,12 @@ impl ExportCall {
     }
 
     /// The snapshot in the syntax of [`operations::resolve`].
-    fn selector(&self) -> String {
-        format!("{}@{}", self.service, self.snapshot)
+    fn selector(&self, store: &Store) -> Result<String, Failure> {
+        let selector = format!("{}@{}", self.service, self.snapshot);
+        if !self.snapshot.starts_with('-') {
+            SnapshotName::parse(store, &selector, None).map_err(as_missing)?;
+        }
+        Ok(selector)
     }
 }
 
@@ -57,7 +62,7 @@ impl ExportCall {
 /// # Errors
 /// If the snapshot or a region is missing, the data is damaged or its key is missing, or `sink` fails.
 pub fn export_from_store(store: &Store, call: &ExportCall, sink: &mut ExportSink<'_>) -> Result<(), Failure> {
-    send(&operations::open(store, &call.selector())?, call, sink)
+    send(&operations::open(store, &call.selector(store)?)?, call, sink)
 }
 
 fn region_of<'a>(reader: &'a SnapshotReader, name: &RegionName) -> Result<&'a Region, Failure> {
@@ -133,7 +138,7 @@ fn fetch_and_open(
     call: &ExportCall,
     sink: &mut ExportSink<'_>,
 ) -> Result<SnapshotReader, Failure> {
-    let selector = call.selector();
+    let selector = call.selector(&state.store)?;
     if call.snapshot == "latest" {
         runtime.block_on(wait_for_current(state, &call.service, Place::AnyNode));
     }
