@@ -157,8 +157,9 @@ pub(crate) const CARRY_AFTER_MS: u64 = 800;
 pub(crate) const SUBSTITUTE_AFTER_MS: u64 = 10_000;
 pub(crate) const SNAPSHOT_AWAITED_MS: u64 = 60_000;
 
-/// The largest backlog that a witness is sent: 1.3 s at 20 Mbit/s.
-pub(crate) const CARRIED_BACKLOG_BYTES_MAX: usize = 3 << 20;
+/// The largest backlog that a witness is sent: 0.6 s at 20 Mbit/s. A larger one would keep clients waiting for longer
+/// than it takes to find the full voter unreachable.
+pub(crate) const CARRIED_BACKLOG_BYTES_MAX: usize = 3 << 19;
 
 /// The most copied pages in the log that a returning voter would replay, and hold in memory, with a witness's help.
 pub(crate) const CARRIED_COPIES_BYTES_MAX: u64 = 320 << 20;
