@@ -17,8 +17,7 @@ const HTTP: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7480);
 /// Settings of an installed node. The command must have an argument `dir`, which selects not to install one.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct NodeOptions {
-    /// Address of the status page and metrics, which need no password, or `off` [default: 127.0.0.1:7480, but `off`
-    /// with --dir]
+    /// Address of the status page and metrics, which need no password, or `off` [default: 127.0.0.1:7480]
     #[arg(long, value_name = "IP[:PORT]", value_parser = parse_http, conflicts_with = "dir")]
     http: Option<Http>,
 

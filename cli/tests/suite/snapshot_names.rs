@@ -150,6 +150,7 @@ impl Subject<'_> {
         let code = output.status.code();
         let holds = match proof {
             Proof::AsForId => code == Some(0) && timeless(&output) == timeless(&self.run(words, id)),
+            Proof::Branch if name.starts_with('-') => code == Some(2),
             Proof::Branch if *is_relative => code != Some(0) && text.contains("does not identify a branch"),
             Proof::Newest if id == newest => code == Some(0),
             Proof::Newest => text.contains("other than the newest"),

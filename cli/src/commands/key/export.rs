@@ -24,7 +24,7 @@ use crate::target::Selection;
 /// If a key is lost, so is all data encrypted with it. The file has mode 0600 and never replaces an existing one. It
 /// is plain text: keep it away from the nodes, for example in a password manager.
 ///
-/// With --recovery, the file and any one node's store are enough for `snapctl recover`. It also covers services that
+/// With --recovery, the file and one store or an archive suffice for `snapctl recover`. It also covers services that
 /// are created later and their key changes. Export it again after changing a secret file or `[[services]]`.
 ///
 /// With a service's name, the file decrypts that service only, until its next key change. To use it, restore it as
