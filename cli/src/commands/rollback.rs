@@ -110,9 +110,11 @@ pub(crate) fn exit_code(outcome: &Outcome, output: &Output) -> u8 {
 }
 
 fn describe(chosen: &Chosen, now: &Zoned) -> String {
-    let time = i64::try_from(chosen.time_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
+    // The time is rounded up, so that it does not name the snapshot before.
+    let time =
+        i64::try_from(chosen.time_ms.div_ceil(1_000)).ok().and_then(|it| Timestamp::from_second(it).ok());
     let time = time.unwrap_or_default().to_zoned(now.time_zone().clone());
-    let age_ms = u64::try_from(now.duration_since(&time).as_millis()).unwrap_or(0);
+    let age_ms = now.timestamp().as_millisecond().unsigned_abs().saturating_sub(chosen.time_ms);
     let (seq, id, time) =
         (chosen.position.seq, chosen.snapshot.short(), time.strftime("%Y-%m-%d %H:%M:%S %Z"));
     format!("snapshot {seq} ({id}) of {time}, {} ago", text::millis(age_ms))

@@ -142,7 +142,7 @@ pub(crate) fn run(args: ExportArgs, selection: &Selection, output: &Output) -> R
 }
 
 fn describe(report: &Report) -> String {
-    let taken = i64::try_from(report.time_ms / 1_000)
+    let taken = i64::try_from(report.time_ms.div_ceil(1_000))
         .ok()
         .and_then(|seconds| jiff::Timestamp::from_second(seconds).ok());
     format!(

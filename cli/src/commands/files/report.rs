@@ -27,7 +27,7 @@ pub(super) struct Origin {
 
 impl Origin {
     pub(super) fn describe(&self) -> String {
-        let time = local_time(self.time_ms.try_into().unwrap_or(i64::MAX));
+        let time = crate::text::date(&jiff::tz::TimeZone::system(), self.time_ms);
         format!("snapshot {} of {} (number {}, taken {time})", self.snapshot.short(), self.service, self.seq)
     }
 }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::time::{Duration, UNIX_EPOCH};
 
 use serde::Serialize;
 use sustain_node::config::Consent;
@@ -109,9 +108,10 @@ impl Found {
 
 pub(super) fn describe(all: &[Found]) -> String {
     let mut rows = vec![["service", "newest snapshot", "result"].map(str::to_owned).to_vec()];
-    for Found { service, outcome, time_ms, needs_allow, has_log, .. } in all {
-        let time = time_ms
-            .and_then(|ms| jiff::Timestamp::try_from(UNIX_EPOCH + Duration::from_secs(ms / 1_000)).ok());
+    let zone = jiff::tz::TimeZone::system();
+    for Found { service, outcome, snapshot, time_ms, needs_allow, has_log } in all {
+        let taken =
+            snapshot.zip(*time_ms).map(|(id, ms)| format!("{} of {}", id.short(), text::date(&zone, ms)));
         let result = match outcome {
             Outcome::Resumes => steps_to_resume(service, needs_allow, *has_log),
             Outcome::Deleted => format!("is deleted; `snapctl service undelete {service}` restores it"),
@@ -121,11 +121,7 @@ pub(super) fn describe(all: &[Found]) -> String {
             Outcome::NoKey => "NOT RECOVERED: the recovery file lacks its key".to_owned(),
             Outcome::NoSnapshot => "NOT RECOVERED: this store has no complete snapshot".to_owned(),
         };
-        rows.push(vec![
-            service.to_string(),
-            time.map_or_else(|| "-".to_owned(), |it| it.to_string()),
-            result,
-        ]);
+        rows.push(vec![service.to_string(), taken.unwrap_or_else(|| "-".to_owned()), result]);
     }
     text::table(&rows)
 }
