@@ -189,6 +189,21 @@ impl Network {
         self.inside_hub(&[&shape[..], &["burst", "32kb", "latency", "100ms"]].concat()).unwrap();
     }
 
+    /// Sends a node's packets through a router with this rate and queue. TCP keeps a queue on its own host short, so
+    /// only this one shows whether a sender yields. [`Self::uploaded_bytes`] counts the packets too.
+    pub fn route_upload(&self, node: u8, megabits: u32, queue_ms: u32) {
+        let script = format!(
+            "ip address replace 10.77.0.254/24 dev bridge
+             cd /proc/sys/net/ipv4; echo 1 > ip_forward; echo 0 | tee conf/*/send_redirects
+             tc qdisc replace dev bridge root tbf rate {megabits}mbit burst 32kb latency {queue_ms}ms"
+        );
+        self.inside_hub(&["sh", "-ec", &script]).unwrap();
+        // CUBIC is Debian's default.
+        self.inside(node, &["sh", "-c", "ip route replace 10.77.0.0/25 via 10.77.0.254 congctl cubic"])
+            .unwrap();
+        self.limit_upload(node, 1_000);
+    }
+
     /// Removes the limits on a node's rates.
     pub fn unlimit_link(&self, node: u8) {
         // Each command fails if there is no such limit.

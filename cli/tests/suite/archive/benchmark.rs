@@ -100,9 +100,7 @@ fn beside_restic() {
         restic(&site, &["init"]);
         site.network.limit_upload(0, 1_000);
         compare(&mut report, "first_upload_at_1_gbit", &site, 1, |_| ());
-        // The queue is as long as that of many home routers.
-        let queue = "tc qdisc replace dev eth0 root tbf rate 20mbit burst 32kb latency 500ms";
-        site.network.run(0, &queue.split(' ').collect::<Vec<_>>());
+        site.network.route_upload(0, 20, 500);
         compare(&mut report, "one_run_of_24_mib", &site, ROUNDS, |round| {
             patch(&state, (300 + 24 * round) << 20, &noise(round, 24 << 20));
         });
@@ -115,6 +113,7 @@ fn beside_restic() {
                 );
             }
         });
+        site.network.route_upload(0, 1_000, 100);
         site.network.limit_link(0, 1_000);
         report.section("restore_at_1_gbit", |report| {
             let began = Instant::now();

@@ -28,12 +28,7 @@ fn guest_answers_during_an_upload_and_resumes_from_the_archive_alone() {
         (0..3).for_each(|node| cluster.spawn(node));
         let mut counter = Counter::create(cluster, Duration::from_secs(180), &SYNC);
         counter.wait_until_safe();
-        let queue = "tc qdisc replace dev eth0 root tbf rate 20mbit burst 32kb latency 2s";
-        counter.network().run(0, &queue.split(' ').collect::<Vec<_>>());
-        // Like Debian's default, and unlike BBR, Reno fills the queue.
-        counter
-            .network()
-            .at(0, || std::fs::write("/proc/sys/net/ipv4/tcp_congestion_control", "reno").unwrap());
+        counter.network().route_upload(0, 20, 2_000);
         let load = counter.load(&[2]);
         let since = Instant::now();
         let [endpoint, credentials] = server.options(server.address());
@@ -54,7 +49,7 @@ fn guest_answers_during_an_upload_and_resumes_from_the_archive_alone() {
         assert!(median(&round_trips_ms) < 80.0 && megabits > 8.0, "{what}");
         drop(load);
 
-        counter.network().unlimit_link(0);
+        counter.network().route_upload(0, 1_000, 100);
         let (count, boot) = counter.read("/count");
         counter.run(&["archive", "run"]);
         burn_down(&mut counter);
