@@ -53,6 +53,7 @@ pub(crate) struct Listed {
 
 /// An open archive. Names of objects are relative to its location.
 pub struct Bucket {
+    /// The path, or the URL with the server, for messages.
     url: String,
     objects: Box<dyn ObjectStore>,
     folder: Option<PathBuf>,
@@ -71,7 +72,7 @@ impl Bucket {
         let bucket = Self::connect(location, options)?;
         match bucket.get(MARKER, limits::METADATA_BYTES_MAX)? {
             Some(_) => Ok(bucket),
-            None => Err(ArchiveError::NoArchive(location.url.clone())),
+            None => Err(ArchiveError::NoArchive(bucket.url.clone())),
         }
     }
 
@@ -92,11 +93,14 @@ impl Bucket {
     }
 
     fn connect(location: &Location, options: Options) -> Result<Self, ArchiveError> {
-        let url = location.url.trim_end_matches('/').to_owned();
+        let mut url = location.url.trim_end_matches('/').to_owned();
         let sent_bytes = Arc::<AtomicU64>::default();
         let mut folder = None;
         let objects = match location.place()? {
-            Place::S3(place) => open_s3(&place, options.rate_bytes, sent_bytes.clone()),
+            Place::S3(place) => {
+                url = url.replacen(Location::S3_SCHEME, &format!("{}/", place.endpoint), 1);
+                open_s3(&place, options.rate_bytes, sent_bytes.clone())
+            }
             Place::Folder(path) => open_folder(folder.insert(path)),
         };
         let objects = objects.map_err(|error| storage("open", &url, &*error))?;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
-use sustain_proto::SnapshotId;
+use sustain_proto::{ServiceName, SnapshotId};
 use sustain_store::Progress;
 
 use crate::error::ArchiveError;
@@ -24,6 +24,8 @@ pub struct Verified {
     pub damaged_objects: Faults,
     /// The snapshots that need one of those.
     pub damaged_snapshots: BTreeSet<SnapshotId>,
+    /// The services of those snapshots.
+    pub damaged_services: Vec<ServiceName>,
 }
 
 /// Checks all snapshots of a series, and adds the findings to `report`. A node may change the series meanwhile.
@@ -62,6 +64,9 @@ pub fn verify(
         // The objects of a snapshot that was pruned meanwhile are rightly missing.
         let remaining = snapshots(&Series::read(series.bucket, &series.name)?);
         damaged.retain(|id, _| remaining.contains(id));
+    }
+    if !damaged.is_empty() {
+        report.damaged_services.push(series.name.service.clone());
     }
     report.damaged_snapshots.extend(damaged.keys());
     report.damaged_objects.extend(damaged.into_values().flatten());

@@ -82,7 +82,7 @@ fn the_archive_follows_a_failover_and_alone_brings_back_any_of_its_snapshots() {
         let (found, output) = recover_with(&cluster, 0, &bench.path(file), &folder, options);
         assert!(found == Some(code) && output.contains(cause) && !home.exists(), "{output}");
     };
-    refused("foreign", &[], 14, "recovery file");
+    refused("foreign", &[], 14, "the key of snapshot");
     refused("recovery", &["--snapshot", "counter@2001-01-01"], 10, "no snapshot");
     for kind in ["packs", "manifests", "definitions"] {
         let mut objects = files_below(&folder);
@@ -136,6 +136,7 @@ fn an_absent_disk_is_reported_everywhere_and_a_purge_leaves_the_archive_intact()
     expect_staleness(&cluster, 1);
     cluster.wait("a notification", || fs::read_to_string(bench.path("events")).ok()?.find("archive-stale"));
     assert_eq!(attempt(&cluster, 0, &["archive", "run"]).0, 10);
+    assert_eq!(attempt(&cluster, 0, &["archive", "set", folder.to_str().unwrap()]).0, 10);
     let (code, status) = attempt(&cluster, 0, &["status", "--check"]);
     assert!(
         code == 1 && status.contains("counter: its archive is") && status.contains("no archive at"),

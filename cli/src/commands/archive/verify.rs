@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use sustain_archive::internal::{ArchiveError, Bucket, Series, Verified, verify};
-use sustain_node::internal::{ArchiveCall, exit};
+use sustain_node::internal::{ArchiveCall, exit, routes};
 use sustain_node::operations::Failure;
 use sustain_proto::human::counted;
 use sustain_store::Progress;
@@ -50,6 +50,12 @@ pub(super) fn run(args: &VerifyArgs, selection: &Selection, output: &Output) -> 
     if report.snapshots == 0 {
         return Err(Failure::new(exit::NOT_FOUND, "the archive has no snapshot")
             .with_hint("`snapctl status` shows the progress of the first upload"));
+    }
+    if args.location.is_none() {
+        if let Err(failure) = selection.client()?.post(routes::SET_ARCHIVE_DAMAGE, &report.damaged_services) {
+            output
+                .message(&format!("warning: the node's status will not show this result: {}", failure.error));
+        }
     }
     output.result(&report, describe)?;
     if report.damaged_objects.is_empty() {

@@ -13,7 +13,9 @@ pub(super) fn lines(archive: &ArchiveReport) -> Vec<String> {
             Some(age_ms) => format!("{}: {} old", archived.service, text::millis(age_ms)),
             None => format!("{}: not archived yet", archived.service),
         };
-        if archived.is_stale {
+        if archived.is_damaged {
+            line += ", DAMAGED; run `snapctl archive verify --repair`";
+        } else if archived.is_stale {
             line += ", STALE";
         }
         if let Some(sending) = archive.sending.as_ref().filter(|it| it.service == archived.service) {

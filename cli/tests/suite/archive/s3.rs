@@ -227,7 +227,11 @@ fn paged_listings_damage_and_a_full_bucket_cost_no_kept_snapshot() {
         assert!(site.server.put(pack.strip_prefix("/backups/").unwrap(), b"rot"));
         let (code, output) = attempt(&site.cluster, 0, &["archive", "verify"]);
         assert!(code == 13 && output.contains(pack.rsplit('/').next().unwrap()), "{output}");
+        assert!(
+            attempt(&site.cluster, 0, &["status", "--check"]).1.contains("files: its archive is damaged")
+        );
         archive(&site.cluster, 0, &["verify", "--repair"]);
+        assert_eq!(attempt(&site.cluster, 0, &["status", "--check"]).0, 0);
 
         site.server.set_full(true);
         site.bench.write("state", &noise(3, 2 << 20));

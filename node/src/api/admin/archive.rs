@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use sustain_proto::ServiceName;
+
 use super::current::{Place, wait_for_current};
 use super::dispatch::Handlers;
 use super::routes;
@@ -13,6 +15,12 @@ pub(super) fn register(handlers: &mut Handlers) {
     handlers.get(routes::ARCHIVE, report);
     handlers.post(routes::SET_ARCHIVE, archive::configure);
     handlers.post(routes::RUN_ARCHIVE, run);
+    handlers.post(routes::SET_ARCHIVE_DAMAGE, set_damaged);
+}
+
+async fn set_damaged(state: Arc<AdminState>, damaged: Vec<ServiceName>) -> Result<(), Failure> {
+    state.archiver.set_damaged(&damaged);
+    Ok(())
 }
 
 async fn report(state: Arc<AdminState>) -> Result<Option<ArchiveReport>, Failure> {

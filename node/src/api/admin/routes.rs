@@ -91,6 +91,8 @@ routes! {
     SET_ARCHIVE: Post<Option<ArchiveSettings>, ()> = "/v1/archive";
     /// Uploads all services now. The upload continues if the caller disconnects.
     RUN_ARCHIVE: Post<ArchiveCall, ArchiveOutcome> = "/v1/archive/run";
+    /// Records the services in whose archive a verification has found damage.
+    SET_ARCHIVE_DAMAGE: Post<Vec<ServiceName>, ()> = "/v1/archive/damage";
 
     /// Lists the keys of each service.
     KEYS: Get<(), Vec<ServiceKeys>> = "/v1/keys";

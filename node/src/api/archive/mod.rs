@@ -125,6 +125,7 @@ impl Archiver {
         for archived in self.report().into_iter().flat_map(|report| report.services).filter(|it| it.is_stale)
         {
             let mut what = match archived.age_ms {
+                _ if archived.is_damaged => "its archive is damaged".to_owned(),
                 Some(age_ms) => format!("its archive is {} old", duration(age_ms)),
                 None => "it is not in the archive yet".to_owned(),
             };
@@ -134,6 +135,15 @@ impl Archiver {
             stale.insert(archived.service, what);
         }
         stale
+    }
+
+    /// Records the services in whose archive a verification has found damage, and clears the others.
+    pub(crate) fn set_damaged(&self, damaged: &[ServiceName]) {
+        for (service, record) in &mut self.shared.lock().records {
+            record.is_damaged = damaged.contains(service);
+        }
+        // The next round saves the records.
+        self.changed.notify_one();
     }
 
     /// The lines for `snapctl status --check`.
@@ -170,11 +180,11 @@ pub(crate) async fn round(
     let runtime = tokio::runtime::Handle::current();
     blocking(move || {
         let _turn = turn;
-        let before = state.archiver.shared.lock().records.clone();
         let outcome = Round { state: &state, settings, options, call, runtime }.run();
         let records = state.archiver.shared.lock().records.clone();
-        if records != before {
-            if let Err(failure) = write_json(&records_path(&state.config), Some(&records)) {
+        let path = records_path(&state.config);
+        if read_json(&path).ok().flatten().as_ref() != Some(&records) {
+            if let Err(failure) = write_json(&path, Some(&records)) {
                 tracing::warn!("{}", failure.error);
             }
         }
@@ -201,9 +211,8 @@ pub(crate) async fn configure(
         let is_known =
             state.archiver.shared.lock().settings.as_ref().is_some_and(|it| it.location == settings.location);
         // The retention of a full bucket must be changeable, and an empty mount point must not become the archive.
-        if !is_known {
-            blocking(move || Ok(Bucket::create(&settings.location, options).map(drop)?)).await?;
-        }
+        let check = if is_known { Bucket::open } else { Bucket::create };
+        blocking(move || Ok(check(&settings.location, options).map(drop)?)).await?;
     }
     blocking(move || {
         state.archiver.shared.lock().cancel.cancel();
@@ -239,11 +248,10 @@ impl From<ArchiveError> for Failure {
                  also list it in ReadWritePaths (docs/operations/archive.md)"
             }
             ArchiveError::Storage { .. } => {
-                "check the endpoint, the region and the credentials, and that the bucket exists and has space"
+                "check the endpoint and its certificate, the region, the credentials, and that the bucket has space"
             }
             ArchiveError::NoArchive(_) => {
-                "check the bucket and the prefix, or that the folder's disk is mounted; to begin a new archive there, \
-                 run `snapctl archive off` and `snapctl archive set`"
+                "check the endpoint, the bucket and the prefix, or that the folder's disk is mounted"
             }
             ArchiveError::Damaged { .. } => "`snapctl archive verify` lists the snapshots that are affected",
             ArchiveError::Key { .. } => {

@@ -48,11 +48,13 @@ pub(super) struct Record {
     pub(super) current_ms: Option<u64>,
     /// Since when this node's attempts have failed, and the last error.
     pub(super) failing: Option<(u64, String)>,
+    /// Whether the last verification on this node has found damage.
+    pub(super) is_damaged: bool,
 }
 
 impl Record {
     pub(super) const fn new(now_ms: u64) -> Self {
-        Self { expected_ms: now_ms, current_ms: None, failing: None }
+        Self { expected_ms: now_ms, current_ms: None, failing: None, is_damaged: false }
     }
 
     pub(super) fn fail(&mut self, now_ms: u64, error: String) {
@@ -66,7 +68,10 @@ impl Record {
         ArchivedService {
             service: service.clone(),
             age_ms: self.current_ms.map(|current_ms| now_ms.saturating_sub(current_ms)),
-            is_stale: keeps_failing || is_long_ago(self.current_ms.unwrap_or(self.expected_ms)),
+            is_damaged: self.is_damaged,
+            is_stale: self.is_damaged
+                || keeps_failing
+                || is_long_ago(self.current_ms.unwrap_or(self.expected_ms)),
             error: self.failing.as_ref().map(|(_, error)| error.clone()),
         }
     }
@@ -79,8 +84,10 @@ pub struct ArchivedService {
     pub service: ServiceName,
     /// The time since the archive last had its newest snapshot; none if it has no snapshot.
     pub age_ms: Option<u64>,
-    /// Whether that time, or the time for which attempts have failed, exceeds the limit.
+    /// Whether that time, or the time for which attempts have failed, exceeds the limit, or the archive is damaged.
     pub is_stale: bool,
+    /// Whether the last verification on this node has found damage.
+    pub is_damaged: bool,
     /// Why this node's last attempt failed.
     pub error: Option<String>,
 }

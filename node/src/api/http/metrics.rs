@@ -160,7 +160,7 @@ impl Scrape {
         let all: Vec<_> = archived.map(|it| (&it.service, it)).collect();
         let help = "Time since the archive last had the newest snapshot.";
         out.services("sustain_archive_age_seconds", help, &all, |it| Some(it.age_ms? as f64 / 1e3))?;
-        let help = "Whether the archive has been outdated or failing for longer than its limit.";
+        let help = "Whether the archive is damaged, or has been outdated or failing for too long.";
         out.services("sustain_archive_stale", help, &all, |it| Some(u32::from(it.is_stale)))
     }
 

@@ -168,7 +168,7 @@ async fn watch_node(state: &AdminState) {
             listed(&unavailable)
                 .map(|names| format!("No reachable node supplies some of the data of {names}.")),
             listed(&faulty).map(|names| format!("Replication to {names} is refused or cannot be trusted.")),
-            listed(&stale).map(|names| format!("The archive of {names} is stale.")),
+            listed(&stale).map(|names| format!("The archive of {names} is stale or damaged.")),
         ];
         let findings = all.map(|what| Some(Finding::new(what?, "See the cause.").command("snapctl status")));
         let (services, transfers) = (state.services(), transfers(state, Some(&keeping)).await);
