@@ -71,13 +71,11 @@ impl Proxy {
 /// Serves one request.
 fn serve(mut client: &TcpStream, server: SocketAddr, shared: &Mutex<Shared>) -> io::Result<()> {
     let mut reader = BufReader::new(client);
-    let head: Vec<String> =
-        (&mut reader).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
+    let head = read_head(&mut reader);
     let Some(first) = head.first() else { return Ok(()) };
     let treatment = (shared.lock().rule)(first);
     shared.lock().requests.push((first.clone(), treatment));
-    let length =
-        head.iter().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok()).unwrap_or(0);
+    let length = content_length(&head);
     let head = head.join("\r\n");
     match treatment {
         Treatment::Reset => Ok(()),
@@ -97,12 +95,34 @@ fn serve(mut client: &TcpStream, server: SocketAddr, shared: &Mutex<Shared>) -> 
             reader.take(length).read_to_end(&mut request)?;
             let mut upstream = TcpStream::connect(server)?;
             upstream.write_all(&request)?;
-            let mut response = Vec::new();
-            upstream.read_to_end(&mut response)?;
+            let mut response = read_response(&upstream)?;
             if treatment == Treatment::Cut {
                 response.truncate(response.len() / 2);
             }
             client.write_all(&response)
         }
     }
+}
+
+fn read_head(reader: &mut impl BufRead) -> Vec<String> {
+    reader.lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect()
+}
+
+fn content_length(head: &[String]) -> u64 {
+    head.iter()
+        .find_map(|line| line.to_lowercase().strip_prefix("content-length: ")?.parse().ok())
+        .unwrap_or(0)
+}
+
+/// Reads a response by its framing, because SeaweedFS sometimes leaves a connection open that it should close.
+fn read_response(upstream: &TcpStream) -> io::Result<Vec<u8>> {
+    let mut reader = BufReader::new(upstream);
+    let head = read_head(&mut reader);
+    let mut response = (head.join("\r\n") + "\r\n\r\n").into_bytes();
+    if head.iter().any(|line| line.eq_ignore_ascii_case("transfer-encoding: chunked")) {
+        while !response.ends_with(b"\r\n0\r\n\r\n") && reader.read_until(b'\n', &mut response)? > 0 {}
+    } else {
+        reader.take(content_length(&head)).read_to_end(&mut response)?;
+    }
+    Ok(response)
 }
