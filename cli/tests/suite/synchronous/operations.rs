@@ -37,7 +37,8 @@ fn guest_that_becomes_asynchronous_has_no_unlogged_traffic_on_record() {
     let timing = "\n[timing]\nheartbeat-ms = 4000\nsuspect-ms = 24000\nstall-ms = 12000\n";
     std::fs::write(cluster.config(0), std::fs::read_to_string(cluster.config(0)).unwrap() + timing).unwrap();
     cluster.spawn(0);
-    let counter = Counter::create(cluster, TIMEOUT, &SYNC);
+    // A request that timed out during the boot could be answered after the change, and would rightly count.
+    let counter = Counter::create(cluster, 10 * TIMEOUT, &SYNC);
     counter.read("/count");
     counter.run(&["service", "set", SERVICE, "--yes", "--durability", "async"]);
     let seq = counter.service(0)["running_seq"].as_u64();
