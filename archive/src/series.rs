@@ -133,6 +133,12 @@ impl<'a> Series<'a> {
         self.objects.values().fold(0, |sum, bytes| sum.saturating_add(*bytes))
     }
 
+    /// The snapshots whose manifests are damaged, so that their times are unknown.
+    #[must_use]
+    pub fn unreadable_snapshots(&self) -> Vec<SnapshotId> {
+        self.listed_snapshots().into_iter().filter(|id| !self.manifests.contains_key(id)).collect()
+    }
+
     /// All snapshots that have a manifest, intact or not.
     pub(crate) fn listed_snapshots(&self) -> BTreeSet<SnapshotId> {
         self.objects

@@ -1,6 +1,7 @@
 //! The procedures in docs/operations/archive.md, with a folder. `make test-archive` runs the tests with an S3 server.
 
 mod benchmark;
+mod frozen;
 mod s3;
 
 use std::fs;

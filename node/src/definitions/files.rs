@@ -71,7 +71,8 @@ impl Files {
 
     /// Reads all records, and lists the files of which both copies are damaged. The peers replace those.
     pub(super) fn read_all(&self) -> Result<(Vec<Record>, Vec<PathBuf>), DefinitionError> {
-        let (mut records, mut damaged) = (Vec::new(), Vec::new());
+        let mut records = Vec::new();
+        let mut damaged = Vec::new();
         for (name, id) in self.services()? {
             match self.copies(&name, id).flatten().next() {
                 Some(record) => records.push(record),

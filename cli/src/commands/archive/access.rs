@@ -11,6 +11,7 @@ use sustain_node::internal::{ArchiveSettings, exit, no_archive};
 use sustain_node::operations::Failure;
 use sustain_proto::human::decode_text;
 
+use crate::output::Output;
 use crate::target::Selection;
 
 /// The part of a credentials file that is read.
@@ -72,6 +73,19 @@ pub(super) fn node_settings(selection: &Selection) -> Result<Option<ArchiveSetti
 /// Reads all series of an archive.
 pub(crate) fn read_all(bucket: &Bucket) -> Result<Vec<Series<'_>>, Failure> {
     all_series(bucket)?.iter().map(|name| Ok(Series::read(bucket, name)?)).collect()
+}
+
+/// Warns of each snapshot that a listing leaves out, and that a time or `-N` skips.
+pub(crate) fn warn_of_unreadable(all: &[Series<'_>], output: &Output) {
+    for series in all {
+        for snapshot in series.unreadable_snapshots() {
+            output.message(&format!(
+                "warning: snapshot {} of {} is left out, because its manifest is damaged",
+                snapshot.short(),
+                series.name.service
+            ));
+        }
+    }
 }
 
 /// Whether an argument begins with a scheme, even a mistyped one such as `s3:bucket`, and so is no local path.

@@ -8,7 +8,7 @@ use sustain_archive::internal::{Archived, Series};
 use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 
-use super::access::{Access, read_all};
+use super::access::{Access, read_all, warn_of_unreadable};
 use crate::output::Output;
 use crate::target::Selection;
 use crate::text;
@@ -28,6 +28,7 @@ pub(super) struct LsArgs {
 pub(super) fn run(args: &LsArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let bucket = args.access.open(args.location.as_deref(), selection)?;
     let all = read_all(&bucket)?;
+    warn_of_unreadable(&all, output);
     let snapshots: Vec<Archived> = all.iter().flat_map(Series::snapshots).collect();
     output.result(&snapshots, |_| {
         let paragraphs: Vec<String> = all.iter().map(describe).collect();

@@ -27,9 +27,10 @@ pub(crate) struct ArchiveArgs {
 #[derive(Debug, Subcommand)]
 enum ArchiveCommand {
     Set(set::SetArgs),
-    /// Upload everything that the services have written so far, and apply the retention
+    /// Upload the services' snapshots now, and apply the retention
     ///
-    /// The node continues the upload if this command is interrupted. The exit code is 3 if only some services were
+    /// The node waits up to 10 s for a new snapshot of each service whose interval is shorter than that, and then
+    /// uploads the newest. It continues if this command is interrupted. The exit code is 3 if only some services were
     /// uploaded.
     Run,
     Ls(ls::LsArgs),

@@ -26,7 +26,7 @@ use sustain_proto::address::Address;
 use sustain_proto::human::{decode_text, quoted_path};
 use sustain_store::error_chain;
 
-use super::archive::access::{Access, is_url, read_all};
+use super::archive::access::{Access, is_url, read_all, warn_of_unreadable};
 use crate::confirm::Confirm;
 use crate::exit_codes::EXIT_CODES;
 use crate::install::{
@@ -121,6 +121,7 @@ pub(crate) fn run(args: RecoverArgs, selection: &Selection, output: &Output) -> 
     if is_url(&args.from) || is_archive_folder(&args.from) {
         let bucket = Bucket::open(&args.access.locate(&args.from)?, Options::default())?;
         let all = read_all(&bucket)?;
+        warn_of_unreadable(&all, output);
         let chosen = choice::choose(&all, &args.snapshot, output)?;
         return recover(&args, &file, &Source::Archive(chosen), output);
     }

@@ -1,0 +1,78 @@
+//! An archive in the layout of version 0.2.0, which every later version must read. testdata/README.md describes it.
+
+use std::fs;
+use std::process::Command;
+
+use sustain_testkit::process::output;
+
+use super::{archive, attempt, burn_down};
+use crate::cluster::Cluster;
+use crate::recovery::recover_with;
+use crate::support::{Bench, files_below, flip};
+
+struct Sample {
+    bench: Bench,
+    cluster: Cluster,
+}
+
+impl Sample {
+    fn unpack() -> Self {
+        let bench = Bench::new();
+        let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../testdata/frozen/archive.tar.gz");
+        output(Command::new("tar").args(["--no-same-owner", "-xzf", file]).current_dir(bench.path("")))
+            .unwrap();
+        Self { bench, cluster: Cluster::planned(1, &[]) }
+    }
+
+    fn path(&self, name: &str) -> String {
+        self.bench.path(name).to_str().unwrap().to_owned()
+    }
+
+    /// Recovers one snapshot into a new node, compares its state with a file, and returns the output of `recover`.
+    fn assert_recovers(&mut self, snapshot: &str, expected: &str) -> String {
+        burn_down(&mut self.cluster);
+        let file = self.bench.path("recovery");
+        let folder = self.bench.path("archive");
+        let (code, printed) = recover_with(&self.cluster, 0, &file, &folder, &["--snapshot", snapshot]);
+        assert_eq!(code, Some(0), "{printed}");
+        let (service, _) = snapshot.split_once('@').unwrap();
+        self.cluster.spawn(0);
+        self.cluster.wait("the node", || self.cluster.status(0));
+        self.cluster
+            .try_at(0, &["gather", &format!("{service}@latest"), "--to", &self.path(snapshot)])
+            .unwrap();
+        let restored = files_below(&self.bench.path(snapshot));
+        assert_eq!(restored.len(), 1);
+        let expected = fs::read(self.bench.path("expected").join(expected)).unwrap();
+        assert!(fs::read(&restored[0]).unwrap() == expected, "{snapshot}");
+        printed
+    }
+}
+
+#[test]
+fn the_archives_layout_is_frozen() {
+    let mut sample = Sample::unpack();
+    archive(&sample.cluster, 0, &["verify", &sample.path("archive")]);
+    sample.assert_recovers("files@latest", "third");
+    sample.assert_recovers("files@kept", "second");
+    sample.assert_recovers("counter@latest", "counter");
+    let (_, listing) = attempt(&sample.cluster, 0, &["archive", "ls", &sample.path("archive")]);
+    assert!(listing.contains("counter (deleted)"), "the summary was not read: {listing}");
+    assert!(!listing.contains("warning"), "{listing}");
+}
+
+#[test]
+fn a_damaged_manifest_is_not_skipped_without_a_warning() {
+    let mut sample = Sample::unpack();
+    let listed = archive(&sample.cluster, 0, &["ls", &sample.path("archive")]);
+    let newest = listed.as_array().unwrap().iter().rfind(|it| it["service"] == "files").unwrap();
+    let id = newest["snapshot"].as_str().unwrap();
+    let directory = newest["directory"].as_str().unwrap();
+    flip(&sample.bench.path(&format!("archive/{directory}/manifests/{id}.manifest")));
+
+    let warning = format!("warning: snapshot {}", &id[..8]);
+    let printed = sample.assert_recovers("files@-0", "second");
+    assert!(printed.contains(&warning), "{printed}");
+    let (_, listing) = attempt(&sample.cluster, 0, &["archive", "ls", &sample.path("archive")]);
+    assert!(listing.contains(&warning), "{listing}");
+}
