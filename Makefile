@@ -328,7 +328,6 @@ test-mail: guest-mail ## Save, restore, fail over and merge the mail guest
 .PHONY: test-disk
 test-disk: setup ## Test the guest's disk with 200 kills under load and with fio
 	dev/scripts/setup-packages fio:fio
-	cargo build -p sustain-vmdriver --bins $(CARGO_FLAGS)
 	SUSTAIN_DISK_KILLS=200 $(TEST) --test disk -- --include-ignored --nocapture --test-threads 1
 	$(TEST) --test qemu -- disk:: --nocapture --test-threads 1
 
@@ -373,7 +372,7 @@ test-qemu-versions: setup ## Restore across QEMU 7.2 and 10 (or SUSTAIN_QEMU_OTH
 .PHONY: sim
 sim: ## Simulate 1,000 clusters of up to 1,000 nodes (SEED=N replays one)
 	[[ -n "$(SEED)" ]] || SUSTAIN_SEEDS=$(or $(SERVICES),1000) \
-		cargo test -p sustain-node --lib $(CARGO_FLAGS) -- --nocapture \
+		$(TEST) --lib -- --nocapture \
 		logic::tests::stores logic::tests::synchronous logic::branches
 	cargo run --release $(CARGO_FLAGS) -p sustain-bench --example sim
 
