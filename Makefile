@@ -256,12 +256,13 @@ test-slow: setup ## Run the tests that make test leaves out for time
 
 .PHONY: test-long
 test-long: setup ## Run the long variants of the tests in make test
-	$(TEST) --lib --tests -- --ignored --test-threads 1 long_
+	$(TEST) --lib --tests --no-fail-fast -- --ignored --test-threads 1 long_
 
+# The skipped tests belong to test-kvm, test-qemu-versions and test-long.
 .PHONY: test-guests
 test-guests: setup ## Test VMs with hangs, kills, remote disks and client load
-	$(TEST) --test qemu -- --include-ignored --test-threads 1
-	$(SUITE) --include-ignored --test-threads 1 \
+	$(TEST) --test qemu -- $(IGNORED) --test-threads 1 --skip kvm:: --skip versions:: --skip long_
+	$(SUITE) $(IGNORED) --test-threads 1 --skip long_ \
 		guest_crashes guest_disk guest_failover guest_channel guest_demo access::guest held_clients::load
 
 .PHONY: test-faults

@@ -15,6 +15,12 @@ use crate::support::{Regions, set_load, wait_for_agent, wait_for_boot};
 const INTERVAL: Duration = Duration::from_millis(10);
 const SNAPSHOTS: usize = 500;
 
+/// The pauses of the snapshots add up to more. The test guest sets its clock only to whole seconds.
+const OFFSET_MS_MAX: i64 = 1_500;
+
+/// Frequent pauses put up to 5 s between two corrections, and each takes a few seconds more in an emulated guest.
+const CORRECTION_TIMEOUT: Duration = Duration::from_secs(15);
+
 /// Reads the changed ranges, and compares each device state with the previous one.
 #[derive(Default)]
 struct Changes {
@@ -87,6 +93,23 @@ fn measure(what: &str, vm: &mut dyn Vm) -> f64 {
     median
 }
 
+/// Continues to take snapshots until the clock is within its bound or a correction is overdue, and returns its offset.
+fn offset_after_a_correction(clock: &mut ClockClient, vm: &mut dyn Vm) -> i64 {
+    let started = Instant::now();
+    let mut sink = Changes::default();
+    loop {
+        let offset_ms = clock.offset_ms(vm);
+        if offset_ms.abs() < OFFSET_MS_MAX || started.elapsed() > CORRECTION_TIMEOUT {
+            return offset_ms;
+        }
+        for _ in 0..20 {
+            vm.snapshot(SnapshotScope::Changes, &mut sink).unwrap();
+            vm.committed();
+            std::thread::sleep(INTERVAL / 2);
+        }
+    }
+}
+
 #[test]
 #[ignore = "takes 1,700 snapshots; make test-long runs it"]
 fn long_a_hundred_snapshots_a_second() {
@@ -100,10 +123,9 @@ fn long_a_hundred_snapshots_a_second() {
     let mut phase = |what: &str, vm: &mut dyn Vm| {
         let changed_bytes = measure(what, vm);
         assert!(changed_bytes < 2_000.0, "{changed_bytes} bytes of the device state change");
-        let offset_ms = clock.offset_ms(vm);
+        let offset_ms = offset_after_a_correction(&mut clock, vm);
         println!("{what}: the clock is off by {offset_ms} ms");
-        // The pauses add up to more. This guest sets its clock only to whole seconds.
-        assert!(offset_ms.abs() < 1_500);
+        assert!(offset_ms.abs() < OFFSET_MS_MAX);
         assert_eq!(vm.clock_warning(), None);
     };
     phase("idle", &mut *vm);

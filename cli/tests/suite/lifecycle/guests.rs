@@ -124,12 +124,13 @@ fn long_guest_restarts_with_new_hardware_and_rolls_back_to_the_old() {
     assert_eq!((counter.on_disk(), counter.memory_mib()), (new_disk, 160));
     counter.count_durably();
 
-    let mut counter = counter.reconfigured("memory = \"160MiB\"", "memory = \"900GiB\"");
+    // The largest valid size, which a test host does not have free.
+    let mut counter = counter.reconfigured("memory = \"160MiB\"", "memory = \"256GiB\"");
     counter.refused(counter.standby(), RESTART, 1, "previous hardware");
     assert_eq!((counter.on_disk(), counter.memory_mib()), (new_disk, 160));
 
     counter.run(counter.standby(), &["rollback", "counter", "--yes", "--to", pin.as_str().unwrap()]);
-    counter.configure("memory = \"900GiB\"", "memory = \"160MiB\"");
+    counter.configure("memory = \"256GiB\"", "memory = \"160MiB\"");
     counter.fail_over();
     assert_eq!((counter.get("/peek"), counter.on_disk(), counter.memory_mib()), (old, old_disk, 128));
 }
