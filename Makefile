@@ -238,7 +238,7 @@ test-systemd: deb setup setup-mail ## Install, upgrade and remove the package in
 .PHONY: test-arm64
 test-arm64: setup deb-arm64 ## Emulate the arm64 package in a cluster of x86-64 nodes (root; SNAPCTL=FILE for those)
 	dev/scripts/setup-packages curl:curl
-	$(if $(SNAPCTL),,cargo build -p sustain-cli $(CARGO_FLAGS))
+	$(if $(SNAPCTL),,$(TEST) --test suite --no-run)
 	packaging/tests/arm64 $(TARGET_DIR)/deb-arm64/sustain_*.deb $(or $(SNAPCTL),$(TARGET_DIR)/debug/snapctl) $(GUEST) \
 		$(TARGET_DIR)/package-tests
 	$(COUNT_AS_ONE_TEST)
@@ -258,11 +258,11 @@ test-slow: setup ## Run the tests that make test leaves out for time
 test-long: setup ## Run the long variants of the tests in make test
 	$(TEST) --lib --tests --no-fail-fast -- --ignored --test-threads 1 long_
 
-# The skipped tests belong to test-kvm, test-qemu-versions and test-long.
+# The skipped tests belong to test-kvm, test-qemu-versions, test-long and bench-failover.
 .PHONY: test-guests
 test-guests: setup ## Test VMs with hangs, kills, remote disks and client load
 	$(TEST) --test qemu -- $(IGNORED) --test-threads 1 --skip kvm:: --skip versions:: --skip long_
-	$(SUITE) $(IGNORED) --test-threads 1 --skip long_ \
+	$(SUITE) $(IGNORED) --test-threads 1 --skip long_ --skip bench_failover:: \
 		guest_crashes guest_disk guest_failover guest_channel guest_demo access::guest held_clients::load
 
 .PHONY: test-faults
