@@ -13,10 +13,11 @@ use std::time::{Duration, Instant};
 use sustain_log::internal::{add_reads, allow_copies, copied_bytes};
 use sustain_log::{Capture, CaptureError, Changes, CheckpointKey, Overlay};
 use sustain_proto::{Held, RegionName};
-use sustain_store::{PushReport, PushRequest, RegionSource, Store};
+use sustain_store::{Push, PushError, PushReport, PushRequest, RegionSource, Store};
 use sustain_vmdriver::{SnapshotScope, SnapshotSink, SnapshotTimings, Vm};
 
 use super::ingest::ingest_unsaved;
+use crate::limits;
 use crate::service::types::{Epoch, SharedLog};
 
 pub(super) type Failure = Box<dyn Error + Send + Sync>;
@@ -104,8 +105,24 @@ pub(super) struct BackgroundPush(Option<JoinHandle<()>>, Receiver<Pushed>);
 
 pub(super) type Pushed = Result<(PushReport, Changes), Failure>;
 
-fn push(store: &Store, request: PushRequest, changes: Changes) -> Pushed {
-    let mut push = store.begin_push(request)?;
+/// Begins a push. Waits up to `patience` while other work, such as the pruning of an older generation, holds the
+/// service's snapshots.
+pub(super) fn begin_push(
+    store: &Store,
+    request: &PushRequest,
+    patience: Duration,
+) -> Result<Push, PushError> {
+    let began = Instant::now();
+    loop {
+        match store.begin_push(request.clone()) {
+            Err(PushError::Busy { .. }) if began.elapsed() < patience => thread::sleep(limits::BUSY_PAUSE),
+            outcome => return outcome,
+        }
+    }
+}
+
+fn push(store: &Store, request: &PushRequest, changes: Changes) -> Pushed {
+    let mut push = begin_push(store, request, limits::BUSY_PATIENCE)?;
     if !push.continues() {
         return Err(NoParent.into());
     }
@@ -124,7 +141,7 @@ impl BackgroundPush {
         let (sender, outcome) = sync_channel(1);
         let thread = thread::Builder::new().name("snapshot".to_owned()).spawn(move || {
             // The receiver outlives the thread.
-            let _ = sender.send(push(&store, request, changes));
+            let _ = sender.send(push(&store, &request, changes));
             log.wake_vm();
         })?;
         Ok(Self(Some(thread), outcome))

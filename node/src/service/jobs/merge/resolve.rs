@@ -15,6 +15,7 @@ use crate::logic::{Head, Machine};
 use crate::service::command::{Command, MergeCommand};
 use crate::service::jobs::Context;
 use crate::service::jobs::state_file::StateFile;
+use crate::service::types::ProblemKind;
 
 /// The wait after a pin has failed, as it does on a full disk.
 const PIN_RETRY_MS: u64 = 5_000;
@@ -159,7 +160,11 @@ impl Resolver {
                 let pinned = new.into_iter().filter_map(|(held, id)| Some((pin_name(held)?, id))).collect();
                 Reply::Resolved(Box::new(Resolution { term, restored: command.restored, pinned }))
             }
-            None => Reply::Refused("the primary failed to switch branches; its log has the cause".to_owned()),
+            None => {
+                let causes = [ProblemKind::Snapshot, ProblemKind::Start, ProblemKind::Gather];
+                let cause = cx.problems.first_of(&causes).unwrap_or("its log has the cause");
+                Reply::Refused(format!("the primary failed to switch branches: {cause}"))
+            }
         };
         if let Some(command) = self.command.take() {
             let _ = command.answer.send(reply);

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use sustain_proto::{NodeId, PackRef, RegionName, ServiceName, SnapshotId, Term, TermOrigin};
 use sustain_store::{
-    DirectoryTarget, NoProgress, RebasePolicy, RegionSource, Retention, Store, StoreOptions,
+    DirectoryTarget, NoProgress, PushLineage, PushRequest, RebasePolicy, RegionSource, Retention, Store,
+    StoreOptions,
 };
 use sustain_vmdriver::{
     GuestAgent, GuestError, PortForward, SnapshotError, SnapshotScope, SnapshotSink, SnapshotTimings,
@@ -16,6 +17,7 @@ use sustain_vmdriver::{
 use tokio_util::sync::CancellationToken;
 
 use super::Stager;
+use crate::limits;
 use crate::logic::pacing::PaceSettings;
 use crate::service::vm::messages::VmReport;
 use crate::service::vm::running::{NextSeq, Position, Running, SnapshotSettings};
@@ -228,6 +230,30 @@ fn snapshots_continue_while_a_rebase_is_prepared_and_follow_it() {
     let to = fixture.directory.path().join("out");
     fixture.store.restore(last, &DirectoryTarget::new(&to), &NoProgress).unwrap();
     assert_eq!(std::fs::metadata(to.join("ram")).unwrap().len(), 4 << 20);
+}
+
+/// A handover or `snapctl resolve` once failed if its last snapshot met the pruning of an older generation.
+#[test]
+fn a_requested_snapshot_waits_for_a_busy_store_but_a_periodic_one_is_skipped() {
+    let fixture = Fixture::new();
+    let mut running = fixture.running(1 << 20, 30);
+    fixture.save(&mut running).unwrap();
+    let request = PushRequest {
+        service: ServiceName::new("memory").unwrap(),
+        lineage: PushLineage::ContinueNewest { node: term(1).node, nonce: 1 },
+        time_ms: 0,
+    };
+    let other_work = fixture.store.begin_push(request).unwrap();
+    let began = Instant::now();
+    assert!(running.begin_snapshot(&mut Vec::new()).unwrap().is_err());
+    assert!(began.elapsed() < limits::BUSY_PATIENCE);
+    std::thread::scope(|scope| {
+        scope.spawn(move || {
+            std::thread::sleep(4 * limits::BUSY_PAUSE);
+            drop(other_work);
+        });
+        fixture.save(&mut running).unwrap();
+    });
 }
 
 /// On a slow uplink, nothing became durable after a rebase until the new base had arrived.

@@ -28,7 +28,7 @@ use super::ingest::Ingest;
 use super::lazy::Backing;
 use super::messages::{SnapshotReport, VmReport};
 use super::rebase::{BackgroundRebase, Stager, Staging};
-use super::recorder::Failure;
+use super::recorder::{Failure, begin_push};
 use super::revert::Revert;
 use crate::clock::{self, Monotonic, millis};
 use crate::limits;
@@ -453,8 +453,8 @@ impl Running {
         self.vm.take_wake_report()
     }
 
-    /// Takes one snapshot and returns its number. After a failure, which is reported, the guest keeps running and the
-    /// next snapshot is tried on schedule.
+    /// Takes one snapshot and returns its number. A command depends on this snapshot, so it waits for a busy store.
+    /// After a failure, which is reported, the guest keeps running and the next snapshot is tried on schedule.
     pub(super) fn take_snapshot(&mut self, reports: &mut Vec<VmReport>) -> Result<u64, String> {
         if self.is_on_trial {
             return Err("an update is being applied".to_owned());
@@ -462,18 +462,30 @@ impl Running {
         self.await_saving(reports);
         loop {
             // A snapshot that cannot be written from a checkpoint is read from the VM in the second round.
-            if let Some(outcome) = self.begin_snapshot(reports).or_else(|| self.await_saving(reports)) {
+            let outcome = self.begin_snapshot_within(limits::BUSY_PATIENCE, reports);
+            if let Some(outcome) = outcome.or_else(|| self.await_saving(reports)) {
                 return outcome;
             }
         }
     }
 
-    /// Like [`Running::take_snapshot`], but returns none if the snapshot is being written in the background.
+    /// Begins a periodic snapshot, for which this thread does not wait on a busy store. Returns its outcome, or none if
+    /// it is being written in the background.
     pub(super) fn begin_snapshot(&mut self, reports: &mut Vec<VmReport>) -> Option<Result<u64, String>> {
+        self.begin_snapshot_within(Duration::ZERO, reports)
+    }
+
+    /// Begins a snapshot, and waits up to `patience` for a busy store. Returns the snapshot's outcome, or none if it
+    /// is being written in the background.
+    fn begin_snapshot_within(
+        &mut self,
+        patience: Duration,
+        reports: &mut Vec<VmReport>,
+    ) -> Option<Result<u64, String>> {
         let (started, begun_ms) = (Instant::now(), self.observe());
         let outcome = match self.start_saving(started, begun_ms) {
             Ok(true) => return None,
-            Ok(false) => self.try_snapshot(begun_ms),
+            Ok(false) => self.try_snapshot(begun_ms, patience),
             Err(error) => Err(error),
         };
         Some(self.conclude(outcome, started, begun_ms, reports))
@@ -556,14 +568,14 @@ impl Running {
         }
     }
 
-    /// Reads a snapshot from the VM.
-    fn try_snapshot(&mut self, begun_ms: u64) -> Result<SnapshotReport, Failure> {
+    /// Reads a snapshot from the VM, after waiting up to `patience` for a busy store.
+    fn try_snapshot(&mut self, begun_ms: u64, patience: Duration) -> Result<SnapshotReport, Failure> {
         self.stop_logging();
         let remainder = self.remainder();
         if remainder.as_ref().is_some_and(|remainder| remainder.blocks_snapshots) {
             return Err(StillFetching { seq: self.seq }.into());
         }
-        let mut push = self.settings.store.begin_push(self.push_request())?;
+        let mut push = begin_push(&self.settings.store, &self.push_request(), patience)?;
         if remainder.is_some() && !push.continues() {
             return Err(StillFetching { seq: self.seq }.into());
         }
