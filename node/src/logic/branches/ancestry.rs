@@ -102,6 +102,17 @@ impl Ledger {
         traffic
     }
 
+    /// Whether the branch of `tip` has served traffic that `running` lacks. A side branch without traffic of its own
+    /// shares the fate of the branch that it left, so it counts as idle once `snapctl resolve` has pinned that one.
+    pub(super) fn has_own_traffic(&self, tip: Held, running: Held) -> bool {
+        let pinned = self.all().filter(|record| record.pinned_seq > 0);
+        let mut pinned = pinned.map(|record| Held { term: record.term, seq: record.pinned_seq });
+        let covers = |other: Held| {
+            self.are_related(tip, other) && !self.contains(tip, other) && !self.traffic(tip, other).exists
+        };
+        self.traffic(tip, running).exists && !pinned.any(covers)
+    }
+
     /// Whether the stored branch `tip` has more to lose than `other`, and no decision against it is on record.
     pub(super) fn outranks(&self, tip: Held, other: Held) -> bool {
         !self.contains(other, tip)

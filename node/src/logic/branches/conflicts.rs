@@ -50,8 +50,9 @@ impl Machine {
             }
             // A run whose successors are no longer on record may be an ancestor.
             let is_outside = record.retained_seq > covered_seq || ledger.are_related(tip, live(running));
-            let (traffic, has_failed) = (ledger.traffic(tip, live(running)), record.failed_seq > covered_seq);
-            (is_outside && (traffic.exists || has_failed)).then(|| Divergence {
+            let traffic = ledger.traffic(tip, live(running));
+            let has_failed = record.failed_seq > covered_seq;
+            (is_outside && (has_failed || ledger.has_own_traffic(tip, live(running)))).then(|| Divergence {
                 tip,
                 snapshot: self.stored_part(tip, running).map(|stored| stored.id),
                 is_rollback: has_failed || (traffic.is_durable && !ledger.is_defeated(tip)),
@@ -103,7 +104,7 @@ impl Machine {
         !ledger.contains(live(running), tip)
             && ledger.get(tip.term).failed_seq == 0
             && ledger.are_related(tip, live(running))
-            && !ledger.traffic(tip, live(running)).exists
+            && !ledger.has_own_traffic(tip, live(running))
     }
 
     /// Whether the branch of `tip` includes the snapshot `state`, also across a renewed term.

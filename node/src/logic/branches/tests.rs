@@ -288,6 +288,33 @@ fn a_conflict_outlasts_restarts_until_it_is_resolved_either_way() {
     assert_eq!(*cluster.running(), second, "the writes since the first resolution are included");
 }
 
+/// The snapshot has no traffic that the running branch lacks. It once became a new conflict when that branch was left.
+#[test]
+fn an_idle_snapshot_that_a_failover_left_behind_is_resolved_with_its_branch() {
+    let mut cluster = conflict([0, 1, 1, 1, 0], 4);
+    let primary = cluster.only_primary();
+    let term = cluster.running_tip().term;
+    cluster.partition([0, 1, 0, 0, 0]);
+    cluster.take_snapshot(primary, term);
+    let leftover = cluster.running_tip();
+    cluster.serve(&[], SETTLE_MS);
+    cluster.kill(primary);
+    cluster.heal();
+    cluster.serve(&[2], 2_000);
+    cluster.start_all();
+    cluster.serve(&[], SETTLE_MS);
+    let is_idle = |cluster: &Cluster| {
+        cluster.machine(cluster.only_primary()).is_idle_branch(leftover, cluster.running_tip().term)
+    };
+    assert!(is_idle(&cluster));
+    let conflicts = cluster.conflicts().remove(0);
+    assert_eq!(conflicts.len(), 1);
+    assert_eq!(cluster.resolve(conflicts[0].tip), Ok(()));
+    cluster.serve(&[], SETTLE_MS);
+    assert_eq!(cluster.conflicts()[0], []);
+    assert!(is_idle(&cluster));
+}
+
 #[test]
 fn a_standby_that_cannot_fetch_the_newest_snapshot_leaves_it_to_the_others() {
     let mut cluster = Cluster::warmed_up(5, 4);
