@@ -427,10 +427,11 @@ soak-tracking: setup ## Compare 1,000 snapshots with all of memory, for each wri
 ##@ Benchmarks (release profile; scratch data goes to the target directory, so that it is on disk)
 
 .PHONY: bench-failover
-bench-failover: setup ## Measure failover, beside keepalived with a booting VM (root)
+bench-failover: setup ## Measure failover, beside keepalived with a booting VM (root; SNAPCTL=FILE)
 	dev/scripts/setup-packages keepalived:keepalived
-	PATH=$$PATH:/usr/sbin $(TEST) --release --test suite -- --ignored --exact $(SHOWN) \
-		bench_failover::guest_failover_times $(WITHOUT_HARNESS)
+	$(if $(SNAPCTL),,cargo build --release -p sustain-cli $(CARGO_FLAGS))
+	SUSTAIN_BENCH_SNAPCTL=$(abspath $(or $(SNAPCTL),$(TARGET_DIR)/release/snapctl)) PATH=$$PATH:/usr/sbin \
+		$(SUITE) --ignored --exact $(SHOWN) bench_failover::guest_failover_times $(WITHOUT_HARNESS)
 
 .PHONY: bench-sync
 bench-sync: setup guest-bench ## Measure synchronous mode, beside PostgreSQL's own (root; PARTS=latency,wan, QUICK=1, SNAPCTL=FILE)

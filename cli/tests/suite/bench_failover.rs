@@ -113,7 +113,9 @@ fn empty(cluster: &mut Cluster, node: usize) {
 /// `is_cold`, an empty one. Also returns whether the VMs used KVM.
 fn measure_failovers(kills: u32, is_cold: bool, profile: &str) -> (Vec<Failover>, bool) {
     let guest = guest();
-    let mut cluster = Cluster::planned(5, &["--guest", guest.to_str().unwrap(), "--memory", "256MiB"]);
+    let snapctl = std::env::var("SUSTAIN_BENCH_SNAPCTL").unwrap();
+    let options = ["--guest", guest.to_str().unwrap(), "--memory", "256MiB"];
+    let mut cluster = Cluster::planned_with(snapctl.as_ref(), &std::env::temp_dir(), 5, &options);
     for node in 0..5 {
         add_table(&cluster, node, &format!("[timing]\nprofile = {profile:?}"));
         cluster.spawn(node as u8);
