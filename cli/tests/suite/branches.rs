@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
-use serde_json::{Value, json};
+use serde_json::Value;
 use sustain_testkit::host::{Need, lacks};
 
 use crate::cluster::{Cluster, get_text};
@@ -141,7 +141,12 @@ fn a_conflict_is_reported_everywhere_across_restarts_and_resolving_it_pins_the_o
     let pins: Vec<Value> =
         (0..3).map(|node| cluster.wait("the pin", || cluster.at(node, &["pins"])?.get(0).cloned())).collect();
     assert!(pins.iter().all(|pin| pin["name"] == resolved["pinned"][0]["name"]), "{pins:?}");
-    cluster.wait("no other head", || (service(&cluster, 2)["unmerged"] == json!([])).then_some(()));
+    // The kills may have left a snapshot without traffic behind, which stays for a day.
+    let pinned_seq = pins[2]["seq"].as_u64().unwrap();
+    cluster.wait("the pinned branch to be no head", || {
+        let heads = service(&cluster, 2)["unmerged"].take();
+        heads.as_array()?.iter().all(|head| head["seq"] != pinned_seq).then_some(())
+    });
     resolve(pins[2]["snapshot"].as_str().unwrap());
     assert_eq!(ask(&cluster, 1, "/peek"), majority);
     wait_until_healthy(&cluster);
