@@ -28,8 +28,19 @@ pub fn all_series(bucket: &Bucket) -> Result<BTreeSet<SeriesName>, ArchiveError>
 /// # Errors
 /// If the archive is unavailable.
 pub fn read_summary(bucket: &Bucket, series: &SeriesName) -> Result<Option<Summary>, ArchiveError> {
-    let contents = bucket.get(&format!("{series}/{SUMMARY}"), limits::METADATA_BYTES_MAX)?;
-    Ok(contents.and_then(|contents| serde_json::from_slice(&contents).ok()))
+    match checked_summary(bucket, series) {
+        Err(ArchiveError::Damaged { .. }) => Ok(None),
+        outcome => outcome,
+    }
+}
+
+/// Reads the summary of a series, and fails if it is damaged.
+fn checked_summary(bucket: &Bucket, series: &SeriesName) -> Result<Option<Summary>, ArchiveError> {
+    let object = format!("{series}/{SUMMARY}");
+    let Some(contents) = bucket.get(&object, limits::METADATA_BYTES_MAX)? else { return Ok(None) };
+    serde_json::from_slice(&contents)
+        .map(Some)
+        .map_err(|_| ArchiveError::Damaged { object, fault: "cannot be decoded" })
 }
 
 /// Replaces the summary of a series.
@@ -125,6 +136,17 @@ impl<'a> Series<'a> {
             Some(summary) => Some(summary.latest),
             None => self.snapshots().pop().map(|newest| newest.snapshot),
         }
+    }
+
+    /// Checks that the summary is intact or absent. Only it tells the latest snapshot, and that a service was deleted.
+    ///
+    /// # Errors
+    /// If the summary is damaged, or the archive is unavailable.
+    pub fn check_summary(&self) -> Result<(), ArchiveError> {
+        if self.summary.is_none() {
+            checked_summary(self.bucket, &self.name)?;
+        }
+        Ok(())
     }
 
     /// The total size of the objects.

@@ -24,7 +24,7 @@ pub struct Verified {
     pub damaged_objects: Faults,
     /// The snapshots that need one of those.
     pub damaged_snapshots: BTreeSet<SnapshotId>,
-    /// The services of those snapshots.
+    /// The services that have such an object.
     pub damaged_services: Vec<ServiceName>,
 }
 
@@ -65,11 +65,13 @@ pub fn verify(
         let remaining = snapshots(&Series::read(series.bucket, &series.name)?);
         damaged.retain(|id, _| remaining.contains(id));
     }
-    if !damaged.is_empty() {
+    report.damaged_snapshots.extend(damaged.keys());
+    let mut found: Faults = damaged.into_values().flatten().collect();
+    note(series.check_summary(), &mut found)?;
+    if !found.is_empty() {
         report.damaged_services.push(series.name.service.clone());
     }
-    report.damaged_snapshots.extend(damaged.keys());
-    report.damaged_objects.extend(damaged.into_values().flatten());
+    report.damaged_objects.extend(found);
     Ok(())
 }
 

@@ -265,7 +265,9 @@ fn damage_to_any_object_is_found_frees_nothing_and_is_repaired() {
         rig.push_after(1);
         rig.upload();
     }
-    for file in ["packs", "bases", "manifests", "definitions"].map(|kind| rig.files(kind)).concat() {
+    let mut files = ["packs", "bases", "manifests", "definitions"].map(|kind| rig.files(kind)).concat();
+    files.push(rig.directory.path().join(format!("archive/{}/summary.json", rig.name)));
+    for file in files {
         let mut contents = fs::read(&file).unwrap();
         contents[4] ^= 1;
         fs::write(&file, contents).unwrap();

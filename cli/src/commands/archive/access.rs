@@ -75,12 +75,18 @@ pub(crate) fn read_all(bucket: &Bucket) -> Result<Vec<Series<'_>>, Failure> {
     all_series(bucket)?.iter().map(|name| Ok(Series::read(bucket, name)?)).collect()
 }
 
-/// Warns of each snapshot that a listing leaves out, and that a time or `-N` skips.
+/// Warns of each damaged summary, and of each snapshot that a listing leaves out and that a time or `-N` skips.
 pub(crate) fn warn_of_unreadable(all: &[Series<'_>], output: &Output) {
     for series in all {
+        if let Err(error) = series.check_summary() {
+            output.message(&format!(
+                "warning: {error}, so it is unknown whether {} was deleted, and its latest snapshot is chosen by time",
+                series.name.service
+            ));
+        }
         for snapshot in series.unreadable_snapshots() {
             output.message(&format!(
-                "warning: snapshot {} of {} is left out, because its manifest is damaged",
+                "warning: snapshot {} of {} cannot be listed or recovered, because its manifest is damaged",
                 snapshot.short(),
                 series.name.service
             ));

@@ -36,6 +36,12 @@ pub(super) fn choose<'a>(
         chosen.push(choice);
     }
     if names.is_empty() {
+        for series in all {
+            series.check_summary().map_err(|error| {
+                Failure::from(error)
+                    .with_hint("name the snapshots with --snapshot; `snapctl archive ls` lists them")
+            })?;
+        }
         for (service, choice) in latest(all) {
             if choice.series.summary.is_some_and(|summary| summary.is_deleted) {
                 output.message(&format!(

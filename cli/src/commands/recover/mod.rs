@@ -59,6 +59,7 @@ const IDENTITY: [&str; 4] = ["node.key", "node.roster", "node.invitations", "nod
 ///
 /// The store is copied to /var/lib/sustain/store, unless it is there already, and the node is installed and started
 /// as by `snapctl init`. With --dir, the command installs nothing. It exits with 3 if some service is not recovered.
+/// From an archive, it recovers all of the chosen snapshots or none.
 ///
 /// Example: sudo snapctl recover home.recovery --from /mnt/old/var/lib/sustain/store
 ///

@@ -1,6 +1,7 @@
 //! An archive in the layout of version 0.2.0, which every later version must read. testdata/README.md describes it.
 
 use std::fs;
+use std::path::PathBuf;
 use std::process::Command;
 
 use sustain_testkit::process::output;
@@ -75,4 +76,19 @@ fn a_damaged_manifest_is_not_skipped_without_a_warning() {
     assert!(printed.contains(&warning), "{printed}");
     let (_, listing) = attempt(&sample.cluster, 0, &["archive", "ls", &sample.path("archive")]);
     assert!(listing.contains(&warning), "{listing}");
+}
+
+#[test]
+fn a_damaged_summary_does_not_bring_a_deleted_service_back() {
+    let mut sample = Sample::unpack();
+    let folder = sample.bench.path("archive");
+    let is_wanted =
+        |file: &PathBuf| file.ends_with("summary.json") && file.to_string_lossy().contains("/counter");
+    fs::write(files_below(&folder).into_iter().find(is_wanted).unwrap(), "a bad sector").unwrap();
+
+    burn_down(&mut sample.cluster);
+    let (code, printed) = recover_with(&sample.cluster, 0, &sample.bench.path("recovery"), &folder, &[]);
+    assert!(code == Some(13) && printed.contains("--snapshot"), "{printed}");
+    let printed = sample.assert_recovers("counter@latest", "counter");
+    assert!(printed.contains("unknown whether counter was deleted"), "{printed}");
 }
