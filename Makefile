@@ -426,6 +426,8 @@ soak-tracking: setup ## Compare 1,000 snapshots with all of memory, for each wri
 
 ##@ Benchmarks (release profile; scratch data goes to the target directory, so that it is on disk)
 
+# snapctl is built apart from the benchmarks, whose dependencies would enable the testing feature in it.
+
 .PHONY: bench-failover
 bench-failover: setup ## Measure failover, beside keepalived with a booting VM (root; SNAPCTL=FILE)
 	dev/scripts/setup-packages keepalived:keepalived
@@ -436,8 +438,8 @@ bench-failover: setup ## Measure failover, beside keepalived with a booting VM (
 .PHONY: bench-sync
 bench-sync: setup guest-bench ## Measure synchronous mode, beside PostgreSQL's own (root; PARTS=latency,wan, QUICK=1, SNAPCTL=FILE)
 	dev/scripts/setup-packages iproute2:ip nftables:nft postgresql-client:psql postgresql:pgbench
-	cargo build --release $(CARGO_FLAGS) -p sustain-cli -p sustain-bench \
-		$(if $(SNAPCTL),,--bin snapctl) --example bench-sync --example bench-pause
+	$(if $(SNAPCTL),,cargo build --release -p sustain-cli $(CARGO_FLAGS))
+	cargo build --release $(CARGO_FLAGS) -p sustain-bench --example bench-sync --example bench-pause
 	rm -rf $(TARGET_DIR)/bench-sync
 	PATH=$$PATH:/usr/sbin $(TARGET_DIR)/release/examples/bench-sync --scratch $(TARGET_DIR)/bench-sync \
 		--snapctl $(or $(SNAPCTL),$(TARGET_DIR)/release/snapctl) --guest-db target/guest-bench \
@@ -446,8 +448,8 @@ bench-sync: setup guest-bench ## Measure synchronous mode, beside PostgreSQL's o
 .PHONY: bench-network
 bench-network: setup guest-db ## Measure throughput and connection rate, beside plain QEMU (root; QUICK=1, SNAPCTL=FILE)
 	dev/scripts/setup-packages iproute2:ip nftables:nft e2fsprogs:debugfs
-	cargo build --release $(CARGO_FLAGS) -p sustain-cli -p sustain-bench \
-		$(if $(SNAPCTL),,--bin snapctl) --example bench-network
+	$(if $(SNAPCTL),,cargo build --release -p sustain-cli $(CARGO_FLAGS))
+	cargo build --release $(CARGO_FLAGS) -p sustain-bench --example bench-network
 	rm -rf $(TARGET_DIR)/bench-network
 	PATH=$$PATH:/usr/sbin $(TARGET_DIR)/release/examples/bench-network --scratch $(TARGET_DIR)/bench-network \
 		--snapctl $(or $(SNAPCTL),$(TARGET_DIR)/release/snapctl) --guest-db $(or $(SUSTAIN_GUEST_DB_DIR),target/guest-db) \
@@ -502,7 +504,8 @@ bench-data: guest-mail ## Record the mail guest states that the store benchmarks
 .PHONY: bench-store
 bench-store: ## Compare the store with restic, borg, rustic and casync (QUICK=1 for one round)
 	test -d $(TARGET_DIR)/bench-data || $(MAKE) bench-data
-	cargo build --release $(CARGO_FLAGS) -p sustain-cli -p sustain-bench --bin snapctl --example bench-store
+	cargo build --release -p sustain-cli $(CARGO_FLAGS)
+	cargo build --release $(CARGO_FLAGS) -p sustain-bench --example bench-store
 	rustic=$$(dev/scripts/bench-peers $(TARGET_DIR)/peers); \
 	$(TARGET_DIR)/release/examples/bench-store --data $(TARGET_DIR)/bench-data --snapctl $(TARGET_DIR)/release/snapctl \
 		--scratch $(TARGET_DIR)/bench-store --rustic "$$rustic" $(if $(QUICK),--quick)
@@ -510,7 +513,8 @@ bench-store: ## Compare the store with restic, borg, rustic and casync (QUICK=1 
 .PHONY: bench-encodings
 bench-encodings: ## Compare delta encodings
 	test -d $(TARGET_DIR)/bench-data || $(MAKE) bench-data
-	cargo build --release $(CARGO_FLAGS) -p sustain-cli -p sustain-bench --bin snapctl --example bench-store
+	cargo build --release -p sustain-cli $(CARGO_FLAGS)
+	cargo build --release $(CARGO_FLAGS) -p sustain-bench --example bench-store
 	rustic=$$(dev/scripts/bench-peers $(TARGET_DIR)/peers); \
 	$(TARGET_DIR)/release/examples/bench-store --data $(TARGET_DIR)/bench-data --snapctl $(TARGET_DIR)/release/snapctl \
 		--scratch $(TARGET_DIR)/bench-store --rustic "$$rustic" --only-encodings
@@ -519,8 +523,8 @@ bench-encodings: ## Compare delta encodings
 bench-scale: setup guest-db ## Measure costs at large sizes, idle and under load (root; SECTIONS="sizes idle", QUICK=1)
 	dev/scripts/setup-packages iproute2:ip nftables:nft postgresql-client:psql postgresql:pgbench \
 		restic:restic borgbackup:borg
-	cargo build --release $(CARGO_FLAGS) -p sustain-cli -p sustain-bench \
-		--bin snapctl --example bench-scale --example bench-store
+	cargo build --release -p sustain-cli $(CARGO_FLAGS)
+	cargo build --release $(CARGO_FLAGS) -p sustain-bench --example bench-scale --example bench-store
 	rm -rf $(TARGET_DIR)/bench-scale
 	PATH=$$PATH:/usr/sbin $(TARGET_DIR)/release/examples/bench-scale --snapctl $(TARGET_DIR)/release/snapctl \
 		--scratch $(TARGET_DIR)/bench-scale --guest $(GUEST) --guest-db $(or $(SUSTAIN_GUEST_DB_DIR),target/guest-db) \
@@ -543,7 +547,8 @@ bench-fragments: ## Measure erasure coding, fragment storage and pack reconstruc
 
 .PHONY: bench-gather
 bench-gather: ## Gather from five daemons, beside a QUIC stream, scp, rsync and sendme
-	cargo build --release $(CARGO_FLAGS) -p sustain-cli -p sustain-bench --bin snapctl --example bench-gather
+	cargo build --release -p sustain-cli $(CARGO_FLAGS)
+	cargo build --release $(CARGO_FLAGS) -p sustain-bench --example bench-gather
 	sendme=$$(dev/scripts/bench-gather-peers $(TARGET_DIR)/peers); \
 	$(TARGET_DIR)/release/examples/bench-gather --snapctl $(TARGET_DIR)/release/snapctl \
 		--scratch $(TARGET_DIR)/bench-gather --sendme "$$sendme" $(if $(NODES),--nodes $(NODES))
