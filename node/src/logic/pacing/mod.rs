@@ -107,10 +107,20 @@ pub(crate) struct Taken {
     pub(crate) committed_ms: u64,
 }
 
+/// The requests for an early snapshot since the last one was committed.
+#[derive(Debug, Clone, Copy)]
+struct Hastened {
+    /// The time of the latest request.
+    asked_ms: u64,
+    /// The earliest time that was requested.
+    due_ms: u64,
+}
+
 #[derive(Debug)]
 pub(crate) struct Pacer {
     settings: PaceSettings,
     due_ms: u64,
+    hastened: Option<Hastened>,
     /// The next snapshot does not wait.
     is_forced: bool,
     activity: Activity,
@@ -134,6 +144,7 @@ impl Pacer {
         Self {
             settings,
             due_ms: now_ms.saturating_add(settings.interval_ms),
+            hastened: None,
             is_forced: false,
             activity: Activity::new(now_ms, &settings),
             window: Window::default(),
@@ -164,7 +175,12 @@ impl Pacer {
 
     /// Asks for a snapshot within `wait_ms`, however long the interval and even if the service is idle.
     pub(crate) fn hasten(&mut self, now_ms: u64, wait_ms: u64) {
-        self.due_ms = self.due_ms.min(now_ms.saturating_add(wait_ms));
+        let mut due_ms = now_ms.saturating_add(wait_ms);
+        self.due_ms = self.due_ms.min(due_ms);
+        if let Some(earlier) = self.hastened {
+            due_ms = due_ms.min(earlier.due_ms);
+        }
+        self.hastened = Some(Hastened { asked_ms: now_ms, due_ms });
         self.activity.want(now_ms);
     }
 
@@ -239,6 +255,11 @@ impl Pacer {
         self.activity.saved(begun_ms, &self.settings);
         self.window.sent(committed_ms, seq);
         self.due_ms = self.next_tick_ms(begun_ms, committed_ms);
+        // A snapshot that was written in the background may have begun before a request, which then still stands.
+        self.hastened.take_if(|request| request.asked_ms <= begun_ms);
+        if let Some(request) = self.hastened {
+            self.due_ms = self.due_ms.min(request.due_ms.max(committed_ms));
+        }
         let gap_ms = if self.is_idle { 0 } else { begun_ms.saturating_sub(self.begun_ms) };
         (self.begun_ms, self.gap_ms, self.is_forced) = (begun_ms, gap_ms, false);
 

@@ -314,3 +314,17 @@ fn background_work_that_checkpoints_save_needs_few_snapshots() {
         assert!(world.durable_ms(65 * MINUTE_MS) < 65 * MINUTE_MS + 6_000);
     }
 }
+
+/// The change to asynchronous mode once waited for a whole interval if a snapshot was being written at that moment.
+#[test]
+fn a_snapshot_that_began_before_a_request_does_not_satisfy_it() {
+    let hour_ms = 60 * MINUTE_MS;
+    let settings = PaceSettings { interval_ms: hour_ms, idle_interval_ms: hour_ms, sees_all_traffic: true };
+    let mut pacer = Pacer::new(0, settings);
+    pacer.hasten(1_100, 0);
+    pacer.taken(Taken { seq: 1, begun_ms: 1_000, captured_ms: 1_010, committed_ms: 1_200 });
+    assert!(pacer.due_ms() <= 1_200);
+    assert!(pacer.decide(1_300));
+    pacer.taken(Taken { seq: 2, begun_ms: 1_300, captured_ms: 1_310, committed_ms: 1_400 });
+    assert!(pacer.due_ms() >= hour_ms);
+}
