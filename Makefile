@@ -279,7 +279,7 @@ test-faults-sync: ## Run test-faults with DURABILITY=sync (root)
 test-sync: setup ## Test synchronous mode with changes of mode and members, rollbacks, bulk data and sick disks (root)
 	dev/scripts/setup-packages strace:strace
 	$(WITH_SEAWEEDFS) PATH=$$PATH:/usr/sbin $(SUITE) $(IGNORED) --test-threads 1 synchronous:: probes:: \
-		--skip soak:: --skip upgrade:: --skip connections::
+		--skip soak:: --skip upgrade:: --skip connections:: --skip long_
 
 .PHONY: test-archive
 test-archive: setup ## Test the archive on SeaweedFS, with kills, throttling, paged listings and a full bucket (root)

@@ -105,9 +105,10 @@ pub use write::source::{FileSource, RegionSource};
 pub mod internal {
     use std::sync::Arc;
 
-    use sustain_proto::{KeyId, ServiceName};
+    use sustain_proto::{KeyId, ServiceName, SnapshotId};
 
     pub use crate::receive::reproduce::Reproduction;
+    pub use crate::state::catalog::expected::SnapshotInUse;
     pub use crate::state::packs::logged::LoggedChunks;
     pub use crate::sys::parallel::behind;
     pub use crate::v1::{ASSUMED_FORMAT, Capabilities};
@@ -116,6 +117,12 @@ pub mod internal {
     /// Frees the cache that has grown under load, if no snapshot has needed it for a minute.
     pub fn shrink_idle_cache(store: &Store) {
         store.shared_catalog().pack_store.blocks.shrink_if_idle(std::time::Instant::now());
+    }
+
+    /// Keeps a snapshot and its base from [`Store::retire_superseded`] and [`Store::let_go`]. The call does not block,
+    /// so a removal that has begun still completes. A later import of the snapshot waits for that removal.
+    pub fn use_snapshot(store: &Store, id: SnapshotId) -> SnapshotInUse {
+        store.shared_catalog().expected.use_snapshot(id)
     }
 
     /// Makes replayed chunks available to [`reproduce_pack`] and to readers of snapshots under this key.

@@ -40,9 +40,11 @@ pub(crate) fn let_go(
     let _change = catalog.gates.take(Work::Change, service).ok_or_else(busy)?;
     let pins = NamedPins::read(catalog.disk.as_ref(), &catalog.layout)?;
     let mut commit = catalog.begin_commit()?;
+    let in_use = catalog.expected.snapshots_in_use();
     let prunable = prunable(&catalog.cached_state(), service, |snapshot: &Snapshot| {
         let is_only_here = snapshot.manifest.term.node == own && snapshot.level.is_none();
-        snapshots.contains(&snapshot.id) && !is_only_here && pins.of(snapshot).is_empty()
+        let is_needed = is_only_here || in_use.contains(&snapshot.id);
+        snapshots.contains(&snapshot.id) && !is_needed && pins.of(snapshot).is_empty()
     });
     if prunable.is_empty() {
         return Ok(LetGo::default());

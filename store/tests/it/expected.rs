@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use sustain_proto::{Cut, NodeId, PackId, PackRef, SnapshotId};
+use sustain_store::internal::use_snapshot;
 use sustain_store::{NoProgress, RebaseError, Store, limits};
 
 use crate::common::*;
@@ -79,6 +80,35 @@ fn retiring_keeps_expected_snapshots_and_packs() {
     let listed = packs(&to, base);
     assert!(kept.iter().all(|pack| to.has_pack(pack) == listed.contains(pack)));
     assert_eq!(restore(&to, base), content);
+}
+
+/// Regression: a takeover failed because the new base arrived while it restored a snapshot of the old generation.
+#[test]
+fn a_snapshot_is_not_pruned_until_its_last_use_ends() {
+    let primary_directory = tempfile::tempdir().unwrap();
+    let replica_directory = tempfile::tempdir().unwrap();
+    let primary = open(&primary_directory);
+    let replica = open(&replica_directory);
+    let mut content = regions(&[("ram", noise(1, 200_000))]);
+    let old_base = push(&primary, "mail", &content).snapshot;
+    content.get_mut("ram").unwrap()[7] ^= 1;
+    let delta = push(&primary, "mail", &content).snapshot;
+    replicate(&primary, &replica, delta);
+    let takeover = use_snapshot(&replica, delta);
+    let drill = use_snapshot(&replica, delta);
+
+    primary.mark_durable(delta, 1).unwrap();
+    primary.prepare_rebase(&service("mail"), None, &NoProgress).unwrap().commit(Duration::ZERO).unwrap();
+    let new_base = primary.snapshots(None).unwrap()[0].id;
+    replicate(&primary, &replica, new_base);
+    drop(drill);
+    assert_eq!(replica.retire_superseded(new_base).unwrap().dropped, []);
+    let released = replica.let_go(&service("mail"), &[old_base, delta].into(), NodeId::from_bytes([9; 32]));
+    assert_eq!(released.unwrap().dropped, BTreeSet::new());
+    assert_eq!(restore(&replica, delta), content);
+
+    drop(takeover);
+    assert_eq!(replica.retire_superseded(new_base).unwrap().dropped.len(), 2);
 }
 
 #[test]

@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use super::Driver;
 use crate::events::Happening;
 use crate::logic::branches::Conditions;
-use crate::logic::{Effect, Input};
+use crate::logic::{Effect, Input, Role};
 use crate::service::command::Command;
 use crate::service::jobs::durability::awaited_durable_seq;
 use crate::service::jobs::peers;
@@ -83,6 +83,9 @@ impl Driver {
         self.run_log.save(&self.cx, &self.machine, self.local.ports.is_some() || self.local.is_off);
         for effect in self.machine.take_effects() {
             self.carry_out(effect);
+        }
+        if !matches!(self.machine.role(), Role::Gathering | Role::Restoring) {
+            self.takeover.fetcher.release_snapshot();
         }
         self.show_election_obstacle();
         if self.machine.live_primary(self.cx.now_ms()).is_some() {

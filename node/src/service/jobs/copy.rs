@@ -115,11 +115,12 @@ impl Copier {
         let (vm, inbox) = (self.vm.clone(), cx.inbox.clone());
         let ended = |outcome| Command::Copied(CopyUpdate::Ended(outcome));
         cx.spawn(async move {
-            if let Err(why) = auxiliary::fetch(&vm, snapshot).await {
-                return Some(ended(Err(why)));
-            }
+            let fetched = match auxiliary::fetch(&vm, snapshot).await {
+                Ok(fetched) => fetched,
+                Err(why) => return Some(ended(Err(why))),
+            };
             let run = move || {
-                let outcome = run(&vm, snapshot, &cancelled, |ports| {
+                let outcome = run(&vm, fetched, &cancelled, |ports| {
                     let _ = inbox.blocking_send(Command::Copied(CopyUpdate::Running(ports)));
                 });
                 let _ = inbox.blocking_send(ended(outcome));
@@ -155,13 +156,15 @@ impl Copier {
 /// Runs a copy until it is cancelled or exits.
 fn run(
     settings: &VmSettings,
-    snapshot: SnapshotId,
+    fetched: auxiliary::Fetched,
     cancelled: &AtomicBool,
     on_start: impl FnOnce(Ports),
 ) -> Result<(), String> {
     let is_cancelled = || cancelled.load(Ordering::Acquire);
-    let started = auxiliary::find(settings, snapshot)
+    let started = auxiliary::find(settings, &fetched)
         .and_then(|(snapshot, _)| auxiliary::start(settings, snapshot, cancelled));
+    // A copy can run for months, and must not keep an old generation.
+    drop(fetched);
     let mut vm = match started {
         Ok(vm) => vm,
         // A cancelled start is not a failure.

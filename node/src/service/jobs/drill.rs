@@ -171,18 +171,19 @@ impl Drill {
             answer_ms: None,
             failure: None,
         };
-        match auxiliary::fetch(&self.vm, self.snapshot).await {
-            Ok(bytes) => report.bytes_fetched = bytes,
+        let fetched = match auxiliary::fetch(&self.vm, self.snapshot).await {
+            Ok(fetched) => fetched,
             Err(why) => {
                 report.failure = Some(why);
                 return Some(report);
             }
-        }
+        };
+        report.bytes_fetched = fetched.bytes_downloaded;
         report.gather_ms = millis(began.elapsed());
         let (sender, receiver) = oneshot::channel();
         // A dedicated thread, because the VM dies with the thread that started it.
         let thread = std::thread::Builder::new().name("drill".to_owned()).spawn(move || {
-            let outcome = self.restore(&mut report, &cancelled);
+            let outcome = self.restore(&fetched, &mut report, &cancelled);
             report.failure = outcome.err();
             report.at_ms = clock::wall_ms();
             let _ = sender.send(Some(report).filter(|_| !cancelled.load(Ordering::Acquire)));
@@ -191,9 +192,14 @@ impl Drill {
         receiver.await.ok()?
     }
 
-    fn restore(&self, report: &mut DrillReport, cancelled: &AtomicBool) -> Result<(), String> {
+    fn restore(
+        &self,
+        fetched: &auxiliary::Fetched,
+        report: &mut DrillReport,
+        cancelled: &AtomicBool,
+    ) -> Result<(), String> {
         let began = Instant::now();
-        let (snapshot, time_ms) = auxiliary::find(&self.vm, self.snapshot)?;
+        let (snapshot, time_ms) = auxiliary::find(&self.vm, fetched)?;
         (report.snapshot, report.age_ms) = (snapshot, report.at_ms.saturating_sub(time_ms));
         let mut vm = auxiliary::start(&self.vm, snapshot, cancelled)?;
         report.restore_ms = millis(began.elapsed());

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use sustain_gossip::{ErrorKind, GatherError, RemoteSnapshot, Started};
 use sustain_proto::{RegionName, SnapshotId, Term};
+use sustain_store::internal::{SnapshotInUse, use_snapshot};
 use sustain_store::{NoProgress, error_chain};
 use tokio::task::AbortHandle;
 
@@ -18,6 +19,9 @@ pub(crate) struct Fetcher {
     /// The regions that may be fetched after the VM has resumed.
     lazy_regions: Vec<RegionName>,
     takeover: Option<AbortHandle>,
+    /// The snapshot of the takeover, until its VM runs. The lost primary's last rebase may arrive in the meantime, and
+    /// would prune it.
+    in_use: Option<SnapshotInUse>,
     /// A partly fetched snapshot that can be restored, until the VM is prepared from it.
     startable: Option<(Term, Arc<RemoteSnapshot>)>,
     branch: Option<AbortHandle>,
@@ -32,7 +36,13 @@ fn is_store_failure(error: &GatherError) -> bool {
 
 impl Fetcher {
     pub(crate) fn new(settings: &VmSettings) -> Self {
-        Self { lazy_regions: settings.lazy_regions(), takeover: None, startable: None, branch: None }
+        Self {
+            lazy_regions: settings.lazy_regions(),
+            takeover: None,
+            in_use: None,
+            startable: None,
+            branch: None,
+        }
     }
 
     pub(crate) fn reconfigure(&mut self, settings: &VmSettings) {
@@ -41,6 +51,7 @@ impl Fetcher {
 
     /// Fetches enough of a snapshot to restore it in `term`.
     pub(crate) fn start_takeover(&mut self, cx: &Context, term: Term, snapshot: SnapshotId) {
+        self.in_use = Some(use_snapshot(&cx.store, snapshot));
         let (cluster, inbox) = (cx.cluster.clone(), cx.inbox.clone());
         let (events, service) = (cx.events.clone(), cx.service.clone());
         let (lazy, backoff) = (self.lazy_regions.clone(), Duration::from_millis(cx.timing.poll_ms));
@@ -78,6 +89,11 @@ impl Fetcher {
     /// The snapshot for the takeover in `term`, if part of it is still on peers.
     pub(crate) fn take_startable(&mut self, term: Term) -> Option<Arc<RemoteSnapshot>> {
         self.startable.take().filter(|(of, _)| *of == term).map(|(_, remote)| remote)
+    }
+
+    /// Lets the store prune the snapshot of a takeover that has ended.
+    pub(crate) fn release_snapshot(&mut self) {
+        self.in_use = None;
     }
 
     pub(crate) fn abort_takeover(&mut self) {

@@ -5,25 +5,35 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use sustain_proto::SnapshotId;
+use sustain_store::internal::{SnapshotInUse, use_snapshot};
 use sustain_store::{NoProgress, error_chain};
 use sustain_vmdriver::{RestoreMode, Vm, remove_left_behind};
 
 use super::restore::Restorer;
 use crate::service::types::VmSettings;
 
-/// Fetches a complete snapshot, and returns the bytes downloaded.
-pub(crate) async fn fetch(settings: &VmSettings, snapshot: SnapshotId) -> Result<u64, String> {
-    match settings.cluster.gather(snapshot, Arc::new(NoProgress)).await {
-        Ok(gathered) => Ok(gathered.bytes_fetched),
+/// A complete snapshot, which the store keeps until the value is dropped.
+pub(crate) struct Fetched {
+    snapshot: SnapshotId,
+    pub(crate) bytes_downloaded: u64,
+    _in_use: SnapshotInUse,
+}
+
+/// Fetches a complete snapshot.
+pub(crate) async fn fetch(settings: &VmSettings, snapshot: SnapshotId) -> Result<Fetched, String> {
+    let in_use = use_snapshot(&settings.store, snapshot);
+    let bytes_downloaded = match settings.cluster.gather(snapshot, Arc::new(NoProgress)).await {
+        Ok(gathered) => gathered.bytes_fetched,
         // A rebase may have renamed it here.
-        Err(_) if settings.store.resolve(&snapshot.to_string()).is_ok() => Ok(0),
-        Err(error) => Err(error_chain(&error)),
-    }
+        Err(_) if settings.store.resolve(&snapshot.to_string()).is_ok() => 0,
+        Err(error) => return Err(error_chain(&error)),
+    };
+    Ok(Fetched { snapshot, bytes_downloaded, _in_use: in_use })
 }
 
 /// A snapshot's current id in this store, and when it was taken, in milliseconds since 1970.
-pub(crate) fn find(settings: &VmSettings, snapshot: SnapshotId) -> Result<(SnapshotId, u64), String> {
-    let found = settings.store.resolve(&snapshot.to_string()).map_err(|error| error_chain(&error))?;
+pub(crate) fn find(settings: &VmSettings, fetched: &Fetched) -> Result<(SnapshotId, u64), String> {
+    let found = settings.store.resolve(&fetched.snapshot.to_string()).map_err(|error| error_chain(&error))?;
     let (manifest, _) = settings.store.manifest(found).map_err(|error| error_chain(&error))?;
     Ok((found, manifest.time_ms))
 }

@@ -2,6 +2,7 @@
 //! expected packs although no snapshot lists them yet. This state is in memory only.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use sustain_proto::{PackId, ServiceName, SnapshotId};
@@ -12,6 +13,13 @@ struct OfService {
     packs: BTreeSet<PackId>,
 }
 
+/// Keeps a snapshot from being pruned until the value is dropped.
+#[derive(Debug)]
+#[must_use]
+pub struct SnapshotInUse {
+    _id: Arc<SnapshotId>,
+}
+
 /// The expected snapshots and packs.
 #[derive(Debug, Default)]
 pub(crate) struct Expected {
@@ -20,6 +28,8 @@ pub(crate) struct Expected {
     packs: Mutex<HashSet<PackId>>,
     /// The pages of the manifests that are kept with each service's fragments.
     pages: Mutex<BTreeMap<ServiceName, BTreeSet<PackId>>>,
+    /// One entry for each [`SnapshotInUse`].
+    in_use: Mutex<Vec<Weak<SnapshotId>>>,
 }
 
 impl Expected {
@@ -38,8 +48,23 @@ impl Expected {
         }
     }
 
+    /// The snapshots that are declared or in use.
     pub(crate) fn snapshots(&self) -> BTreeSet<SnapshotId> {
-        self.services.lock().values().flat_map(|of| &of.snapshots).copied().collect()
+        let mut snapshots = self.snapshots_in_use();
+        snapshots.extend(self.services.lock().values().flat_map(|of| &of.snapshots));
+        snapshots
+    }
+
+    pub(crate) fn use_snapshot(&self, id: SnapshotId) -> SnapshotInUse {
+        let id = Arc::new(id);
+        let mut in_use = self.in_use.lock();
+        in_use.retain(|entry| entry.strong_count() > 0);
+        in_use.push(Arc::downgrade(&id));
+        SnapshotInUse { _id: id }
+    }
+
+    pub(crate) fn snapshots_in_use(&self) -> BTreeSet<SnapshotId> {
+        self.in_use.lock().iter().filter_map(Weak::upgrade).map(|id| *id).collect()
     }
 
     /// Removes and then adds packs that are declared one by one.
