@@ -284,10 +284,11 @@ impl Tcp {
                 return output;
             }
             (Phase::Open, None) => {}
-            (Phase::Closed(Ending::Finished), _) if from_guest.control == TcpControl::Fin => {
+            (Phase::Closed(Ending::Finished), _) if is_reset || from_guest.segment_len() == 0 => {}
+            // The guest repeats output. A reset could destroy input that its application has not read yet.
+            (Phase::Closed(Ending::Finished), _) if from_guest.control != TcpControl::Syn => {
                 self.acks_owed = 1
             }
-            (Phase::Closed(Ending::Finished), _) if from_guest.segment_len() == 0 => {}
             (Phase::Resetting | Phase::Closed(_), _) => refuse(self.state.ends, from_guest, frames),
         }
         &[]

@@ -155,3 +155,20 @@ fn a_guest_that_answers_may_keep_its_window_closed_for_hours() {
     }
     assert_eq!(read_all(&mut rig, number).1, Received::Pending);
 }
+
+/// Regression: the answer was a reset, which can destroy input that the guest's application has not read yet.
+#[test]
+fn output_that_the_guest_repeats_after_the_end_is_acknowledged() {
+    let mut rig = Rig::new();
+    let (number, mut socket) = rig.connect(address(CLIENT)).unwrap();
+    rig.entry.shut_down(number);
+    rig.settle();
+    socket.input += 1;
+    let output = socket.send(TcpControl::None, b"last");
+    rig.frame(&output);
+    rig.frame(&socket.send(TcpControl::Fin, &[]));
+    rig.frame(&output);
+    let frames = rig.settle();
+    let answers: Vec<_> = segments(&frames).iter().map(|it| (it.control, it.ack_number)).collect();
+    assert_eq!(answers, [(TcpControl::None, Some(socket.output))]);
+}
