@@ -108,8 +108,9 @@ fn guest_keeps_a_replaced_seed_through_a_failover() {
 #[test]
 #[ignore = "make test-long runs it"]
 fn long_guest_moves_to_the_chosen_node_during_rebases() {
-    let options = [&SYNC[..], &["--interval", "200ms", "--rebase-after", "1"]].concat();
-    let counter = Counter::on_three_nodes(&options);
+    let counter = Counter::on_three_nodes(&SYNC);
+    // Snapshots at this rate would slow the boot.
+    counter.run(&["service", "set", SERVICE, "--interval", "200ms", "--rebase-after", "1"]);
     let load = counter.load(&[0]);
     for _ in 0..40 {
         counter.wait_for_voters(3);
