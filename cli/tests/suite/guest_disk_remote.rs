@@ -171,6 +171,10 @@ fn read_from_peers(format: StoreFormat) {
     (2..4).for_each(|node| corrupt(&cluster, node, &target));
     cluster.kill_with_vm(0);
     File::create(&image).unwrap().set_len(DISK_BYTES).unwrap();
+    // The successor has no room for replicas. If it asked for the corrupt pack before the election, its peers would
+    // quarantine that, and offer no snapshot.
+    let config = std::fs::read_to_string(cluster.config(1)).unwrap();
+    std::fs::write(cluster.config(1), config + "\n[share]\nstorage = \"1MiB\"\n").unwrap();
     start_empty(&mut cluster, 1, format);
     assert_eq!(cluster.server(Some(0)), 1);
 
