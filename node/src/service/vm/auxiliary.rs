@@ -12,7 +12,8 @@ use sustain_vmdriver::{RestoreMode, Vm, remove_left_behind};
 use super::restore::Restorer;
 use crate::service::types::VmSettings;
 
-/// A complete snapshot, which the store keeps until the value is dropped.
+/// A complete snapshot. A rebase that arrives does not prune it until the value is dropped, unless an earlier one had
+/// already renamed it.
 pub(crate) struct Fetched {
     snapshot: SnapshotId,
     pub(crate) bytes_downloaded: u64,

@@ -13,7 +13,7 @@ struct OfService {
     packs: BTreeSet<PackId>,
 }
 
-/// Keeps a snapshot from being pruned until the value is dropped.
+/// Keeps a replica from pruning a snapshot until the value is dropped. A local rebase or a purge still removes it.
 #[derive(Debug)]
 #[must_use]
 pub struct SnapshotInUse {
