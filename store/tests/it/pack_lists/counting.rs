@@ -23,8 +23,9 @@ pub(crate) struct Work {
 pub(crate) struct Counting(Arc<Mutex<Work>>, Arc<Mutex<BTreeSet<PathBuf>>>);
 
 impl Counting {
-    /// Returns the work since the last call.
+    /// Returns the work since the last call, and forgets which files were opened.
     pub(crate) fn take(&self) -> Work {
+        self.1.lock().clear();
         std::mem::take(&mut self.0.lock())
     }
 

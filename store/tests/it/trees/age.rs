@@ -1,6 +1,6 @@
 //! A service that runs for a long time with retention, in accelerated time, must not get larger or slower.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -15,16 +15,29 @@ struct Period {
     bytes: u64,
     packs: usize,
     snapshots: usize,
-    resident_bytes: u64,
     disk_calls: u64,
     disk_bytes: u64,
     /// Only reported: other load would make an assertion flaky.
     seconds: f64,
 }
 
-fn resident_bytes() -> u64 {
-    let pages = std::fs::read_to_string("/proc/self/statm").unwrap();
-    pages.split(' ').nth(1).unwrap().parse::<u64>().unwrap() * 4_096
+/// The bytes that this process has allocated and not freed (mallinfo(3)).
+#[expect(unsafe_code, reason = "the statistics of the C library's allocator have no safe wrapper")]
+fn allocated_bytes() -> usize {
+    #[repr(C)]
+    struct Statistics {
+        before: [usize; 4],
+        in_mappings: usize,
+        between: [usize; 2],
+        in_arenas: usize,
+        after: [usize; 2],
+    }
+    // SAFETY: This is the declaration of malloc.h, whose result has ten fields of the type `size_t`.
+    unsafe extern "C" {
+        safe fn mallinfo2() -> Statistics;
+    }
+    let statistics = mallinfo2();
+    statistics.in_mappings + statistics.in_arenas
 }
 
 struct Run {
@@ -35,8 +48,12 @@ struct Run {
     disk_chunks: u64,
 }
 
-/// Each snapshot changes a page of a small memory and two random pages of a disk. Returns the third and last fifths.
-fn run(Run { snapshots, step_ms, rebase_after, retention, disk_chunks }: Run) -> [Period; 2] {
+/// Each snapshot changes a page of a small memory and two random pages of a disk. The last fifth of the run is compared
+/// with the third, and `measure` is called at the end of both.
+fn run(
+    Run { snapshots, step_ms, rebase_after, retention, disk_chunks }: Run,
+    mut measure: impl FnMut(&Store),
+) {
     let (dir, counting) = (tempfile::tempdir().unwrap(), Counting::default());
     let store = open_on(dir.path(), Arc::new(counting.clone()));
     let mut random = StdRng::seed_from_u64(1);
@@ -74,7 +91,9 @@ fn run(Run { snapshots, step_ms, rebase_after, retention, disk_chunks }: Run) ->
             period.bytes = period.bytes.max(all.iter().map(|file| file.metadata().unwrap().len()).sum());
             period.packs = period.packs.max(store.packs_listed().len());
             period.snapshots = period.snapshots.max(store.snapshots(None).unwrap().len());
-            period.resident_bytes = period.resident_bytes.max(resident_bytes());
+        }
+        if [snapshots * 3 / 5, snapshots].contains(&(number + 1)) {
+            measure(&store);
         }
     }
     periods.iter().for_each(|period| eprintln!("{period:?}"));
@@ -90,21 +109,32 @@ fn run(Run { snapshots, step_ms, rebase_after, retention, disk_chunks }: Run) ->
     assert!(is_level(middle.disk_calls, last.disk_calls) && is_level(middle.disk_bytes, last.disk_bytes));
     // Each retained snapshot may keep its base.
     assert!(last.snapshots as u32 <= 2 * (retention.keep_hourly + retention.keep_daily) + 1);
-    [middle, last]
 }
 
 #[test]
 fn space_packs_and_work_stay_level() {
     let retention = Retention { keep_hourly: 3, keep_daily: 2, ..Retention::NOTHING };
-    run(Run { snapshots: 600, step_ms: 1_800_000, rebase_after: 15, retention, disk_chunks: 60 });
+    run(Run { snapshots: 600, step_ms: 1_800_000, rebase_after: 15, retention, disk_chunks: 60 }, |_| {});
 }
 
-/// It covers 23 days. Memory is compared only here, where no other test shares the process.
+/// It covers 23 days. Memory is compared only here, where no other test runs at the same time.
+///
+/// The block cache holds 32 or 128 MiB, depending on how fast this host pushes, so memory is measured after the store
+/// has emptied it. Resident memory would also count what the allocator keeps of that cache and of earlier tests.
 #[test]
 #[ignore = "long; make test-long runs it"]
 fn long_space_packs_memory_and_work_stay_level_over_100_000_snapshots() {
     let retention = Retention { keep_hourly: 24, keep_daily: 7, ..Retention::NOTHING };
-    let [middle, last] =
-        run(Run { snapshots: 100_000, step_ms: 20_000, rebase_after: 100, retention, disk_chunks: 4_096 });
-    assert!(last.resident_bytes <= middle.resident_bytes + (16 << 20));
+    let mut allocated = Vec::new();
+    let measure = |store: &Store| {
+        std::thread::sleep(Duration::from_secs(60));
+        sustain_store::internal::shrink_idle_cache(store);
+        allocated.push(allocated_bytes());
+    };
+    run(
+        Run { snapshots: 100_000, step_ms: 20_000, rebase_after: 100, retention, disk_chunks: 4_096 },
+        measure,
+    );
+    eprintln!("allocated bytes: {allocated:?}");
+    assert!(allocated[1] <= allocated[0] + (4 << 20));
 }
