@@ -65,6 +65,7 @@ fn run_in(format: StoreFormat, actions: &[Action]) {
     let disk = Simulated::default();
     let mut world = World::new(disk.clone(), format);
     let mut seed = 0;
+    let mut has_failed_to_reopen = false;
     for (number, action) in actions.iter().enumerate() {
         let context = format!("{number}: {action:?}");
         match action {
@@ -74,7 +75,10 @@ fn run_in(format: StoreFormat, actions: &[Action]) {
             }
             Action::Fail(nth, fault, of) => disk.arm(*nth, *fault, *of),
             Action::Do(step) => {
+                // Any other step would open the store without telling the model how the failed commits turned out.
+                let step = if has_failed_to_reopen { &Step::Reopen } else { step };
                 let outcome = world.step(step);
+                has_failed_to_reopen = matches!(step, Step::Reopen) && outcome.is_err() && !disk.is_off();
                 if disk.is_off() {
                     world.close();
                     disk.restart(seed);
@@ -135,6 +139,23 @@ fn a_rebase_drops_a_durable_snapshot_if_a_newer_one_is_durable() {
         .into_iter()
         .chain([Step::Mark(0, 0, 1), Step::Rebase(0, 1)].map(Action::Do))
         .collect::<Vec<_>>());
+}
+
+/// Regression test for the model, which missed a failed push that appeared when the second attempt to open succeeded.
+#[test]
+fn a_failed_push_may_appear_after_a_failed_open() {
+    let actions = [
+        Action::Do(Step::Push(0, 0, 0)),
+        Action::Fail(41, Fault::Full, 0),
+        Action::Do(Step::Push(0, 0, 1)),
+        Action::Do(Step::Push(1, 0, 0)),
+        Action::Do(Step::Push(0, 1, 0)),
+        Action::Fail(3, Fault::Fail(EIO), 0),
+        Action::Do(Step::Reopen),
+        Action::Do(Step::Push(0, 0, 0)),
+    ];
+    run(&actions);
+    run_with_upgrade(&actions);
 }
 
 /// Runs `cases` fixed cases by default, or `SUSTAIN_CRASH_CASES` random ones.
