@@ -1,5 +1,6 @@
 //! Logic: simulated disks. A crash loses everything that is not synced.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use sustain_proto::PackId;
@@ -81,6 +82,17 @@ impl Disk {
 pub(super) struct Holders {
     pub(super) whole: BTreeSet<NodeNumber>,
     pub(super) fragments: BTreeMap<u8, BTreeSet<NodeNumber>>,
+    /// The results of [`Self::losses`] since the holders last changed. Every deletion makes the durability checker ask
+    /// about every pack again.
+    counted: RefCell<Vec<Counted>>,
+}
+
+/// The arguments and the result of one call of [`Holders::losses`].
+#[derive(Debug, Clone)]
+struct Counted {
+    needed: usize,
+    except: BTreeSet<NodeNumber>,
+    losses: usize,
 }
 
 impl Holders {
@@ -92,6 +104,16 @@ impl Holders {
     /// A lower bound on the node losses that make a pack unrecoverable, ignoring the nodes in `except`. Each node
     /// counts once: for its complete copy, or else for the rarest of its fragments.
     pub(super) fn losses(&self, needed: usize, except: &BTreeSet<NodeNumber>) -> usize {
+        let mut counted = self.counted.borrow_mut();
+        if let Some(known) = counted.iter().find(|known| known.needed == needed && known.except == *except) {
+            return known.losses;
+        }
+        let losses = self.count_losses(needed, except);
+        counted.push(Counted { needed, except: except.clone(), losses });
+        losses
+    }
+
+    fn count_losses(&self, needed: usize, except: &BTreeSet<NodeNumber>) -> usize {
         let whole = self.whole.difference(except).count();
         let mut held: BTreeMap<NodeNumber, Vec<u8>> = BTreeMap::new();
         for (fragment, nodes) in &self.fragments {
@@ -142,6 +164,7 @@ impl Disks {
         disk.quarantined.remove(&part);
         disk.synced.insert(part, bytes);
         let holders = self.holders.entry(part.pack).or_default();
+        holders.counted.get_mut().clear();
         match part.which {
             Which::Whole => holders.whole.insert(node),
             Which::Fragment(index) => holders.fragments.entry(index).or_default().insert(node),
@@ -175,6 +198,7 @@ impl Disks {
 
     fn forget(&mut self, node: NodeNumber, part: &Part) {
         let Some(holders) = self.holders.get_mut(&part.pack) else { return };
+        holders.counted.get_mut().clear();
         match part.which {
             Which::Whole => holders.whole.remove(&node),
             Which::Fragment(index) => {
