@@ -67,6 +67,7 @@ pub(crate) fn get(address: SocketAddr, path: &str, timeout: Duration) -> Option<
 
 /// Waits until the guest has booted. The host accepts connections from the start, but one made before the guest
 /// listens is answered late or never, so each attempt is short.
+#[track_caller]
 pub(crate) fn wait_for_boot(vm: &mut dyn Vm) -> Count {
     let address = vm.forwards()[0].host;
     let started = Instant::now();
@@ -74,9 +75,20 @@ pub(crate) fn wait_for_boot(vm: &mut dyn Vm) -> Count {
         if let Some(body) = get(address, "/peek", Duration::from_millis(300)) {
             return serde_json::from_str(&body).unwrap();
         }
-        assert!(started.elapsed() < BOOT_TIMEOUT, "no answer from the guest; the VM is {:?}", vm.state());
+        assert!(
+            started.elapsed() < BOOT_TIMEOUT,
+            "no answer from the guest; the VM is {:?}, and its console shows {:?}",
+            vm.state(),
+            console_text(vm)
+        );
         std::thread::sleep(Duration::from_millis(10));
     }
+}
+
+/// The guest's output on its serial port.
+fn console_text(vm: &dyn Vm) -> Option<String> {
+    let output = vm.console()?.read(0, usize::MAX, Duration::ZERO);
+    Some(String::from_utf8_lossy(&output.bytes).into_owned())
 }
 
 pub(crate) fn wait_for_agent(vm: &mut dyn Vm) -> Arc<dyn GuestAgent> {
