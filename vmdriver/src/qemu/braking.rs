@@ -1,5 +1,7 @@
 //! Applies a [`Brake`] to a QEMU, and estimates how much its guest has changed.
 
+use std::collections::BTreeSet;
+
 use serde_json::json;
 use sustain_gateway::internal::limit_input;
 
@@ -20,8 +22,8 @@ pub(crate) struct Braking {
     /// The guest has reset its machine since the last look.
     pub(crate) has_reset: bool,
     pid: u32,
-    /// The host's threads that run the virtual processors.
-    cpu_threads: Vec<u64>,
+    /// The host's threads that run the virtual processors. Emulated processors may share one.
+    cpu_threads: BTreeSet<u64>,
     /// The sum of the pauses for snapshots.
     pub(crate) paused_ms: f64,
 }

@@ -46,6 +46,8 @@ pub(crate) struct QemuFeatures {
     pub(crate) firmware: PathBuf,
     /// Whether it was built with its seccomp sandbox.
     pub(crate) sandbox: bool,
+    /// Whether it can safely emulate several CPUs at the same time.
+    pub(crate) has_parallel_emulation: bool,
 }
 
 /// Whether the guest boots, or waits for a state to be loaded.
@@ -127,7 +129,7 @@ pub(crate) fn arguments(blueprint: &Blueprint, qemu: &QemuFeatures, origin: Orig
         line.option("-sandbox", SANDBOX);
     }
     board(&mut line, blueprint, qemu);
-    line.option("-accel", accelerator(blueprint.accel));
+    line.option("-accel", accelerator(blueprint, qemu));
     line.option("-cpu", cpu::argument(&spec.vm.cpu));
     line.option("-smp", spec.vm.cpus.to_string());
     line.option("-m", format!("{}M", spec.vm.memory_bytes >> 20));
@@ -245,10 +247,13 @@ fn file_backend(id: &str, path: &Path, read_only: bool) -> String {
     json!({ "driver": "file", "node-name": id, "filename": filename, "read-only": read_only }).to_string()
 }
 
-fn accelerator(accel: Accel) -> String {
-    match accel {
+/// Each emulated CPU gets a thread of its own, unless this QEMU cannot safely run several at the same time.
+fn accelerator(blueprint: &Blueprint, qemu: &QemuFeatures) -> String {
+    let must_share_thread = blueprint.spec.vm.cpus > 1 && !qemu.has_parallel_emulation;
+    let thread = if must_share_thread { "single" } else { "multi" };
+    match blueprint.accel {
         Accel::Kvm => "kvm".to_owned(),
-        Accel::Auto | Accel::Tcg => format!("tcg,thread=multi,tb-size={TCG_BUFFER_MIB}"),
+        Accel::Auto | Accel::Tcg => format!("tcg,thread={thread},tb-size={TCG_BUFFER_MIB}"),
     }
 }
 
@@ -328,7 +333,11 @@ mod tests {
     }
 
     fn qemu() -> QemuFeatures {
-        QemuFeatures { firmware: "/share/bi\"os,256k.bin".into(), sandbox: true }
+        QemuFeatures {
+            firmware: "/share/bi\"os,256k.bin".into(),
+            sandbox: true,
+            has_parallel_emulation: false,
+        }
     }
 
     fn text(arguments: Vec<OsString>) -> Vec<String> {
@@ -372,6 +381,17 @@ mod tests {
         ]
         .concat();
         assert_eq!(text(arguments(&blueprint(Accel::Tcg), &qemu(), Origin::Boot)), expected);
+    }
+
+    #[test]
+    fn several_emulated_cpus_share_a_thread_unless_qemu_runs_them_safely_in_parallel() {
+        let mut blueprint = blueprint(Accel::Tcg);
+        blueprint.spec.vm.cpus = 2;
+        assert_eq!(accelerator(&blueprint, &qemu()), "tcg,thread=single,tb-size=128");
+        let recent = QemuFeatures { has_parallel_emulation: true, ..qemu() };
+        assert_eq!(accelerator(&blueprint, &recent), "tcg,thread=multi,tb-size=128");
+        blueprint.accel = Accel::Kvm;
+        assert_eq!(accelerator(&blueprint, &qemu()), "kvm");
     }
 
     #[test]

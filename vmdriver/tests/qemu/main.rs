@@ -10,6 +10,7 @@ mod clock_client;
 mod consistency;
 mod disk;
 mod early_client;
+mod emulation;
 mod failures;
 mod hardware;
 mod hold;

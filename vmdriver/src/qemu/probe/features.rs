@@ -1,4 +1,4 @@
-//! Probes a QEMU binary for its firmware and its seccomp sandbox.
+//! Probes a QEMU binary for its firmware, its seccomp sandbox and the safety of its parallel emulation.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use super::host;
 use crate::error::CheckError;
 use crate::limits;
 use crate::qemu::command_line::{QemuFeatures, SANDBOX};
@@ -48,7 +49,11 @@ fn find(qemu: &Path, timeout: Duration) -> io::Result<QemuFeatures> {
     };
     let firmware = dirs.lines().map(|dir| Path::new(dir).join(FIRMWARE)).find(|path| path.is_file());
     let missing = || io::Error::new(io::ErrorKind::NotFound, format!("its firmware {FIRMWARE} is missing"));
-    Ok(QemuFeatures { firmware: std::path::absolute(firmware.ok_or_else(missing)?)?, sandbox })
+    let firmware = std::path::absolute(firmware.ok_or_else(missing)?)?;
+    // Other checks report a QEMU that does not state a supported version.
+    let has_parallel_emulation =
+        host::qemu_version(qemu).is_ok_and(|version| host::has_parallel_emulation(&version));
+    Ok(QemuFeatures { firmware, sandbox, has_parallel_emulation })
 }
 
 #[cfg(test)]

@@ -21,6 +21,10 @@ const QEMU_DEFAULT: &str = "qemu-system-x86_64";
 const QEMU_OLDEST: (u64, u64) = (7, 2);
 pub(crate) const QEMU_OLDEST_TEXT: &str = "7.2";
 
+/// The oldest version that has been tested with a thread for each emulated CPU. If a guest changes its code while
+/// another thread translates it, QEMU 7.2 can keep the old translation, and Linux then hangs.
+const QEMU_OLDEST_PARALLEL: (u64, u64) = (10, 0);
+
 /// Resolves the spec's QEMU to an executable path.
 pub(crate) fn find_qemu(spec: &MachineSpec) -> Result<PathBuf, CheckError> {
     let wanted = spec.vm.qemu.clone().unwrap_or_else(|| QEMU_DEFAULT.into());
@@ -62,6 +66,11 @@ fn find_program(wanted: &Path, search_path: &OsStr) -> io::Result<PathBuf> {
 /// Whether this QEMU version is supported.
 pub(crate) fn is_recent(major: u64, minor: u64) -> bool {
     (major, minor) >= QEMU_OLDEST
+}
+
+/// Whether a QEMU with this result of [`qemu_version`] can safely emulate several CPUs at the same time.
+pub(super) fn has_parallel_emulation(version: &str) -> bool {
+    parse_version(version).is_some_and(|version| version >= QEMU_OLDEST_PARALLEL)
 }
 
 /// Asks QEMU for its version and checks it.
