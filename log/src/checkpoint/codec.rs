@@ -281,7 +281,8 @@ impl Overlay {
 
     /// The size that a checkpoint would give these pages of a region, which are listed with their offsets.
     pub(crate) fn encoded_bytes(&self, region: &str, pages: Vec<(u64, Vec<u8>)>) -> usize {
-        let chunks = self.regions.iter().find(|(name, _)| name.as_str() == region).map(|(_, it)| &it.chunks);
+        let found = self.regions.iter().enumerate().find(|(_, (name, _))| name.as_str() == region);
+        let (number, chunks) = found.map(|(number, (_, state))| (number, &state.chunks)).unzip();
         let mut plain = Vec::with_capacity(pages.len() * PAGE_BYTES);
         for (offset, page) in pages {
             let chunk = chunks.and_then(|chunks| chunks.get(&(offset / CHUNK)));
@@ -291,7 +292,10 @@ impl Overlay {
             if let Some(old) = old.filter(|old| is_similar(old, &page)) {
                 xor(&mut plain[start..], old);
             }
-            let is_copy = |index: &PageIndex| index.find(&hash_of_page(&page)).is_some();
+            // Pages are applied in order, so an earlier one is no source if the same checkpoint overwrites it. A program
+            // that reuses its buffer does so at any moment.
+            let lasts = |source: Place| Some(source.region) != number || source.page > offset / PAGE;
+            let is_copy = |index: &PageIndex| index.find(&hash_of_page(&page)).is_some_and(lasts);
             if is_costly(&plain[start..]) && self.index.as_ref().is_some_and(is_copy) {
                 plain.truncate(start);
             }

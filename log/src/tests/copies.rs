@@ -366,3 +366,26 @@ fn received_data_is_stored_once_although_the_guest_has_it_in_two_buffers() {
     guest.replayed();
     assert!(bytes < 210 * PAGE_BYTES, "{bytes} bytes");
 }
+
+/// `dd` writes its buffer to the page cache, and fills the buffer again before the next checkpoint.
+#[test]
+fn an_estimate_counts_copies_that_the_reuse_of_their_source_would_make_costly() {
+    const PAGES: usize = 10;
+    for (buffer, cache, is_lost) in [(0, 20, true), (20, 0, false)] {
+        let mut guest = Guest::new(0, LARGE_BYTES);
+        for page in 0..PAGES {
+            guest.write_noise(("ram", buffer + page), PAGE_BYTES);
+        }
+        guest.checkpoint();
+        for page in 0..PAGES {
+            guest.copy(("ram", buffer + page), ("ram", cache + page));
+            guest.write(("ram", buffer + page), &[0; PAGE_BYTES]);
+        }
+        let ram = &guest.regions[&name("ram")];
+        let contents = |page| (bytes_of(page).start, ram[page * PAGE_BYTES..][..PAGE_BYTES].to_vec());
+        let estimate = guest.overlay.encoded_bytes("ram", (cache..cache + PAGES).map(contents).collect());
+        let actual = guest.checkpoint();
+        assert_eq!(actual > PAGES * PAGE_BYTES, is_lost, "{actual} bytes");
+        assert!(estimate.abs_diff(actual) < PAGE_BYTES, "an estimate of {estimate} bytes for {actual}");
+    }
+}
