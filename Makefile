@@ -559,6 +559,11 @@ bench-codes: ## Compare erasure coding libraries
 
 ##@ Experiments
 
+# The mail guest reaches the paper's load under emulation only with a thread for each CPU, which needs QEMU 10.
+EXPORT_EXPERIMENTS_PATH = if [[ $$(qemu-system-x86_64 --version) == *"version 7.2."* ]]; then \
+	other=$$(dev/scripts/other-qemu $(TARGET_DIR)/qemu); PATH=$${other%/*}:$$PATH; fi; \
+	export PATH=$$PATH:/usr/sbin
+
 .PHONY: build-experiments
 build-experiments: guest-mail
 	dev/scripts/setup-packages postal:postal zstd:zstd iproute2:ip nftables:nft \
@@ -570,7 +575,7 @@ build-experiments: guest-mail
 experiments: build-experiments ## Repeat the paper's experiments (root; hours for each of ROUNDS=2; resumes, unless ANEW=1)
 	dev/scripts/count-code $(EXPERIMENTS)/count-code
 	$(if $(ANEW),rm -rf $(EXPERIMENTS)/parts)
-	export PATH=$$PATH:/usr/sbin; \
+	$(EXPORT_EXPERIMENTS_PATH); \
 	for rounds in $$(seq $(or $(ROUNDS),2)); do \
 		for program in uplink scale outage split merge snapshots; do \
 			$(EXPERIMENTS)/debug/$$program $(EXPERIMENTS_USE) --parts $(EXPERIMENTS)/parts --rounds $$rounds; \
@@ -580,7 +585,7 @@ experiments: build-experiments ## Repeat the paper's experiments (root; hours fo
 .PHONY: experiments-quick
 experiments-quick: build-experiments ## Check that the experiment programs work, without meaningful results (root)
 	cargo test $(CARGO_FLAGS) --lib --manifest-path dev/experiments/Cargo.toml --target-dir $(EXPERIMENTS)
-	export PATH=$$PATH:/usr/sbin; \
+	$(EXPORT_EXPERIMENTS_PATH); \
 	quick="$(EXPERIMENTS_USE) --parts $(EXPERIMENTS)/quick/parts --out $(EXPERIMENTS)/quick --rounds 1 --anew"; \
 	$(EXPERIMENTS)/debug/uplink $$quick --megabits 100 --sizes 1; \
 	$(EXPERIMENTS)/debug/scale $$quick --nodes 5 --planned 9,25 --mib 8 --settle-seconds 3; \
