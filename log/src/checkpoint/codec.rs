@@ -292,8 +292,8 @@ impl Overlay {
             if let Some(old) = old.filter(|old| is_similar(old, &page)) {
                 xor(&mut plain[start..], old);
             }
-            // Pages are applied in order, so an earlier one is no source if the same checkpoint overwrites it. A program
-            // that reuses its buffer does so at any moment.
+            // Pages are applied in order, so an earlier one is no source if the same checkpoint overwrites it. A
+            // program that reuses its buffer does so at any moment.
             let lasts = |source: Place| Some(source.region) != number || source.page > offset / PAGE;
             let is_copy = |index: &PageIndex| index.find(&hash_of_page(&page)).is_some_and(lasts);
             if is_costly(&plain[start..]) && self.index.as_ref().is_some_and(is_copy) {
