@@ -150,7 +150,8 @@ pub mod internal {
         overlay.is_large_for_idle_guest()
     }
 
-    /// The size that a checkpoint would give these pages of a region, which are listed with their offsets.
+    /// The size that a checkpoint would give these pages of a region, which are listed with their offsets. A copy of
+    /// an earlier page of that region counts in full.
     #[must_use]
     pub fn encoded_bytes(overlay: &Overlay, region: &str, pages: Vec<(u64, Vec<u8>)>) -> usize {
         overlay.encoded_bytes(region, pages)

@@ -279,7 +279,8 @@ impl Overlay {
         })
     }
 
-    /// The size that a checkpoint would give these pages of a region, which are listed with their offsets.
+    /// The size that a checkpoint would give these pages of a region, which are listed with their offsets. A copy of
+    /// an earlier page of that region counts in full.
     pub(crate) fn encoded_bytes(&self, region: &str, pages: Vec<(u64, Vec<u8>)>) -> usize {
         let found = self.regions.iter().enumerate().find(|(_, (name, _))| name.as_str() == region);
         let (number, chunks) = found.map(|(number, (_, state))| (number, &state.chunks)).unzip();
