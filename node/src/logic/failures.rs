@@ -76,10 +76,27 @@ impl Machine {
         if leadership.term != term {
             return;
         }
+        self.count_fetch_failure(snapshot);
+        self.elect(now_ms, Some(term), "the snapshot is unavailable");
+    }
+
+    /// Continues the takeover in `term` with the new ID of its snapshot. The term stays valid, because it names its
+    /// origin by number, which a rebase keeps.
+    pub(super) fn renamed(&mut self, term: Term, former: SnapshotId, current: SnapshotId) {
+        let State::Gathering(leadership) = &mut self.state else { return };
+        if leadership.term != term {
+            return;
+        }
+        leadership.parent = Some(current);
+        // If the new ID fails too, elections must not choose the former one for ever.
+        self.count_fetch_failure(former);
+        self.effects.push(Effect::Gather { term, snapshot: current });
+    }
+
+    fn count_fetch_failure(&mut self, snapshot: SnapshotId) {
         if self.fetch_failures.len() < UNRESTORABLE_MAX {
             *self.fetch_failures.entry(snapshot).or_default() += 1;
         }
-        self.elect(now_ms, Some(term), "the snapshot is unavailable");
     }
 
     pub(super) fn start_failed(&mut self, now_ms: u64, term: Term) {

@@ -36,6 +36,9 @@ pub(crate) enum Input {
     Gathered { term: Term },
     /// The snapshot could not be gathered.
     GatherFailed { term: Term, snapshot: SnapshotId },
+    /// The snapshot could not be gathered, because a rebase has replaced its ID `former` with `current` in this node's
+    /// store.
+    Renamed { term: Term, former: SnapshotId, current: SnapshotId },
     /// The VM is loaded and ready to start.
     Prepared { term: Term },
     /// The VM runs.

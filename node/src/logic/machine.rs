@@ -31,6 +31,7 @@ use sustain_proto::{Lineage, NodeId, ServiceName, SnapshotId, Term, TermOrigin};
 use super::branches::Branches;
 use super::failures::Failures;
 use super::jitter::Jitter;
+use super::moving::Preference;
 use super::state::{Leadership, is_legal};
 use super::synchronous::SyncMode;
 use super::view::Obstacle;
@@ -99,8 +100,7 @@ pub struct Machine {
     pub(super) readable: bool,
     /// This node is shutting down.
     pub(super) leaving: bool,
-    /// The term whose primary is handing the service over to this node.
-    pub(super) favoured: Option<Term>,
+    pub(super) preference: Preference,
     pub(super) round: u64,
     pub(super) effects: Vec<Effect>,
     pub(super) started_ms: u64,
@@ -138,7 +138,7 @@ impl Machine {
             penalty_until_ms: 0,
             readable: true,
             leaving: false,
-            favoured: None,
+            preference: Preference::None,
             round: 0,
             effects: Vec::new(),
             started_ms: now_ms,
@@ -165,6 +165,7 @@ impl Machine {
             Input::Readable(readable) => self.readable = readable,
             Input::Gathered { term } => self.gathered(term),
             Input::GatherFailed { term, snapshot } => self.gather_failed(now_ms, term, snapshot),
+            Input::Renamed { term, former, current } => self.renamed(term, former, current),
             Input::Prepared { term } => self.prepared(now_ms, term),
             Input::Running { term } => self.running(now_ms, term),
             Input::StartFailed { term } => self.start_failed(now_ms, term),
@@ -329,6 +330,7 @@ impl Machine {
         let State::Restoring(leadership) = self.state else { return };
         if leadership.term == term {
             self.fetch_failures.clear();
+            self.preference = Preference::None;
             self.failures.see(now_ms, term);
             self.enter(State::Server(leadership), Some(term), "the VM is running");
             self.effects.push(Effect::Follow { term: Some(term) });

@@ -198,13 +198,15 @@ impl Machine {
     }
 
     /// Whether a voter still hears the lost primary or a later one; after a restart, `lost` is the greatest known
-    /// term. A voter that hears this node is out of date: this node would not poll if it still served.
+    /// term. A voter that hears this node is out of date: this node would not poll if it still served. So is a voter
+    /// that hears a primary which has announced its stop to this node.
     fn is_vetoed(&self, lost: Option<Term>, ballots: &BTreeMap<NodeId, Ballot>) -> bool {
         // With arbitration any live primary counts, whatever its term.
         let lost = lost.filter(|_| !self.arbitrates());
         ballots
             .values()
             .filter_map(|ballot| ballot.hears)
+            .filter(|hears| self.stopped_term != Some(*hears))
             .any(|hears| hears.node != self.config.node && lost.is_none_or(|lost| hears >= lost))
     }
 
@@ -265,6 +267,7 @@ impl Machine {
         self.branches.claimed = Some(term);
         self.assign_order(term);
         self.watermark = Some(self.first_watermark(&leadership, ballots));
+        self.use_preference();
         self.heard = None;
         self.obstacle = None;
         match from {

@@ -1,5 +1,6 @@
 //! Simulations of handovers in virtual time.
 
+use sustain_proto::SnapshotId;
 use sustain_proto::wire::SnapshotSummary;
 
 use super::sim::cluster::{Cluster, NODES, id};
@@ -28,6 +29,23 @@ impl Cluster {
         self.input(primary, Input::HandedOver { term });
         seq
     }
+
+    /// Gives the last snapshot a new ID in every store, as a rebase does. No node has listed its store since.
+    fn rename_last_snapshot(&mut self) {
+        for node in &mut self.nodes {
+            node.store.last_mut().unwrap().id = SnapshotId::from_bytes([7; 32]);
+        }
+    }
+
+    /// Runs until a node is the primary, and returns the time that this took.
+    fn await_primary(&mut self) -> u64 {
+        let began_ms = self.now_ms;
+        while self.serving().is_empty() {
+            assert!(self.now_ms - began_ms < 10_000, "no node has taken over");
+            self.run(1);
+        }
+        self.now_ms - began_ms
+    }
 }
 
 #[test]
@@ -36,16 +54,12 @@ fn a_successor_resumes_promptly_from_the_last_snapshot() {
         let mut cluster = Cluster::new(seed);
         cluster.run(8_000 + 7 * seed);
         let seq = cluster.handover();
-        let began_ms = cluster.now_ms;
-        while cluster.primaries().is_empty() {
-            cluster.run(1);
-        }
+        let outage_ms = cluster.await_primary();
         assert_eq!(*cluster.primaries().first().unwrap(), 1, "seed {seed}");
         assert_eq!(cluster.restored.last().unwrap().1, seq, "seed {seed}: nothing is lost");
-        // Polls, claims and the restore take about 300 ms here. A node that is polled by a peer before it hears from
-        // the primary may veto, and is polled again soon.
-        let outage_ms = cluster.now_ms - began_ms;
-        assert!(outage_ms < 300 + Timing::default().fresh_ms, "seed {seed}: {outage_ms} ms");
+        // The restore takes 300 ms here, and each of the three messages before it less than 20 ms. A node that is
+        // polled by a peer before it learns of the handover must not delay the election by a veto.
+        assert!(outage_ms < 360, "seed {seed}: {outage_ms} ms");
         cluster.run(2_000);
         assert_eq!(cluster.machine(0).role(), Role::Candidate, "seed {seed}");
         assert_eq!(cluster.machine(0).following().unwrap().node, id(1), "seed {seed}");
@@ -137,6 +151,56 @@ fn move_to_every_node(stride: usize) {
         cluster.run(4_000);
         assert_eq!(cluster.only_primary(), 0, "seed {seed}");
     }
+}
+
+/// Regression: the target elected an ID that a rebase had just replaced, and the service ended on another node.
+#[test]
+fn the_chosen_node_restores_a_renamed_snapshot_in_its_first_term() {
+    for seed in 0..20 {
+        let mut cluster = Cluster::new(seed);
+        cluster.run(8_000);
+        let seq = cluster.move_to(3);
+        cluster.rename_last_snapshot();
+        cluster.await_primary();
+        assert_eq!(cluster.only_primary(), 3, "seed {seed}");
+        let (term, restored_seq) = *cluster.restored.last().unwrap();
+        assert_eq!((term.counter, restored_seq), (2, seq), "seed {seed}");
+    }
+}
+
+/// The target lacks the snapshot, so it learns the new ID only from a peer that has listed its store again.
+#[test]
+fn the_chosen_node_gets_a_second_try_but_no_third() {
+    for seed in 0..20 {
+        for (is_relisted, primary, counter) in [(true, 3, 3), (false, 0, 4)] {
+            let mut cluster = Cluster::new(seed);
+            cluster.run(8_000);
+            let seq = cluster.move_to(3);
+            cluster.rename_last_snapshot();
+            cluster.nodes[3].store.pop();
+            cluster.run(100);
+            assert_eq!(cluster.machine(3).role(), Role::Gathering, "seed {seed}");
+            if is_relisted {
+                (0..NODES)
+                    .for_each(|node| cluster.input(node, Input::Known(cluster.nodes[node].store.clone())));
+            }
+            cluster.await_primary();
+            assert_eq!(cluster.only_primary(), primary, "seed {seed}");
+            let (term, restored_seq) = *cluster.restored.last().unwrap();
+            assert_eq!((term.counter, restored_seq), (counter, seq), "seed {seed}");
+        }
+    }
+}
+
+#[test]
+fn the_chosen_node_loses_its_preference_once_its_vm_runs() {
+    let mut cluster = Cluster::new(0);
+    cluster.run(8_000);
+    cluster.move_to(3);
+    cluster.run(3_000);
+    cluster.step_down(3);
+    cluster.await_primary();
+    assert_eq!(cluster.only_primary(), 0);
 }
 
 /// The handover target dies before it takes over.

@@ -99,10 +99,19 @@ impl Cluster {
             Input::NodeFailed { term }
         } else if self.fetch_snapshot(node, snapshot) {
             Input::Gathered { term }
+        } else if let Some(current) = self.stored_origin(node, term) {
+            Input::Renamed { term, former: snapshot, current }
         } else {
             Input::GatherFailed { term, snapshot }
         };
         self.send(node, 150, Delivery::Input(input));
+    }
+
+    /// The ID under which a node stores the snapshot that `term` continues.
+    fn stored_origin(&self, node: usize, term: Term) -> Option<SnapshotId> {
+        let origin = self.machine(node).origin(&term)?;
+        let mut stored = self.nodes[node].store.iter();
+        stored.find(|one| one.term == origin.parent && one.seq == origin.seq).map(|one| one.id)
     }
 
     /// Copies a snapshot from a reachable node; false if none has it.
