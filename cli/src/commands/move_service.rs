@@ -5,11 +5,12 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use serde::Serialize;
 use sustain_node::admin::{MoveCall, Moving};
-use sustain_node::internal::{exit, routes};
+use sustain_node::internal::{ServiceReport, exit, routes};
 use sustain_node::operations::Failure;
-use sustain_proto::ServiceName;
 use sustain_proto::wire::PowerState;
+use sustain_proto::{NodeId, ServiceName, Term};
 
+use super::status::name_of;
 use crate::client::Client;
 use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;
@@ -18,6 +19,10 @@ use crate::text;
 
 /// Interval between status queries.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How long another node must be reported as the primary before the move has failed. A node that has claimed the
+/// service at the same moment as the target may still yield to it.
+const SETTLING_TIME: Duration = Duration::from_secs(2);
 
 /// Move a service to another node
 ///
@@ -64,19 +69,22 @@ pub(crate) fn run(args: MoveArgs, selection: &Selection, output: &Output) -> Res
     Ok(exit::SUCCESS)
 }
 
-/// Waits until the service runs on its new node.
+/// Waits until the service runs on its new node. Fails as soon as another takeover has succeeded instead.
 fn wait_until_running(client: &Client, moving: &Moving, timeout: Duration) -> Result<(), Failure> {
-    let (started, mut initial_seq) = (Instant::now(), None);
+    let started = Instant::now();
+    let mut takeovers = Takeovers::default();
     loop {
         let node = client.status()?;
         let service = node.service(&moving.service);
-        // A stopped service takes no further snapshots. Its state is known once the takeover is complete.
-        let is_stopped = service.is_some_and(|it| it.health.power == Some(PowerState::Stopped));
-        let seq =
-            service.filter(|it| it.status.server == Some(moving.id)).and_then(|it| it.status.running_seq);
-        // During a takeover the reported number stays constant until the new primary takes its first snapshot.
-        if seq.is_some_and(|seq| is_stopped || seq > *initial_seq.get_or_insert(seq)) {
+        let primary = service.and_then(|service| takeovers.observe(Instant::now(), service, moving.id));
+        if primary == Some(moving.id) {
             return Ok(());
+        }
+        if let Some(primary) = primary {
+            let other = name_of(&node, primary);
+            let message = format!("{} could not take over, so {} runs on {other}", moving.to, moving.service);
+            let hint = format!("the log of {} gives the cause", moving.to);
+            return Err(Failure::new(exit::PARTIAL, message).with_hint(hint));
         }
         if started.elapsed() >= timeout {
             let message = format!("{} is not running {} yet", moving.to, moving.service);
@@ -85,5 +93,39 @@ fn wait_until_running(client: &Client, moving: &Moving, timeout: Duration) -> Re
             );
         }
         std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// A run of the service, as it was first reported.
+#[derive(Debug, Clone, Copy)]
+struct Run {
+    term: Term,
+    seq: u64,
+    seen: Instant,
+}
+
+/// Follows the primaries that a node reports during a move.
+#[derive(Debug, Default)]
+struct Takeovers {
+    first: Option<Run>,
+    latest: Option<Run>,
+}
+
+impl Takeovers {
+    /// Takes the status that a service has `now`, on its way to `target`. Returns the node that has taken it over.
+    fn observe(&mut self, now: Instant, service: &ServiceReport, target: NodeId) -> Option<NodeId> {
+        let primary = service.status.server?;
+        let current = Run { term: service.status.term?, seq: service.status.running_seq?, seen: now };
+        let first = *self.first.get_or_insert(current);
+        self.latest.take_if(|latest| latest.term.run() != current.term.run());
+        let latest = *self.latest.get_or_insert(current);
+        let has_failed = current.term.run() != first.term.run() && now >= latest.seen + SETTLING_TIME;
+        if primary != target && !has_failed {
+            return None;
+        }
+        // A stopped service takes no further snapshots. Its state is known once the takeover is complete.
+        let is_stopped = service.health.power == Some(PowerState::Stopped);
+        // During a takeover the reported number stays constant until the new primary takes its first snapshot.
+        (is_stopped || current.seq > latest.seq).then_some(primary)
     }
 }

@@ -8,6 +8,11 @@ use crate::cluster::Cluster;
 use crate::command_failover::{count_durably, example, start};
 use crate::support::{Bench, snapctl};
 
+const RESTORE_EXCEPT_ON_NODE_4: &str = r#"#!/bin/sh
+case $SUSTAIN_STATE in */node-4/*) exit 1 ;; esac
+exec tar -C "$SUSTAIN_STATE" -xf "$SUSTAIN_SNAPSHOT/state"
+"#;
+
 /// Waits for a signalled node to exit, and returns its exit code.
 fn exit_code(cluster: &mut Cluster, node: usize) -> Option<i32> {
     let mut process = cluster.nodes[node].take().unwrap();
@@ -59,6 +64,26 @@ fn a_cleanly_stopped_cluster_resumes_with_all_writes() {
     cluster.wait("the service", || cluster.ask(3, "/peek"));
     let counted = cluster.wait("a response", || cluster.ask(3, "/count"));
     assert_eq!(counted, (before + 1, id));
+}
+
+/// Regression: the command waited for its whole timeout, and then said that the target did not run the service yet.
+#[test]
+fn a_move_names_the_node_that_took_over_when_its_target_fails() {
+    let bench = Bench::new();
+    let programs = example(&bench);
+    std::fs::write(programs.join("restore"), RESTORE_EXCEPT_ON_NODE_4).unwrap();
+    let cluster = start(&programs);
+    let (counted, id) = count_durably(&cluster, cluster.server(None));
+    let mut command = snapctl();
+    let output =
+        command.args(["move", "counter", "node-4", "--config"]).arg(cluster.config(1)).output().unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(3), "{stderr}");
+    let primary = cluster.server(None) + 1;
+    let expected = format!("node-4 could not take over, so counter runs on node-{primary}");
+    assert!(stderr.contains(&expected), "{stderr}\n{}", cluster.logs());
+    let (restored, same) = cluster.wait("a response", || cluster.ask(2, "/peek"));
+    assert!(restored >= counted && same == id, "{restored} {same}");
 }
 
 /// A third node moves the service to the node with the lowest priority. Then the service moves back.

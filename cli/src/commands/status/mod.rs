@@ -130,7 +130,7 @@ fn section(heading: String, lines: &[String]) -> Vec<String> {
 }
 
 /// The name of this node, a peer or a removed node, or else the short ID.
-fn name_of(node: &NodeReport, id: NodeId) -> String {
+pub(super) fn name_of(node: &NodeReport, id: NodeId) -> String {
     if id == node.id {
         return node.name.clone();
     }
