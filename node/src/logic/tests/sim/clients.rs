@@ -85,6 +85,11 @@ impl Cluster {
         let Some((old, origin, seq)) = self.nodes[node].vm.filter(|vm| vm.0.run() == term.run()) else {
             return;
         };
+        // A VM that is about to exit would otherwise survive in its new term.
+        let parent = self.machine(node).state().reign().and_then(|leadership| leadership.parent);
+        if parent.is_some_and(|parent| self.is_doomed(node, parent)) {
+            return;
+        }
         let has_snapshot = seq > origin.map_or(0, |origin| origin.seq);
         let origin = if has_snapshot { Some(TermOrigin { parent: old, seq }) } else { origin };
         self.nodes[node].vm = Some((term, origin, seq));
