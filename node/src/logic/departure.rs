@@ -135,7 +135,8 @@ impl Departure {
             Role::Merging if now_ms < self.merge_until_ms => return None,
             _ => self.rounds.gone(now_ms),
         }
-        let has_successor = machine.following().is_some_and(|term| term.node != machine.config.node);
+        // After stepping down, this node may succeed itself. Its new VM sends no output until the handover has ended.
+        let has_successor = machine.following().is_some() || machine.state().leading_term().is_some();
         // A peer with a full disk will not store the last snapshot, however long the clients wait.
         Some(match self.rounds.next(now_ms, machine.healthy_stores(now_ms), has_successor)? {
             HandOverStep::Save => Step::Snapshot,

@@ -145,7 +145,7 @@ impl HandOver {
     }
 
     /// Returns the next step, if one is due. `others` is the number of reachable nodes, and `is_succeeded` whether
-    /// one of them is heard as the primary.
+    /// a new primary is known.
     pub fn next(&mut self, now_ms: u64, others: usize, is_succeeded: bool) -> Option<HandOverStep> {
         let is_late = now_ms >= self.deadline_ms;
         match self.stage {

@@ -4,6 +4,7 @@ use sustain_proto::SnapshotId;
 use sustain_proto::wire::SnapshotSummary;
 
 use super::sim::cluster::{Cluster, NODES, id};
+use crate::logic::departure::{Circumstances, Departure, Step, VmFacts};
 use crate::logic::*;
 
 impl Cluster {
@@ -201,6 +202,28 @@ fn the_chosen_node_loses_its_preference_once_its_vm_runs() {
     cluster.step_down(3);
     cluster.await_primary();
     assert_eq!(cluster.only_primary(), 0);
+}
+
+/// Regression: the node waited 5 s for another primary, and held the output of its new VM for that long.
+#[test]
+fn a_handover_ends_when_the_service_returns_to_the_same_node() {
+    let mut cluster = Cluster::new(0);
+    cluster.run(8_000);
+    let circumstances = Circumstances {
+        target: Some(id(3)),
+        tolerance: 1,
+        may_stay: true,
+        is_powered: true,
+        is_disk_full: false,
+    };
+    let mut departure = Departure::begin(cluster.now_ms, cluster.machine(0), circumstances);
+    let vm = VmFacts { is_running: false, marked_seq: 0, released_ticket: 0 };
+    cluster.kill(3);
+    cluster.step_down(0);
+    assert_eq!(departure.next(cluster.now_ms, cluster.machine(0), vm), None);
+    cluster.await_primary();
+    assert_eq!(cluster.only_primary(), 0);
+    assert_eq!(departure.next(cluster.now_ms, cluster.machine(0), vm), Some(Step::Done));
 }
 
 /// The handover target dies before it takes over.
