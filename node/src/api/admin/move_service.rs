@@ -56,7 +56,8 @@ pub(super) async fn move_service(state: Arc<AdminState>, call: MoveCall) -> Resu
     let agreed = if server == id { Ok(()) } else { begin_move(&state, handle, server, id).await };
     let refused = |reason| {
         let what = format!("cannot move {} from {}: {reason}", moving.service, moving.from);
-        Failure::new(exit::BUSY, what).with_hint("`snapctl status` shows the current primary")
+        Failure::new(exit::BUSY, what)
+            .with_hint("`snapctl status` shows the primary, and why a standby cannot take over")
     };
     agreed.map_err(refused)?;
     Ok(moving)
