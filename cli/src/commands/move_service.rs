@@ -55,10 +55,12 @@ struct Moved {
 
 pub(crate) fn run(args: MoveArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let (client, started) = (selection.client()?, Instant::now());
+    // The term is read first, because a failed handover may have ended before the next query.
+    let before = client.status()?.service(&args.service).and_then(|service| service.status.term);
     let call = MoveCall { service: args.service.clone(), to: args.node };
     let moving = client.post(routes::MOVE, &call)?;
     if moving.from != moving.to {
-        wait_until_running(&client, &moving, args.timeout)?;
+        wait_until_running(&client, &moving, before, args.timeout)?;
     }
     let moved = Moved { moving, seconds: started.elapsed().as_secs_f64() };
     output.result(&moved, |Moved { moving: Moving { service, from, to, .. }, seconds }| {
@@ -71,9 +73,15 @@ pub(crate) fn run(args: MoveArgs, selection: &Selection, output: &Output) -> Res
 }
 
 /// Waits until the service runs on its new node. Fails as soon as another takeover has succeeded instead.
-fn wait_until_running(client: &Client, moving: &Moving, timeout: Duration) -> Result<(), Failure> {
+/// `before` is the primary's term before the move, if it is known.
+fn wait_until_running(
+    client: &Client,
+    moving: &Moving,
+    before: Option<Term>,
+    timeout: Duration,
+) -> Result<(), Failure> {
     let started = Instant::now();
-    let mut takeovers = Takeovers::default();
+    let mut takeovers = Takeovers { first: before, latest: None };
     loop {
         let node = client.status()?;
         let service = node.service(&moving.service);
@@ -106,9 +114,9 @@ struct Run {
 }
 
 /// Follows the primaries that a node reports during a move.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Takeovers {
-    first: Option<Run>,
+    first: Option<Term>,
     latest: Option<Run>,
 }
 
@@ -117,10 +125,10 @@ impl Takeovers {
     fn observe(&mut self, now: Instant, service: &ServiceReport, target: NodeId) -> Option<NodeId> {
         let primary = service.status.server?;
         let current = Run { term: service.status.term?, seq: service.status.running_seq?, seen: now };
-        let first = *self.first.get_or_insert(current);
+        let first = *self.first.get_or_insert(current.term);
         self.latest.take_if(|latest| latest.term.run() != current.term.run());
         let latest = *self.latest.get_or_insert(current);
-        let has_failed = current.term.run() != first.term.run() && now >= latest.seen + SETTLING_TIME;
+        let has_failed = current.term.run() != first.run() && now >= latest.seen + SETTLING_TIME;
         if primary != target && !has_failed {
             return None;
         }
