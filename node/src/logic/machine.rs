@@ -31,7 +31,6 @@ use sustain_proto::{Lineage, NodeId, ServiceName, SnapshotId, Term, TermOrigin};
 use super::branches::Branches;
 use super::failures::Failures;
 use super::jitter::Jitter;
-use super::moving::Preference;
 use super::state::{Leadership, is_legal};
 use super::synchronous::SyncMode;
 use super::view::Obstacle;
@@ -100,7 +99,11 @@ pub struct Machine {
     pub(super) readable: bool,
     /// This node is shutting down.
     pub(super) leaving: bool,
-    pub(super) preference: Preference,
+    /// The term whose primary is handing the service over to this node.
+    pub(super) favoured: Option<Term>,
+    /// This node's last claim was its first after a handover. If that takeover fails, the node is preferred once more,
+    /// because the cause may have passed. Clients would wait too long for further tries.
+    pub(super) has_second_try: bool,
     pub(super) round: u64,
     pub(super) effects: Vec<Effect>,
     pub(super) started_ms: u64,
@@ -138,7 +141,8 @@ impl Machine {
             penalty_until_ms: 0,
             readable: true,
             leaving: false,
-            preference: Preference::None,
+            favoured: None,
+            has_second_try: false,
             round: 0,
             effects: Vec::new(),
             started_ms: now_ms,
@@ -330,7 +334,7 @@ impl Machine {
         let State::Restoring(leadership) = self.state else { return };
         if leadership.term == term {
             self.fetch_failures.clear();
-            self.preference = Preference::None;
+            self.has_second_try = false;
             self.failures.see(now_ms, term);
             self.enter(State::Server(leadership), Some(term), "the VM is running");
             self.effects.push(Effect::Follow { term: Some(term) });

@@ -267,7 +267,7 @@ impl Machine {
         self.branches.claimed = Some(term);
         self.assign_order(term);
         self.watermark = Some(self.first_watermark(&leadership, ballots));
-        self.use_preference();
+        self.has_second_try = self.is_chosen();
         self.heard = None;
         self.obstacle = None;
         match from {

@@ -197,8 +197,10 @@ fn the_chosen_node_gets_a_second_try_but_no_third() {
 fn the_chosen_node_loses_its_preference_once_its_vm_runs() {
     let mut cluster = Cluster::new(0);
     cluster.run(8_000);
+    let (term, ..) = cluster.nodes[0].vm.unwrap();
     cluster.move_to(3);
     cluster.run(3_000);
+    assert!(cluster.machine(3).is_favoured(term), "the releases still report the handover here");
     cluster.step_down(3);
     cluster.await_primary();
     assert_eq!(cluster.only_primary(), 0);
