@@ -253,7 +253,7 @@ impl Machine {
         match &self.state {
             // Without a majority, it would otherwise poll every few seconds for as long as the others are away.
             State::Candidate { patient_until_ms } if !self.reaches_enough() => {
-                if self.is_sync() && now_ms >= *patient_until_ms && self.live_primary(now_ms).is_none() {
+                if self.has_log() && now_ms >= *patient_until_ms && self.live_primary(now_ms).is_none() {
                     let answered = self.reachable.len() + 1;
                     let nodes = self.config.peers.len() + 1;
                     self.obstacle = Some(Obstacle::TooFewAnswer { answered, nodes, for_ever: true });

@@ -17,10 +17,15 @@ impl Machine {
         2 * (others + 1) > self.config.peers.len() + 1
     }
 
+    /// Whether this node needs a majority to become or to remain the primary. A takeover needs one to recover a log.
+    pub(super) fn needs_majority(&self) -> bool {
+        self.config.quorum || (self.has_log() && self.role() != Role::Server)
+    }
+
     /// Whether enough nodes are reachable for this side to have a primary.
     #[must_use]
     pub fn reaches_enough(&self) -> bool {
-        !self.config.quorum || self.is_majority(self.reachable.len())
+        !self.needs_majority() || self.is_majority(self.reachable.len())
     }
 
     /// Whether this node is a primary that may serve clients.

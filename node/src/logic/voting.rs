@@ -74,18 +74,18 @@ impl Machine {
             self.enter(State::Candidate { patient_until_ms }, lost, "another node still hears a primary");
             return;
         }
-        let is_allowed = !self.config.quorum || self.is_majority(ballots.len());
+        let is_allowed = !self.needs_majority() || self.is_majority(ballots.len());
         if self.is_ordered() && is_allowed && self.claim_as_ordered(now_ms, lost, &ballots, random) {
             return;
         }
         let needs_operator = self.needs_operator(&ballots);
         if needs_operator
-            || ((lost.is_none() || self.config.quorum) && !self.has_enough_voters(now_ms, ballots.len()))
+            || ((lost.is_none() || self.needs_majority()) && !self.has_enough_voters(now_ms, ballots.len()))
         {
             self.obstacle = Some(Obstacle::TooFewAnswer {
                 answered: ballots.len() + 1,
                 nodes: self.config.peers.len() + 1,
-                for_ever: self.config.quorum || needs_operator,
+                for_ever: self.needs_majority() || needs_operator,
             });
             self.back_off(now_ms, "too few nodes respond to determine the newest snapshot");
             return;
@@ -124,7 +124,7 @@ impl Machine {
 
     /// Picks the winner. Beside a witness, one of two nodes may be far behind, and clients would wait for its download.
     fn pick(&self, stands: &[Stand]) -> Option<NodeId> {
-        if self.is_sync() && !self.witnesses.is_empty() && self.storing_peers() == 1 {
+        if self.has_log() && !self.witnesses.is_empty() && self.storing_peers() == 1 {
             return NewestFirst.pick(stands);
         }
         self.rule.pick(stands)
@@ -176,7 +176,7 @@ impl Machine {
             });
         }
         // The log of a synchronous service leads to the same state from any snapshot, so none is skipped.
-        if self.is_sync() {
+        if self.has_log() {
             candidates.iter_mut().for_each(|candidate| candidate.failed.clear());
         }
         let unheard = self.reachable.iter().any(|peer| !ballots.contains_key(peer));
@@ -215,7 +215,7 @@ impl Machine {
     /// majority, if the service tolerates two primaries.
     fn has_enough_voters(&self, now_ms: u64, answered: usize) -> bool {
         let waited_ms = now_ms.saturating_sub(self.started_ms);
-        let needs_majority = self.config.quorum || waited_ms < self.config.timing.lonely_ms;
+        let needs_majority = self.needs_majority() || waited_ms < self.config.timing.lonely_ms;
         self.is_majority(answered) || !needs_majority
     }
 

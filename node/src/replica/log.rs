@@ -22,9 +22,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 
 use super::carrier::Carrier;
 use crate::limits;
-
-/// The subdirectory of the store.
-const DIRECTORY: &str = "logs";
+use crate::ops::logs::{self, DIRECTORY};
 
 /// Clones share the replicas.
 #[derive(Clone)]
@@ -129,7 +127,7 @@ impl LogReplicas {
     }
 
     fn path(&self, service: &ServiceName) -> PathBuf {
-        self.store.path().join(DIRECTORY).join(format!("{service}.log"))
+        logs::path(&self.store, service)
     }
 
     /// Snapshots have arrived, for which a replica may be waiting.

@@ -55,6 +55,14 @@ pub(super) fn small_cluster_warning(members: usize) -> Option<String> {
     Some(format!("{what}; `snapctl invite` adds a node or a witness (docs/guide/layouts.md)"))
 }
 
+/// Prints the warning of [`small_cluster_warning`], if it applies to the node's cluster.
+pub(super) fn warn_of_small_cluster(client: &Client, output: &Output) -> Result<(), Failure> {
+    if let Some(warning) = small_cluster_warning(client.status()?.peers.len() + 1) {
+        output.message(&format!("warning: {warning}"));
+    }
+    Ok(())
+}
+
 /// Waits until the writes that a service acknowledged in synchronous mode no longer depend on its log.
 pub(super) fn await_logged_writes(
     client: &Client,
@@ -66,8 +74,7 @@ pub(super) fn await_logged_writes(
     let mut is_announced = false;
     loop {
         let node = client.status()?;
-        let service = node.service(name).map(|service| &service.health);
-        if service.is_none_or(|service| service.durability != DurabilityMode::Sync && !service.leaving_sync) {
+        if node.service(name).is_none_or(|service| !service.has_log()) {
             return Ok(());
         }
         if began.elapsed() >= timeout.unwrap_or(SWITCH_TIMEOUT) {

@@ -5,8 +5,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use sustain_node::admin::lifecycle::{Outcome, PowerAction, PowerCall, TakeOverCall};
-use sustain_node::config::DurabilityMode;
-use sustain_node::internal::{exit, routes};
+use sustain_node::internal::{ServiceReport, exit, routes};
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 use sustain_proto::wire::PowerState;
@@ -193,10 +192,6 @@ pub(super) fn reboot(
     Ok(outcome)
 }
 
-fn is_sync(client: &Client, service: &ServiceName) -> Result<bool, Failure> {
-    Ok(client.status()?.service(service).is_some_and(|it| it.health.durability == DurabilityMode::Sync))
-}
-
 fn take_over(
     client: &Client,
     command: TakeOverCommand,
@@ -204,8 +199,11 @@ fn take_over(
     output: &Output,
 ) -> Result<u8, Failure> {
     let TakeOverCommand { service, accept_data_loss, confirm } = command;
-    let (has_primary, is_sync) = (power(client, &service)?.is_some(), is_sync(client, &service)?);
-    if accept_data_loss && !is_sync {
+    let has_primary = power(client, &service)?.is_some();
+    let node = client.status()?;
+    let report = node.service(&service);
+    let has_log = report.is_some_and(ServiceReport::has_log);
+    if accept_data_loss && !has_log {
         let what = format!("--accept-data-loss is for synchronous services, and {service} is asynchronous");
         return Err(Failure::new(exit::USAGE, what).with_hint("run the command without it"));
     }
@@ -218,7 +216,7 @@ fn take_over(
     let consequences = [
         cold_boot.then(|| format!("{service} loses its memory, as in a power cut")),
         accept_data_loss.then(|| format!("{service} may lose writes that it has acknowledged")),
-        (!has_primary && !is_sync)
+        (!has_primary && !has_log)
             .then(|| format!("if unreachable nodes still run {service}, its data diverges")),
     ];
     let consequences: Vec<String> = consequences.into_iter().flatten().collect();

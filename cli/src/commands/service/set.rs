@@ -20,7 +20,7 @@ use sustain_vmdriver::Accel;
 use super::changed::{describe_members, describe_ports, editable, ports_differ};
 use super::clients::{ClientArgs, address_warning};
 use super::definition::{accel, merge_config};
-use super::durability::{await_logged_writes, promise, small_cluster_warning};
+use super::durability::{await_logged_writes, promise, warn_of_small_cluster};
 use super::explain::{marked, merge_problem};
 use super::forward::{self, ForwardArg, GuestPorts};
 use super::options::{SpecArgs, assign};
@@ -124,6 +124,10 @@ pub(crate) struct SetArgs {
     /// Change the type, tolerance or durability although too few nodes are reachable
     #[arg(long)]
     force: bool,
+
+    /// Switch to async although a majority of the nodes is missing; writes that they have acknowledged may be lost
+    #[arg(long, requires = "force", requires = "durability")]
+    accept_data_loss: bool,
 
     #[command(flatten)]
     confirm: Confirm,
@@ -307,12 +311,12 @@ pub(super) fn run(args: SetArgs, selection: &Selection, output: &Output) -> Resu
     let is_unchanged = call.spec == old && definition.conflicts.is_empty();
     let restarts = !hardware.is_empty() && !args.no_restart;
     (call.force, call.dry_run) = (args.force, true);
+    call.accept_data_loss = args.accept_data_loss;
     let mut changed = client.post(routes::SET_SERVICE, &call)?;
     let announced = super::forecast::announce(&changed.warnings, output);
     let mode = Some(call.spec.settings().durability()).filter(|mode| *mode != old.settings().durability());
     if mode == Some(DurabilityMode::Sync) {
-        let members = client.status()?.peers.len() + 1;
-        small_cluster_warning(members).inspect(|warning| output.message(&format!("warning: {warning}")));
+        warn_of_small_cluster(&client, output)?;
     }
     let seed = args.seed.checked_call(&client, &call.spec.settings(), args.timeout, output)?;
     if seed.is_some() {
@@ -342,7 +346,7 @@ pub(super) fn run(args: SetArgs, selection: &Selection, output: &Output) -> Resu
             promise(mode)
         ));
     }
-    if mode == Some(DurabilityMode::Async) {
+    if args.durability == Some(DurabilityMode::Async) {
         await_logged_writes(&client, name, args.timeout, output)?;
     }
     if let Some(seed) = &seed {

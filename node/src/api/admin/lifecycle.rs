@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use super::dispatch::Handlers;
 use super::move_service::ask;
+use super::report::ServiceReport;
 use super::routes;
 use super::state::AdminState;
 use super::types::ServiceCall;
@@ -335,7 +336,7 @@ async fn move_here(state: &AdminState, handle: &ServiceHandle) -> Result<(), Str
 async fn take_over(state: Arc<AdminState>, call: TakeOverCall) -> Result<Outcome, Failure> {
     let TakeOverCall { service, cold_boot, accept_data_loss } = call;
     let handle = handle_with_key(&state, &service)?;
-    if accept_data_loss && state.settings_of(&service).is_some_and(|settings| !settings.is_sync()) {
+    if accept_data_loss && ServiceReport::of(&handle).await.is_some_and(|report| !report.has_log()) {
         let what = format!("--accept-data-loss is for synchronous services, and {service} is asynchronous");
         return Err(Failure::new(exit::USAGE, what).with_hint("run the command without it"));
     }

@@ -143,6 +143,12 @@ impl ServiceReport {
         Some(Self { status, health, overview: Overview::default() })
     }
 
+    /// Whether a checkpoint log chooses the state of the service's next takeover.
+    #[must_use]
+    pub fn has_log(&self) -> bool {
+        self.health.durability == crate::config::DurabilityMode::Sync || self.health.leaving_sync
+    }
+
     /// The service's name.
     #[must_use]
     pub const fn name(&self) -> &ServiceName {

@@ -162,7 +162,10 @@ impl Machine {
     /// Whether traffic decides between two primaries. Otherwise the greater term wins: a quorum has elected it, or a
     /// member speaks wire version 4.
     pub(super) fn arbitrates(&self) -> bool {
-        self.branches.settings.is_some() && !self.config.quorum && self.outdated_peers().next().is_none()
+        self.branches.settings.is_some()
+            && !self.config.quorum
+            && !self.has_log()
+            && self.outdated_peers().next().is_none()
     }
 
     /// The term that this node has claimed, or that of the primary whose heartbeats arrive.

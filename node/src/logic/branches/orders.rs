@@ -129,7 +129,7 @@ impl Machine {
     /// Whether these voters are too few to take over by themselves, because the others may be serving clients.
     pub(crate) fn needs_operator(&self, ballots: &BTreeMap<NodeId, Ballot>) -> bool {
         let is_manual = self.branches.settings.is_some_and(|settings| settings.minority_needs_operator);
-        let Some(last) = self.greatest.filter(|_| is_manual && !self.config.quorum) else { return false };
+        let Some(last) = self.greatest.filter(|_| is_manual && !self.needs_majority()) else { return false };
         // A primary that was on this side all along cannot become a second one.
         let was_here = self.branches.claimed.is_some_and(|claimed| claimed.run() == last.run())
             || (self.stopped_term == Some(last) && ballots.contains_key(&last.node));
@@ -137,8 +137,8 @@ impl Machine {
     }
 
     /// Whether there is no primary until an operator orders a takeover or more nodes return.
-    pub(crate) const fn awaits_operator(&self) -> bool {
-        !self.config.quorum && matches!(self.obstacle, Some(Obstacle::TooFewAnswer { for_ever: true, .. }))
+    pub(crate) fn awaits_operator(&self) -> bool {
+        !self.needs_majority() && matches!(self.obstacle, Some(Obstacle::TooFewAnswer { for_ever: true, .. }))
     }
 
     /// Asks a peer for its view at the next tick.

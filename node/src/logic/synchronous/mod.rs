@@ -1,8 +1,13 @@
 //! Synchronous mode. The failover machine chooses the node that takes over, and the checkpoint log chooses its state.
 //!
 //! ```text
-//!   asynchronous ──▶ synchronous ──▶ leaving ──▶ asynchronous, once another node has a snapshot of the whole log
+//!                                           ┌─ primary ─▶ leaving ── another node has the snapshot ─┐
+//!   asynchronous ──▶ synchronous ──▶ bound ─┤                                                       ├─▶ asynchronous
+//!                                           └─ standby ─▶ fetching ─ this node has the snapshot ────┘
 //! ```
+//!
+//! The settings decide only whether output waits. The log chooses the state of a takeover until a snapshot with all of
+//! its entries has replaced it.
 
 mod campaign;
 mod standby;
@@ -12,7 +17,7 @@ use std::collections::BTreeMap;
 use rand::RngCore;
 use sustain_log::VoterStatus;
 use sustain_proto::wire::{RunRecord, SnapshotSummary};
-use sustain_proto::{Term, TermOrigin};
+use sustain_proto::{Held, Term, TermOrigin};
 
 pub(crate) use self::campaign::{Campaign, Elected, NotElected, Origin, Purpose, Recovery};
 pub(crate) use self::standby::HotMemory;
@@ -24,6 +29,10 @@ enum Mode {
     Asynchronous,
     /// Output waits for the commit of a checkpoint.
     Synchronous,
+    /// The settings are asynchronous, but this node knows of no snapshot that has replaced the log.
+    Bound,
+    /// The primary has ended the log, and this standby still lacks a snapshot that is as new as this one.
+    Fetching(Held),
     /// Output no longer waits, but some acknowledged writes are only in the log until a snapshot with at least this
     /// number is on another node.
     Leaving { seq: u64 },
@@ -41,6 +50,8 @@ pub(crate) struct SyncMode {
     won: Option<Term>,
     /// The term in which the driver has a leader for the log.
     leader: Option<Term>,
+    /// The takeover in progress replays checkpoints that no snapshot has.
+    has_tail: bool,
 }
 
 impl SyncMode {
@@ -51,7 +62,7 @@ impl SyncMode {
 
     /// Makes the service asynchronous. If its guest runs here, snapshot `next_seq` is the first with all logged writes.
     pub(crate) fn leave(&mut self, next_seq: Option<u64>) {
-        self.mode = next_seq.map_or(Mode::Asynchronous, |seq| Mode::Leaving { seq });
+        self.mode = next_seq.map_or(Mode::Bound, |seq| Mode::Leaving { seq });
         self.leader = None;
     }
 
@@ -81,10 +92,11 @@ impl SyncMode {
 
     fn elected(&mut self, elected: &Elected) {
         self.won = Some(elected.campaign.term);
+        self.has_tail = elected.tail().iter().flatten().any(|entry| !entry.payload().is_empty());
         if self.mode == Mode::Synchronous {
             self.leader = self.won;
-        } else if matches!(elected.origin, Origin::Log(_)) {
-            self.mode = Mode::Leaving { seq: 0 };
+        } else if !matches!(elected.origin, Origin::Running) {
+            self.mode = Mode::Bound;
         }
     }
 }
@@ -93,6 +105,12 @@ impl Machine {
     /// Whether output waits for the commit of a checkpoint.
     pub(crate) fn is_sync(&self) -> bool {
         self.sync.mode == Mode::Synchronous
+    }
+
+    /// Whether a log chooses the state of the next takeover, whatever the settings say. A node must remember this
+    /// across its restarts.
+    pub(crate) fn has_log(&self) -> bool {
+        self.sync.needs_replay()
     }
 
     pub(crate) const fn sync_mode(&mut self) -> &mut SyncMode {
@@ -108,19 +126,24 @@ impl Machine {
     pub(crate) fn is_leaving_sync(&self, now_ms: u64) -> bool {
         match self.sync.mode {
             Mode::Synchronous => false,
-            Mode::Leaving { .. } => true,
-            Mode::Asynchronous => {
-                let view = self.live_primary(now_ms).and_then(|term| self.last_view(&term.node));
-                view.is_some_and(|view| view.lifecycle.is_sync)
+            Mode::Bound | Mode::Fetching(_) | Mode::Leaving { .. } => true,
+            // The only standby could not take over alone until it has left the log too.
+            Mode::Asynchronous if self.role() == Role::Server => {
+                self.sync.won.is_some() && self.storing_peers() == 1 && self.is_log_reported(now_ms)
             }
+            Mode::Asynchronous => !self.has_primary(now_ms) && self.is_log_reported(now_ms),
         }
+    }
+
+    fn is_log_reported(&self, now_ms: u64) -> bool {
+        self.views(now_ms).any(|(_, view)| view.lifecycle.is_sync)
     }
 
     /// The point from which a primary continues, for the replay of requests. There is none if the primary may have
     /// replayed a log too, which can include any request of its predecessor.
     pub(crate) fn origin_without_log(&self, term: &Term) -> Option<TermOrigin> {
         let mut views = self.config.peers.iter().filter_map(|peer| self.last_view(peer));
-        if self.is_sync() || views.any(|view| view.lifecycle.is_sync) {
+        if self.has_log() || views.any(|view| view.lifecycle.is_sync) {
             return None;
         }
         self.origin(term)
@@ -136,9 +159,7 @@ impl Machine {
     /// that there is one, because this node's settings may lag behind those of the lost primary.
     pub(super) fn begin_takeover(&mut self, now_ms: u64, term: Term, snapshot: SnapshotSummary) {
         let lost = self.last_view(&snapshot.term.node);
-        let is_reported =
-            self.views(now_ms).map(|(_, view)| view).chain(lost).any(|view| view.lifecycle.is_sync);
-        if self.sync.needs_replay() || is_reported {
+        if self.has_log() || self.is_log_reported(now_ms) || lost.is_some_and(|view| view.lifecycle.is_sync) {
             let is_forced = self.order_options(term).accepts_loss;
             self.begin_campaign(Campaign { term, purpose: Purpose::Restore(snapshot), is_forced });
         } else {
@@ -166,15 +187,43 @@ impl Machine {
         true
     }
 
-    /// Ends the wait for a snapshot when no node needs it, and makes a synchronous primary without a log begin one.
-    pub(super) fn tick_sync_mode(&mut self, now_ms: u64) {
-        if self.sync.awaits_snapshot()
-            && self.live_primary(now_ms).is_some_and(|term| term.node != self.config.node)
-        {
-            self.sync.mode = Mode::Asynchronous;
+    /// The next mode of a node that is not the primary. Only the primary's word and a stored snapshot end its log.
+    fn standby_mode(&self, now_ms: u64) -> Mode {
+        let primary_has_log = self.primary_lifecycle(now_ms).map(|lifecycle| lifecycle.is_sync);
+        match (self.sync.mode, primary_has_log) {
+            (Mode::Synchronous, _) => Mode::Synchronous,
+            (Mode::Leaving { .. }, _) | (_, Some(true)) => Mode::Bound,
+            (Mode::Fetching(wanted), _) if self.has_stored(wanted) => Mode::Asynchronous,
+            (Mode::Fetching(wanted), _) if self.following() != Some(wanted.term) => Mode::Bound,
+            (Mode::Bound, Some(false)) => match &self.watermark {
+                Some(mark) if self.following() == Some(mark.term) => {
+                    Mode::Fetching(Held { term: mark.term, seq: mark.running_seq })
+                }
+                _ => Mode::Bound,
+            },
+            (mode, _) => mode,
         }
-        let State::Server(leadership) = self.state else { return };
+    }
+
+    /// Whether this node has all of a snapshot on the branch of `wanted` that is at least as new.
+    fn has_stored(&self, wanted: Held) -> bool {
+        let branch = Held { seq: u64::MAX, ..wanted };
+        let mut recent = self.known.iter().filter(|one| one.whole && one.seq >= wanted.seq);
+        recent.any(|one| self.includes(branch, Held { term: one.term, seq: one.seq }))
+    }
+
+    /// Advances the end of the log, and makes a synchronous primary without a log begin one.
+    pub(super) fn tick_sync_mode(&mut self, now_ms: u64) {
+        let State::Server(leadership) = self.state else {
+            self.sync.mode = self.standby_mode(now_ms);
+            return;
+        };
         let term = leadership.term;
+        let first_seq = leadership.begun_seq() + 1;
+        let has_tail = std::mem::take(&mut self.sync.has_tail);
+        if self.sync.mode == Mode::Bound {
+            self.sync.mode = if has_tail { Mode::Leaving { seq: first_seq } } else { Mode::Asynchronous };
+        }
         if let Some(mark) = &self.watermark {
             if mark.term == term && self.reachable.is_empty() {
                 self.sync.snapshot_replicated(mark.running_seq);

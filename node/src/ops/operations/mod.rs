@@ -127,6 +127,11 @@ pub fn push(
     lineage: &PushLineage,
     progress: &dyn Progress,
 ) -> Result<PushOutput, Failure> {
+    // A takeover would restore the pushed snapshot, because it is later than the whole log.
+    if super::logs::exists(store, files.service) {
+        let what = format!("{} is a service with a log: its primary takes its snapshots", files.service);
+        return Err(Failure::new(exit::USAGE, what).with_hint("push files under another service name"));
+    }
     let started = Instant::now();
     let sources = files.regions.iter().map(open_region).collect::<Result<Vec<_>, _>>()?;
 

@@ -92,6 +92,7 @@ use crate::logic::revival::Revival;
 use crate::logic::synchronous::HotMemory;
 use crate::logic::{ElectionRule, Input, Machine, MachineConfig, Role};
 use crate::names::Names;
+use crate::ops::logs;
 use crate::replica::log::LogReplicas;
 
 /// The time between updates of the conflicts and of the standbys' readiness.
@@ -208,6 +209,8 @@ impl Driver {
         if parts.policy.is_sync {
             machine.sync_mode().enter();
             vm.signals().log.set_sync(true);
+        } else if run_log.has_log().unwrap_or_else(|| logs::exists(&settings.store, &settings.service)) {
+            machine.sync_mode().leave(None);
         }
         let mut cx = Context {
             service: parts.machine.service,

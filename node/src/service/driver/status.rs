@@ -119,7 +119,7 @@ impl Driver {
                  they are down, `snapctl service take-over {}` resumes it here",
                 self.cx.service
             ),
-            Obstacle::TooFewAnswer { answered, nodes, .. } if self.machine.is_sync() => format!(
+            Obstacle::TooFewAnswer { answered, nodes, .. } if self.machine.has_log() => format!(
                 "no primary: {answered} of {nodes} nodes answer, and a synchronous service needs a majority; \
                  `snapctl remove` removes nodes that are permanently gone"
             ),

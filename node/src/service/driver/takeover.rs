@@ -85,7 +85,7 @@ impl Driver {
         }
         let refusal = match self.cx.problems.first_of(&[ProblemKind::Host, ProblemKind::Key]) {
             Some(problem) => problem,
-            None if !reaches_enough && self.machine.is_sync() => NO_MAJORITY,
+            None if !reaches_enough && self.machine.has_log() => NO_MAJORITY,
             None if !reaches_enough => "its type needs a majority of the nodes",
             None if self.takeover.operator.is_some() => "another takeover was ordered on this node",
             None => return None,
@@ -121,7 +121,9 @@ impl Driver {
 
     /// Whether the takeover that is being prepared may do without the snapshot's memory.
     pub(super) fn cold_boot(&mut self, term: Term) -> ColdBoot {
-        let automatic = self.takeover.attempts.begin(self.cx.now_ms(), &self.machine, self.policy.cold_boot);
+        // The memory that a log leads to may hold acknowledged writes.
+        let is_allowed = self.policy.cold_boot && !self.machine.has_log();
+        let automatic = self.takeover.attempts.begin(self.cx.now_ms(), &self.machine, is_allowed);
         if self.machine.order_options(term).cold_boot {
             self.takeover.attempts.boots_cold("an operator ordered it".to_owned());
             return ColdBoot::Always;

@@ -1,4 +1,5 @@
-//! Persists the state machine's run records, which say how far each primary served clients.
+//! Persists the state machine's run records, which say how far each primary served clients, and whether the
+//! service has a checkpoint log.
 
 use std::path::Path;
 
@@ -21,6 +22,9 @@ pub(crate) struct RunLog {
     saved_ms: u64,
     /// The newest snapshot at that time.
     saved_seq: u64,
+    log_file: StateFile,
+    /// The contents of that file: whether a checkpoint log chooses the state of a takeover.
+    has_log: Option<bool>,
 }
 
 fn newest_seq(machine: &Machine) -> u64 {
@@ -32,11 +36,21 @@ impl RunLog {
     pub(crate) fn load(directory: &Path) -> (Self, Vec<RunRecord>) {
         let file = StateFile::new(directory, "runs.json");
         let records = file.read();
-        (Self { file, saved: (0, 0), saved_ms: 0, saved_seq: 0 }, records)
+        let log_file = StateFile::new(directory, "has-log.json");
+        (Self { file, saved: (0, 0), saved_ms: 0, saved_seq: 0, has_log: log_file.read(), log_file }, records)
+    }
+
+    /// Whether the service had a checkpoint log when this node last ran it, if that is on record.
+    pub(crate) const fn has_log(&self) -> Option<bool> {
+        self.has_log
     }
 
     /// Persists the records if that is due. Traffic that a crash leaves unrecorded counts as unknown.
     pub(crate) fn save(&mut self, cx: &Context, machine: &Machine, has_vm: bool) {
+        if self.has_log.unwrap_or(false) != machine.has_log() {
+            self.has_log = Some(machine.has_log());
+            self.log_file.write(&cx.tasks, &self.has_log);
+        }
         let period_ms = if has_vm { PRIMARY_SAVE_MS } else { STANDBY_SAVE_MS };
         let is_urgent =
             machine.run_changes().1 != self.saved.1 || has_vm && newest_seq(machine) != self.saved_seq;

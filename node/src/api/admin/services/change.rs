@@ -11,10 +11,11 @@ use super::preflight;
 use super::types::{Changed, DeleteCall, Editable, SetCall};
 use crate::api::admin::forecast::Forecast;
 use crate::api::admin::lifecycle::check_hardware;
+use crate::api::admin::report::ServiceReport;
 use crate::api::admin::state::AdminState;
 use crate::api::admin::types::ServiceCall;
 use crate::config::{Consent, ServiceSpec};
-use crate::definitions::{self, Definition, Quorum, Written};
+use crate::definitions::{self, Definition, MemberState, Quorum, Written};
 use crate::exit;
 use crate::failure::Failure;
 
@@ -101,7 +102,7 @@ pub(super) async fn check_clients(state: Arc<AdminState>, call: ServiceCall) -> 
 }
 
 pub(super) async fn set(state: Arc<AdminState>, call: SetCall) -> Result<Changed, Failure> {
-    let SetCall { target, spec, force, dry_run } = call;
+    let SetCall { target, spec, force, dry_run, accept_data_loss } = call;
     let name = target.name.clone();
     let Editable { definition, spec: old } = editable(&state, &name)?;
     if definition.state != definitions::State::Active {
@@ -118,6 +119,9 @@ pub(super) async fn set(state: Arc<AdminState>, call: SetCall) -> Result<Changed
         if !force {
             preflight::all_members_reachable(&state, &name).await?;
         }
+    }
+    if !settings.is_sync() && old.resolve().is_sync() {
+        check_end_of_log(&state, &name, force, accept_data_loss).await?;
     }
     if !spec.hardware_changes(&old).is_empty() {
         check_hardware(&state, &state.handle_of(&name)?, &settings).await?;
@@ -141,6 +145,42 @@ pub(super) async fn set(state: Arc<AdminState>, call: SetCall) -> Result<Changed
     let mut changed = Changed::of(&state, name, written);
     changed.warnings.extend(warnings);
     Ok(changed)
+}
+
+/// Refuses a switch to asynchronous mode unless a primary is known to have all acknowledged writes. Only the log keeps
+/// a primary that was replaced from serving its old state.
+async fn check_end_of_log(
+    state: &AdminState,
+    name: &ServiceName,
+    force: bool,
+    accepts_loss: bool,
+) -> Result<(), Failure> {
+    let report = ServiceReport::of(&state.handle_of(name)?).await.ok_or_else(|| state.not_running(name))?;
+    let refused = |why| Failure::new(exit::BUSY, format!("cannot make {name} asynchronous: {why}"));
+    if report.health.power.is_none() {
+        if force {
+            return Ok(());
+        }
+        return Err(refused(
+            "it has no primary, and only its log can tell which node has all acknowledged writes",
+        )
+        .with_hint(
+            "`snapctl status` shows what it waits for; `--force` changes the setting, but it still waits",
+        ));
+    }
+    // The members are asked now, because a primary that was frozen still takes them to be reachable.
+    let members = state.definitions.members(name).await;
+    let reachable = members.iter().filter(|member| member.state != MemberState::Unreachable);
+    let present: Vec<&String> = reachable.map(|member| &member.name).collect();
+    let voters = report.health.log.map(|log| log.voters).unwrap_or_default();
+    let present_voters = voters.iter().filter(|voter| present.contains(&&voter.name)).count();
+    // A takeover needs more than half of both the members and the voters.
+    if accepts_loss || (2 * present.len() >= members.len() && 2 * present_voters >= voters.len()) {
+        return Ok(());
+    }
+    Err(refused("the missing nodes are a majority, and may have continued it with newer data").with_hint(
+        "start them or restore the network; `--force --accept-data-loss` continues from this primary's state",
+    ))
 }
 
 /// Warns of changes after which other nodes may be unable to take over.

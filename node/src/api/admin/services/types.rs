@@ -62,13 +62,16 @@ pub struct SetCall {
     /// Whether to stop after the checks.
     #[serde(default)]
     pub dry_run: bool,
+    /// Whether to make the service asynchronous although other nodes may have replaced its primary.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub accept_data_loss: bool,
 }
 
 impl SetCall {
     /// A call with no flag set.
     #[must_use]
     pub const fn new(target: Target, spec: ServiceSpec) -> Self {
-        Self { target, spec, force: false, dry_run: false }
+        Self { target, spec, force: false, dry_run: false, accept_data_loss: false }
     }
 }
 
