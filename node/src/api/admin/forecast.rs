@@ -11,12 +11,15 @@ use super::state::AdminState;
 use crate::config::{ResolvedService, ServiceSpec};
 use crate::definitions::{MemberState, State};
 use crate::limits;
-use crate::logic::outlook::{Member, Outlook, Vote, outlook, voter_count};
+use crate::logic::outlook::{Member, Need, Outlook, Vote, outlook, voter_count};
+use crate::ops::logs;
 
 /// One service and the members on which it depends.
 pub(super) struct Forecast {
     pub(super) service: ServiceName,
     pub(super) primary: Option<NodeId>,
+    /// Whether a primary has completed its takeover. A stale node claims the service too, each time that it tries.
+    is_established: bool,
     /// The standby that is best placed to take over.
     pub(super) successor: Option<NodeId>,
     pub(super) needs_majority: bool,
@@ -26,18 +29,23 @@ pub(super) struct Forecast {
 impl Forecast {
     /// Describes a service from its settings alone, on the assumption that every member can run it.
     fn of(state: &AdminState, settings: &ResolvedService) -> Self {
+        Self::new(state, settings.name.clone(), settings.kind.wants_one_server() || settings.is_sync())
+    }
+
+    fn new(state: &AdminState, service: ServiceName, needs_majority: bool) -> Self {
         let member = |is_reachable| Member { is_reachable, can_run: true, vote: Vote::NoVoter };
         let peers = state.cluster.peers().into_iter().map(|it| (it.peer.id, member(it.reachable)));
         Self {
-            service: settings.name.clone(),
+            service,
             primary: None,
+            is_established: false,
             successor: None,
-            needs_majority: settings.kind.wants_one_server() || settings.is_sync(),
+            needs_majority,
             members: peers.chain([(state.cluster.node_id(), member(true))]).collect(),
         }
     }
 
-    /// Describes all services, including the created ones that this node only stores. `leaving` is the node that the
+    /// Describes all services, including those that this node only stores or votes for. `leaving` is the node that the
     /// command would remove.
     pub(super) async fn all(state: &AdminState, leaving: Option<NodeId>) -> Vec<Self> {
         let mut all = Vec::new();
@@ -63,6 +71,15 @@ impl Forecast {
                 forecast.assume_voters(state, leaving);
             }
             all.push(forecast);
+        }
+        // A voter knows a service in the other nodes' files only by its log, which may be left from a former one.
+        for service in logs::services(&state.store).into_iter().filter(|name| !state.is_service(name)) {
+            let mut forecast = Self::new(state, service, false);
+            forecast.ask_peers(state).await;
+            if forecast.needs_majority {
+                forecast.assume_voters(state, leaving);
+                all.push(forecast);
+            }
         }
         all
     }
@@ -127,6 +144,8 @@ impl Forecast {
             let can_run = match reply {
                 Ok(Reply::View(view)) => {
                     newest = newest.max(view.primary);
+                    self.is_established |= view.lifecycle.is_primary;
+                    self.needs_majority |= view.lifecycle.is_sync;
                     view.lifecycle.is_primary || view.readiness.obstacle.is_none()
                 }
                 Ok(Reply::NoService) => false,
@@ -139,6 +158,8 @@ impl Forecast {
 
     fn add_report(&mut self, state: &AdminState, report: &ServiceReport) {
         self.primary = report.status.server;
+        self.is_established = report.health.power.is_some();
+        self.needs_majority |= report.has_log();
         let standbys = report.health.standbys.iter();
         let ready: Vec<_> =
             standbys.filter(|it| it.obstacle.is_none() && Some(it.id) != self.primary).collect();
@@ -168,6 +189,11 @@ impl Forecast {
         for id in lost.map(|it| it.peer.id).take((count - 1) / 2).chain(reachable).take(count) {
             self.members.entry(id).and_modify(|member| member.vote = Vote::Following);
         }
+    }
+
+    /// Whether a primary is known to have the newest data. One without a majority may have been replaced.
+    pub(super) fn has_current_primary(&self) -> bool {
+        self.is_established && self.now() != Outlook::Stops(Need::MemberMajority)
     }
 
     /// The outlook with the current members.

@@ -159,10 +159,10 @@ fn plan_removal(state: &AdminState, peer: &Peer, forecasts: &[Forecast]) -> Resu
     let mut handovers = Vec::new();
     for forecast in forecasts {
         let service = &forecast.service;
-        if has_other_witness && forecast.needs_majority && forecast.primary.is_none() {
+        if has_other_witness && forecast.needs_majority && !forecast.has_current_primary() {
             let name = &peer.name;
             let what = format!(
-                "cannot remove {name}: {service} has no primary, and {name} may have its newest data"
+                "cannot remove {name}: {service} has no primary that serves, and {name} may have its newest data"
             );
             let hint =
                 format!("start {name} if you can; `--force` removes it anyway, and it can never return");
