@@ -37,7 +37,7 @@ pub mod internal {
 
     pub use crate::checkpoint::mirror::Mirror;
     pub use crate::protocol::election::Head;
-    pub use crate::protocol::replica::Approach;
+    pub use crate::protocol::replica::{Approach, UnsavedTail};
     pub use crate::protocol::route::{Inbox, NamedAppend, Pass, Route, ToReplica};
     pub use crate::protocol::tails::TailSize;
     pub use crate::protocol::voters::WITNESS_SITE;
@@ -76,6 +76,22 @@ pub mod internal {
     #[must_use]
     pub fn approach(file: &LogFile, snapshot: Held, held: &[SnapshotSummary]) -> Approach {
         file.replica.approach(snapshot, held)
+    }
+
+    /// The checkpoints of a replica that none of the `held` snapshots has.
+    #[must_use]
+    pub fn unsaved_tail(file: &LogFile, held: &[SnapshotSummary]) -> Option<UnsavedTail> {
+        file.replica.unsaved_tail(held)
+    }
+
+    /// The [`unsaved_tail`] of a replica, if a request of a later primary would replace any of it.
+    #[must_use]
+    pub fn displaced_tail(
+        file: &LogFile,
+        request: &Request,
+        held: &[SnapshotSummary],
+    ) -> Option<UnsavedTail> {
+        file.replica.displaced_tail(request, held)
     }
 
     /// The restore point from which a takeover that replays after `from` fetches the log, for the replicas that lag.

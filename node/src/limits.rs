@@ -503,6 +503,12 @@ pub(crate) const OUTPUT_LATE_MS: u64 = 2_000;
 /// The checkpoint logs of which a node keeps a replica.
 pub(crate) const LOGS_MAX: usize = 1_024;
 
+/// The replaced tails that a node keeps of one log while their fate is unknown. Each change of primary can add one.
+pub(crate) const LOG_TAILS_MAX: usize = 16;
+
+/// The wait after a replaced tail could not be saved as a snapshot. Each attempt replays it.
+pub(crate) const LOG_TAIL_RETRY_MS: u64 = 30_000;
+
 /// How long a replica waits for a snapshot before it answers the primary, which then offers newer ones.
 pub(crate) const LOG_PROBE_WAIT: Duration = Duration::from_millis(200);
 

@@ -40,6 +40,15 @@ pub enum Approach {
     Absent,
 }
 
+/// The entries of a replica's log after the newest snapshot that its store holds.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UnsavedTail {
+    /// The snapshot that the entries follow.
+    pub snapshot: Held,
+    /// The entries, of which the last is a checkpoint.
+    pub entries: Vec<Entry>,
+}
+
 pub(super) fn holds(held: &[SnapshotSummary], point: &Point) -> bool {
     held.iter().any(|one| one.whole && (one.term, one.seq) == (point.snapshot.term, point.snapshot.seq))
 }
@@ -84,6 +93,34 @@ impl Replica {
             }
             _ => Approach::Absent,
         }
+    }
+
+    /// The checkpoints that none of the `held` snapshots has, if one of those is there to replay them on.
+    pub(crate) fn unsaved_tail(&self, held: &[SnapshotSummary]) -> Option<UnsavedTail> {
+        let chain = self.chain.as_ref()?;
+        let start = chain.points().rfind(|point| holds(held, point))?;
+        let last = chain.entries().rfind(|entry| !entry.payload().is_empty())?.position();
+        // A snapshot of the same term that the log does not name is later than all of it.
+        let is_later =
+            |one: &SnapshotSummary| one.whole && one.term == last.term && one.seq > start.snapshot.seq;
+        if last.index <= start.position.index || held.iter().any(is_later) {
+            return None;
+        }
+        let indexes = start.position.index + 1..=last.index;
+        let entries = chain.entries().filter(|entry| indexes.contains(&entry.position().index));
+        Some(UnsavedTail { snapshot: start.snapshot, entries: entries.cloned().collect() })
+    }
+
+    /// The unsaved tail, if a request of a later primary would replace any of it.
+    pub(crate) fn displaced_tail(&self, request: &Request, held: &[SnapshotSummary]) -> Option<UnsavedTail> {
+        if self.chain.as_ref()?.last().term == request.term() {
+            return None;
+        }
+        let record = self.decide(request, held)?;
+        let replaced_index =
+            if record.start.is_some() { 0 } else { record.entries.first()?.position().index };
+        let tail = self.unsaved_tail(held)?;
+        (tail.entries.last()?.position().index >= replaced_index).then_some(tail)
     }
 
     /// The change that a request calls for. `held` lists the service's snapshots in this node's store.

@@ -248,3 +248,23 @@ fn replicas_keep_a_bounded_log_for_a_slow_voter() {
         assert_eq!(cluster.replicas[1].0.chain.as_ref().unwrap().start().snapshot, snapshot(first));
     }
 }
+
+#[test]
+fn a_later_primary_displaces_only_the_unsaved_checkpoints_that_it_does_not_continue() {
+    let mut cluster = Cluster::new(3);
+    cluster.leader.append(vec![1], None);
+    cluster.exchange(0..3);
+    cluster.leader.append(vec![2], None);
+    cluster.exchange(0..1);
+    let stale = cluster.replicas[1].0.chain.clone().unwrap();
+    cluster.leader = Leader::continuing(0, term(2), stale.voters().to_vec(), stale);
+    for (number, expected) in [(0, Some(2)), (1, None)] {
+        let probe = cluster.leader.request_for(node(number)).unwrap();
+        let reply = cluster.ask(number, &probe);
+        cluster.leader.replied(node(number), reply);
+        let append = cluster.leader.request_for(node(number)).unwrap();
+        let (replica, held) = &cluster.replicas[number];
+        assert_eq!(replica.displaced_tail(&append, held).map(|tail| tail.entries.len()), expected);
+        assert_eq!(replica.displaced_tail(&append, &[1, 2].map(snapshot).map(summary)), None);
+    }
+}

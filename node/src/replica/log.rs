@@ -4,13 +4,16 @@ use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Instant, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use sustain_gossip::IncomingForward;
-use sustain_log::internal::{Approach, ToReplica, absorb, approach};
+use sustain_log::internal::{
+    Approach, ToReplica, UnsavedTail, absorb, approach, displaced_tail, unsaved_tail,
+};
 use sustain_log::limits::{IN_FLIGHT_MAX, MESSAGE_BYTES_MAX};
 use sustain_log::{LogFile, Reply, Request, decode, encode};
 use sustain_proto::wire::SnapshotSummary;
@@ -21,6 +24,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 
 use super::carrier::Carrier;
+use super::log_tails::TailFiles;
 use crate::limits;
 use crate::ops::logs::{self, DIRECTORY};
 
@@ -31,6 +35,7 @@ pub(crate) struct LogReplicas {
     disk: Arc<dyn Disk>,
     open: Arc<Mutex<BTreeMap<ServiceName, Slot>>>,
     imports: watch::Sender<()>,
+    tails_added: Arc<AtomicU64>,
     pub(crate) carrier: Arc<Carrier>,
 }
 
@@ -122,6 +127,7 @@ impl LogReplicas {
             disk,
             open: Arc::default(),
             imports: watch::Sender::default(),
+            tails_added: Arc::default(),
             carrier: Arc::new(Carrier::new()),
         }
     }
@@ -163,6 +169,42 @@ impl LogReplicas {
         }
     }
 
+    /// Counts the tails that were added to the [`TailFiles`] of any service.
+    pub(crate) fn tails_added(&self) -> u64 {
+        self.tails_added.load(Ordering::SeqCst)
+    }
+
+    /// The checkpoints in a service's log that no snapshot in the store has. It waits for a running sync.
+    pub(crate) fn unsaved_tail(&self, service: &ServiceName) -> io::Result<Option<UnsavedTail>> {
+        if !logs::exists(&self.store, service) {
+            return Ok(None);
+        }
+        let slot = self.slot(service)?;
+        let mut slot = slot.lock();
+        let replica = match &mut *slot {
+            Some(replica) => replica,
+            none => none.insert(self.open(service)?),
+        };
+        Ok(unsaved_tail(&replica.file, &self.complete_snapshots(service)))
+    }
+
+    fn slot(&self, service: &ServiceName) -> io::Result<Slot> {
+        let mut open = self.open.lock();
+        if open.len() >= limits::LOGS_MAX && !open.contains_key(service) {
+            return Err(io::Error::other("it keeps too many logs"));
+        }
+        Ok(open.entry(service.clone()).or_default().clone())
+    }
+
+    /// Keeps a tail that a request is about to replace. A node without the key could never replay it.
+    fn keep_tail(&self, service: &ServiceName, tail: &UnsavedTail) -> io::Result<()> {
+        if self.store.lacks_key(service).is_none() {
+            TailFiles::of(&self.store, service).add(tail)?;
+            self.tails_added.fetch_add(1, Ordering::SeqCst);
+        }
+        Ok(())
+    }
+
     /// Handles a request, unless it would change nothing and `needs_change`.
     fn try_handle(
         &self,
@@ -171,13 +213,7 @@ impl LogReplicas {
         stream: Weak<()>,
         needs_change: bool,
     ) -> io::Result<Option<Reply>> {
-        let slot = {
-            let mut open = self.open.lock();
-            if open.len() >= limits::LOGS_MAX && !open.contains_key(service) {
-                return Err(io::Error::other("it keeps too many logs"));
-            }
-            open.entry(service.clone()).or_default().clone()
-        };
+        let slot = self.slot(service)?;
         let mut slot = slot.lock();
         let Replica { file, held, feed } = match &mut *slot {
             Some(replica) => replica,
@@ -191,6 +227,11 @@ impl LogReplicas {
         let is_append = matches!(request, Request::Append { .. });
         held.take_if(|(_, listed)| !is_append || listed.elapsed() >= limits::LOG_LISTING_AGE_MAX);
         let (held, _) = held.get_or_insert_with(|| (self.complete_snapshots(service), Instant::now()));
+        if let Some(tail) = displaced_tail(file, request, held) {
+            if let Err(error) = self.keep_tail(service, &tail) {
+                return Ok(Some(Reply::Failed(format!("it cannot keep the end of its former log: {error}"))));
+            }
+        }
         Ok((!needs_change || file.is_changed_by(request, held)).then(|| file.handle(request, held)))
     }
 
@@ -268,6 +309,7 @@ impl LogReplicas {
         let slot = self.open.lock().remove(service).unwrap_or_default();
         let mut replica = slot.lock();
         *replica = None;
+        TailFiles::of(&self.store, service).remove_all()?;
         match self.disk.remove(&self.path(service)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             removed => removed.and_then(|()| self.disk.sync_folder(&self.store.path().join(DIRECTORY))),

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use sustain_gossip::Cluster;
 use sustain_gossip::internal::reproduce_from;
 use sustain_log::internal::{Approach, Mirror};
-use sustain_log::{Base, CheckpointKey, Entry};
+use sustain_log::{Base, Changes, CheckpointKey, Entry, Overlay};
 use sustain_proto::wire::SnapshotSummary;
 use sustain_proto::{Held, KeyId, RegionName, ServiceName, chunk_bytes_at};
 use sustain_store::internal::{LoggedChunks, offer_chunks, shrink_idle_cache};
@@ -42,6 +42,21 @@ impl Base for Stored<'_> {
         self.key = checkpoint_key(self.store, id);
         self.key.as_ref()
     }
+}
+
+/// Replays entries on a stored snapshot, and returns what they change.
+pub(crate) fn changes_after(
+    store: &Store,
+    start: SnapshotSummary,
+    entries: &[Entry],
+) -> Result<Changes, Box<dyn Error + Send + Sync>> {
+    let reader = store.open_snapshot(start.id)?;
+    let mut overlay = Overlay::new(Held { term: start.term, seq: start.seq }, reader.regions());
+    let mut base = Stored { store, reader, key: None };
+    for entry in entries {
+        overlay.replay(entry, &mut base)?;
+    }
+    Ok(overlay.changes())
 }
 
 type Replay = Mirror<Option<LoggedChunks>>;

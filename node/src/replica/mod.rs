@@ -7,6 +7,7 @@ pub(crate) mod follow;
 pub(crate) mod format;
 pub(crate) mod log;
 pub(crate) mod log_format;
+pub(crate) mod log_tails;
 pub(crate) mod logged;
 pub(crate) mod observers;
 pub(crate) mod purge;

@@ -52,6 +52,8 @@ pub(crate) enum Command {
     Listed(Option<Listing>),
     /// This node's catalog of a term lacks the term's last snapshot.
     Unlisted(SnapshotSummary),
+    /// The tail of an abandoned log was saved as this snapshot.
+    Salvaged(SnapshotId),
     /// Asks for the first snapshot that includes all work done so far.
     Mark { answer: Answer<Held> },
     /// Asks whether a mark is durable.

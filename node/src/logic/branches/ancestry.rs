@@ -110,7 +110,8 @@ impl Ledger {
         let covers = |other: Held| {
             self.are_related(tip, other) && !self.contains(tip, other) && !self.traffic(tip, other).exists
         };
-        self.traffic(tip, running).exists && !pinned.any(covers)
+        (self.traffic(tip, running).exists || self.has_abandoned_log(tip.term, running))
+            && !pinned.any(covers)
     }
 
     /// Whether the stored branch `tip` has more to lose than `other`, and no decision against it is on record.

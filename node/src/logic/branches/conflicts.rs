@@ -33,9 +33,10 @@ impl Machine {
 
     /// The conflicts and rollbacks of the branch that runs in this term, oldest first.
     pub(crate) fn divergences(&self, running: Term) -> Vec<Divergence> {
-        let Some(settings) = self.branches.settings.filter(|_| self.config.changes) else {
+        let Some(settings) = self.branches.settings else { return Vec::new() };
+        if !self.config.changes && !self.has_log() {
             return Vec::new();
-        };
+        }
         let ledger = &self.branches.ledger;
         let ends = ledger.ends(live(running));
         let diverges = |record: &RunRecord| {
@@ -52,10 +53,16 @@ impl Machine {
             let is_outside = record.retained_seq > covered_seq || ledger.are_related(tip, live(running));
             let traffic = ledger.traffic(tip, live(running));
             let has_failed = record.failed_seq > covered_seq;
+            // A takeover replays the log beyond its snapshot, so a later snapshot alone shows no loss.
+            let is_abandoned = ledger.has_abandoned_log(tip.term, live(running));
+            let has_returned = record.retained_seq > covered_seq && (is_abandoned || traffic.is_observed);
+            if self.has_log() && !has_returned {
+                return None;
+            }
             (is_outside && (has_failed || ledger.has_own_traffic(tip, live(running)))).then(|| Divergence {
                 tip,
                 snapshot: self.stored_part(tip, running).map(|stored| stored.id),
-                is_rollback: has_failed || (traffic.is_durable && !ledger.is_defeated(tip)),
+                is_rollback: has_failed || (traffic.is_durable && !is_abandoned && !ledger.is_defeated(tip)),
             })
         };
         let all: Vec<Divergence> = ledger.all().filter_map(diverges).collect();

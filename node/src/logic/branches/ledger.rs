@@ -1,12 +1,19 @@
 //! The record of each run of a service. Nodes merge one another's records, so all converge on the same facts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use sustain_proto::wire::RunRecord;
 use sustain_proto::{Held, NodeId, Term, TermOrigin, limits};
 
 /// The value of [`Term::run`].
 pub(super) type Run = (NodeId, u64);
+
+/// The `traffic_seq` of a run that a takeover has left without recovering its log, on an operator's order. No snapshot
+/// is known to cover its output.
+pub(super) const LOG_ABANDONED: u64 = u64::MAX;
+
+/// The `observed_seq` of a run whose log a takeover has recovered, with all that its clients were told.
+pub(super) const LOG_RECOVERED: Option<u64> = Some(u64::MAX);
 
 /// At most [`limits::RUNS_MAX`] records.
 #[derive(Debug, Default)]
@@ -45,16 +52,38 @@ impl Ledger {
         if self.records.len() > limits::RUNS_MAX && self.evict() == Some(run) {
             return;
         }
-        let decided = |record| RunRecord { traffic_seq: 0, observed_seq: None, durable_seq: 0, ..record };
+        let decided = |record: RunRecord| {
+            let verdicts = RunRecord { traffic_seq: 0, observed_seq: None, durable_seq: 0, ..record };
+            (verdicts, record.traffic_seq == LOG_ABANDONED, record.observed_seq == LOG_RECOVERED)
+        };
         self.changes += 1;
         self.decisions += u64::from(before.map(decided) != Some(decided(after)));
     }
 
-    /// Drops the oldest record. Unresolved conflicts stay while they take up less than half of the ledger.
+    /// The oldest claim that has left nothing, and that its node has repeated from the same snapshot. A stale node
+    /// makes one every few seconds while it waits, and they would crowd out the runs that have data.
+    fn repeated_claim(&self) -> Option<Term> {
+        let parents: BTreeSet<Run> =
+            self.all().filter_map(|record| Some(record.origin?.parent.run())).collect();
+        let mut records: Vec<&RunRecord> = self.all().collect();
+        records.sort_by_key(|record| (record.term.node, record.origin, record.term));
+        let is_empty = |record: &RunRecord| {
+            let last_seq = record.traffic_seq.max(record.durable_seq).max(record.retained_seq);
+            last_seq.max(record.failed_seq) == 0 && !parents.contains(&record.term.run())
+        };
+        let repeated = records
+            .windows(2)
+            .filter(|pair| pair[0].term.node == pair[1].term.node && pair[0].origin == pair[1].origin);
+        repeated.filter(|pair| is_empty(pair[0])).map(|pair| pair[0].term).min()
+    }
+
+    /// Drops a repeated claim, or else the oldest record. Unresolved conflicts stay while they take up less than half
+    /// of the ledger.
     fn evict(&mut self) -> Option<Run> {
         let is_open = |record: &RunRecord| record.retained_seq > record.settled_seq;
         let keeps_open = self.all().filter(|record| is_open(record)).count() < limits::RUNS_MAX / 2;
-        let run = self.all().min_by_key(|record| (keeps_open && is_open(record), record.term))?.term.run();
+        let oldest = self.all().min_by_key(|record| (keeps_open && is_open(record), record.term))?.term;
+        let run = self.repeated_claim().unwrap_or(oldest).run();
         self.records.remove(&run).map(|_| run)
     }
 
@@ -71,7 +100,8 @@ impl Ledger {
 
     /// The run of `loser` ends in favour of `winner`, and so does what it inherited since their fork.
     pub(crate) fn note_defeat(&mut self, loser: Term, winner: Term) {
-        let retained_seq = self.get(loser).traffic_seq;
+        let traffic_seq = self.get(loser).traffic_seq;
+        let retained_seq = if traffic_seq == LOG_ABANDONED { 0 } else { traffic_seq };
         self.add(RunRecord { retained_seq, ..RunRecord::new(loser) });
         for segment in self.beyond(live(loser), live(winner)) {
             self.add(RunRecord { defeat: Some((segment.end_seq, winner)), ..segment.record });

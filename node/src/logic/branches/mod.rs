@@ -9,12 +9,14 @@
 //! | `orders` | takeovers that need an operator |
 //! | `arbitration` | the protocol between two live primaries |
 //! | `switching` | a primary moves to a stored branch, automatically or at the operator's command |
+//! | `logs` | whether takeovers have recovered or abandoned the logs of earlier terms |
 //! | `conflicts` | branches with writes that the running service lacks |
 
 mod ancestry;
 mod arbitration;
 mod conflicts;
 mod ledger;
+mod logs;
 mod orders;
 mod switching;
 mod takeover;
@@ -26,6 +28,7 @@ use sustain_proto::Term;
 use sustain_proto::wire::{RunRecord, SnapshotSummary};
 
 pub(crate) use conflicts::Divergence;
+pub(crate) use logs::{LogFates, TailFate};
 pub(crate) use orders::{OrderOptions, OrderOutcome};
 pub(crate) use switching::Refusal;
 pub(crate) use views::PeerAnswer;
@@ -105,7 +108,7 @@ impl Machine {
 
     /// The VM has released output that snapshot `seq`, and at the earliest the next one, will cover.
     pub(crate) fn note_traffic(&mut self, seq: u64) {
-        // The log of a synchronous service has all of its traffic, so no branch can lose any.
+        // The log of a synchronous service has all of its traffic, and a takeover records what becomes of that.
         if self.is_sync() {
             return;
         }
@@ -118,6 +121,10 @@ impl Machine {
 
     /// All traffic of this node's run up to snapshot `seq` is on record.
     pub(super) fn note_observed(&mut self, seq: u64) {
+        // The traffic of a synchronous run stays unknown until a takeover has recovered its log.
+        if self.is_sync() {
+            return;
+        }
         let sees_all = self.branches.settings.is_some_and(|settings| settings.sees_all_output);
         if let Some(leadership) = self.state.kept_reign().filter(|_| sees_all) {
             self.branches

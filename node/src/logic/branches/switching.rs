@@ -14,6 +14,8 @@ use crate::logic::{Effect, Machine, Role};
 #[derive(Debug, Default)]
 pub(super) struct Switching {
     pending: Option<Switch>,
+    /// The term that is being claimed restores the branch that an operator has chosen.
+    is_resolving: bool,
     /// The time since which a branch with durable writes has outranked the running one.
     outranked_ms: Option<u64>,
     /// No automatic switch starts before then.
@@ -40,6 +42,8 @@ pub(crate) enum Refusal {
     Unavailable(u64),
     #[error("the primary reaches no majority of the nodes; --force overrides this")]
     Minority,
+    #[error("the primary reaches no majority of the nodes, which a synchronous service needs")]
+    NoQuorum,
     #[error("the snapshot precedes the fork, so it belongs to both branches")]
     Ambiguous,
 }
@@ -50,6 +54,11 @@ impl Machine {
         pending
             .zip(self.state.reign())
             .is_some_and(|(switch, leadership)| switch.from.run() == leadership.term.run())
+    }
+
+    /// Whether an operator has chosen the snapshot of the term that this node is claiming.
+    pub(in crate::logic) const fn is_resolving(&self) -> bool {
+        self.branches.switching.is_resolving
     }
 
     /// The newest snapshot of each branch, here and on the peers.
@@ -137,6 +146,9 @@ impl Machine {
         force: bool,
     ) -> Result<Option<SnapshotSummary>, Refusal> {
         let running = self.live_primary(now_ms).filter(|_| self.may_switch(now_ms)).ok_or(Refusal::Busy)?;
+        if self.has_log() && !self.is_majority(self.reachable.len()) {
+            return Err(Refusal::NoQuorum);
+        }
         if !force && !self.is_majority(self.reachable.len()) {
             return Err(Refusal::Minority);
         }
@@ -198,7 +210,9 @@ impl Machine {
         let to = self.newest_stored(to.term).unwrap_or(to);
         self.effects.extend([Effect::Follow { term: None }, Effect::Stop]);
         self.enter_election(now_ms, Some(from), "the service continues from another branch");
+        self.branches.switching.is_resolving = resolves.is_some();
         let term = self.claim(now_ms, Some(to), &BTreeMap::new(), random);
+        self.branches.switching.is_resolving = false;
         self.branches.ledger.note_defeat(from, term);
         if let Some(others) = resolves {
             others.into_iter().for_each(|tip| self.pin_and_settle(tip));

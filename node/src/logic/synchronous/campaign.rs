@@ -19,6 +19,8 @@ pub(crate) struct Campaign {
 pub(crate) enum Purpose {
     /// A takeover, for which the failover machine proposes this snapshot.
     Restore(SnapshotSummary),
+    /// A primary continues from this snapshot of another branch, on an operator's order.
+    Switch(SnapshotSummary),
     /// A VM that runs already.
     Running { is_first_boot: bool },
 }
@@ -38,7 +40,7 @@ pub(crate) struct Elected {
 pub(crate) enum Origin {
     /// The state of the VM that runs on this node.
     Running,
-    /// A snapshot that includes the whole log.
+    /// A snapshot that includes or replaces the whole log.
     Snapshot(Held),
     /// A snapshot and the entries that follow it.
     Log(Box<Recovery>),
@@ -83,6 +85,10 @@ impl Campaign {
             |origin, voters| Elected { campaign: self, origin, voters, last_index: election.last_index() };
         let proposed = match self.purpose {
             Purpose::Restore(proposed) => proposed,
+            Purpose::Switch(chosen) => {
+                let voters = election.begin(false).map_err(NotElected::NoQuorum)?;
+                return Ok(elected(Origin::Snapshot(Held { term: chosen.term, seq: chosen.seq }), voters));
+            }
             Purpose::Running { is_first_boot } => {
                 let voters = election.begin(is_first_boot).map_err(NotElected::NoQuorum)?;
                 return Ok(elected(Origin::Running, voters));
@@ -150,16 +156,6 @@ impl Recovery {
 }
 
 impl Elected {
-    /// The terms of which this takeover has recovered all committed entries.
-    pub(super) fn recovered_terms(&self) -> Vec<Term> {
-        match &self.origin {
-            Origin::Log(log) if !self.campaign.is_forced => {
-                vec![log.from.snapshot.term, log.chain.last().term]
-            }
-            _ => Vec::new(),
-        }
-    }
-
     /// The entries that a takeover replays after its snapshot, or none if the VM runs already.
     pub(crate) fn tail(&self) -> Option<Vec<Entry>> {
         match &self.origin {

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 
 use rand::RngCore;
 use sustain_log::VoterStatus;
-use sustain_proto::wire::{RunRecord, SnapshotSummary};
+use sustain_proto::wire::SnapshotSummary;
 use sustain_proto::{Held, Term, TermOrigin};
 
 pub(crate) use self::campaign::{Campaign, Elected, NotElected, Origin, Purpose, Recovery};
@@ -161,7 +161,9 @@ impl Machine {
         let lost = self.last_view(&snapshot.term.node);
         if self.has_log() || self.is_log_reported(now_ms) || lost.is_some_and(|view| view.lifecycle.is_sync) {
             let is_forced = self.order_options(term).accepts_loss;
-            self.begin_campaign(Campaign { term, purpose: Purpose::Restore(snapshot), is_forced });
+            let purpose =
+                if self.is_resolving() { Purpose::Switch(snapshot) } else { Purpose::Restore(snapshot) };
+            self.begin_campaign(Campaign { term, purpose, is_forced });
         } else {
             self.effects.push(Effect::Gather { term, snapshot: snapshot.id });
         }
@@ -229,6 +231,9 @@ impl Machine {
                 self.sync.snapshot_replicated(mark.running_seq);
             }
         }
+        if !self.is_sync() && self.sync.won == Some(term) {
+            self.note_logged_traffic(term);
+        }
         if self.sync.is_campaign_due(now_ms, term) {
             let is_first_boot = leadership.origin.is_none() && self.sync.won != Some(term);
             self.begin_campaign(Campaign {
@@ -277,15 +282,11 @@ impl Machine {
     }
 
     fn lead(&mut self, elected: Elected) {
-        // The snapshots of these terms that the takeover does not continue have nothing that a client was told, so
-        // they can be pruned.
-        for term in elected.recovered_terms() {
-            self.branches.ledger.add(RunRecord { observed_seq: Some(u64::MAX), ..RunRecord::new(term) });
-        }
+        self.note_log_fates(&elected);
         self.sync.elected(&elected);
         let Campaign { term, purpose, .. } = elected.campaign;
         self.effects.push(Effect::Lead(Box::new(elected)));
-        if let Purpose::Restore(snapshot) = purpose {
+        if let Purpose::Restore(snapshot) | Purpose::Switch(snapshot) = purpose {
             self.effects.push(Effect::Gather { term, snapshot: snapshot.id });
         }
     }

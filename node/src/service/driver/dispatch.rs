@@ -54,6 +54,7 @@ impl Driver {
             Command::Unlisted(last) => {
                 self.durability.republish(&self.cx, &self.machine, &self.merging.merger, last)
             }
+            Command::Salvaged(snapshot) => self.on_salvaged(snapshot),
             Command::Mark { answer } => _ = answer.send(self.mark()),
             Command::Fate { mark, answer } => _ = answer.send(self.fate(mark)),
 
@@ -244,6 +245,15 @@ impl Driver {
             chunks_changed: push.chunks_changed,
             seconds,
         });
+        self.listing.start(&self.cx);
+    }
+
+    /// A node publishes only its own terms. The primary fetches any other snapshot when an operator resolves it.
+    fn on_salvaged(&mut self, snapshot: SnapshotId) {
+        let own = self.cx.cluster.node_id();
+        if self.cx.store.manifest(snapshot).is_ok_and(|(manifest, _)| manifest.term.node == own) {
+            self.durability.replicate_snapshot(&self.cx, &self.machine, &self.merging.merger, snapshot);
+        }
         self.listing.start(&self.cx);
     }
 

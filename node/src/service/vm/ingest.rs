@@ -39,7 +39,7 @@ impl<'a> Ingest<'a> {
 }
 
 /// Gives a region of a push the changes of checkpoints.
-pub(super) fn ingest_unsaved(
+pub(crate) fn ingest_unsaved(
     push: &mut Push,
     name: &RegionName,
     region: &ChangedRegion,

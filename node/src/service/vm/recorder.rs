@@ -107,7 +107,7 @@ pub(super) type Pushed = Result<(PushReport, Changes), Failure>;
 
 /// Begins a push. Waits up to `patience` while other work, such as the pruning of an older generation, holds the
 /// service's snapshots.
-pub(super) fn begin_push(
+pub(crate) fn begin_push(
     store: &Store,
     request: &PushRequest,
     patience: Duration,

@@ -3,6 +3,7 @@
 mod election;
 mod link;
 mod report;
+mod salvage;
 mod voters;
 
 use std::collections::BTreeMap;
@@ -16,6 +17,7 @@ use sustain_vmdriver::OutputHold;
 use tokio::task::AbortHandle;
 
 use self::election::Network;
+use self::salvage::Salvage;
 use self::voters::VoterHealth;
 use super::Context;
 use crate::limits;
@@ -51,6 +53,7 @@ pub(crate) struct LogLeader {
     /// The last time at which no output was waiting behind the last released ticket.
     progress_ms: u64,
     health: VoterHealth,
+    salvage: Salvage,
 }
 
 fn members(cx: &Context, machine: &Machine) -> Vec<Member> {
@@ -78,6 +81,7 @@ impl LogLeader {
             released: 0,
             progress_ms: 0,
             health: VoterHealth::default(),
+            salvage: Salvage::default(),
         }
     }
 
@@ -194,6 +198,7 @@ impl LogLeader {
     /// Keeps the links to the replicas, and reports what delays output. `own_trouble` describes this node's disk.
     pub(crate) fn tick(&mut self, cx: &mut Context, machine: &Machine, own_trouble: Option<&str>) {
         self.connect(cx, machine);
+        self.salvage.tick(cx, machine, &self.replicas);
         if machine.has_primary(cx.now_ms()) {
             cx.problems.clear(&[ProblemKind::Log]);
         }

@@ -1,0 +1,126 @@
+//! What has become of the logs of earlier terms. A takeover either recovers a log, so that its branches have nothing
+//! that the service lacks, or abandons it on an operator's order, so that whatever returns of it is a conflict.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use sustain_log::Position;
+use sustain_proto::wire::RunRecord;
+use sustain_proto::{Held, NodeId, Term};
+
+use super::ledger::{LOG_ABANDONED, LOG_RECOVERED, Ledger, Run, live};
+use crate::logic::Machine;
+use crate::logic::synchronous::{Elected, Purpose};
+
+/// What a node does with the checkpoints of an earlier term that none of its snapshots has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum TailFate {
+    /// They may have acknowledged writes that the service lacks, and become a snapshot of this term.
+    Save(Term),
+    /// The service or a snapshot has all of their acknowledged writes, or an operator has given them up.
+    Delete,
+    /// Nothing is on record.
+    Keep,
+}
+
+/// The records that decide a [`TailFate`], for use outside the machine.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct LogFates {
+    own: NodeId,
+    abandoned: Vec<Range<Term>>,
+    recovered: BTreeSet<Run>,
+    /// The runs that `snapctl resolve` has stopped after a last snapshot.
+    resolved: BTreeSet<Run>,
+    /// The runs of which a node has kept a snapshot outside the running branch.
+    retained: BTreeSet<Run>,
+}
+
+impl LogFates {
+    pub(crate) fn has_abandoned(&self) -> bool {
+        !self.abandoned.is_empty()
+    }
+
+    /// Decides on the tail of this node's log that ends at `last`.
+    pub(crate) fn of(&self, last: Position) -> TailFate {
+        // The primary may have given any number of its term to another state, so the snapshot gets a term of its own.
+        // Only its nonce differs, so that it never outranks a later primary.
+        let saved = Term { nonce: last.term.nonce.saturating_add(last.index), ..last.term };
+        if self.retained.contains(&saved.run()) || self.resolved.contains(&last.term.run()) {
+            return TailFate::Delete;
+        }
+        match self.abandoned.iter().find(|terms| terms.contains(&last.term)) {
+            // This node's own takeover has continued this log or a later one.
+            Some(terms) if terms.end.node == self.own => TailFate::Keep,
+            Some(_) => TailFate::Save(saved),
+            None if self.recovered.contains(&last.term.run()) => TailFate::Delete,
+            None => TailFate::Keep,
+        }
+    }
+}
+
+impl Ledger {
+    /// For each takeover on the way to `running` that has accepted a loss, the terms from that of its snapshot up to
+    /// its own. The takeover may never have heard of those in between.
+    fn abandoned_terms(&self, running: Held) -> impl Iterator<Item = Range<Term>> {
+        let takeovers = self.path(running).skip(1).zip(self.path(running));
+        let terms = takeovers.map(|(parent, child)| parent.term..child.term);
+        terms.filter(|terms| self.get(terms.start).traffic_seq == LOG_ABANDONED)
+    }
+
+    /// Whether the branch of `running` has gone on without the log of `term`.
+    pub(super) fn has_abandoned_log(&self, term: Term, running: Held) -> bool {
+        self.abandoned_terms(running).any(|terms| terms.contains(&term))
+    }
+}
+
+impl Machine {
+    /// Records what this node's takeover does with the logs before it.
+    pub(in crate::logic) fn note_log_fates(&mut self, elected: &Elected) {
+        let Purpose::Restore(snapshot) = elected.campaign.purpose else { return };
+        let ledger = &mut self.branches.ledger;
+        if elected.campaign.is_forced {
+            ledger.add(RunRecord { traffic_seq: LOG_ABANDONED, ..RunRecord::new(snapshot.term) });
+            return;
+        }
+        // A service that has become asynchronous may have had traffic that neither the log nor the records show.
+        if self.branches.settings.is_none_or(|settings| !settings.sees_all_output) {
+            return;
+        }
+        let mut terms = BTreeSet::from([snapshot.term]);
+        terms.extend(elected.tail().iter().flatten().map(|entry| entry.position().term));
+        // The terms after the end of the log have committed nothing.
+        let later = *terms.last().unwrap_or(&snapshot.term)..elected.campaign.term;
+        terms.extend(ledger.all().map(|record| record.term).filter(|term| later.contains(term)));
+        for term in terms {
+            ledger.add(RunRecord { observed_seq: LOG_RECOVERED, ..RunRecord::new(term) });
+        }
+    }
+
+    /// Records that a run has had traffic while it led a log that has now ended. Otherwise it would count as idle
+    /// against the primary that it has replaced.
+    pub(in crate::logic) fn note_logged_traffic(&mut self, term: Term) {
+        let record = self.branches.ledger.get(term);
+        let Some(origin) = record.origin else { return };
+        if record.durable_seq > origin.seq {
+            self.branches.ledger.add(RunRecord { traffic_seq: origin.seq + 1, ..record });
+        }
+    }
+
+    /// The fates of the logs before that of the primary, once that has completed its takeover.
+    pub(crate) fn log_fates(&self, now_ms: u64) -> Option<LogFates> {
+        if !self.has_primary(now_ms) {
+            return None;
+        }
+        let ledger = &self.branches.ledger;
+        let runs = |is_wanted: fn(&RunRecord) -> bool| {
+            ledger.all().filter(|record| is_wanted(record)).map(|record| record.term.run()).collect()
+        };
+        Some(LogFates {
+            own: self.config.node,
+            abandoned: ledger.abandoned_terms(live(self.live_primary(now_ms)?)).collect(),
+            recovered: runs(|record| record.observed_seq == LOG_RECOVERED),
+            resolved: runs(|record| record.settled_seq == u64::MAX),
+            retained: runs(|record| record.retained_seq > 0),
+        })
+    }
+}
