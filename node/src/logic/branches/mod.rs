@@ -11,10 +11,12 @@
 //! | `switching` | a primary moves to a stored branch, automatically or at the operator's command |
 //! | `logs` | whether takeovers have recovered or abandoned the logs of earlier terms |
 //! | `conflicts` | branches with writes that the running service lacks |
+//! | `idle` | how long the other branches are kept |
 
 mod ancestry;
 mod arbitration;
 mod conflicts;
+mod idle;
 mod ledger;
 mod logs;
 mod orders;
@@ -28,6 +30,7 @@ use sustain_proto::Term;
 use sustain_proto::wire::{RunRecord, SnapshotSummary};
 
 pub(crate) use conflicts::Divergence;
+pub(crate) use idle::IdleBranches;
 pub(crate) use logs::{LogFates, TailFate};
 pub(crate) use orders::{OrderOptions, OrderOutcome};
 pub(crate) use switching::Refusal;

@@ -9,8 +9,7 @@ use sustain_store::error_chain;
 use tokio::sync::oneshot;
 
 use super::{Merger, absorb};
-use crate::clock;
-use crate::logic::branches::Refusal;
+use crate::logic::branches::{IdleBranches, Refusal};
 use crate::logic::{Head, Machine};
 use crate::service::command::{Command, MergeCommand};
 use crate::service::jobs::Context;
@@ -19,11 +18,6 @@ use crate::service::types::ProblemKind;
 
 /// The wait after a pin has failed, as it does on a full disk.
 const PIN_RETRY_MS: u64 = 5_000;
-
-/// A branch without traffic may still have work that no client was told of. The newest few are kept for a day, during
-/// which `snapctl resolve` can return to them.
-const IDLE_BRANCHES_KEPT: usize = 2;
-const IDLE_BRANCH_KEPT_MS: u64 = 24 * 60 * 60 * 1_000;
 
 pub(crate) struct Resolver {
     /// The snapshots that were pinned here once, so that `snapctl unpin` lasts.
@@ -35,6 +29,7 @@ pub(crate) struct Resolver {
     heads: Vec<Head>,
     /// The head that was last handed to the stores for pruning.
     pruned: Option<Held>,
+    idle: IdleBranches,
 }
 
 /// A command that is answered once the other branches are pinned.
@@ -59,7 +54,15 @@ fn left_behind(cx: &Context, machine: &Machine) -> impl Iterator<Item = (Held, S
 impl Resolver {
     pub(crate) fn load(directory: &Path) -> Self {
         let file = StateFile::new(directory, "resolved.json");
-        Self { pinned: file.read(), file, pin_due_ms: 0, command: None, heads: Vec::new(), pruned: None }
+        Self {
+            pinned: file.read(),
+            file,
+            pin_due_ms: 0,
+            command: None,
+            heads: Vec::new(),
+            pruned: None,
+            idle: IdleBranches::default(),
+        }
     }
 
     /// Forgets the heads of the previous listing of the store.
@@ -176,11 +179,10 @@ impl Resolver {
     fn prune(&mut self, cx: &Context, machine: &Machine, merger: &mut Merger, term: Term) {
         let pinned = self.heads.iter().filter(|head| self.pinned.contains(&head.held));
         let is_idle = |head: &&Head| merger.helper.is_none() && machine.is_idle_branch(head.held, term);
-        let mut idle: Vec<&Head> = merger.heads.iter().filter(is_idle).collect();
-        idle.sort_by_key(|head| std::cmp::Reverse(head.time_ms));
-        let is_recent = |head: &&&Head| clock::wall_ms().saturating_sub(head.time_ms) < IDLE_BRANCH_KEPT_MS;
-        let kept = idle.iter().take(IDLE_BRANCHES_KEPT).filter(is_recent).count();
-        let heads: Vec<Head> = pinned.chain(idle.into_iter().skip(kept)).copied().collect();
+        let expired =
+            self.idle.expired(cx.now_ms(), merger.heads.iter().filter(is_idle).map(|head| head.held));
+        let idle = merger.heads.iter().filter(|head| expired.contains(&head.held));
+        let heads: Vec<Head> = pinned.chain(idle).copied().collect();
         if heads.is_empty() || !merger.enter(term).is_idle() {
             return;
         }
