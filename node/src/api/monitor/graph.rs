@@ -26,7 +26,9 @@ pub(crate) enum Outcome {
     Conflict,
     /// They were merged, resolved or declared lost.
     Settled,
-    /// The trunk does not include them.
+    /// The trunk has all that their clients were told: they had no traffic, or a takeover has replayed their log.
+    Superseded,
+    /// The trunk does not include them, and may lack some of their writes.
     Unmerged,
 }
 
@@ -50,6 +52,18 @@ fn ancestry(runs: &[Run], term: Term) -> impl Iterator<Item = &Run> {
     std::iter::successors(find(term), move |(record, ..)| find(record.origin?.parent)).take(runs.len())
 }
 
+/// Whether a conflict includes snapshots of `run` after `after_seq`. It may end in a later run beside the trunk.
+fn leads_to(runs: &[Run], run: &Run, after_seq: u64, conflict: &Conflict, trunk: &[&Run]) -> bool {
+    let has_end = |(_, node, last_seq): &Run, after_seq| {
+        conflict.node == *node && after_seq < conflict.seq && conflict.seq <= *last_seq
+    };
+    let ends = runs.iter().filter(|end| has_end(end, begin_seq(&end.0)) && !trunk.contains(end));
+    let mut origins =
+        ends.flat_map(|end| ancestry(runs, end.0.term)).filter_map(|(record, ..)| record.origin);
+    has_end(run, after_seq)
+        || origins.any(|origin| origin.parent.run() == run.0.term.run() && origin.seq > after_seq)
+}
+
 pub(crate) fn of(vitals: &Vitals) -> Vec<Row> {
     rows(&vitals.runs, vitals.established, &vitals.conflicts)
 }
@@ -68,14 +82,19 @@ fn rows(runs: &[Run], running: Option<Term>, conflicts: &[Conflict]) -> Vec<Row>
         last_seq,
         outcome,
     };
-    let side = |run @ (record, node, last_seq): &Run| {
+    let side = |run @ (record, _, last_seq): &Run| {
         let after_seq = place(run).map_or(begin_seq(record), end_seq);
-        let is_conflict = |one: &Conflict| one.node == *node && after_seq < one.seq && one.seq <= *last_seq;
-        let outcome = match record.settled_seq >= *last_seq {
-            _ if *last_seq <= after_seq => return None,
-            true => Outcome::Settled,
-            false if conflicts.iter().any(is_conflict) => Outcome::Conflict,
-            false => Outcome::Unmerged,
+        if *last_seq <= after_seq {
+            return None;
+        }
+        let outcome = if record.settled_seq >= *last_seq {
+            Outcome::Settled
+        } else if conflicts.iter().any(|conflict| leads_to(runs, run, after_seq, conflict, &trunk)) {
+            Outcome::Conflict
+        } else if record.traffic_seq <= after_seq && record.observed_seq >= Some(*last_seq) {
+            Outcome::Superseded
+        } else {
+            Outcome::Unmerged
         };
         let fork = ancestry(runs, record.term).find_map(place).unwrap_or(trunk.len());
         Some((fork, row(run, after_seq, *last_seq, outcome)))
@@ -124,6 +143,29 @@ mod tests {
         assert_eq!(layout(&runs, 3, &[conflict]), expected);
         // The first primary has won instead.
         assert_eq!(layout(&runs, 1, &[]), [(3, 10, 30, Outcome::Unmerged), (1, 0, 14, Outcome::Current)]);
+    }
+
+    #[test]
+    fn a_branch_is_unmerged_only_if_the_trunk_may_lack_its_writes() {
+        for (traffic_seq, observed_seq, expected) in [
+            (0, Some(u64::MAX), Outcome::Superseded),
+            (10, Some(14), Outcome::Superseded),
+            (10, Some(13), Outcome::Unmerged),
+            (11, Some(14), Outcome::Unmerged),
+        ] {
+            let mut runs = [run(1, None, 14), run(2, Some((1, 10)), 30)];
+            runs[0].0 = RunRecord { traffic_seq, observed_seq, ..runs[0].0 };
+            assert_eq!(layout(&runs, 2, &[])[1], (1, 10, 14, expected));
+        }
+    }
+
+    #[test]
+    fn a_conflict_includes_the_runs_since_its_fork() {
+        let runs = [run(1, None, 14), run(2, Some((1, 14)), 15), run(3, Some((1, 10)), 30)];
+        let conflict =
+            Conflict { kind: ConflictKind::Conflict, node: "n2".to_owned(), seq: 15, snapshot: None };
+        let expected = [(1, 10, 14, Outcome::Conflict), (2, 14, 15, Outcome::Conflict)];
+        assert_eq!(layout(&runs, 3, &[conflict])[1..3], expected);
     }
 
     #[test]

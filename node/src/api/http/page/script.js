@@ -42,6 +42,7 @@ const OUTCOMES = {
   continued: "Continued",
   conflict: "Conflict",
   settled: "Merged or resolved",
+  superseded: "Nothing lost",
   unmerged: "Not merged",
 };
 const RANGES = { "5m": "5 min", "1h": "1 hour", "24h": "24 hours" };
