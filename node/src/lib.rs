@@ -69,6 +69,7 @@ pub use setup::plan::{ClusterPlan, NODES_MAX, PlanError, PlannedNode, PlannedSer
 /// Items for the other crates of this workspace. They may change in any release.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::api::admin::fallback::{ArchivedState, Fallback};
     pub use crate::api::admin::report::{NodeReport, PeerReport, PublicEntryReport, ServiceReport};
     pub use crate::api::archive::schedule::ArchivedService;
     pub use crate::api::archive::settings::ArchiveSettings;

@@ -213,6 +213,11 @@ fn take_over(
             Failure::new(exit::BUSY, message).with_hint(format!("`snapctl move {service} NODE` moves it"))
         );
     }
+    if accept_data_loss {
+        if let Some(fallback) = report.and_then(|report| report.fallback) {
+            output.message(&format!("warning: {fallback}"));
+        }
+    }
     let consequences = [
         cold_boot.then(|| format!("{service} loses its memory, as in a power cut")),
         accept_data_loss.then(|| format!("{service} may lose writes that it has acknowledged")),

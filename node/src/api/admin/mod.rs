@@ -14,6 +14,7 @@ mod copy;
 mod current;
 mod dispatch;
 pub mod doctor;
+pub(crate) mod fallback;
 mod forecast;
 mod gather;
 pub mod lifecycle;

@@ -6,6 +6,7 @@ use sustain_gossip::KeepingStatus;
 use sustain_gossip::internal::is_witness;
 use sustain_proto::{NodeId, ServiceName};
 
+use super::fallback::Fallback;
 use super::paths::PeerPath;
 use super::types::{PeerView, RemovedView};
 use crate::api::archive::ArchiveReport;
@@ -94,6 +95,9 @@ pub struct ServiceReport {
     /// The service's ports and recent past. Only the status route fills this in.
     #[serde(flatten)]
     pub overview: Overview,
+    /// What is left without the missing nodes, while the service has a log and no primary.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fallback: Option<Fallback>,
 }
 
 /// Everything that a node reports about one peer. In JSON, the parts form one object.
@@ -140,7 +144,7 @@ impl ServiceReport {
     /// Asks a service's driver for its state. Returns none once the driver has ended.
     pub(crate) async fn of(handle: &ServiceHandle) -> Option<Self> {
         let (status, health) = handle.report().await?;
-        Some(Self { status, health, overview: Overview::default() })
+        Some(Self { status, health, overview: Overview::default(), fallback: None })
     }
 
     /// Whether a checkpoint log chooses the state of the service's next takeover.
@@ -180,6 +184,7 @@ impl<'de> Deserialize<'de> for ServiceReport {
             status: ServiceStatus::deserialize(&json).map_err(de::Error::custom)?,
             health: ServiceHealth::deserialize(&json).map_err(de::Error::custom)?,
             overview: Overview::deserialize(&json).map_err(de::Error::custom)?,
+            fallback: Option::deserialize(&json["fallback"]).map_err(de::Error::custom)?,
         })
     }
 }

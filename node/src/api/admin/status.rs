@@ -46,7 +46,8 @@ pub(super) async fn has_gateway(state: Arc<AdminState>, call: ServiceCall) -> Re
 pub(crate) async fn node_report(state: &AdminState) -> (NodeReport, Vec<Sample>) {
     let mut services = Vec::new();
     for handle in state.services() {
-        services.extend(ServiceReport::of(&handle).await);
+        services
+            .extend(ServiceReport::of(&handle).await.map(|report| super::fallback::add_to(state, report)));
     }
     let peers = peer_reports(&state.cluster);
     let keeping = state.cluster.keeping().await;

@@ -123,6 +123,7 @@ impl Round<'_> {
         let series = self.series(service)?;
         let summary = read_summary(bucket, &series)?;
         self.record(service, |record| record.current_ms = summary.map(|summary| summary.current_ms));
+        self.record(service, |record| record.latest = summary.map(|summary| summary.latest));
         let candidates = self.candidates(service);
         let turn = Turn {
             node: self.state.cluster.node_id(),

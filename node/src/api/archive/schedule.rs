@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use sustain_archive::internal::Summary;
-use sustain_proto::{NodeId, ServiceName};
+use sustain_proto::{NodeId, ServiceName, SnapshotId};
 
 use crate::limits;
 
@@ -46,6 +46,8 @@ pub(super) struct Record {
     expected_ms: u64,
     /// When the archive last had the service's newest snapshot.
     pub(super) current_ms: Option<u64>,
+    /// The archive's newest snapshot when this node last read its summary.
+    pub(super) latest: Option<SnapshotId>,
     /// Since when this node's attempts have failed, and the last error.
     pub(super) failing: Option<(u64, String)>,
     /// Whether the last verification on this node has found damage.
@@ -54,7 +56,7 @@ pub(super) struct Record {
 
 impl Record {
     pub(super) const fn new(now_ms: u64) -> Self {
-        Self { expected_ms: now_ms, current_ms: None, failing: None, is_damaged: false }
+        Self { expected_ms: now_ms, current_ms: None, latest: None, failing: None, is_damaged: false }
     }
 
     pub(super) fn fail(&mut self, now_ms: u64, error: String) {
@@ -67,6 +69,7 @@ impl Record {
         let keeps_failing = self.failing.as_ref().is_some_and(|(since_ms, _)| is_long_ago(*since_ms));
         ArchivedService {
             service: service.clone(),
+            latest: self.latest,
             age_ms: self.current_ms.map(|current_ms| now_ms.saturating_sub(current_ms)),
             is_damaged: self.is_damaged,
             is_stale: self.is_damaged
@@ -82,6 +85,9 @@ impl Record {
 pub struct ArchivedService {
     /// The service.
     pub service: ServiceName,
+    /// The archive's newest snapshot when this node last read its summary.
+    #[serde(skip)]
+    pub latest: Option<SnapshotId>,
     /// The time since the archive last had its newest snapshot; none if it has no snapshot.
     pub age_ms: Option<u64>,
     /// Whether that time, or the time for which attempts have failed, exceeds the limit, or the archive is damaged.

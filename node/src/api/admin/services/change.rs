@@ -9,6 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use super::preflight;
 use super::types::{Changed, DeleteCall, Editable, SetCall};
+use crate::api::admin::fallback::Fallback;
 use crate::api::admin::forecast::Forecast;
 use crate::api::admin::lifecycle::check_hardware;
 use crate::api::admin::report::ServiceReport;
@@ -156,7 +157,7 @@ async fn check_end_of_log(
     accepts_loss: bool,
 ) -> Result<(), Failure> {
     let report = ServiceReport::of(&state.handle_of(name)?).await.ok_or_else(|| state.not_running(name))?;
-    let refused = |why| Failure::new(exit::BUSY, format!("cannot make {name} asynchronous: {why}"));
+    let refused = |why: &str| Failure::new(exit::BUSY, format!("cannot make {name} asynchronous: {why}"));
     if report.health.power.is_none() {
         if force {
             return Ok(());
@@ -178,7 +179,10 @@ async fn check_end_of_log(
     if accepts_loss || (2 * present.len() >= members.len() && 2 * present_voters >= voters.len()) {
         return Ok(());
     }
-    Err(refused("the missing nodes are a majority, and may have continued it with newer data").with_hint(
+    let fallback = Fallback::of(state, name);
+    let why =
+        format!("the missing nodes are a majority, and may have continued it with newer data; {fallback}");
+    Err(refused(&why).with_hint(
         "start them or restore the network; `--force --accept-data-loss` continues from this primary's state",
     ))
 }
