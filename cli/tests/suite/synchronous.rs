@@ -2,7 +2,9 @@
 
 mod archive;
 pub(crate) mod availability;
+pub(crate) mod commands;
 mod dead_guest;
+mod degraded;
 mod hot;
 mod limits;
 mod load;

@@ -3,6 +3,7 @@
 
 mod bridged;
 mod clients;
+mod commands;
 mod connections;
 mod footprint;
 mod gaps;
@@ -44,6 +45,7 @@ fn all_faults() -> impl Iterator<Item = Fault> {
         .chain(uplink::FAULTS)
         .chain(bridged::FAULTS)
         .chain(witness::FAULTS)
+        .chain(commands::FAULTS)
 }
 
 /// The faults of a scenario.

@@ -11,9 +11,9 @@ use super::{Counter, SERVICE, TIMEOUT};
 use crate::cluster::Cluster;
 use crate::support::guest;
 
-const WITNESS: usize = 2;
+pub(super) const WITNESS: usize = 2;
 
-fn two_pcs_and_a_witness() -> Cluster {
+pub(super) fn two_pcs_and_a_witness() -> Cluster {
     let mut cluster = Cluster::start(2, &[]);
     let witness = cluster.join_node(0, &["--witness"]);
     cluster.spawn(witness);
@@ -41,7 +41,7 @@ impl Counter {
         self.until(text, || has_text()?.then_some(()));
     }
 
-    fn wait_until_both_pcs_are_safe(&self) {
+    pub(super) fn wait_until_both_pcs_are_safe(&self) {
         (0..2).for_each(|node| self.wait_for_verdict(node, "survives the loss of any one node"));
     }
 

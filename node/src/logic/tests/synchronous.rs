@@ -18,6 +18,32 @@ impl Cluster {
         missing.chain(&self.logs.lost).copied().collect()
     }
 
+    /// The number of conflicts that each node reports.
+    fn conflict_counts(&self) -> Vec<usize> {
+        let running = self.machine(self.only_primary()).following().unwrap();
+        (0..self.size).map(|node| self.machine(node).divergences(running).len()).collect()
+    }
+
+    /// A cluster that waits for its first node. Two others have lost their disks, and two have missed writes.
+    fn without_newest_log() -> Self {
+        let mut cluster = Self::synchronous(0, NODES);
+        for node in 3..NODES {
+            cluster.kill(node);
+        }
+        cluster.write_for(3_000);
+        for node in 0..3 {
+            cluster.kill(node);
+        }
+        for node in 1..3 {
+            cluster.logs.nodes[node].replica = MemoryReplica::new(1);
+            cluster.nodes[node].store.clear();
+        }
+        for node in 1..NODES {
+            cluster.start(node);
+        }
+        cluster
+    }
+
     fn set_disk(&mut self, node: usize, is_broken: bool) {
         self.nodes[node].is_full = is_broken;
         self.nodes[node].knows_full = is_broken;
@@ -71,6 +97,7 @@ fn run_with_faults(seed: u64, bug: Option<Bug>) -> BTreeSet<usize> {
     cluster.write_for(30_000);
     cluster.assert_answers();
     assert_eq!(cluster.boots, 1);
+    assert_eq!(cluster.conflict_counts(), vec![0; cluster.size]);
     cluster.lost_writes()
 }
 
@@ -187,4 +214,39 @@ fn without_a_majority_of_its_logs_a_service_waits_until_an_operator_accepts_the_
     }
     cluster.write_for(3_000);
     cluster.assert_answers();
+}
+
+#[test]
+fn stale_nodes_that_become_asynchronous_still_wait_for_the_log() {
+    let mut cluster = Cluster::without_newest_log();
+    for node in 1..NODES {
+        cluster.set_mode(node, false);
+    }
+    cluster.run(90_000);
+    assert_eq!(cluster.primaries(), BTreeSet::new());
+    cluster.start(0);
+    cluster.set_mode(0, false);
+    cluster.run(20_000);
+    assert_eq!(cluster.lost_writes(), BTreeSet::new());
+    assert!((0..NODES).all(|node| !cluster.machine(node).has_log()));
+}
+
+#[test]
+fn writes_that_return_after_a_long_wait_and_an_accepted_loss_are_a_conflict() {
+    let mut cluster = Cluster::without_newest_log();
+    // The failing takeovers make more records than a node keeps.
+    while cluster.machine(3).greatest().unwrap().counter < 2 * sustain_proto::limits::RUNS_MAX as u64 {
+        cluster.run(10_000);
+    }
+    let now_ms = cluster.now_ms;
+    cluster.machine_mut(3).order_takeover(now_ms, OrderOptions { cold_boot: false, accepts_loss: true });
+    cluster.write_for(30_000);
+    assert_ne!(cluster.lost_writes(), BTreeSet::new());
+    assert_eq!(cluster.machine(3).divergences(cluster.machine(3).following().unwrap()), []);
+    cluster.start(0);
+    cluster.write_for(5_000);
+    assert_eq!(cluster.conflict_counts(), [1; NODES]);
+    let running = cluster.machine(3).following().unwrap();
+    let tip = cluster.machine(3).divergences(running)[0].tip;
+    assert!(!cluster.machine(3).is_idle_branch(tip, running));
 }

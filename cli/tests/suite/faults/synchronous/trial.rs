@@ -248,7 +248,7 @@ impl Trial {
         std::thread::sleep(Duration::from_secs(seconds));
     }
 
-    fn says_safe(&self, node: u8) -> bool {
+    pub(super) fn says_safe(&self, node: u8) -> bool {
         let status = http::get_unix(&self.bed.cluster.admin_socket(node.into()), "/v1/status", SAFE_FOR);
         status.and_then(|status| status.json()).is_ok_and(|status| status["verdicts"][0]["safety"] == "safe")
     }

@@ -24,7 +24,7 @@ const MISSED_MIB: u64 = 24;
 /// How much of a bulk write the standby receives before it is killed.
 const RECEIVED_MIB: u64 = 16;
 
-const fn fault(name: &'static str, gap_max: Duration, inject: Inject) -> Fault {
+pub(super) const fn fault(name: &'static str, gap_max: Duration, inject: Inject) -> Fault {
     Fault { name, place: Place::Witness, gap_max, inject }
 }
 
@@ -104,7 +104,7 @@ fn kill_during_bulk_write(trial: &mut Trial, [primary, standby, _]: [u8; 3]) -> 
 }
 
 /// Leaves a stale PC and the witness. They are a majority, but only the killed primary has the newest writes.
-fn stale_pc(trial: &mut Trial, [primary, stale, _]: [u8; 3]) -> Result<(), String> {
+pub(super) fn stale_pc(trial: &mut Trial, [primary, stale, _]: [u8; 3]) -> Result<(), String> {
     trial.kill(&[stale]);
     write_random(&trial.bed, primary, MISSED_MIB)?;
     trial.expect_service(&[primary])?;
