@@ -17,17 +17,14 @@ SUITE = $(TEST) --test suite --
 SHOWN := --nocapture --test-threads 2
 WITHOUT_HARNESS := | grep --line-buffered -vE '^(running [0-9]+ tests?|test .* \.\.\. ok|test result: ok.*|)$$'
 
-# The releases, oldest first. FROM=COMMIT replaces them.
-FORMAT_1_RELEASE := cffee6f24103de63618732a201389cba667b2d1e
-FORMAT_2_RELEASE := 0ad108b513020e75c0a0ea2682d953f120f33268
-RELEASES := $(or $(FROM),$(FORMAT_1_RELEASE) $(FORMAT_2_RELEASE))
+# The releases in testdata/compat/releases.txt, oldest first. FROM=COMMIT replaces them.
+RELEASES = $(or $(FROM),$(shell dev/scripts/releases list))
 
 # A command that builds the snapctl of a commit and prints its path.
 RELEASED_SNAPCTL = dev/scripts/earlier $(1) $(TARGET_DIR)/earlier
-# A command that succeeds if a commit has store format 2, created services and synchronous mode.
-HAS_FORMAT_2 = git merge-base --is-ancestor $(FORMAT_2_RELEASE) $(1)
-# The name of a commit's records in testdata/compat.
-RECORDS = $$(git rev-parse --verify "$(1)^{commit}" | cut -c 1-8)
+# Commands that tell the tests of a commit's snapctl, and of the last release that the commit contains.
+WITH_RELEASE = SUSTAIN_OLD_SNAPCTL=$$($(call RELEASED_SNAPCTL,$(1))); \
+	SUSTAIN_OLD_RELEASE=$$(dev/scripts/releases of $(1)); export SUSTAIN_OLD_SNAPCTL SUSTAIN_OLD_RELEASE;
 
 # With AFTER_TEST=1, a suite leaves out the tests that `make test` runs.
 IGNORED := $(if $(AFTER_TEST),--ignored,--include-ignored)
@@ -184,31 +181,22 @@ build-releases: ## Build the snapctl of each release in target/earlier
 
 # A commit that is not a release is compared with the records of the last release before it.
 .PHONY: test-upgrade
-test-upgrade: setup ## Upgrade a cluster node by node from each release, and resume VMs that the release saved
+test-upgrade: setup ## Run all upgrades from the newest release, and the format migrations of older ones (ALL=1 for all)
 	failed=0; \
 	for release in $(RELEASES); do \
-		old=$$($(call RELEASED_SNAPCTL,$$release)); \
-		records=$(call RECORDS,$(FORMAT_1_RELEASE)); \
-		tests="upgrade_format:: --skip upgrade::synchronous::"; \
-		if $(call HAS_FORMAT_2,$$release); then records=$(call RECORDS,$(FORMAT_2_RELEASE)); tests=; fi; \
+		$(call WITH_RELEASE,$$release) \
+		tests=$$(dev/scripts/releases upgrades $$release $(if $(ALL)$(FROM),all)); \
 		echo "Upgrades from $$release"; \
-		SUSTAIN_OLD_SNAPCTL="$$old" SUSTAIN_OLD_RELEASE=$$records $(SUITE) --ignored --nocapture --test-threads 1 \
-			upgrade:: compat::the_released_client $$tests || failed=1; \
+		$(SUITE) --ignored --nocapture --test-threads 1 $$tests || failed=1; \
 	done; \
 	exit $$failed
 
 .PHONY: record-compat
 record-compat: setup ## Record the last release in testdata/compat; existing records are never replaced
-	release=$(lastword $(RELEASES)); \
-	SUSTAIN_OLD_SNAPCTL=$$($(call RELEASED_SNAPCTL,$$release)); \
-	SUSTAIN_OLD_RELEASE=$(call RECORDS,$$release); \
-	export SUSTAIN_OLD_SNAPCTL SUSTAIN_OLD_RELEASE; \
-	if $(call HAS_FORMAT_2,$$release); then \
-		$(SUITE) --ignored --test-threads 1 compat::record_ compat::files::record_; \
-		$(TEST) --test released_log -- --ignored; \
-	else \
-		$(SUITE) --ignored --exact compat::record_the_release; \
-	fi
+	$(call WITH_RELEASE,$$(dev/scripts/releases of $(lastword $(RELEASES)))) \
+	tests=$$(dev/scripts/releases recorders $$SUSTAIN_OLD_RELEASE); \
+	$(SUITE) --ignored --test-threads 1 $$tests; \
+	if [[ $$tests == *record_a_log* ]]; then $(TEST) --test released_log -- --ignored; fi
 
 ##@ The package
 

@@ -3,6 +3,8 @@
 //! Each record is an archive with a voter's log, a store, and the facts that the recorder observed. The store has the
 //! service's key and those pages of the last snapshot that the tail changes, because the whole snapshot is too large.
 //! Each checkpoint has the release's digest of its pages, so a replay that yields other bytes fails.
+//!
+//! A witness has no snapshot, so its record has only its log and the facts.
 
 #![expect(clippy::unwrap_used, reason = "test helpers fail by panicking")]
 
@@ -10,7 +12,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 
@@ -21,9 +23,9 @@ use sustain_proto::limits::CHUNK_BYTES;
 use sustain_proto::{Held, KeyId, Region, RegionName, Term, chunk_bytes_at};
 use sustain_store::disk::RealDisk;
 use sustain_store::{SnapshotReader, Store, StoreOptions};
+use sustain_testkit::releases::{Release, unpack};
 
-/// The releases that have synchronous mode, by the first eight digits of their commits.
-const RELEASES: &[&str] = &["0ad108b5"];
+const LOG_RECORD: &str = "log.tar.gz";
 
 #[derive(Serialize, Deserialize)]
 struct Facts {
@@ -35,6 +37,9 @@ struct Facts {
     /// The index of that snapshot in the log.
     #[serde(default)]
     snapshot_index: u64,
+    /// An index that the primary had committed before the last write.
+    #[serde(default)]
+    earlier_index: u64,
     /// An index that the primary had committed after the last write.
     committed_index: u64,
     /// The beginning of the guest's reply to the last write.
@@ -115,10 +120,6 @@ impl Base for Snapshot {
     }
 }
 
-fn archive(release: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../testdata/compat/{release}/log.tar.gz"))
-}
-
 fn run(command: &mut Command) {
     let output = command.output().unwrap();
     assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
@@ -143,13 +144,23 @@ fn assert_replays(directory: &Path) {
 
 #[test]
 fn the_tails_of_released_logs_replay() {
-    for release in RELEASES {
+    for release in Release::matching(|it| it.log >= 1) {
         let directory = tempfile::tempdir().unwrap();
-        run(Command::new("tar")
-            .args(["--no-same-owner", "-xzf"])
-            .arg(archive(release))
-            .current_dir(&directory));
+        unpack(&release.record(LOG_RECORD), directory.path());
         assert_replays(directory.path());
+    }
+}
+
+#[test]
+fn released_witnesses_keep_the_writes_after_their_bookmarks() {
+    for release in Release::matching(|it| it.log >= 2) {
+        let directory = tempfile::tempdir().unwrap();
+        unpack(&release.record("witness.tar.gz"), directory.path());
+        let facts = Facts::read(directory.path());
+        let carried = facts.entries(directory.path(), facts.earlier_index);
+        assert_eq!(carried[0].position().index, facts.earlier_index + 1);
+        assert!(carried.last().unwrap().position().index >= facts.committed_index);
+        assert!(carried.iter().any(|entry| !entry.payload().is_empty()), "the checkpoints are missing");
     }
 }
 
@@ -195,8 +206,6 @@ fn write_excerpt(snapshot: &mut Snapshot, facts: &Facts, tail: &[Entry], to: &Pa
 #[test]
 #[ignore = "writes to testdata/compat; make record-compat runs it"]
 fn record_the_log() {
-    let archive = archive(&std::env::var("SUSTAIN_OLD_RELEASE").unwrap());
-    assert!(!archive.exists(), "{} exists, and the records of a release do not change", archive.display());
     let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join("released-log");
     let mut facts = Facts::read(&directory);
     let written = fs::read(directory.join("counter.log")).unwrap();
@@ -214,8 +223,6 @@ fn record_the_log() {
 
     // The archive has only what the release wrote, although opening a log may change its file.
     fs::write(directory.join("counter.log"), written).unwrap();
-    let mut tar = Command::new("tar");
-    tar.args(["--owner=0", "--group=0", "--exclude=reserve", "-czf"]).arg(archive);
-    run(tar.args(["facts.json", "counter.log", "store"]).current_dir(&directory));
+    Release::selected().pack(LOG_RECORD, &directory, &["facts.json", "counter.log", "store"]);
     assert_replays(&directory);
 }

@@ -1,4 +1,5 @@
-//! Upgrades from a released `snapctl` to this build. `make test-upgrade` runs the tests of this file for each release.
+//! Upgrades from a released `snapctl` to this build. `make test-upgrade` runs those that
+//! `dev/scripts/releases` selects for each release.
 
 pub(crate) mod synchronous;
 

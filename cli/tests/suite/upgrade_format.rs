@@ -9,6 +9,7 @@ use std::process::Output;
 
 use serde_json::{Value, json};
 use sustain_store::{Store, StoreFormat, StoreOptions};
+use sustain_testkit::releases::Release;
 
 use crate::cluster::Cluster;
 use crate::command_failover::{count_durably, example, planned_with};
@@ -285,7 +286,8 @@ fn a_running_cluster_of_the_release_moves_to_format_2_and_shuts_the_release_out(
     let pushed = [push_at(&cluster, &bench, 0), push_at(&cluster, &bench, 1)];
     for node in [3, 2, 1, 0] {
         if node == 0 {
-            assert_refused(&cluster, 1, "node-1 runs an older release (wire version 4)");
+            let wire = Release::selected().wire;
+            assert_refused(&cluster, 1, &format!("node-1 runs an older release (wire version {wire})"));
         }
         cluster.signal(node, rustix::process::Signal::TERM);
         cluster.nodes[node].take().unwrap().wait().unwrap();

@@ -16,6 +16,7 @@ pub mod network;
 pub mod outside;
 pub mod process;
 pub mod random;
+pub mod releases;
 pub mod report;
 pub mod s3_proxy;
 pub mod seaweed;

@@ -1,10 +1,10 @@
-//! An archive in the layout of version 0.2.0, which every later version must read. testdata/README.md describes it.
+//! Archives that every later version must read: a frozen sample, and one from each release. testdata/README.md
+//! describes them.
 
 use std::fs;
-use std::path::PathBuf;
-use std::process::Command;
+use std::path::{Path, PathBuf};
 
-use sustain_testkit::process::output;
+use sustain_testkit::releases::{Release, unpack};
 
 use super::{archive, attempt, burn_down};
 use crate::cluster::Cluster;
@@ -18,10 +18,12 @@ struct Sample {
 
 impl Sample {
     fn unpack() -> Self {
+        Self::of(concat!(env!("CARGO_MANIFEST_DIR"), "/../testdata/frozen/archive.tar.gz").as_ref())
+    }
+
+    fn of(file: &Path) -> Self {
         let bench = Bench::new();
-        let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../testdata/frozen/archive.tar.gz");
-        output(Command::new("tar").args(["--no-same-owner", "-xzf", file]).current_dir(bench.path("")))
-            .unwrap();
+        unpack(file, &bench.path(""));
         Self { bench, cluster: Cluster::planned(1, &[]) }
     }
 
@@ -52,7 +54,17 @@ impl Sample {
 
 #[test]
 fn the_archives_layout_is_frozen() {
-    let mut sample = Sample::unpack();
+    assert_is_readable(Sample::unpack());
+}
+
+#[test]
+fn released_archives_recover_their_exact_bytes() {
+    for release in Release::matching(|it| it.archive >= 1) {
+        assert_is_readable(Sample::of(&release.record("archive.tar.gz")));
+    }
+}
+
+fn assert_is_readable(mut sample: Sample) {
     archive(&sample.cluster, 0, &["verify", &sample.path("archive")]);
     sample.assert_recovers("files@latest", "third");
     sample.assert_recovers("files@kept", "second");

@@ -1,41 +1,37 @@
-//! Files that a released `snapctl` has written: a store of format 2, and a checkpoint log with a tail.
+//! Files that a released `snapctl` has written: a store of format 2, and the checkpoint logs of a voter and a witness.
 //!
-//! This module records both and checks the store. `node/tests/released_log.rs` completes and checks the log's record.
+//! This module records them and checks the store. `node/tests/released_log.rs` completes and checks the logs' records.
 
 use std::fs;
 use std::path::Path;
-use std::process::Command;
 use std::time::UNIX_EPOCH;
 
 use serde_json::{Value, json};
 use sustain_testkit::process::output;
+use sustain_testkit::releases::{Release, unpack};
 
-use super::{FORMAT_2_RELEASES, new_record, records};
 use crate::support::{Bench, noise, patch, run_of};
 use crate::upgrade::released_snapctl;
-use crate::upgrade::synchronous::{SERVICE, WrittenTail};
+use crate::upgrade::synchronous::{SERVICE, WITNESS, WrittenTail};
 
-/// The archive has the directory `store`, and a directory `expected/ID` with the regions of each snapshot. An archive
-/// keeps the empty directories and the modes of the keys, which git does not.
+/// The archive has the directory `store`, and a directory `expected/ID` with the regions of each snapshot.
 const STORE_ARCHIVE: &str = "store.tar.gz";
 const REGIONS: [&str; 2] = ["noise", "sparse"];
 
 #[test]
 fn released_stores_of_format_2_restore_their_exact_bytes() {
-    for release in FORMAT_2_RELEASES {
+    for release in Release::matching(|it| it.store >= 2) {
         let bench = Bench::new();
-        let archive = records(release).join(STORE_ARCHIVE);
-        let mut tar = Command::new("tar");
-        output(tar.args(["--no-same-owner", "-xzf"]).arg(archive).current_dir(bench.path(""))).unwrap();
-        assert_eq!(bench.json(&["upgrade", "--dry-run"])["format"], 2, "{release}");
-        assert_eq!(bench.json(&["pins"])[0]["name"], "kept", "{release}");
+        unpack(&release.record(STORE_ARCHIVE), &bench.path(""));
+        assert_eq!(bench.json(&["upgrade", "--dry-run"])["format"], release.store, "{release:?}");
+        assert_eq!(bench.json(&["pins"])[0]["name"], "kept", "{release:?}");
         assert_restores(&bench);
 
         // This build continues the store, and the released snapshots stay intact.
         let next = bench.write("next", &noise(9, 100_000));
         bench.push("files", &[("noise", &next)]);
         let restored = bench.gather("files@latest", "continued").join("noise");
-        assert!(fs::read(restored).unwrap() == fs::read(next).unwrap(), "{release}");
+        assert!(fs::read(restored).unwrap() == fs::read(next).unwrap(), "{release:?}");
         assert_restores(&bench);
     }
 }
@@ -58,7 +54,7 @@ fn assert_restores(bench: &Bench) {
 #[test]
 #[ignore = "writes to testdata/compat; make record-compat runs it"]
 fn record_a_store() {
-    let archive = new_record(STORE_ARCHIVE);
+    let release = Release::selected();
     let bench = Bench::new();
     let run = |line: &str| {
         let mut command = run_of(&released_snapctl());
@@ -85,12 +81,8 @@ fn record_a_store() {
             run("pin files@latest --name kept");
         }
     }
-    assert_eq!(run("upgrade --dry-run")["format"], 2);
-    let mut tar = Command::new("tar");
-    tar.args(["--owner=0", "--group=0", "--exclude=reserve", "-czf"])
-        .arg(archive)
-        .args(["store", "expected"]);
-    output(tar.current_dir(bench.path(""))).unwrap();
+    assert_eq!(run("upgrade --dry-run")["format"], release.store);
+    release.pack(STORE_ARCHIVE, &bench.path(""), &["store", "expected"]);
 }
 
 /// Leaves a voter's log, its key and the whole snapshot that its tail continues in `released-log` under cargo's
@@ -103,13 +95,26 @@ fn record_a_log() {
         fs::remove_dir_all(&to).unwrap();
     }
     fs::create_dir_all(&to).unwrap();
-    let mut written = WrittenTail::new(&released_snapctl());
+    let written = WrittenTail::new(&released_snapctl());
     let cluster = &written.cluster;
     let snapshot = written.snapshot["id"].as_str().unwrap();
-    let committed = cluster.status(0).unwrap()["services"][0]["log"]["committed_index"].take();
-    let logs = cluster.config(1).with_file_name("store").join("logs");
     cluster.try_at(0, &["key", "export", SERVICE, "--to", to.join("secret").to_str().unwrap()]).unwrap();
     cluster.try_at(0, &["gather", snapshot, "--to", to.join("snapshot").to_str().unwrap()]).unwrap();
+    save_log(written, 1, &to);
+}
+
+#[test]
+#[ignore = "writes to testdata/compat; make record-compat runs it"]
+fn record_a_witness() {
+    let directory = tempfile::tempdir().unwrap();
+    save_log(WrittenTail::on_a_witness(&released_snapctl()), WITNESS, directory.path());
+    Release::selected().pack("witness.tar.gz", directory.path(), &["facts.json", "counter.log"]);
+}
+
+/// Kills the nodes, and saves the log of one of them with the facts that the release has reported.
+fn save_log(mut written: WrittenTail, node: usize, to: &Path) {
+    let committed = written.cluster.status(0).unwrap()["services"][0]["log"]["committed_index"].take();
+    let logs = written.cluster.config(node).with_file_name("store").join("logs");
     written.cut_the_power();
 
     fs::copy(logs.join(format!("{SERVICE}.log")), to.join("counter.log")).unwrap();
@@ -120,6 +125,7 @@ fn record_a_log() {
         "place": u64::try_from(place.as_nanos()).unwrap(),
         "term": written.snapshot["term"],
         "seq": written.snapshot["seq"],
+        "earlier_index": written.earlier_index,
         "committed_index": committed,
         "reply": format!(r#"{{"count":{count},"boot_id":"{boot}""#),
     });

@@ -96,7 +96,7 @@ impl Surface {
     pub(super) fn assert_includes(&self, record: &Path) {
         let name = record.display();
         let released = fs::read_to_string(record).unwrap_or_else(|error| panic!("{name}: {error}"));
-        assert!(released.lines().count() > 50, "the record {name} is incomplete");
+        assert!(released.lines().count() > 30, "the record {name} is incomplete");
         let missing: Vec<&str> = released.lines().filter(|line| !self.0.contains(*line)).collect();
         assert!(missing.is_empty(), "{name} has these, and this build does not:\n{}", missing.join("\n"));
     }

@@ -1,4 +1,4 @@
-//! Upgrades of a synchronous service. `make test-upgrade` runs these tests for each release that has synchronous mode.
+//! Upgrades of a synchronous service, from a release that has synchronous mode.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -12,6 +12,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use sustain_proto::Manifest;
 use sustain_testkit::http;
+use sustain_testkit::releases::Release;
 
 use super::released_snapctl;
 use crate::cluster::Cluster;
@@ -20,6 +21,10 @@ use crate::synchronous::has_current_voters;
 
 pub(crate) const SERVICE: &str = "counter";
 const NODES: usize = 3;
+/// The witness of [`WrittenTail::on_a_witness`].
+pub(crate) const WITNESS: usize = 2;
+/// The newest log format of this build.
+const LOG_FORMAT: u32 = 2;
 const PORT: u16 = 8080;
 /// A client waits through a failover, because an abandoned increment could hide a lost one.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -32,10 +37,13 @@ pub(crate) fn planned(program: &Path) -> Cluster {
     Cluster::planned_with(program, &std::env::temp_dir(), NODES as u8, &[])
 }
 
-/// Starts three nodes and the counter guest, and waits until it answers.
-fn start(program: &Path, durability: &str) -> Cluster {
-    let mut cluster = planned(program);
-    (0..NODES).for_each(|node| cluster.spawn(node as u8));
+/// Starts the nodes that do not run yet and the counter guest, and waits until it answers.
+fn start(mut cluster: Cluster, durability: &str) -> Cluster {
+    for node in 0..NODES {
+        if cluster.nodes[node].is_none() {
+            cluster.spawn(node as u8);
+        }
+    }
     let kernel = format!("--kernel={}", guest().join("vmlinuz").display());
     let initramfs = format!("--initramfs={}", guest().join("initramfs.cpio.gz").display());
     let options = [&kernel, &initramfs, "--memory=128M", "--forward=8080", "--durability", durability];
@@ -153,7 +161,8 @@ impl Mixed {
 fn guest_keeps_every_acknowledged_write_under_an_old_and_a_new_primary() {
     let old = released_snapctl();
     let new = Path::new(PROGRAM);
-    let cluster = start(&old, "sync");
+    let old_format = Release::selected().log;
+    let cluster = start(planned(&old), "sync");
     wait_for_voters(&cluster);
     let acknowledged = cluster.wait("the count", || cluster.ask(0, "/peek"));
     let mut mixed = Mixed { cluster, acknowledged };
@@ -161,7 +170,7 @@ fn guest_keeps_every_acknowledged_write_under_an_old_and_a_new_primary() {
     let upgrade = |cluster: &Cluster| {
         cluster.try_at(cluster.server(None), &["upgrade", "--yes"]).unwrap()["log_format"].take()
     };
-    assert_eq!(upgrade(&mixed.cluster), 1, "a member cannot replay log format 2");
+    assert_eq!(upgrade(&mixed.cluster), old_format, "a member cannot replay a newer log format");
     mixed.fail_over_to(&old);
     // The old primary is upgraded last, so it hands the service over to a new node.
     let primary = mixed.cluster.server(None);
@@ -170,8 +179,8 @@ fn guest_keeps_every_acknowledged_write_under_an_old_and_a_new_primary() {
             mixed.replace(node, new);
         }
     }
-    mixed.under_load(0, |cluster| assert_eq!(upgrade(cluster), 2));
-    // The successor replays a tail that may have both formats, and the release cannot return.
+    mixed.under_load(0, |cluster| assert_eq!(upgrade(cluster), LOG_FORMAT));
+    // The successor replays a tail that may have both formats, and only a release with the newer one can return.
     let primary = mixed.cluster.server(None);
     let other = (primary + 1) % NODES;
     mixed.under_load(other, |cluster| {
@@ -180,8 +189,12 @@ fn guest_keeps_every_acknowledged_write_under_an_old_and_a_new_primary() {
     });
     mixed.cluster.programs[primary] = old;
     mixed.cluster.spawn(primary as u8);
-    let is_refused = |status: &Value| status["peers"].to_string().contains("upgrade it first");
-    mixed.cluster.wait("the refusal", || mixed.cluster.status(other).filter(is_refused));
+    if old_format == LOG_FORMAT {
+        wait_for_voters(&mixed.cluster);
+    } else {
+        let is_refused = |status: &Value| status["peers"].to_string().contains("upgrade it first");
+        mixed.cluster.wait("the refusal", || mixed.cluster.status(other).filter(is_refused));
+    }
 }
 
 /// A synchronous service whose last writes are in no snapshot.
@@ -189,6 +202,8 @@ pub(crate) struct WrittenTail {
     pub(crate) cluster: Cluster,
     /// The newest snapshot, as `snapctl log` describes it. It precedes the writes.
     pub(crate) snapshot: Value,
+    /// An index that the primary had committed before the last write.
+    pub(crate) earlier_index: u64,
     /// The reply to the last write.
     pub(crate) acknowledged: Reply,
 }
@@ -197,39 +212,79 @@ fn newest(log: &Value) -> Value {
     log.as_array().unwrap().iter().max_by_key(|snapshot| snapshot["seq"].as_u64().unwrap()).unwrap().clone()
 }
 
+/// Makes the service synchronous, and returns its last snapshot once this many nodes have it. The log begins after the
+/// boot, so the tail stays too small to start a snapshot.
+fn begin_log(cluster: &Cluster, holders: usize) -> Value {
+    let set = ["service", "set", SERVICE, "--durability", "sync", "--interval", "1h", "--yes"];
+    cluster.try_at(0, &set).unwrap();
+    cluster.wait("current voters", || has_current_voters(NODES, || service(cluster, 0)).then_some(()));
+    cluster.wait("the last snapshot on all nodes", || {
+        let seq = service(cluster, 0)?["running_seq"].take();
+        let at = |node| cluster.at(node, &["log", SERVICE]).map(|log| newest(&log));
+        (1..holders).all(|node| at(node).is_some_and(|found| found["seq"] == seq)).then(|| at(0))?
+    })
+}
+
 impl WrittenTail {
+    /// All of three nodes have the writes.
     pub(crate) fn new(program: &Path) -> Self {
-        // The log begins after the boot, so the tail stays too small to start a snapshot.
-        let cluster = start(program, "async");
-        let set = ["service", "set", SERVICE, "--durability", "sync", "--interval", "1h", "--yes"];
-        cluster.try_at(0, &set).unwrap();
-        wait_for_voters(&cluster);
-        let snapshot = cluster.wait("the last snapshot on all nodes", || {
-            let seq = service(&cluster, 0)?["running_seq"].take();
-            let at = |node| cluster.at(node, &["log", SERVICE]).map(|log| newest(&log));
-            (1..NODES).all(|node| at(node).is_some_and(|found| found["seq"] == seq)).then(|| at(0))?
-        });
-        let write = || request(entry(&cluster, 0), "/count").unwrap_or_else(|| panic!("{}", cluster.logs()));
-        write();
-        let acknowledged = write();
-        wait_for_voters(&cluster);
-        Self { cluster, snapshot, acknowledged }
+        let cluster = start(planned(program), "async");
+        let snapshot = begin_log(&cluster, NODES);
+        let written = Self::write(cluster, snapshot);
+        wait_for_voters(&written.cluster);
+        written
     }
 
-    /// Kills all nodes, and checks that no store has a snapshot with the writes.
+    /// Only the primary and a witness have the writes, because the standby is down.
+    pub(crate) fn on_a_witness(program: &Path) -> Self {
+        let mut cluster = Cluster::planned_with(program, &std::env::temp_dir(), 2, &[]);
+        (0..2).for_each(|node| cluster.spawn(node));
+        cluster.join_node(0, &["--witness"]);
+        cluster.programs.push(program.to_owned());
+        let mut cluster = start(cluster, "async");
+        let snapshot = begin_log(&cluster, 2);
+        cluster.kill(1);
+        Self::write(cluster, snapshot)
+    }
+
+    fn write(cluster: Cluster, snapshot: Value) -> Self {
+        let write = || request(entry(&cluster, 0), "/count").unwrap_or_else(|| panic!("{}", cluster.logs()));
+        write();
+        let earlier_index = service(&cluster, 0).unwrap()["log"]["committed_index"].as_u64().unwrap();
+        let acknowledged = write();
+        Self { cluster, snapshot, earlier_index, acknowledged }
+    }
+
+    /// Kills all nodes, restarts these with this build, and requires that the service continues from its last write.
+    fn assert_resumes_on(mut self, nodes: &[u8]) {
+        self.cut_the_power();
+        let Self { mut cluster, acknowledged, .. } = self;
+        cluster.programs.fill(PROGRAM.into());
+        nodes.iter().for_each(|node| cluster.spawn(*node));
+        let resumed = cluster.wait("the guest", || cluster.ask(1, "/peek"));
+        assert_eq!(resumed, acknowledged, "{}", cluster.logs());
+        let next = request(entry(&cluster, 1), "/count");
+        assert_eq!(next, Some((acknowledged.0 + 1, acknowledged.1)), "{}", cluster.logs());
+    }
+
+    /// Kills all nodes, and checks that a successor will find no snapshot with the writes.
     pub(crate) fn cut_the_power(&mut self) {
-        (1..NODES).for_each(|node| self.cluster.kill(node));
-        self.cluster.kill_with_vm(0);
-        for node in 0..NODES {
-            let manifests = files_below(&self.cluster.config(node).with_file_name("store").join("manifests"));
-            let seq = |path| Manifest::decode(&fs::read(path).unwrap()).unwrap().1.seq;
-            assert_eq!(
-                manifests.iter().map(seq).max(),
-                self.snapshot["seq"].as_u64(),
-                "{}",
-                self.cluster.logs()
-            );
+        let had_standby = self.cluster.nodes[1].is_some();
+        for node in 1..NODES {
+            if self.cluster.nodes[node].is_some() {
+                self.cluster.kill(node);
+            }
         }
+        self.cluster.kill_with_vm(0);
+        if !had_standby {
+            // Only the primary can have such a snapshot, and it stays down.
+            return;
+        }
+        let manifests =
+            |node| files_below(&self.cluster.config(node).with_file_name("store").join("manifests"));
+        let seq = |path| Manifest::decode(&fs::read(path).unwrap()).unwrap().1.seq;
+        let newest = (0..NODES).flat_map(manifests).map(seq).max();
+        assert_eq!(newest, self.snapshot["seq"].as_u64(), "{}", self.cluster.logs());
     }
 }
 
@@ -237,13 +292,11 @@ impl WrittenTail {
 #[test]
 #[ignore = "needs the released snapctl; make test-upgrade runs it"]
 fn guest_saved_by_the_release_resumes_with_a_write_that_is_only_in_the_tail() {
-    let mut written = WrittenTail::new(&released_snapctl());
-    written.cut_the_power();
-    let WrittenTail { mut cluster, acknowledged, .. } = written;
-    cluster.programs.fill(PROGRAM.into());
-    (0..NODES).for_each(|node| cluster.spawn(node as u8));
-    let resumed = cluster.wait("the guest", || cluster.ask(2, "/peek"));
-    assert_eq!(resumed, acknowledged, "{}", cluster.logs());
-    let next = request(entry(&cluster, 2), "/count");
-    assert_eq!(next, Some((acknowledged.0 + 1, acknowledged.1)), "{}", cluster.logs());
+    WrittenTail::new(&released_snapctl()).assert_resumes_on(&[0, 1, 2]);
+}
+
+#[test]
+#[ignore = "needs the released snapctl; make test-upgrade runs it"]
+fn guest_saved_by_the_release_resumes_with_a_write_that_only_the_witness_has() {
+    WrittenTail::on_a_witness(&released_snapctl()).assert_resumes_on(&[1, WITNESS as u8]);
 }
