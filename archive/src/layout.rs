@@ -74,7 +74,7 @@ pub(crate) enum Object {
     },
     /// The manifest of a snapshot whose other objects are all present.
     Manifest(SnapshotId),
-    /// An empty object that keeps a snapshot for as long as this node has the pin.
+    /// An empty object that keeps a snapshot until this node removes the pin.
     Pin {
         snapshot: SnapshotId,
         node: NodeId,

@@ -4,6 +4,7 @@
 //! no conditional writes, which some servers lack, and it compares only the storage's own timestamps.
 
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -46,10 +47,34 @@ impl<'a> Lease<'a> {
         Ok(())
     }
 
-    /// Checks, without writing, that no other node has a valid lease. This node's clock stands in for the storage's.
-    pub(crate) fn check_vacant(&self) -> Result<(), ArchiveError> {
+    /// Establishes, without writing, that the other nodes' leases have lapsed, and returns them. This node's clock may
+    /// differ from the storage's, so a lease that seems old must also go without renewal for `patience`.
+    pub(crate) fn await_lapse(&self, patience: Duration) -> Result<Vec<Listed>, ArchiveError> {
+        let others = self.others()?;
         let now_ms = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
-        self.check_others(&self.bucket.list(&self.directory)?, now_ms)
+        self.check_others(&others, now_ms)?;
+        let began = Instant::now();
+        while !others.is_empty() && began.elapsed() < patience {
+            std::thread::sleep(limits::LEASE_POLL);
+            self.check_vacant(&others)?;
+        }
+        Ok(others)
+    }
+
+    /// Checks, without writing, that the other nodes have no leases but these lapsed ones.
+    pub(crate) fn check_vacant(&self, lapsed: &[Listed]) -> Result<(), ArchiveError> {
+        for lease in self.others()? {
+            if !lapsed.iter().any(|old| old.name == lease.name && old.modified_ms == lease.modified_ms) {
+                return Err(ArchiveError::Busy);
+            }
+        }
+        Ok(())
+    }
+
+    fn others(&self) -> Result<Vec<Listed>, ArchiveError> {
+        let mut all = self.bucket.list(&self.directory)?;
+        all.retain(|lease| !lease.name.starts_with(&self.own));
+        Ok(all)
     }
 
     fn check_others(&self, all: &[Listed], now_ms: u64) -> Result<(), ArchiveError> {
@@ -87,4 +112,29 @@ impl Drop for Lease<'_> {
 /// A lease from the far future has lapsed too, so that a corrected clock does not block the archive.
 fn has_lapsed(renewed_ms: u64, now_ms: u64) -> bool {
     u128::from(now_ms.abs_diff(renewed_ms)) >= limits::LEASE.as_millis()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::bucket::Options;
+    use crate::location::Location;
+
+    #[test]
+    fn the_lease_of_a_dead_node_lapses_until_that_node_renews_it() {
+        let folder = tempfile::tempdir().unwrap();
+        let url = folder.path().to_str().unwrap().to_owned();
+        let location = Location { url, endpoint: None, region: None, credentials: None };
+        let bucket = Bucket::create(&location, Options::default()).unwrap();
+        let series = SeriesName::parse("mail.01").unwrap();
+        let own = Lease::new(&bucket, &series, NodeId::from_bytes([1; 32]));
+        let dead = Lease::new(&bucket, &series, NodeId::from_bytes([2; 32]));
+        dead.renew().unwrap();
+        let file = std::fs::File::open(folder.path().join(&dead.own)).unwrap();
+        file.set_modified(std::time::UNIX_EPOCH).unwrap();
+        let lapsed = own.await_lapse(limits::LEASE_POLL).unwrap();
+        own.check_vacant(&lapsed).unwrap();
+        dead.renew().unwrap();
+        assert!(matches!(own.check_vacant(&lapsed), Err(ArchiveError::Busy)));
+    }
 }

@@ -8,6 +8,9 @@ pub const LEASE: Duration = Duration::from_secs(120);
 /// The time between two renewals of a lease.
 pub(crate) const RENEWAL_INTERVAL: Duration = Duration::from_secs(20);
 
+/// The time between two looks at a lease that seems to have lapsed. A cancellation waits for it.
+pub(crate) const LEASE_POLL: Duration = Duration::from_secs(1);
+
 /// How long a cancelled upload tries to give up its lease.
 pub(crate) const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 

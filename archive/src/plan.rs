@@ -2,42 +2,49 @@
 
 use std::collections::BTreeSet;
 
-use sustain_proto::SnapshotId;
+use sustain_proto::{Held, SnapshotId};
 use sustain_store::{Dated, Retention};
+
+const HOUR_MS: u64 = 3_600_000;
+const DAY_MS: u64 = 24 * HOUR_MS;
 
 /// A snapshot, and when it was taken.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Taken {
     pub(crate) id: SnapshotId,
+    pub(crate) position: Held,
     pub(crate) time_ms: u64,
 }
 
-/// Selects the archived snapshots to keep. They are ordered by time, because their numbers restart after a recovery.
-pub(crate) fn retained(retention: Retention, archived: &[Taken], now_ms: u64) -> BTreeSet<SnapshotId> {
-    let dated: Vec<Dated> =
-        archived.iter().map(|it| Dated { id: it.id, seq: it.time_ms, time_ms: it.time_ms }).collect();
-    retention.keeps(&dated, not_before_any(archived, now_ms)).into_keys().collect()
+/// Selects the archived snapshots to keep. A clock can be wrong, and positions go back when an older snapshot is
+/// recovered, so a snapshot expires only if it does so in both orders.
+pub(crate) fn retained(retention: Retention, archived: &[Taken]) -> BTreeSet<SnapshotId> {
+    let mut by_time = archived.to_vec();
+    by_time.sort_by_key(|it| (it.time_ms, it.position, it.id));
+    let mut by_position = by_time.clone();
+    by_position.sort_by_key(|it| it.position);
+    let mut kept = BTreeSet::new();
+    for order in [by_time, by_position] {
+        let dated: Vec<Dated> =
+            (0..).zip(order).map(|(seq, it)| Dated { id: it.id, seq, time_ms: it.time_ms }).collect();
+        kept.extend(retention.keeps(&dated, 0).into_keys());
+    }
+    kept
 }
 
 /// Selects a local snapshot for each retained hour and day of which the archive has none, newest first.
-pub(crate) fn gaps(
-    retention: Retention,
-    archived: &[Taken],
-    local: &[Taken],
-    now_ms: u64,
-) -> Vec<SnapshotId> {
-    // The highest number wins a period, so an archived snapshot is never replaced by a local one.
-    let preferred = archived.iter().map(|it| Dated { id: it.id, seq: u64::MAX, time_ms: it.time_ms });
-    let others = local.iter().map(|it| Dated { id: it.id, seq: it.time_ms, time_ms: it.time_ms });
-    let all: Vec<Dated> = preferred.chain(others).collect();
-    let kept = Retention { keep_last: 0, ..retention }.keeps(&all, not_before_any(archived, now_ms));
+pub(crate) fn gaps(retention: Retention, archived: &[Taken], local: &[Taken]) -> Vec<SnapshotId> {
+    let hourly = Retention { keep_hourly: retention.keep_hourly, ..Retention::NOTHING };
+    let daily = Retention { keep_daily: retention.keep_daily, ..Retention::NOTHING };
+    let mut kept = BTreeSet::new();
+    for (rule, period_ms) in [(hourly, HOUR_MS), (daily, DAY_MS)] {
+        let covered: BTreeSet<u64> = archived.iter().map(|it| it.time_ms / period_ms).collect();
+        let mut all = archived.to_vec();
+        all.extend(local.iter().filter(|it| !covered.contains(&(it.time_ms / period_ms))));
+        kept.extend(retained(rule, &all));
+    }
     let mut missing = local.to_vec();
-    missing.retain(|it| kept.contains_key(&it.id) && archived.iter().all(|present| present.id != it.id));
-    missing.sort_by_key(|it| std::cmp::Reverse(it.time_ms));
+    missing.retain(|it| kept.contains(&it.id) && archived.iter().all(|present| present.id != it.id));
+    missing.sort_by_key(|it| std::cmp::Reverse(it.position));
     missing.into_iter().map(|it| it.id).collect()
-}
-
-/// Retention counts all future snapshots as one period, so a node whose clock was reset would prune the whole history.
-fn not_before_any(archived: &[Taken], now_ms: u64) -> u64 {
-    archived.iter().map(|it| it.time_ms).fold(now_ms, u64::max)
 }

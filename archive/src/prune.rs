@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use sustain_proto::SnapshotId;
+use sustain_proto::{Held, SnapshotId};
 use sustain_store::Retention;
 
 use crate::error::ArchiveError;
@@ -14,7 +14,6 @@ use crate::series::Series;
 /// The parameters of a prune.
 pub(crate) struct Prune<'a> {
     pub(crate) retention: Retention,
-    pub(crate) now_ms: u64,
     /// The packs of unfinished uploads, which the next attempt reuses.
     pub(crate) spared: &'a BTreeSet<Object>,
     /// Fails if another node may be changing the series.
@@ -24,7 +23,7 @@ pub(crate) struct Prune<'a> {
 impl Prune<'_> {
     /// Returns the number of removed snapshots. No pack is removed while the needs of a kept snapshot are unknown.
     pub(crate) fn run(&self, series: &mut Series<'_>) -> Result<usize, ArchiveError> {
-        let mut kept = plan::retained(self.retention, &taken(series), self.now_ms);
+        let mut kept = plan::retained(self.retention, &taken(series));
         kept.extend(series.latest());
         let is_expired = |id: &SnapshotId| !kept.contains(id) && series.pins_of(*id).is_empty();
         let expired: Vec<Object> =
@@ -60,7 +59,15 @@ impl Prune<'_> {
     }
 }
 
-/// The times of a series' snapshots.
+/// The positions and times of a series' snapshots.
 pub(crate) fn taken(series: &Series<'_>) -> Vec<Taken> {
-    series.manifests.iter().map(|(id, manifest)| Taken { id: *id, time_ms: manifest.time_ms }).collect()
+    series
+        .manifests
+        .iter()
+        .map(|(id, manifest)| Taken {
+            id: *id,
+            position: Held { term: manifest.term, seq: manifest.seq },
+            time_ms: manifest.time_ms,
+        })
+        .collect()
 }

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
-use sustain_proto::{PackId, PackRef, ServiceName, SnapshotId, VersionedManifest};
+use sustain_proto::{Held, Manifest, PackId, PackRef, ServiceName, SnapshotId, VersionedManifest};
+use sustain_store::internal::removed_pins;
 use sustain_store::{
     Fault, ImportError, NamedPin, ReadError, Retention, SnapshotInfo, SnapshotReader, Store,
 };
@@ -13,6 +14,7 @@ use crate::bucket::Bucket;
 use crate::error::ArchiveError;
 use crate::layout::{Object, SeriesName, Summary};
 use crate::lease::Lease;
+use crate::limits;
 use crate::plan::{self, Taken};
 use crate::prune::{Prune, taken};
 use crate::series::{Series, write_summary};
@@ -131,12 +133,12 @@ impl Upload<'_> {
         lease: &Lease<'_>,
         spared: &BTreeSet<Object>,
     ) -> Result<(), ArchiveError> {
-        lease.check_vacant()?;
+        let lapsed = lease.await_lapse(limits::LEASE)?;
         let mut series = Series::read(bucket, self.series)?;
         let known: BTreeSet<String> =
             series.listed_snapshots().into_iter().map(|id| self.series.path(&Object::Manifest(id))).collect();
         let check = || {
-            lease.check_vacant()?;
+            lease.check_vacant(&lapsed)?;
             let listed = bucket.list(&format!("{}/manifests", self.series))?;
             if listed.iter().any(|it| it.name.ends_with(".manifest") && !known.contains(&it.name)) {
                 return Err(ArchiveError::Busy);
@@ -153,7 +155,7 @@ impl Upload<'_> {
         spared: &BTreeSet<Object>,
         check_lease: &dyn Fn() -> Result<(), ArchiveError>,
     ) -> Result<usize, ArchiveError> {
-        Prune { retention: self.retention, now_ms: self.summary.began_ms, spared, check_lease }.run(series)
+        Prune { retention: self.retention, spared, check_lease }.run(series)
     }
 }
 
@@ -176,7 +178,8 @@ impl Writer<'_, '_> {
         Ok(latest)
     }
 
-    /// Archives the pinned snapshots. This node takes over the pins that it has, and removes only its own.
+    /// Archives the pinned snapshots. This node takes over the pins that it has, and removes only those of its own
+    /// whose removal its store has recorded. A pin that is merely absent may have been lost with a disk.
     fn send_pins(&mut self) -> Result<(), ArchiveError> {
         let own = self.upload.summary.node;
         let mut local = self.upload.store.pins()?;
@@ -194,14 +197,15 @@ impl Writer<'_, '_> {
             }
             current.insert(object);
         }
+        let removed = removed_pins(self.upload.store, &self.series.name.service).map_err(ReadError::from)?;
         let mut obsolete = Vec::new();
         for object in self.series.objects.keys() {
             let Object::Pin { snapshot, node, name } = object else { continue };
-            let is_current =
-                current.contains(&Object::Pin { snapshot: *snapshot, node: own, name: name.clone() });
-            let is_removed = *node == own && !is_current && !awaited.contains(name);
-            let is_taken_over = *node != own && is_current;
-            if is_removed || is_taken_over {
+            let Some(manifest) = self.series.manifests.get(snapshot) else { continue };
+            let first = self.archived_as(manifest).unwrap_or(*snapshot);
+            let successor = Object::Pin { snapshot: first, node: own, name: name.clone() };
+            let is_removed = *node == own && removed.has(name, manifest) && !awaited.contains(name);
+            if !current.contains(object) && (is_removed || current.contains(&successor)) {
                 obsolete.push(object.clone());
             }
         }
@@ -217,22 +221,28 @@ impl Writer<'_, '_> {
     fn send_pinned(&mut self, pin: &NamedPin) -> Result<Option<SnapshotId>, ArchiveError> {
         let Some(id) = pin.snapshot else { return Ok(None) };
         let Ok((local, _)) = self.upload.store.manifest(id) else { return Ok(None) };
-        for (archived, manifest) in &self.series.manifests {
-            if manifest.term == local.term
-                && manifest.seq == local.seq
-                && manifest.identity() == local.identity()
-            {
-                return Ok(Some(*archived));
-            }
+        match self.archived_as(&local) {
+            Some(archived) => Ok(Some(archived)),
+            None => self.send_older(id),
         }
-        self.send_older(id)
+    }
+
+    /// Finds the first archived form of a snapshot. Rebases can give it several.
+    fn archived_as(&self, wanted: &Manifest) -> Option<SnapshotId> {
+        let is_same = |it: &Manifest| {
+            it.term == wanted.term && it.seq == wanted.seq && it.identity() == wanted.identity()
+        };
+        self.series.manifests.iter().find(|(_, manifest)| is_same(manifest)).map(|(id, _)| *id)
     }
 
     fn fill_gaps(&mut self) -> Result<(), ArchiveError> {
-        let Upload { branch, retention, summary, backfill_max, .. } = self.upload;
+        let Upload { branch, retention, backfill_max, .. } = self.upload;
         let began = Instant::now();
-        let local: Vec<Taken> = branch.iter().map(|it| Taken { id: it.id, time_ms: it.time_ms }).collect();
-        for id in plan::gaps(*retention, &taken(&self.series), &local, summary.began_ms) {
+        let local: Vec<Taken> = branch
+            .iter()
+            .map(|it| Taken { id: it.id, position: Held { term: it.term, seq: it.seq }, time_ms: it.time_ms })
+            .collect();
+        for id in plan::gaps(*retention, &taken(&self.series), &local) {
             self.send_older(id)?;
             if began.elapsed() > *backfill_max {
                 break;

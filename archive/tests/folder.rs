@@ -238,6 +238,75 @@ fn a_pin_stays_until_a_node_that_had_it_has_removed_it() {
 }
 
 #[test]
+fn a_node_that_has_lost_its_disk_keeps_its_archived_pins() {
+    let mut rig = Rig::new(Retention::NOTHING);
+    let name = "before".parse().unwrap();
+    let pinned = rig.push_after(1);
+    rig.store.pin(pinned, &name).unwrap();
+    rig.upload();
+    rig.store = new_store(&rig.directory.path().join("new disk"));
+    let other = rig.push_after(1);
+    assert_eq!(rig.upload().pruned, 0);
+
+    // The removal of a pin says nothing about another snapshot with the same name and number.
+    rig.store.pin(other, &name).unwrap();
+    rig.upload();
+    rig.store.unpin(&name).unwrap();
+    rig.push_after(1);
+    rig.upload();
+    assert_eq!(rig.recover_all().unwrap(), [2, 0]);
+}
+
+#[test]
+fn wrongly_dated_snapshots_displace_no_recent_ones() {
+    let by_count = Retention { keep_last: 3, ..Retention::NOTHING };
+    let by_hour = Retention { keep_hourly: 3, ..Retention::NOTHING };
+    for retention in [by_count, by_hour] {
+        let mut rig = Rig::new(retention);
+        let mut pushed = Vec::new();
+        for hour in [90_000, 90_001, 90_002, 503, 504, 505, 1, 2, 508] {
+            rig.now_ms = hour * HOUR_MS;
+            pushed.push(rig.push_after(0));
+            assert!(rig.upload().snapshots <= 6);
+            let bucket = rig.bucket(Options::default());
+            let archived = Series::read(&bucket, &rig.name).unwrap().snapshots();
+            for id in pushed.iter().rev().take(3) {
+                assert!(archived.iter().any(|it| it.snapshot == *id), "{retention:?} in hour {hour}");
+            }
+            assert_eq!(rig.upload().pack_bytes, 0);
+        }
+    }
+}
+
+/// The storage's clock is far behind the node's, and the storage refuses the node's lease as a full one does.
+#[test]
+fn a_node_with_a_wrong_clock_prunes_nothing_while_another_renews_its_lease() {
+    let mut rig = Rig::new(Retention::EVERYTHING);
+    for _ in 0..2 {
+        rig.push_after(1);
+        rig.upload();
+    }
+    rig.retention = Retention::NOTHING;
+    let leases = rig.directory.path().join(format!("archive/{}/leases", rig.name));
+    fs::create_dir_all(leases.join(format!("{}/obstacle", node(1)))).unwrap();
+    let other = File::create(leases.join(node(2).to_string())).unwrap();
+    let renew = || other.set_modified(SystemTime::now() - 100 * LEASE).unwrap();
+    let upload = || rig.upload_as(1, &[], &|_, _| ()).unwrap_err();
+    renew();
+    std::thread::scope(|scope| {
+        let uploading = scope.spawn(upload);
+        while !uploading.is_finished() {
+            renew();
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    });
+    assert_eq!(rig.recover_all().unwrap(), [1, 0]);
+    fs::remove_file(leases.join(node(2).to_string())).unwrap();
+    upload();
+    assert_eq!(rig.recover_all().unwrap(), [0]);
+}
+
+#[test]
 fn a_large_base_survives_a_rebase_during_its_upload_and_later_prunes() {
     let mut rig = Rig::new(Retention { keep_last: 2, ..Retention::NOTHING });
     rig.push_paged();

@@ -107,6 +107,7 @@ pub mod internal {
 
     use sustain_proto::{KeyId, ServiceName, SnapshotId};
 
+    pub use crate::gc::named_pins::RemovedPins;
     pub use crate::receive::reproduce::Reproduction;
     pub use crate::state::catalog::expected::SnapshotInUse;
     pub use crate::state::packs::logged::LoggedChunks;
@@ -123,6 +124,14 @@ pub mod internal {
     /// so a removal that has begun still completes. A later import of the snapshot waits for that removal.
     pub fn use_snapshot(store: &Store, id: SnapshotId) -> SnapshotInUse {
         store.shared_catalog().expected.use_snapshot(id)
+    }
+
+    /// Reads the records of a service's removed pins.
+    ///
+    /// # Errors
+    /// If the directory of the pins cannot be listed.
+    pub fn removed_pins(store: &Store, service: &ServiceName) -> Result<RemovedPins, Fault> {
+        RemovedPins::read(store.shared_catalog(), service)
     }
 
     /// Makes replayed chunks available to [`reproduce_pack`] and to readers of snapshots under this key.

@@ -262,6 +262,9 @@ pub const FORMER_IDS_MAX: usize = 64;
 /// The maximum number of named pins. Each retains its snapshot's space.
 pub const NAMED_PINS_MAX: usize = 1_024;
 
+/// The number of removed pins that a store remembers. It suffices for the removal of all pins at once.
+pub(crate) const REMOVED_PINS_MAX: usize = NAMED_PINS_MAX;
+
 /// The maximum size of a pin file. A typical one has 200 bytes.
 pub const PIN_BYTES_MAX: usize = 1_024;
 

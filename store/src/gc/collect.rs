@@ -99,7 +99,7 @@ pub(crate) fn prepare_gc(
     refuse_if_lost(catalog, &catalog.state(), service, &format!("{service}@latest"))?;
     let pins = NamedPins::read(catalog.disk.as_ref(), &catalog.layout)?;
     let lineage = &catalog.state().lineage(service).clone();
-    let rules = KeepRules { retention: options.retention, now_ms: options.now_ms, pins: &pins, lineage };
+    let rules = KeepRules { retention: options.retention, pins: &pins, lineage };
     let why = Cell::new(None);
     let choose = |state: &State| {
         let promoted = to_promote(state, service);

@@ -28,7 +28,7 @@ pub(crate) fn growth(
             .ok_or_else(|| ReadError::NotFound { selector: format!("{service}@latest") })?,
     };
     let lineage = state.lineage(service);
-    let rules = KeepRules { retention: options.retention, now_ms: options.now_ms, pins: &pins, lineage };
+    let rules = KeepRules { retention: options.retention, pins: &pins, lineage };
     let changes_key = catalog.keys.changes_key(&promoted.manifest);
     Ok(Growth { changes_key, ..measure(&state, &promoted, rules) })
 }

@@ -40,7 +40,6 @@ pub enum Reason {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct KeepRules<'a> {
     pub(crate) retention: Retention,
-    pub(crate) now_ms: u64,
     pub(crate) pins: &'a NamedPins,
     /// Where terms branched off, in addition to what the local snapshots record.
     pub(crate) lineage: &'a Lineage,
@@ -142,7 +141,7 @@ pub(crate) fn holds(
         .filter(on_branch)
         .map(|s| Dated { id: s.id, seq: s.manifest.seq, time_ms: s.manifest.time_ms })
         .collect();
-    let retained = rules.retention.keeps(&branch, rules.now_ms);
+    let retained = rules.retention.keeps(&branch, 0);
     let mut holds = BTreeMap::new();
     for snapshot in all {
         let mut reasons = ends.get(&at(snapshot)).cloned().unwrap_or_default();

@@ -3,14 +3,18 @@
 //! Each pin is a small file rather than a journal entry, because the journal can be rebuilt from packs and manifests
 //! and a pin cannot. A pin identifies its snapshot by properties that no rebase changes, so rebases need not update
 //! it and it is valid on every node that has a copy.
+//!
+//! A removal renames the file to `NAME.removed-NUMBER`. That record distinguishes a removed pin from a lost one, whose
+//! copies on other nodes and in the archive must stay.
 
 use std::collections::BTreeMap;
 use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use sustain_proto::{
-    CodecError, ContentHash, Format, PinName, ServiceName, SnapshotId, Term, decode, encode,
+    CodecError, ContentHash, Format, Held, Manifest, PinName, ServiceName, SnapshotId, Term, decode, encode,
 };
 
 use crate::error::{DiskContext, ErrorKind, Fault, ReadError};
@@ -20,6 +24,7 @@ use crate::state::catalog::Catalog;
 use crate::state::catalog::view::{Snapshot, State};
 use crate::sys::disk::{Disk, list_if_exists};
 use crate::sys::layout::Layout;
+use crate::sys::reserve::with_reserve;
 use crate::sys::temporary::TemporaryFile;
 
 const FORMAT: Format = Format { name: "pin", magic: *b"SUSn", version: 1, bytes_max: limits::PIN_BYTES_MAX };
@@ -35,7 +40,10 @@ pub(crate) struct Identity {
 
 impl Identity {
     pub(crate) fn of(snapshot: &Snapshot) -> Self {
-        let manifest = &snapshot.manifest;
+        Self::of_manifest(&snapshot.manifest)
+    }
+
+    fn of_manifest(manifest: &Manifest) -> Self {
         let service = manifest.service.clone();
         Self { service, term: manifest.term, seq: manifest.seq, content: manifest.identity() }
     }
@@ -79,16 +87,15 @@ fn read_files(disk: &dyn Disk, layout: &Layout) -> Result<Vec<(PinName, PinFile)
         if entry.folder {
             return Err(Fault::damaged(&layout.pin(&name), "it is a directory"));
         }
-        files.push((name.clone(), read_file(disk, layout, &name)?));
+        files.push((name.clone(), read_file(disk, &layout.pin(&name))?));
     }
     files.sort_by(|(one, _), (other, _)| one.cmp(other));
     Ok(files)
 }
 
-fn read_file(disk: &dyn Disk, layout: &Layout, name: &PinName) -> Result<PinFile, Fault> {
-    let path = layout.pin(name);
-    let encoded = disk.read_file(&path, limits::PIN_BYTES_MAX, "pin")?;
-    PinFile::decode(&encoded).map_err(|reason| Fault::damaged(&path, reason))
+fn read_file(disk: &dyn Disk, path: &Path) -> Result<PinFile, Fault> {
+    let encoded = disk.read_file(path, limits::PIN_BYTES_MAX, "pin")?;
+    PinFile::decode(&encoded).map_err(|reason| Fault::damaged(path, reason))
 }
 
 /// The size of the checksum at the end of a pin. A flipped bit must not redirect or disable the pin.
@@ -216,29 +223,104 @@ pub(crate) fn pin(catalog: &Catalog, snapshot: SnapshotId, name: &PinName) -> Re
 /// Implements [`Store::unpin`](crate::Store::unpin).
 pub(crate) fn unpin(catalog: &Catalog, name: &PinName) -> Result<(), PinError> {
     let _commit = catalog.begin_commit()?;
+    let disk = catalog.disk.as_ref();
     let path = catalog.layout.pin(name);
-    match catalog.disk.remove(&path) {
-        Ok(()) => {}
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return Err(PinError::Absent { name: name.clone() });
-        }
-        Err(error) => return Err(error).during("remove", &path).map_err(Into::into),
+    let earlier = list_removals(catalog)?;
+    let number = earlier.last().map_or(0, |last| last.number.saturating_add(1));
+    let record = path.with_file_name(format!("{name}{REMOVED}{number}"));
+    let rename = || match disk.rename(&path, &record) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        outcome => outcome.during("remove", &path).map(|()| true),
+    };
+    match with_reserve(disk, &catalog.layout, rename) {
+        Ok(true) => {}
+        Ok(false) => return Err(PinError::Absent { name: name.clone() }),
+        // Removing a pin may be the only way to free space. Without the record, its other copies stay.
+        Err(fault) if fault.kind() == ErrorKind::NoSpace => disk.remove(&path).during("remove", &path)?,
+        Err(fault) => return Err(fault.into()),
     }
-    Ok(catalog.disk.sync_dir(&catalog.layout.pins())?)
+    for oldest in earlier.iter().rev().skip(limits::REMOVED_PINS_MAX - 1) {
+        // The next removal tries again.
+        let _ = disk.remove(&oldest.path);
+    }
+    Ok(disk.sync_dir(&catalog.layout.pins())?)
 }
 
-/// Removes the pins of a service, except those of the given snapshots. The caller holds the commit lock.
+/// Separates the name of a removed pin from the number of its removal. No pin's name has a dot.
+const REMOVED: &str = ".removed-";
+
+/// The file of a removed pin.
+#[derive(Debug)]
+struct Removal {
+    number: u64,
+    name: PinName,
+    path: PathBuf,
+}
+
+/// Lists the files of removed pins, oldest first.
+fn list_removals(catalog: &Catalog) -> Result<Vec<Removal>, Fault> {
+    let dir = catalog.layout.pins();
+    let parse = |file: &str| {
+        let (name, number) = file.split_once(REMOVED)?;
+        Some(Removal { number: number.parse().ok()?, name: name.parse().ok()?, path: dir.join(file) })
+    };
+    let entries = list_if_exists(catalog.disk.as_ref(), &dir)?.unwrap_or_default();
+    let mut removals: Vec<Removal> =
+        entries.iter().filter(|entry| !entry.folder).filter_map(|entry| parse(&entry.name)).collect();
+    removals.sort_by_key(|removal| removal.number);
+    Ok(removals)
+}
+
+/// The pins of one service that [`Store::unpin`](crate::Store::unpin) has recently removed from a store.
+#[derive(Debug)]
+pub struct RemovedPins(Vec<(Removal, Identity)>);
+
+impl RemovedPins {
+    /// Reads the records. An unreadable one proves nothing, and is left out.
+    pub(crate) fn read(catalog: &Catalog, service: &ServiceName) -> Result<Self, Fault> {
+        let mut removed = Vec::new();
+        for removal in list_removals(catalog)? {
+            let Ok(file) = read_file(catalog.disk.as_ref(), &removal.path) else { continue };
+            if file.identity.service == *service {
+                removed.push((removal, file.identity));
+            }
+        }
+        Ok(Self(removed))
+    }
+
+    /// Whether a pin with this name was removed from this snapshot, or from a rebased form of it.
+    #[must_use]
+    pub fn has(&self, name: &PinName, manifest: &Manifest) -> bool {
+        self.named(name).any(|identity| *identity == Identity::of_manifest(manifest))
+    }
+
+    /// Whether a pin with this name was removed from the snapshot at this position.
+    #[must_use]
+    pub fn has_at(&self, name: &PinName, position: Held) -> bool {
+        self.named(name).any(|identity| identity.term == position.term && identity.seq == position.seq)
+    }
+
+    fn named(&self, name: &PinName) -> impl Iterator<Item = &Identity> {
+        self.0.iter().filter(move |(removal, _)| removal.name == *name).map(|(_, identity)| identity)
+    }
+}
+
+/// Removes a service's pins and records of removals, except those of the given snapshots. The caller holds the commit
+/// lock.
 pub(super) fn unpin_all_but(
     catalog: &Catalog,
     service: &ServiceName,
     kept: &[Arc<Snapshot>],
 ) -> Result<(), Fault> {
-    let mut files = read_files(catalog.disk.as_ref(), &catalog.layout)?;
-    files.retain(|(_, file)| {
-        file.identity.service == *service && kept.iter().all(|it| Identity::of(it) != file.identity)
+    let set = read_files(catalog.disk.as_ref(), &catalog.layout)?.into_iter();
+    let removed = RemovedPins::read(catalog, service)?.0.into_iter();
+    let mut files: Vec<_> = set.map(|(name, file)| (catalog.layout.pin(&name), file.identity)).collect();
+    files.extend(removed.map(|(removal, identity)| (removal.path, identity)));
+    files.retain(|(_, identity)| {
+        identity.service == *service && kept.iter().all(|it| Identity::of(it) != *identity)
     });
-    for path in files.iter().map(|(name, _)| catalog.layout.pin(name)) {
-        catalog.disk.remove(&path).during("remove", &path)?;
+    for (path, _) in &files {
+        catalog.disk.remove(path).during("remove", path)?;
     }
     if files.is_empty() { Ok(()) } else { catalog.disk.sync_dir(&catalog.layout.pins()) }
 }

@@ -53,10 +53,12 @@ pub struct Dated {
 }
 
 impl Retention {
-    /// Returns the snapshots of one branch to keep, with the rules that keep each. A timestamp in the future counts
-    /// as `now_ms`, so that it does not displace later hours and days.
+    /// Returns the snapshots of one branch to keep, with the rules that keep each.
+    ///
+    /// Timestamps only group the snapshots into hours and days, and their numbers decide which of those are the last.
+    /// The current time has no effect, so a wrong clock cannot expire the history.
     #[must_use]
-    pub fn keeps(&self, branch: &[Dated], now_ms: u64) -> BTreeMap<SnapshotId, BTreeSet<Rule>> {
+    pub fn keeps(&self, branch: &[Dated], _now_ms: u64) -> BTreeMap<SnapshotId, BTreeSet<Rule>> {
         let mut newest_first = branch.to_vec();
         newest_first.sort_by_key(|snapshot| std::cmp::Reverse((snapshot.seq, snapshot.id)));
         let mut kept: BTreeMap<SnapshotId, BTreeSet<Rule>> = BTreeMap::new();
@@ -69,12 +71,13 @@ impl Retention {
         let periods =
             [(Rule::KeepHourly, self.keep_hourly, HOUR_MS), (Rule::KeepDaily, self.keep_daily, DAY_MS)];
         for (rule, count, period_ms) in periods {
-            let mut newest_of: BTreeMap<u64, SnapshotId> = BTreeMap::new();
-            for snapshot in &newest_first {
-                newest_of.entry(snapshot.time_ms.min(now_ms) / period_ms).or_insert(snapshot.id);
-            }
             let count = usize::try_from(count).unwrap_or(usize::MAX);
-            newest_of.values().rev().take(count).for_each(|id| keep(*id, rule));
+            let mut seen = BTreeSet::new();
+            for snapshot in &newest_first {
+                if seen.len() < count && seen.insert(snapshot.time_ms / period_ms) {
+                    keep(snapshot.id, rule);
+                }
+            }
         }
         kept
     }

@@ -168,7 +168,7 @@ fn decide(state: &State, base: &Arc<Snapshot>, pins: &NamedPins) -> Outcome {
     let all = state.of_service(&base.manifest.service);
     let lineage = state.lineage(&base.manifest.service);
     let ancestry = Ancestry::of(&all, lineage);
-    let rules = KeepRules { retention: Retention::NOTHING, now_ms: 0, pins, lineage };
+    let rules = KeepRules { retention: Retention::NOTHING, pins, lineage };
     let reasons = holds(&all, base, rules);
     let expected: BTreeSet<Held> = base.held().iter().copied().collect();
     // Two nodes may have rewritten a snapshot against this base differently. Every node keeps the lowest id.

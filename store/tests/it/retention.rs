@@ -397,3 +397,43 @@ fn unlisted_packs_are_removed() {
     assert_eq!(restore(&to, ids[1]), state(2));
     verify_good(&to);
 }
+
+/// A primary has started with a flat clock battery, and its clock is corrected two hours later.
+#[test]
+fn a_wrong_clock_expires_only_the_oldest_hours() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = create(dir.path());
+    let retention = Retention { keep_hourly: 4, ..Retention::NOTHING };
+    for (step, hour) in [500, 501, 502, 503, 0, 1, 506, 90_000, 90_001, 509].into_iter().enumerate() {
+        push_at(&store, step, hour * HOUR_MS);
+        let before = seqs(&store);
+        gc(&store, options(retention, hour * HOUR_MS));
+        assert_eq!(seqs(&store), before[before.len().saturating_sub(4)..], "in hour {hour}");
+    }
+}
+
+#[test]
+fn only_the_latest_removals_of_pins_are_remembered() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = create(dir.path());
+    let id = push_at(&store, 0, 0);
+    let (manifest, _) = store.manifest(id).unwrap();
+    let position = sustain_proto::Held { term: manifest.term, seq: manifest.seq };
+    let is_removed = |name| {
+        let removed = sustain_store::internal::removed_pins(&store, &service("mail")).unwrap();
+        removed.has_at(&pin_name(name), position)
+    };
+    for name in ["first", "last"] {
+        store.pin(id, &pin_name(name)).unwrap();
+    }
+    store.unpin(&pin_name("first")).unwrap();
+    assert!(is_removed("first") && !is_removed("last"));
+    let pins = dir.path().join("pins");
+    for number in 1..1_024 {
+        std::fs::write(pins.join(format!("damaged.removed-{number}")), "").unwrap();
+    }
+    store.unpin(&pin_name("last")).unwrap();
+    assert!(is_removed("last") && !is_removed("first") && !is_removed("damaged"));
+    assert_eq!(files(&pins).len(), 1_024);
+    assert_eq!(store.pins().unwrap(), []);
+}

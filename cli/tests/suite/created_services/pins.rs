@@ -94,3 +94,15 @@ fn a_pin_that_only_one_store_has_is_discovered_and_fetched() {
     assert_eq!(peek(&cluster, 0), state);
     assert_eq!(cluster.status(0).unwrap()["services"][0]["conflicts"], json!([]));
 }
+
+#[test]
+fn a_pin_whose_file_one_node_loses_is_not_removed_from_the_others() {
+    let bench = Bench::new();
+    let cluster = cluster(2, 2);
+    cluster.create_example(0, "counter", &example(&bench), &[]);
+    let good = pin(&cluster, 0, "good");
+    wait_for_pins(&cluster, 1, &[&good]);
+    std::fs::remove_dir_all(cluster.config(1).with_file_name("store").join("pins")).unwrap();
+    assert_eq!(cluster.admin(1, "/v1/pins").unwrap()[0]["name"], "good");
+    (0..2).for_each(|node| wait_for_pins(&cluster, node, &[&good]));
+}

@@ -47,7 +47,7 @@ pub struct RebaseOptions {
     pub promote: Option<SnapshotId>,
     /// The older snapshots to keep.
     pub retention: Retention,
-    /// The current time in milliseconds since 1970, for the retention rules.
+    /// The current time in milliseconds since 1970. It has no effect on what is kept.
     pub now_ms: u64,
     /// The policy, which limits the dead data in a kept pack.
     pub policy: RebasePolicy,
@@ -196,7 +196,7 @@ fn decide(
 ) -> Result<Decision, RebaseError> {
     let pins = NamedPins::read(catalog.disk.as_ref(), &catalog.layout)?;
     let lineage = state.lineage(&promoted.manifest.service);
-    let rules = KeepRules { retention: options.retention, now_ms: options.now_ms, pins: &pins, lineage };
+    let rules = KeepRules { retention: options.retention, pins: &pins, lineage };
     Ok(Decision::decide(state, promoted, goal, rules, sparing))
 }
 

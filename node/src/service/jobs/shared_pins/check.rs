@@ -1,12 +1,13 @@
 //! Compares the table of pins with the store. All of this blocks.
 
-use sustain_proto::{Held, ServiceName};
+use sustain_proto::{Held, PinName, ServiceName};
+use sustain_store::internal::removed_pins;
 use sustain_store::{PinError, Store, error_chain};
 
-use crate::logic::pins::{Edit, Mirror, Scope, Stock};
+use crate::logic::pins::{Edit, Mirror, Pin, Scope, Stock};
 use crate::service::command::CheckedPins;
 
-/// Updates the table and the store from each other. With `releases`, a pin that has left the store is released.
+/// Updates the table and the store from each other. With `releases`, a pin that the store has removed is released.
 pub(super) fn check(
     store: &Store,
     service: &ServiceName,
@@ -14,7 +15,9 @@ pub(super) fn check(
     scope: Scope,
     releases: bool,
 ) -> CheckedPins {
-    let stock = match read_stock(store, service, &mirror) {
+    let stock = read_stock(store, service, &mirror)
+        .and_then(|stock| forget_lost(store, service, &stock, &mut mirror).map(|()| stock));
+    let stock = match stock {
         Ok(stock) => stock,
         Err(error) => return CheckedPins { mirror, report: None, error: Some(error_chain(&error)) },
     };
@@ -31,6 +34,21 @@ pub(super) fn check(
         outcome.is_ok()
     });
     CheckedPins { report: Some(mirror.report(&stock)), mirror, error }
+}
+
+/// Forgets that the store had the pins which it lacks without a record of their removal, so that they are set again.
+fn forget_lost(
+    store: &Store,
+    service: &ServiceName,
+    stock: &Stock,
+    mirror: &mut Mirror,
+) -> Result<(), PinError> {
+    let is_present = |name: &PinName, pin: &Pin| stock.pins.get(name) == Some(&pin.snapshot);
+    if mirror.stored.iter().any(|(name, pin)| !is_present(name, pin)) {
+        let removed = removed_pins(store, service)?;
+        mirror.stored.retain(|name, pin| is_present(name, pin) || removed.has_at(name, pin.snapshot));
+    }
+    Ok(())
 }
 
 fn read_stock(store: &Store, service: &ServiceName, mirror: &Mirror) -> Result<Stock, PinError> {
