@@ -8,13 +8,13 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::error::DefinitionError;
-use super::limits;
 use super::logic::fact::ServiceId;
 use super::logic::message::Report;
 use super::logic::revise::Edit;
 use super::logic::view::{Definition, State, Target, hash_of_ids};
 use super::registry::Definitions;
 use super::sync::SyncError;
+use super::{grace, limits};
 use crate::clock;
 use crate::config::SecretError;
 
@@ -237,10 +237,15 @@ impl Definitions {
     /// Activates waiting keys and purges expired services, for as long as the node runs.
     pub(super) async fn keep_up(&self) {
         self.settled().await;
+        let mut counted = Instant::now();
         while self.can_author() {
             // The jitter lets one node go first.
             sleep(limits::UPKEEP.mul_f64(0.5 + rand::random::<f64>())).await;
             self.activate_waiting_keys().await;
+            if counted.elapsed() >= limits::GRACE_STEP {
+                counted += limits::GRACE_STEP;
+                self.count_running_time(clock::millis(limits::GRACE_STEP)).await;
+            }
             self.purge_expired(clock::wall_ms()).await;
         }
     }
@@ -266,6 +271,14 @@ impl Definitions {
             let permits = |report: &Report| report.permits_expiry(fingerprint, wall_ms);
             if !survey.iter().all(|(_, report)| report.as_ref().is_some_and(permits)) {
                 continue;
+            }
+            // No other clock confirms that of a lone node.
+            if survey.len() == 1 {
+                let deleted = definition.clone();
+                let running_ms = self.blocking(move |shared| Ok(grace::running_ms(shared, &deleted))).await;
+                if running_ms.unwrap_or(0) < limits::GRACE_SEEN_MS {
+                    continue;
+                }
             }
             match self.edit(&definition.target(), Edit::Purge, Quorum::Majority).await {
                 Ok(_) => tracing::info!(%service, "purging a service that was deleted seven days ago"),

@@ -48,6 +48,9 @@ pub(super) const GRACE_MS: u64 = 7 * 24 * 3_600_000;
 /// because the clock of the node that deleted it may have been far behind.
 pub(super) const GRACE_SEEN_MS: u64 = GRACE_MS - 3_600_000;
 
+/// The interval at which a node saves how long it has run since a deletion. A restart loses at most this much.
+pub(super) const GRACE_STEP: Duration = Duration::from_secs(600);
+
 /// How far a node's clock may be ahead of another member's when it purges an expired service.
 pub(super) const CLOCK_LEAD_MAX_MS: u64 = 3_600_000;
 

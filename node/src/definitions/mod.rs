@@ -15,6 +15,7 @@ mod files;
 #[cfg(feature = "testing")]
 #[doc(hidden)]
 pub mod fuzzing;
+mod grace;
 mod keys;
 mod limits;
 mod logic;

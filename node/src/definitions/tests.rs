@@ -117,6 +117,7 @@ impl World {
         let secret_file = (number < 2).then(|| self.directory.path().join("secret"));
         let mut config =
             Config { secret_file, ..Config::new("test".to_owned(), format!("n{number}"), nodes.clone()) };
+        config.run = self.directory.path().join(format!("run-{number}"));
         config.services.clone_from(&self.configured);
         let ((key, socket, store), own) = (&self.nodes[number], nodes.remove(number));
         let definitions = Definitions::open(&config, own.id, store.clone(), Arc::default()).unwrap();
@@ -241,6 +242,30 @@ async fn a_minority_neither_deletes_nor_purges_nor_encrypts_with_a_new_key() {
         tokio::time::sleep(limits::POLL).await;
     }
     until("the purge", || world.at(1).purges().iter().any(|purge| purge.keys.len() == 2)).await;
+}
+
+#[tokio::test]
+async fn a_lone_node_whose_clock_jumps_ahead_keeps_a_deleted_service_for_seven_days() {
+    let mut world = World::with(&[]).await;
+    world.nodes.truncate(1);
+    world.start(0).await;
+    let created = world.at(0).create(mail(), "first".to_owned()).await.unwrap().definition.unwrap();
+    let deleted = world.at(0).delete(&created.target(), false).await.unwrap().definition;
+    world.at(0).purge_expired(u64::MAX).await;
+    assert_eq!(world.at(0).get(&mail()), deleted);
+
+    // The time since an earlier deletion does not count, but the time before a restart does.
+    world.at(0).count_running_time(limits::GRACE_MS).await;
+    let restored = world.at(0).undelete(&deleted.unwrap().target(), false).await.unwrap().definition.unwrap();
+    until("the next millisecond", || crate::clock::wall_ms() > restored.changed_ms).await;
+    world.at(0).delete(&restored.target(), false).await.unwrap();
+    for is_kept in [true, false] {
+        world.stop(0).await;
+        world.start(0).await;
+        world.at(0).count_running_time(limits::GRACE_MS / 2).await;
+        world.at(0).purge_expired(u64::MAX).await;
+        assert_eq!(world.at(0).get(&mail()).is_some(), is_kept);
+    }
 }
 
 #[tokio::test]
