@@ -4,8 +4,8 @@
 //! and a pin cannot. A pin identifies its snapshot by properties that no rebase changes, so rebases need not update
 //! it and it is valid on every node that has a copy.
 //!
-//! A removal renames the file to `NAME.removed-NUMBER`. That record distinguishes a removed pin from a lost one, whose
-//! copies on other nodes and in the archive must stay.
+//! On a node, a removal renames the file to `NAME.removed-NUMBER`. That record distinguishes a removed pin from a lost
+//! one, whose copies on other nodes and in the archive must stay.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -228,11 +228,14 @@ pub(crate) fn unpin(catalog: &Catalog, name: &PinName) -> Result<(), PinError> {
     let earlier = list_removals(catalog)?;
     let number = earlier.last().map_or(0, |last| last.number.saturating_add(1));
     let record = path.with_file_name(format!("{name}{REMOVED}{number}"));
-    let rename = || match disk.rename(&path, &record) {
+    // The pins of a standalone store have no copies, so a record would only take space.
+    let is_standalone = catalog.keys.makes_keys();
+    let withdraw = || if is_standalone { disk.remove(&path) } else { disk.rename(&path, &record) };
+    let attempt = || match withdraw() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         outcome => outcome.during("remove", &path).map(|()| true),
     };
-    match with_reserve(disk, &catalog.layout, rename) {
+    match with_reserve(disk, &catalog.layout, attempt) {
         Ok(true) => {}
         Ok(false) => return Err(PinError::Absent { name: name.clone() }),
         // Removing a pin may be the only way to free space. Without the record, its other copies stay.

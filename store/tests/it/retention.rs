@@ -415,7 +415,7 @@ fn a_wrong_clock_expires_only_the_oldest_hours() {
 #[test]
 fn only_the_latest_removals_of_pins_are_remembered() {
     let dir = tempfile::tempdir().unwrap();
-    let store = create(dir.path());
+    let store = crate::common::create_with(dir.path(), sustain_store::KeySource::Given([1; 32]));
     let id = push_at(&store, 0, 0);
     let (manifest, _) = store.manifest(id).unwrap();
     let position = sustain_proto::Held { term: manifest.term, seq: manifest.seq };
@@ -436,4 +436,13 @@ fn only_the_latest_removals_of_pins_are_remembered() {
     assert!(is_removed("last") && !is_removed("first") && !is_removed("damaged"));
     assert_eq!(files(&pins).len(), 1_024);
     assert_eq!(store.pins().unwrap(), []);
+}
+
+#[test]
+fn a_standalone_store_frees_the_file_of_a_removed_pin() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = create(dir.path());
+    store.pin(push_at(&store, 0, 0), &pin_name("first")).unwrap();
+    store.unpin(&pin_name("first")).unwrap();
+    assert!(files(&dir.path().join("pins")).is_empty());
 }
