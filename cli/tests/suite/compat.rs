@@ -5,6 +5,7 @@
 //! each release, and this build must produce all of them. `make record-compat` writes those files from a release's
 //! own binary. `make test-api` checks the Rust API.
 
+mod appliance;
 mod archive;
 mod created;
 mod daemons;

@@ -1,0 +1,155 @@
+//! Observes the commands for Compose applications with a released appliance, which a guest keeps after an upgrade.
+//!
+//! The counter guest runs the release's own scripts and helper. `testdata/docker-double` takes the place of Docker.
+
+use std::fs;
+use std::io::{Read, Write};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::process::Command;
+
+use serde_json::{Value, json};
+use sustain_node::admin::services::upload;
+use sustain_testkit::host::{Need, lacks};
+use sustain_testkit::process::output;
+use sustain_testkit::releases::{Release, unpack};
+
+use super::daemons::TIMEOUT;
+use super::surface::Surface;
+use crate::cluster::Cluster;
+use crate::support::{Bench, PROGRAM, guest, run_of};
+use crate::upgrade::released_snapctl;
+
+const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+const SOURCES: &str = "appliance.tar.gz";
+const LINES: &str = "appliance.txt";
+const TOKEN: &str = "secret-of-the-project";
+
+struct Application {
+    cluster: Cluster,
+    bench: Bench,
+}
+
+impl Application {
+    fn start(program: &Path, release: &Release) -> Self {
+        let bench = Bench::new();
+        unpack(&release.record(SOURCES), &bench.path(""));
+        let mut build = Command::new(Path::new(REPOSITORY).join("testdata/docker-double/build"));
+        output(build.current_dir(bench.path(""))).unwrap();
+        let mut cluster = Cluster::planned_with(program, &std::env::temp_dir(), 2, &[]);
+        (0..2).for_each(|node| cluster.spawn(node));
+        cluster.wait_for_peers(0);
+        let application = Self { cluster, bench };
+        application.create();
+        application
+            .cluster
+            .wait("the guest agent", || output(&mut application.command("exec app -- true")).ok());
+        application.run("exec app -- /data/start");
+        application
+    }
+
+    /// Uses the admin API, because `service create --compose` takes no kernel.
+    fn create(&self) {
+        let vm = json!({ "memory": "128MiB", "kernel": "kernel", "initramfs": "initramfs", "disk": "disk" });
+        let service = json!({ "name": "app", "first-server": "node-1", "interval": "5s", "vm": vm });
+        let hardware = json!({ "disk-size": "3GiB" });
+        let spec = json!({ "adapts-tolerance": true, "service": service, "options": { "compose": true }, "hardware": hardware });
+        let mut files = vec![json!({ "spec": spec, "waits_for_snapshot": false }).to_string().into_bytes()];
+        for path in [guest().join("vmlinuz"), guest().join("initramfs.cpio.gz"), self.bench.path("disk")] {
+            files.push(fs::read(path).unwrap());
+        }
+        let parts: Vec<_> = files.iter().flat_map(|file| [upload::part(file), upload::part(&[])]).collect();
+        let body = parts.concat();
+        let mut stream = UnixStream::connect(self.cluster.admin_socket(0)).unwrap();
+        stream.set_read_timeout(Some(2 * TIMEOUT)).unwrap();
+        write!(stream, "POST /v1/services/create HTTP/1.0\r\nContent-Length: {}\r\n\r\n", body.len())
+            .unwrap();
+        // A refusal closes the connection early, and the response says why.
+        let sent = stream.write_all(&body);
+        let mut response = String::new();
+        let received = stream.read_to_string(&mut response);
+        assert!(response.contains(" 200 OK"), "{sent:?}, {received:?}: {response}\n{}", self.cluster.logs());
+    }
+
+    fn command(&self, line: &str) -> Command {
+        let host = self.bench.path("host");
+        let mut command = run_of(&self.cluster.programs[0]);
+        command.env("PATH", format!("{}:{}", host.display(), std::env::var("PATH").unwrap()));
+        command.env("SUSTAIN_APPLIANCE_DIR", host).env("TOKEN", TOKEN).current_dir(self.bench.path(""));
+        command.arg("--config").arg(self.cluster.config(0)).args(line.split(' '));
+        command
+    }
+
+    fn run(&self, line: &str) -> String {
+        output(&mut self.command(line)).unwrap_or_else(|error| panic!("{error}\n{}", self.cluster.logs()))
+    }
+
+    /// Updates to a project with an image, a mount, a port and a secret, whose container gets this state.
+    fn update(&self, surface: &mut Surface, state: &str) -> Value {
+        let web = json!({
+            "image": "web",
+            "volumes": [{ "type": "bind", "source": "./site", "target": "/site" }],
+            "ports": [{ "target": 80, "published": "8080" }],
+            "secrets": [{ "source": "token" }],
+        });
+        let project =
+            json!({ "services": { "web": web }, "secrets": { "token": { "environment": "TOKEN" } } });
+        self.bench.write("compose.json", project.to_string().as_bytes());
+        fs::create_dir_all(self.bench.path("site")).unwrap();
+        self.bench.write("site/state", state.as_bytes());
+        let mut command = self.command("service update app --compose compose.json");
+        surface.run(&format!("service update ({state})"), &mut command)
+    }
+}
+
+fn observe(program: &Path, release: &Release) -> Surface {
+    let application = Application::start(program, release);
+    let cluster = &application.cluster;
+    let mut surface = Surface::default();
+    let updated = application.update(&mut surface, "healthy");
+    assert!(updated["pinned"].is_string(), "{updated}\n{}", cluster.logs());
+    let undone = application.update(&mut surface, "unhealthy");
+    assert!(undone["undone"].to_string().contains("web is unhealthy"), "{undone}\n{}", cluster.logs());
+    assert_eq!(application.run("exec app -- cat /data/files/project/site/state"), "healthy");
+
+    for (line, arguments) in [
+        ("logs app --tail 3 web", "--tail=3 -- web"),
+        ("exec app --container web --env A=b -- id", "--env=A=b -- web id"),
+    ] {
+        let printed = application.run(line);
+        assert!(printed.contains(&format!("{arguments} {TOKEN}")), "{line}: {printed}");
+    }
+    for file in application.run("exec app -- ls /data/current/").lines() {
+        surface.add(format!("a revision has {file}"));
+    }
+    for file in ["record.json", "compose.json"] {
+        let contents = application.run(&format!("exec app -- cat /data/current/{file}"));
+        surface.add_json(&format!("{file}: $"), &serde_json::from_str(&contents).unwrap());
+    }
+    let reported = cluster.wait("the monitor's report", || {
+        let reported = cluster.status(1)?["services"][0]["application"].clone();
+        (reported["containers"][0]["state"] == "healthy").then_some(reported)
+    });
+    surface.add_json("status: $.services[].application", &reported);
+    surface
+}
+
+#[test]
+fn guest_with_a_released_appliance_is_updated_entered_and_monitored() {
+    if lacks(Need::E2fsprogs) {
+        return;
+    }
+    for release in Release::matching(|it| it.appliance >= 1) {
+        observe(PROGRAM.as_ref(), &release).assert_includes(&release.record(LINES));
+    }
+}
+
+#[test]
+#[ignore = "writes to testdata/compat; make record-compat runs it"]
+fn record_the_appliance() {
+    let release = Release::selected();
+    let mut git = Command::new("git");
+    git.current_dir(REPOSITORY).args(["archive", "--output"]).arg(release.new_record(SOURCES));
+    output(git.args([&release.commit, "appliance/root/usr", "appliance/guest/src"])).unwrap();
+    observe(&released_snapctl(), &release).save(&release.new_record(LINES));
+}
