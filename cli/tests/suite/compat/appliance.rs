@@ -53,7 +53,9 @@ impl Application {
         let vm = json!({ "memory": "128MiB", "kernel": "kernel", "initramfs": "initramfs", "disk": "disk" });
         let service = json!({ "name": "app", "first-server": "node-1", "interval": "5s", "vm": vm });
         let hardware = json!({ "disk-size": "3GiB" });
-        let spec = json!({ "adapts-tolerance": true, "service": service, "options": { "compose": true }, "hardware": hardware });
+        let options = json!({ "compose": true });
+        let spec =
+            json!({ "adapts-tolerance": true, "service": service, "options": options, "hardware": hardware });
         let mut files = vec![json!({ "spec": spec, "waits_for_snapshot": false }).to_string().into_bytes()];
         for path in [guest().join("vmlinuz"), guest().join("initramfs.cpio.gz"), self.bench.path("disk")] {
             files.push(fs::read(path).unwrap());
