@@ -26,6 +26,9 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a request waits for this node to apply a definition.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// How long a switch to asynchronous mode waits for a primary, which a node that has just started does not know yet.
+const PRIMARY_TIMEOUT: Duration = Duration::from_secs(5);
+
 impl Changed {
     pub(super) fn of(state: &AdminState, service: ServiceName, written: Written) -> Self {
         let Written { definition, members, .. } = written;
@@ -122,6 +125,7 @@ pub(super) async fn set(state: Arc<AdminState>, call: SetCall) -> Result<Changed
         }
     }
     if !settings.is_sync() && old.resolve().is_sync() {
+        applied(&state, &definition).await;
         check_end_of_log(&state, &name, force, accept_data_loss).await?;
     }
     if !spec.hardware_changes(&old).is_empty() {
@@ -148,6 +152,20 @@ pub(super) async fn set(state: Arc<AdminState>, call: SetCall) -> Result<Changed
     Ok(changed)
 }
 
+/// Waits for a limited time until a service has a primary, and returns its report.
+async fn report_with_primary(state: &AdminState, name: &ServiceName) -> Option<ServiceReport> {
+    let handle = state.table.handle(name)?;
+    let deadline = Instant::now() + PRIMARY_TIMEOUT;
+    while Instant::now() < deadline {
+        let report = ServiceReport::of(&handle).await?;
+        if report.health.power.is_some() {
+            return Some(report);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    None
+}
+
 /// Refuses a switch to asynchronous mode unless a primary is known to have all acknowledged writes. Only the log keeps
 /// a primary that was replaced from serving its old state.
 async fn check_end_of_log(
@@ -156,9 +174,8 @@ async fn check_end_of_log(
     force: bool,
     accepts_loss: bool,
 ) -> Result<(), Failure> {
-    let report = ServiceReport::of(&state.handle_of(name)?).await.ok_or_else(|| state.not_running(name))?;
     let refused = |why: &str| Failure::new(exit::BUSY, format!("cannot make {name} asynchronous: {why}"));
-    if report.health.power.is_none() {
+    let Some(report) = report_with_primary(state, name).await else {
         if force {
             return Ok(());
         }
@@ -168,7 +185,7 @@ async fn check_end_of_log(
         .with_hint(
             "`snapctl status` shows what it waits for; `--force` changes the setting, but it still waits",
         ));
-    }
+    };
     // The members are asked now, because a primary that was frozen still takes them to be reachable.
     let members = state.definitions.members(name).await;
     let reachable = members.iter().filter(|member| member.state != MemberState::Unreachable);
