@@ -2,6 +2,7 @@
 //! place.
 
 mod files;
+mod listing;
 mod monitor;
 
 use std::io::{self, Write};

@@ -1,0 +1,98 @@
+//! Logic: turns Docker's list of containers into the line of JSON that the nodes read.
+//!
+//! This program can use no library, so it finds the few fields by their keys. A key with its quotes cannot occur within
+//! a JSON string, where quotes are escaped.
+
+const CONTAINERS_MAX: usize = 128;
+const NAME_CHARS_MAX: usize = 64;
+
+/// Describes the containers in a response to `GET /containers/json`. `servers` has one line for each Compose service that
+/// is meant to keep running.
+pub(crate) fn describe(response: &str, servers: &str) -> String {
+    let mut all = Vec::new();
+    for container in response.split(r#","Names":[""#).skip(1) {
+        let is_in_project = field(container, "com.docker.compose.oneoff") == Some("False");
+        let name = match field(container, "com.docker.compose.service") {
+            Some(service) if is_in_project => service,
+            _ => container.split('"').next().unwrap_or_default(),
+        };
+        let docker_state = field(container, "State").unwrap_or("unknown");
+        // What an operator's `docker run` or `compose run` has left behind is no part of the application.
+        if !is_in_project && docker_state != "running" {
+            continue;
+        }
+        let status = field(container, "Status").unwrap_or_default();
+        let state = match docker_state {
+            "running" if status.ends_with("(healthy)") => "healthy",
+            "running" if status.ends_with("(unhealthy)") => "unhealthy",
+            "running" if status.ends_with("starting)") => "starting",
+            "exited" if !status.starts_with("Exited (0)") => "failed",
+            "exited" if servers.lines().any(|server| server == name) => "stopped",
+            state => state,
+        };
+        all.push((name, state));
+    }
+    for server in servers.lines() {
+        if all.iter().all(|(name, _)| *name != server) {
+            all.push((server, "missing"));
+        }
+    }
+    // The limit must not hide a container that needs attention.
+    all.sort_by_key(|(_, state)| matches!(*state, "running" | "healthy" | "exited"));
+    all.truncate(CONTAINERS_MAX);
+    let mut objects: Vec<String> = all
+        .iter()
+        .map(|(name, state)| format!(r#"{{"name":"{}","state":"{}"}}"#, plain(name), plain(state)))
+        .collect();
+    objects.sort();
+    format!("[{}]", objects.join(","))
+}
+
+/// Returns the last string with this key. The labels, which can have any key, come before Docker's own state.
+fn field<'a>(container: &'a str, key: &str) -> Option<&'a str> {
+    container.rsplit_once(&format!(r#""{key}":""#))?.1.split('"').next()
+}
+
+/// Keeps the characters that Docker allows in a name, none of which JSON escapes.
+fn plain(text: &str) -> String {
+    text.chars().filter(|it| it.is_ascii_alphanumeric() || "_.-".contains(*it)).take(NAME_CHARS_MAX).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn response(oneoff: &str, state: &str, status: &str) -> String {
+        let labels = format!(
+            r#""State":"é,\"Names\":[\"","com.docker.compose.oneoff":"{oneoff}","com.docker.compose.service":"web""#
+        );
+        format!(
+            r#"[{{"Id":"1","Names":["/app-web-1"],"Labels":{{{labels}}},"State":"{state}","Status":"{status}"}}]"#
+        )
+    }
+
+    #[test]
+    fn a_server_that_has_ended_differs_from_a_job_that_has() {
+        for (oneoff, state, status, servers, shown) in [
+            ("False", "running", "Up 1 second (health: starting)", "", "starting"),
+            ("False", "running", "Up 1 minute (unhealthy)", "", "unhealthy"),
+            ("False", "running", "Up 2 minutes (healthy)", "web\n", "healthy"),
+            ("False", "exited", "Exited (137) 1 second ago", "", "failed"),
+            ("False", "exited", "Exited (0) 1 second ago", "", "exited"),
+            ("False", "exited", "Exited (0) 1 second ago", "web\n", "stopped"),
+            ("True", "exited", "Exited (1) 1 second ago", "web\n", "missing"),
+        ] {
+            let expected = format!(r#"[{{"name":"web","state":"{shown}"}}]"#);
+            assert_eq!(describe(&response(oneoff, state, status), servers), expected);
+        }
+    }
+
+    #[test]
+    fn a_truncated_response_never_shows_a_failed_container_as_working() {
+        let whole = response("False", "exited", "Exited (1) 1 second ago");
+        for (end, _) in whole.char_indices() {
+            let described = describe(&whole[..end], "web\n");
+            assert!(described.contains("web") && !described.contains("exited"), "{described}");
+        }
+    }
+}
