@@ -294,10 +294,17 @@ test-certificates: setup ## Test that Caddy in a VM gets certificates from a loc
 	dev/scripts/setup-packages caddy:caddy pebble:pebble curl:curl openssl:openssl
 	PATH=$$PATH:/usr/sbin $(SUITE) --ignored --nocapture connections::certificates::
 
-.PHONY: test-compose
-test-compose: setup appliance-disk ## Run a Compose application through kills and updates, and measure its cost (root; IDLE_SECONDS=600)
+.PHONY: setup-compose
+setup-compose: setup appliance-disk
 	dev/scripts/setup-packages skopeo:skopeo docker-registry:docker-registry openssl:openssl iproute2:ip nftables:nft
 	testdata/compose/build $(TARGET_DIR)/compose-images
+
+.PHONY: test-faults-apps
+test-faults-apps: setup-compose ## Inject overload, sick and dead containers and a dead Docker under Redis (root)
+	$(call CHECK_FAULTS,guest_with_faults,compose::faults)
+
+.PHONY: test-compose
+test-compose: setup-compose ## Run a Compose application through kills and updates, and measure its cost (root; IDLE_SECONDS=600)
 	SUSTAIN_IDLE_SECONDS=$(IDLE_SECONDS) $(call CHECK_FAULTS,guest_application,compose)
 
 .PHONY: test-sim

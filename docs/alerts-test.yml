@@ -46,7 +46,7 @@ tests:
         alertname: SustainServiceAtRisk
         exp_alerts:
           - exp_labels: {job: sustain, service: mail, severity: critical}
-            exp_annotations: {summary: "mail has less protection than its tolerance asks for."}
+            exp_annotations: {summary: "mail has too little protection, or a failing container or probe."}
       - eval_time: 4m
         alertname: SustainTwoPrimaries
         exp_alerts:

@@ -16,7 +16,7 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.service }} has less protection than its tolerance asks for."
+          summary: "{{ $labels.service }} has too little protection, or a failing container or probe."
 
       - alert: SustainTwoPrimaries
         expr: sum by (job, service) (sustain_service_is_server) > 1

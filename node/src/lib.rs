@@ -89,7 +89,7 @@ pub mod internal {
     pub use crate::config::service::default_service;
     pub use crate::config::tracking::tracking_warning;
     pub use crate::definitions::stored::import_definition;
-    pub use crate::service::access::containers::{Application, Container};
+    pub use crate::service::application::{Application, Container};
     pub use crate::setup::offer::offered_settings;
 
     /// The routes of the admin API.

@@ -3,6 +3,7 @@
 #![expect(clippy::print_stdout, reason = "the test prints a report")]
 
 mod bed;
+mod faults;
 mod writer;
 
 use std::collections::BTreeMap;
@@ -52,7 +53,7 @@ fn guest_application_survives_the_nemesis() {
     let mut bed = Bed::new();
     bed.write_env(1, SITE);
     refusals(&bed);
-    bed.script(r#"skopeo login --authfile .docker/config.json -u operator -p "$PASSWORD" "$REGISTRY""#);
+    bed.log_in();
     let began = Instant::now();
     // Emulated, this model is an AMD processor, for which Linux needs no page table isolation.
     let create = format!("service create app {PROJECT} --cpu qemu64 --memory {MEMORY_MIB}M --disk-size 3G");

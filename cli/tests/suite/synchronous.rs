@@ -12,6 +12,7 @@ mod members;
 mod operations;
 mod public_entry;
 mod references;
+mod sick_guest;
 mod soak;
 mod updates;
 mod witness;

@@ -212,7 +212,7 @@ pub struct VmOptions {
     /// Whether a node that cannot restore the saved memory boots from the snapshot's disk instead.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub cold_boot: bool,
-    /// Whether a guest that has panicked, or fails its probe on every node, is rebooted from its disk.
+    /// Whether a guest that has panicked, or answers nobody on any node, is rebooted from its disk.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub auto_reboot: Option<bool>,
 }

@@ -88,6 +88,7 @@ impl Resources {
                 is_created: service.is_created,
                 follows_members: service.adapts_tolerance || is_sync,
                 is_sync,
+                is_compose: service.compose,
                 cold_boot: service.cold_boot,
                 auto_reboot: service.auto_reboot,
                 minority_needs_operator: !service.minority_takeover,

@@ -19,6 +19,7 @@ mod health;
 mod history;
 mod input;
 mod jitter;
+pub(crate) mod liveness;
 mod machine;
 mod membership;
 mod merges;

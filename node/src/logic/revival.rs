@@ -22,8 +22,10 @@ const PANIC_GRACE_MS: u64 = 2_000;
 /// One node's record of a guest's failures.
 #[derive(Debug, Default)]
 pub(crate) struct Revival {
-    /// The latest terms in which probes have failed, if none has passed since.
+    /// The latest terms in which the guest has answered nobody, unless it has answered since.
     failed: VecDeque<Term>,
+    /// When that silence began.
+    silent_since_ms: u64,
     halted_since_ms: Option<u64>,
     backoff_ms: u64,
     /// The earliest time of the next reboot.
@@ -32,8 +34,11 @@ pub(crate) struct Revival {
 
 impl Revival {
     /// Records a probe of the VM that runs in `term`.
-    pub(crate) fn probed(&mut self, term: Term, has_passed: bool) {
-        if has_passed {
+    pub(crate) fn probed(&mut self, now_ms: u64, term: Term, is_alive: bool) {
+        if self.failed.is_empty() {
+            self.silent_since_ms = now_ms;
+        }
+        if is_alive {
             self.failed.clear();
         } else if self.failed.iter().all(|failed| failed.run() != term.run()) {
             self.failed.push_front(term);
@@ -46,6 +51,12 @@ impl Revival {
     pub(crate) fn has_failed_everywhere(&self, hosts: &[NodeId]) -> bool {
         let attempts = self.failed.iter().filter(|term| hosts.contains(&term.node)).count();
         attempts >= hosts.len().min(ATTEMPTS_MAX)
+    }
+
+    /// Whether the silence has lasted as long as the most attempts of `attempt_ms` each would take. A guest must not get
+    /// less time because a node is down.
+    pub(crate) const fn has_waited(&self, now_ms: u64, attempt_ms: u64) -> bool {
+        now_ms.saturating_sub(self.silent_since_ms) >= attempt_ms.saturating_mul(ATTEMPTS_MAX as u64)
     }
 
     /// Records whether the kernel is halted by a panic, and returns whether it will stay so.
@@ -87,15 +98,26 @@ mod tests {
     fn a_guest_is_dead_only_after_every_remaining_host_has_tried() {
         let mut revival = Revival::default();
         for number in [1, 1, 2, 2] {
-            revival.probed(term(number), false);
+            revival.probed(0, term(number), false);
         }
         assert!(!revival.has_failed_everywhere(&[1, 2, 3].map(node)));
         assert!(!revival.has_failed_everywhere(&[2, 3].map(node)), "the first node was lost, not the guest");
         assert!(revival.has_failed_everywhere(&[1, 2].map(node)));
-        revival.probed(term(3), false);
+        revival.probed(0, term(3), false);
         assert!(revival.has_failed_everywhere(&[1, 2, 3, 4, 5].map(node)));
-        revival.probed(term(3), true);
+        revival.probed(0, term(3), true);
         assert!(!revival.has_failed_everywhere(&[node(3)]));
+    }
+
+    #[test]
+    fn a_guest_on_the_last_host_gets_the_time_of_three_attempts() {
+        let mut revival = Revival::default();
+        for now_ms in [100_000, 105_000, 110_000] {
+            revival.probed(now_ms, term(1), false);
+        }
+        assert!(revival.has_failed_everywhere(&[node(1)]));
+        assert!(!revival.has_waited(144_000, 15_000));
+        assert!(revival.has_waited(145_000, 15_000));
     }
 
     #[test]

@@ -9,9 +9,10 @@ use sustain_proto::{Forks, Held, KeyId, NodeId, SnapshotId, Stored, Term, TermOr
 use tokio::sync::oneshot;
 
 use super::status::{DrillReport, Fate, Loss, ServiceHealth, ServiceStatus};
+use super::types::application::Docker;
 use super::types::requests::{Request, Response};
 use super::types::vitals::Vitals;
-use super::types::{Ports, ProblemKind};
+use super::types::{Ports, Symptom};
 use super::vm::VmCommand;
 use crate::logic::pins::{Mirror, PinReport, PinTable};
 use crate::logic::{Head, Input};
@@ -21,6 +22,13 @@ pub(crate) const STOPPING: &str = "the node is stopping";
 
 /// Receives the result of a request, or the reason for its refusal.
 pub(crate) type Answer<T> = oneshot::Sender<Result<T, String>>;
+
+/// Why a probe has failed.
+pub(crate) struct ProbeFailure {
+    pub(crate) why: String,
+    /// The guest has sent something, such as an error status.
+    pub(crate) is_answer: bool,
+}
 
 pub(crate) enum Command {
     /// An input for the state machine.
@@ -38,7 +46,7 @@ pub(crate) enum Command {
     /// The takeover in this term failed because of this node, not because of the snapshot.
     NodeFailed(Term, String),
     /// A task has found a problem.
-    Problem(ProblemKind, String),
+    Problem(Symptom, String),
     /// Asks for the service's status.
     Status { answer: oneshot::Sender<(ServiceStatus, ServiceHealth)> },
     /// Asks for the facts that monitoring needs.
@@ -87,7 +95,9 @@ pub(crate) enum Command {
     ForVm(VmCommand),
 
     /// A probe has ended: of the local VM of `term`, or of a remote primary.
-    Probed { term: Option<Term>, outcome: Result<(), String> },
+    Probed { term: Option<Term>, outcome: Result<(), ProbeFailure> },
+    /// A request for the containers in the VM of `term` has ended.
+    Containers { term: Term, docker: Docker },
     /// Asks for a drill.
     Drill { answer: Answer<DrillReport> },
     /// A drill has ended. There is no report if it was cancelled.

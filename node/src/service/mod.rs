@@ -41,5 +41,5 @@ pub use status::{
     Conflict, ConflictKind, DrillReport, Fate, LogStatus, LogVoter, Loss, Problem, ServiceHealth,
     ServiceStatus, SiteStatus, SnapshotPace, Standby, Unmerged,
 };
-pub(crate) use types::{VmSettings, vitals};
+pub(crate) use types::{Flag, PulseBits, Symptom, VmSettings, application, vitals};
 pub(crate) use types::{hardware_of, requests};

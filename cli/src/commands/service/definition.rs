@@ -102,7 +102,7 @@ pub(crate) struct DefinitionArgs {
 
     /// Health check: `tcp`, `http:/PATH`, `banner:TEXT` or `command:/PROGRAM`
     ///
-    /// Runs every 5 s against the first port. If it keeps failing, another node takes over. `banner` expects the
+    /// Runs every 5 s against the first port. If nobody gets an answer, another node takes over. `banner` expects the
     /// service to send TEXT first. See docs/config.toml.
     #[arg(long, value_name = "PROBE")]
     probe: Option<ProbeConfig>,

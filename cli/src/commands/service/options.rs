@@ -34,7 +34,7 @@ pub(super) struct SpecArgs {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     cold_boot: Option<bool>,
 
-    /// Reboot a guest that has panicked, or fails its probe on every node [at creation: true, with a disk or sync]
+    /// Reboot a guest that has panicked, or answers nobody on any node [at creation: true, with a disk or sync]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     auto_reboot: Option<bool>,
 

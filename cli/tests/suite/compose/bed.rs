@@ -103,6 +103,11 @@ impl Bed {
         script(&self.outside, self.cluster.directory(), text)
     }
 
+    /// Gives the operator the registry's password.
+    pub(super) fn log_in(&self) {
+        self.script(r#"skopeo login --authfile .docker/config.json -u operator -p "$PASSWORD" "$REGISTRY""#);
+    }
+
     pub(super) fn write_env(&self, webdis_tag: u32, site_port: u16) {
         let text =
             format!("REGISTRY={REGISTRY}\nWEBDIS_TAG={webdis_tag}\nSITE_PORT={site_port}\nTOKEN='a $b'\n");

@@ -97,11 +97,15 @@ fn plug(service: &mut Service, node: usize) {
     service.wait_until_protected();
 }
 
+/// Replaces the forwards at the end of a guest's options by the LAN.
+fn on_the_lan(options: &[String]) -> Vec<&str> {
+    options.iter().map(String::as_str).take_while(|word| *word != "--forward").chain(LAN).collect()
+}
+
 /// Creates the counter guest after some attempts that must fail, and gives it an address.
 fn create_counter(service: &Service) {
     let usual = echo_options();
-    let usual = usual.iter().map(String::as_str).take_while(|word| *word != "--forward");
-    let options = Vec::from_iter(usual.chain(LAN));
+    let options = on_the_lan(&usual);
     let refusal = |node, more: &[&str]| {
         service
             .try_at(node, &[&["service", "create", "other"], &options[..], more].concat())
@@ -181,6 +185,45 @@ fn guest_on_the_lan_sends_only_through_a_primary_that_commits() {
         println!("the echo continued after {:.1?}", began.elapsed());
         assert!(began.elapsed() < OUTAGE_MAX);
         traffic.finish(&service);
+    });
+}
+
+#[test]
+#[ignore = "needs dnsmasq and root; make test-connections runs it"]
+fn guest_without_its_cable_is_down_until_it_moves_to_a_node_that_has_one() {
+    in_namespaces(|| {
+        let mut service =
+            Service::planned(Cluster::planned_in_network(&std::env::temp_dir(), NODES as u8).unwrap());
+        let _dhcp = become_router(service.network(), service.directory());
+        let router = rustix::thread::gettid().as_raw_nonzero();
+        for node in 0..NODES {
+            let add = format!("ip link add eth1 up arp off type veth peer name cable{node} netns {router}");
+            service.network().run(node as u8, &["sh", "-c", &add]);
+            sh(&format!("ip link set cable{node} up master bridge"));
+            let state = || service.network().run(node as u8, &["cat", "/sys/class/net/eth1/operstate"]);
+            service.until("the link", || (state() == "up\n").then_some(()));
+            start_node(&mut service, node, Some("eth1"));
+        }
+        service.create_service(0, NAME, &on_the_lan(&echo_options()));
+        service.shell(&format!("ip address add {GUEST}/24 dev eth0"));
+        let mut echo = service.until("the guest", || Echo::connect((GUEST, 7).into()).ok());
+        let expect_verdict = |safety: &str, words: &str| {
+            for node in 0..NODES {
+                service.until(safety, || {
+                    let verdict = service.admin(node, "/v1/status").ok()?["verdicts"][0].take();
+                    (verdict["safety"] == safety && verdict.to_string().contains(words)).then_some(())
+                });
+            }
+        };
+        expect_verdict("safe", "runs on node-1");
+        sh("ip link set cable1 down; ip link set cable2 down");
+        expect_verdict("at-risk", "No standby could take over");
+        sh("ip link set cable0 down");
+        expect_verdict("down", "node-1 has no link");
+        sh("ip link set cable2 up");
+        service.expect("the echo after the move", echo.exchange(b"moved"));
+        sh("ip link set cable0 up");
+        expect_verdict("safe", "runs on node-3");
     });
 }
 

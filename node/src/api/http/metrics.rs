@@ -4,8 +4,9 @@
 //! `prometheus-client` writes OpenMetrics. For gauges and histograms, that differs from 0.0.4 only in the final
 //! `# EOF`, which is omitted here. A counter would also differ: its samples get a `_total` suffix that its `# TYPE`
 //! line lacks, so counters are named with the suffix and their samples written as gauges. The encoder does not
-//! escape label values; service names need no escaping.
+//! escape label values; the names of services and containers need no escaping.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
@@ -155,6 +156,30 @@ impl Scrape {
         })
     }
 
+    fn encode_containers(&self, out: &mut Gauges<'_>) -> fmt::Result {
+        let all: Vec<_> =
+            self.vitals.iter().filter_map(|it| Some((&it.service, it.docker.as_ref()?))).collect();
+        let help = "Whether the Docker of a Compose application answers.";
+        out.services("sustain_service_docker_up", help, &all, |docker| {
+            Some(u32::from(docker.containers().is_some()))
+        })?;
+        let help = "Containers that are unhealthy, or that should run and do not.";
+        out.services("sustain_service_containers_failing", help, &all, |docker| {
+            docker.containers().map(|_| docker.failing().count())
+        })?;
+        let mut counts = BTreeMap::<_, u32>::new();
+        for (service, docker) in &all {
+            for it in docker.containers().into_iter().flatten() {
+                let labels = [("service", service.as_str()), ("container", &it.name), ("state", &it.state)];
+                *counts.entry(labels).or_default() += 1;
+            }
+        }
+        let help = "Containers of each name and state.";
+        let mut family =
+            out.0.encode_descriptor("sustain_service_containers", help, None, MetricType::Gauge)?;
+        counts.iter().try_for_each(|(labels, count)| family.encode_family(labels)?.encode_gauge(count))
+    }
+
     fn encode_archive(&self, out: &mut Gauges<'_>) -> fmt::Result {
         let archived = self.node.archive.iter().flat_map(|archive| &archive.services);
         let all: Vec<_> = archived.map(|it| (&it.service, it)).collect();
@@ -283,6 +308,7 @@ impl Collector for Scrape {
         self.encode_node(&mut out)?;
         self.encode_services(&mut out)?;
         self.encode_safety(&mut out)?;
+        self.encode_containers(&mut out)?;
         self.encode_pace(&mut out)?;
         self.encode_transfers(&mut out)?;
         self.encode_archive(&mut out)?;

@@ -7,9 +7,12 @@
 //!    └── protection-restored ◀── protected for RESTORED_MS ──────────┘
 //! ```
 
+use std::collections::BTreeMap;
+
 use serde::Serialize;
 
 use super::Safety;
+use super::concern::{Concern, Impact};
 
 /// How long a service is unprotected before that is reported: longer than a failover or a restart of a node.
 const LOST_MS: u64 = 10_000;
@@ -59,6 +62,13 @@ impl<T: PartialEq> Steady<T> {
     }
 }
 
+/// A reason why a service is at risk. Each is reported, so that a container that stays sick hides no later fault.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Cause {
+    Protection,
+    Application(String),
+}
+
 /// The notifications of one service.
 #[derive(Debug, Default)]
 pub(super) struct Alarms {
@@ -69,18 +79,50 @@ pub(super) struct Alarms {
     is_at_risk: Steady<bool>,
     /// The loss that was reported and has not ended.
     raised: Option<Alarm>,
+    /// The present causes, each with the time at which it began.
+    causes: BTreeMap<Cause, u64>,
+    /// The time of the last notification of a loss, which has named the causes until then.
+    raised_ms: u64,
     conflicts: Steady<usize>,
     conflicts_reported: usize,
 }
 
 impl Alarms {
-    pub(super) fn update(&mut self, now_ms: u64, safety: Safety, conflicts: usize) -> Vec<Alarm> {
+    pub(super) fn update(
+        &mut self,
+        now_ms: u64,
+        safety: Safety,
+        conflicts: usize,
+        concerns: &[Concern],
+    ) -> Vec<Alarm> {
         let mut due = Vec::from_iter(self.protection(now_ms, safety));
+        let has_news = safety == Safety::AtRisk && self.has_new_cause(now_ms, concerns);
+        if has_news && due.is_empty() && self.raised == Some(Alarm::ProtectionLost) {
+            due.push(Alarm::ProtectionLost);
+        }
+        if !due.is_empty() {
+            self.raised_ms = now_ms;
+        }
         if self.conflicts.update(now_ms, conflicts) >= RESTORED_MS {
             due.extend((conflicts > self.conflicts_reported).then_some(Alarm::Conflict));
             self.conflicts_reported = conflicts;
         }
         due
+    }
+
+    /// Records the causes, and returns whether one has lasted that began after the last notification.
+    fn has_new_cause(&mut self, now_ms: u64, concerns: &[Concern]) -> bool {
+        let earlier = std::mem::take(&mut self.causes);
+        for concern in concerns {
+            let cause = match concern.impact {
+                Impact::Risk => Cause::Protection,
+                Impact::Impairment => Cause::Application(concern.words.what.clone()),
+                _ => continue,
+            };
+            let since_ms = earlier.get(&cause).copied().unwrap_or(now_ms);
+            self.causes.insert(cause, since_ms);
+        }
+        self.causes.values().any(|since_ms| *since_ms > self.raised_ms && now_ms >= since_ms + LOST_MS)
     }
 
     fn protection(&mut self, now_ms: u64, safety: Safety) -> Option<Alarm> {
@@ -114,7 +156,7 @@ mod tests {
         let seconds = states.iter().flat_map(|(safety, seconds)| (0..*seconds).map(|_| *safety)).zip(0..);
         seconds
             .flat_map(|(safety, at)| {
-                alarms.update(at * 1_000, safety, 0).into_iter().map(move |one| (at, one))
+                alarms.update(at * 1_000, safety, 0, &[]).into_iter().map(move |one| (at, one))
             })
             .collect()
     }
@@ -155,7 +197,7 @@ mod tests {
         let mut alarms = Alarms::default();
         let counts = [0, 1, 0, 1, 1, 1, 1, 1, 0, 1, 1, 1, 1, 2, 2, 2, 2, 0, 0, 0, 0, 1, 1, 1, 1];
         let is_due =
-            |(at, count): &(u64, usize)| alarms.update(at * 1_000, Safe, *count) == [Alarm::Conflict];
+            |(at, count): &(u64, usize)| alarms.update(at * 1_000, Safe, *count, &[]) == [Alarm::Conflict];
         let times: Vec<u64> = (0..).zip(counts).filter(is_due).map(|(at, _)| at).collect();
         assert_eq!(times, [6, 16, 24]);
     }

@@ -7,15 +7,14 @@ use sustain_proto::wire::PowerState;
 use sustain_proto::{NodeId, ServiceName};
 
 use super::alarm::{Alarm, Alarms};
-use super::findings::Finding;
+use super::concern::Finding;
 use super::history::{History, Point};
-use super::overview::Applications;
 use super::restore_points::RestorePoints;
 use super::sample::Sample;
 use super::timeline::{Entry, Timeline};
 use super::traffic::{Traffic, TrafficMeter};
 use super::transfers::Transfer;
-use super::verdict::{Safety, Verdict, assess, duration, losses};
+use super::verdict::{Assessment, Safety, Verdict, assess, duration, losses};
 use crate::events::{Notice, NoticeKind};
 use crate::service::vitals::{Fitness, Takeover};
 
@@ -86,7 +85,6 @@ pub(crate) struct Board {
     pub(crate) stored: Vec<ServiceName>,
     pub(crate) transfers: Vec<Transfer>,
     pub(crate) restore_points: RestorePoints,
-    pub(crate) applications: Applications,
 }
 
 impl Board {
@@ -146,7 +144,7 @@ impl Board {
         for (service, vitals) in samples {
             let tracked = self.services.entry(service).or_insert_with_key(|service| Tracked {
                 vitals: None,
-                verdict: assess(service, None),
+                verdict: assess(service, None).verdict,
                 history: History::default(),
                 last_failover: None,
                 meter: None,
@@ -184,7 +182,7 @@ impl Tracked {
         vitals: Option<Sample>,
         timeline: &mut Timeline,
     ) -> Vec<Notification> {
-        let verdict = assess(&self.verdict.service, vitals.as_ref());
+        let Assessment { verdict, concerns } = assess(&self.verdict.service, vitals.as_ref());
         self.history.record(now.monotonic_ms, self.point(vitals.as_ref(), verdict.safety));
         let before = std::mem::replace(&mut self.verdict, verdict);
         self.vitals = vitals;
@@ -201,7 +199,7 @@ impl Tracked {
             timeline.add(Entry { time_ms: now.wall_ms, state: Some((*safety, headline.clone())), text });
         }
         let conflicts = self.vitals.as_ref().map_or(0, |vitals| vitals.conflicts.len());
-        let alarms = self.alarms.update(now.monotonic_ms, self.verdict.safety, conflicts);
+        let alarms = self.alarms.update(now.monotonic_ms, self.verdict.safety, conflicts, &concerns);
         due.extend(alarms.into_iter().map(|alarm| self.notification(now, own, alarm)));
         due
     }

@@ -1,16 +1,18 @@
 //! Samples this node's services, for the status page, the health endpoints and notifications.
 //!
 //! HTTP requests only read the last sample, so their number does not affect the services. Everything but this file,
-//! `overview`, `restore_points` and `transfers` is logic.
+//! `node_concerns`, `overview`, `restore_points` and `transfers` is logic.
 
 mod alarm;
 mod board;
-mod findings;
+mod concern;
 pub(crate) mod graph;
 pub(crate) mod history;
+mod node_concerns;
 pub(crate) mod overview;
 pub(crate) mod restore_points;
 mod sample;
+mod service_concerns;
 #[cfg(test)]
 mod tests;
 pub(crate) mod timeline;
@@ -24,7 +26,6 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use sustain_proto::ServiceName;
-use sustain_proto::human::counted;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -32,8 +33,8 @@ use tokio_util::sync::CancellationToken;
 pub use self::board::Failover;
 pub(crate) use self::board::{Board, Notification, Tracked};
 use self::board::{Now, STALE_MS};
-pub use self::findings::Finding;
-use self::findings::listed;
+pub use self::concern::Finding;
+pub(crate) use self::node_concerns::node_concerns;
 pub(crate) use self::sample::Sample;
 pub use self::transfers::Transfer;
 pub(crate) use self::transfers::transfers;
@@ -47,7 +48,6 @@ use crate::definitions::State;
 use crate::events::Happening;
 use crate::logic::Role;
 use crate::service::ServiceHandle;
-use crate::service::vitals::Condition;
 
 /// The time between samples: well below the duration of a failover.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
@@ -102,9 +102,9 @@ pub(crate) async fn sample(state: &AdminState) -> BTreeMap<ServiceName, Option<S
         })
         .collect();
     let mut samples: BTreeMap<_, _> = asked.join_all().await.into_iter().collect();
-    for (service, _) in state.node_problems() {
+    for (service, what) in state.node_problems() {
         if let Some(Some(Sample { vitals, .. })) = samples.get_mut(&service) {
-            vitals.local = vitals.local.with(Condition::Misconfigured);
+            vitals.unapplied.push(what);
         }
     }
     samples
@@ -152,39 +152,22 @@ async fn watch_services(state: &AdminState, queue: notify::Queue) {
 async fn watch_node(state: &AdminState) {
     while state.config.http.is_some() {
         let (keeping, store) = (state.cluster.keeping().await.unwrap_or_default(), state.store.clone());
-        let bad = tokio::task::spawn_blocking(move || store.bad_packs().len()).await.unwrap_or(0);
-        let peers = state.cluster.peers();
-        let faulty = peers.iter().filter(|peer| {
-            peer.shut_out.is_some() || peer.fails_audits || peer.obstacle.is_some() || peer.refuses.is_some()
-        });
-        let faulty: Vec<&str> = faulty.map(|peer| peer.peer.name.as_str()).collect();
-        let unavailable: Vec<&str> = keeping.given_by_nobody.keys().map(ServiceName::as_str).collect();
-        let stale = state.archiver.stale();
-        let stale: Vec<&str> = stale.keys().map(ServiceName::as_str).collect();
-        let all = [
-            keeping.trouble.as_ref().map(|_| "This node cannot store replicas.".to_owned()),
-            (bad > 0)
-                .then(|| format!("This node has {}.", counted(bad as u64, "damaged pack", "damaged packs"))),
-            listed(&unavailable)
-                .map(|names| format!("No reachable node supplies some of the data of {names}.")),
-            listed(&faulty).map(|names| format!("Replication to {names} is refused or cannot be trusted.")),
-            listed(&stale).map(|names| format!("The archive of {names} is stale or damaged.")),
-        ];
-        let findings = all.map(|what| Some(Finding::new(what?, "See the cause.").command("snapctl status")));
+        let bad = tokio::task::spawn_blocking(move || store.bad_packs()).await.unwrap_or_default();
         let (services, transfers) = (state.services(), transfers(state, Some(&keeping)).await);
+        let assessed: Vec<_> = services.iter().map(ServiceHandle::name).collect();
+        let findings = concern::findings(&node_concerns(state, Some(&keeping), &bad, &assessed));
         let stored = keeping.newest.into_iter().map(|newest| newest.level.service);
         let is_deleted = |name: &_| state.definitions.get(name).is_some_and(|it| it.state != State::Active);
         let stored = stored
             .filter(|name| !is_deleted(name) && services.iter().all(|service| service.name() != name))
             .collect();
         let restore_points = restore_points::list(state).await;
-        let applications = overview::applications(state).await;
         {
             let board = &mut state.monitor.sampled.lock().board;
-            (board.findings, board.stored) = (findings.into_iter().flatten().collect(), stored);
+            board.findings = findings;
+            board.stored = stored;
             board.transfers = transfers;
             board.restore_points = restore_points;
-            board.applications = applications;
         }
         tokio::time::sleep(STORE_INTERVAL).await;
     }

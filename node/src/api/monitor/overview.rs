@@ -1,18 +1,16 @@
 //! What `snapctl status` and the status page show about a service besides its verdict.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 use sustain_proto::ServiceName;
-use tokio::task::JoinSet;
 
 use super::board::{Failover, Tracked};
 use super::restore_points::RestorePoint;
 use super::traffic::Traffic;
 use crate::api::admin::AdminState;
 use crate::config::Hostname;
-use crate::service::access::containers::Application;
+use crate::service::application::Application;
 
 /// Further fields of a service in a node's status. An older daemon reports none of them.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -31,7 +29,7 @@ pub struct Overview {
     pub traffic: Option<Traffic>,
     /// The restore points, newest first; none if they were not requested or could not be read.
     pub restore_points: Option<Vec<RestorePoint>>,
-    /// The service's Compose application. It is reported together with the restore points.
+    /// The service's Compose application.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub application: Option<Application>,
 }
@@ -82,20 +80,6 @@ impl Overview {
             application,
         }
     }
-}
-
-pub(crate) type Applications = BTreeMap<ServiceName, Application>;
-
-/// Asks the guests of all Compose applications at once.
-pub(crate) async fn applications(state: &AdminState) -> Applications {
-    let mut asked = JoinSet::new();
-    for service in state.services() {
-        if state.settings_of(service.name()).is_some_and(|settings| settings.compose) {
-            let cluster = state.cluster.clone();
-            asked.spawn(async move { (service.name().clone(), Application::of(&service, &cluster).await) });
-        }
-    }
-    asked.join_all().await.into_iter().collect()
 }
 
 /// Lists the TCP ports of a service, and then its UDP ports.

@@ -3,8 +3,8 @@
 use std::ops::Deref;
 
 use crate::logic::outlook::voter_count;
-use crate::service::LogStatus;
-use crate::service::vitals::{Condition, Vitals};
+use crate::service::vitals::Vitals;
+use crate::service::{Flag, LogStatus};
 
 /// What a verdict is based on.
 #[derive(Debug, Clone)]
@@ -47,8 +47,8 @@ impl Sample {
         let healthy = following.min(vitals.reachable.saturating_sub(vitals.sick));
         let mut spare = healthy.saturating_sub(majority);
         let conditions = vitals.primary.as_ref().map(|primary| primary.conditions).unwrap_or_default();
-        if conditions.has(Condition::VotersCounted) {
-            let reported = [Condition::SpareVoter, Condition::SecondSpareVoter];
+        if conditions.has(Flag::VotersCounted) {
+            let reported = [Flag::SpareVoter, Flag::SecondSpareVoter];
             spare = spare.min(reported.into_iter().filter(|condition| conditions.has(*condition)).count());
         }
         let quorum = Quorum { is_following: following >= majority, spare };
@@ -57,11 +57,6 @@ impl Sample {
             quorum: Some(quorum),
             checkpoint_bytes: log.map(|log| log.checkpoint_bytes),
         }
-    }
-
-    /// Whether the cluster has enough members for the log to survive a loss, but too few of them vote.
-    pub(crate) fn lacks_spare_voter(&self) -> bool {
-        self.members >= 3 && self.quorum.is_some_and(|quorum| quorum.spare == 0)
     }
 
     pub(crate) const fn is_sync(&self) -> bool {

@@ -1,50 +1,96 @@
-//! Logic: the causes of a verdict and the next steps. The texts are fixed, because the daemon's own messages may quote
-//! paths and guest output.
+//! Logic: derives the concerns of a service from its sample.
 
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
 use sustain_proto::human::counted;
+use sustain_proto::wire::PowerState;
 
+use super::concern::{Concern, Impact, LISTED_MAX, listed};
 use super::sample::{Quorum, Sample};
 use super::verdict::duration;
 use crate::clock::millis;
 use crate::limits;
-use crate::service::vitals::{Condition, ConditionSet, Fitness};
-use crate::service::{Conflict, ConflictKind};
+use crate::service::application::{Container, Docker};
+use crate::service::vitals::{Fitness, Primary};
+use crate::service::{Conflict, ConflictKind, Flag, PulseBits, Symptom};
 
-/// The most names in one sentence, and the most conflicts in one verdict.
-const LISTED_MAX: usize = 5;
-
-/// Something that needs attention.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct Finding {
-    /// What is the case.
-    pub what: String,
-    /// What to do about it.
-    pub next: String,
-    /// A command that helps with that.
-    pub command: Option<String>,
+fn risk(what: impl Into<String>, next: impl Into<String>) -> Concern {
+    Concern::new(Impact::Risk, what, next)
 }
 
-impl Finding {
-    pub(crate) fn new(what: impl Into<String>, next: impl Into<String>) -> Self {
-        Self { what: what.into(), next: next.into(), command: None }
-    }
-
-    pub(crate) fn command(self, command: impl Into<String>) -> Self {
-        Self { command: Some(command.into()), ..self }
-    }
+/// Why a service that has an established primary answers no client.
+pub(super) fn outage(vitals: &Sample, Primary { name, power, conditions, .. }: &Primary) -> Option<Concern> {
+    let down = |what: &str, next: &str| Concern::new(Impact::Outage, what, next).command("snapctl status");
+    let has_snapshot = vitals.replication.running_seq > 0;
+    Some(if conditions.has(Symptom::Power) {
+        down(&format!("{name} could not power the VM on."), "Remove the cause, and start the service.")
+    } else if *power == PowerState::Stopped {
+        return None;
+    } else if conditions.has(Symptom::Stalled) && conditions.has(Flag::Incomplete) {
+        let what = format!("The guest is paused, and {name} still lacks part of the restored disk.");
+        down(&what, "Bring back a node that has it, and check the network and the free space.")
+    } else if conditions.has(Symptom::Stalled) {
+        let what = format!("The guest is paused because its disk cannot be read or written on {name}.");
+        down(&what, "Check that node's disk and free space.").command("snapctl doctor")
+    } else if vitals.quorum.is_some_and(|quorum| quorum.spare().is_none()) && has_snapshot {
+        let what = "Its output waits, because no majority of its voters follows the log.";
+        down(what, "See which voters are missing, and bring them back.")
+    } else if conditions.has(Symptom::Output) && has_snapshot {
+        down(
+            &format!("Its output waits, because {name} commits no checkpoints."),
+            "See the reason on that node.",
+        )
+    } else if conditions.has(Symptom::Admission) || vitals.local.has(Symptom::Admission) {
+        let what = "The service's type admits no client until there is only one primary and one branch.";
+        down(what, "If this lasts, see what it waits for.")
+    } else if conditions.has(Symptom::LanLink) {
+        let next = "Check the cable and the switch. The guest moves as soon as a standby has a link.";
+        down(&format!("{name} has no link to the guest's LAN."), next)
+    } else if conditions.has(Symptom::Unhealthy) {
+        let next = "See the cause on that node. `snapctl service restart SERVICE --force` reboots it.";
+        down(&format!("It fails its probe on {name}, or has panicked."), next)
+    } else {
+        return None;
+    })
 }
 
-/// Joins names for a sentence; none if there are none.
-pub(crate) fn listed(names: &[&str]) -> Option<String> {
-    match names.split_last()? {
-        (only, []) => Some((*only).to_owned()),
-        (last, others) if names.len() <= LISTED_MAX => Some(format!("{} and {last}", others.join(", "))),
-        _ => Some(format!("{} and {} more", names[..LISTED_MAX].join(", "), names.len() - LISTED_MAX)),
+/// What does not work in a guest that is powered on.
+pub(super) fn application(vitals: &Sample, Primary { name, conditions, .. }: &Primary) -> Vec<Concern> {
+    let mut all = Vec::new();
+    if conditions.has(Symptom::Probe) {
+        let what = format!("It fails its probe on {name}, but it still answers, or it has a new probe.");
+        all.push(Concern::see_status(Impact::Impairment, what));
     }
+    let service = &vitals.service;
+    let docker = |impact, what| {
+        let command = format!("snapctl exec {service} -- tail /run/docker.log");
+        Concern::new(impact, what, "If this lasts, read its log:").command(command)
+    };
+    let pending = |what: &str| Concern::new(Impact::Pending, what, "This should end by itself.");
+    match &vitals.docker {
+        None => {}
+        Some(Docker::Unasked) => all.push(pending("This node does not know its containers yet.")),
+        Some(Docker::Unreachable | Docker::Slow) => {
+            all.push(docker(Impact::Impairment, "Docker does not answer."))
+        }
+        Some(Docker::Absent) => all.push(docker(Impact::Outage, "Docker does not run.")),
+        Some(report @ Docker::Lists(containers)) => {
+            for container in report.failing().take(LISTED_MAX) {
+                let what = format!("The container {}.", container.describe());
+                let command = format!("snapctl logs {service} {}", container.name);
+                all.push(Concern::new(Impact::Impairment, what, "Read its log:").command(command));
+            }
+            if let Some(container) = containers.iter().find(|container| container.is_starting()) {
+                all.push(pending(&format!("The container {}.", container.describe())));
+            }
+            if !containers.iter().any(Container::is_running) {
+                let next = "Unless the service is being created or has just booted, start them:";
+                let command = format!("snapctl exec {service} -- compose up --detach");
+                all.push(Concern::new(Impact::Outage, "No container runs.", next).command(command));
+            }
+        }
+    }
+    all
 }
 
 fn standbys(vitals: &Sample, wanted: Fitness) -> Vec<&str> {
@@ -53,64 +99,58 @@ fn standbys(vitals: &Sample, wanted: Fitness) -> Vec<&str> {
 }
 
 /// Why the service has less protection than its tolerance asks for; empty if it has all of it, or is about to.
-pub(super) fn risks(vitals: &Sample, primary: &str, conditions: ConditionSet) -> Vec<Finding> {
+pub(super) fn risks(vitals: &Sample, primary: &str, conditions: PulseBits) -> Vec<Concern> {
     let mut all = Vec::from_iter(replication(vitals, primary, conditions));
     if vitals.reachable > 1 && standbys(vitals, Fitness::Ready).is_empty() {
+        let impact = if vitals.standbys.is_empty() { Impact::Limit } else { Impact::Risk };
         let next = "See what each node lacks.";
-        all.push(Finding::new("No standby could take over.", next).command("snapctl status"));
+        all.push(Concern::new(impact, "No standby could take over.", next).command("snapctl status"));
     } else if vitals.needs_majority && vitals.members > 1 && vitals.reachable <= vitals.members / 2 + 1 {
         let what = format!(
             "The loss of one more node would leave no majority, which {} needs.",
             vitals.majority_rule()
         );
-        all.push(Finding::new(what, "Bring the missing nodes back, or add a node."));
+        let impact = if vitals.members == 2 { Impact::Limit } else { Impact::Risk };
+        all.push(Concern::new(impact, what, "Bring the missing nodes back, or add a node."));
     } else if vitals.members > 1 && vitals.quorum.map(Quorum::spare).is_some_and(|spare| spare < Some(1)) {
         let what = "The loss of one more voter would leave its log without a majority.";
         let advice = "See on the primary which voters do not follow the log.";
-        all.push(Finding::new(what, advice).command("snapctl status --verbose"));
+        all.push(risk(what, advice).command("snapctl status --verbose"));
     }
-    let is_so = |condition| conditions.has(condition) || vitals.local.has(condition);
+    let is_so = |symptom: Symptom| conditions.has(symptom) || vitals.local.has(symptom);
     // Only one primary of a synchronous service can commit its output.
-    if is_so(Condition::Rival) && !vitals.is_sync() {
+    if is_so(Symptom::Rival) && !vitals.is_sync() {
         let next = "Restore the network between them. Until then their data diverges.";
-        all.push(Finding::new("Two primaries serve clients and cannot reach each other.", next));
+        all.push(risk("Two primaries serve clients and cannot reach each other.", next));
     }
-    let failures = [
-        (Condition::MergeFailed, "Another branch cannot be merged, so the running service lacks its writes."),
-        (
-            Condition::NewProbeFails,
-            "The service has never passed its new probe, so its failure would go unnoticed.",
-        ),
-    ];
-    for (condition, what) in failures {
-        if conditions.has(condition) {
-            all.push(Finding::new(what, "See the cause.").command("snapctl status"));
-        }
+    if conditions.has(Symptom::Merge) {
+        let what = "Another branch cannot be merged, so the running service lacks its writes.";
+        all.push(Concern::see_status(Impact::Risk, what));
     }
-    if is_so(Condition::Duplicate) {
+    if is_so(Symptom::Duplicate) {
         let next = "Stop one of them.";
-        all.push(Finding::new("Two machines use the same node key.", next).command("snapctl status"));
+        all.push(risk("Two machines use the same node key.", next).command("snapctl status"));
     }
     all
 }
 
 /// The primary reaches no node outside its site.
-fn cut_off(vitals: &Sample, site: &str) -> Finding {
+fn cut_off(vitals: &Sample, site: &str) -> Concern {
     let what = format!(
         "New snapshots cannot become durable: that takes a node outside the site {site}, and none is reachable."
     );
     let next = "Bring one back, or remove those that are gone for good. To accept copies within one site";
     if vitals.is_created {
         let command = format!("snapctl service set {} --site-durability=false", vitals.service);
-        Finding::new(what, format!("{next}:")).command(command)
+        risk(what, format!("{next}:")).command(command)
     } else {
         let edit = "set `site-durability = false` for the service in each node's configuration file";
-        Finding::new(what, format!("{next}, {edit}, and restart the nodes."))
+        risk(what, format!("{next}, {edit}, and restart the nodes."))
     }
 }
 
 /// The first reason why new work does not reach enough other nodes.
-fn replication(vitals: &Sample, primary: &str, conditions: ConditionSet) -> Option<Finding> {
+fn replication(vitals: &Sample, primary: &str, conditions: PulseBits) -> Option<Concern> {
     let needed = u64::from(vitals.tolerance) + 1;
     let others = vitals.reachable_stores as u64;
     let needs = counted(needed, "other node", "other nodes");
@@ -119,7 +159,7 @@ fn replication(vitals: &Sample, primary: &str, conditions: ConditionSet) -> Opti
     let level = vitals.replication.durable.map(|(_, level)| level);
     if vitals.is_sync() && vitals.members == 1 {
         Some(
-            Finding::new("Only this node's disk protects its writes.", "Add nodes.")
+            Concern::new(Impact::Limit, "Only this node's disk protects its writes.", "Add nodes.")
                 .command("snapctl invite"),
         )
     } else if (vitals.stores as u64) < needed {
@@ -129,30 +169,31 @@ fn replication(vitals: &Sample, primary: &str, conditions: ConditionSet) -> Opti
         }
         let what =
             format!("No snapshot can become durable: that takes {needs}, and the cluster has only {has}.");
-        Some(Finding::new(what, "Add a node.").command("snapctl invite"))
+        let impact = if vitals.members == 1 { Impact::Limit } else { Impact::Risk };
+        Some(Concern::new(impact, what, "Add a node.").command("snapctl invite"))
     } else if others == 0 && vitals.reachable > 1 && vitals.is_sync() {
         let what = format!(
             "Only {primary} and the witness are left, so one more loss stops the service. New writes may be only on \
              the disk of {primary}."
         );
-        Some(Finding::new(what, "Bring the missing nodes back, or add a node.").command("snapctl invite"))
+        Some(risk(what, "Bring the missing nodes back, or add a node.").command("snapctl invite"))
     } else if others < needed {
         let reachable =
             if others == 0 { "none is".to_owned() } else { format!("only {}", counted(others, "is", "are")) };
         let what =
             format!("New snapshots cannot become durable: that takes {needs}, and {reachable} reachable.");
-        Some(Finding::new(what, "Bring the missing nodes back, or add a node.").command("snapctl invite"))
+        Some(risk(what, "Bring the missing nodes back, or add a node.").command("snapctl invite"))
     } else if let Some(site) = vitals.site.as_ref().filter(|site| site.is_cut_off) {
         Some(cut_off(vitals, &site.domain))
-    } else if conditions.has(Condition::Loading) {
+    } else if conditions.has(Flag::Loading) {
         let what =
             format!("{primary} is still fetching the restored disk, and takes no snapshot until it has it.");
-        Some(Finding::new(what, "Keep the other nodes running."))
-    } else if conditions.has(Condition::NoSnapshots) {
+        Some(risk(what, "Keep the other nodes running."))
+    } else if conditions.has(Symptom::Snapshot) {
         let effect =
             if vitals.is_sync() { "its log cannot be truncated" } else { "new work exists only there" };
         let what = format!("{primary} is not taking snapshots, so {effect}.");
-        Some(Finding::new(what, "Check that node's free space and load.").command("snapctl status"))
+        Some(risk(what, "Check that node's free space and load.").command("snapctl status"))
     } else if vitals.replication.waiting_ms > millis(late) {
         let site = vitals.site.as_ref().filter(|site| site.is_required);
         let site = site.map(|site| format!(", and to leave the site {}", site.domain)).unwrap_or_default();
@@ -160,55 +201,69 @@ fn replication(vitals: &Sample, primary: &str, conditions: ConditionSet) -> Opti
             "A snapshot has waited {} to reach {needs}{site}.",
             duration(vitals.replication.waiting_ms)
         );
-        Some(
-            Finding::new(what, "Check the network and the other nodes' free space.")
-                .command("snapctl doctor"),
-        )
+        Some(risk(what, "Check the network and the other nodes' free space.").command("snapctl doctor"))
     } else if level.is_some_and(|level| level < vitals.tolerance) {
         let what = format!("The newest durable snapshot is no longer on {needs}.");
-        Some(Finding::new(what, "Bring the missing nodes back, or add a node.").command("snapctl status"))
-    } else if level == Some(0) && conditions.has(Condition::Incomplete) {
+        Some(risk(what, "Bring the missing nodes back, or add a node.").command("snapctl status"))
+    } else if level == Some(0) && conditions.has(Flag::Incomplete) {
         let what = format!("{primary} is still fetching the restored disk, which only one other node has.");
-        Some(Finding::new(what, "Keep the other nodes running."))
+        Some(risk(what, "Keep the other nodes running."))
     } else {
         None
     }
 }
 
-pub(super) fn conflicts(vitals: &Sample) -> impl Iterator<Item = Finding> {
+pub(super) fn conflicts(vitals: &Sample) -> impl Iterator<Item = Concern> {
     vitals.conflicts.iter().rev().take(LISTED_MAX).map(|Conflict { kind, node, seq, .. }| {
         let what = match kind {
             ConflictKind::Conflict => "served on another branch",
             ConflictKind::Rollback => "had saved before an older snapshot was restored",
         };
         let what = format!("The running service lacks what {node} {what}, up to snapshot {seq}.");
-        Finding::new(what, "Choose the branch that continues, from those that the status command lists:")
-            .command(format!("snapctl resolve {} --keep SNAPSHOT", vitals.service))
+        Concern::new(
+            Impact::Conflict,
+            what,
+            "Choose the branch that continues, from those that the status command lists:",
+        )
+        .command(format!("snapctl resolve {} --keep SNAPSHOT", vitals.service))
     })
 }
 
 /// What needs attention, whatever the verdict.
-pub(super) fn notes(vitals: &Sample) -> Vec<Finding> {
+pub(super) fn notes(vitals: &Sample) -> Vec<Concern> {
     let mut all = Vec::new();
     let lost = standbys(vitals, Fitness::Unreachable);
     if let Some(names) = listed(&lost).filter(|_| vitals.last_primary.is_some()) {
         let is = if lost.len() == 1 { "is" } else { "are" };
         let next = "Check power and network. If a node is gone for good:";
-        all.push(Finding::new(format!("{names} {is} unreachable."), next).command("snapctl remove NODE"));
+        // The node's own concerns fail the check for each of them.
+        let concern = Concern::new(Impact::Remark, format!("{names} {is} unreachable."), next);
+        all.push(concern.command("snapctl remove NODE"));
     }
-    let status = |what: String| Finding::new(what, "See the cause.").command("snapctl status");
-    all.extend(
-        listed(&standbys(vitals, Fitness::Unfit)).map(|names| status(format!("{names} cannot take over."))),
-    );
+    let fault = |what: &str| Concern::see_status(Impact::Fault, what);
+    if let Some(names) = listed(&standbys(vitals, Fitness::Unfit)) {
+        all.push(fault(&format!("{names} cannot take over.")));
+    }
     let primary = vitals.primary.as_ref().map(|primary| primary.conditions).unwrap_or_default();
-    let is_only_local = !primary.has(Condition::Unhealthy) && vitals.replication.running_seq > 0;
-    let notes = [
-        (primary.has(Condition::RebaseFailed), "A rebase failed, so old snapshots are not dropped."),
-        (vitals.local.has(Condition::Misconfigured), "This node cannot apply all of the service's settings."),
-        (vitals.local.has(Condition::DrillFailed), "The last drill on this node failed."),
-        (vitals.local.has(Condition::CopyFailed), "This node should run a copy of the service and does not."),
-        (vitals.local.has(Condition::Unhealthy) && is_only_local, "The last probe from this node failed."),
-    ];
-    all.extend(notes.into_iter().filter(|(is_so, _)| *is_so).map(|(_, what)| status(what.to_owned())));
+    if primary.has(Symptom::Rebase) {
+        all.push(fault("A rebase failed, so old snapshots are not dropped."));
+    }
+    for why in &vitals.unapplied {
+        all.push(fault("This node cannot apply all of the service's settings.").detail(why));
+    }
+    let passes_there = !primary.has(Symptom::Unhealthy)
+        && !primary.has(Symptom::Probe)
+        && vitals.replication.running_seq > 0;
+    for (symptom, why) in vitals.local.iter() {
+        all.push(match symptom {
+            Symptom::Drill => fault("The last drill on this node failed.").detail(why),
+            Symptom::Copy => fault("This node should run a copy of the service and does not.").detail(why),
+            Symptom::Voter => fault("A voter does not keep up with the log.").detail(why),
+            Symptom::Unhealthy if passes_there => fault("The last probe from this node failed.").detail(why),
+            // Each of these has a concern of its own, with the same details.
+            Symptom::Containers | Symptom::Duplicate => continue,
+            _ => Concern::only_detail(why),
+        });
+    }
     all
 }

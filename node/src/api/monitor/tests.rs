@@ -8,14 +8,17 @@ use super::alarm::Alarm;
 use super::*;
 use crate::logic::Obstacle;
 use crate::logic::pacing::{PaceCause, Stretch};
-use crate::service::vitals::{ConditionSet, Fitness, Latencies, Primary, Replication, Takeover, Vitals};
-use crate::service::{Conflict, ConflictKind, SiteStatus};
+use crate::service::application::Docker;
+use crate::service::vitals::{Fitness, Latencies, Primary, Replication, Takeover, Vitals};
+use crate::service::{Conflict, ConflictKind, Flag, PulseBits, SiteStatus, Symptom};
+
+const NOTHING: &[Flag] = &[];
 
 fn id(node: u8) -> NodeId {
     NodeId::from_bytes([node; 32])
 }
 
-fn primary(node: u8, conditions: &[Condition]) -> Option<Primary> {
+fn primary(node: u8, conditions: &[impl Into<PulseBits> + Copy]) -> Option<Primary> {
     let term = Term { counter: node.into(), node: id(node), nonce: 0 };
     let conditions = conditions.iter().copied().collect();
     Some(Primary {
@@ -43,13 +46,15 @@ fn healthy(members: u8, tolerance: u32) -> Vitals {
         stores: usize::from(members) - 1,
         reachable_stores: usize::from(members) - 1,
         sick: 0,
-        primary: primary(1, &[]),
-        established: primary(1, &[]).map(|primary| primary.term),
+        primary: primary(1, NOTHING),
+        established: primary(1, NOTHING).map(|primary| primary.term),
         last_primary: Some("n1".to_owned()),
         unserved_ms: 0,
         obstacle: None,
         awaits_operator: false,
-        local: ConditionSet::default(),
+        local: Default::default(),
+        unapplied: Vec::new(),
+        docker: None,
         replication: Replication {
             running_seq: 7,
             durable,
@@ -75,7 +80,7 @@ fn lose_standby(mut vitals: Vitals) -> Vitals {
     vitals
 }
 
-fn with(conditions: &[Condition]) -> Vitals {
+fn with(conditions: &[impl Into<PulseBits> + Copy]) -> Vitals {
     Vitals { primary: primary(1, conditions), ..healthy(3, 1) }
 }
 
@@ -86,7 +91,7 @@ fn expect(vitals: &Vitals, safety: Safety, survives: u32, words: &str) -> Verdic
 
 #[track_caller]
 fn expect_of(sample: &Sample, safety: Safety, survives: u32, words: &str) -> Verdict {
-    let verdict = assess(&sample.service, Some(sample));
+    let verdict = assess(&sample.service, Some(sample)).verdict;
     assert_eq!((verdict.safety, verdict.survives), (safety, survives), "{verdict:?}");
     assert!(format!("{verdict:?}").contains(words), "{verdict:?}");
     verdict
@@ -146,9 +151,9 @@ fn the_way_to_accept_one_site_depends_on_where_the_service_is_defined() {
 fn a_durable_snapshot_is_not_enough_if_newer_work_does_not_follow() {
     expect(&healthy(1, 0), Safety::AtRisk, 0, "the cluster has only 1 node.");
     expect(&lose_standby(healthy(3, 1)), Safety::AtRisk, 1, "takes 2 other nodes, and only 1 is reachable");
-    expect(&with(&[Condition::NoSnapshots]), Safety::AtRisk, 2, "n1 is not taking snapshots");
-    expect(&with(&[Condition::Loading]), Safety::AtRisk, 2, "still fetching");
-    expect(&with(&[Condition::Rival]), Safety::AtRisk, 2, "Two primaries");
+    expect(&with(&[Symptom::Snapshot]), Safety::AtRisk, 2, "n1 is not taking snapshots");
+    expect(&with(&[Flag::Loading]), Safety::AtRisk, 2, "still fetching");
+    expect(&with(&[Symptom::Rival]), Safety::AtRisk, 2, "Two primaries");
     let mut vitals = healthy(3, 1);
     vitals.replication.waiting_ms = 11_000;
     expect(&vitals, Safety::AtRisk, 2, "has waited 11 s");
@@ -160,25 +165,25 @@ fn a_durable_snapshot_is_not_enough_if_newer_work_does_not_follow() {
 
 #[test]
 fn a_stopped_service_is_not_down_but_its_data_can_be_at_risk() {
-    let powered = |power, conditions: &[Condition]| Vitals {
+    let powered = |power, conditions: &[Symptom]| Vitals {
         primary: primary(1, conditions).map(|primary| Primary { power, ..primary }),
         ..healthy(3, 1)
     };
     let stopped = powered(PowerState::Stopped, &[]);
     assert!(!expect(&stopped, Safety::Stopped, 2, "It is powered off").is_serving);
     expect(&lose_standby(stopped), Safety::AtRisk, 1, "is stopped, and its data is at risk");
-    expect(&powered(PowerState::Stopped, &[Condition::PowerFailed]), Safety::Down, 0, "could not power");
+    expect(&powered(PowerState::Stopped, &[Symptom::Power]), Safety::Down, 0, "could not power");
     expect(&powered(PowerState::Stopping, &[]), Safety::Starting, 0, "mail is stopping");
 }
 
 #[test]
 fn a_primary_that_answers_no_client_is_down() {
-    for condition in [Condition::Stalled, Condition::Closed, Condition::Unhealthy] {
+    for condition in [Symptom::Stalled, Symptom::Admission, Symptom::Unhealthy] {
         assert!(
             !expect(&with(&[condition]), Safety::Down, 0, "Its primary n1 serves no clients.").is_serving
         );
     }
-    let booting = Vitals { replication: Replication::default(), ..with(&[Condition::Unhealthy]) };
+    let booting = Vitals { replication: Replication::default(), ..with(&[Symptom::Unhealthy]) };
     expect(&booting, Safety::Starting, 0, "has not passed a probe yet");
 }
 
@@ -186,7 +191,7 @@ fn a_primary_that_answers_no_client_is_down() {
 fn a_failover_that_does_not_progress_becomes_an_outage() {
     let lost = Vitals { primary: None, unserved_ms: 1_500, ..healthy(3, 1) };
     expect(&lost, Safety::FailingOver, 0, "n1 stopped serving 1.5 s ago");
-    let successor = primary(2, &[]).map(|primary| Primary { is_established: false, ..primary });
+    let successor = primary(2, NOTHING).map(|primary| Primary { is_established: false, ..primary });
     expect(&Vitals { primary: successor, ..lost.clone() }, Safety::FailingOver, 0, "n2 is restoring");
     expect(&Vitals { unserved_ms: 20_000, ..lost.clone() }, Safety::Down, 0, "no primary for 20 s");
     expect(
@@ -227,8 +232,11 @@ proptest! {
         let all = Vitals { needs_majority, ..healthy(members, tolerance) };
         let mut vitals = (0..lost % all.members).fold(all, |vitals, _| lose_standby(vitals));
         vitals.replication.durable = durable;
-        vitals.primary.as_mut().unwrap().conditions = ConditionSet(conditions);
-        let verdict = assess(&vitals.service, Some(&vitals.clone().into()));
+        vitals.primary.as_mut().unwrap().conditions = PulseBits(conditions);
+        let assessment = assess(&vitals.service, Some(&vitals.clone().into()));
+        let passes = assessment.problems().next().is_none();
+        let verdict = assessment.verdict;
+        prop_assert!(!passes || verdict.safety == Safety::Safe || members < 3, "{verdict:?}");
         prop_assert!((verdict.survives as usize) < vitals.reachable);
         prop_assert!(!verdict.safety.is_protected() || verdict.survives > 0, "{verdict:?}");
         prop_assert!(verdict.safety != Safety::Down || !verdict.findings.is_empty(), "{verdict:?}");
@@ -249,9 +257,9 @@ fn a_failover_notifies_once_and_a_planned_move_does_not() {
         let mut board = Board::default();
         assert!(sample(&mut board, 0, Some(healthy(3, 1))).is_empty());
         let takeover =
-            Takeover { from: id(1), to: primary(2, &[]).unwrap().term, is_planned, outage_ms: 2_000 };
+            Takeover { from: id(1), to: primary(2, NOTHING).unwrap().term, is_planned, outage_ms: 2_000 };
         let (last_primary, takeover) = (Some("n2".to_owned()), Some(takeover));
-        let after = Vitals { primary: primary(2, &[]), last_primary, takeover, ..healthy(3, 1) };
+        let after = Vitals { primary: primary(2, NOTHING), last_primary, takeover, ..healthy(3, 1) };
         let due = [500, 1_000].into_iter().flat_map(|ms| sample(&mut board, ms, Some(after.clone())));
         let due: Vec<_> = due.map(|one| (one.event, one.message, one.is_reporter)).collect();
         let failover = (Alarm::Failover, "mail failed over from n1 to n2 after 2.0 s.".to_owned(), true);
@@ -293,9 +301,9 @@ fn a_stretched_interval_is_explained_and_only_a_lag_is_a_risk() {
 
 #[test]
 fn a_primary_that_lacks_part_of_its_disk_does_not_count_as_a_copy() {
-    expect(&with(&[]), Safety::Safe, 2, "survives");
-    expect(&with(&[Condition::Incomplete]), Safety::Safe, 1, "survives");
-    let pair = Vitals { primary: primary(1, &[Condition::Incomplete]), ..healthy(2, 0) };
+    expect(&with(NOTHING), Safety::Safe, 2, "survives");
+    expect(&with(&[Flag::Incomplete]), Safety::Safe, 1, "survives");
+    let pair = Vitals { primary: primary(1, &[Flag::Incomplete]), ..healthy(2, 0) };
     let alone = expect(&pair, Safety::AtRisk, 0, "may not survive the loss of a node");
     assert!(alone.findings[0].what.contains("only one other node has"), "{alone:?}");
 }
@@ -325,23 +333,91 @@ fn a_synchronous_service_loses_no_writes_and_depends_on_its_voters() {
 /// A standby called the service safe while the other one's disk was full, and the next failure stopped it.
 #[test]
 fn a_standby_says_safe_only_with_a_spare_voter() {
-    let standby = |conditions: &[Condition], sick| {
+    let standby = |conditions: &[Flag], sick| {
         Sample::synchronous(Vitals { primary: primary(1, conditions), sick, ..healthy(3, 1) }, false, None)
     };
-    let spare = [Condition::VotersCounted, Condition::SpareVoter];
+    let spare = [Flag::VotersCounted, Flag::SpareVoter];
     expect_of(&standby(&spare, 0), Safety::Safe, 1, "any one node");
     expect_of(&standby(&spare, 1), Safety::AtRisk, 0, "one more voter");
-    expect_of(&standby(&[Condition::VotersCounted], 0), Safety::AtRisk, 0, "one more voter");
+    expect_of(&standby(&[Flag::VotersCounted], 0), Safety::AtRisk, 0, "one more voter");
     expect_of(&standby(&[], 1), Safety::AtRisk, 0, "one more voter");
-    expect_of(&standby(&[Condition::ThrottledByReplication], 0), Safety::Safe, 1, "slowed down, because");
+    expect_of(&standby(&[Flag::ThrottledByReplication], 0), Safety::Safe, 1, "slowed down, because");
 }
 
 #[test]
 fn a_failing_merge_or_probe_is_not_safe() {
     let with = |condition| Vitals { primary: primary(1, &[condition]), ..healthy(3, 1) };
-    expect(&with(Condition::MergeFailed), Safety::AtRisk, 2, "cannot be merged");
-    expect(&with(Condition::NewProbeFails), Safety::AtRisk, 2, "new probe");
-    expect(&with(Condition::Unhealthy), Safety::Down, 0, "fails its probe");
+    expect(&with(Symptom::Merge), Safety::AtRisk, 2, "cannot be merged");
+    expect(&with(Symptom::Probe), Safety::AtRisk, 2, "new probe");
+    expect(&with(Symptom::Unhealthy), Safety::Down, 0, "fails its probe");
+}
+
+fn compose(report: &str) -> Vitals {
+    Vitals { docker: Some(Docker::parse(report)), ..healthy(3, 1) }
+}
+
+fn containers(db: &str, side: &str) -> Vitals {
+    compose(&format!(
+        "working\n[{{\"name\":\"db\",\"state\":\"{db}\"}},{{\"name\":\"side\",\"state\":\"{side}\"}}]"
+    ))
+}
+
+#[test]
+fn an_application_is_safe_only_if_its_containers_work_and_ready_while_one_runs() {
+    for (vitals, safety, is_ready, words) in [
+        (containers("healthy", "exited"), Safety::Safe, true, "is safe"),
+        (containers("healthy", "starting"), Safety::Starting, true, "side is starting"),
+        (containers("running", "unhealthy"), Safety::AtRisk, true, "side is unhealthy"),
+        (containers("failed", "running"), Safety::AtRisk, true, "db has failed"),
+        (containers("running", "unheard-of"), Safety::AtRisk, true, "side is unheard-of"),
+        (containers("exited", "exited"), Safety::Down, false, "No container runs"),
+        (compose("working\nnull\n"), Safety::Down, false, "Docker does not run"),
+        (compose("working\nnull\nslow\n"), Safety::AtRisk, true, "Docker does not answer"),
+        (compose(""), Safety::AtRisk, true, "Docker does not answer"),
+    ] {
+        assert_eq!(expect(&vitals, safety, 2, words).is_serving, is_ready, "{words}");
+        let problems: String = assess(&vitals.service.clone(), Some(&vitals.into())).problems().collect();
+        assert!(
+            if safety == Safety::Safe { problems.is_empty() } else { problems.contains(words) },
+            "{problems}"
+        );
+    }
+}
+
+/// A rolling upgrade waits for the check, so it must pass on a small cluster in which nothing is broken.
+#[test]
+fn the_limit_of_two_nodes_is_no_problem() {
+    let pair = Sample::synchronous(healthy(2, 0), false, None);
+    assert_eq!(assess(&pair.service, Some(&pair)).problems().next(), None);
+}
+
+#[test]
+fn a_symptom_fails_the_check_and_its_message_stays_private() {
+    for symptom in [Symptom::Drill, Symptom::Start] {
+        let mut vitals = healthy(3, 1);
+        vitals.local.set(symptom, "/private/path".to_owned(), 0);
+        let assessment = assess(&vitals.service.clone(), Some(&vitals.into()));
+        assert_eq!(Vec::from_iter(assessment.problems()), ["mail: /private/path"]);
+        assert!(!format!("{:?}", assessment.verdict).contains("private"));
+    }
+}
+
+#[test]
+fn a_container_that_stays_sick_hides_no_later_fault() {
+    let mut board = Board::default();
+    let states = [
+        (containers("healthy", "healthy"), None),
+        (containers("healthy", "unhealthy"), Some("side is unhealthy")),
+        (containers("failed", "unhealthy"), Some("db has failed")),
+        (containers("healthy", "unhealthy"), None),
+        (lose_standby(containers("healthy", "unhealthy")), Some("n3 is unreachable")),
+    ];
+    for (minute, (vitals, words)) in (0..).zip(states) {
+        let times_ms = (0..60).map(|second| (minute * 60 + second) * 1_000);
+        let due: Vec<_> = times_ms.flat_map(|ms| sample(&mut board, ms, Some(vitals.clone()))).collect();
+        assert_eq!(due.len(), usize::from(words.is_some()), "{due:?}");
+        assert!(words.is_none_or(|words| due[0].message.contains(words)), "{due:?}");
+    }
 }
 
 #[test]
@@ -349,9 +425,9 @@ fn the_last_failover_outlasts_a_later_move() {
     let mut board = Board::default();
     sample(&mut board, 0, Some(healthy(3, 1)));
     for (node, is_planned) in [(2, false), (3, true)] {
-        let to = primary(node, &[]).unwrap().term;
+        let to = primary(node, NOTHING).unwrap().term;
         let vitals = Vitals {
-            primary: primary(node, &[]),
+            primary: primary(node, NOTHING),
             last_primary: Some(format!("n{node}")),
             takeover: Some(Takeover { from: id(node - 1), to, is_planned, outage_ms: 2_000 }),
             ..healthy(3, 1)
@@ -372,7 +448,7 @@ fn only_the_primary_measures_traffic_and_its_first_snapshot_does_not_count() {
         sample(&mut board, ms, Some(vitals.clone()));
         board.services[&service].traffic().map(|traffic| traffic.snapshot_bytes)
     };
-    let here = Vitals { primary: primary(2, &[]), ..healthy(3, 1) };
+    let here = Vitals { primary: primary(2, NOTHING), ..healthy(3, 1) };
     assert_eq!(step(0, 0, &Vitals { replication: Replication::default(), ..here.clone() }), None);
     assert_eq!(step(500, 1 << 30, &here), Some(0));
     assert_eq!(step(1_000, 700, &here), Some(700));

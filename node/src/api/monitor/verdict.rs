@@ -4,11 +4,13 @@ use serde::{Deserialize, Serialize};
 use sustain_proto::ServiceName;
 use sustain_proto::wire::PowerState;
 
-use super::findings::{self, Finding};
+use super::concern::{Concern, Finding, Impact, findings};
 use super::sample::{Quorum, Sample};
+use super::service_concerns;
 use crate::logic::Obstacle;
 use crate::logic::pacing::{PaceCause, Stretch};
-use crate::service::vitals::{Condition, ConditionSet, Fitness, Primary};
+use crate::service::vitals::{Fitness, Primary};
+use crate::service::{Flag, PulseBits, Symptom};
 
 /// How long a service may be without any primary before it counts as down: many rounds of an election.
 const ELECTION_MS: u64 = 15_000;
@@ -26,7 +28,7 @@ pub enum Safety {
     Starting,
     /// It is protected, but lacks writes that another branch has.
     Conflict,
-    /// It has a primary, but less protection than its tolerance asks for.
+    /// It has a primary, but less protection than its tolerance asks for, or part of its application does not work.
     AtRisk,
     /// Another node is taking over.
     FailingOver,
@@ -89,23 +91,38 @@ pub struct Verdict {
     pub findings: Vec<Finding>,
 }
 
-impl Verdict {
+/// A verdict, and the concerns from which it follows.
+#[derive(Debug)]
+pub(crate) struct Assessment {
+    pub(crate) verdict: Verdict,
+    pub(super) concerns: Vec<Concern>,
+}
+
+impl Assessment {
     fn new(service: &ServiceName, safety: Safety, state: &str, summary: String) -> Self {
-        let (service, headline) = (service.clone(), format!("{service} {state}"));
-        Self { service, safety, headline, summary, survives: 0, is_serving: false, findings: Vec::new() }
+        let verdict = Verdict {
+            service: service.clone(),
+            safety,
+            headline: format!("{service} {state}"),
+            summary,
+            survives: 0,
+            is_serving: false,
+            findings: Vec::new(),
+        };
+        Self { verdict, concerns: Vec::new() }
     }
 
-    fn because(mut self, finding: Finding) -> Self {
-        self.findings.push(finding);
+    fn because(mut self, concern: Concern) -> Self {
+        self.concerns.push(concern);
         self
     }
 
-    fn unknown(service: &ServiceName) -> Self {
-        let summary = "This node's task for the service does not respond.".to_owned();
-        Self::new(service, Safety::Unknown, "is in an unknown state", summary).because(Finding::new(
-            "This node is overloaded or hung.",
-            "Check another node, and this node's log.",
-        ))
+    /// The lines with which the service fails `snapctl status --check`.
+    pub(crate) fn problems(&self) -> impl Iterator<Item = String> {
+        self.concerns
+            .iter()
+            .filter_map(Concern::problem)
+            .map(|what| format!("{}: {what}", self.verdict.service))
     }
 }
 
@@ -120,19 +137,38 @@ pub(crate) fn duration(ms: u64) -> String {
     }
 }
 
-/// The verdict on a service. It has no vitals if its task did not answer.
-pub(crate) fn assess(service: &ServiceName, vitals: Option<&Sample>) -> Verdict {
-    let Some(vitals) = vitals else { return Verdict::unknown(service) };
-    let mut verdict = match &vitals.primary {
+/// Assesses a service. It has no vitals if its task did not answer.
+pub(crate) fn assess(service: &ServiceName, vitals: Option<&Sample>) -> Assessment {
+    let Assessment { mut verdict, mut concerns } = vitals.map_or_else(|| unknown(service), judge);
+    if concerns.is_empty() && !verdict.safety.is_protected() {
+        // A start or a failover has no cause to remove, but the check must not pass before it has ended.
+        concerns.push(Concern::only_detail(&verdict.summary));
+    }
+    if let Some(vitals) = vitals {
+        concerns.extend(service_concerns::conflicts(vitals));
+        concerns.extend(service_concerns::notes(vitals));
+    }
+    verdict.findings = findings(&concerns);
+    Assessment { verdict, concerns }
+}
+
+fn judge(vitals: &Sample) -> Assessment {
+    match &vitals.primary {
         _ if vitals.needs_majority && !has_majority(vitals) => without_majority(vitals),
-        _ if vitals.local.has(Condition::LogRefuses) => refused_by_log(vitals),
+        _ if vitals.local.has(Symptom::Log) => refused_by_log(vitals),
         None => without_primary(vitals),
         Some(primary) if !primary.is_established => taking_over(vitals, primary),
         Some(primary) => interruption(vitals, primary).unwrap_or_else(|| protection(vitals, primary)),
-    };
-    verdict.findings.extend(findings::conflicts(vitals));
-    verdict.findings.extend(findings::notes(vitals));
-    verdict
+    }
+}
+
+fn unknown(service: &ServiceName) -> Assessment {
+    let summary = "This node's task for the service does not respond.".to_owned();
+    Assessment::new(service, Safety::Unknown, "is in an unknown state", summary).because(Concern::new(
+        Impact::Outage,
+        "This node is overloaded or hung.",
+        "Check another node, and this node's log.",
+    ))
 }
 
 fn has_majority(vitals: &Sample) -> bool {
@@ -140,7 +176,7 @@ fn has_majority(vitals: &Sample) -> bool {
 }
 
 /// A node in a minority cannot know what the other nodes do.
-fn without_majority(vitals: &Sample) -> Verdict {
+fn without_majority(vitals: &Sample) -> Assessment {
     let (reachable, members) = (vitals.reachable, vitals.members);
     if is_new_here(vitals) {
         return waiting_at_start(vitals);
@@ -152,12 +188,12 @@ fn without_majority(vitals: &Sample) -> Verdict {
     if !vitals.is_sync() || 2 * reachable < members {
         summary += " If the others are up, the service may be running there.";
     }
-    let verdict = Verdict::new(&vitals.service, Safety::Down, "is down, as seen from this node", summary);
+    let verdict = Assessment::new(&vitals.service, Safety::Down, "is down, as seen from this node", summary);
     if vitals.awaits_operator && !vitals.is_sync() {
         let what = "This node does not take over by itself, because that could create a second primary.";
         let next = "Restore the network or start the other nodes. If you are sure that they are down:";
         let command = format!("snapctl service take-over {}", vitals.service);
-        return verdict.because(Finding::new(what, next).command(command));
+        return verdict.because(Concern::new(Impact::Outage, what, next).command(command));
     }
     let what = match (vitals.needs_majority, &vitals.last_primary) {
         _ if vitals.is_sync() => "A synchronous service needs a majority of the nodes.",
@@ -166,30 +202,30 @@ fn without_majority(vitals: &Sample) -> Verdict {
         (false, None) => "This node waits for the others, which may have newer data.",
     };
     let next = "Restore the network or start the other nodes. Remove those that are gone for good.";
-    verdict.because(Finding::new(what, next).command("snapctl status"))
+    verdict.because(Concern::new(Impact::Outage, what, next).command("snapctl status"))
 }
 
 /// Takeovers keep beginning, but none can succeed.
-fn refused_by_log(vitals: &Sample) -> Verdict {
+fn refused_by_log(vitals: &Sample) -> Assessment {
     let summary = "No node takes over, because acknowledged writes might be missing.".to_owned();
     let what = "The reachable nodes lack a majority of its voters, or its newest data.";
     let next =
         "Start the missing nodes. If they are gone for good, remove them and accept the possible loss:";
     let command = format!("snapctl service take-over {} --accept-data-loss", vitals.service);
-    Verdict::new(&vitals.service, Safety::Down, "is down", summary)
-        .because(Finding::new(what, next).command(command))
+    Assessment::new(&vitals.service, Safety::Down, "is down", summary)
+        .because(Concern::new(Impact::Outage, what, next).command(command))
 }
 
 fn is_new_here(vitals: &Sample) -> bool {
     vitals.last_primary.is_none() && vitals.unserved_ms < ELECTION_MS
 }
 
-fn waiting_at_start(vitals: &Sample) -> Verdict {
+fn waiting_at_start(vitals: &Sample) -> Assessment {
     let summary = "This node is looking for the service's primary.".to_owned();
-    Verdict::new(&vitals.service, Safety::Starting, "is starting", summary)
+    Assessment::new(&vitals.service, Safety::Starting, "is starting", summary)
 }
 
-fn without_primary(vitals: &Sample) -> Verdict {
+fn without_primary(vitals: &Sample) -> Assessment {
     let silence = duration(vitals.unserved_ms);
     let what = match (vitals.obstacle, &vitals.last_primary) {
         _ if is_new_here(vitals) => return waiting_at_start(vitals),
@@ -204,19 +240,19 @@ fn without_primary(vitals: &Sample) -> Verdict {
         (None, Some(last)) if vitals.unserved_ms < ELECTION_MS => {
             let summary =
                 format!("{last} stopped serving {silence} ago. The nodes are electing a new primary.");
-            return Verdict::new(&vitals.service, Safety::FailingOver, "is failing over", summary);
+            return Assessment::new(&vitals.service, Safety::FailingOver, "is failing over", summary);
         }
         (None, _) => "This node hears no primary, and no takeover has succeeded.",
     };
     let summary = format!("It has had no primary for {silence}, as far as this node knows.");
     let next = "Start the missing nodes, and see why the others cannot take over.";
-    Verdict::new(&vitals.service, Safety::Down, "is down", summary)
-        .because(Finding::new(what, next).command("snapctl status"))
+    Assessment::new(&vitals.service, Safety::Down, "is down", summary)
+        .because(Concern::new(Impact::Outage, what, next).command("snapctl status"))
 }
 
-fn taking_over(vitals: &Sample, Primary { name, .. }: &Primary) -> Verdict {
+fn taking_over(vitals: &Sample, Primary { name, .. }: &Primary) -> Assessment {
     let Some(last) = &vitals.last_primary else {
-        return Verdict::new(
+        return Assessment::new(
             &vitals.service,
             Safety::Starting,
             "is starting",
@@ -227,95 +263,70 @@ fn taking_over(vitals: &Sample, Primary { name, .. }: &Primary) -> Verdict {
     let source = if vitals.is_sync() { "a snapshot and its log" } else { "a snapshot" };
     let summary =
         format!("{last} stopped serving {silence} ago. {name} is restoring the service from {source}.");
-    Verdict::new(&vitals.service, Safety::FailingOver, "is failing over", summary)
+    Assessment::new(&vitals.service, Safety::FailingOver, "is failing over", summary)
 }
 
 /// The verdict on a service that has a primary but answers no client.
-fn interruption(vitals: &Sample, Primary { name, power, conditions, .. }: &Primary) -> Option<Verdict> {
+fn interruption(vitals: &Sample, primary: &Primary) -> Option<Assessment> {
+    let Primary { name, power, conditions, .. } = primary;
     let service = &vitals.service;
-    let starting = |state: &str, summary| Some(Verdict::new(service, Safety::Starting, state, summary));
-    let (what, next, command) = if !matches!(power, PowerState::Running | PowerState::Stopped) {
-        return starting(
-            &format!("is {}", power.as_str()),
-            format!("{name} is carrying out an operator's command, or rebooting a dead guest."),
-        );
-    } else if conditions.has(Condition::PowerFailed) {
-        (
-            format!("{name} could not power the VM on."),
-            "Remove the cause, and start the service.",
-            "snapctl status",
-        )
-    } else if *power == PowerState::Stopped {
-        return None;
-    } else if conditions.has(Condition::Stalled) && conditions.has(Condition::Incomplete) {
-        let what = format!("The guest is paused, and {name} still lacks part of the restored disk.");
-        (what, "Bring back a node that has it, and check the network and the free space.", "snapctl status")
-    } else if conditions.has(Condition::Stalled) {
-        let what = format!("The guest is paused because its disk cannot be read or written on {name}.");
-        (what, "Check that node's disk and free space.", "snapctl doctor")
-    } else if vitals.quorum.is_some_and(|quorum| quorum.spare().is_none())
-        && vitals.replication.running_seq > 0
-    {
-        let what = "Its output waits, because no majority of its voters follows the log.";
-        (what.to_owned(), "See which voters are missing, and bring them back.", "snapctl status")
-    } else if conditions.has(Condition::OutputWaits) && vitals.replication.running_seq > 0 {
-        let what = format!("Its output waits, because {name} commits no checkpoints.");
-        (what, "See the reason on that node.", "snapctl status")
-    } else if conditions.has(Condition::Closed) || vitals.local.has(Condition::Closed) {
-        let what = "The service's type admits no client until there is only one primary and one branch.";
-        (what.to_owned(), "If this lasts, see what it waits for.", "snapctl status")
-    } else if conditions.has(Condition::Unhealthy) {
-        if vitals.replication.running_seq == 0 {
-            return starting(
-                "is starting",
-                format!("It is booting on {name}, and has not passed a probe yet."),
-            );
-        }
-        (
-            format!("It fails its probe on {name}, or has panicked."),
-            "See the cause on that node. `snapctl service restart SERVICE --force` reboots it.",
-            "snapctl status",
-        )
-    } else {
-        return None;
-    };
+    if !matches!(power, PowerState::Running | PowerState::Stopped) {
+        let summary = format!("{name} is carrying out an operator's command, or rebooting a dead guest.");
+        return Some(Assessment::new(service, Safety::Starting, &format!("is {}", power.as_str()), summary));
+    }
+    let outage = service_concerns::outage(vitals, primary)?;
+    if conditions.has(Symptom::Unhealthy) && vitals.replication.running_seq == 0 {
+        let summary = format!("It is booting on {name}, and has not passed a probe yet.");
+        return Some(Assessment::new(service, Safety::Starting, "is starting", summary));
+    }
     let summary =
         format!("Its primary {name} serves no clients.") + &throttle(*conditions).unwrap_or_default();
-    let verdict = Verdict::new(service, Safety::Down, "is down", summary);
-    Some(verdict.because(Finding::new(what, next).command(command)))
+    Some(Assessment::new(service, Safety::Down, "is down", summary).because(outage))
 }
 
-fn throttle(conditions: ConditionSet) -> Option<String> {
+fn throttle(conditions: PulseBits) -> Option<String> {
     Some(format!(" The guest is slowed down, because {}.", conditions.throttle()?.explanation()))
 }
 
 /// A loss must leave a replica of the durable snapshot, a node that can run it and, for some types, a majority.
-fn survives(vitals: &Sample, conditions: ConditionSet) -> u32 {
+fn survives(vitals: &Sample, conditions: PulseBits) -> u32 {
     let Some((_, level)) = vitals.replication.durable else { return 0 };
     let ready = vitals.standbys.iter().filter(|(.., fitness)| *fitness == Fitness::Ready).count();
     let needed = if vitals.needs_majority { vitals.members / 2 + 1 } else { 1 };
     let spare = ready.min(vitals.reachable.saturating_sub(needed));
     let spare = spare.min(vitals.quorum.map_or(Some(usize::MAX), Quorum::spare).unwrap_or(0));
-    let own_copy = u32::from(!conditions.has(Condition::Incomplete));
+    let own_copy = u32::from(!conditions.has(Flag::Incomplete));
     level.saturating_add(own_copy).min(u32::try_from(spare).unwrap_or(u32::MAX))
 }
 
-fn protection(vitals: &Sample, Primary { name, power, conditions, .. }: &Primary) -> Verdict {
-    let (is_off, survives) = (*power == PowerState::Stopped, survives(vitals, *conditions));
-    let risks = findings::risks(vitals, name, *conditions);
+fn protection(vitals: &Sample, primary: &Primary) -> Assessment {
+    let Primary { name, power, conditions, .. } = primary;
+    let is_off = *power == PowerState::Stopped;
+    let survives = survives(vitals, *conditions);
+    let risks = service_concerns::risks(vitals, name, *conditions);
     let is_first = vitals.replication.durable.is_none() && risks.is_empty();
-    let (safety, state) = match is_off {
-        true if is_first || !risks.is_empty() => (Safety::AtRisk, "is stopped, and its data is at risk"),
-        false if is_first => (Safety::AtRisk, "is running, but not protected yet"),
-        false if !risks.is_empty() => (Safety::AtRisk, "is at risk"),
-        _ if !vitals.conflicts.is_empty() => (Safety::Conflict, "needs your decision"),
-        true => (Safety::Stopped, "is stopped"),
-        false => (Safety::Safe, "is safe"),
+    let mut concerns = if is_off { Vec::new() } else { service_concerns::application(vitals, primary) };
+    concerns.extend(risks.iter().cloned());
+    let conflicts = service_concerns::conflicts(vitals).map(|concern| concern.impact);
+    let worst = concerns.iter().map(|concern| concern.impact).chain(conflicts).max();
+    let (safety, state) = match worst {
+        Some(Impact::Outage) => (Safety::Down, "is down"),
+        _ if is_off && (is_first || !risks.is_empty()) => {
+            (Safety::AtRisk, "is stopped, and its data is at risk")
+        }
+        _ if is_first => (Safety::AtRisk, "is running, but not protected yet"),
+        Some(Impact::Risk | Impact::Limit) => (Safety::AtRisk, "is at risk"),
+        Some(Impact::Impairment) => (Safety::AtRisk, "is not healthy"),
+        Some(Impact::Conflict) => (Safety::Conflict, "needs your decision"),
+        Some(Impact::Pending) => (Safety::Starting, "is starting"),
+        _ if is_off => (Safety::Stopped, "is stopped"),
+        _ => (Safety::Safe, "is safe"),
     };
     let runs = if is_off { "It is powered off".to_owned() } else { format!("It runs on {name}") };
     let summary = match survives {
+        _ if safety == Safety::Down => format!("Its VM runs on {name}, but its application does not."),
         _ if is_first => format!("{runs}. No snapshot from {name} is durable yet."),
-        0 if conditions.has(Condition::Incomplete) => {
+        0 if conditions.has(Flag::Incomplete) => {
             format!("{runs}, and may not survive the loss of a node.")
         }
         0 if vitals.is_sync() && vitals.reachable > 1 => {
@@ -337,13 +348,10 @@ fn protection(vitals: &Sample, Primary { name, power, conditions, .. }: &Primary
     let summary = summary + &exposure(vitals).filter(|_| survives > 0 && !is_off).unwrap_or_default();
     let summary = summary + &pace(vitals, name).filter(|_| !is_off).unwrap_or_default();
     let summary = summary + &throttle(*conditions).unwrap_or_default();
-    let findings = risks;
-    Verdict {
-        survives,
-        is_serving: !is_off,
-        findings,
-        ..Verdict::new(&vitals.service, safety, state, summary)
-    }
+    let mut verdict = Assessment::new(&vitals.service, safety, state, summary).verdict;
+    verdict.survives = survives;
+    verdict.is_serving = !is_off && safety != Safety::Down;
+    Assessment { verdict, concerns }
 }
 
 /// Whether the nodes that are left after these losses wait for `snapctl service take-over`.

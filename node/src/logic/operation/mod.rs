@@ -25,6 +25,13 @@ const AGREEMENT_MS: u64 = 3_000;
 /// Between two requests to shut down. A guest that is still booting misses them.
 const SHUTDOWN_REPEAT_MS: u64 = 3_000;
 
+/// How long a reboot waits after the guest's last write to its disk. By default, systemd waits 90 s for a unit that
+/// hangs before it stops the next one.
+const SHUTDOWN_LULL_MS: u64 = 100_000;
+
+/// How long a reboot waits in all, because a guest that ignores the request may go on writing.
+const SHUTDOWN_MS_MAX: u64 = 10 * 60_000;
+
 /// How long a rollback holds the clients while other nodes pin the state that it leaves.
 const PINNING_MS: u64 = 60_000;
 
@@ -182,12 +189,15 @@ pub(crate) struct Operation {
     since_ms: u64,
     /// The VM has not finished the last step.
     is_waiting: bool,
+    /// The guest's counter of written bytes at the last request to shut down, and when that counter last changed.
+    written_bytes: Option<u64>,
+    written_ms: Option<u64>,
 }
 
 impl Operation {
     pub(crate) const fn new(goal: Goal, now_ms: u64) -> Self {
         let phase = if matches!(goal, Goal::Update(_)) { Phase::Unsaved } else { Phase::Announcing };
-        Self { goal, phase, since_ms: now_ms, is_waiting: false }
+        Self { goal, phase, since_ms: now_ms, is_waiting: false, written_bytes: None, written_ms: None }
     }
 
     pub(crate) const fn goal(&self) -> Goal {
@@ -252,10 +262,24 @@ impl Operation {
         };
     }
 
-    /// A guest that the command has booted never passed its probe. It is powered off again.
-    pub(crate) fn unhealthy(&mut self, now_ms: u64, why: String) -> Option<Next> {
+    /// Fails the command if it has booted a guest that never passed its probe. `step` is what happens to that guest.
+    pub(crate) fn unhealthy(&mut self, now_ms: u64, why: String, step: Option<Step>) -> Option<Next> {
         let has_booted = self.is_saving() && matches!(self.goal, Goal::Start | Goal::Restart(_));
-        has_booted.then(|| self.end(now_ms, Err(Setback::Failed(why)), Some(Step::PowerOff)))?
+        has_booted.then(|| self.end(now_ms, Err(Setback::Failed(why)), step))?
+    }
+
+    /// Calls off the reboot of a silent guest that has answered a client before its shutdown began.
+    pub(crate) fn client_answered(&mut self, now_ms: u64) {
+        if self.phase == Phase::Announcing && matches!(self.goal, Goal::Reboot(Shutdown::Clean { .. })) {
+            self.end(now_ms, Err(Setback::Failed("the guest answers again".to_owned())), None);
+        }
+    }
+
+    /// Records how many bytes a guest that was asked to shut down has written to its disk so far.
+    pub(crate) fn disk_written(&mut self, now_ms: u64, bytes: u64) {
+        if self.written_bytes.replace(bytes).is_some_and(|before| before != bytes) {
+            self.written_ms = Some(now_ms);
+        }
     }
 
     pub(crate) fn next(&mut self, now_ms: u64, facts: &Facts) -> Option<Next> {
@@ -335,11 +359,16 @@ impl Operation {
     }
 
     fn shut_down(&mut self, now_ms: u64, how: Shutdown, request_ms: u64) -> Option<Next> {
+        let gets_more_time = matches!(self.goal, Goal::Reboot(_))
+            && self.written_ms.is_some_and(|written_ms| now_ms < written_ms + SHUTDOWN_LULL_MS)
+            && now_ms < self.since_ms + SHUTDOWN_MS_MAX;
         let step = match how {
             Shutdown::Force => Step::PowerOff,
             // The guest is asked at least once, however short the timeout.
             Shutdown::Clean { timeout_ms }
-                if request_ms > self.since_ms && now_ms.saturating_sub(self.since_ms) >= timeout_ms =>
+                if request_ms > self.since_ms
+                    && now_ms.saturating_sub(self.since_ms) >= timeout_ms
+                    && !gets_more_time =>
             {
                 if !matches!(self.goal, Goal::Reboot(_)) {
                     return self.end(now_ms, Err(Setback::StillRunning { timeout_ms }), None);

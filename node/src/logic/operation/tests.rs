@@ -69,9 +69,12 @@ fn a_rollback_restores_only_once_the_state_that_it_leaves_is_pinned() {
 #[test]
 fn a_boot_that_never_passes_its_probe_is_powered_off() {
     let mut start = Operation::new(Goal::Start, 0);
-    assert_eq!(start.unhealthy(0, "refused".to_owned()), None);
+    assert_eq!(start.unhealthy(0, "refused".to_owned(), Some(Step::PowerOff)), None);
     run(&mut start, 0..500, &agreed());
-    assert_eq!(start.unhealthy(500, "refused".to_owned()), Some(Next::Do(Step::PowerOff)));
+    assert_eq!(
+        start.unhealthy(500, "refused".to_owned(), Some(Step::PowerOff)),
+        Some(Next::Do(Step::PowerOff))
+    );
     start.stepped(600, Ok(()));
     assert_eq!(start.next(700, &agreed()), Some(Next::Done(Err(Setback::Failed("refused".to_owned())))));
 }
@@ -102,6 +105,26 @@ fn an_update_is_committed_only_if_its_program_succeeds() {
     bad.stepped(111_000, Err("unhealthy".to_owned()));
     let undone = Next::Done(Err(Setback::Undone("unhealthy".to_owned())));
     assert_eq!(run(&mut bad, 111_000..112_000, &durable), [Next::Do(Step::Undo), undone]);
+}
+
+#[test]
+fn a_reboot_waits_for_a_shutdown_that_makes_progress_but_not_for_ever() {
+    for (writing_seconds, cut_second) in [(0, 15), (200, 300), (u64::MAX, 600)] {
+        let mut reboot = Operation::new(Goal::Reboot(Shutdown::Clean { timeout_ms: 15_000 }), 0);
+        let is_cut = |second: &u64| {
+            let now_ms = second * 1_000;
+            reboot.disk_written(now_ms, writing_seconds.min(*second));
+            run(&mut reboot, now_ms..now_ms + 1_000, &agreed()).contains(&Next::Do(Step::PowerOff))
+        };
+        assert_eq!((0..999).find(is_cut), Some(cut_second));
+    }
+}
+
+#[test]
+fn a_late_answer_calls_a_reboot_off() {
+    let mut reboot = Operation::new(Goal::Reboot(Shutdown::Clean { timeout_ms: 15_000 }), 0);
+    reboot.client_answered(0);
+    assert!(matches!(run(&mut reboot, 0..60_000, &agreed())[..], [Next::Done(Err(_))]));
 }
 
 #[test]

@@ -4,7 +4,6 @@
 //! request whose reply was lost can be repeated. Only starting a program and typing cannot.
 
 mod console;
-pub(crate) mod containers;
 mod programs;
 pub(crate) mod protocol;
 mod streams;

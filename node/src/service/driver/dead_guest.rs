@@ -1,4 +1,4 @@
-//! Reacts to a guest that fails its probes or has panicked. A failover cures a bad host, but only a reboot cures a bad
+//! Reacts to a guest that answers nobody or has panicked. A failover cures a bad host, but only a reboot cures a bad
 //! state, which every node would resume.
 
 use rand::Rng;
@@ -8,27 +8,57 @@ use sustain_vmdriver::internal::KernelState;
 use super::Driver;
 use crate::events::NoticeKind;
 use crate::logic::Input;
+use crate::logic::liveness::{Beginning, Judgement};
 use crate::logic::operation::{Goal, Shutdown};
-use crate::service::types::ProblemKind;
+use crate::service::command::ProbeFailure;
+use crate::service::types::Symptom;
 
-/// How long a guest that fails its probes has to shut down. Its kernel may still be able to write its cache.
+/// How long a dead guest has to begin a shutdown. Its kernel may still be able to write its cache.
 const SHUTDOWN_MS: u64 = 15_000;
 
 const PANICKED: &str = "the guest's kernel has panicked";
 
 impl Driver {
-    /// Handles the outcome of a probe. A failure does not count while the guest is slowed down or paused on purpose.
-    pub(super) fn on_probe(&mut self, term: Option<Term>, outcome: Result<(), String>) {
-        let is_excused = outcome.is_err() && (self.throttle().is_some() || self.operations.holds_clients());
+    /// Handles the outcome of a probe. A failure does not count while the guest is slowed down, paused on purpose, or
+    /// unable to deliver its answers.
+    pub(super) fn on_probe(&mut self, term: Option<Term>, outcome: Result<(), ProbeFailure>) {
+        let now_ms = self.cx.now_ms();
+        let is_silent = outcome.as_ref().is_err_and(|failure| !failure.is_answer);
+        let is_hindered =
+            self.throttle().is_some() || (self.cx.problems.has(Symptom::Output) && self.has_snapshot());
+        let is_excused = (is_silent && is_hindered) || (outcome.is_err() && self.operations.holds_clients());
+        let lives_elsewhere = term.is_none() && self.primary_bits().has(Symptom::Probe);
         let Some(prober) = &mut self.prober else { return };
         if is_excused {
-            prober.excuse(self.cx.now_ms());
+            prober.excuse(now_ms);
             return;
         }
+        let judgement = prober.finished(&mut self.cx, &self.vm, term, &outcome);
         if let Some(probed) = term.or_else(|| prober.remote_term()) {
-            self.revival.probed(probed, outcome.is_ok());
+            let is_alive = !is_silent || lives_elsewhere || judgement.is_some_and(Judgement::is_alive);
+            self.revival.probed(now_ms, probed, is_alive);
         }
-        let Some((term, why)) = prober.finished(&mut self.cx, &self.vm, term, outcome) else { return };
+        let patience_ms = prober.patience_ms();
+        let Some(term) = term else { return };
+        let Err(ProbeFailure { why, .. }) = outcome else { return };
+        match judgement {
+            Some(Judgement::Dead) => self.on_dead_guest(term, &why, patience_ms),
+            Some(Judgement::Unready) => self.operations.unready(now_ms, &why),
+            _ => {}
+        }
+    }
+
+    /// Records that the local VM has sent data to a client, which proves that it is alive.
+    pub(super) fn on_client_answered(&mut self) {
+        let now_ms = self.cx.now_ms();
+        self.operations.client_answered(now_ms);
+        if let Some(prober) = &mut self.prober {
+            prober.client_answered(now_ms);
+        }
+    }
+
+    /// Fails over or reboots the VM of `term`, which has answered nobody for at least `patience_ms`.
+    fn on_dead_guest(&mut self, term: Term, why: &str, patience_ms: u64) {
         let has_failed_everywhere = self.revival.has_failed_everywhere(&self.hosts());
         let is_commanded = self
             .operations
@@ -39,9 +69,12 @@ impl Driver {
                 return;
             }
             if has_failed_everywhere {
-                let cause = "the service has failed its probe on each node that tried";
+                if !self.revival.has_waited(self.cx.now_ms(), patience_ms) {
+                    return;
+                }
+                let cause = "the guest has answered neither its probe nor a client on any node that tried";
                 let remedy = self.reboot(cause, Shutdown::Clean { timeout_ms: SHUTDOWN_MS });
-                self.cx.show(ProblemKind::Unhealthy, format!("{cause}: {why}; {remedy}"));
+                self.cx.show(Symptom::Unhealthy, format!("{cause}: {why}; {remedy}"));
                 return;
             }
         }
@@ -49,7 +82,7 @@ impl Driver {
         if has_failed_everywhere && !is_commanded && self.has_snapshot() {
             what += &format!("; {}", self.manual_remedy());
         }
-        self.cx.raise(ProblemKind::Unhealthy, what.clone());
+        self.cx.raise(Symptom::Unhealthy, what.clone());
         if self.operation_unhealthy() {
             return;
         }
@@ -105,12 +138,12 @@ impl Driver {
     /// Reports a guest that stays halted after a panic, and reboots it.
     pub(super) fn tick_panic(&mut self) {
         if !self.revival.stays_halted(self.cx.now_ms(), self.local.kernel.is_halted) {
-            self.cx.problems.clear(&[ProblemKind::Panic]);
+            self.cx.problems.clear(&[Symptom::Panic]);
             return;
         }
         let remedy =
             if self.may_reboot() { self.reboot(PANICKED, Shutdown::Force) } else { self.manual_remedy() };
-        self.cx.track(ProblemKind::Panic, Some(format!("{PANICKED}; {remedy}")));
+        self.cx.track(Symptom::Panic, Some(format!("{PANICKED}; {remedy}")));
     }
 
     /// Records a panic or a reset of the guest.
@@ -135,7 +168,7 @@ impl Driver {
     pub(super) fn expect_boot(&mut self) {
         let Some(term) = self.machine.state().leading_term() else { return };
         if let Some(prober) = &mut self.prober {
-            prober.restart(self.cx.now_ms(), term, false);
+            prober.restart(self.cx.now_ms(), term, Beginning::Boot);
         }
     }
 }

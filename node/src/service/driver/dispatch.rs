@@ -10,7 +10,7 @@ use crate::logic::Input;
 use crate::logic::branches::OrderOptions;
 use crate::service::command::{Command, Listing};
 use crate::service::jobs::durability::{Durable, LevelChange};
-use crate::service::types::ProblemKind;
+use crate::service::types::Symptom;
 use crate::service::vm::{SnapshotReport, VmReport};
 
 impl Driver {
@@ -84,6 +84,7 @@ impl Driver {
             Command::ForVm(command) => _ = self.vm.send(command),
 
             Command::Probed { term, outcome } => self.on_probe(term, outcome),
+            Command::Containers { term, docker } => self.containers.answered(&mut self.cx, term, docker),
             Command::Drill { answer } if !self.is_powered() => {
                 let state = self.known_power.map_or("", PowerState::as_str);
                 let _ = answer.send(Err(format!("the service is {state}")));
@@ -113,6 +114,7 @@ impl Driver {
                 self.pins.check_now(&self.cx);
                 self.operations.pinned(name);
             }
+            VmReport::DiskWritten(bytes) => self.operations.disk_written(self.cx.now_ms(), bytes),
             VmReport::Kernel(state) => self.on_kernel_state(state),
             VmReport::Stepped { id, step, outcome } => self.stepped(id, step, outcome),
             VmReport::Renewed { term, origin } => self.on_renewed(term, origin),
@@ -159,7 +161,7 @@ impl Driver {
             }
             VmReport::Rebased { base, newest, dropped, staging } => {
                 tracing::debug!(%service, newest = %newest.short(), "started a new generation");
-                self.cx.problems.clear(&[ProblemKind::Rebase]);
+                self.cx.problems.clear(&[Symptom::Rebase]);
                 self.cx.events.add(Happening::Rebased { service, base, dropped });
                 self.replicate();
                 drop(staging);
@@ -167,7 +169,7 @@ impl Driver {
             }
             VmReport::Warning(what) => self.cx.warn(what),
             // A failure to take a snapshot recurs at every tick.
-            VmReport::Problem(kind @ ProblemKind::Snapshot, what)
+            VmReport::Problem(kind @ Symptom::Snapshot, what)
                 if self.cx.problems.first_of(&[kind]) == Some(&what) => {}
             VmReport::Problem(kind, what) => self.cx.raise(kind, what),
         }
@@ -208,7 +210,7 @@ impl Driver {
     }
 
     fn on_vm_input(&mut self, input: Input) {
-        self.cx.problems.clear(ProblemKind::ended_by(&input));
+        self.cx.problems.clear(Symptom::ended_by(&input));
         if matches!(input, Input::Exited { .. } | Input::StartFailed { .. } | Input::Stopped) {
             self.forget_vm();
             self.channel.close(&self.cx);
@@ -225,7 +227,7 @@ impl Driver {
 
     /// A snapshot was committed to the local store. Its replication starts here.
     fn on_snapshot(&mut self, SnapshotReport { push, pause_ms, resumed_at, seconds }: SnapshotReport) {
-        self.cx.problems.clear(&[ProblemKind::Snapshot]);
+        self.cx.problems.clear(&[Symptom::Snapshot]);
         self.local.snapshot_taken(self.cx.now_ms(), pause_ms);
         // A mark that was given during a snapshot that failed is two snapshots away.
         if push.seq < self.local.marked_seq {
@@ -292,7 +294,7 @@ impl Driver {
                  node. Until then it stores and serves replicas, but cannot run the service"
             )
         });
-        self.cx.track(ProblemKind::Key, what);
+        self.cx.track(Symptom::Key, what);
         self.input(Input::Readable(missing_key.is_none()));
         self.input(Input::Known(offered(&self.cx.held, self.cx.cluster.node_id())));
         for tip in merged {

@@ -10,7 +10,7 @@ use crate::logic::departure::{Circumstances, Departure, Step, VmFacts};
 use crate::logic::{Input, Role};
 use crate::service::command::Answer;
 use crate::service::jobs::peers;
-use crate::service::types::{ProblemKind, Target};
+use crate::service::types::{Symptom, Target};
 use crate::service::vm::VmCommand;
 
 /// The driver's state for giving the service up.
@@ -81,7 +81,7 @@ impl Driver {
             Some(_) if self.operations.logic().is_some() => {
                 "it is being stopped, started, updated or rolled back"
             }
-            Some(_) if self.cx.problems.has(ProblemKind::Snapshot) && !self.host.is_disk_full() => {
+            Some(_) if self.cx.problems.has(Symptom::Snapshot) && !self.host.is_disk_full() => {
                 "no snapshot of it can be taken now"
             }
             Some(_) if self.local.awaits_remainder() => {

@@ -8,7 +8,7 @@
 //! | `dispatch.rs` | passes commands and VM reports to the state machine and the jobs |
 //! | `step.rs` | runs one step of the state machine, and carries out its effects |
 //! | `handover.rs` | moves the service to another node |
-//! | `sick_host.rs` | gives up the service when this node's disk is broken or its processors are taken |
+//! | `sick_host.rs` | gives up the service when this node's disk, processors or LAN link fail it |
 //! | `dead_guest.rs` | reacts to failed probes and to panics, by a failover or a reboot |
 //! | `resignation.rs` | ends a term after its VM has failed |
 //! | `operations/` | stops, starts, updates and rolls back the service |
@@ -67,6 +67,7 @@ use super::command::Command;
 use super::handle::{Endpoints, ServiceHandle};
 use super::jobs::Context;
 use super::jobs::admission::Admission;
+use super::jobs::containers::ContainerWatch;
 use super::jobs::copy::Copier;
 use super::jobs::drill::{DrillSettings, Driller};
 use super::jobs::durability::Durability;
@@ -81,7 +82,7 @@ use super::jobs::run_log::RunLog;
 use super::jobs::shared_pins::SharedPins;
 use super::types::sites::Sites;
 use super::types::vitals::Meter;
-use super::types::{ProblemKind, Problems, VmSettings};
+use super::types::{Symptom, Symptoms, Target, VmSettings};
 use super::vm::{VmReport, VmThread};
 use crate::clock::{Monotonic, shared_ticks};
 use crate::config::ServiceType;
@@ -141,9 +142,11 @@ pub(crate) struct ServicePolicy {
     pub(crate) follows_members: bool,
     /// Output waits for the commit of a checkpoint.
     pub(crate) is_sync: bool,
+    /// The guest is the appliance.
+    pub(crate) is_compose: bool,
     /// If no reachable node can resume the newest snapshot, the service boots from its disk.
     pub(crate) cold_boot: bool,
-    /// A guest that has panicked, or fails its probe on every node, is rebooted.
+    /// A guest that has panicked, or answers neither its probe nor a client on any node, is rebooted.
     pub(crate) auto_reboot: bool,
     /// Fewer than half of the members take over only on `snapctl service take-over`.
     pub(crate) minority_needs_operator: bool,
@@ -174,6 +177,7 @@ struct Driver {
 
     admission: Admission,
     channel: GuestChannel,
+    containers: ContainerWatch,
     copier: Copier,
     driller: Driller,
     durability: Durability,
@@ -225,18 +229,19 @@ impl Driver {
             store: settings.store.clone(),
             log: vm.signals().log.clone(),
             held: Vec::new(),
-            problems: Problems::default(),
+            problems: Symptoms::default(),
             events: parts.events,
             inbox: endpoints.sender,
             tasks: parts.tasks,
             cancel: parts.cancel,
         };
         if let Some(problem) = parts.problem {
-            cx.show(ProblemKind::Host, problem);
+            cx.show(Symptom::Host, problem);
         }
         let driver = Self {
             admission: Admission::new(parts.kind),
             channel: GuestChannel::default(),
+            containers: ContainerWatch::default(),
             copier: Copier::new(parts.kind, settings, endpoints.copies.clone()),
             driller: Driller::new(parts.drill, settings, clock.now_ms(), &mut random),
             durability: Durability::new(parts.standbys, parts.tolerance),
@@ -326,6 +331,7 @@ impl Driver {
         self.host.update(&mut self.cx, &self.machine);
         self.leave_sick_disk();
         self.leave_overloaded_host();
+        self.leave_lost_lan();
         self.update_hot_standby();
         let has_service = |peer: &NodeId| self.machine.last_view(peer).is_some();
         self.handle.set_proxies(self.cx.peers.iter().copied().filter(has_service).collect());
@@ -373,6 +379,7 @@ impl Driver {
         }
         self.tick_admission();
         self.tick_prober();
+        self.tick_containers();
         self.tick_panic();
         self.driller.tick(&self.cx, &self.machine, self.is_powered());
         self.tick_copier();
@@ -426,6 +433,13 @@ impl Driver {
             && !self.machine.is_switching();
         if is_served {
             prober.tick(&self.cx, &self.machine, self.local.ports.as_ref(), &self.routing.target.borrow());
+        }
+    }
+
+    fn tick_containers(&mut self) {
+        if self.policy.is_compose {
+            let target = if self.is_powered() { self.routing.target.borrow().clone() } else { Target::Hold };
+            self.containers.tick(&mut self.cx, target);
         }
     }
 

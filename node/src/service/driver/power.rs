@@ -4,8 +4,9 @@ use sustain_proto::wire::{Hardware, Lifecycle, PowerState, SharedPin};
 
 use super::Driver;
 use crate::events::{Happening, NoticeKind};
+use crate::logic::liveness::Beginning;
 use crate::service::jobs::shared_pins::proof;
-use crate::service::types::{ProblemKind, Target};
+use crate::service::types::{Symptom, Target};
 use crate::service::vm::{Start, Started};
 
 impl Driver {
@@ -28,8 +29,7 @@ impl Driver {
 
     /// The driver's part of what this node tells its peers.
     pub(super) fn lifecycle(&self) -> Lifecycle {
-        let is_unfit =
-            [ProblemKind::Host, ProblemKind::Key].into_iter().any(|kind| self.cx.problems.has(kind));
+        let is_unfit = [Symptom::Host, Symptom::Key].into_iter().any(|kind| self.cx.problems.has(kind));
         Lifecycle {
             power: self.known_power,
             hardware: self.local.hardware.clone(),
@@ -62,7 +62,7 @@ impl Driver {
         if self.machine.primary_lifecycle(self.cx.now_ms()).is_some() {
             self.operations.unfinished = None;
             self.operations.primary_heard_ms = self.cx.now_ms();
-            self.cx.problems.clear(&[ProblemKind::Power]);
+            self.cx.problems.clear(&[Symptom::Power]);
         }
         self.route_by_power();
         let is_changing = !self.is_powered() && self.known_power != Some(PowerState::Stopped);
@@ -114,7 +114,13 @@ impl Driver {
             None => self.channel.close(&self.cx),
         }
         if let Some((prober, term)) = self.prober.as_mut().zip(self.machine.state().leading_term()) {
-            prober.restart(now_ms, term, start == Start::Resumed);
+            let is_new = self.machine.state().reign().is_some_and(|reign| reign.parent.is_none());
+            let beginning = match start {
+                Start::Resumed => Beginning::Restore,
+                _ if is_takeover && is_new => Beginning::FirstBoot,
+                _ => Beginning::Boot,
+            };
+            prober.restart(now_ms, term, beginning);
         }
         if !self.local.awaits_remainder() {
             self.replicate();
@@ -124,7 +130,7 @@ impl Driver {
             return;
         }
         let is_commanded = self.operations.logic().is_some_and(|logic| logic.power().is_some());
-        if start == Start::Off && !is_commanded && !self.cx.problems.has(ProblemKind::Unhealthy) {
+        if start == Start::Off && !is_commanded && !self.cx.problems.has(Symptom::Unhealthy) {
             self.notify(NoticeKind::Stopped, "the guest has powered off, and stays off".to_owned());
         }
         self.route_by_power();

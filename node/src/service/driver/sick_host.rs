@@ -1,15 +1,40 @@
-//! Gives up the service when this node's disk has failed or hangs, or when its host rarely runs the guest. Neither the
-//! decision nor the step down uses the disk.
+//! Gives up the service when this node's disk has failed or hangs, when its host rarely runs the guest, or when it has
+//! lost the guest's LAN. For a sick disk, neither the decision nor the step down uses that disk.
+
+use tokio::sync::oneshot;
 
 use super::Driver;
 use crate::logic::Input;
 use crate::logic::departure::must_leave_disk;
-use crate::service::types::vitals::{Condition, ConditionSet};
+use crate::service::types::{Flag, PulseBits, Symptom};
 
 /// How long a node that has left its overloaded host stays out of elections.
 const OVERLOADED_MS: u64 = 10_000;
 
+/// How long the LAN link is down before the guest moves, and between two attempts. The standbys report within this time
+/// that they have lost their links too, as when the switch restarts.
+const LAN_GRACE_MS: u64 = 3_000;
+
 impl Driver {
+    /// Reports a guest whose LAN link is down on this node, and moves it to a standby that has a link.
+    pub(super) fn leave_lost_lan(&mut self) {
+        let now_ms = self.cx.now_ms();
+        let error = if self.local.ports.is_some() { self.host.lan_error() } else { None };
+        self.cx.track(Symptom::LanLink, error);
+        if !self.cx.problems.has(Symptom::LanLink) {
+            self.host.lan_grace_ends_ms = now_ms + LAN_GRACE_MS;
+        }
+        if now_ms < self.host.lan_grace_ends_ms || self.idle_term().is_none() {
+            return;
+        }
+        let ready = self.machine.views(now_ms).filter(|(_, view)| view.readiness.obstacle.is_none());
+        let best = ready.max_by_key(|(_, view)| (view.readiness.is_hot, view.readiness.priority));
+        let Some((standby, _)) = best else { return };
+        self.host.lan_grace_ends_ms = now_ms + LAN_GRACE_MS;
+        // Nobody waits for the answer, because a move that fails is tried again.
+        self.move_to(standby, oneshot::channel().0);
+    }
+
     /// What the service loses if another node continues from the snapshots that it has.
     fn describe_loss(&self) -> String {
         if self.machine.is_sync() {
@@ -35,7 +60,7 @@ impl Driver {
         let is_standby_idle = self.machine.views(now_ms).any(|(_, view)| {
             view.readiness.is_hot
                 && view.readiness.obstacle.is_none()
-                && ConditionSet(view.readiness.pulse.conditions).has(Condition::SpareCpu)
+                && PulseBits(view.readiness.pulse.conditions).has(Flag::SpareCpu)
         });
         let may_leave = self.machine.is_sync()
             && !self.handover.is_active()

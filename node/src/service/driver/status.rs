@@ -10,7 +10,7 @@ use crate::config::DurabilityMode;
 use crate::limits;
 use crate::logic::Obstacle;
 use crate::service::status::{Fate, ServiceHealth, ServiceStatus};
-use crate::service::types::{ProblemKind, is_gate_disabled};
+use crate::service::types::{Symptom, is_gate_disabled};
 
 /// Whether the newest snapshot is old enough to report.
 fn is_late(age_ms: u64, interval: Duration) -> bool {
@@ -109,7 +109,7 @@ impl Driver {
     /// Shows why there is no primary, for as long as the machine cannot elect one.
     pub(super) fn show_election_obstacle(&mut self) {
         let Some(obstacle) = self.machine.obstacle() else {
-            self.cx.problems.clear(&[ProblemKind::NoPrimary]);
+            self.cx.problems.clear(&[Symptom::NoPrimary]);
             return;
         };
         let seconds = self.cx.timing.lonely_ms / 1_000;
@@ -149,7 +149,7 @@ impl Driver {
                 names.join(", ")
             ));
         }
-        self.cx.show(ProblemKind::NoPrimary, what);
+        self.cx.show(Symptom::NoPrimary, what);
     }
 
     /// The first snapshot that includes all that the service has done so far.

@@ -13,7 +13,7 @@ use crate::logic::{Effect, Input, Role};
 use crate::service::command::Command;
 use crate::service::jobs::durability::awaited_durable_seq;
 use crate::service::jobs::peers;
-use crate::service::types::{Ports, ProblemKind};
+use crate::service::types::{Ports, Symptom};
 use crate::service::vm::VmCommand;
 
 impl Driver {
@@ -52,6 +52,7 @@ impl Driver {
     fn close_gate(&mut self) {
         if self.local.ports.as_ref().and_then(Ports::gate).is_some_and(|gate| gate.close()) {
             self.machine.note_traffic(self.vm.next_seq().unwrap_or(0));
+            self.on_client_answered();
         }
     }
 
@@ -129,7 +130,7 @@ impl Driver {
             Effect::Follow { term } => {
                 self.admission.awaits_branch = self.machine.awaits_better_branch(self.cx.now_ms());
                 if term.is_some() {
-                    self.cx.problems.clear(&[ProblemKind::Lost, ProblemKind::Gather]);
+                    self.cx.problems.clear(&[Symptom::Lost, Symptom::Gather]);
                 }
                 self.route_by_power();
                 self.route_clients(term);

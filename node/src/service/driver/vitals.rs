@@ -13,64 +13,55 @@ use crate::logic::pacing::{PaceCause, Stretch};
 use crate::logic::throttle::ThrottleCause;
 use crate::service::jobs::durability::is_cut_off;
 use crate::service::status::{SiteStatus, SnapshotPace};
-use crate::service::types::ProblemKind;
-use crate::service::types::vitals::{Condition, ConditionSet, Fitness, Primary, Replication, Sign, Vitals};
-
-/// The problems that monitoring reports, without their text.
-const PROBLEMS: [(ProblemKind, Condition); 14] = [
-    (ProblemKind::Panic, Condition::Unhealthy),
-    (ProblemKind::NewProbe, Condition::NewProbeFails),
-    (ProblemKind::Log, Condition::LogRefuses),
-    (ProblemKind::Output, Condition::OutputWaits),
-    (ProblemKind::Power, Condition::PowerFailed),
-    (ProblemKind::Admission, Condition::Closed),
-    (ProblemKind::Unhealthy, Condition::Unhealthy),
-    (ProblemKind::Snapshot, Condition::NoSnapshots),
-    (ProblemKind::Merge, Condition::MergeFailed),
-    (ProblemKind::Rebase, Condition::RebaseFailed),
-    (ProblemKind::Rival, Condition::Rival),
-    (ProblemKind::Duplicate, Condition::Duplicate),
-    (ProblemKind::Drill, Condition::DrillFailed),
-    (ProblemKind::Copy, Condition::CopyFailed),
-];
+use crate::service::types::vitals::{Fitness, Primary, Replication, Sign, Vitals};
+use crate::service::types::{Flag, PulseBits, Symptom, Symptoms};
 
 impl Driver {
+    /// The symptoms that the jobs have raised, and the two for which the status has fields of their own.
+    fn symptoms(&self) -> Symptoms {
+        let now_ms = self.cx.now_ms();
+        let mut all = self.cx.problems.clone();
+        if self.local.is_stalled {
+            let what = "the guest is paused because its disk cannot be read or written";
+            all.set(Symptom::Stalled, what.to_owned(), now_ms);
+        }
+        // The status calls a snapshot late sooner, which a loaded host causes now and then.
+        if self.is_snapshot_late() && self.local.overdue_ms(now_ms) > Some(millis(limits::DURABLE_LATE_MIN)) {
+            all.set(Symptom::Overdue, "snapshots are overdue".to_owned(), now_ms);
+        }
+        all
+    }
+
     /// What this node reports to its peers.
     pub(super) fn pulse(&self) -> Pulse {
-        // The status calls a snapshot late sooner, which a loaded host causes now and then.
-        let is_old = self.local.overdue_ms(self.cx.now_ms()) > Some(millis(limits::DURABLE_LATE_MIN));
         let mark = self.machine.watermark();
         let surviving_seq = self.surviving_seq();
         let survives = |seq: Option<u64>| seq.is_some() && surviving_seq >= seq;
         let states = [
-            (self.machine.role() == Role::Server, Condition::Established),
-            (self.handover.is_active() || self.machine.is_switching(), Condition::HandingOver),
-            (self.local.is_stalled, Condition::Stalled),
-            (is_old && self.is_snapshot_late(), Condition::NoSnapshots),
-            (self.local.awaits_remainder(), Condition::Loading),
-            (self.local.remainder.is_some(), Condition::Incomplete),
-            (survives(mark.map(|mark| mark.running_seq)), Condition::NewestOffSite),
-            (survives(mark.and_then(|mark| Some(mark.durable?.1))), Condition::DurableOffSite),
-            (is_cut_off(&self.cx, &self.machine), Condition::NoOtherSite),
-            (self.machine.commits_output(), Condition::VotersCounted),
-            (self.log.spare_voters() >= 1, Condition::SpareVoter),
-            (self.log.spare_voters() >= 2, Condition::SecondSpareVoter),
-            (self.host.cpu.has_spare_time(), Condition::SpareCpu),
+            (self.machine.role() == Role::Server, Flag::Established),
+            (self.handover.is_active() || self.machine.is_switching(), Flag::HandingOver),
+            (self.local.awaits_remainder(), Flag::Loading),
+            (self.local.remainder.is_some(), Flag::Incomplete),
+            (survives(mark.map(|mark| mark.running_seq)), Flag::NewestOffSite),
+            (survives(mark.and_then(|mark| Some(mark.durable?.1))), Flag::DurableOffSite),
+            (is_cut_off(&self.cx, &self.machine), Flag::NoOtherSite),
+            (self.machine.commits_output(), Flag::VotersCounted),
+            (self.log.spare_voters() >= 1, Flag::SpareVoter),
+            (self.log.spare_voters() >= 2, Flag::SecondSpareVoter),
+            (self.host.cpu.has_spare_time(), Flag::SpareCpu),
         ];
-        let problems = PROBLEMS.map(|(kind, condition)| (self.cx.problems.has(kind), condition));
         // The VM thread notices activity only at its next tick, and not while it is stuck or failing.
         let is_current = !self.vm.signals().has_activity()
             && !self.is_snapshot_late()
-            && !self.cx.problems.has(ProblemKind::Snapshot);
+            && !self.cx.problems.has(Symptom::Snapshot);
         let stretch = self.local.stretch.filter(|stretch| is_current || stretch.cause != PaceCause::Idle);
-        let all =
-            states.into_iter().chain(problems).chain(stretch.map(|stretch| (true, stretch.cause.into())));
+        let all = states.into_iter().chain(stretch.map(|stretch| (true, stretch.cause.into())));
         let all = all.chain(self.log.throttle().map(|cause| (true, cause.into())));
-        let ConditionSet(conditions) =
-            all.filter_map(|(is_so, condition)| is_so.then_some(condition)).collect();
+        let flags: PulseBits = all.filter_map(|(is_so, flag)| is_so.then_some(flag)).collect();
+        let symptoms: PulseBits = self.symptoms().iter().map(|(symptom, _)| symptom).collect();
         let last = self.meter.last_snapshot;
         Pulse {
-            conditions,
+            conditions: flags.with(symptoms).0,
             pause_us: last.map(|last| last.0),
             snapshot_ms: last.map_or(0, |last| last.1),
             interval_ms: stretch.map_or(0, |stretch| stretch.interval_ms.try_into().unwrap_or(u32::MAX)),
@@ -88,21 +79,27 @@ impl Driver {
         let term = self.machine.live_primary(self.cx.now_ms())?;
         // A primary of the previous release reports nothing.
         let (pulse, _) = self.pulse_of(term).filter(|(_, leads)| *leads)?;
-        let status = self.cx.sites.status(term.node, ConditionSet(pulse.conditions))?;
+        let status = self.cx.sites.status(term.node, PulseBits(pulse.conditions))?;
         Some(SiteStatus { surviving_seq: self.surviving_seq(), ..status })
     }
 
     /// How the live primary's pace differs from the configured one.
     fn stretch(&self) -> Option<Stretch> {
         let pulse = self.current_pulse(self.machine.live_primary(self.cx.now_ms())?);
-        let is_cause = |cause: &PaceCause| ConditionSet(pulse.conditions).has((*cause).into());
+        let is_cause = |cause: &PaceCause| PulseBits(pulse.conditions).has(Flag::from(*cause));
         let cause = PaceCause::ALL.into_iter().find(is_cause)?;
         Some(Stretch { cause, interval_ms: pulse.interval_ms.into() })
     }
 
     /// Why the live primary slows its guest down, if it does.
     pub(super) fn throttle(&self) -> Option<ThrottleCause> {
-        ConditionSet(self.current_pulse(self.machine.live_primary(self.cx.now_ms())?).conditions).throttle()
+        self.primary_bits().throttle()
+    }
+
+    /// The flags and symptoms of the live primary; none if there is no such node.
+    pub(super) fn primary_bits(&self) -> PulseBits {
+        let primary = self.machine.live_primary(self.cx.now_ms());
+        PulseBits(primary.map_or(0, |term| self.current_pulse(term).conditions))
     }
 
     pub(super) fn pace(&self) -> Option<SnapshotPace> {
@@ -133,7 +130,7 @@ impl Driver {
     pub(super) fn measure_step(&mut self) {
         if let Some((pulse, leads)) = self.meter.established().and_then(|term| self.pulse_of(term)) {
             // A primary that dies during a handover has still failed. One that has stepped down stays excused.
-            if leads || ConditionSet(pulse.conditions).has(Condition::HandingOver) {
+            if leads || PulseBits(pulse.conditions).has(Flag::HandingOver) {
                 self.meter.set_handed_over(!leads);
             }
         }
@@ -156,7 +153,7 @@ impl Driver {
             term: heartbeat.term,
             origin: heartbeat.origin,
             is_own: heartbeat.term.node == self.cx.cluster.node_id(),
-            conditions: ConditionSet(pulse.conditions),
+            conditions: PulseBits(pulse.conditions),
             running_seq: heartbeat.running_seq,
             durable_seq: heartbeat.durable.map(|(_, seq)| seq),
             level: heartbeat.level,
@@ -204,11 +201,16 @@ impl Driver {
             name: names.of(&term.node),
             is_established: established.is_some_and(|established| established.run() == term.run()),
             power: self.power().unwrap_or(PowerState::Running),
-            conditions: ConditionSet(self.current_pulse(term).conditions),
+            conditions: PulseBits(self.current_pulse(term).conditions),
         });
         let standbys = self.host.standbys(&self.cx, &self.machine).into_iter().map(|standby| {
+            // A peer that has never described itself is not known to be ready. Wire version 4 has no way to do so.
+            let is_known = standby.id == own
+                || self.machine.last_view(&standby.id).is_some()
+                || self.machine.outdated_peers().any(|peer| *peer == standby.id);
             let fitness = match standby.obstacle {
-                None => Fitness::Ready,
+                None if is_known => Fitness::Ready,
+                None => Fitness::Unfit,
                 Some(_) if standby.id == own || self.machine.reaches(&standby.id) => Fitness::Unfit,
                 Some(_) => Fitness::Unreachable,
             };
@@ -235,7 +237,9 @@ impl Driver {
             unserved_ms: self.meter.unserved_ms(now_ms),
             obstacle: self.machine.obstacle(),
             awaits_operator: self.machine.awaits_operator(),
-            local: ConditionSet(self.pulse().conditions),
+            local: self.symptoms(),
+            unapplied: Vec::new(),
+            docker: self.policy.is_compose.then(|| self.containers.docker().clone()),
             replication: if is_served { self.replication(now_ms) } else { Replication::default() },
             site: self.site(),
             standbys: standbys.collect(),

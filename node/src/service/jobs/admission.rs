@@ -4,7 +4,7 @@ use super::Context;
 use crate::config::ServiceType;
 use crate::limits;
 use crate::logic::{Machine, Role};
-use crate::service::types::{ProblemKind, Target};
+use crate::service::types::{Symptom, Target};
 use crate::service::vm::{VmCommand, VmThread};
 
 /// The reason why no client is served.
@@ -95,7 +95,7 @@ impl Admission {
     }
 
     fn report(&self, cx: &mut Context, machine: &Machine) {
-        let Some(closed) = self.closed else { return cx.problems.clear(&[ProblemKind::Admission]) };
+        let Some(closed) = self.closed else { return cx.problems.clear(&[Symptom::Admission]) };
         let clients = if self.refuses() { "are refused" } else { "wait" };
         let what = match closed {
             Closed::Minority => {
@@ -110,9 +110,9 @@ impl Admission {
             Closed::Unmerged => format!("clients {clients} until another primary's branch is merged"),
         };
         if machine.role() == Role::Server {
-            cx.raise(ProblemKind::Admission, what);
+            cx.raise(Symptom::Admission, what);
         } else {
-            cx.show(ProblemKind::Admission, what);
+            cx.show(Symptom::Admission, what);
         }
     }
 

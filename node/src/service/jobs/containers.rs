@@ -1,61 +1,94 @@
-//! Asks the appliance for the state of its containers. Like a probe, the request does not count as a client.
+//! Keeps asking the appliance for the state of its containers. Every node asks for itself, whatever the service's probe
+//! is. The requests do not count as clients, and their results are only reported.
 
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
 use sustain_gossip::Cluster;
+use sustain_proto::{ServiceName, Term};
 use tokio::io::{AsyncRead, AsyncReadExt};
-use tokio::net::TcpStream;
+use tokio::time::timeout;
 
+use super::Context;
 use crate::config::compose::STATUS_PORT;
-use crate::service::handle::ServiceHandle;
-use crate::service::types::Target;
+use crate::service::command::Command;
+use crate::service::proxy::direct::connect_with_priority;
+use crate::service::types::application::Docker;
+use crate::service::types::{Symptom, Target};
 
 /// Fits the 128 containers that the appliance reports.
 const REPORT_BYTES_MAX: u64 = 16 << 10;
 
-/// How long a status waits for the appliance.
-const TIMEOUT: Duration = Duration::from_secs(2);
+/// The time between two requests, and the time that one may take. A fault must show within 10 s.
+const INTERVAL_MS: u64 = 2_500;
+const TIMEOUT: Duration = Duration::from_secs(6);
 
-/// A container, as the guest describes it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Container {
-    /// The name of its service in the Compose file.
-    pub name: String,
-    /// The result of its health check, `failed` after an exit with an error, or else Docker's word for its state.
-    pub state: String,
+#[derive(Default)]
+pub(crate) struct ContainerWatch {
+    /// The term of the VM that `docker` describes.
+    term: Option<Term>,
+    docker: Docker,
+    /// The time of the next request. It is `u64::MAX` while one is in progress.
+    due_ms: u64,
 }
 
-/// The state of a Compose application.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Application {
-    /// The containers; none if the guest or its Docker does not answer.
-    pub containers: Option<Vec<Container>>,
-}
+impl ContainerWatch {
+    pub(crate) const fn docker(&self) -> &Docker {
+        &self.docker
+    }
 
-impl Application {
-    pub(crate) async fn of(handle: &ServiceHandle, cluster: &Cluster) -> Self {
-        Self { containers: tokio::time::timeout(TIMEOUT, ask(handle, cluster)).await.unwrap_or(None) }
+    /// Sends a request to the VM at `target` if one is due, and forgets what another VM has reported.
+    pub(crate) fn tick(&mut self, cx: &mut Context, target: Target) {
+        let term = target.upstream().map(|upstream| upstream.term);
+        if term != self.term {
+            *self = Self { term, ..Self::default() };
+            cx.problems.clear(&[Symptom::Containers]);
+        }
+        let Some(term) = term else { return };
+        if cx.now_ms() < self.due_ms {
+            return;
+        }
+        self.due_ms = u64::MAX;
+        let request = ask(target, cx.cluster.clone(), cx.service.clone());
+        cx.spawn(async move {
+            let docker = timeout(TIMEOUT, request).await.ok().flatten().unwrap_or(Docker::Unreachable);
+            Some(Command::Containers { term, docker })
+        });
+    }
+
+    /// Records the result of a request to the VM of `term`.
+    pub(crate) fn answered(&mut self, cx: &mut Context, term: Term, docker: Docker) {
+        if self.term != Some(term) {
+            return;
+        }
+        self.due_ms = cx.now_ms() + INTERVAL_MS;
+        let failing: Vec<String> =
+            docker.failing().map(|it| format!("the container {}", it.describe())).collect();
+        if docker.containers().is_none() {
+            // This happens at every boot, so it is not logged.
+            cx.show(Symptom::Containers, "Docker does not answer".to_owned());
+        } else if failing.is_empty() {
+            cx.problems.clear(&[Symptom::Containers]);
+        } else if !docker.failing().eq(self.docker.failing()) {
+            cx.raise(Symptom::Containers, failing.join("; "));
+        }
+        self.docker = docker;
     }
 }
 
-async fn ask(handle: &ServiceHandle, cluster: &Cluster) -> Option<Vec<Container>> {
-    let target = handle.target().borrow().clone();
+async fn ask(target: Target, cluster: Cluster, service: ServiceName) -> Option<Docker> {
     match target {
-        Target::Local(_, ports) => read(TcpStream::connect(ports.address(STATUS_PORT)?).await.ok()?).await,
+        Target::Local(_, ports) => read(connect_with_priority(ports.address(STATUS_PORT)?).await.ok()?).await,
         Target::Remote(upstream) => {
-            read(cluster.forward_probe(upstream.term.node, handle.name().clone(), STATUS_PORT).await.ok()?)
-                .await
+            read(cluster.forward_probe(upstream.term.node, service, STATUS_PORT).await.ok()?).await
         }
         Target::Hold | Target::Refuse => None,
     }
 }
 
-/// Reads a report, which is one line for the probe and one of JSON.
-async fn read(stream: impl AsyncRead + Unpin) -> Option<Vec<Container>> {
+async fn read(stream: impl AsyncRead + Unpin) -> Option<Docker> {
     let mut report = String::new();
     stream.take(REPORT_BYTES_MAX).read_to_string(&mut report).await.ok()?;
-    serde_json::from_str(report.lines().nth(1)?).ok()
+    Some(Docker::parse(&report))
 }
 
 #[cfg(test)]
@@ -65,18 +98,10 @@ mod tests {
     #[tokio::test]
     async fn a_truncated_or_endless_report_is_no_answer() {
         let report = b"working\n[{\"name\":\"db\",\"state\":\"healthy\"}]";
-        assert_eq!(read(&report[..]).await.unwrap()[0].state, "healthy");
+        assert_eq!(read(&report[..]).await.unwrap().containers().unwrap()[0].state, "healthy");
         for end in 0..report.len() {
-            assert_eq!(read(&report[..end]).await, None);
+            assert_eq!(read(&report[..end]).await, Some(Docker::Unreachable));
         }
-        assert_eq!(read(report[..9].chain(tokio::io::repeat(b'['))).await, None);
-    }
-
-    #[tokio::test]
-    async fn the_report_is_frozen() {
-        let containers = vec![Container { name: "db".to_owned(), state: "healthy".to_owned() }];
-        let report = format!("working\n{}\n", serde_json::to_string(&containers).unwrap());
-        let bytes = crate::frozen::assert_bytes("appliance-report", &[report.into_bytes()]).remove(0);
-        assert_eq!(read(&bytes[..]).await, Some(containers));
+        assert_eq!(read(report[..9].chain(tokio::io::repeat(b'['))).await, Some(Docker::Unreachable));
     }
 }

@@ -18,7 +18,7 @@ use crate::logic::Timing;
 use crate::names::Names;
 use crate::service::command::Command;
 use crate::service::types::sites::Sites;
-use crate::service::types::{ProblemKind, Problems, SharedLog};
+use crate::service::types::{SharedLog, Symptom, Symptoms};
 
 pub(crate) struct Context {
     pub(crate) service: ServiceName,
@@ -36,7 +36,7 @@ pub(crate) struct Context {
     pub(crate) log: Arc<SharedLog>,
     /// The service's snapshots in the store, as last listed. Those over a base that is partly on peers are not `whole`.
     pub(crate) held: Vec<SnapshotSummary>,
-    pub(crate) problems: Problems,
+    pub(crate) problems: Symptoms,
     pub(crate) events: Arc<EventLog>,
     /// The driver's inbox.
     pub(crate) inbox: mpsc::Sender<Command>,
@@ -72,18 +72,18 @@ impl Context {
     }
 
     /// Shows a problem in the status, without logging it.
-    pub(crate) fn show(&mut self, kind: ProblemKind, what: String) {
+    pub(crate) fn show(&mut self, kind: Symptom, what: String) {
         self.problems.set(kind, what, self.clock.now_ms());
     }
 
     /// Shows a problem in the status and logs it.
-    pub(crate) fn raise(&mut self, kind: ProblemKind, what: String) {
+    pub(crate) fn raise(&mut self, kind: Symptom, what: String) {
         self.show(kind, what.clone());
         self.warn(what);
     }
 
     /// Sets, updates or clears a problem that is checked repeatedly. Only its onset is logged.
-    pub(crate) fn track(&mut self, kind: ProblemKind, what: Option<String>) {
+    pub(crate) fn track(&mut self, kind: Symptom, what: Option<String>) {
         match what {
             None => self.problems.clear(&[kind]),
             Some(what) if self.problems.has(kind) => self.show(kind, what),

@@ -21,7 +21,7 @@ use crate::limits;
 use crate::logic::{Machine, Role};
 use crate::service::command::{Answer, Command};
 use crate::service::status::DrillReport;
-use crate::service::types::{DRILL_DIRECTORY, Ports, ProblemKind, VmSettings};
+use crate::service::types::{DRILL_DIRECTORY, Ports, Symptom, VmSettings};
 use crate::service::vm::{CancelOnDrop, auxiliary};
 
 /// How a restored service is probed, and how often drills run.
@@ -133,14 +133,14 @@ impl Driller {
         match &report.failure {
             None => {
                 tracing::info!(service = %cx.service, seq = report.seq, "drill passed");
-                cx.problems.clear(&[ProblemKind::Drill]);
+                cx.problems.clear(&[Symptom::Drill]);
             }
             Some(why) => {
                 let what = format!(
                     "a drill failed: the service does not resume from snapshot {}: {why}",
                     report.seq
                 );
-                cx.raise(ProblemKind::Drill, what);
+                cx.raise(Symptom::Drill, what);
             }
         }
         self.last = Some(report.clone());

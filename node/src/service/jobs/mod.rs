@@ -6,6 +6,7 @@ pub(super) mod apply;
 pub(super) mod choose;
 pub(super) mod cold_boot;
 pub(super) mod conflicts;
+pub(super) mod containers;
 mod context;
 pub(super) mod copy;
 pub(super) mod demotion;

@@ -1,4 +1,4 @@
-//! The current problems of a service on this node.
+//! What the jobs of a service have found to be wrong on this node. The monitor judges what that means for the service.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,11 @@ use crate::service::status::Problem;
 
 /// The kinds of problem, in rising order of importance. The status shows the most important one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum ProblemKind {
+pub(crate) enum Symptom {
+    /// The newest snapshot is long overdue.
+    Overdue,
+    /// The guest is paused because its disk cannot be read or written.
+    Stalled,
     /// A standby could not take over.
     Standby,
     /// The last drill failed.
@@ -32,12 +36,16 @@ pub(crate) enum ProblemKind {
     Primary,
     /// Admission control serves no client.
     Admission,
-    /// A probe that was changed has never passed, so it may be wrong.
-    NewProbe,
-    /// The service fails its probes.
+    /// The service fails its probe, but the guest answers, or the probe is new and may be wrong.
+    Probe,
+    /// A container or Docker itself does not work.
+    Containers,
+    /// The guest answers neither its probe nor its clients.
     Unhealthy,
     /// The guest's kernel has panicked.
     Panic,
+    /// The interface of a guest on the LAN has no link.
+    LanLink,
     /// Another branch cannot be merged.
     Merge,
     /// A rebase failed, so older snapshots cannot be dropped.
@@ -62,7 +70,7 @@ pub(crate) enum ProblemKind {
     Conflict,
 }
 
-impl ProblemKind {
+impl Symptom {
     /// The problems that an event from the VM thread ends.
     pub(crate) fn ended_by(event: &Input) -> &'static [Self] {
         match event {
@@ -78,26 +86,31 @@ impl ProblemKind {
 }
 
 /// The description and start time of each current problem.
-#[derive(Debug, Default)]
-pub(crate) struct Problems(BTreeMap<ProblemKind, (String, u64)>);
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Symptoms(BTreeMap<Symptom, (String, u64)>);
 
-impl Problems {
+impl Symptoms {
     /// Adds a problem, or updates its description and keeps its start time.
-    pub(crate) fn set(&mut self, kind: ProblemKind, what: String, now_ms: u64) {
+    pub(crate) fn set(&mut self, kind: Symptom, what: String, now_ms: u64) {
         let since_ms = self.0.get(&kind).map_or(now_ms, |(_, since_ms)| *since_ms);
         self.0.insert(kind, (what, since_ms));
     }
 
-    pub(crate) fn has(&self, kind: ProblemKind) -> bool {
+    pub(crate) fn has(&self, kind: Symptom) -> bool {
         self.0.contains_key(&kind)
     }
 
+    /// The symptoms and their descriptions, the most important first.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (Symptom, &str)> {
+        self.0.iter().rev().map(|(symptom, (what, _))| (*symptom, what.as_str()))
+    }
+
     /// The description of the first of these that is present.
-    pub(crate) fn first_of(&self, kinds: &[ProblemKind]) -> Option<&str> {
+    pub(crate) fn first_of(&self, kinds: &[Symptom]) -> Option<&str> {
         kinds.iter().find_map(|kind| self.0.get(kind)).map(|(what, _)| what.as_str())
     }
 
-    pub(crate) fn clear(&mut self, kinds: &[ProblemKind]) {
+    pub(crate) fn clear(&mut self, kinds: &[Symptom]) {
         self.0.retain(|kind, _| !kinds.contains(kind));
     }
 
@@ -114,15 +127,15 @@ mod tests {
 
     #[test]
     fn the_most_important_problem_is_shown_until_it_is_cleared() {
-        let mut problems = Problems::default();
-        problems.set(ProblemKind::Start, "the start failed".to_owned(), 100);
-        problems.set(ProblemKind::NoPrimary, "no primary".to_owned(), 200);
-        problems.set(ProblemKind::Start, "the start failed again".to_owned(), 300);
+        let mut problems = Symptoms::default();
+        problems.set(Symptom::Start, "the start failed".to_owned(), 100);
+        problems.set(Symptom::NoPrimary, "no primary".to_owned(), 200);
+        problems.set(Symptom::Start, "the start failed again".to_owned(), 300);
         let shown = problems.worst(1_100).unwrap();
         assert_eq!((shown.what.as_str(), shown.age_ms), ("the start failed again", 1_000));
-        problems.clear(&[ProblemKind::Start, ProblemKind::Snapshot]);
+        problems.clear(&[Symptom::Start, Symptom::Snapshot]);
         assert_eq!(problems.worst(1_100).unwrap().what, "no primary");
-        problems.clear(&[ProblemKind::NoPrimary]);
+        problems.clear(&[Symptom::NoPrimary]);
         assert_eq!(problems.worst(1_100), None);
     }
 }

@@ -1,7 +1,4 @@
 //! Logic: what a node observes of a service for monitoring, and the meter that times snapshots and takeovers.
-//!
-//! Nothing here contains free text other than the names of nodes and sites, so all of it may be shown without
-//! authentication.
 
 use std::collections::VecDeque;
 
@@ -9,9 +6,10 @@ use prometheus_client::metrics::histogram::Histogram;
 use sustain_proto::wire::{PowerState, RunRecord};
 use sustain_proto::{Held, NodeId, ServiceName, Term, TermOrigin};
 
+use super::application::Docker;
+use super::{Flag, PulseBits, Symptoms};
 use crate::logic::Obstacle;
-use crate::logic::pacing::{PaceCause, Stretch};
-use crate::logic::throttle::ThrottleCause;
+use crate::logic::pacing::Stretch;
 use crate::service::status::{Conflict, SiteStatus};
 
 /// Snapshots whose times are kept until they are durable. Later ones count as old as the last of these.
@@ -28,110 +26,6 @@ const LEVEL_HELD_MS: u64 = 5_000;
 const PAUSE_BUCKETS: [f64; 11] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0];
 const SNAPSHOT_BUCKETS: [f64; 12] = [0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 120.0];
 const FAILOVER_BUCKETS: [f64; 11] = [0.5, 1.0, 1.5, 2.0, 3.0, 5.0, 10.0, 30.0, 60.0, 120.0, 600.0];
-
-/// A fact about a service on one node. The numbers are bit positions in `Pulse::conditions` and never change.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Condition {
-    /// The node is the primary, and has finished its takeover.
-    Established = 0,
-    /// The service is leaving its primary on purpose.
-    HandingOver = 1,
-    /// The VM could not be powered on.
-    PowerFailed = 2,
-    /// The node cannot apply all of the service's settings.
-    Misconfigured = 3,
-    /// The guest is paused because its disk cannot be read or written.
-    Stalled = 4,
-    /// Admission control serves no client.
-    Closed = 5,
-    /// The last probe failed.
-    Unhealthy = 6,
-    /// Snapshots fail, or are long overdue.
-    NoSnapshots = 7,
-    /// Part of the restored disk is still on other nodes, and no snapshot is taken until it has arrived.
-    Loading = 8,
-    MergeFailed = 9,
-    RebaseFailed = 10,
-    /// There is a second primary.
-    Rival = 11,
-    /// Two processes use the key of one member.
-    Duplicate = 12,
-    DrillFailed = 13,
-    CopyFailed = 14,
-    /// Snapshots are further apart than the interval, for one of the reasons of [`PaceCause`].
-    Idle = 15,
-    SlowCpu = 16,
-    SlowDisk = 17,
-    SlowReplication = 18,
-    /// Part of the restored disk is still on other nodes, so the primary is not a full copy.
-    Incomplete = 19,
-    /// The nodes outside the primary's site can restore the newest snapshot.
-    NewestOffSite = 20,
-    /// They can restore the newest durable snapshot, or a later one.
-    DurableOffSite = 21,
-    /// Durable snapshots must reach such a node, and the primary reaches none.
-    NoOtherSite = 22,
-    /// The output of a synchronous service waits for a commit that is overdue or impossible.
-    OutputWaits = 23,
-    /// The checkpoint log has refused this node's last takeover.
-    LogRefuses = 24,
-    /// The primary of a synchronous service reports its spare voters, which release 0.1 does not.
-    VotersCounted = 25,
-    /// A healthy majority of the voters remains after the loss of one, and of two.
-    SpareVoter = 26,
-    SecondSpareVoter = 27,
-    /// The guest is slowed down, for one of the reasons of [`ThrottleCause`].
-    ThrottledByReplication = 28,
-    ThrottledBySnapshots = 29,
-    /// A probe that was changed has never passed.
-    NewProbeFails = 30,
-    /// The node's host has an idle processor. Standbys report this too.
-    SpareCpu = 31,
-}
-
-impl From<ThrottleCause> for Condition {
-    fn from(cause: ThrottleCause) -> Self {
-        match cause {
-            ThrottleCause::Replication => Self::ThrottledByReplication,
-            ThrottleCause::Snapshots => Self::ThrottledBySnapshots,
-        }
-    }
-}
-
-impl From<PaceCause> for Condition {
-    fn from(cause: PaceCause) -> Self {
-        match cause {
-            PaceCause::Idle => Self::Idle,
-            PaceCause::Cpu => Self::SlowCpu,
-            PaceCause::Disk => Self::SlowDisk,
-            PaceCause::Replication => Self::SlowReplication,
-        }
-    }
-}
-
-/// A set of conditions.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct ConditionSet(pub(crate) u32);
-
-impl ConditionSet {
-    pub(crate) const fn has(self, condition: Condition) -> bool {
-        self.0 & (1 << condition as u32) != 0
-    }
-
-    pub(crate) fn throttle(self) -> Option<ThrottleCause> {
-        ThrottleCause::ALL.into_iter().find(|cause| self.has((*cause).into()))
-    }
-
-    pub(crate) const fn with(self, condition: Condition) -> Self {
-        Self(self.0 | (1 << condition as u32))
-    }
-}
-
-impl FromIterator<Condition> for ConditionSet {
-    fn from_iter<I: IntoIterator<Item = Condition>>(conditions: I) -> Self {
-        conditions.into_iter().fold(Self::default(), Self::with)
-    }
-}
 
 /// Whether a standby could take over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -150,7 +44,7 @@ pub(crate) struct Primary {
     pub(crate) is_established: bool,
     pub(crate) power: PowerState,
     /// As it last reported them; empty if it runs an older version.
-    pub(crate) conditions: ConditionSet,
+    pub(crate) conditions: PulseBits,
 }
 
 /// A change of the primary's run.
@@ -209,8 +103,12 @@ pub(crate) struct Vitals {
     pub(crate) obstacle: Option<Obstacle>,
     /// Whether only an operator's command can give the service a primary.
     pub(crate) awaits_operator: bool,
-    /// The conditions on this node.
-    pub(crate) local: ConditionSet,
+    /// The symptoms on this node. Their descriptions must not be shown without authentication.
+    pub(crate) local: Symptoms,
+    /// The settings that this node cannot apply. These descriptions must not be shown either.
+    pub(crate) unapplied: Vec<String>,
+    /// None unless the service is a Compose application.
+    pub(crate) docker: Option<Docker>,
     pub(crate) replication: Replication,
     pub(crate) site: Option<SiteStatus>,
     /// The guest's pause for the newest snapshot.
@@ -250,7 +148,7 @@ pub(crate) struct Sign {
     pub(crate) term: Term,
     pub(crate) origin: Option<TermOrigin>,
     pub(crate) is_own: bool,
-    pub(crate) conditions: ConditionSet,
+    pub(crate) conditions: PulseBits,
     pub(crate) running_seq: u64,
     pub(crate) durable_seq: Option<u64>,
     pub(crate) level: u32,
@@ -263,7 +161,7 @@ impl Sign {
     /// A node sends heartbeats from the start of its takeover. Those of an older version have no conditions.
     fn is_established(&self) -> bool {
         let has_snapshot = self.running_seq > self.origin.map_or(0, |origin| origin.seq);
-        self.conditions.has(Condition::Established) || has_snapshot
+        self.conditions.has(Flag::Established) || has_snapshot
     }
 }
 
@@ -353,7 +251,7 @@ impl Meter {
                 self.latencies.durability.observe(lag_ms as f64 / 1e3);
             }
         }
-        let is_at_rest = sign.is_off || sign.conditions.has(Condition::Idle);
+        let is_at_rest = sign.is_off || sign.conditions.has(Flag::Idle);
         run.is_idle = is_at_rest && run.durable_seq >= Some(run.running_seq);
         if run.is_idle {
             (run.lag, run.peak_lag_ms) = (Some((0, now_ms)), None);
@@ -425,7 +323,7 @@ mod tests {
 
     /// A heartbeat of a primary that takes 100 ms for a snapshot.
     fn sign(node: u8, running_seq: u64, durable_seq: Option<u64>) -> Sign {
-        let conditions = ConditionSet::default();
+        let conditions = PulseBits::default();
         let term = term(node);
         Sign {
             term,
@@ -468,7 +366,7 @@ mod tests {
 
     #[test]
     fn idle_time_is_lag_only_while_a_snapshot_is_not_durable() {
-        let (mut meter, conditions) = (Meter::default(), ConditionSet::default().with(Condition::Idle));
+        let (mut meter, conditions) = (Meter::default(), PulseBits::default().with(Flag::Idle));
         meter.observe(50_000, Sign { conditions, ..sign(1, 5, Some(5)) });
         assert_eq!(meter.replication(50_100).lag_ms, Some(0));
         meter.observe(50_200, Sign { conditions, ..sign(1, 6, Some(5)) });
@@ -511,20 +409,5 @@ mod tests {
         assert_eq!(meter.replication(4_100).lag_ms, Some(100), "the outage is not lost work");
         meter.observe(5_000, sign(1, 9, None));
         assert_eq!(meter.takeover, Some(takeover), "the first primary won after a partition");
-    }
-
-    #[test]
-    fn the_conditions_of_version_6_are_frozen() {
-        let conditions = [
-            Condition::VotersCounted,
-            Condition::SpareVoter,
-            Condition::SecondSpareVoter,
-            Condition::ThrottledByReplication,
-            Condition::ThrottledBySnapshots,
-            Condition::NewProbeFails,
-            Condition::SpareCpu,
-        ];
-        let masks = conditions.map(|it| ConditionSet::default().with(it).0.to_le_bytes().to_vec());
-        crate::frozen::assert_bytes("condition-6", &masks);
     }
 }

@@ -17,7 +17,7 @@ use crate::logic::operation::Step;
 use crate::logic::pacing::Stretch;
 use crate::logic::{Input, SnapshotToken};
 use crate::service::types::requests::Seed;
-use crate::service::types::{Ports, ProblemKind, VmSettings};
+use crate::service::types::{Ports, Symptom, VmSettings};
 
 /// A command to the VM thread.
 pub(crate) enum VmCommand {
@@ -125,6 +125,8 @@ pub(crate) enum VmReport {
     Awaits(u64),
     /// The current command has pinned the state that it leaves.
     Pinned(PinName),
+    /// The bytes that a guest which is asked to shut down has written to its disk so far.
+    DiskWritten(u64),
     /// The guest has panicked or reset its machine.
     Kernel(KernelState),
     /// The outcome of [`VmCommand::Step`].
@@ -172,7 +174,7 @@ pub(crate) enum VmReport {
     },
     Warning(String),
     /// A problem that the status shows until it is cleared.
-    Problem(ProblemKind, String),
+    Problem(Symptom, String),
 }
 
 /// A VM that has started, was replaced, or has powered on or off.

@@ -20,7 +20,7 @@ use super::thread::{Slot, Worker};
 use crate::logic::Input;
 use crate::logic::operation::Step;
 use crate::service::types::requests::Seed;
-use crate::service::types::{ProblemKind, current_hardware, with_hardware};
+use crate::service::types::{Symptom, current_hardware, with_hardware};
 
 /// Whether `spec` would change the hardware of a VM that `current` describes. A disk never shrinks.
 fn has_other_hardware(spec: &MachineSpec, current: &MachineSpec) -> bool {
@@ -39,7 +39,7 @@ impl Worker {
             return Err("the service is being handed over".to_owned());
         }
         let outcome = match step {
-            Step::RequestShutdown => running.vm().request_shutdown().map_err(text),
+            Step::RequestShutdown => self.request_shutdown(),
             Step::PowerOff => running.vm().power_off().map_err(text),
             Step::PowerOn { fall_back } => self.power_on(fall_back),
             Step::Freeze { to } => self.freeze(to),
@@ -67,6 +67,13 @@ impl Worker {
         if self.running().is_ok_and(Running::has_powered_off) {
             self.announce(Start::Off, None);
         }
+    }
+
+    fn request_shutdown(&mut self) -> Result<(), String> {
+        if let Some(bytes) = self.running()?.vm().disk_written_bytes() {
+            self.report(VmReport::DiskWritten(bytes));
+        }
+        self.running()?.vm().request_shutdown().map_err(text)
     }
 
     fn power_on(&mut self, fall_back: bool) -> Result<(), String> {
@@ -169,7 +176,7 @@ impl Worker {
             // An election restores the same snapshot, on any node.
             Err(error) => {
                 let what = format!("the VM is lost: {}", text(error));
-                self.report(VmReport::Problem(ProblemKind::Lost, what.clone()));
+                self.report(VmReport::Problem(Symptom::Lost, what.clone()));
                 self.report(VmReport::Input(Input::Exited { term: position.term }));
                 Err(what)
             }

@@ -29,8 +29,7 @@ use super::running::{NextSeq, Position, Running, SnapshotSettings};
 use crate::limits;
 use crate::logic::Input;
 use crate::service::types::{
-    COPY_DIRECTORY, DRILL_DIRECTORY, MERGE_DIRECTORY, Ports, ProblemKind, Signals, VmSettings,
-    current_hardware,
+    COPY_DIRECTORY, DRILL_DIRECTORY, MERGE_DIRECTORY, Ports, Signals, Symptom, VmSettings, current_hardware,
 };
 
 /// A handle on the thread.
@@ -307,7 +306,7 @@ impl Worker {
                 self.settings.service
             );
         }
-        self.report(VmReport::Problem(ProblemKind::Start, what.clone()));
+        self.report(VmReport::Problem(Symptom::Start, what.clone()));
         self.report(if is_node_failure(error) {
             VmReport::NodeFailed(term, what)
         } else {
@@ -553,7 +552,7 @@ impl Worker {
         if let Some(how) = running.exited() {
             let term = running.term();
             let lost = std::mem::replace(&mut self.vm, Slot::Nothing);
-            self.report(VmReport::Problem(ProblemKind::Lost, format!("the VM is lost: {how}")));
+            self.report(VmReport::Problem(Symptom::Lost, format!("the VM is lost: {how}")));
             self.report(VmReport::Input(Input::Exited { term }));
             // Dropped last, because that waits for a running rebase.
             drop(lost);

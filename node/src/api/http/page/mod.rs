@@ -18,7 +18,7 @@ use crate::api::monitor::overview::{self, Protocol};
 use crate::api::monitor::restore_points::RestorePoint;
 use crate::api::monitor::timeline::Timeline;
 use crate::api::monitor::{Board, Failover, Finding, Tracked, Verdict, graph};
-use crate::service::access::containers::Application;
+use crate::service::application::Application;
 use crate::service::vitals::{Fitness, Vitals};
 
 /// The path, media type and contents of each file.
@@ -74,7 +74,7 @@ struct Service<'a> {
     ports: Vec<PublicPort>,
     last_failover: Option<&'a Failover>,
     traffic: Option<String>,
-    application: Option<&'a Application>,
+    application: Option<Application>,
 }
 
 /// A port without its address, because the page needs no authentication.
@@ -155,7 +155,7 @@ fn assemble<'a>(
     Data {
         cluster: &state.config.cluster,
         node: &state.config.name,
-        services: all.into_iter().map(|tracked| service(state, board, tracked)).collect(),
+        services: all.into_iter().map(|tracked| service(state, tracked)).collect(),
         stored: &board.stored,
         findings: &board.findings,
         transfers: board.transfers.iter().map(|it| (it.to_string(), it.bytes_done, it.bytes_total)).collect(),
@@ -181,7 +181,7 @@ fn restore_points(board: &Board, service: &ServiceName) -> Option<Vec<PublicRest
     Some(board.restore_points.get(service)?.iter().map(public).collect())
 }
 
-fn service<'a>(state: &AdminState, board: &'a Board, tracked: &'a Tracked) -> Service<'a> {
+fn service<'a>(state: &AdminState, tracked: &'a Tracked) -> Service<'a> {
     let ports = overview::ports(state, &tracked.verdict.service).into_iter().map(|port| PublicPort {
         protocol: port.protocol,
         host_port: port.listen.port(),
@@ -199,7 +199,7 @@ fn service<'a>(state: &AdminState, board: &'a Board, tracked: &'a Tracked) -> Se
         ports: ports.collect(),
         last_failover: tracked.last_failover.as_ref(),
         traffic: tracked.traffic().map(|traffic| traffic.to_string()),
-        application: board.applications.get(&tracked.verdict.service),
+        application: vitals.and_then(|vitals| vitals.docker.as_ref()).map(Application::from),
     }
 }
 

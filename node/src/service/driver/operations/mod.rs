@@ -19,7 +19,7 @@ use crate::service::jobs::apply;
 use crate::service::jobs::choose::choose;
 use crate::service::jobs::durability::is_cut_off;
 use crate::service::jobs::host::printable;
-use crate::service::types::ProblemKind;
+use crate::service::types::Symptom;
 use crate::service::types::requests::{Order, Outcome, Progress, Request, Response, Seed};
 use crate::service::vm::VmCommand;
 
@@ -89,6 +89,25 @@ impl Operations {
         }
     }
 
+    pub(super) fn client_answered(&mut self, now_ms: u64) {
+        if let Some(current) = &mut self.current {
+            current.logic.client_answered(now_ms);
+        }
+    }
+
+    pub(super) fn disk_written(&mut self, now_ms: u64, bytes: u64) {
+        if let Some(current) = &mut self.current {
+            current.logic.disk_written(now_ms, bytes);
+        }
+    }
+
+    /// Fails a command whose guest answers but has not passed its probe in time. The guest keeps running.
+    pub(super) fn unready(&mut self, now_ms: u64, why: &str) {
+        if let Some(current) = &mut self.current {
+            current.logic.unhealthy(now_ms, format!("it runs, but has not passed its probe: {why}"), None);
+        }
+    }
+
     /// The restart that a successor must complete.
     pub(super) fn restart(&self) -> Option<PendingRestart> {
         let current = self.current.as_ref().filter(|current| current.logic.power().is_some());
@@ -97,8 +116,8 @@ impl Operations {
                 Some(PendingRestart { term: current.term, id: current.id, force: how == Shutdown::Force })
             }
             // Before the pin, a successor finds the dead guest by itself, and pins it.
-            Goal::Reboot(_) if current.pinned.is_some() => {
-                Some(PendingRestart { term: current.term, id: current.id, force: true })
+            Goal::Reboot(how) if current.pinned.is_some() => {
+                Some(PendingRestart { term: current.term, id: current.id, force: how == Shutdown::Force })
             }
             _ => None,
         });
@@ -265,7 +284,7 @@ impl Driver {
             seed,
         });
         self.operations.unfinished = None;
-        self.cx.problems.clear(&[ProblemKind::Power]);
+        self.cx.problems.clear(&[Symptom::Power]);
         self.route_by_power();
     }
 
@@ -290,7 +309,7 @@ impl Driver {
             is_pinned_here: holds(self.pins.list()),
             is_pinned_elsewhere: 2 * (self.machine.reachable() + 1) > self.cx.peers.len() + 1
                 && views().filter(|view| holds(&view.pins)).count() >= needed.min(standbys),
-            snapshot_error: self.cx.problems.first_of(&[ProblemKind::Snapshot]).map(str::to_owned),
+            snapshot_error: self.cx.problems.first_of(&[Symptom::Snapshot]).map(str::to_owned),
         }
     }
 
@@ -418,9 +437,13 @@ impl Driver {
 
     /// The service has failed its probes. Returns whether the current command deals with that.
     pub(super) fn operation_unhealthy(&mut self) -> bool {
-        let why = self.cx.problems.first_of(&[ProblemKind::Unhealthy]).unwrap_or_default().to_owned();
+        let why = self.cx.problems.first_of(&[Symptom::Unhealthy]).unwrap_or_default().to_owned();
         let now_ms = self.cx.now_ms();
-        let next = self.operations.current.as_mut().and_then(|current| current.logic.unhealthy(now_ms, why));
+        let next = self
+            .operations
+            .current
+            .as_mut()
+            .and_then(|current| current.logic.unhealthy(now_ms, why, Some(Step::PowerOff)));
         if next.is_none() {
             return false;
         }
@@ -433,7 +456,7 @@ impl Driver {
         let has_booted =
             |logic: &Operation| logic.is_saving() && matches!(logic.goal(), Goal::Start | Goal::Restart(_));
         if self.operations.logic().is_some_and(has_booted) {
-            let why = self.cx.problems.first_of(&[ProblemKind::Lost]).unwrap_or("the VM is lost");
+            let why = self.cx.problems.first_of(&[Symptom::Lost]).unwrap_or("the VM is lost");
             self.finish(Err(Setback::Failed(why.to_owned())));
         }
     }

@@ -21,7 +21,7 @@ use crate::logic::cpu::CpuHealth;
 use crate::logic::disk_health::{DiskFault, DiskHealth};
 use crate::logic::{Machine, Role};
 use crate::service::status::Standby;
-use crate::service::types::{ProblemKind, VmSettings, with_hardware};
+use crate::service::types::{Symptom, VmSettings, with_hardware};
 use crate::service::vm::HotLink;
 
 /// The bounds of the space that a primary reserves for its last snapshot. Guesses.
@@ -31,13 +31,15 @@ const RESERVE_BYTES: (u64, u64) = (64 << 20, 1 << 30);
 const RESERVE_SNAPSHOTS: u64 = 2;
 
 /// The primary's problems that every node shows.
-const SHARED: [ProblemKind; 6] = [
-    ProblemKind::Power,
-    ProblemKind::Snapshot,
-    ProblemKind::Rebase,
-    ProblemKind::Merge,
-    ProblemKind::Voter,
-    ProblemKind::Lag,
+const SHARED: [Symptom; 8] = [
+    Symptom::LanLink,
+    Symptom::Power,
+    Symptom::Snapshot,
+    Symptom::Rebase,
+    Symptom::Merge,
+    Symptom::Voter,
+    Symptom::Lag,
+    Symptom::Containers,
 ];
 
 /// The state of this host.
@@ -62,6 +64,8 @@ pub(crate) struct Host {
     pub(crate) is_out_of_space: bool,
     /// No other evacuation starts before then.
     evacuated_until_ms: u64,
+    /// A guest whose LAN link is down is not moved before then.
+    pub(crate) lan_grace_ends_ms: u64,
 }
 
 /// Bounds a text from or for a peer, and makes it safe to print.
@@ -108,6 +112,7 @@ impl Host {
             largest_snapshot_bytes: 0,
             is_out_of_space: false,
             evacuated_until_ms: 0,
+            lan_grace_ends_ms: 0,
         })
     }
 
@@ -175,7 +180,13 @@ impl Host {
         let findings = self.findings.borrow();
         let replica = findings.replica_error.as_ref().map(|why| format!("it cannot store snapshots: {why}"));
         let disk = self.disk_fault.as_ref().map(DiskFault::to_string);
-        self.difference.clone().or_else(|| findings.driver_error.clone()).or(replica).or(disk)
+        let driver = findings.lan_error.clone().or_else(|| findings.driver_error.clone());
+        self.difference.clone().or(driver).or(replica).or(disk)
+    }
+
+    /// Why this node cannot connect the guest to its LAN.
+    pub(crate) fn lan_error(&self) -> Option<String> {
+        self.findings.borrow().lan_error.clone()
     }
 
     pub(crate) fn is_disk_full(&self) -> bool {
@@ -184,9 +195,9 @@ impl Host {
 
     /// This node's readiness, as reported to peers.
     pub(crate) fn readiness(&self, cx: &Context) -> Readiness {
-        let lasting = cx.problems.first_of(&[ProblemKind::Host, ProblemKind::Key]).map(str::to_owned);
+        let lasting = cx.problems.first_of(&[Symptom::Host, Symptom::Key]).map(str::to_owned);
         let obstacle = lasting.or_else(|| self.disqualification()).or_else(|| self.doubt());
-        let obstacle = obstacle.or_else(|| cx.problems.first_of(&[ProblemKind::Start]).map(str::to_owned));
+        let obstacle = obstacle.or_else(|| cx.problems.first_of(&[Symptom::Start]).map(str::to_owned));
         Readiness {
             obstacle: obstacle.as_deref().map(printable),
             is_full: self.disk_trouble().is_some(),
@@ -236,7 +247,7 @@ impl Host {
         let primary = machine.live_primary(now_ms).map(|term| term.node);
         // A failed takeover is history once the service runs elsewhere and this node may try again.
         if primary.is_some_and(|node| node != own) && machine.eligible(now_ms) {
-            cx.problems.clear(&[ProblemKind::Start, ProblemKind::Gather, ProblemKind::Lost]);
+            cx.problems.clear(&[Symptom::Start, Symptom::Gather, Symptom::Lost]);
         }
         let theirs = primary.and_then(|node| machine.last_view(&node)).map(|view| &view.readiness);
         if primary.is_some() {
@@ -246,11 +257,11 @@ impl Host {
         let problem = primary.zip(theirs.and_then(|theirs| theirs.problem.as_deref()));
         let problem =
             problem.map(|(node, what)| format!("on the primary {}: {}", cx.names.of(&node), printable(what)));
-        cx.track(ProblemKind::Primary, problem);
+        cx.track(Symptom::Primary, problem);
         // The cluster has logged it.
         match cx.cluster.duplicate_identities().pop() {
-            Some(what) => cx.show(ProblemKind::Duplicate, what),
-            None => cx.problems.clear(&[ProblemKind::Duplicate]),
+            Some(what) => cx.show(Symptom::Duplicate, what),
+            None => cx.problems.clear(&[Symptom::Duplicate]),
         }
         // An unreachable node is the cluster's problem, until it makes this service less durable.
         let reachable =
@@ -258,7 +269,7 @@ impl Host {
         let unready: Vec<String> = reachable
             .filter_map(|one| Some(format!("{} cannot take over: {}", one.node, one.obstacle?)))
             .collect();
-        cx.track(ProblemKind::Standby, (!unready.is_empty()).then(|| unready.join("; ")));
+        cx.track(Symptom::Standby, (!unready.is_empty()).then(|| unready.join("; ")));
     }
 
     /// Keeps the reserve while the VM runs. When the disk fills, releases the reserve for a last snapshot and returns

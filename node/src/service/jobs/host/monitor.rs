@@ -1,11 +1,12 @@
-//! A background task that checks whether this host could run a service: disk space, memory and accelerator.
+//! A background task that checks whether this host could run a service: disk space, memory, LAN and accelerator.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use sustain_proto::human::Size;
 use sustain_store::error_chain;
-use sustain_vmdriver::{Accel, CheckError, CheckReport, MachineSpec, SpaceReserve, VmDriver};
+use sustain_vmdriver::internal::check_lan_interface;
+use sustain_vmdriver::{Accel, CheckError, CheckReport, ErrorKind, MachineSpec, SpaceReserve, VmDriver};
 use tokio::sync::watch;
 
 use super::reserve::ReserveDisk;
@@ -23,6 +24,9 @@ const DISK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Between two checks for replication that fails to write.
 const REPLICA_INTERVAL: Duration = Duration::from_secs(3);
+
+/// Between two checks of the free memory and the LAN link, which start no process.
+const GLANCE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Between two checks by the VM driver, each of which starts a process: after one that failed, and one that passed.
 const DRIVER_INTERVALS: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(300));
@@ -44,6 +48,7 @@ pub(super) struct Findings {
     pub(super) disk_shortage: Option<String>,
     pub(super) replica_error: Option<String>,
     pub(super) driver_error: Option<String>,
+    pub(super) lan_error: Option<String>,
     pub(super) accel: Option<Accel>,
 }
 
@@ -102,6 +107,30 @@ pub(super) fn check_machine(
     }
 }
 
+/// The state of those resources that can come and go at any moment.
+#[derive(Default, PartialEq, Eq)]
+struct Glance {
+    lacks_memory: bool,
+    lan_error: Option<String>,
+}
+
+impl Glance {
+    /// Checks the host for a VM that may also use `held_bytes` of the memory that is in use.
+    async fn take(settings: &VmSettings, held_bytes: u64) -> Option<Self> {
+        let driver = settings.driver.clone();
+        let spec = settings.spec.clone();
+        let check = move || {
+            let room = driver.check_memory(&spec, spec.vm.memory_bytes, held_bytes);
+            let link = spec.lan_interface.as_deref().map_or(Ok(()), check_lan_interface);
+            Self {
+                lacks_memory: room.is_err_and(|error| error.kind() == ErrorKind::NoMemory),
+                lan_error: link.err().map(|error| error_chain(&error)),
+            }
+        };
+        tokio::task::spawn_blocking(check).await.ok()
+    }
+}
+
 /// Runs until the orders' sender is dropped.
 pub(super) async fn monitor_host(
     mut latest: watch::Receiver<VmSettings>,
@@ -117,6 +146,8 @@ pub(super) async fn monitor_host(
     // The command driver's check is the user's program, which runs at startup only.
     let is_vm = !settings.driver.regions().is_empty();
     let (mut replica_due, mut driver_due) = (Instant::now(), Instant::now());
+    let mut last_glance = Glance::default();
+    let mut glance_due = Instant::now();
     loop {
         if latest.has_changed().unwrap_or(false) {
             (settings, driver_due) = (latest.borrow_and_update().clone(), Instant::now());
@@ -131,6 +162,16 @@ pub(super) async fn monitor_host(
             findings.send_modify(|found| found.replica_error = error);
             replica_due = Instant::now() + REPLICA_INTERVAL;
         }
+        if is_vm && Instant::now() >= glance_due {
+            let Some(glance) = Glance::take(&settings, hot.state().held_bytes).await else { return };
+            let is_unreported = glance.lacks_memory && findings.borrow().driver_error.is_none();
+            if is_unreported || glance != last_glance {
+                driver_due = Instant::now();
+            }
+            findings.send_modify(|found| found.lan_error = glance.lan_error.clone());
+            last_glance = glance;
+            glance_due = Instant::now() + GLANCE_INTERVAL;
+        }
         if current.has_vm {
             findings.send_modify(|found| found.driver_error = None);
             driver_due = driver_due.min(Instant::now() + DRIVER_INTERVALS.0);
@@ -141,6 +182,8 @@ pub(super) async fn monitor_host(
                 return;
             };
             let interval = if checked.is_err() { DRIVER_INTERVALS.0 } else { DRIVER_INTERVALS.1 };
+            // The next glance then notices the end of a shortage that only this check has seen.
+            last_glance.lacks_memory |= matches!(checked, Err(CheckError::Memory { .. }));
             findings.send_modify(|found| match checked {
                 Ok(report) => (found.driver_error, found.accel) = (None, Some(report.accel)),
                 Err(error) => found.driver_error = Some(error_chain(&error)),

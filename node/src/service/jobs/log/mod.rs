@@ -27,7 +27,7 @@ use crate::logic::{Input, Machine};
 use crate::replica::log::LogReplicas;
 use crate::service::command::Command;
 use crate::service::status::{LogStatus, LogVoter};
-use crate::service::types::{ProblemKind, SharedLog};
+use crate::service::types::{SharedLog, Symptom};
 use crate::service::vm::Tail;
 
 /// Dropping it aborts the task.
@@ -106,7 +106,7 @@ impl LogLeader {
         if is_forced {
             cx.warn("an operator has accepted the loss of data: acknowledged writes may be missing");
         }
-        cx.problems.clear(&[ProblemKind::Log]);
+        cx.problems.clear(&[Symptom::Log]);
         self.campaign = None;
         self.failure = None;
         self.links.clear();
@@ -127,7 +127,7 @@ impl LogLeader {
             NotElected::Superseded(_) | NotElected::Propose(_) => None,
         };
         if is_takeover {
-            cx.track(ProblemKind::Log, self.failure.as_ref().map(|what| format!("no primary: {what}")));
+            cx.track(Symptom::Log, self.failure.as_ref().map(|what| format!("no primary: {what}")));
         }
     }
 
@@ -200,18 +200,18 @@ impl LogLeader {
         self.connect(cx, machine);
         self.salvage.tick(cx, machine, &self.replicas);
         if machine.has_primary(cx.now_ms()) {
-            cx.problems.clear(&[ProblemKind::Log]);
+            cx.problems.clear(&[Symptom::Log]);
         }
         if !machine.commits_output() {
             self.progress_ms = cx.now_ms();
             self.health = VoterHealth::default();
-            cx.problems.clear(&[ProblemKind::Output, ProblemKind::Voter]);
+            cx.problems.clear(&[Symptom::Output, Symptom::Voter]);
             return;
         }
         let what = self.obstacle(cx, machine).map(|why| format!("output waits: {why}"));
-        cx.track(ProblemKind::Output, what);
+        cx.track(Symptom::Output, what);
         let what = self.sick_voters(cx, machine, own_trouble);
-        cx.track(ProblemKind::Voter, what);
+        cx.track(Symptom::Voter, what);
     }
 
     /// Adapts the voters to the members, and keeps a link to each reachable replica.

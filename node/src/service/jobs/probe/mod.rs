@@ -1,38 +1,37 @@
 //! Health probes. The primary probes its own VM, and a standby probes the primary over the path that its clients take.
 
+mod relay;
 mod request;
 
-use std::net::Ipv4Addr;
 use std::num::NonZeroU16;
 use std::time::Duration;
 
-use sustain_gossip::{BoxFuture, Cluster};
-use sustain_proto::{NodeId, ServiceName, Term};
-use sustain_store::error_chain;
-use tokio::io::copy_bidirectional;
-use tokio::net::TcpListener;
-use tokio::task::JoinSet;
+use sustain_gossip::BoxFuture;
+use sustain_proto::Term;
 
-use self::request::ProbeError;
+use self::relay::{Destination, probe_directly, probe_through_relay};
 pub(super) use self::request::Request;
 use super::Context;
 use crate::clock::millis;
 use crate::config::ResolvedService;
 use crate::limits;
-use crate::logic::{Health, Machine, Role, Verdict};
-use crate::service::command::Command;
-use crate::service::types::{Ports, ProblemKind, Target};
+use crate::logic::liveness::{Beginning, Judgement, Liveness, Reply};
+use crate::logic::{Machine, Role};
+use crate::service::command::{Command, ProbeFailure};
+use crate::service::types::{Ports, Symptom, Target};
 use crate::service::vm::{VmCommand, VmThread};
 
 pub(crate) struct Prober {
     request: Request,
+    /// A program's exit code does not tell whether the guest has answered it, so its connections to a VM are observed.
+    is_relayed: bool,
     guest_port: NonZeroU16,
     interval: Duration,
     timeout: Duration,
     failures: u32,
     start_timeout: Duration,
     /// The health of the VM that this node runs in this term.
-    health: Option<(Term, Health)>,
+    health: Option<(Term, Liveness)>,
     /// The term of the last remote primary that was probed.
     remote_term: Option<Term>,
     due_ms: u64,
@@ -47,8 +46,10 @@ impl Prober {
     pub(crate) fn of(service: &ResolvedService) -> Option<Self> {
         let config = service.probe.as_ref()?;
         let time = |time: crate::config::Duration| Duration::from_millis(time.as_millis());
+        let request = Request::of(config, service);
         Some(Self {
-            request: Request::of(config, service),
+            is_relayed: request.is_command() && service.vm.is_some(),
+            request,
             guest_port: service.probe_port()?,
             interval: time(config.interval),
             timeout: time(config.timeout),
@@ -90,22 +91,28 @@ impl Prober {
             (Some(leadership), _) => {
                 let Some(address) = ports.and_then(|ports| ports.address(guest_port)) else { return };
                 self.watch(now_ms, leadership.term, leadership.parent.is_some());
-                Box::pin(async move { request.send(address, timeout).await })
+                if self.is_relayed {
+                    Box::pin(probe_through_relay(Destination::Local(address), request, timeout))
+                } else {
+                    Box::pin(probe_directly(address, request, timeout))
+                }
             }
             (None, Target::Remote(_)) => {
                 let Some(Term { node, .. }) = machine.following() else { return };
                 self.remote_term = machine.following();
-                let remote =
-                    Remote { cluster: cx.cluster.clone(), node, service: cx.service.clone(), guest_port };
-                Box::pin(remote.probe(request, timeout))
+                let remote = Destination::Remote {
+                    cluster: cx.cluster.clone(),
+                    node,
+                    service: cx.service.clone(),
+                    guest_port,
+                };
+                Box::pin(probe_through_relay(remote, request, timeout))
             }
             (None, _) => return,
         };
         self.is_probing = true;
         let term = leadership.map(|leadership| leadership.term);
-        cx.spawn(async move {
-            Some(Command::Probed { term, outcome: probe.await.map_err(|error| error_chain(&error)) })
-        });
+        cx.spawn(async move { Some(Command::Probed { term, outcome: probe.await }) });
     }
 
     /// Starts tracking the health of the VM of `term`, unless it is tracked already.
@@ -113,16 +120,28 @@ impl Prober {
         if self.health.is_some_and(|(of, _)| of.run() == term.run()) {
             return;
         }
-        self.restart(now_ms, term, is_restored);
+        self.restart(now_ms, term, if is_restored { Beginning::Restore } else { Beginning::Boot });
     }
 
     pub(crate) const fn remote_term(&self) -> Option<Term> {
         self.remote_term
     }
 
-    /// Whether the local VM has passed a probe since it was booted or restored.
+    /// Whether the local VM has been alive since it was booted or restored.
     pub(crate) fn has_passed(&self) -> bool {
-        self.health.is_some_and(|(_, health)| health.has_answered())
+        self.health.is_some_and(|(_, health)| health.has_started())
+    }
+
+    /// How long a guest on one node may fail its probes, if each fails at once.
+    pub(crate) fn patience_ms(&self) -> u64 {
+        millis(self.interval.saturating_mul(self.failures))
+    }
+
+    /// Records that the local VM has sent data to a client.
+    pub(crate) fn client_answered(&mut self, now_ms: u64) {
+        if let Some((_, health)) = &mut self.health {
+            health.client_answered(now_ms);
+        }
     }
 
     /// Forgets the service's health while it is stopped or being stopped.
@@ -132,11 +151,11 @@ impl Prober {
     }
 
     /// Starts tracking the health of a VM that has just been booted or restored.
-    pub(crate) fn restart(&mut self, now_ms: u64, term: Term, is_restored: bool) {
+    pub(crate) fn restart(&mut self, now_ms: u64, term: Term, beginning: Beginning) {
         // A restored VM worked a moment ago, so it gets no time to boot.
-        let timeout =
-            if is_restored { self.interval.saturating_mul(self.failures) } else { self.start_timeout };
-        self.health = Some((term, Health::new(now_ms, millis(timeout), self.failures)));
+        let timeout_ms =
+            if beginning == Beginning::Restore { self.patience_ms() } else { millis(self.start_timeout) };
+        self.health = Some((term, Liveness::new(now_ms, timeout_ms, self.failures, beginning)));
     }
 
     /// A probe has failed while the guest was throttled, which says nothing about the service's health.
@@ -148,15 +167,15 @@ impl Prober {
         }
     }
 
-    /// A probe has ended: of the local VM of `term`, or of a remote primary. Returns the term and the cause if the
-    /// local VM has failed too often.
+    /// A probe has ended: of the local VM of `term`, or of a remote primary. Returns the judgement on the local
+    /// VM, unless the probe says nothing about it.
     pub(crate) fn finished(
         &mut self,
         cx: &mut Context,
         vm: &VmThread,
         term: Option<Term>,
-        outcome: Result<(), String>,
-    ) -> Option<(Term, String)> {
+        outcome: &Result<(), ProbeFailure>,
+    ) -> Option<Judgement> {
         let now_ms = cx.now_ms();
         self.is_probing = false;
         self.due_ms = now_ms + millis(self.interval);
@@ -165,69 +184,49 @@ impl Prober {
             // The network may be at fault, so only the primary acts on a failure.
             match outcome {
                 Ok(()) => cx.problems.clear(&PROBLEMS),
-                Err(why) => cx.show(
-                    ProblemKind::Unhealthy,
-                    format!("the service fails probes through this node: {why}"),
-                ),
+                Err(ProbeFailure { why, .. }) => {
+                    cx.show(Symptom::Unhealthy, format!("the service fails probes through this node: {why}"))
+                }
             }
             return None;
         };
         let (_, health) = self.health.as_mut().filter(|(of, _)| of.run() == term.run())?;
         self.is_on_trial &= outcome.is_err();
-        if let (true, Err(why)) = (self.is_on_trial, &outcome) {
-            cx.problems.clear(&[ProblemKind::Unhealthy]);
-            cx.show(ProblemKind::NewProbe, format!("the new probe has never passed: {why}"));
+        if let (true, Err(ProbeFailure { why, .. })) = (self.is_on_trial, outcome) {
+            cx.problems.clear(&[Symptom::Unhealthy]);
+            cx.show(Symptom::Probe, format!("the new probe has never passed: {why}"));
             // Snapshots must not wait for it.
             vm.send(VmCommand::Healthy);
             return None;
         }
-        let verdict = health.probed(now_ms, outcome.is_ok());
-        if !health.has_answered() && verdict != Verdict::Sick {
+        let had_started = health.has_started();
+        let reply = match outcome {
+            Ok(()) => Reply::Good,
+            Err(failure) if failure.is_answer => Reply::Wrong,
+            Err(_) => Reply::Missing,
+        };
+        let judgement = health.probed(now_ms, reply);
+        if health.has_started() && !had_started {
+            vm.send(VmCommand::Healthy);
+        } else if !had_started && judgement != Judgement::Dead {
             self.due_ms = self.due_ms.min(now_ms + limits::PROBE_FIRST_MS);
         }
-        match (verdict, outcome) {
-            (Verdict::Sick, outcome) => return Some((term, outcome.err().unwrap_or_default())),
-            (_, Err(why)) => cx.show(ProblemKind::Unhealthy, format!("the service is unhealthy: {why}")),
-            (verdict, Ok(())) => {
-                cx.problems.clear(&PROBLEMS);
-                if verdict == Verdict::First {
-                    vm.send(VmCommand::Healthy);
-                }
+        match outcome {
+            Ok(()) => cx.problems.clear(&PROBLEMS),
+            Err(ProbeFailure { why, .. }) if matches!(judgement, Judgement::Alive | Judgement::Unready) => {
+                cx.problems.clear(&[Symptom::Unhealthy]);
+                let what =
+                    format!("the service fails its probe, and keeps running because it answers: {why}");
+                cx.track(Symptom::Probe, Some(what));
+            }
+            Err(ProbeFailure { why, .. }) => {
+                cx.problems.clear(&[Symptom::Probe]);
+                cx.show(Symptom::Unhealthy, format!("the service is unhealthy: {why}"));
             }
         }
-        None
+        Some(judgement)
     }
 }
 
 /// The problems that a passed probe ends.
-const PROBLEMS: [ProblemKind; 2] = [ProblemKind::NewProbe, ProblemKind::Unhealthy];
-
-/// A port of the service on the primary.
-struct Remote {
-    cluster: Cluster,
-    node: NodeId,
-    service: ServiceName,
-    guest_port: NonZeroU16,
-}
-
-impl Remote {
-    /// Probes through a loopback port of its own. On the clients' port a probe would count as a client.
-    async fn probe(self, request: Request, timeout: Duration) -> Result<(), ProbeError> {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-        let relay = async {
-            let mut connections = JoinSet::new();
-            loop {
-                let (mut local, _) = listener.accept().await?;
-                let remote =
-                    self.cluster.forward_probe(self.node, self.service.clone(), self.guest_port).await;
-                let mut remote = remote.map_err(std::io::Error::other)?;
-                connections.spawn(async move { copy_bidirectional(&mut local, &mut remote).await });
-            }
-        };
-        let address = listener.local_addr()?;
-        tokio::select! {
-            outcome = request.send(address, timeout) => outcome,
-            failure = relay => failure,
-        }
-    }
-}
+const PROBLEMS: [Symptom; 2] = [Symptom::Probe, Symptom::Unhealthy];

@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
+use crate::config::compose::STATUS_PORT;
 use crate::config::{ProbeConfig, ResolvedService};
 use crate::service::proxy::direct::connect_with_priority;
 use crate::service::proxy::header::proxy_header;
@@ -33,6 +34,8 @@ enum Kind {
     Http(String),
     /// The service's greeting must start with this text.
     Banner(String),
+    /// The appliance must have booted. Older ones say `failing` for a sick container, which is no fault of the guest.
+    Appliance,
     /// This program must exit successfully.
     Command(PathBuf),
 }
@@ -68,6 +71,9 @@ impl Request {
     pub(crate) fn of(config: &ProbeConfig, service: &ResolvedService) -> Self {
         let kind = match config {
             ProbeConfig { http: Some(path), .. } => Kind::Http(path.clone()),
+            ProbeConfig { port: Some(STATUS_PORT), banner: Some(_), .. } if service.compose => {
+                Kind::Appliance
+            }
             ProbeConfig { banner: Some(text), .. } => Kind::Banner(text.clone()),
             ProbeConfig { command: Some(program), .. } => Kind::Command(program.clone()),
             _ => Kind::Connect,
@@ -79,13 +85,22 @@ impl Request {
         }
     }
 
+    pub(super) const fn is_command(&self) -> bool {
+        matches!(self.kind, Kind::Command(_))
+    }
+
     /// Probes the service at this address.
     ///
     /// # Errors
     /// If there is no valid answer within `timeout`.
     pub(crate) async fn send(&self, address: SocketAddr, timeout: Duration) -> Result<(), ProbeError> {
-        let answered = tokio::time::timeout(timeout, self.answer(address)).await;
-        answered.map_err(|_| ProbeError::TimedOut(timeout))?
+        let mut received = Vec::new();
+        let outcome = tokio::time::timeout(timeout, self.answer(address, &mut received)).await;
+        let outcome = outcome.unwrap_or(Err(ProbeError::TimedOut(timeout)));
+        if outcome.is_err() && !received.is_empty() {
+            return Err(ProbeError::Wrong { found: String::from_utf8_lossy(&received).into_owned() });
+        }
+        outcome
     }
 
     async fn connect(&self, address: SocketAddr) -> io::Result<TcpStream> {
@@ -97,7 +112,8 @@ impl Request {
         Ok(stream)
     }
 
-    async fn answer(&self, address: SocketAddr) -> Result<(), ProbeError> {
+    /// Sends the probe. `received` keeps the beginning of an answer that breaks off.
+    async fn answer(&self, address: SocketAddr, received: &mut Vec<u8>) -> Result<(), ProbeError> {
         match &self.kind {
             Kind::Connect => {
                 self.connect(address).await?;
@@ -107,15 +123,23 @@ impl Request {
                 let mut stream = self.connect(address).await?;
                 let request = format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
                 stream.write_all(request.as_bytes()).await?;
-                let found = beginning(&mut stream, STATUS_BYTES).await?;
+                let found = beginning(&mut stream, STATUS_BYTES, received).await?;
                 let status =
                     found.strip_prefix("HTTP/1.").and_then(|rest| rest.get(2..5)?.parse::<u16>().ok());
                 let is_good = status.is_some_and(|status| (200..400).contains(&status));
                 if is_good { Ok(()) } else { Err(ProbeError::Wrong { found }) }
             }
             Kind::Banner(text) => {
-                let found = beginning(&mut self.connect(address).await?, text.len()).await?;
+                let found = beginning(&mut self.connect(address).await?, text.len(), received).await?;
                 if found == *text { Ok(()) } else { Err(ProbeError::Wrong { found }) }
+            }
+            Kind::Appliance => {
+                let found = beginning(&mut self.connect(address).await?, "working".len(), received).await?;
+                if found == "working" || found == "failing" {
+                    Ok(())
+                } else {
+                    Err(ProbeError::Wrong { found })
+                }
             }
             Kind::Command(program) => {
                 let mut command = tokio::process::Command::new(program);
@@ -131,11 +155,14 @@ impl Request {
     }
 }
 
-/// Reads up to `bytes`, or to the end of the stream.
-async fn beginning(stream: &mut TcpStream, bytes: usize) -> io::Result<String> {
-    let mut found = Vec::new();
-    stream.take(bytes as u64).read_to_end(&mut found).await?;
-    Ok(String::from_utf8_lossy(&found).into_owned())
+/// Reads up to `bytes` into `received`, and returns them as text. A stream that ends without any is an error.
+async fn beginning(stream: &mut TcpStream, bytes: usize, received: &mut Vec<u8>) -> io::Result<String> {
+    let mut stream = stream.take(bytes as u64);
+    while stream.read_buf(received).await? > 0 {}
+    if received.is_empty() && bytes > 0 {
+        return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the connection ended without an answer"));
+    }
+    Ok(String::from_utf8_lossy(received).into_owned())
 }
 
 #[cfg(test)]
@@ -172,6 +199,9 @@ mod tests {
         let wrong = async |probe, greeting| probed(probe, greeting).await.unwrap_err().to_string();
         assert_eq!(wrong(http(), "HTTP/1.1 503 Busy\r\n\r\n").await, "it answered \"HTTP/1.1 503 \"");
         assert_eq!(wrong(smtp(), "421 later\r\n").await, "it answered \"421 \"");
+        assert_eq!(wrong(http(), "busy").await, "it answered \"busy\"");
+        assert_eq!(wrong(Kind::Appliance, "booting\n").await, "it answered \"booting\"");
+        probed(Kind::Appliance, "failing\n").await.unwrap();
         assert_eq!(wrong(http(), "").await, "no answer within 300ms");
     }
 
@@ -189,7 +219,7 @@ mod tests {
                 let (mut client, from) = listener.accept().await.unwrap();
                 let header = format!("PROXY TCP4 127.0.0.1 127.0.0.1 {} {}\r\n", from.port(), address.port());
                 let expected = if proxied == "1" { &header } else { "GET / " };
-                assert_eq!(beginning(&mut client, expected.len()).await.unwrap(), expected);
+                assert_eq!(beginning(&mut client, expected.len(), &mut Vec::new()).await.unwrap(), expected);
                 client.write_all(b"HTTP/1.1 200 OK\r\n").await.unwrap();
                 client
             };

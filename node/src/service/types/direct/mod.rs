@@ -68,14 +68,15 @@ impl<S: AsyncRead + Unpin> AsyncRead for Gated<S> {
                 this.opening = None;
             }
             let until = this.gate.open_until.borrow();
-            if is_open(&until) && is_held {
-                return this.held.poll_take(context, buffer);
-            }
             if is_open(&until) {
                 let before = buffer.filled().len();
-                let read = Pin::new(&mut this.guest).poll_read(context, buffer);
+                let read = if is_held {
+                    this.held.poll_take(context, buffer)
+                } else {
+                    Pin::new(&mut this.guest).poll_read(context, buffer)
+                };
                 this.gate.has_passed.fetch_or(buffer.filled().len() > before, Ordering::AcqRel);
-                if read.is_ready() {
+                if read.is_ready() && !is_held {
                     this.gate.signals.note_traffic(&mut this.is_unanswered, false);
                 }
                 return read;

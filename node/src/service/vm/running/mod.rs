@@ -36,7 +36,7 @@ use crate::logic::Input;
 use crate::logic::cpu::DemandMeter;
 use crate::logic::pacing::{PaceCause, PaceSettings, Pacer, Taken};
 use crate::logic::throttle::Throttle;
-use crate::service::types::{ProblemKind, Signals, VmSettings};
+use crate::service::types::{Signals, Symptom, VmSettings};
 
 /// The least time between two reports of an unchanged pace.
 const PACE_REPORT_MS: u64 = 250;
@@ -536,18 +536,14 @@ impl Running {
                     self.rebase_if_due(reports);
                 }
                 if !is_busy(&*error) {
-                    reports.push(VmReport::Problem(
-                        ProblemKind::Snapshot,
-                        format!("cannot take a snapshot: {why}"),
-                    ));
+                    reports
+                        .push(VmReport::Problem(Symptom::Snapshot, format!("cannot take a snapshot: {why}")));
                     return Err(why);
                 }
                 // Reported once, not at every tick; the status shows the lag.
                 if self.skipped == 0 {
-                    reports.push(VmReport::Problem(
-                        ProblemKind::Snapshot,
-                        format!("snapshots are skipped: {why}"),
-                    ));
+                    reports
+                        .push(VmReport::Problem(Symptom::Snapshot, format!("snapshots are skipped: {why}")));
                 }
                 self.skipped += 1;
                 Err(why)
@@ -747,7 +743,7 @@ impl Running {
     fn rebase_failed(&mut self, error: &dyn Error, reports: &mut Vec<VmReport>) {
         self.generation.rebase_failed();
         let what = format!("cannot rebase: {}", error_chain(error));
-        reports.push(VmReport::Problem(ProblemKind::Rebase, what));
+        reports.push(VmReport::Problem(Symptom::Rebase, what));
     }
 
     fn newest_durable(&self) -> Option<SnapshotId> {

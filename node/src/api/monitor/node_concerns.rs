@@ -1,0 +1,86 @@
+//! The concerns that belong to no verdict: those of this node's peers, store and archive, and of services that it does
+//! not run.
+
+use sustain_gossip::{KeepingStatus, PeerStatus};
+use sustain_proto::ServiceName;
+use sustain_proto::human::counted;
+use sustain_store::BadPack;
+
+use super::concern::{Concern, Impact, listed};
+use crate::api::admin::AdminState;
+use crate::definitions::State;
+
+/// Lists the concerns, given the state of replication, the damaged packs and the services that have a verdict.
+pub(crate) fn node_concerns(
+    state: &AdminState,
+    keeping: Option<&KeepingStatus>,
+    bad: &[BadPack],
+    assessed: &[&ServiceName],
+) -> Vec<Concern> {
+    let mut all = of_other_services(state, assessed);
+    let mut peers = state.cluster.peers();
+    peers.sort_by(|one, other| one.peer.name.cmp(&other.peer.name));
+    all.extend(peers.iter().filter_map(of_peer));
+    if let Some(why) = keeping.and_then(|keeping| keeping.trouble.as_ref()) {
+        all.push(fault(
+            "This node cannot store replicas.",
+            format!("this node cannot store replicas: {why}"),
+        ));
+    }
+    for service in keeping.iter().flat_map(|keeping| keeping.given_by_nobody.keys()) {
+        let what = format!("No reachable node supplies some of the data of {service}.");
+        all.push(fault(&what, format!("{service}: no reachable node supplies some of its packs")));
+    }
+    for pack in bad {
+        let what = format!("This node has {}.", counted(bad.len() as u64, "damaged pack", "damaged packs"));
+        all.push(fault(&what, format!("pack {} is damaged: {}", pack.id.short(), pack.reason)));
+    }
+    for detail in state.cluster.duplicate_identities() {
+        all.push(fault("Two machines use the same node key.", detail));
+    }
+    let stale = state.archiver.stale();
+    let what = match listed(&stale.keys().map(ServiceName::as_str).collect::<Vec<_>>()) {
+        Some(names) => format!("The archive of {names} is stale or damaged."),
+        None => "The archive needs attention.".to_owned(),
+    };
+    all.extend(state.archiver.problems().into_iter().map(|detail| fault(&what, detail)));
+    all
+}
+
+fn fault(what: &str, detail: String) -> Concern {
+    Concern::see_status(Impact::Fault, what).detail(detail)
+}
+
+fn of_other_services(state: &AdminState, assessed: &[&ServiceName]) -> Vec<Concern> {
+    let mut problems = state.node_problems();
+    for entry in state.table.public().iter() {
+        if entry.handle.primary().is_none() && !entry.handle.refuses_clients() {
+            problems.push((entry.handle.name().clone(), "there is no primary".to_owned()));
+        }
+    }
+    // A rolling upgrade goes on to the next node as soon as this one has no problems.
+    for definition in state.definitions.list() {
+        let is_explained = problems.iter().any(|(service, _)| *service == definition.name);
+        if definition.has_key && definition.state == State::Active && !is_explained {
+            problems.push((definition.name.clone(), "this node has not started it yet".to_owned()));
+        }
+    }
+    problems.retain(|(service, _)| !assessed.contains(&service));
+    let concern =
+        |(service, why)| fault(&format!("This node does not serve {service}."), format!("{service}: {why}"));
+    problems.into_iter().map(concern).collect()
+}
+
+fn of_peer(status: &PeerStatus) -> Option<Concern> {
+    let name = &status.peer.name;
+    let what = format!("Replication to {name} is refused or cannot be trusted.");
+    let why = match &status.obstacle {
+        Some(obstacle) => obstacle,
+        None if status.shut_out.is_some() => "is banned for violating the protocol",
+        None if !status.reachable => return Some(Concern::only_detail(format!("{name} is unreachable"))),
+        None if status.fails_audits => "fails audits",
+        None if status.refuses.is_some() => return Some(Concern::see_status(Impact::Remark, what)),
+        None => return None,
+    };
+    Some(fault(&what, format!("{name} {why}")))
+}

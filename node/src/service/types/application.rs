@@ -1,0 +1,128 @@
+//! Logic: the state of a Compose application, as its appliance reports it.
+
+use serde::{Deserialize, Serialize};
+
+/// The most characters that are kept of a container's name or state.
+const WORD_CHARS_MAX: usize = 64;
+
+/// A container, as the guest describes it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Container {
+    /// The name of its service in the Compose file.
+    pub name: String,
+    /// The result of its health check, `failed` after an exit with an error, `stopped` or `missing` if it is a server
+    /// that does not run, or else Docker's word for its state.
+    pub state: String,
+}
+
+impl Container {
+    /// Whether the container needs attention. An unknown state does, and a job that has ended well does not.
+    pub(crate) fn is_failing(&self) -> bool {
+        !matches!(self.state.as_str(), "running" | "healthy" | "starting" | "exited")
+    }
+
+    /// Whether the container's health check has no result yet.
+    pub(crate) fn is_starting(&self) -> bool {
+        self.state == "starting"
+    }
+
+    pub(crate) fn is_running(&self) -> bool {
+        matches!(self.state.as_str(), "running" | "healthy" | "starting" | "unhealthy")
+    }
+
+    /// Describes the state, to follow the words "the container".
+    pub(crate) fn describe(&self) -> String {
+        let Self { name, state } = self;
+        match state.as_str() {
+            "failed" | "stopped" => format!("{name} has {state}"),
+            "created" => format!("{name} has not been started"),
+            _ => format!("{name} is {state}"),
+        }
+    }
+}
+
+/// The state of a Compose application.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Application {
+    /// The containers; none if the guest or its Docker does not answer.
+    pub containers: Option<Vec<Container>>,
+}
+
+/// What a node knows of the Docker in a guest.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) enum Docker {
+    /// The present VM has not been asked yet.
+    #[default]
+    Unasked,
+    /// The guest does not answer in time.
+    Unreachable,
+    /// The guest reports that Docker runs, but does not answer in time. Its containers may still serve.
+    Slow,
+    /// The guest reports that Docker does not run.
+    Absent,
+    Lists(Vec<Container>),
+}
+
+impl Docker {
+    /// Reads a report, which has one line for the probe, one of JSON, and a third if Docker is only slow. Names and
+    /// states keep the characters that Docker allows, so they are safe in terminals and in the labels of metrics.
+    pub(crate) fn parse(report: &str) -> Self {
+        let mut lines = report.lines().skip(1);
+        match serde_json::from_str::<Option<Vec<Container>>>(lines.next().unwrap_or_default()) {
+            Ok(Some(all)) => {
+                let clean = |it: &Container| Container { name: plain(&it.name), state: plain(&it.state) };
+                Self::Lists(all.iter().map(clean).collect())
+            }
+            Ok(None) if lines.next() == Some("slow") => Self::Slow,
+            Ok(None) => Self::Absent,
+            Err(_) => Self::Unreachable,
+        }
+    }
+
+    pub(crate) fn containers(&self) -> Option<&[Container]> {
+        match self {
+            Self::Lists(all) => Some(all),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn failing(&self) -> impl Iterator<Item = &Container> {
+        self.containers().into_iter().flatten().filter(|container| container.is_failing())
+    }
+}
+
+impl From<&Docker> for Application {
+    fn from(docker: &Docker) -> Self {
+        Self { containers: docker.containers().map(<[Container]>::to_vec) }
+    }
+}
+
+fn plain(text: &str) -> String {
+    text.chars().filter(|it| it.is_ascii_alphanumeric() || "_.-".contains(*it)).take(WORD_CHARS_MAX).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn the_report_is_frozen() {
+        let containers = vec![Container { name: "db".to_owned(), state: "healthy".to_owned() }];
+        let report = format!("working\n{}\n", serde_json::to_string(&containers).unwrap());
+        let bytes = crate::frozen::assert_bytes("appliance-report", &[report.into_bytes()]).remove(0);
+        assert_eq!(Docker::parse(&String::from_utf8(bytes).unwrap()), Docker::Lists(containers));
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..Default::default() })]
+
+        #[test]
+        fn a_guest_cannot_put_markup_into_a_name(name in any::<String>(), state in any::<String>()) {
+            let report = format!("working\n{}", serde_json::json!([{ "name": name, "state": state }]));
+            let text = Docker::parse(&report).containers().unwrap()[0].describe();
+            prop_assert!(text.chars().all(|it| it.is_ascii_alphanumeric() || " _.-".contains(it)), "{text}");
+        }
+    }
+}
