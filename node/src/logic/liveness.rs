@@ -50,6 +50,8 @@ pub(crate) struct Liveness {
     failures: u32,
     /// A client has had an answer since the last probe.
     has_served: bool,
+    /// The guest has answered at some time, so the one probe at the end of its boot's time must not condemn it.
+    has_lived: bool,
     /// Answers to clients keep the guest alive until then.
     proven_until_ms: u64,
 }
@@ -58,7 +60,7 @@ impl Liveness {
     /// Tracks a VM that has `timeout_ms` to pass its first probe, and may then miss `failures_max` in a row.
     pub(crate) const fn new(now_ms: u64, timeout_ms: u64, failures_max: u32, beginning: Beginning) -> Self {
         let health = Health::new(now_ms, timeout_ms, failures_max);
-        Self { health, beginning, failures: 0, has_served: false, proven_until_ms: 0 }
+        Self { health, beginning, failures: 0, has_served: false, has_lived: false, proven_until_ms: 0 }
     }
 
     /// Whether the wait for the first good probe has ended with a living guest, whose state is worth saving.
@@ -91,11 +93,12 @@ impl Liveness {
         let is_booting = !self.has_started() && self.beginning != Beginning::Restore;
         let is_unborn = is_booting && self.beginning == Beginning::FirstBoot;
         let answers = serves || (reply == Reply::Wrong && !is_unborn);
+        self.has_lived |= answers;
         match self.health.probed(now_ms, answers && !is_booting) {
             Verdict::First | Verdict::Well => Judgement::Alive,
             Verdict::InDoubt if serves => Judgement::Alive,
             Verdict::InDoubt => Judgement::InDoubt,
-            Verdict::Sick if answers => {
+            Verdict::Sick if is_booting && self.has_lived => {
                 self.health.probed(now_ms, true);
                 Judgement::Unready
             }
@@ -128,6 +131,12 @@ mod tests {
         assert_eq!(death(Beginning::Restore, |_| Reply::Wrong, |_| false), None);
         assert_eq!(death(Beginning::Boot, |_| Reply::Wrong, |_| false), None);
         assert_eq!(death(Beginning::FirstBoot, |_| Reply::Wrong, |_| false), Some(60));
+    }
+
+    #[test]
+    fn one_missed_probe_at_the_end_of_a_boot_is_no_death() {
+        let reply = |second| if second == 60 { Reply::Missing } else { Reply::Wrong };
+        assert_eq!(death(Beginning::Boot, reply, |_| false), None);
     }
 
     #[test]

@@ -204,7 +204,8 @@ fn guest_without_its_cable_is_down_until_it_moves_to_a_node_that_has_one() {
             service.until("the link", || (state() == "up\n").then_some(()));
             start_node(&mut service, node, Some("eth1"));
         }
-        service.create_service(0, NAME, &on_the_lan(&echo_options()));
+        service.wait_for_peers(0);
+        service.run(&[&["service", "create", NAME], &on_the_lan(&echo_options())[..]].concat());
         service.shell(&format!("ip address add {GUEST}/24 dev eth0"));
         let mut echo = service.until("the guest", || Echo::connect((GUEST, 7).into()).ok());
         let expect_verdict = |safety: &str, words: &str| {

@@ -93,12 +93,12 @@ fn guest_that_answers_its_probe_or_a_client_keeps_running() {
     assert_eq!(counter.read("/peek"), told);
     counter.restart(lost);
 
-    let load = counter.load(&[0, 1, 2]);
+    let load = counter.load(&[lost]);
     let second = term(&counter);
     counter.shell("killall nc");
     expect_no_remedy(&counter, &second);
     expect_verdict(&counter, "at-risk", "fails its probe");
-    counter.expect_service(&load, &[0, 1, 2]);
+    counter.expect_service(&load, &[lost]);
 }
 
 /// The reports are those of the first appliance, which says `failing` for a container that has become unhealthy.

@@ -81,7 +81,7 @@ async fn pass_as_client(handle: &ServiceHandle, wait: Duration) -> Result<(), Fa
             };
             let through = async {
                 match gate {
-                    Some(gate) => gate.wrap(&[0_u8][..]).read_u8().await.is_ok(),
+                    Some(gate) => gate.for_operator().wrap(&[0_u8][..]).read_u8().await.is_ok(),
                     None => std::future::pending().await,
                 }
             };

@@ -52,6 +52,8 @@ impl Driver {
     fn close_gate(&mut self) {
         if self.local.ports.as_ref().and_then(Ports::gate).is_some_and(|gate| gate.close()) {
             self.machine.note_traffic(self.vm.next_seq().unwrap_or(0));
+        }
+        if self.local.ports.as_ref().and_then(Ports::gate).is_some_and(|gate| gate.take_answer()) {
             self.on_client_answered();
         }
     }

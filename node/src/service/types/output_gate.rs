@@ -13,7 +13,9 @@ use super::signals::Signals;
 #[derive(Debug, Clone)]
 pub(crate) struct OutputGate {
     pub(super) open_until: watch::Sender<Option<Instant>>,
-    pub(super) has_passed: Arc<AtomicBool>,
+    has_passed: Arc<AtomicBool>,
+    /// Some of the bytes that have passed came from the guest.
+    has_answered: Arc<AtomicBool>,
     pub(super) signals: Arc<Signals>,
 }
 
@@ -31,7 +33,12 @@ pub(super) fn is_open(until: &Option<Instant>) -> bool {
 
 impl OutputGate {
     pub(crate) fn new(signals: Arc<Signals>) -> Self {
-        Self { open_until: watch::Sender::default(), has_passed: Arc::default(), signals }
+        Self {
+            open_until: watch::Sender::default(),
+            has_passed: Arc::default(),
+            has_answered: Arc::default(),
+            signals,
+        }
     }
 
     /// Closes the gate, and returns whether any byte has passed since the last call.
@@ -44,6 +51,21 @@ impl OutputGate {
         self.has_passed.swap(false, Ordering::AcqRel)
     }
 
+    /// Returns whether the guest has sent data to a client since the last call.
+    pub(crate) fn take_answer(&self) -> bool {
+        self.has_answered.swap(false, Ordering::AcqRel)
+    }
+
+    /// Returns the same gate for bytes that count as traffic, but do not come from the guest.
+    pub(crate) fn for_operator(&self) -> Self {
+        Self { has_answered: Arc::default(), ..self.clone() }
+    }
+
+    pub(super) fn note_output(&self, has_data: bool) {
+        self.has_passed.fetch_or(has_data, Ordering::AcqRel);
+        self.has_answered.fetch_or(has_data, Ordering::AcqRel);
+    }
+
     pub(crate) fn open(&self, until: Instant) {
         self.open_until.send_replace(Some(until));
     }
@@ -54,7 +76,7 @@ impl OutputGate {
         // The gate cannot close while this is borrowed.
         let _open = changes.wait_for(is_open).await.ok()?;
         let has_data = take()?;
-        self.has_passed.fetch_or(has_data, Ordering::AcqRel);
+        self.note_output(has_data);
         self.note_activity();
         Some(has_data)
     }
@@ -92,8 +114,11 @@ mod tests {
         assert!(!gate.close());
         let open = async { gate.open(Instant::now() + Duration::from_secs(600)) };
         assert_eq!(tokio::join!(gated.read_u8(), open).0.unwrap(), 2);
-        assert!(gate.close());
+        assert!(gate.close() && gate.take_answer());
         assert!(!gate.close());
+        gate.open(Instant::now() + Duration::from_secs(600));
+        gate.for_operator().wrap(&[0_u8][..]).read_u8().await.unwrap();
+        assert!(gate.close() && !gate.take_answer(), "an operator's session is no sign of life");
     }
 
     /// An open gate of a synchronous service with one voter, whose log has begun.

@@ -4,7 +4,6 @@ mod held_output;
 
 use std::io;
 use std::pin::Pin;
-use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -75,7 +74,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Gated<S> {
                 } else {
                     Pin::new(&mut this.guest).poll_read(context, buffer)
                 };
-                this.gate.has_passed.fetch_or(buffer.filled().len() > before, Ordering::AcqRel);
+                this.gate.note_output(buffer.filled().len() > before);
                 if read.is_ready() && !is_held {
                     this.gate.signals.note_traffic(&mut this.is_unanswered, false);
                 }
