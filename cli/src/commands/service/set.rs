@@ -125,7 +125,7 @@ pub(crate) struct SetArgs {
     #[arg(long)]
     force: bool,
 
-    /// Switch to async although a majority of the nodes is missing; writes that they have acknowledged may be lost
+    /// Switch to async although the primary or a majority of the nodes is missing; acknowledged writes may be lost
     #[arg(long, requires = "force", requires = "durability")]
     accept_data_loss: bool,
 

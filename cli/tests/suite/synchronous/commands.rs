@@ -110,7 +110,7 @@ impl Operator<'_> {
         });
     }
 
-    /// Tries every command on a service that cannot serve. It may be asynchronous afterwards.
+    /// Tries every command on a service that cannot serve.
     pub(crate) fn try_everything(&self) {
         self.at_once(&[POWER, UPKEEP].concat());
         self.in_turn(&[TO_ASYNC, DELETION].concat());

@@ -107,6 +107,10 @@ fn guest_is_not_served_by_a_stale_pc_whatever_it_and_the_witness_are_told() {
     counter.kill(FRESH);
     counter.restart_without_primary(STALE);
     counter.operator(&[STALE, WITNESS]).try_everything();
+    assert_eq!(counter.service(STALE)["durability"], "sync");
+    // The command changes the setting, and then waits in vain for a primary.
+    let switch = "service set SERVICE --durability async --force --accept-data-loss --timeout 1s";
+    counter.operator(&[STALE]).run(STALE, switch);
     counter.expect_silence(STALE);
     let service = counter.service(STALE);
     assert_eq!((&service["durability"], &service["leaving_sync"]), (&json!("async"), &json!(true)));

@@ -123,7 +123,7 @@ pub(super) fn risks(vitals: &Sample, primary: &str, conditions: PulseBits) -> Ve
         let next = "Restore the network between them. Until then their data diverges.";
         all.push(risk("Two primaries serve clients and cannot reach each other.", next));
     }
-    if conditions.has(Symptom::Merge) {
+    if is_so(Symptom::Merge) {
         let what = "Another branch cannot be merged, so the running service lacks its writes.";
         all.push(Concern::see_status(Impact::Risk, what));
     }

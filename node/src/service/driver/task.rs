@@ -99,7 +99,12 @@ impl Driver {
             self.machine.sync_mode().enter();
         } else {
             // The number is read after the log has ended, so its snapshot has all that clients have been told.
-            let next_seq = if self.is_powered() { self.vm.next_seq() } else { None };
+            let mut next_seq = None;
+            if self.local.ports.is_some() {
+                // A guest that is paused or boots announces no number, but its log is needed all the same.
+                let newest_seq = self.machine.watermark().map_or(0, |mark| mark.running_seq);
+                next_seq = Some(self.vm.next_seq().unwrap_or(newest_seq + 1));
+            }
             self.machine.sync_mode().leave(next_seq);
         }
         self.end_step();

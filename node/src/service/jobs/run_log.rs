@@ -35,9 +35,14 @@ impl RunLog {
     /// Also returns the persisted records.
     pub(crate) fn load(directory: &Path) -> (Self, Vec<RunRecord>) {
         let file = StateFile::new(directory, "runs.json");
-        let records = file.read();
+        let records: Vec<RunRecord> = file.read();
         let log_file = StateFile::new(directory, "has-log.json");
-        (Self { file, saved: (0, 0), saved_ms: 0, saved_seq: 0, has_log: log_file.read(), log_file }, records)
+        let mut has_log: Option<bool> = log_file.read();
+        // Earlier releases lack that file, and leave an obsolete log in the store. They record only asynchronous traffic.
+        if has_log.is_none() && records.iter().any(|record| record.traffic_seq > 0) {
+            has_log = Some(false);
+        }
+        (Self { file, saved: (0, 0), saved_ms: 0, saved_seq: 0, has_log, log_file }, records)
     }
 
     /// Whether the service had a checkpoint log when this node last ran it, if that is on record.

@@ -126,7 +126,7 @@ pub(super) async fn set(state: Arc<AdminState>, call: SetCall) -> Result<Changed
     }
     if !settings.is_sync() && old.resolve().is_sync() {
         applied(&state, &definition).await;
-        check_end_of_log(&state, &name, force, accept_data_loss).await?;
+        check_end_of_log(&state, &name, accept_data_loss).await?;
     }
     if !spec.hardware_changes(&old).is_empty() {
         check_hardware(&state, &state.handle_of(&name)?, &settings).await?;
@@ -168,22 +168,18 @@ async fn report_with_primary(state: &AdminState, name: &ServiceName) -> Option<S
 
 /// Refuses a switch to asynchronous mode unless a primary is known to have all acknowledged writes. Only the log keeps
 /// a primary that was replaced from serving its old state.
-async fn check_end_of_log(
-    state: &AdminState,
-    name: &ServiceName,
-    force: bool,
-    accepts_loss: bool,
-) -> Result<(), Failure> {
+async fn check_end_of_log(state: &AdminState, name: &ServiceName, accepts_loss: bool) -> Result<(), Failure> {
     let refused = |why: &str| Failure::new(exit::BUSY, format!("cannot make {name} asynchronous: {why}"));
     let Some(report) = report_with_primary(state, name).await else {
-        if force {
+        if accepts_loss {
             return Ok(());
         }
-        return Err(refused(
-            "it has no primary, and only its log can tell which node has all acknowledged writes",
-        )
-        .with_hint(
-            "`snapctl status` shows what it waits for; `--force` changes the setting, but it still waits",
+        let fallback = Fallback::of(state, name);
+        let why =
+            format!("it has no primary here, and one that is cut off would then serve old data; {fallback}");
+        return Err(refused(&why).with_hint(
+            "`snapctl status` shows what it waits for; `--force --accept-data-loss` changes the setting, but starts \
+             no takeover",
         ));
     };
     // The members are asked now, because a primary that was frozen still takes them to be reachable.
