@@ -1,5 +1,7 @@
 //! The commands that an operator may try on a degraded service. None of them accepts a loss, so none may cause one.
 
+#![expect(clippy::print_stdout, reason = "a test that fails shows the outcome of each command")]
+
 use std::process::{Output, Stdio};
 
 use crate::cluster::Cluster;
