@@ -6,8 +6,8 @@
 const CONTAINERS_MAX: usize = 128;
 const NAME_CHARS_MAX: usize = 64;
 
-/// Describes the containers in a response to `GET /containers/json`. `servers` has one line for each Compose service that
-/// is meant to keep running.
+/// Describes the containers in a response to `GET /containers/json`. `servers` has one line for each Compose service
+/// that is meant to keep running.
 pub(crate) fn describe(response: &str, servers: &str) -> String {
     let mut all = Vec::new();
     for container in response.split(r#","Names":[""#).skip(1) {

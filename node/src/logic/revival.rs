@@ -53,8 +53,8 @@ impl Revival {
         attempts >= hosts.len().min(ATTEMPTS_MAX)
     }
 
-    /// Whether the silence has lasted as long as the most attempts of `attempt_ms` each would take. A guest must not get
-    /// less time because a node is down.
+    /// Whether the silence has lasted as long as the most attempts of `attempt_ms` each would take. A guest must not
+    /// get less time because a node is down.
     pub(crate) const fn has_waited(&self, now_ms: u64, attempt_ms: u64) -> bool {
         now_ms.saturating_sub(self.silent_since_ms) >= attempt_ms.saturating_mul(ATTEMPTS_MAX as u64)
     }

@@ -49,7 +49,7 @@ fn set_reply(counter: &Counter, reply: &str) {
     counter.shell(&format!("echo '{reply}' > /tmp/next; mv /tmp/next /tmp/reply"));
 }
 
-/// Waits until each running node has this verdict, and these words among its problems. Without words, it must have none.
+/// Waits until each running node has this verdict, and these words among its problems. No words mean no problems.
 fn expect_verdict(counter: &Counter, safety: &str, words: &str) {
     for node in counter.live() {
         counter.until(&format!("node-{} to say {safety} {words}", node + 1), || {

@@ -209,7 +209,8 @@ fn without_majority(vitals: &Sample) -> Assessment {
 fn refused_by_log(vitals: &Sample) -> Assessment {
     let summary = "No node takes over, because acknowledged writes might be missing.".to_owned();
     let what = "The reachable nodes lack a majority of its voters, or its newest data.";
-    let next = "Start the missing nodes. If they are gone for good, see how old this node's data is, and accept the loss:";
+    let next =
+        "Start the missing nodes. If they are gone for good, check the data's age and accept the loss:";
     let command = format!("snapctl service take-over {} --accept-data-loss", vitals.service);
     Assessment::new(&vitals.service, Safety::Down, "is down", summary)
         .because(Concern::new(Impact::Outage, what, next).command(command))

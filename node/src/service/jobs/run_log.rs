@@ -38,7 +38,7 @@ impl RunLog {
         let records: Vec<RunRecord> = file.read();
         let log_file = StateFile::new(directory, "has-log.json");
         let mut has_log: Option<bool> = log_file.read();
-        // Earlier releases lack that file, and leave an obsolete log in the store. They record only asynchronous traffic.
+        // Earlier releases lack that file, and keep an obsolete log. They record only asynchronous traffic.
         if has_log.is_none() && records.iter().any(|record| record.traffic_seq > 0) {
             has_log = Some(false);
         }

@@ -215,8 +215,7 @@ impl Prober {
             Ok(()) => cx.problems.clear(&PROBLEMS),
             Err(ProbeFailure { why, .. }) if matches!(judgement, Judgement::Alive | Judgement::Unready) => {
                 cx.problems.clear(&[Symptom::Unhealthy]);
-                let what =
-                    format!("the service fails its probe, and keeps running because it answers: {why}");
+                let what = format!("the service fails its probe ({why}), but shows signs of life");
                 cx.track(Symptom::Probe, Some(what));
             }
             Err(ProbeFailure { why, .. }) => {
