@@ -36,7 +36,11 @@ fn expect_no_removal(trial: &Trial, nodes: &[u8], fresh: u8) -> Result<(), Strin
 
 fn on_fresh_pc(trial: &mut Trial, [primary, standby, witness]: [u8; 3]) -> Result<(), String> {
     trial.kill(&[standby]);
-    trial.expect_report(&[primary], standby)?;
+    // An unreachable peer is a problem of the node, and not of a service.
+    trial.bed.wait("the report of the standby", || {
+        let problems = trial.bed.snapctl(primary, &["status"])?["problems"].to_string();
+        ensure(problems.contains(&name(standby)), || problems.clone())
+    })?;
     operator(trial, &[primary.into(), witness.into()]).in_turn(UPKEEP);
     expect_no_removal(trial, &[witness], primary)?;
     trial.expect_service(&[primary])?;
