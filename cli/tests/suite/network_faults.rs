@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 use sustain_testkit::host::{Need, lacks};
+use sustain_testkit::timed::time_max;
 
 use crate::cluster::Cluster;
 use crate::support::{Bench, noise};
@@ -170,7 +171,7 @@ fn a_healed_partition_has_the_snapshots_of_both_sides() {
     let healed = Instant::now();
     (0..6).for_each(|node| world.wait_reachable(node, 5));
     (0..6).for_each(|node| world.wait_alive(node, 5));
-    assert!(healed.elapsed() < REUNION_TIMEOUT, "the sides took {:?} to reunite", healed.elapsed());
+    assert!(healed.elapsed() < time_max(REUNION_TIMEOUT), "the sides took {:?} to reunite", healed.elapsed());
     (0..6).for_each(|node| world.wait_listed(node));
     world.gather_everything(0..6);
 }

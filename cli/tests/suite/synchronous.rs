@@ -17,7 +17,7 @@ mod soak;
 mod updates;
 mod witness;
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::ops::{Deref, DerefMut};
@@ -78,18 +78,12 @@ impl DerefMut for Counter {
     }
 }
 
-/// Running nodes with the fast timing profile.
-fn fast(mut cluster: Cluster) -> Cluster {
+/// Starts all nodes of a planned cluster.
+fn started(mut cluster: Cluster) -> Cluster {
     for node in 0..cluster.nodes.len() {
-        use_fast_timing(&cluster, node);
         cluster.spawn(node as u8);
     }
     cluster
-}
-
-fn use_fast_timing(cluster: &Cluster, node: usize) {
-    let config = fs::read_to_string(cluster.config(node)).unwrap();
-    fs::write(cluster.config(node), config + "\n[timing]\nprofile = \"fast\"\n").unwrap();
 }
 
 fn empty_file_system() -> tempfile::NamedTempFile {
@@ -112,9 +106,9 @@ impl Counter {
         counter
     }
 
-    /// The service on three nodes with the fast timing profile.
+    /// The service on three nodes.
     fn on_three_nodes(options: &[&str]) -> Self {
-        Self::create(fast(Cluster::planned(3, &[])), TIMEOUT, options)
+        Self::create(Cluster::start(3, &[]), TIMEOUT, options)
     }
 
     /// Like [`Self::on_three_nodes`], in synchronous mode and with a file system at `/data`.

@@ -21,4 +21,5 @@ pub mod report;
 pub mod s3_proxy;
 pub mod seaweed;
 pub mod sites;
+pub mod timed;
 pub mod tun;

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use sustain_testkit::network::Network;
 use sustain_testkit::process::{Process, output};
+use sustain_testkit::timed::time_max;
 
 use super::echo::{Echo, Traffic};
 use super::service::{NAME, NODES, POSTGRES, Service, TIMEOUT, echo_options};
@@ -160,7 +161,8 @@ fn guest_on_the_lan_sends_only_through_a_primary_that_commits() {
         service.wait_until_protected();
 
         service.move_to(1);
-        service.wait_up_to(Duration::from_secs(3), "an announcement", || leads_to(1).then_some(()));
+        let announcement_max = time_max(Duration::from_secs(3));
+        service.wait_up_to(announcement_max, "an announcement", || leads_to(1).then_some(()));
         service.expect("the echo after a move", echo.exchange(b"moved"));
         service.wait_until_protected();
         let mut traffic = Traffic::start(echo);
@@ -183,7 +185,7 @@ fn guest_on_the_lan_sends_only_through_a_primary_that_commits() {
         unplug(&mut service, primary);
         traffic.expect_progress(&service);
         println!("the echo continued after {:.1?}", began.elapsed());
-        assert!(began.elapsed() < OUTAGE_MAX);
+        assert!(began.elapsed() < time_max(OUTAGE_MAX));
         traffic.finish(&service);
     });
 }

@@ -1,7 +1,7 @@
 //! A service on three nodes, and the ways in which it changes its primary.
 
 use std::ffi::OsString;
-use std::fs::{self, File};
+use std::fs::File;
 use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
 use std::path::Path;
@@ -78,13 +78,9 @@ impl Service {
         service.with_database(&disk, &[])
     }
 
-    /// Starts the nodes with the fast timing profile, and the counter guest on the first.
+    /// Starts the nodes, and the counter guest on the first.
     pub(super) fn with_echo(mut self, options: &[&str]) -> Self {
-        for node in 0..NODES {
-            let config = fs::read_to_string(self.config(node)).unwrap();
-            fs::write(self.config(node), config + "\n[timing]\nprofile = \"fast\"\n").unwrap();
-            self.start(node);
-        }
+        (0..NODES).for_each(|node| self.start(node));
         let usual = echo_options();
         let usual: Vec<&str> = usual.iter().map(String::as_str).collect();
         self.create_service(0, NAME, &[&usual, options].concat());

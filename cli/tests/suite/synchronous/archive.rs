@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use sustain_testkit::report::median;
 use sustain_testkit::seaweed::Seaweed;
+use sustain_testkit::timed::is_timed;
 
 use super::availability::in_namespaces;
 use super::{Counter, SYNC};
@@ -46,7 +47,11 @@ fn guest_answers_during_an_upload_and_resumes_from_the_archive_alone() {
             median(&round_trips_ms)
         );
         counter.expect_gap(&load, 2, since, 2, &what);
-        assert!(median(&round_trips_ms) < 80.0 && megabits > 8.0, "{what}");
+        // An upload that does not yield fills the router's queue of 2 s.
+        assert!(median(&round_trips_ms) < 500.0, "{what}");
+        if is_timed() {
+            assert!(median(&round_trips_ms) < 80.0 && megabits > 8.0, "{what}");
+        }
         drop(load);
 
         counter.network().route_upload(0, 1_000, 100);

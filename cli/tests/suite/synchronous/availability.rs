@@ -10,6 +10,7 @@ use serde_json::Value;
 use sustain_testkit::cluster::try_wait;
 use sustain_testkit::host::{Need, lacks};
 use sustain_testkit::process::run_of;
+use sustain_testkit::timed::{is_timed, time_max};
 
 use super::load::Load;
 use super::{Counter, SERVICE, SYNC, empty_file_system};
@@ -67,13 +68,15 @@ impl Counter {
         panic!("{error}{verdicts}\n{}", self.logs());
     }
 
-    /// Requires that the clients of `node` are served now, and have not waited longer than `seconds` since `since`.
+    /// Requires that the clients of `node` are served now, and have not stalled since `since`. In a timed run, they
+    /// may have waited at most `seconds`.
     #[expect(clippy::print_stderr, reason = "the margins show whether a bound is close to failing")]
     pub(super) fn expect_gap(&self, load: &Load, node: usize, since: Instant, seconds: u64, what: &str) {
         self.expect_service(load, &[node]);
         let gap = load.longest_gap(since);
         eprintln!("{what}: the longest gap was {gap:?}");
-        assert!(gap <= Duration::from_secs(seconds), "no reply for {gap:.1?}: {what}\n{}", self.logs());
+        let gap_max = time_max(Duration::from_secs(seconds));
+        assert!(gap <= gap_max, "no reply for {gap:.1?}: {what}\n{}", self.logs());
     }
 
     /// Requires that new data leaves the primary about once. A second copy of the log, or the page cache and the disk
@@ -147,7 +150,7 @@ fn guest_answers_during_bulk_work_and_a_key_change_on_a_slow_uplink() {
         // These 9 MiB lie within the write, however long the guest takes to start it.
         let rate = f64::from(9 << 20) / 125e3 / (times[10] - times[1]).as_secs_f64();
         counter.expect_gap(&load, 2, since, 2, &format!("bulk write at {rate:.1} Mbit/s ({times:.1?})"));
-        assert!(rate >= 8.0, "{rate} Mbit/s");
+        assert!(!is_timed() || rate >= 8.0, "{rate} Mbit/s");
         counter.network().limit_upload(0, 20);
 
         let since = Instant::now();
@@ -189,7 +192,8 @@ fn guest_answers_while_disks_hang_fail_or_are_slow() {
         disks[sick].hang();
         let no_claim = || (0..4).all(|node| counter.safety(node) != "safe").then_some(());
         counter.until("all nodes to know", no_claim);
-        assert!(since.elapsed() < Duration::from_secs(5), "it was called safe for {:?}", since.elapsed());
+        let claimed = since.elapsed();
+        assert!(claimed < time_max(Duration::from_secs(5)), "it was called safe for {claimed:?}");
         for node in 0..4 {
             counter.wait_for_problem(node, &format!("node-{}", sick + 1));
         }

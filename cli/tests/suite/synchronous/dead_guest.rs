@@ -5,7 +5,7 @@ use std::fs;
 use serde_json::json;
 use sustain_node::admin::services::{Editable, SetCall};
 
-use super::{Counter, SERVICE, SYNC, TIMEOUT, empty_file_system, fast, request};
+use super::{Counter, SERVICE, SYNC, TIMEOUT, empty_file_system, request, started};
 use crate::cluster::Cluster;
 
 /// A stock kernel stays halted after a panic.
@@ -33,7 +33,7 @@ fn guest_that_panics_is_rebooted_with_a_notification_also_by_a_successor() {
     }
     let image = empty_file_system();
     let options = [SYNC, ["--disk", image.path().to_str().unwrap()]].concat();
-    let mut counter = Counter::create(fast(cluster), TIMEOUT, &options);
+    let mut counter = Counter::create(started(cluster), TIMEOUT, &options);
     let (_, boot) = counter.read("/peek");
     counter.shell(&format!("echo kept > /data/file; sync; {PANIC}"));
     wait_for_reboot(&counter, &boot);

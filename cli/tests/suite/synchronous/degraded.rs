@@ -12,7 +12,7 @@ use super::commands::{DELETION, Operator, POWER, TO_ASYNC, TO_SYNC, UPKEEP};
 use super::load::request;
 use super::members::join;
 use super::witness::{WITNESS, two_pcs_and_a_witness};
-use super::{Counter, SERVICE, SYNC, TIMEOUT, empty_file_system, fast};
+use super::{Counter, SERVICE, SYNC, TIMEOUT, empty_file_system, started};
 use crate::cluster::Cluster;
 use crate::support::{guest, run_of};
 
@@ -53,7 +53,7 @@ impl Counter {
     /// A primary that was frozen while another PC and a storage-only node continued. Those two are down now. Also
     /// returns their last reply.
     fn with_replaced_primary() -> (Self, (u64, String)) {
-        let mut cluster = fast(Cluster::planned(2, &[]));
+        let mut cluster = Cluster::start(2, &[]);
         join(&mut cluster, &["--holder"]);
         let mut counter = Self::create(cluster, 2 * TIMEOUT, &SYNC);
         counter.wait_until_both_pcs_are_safe();
@@ -198,7 +198,7 @@ fn guest_is_not_served_by_a_stale_node_whose_file_was_made_asynchronous() {
         add.arg("--config").arg(cluster.config(node));
     }
     output(&mut add).unwrap();
-    let mut counter = Counter { cluster: fast(cluster), timeout: 2 * TIMEOUT };
+    let mut counter = Counter { cluster: started(cluster), timeout: 2 * TIMEOUT };
     counter.read("/peek");
     counter.wait_for_voters(3);
     counter.kill(STALE);

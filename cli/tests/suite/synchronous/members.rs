@@ -2,8 +2,10 @@
 
 use std::time::{Duration, Instant};
 
+use sustain_testkit::timed::time_max;
+
 use super::load::request;
-use super::{Counter, SERVICE, SYNC, TIMEOUT, fast, use_fast_timing, waits_for_quorum};
+use super::{Counter, SERVICE, SYNC, TIMEOUT, waits_for_quorum};
 use crate::cluster::Cluster;
 
 /// Longer than a takeover.
@@ -15,7 +17,6 @@ fn name(node: usize) -> String {
 
 pub(super) fn join(cluster: &mut Cluster, options: &[&str]) {
     let node = cluster.join_node(0, options);
-    use_fast_timing(cluster, node.into());
     cluster.spawn(node);
     cluster.wait_for_peers(node.into());
 }
@@ -49,7 +50,7 @@ fn guest_has_voters_that_follow_the_membership() {
 fn guest_keeps_answering_while_its_primary_is_removed() {
     // The removal must not wait for a periodic snapshot.
     let options = [&SYNC[..], &["--interval", "1h"]].concat();
-    let mut counter = Counter::create(fast(Cluster::planned(4, &[])), TIMEOUT, &options);
+    let mut counter = Counter::create(Cluster::start(4, &[]), TIMEOUT, &options);
     let (_, boot) = counter.read("/count");
     counter.wait_for_voters(3);
     for remaining in [3, 2] {
@@ -70,7 +71,7 @@ fn guest_keeps_answering_while_its_primary_is_removed() {
         let gap = load.longest_gap(began);
         let later = load.longest_gap(ended);
         assert!(
-            gap < 2 * SILENCE,
+            gap < time_max(2 * SILENCE),
             "clients waited {gap:?}, and {later:?} after the removal\n{}",
             counter.logs()
         );
@@ -81,7 +82,7 @@ fn guest_keeps_answering_while_its_primary_is_removed() {
 #[test]
 #[ignore = "make test-sync runs it"]
 fn guest_resumes_from_the_log_of_a_voter_without_the_key() {
-    let mut cluster = fast(Cluster::planned(2, &[]));
+    let mut cluster = Cluster::start(2, &[]);
     join(&mut cluster, &["--holder"]);
     // Without periodic snapshots, the increments are only in the log.
     let mut counter = Counter::create(cluster, TIMEOUT, &[&SYNC[..], &["--interval", "1h"]].concat());

@@ -7,7 +7,7 @@ use sustain_testkit::network::Network;
 
 use super::availability::in_namespaces;
 use super::members::join;
-use super::{Counter, SERVICE, SYNC, TIMEOUT, empty_file_system, fast};
+use super::{Counter, SERVICE, SYNC, TIMEOUT, empty_file_system};
 use crate::cluster::Cluster;
 
 impl Counter {
@@ -89,7 +89,7 @@ fn guest_resumes_from_references_into_a_disk_that_only_a_voter_without_the_key_h
         // All nodes run on the loopback device of one namespace, which the test slows down later.
         let network = Network::new(1).unwrap();
         network.enter(0);
-        let mut cluster = fast(Cluster::planned(2, &[]));
+        let mut cluster = Cluster::start(2, &[]);
         join(&mut cluster, &["--holder"]);
         let mut image = empty_file_system();
         image.seek(SeekFrom::End(0)).unwrap();

@@ -13,7 +13,7 @@ use serde_json::json;
 use sustain_testkit::report::percentile;
 
 use super::load::Load;
-use super::{Counter, SYNC, TIMEOUT, fast};
+use super::{Counter, SYNC, TIMEOUT};
 use crate::cluster::Cluster;
 use crate::support::PROGRAM;
 
@@ -107,7 +107,12 @@ fn guest_survives_the_nemesis() {
     let (kills, seed) = (variable("SUSTAIN_SYNC_KILLS", 300), variable("SUSTAIN_SYNC_SEED", 1));
     let snapctl = variable("SUSTAIN_FAULTS_SNAPCTL", PathBuf::from(PROGRAM));
     let (started, mut random) = (Instant::now(), StdRng::seed_from_u64(seed));
-    let cluster = fast(Cluster::planned_with(&snapctl, &std::env::temp_dir(), 3, &[]));
+    let cluster = Cluster::planned_with(&snapctl, &std::env::temp_dir(), 3, &[]);
+    for node in 0..3 {
+        let config = std::fs::read_to_string(cluster.config(node)).unwrap();
+        std::fs::write(cluster.config(node), config + "\n[timing]\nprofile = \"fast\"\n").unwrap();
+    }
+    let cluster = super::started(cluster);
     let counter = Counter::create(cluster, TIMEOUT, &SYNC);
     counter.wait_for_voters(3);
     let (_, boot) = counter.read("/peek");

@@ -87,13 +87,7 @@ fn guest_serves_without_any_one_of_two_pcs_and_a_witness_but_never_from_a_stale_
         let since = Instant::now();
         counter.kill(lost);
         counter.wait_for_verdict(entry, "is at risk");
-        counter.expect_service(&load, &[entry]);
-        let gap = load.longest_gap(since);
-        assert!(
-            gap <= Duration::from_secs(seconds),
-            "no reply for {gap:?} without node {lost}\n{}",
-            counter.logs()
-        );
+        counter.expect_gap(&load, entry, since, seconds, &format!("without node-{}", lost + 1));
         counter.restart(lost);
     }
     counter.wait_until_both_pcs_are_safe();
