@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use sustain_proto::wire::{RunRecord, SnapshotSummary};
 use sustain_proto::{Held, limits};
 
-use super::ledger::{Ledger, Run};
+use super::ledger::{LOG_RECOVERED, Ledger, Run};
 
 /// Traffic that ends this soon after the fork is what asynchronous replication had in flight when the primary was cut
 /// off: one snapshot in transfer, one being taken, and the next.
@@ -88,6 +88,8 @@ impl Ledger {
             is_durable |= record.durable_seq > start_seq;
             let served = record.traffic_seq.min(end_seq).saturating_sub(start_seq);
             let unobserved = match record.observed_seq {
+                // Only a later term can have recovered the log, and with it the traffic that no record shows.
+                LOG_RECOVERED if other.term < record.term => end_seq.saturating_sub(start_seq),
                 Some(_) if end_seq == u64::MAX => 0,
                 observed_seq => end_seq.saturating_sub(observed_seq.unwrap_or(0).max(start_seq)),
             };
@@ -119,6 +121,7 @@ impl Ledger {
         !self.contains(other, tip)
             && !self.is_defeated(tip)
             && !self.is_abandoned(tip)
+            && !self.has_abandoned_log(tip.term, other)
             && self.are_related(tip, other)
             && self.traffic(tip, other) > self.traffic(other, tip)
     }

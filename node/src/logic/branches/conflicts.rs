@@ -112,6 +112,7 @@ impl Machine {
             && ledger.get(tip.term).failed_seq == 0
             && ledger.are_related(tip, live(running))
             && !ledger.has_own_traffic(tip, live(running))
+            && !(self.has_log() && ledger.may_hide_logged_traffic(tip, live(running)))
     }
 
     /// Whether the branch of `tip` includes the snapshot `state`, also across a renewed term.

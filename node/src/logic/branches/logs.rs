@@ -71,6 +71,14 @@ impl Ledger {
     pub(super) fn has_abandoned_log(&self, term: Term, running: Held) -> bool {
         self.abandoned_terms(running).any(|terms| terms.contains(&term))
     }
+
+    /// Whether the branch of `tip` has a run whose record covers only the traffic outside a log. Version 0.2.0 wrote
+    /// such records for synchronous runs too, and none about the fate of their logs.
+    pub(super) fn may_hide_logged_traffic(&self, tip: Held, running: Held) -> bool {
+        let segments = self.beyond(tip, running);
+        let mut observed = segments.iter().map(|segment| segment.record.observed_seq);
+        observed.any(|seq| seq.is_some() && seq != LOG_RECOVERED)
+    }
 }
 
 impl Machine {
@@ -106,6 +114,15 @@ impl Machine {
         }
     }
 
+    /// Records that this primary's snapshot `seq` has replaced its log, and covers the log's traffic. A peer that has
+    /// missed the whole log may still continue from an earlier snapshot.
+    pub(in crate::logic) fn note_log_replaced(&mut self, seq: u64) {
+        let Some(leadership) = self.state.reign() else { return };
+        if !self.config.peers.is_empty() {
+            self.branches.ledger.add(RunRecord { traffic_seq: seq, ..RunRecord::new(leadership.term) });
+        }
+    }
+
     /// The fates of the logs before that of the primary, once that has completed its takeover.
     pub(crate) fn log_fates(&self, now_ms: u64) -> Option<LogFates> {
         if !self.has_primary(now_ms) {
@@ -122,5 +139,53 @@ impl Machine {
             resolved: runs(|record| record.settled_seq == u64::MAX),
             retained: runs(|record| record.retained_seq > 0),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sustain_proto::TermOrigin;
+
+    use super::*;
+
+    fn term(counter: u64) -> Term {
+        Term { counter, node: NodeId::from_bytes([1; 32]), nonce: counter }
+    }
+
+    fn held(counter: u64, seq: u64) -> Held {
+        Held { term: term(counter), seq }
+    }
+
+    /// Term 2 has continued snapshot 10 of term 1. Term 3 has recovered its log, and continued its snapshot 20.
+    fn restarted_takeover() -> Ledger {
+        let mut ledger = Ledger::default();
+        ledger.note_term(term(2), Some(TermOrigin { parent: term(1), seq: 10 }));
+        ledger.note_term(term(3), Some(TermOrigin { parent: term(2), seq: 20 }));
+        ledger.add(RunRecord { observed_seq: LOG_RECOVERED, ..RunRecord::new(term(2)) });
+        ledger.add(RunRecord { observed_seq: Some(25), ..RunRecord::new(term(3)) });
+        ledger
+    }
+
+    /// Regression: after a switch to asynchronous mode, the primary left its writes for the branch that had returned.
+    #[test]
+    fn a_branch_whose_loss_was_accepted_never_outranks_the_running_one() {
+        let mut ledger = restarted_takeover();
+        ledger.add(RunRecord { traffic_seq: LOG_ABANDONED, durable_seq: 15, ..RunRecord::new(term(1)) });
+        assert!(!ledger.outranks(held(1, 15), live(term(3))));
+    }
+
+    #[test]
+    fn a_recovered_log_has_traffic_that_a_branch_of_an_earlier_term_lacks() {
+        let ledger = restarted_takeover();
+        assert!(ledger.has_own_traffic(held(3, 25), live(term(1))));
+        assert!(!ledger.has_own_traffic(held(2, 25), live(term(3))));
+    }
+
+    #[test]
+    fn the_records_of_an_earlier_release_do_not_say_what_has_become_of_a_log() {
+        let mut ledger = restarted_takeover();
+        ledger.add(RunRecord { observed_seq: Some(15), ..RunRecord::new(term(1)) });
+        assert!(ledger.may_hide_logged_traffic(held(1, 15), live(term(3))));
+        assert!(!ledger.may_hide_logged_traffic(held(2, 25), live(term(3))));
     }
 }

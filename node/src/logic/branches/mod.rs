@@ -124,8 +124,8 @@ impl Machine {
 
     /// All traffic of this node's run up to snapshot `seq` is on record.
     pub(super) fn note_observed(&mut self, seq: u64) {
-        // The traffic of a synchronous run stays unknown until a takeover has recovered its log.
-        if self.is_sync() {
+        // The traffic in a log stays unknown until a takeover has recovered the log, or a snapshot has replaced it.
+        if self.has_log() {
             return;
         }
         let sees_all = self.branches.settings.is_some_and(|settings| settings.sees_all_output);

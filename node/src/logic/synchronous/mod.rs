@@ -66,13 +66,6 @@ impl SyncMode {
         self.leader = None;
     }
 
-    /// Records that snapshot `stored_seq` of this primary is on another node, or that no other node can be awaited.
-    pub(crate) fn snapshot_replicated(&mut self, stored_seq: u64) {
-        if matches!(self.mode, Mode::Leaving { seq } if stored_seq >= seq) {
-            self.mode = Mode::Asynchronous;
-        }
-    }
-
     /// Whether the end of synchronous mode waits for the replication of a snapshot.
     pub(crate) const fn awaits_snapshot(&self) -> bool {
         matches!(self.mode, Mode::Leaving { .. })
@@ -115,6 +108,15 @@ impl Machine {
 
     pub(crate) const fn sync_mode(&mut self) -> &mut SyncMode {
         &mut self.sync
+    }
+
+    /// Records that snapshot `stored_seq` of this primary is on another node, or that no other node can be awaited.
+    pub(crate) fn snapshot_replicated(&mut self, stored_seq: u64) {
+        let Mode::Leaving { seq } = self.sync.mode else { return };
+        if stored_seq >= seq {
+            self.sync.mode = Mode::Asynchronous;
+            self.note_log_replaced(seq);
+        }
     }
 
     /// Whether this node is the primary of a synchronous service.
@@ -228,7 +230,7 @@ impl Machine {
         }
         if let Some(mark) = &self.watermark {
             if mark.term == term && self.reachable.is_empty() {
-                self.sync.snapshot_replicated(mark.running_seq);
+                self.snapshot_replicated(mark.running_seq);
             }
         }
         if !self.is_sync() && self.sync.won == Some(term) {

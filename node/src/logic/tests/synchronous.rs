@@ -250,3 +250,34 @@ fn writes_that_return_after_a_long_wait_and_an_accepted_loss_are_a_conflict() {
     let tip = cluster.machine(3).divergences(running)[0].tip;
     assert!(!cluster.machine(3).is_idle_branch(tip, running));
 }
+
+/// Regression: a run that had left its log counted as having had no traffic, so its returning branch was pruned.
+#[test]
+fn logged_writes_survive_the_takeover_by_a_node_that_has_missed_the_whole_log() {
+    for has_log_ended in [false, true] {
+        let mut cluster = Cluster::of_size(0, 3);
+        cluster.run(8_000);
+        cluster.kill(1);
+        cluster.set_mode(0, true);
+        cluster.set_mode(2, true);
+        cluster.write_for(8_000);
+        cluster.assert_answers();
+        if has_log_ended {
+            cluster.kill(2);
+        } else {
+            cluster.set_disk(2, true);
+        }
+        cluster.set_mode(0, false);
+        cluster.run(5_000);
+        assert_eq!(cluster.machine(0).has_log(), !has_log_ended);
+        cluster.kill(0);
+        cluster.kill(2);
+        cluster.start(1);
+        cluster.serve(&[1], 70_000);
+        assert_eq!(cluster.only_primary(), 1);
+        cluster.start(0);
+        cluster.run(10_000);
+        let running = cluster.machine(0).following().unwrap();
+        assert_eq!(cluster.machine(0).divergences(running).len(), 1, "the log has ended: {has_log_ended}");
+    }
+}

@@ -189,7 +189,7 @@ impl Driver {
             return;
         }
         if level.is_some() {
-            self.machine.sync_mode().snapshot_replicated(manifest.seq);
+            self.machine.snapshot_replicated(manifest.seq);
         }
         if let Some(departure) = &mut self.handover.current {
             departure.rounds.spread(manifest.seq, level);

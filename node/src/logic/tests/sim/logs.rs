@@ -257,7 +257,7 @@ impl Cluster {
 
     pub(crate) fn snapshot_replicated(&mut self, node: usize, seq: u64, copies: usize) {
         let Some(level) = u32::try_from(copies).unwrap().checked_sub(1) else { return };
-        self.machine_mut(node).sync_mode().snapshot_replicated(seq);
+        self.machine_mut(node).snapshot_replicated(seq);
         if let Some(departure) = &mut self.logs.nodes[node].departure {
             departure.rounds.spread(seq, Some(level));
         }
