@@ -29,6 +29,11 @@ WITH_RELEASE = SUSTAIN_OLD_SNAPCTL=$$($(call RELEASED_SNAPCTL,$(1))); \
 # With AFTER_TEST=1, a suite leaves out the tests that `make test` runs.
 IGNORED := $(if $(AFTER_TEST),--ignored,--include-ignored)
 
+# Runs tests of whole clusters side by side, each with a timeout, and prints their durations. It needs cargo-nextest.
+SCENARIOS = dev/scripts/require-cargo-tools nextest; PATH=$$PATH:/usr/sbin \
+	cargo nextest run --workspace $(CARGO_FLAGS) --test suite --profile scenarios \
+	--test-threads $(or $(THREADS),$$(nproc))
+
 # Runs one test of a fault checker and prints its JSON summary last, also after a failure.
 CHECK_FAULTS = PATH=$$PATH:/usr/sbin $(SUITE) --ignored --exact $(SHOWN) \
 	$(or $(2),faults)::$(1)_survives_the_nemesis $(WITHOUT_HARNESS) | sed -un '/^{/h; /^{/!p; $${x;p}'
@@ -41,6 +46,9 @@ PROMTOOL_PACKAGE = $(if $(shell apt-cache pkgnames promtool),promtool,prometheus
 
 # Commands that install the S3 server, and tell the tests where it is.
 WITH_SEAWEEDFS = SUSTAIN_WEED=$$(dev/scripts/setup-seaweedfs $(TARGET_DIR)/seaweedfs); export SUSTAIN_WEED;
+
+# Commands that tell the tests of a release that has no gateway.
+WITH_FIRST_RELEASE = $(call WITH_RELEASE,$(firstword $(RELEASES)))
 
 GUEST := $(or $(SUSTAIN_GUEST_DIR),target/guest)
 GUEST_CLOUD := $(or $(SUSTAIN_GUEST_CLOUD_DIR),target/guest-cloud)
@@ -59,8 +67,8 @@ LIST_TARGETS = awk -F ':.*\#\# ' -v names='$(1)' '/^\#\#@ / { heading = "\n" sub
 		printf "%s  %-20s %s\n", heading, $$1, $$2; heading = "" }' $(firstword $(MAKEFILE_LIST))
 
 # The suites of `make test-all` are read from this file, so that a new one cannot be forgotten. `make test` includes
-# test-doc, and test-slow includes test-sim.
-SUITES = $(filter-out test-all test-doc test-sim, \
+# test-doc, test-slow includes test-sim, and test-scenarios only combines other suites.
+SUITES = $(filter-out test-all test-doc test-sim test-scenarios, \
 	$(shell sed -nE 's/^\.PHONY: (test-.*|soak-.*|lint-deb|sim|fuzz)$$/\1/p' $(firstword $(MAKEFILE_LIST))))
 
 ##@ Getting started
@@ -187,7 +195,7 @@ test-upgrade: setup ## Run all upgrades from the newest release, and the format 
 		$(call WITH_RELEASE,$$release) \
 		tests=$$(dev/scripts/releases upgrades $$release $(if $(ALL)$(FROM),all)); \
 		echo "Upgrades from $$release"; \
-		$(SUITE) --ignored --nocapture --test-threads 1 $$tests || failed=1; \
+		$(SCENARIOS) --ignore-default-filter -- --ignored $$tests || failed=1; \
 	done; \
 	exit $$failed
 
@@ -263,27 +271,39 @@ test-faults: guest-db ## Inject faults under PostgreSQL and check what its clien
 test-faults-sync: ## Run test-faults with DURABILITY=sync (root)
 	$(MAKE) test-faults DURABILITY=sync
 
-.PHONY: test-sync
-test-sync: setup ## Test synchronous mode with changes of mode and members, rollbacks, bulk data and sick disks (root)
+.PHONY: setup-sync
+setup-sync: setup
 	dev/scripts/setup-packages strace:strace
-	$(WITH_SEAWEEDFS) PATH=$$PATH:/usr/sbin $(SUITE) $(IGNORED) --test-threads 1 synchronous:: probes:: \
-		--skip soak:: --skip upgrade:: --skip connections:: --skip long_
+	dev/scripts/setup-seaweedfs $(TARGET_DIR)/seaweedfs
+
+.PHONY: test-sync
+test-sync: setup-sync ## Test synchronous mode with changes of mode and members, rollbacks, bulk data and sick disks (root)
+	$(WITH_SEAWEEDFS) $(SCENARIOS) -- $(IGNORED) synchronous:: probes::
 
 .PHONY: test-archive
 test-archive: setup ## Test the archive on SeaweedFS, with kills, throttling, paged listings and a full bucket (root)
-	$(WITH_SEAWEEDFS) PATH=$$PATH:/usr/sbin $(SUITE) --ignored --test-threads 3 archive::s3::
+	$(WITH_SEAWEEDFS) $(SCENARIOS) -- --ignored archive::s3::
 
 .PHONY: setup-connections
 setup-connections: guest-db
 	dev/scripts/setup-packages postgresql-client:psql openssh-client:ssh bind9-dnsutils:dig dnsmasq-base:/usr/sbin/dnsmasq
 
-# One test needs a release that has no gateway.
 .PHONY: test-connections
 test-connections: setup-connections ## Test client addresses, UDP, and connections that outlive the primary (root)
-	old=$$($(call RELEASED_SNAPCTL,$(firstword $(RELEASES)))); \
-	SUSTAIN_OLD_SNAPCTL="$$old" PATH=$$PATH:/usr/sbin \
-		$(SUITE) $(IGNORED) --nocapture --test-threads 1 connections:: \
-		--skip certificates:: --skip real_sessions --skip benchmark::
+	$(WITH_FIRST_RELEASE) $(SCENARIOS) -- $(IGNORED) connections::
+
+.PHONY: setup-scenarios
+setup-scenarios: setup-sync setup-connections
+
+.PHONY: test-scenarios
+test-scenarios: setup-scenarios ## Run test-sync, test-archive and test-connections from one queue (root; THREADS=N)
+	$(WITH_SEAWEEDFS) $(WITH_FIRST_RELEASE) $(SCENARIOS) -- $(IGNORED)
+
+.PHONY: test-timed
+test-timed: setup-scenarios ## Enforce the tight bounds on clients' waits and on rates (root; needs an idle machine)
+	export SUSTAIN_TIMED=1; $(WITH_SEAWEEDFS) PATH=$$PATH:/usr/sbin $(SUITE) --include-ignored --nocapture --test-threads 1 \
+		synchronous::availability::guest_answers synchronous::archive:: synchronous::witness::guest_ \
+		guest_keeps_answering_while_its_primary_is_removed guest_on_the_lan_sends_only a_healed_partition_has
 
 .PHONY: test-lan
 test-lan: setup-connections ## Test a guest on a LAN, with DHCP, IPv6, SSH and PostgreSQL through the loss of each node (root)

@@ -35,7 +35,7 @@ use load::{Load, request};
 
 const SERVICE: &str = "counter";
 const PORT: u16 = 8080;
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(120);
 const SYNC: [&str; 2] = ["--durability", "sync"];
 
 /// Whether a service's status says that it lacks a quorum.
