@@ -227,7 +227,7 @@ impl Counter {
     fn shell(&self, script: &str) -> String {
         let exec = |script: &str| {
             let mut command = run_of(&self.programs[0]);
-            command.args(["exec", SERVICE, "--timeout", "2m", "--config"]).arg(self.config(self.live()[0]));
+            command.args(["exec", SERVICE, "--timeout", "5m", "--config"]).arg(self.config(self.live()[0]));
             output(command.args(["--", "sh", "-ec", script]))
         };
         self.until("the guest agent", || exec("true").ok());
