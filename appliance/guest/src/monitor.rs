@@ -36,6 +36,9 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// Docker sends some events before its list shows their effect, so the list is read for this long after each.
 const SETTLING: Duration = Duration::from_secs(20);
 
+/// For this long after an event, the list is read after each [`PAUSE`], because a fault must show within 10 s.
+const URGENT: Duration = Duration::from_secs(5);
+
 const RESPONSE_BYTES_MAX: u64 = 16 << 20;
 
 const EVENTS: &str =
@@ -101,12 +104,12 @@ fn watch() {
 /// Lists the containers after each event, and otherwise only checks that Docker answers. Returns when Docker has ended.
 fn follow_events() -> io::Result<()> {
     let mut events = UnixStream::connect(DOCKER_SOCKET)?;
-    events.set_read_timeout(Some(PING_INTERVAL))?;
     write!(events, "GET /events?filters={EVENTS} HTTP/1.0\r\n\r\n")?;
     let mut buffer = vec![0; 64 << 10];
     let mut changed = Instant::now();
     let mut response = String::new();
     loop {
+        events.set_read_timeout(Some(if changed.elapsed() < URGENT { PAUSE } else { PING_INTERVAL }))?;
         match events.read(&mut buffer) {
             Ok(0) => return Ok(()),
             Ok(_) => {

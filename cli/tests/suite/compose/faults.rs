@@ -41,7 +41,7 @@ const FAULTS: [Fault; 7] = [
     Fault {
         name: "sick-sidecar",
         inject: "touch /data/docker/volumes/app_flags/_data/sick
-            until grep -q unhealthy /data/docker/containers/*/config.v2.json; do sleep 1; done",
+            until docker ps --quiet --filter health=unhealthy | grep -q .; do sleep 1; done",
         words: Some("side is unhealthy"),
         repair: Some("rm /data/docker/volumes/app_flags/_data/sick"),
     },
@@ -136,7 +136,7 @@ fn guest_with_faults_survives_the_nemesis() {
 }
 
 fn shell(bed: &Bed, script: &str) -> String {
-    bed.run(&format!("exec app -- sh -ec {}", shlex::try_quote(script).unwrap()))
+    bed.run(&format!("exec app --timeout 5m -- sh -ec {}", shlex::try_quote(script).unwrap()))
 }
 
 /// Returns the term, which a failover changes, and the boot ID, which a reboot changes.
