@@ -280,9 +280,13 @@ setup-sync: setup
 test-sync: setup-sync ## Test synchronous mode with changes of mode and members, rollbacks, bulk data and sick disks (root)
 	$(WITH_SEAWEEDFS) $(SCENARIOS) -- $(IGNORED) synchronous:: probes::
 
+.PHONY: setup-archive
+setup-archive: setup
+	dev/scripts/setup-packages curl:curl rclone:rclone
+
 .PHONY: test-archive
-test-archive: setup ## Test the archive on SeaweedFS, with kills, throttling, paged listings and a full bucket (root)
-	$(WITH_SEAWEEDFS) $(SCENARIOS) -- --ignored archive::s3::
+test-archive: setup-archive ## Test the archive on SeaweedFS, with kills, throttling, a full bucket and Object Lock (root)
+	$(WITH_SEAWEEDFS) $(SCENARIOS) -- --ignored archive::s3:: archive::locked::
 
 .PHONY: setup-connections
 setup-connections: guest-db
@@ -293,7 +297,7 @@ test-connections: setup-connections ## Test client addresses, UDP, and connectio
 	$(WITH_FIRST_RELEASE) $(SCENARIOS) -- $(IGNORED) connections::
 
 .PHONY: setup-scenarios
-setup-scenarios: setup-sync setup-connections
+setup-scenarios: setup-archive setup-sync setup-connections
 
 .PHONY: test-scenarios
 test-scenarios: setup-scenarios ## Run test-sync, test-archive and test-connections from one queue (root; THREADS=N)

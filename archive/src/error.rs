@@ -1,5 +1,7 @@
 //! The errors of the archive.
 
+use std::path::PathBuf;
+
 use sustain_proto::{ServiceName, SnapshotId};
 use sustain_store::{ErrorKind, ImportError, PinError, ReadError};
 
@@ -19,6 +21,38 @@ pub enum ArchiveError {
         /// The cause.
         reason: String,
     },
+    /// The storage has one object, and cannot read it.
+    #[error("cannot read {object}: {reason}")]
+    Unreadable {
+        /// The file.
+        object: String,
+        /// The cause.
+        reason: String,
+    },
+    /// A directory on this machine is unusable.
+    #[error("cannot {action} {}: {reason}", path.display())]
+    Local {
+        /// The operation.
+        action: &'static str,
+        /// The file or directory.
+        path: PathBuf,
+        /// The cause.
+        reason: String,
+    },
+    /// The access key may not delete objects.
+    #[error("cannot delete {object}: {reason}")]
+    Undeletable {
+        /// The first of the objects.
+        object: String,
+        /// The server's answer.
+        reason: String,
+    },
+    /// The node cannot show that it has the newest snapshot of the running branch.
+    #[error("the service has no primary, or this node lacks its recent snapshots")]
+    NotRunning,
+    /// A later branch of the same cluster has written to the archive.
+    #[error("a later primary has archived the service, and this node does not reach it")]
+    Superseded,
     /// The location lacks the object that marks an archive.
     #[error("there is no archive at {0}")]
     NoArchive(String),
@@ -64,10 +98,11 @@ impl ArchiveError {
     pub fn kind(&self) -> ErrorKind {
         match self {
             Self::Invalid(_) => ErrorKind::Refused,
-            Self::Storage { .. } | Self::LeaseExpired | Self::Cancelled => ErrorKind::Failed,
+            Self::Storage { .. } | Self::Unreadable { .. } | Self::Undeletable { .. } => ErrorKind::Failed,
+            Self::Local { .. } | Self::Superseded | Self::LeaseExpired | Self::Cancelled => ErrorKind::Failed,
             Self::NoArchive(_) => ErrorKind::NotFound,
             Self::Damaged { .. } => ErrorKind::Corrupt,
-            Self::Busy => ErrorKind::Busy,
+            Self::Busy | Self::NotRunning => ErrorKind::Busy,
             Self::Key { .. } => ErrorKind::Key,
             Self::Read(error) => error.kind(),
             Self::Pin(error) => error.kind(),

@@ -1,5 +1,8 @@
 //! Copies an archived snapshot into a store. The archive is only read.
 
+use std::fs;
+use std::path::Path;
+
 use sustain_proto::{PackId, SnapshotId};
 use sustain_store::Store;
 
@@ -31,49 +34,66 @@ pub fn fetch_definitions(
 pub fn check_key(series: &Series<'_>, snapshot: SnapshotId, store: &Store) -> Result<(), ArchiveError> {
     let key = series.manifest(&Object::Manifest(snapshot))?.key;
     // A store derives a service's keys when it first sees a manifest, and has a log secret for each key.
-    store.packs_missing(&encoded_manifests(series, snapshot)?)?;
+    store.packs_missing(&series.encoded_manifests(snapshot)?)?;
     if store.log_secret(key).is_some() {
         return Ok(());
     }
     Err(ArchiveError::Key { service: series.name.service.clone(), snapshot })
 }
 
-/// Downloads, verifies and imports a snapshot. `progress` receives the bytes done and the total, and can cancel.
-///
-/// # Errors
-/// If the archive is unavailable, an object is missing or damaged, or the store cannot be written.
-pub fn fetch(
-    series: &Series<'_>,
-    id: SnapshotId,
-    store: &Store,
-    progress: &dyn Fn(u64, u64) -> Result<(), ArchiveError>,
-) -> Result<(), ArchiveError> {
-    let manifests = encoded_manifests(series, id)?;
-    let mut done = 0;
-    // The first pass brings the pages of a large base, and the second the packs that they list.
-    for _ in 0..2 {
-        let missing = store.packs_missing(&manifests)?;
-        let total = done + missing.iter().map(|pack| pack.bytes).sum::<u64>();
-        let ids: Vec<PackId> = missing.iter().map(|pack| pack.id).collect();
-        store.expect_packs(&ids, &[]);
-        for pack in missing {
-            progress(done, total)?;
-            let mut receiver = store.receive_pack(pack.id, pack.bytes)?;
-            receiver.write(&series.get(&Object::Pack(pack.id))?)?;
-            receiver.finish()?;
-            done += pack.bytes;
-        }
-    }
-    store.import(&manifests)?;
-    Ok(())
+/// The parameters of downloads into a store.
+pub struct Fetch<'a> {
+    /// The store.
+    pub store: &'a Store,
+    /// A directory with the packs of an interrupted download, under their file names. They are moved into the store.
+    pub kept: Option<&'a Path>,
+    /// Receives the bytes done and the total of one snapshot, and can cancel.
+    pub progress: &'a dyn Fn(u64, u64) -> Result<(), ArchiveError>,
 }
 
-/// Reads the manifest of a snapshot, and that of its base.
-fn encoded_manifests(series: &Series<'_>, id: SnapshotId) -> Result<Vec<Vec<u8>>, ArchiveError> {
-    let own = Object::Manifest(id);
-    let mut manifests = vec![series.get(&own)?];
-    if let Some(base) = series.manifest(&own)?.base() {
-        manifests.push(series.get(&Object::Base(base))?);
+impl Fetch<'_> {
+    /// Downloads, verifies and imports a snapshot.
+    ///
+    /// # Errors
+    /// If the archive is unavailable, an object is missing or damaged, or the store cannot be written.
+    pub fn snapshot(&self, series: &Series<'_>, id: SnapshotId) -> Result<(), ArchiveError> {
+        self.packs(series, id)?;
+        self.store.import(&series.encoded_manifests(id)?)?;
+        Ok(())
     }
-    Ok(manifests)
+
+    /// Downloads and verifies those packs of a snapshot that the store lacks.
+    ///
+    /// # Errors
+    /// If the archive is unavailable, an object is missing or damaged, or the store cannot be written.
+    pub fn packs(&self, series: &Series<'_>, id: SnapshotId) -> Result<(), ArchiveError> {
+        let manifests = series.encoded_manifests(id)?;
+        let mut done = 0;
+        // The first pass brings the pages of a large base, and the second the packs that they list.
+        for _ in 0..2 {
+            let missing = self.store.packs_missing(&manifests)?;
+            series.check_listed(&missing)?;
+            let total = done + missing.iter().map(|pack| pack.bytes).sum::<u64>();
+            let ids: Vec<PackId> = missing.iter().map(|pack| pack.id).collect();
+            self.store.expect_packs(&ids, &[]);
+            for pack in missing {
+                (self.progress)(done, total)?;
+                let object = Object::Pack(pack.id);
+                let kept = self.kept.map(|directory| directory.join(format!("{}.pack", pack.id)));
+                let contents = match kept.as_ref().map(fs::read) {
+                    Some(Ok(contents)) if object.is_intact(&contents) => contents,
+                    _ => series.get(&object)?,
+                };
+                let mut receiver = self.store.receive_pack(pack.id, pack.bytes)?;
+                receiver.write(&contents)?;
+                receiver.finish()?;
+                if let Some(kept) = kept {
+                    // The caller removes what remains in that directory.
+                    let _ = fs::remove_file(kept);
+                }
+                done += pack.bytes;
+            }
+        }
+        Ok(())
+    }
 }

@@ -1,11 +1,14 @@
 //! The fuzzing hook for the texts that the archive parses.
 
-use crate::http::field;
+use crate::history::Histories;
+use crate::http::{field, without_foreign_names};
 use crate::layout::{Object, SeriesName};
 use crate::location::{Credentials, Location, Place};
+use crate::policy::Policy;
+use crate::record;
 
-/// Parses the input as a name, as credentials, as an error document, and as a location with an endpoint and a region
-/// on further lines.
+/// Parses the input as a name, as credentials, as an error document, as a listing, as a record, and as a location with
+/// an endpoint and a region on further lines.
 ///
 /// # Panics
 /// If an accepted value could leave its directory, or make the S3 client panic.
@@ -29,6 +32,13 @@ pub fn texts(input: &[u8]) {
         assert!(hyper::header::HeaderValue::from_str(&credentials.id).is_ok());
     }
     assert!(!field(&text, "Code").contains('<'));
+    assert!(without_foreign_names(&text).len() <= text.len());
+    let hashed = record::with_hash(&text);
+    let _ = record::decode::<Policy>(hashed.as_bytes());
+    let histories: Histories = record::decode(hashed.as_bytes()).unwrap_or_default();
+    assert!(
+        histories.clone().with_summary(serde_json::from_str(&text).ok()).all().len() >= histories.all().len()
+    );
 }
 
 /// Valid inputs for [`texts`].

@@ -72,6 +72,7 @@ impl HttpConnector for Http {
 #[async_trait::async_trait]
 impl HttpService for Http {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let is_listing = request.uri().query().is_some_and(|query| query.contains("list-type=2"));
         let response = self.0.request(request).await.map_err(|error| repeatable(&error))?;
         if !response.status().is_success() {
             return Ok(refusal(response).await);
@@ -83,8 +84,44 @@ impl HttpService for Http {
         }
         // The body is read here, because the S3 client does not retry a listing that breaks off.
         let body = Limited::new(body, PACK_BYTES_MAX as usize).collect().await;
-        Ok(Response::from_parts(parts, body.map_err(|error| repeatable(&*error))?.to_bytes().into()))
+        let body = body.map_err(|error| repeatable(&*error))?.to_bytes();
+        if is_listing {
+            return Ok(Response::from_parts(
+                parts,
+                without_foreign_names(&String::from_utf8_lossy(&body)).into(),
+            ));
+        }
+        Ok(Response::from_parts(parts, body.into()))
     }
+}
+
+/// Removes the entries of other programs from a listing. The S3 client rejects a whole listing if one name has a
+/// control character or an empty component.
+pub(crate) fn without_foreign_names(listing: &str) -> String {
+    let objects = retain_entries(listing, "Contents", "Key");
+    retain_entries(&objects, "CommonPrefixes", "Prefix")
+}
+
+/// Removes each `entry` whose `name` has a character or a component that no location and no object can have.
+fn retain_entries(listing: &str, entry: &str, name: &str) -> String {
+    let is_allowed = |character: char| character.is_ascii_alphanumeric() || "-_.".contains(character);
+    let is_component =
+        |part: &str| !part.is_empty() && !part.starts_with('.') && part.chars().all(is_allowed);
+    let start = format!("<{entry}>");
+    let mut parts = listing.split(&start);
+    let mut kept = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let (element, rest) = part.split_once(&format!("</{entry}>")).unwrap_or((part, ""));
+        let (_, path) = element.split_once(&format!("<{name}>")).unwrap_or_default();
+        let (path, _) = path.split_once('<').unwrap_or_default();
+        if path.strip_suffix('/').unwrap_or(path).split('/').all(is_component) {
+            kept += &start;
+            kept += part;
+        } else {
+            kept += rest;
+        }
+    }
+    kept
 }
 
 /// Gives a transport error the kind that the S3 client always retries. All requests of the archive are idempotent.
@@ -109,4 +146,24 @@ async fn refusal(response: Response<Incoming>) -> HttpResponse {
 pub(crate) fn field(document: &str, element: &str) -> String {
     let (_, rest) = document.split_once(&format!("<{element}>")).unwrap_or_default();
     rest.chars().take_while(|character| *character != '<').take(limits::ERROR_FIELD_CHARACTERS_MAX).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_listing_loses_only_the_names_that_the_client_would_reject() {
+        let object = |name| format!("<Contents><Key>{name}</Key><Size>1</Size></Contents>");
+        let directory = |name| format!("<CommonPrefixes><Prefix>{name}/</Prefix></CommonPrefixes>");
+        let listing =
+            |entries: &[String]| format!("<R><Prefix>a/</Prefix>{}<Next>x</Next></R>", entries.concat());
+        let own = [object("a/web.01/summary.json"), directory("a/web.01")];
+        let mut all = own.to_vec();
+        for name in ["a/Icon&#xD;", "a//b", "a/../b", "a/B\u{fffd}cher"] {
+            all.insert(1, object(name));
+            all.push(directory(name));
+        }
+        assert_eq!(without_foreign_names(&listing(&all)), listing(&own));
+    }
 }

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use sustain_proto::limits::PACK_BYTES_MAX;
-use sustain_proto::{KeyId, NodeId, PackId, PinName, ServiceName, SnapshotId};
+use sustain_proto::{Held, KeyId, NodeId, PackId, PinName, ServiceName, SnapshotId, Term};
 
 use crate::limits;
 
@@ -13,6 +13,27 @@ pub(crate) const PARTIAL_SUFFIX: &str = ".new";
 
 /// The beginning of the identity of a service that has no definition.
 const KEY_PREFIX: &str = "key-";
+
+/// Whether one component of a name could be the archive's. Other programs leave files such as `.DS_Store` and `@eaDir`.
+pub(crate) fn is_own_name(name: &str) -> bool {
+    name.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && name.chars().all(|character| character.is_ascii_alphanumeric() || "-_.".contains(character))
+}
+
+/// An entry of a listing.
+pub(crate) struct Listed {
+    pub(crate) name: String,
+    pub(crate) bytes: u64,
+    /// When the object was written, by the storage's clock.
+    pub(crate) modified_ms: u64,
+}
+
+impl Listed {
+    /// The node after which the object is named, if it is directly in this directory.
+    pub(crate) fn node_in(&self, directory: &str) -> Option<NodeId> {
+        self.name.strip_prefix(directory)?.strip_prefix('/')?.parse().ok()
+    }
+}
 
 /// The directory with the snapshots of one service. Another service of the same name has another one.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,7 +57,8 @@ impl SeriesName {
     }
 
     /// Whether the service needs a definition file.
-    pub(crate) fn is_created(&self) -> bool {
+    #[must_use]
+    pub fn is_created(&self) -> bool {
         !self.identity.starts_with(KEY_PREFIX)
     }
 
@@ -143,7 +165,7 @@ impl fmt::Display for Object {
     }
 }
 
-/// The result of the last upload to a series. All snapshots can be recovered without it.
+/// The result of an upload, which becomes the *head* of its history. All snapshots can be recovered without it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Summary {
     /// The service's newest snapshot at that time.
@@ -156,4 +178,20 @@ pub struct Summary {
     pub current_ms: u64,
     /// Whether the service has been deleted since.
     pub is_deleted: bool,
+    /// The branch that was running. Version 0.2.0 does not record it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub branch: Option<Branch>,
+}
+
+/// The branch from which a snapshot was uploaded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Branch {
+    /// The primary's term.
+    pub term: Term,
+    /// The greatest term in which the cluster has uploaded.
+    pub greatest_term: Term,
+    /// The snapshot's own term and number.
+    pub position: Held,
+    /// When the snapshot was taken, in milliseconds since 1970.
+    pub time_ms: u64,
 }

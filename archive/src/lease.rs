@@ -10,9 +10,9 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use sustain_proto::NodeId;
 
-use crate::bucket::{Bucket, Listed};
+use crate::bucket::Bucket;
 use crate::error::ArchiveError;
-use crate::layout::SeriesName;
+use crate::layout::{Listed, SeriesName};
 use crate::limits;
 
 /// One node's claim to a series.
@@ -35,7 +35,7 @@ impl<'a> Lease<'a> {
     pub(crate) fn renew(&self) -> Result<(), ArchiveError> {
         let mut renewed_ms = self.renewed_ms.lock();
         self.bucket.put(&self.own, Bytes::new())?;
-        let all = self.bucket.list(&self.directory)?;
+        let all = self.list()?;
         let now_ms =
             all.iter().find(|lease| lease.name == self.own).ok_or(ArchiveError::LeaseExpired)?.modified_ms;
         match *renewed_ms {
@@ -71,17 +71,21 @@ impl<'a> Lease<'a> {
         Ok(())
     }
 
-    fn others(&self) -> Result<Vec<Listed>, ArchiveError> {
+    /// Lists the leases. A withdrawn one has contents, and a file of another program is not named after a node.
+    fn list(&self) -> Result<Vec<Listed>, ArchiveError> {
         let mut all = self.bucket.list(&self.directory)?;
-        all.retain(|lease| !lease.name.starts_with(&self.own));
+        all.retain(|lease| lease.bytes == 0 && lease.node_in(&self.directory).is_some());
+        Ok(all)
+    }
+
+    fn others(&self) -> Result<Vec<Listed>, ArchiveError> {
+        let mut all = self.list()?;
+        all.retain(|lease| lease.name != self.own);
         Ok(all)
     }
 
     fn check_others(&self, all: &[Listed], now_ms: u64) -> Result<(), ArchiveError> {
-        if all
-            .iter()
-            .any(|lease| !lease.name.starts_with(&self.own) && !has_lapsed(lease.modified_ms, now_ms))
-        {
+        if all.iter().any(|lease| lease.name != self.own && !has_lapsed(lease.modified_ms, now_ms)) {
             return Err(ArchiveError::Busy);
         }
         Ok(())

@@ -5,18 +5,27 @@
 mod bucket;
 mod error;
 mod fetch;
+mod folder;
 #[cfg(feature = "testing")]
 #[doc(hidden)]
 pub mod fuzzing;
+mod history;
 mod http;
 mod layout;
 mod lease;
 mod limits;
 mod location;
 mod plan;
+mod policy;
 mod prune;
+mod record;
+mod remote;
+mod schedule;
 mod series;
+mod server;
 mod socket;
+mod standing;
+mod survey;
 mod upload;
 mod verify;
 
@@ -25,11 +34,18 @@ mod verify;
 pub mod internal {
     pub use crate::bucket::{Bucket, Options, is_archive_folder};
     pub use crate::error::ArchiveError;
-    pub use crate::fetch::{check_key, fetch, fetch_definitions};
-    pub use crate::layout::{SeriesName, Summary};
+    pub use crate::fetch::{Fetch, check_key, fetch_definitions};
+    pub use crate::history::{Histories, History};
+    pub use crate::layout::{Branch, SeriesName, Summary};
     pub use crate::limits::LEASE;
     pub use crate::location::{Credentials, Location};
-    pub use crate::series::{Archived, Series, all_series, read_summary, write_summary};
-    pub use crate::upload::{Upload, Uploaded};
+    pub use crate::policy::{Keep, Policies, Unrecorded};
+    pub use crate::prune::Prune;
+    pub use crate::remote::attach;
+    pub use crate::schedule::{ArchivedService, Now, Record, Rival, Schedule};
+    pub use crate::series::{Archived, Series, all_series, read_histories};
+    pub use crate::standing::{Lead, Members, Standing};
+    pub use crate::survey::{Precedent, Survey};
+    pub use crate::upload::{Unpruned, Upload, Uploaded, mark_deleted};
     pub use crate::verify::{Verified, verify};
 }

@@ -14,6 +14,15 @@ pub(crate) const LEASE_POLL: Duration = Duration::from_secs(1);
 /// How long a cancelled upload tries to give up its lease.
 pub(crate) const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The longest time between two looks at the archive, and thus before a failed upload is tried again.
+pub(crate) const POLL_MS_MAX: u64 = 300_000;
+
+/// The records of retentions in one archive, of which each cluster has about one.
+pub(crate) const POLICIES_MAX: usize = 1_000;
+
+/// The end of a pack that is read in one request. It has the directory of a pack with about 200 chunks.
+pub(crate) const PACK_END_BYTES: u64 = 16 << 10;
+
 /// How long a connection may take to open.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -2,33 +2,55 @@
 
 use std::collections::BTreeSet;
 
-use sustain_proto::{Held, SnapshotId};
-use sustain_store::Retention;
+use sustain_proto::{Held, NodeId, SnapshotId};
 
+use crate::bucket::Bucket;
 use crate::error::ArchiveError;
-use crate::layout::Object;
+use crate::history::History;
+use crate::layout::{Object, SeriesName};
+use crate::lease::Lease;
 use crate::limits;
 use crate::plan::{self, Taken};
-use crate::series::Series;
+use crate::policy::{Keep, Policies};
+use crate::series::{Archived, Series, write_histories};
 
-/// The parameters of a prune.
-pub(crate) struct Prune<'a> {
-    pub(crate) retention: Retention,
+/// Returns the snapshots of a history that a retention does not keep. The head of every history stays.
+pub(crate) fn expired(series: &Series<'_>, history: &History, keep: Keep) -> BTreeSet<SnapshotId> {
+    let own = taken(series, history);
+    let mut kept = plan::retained(keep.retention(), &own);
+    kept.extend(series.histories.all().iter().map(|history| history.head.latest));
+    own.iter().map(|it| it.id).filter(|id| !kept.contains(id) && series.pins_of(*id).is_empty()).collect()
+}
+
+/// The positions and times of a history's snapshots.
+pub(crate) fn taken(series: &Series<'_>, history: &History) -> Vec<Taken> {
+    let mut all = Vec::new();
+    for (id, manifest) in &series.manifests {
+        if series.histories.of_author(manifest.term.node) == Some(history) {
+            let position = Held { term: manifest.term, seq: manifest.seq };
+            all.push(Taken { id: *id, position, time_ms: manifest.time_ms });
+        }
+    }
+    all
+}
+
+/// The deletions of one prune.
+pub(crate) struct Sweep<'a> {
     /// The packs of unfinished uploads, which the next attempt reuses.
     pub(crate) spared: &'a BTreeSet<Object>,
     /// Fails if another node may be changing the series.
-    pub(crate) check_lease: &'a dyn Fn() -> Result<(), ArchiveError>,
+    pub(crate) check: &'a dyn Fn() -> Result<(), ArchiveError>,
 }
 
-impl Prune<'_> {
-    /// Returns the number of removed snapshots. No pack is removed while the needs of a kept snapshot are unknown.
-    pub(crate) fn run(&self, series: &mut Series<'_>) -> Result<usize, ArchiveError> {
-        let mut kept = plan::retained(self.retention, &taken(series));
-        kept.extend(series.latest());
-        let is_expired = |id: &SnapshotId| !kept.contains(id) && series.pins_of(*id).is_empty();
-        let expired: Vec<Object> =
-            series.manifests.keys().copied().filter(is_expired).map(Object::Manifest).collect();
-        self.delete(series, &expired)?;
+impl Sweep<'_> {
+    /// Removes snapshots, and then all that is unused. No pack is removed while the needs of a snapshot are unknown.
+    pub(crate) fn run(
+        &self,
+        series: &mut Series<'_>,
+        ids: &BTreeSet<SnapshotId>,
+    ) -> Result<(), ArchiveError> {
+        let manifests: Vec<Object> = ids.iter().copied().map(Object::Manifest).collect();
+        self.delete(series, &manifests)?;
 
         let remaining = series.listed_snapshots();
         series.manifests.retain(|id, _| remaining.contains(id));
@@ -42,13 +64,12 @@ impl Prune<'_> {
         };
         let unused: Vec<Object> = series.objects.keys().filter(is_unused).cloned().collect();
         self.delete(series, &unused)?;
-        series.bucket.delete(&series.partial)?;
-        Ok(expired.len())
+        series.bucket.delete(&series.leftovers)
     }
 
     fn delete(&self, series: &mut Series<'_>, objects: &[Object]) -> Result<(), ArchiveError> {
         for batch in objects.chunks(limits::DELETE_BATCH_MAX) {
-            (self.check_lease)()?;
+            (self.check)()?;
             let names: Vec<String> = batch.iter().map(|object| series.name.path(object)).collect();
             series.bucket.delete(&names)?;
             for object in batch {
@@ -59,15 +80,93 @@ impl Prune<'_> {
     }
 }
 
-/// The positions and times of a series' snapshots.
-pub(crate) fn taken(series: &Series<'_>) -> Vec<Taken> {
-    series
-        .manifests
-        .iter()
-        .map(|(id, manifest)| Taken {
-            id: *id,
-            position: Held { term: manifest.term, seq: manifest.seq },
-            time_ms: manifest.time_ms,
+/// An operator's prune, which needs no node.
+#[derive(Debug, Clone, Copy)]
+pub enum Prune {
+    /// Applies the recorded retention of each cluster.
+    Expired,
+    /// Removes the history of this node's cluster, unless that owns the series.
+    Forget(NodeId),
+}
+
+impl Prune {
+    /// Lists the snapshots that the prune would remove.
+    #[must_use]
+    pub fn select(self, series: &Series<'_>, policies: &Policies) -> Vec<Archived> {
+        let mut ids = BTreeSet::new();
+        match self {
+            Self::Expired => {
+                for history in series.histories.all() {
+                    if let Some(keep) = policies.of(&history.members) {
+                        ids.extend(expired(series, history, keep));
+                    }
+                }
+            }
+            Self::Forget(node) => ids = forgotten(series, node),
+        }
+        series.snapshots().into_iter().filter(|it| ids.contains(&it.snapshot)).collect()
+    }
+
+    /// Removes those of the `confirmed` snapshots that the prune still selects, and returns them. `holder` names the
+    /// lease, and must be the ID of no node.
+    ///
+    /// # Errors
+    /// If a node is writing, the archive is unavailable, or the key may not delete.
+    pub fn run(
+        self,
+        bucket: &Bucket,
+        name: &SeriesName,
+        holder: NodeId,
+        confirmed: &[Archived],
+    ) -> Result<Vec<Archived>, ArchiveError> {
+        let lease = Lease::new(bucket, name, holder);
+        lease.hold(|| {
+            let mut series = Series::read(bucket, name)?;
+            let mut removed = self.select(&series, &Policies::read(bucket)?);
+            removed.retain(|it| confirmed.iter().any(|other| other.snapshot == it.snapshot));
+            let spared = std::mem::take(&mut series.recent_packs);
+            let ids = removed.iter().map(|it| it.snapshot).collect();
+            Sweep { spared: &spared, check: &|| lease.renew() }.run(&mut series, &ids)?;
+            if let Self::Forget(node) = self {
+                forget(&mut series, node)?;
+            }
+            Ok(removed)
         })
-        .collect()
+    }
+}
+
+/// The snapshots of a node's cluster, or of that node alone if no history names it. The owner's stay, and so do the
+/// heads and the pins of all other clusters.
+fn forgotten(series: &Series<'_>, node: NodeId) -> BTreeSet<SnapshotId> {
+    let histories = &series.histories;
+    let history = histories.of_author(node);
+    if history == histories.owner() {
+        return BTreeSet::new();
+    }
+    let mut ids: BTreeSet<SnapshotId> = match history {
+        Some(history) => taken(series, history).iter().map(|it| it.id).collect(),
+        None => series.manifests.iter().filter(|(_, it)| it.term.node == node).map(|(id, _)| *id).collect(),
+    };
+    for other in histories.all().iter().filter(|other| Some(*other) != history) {
+        ids.remove(&other.head.latest);
+        for (snapshot, _, _) in series.pins().filter(|(_, by, _)| histories.of_author(*by) == Some(other)) {
+            ids.remove(&snapshot);
+        }
+    }
+    ids
+}
+
+/// Removes the record and the pins of a node's cluster, whose snapshots are gone.
+fn forget(series: &mut Series<'_>, node: NodeId) -> Result<(), ArchiveError> {
+    let Some(history) = series.histories.of_author(node).cloned() else { return Ok(()) };
+    if series.histories.owner() == Some(&history) {
+        return Ok(());
+    }
+    let mut pins = Vec::new();
+    for (snapshot, by, name) in series.pins().filter(|(_, by, _)| history.members.contains(by)) {
+        pins.push(series.name.path(&Object::Pin { snapshot, node: by, name: name.clone() }));
+    }
+    series.bucket.delete(&pins)?;
+    series.histories.forget(&history);
+    write_histories(series.bucket, &series.name, &series.histories)
 }

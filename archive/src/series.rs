@@ -2,15 +2,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::Serialize;
-use sustain_proto::{PackPage, PinName, ServiceName, SnapshotId, VersionedManifest};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use sustain_proto::{Held, NodeId, PackPage, PackRef, PinName, ServiceName, SnapshotId, VersionedManifest};
 
 use crate::bucket::Bucket;
 use crate::error::ArchiveError;
+use crate::history::Histories;
 use crate::layout::{Object, PARTIAL_SUFFIX, SeriesName, Summary};
-use crate::limits;
+use crate::standing::Members;
+use crate::{limits, record};
 
+/// A copy of the owner's head, which is all that version 0.2.0 reads and writes.
 const SUMMARY: &str = "summary.json";
+
+const HISTORIES: &str = "histories";
 
 /// The fault of an object that matches its hash and cannot be decoded.
 const UNKNOWN_FORMAT: &str = "has a format that this version cannot read";
@@ -23,13 +29,35 @@ pub fn all_series(bucket: &Bucket) -> Result<BTreeSet<SeriesName>, ArchiveError>
     Ok(bucket.directories()?.iter().filter_map(|name| SeriesName::parse(name)).collect())
 }
 
-/// Reads the summary of a series. A damaged one counts as absent, so that the next upload replaces it.
+/// Reads the histories of a series. A damaged record counts as absent, so that the next upload replaces it.
 ///
 /// # Errors
 /// If the archive is unavailable.
-pub fn read_summary(bucket: &Bucket, series: &SeriesName) -> Result<Option<Summary>, ArchiveError> {
-    match checked_summary(bucket, series) {
-        Err(ArchiveError::Damaged { .. }) => Ok(None),
+pub fn read_histories(bucket: &Bucket, series: &SeriesName) -> Result<Histories, ArchiveError> {
+    read_records(bucket, series, &mut Vec::new())
+}
+
+/// Reads the histories of a series, and adds the names of its damaged records to `damaged`.
+fn read_records(
+    bucket: &Bucket,
+    series: &SeriesName,
+    damaged: &mut Vec<String>,
+) -> Result<Histories, ArchiveError> {
+    let summary = unless_damaged(checked_summary(bucket, series), damaged)?;
+    let recorded: Option<Histories> =
+        unless_damaged(record::read(bucket, &format!("{series}/{HISTORIES}")), damaged)?;
+    Ok(recorded.unwrap_or_default().with_summary(summary))
+}
+
+fn unless_damaged<T>(
+    outcome: Result<Option<T>, ArchiveError>,
+    damaged: &mut Vec<String>,
+) -> Result<Option<T>, ArchiveError> {
+    match outcome {
+        Err(ArchiveError::Damaged { object, .. }) => {
+            damaged.push(object);
+            Ok(None)
+        }
         outcome => outcome,
     }
 }
@@ -43,17 +71,21 @@ fn checked_summary(bucket: &Bucket, series: &SeriesName) -> Result<Option<Summar
         .map_err(|_| ArchiveError::Damaged { object, fault: "cannot be decoded" })
 }
 
-/// Replaces the summary of a series.
-///
-/// # Errors
-/// If the archive is unavailable or full.
-pub fn write_summary(bucket: &Bucket, series: &SeriesName, summary: &Summary) -> Result<(), ArchiveError> {
-    let contents = serde_json::to_vec(summary).map_err(|error| ArchiveError::Invalid(error.to_string()))?;
-    bucket.put(&format!("{series}/{SUMMARY}"), contents.into())
+/// Replaces the histories of a series, and then its summary. The caller holds the lease.
+pub(crate) fn write_histories(
+    bucket: &Bucket,
+    series: &SeriesName,
+    all: &Histories,
+) -> Result<(), ArchiveError> {
+    let Some(owner) = all.owner() else { return Ok(()) };
+    record::write(bucket, &format!("{series}/{HISTORIES}"), all)?;
+    let summary =
+        serde_json::to_vec(&owner.head).map_err(|error| ArchiveError::Invalid(error.to_string()))?;
+    bucket.put(&format!("{series}/{SUMMARY}"), summary.into())
 }
 
 /// A description of an archived snapshot.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Archived {
     /// The snapshot's service.
     pub service: ServiceName,
@@ -65,6 +97,8 @@ pub struct Archived {
     pub time_ms: u64,
     /// The names of its pins.
     pub pins: BTreeSet<PinName>,
+    /// The node that took it.
+    pub node: NodeId,
 }
 
 /// The contents of a series at one moment.
@@ -72,14 +106,20 @@ pub struct Series<'a> {
     pub(crate) bucket: &'a Bucket,
     /// The name of the series.
     pub name: SeriesName,
-    /// The result of the last upload.
-    pub summary: Option<Summary>,
+    /// The clusters that have written to it.
+    pub histories: Histories,
+    /// The full names of its records that are damaged.
+    pub damaged_records: Vec<String>,
     /// The size of each object.
     pub(crate) objects: BTreeMap<Object, u64>,
-    /// The full names of the files that interrupted writes have left in a folder.
-    pub(crate) partial: Vec<String>,
+    /// The packs that are younger than every manifest, and so may belong to an unfinished upload.
+    pub(crate) recent_packs: BTreeSet<Object>,
+    /// The full names of withdrawn pins, and of the files that interrupted writes have left in a folder.
+    pub(crate) leftovers: Vec<String>,
     /// The snapshots whose manifests are intact.
     pub(crate) manifests: BTreeMap<SnapshotId, VersionedManifest>,
+    /// The packs that were read and found damaged.
+    bad_packs: Mutex<BTreeSet<Object>>,
 }
 
 impl<'a> Series<'a> {
@@ -88,20 +128,35 @@ impl<'a> Series<'a> {
     /// # Errors
     /// If the archive is unavailable.
     pub fn read(bucket: &'a Bucket, name: &SeriesName) -> Result<Self, ArchiveError> {
+        let mut damaged_records = Vec::new();
         let mut series = Self {
             bucket,
             name: name.clone(),
-            summary: read_summary(bucket, name)?,
+            histories: read_records(bucket, name, &mut damaged_records)?,
+            damaged_records,
             objects: BTreeMap::new(),
-            partial: Vec::new(),
+            recent_packs: BTreeSet::new(),
+            leftovers: Vec::new(),
             manifests: BTreeMap::new(),
+            bad_packs: Mutex::default(),
         };
-        for listed in bucket.list(&name.to_string())? {
+        let listing = bucket.list(&name.to_string())?;
+        let manifests = listing.iter().filter(|listed| listed.name.ends_with(".manifest"));
+        let complete_ms = manifests.map(|listed| listed.modified_ms).max();
+        for listed in listing {
             let (_, within) = listed.name.split_once('/').unwrap_or_default();
-            if let Some(object) = Object::parse(within) {
-                series.objects.insert(object, listed.bytes);
-            } else if within.strip_suffix(PARTIAL_SUFFIX).and_then(Object::parse).is_some() {
-                series.partial.push(listed.name);
+            match Object::parse(within) {
+                Some(Object::Pin { .. }) if listed.bytes > 0 => series.leftovers.push(listed.name),
+                Some(object) => {
+                    if matches!(object, Object::Pack(_)) && Some(listed.modified_ms) > complete_ms {
+                        series.recent_packs.insert(object.clone());
+                    }
+                    series.objects.insert(object, listed.bytes);
+                }
+                None if within.strip_suffix(PARTIAL_SUFFIX).and_then(Object::parse).is_some() => {
+                    series.leftovers.push(listed.name);
+                }
+                None => {}
             }
         }
         for id in series.listed_snapshots() {
@@ -123,30 +178,64 @@ impl<'a> Series<'a> {
             snapshot: *id,
             time_ms: manifest.time_ms,
             pins: self.pins_of(*id),
+            node: manifest.term.node,
         };
         let mut all: Vec<Archived> = self.manifests.iter().map(describe).collect();
         all.sort_by_key(|snapshot| snapshot.time_ms);
         all
     }
 
-    /// The snapshot that was the service's newest at the last upload. Only without a summary do the clocks decide.
+    /// Describes the snapshots of the owner and its predecessors, oldest first. Those of a displaced copy are left out.
+    #[must_use]
+    pub fn main_line(&self) -> Vec<Archived> {
+        let mut all = self.snapshots();
+        all.retain(|it| self.histories.of_author(it.node).is_none_or(|it| !self.histories.is_displaced(it)));
+        all
+    }
+
+    /// The owner's last upload.
+    #[must_use]
+    pub fn head(&self) -> Option<&Summary> {
+        self.histories.owner().map(|owner| &owner.head)
+    }
+
+    /// The snapshot of the owner's last upload. Only without a record of that do the clocks decide.
     #[must_use]
     pub fn latest(&self) -> Option<SnapshotId> {
-        match &self.summary {
-            Some(summary) => Some(summary.latest),
+        match self.head() {
+            Some(head) => Some(head.latest),
             None => self.snapshots().pop().map(|newest| newest.snapshot),
         }
     }
 
-    /// Checks that the summary is intact or absent. Only it tells the latest snapshot, and that a service was deleted.
+    /// Checks that no damage hides which snapshot is the latest, and whether the service was deleted.
     ///
     /// # Errors
-    /// If the summary is damaged, or the archive is unavailable.
-    pub fn check_summary(&self) -> Result<(), ArchiveError> {
-        if self.summary.is_none() {
-            checked_summary(self.bucket, &self.name)?;
+    /// If a record is damaged, and the series has no other.
+    pub fn check_head(&self) -> Result<(), ArchiveError> {
+        match self.damaged_records.first() {
+            Some(object) if self.head().is_none() => {
+                Err(ArchiveError::Damaged { object: object.clone(), fault: "cannot be decoded" })
+            }
+            _ => Ok(()),
         }
-        Ok(())
+    }
+
+    /// Whether the directory has nothing of an archive, and so may belong to another program.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.objects.is_empty() && self.head().is_none()
+    }
+
+    /// The term and the number of a snapshot whose manifest is intact.
+    #[must_use]
+    pub fn position(&self, id: SnapshotId) -> Option<Held> {
+        self.manifests.get(&id).map(|manifest| Held { term: manifest.term, seq: manifest.seq })
+    }
+
+    /// The nodes that have taken the snapshots.
+    pub(crate) fn authors(&self) -> Members {
+        self.manifests.values().map(|manifest| manifest.term.node).collect()
     }
 
     /// The total size of the objects.
@@ -170,17 +259,18 @@ impl<'a> Series<'a> {
             .collect()
     }
 
-    pub(crate) fn pins_of(&self, id: SnapshotId) -> BTreeSet<PinName> {
-        let mut names = BTreeSet::new();
+    /// Each pin's snapshot, the node that has uploaded it, and its name.
+    pub fn pins(&self) -> impl Iterator<Item = (SnapshotId, NodeId, &PinName)> {
         // Pins sort after all manifests.
-        for (object, _) in self.objects.range(Object::Manifest(id)..) {
-            if let Object::Pin { snapshot, name, .. } = object {
-                if *snapshot == id {
-                    names.insert(name.clone());
-                }
-            }
-        }
-        names
+        let last_manifest = Object::Manifest(SnapshotId::from_bytes([u8::MAX; 32]));
+        self.objects.range(last_manifest..).filter_map(|(object, _)| match object {
+            Object::Pin { snapshot, node, name } => Some((*snapshot, *node, name)),
+            _ => None,
+        })
+    }
+
+    pub(crate) fn pins_of(&self, id: SnapshotId) -> BTreeSet<PinName> {
+        self.pins().filter(|(snapshot, _, _)| *snapshot == id).map(|(_, _, name)| name.clone()).collect()
     }
 
     /// The definition files of a snapshot. That of a created service is included even if it is missing.
@@ -196,11 +286,63 @@ impl<'a> Series<'a> {
 
     /// Reads an object, and checks it against its hash.
     pub(crate) fn get(&self, object: &Object) -> Result<Vec<u8>, ArchiveError> {
-        match self.bucket.get(&self.name.path(object), object.bytes_max())? {
-            Some(contents) if object.is_intact(&contents) => Ok(contents),
-            Some(_) => Err(self.damaged(object, "does not match its hash")),
-            None => Err(self.damaged(object, "is missing")),
+        let fault = match self.bucket.get(&self.name.path(object), object.bytes_max()) {
+            Ok(Some(contents)) if object.is_intact(&contents) => return Ok(contents),
+            Ok(Some(_)) => "does not match its hash",
+            Ok(None) => "is missing",
+            Err(ArchiveError::Unreadable { .. }) => "is on a bad disk or in offline storage",
+            Err(error) => return Err(error),
+        };
+        if matches!(object, Object::Pack(_)) {
+            self.bad_packs.lock().insert(object.clone());
         }
+        Err(self.damaged(object, fault))
+    }
+
+    /// Fails, without a download, if the listing or an earlier read has shown that one of these packs is damaged.
+    pub(crate) fn check_listed(&self, packs: &[PackRef]) -> Result<(), ArchiveError> {
+        for pack in packs {
+            let object = Object::Pack(pack.id);
+            let fault = match self.objects.get(&object) {
+                None => "is missing",
+                Some(bytes) if *bytes != pack.bytes => "has the wrong size",
+                Some(_) if self.bad_packs.lock().contains(&object) => "is damaged",
+                Some(_) => continue,
+            };
+            return Err(self.damaged(&object, fault));
+        }
+        Ok(())
+    }
+
+    /// Reads the manifest of a snapshot, and that of its base.
+    pub(crate) fn encoded_manifests(&self, id: SnapshotId) -> Result<Vec<Vec<u8>>, ArchiveError> {
+        let own = Object::Manifest(id);
+        let mut manifests = vec![self.get(&own)?];
+        if let Some(base) = self.manifest(&own)?.base() {
+            manifests.push(self.get(&Object::Base(base))?);
+        }
+        Ok(manifests)
+    }
+
+    /// Lists the packs and pages of a snapshot and of its base.
+    ///
+    /// # Errors
+    /// If the archive is unavailable, or a manifest or a page is damaged.
+    pub fn packs_of(&self, id: SnapshotId) -> Result<Vec<PackRef>, ArchiveError> {
+        let own = self.manifest(&Object::Manifest(id))?;
+        let base = own.base().map(|base| self.manifest(&Object::Base(base))).transpose()?;
+        let mut packs = Vec::new();
+        for manifest in base.iter().chain([&own]) {
+            packs.extend(&manifest.packs);
+            for page in manifest.pages() {
+                packs.extend(self.page(&Object::Pack(page.id))?.packs.iter().map(|listed| listed.pack));
+            }
+        }
+        Ok(packs)
+    }
+
+    fn page(&self, object: &Object) -> Result<PackPage, ArchiveError> {
+        PackPage::decode(&self.get(object)?).map_err(|_| self.damaged(object, UNKNOWN_FORMAT))
     }
 
     pub(crate) fn manifest(&self, object: &Object) -> Result<VersionedManifest, ArchiveError> {
@@ -237,9 +379,7 @@ impl<'a> Series<'a> {
     ) -> Result<(), ArchiveError> {
         for object in manifest.pages().iter().map(|page| Object::Pack(page.id)) {
             if !needed.contains(&object) {
-                let page = PackPage::decode(&self.get(&object)?)
-                    .map_err(|_| self.damaged(&object, UNKNOWN_FORMAT))?;
-                needed.extend(page.packs.iter().map(|listed| Object::Pack(listed.pack.id)));
+                needed.extend(self.page(&object)?.packs.iter().map(|listed| Object::Pack(listed.pack.id)));
             }
         }
         needed.extend(manifest.packs.iter().map(|pack| Object::Pack(pack.id)));

@@ -4,20 +4,21 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
-use sustain_proto::{Held, Manifest, PackId, PackRef, ServiceName, SnapshotId, VersionedManifest};
+use sustain_proto::{Held, Manifest, NodeId, PackId, PackRef, ServiceName, SnapshotId, VersionedManifest};
 use sustain_store::internal::removed_pins;
-use sustain_store::{
-    Fault, ImportError, NamedPin, ReadError, Retention, SnapshotInfo, SnapshotReader, Store,
-};
+use sustain_store::{Fault, ImportError, NamedPin, ReadError, SnapshotReader, Store};
 
 use crate::bucket::Bucket;
 use crate::error::ArchiveError;
+use crate::history::History;
 use crate::layout::{Object, SeriesName, Summary};
 use crate::lease::Lease;
 use crate::limits;
 use crate::plan::{self, Taken};
-use crate::prune::{Prune, taken};
-use crate::series::{Series, write_summary};
+use crate::policy::{Keep, Policies, Unrecorded};
+use crate::prune::{Sweep, expired, taken};
+use crate::series::{Series, read_histories, write_histories};
+use crate::standing::{Lead, Members, Standing};
 
 /// The parameters of an upload.
 pub struct Upload<'a> {
@@ -25,20 +26,34 @@ pub struct Upload<'a> {
     pub store: &'a Store,
     /// The destination.
     pub series: &'a SeriesName,
-    /// The summary to write once its snapshot is archived.
-    pub summary: Summary,
-    /// The complete local snapshots of the service's current branch.
-    pub branch: &'a [SnapshotInfo],
+    /// What the node knew of the service when the upload began.
+    pub standing: &'a Standing,
+    /// Returns what the node knows now. The upload ends if its branch no longer runs.
+    pub recheck: &'a dyn Fn() -> Standing,
+    /// When the upload began, in milliseconds since 1970.
+    pub began_ms: u64,
+    /// Whether the operator has made this branch of this cluster the owner, whoever has written before.
+    pub is_claim: bool,
     /// The names and contents of the service's definition files.
     pub definitions: &'a [(String, Vec<u8>)],
-    /// The archive's retention.
-    pub retention: Retention,
+    /// A retention that the archive has been too full to record.
+    pub unrecorded: Option<Unrecorded>,
     /// The time after which no further older snapshot is begun, so that new ones do not wait for long.
     pub backfill_max: Duration,
     /// The full names of damaged objects. They are replaced if the store still has them.
     pub damaged: &'a [String],
     /// Receives the bytes done and the total of the snapshot that is being sent.
     pub progress: &'a dyn Fn(u64, u64),
+}
+
+/// Why an upload has left expired snapshots in the archive.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Unpruned {
+    /// The archive has no record of the cluster's retention.
+    UnknownRetention,
+    /// The access key may not delete objects.
+    Denied,
 }
 
 /// The result of an upload.
@@ -52,6 +67,8 @@ pub struct Uploaded {
     pub snapshots: usize,
     /// The number of snapshots that were removed.
     pub pruned: usize,
+    /// Why no snapshot was removed, if any may have expired.
+    pub unpruned: Option<Unpruned>,
     /// The size of the packs that the archive lacked.
     pub pack_bytes: u64,
     /// All bytes that were sent, including requests and retries.
@@ -84,21 +101,45 @@ impl Source {
     }
 }
 
+/// Records that a cluster has deleted its service, so that a recovery does not start it unasked.
+///
+/// # Errors
+/// If another node is writing, or the archive is unavailable or full.
+pub fn mark_deleted(
+    bucket: &Bucket,
+    series: &SeriesName,
+    node: NodeId,
+    members: &Members,
+) -> Result<(), ArchiveError> {
+    if !read_histories(bucket, series)?.mark_deleted(members) {
+        return Ok(());
+    }
+    Lease::new(bucket, series, node).hold(|| {
+        let mut histories = read_histories(bucket, series)?;
+        histories.mark_deleted(members);
+        write_histories(bucket, series, &histories)
+    })
+}
+
 impl Upload<'_> {
-    /// Uploads what the archive lacks, and prunes it. After a failure, the next call continues with the missing packs.
+    /// Uploads what the archive lacks, and prunes the cluster's history. After a failure, the next call continues with
+    /// the missing packs.
     ///
     /// # Errors
-    /// If another node is writing, the archive is unavailable or full, or a needed file is damaged.
+    /// If the node's branch does not run, another node is writing, the archive is unavailable or full, or a needed file
+    /// is damaged.
     pub fn run(&self, bucket: &Bucket) -> Result<Uploaded, ArchiveError> {
         let sent_before = bucket.sent_bytes();
-        let latest = Source::open(self.store, self.summary.latest)?;
+        // A node that may not write takes no lease, which would delay the one that may.
+        let head = self.next_head(read_histories(bucket, self.series)?.of(&self.standing.members))?;
+        let latest = Source::open(self.store, head.latest)?;
         let mut spared: BTreeSet<Object> = latest.objects().collect();
-        let lease = Lease::new(bucket, self.series, self.summary.node);
+        let lease = Lease::new(bucket, self.series, self.standing.node);
+        let check = || self.check_running().and_then(|()| lease.renew());
         let outcome = lease.hold(|| {
             let series = Series::read(bucket, self.series)?;
             let mut writer =
-                Writer { upload: self, lease: &lease, series, spared: &mut spared, pack_bytes: 0 };
-            writer.replace_damaged()?;
+                Writer { upload: self, check: &check, series, spared: &mut spared, pack_bytes: 0 };
             let latest = writer.send_latest(latest)?;
             let backfill = writer.send_pins().and_then(|()| writer.fill_gaps());
             let Writer { mut series, pack_bytes, .. } = writer;
@@ -106,13 +147,15 @@ impl Upload<'_> {
             if matches!(backfill, Err(ArchiveError::Storage { .. })) {
                 series = Series::read(bucket, self.series)?;
             }
-            let pruned = self.prune(&mut series, &spared, &|| lease.renew());
+            let snapshots_before = series.manifests.len();
+            let unpruned = self.prune(&mut series, &spared, &check);
             backfill?;
             Ok(Uploaded {
                 service: self.series.service.clone(),
                 latest,
                 snapshots: series.manifests.len(),
-                pruned: pruned?,
+                pruned: snapshots_before - series.manifests.len(),
+                unpruned: unpruned?,
                 pack_bytes,
                 sent_bytes: bucket.sent_bytes() - sent_before,
                 stored_bytes: series.bytes(),
@@ -125,6 +168,21 @@ impl Upload<'_> {
         outcome
     }
 
+    /// Returns the head that this upload gives to the cluster's history, if it may replace the present one.
+    fn next_head(&self, own: Option<&History>) -> Result<Summary, ArchiveError> {
+        match self.standing.next_head(own.map(|own| &own.head), self.began_ms) {
+            Err(ArchiveError::Superseded) if self.is_claim => self.standing.next_head(None, self.began_ms),
+            outcome => outcome,
+        }
+    }
+
+    fn check_running(&self) -> Result<(), ArchiveError> {
+        if self.standing.lead != Lead::Files && (self.recheck)().term() != self.standing.term() {
+            return Err(ArchiveError::NotRunning);
+        }
+        Ok(())
+    }
+
     /// Applies retention to a bucket that may be full. It then refuses leases too, so this only checks that no other
     /// node has one, and that none has added a snapshot since the listing.
     fn make_room(
@@ -135,9 +193,13 @@ impl Upload<'_> {
     ) -> Result<(), ArchiveError> {
         let lapsed = lease.await_lapse(limits::LEASE)?;
         let mut series = Series::read(bucket, self.series)?;
+        self.next_head(series.histories.of(&self.standing.members))?;
+        let authors = series.authors();
+        series.histories.attribute(&authors);
         let known: BTreeSet<String> =
             series.listed_snapshots().into_iter().map(|id| self.series.path(&Object::Manifest(id))).collect();
         let check = || {
+            self.check_running()?;
             lease.check_vacant(&lapsed)?;
             let listed = bucket.list(&format!("{}/manifests", self.series))?;
             if listed.iter().any(|it| it.name.ends_with(".manifest") && !known.contains(&it.name)) {
@@ -149,20 +211,39 @@ impl Upload<'_> {
         Ok(())
     }
 
+    /// Reads the retention of the cluster's history, which the operator may have changed during the upload.
+    fn keep(&self, series: &Series<'_>) -> Result<Option<Keep>, ArchiveError> {
+        let Some(own) = series.histories.of(&self.standing.members) else { return Ok(None) };
+        let recorded = Policies::read(series.bucket)?.of(&(&own.members | &self.standing.members));
+        Ok(match self.unrecorded {
+            Some(change) if change.from == recorded => Some(change.to),
+            _ => recorded,
+        })
+    }
+
+    /// Removes the expired snapshots of the cluster's history, or returns why they stay.
     fn prune(
         &self,
         series: &mut Series<'_>,
         spared: &BTreeSet<Object>,
-        check_lease: &dyn Fn() -> Result<(), ArchiveError>,
-    ) -> Result<usize, ArchiveError> {
-        Prune { retention: self.retention, spared, check_lease }.run(series)
+        check: &dyn Fn() -> Result<(), ArchiveError>,
+    ) -> Result<Option<Unpruned>, ArchiveError> {
+        let Some((own, keep)) = series.histories.of(&self.standing.members).zip(self.keep(series)?) else {
+            return Ok(Some(Unpruned::UnknownRetention));
+        };
+        let ids = expired(series, own, keep);
+        match (Sweep { spared, check }).run(series, &ids) {
+            Err(ArchiveError::Undeletable { .. }) => Ok(Some(Unpruned::Denied)),
+            outcome => outcome.map(|()| None),
+        }
     }
 }
 
 /// An upload that has the lease.
 struct Writer<'a, 'b> {
     upload: &'a Upload<'a>,
-    lease: &'a Lease<'a>,
+    /// Fails if the lease has lapsed, or the upload's branch no longer runs.
+    check: &'a dyn Fn() -> Result<(), ArchiveError>,
     series: Series<'b>,
     /// The packs of all snapshots that this upload has begun to send.
     spared: &'a mut BTreeSet<Object>,
@@ -171,17 +252,22 @@ struct Writer<'a, 'b> {
 
 impl Writer<'_, '_> {
     fn send_latest(&mut self, source: Source) -> Result<SnapshotId, ArchiveError> {
+        let Upload { standing, is_claim, .. } = self.upload;
+        let head = self.upload.next_head(self.series.histories.of(&standing.members))?;
+        let authors = self.series.authors();
+        self.replace_damaged()?;
         let latest = self.send(&source)?;
-        let summary = Summary { latest, ..self.upload.summary };
-        write_summary(self.series.bucket, &self.series.name, &summary)?;
-        self.series.summary = Some(summary);
+        self.series.histories.attribute(&authors);
+        self.series.histories.extend(standing, Summary { latest, ..head }, &authors, *is_claim);
+        write_histories(self.series.bucket, &self.series.name, &self.series.histories)?;
         Ok(latest)
     }
 
-    /// Archives the pinned snapshots. This node takes over the pins that it has, and removes only those of its own
-    /// whose removal its store has recorded. A pin that is merely absent may have been lost with a disk.
+    /// Archives the pinned snapshots. This node takes over its cluster's pins if it has them, and removes only those of
+    /// its own whose removal its store has recorded. A pin that is merely absent may have been lost with a disk.
     fn send_pins(&mut self) -> Result<(), ArchiveError> {
-        let own = self.upload.summary.node;
+        let Standing { node: own, members, .. } = self.upload.standing;
+        let own = *own;
         let mut local = self.upload.store.pins()?;
         local.retain(|pin| pin.service == self.series.name.service);
         let mut current = BTreeSet::new();
@@ -202,15 +288,19 @@ impl Writer<'_, '_> {
         for object in self.series.objects.keys() {
             let Object::Pin { snapshot, node, name } = object else { continue };
             let Some(manifest) = self.series.manifests.get(snapshot) else { continue };
-            let first = self.archived_as(manifest).unwrap_or(*snapshot);
-            let successor = Object::Pin { snapshot: first, node: own, name: name.clone() };
+            let is_successor = |pin: &Object| {
+                let form = pin.owner().and_then(|id| self.series.manifests.get(&id));
+                matches!(pin, Object::Pin { name: other, .. } if other == name)
+                    && form.is_some_and(|form| is_same_state(form, manifest))
+            };
             let is_removed = *node == own && removed.has(name, manifest) && !awaited.contains(name);
-            if !current.contains(object) && (is_removed || current.contains(&successor)) {
+            let is_taken_over = members.contains(node) && current.iter().any(is_successor);
+            if !current.contains(object) && (is_removed || is_taken_over) {
                 obsolete.push(object.clone());
             }
         }
         for object in obsolete {
-            self.series.bucket.delete(&[self.series.name.path(&object)])?;
+            self.series.bucket.withdraw(&self.series.name.path(&object))?;
             self.series.objects.remove(&object);
         }
         Ok(())
@@ -227,22 +317,28 @@ impl Writer<'_, '_> {
         }
     }
 
-    /// Finds the first archived form of a snapshot. Rebases can give it several.
+    /// Finds the first archived form of a snapshot under its present key. Rebases can give it several.
     fn archived_as(&self, wanted: &Manifest) -> Option<SnapshotId> {
-        let is_same = |it: &Manifest| {
-            it.term == wanted.term && it.seq == wanted.seq && it.identity() == wanted.identity()
-        };
+        let is_same = |it: &Manifest| is_same_state(it, wanted) && it.key == wanted.key;
         self.series.manifests.iter().find(|(_, manifest)| is_same(manifest)).map(|(id, _)| *id)
     }
 
     fn fill_gaps(&mut self) -> Result<(), ArchiveError> {
-        let Upload { branch, retention, backfill_max, .. } = self.upload;
+        let Upload { standing, backfill_max, .. } = self.upload;
         let began = Instant::now();
-        let local: Vec<Taken> = branch
-            .iter()
-            .map(|it| Taken { id: it.id, position: Held { term: it.term, seq: it.seq }, time_ms: it.time_ms })
-            .collect();
-        for id in plan::gaps(*retention, &taken(&self.series), &local) {
+        let histories = &self.series.histories;
+        let Some((own, keep)) = histories.of(&standing.members).zip(self.upload.keep(&self.series)?) else {
+            return Ok(());
+        };
+        let mut local = Vec::new();
+        for it in standing.branch.iter().filter(|it| histories.of_author(it.term.node) == Some(own)) {
+            local.push(Taken {
+                id: it.id,
+                position: Held { term: it.term, seq: it.seq },
+                time_ms: it.time_ms,
+            });
+        }
+        for id in plan::gaps(keep.retention(), &taken(&self.series, own), &local) {
             self.send_older(id)?;
             if began.elapsed() > *backfill_max {
                 break;
@@ -283,7 +379,7 @@ impl Writer<'_, '_> {
         for encoded in &source.manifests {
             let (id, manifest) = VersionedManifest::decode(encoded).map_err(ImportError::from)?;
             if id == snapshot {
-                self.lease.renew()?;
+                (self.check)()?;
                 self.put_if_different(Object::Manifest(id), encoded)?;
                 self.series.manifests.insert(id, manifest);
             } else {
@@ -325,10 +421,18 @@ impl Writer<'_, '_> {
 
     fn put(&mut self, object: Object, contents: Vec<u8>) -> Result<(), ArchiveError> {
         let bytes = contents.len() as u64;
-        self.series.bucket.put(&self.series.name.path(&object), contents.into())?;
+        let name = self.series.name.path(&object);
+        self.series.bucket.put(&name, contents.into())?;
+        // The object may replace a withdrawn pin.
+        self.series.leftovers.retain(|leftover| *leftover != name);
         self.series.objects.insert(object, bytes);
         Ok(())
     }
+}
+
+/// Whether two manifests are forms of one snapshot.
+fn is_same_state(one: &Manifest, other: &Manifest) -> bool {
+    one.term == other.term && one.seq == other.seq && one.identity() == other.identity()
 }
 
 /// Reads a pack, which a rebase may have dropped. A damaged one is quarantined, so that the node repairs it.

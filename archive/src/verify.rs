@@ -67,7 +67,7 @@ pub fn verify(
     }
     report.damaged_snapshots.extend(damaged.keys());
     let mut found: Faults = damaged.into_values().flatten().collect();
-    note(series.check_summary(), &mut found)?;
+    found.extend(series.damaged_records.iter().map(|object| (object.clone(), "cannot be decoded")));
     if !found.is_empty() {
         report.damaged_services.push(series.name.service.clone());
     }

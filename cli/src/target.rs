@@ -164,7 +164,7 @@ pub(crate) fn store_of(config: &Config) -> Result<Store, Failure> {
 }
 
 /// Reads a configuration.
-fn load(path: PathBuf) -> Result<(PathBuf, NodeSettings), Failure> {
+pub(crate) fn load(path: PathBuf) -> Result<(PathBuf, NodeSettings), Failure> {
     let config = config::load_settings(&path).map_err(|error| {
         Failure::new(exit::FAILURE, error_chain(&error))
             .with_hint("`snapctl init` writes configurations; docs/config.toml explains every key")

@@ -71,7 +71,8 @@ pub use setup::plan::{ClusterPlan, NODES_MAX, PlanError, PlannedNode, PlannedSer
 pub mod internal {
     pub use crate::api::admin::fallback::{ArchivedState, Fallback};
     pub use crate::api::admin::report::{NodeReport, PeerReport, PublicEntryReport, ServiceReport};
-    pub use crate::api::archive::schedule::ArchivedService;
+    pub use crate::api::archive::configure::{ArchiveChange, ArchiveEffect};
+    pub use crate::api::archive::drill::ArchiveDrills;
     pub use crate::api::archive::settings::ArchiveSettings;
     pub use crate::api::archive::{ArchiveCall, ArchiveOutcome, ArchiveReport, Sending, no_archive};
     pub use crate::api::monitor::Failover;
@@ -89,6 +90,8 @@ pub mod internal {
     pub use crate::config::service::default_service;
     pub use crate::config::tracking::tracking_warning;
     pub use crate::definitions::stored::import_definition;
+    pub use crate::ops::archived::{open_unlocked, read_archived, store_for};
+    pub use crate::service::DrillOutcome;
     pub use crate::service::application::{Application, Container};
     pub use crate::setup::offer::offered_settings;
 

@@ -657,8 +657,14 @@ pub(crate) const ARCHIVE_KEEP_MAX: u32 = 1_000;
 /// The size of the files with a node's archive settings and their state.
 pub(crate) const ARCHIVE_FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// The longest time between two looks at the archive, and thus before a failed upload is tried again.
-pub(crate) const ARCHIVE_POLL_MS_MAX: u64 = 300_000;
+/// The time between two checks whether a drill of the archive is due.
+pub(crate) const ARCHIVE_DRILL_POLL: Duration = Duration::from_secs(5);
+
+/// The longest time until a scheduled drill of the archive is repeated after a failure. Each downloads a whole service.
+pub(crate) const ARCHIVE_DRILL_RETRY_MS: u64 = 6 * 3_600_000;
+
+/// The disk space that a drill of the archive leaves to the services. A guess.
+pub(crate) const ARCHIVE_DRILL_SPARE_BYTES: u64 = 2 << 30;
 
 /// The pause before `snapctl archive run` tries a service again that is busy.
 pub(crate) const ARCHIVE_BUSY_PAUSE: Duration = Duration::from_secs(1);

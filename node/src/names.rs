@@ -1,10 +1,17 @@
 //! The names of the cluster's nodes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use sustain_gossip::Cluster;
 use sustain_proto::NodeId;
+
+/// The present and the removed members of a cluster. A recovered cluster has none in common with its original.
+pub(crate) fn members_ever(cluster: &Cluster) -> BTreeSet<NodeId> {
+    let peers = cluster.peers().into_iter().map(|status| status.peer.id);
+    peers.chain(cluster.removed().into_iter().map(|(node, _)| node)).chain([cluster.node_id()]).collect()
+}
 
 /// Names by id; clones share them.
 #[derive(Debug, Clone, Default)]

@@ -6,6 +6,7 @@ use sustain_node::admin::ServiceCall;
 use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
+use sustain_proto::human::counted;
 
 use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;
@@ -14,23 +15,41 @@ use crate::text;
 
 /// Test whether this node could take over a service now
 ///
-/// Restores the newest durable snapshot on this node, isolated from clients and the network, runs the service's probe
-/// against it, and stops it. The running service is unaffected. Run this command on a standby. Set `drill-every` in
-/// the configuration to drill periodically; `snapctl status` shows the last result.
+/// Restores the service on this node as a takeover would, with the log of a synchronous service, but isolated from
+/// clients and the network. It then runs the service's probe against it, and stops it. The running service is
+/// unaffected. Run this command on a standby. Set `drill-every` in the configuration to drill periodically; `snapctl
+/// status` shows the last result.
 ///
 /// Example: snapctl drill mail --config node-2/config.toml
+///
+/// Example: snapctl drill mail --archive
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_CODES)]
 pub(crate) struct DrillArgs {
     /// Service name
     service: ServiceName,
+
+    /// Rehearse a recovery instead: download the archive's latest snapshot, and test that. This also works on the
+    /// primary, and writes nothing to the archive
+    #[arg(long)]
+    archive: bool,
 }
 
 pub(crate) fn run(args: DrillArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let service = args.service.clone();
-    let report = selection.client()?.post(routes::DRILL, &ServiceCall { service })?;
-    output.result(&report, |report| format!("{} {}", args.service, describe(report)))?;
-    Ok(if report.failure.is_some() { exit::FAILURE } else { exit::SUCCESS })
+    let route = if args.archive { routes::DRILL_ARCHIVE } else { routes::DRILL };
+    let outcome = selection.client()?.post(route, &ServiceCall { service })?;
+    output.result(&outcome, |outcome| {
+        let text = format!("{} {}", args.service, describe(&outcome.report));
+        match outcome.log_entries {
+            Some(count) => format!(
+                "{text}\nthe drill included the {} after it",
+                counted(count as u64, "log entry", "log entries")
+            ),
+            None => text,
+        }
+    })?;
+    Ok(if outcome.report.failure.is_some() { exit::FAILURE } else { exit::SUCCESS })
 }
 
 /// Describes the result of a drill. The text follows the service's name.

@@ -162,7 +162,7 @@ pub(crate) fn switch_to_daemon_user(config: &Config) -> Result<(), Failure> {
 }
 
 /// Changes the owner of a tree, without following symbolic links.
-fn give_tree(top: &Path, (uid, gid): (u32, u32)) -> io::Result<()> {
+pub(crate) fn give_tree(top: &Path, (uid, gid): (u32, u32)) -> io::Result<()> {
     // A directory changes hands after its contents, so that the new owner cannot replace entries meanwhile.
     if top.symlink_metadata()?.is_dir() {
         for entry in fs::read_dir(top)? {

@@ -1,7 +1,11 @@
 //! Logic: reads the time in the name of a snapshot.
 
+use std::error::Error;
+
 use jiff::civil::{DateTime, Time};
-use jiff::{Timestamp, Zoned};
+use jiff::fmt::temporal::DateTimeParser;
+use jiff::tz::TimeZone;
+use jiff::{SignedDuration, Timestamp, Zoned};
 use sustain_node::config::Duration;
 use sustain_proto::human::quoted;
 
@@ -15,7 +19,7 @@ pub(crate) fn parse(text: &str, now: &Zoned) -> Result<Option<u64>, String> {
     let time_ms = if let Some(age) = lower.strip_suffix(" ago") {
         let age: Duration = age.trim().parse().map_err(|error| invalid(&error))?;
         now_ms.saturating_sub_unsigned(age.as_millis())
-    } else if text.contains(':') || is_date(text) {
+    } else if text.contains(':') || text.split(' ').next().is_some_and(is_date) {
         absolute(text, now).map_err(|error| invalid(&error))?.as_millisecond()
     } else {
         return Ok(None);
@@ -35,30 +39,60 @@ fn is_date(text: &str) -> bool {
             .all(|(at, byte)| if matches!(at, 4 | 7) { byte == b'-' } else { byte.is_ascii_digit() })
 }
 
-fn absolute(text: &str, now: &Zoned) -> Result<Timestamp, jiff::Error> {
+fn absolute(text: &str, now: &Zoned) -> Result<Timestamp, Box<dyn Error>> {
+    if text.ends_with(']') {
+        return Ok(text.parse::<Zoned>()?.timestamp());
+    }
     if let Ok(timestamp) = text.parse() {
         return Ok(timestamp);
     }
-    // The form in which snapshots are shown.
-    if let Some(utc) = text.strip_suffix(" UTC") {
-        return jiff::tz::TimeZone::UTC.to_timestamp(utc.parse()?);
+    let date_end = if text.get(..10).is_some_and(is_date) { 10 } else { 0 };
+    // The date is followed by a space or a `T`, and then a time has only these characters.
+    let is_zone = |character: char| !character.is_ascii_digit() && !":.,".contains(character);
+    let time_start = date_end + usize::from(date_end > 0 && text[date_end..].starts_with([' ', 'T', 't']));
+    let (civil, suffix) =
+        text.split_at(text[time_start..].find(is_zone).map_or(text.len(), |at| time_start + at));
+    let civil = civil.trim_end();
+    if date_end > 0 {
+        let civil: DateTime = civil.parse()?;
+        return Ok(zone_of(suffix.trim(), now.time_zone(), civil)?.to_timestamp(civil)?);
     }
-    let zone = now.time_zone();
-    let text = text.strip_suffix(&format!(" {}", now.strftime("%Z"))).unwrap_or(text);
-    if text.get(..10).is_some_and(is_date) {
-        return zone.to_timestamp(text.parse::<DateTime>()?);
-    }
-    let padding = if text.find(':') == Some(1) { "0" } else { "" };
-    // Parsing would ignore an offset.
-    let format = if text.matches(':').count() == 1 { "%H:%M" } else { "%H:%M:%S%.f" };
-    let time = Time::strptime(format, format!("{padding}{text}"))?;
+    let padding = if civil.find(':') == Some(1) { "0" } else { "" };
+    let format = if civil.matches(':').count() == 1 { "%H:%M" } else { "%H:%M:%S%.f" };
+    let time = Time::strptime(format, format!("{padding}{civil}"))?;
+    let now = now.with_time_zone(zone_of(suffix.trim(), now.time_zone(), now.datetime())?);
     let date = if time > now.time() { now.date().yesterday()? } else { now.date() };
-    zone.to_timestamp(date.to_datetime(time))
+    Ok(now.time_zone().to_timestamp(date.to_datetime(time))?)
+}
+
+/// Returns the zone that follows a time. An abbreviation must be one that the local zone uses within a year of that
+/// time, because others are ambiguous: CST is in China, Cuba and Chicago.
+fn zone_of(suffix: &str, local: &TimeZone, around: DateTime) -> Result<TimeZone, Box<dyn Error>> {
+    if suffix.is_empty() {
+        return Ok(local.clone());
+    }
+    if ["Z", "UTC", "GMT"].iter().any(|name| suffix.eq_ignore_ascii_case(name)) {
+        return Ok(TimeZone::UTC);
+    }
+    if suffix.starts_with(['+', '-']) {
+        return Ok(DateTimeParser::new().parse_time_zone(suffix)?);
+    }
+    let start = TimeZone::UTC.to_timestamp(around)?;
+    for days in [0, -1, 1, -91, 91, -182, 182, -273] {
+        let info = local.to_offset_info(start.checked_add(SignedDuration::from_hours(24 * days))?);
+        if info.abbreviation().eq_ignore_ascii_case(suffix) {
+            return Ok(TimeZone::fixed(info.offset()));
+        }
+    }
+    Err(format!(
+        "{} is not a name of this machine's time zone; give an offset such as +01:00",
+        quoted(suffix)
+    )
+    .into())
 }
 
 #[cfg(test)]
 mod tests {
-    use jiff::tz::TimeZone;
     use proptest::prelude::*;
 
     use super::*;
@@ -83,6 +117,14 @@ mod tests {
             ("2027-03-01 14:30:00 UTC", "2027-03-01T14:30:00Z"),
             ("2027-03-01T14:30:00.25Z", "2027-03-01T14:30:00.25Z"),
             ("2027-03-01T14:30:00-05:00", "2027-03-01T19:30:00Z"),
+            ("2026-10-25 02:30 CET", "2026-10-25T01:30:00Z"),
+            ("2026-10-25 02:30 CEST", "2026-10-25T00:30:00Z"),
+            ("2026-07-01 14:30 cet", "2026-07-01T13:30:00Z"),
+            ("2027-03-01 14:30 -03", "2027-03-01T17:30:00Z"),
+            ("2027-03-01 UTC", "2027-03-01T00:00:00Z"),
+            ("2027-03-01T14:30[UTC]", "2027-03-01T14:30:00Z"),
+            ("11:30 UTC", "2027-03-01T11:30:00Z"),
+            ("11:00+05:00", "2027-03-02T06:00:00Z"),
         ] {
             let expected = utc.parse::<Timestamp>().unwrap().as_millisecond() as u64;
             assert_eq!(parse(text, &now()), Ok(Some(expected)), "{text}");
@@ -95,7 +137,7 @@ mod tests {
             assert_eq!(parse(text, &now()), Ok(None), "{text}");
         }
         for text in
-            ["2027-03-03", "2027-02-30", "25:00", "10 ago", "-1h ago", "11:00+05:00", "2027-03-01 14:30 PST"]
+            ["2027-03-03", "2027-02-30", "25:00", "10 ago", "-1h ago", "11:00+5", "2027-03-01 14:30 PST"]
         {
             assert!(parse(text, &now()).unwrap_err().contains("not a valid time"), "{text}");
         }

@@ -2,7 +2,10 @@
 
 mod benchmark;
 mod frozen;
+mod histories;
+mod locked;
 mod s3;
+mod salvage;
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -137,7 +140,10 @@ fn an_absent_disk_is_reported_everywhere_and_a_purge_leaves_the_archive_intact()
     expect_staleness(&cluster, 1);
     cluster.wait("a notification", || fs::read_to_string(bench.path("events")).ok()?.find("archive-stale"));
     assert_eq!(attempt(&cluster, 0, &["archive", "run"]).0, 10);
-    assert_eq!(attempt(&cluster, 0, &["archive", "set", folder.to_str().unwrap()]).0, 10);
+    std::os::unix::fs::symlink(&folder, bench.path("link")).unwrap();
+    for spelling in ["usb", "usb/", "link", "usb/../usb/."] {
+        assert_eq!(attempt(&cluster, 0, &["archive", "set", bench.path(spelling).to_str().unwrap()]).0, 10);
+    }
     let (code, status) = attempt(&cluster, 0, &["status", "--check"]);
     assert!(
         code == 1 && status.contains("counter: its archive is") && status.contains("no archive at"),

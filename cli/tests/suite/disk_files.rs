@@ -8,7 +8,7 @@ use std::process::Command;
 use serde_json::json;
 use sustain_testkit::host::{Need, lacks};
 
-use crate::support::{Bench, flip, pack_of, patch, snapctl};
+use crate::support::{Bench, PROGRAM, flip, pack_of, patch, snapctl};
 
 /// The offset of partition 2 in [`CLOUD`].
 const ROOT_OFFSET: u64 = 4 << 20;
@@ -154,4 +154,113 @@ fn an_unreadable_root_is_named_and_no_other_partition_takes_its_place() {
     shell(&bench, "mke2fs -qF -text4 -Ofast_commit disk 8M; debugfs -w -R 'feature needs_recovery' disk");
     push(&bench);
     expect(&bench, "ls web", 0, "fast commits cannot be replayed");
+}
+
+/// Builds a disk whose root has an `/etc/fstab`, and further partitions that it names in different ways.
+const MOUNTED: &str = r#"
+    mkdir -p root/etc root/home/hidden root/opt root/srv root/tmp root/lv home/anna/www opt
+    printf mail >home/anna/inbox; printf page >home/anna/www/index; printf tool >opt/tool
+    ln -s /home/anna/inbox opt/link; ln -s ../../opt/tool home/anna/tool
+    uuid=0a0b0c0d-0000-4000-8000-00000000000
+    printf '%s\n' "UUID=${uuid}1 /home ext4" "PARTUUID=${uuid}2 /opt ext4" '/home/anna/www /srv none bind' \
+        'tmpfs /tmp tmpfs' '/dev/mapper/data /lv xfs' >root/etc/fstab
+    truncate -s 10M disk
+    printf 'label: gpt\n2MiB,2MiB\n4MiB,2MiB\nstart=6MiB,size=2MiB,uuid=%s\n' ${uuid}2 | sfdisk -q --no-tell-kernel disk
+    mke2fs -qF -text4 -d root -Eoffset=2097152,nodiscard disk 2M
+    mke2fs -qF -text4 -d home -U ${uuid}1 -Eoffset=4194304,nodiscard disk 2M
+    mke2fs -qF -text4 -d opt -Eoffset=6291456,nodiscard disk 2M"#;
+
+/// Builds a disk like the appliance's, which has no `/etc/fstab`.
+const APPLIANCE: &str = r#"
+    mkdir -p system/etc system/data system/usr/lib/sustain data/docker; touch system/usr/lib/sustain/system
+    rm disk; truncate -s 8M disk; printf '2MiB,2MiB\n4MiB,2MiB\n' | sfdisk --quiet --no-tell-kernel disk
+    mke2fs -qF -text4 -d system -Eoffset=2097152,nodiscard disk 2M
+    mke2fs -qF -text4 -d data -Eoffset=4194304,nodiscard disk 2M"#;
+
+#[test]
+fn paths_are_those_that_the_guest_sees() {
+    if lacks(Need::E2fsprogs) {
+        return;
+    }
+    let bench = Bench::new();
+    shell(&bench, MOUNTED);
+    push(&bench);
+    for (path, contents) in [
+        ("/opt/link", "mail"),
+        ("/home/anna/tool", "tool"),
+        ("/srv/index", "page"),
+        ("/srv/../opt/tool", "tool"),
+    ] {
+        assert_eq!(expect(&bench, &format!("cp web:{path} -"), 0, ""), contents);
+    }
+    assert_eq!(expect(&bench, "ls web:/home", 0, ""), "anna\nlost+found\n");
+    expect(&bench, "ls web:/home --partition 1", 0, "hidden");
+    expect(&bench, "ls web", 0, "lv\n");
+    expect(&bench, "ls web:/lv", 1, "the guest mounts /dev/mapper/data");
+    let report: serde_json::Value = expect(&bench, "cp web:/ all --json", 3, "").parse().unwrap();
+    assert_eq!([&report["problems"][0]["path"], &report["warnings"][0]["path"]], ["/lv", "/tmp"]);
+    shell(&bench, "cmp all/srv/index all/home/anna/www/index; cmp all/opt/tool opt/tool");
+
+    shell(&bench, APPLIANCE);
+    push(&bench);
+    expect(&bench, "ls web:/data", 0, "docker");
+}
+
+/// Builds a disk with ACLs, and with attributes in the inode, in a block and in an inode of their own.
+const ATTRIBUTES: &str = r#"
+    mkdir -p root/shared; echo secret >root/key; chmod 600 root/key; setfacl -m u:33:rw root/key
+    echo public >root/denied; chmod 644 root/denied; setfacl -m u:33:- root/denied
+    setfacl -d -m g:44:rx root/shared; chmod g+s root/shared; touch root/plain root/ping; chmod 4755 root/ping
+    setfattr -n user.small -v tiny root/key; setfattr -n user.large -v $(seq -s, 200) root/key
+    mke2fs -qF -text4 -O ea_inode -b 1024 -d root disk 4M
+    seq -s, 400 | tr -d '\n' | head -c 1024 >huge
+    debugfs -w disk -R 'ea_set -f huge plain user.huge'; debugfs -w disk -R 'ea_set ping security.capability x'
+    setfattr -n user.huge -v $(cat huge) root/plain"#;
+
+#[test]
+fn cp_keeps_acls_and_attributes_or_narrows_the_mode_and_says_so() {
+    if lacks(Need::E2fsprogs) || lacks(Need::Attributes) {
+        return;
+    }
+    let bench = Bench::new();
+    shell(&bench, &format!("{ATTRIBUTES}\nmkdir out; setfacl -d -m u:55:rwx out"));
+    push(&bench);
+    expect(&bench, "cp web:/ out --keep-owners", 0, "/ping: its attribute security.capability is left out");
+    let describe = "getfacl -n key denied shared plain; getfattr -d key plain; stat -c %a shared";
+    shell(&bench, &format!("(cd root; {describe}) >before; (cd out; {describe}) >after; diff before after"));
+    expect(
+        &bench,
+        "cp web:/key key",
+        0,
+        "its ACL is left out (it needs --keep-owners); the copy has mode 0600",
+    );
+    expect(&bench, "cp web:/denied denied", 0, "the copy has mode 0600");
+    expect(&bench, "cp web:/ping ping", 0, "its setuid and setgid bits are left out");
+    shell(&bench, "test $(stat -c %a key denied ping | tr -d '\\n') = 600600755; getfattr -n user.small key");
+}
+
+/// Copies twice to exFAT, and prints the exit codes, the messages and the files.
+const TO_EXFAT: &str = r#"
+    truncate -s 8M stick; mkfs.exfat stick; mkdir mnt; loop=$(losetup --find --show stick)
+    trap 'umount mnt; losetup --detach $loop' EXIT
+    mount.exfat-fuse $loop mnt
+    for round in 1 2; do "$0" --store store cp --force web:/docs mnt 2>>said && echo 0 >>codes || echo $? >>codes; done
+    cat mnt/docs/* >copied"#;
+
+#[test]
+fn names_that_collide_at_the_destination_are_reported() {
+    if [Need::E2fsprogs, Need::Fuse, Need::LoopDevices, Need::Mounts].into_iter().any(lacks) {
+        return;
+    }
+    let bench = Bench::new();
+    shell(
+        &bench,
+        "mkdir -p root/docs; echo 1 >root/docs/README; echo 2 >root/docs/readme; mke2fs -qF -d root disk 2M",
+    );
+    push(&bench);
+    shell(&bench, &format!("unshare -m sh -ec {} {PROGRAM}", shlex::try_quote(TO_EXFAT).unwrap()));
+    let read = |name| fs::read_to_string(bench.path(name)).unwrap();
+    assert_eq!([read("codes"), read("copied")], ["3\n3\n", "1\n"]);
+    assert_eq!(read("said").matches("/docs/readme: its name collides").count(), 2, "{}", read("said"));
+    assert!(read("said").contains("the destination gives it mode"), "{}", read("said"));
 }

@@ -9,6 +9,8 @@ use std::process::Command;
 /// A property of the host that a test depends on.
 #[derive(Debug, Clone, Copy)]
 pub enum Need {
+    /// `setfacl` and `setfattr`, and a temporary directory that stores what they set.
+    Attributes,
     /// `filefrag`, and a temporary directory with delayed allocation.
     DelayedAllocation,
     /// `mkfs.ext4` and `debugfs`.
@@ -37,6 +39,10 @@ impl Need {
     /// A description, and a shell script that succeeds if the host qualifies. It runs in an empty temporary directory.
     fn probe(self) -> (&'static str, &'static str) {
         match self {
+            Self::Attributes => (
+                "setfacl, setfattr, and a temporary directory with ACLs and extended attributes",
+                "touch f && setfacl -m u:33:r f && setfattr -n user.a -v b f",
+            ),
             Self::DelayedAllocation => (
                 "filefrag, and a temporary directory with delayed allocation",
                 // Writeback may come between the write and the check.

@@ -1,5 +1,6 @@
 //! Store commands. `snapctl` runs them directly on a local store, and the admin API runs them on the daemon's.
 
+pub(crate) mod archived;
 pub mod log;
 pub(crate) mod logs;
 pub mod operations;

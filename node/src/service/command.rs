@@ -6,9 +6,10 @@ use std::sync::Arc;
 use sustain_gossip::RemoteSnapshot;
 use sustain_proto::wire::{Ballot, Call, Reply, SnapshotSummary};
 use sustain_proto::{Forks, Held, KeyId, NodeId, SnapshotId, Stored, Term, TermOrigin};
+use sustain_store::Store;
 use tokio::sync::oneshot;
 
-use super::status::{DrillReport, Fate, Loss, ServiceHealth, ServiceStatus};
+use super::status::{DrillOutcome, Fate, Loss, ServiceHealth, ServiceStatus};
 use super::types::application::Docker;
 use super::types::requests::{Request, Response};
 use super::types::vitals::Vitals;
@@ -89,6 +90,8 @@ pub(crate) enum Command {
 
     /// Asks for the stored snapshots that the running service descends from.
     GetBranch { answer: oneshot::Sender<BTreeSet<Held>> },
+    /// Asks for the running branch.
+    GetRunningBranch { answer: oneshot::Sender<Option<RunningBranch>> },
     /// A message for the jobs that merge, resolve or give up other branches.
     Merge(MergeCommand),
     /// A command to pass on to the VM thread.
@@ -98,10 +101,10 @@ pub(crate) enum Command {
     Probed { term: Option<Term>, outcome: Result<(), ProbeFailure> },
     /// A request for the containers in the VM of `term` has ended.
     Containers { term: Term, docker: Docker },
-    /// Asks for a drill.
-    Drill { answer: Answer<DrillReport> },
+    /// Asks for a drill of a downloaded snapshot, or else of this node's own state.
+    Drill { downloaded: Option<Downloaded>, answer: Answer<DrillOutcome> },
     /// A drill has ended. There is no report if it was cancelled.
-    Drilled(Option<DrillReport>),
+    Drilled(Option<DrillOutcome>),
     /// Sets whether this node runs a copy.
     Copy { is_wanted: bool, answer: Answer<()> },
     /// This node's copy has started or ended.
@@ -132,8 +135,28 @@ pub(crate) struct Listing {
     pub(crate) stored: Vec<Stored>,
     /// The heads that were merged, as the primaries report.
     pub(crate) merged: BTreeSet<Held>,
+    /// The pinned snapshots that the nodes of another cluster have taken, from which this one was recovered.
+    pub(crate) inherited: BTreeSet<Held>,
     /// The key of the newest snapshot, if this node lacks it.
     pub(crate) missing_key: Option<KeyId>,
+}
+
+/// A snapshot from the archive, in a store of its own.
+pub(crate) struct Downloaded {
+    pub(crate) store: Store,
+    pub(crate) snapshot: SnapshotId,
+    pub(crate) seq: u64,
+}
+
+/// The branch of a primary that no other node can be known to have replaced.
+pub(crate) struct RunningBranch {
+    pub(crate) term: Term,
+    /// Whether this node reaches a majority of the members.
+    pub(crate) has_majority: bool,
+    /// The stored snapshots that the service descends from.
+    pub(crate) stored: BTreeSet<Held>,
+    /// The number of the primary's newest snapshot; none if the next one is overdue.
+    pub(crate) current_seq: Option<u64>,
 }
 
 pub(crate) struct LossRequest {

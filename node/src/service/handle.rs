@@ -10,9 +10,11 @@ use sustain_vmdriver::Vm;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-use super::command::{Answer, Command, LossRequest, MergeCommand, PinCommand, STOPPING};
+use super::command::{
+    Answer, Command, Downloaded, LossRequest, MergeCommand, PinCommand, RunningBranch, STOPPING,
+};
 use super::proxy::{Copies, SharedEntry, WaitingClients};
-use super::status::{DrillReport, Fate, Loss, ServiceHealth, ServiceStatus};
+use super::status::{DrillOutcome, Fate, Loss, ServiceHealth, ServiceStatus};
 use super::types::requests::{Progress, Request, Response};
 use super::types::vitals::Vitals;
 use super::types::{NewestSnapshot, Target};
@@ -205,9 +207,9 @@ impl ServiceHandle {
         self.ask(|done| Command::Retire { done }).await;
     }
 
-    /// Tests whether the service would resume from its newest durable snapshot on this node.
-    pub(crate) async fn drill(&self) -> Result<DrillReport, String> {
-        self.request(|answer| Command::Drill { answer }).await
+    /// Tests whether the service would resume on this node, from a downloaded snapshot or else from its own state.
+    pub(crate) async fn drill(&self, downloaded: Option<Downloaded>) -> Result<DrillOutcome, String> {
+        self.request(|answer| Command::Drill { downloaded, answer }).await
     }
 
     /// Sets whether this node runs a copy of the service.
@@ -242,6 +244,11 @@ impl ServiceHandle {
     /// The stored snapshots that the running service descends from.
     pub(crate) async fn branch(&self) -> Option<BTreeSet<Held>> {
         self.ask(|answer| Command::GetBranch { answer }).await
+    }
+
+    /// The running branch; none without a primary, or if the other nodes may have replaced it.
+    pub(crate) async fn running_branch(&self) -> Option<RunningBranch> {
+        self.ask(|answer| Command::GetRunningBranch { answer }).await.flatten()
     }
 
     /// Answers an operator's request on this node. The caller has checked that its sender has the service's key.

@@ -21,7 +21,7 @@ mod status;
 mod types;
 mod vm;
 
-pub(crate) use command::STOPPING;
+pub(crate) use command::{Downloaded, STOPPING};
 pub(crate) use control::{ControlClient, PAYLOAD_BYTES_MAX, PinAnswer, SendError, Topic};
 pub(crate) use driver::keyless::follow_primary;
 pub(crate) use driver::{ServiceParts, ServicePolicy, ServiceTask, start};
@@ -38,8 +38,8 @@ pub(crate) use proxy::{
     serve_forwarded, serve_tunnel,
 };
 pub use status::{
-    Conflict, ConflictKind, DrillReport, Fate, LogStatus, LogVoter, Loss, Problem, ServiceHealth,
-    ServiceStatus, SiteStatus, SnapshotPace, Standby, Unmerged,
+    Conflict, ConflictKind, DrillOutcome, DrillReport, Fate, LogStatus, LogVoter, Loss, Problem,
+    ServiceHealth, ServiceStatus, SiteStatus, SnapshotPace, Standby, Unmerged,
 };
 pub(crate) use types::{Flag, PulseBits, Symptom, VmSettings, application, vitals};
 pub(crate) use types::{hardware_of, requests};

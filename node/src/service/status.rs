@@ -329,6 +329,17 @@ pub struct DrillReport {
     pub failure: Option<String>,
 }
 
+/// The result of a drill, with the fields that the released type lacks.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct DrillOutcome {
+    /// The result.
+    #[serde(flatten)]
+    pub report: DrillReport,
+    /// The entries of the log that were replayed after the snapshot; none if there were no such entries.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub log_entries: Option<usize>,
+}
+
 /// The durability of the work that a service did before a mark.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "state", rename_all = "kebab-case")]

@@ -60,6 +60,7 @@ fn read_files(disk: &[u8]) {
     for _ in 0..PATHS_MAX {
         let Some(path) = paths.pop_front() else { return };
         let Ok(node) = file_system.find(&path, LastLink::Follow) else { continue };
+        let _ = file_system.image(node.spot).attributes(&node.inode);
         if node.inode.kind == InodeKind::Directory {
             for file in file_system.list(&path).unwrap_or_default().files.iter().take(PATHS_MAX) {
                 let child = path.join(&file.name);
@@ -69,7 +70,7 @@ fn read_files(disk: &[u8]) {
             continue;
         }
         let mut end = 0;
-        let _ = file_system.image.data::<Ext4Fault>(&node.inode, &mut |offset, data| {
+        let _ = file_system.image(node.spot).data::<Ext4Fault>(&node.inode, &mut |offset, data| {
             assert!(offset >= end);
             end = offset + data.len() as u64;
             assert!(end <= node.inode.bytes);

@@ -122,3 +122,10 @@ pub(crate) const HARD_LINK_BYTES_MAX: usize = 256 << 20;
 
 /// Maximum problems or warnings that a listing or a copy names. Further ones are only counted.
 pub(crate) const REMARKS_MAX: usize = 1_000;
+
+/// Maximum size of the extended attributes of one file. Without `ea_inode`, they fit into one block.
+pub(crate) const ATTRIBUTE_BYTES_MAX: usize = 16 << 20;
+
+/// Maximum size of a guest's `/etc/fstab`, and the maximum number of its lines that are applied.
+pub(crate) const FSTAB_BYTES_MAX: u64 = 1 << 20;
+pub(crate) const MOUNTS_MAX: usize = 256;

@@ -6,7 +6,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use sustain_archive::internal::{Bucket, Credentials, Location, Options, Series, all_series};
+use sustain_archive::internal::{Bucket, Credentials, Location, Options, Series, SeriesName, all_series};
 use sustain_node::internal::{ArchiveSettings, exit, no_archive};
 use sustain_node::operations::Failure;
 use sustain_proto::human::decode_text;
@@ -34,6 +34,14 @@ pub(crate) struct Access {
 }
 
 impl Access {
+    pub(super) const fn new(
+        endpoint: Option<String>,
+        region: Option<String>,
+        credentials: Option<PathBuf>,
+    ) -> Self {
+        Self { endpoint, region, credentials }
+    }
+
     /// Combines a bucket or folder with the options.
     pub(crate) fn locate(&self, given: &Path) -> Result<Location, Failure> {
         self.apply(Location { url: url_of(given)?, endpoint: None, region: None, credentials: None })
@@ -70,15 +78,41 @@ pub(super) fn node_settings(selection: &Selection) -> Result<Option<ArchiveSetti
     ArchiveSettings::load(&config)
 }
 
-/// Reads all series of an archive.
-pub(crate) fn read_all(bucket: &Bucket) -> Result<Vec<Series<'_>>, Failure> {
-    all_series(bucket)?.iter().map(|name| Ok(Series::read(bucket, name)?)).collect()
+/// The series of an archive.
+pub(crate) struct Listing<'a> {
+    pub(crate) series: Vec<Series<'a>>,
+    /// The directories that cannot be read although the archive answers.
+    pub(crate) unreadable: Vec<(SeriesName, Failure)>,
 }
 
-/// Warns of each damaged summary, and of each snapshot that a listing leaves out and that a time or `-N` skips.
-pub(crate) fn warn_of_unreadable(all: &[Series<'_>], output: &Output) {
-    for series in all {
-        if let Err(error) = series.check_summary() {
+/// Reads all series of an archive.
+pub(crate) fn read_all(bucket: &Bucket) -> Result<Listing<'_>, Failure> {
+    read_some(bucket, |_| true)
+}
+
+pub(super) fn read_some(
+    bucket: &Bucket,
+    is_wanted: impl Fn(&SeriesName) -> bool,
+) -> Result<Listing<'_>, Failure> {
+    let mut listing = Listing { series: Vec::new(), unreadable: Vec::new() };
+    for name in all_series(bucket)?.into_iter().filter(is_wanted) {
+        match Series::read(bucket, &name) {
+            Ok(series) if series.is_empty() && series.damaged_records.is_empty() => {}
+            Ok(series) => listing.series.push(series),
+            Err(error) if bucket.check().is_ok() => listing.unreadable.push((name, error.into())),
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(listing)
+}
+
+/// Warns of each damaged record, and of each snapshot that a listing leaves out and that a time or `-N` skips.
+pub(crate) fn warn_of_damage(listing: &Listing<'_>, output: &Output) {
+    for (_, failure) in &listing.unreadable {
+        output.message(&format!("warning: {}", failure.error));
+    }
+    for series in &listing.series {
+        if let Err(error) = series.check_head() {
             output.message(&format!(
                 "warning: {error}, so it is unknown whether {} was deleted, and its latest snapshot is chosen by time",
                 series.name.service

@@ -1,14 +1,19 @@
 //! `snapctl archive`: keeps copies of snapshots in a bucket or a folder.
 
 pub(super) mod access;
+pub(super) mod choice;
 mod ls;
+mod prune;
 mod set;
-mod upload;
+pub(super) mod source;
+pub(super) mod upload;
 mod verify;
 
 use clap::{Args, Subcommand};
+use sustain_node::internal::ArchiveCall;
 use sustain_node::operations::Failure;
 
+use crate::confirm::Confirm;
 use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;
 use crate::target::Selection;
@@ -35,6 +40,12 @@ enum ArchiveCommand {
     Run,
     Ls(ls::LsArgs),
     Verify(verify::VerifyArgs),
+    Prune(prune::PruneArgs),
+    /// Make this cluster the one whose snapshots `snapctl recover` returns
+    ///
+    /// Use this when `snapctl status` says that another cluster owns the archive, and this one is the real one. The
+    /// node uploads all its services. The other cluster's snapshots stay.
+    Claim(Confirm),
     /// Stop archiving on this node, and forget the credentials
     ///
     /// The archive itself stays as it is.
@@ -44,9 +55,16 @@ enum ArchiveCommand {
 pub(crate) fn run(args: ArchiveArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     match args.command {
         ArchiveCommand::Set(args) => set::run(&args, selection, output),
-        ArchiveCommand::Run => upload::run(selection, output),
+        ArchiveCommand::Run => upload::run(&ArchiveCall::default(), selection, output),
         ArchiveCommand::Ls(args) => ls::run(&args, selection, output),
         ArchiveCommand::Verify(args) => verify::run(&args, selection, output),
+        ArchiveCommand::Prune(args) => prune::run(&args, selection, output),
+        ArchiveCommand::Claim(confirm) => {
+            let consequence =
+                "`snapctl recover` will return this cluster's state of its services, and no other";
+            confirm.ask(consequence, output)?;
+            upload::run(&ArchiveCall { is_claim: true, ..ArchiveCall::default() }, selection, output)
+        }
         ArchiveCommand::Off => set::off(selection, output),
     }
 }

@@ -4,21 +4,25 @@ use std::path::PathBuf;
 
 use clap::Args;
 use serde_json::json;
-use sustain_archive::internal::Location;
+use sustain_archive::internal::{Keep, Location, Unpruned};
 use sustain_node::config::Duration;
-use sustain_node::internal::{ArchiveSettings, exit, no_archive, routes};
+use sustain_node::internal::{ArchiveChange, ArchiveEffect, ArchiveSettings, exit, no_archive, routes};
 use sustain_node::operations::Failure;
-use sustain_proto::human::escaped;
+use sustain_proto::human::{counted, escaped};
 
 use super::access::{Access, node_settings, url_of};
+use super::prune::table;
+use super::upload::why_unpruned;
+use crate::confirm::Confirm;
 use crate::output::Output;
 use crate::target::Selection;
 
 /// Give this node an archive, or change its settings
 ///
-/// The node checks that it can write there, and begins to upload. Settings that are not given stay as they are. They
-/// apply to this node only, and the credentials never leave it, so run the same command on every node that can run
-/// services.
+/// The node checks that it can write there, and begins to upload. Settings that are not given stay as they are. The
+/// archive records the retention for the whole cluster, and a change lists the snapshots that it gives up. The other
+/// settings apply to this node only, and the credentials never leave it, so run the command on every node that can
+/// run services.
 ///
 /// Example: sudo snapctl archive set s3://backups/home --endpoint https://s3.example.org --credentials key.txt
 ///
@@ -50,6 +54,21 @@ pub(super) struct SetArgs {
     /// Keep a snapshot of each of the last N days that have one [default: 30]
     #[arg(long, value_name = "N")]
     keep_daily: Option<u32>,
+
+    /// Run `snapctl drill --archive` for each service this often. Each drill downloads the whole service
+    #[arg(long, value_name = "DURATION")]
+    drill_every: Option<Duration>,
+
+    /// End the scheduled drills
+    #[arg(long, conflicts_with = "drill_every")]
+    no_drills: bool,
+
+    /// Only show the retention, and the snapshots that it would give up
+    #[arg(long)]
+    dry_run: bool,
+
+    #[command(flatten)]
+    confirm: Confirm,
 }
 
 pub(super) fn run(args: &SetArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
@@ -57,38 +76,76 @@ pub(super) fn run(args: &SetArgs, selection: &Selection, output: &Output) -> Res
     let current = node_settings(selection)?;
     let location = location(args, current.as_ref().map(|current| &current.location))?;
     let is_first = current.is_none();
-    let before = current.unwrap_or_else(|| ArchiveSettings::new(location.clone()));
-    let settings = ArchiveSettings {
-        location,
-        every: args.every.unwrap_or(before.every),
-        stale_after: args.stale_after.or(before.stale_after),
-        keep_last: args.keep_last.unwrap_or(before.keep_last),
-        keep_hourly: args.keep_hourly.unwrap_or(before.keep_hourly),
-        keep_daily: args.keep_daily.unwrap_or(before.keep_daily),
-    };
-    client.post(routes::SET_ARCHIVE, &Some(settings.clone()))?;
-    let ArchiveSettings { location, every, keep_last, keep_hourly, keep_daily, .. } = &settings;
-    let value = json!({
-        "location": location.url,
-        "every_ms": every.as_millis(),
-        "stale_after_ms": settings.stale_ms(),
-        "keep_last": keep_last,
-        "keep_hourly": keep_hourly,
-        "keep_daily": keep_daily,
-    });
-    output.result(&value, |_| {
-        format!(
-            "this node archives to {} every {every}\n\
-             the archive keeps the last {keep_last}, {keep_hourly} hourly, {keep_daily} daily and all pinned snapshots",
-            escaped(&location.url)
-        )
-    })?;
+    let mut settings = current.unwrap_or_else(|| ArchiveSettings::new(location.clone()));
+    settings.location = location;
+    settings.every = args.every.unwrap_or(settings.every);
+    settings.stale_after = args.stale_after.or(settings.stale_after);
+    settings.drill_every = if args.no_drills { None } else { args.drill_every.or(settings.drill_every) };
+    let SetArgs { keep_last, keep_hourly, keep_daily, .. } = *args;
+    let mut change = ArchiveChange { settings, keep_last, keep_hourly, keep_daily, is_dry_run: true };
+    let mut effect = ArchiveEffect { keep: None, expiring: Vec::new() };
+    if args.dry_run || keep_last.or(keep_hourly).or(keep_daily).is_some() {
+        effect = client.post(routes::CHANGE_ARCHIVE, &change)?;
+    }
+    if !effect.expiring.is_empty() {
+        let count = counted(effect.expiring.len() as u64, "snapshot", "snapshots");
+        output.message(&format!("warning: this retention gives up {count}:\n{}", table(&effect.expiring)));
+        // Programs that were written for version 0.2.0 pass no --yes.
+        if !args.dry_run && args.confirm.is_possible() {
+            args.confirm.ask("the next upload deletes them for good", output)?;
+        }
+    }
+    if !args.dry_run {
+        change.is_dry_run = false;
+        effect.keep = client.post(routes::CHANGE_ARCHIVE, &change)?.keep;
+    }
+    report(&change, &effect, output)?;
+    if args.dry_run {
+        return Ok(exit::SUCCESS);
+    }
     output.message("note: run the same command on the other nodes that use this archive");
     if is_first {
         output
             .message("note: the archive is unreadable without the file from `snapctl key export --recovery`");
     }
     Ok(exit::SUCCESS)
+}
+
+/// Describes a retention, to follow the word "keeps".
+pub(super) fn kept(Keep { keep_last, keep_hourly, keep_daily }: Keep) -> String {
+    format!("the last {keep_last}, {keep_hourly} hourly, {keep_daily} daily and all pinned snapshots")
+}
+
+fn report(change: &ArchiveChange, effect: &ArchiveEffect, output: &Output) -> Result<(), Failure> {
+    let settings = &change.settings;
+    let keep = effect.keep.unwrap_or(settings.keep);
+    let value = json!({
+        "location": settings.location.url,
+        "every_ms": settings.every.as_millis(),
+        "stale_after_ms": settings.stale_ms(),
+        "drill_every_ms": settings.drill_every.map(Duration::as_millis),
+        "keep_last": keep.keep_last,
+        "keep_hourly": keep.keep_hourly,
+        "keep_daily": keep.keep_daily,
+        "prunes": effect.keep.is_some(),
+        "expiring": effect.expiring,
+        "dry_run": change.is_dry_run,
+    });
+    output.result(&value, |_| {
+        let verb = if change.is_dry_run { "would archive" } else { "archives" };
+        let mut text =
+            format!("this node {verb} to {} every {}", escaped(&settings.location.url), settings.every);
+        if let Some(every) = settings.drill_every {
+            text += &format!(", and drills the archive every {every}");
+        }
+        match effect.keep {
+            Some(keep) => format!("{text}\nthe archive keeps {}", kept(keep)),
+            None => format!(
+                "{text}\nthe archive has no recorded retention: {}",
+                why_unpruned(Unpruned::UnknownRetention)
+            ),
+        }
+    })
 }
 
 /// Another bucket or prefix stays on the current server, unless the options name another.

@@ -1,5 +1,6 @@
 //! `snapctl archive run`: has the node upload now.
 
+use sustain_archive::internal::{Rival, Unpruned};
 use sustain_node::internal::{ArchiveCall, ArchiveOutcome, exit, routes};
 use sustain_node::operations::Failure;
 use sustain_store::Progress;
@@ -9,9 +10,20 @@ use crate::progress::Bar;
 use crate::target::Selection;
 use crate::text;
 
-pub(super) fn run(selection: &Selection, output: &Output) -> Result<u8, Failure> {
-    let outcome = upload(&ArchiveCall::default(), selection, output)?;
+pub(super) fn run(call: &ArchiveCall, selection: &Selection, output: &Output) -> Result<u8, Failure> {
+    let outcome = upload(call, selection, output)?;
     output.result(&outcome, describe)?;
+    for uploaded in &outcome.uploaded {
+        if let Some(unpruned) = uploaded.unpruned {
+            output.message(&format!("note: {}: {}", uploaded.service, why_unpruned(unpruned)));
+        }
+    }
+    let report = selection.client()?.get(routes::ARCHIVE)?;
+    for archived in report.iter().flat_map(|report| &report.services) {
+        if let Some(rival) = archived.rival {
+            output.message(&format!("warning: {}: {}", archived.service, describe_rival(rival)));
+        }
+    }
     Ok(match outcome.failed.values().next() {
         None => exit::SUCCESS,
         Some(failure) if outcome.uploaded.is_empty() => failure.exit_code,
@@ -45,6 +57,27 @@ pub(super) fn upload(
         output.report(&Failure { error: format!("{service}: {}", failure.error), ..failure.clone() });
     }
     Ok(outcome)
+}
+
+/// Says why expired snapshots stay, and what removes them.
+pub(crate) const fn why_unpruned(unpruned: Unpruned) -> &'static str {
+    match unpruned {
+        Unpruned::UnknownRetention => {
+            "nothing is pruned until `snapctl archive set` is given --keep-last, --keep-hourly or --keep-daily"
+        }
+        Unpruned::Denied => "this key may not delete, so `snapctl archive prune` must run elsewhere",
+    }
+}
+
+pub(crate) fn describe_rival(Rival { node, is_owner }: Rival) -> String {
+    if is_owner {
+        return format!(
+            "ANOTHER CLUSTER owns the archive (node {}), so `snapctl recover` returns its state; if this cluster is \
+             the real one, run `snapctl archive claim`",
+            node.short()
+        );
+    }
+    format!("another cluster also writes there (node {}), so the service may be running twice", node.short())
 }
 
 fn describe(outcome: &ArchiveOutcome) -> String {

@@ -9,7 +9,7 @@ use sustain_node::operations::Failure;
 use sustain_proto::human::counted;
 use sustain_store::Progress;
 
-use super::access::{Access, read_all};
+use super::access::{Access, Listing, read_all};
 use super::upload::upload;
 use crate::output::Output;
 use crate::progress::Bar;
@@ -43,7 +43,7 @@ pub(super) fn run(args: &VerifyArgs, selection: &Selection, output: &Output) -> 
         let names: Vec<String> = report.damaged_objects.into_keys().collect();
         output.message(&format!("repairing {}", counted(names.len() as u64, "object", "objects")));
         for batch in names.chunks(REPAIR_BATCH_MAX) {
-            upload(&ArchiveCall { damaged: batch.to_vec() }, selection, output)?;
+            upload(&ArchiveCall { damaged: batch.to_vec(), is_claim: false }, selection, output)?;
         }
         report = read_back(&bucket, output)?;
     }
@@ -70,7 +70,10 @@ pub(super) fn run(args: &VerifyArgs, selection: &Selection, output: &Output) -> 
 }
 
 fn read_back(bucket: &Bucket, output: &Output) -> Result<Verified, Failure> {
-    let all = read_all(bucket)?;
+    let Listing { series: all, unreadable } = read_all(bucket)?;
+    if let Some((_, failure)) = unreadable.into_iter().next() {
+        return Err(failure);
+    }
     let bar = Bar::new("verifying", output.is_json());
     bar.total(all.iter().map(Series::bytes).fold(0, u64::saturating_add));
     let mut report = Verified::default();

@@ -20,6 +20,7 @@ use sustain_store::Progress;
 use sustain_vmdriver::{REGION_DISK, REGION_UEFI_VARIABLES};
 
 use self::staged::Staged;
+use crate::commands::archive::source::{ArchiveSource, Located};
 use crate::confirm::Confirm;
 use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;
@@ -60,6 +61,9 @@ pub(crate) struct ExportArgs {
 
     #[command(flatten)]
     confirm: Confirm,
+
+    #[command(flatten)]
+    archive: ArchiveSource,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
@@ -103,8 +107,8 @@ pub(crate) fn run(args: ExportArgs, selection: &Selection, output: &Output) -> R
     if format == Format::Qcow2 {
         qcow2::require()?;
     }
-    let (service, snapshot) = snapshot_name::with_service(selection, &args.source)?;
-    let target = selection.running_target(output)?;
+    let Located { scratch: _scratch, target, service, snapshot } =
+        args.archive.locate(&args.source, selection, output)?;
     let mut files = vec![Destination::open(&args.to, args.confirm, output)?];
     let mut regions = vec![args.region];
     if let Some(path) = &args.uefi_vars {

@@ -21,11 +21,13 @@ use crate::text;
 /// Copy a guest's file or directory out of a snapshot
 ///
 /// Reads ext2, ext3 and ext4 from the snapshot's disk, without a mount or a running guest. Links in PATH are followed
-/// within the guest, and those below it are copied as links. The copy keeps hard links, holes, times and permissions,
-/// except setuid and setgid. Nothing is written outside DEST. If some files cannot be copied, the command names them
-/// and exits with 3.
+/// within the guest, and those below it are copied as links. The copy keeps hard links, holes, times, permissions and
+/// users' extended attributes, and a warning names whatever it leaves out. Nothing is written outside DEST. If some
+/// files cannot be copied, the command names them and exits with 3.
 ///
 /// Example: snapctl cp web@before-upgrade:/etc/nginx ./nginx
+///
+/// Example: snapctl cp --archive 'web@20d ago:/etc/aliases' .
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_CODES)]
 pub(crate) struct CpArgs {
@@ -40,7 +42,7 @@ pub(crate) struct CpArgs {
     #[arg(long, short)]
     force: bool,
 
-    /// Keep the guest's numeric owners and groups, which usually needs root
+    /// Keep the guest's numeric owners and groups, and its ACLs, which usually needs root
     #[arg(long)]
     keep_owners: bool,
 }

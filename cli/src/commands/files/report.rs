@@ -66,7 +66,10 @@ pub(super) fn exit_code(error: &FileError) -> u8 {
         FileError::Read(fault) => operations::exit_code(fault.source.kind()),
         FileError::Damaged(_) => exit::CORRUPT,
         FileError::NotFound | FileError::NotDirectory => exit::NOT_FOUND,
-        FileError::NotRegular | FileError::Special | FileError::Exists(_) => exit::USAGE,
+        FileError::NotRegular | FileError::Special | FileError::Exists(_) | FileError::Collides(_) => {
+            exit::USAGE
+        }
+        FileError::Unreadable(_) | FileError::Elsewhere(_) => exit::FAILURE,
         FileError::Unsupported(_) | FileError::LinkLoop | FileError::Write(_) => exit::FAILURE,
         FileError::Cancelled => exit::INTERRUPTED,
     }
@@ -76,7 +79,9 @@ pub(super) fn exit_code(error: &FileError) -> u8 {
 pub(super) fn failure(path: &Path, error: &FileError) -> Failure {
     let hint = match error {
         FileError::Read(fault) => return Failure::of(fault, fault.source.kind()),
-        FileError::Damaged(_) | FileError::Unsupported(_) => EXPORT_HINT,
+        FileError::Damaged(_) | FileError::Unsupported(_) | FileError::Unreadable(_) => EXPORT_HINT,
+        FileError::Elsewhere(_) => "`snapctl exec` reads files from the running guest",
+        FileError::Collides(_) => "copy to a file system that distinguishes the names",
         FileError::NotFound | FileError::NotDirectory | FileError::LinkLoop | FileError::Special => {
             "`snapctl ls --long` shows the files of a directory, and the targets of links"
         }

@@ -16,6 +16,7 @@ use sustain_store::{SnapshotReader, error_chain};
 use sustain_vmdriver::REGION_DISK;
 
 use super::report::{self, Origin};
+use crate::commands::archive::source::{ArchiveSource, Located};
 use crate::interrupt::Interrupt;
 use crate::output::Output;
 use crate::progress::Bar;
@@ -31,13 +32,16 @@ pub(super) struct SourceArgs {
     )]
     pub(super) location: Location,
 
-    /// Read this partition, with PATH relative to its top [default: the root file system]
+    /// Read this partition, with PATH relative to its top [default: the paths that the guest sees]
     #[arg(long, value_name = "NUMBER|LABEL")]
     partition: Option<String>,
 
     /// Read the disk in this region of the snapshot
     #[arg(long, value_name = "NAME", default_value = REGION_DISK)]
     region: RegionName,
+
+    #[command(flatten)]
+    archive: ArchiveSource,
 }
 
 #[derive(Debug, Clone)]
@@ -71,17 +75,24 @@ impl SourceArgs {
         output: &Output,
         work: impl FnOnce(&FileSystem<'_>, Origin) -> Result<u8, Failure>,
     ) -> Result<u8, Failure> {
-        let reader = Arc::new(open_snapshot(selection, &self.location.snapshot, output)?);
+        let Located { scratch: _scratch, target, service, snapshot } =
+            self.archive.locate(&self.location.snapshot, selection, output)?;
+        let call = ExportCall::new(service, snapshot, Vec::new());
+        let reader = Arc::new(open_snapshot(selection, &target, &call, output)?);
+        drop(target);
         let disk = Disk::open(reader.clone(), &self.region)
             .map_err(|fault| Failure::of(&fault, fault.source.kind()))?;
         let disk = disk.ok_or_else(|| no_region(&reader, &self.region))?;
         let file_system =
             disk.file_system(self.partition.as_deref()).map_err(|error| disk_failure(&error, &disk))?;
         let volume = file_system.volume;
-        let others = listed(disk.volumes().iter().filter(|other| *other != volume && other.may_hold_files()));
-        // The mount point of another partition looks like an empty directory.
+        let is_unreached =
+            |other: &&Volume| other.may_hold_files() && file_system.volumes().all(|it| it != *other);
+        let others = listed(disk.volumes().iter().filter(is_unreached));
+        // A mount point that `/etc/fstab` does not name looks like an empty directory.
         if self.partition.is_none() && !others.is_empty() {
-            output.message(&format!("note: reading only {volume}; --partition selects another: {others}"));
+            let reached = listed(file_system.volumes());
+            output.message(&format!("note: reading only {reached}; --partition selects another: {others}"));
         }
         if let Some(what) = file_system.unapplied_journal() {
             output.message(&format!(
@@ -101,15 +112,18 @@ impl SourceArgs {
     }
 }
 
-fn open_snapshot(selection: &Selection, name: &str, output: &Output) -> Result<SnapshotReader, Failure> {
-    let (service, when) = snapshot_name::with_service(selection, name)?;
-    let target = selection.running_target(output)?;
+fn open_snapshot(
+    selection: &Selection,
+    target: &Target,
+    call: &ExportCall,
+    output: &Output,
+) -> Result<SnapshotReader, Failure> {
     // The store is opened first, to leave a rebase little time to drop the fetched snapshot.
-    let store = match &target {
+    let store = match target {
         Target::Store(store) => store.clone(),
         Target::Daemon(_) => selection.readable_store()?,
     };
-    let snapshot = fetch(&target, &ExportCall::new(service, when, Vec::new()), output)?;
+    let snapshot = fetch(target, call, output)?;
     operations::open(&store, &snapshot.to_string())
 }
 

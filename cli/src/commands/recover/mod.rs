@@ -2,7 +2,7 @@
 //!
 //! The configuration is written last, so an interrupted run leaves no node and can be repeated.
 
-mod choice;
+mod completion;
 mod copy;
 mod download;
 mod survey;
@@ -26,16 +26,18 @@ use sustain_proto::address::Address;
 use sustain_proto::human::{decode_text, quoted_path};
 use sustain_store::error_chain;
 
-use super::archive::access::{Access, is_url, read_all, warn_of_unreadable};
+use super::archive::access::{Access, is_url, read_all, warn_of_damage};
 use crate::confirm::Confirm;
 use crate::exit_codes::EXIT_CODES;
 use crate::install::{
-    Addresses, Installation, NodeOptions, PORT, STATE, Started, machine_name, parse_address, parse_host,
+    Addresses, CONFIG, Installation, NodeOptions, PORT, STATE, Started, machine_name, parse_address,
+    parse_host,
 };
 use crate::output::Output;
 use crate::target::Selection;
-use choice::Choice;
+use completion::{Incomplete, write_unrecovered};
 use copy::failed;
+use download::{Download, Plan, Shortfall, keep_packs};
 use survey::{Found, Outcome};
 
 /// The election priority of the new node, which is that of a cluster's first one.
@@ -43,6 +45,9 @@ const PRIORITY: u32 = 1_000;
 
 /// The directory into which the store is copied, before it gets its name.
 const STAGING: &str = "store.recovering";
+
+/// The directory in which the packs of an interrupted download wait for the next one.
+const DOWNLOADS: &str = "store.downloads";
 
 /// The files of an earlier node that would tie the new one to the old members.
 const IDENTITY: [&str; 4] = ["node.key", "node.roster", "node.invitations", "node.addresses"];
@@ -59,7 +64,10 @@ const IDENTITY: [&str; 4] = ["node.key", "node.roster", "node.invitations", "nod
 ///
 /// The store is copied to /var/lib/sustain/store, unless it is there already, and the node is installed and started
 /// as by `snapctl init`. With --dir, the command installs nothing. It exits with 3 if some service is not recovered.
-/// From an archive, it recovers all of the chosen snapshots or none.
+///
+/// From an archive, it also brings back the pinned snapshots, and an interrupted download resumes when the command is
+/// repeated. For a damaged service, it names the newest snapshot that is intact. To add that one, stop the recovered
+/// node, and repeat the command with --snapshot.
 ///
 /// Example: sudo snapctl recover home.recovery --from /mnt/old/var/lib/sustain/store
 ///
@@ -81,6 +89,10 @@ pub(crate) struct RecoverArgs {
     /// [default: the latest of each service]
     #[arg(long)]
     snapshot: Vec<String>,
+
+    /// Leave the pinned snapshots in the archive, so that the services start sooner
+    #[arg(long)]
+    no_pins: bool,
 
     /// Write the node's files to this directory, instead of installing it
     #[arg(long, value_name = "DIR")]
@@ -113,18 +125,31 @@ pub(crate) struct RecoverArgs {
 /// Where the snapshots come from.
 enum Source<'a> {
     Store(PathBuf),
-    Archive(Vec<Choice<'a>>),
+    Archive(Plan<'a>, Download<'a>),
 }
 
 pub(crate) fn run(args: RecoverArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     selection.reject_options("recover")?;
-    let file = read_file(&args.file)?;
+    let file = read_recovery_file(&args.file)?;
     if is_url(&args.from) || is_archive_folder(&args.from) {
         let bucket = Bucket::open(&args.access.locate(&args.from)?, Options::default())?;
-        let all = read_all(&bucket)?;
-        warn_of_unreadable(&all, output);
-        let chosen = choice::choose(&all, &args.snapshot, output)?;
-        return recover(&args, &file, &Source::Archive(chosen), output);
+        let listing = read_all(&bucket)?;
+        warn_of_damage(&listing, output);
+        let plan = Plan::new(&listing, file.keys(), &args.snapshot, output)?;
+        let directory = args.dir.as_deref().unwrap_or(Path::new(STATE));
+        let download = Download {
+            keys: file.keys(),
+            kept: &directory.join(DOWNLOADS),
+            wants_pins: !args.no_pins,
+            merging: file.services().filter(|it| it.merge.is_some()).map(|it| it.name.clone()).collect(),
+            output,
+        };
+        let config =
+            args.dir.as_ref().map_or_else(|| CONFIG.into(), |directory| directory.join("config.toml"));
+        return match Incomplete::find(directory, config, &plan) {
+            Some(node) if !args.snapshot.is_empty() => node.complete(&plan, &download, &file),
+            _ => recover(&args, &file, &Source::Archive(plan, download), output),
+        };
     }
     let store = copy::find_store(&args.from)?;
     if !args.snapshot.is_empty() {
@@ -159,11 +184,14 @@ fn recover(
         let stored = survey::definitions(store, file)?;
         Ok((survey::services(store, &args.from, file, &stored)?, stored))
     };
-    let (mut found, stored) = if is_in_place {
-        look(&directory.join("store"))?
+    let ((mut found, stored), shortfall) = if is_in_place {
+        (look(&directory.join("store"))?, Shortfall::default())
     } else {
-        stage(source, file, directory, output, look)?
+        stage(source, directory, output, look)?
     };
+    survey::add_losses(&mut found, &shortfall.services);
+    let unrecovered = shortfall.services.iter().filter(|loss| loss.outcome != Outcome::OtherCluster);
+    write_unrecovered(directory, &unrecovered.map(|loss| loss.service.clone()).collect())?;
     stored.postpone_purges(&directory.join("store"))?;
     let is_kept = |name: &_| {
         !stored.list().any(|it| it.name == *name)
@@ -180,6 +208,26 @@ fn recover(
     replace_file(&config, text.as_bytes()).map_err(failed("write", &config))?;
     let started = installation.map(Installation::finish).transpose()?;
     config = started.as_ref().map_or(config, |started| started.config.clone());
+    report(file, &own, &config, started.as_ref(), &found, output)?;
+    if found.iter().any(|it| it.fallback.is_some()) {
+        output.message(
+            "hint: to add a service, stop the node, and repeat this command with only its --snapshot",
+        );
+    }
+    if matches!(source, Source::Archive(..)) {
+        output.message("note: the new node archives nothing until you run `snapctl archive set`");
+    }
+    Ok(if shortfall.lacks_pins || found.iter().any(Found::is_lost) { exit::PARTIAL } else { exit::SUCCESS })
+}
+
+fn report(
+    file: &RecoveryFile,
+    own: &NodeConfig,
+    config: &Path,
+    started: Option<&Started>,
+    found: &[Found],
+    output: &Output,
+) -> Result<(), Failure> {
     let value = json!({
         "cluster": file.cluster(),
         "name": own.name,
@@ -189,8 +237,9 @@ fn recover(
         "services": found,
     });
     output.result(&value, |_| {
-        let by_hand = || format!("start it with: snapctl node --config {}\n", quoted_path(&config));
-        let (table, next) = (survey::describe(&found), started.as_ref().map_or_else(by_hand, Started::describe));
+        let by_hand = || format!("start it with: snapctl node --config {}\n", quoted_path(config));
+        let table = survey::describe(found);
+        let next = started.map_or_else(by_hand, Started::describe);
         format!(
             "{table}\n{} at {} is the only node of cluster {}\n{next}nothing is replicated until you add a machine \
              with `snapctl invite`",
@@ -198,14 +247,10 @@ fn recover(
             own.address,
             file.cluster()
         )
-    })?;
-    if matches!(source, Source::Archive(_)) {
-        output.message("note: the new node archives nothing until you run `snapctl archive set`");
-    }
-    Ok(if found.iter().any(Found::is_lost) { exit::PARTIAL } else { exit::SUCCESS })
+    })
 }
 
-fn read_file(path: &Path) -> Result<RecoveryFile, Failure> {
+pub(super) fn read_recovery_file(path: &Path) -> Result<RecoveryFile, Failure> {
     let source: Box<dyn Read> = match path.to_str() {
         Some("-") => Box::new(io::stdin()),
         _ => Box::new(File::open(path).map_err(failed("read", path))?),
@@ -251,11 +296,10 @@ fn check_directory(directory: &Path, source: &Source<'_>) -> Result<bool, Failur
 /// Copies or downloads the store into the directory, and keeps the copy if `look` accepts it.
 fn stage<T>(
     source: &Source<'_>,
-    file: &RecoveryFile,
     directory: &Path,
     output: &Output,
     look: impl FnOnce(&Path) -> Result<T, Failure>,
-) -> Result<T, Failure> {
+) -> Result<(T, Shortfall), Failure> {
     let (staging, store, is_new) = (directory.join(STAGING), directory.join("store"), !directory.exists());
     fs::DirBuilder::new()
         .recursive(true)
@@ -264,27 +308,45 @@ fn stage<T>(
         .map_err(failed("create", directory))?;
     let overlaps = |path: &Path| match source {
         Source::Store(surviving) => path.canonicalize().is_ok_and(|path| path.starts_with(surviving)),
-        Source::Archive(_) => false,
+        Source::Archive(..) => false,
     };
     let outcome = if overlaps(directory) || overlaps(&staging) {
         Err(Failure::new(exit::USAGE, "cannot copy the store into itself").with_hint("choose another --dir"))
     } else {
-        // An interrupted run may have left it, and a successful one renames it.
-        let _ = fs::remove_dir_all(&staging);
+        discard(source, &staging)?;
         let filled = match source {
-            Source::Store(surviving) => copy::copy_store(surviving, &staging, output),
-            Source::Archive(chosen) => download::download(chosen, file, &staging, output),
+            Source::Store(surviving) => {
+                copy::copy_store(surviving, &staging, output).map(|()| Shortfall::default())
+            }
+            Source::Archive(plan, download) => download.run(plan, &staging),
         };
-        let found = filled.and_then(|()| look(&staging));
+        let found = filled.and_then(|shortfall| Ok((look(&staging)?, shortfall)));
         let kept = found
             .and_then(|found| fs::rename(&staging, &store).map(|()| found).map_err(failed("create", &store)));
-        let _ = fs::remove_dir_all(&staging);
+        discard(source, &staging)?;
+        let downloads = directory.join(DOWNLOADS);
+        if kept.is_ok() {
+            let _ = fs::remove_dir_all(downloads);
+        } else if downloads.exists() {
+            output.message(&format!("note: {} keeps the download for the next attempt", downloads.display()));
+        }
         kept
     };
     if outcome.is_err() && is_new {
         let _ = fs::remove_dir(directory);
     }
     outcome
+}
+
+/// Removes the unfinished store that a failed or killed run has left, and keeps the packs that it has downloaded.
+fn discard(source: &Source<'_>, staging: &Path) -> Result<(), Failure> {
+    if let Source::Archive(_, download) = source {
+        keep_packs(staging, download.kept)?;
+    }
+    match fs::remove_dir_all(staging) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed("remove", staging)(error)),
+        _ => Ok(()),
+    }
 }
 
 /// Writes a new identity and the recovered secrets. Files that are in the way get a numbered suffix.

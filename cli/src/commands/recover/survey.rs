@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use serde::Serialize;
+use sustain_archive::internal::Archived;
 use sustain_node::config::Consent;
 use sustain_node::definitions::{RecoveryFile, State, StoredDefinitions};
 use sustain_node::internal::exit;
@@ -27,6 +28,66 @@ pub(super) enum Outcome {
     NoKey,
     /// The store has no complete snapshot of it.
     NoSnapshot,
+    /// Its snapshot in the archive is damaged.
+    Damaged,
+    /// It belongs to another cluster that uses the same archive.
+    OtherCluster,
+}
+
+/// A service of an archive that does not come back.
+#[derive(Debug, Clone)]
+pub(super) struct Loss {
+    pub(super) service: ServiceName,
+    pub(super) outcome: Outcome,
+    failure: Failure,
+    /// The newest snapshot of it that would work.
+    pub(super) fallback: Option<Archived>,
+}
+
+impl Loss {
+    pub(super) fn new(service: &ServiceName, outcome: Outcome, failure: Failure) -> Self {
+        Self { service: service.clone(), outcome, failure, fallback: None }
+    }
+
+    /// Describes the cause, and what would work instead.
+    fn describe(&self) -> String {
+        let Self { service, failure, .. } = self;
+        match &self.fallback {
+            Some(Archived { snapshot, time_ms, .. }) => {
+                let taken = text::date(&jiff::tz::TimeZone::system(), *time_ms);
+                format!("{}; `--snapshot {service}@{}` of {taken} is intact", failure.error, snapshot.short())
+            }
+            None => failure.error.clone(),
+        }
+    }
+
+    /// The failure of a recovery that has brought back no service.
+    pub(super) fn total(all: &[Self]) -> Failure {
+        let own = all.iter().filter(|loss| loss.outcome != Outcome::OtherCluster);
+        let lines: Vec<String> =
+            own.clone().map(|loss| format!("{}: {}", loss.service, loss.describe())).collect();
+        let first = own.max_by_key(|loss| loss.failure.exit_code).map(|loss| loss.failure.clone());
+        let first = first.unwrap_or_else(|| Failure::new(exit::NOT_FOUND, String::new()));
+        Failure { error: format!("no service can be recovered: {}", lines.join("; ")), ..first }
+    }
+}
+
+/// Lists the services that have not come back from an archive among the others.
+pub(super) fn add_losses(all: &mut Vec<Found>, losses: &[Loss]) {
+    for loss in losses {
+        all.retain(|found| found.service != loss.service);
+        all.push(Found {
+            service: loss.service.clone(),
+            outcome: loss.outcome,
+            snapshot: None,
+            time_ms: None,
+            needs_allow: BTreeSet::new(),
+            has_log: false,
+            error: Some(loss.describe()),
+            fallback: loss.fallback.as_ref().map(|archived| archived.snapshot),
+        });
+    }
+    all.sort_by(|one, other| one.service.cmp(&other.service));
 }
 
 /// A service that the store or the recovery file knows.
@@ -41,6 +102,10 @@ pub(super) struct Found {
     pub(super) needs_allow: BTreeSet<Consent>,
     /// The store has a checkpoint log of it, whose other voters are lost.
     has_log: bool,
+    /// Why it has not come back from the archive.
+    error: Option<String>,
+    /// The newest archived snapshot of it that would work.
+    pub(super) fallback: Option<SnapshotId>,
 }
 
 fn mismatch(store: &Path) -> Failure {
@@ -88,7 +153,17 @@ pub(super) fn services(
         };
         let (snapshot, time_ms) = newest.map(|newest| (newest.id, newest.time_ms)).unzip();
         let has_log = path.join(format!("logs/{service}.log")).exists();
-        all.push(Found { service, outcome, snapshot, time_ms, needs_allow: BTreeSet::new(), has_log });
+        let needs_allow = BTreeSet::new();
+        all.push(Found {
+            service,
+            outcome,
+            snapshot,
+            time_ms,
+            needs_allow,
+            has_log,
+            error: None,
+            fallback: None,
+        });
     }
     if all.iter().any(|found| !found.is_lost()) {
         return Ok(all);
@@ -102,14 +177,14 @@ pub(super) fn services(
 
 impl Found {
     pub(super) fn is_lost(&self) -> bool {
-        matches!(self.outcome, Outcome::NoKey | Outcome::NoSnapshot)
+        matches!(self.outcome, Outcome::NoKey | Outcome::NoSnapshot | Outcome::Damaged)
     }
 }
 
 pub(super) fn describe(all: &[Found]) -> String {
     let mut rows = vec![["service", "newest snapshot", "result"].map(str::to_owned).to_vec()];
     let zone = jiff::tz::TimeZone::system();
-    for Found { service, outcome, snapshot, time_ms, needs_allow, has_log } in all {
+    for Found { service, outcome, snapshot, time_ms, needs_allow, has_log, error, .. } in all {
         let taken =
             snapshot.zip(*time_ms).map(|(id, ms)| format!("{} of {}", id.short(), text::date(&zone, ms)));
         let result = match outcome {
@@ -118,8 +193,16 @@ pub(super) fn describe(all: &[Found]) -> String {
             Outcome::DataOnly => {
                 "data only: use `snapctl gather`, or `snapctl service add` to run it".to_owned()
             }
-            Outcome::NoKey => "NOT RECOVERED: the recovery file lacks its key".to_owned(),
-            Outcome::NoSnapshot => "NOT RECOVERED: this store has no complete snapshot".to_owned(),
+            Outcome::OtherCluster => "left out: it belongs to another cluster".to_owned(),
+            Outcome::NoKey => {
+                format!("NOT RECOVERED: {}", error.as_deref().unwrap_or("the recovery file lacks its key"))
+            }
+            Outcome::NoSnapshot | Outcome::Damaged => {
+                format!(
+                    "NOT RECOVERED: {}",
+                    error.as_deref().unwrap_or("this store has no complete snapshot")
+                )
+            }
         };
         rows.push(vec![service.to_string(), taken.unwrap_or_else(|| "-".to_owned()), result]);
     }
@@ -154,6 +237,8 @@ mod tests {
                 time_ms: None,
                 needs_allow: needs_consent.then_some(Consent::Outbound).into_iter().collect(),
                 has_log,
+                error: None,
+                fallback: None,
             }]);
             assert_eq!(text.contains(r#"allow = ["outbound"]"#), needs_consent, "{text}");
             assert_eq!(text.contains("take-over db --accept-data-loss"), has_log, "{text}");

@@ -1,12 +1,13 @@
 //! The off-site archive in `snapctl status`.
 
 use sustain_node::config::Duration;
-use sustain_node::internal::ArchiveReport;
+use sustain_node::internal::{ArchiveDrills, ArchiveReport};
 
 use super::section;
+use crate::commands::archive::upload::{describe_rival, why_unpruned};
 use crate::text;
 
-pub(super) fn lines(archive: &ArchiveReport) -> Vec<String> {
+pub(super) fn lines(archive: &ArchiveReport, now_ms: u64) -> Vec<String> {
     let mut lines = Vec::new();
     for archived in &archive.services {
         let mut line = match archived.age_ms {
@@ -29,9 +30,27 @@ pub(super) fn lines(archive: &ArchiveReport) -> Vec<String> {
             line += &format!("; the last attempt failed: {error}");
         }
         lines.push(line);
+        let service = &archived.service;
+        lines.extend(archived.rival.map(|rival| format!("{service}: {}", describe_rival(rival))));
+        lines.extend(archived.unpruned.map(|unpruned| format!("{service}: {}", why_unpruned(unpruned))));
+        lines.extend(
+            archive.drills.get(service).map(|it| format!("{service}: {}", describe_drills(it, now_ms))),
+        );
     }
     section(
         format!("archive in {}, every {}", archive.location, Duration::from_millis(archive.every_ms)),
         &lines,
     )
+}
+
+fn describe_drills(drills: &ArchiveDrills, now_ms: u64) -> String {
+    let ago = |time_ms: u64| text::millis(now_ms.saturating_sub(time_ms));
+    let passed = match drills.passed_ms {
+        Some(passed_ms) => format!("a drill last passed {} ago", ago(passed_ms)),
+        None => "no drill has passed yet".to_owned(),
+    };
+    match &drills.failure {
+        Some(why) => format!("{passed}; the drill {} ago FAILED: {why}", ago(drills.at_ms)),
+        None => passed,
+    }
 }

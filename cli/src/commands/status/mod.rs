@@ -94,7 +94,7 @@ impl Report {
         paragraphs.push(nodes::lines(self));
         paragraphs.push(storage::files_table(&self.node));
         paragraphs.push(storage::lines(self));
-        paragraphs.extend(self.node.archive.as_ref().map(archive::lines));
+        paragraphs.extend(self.node.archive.as_ref().map(|archive| archive::lines(archive, self.now_ms)));
         paragraphs.retain(|lines| !lines.is_empty());
         let lines = paragraphs.join(&String::new());
         lines.iter().map(|line| escaped(line).into_owned() + "\n").collect()

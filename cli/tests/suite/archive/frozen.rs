@@ -39,6 +39,7 @@ impl Sample {
         let (code, printed) = recover_with(&self.cluster, 0, &file, &folder, &["--snapshot", snapshot]);
         assert_eq!(code, Some(0), "{printed}");
         let (service, _) = snapshot.split_once('@').unwrap();
+        let _ = fs::remove_dir_all(self.bench.path(snapshot));
         self.cluster.spawn(0);
         self.cluster.wait("the node", || self.cluster.status(0));
         self.cluster
@@ -67,11 +68,25 @@ fn released_archives_recover_their_exact_bytes() {
 fn assert_is_readable(mut sample: Sample) {
     archive(&sample.cluster, 0, &["verify", &sample.path("archive")]);
     sample.assert_recovers("files@latest", "third");
+    assert_eq!(sample.cluster.try_at(0, &["pins"]).unwrap()[0]["name"], "kept");
     sample.assert_recovers("files@kept", "second");
     sample.assert_recovers("counter@latest", "counter");
     let (_, listing) = attempt(&sample.cluster, 0, &["archive", "ls", &sample.path("archive")]);
     assert!(listing.contains("counter (deleted)"), "the summary was not read: {listing}");
     assert!(!listing.contains("warning"), "{listing}");
+
+    let list = |sample: &Sample| {
+        archive(&sample.cluster, 0, &["ls", &sample.path("archive")]).as_array().unwrap().len()
+    };
+    let count = list(&sample);
+    sample.assert_recovers("files@-1", "second");
+    assert_eq!(archive(&sample.cluster, 0, &["set", &sample.path("archive")])["prunes"], false);
+    for round in 0..5 {
+        let region = format!("state={}", sample.bench.write("state", &[round]).display());
+        sample.cluster.try_at(0, &["push", "files", "--region", &region]).unwrap();
+        assert_eq!(archive(&sample.cluster, 0, &["run"])["uploaded"][0]["unpruned"], "unknown-retention");
+    }
+    assert_eq!(list(&sample), count + 5);
 }
 
 #[test]
@@ -100,7 +115,8 @@ fn a_damaged_summary_does_not_bring_a_deleted_service_back() {
 
     burn_down(&mut sample.cluster);
     let (code, printed) = recover_with(&sample.cluster, 0, &sample.bench.path("recovery"), &folder, &[]);
-    assert!(code == Some(13) && printed.contains("--snapshot"), "{printed}");
+    assert!(code == Some(3) && printed.contains("--snapshot counter@"), "{printed}");
+    assert!(!sample.cluster.config(0).with_file_name("store/definitions").exists());
     let printed = sample.assert_recovers("counter@latest", "counter");
     assert!(printed.contains("unknown whether counter was deleted"), "{printed}");
 }

@@ -6,13 +6,14 @@ use std::net::SocketAddr;
 
 use serde_json::Value;
 use sustain_testkit::network::Network;
+use sustain_testkit::process::Process;
 use sustain_testkit::s3_proxy::{Proxy, Treatment};
 use sustain_testkit::seaweed::{KEY_ID, SECRET, Seaweed};
 
 use super::{archive, attempt, burn_down};
 use crate::cluster::Cluster;
 use crate::recovery::{export, recover_with};
-use crate::support::{Bench, PROGRAM, noise, patch};
+use crate::support::{Bench, PROGRAM, noise, patch, snapctl};
 use crate::synchronous::availability::in_namespaces;
 
 pub(super) const LOCATION: &str = "s3://backups/home";
@@ -28,6 +29,10 @@ pub(super) struct Site {
 impl Site {
     /// Moves this thread to the node's host.
     pub(super) fn start(snapctl: &str) -> Self {
+        Self::start_with(snapctl, |network| Seaweed::start(network, 1))
+    }
+
+    pub(super) fn start_with(snapctl: &str, server: fn(&Network) -> Seaweed) -> Self {
         let network = Network::new(2).unwrap();
         network.enter(0);
         let bench = Bench::new();
@@ -35,7 +40,7 @@ impl Site {
         export(&cluster, &bench.path("recovery"));
         cluster.spawn(0);
         cluster.wait("the node", || cluster.status(0));
-        Self { cluster, server: Seaweed::start(&network, 1), network, bench }
+        Self { cluster, server: server(&network), network, bench }
     }
 
     pub(super) fn set(&self, address: SocketAddr) {
@@ -67,6 +72,11 @@ impl Site {
         let (code, output) =
             recover_with(&self.cluster, 0, &file, LOCATION.as_ref(), &[&endpoint, &credentials]);
         assert_eq!(code, Some(0), "{output}");
+        self.gather();
+    }
+
+    /// Starts the recovered node, and restores its newest file into the directory `out`.
+    pub(super) fn gather(&mut self) {
         self.cluster.spawn(0);
         let out = self.bench.path("out");
         self.cluster.wait("a gather", || {
@@ -142,9 +152,39 @@ fn an_upload_resumes_after_kills_and_a_later_one_sends_only_the_new_packs() {
             site.server.restart();
         });
         assert_eq!(archive(&site.cluster, 0, &["verify"])["snapshots"], 3);
-        site.recover(site.server.address());
-        site.assert_restored();
+        site.network.unlimit_link(0);
+        resumes_a_killed_download(&mut site, &proxy);
     });
+}
+
+/// Kills `recover` at its fourth pack, and checks that the next attempt downloads none of the earlier ones.
+fn resumes_a_killed_download(site: &mut Site, proxy: &Proxy) {
+    let is_pack_download = |line: &str| line.starts_with("GET") && line.contains("/packs/");
+    let mut packs = 0;
+    proxy.set_rule(move |line| {
+        packs += usize::from(is_pack_download(line));
+        if packs > 3 { Treatment::Hang } else { Treatment::Pass }
+    });
+    burn_down(&mut site.cluster);
+    let home = site.cluster.config(0).parent().unwrap().to_owned();
+    let held = proxy.requests(Treatment::Hang).len();
+    let mut recover = snapctl();
+    recover.args(["recover", "--yes", "--address", "127.0.0.1", "--from", LOCATION, "--dir"]).arg(&home);
+    recover.arg(site.bench.path("recovery")).args(site.server.options(proxy.address));
+    let killed = Process::start_logged(&mut recover, &site.bench.path("killed.log")).unwrap();
+    site.cluster.wait("a held pack", || (proxy.requests(Treatment::Hang).len() > held).then_some(()));
+    drop(killed);
+
+    proxy.set_rule(|_| Treatment::Pass);
+    let [endpoint, credentials] = site.server.options(proxy.address);
+    let file = site.bench.path("recovery");
+    let (code, output) = recover_with(&site.cluster, 0, &file, LOCATION.as_ref(), &[&endpoint, &credentials]);
+    assert!(code == Some(0) && !home.join("store.downloads").exists(), "{output}");
+    let mut packs = proxy.requests(Treatment::Pass);
+    packs.retain(|line| is_pack_download(line));
+    assert!(packs.len() > 4 && BTreeSet::from_iter(&packs).len() == packs.len(), "{packs:?}");
+    site.gather();
+    site.assert_restored();
 }
 
 #[test]
@@ -218,6 +258,8 @@ fn paged_listings_damage_and_a_full_bucket_cost_no_kept_snapshot() {
                     .put(&format!("home/{}/packs/00/{number:064x}.pack", directory.as_str().unwrap()), b"x")
             );
         }
+        assert!(site.server.put("home/Icon%0D", b"x"));
+        assert!(site.server.put(&format!("home/{}/Icon%0D", directory.as_str().unwrap()), b"x"));
         let uploaded = site.upload();
         assert!(uploaded["pack_bytes"] == 0 && uploaded["stored_bytes"] == stored_bytes, "{uploaded}");
         let requests = proxy.requests(Treatment::Pass);

@@ -8,7 +8,7 @@ use sustain_testkit::seaweed::Seaweed;
 use sustain_testkit::timed::is_timed;
 
 use super::availability::in_namespaces;
-use super::{Counter, SYNC};
+use super::{Counter, SERVICE, SYNC};
 use crate::archive::burn_down;
 use crate::cluster::Cluster;
 use crate::recovery::{export, recover_with};
@@ -27,7 +27,11 @@ fn guest_answers_during_an_upload_and_resumes_from_the_archive_alone() {
         export(&cluster, &bench.path("recovery"));
         let server = Seaweed::start(cluster.network(), 1);
         (0..3).for_each(|node| cluster.spawn(node));
-        let mut counter = Counter::create(cluster, Duration::from_secs(180), &SYNC);
+        let mut counter = Counter::create(
+            cluster,
+            Duration::from_secs(180),
+            &[&SYNC[..], &["--probe", "http:/peek"]].concat(),
+        );
         counter.wait_until_safe();
         counter.network().route_upload(0, 20, 2_000);
         let load = counter.load(&[2]);
@@ -52,11 +56,22 @@ fn guest_answers_during_an_upload_and_resumes_from_the_archive_alone() {
         if is_timed() {
             assert!(median(&round_trips_ms) < 80.0 && megabits > 8.0, "{what}");
         }
+        // Under load, the log nearly always has entries after the newest snapshot.
+        let drilled = counter.until("a drill with a log", || {
+            counter.at(1, &["drill", SERVICE]).filter(|drilled| drilled["log_entries"].is_u64())
+        });
+        assert!(drilled["answer_ms"].is_u64(), "{drilled}");
+        counter.expect_service(&load, &[2]);
         drop(load);
 
         counter.network().route_upload(0, 1_000, 100);
         let (count, boot) = counter.read("/count");
         counter.run(&["archive", "run"]);
+        let drilled = counter.run(&["drill", SERVICE, "--archive"]);
+        assert!(
+            drilled["bytes_fetched"].as_u64() > Some(1 << 20) && drilled["failure"].is_null(),
+            "{drilled}"
+        );
         burn_down(&mut counter);
         let (code, output) =
             recover_with(&counter, 2, &bench.path("recovery"), LOCATION.as_ref(), &[&endpoint, &credentials]);

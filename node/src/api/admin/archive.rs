@@ -8,12 +8,14 @@ use super::current::{Place, wait_for_current};
 use super::dispatch::Handlers;
 use super::routes;
 use super::state::AdminState;
-use crate::api::archive::{self, ArchiveCall, ArchiveOutcome, ArchiveReport};
+use crate::api::archive::{self, ArchiveCall, ArchiveOutcome, ArchiveReport, configure, drill};
 use crate::failure::Failure;
 
 pub(super) fn register(handlers: &mut Handlers) {
     handlers.get(routes::ARCHIVE, report);
-    handlers.post(routes::SET_ARCHIVE, archive::configure);
+    handlers.post(routes::SET_ARCHIVE, configure::replace);
+    handlers.post(routes::CHANGE_ARCHIVE, configure::change);
+    handlers.post(routes::DRILL_ARCHIVE, |state, call| drill::drill(state, call.service));
     handlers.post(routes::RUN_ARCHIVE, run);
     handlers.post(routes::SET_ARCHIVE_DAMAGE, set_damaged);
 }

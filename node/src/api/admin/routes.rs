@@ -22,6 +22,7 @@ use super::types::{
 };
 pub use super::types::{GatherOptions, GatherQuery, LogEntry, StatusQuery, Warned};
 pub use super::update::{SeedCall, UpdateCall};
+use crate::api::archive::configure::{ArchiveChange, ArchiveEffect};
 use crate::api::archive::settings::ArchiveSettings;
 use crate::api::archive::{ArchiveCall, ArchiveOutcome, ArchiveReport};
 use crate::config::ServiceSpec;
@@ -33,7 +34,7 @@ use crate::ops::upgrade::{UpgradeCall, UpgradeOutput};
 use crate::ops::upkeep::{GcCall, GcOutput, PinCall, RebaseCall, RebaseOutput, UnpinCall};
 use crate::ops::verify::VerifyCall;
 pub use crate::service::requests::Seed;
-use crate::service::{DrillReport, Loss};
+use crate::service::{DrillOutcome, Loss};
 
 macro_rules! routes {
     (@method Get) => { Method::GET };
@@ -89,6 +90,10 @@ routes! {
     ARCHIVE: Get<(), Option<ArchiveReport>> = "/v1/archive";
     /// Replaces or removes this node's archive settings.
     SET_ARCHIVE: Post<Option<ArchiveSettings>, ()> = "/v1/archive";
+    /// Changes this node's archive settings and the archive's retention, or reports what that would do.
+    CHANGE_ARCHIVE: Post<ArchiveChange, ArchiveEffect> = "/v1/archive/change";
+    /// Downloads a service's latest snapshot from the archive, and tests whether it resumes.
+    DRILL_ARCHIVE: Post<ServiceCall, DrillOutcome> = "/v1/archive/drill";
     /// Uploads all services now. The upload continues if the caller disconnects.
     RUN_ARCHIVE: Post<ArchiveCall, ArchiveOutcome> = "/v1/archive/run";
     /// Records the services in whose archive a verification has found damage.
@@ -155,7 +160,7 @@ routes! {
     /// Abandons an unmerged branch.
     DECLARE_LOST: Post<DeclareLostCall, Loss> = "/v1/declare-lost";
     /// Tests whether this node could take over.
-    DRILL: Post<ServiceCall, DrillReport> = "/v1/drill";
+    DRILL: Post<ServiceCall, DrillOutcome> = "/v1/drill";
     /// Passes a console or exec request to the primary.
     ACCESS: Post<AccessCall, AccessReply> = "/v1/access";
     /// Streams a disk as [`ExportEvent`](super::access::ExportEvent)s, until the caller disconnects.

@@ -17,7 +17,7 @@ use crate::exit;
 use crate::ops::log::{self, Listed};
 use crate::ops::operations::{self, CallerView, Failure, PushFiles, PushOutput, RegionFile};
 use crate::ops::verify::{self, VerifyCall};
-use crate::service::DrillReport;
+use crate::service::DrillOutcome;
 
 /// Rejects an operation on a configured service. Only its primary may snapshot and rebase it: pushed files would be
 /// restored as if they were its state.
@@ -127,9 +127,9 @@ pub(super) async fn verify(state: Arc<AdminState>, call: VerifyCall) -> Result<V
 }
 
 /// Runs a drill: a trial restore of a service's newest durable snapshot on this node.
-pub(super) async fn drill(state: Arc<AdminState>, call: ServiceCall) -> Result<DrillReport, Failure> {
+pub(super) async fn drill(state: Arc<AdminState>, call: ServiceCall) -> Result<DrillOutcome, Failure> {
     let ServiceCall { service } = call;
-    let report = state.handle_of(&service)?.drill().await;
+    let report = state.handle_of(&service)?.drill(None).await;
     report.map_err(|reason| {
         Failure::new(exit::BUSY, format!("cannot drill {service}: {reason}"))
             .with_hint("`snapctl status --verbose` shows the primary and the newest durable snapshot")

@@ -1,29 +1,30 @@
 //! Keeps this node's off-site archive up to date, and reports its state.
 
+pub(crate) mod configure;
+pub(crate) mod drill;
+mod mounts;
 mod round;
-pub(crate) mod schedule;
 pub(crate) mod settings;
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::time::Duration;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, LazyLock};
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use sustain_archive::internal::{ArchiveError, Bucket, Options, Uploaded};
+use sustain_archive::internal::{ArchivedService, Now, Options, Record, Uploaded};
 use sustain_proto::ServiceName;
-use sustain_store::error_chain;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+use self::drill::ArchiveDrills;
 use self::round::Round;
-use self::schedule::{ArchivedService, Record, poll_ms};
 use self::settings::{ArchiveSettings, read_json, write_json};
 use super::admin::{AdminState, blocking};
 use super::monitor::verdict::duration;
 use crate::config::{Bytes, Config};
-use crate::failure::{Failure, exit_code};
+use crate::failure::Failure;
 use crate::{clock, exit};
 
 /// The archive in a node's status. It contains no credentials.
@@ -37,6 +38,9 @@ pub struct ArchiveReport {
     pub services: Vec<ArchivedService>,
     /// The snapshot that this node is sending.
     pub sending: Option<Sending>,
+    /// The results of this node's drills of the archive.
+    #[serde(default)]
+    pub drills: BTreeMap<ServiceName, ArchiveDrills>,
 }
 
 /// The progress of one snapshot's upload.
@@ -56,6 +60,8 @@ pub struct Sending {
 pub struct ArchiveCall {
     /// The names of damaged objects to replace.
     pub damaged: Vec<String>,
+    /// Whether to make this cluster and its running branch the owner of its services' series.
+    pub is_claim: bool,
 }
 
 /// The results of uploading all services.
@@ -73,6 +79,9 @@ struct Shared {
     /// Why the settings could not be loaded.
     load_error: Option<String>,
     records: BTreeMap<ServiceName, Record>,
+    drills: BTreeMap<ServiceName, ArchiveDrills>,
+    /// Whether the archive had a record of the cluster's retention when this node last looked.
+    has_retention: bool,
     sending: Option<Sending>,
     /// Cancels the running round, and those that wait for their turn with the same settings.
     cancel: CancellationToken,
@@ -84,7 +93,20 @@ pub(crate) struct Archiver {
     shared: Mutex<Shared>,
     /// A round holds this lock, and so does a change of the settings.
     turn: Arc<tokio::sync::Mutex<()>>,
+    /// A drill holds this lock.
+    drill_turn: Arc<tokio::sync::Mutex<()>>,
+    /// Keeps a round and a drill from saving the records at once.
+    saving: Mutex<()>,
     changed: Notify,
+}
+
+fn now() -> Now {
+    static START: LazyLock<Instant> = LazyLock::new(Instant::now);
+    Now { wall_ms: clock::wall_ms(), monotonic_ms: clock::since_ms(*START) }
+}
+
+fn drills_path(config: &Config) -> PathBuf {
+    config.key_file.with_extension("archive-drills")
 }
 
 fn records_path(config: &Config) -> PathBuf {
@@ -101,21 +123,26 @@ impl Archiver {
         }
         // The first round replaces lost records.
         shared.records = read_json(&records_path(config)).ok().flatten().unwrap_or_default();
+        shared.drills = read_json(&drills_path(config)).ok().flatten().unwrap_or_default();
         Self { shared: Mutex::new(shared), ..Self::default() }
+    }
+
+    fn settings(&self) -> Option<ArchiveSettings> {
+        self.shared.lock().settings.clone()
     }
 
     /// The state of the archive; none if this node has none.
     pub(crate) fn report(&self) -> Option<ArchiveReport> {
         let shared = self.shared.lock();
         let settings = shared.settings.as_ref()?;
-        let now_ms = clock::wall_ms();
         let services =
-            shared.records.iter().map(|(service, it)| it.report(service, settings.stale_ms(), now_ms));
+            shared.records.iter().map(|(service, it)| it.report(service, settings.schedule(), now()));
         Some(ArchiveReport {
             location: settings.location.url.clone(),
             every_ms: settings.every.as_millis(),
             services: services.collect(),
             sending: shared.sending.clone(),
+            drills: shared.drills.clone(),
         })
     }
 
@@ -126,6 +153,9 @@ impl Archiver {
         {
             let mut what = match archived.age_ms {
                 _ if archived.is_damaged => "its archive is damaged".to_owned(),
+                _ if archived.rival.is_some_and(|rival| rival.is_owner) => {
+                    "another cluster owns its archive".to_owned()
+                }
                 Some(age_ms) => format!("its archive is {} old", duration(age_ms)),
                 None => "it is not in the archive yet".to_owned(),
             };
@@ -150,6 +180,15 @@ impl Archiver {
     pub(crate) fn problems(&self) -> Vec<String> {
         let mut lines: Vec<String> =
             self.stale().iter().map(|(service, what)| format!("{service}: {what}")).collect();
+        if let Some(report) = self.report() {
+            for archived in report.services.iter().filter(|it| it.rival.is_some_and(|rival| !rival.is_owner))
+            {
+                lines.push(format!("{}: another cluster also writes to its archive", archived.service));
+            }
+            for (service, _) in report.drills.iter().filter(|(_, drills)| drills.failure.is_some()) {
+                lines.push(format!("{service}: the last drill of its archive has failed"));
+            }
+        }
         lines.extend(
             self.shared.lock().load_error.iter().map(|error| format!("nothing is archived: {error}")),
         );
@@ -157,15 +196,18 @@ impl Archiver {
     }
 }
 
-/// Uploads on the schedule, for ever.
+/// Uploads and drills on their schedules, for ever.
 pub(crate) async fn run(state: Arc<AdminState>) {
-    loop {
-        // The records keep any failure.
-        let _ = round(state.clone(), None).await;
-        let every = state.archiver.shared.lock().settings.as_ref().map(|settings| settings.every);
-        let pause = every.map_or(Duration::MAX, |every| Duration::from_millis(poll_ms(every.as_millis())));
-        let _ = tokio::time::timeout(pause, state.archiver.changed.notified()).await;
-    }
+    let upload = async {
+        loop {
+            // The records keep any failure.
+            let _ = round(state.clone(), None).await;
+            let schedule = state.archiver.settings().map(|settings| settings.schedule());
+            let pause = schedule.map_or(Duration::MAX, |schedule| Duration::from_millis(schedule.poll_ms()));
+            let _ = tokio::time::timeout(pause, state.archiver.changed.notified()).await;
+        }
+    };
+    tokio::join!(upload, drill::run(state.clone()));
 }
 
 /// Uploads the services that are due or, for an operator's call, all of them.
@@ -174,63 +216,36 @@ pub(crate) async fn round(
     call: Option<ArchiveCall>,
 ) -> Result<ArchiveOutcome, Failure> {
     let turn = state.archiver.turn.clone().lock_owned().await;
-    let settings = state.archiver.shared.lock().settings.clone().ok_or_else(no_archive)?;
+    let settings = state.archiver.settings().ok_or_else(no_archive)?;
     let cancel = state.archiver.shared.lock().cancel.clone();
     let options = Options { rate_bytes: state.config.share.upload.map(Bytes::get), cancel };
     let runtime = tokio::runtime::Handle::current();
     blocking(move || {
         let _turn = turn;
         let outcome = Round { state: &state, settings, options, call, runtime }.run();
-        let records = state.archiver.shared.lock().records.clone();
-        let path = records_path(&state.config);
-        if read_json(&path).ok().flatten().as_ref() != Some(&records) {
-            if let Err(failure) = write_json(&path, Some(&records)) {
-                tracing::warn!("{}", failure.error);
-            }
-        }
+        save_records(&state);
         outcome
     })
     .await
 }
 
-/// Replaces or removes the settings. A new location must pass a test write. A running upload ends, and later resumes.
-pub(crate) async fn configure(
-    state: Arc<AdminState>,
-    settings: Option<ArchiveSettings>,
-) -> Result<(), Failure> {
-    if let Some(settings) = settings.clone() {
-        settings.check()?;
-        if !state.definitions.can_author() {
-            return Err(Failure::new(
-                exit::KEY,
-                "this node cannot archive, because it lacks the cluster secret",
-            )
-            .with_hint("run the command on the nodes that can run services"));
+/// Writes the records of uploads and of drills, if they have changed.
+fn save_records(state: &AdminState) {
+    let _saving = state.archiver.saving.lock();
+    let shared = state.archiver.shared.lock();
+    let records = serde_json::to_value(&shared.records).ok();
+    let drills = if shared.drills.is_empty() { None } else { serde_json::to_value(&shared.drills).ok() };
+    drop(shared);
+    save_if_changed(&records_path(&state.config), records.as_ref());
+    save_if_changed(&drills_path(&state.config), drills.as_ref());
+}
+
+fn save_if_changed(path: &Path, value: Option<&serde_json::Value>) {
+    if read_json(path).ok().flatten().as_ref() != value {
+        if let Err(failure) = write_json(path, value) {
+            tracing::warn!("{}", failure.error);
         }
-        let options = Options { rate_bytes: None, cancel: state.cancel.clone() };
-        let is_known =
-            state.archiver.shared.lock().settings.as_ref().is_some_and(|it| it.location == settings.location);
-        // The retention of a full bucket must be changeable, and an empty mount point must not become the archive.
-        let check = if is_known { Bucket::open } else { Bucket::create };
-        blocking(move || Ok(check(&settings.location, options).map(drop)?)).await?;
     }
-    blocking(move || {
-        state.archiver.shared.lock().cancel.cancel();
-        let _turn = state.archiver.turn.blocking_lock();
-        state.archiver.shared.lock().cancel = state.cancel.child_token();
-        write_json(&ArchiveSettings::path(&state.config), settings.as_ref())?;
-        let place =
-            |settings: &ArchiveSettings| (settings.location.url.clone(), settings.location.endpoint.clone());
-        let mut shared = state.archiver.shared.lock();
-        if shared.settings.as_ref().map(place) != settings.as_ref().map(place) {
-            shared.records.clear();
-        }
-        shared.settings = settings;
-        shared.load_error = None;
-        state.archiver.changed.notify_one();
-        Ok(())
-    })
-    .await
 }
 
 /// The failure of a command that needs an archive, on a node without one.
@@ -238,28 +253,4 @@ pub(crate) async fn configure(
 pub fn no_archive() -> Failure {
     Failure::new(exit::NOT_FOUND, "this node has no archive")
         .with_hint("`snapctl archive set LOCATION` gives it one")
-}
-
-impl From<ArchiveError> for Failure {
-    fn from(error: ArchiveError) -> Self {
-        let hint = match &error {
-            ArchiveError::Storage { object, .. } if object.starts_with('/') => {
-                "check that the folder is mounted, has space and belongs to the node's user; the packaged unit must \
-                 also list it in ReadWritePaths (docs/operations/archive.md)"
-            }
-            ArchiveError::Storage { .. } => {
-                "check the endpoint and its certificate, the region, the credentials, and that the bucket has space"
-            }
-            ArchiveError::NoArchive(_) => {
-                "check the endpoint, the bucket and the prefix, or that the folder's disk is mounted"
-            }
-            ArchiveError::Damaged { .. } => "`snapctl archive verify` lists the snapshots that are affected",
-            ArchiveError::Key { .. } => {
-                "use a recovery file of this archive's cluster that has the secret from the time of the snapshot"
-            }
-            ArchiveError::Invalid(_) => "`snapctl help archive set` has examples",
-            _ => return Self::of(&error, error.kind()),
-        };
-        Self::new(exit_code(error.kind()), error_chain(&error)).with_hint(hint)
-    }
 }

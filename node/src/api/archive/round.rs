@@ -4,22 +4,20 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use sustain_archive::internal::{
-    ArchiveError, Bucket, LEASE, Options, SeriesName, Summary, Upload, Uploaded, all_series, read_summary,
-    write_summary,
+    ArchiveError, Bucket, LEASE, Lead, Members, Options, Record, SeriesName, Standing, Survey, Unpruned,
+    Upload, Uploaded, all_series, mark_deleted, read_histories,
 };
 use sustain_proto::{Held, ServiceName};
-use sustain_store::SnapshotInfo;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
-use super::schedule::{Record, Turn};
-use super::settings::ArchiveSettings;
-use super::{ArchiveCall, ArchiveOutcome, Sending};
+use super::settings::{ArchiveSettings, write_json};
+use super::{ArchiveCall, ArchiveOutcome, Sending, now};
 use crate::api::admin::AdminState;
 use crate::definitions::State;
 use crate::definitions::stored::export_definitions;
 use crate::failure::Failure;
-use crate::logic::Role;
+use crate::names::members_ever;
 use crate::{clock, exit, limits};
 
 pub(super) struct Round<'a> {
@@ -31,24 +29,43 @@ pub(super) struct Round<'a> {
     pub(super) runtime: Handle,
 }
 
-/// What this node could upload of a service.
-struct Candidates {
-    /// The complete snapshots of the running branch, oldest first. A service without a primary has none.
-    branch: Vec<SnapshotInfo>,
-    is_primary: bool,
-    /// Whether the service has no newer snapshot, and none is overdue.
-    is_current: bool,
-}
-
 /// Whether a failure passes by itself: the service or the archive is busy, or a rebase has just dropped the snapshot.
 const fn is_passing(failure: &Failure) -> bool {
     matches!(failure.exit_code, exit::BUSY | exit::NOT_FOUND)
 }
 
+/// The active services and the pushed files of which this node has the keys.
+fn services(state: &AdminState) -> Result<BTreeSet<ServiceName>, Failure> {
+    let AdminState { store, definitions, .. } = state;
+    let mut all = BTreeSet::from_iter(store.services().map_err(ArchiveError::from)?);
+    all.extend(state.services().iter().map(|handle| handle.name().clone()));
+    all.retain(|name| definitions.get(name).is_none_or(|it| it.state == State::Active));
+    all.retain(|name| store.lacks_key(name).is_none());
+    Ok(all)
+}
+
+pub(super) fn series_of(state: &AdminState, service: &ServiceName) -> Result<SeriesName, Failure> {
+    if let Some(definition) = state.definitions.get(service) {
+        return Ok(SeriesName::created(service.clone(), definition.id.to_string()));
+    }
+    let keys = state.store.keys(service).keys;
+    let sealing = keys.iter().find(|key| key.seals).ok_or(ArchiveError::NotRunning)?;
+    Ok(SeriesName::keyed(service.clone(), sealing.id))
+}
+
+/// Reads what an archive says about this node's cluster.
+pub(super) fn survey<'a>(state: &AdminState, bucket: &'a Bucket) -> Result<Survey<'a>, Failure> {
+    let own: Vec<SeriesName> = services(state)?.iter().filter_map(|it| series_of(state, it).ok()).collect();
+    Ok(Survey::of(bucket, state.cluster.node_id(), &members_ever(&state.cluster), &own)?)
+}
+
 impl Round<'_> {
-    pub(super) fn run(&self) -> Result<ArchiveOutcome, Failure> {
-        let services = self.services()?;
-        self.state.archiver.shared.lock().records.retain(|service, _| services.contains(service));
+    pub(super) fn run(&mut self) -> Result<ArchiveOutcome, Failure> {
+        let services = services(self.state)?;
+        let mut shared = self.state.archiver.shared.lock();
+        shared.records.retain(|service, _| services.contains(service));
+        shared.drills.retain(|service, _| services.contains(service));
+        drop(shared);
         for service in &services {
             self.record(service, |_| ());
         }
@@ -59,6 +76,9 @@ impl Round<'_> {
             }
         }
         let bucket = bucket?;
+        if let Err(failure) = self.settle_retention(&bucket) {
+            tracing::warn!("cannot record the archive's retention: {}", failure.error);
+        }
         let mut outcome = ArchiveOutcome::default();
         for service in services {
             match self.upload_patiently(&bucket, &service) {
@@ -82,14 +102,32 @@ impl Round<'_> {
         Ok(outcome)
     }
 
-    /// The active services and the pushed files of which this node has the keys.
-    fn services(&self) -> Result<BTreeSet<ServiceName>, Failure> {
-        let AdminState { store, definitions, .. } = self.state;
-        let mut all = BTreeSet::from_iter(store.services().map_err(ArchiveError::from)?);
-        all.extend(self.state.services().iter().map(|handle| handle.name().clone()));
-        all.retain(|name| definitions.get(name).is_none_or(|it| it.state == State::Active));
-        all.retain(|name| store.lacks_key(name).is_none());
-        Ok(all)
+    /// Records the cluster's retention, if the archive lacks it and this node knows it.
+    fn settle_retention(&mut self, bucket: &Bucket) -> Result<(), Failure> {
+        let archiver = &self.state.archiver;
+        if archiver.shared.lock().has_retention {
+            return Ok(());
+        }
+        let survey = survey(self.state, bucket)?;
+        let keep = match self.settings.unrecorded {
+            Some(change) if change.from == survey.recorded() => Some(change.to),
+            _ => survey.retention(self.settings.keep, !self.settings.records_retention),
+        };
+        for record in archiver.shared.lock().records.values_mut() {
+            if keep.is_none() {
+                record.unpruned = Some(Unpruned::UnknownRetention);
+            } else if record.unpruned == Some(Unpruned::UnknownRetention) {
+                record.unpruned = None;
+            }
+        }
+        let Some(keep) = keep else { return Ok(()) };
+        survey.record(keep)?;
+        if self.settings.unrecorded.take().is_some() {
+            write_json(&ArchiveSettings::path(&self.state.config), Some(&self.settings))?;
+            archiver.shared.lock().settings = Some(self.settings.clone());
+        }
+        archiver.shared.lock().has_retention = true;
+        Ok(())
     }
 
     fn record<T>(&self, service: &ServiceName, access: impl FnOnce(&mut Record) -> T) -> T {
@@ -120,49 +158,49 @@ impl Round<'_> {
     }
 
     fn upload_if_due(&self, bucket: &Bucket, service: &ServiceName) -> Result<Option<Uploaded>, Failure> {
-        let series = self.series(service)?;
-        let summary = read_summary(bucket, &series)?;
-        self.record(service, |record| record.current_ms = summary.map(|summary| summary.current_ms));
-        self.record(service, |record| record.latest = summary.map(|summary| summary.latest));
-        let candidates = self.candidates(service);
-        let turn = Turn {
-            node: self.state.cluster.node_id(),
-            is_primary: candidates.is_primary,
-            has_failed: self.record(service, |record| record.failing.is_some()),
-            every_ms: self.settings.every.as_millis(),
-        };
-        let began_ms = clock::wall_ms();
-        if self.call.is_none() && !turn.is_due(summary.as_ref(), began_ms) {
+        let series = series_of(self.state, service)?;
+        let schedule = self.settings.schedule();
+        let histories = read_histories(bucket, &series)?;
+        // The time is read first, so that a snapshot that was the newest afterwards was also the newest then.
+        let began = now();
+        let standing = self.standing(service);
+        let is_due = self.record(service, |record| {
+            record.observe(&histories, &standing, schedule, began);
+            schedule.is_due(&histories, &standing, record, began.wall_ms)
+        });
+        if self.call.is_none() && !is_due {
             return Ok(None);
         }
-        let newest = candidates.branch.last().ok_or_else(|| not_ready(service))?;
-        let current_ms = if candidates.is_current { began_ms } else { newest.time_ms.min(began_ms) };
-        // A node that lags must not replace a newer snapshot.
-        if !candidates.is_current
-            && summary.is_some_and(|it| (current_ms..=began_ms).contains(&it.current_ms))
-        {
-            return Err(not_ready(service));
+        let uploaded = self.upload(bucket, &series, &standing, began.wall_ms)?;
+        let histories = read_histories(bucket, &series)?;
+        self.record(service, |record| {
+            record.observe(&histories, &standing, schedule, now());
+            record.unpruned = uploaded.unpruned;
+        });
+        if uploaded.unpruned == Some(Unpruned::UnknownRetention) {
+            self.state.archiver.shared.lock().has_retention = false;
         }
-        let summary = Summary { latest: newest.id, node: turn.node, began_ms, current_ms, is_deleted: false };
-        self.upload(bucket, &series, summary, &candidates.branch).map(Some)
+        Ok(Some(uploaded))
     }
 
     fn upload(
         &self,
         bucket: &Bucket,
         series: &SeriesName,
-        summary: Summary,
-        branch: &[SnapshotInfo],
+        standing: &Standing,
+        began_ms: u64,
     ) -> Result<Uploaded, Failure> {
         let AdminState { store, archiver, .. } = self.state;
         let service = &series.service;
         let upload = Upload {
             store,
             series,
-            summary,
-            branch,
+            standing,
+            recheck: &|| self.standing(service),
+            began_ms,
+            is_claim: self.call.as_ref().is_some_and(|call| call.is_claim),
             definitions: &export_definitions(store.path(), service)?,
-            retention: self.settings.retention(),
+            unrecorded: self.settings.unrecorded,
             backfill_max: Duration::from_millis(self.settings.every.as_millis() / 4),
             damaged: self.call.as_ref().map_or(&[], |call| &call.damaged),
             progress: &|bytes_done, bytes_total| {
@@ -173,46 +211,36 @@ impl Round<'_> {
         let outcome = upload.run(bucket);
         archiver.shared.lock().sending = None;
         let uploaded = outcome?;
-        self.record(service, |record| record.current_ms = Some(summary.current_ms));
-        tracing::info!(%service, snapshot = %uploaded.latest.short(), bytes = uploaded.sent_bytes, "archived");
+        let snapshot = uploaded.latest.short();
+        tracing::info!(%service, %snapshot, bytes = uploaded.sent_bytes, pruned = uploaded.pruned, "archived");
         Ok(uploaded)
     }
 
-    fn series(&self, service: &ServiceName) -> Result<SeriesName, Failure> {
-        if let Some(definition) = self.state.definitions.get(service) {
-            return Ok(SeriesName::created(service.clone(), definition.id.to_string()));
-        }
-        let keys = self.state.store.keys(service).keys;
-        let sealing = keys.iter().find(|key| key.seals).ok_or_else(|| not_ready(service))?;
-        Ok(SeriesName::keyed(service.clone(), sealing.id))
-    }
-
-    fn candidates(&self, service: &ServiceName) -> Candidates {
-        let complete = || self.state.store.snapshots(Some(service)).unwrap_or_default();
-        if !self.state.is_service(service) {
-            let branch = complete();
-            let is_primary = branch.last().is_some_and(|it| it.term.node == self.state.cluster.node_id());
-            let keeping = self.ask(self.state.cluster.keeping()).unwrap_or_default();
-            let announced = keeping.newest.iter().filter(|it| it.level.service == *service);
-            let is_current = branch.last().map(|it| it.seq) >= announced.map(|it| it.level.seq).max();
-            return Candidates { branch, is_primary, is_current };
-        }
-        let answers = self.ask(async {
-            let handle = self.state.table.handle(service)?;
-            Some((handle.status().await?, handle.branch().await?))
-        });
-        let Some((status, running)) = answers else {
-            return Candidates { branch: Vec::new(), is_primary: false, is_current: false };
+    fn standing(&self, service: &ServiceName) -> Standing {
+        let AdminState { store, cluster, table, .. } = self.state;
+        let mut standing = Standing {
+            node: cluster.node_id(),
+            members: members_ever(cluster),
+            lead: Lead::Absent,
+            branch: Vec::new(),
+            is_current: false,
         };
-        let mut branch = complete();
-        branch.retain(|it| running.contains(&Held { term: it.term, seq: it.seq }));
-        branch.sort_by_key(|it| (it.term, it.seq));
-        let has_newest = status.running_seq.is_some() && branch.last().map(|it| it.seq) >= status.running_seq;
-        Candidates {
-            branch,
-            is_primary: status.role == Role::Server,
-            is_current: has_newest && !status.snapshot_late,
+        if !self.state.is_service(service) {
+            let keeping = self.ask(cluster.keeping()).unwrap_or_default();
+            let announced = keeping.newest.iter().filter(|it| it.level.service == *service);
+            standing.lead = Lead::Files;
+            standing.branch = store.snapshots(Some(service)).unwrap_or_default();
+            standing.is_current =
+                standing.branch.last().map(|it| it.seq) >= announced.map(|it| it.level.seq).max();
+        } else if let Some(running) = self.ask(async { table.handle(service)?.running_branch().await }) {
+            standing.lead = Lead::Running { term: running.term, has_majority: running.has_majority };
+            standing.branch = store.snapshots(Some(service)).unwrap_or_default();
+            standing.branch.retain(|it| running.stored.contains(&Held { term: it.term, seq: it.seq }));
+            standing.branch.sort_by_key(|it| (it.term, it.seq));
+            let newest_seq = standing.branch.last().map(|it| it.seq);
+            standing.is_current = running.current_seq.is_some_and(|seq| newest_seq >= Some(seq));
         }
+        standing
     }
 
     fn ask<T>(&self, answer: impl Future<Output = Option<T>>) -> Option<T> {
@@ -220,8 +248,15 @@ impl Round<'_> {
         self.runtime.block_on(self.options.cancel.run_until_cancelled(bounded))?
     }
 
-    /// Marks the series of this cluster's deleted services, so that a recovery does not start them unasked.
+    /// Marks the series of this cluster's deleted services, so that a recovery does not start them unasked. A minority
+    /// may have missed an undelete.
     fn mark_deleted(&self, bucket: &Bucket) -> Result<(), Failure> {
+        let cluster = &self.state.cluster;
+        let members: Members = members_ever(cluster);
+        let peers = cluster.peers();
+        if 2 * (peers.iter().filter(|peer| peer.reachable).count() + 1) < peers.len() + 1 {
+            return Ok(());
+        }
         for series in all_series(bucket)? {
             let active = self.state.definitions.get(&series.service).filter(|it| it.state == State::Active);
             if active.is_some_and(|it| SeriesName::created(it.name, it.id.to_string()) == series) {
@@ -231,15 +266,8 @@ impl Round<'_> {
             if files.iter().all(|(file, _)| *file != series.to_string()) {
                 continue;
             }
-            if let Some(summary) = read_summary(bucket, &series)?.filter(|summary| !summary.is_deleted) {
-                write_summary(bucket, &series, &Summary { is_deleted: true, ..summary })?;
-            }
+            mark_deleted(bucket, &series, cluster.node_id(), &members)?;
         }
         Ok(())
     }
-}
-
-fn not_ready(service: &ServiceName) -> Failure {
-    Failure::new(exit::BUSY, format!("{service} has no primary, or this node lacks its recent snapshots"))
-        .with_hint("`snapctl status` shows the cause")
 }

@@ -7,9 +7,8 @@ use std::path::{Path, PathBuf};
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use sustain_archive::internal::Location;
+use sustain_archive::internal::{Keep, Location, Schedule, Unrecorded};
 use sustain_gossip::replace_file;
-use sustain_store::Retention;
 
 use crate::config::{Config, Duration};
 use crate::failure::Failure;
@@ -17,7 +16,7 @@ use crate::{exit, limits};
 
 const HOUR_MS: u64 = 3_600_000;
 
-/// Where and how often a node archives, and what the archive keeps.
+/// Where and how often a node archives.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchiveSettings {
     /// The archive.
@@ -26,25 +25,32 @@ pub struct ArchiveSettings {
     pub every: Duration,
     /// The age above which the archive is a problem, if the operator has chosen one.
     pub stale_after: Option<Duration>,
-    /// The number of the newest uploads to keep.
-    pub keep_last: u32,
-    /// The number of hours of which to keep a snapshot.
-    pub keep_hourly: u32,
-    /// The number of days of which to keep a snapshot.
-    pub keep_daily: u32,
+    /// The time between two drills of each service's archive, if there are any.
+    pub drill_every: Option<Duration>,
+    /// The retention that a new archive gets. An existing one records its own.
+    #[serde(flatten)]
+    pub keep: Keep,
+    /// Whether the location was set by a version that records the retention there. Version 0.2.0 pruned by `keep`.
+    #[serde(default)]
+    pub(super) records_retention: bool,
+    pub(super) unrecorded: Option<Unrecorded>,
+    /// Where the disk of a folder was mounted when it was set.
+    pub(super) mount_point: Option<PathBuf>,
 }
 
 impl ArchiveSettings {
     /// The default settings for a location.
     #[must_use]
-    pub const fn new(location: Location) -> Self {
+    pub fn new(location: Location) -> Self {
         Self {
             location,
             every: Duration::from_millis(HOUR_MS),
             stale_after: None,
-            keep_last: 3,
-            keep_hourly: 24,
-            keep_daily: 30,
+            drill_every: None,
+            keep: Keep::default(),
+            records_retention: true,
+            unrecorded: None,
+            mount_point: None,
         }
     }
 
@@ -67,8 +73,8 @@ impl ArchiveSettings {
         self.stale_after.map_or(default_ms, Duration::as_millis)
     }
 
-    pub(super) const fn retention(&self) -> Retention {
-        Retention { keep_last: self.keep_last, keep_hourly: self.keep_hourly, keep_daily: self.keep_daily }
+    pub(super) fn schedule(&self) -> Schedule {
+        Schedule { every_ms: self.every.as_millis(), stale_ms: self.stale_ms() }
     }
 
     pub(super) fn check(&self) -> Result<(), Failure> {
@@ -79,13 +85,20 @@ impl ArchiveSettings {
         if self.stale_ms() <= self.every.as_millis() {
             return refuse(format!("--stale-after must be longer than the {} between uploads", self.every));
         }
-        if self.keep_last.saturating_add(self.keep_hourly).saturating_add(self.keep_daily)
-            > limits::ARCHIVE_KEEP_MAX
-        {
-            return refuse(format!("the --keep options may add up to at most {}", limits::ARCHIVE_KEEP_MAX));
+        if self.drill_every.is_some_and(|every| every.as_millis() < 1_000) {
+            return refuse("drills must be at least a second apart".to_owned());
         }
         Ok(())
     }
+}
+
+pub(super) fn check_keep(keep: Option<Keep>) -> Result<(), Failure> {
+    let sum = keep.map_or(0, |it| it.keep_last.saturating_add(it.keep_hourly).saturating_add(it.keep_daily));
+    if sum > limits::ARCHIVE_KEEP_MAX {
+        let why = format!("the --keep options may add up to at most {}", limits::ARCHIVE_KEEP_MAX);
+        return Err(Failure::new(exit::USAGE, why));
+    }
+    Ok(())
 }
 
 /// Reads a file, if it exists. An error quotes nothing of its contents.

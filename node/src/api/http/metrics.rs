@@ -186,7 +186,16 @@ impl Scrape {
         let help = "Time since the archive last had the newest snapshot.";
         out.services("sustain_archive_age_seconds", help, &all, |it| Some(it.age_ms? as f64 / 1e3))?;
         let help = "Whether the archive is damaged, or has been outdated or failing for too long.";
-        out.services("sustain_archive_stale", help, &all, |it| Some(u32::from(it.is_stale)))
+        out.services("sustain_archive_stale", help, &all, |it| Some(u32::from(it.is_stale)))?;
+        let help = "Whether another cluster archives the same service there.";
+        out.services("sustain_archive_shared", help, &all, |it| Some(u32::from(it.rival.is_some())))?;
+        let all: Vec<_> = self.node.archive.iter().flat_map(|archive| &archive.drills).collect();
+        let help = "Whether the last drill of the archive here passed.";
+        out.services("sustain_archive_drill_passed", help, &all, |it| Some(u32::from(it.failure.is_none())))?;
+        let help = "Time since a drill of the archive last passed here.";
+        out.services("sustain_archive_drill_age_seconds", help, &all, |it| {
+            Some(self.now_ms.saturating_sub(it.passed_ms?) as f64 / 1e3)
+        })
     }
 
     fn encode_logs(&self, out: &mut Gauges<'_>) -> fmt::Result {

@@ -76,6 +76,7 @@ impl Driver {
             Command::Pins(command) => self.pins.on_command(&self.cx, command),
 
             Command::GetBranch { answer } => _ = answer.send(self.branch()),
+            Command::GetRunningBranch { answer } => _ = answer.send(self.running_branch()),
             Command::Merge(command) => {
                 let term = self.merging_term();
                 self.merging.handle(&mut self.cx, &mut self.machine, term, command);
@@ -85,11 +86,13 @@ impl Driver {
 
             Command::Probed { term, outcome } => self.on_probe(term, outcome),
             Command::Containers { term, docker } => self.containers.answered(&mut self.cx, term, docker),
-            Command::Drill { answer } if !self.is_powered() => {
+            Command::Drill { answer, .. } if !self.is_powered() => {
                 let state = self.known_power.map_or("", PowerState::as_str);
                 let _ = answer.send(Err(format!("the service is {state}")));
             }
-            Command::Drill { answer } => self.driller.start(&self.cx, &self.machine, Some(answer)),
+            Command::Drill { downloaded, answer } => {
+                self.driller.start(&self.cx, &self.machine, downloaded, Some(answer))
+            }
             Command::Drilled(report) => self.driller.finished(&mut self.cx, report),
             Command::Copy { is_wanted, answer } => {
                 let outcome = self.copier.set_wanted(&mut self.cx, self.machine.role(), is_wanted);
@@ -283,8 +286,8 @@ impl Driver {
         }
     }
 
-    fn on_listing(&mut self, Listing { stored, merged, missing_key }: Listing) {
-        self.merging.resolver.clear_heads();
+    fn on_listing(&mut self, Listing { stored, merged, inherited, missing_key }: Listing) {
+        self.merging.resolver.listed(&self.cx, &stored, inherited);
         self.merging.merger.listed(&self.cx, &self.machine, &stored, &merged, &mut self.random);
         self.cx.held = stored.into_iter().map(|one| one.summary).collect();
         let what = missing_key.map(|key| {

@@ -1,10 +1,13 @@
 //! Lists a service's snapshots in the store.
 
+use std::collections::BTreeSet;
+
 use sustain_gossip::LineView;
 use sustain_proto::wire::SnapshotSummary;
-use sustain_proto::{NodeId, Stored};
-use sustain_store::SnapshotInfo;
+use sustain_proto::{Held, NodeId, Stored};
+use sustain_store::{SnapshotInfo, Store};
 
+use crate::names::members_ever;
 use crate::replica::retain::stored;
 use crate::service::command::{Command, Listing};
 use crate::service::jobs::Context;
@@ -34,9 +37,14 @@ impl Lister {
         cx.spawn(async move {
             let branches = cluster.lines(&service).await;
             let name = service.clone();
-            let list = move || (store.snapshots_usable(&name), store.lacks_key(&name));
+            let members = members_ever(&cluster);
+            let list = move || {
+                let list = store.snapshots_usable(&name);
+                let inherited = inherited(&store, &list, &members);
+                (list, inherited, store.lacks_key(&name))
+            };
             match tokio::task::spawn_blocking(list).await {
-                Ok((list, missing_key)) => {
+                Ok((list, inherited, missing_key)) => {
                     let stored: Vec<Stored> = list.into_iter().map(listed).collect();
                     for branch in branches.iter().filter(|branch| branch.server == cluster.node_id()) {
                         if let Some(last) = unlisted_last(branch, &stored) {
@@ -44,7 +52,7 @@ impl Lister {
                         }
                     }
                     let merged = branches.into_iter().flat_map(|branch| branch.merged).collect();
-                    return Some(Command::Listed(Some(Listing { stored, merged, missing_key })));
+                    return Some(Command::Listed(Some(Listing { stored, merged, inherited, missing_key })));
                 }
                 Err(error) => tracing::error!(%error, "listing the store's snapshots failed"),
             }
@@ -58,6 +66,18 @@ impl Lister {
             self.start(cx);
         }
     }
+}
+
+/// Finds the pinned snapshots that no member of this cluster has taken.
+fn inherited(store: &Store, list: &[(SnapshotInfo, bool)], members: &BTreeSet<NodeId>) -> BTreeSet<Held> {
+    let mut foreign: Vec<&SnapshotInfo> = list.iter().map(|(info, _)| info).collect();
+    foreign.retain(|info| !members.contains(&info.term.node));
+    if foreign.is_empty() {
+        return BTreeSet::new();
+    }
+    let pins = store.pins().unwrap_or_default();
+    foreign.retain(|info| pins.iter().any(|pin| pin.snapshot == Some(info.id)));
+    foreign.iter().map(|info| Held { term: info.term, seq: info.seq }).collect()
 }
 
 /// A snapshot is listed even if part of its base is still on peers.

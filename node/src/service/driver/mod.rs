@@ -243,7 +243,7 @@ impl Driver {
             channel: GuestChannel::default(),
             containers: ContainerWatch::default(),
             copier: Copier::new(parts.kind, settings, endpoints.copies.clone()),
-            driller: Driller::new(parts.drill, settings, clock.now_ms(), &mut random),
+            driller: Driller::new(parts.drill, settings, parts.logs.clone(), clock.now_ms(), &mut random),
             durability: Durability::new(parts.standbys, parts.tolerance),
             host: Host::start(parts.definition, settings, parts.disk, vm.hot().clone(), &cx.tasks)?,
             lag: LagMonitor::default(),

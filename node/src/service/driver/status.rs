@@ -9,6 +9,7 @@ use super::Driver;
 use crate::config::DurabilityMode;
 use crate::limits;
 use crate::logic::Obstacle;
+use crate::service::command::RunningBranch;
 use crate::service::status::{Fate, ServiceHealth, ServiceStatus};
 use crate::service::types::{Symptom, is_gate_disabled};
 
@@ -104,6 +105,28 @@ impl Driver {
                 lineage.contains(&term, tip.seq, &one.term, one.seq) || self.machine.includes(tip, *one)
             })
             .collect()
+    }
+
+    /// The running branch. A primary that needs a majority counts while the other members cannot form one, so that the
+    /// survivor of two nodes still archives its last writes.
+    pub(super) fn running_branch(&self) -> Option<RunningBranch> {
+        let machine = &self.machine;
+        let term = machine.live_primary(self.cx.now_ms())?;
+        let reached = machine.reachable() + 1;
+        let members = self.cx.peers.len() + 1;
+        let is_unconfirmed = term.node == self.cx.cluster.node_id() && !machine.serves();
+        let may_be_replaced = if machine.reaches_enough() { is_unconfirmed } else { 2 * reached < members };
+        if may_be_replaced {
+            return None;
+        }
+        let newest_seq = machine.watermark().map(|heartbeat| heartbeat.running_seq);
+        let is_overdue = self.is_snapshot_late() || self.primary_bits().has(Symptom::Overdue);
+        Some(RunningBranch {
+            term,
+            has_majority: 2 * reached > members,
+            stored: self.branch(),
+            current_seq: if is_overdue { None } else { newest_seq },
+        })
     }
 
     /// Shows why there is no primary, for as long as the machine cannot elect one.

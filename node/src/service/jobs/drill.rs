@@ -1,5 +1,5 @@
-//! Drills: a standby restores the newest durable snapshot, isolated from clients, and probes it. This finds a snapshot
-//! that does not work before a failover depends on it.
+//! Drills: a node restores the state from which it would take over, or one from the archive, isolated from clients, and
+//! probes it. This finds a state that does not work before a failover or a recovery depends on it.
 
 use std::num::NonZeroU16;
 use std::sync::Arc;
@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use rand::Rng;
-use sustain_proto::SnapshotId;
+use sustain_log::Entry;
+use sustain_proto::{SnapshotId, Term};
 use sustain_store::error_chain;
 use sustain_vmdriver::{Vm, VmState};
 use tokio::sync::oneshot;
@@ -19,8 +20,9 @@ use crate::clock::{self, millis};
 use crate::config::ResolvedService;
 use crate::limits;
 use crate::logic::{Machine, Role};
-use crate::service::command::{Answer, Command};
-use crate::service::status::DrillReport;
+use crate::replica::log::LogReplicas;
+use crate::service::command::{Answer, Command, Downloaded};
+use crate::service::status::{DrillOutcome, DrillReport};
 use crate::service::types::{DRILL_DIRECTORY, Ports, Symptom, VmSettings};
 use crate::service::vm::{CancelOnDrop, auxiliary};
 
@@ -55,13 +57,30 @@ pub(crate) struct Driller {
     /// Persists `last`.
     file: StateFile,
     last: Option<DrillReport>,
-    /// The running drill, and the caller that waits for it.
-    running: Option<(CancelOnDrop, Option<Answer<DrillReport>>)>,
+    logs: LogReplicas,
+    running: Option<Running>,
     due_ms: u64,
 }
 
+/// A drill in progress.
+struct Running {
+    cancel: CancelOnDrop,
+    /// The caller that waits for it.
+    answer: Option<Answer<DrillOutcome>>,
+    /// This node's role when it began.
+    role: Role,
+    /// Whether it tests the archive, which keeps its own record of drills.
+    is_of_archive: bool,
+}
+
 impl Driller {
-    pub(crate) fn new(settings: DrillSettings, vm: &VmSettings, now_ms: u64, random: &mut impl Rng) -> Self {
+    pub(crate) fn new(
+        settings: DrillSettings,
+        vm: &VmSettings,
+        logs: LogReplicas,
+        now_ms: u64,
+        random: &mut impl Rng,
+    ) -> Self {
         let file = StateFile::new(&vm.run, "drill.json");
         let last: Option<DrillReport> = file.read();
         let every_ms = settings.every.map_or(u64::MAX, millis);
@@ -71,7 +90,7 @@ impl Driller {
         let since_ms = |last: &DrillReport| clock::wall_ms().saturating_sub(last.at_ms);
         let left_ms = last.as_ref().map_or(0, |last| every_ms.saturating_sub(since_ms(last)));
         let due_ms = now_ms.saturating_add(left_ms.max(soon_ms));
-        Self { settings, vm: vm.isolated(DRILL_DIRECTORY), file, last, running: None, due_ms }
+        Self { settings, vm: vm.isolated(DRILL_DIRECTORY), file, last, logs, running: None, due_ms }
     }
 
     pub(crate) fn reconfigure(&mut self, settings: DrillSettings, vm: &VmSettings, now_ms: u64) {
@@ -83,49 +102,86 @@ impl Driller {
         self.last.as_ref()
     }
 
-    /// Starts a drill. The caller receives its report, or the reason why it cannot run.
-    pub(crate) fn start(&mut self, cx: &Context, machine: &Machine, answer: Option<Answer<DrillReport>>) {
-        let refusal = match machine.watermark().and_then(|mark| mark.durable) {
-            _ if machine.role() == Role::Server => "the service runs here: ask another node",
-            _ if machine.role() != Role::Candidate => "this node is about to take over the service",
-            _ if self.running.is_some() => "a drill is already running",
-            None => "no snapshot is known to be durable",
-            Some((snapshot, seq)) => {
-                let drill = Drill { settings: self.settings.clone(), vm: self.vm.clone(), snapshot, seq };
-                let cancelled = self.running.insert((CancelOnDrop::default(), answer)).0.flag();
+    /// Starts a drill of a downloaded snapshot, or else of this node's own state. The caller receives its report, or
+    /// the reason why it cannot run.
+    pub(crate) fn start(
+        &mut self,
+        cx: &Context,
+        machine: &Machine,
+        downloaded: Option<Downloaded>,
+        answer: Option<Answer<DrillOutcome>>,
+    ) {
+        let is_of_archive = downloaded.is_some();
+        match self.prepare(machine, downloaded) {
+            Ok(drill) => {
+                let running =
+                    Running { cancel: CancelOnDrop::default(), answer, role: machine.role(), is_of_archive };
+                let cancelled = self.running.insert(running).cancel.flag();
                 cx.spawn(async move { Some(Command::Drilled(drill.run(cancelled).await)) });
-                return;
             }
-        };
-        if let Some(answer) = answer {
-            let _ = answer.send(Err(refusal.to_owned()));
+            Err(refusal) => {
+                if let Some(answer) = answer {
+                    let _ = answer.send(Err(refusal.to_owned()));
+                }
+            }
         }
     }
 
-    /// Starts a drill that is due, and cancels a running one if this node may take over.
+    fn prepare(&self, machine: &Machine, downloaded: Option<Downloaded>) -> Result<Drill, &'static str> {
+        match machine.role() {
+            Role::Server if downloaded.is_none() => return Err("the service runs here: ask another node"),
+            Role::Server | Role::Candidate => {}
+            _ => return Err("this node is about to take over the service"),
+        }
+        if self.running.is_some() {
+            return Err("a drill is already running");
+        }
+        let settings = self.settings.clone();
+        if let Some(Downloaded { store, snapshot, seq }) = downloaded {
+            let vm = VmSettings { store, ..self.vm.clone() };
+            return Ok(Drill {
+                settings,
+                vm,
+                snapshot,
+                seq,
+                origin: Origin::Downloaded,
+                entries: Vec::new(),
+            });
+        }
+        let mark = machine.watermark();
+        let (term, (snapshot, seq)) = mark
+            .and_then(|mark| Some((mark.term, mark.durable?)))
+            .ok_or("no snapshot is known to be durable")?;
+        let origin = if machine.has_log() { Origin::Log(self.logs.clone(), term) } else { Origin::Replicas };
+        Ok(Drill { settings, vm: self.vm.clone(), snapshot, seq, origin, entries: Vec::new() })
+    }
+
+    /// Starts a drill that is due, and cancels a running one if this node's role changes.
     pub(crate) fn tick(&mut self, cx: &Context, machine: &Machine, is_powered: bool) {
-        let is_standby = machine.role() == Role::Candidate;
-        if let Some((drill, _)) = self.running.as_ref().filter(|_| !is_standby) {
-            drill.cancel();
+        if let Some(running) = &self.running {
+            if running.role != machine.role() {
+                running.cancel.cancel();
+            }
+            return;
         }
         let is_due = self.settings.every.is_some() && cx.now_ms() >= self.due_ms;
-        let is_possible =
-            is_standby && is_powered && machine.watermark().is_some_and(|mark| mark.durable.is_some());
-        if is_due && is_possible && self.running.is_none() {
-            self.start(cx, machine, None);
+        if is_due && is_powered {
+            self.start(cx, machine, None, None);
         }
     }
 
-    /// A drill has ended. There is no report if it was cancelled.
-    pub(crate) fn finished(&mut self, cx: &mut Context, report: Option<DrillReport>) {
-        self.due_ms = cx.now_ms() + self.settings.every.map_or(0, millis);
-        let answer = self.running.take().and_then(|(_, answer)| answer);
-        if let Some(report) = &report {
-            self.record(cx, report);
+    /// A drill has ended. There is no outcome if it was cancelled.
+    pub(crate) fn finished(&mut self, cx: &mut Context, outcome: Option<DrillOutcome>) {
+        let Some(Running { answer, is_of_archive, .. }) = self.running.take() else { return };
+        if !is_of_archive {
+            self.due_ms = cx.now_ms() + self.settings.every.map_or(0, millis);
+            if let Some(outcome) = &outcome {
+                self.record(cx, &outcome.report);
+            }
         }
         if let Some(answer) = answer {
             let cancelled = || "it was cancelled because this node may take over the service".to_owned();
-            let _ = answer.send(report.ok_or_else(cancelled));
+            let _ = answer.send(outcome.ok_or_else(cancelled));
         }
     }
 
@@ -148,18 +204,61 @@ impl Driller {
     }
 }
 
+/// Where the state of a drill comes from.
+enum Origin {
+    /// The newest durable snapshot, which may be on other nodes.
+    Replicas,
+    /// This node's replica of the log, if it follows the primary of this term, and otherwise that snapshot.
+    Log(LogReplicas, Term),
+    /// A snapshot that is complete in the drill's store.
+    Downloaded,
+}
+
 /// One drill.
 struct Drill {
     settings: DrillSettings,
     vm: VmSettings,
     snapshot: SnapshotId,
     seq: u64,
+    origin: Origin,
+    /// The entries of the log that follow the snapshot.
+    entries: Vec<Entry>,
 }
 
 impl Drill {
+    /// Makes the drill's snapshot complete here. With a log, the drill continues from the snapshot that its tail follows.
+    async fn fetch(&mut self) -> Result<auxiliary::Fetched, String> {
+        let (logs, term) = match &self.origin {
+            Origin::Downloaded => return Ok(auxiliary::keep(&self.vm, self.snapshot)),
+            Origin::Replicas => return auxiliary::fetch(&self.vm, self.snapshot).await,
+            Origin::Log(logs, term) => (logs.clone(), *term),
+        };
+        let VmSettings { store, service, .. } = self.vm.clone();
+        let read = tokio::task::spawn_blocking(move || {
+            let tail =
+                logs.unsaved_tail(&service).map_err(|error| format!("cannot read the log: {error}"))?;
+            Ok::<_, String>((tail, store.snapshots(Some(&service)).map_err(|error| error_chain(&error))?))
+        });
+        let (tail, stored) = read.await.map_err(|error| error.to_string())??;
+        if let Some(tail) =
+            tail.filter(|tail| tail.entries.last().is_some_and(|it| it.position().term == term))
+        {
+            if let Some(start) =
+                stored.iter().rfind(|it| it.term == tail.snapshot.term && it.seq == tail.snapshot.seq)
+            {
+                self.snapshot = start.id;
+                self.seq = start.seq;
+                self.entries = tail.entries;
+            }
+        }
+        auxiliary::fetch(&self.vm, self.snapshot).await
+    }
+
     /// Returns none if it was cancelled.
-    async fn run(self, cancelled: Arc<AtomicBool>) -> Option<DrillReport> {
+    async fn run(mut self, cancelled: Arc<AtomicBool>) -> Option<DrillOutcome> {
         let began = Instant::now();
+        let fetched = self.fetch().await;
+        let log_entries = if self.entries.is_empty() { None } else { Some(self.entries.len()) };
         let mut report = DrillReport {
             at_ms: clock::wall_ms(),
             snapshot: self.snapshot,
@@ -171,11 +270,11 @@ impl Drill {
             answer_ms: None,
             failure: None,
         };
-        let fetched = match auxiliary::fetch(&self.vm, self.snapshot).await {
+        let fetched = match fetched {
             Ok(fetched) => fetched,
             Err(why) => {
                 report.failure = Some(why);
-                return Some(report);
+                return Some(DrillOutcome { report, log_entries });
             }
         };
         report.bytes_fetched = fetched.bytes_downloaded;
@@ -186,7 +285,8 @@ impl Drill {
             let outcome = self.restore(&fetched, &mut report, &cancelled);
             report.failure = outcome.err();
             report.at_ms = clock::wall_ms();
-            let _ = sender.send(Some(report).filter(|_| !cancelled.load(Ordering::Acquire)));
+            let is_cancelled = cancelled.load(Ordering::Acquire);
+            let _ = sender.send(if is_cancelled { None } else { Some(DrillOutcome { report, log_entries }) });
         });
         thread.ok()?;
         receiver.await.ok()?
@@ -201,7 +301,7 @@ impl Drill {
         let began = Instant::now();
         let (snapshot, time_ms) = auxiliary::find(&self.vm, fetched)?;
         (report.snapshot, report.age_ms) = (snapshot, report.at_ms.saturating_sub(time_ms));
-        let mut vm = auxiliary::start(&self.vm, snapshot, cancelled)?;
+        let mut vm = auxiliary::start(&self.vm, snapshot, &self.entries, cancelled)?;
         report.restore_ms = millis(began.elapsed());
         let outcome = self.probe(&mut *vm, cancelled);
         auxiliary::stop(vm, &self.vm.run);

@@ -4,13 +4,15 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use sustain_log::Entry;
 use sustain_proto::SnapshotId;
 use sustain_store::internal::{SnapshotInUse, use_snapshot};
 use sustain_store::{NoProgress, error_chain};
 use sustain_vmdriver::{RestoreMode, Vm, remove_left_behind};
 
+use super::replay::Tail;
 use super::restore::Restorer;
-use crate::service::types::VmSettings;
+use crate::service::types::{Epoch, VmSettings};
 
 /// A complete snapshot. A rebase that arrives does not prune it until the value is dropped, unless an earlier one had
 /// already renamed it.
@@ -18,6 +20,11 @@ pub(crate) struct Fetched {
     snapshot: SnapshotId,
     pub(crate) bytes_downloaded: u64,
     _in_use: SnapshotInUse,
+}
+
+/// Keeps a snapshot that is complete in the settings' store.
+pub(crate) fn keep(settings: &VmSettings, snapshot: SnapshotId) -> Fetched {
+    Fetched { snapshot, bytes_downloaded: 0, _in_use: use_snapshot(&settings.store, snapshot) }
 }
 
 /// Fetches a complete snapshot.
@@ -39,15 +46,19 @@ pub(crate) fn find(settings: &VmSettings, fetched: &Fetched) -> Result<(Snapshot
     Ok((found, manifest.time_ms))
 }
 
-/// Restores and resumes a local snapshot. The VM dies with the calling thread.
+/// Restores a local snapshot, replays the log's `entries` that follow it, and resumes the VM. The VM dies with the
+/// calling thread.
 pub(crate) fn start(
     settings: &VmSettings,
     snapshot: SnapshotId,
+    entries: &[Entry],
     cancelled: &AtomicBool,
 ) -> Result<Box<dyn Vm>, String> {
     remove_left_behind(&settings.run).map_err(|error| error.to_string())?;
     let restorer = Restorer { settings, cancelled, mode: RestoreMode::AsSaved };
-    let prepared = restorer.prepare_or_repair(snapshot, None, |what| tracing::warn!("{what}"));
+    let tail = Tail { entries: entries.to_vec(), epoch: Epoch::default(), is_optional: false };
+    let tail = if entries.is_empty() { None } else { Some(&tail) };
+    let prepared = restorer.prepare_with_tail(snapshot, None, tail, &|what| tracing::warn!("{what}"));
     prepared.map_err(|error| error_chain(&error))?.vm.resume().map_err(|error| error_chain(&error))
 }
 

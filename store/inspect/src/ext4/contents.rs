@@ -1,5 +1,6 @@
-//! The contents of files, directories and symbolic links.
+//! The contents of files, directories and symbolic links, and their extended attributes.
 
+use super::attributes::{self, Attribute, INLINE_DATA, StoredValue};
 use super::directory::{Entry, entries};
 use super::image::Image;
 use super::inode::{Inode, Layout};
@@ -11,6 +12,8 @@ use crate::limits;
 const FILE_BLOCKS_MAX: u64 = 1 << 32;
 /// Linux's `PATH_MAX`, without the terminator.
 const TARGET_BYTES_MAX: u64 = 4_095;
+/// Linux's `XATTR_SIZE_MAX`.
+const VALUE_BYTES_MAX: u64 = 64 << 10;
 /// An inline directory starts with the inode number of its parent.
 const PARENT_BYTES: usize = 4;
 
@@ -93,6 +96,44 @@ impl<B: Bytes> Image<B> {
             return Err(invalid());
         }
         Ok(target)
+    }
+
+    /// Reads the extended attributes of a file.
+    pub(crate) fn attributes(&self, inode: &Inode) -> Result<Vec<Attribute>, Ext4Fault> {
+        let block = if inode.attribute_block == 0 { None } else { Some(self.block(inode.attribute_block)?) };
+        let mut stored = attributes::in_inode(&inode.attribute_space)?;
+        if let Some(block) = &block {
+            stored.extend(attributes::in_block(block)?);
+        }
+        let mut all = Vec::new();
+        let mut bytes = 0;
+        for attribute in stored.into_iter().filter(|it| it.name != INLINE_DATA) {
+            let value = match attribute.value {
+                StoredValue::Here(value) => value.to_vec(),
+                StoredValue::Inode(number) => self.large_value(number)?,
+            };
+            bytes += value.len();
+            if bytes > limits::ATTRIBUTE_BYTES_MAX {
+                return Err(Ext4Fault::Unsupported("so many extended attributes".to_owned()));
+            }
+            all.push(Attribute { name: attribute.name, value });
+        }
+        Ok(all)
+    }
+
+    /// Reads the value of an attribute that has an inode of its own.
+    fn large_value(&self, number: u32) -> Result<Vec<u8>, Ext4Fault> {
+        let inode =
+            self.inode(number)?.filter(|it| it.bytes <= VALUE_BYTES_MAX).ok_or_else(attributes::invalid)?;
+        let mut value = Vec::new();
+        self.data::<Ext4Fault>(&inode, &mut |_, data| {
+            value.extend_from_slice(data);
+            Ok(())
+        })?;
+        if value.len() as u64 != inode.bytes {
+            return Err(attributes::invalid());
+        }
+        Ok(value)
     }
 }
 

@@ -3,6 +3,7 @@
 use serde::Serialize;
 
 use super::Ext4Fault;
+use super::attributes::{self, INLINE_DATA, StoredValue};
 use super::fields::{joined, le16, le32};
 
 /// The inode number of the root directory.
@@ -15,11 +16,6 @@ const INLINE: u32 = 0x1000_0000;
 const ROOT_BYTES: usize = 60;
 /// The size of the fields that every inode has. The next field gives the size of the optional ones.
 const BASIC_BYTES: usize = 128;
-
-const ATTRIBUTES_MAGIC: u32 = 0xEA02_0000;
-const ATTRIBUTE_HEADER_BYTES: usize = 16;
-/// The number that stands for the prefix `system.` in an attribute's name.
-const SYSTEM_PREFIX: u8 = 7;
 
 /// A file type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -77,6 +73,10 @@ pub(crate) struct Inode {
     pub(crate) modified: Time,
     pub(super) layout: Layout,
     pub(super) root: [u8; ROOT_BYTES],
+    /// The end of the inode, which may have extended attributes.
+    pub(super) attribute_space: Vec<u8>,
+    /// The block with further attributes, or 0.
+    pub(super) attribute_block: u64,
     is_encrypted: bool,
 }
 
@@ -101,11 +101,11 @@ impl Inode {
         let flags = le32(bytes, 0x20);
         let file_bytes = joined(le32(bytes, 0x6C), le32(bytes, 0x4));
         let fields_end = BASIC_BYTES + usize::from(le16(bytes, BASIC_BYTES));
-        let (fields, attributes) = bytes.split_at(fields_end.min(bytes.len()));
+        let (fields, space) = bytes.split_at(fields_end.min(bytes.len()));
         let layout = if !matches!(kind, InodeKind::File | InodeKind::Directory | InodeKind::Link) {
             Layout::Empty
         } else if flags & INLINE != 0 {
-            Layout::Inline { rest: inline_data(attributes).map(<[u8]>::to_vec) }
+            Layout::Inline { rest: inline_data(space).map(<[u8]>::to_vec) }
         } else if flags & EXTENTS != 0 {
             Layout::Extents
         } else if kind == InodeKind::Link && file_bytes < ROOT_BYTES as u64 {
@@ -125,6 +125,8 @@ impl Inode {
             modified: time(le32(fields, 0x10), le32(fields, 0x88)),
             layout,
             root: fields.get(0x28..0x28 + ROOT_BYTES)?.try_into().ok()?,
+            attribute_space: if le32(space, 0) == 0 { Vec::new() } else { space.to_vec() },
+            attribute_block: joined(le16(fields, 0x76).into(), le32(fields, 0x68)),
             is_encrypted: flags & ENCRYPTED != 0,
         })
     }
@@ -147,15 +149,9 @@ fn time(seconds: u32, extra: u32) -> Time {
 }
 
 /// Finds the value of `system.data` among the extended attributes at the end of an inode.
-fn inline_data(attributes: &[u8]) -> Option<&[u8]> {
-    let table = attributes.strip_prefix(&ATTRIBUTES_MAGIC.to_le_bytes())?;
-    let mut entry = table;
-    while le32(entry, 0) != 0 {
-        let name_end = ATTRIBUTE_HEADER_BYTES + usize::from(entry[0]);
-        if entry[1] == SYSTEM_PREFIX && entry.get(ATTRIBUTE_HEADER_BYTES..name_end)? == b"data" {
-            return table.get(usize::from(le16(entry, 2))..)?.get(..le32(entry, 8) as usize);
-        }
-        entry = entry.get(name_end.next_multiple_of(4)..)?;
+fn inline_data(space: &[u8]) -> Option<&[u8]> {
+    match attributes::in_inode(space).ok()?.into_iter().find(|it| it.name == INLINE_DATA)?.value {
+        StoredValue::Here(value) => Some(value),
+        StoredValue::Inode(_) => None,
     }
-    None
 }

@@ -5,6 +5,7 @@
 //! Existing read-only libraries do not expose a file's location on disk. The format follows the kernel documentation
 //! (`filesystems/ext4`). Unsupported features that affect the layout are rejected by name.
 
+mod attributes;
 mod block_map;
 mod budget;
 mod contents;
@@ -17,12 +18,14 @@ mod inode;
 mod journal;
 mod superblock;
 
+pub(crate) use attributes::{ACCESS_ACL, Attribute, DEFAULT_ACL};
 pub(crate) use budget::Budget;
 pub(crate) use extents::Extent;
+pub(crate) use fields::{le16, le32};
 pub(crate) use image::Image;
 pub use inode::InodeKind;
 pub(crate) use inode::{Inode, ROOT_INODE, Time};
-pub(crate) use superblock::{SUPERBLOCK_AT, SUPERBLOCK_BYTES, holds_ext4, label};
+pub(crate) use superblock::{SUPERBLOCK_AT, SUPERBLOCK_BYTES, holds_ext4, label, uuid};
 
 use crate::view::ChunkFault;
 

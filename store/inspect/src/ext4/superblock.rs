@@ -86,6 +86,13 @@ pub(crate) fn label(superblock: &[u8]) -> Option<String> {
     if label.is_empty() { None } else { Some(String::from_utf8_lossy(label).into_owned()) }
 }
 
+/// The UUID of the file system, as 32 hexadecimal digits.
+pub(crate) fn uuid(superblock: &[u8]) -> String {
+    let number =
+        superblock.iter().skip(0x68).take(16).fold(0, |number, byte| number << 8 | u128::from(*byte));
+    format!("{number:032x}")
+}
+
 impl Superblock {
     /// Parses and validates a superblock. `image_bytes` is the size of the disk.
     pub(crate) fn parse(bytes: &[u8], image_bytes: u64) -> Result<Self, Ext4Fault> {

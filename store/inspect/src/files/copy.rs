@@ -4,6 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::{self, Read, Write};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
@@ -11,9 +12,10 @@ use sustain_store::Progress;
 
 use super::destination::Destination;
 use super::error::{FileError, Remarks};
-use super::file_system::{FileSystem, LastLink, Node, checked_name};
-use super::host::{self, Directory};
-use crate::ext4::{Budget, Inode, InodeKind};
+use super::file_system::{FileSystem, LastLink, Node, Spot, checked_name};
+use super::host::Directory;
+use super::metadata::{Metadata, left_out};
+use crate::ext4::{Attribute, Budget, InodeKind};
 use crate::limits;
 
 /// The size of the shortest directory entry, which bounds the number of entries in an intact file system.
@@ -24,7 +26,7 @@ const ENTRY_BYTES_MIN: u64 = 12;
 pub struct CopyOptions {
     /// Whether to replace existing files and add to existing directories.
     pub replaces: bool,
-    /// Whether the copies get the guest's numeric owners and groups.
+    /// Whether the copies get the guest's numeric owners and groups, and with them its ACLs and system attributes.
     pub keeps_owners: bool,
 }
 
@@ -62,7 +64,7 @@ pub fn copy(
     let node = from.find(source, LastLink::Follow)?;
     node.inode.check_unencrypted()?;
     let Destination { directory, name, path } = Destination::choose(source, node.inode.kind, to)?;
-    let entries_max = limits::EXT4_INODES_MAX.min(from.volume.bytes / ENTRY_BYTES_MIN);
+    let entries_max = limits::EXT4_INODES_MAX.min(from.volumes().map(|it| it.bytes / ENTRY_BYTES_MIN).sum());
     let mut copier = Copier {
         from,
         options,
@@ -79,7 +81,7 @@ pub fn copy(
         Some(name) => copier.entry(&node, &directory, &name, &place)?,
         None => {
             copier.visit(&node, &place)?;
-            copier.children(&node.inode, &directory, &place)?;
+            copier.children(&node, &directory, directory.names()?, &place)?;
         }
     }
     Ok(copier.copied)
@@ -90,12 +92,12 @@ pub fn copy(
 /// # Errors
 /// If it is not a readable regular file, or `out` fails. All output before the error is correct.
 pub fn stream(from: &FileSystem<'_>, source: &Path, out: &mut dyn Write) -> Result<(), FileError> {
-    let inode = from.find(source, LastLink::Follow)?.inode;
+    let Node { spot, inode } = from.find(source, LastLink::Follow)?;
     if inode.kind != InodeKind::File {
         return Err(FileError::NotRegular);
     }
     let mut end = 0;
-    from.image.data::<FileError>(&inode, &mut |offset, data| {
+    from.image(spot).data::<FileError>(&inode, &mut |offset, data| {
         io::copy(&mut io::repeat(0).take(offset - end), out)?;
         end = offset + data.len() as u64;
         Ok(out.write_all(data)?)
@@ -125,10 +127,10 @@ struct Copier<'a> {
     /// The directory below which everything is written.
     base: &'a Directory,
     entry_budget: Budget,
-    /// The inodes of the directories so far.
-    visited: HashSet<u32>,
-    /// The first copy of each inode that has several names.
-    originals: HashMap<u32, PathBuf>,
+    /// The directories so far.
+    visited: HashSet<Spot>,
+    /// The first copy of each inode that has several names, by the numbers of its volume and of the inode.
+    originals: HashMap<(usize, u32), PathBuf>,
     original_bytes: usize,
     copied: Copied,
 }
@@ -149,13 +151,13 @@ impl Copier<'_> {
         if node.inode.kind == InodeKind::Directory {
             self.visit(node, place)?;
             if exists {
-                return self.children(&node.inode, &parent.enter(name)?, place);
+                let directory = parent.enter(name)?;
+                return self.children(node, &directory, directory.names()?, place);
             }
             let directory = parent.create_directory(name)?;
-            self.children(&node.inode, &directory, place)?;
+            self.children(node, &directory, HashSet::new(), place)?;
             // The permissions may forbid new entries, and each new entry would change the times.
-            self.check_attributes(place, directory.set_attributes(&node.inode, self.options.keeps_owners));
-            return Ok(());
+            return self.set_metadata(node, directory.as_fd(), place);
         }
         if exists {
             // The existing file stays until its replacement is complete, and its other names keep the old contents.
@@ -177,16 +179,23 @@ impl Copier<'_> {
                 limits::EXT4_DEPTH_MAX
             )));
         }
-        if !self.visited.insert(node.number) {
+        if !self.visited.insert(node.spot) {
             return Err(FileError::Damaged("the directory has more than one name".to_owned()));
         }
         self.copied.directories += 1;
         Ok(())
     }
 
-    fn children(&mut self, inode: &Inode, directory: &Directory, place: &Place) -> Result<(), FileError> {
+    /// Copies the entries of a directory. `earlier` has the names that its copy had before.
+    fn children(
+        &mut self,
+        node: &Node,
+        directory: &Directory,
+        mut earlier: HashSet<OsString>,
+        place: &Place,
+    ) -> Result<(), FileError> {
         let from = self.from;
-        let outcome = from.image.entries(inode, &mut |entry| {
+        let outcome = from.image(node.spot).entries(&node.inode, &mut |entry| {
             self.check_cancelled()?;
             self.entry_budget.spend(1)?;
             let name = match checked_name(entry.name) {
@@ -194,8 +203,15 @@ impl Copier<'_> {
                 Err(error) => return self.copied.problems.tolerate(&place.guest, Err(error)),
             };
             let place = place.join(name);
-            match from.node(entry.inode).and_then(|node| self.entry(&node, directory, name, &place)) {
-                Err(error @ FileError::Special) => {
+            let outcome = from.cross(Spot { number: entry.inode, ..node.spot }).and_then(|child| {
+                // The host has found a file of another name, or one that this copy has created.
+                if !earlier.remove(name) && directory.has(name)? {
+                    return Err(FileError::Collides(place.host.clone()));
+                }
+                self.entry(&child, directory, name, &place)
+            });
+            match outcome {
+                Err(error @ (FileError::Special | FileError::Elsewhere(_))) => {
                     self.copied.warnings.add(&place.guest, error.to_string());
                     Ok(())
                 }
@@ -213,32 +229,57 @@ impl Copier<'_> {
         name: &OsStr,
         place: &Place,
     ) -> Result<(), FileError> {
-        if let Some(original) = self.originals.get(&node.number) {
+        if let Some(original) = self.originals.get(&(node.spot.image, node.spot.number)) {
             let Err(error) = parent.create_hard_link(name, self.base, original) else { return Ok(()) };
             self.copied.warnings.add(&place.guest, format!("the hard link is a separate copy: {error}"));
         }
         let inode = &node.inode;
-        let with_owner = self.options.keeps_owners;
-        let attributes = match inode.kind {
+        match inode.kind {
             InodeKind::File => {
                 let file = parent.create_file(name)?;
-                self.fill(inode, &file).inspect_err(|_| parent.discard(name))?;
-                host::set_attributes(&file, inode, with_owner)
+                self.fill(node, &file).inspect_err(|_| parent.discard(name))?;
+                self.set_metadata(node, file.as_fd(), place)
             }
             InodeKind::Link => {
-                parent.create_symbolic_link(name, &self.from.image.target(inode)?)?;
-                parent.set_link_attributes(name, inode, with_owner)
+                parent.create_symbolic_link(name, &self.from.image(node.spot).target(inode)?)?;
+                self.check_attributes(
+                    place,
+                    parent.set_link_attributes(name, inode, self.options.keeps_owners),
+                );
+                for attribute in self.attributes(node, place)?.unwrap_or_default() {
+                    self.copied.warnings.add(&place.guest, left_out(&attribute, "it is a symbolic link"));
+                }
+                Ok(())
             }
-            InodeKind::Pipe => host::set_attributes(&parent.create_pipe(name)?, inode, with_owner),
-            _ => return Err(FileError::Special),
-        };
-        self.check_attributes(place, attributes);
+            InodeKind::Pipe => self.set_metadata(node, parent.create_pipe(name)?.as_fd(), place),
+            _ => Err(FileError::Special),
+        }
+    }
+
+    /// Reads the extended attributes of a file. If they are damaged, reports that and returns none.
+    fn attributes(&mut self, node: &Node, place: &Place) -> Result<Option<Vec<Attribute>>, FileError> {
+        match self.from.image(node.spot).attributes(&node.inode) {
+            Ok(attributes) => Ok(Some(attributes)),
+            Err(fault) => self.copied.problems.tolerate(&place.guest, Err(fault.into())).map(|()| None),
+        }
+    }
+
+    fn set_metadata(&mut self, node: &Node, file: BorrowedFd<'_>, place: &Place) -> Result<(), FileError> {
+        let attributes = self.attributes(node, place)?;
+        let keeps_owners = self.options.keeps_owners;
+        let metadata = Metadata { inode: &node.inode, attributes: attributes.as_deref(), keeps_owners };
+        let mut differences = Vec::new();
+        let outcome = metadata.apply(file, &mut differences);
+        self.check_attributes(place, outcome);
+        for difference in differences {
+            self.copied.warnings.add(&place.guest, difference);
+        }
         Ok(())
     }
 
-    fn fill(&mut self, inode: &Inode, file: &File) -> Result<(), FileError> {
+    fn fill(&mut self, Node { spot, inode }: &Node, file: &File) -> Result<(), FileError> {
         let mut written = 0;
-        self.from.image.data::<FileError>(inode, &mut |offset, data| {
+        self.from.image(*spot).data::<FileError>(inode, &mut |offset, data| {
             self.check_cancelled()?;
             file.write_all_at(data, offset)?;
             written += data.len() as u64;
@@ -259,12 +300,13 @@ impl Copier<'_> {
         } else {
             self.copied.files += 1;
         }
-        if node.inode.links == 1 || self.originals.contains_key(&node.number) {
+        let key = (node.spot.image, node.spot.number);
+        if node.inode.links == 1 || self.originals.contains_key(&key) {
             return;
         }
-        self.original_bytes += size_of::<(u32, PathBuf)>() + place.relative.capacity();
+        self.original_bytes += size_of_val(&key) + size_of::<PathBuf>() + place.relative.capacity();
         if self.original_bytes <= limits::HARD_LINK_BYTES_MAX {
-            self.originals.insert(node.number, place.relative.clone());
+            self.originals.insert(key, place.relative.clone());
         } else {
             self.copied
                 .warnings

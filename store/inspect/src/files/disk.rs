@@ -1,18 +1,25 @@
-//! A guest's disk, and the choice of a file system on it.
+//! A guest's disk, and the arrangement of the file systems on it.
 
 use std::path::Path;
 use std::sync::Arc;
 
 use sustain_proto::RegionName;
-use sustain_store::SnapshotReader;
+use sustain_proto::human::quoted;
+use sustain_store::{SnapshotReader, error_chain};
 
+use super::copy::stream;
 use super::error::{DiskError, FileError};
-use super::file_system::{FileSystem, LastLink};
+use super::file_system::{FileSystem, LastLink, Mounted};
+use super::fstab::{self, Line, Source};
 use super::volume::{Content, Volume};
 use crate::bytes::{Bytes, Window, partitions};
 use crate::ext4::{Ext4Fault, Image};
 use crate::limits;
 use crate::view::{ChunkFault, Chunks, RegionView};
+
+/// A file that only the appliance has, and the mount that its boot script makes.
+const APPLIANCE_FILE: &str = "/usr/lib/sustain/system";
+const APPLIANCE_FSTAB: &[u8] = b"/dev/vda2 /data ext4";
 
 /// A disk with its volumes.
 pub struct Disk {
@@ -47,21 +54,57 @@ impl Disk {
         &self.volumes
     }
 
-    /// Opens the partition with this number or label, or by default the root file system.
+    /// Opens the partition with this number or label, or by default the root file system with its mounts.
     ///
     /// # Errors
     /// If no single volume matches, or its file system cannot be read.
     pub fn file_system(&self, partition: Option<&str>) -> Result<FileSystem<'_>, DiskError> {
-        let Some(name) = partition else { return self.root() };
-        let is_named = |volume: &&Volume| match name.parse() {
+        let Some(name) = partition else {
+            let mut root = self.root()?;
+            for line in read_fstab(&root)? {
+                self.mount(&mut root, &line)?;
+            }
+            return Ok(root);
+        };
+        let is_wanted = |volume: &&Volume| match name.parse() {
             Ok(number) => volume.number == Some(number),
             Err(_) => volume.label.as_deref() == Some(name),
         };
-        match self.volumes.iter().filter(is_named).collect::<Vec<_>>()[..] {
+        match self.volumes.iter().filter(is_wanted).collect::<Vec<_>>()[..] {
             [] => Err(DiskError::NoPartition(name.to_owned())),
             [volume] => self.open_volume(volume),
             _ => Err(DiskError::Ambiguous),
         }
+    }
+
+    /// Applies a line of `/etc/fstab`. A guest would fail to mount at a point that does not exist.
+    fn mount<'a>(&'a self, root: &mut FileSystem<'a>, line: &Line) -> Result<(), ChunkFault> {
+        let point = match root.find(&line.point, LastLink::Follow) {
+            Ok(node) => node.spot,
+            Err(FileError::Read(fault)) => return Err(fault),
+            Err(_) => return Ok(()),
+        };
+        let text = quoted(&line.text);
+        let mounted = match (&line.source, self.volumes.iter().find(|volume| is_named(volume, &line.source)))
+        {
+            (_, Some(_)) if root.volumes().count() >= limits::FILE_SYSTEMS_MAX => Mounted::Unreadable(
+                format!("more than {} file systems, including {text},", limits::FILE_SYSTEMS_MAX),
+            ),
+            (_, Some(volume)) => match self.open_volume(volume) {
+                Ok(other) => root.add(other),
+                Err(error) => Mounted::Unreadable(format!("{text} ({})", error_chain(&error))),
+            },
+            (Source::Bind(path), None) => match root.find(path, LastLink::Follow) {
+                Ok(node) => Mounted::Directory(node.spot),
+                Err(error) => Mounted::Unreadable(format!("{text} ({})", error_chain(&error))),
+            },
+            (Source::Elsewhere, None) => Mounted::Elsewhere(text),
+            (_, None) => Mounted::Unreadable(format!(
+                "{text}, which is not known to be an ext4 partition of this disk,"
+            )),
+        };
+        root.mount(point, mounted);
+        Ok(())
     }
 
     /// Opens the only file system, or the only one that has `/etc`.
@@ -106,9 +149,37 @@ impl Disk {
             return Err(DiskError::NotExt4(volume.clone()));
         }
         match Image::open(Window { disk: &*self.bytes, offset: volume.offset, bytes: volume.bytes }) {
-            Ok(image) => Ok(FileSystem { volume, image }),
+            Ok(image) => Ok(FileSystem::new(volume, image)),
             Err(Ext4Fault::Read(fault)) => Err(fault.into()),
             Err(fault) => Err(DiskError::Open(volume.clone(), Box::new(fault.into()))),
         }
+    }
+}
+
+fn is_named(volume: &Volume, source: &Source) -> bool {
+    match source {
+        Source::Uuid(uuid) => volume.uuid.as_ref() == Some(uuid),
+        Source::Label(label) => volume.label.as_ref() == Some(label),
+        Source::PartitionId(id) => volume.entry.id == *id,
+        Source::PartitionName(name) => volume.entry.name == *name,
+        Source::Partition(number) => volume.number == Some(*number),
+        Source::Device | Source::Bind(_) | Source::Elsewhere => false,
+    }
+}
+
+/// Reads the mounts of a guest. One whose table is absent or damaged has none, and its other volumes stay unreached.
+fn read_fstab(root: &FileSystem<'_>) -> Result<Vec<Line>, ChunkFault> {
+    let path = Path::new("/etc/fstab");
+    let mut table = Vec::new();
+    let outcome = match root.find(path, LastLink::Follow) {
+        Ok(node) if node.inode.bytes <= limits::FSTAB_BYTES_MAX => stream(root, path, &mut table),
+        Err(FileError::NotFound) => {
+            root.find(Path::new(APPLIANCE_FILE), LastLink::Keep).map(|_| table.extend(APPLIANCE_FSTAB))
+        }
+        other => other.map(drop),
+    };
+    match outcome {
+        Err(FileError::Read(fault)) => Err(fault),
+        _ => Ok(fstab::parse(&table)),
     }
 }

@@ -62,6 +62,15 @@ pub enum FileError {
     /// The destination exists, and may not be replaced.
     #[error("{} already exists", quoted_path(.0))]
     Exists(PathBuf),
+    /// The host takes the name for another one, as a file system that ignores case does.
+    #[error("its name collides with that of another file at {}", quoted_path(.0))]
+    Collides(PathBuf),
+    /// The guest mounts something at the path that cannot be read.
+    #[error("the guest mounts {0} there")]
+    Unreadable(String),
+    /// The guest mounts something at the path that is not on its disk.
+    #[error("the guest mounts {0} there, whose files are not on its disk")]
+    Elsewhere(String),
     /// The host refused a write.
     #[error("cannot write the copy")]
     Write(#[from] io::Error),

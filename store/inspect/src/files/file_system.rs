@@ -1,5 +1,6 @@
-//! Resolves paths and lists directories in one of a guest's file systems.
+//! Resolves paths and lists directories across a guest's file systems.
 
+use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
@@ -12,16 +13,43 @@ use crate::bytes::Window;
 use crate::ext4::{Image, Inode, InodeKind, ROOT_INODE};
 use crate::limits;
 
-/// An open file system, with its journal applied. The work that it does in its lifetime is bounded.
+/// The files of a guest: a root file system and those mounted in it, with their journals applied. The work that each
+/// does in its lifetime is bounded.
 pub struct FileSystem<'a> {
-    /// The volume that holds it.
+    /// The volume that holds the root.
     pub volume: &'a Volume,
-    pub(crate) image: Image<Window<'a>>,
+    /// The open volumes, beginning with the root's.
+    images: Vec<(&'a Volume, Image<Window<'a>>)>,
+    /// What covers each mount point, by the number of the mount that has the point, and by its inode.
+    mounts: HashMap<(usize, u32), Mounted>,
 }
 
-/// An inode with its number.
-pub(crate) struct Node {
+/// Where a file is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) struct Spot {
+    /// The number of the mount through which it was reached. A bind mount shows one directory in two places.
+    pub(crate) mount: usize,
+    /// The number of its open volume.
+    pub(crate) image: usize,
+    /// The number of its inode.
     pub(crate) number: u32,
+}
+
+const ROOT: Spot = Spot { mount: 0, image: 0, number: ROOT_INODE };
+
+/// What is mounted at a point.
+pub(super) enum Mounted {
+    /// A directory on an open volume.
+    Directory(Spot),
+    /// This description of a file system that cannot be read.
+    Unreadable(String),
+    /// This description of a file system that is not on the disk.
+    Elsewhere(String),
+}
+
+/// An inode with its place.
+pub(crate) struct Node {
+    pub(crate) spot: Spot,
     pub(crate) inode: Inode,
 }
 
@@ -66,11 +94,42 @@ pub struct Listing {
     pub problems: Remarks,
 }
 
-impl FileSystem<'_> {
-    /// Names a part of the journal that may hold recent changes and has not been applied.
+impl<'a> FileSystem<'a> {
+    pub(super) fn new(volume: &'a Volume, image: Image<Window<'a>>) -> Self {
+        Self { volume, images: vec![(volume, image)], mounts: HashMap::new() }
+    }
+
+    /// The volumes whose files can be reached, beginning with the root's.
+    pub fn volumes(&self) -> impl Iterator<Item = &'a Volume> {
+        self.images.iter().map(|(volume, _)| *volume)
+    }
+
+    /// Makes the root of another file system available to [`Self::mount`]. A volume is kept open only once.
+    pub(super) fn add(&mut self, other: Self) -> Mounted {
+        let image = self.volumes().position(|volume| volume == other.volume).unwrap_or(self.images.len());
+        if image == self.images.len() {
+            self.images.extend(other.images);
+        }
+        Mounted::Directory(Spot { image, ..ROOT })
+    }
+
+    /// Covers a file. Later lookups of it lead to what is mounted.
+    pub(super) fn mount(&mut self, point: Spot, mounted: Mounted) {
+        let mounted = match mounted {
+            Mounted::Directory(top) => Mounted::Directory(Spot { mount: self.mounts.len() + 1, ..top }),
+            other => other,
+        };
+        self.mounts.entry((point.mount, point.number)).or_insert(mounted);
+    }
+
+    pub(crate) fn image(&self, spot: Spot) -> &Image<Window<'a>> {
+        &self.images[spot.image].1
+    }
+
+    /// Names a part of a journal that may hold recent changes and has not been applied.
     #[must_use]
-    pub const fn unapplied_journal(&self) -> Option<&'static str> {
-        self.image.superblock().unapplied_journal()
+    pub fn unapplied_journal(&self) -> Option<&'static str> {
+        self.images.iter().find_map(|(_, image)| image.superblock().unapplied_journal())
     }
 
     /// Lists the directory that a path leads to, or else describes the file or link itself.
@@ -79,21 +138,21 @@ impl FileSystem<'_> {
     /// If the path cannot be resolved, or a chunk cannot be read.
     pub fn list(&self, path: &Path) -> Result<Listing, FileError> {
         match self.find(path, LastLink::Follow) {
-            Ok(node) if node.inode.kind == InodeKind::Directory => self.list_directory(path, &node.inode),
+            Ok(node) if node.inode.kind == InodeKind::Directory => self.list_directory(path, &node),
             Ok(_) | Err(FileError::NotFound | FileError::NotDirectory | FileError::LinkLoop) => {
                 let node = self.find(path, LastLink::Keep)?;
-                let file = self.describe(path.file_name().unwrap_or_default(), node.number)?;
+                let file = self.describe(path.file_name().unwrap_or_default(), &node)?;
                 Ok(Listing { files: vec![file], problems: Remarks::default() })
             }
             Err(error) => Err(error),
         }
     }
 
-    fn list_directory(&self, path: &Path, directory: &Inode) -> Result<Listing, FileError> {
-        directory.check_unencrypted()?;
+    fn list_directory(&self, path: &Path, directory: &Node) -> Result<Listing, FileError> {
+        directory.inode.check_unencrypted()?;
         let mut listing = Listing::default();
         let mut bytes = 0;
-        let outcome = self.image.entries(directory, &mut |entry| {
+        let outcome = self.image(directory.spot).entries(&directory.inode, &mut |entry| {
             bytes += size_of::<FileInfo>() + entry.name.len();
             if bytes > limits::LISTING_BYTES_MAX {
                 return Err(FileError::Unsupported("listing all of so large a directory".to_owned()));
@@ -102,7 +161,13 @@ impl FileSystem<'_> {
                 Ok(name) => name,
                 Err(error) => return listing.problems.tolerate(path, Err(error)),
             };
-            match self.describe(name, entry.inode) {
+            let spot = Spot { number: entry.inode, ..directory.spot };
+            // A mount point is listed even if what covers it cannot be read.
+            let node = match self.cross(spot) {
+                Err(FileError::Unreadable(_) | FileError::Elsewhere(_)) => self.node(spot),
+                node => node,
+            };
+            match node.and_then(|node| self.describe(name, &node)) {
                 Ok(file) => {
                     bytes += file.target.as_deref().map_or(0, OsStr::len);
                     listing.files.push(file);
@@ -116,13 +181,13 @@ impl FileSystem<'_> {
         Ok(listing)
     }
 
-    fn describe(&self, name: &OsStr, number: u32) -> Result<FileInfo, FileError> {
-        let inode = self.node(number)?.inode;
-        let target = if inode.kind == InodeKind::Link { Some(self.image.target(&inode)?) } else { None };
+    fn describe(&self, name: &OsStr, Node { spot, inode }: &Node) -> Result<FileInfo, FileError> {
+        let target =
+            if inode.kind == InodeKind::Link { Some(self.image(*spot).target(inode)?) } else { None };
         Ok(FileInfo {
             name: name.to_owned(),
             kind: inode.kind,
-            inode: number,
+            inode: spot.number,
             mode: inode.mode,
             links: inode.links,
             uid: inode.uid,
@@ -133,18 +198,28 @@ impl FileSystem<'_> {
         })
     }
 
-    pub(super) fn node(&self, number: u32) -> Result<Node, FileError> {
-        match self.image.inode(number)? {
-            Some(inode) => Ok(Node { number, inode }),
-            None => Err(FileError::Damaged(format!("inode {number} is not in use"))),
+    fn node(&self, spot: Spot) -> Result<Node, FileError> {
+        match self.image(spot).inode(spot.number)? {
+            Some(inode) => Ok(Node { spot, inode }),
+            None => Err(FileError::Damaged(format!("inode {} is not in use", spot.number))),
         }
     }
 
-    /// Resolves a path with this file system as the root, which neither `..` nor a link can leave.
+    /// Returns the file at a spot, or what is mounted there. Each mount has a greater number than its point's.
+    pub(super) fn cross(&self, spot: Spot) -> Result<Node, FileError> {
+        match self.mounts.get(&(spot.mount, spot.number)) {
+            Some(Mounted::Directory(top)) => self.cross(*top),
+            Some(Mounted::Unreadable(what)) => Err(FileError::Unreadable(what.clone())),
+            Some(Mounted::Elsewhere(what)) => Err(FileError::Elsewhere(what.clone())),
+            None => self.node(spot),
+        }
+    }
+
+    /// Resolves a path from the root, which neither `..` nor a link can leave.
     pub(crate) fn find(&self, path: &Path, last_link: LastLink) -> Result<Node, FileError> {
         let mut pending = reversed_components(path.as_os_str().as_bytes());
         let mut parents = Vec::new();
-        let mut current = self.node(ROOT_INODE)?;
+        let mut current = self.node(ROOT)?;
         let mut links = 0;
         while let Some(name) = pending.pop() {
             if current.inode.kind != InodeKind::Directory {
@@ -154,12 +229,12 @@ impl FileSystem<'_> {
                 continue;
             }
             if name == b".." {
-                current = self.node(parents.pop().unwrap_or(ROOT_INODE))?;
+                current = self.node(parents.pop().unwrap_or(ROOT))?;
                 continue;
             }
-            let child = self.child(&current.inode, &name)?;
+            let child = self.child(&current, &name)?;
             if child.inode.kind != InodeKind::Link || (pending.is_empty() && last_link == LastLink::Keep) {
-                parents.push(current.number);
+                parents.push(current.spot);
                 current = child;
                 continue;
             }
@@ -167,19 +242,19 @@ impl FileSystem<'_> {
             if links > limits::LINKS_FOLLOWED_MAX {
                 return Err(FileError::LinkLoop);
             }
-            let target = self.image.target(&child.inode)?;
+            let target = self.image(child.spot).target(&child.inode)?;
             if target.starts_with(b"/") {
                 parents.clear();
-                current = self.node(ROOT_INODE)?;
+                current = self.node(ROOT)?;
             }
             pending.extend(reversed_components(&target));
         }
         Ok(current)
     }
 
-    fn child(&self, directory: &Inode, name: &[u8]) -> Result<Node, FileError> {
+    fn child(&self, directory: &Node, name: &[u8]) -> Result<Node, FileError> {
         let mut found = None;
-        let outcome = self.image.entries(directory, &mut |entry| {
+        let outcome = self.image(directory.spot).entries(&directory.inode, &mut |entry| {
             if entry.name == name {
                 found.get_or_insert(entry.inode);
             }
@@ -187,7 +262,7 @@ impl FileSystem<'_> {
         });
         match found {
             // Damage after the entry does not concern this file.
-            Some(number) => self.node(number),
+            Some(number) => self.cross(Spot { number, ..directory.spot }),
             None => outcome.and(Err(FileError::NotFound)),
         }
     }

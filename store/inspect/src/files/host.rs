@@ -1,19 +1,18 @@
 //! Creates files on the host. Every call names one entry of an open directory and follows no symbolic link, so neither
 //! a copied link nor an existing one can redirect a write.
 
-use std::ffi::OsStr;
+use std::collections::HashSet;
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use rustix::fs::{self, AtFlags, FileType, Gid, Mode, OFlags, Timespec, Timestamps, Uid};
 use rustix::io::Errno;
 
 use crate::ext4::{Inode, Time};
-
-/// The permissions and the sticky bit. The setuid and setgid bits would give a guest's program privileges on the host.
-const KEPT_MODE: u16 = 0o1777;
 
 /// A file is private until it is complete.
 const PRIVATE: Mode = Mode::RUSR.union(Mode::WUSR);
@@ -37,6 +36,19 @@ impl Directory {
             Err(Errno::NOENT) => Ok(false),
             Err(errno) => Err(errno.into()),
         }
+    }
+
+    /// Lists the entries as the host spells them; none if the caller may not read the directory.
+    pub(super) fn names(&self) -> io::Result<HashSet<OsString>> {
+        let mut names = HashSet::new();
+        let directory = match self.open_entry(".".as_ref(), OFlags::RDONLY | OFlags::DIRECTORY) {
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Ok(names),
+            outcome => outcome?,
+        };
+        for entry in fs::Dir::new(directory)? {
+            names.insert(OsStr::from_bytes(entry?.file_name().to_bytes()).to_owned());
+        }
+        Ok(names)
     }
 
     pub(super) fn enter(&self, name: &OsStr) -> io::Result<Self> {
@@ -92,32 +104,25 @@ impl Directory {
         }
         Ok(fs::utimensat(&self.0, name, &times(inode), AtFlags::SYMLINK_NOFOLLOW)?)
     }
-
-    pub(super) fn set_attributes(&self, inode: &Inode, with_owner: bool) -> io::Result<()> {
-        set_attributes(&self.0, inode, with_owner)
-    }
 }
 
-/// Gives an open file the times and permissions of an inode, and optionally its owner and group.
-pub(super) fn set_attributes(file: &impl AsFd, inode: &Inode, with_owner: bool) -> io::Result<()> {
-    fs::futimens(file, &times(inode))?;
-    if with_owner {
-        fs::fchown(file, user(inode), group(inode))?;
+impl AsFd for Directory {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
     }
-    Ok(fs::fchmod(file, Mode::from_raw_mode((inode.mode & KEPT_MODE).into()))?)
 }
 
 /// The owner, unless it is the reserved ID -1.
-fn user(inode: &Inode) -> Option<Uid> {
+pub(super) fn user(inode: &Inode) -> Option<Uid> {
     if inode.uid == u32::MAX { None } else { Some(Uid::from_raw(inode.uid)) }
 }
 
 /// The group, unless it is the reserved ID -1.
-fn group(inode: &Inode) -> Option<Gid> {
+pub(super) fn group(inode: &Inode) -> Option<Gid> {
     if inode.gid == u32::MAX { None } else { Some(Gid::from_raw(inode.gid)) }
 }
 
-fn times(inode: &Inode) -> Timestamps {
+pub(super) fn times(inode: &Inode) -> Timestamps {
     let convert = |time: Time| Timespec { tv_sec: time.seconds, tv_nsec: time.nanoseconds.into() };
     Timestamps { last_access: convert(inode.accessed), last_modification: convert(inode.modified) }
 }

@@ -1,11 +1,14 @@
-//! Lists and copies the files on a guest's disk. A [`Disk`] has volumes, of which one is opened as a [`FileSystem`].
+//! Lists and copies the files on a guest's disk. A [`Disk`] has volumes, which are mounted in a [`FileSystem`].
 
+mod acl;
 mod copy;
 mod destination;
 mod disk;
 mod error;
 mod file_system;
+mod fstab;
 mod host;
+mod metadata;
 mod volume;
 
 pub use copy::{Copied, CopyOptions, copy, stream};

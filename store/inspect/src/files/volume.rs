@@ -6,7 +6,7 @@ use serde::Serialize;
 use sustain_proto::human::{Size, quoted};
 
 use crate::bytes::{Bytes, Window};
-use crate::ext4::{SUPERBLOCK_AT, SUPERBLOCK_BYTES, holds_ext4, label};
+use crate::ext4::{SUPERBLOCK_AT, SUPERBLOCK_BYTES, holds_ext4, label, le16, le32, uuid};
 use crate::view::ChunkFault;
 
 /// The magic numbers of other formats, with their offsets.
@@ -57,16 +57,52 @@ pub struct Volume {
     pub content: Content,
     /// The label of its ext4 file system.
     pub label: Option<String>,
+    /// The UUID of its ext4 file system.
+    #[serde(skip)]
+    pub(super) uuid: Option<String>,
+    #[serde(skip)]
+    pub(super) entry: TableEntry,
+}
+
+/// The names that a partition table gives to a partition. Both are empty if it gives none.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct TableEntry {
+    /// Linux's `PARTUUID`, without hyphens.
+    pub(super) id: String,
+    pub(super) name: String,
+}
+
+impl TableEntry {
+    /// Reads the entry in the primary GPT, or else derives the ID from the signature in the MBR.
+    fn read(disk: &dyn Bytes, number: u32) -> Result<Self, ChunkFault> {
+        let mut start = [0; 1_024];
+        disk.read(0, &mut start)?;
+        if !start[512..].starts_with(b"EFI PART") {
+            return Ok(Self { id: format!("{:08x}{number:02x}", le32(&start, 440)), name: String::new() });
+        }
+        let array = u64::from(le32(&start, 512 + 72)) * 512;
+        let mut entry = [0; 128];
+        let offset = u64::from(number.saturating_sub(1)) * u64::from(le16(&start, 512 + 84));
+        disk.read(array + offset, &mut entry)?;
+        // The first three fields of a GUID are little-endian.
+        let order = [3, 2, 1, 0, 5, 4, 7, 6, 8, 9, 10, 11, 12, 13, 14, 15];
+        let id = order.iter().fold(0, |id, at| id << 8 | u128::from(entry[16 + at]));
+        let name: Vec<u16> =
+            (56..128).step_by(2).map(|at| le16(&entry, at)).take_while(|unit| *unit != 0).collect();
+        Ok(Self { id: format!("{id:032x}"), name: String::from_utf16_lossy(&name) })
+    }
 }
 
 impl Volume {
     pub(super) fn probe(number: Option<u32>, window: Window<'_>) -> Result<Self, ChunkFault> {
-        let volume =
-            |content, label| Self { number, offset: window.offset, bytes: window.bytes, content, label };
+        let entry =
+            number.map(|number| TableEntry::read(window.disk, number)).transpose()?.unwrap_or_default();
+        let Window { offset, bytes, .. } = window;
+        let volume = |content, label| Self { number, offset, bytes, content, label, uuid: None, entry };
         let mut superblock = [0; SUPERBLOCK_BYTES];
         window.read(SUPERBLOCK_AT, &mut superblock)?;
         if holds_ext4(&superblock) {
-            return Ok(volume(Content::Ext4, label(&superblock)));
+            return Ok(Self { uuid: Some(uuid(&superblock)), ..volume(Content::Ext4, label(&superblock)) });
         }
         for (offset, magic, content) in SIGNATURES {
             let mut found = vec![0; magic.len()];

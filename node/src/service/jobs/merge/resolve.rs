@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use sustain_proto::wire::{Reply, Resolution, SnapshotSummary};
-use sustain_proto::{Held, PinName, SnapshotId, Term};
+use sustain_proto::{Held, PinName, SnapshotId, Stored, Term};
 use sustain_store::error_chain;
 use tokio::sync::oneshot;
 
@@ -23,6 +23,10 @@ pub(crate) struct Resolver {
     /// The snapshots that were pinned here once, so that `snapctl unpin` lasts.
     pinned: BTreeSet<Held>,
     file: StateFile,
+    /// The stored snapshots that came back from the archive for their pins. Without the records of the former cluster,
+    /// they look like branches.
+    inherited: BTreeSet<Held>,
+    inherited_file: StateFile,
     pin_due_ms: u64,
     command: Option<Pending>,
     /// Heads that a resolution has left behind, which must not be merged.
@@ -54,9 +58,12 @@ fn left_behind(cx: &Context, machine: &Machine) -> impl Iterator<Item = (Held, S
 impl Resolver {
     pub(crate) fn load(directory: &Path) -> Self {
         let file = StateFile::new(directory, "resolved.json");
+        let inherited_file = StateFile::new(directory, "inherited.json");
         Self {
             pinned: file.read(),
             file,
+            inherited: inherited_file.read(),
+            inherited_file,
             pin_due_ms: 0,
             command: None,
             heads: Vec::new(),
@@ -65,9 +72,14 @@ impl Resolver {
         }
     }
 
-    /// Forgets the heads of the previous listing of the store.
-    pub(crate) fn clear_heads(&mut self) {
+    /// Forgets the heads of the previous listing of the store. An inherited snapshot stays so after it is unpinned.
+    pub(crate) fn listed(&mut self, cx: &Context, stored: &[Stored], mut inherited: BTreeSet<Held>) {
         self.heads.clear();
+        inherited.extend(stored.iter().map(Stored::held).filter(|held| self.inherited.contains(held)));
+        if inherited != self.inherited {
+            self.inherited = inherited;
+            self.inherited_file.write(&cx.tasks, &self.inherited);
+        }
     }
 
     pub(crate) fn has_pruned(&self, head: &Head) -> bool {
@@ -104,7 +116,8 @@ impl Resolver {
     /// unless this node is a primary that can merge now.
     pub(crate) fn tick(&mut self, cx: &Context, machine: &Machine, merger: &mut Merger, term: Option<Term>) {
         let heads = std::mem::take(&mut merger.heads).into_iter();
-        let (left, others): (Vec<Head>, _) = heads.partition(|head| machine.is_pinned(head.held));
+        let (left, others): (Vec<Head>, _) =
+            heads.partition(|head| machine.is_pinned(head.held) || self.inherited.contains(&head.held));
         merger.heads = others;
         self.heads.extend(left);
         match left_behind(cx, machine).find(|(held, _)| !self.pinned.contains(held)) {
@@ -177,7 +190,10 @@ impl Resolver {
     /// Makes a pinned or idle branch the second parent of the next snapshot, as a merge does. The stores then no longer
     /// keep it as a head.
     fn prune(&mut self, cx: &Context, machine: &Machine, merger: &mut Merger, term: Term) {
-        let pinned = self.heads.iter().filter(|head| self.pinned.contains(&head.held));
+        let pinned = self
+            .heads
+            .iter()
+            .filter(|head| self.pinned.contains(&head.held) || self.inherited.contains(&head.held));
         let is_idle = |head: &&Head| merger.helper.is_none() && machine.is_idle_branch(head.held, term);
         let expired =
             self.idle.expired(cx.now_ms(), merger.heads.iter().filter(is_idle).map(|head| head.held));

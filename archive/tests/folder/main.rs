@@ -2,16 +2,21 @@
 
 #![cfg(test)]
 
+mod model;
+
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::fs::{self, File};
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use sustain_archive::internal::{
-    ArchiveError, Bucket, Credentials, LEASE, Location, Options, Series, SeriesName, Summary, Upload,
-    Uploaded, Verified, fetch, verify,
+    ArchiveError, Bucket, Credentials, Fetch, Keep, LEASE, Lead, Location, Members, Options, Policies,
+    Precedent, Prune, Series, SeriesName, Standing, Survey, Unpruned, Upload, Uploaded, Verified, all_series,
+    verify,
 };
 use sustain_proto::{NodeId, SnapshotId, VersionedManifest};
 use sustain_store::{
@@ -27,7 +32,8 @@ struct Rig {
     store: Store,
     name: SeriesName,
     now_ms: u64,
-    retention: Retention,
+    /// The retention that each upload finds recorded; none for an archive of version 0.2.0.
+    retention: Option<Retention>,
     state: Vec<u8>,
     /// The contents of the snapshot that was pushed at each time.
     pushed: BTreeMap<u64, Vec<u8>>,
@@ -44,6 +50,23 @@ fn node(number: u8) -> NodeId {
     NodeId::from_bytes([number; 32])
 }
 
+fn members() -> Members {
+    [1, 2, 3].map(node).into()
+}
+
+fn open_folder(folder: &Path, options: Options) -> Bucket {
+    let url = folder.to_str().unwrap().to_owned();
+    Bucket::create(&Location { url, endpoint: None, region: None, credentials: None }, options).unwrap()
+}
+
+fn definitions(name: &SeriesName) -> [(String, Vec<u8>); 1] {
+    [(name.to_string(), [&b"facts"[..], blake3::hash(b"facts").as_bytes()].concat())]
+}
+
+fn fetch(series: &Series<'_>, id: SnapshotId, store: &Store) -> Result<(), ArchiveError> {
+    Fetch { store, kept: None, progress: &|_, _| Ok(()) }.snapshot(series, id)
+}
+
 fn files_below(directory: &Path) -> Vec<PathBuf> {
     let paths = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
     paths.flat_map(|path| if path.is_dir() { files_below(&path) } else { vec![path] }).collect()
@@ -57,15 +80,14 @@ impl Rig {
             directory,
             name: SeriesName::created("mail".parse().unwrap(), "0123".to_owned()),
             now_ms: 2_400 * HOUR_MS,
-            retention,
+            retention: Some(retention),
             state: noise(0, 256 << 10),
             pushed: BTreeMap::new(),
         }
     }
 
     fn bucket(&self, options: Options) -> Bucket {
-        let url = self.directory.path().join("archive").to_str().unwrap().to_owned();
-        Bucket::create(&Location { url, endpoint: None, region: None, credentials: None }, options).unwrap()
+        open_folder(&self.directory.path().join("archive"), options)
     }
 
     fn files(&self, kind: &str) -> Vec<PathBuf> {
@@ -107,27 +129,28 @@ impl Rig {
         before_pack: &dyn Fn(&Options, u64),
     ) -> Result<Uploaded, ArchiveError> {
         let options = Options::default();
+        let bucket = self.bucket(options.clone());
+        if let Some(Retention { keep_last, keep_hourly, keep_daily }) = self.retention {
+            let keep = Keep { keep_last, keep_hourly, keep_daily };
+            Policies::read(&bucket)?.record(&bucket, node(own), &members(), keep)?;
+        }
         let branch = self.store.snapshots(None).unwrap();
-        let latest = branch.last().unwrap().id;
-        let definition = [&b"facts"[..], blake3::hash(b"facts").as_bytes()].concat();
+        let standing =
+            Standing { node: node(own), members: members(), lead: Lead::Files, branch, is_current: true };
         let upload = Upload {
             store: &self.store,
             series: &self.name,
-            summary: Summary {
-                latest,
-                node: node(own),
-                began_ms: self.now_ms,
-                current_ms: 0,
-                is_deleted: false,
-            },
-            branch: &branch,
-            definitions: &[(self.name.to_string(), definition)],
-            retention: self.retention,
+            standing: &standing,
+            recheck: &|| standing.clone(),
+            began_ms: self.now_ms,
+            is_claim: false,
+            definitions: &definitions(&self.name),
+            unrecorded: None,
             backfill_max: Duration::MAX,
             damaged,
             progress: &|done, _| before_pack(&options, done),
         };
-        upload.run(&self.bucket(options.clone()))
+        upload.run(&bucket)
     }
 
     fn upload(&self) -> Uploaded {
@@ -153,7 +176,7 @@ impl Rig {
         for archived in series.snapshots() {
             let scratch = tempfile::tempdir().unwrap();
             let store = new_store(&scratch.path().join("store"));
-            fetch(&series, archived.snapshot, &store, &|_, _| Ok(()))?;
+            fetch(&series, archived.snapshot, &store)?;
             assert_eq!(store.verify(&NoProgress).unwrap().bad, []);
             if let Some(expected) = self.pushed.get(&archived.time_ms) {
                 store
@@ -286,7 +309,7 @@ fn a_node_with_a_wrong_clock_prunes_nothing_while_another_renews_its_lease() {
         rig.push_after(1);
         rig.upload();
     }
-    rig.retention = Retention::NOTHING;
+    rig.retention = Some(Retention::NOTHING);
     let leases = rig.directory.path().join(format!("archive/{}/leases", rig.name));
     fs::create_dir_all(leases.join(format!("{}/obstacle", node(1)))).unwrap();
     let other = File::create(leases.join(node(2).to_string())).unwrap();
@@ -335,7 +358,10 @@ fn damage_to_any_object_is_found_frees_nothing_and_is_repaired() {
         rig.upload();
     }
     let mut files = ["packs", "bases", "manifests", "definitions"].map(|kind| rig.files(kind)).concat();
-    files.push(rig.directory.path().join(format!("archive/{}/summary.json", rig.name)));
+    files.extend(
+        ["summary.json", "histories"]
+            .map(|it| rig.directory.path().join(format!("archive/{}/{it}", rig.name))),
+    );
     for file in files {
         let mut contents = fs::read(&file).unwrap();
         contents[4] ^= 1;
@@ -384,6 +410,104 @@ fn a_second_node_waits_until_the_lease_is_released_or_has_lapsed() {
     assert!(matches!(second(), Err(ArchiveError::Busy)));
     dead.set_modified(SystemTime::now() - LEASE - Duration::from_secs(1)).unwrap();
     second().unwrap();
+}
+
+/// Makes an archive look as version 0.2.0 has left it: no records but a summary without a branch.
+fn forget_records(rig: &mut Rig) {
+    let top = rig.directory.path().join("archive");
+    fs::remove_dir_all(top.join("retention")).unwrap();
+    fs::remove_file(top.join(format!("{}/histories", rig.name))).unwrap();
+    let file = top.join(format!("{}/summary.json", rig.name));
+    let mut summary: serde_json::Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
+    summary.as_object_mut().unwrap().remove("branch").unwrap();
+    fs::write(file, summary.to_string()).unwrap();
+    rig.retention = None;
+}
+
+#[test]
+fn only_the_node_that_wrote_an_old_archive_knows_its_retention() {
+    let mut rig = Rig::new(Retention::EVERYTHING);
+    for _ in 0..5 {
+        rig.push_after(1);
+        rig.upload();
+    }
+    forget_records(&mut rig);
+    let bucket = rig.bucket(Options::default());
+    let own = Keep { keep_last: 2, keep_hourly: 0, keep_daily: 0 };
+    let series = [rig.name.clone()];
+    let survey = |number, members: &Members| Survey::of(&bucket, node(number), members, &series).unwrap();
+    assert_eq!(survey(1, &members()).retention(own, true), Some(own));
+    assert_eq!(survey(1, &members()).retention(own, false), None, "the node has lost its settings");
+    assert_eq!(survey(2, &members()).retention(own, true), None, "a replacement has never written");
+    assert_eq!(survey(9, &[node(9)].into()).retention(own, true), None, "a recovered cluster");
+
+    rig.push_after(1);
+    let uploaded = rig.upload_as(2, &[], &|_, _| ()).unwrap();
+    assert_eq!((uploaded.snapshots, uploaded.unpruned), (6, Some(Unpruned::UnknownRetention)));
+    let expiring = survey(2, &members()).expiring(own).unwrap();
+    survey(2, &members()).record(own).unwrap();
+    assert_eq!((expiring.len(), rig.upload().pruned), (4, 4));
+}
+
+#[test]
+fn a_damaged_record_of_the_retention_prunes_nothing() {
+    let mut rig = Rig::new(Retention { keep_last: 9, ..Retention::NOTHING });
+    for _ in 0..3 {
+        rig.push_after(1);
+        rig.upload();
+    }
+    rig.retention = None;
+    let file = rig.directory.path().join(format!("archive/retention/{}", node(1)));
+    fs::write(&file, fs::read_to_string(&file).unwrap().replace("last\":9", "last\":1")).unwrap();
+    assert_eq!(rig.upload().unpruned, Some(Unpruned::UnknownRetention));
+    let bucket = rig.bucket(Options::default());
+    let series = Series::read(&bucket, &rig.name).unwrap();
+    assert!(Prune::Expired.select(&series, &Policies::read(&bucket).unwrap()).is_empty());
+    assert_eq!(rig.recover_all().unwrap(), [2, 1, 0]);
+    let survey = Survey::of(&bucket, node(2), &members(), &[]).unwrap();
+    assert_eq!(survey.precedent, Precedent::Unknown { is_uploader: false });
+}
+
+/// A rename has the same effect on a path as an unmount.
+#[test]
+fn a_folder_that_goes_away_during_an_upload_leaves_nothing_in_its_place() {
+    let mut rig = Rig::new(Retention::NOTHING);
+    rig.push_after(1);
+    let folder = rig.directory.path().join("archive");
+    let unmount = |_: &Options, done| {
+        if done == 0 {
+            fs::rename(&folder, folder.with_extension("unplugged")).unwrap();
+            fs::create_dir(&folder).unwrap();
+        }
+    };
+    let error = rig.upload_as(1, &[], &unmount).unwrap_err();
+    assert!(error.to_string().contains("unmounted"), "{error}");
+    assert_eq!(fs::read_dir(folder).unwrap().count(), 0);
+}
+
+#[test]
+fn the_files_of_other_programs_are_ignored_and_kept_in_every_directory() {
+    let mut rig = Rig::new(Retention::NOTHING);
+    let pinned = rig.push_after(1);
+    rig.store.pin(pinned, &"before".parse().unwrap()).unwrap();
+    rig.upload();
+    let top = rig.directory.path().join("archive");
+    let mut directories: Vec<PathBuf> =
+        files_below(&top).iter().map(|it| it.parent().unwrap().to_owned()).collect();
+    directories.push(top.join(format!("{}/leases", rig.name)));
+    let mut foreign = Vec::new();
+    for directory in directories {
+        for name in [&b"Icon\r"[..], b"B\xfccher", b".DS_Store", b"Thumbs.db"] {
+            foreign.push(directory.join(OsStr::from_bytes(name)));
+            File::create(foreign.last().unwrap()).unwrap();
+        }
+        let _ = std::os::unix::fs::symlink("@eaDir", directory.join("@eaDir"));
+    }
+    rig.push_after(1);
+    rig.upload();
+    assert_eq!(all_series(&rig.bucket(Options::default())).unwrap(), [rig.name.clone()].into());
+    assert_eq!(rig.recover_all().unwrap(), [1, 0]);
+    assert!(foreign.iter().all(|file| file.exists()));
 }
 
 #[test]

@@ -1,0 +1,119 @@
+//! The retention of each cluster, which the archive records so that it outlives the nodes.
+
+use serde::{Deserialize, Serialize};
+use sustain_proto::NodeId;
+use sustain_store::Retention;
+
+use crate::bucket::Bucket;
+use crate::error::ArchiveError;
+use crate::standing::Members;
+use crate::{limits, record};
+
+const DIRECTORY: &str = "retention";
+
+/// The numbers of snapshots that an archive keeps of each service, besides the latest and the pinned ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Keep {
+    /// The number of the newest uploads to keep.
+    pub keep_last: u32,
+    /// The number of hours of which to keep a snapshot.
+    pub keep_hourly: u32,
+    /// The number of days of which to keep a snapshot.
+    pub keep_daily: u32,
+}
+
+impl Default for Keep {
+    fn default() -> Self {
+        Self { keep_last: 3, keep_hourly: 24, keep_daily: 30 }
+    }
+}
+
+impl Keep {
+    /// A retention that keeps all that either does.
+    #[must_use]
+    pub fn union(self, other: Self) -> Self {
+        Self {
+            keep_last: self.keep_last.max(other.keep_last),
+            keep_hourly: self.keep_hourly.max(other.keep_hourly),
+            keep_daily: self.keep_daily.max(other.keep_daily),
+        }
+    }
+
+    pub(crate) const fn retention(self) -> Retention {
+        Retention { keep_last: self.keep_last, keep_hourly: self.keep_hourly, keep_daily: self.keep_daily }
+    }
+}
+
+/// A change of the retention that a full archive has refused to record. It lapses once the record changes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Unrecorded {
+    /// What the archive had recorded.
+    pub from: Option<Keep>,
+    /// What the operator has chosen.
+    pub to: Keep,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Policy {
+    members: Members,
+    #[serde(flatten)]
+    keep: Keep,
+}
+
+/// The records of all clusters, each with the node after which it is named. A damaged one has no policy.
+#[derive(Debug)]
+pub struct Policies(Vec<(NodeId, Option<Policy>)>);
+
+impl Policies {
+    /// Reads the records.
+    ///
+    /// # Errors
+    /// If the archive is unavailable.
+    pub fn read(bucket: &Bucket) -> Result<Self, ArchiveError> {
+        let mut all = Vec::new();
+        for listed in bucket.list(DIRECTORY)? {
+            let Some(node) = listed.node_in(DIRECTORY) else { continue };
+            if all.len() == limits::POLICIES_MAX {
+                let fault = "has too many objects";
+                return Err(ArchiveError::Damaged { object: DIRECTORY.to_owned(), fault });
+            }
+            match record::read(bucket, &listed.name) {
+                Err(ArchiveError::Damaged { .. }) => all.push((node, None)),
+                policy => all.push((node, policy?)),
+            }
+        }
+        Ok(Self(all))
+    }
+
+    fn records<'a>(&'a self, members: &'a Members) -> impl Iterator<Item = &'a (NodeId, Option<Policy>)> {
+        self.0.iter().filter(|(node, policy)| {
+            members.contains(node) || policy.as_ref().is_some_and(|it| !it.members.is_disjoint(members))
+        })
+    }
+
+    /// The retention of a cluster; none if it has no record, or a damaged one. Two nodes can each have made a record.
+    #[must_use]
+    pub fn of(&self, members: &Members) -> Option<Keep> {
+        let all: Option<Vec<Keep>> = self.records(members).map(|(_, it)| Some(it.as_ref()?.keep)).collect();
+        all?.into_iter().reduce(Keep::union)
+    }
+
+    /// Records the retention of a node's cluster.
+    ///
+    /// # Errors
+    /// If the archive is unavailable or full.
+    pub fn record(
+        &self,
+        bucket: &Bucket,
+        node: NodeId,
+        members: &Members,
+        keep: Keep,
+    ) -> Result<(), ArchiveError> {
+        let mut names: Vec<NodeId> = self.records(members).map(|(name, _)| *name).collect();
+        if names.is_empty() {
+            names.push(node);
+        }
+        let policy = Policy { members: members.clone(), keep };
+        names.iter().try_for_each(|name| record::write(bucket, &format!("{DIRECTORY}/{name}"), &policy))
+    }
+}

@@ -1,0 +1,187 @@
+//! Changes a node's archive settings, and the retention that its archive records.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use sustain_archive::internal::{ArchiveError, Archived, Bucket, Keep, Location, Options, Unrecorded};
+
+use super::mounts::{check_mounted, is_same_folder};
+use super::round::survey;
+use super::settings::{ArchiveSettings, check_keep, write_json};
+use crate::api::admin::{AdminState, blocking};
+use crate::exit;
+use crate::failure::Failure;
+
+/// An operator's change of the settings.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ArchiveChange {
+    /// The new settings. Their retention counts only for an archive without snapshots of the cluster's services.
+    pub settings: ArchiveSettings,
+    /// The number of the newest uploads to keep, if the operator has named it.
+    pub keep_last: Option<u32>,
+    /// The number of hours of which to keep a snapshot, if the operator has named it.
+    pub keep_hourly: Option<u32>,
+    /// The number of days of which to keep a snapshot, if the operator has named it.
+    pub keep_daily: Option<u32>,
+    /// Whether only to report the effect.
+    pub is_dry_run: bool,
+}
+
+/// The effect of a change.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ArchiveEffect {
+    /// The archive's retention; none if it is unknown, so that nothing is pruned.
+    pub keep: Option<Keep>,
+    /// The snapshots that a changed retention no longer keeps. Only a dry run lists them.
+    pub expiring: Vec<Archived>,
+}
+
+impl ArchiveChange {
+    /// Applies the numbers that the operator has named to the retention that is in force.
+    fn keep(&self, in_force: Option<Keep>) -> Option<Keep> {
+        if self.keep_last.or(self.keep_hourly).or(self.keep_daily).is_none() {
+            return in_force;
+        }
+        let before = in_force.unwrap_or(self.settings.keep);
+        Some(Keep {
+            keep_last: self.keep_last.unwrap_or(before.keep_last),
+            keep_hourly: self.keep_hourly.unwrap_or(before.keep_hourly),
+            keep_daily: self.keep_daily.unwrap_or(before.keep_daily),
+        })
+    }
+}
+
+/// Replaces or removes the settings as a whole. A number of the retention counts as named if it differs from this
+/// node's, because the caller repeats the others.
+pub(crate) async fn replace(
+    state: Arc<AdminState>,
+    settings: Option<ArchiveSettings>,
+) -> Result<(), Failure> {
+    let Some(settings) = settings else { return blocking(move || install(&state, None, false)).await };
+    let before = state.archiver.settings().map(|current| current.keep).unwrap_or_default();
+    let named = |number: fn(&Keep) -> u32| Some(number(&settings.keep)).filter(|new| *new != number(&before));
+    let call = ArchiveChange {
+        keep_last: named(|keep| keep.keep_last),
+        keep_hourly: named(|keep| keep.keep_hourly),
+        keep_daily: named(|keep| keep.keep_daily),
+        settings,
+        is_dry_run: false,
+    };
+    change(state, call).await.map(drop)
+}
+
+/// Changes the settings. A new location must pass a test write. A running upload ends, and later resumes.
+pub(crate) async fn change(state: Arc<AdminState>, call: ArchiveChange) -> Result<ArchiveEffect, Failure> {
+    call.settings.check()?;
+    check_keep(call.keep(Some(Keep { keep_last: 0, keep_hourly: 0, keep_daily: 0 })))?;
+    if !state.definitions.can_author() {
+        return Err(Failure::new(exit::KEY, "this node cannot archive, because it lacks the cluster secret")
+            .with_hint("run the command on the nodes that can run services"));
+    }
+    blocking(move || apply(&state, &call)).await
+}
+
+fn apply(state: &AdminState, call: &ArchiveChange) -> Result<ArchiveEffect, Failure> {
+    let mut settings = call.settings.clone();
+    let current = state.archiver.settings();
+    let former_mount = current.as_ref().and_then(|current| current.mount_point.as_deref());
+    settings.mount_point = match folder_of(&settings.location) {
+        Some(folder) => check_mounted(folder, former_mount)?,
+        None => None,
+    };
+    let known = current.filter(|current| is_same_place(&current.location, &settings.location));
+    settings.records_retention = known.as_ref().is_none_or(|known| known.records_retention);
+    let Some(bucket) = open(state, call, known.as_ref())? else {
+        return Ok(ArchiveEffect { keep: call.keep(Some(settings.keep)), expiring: Vec::new() });
+    };
+    let survey = survey(state, &bucket)?;
+    let in_force = match known.as_ref().and_then(|known| known.unrecorded) {
+        Some(change) if change.from == survey.recorded() => Some(change.to),
+        _ => survey.retention(settings.keep, !settings.records_retention),
+    };
+    let keep = call.keep(in_force);
+    check_keep(keep)?;
+    if call.is_dry_run {
+        let expiring = match keep {
+            Some(new) if keep != in_force => survey.expiring(new)?,
+            _ => Vec::new(),
+        };
+        return Ok(ArchiveEffect { keep, expiring });
+    }
+    settings.unrecorded = None;
+    if let Some(keep) = keep {
+        settings.keep = keep;
+        match survey.record(keep) {
+            // A lower retention is how a full archive gets room.
+            Err(ArchiveError::Storage { .. }) if known.is_some() && survey.lowers(keep) => {
+                settings.unrecorded = Some(Unrecorded { from: survey.recorded(), to: keep });
+            }
+            outcome => outcome?,
+        }
+    }
+    install(state, Some(settings), known.is_some())?;
+    Ok(ArchiveEffect { keep, expiring: Vec::new() })
+}
+
+/// Opens or creates the archive of a change. Returns none if a dry run finds that it would be created.
+fn open(
+    state: &AdminState,
+    call: &ArchiveChange,
+    known: Option<&ArchiveSettings>,
+) -> Result<Option<Bucket>, Failure> {
+    let location = &call.settings.location;
+    let options = Options { rate_bytes: None, cancel: state.cancel.clone() };
+    let folder = folder_of(location);
+    // An empty mount point must not become the archive, and a full bucket would fail the test write.
+    if known.is_some_and(|known| folder.is_some() || known.location == *location) {
+        return Ok(Some(Bucket::open(location, options)?));
+    }
+    if !call.is_dry_run {
+        return Ok(Some(Bucket::create(location, options)?));
+    }
+    match Bucket::open(location, options) {
+        Err(ArchiveError::NoArchive(_)) => Ok(None),
+        Err(ArchiveError::Storage { .. }) if folder.is_some_and(|folder| !folder.exists()) => Ok(None),
+        bucket => Ok(Some(bucket?)),
+    }
+}
+
+fn folder_of(location: &Location) -> Option<&Path> {
+    Some(Path::new(&location.url)).filter(|path| path.is_absolute())
+}
+
+fn is_same_place(one: &Location, other: &Location) -> bool {
+    match folder_of(one).zip(folder_of(other)) {
+        Some((one, other)) => is_same_folder(one, other),
+        None => {
+            one.url.trim_end_matches('/') == other.url.trim_end_matches('/') && one.endpoint == other.endpoint
+        }
+    }
+}
+
+/// Ends the running round, and saves the settings. The records stay if they describe the same archive.
+fn install(
+    state: &AdminState,
+    settings: Option<ArchiveSettings>,
+    keeps_records: bool,
+) -> Result<(), Failure> {
+    let archiver = &state.archiver;
+    archiver.shared.lock().cancel.cancel();
+    let _turn = archiver.turn.blocking_lock();
+    archiver.shared.lock().cancel = state.cancel.child_token();
+    write_json(&ArchiveSettings::path(&state.config), settings.as_ref())?;
+    let mut shared = archiver.shared.lock();
+    if !keeps_records {
+        shared.records.clear();
+        shared.drills.clear();
+    }
+    for record in shared.records.values_mut() {
+        record.unpruned = None;
+    }
+    shared.settings = settings;
+    shared.load_error = None;
+    shared.has_retention = false;
+    archiver.changed.notify_one();
+    Ok(())
+}

@@ -1,0 +1,80 @@
+//! Keeps an archive from being created beneath the mount point of an absent disk.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use crate::exit;
+use crate::failure::Failure;
+
+/// Resolves the links and dots in as much of an absolute path as exists.
+fn resolved(path: &Path) -> PathBuf {
+    match (path.canonicalize(), path.parent().zip(path.file_name())) {
+        (Ok(path), _) => path,
+        (Err(_), Some((parent, name))) => resolved(parent).join(name),
+        (Err(_), None) => path.to_owned(),
+    }
+}
+
+/// Whether two paths name one folder, which need not exist.
+pub(super) fn is_same_folder(one: &Path, other: &Path) -> bool {
+    let identity = |path: &Path| path.metadata().ok().map(|found| (found.dev(), found.ino()));
+    resolved(one) == resolved(other) || identity(one).is_some_and(|found| Some(found) == identity(other))
+}
+
+/// The mount points in a file with the format of fstab(5).
+fn mount_points(table: &str) -> Vec<PathBuf> {
+    let lines = table.lines().filter(|line| !line.trim_start().starts_with('#'));
+    let fields =
+        lines.filter_map(|line| line.split_whitespace().nth(1)).filter(|field| field.starts_with('/'));
+    fields
+        .map(|field| field.replace("\\040", " ").replace("\\011", "\t").replace("\\134", "\\").into())
+        .collect()
+}
+
+fn read_mount_points(file: &str) -> Vec<PathBuf> {
+    mount_points(&String::from_utf8_lossy(&fs::read(file).unwrap_or_default()))
+}
+
+/// Returns the mount point of a folder's file system. Fails if the folder is below `former`, or below a mount point in
+/// `/etc/fstab`, and nothing is mounted there.
+pub(super) fn check_mounted(folder: &Path, former: Option<&Path>) -> Result<Option<PathBuf>, Failure> {
+    // Resolving the path also triggers an automatic mount.
+    let folder = resolved(folder);
+    let mut mounted = read_mount_points("/proc/self/mounts");
+    let mut expected = read_mount_points("/etc/fstab");
+    expected.extend(former.map(Path::to_owned));
+    for point in expected.iter().map(|point| resolved(point)) {
+        if point.parent().is_some() && folder.starts_with(&point) && !mounted.contains(&point) {
+            return Err(Failure::new(exit::NOT_FOUND, format!("no disk is mounted at {}", point.display()))
+                .with_hint("mount the archive's disk, and repeat the command"));
+        }
+    }
+    mounted.retain(|point| folder.starts_with(point));
+    Ok(mounted.into_iter().max())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn comments_and_swap_are_no_mount_points() {
+        let table = "# /dev/sdb1 /old ext4\nUUID=1 / ext4\n/swapfile none swap\n\tLABEL=usb  /mnt/off\\040site exfat\n";
+        assert_eq!(mount_points(table), ["/", "/mnt/off site"].map(PathBuf::from));
+    }
+
+    #[test]
+    fn no_spelling_leads_below_an_absent_disk() {
+        let top = tempfile::tempdir().unwrap();
+        let point = top.path().join("usb");
+        fs::create_dir(&point).unwrap();
+        std::os::unix::fs::symlink("usb", top.path().join("link")).unwrap();
+        for spelling in ["usb/sustain", "usb//sustain/", "link/sustain/.", "usb/../link/sustain"] {
+            let folder = top.path().join(spelling);
+            assert!(is_same_folder(&folder, &point.join("sustain")), "{spelling}");
+            assert_eq!(check_mounted(&folder, Some(&point)).unwrap_err().exit_code, exit::NOT_FOUND);
+        }
+        assert!(check_mounted(&top.path().join("other"), Some(&point)).unwrap().is_some());
+    }
+}
