@@ -288,6 +288,12 @@ setup-archive: setup
 test-archive: setup-archive ## Test the archive on SeaweedFS, with kills, throttling, a full bucket and Object Lock (root)
 	$(WITH_SEAWEEDFS) $(SCENARIOS) -- --ignored archive::s3:: archive::locked::
 
+.PHONY: test-recipes
+test-recipes: setup ## Read a snapshot's LVM, XFS and btrfs with the commands of the manual (root)
+	dev/scripts/setup-packages guestfish:guestfish libguestfs-xfs:/usr/share/doc/libguestfs-xfs \
+		linux-image-cloud-amd64:/usr/share/doc/linux-image-cloud-amd64
+	$(SUITE) --ignored disk_files::the_recipe
+
 .PHONY: setup-connections
 setup-connections: guest-db
 	dev/scripts/setup-packages postgresql-client:psql openssh-client:ssh bind9-dnsutils:dig dnsmasq-base:/usr/sbin/dnsmasq

@@ -264,3 +264,32 @@ fn names_that_collide_at_the_destination_are_reported() {
     assert_eq!(read("said").matches("/docs/readme: its name collides").count(), 2, "{}", read("said"));
     assert!(read("said").contains("the destination gives it mode"), "{}", read("said"));
 }
+
+/// Writes and syncs a file on XFS in LVM and on btrfs, and then cuts the power.
+const OTHER_FILE_SYSTEMS: &str = r#"
+    guestfish sparse disk 800M : run : part-init /dev/sda gpt : part-add /dev/sda p 2048 900000 \
+        : part-add /dev/sda p 901120 -2048 : pvcreate /dev/sda1 : vgcreate vg /dev/sda1 : lvcreate root vg 400 \
+        : mkfs xfs /dev/vg/root : mkfs btrfs /dev/sda2 : mount /dev/vg/root / : mkdir /b : mount /dev/sda2 /b \
+        : debug sh 'for d in /sysroot /sysroot/b; do mkdir $d/etc; echo synced >$d/etc/last; sync $d/etc/last; done' \
+        : set-autosync false : kill-subprocess"#;
+
+#[test]
+#[ignore = "needs guestfish; make test-recipes runs it"]
+fn the_recipe_for_other_file_systems_finds_the_last_synced_file() {
+    let manual = include_str!("../../../docs/operations/mount.md");
+    let commands: Vec<&str> = manual.lines().filter(|line| line.starts_with("guestfish ")).collect();
+    let [list, copy] = commands[..] else { panic!("{commands:?}") };
+    let bench = Bench::new();
+    shell(&bench, OTHER_FILE_SYSTEMS);
+    push(&bench);
+    expect(&bench, "ls web", 1, "only unencrypted ext2");
+    expect(&bench, "export web --to web.raw", 0, "exported");
+    shell(&bench, &format!("{list} >list; grep '/dev/vg/root: xfs' list; grep '/dev/sda2: btrfs' list"));
+    for device in ["/dev/vg/root", "/dev/sda2"] {
+        let copy = copy.replace("/dev/vg/root", device);
+        shell(
+            &bench,
+            &format!("rm -f etc.tar; {copy}; test $(tar -xOf etc.tar ./last) = synced; cmp disk web.raw"),
+        );
+    }
+}

@@ -119,7 +119,7 @@ fn a_rehearsal_keeps_its_own_history_until_an_operator_decides() {
     let home = Home::with_counter(1);
     archive(&home.cluster, 0, &["set", &home.folder, "--every", "4s"]);
     count_and_upload(&home.cluster);
-    let (mut copy, ..) = home.recover();
+    let (copy, ..) = home.recover();
     archive(&copy, 0, &["set", &home.folder, "--every", "1s"]);
     count_and_upload(&copy);
     for (cluster, is_owner) in [(&home.cluster, false), (&copy, true)] {
@@ -141,7 +141,7 @@ fn a_rehearsal_keeps_its_own_history_until_an_operator_decides() {
     assert_eq!(home.recover().1, rehearsed);
 
     let rival = report(&home.cluster, 0)["rival"]["node"].take();
-    burn_down(&mut copy);
+    archive(&copy, 0, &["off"]);
     let forget = ["prune", "--forget", &rival.as_str().unwrap()[..12], "--yes"];
     assert_eq!(archive(&home.cluster, 0, &forget)["pruned"], json!([]), "the owner's history stays");
     archive(&home.cluster, 0, &["claim", "--yes"]);
@@ -150,7 +150,8 @@ fn a_rehearsal_keeps_its_own_history_until_an_operator_decides() {
         json!([])
     );
     archive(&home.cluster, 0, &["run"]);
-    assert_eq!(attempt(&home.cluster, 0, &["status", "--check"]).0, 0);
+    let archived = report(&home.cluster, 0);
+    assert!(archived["rival"].is_null() && archived["is_stale"] == false, "{archived}");
     archive(&home.cluster, 0, &["verify"]);
     assert_eq!(home.recover().1, real);
 }
@@ -195,8 +196,8 @@ fn pins_return_and_are_not_taken_for_branches() {
     assert_eq!(count, latest);
     assert_eq!(next.try_at(0, &["pins"]).unwrap()[0]["name"], "before");
     count_up_to(&next, 0, 0);
-    assert_eq!(next.status(0).unwrap()["services"][0]["unmerged"], json!([]));
-    assert_eq!(attempt(&next, 0, &["status", "--check"]).0, 0);
+    let service = next.status(0).unwrap()["services"][0].take();
+    assert_eq!([&service["unmerged"], &service["conflicts"]], [&json!([]); 2]);
     next.try_at(0, &["rollback", "counter", "--to", "before", "--yes"]).unwrap();
     assert_eq!(next.wait("a response", || next.ask(0, "/peek")).0, pinned);
 }
@@ -227,7 +228,10 @@ fn a_drill_restores_from_the_archive_without_writing_to_it() {
     let drills = || home.cluster.admin(0, "/v1/archive").unwrap()["drills"]["counter"].take();
     home.cluster.wait("a failed drill", || drills()["failure"].as_str()?.find("does not match its hash"));
     let (code, status) = attempt(&home.cluster, 0, &["status", "--check"]);
-    assert!(code == 1 && status.contains("a drill last passed") && status.contains("FAILED"), "{status}");
+    assert!(
+        code == 1 && status.contains("a drill last passed") && status.contains("archive has failed"),
+        "{status}"
+    );
     packs.iter().for_each(|pack| flip(pack));
     home.cluster.wait("a passed drill", || drills()["failure"].is_null().then_some(()));
 }

@@ -135,11 +135,13 @@ fn one_file_of_a_large_disk_is_copied_with_a_read_only_key_and_little_traffic() 
             output(command.args(["--from", LOCATION, &endpoint, &credentials, "--recovery-file", "recovery"]))
                 .unwrap()
         };
+        // Only a limited link counts its bytes.
+        site.network.limit_upload(1, 100);
         let before = site.network.uploaded_bytes(1);
         read(&["cp", "web:/etc/file18", "copy"]);
         let bytes = site.network.uploaded_bytes(1) - before;
         println!("one file beside {mebibytes} MiB of data took {:.1} MB from the server", bytes as f64 / 1e6);
-        assert!(bytes < 20_000_000, "{bytes}");
+        assert!((1..20_000_000).contains(&bytes), "{bytes}");
         assert_eq!(fs::read_to_string(site.bench.path("copy")).unwrap(), "18\n");
         assert_eq!(read(&["ls", "web@latest:/etc"]).lines().count(), 20);
     });
