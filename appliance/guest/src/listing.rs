@@ -6,11 +6,24 @@
 const CONTAINERS_MAX: usize = 128;
 const NAME_CHARS_MAX: usize = 64;
 
+/// Returns the ID and the remaining fields of each container in a response.
+fn containers(response: &str) -> impl Iterator<Item = (&str, &str)> {
+    let pieces = response.split(r#","Names":[""#);
+    // The ID comes directly before the names.
+    pieces.clone().map(|before| field(before, "Id").unwrap_or_default()).zip(pieces.skip(1))
+}
+
+/// Whether a response lists a container as running whose process has ended.
+pub(crate) fn is_outdated(response: &str, has_process: impl Fn(&str) -> bool) -> bool {
+    containers(response)
+        .any(|(id, container)| field(container, "State") == Some("running") && !has_process(id))
+}
+
 /// Describes the containers in a response to `GET /containers/json`. `servers` has one line for each Compose service
 /// that is meant to keep running.
-pub(crate) fn describe(response: &str, servers: &str) -> String {
+pub(crate) fn describe(response: &str, servers: &str, has_process: impl Fn(&str) -> bool) -> String {
     let mut all = Vec::new();
-    for container in response.split(r#","Names":[""#).skip(1) {
+    for (id, container) in containers(response) {
         let is_in_project = field(container, "com.docker.compose.oneoff") == Some("False");
         let name = match field(container, "com.docker.compose.service") {
             Some(service) if is_in_project => service,
@@ -22,12 +35,14 @@ pub(crate) fn describe(response: &str, servers: &str) -> String {
             continue;
         }
         let status = field(container, "Status").unwrap_or_default();
+        let is_server = servers.lines().any(|server| server == name);
         let state = match docker_state {
+            "running" if is_server && !has_process(id) => "stopped",
             "running" if status.ends_with("(healthy)") => "healthy",
             "running" if status.ends_with("(unhealthy)") => "unhealthy",
             "running" if status.ends_with("starting)") => "starting",
             "exited" if !status.starts_with("Exited (0)") => "failed",
-            "exited" if servers.lines().any(|server| server == name) => "stopped",
+            "exited" if is_server => "stopped",
             state => state,
         };
         all.push((name, state));
@@ -83,15 +98,24 @@ mod tests {
             ("True", "exited", "Exited (1) 1 second ago", "web\n", "missing"),
         ] {
             let expected = format!(r#"[{{"name":"web","state":"{shown}"}}]"#);
-            assert_eq!(describe(&response(oneoff, state, status), servers), expected);
+            assert_eq!(describe(&response(oneoff, state, status), servers, |_| true), expected);
         }
+    }
+
+    #[test]
+    fn a_server_without_a_process_has_stopped_before_docker_says_so() {
+        let stale = response("False", "running", "Up 2 minutes (healthy)");
+        assert_eq!(describe(&stale, "web\n", |id| id != "1"), r#"[{"name":"web","state":"stopped"}]"#);
+        assert!(is_outdated(&stale, |id| id != "1"));
+        assert!(!is_outdated(&stale, |id| id == "1"));
+        assert!(!is_outdated(&response("False", "exited", "Exited (1) 1 second ago"), |_| false));
     }
 
     #[test]
     fn a_truncated_response_never_shows_a_failed_container_as_working() {
         let whole = response("False", "exited", "Exited (1) 1 second ago");
         for (end, _) in whole.char_indices() {
-            let described = describe(&whole[..end], "web\n");
+            let described = describe(&whole[..end], "web\n", |_| true);
             assert!(described.contains("web") && !described.contains("exited"), "{described}");
         }
     }

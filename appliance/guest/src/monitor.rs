@@ -6,6 +6,7 @@
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::net::UnixStream;
+use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -23,6 +24,9 @@ const DOCKER_SOCKET: &str = "/run/docker.sock";
 /// The list of the services that must keep running, which `apply` writes.
 const SERVERS_FILE: &str = "/data/current/servers";
 
+/// The directory in which containerd has a subdirectory for each container that has a process.
+const TASKS_DIRECTORY: &str = "/run/containerd/io.containerd.runtime.v2.task/moby";
+
 /// How long a boot waits for Docker.
 const BOOT_PATIENCE: Duration = Duration::from_secs(180);
 
@@ -35,9 +39,6 @@ const PAUSE: Duration = Duration::from_millis(500);
 
 /// Docker sends some events before its list shows their effect, so the list is read for this long after each.
 const SETTLING: Duration = Duration::from_secs(20);
-
-/// For this long after an event, the list is read after each [`PAUSE`], because a fault must show within 10 s.
-const URGENT: Duration = Duration::from_secs(5);
 
 const RESPONSE_BYTES_MAX: u64 = 16 << 20;
 
@@ -104,12 +105,12 @@ fn watch() {
 /// Lists the containers after each event, and otherwise only checks that Docker answers. Returns when Docker has ended.
 fn follow_events() -> io::Result<()> {
     let mut events = UnixStream::connect(DOCKER_SOCKET)?;
+    events.set_read_timeout(Some(PING_INTERVAL))?;
     write!(events, "GET /events?filters={EVENTS} HTTP/1.0\r\n\r\n")?;
     let mut buffer = vec![0; 64 << 10];
     let mut changed = Instant::now();
     let mut response = String::new();
     loop {
-        events.set_read_timeout(Some(if changed.elapsed() < URGENT { PAUSE } else { PING_INTERVAL }))?;
         match events.read(&mut buffer) {
             Ok(0) => return Ok(()),
             Ok(_) => {
@@ -122,14 +123,22 @@ fn follow_events() -> io::Result<()> {
         if let Docker::Running { asked, .. } = &mut *state() {
             *asked = Some(Instant::now());
         }
-        if changed.elapsed() < SETTLING || response.is_empty() {
+        if changed.elapsed() < SETTLING || response.is_empty() || listing::is_outdated(&response, has_process)
+        {
             response = get("/containers/json?all=1")?;
         } else {
             get("/_ping")?;
         }
         let servers = std::fs::read_to_string(SERVERS_FILE).unwrap_or_default();
-        *state() = Docker::Running { containers: listing::describe(&response, &servers), asked: None };
+        let containers = listing::describe(&response, &servers, has_process);
+        *state() = Docker::Running { containers, asked: None };
     }
+}
+
+/// Whether the first process of a container exists. A busy Docker can list a dead container as running for a long time.
+fn has_process(id: &str) -> bool {
+    let pid = std::fs::read_to_string(format!("{TASKS_DIRECTORY}/{id}/init.pid"));
+    pid.is_ok_and(|pid| Path::new("/proc").join(pid.trim()).exists())
 }
 
 /// Returns Docker's response with its header. The call waits for as long as Docker hangs.
