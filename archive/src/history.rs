@@ -7,10 +7,12 @@
 //!                                                ▲────────── `archive claim` ──────────┘
 //! ```
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 use sustain_proto::NodeId;
 
-use crate::layout::Summary;
+use crate::layout::{SeriesName, Summary};
 use crate::standing::{Members, Standing};
 
 /// The part of a series that one cluster has written. Its snapshots are those that the cluster's nodes have taken.
@@ -22,13 +24,44 @@ pub struct History {
     adopted: Members,
     /// The clusters that take the series back by writing to it.
     predecessors: Members,
+    /// The clusters from whose snapshots it may have been recovered.
+    #[serde(default)]
+    ancestors: Members,
+    /// When its first upload began, in milliseconds since 1970.
+    #[serde(default)]
+    founded_ms: u64,
+    /// When its operator last claimed the series.
+    #[serde(default)]
+    claimed_ms: Option<u64>,
+    /// The directories that the cluster has had for earlier services or keys of the same name.
+    #[serde(default)]
+    replaces: BTreeSet<String>,
     /// Its last upload.
     pub head: Summary,
 }
 
 impl History {
     fn new(head: Summary, predecessors: Members) -> Self {
-        Self { members: [head.node].into(), adopted: Members::new(), predecessors, head }
+        Self {
+            members: [head.node].into(),
+            adopted: Members::new(),
+            predecessors,
+            ancestors: Members::new(),
+            founded_ms: head.began_ms,
+            claimed_ms: None,
+            replaces: BTreeSet::new(),
+            head,
+        }
+    }
+
+    /// Whether another cluster has uploaded since this history began.
+    pub(crate) fn is_older_than_head_of(&self, other: &Self) -> bool {
+        self.founded_ms < other.head.began_ms
+    }
+
+    /// Whether this history may continue what another one had at this time.
+    fn descends_from(&self, other: &Self, time_ms: u64) -> bool {
+        other.is_of(&self.ancestors) && time_ms <= self.founded_ms
     }
 
     /// Whether the history belongs to this cluster.
@@ -104,6 +137,13 @@ impl Histories {
         self.owner().is_some_and(|owner| !owner.is_of(&history.members) && !owner.follows(&history.members))
     }
 
+    /// Whether a snapshot that a node took at this time belongs to the owner, or to what the owner continues.
+    #[must_use]
+    pub fn is_main_line(&self, author: NodeId, time_ms: u64) -> bool {
+        let Some((owner, history)) = self.owner().zip(self.of_author(author)) else { return true };
+        !self.is_displaced(history) || owner.descends_from(history, time_ms)
+    }
+
     /// Whether a node's cluster owns the series after its next upload.
     pub(crate) fn may_own(&self, standing: &Standing) -> bool {
         let Some(owner) = self.owner() else { return true };
@@ -133,6 +173,12 @@ impl Histories {
             (None, Some(owner)) if owns => History::new(head, owner.line()),
             (None, _) => History::new(head, Members::new()),
         };
+        if let (None, Some(owner)) = (at, self.owner()) {
+            own.ancestors = &owner.line() | &owner.ancestors;
+        }
+        if is_claim {
+            own.claimed_ms = Some(head.began_ms);
+        }
         own.head = head;
         own.members.extend(&standing.members);
         // A summary of version 0.2.0 from a new member has looked like another cluster's.
@@ -150,6 +196,13 @@ impl Histories {
         self.0.insert(at, own);
     }
 
+    /// Records that this series has taken the place of other directories in a cluster.
+    pub(crate) fn replace(&mut self, members: &Members, directories: impl IntoIterator<Item = String>) {
+        if let Some(own) = self.0.iter_mut().find(|history| history.is_of(members)) {
+            own.replaces.extend(directories);
+        }
+    }
+
     /// Records that a cluster has deleted its service. Returns whether that is news.
     pub(crate) fn mark_deleted(&mut self, members: &Members) -> bool {
         match self.0.iter_mut().find(|history| history.is_of(members)) {
@@ -163,5 +216,105 @@ impl Histories {
         if let Some(at) = self.0.iter().skip(1).position(|history| history == forgotten) {
             self.0.remove(at + 1);
         }
+    }
+}
+
+/// One of several series with the same service name.
+#[derive(Debug, Clone, Copy)]
+pub struct Namesake<'a> {
+    /// Its name.
+    pub name: &'a SeriesName,
+    /// The clusters that have written to it.
+    pub histories: &'a Histories,
+}
+
+impl<'a> Namesake<'a> {
+    /// The oldest history that has replaced the other series by this one.
+    fn successor_of(self, other: Self) -> Option<&'a History> {
+        let directory = other.name.to_string();
+        let all = self.histories.all().iter().filter(|history| history.replaces.contains(&directory));
+        all.min_by_key(|history| history.founded_ms)
+    }
+
+    /// Whether this series has replaced the other one, and no original cluster has continued that since.
+    fn supersedes(self, other: Self) -> Option<bool> {
+        let successor = self.successor_of(other)?;
+        let Some(former) = other.histories.owner() else { return Some(true) };
+        Some(
+            self.histories.of(&former.members).is_some()
+                || former.head.began_ms <= successor.founded_ms
+                || self.histories.owner()?.claimed_ms > former.claimed_ms,
+        )
+    }
+
+    /// Whether the records show that `recover` must prefer this series to the other one.
+    #[must_use]
+    pub fn prevails_over(self, other: Self) -> bool {
+        let is_deleted = |it: Self| it.histories.owner().is_some_and(|owner| owner.head.is_deleted);
+        match (self.supersedes(other), other.supersedes(self)) {
+            (Some(supersedes), None) => supersedes,
+            (None, Some(is_superseded)) => !is_superseded,
+            // A deleted service has been brought back in place of its successor.
+            (Some(_), Some(_)) => is_deleted(other) && !is_deleted(self),
+            (None, None) => false,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sustain_proto::SnapshotId;
+
+    use super::*;
+    use crate::standing::Lead;
+
+    /// Records an upload by the cluster of one node.
+    fn upload(histories: &mut Histories, number: u8, began_ms: u64, is_claim: bool) -> NodeId {
+        let node = NodeId::from_bytes([number; 32]);
+        let standing = Standing {
+            node,
+            members: [node].into(),
+            lead: Lead::Files,
+            branch: Vec::new(),
+            is_current: true,
+        };
+        let latest = SnapshotId::from_bytes([number; 32]);
+        let head = Summary { latest, node, began_ms, current_ms: began_ms, is_deleted: false, branch: None };
+        histories.extend(&standing, head, &Members::new(), is_claim);
+        node
+    }
+
+    /// Whether the series of a recreated service prevails. Cluster 2 has begun it at time 100, and cluster `writer` has
+    /// last written the former series at `written_ms`.
+    fn successor_prevails(writer: u8, written_ms: u64, is_claim: bool) -> bool {
+        let names = ["1", "2"].map(|id| SeriesName::created("web".parse().unwrap(), id.repeat(32)));
+        let mut former = Histories::default();
+        upload(&mut former, writer, written_ms, false);
+        let mut successor = Histories::default();
+        let node = upload(&mut successor, 2, 100, is_claim);
+        successor.replace(&[node].into(), [names[0].to_string()]);
+        let former = Namesake { name: &names[0], histories: &former };
+        let successor = Namesake { name: &names[1], histories: &successor };
+        assert_ne!(successor.prevails_over(former), former.prevails_over(successor));
+        successor.prevails_over(former)
+    }
+
+    #[test]
+    fn a_recreated_service_yields_only_to_another_cluster_that_still_writes() {
+        assert!(successor_prevails(2, 900, false), "a cut-off node or a wrong clock of the same cluster");
+        assert!(successor_prevails(1, 50, false), "the original is gone");
+        assert!(!successor_prevails(1, 900, false), "a rehearsal has recreated the service");
+        assert!(successor_prevails(1, 900, true), "a former node has returned");
+    }
+
+    #[test]
+    fn a_claim_keeps_the_snapshots_from_before_the_recovery_on_the_main_line() {
+        let mut histories = Histories::default();
+        let original = upload(&mut histories, 1, 50, false);
+        upload(&mut histories, 2, 100, false);
+        upload(&mut histories, 1, 150, false);
+        let recovered = upload(&mut histories, 2, 200, true);
+        assert!(histories.is_main_line(original, 50) && histories.is_main_line(recovered, 200));
+        assert!(!histories.is_main_line(original, 150));
     }
 }

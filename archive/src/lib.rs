@@ -35,7 +35,7 @@ pub mod internal {
     pub use crate::bucket::{Bucket, Options, is_archive_folder};
     pub use crate::error::ArchiveError;
     pub use crate::fetch::{Fetch, check_key, fetch_definitions};
-    pub use crate::history::{Histories, History};
+    pub use crate::history::{Histories, History, Namesake};
     pub use crate::layout::{Branch, SeriesName, Summary};
     pub use crate::limits::LEASE;
     pub use crate::location::{Credentials, Location};

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use sustain_proto::{Held, NodeId, ServiceName, SnapshotId, Term};
 
-use crate::history::{Histories, History};
+use crate::history::{Histories, History, Namesake};
 use crate::layout::Summary;
 use crate::limits;
 use crate::standing::Standing;
@@ -51,8 +51,9 @@ impl Schedule {
         } else {
             self.every_ms.saturating_add(2 * self.poll_ms())
         };
+        let since_ms = head.began_ms.min(standing.outdated_ms(head).unwrap_or(u64::MAX));
         // A head from the future must not postpone uploads until then.
-        now_ms.abs_diff(head.began_ms) >= wait_ms
+        now_ms.abs_diff(since_ms) >= wait_ms
     }
 }
 
@@ -132,13 +133,33 @@ impl Record {
             rival(histories, standing, |head| now.wall_ms.abs_diff(head.began_ms) <= schedule.stale_ms);
     }
 
+    /// Records what another series with the service's name means for the service's own. This follows each
+    /// [`Record::observe`].
+    pub fn compare(&mut self, own: Namesake<'_>, other: Namesake<'_>, schedule: Schedule, now: Now) {
+        let Some(writer) = other.histories.owner() else { return };
+        let node = writer.head.node;
+        let is_writing =
+            !writer.head.is_deleted && now.wall_ms.abs_diff(writer.head.began_ms) <= schedule.stale_ms;
+        let is_copy = own
+            .histories
+            .owner()
+            .is_some_and(|it| !it.is_of(&writer.members) && it.is_older_than_head_of(writer));
+        if other.prevails_over(own) {
+            self.rival = Some(Rival { node, is_owner: true });
+        } else if own.prevails_over(other) && is_writing && is_copy {
+            self.rival.get_or_insert(Rival { node, is_owner: false });
+        }
+    }
+
     /// When a head was last the service's newest state. A replaced primary may not have known of its successor, so its
     /// word counts only as far as this node has followed it, or has the snapshot on its own branch.
     fn current_ms_of(&self, owner: &History, standing: &Standing) -> Option<u64> {
         let head = &owner.head;
-        if !owner.is_of(&standing.members) || !standing.differs_from(head) || standing.is_superseded_by(head)
-        {
+        if !owner.is_of(&standing.members) || standing.is_superseded_by(head) {
             return Some(head.current_ms);
+        }
+        if !standing.differs_from(head) {
+            return Some(head.current_ms.min(standing.outdated_ms(head).unwrap_or(u64::MAX)));
         }
         let Some(branch) = head.branch else {
             return Some(head.current_ms.min(self.current_ms.unwrap_or(u64::MAX)));
@@ -181,7 +202,8 @@ fn rival(histories: &Histories, standing: &Standing, is_recent: impl Fn(&Summary
         let is_successor = own.is_none() && histories.may_own(standing);
         return (!is_successor).then_some(Rival { node: owner.head.node, is_owner: true });
     }
-    let mut others = histories.all().iter().filter(|other| histories.is_displaced(other));
+    let is_rival = |other: &&History| histories.is_displaced(other) && owner.is_older_than_head_of(other);
+    let mut others = histories.all().iter().filter(is_rival);
     let other =
         others.find(|it| !it.is_of(&standing.members) && !it.head.is_deleted && is_recent(&it.head))?;
     Some(Rival { node: other.head.node, is_owner: false })

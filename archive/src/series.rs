@@ -189,7 +189,7 @@ impl<'a> Series<'a> {
     #[must_use]
     pub fn main_line(&self) -> Vec<Archived> {
         let mut all = self.snapshots();
-        all.retain(|it| self.histories.of_author(it.node).is_none_or(|it| !self.histories.is_displaced(it)));
+        all.retain(|it| self.histories.is_main_line(it.node, it.time_ms));
         all
     }
 

@@ -67,12 +67,27 @@ impl Standing {
     /// Whether a head shows that another branch has replaced this node's. A majority overrules that, because a
     /// minority can have the greater term.
     pub(crate) fn is_superseded_by(&self, head: &Summary) -> bool {
-        let Some((term, recorded)) = self.term().zip(head.branch) else { return false };
+        let Some(term) = self.term() else { return false };
+        let Some(recorded) = head.branch else {
+            // Version 0.2.0 records no term. A minority yields to any other node that has written during its own.
+            let first = self.branch.iter().find(|snapshot| snapshot.term == term);
+            return matches!(self.lead, Lead::Running { has_majority: false, .. })
+                && head.node != term.node
+                && head.node != self.node
+                && first.is_some_and(|first| first.time_ms < head.began_ms);
+        };
         let overrules = match self.lead {
             Lead::Running { has_majority, .. } => has_majority,
             _ => self.branch.last().is_some_and(|newest| newest.time_ms > recorded.time_ms),
         };
         term != recorded.term && term <= recorded.greatest_term && !overrules
+    }
+
+    /// When files were first pushed that a head lacks. A node that is cut off keeps calling such a head current.
+    pub(crate) fn outdated_ms(&self, head: &Summary) -> Option<u64> {
+        let recorded = head.branch.filter(|_| self.lead == Lead::Files)?;
+        let newer = self.branch.iter().find(|it| Held { term: it.term, seq: it.seq } > recorded.position);
+        newer.map(|it| it.time_ms)
     }
 
     /// Returns the head with which an upload that begins at `began_ms` replaces the present one.

@@ -19,7 +19,7 @@ pub enum Precedent {
     Inherited(Keep),
     /// The cluster's services have snapshots, and no record says for how long they are kept.
     Unknown {
-        /// Whether this node has made the last upload of one of them, with version 0.2.0.
+        /// Whether this node has made the last upload of each of them, with version 0.2.0.
         is_uploader: bool,
     },
     /// The cluster's services have no snapshots.
@@ -53,7 +53,7 @@ impl<'a> Survey<'a> {
         let policies = Policies::read(bucket)?;
         let mut members = members.clone();
         let mut written = Vec::new();
-        let mut is_uploader = false;
+        let mut is_uploader = true;
         let mut earlier: Vec<Option<Keep>> = Vec::new();
         for name in all_series(bucket)? {
             let histories = match read_histories(bucket, &name) {
@@ -61,11 +61,12 @@ impl<'a> Survey<'a> {
                 outcome => outcome?,
             };
             if let Some(history) = histories.of(&members) {
-                is_uploader |= history.head.branch.is_none() && history.head.node == node;
+                is_uploader &= history.head.branch.is_none() && history.head.node == node;
                 members.extend(&history.members);
                 written.push(name);
                 earlier.push(None);
             } else if own.contains(&name) && !bucket.list(&format!("{name}/manifests"))?.is_empty() {
+                is_uploader = false;
                 earlier.push(histories.owner().and_then(|owner| policies.of(&owner.members)));
             }
         }
@@ -74,7 +75,7 @@ impl<'a> Survey<'a> {
             (None, Some(all)) => {
                 all.into_iter().reduce(Keep::union).map_or(Precedent::None, Precedent::Inherited)
             }
-            (None, None) => Precedent::Unknown { is_uploader },
+            (None, None) => Precedent::Unknown { is_uploader: is_uploader && !written.is_empty() },
         };
         Ok(Self { bucket, node, members, policies, written, precedent })
     }

@@ -176,6 +176,18 @@ impl Upload<'_> {
         }
     }
 
+    /// The other directories that this node has had for the service's name. A definition is named like its directory.
+    fn replaced(&self) -> Vec<String> {
+        let service = &self.series.service;
+        let mut all: Vec<String> = self.definitions.iter().map(|(file, _)| file.clone()).collect();
+        if !self.series.is_created() {
+            let keys = self.store.keys(service).keys;
+            all = keys.iter().map(|key| SeriesName::keyed(service.clone(), key.id).to_string()).collect();
+        }
+        all.retain(|directory| *directory != self.series.to_string());
+        all
+    }
+
     fn check_running(&self) -> Result<(), ArchiveError> {
         if self.standing.lead != Lead::Files && (self.recheck)().term() != self.standing.term() {
             return Err(ArchiveError::NotRunning);
@@ -231,7 +243,14 @@ impl Upload<'_> {
         let Some((own, keep)) = series.histories.of(&self.standing.members).zip(self.keep(series)?) else {
             return Ok(Some(Unpruned::UnknownRetention));
         };
-        let ids = expired(series, own, keep);
+        let mut ids = expired(series, own, keep);
+        // The upload may have failed before it has written the object of a new pin.
+        for (pinned, _) in self.store.pins()?.iter().filter_map(|pin| self.store.manifest(pin.snapshot?).ok())
+        {
+            let first_form =
+                series.manifests.iter().find(|(_, it)| is_same_state(it, &pinned) && it.key == pinned.key);
+            ids.retain(|id| first_form.is_none_or(|(form, _)| form != id));
+        }
         match (Sweep { spared, check }).run(series, &ids) {
             Err(ArchiveError::Undeletable { .. }) => Ok(Some(Unpruned::Denied)),
             outcome => outcome.map(|()| None),
@@ -259,6 +278,7 @@ impl Writer<'_, '_> {
         let latest = self.send(&source)?;
         self.series.histories.attribute(&authors);
         self.series.histories.extend(standing, Summary { latest, ..head }, &authors, *is_claim);
+        self.series.histories.replace(&standing.members, self.upload.replaced());
         write_histories(self.series.bucket, &self.series.name, &self.series.histories)?;
         Ok(latest)
     }

@@ -1,5 +1,6 @@
 //! The options that say how to reach an archive.
 
+use std::collections::BTreeSet;
 use std::env;
 use std::fs::File;
 use std::io::{self, Read};
@@ -9,6 +10,7 @@ use clap::Args;
 use sustain_archive::internal::{Bucket, Credentials, Location, Options, Series, SeriesName, all_series};
 use sustain_node::internal::{ArchiveSettings, exit, no_archive};
 use sustain_node::operations::Failure;
+use sustain_proto::NodeId;
 use sustain_proto::human::decode_text;
 
 use crate::output::Output;
@@ -76,6 +78,12 @@ impl Access {
 pub(super) fn node_settings(selection: &Selection) -> Result<Option<ArchiveSettings>, Failure> {
     let (_, config) = selection.load_config()?;
     ArchiveSettings::load(&config)
+}
+
+/// The nodes that the selected node's configuration lists. It is empty on a machine that is no node.
+pub(super) fn own_nodes(selection: &Selection) -> BTreeSet<NodeId> {
+    let nodes = selection.load_config().map(|(_, config)| config.nodes).unwrap_or_default();
+    nodes.iter().map(|node| node.id).collect()
 }
 
 /// The series of an archive.

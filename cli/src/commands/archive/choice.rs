@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use jiff::Zoned;
 use jiff::tz::TimeZone;
-use sustain_archive::internal::{Archived, History, Members, Series};
+use sustain_archive::internal::{Archived, History, Members, Namesake, Series};
 use sustain_node::internal::{exit, store_for};
 use sustain_node::operations::Failure;
 use sustain_proto::human::quoted;
@@ -67,8 +67,8 @@ impl<'a> Catalog<'a> {
         Ok(Self { own, foreign })
     }
 
-    /// The series of each service. Of several with one name, the one that was archived last counts, unless its owner is
-    /// a copy of the cluster that has been displaced in another series.
+    /// The series of each service. Of several with one name, the records say which prevails. Failing that, the one that
+    /// was archived last counts, unless its owner is a copy of the cluster that has been displaced in another series.
     pub(crate) fn newest(&self) -> BTreeMap<&'a ServiceName, &'a Series<'a>> {
         let mut copies = Members::new();
         for histories in self.own.iter().map(|series| &series.histories) {
@@ -80,7 +80,8 @@ impl<'a> Catalog<'a> {
         sorted.sort_by_key(|series| {
             let is_copy = series.histories.owner().is_some_and(|owner| owner.is_of(&copies));
             let began_ms = series.head().map(|head| head.began_ms);
-            (!is_copy, began_ms.or_else(|| Some(series.snapshots().pop()?.time_ms)))
+            let yields = self.own.iter().any(|other| namesake(other).prevails_over(namesake(series)));
+            (!yields, !is_copy, began_ms.or_else(|| Some(series.snapshots().pop()?.time_ms)))
         });
         sorted.into_iter().map(|series| (&series.name.service, series)).collect()
     }
@@ -164,6 +165,10 @@ impl<'a> Catalog<'a> {
         let time_ms = time::parse(when, &Zoned::now()).map_err(|why| Failure::new(exit::USAGE, why))?;
         line.iter().find(|(it, _)| Some(it.time_ms) <= time_ms).map(|(_, choice)| *choice).ok_or_else(missing)
     }
+}
+
+fn namesake<'a>(series: &'a Series<'_>) -> Namesake<'a> {
+    Namesake { name: &series.name, histories: &series.histories }
 }
 
 fn not_found(message: String) -> Failure {

@@ -1,5 +1,6 @@
 //! `snapctl archive ls`: lists the archived snapshots.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use clap::Args;
@@ -10,7 +11,7 @@ use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::NodeId;
 
-use super::access::{Access, read_all, warn_of_damage};
+use super::access::{Access, own_nodes, read_all, warn_of_damage};
 use super::set::kept;
 use crate::output::Output;
 use crate::target::Selection;
@@ -33,6 +34,7 @@ pub(super) fn run(args: &LsArgs, selection: &Selection, output: &Output) -> Resu
     let listing = read_all(&bucket)?;
     warn_of_damage(&listing, output);
     let policies = Policies::read(&bucket)?;
+    let own = own_nodes(selection);
     let mut entries = Vec::new();
     for series in &listing.series {
         for archived in series.snapshots() {
@@ -41,7 +43,7 @@ pub(super) fn run(args: &LsArgs, selection: &Selection, output: &Output) -> Resu
         }
     }
     output.result(&entries, |_| {
-        let paragraphs: Vec<String> = listing.series.iter().map(|it| describe(it, &policies)).collect();
+        let paragraphs: Vec<String> = listing.series.iter().map(|it| describe(it, &policies, &own)).collect();
         if paragraphs.is_empty() { "the archive is empty".to_owned() } else { paragraphs.join("\n") }
     })?;
     Ok(if listing.unreadable.is_empty() { exit::SUCCESS } else { exit::PARTIAL })
@@ -62,7 +64,7 @@ fn history_of(series: &Series<'_>, archived: &Archived) -> NodeId {
     series.histories.of_author(archived.node).map_or(archived.node, |history| history.head.node)
 }
 
-fn describe(series: &Series<'_>, policies: &Policies) -> String {
+fn describe(series: &Series<'_>, policies: &Policies, own: &BTreeSet<NodeId>) -> String {
     let zone = TimeZone::system();
     let snapshots = series.snapshots();
     let owner = series.histories.owner();
@@ -77,7 +79,9 @@ fn describe(series: &Series<'_>, policies: &Policies) -> String {
         }
         let mut row = vec![String::new(), text::date(&zone, archived.time_ms), archived.snapshot.short()];
         if has_others {
-            row.push(format!("history {}", history_of(series, archived).short()));
+            let is_own = series.histories.of_author(archived.node).is_some_and(|history| history.is_of(own));
+            let whose = if is_own { " (this cluster)" } else { "" };
+            row.push(format!("history {}{whose}", history_of(series, archived).short()));
         }
         row.push(names.join(", "));
         rows.push(row);

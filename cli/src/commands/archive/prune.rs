@@ -13,7 +13,7 @@ use sustain_proto::NodeId;
 use sustain_proto::human::{counted, quoted};
 use sustain_store::limits::PREFIX_DIGITS_MIN;
 
-use super::access::{Access, read_all, warn_of_damage};
+use super::access::{Access, own_nodes, read_all, warn_of_damage};
 use crate::confirm::Confirm;
 use crate::output::Output;
 use crate::target::Selection;
@@ -61,6 +61,19 @@ pub(super) fn run(args: &PruneArgs, selection: &Selection, output: &Output) -> R
         Some(prefix) => Prune::Forget(find_history(&listing.series, prefix)?),
         None => Prune::Expired,
     };
+    if let Prune::Forget(node) = prune {
+        let own = own_nodes(selection);
+        let is_own = |series: &Series<'_>| series.histories.of_author(node).is_some_and(|it| it.is_of(&own));
+        if listing.series.iter().any(is_own) {
+            return Err(Failure::new(
+                exit::USAGE,
+                format!("{} is the history of this cluster", node.short()),
+            )
+            .with_hint(
+                "to end a rehearsal, stop the copy, run `snapctl archive run` here, and forget the other one",
+            ));
+        }
+    }
     let mut affected: Vec<&Series<'_>> = listing.series.iter().collect();
     affected.retain(|series| is_affected(series, prune, &policies, output));
     let selected: Vec<Archived> =

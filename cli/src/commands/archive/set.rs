@@ -103,7 +103,9 @@ pub(super) fn run(args: &SetArgs, selection: &Selection, output: &Output) -> Res
     if args.dry_run {
         return Ok(exit::SUCCESS);
     }
-    output.message("note: run the same command on the other nodes that use this archive");
+    if args.location.is_some() || args.every.is_some() || args.stale_after.is_some() {
+        output.message("note: give the other nodes that use this archive the same location and times");
+    }
     if is_first {
         output
             .message("note: the archive is unreadable without the file from `snapctl key export --recovery`");

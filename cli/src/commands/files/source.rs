@@ -164,7 +164,9 @@ fn no_region(reader: &SnapshotReader, region: &RegionName) -> Failure {
     let all: Vec<&str> = reader.regions().iter().map(|region| region.name.as_str()).collect();
     let what =
         format!("snapshot {} has no region {region}; it has: {}", reader.snapshot().short(), all.join(", "));
-    Failure::new(exit::NOT_FOUND, what).with_hint("if one of these is a disk, name it with --region")
+    Failure::new(exit::NOT_FOUND, what).with_hint(
+        "if one of these is a disk, name it with --region; the region of a bucket is --bucket-region",
+    )
 }
 
 fn disk_failure(error: &DiskError, disk: &Disk) -> Failure {

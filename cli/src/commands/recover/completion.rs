@@ -1,4 +1,4 @@
-//! Adds a service that a recovery from an archive has had to leave out to the recovered node.
+//! Adds a service that a recovery from an archive has left out to the recovered node.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -55,7 +55,8 @@ impl Incomplete {
         download: &Download<'_>,
         file: &RecoveryFile,
     ) -> Result<u8, Failure> {
-        let config = crate::target::load(self.config.clone())?.1.config;
+        let settings = crate::target::load(self.config.clone())?.1;
+        let config = settings.config;
         let store = &config.store;
         refuse_running(store).map_err(|failure| failure.with_hint("stop it while the service is added"))?;
         check_untouched(&config, plan, file)?;
@@ -73,6 +74,7 @@ impl Incomplete {
         survey::add_losses(&mut found, &shortfall.services);
         for found in found.iter_mut().filter(|it| !it.is_lost()) {
             self.services.remove(&found.service);
+            found.needs_allow = &stored.consents(&found.service) - &settings.options.allow;
             if !stored.has(&found.service) {
                 found.outcome = survey::Outcome::DataOnly;
             }

@@ -56,6 +56,13 @@ impl<'a> Plan<'a> {
         Ok(plan)
     }
 
+    /// The services in the archive that the plan does not choose.
+    pub(super) fn left_out(&self) -> Vec<ServiceName> {
+        let mut all: Vec<ServiceName> = self.catalog.newest().keys().map(|name| (*name).clone()).collect();
+        all.retain(|name| self.chosen.iter().all(|choice| choice.series.name.service != *name));
+        all
+    }
+
     fn choose_latest(&mut self, listing: &Listing<'_>, output: &Output) {
         for (name, failure) in &listing.unreadable {
             self.lost.push(Loss::new(&name.service, Outcome::Damaged, failure.clone()));
@@ -87,7 +94,12 @@ impl<'a> Plan<'a> {
             }
         }
         for series in &self.catalog.foreign {
-            if !self.catalog.newest().contains_key(&series.name.service) {
+            if self.catalog.newest().contains_key(&series.name.service) {
+                output.message(&format!(
+                    "warning: the recovery file does not unlock {}/, which is of another cluster or has a later secret",
+                    series.name
+                ));
+            } else {
                 let failure = Failure::new(exit::KEY, "it belongs to another cluster");
                 self.lost.push(Loss::new(&series.name.service, Outcome::OtherCluster, failure));
             }
@@ -229,9 +241,11 @@ impl Filling<'_> {
         let Some(end) = series.position(recovered.snapshot) else { return Ok(true) };
         let histories = &series.histories;
         let own = histories.of_author(end.term.node);
+        let all = series.snapshots();
+        let taken_ms = |id| all.iter().find(|it| it.snapshot == id).map_or(0, |it| it.time_ms);
         let mut pins = Vec::new();
         for (snapshot, node, name) in series.pins() {
-            if histories.of_author(node).is_none_or(|it| Some(it) == own || !histories.is_displaced(it)) {
+            if histories.of_author(node) == own || histories.is_main_line(node, taken_ms(snapshot)) {
                 pins.push((series.position(snapshot), name, snapshot));
             }
         }

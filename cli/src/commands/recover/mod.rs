@@ -151,6 +151,17 @@ pub(crate) fn run(args: RecoverArgs, selection: &Selection, output: &Output) -> 
             _ => recover(&args, &file, &Source::Archive(plan, download), output),
         };
     }
+    if let Some(archive) = args.from.canonicalize().ok().as_deref().and_then(Path::parent) {
+        if is_archive_folder(archive)
+            && args.from.join("manifests").is_dir()
+            && !args.from.join("keys").exists()
+        {
+            let what = format!("{} is only one service of an archive", args.from.display());
+            return Err(
+                Failure::new(exit::USAGE, what).with_hint(format!("use --from {}", quoted_path(archive)))
+            );
+        }
+    }
     let store = copy::find_store(&args.from)?;
     if !args.snapshot.is_empty() {
         return Err(Failure::new(exit::USAGE, "--snapshot applies only to an archive")
@@ -190,8 +201,9 @@ fn recover(
         stage(source, directory, output, look)?
     };
     survey::add_losses(&mut found, &shortfall.services);
-    let unrecovered = shortfall.services.iter().filter(|loss| loss.outcome != Outcome::OtherCluster);
-    write_unrecovered(directory, &unrecovered.map(|loss| loss.service.clone()).collect())?;
+    let lost = shortfall.services.iter().filter(|loss| loss.outcome != Outcome::OtherCluster);
+    let left_out = if let Source::Archive(plan, _) = source { plan.left_out() } else { Vec::new() };
+    write_unrecovered(directory, &lost.map(|loss| loss.service.clone()).chain(left_out).collect())?;
     stored.postpone_purges(&directory.join("store"))?;
     let is_kept = |name: &_| {
         !stored.list().any(|it| it.name == *name)
@@ -281,8 +293,16 @@ fn details(args: &RecoverArgs, addresses: &Addresses) -> Result<Details, Failure
 fn check_directory(directory: &Path, source: &Source<'_>) -> Result<bool, Failure> {
     let (config, store) = (directory.join("config.toml"), directory.join("store"));
     if config.symlink_metadata().is_ok() {
-        return Err(Failure::new(exit::FAILURE, format!("{} already exists", config.display()))
-            .with_hint("move that configuration away, or choose another --dir"));
+        let hint = match source {
+            Source::Store(_) => "move that configuration away, or choose another --dir",
+            Source::Archive(..) => {
+                "to add to a recovered node, name only services that it lacks with --snapshot; to recover again, choose \
+                 another --dir"
+            }
+        };
+        return Err(
+            Failure::new(exit::FAILURE, format!("{} already exists", config.display())).with_hint(hint)
+        );
     }
     match store.canonicalize() {
         Ok(store) if matches!(source, Source::Store(surviving) if *surviving == store) => Ok(true),

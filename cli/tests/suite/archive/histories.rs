@@ -144,6 +144,9 @@ fn a_rehearsal_keeps_its_own_history_until_an_operator_decides() {
     archive(&copy, 0, &["off"]);
     let forget = ["prune", "--forget", &rival.as_str().unwrap()[..12], "--yes"];
     assert_eq!(archive(&home.cluster, 0, &forget)["pruned"], json!([]), "the owner's history stays");
+    let own = home.cluster.admin(0, "/v1/status").unwrap()["id"].take();
+    let refusal = home.cluster.try_at(0, &["archive", "prune", "--forget", own.as_str().unwrap(), "--yes"]);
+    assert!(refusal.unwrap_err().to_string().contains("is the history of this cluster"));
     archive(&home.cluster, 0, &["claim", "--yes"]);
     assert_ne!(
         home.cluster.wait("the lease", || home.cluster.at(0, &[&["archive"], &forget[..]].concat()))["pruned"],
@@ -174,6 +177,62 @@ fn the_archive_follows_the_majority_while_the_former_primary_still_serves() {
         burn_down(&mut home.cluster);
         assert_eq!(home.recover().1, count);
     });
+}
+
+#[test]
+fn a_recreated_service_is_recovered_although_a_cut_off_node_still_archives_the_former_one() {
+    in_namespaces(|| {
+        let mut home = Home::start(Cluster::planned_in_network(&std::env::temp_dir(), 3).unwrap());
+        home.cluster.network().enter(1);
+        let programs = example(&home.bench);
+        create(&home.cluster, 0, &programs);
+        archive(&home.cluster, 0, &["set", &home.folder, "--every", "1s"]);
+        count_and_upload(&home.cluster);
+        home.cluster.network_mut().partition(&[&[0], &[1, 2]]);
+        home.cluster.server(Some(0));
+        home.cluster
+            .wait("the purge", || home.cluster.at(1, &["service", "delete", "counter", "--purge", "--yes"]));
+        let create = [
+            "service",
+            "create",
+            "counter",
+            "--forward",
+            "8080:80",
+            "--command-dir",
+            programs.to_str().unwrap(),
+        ];
+        home.cluster.wait("the new service", || home.cluster.at(1, &create));
+        count_up_to(&home.cluster, 1, 1);
+        count_up_to(&home.cluster, 1, 1);
+        let count = count_up_to(&home.cluster, 1, 1);
+        archive(&home.cluster, 1, &["set", &home.folder]);
+        archive(&home.cluster, 1, &["run"]);
+        home.cluster.wait("a stale archive", || (report(&home.cluster, 0)["is_stale"] == true).then_some(()));
+        assert_eq!(report(&home.cluster, 1)["is_stale"], false);
+        burn_down(&mut home.cluster);
+        assert_eq!(home.recover().1, count);
+    });
+}
+
+#[test]
+fn a_service_that_a_recovery_has_left_out_can_be_added() {
+    let mut home = Home::with_counter(1);
+    let region = format!("state={}", home.bench.write("state", b"first").display());
+    home.cluster.try_at(0, &["push", "files", "--region", &region]).unwrap();
+    archive(&home.cluster, 0, &["set", &home.folder]);
+    let count = count_and_upload(&home.cluster);
+    burn_down(&mut home.cluster);
+    let (mut next, code, output) = home.try_recover(&["--snapshot", "files"]);
+    assert_eq!(code, Some(0), "{output}");
+    let (code, output) = recover_with(
+        &next,
+        0,
+        &home.bench.path("recovery"),
+        home.folder.as_ref(),
+        &["--snapshot", "counter"],
+    );
+    assert!(code == Some(0) && output.contains("command-driver"), "{output}");
+    assert_eq!(start_recovered(&mut next), count);
 }
 
 /// The pinned snapshot is three terms older than the latest, so nothing shows the recovered node that it is an ancestor.

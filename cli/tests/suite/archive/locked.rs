@@ -1,5 +1,7 @@
 //! A bucket with Object Lock and the policies of docs/operations/s3, on a real S3 server.
 
+#![expect(clippy::print_stdout, reason = "a test reports what it has measured")]
+
 use std::fs;
 use std::time::Duration;
 

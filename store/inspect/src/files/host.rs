@@ -65,7 +65,14 @@ impl Directory {
     }
 
     pub(super) fn create_pipe(&self, name: &OsStr) -> io::Result<OwnedFd> {
-        fs::mknodat(&self.0, name, FileType::Fifo, PRIVATE, 0)?;
+        match fs::mknodat(&self.0, name, FileType::Fifo, PRIVATE, 0) {
+            // A FUSE file system without pipes makes a regular file, for which the kernel reports a failed disk.
+            Err(rustix::io::Errno::IO) => {
+                self.discard(name);
+                return Err(rustix::io::Errno::NOTSUP.into());
+            }
+            outcome => outcome?,
+        }
         self.open_entry(name, OFlags::RDONLY | OFlags::NONBLOCK)
     }
 

@@ -61,7 +61,7 @@ pub struct Volume {
     #[serde(skip)]
     pub(super) uuid: Option<String>,
     #[serde(skip)]
-    pub(super) entry: TableEntry,
+    pub(super) entry: Box<TableEntry>,
 }
 
 /// The names that a partition table gives to a partition. Both are empty if it gives none.
@@ -98,7 +98,15 @@ impl Volume {
         let entry =
             number.map(|number| TableEntry::read(window.disk, number)).transpose()?.unwrap_or_default();
         let Window { offset, bytes, .. } = window;
-        let volume = |content, label| Self { number, offset, bytes, content, label, uuid: None, entry };
+        let volume = |content, label| Self {
+            number,
+            offset,
+            bytes,
+            content,
+            label,
+            uuid: None,
+            entry: Box::new(entry),
+        };
         let mut superblock = [0; SUPERBLOCK_BYTES];
         window.read(SUPERBLOCK_AT, &mut superblock)?;
         if holds_ext4(&superblock) {
