@@ -6,6 +6,7 @@
 //! | layer | responsibility |
 //! |---|---|
 //! | [`limits`], [`clock`], `exit`, `failure`, `names` | bounds, time, exit codes, command errors, node names |
+//! | `blocking` | work on the blocking thread pool |
 //! | [`logic`] | elections, handover, branches and merges, without I/O |
 //! | [`config`] | the configuration file |
 //! | [`events`] | the event log |
@@ -13,11 +14,15 @@
 //! | `ops` | store commands that run with or without a daemon |
 //! | `replica` | maintenance of this node's replicas: retention, scrubbing, repair |
 //! | `service` | one service at run time: client proxy, VM thread, background jobs, driver task |
-//! | `api` | the [`admin`] socket, public HTTP, DNS and the off-site archive |
+//! | `table` | the services that run on this node now |
+//! | `archive` | uploads to the off-site archive, and its drills |
+//! | `api` | the [`admin`] socket, public HTTP and DNS |
 //! | `setup` | planning and joining a cluster |
 //! | `daemon` | startup and shutdown |
 
 mod api;
+mod archive;
+mod blocking;
 pub mod clock;
 pub mod config;
 mod daemon;
@@ -35,6 +40,7 @@ mod ops;
 mod replica;
 mod service;
 mod setup;
+mod table;
 
 pub use api::admin;
 #[cfg(any(test, feature = "testing"))]
@@ -71,15 +77,15 @@ pub use setup::plan::{ClusterPlan, NODES_MAX, PlanError, PlannedNode, PlannedSer
 pub mod internal {
     pub use crate::api::admin::fallback::{ArchivedState, Fallback};
     pub use crate::api::admin::report::{NodeReport, PeerReport, PublicEntryReport, ServiceReport};
-    pub use crate::api::archive::configure::{ArchiveChange, ArchiveEffect};
-    pub use crate::api::archive::drill::ArchiveDrills;
-    pub use crate::api::archive::settings::ArchiveSettings;
-    pub use crate::api::archive::{ArchiveCall, ArchiveOutcome, ArchiveReport, Sending, no_archive};
     pub use crate::api::monitor::Failover;
     pub use crate::api::monitor::overview::{Overview, Port, Protocol};
     pub use crate::api::monitor::restore_points::RestorePoint;
     pub use crate::api::monitor::traffic::Traffic;
     pub use crate::api::monitor::verdict::losses;
+    pub use crate::archive::configure::{ArchiveChange, ArchiveEffect};
+    pub use crate::archive::drill::ArchiveDrills;
+    pub use crate::archive::settings::ArchiveSettings;
+    pub use crate::archive::{ArchiveCall, ArchiveOutcome, ArchiveReport, Sending, no_archive};
     pub use crate::config::compat::into_spec;
     pub use crate::config::compose::appliance_probe;
     pub use crate::config::edit::add_settings;

@@ -1,11 +1,8 @@
 //! The node's interfaces: the admin socket, public HTTP, DNS and notifications.
 
 pub mod admin;
-pub(crate) mod archive;
 pub(crate) mod boot_files;
 pub(crate) mod dns;
 pub(crate) mod http;
-pub(crate) mod listeners;
 pub(crate) mod monitor;
 mod notify;
-pub(crate) mod table;

@@ -103,12 +103,6 @@ pub(super) fn check_service(service: &ServiceSettings) -> Result<(), String> {
     if service.options.max_connections.is_some_and(|limit| !(1..=max).contains(&limit)) {
         return Err(format!("max-connections is not between 1 and {max}"));
     }
-    if service.command.is_some() && service.has_real_addresses() {
-        return Err("real client addresses need a VM; with the command driver, use proxy-protocol".to_owned());
-    }
-    if service.command.is_some() && !udp.is_empty() {
-        return Err("UDP forwards need a VM; the command driver has only TCP".to_owned());
-    }
     if udp.len() > FORWARDS_MAX {
         return Err(format!("{} UDP forwards; at most {FORWARDS_MAX} are allowed", udp.len()));
     }

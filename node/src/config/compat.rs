@@ -71,7 +71,7 @@ impl ServiceSettings {
     /// Whether output waits until the state that produced it is committed.
     #[must_use]
     pub fn is_sync(&self) -> bool {
-        self.resolve().is_sync()
+        self.durability().holds_output()
     }
 
     /// The source address of clients in the guest. By default it is hidden.

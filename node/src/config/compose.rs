@@ -34,9 +34,6 @@ pub(super) fn check_service(service: &ServiceSettings) -> Result<(), String> {
     if !service.options.compose {
         return Ok(());
     }
-    if service.vm.is_none() {
-        return Err("`compose` needs a VM".to_owned());
-    }
     if service.forwards.iter().any(|forward| forward.guest_port == STATUS_PORT) {
         return Err(format!("guest port {STATUS_PORT} is reserved for the appliance"));
     }

@@ -4,11 +4,10 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use sustain_proto::{Manifest, StoreFormat};
-use sustain_store::internal::Capabilities;
+use sustain_proto::Manifest;
 use sustain_vmdriver::internal::plain_machine;
 use sustain_vmdriver::{
-    CommandDriver, CommandSettings, DiskSpec, Firmware, MachineSpec, PortForward, VmDriver, limits,
+    CommandDriver, CommandSettings, DiskSpec, MachineSpec, PortForward, VmDriver, limits,
 };
 
 use crate::config::forwards::distinct_guest_ports;
@@ -59,12 +58,12 @@ pub(crate) fn machine_of(service: &ResolvedService) -> MachineSpec {
     machine.firmware = service.firmware.unwrap_or_default();
     machine.seed = service.cloud_init_seed.clone();
     machine.has_panic_device = service.auto_reboot;
-    machine.lan_mac = service.lan_mac;
-    machine.lan_interface = service.lan_interface.clone();
+    let network = service.network();
+    machine.lan_mac = network.lan_mac();
+    machine.lan_interface = network.lan_interface().map(str::to_owned);
     machine.iso = service.iso.clone();
     machine.disk_bytes = service.disk_size.map(|size| size.get());
-    let needs_regions = machine.firmware == Firmware::Uefi || machine.seed.is_some() || machine.iso.is_some();
-    machine.self_contained = service.is_created || needs_regions;
+    machine.self_contained = service.is_self_contained();
     if service.is_created {
         machine.reach = service.reach;
     }
@@ -86,18 +85,6 @@ pub(crate) fn gateway_of(service: &ResolvedService) -> sustain_gateway::Settings
     settings.connections_max = service.max_connections;
     settings.grace_ms = settings.grace_ms.max(service.hold.as_millis());
     settings
-}
-
-/// Whether the service's VM may have a gateway. Nodes before wire version 5 cannot restore its snapshots, so either
-/// the store's format or the service's settings must rule those nodes out.
-pub(crate) fn may_have_gateway(service: &ResolvedService, format: StoreFormat) -> bool {
-    always_has_gateway(service) || (service.vm.is_some() && !format.admits_wire_version_4())
-}
-
-/// Whether the service has a VM, and settings that rule out nodes before wire version 5.
-pub(crate) fn always_has_gateway(service: &ResolvedService) -> bool {
-    service.vm.is_some()
-        && (service.needs_gateway() || service.is_sync() || machine_of(service).self_contained)
 }
 
 /// Returns an error message if `driver` cannot have taken this snapshot, which means that files were pushed under the

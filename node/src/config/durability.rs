@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Duration, ServiceConfig, ServiceSettings};
+use super::{Duration, ServiceConfig};
 
 /// Whether a service's output waits until the state that produced it is replicated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -27,6 +27,34 @@ impl DurabilityMode {
             Self::Async => "async",
             Self::Sync => "sync",
         }
+    }
+
+    /// Whether the service has a checkpoint log. It then has one branch, and needs a majority of its voters.
+    pub(crate) const fn has_log(self) -> bool {
+        match self {
+            Self::Async => false,
+            Self::Sync => true,
+        }
+    }
+
+    /// Whether output waits for the commit of a checkpoint.
+    pub(crate) const fn holds_output(self) -> bool {
+        match self {
+            Self::Async => false,
+            Self::Sync => true,
+        }
+    }
+
+    /// Whether the guest's memory is replicated, so that a failover resumes the guest instead of booting it.
+    pub(crate) const fn saves_memory(self) -> bool {
+        match self {
+            Self::Async | Self::Sync => true,
+        }
+    }
+
+    /// Whether checkpoints contain the guest's memory, which may then be the only place of an acknowledged write.
+    pub(crate) const fn logs_memory(self) -> bool {
+        self.has_log() && self.saves_memory()
     }
 
     /// The value to store. The default is left out, so that a release without the key can read the settings.
@@ -58,35 +86,5 @@ impl FromStr for DurabilityMode {
 impl fmt::Display for DurabilityMode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.as_str())
-    }
-}
-
-impl ServiceSettings {
-    /// The setting that rules out synchronous mode, if any, and why.
-    #[must_use]
-    pub fn sync_obstacle(&self) -> Option<&'static str> {
-        let obstacles = [
-            (
-                self.command.is_some(),
-                "the command driver cannot take a checkpoint before each reply, which needs a VM",
-            ),
-            (
-                !self.kind.changes(),
-                "a service of type 0 has no writes to protect, and runs as several copies",
-            ),
-            (
-                self.merge.is_some(),
-                "a merge helper reconciles branches, which synchronous mode never creates",
-            ),
-            (
-                self.options.minority_takeover == Some(true),
-                "minority-takeover lets a minority continue, which may lack acknowledged writes",
-            ),
-            (
-                self.hardware.cold_boot,
-                "cold-boot discards the guest's memory, which may hold acknowledged writes",
-            ),
-        ];
-        obstacles.into_iter().find_map(|(applies, why)| applies.then_some(why))
     }
 }

@@ -132,9 +132,6 @@ pub(super) fn check_service(service: &ServiceSettings) -> Result<(), String> {
     if hostnames.is_empty() && listed.is_empty() {
         return Ok(());
     }
-    if !service.is_created {
-        return Err("only a service from `snapctl service create` can share ports by hostname".to_owned());
-    }
     if hostnames.is_empty() {
         return Err("a shared port needs a --hostname".to_owned());
     }

@@ -193,16 +193,13 @@ pub(crate) fn check_service(service: &ServiceSettings) -> Result<(), String> {
     if service.forwards.len() > FORWARDS_MAX {
         return Err(format!("{} forwards; at most {FORWARDS_MAX} are allowed", service.forwards.len()));
     }
-    super::lan::check_service(service)?;
+    super::refusals::check_service(service)?;
     super::clients::check_service(service)?;
     super::hostnames::check_service(service)?;
     if let Some(probe) = &service.probe {
         probe.check(service.resolve().probe_port())?;
     }
     super::compose::check_service(service)?;
-    if let Some(why) = service.sync_obstacle().filter(|_| service.is_sync()) {
-        return Err(format!("durability cannot be sync: {why}"));
-    }
     match (service.driver, &service.vm, &service.command) {
         (DriverKind::Qemu, Some(vm), None) => check_vm(vm, service),
         (DriverKind::Command, None, Some(_)) => Ok(()),

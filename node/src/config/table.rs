@@ -38,7 +38,7 @@ settings! {
     config.election => { agree: Agree::Value("election"), change: Change::Majority }
     options.minority_takeover: bool = {
         let would_conflict = stored.config.kind == ServiceType::Mergeable && stored.config.merge.is_none();
-        durability != DurabilityMode::Sync && given.unwrap_or(!(stored.is_created && would_conflict))
+        !durability.has_log() && given.unwrap_or(!(stored.is_created && would_conflict))
     } => { change: Change::Majority, stores_default: true }
 
     config.interval => { flag: Flag::Key }
@@ -94,7 +94,7 @@ settings! {
     hardware.cpu: Option<String> = given => { change: Change::Hardware("CPU model") }
     hardware.machine: Option<String> = given => { change: Change::Hardware("machine type") }
     hardware.firmware: Option<Firmware> = given => { change: Change::Never("firmware") }
-    hardware.cold_boot: bool = given && durability != DurabilityMode::Sync => {}
+    hardware.cold_boot: bool = given && !durability.logs_memory() => {}
     hardware.auto_reboot: bool = given.unwrap_or_default() => { stores_default: true }
     hardware.cloud_init_seed: Option<PathBuf> = given => { change: Change::BootFile }
     hardware.iso: Option<PathBuf> = given => { change: Change::Eject }
@@ -123,8 +123,17 @@ fn guest_ports(service: &ResolvedService, is_listed: impl Fn(&NonZeroU16) -> boo
 }
 
 impl ResolvedService {
-    pub(crate) fn is_sync(&self) -> bool {
-        self.durability == DurabilityMode::Sync
+    /// Whether a primary needs a majority of the members.
+    pub(crate) fn needs_quorum(&self) -> bool {
+        self.kind.wants_one_server() || self.durability.has_log()
+    }
+
+    /// Whether the snapshots contain the boot files, and all else that a restore needs.
+    pub(super) fn is_self_contained(&self) -> bool {
+        self.is_created
+            || self.firmware == Some(Firmware::Uefi)
+            || self.cloud_init_seed.is_some()
+            || self.iso.is_some()
     }
 
     /// Whether a setting works only with a gateway.

@@ -18,7 +18,8 @@ pub(crate) fn comparison_delay(memory_bytes: u64) -> String {
 pub fn tracking_warning(service: &ServiceSettings, tracking: Option<&TrackingReport>) -> Option<String> {
     let TrackingReport::Comparison { reason, hint } = tracking? else { return None };
     let delay = comparison_delay(service.vm.as_ref()?.memory.get());
-    let delayed = if service.is_sync() { "every reply" } else { "the replies during each snapshot" };
+    let delayed =
+        if service.durability().logs_memory() { "every reply" } else { "the replies during each snapshot" };
     let mut text = format!(
         "writes to guest memory are detected by comparison, which doubles memory use, and delays {delayed} by {delay} \
          once the guest has used its memory: {reason}"

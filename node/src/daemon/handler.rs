@@ -17,7 +17,6 @@ use sustain_store::{Store, error_chain};
 use tokio::sync::{mpsc, watch};
 use tokio_util::task::TaskTracker;
 
-use crate::api::table::{Entry, NOT_STARTED, ServiceTable};
 use crate::config::{ServiceSpec, load_secrets};
 use crate::definitions::{Definitions, State};
 use crate::events::{EventLog, Happening};
@@ -29,6 +28,7 @@ use crate::replica::log_format;
 use crate::replica::observers::Observers;
 use crate::replica::{ballot, format};
 use crate::service::{STOPPING, ServiceHandle, serve_forwarded, serve_tunnel};
+use crate::table::{Entry, NOT_STARTED, ServiceTable};
 
 /// The node's side of the cluster.
 pub(crate) struct NodeHandler {

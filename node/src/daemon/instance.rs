@@ -12,10 +12,10 @@ use super::descriptors::ClientLimit;
 use super::ports::Ports;
 use super::resources::Resources;
 use super::wanted::Wanted;
-use crate::api::table::Entry;
 use crate::config::drivers::machine_of;
 use crate::definitions::{Definition, Lease};
 use crate::service::{self, Endpoints, Hook, ServiceHandle, ServiceTask};
+use crate::table::Entry;
 
 pub(super) struct Instance {
     pub(super) wanted: Wanted,
@@ -44,7 +44,7 @@ pub(super) struct Reserved {
 
 impl Wanted {
     pub(super) fn is_outbound(&self) -> bool {
-        self.settings.vm.as_ref().is_some_and(|vm| vm.outbound)
+        self.settings.network().has_egress()
     }
 
     /// The service's entry in the table.

@@ -39,10 +39,9 @@ use self::run_directory::RunDirectory;
 use self::supervisor::Supervisor;
 use self::wanted::Wanted;
 use crate::api::admin::{self, AdminState, Gathers};
-use crate::api::archive::{self, Archiver};
 use crate::api::boot_files::BootFiles;
 use crate::api::monitor::{self, Monitor};
-use crate::api::table::ServiceTable;
+use crate::archive::{self, ArchiveParts, Archiver};
 use crate::config::service::TOLERANCE_DEFAULT;
 use crate::config::{Config, NodeSettings, ServiceSpec};
 use crate::definitions::Definitions;
@@ -59,6 +58,7 @@ use crate::replica::retain::{retain_at_start, retain_returned};
 use crate::replica::scrub::{self, ScrubWatch, Scrubber};
 use crate::replica::spread::mark_spread;
 use crate::service::{ReserveDisk, ServiceHandle};
+use crate::table::ServiceTable;
 
 /// A running node.
 pub struct Daemon {
@@ -212,7 +212,7 @@ impl Daemon {
             scrub: node.scrub(&config, &store, &events),
             gathers: Gathers::default(),
             monitor: Monitor::default(),
-            archiver: Archiver::load(&config, &cancel),
+            archiver: node.archiver(&config, &store, &definitions),
             started: Instant::now(),
             config,
             store,
@@ -226,9 +226,26 @@ impl Daemon {
         });
         node.supervise(&state, in_file, &handler, disk).await?;
         node.keep_replicas(&state, &handler, own_files);
-        node.spawn(archive::run(state.clone()));
+        node.spawn(archive::run(state.archiver.clone()));
         node.answer(state, admin, open);
         Ok(node)
+    }
+
+    /// Loads the settings and records of the node's archive.
+    fn archiver(
+        &self,
+        config: &Arc<NodeSettings>,
+        store: &Store,
+        definitions: &Definitions,
+    ) -> Arc<Archiver> {
+        Arc::new(Archiver::load(ArchiveParts {
+            config: config.clone(),
+            store: store.clone(),
+            cluster: self.cluster.clone(),
+            definitions: definitions.clone(),
+            table: self.services.clone(),
+            cancel: self.cancel.clone(),
+        }))
     }
 
     /// Runs a task until the node stops.

@@ -15,9 +15,9 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::wanted::Wanted;
-use crate::api::listeners::Listener;
 use crate::config::ForwardConfig;
 use crate::service::{self, ClientPort, DatagramSocket, Destination, Refusals, ServiceHandle, Uplink};
+use crate::table::listeners::Listener;
 
 pub(super) struct Ports {
     pub(super) handle: ServiceHandle,

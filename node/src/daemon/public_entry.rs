@@ -7,9 +7,9 @@ use super::ports::Ports;
 use super::resources::Resources;
 use super::shared_ports::SharedPorts;
 use super::wanted::Wanted;
-use crate::api::listeners::Listener;
-use crate::api::table::PublicService;
 use crate::service::{ServiceHandle, follow_primary};
+use crate::table::PublicService;
+use crate::table::listeners::Listener;
 
 pub(super) struct PublicEntry {
     /// The settings have only the forwards that `public-entry` lists.

@@ -11,8 +11,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::wanted::Wanted;
-use crate::api::table::ServiceTable;
-use crate::config::drivers::{always_has_gateway, driver_of, gateway_of, machine_of};
+use crate::config::drivers::{driver_of, gateway_of, machine_of};
 use crate::config::{NodeSettings, ResolvedService};
 use crate::events::{EventLog, Happening};
 use crate::logic::MachineConfig;
@@ -20,6 +19,7 @@ use crate::names::Names;
 use crate::replica::log::LogReplicas;
 use crate::replica::observers::Observers;
 use crate::service::{DrillSettings, Helper, Prober, ReserveDisk, ServiceParts, ServicePolicy, VmSettings};
+use crate::table::ServiceTable;
 
 pub(super) struct Resources {
     pub(super) config: Arc<NodeSettings>,
@@ -49,7 +49,8 @@ impl Resources {
         (tasks, cancel): (&TaskTracker, &CancellationToken),
     ) -> ServiceParts {
         let (config, service, node) = (&self.config, &wanted.settings, self.cluster.node_id());
-        let (quorum, timing, is_sync) = (service.kind.wants_one_server(), config.timing, service.is_sync());
+        let (quorum, timing) = (service.kind.wants_one_server(), config.timing);
+        let has_log = service.durability.has_log();
         let peers = self.cluster.peers().into_iter().map(|status| status.peer.id);
         ServiceParts {
             machine: MachineConfig {
@@ -60,8 +61,8 @@ impl Resources {
                 eligible: problem.is_none(),
                 first: wanted.is_first,
                 // The log fences a replaced primary of a synchronous service, which so has nothing to merge.
-                changes: service.kind.changes() && !is_sync,
-                quorum: quorum || is_sync,
+                changes: service.kind.changes() && !has_log,
+                quorum: service.needs_quorum(),
                 timing: if quorum { timing.for_one_server(Tuning::default().noticed_ms()) } else { timing },
             },
             rule: service.election.rule(),
@@ -86,8 +87,8 @@ impl Resources {
             }),
             policy: ServicePolicy {
                 is_created: service.is_created,
-                follows_members: service.adapts_tolerance || is_sync,
-                is_sync,
+                follows_members: service.adapts_tolerance || has_log,
+                durability: service.durability,
                 is_compose: service.compose,
                 cold_boot: service.cold_boot,
                 auto_reboot: service.auto_reboot,
@@ -109,7 +110,7 @@ impl Resources {
         VmSettings {
             service: service.name.clone(),
             spec,
-            always_has_gateway: always_has_gateway(service),
+            network: service.network(),
             interval: Duration::from_millis(service.interval.as_millis()),
             idle_interval: Duration::from_millis(service.idle_interval.as_millis()),
             is_probed: service.probe.is_some(),

@@ -23,7 +23,6 @@ use super::resources::Resources;
 use super::shared_ports::SharedPorts;
 use super::wanted::{self, Wanted};
 use crate::api::boot_files::BootFiles;
-use crate::config::drivers::may_have_gateway;
 use crate::config::{Consent, NodeSettings};
 use crate::definitions::{Definition, Definitions};
 use crate::limits;
@@ -60,7 +59,7 @@ fn client_limit(
     wanted: &Wanted,
     is_plain: bool,
 ) -> usize {
-    let has_gateway = !is_plain && may_have_gateway(&wanted.settings, node.store.format());
+    let has_gateway = !is_plain && wanted.settings.network().may_have_gateway(node.store.format());
     clients_max(descriptors, services, has_gateway).min(wanted.settings.max_connections)
 }
 

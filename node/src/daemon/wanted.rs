@@ -6,9 +6,9 @@ use std::net::SocketAddr;
 use sustain_proto::{NodeId, ServiceName};
 
 use crate::api::boot_files::BootFiles;
-use crate::api::listeners::Listener;
 use crate::config::{Hostname, NodeSettings, ResolvedService, ServiceSpec, lacks_secret};
 use crate::definitions::{Definition, State};
+use crate::table::listeners::Listener;
 
 /// A service as this node should run it.
 #[derive(Debug, Clone, PartialEq)]
@@ -91,7 +91,7 @@ pub(super) fn created(
             Ok(spec) if spec.service.name == name => {
                 let mut settings = spec.on(node, &files.directory(&name));
                 let refusal = settings.withhold(node).or_else(|| {
-                    let remedy = settings.resolve().lan_remedy()?;
+                    let remedy = settings.resolve().network().lan_remedy()?;
                     Some(format!("{} allows no guest on its LAN: {remedy}", node.name))
                 });
                 let is_first = definition.creator == own;

@@ -29,7 +29,7 @@ use sustain_proto::wire::{Heartbeat, SnapshotSummary};
 use sustain_proto::{Lineage, NodeId, ServiceName, SnapshotId, Term, TermOrigin};
 
 use super::branches::Branches;
-use super::failures::Failures;
+use super::election::failures::Failures;
 use super::jitter::Jitter;
 use super::state::{Leadership, is_legal};
 use super::synchronous::SyncMode;

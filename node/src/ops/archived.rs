@@ -73,14 +73,15 @@ impl From<ArchiveError> for Failure {
     fn from(error: ArchiveError) -> Self {
         let hint = match &error {
             ArchiveError::Storage { object, .. } if object.starts_with('/') => {
-                "check that the folder is mounted, has space and belongs to the node's user; the packaged unit must \
-                 also list it in ReadWritePaths (docs/operations/archive.md)"
+                "check the path, and that its disk is mounted; for uploads, the folder must have space, belong to the \
+                 node's user, and be in the unit's ReadWritePaths (docs/operations/archive.md)"
             }
             ArchiveError::Storage { .. } => {
                 "check the endpoint and its certificate, the region, the credentials, and that the bucket has space"
             }
             ArchiveError::NoArchive(_) => {
-                "check the endpoint, the bucket and the prefix, or that the folder's disk is mounted"
+                "check the endpoint, the bucket and the prefix, or that the folder's disk is mounted; to begin a new \
+                 archive in its place, run `snapctl archive off` first"
             }
             ArchiveError::Damaged { .. } => "`snapctl archive verify` lists the snapshots that are affected",
             ArchiveError::Key { .. } => {

@@ -9,11 +9,12 @@ use sustain_proto::{Forks, Held, KeyId, NodeId, SnapshotId, Stored, Term, TermOr
 use sustain_store::Store;
 use tokio::sync::oneshot;
 
+use super::output::Ports;
 use super::status::{DrillOutcome, Fate, Loss, ServiceHealth, ServiceStatus};
+use super::types::Symptom;
 use super::types::application::Docker;
 use super::types::requests::{Request, Response};
 use super::types::vitals::Vitals;
-use super::types::{Ports, Symptom};
 use super::vm::VmCommand;
 use crate::logic::pins::{Mirror, PinReport, PinTable};
 use crate::logic::{Head, Input};

@@ -13,11 +13,11 @@ use tokio::time::Instant;
 use super::command::{
     Answer, Command, Downloaded, LossRequest, MergeCommand, PinCommand, RunningBranch, STOPPING,
 };
+use super::output::{NewestSnapshot, Target};
 use super::proxy::{Copies, SharedEntry, WaitingClients};
 use super::status::{DrillOutcome, Fate, Loss, ServiceHealth, ServiceStatus};
 use super::types::requests::{Progress, Request, Response};
 use super::types::vitals::Vitals;
-use super::types::{NewestSnapshot, Target};
 use super::vm::VmCommand;
 use crate::limits;
 use crate::logic::pins::{PinReport, PinTable};

@@ -7,8 +7,9 @@
 //!               ▲─────────────────────────────────reports──────┘
 //! ```
 //!
-//! The layers, lowest first: `status` (public reports), `types`, `proxy`, `vm`, `command` (the driver's inbox),
-//! `handle`, `access` (console and programs in the guest), `control` (operators' requests), `jobs` and `driver`.
+//! The layers, lowest first: `status` (public reports), `types`, `output` (output commit), `proxy`, `vm`, `command`
+//! (the driver's inbox), `handle`, `access` (console and programs in the guest), `control` (operators' requests),
+//! `jobs` and `driver`.
 
 pub(crate) mod access;
 mod command;
@@ -16,6 +17,7 @@ mod control;
 mod driver;
 mod handle;
 mod jobs;
+mod output;
 mod proxy;
 mod status;
 mod types;

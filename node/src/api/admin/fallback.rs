@@ -7,8 +7,8 @@ use sustain_proto::ServiceName;
 
 use super::report::ServiceReport;
 use super::state::AdminState;
-use crate::api::monitor::verdict::duration;
 use crate::clock;
+use crate::clock::duration;
 
 /// The states from which a service could continue without the missing nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -29,7 +29,7 @@ pub(super) struct Forecast {
 impl Forecast {
     /// Describes a service from its settings alone, on the assumption that every member can run it.
     fn of(state: &AdminState, settings: &ResolvedService) -> Self {
-        Self::new(state, settings.name.clone(), settings.kind.wants_one_server() || settings.is_sync())
+        Self::new(state, settings.name.clone(), settings.needs_quorum())
     }
 
     fn new(state: &AdminState, service: ServiceName, needs_majority: bool) -> Self {
@@ -53,7 +53,7 @@ impl Forecast {
             let mut forecast = Self::of(state, &entry.settings);
             if let Some(report) = ServiceReport::of(&entry.handle).await {
                 forecast.add_report(state, &report);
-                if entry.settings.is_sync() && report.health.log.is_none() {
+                if entry.settings.durability.has_log() && report.health.log.is_none() {
                     forecast.assume_voters(state, leaving);
                 }
             }
@@ -67,7 +67,7 @@ impl Forecast {
             let settings = spec.resolve();
             let mut forecast = Self::of(state, &settings);
             forecast.ask_peers(state).await;
-            if settings.is_sync() {
+            if settings.durability.has_log() {
                 forecast.assume_voters(state, leaving);
             }
             all.push(forecast);
@@ -94,7 +94,7 @@ impl Forecast {
             current.add_report(state, &report);
             before = current.now();
             forecast.members = current.members;
-            if !settings.is_sync() {
+            if !settings.durability.has_log() {
                 forecast.members.values_mut().for_each(|member| member.vote = Vote::NoVoter);
             }
         } else {
@@ -102,7 +102,7 @@ impl Forecast {
         }
         let after = forecast.now();
         // The commands have their own words for a cluster that is too small to protect the service at all.
-        let is_too_small = forecast.members.len() < if settings.is_sync() { 3 } else { 2 };
+        let is_too_small = forecast.members.len() < if settings.durability.has_log() { 3 } else { 2 };
         if !after.stops() && (after == before || is_too_small) {
             return None;
         }

@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 use super::catch_up::wait_for_peers;
 use super::state::AdminState;
 use super::types::{GatherCall, GatherOptions, GatherProgress, GatherQuery};
-use super::work::blocking;
+use crate::blocking::blocking;
 use crate::exit;
 use crate::limits;
 use crate::ops::operations::{self, CallerView, Failure, GatherOutput, PassedOver};

@@ -8,7 +8,7 @@ use sustain_proto::{Held, SnapshotId};
 use super::move_service::{handle_of, primary_of};
 use super::state::AdminState;
 use super::types::DeclareLostCall;
-use super::work::blocking;
+use crate::blocking::blocking;
 use crate::exit;
 use crate::failure::Failure;
 use crate::logic::Head;

@@ -52,4 +52,3 @@ pub use types::{
     Invited, MoveCall, Moving, PeerView, PushCall, RemoveCall, Removed, RemovedView, ServiceCall,
     ShutOutView,
 };
-pub(crate) use work::blocking;

@@ -11,11 +11,11 @@ use tokio::time::{Instant, sleep};
 use super::membership::is_named;
 use super::state::AdminState;
 use super::types::{MoveCall, Moving};
-use crate::api::table::NOT_STARTED;
 use crate::exit;
 use crate::failure::Failure;
 use crate::limits;
 use crate::service::ServiceHandle;
+use crate::table::NOT_STARTED;
 
 /// Finds a service in this node's configuration.
 pub(super) fn handle_of(state: &AdminState, service: &ServiceName) -> Result<ServiceHandle, Failure> {

@@ -12,7 +12,7 @@ use super::current::{Place, wait_for_current};
 use super::lifecycle::control;
 use super::state::AdminState;
 use super::types::Warned;
-use super::work::blocking;
+use crate::blocking::blocking;
 use crate::exit;
 use crate::failure::Failure;
 use crate::limits::{PINS_POLL, PINS_TIMEOUT, SHARED_PINS_MAX};

@@ -9,9 +9,9 @@ use sustain_proto::{NodeId, ServiceName};
 use super::fallback::Fallback;
 use super::paths::PeerPath;
 use super::types::{PeerView, RemovedView};
-use crate::api::archive::ArchiveReport;
 use crate::api::monitor::overview::Overview;
 use crate::api::monitor::{Transfer, Verdict};
+use crate::archive::ArchiveReport;
 use crate::replica::scrub::ScrubStatus;
 use crate::service::{ServiceHandle, ServiceHealth, ServiceStatus};
 

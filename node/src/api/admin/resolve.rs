@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 
 use super::move_service::{handle_of, primary_of};
 use super::state::AdminState;
-use super::work::blocking;
+use crate::blocking::blocking;
 use crate::exit;
 use crate::failure::Failure;
 use crate::ops::snapshot_name::branch_id;

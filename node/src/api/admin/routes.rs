@@ -22,9 +22,9 @@ use super::types::{
 };
 pub use super::types::{GatherOptions, GatherQuery, LogEntry, StatusQuery, Warned};
 pub use super::update::{SeedCall, UpdateCall};
-use crate::api::archive::configure::{ArchiveChange, ArchiveEffect};
-use crate::api::archive::settings::ArchiveSettings;
-use crate::api::archive::{ArchiveCall, ArchiveOutcome, ArchiveReport};
+use crate::archive::configure::{ArchiveChange, ArchiveEffect};
+use crate::archive::settings::ArchiveSettings;
+use crate::archive::{ArchiveCall, ArchiveOutcome, ArchiveReport};
 use crate::config::ServiceSpec;
 use crate::definitions::{KeyChange, KeysForgotten};
 use crate::events::NodeEvent;

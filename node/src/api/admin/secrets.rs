@@ -8,7 +8,7 @@ use super::dispatch::Handlers;
 use super::routes;
 use super::state::AdminState;
 use super::types::ServiceCall;
-use super::work::blocking;
+use crate::blocking::blocking;
 use crate::definitions::{KeyChange, KeysForgotten};
 use crate::failure::Failure;
 

@@ -12,10 +12,9 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::gather::Gathers;
-use crate::api::archive::Archiver;
 use crate::api::boot_files::BootFiles;
 use crate::api::monitor::Monitor;
-use crate::api::table::ServiceTable;
+use crate::archive::Archiver;
 use crate::config::{NodeSettings, ResolvedService};
 use crate::definitions::{Definitions, State};
 use crate::events::EventLog;
@@ -23,6 +22,7 @@ use crate::exit;
 use crate::failure::Failure;
 use crate::replica::scrub::ScrubWatch;
 use crate::service::ServiceHandle;
+use crate::table::ServiceTable;
 
 /// The state shared by all routes.
 pub(crate) struct AdminState {
@@ -40,7 +40,7 @@ pub(crate) struct AdminState {
     pub(crate) scrub: Arc<ScrubWatch>,
     pub(crate) gathers: Gathers,
     pub(crate) monitor: Monitor,
-    pub(crate) archiver: Archiver,
+    pub(crate) archiver: Arc<Archiver>,
     /// When the node started.
     pub(crate) started: Instant,
     pub(crate) tasks: TaskTracker,

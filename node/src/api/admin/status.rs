@@ -13,11 +13,11 @@ use super::types::{EventsQuery, PeerView, RemovedView, ServiceCall, ShutOutView,
 use crate::api::monitor::overview::Overview;
 use crate::api::monitor::restore_points::{self, RestorePoints};
 use crate::api::monitor::{self, Sample};
-use crate::api::table::PublicService;
 use crate::events::NodeEvent;
 use crate::failure::Failure;
 use crate::limits;
 use crate::service::application::Application;
+use crate::table::PublicService;
 
 pub(super) async fn status(state: Arc<AdminState>, query: StatusQuery) -> Result<NodeReport, Failure> {
     let mut points =

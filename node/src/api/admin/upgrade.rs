@@ -10,7 +10,8 @@ use sustain_store::internal::Capabilities;
 
 use super::catch_up::{before_collection, wait_for_peers};
 use super::state::AdminState;
-use super::work::{blocking, change_files, retry_while_busy};
+use super::work::{change_files, retry_while_busy};
+use crate::blocking::blocking;
 use crate::exit;
 use crate::failure::Failure;
 use crate::ops::upgrade::{self, NodeUpgrade, UpgradeCall, UpgradeOutput, number};

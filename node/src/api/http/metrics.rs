@@ -152,7 +152,7 @@ impl Scrape {
         let help =
             "Age of the newest durable snapshot, without idle time: the work that a failover would lose.";
         out.services("sustain_service_replication_lag_seconds", help, &all, |vitals| {
-            Some(vitals.replication.lag_ms.filter(|_| !vitals.is_sync())? as f64 / 1e3)
+            Some(vitals.replication.lag_ms.filter(|_| !vitals.has_log())? as f64 / 1e3)
         })
     }
 

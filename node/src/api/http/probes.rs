@@ -9,7 +9,7 @@ use serde::Deserialize;
 
 use crate::api::admin::AdminState;
 use crate::api::monitor::{Board, Safety, Verdict};
-use crate::api::table::PublicService;
+use crate::table::PublicService;
 
 type Answer = (StatusCode, String);
 

@@ -14,7 +14,8 @@ use super::sample::Sample;
 use super::timeline::{Entry, Timeline};
 use super::traffic::{Traffic, TrafficMeter};
 use super::transfers::Transfer;
-use super::verdict::{Assessment, Safety, Verdict, assess, duration, losses};
+use super::verdict::{Assessment, Safety, Verdict, assess, losses};
+use crate::clock::duration;
 use crate::events::{Notice, NoticeKind};
 use crate::service::vitals::{Fitness, Takeover};
 

@@ -92,11 +92,11 @@ pub(crate) async fn run(state: Arc<AdminState>, cancel: CancellationToken) {
 pub(crate) async fn sample(state: &AdminState) -> BTreeMap<ServiceName, Option<Sample>> {
     let asked: JoinSet<_> = (state.services().into_iter())
         .map(|service| {
-            let is_sync = state.settings_of(service.name()).is_some_and(|settings| settings.is_sync());
+            let has_log = state.settings_of(service.name()).is_some_and(|it| it.durability.has_log());
             async move {
                 (
                     service.name().clone(),
-                    timeout(SAMPLE_TIMEOUT, sample_of(&service, is_sync)).await.ok().flatten(),
+                    timeout(SAMPLE_TIMEOUT, sample_of(&service, has_log)).await.ok().flatten(),
                 )
             }
         })
@@ -110,9 +110,9 @@ pub(crate) async fn sample(state: &AdminState) -> BTreeMap<ServiceName, Option<S
     samples
 }
 
-async fn sample_of(service: &ServiceHandle, is_sync: bool) -> Option<Sample> {
+async fn sample_of(service: &ServiceHandle, has_log: bool) -> Option<Sample> {
     let vitals = service.vitals().await?;
-    if !is_sync {
+    if !has_log {
         return Some(vitals.into());
     }
     let report = ServiceReport::of(service).await?;

@@ -67,7 +67,7 @@ impl Overview {
     ) -> Self {
         let ports = ports(state, service);
         let hostnames = state.settings_of(service).map(|it| it.hostnames.clone()).unwrap_or_default();
-        let lan_mac = state.settings_of(service).and_then(|it| it.lan_mac);
+        let lan_mac = state.settings_of(service).and_then(|it| it.network().lan_mac());
         let sampled = state.monitor.sampled.lock();
         let tracked = sampled.board.services.get(service);
         Self {

@@ -59,13 +59,13 @@ impl Sample {
         }
     }
 
-    pub(crate) const fn is_sync(&self) -> bool {
+    pub(crate) const fn has_log(&self) -> bool {
         self.quorum.is_some()
     }
 
     /// What requires a majority, as the subject of a sentence.
     pub(super) const fn majority_rule(&self) -> &'static str {
-        if self.is_sync() { "synchronous mode" } else { "the service's type" }
+        if self.has_log() { "synchronous mode" } else { "the service's type" }
     }
 }
 

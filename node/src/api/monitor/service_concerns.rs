@@ -7,7 +7,7 @@ use sustain_proto::wire::PowerState;
 
 use super::concern::{Concern, Impact, LISTED_MAX, listed};
 use super::sample::{Quorum, Sample};
-use super::verdict::duration;
+use crate::clock::duration;
 use crate::clock::millis;
 use crate::limits;
 use crate::service::application::{Container, Docker};
@@ -119,7 +119,7 @@ pub(super) fn risks(vitals: &Sample, primary: &str, conditions: PulseBits) -> Ve
     }
     let is_so = |symptom: Symptom| conditions.has(symptom) || vitals.local.has(symptom);
     // Only one primary of a synchronous service can commit its output.
-    if is_so(Symptom::Rival) && !vitals.is_sync() {
+    if is_so(Symptom::Rival) && !vitals.has_log() {
         let next = "Restore the network between them. Until then their data diverges.";
         all.push(risk("Two primaries serve clients and cannot reach each other.", next));
     }
@@ -157,7 +157,7 @@ fn replication(vitals: &Sample, primary: &str, conditions: PulseBits) -> Option<
     let interval = Duration::from_millis(vitals.interval_ms);
     let late = interval.saturating_mul(limits::DURABLE_LATE_INTERVALS).max(limits::DURABLE_LATE_MIN);
     let level = vitals.replication.durable.map(|(_, level)| level);
-    if vitals.is_sync() && vitals.members == 1 {
+    if vitals.has_log() && vitals.members == 1 {
         Some(
             Concern::new(Impact::Limit, "Only this node's disk protects its writes.", "Add nodes.")
                 .command("snapctl invite"),
@@ -171,7 +171,7 @@ fn replication(vitals: &Sample, primary: &str, conditions: PulseBits) -> Option<
             format!("No snapshot can become durable: that takes {needs}, and the cluster has only {has}.");
         let impact = if vitals.members == 1 { Impact::Limit } else { Impact::Risk };
         Some(Concern::new(impact, what, "Add a node.").command("snapctl invite"))
-    } else if others == 0 && vitals.reachable > 1 && vitals.is_sync() {
+    } else if others == 0 && vitals.reachable > 1 && vitals.has_log() {
         let what = format!(
             "Only {primary} and the witness are left, so one more loss stops the service. New writes may be only on \
              the disk of {primary}."
@@ -191,7 +191,7 @@ fn replication(vitals: &Sample, primary: &str, conditions: PulseBits) -> Option<
         Some(risk(what, "Keep the other nodes running."))
     } else if conditions.has(Symptom::Snapshot) {
         let effect =
-            if vitals.is_sync() { "its log cannot be truncated" } else { "new work exists only there" };
+            if vitals.has_log() { "its log cannot be truncated" } else { "new work exists only there" };
         let what = format!("{primary} is not taking snapshots, so {effect}.");
         Some(risk(what, "Check that node's free space and load.").command("snapctl status"))
     } else if vitals.replication.waiting_ms > millis(late) {

@@ -8,8 +8,8 @@ use sustain_gossip::KeepingStatus;
 use sustain_proto::ServiceName;
 use sustain_proto::human::Size;
 
-use super::verdict::duration;
 use crate::api::admin::AdminState;
+use crate::clock::duration;
 
 /// A node that has a snapshot of a service already is listed only if it lacks this much of the newest one.
 const MISSING_BYTES_MIN: u64 = 16 << 20;

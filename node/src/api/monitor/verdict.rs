@@ -7,6 +7,7 @@ use sustain_proto::wire::PowerState;
 use super::concern::{Concern, Finding, Impact, findings};
 use super::sample::{Quorum, Sample};
 use super::service_concerns;
+use crate::clock::duration;
 use crate::logic::Obstacle;
 use crate::logic::pacing::{PaceCause, Stretch};
 use crate::service::vitals::{Fitness, Primary};
@@ -126,17 +127,6 @@ impl Assessment {
     }
 }
 
-/// A duration in one unit, for sentences.
-pub(crate) fn duration(ms: u64) -> String {
-    match ms {
-        0..9_950 => format!("{:.1} s", ms.max(100) as f64 / 1e3),
-        9_950..120_000 => format!("{} s", ms.div_ceil(1_000)),
-        120_000..7_200_000 => format!("{} min", ms.div_ceil(60_000)),
-        7_200_000..172_800_000 => format!("{} h", ms.div_ceil(3_600_000)),
-        _ => format!("{} days", ms.div_ceil(86_400_000)),
-    }
-}
-
 /// Assesses a service. It has no vitals if its task did not answer.
 pub(crate) fn assess(service: &ServiceName, vitals: Option<&Sample>) -> Assessment {
     let Assessment { mut verdict, mut concerns } = vitals.map_or_else(|| unknown(service), judge);
@@ -182,21 +172,21 @@ fn without_majority(vitals: &Sample) -> Assessment {
         return waiting_at_start(vitals);
     }
     let mut summary = format!("This node reaches {reachable} of {members} nodes, itself included.");
-    if vitals.is_sync() {
+    if vitals.has_log() {
         summary += " Replies wait, and resume by themselves when a majority is back.";
     }
-    if !vitals.is_sync() || 2 * reachable < members {
+    if !vitals.has_log() || 2 * reachable < members {
         summary += " If the others are up, the service may be running there.";
     }
     let verdict = Assessment::new(&vitals.service, Safety::Down, "is down, as seen from this node", summary);
-    if vitals.awaits_operator && !vitals.is_sync() {
+    if vitals.awaits_operator && !vitals.has_log() {
         let what = "This node does not take over by itself, because that could create a second primary.";
         let next = "Restore the network or start the other nodes. If you are sure that they are down:";
         let command = format!("snapctl service take-over {}", vitals.service);
         return verdict.because(Concern::new(Impact::Outage, what, next).command(command));
     }
     let what = match (vitals.needs_majority, &vitals.last_primary) {
-        _ if vitals.is_sync() => "A synchronous service needs a majority of the nodes.",
+        _ if vitals.has_log() => "A synchronous service needs a majority of the nodes.",
         (true, _) => "The service's type needs a majority of the nodes.",
         (false, Some(_)) => "A minority takes over only when a client is waiting, or after a delay.",
         (false, None) => "This node waits for the others, which may have newer data.",
@@ -260,7 +250,7 @@ fn taking_over(vitals: &Sample, Primary { name, .. }: &Primary) -> Assessment {
         );
     };
     let silence = duration(vitals.unserved_ms);
-    let source = if vitals.is_sync() { "a snapshot and its log" } else { "a snapshot" };
+    let source = if vitals.has_log() { "a snapshot and its log" } else { "a snapshot" };
     let summary =
         format!("{last} stopped serving {silence} ago. {name} is restoring the service from {source}.");
     Assessment::new(&vitals.service, Safety::FailingOver, "is failing over", summary)
@@ -329,7 +319,7 @@ fn protection(vitals: &Sample, primary: &Primary) -> Assessment {
         0 if conditions.has(Flag::Incomplete) => {
             format!("{runs}, and may not survive the loss of a node.")
         }
-        0 if vitals.is_sync() && vitals.reachable > 1 => {
+        0 if vitals.has_log() && vitals.reachable > 1 => {
             format!("{runs}, and the loss of a single node can stall it.")
         }
         0 => format!("{runs}, and is not protected against the loss of {name}."),
@@ -376,7 +366,7 @@ fn site(vitals: &Sample) -> Option<String> {
     Some(match site.is_only_site {
         true => format!(" It does not survive the loss of the site {}, where all nodes are.", site.domain),
         // A majority of the voters may be within the site.
-        false if vitals.is_sync() => {
+        false if vitals.has_log() => {
             format!(" Its newest durable snapshot {survives} the loss of the site {}.", site.domain)
         }
         false => format!(" Its durable data {survives} the loss of the site {}.", site.domain),
@@ -385,7 +375,7 @@ fn site(vitals: &Sample) -> Option<String> {
 
 /// The sentence on the work that a failover loses.
 fn exposure(vitals: &Sample) -> Option<String> {
-    if vitals.is_sync() {
+    if vitals.has_log() {
         return Some(" A failover would lose no acknowledged write.".to_owned());
     }
     let lag_ms = vitals.replication.lag_ms.max(vitals.replication.peak_lag_ms)?.max(vitals.interval_ms);

@@ -112,7 +112,7 @@ impl Machine {
     /// The VM has released output that snapshot `seq`, and at the earliest the next one, will cover.
     pub(crate) fn note_traffic(&mut self, seq: u64) {
         // The log of a synchronous service has all of its traffic, and a takeover records what becomes of that.
-        if self.is_sync() {
+        if self.is_logging() {
             return;
         }
         let Some(leadership) = self.state.reign() else { return };

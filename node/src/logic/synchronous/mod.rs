@@ -95,8 +95,8 @@ impl SyncMode {
 }
 
 impl Machine {
-    /// Whether output waits for the commit of a checkpoint.
-    pub(crate) fn is_sync(&self) -> bool {
+    /// Whether the settings give the service a log, to which its primary appends.
+    pub(crate) fn is_logging(&self) -> bool {
         self.sync.mode == Mode::Synchronous
     }
 
@@ -121,7 +121,7 @@ impl Machine {
 
     /// Whether this node is the primary of a synchronous service.
     pub(crate) fn commits_output(&self) -> bool {
-        self.is_sync() && self.role() == Role::Server
+        self.is_logging() && self.role() == Role::Server
     }
 
     /// Whether the service is asynchronous, but some writes that it acknowledged before are only in its log.
@@ -154,7 +154,7 @@ impl Machine {
     /// The number of peers for which the durability of a snapshot may wait. A synchronous service treats a peer with a
     /// sick disk as dead, because otherwise no snapshot would replace the older ones.
     pub(crate) fn awaited_peers(&self, now_ms: u64) -> usize {
-        if self.is_sync() { self.healthy_stores(now_ms) } else { self.reachable_stores() }
+        if self.is_logging() { self.healthy_stores(now_ms) } else { self.reachable_stores() }
     }
 
     /// Begins the takeover from `snapshot` that this node has claimed. The takeover recovers the log if any node says
@@ -180,7 +180,7 @@ impl Machine {
     /// again. Returns whether it does. A primary that leads no log has no voters.
     pub(crate) fn force_new_log(&mut self, term: Term, voters: &[VoterStatus]) -> bool {
         let lost = voters.iter().filter(|voter| voter.is_lost).count();
-        if !self.is_sync() || 2 * lost < voters.len() {
+        if !self.is_logging() || 2 * lost < voters.len() {
             return false;
         }
         self.begin_campaign(Campaign {
@@ -233,7 +233,7 @@ impl Machine {
                 self.snapshot_replicated(mark.running_seq);
             }
         }
-        if !self.is_sync() && self.sync.won == Some(term) {
+        if !self.is_logging() && self.sync.won == Some(term) {
             self.note_logged_traffic(term);
         }
         if self.sync.is_campaign_due(now_ms, term) {

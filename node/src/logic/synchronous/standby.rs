@@ -47,7 +47,7 @@ impl Machine {
 
     /// Decides which of the `stored` snapshots this node holds in memory.
     pub(crate) fn hot_memory(&self, now_ms: u64, stored: &[SnapshotSummary]) -> HotMemory {
-        if !self.is_sync() || self.role() == Role::Server {
+        if !self.is_logging() || self.role() == Role::Server {
             return HotMemory::Release;
         }
         match self.is_successor(now_ms) {

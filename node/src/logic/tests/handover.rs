@@ -4,7 +4,7 @@ use sustain_proto::SnapshotId;
 use sustain_proto::wire::SnapshotSummary;
 
 use super::sim::cluster::{Cluster, NODES, id};
-use crate::logic::departure::{Circumstances, Departure, Step, VmFacts};
+use crate::logic::handover::departure::{Circumstances, Departure, Step, VmFacts};
 use crate::logic::*;
 
 impl Cluster {

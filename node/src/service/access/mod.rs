@@ -16,7 +16,7 @@ use self::console::ConsoleReaders;
 use self::programs::{Mode, Programs};
 use self::protocol::{AccessReply, AccessRequest};
 use super::handle::ServiceHandle;
-use super::types::Target;
+use super::output::Target;
 use crate::exit;
 use crate::failure::Failure;
 

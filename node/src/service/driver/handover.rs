@@ -6,11 +6,12 @@ use tokio::sync::oneshot;
 
 use super::Driver;
 use crate::events::Happening;
-use crate::logic::departure::{Circumstances, Departure, Step, VmFacts};
+use crate::logic::handover::departure::{Circumstances, Departure, Step, VmFacts};
 use crate::logic::{Input, Role};
 use crate::service::command::Answer;
 use crate::service::jobs::peers;
-use crate::service::types::{Symptom, Target};
+use crate::service::output::Target;
+use crate::service::types::Symptom;
 use crate::service::vm::VmCommand;
 
 /// The driver's state for giving the service up.

@@ -11,7 +11,7 @@ use super::routing::update;
 use crate::limits::{CLIENT_CONNECT, PUBLIC_ENTRY_INTERVAL};
 use crate::replica::observers::Observers;
 use crate::service::handle::Endpoints;
-use crate::service::types::{Target, Upstream};
+use crate::service::output::{Target, Upstream};
 
 /// Sends the service's clients to the primary that this node hears. Runs until it is dropped.
 pub(crate) async fn follow_primary(mut endpoints: Endpoints, cluster: Cluster, observers: Observers) {

@@ -8,7 +8,8 @@ use sustain_vmdriver::MachineSpec;
 use sustain_vmdriver::internal::KernelState;
 
 use crate::logic::pacing::Stretch;
-use crate::service::types::{Ports, VmSettings, hardware_of};
+use crate::service::output::Ports;
+use crate::service::types::{VmSettings, hardware_of};
 use crate::service::vm::{Remainder, VmCommand, VmThread};
 
 /// Pauses kept for the median: the last quarter of an hour at one snapshot per second.

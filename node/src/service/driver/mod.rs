@@ -80,11 +80,13 @@ use super::jobs::probe::Prober;
 use super::jobs::role_log::RoleLog;
 use super::jobs::run_log::RunLog;
 use super::jobs::shared_pins::SharedPins;
+use super::output::Target;
 use super::types::sites::Sites;
 use super::types::vitals::Meter;
-use super::types::{Symptom, Symptoms, Target, VmSettings};
+use super::types::{Symptom, Symptoms, VmSettings};
 use super::vm::{VmReport, VmThread};
 use crate::clock::{Monotonic, shared_ticks};
+use crate::config::DurabilityMode;
 use crate::config::ServiceType;
 use crate::config::comparison::Definition;
 use crate::events::EventLog;
@@ -140,8 +142,7 @@ pub(crate) struct ServicePolicy {
     pub(crate) is_created: bool,
     /// The tolerance is lowered to what the reachable members can provide.
     pub(crate) follows_members: bool,
-    /// Output waits for the commit of a checkpoint.
-    pub(crate) is_sync: bool,
+    pub(crate) durability: DurabilityMode,
     /// The guest is the appliance.
     pub(crate) is_compose: bool,
     /// If no reachable node can resume the newest snapshot, the service boots from its disk.
@@ -210,9 +211,9 @@ impl Driver {
         );
         let mut random = StdRng::seed_from_u64(parts.seed);
         let (vm, reports) = VmThread::start(settings.clone())?;
-        if parts.policy.is_sync {
+        vm.signals().log.set_durability(parts.policy.durability);
+        if parts.policy.durability.has_log() {
             machine.sync_mode().enter();
-            vm.signals().log.set_sync(true);
         } else if run_log.has_log().unwrap_or_else(|| logs::exists(&settings.store, &settings.service)) {
             machine.sync_mode().leave(None);
         }

@@ -6,7 +6,8 @@ use super::Driver;
 use crate::events::{Happening, NoticeKind};
 use crate::logic::liveness::Beginning;
 use crate::service::jobs::shared_pins::proof;
-use crate::service::types::{Symptom, Target};
+use crate::service::output::Target;
+use crate::service::types::Symptom;
 use crate::service::vm::{Start, Started};
 
 impl Driver {

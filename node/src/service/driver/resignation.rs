@@ -25,7 +25,7 @@ impl Driver {
     /// Stops the VM, and then passes the input that ends `term` to the state machine. Clients wait meanwhile.
     pub(super) fn resign(&mut self, term: Term, input: Input) {
         // The log of a synchronous service leads to the same state from any snapshot.
-        if self.machine.primary_term() != Some(term) || self.machine.is_sync() {
+        if self.machine.primary_term() != Some(term) || self.machine.is_logging() {
             self.input(input);
             return;
         }

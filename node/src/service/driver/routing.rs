@@ -8,8 +8,8 @@ use sustain_proto::{NodeId, Term};
 use tokio::sync::watch;
 
 use crate::logic::Machine;
+use crate::service::output::{NewestSnapshot, Ports, Target, Upstream};
 use crate::service::proxy::{Copies, WaitingClients};
-use crate::service::types::{NewestSnapshot, Ports, Target, Upstream};
 
 pub(super) struct Routing {
     pub(super) listen: Option<SocketAddr>,

@@ -5,7 +5,7 @@ use tokio::sync::oneshot;
 
 use super::Driver;
 use crate::logic::Input;
-use crate::logic::departure::must_leave_disk;
+use crate::logic::handover::departure::must_leave_disk;
 use crate::service::types::{Flag, PulseBits, Symptom};
 
 /// How long a node that has left its overloaded host stays out of elections.
@@ -37,7 +37,7 @@ impl Driver {
 
     /// What the service loses if another node continues from the snapshots that it has.
     fn describe_loss(&self) -> String {
-        if self.machine.is_sync() {
+        if self.machine.is_logging() {
             return "the service has left it, and has lost no acknowledged write".to_owned();
         }
         let replication = self.replication(self.cx.now_ms());
@@ -62,7 +62,7 @@ impl Driver {
                 && view.readiness.obstacle.is_none()
                 && PulseBits(view.readiness.pulse.conditions).has(Flag::SpareCpu)
         });
-        let may_leave = self.machine.is_sync()
+        let may_leave = self.machine.is_logging()
             && !self.handover.is_active()
             && self.operations.logic().is_none()
             && self.log.spare_voters() > 0;

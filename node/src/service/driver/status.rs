@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 use sustain_proto::Held;
 
 use super::Driver;
-use crate::config::DurabilityMode;
 use crate::limits;
 use crate::logic::Obstacle;
 use crate::service::command::RunningBranch;
+use crate::service::output::is_gate_disabled;
 use crate::service::status::{Fate, ServiceHealth, ServiceStatus};
-use crate::service::types::{Symptom, is_gate_disabled};
+use crate::service::types::Symptom;
 
 /// Whether the newest snapshot is old enough to report.
 fn is_late(age_ms: u64, interval: Duration) -> bool {
@@ -54,7 +54,7 @@ impl Driver {
             problem: self.cx.problems.worst(now_ms),
             drill: self.driller.last().cloned(),
             copies: own_copy.into_iter().chain(self.routing.copies.remote(Instant::now())).collect(),
-            unmerged: if self.admission.is_stateful() && !self.machine.is_sync() {
+            unmerged: if self.admission.is_stateful() && !self.machine.is_logging() {
                 self.merging.merger.unmerged(&self.machine)
             } else {
                 Vec::new()
@@ -72,7 +72,7 @@ impl Driver {
             let name = self.cx.names.of(peer);
             format!("{name} runs an older version, so the greater term wins after a partition")
         });
-        let ungated = (self.machine.is_sync() && is_gate_disabled())
+        let ungated = (self.policy.durability.holds_output() && is_gate_disabled())
             .then(|| "the output gate is disabled for a test, so acknowledged writes can be lost".to_owned());
         ServiceHealth {
             service: self.cx.service.clone(),
@@ -86,7 +86,7 @@ impl Driver {
             awaits_operator: self.machine.awaits_operator(),
             pace: self.pace(),
             site: self.site(),
-            durability: if self.machine.is_sync() { DurabilityMode::Sync } else { DurabilityMode::Async },
+            durability: self.policy.durability,
             log: self.log.status(&self.cx),
             throttle: self.throttle(),
             leaving_sync: self.machine.is_leaving_sync(self.cx.now_ms()),

@@ -13,7 +13,8 @@ use crate::logic::{Effect, Input, Role};
 use crate::service::command::Command;
 use crate::service::jobs::durability::awaited_durable_seq;
 use crate::service::jobs::peers;
-use crate::service::types::{Ports, Symptom};
+use crate::service::output::Ports;
+use crate::service::types::Symptom;
 use crate::service::vm::VmCommand;
 
 impl Driver {

@@ -7,6 +7,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::{Driver, ServiceParts, ServicePolicy};
+use crate::config::DurabilityMode;
 use crate::logic::branches::BranchSettings;
 use crate::service::handle::{Endpoints, ServiceHandle};
 use crate::service::jobs::probe::Prober;
@@ -66,7 +67,7 @@ impl Driver {
         let settings = &parts.vm;
         self.cx.timing = parts.machine.timing;
         self.cx.interval = settings.interval;
-        self.change_mode(parts.policy.is_sync);
+        self.change_mode(parts.policy.durability);
         self.routing.listen = parts.listen;
         self.policy = parts.policy;
         self.cx.sites.is_wanted = parts.policy.site_durability;
@@ -87,15 +88,15 @@ impl Driver {
         self.replicate();
     }
 
-    /// Makes the service synchronous or asynchronous, unless it is so already.
-    fn change_mode(&mut self, is_sync: bool) {
-        if is_sync == self.machine.is_sync() {
+    /// Gives the service a durability mode, unless it has that already.
+    fn change_mode(&mut self, durability: DurabilityMode) {
+        if durability == self.policy.durability {
             return;
         }
         // The output so far must be recorded under the mode in which it has left.
         self.begin_step();
-        self.cx.log.set_sync(is_sync);
-        if is_sync {
+        self.cx.log.set_durability(durability);
+        if durability.has_log() {
             self.machine.sync_mode().enter();
         } else {
             // The number is read after the log has ended, so its snapshot has all that clients have been told.
@@ -137,7 +138,7 @@ pub(super) fn branch_settings(
     policy: ServicePolicy,
     incarnation: u64,
 ) -> BranchSettings {
-    let ServicePolicy { minority_needs_operator, is_sync, .. } = policy;
-    let sees_all_output = is_sync || !vm.spec.vm.outbound;
+    let ServicePolicy { minority_needs_operator, durability, .. } = policy;
+    let sees_all_output = durability.holds_output() || !vm.network.has_egress();
     BranchSettings { has_helper, sees_all_output, minority_needs_operator, incarnation }
 }

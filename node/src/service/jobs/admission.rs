@@ -4,7 +4,8 @@ use super::Context;
 use crate::config::ServiceType;
 use crate::limits;
 use crate::logic::{Machine, Role};
-use crate::service::types::{Symptom, Target};
+use crate::service::output::Target;
+use crate::service::types::Symptom;
 use crate::service::vm::{VmCommand, VmThread};
 
 /// The reason why no client is served.

@@ -11,9 +11,10 @@ use tokio::time::timeout;
 use super::Context;
 use crate::config::compose::STATUS_PORT;
 use crate::service::command::Command;
+use crate::service::output::Target;
 use crate::service::proxy::direct::connect_with_priority;
+use crate::service::types::Symptom;
 use crate::service::types::application::Docker;
-use crate::service::types::{Symptom, Target};
 
 /// Fits the 128 containers that the appliance reports.
 const REPORT_BYTES_MAX: u64 = 16 << 10;

@@ -17,8 +17,9 @@ use crate::events::{EventLog, Happening};
 use crate::logic::Timing;
 use crate::names::Names;
 use crate::service::command::Command;
+use crate::service::output::SharedLog;
 use crate::service::types::sites::Sites;
-use crate::service::types::{SharedLog, Symptom, Symptoms};
+use crate::service::types::{Symptom, Symptoms};
 
 pub(crate) struct Context {
     pub(crate) service: ServiceName,

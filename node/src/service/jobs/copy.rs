@@ -18,8 +18,9 @@ use crate::config::ServiceType;
 use crate::limits;
 use crate::logic::{Machine, Role};
 use crate::service::command::{Command, CopyUpdate};
+use crate::service::output::{Ports, Target};
 use crate::service::proxy::Copies;
-use crate::service::types::{COPY_DIRECTORY, Ports, Symptom, Target, VmSettings};
+use crate::service::types::{COPY_DIRECTORY, Symptom, VmSettings};
 use crate::service::vm::{CancelOnDrop, auxiliary};
 
 /// Starts and stops this node's copy. Dropping it stops the copy.

@@ -22,8 +22,9 @@ use crate::limits;
 use crate::logic::{Machine, Role};
 use crate::replica::log::LogReplicas;
 use crate::service::command::{Answer, Command, Downloaded};
+use crate::service::output::Ports;
 use crate::service::status::{DrillOutcome, DrillReport};
-use crate::service::types::{DRILL_DIRECTORY, Ports, Symptom, VmSettings};
+use crate::service::types::{DRILL_DIRECTORY, Symptom, VmSettings};
 use crate::service::vm::{CancelOnDrop, auxiliary};
 
 /// How a restored service is probed, and how often drills run.

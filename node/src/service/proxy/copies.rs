@@ -10,7 +10,7 @@ use sustain_proto::NodeId;
 
 use crate::limits;
 use crate::logic::Role;
-use crate::service::types::{Ports, Target, Upstream};
+use crate::service::output::{Ports, Target, Upstream};
 
 /// The copies of a service that this node knows of.
 #[derive(Debug, Default)]

@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use sustain_gossip::Cluster;
 use sustain_proto::{RegionName, ServiceName};
-use sustain_store::internal::{Capabilities, has_log_format_2};
+use sustain_store::internal::has_log_format_2;
 use sustain_store::{RebasePolicy, Retention, Store};
 use sustain_vmdriver::{MachineSpec, VmDriver};
 use tokio::runtime::Handle;
 
 use crate::clock::millis;
+use crate::config::Network;
 use crate::logic::pacing::PaceSettings;
 
 /// The subdirectory of a service's run directory in which a branch is restored for a merge.
@@ -28,8 +29,7 @@ pub(crate) struct VmSettings {
     pub(crate) service: ServiceName,
     /// See [`VmSettings::machine`].
     pub(crate) spec: MachineSpec,
-    /// Whether the VM has a gateway even while the store's format admits nodes with wire version 4.
-    pub(crate) always_has_gateway: bool,
+    pub(crate) network: Network,
     /// The time between snapshots.
     pub(crate) interval: Duration,
     /// The same while the service is idle.
@@ -52,7 +52,7 @@ impl VmSettings {
     /// The spec with which to start the VM now.
     pub(crate) fn machine(&self) -> MachineSpec {
         let mut spec = self.spec.clone();
-        if spec.gateway.is_some() && !self.always_has_gateway && self.store.format().admits_wire_version_4() {
+        if !self.network.may_have_gateway(self.store.format()) {
             spec.gateway = None;
         }
         spec.allows_scsi_drive = has_log_format_2(&self.store);
@@ -63,13 +63,8 @@ impl VmSettings {
         PaceSettings {
             interval_ms: millis(self.interval),
             idle_interval_ms: millis(self.idle_interval),
-            sees_all_traffic: !self.spec.vm.outbound,
+            sees_all_traffic: !self.network.has_egress(),
         }
-    }
-
-    /// Whether the guest can open connections to other machines.
-    pub(crate) const fn is_outbound(&self) -> bool {
-        self.spec.vm.outbound || self.spec.lan_interface.is_some()
     }
 
     /// The regions that may be fetched after the VM has resumed.
@@ -83,6 +78,6 @@ impl VmSettings {
         let mut spec = self.spec.clone();
         spec.vm.outbound = false;
         spec.lan_interface = None;
-        Self { run: self.run.join(directory), spec, ..self.clone() }
+        Self { run: self.run.join(directory), spec, network: self.network.isolated(), ..self.clone() }
     }
 }

@@ -12,7 +12,8 @@ use sustain_vmdriver::{RestoreMode, Vm, remove_left_behind};
 
 use super::replay::Tail;
 use super::restore::Restorer;
-use crate::service::types::{Epoch, VmSettings};
+use crate::service::output::Epoch;
+use crate::service::types::VmSettings;
 
 /// A complete snapshot. A rebase that arrives does not prune it until the value is dropped, unless an earlier one had
 /// already renamed it.

@@ -16,8 +16,9 @@ use super::replay::Tail;
 use crate::logic::operation::Step;
 use crate::logic::pacing::Stretch;
 use crate::logic::{Input, SnapshotToken};
+use crate::service::output::Ports;
 use crate::service::types::requests::Seed;
-use crate::service::types::{Ports, Symptom, VmSettings};
+use crate::service::types::{Symptom, VmSettings};
 
 /// A command to the VM thread.
 pub(crate) enum VmCommand {

@@ -18,7 +18,7 @@ use sustain_vmdriver::{SnapshotScope, SnapshotSink, SnapshotTimings, Vm};
 
 use super::ingest::ingest_unsaved;
 use crate::limits;
-use crate::service::types::{Epoch, SharedLog};
+use crate::service::output::{Epoch, SharedLog};
 
 pub(super) type Failure = Box<dyn Error + Send + Sync>;
 

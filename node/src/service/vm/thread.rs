@@ -28,8 +28,9 @@ use super::restore::{PrepareError, Prepared, Restorer};
 use super::running::{NextSeq, Position, Running, SnapshotSettings};
 use crate::limits;
 use crate::logic::Input;
+use crate::service::output::{Ports, Signals};
 use crate::service::types::{
-    COPY_DIRECTORY, DRILL_DIRECTORY, MERGE_DIRECTORY, Ports, Signals, Symptom, VmSettings, current_hardware,
+    COPY_DIRECTORY, DRILL_DIRECTORY, MERGE_DIRECTORY, Symptom, VmSettings, current_hardware,
 };
 
 /// A handle on the thread.
@@ -496,7 +497,7 @@ impl Worker {
             signals: self.signals.clone(),
             stager: Arc::new(stager),
             awaits_probe,
-            is_outbound: self.settings.is_outbound(),
+            is_outbound: self.settings.network.reaches_others(),
             policy,
             rebases_early: self.settings.rebases_early,
             retention,

@@ -14,7 +14,7 @@ use super::observe::{self, Known};
 use crate::api::admin::catch_up::wait_for_peers;
 use crate::api::admin::paths::peer_paths;
 use crate::api::admin::state::AdminState;
-use crate::api::admin::work::blocking;
+use crate::blocking::blocking;
 use crate::clock;
 use crate::config::Consent;
 use crate::failure::Failure;
@@ -40,7 +40,8 @@ pub(super) async fn facts(state: Arc<AdminState>) -> Result<Facts, Failure> {
         let problem = status.problem.map(|problem| problem.what).or(no_primary);
         problems.extend(problem.map(|what| (status.service, what)));
         let missing = Consent::missing(&settings, &config.options.allow).filter(|_| settings.is_created);
-        let consent_remedy = missing.map(|missing| missing.remedy()).or_else(|| settings.lan_remedy());
+        let consent_remedy =
+            missing.map(|missing| missing.remedy()).or_else(|| settings.network().lan_remedy());
         if let Some(remedy) = &consent_remedy {
             omit_repeated_remedy(&mut problems, handle.name(), remedy);
         }

@@ -118,13 +118,13 @@ pub(super) async fn set(state: Arc<AdminState>, call: SetCall) -> Result<Changed
     let (text, settings) = (spec.to_text().map_err(refused)?, preflight::local(&state, &spec));
     preflight::consent(&state, &settings, Some(&old))?;
     preflight::ports(&state, &settings)?;
-    if settings.is_sync() && !old.resolve().is_sync() {
+    if settings.durability.has_log() && !old.resolve().durability.has_log() {
         preflight::members_can_sync(&state, &name).await?;
         if !force {
             preflight::all_members_reachable(&state, &name).await?;
         }
     }
-    if !settings.is_sync() && old.resolve().is_sync() {
+    if !settings.durability.has_log() && old.resolve().durability.has_log() {
         applied(&state, &definition).await;
         check_end_of_log(&state, &name, accept_data_loss).await?;
     }

@@ -15,8 +15,8 @@ use super::preflight;
 use super::types::{Changed, CreateCall};
 use crate::api::admin::state::AdminState;
 use crate::api::admin::types::ServiceCall;
-use crate::api::admin::work::blocking;
 use crate::api::boot_files::{CreateProgress, Creation, CreationWatch};
+use crate::blocking::blocking;
 use crate::config::ServiceSpec;
 use crate::config::tracking::tracking_warning;
 use crate::definitions::{Definition, MemberState};
@@ -120,7 +120,7 @@ async fn run(
 /// a synchronous service never returns to one.
 fn reboots_by_default(spec: &ServiceSpec) -> bool {
     let Some(vm) = &spec.service.vm else { return false };
-    vm.disk.is_some() || spec.hardware.disk_size.is_some() || spec.resolve().is_sync()
+    vm.disk.is_some() || spec.hardware.disk_size.is_some() || spec.resolve().durability.logs_memory()
 }
 
 /// Checks that this host can boot the imported files, and fixes the accelerator: memory that one saved cannot be

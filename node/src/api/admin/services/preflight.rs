@@ -10,13 +10,13 @@ use sustain_vmdriver::{CheckError, CheckReport};
 use tokio::task::JoinSet;
 
 use crate::api::admin::state::AdminState;
-use crate::api::admin::work::blocking;
-use crate::api::listeners::Listener;
+use crate::blocking::blocking;
 use crate::config::drivers::{driver_of, machine_of};
 use crate::config::{Consent, ResolvedService, ServiceSpec};
 use crate::definitions::{MemberState, State};
 use crate::exit;
 use crate::failure::Failure;
+use crate::table::listeners::Listener;
 
 /// How long a peer may take to say whether it runs a service.
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -109,7 +109,7 @@ pub(super) fn consent(
 
 /// Checks that this node allows a guest on its LAN, and that no other service has that guest's address.
 fn lan(state: &AdminState, settings: &ResolvedService) -> Result<(), Failure> {
-    if let Some(remedy) = settings.lan_remedy() {
+    if let Some(remedy) = settings.network().lan_remedy() {
         return Err(Failure::new(exit::USAGE, "this node allows no guest on its LAN").with_hint(remedy));
     }
     mac_address(state, settings)
@@ -117,8 +117,8 @@ fn lan(state: &AdminState, settings: &ResolvedService) -> Result<(), Failure> {
 
 /// Checks that no other service has the MAC address of a guest on the LAN.
 pub(super) fn mac_address(state: &AdminState, settings: &ResolvedService) -> Result<(), Failure> {
-    let Some(mac) = settings.lan_mac else { return Ok(()) };
-    match other_services(state, &settings.name).iter().find(|other| other.lan_mac == Some(mac)) {
+    let Some(mac) = settings.network().lan_mac() else { return Ok(()) };
+    match other_services(state, &settings.name).iter().find(|other| other.network().lan_mac() == Some(mac)) {
         Some(other) => {
             Err(Failure::new(exit::USAGE, format!("{} already has the MAC address {mac}", other.name)))
         }
@@ -231,7 +231,7 @@ async fn members(state: &AdminState, settings: &ResolvedService) -> Result<(), F
             .with_hint("upgrade all nodes first, or use `snapctl service add`"));
     }
     let (all, reachable) = (members.len(), members.len() - unreachable.len());
-    if 2 * reachable < all + usize::from(settings.kind.wants_one_server() || settings.is_sync()) {
+    if 2 * reachable < all + usize::from(settings.needs_quorum()) {
         let what = format!("cannot create {name}: only {reachable} of {all} nodes are reachable");
         let hint = format!("start {}; `snapctl remove` removes a node that is gone", unreachable.join(", "));
         return Err(Failure::new(exit::UNREACHABLE, what).with_hint(hint));

@@ -193,7 +193,7 @@ fn service<'a>(state: &AdminState, tracked: &'a Tracked) -> Service<'a> {
     Service {
         verdict: &tracked.verdict,
         primary: primary.map(|primary| primary.name.as_str()),
-        is_sync: vitals.is_some_and(|vitals| vitals.is_sync()),
+        is_sync: vitals.is_some_and(|vitals| vitals.has_log()),
         lag_ms: replication.lag_ms.max(replication.peak_lag_ms),
         durable_seq: replication.durable.map(|(seq, _)| seq),
         ports: ports.collect(),

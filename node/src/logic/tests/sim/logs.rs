@@ -12,8 +12,8 @@ use sustain_proto::{Held, Term};
 use super::clients::index;
 use super::cluster::{Cluster, Delivery, NODES, id};
 use crate::logic::Input;
-use crate::logic::departure::{Circumstances, Departure, Step, VmFacts, must_leave_disk};
 use crate::logic::disk_health::DiskFault;
+use crate::logic::handover::departure::{Circumstances, Departure, Step, VmFacts, must_leave_disk};
 use crate::logic::synchronous::{Campaign, Elected, HotMemory, NotElected, Origin};
 
 /// The time between two writes of the client.

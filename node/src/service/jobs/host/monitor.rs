@@ -119,9 +119,10 @@ impl Glance {
     async fn take(settings: &VmSettings, held_bytes: u64) -> Option<Self> {
         let driver = settings.driver.clone();
         let spec = settings.spec.clone();
+        let network = settings.network.clone();
         let check = move || {
             let room = driver.check_memory(&spec, spec.vm.memory_bytes, held_bytes);
-            let link = spec.lan_interface.as_deref().map_or(Ok(()), check_lan_interface);
+            let link = network.lan_interface().map_or(Ok(()), check_lan_interface);
             Self {
                 lacks_memory: room.is_err_and(|error| error.kind() == ErrorKind::NoMemory),
                 lan_error: link.err().map(|error| error_chain(&error)),

@@ -14,7 +14,7 @@ use super::election::Network;
 use crate::clock::millis;
 use crate::limits::LOG_RETRY;
 use crate::replica::log::read_message;
-use crate::service::types::{Link, SharedLog};
+use crate::service::output::{Link, SharedLog};
 
 /// Runs until it is aborted.
 pub(super) async fn run(network: Network, log: Arc<SharedLog>, link: Link) {

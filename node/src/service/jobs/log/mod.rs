@@ -26,8 +26,9 @@ use crate::logic::throttle::ThrottleCause;
 use crate::logic::{Input, Machine};
 use crate::replica::log::LogReplicas;
 use crate::service::command::Command;
+use crate::service::output::SharedLog;
 use crate::service::status::{LogStatus, LogVoter};
-use crate::service::types::{SharedLog, Symptom};
+use crate::service::types::Symptom;
 use crate::service::vm::Tail;
 
 /// Dropping it aborts the task.
@@ -112,7 +113,7 @@ impl LogLeader {
         self.links.clear();
         let entries = elected.tail();
         let leader = elected.into_leader(cx.now_ms(), self.shared.last_index());
-        let epoch = self.shared.lead(machine.is_sync().then_some(leader));
+        let epoch = self.shared.lead(machine.is_logging().then_some(leader));
         self.tail = entries.map(|entries| (term, Tail { entries, epoch, is_optional: is_forced }));
         self.connect(cx, machine);
     }
@@ -246,7 +247,7 @@ impl LogLeader {
     fn obstacle(&mut self, cx: &Context, machine: &Machine) -> Option<String> {
         let now_ms = cx.now_ms();
         let released = self.shared.released();
-        if released != self.released || !self.shared.holds_output() {
+        if released != self.released || !self.shared.has_held_output() {
             self.released = released;
             self.progress_ms = now_ms;
         }

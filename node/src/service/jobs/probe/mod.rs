@@ -18,7 +18,8 @@ use crate::limits;
 use crate::logic::liveness::{Beginning, Judgement, Liveness, Reply};
 use crate::logic::{Machine, Role};
 use crate::service::command::{Command, ProbeFailure};
-use crate::service::types::{Ports, Symptom, Target};
+use crate::service::output::{Ports, Target};
+use crate::service::types::Symptom;
 use crate::service::vm::{VmCommand, VmThread};
 
 pub(crate) struct Prober {

@@ -12,9 +12,9 @@ use tokio::time::{Instant, sleep};
 
 use super::dial;
 use crate::limits;
+use crate::service::output::{Ports, Target};
 use crate::service::proxy::socket::ServerSocket;
 use crate::service::proxy::{NO_PRIMARY, SharedEntry, Stream, changed, released};
-use crate::service::types::{Ports, Target};
 
 /// Connects a client to a forwarded port of the VM on this node.
 pub(in crate::service::proxy) async fn connect_guest(

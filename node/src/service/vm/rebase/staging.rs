@@ -9,7 +9,7 @@ use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
 use crate::limits;
-use crate::service::types::SharedLog;
+use crate::service::output::SharedLog;
 
 /// Where files are staged. Tests substitute their own.
 pub(crate) trait Stager: Send + Sync {
@@ -31,7 +31,7 @@ impl Stager for ClusterStager {
         self.runtime.block_on(async {
             let staged = hurry.run_until_cancelled(self.cluster.stage(self.service.clone(), term, files));
             // The clients of a synchronous service would wait for whatever is left, however long that takes.
-            if self.log.is_sync() {
+            if self.log.durability().has_log() {
                 return staged.await == Some(true);
             }
             tokio::time::timeout(limits::REBASE_STAGE_TIMEOUT, staged).await == Ok(Some(true))

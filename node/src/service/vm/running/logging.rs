@@ -13,11 +13,11 @@ use sustain_proto::Held;
 use sustain_store::{PushReport, error_chain};
 use sustain_vmdriver::OutputHold;
 
-use super::{Activity, Running};
+use super::{Activity, Phase, Running};
 use crate::limits;
 use crate::logic::pacing::Taken;
 use crate::replica::logged::checkpoint_key;
-use crate::service::types::{Epoch, SharedLog};
+use crate::service::output::{Epoch, SharedLog};
 use crate::service::vm::errors::{StillFetching, is_busy};
 use crate::service::vm::messages::{SnapshotReport, VmReport};
 use crate::service::vm::recorder::{BackgroundPush, Failure, NoParent, Recorder};
@@ -104,7 +104,7 @@ impl Running {
 
     /// Whether the next checkpoint can be expected to succeed.
     pub(super) fn takes_checkpoints(&self) -> bool {
-        self.is_logged() && !self.logging.has_failed && !self.is_on_trial
+        self.is_logged() && !self.logging.has_failed && !self.is_on_trial()
     }
 
     /// Makes the next snapshot one that is read from the VM.
@@ -140,7 +140,7 @@ impl Running {
 
     /// Time left until the log needs a checkpoint, or a snapshot to begin at.
     fn checkpoint_due_in(&self) -> Duration {
-        if self.stays_paused || self.is_on_trial {
+        if self.stays_paused() || self.is_on_trial() {
             return Duration::MAX;
         }
         let Some((_, has_room)) = self.log().epoch(self.term) else {
@@ -158,8 +158,11 @@ impl Running {
     /// How long the VM's thread may sleep, unless it is woken.
     pub(crate) fn idle_time(&self) -> Duration {
         let snapshot = if self.logging.is_saving() { Duration::MAX } else { self.due_in() };
-        let poll_ms =
-            if self.log().is_sync() { self.throttle.poll_ms(self.clock.now_ms()) } else { u64::MAX };
+        let poll_ms = if self.log().durability().has_log() {
+            self.throttle.poll_ms(self.clock.now_ms())
+        } else {
+            u64::MAX
+        };
         snapshot.min(self.checkpoint_due_in()).min(Duration::from_millis(poll_ms))
     }
 
@@ -172,7 +175,7 @@ impl Running {
     /// Completes a snapshot that has been written, and takes the checkpoint that is due.
     pub(crate) fn advance_log(&mut self, reports: &mut Vec<VmReport>) {
         self.finish_saving(Duration::ZERO, reports);
-        if self.is_on_trial || !self.is_checkpoint_due() {
+        if self.is_on_trial() || !self.is_checkpoint_due() {
             return;
         }
         if self.is_logged() {
@@ -182,11 +185,16 @@ impl Running {
             let failure =
                 self.take_snapshot(reports).err().map(|why| format!("no snapshot can be taken: {why}"));
             self.note_failure(failure, limits::LOG_RETRY);
-        } else if self.has_large_changes() && !self.is_failing && !self.is_ending && !self.logging.is_saving()
+        } else if self.has_large_changes()
+            && !self.is_failing
+            && !self.is_ending()
+            && !self.logging.is_saving()
         {
             self.begin_snapshot(reports);
         }
-        self.stays_paused |= self.is_ending && !self.log().wants_checkpoint();
+        if self.phase == Phase::LastCheckpoint && !self.log().wants_checkpoint() {
+            self.phase = Phase::Checkpointed;
+        }
     }
 
     /// Whether the changes since the last snapshot make another one due, whatever the interval.
@@ -201,8 +209,13 @@ impl Running {
 
     /// Requests a checkpoint after which the guest stays paused, and returns its ticket.
     pub(crate) fn last_checkpoint(&mut self) -> Option<u64> {
+        let phase = match self.phase {
+            Phase::Trial => return None,
+            Phase::Serving | Phase::LastCheckpoint => Phase::LastCheckpoint,
+            Phase::LastSnapshot | Phase::Checkpointed => Phase::Checkpointed,
+        };
         self.vm.stay_after_snapshot(true).ok()?;
-        self.is_ending = true;
+        self.phase = phase;
         self.publish_next(self.next_seq());
         Some(self.log().ticket()).filter(|ticket| *ticket > 0)
     }
@@ -251,7 +264,7 @@ impl Running {
 
     /// Does slow work on the store. If the VM is logged, the work gets a thread of its own and checkpoints continue.
     pub(super) fn beside_checkpoints<T: Send>(&mut self, work: impl FnOnce() -> T + Send) -> io::Result<T> {
-        if !self.is_logged() || self.is_ending {
+        if !self.is_logged() || self.is_ending() {
             return Ok(work());
         }
         thread::scope(|scope| {
@@ -270,7 +283,7 @@ impl Running {
     fn awaits_parent(&mut self, now_ms: u64) -> bool {
         match self.remainder() {
             Some(remainder) => remainder.blocks_snapshots,
-            None => !self.stays_paused && self.awaits_repair(now_ms),
+            None => !self.stays_paused() && self.awaits_repair(now_ms),
         }
     }
 

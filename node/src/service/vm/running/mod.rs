@@ -36,7 +36,8 @@ use crate::logic::Input;
 use crate::logic::cpu::DemandMeter;
 use crate::logic::pacing::{PaceCause, PaceSettings, Pacer, Taken};
 use crate::logic::throttle::Throttle;
-use crate::service::types::{Signals, Symptom, VmSettings};
+use crate::service::output::Signals;
+use crate::service::types::{Symptom, VmSettings};
 
 /// The least time between two reports of an unchanged pace.
 const PACE_REPORT_MS: u64 = 250;
@@ -100,8 +101,22 @@ enum Activity {
     Off,
 }
 
+/// What is saved of a VM next, and whether its guest runs afterwards.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    /// The guest runs, and is saved periodically.
+    Serving,
+    /// The guest tries an update, of which neither a snapshot nor a checkpoint may exist before its commit.
+    Trial,
+    /// The guest is paused, or will stay paused after its next snapshot, so no periodic one is due.
+    LastSnapshot,
+    /// The guest will stay paused after its next checkpoint.
+    LastCheckpoint,
+    /// The guest is paused, and the log has its state.
+    Checkpointed,
+}
+
 /// A VM and the lineage of its next snapshot.
-#[expect(clippy::struct_excessive_bools, reason = "any combination can occur")]
 pub(super) struct Running {
     settings: SnapshotSettings,
     vm: Box<dyn Vm>,
@@ -117,12 +132,7 @@ pub(super) struct Running {
     paced: (Option<PaceCause>, u64),
     /// The last snapshot failed.
     is_failing: bool,
-    /// The guest is paused, or will stay paused after its next snapshot, so no periodic one is due.
-    stays_paused: bool,
-    /// The guest will stay paused after its next checkpoint.
-    is_ending: bool,
-    /// The guest tries an update, of which neither a snapshot nor a checkpoint may exist before its commit.
-    is_on_trial: bool,
+    phase: Phase,
     activity: Activity,
     /// The rollback that the next snapshot completes.
     revert: Option<Revert>,
@@ -183,9 +193,7 @@ impl Running {
             activity: if is_off { Activity::OffUnsaved } else { Activity::On },
             revert: None,
             warnings: Vec::new(),
-            stays_paused: false,
-            is_ending: false,
-            is_on_trial: false,
+            phase: Phase::Serving,
             settings,
             generation,
             skipped: 0,
@@ -208,7 +216,7 @@ impl Running {
     fn publish_next(&self, seq: u64) {
         // No snapshot follows the final one of a handover.
         let seq = match self.activity {
-            Activity::Off if !self.stays_paused => self.seq,
+            Activity::Off if !self.stays_paused() => self.seq,
             _ if self.due_in() < Duration::MAX => seq,
             _ => 0,
         };
@@ -224,7 +232,12 @@ impl Running {
     }
 
     pub(super) const fn stays_paused(&self) -> bool {
-        self.stays_paused
+        matches!(self.phase, Phase::LastSnapshot | Phase::Checkpointed)
+    }
+
+    /// Whether the VM's run ends with a checkpoint.
+    const fn is_ending(&self) -> bool {
+        matches!(self.phase, Phase::LastCheckpoint | Phase::Checkpointed)
     }
 
     /// The part of the VM's state that is still on peers.
@@ -247,7 +260,7 @@ impl Running {
         let own = &mut self.settings;
         (own.policy, own.retention) = (settings.policy, settings.retention);
         own.awaits_probe &= settings.is_probed;
-        own.is_outbound = settings.is_outbound();
+        own.is_outbound = settings.network.reaches_others();
         self.generation.set_policy(settings.policy);
         self.publish_next(self.next_seq());
     }
@@ -310,7 +323,7 @@ impl Running {
             Activity::OffUnsaved => false,
             Activity::Off => true,
         };
-        if self.stays_paused || self.is_ending || self.is_on_trial || is_idle {
+        if self.phase != Phase::Serving || is_idle {
             Duration::MAX
         } else {
             Duration::from_millis(self.pacer.due_ms().saturating_sub(self.clock.now_ms()))
@@ -351,7 +364,7 @@ impl Running {
     /// Whether a rebase waits for the peers to fetch its base even though the generation is long. Replicas cannot
     /// shorten their logs without that base, and clients would wait for it once those are full.
     fn awaits_staging(&self) -> bool {
-        self.log().is_sync() && self.settings.signals.has_peers() && self.generation.can_stage()
+        self.log().durability().has_log() && self.settings.signals.has_peers() && self.generation.can_stage()
     }
 
     /// Tells the pacer what has happened, and returns the time.
@@ -367,29 +380,31 @@ impl Running {
 
     /// Sets whether the next snapshot is the final one, after which the guest stays paused.
     pub(super) fn stay_after_snapshot(&mut self, stay: bool) -> Result<(), SnapshotError> {
-        if stay && !self.stays_paused {
+        if stay && !self.stays_paused() {
             // Its commit would block this thread while it rewrites each snapshot that the successor sends.
             self.rebase.iter().for_each(BackgroundRebase::cancel);
         }
-        (self.stays_paused, self.is_ending) = (stay, false);
+        if self.phase != Phase::Trial {
+            self.phase = if stay { Phase::LastSnapshot } else { Phase::Serving };
+        }
         self.boot_hold = BootHold::Unneeded;
         self.publish_next(self.next_seq());
         self.vm.stay_after_snapshot(stay)
     }
 
     pub(super) const fn is_on_trial(&self) -> bool {
-        self.is_on_trial
+        matches!(self.phase, Phase::Trial)
     }
 
     /// Resumes a guest that has stayed paused after its snapshot, and saves nothing more of it.
     pub(super) fn begin_trial(&mut self) -> Result<(), SnapshotError> {
-        self.is_on_trial = true;
+        self.phase = Phase::Trial;
         self.stay_after_snapshot(false)
     }
 
     /// Ends a trial by making a snapshot of its state due.
     pub(super) fn commit_trial(&mut self) {
-        self.is_on_trial = false;
+        self.phase = Phase::Serving;
         self.pacer.force(self.clock.now_ms());
         self.healthy();
     }
@@ -456,7 +471,7 @@ impl Running {
     /// Takes one snapshot and returns its number. A command depends on this snapshot, so it waits for a busy store.
     /// After a failure, which is reported, the guest keeps running and the next snapshot is tried on schedule.
     pub(super) fn take_snapshot(&mut self, reports: &mut Vec<VmReport>) -> Result<u64, String> {
-        if self.is_on_trial {
+        if self.is_on_trial() {
             return Err("an update is being applied".to_owned());
         }
         self.await_saving(reports);
@@ -523,7 +538,7 @@ impl Running {
                 reports.push(VmReport::Snapshot(Box::new(report)));
                 reports.push(VmReport::Input(Input::Taken { seq }));
                 // After a last snapshot a rebase would only take up space.
-                if !self.stays_paused {
+                if !self.stays_paused() {
                     self.rebase_if_due(reports);
                 }
                 Ok(seq)
@@ -577,13 +592,13 @@ impl Running {
         }
         if push.continues() {
             self.damaged_ms = None;
-        } else if !self.stays_paused && self.awaits_repair(begun_ms) {
+        } else if !self.stays_paused() && self.awaits_repair(begun_ms) {
             // A final snapshot does not wait, because the VM stops even if it fails.
             return Err(StillFetching { seq: self.seq }.into());
         }
         // The VM tracks its changes relative to the push's parent: the last committed snapshot, or the restored one.
         let scope = if push.continues() { SnapshotScope::Changes } else { SnapshotScope::Whole };
-        if scope == SnapshotScope::Changes && !self.stays_paused {
+        if scope == SnapshotScope::Changes && !self.stays_paused() {
             push.leave_half_the_cores();
         }
         // Published before the pause, because work from now on may miss this snapshot.

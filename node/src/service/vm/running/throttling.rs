@@ -36,8 +36,9 @@ impl Running {
     /// Begins a pause of the boot, if that is due, with the snapshot that has this ticket.
     pub(super) fn hold_boot(&mut self, ticket: u64) {
         if self.boot_hold == BootHold::Due {
-            let is_held =
-                self.log().is_sync() && !self.stays_paused && self.vm.stay_after_snapshot(true).is_ok();
+            let is_held = self.log().durability().holds_output()
+                && !self.stays_paused()
+                && self.vm.stay_after_snapshot(true).is_ok();
             self.boot_hold = if is_held { BootHold::Until(ticket) } else { BootHold::Unneeded };
         }
     }
@@ -46,7 +47,9 @@ impl Running {
     fn advance_boot(&mut self, now_ms: u64) {
         let is_booting = self.throttle.is_booting(now_ms);
         match self.boot_hold {
-            BootHold::Due if !is_booting && !self.log().holds_output() => self.boot_hold = BootHold::Unneeded,
+            BootHold::Due if !is_booting && !self.log().has_held_output() => {
+                self.boot_hold = BootHold::Unneeded
+            }
             BootHold::Until(ticket) if self.log().released() >= ticket || self.is_failing => {
                 self.boot_hold = BootHold::Due;
                 if let Err(error) = self.vm.stay_after_snapshot(false) {
@@ -69,7 +72,7 @@ impl Running {
 
     /// What awaits replication. None unless checkpoints can carry the guest's changes to a quorum.
     fn load(&mut self) -> Option<Load> {
-        if !self.takes_checkpoints() || self.activity != Activity::On || self.stays_paused {
+        if !self.takes_checkpoints() || self.activity != Activity::On || self.stays_paused() {
             return None;
         }
         let backlog = self.log().backlog()?;

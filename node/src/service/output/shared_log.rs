@@ -6,7 +6,7 @@
 //! ```
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::SeqCst};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::SeqCst};
 use std::sync::{OnceLock, Weak};
 use std::time::Instant;
 
@@ -19,6 +19,7 @@ use sustain_vmdriver::{Gateway, OutputHold};
 use tokio::sync::watch;
 
 use crate::clock::since_ms;
+use crate::config::DurabilityMode;
 use crate::limits::{BACKLOG_DELAY_MS, WIDE_WINDOW_BYTES};
 use crate::logic::cpu::Demand;
 use crate::logic::throttle::{Backlog, Commit, CommitWindow, ThrottleCause};
@@ -127,7 +128,7 @@ type Waker = Box<dyn Fn() + Send + Sync>;
 #[derive(Default)]
 pub(crate) struct SharedLog {
     state: Mutex<State>,
-    is_sync: AtomicBool,
+    durability: Mutex<DurabilityMode>,
     /// The tickets of the last checkpoint that began, of the last output, and of the last checkpoint in the log.
     begun: AtomicU64,
     wanted: AtomicU64,
@@ -152,14 +153,14 @@ impl std::fmt::Debug for SharedLog {
 
 impl OutputHold for SharedLog {
     fn ticket(&self) -> u64 {
-        if !self.is_sync() {
+        if !self.durability().holds_output() {
             return 0;
         }
         let ticket = self.begun.load(SeqCst) + 1;
         self.wanted.fetch_max(ticket, SeqCst);
         self.wake_vm();
         // The mode may have ended in between, and its last release with it.
-        if self.is_sync() && !is_gate_disabled() { ticket } else { 0 }
+        if self.durability().holds_output() && !is_gate_disabled() { ticket } else { 0 }
     }
 
     fn released(&self) -> u64 {
@@ -174,13 +175,14 @@ impl OutputHold for SharedLog {
 }
 
 impl SharedLog {
-    pub(crate) fn is_sync(&self) -> bool {
-        self.is_sync.load(SeqCst)
+    pub(crate) fn durability(&self) -> DurabilityMode {
+        *self.durability.lock()
     }
 
-    /// Changes the mode. Leaving synchronous mode ends the leader and releases all output.
-    pub(crate) fn set_sync(&self, is_sync: bool) {
-        if self.is_sync.swap(is_sync, SeqCst) && !is_sync {
+    /// Changes the mode. A mode without a log ends the leader and releases all output.
+    pub(crate) fn set_durability(&self, durability: DurabilityMode) {
+        let before = std::mem::replace(&mut *self.durability.lock(), durability);
+        if before.has_log() && !durability.has_log() {
             self.lead(None);
             self.release(self.begin());
         }
@@ -213,7 +215,7 @@ impl SharedLog {
         self.wanted.load(SeqCst) > self.logged.load(SeqCst).max(self.released())
     }
 
-    pub(crate) fn holds_output(&self) -> bool {
+    pub(crate) fn has_held_output(&self) -> bool {
         self.wanted.load(SeqCst) > self.released()
     }
 
@@ -292,7 +294,7 @@ impl SharedLog {
     /// Whether the primary may report its snapshot as durable, after which older ones are pruned. A log that lacks its
     /// restore point may win the next election, and would then need one of those.
     pub(crate) fn covers(&self, seq: u64) -> bool {
-        !self.is_sync() || seq <= self.state.lock().committed_seq
+        !self.durability().has_log() || seq <= self.state.lock().committed_seq
     }
 
     /// Changes the leader, if the state `is_current`, and acts on what that commits.

@@ -6,20 +6,20 @@ use rand::RngCore;
 use sustain_proto::wire::{Ballot, RunRecord, SnapshotSummary};
 use sustain_proto::{NodeId, Term, TermOrigin};
 
-use super::machine::Machine;
-use super::state::Leadership;
-use super::succession::{Candidate, Choice, Inputs};
-use super::view::Obstacle;
-use super::{Effect, ElectionRule, NewestFirst, Stand, State, newest_of_lineage};
+use crate::logic::election::succession::{Candidate, Choice, Inputs};
+use crate::logic::machine::Machine;
+use crate::logic::state::Leadership;
+use crate::logic::view::Obstacle;
+use crate::logic::{Effect, ElectionRule, NewestFirst, Stand, State, newest_of_lineage};
 
 impl Machine {
     /// Starts an election and polls all nodes. Allowed from any state except yielding.
-    pub(super) fn elect(&mut self, now_ms: u64, lost: Option<Term>, why: &'static str) {
+    pub(in crate::logic) fn elect(&mut self, now_ms: u64, lost: Option<Term>, why: &'static str) {
         self.enter_election(now_ms, lost, why);
         self.effects.push(Effect::Poll { round: self.round, lost });
     }
 
-    pub(super) fn enter_election(&mut self, now_ms: u64, lost: Option<Term>, why: &'static str) {
+    pub(in crate::logic) fn enter_election(&mut self, now_ms: u64, lost: Option<Term>, why: &'static str) {
         self.round += 1;
         let mut awaited = self.reachable.clone();
         // A primary that announced its own stop can vote, and may win.
@@ -36,7 +36,7 @@ impl Machine {
         self.enter(state, lost, why);
     }
 
-    pub(super) fn ballot_arrived(
+    pub(in crate::logic) fn ballot_arrived(
         &mut self,
         now_ms: u64,
         from: NodeId,
@@ -58,7 +58,7 @@ impl Machine {
     }
 
     /// Decides the election with the ballots received so far.
-    pub(super) fn count_ballots(&mut self, now_ms: u64, random: &mut dyn RngCore) {
+    pub(in crate::logic) fn count_ballots(&mut self, now_ms: u64, random: &mut dyn RngCore) {
         let State::Electing { lost, ballots, .. } = &mut self.state else { return };
         let lost = *lost;
         let ballots = std::mem::take(ballots);
@@ -251,7 +251,7 @@ impl Machine {
         self.enter(State::Candidate { patient_until_ms }, self.greatest, why);
     }
 
-    pub(super) fn claim(
+    pub(in crate::logic) fn claim(
         &mut self,
         now_ms: u64,
         from: Option<SnapshotSummary>,

@@ -2,14 +2,14 @@
 
 use sustain_proto::Term;
 
-use super::machine::Machine;
+use crate::logic::machine::Machine;
 
 /// The election priority of a handover target. Every rule prefers it.
-pub(super) const PRIORITY_FAVOURED: u32 = u32::MAX;
+pub(in crate::logic) const PRIORITY_FAVOURED: u32 = u32::MAX;
 
 impl Machine {
     /// Accepts the handover from the primary of `term`, if this node could take over now.
-    pub(super) fn favour(&mut self, now_ms: u64, term: Term) {
+    pub(in crate::logic) fn favour(&mut self, now_ms: u64, term: Term) {
         // A term that has ended cannot choose its successor.
         if self.eligible(now_ms) && self.heard.is_some_and(|heard| heard.term == term) {
             self.favoured = Some(term);
@@ -17,12 +17,12 @@ impl Machine {
     }
 
     /// Whether the primary that this node last heard has chosen it as its successor.
-    pub(super) fn is_chosen(&self) -> bool {
+    pub(in crate::logic) fn is_chosen(&self) -> bool {
         self.heard.is_some_and(|heard| self.is_favoured(heard.term))
     }
 
     /// This node's priority in the current election. A handover's preference ends when another node claims the service.
-    pub(super) fn priority(&self) -> u32 {
+    pub(in crate::logic) fn priority(&self) -> u32 {
         let is_preferred = self.is_chosen() || (self.has_second_try && self.heard.is_none());
         match (is_preferred, self.branches.conditions.is_last_resort) {
             (true, _) => PRIORITY_FAVOURED,

@@ -83,7 +83,11 @@ impl ArchiveSettings {
             return refuse("uploads must be at least a second apart".to_owned());
         }
         if self.stale_ms() <= self.every.as_millis() {
-            return refuse(format!("--stale-after must be longer than the {} between uploads", self.every));
+            let stale = Duration::from_millis(self.stale_ms());
+            return refuse(format!(
+                "--stale-after must be longer than the {} between uploads, and is {stale}",
+                self.every
+            ));
         }
         if self.drill_every.is_some_and(|every| every.as_millis() < 1_000) {
             return refuse("drills must be at least a second apart".to_owned());

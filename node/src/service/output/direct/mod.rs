@@ -9,7 +9,7 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use self::held_output::HeldOutput;
-use super::output_gate::{OutputGate, is_open};
+use super::gate::{OutputGate, is_open};
 
 impl OutputGate {
     /// Puts a connection to the guest behind the gate.

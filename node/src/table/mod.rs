@@ -1,6 +1,8 @@
 //! The services that run on this node now. The daemon's supervisor writes the table; the APIs and the cluster's
 //! callbacks read it.
 
+pub(crate) mod listeners;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -8,7 +10,7 @@ use parking_lot::RwLock;
 use sustain_proto::{NodeId, ServiceName};
 use tokio::sync::watch;
 
-use super::listeners::Listener;
+use self::listeners::Listener;
 use crate::config::ResolvedService;
 use crate::definitions::Target;
 use crate::logic::Input;

@@ -8,7 +8,7 @@ use parking_lot::RwLock;
 use sustain_proto::{NodeId, Term, TermOrigin};
 use sustain_vmdriver::{Gateway, PortForward, Vm};
 
-use super::output_gate::OutputGate;
+use super::gate::OutputGate;
 use super::signals::Signals;
 
 /// Where clients are sent.

@@ -6,10 +6,11 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use sustain_archive::internal::{ArchiveError, Archived, Bucket, Keep, Location, Options, Unrecorded};
 
+use super::Archiver;
 use super::mounts::{check_mounted, is_same_folder};
 use super::round::survey;
 use super::settings::{ArchiveSettings, check_keep, write_json};
-use crate::api::admin::{AdminState, blocking};
+use crate::blocking::blocking;
 use crate::exit;
 use crate::failure::Failure;
 
@@ -55,11 +56,11 @@ impl ArchiveChange {
 /// Replaces or removes the settings as a whole. A number of the retention counts as named if it differs from this
 /// node's, because the caller repeats the others.
 pub(crate) async fn replace(
-    state: Arc<AdminState>,
+    archiver: Arc<Archiver>,
     settings: Option<ArchiveSettings>,
 ) -> Result<(), Failure> {
-    let Some(settings) = settings else { return blocking(move || install(&state, None, false)).await };
-    let before = state.archiver.settings().map(|current| current.keep).unwrap_or_default();
+    let Some(settings) = settings else { return blocking(move || install(&archiver, None, false)).await };
+    let before = archiver.settings().map(|current| current.keep).unwrap_or_default();
     let named = |number: fn(&Keep) -> u32| Some(number(&settings.keep)).filter(|new| *new != number(&before));
     let call = ArchiveChange {
         keep_last: named(|keep| keep.keep_last),
@@ -68,23 +69,23 @@ pub(crate) async fn replace(
         settings,
         is_dry_run: false,
     };
-    change(state, call).await.map(drop)
+    change(archiver, call).await.map(drop)
 }
 
 /// Changes the settings. A new location must pass a test write. A running upload ends, and later resumes.
-pub(crate) async fn change(state: Arc<AdminState>, call: ArchiveChange) -> Result<ArchiveEffect, Failure> {
+pub(crate) async fn change(archiver: Arc<Archiver>, call: ArchiveChange) -> Result<ArchiveEffect, Failure> {
     call.settings.check()?;
     check_keep(call.keep(Some(Keep { keep_last: 0, keep_hourly: 0, keep_daily: 0 })))?;
-    if !state.definitions.can_author() {
+    if !archiver.definitions.can_author() {
         return Err(Failure::new(exit::KEY, "this node cannot archive, because it lacks the cluster secret")
             .with_hint("run the command on the nodes that can run services"));
     }
-    blocking(move || apply(&state, &call)).await
+    blocking(move || apply(&archiver, &call)).await
 }
 
-fn apply(state: &AdminState, call: &ArchiveChange) -> Result<ArchiveEffect, Failure> {
+fn apply(archiver: &Archiver, call: &ArchiveChange) -> Result<ArchiveEffect, Failure> {
     let mut settings = call.settings.clone();
-    let current = state.archiver.settings();
+    let current = archiver.settings();
     let former_mount = current.as_ref().and_then(|current| current.mount_point.as_deref());
     settings.mount_point = match folder_of(&settings.location) {
         Some(folder) => check_mounted(folder, former_mount)?,
@@ -92,10 +93,10 @@ fn apply(state: &AdminState, call: &ArchiveChange) -> Result<ArchiveEffect, Fail
     };
     let known = current.filter(|current| is_same_place(&current.location, &settings.location));
     settings.records_retention = known.as_ref().is_none_or(|known| known.records_retention);
-    let Some(bucket) = open(state, call, known.as_ref())? else {
+    let Some(bucket) = open(archiver, call, known.as_ref())? else {
         return Ok(ArchiveEffect { keep: call.keep(Some(settings.keep)), expiring: Vec::new() });
     };
-    let survey = survey(state, &bucket)?;
+    let survey = survey(archiver, &bucket)?;
     let in_force = match known.as_ref().and_then(|known| known.unrecorded) {
         Some(change) if change.from == survey.recorded() => Some(change.to),
         _ => survey.retention(settings.keep, !settings.records_retention),
@@ -120,18 +121,18 @@ fn apply(state: &AdminState, call: &ArchiveChange) -> Result<ArchiveEffect, Fail
             outcome => outcome?,
         }
     }
-    install(state, Some(settings), known.is_some())?;
+    install(archiver, Some(settings), known.is_some())?;
     Ok(ArchiveEffect { keep, expiring: Vec::new() })
 }
 
 /// Opens or creates the archive of a change. Returns none if a dry run finds that it would be created.
 fn open(
-    state: &AdminState,
+    archiver: &Archiver,
     call: &ArchiveChange,
     known: Option<&ArchiveSettings>,
 ) -> Result<Option<Bucket>, Failure> {
     let location = &call.settings.location;
-    let options = Options { rate_bytes: None, cancel: state.cancel.clone() };
+    let options = Options { rate_bytes: None, cancel: archiver.cancel.clone() };
     let folder = folder_of(location);
     // An empty mount point must not become the archive, and a full bucket would fail the test write.
     if known.is_some_and(|known| folder.is_some() || known.location == *location) {
@@ -162,15 +163,14 @@ fn is_same_place(one: &Location, other: &Location) -> bool {
 
 /// Ends the running round, and saves the settings. The records stay if they describe the same archive.
 fn install(
-    state: &AdminState,
+    archiver: &Archiver,
     settings: Option<ArchiveSettings>,
     keeps_records: bool,
 ) -> Result<(), Failure> {
-    let archiver = &state.archiver;
     archiver.shared.lock().cancel.cancel();
     let _turn = archiver.turn.blocking_lock();
-    archiver.shared.lock().cancel = state.cancel.child_token();
-    write_json(&ArchiveSettings::path(&state.config), settings.as_ref())?;
+    archiver.shared.lock().cancel = archiver.cancel.child_token();
+    write_json(&ArchiveSettings::path(&archiver.config), settings.as_ref())?;
     let mut shared = archiver.shared.lock();
     if !keeps_records {
         shared.records.clear();

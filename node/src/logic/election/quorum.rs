@@ -7,18 +7,18 @@
 
 use sustain_proto::{NodeId, Term};
 
-use super::machine::Machine;
-use super::state::Leadership;
-use super::{Effect, Role, Timing};
+use crate::logic::machine::Machine;
+use crate::logic::state::Leadership;
+use crate::logic::{Effect, Role, Timing};
 
 impl Machine {
     /// Whether this node and `others` more form a majority of the members.
-    pub(super) fn is_majority(&self, others: usize) -> bool {
+    pub(in crate::logic) fn is_majority(&self, others: usize) -> bool {
         2 * (others + 1) > self.config.peers.len() + 1
     }
 
     /// Whether this node needs a majority to become or to remain the primary. A takeover needs one to recover a log.
-    pub(super) fn needs_majority(&self) -> bool {
+    pub(in crate::logic) fn needs_majority(&self) -> bool {
         self.config.quorum || (self.has_log() && self.role() != Role::Server)
     }
 
@@ -39,14 +39,14 @@ impl Machine {
     }
 
     /// Records that a peer knows of no greater term than `term`.
-    pub(super) fn acknowledge(&mut self, from: NodeId, term: Term) {
+    pub(in crate::logic) fn acknowledge(&mut self, from: NodeId, term: Term) {
         if self.state.leading_term() == Some(term) && self.config.peers.contains(&from) {
             self.acknowledged.insert(from);
         }
     }
 
     /// Drops the acknowledgements that a change of reachability or membership invalidates.
-    pub(super) fn prune_acknowledgements(&mut self) {
+    pub(in crate::logic) fn prune_acknowledgements(&mut self) {
         self.acknowledged.retain(|node| self.config.peers.contains(node));
         if !self.reaches_enough() {
             self.acknowledged.clear();
@@ -54,7 +54,7 @@ impl Machine {
     }
 
     /// Repeats the claim until a majority has confirmed that there is no greater term.
-    pub(super) fn request_acknowledgements(&mut self, leadership: &Leadership) {
+    pub(in crate::logic) fn request_acknowledgements(&mut self, leadership: &Leadership) {
         if self.role() == Role::Server && self.reaches_enough() && !self.is_acknowledged() {
             self.effects.push(Effect::Claim { term: leadership.term, origin: leadership.origin });
         }

@@ -6,17 +6,17 @@ use std::collections::BTreeSet;
 use sustain_proto::wire::SnapshotSummary;
 use sustain_proto::{Lineage, SnapshotId, Term, limits};
 
-use super::{Stand, newest_of_lineage};
 use crate::limits::{FAILED_TRIES_MIN, FAILED_TRIES_UNHEARD_MIN};
+use crate::logic::{Stand, newest_of_lineage};
 
 /// A node that could run the service.
 #[derive(Debug, Clone)]
-pub(super) struct Candidate {
-    pub(super) stand: Stand,
+pub(in crate::logic) struct Candidate {
+    pub(in crate::logic) stand: Stand,
     /// Whether it is a contender now. A node that has just failed backs off.
-    pub(super) eligible: bool,
+    pub(in crate::logic) eligible: bool,
     /// The snapshots known to have failed there, with their failure counts.
-    pub(super) failed: Vec<(SnapshotId, u32)>,
+    pub(in crate::logic) failed: Vec<(SnapshotId, u32)>,
 }
 
 impl Candidate {
@@ -26,28 +26,28 @@ impl Candidate {
 }
 
 /// The inputs of an election's decision.
-pub(super) struct Inputs<'a> {
-    pub(super) known: &'a [SnapshotSummary],
-    pub(super) lineage: &'a Lineage,
-    pub(super) lost: Option<Term>,
-    pub(super) candidates: &'a [Candidate],
+pub(in crate::logic) struct Inputs<'a> {
+    pub(in crate::logic) known: &'a [SnapshotSummary],
+    pub(in crate::logic) lineage: &'a Lineage,
+    pub(in crate::logic) lost: Option<Term>,
+    pub(in crate::logic) candidates: &'a [Candidate],
     /// Whether a reachable node sent no ballot. It may not have tried the snapshot.
-    pub(super) unheard: bool,
+    pub(in crate::logic) unheard: bool,
 }
 
 /// The result of the decision.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Choice {
-    pub(super) snapshot: SnapshotSummary,
+pub(in crate::logic) struct Choice {
+    pub(in crate::logic) snapshot: SnapshotSummary,
     /// Newer snapshots that failed everywhere, newest first.
-    pub(super) passed_over: Vec<SnapshotSummary>,
+    pub(in crate::logic) passed_over: Vec<SnapshotSummary>,
     /// The nodes that may restore it now. Empty while all that have not tried it are backing off.
-    pub(super) stands: Vec<Stand>,
+    pub(in crate::logic) stands: Vec<Stand>,
 }
 
 impl Inputs<'_> {
     /// Chooses the newest snapshot that may work. `None` if there is nothing to restore.
-    pub(super) fn choose(&self) -> Option<Choice> {
+    pub(in crate::logic) fn choose(&self) -> Option<Choice> {
         // Use all known snapshots, so that skipping one cannot change which lineage is followed.
         let head = self.lost.or_else(|| self.known.iter().map(|summary| summary.term).max());
         let take_newest = |remaining: &mut Vec<SnapshotSummary>| {

@@ -14,12 +14,12 @@ use sustain_store::{Store, error_chain};
 
 use super::round::series_of;
 use super::settings::ArchiveSettings;
-use super::{no_archive, save_records};
-use crate::api::admin::{AdminState, blocking};
+use super::{Archiver, no_archive, save_records};
+use crate::blocking::blocking;
 use crate::clock::{self, millis};
 use crate::failure::Failure;
 use crate::ops::archived::store_for;
-use crate::service::{Downloaded, DrillOutcome};
+use crate::service::{Downloaded, DrillOutcome, ServiceHandle};
 use crate::{exit, limits};
 
 /// The store of a drill, in the run directory. No service's name has a dot.
@@ -45,20 +45,20 @@ impl ArchiveDrills {
 }
 
 /// Runs the drills that are due, for ever.
-pub(super) async fn run(state: Arc<AdminState>) {
+pub(super) async fn run(archiver: Arc<Archiver>) {
     {
-        let _turn = state.archiver.drill_turn.lock().await;
+        let _turn = archiver.drill_turn.lock().await;
         // A killed node leaves its download behind.
-        let scratch = state.config.run.join(SCRATCH);
+        let scratch = archiver.config.run.join(SCRATCH);
         let _ = tokio::task::spawn_blocking(move || fs::remove_dir_all(scratch)).await;
     }
     loop {
         let mut pause = limits::ARCHIVE_DRILL_POLL;
-        if let Some(every) = state.archiver.settings().and_then(|settings| settings.drill_every) {
+        if let Some(every) = archiver.settings().and_then(|settings| settings.drill_every) {
             pause = pause.min(Duration::from_millis(every.as_millis()));
-            for service in due(&state, every.as_millis()) {
+            for service in due(&archiver, every.as_millis()) {
                 // The records keep the result.
-                let _ = drill(state.clone(), service).await;
+                let _ = drill(archiver.clone(), service).await;
             }
         }
         tokio::time::sleep(pause).await;
@@ -66,36 +66,36 @@ pub(super) async fn run(state: Arc<AdminState>) {
 }
 
 /// The archived services whose next drill is due.
-fn due(state: &AdminState, every_ms: u64) -> Vec<ServiceName> {
-    let Some(report) = state.archiver.report() else { return Vec::new() };
+fn due(archiver: &Archiver, every_ms: u64) -> Vec<ServiceName> {
+    let Some(report) = archiver.report() else { return Vec::new() };
     let archived = report.services.into_iter().filter(|it| it.age_ms.is_some()).map(|it| it.service);
     let is_due = |service: &ServiceName| {
-        state.table.handle(service).is_some_and(|handle| !handle.refuses_clients())
+        archiver.table.handle(service).is_some_and(|handle| !handle.refuses_clients())
             && report.drills.get(service).is_none_or(|drills| drills.is_due(every_ms, clock::wall_ms()))
     };
     archived.filter(is_due).collect()
 }
 
 /// Drills the archive of a service, and records the result. The drill continues if the caller disconnects.
-pub(crate) async fn drill(state: Arc<AdminState>, service: ServiceName) -> Result<DrillOutcome, Failure> {
-    let settings = state.archiver.settings().ok_or_else(no_archive)?;
-    if state.handle_of(&service)?.refuses_clients() {
+pub(crate) async fn drill(archiver: Arc<Archiver>, service: ServiceName) -> Result<DrillOutcome, Failure> {
+    let settings = archiver.settings().ok_or_else(no_archive)?;
+    if handle_of(&archiver, &service)?.refuses_clients() {
         return Err(refusal(&service, "the service is stopped"));
     }
-    let Ok(turn) = state.archiver.drill_turn.clone().try_lock_owned() else {
+    let Ok(turn) = archiver.drill_turn.clone().try_lock_owned() else {
         return Err(refusal(&service, "a drill of the archive is already running"));
     };
     let runtime = tokio::runtime::Handle::current();
     blocking(move || {
         let _turn = turn;
-        let scratch = state.config.run.join(SCRATCH);
-        let cancel = state.archiver.shared.lock().cancel.clone();
+        let scratch = archiver.config.run.join(SCRATCH);
+        let cancel = archiver.shared.lock().cancel.clone();
         let began = Instant::now();
         let options = Options { rate_bytes: None, cancel: cancel.clone() };
         let outcome =
-            download(&state, &service, &settings, options, &scratch).and_then(|(downloaded, bytes)| {
+            download(&archiver, &service, &settings, options, &scratch).and_then(|(downloaded, bytes)| {
                 let gather_ms = millis(began.elapsed());
-                let outcome = runtime.block_on(state.handle_of(&service)?.drill(Some(downloaded)));
+                let outcome = runtime.block_on(handle_of(&archiver, &service)?.drill(Some(downloaded)));
                 let mut outcome = outcome.map_err(|reason| refusal(&service, &reason))?;
                 outcome.report.bytes_fetched = bytes;
                 outcome.report.gather_ms = gather_ms;
@@ -104,25 +104,29 @@ pub(crate) async fn drill(state: Arc<AdminState>, service: ServiceName) -> Resul
         let _ = fs::remove_dir_all(&scratch);
         match &outcome {
             _ if cancel.is_cancelled() => {}
-            Ok(outcome) => record(&state, &service, outcome.report.failure.clone()),
+            Ok(outcome) => record(&archiver, &service, outcome.report.failure.clone()),
             Err(failure) if failure.exit_code == exit::BUSY => {}
-            Err(failure) => record(&state, &service, Some(failure.error.clone())),
+            Err(failure) => record(&archiver, &service, Some(failure.error.clone())),
         }
         outcome
     })
     .await
 }
 
+fn handle_of(archiver: &Archiver, service: &ServiceName) -> Result<ServiceHandle, Failure> {
+    archiver.table.handle(service).ok_or_else(|| refusal(service, "this node does not run it"))
+}
+
 fn refusal(service: &ServiceName, reason: &str) -> Failure {
     Failure::new(exit::BUSY, format!("cannot drill {service}: {reason}"))
 }
 
-fn record(state: &AdminState, service: &ServiceName, failure: Option<String>) {
+fn record(archiver: &Archiver, service: &ServiceName, failure: Option<String>) {
     match &failure {
         Some(why) => tracing::warn!(%service, "a drill of the archive failed: {why}"),
         None => tracing::info!(%service, "a drill of the archive passed"),
     }
-    let mut shared = state.archiver.shared.lock();
+    let mut shared = archiver.shared.lock();
     let drills = shared.drills.entry(service.clone()).or_default();
     drills.at_ms = clock::wall_ms();
     if failure.is_none() {
@@ -130,20 +134,21 @@ fn record(state: &AdminState, service: &ServiceName, failure: Option<String>) {
     }
     drills.failure = failure;
     drop(shared);
-    save_records(state);
+    save_records(archiver);
 }
 
 /// Downloads the latest snapshot into a new store, as `recover` does. Also returns the size of the download.
 fn download(
-    state: &AdminState,
+    archiver: &Archiver,
     service: &ServiceName,
     settings: &ArchiveSettings,
     options: Options,
     scratch: &Path,
 ) -> Result<(Downloaded, u64), Failure> {
-    let keys = state.config.cluster_keys().map_err(|error| Failure::new(exit::KEY, error_chain(&error)))?;
+    let keys =
+        archiver.config.cluster_keys().map_err(|error| Failure::new(exit::KEY, error_chain(&error)))?;
     let bucket = Bucket::open(&settings.location, options)?;
-    let name = series_of(state, service)?;
+    let name = series_of(archiver, service)?;
     let attempt = |series: &Series<'_>, snapshot: SnapshotId| -> Result<Store, Failure> {
         let _ = fs::remove_dir_all(scratch);
         let store = store_for(scratch, &keys, series, snapshot)?;
@@ -153,8 +158,7 @@ fn download(
     };
     let series = Series::read(&bucket, &name)?;
     series.check_head()?;
-    let latest =
-        series.latest().and_then(|id| Some((id, series.position(id).map_or(0, |position| position.seq))));
+    let latest = series.latest().map(|id| (id, series.position(id).map_or(0, |position| position.seq)));
     let (snapshot, seq) = latest
         .ok_or_else(|| Failure::new(exit::NOT_FOUND, format!("the archive has no snapshot of {service}")))?;
     match attempt(&series, snapshot) {

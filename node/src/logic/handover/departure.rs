@@ -5,9 +5,9 @@
 
 use sustain_proto::NodeId;
 
-use super::disk_health::DiskFault;
-use super::{HandOver, HandOverStep, Machine, Role};
 use crate::limits;
+use crate::logic::disk_health::DiskFault;
+use crate::logic::{HandOver, HandOverStep, Machine, Role};
 
 /// How long a handover waits for the commit of its last checkpoint, before it takes a last snapshot instead.
 const COMMIT_MS: u64 = 2_000;
@@ -84,7 +84,7 @@ impl Departure {
     pub(crate) fn begin(now_ms: u64, machine: &Machine, circumstances: Circumstances) -> Self {
         let Circumstances { target, tolerance, may_stay, is_powered, is_disk_full } = circumstances;
         // The log protects a synchronous service, so its handover need not wait for the slowest standby.
-        let has_log = machine.is_sync() && is_powered;
+        let has_log = machine.is_logging() && is_powered;
         let mut rounds = HandOver::new(now_ms, if has_log { 0 } else { tolerance }, may_stay);
         if is_disk_full {
             rounds = rounds.urgent(now_ms);
@@ -119,7 +119,7 @@ impl Departure {
             }
             Ending::Committing { ticket, until_ms } if machine.role() == Role::Server => {
                 // The end of synchronous mode releases tickets that are not committed.
-                if !machine.is_sync() || now_ms >= until_ms {
+                if !machine.is_logging() || now_ms >= until_ms {
                     self.ending = Ending::Snapshot;
                     return Some(Step::LastSnapshot);
                 }
@@ -169,7 +169,7 @@ impl Departure {
         // When the whole cluster stops, the last snapshot is what `export` and `recover` find.
         let has_successor =
             target.is_some() || machine.views(now_ms).any(|(_, view)| view.readiness.priority.is_some());
-        if machine.is_sync() && vm.is_running && has_successor && !is_marked {
+        if machine.is_logging() && vm.is_running && has_successor && !is_marked {
             self.ending = Ending::Committing { ticket: None, until_ms: now_ms + COMMIT_MS };
             Step::LastCheckpoint
         } else {
@@ -181,7 +181,7 @@ impl Departure {
 
 /// Whether a node whose disk has this fault ends its term, because the other nodes can run the service without it.
 pub(crate) fn must_leave_disk(now_ms: u64, machine: &Machine, fault: &DiskFault) -> bool {
-    let has_log = machine.is_sync();
+    let has_log = machine.is_logging();
     let is_hopeless = match fault {
         DiskFault::Slow => false,
         DiskFault::Hung { seconds } => has_log || *seconds >= ASYNC_HUNG_SECONDS,

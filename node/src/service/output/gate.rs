@@ -98,8 +98,9 @@ mod tests {
     use tokio::time::timeout;
 
     use super::*;
+    use crate::config::DurabilityMode;
     use crate::limits::HELD_CONNECTION_BYTES_MAX;
-    use crate::service::types::{Epoch, Link};
+    use crate::service::output::{Epoch, Link};
 
     #[tokio::test]
     async fn output_passes_and_counts_only_while_the_gate_is_open() {
@@ -129,7 +130,7 @@ mod tests {
             let (gate, node) = (OutputGate::new(Arc::default()), NodeId::from_bytes([1; 32]));
             let (log, term) = (gate.signals.log.clone(), Term { counter: 1, node, nonce: 0 });
             gate.open(Instant::now() + Duration::from_secs(600));
-            log.set_sync(true);
+            log.set_durability(DurabilityMode::Sync);
             let epoch = log.lead(Some(Leader::new(0, term, vec![Voter { node, incarnation: 7 }], 0)));
             log.restart_at(epoch, log.begin(), Held { term, seq: 1 }, 0);
             let directory = tempfile::tempdir().unwrap();
@@ -204,7 +205,7 @@ mod tests {
         assert_eq!(try_read(&mut gated).await, None);
         let held = log.held_bytes.load(Ordering::SeqCst);
         assert!((HELD_CONNECTION_BYTES_MAX..HELD_CONNECTION_BYTES_MAX + 10_000).contains(&held), "{held}");
-        log.set_sync(false);
+        log.set_durability(DurabilityMode::Async);
         gated.read_to_end(&mut received).await.unwrap();
         assert!(received == sent);
     }

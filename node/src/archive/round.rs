@@ -4,16 +4,15 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use sustain_archive::internal::{
-    ArchiveError, Bucket, LEASE, Lead, Members, Options, Record, SeriesName, Standing, Survey, Unpruned,
-    Upload, Uploaded, all_series, mark_deleted, read_histories,
+    ArchiveError, Bucket, Histories, LEASE, Lead, Members, Namesake, Now, Options, Record, SeriesName,
+    Standing, Survey, Unpruned, Upload, Uploaded, all_series, mark_deleted, read_histories,
 };
 use sustain_proto::{Held, ServiceName};
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
 use super::settings::{ArchiveSettings, write_json};
-use super::{ArchiveCall, ArchiveOutcome, Sending, now};
-use crate::api::admin::AdminState;
+use super::{ArchiveCall, ArchiveOutcome, Archiver, Sending, now};
 use crate::definitions::State;
 use crate::definitions::stored::export_definitions;
 use crate::failure::Failure;
@@ -21,7 +20,7 @@ use crate::names::members_ever;
 use crate::{clock, exit, limits};
 
 pub(super) struct Round<'a> {
-    pub(super) state: &'a AdminState,
+    pub(super) archiver: &'a Archiver,
     pub(super) settings: ArchiveSettings,
     pub(super) options: Options,
     /// The operator's call, if the schedule has not caused this round.
@@ -35,34 +34,35 @@ const fn is_passing(failure: &Failure) -> bool {
 }
 
 /// The active services and the pushed files of which this node has the keys.
-fn services(state: &AdminState) -> Result<BTreeSet<ServiceName>, Failure> {
-    let AdminState { store, definitions, .. } = state;
+fn services(archiver: &Archiver) -> Result<BTreeSet<ServiceName>, Failure> {
+    let Archiver { store, definitions, .. } = archiver;
     let mut all = BTreeSet::from_iter(store.services().map_err(ArchiveError::from)?);
-    all.extend(state.services().iter().map(|handle| handle.name().clone()));
+    all.extend(archiver.table.handles().iter().map(|handle| handle.name().clone()));
     all.retain(|name| definitions.get(name).is_none_or(|it| it.state == State::Active));
     all.retain(|name| store.lacks_key(name).is_none());
     Ok(all)
 }
 
-pub(super) fn series_of(state: &AdminState, service: &ServiceName) -> Result<SeriesName, Failure> {
-    if let Some(definition) = state.definitions.get(service) {
+pub(super) fn series_of(archiver: &Archiver, service: &ServiceName) -> Result<SeriesName, Failure> {
+    if let Some(definition) = archiver.definitions.get(service) {
         return Ok(SeriesName::created(service.clone(), definition.id.to_string()));
     }
-    let keys = state.store.keys(service).keys;
+    let keys = archiver.store.keys(service).keys;
     let sealing = keys.iter().find(|key| key.seals).ok_or(ArchiveError::NotRunning)?;
     Ok(SeriesName::keyed(service.clone(), sealing.id))
 }
 
 /// Reads what an archive says about this node's cluster.
-pub(super) fn survey<'a>(state: &AdminState, bucket: &'a Bucket) -> Result<Survey<'a>, Failure> {
-    let own: Vec<SeriesName> = services(state)?.iter().filter_map(|it| series_of(state, it).ok()).collect();
-    Ok(Survey::of(bucket, state.cluster.node_id(), &members_ever(&state.cluster), &own)?)
+pub(super) fn survey<'a>(archiver: &Archiver, bucket: &'a Bucket) -> Result<Survey<'a>, Failure> {
+    let own: Vec<SeriesName> =
+        services(archiver)?.iter().filter_map(|it| series_of(archiver, it).ok()).collect();
+    Ok(Survey::of(bucket, archiver.cluster.node_id(), &members_ever(&archiver.cluster), &own)?)
 }
 
 impl Round<'_> {
     pub(super) fn run(&mut self) -> Result<ArchiveOutcome, Failure> {
-        let services = services(self.state)?;
-        let mut shared = self.state.archiver.shared.lock();
+        let services = services(self.archiver)?;
+        let mut shared = self.archiver.shared.lock();
         shared.records.retain(|service, _| services.contains(service));
         shared.drills.retain(|service, _| services.contains(service));
         drop(shared);
@@ -80,8 +80,9 @@ impl Round<'_> {
             tracing::warn!("cannot record the archive's retention: {}", failure.error);
         }
         let mut outcome = ArchiveOutcome::default();
+        let listed = all_series(&bucket).map_err(Failure::from);
         for service in services {
-            match self.upload_patiently(&bucket, &service) {
+            match listed.clone().and_then(|listed| self.upload_patiently(&bucket, &service, &listed)) {
                 Ok(uploaded) => {
                     self.record(&service, |record| record.failing = None);
                     outcome.uploaded.extend(uploaded);
@@ -94,7 +95,7 @@ impl Round<'_> {
                 }
             }
         }
-        if let Err(failure) = self.mark_deleted(&bucket) {
+        if let Err(failure) = self.mark_deleted(&bucket, &listed.unwrap_or_default()) {
             if !self.options.cancel.is_cancelled() {
                 tracing::warn!("cannot mark deleted services in the archive: {}", failure.error);
             }
@@ -104,11 +105,11 @@ impl Round<'_> {
 
     /// Records the cluster's retention, if the archive lacks it and this node knows it.
     fn settle_retention(&mut self, bucket: &Bucket) -> Result<(), Failure> {
-        let archiver = &self.state.archiver;
+        let archiver = self.archiver;
         if archiver.shared.lock().has_retention {
             return Ok(());
         }
-        let survey = survey(self.state, bucket)?;
+        let survey = survey(self.archiver, bucket)?;
         let keep = match self.settings.unrecorded {
             Some(change) if change.from == survey.recorded() => Some(change.to),
             _ => survey.retention(self.settings.keep, !self.settings.records_retention),
@@ -123,7 +124,7 @@ impl Round<'_> {
         let Some(keep) = keep else { return Ok(()) };
         survey.record(keep)?;
         if self.settings.unrecorded.take().is_some() {
-            write_json(&ArchiveSettings::path(&self.state.config), Some(&self.settings))?;
+            write_json(&ArchiveSettings::path(&self.archiver.config), Some(&self.settings))?;
             archiver.shared.lock().settings = Some(self.settings.clone());
         }
         archiver.shared.lock().has_retention = true;
@@ -131,7 +132,7 @@ impl Round<'_> {
     }
 
     fn record<T>(&self, service: &ServiceName, access: impl FnOnce(&mut Record) -> T) -> T {
-        let mut shared = self.state.archiver.shared.lock();
+        let mut shared = self.archiver.shared.lock();
         access(shared.records.entry(service.clone()).or_insert_with(|| Record::new(clock::wall_ms())))
     }
 
@@ -143,12 +144,17 @@ impl Round<'_> {
     }
 
     /// An operator's call waits for an election, or for the lease of a dead node to lapse.
-    fn upload_patiently(&self, bucket: &Bucket, service: &ServiceName) -> Result<Option<Uploaded>, Failure> {
+    fn upload_patiently(
+        &self,
+        bucket: &Bucket,
+        service: &ServiceName,
+        listed: &BTreeSet<SeriesName>,
+    ) -> Result<Option<Uploaded>, Failure> {
         let began = Instant::now();
         loop {
             let may_wait =
                 self.call.is_some() && began.elapsed() <= LEASE && !self.options.cancel.is_cancelled();
-            match self.upload_if_due(bucket, service) {
+            match self.upload_if_due(bucket, service, listed) {
                 Err(failure) if may_wait && is_passing(&failure) => {
                     std::thread::sleep(limits::ARCHIVE_BUSY_PAUSE)
                 }
@@ -157,15 +163,32 @@ impl Round<'_> {
         }
     }
 
-    fn upload_if_due(&self, bucket: &Bucket, service: &ServiceName) -> Result<Option<Uploaded>, Failure> {
-        let series = series_of(self.state, service)?;
+    fn upload_if_due(
+        &self,
+        bucket: &Bucket,
+        service: &ServiceName,
+        listed: &BTreeSet<SeriesName>,
+    ) -> Result<Option<Uploaded>, Failure> {
+        let series = series_of(self.archiver, service)?;
         let schedule = self.settings.schedule();
         let histories = read_histories(bucket, &series)?;
+        let mut namesakes = Vec::new();
+        for name in listed.iter().filter(|name| name.service == *service && **name != series) {
+            // An unreadable directory of a former service must not keep the present one from being archived.
+            namesakes.extend(read_histories(bucket, name).ok().map(|histories| (name, histories)));
+        }
+        let observe = |record: &mut Record, histories: &Histories, standing: &Standing, now: Now| {
+            record.observe(histories, standing, schedule, now);
+            let own = Namesake { name: &series, histories };
+            for (name, histories) in &namesakes {
+                record.compare(own, Namesake { name, histories }, schedule, now);
+            }
+        };
         // The time is read first, so that a snapshot that was the newest afterwards was also the newest then.
         let began = now();
         let standing = self.standing(service);
         let is_due = self.record(service, |record| {
-            record.observe(&histories, &standing, schedule, began);
+            observe(record, &histories, &standing, began);
             schedule.is_due(&histories, &standing, record, began.wall_ms)
         });
         if self.call.is_none() && !is_due {
@@ -174,11 +197,11 @@ impl Round<'_> {
         let uploaded = self.upload(bucket, &series, &standing, began.wall_ms)?;
         let histories = read_histories(bucket, &series)?;
         self.record(service, |record| {
-            record.observe(&histories, &standing, schedule, now());
+            observe(record, &histories, &standing, now());
             record.unpruned = uploaded.unpruned;
         });
         if uploaded.unpruned == Some(Unpruned::UnknownRetention) {
-            self.state.archiver.shared.lock().has_retention = false;
+            self.archiver.shared.lock().has_retention = false;
         }
         Ok(Some(uploaded))
     }
@@ -190,7 +213,8 @@ impl Round<'_> {
         standing: &Standing,
         began_ms: u64,
     ) -> Result<Uploaded, Failure> {
-        let AdminState { store, archiver, .. } = self.state;
+        let archiver = self.archiver;
+        let store = &archiver.store;
         let service = &series.service;
         let upload = Upload {
             store,
@@ -217,7 +241,7 @@ impl Round<'_> {
     }
 
     fn standing(&self, service: &ServiceName) -> Standing {
-        let AdminState { store, cluster, table, .. } = self.state;
+        let Archiver { store, cluster, table, .. } = self.archiver;
         let mut standing = Standing {
             node: cluster.node_id(),
             members: members_ever(cluster),
@@ -225,7 +249,7 @@ impl Round<'_> {
             branch: Vec::new(),
             is_current: false,
         };
-        if !self.state.is_service(service) {
+        if table.get(service).is_none() && self.archiver.definitions.get(service).is_none() {
             let keeping = self.ask(cluster.keeping()).unwrap_or_default();
             let announced = keeping.newest.iter().filter(|it| it.level.service == *service);
             standing.lead = Lead::Files;
@@ -250,23 +274,24 @@ impl Round<'_> {
 
     /// Marks the series of this cluster's deleted services, so that a recovery does not start them unasked. A minority
     /// may have missed an undelete.
-    fn mark_deleted(&self, bucket: &Bucket) -> Result<(), Failure> {
-        let cluster = &self.state.cluster;
+    fn mark_deleted(&self, bucket: &Bucket, listed: &BTreeSet<SeriesName>) -> Result<(), Failure> {
+        let cluster = &self.archiver.cluster;
         let members: Members = members_ever(cluster);
         let peers = cluster.peers();
         if 2 * (peers.iter().filter(|peer| peer.reachable).count() + 1) < peers.len() + 1 {
             return Ok(());
         }
-        for series in all_series(bucket)? {
-            let active = self.state.definitions.get(&series.service).filter(|it| it.state == State::Active);
-            if active.is_some_and(|it| SeriesName::created(it.name, it.id.to_string()) == series) {
+        for series in listed {
+            let active =
+                self.archiver.definitions.get(&series.service).filter(|it| it.state == State::Active);
+            if active.is_some_and(|it| SeriesName::created(it.name, it.id.to_string()) == *series) {
                 continue;
             }
-            let files = export_definitions(self.state.store.path(), &series.service)?;
+            let files = export_definitions(self.archiver.store.path(), &series.service)?;
             if files.iter().all(|(file, _)| *file != series.to_string()) {
                 continue;
             }
-            mark_deleted(bucket, &series, cluster.node_id(), &members)?;
+            mark_deleted(bucket, series, cluster.node_id(), &members)?;
         }
         Ok(())
     }

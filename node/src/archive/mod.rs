@@ -14,17 +14,21 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use sustain_archive::internal::{ArchivedService, Now, Options, Record, Uploaded};
+use sustain_gossip::Cluster;
 use sustain_proto::ServiceName;
+use sustain_store::Store;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use self::drill::ArchiveDrills;
 use self::round::Round;
 use self::settings::{ArchiveSettings, read_json, write_json};
-use super::admin::{AdminState, blocking};
-use super::monitor::verdict::duration;
-use crate::config::{Bytes, Config};
+use crate::blocking::blocking;
+use crate::clock::duration;
+use crate::config::{Bytes, Config, NodeSettings};
+use crate::definitions::Definitions;
 use crate::failure::Failure;
+use crate::table::ServiceTable;
 use crate::{clock, exit};
 
 /// The archive in a node's status. It contains no credentials.
@@ -87,9 +91,25 @@ struct Shared {
     cancel: CancellationToken,
 }
 
+/// The parts of a node that its archive uses.
+pub(crate) struct ArchiveParts {
+    pub(crate) config: Arc<NodeSettings>,
+    pub(crate) store: Store,
+    pub(crate) cluster: Cluster,
+    pub(crate) definitions: Definitions,
+    pub(crate) table: ServiceTable,
+    /// Cancelled when the node stops.
+    pub(crate) cancel: CancellationToken,
+}
+
 /// The state that the archive's task shares with the APIs.
-#[derive(Debug, Default)]
 pub(crate) struct Archiver {
+    config: Arc<NodeSettings>,
+    store: Store,
+    cluster: Cluster,
+    definitions: Definitions,
+    table: ServiceTable,
+    cancel: CancellationToken,
     shared: Mutex<Shared>,
     /// A round holds this lock, and so does a change of the settings.
     turn: Arc<tokio::sync::Mutex<()>>,
@@ -115,16 +135,29 @@ fn records_path(config: &Config) -> PathBuf {
 
 impl Archiver {
     /// Reads the settings. Damaged ones are reported as a problem, and do not keep the node from serving.
-    pub(crate) fn load(config: &Config, cancel: &CancellationToken) -> Self {
+    pub(crate) fn load(parts: ArchiveParts) -> Self {
+        let ArchiveParts { config, store, cluster, definitions, table, cancel } = parts;
         let mut shared = Shared { cancel: cancel.child_token(), ..Shared::default() };
-        match ArchiveSettings::load(config) {
+        match ArchiveSettings::load(&config) {
             Ok(settings) => shared.settings = settings,
             Err(failure) => shared.load_error = Some(failure.error),
         }
         // The first round replaces lost records.
-        shared.records = read_json(&records_path(config)).ok().flatten().unwrap_or_default();
-        shared.drills = read_json(&drills_path(config)).ok().flatten().unwrap_or_default();
-        Self { shared: Mutex::new(shared), ..Self::default() }
+        shared.records = read_json(&records_path(&config)).ok().flatten().unwrap_or_default();
+        shared.drills = read_json(&drills_path(&config)).ok().flatten().unwrap_or_default();
+        Self {
+            config,
+            store,
+            cluster,
+            definitions,
+            table,
+            cancel,
+            shared: Mutex::new(shared),
+            turn: Arc::default(),
+            drill_turn: Arc::default(),
+            saving: Mutex::default(),
+            changed: Notify::new(),
+        }
     }
 
     fn settings(&self) -> Option<ArchiveSettings> {
@@ -197,47 +230,47 @@ impl Archiver {
 }
 
 /// Uploads and drills on their schedules, for ever.
-pub(crate) async fn run(state: Arc<AdminState>) {
+pub(crate) async fn run(archiver: Arc<Archiver>) {
     let upload = async {
         loop {
             // The records keep any failure.
-            let _ = round(state.clone(), None).await;
-            let schedule = state.archiver.settings().map(|settings| settings.schedule());
+            let _ = round(archiver.clone(), None).await;
+            let schedule = archiver.settings().map(|settings| settings.schedule());
             let pause = schedule.map_or(Duration::MAX, |schedule| Duration::from_millis(schedule.poll_ms()));
-            let _ = tokio::time::timeout(pause, state.archiver.changed.notified()).await;
+            let _ = tokio::time::timeout(pause, archiver.changed.notified()).await;
         }
     };
-    tokio::join!(upload, drill::run(state.clone()));
+    tokio::join!(upload, drill::run(archiver.clone()));
 }
 
 /// Uploads the services that are due or, for an operator's call, all of them.
 pub(crate) async fn round(
-    state: Arc<AdminState>,
+    archiver: Arc<Archiver>,
     call: Option<ArchiveCall>,
 ) -> Result<ArchiveOutcome, Failure> {
-    let turn = state.archiver.turn.clone().lock_owned().await;
-    let settings = state.archiver.settings().ok_or_else(no_archive)?;
-    let cancel = state.archiver.shared.lock().cancel.clone();
-    let options = Options { rate_bytes: state.config.share.upload.map(Bytes::get), cancel };
+    let turn = archiver.turn.clone().lock_owned().await;
+    let settings = archiver.settings().ok_or_else(no_archive)?;
+    let cancel = archiver.shared.lock().cancel.clone();
+    let options = Options { rate_bytes: archiver.config.share.upload.map(Bytes::get), cancel };
     let runtime = tokio::runtime::Handle::current();
     blocking(move || {
         let _turn = turn;
-        let outcome = Round { state: &state, settings, options, call, runtime }.run();
-        save_records(&state);
+        let outcome = Round { archiver: &archiver, settings, options, call, runtime }.run();
+        save_records(&archiver);
         outcome
     })
     .await
 }
 
 /// Writes the records of uploads and of drills, if they have changed.
-fn save_records(state: &AdminState) {
-    let _saving = state.archiver.saving.lock();
-    let shared = state.archiver.shared.lock();
+fn save_records(archiver: &Archiver) {
+    let _saving = archiver.saving.lock();
+    let shared = archiver.shared.lock();
     let records = serde_json::to_value(&shared.records).ok();
     let drills = if shared.drills.is_empty() { None } else { serde_json::to_value(&shared.drills).ok() };
     drop(shared);
-    save_if_changed(&records_path(&state.config), records.as_ref());
-    save_if_changed(&drills_path(&state.config), drills.as_ref());
+    save_if_changed(&records_path(&archiver.config), records.as_ref());
+    save_if_changed(&drills_path(&archiver.config), drills.as_ref());
 }
 
 fn save_if_changed(path: &Path, value: Option<&serde_json::Value>) {

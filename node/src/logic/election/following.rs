@@ -3,11 +3,11 @@
 use sustain_proto::wire::Heartbeat;
 use sustain_proto::{NodeId, Term, TermOrigin};
 
-use super::machine::{Heard, Machine};
-use super::{Effect, State};
+use crate::logic::machine::{Heard, Machine};
+use crate::logic::{Effect, State};
 
 impl Machine {
-    pub(super) fn heartbeat(&mut self, now_ms: u64, heartbeat: Heartbeat) {
+    pub(in crate::logic) fn heartbeat(&mut self, now_ms: u64, heartbeat: Heartbeat) {
         self.note_heartbeat(now_ms, heartbeat.term);
         self.observe_primary(now_ms, heartbeat.term, heartbeat.origin);
         if let Some((_, seq)) = heartbeat.durable {
@@ -21,7 +21,7 @@ impl Machine {
     }
 
     /// Handles evidence that another node is the primary of `term`.
-    pub(super) fn observe_primary(&mut self, now_ms: u64, term: Term, origin: Option<TermOrigin>) {
+    pub(in crate::logic) fn observe_primary(&mut self, now_ms: u64, term: Term, origin: Option<TermOrigin>) {
         if term.node == self.config.node {
             // An echo of this node's own claim. Only its counter matters, and only after a restart.
             self.greatest = self.greatest.max(Some(term));
@@ -70,7 +70,7 @@ impl Machine {
         }
     }
 
-    pub(super) fn polled(&mut self, now_ms: u64, from: NodeId, lost: Option<Term>) {
+    pub(in crate::logic) fn polled(&mut self, now_ms: u64, from: NodeId, lost: Option<Term>) {
         let old_ms = self.adaptive_timeout_ms(self.config.timing.suspect_ms) + 1;
         let (Some(lost), Some(heard)) = (lost, &mut self.heard) else { return };
         if heard.term != lost {

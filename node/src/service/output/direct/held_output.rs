@@ -11,7 +11,7 @@ use sustain_vmdriver::OutputHold;
 use tokio::io::ReadBuf;
 
 use crate::limits::{HELD_BYTES_MAX, HELD_CONNECTION_BYTES_MAX};
-use crate::service::types::SharedLog;
+use crate::service::output::SharedLog;
 
 /// What a piece counts towards the bounds besides its bytes.
 const PIECE_BYTES: usize = 64;
@@ -38,7 +38,7 @@ impl HeldOutput {
 
     /// Whether output must pass through here.
     pub(super) fn is_needed(&self) -> bool {
-        !self.pieces.is_empty() || self.log.is_sync()
+        !self.pieces.is_empty() || self.log.durability().holds_output()
     }
 
     /// Whether the end of the guest's output is yet to be released.

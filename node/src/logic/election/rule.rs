@@ -2,7 +2,7 @@
 
 use sustain_proto::NodeId;
 
-use super::moving::PRIORITY_FAVOURED;
+use crate::logic::handover::target::PRIORITY_FAVOURED;
 
 /// A contender in an election.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

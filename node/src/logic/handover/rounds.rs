@@ -196,8 +196,8 @@ impl HandOver {
 
 #[cfg(test)]
 mod tests {
-    use super::HandOverStep::{Done, GiveUp, Save, SaveLast, Stay};
     use super::*;
+    use crate::logic::HandOverStep::{Done, GiveUp, Save, SaveLast, Stay};
 
     #[test]
     fn a_move_pauses_the_guest_only_after_its_target_has_loaded_the_first_snapshot() {

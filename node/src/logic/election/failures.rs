@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use sustain_proto::wire::Heartbeat;
 use sustain_proto::{SnapshotId, Term, limits};
 
-use super::machine::Machine;
-use super::{Effect, State};
 use crate::limits::EARLY_EXIT;
+use crate::logic::machine::Machine;
+use crate::logic::{Effect, State};
 
 /// Maximum number of snapshots with recorded fetch failures. Beyond that, retries depend on what the peers' ballots
 /// list.
@@ -19,7 +19,7 @@ const FETCH_TRIES: u32 = 3;
 
 /// The number of times that each snapshot failed on this node since the service was last healthy.
 #[derive(Debug, Default)]
-pub(super) struct Failures {
+pub(in crate::logic) struct Failures {
     here: BTreeMap<SnapshotId, u32>,
     /// The term whose primary was last seen running, and since when.
     runs: Option<(Term, u64)>,
@@ -27,12 +27,12 @@ pub(super) struct Failures {
 
 impl Failures {
     /// The failed snapshots, for a ballot.
-    pub(super) fn list(&self) -> Vec<SnapshotId> {
+    pub(in crate::logic) fn list(&self) -> Vec<SnapshotId> {
         self.here.keys().copied().collect()
     }
 
     /// The number of times that a snapshot failed here.
-    pub(super) fn count(&self, snapshot: SnapshotId) -> u32 {
+    pub(in crate::logic) fn count(&self, snapshot: SnapshotId) -> u32 {
         self.here.get(&snapshot).copied().unwrap_or(0)
     }
 
@@ -43,7 +43,7 @@ impl Failures {
     }
 
     /// Records that the primary of `term` is running.
-    pub(super) fn see(&mut self, now_ms: u64, term: Term) {
+    pub(in crate::logic) fn see(&mut self, now_ms: u64, term: Term) {
         if self.runs.is_none_or(|(of, _)| of != term) {
             self.runs = Some((term, now_ms));
         }
@@ -56,7 +56,7 @@ impl Failures {
     }
 
     /// Clears the failures once the service has run for a while and has a new durable snapshot.
-    pub(super) fn forget_if_alive(&mut self, now_ms: u64, mark: &Heartbeat) {
+    pub(in crate::logic) fn forget_if_alive(&mut self, now_ms: u64, mark: &Heartbeat) {
         let begun_seq = mark.origin.map_or(0, |origin| origin.seq);
         let durable = mark.durable.is_some_and(|(_, seq)| seq > begun_seq);
         if durable && !self.here.is_empty() && !self.is_early(now_ms, mark.term) {
@@ -67,11 +67,11 @@ impl Failures {
 
 impl Machine {
     /// Whether elections skip a snapshot because gathering it keeps failing.
-    pub(super) fn is_unrestorable(&self, snapshot: &SnapshotId) -> bool {
+    pub(in crate::logic) fn is_unrestorable(&self, snapshot: &SnapshotId) -> bool {
         self.fetch_failures.get(snapshot).is_some_and(|failures| *failures >= FETCH_TRIES)
     }
 
-    pub(super) fn gather_failed(&mut self, now_ms: u64, term: Term, snapshot: SnapshotId) {
+    pub(in crate::logic) fn gather_failed(&mut self, now_ms: u64, term: Term, snapshot: SnapshotId) {
         let State::Gathering(leadership) = self.state else { return };
         if leadership.term != term {
             return;
@@ -82,7 +82,7 @@ impl Machine {
 
     /// Continues the takeover in `term` with the new ID of its snapshot. The term stays valid, because it names its
     /// origin by number, which a rebase keeps.
-    pub(super) fn renamed(&mut self, term: Term, former: SnapshotId, current: SnapshotId) {
+    pub(in crate::logic) fn renamed(&mut self, term: Term, former: SnapshotId, current: SnapshotId) {
         let State::Gathering(leadership) = &mut self.state else { return };
         if leadership.term != term {
             return;
@@ -99,7 +99,7 @@ impl Machine {
         }
     }
 
-    pub(super) fn start_failed(&mut self, now_ms: u64, term: Term) {
+    pub(in crate::logic) fn start_failed(&mut self, now_ms: u64, term: Term) {
         let Some(leadership) = self.state.reign().filter(|leadership| leadership.term == term) else {
             return;
         };
@@ -111,7 +111,7 @@ impl Machine {
         self.elect(now_ms, Some(term), "the VM could not be started");
     }
 
-    pub(super) fn leave(&mut self, now_ms: u64) {
+    pub(in crate::logic) fn leave(&mut self, now_ms: u64) {
         self.leaving = true;
         if let State::Gathering(leadership) | State::Restoring(leadership) = self.state {
             self.effects.push(Effect::Stop);
@@ -119,7 +119,7 @@ impl Machine {
         }
     }
 
-    pub(super) fn handed_over(&mut self, now_ms: u64, term: Term) {
+    pub(in crate::logic) fn handed_over(&mut self, now_ms: u64, term: Term) {
         if matches!(self.state, State::Server(leadership) if leadership.term == term) {
             self.effects.push(Effect::Follow { term: None });
             self.effects.push(Effect::Stop);
@@ -129,7 +129,7 @@ impl Machine {
 
     /// Handles a failed health check by letting another node try. A probed service takes its first snapshot after its
     /// first successful probe. If there is none, it never worked here, which counts against the restored snapshot.
-    pub(super) fn unhealthy(&mut self, now_ms: u64, term: Term) {
+    pub(in crate::logic) fn unhealthy(&mut self, now_ms: u64, term: Term) {
         let State::Server(leadership) = self.state else { return };
         if leadership.term != term {
             return;
@@ -145,7 +145,7 @@ impl Machine {
         self.elect(now_ms, Some(term), "the service failed its health check");
     }
 
-    pub(super) fn exited(&mut self, now_ms: u64, term: Term) {
+    pub(in crate::logic) fn exited(&mut self, now_ms: u64, term: Term) {
         // Its last snapshot, or the one before, can still be merged.
         self.end_merging(term, "the VM exited");
         let Some(leadership) = self.state.reign().filter(|leadership| leadership.term == term) else {
