@@ -116,6 +116,14 @@ pub(super) fn risks(vitals: &Sample, primary: &str, conditions: PulseBits) -> Ve
         let what = "The loss of one more voter would leave its log without a majority.";
         let advice = "See on the primary which voters do not follow the log.";
         all.push(risk(what, advice).command("snapctl status --verbose"));
+    } else if vitals.minority_needs_operator
+        && vitals.reachable > 1
+        && 2 * (vitals.reachable - 1) < vitals.members
+    {
+        let what = format!(
+            "After the loss of {primary}, the remaining nodes would wait for `snapctl service take-over`."
+        );
+        all.push(risk(what, "Bring the missing nodes back, or add a node."));
     }
     let is_so = |symptom: Symptom| conditions.has(symptom) || vitals.local.has(symptom);
     // Only one primary of a synchronous service can commit its output.

@@ -113,6 +113,13 @@ fn a_safe_service_states_its_losses_and_the_work_at_stake() {
         "any 2 nodes at once, but if fewer than half of the nodes remain, they wait for",
     );
     expect(&manual(2), Safety::Safe, 1, "any one node. A failover");
+    expect(&lose_standby(manual(4)), Safety::Safe, 2, "n4 is unreachable.");
+    expect(
+        &lose_standby(manual(3)),
+        Safety::AtRisk,
+        1,
+        "After the loss of n1, the remaining nodes would wait",
+    );
 }
 
 #[test]
