@@ -413,6 +413,12 @@ soak-faults: ## Inject the faults of test-faults under a service without a VM (r
 	dev/scripts/setup-packages iproute2:ip nftables:nft
 	$(call CHECK_FAULTS,list)
 
+.PHONY: soak-node
+soak-node: ## Mix faults and commands on whole nodes over a fake VM (root; SEEDS=40, SEED=0)
+	dev/scripts/setup-packages iproute2:ip nftables:nft
+	SUSTAIN_NODE_SEEDS=$(or $(SEEDS),40) SUSTAIN_NODE_SEED=$(or $(SEED),0) PATH=$$PATH:/usr/sbin \
+		$(SUITE) --ignored --exact $(SHOWN) faults::seeded::seeds_lose_nothing $(WITHOUT_HARNESS)
+
 .PHONY: soak-sync
 soak-sync: setup ## Kill nodes at random moments under a synchronous service (KILLS=300, SEED=1)
 	SUSTAIN_SYNC_KILLS=$(KILLS) SUSTAIN_SYNC_SEED=$(SEED) $(call CHECK_FAULTS,guest,synchronous::soak)

@@ -11,6 +11,7 @@ mod nemesis;
 mod processes;
 mod run;
 mod schedule;
+mod seeded;
 mod settings;
 mod sites;
 mod synchronous;

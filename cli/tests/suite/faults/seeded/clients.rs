@@ -1,0 +1,98 @@
+//! The clients, and the history by which the cluster is judged.
+
+use std::collections::BTreeSet;
+use std::io::{self, BufRead, BufReader, Write};
+use std::net::{Ipv4Addr, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use super::bed::Bed;
+
+pub(super) const HOST_PORT: u16 = 8080;
+
+const PAUSE: Duration = Duration::from_millis(150);
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Sends one request, and returns the complete reply.
+pub(super) fn ask(address: Ipv4Addr, request: &str) -> io::Result<String> {
+    let mut stream = TcpStream::connect_timeout(&(address, HOST_PORT).into(), TIMEOUT)?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.write_all(format!("{request}\n").as_bytes())?;
+    let mut reply = String::new();
+    BufReader::new(stream).read_line(&mut reply)?;
+    Ok(reply.strip_suffix('\n').ok_or(io::ErrorKind::UnexpectedEof)?.to_owned())
+}
+
+#[derive(Debug, Default)]
+pub(super) struct History {
+    /// The greatest number that a client has sent.
+    sent: usize,
+    pub(super) acknowledged: BTreeSet<usize>,
+    /// The numbers that no fault may remove.
+    pub(super) promised: BTreeSet<usize>,
+    /// Since when the service is known to be synchronous.
+    pub(super) sync_since: Option<Instant>,
+    /// For each node, when the last request that it has answered was sent.
+    pub(super) served: [Option<Instant>; 3],
+    /// The first reply that no client may get.
+    pub(super) violation: Option<String>,
+}
+
+/// Adds one number through a node. The reply also shows whether the state has the newest promised number.
+fn write(history: &Mutex<History>, node: u8, address: Ipv4Addr) {
+    let mut before = history.lock();
+    before.sent += 1;
+    let number = before.sent;
+    let known = before.promised.last().copied().unwrap_or(0);
+    drop(before);
+    let began = Instant::now();
+    let Ok(reply) = ask(address, &format!("add {number} {known}")) else { return };
+    let mut history = history.lock();
+    if reply != "ok" {
+        history.violation.get_or_insert(format!("write {number} through node-{}: {reply}", node + 1));
+        return;
+    }
+    history.acknowledged.insert(number);
+    history.served[usize::from(node)] = Some(began);
+    if history.sync_since.is_some_and(|since| since < began) {
+        history.promised.insert(number);
+    }
+}
+
+/// A client on each PC. Dropping this stops them.
+pub(super) struct Clients {
+    is_stopping: Arc<AtomicBool>,
+    threads: Vec<JoinHandle<()>>,
+}
+
+impl Clients {
+    pub(super) fn start(bed: &Bed, history: &Arc<Mutex<History>>) -> Self {
+        let is_stopping = Arc::new(AtomicBool::new(false));
+        let mut threads = Vec::new();
+        for node in bed.pcs() {
+            let address = bed.cluster.address(node);
+            let history = history.clone();
+            let is_stopping = is_stopping.clone();
+            threads.push(bed.cluster.network().spawn_at(node, move || {
+                while !is_stopping.load(Ordering::Relaxed) {
+                    write(&history, node, address);
+                    std::thread::sleep(PAUSE);
+                }
+            }));
+        }
+        Self { is_stopping, threads }
+    }
+}
+
+impl Drop for Clients {
+    fn drop(&mut self) {
+        self.is_stopping.store(true, Ordering::Relaxed);
+        for thread in self.threads.drain(..) {
+            thread.join().unwrap();
+        }
+    }
+}

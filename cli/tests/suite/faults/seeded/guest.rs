@@ -1,0 +1,173 @@
+//! The program of the fake VM. It keeps a set of numbers, each of which it syncs to its disk before it answers.
+
+use std::collections::BTreeSet;
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::{Condvar, Mutex};
+use rand::rngs::StdRng;
+use rand::{Rng, RngCore};
+use sustain_store::RegionSource;
+use sustain_vmdriver::{GuestAgent, GuestCommand, GuestError, GuestExit};
+
+pub(super) const PAGE_BYTES: usize = 4_096;
+
+/// The disk has one byte for each number. The memory begins with a copy of it.
+pub(super) const DISK_BYTES: usize = 128 << 10;
+pub(super) const MEMORY_BYTES: usize = 1 << 20;
+
+/// The number that is in the set while an update is incomplete. No client writes it.
+const UPDATING: usize = 0;
+
+/// The contents of the memory or the disk.
+#[derive(Clone)]
+pub(super) struct Pages {
+    pub(super) bytes: Vec<u8>,
+    /// The pages that have been written since the last snapshot.
+    pub(super) dirty: BTreeSet<usize>,
+}
+
+impl Pages {
+    pub(super) fn new(bytes: Vec<u8>) -> Self {
+        Self { bytes, dirty: BTreeSet::new() }
+    }
+
+    pub(super) fn write(&mut self, offset: usize, data: &[u8]) {
+        self.bytes[offset..][..data.len()].copy_from_slice(data);
+        self.dirty.extend(offset / PAGE_BYTES..(offset + data.len()).div_ceil(PAGE_BYTES));
+    }
+}
+
+impl RegionSource for Pages {
+    fn bytes(&self) -> u64 {
+        self.bytes.len() as u64
+    }
+
+    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        buffer.copy_from_slice(&self.bytes[offset as usize..][..buffer.len()]);
+        Ok(())
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Run {
+    Running,
+    Paused,
+    Off,
+    Crashed,
+}
+
+pub(super) struct State {
+    pub(super) memory: Pages,
+    pub(super) disk: Pages,
+    pub(super) run: Run,
+    pub(super) random: StdRng,
+}
+
+impl State {
+    fn set(&mut self, number: usize, is_present: bool) {
+        self.memory.write(number, &[is_present.into()]);
+        self.disk.write(number, &[is_present.into()]);
+        let mut noise = [0; PAGE_BYTES];
+        self.random.fill_bytes(&mut noise);
+        let page = self.random.random_range(DISK_BYTES / PAGE_BYTES..MEMORY_BYTES / PAGE_BYTES);
+        self.memory.write(page * PAGE_BYTES, &noise);
+    }
+
+    /// `add N M` adds N, and says whether M is present. `list` returns all numbers.
+    fn answer(&mut self, request: &str) -> String {
+        if self.memory.bytes[..DISK_BYTES] != self.disk.bytes {
+            return "the memory and the disk are from different instants".to_owned();
+        }
+        if self.disk.bytes[UPDATING] == 1 {
+            return "half an update is served".to_owned();
+        }
+        match request.split_whitespace().collect::<Vec<_>>()[..] {
+            ["add", number, known] => {
+                self.set(number.parse().unwrap(), true);
+                let known: usize = known.parse().unwrap();
+                if known == UPDATING || self.disk.bytes[known] == 1 {
+                    "ok".to_owned()
+                } else {
+                    format!("the state lacks {known}")
+                }
+            }
+            ["list"] => {
+                let present = (0..DISK_BYTES).filter(|number| self.disk.bytes[*number] == 1);
+                present.map(|number| format!("{number} ")).collect::<String>() + "ok"
+            }
+            ["crash"] => {
+                self.run = Run::Crashed;
+                "ok".to_owned()
+            }
+            _ => format!("the request is {request:?}"),
+        }
+    }
+}
+
+pub(super) struct Guest {
+    pub(super) state: Mutex<State>,
+    pub(super) resumed: Condvar,
+}
+
+impl Guest {
+    /// Waits for the end of a pause, and does some work unless the guest has ended.
+    fn execute<T>(&self, work: impl FnOnce(&mut State) -> T) -> Option<T> {
+        let mut state = self.state.lock();
+        self.resumed.wait_while(&mut state, |state| state.run == Run::Paused);
+        (state.run == Run::Running).then(|| work(&mut state))
+    }
+
+    fn serve(&self, mut stream: &TcpStream) -> Option<()> {
+        let mut request = String::new();
+        BufReader::new(stream).read_line(&mut request).ok().filter(|_| request.ends_with('\n'))?;
+        self.execute(|state| stream.write_all(format!("{}\n", state.answer(&request)).as_bytes()))?.ok()
+    }
+}
+
+/// An update to an odd revision fails halfway.
+impl GuestAgent for Guest {
+    fn run(
+        &self,
+        command: &GuestCommand,
+        _: &mut dyn Read,
+        _: &mut dyn Write,
+    ) -> Result<GuestExit, GuestError> {
+        let revision = u64::from_str_radix(&command.arguments[0], 16).map_err(|_| GuestError::Unsupported)?;
+        let is_healthy = revision % 2 == 0;
+        self.execute(|state| state.set(UPDATING, true)).ok_or(GuestError::Absent)?;
+        std::thread::sleep(Duration::from_millis(revision));
+        self.execute(|state| state.set(UPDATING, !is_healthy)).ok_or(GuestError::Absent)?;
+        let code = Some((!is_healthy).into());
+        Ok(GuestExit { code, signal: None, stderr_tail: String::new(), input_bytes: 0, output_bytes: 0 })
+    }
+}
+
+/// The guest's port on its host. Dropping this closes the port.
+pub(super) struct Port(TcpListener);
+
+impl Port {
+    pub(super) fn open(guest: Arc<Guest>) -> Self {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let port = Self(listener.try_clone().unwrap());
+        std::thread::spawn(move || {
+            while let Ok((stream, _)) = listener.accept() {
+                let guest = guest.clone();
+                std::thread::spawn(move || guest.serve(&stream));
+            }
+        });
+        port
+    }
+
+    pub(super) fn address(&self) -> SocketAddr {
+        self.0.local_addr().unwrap()
+    }
+}
+
+impl Drop for Port {
+    fn drop(&mut self) {
+        rustix::net::shutdown(&self.0, rustix::net::Shutdown::Both).unwrap();
+    }
+}

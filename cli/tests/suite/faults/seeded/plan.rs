@@ -1,0 +1,180 @@
+//! What a seed decides: the cluster, the service's settings, and the rounds of faults and commands.
+
+use rand::Rng;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+
+const ROUNDS: usize = 4;
+
+/// The role of the third node. The other two are PCs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Third {
+    Pc,
+    Witness,
+    StorageOnly,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Mode {
+    Sync,
+    Async,
+}
+
+/// A node, by its role at the beginning of a round.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Role {
+    Primary,
+    /// A PC that is not the primary.
+    Standby,
+    Other,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fault {
+    Kill,
+    Freeze,
+    /// The node shuts down cleanly.
+    Stop,
+    /// The node is killed, and loses what it has not synced.
+    PowerCut,
+    Isolate,
+    Deaf,
+    Mute,
+    FullDisk,
+    FailedDisk,
+    HungDisk,
+}
+
+const FAULTS: [Fault; 10] = {
+    use Fault::*;
+    [Kill, Freeze, Stop, PowerCut, Isolate, Deaf, Mute, FullDisk, FailedDisk, HungDisk]
+};
+
+/// An operator's command. None of them accepts a loss.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Order {
+    /// Moves the service to a PC that is not its primary.
+    Move,
+    Set(Mode),
+    Restart,
+    /// Updates the application. An odd revision fails, and the number is also the time that it takes.
+    Update {
+        revision: u64,
+    },
+    ChangeKey,
+    Archive,
+    DrillArchive,
+    TakeOver,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Step {
+    Inject(Fault, Role),
+    Repair(Role),
+    CrashVm,
+    Command(Order, Role),
+    Wait {
+        ms: u64,
+    },
+    /// If a node calls the service safe, kills this node. The others must then serve.
+    TestVerdict(Role),
+}
+
+#[derive(Debug)]
+pub(super) struct Plan {
+    pub(super) third: Third,
+    pub(super) mode: Mode,
+    pub(super) interval_ms: u64,
+    pub(super) rebase_after: u32,
+    /// After each round, all faults are repaired and the clients' history is judged.
+    pub(super) rounds: Vec<Vec<Step>>,
+}
+
+impl Plan {
+    pub(super) fn draw(random: &mut StdRng) -> Self {
+        Self {
+            third: pick(random, &[Third::Pc, Third::Pc, Third::Witness, Third::Witness, Third::StorageOnly]),
+            mode: pick(random, &[Mode::Sync, Mode::Sync, Mode::Async]),
+            interval_ms: pick(random, &[250, 500, 2_000]),
+            rebase_after: pick(random, &[1, 2, 4]),
+            rounds: (0..ROUNDS).map(|_| round(random)).collect(),
+        }
+    }
+}
+
+fn pick<T: Copy>(random: &mut StdRng, choices: &[T]) -> T {
+    *choices.choose(random).unwrap()
+}
+
+fn role(random: &mut StdRng) -> Role {
+    pick(random, &[Role::Primary, Role::Primary, Role::Standby, Role::Other])
+}
+
+fn fault(random: &mut StdRng, role: Role) -> Step {
+    Step::Inject(pick(random, &FAULTS), role)
+}
+
+fn wait(random: &mut StdRng) -> Step {
+    let most_ms = pick(random, &[100, 1_000, 4_000]);
+    Step::Wait { ms: random.random_range(0..most_ms) }
+}
+
+fn command(random: &mut StdRng) -> Step {
+    use Order::*;
+    let update = Update { revision: random.random_range(0..600) };
+    let orders = [
+        Move,
+        Move,
+        Move,
+        Set(Mode::Sync),
+        Set(Mode::Async),
+        Restart,
+        update,
+        ChangeKey,
+        Archive,
+        DrillArchive,
+        TakeOver,
+    ];
+    Step::Command(pick(random, &orders), pick(random, &[Role::Primary, Role::Standby]))
+}
+
+fn round(random: &mut StdRng) -> Vec<Step> {
+    let mut steps = Vec::new();
+    match random.random_range(0..10) {
+        // Commands without any fault must succeed.
+        0..3 => {
+            for _ in 0..5 {
+                steps.extend([command(random), wait(random)]);
+            }
+        }
+        // The only PC that runs has missed writes, and its operator tries to get the service back.
+        3 => {
+            steps.extend([Step::Inject(Fault::Kill, Role::Standby), Step::Wait { ms: 3_000 }]);
+            steps.extend([Step::Inject(Fault::Kill, Role::Primary), Step::Repair(Role::Standby)]);
+            for order in [Order::Set(Mode::Async), Order::TakeOver] {
+                steps.extend([Step::Wait { ms: 2_000 }, Step::Command(order, Role::Standby)]);
+            }
+            steps.push(wait(random));
+        }
+        4 => {
+            let sick = role(random);
+            if random.random() {
+                steps.push(fault(random, sick));
+            }
+            steps.push(Step::TestVerdict(role(random)));
+        }
+        _ => {
+            for _ in 0..random.random_range(2..5) {
+                let role = role(random);
+                let step = match random.random_range(0..10) {
+                    0..4 => fault(random, role),
+                    4 => Step::CrashVm,
+                    5 => Step::Repair(role),
+                    _ => command(random),
+                };
+                steps.extend([step, wait(random)]);
+            }
+        }
+    }
+    steps
+}

@@ -1,0 +1,257 @@
+//! Carries out the plan of one seed, and judges each round by the clients' history.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use serde_json::Value;
+
+use super::bed::{Bed, NODES, PATIENCE};
+use super::clients::{Clients, HOST_PORT, History, ask};
+use super::plan::{Fault, Mode, Order, Plan, Role, Step};
+use super::vm::GUEST_PORT;
+use crate::faults::testbed::{SERVICE, ensure, name, retry};
+
+/// The time for which an operator lets a command run during a fault.
+const SHORT_PATIENCE: Duration = Duration::from_secs(6);
+
+/// How soon after a fault the verdict must be true.
+const NOTICE: Duration = Duration::from_secs(10);
+
+/// What has happened in the current round.
+#[derive(Default)]
+struct Round {
+    has_had_fault: bool,
+    has_been_async: bool,
+    /// The primary, a standby and the third node, as of the round's beginning.
+    nodes: [u8; 3],
+}
+
+impl Round {
+    fn node(&self, role: Role) -> u8 {
+        self.nodes[role as usize]
+    }
+}
+
+pub(super) struct Trial<'a> {
+    bed: &'a mut Bed,
+    history: Arc<Mutex<History>>,
+    round: Round,
+}
+
+/// Returns the number of acknowledged writes, or the first violation.
+pub(super) fn run(bed: &mut Bed, plan: &Plan) -> Result<usize, String> {
+    create_service(bed, plan)?;
+    let history = Arc::default();
+    let _clients = Clients::start(bed, &history);
+    let mut trial = Trial { bed, history, round: Round::default() };
+    trial.settle()?;
+    for steps in &plan.rounds {
+        for step in steps {
+            trial.take(*step)?;
+        }
+        trial.settle()?;
+    }
+    trial.bed.check_logs()?;
+    Ok(trial.history.lock().acknowledged.len())
+}
+
+fn create_service(bed: &Bed, plan: &Plan) -> Result<(), String> {
+    let directory = bed.cluster.directory().display();
+    // The fake VM reads no kernel, so the file has only the signature that the command looks for.
+    std::fs::write(format!("{directory}/kernel"), [&[0; 0x202][..], b"HdrS", &[0; 0x200]].concat()).unwrap();
+    NODES.into_iter().for_each(|node| bed.cluster.wait_for_peers(node.into()));
+    let Plan { mode, interval_ms, rebase_after, .. } = plan;
+    let line = format!(
+        "service create {SERVICE} --kernel {directory}/kernel --forward {HOST_PORT}:{GUEST_PORT} --durability {} \
+         --interval {interval_ms}ms --rebase-after {rebase_after} --keep-last 1 --keep-hourly 0 --keep-daily 0",
+        mode_name(*mode)
+    );
+    bed.snapctl(0, &line, PATIENCE)?;
+    for node in bed.pcs() {
+        bed.snapctl(node, &format!("archive set {directory}/archive --every 10s"), PATIENCE)?;
+    }
+    Ok(())
+}
+
+fn mode_name(mode: Mode) -> &'static str {
+    match mode {
+        Mode::Sync => "sync",
+        Mode::Async => "async",
+    }
+}
+
+impl Trial<'_> {
+    fn take(&mut self, step: Step) -> Result<(), String> {
+        self.bed.note(&format!("{step:?}"));
+        match step {
+            Step::Inject(fault, role) => {
+                self.round.has_had_fault = true;
+                self.bed.inject(fault, self.round.node(role));
+            }
+            Step::Repair(role) => self.bed.repair(self.round.node(role)),
+            Step::CrashVm => {
+                self.round.has_had_fault = true;
+                // The reply of a synchronous service never leaves.
+                let _ = self.ask(self.round.node(Role::Primary), "crash");
+            }
+            // The fault may well refuse the command, which must then do no harm.
+            Step::Command(order, role) if self.round.has_had_fault => {
+                let _ = self.command(order, self.round.node(role), SHORT_PATIENCE);
+            }
+            Step::Command(order, role) => self.command(order, self.round.node(role), PATIENCE)?,
+            Step::Wait { ms } => std::thread::sleep(Duration::from_millis(ms)),
+            Step::TestVerdict(role) => self.test_verdict(self.round.node(role))?,
+        }
+        self.history.lock().violation.take().map_or(Ok(()), Err)
+    }
+
+    fn ask(&self, node: u8, request: &str) -> Result<String, String> {
+        let address = self.bed.cluster.address(node);
+        self.bed.cluster.network().at(node, || ask(address, request)).map_err(|error| error.to_string())
+    }
+
+    fn command(&mut self, order: Order, node: u8, patience: Duration) -> Result<(), String> {
+        let line = match order {
+            Order::Move => {
+                let primary = if self.round.has_had_fault {
+                    self.round.node(Role::Primary)
+                } else {
+                    self.bed.primary()?
+                };
+                let target = self.bed.pcs().into_iter().find(|pc| *pc != primary).unwrap();
+                format!("move {SERVICE} {}", name(target))
+            }
+            Order::Set(mode) => {
+                if mode == Mode::Async {
+                    self.round.has_been_async = true;
+                    self.history.lock().sync_since = None;
+                }
+                let force = if self.round.has_had_fault { " --force" } else { "" };
+                format!("service set {SERVICE} --durability {}{force}", mode_name(mode))
+            }
+            Order::Restart => format!("service restart {SERVICE} --yes"),
+            Order::Update { revision } => {
+                let is_undone = self.bed.update(node, revision, patience)?;
+                return ensure(is_undone == (revision % 2 == 1), || {
+                    format!("the update was undone: {is_undone}")
+                });
+            }
+            Order::ChangeKey => format!("key change {SERVICE}"),
+            Order::Archive => "archive run".to_owned(),
+            Order::DrillArchive => {
+                self.bed.snapctl(node, "archive run", patience)?;
+                format!("drill {SERVICE} --archive")
+            }
+            Order::TakeOver => {
+                // This is refused while there is a primary.
+                let _ = self.bed.snapctl(node, &format!("service take-over {SERVICE} --yes"), patience);
+                return Ok(());
+            }
+        };
+        self.bed.snapctl(node, &line, patience).map(drop)
+    }
+
+    fn test_verdict(&mut self, victim: u8) -> Result<(), String> {
+        if self.round.has_had_fault {
+            std::thread::sleep(NOTICE);
+        }
+        let says_safe = |node: &u8| {
+            self.bed.get(*node, "/v1/status").is_ok_and(|status| status["verdicts"][0]["safety"] == "safe")
+        };
+        let Some(witness) = self.bed.pcs().into_iter().find(says_safe) else { return Ok(()) };
+        self.bed.note(&format!("{} says safe, so {} is killed", name(witness), name(victim)));
+        self.round.has_had_fault = true;
+        self.bed.inject(Fault::Kill, victim);
+        let since = Instant::now();
+        retry(PATIENCE, "service after a verdict of safe", || {
+            ensure(self.history.lock().served.iter().any(|sent| *sent > Some(since)), || {
+                "no reply".to_owned()
+            })
+        })
+    }
+
+    /// Repairs all faults, judges the round, and begins the next.
+    fn settle(&mut self) -> Result<(), String> {
+        self.bed.note("settling");
+        NODES.into_iter().for_each(|node| self.bed.repair(node));
+        self.await_service()?;
+        let acknowledged = self.history.lock().acknowledged.clone();
+        let promised = self.history.lock().promised.clone();
+        let primary = self.bed.primary()?;
+        let present = retry(PATIENCE, "a read", || self.list(primary))?;
+        let may_lose = self.round.has_had_fault && self.round.has_been_async;
+        let lost: Vec<_> = if may_lose { &promised } else { &acknowledged }.difference(&present).collect();
+        ensure(lost.is_empty(), || format!("acknowledged writes are lost: {lost:?}"))?;
+        self.history
+            .lock()
+            .acknowledged
+            .retain(|number| present.contains(number) || !acknowledged.contains(number));
+        let mode = self.await_protection(may_lose)?;
+        let mut history = self.history.lock();
+        history.promised.extend(present);
+        if mode == Mode::Sync {
+            history.sync_since.get_or_insert_with(Instant::now);
+        }
+        history.violation.take().map_or(Ok(()), Err)?;
+        drop(history);
+        let primary = self.bed.primary()?;
+        let standby = self.bed.pcs().into_iter().find(|pc| *pc != primary).unwrap();
+        let nodes = [primary, standby, 3 - primary - standby];
+        self.round = Round { has_had_fault: false, has_been_async: mode == Mode::Async, nodes };
+        self.bed.note(&format!("{} is the primary, in mode {mode:?}", name(primary)));
+        Ok(())
+    }
+
+    /// Waits until every PC answers its client.
+    fn await_service(&self) -> Result<(), String> {
+        let since = Instant::now();
+        retry(PATIENCE, "service on every PC", || {
+            let primary = self.bed.primary()?;
+            // A restart that a fault has interrupted may leave the service stopped.
+            if self.round.has_had_fault && self.health(primary)?["power"] == "stopped" {
+                self.bed.snapctl(primary, &format!("service start {SERVICE}"), SHORT_PATIENCE)?;
+            }
+            let served = self.history.lock().served;
+            let silent = self.bed.pcs().into_iter().find(|pc| served[usize::from(*pc)] < Some(since));
+            silent.map_or(Ok(()), |pc| Err(format!("no reply through {}", name(pc))))
+        })
+    }
+
+    /// Waits until the PCs agree on the mode, and a snapshot of the present state is on all of them.
+    fn await_protection(&self, may_conflict: bool) -> Result<Mode, String> {
+        let mut awaited = None;
+        retry(PATIENCE, "a protected service", || {
+            let primary = self.bed.primary()?;
+            let health = self.health(primary)?;
+            if health["conflicts"] != Value::Array(Vec::new()) {
+                ensure(may_conflict, || {
+                    format!("a conflict although nothing was lost: {}", health["conflicts"])
+                })?;
+                let keep = health["running_snapshot"].as_str().unwrap_or_default();
+                self.bed.snapctl(primary, &format!("resolve {SERVICE} --keep {keep}"), PATIENCE)?;
+                return Err("a conflict has just been resolved".to_owned());
+            }
+            // The snapshot after the running one may have begun already.
+            let seq = *awaited.get_or_insert(health["running_seq"].as_u64().ok_or("no snapshot")? + 2);
+            ensure(health["durable_seq"].as_u64() >= Some(seq), || format!("snapshot {seq} is not durable"))?;
+            for pc in self.bed.pcs() {
+                let other = self.health(pc)?;
+                let agrees = other["durability"] == health["durability"] && other["leaving_sync"] != true;
+                ensure(agrees, || format!("{} is changing its mode: {other}", name(pc)))?;
+            }
+            Ok(if health["durability"] == "sync" { Mode::Sync } else { Mode::Async })
+        })
+    }
+
+    fn health(&self, node: u8) -> Result<Value, String> {
+        Ok(self.bed.get(node, "/v1/status")?["services"][0].clone())
+    }
+
+    fn list(&self, node: u8) -> Result<BTreeSet<usize>, String> {
+        let reply = self.ask(node, "list")?;
+        let numbers = reply.strip_suffix("ok").ok_or(reply.as_str())?;
+        Ok(numbers.split_whitespace().map(|number| number.parse().unwrap()).collect())
+    }
+}
