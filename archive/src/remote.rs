@@ -1,5 +1,5 @@
-//! Lets a store read an archived snapshot in place. Only the ranges of packs that a reader needs are downloaded, and the
-//! store authenticates each of them as it does on a disk.
+//! Lets a store read an archived snapshot in place. Only the ranges of packs that a reader needs are downloaded, and
+//! the store authenticates each of them as it does on a disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

@@ -1,7 +1,7 @@
-//! Seeded histories of several clusters on one archive, with real stores, and with time, clocks and elections as a model.
+//! Seeded histories of several clusters on one archive, with real stores and a model of time and elections.
 //!
-//! After every step, no snapshot has gone that its cluster's retention or a pin keeps, all others are intact, and no node
-//! of a majority calls the archive younger than it is. `SUSTAIN_ARCHIVE_SEEDS=FIRST..END` chooses other seeds.
+//! After every step, no snapshot has gone that its cluster's retention or a pin keeps, all others are intact, and no
+//! node of a majority calls the archive younger than it is. `SUSTAIN_ARCHIVE_SEEDS=FIRST..END` chooses other seeds.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};

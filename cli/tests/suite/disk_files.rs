@@ -267,7 +267,7 @@ fn names_that_collide_at_the_destination_are_reported() {
 
 /// Writes and syncs a file on XFS in LVM and on btrfs, and then cuts the power.
 const OTHER_FILE_SYSTEMS: &str = r#"
-    guestfish sparse disk 800M : run : part-init /dev/sda gpt : part-add /dev/sda p 2048 900000 \
+    guestfish -- sparse disk 800M : run : part-init /dev/sda gpt : part-add /dev/sda p 2048 900000 \
         : part-add /dev/sda p 901120 -2048 : pvcreate /dev/sda1 : vgcreate vg /dev/sda1 : lvcreate root vg 400 \
         : mkfs xfs /dev/vg/root : mkfs btrfs /dev/sda2 : mount /dev/vg/root / : mkdir /b : mount /dev/sda2 /b \
         : debug sh 'for d in /sysroot /sysroot/b; do mkdir $d/etc; echo synced >$d/etc/last; sync $d/etc/last; done' \

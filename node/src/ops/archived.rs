@@ -90,7 +90,7 @@ impl From<ArchiveError> for Failure {
             ArchiveError::Undeletable { .. } => "use an access key that may delete objects",
             ArchiveError::NotRunning => "`snapctl status` shows the cause",
             ArchiveError::Superseded => {
-                "reconnect this node; if the other nodes are gone for good, `snapctl archive claim` archives this branch"
+                "reconnect this node; if the others are gone for good, `snapctl archive claim` archives this branch"
             }
             ArchiveError::Invalid(_) => "`snapctl help archive set` has examples",
             _ => return Self::of(&error, error.kind()),

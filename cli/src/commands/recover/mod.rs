@@ -296,8 +296,8 @@ fn check_directory(directory: &Path, source: &Source<'_>) -> Result<bool, Failur
         let hint = match source {
             Source::Store(_) => "move that configuration away, or choose another --dir",
             Source::Archive(..) => {
-                "to add to a recovered node, name only services that it lacks with --snapshot; to recover again, choose \
-                 another --dir"
+                "to add to a recovered node, name only services that it lacks with --snapshot; to recover again, \
+                 choose another --dir"
             }
         };
         return Err(

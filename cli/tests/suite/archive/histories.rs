@@ -235,7 +235,7 @@ fn a_service_that_a_recovery_has_left_out_can_be_added() {
     assert_eq!(start_recovered(&mut next), count);
 }
 
-/// The pinned snapshot is three terms older than the latest, so nothing shows the recovered node that it is an ancestor.
+/// The pinned snapshot is three terms older than the latest, so the recovered node cannot see its ancestry.
 #[test]
 fn pins_return_and_are_not_taken_for_branches() {
     let mut home = Home::with_counter(1);

@@ -72,7 +72,8 @@ fn a_node_cannot_erase_the_history_and_another_machine_prunes_it() {
         misuse_the_key(&site.server);
         let rclone = format!(
             "env -u AWS_CA_BUNDLE AWS_ACCESS_KEY_ID=reader AWS_SECRET_ACCESS_KEY={SECRET} rclone --config '' \\
-             copy :s3:backups/home old --s3-env-auth --s3-provider Other --s3-endpoint http://{} --s3-version-at {before}",
+             copy :s3:backups/home old --s3-env-auth --s3-provider Other --s3-endpoint http://{} \
+             --s3-version-at {before}",
             site.server.address()
         );
         shell(&site.bench, &rclone);
@@ -113,7 +114,8 @@ fn one_file_of_a_large_disk_is_copied_with_a_read_only_key_and_little_traffic() 
         let mut site = start();
         let mebibytes = std::env::var("SUSTAIN_ARCHIVE_DISK_MIB").unwrap_or_else(|_| "256".to_owned());
         let fill = format!(
-            "mkdir -p root/etc; echo first >root/etc/aliases; head -c {mebibytes}M /dev/urandom | split -b 4M - root/bulk
+            "mkdir -p root/etc; echo first >root/etc/aliases
+            head -c {mebibytes}M /dev/urandom | split -b 4M - root/bulk
             mke2fs -qF -text4 -d root disk 10G; rm -r root"
         );
         shell(&site.bench, &fill);

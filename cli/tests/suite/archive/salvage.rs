@@ -63,7 +63,9 @@ fn damage_and_other_clusters_cost_only_their_own_services() {
     fs::create_dir(home.bench.path("archive/photos.2024")).unwrap();
     let (mut next, code, output) = home.try_recover(&["--json"]);
     let (found, services) = outcomes(&output);
-    let expected = json!({ "counter": "damaged", "files": "data-only", "late": "no-snapshot", "trial": "other-cluster" });
+    let expected = json!({
+        "counter": "damaged", "files": "data-only", "late": "no-snapshot", "trial": "other-cluster",
+    });
     assert_eq!((code, found), (Some(3), expected), "{output}");
 
     let add = |next: &Cluster, snapshot: &str| {

@@ -227,7 +227,7 @@ struct Drill {
 }
 
 impl Drill {
-    /// Makes the drill's snapshot complete here. With a log, the drill continues from the snapshot that its tail follows.
+    /// Makes the drill's snapshot complete here. With a log, that is the snapshot which its tail follows.
     async fn fetch(&mut self) -> Result<auxiliary::Fetched, String> {
         let (logs, term) = match &self.origin {
             Origin::Downloaded => return Ok(auxiliary::keep(&self.vm, self.snapshot)),

@@ -1,4 +1,4 @@
-//! Logic: the mounts that a guest's `/etc/fstab` declares.
+//! Parses the mounts that a guest's `/etc/fstab` declares.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
