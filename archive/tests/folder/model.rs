@@ -12,8 +12,8 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use sustain_archive::internal::{
-    ArchiveError, Archived, Bucket, Keep, Lead, Members, Now, Options, Policies, Prune, Record, Schedule,
-    Series, SeriesName, Standing, Survey, Upload, Verified, read_histories, verify,
+    ArchiveError, Archived, Bucket, Histories, Keep, Lead, Members, Now, Options, Policies, Prune, Record,
+    Schedule, Series, SeriesName, Standing, Survey, Upload, Verified, read_histories, verify,
 };
 use sustain_proto::{NodeId, PinName, SnapshotId, Term, TermOrigin};
 use sustain_store::{DirectoryTarget, FileSource, NoProgress, PushLineage, PushRequest, SnapshotInfo, Store};
@@ -535,6 +535,24 @@ impl World {
         after
     }
 
+    /// Checks that a step has given the archive neither to a replaced primary, nor back to a displaced copy.
+    fn check_heads(&self, before: &Histories) {
+        let after = read_histories(&self.bucket(), &self.name).unwrap();
+        let owns = |all: &Histories, it: &Cluster| all.owner().is_some_and(|owner| owner.is_of(&it.members));
+        for cluster in &self.clusters {
+            let term = |all: &Histories| Some(all.of(&cluster.members)?.head.branch?.term);
+            let is_fenced = term(&after) >= term(before) || term(&after) == Some(cluster.majority.term);
+            self.ensure(is_fenced, "a replaced primary has taken the archive");
+        }
+        if owns(before, &self.clusters[0]) && !self.seen.contains_key("a recovered cluster has claimed") {
+            let mut displaced = self.clusters[1..].iter().filter(|it| before.of(&it.members).is_some());
+            self.ensure(
+                !displaced.any(|it| owns(&after, it)),
+                "a displaced copy has taken the archive again",
+            );
+        }
+    }
+
     /// No age shrinks while time passes, whatever the clocks do.
     fn ages(&self) -> BTreeMap<NodeId, (Record, Option<u64>)> {
         let nodes = self.clusters.iter().flat_map(|cluster| &cluster.nodes);
@@ -550,7 +568,9 @@ fn run(seed: u64) -> BTreeMap<&'static str, u32> {
     let mut archived = Vec::new();
     for _ in 0..STEPS {
         let ages = world.ages();
+        let histories = read_histories(&world.bucket(), &world.name).unwrap();
         let may_prune = world.step();
+        world.check_heads(&histories);
         archived = world.check_archive(&archived, &may_prune);
         for (node, (record, age_ms)) in world.ages() {
             if let Some((_, before_ms)) = ages.get(&node).filter(|(before, _)| *before == record) {
