@@ -241,7 +241,7 @@ mod tests {
         }
         let mut in_file = spec(&[80], "hostnames = ['a']").unwrap().settings();
         in_file.is_created = false;
-        assert!(check_service(&in_file).unwrap_err().contains("service create"));
+        assert!(crate::config::load::check_service(&in_file).unwrap_err().contains("service create"));
     }
 
     #[test]
