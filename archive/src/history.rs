@@ -173,8 +173,8 @@ impl Histories {
             (None, Some(owner)) if owns => History::new(head, owner.line()),
             (None, _) => History::new(head, Members::new()),
         };
-        if let (None, Some(owner)) = (at, self.owner()) {
-            own.ancestors = &owner.line() | &owner.ancestors;
+        if at.is_none() {
+            own.ancestors = self.owner().map(|owner| &owner.line() | &owner.ancestors).unwrap_or_default();
         }
         if is_claim {
             own.claimed_ms = Some(head.began_ms);

@@ -85,7 +85,10 @@ impl Standing {
 
     /// When files were first pushed that a head lacks. A node that is cut off keeps calling such a head current.
     pub(crate) fn outdated_ms(&self, head: &Summary) -> Option<u64> {
-        let recorded = head.branch.filter(|_| self.lead == Lead::Files)?;
+        if self.lead != Lead::Files {
+            return None;
+        }
+        let recorded = head.branch?;
         let newer = self.branch.iter().find(|it| Held { term: it.term, seq: it.seq } > recorded.position);
         newer.map(|it| it.time_ms)
     }

@@ -179,11 +179,12 @@ impl Upload<'_> {
     /// The other directories that this node has had for the service's name. A definition is named like its directory.
     fn replaced(&self) -> Vec<String> {
         let service = &self.series.service;
-        let mut all: Vec<String> = self.definitions.iter().map(|(file, _)| file.clone()).collect();
-        if !self.series.is_created() {
+        let mut all: Vec<String> = if self.series.is_created() {
+            self.definitions.iter().map(|(file, _)| file.clone()).collect()
+        } else {
             let keys = self.store.keys(service).keys;
-            all = keys.iter().map(|key| SeriesName::keyed(service.clone(), key.id).to_string()).collect();
-        }
+            keys.iter().map(|key| SeriesName::keyed(service.clone(), key.id).to_string()).collect()
+        };
         all.retain(|directory| *directory != self.series.to_string());
         all
     }

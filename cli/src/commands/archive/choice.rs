@@ -42,9 +42,12 @@ pub(crate) struct Catalog<'a> {
 
 impl<'a> Catalog<'a> {
     pub(crate) fn new(all: &'a [Series<'a>], keys: &ClusterKeys) -> Result<Self, Failure> {
+        if all.len() == 1 {
+            return Ok(Self { own: all.iter().collect(), foreign: Vec::new() });
+        }
         let mut opened = Vec::new();
         let mut locked = Vec::new();
-        for series in all.iter().filter(|_| all.len() > 1) {
+        for series in all {
             let Some(latest) = series.latest() else { continue };
             match store_for(scratch_directory()?.path(), keys, series, latest) {
                 Ok(_) => opened.extend(series.histories.all()),

@@ -170,8 +170,10 @@ impl Filling<'_> {
         if recovered.is_empty() {
             return Err(Loss::total(&shortfall.services));
         }
-        for choice in recovered.into_iter().filter(|_| self.download.wants_pins) {
-            shortfall.lacks_pins |= !self.restore_pins(choice)?;
+        if self.download.wants_pins {
+            for choice in recovered {
+                shortfall.lacks_pins |= !self.restore_pins(choice)?;
+            }
         }
         Ok(shortfall)
     }
