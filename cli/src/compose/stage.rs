@@ -1,5 +1,6 @@
 //! Sends a revision to the guest, through the appliance's script `stage`. Every step can be repeated.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -10,7 +11,7 @@ use serde::Deserialize;
 use sustain_node::admin::access::AccessRequest;
 use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
-use sustain_vmdriver::GuestError;
+use sustain_proto::wire::PowerState;
 
 use super::host::{Host, cannot};
 use super::lines::Lines;
@@ -49,11 +50,17 @@ pub(crate) struct Installed {
 pub(crate) struct Stager {
     pub(crate) guest: Guest,
     pub(crate) host: Host,
+    /// Whether the last program that was sent to the guest has left no exit code.
+    is_unanswered: Cell<bool>,
 }
 
 impl Stager {
     pub(crate) fn new(guest: Guest, output: &Output) -> Result<Self, Failure> {
-        Ok(Self { host: Host::new(guest.interrupt.clone(), *output)?, guest })
+        Ok(Self {
+            host: Host::new(guest.interrupt.clone(), *output)?,
+            guest,
+            is_unanswered: Cell::new(false),
+        })
     }
 
     /// Repeats `work` if the primary changes or pauses meanwhile.
@@ -68,10 +75,15 @@ impl Stager {
     }
 
     fn is_temporary(&self, failure: &Failure) -> bool {
-        // The agent is also silent while the primary holds the guest back for its voters.
-        let silence = GuestError::Silent { source: "".into() }.to_string();
-        (failure.exit_code == exit::UNREACHABLE || failure.error.contains(&silence))
-            && self.guest.client.is_listening()
+        // The agent also gives no answer while the primary holds the guest back for its voters.
+        let is_agent_away =
+            self.is_unanswered.take() && failure.exit_code == exit::FAILURE && self.is_powered();
+        (failure.exit_code == exit::UNREACHABLE || is_agent_away) && self.guest.client.is_listening()
+    }
+
+    fn is_powered(&self) -> bool {
+        let Ok(node) = self.guest.client.status() else { return false };
+        node.service(&self.guest.service).is_some_and(|it| it.health.power != Some(PowerState::Stopped))
     }
 
     fn wait_for_guest(&self) -> Result<(), Failure> {
@@ -93,9 +105,20 @@ impl Stager {
         })
     }
 
+    /// Sends the revision's description, and returns the parts that the guest lacks, one on each line.
+    fn describe(&self, revision: &Revision) -> Result<String, Failure> {
+        self.upload("revision", &revision.name(), &revision.pack_description(&self.host)?)
+    }
+
+    /// Whether the guest has the revision with all its parts. A failover or another update can remove them.
+    pub(crate) fn has_staged(&self, revision: &Revision) -> Result<bool, Failure> {
+        let revisions = self.ask(&["ls", "/data/revisions"], STEP_TIMEOUT, &mut |_| Ok(()))?;
+        Ok(revisions.lines().any(|name| name == revision.name()) && self.describe(revision)?.is_empty())
+    }
+
     /// Sends the revision's description, and then the parts that the guest lacks.
     pub(crate) fn stage(&self, revision: &Revision) -> Result<(), Failure> {
-        let missing = self.upload("revision", &revision.name(), &revision.pack_description(&self.host)?)?;
+        let missing = self.describe(revision)?;
         let missing: BTreeSet<_> = missing.lines().filter_map(|line| line.split_once(' ')).collect();
         for (kind, id) in missing {
             self.upload(kind, id, &revision.part(&self.host, kind, id)?)?;
@@ -184,13 +207,15 @@ impl Stager {
         self.guest.check_interrupt()?;
         let mut data = Vec::new();
         let mut messages = Vec::new();
-        let code = self.guest.run(start, input, &mut |part| {
+        let outcome = self.guest.run(start, input, &mut |part| {
             data.extend_from_slice(&part.stdout.0);
             data.truncate(OUTPUT_BYTES_MAX);
             messages.extend_from_slice(&part.stderr.0);
             messages.drain(..messages.len().saturating_sub(MESSAGE_BYTES_MAX));
             watch(part)
-        })?;
+        });
+        self.is_unanswered.set(outcome.is_err());
+        let code = outcome?;
         if code != 0 {
             let what = format!("the guest reports exit code {code}:\n{}", String::from_utf8_lossy(&messages));
             return Err(Failure::new(exit::FAILURE, what));

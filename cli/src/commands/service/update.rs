@@ -141,10 +141,9 @@ impl<'a> Update<'a> {
     }
 
     fn apply(&self) -> Result<Outcome, Failure> {
-        let Stager { guest, host } = &self.stager;
+        let Stager { guest, host, .. } = &self.stager;
         let timeout_ms = u64::try_from(self.args.application.health_timeout.as_millis()).unwrap_or(u64::MAX);
         let call = UpdateCall { service: guest.service.clone(), revision: self.revision.id, timeout_ms };
-        let not_staged = format!("revision {:016x} is not staged", call.revision);
         let mut stagings = 0;
         loop {
             self.stager.insist(|| self.stager.stage(&self.revision))?;
@@ -152,9 +151,11 @@ impl<'a> Update<'a> {
             guest.check_interrupt()?;
             host.say("starting the new version while clients wait; this step cannot be cancelled");
             let updated = guest.client.post(routes::UPDATE, &call)?;
-            if stagings == STAGINGS_MAX
-                || !updated.undone.as_ref().is_some_and(|why| why.contains(&not_staged))
-            {
+            if stagings == STAGINGS_MAX || updated.undone.is_none() {
+                return Ok(updated);
+            }
+            // Only a revision that was incomplete in the guest deserves another attempt.
+            if self.stager.has_staged(&self.revision).unwrap_or(true) {
                 return Ok(updated);
             }
         }
