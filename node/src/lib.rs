@@ -95,6 +95,7 @@ pub mod internal {
     };
     pub use crate::config::service::default_service;
     pub use crate::config::tracking::tracking_warning;
+    pub use crate::daemon::start_on_disk;
     pub use crate::definitions::stored::import_definition;
     pub use crate::ops::archived::{open_unlocked, read_archived, store_for};
     pub use crate::service::DrillOutcome;

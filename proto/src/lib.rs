@@ -54,3 +54,9 @@ pub use roster::{
 pub use term::{Term, TermOrigin};
 pub use versioned::{BaseTree, Extension, ManifestV2, PackUse, PlacedChunk, StoreFormat, VersionedManifest};
 pub use wire::WireError;
+
+/// Items for the other crates of this workspace. They may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::wire::capability::{Capability, CapabilityReport, CapabilitySet};
+}

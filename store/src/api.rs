@@ -41,9 +41,9 @@ use crate::receive::import::{self, Extent, ImportError};
 use crate::receive::incoming;
 use crate::receive::pack::PackReceiver;
 use crate::receive::partial::{self, Later, Partial};
+use crate::state::capabilities::EnabledCapabilities;
 use crate::state::catalog::bad_packs::{self, BadPack};
 use crate::state::keys::key_files;
-use crate::state::log_format::LogFormatMark;
 use crate::state::packs::remote::RemoteChunks;
 use crate::sys::disk::Disk;
 use crate::sys::parallel::Pace;
@@ -59,7 +59,7 @@ use crate::{fragments, limits, receive, verify};
 #[derive(Clone)]
 pub struct Store {
     parts: Arc<Parts>,
-    log_format: Arc<LogFormatMark>,
+    capabilities: Arc<EnabledCapabilities>,
 }
 
 impl fmt::Debug for Store {
@@ -766,15 +766,15 @@ impl Store {
     pub fn open_as(dir: &Path, options: StoreOptions, format: StoreFormat) -> Result<Self, OpenError> {
         let disk = options.disk.clone();
         let parts = Arc::new(open::open(dir, options, format)?);
-        Ok(Self { parts, log_format: Arc::new(LogFormatMark::read(disk, dir)) })
+        Ok(Self { parts, capabilities: Arc::new(EnabledCapabilities::read(disk, dir)) })
     }
 
     pub(crate) fn shared_catalog(&self) -> &Arc<crate::state::catalog::Catalog> {
         &self.parts.catalog
     }
 
-    pub(crate) fn log_format(&self) -> &LogFormatMark {
-        &self.log_format
+    pub(crate) fn capabilities(&self) -> &EnabledCapabilities {
+        &self.capabilities
     }
 
     /// The format of new generations. Older ones keep theirs until they are rebased.

@@ -105,6 +105,7 @@ pub use write::source::{FileSource, RegionSource};
 pub mod internal {
     use std::sync::Arc;
 
+    use sustain_proto::internal::CapabilitySet;
     use sustain_proto::{KeyId, ServiceName, SnapshotId};
 
     pub use crate::gc::named_pins::RemovedPins;
@@ -155,17 +156,17 @@ pub mod internal {
         crate::receive::reproduce::reproduce_pack(store.shared_catalog(), service, directory)
     }
 
-    /// Whether the checkpoint logs of this node's cluster may have format 2. The call does not use the disk.
+    /// The capabilities that this node's cluster has enabled. The call does not use the disk.
     #[must_use]
-    pub fn has_log_format_2(store: &Store) -> bool {
-        store.log_format().is_set()
+    pub fn capabilities(store: &Store) -> CapabilitySet {
+        store.capabilities().get()
     }
 
-    /// Records that the checkpoint logs of this node's cluster may have format 2.
+    /// Records that this node's cluster has enabled these capabilities.
     ///
     /// # Errors
     /// If the disk is full or fails.
-    pub fn adopt_log_format_2(store: &Store) -> std::io::Result<()> {
-        store.log_format().set()
+    pub fn enable_capabilities(store: &Store, capabilities: CapabilitySet) -> std::io::Result<()> {
+        store.capabilities().enable(capabilities)
     }
 }

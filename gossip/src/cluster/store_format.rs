@@ -1,10 +1,10 @@
-//! Restricts the wire versions to those that can carry the formats of the store and of the checkpoint logs.
+//! Restricts the wire versions to those that can carry the store's format and the cluster's capabilities.
 
 use std::sync::Arc;
 
+use sustain_proto::internal::{Capability, CapabilitySet};
 use sustain_proto::wire::Versions;
-use sustain_store::internal::Capabilities;
-use sustain_store::internal::has_log_format_2;
+use sustain_store::internal::{Capabilities, capabilities};
 use sustain_store::{Store, error_chain};
 
 use super::Layers;
@@ -13,37 +13,26 @@ use crate::limits;
 /// The first wire version that carries store format 2.
 const FORMAT_2_SINCE: u16 = 5;
 
-/// The first wire version whose nodes can replay log format 2.
-const LOG_FORMAT_2_SINCE: u16 = 6;
-
 /// Those of `supported` that a node with this store may speak. An older peer could neither replicate its snapshots
 /// nor take over from them, so it is refused and told to upgrade.
 pub(super) fn versions(supported: Versions, store: &Store) -> Versions {
-    let least = if has_log_format_2(store) {
-        LOG_FORMAT_2_SINCE
-    } else if store.format().admits_wire_version_4() {
-        supported.least()
-    } else {
-        FORMAT_2_SINCE
-    };
+    let for_store = if store.format().admits_wire_version_4() { supported.least() } else { FORMAT_2_SINCE };
+    let least = capabilities(store).iter().map(Capability::since).fold(for_store, u16::max);
     supported.since(least).unwrap_or(supported)
 }
 
-/// Applies the restrictions when the formats are upgraded while the node runs.
+/// Applies the restrictions when the cluster is upgraded while the node runs.
 pub(super) async fn follow(layers: Arc<Layers>) {
     let net = &layers.net;
     let store = &layers.transfers.store;
-    let restrict = || {
+    loop {
+        let is_final = !store.format().admits_wire_version_4() && capabilities(store) == CapabilitySet::all();
         if let Err(error) = net.restrict(versions(net.tuning.versions, store)) {
             tracing::warn!(error = error_chain(&error), "cannot refuse peers of an earlier release");
         }
-    };
-    while store.format().admits_wire_version_4() {
+        if is_final {
+            return;
+        }
         tokio::time::sleep(limits::STORE_FORMAT_LOOK).await;
     }
-    restrict();
-    while !has_log_format_2(store) {
-        tokio::time::sleep(limits::STORE_FORMAT_LOOK).await;
-    }
-    restrict();
 }

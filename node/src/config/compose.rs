@@ -54,7 +54,7 @@ mod tests {
         assert!(spec.check().unwrap_err().contains("not among"));
         spec.options.compose = true;
         spec.check().unwrap();
-        assert!(spec.check_readable(1).is_err());
+        assert!(spec.check_readable(sustain_proto::internal::CapabilitySet::default()).is_err());
         assert_eq!(machine_of(&spec.resolve()).vm.forwards[0].guest_port, 1021);
         let listen = "0.0.0.0:80".parse().unwrap();
         spec.service.forwards.push(ForwardConfig { listen, guest_port: STATUS_PORT, refusal: None });

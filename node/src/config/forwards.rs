@@ -1,6 +1,8 @@
-//! The guest ports behind a service's forwards, and the forwards that released nodes reject.
+//! The guest ports behind a service's forwards, and the settings that older nodes reject.
 
 use std::collections::BTreeSet;
+
+use sustain_proto::internal::{Capability, CapabilitySet};
 
 use super::{ServiceConfig, ServiceSpec};
 use crate::exit;
@@ -21,26 +23,29 @@ pub(super) fn distinct_guest_ports(service: &ServiceConfig) -> Vec<u16> {
 }
 
 impl ServiceSpec {
-    /// Checks that every possible member of a cluster with this log format can read the definition. Log format 2 shuts
-    /// out the nodes of wire version 5, including those that are offline or downgraded later.
-    pub(crate) fn check_readable(&self, log_format: u16) -> Result<(), Failure> {
-        if log_format >= 2 {
-            return Ok(());
-        }
+    /// The capabilities that a node needs to read the definition, each with the feature's name for the user.
+    fn needed_capabilities(&self) -> Vec<(Capability, String)> {
         let tcp_count = self.service.forwards.len();
-        let feature = if self.hardware.auto_reboot.is_some() {
-            "--auto-reboot".to_owned()
-        } else if distinct_guest_ports(&self.service).len() < tcp_count {
-            "several host ports for one guest port".to_owned()
-        } else if !self.options.hostnames.is_empty() {
-            "hostnames".to_owned()
-        } else if self.options.lan_mac.is_some() {
-            "--network lan".to_owned()
-        } else if self.options.compose {
-            "containers".to_owned()
-        } else if tcp_count.max(self.options.udp_forwards.len()) > WIRE_5_FORWARDS_MAX {
-            format!("more than {WIRE_5_FORWARDS_MAX} forwards")
-        } else {
+        let shares_guest_ports = distinct_guest_ports(&self.service).len() < tcp_count;
+        let has_many_forwards = tcp_count.max(self.options.udp_forwards.len()) > WIRE_5_FORWARDS_MAX;
+        let many_forwards = format!("more than {WIRE_5_FORWARDS_MAX} forwards");
+        let features = [
+            (self.hardware.auto_reboot.is_some(), Capability::AutoReboot, "--auto-reboot"),
+            (shares_guest_ports, Capability::ManyForwards, "several host ports for one guest port"),
+            (!self.options.hostnames.is_empty(), Capability::Hostnames, "hostnames"),
+            (self.options.lan_mac.is_some(), Capability::Lan, "--network lan"),
+            (self.options.compose, Capability::Containers, "containers"),
+            (has_many_forwards, Capability::ManyForwards, many_forwards.as_str()),
+        ];
+        let used = features.into_iter().filter(|(is_used, ..)| *is_used);
+        used.map(|(_, capability, feature)| (capability, feature.to_owned())).collect()
+    }
+
+    /// Checks that every possible member of a cluster with these capabilities can read the definition. An enabled
+    /// capability shuts out the nodes that lack it, including those that are offline or downgraded later.
+    pub(crate) fn check_readable(&self, enabled: CapabilitySet) -> Result<(), Failure> {
+        let mut needed = self.needed_capabilities().into_iter();
+        let Some((_, feature)) = needed.find(|(capability, _)| !enabled.has(*capability)) else {
             return Ok(());
         };
         let what =
@@ -80,11 +85,11 @@ mod tests {
     }
 
     #[test]
-    fn forwards_that_a_release_rejects_need_log_format_2() {
-        assert!(spec(1..=64).check_readable(1).is_ok());
+    fn forwards_that_a_release_rejects_need_a_capability() {
+        assert!(spec(1..=64).check_readable(CapabilitySet::default()).is_ok());
         for newer in [spec([80, 80]), spec(1..=65)] {
-            assert!(newer.check_readable(1).is_err());
-            assert!(newer.check_readable(2).is_ok());
+            assert!(newer.check_readable(CapabilitySet::default()).is_err());
+            assert!(newer.check_readable([Capability::ManyForwards].into_iter().collect()).is_ok());
         }
     }
 }

@@ -245,10 +245,11 @@ mod tests {
     }
 
     #[test]
-    fn hostnames_need_log_format_2() {
+    fn hostnames_need_their_capability() {
+        use sustain_proto::internal::{Capability, CapabilitySet};
         let spec = spec(&[80], "hostnames = ['a']").unwrap();
-        assert!(spec.check_readable(1).is_err());
-        assert!(spec.check_readable(2).is_ok());
+        assert!(spec.check_readable(CapabilitySet::default()).is_err());
+        assert!(spec.check_readable([Capability::Hostnames].into_iter().collect()).is_ok());
     }
 
     proptest! {

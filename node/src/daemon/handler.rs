@@ -20,15 +20,18 @@ use tokio_util::task::TaskTracker;
 use crate::config::{ServiceSpec, load_secrets};
 use crate::definitions::{Definitions, State};
 use crate::events::{EventLog, Happening};
+use crate::limits;
 use crate::logic::Input;
 use crate::names::Names;
 use crate::replica::follow::follow_rebase;
 use crate::replica::log::LogReplicas;
-use crate::replica::log_format;
 use crate::replica::observers::Observers;
-use crate::replica::{ballot, format};
+use crate::replica::{ballot, capabilities, format};
 use crate::service::{STOPPING, ServiceHandle, serve_forwarded, serve_tunnel};
-use crate::table::{Entry, NOT_STARTED, ServiceTable};
+use crate::table::{Entry, ServiceTable};
+
+/// Why a node that has just started refuses a request for a service.
+const NOT_STARTED: &str = "it has not finished starting the service";
 
 /// The node's side of the cluster.
 pub(crate) struct NodeHandler {
@@ -60,13 +63,31 @@ impl NodeHandler {
         move |name| services.get(name).is_some() || definitions.get(name).is_some()
     }
 
-    /// Why a service is not in the table.
-    fn absence(&self, name: &ServiceName) -> String {
-        let is_due = self.definitions.get(name).map_or_else(
-            || !self.definitions.is_settled(),
-            |definition| definition.has_key && definition.state == State::Active,
-        );
-        if is_due { NOT_STARTED.to_owned() } else { format!("this node has no service {name}") }
+    /// Answers the primary of `term`, which offers a service to this node. A node that is still starting the service,
+    /// or has not heard its primary yet, answers when it has.
+    fn answer_offer(&self, name: ServiceName, term: Term) -> BoxFuture<Response> {
+        let services = self.services.clone();
+        let definitions = self.definitions.clone();
+        let deadline = Instant::now() + limits::MOVE_START_PATIENCE;
+        Box::pin(async move {
+            loop {
+                let service = services.handle(&name);
+                let is_starting = match &service {
+                    Some(service) => service.leader().borrow().is_none(),
+                    None => is_due(&definitions, &name),
+                };
+                if is_starting && Instant::now() < deadline {
+                    tokio::time::sleep(limits::MOVE_RETRY).await;
+                    continue;
+                }
+                let Some(service) = service else { return refused(&absence(&definitions, &name)) };
+                return if service.accept_handover(term).await {
+                    Response::Agreed
+                } else {
+                    refused("it cannot take over the service now")
+                };
+            }
+        })
     }
 
     /// Takes part in an election for a service that this node does not run, and refuses other requests.
@@ -76,7 +97,7 @@ impl NodeHandler {
         service: ServiceName,
         request: &Request,
     ) -> BoxFuture<Response> {
-        let refusal = refused(&self.absence(&service));
+        let refusal = refused(&absence(&self.definitions, &service));
         let definition = self.definitions.get(&service);
         let lost = match *request {
             Request::Poll { lost, .. } => lost,
@@ -128,6 +149,9 @@ impl Handler for NodeHandler {
         let Some(name) = service_of(&request) else {
             return Box::pin(async { refused("not a control request") });
         };
+        if let Request::Favour { term, .. } = request {
+            return self.answer_offer(name.clone(), term);
+        }
         let Some(service) = self.services.handle(name) else {
             return self.answer_as_observer(from, name.clone(), &request);
         };
@@ -141,7 +165,6 @@ impl Handler for NodeHandler {
                     Some(greatest) => Response::Claimed { greatest },
                     None => refused(STOPPING),
                 },
-                Request::Favour { term, .. } => answer_offer(&service, term).await,
                 Request::Move { to, .. } => match service.move_to(to).await {
                     Ok(()) => Response::Agreed,
                     Err(reason) => refused(&reason),
@@ -164,16 +187,14 @@ impl Handler for NodeHandler {
     }
 
     fn call(&self, service: ServiceName, call: Call) -> BoxFuture<Reply> {
-        if let Call::StoreFormat(theirs) = call {
-            return Box::pin(format::answer(self.store.clone(), theirs));
-        }
-        if let Call::LogFormat(theirs) = call {
-            let store = self.store.clone();
-            return Box::pin(async move { Reply::LogFormat(log_format::adopt(&store, theirs).await) });
-        }
-        match self.services.handle(&service) {
-            Some(service) => Box::pin(async move { service.call(call).await }),
-            None => Box::pin(async { Reply::NoService }),
+        match call {
+            Call::StoreFormat(theirs) => Box::pin(format::answer(self.store.clone(), theirs)),
+            Call::LogFormat(theirs) => Box::pin(capabilities::answer_log_format(self.store.clone(), theirs)),
+            Call::Capabilities(theirs) => Box::pin(capabilities::answer(self.store.clone(), theirs)),
+            call => match self.services.handle(&service) {
+                Some(service) => Box::pin(async move { service.call(call).await }),
+                None => Box::pin(async { Reply::NoService }),
+            },
         }
     }
 
@@ -329,14 +350,20 @@ fn follow_rebases(
     });
 }
 
-/// Answers the primary of `term`, which offers the service to this node.
-async fn answer_offer(service: &ServiceHandle, term: Term) -> Response {
-    // Read first, because the primary's first heartbeat may arrive just after the refusal.
-    let knows_primary = service.leader().borrow().is_some();
-    match service.accept_handover(term).await {
-        true => Response::Agreed,
-        false if knows_primary => refused("it cannot take over the service now"),
-        false => refused(NOT_STARTED),
+/// Whether this node will run a service that is not in its table, or cannot know that yet.
+fn is_due(definitions: &Definitions, name: &ServiceName) -> bool {
+    match definitions.get(name) {
+        Some(definition) => definition.has_key && definition.state == State::Active,
+        None => !definitions.is_settled(),
+    }
+}
+
+/// Why a service is not in the table.
+fn absence(definitions: &Definitions, name: &ServiceName) -> String {
+    if is_due(definitions, name) {
+        NOT_STARTED.to_owned()
+    } else {
+        format!("this node has no service {name}")
     }
 }
 

@@ -22,6 +22,7 @@ use std::sync::Arc;
 
 use sustain_gossip::{Cluster, NodeKey};
 use sustain_proto::{NodeId, ServiceName};
+use sustain_store::disk::{Disk, RealDisk};
 use sustain_store::{KeySource, Store, StoreOptions};
 use sustain_vmdriver::VmDriver;
 use tokio::net::{TcpListener, UnixListener};
@@ -93,7 +94,7 @@ pub(crate) fn bind_error<'a>(
     move |source| DaemonError::Bind { doing, what: what.to_string(), source }
 }
 
-async fn bind(config: &Config, own: NodeId) -> Result<Bound, DaemonError> {
+async fn bind(config: &Config, own: NodeId, disk: Arc<dyn Disk>) -> Result<Bound, DaemonError> {
     let key = NodeKey::load(&config.key_file).map_err(|error| DaemonError::Key(Box::new(error)))?;
     if key.node_id() != own {
         let (path, name) = (config.key_file.clone(), config.name.clone());
@@ -102,7 +103,7 @@ async fn bind(config: &Config, own: NodeId) -> Result<Bound, DaemonError> {
     let keys = config.cluster_keys()?;
     let run =
         RunDirectory::lock(&config.run).map_err(bind_error("lock the directory", config.run.display()))?;
-    let disk = ReserveDisk::default();
+    let disk = ReserveDisk::new(disk);
     let options = StoreOptions {
         key: KeySource::Cluster(keys),
         create: true,
@@ -154,6 +155,18 @@ fn reserve_file_services(
     wanted::in_file(config).into_iter().zip(clients).map(reserve).collect()
 }
 
+/// Starts a node whose store and logs use the given disk, into which a test can inject faults.
+///
+/// # Errors
+/// As [`Daemon::start`].
+pub async fn start_on_disk(
+    config: NodeSettings,
+    driver: Arc<dyn VmDriver>,
+    disk: Arc<dyn Disk>,
+) -> Result<Daemon, DaemonError> {
+    Daemon::start_on(config, driver, disk).await
+}
+
 impl Daemon {
     /// Starts a node. It runs in the background until [`Daemon::stop`].
     ///
@@ -168,8 +181,17 @@ impl Daemon {
     /// # Errors
     /// As [`Daemon::start`].
     pub async fn start_with(config: NodeSettings, driver: Arc<dyn VmDriver>) -> Result<Self, DaemonError> {
+        Self::start_on(config, driver, Arc::new(RealDisk)).await
+    }
+
+    /// Like [`Daemon::start_with`], with the disk through which the store and the logs are read and written.
+    async fn start_on(
+        config: NodeSettings,
+        driver: Arc<dyn VmDriver>,
+        disk: Arc<dyn Disk>,
+    ) -> Result<Self, DaemonError> {
         let own = config.own().cloned().ok_or_else(|| DaemonError::NoEntry { name: config.name.clone() })?;
-        let Bound { key, run, store, disk, clients, admin, open } = bind(&config, own.id).await?;
+        let Bound { key, run, store, disk, clients, admin, open } = bind(&config, own.id, disk).await?;
         let (tasks, cancel, config) = (TaskTracker::new(), CancellationToken::new(), Arc::new(config));
         let (events, table, names) =
             (Arc::new(EventLog::default()), ServiceTable::default(), Names::default());

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use sustain_archive::internal::{ArchiveError, Bucket, Series, attach, check_key, fetch_definitions};
 use sustain_proto::SnapshotId;
-use sustain_store::internal::adopt_log_format_2;
+use sustain_proto::internal::CapabilitySet;
+use sustain_store::internal::enable_capabilities;
 use sustain_store::{ClusterKeys, KeySource, Store, StoreOptions, error_chain};
 
 use crate::definitions::StoredDefinitions;
@@ -18,8 +19,8 @@ use crate::failure::{Failure, exit_code};
 /// If the directory cannot be written, or is a store of another cluster.
 pub fn open_unlocked(directory: &Path, keys: &ClusterKeys) -> Result<Store, Failure> {
     let store = open(directory, keys, StoreOptions { create: true, ..StoreOptions::default() })?;
-    // A recovered cluster has no older node, and the services' settings may need this format.
-    adopt_log_format_2(&store).map_err(|error| ArchiveError::Local {
+    // A recovered cluster has no older node, and the services' settings may need any capability.
+    enable_capabilities(&store, CapabilitySet::all()).map_err(|error| ArchiveError::Local {
         action: "write",
         path: directory.to_owned(),
         reason: error.to_string(),

@@ -2,11 +2,11 @@
 //! marks, following a rebase, scrubbing and repair. Also the replicas of checkpoint logs.
 
 pub(crate) mod ballot;
+pub(crate) mod capabilities;
 pub(crate) mod carrier;
 pub(crate) mod follow;
 pub(crate) mod format;
 pub(crate) mod log;
-pub(crate) mod log_format;
 pub(crate) mod log_tails;
 pub(crate) mod logged;
 pub(crate) mod observers;

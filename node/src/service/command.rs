@@ -78,7 +78,7 @@ pub(crate) enum Command {
     /// The primary of this term offers the service to this node. The answer is whether it can take over.
     Offer { term: Term, answer: oneshot::Sender<bool> },
     /// The chosen standby is ready to take over from this term.
-    HandOver(Term),
+    HandOver { to: NodeId, term: Term, answer: Answer<()> },
 
     /// An operator's request, from this node or authenticated.
     Request(Request, oneshot::Sender<Response>),

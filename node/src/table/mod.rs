@@ -16,9 +16,6 @@ use crate::definitions::Target;
 use crate::logic::Input;
 use crate::service::ServiceHandle;
 
-/// Why a node that has just started refuses a request for a service. A move waits while this is the reason.
-pub(crate) const NOT_STARTED: &str = "it has not finished starting the service";
-
 /// Clones share the table.
 #[derive(Clone, Default)]
 pub(crate) struct ServiceTable(Arc<RwLock<Table>>);

@@ -5,6 +5,7 @@ use std::num::NonZeroU16;
 
 use serde::{Deserialize, Serialize};
 
+use super::capability::CapabilityReport;
 use super::{BranchReport, Cursor, Lane, Request, Resolution, View};
 use crate::codec::ENVELOPE_BYTES;
 use crate::{FrameError, Held, ServiceName, Term, decode_frame, encode_frame};
@@ -59,6 +60,9 @@ pub enum Call {
     },
     /// Tells the format of the sender's checkpoint logs, which the node adopts if it is newer. The service is ignored.
     LogFormat(u16),
+    /// Lists the sender's capabilities. The node enables those that the sender has enabled. The service is ignored.
+    #[doc(hidden)]
+    Capabilities(CapabilityReport),
 }
 
 impl Call {
@@ -78,6 +82,7 @@ impl Call {
             | Self::Tunnel { .. }
             | Self::Client { .. } => 5,
             Self::LogFormat(_) => 6,
+            Self::Capabilities(_) => 7,
         }
     }
 }
@@ -117,6 +122,9 @@ pub enum Reply {
     NewStore,
     /// To `LogFormat`: the format of the node's checkpoint logs afterwards.
     LogFormat(u16),
+    /// To `Capabilities`: the node's capabilities afterwards.
+    #[doc(hidden)]
+    Capabilities(CapabilityReport),
 }
 
 /// The first frame of a bidirectional stream.

@@ -10,6 +10,7 @@
 
 mod branches;
 mod call;
+pub(crate) mod capability;
 mod error;
 mod lifecycle;
 mod message;

@@ -7,7 +7,7 @@
 use super::{Lane, Message, Request};
 
 /// The newest wire version that this build supports. `docs/reference/wire.md` says when to raise it.
-pub const WIRE_VERSION: u16 = 6;
+pub const WIRE_VERSION: u16 = 7;
 
 /// The oldest wire version that this build supports: that of the first release.
 pub const WIRE_VERSION_MIN: u16 = 4;
@@ -32,11 +32,11 @@ impl Default for Versions {
 }
 
 impl Versions {
-    /// Creates an inclusive range; `None` if it is empty, or has more than two versions and is not this build's.
+    /// Creates an inclusive range; `None` if it is empty, or has more than two versions and this build lacks one of them.
     #[must_use]
     pub const fn new(least: u16, greatest: u16) -> Option<Self> {
-        let is_own = least == WIRE_VERSION_MIN && greatest == WIRE_VERSION;
-        if is_own || (least <= greatest && greatest - least <= 1) {
+        let is_own = least >= WIRE_VERSION_MIN && greatest <= WIRE_VERSION;
+        if least <= greatest && (is_own || greatest - least <= 1) {
             Some(Self { least, greatest })
         } else {
             None
@@ -186,7 +186,7 @@ mod tests {
         assert_eq!(versions(2, 3).common(versions(4, 5)), None);
         assert!(Versions::new(3, 5).is_none() && Versions::new(4, 3).is_none());
         assert_eq!(Versions::new(WIRE_VERSION_MIN, WIRE_VERSION), Some(Versions::default()));
-        assert_eq!(Versions::default().since(5), Some(versions(5, 6)));
+        assert_eq!(Versions::default().since(5), Some(versions(5, 7)));
     }
 
     #[test]

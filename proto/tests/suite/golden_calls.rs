@@ -144,3 +144,14 @@ fn the_exchange_of_log_formats_is_frozen() {
     let frames = [request.encode().unwrap(), encode_frame(&Reply::LogFormat(2), BYTES_MAX).unwrap()];
     frozen::assert_bytes("log-format", &frames);
 }
+
+#[test]
+fn the_exchange_of_capabilities_is_frozen() {
+    use sustain_proto::internal::{Capability, CapabilityReport, CapabilitySet};
+    let report =
+        CapabilityReport::new(CapabilitySet::of_version_6(), [Capability::Lan].into_iter().collect());
+    let request = AnyRequest::Call("upgrade".parse().unwrap(), Call::Capabilities(report.clone()));
+    assert_eq!(request.since(), 7);
+    let frames = [request.encode().unwrap(), encode_frame(&Reply::Capabilities(report), BYTES_MAX).unwrap()];
+    frozen::assert_bytes("capabilities", &frames);
+}

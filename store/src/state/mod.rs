@@ -1,7 +1,7 @@
 //! The stateful components that all operations build on, lowest first: keys, packs, the journal and the catalog.
 
+pub(crate) mod capabilities;
 pub(crate) mod catalog;
 pub(crate) mod journal;
 pub(crate) mod keys;
-pub(crate) mod log_format;
 pub(crate) mod packs;

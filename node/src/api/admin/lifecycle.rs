@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use sustain_gossip::internal::is_witness;
-use sustain_proto::wire::{self, PowerState};
+use sustain_proto::wire::PowerState;
 use sustain_proto::{Held, ServiceName};
 use tokio::time::{Instant, sleep};
 
 use super::dispatch::Handlers;
-use super::move_service::ask;
+use super::move_service::begin_move;
 use super::report::ServiceReport;
 use super::routes;
 use super::state::AdminState;
@@ -325,7 +325,7 @@ async fn move_here(state: &AdminState, handle: &ServiceHandle) -> Result<(), Str
     let Some(primary) = (*leader.borrow()).map(|term| term.node).filter(|node| *node != own) else {
         return Ok(());
     };
-    ask(state, primary, wire::Request::Move { service: handle.name().clone(), to: own }).await?;
+    begin_move(state, handle, primary, own).await?;
     let arrived = leader.wait_for(|term| term.is_some_and(|term| term.node == own));
     tokio::time::timeout(FAILOVER_TIMEOUT, arrived)
         .await

@@ -5,10 +5,12 @@ use std::time::Duration;
 
 use sustain_gossip::internal::{self, is_witness};
 use sustain_gossip::{ErrorKind, MembershipError, Peer};
+use sustain_proto::internal::Capability;
 use sustain_proto::join::Token;
 use sustain_proto::wire::PowerState;
 use sustain_proto::{NodeId, ServiceName};
 use sustain_store::error_chain;
+use sustain_store::internal::capabilities;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::forecast::Forecast;
@@ -21,7 +23,6 @@ use crate::clock;
 use crate::exit;
 use crate::failure::Failure;
 use crate::limits;
-use crate::replica::log_format;
 use crate::service::ServiceHandle;
 
 /// Creates an invitation.
@@ -49,10 +50,10 @@ pub(super) async fn invite_witness(
         return Err(Failure::new(exit::USAGE, format!("the cluster already has the witness {name}"))
             .with_hint(format!("to replace it, first run `snapctl remove {name}` on another node")));
     }
-    if log_format::of(&state.store) < 2 {
+    if !capabilities(&state.store).has(Capability::Witness) {
         return Err(Failure::new(
             exit::USAGE,
-            "a witness needs log format 2, which this cluster does not use yet",
+            "the cluster cannot have a witness while it admits older releases",
         )
         .with_hint("install this release on every node, and run `snapctl upgrade`"));
     }

@@ -6,7 +6,6 @@ use std::time::Duration;
 use sustain_proto::wire::{Request, Response};
 use sustain_proto::{NodeId, ServiceName};
 use sustain_store::error_chain;
-use tokio::time::{Instant, sleep};
 
 use super::membership::is_named;
 use super::state::AdminState;
@@ -15,7 +14,8 @@ use crate::exit;
 use crate::failure::Failure;
 use crate::limits;
 use crate::service::ServiceHandle;
-use crate::table::NOT_STARTED;
+
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(limits::MOVE_PATIENCE_MS);
 
 /// Finds a service in this node's configuration.
 pub(super) fn handle_of(state: &AdminState, service: &ServiceName) -> Result<ServiceHandle, Failure> {
@@ -63,32 +63,18 @@ pub(super) async fn move_service(state: Arc<AdminState>, call: MoveCall) -> Resu
     Ok(moving)
 }
 
-/// Asks the primary for a handover, and again while the target is still starting the service.
-async fn begin_move(
+/// Asks the primary for a handover. The answer can wait for a target that is still starting the service.
+pub(super) async fn begin_move(
     state: &AdminState,
     handle: &ServiceHandle,
     primary: NodeId,
     to: NodeId,
 ) -> Result<(), String> {
-    let deadline = Instant::now() + limits::MOVE_START_PATIENCE;
-    loop {
-        let agreed = if primary == state.cluster.node_id() {
-            handle.move_to(to).await
-        } else {
-            ask(state, primary, Request::Move { service: handle.name().clone(), to }).await
-        };
-        let is_starting = agreed.as_ref().is_err_and(|reason| says_not_started(reason));
-        if !is_starting || Instant::now() >= deadline {
-            return agreed;
-        }
-        sleep(limits::MOVE_RETRY).await;
+    if primary == state.cluster.node_id() {
+        return handle.move_to(to).await;
     }
-}
-
-/// Whether the target refused because it is still starting the service. The released wire format gives a refusal only
-/// as text, which the primary passes on.
-fn says_not_started(reason: &str) -> bool {
-    reason.ends_with(NOT_STARTED)
+    let request = Request::Move { service: handle.name().clone(), to };
+    ask_within(state, primary, request, REQUEST_TIMEOUT + limits::MOVE_START_PATIENCE).await
 }
 
 /// Finds the member that `text` names, which may be this node.
@@ -107,7 +93,16 @@ pub(super) fn find(state: &AdminState, text: &str) -> Result<(NodeId, String), F
 
 /// Sends a request to another node and returns the reason if the node does not agree.
 pub(super) async fn ask(state: &AdminState, node: NodeId, request: Request) -> Result<(), String> {
-    match state.cluster.request(node, request, Duration::from_millis(limits::MOVE_PATIENCE_MS)).await {
+    ask_within(state, node, request, REQUEST_TIMEOUT).await
+}
+
+async fn ask_within(
+    state: &AdminState,
+    node: NodeId,
+    request: Request,
+    timeout: Duration,
+) -> Result<(), String> {
+    match state.cluster.request(node, request, timeout).await {
         Ok(Response::Agreed) => Ok(()),
         Ok(_) => Err("the node sent an unexpected response".to_owned()),
         Err(error) => Err(error_chain(&error)),

@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use sustain_proto::ServiceName;
+use sustain_proto::internal::Capability;
 use sustain_store::error_chain;
-use sustain_store::internal::has_log_format_2;
+use sustain_store::internal::capabilities;
 
 use super::dispatch::Handlers;
 use super::lifecycle::{control, handle_with_key, run, run_as};
@@ -98,7 +99,7 @@ fn check_service(state: &AdminState, service: &ServiceName, verb: &str) -> Resul
     if !state.settings_of(service).is_some_and(|settings| settings.is_created && settings.vm.is_some()) {
         return Err(refusal("it is not a VM that `snapctl service create` has made"));
     }
-    if !has_log_format_2(&state.store) {
+    if !capabilities(&state.store).has(Capability::Updates) {
         return Err(refusal("the cluster still admits older releases")
             .with_hint("install this release on all nodes, and run `snapctl upgrade`"));
     }

@@ -1,9 +1,10 @@
-//! The route that upgrades the cluster's store format and log format.
+//! The route that upgrades the cluster's store format, and enables its capabilities.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use sustain_gossip::PeerStatus;
+use sustain_proto::internal::Capability;
 use sustain_proto::{NodeId, ServiceName, SnapshotId, StoreFormat};
 use sustain_store::NoProgress;
 use sustain_store::internal::Capabilities;
@@ -15,8 +16,8 @@ use crate::blocking::blocking;
 use crate::exit;
 use crate::failure::Failure;
 use crate::ops::upgrade::{self, NodeUpgrade, UpgradeCall, UpgradeOutput, number};
+use crate::replica::capabilities;
 use crate::replica::format::{Answer, RecordFile, exchange};
-use crate::replica::log_format;
 
 /// Switches all reachable members to format 2, and converts the pushed files that this node holds.
 pub(super) async fn upgrade(state: Arc<AdminState>, call: UpgradeCall) -> Result<UpgradeOutput, Failure> {
@@ -35,14 +36,14 @@ pub(super) async fn upgrade(state: Arc<AdminState>, call: UpgradeCall) -> Result
             answers = exchange(&state.cluster, &state.store, &peers).await;
         }
     }
-    let log_format_awaits = if log_format::of(&state.store) > 1 {
+    let log_format_awaits = if capabilities::log_format(&state.store) > 1 {
         Vec::new()
     } else if call.logs && !call.dry_run {
-        log_format::upgrade(&state.cluster, &state.store).await
+        capabilities::upgrade(&state.cluster, &state.store).await.lacking(Capability::Copies)
     } else {
-        log_format::exchange_with_all(&state.cluster, &state.store).await
+        capabilities::exchange_with_all(&state.cluster, &state.store).await.lacking(Capability::Copies)
     };
-    let log_format = Some(log_format::of(&state.store));
+    let log_format = Some(capabilities::log_format(&state.store));
     let store = state.store.clone();
     let mut services = blocking(move || upgrade::survey(&store)).await?;
     for service in services.iter_mut().filter(|service| service.format == 1) {

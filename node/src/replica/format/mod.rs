@@ -19,7 +19,7 @@ use sustain_store::internal::{ASSUMED_FORMAT, Capabilities};
 use sustain_store::{OpenError, Store, StoreOptions, error_chain};
 use tokio::task::JoinSet;
 
-use super::log_format;
+use super::capabilities;
 use crate::clock;
 use crate::limits;
 
@@ -86,7 +86,7 @@ pub(crate) fn open_store(
     let record = file.read();
     let store = Store::open_as(directory, options, record.format)?;
     if store.format() >= StoreFormat::V2 {
-        log_format::adopt_blocking(&store, record.log_format.unwrap_or(1));
+        capabilities::adopt_blocking(&store, capabilities::of_log_format(record.log_format.unwrap_or(1)));
     }
     if is_first_start {
         v1::mark_as_new(&store);
@@ -140,7 +140,7 @@ pub(crate) async fn exchange(
         asking.spawn(async move {
             let answer = ask(&cluster, peer, format).await;
             if answer == Answer::Has(StoreFormat::V2) {
-                log_format::exchange(&cluster, &store, peer).await;
+                capabilities::exchange(&cluster, &store, peer).await;
             }
             (peer, answer)
         });
@@ -238,7 +238,7 @@ pub(crate) async fn spread(cluster: Cluster, store: Store, file: RecordFile) {
             is_undecided = v1::decide(&cluster, &store, members.iter().map(answer).collect()).await;
         }
         record.format = told;
-        record.log_format = Some(log_format::of(&store)).filter(|format| *format > 1);
+        record.log_format = Some(capabilities::log_format(&store)).filter(|format| *format > 1);
         record.capable.retain(|peer| told.is_upgradable() && members.contains(peer));
         if record != saved {
             saved.clone_from(&record);

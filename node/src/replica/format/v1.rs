@@ -10,7 +10,7 @@ use sustain_proto::StoreFormat;
 use sustain_store::Store;
 
 use super::{Answer, adopt};
-use crate::replica::log_format;
+use crate::replica::capabilities;
 
 /// The file that marks a store as new, until a member is found that is not. It is in the store, because the directory
 /// of the record may be read-only.
@@ -35,7 +35,7 @@ pub(super) async fn decide(cluster: &Cluster, store: &Store, answers: Vec<Answer
     let is_founding = answers.iter().all(|answer| *answer == Answer::New);
     let format = adopt(store, if is_founding { StoreFormat::V2 } else { StoreFormat::V1 }).await;
     if is_founding && format == StoreFormat::V2 {
-        log_format::upgrade(cluster, store).await;
+        capabilities::upgrade(cluster, store).await;
     }
     if format == StoreFormat::V1
         && answers.iter().all(|answer| matches!(answer, Answer::New | Answer::Silent))

@@ -66,7 +66,7 @@ impl Driver {
                 self.update_hot_standby();
                 let _ = answer.send(self.machine.is_favoured(term));
             }
-            Command::HandOver(term) => self.offer_accepted(term),
+            Command::HandOver { to, term, answer } => _ = answer.send(self.offer_accepted(to, term)),
 
             Command::Request(request, answer) => self.request(request, answer),
             Command::Applied { id, outcome } => self.work_ended(id, outcome),

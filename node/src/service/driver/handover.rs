@@ -20,8 +20,6 @@ pub(super) struct Handover {
     current: Option<Departure>,
     /// Is signalled when the handover of a node that shuts down has ended.
     shutdown: Option<oneshot::Sender<()>>,
-    /// The node to which the service was last offered.
-    offered_to: Option<NodeId>,
     /// Is dropped after the last snapshot of a service that is being deleted.
     retiring: Option<oneshot::Sender<()>>,
 }
@@ -72,8 +70,8 @@ impl Driver {
         }
     }
 
-    /// Offers the service to another node, or answers why it cannot be moved.
-    pub(super) fn move_to(&mut self, to: NodeId, answer: Answer<()>) {
+    /// This primary's term if it can hand the service over now, or else the reason.
+    fn movable_term(&self) -> Result<Term, String> {
         let refusal = match self.machine.primary_term() {
             None => "this node is not its primary",
             Some(_) if self.handover.is_active() || self.machine.is_switching() => {
@@ -88,20 +86,26 @@ impl Driver {
             Some(_) if self.local.awaits_remainder() => {
                 "part of its state is still being fetched from other nodes"
             }
-            Some(term) => {
-                self.handover.offered_to = Some(to);
-                peers::offer_handover(&self.cx, to, term, answer);
-                return;
-            }
+            Some(term) => return Ok(term),
         };
-        let _ = answer.send(Err(refusal.to_owned()));
+        Err(refusal.to_owned())
     }
 
-    /// Begins the handover of `term` to the standby that has accepted it.
-    pub(super) fn offer_accepted(&mut self, term: Term) {
-        if !self.handover.is_active() && self.machine.primary_term() == Some(term) {
-            self.begin_handover(None, self.handover.offered_to);
+    /// Offers the service to another node, or answers why it cannot be moved.
+    pub(super) fn move_to(&mut self, to: NodeId, answer: Answer<()>) {
+        match self.movable_term() {
+            Ok(term) => peers::offer_handover(&self.cx, to, term, answer),
+            Err(refusal) => _ = answer.send(Err(refusal)),
         }
+    }
+
+    /// Begins the handover of `term` to the standby that has accepted it, unless something else has begun meanwhile.
+    pub(super) fn offer_accepted(&mut self, to: NodeId, term: Term) -> Result<(), String> {
+        if self.movable_term()? != term {
+            return Err("its term has changed meanwhile".to_owned());
+        }
+        self.begin_handover(None, Some(to));
+        Ok(())
     }
 
     pub(super) fn begin_handover(&mut self, shutdown: Option<oneshot::Sender<()>>, target: Option<NodeId>) {

@@ -8,9 +8,10 @@ use sustain_proto::{NodeId, Term, TermOrigin};
 use sustain_store::error_chain;
 
 use super::Context;
+use crate::limits;
 use crate::logic::branches::PeerAnswer;
 use crate::logic::{Input, Machine};
-use crate::service::command::{Answer, Command, STOPPING};
+use crate::service::command::{Answer, Command};
 
 /// Asks every peer for its ballot.
 pub(crate) fn poll(cx: &Context, machine: &Machine, round: u64, lost: Option<Term>) {
@@ -87,15 +88,17 @@ pub(crate) fn arbitrate(cx: &Context, rival: NodeId, report: BranchReport) {
 /// Asks a standby whether it can take over from `term`. If it agrees, the handover begins.
 pub(crate) fn offer_handover(cx: &Context, to: NodeId, term: Term, answer: Answer<()>) {
     let request = Request::Favour { service: cx.service.clone(), term };
-    let (cluster, inbox, timeout) = (cx.cluster.clone(), cx.inbox.clone(), cx.request_timeout());
-    cx.tasks.spawn(async move {
-        let agreed = match cluster.request(to, request, timeout).await {
-            Ok(Response::Agreed) => {
-                inbox.send(Command::HandOver(term)).await.map_err(|_| STOPPING.to_owned())
-            }
-            Ok(_) => Err("unexpected response".to_owned()),
-            Err(error) => Err(error_chain(&error)),
+    let cluster = cx.cluster.clone();
+    // A standby that is still starting the service delays its answer.
+    let timeout = cx.request_timeout() + limits::MOVE_START_PATIENCE;
+    cx.spawn(async move {
+        let refusal = match cluster.request(to, request, timeout).await {
+            Ok(Response::Agreed) => return Some(Command::HandOver { to, term, answer }),
+            Ok(_) => "unexpected response".to_owned(),
+            Err(error) => error_chain(&error),
         };
-        let _ = answer.send(agreed);
+        // The caller may have stopped waiting.
+        let _ = answer.send(Err(refusal));
+        None
     });
 }

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sustain_gossip::Cluster;
+use sustain_proto::internal::Capability;
 use sustain_proto::{RegionName, ServiceName};
-use sustain_store::internal::has_log_format_2;
+use sustain_store::internal::capabilities;
 use sustain_store::{RebasePolicy, Retention, Store};
 use sustain_vmdriver::{MachineSpec, VmDriver};
 use tokio::runtime::Handle;
@@ -55,7 +56,7 @@ impl VmSettings {
         if !self.network.may_have_gateway(self.store.format()) {
             spec.gateway = None;
         }
-        spec.allows_scsi_drive = has_log_format_2(&self.store);
+        spec.allows_scsi_drive = capabilities(&self.store).has(Capability::ScsiDrive);
         spec
     }
 

@@ -114,7 +114,7 @@ pub(super) async fn set(state: Arc<AdminState>, call: SetCall) -> Result<Changed
     }
     let refused = |what| Failure::new(exit::USAGE, format!("cannot change {name}: {what}"));
     spec.check_change(&old).map_err(refused)?;
-    spec.check_readable(crate::replica::log_format::of(&state.store))?;
+    spec.check_readable(sustain_store::internal::capabilities(&state.store))?;
     let (text, settings) = (spec.to_text().map_err(refused)?, preflight::local(&state, &spec));
     preflight::consent(&state, &settings, Some(&old))?;
     preflight::ports(&state, &settings)?;

@@ -4,7 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sustain_store::internal::has_log_format_2;
+use sustain_proto::internal::Capability;
+use sustain_store::internal::capabilities;
 use sustain_store::{Progress, error_chain};
 use sustain_vmdriver::Accel;
 use tokio::time::{Instant, sleep};
@@ -82,7 +83,7 @@ async fn run(
     spec.service.first_server.clone_from(&state.config.name);
     let mut spec = blocking(move || import::receive(&mut upload, &mut spec, &shared).map(|()| spec)).await?;
     // A node of an older release could not read the key.
-    if reboots_by_default(&spec) && has_log_format_2(&state.store) {
+    if reboots_by_default(&spec) && capabilities(&state.store).has(Capability::AutoReboot) {
         spec.hardware.auto_reboot.get_or_insert(true);
     }
     let warnings = check_boot(state, &mut spec).await?;

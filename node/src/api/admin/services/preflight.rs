@@ -29,7 +29,7 @@ pub(super) async fn new_service(state: &AdminState, spec: &ServiceSpec) -> Resul
             .with_hint("run the command on a node that has the cluster secret"));
     }
     spec.check().map_err(|what| Failure::new(exit::USAGE, format!("cannot create {name}: {what}")))?;
-    spec.check_readable(crate::replica::log_format::of(&state.store))?;
+    spec.check_readable(sustain_store::internal::capabilities(&state.store))?;
     let settings = local(state, spec);
     name_is_free(state, name).await?;
     consent(state, &settings, None)?;

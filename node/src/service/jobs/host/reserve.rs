@@ -6,17 +6,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
-use sustain_store::disk::{Disk, DiskEntry, DiskFile, DiskLock, DiskStamp, RealDisk};
+use sustain_store::disk::{Disk, DiskEntry, DiskFile, DiskLock, DiskStamp};
 use sustain_vmdriver::SpaceReserve;
 
 /// Clones share the list of reserves and the count of syncs.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 pub(crate) struct ReserveDisk {
+    disk: Arc<dyn Disk>,
     reserves: Arc<Mutex<Vec<Arc<SpaceReserve>>>>,
     syncs: Arc<AtomicU64>,
 }
 
 impl ReserveDisk {
+    pub(crate) fn new(disk: Arc<dyn Disk>) -> Self {
+        Self { disk, reserves: Arc::default(), syncs: Arc::default() }
+    }
+
     /// The number of file syncs that have begun.
     pub(super) fn syncs(&self) -> u64 {
         self.syncs.load(Ordering::Relaxed)
@@ -43,47 +48,47 @@ impl ReserveDisk {
 
 impl Disk for ReserveDisk {
     fn create_folder(&self, path: &Path) -> io::Result<()> {
-        self.cover(0, || RealDisk.create_folder(path))
+        self.cover(0, || self.disk.create_folder(path))
     }
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
-        Ok(Box::new(ReserveFile { file: self.cover(0, || RealDisk.create(path))?, disk: self.clone() }))
+        Ok(Box::new(ReserveFile { file: self.cover(0, || self.disk.create(path))?, disk: self.clone() }))
     }
 
     fn open(&self, path: &Path, write: bool) -> io::Result<Box<dyn DiskFile>> {
-        Ok(Box::new(ReserveFile { file: RealDisk.open(path, write)?, disk: self.clone() }))
+        Ok(Box::new(ReserveFile { file: self.disk.open(path, write)?, disk: self.clone() }))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.cover(0, || RealDisk.rename(from, to))
+        self.cover(0, || self.disk.rename(from, to))
     }
 
     fn list(&self, path: &Path) -> io::Result<Vec<DiskEntry>> {
-        RealDisk.list(path)
+        self.disk.list(path)
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        RealDisk.remove(path)
+        self.disk.remove(path)
     }
 
     fn sync_folder(&self, path: &Path) -> io::Result<()> {
-        RealDisk.sync_folder(path)
+        self.disk.sync_folder(path)
     }
 
     fn remove_folder(&self, path: &Path) -> io::Result<()> {
-        RealDisk.remove_folder(path)
+        self.disk.remove_folder(path)
     }
 
     fn stamp(&self, path: &Path) -> io::Result<DiskStamp> {
-        RealDisk.stamp(path)
+        self.disk.stamp(path)
     }
 
     fn lock(&self, path: &Path) -> io::Result<Box<dyn DiskLock>> {
-        RealDisk.lock(path)
+        self.disk.lock(path)
     }
 
     fn lock_holder(&self, path: &Path) -> Option<u32> {
-        RealDisk.lock_holder(path)
+        self.disk.lock_holder(path)
     }
 }
 

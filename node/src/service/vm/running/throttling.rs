@@ -3,8 +3,9 @@
 
 use sustain_log::internal::{encoded_bytes, unsaved_chunks};
 use sustain_log::limits::UNSAVED_CHUNKS_MAX;
+use sustain_proto::internal::Capability;
 use sustain_store::error_chain;
-use sustain_store::internal::has_log_format_2;
+use sustain_store::internal::capabilities;
 use sustain_vmdriver::{OutputHold, REGION_RAM};
 
 use super::{Activity, Running};
@@ -66,7 +67,7 @@ impl Running {
 
     /// Whether the next checkpoint may encode pages as copies of others.
     pub(super) fn has_copies(&self) -> bool {
-        has_log_format_2(&self.settings.store)
+        capabilities(&self.settings.store).has(Capability::Copies)
             && self.log().backlog().is_none_or(|backlog| backlog.copied_bytes < COPIED_BYTES_MAX)
     }
 

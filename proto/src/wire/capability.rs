@@ -1,0 +1,187 @@
+//! The features that a cluster can use only when every member supports them.
+//!
+//! A node that lacks one could not read a definition, a checkpoint or a snapshot that uses it. Once a cluster has
+//! enabled a capability, its nodes therefore refuse the wire versions from before it.
+
+use serde::{Deserialize, Serialize};
+
+use crate::bounded;
+
+/// The most names in one list of a [`CapabilityReport`].
+const NAMES_MAX: usize = 256;
+
+/// A feature that older releases lack.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Capability {
+    /// A checkpoint may encode a page as a copy of another. This is log format 2.
+    Copies,
+    /// A member may be a witness.
+    Witness,
+    /// Services may share a port by host name.
+    Hostnames,
+    /// A guest may have its own address on the LAN.
+    Lan,
+    /// A service may be a Compose application.
+    Containers,
+    /// A guest may be updated, or get a new cloud-init seed.
+    Updates,
+    /// A dead guest may be rebooted.
+    AutoReboot,
+    /// A service may have more than 64 forwards per protocol, or several for one guest port.
+    ManyForwards,
+    /// A UEFI guest may have its optical drive on SCSI.
+    ScsiDrive,
+}
+
+impl Capability {
+    /// Every capability of this build.
+    pub const ALL: [Self; 9] = [
+        Self::Copies,
+        Self::Witness,
+        Self::Hostnames,
+        Self::Lan,
+        Self::Containers,
+        Self::Updates,
+        Self::AutoReboot,
+        Self::ManyForwards,
+        Self::ScsiDrive,
+    ];
+
+    /// The name in a [`CapabilityReport`]. It never changes.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Copies => "copies",
+            Self::Witness => "witness",
+            Self::Hostnames => "hostnames",
+            Self::Lan => "lan",
+            Self::Containers => "containers",
+            Self::Updates => "updates",
+            Self::AutoReboot => "auto-reboot",
+            Self::ManyForwards => "many-forwards",
+            Self::ScsiDrive => "scsi-drive",
+        }
+    }
+
+    /// The first wire version whose nodes support the capability.
+    #[must_use]
+    pub const fn since(self) -> u16 {
+        match self {
+            Self::Copies
+            | Self::Witness
+            | Self::Hostnames
+            | Self::Lan
+            | Self::Containers
+            | Self::Updates
+            | Self::AutoReboot
+            | Self::ManyForwards
+            | Self::ScsiDrive => 6,
+        }
+    }
+}
+
+/// A set of capabilities.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct CapabilitySet(u64);
+
+impl CapabilitySet {
+    /// The capabilities that this build supports.
+    #[must_use]
+    pub fn all() -> Self {
+        Capability::ALL.into_iter().collect()
+    }
+
+    /// The capabilities that a node of wire version 6 supports. It enables them together, as log format 2.
+    #[must_use]
+    pub fn of_version_6() -> Self {
+        Capability::ALL.into_iter().filter(|capability| capability.since() <= 6).collect()
+    }
+
+    /// Whether the set contains the capability.
+    #[must_use]
+    pub const fn has(self, capability: Capability) -> bool {
+        self.0 & (1 << capability as u64) != 0
+    }
+
+    /// Whether the set contains every capability of `other`.
+    #[must_use]
+    pub const fn includes(self, other: Self) -> bool {
+        self.0 & other.0 == other.0
+    }
+
+    /// The capabilities that are in both sets.
+    #[must_use]
+    pub const fn intersection(self, other: Self) -> Self {
+        Self(self.0 & other.0)
+    }
+
+    /// The members of the set.
+    pub fn iter(self) -> impl Iterator<Item = Capability> {
+        Capability::ALL.into_iter().filter(move |capability| self.has(*capability))
+    }
+
+    fn names(self) -> Vec<String> {
+        self.iter().map(|capability| capability.name().to_owned()).collect()
+    }
+
+    /// Ignores the names that a later release has added.
+    fn of_names(names: &[String]) -> Self {
+        let is_named = |capability: &Capability| names.iter().any(|name| name == capability.name());
+        Capability::ALL.into_iter().filter(is_named).collect()
+    }
+}
+
+impl FromIterator<Capability> for CapabilitySet {
+    fn from_iter<T: IntoIterator<Item = Capability>>(capabilities: T) -> Self {
+        Self(capabilities.into_iter().fold(0, |bits, capability| bits | (1 << capability as u64)))
+    }
+}
+
+/// What a node supports, and what its cluster has enabled as far as the node knows.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CapabilityReport {
+    #[serde(deserialize_with = "bounded::list::<_, _, NAMES_MAX>")]
+    supported: Vec<String>,
+    #[serde(deserialize_with = "bounded::list::<_, _, NAMES_MAX>")]
+    enabled: Vec<String>,
+}
+
+impl CapabilityReport {
+    /// Creates a report.
+    #[must_use]
+    pub fn new(supported: CapabilitySet, enabled: CapabilitySet) -> Self {
+        Self { supported: supported.names(), enabled: enabled.names() }
+    }
+
+    /// The capabilities that both the sender and this build support.
+    #[must_use]
+    pub fn supported(&self) -> CapabilitySet {
+        CapabilitySet::of_names(&self.supported)
+    }
+
+    /// Those capabilities of this build that the sender has enabled.
+    #[must_use]
+    pub fn enabled(&self) -> CapabilitySet {
+        CapabilitySet::of_names(&self.enabled)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_capability_reads_back_alone() {
+        for capability in Capability::ALL {
+            let report = CapabilityReport::new(CapabilitySet::all(), [capability].into_iter().collect());
+            assert_eq!(report.enabled().iter().collect::<Vec<_>>(), [capability]);
+            assert_eq!(report.supported(), CapabilitySet::all());
+        }
+    }
+
+    #[test]
+    fn the_names_of_a_later_release_are_ignored() {
+        let report = CapabilityReport { supported: vec!["later".into(), "lan".into()], enabled: Vec::new() };
+        assert_eq!(report.supported().iter().collect::<Vec<_>>(), [Capability::Lan]);
+    }
+}

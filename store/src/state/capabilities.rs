@@ -1,0 +1,58 @@
+//! The record of the capabilities that a node's cluster has enabled. Each has an empty file, which is never removed.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use sustain_proto::internal::{Capability, CapabilitySet};
+
+use crate::sys::disk::Disk;
+
+/// The file that enables a capability. Those of wire version 6 share the one that release 0.2 reads.
+fn file_name(capability: Capability) -> String {
+    if CapabilitySet::of_version_6().has(capability) {
+        "log-format-2".to_owned()
+    } else {
+        format!("capability-{}", capability.name())
+    }
+}
+
+pub(crate) struct EnabledCapabilities {
+    disk: Arc<dyn Disk>,
+    directory: PathBuf,
+    enabled: Mutex<CapabilitySet>,
+}
+
+impl EnabledCapabilities {
+    pub(crate) fn read(disk: Arc<dyn Disk>, directory: &Path) -> Self {
+        let has_file = |capability: &Capability| disk.stamp(&directory.join(file_name(*capability))).is_ok();
+        let enabled = Mutex::new(Capability::ALL.into_iter().filter(has_file).collect());
+        Self { disk, directory: directory.to_owned(), enabled }
+    }
+
+    pub(crate) fn get(&self) -> CapabilitySet {
+        *self.enabled.lock()
+    }
+
+    pub(crate) fn enable(&self, capabilities: CapabilitySet) -> io::Result<()> {
+        for capability in capabilities.iter() {
+            if !self.get().has(capability) {
+                self.create(&file_name(capability))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Creates a file durably, and then enables all capabilities that it stands for.
+    fn create(&self, name: &str) -> io::Result<()> {
+        match self.disk.create(&self.directory.join(name)) {
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
+            _ => self.disk.sync_folder(&self.directory)?,
+        }
+        let added = Capability::ALL.into_iter().filter(|capability| file_name(*capability) == name);
+        let mut enabled = self.enabled.lock();
+        *enabled = enabled.iter().chain(added).collect();
+        Ok(())
+    }
+}
