@@ -6,6 +6,7 @@ mod clients;
 mod daemon;
 mod guest;
 mod plan;
+mod tired_disk;
 mod trial;
 mod vm;
 
@@ -29,7 +30,7 @@ fn run(seed: u64) -> Result<usize, String> {
     fs::create_dir_all(&logs).unwrap();
     let mut random = StdRng::seed_from_u64(seed);
     let plan = Plan::draw(&mut random);
-    let mut bed = Bed::start(plan.third, &logs, random);
+    let mut bed = Bed::start(&plan, &logs, random);
     bed.note(&format!("{plan:?}"));
     let outcome = trial::run(&mut bed, &plan);
     if outcome.is_ok() {
@@ -71,11 +72,11 @@ fn check(seeds: Range<u64>, at_once: u64) {
 }
 
 #[test]
-#[ignore = "takes many minutes and needs root; make soak-node runs it"]
+#[ignore = "needs root; make test-scenarios runs a few seeds, and make soak-node many"]
 fn seeds_lose_nothing() {
     if let Some(config) = daemon::requested_config() {
         return daemon::serve(&config);
     }
     let first = number("SUSTAIN_NODE_SEED", 0);
-    check(first..first + number("SUSTAIN_NODE_SEEDS", 40), number("SUSTAIN_NODE_AT_ONCE", 4));
+    check(first..first + number("SUSTAIN_NODE_SEEDS", 12), number("SUSTAIN_NODE_AT_ONCE", 6));
 }

@@ -14,7 +14,7 @@ use sustain_gossip::internal::WITNESS_DOMAIN;
 use sustain_testkit::http;
 
 use super::daemon;
-use super::plan::{Fault, Third};
+use super::plan::{Fault, Plan, Third};
 use crate::cluster::Cluster;
 use crate::faults::disk::Disk;
 use crate::faults::testbed::{SERVICE, ensure, json_output, move_to_disk, name, retry};
@@ -25,19 +25,24 @@ pub(super) const NODES: [u8; 3] = [0, 1, 2];
 /// The time after which anything that must happen counts as not having happened.
 pub(super) const PATIENCE: Duration = Duration::from_secs(90);
 
+const UPLINK_MEGABITS: u32 = 20;
+
 pub(super) struct Bed {
     /// A hung disk must be repaired before its node is killed, so the disks are dropped first.
     disks: Vec<Disk>,
     pub(super) cluster: Cluster,
     third: Third,
+    disk_delay_ms: u64,
     pub(super) faults: [Option<Fault>; 3],
     logs: PathBuf,
     random: StdRng,
 }
 
 impl Bed {
-    pub(super) fn start(third: Third, logs: &Path, random: StdRng) -> Self {
-        let cluster = Cluster::planned_in_network(&std::env::temp_dir(), 3).unwrap();
+    pub(super) fn start(plan: &Plan, logs: &Path, random: StdRng) -> Self {
+        let Plan { third, disk_delay_ms, .. } = *plan;
+        // The disks' images are in memory, so that a sync takes the seeded time and not that of the host's disk.
+        let cluster = Cluster::planned_in_network("/dev/shm".as_ref(), 3).unwrap();
         let mut disks = Vec::new();
         for node in NODES {
             let path = cluster.config(node.into());
@@ -51,8 +56,10 @@ impl Bed {
             fs::write(&path, config.to_string()).unwrap();
             move_to_disk(&path, "store");
             disks.push(Disk::mount_ext4(path.with_file_name("disk")));
+            cluster.network().limit_upload(node, UPLINK_MEGABITS);
         }
-        let mut bed = Self { disks, cluster, third, faults: [None; 3], logs: logs.to_owned(), random };
+        let mut bed =
+            Self { disks, cluster, third, disk_delay_ms, faults: [None; 3], logs: logs.to_owned(), random };
         NODES.into_iter().for_each(|node| bed.start_node(node));
         bed
     }
@@ -72,7 +79,8 @@ impl Bed {
     }
 
     fn start_node(&mut self, node: u8) {
-        let daemon = daemon::command(&self.cluster.config(node.into()), self.random.random());
+        let daemon =
+            daemon::command(&self.cluster.config(node.into()), self.random.random(), self.disk_delay_ms);
         let mut command = self.cluster.command(node, daemon.get_program().as_ref());
         command.args(daemon.get_args());
         let command = self.disks[usize::from(node)].wrap(&command);

@@ -14,7 +14,7 @@ use super::bed::Bed;
 
 pub(super) const HOST_PORT: u16 = 8080;
 
-const PAUSE: Duration = Duration::from_millis(150);
+const PAUSE: Duration = Duration::from_millis(250);
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Sends one request, and returns the complete reply.

@@ -15,8 +15,8 @@ use sustain_vmdriver::{GuestAgent, GuestCommand, GuestError, GuestExit};
 pub(super) const PAGE_BYTES: usize = 4_096;
 
 /// The disk has one byte for each number. The memory begins with a copy of it.
-pub(super) const DISK_BYTES: usize = 128 << 10;
-pub(super) const MEMORY_BYTES: usize = 1 << 20;
+pub(super) const DISK_BYTES: usize = 32 << 10;
+pub(super) const MEMORY_BYTES: usize = 256 << 10;
 
 /// The number that is in the set while an update is incomplete. No client writes it.
 const UPDATING: usize = 0;

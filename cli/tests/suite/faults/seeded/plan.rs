@@ -4,7 +4,10 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 
-const ROUNDS: usize = 4;
+const ROUNDS: usize = 3;
+
+/// An interval at which only commands cause snapshots.
+pub(super) const HOUR_MS: u64 = 3_600_000;
 
 /// The role of the third node. The other two are PCs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -86,6 +89,8 @@ pub(super) struct Plan {
     pub(super) mode: Mode,
     pub(super) interval_ms: u64,
     pub(super) rebase_after: u32,
+    /// The longest time that a sync or a removal takes.
+    pub(super) disk_delay_ms: u64,
     /// After each round, all faults are repaired and the clients' history is judged.
     pub(super) rounds: Vec<Vec<Step>>,
 }
@@ -95,8 +100,9 @@ impl Plan {
         Self {
             third: pick(random, &[Third::Pc, Third::Pc, Third::Witness, Third::Witness, Third::StorageOnly]),
             mode: pick(random, &[Mode::Sync, Mode::Sync, Mode::Async]),
-            interval_ms: pick(random, &[250, 500, 2_000]),
-            rebase_after: pick(random, &[1, 2, 4]),
+            interval_ms: pick(random, &[250, 500, 2_000, 2_000, HOUR_MS]),
+            rebase_after: pick(random, &[1, 1, 2, 4]),
+            disk_delay_ms: pick(random, &[0, 30, 150]),
             rounds: (0..ROUNDS).map(|_| round(random)).collect(),
         }
     }
@@ -117,6 +123,10 @@ fn fault(random: &mut StdRng, role: Role) -> Step {
 fn wait(random: &mut StdRng) -> Step {
     let most_ms = pick(random, &[100, 1_000, 4_000]);
     Step::Wait { ms: random.random_range(0..most_ms) }
+}
+
+fn pause(random: &mut StdRng) -> Step {
+    Step::Wait { ms: random.random_range(0..300) }
 }
 
 fn command(random: &mut StdRng) -> Step {
@@ -140,9 +150,20 @@ fn command(random: &mut StdRng) -> Step {
 
 fn round(random: &mut StdRng) -> Vec<Step> {
     let mut steps = Vec::new();
-    match random.random_range(0..10) {
-        // Commands without any fault must succeed.
-        0..3 => {
+    match random.random_range(0..12) {
+        // Commands without any fault must succeed, also when one follows another at once.
+        0 => {
+            for _ in 0..8 {
+                steps.extend([Step::Command(Order::Move, Role::Standby), pause(random)]);
+            }
+        }
+        10 => {
+            for mode in [Mode::Sync, Mode::Async].repeat(3) {
+                steps.extend([Step::Command(Order::Set(mode), Role::Primary), pause(random)]);
+            }
+        }
+        11 => steps.extend([Step::CrashVm, wait(random)]),
+        1..3 => {
             for _ in 0..5 {
                 steps.extend([command(random), wait(random)]);
             }

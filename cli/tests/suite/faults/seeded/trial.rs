@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::bed::{Bed, NODES, PATIENCE};
 use super::clients::{Clients, HOST_PORT, History, ask};
-use super::plan::{Fault, Mode, Order, Plan, Role, Step};
+use super::plan::{Fault, HOUR_MS, Mode, Order, Plan, Role, Step};
 use super::vm::GUEST_PORT;
 use crate::faults::testbed::{SERVICE, ensure, name, retry};
 
@@ -23,6 +23,8 @@ const NOTICE: Duration = Duration::from_secs(10);
 #[derive(Default)]
 struct Round {
     has_had_fault: bool,
+    /// Whether a node has had a fault, and not only the VM.
+    has_had_node_fault: bool,
     has_been_async: bool,
     /// The primary, a standby and the third node, as of the round's beginning.
     nodes: [u8; 3],
@@ -38,6 +40,7 @@ pub(super) struct Trial<'a> {
     bed: &'a mut Bed,
     history: Arc<Mutex<History>>,
     round: Round,
+    has_periodic_snapshots: bool,
 }
 
 /// Returns the number of acknowledged writes, or the first violation.
@@ -45,7 +48,8 @@ pub(super) fn run(bed: &mut Bed, plan: &Plan) -> Result<usize, String> {
     create_service(bed, plan)?;
     let history = Arc::default();
     let _clients = Clients::start(bed, &history);
-    let mut trial = Trial { bed, history, round: Round::default() };
+    let has_periodic_snapshots = plan.interval_ms < HOUR_MS;
+    let mut trial = Trial { bed, history, round: Round::default(), has_periodic_snapshots };
     trial.settle()?;
     for steps in &plan.rounds {
         for step in steps {
@@ -87,8 +91,7 @@ impl Trial<'_> {
         self.bed.note(&format!("{step:?}"));
         match step {
             Step::Inject(fault, role) => {
-                self.round.has_had_fault = true;
-                self.bed.inject(fault, self.round.node(role));
+                self.inject(fault, self.round.node(role));
             }
             Step::Repair(role) => self.bed.repair(self.round.node(role)),
             Step::CrashVm => {
@@ -105,6 +108,12 @@ impl Trial<'_> {
             Step::TestVerdict(role) => self.test_verdict(self.round.node(role))?,
         }
         self.history.lock().violation.take().map_or(Ok(()), Err)
+    }
+
+    fn inject(&mut self, fault: Fault, node: u8) {
+        self.round.has_had_fault = true;
+        self.round.has_had_node_fault = true;
+        self.bed.inject(fault, node);
     }
 
     fn ask(&self, node: u8, request: &str) -> Result<String, String> {
@@ -162,8 +171,7 @@ impl Trial<'_> {
         };
         let Some(witness) = self.bed.pcs().into_iter().find(says_safe) else { return Ok(()) };
         self.bed.note(&format!("{} says safe, so {} is killed", name(witness), name(victim)));
-        self.round.has_had_fault = true;
-        self.bed.inject(Fault::Kill, victim);
+        self.inject(Fault::Kill, victim);
         let since = Instant::now();
         retry(PATIENCE, "service after a verdict of safe", || {
             ensure(self.history.lock().served.iter().any(|sent| *sent > Some(since)), || {
@@ -188,9 +196,12 @@ impl Trial<'_> {
             .lock()
             .acknowledged
             .retain(|number| present.contains(number) || !acknowledged.contains(number));
-        let mode = self.await_protection(may_lose)?;
+        // A node that only loses its VM still has all snapshots, so the successor continues from the last.
+        let mode = self.await_protection(may_lose && self.round.has_had_node_fault)?;
         let mut history = self.history.lock();
-        history.promised.extend(present);
+        if mode == Mode::Sync || self.has_periodic_snapshots {
+            history.promised.extend(present);
+        }
         if mode == Mode::Sync {
             history.sync_since.get_or_insert_with(Instant::now);
         }
@@ -199,7 +210,7 @@ impl Trial<'_> {
         let primary = self.bed.primary()?;
         let standby = self.bed.pcs().into_iter().find(|pc| *pc != primary).unwrap();
         let nodes = [primary, standby, 3 - primary - standby];
-        self.round = Round { has_had_fault: false, has_been_async: mode == Mode::Async, nodes };
+        self.round = Round { has_been_async: mode == Mode::Async, nodes, ..Round::default() };
         self.bed.note(&format!("{} is the primary, in mode {mode:?}", name(primary)));
         Ok(())
     }
@@ -219,7 +230,8 @@ impl Trial<'_> {
         })
     }
 
-    /// Waits until the PCs agree on the mode, and a snapshot of the present state is on all of them.
+    /// Waits until the PCs agree on the mode, and the newest snapshot is durable. With periodic snapshots, that
+    /// one has the present state.
     fn await_protection(&self, may_conflict: bool) -> Result<Mode, String> {
         let mut awaited = None;
         retry(PATIENCE, "a protected service", || {
@@ -234,7 +246,8 @@ impl Trial<'_> {
                 return Err("a conflict has just been resolved".to_owned());
             }
             // The snapshot after the running one may have begun already.
-            let seq = *awaited.get_or_insert(health["running_seq"].as_u64().ok_or("no snapshot")? + 2);
+            let ahead = if self.has_periodic_snapshots { 2 } else { 0 };
+            let seq = *awaited.get_or_insert(health["running_seq"].as_u64().ok_or("no snapshot")? + ahead);
             ensure(health["durable_seq"].as_u64() >= Some(seq), || format!("snapshot {seq} is not durable"))?;
             for pc in self.bed.pcs() {
                 let other = self.health(pc)?;

@@ -1,0 +1,120 @@
+//! A real disk whose changes take seeded times, so that commits, pruning and takeovers overlap in many orders.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use rand::Rng;
+use rand::rngs::StdRng;
+use sustain_store::disk::{Disk, DiskEntry, DiskFile, DiskLock, DiskStamp, RealDisk};
+
+#[derive(Debug, Clone)]
+pub(super) struct TiredDisk {
+    random: Arc<Mutex<StdRng>>,
+    /// The longest delay. One change in four has a delay.
+    delay_ms_max: u64,
+}
+
+impl TiredDisk {
+    pub(super) fn new(random: StdRng, delay_ms_max: u64) -> Self {
+        Self { random: Arc::new(Mutex::new(random)), delay_ms_max }
+    }
+
+    fn delay(&self) {
+        let mut random = self.random.lock();
+        let ms = if random.random_ratio(1, 4) { random.random_range(0..=self.delay_ms_max) } else { 0 };
+        drop(random);
+        std::thread::sleep(Duration::from_millis(ms));
+    }
+
+    fn wrap(&self, file: Box<dyn DiskFile>) -> Box<dyn DiskFile> {
+        Box::new(TiredFile { file, disk: self.clone() })
+    }
+}
+
+impl Disk for TiredDisk {
+    fn create_folder(&self, path: &Path) -> io::Result<()> {
+        RealDisk.create_folder(path)
+    }
+
+    fn list(&self, path: &Path) -> io::Result<Vec<DiskEntry>> {
+        RealDisk.list(path)
+    }
+
+    fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
+        RealDisk.create(path).map(|file| self.wrap(file))
+    }
+
+    fn open(&self, path: &Path, write: bool) -> io::Result<Box<dyn DiskFile>> {
+        RealDisk.open(path, write).map(|file| self.wrap(file))
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        RealDisk.rename(from, to)
+    }
+
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        self.delay();
+        RealDisk.remove(path)
+    }
+
+    fn sync_folder(&self, path: &Path) -> io::Result<()> {
+        self.delay();
+        RealDisk.sync_folder(path)
+    }
+
+    fn remove_folder(&self, path: &Path) -> io::Result<()> {
+        RealDisk.remove_folder(path)
+    }
+
+    fn stamp(&self, path: &Path) -> io::Result<DiskStamp> {
+        RealDisk.stamp(path)
+    }
+
+    fn lock(&self, path: &Path) -> io::Result<Box<dyn DiskLock>> {
+        RealDisk.lock(path)
+    }
+
+    fn lock_holder(&self, path: &Path) -> Option<u32> {
+        RealDisk.lock_holder(path)
+    }
+}
+
+#[derive(Debug)]
+struct TiredFile {
+    file: Box<dyn DiskFile>,
+    disk: TiredDisk,
+}
+
+impl DiskFile for TiredFile {
+    fn number(&self) -> io::Result<u64> {
+        self.file.number()
+    }
+
+    fn bytes(&self) -> io::Result<u64> {
+        self.file.bytes()
+    }
+
+    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        self.file.read_at(offset, buffer)
+    }
+
+    fn write_at(&self, offset: u64, buffer: &[u8]) -> io::Result<()> {
+        self.file.write_at(offset, buffer)
+    }
+
+    fn set_bytes(&self, bytes: u64) -> io::Result<()> {
+        self.file.set_bytes(bytes)
+    }
+
+    fn punch(&self, offset: u64, bytes: u64) -> io::Result<()> {
+        self.file.punch(offset, bytes)
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.disk.delay();
+        self.file.sync()
+    }
+}
