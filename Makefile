@@ -32,7 +32,7 @@ IGNORED := $(if $(AFTER_TEST),--ignored,--include-ignored)
 # Runs tests of whole clusters side by side, each with a timeout, and prints their durations. It needs cargo-nextest.
 SCENARIOS = dev/scripts/require-cargo-tools nextest; PATH=$$PATH:/usr/sbin \
 	cargo nextest run --workspace $(CARGO_FLAGS) --test suite --profile scenarios \
-	--test-threads $(or $(THREADS),$$(nproc))
+	--test-threads $(or $(THREADS),$$(($$(nproc) + 1)))
 
 # Runs one test of a fault checker and prints its JSON summary last, also after a failure.
 CHECK_FAULTS = PATH=$$PATH:/usr/sbin $(SUITE) --ignored --exact $(SHOWN) \
@@ -149,7 +149,7 @@ check: ## Lint and run the fast tests (needs cargo-nextest)
 	$(MAKE) lint
 	cargo nextest run --profile check --workspace --lib --bins --tests --test-threads $$((2 * $$(nproc))) $(CARGO_FLAGS)
 
-# The guest is built while the tests compile, and the lints and doctests use the CPU time that waiting tests leave.
+# The guest is built while the tests compile, and the lints and doctests run beside the tests.
 # nextest gets the list of binaries, so that it does not wait for cargo's lock.
 # The recipe calls `make` because a dry run executes $(MAKE).
 .PHONY: test
@@ -168,10 +168,10 @@ test: ## Set up, lint and run the tests that CI runs
 	cargo nextest list --workspace --lib --bins --tests $(CARGO_FLAGS) \
 		--list-type binaries-only --message-format json > $(TARGET_DIR)/tests.json || { wait $$guest; exit 1; }; \
 	wait $$guest; \
-	chrt --idle 0 make test-doc lint-code > $(TARGET_DIR)/lint.log 2>&1 & lint=$$!; \
+	nice -n 5 make test-doc lint-code > $(TARGET_DIR)/lint.log 2>&1 & lint=$$!; \
 	trap 'kill $$lint 2> /dev/null || :' EXIT; \
 	tests=0; \
-	cargo nextest run --profile make --test-threads $$((2 * $$(nproc) + 1)) \
+	cargo nextest run --profile make --test-threads $$((3 * $$(nproc) + 1)) \
 		--binaries-metadata $(TARGET_DIR)/tests.json || tests=$$?; \
 	{ set +x; } 2> /dev/null; \
 	wait $$lint || { cat $(TARGET_DIR)/lint.log >&2; exit 1; }; \
@@ -303,17 +303,18 @@ test-connections: setup-connections ## Test client addresses, UDP, and connectio
 	$(WITH_FIRST_RELEASE) $(SCENARIOS) -- $(IGNORED) connections::
 
 .PHONY: setup-scenarios
-setup-scenarios: setup-archive setup-sync setup-connections
+setup-scenarios: setup-archive setup-sync setup-connections setup-compose
 
 .PHONY: test-scenarios
-test-scenarios: setup-scenarios ## Run test-sync, test-archive and test-connections from one queue (root; THREADS=N)
+test-scenarios: setup-scenarios ## Run test-sync, test-archive, test-connections, a few seeds of soak-node and a Compose boot (root; THREADS=N)
 	$(WITH_SEAWEEDFS) $(WITH_FIRST_RELEASE) $(SCENARIOS) -- $(IGNORED)
 
 .PHONY: test-timed
 test-timed: setup-scenarios ## Enforce the tight bounds on clients' waits and on rates (root; needs an idle machine)
 	export SUSTAIN_TIMED=1; $(WITH_SEAWEEDFS) PATH=$$PATH:/usr/sbin $(SUITE) --include-ignored --nocapture --test-threads 1 \
 		synchronous::availability::guest_answers synchronous::archive:: synchronous::witness::guest_ \
-		guest_keeps_answering_while_its_primary_is_removed guest_on_the_lan_sends_only a_healed_partition_has
+		guest_keeps_answering_while_its_primary_is_removed guest_on_the_lan_sends_only a_healed_partition_has \
+		a_relayed_node_is_served
 
 .PHONY: test-lan
 test-lan: setup-connections ## Test a guest on a LAN, with DHCP, IPv6, SSH and PostgreSQL through the loss of each node (root)
@@ -344,7 +345,7 @@ test-sim: ## Run a few seeds of the replication simulator; make test-slow runs a
 .PHONY: test-sites
 test-sites: ## Check a cluster behind home routers, with changing addresses and slow uplinks (root)
 	dev/scripts/setup-packages iproute2:ip nftables:nft
-	$(call CHECK_FAULTS,wide_area_cluster)
+	export SUSTAIN_TIMED=1; $(call CHECK_FAULTS,wide_area_cluster)
 
 .PHONY: test-mail
 test-mail: guest-mail ## Save, restore, fail over and merge the mail guest

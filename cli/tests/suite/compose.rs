@@ -47,6 +47,29 @@ const STEPS_WITH_WRITES: [Step; 6] = [
     ("new appliance", new_appliance),
 ];
 
+/// Creates the service, which must then answer.
+fn create(bed: &Bed) {
+    // Emulated, this model is an AMD processor, for which Linux needs no page table isolation.
+    let create = format!("service create app {PROJECT} --cpu qemu64 --memory {MEMORY_MIB}M --disk-size 3G");
+    Running::start(bed, 0, &create).finish(bed, 0);
+    assert!(get_at(bed, Subnet::Ipv4.node(1), WEBDIS, "/PING").unwrap().contains("PONG"));
+}
+
+#[test]
+#[ignore = "needs the appliance, its test images and root; make test-scenarios runs it"]
+fn guest_application_starts_and_keeps_its_writes_through_a_kill() {
+    let mut bed = Bed::new();
+    bed.write_env(1, SITE);
+    bed.log_in();
+    create(&bed);
+    bed.wait_until_protected();
+    let writer = Writer::start(&bed);
+    assert_eq!(writer.lost(&bed), 0);
+    bed.kill(bed.primary());
+    assert_eq!(writer.lost(&bed), 0);
+    writer.stop();
+}
+
 #[test]
 #[ignore = "needs the appliance, its test images and root; make test-compose runs it"]
 fn guest_application_survives_the_nemesis() {
@@ -55,10 +78,7 @@ fn guest_application_survives_the_nemesis() {
     refusals(&bed);
     bed.log_in();
     let began = Instant::now();
-    // Emulated, this model is an AMD processor, for which Linux needs no page table isolation.
-    let create = format!("service create app {PROJECT} --cpu qemu64 --memory {MEMORY_MIB}M --disk-size 3G");
-    Running::start(&bed, 0, &create).finish(&bed, 0);
-    assert!(get_at(&bed, Subnet::Ipv4.node(1), WEBDIS, "/PING").unwrap().contains("PONG"));
+    create(&bed);
     let mut report = json!({ "first_answer_s": began.elapsed().as_secs(), "bad_update_undone": false });
 
     // The guest takes long to boot, so the steps share it, and a failure does not hide the later ones.

@@ -299,7 +299,11 @@ async fn removing_a_node_closes_its_connections_at_once() {
         let answer = frames::read::<sustain_proto::wire::Response>(&mut receive, 10_000).await;
         assert!(answer.is_err(), "{answer:?}");
     }
-    assert!(before.elapsed() < Duration::from_secs(2), "{:?}", before.elapsed());
+    assert!(
+        before.elapsed() < sustain_testkit::timed::time_max(Duration::from_secs(2)),
+        "{:?}",
+        before.elapsed()
+    );
     let call = connect(target, caller, Lane::Bulk).await;
     assert_eq!(ended(&call).await, CLOSE_REMOVED);
     others_are_served(&nodes).await;

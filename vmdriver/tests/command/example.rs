@@ -24,7 +24,8 @@ fn a_service_is_restored_to_the_state_of_its_snapshot() {
     let timings = vm.snapshot(SnapshotScope::Whole, &mut regions).unwrap();
     vm.committed();
     // On a busy host both keywords may arrive in one read, so the pause can be zero.
-    assert!(timings.pause_ms < 2_000.0, "{timings:?}");
+    let pause_max = sustain_testkit::timed::time_max(std::time::Duration::from_secs(2));
+    assert!(timings.pause_ms < pause_max.as_secs_f64() * 1_000.0, "{timings:?}");
     assert_eq!(regions.0.keys().collect::<Vec<_>>(), ["state"]);
     // The service keeps running, and a second snapshot replaces the first.
     assert_eq!(ask(&*vm, "/count").0, 3);

@@ -1,5 +1,9 @@
 //! The faults of networks between sites, each judged as one round of the checker.
 
+use std::time::Duration;
+
+use sustain_testkit::timed::time_max;
+
 use rustix::process::Signal;
 
 use super::Trial;
@@ -11,6 +15,10 @@ use crate::faults::testbed::{SERVICE, Testbed, ensure, name};
 const RECONNECT_MAX_MS: u64 = 5_000;
 /// Paths are probed about every 5 s, and a probe takes a few round trips.
 const DIRECT_AGAIN_MAX_MS: u64 = 7_000;
+
+fn is_within(took_ms: u64, tight_ms: u64) -> bool {
+    Duration::from_millis(took_ms) <= time_max(Duration::from_millis(tight_ms))
+}
 /// Longer than the failure detector needs to notice a dead path.
 const DETECTION_MS: u64 = 3_000;
 
@@ -81,7 +89,7 @@ impl Trial<'_, '_> {
             bed.publish_name();
             let reconnect_ms = time_to_contact_ms(bed, &bed.nodes())?;
             figures.reconnect_ms = figures.reconnect_ms.max(Some(reconnect_ms));
-            ensure(reconnect_ms <= RECONNECT_MAX_MS, || format!("contact took {reconnect_ms} ms"))
+            ensure(is_within(reconnect_ms, RECONNECT_MAX_MS), || format!("contact took {reconnect_ms} ms"))
         })
     }
 
@@ -105,7 +113,9 @@ impl Trial<'_, '_> {
             let direct_ms = bed.journal.now_ms() - since_ms;
             bed.note(&format!("  direct again after {direct_ms} ms"));
             figures.direct_again_ms = Some(direct_ms);
-            ensure(direct_ms <= DIRECT_AGAIN_MAX_MS, || format!("the direct path took {direct_ms} ms"))
+            ensure(is_within(direct_ms, DIRECT_AGAIN_MAX_MS), || {
+                format!("the direct path took {direct_ms} ms")
+            })
         })
     }
 
@@ -115,7 +125,9 @@ impl Trial<'_, '_> {
             let status = bed.snapctl(record.primary, &["status"])?;
             let relay = relay(bed, peer(&status, node)).ok_or("the path has no relay")?;
             let contact_ms = lose_site(bed, record, relay)?;
-            ensure(contact_ms <= RECONNECT_MAX_MS, || format!("the other relay took {contact_ms} ms"))
+            ensure(is_within(contact_ms, RECONNECT_MAX_MS), || {
+                format!("the other relay took {contact_ms} ms")
+            })
         })
     }
 
