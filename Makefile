@@ -315,6 +315,8 @@ test-timed: setup-scenarios ## Enforce the tight bounds on clients' waits and on
 		synchronous::availability::guest_answers synchronous::archive:: synchronous::witness::guest_ \
 		guest_keeps_answering_while_its_primary_is_removed guest_on_the_lan_sends_only a_healed_partition_has \
 		a_relayed_node_is_served
+	SUSTAIN_TIMED=1 $(TEST) --lib --test command -- --test-threads 1 removing_a_node_closes_its_connections \
+		a_service_is_restored_to_the_state
 
 .PHONY: test-lan
 test-lan: setup-connections ## Test a guest on a LAN, with DHCP, IPv6, SSH and PostgreSQL through the loss of each node (root)

@@ -4,11 +4,12 @@ use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 use std::time::{Duration, SystemTime};
 
 use rand::Rng;
 use rand::rngs::StdRng;
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use sustain_gossip::internal::WITNESS_DOMAIN;
 use sustain_testkit::http;
@@ -144,12 +145,39 @@ impl Bed {
         }
     }
 
-    /// Runs `snapctl` at a node, and interrupts it after `patience`.
-    pub(super) fn snapctl(&self, node: u8, line: &str, patience: Duration) -> Result<Value, String> {
+    /// A command that runs `snapctl` at a node, and interrupts it after `patience`.
+    fn command(&self, node: u8, line: &str, patience: Duration) -> Command {
         let mut command = run_of("timeout".as_ref());
         command.args(["--kill-after=1", &patience.as_secs().to_string(), PROGRAM, "--json"]);
         command.args(line.split(' ')).arg("--config").arg(self.cluster.config(node.into()));
-        let outcome = json_output(&mut self.disks[usize::from(node)].wrap(&command));
+        self.disks[usize::from(node)].wrap(&command)
+    }
+
+    /// Orders a move at a node, and interrupts the command when the target runs the service.
+    pub(super) fn begin_move(&self, node: u8, target: u8) -> Result<(), String> {
+        let line = format!("move {SERVICE} {}", name(target));
+        let mut command = self.command(node, &line, PATIENCE);
+        let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+        let is_moved =
+            || self.get(target, "/v1/status").is_ok_and(|it| it["services"][0]["role"] == "server");
+        while child.try_wait().unwrap().is_none() {
+            if is_moved() {
+                kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
+                child.wait().unwrap();
+                self.note(&format!("`{line}` at {} is interrupted", name(node)));
+                return Ok(());
+            }
+            std::thread::sleep(Duration::from_millis(100));
+        }
+        let output = child.wait_with_output().unwrap();
+        ensure(output.status.success(), || {
+            format!("`{line}` at {}: {}", name(node), String::from_utf8_lossy(&output.stderr).trim())
+        })
+    }
+
+    /// Runs `snapctl` at a node, and interrupts it after `patience`.
+    pub(super) fn snapctl(&self, node: u8, line: &str, patience: Duration) -> Result<Value, String> {
+        let outcome = json_output(&mut self.command(node, line, patience));
         let outcome = outcome.map_err(|error| format!("`{line}` at {}: {error}", name(node)));
         self.note(&outcome.as_ref().map_or_else(String::clone, |_| format!("`{line}` at {}", name(node))));
         outcome

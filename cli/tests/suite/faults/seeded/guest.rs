@@ -63,6 +63,8 @@ pub(super) struct State {
     pub(super) memory: Pages,
     pub(super) disk: Pages,
     pub(super) run: Run,
+    /// Whether the guest leaves all requests unanswered. The cause is in its host, so no snapshot contains this.
+    pub(super) is_hung: bool,
     pub(super) random: StdRng,
 }
 
@@ -102,6 +104,10 @@ impl State {
                 self.run = Run::Crashed;
                 "ok".to_owned()
             }
+            ["hang"] => {
+                self.is_hung = true;
+                "ok".to_owned()
+            }
             _ => format!("the request is {request:?}"),
         }
     }
@@ -123,6 +129,12 @@ impl Guest {
     fn serve(&self, mut stream: &TcpStream) -> Option<()> {
         let mut request = String::new();
         BufReader::new(stream).read_line(&mut request).ok().filter(|_| request.ends_with('\n'))?;
+        if self.execute(|state| state.is_hung)? {
+            return io::copy(&mut stream, &mut io::sink()).ok().map(drop);
+        }
+        if request.starts_with("GET ") {
+            return stream.write_all(b"HTTP/1.0 200 OK\r\nContent-Length: 0\r\n\r\n").ok();
+        }
         self.execute(|state| stream.write_all(format!("{}\n", state.answer(&request)).as_bytes()))?.ok()
     }
 }

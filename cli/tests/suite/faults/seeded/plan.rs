@@ -58,7 +58,14 @@ const FAULTS: [Fault; 10] = {
 pub(super) enum Order {
     /// Moves the service to a PC that is not its primary.
     Move,
+    /// Like `Move`, but the operator interrupts the command as soon as that PC runs the service.
+    BeginMove,
     Set(Mode),
+    /// Like `Set`, with a new interval of snapshots.
+    Pace {
+        mode: Mode,
+        interval_ms: u64,
+    },
     Restart,
     /// Updates the application. An odd revision fails, and the number is also the time that it takes.
     Update {
@@ -75,6 +82,8 @@ pub(super) enum Step {
     Inject(Fault, Role),
     Repair(Role),
     CrashVm,
+    /// The guest answers nobody on its present host, which only the probe can notice.
+    HangVm,
     Command(Order, Role),
     Wait {
         ms: u64,
@@ -89,7 +98,7 @@ pub(super) struct Plan {
     pub(super) mode: Mode,
     pub(super) interval_ms: u64,
     pub(super) rebase_after: u32,
-    /// The longest time that a sync or a removal takes.
+    /// The longest delay of a change to a disk.
     pub(super) disk_delay_ms: u64,
     /// After each round, all faults are repaired and the clients' history is judged.
     pub(super) rounds: Vec<Vec<Step>>,
@@ -102,7 +111,7 @@ impl Plan {
             mode: pick(random, &[Mode::Sync, Mode::Sync, Mode::Async]),
             interval_ms: pick(random, &[250, 500, 2_000, 2_000, HOUR_MS]),
             rebase_after: pick(random, &[1, 1, 2, 4]),
-            disk_delay_ms: pick(random, &[0, 30, 150]),
+            disk_delay_ms: pick(random, &[0, 30, 150, 300]),
             rounds: (0..ROUNDS).map(|_| round(random)).collect(),
         }
     }
@@ -150,34 +159,40 @@ fn command(random: &mut StdRng) -> Step {
 
 fn round(random: &mut StdRng) -> Vec<Step> {
     let mut steps = Vec::new();
-    match random.random_range(0..12) {
+    match random.random_range(0..13) {
         // Commands without any fault must succeed, also when one follows another at once.
-        0 => {
+        0..2 => {
+            let order = pick(random, &[Order::Move, Order::BeginMove]);
             for _ in 0..8 {
-                steps.extend([Step::Command(Order::Move, Role::Standby), pause(random)]);
+                steps.extend([Step::Command(order, Role::Standby), pause(random)]);
             }
         }
-        10 => {
+        2 => {
             for mode in [Mode::Sync, Mode::Async].repeat(3) {
-                steps.extend([Step::Command(Order::Set(mode), Role::Primary), pause(random)]);
+                let interval_ms = pick(random, &[250, HOUR_MS]);
+                steps.extend([Step::Command(Order::Pace { mode, interval_ms }, Role::Primary), wait(random)]);
             }
         }
-        11 => steps.extend([Step::CrashVm, wait(random)]),
-        1..3 => {
+        3 => steps.extend([pick(random, &[Step::CrashVm, Step::HangVm]), wait(random)]),
+        4..6 => {
             for _ in 0..5 {
                 steps.extend([command(random), wait(random)]);
             }
         }
         // The only PC that runs has missed writes, and its operator tries to get the service back.
-        3 => {
-            steps.extend([Step::Inject(Fault::Kill, Role::Standby), Step::Wait { ms: 3_000 }]);
+        6 => {
+            steps.extend([Step::Inject(Fault::Kill, Role::Standby), Step::Wait { ms: 2_000 }]);
+            if random.random() {
+                steps.push(Step::Inject(Fault::Kill, Role::Other));
+            }
             steps.extend([Step::Inject(Fault::Kill, Role::Primary), Step::Repair(Role::Standby)]);
             for order in [Order::Set(Mode::Async), Order::TakeOver] {
-                steps.extend([Step::Wait { ms: 2_000 }, Step::Command(order, Role::Standby)]);
+                let ms = random.random_range(500..2_000);
+                steps.extend([Step::Wait { ms }, Step::Command(order, Role::Standby)]);
             }
             steps.push(wait(random));
         }
-        4 => {
+        7 => {
             let sick = role(random);
             if random.random() {
                 steps.push(fault(random, sick));

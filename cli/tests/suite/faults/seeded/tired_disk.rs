@@ -13,7 +13,6 @@ use sustain_store::disk::{Disk, DiskEntry, DiskFile, DiskLock, DiskStamp, RealDi
 #[derive(Debug, Clone)]
 pub(super) struct TiredDisk {
     random: Arc<Mutex<StdRng>>,
-    /// The longest delay. One change in four has a delay.
     delay_ms_max: u64,
 }
 
@@ -23,10 +22,23 @@ impl TiredDisk {
     }
 
     fn delay(&self) {
-        let mut random = self.random.lock();
-        let ms = if random.random_ratio(1, 4) { random.random_range(0..=self.delay_ms_max) } else { 0 };
-        drop(random);
+        let ms = self.random.lock().random_range(0..=self.delay_ms_max);
         std::thread::sleep(Duration::from_millis(ms));
+    }
+
+    /// Delays one sync in eight.
+    fn delay_sync(&self) {
+        let is_slow = self.random.lock().random_ratio(1, 8);
+        if is_slow {
+            self.delay();
+        }
+    }
+
+    /// Delays every change to a pack, because those of a real guest are much larger than the fake's.
+    fn delay_pack(&self, path: &Path) {
+        if path.extension().is_some_and(|extension| extension == "pack") {
+            self.delay();
+        }
     }
 
     fn wrap(&self, file: Box<dyn DiskFile>) -> Box<dyn DiskFile> {
@@ -52,16 +64,17 @@ impl Disk for TiredDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.delay_pack(to);
         RealDisk.rename(from, to)
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        self.delay();
+        self.delay_pack(path);
         RealDisk.remove(path)
     }
 
     fn sync_folder(&self, path: &Path) -> io::Result<()> {
-        self.delay();
+        self.delay_sync();
         RealDisk.sync_folder(path)
     }
 
@@ -114,7 +127,7 @@ impl DiskFile for TiredFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.disk.delay();
+        self.disk.delay_sync();
         self.file.sync()
     }
 }

@@ -14,7 +14,7 @@ use super::vm::GUEST_PORT;
 use crate::faults::testbed::{SERVICE, ensure, name, retry};
 
 /// The time for which an operator lets a command run during a fault.
-const SHORT_PATIENCE: Duration = Duration::from_secs(6);
+const SHORT_PATIENCE: Duration = Duration::from_secs(10);
 
 /// How soon after a fault the verdict must be true.
 const NOTICE: Duration = Duration::from_secs(10);
@@ -69,7 +69,8 @@ fn create_service(bed: &Bed, plan: &Plan) -> Result<(), String> {
     let Plan { mode, interval_ms, rebase_after, .. } = plan;
     let line = format!(
         "service create {SERVICE} --kernel {directory}/kernel --forward {HOST_PORT}:{GUEST_PORT} --durability {} \
-         --interval {interval_ms}ms --rebase-after {rebase_after} --keep-last 1 --keep-hourly 0 --keep-daily 0",
+         --interval {interval_ms}ms --rebase-after {rebase_after} --keep-last 1 --keep-hourly 0 --keep-daily 0 \
+         --probe http:/",
         mode_name(*mode)
     );
     bed.snapctl(0, &line, PATIENCE)?;
@@ -94,11 +95,8 @@ impl Trial<'_> {
                 self.inject(fault, self.round.node(role));
             }
             Step::Repair(role) => self.bed.repair(self.round.node(role)),
-            Step::CrashVm => {
-                self.round.has_had_fault = true;
-                // The reply of a synchronous service never leaves.
-                let _ = self.ask(self.round.node(Role::Primary), "crash");
-            }
+            Step::CrashVm => self.break_vm("crash"),
+            Step::HangVm => self.break_vm("hang"),
             // The fault may well refuse the command, which must then do no harm.
             Step::Command(order, role) if self.round.has_had_fault => {
                 let _ = self.command(order, self.round.node(role), SHORT_PATIENCE);
@@ -116,6 +114,12 @@ impl Trial<'_> {
         self.bed.inject(fault, node);
     }
 
+    fn break_vm(&mut self, request: &str) {
+        self.round.has_had_fault = true;
+        // The reply of a synchronous service may never leave.
+        let _ = self.ask(self.round.node(Role::Primary), request);
+    }
+
     fn ask(&self, node: u8, request: &str) -> Result<String, String> {
         let address = self.bed.cluster.address(node);
         self.bed.cluster.network().at(node, || ask(address, request)).map_err(|error| error.to_string())
@@ -123,22 +127,12 @@ impl Trial<'_> {
 
     fn command(&mut self, order: Order, node: u8, patience: Duration) -> Result<(), String> {
         let line = match order {
-            Order::Move => {
-                let primary = if self.round.has_had_fault {
-                    self.round.node(Role::Primary)
-                } else {
-                    self.bed.primary()?
-                };
-                let target = self.bed.pcs().into_iter().find(|pc| *pc != primary).unwrap();
-                format!("move {SERVICE} {}", name(target))
-            }
-            Order::Set(mode) => {
-                if mode == Mode::Async {
-                    self.round.has_been_async = true;
-                    self.history.lock().sync_since = None;
-                }
-                let force = if self.round.has_had_fault { " --force" } else { "" };
-                format!("service set {SERVICE} --durability {}{force}", mode_name(mode))
+            Order::Move => format!("move {SERVICE} {}", name(self.target()?)),
+            Order::BeginMove => return self.bed.begin_move(node, self.target()?),
+            Order::Set(mode) => self.set_line(mode),
+            Order::Pace { mode, interval_ms } => {
+                self.has_periodic_snapshots = interval_ms < HOUR_MS;
+                format!("{} --interval {interval_ms}ms", self.set_line(mode))
             }
             Order::Restart => format!("service restart {SERVICE} --yes"),
             Order::Update { revision } => {
@@ -160,6 +154,24 @@ impl Trial<'_> {
             }
         };
         self.bed.snapctl(node, &line, patience).map(drop)
+    }
+
+    /// Chooses the target of a move.
+    fn target(&self) -> Result<u8, String> {
+        let primary =
+            if self.round.has_had_fault { self.round.node(Role::Primary) } else { self.bed.primary()? };
+        let pcs = self.bed.pcs();
+        Ok(pcs[(usize::from(primary) + 1) % pcs.len()])
+    }
+
+    /// Returns the command that sets a mode, and stops expecting what that mode does not promise.
+    fn set_line(&mut self, mode: Mode) -> String {
+        if mode == Mode::Async {
+            self.round.has_been_async = true;
+            self.history.lock().sync_since = None;
+        }
+        let force = if self.round.has_had_fault { " --force" } else { "" };
+        format!("service set {SERVICE} --durability {}{force}", mode_name(mode))
     }
 
     fn test_verdict(&mut self, victim: u8) -> Result<(), String> {

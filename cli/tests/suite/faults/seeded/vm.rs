@@ -97,7 +97,8 @@ struct Restore {
 
 impl Restore {
     fn new(mode: RestoreMode, mut random: StdRng) -> Self {
-        delay(&mut random);
+        // QEMU takes about this long to start.
+        std::thread::sleep(Duration::from_millis(random.random_range(0..400)));
         Self { mode, files: Mutex::default(), loaded_memory: None, disk: None, random }
     }
 }
@@ -160,6 +161,7 @@ impl FakeVm {
             memory: Pages::new(memory),
             disk: Pages::new(disk),
             run,
+            is_hung: false,
             random: StdRng::from_rng(&mut random),
         };
         let guest = Arc::new(Guest { state: Mutex::new(state), resumed: Condvar::new() });
@@ -280,8 +282,9 @@ impl Vm for FakeVm {
         if self.run() == Run::Off {
             delay(&mut self.random);
             let mut state = self.guest.state.lock();
-            let mut memory = state.disk.bytes.clone();
-            memory.resize(MEMORY_BYTES, 0);
+            let mut memory = vec![0; MEMORY_BYTES];
+            memory[..DISK_BYTES].copy_from_slice(&state.disk.bytes);
+            state.is_hung = false;
             state.memory.write(0, &memory);
             drop(state);
             self.enter(Run::Running);
