@@ -176,7 +176,7 @@ impl Machine {
             Input::Exited { term } => self.exited(now_ms, term),
             Input::Silent { term } => self.unhealthy(now_ms, term),
             Input::Leaving => self.leave(now_ms),
-            Input::Favoured { term } => self.favour(now_ms, term),
+            Input::Favoured { term } => self.favour(term),
             Input::HandedOver { term } => self.handed_over(now_ms, term),
             Input::Kept { term } => self.end_merging(term, "the other nodes have stored this branch"),
             Input::Stopped => self.stopped(now_ms),

@@ -8,10 +8,12 @@ use crate::logic::machine::Machine;
 pub(in crate::logic) const PRIORITY_FAVOURED: u32 = u32::MAX;
 
 impl Machine {
-    /// Accepts the handover from the primary of `term`, if this node could take over now.
-    pub(in crate::logic) fn favour(&mut self, now_ms: u64, term: Term) {
+    /// Accepts the handover from the primary of `term`, if this node can run the service. Only an operator orders a
+    /// move, so an earlier failure on this node no longer counts.
+    pub(in crate::logic) fn favour(&mut self, term: Term) {
         // A term that has ended cannot choose its successor.
-        if self.eligible(now_ms) && self.heard.is_some_and(|heard| heard.term == term) {
+        if self.able() && self.heard.is_some_and(|heard| heard.term == term) {
+            self.penalty_until_ms = 0;
             self.favoured = Some(term);
         }
     }

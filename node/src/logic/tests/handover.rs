@@ -206,6 +206,20 @@ fn the_chosen_node_loses_its_preference_once_its_vm_runs() {
     assert_eq!(cluster.only_primary(), 0);
 }
 
+/// Regression: the node refused for `penalty_ms`, although the status named no obstacle.
+#[test]
+fn a_service_moves_back_to_a_node_on_which_it_has_failed() {
+    let mut cluster = Cluster::new(0);
+    cluster.run(8_000);
+    let (term, ..) = cluster.nodes[0].vm.unwrap();
+    cluster.input(0, Input::Silent { term });
+    cluster.run(3_000);
+    assert_ne!(cluster.only_primary(), 0);
+    cluster.move_to(0);
+    cluster.await_primary();
+    assert_eq!(cluster.only_primary(), 0);
+}
+
 /// Regression: the node waited 5 s for another primary, and held the output of its new VM for that long.
 #[test]
 fn a_handover_ends_when_the_service_returns_to_the_same_node() {
