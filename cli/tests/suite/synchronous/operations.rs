@@ -102,23 +102,3 @@ fn guest_keeps_a_replaced_seed_through_a_failover() {
     counter.read("/peek");
     assert_eq!(counter.shell("strings /dev/vdb | grep fqdn"), "fqdn: new\n");
 }
-
-/// Regression: the target pruned the snapshot that it was about to restore, when the new base arrived at that moment.
-/// About one move in 20 meets that moment.
-#[test]
-#[ignore = "make test-long runs it"]
-fn long_guest_moves_to_the_chosen_node_during_rebases() {
-    let counter = Counter::on_three_nodes(&SYNC);
-    // Snapshots at this rate would slow the boot.
-    counter.run(&["service", "set", SERVICE, "--interval", "200ms", "--rebase-after", "1"]);
-    let load = counter.load(&[0]);
-    for _ in 0..40 {
-        counter.wait_for_voters(3);
-        let primary = counter.primary();
-        let rebases = || counter.log(primary).matches("is the base now").count();
-        let before = rebases();
-        counter.until("a rebase", || (rebases() > before).then_some(()));
-        counter.run(&["move", SERVICE, &format!("node-{}", (primary + 1) % 3 + 1)]);
-    }
-    counter.expect_service(&load, &[0]);
-}

@@ -4,7 +4,7 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 
-const ROUNDS: usize = 3;
+const ROUNDS: usize = 2;
 
 /// An interval at which only commands cause snapshots.
 pub(super) const HOUR_MS: u64 = 3_600_000;

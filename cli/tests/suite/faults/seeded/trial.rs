@@ -242,8 +242,8 @@ impl Trial<'_> {
         })
     }
 
-    /// Waits until the PCs agree on the mode, and the newest snapshot is durable. With periodic snapshots, that
-    /// one has the present state.
+    /// Waits until the PCs agree on the mode and can take over, and the newest snapshot is durable. With periodic
+    /// snapshots, that one has the present state.
     fn await_protection(&self, may_conflict: bool) -> Result<Mode, String> {
         let mut awaited = None;
         retry(PATIENCE, "a protected service", || {
@@ -261,6 +261,8 @@ impl Trial<'_> {
             let ahead = if self.has_periodic_snapshots { 2 } else { 0 };
             let seq = *awaited.get_or_insert(health["running_seq"].as_u64().ok_or("no snapshot")? + ahead);
             ensure(health["durable_seq"].as_u64() >= Some(seq), || format!("snapshot {seq} is not durable"))?;
+            let mut standbys = health["standbys"].as_array().into_iter().flatten();
+            ensure(standbys.all(|it| it["obstacle"].is_null()), || health["standbys"].to_string())?;
             for pc in self.bed.pcs() {
                 let other = self.health(pc)?;
                 let agrees = other["durability"] == health["durability"] && other["leaving_sync"] != true;
