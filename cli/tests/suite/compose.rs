@@ -48,10 +48,10 @@ const STEPS_WITH_WRITES: [Step; 6] = [
 ];
 
 /// Creates the service, which must then answer.
-fn create(bed: &Bed) {
+fn create(bed: &Bed, options: &str) {
     // Emulated, this model is an AMD processor, for which Linux needs no page table isolation.
     let create = format!("service create app {PROJECT} --cpu qemu64 --memory {MEMORY_MIB}M --disk-size 3G");
-    Running::start(bed, 0, &create).finish(bed, 0);
+    Running::start(bed, 0, &(create + options)).finish(bed, 0);
     assert!(get_at(bed, Subnet::Ipv4.node(1), WEBDIS, "/PING").unwrap().contains("PONG"));
 }
 
@@ -61,7 +61,9 @@ fn guest_application_starts_and_keeps_its_writes_through_a_kill() {
     let mut bed = Bed::new();
     bed.write_env(1, SITE);
     bed.log_in();
-    create(&bed);
+    // Checkpoints and snapshots would make the emulated boot take several times as long.
+    create(&bed, " --durability async --interval 1h");
+    Running::start(&bed, 0, "service set app --durability sync --interval 5s").finish(&bed, 0);
     bed.wait_until_protected();
     let writer = Writer::start(&bed);
     assert_eq!(writer.lost(&bed), 0);
@@ -78,7 +80,7 @@ fn guest_application_survives_the_nemesis() {
     refusals(&bed);
     bed.log_in();
     let began = Instant::now();
-    create(&bed);
+    create(&bed, "");
     let mut report = json!({ "first_answer_s": began.elapsed().as_secs(), "bad_update_undone": false });
 
     // The guest takes long to boot, so the steps share it, and a failure does not hide the later ones.

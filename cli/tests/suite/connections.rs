@@ -9,6 +9,7 @@ mod compatibility;
 mod echo;
 pub(crate) mod lan;
 mod proxy_protocol;
+mod saved_boot;
 mod service;
 mod sessions;
 mod shared_ports;

@@ -23,6 +23,7 @@ const SERVICE_PORT: u16 = 8080;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
 const SERVICE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Shorter than `ADMIN_TIMEOUT`, so that a frozen node does not hold up the search for the primary.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -347,15 +348,17 @@ impl Drop for Cluster {
 }
 
 /// Polls until `get` returns a value. `what` names the awaited condition in the error.
+///
+/// The pause grows with the wait, because polls take processor time from what is awaited.
 pub fn try_wait<T>(timeout: Duration, what: &str, mut get: impl FnMut() -> Option<T>) -> io::Result<T> {
-    let deadline = Instant::now() + timeout;
+    let began = Instant::now();
     loop {
         if let Some(value) = get() {
             return Ok(value);
         }
-        if Instant::now() >= deadline {
+        if began.elapsed() >= timeout {
             return Err(io::Error::new(io::ErrorKind::TimedOut, format!("timed out waiting for {what}")));
         }
-        std::thread::sleep(POLL_INTERVAL);
+        std::thread::sleep((began.elapsed() / 20).clamp(POLL_INTERVAL, POLL_INTERVAL_MAX));
     }
 }

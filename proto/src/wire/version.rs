@@ -32,7 +32,7 @@ impl Default for Versions {
 }
 
 impl Versions {
-    /// Creates an inclusive range; `None` if it is empty, or has more than two versions and this build lacks one of them.
+    /// Creates an inclusive range; `None` if it is empty, or has over two versions of which this build lacks one.
     #[must_use]
     pub const fn new(least: u16, greatest: u16) -> Option<Self> {
         let is_own = least >= WIRE_VERSION_MIN && greatest <= WIRE_VERSION;

@@ -13,7 +13,6 @@ use sustain_testkit::process::output;
 
 use super::service::{DNS, HTTP, NAME, NODES, SMTP, Service, TIMEOUT};
 use crate::cluster::Cluster;
-use crate::faults::workload::copy_database_disk;
 use crate::support::PROGRAM;
 
 const ALL_NODES: std::ops::Range<u8> = 0..NODES as u8;
@@ -28,8 +27,8 @@ fn guest_sees_outside_clients_over_tcp_and_udp_without_privileges() {
         return;
     }
     let copies = copy_for_nobody(&[PROGRAM.as_ref()]);
-    let disk = copy_database_disk(copies.path());
     let mut service = Service::planned(Cluster::planned_in_network(copies.path(), NODES as u8).unwrap());
+    super::saved_boot::load(&service);
     let outside = Outside::beside(service.network(), NODES as u8).unwrap();
     for config in (0..NODES).map(|node| service.config(node)) {
         let text = fs::read_to_string(&config).unwrap();
@@ -39,10 +38,9 @@ fn guest_sees_outside_clients_over_tcp_and_udp_without_privileges() {
     let launcher = as_nobody(&copies.path().join("snapctl"));
     service.launcher =
         [launcher.get_program()].into_iter().chain(launcher.get_args()).map(Into::into).collect();
-    let udp = ["--forward", &format!("{DNS}:53/udp")];
-    let mut service = service.with_database(&disk, &udp);
+    let mut service = service.with_database();
 
-    // The guest takes long to boot, so the checks share it, and a failure does not hide the later ones.
+    // The checks share the guest, and a failure does not hide the later ones.
     let checks: [fn(&mut Service, &Outside); 7] = [
         |service, outside| nginx_sees_addresses(service, outside),
         |service, outside| postfix_relays_for_nobody(service, outside),

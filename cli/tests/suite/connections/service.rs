@@ -4,7 +4,6 @@ use std::ffi::OsString;
 use std::fs::File;
 use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
-use std::path::Path;
 use std::time::Duration;
 
 use rustix::process::Signal;
@@ -12,8 +11,8 @@ use serde_json::Value;
 use sustain_testkit::process::output;
 
 use super::echo::Echo;
+use super::saved_boot;
 use crate::cluster::{Cluster, get_text};
-use crate::faults::workload::copy_database_disk;
 use crate::support::{PROGRAM, guest, run_of};
 use crate::synchronous::has_current_voters;
 
@@ -71,11 +70,11 @@ impl Service {
         Self::planned(Cluster::planned(NODES as u8, &[]))
     }
 
-    /// Starts the database guest with its usual options, and with all nodes on loopback.
+    /// Resumes the database guest, with all nodes on loopback.
     pub(super) fn database_on_loopback() -> Self {
         let service = Self::on_loopback();
-        let disk = copy_database_disk(service.directory());
-        service.with_database(&disk, &[])
+        saved_boot::load(&service);
+        service.with_database()
     }
 
     /// Starts the nodes, and the counter guest on the first.
@@ -89,21 +88,24 @@ impl Service {
         self
     }
 
-    /// Starts the nodes, and the database guest in synchronous mode on the first.
-    pub(super) fn with_database(mut self, disk: &Path, options: &[&str]) -> Self {
+    /// Starts nodes that have loaded the saved boot, and runs its synchronous database guest on the first.
+    pub(super) fn with_database(mut self) -> Self {
         (0..NODES).for_each(|node| self.start(node));
-        let forwards = [(HTTP, 80), (SSH, 22), (SMTP, 25), (DNS, 53), (POSTGRES, 5432)]
-            .map(|(host, guest)| format!("--forward={host}:{guest}"));
-        let forwards = forwards.each_ref().map(String::as_str);
-        let usual = ["--durability", "sync", "--disk", disk.to_str().unwrap()];
-        self.create_service(0, NAME, &[&usual[..], &forwards, options].concat());
         self.wait_for_database();
+        if self.primary() != 0 {
+            self.move_to(0);
+            self.wait_until_protected();
+        }
         self
     }
 
-    pub(super) fn wait_for_database(&self) {
+    pub(super) fn wait_for_servers(&self) {
         let script = "systemctl is-system-running --wait || :; pg_isready";
         self.wait_up_to(BOOT_TIMEOUT, "the guest's servers", || self.try_shell(script).ok());
+    }
+
+    pub(super) fn wait_for_database(&self) {
+        self.wait_for_servers();
         self.wait_until_protected();
     }
 

@@ -102,12 +102,17 @@ impl Postgres {
     }
 }
 
-/// Copies the database guest's disk into a directory, and turns off page table isolation and address randomisation.
-/// Under emulation those make a message take Postfix seconds, which would hide the delays that the checkers judge.
-pub(crate) fn copy_database_disk(directory: &Path) -> PathBuf {
+pub(crate) fn database_disk() -> PathBuf {
     let default = Path::new(REPOSITORY).join("target/guest-db");
     let disk = std::env::var_os("SUSTAIN_GUEST_DB_DIR").map_or(default, PathBuf::from).join("disk.raw");
     assert!(disk.exists(), "{} is missing: run `make guest-db`", disk.display());
+    disk
+}
+
+/// Copies the database guest's disk into a directory, and turns off page table isolation and address randomisation.
+/// Under emulation those make a message take Postfix seconds, which would hide the delays that the checkers judge.
+pub(crate) fn copy_database_disk(directory: &Path) -> PathBuf {
+    let disk = database_disk();
     let script = r#"mkdir -p "$1" && cp --sparse=always "$0" "$1/disk.raw" && cd "$1"
         root='disk.raw?offset=1048576'
         debugfs -R 'cat /boot/grub/grub.cfg' "$root" | sed '/^linux /s/$/ mitigations=off norandmaps/' > grub.cfg
