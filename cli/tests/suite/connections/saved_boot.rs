@@ -54,7 +54,8 @@ fn save(saved: &Path) {
     fs::copy(service.config(0), saved.join("config.toml")).unwrap();
 }
 
-/// Boots the guest without snapshots and checkpoints, which would take several times as long, and then protects it.
+/// Boots the guest without snapshots, which would slow it down, and then makes it durable. The service is
+/// asynchronous, because the copy of a log does not vote.
 fn boot() -> Service {
     let mut service = Service::on_loopback();
     (0..NODES).for_each(|node| service.start(node));
@@ -68,9 +69,8 @@ fn boot() -> Service {
     }
     service.create_service(0, NAME, &options.iter().map(String::as_str).collect::<Vec<_>>());
     service.wait_for_servers();
-    service.run(&["service", "set", NAME, "--yes", "--durability", "sync", "--interval", "5s"]);
+    service.run(&["service", "set", NAME, "--interval", "5s"]);
     service.wait_until_protected();
-    service.wait_for_durability(service.primary());
     service
 }
 

@@ -88,14 +88,14 @@ impl Service {
         self
     }
 
-    /// Starts nodes that have loaded the saved boot, and runs its synchronous database guest on the first.
+    /// Starts nodes that have loaded the saved boot, and runs its database guest in synchronous mode on the first.
     pub(super) fn with_database(mut self) -> Self {
         (0..NODES).for_each(|node| self.start(node));
         self.wait_for_database();
-        if self.primary() != 0 {
-            self.move_to(0);
-            self.wait_until_protected();
-        }
+        self.move_to(0);
+        self.run(&["service", "set", NAME, "--yes", "--durability", "sync"]);
+        self.until("synchronous mode", || (self.state(0)["durability"] == "sync").then_some(()));
+        self.wait_until_protected();
         self
     }
 
