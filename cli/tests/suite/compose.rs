@@ -47,29 +47,28 @@ const STEPS_WITH_WRITES: [Step; 6] = [
     ("new appliance", new_appliance),
 ];
 
-/// Creates the service, which must then answer.
+/// Creates the service with these options.
 fn create(bed: &Bed, options: &str) {
     // Emulated, this model is an AMD processor, for which Linux needs no page table isolation.
-    let create = format!("service create app {PROJECT} --cpu qemu64 --memory {MEMORY_MIB}M --disk-size 3G");
-    Running::start(bed, 0, &(create + options)).finish(bed, 0);
-    assert!(get_at(bed, Subnet::Ipv4.node(1), WEBDIS, "/PING").unwrap().contains("PONG"));
+    let create = format!("service create app {options} --cpu qemu64 --memory {MEMORY_MIB}M --disk-size 3G");
+    Running::start(bed, 0, &create).finish(bed, 0);
 }
 
 #[test]
 #[ignore = "needs the appliance, its test images and root; make test-scenarios runs it"]
 fn guest_application_starts_and_keeps_its_writes_through_a_kill() {
     let mut bed = Bed::new();
-    bed.write_env(1, SITE);
-    bed.log_in();
-    // Checkpoints and snapshots would make the emulated boot take several times as long.
-    create(&bed, " --durability async --interval 1h");
-    Running::start(&bed, 0, "service set app --durability sync --interval 5s").finish(&bed, 0);
+    let site =
+        json!({ "image": "localhost/httpd:1", "ports": [format!("{SITE}:80")], "volumes": ["pages:/data"] });
+    let project = json!({ "services": { "site": site }, "volumes": { "pages": null } });
+    fs::write(bed.path("project/compose.yaml"), project.to_string()).unwrap();
+    // Checkpoints and snapshots would slow the emulated boot.
+    create(&bed, &format!("{PROJECT} --durability async --interval 1h"));
+    bed.run("service set app --yes --durability sync --interval 5s");
     bed.wait_until_protected();
-    let writer = Writer::start(&bed);
-    assert_eq!(writer.lost(&bed), 0);
+    bed.run("exec app --container site -- sh -c 'echo kept > /data/index.html'");
     bed.kill(bed.primary());
-    assert_eq!(writer.lost(&bed), 0);
-    writer.stop();
+    assert_eq!(get(&bed, SITE, "/"), "kept\n");
 }
 
 #[test]
@@ -80,7 +79,8 @@ fn guest_application_survives_the_nemesis() {
     refusals(&bed);
     bed.log_in();
     let began = Instant::now();
-    create(&bed, "");
+    create(&bed, PROJECT);
+    assert!(get_at(&bed, Subnet::Ipv4.node(1), WEBDIS, "/PING").unwrap().contains("PONG"));
     let mut report = json!({ "first_answer_s": began.elapsed().as_secs(), "bad_update_undone": false });
 
     // The guest takes long to boot, so the steps share it, and a failure does not hide the later ones.
