@@ -32,7 +32,7 @@ IGNORED := $(if $(AFTER_TEST),--ignored,--include-ignored)
 # Runs tests of whole clusters side by side, each with a timeout, and prints their durations. It needs cargo-nextest.
 SCENARIOS = dev/scripts/require-cargo-tools nextest; PATH=$$PATH:/usr/sbin \
 	cargo nextest run --workspace $(CARGO_FLAGS) --test suite --profile scenarios \
-	--test-threads $(or $(THREADS),$$(($$(nproc) + 1)))
+	--test-threads $(or $(THREADS),$$(nproc))
 
 # Runs one test of a fault checker and prints its JSON summary last, also after a failure.
 CHECK_FAULTS = PATH=$$PATH:/usr/sbin $(SUITE) --ignored --exact $(SHOWN) \
