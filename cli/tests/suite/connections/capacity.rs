@@ -47,7 +47,9 @@ fn resident_kib(service: &Service, node: usize) -> Option<u64> {
 #[ignore = "needs the database guest; make test-connections runs it"]
 #[expect(clippy::print_stdout, reason = "measurements, shown by --nocapture")]
 fn guest_keeps_ten_thousand_connections_through_a_failover() {
-    let mut service = Service::database_on_loopback();
+    // After a saved boot, the nodes' caches would be empty, and count as the connections' memory when they fill.
+    let mut service = super::saved_boot::boot(&["--durability", "sync"]);
+    service.wait_until_protected();
     // The nodes have started, so they do not inherit this.
     let limit = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: limit, maximum: limit }).unwrap();

@@ -45,7 +45,10 @@ fn save(saved: &Path) {
     if saved.exists() {
         fs::remove_dir_all(saved).unwrap();
     }
-    let mut service = boot();
+    // Snapshots would slow the boot. The service is asynchronous, because the copy of a log does not vote.
+    let mut service = boot(&["--interval", "1h"]);
+    service.run(&["service", "set", NAME, "--interval", "5s"]);
+    service.wait_until_protected();
     (0..NODES).for_each(|node| service.signal(node, Signal::KILL));
     for node in 0..NODES {
         service.kill(node);
@@ -54,23 +57,18 @@ fn save(saved: &Path) {
     fs::copy(service.config(0), saved.join("config.toml")).unwrap();
 }
 
-/// Boots the guest without snapshots, which would slow it down, and then makes it durable. The service is
-/// asynchronous, because the copy of a log does not vote.
-fn boot() -> Service {
+/// Boots the database guest on loopback, with these options of `service create`.
+pub(super) fn boot(options: &[&str]) -> Service {
     let mut service = Service::on_loopback();
     (0..NODES).for_each(|node| service.start(node));
-    let mut options = vec![
-        format!("--disk={}", copy_database_disk(service.directory()).display()),
-        "--interval=1h".to_owned(),
-        format!("--forward={DNS}:53/udp"),
-    ];
+    let disk = copy_database_disk(service.directory());
+    let mut usual = vec![format!("--disk={}", disk.display()), format!("--forward={DNS}:53/udp")];
     for (host, guest) in [(HTTP, 80), (SSH, 22), (SMTP, 25), (DNS, 53), (POSTGRES, 5432)] {
-        options.push(format!("--forward={host}:{guest}"));
+        usual.push(format!("--forward={host}:{guest}"));
     }
-    service.create_service(0, NAME, &options.iter().map(String::as_str).collect::<Vec<_>>());
+    let usual: Vec<&str> = usual.iter().map(String::as_str).collect();
+    service.create_service(0, NAME, &[&usual, options].concat());
     service.wait_for_servers();
-    service.run(&["service", "set", NAME, "--interval", "5s"]);
-    service.wait_until_protected();
     service
 }
 
