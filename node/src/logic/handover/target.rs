@@ -8,8 +8,8 @@ use crate::logic::machine::Machine;
 pub(in crate::logic) const PRIORITY_FAVOURED: u32 = u32::MAX;
 
 impl Machine {
-    /// Accepts the handover from the primary of `term`, if this node can run the service. Only an operator orders a
-    /// move, so an earlier failure on this node no longer counts.
+    /// Accepts the handover from the primary of `term`, if this node can run the service. An earlier failure on this
+    /// node no longer counts, because an operator has chosen it, or the guest has lost its LAN link on the primary.
     pub(in crate::logic) fn favour(&mut self, term: Term) {
         // A term that has ended cannot choose its successor.
         if self.able() && self.heard.is_some_and(|heard| heard.term == term) {
