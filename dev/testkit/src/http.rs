@@ -17,6 +17,9 @@ use ureq::unversioned::transport::{
     Buffers, ConnectionDetails, Connector, LazyBuffers, NextTimeout, Transport,
 };
 
+/// Each request fills two new buffers, and with the default size that takes most of its time.
+const BUFFER_BYTES: usize = 8 << 10;
+
 /// A complete response, with any status.
 #[derive(Debug, Clone)]
 pub struct Response {
@@ -61,6 +64,7 @@ pub fn get_unix(socket: &Path, path: &str, timeout: Duration) -> io::Result<Resp
 
 fn config(connect: Duration, read: Duration) -> Config {
     let builder = Config::builder().proxy(None).max_redirects(0).http_status_as_error(false);
+    let builder = builder.input_buffer_size(BUFFER_BYTES).output_buffer_size(BUFFER_BYTES);
     builder.timeout_connect(Some(connect)).timeout_per_read(Some(read)).build()
 }
 
