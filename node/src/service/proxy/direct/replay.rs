@@ -4,6 +4,9 @@
 //! is given the request only if that snapshot was taken before the first byte was forwarded. Otherwise the connection
 //! is closed, and the client must retry.
 //!
+//! A request is replayed once at most. It may be what has crashed the VM, and would then crash every successor, until
+//! the snapshot that they resume from counts as bad.
+//!
 //! For a service that merges branches this is not enough: the lost primary may only be partitioned, and its work may
 //! return. Such a service's requests are never sent to a second primary.
 
@@ -29,6 +32,8 @@ pub(crate) struct ReplayStream<S> {
     forwarded: usize,
     /// Whether `request` holds all bytes received, and nothing has been answered.
     replayable: bool,
+    /// Whether an upstream before the current one has been given the request.
+    is_replay: bool,
     current: Option<Upstream>,
     /// The current upstream's newest snapshot when it was given the first byte.
     since: Option<NewestSnapshot>,
@@ -43,6 +48,7 @@ impl<S> ReplayStream<S> {
             request: Vec::new(),
             forwarded: 0,
             replayable: true,
+            is_replay: false,
             current: None,
             since: None,
         }
@@ -54,11 +60,12 @@ impl<S> ReplayStream<S> {
     }
 
     /// Starts over with this upstream. Returns false if it may already have processed what the client sent to
-    /// another.
+    /// another, or if two others have left that unanswered.
     pub(crate) fn switch_to(&mut self, upstream: Upstream) -> bool {
-        let is_unaffected = |since| !self.is_merged && resumes_before(&upstream, &since);
-        let safe = self.replayable && self.since.is_none_or(is_unaffected);
+        let may_replay = |since| !self.is_merged && !self.is_replay && resumes_before(&upstream, &since);
+        let safe = self.replayable && self.since.is_none_or(may_replay);
         if safe {
+            self.is_replay |= self.since.is_some();
             self.forwarded = 0;
             self.current = Some(upstream);
             self.since = None;
@@ -211,17 +218,17 @@ mod tests {
         );
     }
 
+    /// Regression: a request that crashed the VM was replayed on every node, and the service fell back to an older
+    /// snapshot.
     #[tokio::test]
-    async fn each_successive_primary_is_judged_by_its_own_snapshots() {
+    async fn a_request_reaches_two_primaries_at_most() {
         let mut client = asked(false).await;
         assert!(client.switch_to(upstream(2, Some((1, 7)))));
-        client.read_to_end(&mut Vec::new()).await.unwrap();
-        // The second primary resumed from 7, and got the request before any known snapshot of its own.
-        let mut same = asked(false).await;
-        assert!(same.switch_to(upstream(2, Some((1, 5)))));
-        assert!(same.switch_to(upstream(3, Some((2, 9)))), "the second primary received nothing");
-        assert!(!client.switch_to(upstream(3, Some((2, 8)))));
-        assert!(client.switch_to(upstream(3, Some((1, 5)))), "it excludes the second primary's work");
+        assert!(client.switch_to(upstream(3, Some((2, 9)))), "the second primary received nothing");
+        let mut received = Vec::new();
+        client.read_to_end(&mut received).await.unwrap();
+        assert_eq!(received, b"question");
+        assert!(!client.switch_to(upstream(4, Some((1, 7)))));
     }
 
     #[tokio::test]
