@@ -107,6 +107,10 @@ pub(crate) struct Taken {
     pub(crate) committed_ms: u64,
 }
 
+/// The pauses after the first and after many failures of a snapshot, unless the interval is shorter.
+const RETRY_MS_MIN: u64 = 2_000;
+const RETRY_MS_MAX: u64 = 10_000;
+
 /// The requests for an early snapshot since the last one was committed.
 #[derive(Debug, Clone, Copy)]
 struct Hastened {
@@ -121,6 +125,8 @@ pub(crate) struct Pacer {
     settings: PaceSettings,
     due_ms: u64,
     hastened: Option<Hastened>,
+    /// When the first of the snapshots began that have failed in a row.
+    failing_since_ms: Option<u64>,
     /// The next snapshot does not wait.
     is_forced: bool,
     activity: Activity,
@@ -145,6 +151,7 @@ impl Pacer {
             settings,
             due_ms: now_ms.saturating_add(settings.interval_ms),
             hastened: None,
+            failing_since_ms: None,
             is_forced: false,
             activity: Activity::new(now_ms, &settings),
             window: Window::default(),
@@ -253,6 +260,7 @@ impl Pacer {
 
     pub(crate) fn taken(&mut self, Taken { seq, begun_ms, captured_ms, committed_ms }: Taken) {
         self.activity.saved(begun_ms, &self.settings);
+        self.failing_since_ms = None;
         self.window.sent(committed_ms, seq);
         self.due_ms = self.next_tick_ms(begun_ms, committed_ms);
         // A snapshot that was written in the background may have begun before a request, which then still stands.
@@ -274,13 +282,15 @@ impl Pacer {
         self.delayed(cause, begun_ms + total_ms.max(capture_ms + rest_ms));
     }
 
-    /// A snapshot has failed. It is tried again at the next tick.
+    /// A snapshot has failed. It is tried again at the next tick, or after a pause that doubles if that is sooner.
     pub(crate) fn failed(&mut self, begun_ms: u64, now_ms: u64) {
         self.activity.want(now_ms);
         // One that was requested before the tick must not postpone it.
         if begun_ms >= self.due_ms {
             self.due_ms = self.next_tick_ms(begun_ms, now_ms);
         }
+        let failing_ms = now_ms.saturating_sub(*self.failing_since_ms.get_or_insert(begun_ms));
+        self.due_ms = self.due_ms.min(now_ms + failing_ms.clamp(RETRY_MS_MIN, RETRY_MS_MAX));
     }
 
     /// The tick after one that was handled from `begun_ms` until `now_ms`. After an early snapshot the next follows

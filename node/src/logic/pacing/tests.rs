@@ -282,6 +282,20 @@ fn a_failed_snapshot_is_tried_again_although_the_service_is_idle() {
     assert_eq!(world.begun(&span), [91_000]);
 }
 
+/// Regression: one failure left the service at risk, and refused its moves, for a whole interval.
+#[test]
+fn a_failed_snapshot_is_tried_again_soon_although_the_interval_is_long() {
+    let mut world = World::busy(60 * MINUTE_MS, QUICK);
+    world.pacer.hasten(0, 0);
+    for (now_ms, due_ms) in [(0, 2_000), (2_000, 4_000), (4_000, 8_000), (8_000, 16_000), (16_000, 26_000)] {
+        world.pacer.failed(now_ms, now_ms);
+        assert_eq!(world.pacer.due_ms(), due_ms);
+    }
+    world.now_ms = 16_000;
+    let span = world.run(30 * MINUTE_MS);
+    assert_eq!(world.begun(&span), [26_000]);
+}
+
 /// Each snapshot that a guest requested once postponed the periodic one by an interval. After 321 requests there was
 /// none for five minutes.
 #[test]
