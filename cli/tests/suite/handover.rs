@@ -120,3 +120,33 @@ fn a_service_moves_to_the_requested_node() {
     );
     cluster.signal(2, Signal::CONT);
 }
+
+/// Regression: the target of a failed move stayed preferred, and could win against the target of the next one.
+#[test]
+fn a_move_reaches_its_target_after_a_failed_move_to_another_node() {
+    let bench = Bench::new();
+    let programs = example(&bench);
+    let fault = programs.join("fault");
+    let text = std::fs::read_to_string(programs.join("snapshot")).unwrap();
+    let failing = format!("\n[ ! -e '{}' ] || exit 1\n", fault.display());
+    std::fs::write(programs.join("snapshot"), text.replacen('\n', &failing, 1)).unwrap();
+    let mut cluster = Cluster::planned(3, &[]);
+    for node in 0..3 {
+        cluster.allow(node.into(), &["command-driver"]);
+        cluster.spawn(node);
+    }
+    cluster.create_example(0, "counter", &programs, &["--interval", "1h"]);
+    let status = || cluster.admin(0, "/v1/status").unwrap()["services"][0].clone();
+    // The greater ID would break the tie, so that node is the first target.
+    let mut standbys = status()["standbys"].as_array().unwrap().clone();
+    standbys.sort_by_key(|standby| standby["id"].to_string());
+    let first = standbys[1]["node"].as_str().unwrap();
+    let second = standbys[0]["node"].as_str().unwrap();
+
+    std::fs::write(&fault, "").unwrap();
+    cluster.try_at(0, &["move", "counter", first, "--timeout", "3s"]).unwrap_err();
+    cluster.wait("a failed move", || cluster.log(0).contains("the service cannot be moved").then_some(()));
+    std::fs::remove_file(&fault).unwrap();
+    cluster.wait("another snapshot", || status()["problem"].is_null().then_some(()));
+    assert_eq!(cluster.try_at(0, &["move", "counter", second]).unwrap()["to"], second);
+}

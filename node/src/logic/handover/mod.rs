@@ -2,6 +2,6 @@
 
 pub(crate) mod departure;
 mod rounds;
-pub(super) mod target;
+pub(crate) mod target;
 
 pub use rounds::{HandOver, HandOverStep};

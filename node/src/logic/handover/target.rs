@@ -1,16 +1,25 @@
 //! Moving a service to a specific node: the primary hands it over, and that node outranks all others in the election.
 
-use sustain_proto::Term;
+use sustain_proto::{NodeId, Term};
 
 use crate::logic::machine::Machine;
 
 /// The election priority of a handover target. Every rule prefers it.
 pub(in crate::logic) const PRIORITY_FAVOURED: u32 = u32::MAX;
 
+/// The term whose offer withdraws a node's earlier offers. No primary has it, so earlier releases ignore that offer.
+pub(crate) const fn withdrawal(node: NodeId) -> Term {
+    Term { counter: 0, node, nonce: 0 }
+}
+
 impl Machine {
     /// Accepts the handover from the primary of `term`, if this node can run the service. An earlier failure on this
     /// node no longer counts, because an operator has chosen it, or the guest has lost its LAN link on the primary.
     pub(in crate::logic) fn favour(&mut self, term: Term) {
+        if term == withdrawal(term.node) {
+            self.favoured.take_if(|offered| offered.node == term.node);
+            return;
+        }
         // A term that has ended cannot choose its successor.
         if self.able() && self.heard.is_some_and(|heard| heard.term == term) {
             self.penalty_until_ms = 0;

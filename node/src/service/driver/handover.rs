@@ -101,9 +101,15 @@ impl Driver {
 
     /// Begins the handover of `term` to the standby that has accepted it, unless something else has begun meanwhile.
     pub(super) fn offer_accepted(&mut self, to: NodeId, term: Term) -> Result<(), String> {
-        if self.movable_term()? != term {
-            return Err("its term has changed meanwhile".to_owned());
+        let movable = self.movable_term();
+        if movable != Ok(term) {
+            if !self.handover.is_active() {
+                peers::withdraw_offers(&self.cx, None);
+            }
+            return Err(movable.err().unwrap_or_else(|| "its term has changed meanwhile".to_owned()));
         }
+        // Another standby may have accepted an earlier offer too late, and would compete with this one.
+        peers::withdraw_offers(&self.cx, Some(to));
         self.begin_handover(None, Some(to));
         Ok(())
     }
@@ -224,6 +230,7 @@ impl Driver {
             self.route_clients(self.machine.following());
             self.save(false);
         }
+        peers::withdraw_offers(&self.cx, None);
         self.cx.warn("the service cannot be moved: its state could not be saved and replicated in time");
     }
 }

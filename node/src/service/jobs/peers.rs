@@ -10,6 +10,7 @@ use sustain_store::error_chain;
 use super::Context;
 use crate::limits;
 use crate::logic::branches::PeerAnswer;
+use crate::logic::handover::target::withdrawal;
 use crate::logic::{Input, Machine};
 use crate::service::command::{Answer, Command};
 
@@ -101,4 +102,22 @@ pub(crate) fn offer_handover(cx: &Context, to: NodeId, term: Term, answer: Answe
         let _ = answer.send(Err(refusal));
         None
     });
+}
+
+/// Tells all standbys but `except` that an offer which they may have accepted no longer stands.
+pub(crate) fn withdraw_offers(cx: &Context, except: Option<NodeId>) {
+    for status in cx.cluster.peers() {
+        let peer = status.peer.id;
+        if Some(peer) == except {
+            continue;
+        }
+        let request = Request::Favour { service: cx.service.clone(), term: withdrawal(cx.cluster.node_id()) };
+        let cluster = cx.cluster.clone();
+        let timeout = cx.request_timeout();
+        cx.spawn(async move {
+            // The peer always refuses, because it has accepted nothing.
+            let _ = cluster.request(peer, request, timeout).await;
+            None
+        });
+    }
 }
