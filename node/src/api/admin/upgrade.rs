@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use sustain_gossip::PeerStatus;
-use sustain_proto::internal::Capability;
+use sustain_proto::internal::{Capability, CapabilitySet};
 use sustain_proto::{NodeId, ServiceName, SnapshotId, StoreFormat};
 use sustain_store::NoProgress;
 use sustain_store::internal::Capabilities;
@@ -36,13 +36,14 @@ pub(super) async fn upgrade(state: Arc<AdminState>, call: UpgradeCall) -> Result
             answers = exchange(&state.cluster, &state.store, &peers).await;
         }
     }
-    let log_format_awaits = if capabilities::log_format(&state.store) > 1 {
-        Vec::new()
-    } else if call.logs && !call.dry_run {
-        capabilities::upgrade(&state.cluster, &state.store).await.lacking(Capability::Copies)
-    } else {
-        capabilities::exchange_with_all(&state.cluster, &state.store).await.lacking(Capability::Copies)
-    };
+    let log_format_awaits =
+        if sustain_store::internal::capabilities(&state.store).includes(CapabilitySet::all()) {
+            Vec::new()
+        } else if call.logs && !call.dry_run {
+            capabilities::upgrade(&state.cluster, &state.store).await.lacking(Capability::Copies)
+        } else {
+            capabilities::exchange_with_all(&state.cluster, &state.store).await.lacking(Capability::Copies)
+        };
     let log_format = Some(capabilities::log_format(&state.store));
     let store = state.store.clone();
     let mut services = blocking(move || upgrade::survey(&store)).await?;
