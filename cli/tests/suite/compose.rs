@@ -63,7 +63,7 @@ fn guest_application_starts_and_keeps_its_writes_through_a_kill() {
     let project = json!({ "services": { "site": site }, "volumes": { "pages": null } });
     fs::write(bed.path("project/compose.yaml"), project.to_string()).unwrap();
     // Checkpoints and frequent snapshots would slow the emulated boot.
-    create(&bed, &format!("{PROJECT} --durability async --interval 1m"));
+    create(&bed, &format!("{PROJECT} --durability async --interval 1h"));
     bed.run("service set app --yes --durability sync --interval 5s");
     bed.wait_until_protected();
     bed.run("exec app --container site -- sh -c 'echo kept > /data/index.html'");

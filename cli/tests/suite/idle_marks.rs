@@ -1,4 +1,4 @@
-//! Marks of an idle service.
+//! Marks and commands that wait for a snapshot which is not due for a long time.
 
 use std::fs;
 
@@ -49,4 +49,40 @@ fn a_mark_that_is_given_during_a_failing_snapshot_does_not_wait_for_the_idle_int
         assert!(status()?["snapshot_age_ms"].as_u64() < Some(50_000), "the mark caused no snapshot");
         mark_state(SERVICE, http_of(&cluster, 0), &mark).filter(|state| state == "durable")
     });
+}
+
+/// Regression: these commands took the last periodic snapshot for the present state.
+#[test]
+fn commands_that_need_the_latest_state_do_not_wait_for_a_long_interval() {
+    let bench = Bench::new();
+    let programs = example(&bench);
+    let mut cluster = Cluster::planned(2, &[]);
+    for node in 0..2 {
+        cluster.allow(node.into(), &["command-driver"]);
+        cluster.spawn(node);
+    }
+    cluster.create_example(0, SERVICE, &programs, &["--interval", "1h"]);
+    cluster.try_at(0, &["archive", "set", bench.path("archive").to_str().unwrap()]).unwrap();
+    let seq = || cluster.admin(0, "/v1/status").unwrap()["services"][0]["running_seq"].as_u64().unwrap();
+    let latest = format!("{SERVICE}@latest");
+    for (node, command) in [
+        (0, &["pin", &latest, "--name", "on-the-primary"][..]),
+        (1, &["pin", &latest, "--name", "on-the-standby"]),
+        (0, &["archive", "run"]),
+    ] {
+        let before = seq();
+        cluster.try_at(node, command).unwrap();
+        cluster.wait("a new snapshot", || (seq() > before).then_some(()));
+    }
+    let pins = cluster.admin(1, "/v1/pins").unwrap();
+    assert_ne!(pins[0]["snapshot"], pins[1]["snapshot"]);
+    assert_eq!(pins.as_array().unwrap().len(), 2);
+
+    let warns = |cluster: &Cluster, name| {
+        let pinned = cluster.try_at(1, &["pin", &latest, "--name", name]).unwrap();
+        pinned["warnings"].to_string().contains("may lack recent writes")
+    };
+    assert!(!warns(&cluster, "with-a-primary"));
+    cluster.kill_with_vm(0);
+    assert!(warns(&cluster, "without-a-primary"));
 }

@@ -193,14 +193,14 @@ fn every_command_accepts_every_name_of_a_snapshot() {
     let mut cluster = Cluster::planned(1, &[]);
     cluster.allow(0, &["command-driver"]);
     cluster.spawn(0);
-    // With this interval, only commands cause snapshots.
+    // With this interval only commands cause snapshots, and once the service has stopped, none does.
     cluster.create_example(0, "web", &programs, &["--interval", "1h"]);
+    cluster.try_at(0, &["service", "restart", "web", "--yes"]).unwrap();
     cluster.try_at(0, &["service", "stop", "web", "--yes"]).unwrap();
-    cluster.try_at(0, &["service", "start", "web"]).unwrap();
     let option = format!("--config={}", cluster.config(0).display());
     let node = Subject { bench: &bench, option, scope: Scope::Service };
     node.check_all();
-    cluster.kill_with_vm(0);
+    cluster.kill(0);
     assert_eq!(node.json("ls good", "")["entries"][0]["name"], "lost+found");
 }
 

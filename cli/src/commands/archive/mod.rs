@@ -34,9 +34,8 @@ enum ArchiveCommand {
     Set(set::SetArgs),
     /// Upload the services' snapshots now, and apply the retention
     ///
-    /// The node waits up to 10 s for a new snapshot of each service whose interval is shorter than that, and then
-    /// uploads the newest. It continues if this command is interrupted. The exit code is 3 if only some services were
-    /// uploaded.
+    /// The node waits up to 10 s for a new snapshot of each service, and then uploads the newest. It continues if
+    /// this command is interrupted. The exit code is 3 if only some services were uploaded.
     Run,
     Ls(ls::LsArgs),
     Verify(verify::VerifyArgs),

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
+use sustain_node::admin::ServiceCall;
 use sustain_node::admin::services::{Changed, DeleteCall};
 use sustain_node::config::{Bytes, ServiceSpec};
 use sustain_node::internal::{appliance_probe, exit, routes};
@@ -175,6 +176,10 @@ impl NewApplication {
             self.stager.stage(&self.revision)?;
             self.stager.start(&self.revision, self.args.health_timeout)?;
             self.stager.finish(&self.revision)?;
+            // A daemon of an earlier release lacks this route.
+            if let Ok(Some(next)) = client.post(routes::SAVE, &ServiceCall { service: service.clone() }) {
+                return Ok(next.seq);
+            }
             let newest = client.status()?.service(service).and_then(|it| it.status.running_seq);
             // This request keeps the service from idling, so another snapshot follows.
             self.stager.installed()?;

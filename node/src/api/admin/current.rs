@@ -1,15 +1,23 @@
 //! Makes `SERVICE@latest` include everything that a running service has done so far.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use sustain_proto::wire::{Request, Response};
+use sustain_proto::wire::{PowerState, Request, Response};
 use sustain_proto::{Held, ServiceName};
 
 use super::gather;
+use super::lifecycle::{control, send};
 use super::state::AdminState;
+use super::types::ServiceCall;
+use crate::failure::Failure;
+use crate::service::requests::{self, Progress};
 
 /// The longest wait for such a snapshot.
 const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The longest interval whose next periodic snapshot is worth waiting for.
+const INTERVAL_MAX: Duration = Duration::from_secs(5);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -20,22 +28,50 @@ pub(super) enum Place {
     ThisNode,
 }
 
+/// What is known about the newest snapshot.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Latest {
+    /// It has all work from before the call, or the service does no work.
+    Current,
+    MayBeOld,
+}
+
 /// Waits for the next snapshot. Without a primary, or with a slow one, the newest existing snapshot must do.
-pub(super) async fn wait_for_current(state: &AdminState, service: &ServiceName, place: Place) {
+pub(super) async fn wait_for_current(state: &AdminState, service: &ServiceName, place: Place) -> Latest {
+    // Pushed files have no handle.
+    let Ok(handle) = state.handle_of(service) else { return Latest::Current };
     let wait = async {
-        let mark = next_snapshot(state, service).await?;
+        let Some(mark) = next_snapshot(state, service).await else {
+            let (_, health) = handle.report().await?;
+            return (health.power == Some(PowerState::Stopped)).then_some(Latest::Current);
+        };
         while newest(state, service, place).await.is_none_or(|newest| newest < mark) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        Some(())
+        Some(Latest::Current)
     };
-    let _ = tokio::time::timeout(TIMEOUT, wait).await;
+    tokio::time::timeout(TIMEOUT, wait).await.ok().flatten().unwrap_or(Latest::MayBeOld)
 }
 
-/// The first snapshot that includes all work so far, unless none is due soon.
+/// The handler of [`SAVE`](super::routes::SAVE).
+pub(super) async fn save(state: Arc<AdminState>, call: ServiceCall) -> Result<Option<Held>, Failure> {
+    state.handle_of(&call.service)?;
+    Ok(next_snapshot(&state, &call.service).await)
+}
+
+/// The first snapshot that includes all work so far, unless none is due soon. If the interval is long, the primary is
+/// asked for an early one, which needs the service's key and wire version 7.
 async fn next_snapshot(state: &AdminState, service: &ServiceName) -> Option<Held> {
     let interval = Duration::from_millis(state.settings_of(service)?.interval.as_millis());
-    let handle = state.handle_of(service).ok().filter(|_| interval < TIMEOUT)?;
+    let handle = state.handle_of(service).ok()?;
+    if interval > INTERVAL_MAX
+        && let Ok(Ok(Progress::Saving(next))) = send(control(state, &handle), &requests::Request::Save).await
+    {
+        return next;
+    }
+    if interval >= TIMEOUT {
+        return None;
+    }
     let primary = (*handle.leader().borrow())?.node;
     if primary == state.cluster.node_id() {
         return handle.mark().await.ok();

@@ -180,7 +180,7 @@ pub(super) fn handle_with_key(state: &AdminState, service: &ServiceName) -> Resu
     Ok(handle)
 }
 
-async fn send(control: ControlClient<'_>, request: &Request) -> Result<Response, SendError> {
+pub(super) async fn send(control: ControlClient<'_>, request: &Request) -> Result<Response, SendError> {
     let invalid = |error: serde_json::Error| {
         SendError::Refused(Failure::new(exit::FAILURE, format!("invalid control message: {error}")))
     };

@@ -8,7 +8,7 @@ use sustain_proto::NodeId;
 use sustain_store::NamedPin;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::current::{Place, wait_for_current};
+use super::current::{Latest, Place, wait_for_current};
 use super::lifecycle::control;
 use super::state::AdminState;
 use super::types::Warned;
@@ -31,8 +31,14 @@ pub struct Pinned {
 }
 
 pub(super) async fn pin(state: Arc<AdminState>, call: PinCall) -> Result<Warned<Pinned>, Failure> {
-    if let Some(service) = call.snapshot.strip_suffix("@latest").and_then(|name| name.parse().ok()) {
-        wait_for_current(&state, &service, Place::ThisNode).await;
+    let mut warnings = Vec::new();
+    if let Some(service) = call.snapshot.strip_suffix("@latest").and_then(|name| name.parse().ok())
+        && wait_for_current(&state, &service, Place::ThisNode).await == Latest::MayBeOld
+    {
+        warnings.push(format!(
+            "no new snapshot of {service} has arrived, so the pin may lack recent writes; \
+             `snapctl log {service}` shows when its snapshot was taken"
+        ));
     }
     if let Some(pin) = awaited(&state).await.iter().find(|pin| Some(&pin.name) == call.name.as_ref()) {
         return Err(Failure::new(
@@ -44,7 +50,6 @@ pub(super) async fn pin(state: Arc<AdminState>, call: PinCall) -> Result<Warned<
     let store = state.store.clone();
     let pin = blocking(move || upkeep::pin(&store, &call)).await?;
     let mut held_by = vec![state.config.name.clone()];
-    let mut warnings = Vec::new();
     if state.definitions.get(&pin.service).is_some() {
         match share(&state, &pin).await {
             Ok((shared, answers)) => {

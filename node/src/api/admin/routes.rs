@@ -5,8 +5,8 @@ use std::marker::PhantomData;
 use axum::http::Method;
 use serde::Serialize;
 use serde_json::Value;
-use sustain_proto::ServiceName;
 use sustain_proto::wire::PowerState;
+use sustain_proto::{Held, ServiceName};
 use sustain_store::{NamedPin, ServiceKeys, VerifyReport};
 
 use super::access::{AccessCall, AccessReply, ExportCall};
@@ -71,6 +71,8 @@ routes! {
     GATHER_PROGRESS: Get<GatherQuery, Option<GatherProgress>> = "/v1/gather";
     /// Lists a service's snapshots on this node, oldest first.
     LOG: Get<ServiceCall, Vec<LogEntry>> = "/v1/log";
+    /// Makes a snapshot with all of a running service's work so far due within seconds, and returns its position.
+    SAVE: Post<ServiceCall, Option<Held>> = "/v1/save";
     /// Turns the newest delta of pushed files into a base.
     REBASE: Post<RebaseCall, RebaseOutput> = "/v1/rebase";
     /// Collects garbage.

@@ -47,6 +47,7 @@ pub(super) fn handlers() -> Handlers {
     handlers.query(routes::HAS_GATEWAY, status::has_gateway);
     handlers.post_with_query(routes::PUSH, snapshots::push);
     handlers.query(routes::LOG, snapshots::log);
+    handlers.post(routes::SAVE, super::current::save);
     handlers.post(routes::VERIFY, snapshots::verify);
     handlers.post(routes::DRILL, snapshots::drill);
     handlers.post_with_query(routes::GATHER, gather::gather);

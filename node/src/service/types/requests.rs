@@ -19,6 +19,8 @@ pub(crate) enum Request {
     Run(Order),
     /// Does the same for a start with a new cloud-init seed.
     RunWithSeed(Order, Seed),
+    /// Asks the primary for an early snapshot, however long the interval.
+    Save,
 }
 
 /// The contents of a cloud-init seed.
@@ -84,6 +86,8 @@ pub(crate) enum Progress {
     /// The hardware would boot.
     Fits,
     Done(Outcome),
+    /// This snapshot will be the first that includes all work so far. There is none while the VM does not run.
+    Saving(Option<Held>),
 }
 
 pub(crate) type Response = Result<Progress, Failure>;

@@ -148,6 +148,13 @@ impl Driver {
             // The caller may have gone.
             Request::Run(order) => _ = answer.send(self.run_order(order, None)),
             Request::RunWithSeed(order, seed) => _ = answer.send(self.run_order(order, Some(seed))),
+            Request::Save => {
+                let next = self.mark().ok();
+                if next.is_some() {
+                    self.vm.send(VmCommand::Hasten);
+                }
+                let _ = answer.send(Ok(Progress::Saving(next)));
+            }
             Request::Check(hardware) => {
                 let used_bytes = match &self.local.hardware {
                     Some(running) if !self.local.is_off => running.memory_bytes,
