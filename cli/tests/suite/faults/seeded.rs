@@ -12,6 +12,7 @@ mod vm;
 
 use std::fs;
 use std::ops::Range;
+use std::panic::catch_unwind;
 use std::path::Path;
 
 use parking_lot::Mutex;
@@ -53,7 +54,7 @@ fn check(seeds: Range<u64>, at_once: u64) {
         for _ in 0..at_once {
             scope.spawn(|| {
                 while let Some(seed) = next() {
-                    let outcome = run(seed);
+                    let outcome = catch_unwind(|| run(seed)).unwrap_or_else(|_| Err("a panic".to_owned()));
                     match &outcome {
                         Ok(writes) => println!("seed {seed}: {writes} writes"),
                         Err(violation) => println!("seed {seed} has failed: {violation}"),

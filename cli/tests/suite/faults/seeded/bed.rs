@@ -185,8 +185,20 @@ impl Bed {
 
     /// Applies a revision as `service update` does once it has staged it, and returns whether that was undone.
     pub(super) fn update(&self, node: u8, revision: u64, patience: Duration) -> Result<bool, String> {
-        let body = json!({ "service": SERVICE, "revision": revision, "timeout_ms": 10_000 }).to_string();
-        let head = "POST /v1/update HTTP/1.0\r\nContent-Type: application/json\r\nContent-Length";
+        let body = json!({ "service": SERVICE, "revision": revision, "timeout_ms": 10_000 });
+        Ok(self.post(node, "/v1/update", &body, patience)?["undone"].is_string())
+    }
+
+    /// Calls a route of a node's admin API.
+    pub(super) fn post(
+        &self,
+        node: u8,
+        path: &str,
+        body: &Value,
+        patience: Duration,
+    ) -> Result<Value, String> {
+        let body = body.to_string();
+        let head = format!("POST {path} HTTP/1.0\r\nContent-Type: application/json\r\nContent-Length");
         let mut response = String::new();
         let mut exchange = || {
             let mut stream = UnixStream::connect(self.cluster.admin_socket(node.into()))?;
@@ -194,9 +206,10 @@ impl Bed {
             write!(stream, "{head}: {}\r\n\r\n{body}", body.len())?;
             stream.read_to_string(&mut response)
         };
-        exchange().map_err(|error| format!("the update at {}: {error}", name(node)))?;
-        ensure(response.starts_with("HTTP/1.0 200"), || format!("the update at {}: {response}", name(node)))?;
-        Ok(response.contains(r#""undone""#))
+        exchange().map_err(|error| format!("{path} at {}: {error}", name(node)))?;
+        ensure(response.starts_with("HTTP/1.0 200"), || format!("{path} at {}: {response}", name(node)))?;
+        let (_, body) = response.split_once("\r\n\r\n").unwrap_or_default();
+        serde_json::from_str(body).map_err(|error| format!("{path} at {}: {error}", name(node)))
     }
 
     /// Reads a route of a node's admin API.

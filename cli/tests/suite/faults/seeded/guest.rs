@@ -15,11 +15,23 @@ use sustain_vmdriver::{GuestAgent, GuestCommand, GuestError, GuestExit};
 pub(super) const PAGE_BYTES: usize = 4_096;
 
 /// The disk has one byte for each number. The memory begins with a copy of it.
-pub(super) const DISK_BYTES: usize = 32 << 10;
-pub(super) const MEMORY_BYTES: usize = 256 << 10;
+pub(super) const DISK_BYTES: usize = 192 << 10;
+pub(super) const MEMORY_BYTES: usize = 320 << 10;
+
+/// The memory ends with a hash of the rest.
+const HASH_OFFSET: usize = MEMORY_BYTES - blake3::OUT_LEN;
+
+/// The greatest number that has a byte.
+const NUMBER_MAX: usize = 16_383;
 
 /// The number that is in the set while an update is incomplete. No client writes it.
 const UPDATING: usize = 0;
+
+/// The offset of a number's byte. Successive numbers are on different pages, so no write repairs a page that was lost.
+const fn offset_of(number: usize) -> usize {
+    let pages = DISK_BYTES / PAGE_BYTES;
+    number * 17 % pages * PAGE_BYTES + number / pages
+}
 
 /// The contents of the memory or the disk.
 #[derive(Clone)]
@@ -65,39 +77,77 @@ pub(super) struct State {
     pub(super) run: Run,
     /// Whether the guest leaves all requests unanswered. The cause is in its host, so no snapshot contains this.
     pub(super) is_hung: bool,
+    /// Whether the memory did not match its hash when it was restored.
+    pub(super) is_damaged: bool,
     pub(super) random: StdRng,
 }
 
 impl State {
+    /// Starts the program on the disk's contents.
+    pub(super) fn boot(&mut self) {
+        let mut memory = vec![0; MEMORY_BYTES];
+        memory[..DISK_BYTES].copy_from_slice(&self.disk.bytes);
+        self.memory.write(0, &memory);
+        self.is_hung = false;
+        self.write_hash();
+    }
+
+    fn hash(&self) -> [u8; blake3::OUT_LEN] {
+        blake3::hash(&self.memory.bytes[..HASH_OFFSET]).into()
+    }
+
+    fn write_hash(&mut self) {
+        self.memory.write(HASH_OFFSET, &self.hash());
+    }
+
+    /// Compares a restored memory with its hash.
+    pub(super) fn verify(&mut self) {
+        self.is_damaged = self.memory.bytes[HASH_OFFSET..] != self.hash();
+    }
+
+    /// Says what is wrong with the state, if anything is.
+    fn damage(&self) -> Option<&'static str> {
+        if self.is_damaged {
+            return Some("the restored memory does not match its hash");
+        }
+        let is_torn = self.memory.bytes[..DISK_BYTES] != self.disk.bytes;
+        is_torn.then_some("the memory and the disk are from different instants")
+    }
+
+    fn has(&self, number: usize) -> bool {
+        self.disk.bytes[offset_of(number)] == 1
+    }
+
     fn set(&mut self, number: usize, is_present: bool) {
-        self.memory.write(number, &[is_present.into()]);
-        self.disk.write(number, &[is_present.into()]);
+        self.memory.write(offset_of(number), &[is_present.into()]);
+        self.disk.write(offset_of(number), &[is_present.into()]);
         let mut noise = [0; PAGE_BYTES];
         self.random.fill_bytes(&mut noise);
         let page = self.random.random_range(DISK_BYTES / PAGE_BYTES..MEMORY_BYTES / PAGE_BYTES);
         self.memory.write(page * PAGE_BYTES, &noise);
+        self.write_hash();
     }
 
     /// `add N M` adds N, and says whether M is present. `list` returns all numbers.
     fn answer(&mut self, request: &str) -> String {
-        if self.memory.bytes[..DISK_BYTES] != self.disk.bytes {
-            return "the memory and the disk are from different instants".to_owned();
+        if let Some(damage) = self.damage() {
+            return damage.to_owned();
         }
-        if self.disk.bytes[UPDATING] == 1 {
+        if self.has(UPDATING) {
             return "half an update is served".to_owned();
         }
         match request.split_whitespace().collect::<Vec<_>>()[..] {
             ["add", number, known] => {
                 self.set(number.parse().unwrap(), true);
                 let known: usize = known.parse().unwrap();
-                if known == UPDATING || self.disk.bytes[known] == 1 {
+                if known == UPDATING || self.has(known) {
                     "ok".to_owned()
                 } else {
                     format!("the state lacks {known}")
                 }
             }
             ["list"] => {
-                let present = (0..DISK_BYTES).filter(|number| self.disk.bytes[*number] == 1);
+                let present = (0..=NUMBER_MAX).filter(|number| self.has(*number));
                 present.map(|number| format!("{number} ")).collect::<String>() + "ok"
             }
             ["crash"] => {
@@ -133,7 +183,12 @@ impl Guest {
             return io::copy(&mut stream, &mut io::sink()).ok().map(drop);
         }
         if request.starts_with("GET ") {
-            return stream.write_all(b"HTTP/1.0 200 OK\r\nContent-Length: 0\r\n\r\n").ok();
+            // A drill asks only this, so the answer must tell of damage too.
+            let status =
+                if self.execute(|state| state.damage())?.is_some() { "500 Damaged" } else { "200 OK" };
+            return stream
+                .write_all(format!("HTTP/1.0 {status}\r\nContent-Length: 0\r\n\r\n").as_bytes())
+                .ok();
         }
         self.execute(|state| stream.write_all(format!("{}\n", state.answer(&request)).as_bytes()))?.ok()
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::bed::{Bed, NODES, PATIENCE};
 use super::clients::{Clients, HOST_PORT, History, ask};
@@ -41,6 +41,8 @@ pub(super) struct Trial<'a> {
     history: Arc<Mutex<History>>,
     round: Round,
     has_periodic_snapshots: bool,
+    /// The mode that was last ordered, unless a fault may have defeated that order.
+    mode: Option<Mode>,
 }
 
 /// Returns the number of acknowledged writes, or the first violation.
@@ -49,7 +51,8 @@ pub(super) fn run(bed: &mut Bed, plan: &Plan) -> Result<usize, String> {
     let history = Arc::default();
     let _clients = Clients::start(bed, &history);
     let has_periodic_snapshots = plan.interval_ms < HOUR_MS;
-    let mut trial = Trial { bed, history, round: Round::default(), has_periodic_snapshots };
+    let mut trial =
+        Trial { bed, history, round: Round::default(), has_periodic_snapshots, mode: Some(plan.mode) };
     trial.settle()?;
     for steps in &plan.rounds {
         for step in steps {
@@ -153,7 +156,11 @@ impl Trial<'_> {
                 return Ok(());
             }
         };
-        self.bed.snapctl(node, &line, patience).map(drop)
+        self.bed.snapctl(node, &line, patience)?;
+        if self.mode == Some(Mode::Sync) {
+            self.history.lock().sync_since.get_or_insert_with(Instant::now);
+        }
+        Ok(())
     }
 
     /// Chooses the target of a move.
@@ -170,6 +177,7 @@ impl Trial<'_> {
             self.round.has_been_async = true;
             self.history.lock().sync_since = None;
         }
+        self.mode = Some(mode).filter(|_| !self.round.has_had_fault);
         let force = if self.round.has_had_fault { " --force" } else { "" };
         format!("service set {SERVICE} --durability {}{force}", mode_name(mode))
     }
@@ -182,6 +190,9 @@ impl Trial<'_> {
             self.bed.get(*node, "/v1/status").is_ok_and(|status| status["verdicts"][0]["safety"] == "safe")
         };
         let Some(witness) = self.bed.pcs().into_iter().find(says_safe) else { return Ok(()) };
+        // Killing a node that has a fault already would show nothing.
+        let is_healthy = |node: &u8| self.bed.faults[usize::from(*node)].is_none();
+        let Some(victim) = [victim].into_iter().chain(NODES).find(is_healthy) else { return Ok(()) };
         self.bed.note(&format!("{} says safe, so {} is killed", name(witness), name(victim)));
         self.inject(Fault::Kill, victim);
         let since = Instant::now();
@@ -210,10 +221,11 @@ impl Trial<'_> {
             .retain(|number| present.contains(number) || !acknowledged.contains(number));
         // A node that only loses its VM still has all snapshots, so the successor continues from the last.
         let mode = self.await_protection(may_lose && self.round.has_had_node_fault)?;
+        ensure(*self.mode.get_or_insert(mode) == mode, || {
+            format!("the mode is {mode:?}, against the order")
+        })?;
         let mut history = self.history.lock();
-        if mode == Mode::Sync || self.has_periodic_snapshots {
-            history.promised.extend(present);
-        }
+        history.promised.extend(present);
         if mode == Mode::Sync {
             history.sync_since.get_or_insert_with(Instant::now);
         }
@@ -242,8 +254,7 @@ impl Trial<'_> {
         })
     }
 
-    /// Waits until the PCs agree on the mode and can take over, and the newest snapshot is durable. With periodic
-    /// snapshots, that one has the present state.
+    /// Waits until the PCs agree on the mode and can take over, and the present state is durable.
     fn await_protection(&self, may_conflict: bool) -> Result<Mode, String> {
         let mut awaited = None;
         retry(PATIENCE, "a protected service", || {
@@ -257,9 +268,10 @@ impl Trial<'_> {
                 self.bed.snapctl(primary, &format!("resolve {SERVICE} --keep {keep}"), PATIENCE)?;
                 return Err("a conflict has just been resolved".to_owned());
             }
-            // The snapshot after the running one may have begun already.
-            let ahead = if self.has_periodic_snapshots { 2 } else { 0 };
-            let seq = *awaited.get_or_insert(health["running_seq"].as_u64().ok_or("no snapshot")? + ahead);
+            let seq = match awaited {
+                Some(seq) => seq,
+                None => *awaited.insert(self.present_snapshot(primary, &health)?),
+            };
             ensure(health["durable_seq"].as_u64() >= Some(seq), || format!("snapshot {seq} is not durable"))?;
             let mut standbys = health["standbys"].as_array().into_iter().flatten();
             ensure(standbys.all(|it| it["obstacle"].is_null()), || health["standbys"].to_string())?;
@@ -270,6 +282,20 @@ impl Trial<'_> {
             }
             Ok(if health["durability"] == "sync" { Mode::Sync } else { Mode::Async })
         })
+    }
+
+    /// The number of a snapshot that has the present state, if necessary with its log.
+    fn present_snapshot(&self, primary: u8, health: &Value) -> Result<u64, String> {
+        let running = health["running_seq"].as_u64().ok_or("no snapshot")?;
+        if self.has_periodic_snapshots {
+            // The snapshot after the running one may have begun already.
+            return Ok(running + 2);
+        }
+        if health["durability"] == "sync" {
+            return Ok(running);
+        }
+        let next = self.bed.post(primary, "/v1/save", &json!({ "service": SERVICE }), SHORT_PATIENCE)?;
+        next["seq"].as_u64().ok_or_else(|| "the primary takes no snapshot".to_owned())
     }
 
     fn health(&self, node: u8) -> Result<Value, String> {

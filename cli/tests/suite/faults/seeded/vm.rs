@@ -56,7 +56,9 @@ impl VmDriver for FakeDriver {
     }
 
     fn start(&self, _: &VmSpec, _: &Path) -> Result<Box<dyn Vm>, StartError> {
-        Ok(Box::new(FakeVm::new(vec![0; MEMORY_BYTES], vec![0; DISK_BYTES], Run::Running, self.random())))
+        let vm = FakeVm::new(vec![0; MEMORY_BYTES], vec![0; DISK_BYTES], Run::Running, self.random());
+        vm.guest.state.lock().boot();
+        Ok(Box::new(vm))
     }
 
     fn regions(&self) -> &'static [&'static str] {
@@ -141,7 +143,11 @@ impl PreparedVm for Restore {
         let mut disk = vec![0; DISK_BYTES];
         self.disk.unwrap().read_at(0, &mut disk).map_err(|source| StartError::Spawn { source })?;
         let run = if is_on == [1] && self.mode == RestoreMode::AsSaved { Run::Running } else { Run::Off };
-        Ok(Box::new(FakeVm::new(memory, disk, run, self.random)))
+        let vm = FakeVm::new(memory, disk, run, self.random);
+        if run == Run::Running {
+            vm.guest.state.lock().verify();
+        }
+        Ok(Box::new(vm))
     }
 }
 
@@ -162,6 +168,7 @@ impl FakeVm {
             disk: Pages::new(disk),
             run,
             is_hung: false,
+            is_damaged: false,
             random: StdRng::from_rng(&mut random),
         };
         let guest = Arc::new(Guest { state: Mutex::new(state), resumed: Condvar::new() });
@@ -281,12 +288,7 @@ impl Vm for FakeVm {
     fn power_on(&mut self, _: &MachineSpec) -> Result<(), StartError> {
         if self.run() == Run::Off {
             delay(&mut self.random);
-            let mut state = self.guest.state.lock();
-            let mut memory = vec![0; MEMORY_BYTES];
-            memory[..DISK_BYTES].copy_from_slice(&state.disk.bytes);
-            state.is_hung = false;
-            state.memory.write(0, &memory);
-            drop(state);
+            self.guest.state.lock().boot();
             self.enter(Run::Running);
         }
         Ok(())
