@@ -97,6 +97,32 @@ fn an_isolated_primary_with_the_only_client_continues_with_its_connections_and_m
     wait_until_healthy(&cluster);
 }
 
+/// Regression: the replaced primary kept its paused VM, and was no standby, until the next periodic snapshot.
+#[test]
+fn a_replaced_primary_becomes_a_standby_although_the_interval_is_long() {
+    if lacks(Need::NetworkNamespaces) {
+        return;
+    }
+    let bench = Bench::new();
+    let mut cluster = Cluster::planned_in_network(&std::env::temp_dir(), 3).unwrap();
+    for node in 0..3 {
+        cluster.allow(node.into(), &["command-driver"]);
+        cluster.spawn(node);
+    }
+    // A tolerance that followed the members would cause a snapshot when the partition ends.
+    cluster.create_example(0, "counter", &example(&bench), &["--interval", "1h", "--tolerance", "0"]);
+    cluster.network_mut().partition(&[&[0], &[1, 2]]);
+    let successor = cluster.server(Some(0));
+    cluster.wait("the successor's snapshot", || {
+        service(&cluster, successor)["snapshots_taken"].as_u64().filter(|taken| *taken > 0)
+    });
+    ask(&cluster, 0, "/count");
+    ask(&cluster, 2, "/count");
+    cluster.network_mut().heal();
+    let standbys = || (0..3).filter(|node| service(&cluster, *node)["role"] == "candidate").count();
+    cluster.wait("two standbys", || (standbys() == 2).then_some(()));
+}
+
 #[test]
 fn a_conflict_is_reported_everywhere_across_restarts_and_resolving_it_pins_the_other_branch() {
     if lacks(Need::NetworkNamespaces) {

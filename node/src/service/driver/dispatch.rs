@@ -1,10 +1,10 @@
 //! Passes the commands in the inbox and the reports of the VM thread to the state machine and the jobs.
 
-use sustain_proto::wire::PowerState;
+use sustain_proto::wire::{PowerState, SnapshotSummary};
 use sustain_proto::{SnapshotId, Term, TermOrigin};
 
 use super::Driver;
-use super::listing::offered;
+use super::listing::{has_new_rival, offered};
 use crate::events::Happening;
 use crate::logic::Input;
 use crate::logic::branches::OrderOptions;
@@ -289,7 +289,14 @@ impl Driver {
     fn on_listing(&mut self, Listing { stored, merged, inherited, missing_key }: Listing) {
         self.merging.resolver.listed(&self.cx, &stored, inherited);
         self.merging.merger.listed(&self.cx, &self.machine, &stored, &merged, &mut self.random);
-        self.cx.held = stored.into_iter().map(|one| one.summary).collect();
+        let held: Vec<SnapshotSummary> = stored.into_iter().map(|one| one.summary).collect();
+        let running = self.machine.primary_term().filter(|_| !self.local.awaits_remainder());
+        // A replaced primary keeps its paused VM until this catalog lists its last snapshot, which must not wait for
+        // the next periodic one.
+        if running.is_some_and(|term| has_new_rival(&self.cx.held, &held, term)) {
+            self.replicate();
+        }
+        self.cx.held = held;
         let what = missing_key.map(|key| {
             format!(
                 "the newest snapshot is encrypted with key {key}, which this node lacks, as happens after a key \

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use sustain_gossip::LineView;
 use sustain_proto::wire::SnapshotSummary;
-use sustain_proto::{Held, NodeId, Stored};
+use sustain_proto::{Held, NodeId, Stored, Term};
 use sustain_store::{SnapshotInfo, Store};
 
 use crate::names::members_ever;
@@ -94,6 +94,12 @@ pub(super) fn offered(held: &[SnapshotSummary], own: NodeId) -> Vec<SnapshotSumm
     held.iter().filter(|one| one.whole || Some(one.id) == newest).copied().collect()
 }
 
+/// Whether `after` has a snapshot that `before` lacks, and that the primary of `own` has not taken in its present run.
+pub(super) fn has_new_rival(before: &[SnapshotSummary], after: &[SnapshotSummary], own: Term) -> bool {
+    let known: BTreeSet<(Term, u64)> = before.iter().map(|one| (one.term, one.seq)).collect();
+    after.iter().any(|one| one.term.run() != own.run() && !known.contains(&(one.term, one.seq)))
+}
+
 /// The last stored snapshot of a catalog's term, if the catalog does not list it under its current id.
 fn unlisted_last(branch: &LineView, stored: &[Stored]) -> Option<SnapshotSummary> {
     let last = stored
@@ -106,7 +112,7 @@ fn unlisted_last(branch: &LineView, stored: &[Stored]) -> Option<SnapshotSummary
 
 #[cfg(test)]
 mod tests {
-    use sustain_proto::{SnapshotId, Term};
+    use sustain_proto::SnapshotId;
 
     use super::*;
 
