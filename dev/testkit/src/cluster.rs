@@ -21,7 +21,8 @@ use crate::process::{output, run_of, set_environment};
 /// The port on which nodes forward clients to the test guest or the example service.
 const SERVICE_PORT: u16 = 8080;
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
+/// This only detects a hang. Beside other tests, an emulated guest may get a tenth of a core, and boot for minutes.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
 const SERVICE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -289,7 +290,7 @@ impl Cluster {
 
 /// Waiting.
 impl Cluster {
-    /// Polls until `get` returns a value, for up to two minutes.
+    /// Polls until `get` returns a value, for up to five minutes.
     pub fn wait<T>(&self, what: &str, get: impl FnMut() -> Option<T>) -> T {
         self.wait_up_to(WAIT_TIMEOUT, what, get)
     }

@@ -1,5 +1,5 @@
-//! Bounds on real time. A tight bound holds only on a quiet machine, so only `make test-timed` enforces it. Other runs
-//! take the same steps, and fail only if a client stalls.
+//! Bounds on real time. A tight bound holds only on a quiet machine, so only `make test-timed` and
+//! `make test-sites` enforce it. Other runs take the same steps, and fail only if a client stalls.
 
 use std::time::Duration;
 

@@ -22,7 +22,7 @@ use sustain_vmdriver::{Accel, GuestAgent, GuestError, PortForward, SnapshotSink,
 pub(crate) const MEMORY_BYTES: u64 = 128 << 20;
 
 /// Booting takes about 3.5 s under emulation on an idle host, and longer on a busy one.
-pub(crate) const BOOT_TIMEOUT: Duration = Duration::from_secs(120);
+pub(crate) const BOOT_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A running guest responds within milliseconds, a just restored one within a second.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
