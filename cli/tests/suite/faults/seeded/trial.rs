@@ -177,7 +177,7 @@ impl Trial<'_> {
             self.round.has_been_async = true;
             self.history.lock().sync_since = None;
         }
-        self.mode = Some(mode).filter(|_| !self.round.has_had_fault);
+        self.mode = if self.round.has_had_fault { None } else { Some(mode) };
         let force = if self.round.has_had_fault { " --force" } else { "" };
         format!("service set {SERVICE} --durability {}{force}", mode_name(mode))
     }
