@@ -7,7 +7,7 @@ use serde_json::Value;
 use crate::cluster::Cluster;
 use crate::command_failover::example;
 use crate::marks::{enable_http, http_of, mark_of, mark_state};
-use crate::support::Bench;
+use crate::support::{Bench, run_of};
 
 const SERVICE: &str = "counter";
 
@@ -78,11 +78,18 @@ fn commands_that_need_the_latest_state_do_not_wait_for_a_long_interval() {
     assert_ne!(pins[0]["snapshot"], pins[1]["snapshot"]);
     assert_eq!(pins.as_array().unwrap().len(), 2);
 
-    let warns = |cluster: &Cluster, name| {
-        let pinned = cluster.try_at(1, &["pin", &latest, "--name", name]).unwrap();
-        pinned["warnings"].to_string().contains("may lack recent writes")
+    cluster.try_at(1, &["archive", "set", bench.path("second").to_str().unwrap()]).unwrap();
+    let warnings = |cluster: &Cluster, name| {
+        let file = bench.path(name).with_extension("raw");
+        let export = ["export", SERVICE, "--region", "state", "--to", file.to_str().unwrap()];
+        [&["pin", &latest, "--name", name][..], &export, &["archive", "run"]].map(|arguments| {
+            let mut command = run_of(&cluster.programs[1]);
+            let output = command.args(arguments).arg("--config").arg(cluster.config(1)).output().unwrap();
+            assert!(output.status.success(), "{output:?}");
+            String::from_utf8_lossy(&output.stderr).contains("may lack recent writes")
+        })
     };
-    assert!(!warns(&cluster, "with-a-primary"));
+    assert_eq!(warnings(&cluster, "with-a-primary"), [false; 3]);
     cluster.kill_with_vm(0);
-    assert!(warns(&cluster, "without-a-primary"));
+    assert_eq!(warnings(&cluster, "without-a-primary"), [true; 3]);
 }

@@ -75,6 +75,9 @@ pub struct ArchiveOutcome {
     pub uploaded: Vec<Uploaded>,
     /// The others.
     pub failed: BTreeMap<ServiceName, Failure>,
+    /// A message for each service whose latest snapshot may lack recent writes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 #[derive(Debug, Default)]

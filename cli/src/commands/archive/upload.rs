@@ -13,6 +13,9 @@ use crate::text;
 pub(super) fn run(call: &ArchiveCall, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let outcome = upload(call, selection, output)?;
     output.result(&outcome, describe)?;
+    for warning in &outcome.warnings {
+        output.message(&format!("warning: {warning}"));
+    }
     for uploaded in &outcome.uploaded {
         if let Some(unpruned) = uploaded.unpruned {
             output.message(&format!("note: {}: {}", uploaded.service, why_unpruned(unpruned)));

@@ -287,6 +287,9 @@ impl Receiver<'_> {
                     .message(&format!("warning: skipped the newer snapshot {}: {reason}", snapshot.short()));
             }
             ExportEvent::Opened(exported) => {
+                if let Some(warning) = &exported.warning {
+                    self.output.message(&format!("warning: {warning}"));
+                }
                 self.files
                     .iter()
                     .take(1)

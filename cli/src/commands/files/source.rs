@@ -139,7 +139,12 @@ fn fetch(target: &Target, call: &ExportCall, output: &Output) -> Result<Snapshot
                 output
                     .message(&format!("warning: skipped the newer snapshot {}: {reason}", snapshot.short()));
             }
-            ExportEvent::Opened(exported) => opened = Some(exported.snapshot),
+            ExportEvent::Opened(exported) => {
+                if let Some(warning) = &exported.warning {
+                    output.message(&format!("warning: {warning}"));
+                }
+                opened = Some(exported.snapshot);
+            }
             ExportEvent::Failed(failure) => return Err(failure),
             _ => {}
         }

@@ -40,8 +40,10 @@ async fn report(state: Arc<AdminState>) -> Result<Option<ArchiveReport>, Failure
 /// Waits for each service's next snapshot, so that the upload includes everything that was written before the call.
 async fn run(state: Arc<AdminState>, call: ArchiveCall) -> Result<ArchiveOutcome, Failure> {
     state.archiver.report().ok_or_else(archive::no_archive)?;
+    let mut warnings = Vec::new();
     for service in state.services() {
-        wait_for_current(&state, service.name(), Place::ThisNode).await;
+        warnings.extend(wait_for_current(&state, service.name(), Place::ThisNode).await);
     }
-    archive::round(state.archiver.clone(), Some(call)).await
+    let outcome = archive::round(state.archiver.clone(), Some(call)).await?;
+    Ok(ArchiveOutcome { warnings, ..outcome })
 }

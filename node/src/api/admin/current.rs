@@ -28,29 +28,35 @@ pub(super) enum Place {
     ThisNode,
 }
 
-/// What is known about the newest snapshot.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Latest {
-    /// It has all work from before the call, or the service does no work.
-    Current,
-    MayBeOld,
+/// Waits for the next snapshot. Without a primary, or with a slow one, the newest existing snapshot must do, and the
+/// result is a warning for the operator.
+pub(super) async fn wait_for_current(
+    state: &AdminState,
+    service: &ServiceName,
+    place: Place,
+) -> Option<String> {
+    if tokio::time::timeout(TIMEOUT, becomes_current(state, service, place)).await == Ok(true) {
+        return None;
+    }
+    Some(format!(
+        "no new snapshot of {service} has arrived, so the latest one may lack recent writes; \
+         `snapctl log {service}` shows when it was taken"
+    ))
 }
 
-/// Waits for the next snapshot. Without a primary, or with a slow one, the newest existing snapshot must do.
-pub(super) async fn wait_for_current(state: &AdminState, service: &ServiceName, place: Place) -> Latest {
-    // Pushed files have no handle.
-    let Ok(handle) = state.handle_of(service) else { return Latest::Current };
-    let wait = async {
-        let Some(mark) = next_snapshot(state, service).await else {
-            let (_, health) = handle.report().await?;
-            return (health.power == Some(PowerState::Stopped)).then_some(Latest::Current);
-        };
-        while newest(state, service, place).await.is_none_or(|newest| newest < mark) {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        Some(Latest::Current)
+/// Returns true when the newest snapshot has all work from before the call, and false if no such snapshot is due.
+async fn becomes_current(state: &AdminState, service: &ServiceName, place: Place) -> bool {
+    let Ok(handle) = state.handle_of(service) else {
+        // Pushed files change only by a push, but a service may be running on other nodes.
+        return !state.is_service(service);
     };
-    tokio::time::timeout(TIMEOUT, wait).await.ok().flatten().unwrap_or(Latest::MayBeOld)
+    let Some(mark) = next_snapshot(state, service).await else {
+        return handle.report().await.is_some_and(|(_, health)| health.power == Some(PowerState::Stopped));
+    };
+    while newest(state, service, place).await.is_none_or(|newest| newest < mark) {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    true
 }
 
 /// The handler of [`SAVE`](super::routes::SAVE).
@@ -64,10 +70,11 @@ pub(super) async fn save(state: Arc<AdminState>, call: ServiceCall) -> Result<Op
 async fn next_snapshot(state: &AdminState, service: &ServiceName) -> Option<Held> {
     let interval = Duration::from_millis(state.settings_of(service)?.interval.as_millis());
     let handle = state.handle_of(service).ok()?;
-    if interval > INTERVAL_MAX
-        && let Ok(Ok(Progress::Saving(next))) = send(control(state, &handle), &requests::Request::Save).await
-    {
-        return next;
+    if interval > INTERVAL_MAX {
+        if let Ok(Ok(Progress::Saving(next))) = send(control(state, &handle), &requests::Request::Save).await
+        {
+            return next;
+        }
     }
     if interval >= TIMEOUT {
         return None;

@@ -8,7 +8,7 @@ use sustain_proto::NodeId;
 use sustain_store::NamedPin;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::current::{Latest, Place, wait_for_current};
+use super::current::{Place, wait_for_current};
 use super::lifecycle::control;
 use super::state::AdminState;
 use super::types::Warned;
@@ -32,13 +32,8 @@ pub struct Pinned {
 
 pub(super) async fn pin(state: Arc<AdminState>, call: PinCall) -> Result<Warned<Pinned>, Failure> {
     let mut warnings = Vec::new();
-    if let Some(service) = call.snapshot.strip_suffix("@latest").and_then(|name| name.parse().ok())
-        && wait_for_current(&state, &service, Place::ThisNode).await == Latest::MayBeOld
-    {
-        warnings.push(format!(
-            "no new snapshot of {service} has arrived, so the pin may lack recent writes; \
-             `snapctl log {service}` shows when its snapshot was taken"
-        ));
+    if let Some(service) = call.snapshot.strip_suffix("@latest").and_then(|name| name.parse().ok()) {
+        warnings.extend(wait_for_current(&state, &service, Place::ThisNode).await);
     }
     if let Some(pin) = awaited(&state).await.iter().find(|pin| Some(&pin.name) == call.name.as_ref()) {
         return Err(Failure::new(

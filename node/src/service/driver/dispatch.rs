@@ -290,10 +290,12 @@ impl Driver {
         self.merging.resolver.listed(&self.cx, &stored, inherited);
         self.merging.merger.listed(&self.cx, &self.machine, &stored, &merged, &mut self.random);
         let held: Vec<SnapshotSummary> = stored.into_iter().map(|one| one.summary).collect();
-        let running = self.machine.primary_term().filter(|_| !self.local.awaits_remainder());
+        let running = self.machine.primary_term();
         // A replaced primary keeps its paused VM until this catalog lists its last snapshot, which must not wait for
         // the next periodic one.
-        if running.is_some_and(|term| has_new_rival(&self.cx.held, &held, term)) {
+        if !self.local.awaits_remainder()
+            && running.is_some_and(|term| has_new_rival(&self.cx.held, &held, term))
+        {
             self.replicate();
         }
         self.cx.held = held;

@@ -62,7 +62,7 @@ impl ExportCall {
 /// # Errors
 /// If the snapshot or a region is missing, the data is damaged or its key is missing, or `sink` fails.
 pub fn export_from_store(store: &Store, call: &ExportCall, sink: &mut ExportSink<'_>) -> Result<(), Failure> {
-    send(&operations::open(store, &call.selector(store)?)?, call, sink)
+    send(&operations::open(store, &call.selector(store)?)?, call, None, sink)
 }
 
 fn region_of<'a>(reader: &'a SnapshotReader, name: &RegionName) -> Result<&'a Region, Failure> {
@@ -77,7 +77,12 @@ fn region_of<'a>(reader: &'a SnapshotReader, name: &RegionName) -> Result<&'a Re
     })
 }
 
-fn send(reader: &SnapshotReader, call: &ExportCall, sink: &mut ExportSink<'_>) -> Result<(), Failure> {
+fn send(
+    reader: &SnapshotReader,
+    call: &ExportCall,
+    warning: Option<String>,
+    sink: &mut ExportSink<'_>,
+) -> Result<(), Failure> {
     let (snapshot, manifest) = (reader.snapshot(), reader.manifest());
     if manifest.service != call.service {
         let what =
@@ -100,6 +105,7 @@ fn send(reader: &SnapshotReader, call: &ExportCall, sink: &mut ExportSink<'_>) -
         region_bytes: regions.iter().map(|region| region.bytes).collect(),
         data_bytes: chunks().map(|(_, _, bytes)| bytes as u64).sum(),
         other_regions: all.filter(|name| !call.regions.contains(name)).collect(),
+        warning,
     };
     sink(ExportEvent::Opened(exported), &[])?;
     let mut buffer = vec![0; CHUNK_BYTES];
@@ -122,8 +128,12 @@ pub(super) fn export(state: Arc<AdminState>, call: ExportCall) -> axum::body::Bo
                 .and_then(Result::ok)
                 .ok_or_else(|| Failure::new(exit::INTERRUPTED, "the export was cancelled"))
         };
+        let mut warning = None;
+        if call.snapshot == "latest" {
+            warning = runtime.block_on(wait_for_current(&state, &call.service, Place::AnyNode));
+        }
         let reader = fetch_and_open(&state, &runtime, &call, &mut sink);
-        if let Err(failure) = reader.and_then(|reader| send(&reader, &call, &mut sink)) {
+        if let Err(failure) = reader.and_then(|reader| send(&reader, &call, warning, &mut sink)) {
             // Fails only if nobody is left to tell.
             let _ = sink(ExportEvent::Failed(failure), &[]);
         }
@@ -139,9 +149,6 @@ fn fetch_and_open(
     sink: &mut ExportSink<'_>,
 ) -> Result<SnapshotReader, Failure> {
     let selector = call.selector(&state.store)?;
-    if call.snapshot == "latest" {
-        runtime.block_on(wait_for_current(state, &call.service, Place::AnyNode));
-    }
     let mut waiting = runtime.block_on(gather::candidates(state, &selector))?.into_iter().peekable();
     if waiting.peek().is_some() && !state.store.keys(&call.service).keys.iter().any(|key| key.here) {
         let what = format!("this node lacks the key of {}, so it may only store its snapshots", call.service);

@@ -63,6 +63,9 @@ pub struct Exported {
     pub data_bytes: u64,
     /// The regions that were not requested.
     pub other_regions: Vec<RegionName>,
+    /// A message if `latest` was requested, but this snapshot may lack recent writes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 /// Receives each event, with the bytes of an [`ExportEvent::Data`]. An error ends the export.
