@@ -362,6 +362,10 @@ pub const GATHERS_WATCHED_MAX: usize = 64;
 /// How long a primary may take to accept or refuse a move, for which it asks the target node.
 pub const MOVE_PATIENCE_MS: u64 = 5_000;
 
+/// How long a primary that has stepped down waits for the ballot of the move's target, before it takes the service
+/// back. Clients wait meanwhile, so this is about the outage that repeating the move would cost them.
+pub(crate) const MOVE_BALLOT_PATIENCE_MS: u64 = 2_000;
+
 /// How long a move waits for a target that is still starting the service, and how often that is checked.
 pub(crate) const MOVE_START_PATIENCE: Duration = Duration::from_secs(10);
 pub(crate) const MOVE_RETRY: Duration = Duration::from_millis(100);

@@ -30,6 +30,7 @@ use sustain_proto::{Lineage, NodeId, ServiceName, SnapshotId, Term, TermOrigin};
 
 use super::branches::Branches;
 use super::election::failures::Failures;
+use super::handover::target::Successor;
 use super::jitter::Jitter;
 use super::state::{Leadership, is_legal};
 use super::synchronous::SyncMode;
@@ -104,6 +105,7 @@ pub struct Machine {
     /// This node's last claim was its first after a handover. If that takeover fails, the node is preferred once more,
     /// because the cause may have passed. Clients would wait too long for further tries.
     pub(super) has_second_try: bool,
+    pub(super) successor: Option<Successor>,
     pub(super) round: u64,
     pub(super) effects: Vec<Effect>,
     pub(super) started_ms: u64,
@@ -143,6 +145,7 @@ impl Machine {
             leaving: false,
             favoured: None,
             has_second_try: false,
+            successor: None,
             round: 0,
             effects: Vec::new(),
             started_ms: now_ms,

@@ -59,8 +59,15 @@ impl Machine {
 
     /// Decides the election with the ballots received so far.
     pub(in crate::logic) fn count_ballots(&mut self, now_ms: u64, random: &mut dyn RngCore) {
-        let State::Electing { lost, ballots, .. } = &mut self.state else { return };
+        let successor = self.awaited_successor(now_ms);
+        let State::Electing { lost, ballots, deadline_ms, .. } = &mut self.state else { return };
         let lost = *lost;
+        if successor.is_some_and(|node| !ballots.contains_key(&node)) {
+            if now_ms >= *deadline_ms {
+                self.elect(now_ms, lost, "the target of the move has not answered");
+            }
+            return;
+        }
         let ballots = std::mem::take(ballots);
         for ballot in ballots.values() {
             self.greatest = self.greatest.max(ballot.term_known);

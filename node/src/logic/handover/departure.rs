@@ -60,10 +60,8 @@ pub(crate) enum Step {
 #[derive(Debug, Clone, Copy)]
 enum Ending {
     Snapshot,
-    /// The handover will try a checkpoint. `target` is the standby that should load the guest's memory before that.
-    Checkpoint {
-        target: Option<NodeId>,
-    },
+    /// The handover will try a checkpoint, before which a move's target should load the guest's memory.
+    Checkpoint,
     /// The last checkpoint awaits its commit. It has no ticket until the VM thread has answered.
     Committing {
         ticket: Option<u64>,
@@ -75,6 +73,8 @@ enum Ending {
 #[derive(Debug)]
 pub(crate) struct Departure {
     pub(crate) rounds: HandOver,
+    /// The standby that has accepted a move.
+    pub(crate) target: Option<NodeId>,
     ending: Ending,
     /// How long a demoted primary waits for the peers to fetch its branch.
     merge_until_ms: u64,
@@ -92,8 +92,8 @@ impl Departure {
         if has_log && target.is_some() {
             rounds = rounds.awaiting_target(now_ms);
         }
-        let ending = if has_log { Ending::Checkpoint { target } } else { Ending::Snapshot };
-        Self { rounds, ending, merge_until_ms: now_ms + limits::MERGE_LEAVE_MS }
+        let ending = if has_log { Ending::Checkpoint } else { Ending::Snapshot };
+        Self { rounds, target, ending, merge_until_ms: now_ms + limits::MERGE_LEAVE_MS }
     }
 
     /// Whether the handover ends with a checkpoint, so that no further snapshot follows.
@@ -114,8 +114,8 @@ impl Departure {
     /// Returns the next step, if one is due.
     pub(crate) fn next(&mut self, now_ms: u64, machine: &Machine, vm: VmFacts) -> Option<Step> {
         match self.ending {
-            Ending::Checkpoint { target: Some(target) } if self.rounds.awaits_target(now_ms) => {
-                self.check_target(machine, target);
+            Ending::Checkpoint if self.rounds.awaits_target(now_ms) => {
+                self.check_target(machine);
             }
             Ending::Committing { ticket, until_ms } if machine.role() == Role::Server => {
                 // The end of synchronous mode releases tickets that are not committed.
@@ -152,7 +152,8 @@ impl Departure {
     }
 
     /// Ends the wait for a move's target once the target has loaded the guest's memory, or never will.
-    fn check_target(&mut self, machine: &Machine, target: NodeId) {
+    fn check_target(&mut self, machine: &Machine) {
+        let Some(target) = self.target else { return };
         match machine.last_view(&target) {
             Some(view) if machine.reaches(&target) && !view.readiness.stays_cold => {
                 self.rounds.target_loaded(view.readiness.loaded_seq);
@@ -163,12 +164,14 @@ impl Departure {
 
     /// Puts the guest's last state into the log if that suffices, and otherwise into a snapshot.
     fn choose_ending(&mut self, now_ms: u64, machine: &Machine, vm: VmFacts) -> Step {
-        let Ending::Checkpoint { target } = self.ending else { return Step::LastSnapshot };
+        if !matches!(self.ending, Ending::Checkpoint) {
+            return Step::LastSnapshot;
+        }
         // A mark becomes durable only with the snapshot that it names.
         let is_marked = machine.watermark().is_none_or(|mark| mark.running_seq < vm.marked_seq);
         // When the whole cluster stops, the last snapshot is what `export` and `recover` find.
         let has_successor =
-            target.is_some() || machine.views(now_ms).any(|(_, view)| view.readiness.priority.is_some());
+            self.target.is_some() || machine.views(now_ms).any(|(_, view)| view.readiness.priority.is_some());
         if machine.is_logging() && vm.is_running && has_successor && !is_marked {
             self.ending = Ending::Committing { ticket: None, until_ms: now_ms + COMMIT_MS };
             Step::LastCheckpoint

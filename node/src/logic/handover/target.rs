@@ -2,10 +2,24 @@
 
 use sustain_proto::{NodeId, Term};
 
+use crate::limits::MOVE_BALLOT_PATIENCE_MS;
 use crate::logic::machine::Machine;
 
 /// The election priority of a handover target. Every rule prefers it.
 pub(in crate::logic) const PRIORITY_FAVOURED: u32 = u32::MAX;
+
+/// The election priority of a primary that has stepped down for a target. Only that node knows which ballot to wait
+/// for, so nodes that do not hear the target must leave the decision to it.
+const PRIORITY_AWAITING: u32 = PRIORITY_FAVOURED - 1;
+
+/// The target for which this node has ended its term.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::logic) struct Successor {
+    node: NodeId,
+    ended: Term,
+    /// The end of the wait for its ballot.
+    until_ms: u64,
+}
 
 /// The term whose offer withdraws a node's earlier offers. No primary has it, so earlier releases ignore that offer.
 pub(crate) const fn withdrawal(node: NodeId) -> Term {
@@ -27,6 +41,23 @@ impl Machine {
         }
     }
 
+    /// Records that this node is about to end its term so that `node` takes over.
+    pub(crate) const fn expect_successor(&mut self, now_ms: u64, ended: Term, node: NodeId) {
+        let until_ms = now_ms + self.answer_timeout_ms(MOVE_BALLOT_PATIENCE_MS);
+        self.successor = Some(Successor { node, ended, until_ms });
+    }
+
+    /// The target of this node's handover, until any node has claimed the service.
+    fn pending_successor(&self) -> Option<Successor> {
+        self.successor.filter(|successor| self.greatest == Some(successor.ended))
+    }
+
+    /// The target of this node's handover, while an election must not be decided without its ballot.
+    pub(in crate::logic) fn awaited_successor(&self, now_ms: u64) -> Option<NodeId> {
+        let Successor { node, until_ms, .. } = self.pending_successor()?;
+        if now_ms < until_ms && self.reaches(&node) { Some(node) } else { None }
+    }
+
     /// Whether the primary that this node last heard has chosen it as its successor.
     pub(in crate::logic) fn is_chosen(&self) -> bool {
         self.heard.is_some_and(|heard| self.is_favoured(heard.term))
@@ -38,6 +69,7 @@ impl Machine {
         match (is_preferred, self.branches.conditions.is_last_resort) {
             (true, _) => PRIORITY_FAVOURED,
             (false, true) => 0,
+            (false, false) if self.pending_successor().is_some() => PRIORITY_AWAITING,
             (false, false) => self.config.priority,
         }
     }

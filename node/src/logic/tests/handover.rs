@@ -20,6 +20,8 @@ impl Cluster {
         let primary = self.only_primary();
         let (term, ..) = self.nodes[primary].vm.unwrap();
         self.input(node, Input::Favoured { term });
+        let now_ms = self.now_ms;
+        self.machine_mut(primary).expect_successor(now_ms, term, id(node));
         self.step_down(primary)
     }
 
@@ -254,5 +256,24 @@ fn a_service_resumes_elsewhere_if_the_chosen_node_fails() {
         cluster.run(8_000);
         assert_ne!(cluster.only_primary(), 4, "seed {seed}");
         assert!(cluster.restored.last().unwrap().1 >= seq, "seed {seed}");
+    }
+}
+
+/// Regression: the move failed if its target missed one poll. Node 0 has the highest priority, and must defer too.
+#[test]
+fn a_move_waits_briefly_for_a_slow_target_and_otherwise_returns() {
+    for seed in 0..20 {
+        for (stalled_ms, primary) in [(500, 4), (1_500, 4), (20_000, 2)] {
+            let mut cluster = Cluster::new(seed);
+            cluster.run(8_000);
+            cluster.move_to(2);
+            cluster.run(3_000);
+            let seq = cluster.move_to(4);
+            cluster.stall(4, stalled_ms);
+            let outage_ms = cluster.await_primary();
+            assert_eq!(cluster.only_primary(), primary, "seed {seed}, stalled for {stalled_ms} ms");
+            assert_eq!(cluster.restored.last().unwrap().1, seq, "seed {seed}");
+            assert!(outage_ms < 3_000, "seed {seed}: {outage_ms} ms");
+        }
     }
 }

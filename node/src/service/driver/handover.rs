@@ -219,6 +219,9 @@ impl Driver {
             seq = durable_seq.unwrap_or(seq);
         }
         self.cx.events.add(Happening::HandedOver { service: self.cx.service.clone(), seq, durable_seq });
+        if let Some(target) = self.handover.current.as_ref().and_then(|departure| departure.target) {
+            self.machine.expect_successor(self.cx.now_ms(), term, target);
+        }
         self.input(Input::HandedOver { term });
     }
 

@@ -202,8 +202,13 @@ impl Cluster {
         self.report_reachability();
     }
 
-    pub(crate) fn freeze(&mut self, node: usize, duration_ms: u64) {
+    /// Stops a node's service, while its peers still find the node reachable.
+    pub(crate) fn stall(&mut self, node: usize, duration_ms: u64) {
         self.nodes[node].frozen_until_ms = self.now_ms + duration_ms;
+    }
+
+    pub(crate) fn freeze(&mut self, node: usize, duration_ms: u64) {
+        self.stall(node, duration_ms);
         self.report_reachability();
     }
 
