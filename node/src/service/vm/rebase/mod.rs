@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::{io, thread};
 
-use sustain_proto::ServiceName;
+use sustain_proto::{KeyId, ServiceName};
 use sustain_store::{PreparedRebase, RebaseError, RebaseOptions, Store};
 use tokio_util::sync::CancellationToken;
 
@@ -26,8 +26,15 @@ use crate::limits;
 pub(super) struct BackgroundRebase {
     cancelled: Arc<AtomicBool>,
     hurry: CancellationToken,
+    /// The key for new bases when the rebase began.
+    key: Option<KeyId>,
     staging: Option<Arc<Staging>>,
     thread: Option<JoinHandle<Result<PreparedRebase, RebaseError>>>,
+}
+
+/// The key that will encrypt the service's next base.
+fn sealing_key(store: &Store, service: &ServiceName) -> Option<KeyId> {
+    store.keys(service).keys.iter().find(|key| key.seals).map(|key| key.id)
 }
 
 /// Stages the rebase's files until little is left that the peers lack.
@@ -60,6 +67,7 @@ impl BackgroundRebase {
         let (cancelled, hurry) = (Arc::new(AtomicBool::new(false)), CancellationToken::new());
         let (cancel, staging) = (Cancel(cancelled.clone()), staging.map(Arc::new));
         let ahead = staging.clone().map(|staging| (staging, hurry.clone()));
+        let key = sealing_key(&store, &service);
         let prepare = move || {
             let mut prepared = store.prepare_rebase_with(&service, options, &cancel)?;
             if let Some((staging, hurry)) = ahead {
@@ -74,7 +82,12 @@ impl BackgroundRebase {
             Ok(prepared)
         };
         let thread = thread::Builder::new().name("rebase".to_owned()).spawn(prepare)?;
-        Ok(Self { cancelled, hurry, staging, thread: Some(thread) })
+        Ok(Self { cancelled, hurry, key, staging, thread: Some(thread) })
+    }
+
+    /// Whether the service's key has changed since the rebase began, so that another rebase must follow it.
+    pub(super) fn has_old_key(&self, store: &Store, service: &ServiceName) -> bool {
+        self.key != sealing_key(store, service)
     }
 
     /// Stops waiting for the peers.

@@ -695,7 +695,16 @@ impl Running {
         if !may_stage {
             self.rebase.iter().for_each(BackgroundRebase::hurry);
         }
-        if self.rebase.is_some() || !self.is_rebase_due() {
+        if let Some(rebase) = &self.rebase {
+            // A base under an old key would cross the uplink only to be replaced. A long generation needs it anyway,
+            // because it has too little room for the snapshots that are taken during another rebase.
+            if self.generation.can_wait() && rebase.has_old_key(&self.settings.store, &self.settings.service)
+            {
+                rebase.cancel();
+            }
+            return;
+        }
+        if !self.is_rebase_due() {
             return;
         }
         let promoted = self.newest_durable();
