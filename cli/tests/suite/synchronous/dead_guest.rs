@@ -2,9 +2,6 @@
 
 use std::fs;
 
-use serde_json::json;
-use sustain_node::admin::services::{Editable, SetCall};
-
 use super::{Counter, SERVICE, SYNC, TIMEOUT, empty_file_system, request, started};
 use crate::cluster::Cluster;
 
@@ -65,13 +62,19 @@ fn guest_that_fails_its_probe_on_every_node_is_rebooted_from_its_newest_disk() {
     let options =
         ["--durability", "async", "--disk", image.path().to_str().unwrap(), "--probe", "http:/peek"];
     let counter = Counter::on_three_nodes(&options);
-    let editable = counter.admin(0, &format!("/v1/services/definition?service={SERVICE}")).unwrap();
-    let Editable { definition, mut spec, .. } = serde_json::from_value(editable).unwrap();
-    spec.service.probe.as_mut().unwrap().interval = "1s".parse().unwrap();
-    counter.post(0, "/v1/services/set", &json!(SetCall::new(definition.target(), spec)))(&counter);
     let (_, boot) = counter.read("/peek");
-    // A changed probe counts only after it has passed. The file reaches the disk only in a clean shutdown.
-    counter.shell("sleep 6; echo kept > /data/file; rm /bin/counter; killall counter");
+    // Without periodic writeback, the file reaches the disk only in a clean shutdown.
+    let script = "echo 0 > /proc/sys/vm/dirty_writeback_centisecs; echo kept > /data/file; \
+                  rm -f /bin/counter; killall counter";
+    // An asynchronous failover may resume a snapshot from before the fault, which cures the guest.
+    counter.wait("a reboot", || {
+        let (_, current) = request(counter.entry(0), "/peek", TIMEOUT / 30)?;
+        if current != boot {
+            return Some(());
+        }
+        counter.shell(script);
+        None
+    });
     wait_for_reboot(&counter, &boot);
     assert!(counter.service(counter.primary())["term"]["counter"].as_u64() >= Some(3), "every node must try");
 }
