@@ -10,7 +10,7 @@ use sustain_node::events::NodeEvent;
 use sustain_testkit::cluster::{self, Layout, Plan};
 use sustain_testkit::http;
 
-use crate::support::PROGRAM;
+use crate::support::{PROGRAM, guest_options};
 
 /// Includes each change in a peer's reachability, which some tests look for.
 const LOG_FILTER: &str = "info,sustain_gossip::membership::driver::prober=debug";
@@ -43,6 +43,15 @@ impl Cluster {
         let (snapctl, layout) = (PROGRAM.as_ref(), Layout::Namespaces);
         let plan = Plan { snapctl, parent, nodes, layout, init_arguments: &[], log_filter: LOG_FILTER };
         cluster::Cluster::create(&plan).map(Self)
+    }
+
+    /// Creates a service of the test guest at the first node, and forwards the counter's port.
+    pub(crate) fn create_guest(&self, name: &str, options: &[&str]) {
+        let guest = guest_options();
+        let mut arguments = vec!["--forward=8080"];
+        arguments.extend(guest.iter().map(String::as_str));
+        arguments.extend(options);
+        self.create_service(0, name, &arguments);
     }
 }
 

@@ -10,7 +10,7 @@ use std::net::{TcpListener, UdpSocket};
 use rustix::process::Signal;
 
 use crate::cluster::Cluster;
-use crate::support::{Bench, PROGRAM, guest, snapctl};
+use crate::support::{Bench, PROGRAM, snapctl};
 
 const ROUTER: u8 = 2;
 
@@ -101,10 +101,7 @@ fn guest_reaches_its_host_and_lan_only_where_the_node_allows_it() {
     cluster.allow(0, &["outbound"]);
     cluster.allow(1, &["outbound", "outbound-lan"]);
     (0..=ROUTER).for_each(|node| spawn(&mut cluster, &bench, node));
-    let [kernel, initramfs] =
-        ["vmlinuz", "initramfs.cpio.gz"].map(|file| guest().join(file).display().to_string());
-    let options = ["--memory", "128M", "--kernel", &kernel, "--initramfs", &initramfs, "--forward", "8080"];
-    cluster.create_service(0, "web", &[&options[..], &["--outbound", "--durability", "sync"]].concat());
+    cluster.create_guest("web", &["--outbound", "--durability", "sync"]);
     assert_reaches(&cluster, 0, &[&INTERNET]);
     assert!(["outbound-host", "outbound-lan"].iter().all(|consent| cluster.log(0).contains(consent)));
     let received = shell(&cluster, &format!("dd if=/dev/zero bs=1M count=8 | nc {} 9000", INTERNET[0]));

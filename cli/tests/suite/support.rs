@@ -8,6 +8,7 @@ use std::process::{Command, Output};
 use serde_json::Value;
 pub(crate) use sustain_testkit::process::{run_of, set_environment};
 pub(crate) use sustain_testkit::random::noise;
+use sustain_vmdriver::KERNEL_ARGS_PORTABLE;
 
 /// The program under test.
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_snapctl");
@@ -129,4 +130,20 @@ pub(crate) fn guest() -> PathBuf {
         directory.display()
     );
     directory
+}
+
+/// The options of `service create` and `service add` that boot the test guest.
+///
+/// The kernel skips its self-tests, tracing, page table isolation and address randomisation. These cost little on a
+/// real processor, but slow an emulated guest so much that it hides the delays which the tests judge.
+pub(crate) fn guest_options() -> [String; 4] {
+    [
+        format!("--kernel={}", guest().join("vmlinuz").display()),
+        format!("--initramfs={}", guest().join("initramfs.cpio.gz").display()),
+        "--memory=128M".to_owned(),
+        format!(
+            "--kernel-args={KERNEL_ARGS_PORTABLE} quiet cryptomgr.notests mitigations=off nokaslr norandmaps \
+             initcall_blacklist=tracer_init_tracefs,trace_eval_init,ftrace_check_for_weak_functions"
+        ),
+    ]
 }

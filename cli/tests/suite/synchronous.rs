@@ -30,7 +30,7 @@ use sustain_testkit::cluster::try_wait;
 use sustain_testkit::process::output;
 
 use crate::cluster::Cluster;
-use crate::support::{guest, run_of};
+use crate::support::run_of;
 use load::{Load, request};
 
 const SERVICE: &str = "counter";
@@ -97,10 +97,7 @@ fn empty_file_system() -> tempfile::NamedTempFile {
 impl Counter {
     /// Creates the service at the first node, and waits until it answers.
     pub(crate) fn create(cluster: Cluster, timeout: Duration, options: &[&str]) -> Self {
-        let (kernel, initramfs) = (guest().join("vmlinuz"), guest().join("initramfs.cpio.gz"));
-        let files = ["--kernel", kernel.to_str().unwrap(), "--initramfs", initramfs.to_str().unwrap()];
-        let hardware = ["--memory", "128M", "--forward", "8080"];
-        cluster.create_service(0, SERVICE, &[&files, &hardware, options].concat());
+        cluster.create_guest(SERVICE, options);
         let counter = Self { cluster, timeout };
         counter.read("/peek");
         counter

@@ -13,7 +13,7 @@ use sustain_testkit::process::output;
 use super::echo::Echo;
 use super::saved_boot;
 use crate::cluster::{Cluster, get_text};
-use crate::support::{PROGRAM, guest, run_of};
+use crate::support::{PROGRAM, guest_options, run_of};
 use crate::synchronous::has_current_voters;
 
 pub(super) const NAME: &str = "served";
@@ -32,10 +32,9 @@ pub(super) const HTTP: u16 = 8080;
 
 /// The options of `service create` and `service add` for the counter guest and its echo service.
 pub(super) fn echo_options() -> Vec<String> {
-    let file = |name| guest().join(name).display().to_string();
-    let (kernel, initramfs, forward) = (file("vmlinuz"), file("initramfs.cpio.gz"), format!("{ECHO}:7"));
-    let options = ["--kernel", &kernel, "--initramfs", &initramfs, "--memory", "128M", "--forward", &forward];
-    options.map(String::from).into()
+    let mut options = guest_options().to_vec();
+    options.extend(["--forward".to_owned(), format!("{ECHO}:7")]);
+    options
 }
 
 pub(super) struct Service {

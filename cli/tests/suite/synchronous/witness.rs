@@ -9,7 +9,7 @@ use sustain_testkit::process::output;
 use super::load::request;
 use super::{Counter, SERVICE, TIMEOUT};
 use crate::cluster::Cluster;
-use crate::support::guest;
+use crate::support::{guest, guest_options};
 
 pub(super) const WITNESS: usize = 2;
 
@@ -25,11 +25,10 @@ impl Counter {
     /// Creates the service without choosing its durability.
     fn with_witness() -> Self {
         let counter = Self { cluster: two_pcs_and_a_witness(), timeout: 2 * TIMEOUT };
-        let kernel = guest().join("vmlinuz");
-        let initramfs = guest().join("initramfs.cpio.gz");
-        let files = ["--kernel", kernel.to_str().unwrap(), "--initramfs", initramfs.to_str().unwrap()];
-        let hardware = ["--memory", "128M", "--accel", "tcg", "--forward", "8080"];
-        let created = counter.run(&[&["service", "create", SERVICE][..], &files, &hardware].concat());
+        let guest = guest_options();
+        let mut arguments = vec!["service", "create", SERVICE, "--accel", "tcg", "--forward", "8080"];
+        arguments.extend(guest.iter().map(String::as_str));
+        let created = counter.run(&arguments);
         assert_eq!(created["durability"], "sync");
         counter.read("/peek");
         counter

@@ -16,7 +16,7 @@ use sustain_testkit::releases::Release;
 
 use super::released_snapctl;
 use crate::cluster::Cluster;
-use crate::support::{PROGRAM, files_below, guest};
+use crate::support::{PROGRAM, files_below};
 use crate::synchronous::has_current_voters;
 
 pub(crate) const SERVICE: &str = "counter";
@@ -44,10 +44,7 @@ fn start(mut cluster: Cluster, durability: &str) -> Cluster {
             cluster.spawn(node as u8);
         }
     }
-    let kernel = format!("--kernel={}", guest().join("vmlinuz").display());
-    let initramfs = format!("--initramfs={}", guest().join("initramfs.cpio.gz").display());
-    let options = [&kernel, &initramfs, "--memory=128M", "--forward=8080", "--durability", durability];
-    cluster.create_service(0, SERVICE, &options);
+    cluster.create_guest(SERVICE, &["--durability", durability]);
     cluster.wait("the guest", || cluster.ask(0, "/peek"));
     cluster
 }

@@ -53,7 +53,9 @@ fn megabits(server: SocketAddr, seed: u64) -> f64 {
 fn guest_latency_and_throughput() {
     in_namespaces(|| {
         let (service, _dhcp) = start(&std::env::var("SUSTAIN_BENCH_SNAPCTL").unwrap(), [Some("eth0"); NODES]);
-        let usual = echo_options();
+        let mut usual = echo_options();
+        // All three guests are measured with the default kernel arguments.
+        usual.retain(|option| !option.starts_with("--kernel-args"));
         let mut options = vec!["--accel=tcg", "--cpu=qemu64"];
         options.extend(usual.iter().map(String::as_str));
         service.run(&[&["service", "create", "forwarded"], &options[..]].concat());
