@@ -168,7 +168,7 @@ test: ## Set up, lint and run the tests that CI runs
 	cargo nextest list --workspace --lib --bins --tests $(CARGO_FLAGS) \
 		--list-type binaries-only --message-format json > $(TARGET_DIR)/tests.json || { wait $$guest; exit 1; }; \
 	wait $$guest; \
-	nice -n 5 make test-doc lint-code > $(TARGET_DIR)/lint.log 2>&1 & lint=$$!; \
+	nice -n 15 make test-doc lint-code > $(TARGET_DIR)/lint.log 2>&1 & lint=$$!; \
 	trap 'kill $$lint 2> /dev/null || :' EXIT; \
 	tests=0; \
 	cargo nextest run --profile make --test-threads $$((3 * $$(nproc) + 1)) \
