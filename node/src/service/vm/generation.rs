@@ -112,6 +112,16 @@ impl Generation {
         !self.full && self.deltas < limits::REBASE_POSTPONED_MAX
     }
 
+    /// Whether the generation still has most of its room for the snapshots that are taken during a rebase.
+    pub(super) const fn is_young(&self) -> bool {
+        !self.full && self.deltas < limits::REBASE_POSTPONED_MAX / 4
+    }
+
+    /// Makes the next measurement of the generation due at once.
+    pub(super) const fn look_again(&mut self) {
+        self.look_ms = 0;
+    }
+
     /// Whether the generation has room for the few snapshots of a synchronous service that waits for its peers.
     pub(super) const fn can_stage(&self) -> bool {
         !self.full && self.deltas < limits::REBASE_STAGED_DELTAS_MAX

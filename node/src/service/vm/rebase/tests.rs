@@ -292,27 +292,27 @@ fn a_rebase_is_committed_only_when_the_peers_have_its_base_or_the_generation_is_
 
 /// A key change once waited until the peers had fetched a base under the old key, and then sent another.
 #[test]
-fn a_key_change_replaces_a_rebase_that_waits_for_the_peers() {
-    let fixture = Fixture { step_bytes: 64 << 10, ..Fixture::new() };
-    fixture.peers.is_slow.store(true, Ordering::Release);
-    let mut running = fixture.running(4 << 20, 30);
-    while !running.is_rebasing() {
+fn a_key_change_replaces_a_rebase_that_waits_for_the_peers_unless_the_generation_is_long() {
+    for (later_snapshots, is_replaced) in [(0, true), (64, false)] {
+        let fixture = Fixture { step_bytes: 64 << 10, ..Fixture::new() };
+        fixture.peers.is_slow.store(true, Ordering::Release);
+        let mut running = fixture.running(4 << 20, 30);
+        while !running.is_rebasing() {
+            fixture.save(&mut running).unwrap();
+        }
+        while fixture.peers.staged.lock().is_empty() {
+            assert!(!running.is_rebase_prepared(), "nothing was staged");
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        for _ in 0..later_snapshots {
+            fixture.save(&mut running).unwrap();
+        }
+        let key = fixture.store.change_key(&ServiceName::new("memory").unwrap()).unwrap();
         fixture.save(&mut running).unwrap();
+        fixture.peers.is_slow.store(false, Ordering::Release);
+        let (base, _) = fixture.wait(&mut running);
+        assert_eq!(fixture.store.manifest(base).unwrap().0.key == key, is_replaced);
     }
-    while fixture.peers.staged.lock().is_empty() {
-        assert!(!running.is_rebase_prepared(), "nothing was staged");
-        std::thread::sleep(Duration::from_millis(1));
-    }
-    let key = fixture.store.change_key(&ServiceName::new("memory").unwrap()).unwrap();
-    fixture.save(&mut running).unwrap();
-    fixture.peers.is_slow.store(false, Ordering::Release);
-    while running.is_rebasing() {
-        assert_eq!(fixture.poll(&mut running), None, "a base under the old key was committed");
-        std::thread::sleep(Duration::from_millis(1));
-    }
-    fixture.save(&mut running).unwrap();
-    let (base, _) = fixture.wait(&mut running);
-    assert_eq!(fixture.store.manifest(base).unwrap().0.key, key);
 }
 
 /// A rebase does not rewrite a large base that was pushed while it ran. The VM then continued from the rebase's base

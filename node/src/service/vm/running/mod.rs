@@ -698,7 +698,7 @@ impl Running {
         if let Some(rebase) = &self.rebase {
             // A base under an old key would cross the uplink only to be replaced. A long generation needs it anyway,
             // because it has too little room for the snapshots that are taken during another rebase.
-            if self.generation.can_wait() && rebase.has_old_key(&self.settings.store, &self.settings.service)
+            if self.generation.is_young() && rebase.has_old_key(&self.settings.store, &self.settings.service)
             {
                 rebase.cancel();
             }
@@ -733,7 +733,19 @@ impl Running {
     pub(super) fn finish_rebase(&mut self, reports: &mut Vec<VmReport>) {
         let rebase = self.rebase.as_mut().filter(|_| !self.logging.is_saving());
         let Some(outcome) = rebase.and_then(BackgroundRebase::outcome) else { return };
-        let Some(rebase) = self.rebase.take().filter(|rebase| !rebase.is_cancelled()) else { return };
+        let Some(rebase) = self.rebase.take() else { return };
+        if rebase.is_cancelled() {
+            let has_old_key = rebase.has_old_key(&self.settings.store, &self.settings.service);
+            // These hold the store and the staged files, which the next rebase needs.
+            drop(outcome);
+            drop(rebase);
+            // The replacement cannot wait for a snapshot, because a stopped service takes none.
+            if has_old_key && self.phase == Phase::Serving {
+                self.generation.look_again();
+                self.rebase_if_due(reports);
+            }
+            return;
+        }
         // Only this thread pushes for the VM, so there is nothing to wait for. The commit also rewrites the snapshots
         // of a rival primary, and may never catch up with them, so stepping down must be able to interrupt it.
         let interrupt = Cancel(self.settings.interrupted.clone());
