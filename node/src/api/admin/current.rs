@@ -11,6 +11,7 @@ use super::lifecycle::{control, send};
 use super::state::AdminState;
 use super::types::ServiceCall;
 use crate::failure::Failure;
+use crate::service::ServiceHandle;
 use crate::service::requests::{self, Progress};
 
 /// The longest wait for such a snapshot.
@@ -44,19 +45,33 @@ pub(super) async fn wait_for_current(
     ))
 }
 
-/// Returns true when the newest snapshot has all work from before the call, and false if no such snapshot is due.
+/// Returns true when the newest snapshot has all work from before the call, and false if that cannot be established.
 async fn becomes_current(state: &AdminState, service: &ServiceName, place: Place) -> bool {
     let Ok(handle) = state.handle_of(service) else {
         // Pushed files change only by a push, but a service may be running on other nodes.
         return !state.is_service(service);
     };
-    let Some(mark) = next_snapshot(state, service).await else {
-        return handle.report().await.is_some_and(|(_, health)| health.power == Some(PowerState::Stopped));
-    };
-    while newest(state, service, place).await.is_none_or(|newest| newest < mark) {
-        tokio::time::sleep(POLL_INTERVAL).await;
+    let mut mark = next_snapshot(state, service).await;
+    if mark.is_none() {
+        mark = final_snapshot(&handle).await;
     }
-    true
+    let Some(mark) = mark else { return false };
+    loop {
+        match newest(state, service, place).await {
+            // Another primary may have continued from an earlier state.
+            Some(newest) if newest >= mark => return newest.term.run() == mark.term.run(),
+            _ => tokio::time::sleep(POLL_INTERVAL).await,
+        }
+    }
+}
+
+/// The last snapshot of a service, if that service is stopped.
+async fn final_snapshot(handle: &ServiceHandle) -> Option<Held> {
+    let (status, health) = handle.report().await?;
+    if health.power != Some(PowerState::Stopped) {
+        return None;
+    }
+    Some(Held { term: status.term?, seq: status.running_seq? })
 }
 
 /// The handler of [`SAVE`](super::routes::SAVE).
