@@ -3,6 +3,7 @@
 use sustain_proto::{NodeId, SnapshotId, Term};
 use sustain_vmdriver::OutputHold;
 use tokio::sync::oneshot;
+use tokio_util::task::TaskTracker;
 
 use super::Driver;
 use crate::events::Happening;
@@ -22,9 +23,16 @@ pub(super) struct Handover {
     shutdown: Option<oneshot::Sender<()>>,
     /// Is dropped after the last snapshot of a service that is being deleted.
     retiring: Option<oneshot::Sender<()>>,
+    /// The withdrawals of offers that peers have not answered yet.
+    withdrawals: TaskTracker,
 }
 
 impl Handover {
+    /// The standby to which the service is being moved.
+    fn target(&self) -> Option<NodeId> {
+        self.current.as_ref()?.target
+    }
+
     pub(super) const fn is_active(&self) -> bool {
         self.current.is_some()
     }
@@ -94,7 +102,7 @@ impl Driver {
     /// Offers the service to another node, or answers why it cannot be moved.
     pub(super) fn move_to(&mut self, to: NodeId, answer: Answer<()>) {
         match self.movable_term() {
-            Ok(term) => peers::offer_handover(&self.cx, to, term, answer),
+            Ok(term) => peers::offer_handover(&self.cx, self.handover.withdrawals.clone(), to, term, answer),
             Err(refusal) => _ = answer.send(Err(refusal)),
         }
     }
@@ -103,13 +111,11 @@ impl Driver {
     pub(super) fn offer_accepted(&mut self, to: NodeId, term: Term) -> Result<(), String> {
         let movable = self.movable_term();
         if movable != Ok(term) {
-            if !self.handover.is_active() {
-                peers::withdraw_offers(&self.cx, None);
-            }
+            peers::withdraw_offers(&self.cx, &self.handover.withdrawals, self.handover.target());
             return Err(movable.err().unwrap_or_else(|| "its term has changed meanwhile".to_owned()));
         }
         // Another standby may have accepted an earlier offer too late, and would compete with this one.
-        peers::withdraw_offers(&self.cx, Some(to));
+        peers::withdraw_offers(&self.cx, &self.handover.withdrawals, Some(to));
         self.begin_handover(None, Some(to));
         Ok(())
     }
@@ -219,7 +225,7 @@ impl Driver {
             seq = durable_seq.unwrap_or(seq);
         }
         self.cx.events.add(Happening::HandedOver { service: self.cx.service.clone(), seq, durable_seq });
-        if let Some(target) = self.handover.current.as_ref().and_then(|departure| departure.target) {
+        if let Some(target) = self.handover.target() {
             self.machine.expect_successor(self.cx.now_ms(), term, target);
         }
         self.input(Input::HandedOver { term });
@@ -233,7 +239,7 @@ impl Driver {
             self.route_clients(self.machine.following());
             self.save(false);
         }
-        peers::withdraw_offers(&self.cx, None);
+        peers::withdraw_offers(&self.cx, &self.handover.withdrawals, None);
         self.cx.warn("the service cannot be moved: its state could not be saved and replicated in time");
     }
 }

@@ -6,6 +6,7 @@ use sustain_gossip::{ErrorKind, RequestError};
 use sustain_proto::wire::{BranchReport, Call, Cursor, Reply, Request, Response};
 use sustain_proto::{NodeId, Term, TermOrigin};
 use sustain_store::error_chain;
+use tokio_util::task::TaskTracker;
 
 use super::Context;
 use crate::limits;
@@ -86,13 +87,23 @@ pub(crate) fn arbitrate(cx: &Context, rival: NodeId, report: BranchReport) {
     });
 }
 
-/// Asks a standby whether it can take over from `term`. If it agrees, the handover begins.
-pub(crate) fn offer_handover(cx: &Context, to: NodeId, term: Term, answer: Answer<()>) {
+/// Asks a standby whether it can take over from `term`. If it agrees, the handover begins. The offer waits for
+/// earlier `withdrawals`, which would cancel it if they arrived later.
+pub(crate) fn offer_handover(
+    cx: &Context,
+    withdrawals: TaskTracker,
+    to: NodeId,
+    term: Term,
+    answer: Answer<()>,
+) {
     let request = Request::Favour { service: cx.service.clone(), term };
     let cluster = cx.cluster.clone();
     // A standby that is still starting the service delays its answer.
     let timeout = cx.request_timeout() + limits::MOVE_START_PATIENCE;
     cx.spawn(async move {
+        // Only a closed tracker can be awaited. It still accepts tasks.
+        withdrawals.close();
+        withdrawals.wait().await;
         let refusal = match cluster.request(to, request, timeout).await {
             Ok(Response::Agreed) => return Some(Command::HandOver { to, term, answer }),
             Ok(_) => "unexpected response".to_owned(),
@@ -105,7 +116,7 @@ pub(crate) fn offer_handover(cx: &Context, to: NodeId, term: Term, answer: Answe
 }
 
 /// Tells all standbys but `except` that an offer which they may have accepted no longer stands.
-pub(crate) fn withdraw_offers(cx: &Context, except: Option<NodeId>) {
+pub(crate) fn withdraw_offers(cx: &Context, withdrawals: &TaskTracker, except: Option<NodeId>) {
     for status in cx.cluster.peers() {
         let peer = status.peer.id;
         if Some(peer) == except {
@@ -114,10 +125,10 @@ pub(crate) fn withdraw_offers(cx: &Context, except: Option<NodeId>) {
         let request = Request::Favour { service: cx.service.clone(), term: withdrawal(cx.cluster.node_id()) };
         let cluster = cx.cluster.clone();
         let timeout = cx.request_timeout();
-        cx.spawn(async move {
+        cx.spawn(withdrawals.track_future(async move {
             // The peer always refuses, because it has accepted nothing.
             let _ = cluster.request(peer, request, timeout).await;
             None
-        });
+        }));
     }
 }
