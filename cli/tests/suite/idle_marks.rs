@@ -1,6 +1,7 @@
 //! Marks and commands that wait for a snapshot which is not due for a long time.
 
 use std::fs;
+use std::path::Path;
 
 use serde_json::Value;
 
@@ -11,20 +12,26 @@ use crate::support::{Bench, run_of};
 
 const SERVICE: &str = "counter";
 
+/// Makes the example service run a shell command at the beginning of each snapshot.
+fn before_snapshots(programs: &Path, command: &str) {
+    let snapshot = programs.join("snapshot");
+    let text = fs::read_to_string(&snapshot).unwrap();
+    let (first_line, rest) = text.split_once('\n').unwrap();
+    fs::write(&snapshot, format!("{first_line}\n{command}\n{rest}")).unwrap();
+}
+
 /// Such a mark names the second snapshot from then on. Regression: the service was idle again after the first.
 #[test]
 fn a_mark_that_is_given_during_a_failing_snapshot_does_not_wait_for_the_idle_interval() {
     let bench = Bench::new();
     let programs = example(&bench);
-    let [snapshot, hold, held] = ["snapshot", "hold", "held"].map(|name| programs.join(name));
-    let text = fs::read_to_string(&snapshot).unwrap();
-    let (first_line, rest) = text.split_once('\n').unwrap();
+    let [hold, held] = ["hold", "held"].map(|name| programs.join(name));
     let fail = format!(
         "if [ -e '{0}' ]; then : >'{1}'; while [ -e '{0}' ]; do sleep 0.05; done; exit 1; fi",
         hold.display(),
         held.display()
     );
-    fs::write(&snapshot, format!("{first_line}\n{fail}\n{rest}")).unwrap();
+    before_snapshots(&programs, &fail);
     let mut cluster = Cluster::planned(2, &[]);
     enable_http(&cluster);
     for node in 0..2 {
@@ -56,6 +63,8 @@ fn a_mark_that_is_given_during_a_failing_snapshot_does_not_wait_for_the_idle_int
 fn commands_that_need_the_latest_state_do_not_wait_for_a_long_interval() {
     let bench = Bench::new();
     let programs = example(&bench);
+    let fault = bench.path("fault");
+    before_snapshots(&programs, &format!("if [ -e '{}' ]; then exit 1; fi", fault.display()));
     let mut cluster = Cluster::planned(2, &[]);
     for node in 0..2 {
         cluster.allow(node.into(), &["command-driver"]);
@@ -79,7 +88,7 @@ fn commands_that_need_the_latest_state_do_not_wait_for_a_long_interval() {
     assert_eq!(pins.as_array().unwrap().len(), 2);
 
     cluster.try_at(1, &["archive", "set", bench.path("second").to_str().unwrap()]).unwrap();
-    let warnings = |cluster: &Cluster, name| {
+    let warnings = |name| {
         let file = bench.path(name).with_extension("raw");
         let export = ["export", SERVICE, "--region", "state", "--to", file.to_str().unwrap()];
         [&["pin", &latest, "--name", name][..], &export, &["archive", "run"]].map(|arguments| {
@@ -89,7 +98,7 @@ fn commands_that_need_the_latest_state_do_not_wait_for_a_long_interval() {
             String::from_utf8_lossy(&output.stderr).contains("may lack recent writes")
         })
     };
-    assert_eq!(warnings(&cluster, "with-a-primary"), [false; 3]);
-    cluster.kill_with_vm(0);
-    assert_eq!(warnings(&cluster, "without-a-primary"), [true; 3]);
+    assert_eq!(warnings("fresh"), [false; 3]);
+    fs::write(fault, "").unwrap();
+    assert_eq!(warnings("old"), [true; 3]);
 }
