@@ -17,6 +17,14 @@ pub(crate) fn example(bench: &Bench) -> PathBuf {
     directory
 }
 
+/// Makes the example service run a shell command at the beginning of each snapshot.
+pub(crate) fn before_snapshots(programs: &Path, command: &str) {
+    let snapshot = programs.join("snapshot");
+    let text = std::fs::read_to_string(&snapshot).unwrap();
+    let (first_line, rest) = text.split_once('\n').unwrap();
+    std::fs::write(&snapshot, format!("{first_line}\n{command}\n{rest}")).unwrap();
+}
+
 /// Starts four nodes that run the example.
 pub(crate) fn start(programs: &Path) -> Cluster {
     let mut cluster = planned(programs);

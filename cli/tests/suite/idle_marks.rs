@@ -1,24 +1,15 @@
 //! Marks and commands that wait for a snapshot which is not due for a long time.
 
 use std::fs;
-use std::path::Path;
 
 use serde_json::Value;
 
 use crate::cluster::Cluster;
-use crate::command_failover::example;
+use crate::command_failover::{before_snapshots, example};
 use crate::marks::{enable_http, http_of, mark_of, mark_state};
 use crate::support::{Bench, run_of};
 
 const SERVICE: &str = "counter";
-
-/// Makes the example service run a shell command at the beginning of each snapshot.
-fn before_snapshots(programs: &Path, command: &str) {
-    let snapshot = programs.join("snapshot");
-    let text = fs::read_to_string(&snapshot).unwrap();
-    let (first_line, rest) = text.split_once('\n').unwrap();
-    fs::write(&snapshot, format!("{first_line}\n{command}\n{rest}")).unwrap();
-}
 
 /// Such a mark names the second snapshot from then on. Regression: the service was idle again after the first.
 #[test]
@@ -87,16 +78,19 @@ fn commands_that_need_the_latest_state_do_not_wait_for_a_long_interval() {
     assert_ne!(pins[0]["snapshot"], pins[1]["snapshot"]);
     assert_eq!(pins.as_array().unwrap().len(), 2);
 
-    cluster.try_at(1, &["archive", "set", bench.path("second").to_str().unwrap()]).unwrap();
+    let run = |node, arguments: &[&str]| {
+        let mut command = run_of(&cluster.programs[0]);
+        command.args(arguments).arg("--config").arg(cluster.config(node)).output().unwrap()
+    };
     let warnings = |name| {
         let file = bench.path(name).with_extension("raw");
-        let export = ["export", SERVICE, "--region", "state", "--to", file.to_str().unwrap()];
-        [&["pin", &latest, "--name", name][..], &export, &["archive", "run"]].map(|arguments| {
-            let mut command = run_of(&cluster.programs[1]);
-            let output = command.args(arguments).arg("--config").arg(cluster.config(1)).output().unwrap();
-            assert!(output.status.success(), "{output:?}");
-            String::from_utf8_lossy(&output.stderr).contains("may lack recent writes")
-        })
+        let pin = run(1, &["pin", &latest, "--name", name]);
+        let export = run(1, &["export", SERVICE, "--region", "state", "--to", file.to_str().unwrap()]);
+        assert!(pin.status.success() && export.status.success(), "{pin:?} {export:?}");
+        // The archive may also refuse an upload while snapshots fail.
+        let upload = run(0, &["archive", "run"]);
+        [pin.stdout, export.stderr, upload.stderr]
+            .map(|text| String::from_utf8_lossy(&text).contains("may lack recent writes"))
     };
     assert_eq!(warnings("fresh"), [false; 3]);
     fs::write(fault, "").unwrap();
