@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use sustain_proto::wire::Heartbeat;
+use sustain_proto::wire::{Heartbeat, SnapshotSummary};
 use sustain_proto::{SnapshotId, Term, limits};
 
 use crate::limits::EARLY_EXIT;
@@ -69,6 +69,19 @@ impl Machine {
     /// Whether elections skip a snapshot because gathering it keeps failing.
     pub(in crate::logic) fn is_unrestorable(&self, snapshot: &SnapshotId) -> bool {
         self.fetch_failures.get(snapshot).is_some_and(|failures| *failures >= FETCH_TRIES)
+    }
+
+    /// Whether `offered` lists a snapshot under another ID, with which gathering it has failed less often. A rebase
+    /// renames snapshots, and a ballot may still list the former ID.
+    pub(in crate::logic) fn has_better_id(
+        &self,
+        snapshot: &SnapshotSummary,
+        offered: &[SnapshotSummary],
+    ) -> bool {
+        let Some(&failures) = self.fetch_failures.get(&snapshot.id) else { return false };
+        let mut same_state =
+            offered.iter().filter(|other| other.term == snapshot.term && other.seq == snapshot.seq);
+        same_state.any(|other| self.fetch_failures.get(&other.id).copied().unwrap_or(0) < failures)
     }
 
     pub(in crate::logic) fn gather_failed(&mut self, now_ms: u64, term: Term, snapshot: SnapshotId) {

@@ -230,8 +230,10 @@ impl Machine {
     /// nodes have, so a gather can complete it.
     fn all_known(&self, ballots: &BTreeMap<NodeId, Ballot>) -> Vec<SnapshotSummary> {
         let voted = ballots.values().flat_map(|ballot| ballot.snapshots.iter());
-        let all = self.known.iter().chain(voted);
-        let restorable = all.filter(|summary| !self.is_unrestorable(&summary.id));
+        let all: Vec<SnapshotSummary> = self.known.iter().chain(voted).copied().collect();
+        let restorable = all
+            .iter()
+            .filter(|summary| !self.is_unrestorable(&summary.id) && !self.has_better_id(summary, &all));
         restorable.map(|summary| SnapshotSummary { whole: true, ..*summary }).collect()
     }
 

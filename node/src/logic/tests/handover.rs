@@ -195,6 +195,23 @@ fn the_chosen_node_gets_a_second_try_but_no_third() {
     }
 }
 
+/// Regression: the second try elected the former ID again, because one node still listed it.
+#[test]
+fn a_second_try_uses_the_id_that_has_not_failed() {
+    for seed in 0..20 {
+        let mut cluster = Cluster::new(seed);
+        cluster.run(8_000);
+        let seq = cluster.move_to(3);
+        cluster.rename_last_snapshot();
+        cluster.nodes[3].store.pop();
+        cluster.run(100);
+        cluster.input(0, Input::Known(cluster.nodes[0].store.clone()));
+        cluster.await_primary();
+        assert_eq!(cluster.only_primary(), 3, "seed {seed}");
+        assert_eq!(cluster.restored.last().unwrap().1, seq, "seed {seed}");
+    }
+}
+
 #[test]
 fn the_chosen_node_loses_its_preference_once_its_vm_runs() {
     let mut cluster = Cluster::new(0);
