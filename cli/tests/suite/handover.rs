@@ -1,11 +1,12 @@
 //! Handover: a primary that shuts down cleanly, or is asked to move, loses no acknowledged write.
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
 use crate::cluster::Cluster;
-use crate::command_failover::{count_durably, example, start};
+use crate::command_failover::{before_snapshots, count_durably, example, start};
 use crate::support::{Bench, snapctl};
 
 const RESTORE_EXCEPT_ON_NODE_4: &str = r#"#!/bin/sh
@@ -121,21 +122,48 @@ fn a_service_moves_to_the_requested_node() {
     cluster.signal(2, Signal::CONT);
 }
 
+fn start_without_periodic_snapshots(programs: &Path) -> Cluster {
+    let mut cluster = Cluster::planned(3, &[]);
+    for node in 0..3 {
+        cluster.allow(node.into(), &["command-driver"]);
+        cluster.spawn(node);
+    }
+    cluster.create_example(0, "counter", programs, &["--interval", "1h"]);
+    cluster
+}
+
+/// Regression: the repetition of a command that had timed out was refused, although its move was under way.
+#[test]
+fn a_repeated_move_waits_for_the_one_in_progress() {
+    let bench = Bench::new();
+    let programs = example(&bench);
+    let hold = programs.join("hold");
+    before_snapshots(&programs, &format!("while [ -e '{}' ]; do sleep 0.05; done", hold.display()));
+    let cluster = start_without_periodic_snapshots(&programs);
+    let move_briefly =
+        |at, to| cluster.try_at(at, &["move", "counter", to, "--timeout", "1s"]).unwrap_err().to_string();
+
+    std::fs::write(&hold, "").unwrap();
+    for at in [0, 0, 1] {
+        let timeout = move_briefly(at, "node-2");
+        assert!(timeout.contains("node-2 is not running counter yet"), "{timeout}");
+    }
+    let refusal = move_briefly(0, "node-3");
+    assert!(refusal.contains("a handover is already in progress"), "{refusal}");
+    std::fs::remove_file(&hold).unwrap();
+    cluster.wait("the move", || {
+        (cluster.admin(1, "/v1/status").ok()?["services"][0]["role"] == "server").then_some(())
+    });
+}
+
 /// Regression: the target of a failed move stayed preferred, and could win against the target of the next one.
 #[test]
 fn a_move_reaches_its_target_after_a_failed_move_to_another_node() {
     let bench = Bench::new();
     let programs = example(&bench);
     let fault = programs.join("fault");
-    let text = std::fs::read_to_string(programs.join("snapshot")).unwrap();
-    let failing = format!("\n[ ! -e '{}' ] || exit 1\n", fault.display());
-    std::fs::write(programs.join("snapshot"), text.replacen('\n', &failing, 1)).unwrap();
-    let mut cluster = Cluster::planned(3, &[]);
-    for node in 0..3 {
-        cluster.allow(node.into(), &["command-driver"]);
-        cluster.spawn(node);
-    }
-    cluster.create_example(0, "counter", &programs, &["--interval", "1h"]);
+    before_snapshots(&programs, &format!("[ ! -e '{}' ] || exit 1", fault.display()));
+    let cluster = start_without_periodic_snapshots(&programs);
     let status = || cluster.admin(0, "/v1/status").unwrap()["services"][0].clone();
     // The greater ID would break the tie, so that node is the first target.
     let mut standbys = status()["standbys"].as_array().unwrap().clone();

@@ -99,8 +99,13 @@ impl Driver {
         Err(refusal.to_owned())
     }
 
-    /// Offers the service to another node, or answers why it cannot be moved.
+    /// Offers the service to another node, or answers why it cannot be moved. A repeated request joins the move that
+    /// is in progress.
     pub(super) fn move_to(&mut self, to: NodeId, answer: Answer<()>) {
+        if self.handover.target() == Some(to) {
+            let _ = answer.send(Ok(()));
+            return;
+        }
         match self.movable_term() {
             Ok(term) => peers::offer_handover(&self.cx, self.handover.withdrawals.clone(), to, term, answer),
             Err(refusal) => _ = answer.send(Err(refusal)),
@@ -109,6 +114,9 @@ impl Driver {
 
     /// Begins the handover of `term` to the standby that has accepted it, unless something else has begun meanwhile.
     pub(super) fn offer_accepted(&mut self, to: NodeId, term: Term) -> Result<(), String> {
+        if self.handover.target() == Some(to) {
+            return Ok(());
+        }
         let movable = self.movable_term();
         if movable != Ok(term) {
             peers::withdraw_offers(&self.cx, &self.handover.withdrawals, self.handover.target());
