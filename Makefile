@@ -149,7 +149,7 @@ check: ## Lint and run the fast tests (needs cargo-nextest)
 	$(MAKE) lint
 	cargo nextest run --profile check --workspace --lib --bins --tests --test-threads $$((2 * $$(nproc))) $(CARGO_FLAGS)
 
-# The guest is built while the tests compile, and the lints and doctests run beside the tests.
+# The guest is built while the tests compile. The tests run even if a lint or a doctest fails.
 # nextest gets the list of binaries, so that it does not wait for cargo's lock.
 # The recipe calls `make` because a dry run executes $(MAKE).
 .PHONY: test
@@ -168,13 +168,13 @@ test: ## Set up, lint and run the tests that CI runs
 	cargo nextest list --workspace --lib --bins --tests $(CARGO_FLAGS) \
 		--list-type binaries-only --message-format json > $(TARGET_DIR)/tests.json || { wait $$guest; exit 1; }; \
 	wait $$guest; \
-	nice -n 15 make test-doc lint-code > $(TARGET_DIR)/lint.log 2>&1 & lint=$$!; \
-	trap 'kill $$lint 2> /dev/null || :' EXIT; \
+	lint=0; \
 	tests=0; \
+	make test-doc lint-code > $(TARGET_DIR)/lint.log 2>&1 || lint=$$?; \
 	cargo nextest run --profile make --test-threads $$((3 * $$(nproc) + 1)) \
 		--binaries-metadata $(TARGET_DIR)/tests.json || tests=$$?; \
 	{ set +x; } 2> /dev/null; \
-	wait $$lint || { cat $(TARGET_DIR)/lint.log >&2; exit 1; }; \
+	if ((lint != 0)); then cat $(TARGET_DIR)/lint.log >&2; exit 1; fi; \
 	exit $$tests
 
 ##@ Compatibility with the releases (FROM=COMMIT selects another commit)
