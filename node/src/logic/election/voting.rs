@@ -231,10 +231,15 @@ impl Machine {
     fn all_known(&self, ballots: &BTreeMap<NodeId, Ballot>) -> Vec<SnapshotSummary> {
         let voted = ballots.values().flat_map(|ballot| ballot.snapshots.iter());
         let all: Vec<SnapshotSummary> = self.known.iter().chain(voted).copied().collect();
-        let restorable = all
-            .iter()
-            .filter(|summary| !self.is_unrestorable(&summary.id) && !self.has_better_id(summary, &all));
-        restorable.map(|summary| SnapshotSummary { whole: true, ..*summary }).collect()
+        // Failed starts are recorded by ID, so the nodes agree on who tries next only if they elect the same ID.
+        let has_failed_start =
+            !self.failures.list().is_empty() || ballots.values().any(|ballot| !ballot.failed.is_empty());
+        let mut restorable: Vec<&SnapshotSummary> =
+            all.iter().filter(|one| !self.is_unrestorable(&one.id)).collect();
+        if self.has_log() || !has_failed_start {
+            restorable.retain(|one| !self.has_better_id(one, &all));
+        }
+        restorable.into_iter().map(|summary| SnapshotSummary { whole: true, ..*summary }).collect()
     }
 
     /// Handles the case that nothing can be restored. The first primary boots the service, unless snapshots exist and

@@ -40,6 +40,17 @@ impl Cluster {
         }
     }
 
+    /// Runs until a VM has failed to start on one of `nodes`, and returns that node.
+    fn await_failed_start(&mut self, nodes: &[usize]) -> usize {
+        for _ in 0..10_000 {
+            if let Some(node) = nodes.iter().find(|node| !self.machine(**node).failures.list().is_empty()) {
+                return *node;
+            }
+            self.run(1);
+        }
+        panic!("no start has failed");
+    }
+
     /// Runs until a node is the primary, and returns the time that this took.
     fn await_primary(&mut self) -> u64 {
         let began_ms = self.now_ms;
@@ -209,6 +220,35 @@ fn a_second_try_uses_the_id_that_has_not_failed() {
         cluster.await_primary();
         assert_eq!(cluster.only_primary(), 3, "seed {seed}");
         assert_eq!(cluster.restored.last().unwrap().1, seq, "seed {seed}");
+    }
+}
+
+/// Each node would otherwise elect the ID that has failed to start on itself, and leave that to the other node.
+#[test]
+fn nodes_agree_on_the_id_of_a_renamed_snapshot_after_failed_starts() {
+    for seed in 0..20 {
+        let mut cluster = Cluster::of_size(seed, 3);
+        cluster.run(8_000);
+        let primary = cluster.only_primary();
+        cluster.kill(primary);
+        cluster.run(300);
+        let survivors: Vec<usize> = (0..3).filter(|node| *node != primary).collect();
+        let former = *cluster.nodes[survivors[0]].store.last().unwrap();
+        let current = SnapshotSummary { id: SnapshotId::from_bytes([0; 32]), ..former };
+        cluster.is_corrupt = true;
+        cluster.doomed = [former.id, current.id].map(|id| (id, (0..3).collect())).into();
+
+        let first = cluster.await_failed_start(&survivors);
+        let second = 3 - primary - first;
+        for node in [first, second] {
+            cluster.nodes[node].store = vec![current];
+        }
+        cluster.input(second, Input::Known(vec![current]));
+        cluster.await_failed_start(&[second]);
+        cluster.doomed.clear();
+        cluster.run(60_000);
+        assert_eq!(cluster.serving().len(), 1, "seed {seed}");
+        assert_eq!(cluster.restored.last().unwrap().1, former.seq, "seed {seed}");
     }
 }
 
