@@ -22,6 +22,7 @@ use crate::definitions::{Definitions, State};
 use crate::events::{EventLog, Happening};
 use crate::limits;
 use crate::logic::Input;
+use crate::logic::handover::target::withdrawal;
 use crate::names::Names;
 use crate::replica::follow::follow_rebase;
 use crate::replica::log::LogReplicas;
@@ -64,7 +65,8 @@ impl NodeHandler {
     }
 
     /// Answers the primary of `term`, which offers a service to this node. A node that is still starting the service,
-    /// or has not heard its primary yet, answers when it has.
+    /// or has not heard its primary yet, answers when it has. A withdrawal does not wait, because it could
+    /// then cancel a later offer.
     fn answer_offer(&self, name: ServiceName, term: Term) -> BoxFuture<Response> {
         let services = self.services.clone();
         let definitions = self.definitions.clone();
@@ -76,7 +78,7 @@ impl NodeHandler {
                     Some(service) => service.leader().borrow().is_none(),
                     None => is_due(&definitions, &name),
                 };
-                if is_starting && Instant::now() < deadline {
+                if is_starting && term != withdrawal(term.node) && Instant::now() < deadline {
                     tokio::time::sleep(limits::MOVE_RETRY).await;
                     continue;
                 }
