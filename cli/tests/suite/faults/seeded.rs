@@ -69,7 +69,7 @@ fn check(seeds: Range<u64>, at_once: u64) {
         outcomes.iter().filter(|(_, outcome)| outcome.is_err()).map(|(seed, _)| *seed).collect();
     let acknowledged: usize = outcomes.iter().filter_map(|(_, outcome)| outcome.as_ref().ok()).sum();
     println!("{}", json!({ "seeds": seeds.count(), "acknowledged": acknowledged, "failed": failed }));
-    assert!(failed.is_empty());
+    assert!(failed.is_empty(), "these seeds have failed: {failed:?}");
 }
 
 #[test]
