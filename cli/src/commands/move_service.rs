@@ -4,8 +4,9 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use serde::Serialize;
+use sustain_node::Safety;
 use sustain_node::admin::{MoveCall, Moving};
-use sustain_node::internal::{ServiceReport, exit, routes};
+use sustain_node::internal::{NodeReport, ServiceReport, exit, routes};
 use sustain_node::operations::Failure;
 use sustain_proto::wire::PowerState;
 use sustain_proto::{NodeId, ServiceName, Term};
@@ -29,7 +30,7 @@ const SETTLING_TIME: Duration = Duration::from_secs(2);
 /// No data is lost: the primary takes a final snapshot, the new primary resumes from it, and clients wait in the
 /// meantime. Use it before maintenance, for example. Run this command on any node. If the new node is still starting
 /// the service, the command waits up to 10 s for it. The exit code is 3 if the service has resumed on another node
-/// instead, or if the timeout has expired.
+/// instead, if the primary has cancelled the move, or if the timeout has expired.
 ///
 /// Example: snapctl move mail attic --config node-1/config.toml
 #[derive(Debug, Args)]
@@ -59,7 +60,9 @@ pub(crate) fn run(args: MoveArgs, selection: &Selection, output: &Output) -> Res
     let before = client.status()?.service(&args.service).and_then(|service| service.status.term);
     let call = MoveCall { service: args.service.clone(), to: args.node };
     let moving = client.post(routes::MOVE, &call)?;
-    if moving.from != moving.to {
+    if moving.from == moving.to {
+        confirm_primary(&client, &moving, args.timeout)?;
+    } else {
         wait_until_running(&client, &moving, before, args.timeout)?;
     }
     let moved = Moved { moving, seconds: started.elapsed().as_secs_f64() };
@@ -72,7 +75,41 @@ pub(crate) fn run(args: MoveArgs, selection: &Selection, output: &Output) -> Res
     Ok(exit::SUCCESS)
 }
 
-/// Waits until the service runs on its new node. Fails as soon as another takeover has succeeded instead.
+/// Checks that a target which is the primary already remains so. It may be restoring the service, or handing it over.
+fn confirm_primary(client: &Client, moving: &Moving, timeout: Duration) -> Result<(), Failure> {
+    let Moving { service, to, id, .. } = moving;
+    let started = Instant::now();
+    loop {
+        let node = client.status()?;
+        let message = match settled_primary(&node, service) {
+            Some(primary) if primary == *id => return Ok(()),
+            Some(primary) => {
+                format!("{to} is no longer the primary: {service} runs on {}", name_of(&node, primary))
+            }
+            None if started.elapsed() >= timeout => format!("{service} is still changing its primary"),
+            None => {
+                std::thread::sleep(POLL_INTERVAL);
+                continue;
+            }
+        };
+        return Err(
+            Failure::new(exit::PARTIAL, message).with_hint("`snapctl status` shows the current primary")
+        );
+    }
+}
+
+/// The primary of a service, unless a handover or a takeover is in progress.
+fn settled_primary(node: &NodeReport, name: &ServiceName) -> Option<NodeId> {
+    let service = node.service(name)?;
+    let is_failing_over =
+        node.verdicts.iter().any(|it| it.service == *name && it.safety == Safety::FailingOver);
+    if is_failing_over || service.health.handing_over {
+        return None;
+    }
+    service.status.server
+}
+
+/// Waits until the service runs on its new node. Fails if the move is cancelled or another takeover succeeds.
 /// `before` is the primary's term before the move, if it is known.
 fn wait_until_running(
     client: &Client,
@@ -82,6 +119,7 @@ fn wait_until_running(
 ) -> Result<(), Failure> {
     let started = Instant::now();
     let mut takeovers = Takeovers { first: before, latest: None };
+    let mut handover = Handover::Unreported;
     loop {
         let node = client.status()?;
         let service = node.service(&moving.service);
@@ -95,6 +133,13 @@ fn wait_until_running(
             let hint = format!("the log of {} gives the cause", moving.to);
             return Err(Failure::new(exit::PARTIAL, message).with_hint(hint));
         }
+        handover = handover.next(Instant::now(), &node, &moving.service);
+        if handover == Handover::Cancelled {
+            let message =
+                format!("{} has cancelled the move, and still runs {}", moving.from, moving.service);
+            let hint = format!("the log of {} gives the cause", moving.from);
+            return Err(Failure::new(exit::PARTIAL, message).with_hint(hint));
+        }
         if started.elapsed() >= timeout {
             let message = format!("{} is not running {} yet", moving.to, moving.service);
             return Err(
@@ -102,6 +147,37 @@ fn wait_until_running(
             );
         }
         std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// What a node has reported about the primary's handover.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Handover {
+    Unreported,
+    /// The primary of this term is handing the service over.
+    Active(Term),
+    /// That primary has served without a handover since this time. News that it has stepped down may yet arrive.
+    Ended(Term, Instant),
+    Cancelled,
+}
+
+impl Handover {
+    /// Returns the state that follows from what a node reports `now`.
+    fn next(self, now: Instant, node: &NodeReport, name: &ServiceName) -> Self {
+        let Some(service) = node.service(name) else { return Self::Unreported };
+        let Some(term) = service.status.term else { return Self::Unreported };
+        if service.health.handing_over {
+            return Self::Active(term);
+        }
+        let is_serving = node.verdicts.iter().any(|it| it.service == *name && it.is_serving);
+        match self {
+            Self::Unreported | Self::Cancelled => self,
+            Self::Active(former) | Self::Ended(former, _) if former != term => Self::Unreported,
+            _ if !is_serving => Self::Active(term),
+            Self::Active(_) => Self::Ended(term, now),
+            Self::Ended(_, since) if now >= since + SETTLING_TIME => Self::Cancelled,
+            Self::Ended(..) => self,
+        }
     }
 }
 

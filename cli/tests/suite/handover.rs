@@ -14,6 +14,11 @@ case $SUSTAIN_STATE in */node-4/*) exit 1 ;; esac
 exec tar -C "$SUSTAIN_STATE" -xf "$SUSTAIN_SNAPSHOT/state"
 "#;
 
+const RESTORE_THAT_FAILS_SLOWLY_ON_NODE_2: &str = r#"#!/bin/sh
+case $SUSTAIN_STATE in */node-2/*) sleep 10; exit 1 ;; esac
+exec tar -C "$SUSTAIN_STATE" -xf "$SUSTAIN_SNAPSHOT/state"
+"#;
+
 /// Waits for a signalled node to exit, and returns its exit code.
 fn exit_code(cluster: &mut Cluster, node: usize) -> Option<i32> {
     let mut process = cluster.nodes[node].take().unwrap();
@@ -148,12 +153,29 @@ fn a_repeated_move_waits_for_the_one_in_progress() {
         let timeout = move_briefly(at, "node-2");
         assert!(timeout.contains("node-2 is not running counter yet"), "{timeout}");
     }
+    let back = move_briefly(0, "node-1");
+    assert!(back.contains("counter is still changing its primary"), "{back}");
     let refusal = move_briefly(0, "node-3");
     assert!(refusal.contains("a handover is already in progress"), "{refusal}");
     std::fs::remove_file(&hold).unwrap();
     cluster.wait("the move", || {
         (cluster.admin(1, "/v1/status").ok()?["services"][0]["role"] == "server").then_some(())
     });
+}
+
+/// Regression: the command took the target's claim for its success.
+#[test]
+fn a_move_that_is_repeated_during_the_restore_reports_its_failure() {
+    let bench = Bench::new();
+    let programs = example(&bench);
+    std::fs::write(programs.join("restore"), RESTORE_THAT_FAILS_SLOWLY_ON_NODE_2).unwrap();
+    let cluster = start_without_periodic_snapshots(&programs);
+    cluster.try_at(0, &["move", "counter", "node-2", "--timeout", "1s"]).unwrap_err();
+    let status = |node| cluster.admin(node, "/v1/status").unwrap();
+    let target = status(1)["id"].clone();
+    cluster.wait("the target's claim", || (status(2)["services"][0]["server"] == target).then_some(()));
+    let error = cluster.try_at(2, &["move", "counter", "node-2"]).unwrap_err().to_string();
+    assert!(error.contains("counter runs on node-"), "{error}");
 }
 
 /// Regression: the target of a failed move stayed preferred, and could win against the target of the next one.
@@ -172,8 +194,8 @@ fn a_move_reaches_its_target_after_a_failed_move_to_another_node() {
     let second = standbys[0]["node"].as_str().unwrap();
 
     std::fs::write(&fault, "").unwrap();
-    cluster.try_at(0, &["move", "counter", first, "--timeout", "3s"]).unwrap_err();
-    cluster.wait("a failed move", || cluster.log(0).contains("the service cannot be moved").then_some(()));
+    let error = cluster.try_at(0, &["move", "counter", first, "--timeout", "90s"]).unwrap_err().to_string();
+    assert!(error.contains("node-1 has cancelled the move"), "{error}");
     std::fs::remove_file(&fault).unwrap();
     cluster.wait("another snapshot", || status()["problem"].is_null().then_some(()));
     assert_eq!(cluster.try_at(0, &["move", "counter", second]).unwrap()["to"], second);

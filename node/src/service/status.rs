@@ -121,6 +121,9 @@ pub struct ServiceHealth {
     /// The service has become asynchronous, but some acknowledged writes are still only in its log.
     #[serde(default)]
     pub leaving_sync: bool,
+    /// The primary is handing the service over, and has not stepped down yet.
+    #[serde(default)]
+    pub handing_over: bool,
 }
 
 /// The checkpoint log of a synchronous service.

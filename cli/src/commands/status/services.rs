@@ -137,6 +137,9 @@ impl Section<'_> {
             let age = self.service.status.snapshot_age_ms.map(text::millis);
             lines.extend(age.map(|age| format!("no snapshot for {age}; {effect}")));
         }
+        if self.service.health.handing_over {
+            lines.push("the primary is handing the service over".to_owned());
+        }
         if self.service.health.leaving_sync {
             let what = "some acknowledged writes are only in the log, until a snapshot reaches another node";
             lines.push(what.to_owned());

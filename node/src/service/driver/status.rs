@@ -11,7 +11,7 @@ use crate::logic::Obstacle;
 use crate::service::command::RunningBranch;
 use crate::service::output::is_gate_disabled;
 use crate::service::status::{Fate, ServiceHealth, ServiceStatus};
-use crate::service::types::Symptom;
+use crate::service::types::{Flag, Symptom};
 
 /// Whether the newest snapshot is old enough to report.
 fn is_late(age_ms: u64, interval: Duration) -> bool {
@@ -90,6 +90,7 @@ impl Driver {
             log: self.log.status(&self.cx),
             throttle: self.throttle(),
             leaving_sync: self.machine.is_leaving_sync(self.cx.now_ms()),
+            handing_over: self.primary_bits().has(Flag::HandingOver),
             warnings: outdated.chain(self.local.warnings.clone()).chain(ungated).collect(),
         }
     }
