@@ -153,7 +153,7 @@ check: ## Lint and run the fast tests (needs cargo-nextest)
 # nextest gets the list of binaries, so that it does not wait for cargo's lock.
 # The recipe calls `make` because a dry run executes $(MAKE).
 .PHONY: test
-test: ## Set up, lint and run the tests that CI runs
+test: ## Set up, lint and run the main tests
 	dev/scripts/setup --no-guest
 	cargo fmt --all --check
 	@if ! cargo nextest --version > /dev/null 2>&1; then \
