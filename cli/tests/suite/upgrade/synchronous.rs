@@ -28,6 +28,9 @@ const LOG_FORMAT: u32 = 2;
 const PORT: u16 = 8080;
 /// A client waits through a failover, because an abandoned increment could hide a lost one.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// A change of the mode schedules a further snapshot, which no status announces. It has been taken when the newest
+/// snapshot has this age.
+const SETTLED_MS: u64 = 6_000;
 
 /// The count and the boot ID.
 type Reply = (u64, String);
@@ -215,8 +218,14 @@ fn begin_log(cluster: &Cluster, holders: usize) -> Value {
     let set = ["service", "set", SERVICE, "--durability", "sync", "--interval", "1h", "--yes"];
     cluster.try_at(0, &set).unwrap();
     cluster.wait("current voters", || has_current_voters(NODES, || service(cluster, 0)).then_some(()));
+    // A reply leaves only after the commit of the snapshot at which the log begins.
+    cluster.wait("a reply", || cluster.ask(0, "/peek"));
     cluster.wait("the last snapshot on all nodes", || {
-        let seq = service(cluster, 0)?["running_seq"].take();
+        let mut status = service(cluster, 0)?;
+        if status["snapshot_age_ms"].as_u64()? < SETTLED_MS {
+            return None;
+        }
+        let seq = status["running_seq"].take();
         let at = |node| cluster.at(node, &["log", SERVICE]).map(|log| newest(&log));
         (1..holders).all(|node| at(node).is_some_and(|found| found["seq"] == seq)).then(|| at(0))?
     })
