@@ -3,9 +3,9 @@
 use std::error::Error;
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use crate::support::{Regions, ask, get, set_load, spec, wait_for_boot};
+use crate::support::{Regions, ask, reboot, set_load, spec, wait_for_boot};
 use sustain_proto::RegionName;
 use sustain_store::RegionSource;
 use sustain_vmdriver::{
@@ -75,11 +75,8 @@ fn a_service_resumes_from_its_snapshot() {
 /// Regression: a QEMU that loads a state leaves firmware memory empty, so the guest could not reboot.
 fn a_restored_guest_can_reboot(vm: &mut dyn Vm, boot_id: &str) {
     let before_ms = ask(vm, "/peek").uptime_ms;
-    // The machine resets immediately, so there is no response.
-    assert_eq!(get(vm.forwards()[0].host, "/reboot", Duration::from_secs(2)), None);
-    let rebooted = wait_for_boot(vm);
+    let rebooted = reboot(vm, boot_id);
     println!("rebooted after {before_ms} ms of service");
-    assert_ne!(rebooted.boot_id, boot_id);
     assert_eq!(rebooted.count, 0);
 }
 

@@ -85,6 +85,21 @@ pub(crate) fn wait_for_boot(vm: &mut dyn Vm) -> Count {
     }
 }
 
+/// Reboots the guest that has this boot ID, and returns its first answer afterwards.
+pub(crate) fn reboot(vm: &mut dyn Vm, boot_id: &str) -> Count {
+    // The machine resets without a response. A slow guest may answer other requests before it does.
+    assert_eq!(get(vm.forwards()[0].host, "/reboot", Duration::from_secs(2)), None);
+    let started = Instant::now();
+    loop {
+        let answer = wait_for_boot(vm);
+        if answer.boot_id != boot_id {
+            return answer;
+        }
+        assert!(started.elapsed() < BOOT_TIMEOUT, "the guest has not rebooted");
+        std::thread::sleep(Duration::from_millis(100));
+    }
+}
+
 /// The guest's output on its serial port.
 fn console_text(vm: &dyn Vm) -> Option<String> {
     let output = vm.console()?.read(0, usize::MAX, Duration::ZERO);

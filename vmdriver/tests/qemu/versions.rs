@@ -5,7 +5,6 @@ use std::env;
 use std::fmt::{Debug, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use sustain_testkit::host::{Need, lacks};
@@ -15,7 +14,7 @@ use tracing::{Event, Level, Metadata, Subscriber};
 
 use crate::agent::{run, wait_for_wake};
 use crate::disk::{blocks, driver, instants, restore, spec_with_disk, wait_for_writes};
-use crate::support::{Regions, ask, get, wait_for_agent, wait_for_boot};
+use crate::support::{Regions, ask, reboot, wait_for_agent, wait_for_boot};
 use sustain_vmdriver::{SnapshotScope, VmDriver, VmSpec, VmState};
 
 #[test]
@@ -77,8 +76,7 @@ fn move_and_return(original: &VmSpec, other: &VmSpec, dir: &Path) {
         assert_eq!(vm.state(), VmState::Running);
     }
     // A reboot uses the firmware of the current QEMU, not of the one that the guest booted in.
-    assert_eq!(get(vm.forwards()[0].host, "/reboot", Duration::from_secs(2)), None);
-    assert_ne!(wait_for_boot(&mut *vm).boot_id, booted.boot_id);
+    reboot(&mut *vm, &booted.boot_id);
     vm.stop().unwrap();
 }
 
