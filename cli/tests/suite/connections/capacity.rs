@@ -57,10 +57,13 @@ fn guest_keeps_ten_thousand_connections_through_a_failover() {
     let before = [0, 1, 2].map(|node| resident_kib(&service, node).unwrap());
     let report = |service: &Service, what: &str, since: Instant| {
         println!("{CONNECTIONS} connections {what} after {:.1?}", since.elapsed());
-        for (node, now) in (0..NODES).filter_map(|node| Some((node, resident_kib(service, node)?))) {
+        for node in (0..NODES).filter(|node| service.nodes[*node].is_some()) {
+            let limit_kib = before[node] + GROWTH_KIB_PER_CONNECTION_MAX * CONNECTIONS as u64;
+            // A takeover's replay and the snapshots after it need memory for a while, whatever the connections cost.
+            let what = format!("node-{} to keep its connections in {} MiB", node + 1, limit_kib >> 10);
+            let now = service.until(&what, || resident_kib(service, node).filter(|now| *now <= limit_kib));
             let role = &service.state(node)["role"];
             println!("  node-{} ({role}): {} MiB, from {} MiB", node + 1, now >> 10, before[node] >> 10);
-            assert!(now <= before[node] + GROWTH_KIB_PER_CONNECTION_MAX * CONNECTIONS as u64);
         }
     };
 
@@ -85,6 +88,7 @@ fn guest_keeps_ten_thousand_connections_through_a_failover() {
         service.expect("the clients after the failover", ask_all(batch));
     }
     report(&service, "answered by the next primary", killed);
+    service.expect("the clients after the measurement", ask_all(&mut clients[..BATCH]));
     drop(clients);
     service.wait_for_nginx(ENTRY);
 }
