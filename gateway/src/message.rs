@@ -15,6 +15,9 @@ use crate::limits::MESSAGE_BYTES_MAX;
 /// No stream is this long. Larger offsets are refused, so that sums cannot overflow.
 pub(crate) const OFFSET_MAX: u64 = 1 << 60;
 
+/// The origin of a router whose guest was restored without its memory. Other stamps are random.
+pub(crate) const ORIGIN_DISK_ONLY: u64 = u64::MAX;
+
 /// Why a tunnel cannot continue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]

@@ -11,6 +11,12 @@ pub fn wall_ms() -> u64 {
     millis(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default())
 }
 
+/// Milliseconds since the host booted. Unlike [`Instant`], this clock runs while the host is suspended.
+pub(crate) fn boot_ms() -> u64 {
+    let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
+    now.tv_sec.unsigned_abs() * 1_000 + now.tv_nsec.unsigned_abs() / 1_000_000
+}
+
 /// Milliseconds elapsed since `then`.
 #[must_use]
 pub fn since_ms(then: Instant) -> u64 {

@@ -80,6 +80,6 @@ pub mod internal {
     pub use crate::driver::{KernelState, PortReader};
     pub use crate::firewall::lan::check_lan_interface;
     pub use crate::images::in_use::check_not_in_use;
-    pub use crate::spec::plain_machine;
+    pub use crate::spec::{DiskChange, plain_machine};
     pub use crate::sys::test_switch::is_test_switch_on;
 }

@@ -71,6 +71,12 @@ pub(crate) fn run(args: DemoArgs, output: &Output) -> Result<u8, Failure> {
         args.guest_dir.or_else(built_guest).map_or_else(Source::of_this_host, Source::Directory)
     };
     let durability = match (&source, args.durability) {
+        (_, Some(DurabilityMode::Disk)) => {
+            return Err(Failure::new(
+                exit::USAGE,
+                "the demo counts in memory, which disk mode does not protect",
+            ));
+        }
         (Source::Process { why }, Some(DurabilityMode::Sync)) => {
             return Err(Failure::new(exit::USAGE, format!("synchronous mode needs a VM, but {why}")));
         }

@@ -32,6 +32,9 @@ const SETTLING_TIME: Duration = Duration::from_secs(2);
 /// the service, the command waits up to 10 s for it. The exit code is 3 if the service has resumed on another node
 /// instead, if the primary has cancelled the move, or if the timeout has expired.
 ///
+/// In disk mode, the guest's memory is sent first while it serves its clients. If that takes more than 10 minutes, the
+/// guest shuts down and boots on the new node. The timeout begins after these steps.
+///
 /// Example: snapctl move mail attic --config node-1/config.toml
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_CODES)]
@@ -117,7 +120,7 @@ fn wait_until_running(
     before: Option<Term>,
     timeout: Duration,
 ) -> Result<(), Failure> {
-    let started = Instant::now();
+    let mut started = Instant::now();
     let mut takeovers = Takeovers { first: before, latest: None };
     let mut handover = Handover::Unreported;
     loop {
@@ -139,6 +142,10 @@ fn wait_until_running(
                 format!("{} has cancelled the move, and still runs {}", moving.from, moving.service);
             let hint = format!("the log of {} gives the cause", moving.from);
             return Err(Failure::new(exit::PARTIAL, message).with_hint(hint));
+        }
+        // The primary bounds the time for which it sends a guest's memory.
+        if service.is_some_and(|service| service.health.disk_only && service.health.handing_over) {
+            started = Instant::now();
         }
         if started.elapsed() >= timeout {
             let message = format!("{} is not running {} yet", moving.to, moving.service);

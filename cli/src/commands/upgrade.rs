@@ -18,7 +18,8 @@ use crate::target::{Selection, Target};
 /// use the store or join the cluster afterwards.
 ///
 /// Log format 2 keeps a synchronous service answering while its guest reads or writes large files. A cluster gets it if
-/// every member responds. Releases before 0.2 cannot connect afterwards.
+/// every member responds. Releases before 0.2 cannot connect afterwards. Disk mode is enabled in the same way, and
+/// shuts out release 0.2.
 ///
 /// For a cluster, run the command on any one node, once every node runs this release. Services keep running, and nodes
 /// that are offline follow when they return. An interrupted upgrade is continued by running the command again.
@@ -48,9 +49,10 @@ pub(crate) fn run(args: UpgradeArgs, selection: &Selection, output: &Output) -> 
     let mut report: UpgradeOutput = call(&UpgradeCall::new(true))?;
     if !args.dry_run {
         let mut request = UpgradeCall::new(false);
+        let moves_logs = report.log_format == Some(1) && report.log_format_awaits.is_empty();
         // A script without `--yes` still succeeds on store format 2, and leaves the logs as they are.
         request.logs =
-            report.log_format == Some(1) && report.log_format_awaits.is_empty() && args.confirm.is_possible();
+            (moves_logs || report.disabled.values().any(Vec::is_empty)) && args.confirm.is_possible();
         if report.format == 1 {
             let consequence = match target {
                 Target::Store(_) => {
@@ -60,7 +62,8 @@ pub(crate) fn run(args: UpgradeArgs, selection: &Selection, output: &Output) -> 
             };
             args.confirm.ask(consequence, output)?;
         } else if request.logs {
-            args.confirm.ask("no node can be downgraded after the move to log format 2", output)?;
+            let step = if moves_logs { "the move to log format 2" } else { "new capabilities are enabled" };
+            args.confirm.ask(&format!("no node can be downgraded after {step}"), output)?;
         }
         report = call(&request)?;
     }
@@ -82,7 +85,21 @@ fn describe(report: &UpgradeOutput) -> String {
         None => format!("node {}: not responding; it follows when it returns", node.name),
     }));
     lines.extend(report.log_format.map(|format| describe_logs(format, &report.log_format_awaits)));
+    if report.log_format > Some(1) {
+        lines.extend(report.disabled.iter().map(|(name, awaited)| describe_disabled(name, awaited)));
+    }
     lines.join("\n")
+}
+
+fn describe_disabled(capability: &str, awaited: &[String]) -> String {
+    if awaited.is_empty() {
+        format!("{capability}: disabled; `snapctl upgrade --yes` enables it")
+    } else {
+        format!(
+            "{capability}: disabled; start this release on {}, and run the command again",
+            awaited.join(", ")
+        )
+    }
 }
 
 fn describe_logs(format: u16, awaited: &[String]) -> String {

@@ -149,7 +149,10 @@ fn synchronous_mode_is_refused_with_the_reason() {
         let reported = fails(&[&add[..], options].concat(), 2);
         assert!(reported.contains(&format!("cannot be sync: {reason}")), "{reported}");
     }
-    assert!(fails(&["service", "add", "db", "--durability", "strict"], 2).contains("expected sync or async"));
+    assert!(
+        fails(&["service", "add", "db", "--durability", "strict"], 2)
+            .contains("expected sync, disk or async")
+    );
     assert!(fails(&["demo", "--no-vm", "--durability", "sync"], 2).contains("needs a VM"));
 }
 

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 
 use self::client::Client;
 use crate::limits::DATAGRAM_QUEUE_BYTES_MAX;
-use crate::message::{Ending, Inbox, Peer, ToEntry, ToRouter, TunnelError, put};
+use crate::message::{Ending, Inbox, ORIGIN_DISK_ONLY, Peer, ToEntry, ToRouter, TunnelError, put};
 use crate::queue::Queue;
 use crate::window::Budget;
 
@@ -253,7 +253,8 @@ impl Entry {
     fn welcome(&mut self, run: u64, origin: Option<u64>) {
         let is_same = self.run.replace(run) == Some(run);
         let is_successor = self.goodbye.take().is_some_and(|stamp| origin == Some(stamp));
-        if self.is_merged && !is_same && !is_successor {
+        let may_have_effects = self.is_merged || origin == Some(ORIGIN_DISK_ONLY);
+        if may_have_effects && !is_same && !is_successor {
             self.clients.values_mut().for_each(Client::forbid_replay);
         }
     }

@@ -17,6 +17,9 @@ pub enum DurabilityMode {
     Async,
     /// Output waits until a majority of the voters has stored the state that produced it.
     Sync,
+    /// Output waits until a majority of the voters has stored what the guest had synced to its disk. A failover boots
+    /// the guest.
+    Disk,
 }
 
 impl DurabilityMode {
@@ -26,6 +29,7 @@ impl DurabilityMode {
         match self {
             Self::Async => "async",
             Self::Sync => "sync",
+            Self::Disk => "disk",
         }
     }
 
@@ -33,7 +37,7 @@ impl DurabilityMode {
     pub(crate) const fn has_log(self) -> bool {
         match self {
             Self::Async => false,
-            Self::Sync => true,
+            Self::Sync | Self::Disk => true,
         }
     }
 
@@ -41,7 +45,7 @@ impl DurabilityMode {
     pub(crate) const fn holds_output(self) -> bool {
         match self {
             Self::Async => false,
-            Self::Sync => true,
+            Self::Sync | Self::Disk => true,
         }
     }
 
@@ -49,6 +53,7 @@ impl DurabilityMode {
     pub(crate) const fn saves_memory(self) -> bool {
         match self {
             Self::Async | Self::Sync => true,
+            Self::Disk => false,
         }
     }
 
@@ -69,7 +74,7 @@ impl DurabilityMode {
     pub const fn default_interval(self) -> Duration {
         match self {
             Self::Async => ServiceConfig::default_interval(),
-            Self::Sync => Duration::from_millis(5_000),
+            Self::Sync | Self::Disk => Duration::from_millis(5_000),
         }
     }
 }
@@ -78,8 +83,8 @@ impl FromStr for DurabilityMode {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let known = [Self::Sync, Self::Async].into_iter().find(|mode| mode.as_str() == text);
-        known.ok_or_else(|| "expected sync or async".to_owned())
+        let known = [Self::Sync, Self::Disk, Self::Async].into_iter().find(|mode| mode.as_str() == text);
+        known.ok_or_else(|| "expected sync, disk or async".to_owned())
     }
 }
 

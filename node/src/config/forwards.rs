@@ -35,6 +35,7 @@ impl ServiceSpec {
             (!self.options.hostnames.is_empty(), Capability::Hostnames, "hostnames"),
             (self.options.lan_mac.is_some(), Capability::Lan, "--network lan"),
             (self.options.compose, Capability::Containers, "containers"),
+            (!self.resolve().durability.saves_memory(), Capability::DiskMode, "--durability disk"),
             (has_many_forwards, Capability::ManyForwards, many_forwards.as_str()),
         ];
         let used = features.into_iter().filter(|(is_used, ..)| *is_used);

@@ -15,6 +15,9 @@ enum Feature {
     Logged,
     /// The durability mode has no log.
     Unlogged,
+    DiskMode,
+    /// The service is a VM without a disk.
+    Diskless,
     MergeHelper,
     MinorityTakeover,
     ColdBoot,
@@ -37,9 +40,14 @@ impl Feature {
             Self::Stateless => !service.kind.changes(),
             Self::Logged => service.durability().has_log(),
             Self::Unlogged => !service.durability().has_log(),
+            Self::DiskMode => !service.durability().saves_memory(),
+            Self::Diskless => {
+                service.vm.as_ref().is_some_and(|vm| vm.disk.is_none())
+                    && service.hardware.disk_size.is_none()
+            }
             Self::MergeHelper => service.merge.is_some(),
             Self::MinorityTakeover => options.minority_takeover == Some(true),
-            Self::ColdBoot => service.hardware.cold_boot,
+            Self::ColdBoot => service.hardware.cold_boot && service.durability().saves_memory(),
             Self::Lan => options.lan_mac.is_some(),
             Self::Outbound => service.vm.as_ref().is_some_and(|vm| vm.outbound),
             Self::TcpForwards => !service.forwards.is_empty(),
@@ -76,7 +84,7 @@ const REFUSALS: &[Refusal] = {
         refuse(
             F::Lan,
             F::Unlogged,
-            "needs --durability sync, because two primaries would compete for its address",
+            "needs --durability sync or disk, because two primaries would compete for its address",
         ),
         refuse(F::Lan, F::Outbound, "needs no --outbound, because it uses the LAN's router"),
         refuse(F::Lan, F::TcpForwards, LAN_HAS_NO_FORWARDS),
@@ -119,6 +127,7 @@ const REFUSALS: &[Refusal] = {
             F::ColdBoot,
             "cold-boot discards the guest's memory, which may hold acknowledged writes",
         ),
+        refuse(F::DiskMode, F::Diskless, "the guest has no disk, and this mode protects nothing else"),
     ]
 };
 
@@ -128,7 +137,9 @@ pub(super) fn check_service(service: &ServiceSettings) -> Result<(), String> {
     let Some(Refusal { wanted, why, .. }) = REFUSALS.iter().find(applies) else { return Ok(()) };
     Err(match wanted {
         Feature::Lan => format!("a guest on the LAN {why}"),
-        Feature::Logged => format!("durability cannot be {}: {why}", service.durability()),
+        Feature::Logged | Feature::DiskMode => {
+            format!("durability cannot be {}: {why}", service.durability())
+        }
         _ => (*why).to_owned(),
     })
 }
@@ -153,7 +164,9 @@ mod tests {
         UdpForward, load,
     };
 
-    const ALL: [Feature; 16] = [
+    const ALL: [Feature; 18] = [
+        DiskMode,
+        Diskless,
         Configured,
         CommandDriver,
         Compose,
@@ -198,6 +211,11 @@ mod tests {
                 Compose => it.options.compose = true,
                 Stateless => it.config.kind = ServiceType::Unchanging,
                 Logged => it.options.durability = Some(DurabilityMode::Sync),
+                DiskMode => it.options.durability = Some(DurabilityMode::Disk),
+                Diskless => {
+                    let vm = it.config.vm.as_mut()?;
+                    vm.kernel = vm.disk.take().or(vm.kernel.take());
+                }
                 Unlogged => it.options.durability = None,
                 MergeHelper => it.config.merge = Some(toml::from_str("helper = '/merge'").unwrap()),
                 MinorityTakeover => it.options.minority_takeover = Some(true),

@@ -17,6 +17,9 @@ pub(crate) fn comparison_delay(memory_bytes: u64) -> String {
 #[must_use]
 pub fn tracking_warning(service: &ServiceSettings, tracking: Option<&TrackingReport>) -> Option<String> {
     let TrackingReport::Comparison { reason, hint } = tracking? else { return None };
+    if !service.durability().saves_memory() {
+        return None;
+    }
     let delay = comparison_delay(service.vm.as_ref()?.memory.get());
     let delayed =
         if service.durability().logs_memory() { "every reply" } else { "the replies during each snapshot" };

@@ -92,7 +92,8 @@ impl Ports {
     pub(super) async fn update(&mut self, wanted: &Wanted, mut bound: Vec<TcpListener>) {
         let Wanted { settings: service, yielded, .. } = wanted;
         let hold = Duration::from_millis(service.hold.as_millis());
-        let is_merged = service.merge.is_some();
+        // As with a merge, the effects of an unanswered request may outlast its connection in disk mode.
+        let is_merged = service.merge.is_some() || !service.durability.saves_memory();
         self.handle.entry().set_merged(is_merged);
         let settings = |forward: ForwardConfig, is_udp: bool| {
             let has_header = !is_udp && service.proxy_protocol.contains(&forward.guest_port);

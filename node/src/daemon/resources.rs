@@ -114,6 +114,7 @@ impl Resources {
             interval: Duration::from_millis(service.interval.as_millis()),
             idle_interval: Duration::from_millis(service.idle_interval.as_millis()),
             is_probed: service.probe.is_some(),
+            is_appliance: service.compose,
             policy: service.policy(),
             rebases_early: service.is_created,
             retention: service.retention(),

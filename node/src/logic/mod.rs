@@ -16,6 +16,7 @@ mod health;
 mod history;
 mod input;
 mod jitter;
+pub(crate) mod lease;
 pub(crate) mod liveness;
 mod machine;
 mod membership;

@@ -48,6 +48,9 @@ pub struct UpgradeOutput {
     /// The members that keep the logs in format 1, because they run an older release or do not respond.
     #[serde(default)]
     pub log_format_awaits: Vec<String>,
+    /// The capabilities beyond log format 2 that the cluster has not enabled, each with the members that it awaits.
+    #[serde(default)]
+    pub disabled: std::collections::BTreeMap<String, Vec<String>>,
 }
 
 /// A service after an upgrade.
@@ -123,6 +126,7 @@ pub fn upgrade(store: &Store, call: &UpgradeCall, progress: &dyn Progress) -> Re
         nodes: Vec::new(),
         log_format: None,
         log_format_awaits: Vec::new(),
+        disabled: std::collections::BTreeMap::new(),
     })
 }
 

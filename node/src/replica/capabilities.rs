@@ -23,6 +23,11 @@ pub(crate) fn of_log_format(format: u16) -> CapabilitySet {
     if format >= 2 { CapabilitySet::of_version_6() } else { CapabilitySet::default() }
 }
 
+/// The names of the capabilities in a set for which no log format stands.
+pub(crate) fn later_names(set: CapabilitySet) -> Vec<String> {
+    set.without(CapabilitySet::of_version_6()).names()
+}
+
 /// Enables capabilities. A failure is logged, and the next exchange tries again.
 pub(crate) fn adopt_blocking(store: &Store, enabled: CapabilitySet) {
     if let Err(error) = enable_capabilities(store, enabled) {
@@ -78,6 +83,7 @@ pub(crate) async fn exchange(cluster: &Cluster, store: &Store, peer: NodeId) -> 
 }
 
 /// The capabilities that each other member supports, by its name. One that does not respond has none.
+#[derive(Default)]
 pub(crate) struct Support(Vec<(String, CapabilitySet)>);
 
 impl Support {

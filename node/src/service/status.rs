@@ -74,6 +74,7 @@ pub struct ServiceStatus {
 /// Further fields of a service's status. They are part of the same JSON object as [`ServiceStatus`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
+#[expect(clippy::struct_excessive_bools, reason = "independent keys of the status")]
 pub struct ServiceHealth {
     /// The service.
     pub service: ServiceName,
@@ -124,6 +125,9 @@ pub struct ServiceHealth {
     /// The primary is handing the service over, and has not stepped down yet.
     #[serde(default)]
     pub handing_over: bool,
+    /// A failover keeps only what the guest has synced: in disk mode, and until a switch from it to sync is complete.
+    #[serde(default)]
+    pub disk_only: bool,
 }
 
 /// The checkpoint log of a synchronous service.

@@ -31,11 +31,13 @@ pub enum Capability {
     ManyForwards,
     /// A UEFI guest may have its optical drive on SCSI.
     ScsiDrive,
+    /// A service may have disk mode, whose snapshots and checkpoints lack the memory of a running guest.
+    DiskMode,
 }
 
 impl Capability {
     /// Every capability of this build.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::Copies,
         Self::Witness,
         Self::Hostnames,
@@ -45,6 +47,7 @@ impl Capability {
         Self::AutoReboot,
         Self::ManyForwards,
         Self::ScsiDrive,
+        Self::DiskMode,
     ];
 
     /// The name in a [`CapabilityReport`]. It never changes.
@@ -60,6 +63,7 @@ impl Capability {
             Self::AutoReboot => "auto-reboot",
             Self::ManyForwards => "many-forwards",
             Self::ScsiDrive => "scsi-drive",
+            Self::DiskMode => "disk-mode",
         }
     }
 
@@ -76,6 +80,7 @@ impl Capability {
             | Self::AutoReboot
             | Self::ManyForwards
             | Self::ScsiDrive => 6,
+            Self::DiskMode => 7,
         }
     }
 }
@@ -120,12 +125,21 @@ impl CapabilitySet {
         Capability::ALL.into_iter().filter(move |capability| self.has(*capability))
     }
 
-    fn names(self) -> Vec<String> {
+    /// The capabilities of this set that `other` lacks.
+    #[must_use]
+    pub const fn without(self, other: Self) -> Self {
+        Self(self.0 & !other.0)
+    }
+
+    /// The names of the members.
+    #[must_use]
+    pub fn names(self) -> Vec<String> {
         self.iter().map(|capability| capability.name().to_owned()).collect()
     }
 
-    /// Ignores the names that a later release has added.
-    fn of_names(names: &[String]) -> Self {
+    /// The set with these names. It ignores the names that a later release has added.
+    #[must_use]
+    pub fn of_names(names: &[String]) -> Self {
         let is_named = |capability: &Capability| names.iter().any(|name| name == capability.name());
         Capability::ALL.into_iter().filter(is_named).collect()
     }

@@ -24,6 +24,8 @@ use super::supervisor::{Plan, Supervisor};
 use crate::driver::BlockSource;
 use crate::error::DiskError;
 use crate::limits::{CONTROL_TIMEOUT, DISK_BYTES_MAX, FREEZE_TIMEOUT, SOCKET_PATH_BYTES_MAX};
+use crate::spec::SharedHold;
+use crate::sys::socket_server::SocketServer;
 use crate::sys::stamp::Stamp;
 use crate::sys::unix_socket;
 
@@ -97,6 +99,7 @@ pub struct Disk {
     // Drop order matters: the disk server, then the block server that it uses, then the files.
     supervisor: Supervisor,
     _blocks: Option<Server>,
+    _hold: Option<SocketServer>,
     dir: OwnedDir,
 }
 
@@ -164,7 +167,7 @@ impl Disk {
                 return Err(DiskError::SocketPath { path: path.clone(), max: SOCKET_PATH_BYTES_MAX });
             }
         }
-        Self::create_sized(dir, Some(origin), 0, options)
+        Self::create_sized(dir, Some(origin), 0, options, None)
     }
 
     /// Like [`Disk::create`], in a directory with any path. An image is extended to `bytes_min`, and without an
@@ -174,6 +177,7 @@ impl Disk {
         origin: Option<DiskOrigin>,
         bytes_min: u64,
         options: &DiskOptions,
+        hold: Option<SharedHold>,
     ) -> Result<Self, DiskError> {
         let Described { bytes, kind, source, image } = describe(origin, bytes_min)?;
         check_size(bytes)?;
@@ -185,6 +189,7 @@ impl Disk {
         let listener = unix_socket::bind(&socket).map_err(failed)?;
         let blocks = source.clone().map(|source| Server::start(&dir.join(BLOCK_SOCKET), source));
         let blocks = blocks.transpose().map_err(failed)?;
+        let hold = hold.map(|hold| super::hold::serve(dir, hold)).transpose().map_err(failed)?;
         let mut command_line = options.server.clone();
         command_line.push(dir.into());
         let supervisor = Supervisor::start(Plan { command_line, listener, dir: dir.to_owned() })
@@ -207,6 +212,7 @@ impl Disk {
             overdue: Overdue::default(),
             supervisor,
             _blocks: blocks,
+            _hold: hold,
             dir: kept,
         })
     }
@@ -340,7 +346,7 @@ impl Disk {
     }
 
     /// Like [`Disk::freeze`], but returns `None` and freezes nothing if the disk equals the last committed snapshot.
-    /// No write may be in flight.
+    /// A write that is in flight may be left to the next freeze.
     pub(crate) fn freeze_changed(&mut self) -> Result<Option<u64>, DiskError> {
         let is_settled = !self.is_freeze_unanswered && self.unreleased.is_none() && !self.has_grown();
         if !is_settled || self.uncommitted.as_ref().is_none_or(|ranges| !ranges.is_empty()) {

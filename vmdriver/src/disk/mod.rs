@@ -10,13 +10,14 @@
 //! layer directly from its files. The server then *folds* it, that is, merges it into the lowest layer.
 //!
 //! **Flush semantics.** A write is acknowledged once it is in the page cache, where it survives the death of the disk
-//! server, so a flush has nothing to do. A host crash would lose the data, but it also ends the VM, which resumes
+//! server, so a flush needs no sync. A host crash would lose the data, but it also ends the VM, which resumes
 //! from a snapshot with that snapshot's disk. [`DiskOptions::syncs`] serves users who want to examine the files of a
-//! crashed host.
+//! crashed host. The node hears of each flush, because in disk mode it must commit the flushed writes to its log.
 
 mod blocks;
 mod control;
 mod handle;
+mod hold;
 pub(crate) mod image;
 mod nbd;
 mod overdue;

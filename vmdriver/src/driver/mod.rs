@@ -197,6 +197,35 @@ pub trait Vm: Send {
         sink: &mut dyn SnapshotSink,
     ) -> Result<SnapshotTimings, SnapshotError>;
 
+    /// Takes a *cut*: a snapshot of the disk at one instant, without a pause, that a restore treats like a power cut.
+    /// With `memory_bytes`, it also carries about that much of the memory that is not stored yet, which makes a later
+    /// [`Vm::snapshot`] small. This method may change in any release.
+    ///
+    /// # Errors
+    /// As for [`Vm::snapshot`].
+    #[doc(hidden)]
+    fn cut(
+        &mut self,
+        scope: SnapshotScope,
+        _memory_bytes: Option<u64>,
+        sink: &mut dyn SnapshotSink,
+    ) -> Result<SnapshotTimings, SnapshotError> {
+        self.snapshot(scope, sink)
+    }
+
+    /// The memory that cuts have yet to carry, if that is known. It includes the latest writes if it is at most
+    /// `few_bytes`. This method may change in any release.
+    #[doc(hidden)]
+    fn unsent_memory_bytes(&mut self, _few_bytes: u64) -> Option<u64> {
+        Some(0)
+    }
+
+    /// Whether the VM is off only because it was restored from a cut. This method may change in any release.
+    #[doc(hidden)]
+    fn awaits_boot(&self) -> bool {
+        false
+    }
+
     /// With `true`, the VM stays paused after its next snapshot, so that the snapshot contains its final state. With
     /// `false`, it resumes now and after later snapshots.
     ///

@@ -3,6 +3,7 @@
 
 mod mapping;
 pub(crate) mod page_set;
+mod portion;
 pub(crate) mod precopy;
 pub(crate) mod region_bytes;
 mod sampler;

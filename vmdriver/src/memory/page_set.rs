@@ -73,6 +73,15 @@ impl PageSet {
         }
     }
 
+    /// Removes all pages of the chunk with this number.
+    pub(crate) fn remove_chunk(&mut self, chunk: u64) {
+        let masks = self.block(chunk / BLOCK_CHUNKS);
+        masks[(chunk % BLOCK_CHUNKS) as usize] = 0;
+        if masks.iter().all(|mask| *mask == 0) {
+            self.blocks.remove(&(chunk / BLOCK_CHUNKS));
+        }
+    }
+
     /// Adds all pages of another set of the same size.
     pub(crate) fn join(&mut self, other: &Self) {
         assert_eq!(self.pages, other.pages, "the sets have different sizes");

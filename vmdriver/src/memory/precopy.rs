@@ -25,7 +25,8 @@ use std::time::Instant;
 use sustain_proto::RegionName;
 use sustain_store::RegionSource;
 
-use super::page_set::{CHUNK_BYTES, PageSet};
+use super::page_set::{CHUNK_BYTES, PAGE_BYTES, PageSet};
+use super::portion::Portion;
 use super::sampler::Sampler;
 use super::staging::Staging;
 use super::tracking::Tracker;
@@ -47,6 +48,8 @@ pub(crate) struct GuestMemory {
     staged: PageSet,
     /// Whether the last snapshot included all of `unsaved`.
     taken: bool,
+    /// The chunks that the last cut has carried, if no scan has followed it.
+    carried: Vec<u64>,
     route: Route,
     /// Whether the current snapshot began soon after the previous one.
     is_frequent: bool,
@@ -85,6 +88,7 @@ impl GuestMemory {
             staged: empty(),
             unsaved,
             taken: false,
+            carried: Vec::new(),
             route: Route::PreCopy,
             is_frequent: false,
             kept_bytes: 0,
@@ -102,6 +106,54 @@ impl GuestMemory {
         if std::mem::take(&mut self.taken) {
             self.unsaved.clear();
         }
+        for chunk in self.carried.drain(..) {
+            self.unsaved.remove_chunk(chunk);
+        }
+    }
+
+    /// Forgets the last snapshot or cut, and frees the chunks that it has left staged.
+    pub(crate) fn end_series(&mut self) {
+        self.taken = false;
+        self.carried.clear();
+        if self.resumed_at.take().is_some() {
+            self.kept_bytes = 0;
+            self.release();
+        }
+    }
+
+    /// Passes a region of zeros to the sink, from which every page in use differs.
+    pub(crate) fn offer_blank(&mut self, sink: &mut dyn SnapshotSink) -> Result<(), SnapshotError> {
+        let failed = |source| SnapshotError::MemoryFile { doing: "find the memory in use", source };
+        self.scan()?;
+        let used = self.tracker.source().data_ranges().map_err(failed)?;
+        self.unsaved.clear();
+        for range in used {
+            self.unsaved.insert(range);
+        }
+        offer(sink, REGION_RAM, &Portion::copy(self.tracker.source(), &[]).map_err(failed)?, None)
+    }
+
+    /// Passes unsaved chunks of about this size to the sink. The next scan reports the pages that are torn.
+    pub(crate) fn offer_portion(
+        &mut self,
+        bytes: u64,
+        sink: &mut dyn SnapshotSink,
+    ) -> Result<(), SnapshotError> {
+        let count = bytes.div_ceil(CHUNK_BYTES) as usize;
+        self.carried = self.unsaved.chunks().take(count).map(|(chunk, _)| chunk).collect();
+        let portion = Portion::copy(self.tracker.source(), &self.carried)
+            .map_err(|source| SnapshotError::MemoryFile { doing: "copy the guest's memory", source })?;
+        offer(sink, REGION_RAM, &portion, Some(&portion.ranges()))
+    }
+
+    /// The size of the unsaved pages. It looks for new ones only when at most `few_bytes` are left, so that cuts carry
+    /// the memory in passes.
+    pub(crate) fn unsaved_bytes(&mut self, few_bytes: u64) -> Result<u64, SnapshotError> {
+        if self.unsaved.pages() * PAGE_BYTES <= few_bytes {
+            self.end_series();
+            self.scan()?;
+        }
+        Ok(self.unsaved.pages() * PAGE_BYTES)
     }
 
     fn scan(&mut self) -> Result<(), SnapshotError> {
@@ -113,6 +165,7 @@ impl GuestMemory {
         scan: fn(&mut dyn Tracker, &mut PageSet) -> io::Result<()>,
     ) -> Result<(), SnapshotError> {
         self.scanned.clear();
+        self.carried.clear();
         match scan(&mut *self.tracker, &mut self.scanned) {
             Ok(()) => {
                 self.unsaved.join(&self.scanned);

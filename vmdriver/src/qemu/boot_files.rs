@@ -147,7 +147,7 @@ impl BootFiles {
     ) -> Result<(), DiskError> {
         self.remove(BootFile::Iso);
         let origin = DiskOrigin::Blocks(Arc::clone(&source));
-        let disk = Disk::create_sized(&self.path(BootFile::Iso), Some(origin), 0, options)?;
+        let disk = Disk::create_sized(&self.path(BootFile::Iso), Some(origin), 0, options, None)?;
         self.served_iso = Some((disk, BlockRegion(source)));
         self.files.insert(BootFile::Iso);
         Ok(())

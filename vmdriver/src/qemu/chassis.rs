@@ -101,11 +101,25 @@ impl Chassis {
     /// Captures the disk, the UEFI variables and the connections. The guest must be paused or powered off. `stays`
     /// tells that a paused one will not resume.
     pub(crate) fn freeze(&mut self, scope: SnapshotScope, stays: bool) -> Result<Frozen, SnapshotError> {
+        let frozen = self.freeze_storage(scope)?;
+        self.network.iter_mut().for_each(|network| network.capture(stays));
+        Ok(frozen)
+    }
+
+    /// Captures what a power cut would leave. The guest may be running.
+    pub(crate) fn cut(&mut self, scope: SnapshotScope) -> Result<Frozen, SnapshotError> {
+        if let Some(disk) = &mut self.disk {
+            disk::await_folding(disk)?;
+        }
+        self.network.iter_mut().for_each(Network::capture_once);
+        self.freeze_storage(scope)
+    }
+
+    fn freeze_storage(&mut self, scope: SnapshotScope) -> Result<Frozen, SnapshotError> {
         let variables = self.boot_files.as_ref().map_or(Ok(None), BootFiles::read_variables);
         let variables = variables
             .map_err(|source| SnapshotError::MemoryFile { doing: "read the UEFI variables", source })?;
         let layer = self.disk.as_mut().map_or(Ok(None), |disk| disk::freeze(disk, scope))?;
-        self.network.iter_mut().for_each(|network| network.capture(stays));
         Ok(Frozen { layer, variables })
     }
 

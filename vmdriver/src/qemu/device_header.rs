@@ -60,6 +60,9 @@ pub(crate) struct MachineDescription {
     /// Whether the VM is powered off.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_off: bool,
+    /// Whether it is off only because its memory was not saved, so that a restore must boot it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_cut: bool,
     /// Whether it has an optical drive.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_drive: bool,
@@ -167,7 +170,13 @@ impl MachineDescription {
 
     /// The same machine, powered off.
     pub(crate) fn powered_off(&self) -> Self {
-        Self { is_off: true, features: Vec::new(), clock: ClockHistory::default(), ..self.clone() }
+        Self {
+            is_off: true,
+            is_cut: false,
+            features: Vec::new(),
+            clock: ClockHistory::default(),
+            ..self.clone()
+        }
     }
 
     pub(crate) fn accelerator(&self) -> Option<Accel> {

@@ -35,7 +35,7 @@ pub(crate) fn for_boot(
     options: &DiskOptions,
 ) -> Result<Option<Disk>, StartError> {
     let Some(disk) = &spec.vm.disk else {
-        return spec.disk_bytes.map(|bytes| create(None, bytes, run_dir, options)).transpose();
+        return spec.disk_bytes.map(|bytes| create(spec, None, bytes, run_dir, options)).transpose();
     };
     let failed = |source| StartError::Disk { source };
     let service = &spec.vm.service;
@@ -47,31 +47,32 @@ pub(crate) fn for_boot(
         }
     };
     let image = raw_image(&disk.image, &run_dir.join(IMAGES), &mut progress).map_err(failed)?;
-    create(Some(DiskOrigin::Image(image)), spec.disk_bytes.unwrap_or(0), run_dir, options).map(Some)
+    create(spec, Some(DiskOrigin::Image(image)), spec.disk_bytes.unwrap_or(0), run_dir, options).map(Some)
 }
 
-/// Gives a VM that is powered off a disk of at least this size.
+/// Gives a VM that is powered off a disk of at least the spec's size.
 pub(crate) fn enlarge(
     disk: &mut Option<Disk>,
-    bytes_min: Option<u64>,
+    spec: &MachineSpec,
     run_dir: &Path,
     options: &DiskOptions,
 ) -> Result<(), StartError> {
-    match (disk, bytes_min) {
+    match (disk, spec.disk_bytes) {
         (_, None) => {}
         (Some(disk), Some(bytes)) => disk.grow(bytes).map_err(|source| StartError::Disk { source })?,
-        (none, Some(bytes)) => *none = Some(create(None, bytes, run_dir, options)?),
+        (none, Some(bytes)) => *none = Some(create(spec, None, bytes, run_dir, options)?),
     }
     Ok(())
 }
 
 fn create(
+    spec: &MachineSpec,
     origin: Option<DiskOrigin>,
     bytes_min: u64,
     run_dir: &Path,
     options: &DiskOptions,
 ) -> Result<Disk, StartError> {
-    Disk::create_sized(&run_dir.join(DISK_DIR), origin, bytes_min, options)
+    Disk::create_sized(&run_dir.join(DISK_DIR), origin, bytes_min, options, spec.hold.clone())
         .map_err(|source| StartError::Disk { source })
 }
 
@@ -83,11 +84,12 @@ pub(crate) fn boot_problem(spec: &MachineSpec) -> Option<String> {
 
 /// Creates the disk of a restored VM.
 pub(crate) fn for_restore(
+    spec: &MachineSpec,
     source: Arc<dyn BlockSource>,
     run_dir: &Path,
     options: &DiskOptions,
 ) -> Result<Disk, StartError> {
-    create(Some(DiskOrigin::Blocks(source)), 0, run_dir, options)
+    create(spec, Some(DiskOrigin::Blocks(source)), 0, run_dir, options)
 }
 
 /// Removes the disk that a killed node left in `run_dir`.
@@ -95,18 +97,23 @@ pub(crate) fn remove_left_behind(run_dir: &Path) -> io::Result<()> {
     remove_dir(&run_dir.join(DISK_DIR))
 }
 
-/// Checks that the disk can be frozen, to avoid a pointless pause.
-pub(crate) fn check(disk: &mut Disk) -> Result<(), SnapshotError> {
+/// Waits briefly until the disk has room for another frozen layer, and returns its status.
+pub(crate) fn await_folding(disk: &mut Disk) -> Result<DiskStatus, SnapshotError> {
     disk.settle();
     disk.check_image().map_err(|source| SnapshotError::Disk { source })?;
     let began = Instant::now();
-    let status = loop {
+    loop {
         let status = disk.status().map_err(|source| SnapshotError::Disk { source })?;
         if status.frozen.len() < FROZEN_LAYERS_MAX || began.elapsed() >= DISK_FOLD_PATIENCE {
-            break status;
+            return Ok(status);
         }
         std::thread::sleep(POLL_INTERVAL);
-    };
+    }
+}
+
+/// Checks that the disk can be frozen, to avoid a pointless pause.
+pub(crate) fn check(disk: &mut Disk) -> Result<(), SnapshotError> {
+    let status = await_folding(disk)?;
     disk.overdue.attempt(Instant::now(), status.chunks_here);
     if status.frozen.len() >= FROZEN_LAYERS_MAX {
         Err(SnapshotError::Busy)
@@ -145,7 +152,7 @@ pub(crate) fn before_pause(disk: &Disk) -> Result<(), SnapshotError> {
     Ok(())
 }
 
-/// Freezes the disk while the VM is paused. Returns the layer, or `None` if the snapshot needs nothing of the disk.
+/// Freezes the disk. Returns the layer, or `None` if the snapshot needs nothing of the disk.
 pub(crate) fn freeze(disk: &mut Disk, scope: SnapshotScope) -> Result<Option<u64>, SnapshotError> {
     let frozen = match scope {
         SnapshotScope::Changes if disk.reads.is_empty() => disk.freeze_changed(),

@@ -70,6 +70,13 @@ impl Network {
         self.gateway.quietly(|router| self.image.capture(router));
     }
 
+    /// Makes sure that the region has a valid image, without recording any later change of the connections.
+    pub(crate) fn capture_once(&mut self) {
+        if !self.is_stored {
+            self.capture(false);
+        }
+    }
+
     pub(crate) fn offer(
         &mut self,
         scope: SnapshotScope,

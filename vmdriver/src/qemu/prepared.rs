@@ -19,6 +19,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use serde_json::json;
+use sustain_gateway::internal::forbid_replay;
 use sustain_proto::Region;
 use sustain_store::RestoreTarget;
 
@@ -189,6 +190,9 @@ impl Restore {
         }
         self.chassis.network = Network::of(&self.spec, self.target.take_network());
         self.chassis.gateway().into_iter().filter(|_| start.is_none()).for_each(Gateway::power_off);
+        if let (true, Some(gateway)) = (saved.is_cut, self.chassis.gateway()) {
+            gateway.quietly(forbid_replay);
+        }
         let (running, description, timings) = match start {
             Some(start) => {
                 self.load(saved, start).map(|(running, here, timings)| (Some(running), here, timings))?
@@ -314,7 +318,12 @@ impl PreparedVm for PreparedQemu {
         // An earlier disk uses the same directory.
         restore.launched = None;
         restore.chassis.disk = None;
-        match disk::for_restore(source, &restore.chassis.run_dir, &restore.chassis.settings.disk) {
+        match disk::for_restore(
+            &restore.spec,
+            source,
+            &restore.chassis.run_dir,
+            &restore.chassis.settings.disk,
+        ) {
             Ok(disk) => {
                 (restore.chassis.disk, restore.disk_error) = (Some(disk), None);
                 // `resume` tries again, and reports the error.

@@ -35,8 +35,8 @@ pub(crate) struct Running {
     pub(crate) memory: GuestMemory,
     /// Whether a committed snapshot has this memory. After a boot, the parent's is another, or it has none.
     is_memory_stored: bool,
-    /// Whether the last snapshot succeeded.
-    is_taken: bool,
+    /// The value of that field once the last snapshot or cut is committed.
+    is_memory_offered: bool,
     /// Whether the guest is paused, according to the last event.
     paused: bool,
     /// Whether a disk error has paused it.
@@ -75,7 +75,7 @@ impl Running {
             machine,
             memory,
             is_memory_stored: origin == Origin::Incoming,
-            is_taken: false,
+            is_memory_offered: origin == Origin::Incoming,
             paused: false,
             stall: Stall::none(),
             created: Instant::now(),
@@ -287,7 +287,7 @@ impl Running {
         sink: &mut dyn SnapshotSink,
     ) -> Result<SnapshotTimings, SnapshotError> {
         let taken = self.try_snapshot(chassis, description, scope, sink);
-        self.is_taken = taken.is_ok();
+        self.is_memory_offered = self.is_memory_stored || taken.is_ok();
         taken.map_err(|error| match error {
             SnapshotError::Qmp { doing, source } => match exit_report(&self.machine.process, &source) {
                 Some(report) => SnapshotError::Exited { doing, report },
@@ -308,6 +308,55 @@ impl Running {
         })
     }
 
+    /// Passes a portion of the memory to the sink, if one is wanted, and freezes the chassis for a cut. The guest is
+    /// paused only if it is to stay so.
+    pub(crate) fn cut(
+        &mut self,
+        chassis: &mut Chassis,
+        scope: SnapshotScope,
+        memory_bytes: Option<u64>,
+        sink: &mut dyn SnapshotSink,
+    ) -> Result<Frozen, SnapshotError> {
+        self.memory.end_series();
+        self.is_memory_offered = memory_bytes.is_some();
+        match memory_bytes {
+            None => {}
+            Some(bytes) if self.is_memory_stored && scope == SnapshotScope::Changes => {
+                self.memory.offer_portion(bytes, sink)?;
+            }
+            Some(_) => {
+                self.is_memory_stored = false;
+                self.memory.offer_blank(sink)?;
+            }
+        }
+        if !self.stay_paused {
+            // An earlier attempt to resume the guest may have failed.
+            if !self.stall.is_stalled() {
+                self.stay_after_snapshot(false)?;
+            }
+            return chassis.cut(scope);
+        }
+        self.stop_guest(chassis)?;
+        chassis.freeze(scope, true)
+    }
+
+    /// Pauses the guest, and waits for its disk requests.
+    fn stop_guest(&mut self, chassis: &mut Chassis) -> Result<(), SnapshotError> {
+        if let Some(disk) = &mut chassis.disk {
+            disk::check(disk)?;
+        }
+        chassis.served_iso().into_iter().chain(&chassis.disk).try_for_each(disk::before_pause)?;
+        let stopped = self.machine.qmp.execute("stop", json!({}), limits::QMP_COMMAND_TIMEOUT);
+        let noted = stopped.and_then(|_| self.note_events());
+        noted.map_err(|source| SnapshotError::Qmp { doing: "pausing the guest", source })?;
+        if self.stall.is_stalled() { Err(SnapshotError::Stalled) } else { Ok(()) }
+    }
+
+    /// See [`Vm::unsent_memory_bytes`](crate::Vm::unsent_memory_bytes).
+    pub(crate) fn unsent_memory_bytes(&mut self, few_bytes: u64) -> Option<u64> {
+        if self.is_memory_stored { self.memory.unsaved_bytes(few_bytes).ok() } else { None }
+    }
+
     pub(crate) fn stay_after_snapshot(&mut self, stay: bool) -> Result<(), SnapshotError> {
         self.stay_paused = stay;
         if self.paused && !stay {
@@ -320,7 +369,7 @@ impl Running {
 
     pub(crate) fn committed(&mut self) {
         self.memory.committed();
-        self.is_memory_stored |= self.is_taken;
+        self.is_memory_stored = self.is_memory_offered;
     }
 
     /// Whether the guest has powered off, in which case QEMU exits.

@@ -87,9 +87,7 @@ impl QemuVm {
             disk::check(disk)?;
         }
         let frozen = self.chassis.freeze(scope, false)?;
-        let header = self.description.powered_off().to_header();
-        let header = header.map_err(|error| SnapshotError::Save { reason: error.to_string() })?;
-        offer(sink, REGION_DEVICE, &RegionBytes(header), None)?;
+        offer_header(&self.description.powered_off(), sink)?;
         self.chassis.offer(frozen, scope, sink)?;
         Ok(SnapshotTimings { after_ms: milliseconds(started.elapsed()), ..SnapshotTimings::default() })
     }
@@ -111,6 +109,13 @@ impl QemuVm {
         let blueprint = chassis.blueprint(hardware, accel, chassis.carries(BootFile::Iso));
         Plan::new(qemu, blueprint, Policy::of(spec), &chassis.run_dir)
     }
+}
+
+/// Passes the device region of a VM without device state to the sink.
+fn offer_header(description: &MachineDescription, sink: &mut dyn SnapshotSink) -> Result<(), SnapshotError> {
+    let header =
+        description.to_header().map_err(|error| SnapshotError::Save { reason: error.to_string() })?;
+    offer(sink, REGION_DEVICE, &RegionBytes(header), None)
 }
 
 impl Brakes for QemuVm {
@@ -169,6 +174,30 @@ impl Vm for QemuVm {
             Err(_) if self.notice_power_off() => Err(SnapshotError::PoweredOff),
             result => result,
         }
+    }
+
+    fn cut(
+        &mut self,
+        scope: SnapshotScope,
+        memory_bytes: Option<u64>,
+        sink: &mut dyn SnapshotSink,
+    ) -> Result<SnapshotTimings, SnapshotError> {
+        let started = Instant::now();
+        let frozen = match &mut self.running {
+            Some(running) => running.cut(&mut self.chassis, scope, memory_bytes, sink)?,
+            None => self.chassis.cut(scope)?,
+        };
+        offer_header(&MachineDescription { is_cut: true, ..self.description.powered_off() }, sink)?;
+        self.chassis.offer(frozen, scope, sink)?;
+        Ok(SnapshotTimings { after_ms: milliseconds(started.elapsed()), ..SnapshotTimings::default() })
+    }
+
+    fn unsent_memory_bytes(&mut self, few_bytes: u64) -> Option<u64> {
+        self.running.as_mut()?.unsent_memory_bytes(few_bytes)
+    }
+
+    fn awaits_boot(&self) -> bool {
+        self.description.is_cut
     }
 
     fn stay_after_snapshot(&mut self, stay: bool) -> Result<(), SnapshotError> {
@@ -255,7 +284,7 @@ impl Vm for QemuVm {
         let mut plan = self.plan(spec)?;
         let chassis = &mut self.chassis;
         chassis.network = chassis.network.take().or_else(|| Network::of(spec, None));
-        disk::enlarge(&mut chassis.disk, spec.disk_bytes, &chassis.run_dir, &chassis.settings.disk)?;
+        disk::enlarge(&mut chassis.disk, spec, &chassis.run_dir, &chassis.settings.disk)?;
         plan.blueprint.has_disk = chassis.disk.is_some();
         let (running, description) = Running::boot(&plan, chassis)?;
         (self.running, self.description, self.resumed) = (Some(running), description, None);

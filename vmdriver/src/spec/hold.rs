@@ -1,16 +1,45 @@
-//! The interface through which a node delays a guest's outbound traffic.
+//! The interface through which a node delays a guest's outbound traffic, and its writes to the disk.
 
 use std::fmt::Debug;
 use std::sync::{Arc, Weak};
 
 /// Delays a guest's output until a checkpoint that includes it is committed.
 pub trait OutputHold: Send + Sync + Debug {
-    /// Requests a checkpoint that begins after this call, and returns its ticket. Tickets never decrease. Cheap.
+    /// Returns the ticket of the checkpoint that the guest's output so far must wait for, and requests that checkpoint.
+    /// Tickets never decrease. Cheap.
     fn ticket(&self) -> u64;
     /// Output with a ticket up to this one may leave. Never decreases. Cheap.
     fn released(&self) -> u64;
     /// Calls `wake` whenever `released` has grown, as long as it can be upgraded.
     fn watch(&self, wake: Weak<dyn Fn() + Send + Sync>);
+
+    /// Is called before a flush of the disk completes. On return, the earlier writes are committed, or all later
+    /// tickets cover them. This method may change in any release.
+    #[doc(hidden)]
+    fn flush(&self) {}
+
+    /// Waits until the guest may change more of its disk, and returns the number of bytes. This method may change in
+    /// any release.
+    #[doc(hidden)]
+    fn admit(&self, _change: DiskChange) -> u64 {
+        u64::MAX
+    }
+
+    /// The size into which a QEMU that connects now should divide its disk requests. This method may change in any
+    /// release.
+    #[doc(hidden)]
+    fn request_bytes_max(&self) -> u64 {
+        u64::MAX
+    }
+}
+
+/// A kind of change to a disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DiskChange {
+    /// The guest writes data.
+    Data,
+    /// The guest discards or zeroes blocks that had data.
+    Zeros,
 }
 
 /// An [`OutputHold`] in a spec. Two are equal if they are the same object.

@@ -15,7 +15,7 @@ use sustain_proto::human::Size;
 use crate::limits;
 
 pub use compat::{VmSpec, plain_machine};
-pub use hold::{OutputHold, SharedHold};
+pub use hold::{DiskChange, OutputHold, SharedHold};
 pub use mac::MacAddress;
 pub use machine::{CPU_PORTABLE, Firmware, KERNEL_ARGS_PORTABLE, MachineSpec, Reach};
 

@@ -6,6 +6,7 @@ pub(crate) mod host;
 pub(crate) mod lines;
 pub(crate) mod memory_file;
 pub(crate) mod process;
+pub(crate) mod socket_server;
 pub(crate) mod space_reserve;
 pub(crate) mod stamp;
 pub(crate) mod suspension;

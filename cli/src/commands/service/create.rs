@@ -227,7 +227,7 @@ pub(super) fn run(args: CreateArgs, selection: &Selection, output: &Output) -> R
     };
     let mut seq_min = 0;
     if let Some(application) = &application {
-        if durability == DurabilityMode::Sync {
+        if durability != DurabilityMode::Async {
             // The guest runs no command until the voters have its first snapshot. The start reports any failure.
             let _ = steps.wait_until_durable(&client, &mut created.clone(), 0, args.timeout);
         }
@@ -371,7 +371,7 @@ fn describe(created: &Created, node: &NodeReport) -> String {
     let needed = changed.settings.as_ref().map_or(1, peers_needed) as usize;
     let protection = match durable_survives {
         // The log's voters, and not the copies of a snapshot, determine what a synchronous service survives.
-        Some(_) if *durability == DurabilityMode::Sync => "its first snapshot is durable".to_owned(),
+        Some(_) if *durability != DurabilityMode::Async => "its first snapshot is durable".to_owned(),
         Some(0) => "its state is durable: it survives the loss of that node".to_owned(),
         Some(more) => {
             format!("its state is durable: it survives the loss of that node and {more} more")

@@ -68,16 +68,17 @@ pub(crate) struct DefinitionArgs {
     #[arg(long, conflicts_with = "command_dir")]
     outbound: bool,
 
-    /// Whether replies wait for replication: sync or async
+    /// What a failover keeps: sync, disk or async
     ///
-    /// With sync, a failover loses no write that a client saw acknowledged, and the service needs a majority of the
-    /// nodes. With async, it loses the most recent writes. The default is async, except that `service create` chooses
-    /// sync for a VM on three or more nodes if the other options allow it. See docs/guide/durability.md.
+    /// With sync, a failover loses no write that a client saw acknowledged. With disk, it boots the guest, and keeps
+    /// what that had synced to its disk. Both need a majority of the nodes. With async, it loses the most recent
+    /// writes. The default is async, except that `service create` chooses sync for a VM on three or more nodes if the
+    /// other options allow it. See docs/guide/durability.md.
     #[arg(long, value_name = "MODE")]
     pub(super) durability: Option<DurabilityMode>,
 
-    /// Time between snapshots, which with async determines how much work a failure can lose [default: 1s; with sync,
-    /// 5s]
+    /// Time between snapshots, which with async determines how much work a failure can lose [default: 1s; with sync
+    /// or disk, 5s]
     #[arg(long)]
     interval: Option<Duration>,
 

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use sustain_node::config::{Config, DurabilityMode, ServiceSettings, ServiceSpec};
 use sustain_node::internal::routes::{self, Get};
-use sustain_node::internal::{NodeReport, exit};
+use sustain_node::internal::{NodeReport, ServiceReport, exit};
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 
@@ -14,7 +14,7 @@ use crate::output::Output;
 /// The smallest cluster in which a synchronous service outlives a node.
 const MEMBERS_MIN: usize = 3;
 
-/// The default time for a switch to asynchronous mode, the time after which the wait is announced, and the time between
+/// The default time for a switch of mode, the time after which the wait is announced, and the time between
 /// two looks at the status.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(180);
 const SWITCH_QUIET: Duration = Duration::from_secs(2);
@@ -41,6 +41,7 @@ pub(super) fn default_for(spec: &ServiceSpec, node: &NodeReport) -> (DurabilityM
 pub(super) const fn promise(mode: DurabilityMode) -> &'static str {
     match mode {
         DurabilityMode::Sync => "replies wait for replication, so a failover loses no acknowledged write",
+        DurabilityMode::Disk => "a failover boots the guest, and keeps only what it had synced to its disk",
         _ => "replies do not wait for replication, so a failover loses the most recent writes",
     }
 }
@@ -63,28 +64,41 @@ pub(super) fn warn_of_small_cluster(client: &Client, output: &Output) -> Result<
     Ok(())
 }
 
-/// Waits until the writes that a service acknowledged in synchronous mode no longer depend on its log.
-pub(super) fn await_logged_writes(
+/// Waits until a service has the guarantee of its new mode, and no longer depends on the former one.
+pub(super) fn await_switch(
     client: &Client,
     name: &ServiceName,
+    mode: DurabilityMode,
     timeout: Option<Duration>,
     output: &Output,
 ) -> Result<(), Failure> {
+    let (obstacle, awaited) = match mode {
+        DurabilityMode::Async => (
+            "some acknowledged writes are still only in its log",
+            "another node has a snapshot with all acknowledged writes",
+        ),
+        DurabilityMode::Sync => {
+            ("only its synced writes are protected yet", "the voters have the guest's memory")
+        }
+        _ => return Ok(()),
+    };
+    let is_pending = |service: &ServiceReport| {
+        if mode == DurabilityMode::Sync { service.health.disk_only } else { service.has_log() }
+    };
     let began = Instant::now();
     let mut is_announced = false;
     loop {
         let node = client.status()?;
-        if node.service(name).is_none_or(|service| !service.has_log()) {
+        if !node.service(name).is_some_and(is_pending) {
             return Ok(());
         }
         if began.elapsed() >= timeout.unwrap_or(SWITCH_TIMEOUT) {
-            let what =
-                format!("{name} is set to async, but some acknowledged writes are still only in its log");
+            let what = format!("{name} is set to {mode}, but {obstacle}");
             return Err(Failure::new(exit::FAILURE, what)
                 .with_hint("keep the nodes running until `snapctl status` no longer says so"));
         }
         if began.elapsed() >= SWITCH_QUIET && !is_announced {
-            output.message("waiting until another node has a snapshot with all acknowledged writes");
+            output.message(&format!("waiting until {awaited}"));
             is_announced = true;
         }
         std::thread::sleep(SWITCH_POLL);
@@ -99,7 +113,7 @@ pub(super) fn check_for_file(config: &Config, service: &ServiceSettings) -> Resu
     if let Some(why) = service.sync_obstacle() {
         return Err(Failure::new(
             exit::USAGE,
-            format!("the durability of {} cannot be sync: {why}", service.name),
+            format!("the durability of {} cannot be {}: {why}", service.name, service.durability()),
         ));
     }
     ask_members(config, routes::CHECK_SYNC.of(&service.name), "synchronous mode")

@@ -308,9 +308,14 @@ impl Explanation {
     /// What a failure loses, and which failures the service survives.
     fn describe_protection(&self) -> (String, String) {
         let Self { tolerance, nodes_needed, nodes, .. } = self;
-        if self.durability == DurabilityMode::Sync {
+        if self.durability != DurabilityMode::Async {
             let survives = format!("the loss of a minority of its voters; {nodes} nodes configured");
-            return ("nothing that a client has seen".to_owned(), survives);
+            let loses = if self.durability == DurabilityMode::Disk {
+                "its connections, and what it has not synced to its disk"
+            } else {
+                "nothing that a client has seen"
+            };
+            return (loses.to_owned(), survives);
         }
         let interval = text::millis(self.interval_ms);
         (

@@ -20,7 +20,7 @@ use sustain_vmdriver::Accel;
 use super::changed::{describe_members, describe_ports, editable, ports_differ};
 use super::clients::{ClientArgs, address_warning};
 use super::definition::{accel, merge_config};
-use super::durability::{await_logged_writes, promise, warn_of_small_cluster};
+use super::durability::{await_switch, promise, warn_of_small_cluster};
 use super::explain::{marked, merge_problem};
 use super::forward::{self, ForwardArg, GuestPorts};
 use super::options::{SpecArgs, assign};
@@ -38,7 +38,7 @@ use crate::target::Selection;
 /// Run it on any node that has the cluster secret. Ports, interval, retention, probe, type and tolerance change without
 /// interrupting the guest or its clients. Memory, CPUs, disk size and other hardware need a clean restart of the guest,
 /// which the command performs after confirmation. Type, tolerance, --durability, --site-durability and
-/// --minority-takeover need a majority of the nodes, and a switch to sync needs all, unless --force is given.
+/// --minority-takeover need a majority of the nodes, and a stronger durability needs all, unless --force is given.
 ///
 /// Without options, the command confirms the current settings, which settles an edit conflict.
 ///
@@ -65,10 +65,10 @@ pub(crate) struct SetArgs {
     #[arg(long = "remove-proxy-protocol", value_name = "GUEST")]
     removed_proxy_ports: Vec<NonZeroU16>,
 
-    /// Whether replies wait for replication: sync or async
+    /// What a failover keeps: sync (all acknowledged writes), disk (what the guest has synced) or async (a snapshot)
     ///
-    /// An interval that has the default of the previous mode gets that of the new one: 5s for sync, 1s for async. See
-    /// docs/guide/durability.md.
+    /// An interval that has the default of the previous mode gets that of the new one: 5s for sync and disk, 1s for
+    /// async. See docs/guide/durability.md.
     #[arg(long, value_name = "MODE")]
     durability: Option<DurabilityMode>,
 
@@ -117,7 +117,7 @@ pub(crate) struct SetArgs {
     #[arg(long)]
     no_restart: bool,
 
-    /// Fail if the guest has not powered off, or a switch to async is not complete, after this time [default: 3m]
+    /// Fail if the guest has not powered off, or a switch of mode is not complete, after this time [default: 3m]
     #[arg(long, value_name = "TIME", value_parser = crate::sizes::timeout)]
     timeout: Option<std::time::Duration>,
 
@@ -315,7 +315,7 @@ pub(super) fn run(args: SetArgs, selection: &Selection, output: &Output) -> Resu
     let mut changed = client.post(routes::SET_SERVICE, &call)?;
     let announced = super::forecast::announce(&changed.warnings, output);
     let mode = Some(call.spec.settings().durability()).filter(|mode| *mode != old.settings().durability());
-    if mode == Some(DurabilityMode::Sync) {
+    if mode.is_some_and(|mode| mode != DurabilityMode::Async) {
         warn_of_small_cluster(&client, output)?;
     }
     let seed = args.seed.checked_call(&client, &call.spec.settings(), args.timeout, output)?;
@@ -346,8 +346,8 @@ pub(super) fn run(args: SetArgs, selection: &Selection, output: &Output) -> Resu
             promise(mode)
         ));
     }
-    if args.durability == Some(DurabilityMode::Async) {
-        await_logged_writes(&client, name, args.timeout, output)?;
+    if let Some(mode) = args.durability {
+        await_switch(&client, name, mode, args.timeout, output)?;
     }
     if let Some(seed) = &seed {
         if let Some(outcome) = client.post(routes::REPLACE_SEED, seed)? {

@@ -131,7 +131,7 @@ impl Section<'_> {
         }
         if self.service.status.snapshot_late {
             let effect = match self.service.health.durability {
-                DurabilityMode::Sync => "the log cannot be truncated",
+                DurabilityMode::Sync | DurabilityMode::Disk => "the log cannot be truncated",
                 _ => "changes since then exist on this node only",
             };
             let age = self.service.status.snapshot_age_ms.map(text::millis);
@@ -139,6 +139,11 @@ impl Section<'_> {
         }
         if self.service.health.handing_over {
             lines.push("the primary is handing the service over".to_owned());
+        }
+        if self.service.health.disk_only && self.service.health.durability == DurabilityMode::Sync {
+            lines.push(
+                "only synced writes are protected, until the voters have the guest's memory".to_owned(),
+            );
         }
         if self.service.health.leaving_sync {
             let what = "some acknowledged writes are only in the log, until a snapshot reaches another node";

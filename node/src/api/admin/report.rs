@@ -150,7 +150,7 @@ impl ServiceReport {
     /// Whether a checkpoint log chooses the state of the service's next takeover.
     #[must_use]
     pub fn has_log(&self) -> bool {
-        self.health.durability == crate::config::DurabilityMode::Sync || self.health.leaving_sync
+        self.health.durability.has_log() || self.health.leaving_sync
     }
 
     /// The service's name.

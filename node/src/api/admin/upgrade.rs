@@ -36,14 +36,19 @@ pub(super) async fn upgrade(state: Arc<AdminState>, call: UpgradeCall) -> Result
             answers = exchange(&state.cluster, &state.store, &peers).await;
         }
     }
+    let support = if sustain_store::internal::capabilities(&state.store).includes(CapabilitySet::all()) {
+        capabilities::Support::default()
+    } else if call.logs && !call.dry_run {
+        capabilities::upgrade(&state.cluster, &state.store).await
+    } else {
+        capabilities::exchange_with_all(&state.cluster, &state.store).await
+    };
+    let missing = CapabilitySet::all().without(sustain_store::internal::capabilities(&state.store));
     let log_format_awaits =
-        if sustain_store::internal::capabilities(&state.store).includes(CapabilitySet::all()) {
-            Vec::new()
-        } else if call.logs && !call.dry_run {
-            capabilities::upgrade(&state.cluster, &state.store).await.lacking(Capability::Copies)
-        } else {
-            capabilities::exchange_with_all(&state.cluster, &state.store).await.lacking(Capability::Copies)
-        };
+        if missing.has(Capability::Copies) { support.lacking(Capability::Copies) } else { Vec::new() };
+    let later = missing.without(CapabilitySet::of_version_6()).iter();
+    let disabled =
+        later.map(|capability| (capability.name().to_owned(), support.lacking(capability))).collect();
     let log_format = Some(capabilities::log_format(&state.store));
     let store = state.store.clone();
     let mut services = blocking(move || upgrade::survey(&store)).await?;
@@ -68,6 +73,7 @@ pub(super) async fn upgrade(state: Arc<AdminState>, call: UpgradeCall) -> Result
         nodes,
         log_format,
         log_format_awaits,
+        disabled,
     })
 }
 

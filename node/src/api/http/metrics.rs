@@ -202,9 +202,9 @@ impl Scrape {
         let all: Vec<_> = self.node.services.iter().map(|it| (it.name(), &it.health)).collect();
         out.services(
             "sustain_service_synchronous",
-            "Whether output waits for replication.",
+            "Whether output waits for the replication of memory and disk.",
             &all,
-            |health| Some(u32::from(health.durability == DurabilityMode::Sync)),
+            |health| Some(u32::from(health.durability == DurabilityMode::Sync && !health.disk_only)),
         )?;
         let all: Vec<_> =
             all.iter().filter_map(|(service, health)| Some((*service, health.log.as_ref()?))).collect();
@@ -237,8 +237,7 @@ impl Scrape {
 
     fn encode_throttles(&self, out: &mut Gauges<'_>) -> fmt::Result {
         let services = self.node.services.iter().map(|service| &service.health);
-        let synchronous: Vec<_> =
-            services.filter(|health| health.durability == DurabilityMode::Sync).collect();
+        let synchronous: Vec<_> = services.filter(|health| health.durability.has_log()).collect();
         let help = "1 for the reason why the guest is slowed down.";
         let mut family =
             out.0.encode_descriptor("sustain_service_throttled", help, None, MetricType::Gauge)?;

@@ -116,7 +116,8 @@ async fn sample_of(service: &ServiceHandle, has_log: bool) -> Option<Sample> {
         return Some(vitals.into());
     }
     let report = ServiceReport::of(service).await?;
-    Some(Sample::synchronous(vitals, report.status.role == Role::Server, report.health.log.as_ref()))
+    let sample = Sample::synchronous(vitals, report.status.role == Role::Server, report.health.log.as_ref());
+    Some(Sample { is_disk_only: report.health.disk_only, ..sample })
 }
 
 async fn watch_services(state: &AdminState, queue: notify::Queue) {

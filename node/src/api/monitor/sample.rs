@@ -14,6 +14,8 @@ pub(crate) struct Sample {
     pub(super) quorum: Option<Quorum>,
     /// The size of all checkpoints that this node has taken; none unless it leads the service's log.
     pub(super) checkpoint_bytes: Option<u64>,
+    /// The log protects only what the guest has synced.
+    pub(crate) is_disk_only: bool,
 }
 
 /// The voters of a synchronous service.
@@ -56,6 +58,7 @@ impl Sample {
             vitals: Vitals { needs_majority: true, ..vitals },
             quorum: Some(quorum),
             checkpoint_bytes: log.map(|log| log.checkpoint_bytes),
+            is_disk_only: false,
         }
     }
 
@@ -65,13 +68,19 @@ impl Sample {
 
     /// What requires a majority, as the subject of a sentence.
     pub(super) const fn majority_rule(&self) -> &'static str {
-        if self.has_log() { "synchronous mode" } else { "the service's type" }
+        if self.is_disk_only {
+            "disk mode"
+        } else if self.has_log() {
+            "synchronous mode"
+        } else {
+            "the service's type"
+        }
     }
 }
 
 impl From<Vitals> for Sample {
     fn from(vitals: Vitals) -> Self {
-        Self { vitals, quorum: None, checkpoint_bytes: None }
+        Self { vitals, quorum: None, checkpoint_bytes: None, is_disk_only: false }
     }
 }
 

@@ -186,6 +186,7 @@ fn without_majority(vitals: &Sample) -> Assessment {
         return verdict.because(Concern::new(Impact::Outage, what, next).command(command));
     }
     let what = match (vitals.needs_majority, &vitals.last_primary) {
+        _ if vitals.is_disk_only => "A service in disk mode needs a majority of the nodes.",
         _ if vitals.has_log() => "A synchronous service needs a majority of the nodes.",
         (true, _) => "The service's type needs a majority of the nodes.",
         (false, Some(_)) => "A minority takes over only when a client is waiting, or after a delay.",
@@ -375,6 +376,9 @@ fn site(vitals: &Sample) -> Option<String> {
 
 /// The sentence on the work that a failover loses.
 fn exposure(vitals: &Sample) -> Option<String> {
+    if vitals.is_disk_only {
+        return Some(" A failover would boot it, and keep what it had synced to its disk.".to_owned());
+    }
     if vitals.has_log() {
         return Some(" A failover would lose no acknowledged write.".to_owned());
     }

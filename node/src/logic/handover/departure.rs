@@ -28,6 +28,39 @@ pub(crate) struct Circumstances {
     pub(crate) is_disk_full: bool,
 }
 
+/// How long a guest in disk mode gets to send its memory before a handover, and after that to shut down instead.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Patience {
+    pub(crate) memory_ms: u64,
+    pub(crate) shutdown_ms: u64,
+}
+
+impl Patience {
+    /// The guest serves its clients while a move sends its memory, so only the operator waits.
+    const MOVE: Self = Self { memory_ms: 600_000, shutdown_ms: 180_000 };
+
+    /// Together with the handover itself, this fits into the 90 s that systemd gives a service to stop.
+    const HURRIED: Self = Self { memory_ms: 15_000, shutdown_ms: 25_000 };
+
+    /// The time that the VM thread gets beyond its deadlines.
+    const MARGIN_MS: u64 = 3_000;
+
+    /// `is_unreachable` tells that clients cannot reach the guest on this node.
+    pub(crate) const fn of(circumstances: Circumstances, has_quorum: bool, is_unreachable: bool) -> Self {
+        if circumstances.is_disk_full || (!has_quorum && circumstances.target.is_none()) {
+            Self { memory_ms: 0, ..Self::HURRIED }
+        } else if circumstances.target.is_none() || is_unreachable {
+            Self::HURRIED
+        } else {
+            Self::MOVE
+        }
+    }
+
+    pub(crate) const fn total_ms(self) -> u64 {
+        self.memory_ms + self.shutdown_ms + Self::MARGIN_MS
+    }
+}
+
 /// The state of the VM that the driver samples before each step.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct VmFacts {

@@ -17,6 +17,7 @@ mod estimate;
 #[cfg(test)]
 mod tests;
 mod window;
+mod writes;
 
 use serde::{Deserialize, Serialize};
 use sustain_vmdriver::internal::{Brake, Work};
@@ -24,6 +25,7 @@ use sustain_vmdriver::internal::{Brake, Work};
 use self::estimate::Estimate;
 pub(crate) use self::estimate::Sampling;
 pub(crate) use self::window::{Commit, CommitWindow};
+pub(crate) use self::writes::{Allowance, WriteLoad, Writes};
 use crate::limits::{
     BACKLOG_BYTES_MAX, BACKLOG_BYTES_MIN, BACKLOG_DELAY_MS, BOOT_AHEAD_MS, CHANGED_BYTES_DUE,
     CLIENT_RECENT_MS, COPIED_BYTES_CALM, HELD_READS_CHECKPOINT_MS, IDLE_INTERVAL_MS, READ_BYTES_DUE,
@@ -244,10 +246,7 @@ impl Throttle {
 
     /// Decides for a guest with this load. Without a load there is no log, or no quorum, that throttling could help.
     pub(crate) fn decide(&mut self, now_ms: u64, load: Option<Load>) -> Decision {
-        if self.braked_ms.is_some() {
-            self.unreported_ms += now_ms.saturating_sub(self.decided_ms);
-        }
-        self.decided_ms = now_ms;
+        self.count_braked_time(now_ms);
         self.decision = match load {
             Some(load) if !self.is_booting(now_ms) => self.regulate(now_ms, load),
             _ => {
@@ -257,6 +256,14 @@ impl Throttle {
             }
         };
         self.decision
+    }
+
+    /// Accounts for the time since the previous decision.
+    const fn count_braked_time(&mut self, now_ms: u64) {
+        if self.braked_ms.is_some() {
+            self.unreported_ms += now_ms.saturating_sub(self.decided_ms);
+        }
+        self.decided_ms = now_ms;
     }
 
     fn regulate(&mut self, now_ms: u64, Load { backlog, work, awaits_saving, has_copies }: Load) -> Decision {

@@ -13,6 +13,7 @@ use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
 use sustain_gossip::{Cluster, PeerStatus, RequestError, replace_file};
+use sustain_proto::internal::CapabilitySet;
 use sustain_proto::wire::{Call, Reply};
 use sustain_proto::{NodeId, ServiceName, StoreFormat};
 use sustain_store::internal::{ASSUMED_FORMAT, Capabilities};
@@ -32,12 +33,20 @@ pub(crate) struct Record {
     pub(crate) capable: BTreeSet<NodeId>,
     /// The format of the cluster's checkpoint logs. Earlier releases do not record it.
     pub(crate) log_format: Option<u16>,
+    /// The names of the cluster's capabilities beyond those for which the log format stands.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) capabilities: Vec<String>,
 }
 
 impl Record {
-    /// The record of a node in a cluster that has format 2.
-    pub(crate) const fn upgraded() -> Self {
-        Self { format: StoreFormat::V2, capable: BTreeSet::new(), log_format: Some(2) }
+    /// The record of a node in a new cluster.
+    pub(crate) fn upgraded() -> Self {
+        Self {
+            format: StoreFormat::V2,
+            capable: BTreeSet::new(),
+            log_format: Some(2),
+            capabilities: capabilities::later_names(CapabilitySet::all()),
+        }
     }
 }
 
@@ -66,7 +75,7 @@ impl RecordFile {
             if error.kind() != io::ErrorKind::NotFound {
                 tracing::warn!(path = %self.0.display(), %error, "ignoring an unreadable record of the store format");
             }
-            Record { format: ASSUMED_FORMAT, capable: BTreeSet::new(), log_format: None }
+            Record { format: ASSUMED_FORMAT, capable: BTreeSet::new(), log_format: None, capabilities: Vec::new() }
         })
     }
 
@@ -87,6 +96,7 @@ pub(crate) fn open_store(
     let store = Store::open_as(directory, options, record.format)?;
     if store.format() >= StoreFormat::V2 {
         capabilities::adopt_blocking(&store, capabilities::of_log_format(record.log_format.unwrap_or(1)));
+        capabilities::adopt_blocking(&store, CapabilitySet::of_names(&record.capabilities));
     }
     if is_first_start {
         v1::mark_as_new(&store);
@@ -239,6 +249,7 @@ pub(crate) async fn spread(cluster: Cluster, store: Store, file: RecordFile) {
         }
         record.format = told;
         record.log_format = Some(capabilities::log_format(&store)).filter(|format| *format > 1);
+        record.capabilities = capabilities::later_names(sustain_store::internal::capabilities(&store));
         record.capable.retain(|peer| told.is_upgradable() && members.contains(peer));
         if record != saved {
             saved.clone_from(&record);
@@ -260,9 +271,14 @@ mod tests {
     fn a_record_is_read_back_and_a_missing_or_damaged_one_means_format_1() {
         let directory = tempfile::tempdir().unwrap();
         let file = RecordFile::beside(&directory.path().join("node.key"));
-        let unknown = Record { format: StoreFormat::V1, capable: BTreeSet::new(), log_format: None };
+        let unknown = Record {
+            format: StoreFormat::V1,
+            capable: BTreeSet::new(),
+            log_format: None,
+            capabilities: Vec::new(),
+        };
         assert_eq!(file.read(), unknown);
-        let seen = Record { capable: [NodeId::from_bytes([3; 32])].into(), ..unknown };
+        let seen = Record { capable: [NodeId::from_bytes([3; 32])].into(), ..unknown.clone() };
         for record in [seen, Record::upgraded()] {
             file.write(&record).unwrap();
             assert_eq!(file.read(), record);
@@ -277,7 +293,12 @@ mod tests {
     fn the_record_of_log_format_2_is_frozen() {
         let directory = tempfile::tempdir().unwrap();
         let file = RecordFile::beside(&directory.path().join("node.key"));
-        let record = Record { format: StoreFormat::V2, capable: BTreeSet::new(), log_format: Some(2) };
+        let record = Record {
+            format: StoreFormat::V2,
+            capable: BTreeSet::new(),
+            log_format: Some(2),
+            capabilities: Vec::new(),
+        };
         file.write(&record).unwrap();
         crate::frozen::assert_bytes("node-format", &[std::fs::read(file.path()).unwrap()]);
         assert_eq!(file.read(), record);

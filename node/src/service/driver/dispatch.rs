@@ -129,12 +129,7 @@ impl Driver {
                 self.vm.signals().note_activity();
                 self.channel.input(&self.cx, &self.machine, &self.vm, term, input)
             }
-            VmReport::Stalled(is_stalled) => {
-                self.local.is_stalled = is_stalled;
-                if is_stalled {
-                    self.cx.warn("the guest is paused because its disk cannot be read or written");
-                }
-            }
+            VmReport::Stalled(is_stalled) => self.on_stall(is_stalled),
             VmReport::SnapshotDone { token, outcome } => {
                 self.channel.request_done(&self.cx, &self.vm, token, outcome)
             }
@@ -156,6 +151,7 @@ impl Driver {
                 }
                 self.saved(seq);
             }
+            VmReport::ReadyToLeave { has_memory } => self.end_preparation(has_memory),
             VmReport::LastTicket(ticket) => self.await_commit(ticket),
             VmReport::Snapshot(report) => self.on_snapshot(*report),
             VmReport::Paced(stretch) => {
@@ -175,6 +171,13 @@ impl Driver {
             VmReport::Problem(kind @ Symptom::Snapshot, what)
                 if self.cx.problems.first_of(&[kind]) == Some(&what) => {}
             VmReport::Problem(kind, what) => self.cx.raise(kind, what),
+        }
+    }
+
+    fn on_stall(&mut self, is_stalled: bool) {
+        self.local.is_stalled = is_stalled;
+        if is_stalled {
+            self.cx.warn("the guest is paused because its disk cannot be read or written");
         }
     }
 

@@ -7,7 +7,7 @@ use tokio_util::task::TaskTracker;
 
 use super::Driver;
 use crate::events::Happening;
-use crate::logic::handover::departure::{Circumstances, Departure, Step, VmFacts};
+use crate::logic::handover::departure::{Circumstances, Departure, Patience, Step, VmFacts};
 use crate::logic::{Input, Role};
 use crate::service::command::Answer;
 use crate::service::jobs::peers;
@@ -18,6 +18,8 @@ use crate::service::vm::VmCommand;
 /// The driver's state for giving the service up.
 #[derive(Debug, Default)]
 pub(super) struct Handover {
+    /// The handover that begins when a guest in disk mode is ready for it, or else at this time.
+    prepared: Option<(Circumstances, u64)>,
     current: Option<Departure>,
     /// Is signalled when the handover of a node that shuts down has ended.
     shutdown: Option<oneshot::Sender<()>>,
@@ -30,11 +32,14 @@ pub(super) struct Handover {
 impl Handover {
     /// The standby to which the service is being moved.
     fn target(&self) -> Option<NodeId> {
-        self.current.as_ref()?.target
+        match &self.prepared {
+            Some((circumstances, _)) => circumstances.target,
+            None => self.current.as_ref()?.target,
+        }
     }
 
     pub(super) const fn is_active(&self) -> bool {
-        self.current.is_some()
+        self.current.is_some() || self.prepared.is_some()
     }
 
     pub(super) const fn is_retiring(&self) -> bool {
@@ -137,13 +142,44 @@ impl Driver {
             is_powered: self.is_powered(),
             is_disk_full: self.host.is_disk_full(),
         };
-        self.handover.current = Some(Departure::begin(self.cx.now_ms(), &self.machine, circumstances));
         self.handover.shutdown = shutdown;
+        let now_ms = self.cx.now_ms();
+        let has_guest = self.machine.role() == Role::Server && self.local.ports.is_some();
+        if self.is_disk_only() && has_guest && self.handover.current.is_none() {
+            let has_quorum = self.cx.log.backlog().is_some();
+            let patience = Patience::of(circumstances, has_quorum, self.cx.problems.has(Symptom::LanLink));
+            if self.vm.send(VmCommand::PrepareToLeave(patience)) {
+                self.handover.prepared = Some((circumstances, now_ms + patience.total_ms()));
+                return;
+            }
+        }
+        self.handover.prepared = None;
+        self.handover.current = Some(Departure::begin(now_ms, &self.machine, circumstances));
+        self.advance_handover();
+    }
+
+    /// Begins the handover of a guest in disk mode, whose successor resumes it if the log `has_memory`.
+    pub(super) fn end_preparation(&mut self, has_memory: bool) {
+        let Some((circumstances, _)) = self.handover.prepared.take() else { return };
+        let mut departure = Departure::begin(self.cx.now_ms(), &self.machine, circumstances);
+        if !has_memory {
+            departure.rounds.target_ready();
+        }
+        self.handover.current = Some(departure);
         self.advance_handover();
     }
 
     /// Takes the next step of a handover, if one is due.
     pub(super) fn advance_handover(&mut self) {
+        if let Some((circumstances, until_ms)) = self.handover.prepared {
+            if self.machine.role() != Role::Server || self.cx.now_ms() >= until_ms {
+                self.end_preparation(false);
+            } else if circumstances.target.is_some_and(|target| !self.machine.reaches(&target)) {
+                // The guest must not be shut down for a target that is gone.
+                self.abort_handover();
+            }
+            return;
+        }
         let Some(departure) = &mut self.handover.current else { return };
         let vm = VmFacts {
             is_running: self.local.ports.is_some() && !self.admission.is_vm_paused(),
@@ -242,7 +278,9 @@ impl Driver {
     /// An optional handover has failed, so the service resumes here.
     fn abort_handover(&mut self) {
         let is_paused = self.handover.is_final();
+        self.handover.prepared = None;
         self.handover.current = None;
+        self.vm.send(VmCommand::CancelLeaving);
         if is_paused {
             self.route_clients(self.machine.following());
             self.save(false);

@@ -37,6 +37,9 @@ impl Driver {
 
     /// What the service loses if another node continues from the snapshots that it has.
     fn describe_loss(&self) -> String {
+        if self.is_disk_only() {
+            return "the service has left it, and has lost nothing that it had synced".to_owned();
+        }
         if self.machine.is_logging() {
             return "the service has left it, and has lost no acknowledged write".to_owned();
         }

@@ -90,6 +90,8 @@ impl Driver {
             log: self.log.status(&self.cx),
             throttle: self.throttle(),
             leaving_sync: self.machine.is_leaving_sync(self.cx.now_ms()),
+            disk_only: !self.policy.durability.saves_memory()
+                || (self.machine.is_logging() && self.primary_bits().has(Flag::DiskOnly)),
             handing_over: self.primary_bits().has(Flag::HandingOver),
             warnings: outdated.chain(self.local.warnings.clone()).chain(ungated).collect(),
         }

@@ -32,6 +32,12 @@ impl Driver {
         all
     }
 
+    /// Whether a failure of this primary may lose what its guest has not synced.
+    pub(super) fn is_disk_only(&self) -> bool {
+        !self.policy.durability.saves_memory()
+            || (self.machine.is_logging() && self.cx.log.disk.is_disk_only())
+    }
+
     /// What this node reports to its peers.
     pub(super) fn pulse(&self) -> Pulse {
         let mark = self.machine.watermark();
@@ -46,6 +52,7 @@ impl Driver {
             (survives(mark.and_then(|mark| Some(mark.durable?.1))), Flag::DurableOffSite),
             (is_cut_off(&self.cx, &self.machine), Flag::NoOtherSite),
             (self.machine.commits_output(), Flag::VotersCounted),
+            (self.machine.commits_output() && self.is_disk_only(), Flag::DiskOnly),
             (self.log.spare_voters() >= 1, Flag::SpareVoter),
             (self.log.spare_voters() >= 2, Flag::SecondSpareVoter),
             (self.host.cpu.has_spare_time(), Flag::SpareCpu),

@@ -160,7 +160,8 @@ fn run(
 ) -> Result<(), String> {
     let is_cancelled = || cancelled.load(Ordering::Acquire);
     let started = auxiliary::find(settings, &fetched)
-        .and_then(|(snapshot, _)| auxiliary::start(settings, snapshot, &[], cancelled));
+        .and_then(|(snapshot, _)| auxiliary::start(settings, snapshot, &[], cancelled))
+        .map(|(vm, _)| vm);
     // A copy can run for months, and must not keep an old generation.
     drop(fetched);
     let mut vm = match started {

@@ -25,7 +25,7 @@ use crate::service::command::{Answer, Command, Downloaded};
 use crate::service::output::Ports;
 use crate::service::status::{DrillOutcome, DrillReport};
 use crate::service::types::{DRILL_DIRECTORY, Symptom, VmSettings};
-use crate::service::vm::{CancelOnDrop, auxiliary};
+use crate::service::vm::{CancelOnDrop, Start, auxiliary};
 
 /// How a restored service is probed, and how often drills run.
 #[derive(Debug, Clone)]
@@ -34,6 +34,7 @@ pub(crate) struct DrillSettings {
     /// None if the service has no probe, and only has to keep running.
     guest_port: Option<NonZeroU16>,
     timeout: Duration,
+    start_timeout: Duration,
     every: Option<Duration>,
 }
 
@@ -46,6 +47,7 @@ impl DrillSettings {
             // Without a probe there is no meaningful request: an accepted connection says nothing about the guest.
             guest_port: service.probe_port(),
             timeout: time(probe.timeout),
+            start_timeout: time(probe.start_timeout),
             every: service.drill_every.map(time),
         }
     }
@@ -302,9 +304,10 @@ impl Drill {
         let began = Instant::now();
         let (snapshot, time_ms) = auxiliary::find(&self.vm, fetched)?;
         (report.snapshot, report.age_ms) = (snapshot, report.at_ms.saturating_sub(time_ms));
-        let mut vm = auxiliary::start(&self.vm, snapshot, &self.entries, cancelled)?;
+        let (mut vm, start) = auxiliary::start(&self.vm, snapshot, &self.entries, cancelled)?;
         report.restore_ms = millis(began.elapsed());
-        let outcome = self.probe(&mut *vm, cancelled);
+        let boot_time = if start == Start::Booted { self.settings.start_timeout } else { Duration::ZERO };
+        let outcome = self.probe(&mut *vm, boot_time.max(limits::DRILL_PATIENCE), cancelled);
         auxiliary::stop(vm, &self.vm.run);
         report.answer_ms = outcome?.map(millis);
         Ok(())
@@ -312,7 +315,12 @@ impl Drill {
 
     /// Probes the restored service until it passes, and returns how long that took. A service without a probe only has
     /// to keep running for a while, and the result is none.
-    fn probe(&self, vm: &mut dyn Vm, cancelled: &AtomicBool) -> Result<Option<Duration>, String> {
+    fn probe(
+        &self,
+        vm: &mut dyn Vm,
+        patience: Duration,
+        cancelled: &AtomicBool,
+    ) -> Result<Option<Duration>, String> {
         let began = Instant::now();
         let ports = Ports::new(vm.forwards());
         let address = self.settings.guest_port.and_then(|port| ports.address(port));
@@ -326,7 +334,7 @@ impl Drill {
             match outcome {
                 Some(Ok(())) => return Ok(Some(began.elapsed())),
                 None if began.elapsed() >= limits::EARLY_EXIT => return Ok(None),
-                Some(Err(error)) if began.elapsed() >= limits::DRILL_PATIENCE => {
+                Some(Err(error)) if began.elapsed() >= patience => {
                     return Err(error_chain(&error));
                 }
                 _ if cancelled.load(Ordering::Acquire) => return Err("it was cancelled".to_owned()),

@@ -4,6 +4,7 @@
 //! ```text
 //! output is read ─▶ ticket n ─▶ checkpoint n begins ─▶ its entry is appended ─▶ committed ─▶ tickets up to n leave
 //! ```
+//! In disk mode, output under a lease takes only the ticket of the last flush; see [`DiskHold`].
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::SeqCst};
@@ -14,13 +15,14 @@ use parking_lot::Mutex;
 use sustain_log::internal::{Pass, Route, TailSize, ToReplica, count_copies, quorum_tail, set_sick};
 use sustain_log::{Leader, Reply, Request};
 use sustain_proto::{Held, NodeId, Term};
-use sustain_vmdriver::internal::is_test_switch_on;
+use sustain_vmdriver::internal::{DiskChange, is_test_switch_on};
 use sustain_vmdriver::{Gateway, OutputHold};
 use tokio::sync::watch;
 
+use super::disk_hold::DiskHold;
 use crate::clock::since_ms;
 use crate::config::DurabilityMode;
-use crate::limits::{BACKLOG_DELAY_MS, WIDE_WINDOW_BYTES};
+use crate::limits::{BACKLOG_DELAY_MS, WIDE_WINDOW_BYTES, WRITE_GRANT_BYTES_MIN};
 use crate::logic::cpu::Demand;
 use crate::logic::throttle::{Backlog, Commit, CommitWindow, ThrottleCause};
 
@@ -29,6 +31,9 @@ const SAMPLES_KEPT: usize = 256;
 
 /// The uncommitted entries that are tracked one by one.
 const PENDING_MAX: usize = 256;
+
+/// The uncommitted entries from which only waiting output starts a cut. It thus finds room for one at once.
+const UNAWAITED_MAX: usize = 2;
 
 /// Lets output leave at once, to show that a test of the guarantee can fail.
 const NO_GATE_VARIABLE: &str = "SUSTAIN_TEST_NO_OUTPUT_GATE";
@@ -129,6 +134,11 @@ type Waker = Box<dyn Fn() + Send + Sync>;
 pub(crate) struct SharedLog {
     state: Mutex<State>,
     durability: Mutex<DurabilityMode>,
+    /// The number of times that the mode was set. It changes only while `durability` is locked.
+    mode_changes: AtomicU64,
+    pub(crate) disk: DiskHold,
+    /// The ticket of the last checkpoint that was requested although no output waits for it.
+    requested: AtomicU64,
     /// The tickets of the last checkpoint that began, of the last output, and of the last checkpoint in the log.
     begun: AtomicU64,
     wanted: AtomicU64,
@@ -156,9 +166,15 @@ impl OutputHold for SharedLog {
         if !self.durability().holds_output() {
             return 0;
         }
-        let ticket = self.begun.load(SeqCst) + 1;
-        self.wanted.fetch_max(ticket, SeqCst);
-        self.wake_vm();
+        let leased = self.disk.leased();
+        if leased.is_some_and(|leased| leased.is_renewal_due) {
+            self.request_checkpoint();
+        }
+        let needed = leased.map_or_else(|| self.begun.load(SeqCst) + 1, |leased| leased.ticket);
+        let ticket = self.wanted.fetch_max(needed, SeqCst).max(needed);
+        if self.wants_checkpoint() {
+            self.wake_vm();
+        }
         // The mode may have ended in between, and its last release with it.
         if self.durability().holds_output() && !is_gate_disabled() { ticket } else { 0 }
     }
@@ -172,6 +188,24 @@ impl OutputHold for SharedLog {
         watchers.retain(|watcher| watcher.strong_count() > 0);
         watchers.push(wake);
     }
+
+    fn flush(&self) {
+        if self.disk.follows_flushes() {
+            self.disk.complete_flush(self.request_checkpoint());
+        }
+    }
+
+    fn admit(&self, change: DiskChange) -> u64 {
+        let bytes = self.disk.admit(change);
+        if self.disk.is_disk_only() {
+            self.wake_vm();
+        }
+        bytes
+    }
+
+    fn request_bytes_max(&self) -> u64 {
+        if self.durability().saves_memory() { u64::MAX } else { WRITE_GRANT_BYTES_MIN }
+    }
 }
 
 impl SharedLog {
@@ -181,11 +215,58 @@ impl SharedLog {
 
     /// Changes the mode. A mode without a log ends the leader and releases all output.
     pub(crate) fn set_durability(&self, durability: DurabilityMode) {
-        let before = std::mem::replace(&mut *self.durability.lock(), durability);
+        let mut current = self.durability.lock();
+        let before = std::mem::replace(&mut *current, durability);
+        self.mode_changes.fetch_add(1, SeqCst);
+        drop(current);
         if before.has_log() && !durability.has_log() {
             self.lead(None);
             self.release(self.begin());
         }
+    }
+
+    /// In disk mode, returns a number that identifies the period since that mode was set.
+    pub(crate) fn disk_period(&self) -> Option<u64> {
+        let durability = self.durability.lock();
+        (!durability.saves_memory()).then(|| self.mode_changes.load(SeqCst))
+    }
+
+    /// Records that further checkpoints are cuts. Returns false instead if this period of disk mode is over.
+    pub(crate) fn start_cutting(&self, period: u64) -> bool {
+        let _durability = self.durability.lock();
+        let is_current = self.mode_changes.load(SeqCst) == period;
+        if is_current {
+            self.disk.start_cutting();
+        }
+        is_current
+    }
+
+    /// Records that further checkpoints have the whole VM, and requests the first.
+    pub(crate) fn stop_cutting(&self) {
+        if self.disk.stop_cutting(self.begun.load(SeqCst) + 1) {
+            self.request_checkpoint();
+        }
+    }
+
+    /// Requests a checkpoint for which no output waits, and returns its ticket.
+    pub(crate) fn request_checkpoint(&self) -> u64 {
+        let ticket = self.begun.load(SeqCst) + 1;
+        if self.requested.fetch_max(ticket, SeqCst) < ticket {
+            self.wake_vm();
+        }
+        ticket
+    }
+
+    /// Whether a checkpoint has been requested, and would not delay one for which output waits.
+    pub(crate) fn is_request_due(&self) -> bool {
+        self.requested.load(SeqCst) > self.logged.load(SeqCst).max(self.released())
+            && self.state.lock().pending.len() < UNAWAITED_MAX
+    }
+
+    /// Whether the voters still lack the snapshot at which this leader's log begins.
+    pub(crate) fn awaits_first_snapshot(&self) -> bool {
+        let state = self.state.lock();
+        state.committed_seq == 0 && state.pending.front().is_some_and(|first| first.snapshot_bytes > 0)
     }
 
     pub(crate) fn set_vm_waker(&self, wake: Waker) {
@@ -221,6 +302,7 @@ impl SharedLog {
 
     /// The VM is gone, and no checkpoint will include its last output.
     pub(crate) fn forget_output(&self) {
+        self.disk.reset();
         self.wanted.store(0, SeqCst);
         self.meter.lock().throttle = None;
         self.set_gateway(None);
@@ -241,7 +323,9 @@ impl SharedLog {
 
     /// Must be called before the pause of each checkpoint or snapshot. Returns the ticket of the output that it covers.
     pub(crate) fn begin(&self) -> u64 {
-        self.begun.fetch_add(1, SeqCst) + 1
+        let ticket = self.begun.fetch_add(1, SeqCst) + 1;
+        self.disk.begun(ticket);
+        ticket
     }
 
     /// Replaces the leader. The checkpoints that the old one has not committed release nothing.
@@ -249,6 +333,7 @@ impl SharedLog {
         let mut state = self.state.lock();
         state.last_index = state.leader.iter().map(Leader::last_index).fold(state.last_index, u64::max);
         (state.leader, state.epoch.0) = (leader, state.epoch.0 + 1);
+        self.disk.reset();
         state.pending.clear();
         state.tail = None;
         state.committed_seq = 0;
@@ -342,9 +427,10 @@ impl SharedLog {
         }
         let has_room_again = !had_room && leader.has_room();
         drop(guard);
+        self.disk.commit(ticket);
         self.release(ticket);
         self.changed.send_replace(());
-        if has_room_again {
+        if has_room_again || (done > 0 && self.is_request_due()) {
             self.wake_vm();
         }
     }

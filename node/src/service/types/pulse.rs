@@ -13,6 +13,8 @@ pub(crate) enum Flag {
     HandingOver = 1,
     /// Part of the restored disk is still on other nodes, and no snapshot is taken until it has arrived.
     Loading = 8,
+    /// Only what the guest has synced is protected. A service with a log has no copies, whose symptom has this bit too.
+    DiskOnly = 14,
     /// Snapshots are further apart than the interval, for one of the reasons of [`PaceCause`].
     Idle = 15,
     SlowCpu = 16,

@@ -37,6 +37,8 @@ pub(crate) struct VmSettings {
     pub(crate) idle_interval: Duration,
     /// Whether the first snapshot waits for the first successful probe.
     pub(crate) is_probed: bool,
+    /// Whether the guest is the appliance of a Compose application.
+    pub(crate) is_appliance: bool,
     pub(crate) policy: RebasePolicy,
     /// Whether to rebase before the policy demands it, when that pays.
     pub(crate) rebases_early: bool,

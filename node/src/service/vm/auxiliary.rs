@@ -10,6 +10,8 @@ use sustain_store::internal::{SnapshotInUse, use_snapshot};
 use sustain_store::{NoProgress, error_chain};
 use sustain_vmdriver::{RestoreMode, Vm, remove_left_behind};
 
+use super::boot::boot_if_cut;
+use super::messages::Start;
 use super::replay::Tail;
 use super::restore::Restorer;
 use crate::service::output::Epoch;
@@ -47,20 +49,21 @@ pub(crate) fn find(settings: &VmSettings, fetched: &Fetched) -> Result<(Snapshot
     Ok((found, manifest.time_ms))
 }
 
-/// Restores a local snapshot, replays the log's `entries` that follow it, and resumes the VM. The VM dies with the
-/// calling thread.
+/// Restores a local snapshot, replays the log's `entries` that follow it, and resumes or boots the VM. The VM dies
+/// with the calling thread.
 pub(crate) fn start(
     settings: &VmSettings,
     snapshot: SnapshotId,
     entries: &[Entry],
     cancelled: &AtomicBool,
-) -> Result<Box<dyn Vm>, String> {
+) -> Result<(Box<dyn Vm>, Start), String> {
     remove_left_behind(&settings.run).map_err(|error| error.to_string())?;
     let restorer = Restorer { settings, cancelled, mode: RestoreMode::AsSaved };
     let tail = Tail { entries: entries.to_vec(), epoch: Epoch::default(), is_optional: false };
     let tail = if entries.is_empty() { None } else { Some(&tail) };
     let prepared = restorer.prepare_with_tail(snapshot, None, tail, &|what| tracing::warn!("{what}"));
-    prepared.map_err(|error| error_chain(&error))?.vm.resume().map_err(|error| error_chain(&error))
+    let resumed = prepared.map_err(|error| error_chain(&error))?.vm.resume();
+    resumed.and_then(|vm| boot_if_cut(settings, vm)).map_err(|error| error_chain(&error))
 }
 
 /// Stops the VM and removes its files.

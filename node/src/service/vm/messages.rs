@@ -13,6 +13,7 @@ use tokio::sync::oneshot;
 use super::backfill::Remainder;
 use super::rebase::Staging;
 use super::replay::Tail;
+use crate::logic::handover::departure::Patience;
 use crate::logic::operation::Step;
 use crate::logic::pacing::Stretch;
 use crate::logic::{Input, SnapshotToken};
@@ -51,6 +52,10 @@ pub(crate) enum VmCommand {
     Save {
         last: bool,
     },
+    /// Prepare a guest in disk mode for a handover.
+    PrepareToLeave(Patience),
+    /// Undo that preparation.
+    CancelLeaving,
     /// Leave the guest paused after its next checkpoint, and take that now. [`VmCommand::Save`] resumes it.
     LastCheckpoint,
     /// Make `head` the second parent of the next snapshot, answer with that snapshot's number, and take it now if
@@ -161,6 +166,10 @@ pub(crate) enum VmReport {
     },
     /// The number of the snapshot taken for [`VmCommand::Save`]; none if it failed.
     Saved(Option<u64>),
+    /// The outcome of [`VmCommand::PrepareToLeave`]: whether the successor can resume the guest's memory.
+    ReadyToLeave {
+        has_memory: bool,
+    },
     /// The ticket whose release means that the checkpoint for [`VmCommand::LastCheckpoint`] is committed; none if no
     /// checkpoint will be taken.
     LastTicket(Option<u64>),

@@ -3,7 +3,9 @@
 
 pub(super) mod auxiliary;
 mod backfill;
+mod boot;
 mod cancel;
+mod errand;
 mod errors;
 mod generation;
 mod hot;

@@ -41,6 +41,9 @@ fn surplus(occasion: Occasion, mut pins: Vec<(u64, PinName)>) -> Vec<PinName> {
 impl Worker {
     /// Takes a snapshot and pins it. The guest then stays paused, unless that fails.
     pub(super) fn pin(&mut self, occasion: Occasion) -> Result<(), String> {
+        if occasion == Occasion::Update {
+            self.running()?.sync_guest();
+        }
         let position = self.save_paused()?;
         match self.set_pin(occasion, position) {
             Ok(name) => {

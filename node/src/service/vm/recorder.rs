@@ -10,17 +10,41 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use sustain_log::internal::{add_reads, allow_copies, copied_bytes};
+use sustain_log::internal::{add_reads, allow_copies, copied_bytes, unsaved_chunks};
 use sustain_log::{Capture, CaptureError, Changes, CheckpointKey, Overlay};
+use sustain_proto::limits::CHUNK_BYTES;
 use sustain_proto::{Held, RegionName};
 use sustain_store::{Push, PushError, PushReport, PushRequest, RegionSource, Store};
-use sustain_vmdriver::{SnapshotScope, SnapshotSink, SnapshotTimings, Vm};
+use sustain_vmdriver::{SnapshotError, SnapshotScope, SnapshotSink, SnapshotTimings, Vm};
 
 use super::ingest::ingest_unsaved;
 use crate::limits;
 use crate::service::output::{Epoch, SharedLog};
 
 pub(super) type Failure = Box<dyn Error + Send + Sync>;
+
+/// How much of a VM a checkpoint or a snapshot captures.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Extent {
+    /// The VM as it is. With `has_copies`, a checkpoint may have log format 2.
+    Whole { has_copies: bool },
+    /// See [`Vm::cut`].
+    Cut { memory_bytes: Option<u64> },
+}
+
+impl Extent {
+    pub(super) fn capture(
+        self,
+        vm: &mut dyn Vm,
+        scope: SnapshotScope,
+        sink: &mut dyn SnapshotSink,
+    ) -> Result<SnapshotTimings, SnapshotError> {
+        match self {
+            Self::Whole { .. } => vm.snapshot(scope, sink),
+            Self::Cut { memory_bytes } => vm.cut(scope, memory_bytes, sink),
+        }
+    }
+}
 
 pub(super) struct Recorder {
     pub(super) overlay: Overlay,
@@ -57,20 +81,21 @@ impl SnapshotSink for Sink<'_> {
 
 impl Recorder {
     /// Takes a checkpoint and appends it to the log. Returns none if only a snapshot can commit the VM's changes.
-    /// With `has_copies`, the checkpoint may have log format 2.
     pub(super) fn checkpoint(
         &mut self,
         vm: &mut dyn Vm,
         log: &SharedLog,
         snapshot: Option<Held>,
-        has_copies: bool,
+        extent: Extent,
     ) -> Result<Option<SnapshotTimings>, Failure> {
         let Some((epoch, key)) = &self.log else { return Ok(None) };
         let (began, ticket) = (Instant::now(), log.begin());
+        let has_copies = extent == Extent::Whole { has_copies: true };
+        let unsaved_before = matches!(extent, Extent::Cut { .. }).then(|| unsaved_chunks(&self.overlay));
         allow_copies(&mut self.overlay, has_copies);
         let mut sink =
             Sink { overlay: &self.overlay, capture: Capture::default(), has_copies, needs_snapshot: false };
-        let timings = vm.snapshot(SnapshotScope::Changes, &mut sink);
+        let timings = extent.capture(vm, SnapshotScope::Changes, &mut sink);
         let taken = match (timings, sink.needs_snapshot) {
             (_, true) => None,
             (timings, false) => Some((timings?, sink.capture)),
@@ -82,7 +107,10 @@ impl Recorder {
             return Ok(None);
         };
         let bytes = payload.len() as u64;
-        log.count_copies(copied_bytes(&self.overlay));
+        // Like copies, the discards and scattered writes of a cut cost a replay far more memory than the log shows.
+        let added_chunks =
+            unsaved_before.map_or(0, |before| unsaved_chunks(&self.overlay).saturating_sub(before));
+        log.count_copies(copied_bytes(&self.overlay) + (added_chunks * CHUNK_BYTES) as u64);
         log.append(*epoch, ticket, payload, snapshot);
         snapshot.into_iter().for_each(|snapshot| self.overlay.mark(snapshot));
         let mut meter = log.meter.lock();

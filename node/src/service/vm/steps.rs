@@ -8,8 +8,9 @@ use std::time::Duration;
 use sustain_gossip::RemoteSnapshot;
 use sustain_proto::{Held, SnapshotId};
 use sustain_store::error_chain;
-use sustain_vmdriver::{MachineSpec, PortForward, Power, RestoreMode, StartError, Vm};
+use sustain_vmdriver::{PortForward, Power, RestoreMode, Vm};
 
+use super::boot::{boot_disk, boot_if_cut, has_other_hardware};
 use super::errors::needs_cold_boot;
 use super::lazy::Backing;
 use super::messages::{Start, VmReport};
@@ -22,11 +23,6 @@ use crate::logic::operation::Step;
 use crate::service::types::requests::Seed;
 use crate::service::types::{Symptom, current_hardware, with_hardware};
 
-/// Whether `spec` would change the hardware of a VM that `current` describes. A disk never shrinks.
-fn has_other_hardware(spec: &MachineSpec, current: &MachineSpec) -> bool {
-    spec.vm != current.vm || spec.disk_bytes > current.disk_bytes
-}
-
 fn text(error: impl Error) -> String {
     error_chain(&error)
 }
@@ -37,6 +33,9 @@ impl Worker {
         // The guest must not run again after the last snapshot of a handover.
         if running.stays_paused() && !matches!(step, Step::Thaw | Step::Restore { .. } | Step::BeginTrial) {
             return Err("the service is being handed over".to_owned());
+        }
+        if matches!(step, Step::RequestShutdown | Step::PowerOff) {
+            running.forget_recall();
         }
         let outcome = match step {
             Step::RequestShutdown => self.request_shutdown(),
@@ -64,6 +63,11 @@ impl Worker {
 
     /// Reports a VM that has been powered off since the last call.
     pub(super) fn notice_power_off(&mut self) {
+        if self.running().is_ok_and(Running::take_recall) {
+            if let Err(why) = self.boot_again(true) {
+                self.report(VmReport::Warning(format!("cannot boot after a cancelled handover: {why}")));
+            }
+        }
         if self.running().is_ok_and(Running::has_powered_off) {
             self.announce(Start::Off, None);
         }
@@ -85,6 +89,11 @@ impl Worker {
             // A boot that fails must not lose what the shutdown wrote. The reports carry the outcome.
             let _ = self.take_snapshot();
         }
+        self.boot_again(fall_back)
+    }
+
+    /// Boots the VM, which is off. With `fall_back`, it keeps its previous hardware if the configured one fails.
+    fn boot_again(&mut self, fall_back: bool) -> Result<(), String> {
         let (spec, awaits_probe) = (self.settings.machine(), self.settings.is_probed);
         let pace = self.settings.pace();
         let running = self.running()?;
@@ -123,6 +132,7 @@ impl Worker {
         let old = self.find(to)?;
         // If the peers cannot supply it, the VM is left alone.
         self.restorer(RestoreMode::AsSaved).gather(old).map_err(text)?;
+        self.running()?.sync_guest();
         let Position { term, seq, .. } = self.save_paused()?;
         self.report(VmReport::Frozen(Held { term, seq }));
         Ok(())
@@ -167,10 +177,10 @@ impl Worker {
     pub(super) fn return_to(&mut self, left: SnapshotId, position: Position, seq: u64) -> Result<(), String> {
         self.stop();
         match self.restore(left, RestoreMode::AsSaved) {
-            Ok((vm, mut backing)) => {
+            Ok((vm, mut backing, start)) => {
                 backing.fill(self.reports.clone());
-                self.install(vm, Position { seq, ..position }, Some(backing));
-                self.announce(Start::Resumed, Some(position.seq));
+                self.install(vm, Position { seq, ..position }, Some(backing), start);
+                self.announce(start, Some(position.seq));
                 Ok(())
             }
             // An election restores the same snapshot, on any node.
@@ -192,11 +202,11 @@ impl Worker {
         cold_boot: bool,
     ) -> Result<(), String> {
         let (vm, mut backing, start) = match self.restore(old, RestoreMode::AsSaved) {
-            Ok((vm, backing)) => (vm, backing, Start::Resumed),
+            Ok(restored) => restored,
             Err(error) if needs_cold_boot(&error) && cold_boot => {
                 self.report(VmReport::ColdBooting(text(error)));
-                let (vm, backing) = self.restore(old, RestoreMode::PoweredOff).map_err(text)?;
-                (self.boot_disk(vm).map_err(text)?, backing, Start::Booted)
+                let (vm, backing, _) = self.restore(old, RestoreMode::PoweredOff).map_err(text)?;
+                (boot_disk(&self.settings, vm).map_err(text)?, backing, Start::Booted)
             }
             Err(error) if needs_cold_boot(&error) => {
                 return Err(format!("{}; --cold-boot boots the snapshot's disk instead", text(error)));
@@ -208,7 +218,7 @@ impl Worker {
             None => backing.fill(self.reports.clone()),
         }
         let restored = revert.old_seq();
-        self.install(vm, at, Some(backing));
+        self.install(vm, at, Some(backing), start);
         self.running()?.reverts(revert);
         // No client reaches the old state before it is the newest snapshot.
         self.take_snapshot()
@@ -226,22 +236,13 @@ impl Worker {
         &self,
         snapshot: SnapshotId,
         mode: RestoreMode,
-    ) -> Result<(Box<dyn Vm>, Backing), PrepareError> {
+    ) -> Result<(Box<dyn Vm>, Backing, Start), PrepareError> {
         let restorer = self.restorer(mode);
         let remote = restorer.gather(snapshot)?;
         let Prepared { vm, backing, .. } =
             restorer.prepare_or_repair(snapshot, remote, |what| self.report(VmReport::Warning(what)))?;
-        Ok((vm.resume()?, backing))
-    }
-
-    /// Powers on a VM that was restored without its memory: with the configured hardware, or else with its own.
-    pub(super) fn boot_disk(&self, mut vm: Box<dyn Vm>) -> Result<Box<dyn Vm>, StartError> {
-        let spec = &self.settings.machine();
-        let saved = current_hardware(&*vm)
-            .map(|hardware| with_hardware(spec, hardware))
-            .filter(|saved| has_other_hardware(spec, saved));
-        vm.power_on(spec).or_else(|error| saved.and_then(|saved| vm.power_on(&saved).ok()).ok_or(error))?;
-        Ok(vm)
+        let (vm, start) = boot_if_cut(&self.settings, vm.resume()?)?;
+        Ok((vm, backing, start))
     }
 
     /// Brings the VM in line with the settings that can change while it runs.

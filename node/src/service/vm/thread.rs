@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use sustain_gossip::RemoteSnapshot;
@@ -18,6 +18,7 @@ use sustain_vmdriver::{
 };
 use tokio::sync::mpsc;
 
+use super::boot::boot_disk;
 use super::errors::{is_node_failure, needs_cold_boot};
 use super::hot::{Follower, HotLink};
 use super::lazy::Backing;
@@ -28,6 +29,7 @@ use super::restore::{PrepareError, Prepared, Restorer};
 use super::running::{NextSeq, Position, Running, SnapshotSettings};
 use crate::limits;
 use crate::logic::Input;
+use crate::logic::lease::SUCCESSOR_WAIT_MS;
 use crate::service::output::{Ports, Signals};
 use crate::service::types::{
     COPY_DIRECTORY, DRILL_DIRECTORY, MERGE_DIRECTORY, Symptom, VmSettings, current_hardware,
@@ -75,6 +77,7 @@ impl VmThread {
             signals: signals.clone(),
             vm: Slot::Nothing,
             ports: None,
+            prepared_at: Instant::now(),
             kernel: KernelState::default(),
         };
         let thread = thread::Builder::new().name("vm".to_owned()).spawn(move || worker.run())?;
@@ -149,6 +152,8 @@ pub(super) struct Worker {
     follower: Follower,
     /// The ports of the running VM, as the proxy has them.
     pub(super) ports: Option<Ports>,
+    /// When the last takeover began to prepare its VM, which is after its election.
+    prepared_at: Instant,
     /// The state of the guest's kernel, as the driver knows it.
     kernel: KernelState,
 }
@@ -194,7 +199,10 @@ impl Worker {
         if ends_run(&command) {
             self.interrupted.store(false, Ordering::Release);
         }
-        if matches!(command, VmCommand::Save { .. } | VmCommand::LastCheckpoint) {
+        if matches!(
+            command,
+            VmCommand::Save { .. } | VmCommand::LastCheckpoint | VmCommand::PrepareToLeave(_)
+        ) {
             // Half an update must not be saved. A VM that cannot be restored is reported as lost.
             let _ = self.undo_trial();
         }
@@ -225,6 +233,15 @@ impl Worker {
                     }
                 };
                 self.report(VmReport::Saved(saved));
+            }
+            VmCommand::PrepareToLeave(patience) => match &mut self.vm {
+                Slot::Running(running) => running.prepare_to_leave(patience),
+                _ => self.report(VmReport::ReadyToLeave { has_memory: false }),
+            },
+            VmCommand::CancelLeaving => {
+                if let Slot::Running(running) = &mut self.vm {
+                    running.cancel_leaving();
+                }
             }
             VmCommand::LastCheckpoint => {
                 let ticket = match &mut self.vm {
@@ -321,7 +338,7 @@ impl Worker {
         match self.settings.driver.start_machine(&self.settings.machine(), &self.settings.run) {
             Ok(vm) => {
                 let position = Position::start(term, None, None);
-                self.install(vm, position, None);
+                self.install(vm, position, None, Start::Booted);
                 self.started(position, Start::Booted);
             }
             Err(error) => self.failed(term, "cannot start the VM", &error),
@@ -337,6 +354,7 @@ impl Worker {
         tail: Option<Tail>,
     ) {
         self.stop();
+        self.prepared_at = Instant::now();
         let hot = self.load_hot(snapshot, remote.clone(), cold_boot, tail.as_ref());
         let mut prepared =
             hot.map_or_else(|| self.load(snapshot, remote.clone(), cold_boot, tail.as_ref()), Ok);
@@ -404,21 +422,25 @@ impl Worker {
                 return self.report(VmReport::Input(Input::StartFailed { term }));
             }
         };
-        let (resumed, start) = match cold_boot {
-            ColdBoot::Always => (vm.resume().and_then(|vm| self.boot_disk(vm)), Start::Booted),
-            _ => (vm.resume(), Start::Resumed),
-        };
-        match resumed {
+        let resumed = vm.resume();
+        let is_cut = resumed.as_ref().is_ok_and(|vm| vm.awaits_boot());
+        let start = if is_cut || cold_boot == ColdBoot::Always { Start::Booted } else { Start::Resumed };
+        match resumed
+            .and_then(|vm| if start == Start::Booted { boot_disk(&self.settings, vm) } else { Ok(vm) })
+        {
             Ok(vm) => {
                 let position = Position::start(term, origin, Some(parent));
                 self.report(VmReport::Restored { snapshot: parent, seq: position.seq });
                 backing.fill(self.reports.clone());
-                self.install(vm, position, Some(backing));
+                self.install(vm, position, Some(backing), start);
                 if let (Slot::Running(running), Some(overlay)) = (&mut self.vm, overlay) {
                     running.continues_log(
                         overlay,
-                        tail.filter(|_| start == Start::Resumed).map(|tail| tail.epoch),
+                        tail.filter(|_| is_cut || start == Start::Resumed).map(|tail| tail.epoch),
                     );
+                }
+                if is_cut {
+                    self.succeed_cut();
                 }
                 self.started(position, start);
             }
@@ -437,6 +459,15 @@ impl Worker {
                 }
             }
             Err(error) => self.failed(term, &self.resume_context(parent), &error),
+        }
+    }
+
+    /// Waits until the previous primary's lease has run out, while the guest boots. Snapshots then begin without a
+    /// probe, because a replica whose log has diverged can rejoin only at one.
+    fn succeed_cut(&mut self) {
+        thread::sleep(Duration::from_millis(SUCCESSOR_WAIT_MS).saturating_sub(self.prepared_at.elapsed()));
+        if let Slot::Running(running) = &mut self.vm {
+            running.healthy();
         }
     }
 
@@ -481,7 +512,13 @@ impl Worker {
     }
 
     /// Makes `vm` the one whose snapshots follow `position`.
-    pub(super) fn install(&mut self, vm: Box<dyn Vm>, position: Position, backing: Option<Backing>) {
+    pub(super) fn install(
+        &mut self,
+        vm: Box<dyn Vm>,
+        position: Position,
+        backing: Option<Backing>,
+        start: Start,
+    ) {
         let VmSettings { service, store, policy, retention, is_probed, .. } = &self.settings;
         let (service, store, awaits_probe) = (service.clone(), store.clone(), *is_probed);
         let (pace, policy, retention) = (self.settings.pace(), *policy, *retention);
@@ -506,6 +543,7 @@ impl Worker {
             next,
         };
         let mut running = Running::new(vm, position, settings, backing);
+        running.begin_coverage(start);
         if self.settings.spec.self_contained {
             running.hasten(limits::FIRST_SNAPSHOT_WAIT_MAX);
         }

@@ -1,79 +1,27 @@
 //! Serves chunks to the disk server. Runs in the node's process.
 
-use std::fs;
 use std::io::{self, Read, Write};
-use std::os::unix::net::{UnixListener, UnixStream};
-use std::path::{Path, PathBuf};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::thread::JoinHandle;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::wire::{self, Kind};
 use crate::driver::{BlockSource, ChunkContent, Unavailable, chunk_bytes};
-use crate::limits::{BLOCK_CONNECTIONS_MAX, BLOCK_WRITE_TIMEOUT};
-use crate::sys::unix_socket;
+use crate::limits::BLOCK_WRITE_TIMEOUT;
+use crate::sys::socket_server::SocketServer;
 
 /// Serves a block source on a socket until dropped.
 #[derive(Debug)]
 pub(crate) struct Server {
-    socket: PathBuf,
-    stopping: Arc<AtomicBool>,
-    thread: Option<JoinHandle<()>>,
+    _socket: SocketServer,
 }
 
 impl Server {
     /// Starts serving. Replaces a stale socket file.
     pub(crate) fn start(socket: &Path, source: Arc<dyn BlockSource>) -> io::Result<Self> {
-        match fs::remove_file(socket) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
-        let listener = unix_socket::bind(socket)?;
-        let stopping = Arc::new(AtomicBool::new(false));
-        let stop = Arc::clone(&stopping);
-        let thread = std::thread::Builder::new().name("disk-blocks".into()).spawn(move || {
-            accept(&listener, &source, &stop);
-        })?;
-        Ok(Self { socket: socket.to_owned(), stopping, thread: Some(thread) })
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        self.stopping.store(true, Ordering::SeqCst);
-        // Wake the accepting thread.
-        let woken = unix_socket::connect(&self.socket).is_ok();
-        if let Some(thread) = self.thread.take().filter(|_| woken) {
-            let _ = thread.join();
-        }
-        let _ = fs::remove_file(&self.socket);
-    }
-}
-
-fn accept(listener: &UnixListener, source: &Arc<dyn BlockSource>, stop: &Arc<AtomicBool>) {
-    let open = Arc::new(AtomicUsize::new(0));
-    for stream in listener.incoming() {
-        if stop.load(Ordering::SeqCst) {
-            return;
-        }
-        let Ok(stream) = stream else {
-            // For example, out of descriptors. Avoid a busy loop.
-            std::thread::sleep(crate::limits::POLL_INTERVAL);
-            continue;
-        };
-        if open.fetch_add(1, Ordering::SeqCst) >= BLOCK_CONNECTIONS_MAX {
-            open.fetch_sub(1, Ordering::SeqCst);
-            continue;
-        }
-        let (source, count, stop) = (Arc::clone(source), Arc::clone(&open), Arc::clone(stop));
-        let thread = std::thread::Builder::new().name("disk-blocks".into()).spawn(move || {
-            // After any error the client reconnects if it needs to.
-            let _ = serve(stream, &*source, &stop);
-            count.fetch_sub(1, Ordering::SeqCst);
-        });
-        if thread.is_err() {
-            open.fetch_sub(1, Ordering::SeqCst);
-        }
+        let serve = move |stream: UnixStream, stop: &AtomicBool| serve(stream, &*source, stop);
+        Ok(Self { _socket: SocketServer::start(socket, "disk-blocks", Arc::new(serve))? })
     }
 }
 

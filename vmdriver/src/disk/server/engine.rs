@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 
 use crate::disk::control::message::DiskStatus;
+use crate::disk::hold::HoldClient;
 use crate::disk::storage::base::Base;
 use crate::disk::storage::description::{BaseKind, Description};
 use crate::disk::storage::lazy::Lazy;
@@ -66,10 +67,11 @@ impl Engine {
             )?)),
         };
         let stack = Stack::open(dir, bytes)?;
-        let volume = Arc::new(Volume::new(bytes, stack, base, description.syncs));
+        let mut volume = Volume::new(bytes, stack, base, description.syncs);
+        volume.hold = HoldClient::find(dir)?;
         let work = Mutex::new(Work { prepare: true, ..Work::default() });
         Ok(Arc::new(Self {
-            volume,
+            volume: Arc::new(volume),
             creating: Mutex::new(()),
             work,
             work_added: Condvar::new(),

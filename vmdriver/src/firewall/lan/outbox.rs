@@ -70,7 +70,10 @@ impl Outbox {
                 waiting.ticket = ticket;
                 waiting.ticket_ms = now_ms;
             }
-            return None;
+            // In disk mode a lease may prove leadership, and no further release would then wake the caller.
+            if ticket > hold.released() {
+                return None;
+            }
         }
         self.waiting.front().map(|oldest| &oldest.frame[..])
     }

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use super::bed::Bed;
+use super::plan::Mode;
 
 pub(super) const HOST_PORT: u16 = 8080;
 
@@ -34,12 +35,24 @@ pub(super) struct History {
     pub(super) acknowledged: BTreeSet<usize>,
     /// The numbers that no fault may remove.
     pub(super) promised: BTreeSet<usize>,
-    /// Since when the service is known to be synchronous.
+    /// Since when the service is known to keep the writes that its guest has synced.
     pub(super) sync_since: Option<Instant>,
+    /// Whether it is known to keep the others too.
+    pub(super) is_memory_safe: bool,
     /// For each node, when the last request that it has answered was sent.
     pub(super) served: [Option<Instant>; 3],
     /// The first reply that no client may get.
     pub(super) violation: Option<String>,
+}
+
+impl History {
+    /// Expects what this mode promises from now on.
+    pub(super) fn enter(&mut self, mode: Mode) {
+        if mode != Mode::Async {
+            self.sync_since.get_or_insert_with(Instant::now);
+        }
+        self.is_memory_safe = mode == Mode::Sync;
+    }
 }
 
 /// Adds one number through a node. The reply also shows whether the state has the newest promised number.
@@ -48,12 +61,17 @@ fn write(history: &Mutex<History>, node: u8, address: Ipv4Addr) {
     before.sent += 1;
     let number = before.sent;
     let known = before.promised.last().copied().unwrap_or(0);
+    let verb = if before.is_memory_safe { "cache" } else { "add" };
     drop(before);
     let began = Instant::now();
-    let Ok(reply) = ask(address, &format!("add {number} {known}")) else { return };
+    let Ok(reply) = ask(address, &format!("{verb} {number} {known}")) else { return };
     let mut history = history.lock();
     if reply != "ok" {
         history.violation.get_or_insert(format!("write {number} through node-{}: {reply}", node + 1));
+        return;
+    }
+    if verb == "cache" && !history.is_memory_safe {
+        // The mode has changed meanwhile, so the write may be lost.
         return;
     }
     history.acknowledged.insert(number);

@@ -1,4 +1,4 @@
-//! The program of the fake VM. It keeps a set of numbers, each of which it syncs to its disk before it answers.
+//! The program of the fake VM. It keeps a set of numbers, which it syncs to its disk or only caches.
 
 use std::collections::BTreeSet;
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -10,11 +10,11 @@ use parking_lot::{Condvar, Mutex};
 use rand::rngs::StdRng;
 use rand::{Rng, RngCore};
 use sustain_store::RegionSource;
-use sustain_vmdriver::{GuestAgent, GuestCommand, GuestError, GuestExit};
+use sustain_vmdriver::{GuestAgent, GuestCommand, GuestError, GuestExit, SharedHold};
 
 pub(super) const PAGE_BYTES: usize = 4_096;
 
-/// The disk has one byte for each number. The memory begins with a copy of it.
+/// The disk has one byte for each number. The memory begins with a copy of it, plus the cached numbers.
 pub(super) const DISK_BYTES: usize = 192 << 10;
 pub(super) const MEMORY_BYTES: usize = 320 << 10;
 
@@ -26,6 +26,9 @@ const NUMBER_MAX: usize = 16_383;
 
 /// The number that is in the set while an update is incomplete. No client writes it.
 const UPDATING: usize = 0;
+
+/// The byte of a number that is only in memory.
+const CACHED: u8 = 2;
 
 /// The offset of a number's byte. Successive numbers are on different pages, so no write repairs a page that was lost.
 const fn offset_of(number: usize) -> usize {
@@ -79,6 +82,7 @@ pub(super) struct State {
     pub(super) is_hung: bool,
     /// Whether the memory did not match its hash when it was restored.
     pub(super) is_damaged: bool,
+    pub(super) hold: Option<SharedHold>,
     pub(super) random: StdRng,
 }
 
@@ -110,12 +114,37 @@ impl State {
         if self.is_damaged {
             return Some("the restored memory does not match its hash");
         }
-        let is_torn = self.memory.bytes[..DISK_BYTES] != self.disk.bytes;
+        let mut synced = self.memory.bytes[..DISK_BYTES].to_vec();
+        for offset in self.cached() {
+            synced[offset] = 0;
+        }
+        let is_torn = synced != self.disk.bytes;
         is_torn.then_some("the memory and the disk are from different instants")
     }
 
     fn has(&self, number: usize) -> bool {
-        self.disk.bytes[offset_of(number)] == 1
+        self.memory.bytes[offset_of(number)] != 0
+    }
+
+    /// The offsets of the numbers that are only in memory.
+    fn cached(&self) -> Vec<usize> {
+        (0..=NUMBER_MAX).map(offset_of).filter(|offset| self.memory.bytes[*offset] == CACHED).collect()
+    }
+
+    fn flush(&self) {
+        if let Some(hold) = &self.hold {
+            hold.0.flush();
+        }
+    }
+
+    /// Writes the cached numbers to the disk.
+    pub(super) fn sync(&mut self) {
+        for offset in self.cached() {
+            self.memory.write(offset, &[1]);
+            self.disk.write(offset, &[1]);
+        }
+        self.write_hash();
+        self.flush();
     }
 
     fn set(&mut self, number: usize, is_present: bool) {
@@ -126,9 +155,11 @@ impl State {
         let page = self.random.random_range(DISK_BYTES / PAGE_BYTES..MEMORY_BYTES / PAGE_BYTES);
         self.memory.write(page * PAGE_BYTES, &noise);
         self.write_hash();
+        self.flush();
     }
 
-    /// `add N M` adds N, and says whether M is present. `list` returns all numbers.
+    /// `add N M` adds N, and says whether M is present. `cache` leaves odd numbers in memory. `list` returns
+    /// all numbers.
     fn answer(&mut self, request: &str) -> String {
         if let Some(damage) = self.damage() {
             return damage.to_owned();
@@ -137,8 +168,14 @@ impl State {
             return "half an update is served".to_owned();
         }
         match request.split_whitespace().collect::<Vec<_>>()[..] {
-            ["add", number, known] => {
-                self.set(number.parse().unwrap(), true);
+            [verb @ ("add" | "cache"), number, known] => {
+                let number: usize = number.parse().unwrap();
+                if verb == "cache" && number % 2 == 1 && !self.has(number) {
+                    self.memory.write(offset_of(number), &[CACHED]);
+                    self.write_hash();
+                } else {
+                    self.set(number, true);
+                }
                 let known: usize = known.parse().unwrap();
                 if known == UPDATING || self.has(known) {
                     "ok".to_owned()
@@ -202,13 +239,23 @@ impl GuestAgent for Guest {
         _: &mut dyn Read,
         _: &mut dyn Write,
     ) -> Result<GuestExit, GuestError> {
+        let exit = |code| GuestExit {
+            code,
+            signal: None,
+            stderr_tail: String::new(),
+            input_bytes: 0,
+            output_bytes: 0,
+        };
+        if command.arguments == ["-c", "sync"] {
+            self.execute(State::sync).ok_or(GuestError::Absent)?;
+            return Ok(exit(Some(0)));
+        }
         let revision = u64::from_str_radix(&command.arguments[0], 16).map_err(|_| GuestError::Unsupported)?;
         let is_healthy = revision % 2 == 0;
         self.execute(|state| state.set(UPDATING, true)).ok_or(GuestError::Absent)?;
         std::thread::sleep(Duration::from_millis(revision));
         self.execute(|state| state.set(UPDATING, !is_healthy)).ok_or(GuestError::Absent)?;
-        let code = Some((!is_healthy).into());
-        Ok(GuestExit { code, signal: None, stderr_tail: String::new(), input_bytes: 0, output_bytes: 0 })
+        Ok(exit(Some((!is_healthy).into())))
     }
 }
 

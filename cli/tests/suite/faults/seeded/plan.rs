@@ -20,6 +20,7 @@ pub(super) enum Third {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Mode {
     Sync,
+    Disk,
     Async,
 }
 
@@ -108,7 +109,7 @@ impl Plan {
     pub(super) fn draw(random: &mut StdRng) -> Self {
         Self {
             third: pick(random, &[Third::Pc, Third::Pc, Third::Witness, Third::Witness, Third::StorageOnly]),
-            mode: pick(random, &[Mode::Sync, Mode::Sync, Mode::Async]),
+            mode: pick(random, &[Mode::Sync, Mode::Disk, Mode::Async]),
             interval_ms: pick(random, &[250, 500, 2_000, 2_000, HOUR_MS]),
             rebase_after: pick(random, &[1, 1, 2, 4]),
             disk_delay_ms: pick(random, &[0, 30, 150, 300]),
@@ -146,6 +147,7 @@ fn command(random: &mut StdRng) -> Step {
         Move,
         Move,
         Set(Mode::Sync),
+        Set(Mode::Disk),
         Set(Mode::Async),
         Restart,
         update,
@@ -168,7 +170,8 @@ fn round(random: &mut StdRng) -> Vec<Step> {
             }
         }
         2 => {
-            for mode in [Mode::Sync, Mode::Async].repeat(3) {
+            for mode in [Mode::Sync, Mode::Async, Mode::Disk, Mode::Sync, Mode::Disk, Mode::Async, Mode::Sync]
+            {
                 let interval_ms = pick(random, &[250, HOUR_MS]);
                 steps.extend([Step::Command(Order::Pace { mode, interval_ms }, Role::Primary), wait(random)]);
             }

@@ -73,7 +73,7 @@ fn create_service(bed: &Bed, plan: &Plan) -> Result<(), String> {
     let line = format!(
         "service create {SERVICE} --kernel {directory}/kernel --forward {HOST_PORT}:{GUEST_PORT} --durability {} \
          --interval {interval_ms}ms --rebase-after {rebase_after} --keep-last 1 --keep-hourly 0 --keep-daily 0 \
-         --probe http:/",
+         --probe http:/ --disk-size 1M",
         mode_name(*mode)
     );
     bed.snapctl(0, &line, PATIENCE)?;
@@ -86,6 +86,7 @@ fn create_service(bed: &Bed, plan: &Plan) -> Result<(), String> {
 fn mode_name(mode: Mode) -> &'static str {
     match mode {
         Mode::Sync => "sync",
+        Mode::Disk => "disk",
         Mode::Async => "async",
     }
 }
@@ -157,8 +158,8 @@ impl Trial<'_> {
             }
         };
         self.bed.snapctl(node, &line, patience)?;
-        if self.mode == Some(Mode::Sync) {
-            self.history.lock().sync_since.get_or_insert_with(Instant::now);
+        if let Some(mode) = self.mode {
+            self.history.lock().enter(mode);
         }
         Ok(())
     }
@@ -173,6 +174,9 @@ impl Trial<'_> {
 
     /// Returns the command that sets a mode, and stops expecting what that mode does not promise.
     fn set_line(&mut self, mode: Mode) -> String {
+        if mode != Mode::Sync {
+            self.history.lock().is_memory_safe = false;
+        }
         if mode == Mode::Async {
             self.round.has_been_async = true;
             self.history.lock().sync_since = None;
@@ -225,10 +229,9 @@ impl Trial<'_> {
             format!("the mode is {mode:?}, against the order")
         })?;
         let mut history = self.history.lock();
-        history.promised.extend(present);
-        if mode == Mode::Sync {
-            history.sync_since.get_or_insert_with(Instant::now);
-        }
+        let kept: Vec<usize> = history.acknowledged.intersection(&present).copied().collect();
+        history.promised.extend(kept);
+        history.enter(mode);
         history.violation.take().map_or(Ok(()), Err)?;
         drop(history);
         let primary = self.bed.primary()?;
@@ -278,9 +281,11 @@ impl Trial<'_> {
             for pc in self.bed.pcs() {
                 let other = self.health(pc)?;
                 let agrees = other["durability"] == health["durability"] && other["leaving_sync"] != true;
+                let agrees = agrees && other["disk_only"] == (health["durability"] == "disk");
                 ensure(agrees, || format!("{} is changing its mode: {other}", name(pc)))?;
             }
-            Ok(if health["durability"] == "sync" { Mode::Sync } else { Mode::Async })
+            let mut modes = [Mode::Sync, Mode::Disk, Mode::Async].into_iter();
+            Ok(modes.find(|mode| health["durability"] == mode_name(*mode)).unwrap())
         })
     }
 
@@ -291,7 +296,7 @@ impl Trial<'_> {
             // The snapshot after the running one may have begun already.
             return Ok(running + 2);
         }
-        if health["durability"] == "sync" {
+        if health["durability"] != "async" {
             return Ok(running);
         }
         let next = self.bed.post(primary, "/v1/save", &json!({ "service": SERVICE }), SHORT_PATIENCE)?;

@@ -17,13 +17,19 @@ use sustain_store::{RegionSource, RestoreTarget};
 use sustain_vmdriver::disk::{BlockRegion, BlockSource};
 use sustain_vmdriver::{
     Accel, CheckError, CheckReport, ControlError, ExitReport, GuestAgent, GuestError, MachineSpec,
-    PortForward, Power, PreparedVm, REGION_DEVICE, REGION_DISK, REGION_RAM, RestoreMode, SnapshotError,
-    SnapshotScope, SnapshotSink, SnapshotTimings, StartError, StopError, Vm, VmDriver, VmSpec, VmState,
+    PortForward, Power, PreparedVm, REGION_DEVICE, REGION_DISK, REGION_RAM, RestoreMode, SharedHold,
+    SnapshotError, SnapshotScope, SnapshotSink, SnapshotTimings, StartError, StopError, Vm, VmDriver, VmSpec,
+    VmState,
 };
 
 use super::guest::{DISK_BYTES, Guest, MEMORY_BYTES, PAGE_BYTES, Pages, Port, Run, State};
 
 pub(super) const GUEST_PORT: u16 = 80;
+
+/// The first byte of the device region.
+const OFF: u8 = 0;
+const ON: u8 = 1;
+const CUT: u8 = 2;
 
 /// Most operations take a few milliseconds, and one in twenty takes long enough for other events to overtake it.
 fn delay(random: &mut StdRng) {
@@ -55,27 +61,37 @@ impl VmDriver for FakeDriver {
         })
     }
 
-    fn start(&self, _: &VmSpec, _: &Path) -> Result<Box<dyn Vm>, StartError> {
-        let vm = FakeVm::new(vec![0; MEMORY_BYTES], vec![0; DISK_BYTES], Run::Running, self.random());
+    fn start(&self, spec: &VmSpec, run_dir: &Path) -> Result<Box<dyn Vm>, StartError> {
+        self.start_machine(&spec.clone().into(), run_dir)
+    }
+
+    fn start_machine(&self, spec: &MachineSpec, _: &Path) -> Result<Box<dyn Vm>, StartError> {
+        let vm = FakeVm::new(
+            vec![0; MEMORY_BYTES],
+            vec![0; DISK_BYTES],
+            Run::Running,
+            spec.hold.clone(),
+            self.random(),
+        );
         vm.guest.state.lock().boot();
         Ok(Box::new(vm))
     }
 
     fn regions(&self) -> &'static [&'static str] {
-        &[REGION_RAM, REGION_DEVICE]
+        &[REGION_DEVICE]
     }
 
     fn prepare(&self, _: &VmSpec, _: &Path) -> Result<Box<dyn PreparedVm>, StartError> {
-        Ok(Box::new(Restore::new(RestoreMode::AsSaved, self.random())))
+        Ok(Box::new(Restore::new(RestoreMode::AsSaved, None, self.random())))
     }
 
     fn prepare_machine(
         &self,
-        _: &MachineSpec,
+        spec: &MachineSpec,
         _: &Path,
         mode: RestoreMode,
     ) -> Result<Box<dyn PreparedVm>, StartError> {
-        Ok(Box::new(Restore::new(mode, self.random())))
+        Ok(Box::new(Restore::new(mode, spec.hold.clone(), self.random())))
     }
 
     fn check_memory(&self, _: &MachineSpec, _: u64, _: u64) -> Result<(), StartError> {
@@ -90,6 +106,7 @@ impl VmDriver for FakeDriver {
 }
 
 struct Restore {
+    hold: Option<SharedHold>,
     mode: RestoreMode,
     files: Mutex<BTreeMap<String, File>>,
     loaded_memory: Option<File>,
@@ -98,10 +115,10 @@ struct Restore {
 }
 
 impl Restore {
-    fn new(mode: RestoreMode, mut random: StdRng) -> Self {
+    fn new(mode: RestoreMode, hold: Option<SharedHold>, mut random: StdRng) -> Self {
         // QEMU takes about this long to start.
         std::thread::sleep(Duration::from_millis(random.random_range(0..400)));
-        Self { mode, files: Mutex::default(), loaded_memory: None, disk: None, random }
+        Self { hold, mode, files: Mutex::default(), loaded_memory: None, disk: None, random }
     }
 }
 
@@ -133,17 +150,18 @@ impl PreparedVm for Restore {
         delay(&mut self.random);
         let files = self.files.into_inner();
         let mut memory = vec![0; MEMORY_BYTES];
-        self.loaded_memory
-            .as_ref()
-            .unwrap_or_else(|| &files[REGION_RAM])
-            .read_exact_at(&mut memory, 0)
-            .unwrap();
-        let mut is_on = [0];
-        files[REGION_DEVICE].read_exact_at(&mut is_on, 0).unwrap();
+        let saved_memory = self.loaded_memory.as_ref().or(files.get(REGION_RAM));
+        if let Some(file) = saved_memory {
+            file.read_exact_at(&mut memory, 0).unwrap();
+        }
+        let mut device = [0];
+        files[REGION_DEVICE].read_exact_at(&mut device, 0).unwrap();
         let mut disk = vec![0; DISK_BYTES];
         self.disk.unwrap().read_at(0, &mut disk).map_err(|source| StartError::Spawn { source })?;
-        let run = if is_on == [1] && self.mode == RestoreMode::AsSaved { Run::Running } else { Run::Off };
-        let vm = FakeVm::new(memory, disk, run, self.random);
+        let run = if device == [ON] && self.mode == RestoreMode::AsSaved { Run::Running } else { Run::Off };
+        let mut vm = FakeVm::new(memory, disk, run, self.hold, self.random);
+        vm.device = device[0];
+        vm.is_memory_stored = saved_memory.is_some();
         if run == Run::Running {
             vm.guest.state.lock().verify();
         }
@@ -156,19 +174,25 @@ struct FakeVm {
     port: Option<Port>,
     forwards: Vec<PortForward>,
     stays_paused: bool,
+    /// The device byte that it was restored with, until it boots.
+    device: u8,
+    /// Whether the last committed snapshot has the memory, and whether the last one that was taken has it.
+    is_memory_stored: bool,
+    is_memory_offered: bool,
     /// The pages of the memory and of the disk that only uncommitted snapshots contain.
     uncommitted: [BTreeSet<usize>; 2],
     random: StdRng,
 }
 
 impl FakeVm {
-    fn new(memory: Vec<u8>, disk: Vec<u8>, run: Run, mut random: StdRng) -> Self {
+    fn new(memory: Vec<u8>, disk: Vec<u8>, run: Run, hold: Option<SharedHold>, mut random: StdRng) -> Self {
         let state = State {
             memory: Pages::new(memory),
             disk: Pages::new(disk),
             run,
             is_hung: false,
             is_damaged: false,
+            hold,
             random: StdRng::from_rng(&mut random),
         };
         let guest = Arc::new(Guest { state: Mutex::new(state), resumed: Condvar::new() });
@@ -177,6 +201,9 @@ impl FakeVm {
             port: None,
             forwards: Vec::new(),
             stays_paused: false,
+            device: ON,
+            is_memory_stored: false,
+            is_memory_offered: false,
             uncommitted: Default::default(),
             random,
         };
@@ -186,6 +213,44 @@ impl FakeVm {
 
     fn run(&self) -> Run {
         self.guest.state.lock().run
+    }
+
+    fn capture(
+        &mut self,
+        device: u8,
+        scope: SnapshotScope,
+        sink: &mut dyn SnapshotSink,
+    ) -> Result<SnapshotTimings, SnapshotError> {
+        delay(&mut self.random);
+        let mut state = self.guest.state.lock();
+        if state.run == Run::Crashed {
+            return Err(SnapshotError::Exited { doing: "taking a snapshot", report: Box::new(crash()) });
+        }
+        if self.stays_paused && state.run == Run::Running {
+            state.run = Run::Paused;
+        }
+        self.uncommitted[0].append(&mut state.memory.dirty);
+        self.uncommitted[1].append(&mut state.disk.dirty);
+        let device = Pages::new(vec![device; PAGE_BYTES]);
+        let regions = [
+            (REGION_RAM, state.memory.clone(), &self.uncommitted[0]),
+            (REGION_DISK, state.disk.clone(), &self.uncommitted[1]),
+            (REGION_DEVICE, device, &BTreeSet::from([0])),
+        ];
+        drop(state);
+        delay(&mut self.random);
+        for (name, pages, changed) in regions {
+            if name == REGION_RAM && !self.is_memory_offered {
+                continue;
+            }
+            let is_stored = name != REGION_RAM || self.is_memory_stored;
+            let region = RegionName::new(name).unwrap();
+            let range = |page: &usize| (page * PAGE_BYTES) as u64..((page + 1) * PAGE_BYTES) as u64;
+            let ranges: Vec<_> = changed.iter().map(range).collect();
+            let ranges = (scope == SnapshotScope::Changes && is_stored).then_some(&ranges[..]);
+            sink.region(&region, &pages, ranges).map_err(|source| SnapshotError::Sink { region, source })?;
+        }
+        Ok(SnapshotTimings::default())
     }
 
     fn enter(&mut self, run: Run) {
@@ -228,32 +293,26 @@ impl Vm for FakeVm {
         scope: SnapshotScope,
         sink: &mut dyn SnapshotSink,
     ) -> Result<SnapshotTimings, SnapshotError> {
-        delay(&mut self.random);
-        let mut state = self.guest.state.lock();
-        if state.run == Run::Crashed {
-            return Err(SnapshotError::Exited { doing: "taking a snapshot", report: Box::new(crash()) });
-        }
-        if self.stays_paused && state.run == Run::Running {
-            state.run = Run::Paused;
-        }
-        self.uncommitted[0].append(&mut state.memory.dirty);
-        self.uncommitted[1].append(&mut state.disk.dirty);
-        let device = Pages::new(vec![(state.run != Run::Off).into(); PAGE_BYTES]);
-        let regions = [
-            (REGION_RAM, state.memory.clone(), &self.uncommitted[0]),
-            (REGION_DISK, state.disk.clone(), &self.uncommitted[1]),
-            (REGION_DEVICE, device, &BTreeSet::from([0])),
-        ];
-        drop(state);
-        delay(&mut self.random);
-        for (name, pages, changed) in regions {
-            let region = RegionName::new(name).unwrap();
-            let range = |page: &usize| (page * PAGE_BYTES) as u64..((page + 1) * PAGE_BYTES) as u64;
-            let ranges: Vec<_> = changed.iter().map(range).collect();
-            let ranges = (scope == SnapshotScope::Changes).then_some(&ranges[..]);
-            sink.region(&region, &pages, ranges).map_err(|source| SnapshotError::Sink { region, source })?;
-        }
-        Ok(SnapshotTimings::default())
+        self.is_memory_offered = true;
+        self.capture(if self.run() == Run::Off { OFF } else { ON }, scope, sink)
+    }
+
+    fn cut(
+        &mut self,
+        scope: SnapshotScope,
+        memory_bytes: Option<u64>,
+        sink: &mut dyn SnapshotSink,
+    ) -> Result<SnapshotTimings, SnapshotError> {
+        self.is_memory_offered = memory_bytes.is_some();
+        self.capture(CUT, scope, sink)
+    }
+
+    fn unsent_memory_bytes(&mut self, _: u64) -> Option<u64> {
+        self.is_memory_stored.then_some(0)
+    }
+
+    fn awaits_boot(&self) -> bool {
+        self.device == CUT
     }
 
     fn stay_after_snapshot(&mut self, stay: bool) -> Result<(), SnapshotError> {
@@ -266,6 +325,7 @@ impl Vm for FakeVm {
 
     fn committed(&mut self) {
         self.uncommitted = Default::default();
+        self.is_memory_stored = self.is_memory_offered;
     }
 
     fn guest_agent(&mut self) -> Result<Arc<dyn GuestAgent>, GuestError> {
@@ -281,6 +341,11 @@ impl Vm for FakeVm {
     }
 
     fn power_off(&mut self) -> Result<(), ControlError> {
+        // Only the cluster's guarantees are tested, so even a forced stop writes the guest's cache back.
+        let mut state = self.guest.state.lock();
+        state.sync();
+        state.run = Run::Off;
+        drop(state);
         self.enter(Run::Off);
         Ok(())
     }
@@ -288,6 +353,7 @@ impl Vm for FakeVm {
     fn power_on(&mut self, _: &MachineSpec) -> Result<(), StartError> {
         if self.run() == Run::Off {
             delay(&mut self.random);
+            self.device = ON;
             self.guest.state.lock().boot();
             self.enter(Run::Running);
         }

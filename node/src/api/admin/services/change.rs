@@ -118,7 +118,9 @@ pub(super) async fn set(state: Arc<AdminState>, call: SetCall) -> Result<Changed
     let (text, settings) = (spec.to_text().map_err(refused)?, preflight::local(&state, &spec));
     preflight::consent(&state, &settings, Some(&old))?;
     preflight::ports(&state, &settings)?;
-    if settings.durability.has_log() && !old.resolve().durability.has_log() {
+    let former = old.resolve().durability;
+    // A member that misses a switch to a stronger mode could take over with the weaker one.
+    if settings.durability.has_log() && settings.durability != former && !former.logs_memory() {
         preflight::members_can_sync(&state, &name).await?;
         if !force {
             preflight::all_members_reachable(&state, &name).await?;

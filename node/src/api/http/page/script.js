@@ -176,7 +176,7 @@ function serviceCard(service, level) {
     ["Primary", service.primary ?? "None"],
     ["Can lose", service.survives > 0 ? counted(service.survives, "node") : "No node"],
     service.is_sync
-      ? ["Replication", "Synchronous"]
+      ? ["Replication", service.is_disk_only ? "Synced disk writes" : "Synchronous"]
       : ["Replication lag", service.lag_ms === null ? "\u2013" : duration(service.lag_ms)],
     ["Durable snapshot", service.durable_seq ?? "None"],
   ];
@@ -314,8 +314,10 @@ function charts() {
   const { service } = data.detail;
   const names = data.services.map((one) => one.service).sort();
   const pause = ({ pause_us }) => (pause_us === null ? null : pause_us / 1000);
-  const lag = data.services.some((one) => one.service === service && one.is_sync)
-    ? ["Snapshot age", "The log protects the work since the durable snapshot"]
+  const logged = data.services.find((one) => one.service === service && one.is_sync);
+  const work = logged?.is_disk_only ? "synced writes" : "work";
+  const lag = logged
+    ? ["Snapshot age", `The log protects the ${work} since the durable snapshot`]
     : ["Replication lag", "The work that a failover would lose"];
   return section(`Replication of ${service}`,
     html("div", "controls",

@@ -13,6 +13,7 @@ use sustain_proto::Held;
 use sustain_store::{PushReport, error_chain};
 use sustain_vmdriver::OutputHold;
 
+use super::coverage::Coverage;
 use super::{Activity, Phase, Running};
 use crate::limits;
 use crate::logic::pacing::Taken;
@@ -147,18 +148,22 @@ impl Running {
             return Duration::MAX;
         };
         let is_wanted = self.log().wants_checkpoint() && self.activity == Activity::On;
+        let is_requested = self.log().is_request_due() && self.activity == Activity::On;
         let is_due = match self.is_logged() {
-            true => is_wanted && has_room && !self.throttle.is_link_busy(),
+            true => (is_wanted || is_requested) && has_room && !self.throttle.is_link_busy(),
             false => is_wanted || !self.settings.awaits_probe || self.activity != Activity::On,
         };
-        let due = self.logging.pace.due(self.has_work());
+        // A cut does not pause the guest, which therefore needs no rest from it.
+        let due = self.logging.pace.due(!self.coverage.has_cuts() && self.has_work());
         if is_due { due.saturating_sub(self.logging.created.elapsed()) } else { Duration::MAX }
     }
 
     /// How long the VM's thread may sleep, unless it is woken.
     pub(crate) fn idle_time(&self) -> Duration {
         let snapshot = if self.logging.is_saving() { Duration::MAX } else { self.due_in() };
-        let poll_ms = if self.log().durability().has_log() {
+        let poll_ms = if self.coverage.has_cuts() {
+            self.throttle.write_poll_ms()
+        } else if self.log().durability().has_log() {
             self.throttle.poll_ms(self.clock.now_ms())
         } else {
             u64::MAX
@@ -175,6 +180,8 @@ impl Running {
     /// Completes a snapshot that has been written, and takes the checkpoint that is due.
     pub(crate) fn advance_log(&mut self, reports: &mut Vec<VmReport>) {
         self.finish_saving(Duration::ZERO, reports);
+        self.advance_leaving(reports);
+        self.advance_coverage();
         if self.is_on_trial() || !self.is_checkpoint_due() {
             return;
         }
@@ -200,7 +207,7 @@ impl Running {
     /// Whether the changes since the last snapshot make another one due, whatever the interval.
     fn has_large_changes(&self) -> bool {
         let Some(recorder) = &self.logging.recorder else { return false };
-        if self.throttle.is_unattended(self.clock.now_ms()) {
+        if self.throttle.is_unattended(self.clock.now_ms()) && !self.coverage.has_cuts() {
             is_large_for_idle_guest(&recorder.overlay)
         } else {
             recorder.overlay.is_large()
@@ -215,6 +222,7 @@ impl Running {
             Phase::LastSnapshot | Phase::Checkpointed => Phase::Checkpointed,
         };
         self.vm.stay_after_snapshot(true).ok()?;
+        self.log().disk.reset();
         self.phase = phase;
         self.publish_next(self.next_seq());
         Some(self.log().ticket()).filter(|ticket| *ticket > 0)
@@ -223,11 +231,11 @@ impl Running {
     /// Takes a checkpoint. If the change does not fit into one, the VM is no longer logged.
     fn checkpoint(&mut self) {
         self.brake_for_checkpoint();
-        let has_copies = self.has_copies();
+        let extent = self.next_extent();
         let (begun, Some(recorder)) = (self.logging.created.elapsed(), &mut self.logging.recorder) else {
             return;
         };
-        let error = recorder.checkpoint(&mut *self.vm, &self.settings.signals.log, None, has_copies).err();
+        let error = recorder.checkpoint(&mut *self.vm, &self.settings.signals.log, None, extent).err();
         // The cache is full of what clients have changed. Background work refills as much of it as it needs.
         let is_unattended = self.throttle.is_unattended(self.clock.now_ms());
         if is_unattended && !self.logging.was_unattended {
@@ -300,9 +308,9 @@ impl Running {
         // Published before the pause, because work from now on may miss this snapshot.
         self.publish_next(snapshot.seq.saturating_add(1));
         self.brake_for_checkpoint();
-        let has_copies = self.has_copies();
+        let extent = self.next_extent();
         let Some(recorder) = &mut self.logging.recorder else { return Ok(false) };
-        let Some(timings) = recorder.checkpoint(&mut *self.vm, &log, Some(snapshot), has_copies)? else {
+        let Some(timings) = recorder.checkpoint(&mut *self.vm, &log, Some(snapshot), extent)? else {
             return Ok(false);
         };
         // The log now names this number, so no other state may get it, even if the snapshot fails.
@@ -333,6 +341,9 @@ impl Running {
         let outcome = pushed.map(|(push, changes)| {
             if let Some(recorder) = &mut self.logging.recorder {
                 recorder.overlay.saved(changes);
+                if matches!(self.coverage, Coverage::Disk) {
+                    shrink_cache(&mut recorder.overlay, limits::DISK_CACHED_CHUNKS_MAX);
+                }
             }
             self.stored(
                 &push,

@@ -1,5 +1,7 @@
 //! A running VM and its chain of snapshots.
 
+mod coverage;
+mod leaving;
 mod logging;
 mod throttling;
 
@@ -18,6 +20,8 @@ use sustain_vmdriver::{
     GuestAgent, GuestError, Power, SnapshotError, SnapshotScope, SnapshotTimings, Vm, VmState, WakeReport,
 };
 
+use self::coverage::{Coverage, WriteBack};
+use self::leaving::Leaving;
 use self::logging::Logging;
 use self::throttling::BootHold;
 use super::backfill::Remainder;
@@ -26,7 +30,7 @@ use super::errors::{StillFetching, is_busy, is_generation_full, is_out_of_space}
 use super::generation::{Generation, deltas_of};
 use super::ingest::Ingest;
 use super::lazy::Backing;
-use super::messages::{SnapshotReport, VmReport};
+use super::messages::{SnapshotReport, Start, VmReport};
 use super::rebase::{BackgroundRebase, Stager, Staging};
 use super::recorder::{Failure, begin_push};
 use super::revert::Revert;
@@ -150,6 +154,10 @@ pub(super) struct Running {
     throttle: Throttle,
     cpu: DemandMeter,
     boot_hold: BootHold,
+    coverage: Coverage,
+    leaving: Leaving,
+    is_appliance: bool,
+    write_back: WriteBack,
 }
 
 /// Whether the guest is stalled, and the value last reported.
@@ -204,6 +212,10 @@ impl Running {
             throttle: Throttle::default(),
             cpu: DemandMeter::default(),
             boot_hold: BootHold::Unneeded,
+            coverage: Coverage::Memory,
+            leaving: Leaving::No,
+            is_appliance: false,
+            write_back: WriteBack::USUAL,
         };
         if parent.is_none() {
             running.begin_boot();
@@ -261,6 +273,7 @@ impl Running {
         (own.policy, own.retention) = (settings.policy, settings.retention);
         own.awaits_probe &= settings.is_probed;
         own.is_outbound = settings.network.reaches_others();
+        self.is_appliance = settings.is_appliance;
         self.generation.set_policy(settings.policy);
         self.publish_next(self.next_seq());
     }
@@ -272,9 +285,12 @@ impl Running {
 
     /// Whether the VM has powered off since the last call. One more snapshot is then due.
     pub(super) fn has_powered_off(&mut self) -> bool {
-        let has_changed = self.activity == Activity::On && self.vm.power() == Power::Off;
+        let has_changed = self.activity == Activity::On
+            && self.vm.power() == Power::Off
+            && !self.leaving.has_ordered_shutdown();
         if has_changed {
             self.activity = Activity::Off;
+            self.begin_coverage(Start::Off);
             self.refresh();
         }
         has_changed
@@ -284,6 +300,7 @@ impl Running {
     pub(super) fn powered_on(&mut self, awaits_probe: bool, pace: PaceSettings) {
         (self.activity, self.settings.awaits_probe) = (Activity::On, awaits_probe);
         self.pacer.restart(self.clock.now_ms(), pace);
+        self.begin_coverage(Start::Booted);
         self.begin_boot();
         self.publish_next(self.next_seq());
     }
@@ -384,6 +401,9 @@ impl Running {
             // Its commit would block this thread while it rewrites each snapshot that the successor sends.
             self.rebase.iter().for_each(BackgroundRebase::cancel);
         }
+        if stay || self.is_on_trial() {
+            self.log().disk.reset();
+        }
         if self.phase != Phase::Trial {
             self.phase = if stay { Phase::LastSnapshot } else { Phase::Serving };
         }
@@ -460,6 +480,7 @@ impl Running {
     pub(super) fn stop(self) -> Result<(), Box<dyn Error + Send + Sync>> {
         // The rebase is joined after the VM has stopped, so that the VM does not wait for it.
         self.rebase.iter().for_each(BackgroundRebase::cancel);
+        self.log().disk.reset();
         Ok(self.vm.stop()?)
     }
 
@@ -608,9 +629,10 @@ impl Running {
         let log = &self.settings.signals.log;
         let (epoch, ticket) = (log.epoch(self.term).map(|(epoch, _)| epoch), log.begin());
         self.hold_boot(ticket);
+        let extent = self.next_extent();
         let revert = self.revert.as_ref().filter(|_| scope == SnapshotScope::Changes);
         let mut ingest = Ingest::new(&mut push, &self.settings.cancelled, revert, &unsaved);
-        let timings = self.vm.snapshot(scope, &mut ingest)?;
+        let timings = extent.capture(&mut *self.vm, scope, &mut ingest)?;
         let (resumed_at, captured_ms) = (resumed_at(&timings), self.clock.now_ms());
         // A failed commit may still appear in the store, and a log must not name two states by one number.
         self.seq += u64::from(epoch.is_some());

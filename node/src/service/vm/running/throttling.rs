@@ -8,10 +8,11 @@ use sustain_store::error_chain;
 use sustain_store::internal::capabilities;
 use sustain_vmdriver::{OutputHold, REGION_RAM};
 
-use super::{Activity, Running};
+use super::coverage::Coverage;
+use super::{Activity, Phase, Running};
 use crate::limits::COPIED_BYTES_MAX;
 use crate::logic::cpu::Demand;
-use crate::logic::throttle::{Load, Sampling, ThrottleCause};
+use crate::logic::throttle::{Decision, Load, Sampling, ThrottleCause, WriteLoad};
 
 /// The pauses of a guest with outbound access while it boots. No frame leaves before its image and the changes of its
 /// boot are on a majority of the voters, and a guest that ran meanwhile would give up on its first downloads. Its
@@ -40,6 +41,7 @@ impl Running {
             let is_held = self.log().durability().holds_output()
                 && !self.stays_paused()
                 && self.vm.stay_after_snapshot(true).is_ok();
+            self.log().disk.allow(None);
             self.boot_hold = if is_held { BootHold::Until(ticket) } else { BootHold::Unneeded };
         }
     }
@@ -73,13 +75,53 @@ impl Running {
 
     /// What awaits replication. None unless checkpoints can carry the guest's changes to a quorum.
     fn load(&mut self) -> Option<Load> {
-        if !self.takes_checkpoints() || self.activity != Activity::On || self.stays_paused() {
+        if !self.takes_checkpoints()
+            || self.activity != Activity::On
+            || self.stays_paused()
+            || self.coverage.has_cuts()
+        {
             return None;
         }
         let backlog = self.log().backlog()?;
-        let overlay = &self.logging.recorder.as_ref()?.overlay;
-        let awaits_saving = self.logging.is_saving() && unsaved_chunks(overlay) >= UNSAVED_CHUNKS_MAX * 3 / 4;
+        let awaits_saving = self.awaits_saving();
         Some(Load { backlog, awaits_saving, has_copies: self.has_copies(), work: self.vm.brakes()?.look() })
+    }
+
+    /// Whether further changes would not fit into memory before the snapshot that is being written is stored.
+    fn awaits_saving(&self) -> bool {
+        let Some(recorder) = &self.logging.recorder else { return false };
+        self.logging.is_saving() && unsaved_chunks(&recorder.overlay) >= UNSAVED_CHUNKS_MAX * 3 / 4
+    }
+
+    /// What awaits replication in disk mode. None unless delaying the guest's writes would help its clients.
+    fn write_load(&self) -> Option<WriteLoad> {
+        let is_serving = self.coverage.has_cuts() && self.phase == Phase::Serving;
+        if !is_serving || !self.takes_checkpoints() || self.log().awaits_first_snapshot() {
+            return None;
+        }
+        Some(WriteLoad {
+            backlog: self.log().backlog()?,
+            writes: self.log().disk.writes(),
+            awaits_saving: self.awaits_saving(),
+            sends_memory: matches!(self.coverage, Coverage::Loading { .. }),
+        })
+    }
+
+    /// Limits the guest's writes if its checkpoints are cuts, and otherwise decides on its brake.
+    fn decide(&mut self, now_ms: u64, load: Option<Load>) -> Decision {
+        let Some(write_load) = self.write_load() else {
+            self.log().disk.allow(None);
+            return self.throttle.decide(now_ms, load);
+        };
+        let (allowance, is_cut_due) = self.throttle.decide_writes(now_ms, write_load);
+        self.log().disk.allow(Some(allowance));
+        if is_cut_due {
+            self.log().request_checkpoint();
+            if let Coverage::Loading { portion_bytes, .. } = &mut self.coverage {
+                *portion_bytes = allowance.data_bytes;
+            }
+        }
+        Decision::default()
     }
 
     /// The size that the changed memory would have in a checkpoint, judging by a sample.
@@ -121,7 +163,7 @@ impl Running {
                 self.throttle.sampled(now_ms, sampling, load, bytes);
             }
         }
-        let decision = self.throttle.decide(now_ms, load);
+        let decision = self.decide(now_ms, load);
         if let Some(brakes) = self.vm.brakes() {
             brakes.apply(decision.brake);
             if load.is_some() && self.cpu.is_due(now_ms) {

@@ -64,7 +64,7 @@ pub(crate) fn run(
 ) -> io::Result<()> {
     stream.set_write_timeout(Some(timeouts.reply))?;
     stream.set_read_timeout(Some(NBD_CLIENT_TIMEOUT))?;
-    let Some(session) = negotiate(&stream, volume.bytes())? else { return Ok(()) };
+    let Some(session) = negotiate(&stream, volume)? else { return Ok(()) };
     let replies = Arc::new(Replies { stream: Mutex::new(stream.try_clone()?), timeout: timeouts.reply });
     let (sender, receiver) = sync_channel(NBD_QUEUE_MAX);
     let receiver = Arc::new(Mutex::new(receiver));
@@ -91,11 +91,12 @@ pub(crate) fn run(
     result
 }
 
-fn negotiate(mut stream: &UnixStream, disk_bytes: u64) -> io::Result<Option<Session>> {
+fn negotiate(mut stream: &UnixStream, volume: &Volume) -> io::Result<Option<Session>> {
     stream.write_all(&handshake::greeting())?;
     let mut flags = [0; CLIENT_FLAGS_BYTES];
     stream.read_exact(&mut flags)?;
-    let mut handshake = Handshake::new(disk_bytes, flags).map_err(violation)?;
+    let mut handshake = Handshake::new(volume.bytes(), flags).map_err(violation)?;
+    handshake.request_bytes_max = volume.hold.request_bytes_max()?;
     loop {
         let mut head = [0; OPTION_HEAD_BYTES];
         stream.read_exact(&mut head)?;

@@ -44,6 +44,8 @@ pub(crate) enum Next {
 #[derive(Debug)]
 pub(crate) struct Handshake {
     disk_bytes: u64,
+    /// The largest request that the client is asked to send.
+    pub(crate) request_bytes_max: u32,
     no_zeroes: bool,
     session: Session,
     options: usize,
@@ -82,7 +84,13 @@ impl Handshake {
             return Err(Violation("unsupported client flags"));
         }
         let no_zeroes = flags & u32::from(wire::FLAG_NO_ZEROES) != 0;
-        Ok(Self { disk_bytes, no_zeroes, session: Session::default(), options: 0 })
+        Ok(Self {
+            disk_bytes,
+            request_bytes_max: NBD_REQUEST_BYTES_MAX,
+            no_zeroes,
+            session: Session::default(),
+            options: 0,
+        })
     }
 
     /// Answers one option.
@@ -130,7 +138,7 @@ impl Handshake {
         export.extend(wire::TRANSMISSION_FLAGS.to_be_bytes());
         bytes.extend(reply(number, answer::INFO, &export));
         let mut sizes = info::BLOCK_SIZE.to_be_bytes().to_vec();
-        for size in [1, BLOCK_BYTES_PREFERRED, NBD_REQUEST_BYTES_MAX] {
+        for size in [1, BLOCK_BYTES_PREFERRED, self.request_bytes_max] {
             sizes.extend(size.to_be_bytes());
         }
         bytes.extend(reply(number, answer::INFO, &sizes));

@@ -13,6 +13,8 @@ use super::read_hold::ReadHold;
 use super::read_list::ReadList;
 use super::stack::Stack;
 use super::view::{Location, View};
+use crate::disk::hold::HoldClient;
+use crate::spec::DiskChange;
 
 /// Number of chunk locks. Chunks are assigned to them round-robin.
 const STRIPES: u64 = 64;
@@ -37,6 +39,7 @@ pub(crate) struct Volume {
     base: Base,
     stripes: Vec<Mutex<()>>,
     syncs: bool,
+    pub(crate) hold: HoldClient,
     pub(crate) read_hold: ReadHold,
     pub(crate) reads: Mutex<ReadList>,
 }
@@ -51,6 +54,7 @@ impl Volume {
             base,
             stripes,
             syncs,
+            hold: HoldClient::default(),
             read_hold: ReadHold::default(),
             reads: Mutex::default(),
         }
@@ -126,7 +130,8 @@ impl Volume {
         let mut rest = bytes;
         while !rest.is_empty() {
             let end = (at / WRITE_BYTES_MAX + 1) * WRITE_BYTES_MAX;
-            let (part, later) = rest.split_at((end - at).min(rest.len() as u64) as usize);
+            let admitted = self.hold.admit(DiskChange::Data, (end - at).min(rest.len() as u64))?;
+            let (part, later) = rest.split_at(admitted as usize);
             self.write_part(at, part)?;
             at += part.len() as u64;
             rest = later;
@@ -213,6 +218,7 @@ impl Volume {
             if let Base::Lazy(lazy) = &self.base {
                 lazy.find_holes(at..end)?;
             }
+            let end = self.admit_zeros(at..end, unit_bytes)?;
             let _stripes = self.lock(&(at..end));
             let stack = self.stack();
             let mut start = at;
@@ -227,9 +233,21 @@ impl Volume {
         Ok(())
     }
 
-    /// Syncs all layers if the volume is configured to. Acknowledged writes already survive the death of this
-    /// process.
+    /// Waits until the start of a range may be zeroed, and returns the end of that part. Leading holes cost nothing.
+    fn admit_zeros(&self, range: Range<u64>, unit_bytes: u64) -> io::Result<u64> {
+        let extents = self.extents(range.clone(), usize::MAX)?;
+        let hole_bytes: u64 = extents.iter().take_while(|it| it.is_hole).map(|it| it.bytes).sum();
+        if range.start + hole_bytes >= range.end {
+            return Ok(range.end);
+        }
+        let data_start = range.start + hole_bytes / unit_bytes * unit_bytes;
+        Ok(data_start + self.hold.admit(DiskChange::Zeros, range.end - data_start)?)
+    }
+
+    /// Reports the flush to the node, and syncs all layers if the volume is configured to. Acknowledged writes already
+    /// survive the death of this process.
     pub(crate) fn flush(&self) -> io::Result<()> {
+        self.hold.flush()?;
         if !self.syncs {
             return Ok(());
         }

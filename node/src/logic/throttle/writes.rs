@@ -1,0 +1,135 @@
+//! Bounds the backlog in disk mode. The guest is never suspended; its writes to the disk wait instead.
+
+use sustain_vmdriver::internal::DiskChange;
+
+use super::{Backlog, Decision, NOTICEABLE_MS, Throttle, ThrottleCause};
+use crate::limits::{COPIED_BYTES_MAX, WRITE_GRANT_BYTES_MIN};
+
+/// The most data between two cuts. If each block is in a chunk of its own, the overlay grows by 16 times as much.
+const DATA_BYTES_MAX: u64 = 2 << 20;
+
+/// The most zeroed blocks between two cuts. They cost the link almost nothing, but must fit into the checkpoint.
+const ZERO_BYTES_MAX: u64 = 8 << 20;
+
+/// An allowance is granted in this many parts, so that concurrent requests take turns.
+const GRANTS: u64 = 8;
+
+/// The changes to the disk that have been admitted since the last cut began.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Writes {
+    data_bytes: u64,
+    zero_bytes: u64,
+}
+
+/// The changes to the disk that are admitted between two cuts.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Allowance {
+    pub(crate) data_bytes: u64,
+    zero_bytes: u64,
+}
+
+impl Writes {
+    /// The next part of an allowance, or none if that is used up.
+    pub(crate) fn next_grant(&self, change: DiskChange, allowance: Allowance) -> Option<u64> {
+        let (used, allowed) = match change {
+            DiskChange::Data => (self.data_bytes, allowance.data_bytes),
+            DiskChange::Zeros => (self.zero_bytes, allowance.zero_bytes),
+        };
+        (used < allowed).then(|| (allowed / GRANTS).max(WRITE_GRANT_BYTES_MIN))
+    }
+
+    pub(crate) const fn add(&mut self, change: DiskChange, bytes: u64) {
+        match change {
+            DiskChange::Data => self.data_bytes += bytes,
+            DiskChange::Zeros => self.zero_bytes += bytes,
+        }
+    }
+}
+
+/// The inputs of a decision in disk mode.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct WriteLoad {
+    pub(crate) backlog: Backlog,
+    pub(crate) writes: Writes,
+    /// Further changes would not fit into memory before the snapshot that is being written is stored.
+    pub(crate) awaits_saving: bool,
+    /// Cuts carry the guest's memory too, as fast as the link allows.
+    pub(crate) sends_memory: bool,
+}
+
+impl Throttle {
+    /// Returns what the guest may write, and whether a cut is due. It takes the place of [`Throttle::decide`].
+    pub(crate) fn decide_writes(&mut self, now_ms: u64, load: WriteLoad) -> (Allowance, bool) {
+        let WriteLoad { backlog, writes, awaits_saving, sends_memory } = load;
+        self.count_braked_time(now_ms);
+        self.decision = Decision::default();
+        self.suspended_ms = None;
+        let portion_bytes = (backlog.allowed_bytes() / 2).min(DATA_BYTES_MAX);
+        let is_full = awaits_saving || backlog.copied_bytes >= COPIED_BYTES_MAX;
+        let allowance = if is_full {
+            Allowance::default()
+        } else {
+            Allowance { data_bytes: backlog.room_bytes().min(portion_bytes), zero_bytes: ZERO_BYTES_MAX }
+        };
+        let has_volume = writes.data_bytes >= portion_bytes / 2 || writes.zero_bytes >= ZERO_BYTES_MAX / 2;
+        let has_queue = backlog.unsent_bytes() >= backlog.allowed_bytes() / 2;
+        let has_room = allowance.data_bytes == portion_bytes;
+        let is_braked = writes.data_bytes >= allowance.data_bytes;
+        if is_braked || has_volume || sends_memory {
+            self.busy_ms = Some(now_ms);
+        }
+        self.braked_ms = is_braked.then(|| self.braked_ms.unwrap_or(now_ms));
+        if self.braked_ms.is_some_and(|since_ms| now_ms >= since_ms + NOTICEABLE_MS) {
+            let awaits_snapshots = is_full || backlog.ahead_bytes + backlog.snapshot_bytes > 0;
+            let cause = if awaits_snapshots { ThrottleCause::Snapshots } else { ThrottleCause::Replication };
+            self.shown = Some((cause, now_ms));
+        }
+        (allowance, !has_queue && (has_volume || (sends_memory && has_room)))
+    }
+
+    /// The longest time until the next decision in disk mode, in which the guest's writes announce themselves.
+    pub(crate) fn write_poll_ms(&self) -> u64 {
+        if self.busy_ms == Some(self.decided_ms) {
+            super::ATTENDED_POLL_MS
+        } else {
+            super::UNATTENDED_POLL_MS
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_endless_writer_fills_a_slow_link_and_stays_within_half_a_second_of_it() {
+        const BYTES_PER_MS: u64 = 2_500;
+        let mut throttle = Throttle::default();
+        let mut load = WriteLoad::default();
+        load.backlog.window_bytes = 250 * BYTES_PER_MS;
+        for now_ms in 0..10_000 {
+            let (allowance, is_due) = throttle.decide_writes(now_ms, load);
+            if is_due {
+                load.backlog.checkpoint_bytes += std::mem::take(&mut load.writes).data_bytes;
+            }
+            while let Some(bytes) = load.writes.next_grant(DiskChange::Data, allowance) {
+                load.writes.add(DiskChange::Data, bytes);
+            }
+            assert!(load.backlog.checkpoint_bytes + load.writes.data_bytes <= 500 * BYTES_PER_MS);
+            assert!(now_ms == 0 || load.backlog.checkpoint_bytes >= BYTES_PER_MS);
+            load.backlog.checkpoint_bytes = load.backlog.checkpoint_bytes.saturating_sub(BYTES_PER_MS);
+        }
+        assert_eq!(throttle.cause(10_000), Some(ThrottleCause::Replication));
+    }
+
+    #[test]
+    fn discards_wait_for_snapshots_but_not_for_the_link() {
+        let admits_zeros = |load: WriteLoad| {
+            let (allowance, _) = Throttle::default().decide_writes(0, load);
+            load.writes.next_grant(DiskChange::Zeros, allowance).is_some()
+        };
+        let backlog = Backlog { checkpoint_bytes: 2 << 20, window_bytes: 1 << 20, ..Backlog::default() };
+        assert!(admits_zeros(WriteLoad { backlog, ..WriteLoad::default() }));
+        assert!(!admits_zeros(WriteLoad { backlog, awaits_saving: true, ..WriteLoad::default() }));
+    }
+}

@@ -1,0 +1,209 @@
+//! Decides whether a running VM's checkpoints are cuts of its disk, and changes between cuts and the whole VM.
+//!
+//! ```text
+//!         a move, or a switch to sync              little is left
+//! disk ───────────────────────────────▶ loading ───────────────────▶ memory
+//!   ▲         the guest has synced                   disk mode         │
+//!   └────────────────────────────────── draining ◀─────────────────────┘
+//! ```
+//! Loading has the guarantee of disk mode, and draining that of synchronous mode. A resumed guest begins with its
+//! memory covered, because that may be the only place of a write which an earlier mode has promised to keep.
+
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use sustain_proto::internal::Capability;
+use sustain_store::internal::capabilities;
+
+use super::throttling::BootHold;
+use super::{Activity, Phase, Running};
+use crate::limits;
+use crate::service::vm::errand::{Errand, Script};
+use crate::service::vm::messages::Start;
+use crate::service::vm::recorder::Extent;
+
+/// The unsent memory with which loading ends. Clients wait for it once.
+const FEW_BYTES: u64 = 4 << 20;
+
+/// The most unsent memory with which a handover continues, if the guest changes its memory as fast as it is sent.
+const HANDOVER_BYTES_MAX: u64 = 32 << 20;
+
+/// Loading gives up on reaching [`FEW_BYTES`] after it has sent the memory this many times.
+const PASSES_MAX: u64 = 2;
+
+/// How long a guest without a working agent gets to write its cache back. Linux needs 35 s by default.
+const WRITE_BACK_MS: u64 = 40_000;
+
+/// How long a command waits for the guest to sync before it saves the disk.
+const SYNC_PATIENCE: Duration = Duration::from_secs(30);
+
+#[derive(Debug)]
+pub(super) enum Coverage {
+    Disk,
+    /// Cuts carry the memory in portions. The budget is what they may still carry, once the memory has been measured.
+    Loading {
+        portion_bytes: u64,
+        budget_bytes: Option<u64>,
+    },
+    Memory,
+    /// The guest writes its cache back, in the period of disk mode with this number.
+    Draining {
+        period: u64,
+        sync: Errand,
+        until_ms: u64,
+    },
+}
+
+impl Coverage {
+    pub(super) const fn has_cuts(&self) -> bool {
+        matches!(self, Self::Disk | Self::Loading { .. })
+    }
+}
+
+/// The appliance's setting for write-back, which a reboot resets.
+#[derive(Debug)]
+pub(super) struct WriteBack {
+    /// The guest's number of resets when the short setting was ordered. None stands for the usual setting.
+    short_since: Option<u64>,
+    errand: Errand,
+}
+
+impl WriteBack {
+    pub(super) const USUAL: Self = Self { short_since: None, errand: Errand::Done };
+}
+
+impl Running {
+    /// The number of the present period of disk mode, if checkpoints should be cuts.
+    fn cutting_period(&self) -> Option<u64> {
+        let period = self.log().disk_period()?;
+        if self.leaving.wants_memory() {
+            return None;
+        }
+        let is_possible = self.coverage.has_cuts()
+            || (capabilities(&self.settings.store).has(Capability::DiskMode)
+                && self.vm.hardware().is_none_or(|hardware| hardware.disk_bytes.is_some()));
+        is_possible.then_some(period)
+    }
+
+    /// Chooses the coverage of a VM that has just started or powered off.
+    pub(in crate::service::vm) fn begin_coverage(&mut self, start: Start) {
+        self.cover_memory();
+        self.write_back = WriteBack::USUAL;
+        if let (Start::Booted, Some(period)) = (start, self.cutting_period()) {
+            self.cover_disk(period);
+        }
+    }
+
+    fn cover_memory(&mut self) {
+        self.coverage = Coverage::Memory;
+        self.log().stop_cutting();
+    }
+
+    fn cover_disk(&mut self, period: u64) {
+        if self.log().start_cutting(period) {
+            self.coverage = Coverage::Disk;
+            self.log().request_checkpoint();
+        }
+    }
+
+    /// Whether the log can begin anew at once, as it must when the memory is added or dropped.
+    fn may_change_regions(&self) -> bool {
+        !self.is_failing
+            && !self.logging.is_saving()
+            && self.log().backlog().is_some()
+            && self.remainder().is_none_or(|remainder| !remainder.blocks_snapshots)
+    }
+
+    /// Takes the next step towards the coverage that the mode and a handover call for.
+    pub(super) fn advance_coverage(&mut self) {
+        let is_running = self.activity == Activity::On && !matches!(self.boot_hold, BootHold::Until(_));
+        if self.phase != Phase::Serving || !is_running || self.leaving.has_ordered_shutdown() {
+            return;
+        }
+        self.adjust_write_back();
+        let now_ms = self.clock.now_ms();
+        let has_log = self.log().durability().has_log();
+        match (self.cutting_period(), &mut self.coverage) {
+            (Some(_), Coverage::Disk) | (None, Coverage::Memory) => {}
+            (None, Coverage::Disk) if has_log => {
+                if self.may_change_regions() {
+                    self.coverage = Coverage::Loading { portion_bytes: 0, budget_bytes: None };
+                }
+            }
+            (None, Coverage::Loading { budget_bytes, .. }) if has_log => {
+                let is_spent = *budget_bytes == Some(0);
+                let few_bytes = if is_spent { HANDOVER_BYTES_MAX } else { FEW_BYTES };
+                let Some(unsent_bytes) = self.vm.unsent_memory_bytes(few_bytes) else { return };
+                budget_bytes.get_or_insert(PASSES_MAX * unsent_bytes);
+                if unsent_bytes <= few_bytes || (is_spent && !self.leaving.wants_memory()) {
+                    self.cover_memory();
+                }
+            }
+            (None, _) => self.cover_memory(),
+            (Some(period), Coverage::Loading { .. }) => {
+                if self.may_change_regions() {
+                    self.cover_disk(period);
+                }
+            }
+            (Some(present), Coverage::Draining { period, sync, until_ms }) if *period == present => {
+                sync.advance(now_ms, &mut *self.vm);
+                let is_drained = match sync {
+                    Errand::Done => true,
+                    Errand::Running { .. } => false,
+                    Errand::Due { .. } => now_ms >= *until_ms,
+                };
+                if is_drained && self.may_change_regions() {
+                    self.cover_disk(present);
+                }
+            }
+            (Some(period), _) => {
+                let sync = Errand::new(Script::SYNC);
+                self.coverage = Coverage::Draining { period, sync, until_ms: now_ms + WRITE_BACK_MS };
+            }
+        }
+    }
+
+    /// Keeps the appliance's write-back short for as long as only its disk is protected.
+    fn adjust_write_back(&mut self) {
+        if !self.is_appliance {
+            return;
+        }
+        let short_since = self.coverage.has_cuts().then(|| self.vm.kernel_state().resets);
+        let write_back = &mut self.write_back;
+        if short_since != write_back.short_since && !matches!(write_back.errand, Errand::Running { .. }) {
+            let script =
+                if short_since.is_some() { Script::SHORT_WRITE_BACK } else { Script::USUAL_WRITE_BACK };
+            *write_back = WriteBack { short_since, errand: Errand::new(script) };
+        }
+        write_back.errand.advance(self.clock.now_ms(), &mut *self.vm);
+    }
+
+    /// Decides what the checkpoint or snapshot that begins now captures.
+    pub(super) fn next_extent(&mut self) -> Extent {
+        match &mut self.coverage {
+            Coverage::Disk => Extent::Cut { memory_bytes: None },
+            Coverage::Loading { portion_bytes, budget_bytes } => {
+                *budget_bytes = budget_bytes.map(|bytes| bytes.saturating_sub(*portion_bytes));
+                Extent::Cut { memory_bytes: Some(std::mem::take(portion_bytes)) }
+            }
+            Coverage::Memory | Coverage::Draining { .. } => Extent::Whole { has_copies: self.has_copies() },
+        }
+    }
+
+    /// Asks the guest to write its cache back if the next snapshot will lack its memory, and waits for a limited time.
+    pub(in crate::service::vm) fn sync_guest(&mut self) {
+        if !self.coverage.has_cuts() {
+            return;
+        }
+        let Some(thread) = Script::SYNC.start(&mut *self.vm) else { return };
+        let deadline = Instant::now() + SYNC_PATIENCE;
+        let interrupted = self.settings.interrupted.clone();
+        let wait = || {
+            while !thread.is_finished() && Instant::now() < deadline && !interrupted.load(Ordering::Acquire) {
+                std::thread::sleep(limits::SAVING_POLL);
+            }
+        };
+        // Without the sync, the snapshot still has all that disk mode promises.
+        let _ = self.beside_checkpoints(wait);
+    }
+}
