@@ -262,10 +262,10 @@ test-guests: setup ## Test VMs with hangs, kills, remote disks and client load
 		guest_crashes guest_disk guest_failover guest_channel guest_demo access::guest held_clients::load
 
 .PHONY: test-faults
-test-faults: guest-db ## Inject faults under PostgreSQL and check what its clients wrote (root; DURABILITY=sync)
-	$(if $(filter-out sync async,$(DURABILITY)),$(error DURABILITY must be sync or async))
+test-faults: guest-db ## Inject faults under PostgreSQL and check what its clients wrote (root; DURABILITY=sync or disk)
+	$(if $(filter-out sync disk async,$(DURABILITY)),$(error DURABILITY must be sync or disk or async))
 	dev/scripts/setup-packages postgresql-client:psql strace:strace dnsmasq-base:/usr/sbin/dnsmasq
-	$(call CHECK_FAULTS,guest_db$(if $(filter sync,$(DURABILITY)),_in_sync_mode))
+	$(call CHECK_FAULTS,guest_db$(if $(filter sync disk,$(DURABILITY)),_in_$(DURABILITY)_mode))
 
 .PHONY: test-faults-sync
 test-faults-sync: ## Run test-faults with DURABILITY=sync (root)
@@ -508,6 +508,12 @@ bench-archive: setup guest-db ## Measure uploads to SeaweedFS, beside restic (ro
 bench-pause: setup ## Measure snapshot pauses, beside QEMU's own methods
 	cargo build --release $(CARGO_FLAGS) -p sustain-bench --example bench-pause
 	$(TARGET_DIR)/release/examples/bench-pause
+
+.PHONY: bench-native
+bench-native: setup ## Measure disk mode at the host's speed, beside qemu-nbd and PostgreSQL's replication (root; SNAPCTL=FILE)
+	dev/scripts/setup-packages iproute2:ip fio:fio libnbd-bin:nbdfuse postgresql:pgbench sqlite3:sqlite3 jq:jq
+	$(if $(SNAPCTL),,cargo build --release -p sustain-cli $(CARGO_FLAGS))
+	PATH=$$PATH:/usr/sbin dev/scripts/bench-native $(or $(SNAPCTL),$(TARGET_DIR)/release/snapctl) $(GUEST) $(PARTS)
 
 .PHONY: bench-tracking
 bench-tracking: setup ## Measure synchronous replies on kernels without write tracking (root; SNAPCTL=FILE)

@@ -69,6 +69,11 @@ fn guest_application_starts_and_keeps_its_writes_through_a_kill() {
     bed.run("exec app --container site -- sh -c 'echo kept > /data/index.html'");
     bed.kill(bed.primary());
     assert_eq!(get(&bed, SITE, "/"), "kept\n");
+    bed.run("service set app --yes --durability disk");
+    bed.until("a short write-back", || {
+        let mut check = bed.snapctl(bed.primary(), "exec app -- grep -w commit=1 /proc/mounts");
+        output(&mut check).ok()
+    });
 }
 
 #[test]

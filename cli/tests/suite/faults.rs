@@ -21,6 +21,7 @@ pub(crate) mod workload;
 
 use schedule::{Clients, parse_kinds};
 use settings::Settings;
+use sustain_node::config::DurabilityMode;
 use sustain_testkit::host::{Need, lacks};
 use workload::{List, Postgres};
 
@@ -66,7 +67,13 @@ fn guest_db_survives_the_nemesis() {
 #[test]
 #[ignore = "takes many minutes and needs the database guest; make test-faults DURABILITY=sync runs it"]
 fn guest_db_in_sync_mode_survives_the_nemesis() {
-    synchronous::check();
+    synchronous::check(DurabilityMode::Sync);
+}
+
+#[test]
+#[ignore = "takes hours and needs the database guest; make test-faults DURABILITY=disk runs it"]
+fn guest_db_in_disk_mode_survives_the_nemesis() {
+    synchronous::check(DurabilityMode::Disk);
 }
 
 #[test]

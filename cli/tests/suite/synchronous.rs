@@ -5,6 +5,7 @@ pub(crate) mod availability;
 pub(crate) mod commands;
 mod dead_guest;
 mod degraded;
+mod disk_mode;
 mod hot;
 mod limits;
 mod load;

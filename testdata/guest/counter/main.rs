@@ -1,5 +1,6 @@
 //! The guest's service: an HTTP counter that exists only in memory, so that a client can tell a resumed VM (same boot
 //! ID, count preserved) from a rebooted one.
+//! If the disk has the file `/data/count`, each count is synced to that first.
 //!
 //! It uses only the standard library, so `build` compiles it with plain `rustc`, statically linked.
 //!
@@ -17,6 +18,7 @@
 //!
 //! Port 7 is an [echo] service.
 
+mod count;
 mod echo;
 mod http;
 mod instant;
@@ -29,6 +31,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use count::Count;
 use http::{Head, Request, read_head, respond};
 use instant::Instantly;
 use load::Load;
@@ -47,7 +50,7 @@ const PAGE_BYTES: usize = 4_096;
 
 /// State shared by all connections.
 struct Service {
-    count: AtomicU64,
+    count: Mutex<Count>,
     boot_id: String,
     started: Instant,
     connections: AtomicUsize,
@@ -65,7 +68,7 @@ struct Service {
 fn main() -> io::Result<()> {
     let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     let service = Arc::new(Service {
-        count: AtomicU64::new(0),
+        count: Mutex::new(Count::open()),
         boot_id: boot_id.chars().filter(|c| c.is_ascii_hexdigit() || *c == '-').collect(),
         started: Instant::now(),
         connections: AtomicUsize::new(0),
@@ -148,8 +151,8 @@ fn answer(service: &Arc<Service>, request: &Request<'_>) -> (u16, String) {
         return (405, "{\"error\":\"only GET\"}".into());
     }
     match request.path {
-        "/count" => (200, state(service, service.count.fetch_add(1, SeqCst) + 1)),
-        "/peek" => (200, state(service, service.count.load(SeqCst))),
+        "/count" => count(service, 1),
+        "/peek" => count(service, 0),
         "/load" => load::set(service, request),
         "/instant" => instant::set(service, request),
         "/spin" => load::spin(service),
@@ -157,6 +160,13 @@ fn answer(service: &Arc<Service>, request: &Request<'_>) -> (u16, String) {
         "/clock" => (200, clock(service)),
         "/reboot" => reboot(),
         _ => (404, "{\"error\":\"only /count, /peek, /clock, /load, /instant, /spin, /sum and /reboot\"}".into()),
+    }
+}
+
+fn count(service: &Service, step: u64) -> (u16, String) {
+    match service.count.lock().map(|mut count| count.add(step)) {
+        Ok(Ok(count)) => (200, state(service, count)),
+        _ => (500, "{\"error\":\"the count cannot be stored\"}".into()),
     }
 }
 

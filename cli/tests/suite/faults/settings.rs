@@ -4,6 +4,8 @@ use std::fmt::Display;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
+use sustain_node::config::DurabilityMode;
+
 use super::schedule::{Clients, Kind, Target, all_kinds, parse_kinds};
 use crate::support::PROGRAM;
 
@@ -22,7 +24,7 @@ pub(super) struct Settings {
     pub(super) tolerance: Option<u8>,
     /// Whether the run directory is on the store's file system, and so fills up with it.
     pub(super) fill_run: bool,
-    pub(super) is_synchronous: bool,
+    pub(super) mode: DurabilityMode,
     pub(super) snapctl: PathBuf,
 }
 
@@ -37,7 +39,7 @@ impl Default for Settings {
             clients: None,
             tolerance: None,
             fill_run: false,
-            is_synchronous: false,
+            mode: DurabilityMode::Async,
             snapctl: variable("SNAPCTL", |path| std::fs::canonicalize(path)).unwrap_or(PROGRAM.into()),
         }
     }
@@ -65,7 +67,11 @@ impl Settings {
 
     /// The value of `--durability`.
     pub(super) fn durability(&self) -> &'static str {
-        if self.is_synchronous { "sync" } else { "async" }
+        self.mode.as_str()
+    }
+
+    pub(super) fn has_log(&self) -> bool {
+        self.mode != DurabilityMode::Async
     }
 }
 

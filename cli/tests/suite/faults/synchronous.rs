@@ -1,10 +1,12 @@
 //! The checker for synchronous mode: whatever a plain PostgreSQL or SMTP client was told must survive every fault,
 //! and so must its connection while its node is in contact with the quorum. Replies must also come in time.
+//! [`disk_mode`] has the rules that differ in disk mode.
 
 mod bridged;
 mod clients;
 mod commands;
 mod connections;
+mod disk_mode;
 mod footprint;
 mod gaps;
 mod ledger;
@@ -18,9 +20,10 @@ mod witness;
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use serde::Serialize;
+use sustain_node::config::DurabilityMode;
 use sustain_testkit::random::shuffle;
 
 use super::settings::{Settings, variable};
@@ -75,6 +78,7 @@ struct Summary {
     #[serde(flatten)]
     connections: Counts,
     lost_without_gate: Option<usize>,
+    file_systems_checked: usize,
     safe_tested: usize,
     false_safe: usize,
     longest_gap_ms: BTreeMap<&'static str, u128>,
@@ -94,8 +98,8 @@ struct Checker {
 }
 
 /// Runs the scenarios, prints the timeline and the summary, and panics if a rule was violated.
-pub(super) fn check() {
-    let settings = Settings { is_synchronous: true, fill_run: true, ..Settings::from_environment() };
+pub(super) fn check(mode: DurabilityMode) {
+    let settings = Settings { mode, fill_run: true, ..Settings::from_environment() };
     let faults: Vec<&str> = all_faults().map(|fault| fault.name).chain(["no-gate"]).collect();
     let scenarios = selection("SCENARIOS", &SCENARIOS).unwrap_or(SCENARIOS.map(String::from).into());
     let logs = tempfile::TempDir::with_prefix_in("sync-", env!("CARGO_TARGET_TMPDIR")).unwrap().keep();
@@ -125,7 +129,7 @@ fn selection(name: &str, known: &[&str]) -> Option<Vec<String>> {
 
 impl Checker {
     fn scenario(&mut self, scenario: &str, logs: &Path) -> Result<(), String> {
-        let bed = if scenario == "sites" {
+        let mut bed = if scenario == "sites" {
             let mut bed = setup::testbed(&THREE_SITES, &Postgres::Forwarded, &self.settings, logs);
             bed.note("scenario sites");
             setup::form_cluster(&mut bed, &THREE_SITES, &self.settings)?;
@@ -142,6 +146,7 @@ impl Checker {
             bed.start_nodes();
             bed
         };
+        bed.boot_time = (self.settings.mode == DurabilityMode::Disk).then_some(disk_mode::BOOT_TIME);
         bed.initialize()?;
         let mut trial = Trial::start(bed, (scenario == "uplink").then_some(uplink::MEGABITS));
         let result = self.rounds(&mut trial, scenario);
@@ -165,6 +170,9 @@ impl Checker {
     fn rounds(&mut self, trial: &mut Trial, scenario: &str) -> Result<(), String> {
         let mut faults = faults_of(scenario);
         faults.retain(|fault| self.is_selected(fault.name));
+        if trial.bed.is_disk_mode() {
+            faults.retain(disk_mode::applies);
+        }
         shuffle(&mut faults, self.settings.seed);
         trial.recover()?;
         let result = faults.iter().try_for_each(|fault| self.round(trial, fault));
@@ -188,9 +196,16 @@ impl Checker {
     fn round(&mut self, trial: &mut Trial, fault: &Fault) -> Result<(), String> {
         self.summary.faults += 1;
         let label = format!("fault {} ({})", self.summary.faults, fault.name);
+        let boot = disk_mode::boot_id(trial)?;
         let mut violations = Vec::from_iter(trial.inject(&label, fault.inject).err());
         let recovered = trial.recover();
-        violations.extend(self.judge_gaps(trial, fault));
+        let has_booted = recovered.is_ok() && disk_mode::boot_id(trial)? != boot;
+        let boot_time = if has_booted { disk_mode::BOOT_TIME } else { Duration::ZERO };
+        violations.extend(self.judge_gaps(trial, &Fault { gap_max: fault.gap_max + boot_time, ..*fault }));
+        if has_booted {
+            violations.extend(disk_mode::judge_boot(trial, fault).err());
+            self.summary.file_systems_checked += 1;
+        }
         if let Some(used) = trial.uplink_used.take() {
             self.summary.uplink_used_percent.insert(fault.name, used);
         }
@@ -206,23 +221,29 @@ impl Checker {
 
     /// Records the longest gap since the fault was injected, and describes it if it exceeds the fault's bound.
     fn judge_gaps(&mut self, trial: &Trial, fault: &Fault) -> Option<String> {
-        let [rows, mail] = Protocol::ALL.map(|protocol| trial.gaps().longest(protocol, Instant::now()));
-        trial.bed.note(&format!("  longest gaps: {rows:.2?} for PostgreSQL, {mail:.2?} for SMTP"));
-        let gap = rows.max(mail);
+        let longest = |protocol: &Protocol| (*protocol, trial.gaps().longest(*protocol, Instant::now()));
+        let gaps: BTreeMap<_, _> = Protocol::of(&trial.bed).iter().map(longest).collect();
+        trial.bed.note(&format!("  longest gaps: {gaps:.2?}"));
+        let gap = gaps.into_values().max().unwrap();
         let longest_ms = self.summary.longest_gap_ms.entry(fault.name).or_default();
         *longest_ms = gap.as_millis().max(*longest_ms);
         (gap > fault.gap_max)
             .then(|| format!("a client had no reply for {gap:.2?}; the bound is {:?}", fault.gap_max))
     }
 
-    /// Disables the output gate, and requires that the checker then finds lost writes of each protocol.
+    /// Disables the output gate, or in disk mode the flushes, and requires that the checker then finds lost writes.
     fn control(&mut self, trial: &mut Trial, before: Tally) -> Result<(), String> {
         trial.kill(&[0, 1, 2]);
-        trial.bed.has_output_gate = false;
+        // A lease ends too soon for the slow exchange of a message.
+        let (switch, mut undetected) = if trial.bed.is_disk_mode() {
+            ("SUSTAIN_TEST_IGNORE_FLUSHES", vec![Protocol::Postgres, Protocol::Sqlite])
+        } else {
+            ("SUSTAIN_TEST_NO_OUTPUT_GATE", vec![Protocol::Postgres, Protocol::Smtp])
+        };
+        trial.bed.test_switch = Some(switch);
         trial.recover()?;
-        let mut undetected = Protocol::ALL.to_vec();
         for _ in 0..CONTROL_ATTEMPTS {
-            trial.inject("control without the output gate", nemesis::isolate_then_kill)?;
+            trial.inject(&format!("control with {switch}"), nemesis::isolate_then_kill)?;
             trial.recover()?;
             for finding in trial.verify()? {
                 trial.bed.note(&format!("  found: {finding}"));
@@ -234,6 +255,6 @@ impl Checker {
                 return Ok(());
             }
         }
-        Err(format!("without the output gate, the checker found no loss for {undetected:?}"))
+        Err(format!("with {switch}, the checker found no loss for {undetected:?}"))
     }
 }

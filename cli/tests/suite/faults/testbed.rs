@@ -39,8 +39,10 @@ pub(super) struct Testbed {
     pub(super) dhcp: Option<Process>,
     /// The node that votes, but neither runs the service nor has clients.
     pub(super) witness: Option<u8>,
-    /// Whether daemons that start from now on hold a synchronous service's output.
-    pub(super) has_output_gate: bool,
+    /// The variable with which daemons that start from now on break their guarantee.
+    pub(super) test_switch: Option<&'static str>,
+    /// The time allowed for the boot that follows a failover. It is set only in disk mode.
+    pub(super) boot_time: Option<Duration>,
     pub(super) logs: PathBuf,
 }
 
@@ -56,7 +58,7 @@ impl Testbed {
         set_environment(&mut add);
         add.args(["--json", "service", "add", SERVICE, "--tolerance", &tolerance.to_string()]);
         // Released versions lack the option.
-        if settings.is_synchronous {
+        if settings.has_log() {
             add.args(["--durability", settings.durability()]);
         }
         workload.define(&mut add, &cluster.directory().join("service"));
@@ -90,7 +92,8 @@ impl Testbed {
             sites: None,
             dhcp: None,
             witness: None,
-            has_output_gate: true,
+            test_switch: None,
+            boot_time: None,
             logs,
         }
     }
@@ -149,8 +152,8 @@ impl Testbed {
     pub(super) fn start_node(&mut self, node: u8) {
         let mut command =
             self.disks[usize::from(node)].wrap(&self.network().command(node, &self.cluster.programs[0]));
-        if !self.has_output_gate {
-            command.env("SUSTAIN_TEST_NO_OUTPUT_GATE", "1");
+        if let Some(variable) = self.test_switch {
+            command.env(variable, "1");
         }
         let log = self.log_file(&format!("{}.log", name(node)));
         self.cluster.try_spawn_with(node, command, log).unwrap();
@@ -195,7 +198,7 @@ impl Testbed {
 
     pub(super) fn snapctl(&self, node: u8, arguments: &[&str]) -> Result<Value, String> {
         let mut command = run_of("timeout".as_ref());
-        command.arg(self.workload.recovery_timeout().as_secs().to_string()).arg(&self.cluster.programs[0]);
+        command.arg(self.patience().as_secs().to_string()).arg(&self.cluster.programs[0]);
         command.arg("--json").args(arguments).arg("--config").arg(self.cluster.config(node.into()));
         // Only the commands for keys read the store, and the others must work while its disk hangs.
         if arguments[0] == "key" {
@@ -217,12 +220,21 @@ impl Testbed {
         Ok(self.snapctl(node, &["status"])?["services"][0].clone())
     }
 
+    pub(super) fn is_disk_mode(&self) -> bool {
+        self.boot_time.is_some()
+    }
+
+    /// The time allowed for each step of a recovery.
+    fn patience(&self) -> Duration {
+        self.workload.recovery_timeout() + self.boot_time.unwrap_or_default()
+    }
+
     pub(super) fn wait<T>(
         &self,
         what: &str,
         attempt: impl FnMut() -> Result<T, String>,
     ) -> Result<T, String> {
-        retry(self.workload.recovery_timeout(), what, attempt)
+        retry(self.patience(), what, attempt)
     }
 
     /// Waits until one node is the primary and all other PCs are its standbys, and returns that node.
@@ -300,7 +312,7 @@ pub(super) fn mount_disk(config: &Path, settings: &Settings) -> Disk {
     if settings.fill_run {
         move_to_disk(config, "run");
     }
-    let mount = if settings.is_synchronous { Disk::mount_ext4 } else { Disk::mount };
+    let mount = if settings.has_log() { Disk::mount_ext4 } else { Disk::mount };
     mount(config.with_file_name("disk"))
 }
 

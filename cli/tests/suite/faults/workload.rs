@@ -123,12 +123,29 @@ pub(crate) fn copy_database_disk(directory: &Path) -> PathBuf {
     directory.join("disk.raw")
 }
 
+/// Replays the journal of an ext4 image, and requires that nothing else needs a repair.
+pub(crate) fn check_file_system(image: &Path, offset: u64) -> Result<(), String> {
+    // Exit code 1 of the replay only says that it has changed the image.
+    let script =
+        r#"PATH=$PATH:/usr/sbin; e2fsck -p -E journal_only "$0" >&2 || [ $? = 1 ]; e2fsck -fn "$0" >&2"#;
+    let mut command = Command::new("sh");
+    command.args(["-ec", script]).arg(format!("{}?offset={offset}", image.display()));
+    sustain_testkit::process::output(&mut command).map(drop).map_err(|error| format!("e2fsck: {error}"))
+}
+
 impl Workload for Postgres {
     fn define(&self, add: &mut Command, directory: &Path) {
         match self {
-            Self::Forwarded => {
-                add.args(["--forward", "5432", "--forward", "8080:80", "--forward", "2525:25"])
-            }
+            Self::Forwarded => add.args([
+                "--forward",
+                "5432",
+                "--forward",
+                "8080:80",
+                "--forward",
+                "2525:25",
+                "--forward",
+                "5433",
+            ]),
             Self::Bridged => add.args(LAN),
         };
         add.arg("--disk").arg(copy_database_disk(directory));
@@ -169,6 +186,13 @@ pub(super) struct Connection {
 }
 
 impl Connection {
+    /// Connects to SQLite's shell in the database guest. `timeout` applies to each response.
+    pub(super) fn to_sqlite(node: Ipv4Addr, timeout: Duration) -> io::Result<Self> {
+        let stream = TcpStream::connect_timeout(&(node, 5433).into(), timeout)?;
+        stream.set_read_timeout(Some(timeout))?;
+        Ok(Self { stream: BufReader::new(Box::new(stream)), process: None })
+    }
+
     fn request(&mut self, request: &str) -> io::Result<String> {
         self.stream.get_mut().write_all(format!("{request}\n").as_bytes())?;
         let mut reply = String::new();
@@ -176,7 +200,7 @@ impl Connection {
         if reply.pop() == Some('\n') { Ok(reply) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
     }
 
-    fn execute(&mut self, request: &str, acknowledgement: &str) -> io::Result<()> {
+    pub(super) fn execute(&mut self, request: &str, acknowledgement: &str) -> io::Result<()> {
         let reply = self.request(request)?;
         if reply == acknowledgement { Ok(()) } else { Err(io::Error::other(reply)) }
     }

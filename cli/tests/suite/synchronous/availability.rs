@@ -29,7 +29,7 @@ pub(crate) fn in_namespaces(test: fn()) {
 }
 
 /// Starts nodes that each have their own file system, and moves this thread to the last node's machine.
-fn start(nodes: u8, uplink_megabits: u32, mount: fn(PathBuf) -> Disk) -> (Cluster, Vec<Disk>) {
+pub(super) fn start(nodes: u8, uplink_megabits: u32, mount: fn(PathBuf) -> Disk) -> (Cluster, Vec<Disk>) {
     let mut cluster = Cluster::planned_in_network(&std::env::temp_dir(), nodes).unwrap();
     let mut disks = Vec::new();
     for node in 0..nodes {
@@ -48,7 +48,7 @@ fn start(nodes: u8, uplink_megabits: u32, mount: fn(PathBuf) -> Disk) -> (Cluste
 }
 
 impl Counter {
-    fn verdict(&self, node: usize) -> Value {
+    pub(super) fn verdict(&self, node: usize) -> Value {
         self.admin(node, "/v1/status").map_or(Value::Null, |status| status["verdicts"][0].clone())
     }
 

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::{Counter, SERVICE};
 
 /// Appends its revision to a file. An odd revision then destroys the service's data in memory and on disk, and fails.
-const APPLY: &str = r#"#!/bin/sh
+pub(super) const APPLY: &str = r#"#!/bin/sh
 revision=$((0x$1))
 grep -qx $revision /data/applied || echo $revision >> /data/applied
 [ $((revision % 2)) = 0 ] || { rm /data/file; killall counter; }
@@ -16,7 +16,11 @@ sleep 2
 [ -e /data/file ] || { echo "the database is damaged" >&2; exit 1; }
 "#;
 
-fn update(counter: &Counter, node: usize, revision: u64) -> impl FnOnce(&Counter) -> Value + use<> {
+pub(super) fn update(
+    counter: &Counter,
+    node: usize,
+    revision: u64,
+) -> impl FnOnce(&Counter) -> Value + use<> {
     counter.post(
         node,
         "/v1/update",

@@ -65,7 +65,7 @@ pub(in crate::faults) fn form_cluster(
     }
     let mut create = command_at(bed, scenario.primary);
     create.args(["service", "create", SERVICE, "--durability", settings.durability()]);
-    create.args(["--timeout", if settings.is_synchronous { "10m" } else { "45s" }, "--config"]);
+    create.args(["--timeout", if settings.has_log() { "10m" } else { "45s" }, "--config"]);
     create.arg(bed.cluster.config(scenario.primary.into()));
     bed.workload.define(&mut create, &bed.cluster.directory().join("service"));
     json_output(&mut create).map_err(|error| format!("`service create`: {error}"))?;

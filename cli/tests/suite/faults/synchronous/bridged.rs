@@ -49,6 +49,7 @@ pub(super) fn testbed(settings: &Settings, logs: &Path) -> Result<Testbed, Strin
     let mut create = run_of(&bed.cluster.programs[0]);
     create.args(["--json", "service", "create", SERVICE, "--timeout", "10m", "--config"]);
     create.arg(bed.cluster.config(0));
+    create.args(["--durability", settings.durability()]);
     bed.workload.define(&mut create, &bed.cluster.directory().join("service"));
     json_output(&mut create).map_err(|error| format!("`service create`: {error}"))?;
     Ok(bed)

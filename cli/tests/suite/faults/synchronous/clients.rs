@@ -1,4 +1,4 @@
-//! Plain PostgreSQL and SMTP clients, one of each for every PC.
+//! Plain PostgreSQL, SMTP and SQLite clients, one of each for every PC.
 
 use std::io::{self, Read};
 use std::net::{Ipv4Addr, TcpStream};
@@ -32,6 +32,8 @@ const ECHO_NUMBERS: usize = 1_500;
 /// An SMTP client then opens a new connection, so that faults also meet connections that are opening or closing.
 const MESSAGES_PER_CONNECTION: usize = 8;
 
+const SQLITE_ROWS: &str = "SELECT group_concat(value, ' ') FROM writes";
+
 /// How long a client pauses after a row and after a message.
 #[derive(Clone, Copy)]
 pub(super) struct Pauses {
@@ -62,7 +64,7 @@ impl Clients {
         let mut clients = Self { ledger, connections, gaps, stop, threads: Vec::new() };
         clients.connections.lock().are_direct = bed.is_bridged();
         for node in bed.pcs() {
-            for protocol in Protocol::ALL {
+            for &protocol in Protocol::of(bed) {
                 let client = Client {
                     id: (node, protocol),
                     pauses,
@@ -111,6 +113,7 @@ impl Client {
             self.connections.lock().open(self.id, opened);
             let result = match self.id.1 {
                 Protocol::Postgres => self.insert_rows(address),
+                Protocol::Sqlite => self.insert_sqlite_rows(address),
                 Protocol::Smtp => self.send_mail(address),
             };
             if let Err(error) = result {
@@ -151,13 +154,36 @@ impl Client {
             self.replied(Duration::ZERO);
             let oldest = value.saturating_sub(READ_BACK_VALUES);
             let query = format!("SELECT string_agg(value::text, ' ') FROM writes WHERE value >= {oldest};");
-            let values = connection.query(&query)?;
-            self.ledger.lock().record_read(&values);
+            self.read_back(&mut connection, &query, oldest)?;
             if writes % WRITES_PER_ECHO == 0 {
                 self.replied(Duration::ZERO);
                 self.echo(&mut connection, value)?;
             }
             self.replied(self.pauses.row);
+        }
+        Ok(())
+    }
+
+    fn insert_sqlite_rows(&self, address: Ipv4Addr) -> io::Result<()> {
+        let mut connection = Connection::to_sqlite(address, RESPONSE_TIMEOUT)?;
+        while !self.is_stopped() {
+            let insert = |value| format!("INSERT INTO writes VALUES ({value}); SELECT 'ok';");
+            let value = self.write(|value| connection.execute(&insert(value), "ok"))?;
+            self.replied(self.pauses.row);
+            let oldest = value.saturating_sub(READ_BACK_VALUES);
+            self.read_back(&mut connection, &format!("{SQLITE_ROWS} WHERE value >= {oldest};"), oldest)?;
+            self.replied(self.pauses.row);
+        }
+        Ok(())
+    }
+
+    /// Runs a query for the values from `oldest` on. It must return all that any client had been told before.
+    fn read_back(&self, connection: &mut Connection, query: &str, oldest: usize) -> io::Result<()> {
+        let told = self.ledger.lock().told_from(self.id.1, oldest);
+        let values = connection.query(query)?;
+        self.ledger.lock().record_read(&values);
+        if let Some(missing) = told.iter().find(|value| !values.contains(value)) {
+            self.connections.lock().violations.push(format!("a stale read of {:?} lacks {missing}", self.id));
         }
         Ok(())
     }
@@ -183,6 +209,11 @@ impl Client {
         }
         smtp.quit()
     }
+}
+
+/// All values in the SQLite database.
+pub(super) fn sqlite_rows(address: Ipv4Addr) -> io::Result<Vec<usize>> {
+    Connection::to_sqlite(address, RESPONSE_TIMEOUT)?.query(&format!("{SQLITE_ROWS};"))
 }
 
 /// The values of the messages that Postfix has delivered.

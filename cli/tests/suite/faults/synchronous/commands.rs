@@ -51,7 +51,8 @@ fn on_stale_pc(trial: &mut Trial, nodes @ [fresh, stale, witness]: [u8; 3]) -> R
     stale_pc(trial, nodes)?;
     operator(trial, &[stale.into(), witness.into()]).try_everything();
     let silence = trial.expect_silence_because(&[stale], |status| status["fallback"].is_object());
-    operator(trial, &[stale.into()]).in_turn(&[TO_SYNC]);
+    let mode = if trial.bed.is_disk_mode() { "disk" } else { "sync" };
+    operator(trial, &[stale.into()]).in_turn(&[&TO_SYNC.replace("sync", mode)]);
     trial.gaps().restart(Instant::now());
     silence?;
     expect_no_removal(trial, &[stale, witness], fresh)?;

@@ -13,6 +13,8 @@ use sustain_node::config::ServiceConfig;
 use super::ledger::Protocol;
 use crate::faults::testbed::name;
 
+const BROKE: &str = "broke after";
+
 /// The node through which a client connects, and its protocol.
 pub(super) type ClientId = (u8, Protocol);
 
@@ -89,14 +91,20 @@ impl Connections {
         self.counts.broken += 1;
         let state = if open.is_answered { "an established" } else { "a new" };
         let (node, error) = (name(node), error.chars().take(200).collect::<String>());
-        self.violations.push(format!(
-            "{state} connection of {protocol:?} through {node} broke after {age:.1?}: {error}"
-        ));
+        self.violations
+            .push(format!("{state} connection of {protocol:?} through {node} {BROKE} {age:.1?}: {error}"));
     }
 
     /// Records that a connection has delivered wrong bytes, which no fault excuses.
     pub(super) fn corrupted(&mut self, (node, protocol): ClientId) {
         self.violations.push(format!("a connection of {protocol:?} through {} changed data", name(node)));
+    }
+
+    /// Forgets the unreported connections that have broken, because the guest has booted.
+    pub(super) fn excuse_breaks(&mut self) {
+        let before = self.violations.len();
+        self.violations.retain(|violation| !violation.contains(BROKE));
+        self.counts.broken -= before - self.violations.len();
     }
 
     pub(super) fn begin_fault(&mut self) {

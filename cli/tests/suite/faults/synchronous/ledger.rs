@@ -6,14 +6,24 @@ use std::ops::AddAssign;
 
 use serde::Serialize;
 
+use crate::faults::testbed::Testbed;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Protocol {
     Postgres,
     Smtp,
+    Sqlite,
 }
 
 impl Protocol {
-    pub(super) const ALL: [Self; 2] = [Self::Postgres, Self::Smtp];
+    /// The protocols of a testbed's clients.
+    pub(super) fn of(bed: &Testbed) -> &'static [Self] {
+        if bed.is_disk_mode() {
+            &[Self::Postgres, Self::Smtp, Self::Sqlite]
+        } else {
+            &[Self::Postgres, Self::Smtp]
+        }
+    }
 }
 
 /// One attempt to write. Its index in the ledger is the value written, so values are unique.
@@ -93,9 +103,13 @@ impl Ledger {
 
     /// The values that every read from now on must return, except those already counted as lost.
     pub(super) fn told(&self, protocol: Protocol) -> BTreeSet<usize> {
+        self.told_from(protocol, 0)
+    }
+
+    pub(super) fn told_from(&self, protocol: Protocol, oldest: usize) -> BTreeSet<usize> {
         let is_told =
             |it: &Entry| it.protocol == protocol && (it.is_acknowledged || it.is_read) && !it.is_lost;
-        (0..self.entries.len()).filter(|value| is_told(&self.entries[*value])).collect()
+        (oldest..self.entries.len()).filter(|value| is_told(&self.entries[*value])).collect()
     }
 
     /// Compares a complete read with what had been told before it began.

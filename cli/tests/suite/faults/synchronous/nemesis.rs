@@ -188,8 +188,9 @@ pub(super) fn isolate_then_kill(trial: &mut Trial, [primary, first, second]: [u8
     let next = trial.ledger().entries.len();
     let is_answered = |protocol| trial.is_acknowledged(next, primary, protocol);
     // The verdict shows whether it did.
-    let _ =
-        retry(UNGATED_TIMEOUT, "writes", || ensure(Protocol::ALL.into_iter().all(is_answered), String::new));
+    let _ = retry(UNGATED_TIMEOUT, "writes", || {
+        ensure(Protocol::of(&trial.bed).iter().copied().all(is_answered), String::new)
+    });
     trial.kill(&[primary]);
     trial.expect_service(&[first, second])
 }

@@ -9,7 +9,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use sustain_testkit::http;
 
-use super::clients::{Clients, Pauses, delivered, is_greeted};
+use super::clients::{Clients, Pauses, delivered, is_greeted, sqlite_rows};
 use super::connections::Connections;
 use super::footprint::Meter;
 use super::gaps::Gaps;
@@ -156,10 +156,19 @@ impl Trial {
         let next = self.ledger().entries.len();
         let pcs = self.bed.pcs();
         let node = pcs[next % pcs.len()];
-        let [rows, mail] = Protocol::ALL.map(|protocol| self.ledger().told(protocol));
-        let (read_rows, read_mail) = (self.bed.read(node)?, self.read_mail(node, &mail, next)?);
+        let [rows, mail] = [Protocol::Postgres, Protocol::Smtp].map(|protocol| self.ledger().told(protocol));
+        let read_rows = self.bed.read(node)?;
+        let mut read_mail = self.read_mail(node, &mail, next)?;
         self.bed.note(&format!("  read {} rows and {} messages", read_rows.len(), read_mail.len()));
         let mut findings = self.ledger().judge(Protocol::Postgres, &rows, &read_rows);
+        if self.bed.is_disk_mode() {
+            // After any power cut, Postfix repeats the deliveries that it had not removed from its queue.
+            read_mail.sort_unstable();
+            read_mail.dedup();
+            let told = self.ledger().told(Protocol::Sqlite);
+            let read = self.bed.as_client(node, sqlite_rows).map_err(|error| format!("SQLite: {error}"))?;
+            findings.extend(self.ledger().judge(Protocol::Sqlite, &told, &read));
+        }
         findings.extend(self.ledger().judge(Protocol::Smtp, &mail, &read_mail));
         Ok(findings)
     }
@@ -198,7 +207,8 @@ impl Trial {
     pub(super) fn expect_service(&self, nodes: &[u8]) -> Result<(), String> {
         let next = self.ledger().entries.len();
         let nodes = if self.bed.is_bridged() { self.bed.pcs() } else { self.bed.pcs_among(nodes) };
-        let mut clients = nodes.iter().flat_map(|node| Protocol::ALL.map(|protocol| (*node, protocol)));
+        let mut clients =
+            nodes.iter().flat_map(|node| Protocol::of(&self.bed).iter().map(|protocol| (*node, *protocol)));
         clients.try_for_each(|(node, protocol)| {
             self.bed.wait(&format!("a write of {protocol:?} through {}", name(node)), || {
                 ensure(self.is_acknowledged(next, node, protocol), || "none was acknowledged".into())
@@ -221,6 +231,9 @@ impl Trial {
         gives_reason: impl Fn(&Value) -> bool,
     ) -> Result<(), String> {
         let next = self.ledger().entries.len();
+        if self.bed.is_disk_mode() {
+            std::thread::sleep(super::disk_mode::LEASE);
+        }
         let guest = self.guest;
         let probe =
             |node: &u8| self.bed.spawn_client(*node, move |address| is_greeted(guest, address, SILENCE));
@@ -282,7 +295,7 @@ impl Trial {
         let next = self.ledger().entries.len();
         let is_served =
             || ensure(self.ledger().entries[next..].iter().any(|it| it.is_acknowledged), String::new);
-        if retry(SURVIVAL_TIMEOUT, "a write", is_served).is_err() {
+        if retry(SURVIVAL_TIMEOUT + self.bed.boot_time.unwrap_or_default(), "a write", is_served).is_err() {
             self.false_safe += 1;
             return Err(format!(
                 "{} said \"safe\", but the loss of {} stopped the service",

@@ -100,6 +100,7 @@ pub(super) fn testbed(settings: &Settings, logs: &Path) -> Result<Testbed, Strin
     let mut create = run_of(&bed.cluster.programs[0]);
     create.args(["--json", "service", "create", SERVICE, "--memory", "4G", "--outbound", "--timeout", "10m"]);
     create.args(["--forward", &UPLOAD_PORT.to_string(), "--config"]).arg(bed.cluster.config(0));
+    create.args(["--durability", settings.durability()]);
     bed.workload.define(&mut create, &bed.cluster.directory().join("service"));
     let origin = bed.network().at(2, || TcpListener::bind(("0.0.0.0", ORIGIN_PORT)).unwrap());
     std::thread::scope(|scope| {
