@@ -550,8 +550,11 @@ pub(crate) const BACKLOG_BYTES_MIN: u64 = 192 << 10;
 /// The backlog on the fastest link. A replica queues most of that while it syncs.
 pub(crate) const BACKLOG_BYTES_MAX: u64 = 12 << 20;
 
-/// The saved chunks that a primary keeps in disk mode: 16 MiB. A guest rewrites few blocks soon, such as a journal's.
+/// The saved chunks that a voter keeps in disk mode: 16 MiB. A guest rewrites few blocks soon, such as a journal's.
 pub(crate) const DISK_CACHED_CHUNKS_MAX: usize = 256;
+
+/// How long an update, a rollback or a deletion in disk mode waits for the guest to sync.
+pub(crate) const GUEST_SYNC_PATIENCE: Duration = Duration::from_secs(30);
 
 /// The least that a write in disk mode is admitted at once, and the size into which QEMU divides larger requests. QEMU
 /// sends 16 requests at a time and takes turns among all, so a small write does not wait for whole large ones.

@@ -40,6 +40,11 @@ impl<T> Mirror<T> {
         Self { overlay, passed: VecDeque::from([start]) }
     }
 
+    /// Keeps at most this many of the chunks that a stored snapshot has.
+    pub fn shrink_cache(&mut self, chunks_max: usize) {
+        self.overlay.shrink_cache(chunks_max);
+    }
+
     /// Whether the replay has passed this snapshot, and still keeps its chunks.
     #[must_use]
     pub fn has(&self, snapshot: Held) -> bool {

@@ -35,6 +35,7 @@ pub(crate) mod synchronous;
 pub(crate) mod throttle;
 mod timing;
 mod view;
+pub(crate) mod write_back;
 
 #[cfg(test)]
 mod tests;

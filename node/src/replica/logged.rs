@@ -13,6 +13,7 @@ use sustain_proto::wire::SnapshotSummary;
 use sustain_proto::{Held, KeyId, RegionName, ServiceName, chunk_bytes_at};
 use sustain_store::internal::{LoggedChunks, offer_chunks, shrink_idle_cache};
 use sustain_store::{SnapshotReader, Store, error_chain};
+use sustain_vmdriver::REGION_RAM;
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
@@ -74,7 +75,12 @@ fn replay(
     let stored = Held { term: start.term, seq: start.seq };
     let mirror = earlier.unwrap_or_else(|| Mirror::new(stored, &regions));
     let offer = |chunks| offer_chunks(store, key, chunks).ok();
-    Ok(mirror.advance((stored, &regions), entries, &mut Stored { store, reader, key: None }, offer)?)
+    let mut mirror =
+        mirror.advance((stored, &regions), entries, &mut Stored { store, reader, key: None }, offer)?;
+    if regions.iter().all(|region| region.name.as_str() != REGION_RAM) {
+        mirror.shrink_cache(limits::DISK_CACHED_CHUNKS_MAX);
+    }
+    Ok(mirror)
 }
 
 #[derive(Clone)]

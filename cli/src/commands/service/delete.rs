@@ -18,8 +18,8 @@ use crate::target::Selection;
 /// Delete a created service from the cluster
 ///
 /// The service stops on all nodes, after a last snapshot. Its snapshots stay for seven days, during which `service
-/// undelete` resumes it where it stopped. Run the command on any node that has the cluster secret. It needs a majority
-/// of the nodes; the others follow when they return.
+/// undelete` resumes it where it stopped, or boots it in disk mode. Run the command on any node that has the cluster
+/// secret. It needs a majority of the nodes; the others follow when they return.
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_CODES)]
 pub(crate) struct DeleteArgs {

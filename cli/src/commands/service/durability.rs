@@ -7,6 +7,7 @@ use sustain_node::internal::routes::{self, Get};
 use sustain_node::internal::{NodeReport, ServiceReport, exit};
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
+use sustain_proto::wire::PowerState;
 
 use crate::client::{CallError, Client};
 use crate::output::Output;
@@ -68,7 +69,7 @@ pub(super) fn warn_of_small_cluster(client: &Client, output: &Output) -> Result<
 pub(super) fn await_switch(
     client: &Client,
     name: &ServiceName,
-    mode: DurabilityMode,
+    (former, mode): (DurabilityMode, DurabilityMode),
     timeout: Option<Duration>,
     output: &Output,
 ) -> Result<(), Failure> {
@@ -89,7 +90,11 @@ pub(super) fn await_switch(
     let mut is_announced = false;
     loop {
         let node = client.status()?;
-        if !node.service(name).is_some_and(is_pending) {
+        // Only an established primary tells whether the voters have its guest's memory.
+        let is_stopped = node.service(name).is_none_or(|it| it.health.power == Some(PowerState::Stopped));
+        let has_primary = is_stopped || node.verdict(name).is_some_and(|verdict| verdict.is_serving);
+        let is_known = has_primary || former != DurabilityMode::Disk || mode != DurabilityMode::Sync;
+        if is_known && !node.service(name).is_some_and(is_pending) {
             return Ok(());
         }
         if began.elapsed() >= timeout.unwrap_or(SWITCH_TIMEOUT) {

@@ -347,7 +347,7 @@ pub(super) fn run(args: SetArgs, selection: &Selection, output: &Output) -> Resu
         ));
     }
     if let Some(mode) = args.durability {
-        await_switch(&client, name, mode, args.timeout, output)?;
+        await_switch(&client, name, (old.settings().durability(), mode), args.timeout, output)?;
     }
     if let Some(seed) = &seed {
         if let Some(outcome) = client.post(routes::REPLACE_SEED, seed)? {

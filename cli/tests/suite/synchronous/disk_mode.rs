@@ -98,9 +98,10 @@ fn guest_keeps_its_connections_in_a_move_and_each_promise_in_a_switch() {
 
 #[test]
 #[ignore = "make test-sync runs it"]
-fn guest_boots_for_a_drill_a_rollback_and_a_failed_update() {
+fn guest_syncs_before_commands_save_its_disk_and_boots_when_they_restore_it() {
     let counter = create(Cluster::start(3, &[]));
     let (pinned, _) = counter.read("/count");
+    counter.shell("echo pinned > /data/file");
     counter.run(&["pin", &format!("{SERVICE}@latest"), "--name", "before"]);
     let drill = counter.try_at(1, &["drill", SERVICE]).unwrap();
     assert!(drill["answer_ms"].is_u64(), "{drill}");
@@ -119,6 +120,10 @@ fn guest_boots_for_a_drill_a_rollback_and_a_failed_update() {
 
     counter.run(&["rollback", SERVICE, "--yes", "--to", "before"]);
     assert_eq!(counter.read("/peek").0, pinned);
+    assert_eq!(counter.shell("cat /data/file; echo last > /data/new"), "pinned\n");
+    counter.run(&["service", "delete", SERVICE, "--yes"]);
+    counter.run(&["service", "undelete", SERVICE]);
+    assert_eq!(counter.shell("cat /data/new"), "last\n");
 }
 
 #[test]

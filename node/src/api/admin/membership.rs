@@ -215,10 +215,17 @@ async fn hand_over(state: &Arc<AdminState>, peer: &Peer, handovers: Vec<MoveCall
         let handle = state.handle_of(&call.service)?;
         let moving = move_service(state.clone(), call).await;
         let moving = moving.map_err(|failure| still_primary(peer, handle.name(), &failure.error))?;
-        if timeout(limits::REMOVAL_HANDOVER_TIMEOUT, wait_until_durable(state, &handle, moving.id))
+        while timeout(limits::REMOVAL_HANDOVER_TIMEOUT, wait_until_durable(state, &handle, moving.id))
             .await
             .is_err()
         {
+            // The primary bounds the time for which it sends a guest's memory.
+            if ServiceReport::of(&handle)
+                .await
+                .is_some_and(|it| it.health.disk_only && it.health.handing_over)
+            {
+                continue;
+            }
             let what = format!(
                 "{} was not removed: {} is not durable on {} yet",
                 peer.name, moving.service, moving.to

@@ -90,6 +90,11 @@ impl HandOver {
         Self { is_last: true, deadline_ms: now_ms + URGENT_MS, ..self }
     }
 
+    /// Halves the time for replication, because a stopping node has used the rest to prepare its guest.
+    pub(crate) fn hurry(&mut self, now_ms: u64) {
+        self.deadline_ms = self.deadline_ms.min(now_ms + REPLICATION_MS / 2);
+    }
+
     /// Delays the last round until [`HandOver::target_ready`], within a bound.
     pub(crate) const fn awaiting_target(self, now_ms: u64) -> Self {
         Self { target_until_ms: now_ms + TARGET_MS, ..self }

@@ -26,10 +26,7 @@ impl Driver {
         let is_silent = outcome.as_ref().is_err_and(|failure| !failure.is_answer);
         let is_hindered =
             self.throttle().is_some() || (self.cx.problems.has(Symptom::Output) && self.has_snapshot());
-        // A handover in disk mode may shut the guest down.
-        let may_be_down =
-            self.operations.holds_clients() || (self.handover.is_active() && self.is_disk_only());
-        let is_excused = (is_silent && is_hindered) || (outcome.is_err() && may_be_down);
+        let is_excused = (is_silent && is_hindered) || (outcome.is_err() && self.operations.holds_clients());
         let lives_elsewhere = term.is_none() && self.primary_bits().has(Symptom::Probe);
         let Some(prober) = &mut self.prober else { return };
         if is_excused {

@@ -79,6 +79,7 @@ impl Driver {
             self.interrupt_operation();
             self.handover.retiring = Some(done);
             self.route_clients(None);
+            self.vm.send(VmCommand::SyncGuest);
             self.save(true);
         }
     }
@@ -162,6 +163,9 @@ impl Driver {
     pub(super) fn end_preparation(&mut self, has_memory: bool) {
         let Some((circumstances, _)) = self.handover.prepared.take() else { return };
         let mut departure = Departure::begin(self.cx.now_ms(), &self.machine, circumstances);
+        if !circumstances.may_stay {
+            departure.rounds.hurry(self.cx.now_ms());
+        }
         if !has_memory {
             departure.rounds.target_ready();
         }

@@ -180,6 +180,7 @@ impl Driver {
 
     /// The first snapshot that includes all that the service has done so far.
     pub(super) fn mark(&mut self) -> Result<Held, String> {
+        self.vm.signals().request_sync();
         let mut next = None;
         if self.machine.serves() && !self.handover.is_committing() {
             next = self.machine.primary_term().zip(self.vm.next_seq()).map(|(term, seq)| Held { term, seq });

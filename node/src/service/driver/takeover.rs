@@ -123,7 +123,7 @@ impl Driver {
     pub(super) fn cold_boot(&mut self, term: Term) -> ColdBoot {
         // The memory that a log leads to may hold acknowledged writes. Disk mode promises only those on the disk.
         let is_allowed =
-            (self.policy.cold_boot && !self.machine.has_log()) || !self.policy.durability.saves_memory();
+            self.policy.cold_boot && !(self.machine.has_log() && self.policy.durability.saves_memory());
         let automatic = self.takeover.attempts.begin(self.cx.now_ms(), &self.machine, is_allowed);
         if self.machine.order_options(term).cold_boot {
             self.takeover.attempts.boots_cold("an operator ordered it".to_owned());

@@ -15,6 +15,7 @@ pub(crate) struct Signals {
     /// The connections whose last bytes went to the guest.
     unanswered: AtomicUsize,
     is_unsettled: AtomicBool,
+    wants_sync: AtomicBool,
     durable_seq: Mutex<Option<u64>>,
     pub(crate) log: Arc<SharedLog>,
 }
@@ -49,6 +50,15 @@ impl Signals {
     /// Whether the last bytes of some connection went to the guest.
     pub(crate) fn has_unanswered(&self) -> bool {
         self.unanswered.load(Ordering::SeqCst) > 0 || self.log.gateway().is_some_and(|it| it.has_unanswered())
+    }
+
+    /// Asks that the guest syncs before its next snapshot, if that will lack its memory.
+    pub(crate) fn request_sync(&self) {
+        self.wants_sync.store(true, Ordering::SeqCst);
+    }
+
+    pub(crate) fn take_sync_request(&self) -> bool {
+        self.wants_sync.swap(false, Ordering::SeqCst)
     }
 
     /// Peers have come or gone.

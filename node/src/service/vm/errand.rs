@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use sustain_store::error_chain;
 use sustain_vmdriver::{GuestAgent, GuestCommand, Vm};
@@ -33,14 +33,14 @@ impl Script {
          mount -o remount,commit=5 /data",
     );
 
-    /// Runs the script on a thread of its own, which returns whether it has succeeded.
-    pub(super) fn start(self, vm: &mut dyn Vm) -> Option<JoinHandle<bool>> {
+    /// Runs the script on a thread of its own. Returns none if the guest has no agent.
+    pub(super) fn start(self, vm: &mut dyn Vm, timeout: Duration) -> Option<Attempt> {
         let agent: Arc<dyn GuestAgent> = vm.guest_agent().ok()?;
         let command = GuestCommand {
             program: "sh".to_owned(),
             arguments: vec!["-c".to_owned(), self.0.to_owned()],
             environment: Vec::new(),
-            deadline: ATTEMPT_TIMEOUT,
+            deadline: timeout,
         };
         let run = move || {
             let exit =
@@ -48,7 +48,22 @@ impl Script {
             tracing::debug!(script = self.0, ?exit, "a command in the guest has ended");
             exit.is_ok_and(|exit| exit.code == Some(0))
         };
-        thread::Builder::new().name("errand".to_owned()).spawn(run).ok()
+        let thread = thread::Builder::new().name("errand".to_owned()).spawn(run).ok()?;
+        Some(Attempt { thread, deadline: Instant::now() + timeout })
+    }
+}
+
+/// One run of a script. Its thread returns whether the script has succeeded.
+#[derive(Debug)]
+pub(super) struct Attempt {
+    thread: JoinHandle<bool>,
+    deadline: Instant,
+}
+
+impl Attempt {
+    /// Whether the script is still running, and has time left.
+    pub(super) fn is_awaited(&self) -> bool {
+        !self.thread.is_finished() && Instant::now() < self.deadline
     }
 }
 
@@ -70,8 +85,8 @@ impl Errand {
         let again = |script: Script| Self::Due { script, at_ms: now_ms + RETRY_MS };
         *self =
             match std::mem::replace(self, Self::Done) {
-                Self::Due { script, at_ms } if now_ms >= at_ms => match script.start(vm) {
-                    Some(thread) => Self::Running { script, thread },
+                Self::Due { script, at_ms } if now_ms >= at_ms => match script.start(vm, ATTEMPT_TIMEOUT) {
+                    Some(Attempt { thread, .. }) => Self::Running { script, thread },
                     None => again(script),
                 },
                 Self::Running { script, thread } if thread.is_finished() => {

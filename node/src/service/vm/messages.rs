@@ -52,6 +52,8 @@ pub(crate) enum VmCommand {
     Save {
         last: bool,
     },
+    /// Let a guest in disk mode write its cache back.
+    SyncGuest,
     /// Prepare a guest in disk mode for a handover.
     PrepareToLeave(Patience),
     /// Undo that preparation.

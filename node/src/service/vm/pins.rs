@@ -42,7 +42,7 @@ impl Worker {
     /// Takes a snapshot and pins it. The guest then stays paused, unless that fails.
     pub(super) fn pin(&mut self, occasion: Occasion) -> Result<(), String> {
         if occasion == Occasion::Update {
-            self.running()?.sync_guest();
+            self.sync_guest();
         }
         let position = self.save_paused()?;
         match self.set_pin(occasion, position) {

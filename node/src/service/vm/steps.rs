@@ -132,7 +132,7 @@ impl Worker {
         let old = self.find(to)?;
         // If the peers cannot supply it, the VM is left alone.
         self.restorer(RestoreMode::AsSaved).gather(old).map_err(text)?;
-        self.running()?.sync_guest();
+        self.sync_guest();
         let Position { term, seq, .. } = self.save_paused()?;
         self.report(VmReport::Frozen(Held { term, seq }));
         Ok(())

@@ -217,6 +217,7 @@ impl Worker {
                 running.renew(term).into_iter().for_each(|report| self.report(report));
             }
             VmCommand::Snapshot { token } => {
+                self.signals.request_sync();
                 let outcome = self.take_snapshot();
                 self.report(VmReport::SnapshotDone { token, outcome });
             }
@@ -238,6 +239,7 @@ impl Worker {
                 Slot::Running(running) => running.prepare_to_leave(patience),
                 _ => self.report(VmReport::ReadyToLeave { has_memory: false }),
             },
+            VmCommand::SyncGuest => self.sync_guest(),
             VmCommand::CancelLeaving => {
                 if let Slot::Running(running) = &mut self.vm {
                     running.cancel_leaving();
@@ -581,12 +583,26 @@ impl Worker {
         outcome
     }
 
-    fn supervise(&mut self) {
+    /// Lets a guest in disk mode write its cache back, for a limited time. Checkpoints and snapshots continue.
+    pub(super) fn sync_guest(&mut self) {
         let Slot::Running(running) = &mut self.vm else { return };
-        // First, because clients wait for it.
+        let Some(sync) = running.start_sync(limits::GUEST_SYNC_PATIENCE) else { return };
+        while sync.is_awaited() && !self.cancelled.load(Ordering::Acquire) {
+            self.advance_log();
+            thread::sleep(limits::SAVING_POLL);
+        }
+    }
+
+    fn advance_log(&mut self) {
+        let Slot::Running(running) = &mut self.vm else { return };
         let mut reports = Vec::new();
         running.advance_log(&mut reports);
         reports.into_iter().for_each(|report| self.report(report));
+    }
+
+    fn supervise(&mut self) {
+        // First, because clients wait for it.
+        self.advance_log();
         let Slot::Running(running) = &mut self.vm else { return };
         if let Some(how) = running.exited() {
             let term = running.term();

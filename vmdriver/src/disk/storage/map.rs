@@ -264,6 +264,13 @@ fn count(bytes: &[u8]) -> (u64, u64) {
     (ones(LOWER_BITS), ones(!LOWER_BITS))
 }
 
+/// The number of bytes at the start that have this value. Each cut scans kilobytes, so they are compared in blocks.
+fn leading_count(bytes: &[u8], value: u8) -> usize {
+    let block = [value; 128];
+    let whole = bytes.chunks(block.len()).take_while(|chunk| **chunk == block).count() * block.len();
+    whole + bytes[whole..].iter().take_while(|byte| **byte == value).count()
+}
+
 /// The iterator of [`Map::runs`]. It ends after an error.
 pub(crate) struct Runs<'a> {
     map: &'a Map,
@@ -296,7 +303,7 @@ impl Runs<'_> {
             2 => Unit::Zero,
             _ => return Err(damaged(&self.map.path, "marks a unit as both data and zero")),
         };
-        let uniform = bytes.iter().take_while(|byte| **byte == LOWER_BITS * state as u8).count() as u64;
+        let uniform = leading_count(bytes, LOWER_BITS * state as u8) as u64;
         Ok((state, ((byte + uniform) * UNITS_PER_BYTE).max(at + 1)))
     }
 }

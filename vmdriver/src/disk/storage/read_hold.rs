@@ -3,7 +3,7 @@
 //! The node renews the ration every few milliseconds. A node that is late therefore delays the guest, and does not let
 //! it run ahead. A ration expires, so that the guest can still read while the node's thread is busy for long.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::time::Instant;
 
 use parking_lot::{Condvar, Mutex};
@@ -22,6 +22,8 @@ pub(crate) struct ReadHold {
     renewed: Condvar,
     /// The number of waiting reads. It changes only while the ration is locked.
     waiting: AtomicUsize,
+    /// The size into which the client divides larger reads.
+    part_bytes: AtomicU32,
 }
 
 impl ReadHold {
@@ -37,9 +39,14 @@ impl ReadHold {
         self.waiting.load(Ordering::Relaxed) > 0
     }
 
+    /// Makes reads of exactly this size count as large, because the client divides larger ones into them.
+    pub(crate) fn expect_parts_of(&self, bytes: u32) {
+        self.part_bytes.store(bytes, Ordering::Relaxed);
+    }
+
     /// Waits until a read of this size may proceed.
     pub(crate) fn admit(&self, bytes: u32) {
-        if bytes < HELD_READ_BYTES_MIN {
+        if bytes < HELD_READ_BYTES_MIN && bytes != self.part_bytes.load(Ordering::Relaxed) {
             return;
         }
         let mut ration = self.ration.lock();

@@ -9,8 +9,7 @@
 //! Loading has the guarantee of disk mode, and draining that of synchronous mode. A resumed guest begins with its
 //! memory covered, because that may be the only place of a write which an earlier mode has promised to keep.
 
-use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use sustain_proto::internal::Capability;
 use sustain_store::internal::capabilities;
@@ -18,8 +17,9 @@ use sustain_store::internal::capabilities;
 use super::throttling::BootHold;
 use super::{Activity, Phase, Running};
 use crate::limits;
-use crate::service::vm::errand::{Errand, Script};
-use crate::service::vm::messages::Start;
+use crate::logic::write_back::WriteBackWait;
+use crate::service::vm::errand::{Attempt, Errand, Script};
+use crate::service::vm::messages::{Start, VmReport};
 use crate::service::vm::recorder::Extent;
 
 /// The unsent memory with which loading ends. Clients wait for it once.
@@ -31,11 +31,8 @@ const HANDOVER_BYTES_MAX: u64 = 32 << 20;
 /// Loading gives up on reaching [`FEW_BYTES`] after it has sent the memory this many times.
 const PASSES_MAX: u64 = 2;
 
-/// How long a guest without a working agent gets to write its cache back. Linux needs 35 s by default.
-const WRITE_BACK_MS: u64 = 40_000;
-
-/// How long a command waits for the guest to sync before it saves the disk.
-const SYNC_PATIENCE: Duration = Duration::from_secs(30);
+/// How long a requested snapshot waits for the guest to sync. No other snapshot can begin meanwhile.
+const SYNC_PATIENCE: Duration = Duration::from_secs(3);
 
 #[derive(Debug)]
 pub(super) enum Coverage {
@@ -50,7 +47,7 @@ pub(super) enum Coverage {
     Draining {
         period: u64,
         sync: Errand,
-        until_ms: u64,
+        wait: WriteBackWait,
     },
 }
 
@@ -115,7 +112,7 @@ impl Running {
     }
 
     /// Takes the next step towards the coverage that the mode and a handover call for.
-    pub(super) fn advance_coverage(&mut self) {
+    pub(super) fn advance_coverage(&mut self, reports: &mut Vec<VmReport>) {
         let is_running = self.activity == Activity::On && !matches!(self.boot_hold, BootHold::Until(_));
         if self.phase != Phase::Serving || !is_running || self.leaving.has_ordered_shutdown() {
             return;
@@ -145,30 +142,33 @@ impl Running {
                     self.cover_disk(period);
                 }
             }
-            (Some(present), Coverage::Draining { period, sync, until_ms }) if *period == present => {
+            (Some(present), Coverage::Draining { period, sync, wait }) if *period == present => {
                 sync.advance(now_ms, &mut *self.vm);
-                let is_drained = match sync {
-                    Errand::Done => true,
-                    Errand::Running { .. } => false,
-                    Errand::Due { .. } => now_ms >= *until_ms,
-                };
-                if is_drained && self.may_change_regions() {
+                let has_synced = matches!(sync, Errand::Done);
+                let has_waited = matches!(sync, Errand::Due { .. })
+                    && wait.is_over(now_ms, self.throttle.cause(now_ms).is_some());
+                if (has_synced || has_waited) && self.may_change_regions() {
+                    if has_waited {
+                        let what = "the guest has no agent that runs `sync`, so disk mode relies on its own write-back";
+                        reports.push(VmReport::Warning(what.to_owned()));
+                    }
                     self.cover_disk(present);
                 }
             }
             (Some(period), _) => {
                 let sync = Errand::new(Script::SYNC);
-                self.coverage = Coverage::Draining { period, sync, until_ms: now_ms + WRITE_BACK_MS };
+                self.coverage = Coverage::Draining { period, sync, wait: WriteBackWait::default() };
             }
         }
     }
 
-    /// Keeps the appliance's write-back short for as long as only its disk is protected.
+    /// Keeps the appliance's write-back short in disk mode.
     fn adjust_write_back(&mut self) {
         if !self.is_appliance {
             return;
         }
-        let short_since = self.coverage.has_cuts().then(|| self.vm.kernel_state().resets);
+        let short_since = (self.coverage.has_cuts() || self.log().disk_period().is_some())
+            .then(|| self.vm.kernel_state().resets);
         let write_back = &mut self.write_back;
         if short_since != write_back.short_since && !matches!(write_back.errand, Errand::Running { .. }) {
             let script =
@@ -190,20 +190,30 @@ impl Running {
         }
     }
 
-    /// Asks the guest to write its cache back if the next snapshot will lack its memory, and waits for a limited time.
-    pub(in crate::service::vm) fn sync_guest(&mut self) {
-        if !self.coverage.has_cuts() {
+    /// Asks a running guest to write its cache back, if its next snapshot will lack its memory.
+    pub(in crate::service::vm) fn start_sync(&mut self, timeout: Duration) -> Option<Attempt> {
+        if !self.coverage.has_cuts() || self.phase != Phase::Serving {
+            return None;
+        }
+        Script::SYNC.start(&mut *self.vm, timeout)
+    }
+
+    /// Lets the guest sync before a snapshot without its memory, if a pin, an export or a mark waits for that.
+    pub(super) fn sync_on_request(&mut self) {
+        if !self.coverage.has_cuts() || !self.takes_checkpoints() {
             return;
         }
-        let Some(thread) = Script::SYNC.start(&mut *self.vm) else { return };
-        let deadline = Instant::now() + SYNC_PATIENCE;
-        let interrupted = self.settings.interrupted.clone();
-        let wait = || {
-            while !thread.is_finished() && Instant::now() < deadline && !interrupted.load(Ordering::Acquire) {
+        // A request that arrives from now on misses the sync, and must therefore get a later snapshot.
+        self.publish_next(self.next_seq().saturating_add(1));
+        if !self.settings.signals.take_sync_request() {
+            return;
+        }
+        let Some(sync) = self.start_sync(SYNC_PATIENCE) else { return };
+        // Without the sync, the snapshot still has all that disk mode promises.
+        let _ = self.beside_checkpoints(|| {
+            while sync.is_awaited() {
                 std::thread::sleep(limits::SAVING_POLL);
             }
-        };
-        // Without the sync, the snapshot still has all that disk mode promises.
-        let _ = self.beside_checkpoints(wait);
+        });
     }
 }

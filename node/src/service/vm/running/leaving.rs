@@ -37,6 +37,10 @@ impl Leaving {
         matches!(self, Self::SendingMemory { .. } | Self::WithMemory)
     }
 
+    const fn expects_power_off(self) -> bool {
+        self.has_ordered_shutdown() || matches!(self, Self::Recalled)
+    }
+
     pub(super) const fn has_ordered_shutdown(self) -> bool {
         matches!(self, Self::ShuttingDown { .. } | Self::WithoutMemory)
     }
@@ -47,7 +51,7 @@ impl Running {
     pub(in crate::service::vm) fn prepare_to_leave(&mut self, patience: Patience) {
         let now_ms = self.clock.now_ms();
         let Patience { memory_ms, shutdown_ms } = patience;
-        self.leaving = if self.leaving.has_ordered_shutdown() {
+        self.leaving = if self.leaving.expects_power_off() && self.coverage.has_cuts() {
             Leaving::ShuttingDown { until_ms: now_ms + shutdown_ms, request_ms: now_ms }
         } else {
             Leaving::SendingMemory { until_ms: now_ms + memory_ms, shutdown_ms }
@@ -56,7 +60,7 @@ impl Running {
 
     /// Undoes the preparation, because the service stays on this node.
     pub(in crate::service::vm) const fn cancel_leaving(&mut self) {
-        self.leaving = if self.leaving.has_ordered_shutdown() { Leaving::Recalled } else { Leaving::No };
+        self.leaving = if self.leaving.expects_power_off() { Leaving::Recalled } else { Leaving::No };
     }
 
     /// Returns true once if the guest has powered off for a handover that was cancelled.
@@ -82,7 +86,7 @@ impl Running {
                 let is_late = now_ms >= until_ms;
                 if self.activity != Activity::On
                     || !self.log().disk.is_disk_only()
-                    || (is_late && !self.coverage.has_cuts())
+                    || ((is_late || !self.log().durability().has_log()) && !self.coverage.has_cuts())
                 {
                     self.leaving = Leaving::WithMemory;
                     reports.push(VmReport::ReadyToLeave { has_memory: self.activity == Activity::On });

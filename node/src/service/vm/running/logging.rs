@@ -181,7 +181,7 @@ impl Running {
     pub(crate) fn advance_log(&mut self, reports: &mut Vec<VmReport>) {
         self.finish_saving(Duration::ZERO, reports);
         self.advance_leaving(reports);
-        self.advance_coverage();
+        self.advance_coverage(reports);
         if self.is_on_trial() || !self.is_checkpoint_due() {
             return;
         }

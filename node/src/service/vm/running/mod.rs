@@ -519,6 +519,7 @@ impl Running {
         reports: &mut Vec<VmReport>,
     ) -> Option<Result<u64, String>> {
         let (started, begun_ms) = (Instant::now(), self.observe());
+        self.sync_on_request();
         let outcome = match self.start_saving(started, begun_ms) {
             Ok(true) => return None,
             Ok(false) => self.try_snapshot(begun_ms, patience),

@@ -97,6 +97,7 @@ fn negotiate(mut stream: &UnixStream, volume: &Volume) -> io::Result<Option<Sess
     stream.read_exact(&mut flags)?;
     let mut handshake = Handshake::new(volume.bytes(), flags).map_err(violation)?;
     handshake.request_bytes_max = volume.hold.request_bytes_max()?;
+    volume.read_hold.expect_parts_of(handshake.request_bytes_max);
     loop {
         let mut head = [0; OPTION_HEAD_BYTES];
         stream.read_exact(&mut head)?;
