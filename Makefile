@@ -471,7 +471,7 @@ bench-failover: setup ## Measure failover, beside keepalived with a booting VM (
 
 .PHONY: bench-sync
 bench-sync: setup guest-bench ## Measure synchronous mode, beside PostgreSQL's own (root; PARTS=latency,wan, QUICK=1, SNAPCTL=FILE)
-	dev/scripts/setup-packages iproute2:ip nftables:nft postgresql-client:psql postgresql:pgbench
+	dev/scripts/setup-packages iproute2:ip nftables:nft postgresql-client:psql postgresql:pgbench curl:curl
 	$(if $(SNAPCTL),,cargo build --release -p sustain-cli $(CARGO_FLAGS))
 	cargo build --release $(CARGO_FLAGS) -p sustain-bench --example bench-sync --example bench-pause
 	rm -rf $(TARGET_DIR)/bench-sync

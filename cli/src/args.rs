@@ -13,7 +13,7 @@ use crate::exit_codes::EXIT_CODES;
 /// A service runs in a virtual machine on one node of a cluster, the primary. The primary takes frequent snapshots of
 /// its complete state and replicates them as deltas to the other nodes. If the primary fails, a standby restores the
 /// newest snapshot and takes over. In synchronous mode, replies also wait for a replicated log, so that a failover
-/// loses no acknowledged write.
+/// loses no acknowledged write. In disk mode, only the disk is replicated, and a failover boots the guest.
 ///
 /// Run `snapctl demo` to see a failover.
 #[derive(Debug, Parser)]

@@ -15,7 +15,7 @@ use crate::text;
 
 /// Test whether this node could take over a service now
 ///
-/// Restores the service on this node as a takeover would, with the log of a synchronous service, but isolated from
+/// Restores the service on this node as a takeover would, with its log in sync or disk mode, but isolated from
 /// clients and the network. It then runs the service's probe against it, and stops it. The running service is
 /// unaffected. Run this command on a standby. Set `drill-every` in the configuration to drill periodically; `snapctl
 /// status` shows the last result.
@@ -67,7 +67,7 @@ pub(super) fn describe(report: &DrillReport) -> String {
         None => "and kept running (not checked: it has no probe)".to_owned(),
     };
     format!(
-        "would resume from snapshot {seq}, which was {} old: {fetched}restored in {}, {answered}",
+        "would continue from snapshot {seq}, which was {} old: {fetched}restored in {}, {answered}",
         text::millis(*age_ms),
         text::millis(*restore_ms),
     )

@@ -20,7 +20,8 @@ use crate::text;
 /// The service gets the memory, disk, hardware and power state of the snapshot. Connections that the snapshot cannot
 /// continue are reset, including all that have carried data since. The state that the service leaves is pinned on every
 /// node, and a rollback to that pin undoes this one. A time selects the newest snapshot up to then, which may be much
-/// older; the command shows it before it asks. Run it at any node.
+/// older; the command shows it before it asks. Run it at any node. A snapshot of disk mode has no memory, so the guest
+/// boots.
 ///
 /// Example: snapctl rollback web --to '10m ago'
 #[derive(Debug, Args)]

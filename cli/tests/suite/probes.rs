@@ -11,28 +11,29 @@ use crate::faults::handicap::Handicap;
 use crate::merge::process_address;
 use crate::support::{Bench, PROGRAM};
 
-/// Queries the service as a client would, but fails for the address in the file `broken`.
+/// Queries the service as a client would, but fails for the address in the file `broken`, and for every
+/// address while `all-broken` exists.
 const PROBE: &str = r#"#!/bin/sh
 here=$(dirname "$0")
 [ "$(cat "$here/broken" 2>/dev/null)" != "$SUSTAIN_ADDRESS" ] || exit 7
+[ ! -e "$here/all-broken" ] || exit 8
 exec "$here/server" --ask "$SUSTAIN_ADDRESS"
 "#;
 
-/// Probes five times a second, so that a failure is detected in well under the default 15 s.
-fn probe_often(cluster: &Cluster, node: usize) {
+fn probe_every(cluster: &Cluster, node: usize, interval: &str) {
     let text = fs::read_to_string(cluster.config(node)).unwrap();
-    let often = text.replacen("interval = \"5s\"", "interval = \"200ms\"", 1);
-    assert_ne!(often, text);
-    fs::write(cluster.config(node), often).unwrap();
+    let changed = text.replacen("interval = \"5s\"", &format!("interval = \"{interval}\""), 1);
+    assert_ne!(changed, text);
+    fs::write(cluster.config(node), changed).unwrap();
 }
 
-fn start(programs: &Path) -> Cluster {
+fn start(programs: &Path, probe_interval: &str) -> Cluster {
     let probe = programs.join("works");
     fs::write(&probe, PROBE).unwrap();
     fs::set_permissions(&probe, fs::Permissions::from_mode(0o755)).unwrap();
     let option = format!("command:{}", probe.display());
     let mut cluster = planned_with(PROGRAM.as_ref(), programs, &["--probe", &option]);
-    (0..4).for_each(|node| probe_often(&cluster, node));
+    (0..4).for_each(|node| probe_every(&cluster, node, probe_interval));
     (0..4).for_each(|node| cluster.spawn(node));
     cluster
 }
@@ -41,6 +42,30 @@ fn start(programs: &Path) -> Cluster {
 #[test]
 fn a_service_that_fails_its_probe_moves_to_another_node() {
     fail_the_probe(None);
+}
+
+/// Regression: until its next probe, a successor called the service down and advised a forced reboot.
+#[test]
+fn a_successor_does_not_keep_the_failed_probe_of_the_former_primary() {
+    let bench = Bench::new();
+    let programs = example(&bench);
+    let mut cluster = start(&programs, "10m");
+    let primary = cluster.server(None);
+    count_durably(&cluster, primary);
+    let is_failing = |cluster: &Cluster, node: usize| {
+        Some(cluster.status(node)?.to_string().contains("fails probes through this node"))
+    };
+    // A standby probes once when it starts.
+    fs::write(programs.join("all-broken"), "").unwrap();
+    for node in (0..4).filter(|node| *node != primary) {
+        cluster.kill(node);
+        cluster.spawn(node as u8);
+        cluster.wait("a failed probe", || is_failing(&cluster, node)?.then_some(()));
+    }
+    fs::remove_file(programs.join("all-broken")).unwrap();
+    cluster.kill(primary);
+    let next = cluster.server(Some(primary));
+    cluster.wait("a passed probe", || (!is_failing(&cluster, next)?).then_some(()));
 }
 
 /// Regression: a snapshot was committed after the election had chosen its parent, which all nodes called a conflict.
@@ -53,7 +78,8 @@ fn the_successor_continues_from_a_snapshot_that_a_slow_disk_was_committing() {
 fn fail_the_probe(sync_delay: Option<Duration>) {
     let bench = Bench::new();
     let programs = example(&bench);
-    let cluster = start(&programs);
+    // A failure is detected in well under the default 15 s.
+    let cluster = start(&programs, "200ms");
     let primary = cluster.server(None);
     let (counted, id) = count_durably(&cluster, primary);
     let daemon = cluster.nodes[primary].as_ref().unwrap().id();

@@ -4,6 +4,7 @@
 //! A part that fails is reported, and the others still run. The last line of output is a JSON object with all figures.
 
 mod database;
+mod disk_mode;
 mod idle;
 mod native;
 #[expect(dead_code, reason = "the benchmark of scale uses more of it")]
@@ -33,7 +34,7 @@ pub(crate) type Outcome<T> = Result<T, Box<dyn Error>>;
 type Measure = fn(&Options, &mut Service<'_>, &mut Report) -> Outcome<()>;
 
 /// The parts that share one booted service, in the order in which they run.
-const SERVICE_PARTS: [(&str, Measure); 12] = [
+const SERVICE_PARTS: [(&str, Measure); 15] = [
     ("latency", speed::latency),
     ("pgbench", speed::pgbench),
     ("wan", speed::wan),
@@ -44,6 +45,9 @@ const SERVICE_PARTS: [(&str, Measure); 12] = [
     ("async-write", traffic::async_write),
     ("far", traffic::far),
     ("outage", outage::small),
+    ("disk", disk_mode::speed),
+    ("disk-wan", disk_mode::wan),
+    ("disk-outage", outage::in_disk_mode),
     ("docker", idle::docker),
     ("large", outage::large),
 ];

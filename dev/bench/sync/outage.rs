@@ -13,7 +13,7 @@ use crate::Outcome;
 use crate::database::TIMEOUT;
 use crate::options::Options;
 use crate::places::{NODES, Place};
-use crate::service::{NAME, Service};
+use crate::service::{Mode, NAME, Service};
 
 const OUTAGE_MS_MAX: f64 = 400.0;
 const REQUEST_PAUSE: Duration = Duration::from_millis(10);
@@ -49,6 +49,24 @@ pub(crate) fn large(options: &Options, service: &mut Service<'_>, report: &mut R
     Ok(())
 }
 
+/// Kills the primary in disk mode, and divides the outage into detection, takeover and the guest's boot.
+pub(crate) fn in_disk_mode(_: &Options, service: &mut Service<'_>, report: &mut Report) -> Outcome<()> {
+    service.logged(Mode::Disk, Place::Sites)?;
+    service.save()?;
+    let primary = service.primary()?;
+    let (gap_ms, killed_ms) = watch(service, (primary + 2) % NODES, |service| {
+        let killed_ms = UNIX_EPOCH.elapsed()?.as_millis() as f64;
+        service.cluster.kill(primary.into());
+        Ok(killed_ms)
+    })?;
+    let elected_ms = role_began_ms(service, "gathering", killed_ms)?;
+    let takeover_ms = role_began_ms(service, "server", killed_ms)? - elected_ms;
+    report.figure("outage_ms", gap_ms);
+    report.figure("detection_ms", elected_ms - killed_ms);
+    report.judge("takeover_ms", takeover_ms, Target::AtMost(1_000.0));
+    Ok(service.spawn(primary)?)
+}
+
 /// Returns the median outage of a move.
 fn measure(service: &mut Service<'_>, rounds: usize, report: &mut Report) -> Outcome<f64> {
     let [mut kills, mut detections, mut resumptions, mut moves, mut commands] = [const { Vec::new() }; 5];
@@ -70,7 +88,7 @@ fn measure(service: &mut Service<'_>, rounds: usize, report: &mut Report) -> Out
             service.cluster.kill(primary.into());
             Ok(killed_ms)
         })?;
-        let detection_ms = elected_ms(service, killed_ms)? - killed_ms;
+        let detection_ms = role_began_ms(service, "gathering", killed_ms)? - killed_ms;
         kills.push(gap_ms);
         detections.push(detection_ms);
         resumptions.push(gap_ms - detection_ms);
@@ -128,13 +146,13 @@ fn watch<T>(
     })
 }
 
-/// The wall-clock time at which the present primary began its takeover.
-fn elected_ms(service: &Service<'_>, since_ms: f64) -> Outcome<f64> {
+/// The wall-clock time at which the present primary took a role.
+fn role_began_ms(service: &Service<'_>, role: &str, since_ms: f64) -> Outcome<f64> {
     let (primary, mut after) = (service.primary()?, 0);
     loop {
         let events = service.cluster.admin(primary.into(), &format!("/v1/events?after={after}&wait_ms=0"))?;
         let events = events.as_array().ok_or("the events are not a list")?;
-        let is_takeover = |event: &&Value| event["event"] == "role" && event["to"] == "gathering";
+        let is_takeover = |event: &&Value| event["event"] == "role" && event["to"] == role;
         let mut times = events.iter().filter(is_takeover).filter_map(|event| event["time_ms"].as_f64());
         if let Some(time_ms) = times.find(|time_ms| *time_ms >= since_ms) {
             return Ok(time_ms);

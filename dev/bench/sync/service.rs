@@ -23,11 +23,28 @@ const HTTP_PORT: u16 = 8080;
 /// No snapshot falls into a measurement, so nothing is paused or sent.
 const UNREPLICATED: [&str; 4] = ["--durability", "async", "--interval", "1h"];
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Mode {
+    Async,
+    Disk,
+    Sync,
+}
+
+impl Mode {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Async => "async",
+            Self::Disk => "disk",
+            Self::Sync => "sync",
+        }
+    }
+}
+
 pub(crate) struct Service<'a> {
     pub(crate) cluster: Cluster,
     pub(crate) places: &'a Places,
     place: Place,
-    is_synchronous: bool,
+    mode: Mode,
     /// The median latency of a small write without replication, once it has been measured.
     pub(crate) unreplicated_ms: Option<f64>,
 }
@@ -47,7 +64,7 @@ impl<'a> Service<'a> {
             log_filter: std::env::var("SUSTAIN_BENCH_LOG").map_or("info", |filter| filter.leak()),
         })?;
         let mut service =
-            Self { cluster, places, place: Place::Loopback, is_synchronous: false, unreplicated_ms: None };
+            Self { cluster, places, place: Place::Loopback, mode: Mode::Async, unreplicated_ms: None };
         for node in 0..NODES {
             let path = service.cluster.config(node.into());
             let config = fs::read_to_string(&path)?;
@@ -127,13 +144,19 @@ impl<'a> Service<'a> {
         output(exec.args(["--", "sh", "-ec", script]))
     }
 
-    /// Switches to synchronous mode in a place. The nodes move by being killed together, which loses nothing.
     pub(crate) fn synchronous(&mut self, place: Place) -> Outcome<()> {
-        if !self.is_synchronous {
+        self.logged(Mode::Sync, place)
+    }
+
+    /// Switches to a mode that has a log, in a place. The nodes move by being killed together, which loses nothing.
+    pub(crate) fn logged(&mut self, mode: Mode, place: Place) -> Outcome<()> {
+        if self.mode == Mode::Async {
             // The default interval of one mode becomes that of the other.
             self.set(&["--interval", "1s"])?;
-            self.set(&["--durability", "sync"])?;
-            self.is_synchronous = true;
+        }
+        if self.mode != mode {
+            self.set(&["--durability", mode.name()])?;
+            self.mode = mode;
         }
         self.settle()?;
         if self.place != place {
@@ -149,16 +172,16 @@ impl<'a> Service<'a> {
     /// Switches a synchronous service to asynchronous mode, with that mode's default interval.
     pub(crate) fn asynchronous(&mut self) -> Outcome<()> {
         self.set(&["--durability", "async"])?;
-        self.is_synchronous = false;
+        self.mode = Mode::Async;
         self.settle()
     }
 
     /// Turns replication off, on loopback.
     pub(crate) fn unreplicated(&mut self) -> Outcome<()> {
-        if self.is_synchronous {
-            self.synchronous(Place::Loopback)?;
+        if self.mode != Mode::Async {
+            self.logged(self.mode, Place::Loopback)?;
             self.set(&UNREPLICATED)?;
-            self.is_synchronous = false;
+            self.mode = Mode::Async;
         }
         self.settle()
     }
@@ -171,10 +194,10 @@ impl<'a> Service<'a> {
             self.host(primary).run(|| http::get(web, "/", Duration::from_secs(30))?.text()).ok()
         };
         try_wait(TIMEOUT, "nginx", visit)?;
-        let mode = if self.is_synchronous { "sync" } else { "async" };
+        let has_log = self.mode != Mode::Async;
         let first = try_wait(TIMEOUT, "the mode and a snapshot", || {
             let status = self.status().ok()?;
-            let is_ready = status["durability"] == mode && status["log"].is_object() == self.is_synchronous;
+            let is_ready = status["durability"] == self.mode.name() && status["log"].is_object() == has_log;
             (is_ready && status["running_seq"].is_u64()).then_some(status)
         })?;
         let committed = first["log"]["committed_index"].as_u64();
@@ -186,7 +209,7 @@ impl<'a> Service<'a> {
             let voters =
                 status["log"]["voters"].as_array().into_iter().flatten().filter(|it| is_current(it)).count();
             let is_durable = status["durable_seq"].as_u64() >= first["running_seq"].as_u64();
-            let has_voters = !self.is_synchronous || voters == usize::from(NODES);
+            let has_voters = !has_log || voters == usize::from(NODES);
             (is_durable && has_voters && (0..NODES.into()).all(is_complete)).then_some(())
         })?)
     }

@@ -151,8 +151,8 @@ impl ServiceHandle {
 
     /// Queues an event that may be dropped when the inbox is full, such as a heartbeat.
     pub(crate) fn offer(&self, event: Input) {
-        if self.commands.try_send(Command::Input(event)).is_err() {
-            tracing::warn!(service = %self.name, "the service's task is overloaded or has ended; dropping an event");
+        if self.commands.try_send(Command::Input(event)).is_err() && !self.commands.is_closed() {
+            tracing::warn!(service = %self.name, "the service's task is overloaded; dropping an event");
         }
     }
 

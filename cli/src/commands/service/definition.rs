@@ -84,7 +84,7 @@ pub(crate) struct DefinitionArgs {
 
     /// Number of node losses that a durable snapshot survives, besides the primary [default: 1]
     ///
-    /// For a created service the default falls to 0 while only two nodes are reachable. With sync, the tolerance
+    /// For a created service the default falls to 0 while only two nodes are reachable. With sync or disk, it
     /// applies only to snapshots: replies wait for a majority of the voters, whatever its value.
     #[arg(long, value_name = "N")]
     tolerance: Option<u32>,

@@ -21,9 +21,9 @@ use super::host::{FREE, HostReport, port_state};
 use crate::target::store_of;
 use crate::text;
 
-/// Synchronous mode overrides what the types say about partitions.
+/// A mode with a log overrides what the types say about partitions.
 const SYNC_TYPE_WORDS: &str =
-    "in synchronous mode, only the side of a partition with a majority of the nodes serves";
+    "in synchronous mode and disk mode, only the side of a partition with a majority of the nodes serves";
 
 /// The report on a service, for text and JSON output.
 #[derive(Debug, Serialize)]
@@ -89,8 +89,10 @@ pub(super) fn explain(
     let vm = service.vm.as_ref();
     let disk = vm.and_then(|vm| inspect_image(vm.disk.as_deref()?).ok());
     let memory_bytes = vm.map(|vm| vm.memory.get().saturating_add(limits::QEMU_OVERHEAD_BYTES));
-    let first_snapshot_bytes_max =
-        vm.map(|vm| vm.memory.get().saturating_add(disk.as_ref().map_or(0, |disk| disk.allocated_bytes)));
+    let first_snapshot_bytes_max = vm.map(|vm| {
+        let saved_memory = if service.durability() == DurabilityMode::Disk { 0 } else { vm.memory.get() };
+        saved_memory.saturating_add(disk.as_ref().map_or(0, |disk| disk.allocated_bytes))
+    });
     let (nodes, nodes_needed) = (config.nodes.len(), peers_needed(service) + 1);
     problems.extend(lacks_secret(config, service).or_else(|| secret_problem(service)));
     problems.extend(merge_problem(service));
@@ -329,7 +331,11 @@ impl Explanation {
     /// Estimates the size of the first snapshot. Debian images with a mail server compressed to a third of their
     /// size. The amount of memory that the guest will have written is unknown.
     fn first_snapshot_estimate(&self) -> String {
-        let memory = "only the memory that the guest has written, compressed";
+        let memory = if self.durability == DurabilityMode::Disk {
+            "no memory"
+        } else {
+            "only the memory that the guest has written, compressed"
+        };
         match &self.disk {
             Some(disk) => {
                 format!(

@@ -30,7 +30,7 @@ pub(super) struct SpecArgs {
     #[arg(long, value_name = "TYPE")]
     machine: Option<String>,
 
-    /// Boot from the snapshot's disk where its memory cannot be restored, such as on another CPU (async only)
+    /// Boot from the snapshot's disk where its memory cannot be restored, such as on another CPU (not with sync)
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     cold_boot: Option<bool>,
 

@@ -54,7 +54,7 @@ pub(super) enum PowerCommand {
     /// Use it when `snapctl status` says that the service waits for it, and you know that the other nodes are down. If
     /// they still run the service, the two sides diverge, and you must choose one with `snapctl resolve` later.
     ///
-    /// A synchronous service is never taken over by a minority. If the other nodes are gone for good, run `snapctl
+    /// In sync or disk mode, a minority never takes over. If the other nodes are gone for good, run `snapctl
     /// remove` for each of them, and then, if the service still waits, this command with --accept-data-loss.
     ///
     /// Example: snapctl service take-over web
@@ -100,7 +100,7 @@ pub(super) struct TakeOverCommand {
     /// Service name
     service: ServiceName,
 
-    /// Continue a synchronous service from what the remaining nodes have; acknowledged writes may be lost
+    /// In sync or disk mode, continue from what the remaining nodes have; acknowledged writes may be lost
     ///
     /// Use it when the service waits for voters that were removed or have lost their data, or when its log cannot be
     /// replayed. It also works on a primary that waits for such voters. See docs/guide/durability.md.

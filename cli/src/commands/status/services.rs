@@ -116,7 +116,9 @@ impl Section<'_> {
         let date = self.report.date(*time_ms);
         let ago = self.report.ago(*time_ms);
         let place = if from == to { format!("restored on {to}") } else { format!("from {from} to {to}") };
-        Some(format!("last failover: {date} ({ago}), {place} after {}", text::millis(*outage_ms)))
+        let boot =
+            if self.service.health.durability == DurabilityMode::Disk { ", not counting a boot" } else { "" };
+        Some(format!("last failover: {date} ({ago}), {place} after {}{boot}", text::millis(*outage_ms)))
     }
 
     fn problems(&self) -> Vec<String> {

@@ -87,7 +87,7 @@ impl Disk {
     }
 
     /// Fills the file system and keeps it full, as a runaway log file would.
-    pub(super) fn fill(&mut self) {
+    pub(crate) fn fill(&mut self) {
         let usage = rustix::fs::statvfs(self.outside_path()).unwrap();
         let mut file =
             File::options().create(true).append(true).open(self.outside_path().join("filler")).unwrap();
@@ -112,7 +112,7 @@ impl Disk {
     }
 
     /// Undoes `fill`, if the file system is full.
-    pub(super) fn free(&mut self) {
+    pub(crate) fn free(&mut self) {
         let Some((stop, thread)) = self.filler.take() else { return };
         drop(stop);
         thread.join().unwrap();

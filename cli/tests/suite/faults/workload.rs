@@ -125,11 +125,14 @@ pub(crate) fn copy_database_disk(directory: &Path) -> PathBuf {
 
 /// Replays the journal of an ext4 image, and requires that nothing else needs a repair.
 pub(crate) fn check_file_system(image: &Path, offset: u64) -> Result<(), String> {
-    // Exit code 1 of the replay only says that it has changed the image.
-    let script =
-        r#"PATH=$PATH:/usr/sbin; e2fsck -p -E journal_only "$0" >&2 || [ $? = 1 ]; e2fsck -fn "$0" >&2"#;
+    // e2fsck forgets an offset when it reopens the image after the replay, so it gets a copy of the partition.
+    // Exit code 1 of the replay only says that it has changed the copy.
+    let script = r#"PATH=$PATH:/usr/sbin; trap 'rm -f "$0.part"' EXIT
+        dd if="$0" of="$0.part" bs=1M skip="$1" iflag=skip_bytes conv=sparse status=none
+        e2fsck -p -E journal_only "$0.part" >&2 || [ $? = 1 ]
+        e2fsck -fn "$0.part" >&2"#;
     let mut command = Command::new("sh");
-    command.args(["-ec", script]).arg(format!("{}?offset={offset}", image.display()));
+    command.args(["-ec", script]).arg(image).arg(offset.to_string());
     sustain_testkit::process::output(&mut command).map(drop).map_err(|error| format!("e2fsck: {error}"))
 }
 

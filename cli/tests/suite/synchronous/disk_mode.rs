@@ -169,6 +169,23 @@ fn guest_on_a_slow_uplink_answers_beside_bulk_writes_and_never_from_a_deposed_pr
     });
 }
 
+/// Regression: the guest's shutdown used up the reserve, so it could not be saved and stayed paused on the full node.
+#[test]
+#[ignore = "make test-sync runs it"]
+fn guest_leaves_a_disk_that_stays_full() {
+    in_namespaces(|| {
+        let (cluster, mut disks) = start(3, 1_000, Disk::mount);
+        let counter = create(cluster);
+        let load = counter.load(&[2]);
+        counter.expect_service(&load, &[2]);
+        disks[0].fill();
+        counter.until("a successor", || counter.find_primary(1..3));
+        counter.expect_service(&load, &[2]);
+        disks[0].free();
+        counter.wait_until_safe();
+    });
+}
+
 /// Returns how many counts a primary acknowledges and then loses, when its voters stop and it dies.
 fn counts_lost_with(ignore_flushes: &str) -> u64 {
     let mut cluster = Cluster::planned(3, &[]);

@@ -47,7 +47,8 @@ pub(super) fn outage(vitals: &Sample, Primary { name, power, conditions, .. }: &
         let next = "Check the cable and the switch. The guest moves as soon as a standby has a link.";
         down(&format!("{name} has no link to the guest's LAN."), next)
     } else if conditions.has(Symptom::Unhealthy) {
-        let next = "See the cause on that node. `snapctl service restart SERVICE --force` reboots it.";
+        let next = "Wait if the guest is booting, and otherwise see the cause on that node. \
+                    `snapctl service restart SERVICE --force` reboots it, and loses what it has not synced.";
         down(&format!("It fails its probe on {name}, or has panicked."), next)
     } else {
         return None;

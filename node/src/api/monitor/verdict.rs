@@ -401,7 +401,7 @@ fn pace(vitals: &Sample, primary: &str) -> Option<String> {
             ));
         }
         // The cause is reported for a while after the pace has recovered.
-        _ if actual == wanted => return None,
+        _ if actual == wanted || interval_ms < vitals.interval_ms => return None,
         PaceCause::Cpu => format!("the processors of {primary}"),
         PaceCause::Disk => format!("the disk of {primary}"),
         PaceCause::Replication => "replication".to_owned(),

@@ -223,8 +223,14 @@ pub(crate) fn must_leave_disk(now_ms: u64, machine: &Machine, fault: &DiskFault)
         DiskFault::Hung { seconds } => has_log || *seconds >= ASYNC_HUNG_SECONDS,
         DiskFault::Failed(_) => true,
     };
+    is_hopeless && can_continue_elsewhere(now_ms, machine)
+}
+
+/// Whether the other nodes can run the service without this node's disk.
+pub(crate) fn can_continue_elsewhere(now_ms: u64, machine: &Machine) -> bool {
+    let has_log = machine.is_logging();
     let is_ready = machine.views(now_ms).any(|(_, view)| view.readiness.obstacle.is_none());
     let has_quorum = !has_log || 2 * machine.healthy_peers(now_ms) > machine.config.peers.len() + 1;
     let has_state = machine.views(now_ms).any(|(_, view)| !view.tips.is_empty());
-    is_hopeless && is_ready && has_quorum && has_state
+    is_ready && has_quorum && has_state
 }

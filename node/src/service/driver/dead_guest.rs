@@ -34,6 +34,9 @@ impl Driver {
             return;
         }
         let judgement = prober.finished(&mut self.cx, &self.vm, term, &outcome);
+        if term.is_none() && outcome.is_err() && self.machine.state().leading_term().is_some() {
+            prober.probe_at_once();
+        }
         if let Some(probed) = term.or_else(|| prober.remote_term()) {
             let is_alive = !is_silent || lives_elsewhere || judgement.is_some_and(Judgement::is_alive);
             self.revival.probed(now_ms, probed, is_alive);

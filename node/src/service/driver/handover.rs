@@ -15,11 +15,21 @@ use crate::service::output::Target;
 use crate::service::types::Symptom;
 use crate::service::vm::VmCommand;
 
+/// How long a guest on a full disk gets to continue on the freed reserve.
+const RESERVE_MS: u64 = 3_000;
+
+/// A handover that begins when a guest in disk mode is ready for it, or else at `until_ms`.
+#[derive(Debug, Clone, Copy)]
+struct Preparation {
+    circumstances: Circumstances,
+    since_ms: u64,
+    until_ms: u64,
+}
+
 /// The driver's state for giving the service up.
 #[derive(Debug, Default)]
 pub(super) struct Handover {
-    /// The handover that begins when a guest in disk mode is ready for it, or else at this time.
-    prepared: Option<(Circumstances, u64)>,
+    prepared: Option<Preparation>,
     current: Option<Departure>,
     /// Is signalled when the handover of a node that shuts down has ended.
     shutdown: Option<oneshot::Sender<()>>,
@@ -33,7 +43,7 @@ impl Handover {
     /// The standby to which the service is being moved.
     fn target(&self) -> Option<NodeId> {
         match &self.prepared {
-            Some((circumstances, _)) => circumstances.target,
+            Some(preparation) => preparation.circumstances.target,
             None => self.current.as_ref()?.target,
         }
     }
@@ -150,7 +160,8 @@ impl Driver {
             let has_quorum = self.cx.log.backlog().is_some();
             let patience = Patience::of(circumstances, has_quorum, self.cx.problems.has(Symptom::LanLink));
             if self.vm.send(VmCommand::PrepareToLeave(patience)) {
-                self.handover.prepared = Some((circumstances, now_ms + patience.total_ms()));
+                let until_ms = now_ms + patience.total_ms();
+                self.handover.prepared = Some(Preparation { circumstances, since_ms: now_ms, until_ms });
                 return;
             }
         }
@@ -161,7 +172,7 @@ impl Driver {
 
     /// Begins the handover of a guest in disk mode, whose successor resumes it if the log `has_memory`.
     pub(super) fn end_preparation(&mut self, has_memory: bool) {
-        let Some((circumstances, _)) = self.handover.prepared.take() else { return };
+        let Some(Preparation { circumstances, .. }) = self.handover.prepared.take() else { return };
         let mut departure = Departure::begin(self.cx.now_ms(), &self.machine, circumstances);
         if !circumstances.may_stay {
             departure.rounds.hurry(self.cx.now_ms());
@@ -175,12 +186,18 @@ impl Driver {
 
     /// Takes the next step of a handover, if one is due.
     pub(super) fn advance_handover(&mut self) {
-        if let Some((circumstances, until_ms)) = self.handover.prepared {
+        if let Some(Preparation { circumstances, since_ms, until_ms }) = self.handover.prepared {
             if self.machine.role() != Role::Server || self.cx.now_ms() >= until_ms {
                 self.end_preparation(false);
             } else if circumstances.target.is_some_and(|target| !self.machine.reaches(&target)) {
                 // The guest must not be shut down for a target that is gone.
                 self.abort_handover();
+            } else if self.local.is_stalled
+                && self.cx.now_ms() >= since_ms + RESERVE_MS
+                && self.may_leave_full_disk()
+            {
+                // The guest cannot complete its shutdown.
+                self.leave_full_disk();
             }
             return;
         }
@@ -204,6 +221,10 @@ impl Driver {
                 }
             }
             Step::Resign { is_committed } => self.step_down(is_committed),
+            Step::Stay if self.may_leave_full_disk() => {
+                self.handover.current = None;
+                self.leave_full_disk();
+            }
             Step::Stay => self.abort_handover(),
             Step::Done => {
                 self.handover.current = None;

@@ -122,6 +122,9 @@ impl Driver {
                 _ => Beginning::Boot,
             };
             prober.restart(now_ms, term, beginning);
+            if is_takeover && self.cx.problems.has(Symptom::Unhealthy) {
+                prober.probe_at_once();
+            }
         }
         if !self.local.awaits_remainder() {
             self.replicate();

@@ -5,7 +5,7 @@ use tokio::sync::oneshot;
 
 use super::Driver;
 use crate::logic::Input;
-use crate::logic::handover::departure::must_leave_disk;
+use crate::logic::handover::departure::{can_continue_elsewhere, must_leave_disk};
 use crate::service::types::{Flag, PulseBits, Symptom};
 
 /// How long a node that has left its overloaded host stays out of elections.
@@ -76,6 +76,21 @@ impl Driver {
             self.host.disqualify(cause.to_owned(), now_ms + OVERLOADED_MS);
             self.input(Input::NodeFailed { term });
         }
+    }
+
+    /// Whether this node's disk is full, and the others can continue from a log that has all that clients were told.
+    pub(super) fn may_leave_full_disk(&self) -> bool {
+        self.host.is_disk_full()
+            && self.machine.is_logging()
+            && self.cx.log.backlog().is_some()
+            && can_continue_elsewhere(self.cx.now_ms(), &self.machine)
+    }
+
+    /// Ends this node's term without saving the guest, because there is no space for that.
+    pub(super) fn leave_full_disk(&mut self) {
+        let Some(term) = self.machine.primary_term() else { return };
+        self.cx.warn(format!("this node steps down because its disk is full; {}", self.describe_loss()));
+        self.input(Input::NodeFailed { term });
     }
 
     /// Ends this node's term if its disk is broken and a standby can continue.

@@ -159,6 +159,11 @@ impl Prober {
         self.health = Some((term, Liveness::new(now_ms, timeout_ms, self.failures, beginning)));
     }
 
+    /// Makes a probe due, because this node has taken over and the last result describes the former primary.
+    pub(crate) const fn probe_at_once(&mut self) {
+        self.due_ms = 0;
+    }
+
     /// A probe has failed while the guest was throttled, which says nothing about the service's health.
     pub(crate) fn excuse(&mut self, now_ms: u64) {
         self.is_probing = false;
