@@ -178,8 +178,12 @@ fn guest_leaves_a_disk_that_stays_full() {
         let counter = create(cluster);
         let load = counter.load(&[2]);
         counter.expect_service(&load, &[2]);
+        counter.shell(
+            "printf '#!/bin/sh\\nsleep 1; dd if=/dev/urandom of=/data/bulk bs=1M count=256\\n' > /sbin/shutdown",
+        );
         disks[0].fill();
         counter.until("a successor", || counter.find_primary(1..3));
+        assert!(counter.log(0).contains("steps down because its disk is full"), "{}", counter.log(0));
         counter.expect_service(&load, &[2]);
         disks[0].free();
         counter.wait_until_safe();

@@ -83,6 +83,7 @@ impl Driver {
         self.host.is_disk_full()
             && self.machine.is_logging()
             && self.cx.log.backlog().is_some()
+            && self.cx.log.read(|leader| leader.committed() > 0) == Some(true)
             && can_continue_elsewhere(self.cx.now_ms(), &self.machine)
     }
 
