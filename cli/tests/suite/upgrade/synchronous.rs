@@ -180,7 +180,7 @@ fn guest_keeps_every_acknowledged_write_under_an_old_and_a_new_primary() {
         }
     }
     mixed.under_load(0, |cluster| assert_eq!(upgrade(cluster), LOG_FORMAT));
-    // The successor replays a tail that may have both formats, and only a release with the newer one can return.
+    // The successor replays a tail that may have both formats.
     let primary = mixed.cluster.server(None);
     let other = (primary + 1) % NODES;
     mixed.under_load(other, |cluster| {
@@ -189,12 +189,9 @@ fn guest_keeps_every_acknowledged_write_under_an_old_and_a_new_primary() {
     });
     mixed.cluster.programs[primary] = old;
     mixed.cluster.spawn(primary as u8);
-    if old_format == LOG_FORMAT {
-        wait_for_voters(&mixed.cluster);
-    } else {
-        let is_refused = |status: &Value| status["peers"].to_string().contains("upgrade it first");
-        mixed.cluster.wait("the refusal", || mixed.cluster.status(other).filter(is_refused));
-    }
+    // The upgrade has also enabled disk mode, which no earlier release has.
+    let is_refused = |status: &Value| status["peers"].to_string().contains("upgrade it first");
+    mixed.cluster.wait("the refusal", || mixed.cluster.status(other).filter(is_refused));
 }
 
 /// A synchronous service whose last writes are in no snapshot.
