@@ -54,7 +54,9 @@ fn frame(body: &impl Serialize) -> io::Result<Vec<u8>> {
 
 /// The frame of a length and a body.
 pub(crate) fn checksummed(message: &[u8]) -> Vec<u8> {
-    let mut bytes = [MAGIC.as_slice(), message].concat();
+    let mut bytes = Vec::with_capacity(MAGIC.len() + message.len() + CHECKSUM_BYTES);
+    bytes.extend_from_slice(MAGIC);
+    bytes.extend_from_slice(message);
     let checksum = blake3::hash(&bytes);
     bytes.extend_from_slice(&checksum.as_bytes()[..CHECKSUM_BYTES]);
     bytes

@@ -63,6 +63,14 @@ fn read_padded(source: &dyn RegionSource, offset: u64, buffer: &mut [u8]) -> io:
     if inside.is_empty() { Ok(()) } else { source.read_at(offset, inside) }
 }
 
+/// Divides a range of pages into its parts in each chunk.
+fn split_at_chunks(pages: Range<u64>) -> impl Iterator<Item = Range<u64>> {
+    let chunks = pages.start / CHUNK_PAGES..pages.end.div_ceil(CHUNK_PAGES);
+    chunks
+        .map(move |chunk| pages.start.max(chunk * CHUNK_PAGES)..pages.end.min((chunk + 1) * CHUNK_PAGES))
+        .filter(|run| !run.is_empty())
+}
+
 impl Capture {
     /// Copies the pages that overlap these byte ranges, or without them all of a small region. If a page is passed
     /// more than once, the last version wins. The chunks that overlap the ranges must be readable.
@@ -103,8 +111,8 @@ impl Capture {
         }
         region.bytes = bytes;
         let mut previous = None;
-        for page in ranges().flatten() {
-            let position = page / CHUNK_PAGES;
+        for run in ranges().flat_map(split_at_chunks) {
+            let position = run.start / CHUNK_PAGES;
             let cached = known.chunks.get(&position);
             if previous.replace(position) != Some(position)
                 && !cached.is_some_and(|it| overlay.is_unsaved(it))
@@ -122,9 +130,9 @@ impl Capture {
                 place.insert(chunk);
             }
             let at = self.buffer.len();
-            self.buffer.extend_from_slice(&[0; PAGE_BYTES]);
-            read_padded(source, page * PAGE, &mut self.buffer[at..])?;
-            region.pages.insert(page, at);
+            self.buffer.resize(at + (run.end - run.start) as usize * PAGE_BYTES, 0);
+            read_padded(source, run.start * PAGE, &mut self.buffer[at..])?;
+            region.pages.extend(run.zip((at..).step_by(PAGE_BYTES)));
         }
         Ok(())
     }
