@@ -20,8 +20,11 @@ impl Count {
 
     /// Returns the new count once it is synced.
     pub(crate) fn add(&mut self, step: u64) -> io::Result<u64> {
+        if step == 0 {
+            return Ok(self.value);
+        }
         let value = self.value + step;
-        if let (Some(file), 1..) = (&self.file, step) {
+        if let Some(file) = &self.file {
             file.write_all_at(format!("{value:20}\n").as_bytes(), 0)?;
             file.sync_data()?;
         }

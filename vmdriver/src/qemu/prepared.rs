@@ -190,8 +190,10 @@ impl Restore {
         }
         self.chassis.network = Network::of(&self.spec, self.target.take_network());
         self.chassis.gateway().into_iter().filter(|_| start.is_none()).for_each(Gateway::power_off);
-        if let (true, Some(gateway)) = (saved.is_cut, self.chassis.gateway()) {
-            gateway.quietly(forbid_replay);
+        if saved.is_cut {
+            if let Some(gateway) = self.chassis.gateway() {
+                gateway.quietly(forbid_replay);
+            }
         }
         let (running, description, timings) = match start {
             Some(start) => {

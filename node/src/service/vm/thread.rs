@@ -436,10 +436,9 @@ impl Worker {
                 backing.fill(self.reports.clone());
                 self.install(vm, position, Some(backing), start);
                 if let (Slot::Running(running), Some(overlay)) = (&mut self.vm, overlay) {
-                    running.continues_log(
-                        overlay,
-                        tail.filter(|_| is_cut || start == Start::Resumed).map(|tail| tail.epoch),
-                    );
+                    let has_logged_state = is_cut || start == Start::Resumed;
+                    let epoch = if has_logged_state { tail.map(|tail| tail.epoch) } else { None };
+                    running.continues_log(overlay, epoch);
                 }
                 if is_cut {
                     self.succeed_cut();
