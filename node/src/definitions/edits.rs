@@ -71,7 +71,7 @@ pub struct Member {
 pub enum MemberState {
     /// It has the definition on disk, and has freed the space of any purge.
     Current,
-    /// It answers, but has not stored the definition or finished a purge.
+    /// It answers, but has not stored the definition, stopped a deleted service or finished a purge.
     Behind,
     /// It does not answer.
     Unreachable,
@@ -126,14 +126,20 @@ impl Definitions {
 
     /// Removes a service's data and keys from every node, and frees its name. Waits a while for the reachable members.
     pub(crate) async fn purge(&self, target: &Target, force: bool) -> Result<Written, DefinitionError> {
-        let mut written = self.edit(target, Edit::Purge, Quorum::majority_unless(force)).await?;
+        self.edit(target, Edit::Purge, Quorum::majority_unless(force)).await?;
+        Ok(self.await_members(&target.name).await)
+    }
+
+    /// Waits for a limited time until the reachable members have stopped a deleted service, or freed a purged one.
+    pub(crate) async fn await_members(&self, name: &ServiceName) -> Written {
+        let mut written = self.written(name).await;
         let began = Instant::now();
         let is_behind = |member: &Member| member.state == MemberState::Behind;
-        while written.members.iter().any(is_behind) && began.elapsed() < limits::PURGE_PATIENCE {
+        while written.members.iter().any(is_behind) && began.elapsed() < limits::REMOVAL_PATIENCE {
             sleep(limits::POLL.max(began.elapsed() / 4)).await;
-            written = self.written(&target.name).await;
+            written = self.written(name).await;
         }
-        Ok(written)
+        written
     }
 
     async fn edit(&self, target: &Target, edit: Edit, quorum: Quorum) -> Result<Written, DefinitionError> {

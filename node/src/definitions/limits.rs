@@ -78,8 +78,8 @@ pub(super) const SETTLE_ALONE: Duration = Duration::from_secs(3);
 /// How long a starting node waits for a peer that is reachable but does not answer.
 pub(super) const SETTLE_MAX: Duration = Duration::from_secs(15);
 
-/// How long a purge waits for the reachable members to free the space, before it reports them as behind.
-pub(super) const PURGE_PATIENCE: Duration = Duration::from_secs(30);
+/// How long a deletion or a purge waits for the reachable members to finish it, before it reports them as behind.
+pub(super) const REMOVAL_PATIENCE: Duration = Duration::from_secs(30);
 
 /// The interval at which a condition is checked while a command or the start waits for it.
 pub(super) const POLL: Duration = Duration::from_millis(50);

@@ -89,6 +89,12 @@ impl Known {
         view.purged.iter().filter(move |(id, keys)| is_freed(*id, keys)).map(|(id, _)| id)
     }
 
+    /// Whether a service is deleted, but has not stopped on this node yet.
+    pub(super) fn runs_deleted(&self, view: &View) -> bool {
+        let Some(definition) = &view.definition else { return false };
+        definition.state != State::Active && self.leases.contains_key(&definition.id)
+    }
+
     /// Whether a peer is known to hold nothing of earlier services of this name.
     pub(super) fn shares(&self, peer: NodeId, name: &ServiceName) -> bool {
         let reused = self.views.get(name).filter(|view| view.definition.is_some() && !view.purged.is_empty());

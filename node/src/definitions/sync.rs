@@ -311,8 +311,10 @@ impl Definitions {
             );
             let (known, none) = (shared.known.lock(), View::default());
             let view = known.views.get(&name).unwrap_or(&none);
+            // A deletion has not taken effect on a node that still runs the service.
+            let fingerprint = if known.runs_deleted(view) { none.fingerprint } else { view.fingerprint };
             Ok(Report {
-                fingerprint: view.fingerprint,
+                fingerprint,
                 freed: hash_of_ids(known.freed_of(view)),
                 has_secret: !shared.signers.is_empty(),
                 wall_ms: crate::clock::wall_ms(),

@@ -19,7 +19,7 @@ use tokio_util::task::TaskTracker;
 use super::logic::authority::Signer;
 use super::logic::message::Report;
 use super::logic::revise::{Author, Edit};
-use super::{DefinitionError, Definitions, MemberState, Quorum, State, StoredDefinitions, limits};
+use super::{DefinitionError, Definitions, MemberState, Quorum, State, StoredDefinitions, Written, limits};
 use crate::config::{Config, NodeConfig, ServiceConfig, save_secrets};
 
 struct Relay(Definitions);
@@ -269,6 +269,20 @@ async fn a_lone_node_whose_clock_jumps_ahead_keeps_a_deleted_service_for_seven_d
 }
 
 #[tokio::test]
+async fn a_member_is_behind_until_it_has_stopped_a_deleted_service() {
+    let world = World::with(&[0, 1]).await;
+    let created = world.at(0).create(mail(), "old".to_owned()).await.unwrap().definition.unwrap();
+    until("the definition", || world.at(1).get(&mail()).is_some()).await;
+    let lease = world.at(1).lease(&created).unwrap();
+    let deleted = world.with_majority(async || world.at(0).delete(&created.target(), false).await).await;
+    let state_in =
+        |written: Written| written.members.iter().find(|it| it.node == world.at(1).0.node).unwrap().state;
+    assert_eq!(state_in(deleted), MemberState::Behind);
+    drop(lease);
+    assert_eq!(state_in(world.at(0).await_members(&mail()).await), MemberState::Current);
+}
+
+#[tokio::test]
 async fn a_name_is_shared_only_with_nodes_that_have_finished_its_purge() {
     let world = World::with(&[0, 1, 2]).await;
     let (one, other) = (world.at(0), world.at(1));
@@ -276,10 +290,10 @@ async fn a_name_is_shared_only_with_nodes_that_have_finished_its_purge() {
     until("the definition", || other.get(&mail()).is_some()).await;
     let lease = other.lease(&old).unwrap();
     let deleted = world.with_majority(async || one.delete(&old.target(), false).await).await;
-    let State::Deleted { purge_ms } = deleted.definition.unwrap().state else { panic!() };
-    while one.get(&mail()).is_some() {
-        one.purge_expired(purge_ms).await;
-        tokio::time::sleep(limits::POLL).await;
+    let target = deleted.definition.unwrap().target();
+    tokio::select! {
+        purged = one.purge(&target, true) => panic!("the purge has not waited: {:?}", purged.err()),
+        () = until("the purge", || one.get(&mail()).is_none()) => {}
     }
     one.finish_purge(one.purges().remove(0)).unwrap();
     let new = one.create(mail(), "new".to_owned()).await.unwrap().definition.unwrap();

@@ -18,12 +18,24 @@ use crate::service::vm::VmCommand;
 /// How long a guest on a full disk gets to continue on the freed reserve.
 const RESERVE_MS: u64 = 3_000;
 
+/// How long the primary of a deleted service waits for its last snapshot to be committed.
+const RETIREMENT_MS: u64 = 10_000;
+
 /// A handover that begins when a guest in disk mode is ready for it, or else at `until_ms`.
 #[derive(Debug, Clone, Copy)]
 struct Preparation {
     circumstances: Circumstances,
     since_ms: u64,
     until_ms: u64,
+}
+
+/// The end of a primary whose service is being deleted.
+#[derive(Debug)]
+struct Retirement {
+    /// Dropping this lets the service stop.
+    _done: oneshot::Sender<()>,
+    /// The number of the last snapshot once it is stored, and the end of the wait for its commit.
+    saved: Option<(u64, u64)>,
 }
 
 /// The driver's state for giving the service up.
@@ -33,8 +45,7 @@ pub(super) struct Handover {
     current: Option<Departure>,
     /// Is signalled when the handover of a node that shuts down has ended.
     shutdown: Option<oneshot::Sender<()>>,
-    /// Is dropped after the last snapshot of a service that is being deleted.
-    retiring: Option<oneshot::Sender<()>>,
+    retiring: Option<Retirement>,
     /// The withdrawals of offers that peers have not answered yet.
     withdrawals: TaskTracker,
 }
@@ -87,10 +98,20 @@ impl Driver {
         self.input(Input::Leaving);
         if self.machine.role() == Role::Server {
             self.interrupt_operation();
-            self.handover.retiring = Some(done);
+            self.handover.retiring = Some(Retirement { _done: done, saved: None });
             self.route_clients(None);
             self.vm.send(VmCommand::SyncGuest);
             self.save(true);
+        }
+    }
+
+    /// Lets a deleted service stop once the voters have its last snapshot in their logs, from which an undeletion
+    /// continues.
+    fn advance_retirement(&mut self) {
+        let Some(Retirement { saved: Some((seq, until_ms)), .. }) = self.handover.retiring else { return };
+        let has_quorum = self.cx.log.backlog().is_some();
+        if self.cx.log.covers(seq) || !has_quorum || self.cx.now_ms() >= until_ms {
+            self.handover.retiring = None;
         }
     }
 
@@ -186,6 +207,7 @@ impl Driver {
 
     /// Takes the next step of a handover, if one is due.
     pub(super) fn advance_handover(&mut self) {
+        self.advance_retirement();
         if let Some(Preparation { circumstances, since_ms, until_ms }) = self.handover.prepared {
             if self.machine.role() != Role::Server || self.cx.now_ms() >= until_ms {
                 self.end_preparation(false);
@@ -253,8 +275,12 @@ impl Driver {
 
     /// A requested snapshot was taken with this number, or failed.
     pub(super) fn saved(&mut self, seq: Option<u64>) {
-        if seq.is_none() || self.vm.next_seq().is_none() {
+        if seq.is_none() {
             self.handover.retiring = None;
+        } else if self.vm.next_seq().is_none() {
+            if let Some(retirement) = &mut self.handover.retiring {
+                retirement.saved = seq.map(|seq| (seq, self.cx.now_ms() + RETIREMENT_MS));
+            }
         }
         self.input(Input::Paused(seq));
         self.merging.demotion.saved(self.cx.now_ms(), seq.is_some());

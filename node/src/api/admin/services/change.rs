@@ -9,14 +9,13 @@ use tokio::time::{Instant, sleep};
 
 use super::preflight;
 use super::types::{Changed, DeleteCall, Editable, SetCall};
-use crate::api::admin::current::{Place, wait_for_current};
 use crate::api::admin::fallback::Fallback;
 use crate::api::admin::forecast::Forecast;
 use crate::api::admin::lifecycle::check_hardware;
 use crate::api::admin::report::ServiceReport;
 use crate::api::admin::state::AdminState;
 use crate::api::admin::types::ServiceCall;
-use crate::config::{Consent, DurabilityMode, ServiceSpec};
+use crate::config::{Consent, ServiceSpec};
 use crate::definitions::{self, Definition, MemberState, Quorum, Written};
 use crate::exit;
 use crate::failure::Failure;
@@ -215,15 +214,8 @@ fn new_demands(spec: &ServiceSpec, old: &ServiceSpec) -> impl Iterator<Item = St
 }
 
 pub(super) async fn delete(state: Arc<AdminState>, call: DeleteCall) -> Result<Changed, Failure> {
-    let name = &call.target.name;
-    if state.settings_of(name).is_some_and(|service| service.durability != DurabilityMode::Sync) {
-        // A prompt undeletion can elect a standby before the primary has stored its last snapshot. Only synchronous
-        // mode has all work in its log, so the other modes save it beforehand.
-        if let Some(warning) = wait_for_current(&state, name, Place::ThisNode).await {
-            tracing::warn!("{warning}");
-        }
-    }
-    let written = state.definitions.delete(&call.target, call.force).await?;
+    state.definitions.delete(&call.target, call.force).await?;
+    let written = state.definitions.await_members(&call.target.name).await;
     Ok(stopped(&state, call.target.name, written).await)
 }
 
@@ -239,6 +231,8 @@ async fn stopped(state: &AdminState, name: ServiceName, written: Written) -> Cha
 
 pub(super) async fn undelete(state: Arc<AdminState>, call: DeleteCall) -> Result<Changed, Failure> {
     state.definitions.refresh().await;
+    // A standby must not be elected while the former primary still saves its last state.
+    state.definitions.await_members(&call.target.name).await;
     let mut warnings = Vec::new();
     // The registry gives its own reasons for a service that this node cannot change.
     if let Ok(Editable { spec, .. }) = editable(&state, &call.target.name) {
