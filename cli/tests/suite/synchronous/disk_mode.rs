@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
-use serde_json::Value;
+use serde_json::{Value, json};
 use sustain_testkit::host::tool;
 use sustain_testkit::process::output;
 
@@ -52,6 +52,13 @@ impl Counter {
         });
     }
 
+    /// Waits until the guest limits its unwritten data by this percentage of its memory, or with 0 by a size.
+    fn wait_for_dirty_ratio(&self, percent: u8) {
+        self.until("the limit on unwritten data", || {
+            (self.shell("cat /proc/sys/vm/dirty_ratio").trim() == percent.to_string()).then_some(())
+        });
+    }
+
     fn expect_clean_file_system(&self) {
         let image = self.directory().join("disk.raw");
         self.run(&["export", SERVICE, "--yes", "--to", image.to_str().unwrap()]);
@@ -77,18 +84,21 @@ fn guest_keeps_its_connections_in_a_move_and_each_promise_in_a_switch() {
     echo.write_all(b"moved\n").unwrap();
     assert_eq!(lines.next().unwrap().unwrap(), "moved");
     counter.wait_for_cuts();
+    counter.wait_for_dirty_ratio(0);
 
     counter.set_durability("sync");
+    counter.wait_for_dirty_ratio(20);
     let killed = counter.kill_primary();
     counter.expect_service(&load, &counter.live());
     assert_eq!(counter.boot_id(), boot, "synchronous mode must resume the guest");
     counter.restart(killed);
     counter.wait_for_voters(3);
 
-    counter.shell("echo cached > /data/file");
+    counter.shell("echo cached > /data/file; echo 30 > /proc/sys/vm/dirty_ratio");
     counter.set_durability("disk");
     counter.wait_for_cuts();
     counter.expect_service(&load, &[0, 1, 2]);
+    assert_eq!(counter.shell("cat /proc/sys/vm/dirty_ratio"), "30\n", "the owner's limit must stay");
     counter.kill_primary();
     counter.expect_service(&load, &counter.live());
     assert_ne!(counter.boot_id(), boot, "disk mode must not replicate memory");
@@ -119,9 +129,13 @@ fn guest_syncs_before_commands_save_its_disk_and_boots_when_they_restore_it() {
     drop(load);
 
     counter.run(&["rollback", SERVICE, "--yes", "--to", "before"]);
+    let next = counter.post(counter.primary(), "/v1/save", &json!({ "service": SERVICE }))(&counter);
+    assert!(next["seq"].is_u64(), "a snapshot must not wait for the probe of the booting guest: {next}");
     assert_eq!(counter.read("/peek").0, pinned);
-    assert_eq!(counter.shell("cat /data/file; echo last > /data/new"), "pinned\n");
-    counter.run(&["service", "delete", SERVICE, "--yes"]);
+    assert_eq!(counter.shell("cat /data/file"), "pinned\n");
+    // No standby may be elected after the undeletion while the primary still syncs and saves the guest.
+    counter.shell("echo last > /data/new");
+    counter.try_at(1, &["service", "delete", SERVICE, "--yes"]).unwrap();
     counter.run(&["service", "undelete", SERVICE]);
     assert_eq!(counter.shell("cat /data/new"), "last\n");
 }

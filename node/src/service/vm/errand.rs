@@ -11,41 +11,58 @@ use sustain_vmdriver::{GuestAgent, GuestCommand, Vm};
 /// The time between two attempts to reach a guest's agent.
 const RETRY_MS: u64 = 2_000;
 
+/// That time grows with each run that fails, up to this, because some agents never run a shell.
+const RETRY_MS_MAX: u64 = 600_000;
+
 /// The time for one attempt. Writing a full cache back through a slow link takes minutes.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A shell command, which can be repeated without harm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Script(&'static str);
+pub(super) struct Script(&'static [&'static str]);
+
+/// Limits the unwritten data in a Linux guest's cache to about 4 MiB, unless its owner has chosen a limit. The default
+/// is a fifth of the memory, and every small write would queue behind that much on a slow link. The odd number lets
+/// [`USUAL_CACHE`] recognise the setting.
+const SMALL_CACHE: &str =
+    "if grep -qsx 20 /proc/sys/vm/dirty_ratio; then echo 4198400 >/proc/sys/vm/dirty_bytes; fi";
+
+const USUAL_CACHE: &str =
+    "if grep -qsx 4198400 /proc/sys/vm/dirty_bytes; then echo 20 >/proc/sys/vm/dirty_ratio; fi";
+
+/// Makes the appliance write data back after about a second.
+const SHORT_DELAY: &str = "cd /proc/sys/vm && echo 50 >dirty_expire_centisecs && \
+    echo 50 >dirty_writeback_centisecs && mount -o remount,commit=1 /data";
+
+const USUAL_DELAY: &str = "cd /proc/sys/vm && echo 3000 >dirty_expire_centisecs && \
+    echo 500 >dirty_writeback_centisecs && mount -o remount,commit=5 /data";
 
 impl Script {
-    pub(super) const SYNC: Self = Self("sync");
+    pub(super) const SYNC: Self = Self(&["sync"]);
 
-    /// Makes the appliance write data back after about a second.
-    pub(super) const SHORT_WRITE_BACK: Self = Self(
-        "cd /proc/sys/vm && echo 50 >dirty_expire_centisecs && echo 50 >dirty_writeback_centisecs && \
-         mount -o remount,commit=1 /data",
-    );
+    /// Makes a guest write its data back early.
+    pub(super) const fn short_write_back(is_appliance: bool) -> Self {
+        if is_appliance { Self(&[SMALL_CACHE, SHORT_DELAY]) } else { Self(&[SMALL_CACHE]) }
+    }
 
     /// Restores the defaults of Linux.
-    pub(super) const USUAL_WRITE_BACK: Self = Self(
-        "cd /proc/sys/vm && echo 3000 >dirty_expire_centisecs && echo 500 >dirty_writeback_centisecs && \
-         mount -o remount,commit=5 /data",
-    );
+    pub(super) const fn usual_write_back(is_appliance: bool) -> Self {
+        if is_appliance { Self(&[USUAL_CACHE, USUAL_DELAY]) } else { Self(&[USUAL_CACHE]) }
+    }
 
     /// Runs the script on a thread of its own. Returns none if the guest has no agent.
     pub(super) fn start(self, vm: &mut dyn Vm, timeout: Duration) -> Option<Attempt> {
         let agent: Arc<dyn GuestAgent> = vm.guest_agent().ok()?;
         let command = GuestCommand {
             program: "sh".to_owned(),
-            arguments: vec!["-c".to_owned(), self.0.to_owned()],
+            arguments: vec!["-c".to_owned(), self.0.join(" && ")],
             environment: Vec::new(),
             deadline: timeout,
         };
         let run = move || {
             let exit =
                 agent.run(&command, &mut io::empty(), &mut io::sink()).map_err(|error| error_chain(&error));
-            tracing::debug!(script = self.0, ?exit, "a command in the guest has ended");
+            tracing::debug!(script = ?self.0, ?exit, "a command in the guest has ended");
             exit.is_ok_and(|exit| exit.code == Some(0))
         };
         let thread = thread::Builder::new().name("errand".to_owned()).spawn(run).ok()?;
@@ -70,29 +87,34 @@ impl Attempt {
 /// A script that is tried until it succeeds, without blocking the VM's thread.
 #[derive(Debug)]
 pub(super) enum Errand {
-    Due { script: Script, at_ms: u64 },
-    Running { script: Script, thread: JoinHandle<bool> },
+    Due { script: Script, at_ms: u64, failures: u64 },
+    Running { script: Script, thread: JoinHandle<bool>, failures: u64 },
     Done,
 }
 
 impl Errand {
     pub(super) const fn new(script: Script) -> Self {
-        Self::Due { script, at_ms: 0 }
+        Self::Due { script, at_ms: 0, failures: 0 }
     }
 
     /// Begins an attempt that is due, or takes the outcome of one that has ended.
     pub(super) fn advance(&mut self, now_ms: u64, vm: &mut dyn Vm) {
-        let again = |script: Script| Self::Due { script, at_ms: now_ms + RETRY_MS };
-        *self =
-            match std::mem::replace(self, Self::Done) {
-                Self::Due { script, at_ms } if now_ms >= at_ms => match script.start(vm, ATTEMPT_TIMEOUT) {
-                    Some(Attempt { thread, .. }) => Self::Running { script, thread },
-                    None => again(script),
-                },
-                Self::Running { script, thread } if thread.is_finished() => {
-                    if thread.join().unwrap_or(false) { Self::Done } else { again(script) }
+        *self = match std::mem::replace(self, Self::Done) {
+            Self::Due { script, at_ms, failures } if now_ms >= at_ms => {
+                match script.start(vm, ATTEMPT_TIMEOUT) {
+                    Some(Attempt { thread, .. }) => Self::Running { script, thread, failures },
+                    None => Self::Due { script, at_ms: now_ms + RETRY_MS, failures },
                 }
-                unchanged => unchanged,
-            };
+            }
+            Self::Running { script, thread, failures } if thread.is_finished() => {
+                if thread.join().unwrap_or(false) {
+                    Self::Done
+                } else {
+                    let failures = failures + 1;
+                    Self::Due { script, at_ms: now_ms + (failures * RETRY_MS).min(RETRY_MS_MAX), failures }
+                }
+            }
+            unchanged => unchanged,
+        };
     }
 }

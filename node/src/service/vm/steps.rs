@@ -180,6 +180,7 @@ impl Worker {
             Ok((vm, mut backing, start)) => {
                 backing.fill(self.reports.clone());
                 self.install(vm, Position { seq, ..position }, Some(backing), start);
+                self.running()?.save_cuts_at_once();
                 self.announce(start, Some(position.seq));
                 Ok(())
             }
@@ -220,6 +221,7 @@ impl Worker {
         let restored = revert.old_seq();
         self.install(vm, at, Some(backing), start);
         self.running()?.reverts(revert);
+        self.running()?.save_cuts_at_once();
         // No client reaches the old state before it is the newest snapshot.
         self.take_snapshot()
             .map_err(|why| format!("the old state cannot be saved as a new snapshot: {why}"))?;

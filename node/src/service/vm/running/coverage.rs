@@ -57,7 +57,7 @@ impl Coverage {
     }
 }
 
-/// The appliance's setting for write-back, which a reboot resets.
+/// The guest's setting for write-back, which a reboot resets.
 #[derive(Debug)]
 pub(super) struct WriteBack {
     /// The guest's number of resets when the short setting was ordered. None stands for the usual setting.
@@ -86,8 +86,19 @@ impl Running {
     pub(in crate::service::vm) fn begin_coverage(&mut self, start: Start) {
         self.cover_memory();
         self.write_back = WriteBack::USUAL;
-        if let (Start::Booted, Some(period)) = (start, self.cutting_period()) {
+        if start != Start::Booted {
+            return;
+        }
+        if let Some(period) = self.cutting_period() {
             self.cover_disk(period);
+        }
+    }
+
+    /// Lets a restored guest in disk mode take snapshots before its first successful probe. A pin or an export would
+    /// otherwise lack what it has written since its boot.
+    pub(in crate::service::vm) fn save_cuts_at_once(&mut self) {
+        if self.coverage.has_cuts() {
+            self.healthy();
         }
     }
 
@@ -162,17 +173,17 @@ impl Running {
         }
     }
 
-    /// Keeps the appliance's write-back short in disk mode.
+    /// Keeps the guest's write-back short in disk mode.
     fn adjust_write_back(&mut self) {
-        if !self.is_appliance {
-            return;
-        }
         let short_since = (self.coverage.has_cuts() || self.log().disk_period().is_some())
             .then(|| self.vm.kernel_state().resets);
         let write_back = &mut self.write_back;
         if short_since != write_back.short_since && !matches!(write_back.errand, Errand::Running { .. }) {
-            let script =
-                if short_since.is_some() { Script::SHORT_WRITE_BACK } else { Script::USUAL_WRITE_BACK };
+            let script = if short_since.is_some() {
+                Script::short_write_back(self.is_appliance)
+            } else {
+                Script::usual_write_back(self.is_appliance)
+            };
             *write_back = WriteBack { short_since, errand: Errand::new(script) };
         }
         write_back.errand.advance(self.clock.now_ms(), &mut *self.vm);
