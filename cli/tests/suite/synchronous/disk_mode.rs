@@ -31,6 +31,7 @@ fn create(cluster: Cluster) -> Counter {
     let counter =
         Counter::create(cluster, TIMEOUT, &["--durability", "disk", "--probe=http:/peek", &disk, &echo]);
     counter.wait_until_safe();
+    counter.wait_for_dirty_ratio(0);
     counter
 }
 
@@ -84,7 +85,6 @@ fn guest_keeps_its_connections_in_a_move_and_each_promise_in_a_switch() {
     echo.write_all(b"moved\n").unwrap();
     assert_eq!(lines.next().unwrap().unwrap(), "moved");
     counter.wait_for_cuts();
-    counter.wait_for_dirty_ratio(0);
 
     counter.set_durability("sync");
     counter.wait_for_dirty_ratio(20);

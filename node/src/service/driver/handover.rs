@@ -105,12 +105,15 @@ impl Driver {
         }
     }
 
-    /// Lets a deleted service stop once the voters have its last snapshot in their logs, from which an undeletion
-    /// continues.
+    /// Lets a deleted service stop after its last snapshot. In disk mode, the voters must first have the guest's last
+    /// sync in their logs, from which an undeletion continues.
     fn advance_retirement(&mut self) {
         let Some(Retirement { saved: Some((seq, until_ms)), .. }) = self.handover.retiring else { return };
         let has_quorum = self.cx.log.backlog().is_some();
-        if self.cx.log.covers(seq) || !has_quorum || self.cx.now_ms() >= until_ms {
+        if !self.is_disk_only() || self.cx.log.covers(seq) {
+            self.handover.retiring = None;
+        } else if !has_quorum || self.cx.now_ms() >= until_ms {
+            self.cx.warn("the last snapshot is not committed, so an undeletion may lack unsynced writes");
             self.handover.retiring = None;
         }
     }

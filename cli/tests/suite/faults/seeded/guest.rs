@@ -250,6 +250,10 @@ impl GuestAgent for Guest {
             self.execute(State::sync).ok_or(GuestError::Absent)?;
             return Ok(exit(Some(0)));
         }
+        // The other scripts tune the write-back, which this guest does not have.
+        if command.arguments[0] == "-c" {
+            return Ok(exit(Some(0)));
+        }
         let revision = u64::from_str_radix(&command.arguments[0], 16).map_err(|_| GuestError::Unsupported)?;
         let is_healthy = revision % 2 == 0;
         self.execute(|state| state.set(UPDATING, true)).ok_or(GuestError::Absent)?;

@@ -9,13 +9,14 @@ use tokio::time::{Instant, sleep};
 
 use super::preflight;
 use super::types::{Changed, DeleteCall, Editable, SetCall};
+use crate::api::admin::current::{Place, wait_for_current};
 use crate::api::admin::fallback::Fallback;
 use crate::api::admin::forecast::Forecast;
 use crate::api::admin::lifecycle::check_hardware;
 use crate::api::admin::report::ServiceReport;
 use crate::api::admin::state::AdminState;
 use crate::api::admin::types::ServiceCall;
-use crate::config::{Consent, ServiceSpec};
+use crate::config::{Consent, DurabilityMode, ServiceSpec};
 use crate::definitions::{self, Definition, MemberState, Quorum, Written};
 use crate::exit;
 use crate::failure::Failure;
@@ -214,8 +215,16 @@ fn new_demands(spec: &ServiceSpec, old: &ServiceSpec) -> impl Iterator<Item = St
 }
 
 pub(super) async fn delete(state: Arc<AdminState>, call: DeleteCall) -> Result<Changed, Failure> {
+    let name = &call.target.name;
+    if state.settings_of(name).is_some_and(|service| service.durability != DurabilityMode::Sync) {
+        // The primary's last snapshot may stay on that node, which may be down at the undeletion. Only synchronous mode
+        // has all work in its log, so the other modes save it beforehand.
+        if let Some(warning) = wait_for_current(&state, name, Place::ThisNode).await {
+            tracing::warn!("{warning}");
+        }
+    }
     state.definitions.delete(&call.target, call.force).await?;
-    let written = state.definitions.await_members(&call.target.name).await;
+    let written = state.definitions.await_members(name).await;
     Ok(stopped(&state, call.target.name, written).await)
 }
 
@@ -232,13 +241,19 @@ async fn stopped(state: &AdminState, name: ServiceName, written: Written) -> Cha
 pub(super) async fn undelete(state: Arc<AdminState>, call: DeleteCall) -> Result<Changed, Failure> {
     state.definitions.refresh().await;
     // A standby must not be elected while the former primary still saves its last state.
-    state.definitions.await_members(&call.target.name).await;
+    let members = state.definitions.await_members(&call.target.name).await.members;
     let mut warnings = Vec::new();
+    for member in members.iter().filter(|member| member.state == MemberState::Behind) {
+        warnings.push(format!(
+            "{} had not finished the deletion, so its last writes may be missing",
+            member.name
+        ));
+    }
     // The registry gives its own reasons for a service that this node cannot change.
     if let Ok(Editable { spec, .. }) = editable(&state, &call.target.name) {
         check_ports_are_free(&state, &spec)?;
         preflight::mac_address(&state, &preflight::local(&state, &spec))?;
-        warnings = dangers(&state, &spec).await;
+        warnings.extend(dangers(&state, &spec).await);
     }
     let written = state.definitions.undelete(&call.target, call.force).await?;
     if let Some(definition) = &written.definition {

@@ -175,6 +175,10 @@ impl Running {
 
     /// Keeps the guest's write-back short in disk mode.
     fn adjust_write_back(&mut self) {
+        // The agent runs one command at a time, and the sync comes first.
+        if matches!(self.coverage, Coverage::Draining { .. }) {
+            return;
+        }
         let short_since = (self.coverage.has_cuts() || self.log().disk_period().is_some())
             .then(|| self.vm.kernel_state().resets);
         let write_back = &mut self.write_back;
@@ -219,7 +223,9 @@ impl Running {
         if !self.settings.signals.take_sync_request() {
             return;
         }
-        let Some(sync) = self.start_sync(SYNC_PATIENCE) else { return };
+        let is_agent_busy = matches!(self.write_back.errand, Errand::Running { .. });
+        let patience = if is_agent_busy { 2 * SYNC_PATIENCE } else { SYNC_PATIENCE };
+        let Some(sync) = self.start_sync(patience) else { return };
         // Without the sync, the snapshot still has all that disk mode promises.
         let _ = self.beside_checkpoints(|| {
             while sync.is_awaited() {
