@@ -271,6 +271,10 @@ test-faults: guest-db ## Inject faults under PostgreSQL and check what its clien
 test-faults-sync: ## Run test-faults with DURABILITY=sync (root)
 	$(MAKE) test-faults DURABILITY=sync
 
+.PHONY: test-faults-disk
+test-faults-disk: ## Run test-faults with DURABILITY=disk (root)
+	$(MAKE) test-faults DURABILITY=disk
+
 .PHONY: setup-sync
 setup-sync: setup
 	dev/scripts/setup-packages strace:strace
@@ -339,6 +343,10 @@ test-faults-apps: setup-compose ## Inject overload, sick and dead containers and
 .PHONY: test-compose
 test-compose: setup-compose ## Run a Compose application through kills and updates, and measure its cost (root; IDLE_SECONDS=600)
 	SUSTAIN_IDLE_SECONDS=$(IDLE_SECONDS) $(call CHECK_FAULTS,guest_application,compose)
+
+.PHONY: test-compose-disk
+test-compose-disk: setup-compose ## Run a Compose application in disk mode through a kill and updates (root; IDLE_SECONDS=600)
+	SUSTAIN_IDLE_SECONDS=$(IDLE_SECONDS) $(call CHECK_FAULTS,guest_in_disk_mode,compose::disk_mode)
 
 .PHONY: test-sim
 test-sim: ## Run a few seeds of the replication simulator; make test-slow runs all of its tests

@@ -3,6 +3,7 @@
 #![expect(clippy::print_stdout, reason = "the test prints a report")]
 
 mod bed;
+mod disk_mode;
 mod faults;
 mod writer;
 
@@ -202,7 +203,8 @@ fn day_two(bed: &mut Bed, _: &mut Value) {
     assert!(ended.status.code() == Some(7) && ended.stdout == b"first\na $bb\n", "{ended:?}");
 }
 
-fn idle_cost(bed: &mut Bed, report: &mut Value) {
+/// Measures what a standby receives while the application has no clients, in GB a day.
+fn idle_gb_day(bed: &Bed) -> f64 {
     // An idle service takes a snapshot every ten minutes, so a shorter time could miss its cost.
     let seconds =
         std::env::var("SUSTAIN_IDLE_SECONDS").ok().and_then(|text| text.parse().ok()).unwrap_or(600);
@@ -220,8 +222,11 @@ fn idle_cost(bed: &mut Bed, report: &mut Value) {
         (0..NODES).filter(|node| *node != primary).map(|node| (node, received(node))).collect();
     std::thread::sleep(Duration::from_secs(seconds));
     let bytes = before.iter().map(|(node, before)| received(*node) - before).max().unwrap();
-    let gb_day = (bytes * 86_400 / seconds / 10_000_000) as f64 / 100.0;
+    (bytes * 86_400 / seconds / 10_000_000) as f64 / 100.0
+}
 
+fn idle_cost(bed: &mut Bed, report: &mut Value) {
+    let gb_day = idle_gb_day(bed);
     // The appliance uses all that is neither available nor the containers' own. Its cached code counts as available.
     let figures = bed.run("exec app -- cat /proc/meminfo /sys/fs/cgroup/docker/memory.stat");
     let figure = |name| -> u64 {
