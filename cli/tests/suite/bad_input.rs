@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::support::{Bench, files_below, noise, pack_of, patch};
+use crate::support::{Bench, files_below, noise, pack_of, patch, wait_for_process};
 
 /// A store with a base and a delta. Also returns their contents and their packs, base first.
 fn two_snapshots() -> (Bench, [Vec<u8>; 2], [PathBuf; 2]) {
@@ -207,13 +207,18 @@ fn a_file_truncated_during_a_push_is_refused_with_the_reason() {
     bench.push("s", &[("ram", &bench.write("small", b"before"))]);
     let region = format!("ram={}", path.display());
     let bytes = fs::read(&path).unwrap();
-    // Truncate after increasing delays until one falls within the push.
+    let resolved = fs::canonicalize(&path).unwrap();
+    // Once the file is open, truncate it after increasing delays until one falls within the push.
     for delay_ms in (0..400).step_by(5).cycle().take(200) {
         fs::write(&path, &bytes).unwrap();
         let mut push = crate::support::snapctl();
         push.arg("--store").arg(bench.store()).args(["push", "s", "--region", &region]);
         let push =
             push.stdout(std::process::Stdio::null()).stderr(std::process::Stdio::piped()).spawn().unwrap();
+        wait_for_process(&push, |directory| {
+            let Ok(open) = fs::read_dir(directory.join("fd")) else { return false };
+            open.flatten().any(|entry| fs::read_link(entry.path()).is_ok_and(|file| file == resolved))
+        });
         std::thread::sleep(std::time::Duration::from_millis(delay_ms));
         fs::File::options().write(true).open(&path).unwrap().set_len(1 << 20).unwrap();
         let output = push.wait_with_output().unwrap();

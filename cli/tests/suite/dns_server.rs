@@ -48,8 +48,9 @@ fn every_node_resolves_the_name_to_the_next_primary() {
     };
     let first = cluster.server(None);
     all_resolve_to(&cluster, first, None);
-    assert_eq!(ask(cluster.address(1), "node-3.home.test"), Some((0, Some(cluster.address(2)))));
-    assert_eq!(ask(cluster.address(1), "nobody.home.test"), Some((3, None)));
+    let reply = |name: &str| cluster.wait(name, || ask(cluster.address(1), name));
+    assert_eq!(reply("node-3.home.test"), (0, Some(cluster.address(2))));
+    assert_eq!(reply("nobody.home.test"), (3, None));
     cluster.wait_for_durability(first);
     cluster.kill(first);
     let next = cluster.server(Some(first));

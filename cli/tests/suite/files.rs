@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rustix::fs::{SeekFrom, seek};
 
-use crate::support::{Bench, files_below, noise, pack_of, patch, snapctl};
+use crate::support::{Bench, files_below, noise, pack_of, patch, snapctl, wait_for_process};
 
 #[test]
 fn files_of_any_size_are_restored_exactly() {
@@ -254,7 +254,7 @@ fn snapshots_that_lack_a_file_are_damaged_and_not_absent() {
 }
 
 /// Regression: an interrupted rebase printed nothing. A signal that arrives before the handler is installed or after
-/// the rebase has finished produces no message, so the test retries until one arrives in between.
+/// the rebase has finished produces no message, so the delays count from the handler's installation, and vary.
 #[test]
 fn an_interrupted_rebase_is_reported_and_loses_nothing() {
     use rustix::process::{Pid, Signal, kill_process};
@@ -270,6 +270,12 @@ fn an_interrupted_rebase_is_reported_and_loses_nothing() {
         let mut rebase = snapctl();
         rebase.arg("--store").arg(bench.store()).args(["rebase", "s"]).stdout(Stdio::null());
         let process = rebase.stderr(Stdio::piped()).spawn().unwrap();
+        wait_for_process(&process, |directory| {
+            let status = fs::read_to_string(directory.join("status")).unwrap();
+            let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:")).unwrap();
+            // The second bit stands for SIGINT.
+            u64::from_str_radix(caught.trim(), 16).unwrap() & 0b10 != 0
+        });
         std::thread::sleep(Duration::from_millis(delay_ms));
         let _ = kill_process(Pid::from_child(&process), Signal::INT);
         let output = process.wait_with_output().unwrap();

@@ -122,9 +122,12 @@ fn an_interrupted_gather_also_stops_at_the_node() {
             // The transfer stops once the node has noticed the interruption.
             std::thread::sleep(Duration::from_millis(500));
             let packs = || bytes_in(&store.join("incoming")) + bytes_in(&store.join("packs"));
-            let before = packs();
-            std::thread::sleep(Duration::from_millis(500));
-            assert_eq!(packs(), before);
+            let received = cluster.wait("the transfer to stop", || {
+                let before = packs();
+                std::thread::sleep(Duration::from_millis(500));
+                (packs() == before).then_some(before)
+            });
+            assert!(received < (48 * MIB) as u64, "the node fetched all {received} bytes");
             assert!(files_in(&out).is_empty(), "nothing is written");
             cluster
                 .wait("the gather", || cluster.at(2, &["gather", &snapshot, "--to", out.to_str().unwrap()]));

@@ -163,7 +163,7 @@ fn metrics_are_served_and_invalid_requests_are_refused() {
     ] {
         assert!(text.lines().any(|found| found == line), "{line} is not in {text}");
     }
-    let reported = |path: &str| cluster.text_from(primary, HTTP, path).unwrap();
+    let reported = |path: &str| cluster.wait(path, || cluster.text_from(primary, HTTP, path));
     assert_eq!(reported("/services/mail/mark"), "there is no service mail\n");
     assert_eq!(reported("/services/counter/marks/7"), "invalid mark: use the text that `mark` returned\n");
 }

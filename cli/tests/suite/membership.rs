@@ -207,6 +207,9 @@ fn nodes_that_never_ran_together_meet_through_the_others() {
     cluster.spawn(3);
     let started = Instant::now();
     // The fourth node finds the third in its roster and connects, but is refused as unknown.
+    for node in [2, 3] {
+        cluster.wait("the restarted node", || cluster.status(node));
+    }
     std::thread::sleep(Duration::from_secs(3));
     assert_eq!(cluster.status(2).unwrap()["peers"].as_array().unwrap().len(), 2);
     cluster.spawn(0);

@@ -112,7 +112,7 @@ fn two_primaries_are_merged_into_one() {
     cluster
         .wait("the first primary to step down", || role(&cluster, first).filter(|role| role == "candidate"));
     assert_eq!(cluster.server(None), second);
-    assert_eq!(cluster.ask(first as u8, "/peek").unwrap().1, id);
+    assert_eq!(cluster.wait("a response", || cluster.ask(first as u8, "/peek")).1, id);
     // The merge is not repeated.
     std::thread::sleep(std::time::Duration::from_secs(3));
     let log = cluster.log(second);

@@ -67,7 +67,7 @@ fn a_write_reported_durable_survives_the_loss_of_the_whole_site() {
     cluster.try_at(0, &["service", "set", "counter", "--site-durability=false"]).unwrap();
     wait_until_durable(&cluster, &mark);
     assert_eq!(service(&cluster, 0).unwrap()["site"]["durable_survives"], false);
-    let metrics = get_text(http_of(&cluster, 0), "/metrics").unwrap();
+    let metrics = cluster.wait("the metrics", || get_text(http_of(&cluster, 0), "/metrics"));
     assert!(metrics.contains("sustain_service_survives_site_loss{service=\"counter\"} 0"), "{metrics}");
 
     cluster.try_at(0, &["service", "set", "counter", "--site-durability"]).unwrap();

@@ -119,6 +119,15 @@ pub(crate) fn processes_with(text: &str) -> Vec<u32> {
     found
 }
 
+/// Waits until `is_ready` holds for a child's directory in `/proc`, or the child has exited. The child is not reaped.
+pub(crate) fn wait_for_process(child: &std::process::Child, is_ready: impl Fn(&Path) -> bool) {
+    let directory = PathBuf::from(format!("/proc/{}", child.id()));
+    let has_exited = || fs::read_to_string(directory.join("stat")).unwrap().contains(") Z ");
+    while !is_ready(&directory) && !has_exited() {
+        std::thread::sleep(std::time::Duration::from_millis(1));
+    }
+}
+
 /// The directory of the test guest. Panics if the guest has not been built.
 pub(crate) fn guest() -> PathBuf {
     let program = Path::new(env!("CARGO_BIN_EXE_snapctl"));

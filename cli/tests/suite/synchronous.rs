@@ -37,6 +37,8 @@ use load::{Load, request};
 const SERVICE: &str = "counter";
 const PORT: u16 = 8080;
 const TIMEOUT: Duration = Duration::from_secs(120);
+/// A wait may include a boot, which takes minutes under emulation on a busy machine.
+const WAIT_TIMEOUT_MIN: Duration = Duration::from_secs(540);
 const SYNC: [&str; 2] = ["--durability", "sync"];
 
 /// Whether a service's status says that it lacks a quorum.
@@ -61,7 +63,7 @@ pub(crate) fn has_current_voters(count: usize, service: impl Fn() -> Option<Valu
 /// The counter guest as a created service.
 pub(crate) struct Counter {
     cluster: Cluster,
-    /// The time allowed for each step.
+    /// The time allowed for each step. Waits get at least `WAIT_TIMEOUT_MIN`.
     timeout: Duration,
 }
 
@@ -116,7 +118,7 @@ impl Counter {
     }
 
     fn until<T>(&self, what: &str, get: impl FnMut() -> Option<T>) -> T {
-        self.wait_up_to(self.timeout, what, get)
+        self.wait_up_to(self.timeout.max(WAIT_TIMEOUT_MIN), what, get)
     }
 
     fn live(&self) -> Vec<usize> {

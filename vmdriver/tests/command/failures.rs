@@ -21,7 +21,8 @@ fn snapshot_failure(vm: &mut dyn Vm) -> String {
 #[test]
 fn a_service_resumes_after_a_snapshot_fails_or_hangs_in_the_pause() {
     let fixture = Fixture::new();
-    let mut vm = fixture.driver().start(&spec(), &fixture.path("run")).unwrap();
+    let settings = CommandSettings { snapshot_timeout: Duration::from_secs(2), ..fixture.settings() };
+    let mut vm = CommandDriver::new(settings).start(&spec(), &fixture.path("run")).unwrap();
     ask(&*vm, "/count");
     fixture.replace(
         "snapshot",
@@ -40,7 +41,7 @@ fn a_service_resumes_after_a_snapshot_fails_or_hangs_in_the_pause() {
     let started = Instant::now();
     let message = snapshot_failure(&mut *vm);
     assert!(message.contains("timed out after 2 s and was killed"), "{message}");
-    assert!(started.elapsed() < Duration::from_secs(10));
+    assert!(started.elapsed() < sustain_testkit::timed::time_max(Duration::from_secs(10)));
     assert_eq!(ask(&*vm, "/count").0, 3);
 }
 

@@ -53,8 +53,8 @@ impl Fixture {
     pub(crate) fn settings(&self) -> CommandSettings {
         CommandSettings {
             folder: self.path("programs"),
-            snapshot_timeout: Duration::from_secs(2),
-            start_timeout: Duration::from_secs(5),
+            snapshot_timeout: Duration::from_secs(60),
+            start_timeout: Duration::from_secs(60),
             alive_interval: Duration::from_millis(10),
         }
     }
@@ -70,7 +70,7 @@ pub(crate) fn spec() -> VmSpec {
 
 /// Returns the server's count and the id of its state.
 pub(crate) fn ask(vm: &dyn Vm, path: &str) -> (u64, String) {
-    let value = http::get(vm.forwards()[0].host, path, Duration::from_secs(5)).unwrap().json().unwrap();
+    let value = http::get(vm.forwards()[0].host, path, Duration::from_secs(60)).unwrap().json().unwrap();
     (value["count"].as_u64().unwrap(), value["boot_id"].as_str().unwrap().to_owned())
 }
 

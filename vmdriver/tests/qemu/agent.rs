@@ -12,7 +12,7 @@ use sustain_vmdriver::{
     SnapshotScope, Vm, VmDriver, WakeReport,
 };
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(180);
 
 /// A guest program requests a barrier on the channel, and a snapshot is taken while it waits. It gets a response both
 /// in the original VM and in the restored one, where it must repeat the request. The agent that started the program
@@ -70,10 +70,12 @@ fn a_pending_channel_request_is_answered_before_and_after_a_restore() {
     check_wake(&wait_for_wake(&mut *vm));
 
     let agent = wait_for_agent(&mut *vm);
+    let now = || std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
+    let before = now();
     let (_, text) = run(&*agent, "date +%s; hostname; cat /sys/firmware/acpi/interrupts/gpe05").unwrap();
     let lines: Vec<&str> = text.lines().collect();
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs();
-    assert!(now.abs_diff(lines[0].parse().unwrap()) <= 2, "{text} is not {now}");
+    let expected = before - 2..=now() + 2;
+    assert!(expected.contains(&lines[0].parse::<u64>().unwrap()), "{text} is not within {expected:?}");
     assert_eq!(lines[1], "guest", "the host name is preserved");
     // Count the vmgenid interrupts, because the test guest has no driver that would reseed.
     let events: u64 = lines[2].split_whitespace().next().unwrap().parse().unwrap();

@@ -13,7 +13,7 @@ use sustain_vmdriver::disk::{BlockSource, ChunkContent, DiskOptions, Unavailable
 use sustain_vmdriver::{Accel, DiskSpec, QemuDriver, SnapshotScope, Vm, VmDriver, VmSpec, VmState};
 
 use crate::agent;
-use crate::support::{Regions, ask, get, spec, wait_for_agent, wait_for_boot};
+use crate::support::{ANSWER_TIMEOUT, Regions, ask, get, spec, wait_for_agent, wait_for_boot};
 
 /// Rounds of snapshot and restore, unless `SUSTAIN_INSTANT_ROUNDS` overrides it.
 const ROUNDS: usize = 5;
@@ -54,27 +54,32 @@ pub(crate) struct Instants {
 }
 
 pub(crate) fn instants(vm: &dyn Vm, query: &str) -> Option<Instants> {
+    instants_within(vm, query, ANSWER_TIMEOUT)
+}
+
+fn instants_within(vm: &dyn Vm, query: &str, timeout: Duration) -> Option<Instants> {
     let path = format!("/instant{query}");
-    serde_json::from_str(&get(vm.forwards()[0].host, &path, Duration::from_secs(5))?).ok()
+    serde_json::from_str(&get(vm.forwards()[0].host, &path, timeout)?).ok()
 }
 
 /// Waits until the guest's counter has advanced by `more`. Polling the state resumes a VM that a disk error paused.
 pub(crate) fn wait_for_writes(vm: &mut dyn Vm, more: u64) -> Instants {
     let started = Instant::now();
+    let attempt = Duration::from_secs(5);
     let first = loop {
         vm.state();
-        if let Some(first) = instants(vm, "") {
+        if let Some(first) = instants_within(vm, "", attempt) {
             break first;
         }
-        assert!(started.elapsed() < Duration::from_secs(60), "no answer; the VM is {:?}", vm.state());
+        assert!(started.elapsed() < 2 * ANSWER_TIMEOUT, "no answer; the VM is {:?}", vm.state());
     };
     loop {
         vm.state();
-        if let Some(now) = instants(vm, "").filter(|now| now.memory >= first.memory + more) {
+        if let Some(now) = instants_within(vm, "", attempt).filter(|now| now.memory >= first.memory + more) {
             assert_eq!((now.errors, now.mismatches), (0, 0), "{now:?}");
             return now;
         }
-        assert!(started.elapsed() < Duration::from_secs(60), "no writes; the VM is {:?}", vm.state());
+        assert!(started.elapsed() < 2 * ANSWER_TIMEOUT, "no writes; the VM is {:?}", vm.state());
         std::thread::sleep(Duration::from_millis(10));
     }
 }

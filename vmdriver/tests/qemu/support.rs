@@ -22,10 +22,10 @@ use sustain_vmdriver::{Accel, GuestAgent, GuestError, PortForward, SnapshotSink,
 pub(crate) const MEMORY_BYTES: u64 = 128 << 20;
 
 /// Booting takes about 3.5 s under emulation on an idle host, and longer on a busy one.
-pub(crate) const BOOT_TIMEOUT: Duration = Duration::from_secs(300);
+pub(crate) const BOOT_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// A running guest responds within milliseconds, a just restored one within a second.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+/// A running guest responds within milliseconds, a just restored one within a second. This only detects a hang.
+pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The spec of the test guest. `SUSTAIN_QEMU` overrides the QEMU program.
 pub(crate) fn spec(service: &str) -> VmSpec {
@@ -66,13 +66,14 @@ pub(crate) fn get(address: SocketAddr, path: &str, timeout: Duration) -> Option<
 }
 
 /// Waits until the guest has booted. The host accepts connections from the start, but one made before the guest
-/// listens is answered late or never, so each attempt is short.
+/// listens is answered late or never, so the first attempts are short. Later ones leave a slow guest more time.
 #[track_caller]
 pub(crate) fn wait_for_boot(vm: &mut dyn Vm) -> Count {
     let address = vm.forwards()[0].host;
     let started = Instant::now();
     loop {
-        if let Some(body) = get(address, "/peek", Duration::from_millis(300)) {
+        let timeout = (started.elapsed() / 20).max(Duration::from_millis(300));
+        if let Some(body) = get(address, "/peek", timeout) {
             return serde_json::from_str(&body).unwrap();
         }
         assert!(

@@ -277,7 +277,7 @@ fn a_drill_restores_from_the_archive_without_writing_to_it() {
         drilled["answer_ms"].is_u64() && home.snapshots().contains(drilled["snapshot"].as_str().unwrap())
     );
     assert!(contents() == before && !home.cluster.config(0).with_file_name("run/archive.drill").exists());
-    assert_eq!(home.cluster.ask(0, "/peek").unwrap().0, count);
+    assert_eq!(home.cluster.wait("a response", || home.cluster.ask(0, "/peek")).0, count);
     assert!(attempt(&home.cluster, 0, &["status"]).1.contains("counter: a drill last passed"));
 
     let mut packs = files_below(home.folder.as_ref());

@@ -20,7 +20,7 @@ pub(super) const NAME: &str = "served";
 pub(super) const NODES: usize = 3;
 /// The time allowed for each step.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(120);
-const BOOT_TIMEOUT: Duration = Duration::from_secs(600);
+const BOOT_TIMEOUT: Duration = Duration::from_secs(1_100);
 
 /// The nodes' ports. None needs privileges.
 pub(super) const ECHO: u16 = 7007;

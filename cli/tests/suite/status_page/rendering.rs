@@ -131,7 +131,7 @@ fn services_appear_and_disappear_while_the_page_is_open() {
     tab.evaluate("document.querySelector('.choices a').click()");
     tab.expect("#content", &["Replication of mail", "Branches of mail"]);
     tab.inspect("several");
-    let ready = |path| get_text(http_of(&cluster, 1), path).unwrap();
+    let ready = |path| cluster.wait("a response", || get_text(http_of(&cluster, 1), path));
     assert_eq!([ready("/readyz"), ready("/readyz?service=mail")], ["ok\n", "mail is stopped\n"]);
 
     for service in ["mail", "shop"] {

@@ -120,7 +120,7 @@ fn guest_with_a_sick_container_is_reported_on_every_node_and_left_alone() {
     expect_no_remedy(&counter, &first);
     expect_verdict(&counter, "at-risk", "side is unhealthy");
     for node in 0..3 {
-        let metrics = get_text(http_of(&counter, node), "/metrics").unwrap();
+        let metrics = counter.until("the metrics", || get_text(http_of(&counter, node), "/metrics"));
         for sample in [
             r#"sustain_service_containers{service="counter",container="side",state="unhealthy"} 1"#,
             r#"sustain_service_containers_failing{service="counter"} 1"#,
@@ -128,7 +128,7 @@ fn guest_with_a_sick_container_is_reported_on_every_node_and_left_alone() {
         ] {
             assert!(metrics.contains(sample), "{metrics}");
         }
-        assert_eq!(get_text(http_of(&counter, node), "/readyz").unwrap(), "ok\n");
+        assert_eq!(counter.until("a response", || get_text(http_of(&counter, node), "/readyz")), "ok\n");
     }
     report("working", "failed");
     expect_verdict(&counter, "at-risk", "side has failed");

@@ -23,8 +23,9 @@ fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
 
 #[test]
 fn output_is_bounded_and_keywords_are_timestamped() {
+    // A keyword gets its time when it is read, so the pause must outlast any delay of the reader.
     let finished =
-        shell("echo paused; sleep 0.05; echo resumed; echo more").run(Duration::from_secs(20)).unwrap();
+        shell("echo paused; sleep 3; echo resumed; echo more").run(Duration::from_secs(20)).unwrap();
     assert_eq!(finished.stdout, b"paused\nresumed\nmore\n");
     assert!(finished.resumed.unwrap() - finished.paused.unwrap() >= Duration::from_millis(40));
     let much = shell("head -c 3000000 /dev/zero").run(Duration::from_secs(20)).unwrap();

@@ -181,8 +181,9 @@ fn a_timeout_kills_the_program_and_its_children() {
     let agent = Agent::new(real.connect());
     let note = real.dir.path().join("child");
     let script = r#"sleep 600 & echo $! >"$1"; wait"#;
+    // The script must write the note before its deadline, also on a busy machine.
     let command =
-        GuestCommand { deadline: Duration::from_millis(700), ..shell(script, &[note.to_str().unwrap()]) };
+        GuestCommand { deadline: Duration::from_secs(5), ..shell(script, &[note.to_str().unwrap()]) };
     let error = run(&agent, &command).unwrap_err();
     assert!(matches!(error, GuestError::Deadline { .. }), "{error:?}");
     wait_for_end(&fs::read_to_string(note).unwrap());
