@@ -10,7 +10,7 @@ use tokio::net::TcpStream;
 use super::workload::{RESPONSE_BYTES_MAX, Response};
 
 /// Response timeout. The demo reads only while the service is answering other clients.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An HTTP connection with keep-alive. Its requests do not change the count.
 pub(crate) struct Connection {

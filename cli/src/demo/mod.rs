@@ -48,14 +48,14 @@ pub(crate) struct Settings {
     pub(crate) source: Source,
 }
 
-/// Boot timeout. Under emulation on a busy machine, booting takes about 30 s.
-const BOOT_TIMEOUT: Duration = Duration::from_secs(180);
+/// Boot timeout. Under emulation on a busy machine, booting can take several minutes.
+const BOOT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// How long the requested snapshots may take to become durable.
-const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(120);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// How long a takeover may take before the demo fails.
-const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(60);
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The responses between the last durable snapshot and the kill, so that some counts are in no snapshot.
 const RESPONSES_AFTER_SNAPSHOT: usize = 5;

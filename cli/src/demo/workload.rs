@@ -5,14 +5,16 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use sustain_node::clock::wall_ms;
 
-/// Response timeout. A node holds requests while there is no primary, and retrying is cheap.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The bounds of the response timeout. It is twice the time of the previous request, because a slow guest would
+/// otherwise work only on requests that were abandoned.
+const RESPONSE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT_MAX: Duration = Duration::from_secs(16);
 
 /// Interval between requests.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(20);
@@ -136,6 +138,7 @@ impl Drop for Workload {
 
 fn run_client(shared: &Shared, address: SocketAddr) {
     let mut down = false;
+    let mut timeout = RESPONSE_TIMEOUT_MIN;
     while !shared.stop.load(Ordering::Acquire) {
         let sent_ms = wall_ms();
         let lost = || shared.lost.load(Ordering::Acquire);
@@ -145,7 +148,9 @@ fn run_client(shared: &Shared, address: SocketAddr) {
         }
         let has_peeked = || shared.observations.lock().peek.is_some();
         down = down || (lost() && !has_peeked());
-        let result = request(address, if down { "/peek" } else { "/count" });
+        let began = Instant::now();
+        let result = request(address, if down { "/peek" } else { "/count" }, timeout);
+        timeout = (2 * began.elapsed()).clamp(RESPONSE_TIMEOUT_MIN, RESPONSE_TIMEOUT_MAX);
         let mut observations = shared.observations.lock();
         match result {
             // Either the old or the new primary may have counted this request.
@@ -176,10 +181,10 @@ fn run_client(shared: &Shared, address: SocketAddr) {
     }
 }
 
-fn request(address: SocketAddr, path: &str) -> io::Result<Response> {
-    let mut stream = TcpStream::connect_timeout(&address, RESPONSE_TIMEOUT)?;
-    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
-    stream.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
+fn request(address: SocketAddr, path: &str, timeout: Duration) -> io::Result<Response> {
+    let mut stream = TcpStream::connect_timeout(&address, timeout)?;
+    stream.set_read_timeout(Some(timeout))?;
+    stream.set_write_timeout(Some(timeout))?;
     stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: counter\r\n\r\n").as_bytes())?;
     let mut text = String::new();
     stream.take(RESPONSE_BYTES_MAX).read_to_string(&mut text)?;
@@ -191,6 +196,23 @@ fn request(address: SocketAddr, path: &str) -> io::Result<Response> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_service_that_is_slower_than_the_first_timeout_is_heard() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let workload = Workload::start(listener.local_addr().unwrap());
+        for stream in listener.incoming().take(12) {
+            if workload.responses() > 0 {
+                return;
+            }
+            let mut stream = stream.unwrap();
+            assert!(stream.read(&mut [0; 256]).unwrap() > 0);
+            thread::sleep(RESPONSE_TIMEOUT_MIN * 3 / 2);
+            // The client may have given up.
+            let _ = stream.write_all(b"HTTP/1.0 200 OK\r\n\r\n{\"count\":1,\"boot_id\":\"a\"}");
+        }
+        panic!("the client has abandoned every request");
+    }
 
     #[test]
     fn every_lost_count_is_noticed_whichever_primary_answered_during_the_kill() {

@@ -3,11 +3,10 @@
 use std::fs;
 use std::path::Path;
 use std::process::Stdio;
-use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::support::{Bench, flip, noise, pack_of, patch, snapctl};
+use crate::support::{Bench, flip, noise, pack_of, patch, snapctl, wait_for_process};
 use crate::usage::fails;
 
 /// The exit code, standard output and standard error of a command without `--json`.
@@ -118,26 +117,28 @@ fn a_push_warns_of_an_omitted_region_and_refuses_a_file_that_only_seems_empty() 
     assert_eq!(empty["bytes_in"], 0);
 }
 
-/// The signal may arrive before the handler is installed or after the push has finished, so the test retries.
+/// The number of bytes that a process has read.
+fn bytes_read(process: &Path) -> u64 {
+    let counters = fs::read_to_string(process.join("io")).unwrap();
+    counters.lines().find_map(|line| line.strip_prefix("rchar: ")).unwrap().parse().unwrap()
+}
+
+/// The signal is sent when the push has read the first few MiB of a GiB.
 #[test]
 fn an_interrupted_push_is_reported_and_stores_nothing() {
     let bench = Bench::new();
     let path = bench.write("ram", &noise(1, 64 << 20));
-    for delay_ms in [20_u64, 40, 60, 80, 110, 150, 200, 300].into_iter().cycle().take(40) {
-        let mut push = snapctl();
-        push.arg("--store").arg(bench.store()).args(["push", "s", "--region", &region("ram", &path)]);
-        let process = push.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
-        std::thread::sleep(Duration::from_millis(delay_ms));
-        let _ = kill_process(Pid::from_child(&process), Signal::INT);
-        let output = process.wait_with_output().unwrap();
-        let error = String::from_utf8_lossy(&output.stderr).into_owned();
-        if output.status.code() == Some(130) {
-            assert!(error.contains("interrupted; nothing was stored"), "{error}");
-            assert_eq!(bench.run(&["log", "s"]).status.code(), Some(10), "nothing must be stored");
-            return;
-        }
-        // The signal missed the push. Start again.
-        fs::remove_dir_all(bench.store()).unwrap_or_default();
+    let mut push = snapctl();
+    push.arg("--store").arg(bench.store()).args(["push", "s"]);
+    for number in 0..16 {
+        push.args(["--region", &region(&format!("ram{number}"), &path)]);
     }
-    panic!("no signal fell within a push");
+    let process = push.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+    wait_for_process(&process, |directory| bytes_read(directory) > 4 << 20);
+    kill_process(Pid::from_child(&process), Signal::INT).unwrap();
+    let output = process.wait_with_output().unwrap();
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(130), "{error}");
+    assert!(error.contains("interrupted; nothing was stored"), "{error}");
+    assert_eq!(bench.run(&["log", "s"]).status.code(), Some(10), "nothing must be stored");
 }
