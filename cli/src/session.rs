@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use sustain_node::admin::access::{
     ACCESS_PART_BYTES, AccessCall, AccessReply, AccessRequest, Data, ExecOutput, SESSION_LEASE,
 };
@@ -21,6 +22,15 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 /// The interval between requests that only renew the session's lease, in case nothing reads the output.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The parts of an upload that travel at once. They fill 20 Mbit/s at a round trip of 40 ms.
+const UPLOAD_WINDOW: usize = 4;
+
+/// Some of a program's input. An empty part is its end.
+struct InputPart {
+    offset: u64,
+    bytes: Vec<u8>,
+}
 
 /// Receives each part of a program's output. While the program is silent, it gets an empty part every second.
 pub(crate) type Sink<'a> = &'a mut dyn FnMut(&ExecOutput) -> Result<(), Failure>;
@@ -51,9 +61,11 @@ impl Guest {
     ) -> Result<u8, Failure> {
         let session =
             Arc::new(Session { guest: self.clone(), id: rand::random(), input_failure: OnceLock::new() });
+        let start = start(session.id);
+        let window = if matches!(start, AccessRequest::Upload { .. }) { UPLOAD_WINDOW } else { 1 };
         // This request is never repeated: without a reply, the command may have started.
-        session.ask(start(session.id))?;
-        let outcome = start_input(session.clone(), input).and_then(|()| session.copy_output(sink));
+        session.ask(start)?;
+        let outcome = start_input(&session, input, window).and_then(|()| session.copy_output(sink));
         let ended = session.ask(AccessRequest::End { session: session.id });
         match outcome {
             Err(_) if self.interrupt.is_set() => Err(match ended {
@@ -76,29 +88,41 @@ struct Session {
 }
 
 /// Starts the threads that read the input and send it. They end when they find that the session has ended.
-fn start_input(session: Arc<Session>, mut input: Box<dyn Read + Send>) -> Result<(), Failure> {
+fn start_input(
+    session: &Arc<Session>,
+    mut input: Box<dyn Read + Send>,
+    window: usize,
+) -> Result<(), Failure> {
     let (sender, parts) = mpsc::sync_channel(1);
     let read = move || {
+        let mut offset = 0;
         loop {
             let mut part = vec![0; ACCESS_PART_BYTES];
             let read = match input.read(&mut part) {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-                read => read.map(|bytes| part[..bytes].to_vec()),
+                read => read.map(|bytes| InputPart { offset, bytes: part[..bytes].to_vec() }),
             };
-            let is_last = !read.as_ref().is_ok_and(|part| !part.is_empty());
-            if sender.send(read).is_err() || is_last {
+            let count = read.as_ref().map_or(0, |part| part.bytes.len());
+            offset += count as u64;
+            if sender.send(read).is_err() || count == 0 {
                 return;
             }
         }
     };
+    let parts = Arc::new(Mutex::new(parts));
+    let session = session.clone();
     let send = move || {
         if session.copy_input(&parts).is_err() {
             // The main thread may be blocked on its output. It reports what happened.
             let _ = session.ask(AccessRequest::End { session: session.id });
         }
     };
-    let started = thread::Builder::new().spawn(read).and_then(|_| thread::Builder::new().spawn(send));
-    started.map(drop).map_err(|error| Failure::new(exit::FAILURE, format!("cannot start a thread: {error}")))
+    let failed = |error| Failure::new(exit::FAILURE, format!("cannot start a thread: {error}"));
+    thread::Builder::new().spawn(read).map_err(failed)?;
+    for _ in 0..window {
+        thread::Builder::new().spawn(send.clone()).map_err(failed)?;
+    }
+    Ok(())
 }
 
 impl Session {
@@ -149,30 +173,30 @@ impl Session {
         }
     }
 
-    /// Sends the input, of which an empty part is the end, and keeps renewing the lease. Returns only an error.
-    fn copy_input(&self, parts: &mpsc::Receiver<io::Result<Vec<u8>>>) -> Result<(), Failure> {
-        let mut offset = 0;
+    /// Sends parts of the input, one at a time, and keeps renewing the lease. Returns only an error.
+    fn copy_input(&self, parts: &Mutex<mpsc::Receiver<io::Result<InputPart>>>) -> Result<(), Failure> {
         let mut sent = Instant::now();
         loop {
             self.guest.check_interrupt()?;
-            let (bytes, is_last) = match parts.recv_timeout(PAUSE) {
-                Ok(Ok(bytes)) => (Data(bytes.clone()), bytes.is_empty()),
+            let received = parts.lock().recv_timeout(PAUSE);
+            let is_last = matches!(&received, Ok(Ok(part)) if part.bytes.is_empty());
+            let InputPart { offset, bytes } = match received {
+                Ok(Ok(part)) => part,
                 // The command must not take truncated input for complete.
                 Ok(Err(error)) => {
                     let what = format!("cannot read standard input, so the command was terminated: {error}");
                     return Err(self.input_failure.get_or_init(|| Failure::new(exit::FAILURE, what)).clone());
                 }
-                Err(_) if sent.elapsed() >= RENEWAL_INTERVAL => (Data::default(), false),
+                Err(_) if sent.elapsed() >= RENEWAL_INTERVAL => InputPart { offset: 0, bytes: Vec::new() },
                 Err(RecvTimeoutError::Timeout) => continue,
                 Err(RecvTimeoutError::Disconnected) => {
                     thread::sleep(PAUSE);
                     continue;
                 }
             };
-            let end = offset + bytes.0.len() as u64;
-            let request = AccessRequest::Input { session: self.id, offset, bytes, is_last };
-            while self.insist(&request)? != AccessReply::Accepted(end) {}
-            offset = end;
+            let end = offset + bytes.len() as u64;
+            let request = AccessRequest::Input { session: self.id, offset, bytes: Data(bytes), is_last };
+            while !matches!(self.insist(&request)?, AccessReply::Accepted(taken) if taken >= end) {}
             sent = Instant::now();
         }
     }

@@ -125,7 +125,7 @@ impl Programs {
         is_last: bool,
     ) -> Result<AccessReply, Failure> {
         let Some(session) = self.find(id) else { return Ok(AccessReply::Unknown) };
-        session.wait_until(POLL_WAIT, |streams| bytes.is_empty() || streams.has_room_for_input()).await;
+        session.wait_until(POLL_WAIT, |streams| !streams.is_early(offset, bytes)).await;
         let end = session.change(|streams| streams.offer_input(offset, bytes, is_last));
         session.wake();
         Ok(AccessReply::Accepted(end))

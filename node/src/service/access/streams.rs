@@ -49,8 +49,13 @@ pub(super) struct Streams {
 }
 
 impl Streams {
-    pub(super) fn has_room_for_input(&self) -> bool {
+    fn has_room_for_input(&self) -> bool {
         self.input.bytes.len() < BUFFER_BYTES
+    }
+
+    /// Whether input must wait for room, or for an earlier part that it has overtaken.
+    pub(super) fn is_early(&self, offset: u64, bytes: &[u8]) -> bool {
+        offset > self.input.end() || (!bytes.is_empty() && !self.has_room_for_input())
     }
 
     /// Takes the caller's input if there is room and it is next, and returns the offset to continue at.
@@ -154,6 +159,7 @@ mod tests {
         let mut streams = Streams::default();
         assert_eq!([0, 0, 7].map(|offset| streams.offer_input(offset, b"abc", false)), [3; 3]);
         assert_eq!(streams.pending_input().unwrap(), b"abc");
+        assert_eq!([0, 3, 7].map(|offset| streams.is_early(offset, b"abc")), [false, false, true]);
         let end = streams.offer_input(3, &pattern(BUFFER_BYTES), false);
         assert_eq!(streams.offer_input(end, b"more", true), end);
         streams.consume_input(end as usize);
