@@ -1,7 +1,9 @@
-//! Replaces the contents of bind mounts by uploaded files, unless the application has written there.
+//! Brings uploaded files into bind mounts, and keeps what the application has written there.
 //!
-//! A ledger records the path, size and time of each installed file. A mount with any other content is left alone as a
-//! whole, because a mixture of two states of a database would be neither.
+//! A ledger records the path, size and time of each installed file. A mount with no other content is replaced, and any
+//! other is merged with its upload.
+
+mod merge;
 
 use std::collections::BTreeSet;
 use std::fs::{self, Metadata};
@@ -15,7 +17,14 @@ struct Entry {
     metadata: Metadata,
 }
 
-/// Installs each staged mount, and returns those that belong to the application.
+impl Entry {
+    /// The path that this entry of the upload `source` has in the mount `root`.
+    fn target(&self, source: &Path, root: &Path) -> PathBuf {
+        root.components().chain(self.path.components().skip(source.components().count())).collect()
+    }
+}
+
+/// Installs each staged mount, and returns the mounts and files whose changes were not applied.
 ///
 /// A line of `mounts` has the ID of an upload, the mount's name inside that upload, and its path, separated by tabs.
 /// Outer mounts come first.
@@ -38,7 +47,8 @@ pub(crate) fn install(data: &Path, mounts: &str) -> io::Result<Vec<PathBuf>> {
         let (installed, foreign): (Vec<_>, Vec<_>) = old.into_iter().partition(|entry| ledger.has(entry));
         // Docker creates empty files as mount points.
         if foreign.iter().any(|entry| entry.metadata.len() > 0) {
-            kept.push(root.into());
+            let merged = merge::merge(&mut ledger, &installed, &foreign, &upload.join(name), Path::new(root));
+            kept.extend(merged.map_err(explain)?);
         } else {
             replace(&mut ledger, &installed, &upload.join(name), Path::new(root)).map_err(explain)?;
         }
@@ -53,9 +63,7 @@ fn replace(ledger: &mut Ledger, old: &[Entry], source: &Path, root: &Path) -> io
         ledger.lines.remove(&Ledger::line(&entry.path, &entry.metadata));
     }
     let new = list(source, &[])?;
-    let depth = source.components().count();
-    let target =
-        |entry: &Entry| -> PathBuf { root.components().chain(entry.path.components().skip(depth)).collect() };
+    let target = |entry: &Entry| entry.target(source, root);
     for entry in new.iter().filter(|entry| !entry.metadata.is_dir()) {
         ledger.lines.insert(Ledger::line(&target(entry), &entry.metadata));
     }
@@ -178,7 +186,54 @@ mod tests {
     }
 
     #[test]
-    fn a_mount_that_the_application_wrote_to_is_kept_inside_one_that_changes() {
+    fn what_the_application_wrote_does_not_freeze_the_other_files() {
+        let data = Data(tempfile::tempdir().unwrap());
+        for name in ["page", "settings", "withdrawn", "deleted", "images/logo"] {
+            data.write(&format!("staged/1/{name}"), "1");
+        }
+        data.install("1 . @/site");
+        let link = |from, to| fs::hard_link(data.0.path().join(from), data.0.path().join(to)).unwrap();
+        data.write("staged/2/page", "22");
+        data.write("staged/2/images/logo", "2\0");
+        data.write("staged/2/new/page", "22");
+        link("site/settings", "staged/2/settings");
+        link("site/deleted", "staged/2/deleted");
+        fs::remove_file(data.0.path().join("site/deleted")).unwrap();
+        data.write("site/log", "precious");
+        assert_eq!(data.install("2 . @/site"), 1, "only the removal is not applied");
+        for (name, text) in [("page", "22"), ("images/logo", "2\0"), ("new/page", "22"), ("withdrawn", "1")] {
+            assert_eq!(data.read(&format!("site/{name}")).unwrap(), text);
+        }
+        assert_eq!(data.read("site/deleted"), None);
+
+        data.write("site/settings", "precious");
+        for name in ["page", "settings", "log/inner", "deleted"] {
+            data.write(&format!("staged/3/{name}"), "333");
+        }
+        data.install("3 . @/site");
+        for (name, text) in [("page", "333"), ("settings", "precious"), ("log", "precious")] {
+            assert_eq!(data.read(&format!("site/{name}")).unwrap(), text);
+        }
+        assert_eq!(data.read("site/deleted"), None);
+    }
+
+    #[test]
+    fn an_open_database_is_not_exchanged_for_an_equal_copy() {
+        let data = Data(tempfile::tempdir().unwrap());
+        data.write("staged/1/db", "1\0");
+        data.install("1 . @/app");
+        let open = |path| fs::File::options().append(true).open(data.0.path().join(path)).unwrap();
+        let mut database = open("app/db");
+        data.write("app/db-wal", "2");
+        data.write("staged/2/db", "1\0");
+        open("staged/2/db").set_modified(std::time::UNIX_EPOCH).unwrap();
+        assert_eq!(data.install("2 . @/app"), 0);
+        io::Write::write_all(&mut database, b"2").unwrap();
+        assert_eq!(data.read("app/db").unwrap(), "1\x002");
+    }
+
+    #[test]
+    fn a_database_that_both_sides_changed_is_kept_inside_a_mount_that_changes() {
         for written in ["app/db/table", "app/db/journal"] {
             let data = Data(tempfile::tempdir().unwrap());
             data.write("staged/1/code", "1");
@@ -186,7 +241,7 @@ mod tests {
             data.install("1 . @/app\n2 . @/app/db");
             data.write(written, "precious");
             data.write("staged/3/code", "2");
-            data.write("staged/4/table", "2");
+            data.write("staged/4/table", "2\0");
             data.write("staged/4/index", "2");
             assert_eq!(data.install("3 . @/app\n4 . @/app/db"), 1);
             assert_eq!(data.read("app/code").unwrap(), "2");

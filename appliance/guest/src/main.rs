@@ -23,7 +23,7 @@ fn main() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Installs the files, and prints the mounts that were left as they are.
+/// Installs the files, and prints the mounts and files that were left as they are.
 fn install(mounts: &str) -> io::Result<()> {
     let mounts = std::fs::read_to_string(mounts)?;
     for kept in files::install(Path::new("/data"), &mounts)? {
