@@ -333,7 +333,8 @@ test-certificates: setup ## Test that Caddy in a VM gets certificates from a loc
 
 .PHONY: setup-compose
 setup-compose: setup appliance-disk
-	dev/scripts/setup-packages skopeo:skopeo docker-registry:docker-registry openssl:openssl iproute2:ip nftables:nft
+	dev/scripts/setup-packages skopeo:skopeo docker-registry:docker-registry openssl:openssl iproute2:ip nftables:nft \
+		buildah:buildah
 	testdata/compose/build $(TARGET_DIR)/compose-images
 
 .PHONY: test-faults-apps

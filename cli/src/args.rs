@@ -54,6 +54,7 @@ pub(crate) enum Command {
     Invite(commands::invite::InviteArgs),
     Join(commands::join::JoinArgs),
     Remove(commands::remove::RemoveArgs),
+    Allow(commands::allow::AllowArgs),
     Node(commands::node::NodeArgs),
     Upgrade(commands::upgrade::UpgradeArgs),
     Key(commands::key::KeyArgs),

@@ -85,6 +85,7 @@ fn run(cli: Cli, output: &Output) -> Result<u8, sustain_node::operations::Failur
             selection.reject_options("init")?;
             commands::init::run(args, output)
         }
+        Command::Allow(args) => commands::allow::run(&args, &selection, output),
         Command::Node(args) => commands::node::run(args, &selection, output),
         Command::Status(args) => commands::status::run(args, &selection, output),
         Command::Invite(args) => commands::invite::run(args, &selection, output),

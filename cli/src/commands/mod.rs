@@ -1,5 +1,6 @@
 //! One module per command, with its arguments and implementation.
 
+pub(crate) mod allow;
 pub(crate) mod archive;
 pub(crate) mod cat;
 pub(crate) mod completions;

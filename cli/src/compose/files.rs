@@ -5,12 +5,11 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 
-use super::host::{COPY_TIMEOUT, Host, cannot};
+use super::host::{COPY_TIMEOUT, Host, cannot, tar};
 use super::translate::Mount;
 use crate::text;
 
@@ -109,8 +108,8 @@ pub(super) fn archive(host: &Host, directory: &Path, entries: &[PathBuf]) -> Res
     let list = host.path("entries");
     fs::write(&list, names.join(&0)).map_err(cannot("write", &list))?;
     let archive = host.path("files.tar");
-    let mut tar = Command::new("tar");
-    tar.current_dir(directory).env_remove("TAR_OPTIONS");
+    let mut tar = tar();
+    tar.current_dir(directory);
     tar.args(["--create", "--format=gnu", "--numeric-owner", "--no-recursion", "--null", "--force-local"]);
     tar.arg("--file").arg(&archive).arg("--files-from").arg(list);
     host.run(&mut tar, COPY_TIMEOUT, &format!("cannot pack the files in {}", directory.display()))?;
@@ -137,7 +136,7 @@ mod tests {
         };
         let mounts = BTreeMap::from(["", "--help", "db", "missing"].map(mount));
         let listing = |packed: Packed| {
-            let listed = Command::new("tar").arg("-tf").arg(host.path(&packed.id)).output().unwrap();
+            let listed = tar().arg("-tf").arg(host.path(&packed.id)).output().unwrap();
             String::from_utf8(listed.stdout).unwrap()
         };
         let listings = Vec::from_iter(pack(&host, &mounts, 1 << 20).unwrap().into_values().map(listing));

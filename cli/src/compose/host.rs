@@ -27,7 +27,7 @@ pub(crate) struct Host {
     scratch: TempDir,
     /// The caller's home directory, also under sudo.
     pub(super) home: PathBuf,
-    interrupt: Interrupt,
+    pub(super) interrupt: Interrupt,
     pub(crate) output: Output,
 }
 
@@ -38,9 +38,16 @@ pub(super) struct Printed {
 }
 
 /// Returns a function that describes an error with a file or program.
-pub(super) fn cannot(verb: &str, path: &Path) -> impl Fn(io::Error) -> Failure + use<> {
+pub(crate) fn cannot(verb: &str, path: &Path) -> impl Fn(io::Error) -> Failure + use<> {
     let what = format!("cannot {verb} {}", path.display());
     move |error| Failure::new(exit::FAILURE, format!("{what}: {error}"))
+}
+
+/// Returns a command for tar that does not depend on the user's settings.
+pub(super) fn tar() -> Command {
+    let mut command = Command::new("tar");
+    command.env_remove("TAR_OPTIONS").env("LC_ALL", "C");
+    command
 }
 
 impl Host {
@@ -56,14 +63,18 @@ impl Host {
     }
 
     /// The path of a temporary file.
-    pub(super) fn path(&self, name: &str) -> PathBuf {
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.scratch.path().join(name)
     }
 
-    pub(super) fn write(&self, name: &str, contents: &str) -> Result<PathBuf, Failure> {
+    pub(crate) fn write(&self, name: &str, contents: &str) -> Result<PathBuf, Failure> {
         let path = self.path(name);
         std::fs::write(&path, contents).map_err(cannot("write", &path))?;
         Ok(path)
+    }
+
+    pub(super) fn check_interrupt(&self) -> Result<(), Failure> {
+        if self.interrupt.is_set() { Err(Failure::new(exit::INTERRUPTED, "interrupted")) } else { Ok(()) }
     }
 
     /// Announces a step.
@@ -81,9 +92,7 @@ impl Host {
         what: &str,
     ) -> Result<Printed, Failure> {
         let outcome = self.capture(command, timeout);
-        if self.interrupt.is_set() {
-            return Err(Failure::new(exit::INTERRUPTED, "interrupted"));
-        }
+        self.check_interrupt()?;
         outcome.map_err(|error| Failure::new(exit::FAILURE, format!("{what}: {error}")))
     }
 
@@ -120,7 +129,8 @@ impl Host {
     }
 }
 
-fn read(mut file: File) -> io::Result<String> {
+/// Reads a file from its start, up to a bound.
+pub(super) fn read(mut file: File) -> io::Result<String> {
     let mut bytes = Vec::new();
     file.rewind()?;
     file.take(OUTPUT_BYTES_MAX).read_to_end(&mut bytes)?;

@@ -1,6 +1,5 @@
 //! Fetches images with skopeo. Only the image reaches the guest, and never a credential.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::process::Command;
 
@@ -8,7 +7,7 @@ use serde_json::Value;
 use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 
-use super::host::{COPY_TIMEOUT, Host, QUERY_TIMEOUT, cannot};
+use super::host::{COPY_TIMEOUT, Host, QUERY_TIMEOUT};
 
 /// The guest names each image by its ID in this repository, so loading one never changes what a running version uses.
 const REPOSITORY: &str = "sustain.invalid/image";
@@ -17,64 +16,42 @@ pub(super) struct Image {
     pub(super) reference: String,
     /// The hash of the image's configuration, which covers its layers.
     pub(super) id: String,
-    /// Where the image is, in skopeo's syntax.
-    source: String,
+    /// Whether the reference has a digest that could not be checked.
+    pub(super) is_unverified: bool,
+    /// Where the image is, in skopeo's syntax, unless the guest has it.
+    source: Option<String>,
     config: Value,
 }
 
-/// Finds each image in the first archive that has it, or else in its registry.
-pub(super) fn resolve(
-    host: &Host,
-    references: &BTreeSet<&str>,
-    archives: &[PathBuf],
-) -> Result<BTreeMap<String, Image>, Failure> {
-    let mut images = BTreeMap::new();
-    for (number, archive) in archives.iter().enumerate() {
-        if !archive.metadata().map_err(cannot("read", archive))?.is_file() {
-            return Err(Failure::new(exit::USAGE, format!("{} is not a regular file", archive.display())));
-        }
-        // skopeo's syntax allows no colon in a path.
-        let link = format!("archive-{number}");
-        let linked =
-            archive.canonicalize().and_then(|path| std::os::unix::fs::symlink(path, host.path(&link)));
-        linked.map_err(cannot("link to", archive))?;
-        let mut errors = Vec::new();
-        for reference in references {
-            let inspect = |format| Image::inspect(host, reference, format!("{format}:{link}:{reference}"));
-            match inspect("docker-archive").or_else(|failure| inspect("oci-archive").map_err(|_| failure)) {
-                Ok(image) => {
-                    images.entry(image.reference.clone()).or_insert(image);
-                }
-                Err(failure) if failure.exit_code == exit::INTERRUPTED => return Err(failure),
-                Err(failure) => errors.push(failure.error),
-            }
-        }
-        if errors.len() == references.len() {
-            let what =
-                format!("{} has none of the application's images:\n{}", archive.display(), errors.join("\n"));
-            return Err(Failure::new(exit::FAILURE, what)
-                .with_hint("`docker save -o FILE NAME:TAG` writes an archive"));
-        }
+/// The parts of an image's name.
+pub(super) struct Reference<'a> {
+    name: &'a str,
+    pub(super) tag: &'a str,
+    pub(super) digest: Option<&'a str>,
+}
+
+impl<'a> Reference<'a> {
+    pub(super) fn parse(text: &'a str) -> Self {
+        let tagged = text.split('@').next().unwrap_or_default();
+        let digest = text.split_once('@').map(|(_, digest)| digest);
+        let (name, tag) =
+            tagged.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).unwrap_or((tagged, "latest"));
+        Self { name, tag, digest }
     }
-    for reference in references {
-        if !images.contains_key(*reference) {
-            host.say(&format!("looking up {reference}"));
-            let image = Image::inspect(host, reference, registry_source(reference))?;
-            images.insert(image.reference.clone(), image);
-        }
+
+    /// The shortest form of the name, with the tag.
+    pub(super) fn tagged(&self) -> String {
+        let name = self.name.strip_prefix("docker.io/").unwrap_or(self.name);
+        format!("{}:{}", name.strip_prefix("library/").unwrap_or(name), self.tag)
     }
-    images.values().try_for_each(Image::check_platform)?;
-    Ok(images)
 }
 
 /// Docker ignores the tag of a reference that has a digest, and skopeo refuses it.
 fn registry_source(reference: &str) -> String {
-    if let Some((tagged, digest)) = reference.split_once('@') {
-        if let Some((name, _)) = tagged.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')) {
-            return format!("docker://{name}@{digest}");
-        }
+    match Reference::parse(reference) {
+        Reference { name, digest: Some(digest), .. } => format!("docker://{name}@{digest}"),
+        _ => format!("docker://{reference}"),
     }
-    format!("docker://{reference}")
 }
 
 fn skopeo(host: &Host) -> Command {
@@ -90,21 +67,36 @@ fn skopeo(host: &Host) -> Command {
 }
 
 impl Image {
-    fn inspect(host: &Host, reference: &str, source: String) -> Result<Self, Failure> {
+    pub(super) fn in_guest(reference: &str, id: &str) -> Self {
+        let reference = reference.to_owned();
+        Self { reference, id: id.to_owned(), is_unverified: false, source: None, config: Value::Null }
+    }
+
+    pub(super) fn in_registry(host: &Host, reference: &str) -> Result<Self, Failure> {
+        host.say(&format!("looking up {reference}"));
+        Self::inspect(host, reference, registry_source(reference))
+    }
+
+    pub(super) fn inspect(host: &Host, reference: &str, source: String) -> Result<Self, Failure> {
         let what = format!("cannot find the image {reference}");
-        let printed =
-            host.run(skopeo(host).args(["inspect", "--config", "--raw", &source]), QUERY_TIMEOUT, &what)?;
+        let arguments = ["inspect", "--config", "--raw", "--retry-times=3", &source];
+        let printed = host.run(skopeo(host).args(arguments), QUERY_TIMEOUT, &what)?;
         let config = serde_json::from_str(&printed.data).map_err(|error| {
             Failure::new(exit::FAILURE, format!("{reference} has no valid configuration: {error}"))
         })?;
         let id = super::short_id(blake3::hash(printed.data.as_bytes()));
-        Ok(Self { reference: reference.to_owned(), id, source, config })
+        Ok(Self { reference: reference.to_owned(), id, is_unverified: false, source: Some(source), config })
     }
 
-    fn check_platform(&self) -> Result<(), Failure> {
+    /// The paths at which the image asks for a volume.
+    pub(super) fn volumes(&self) -> impl Iterator<Item = &String> {
+        self.config["config"]["Volumes"].as_object().into_iter().flat_map(serde_json::Map::keys)
+    }
+
+    pub(super) fn check_platform(&self) -> Result<(), Failure> {
         let part = |key: &str| self.config[key].as_str().unwrap_or("unknown");
         let platform = format!("{}/{}", part("os"), part("architecture"));
-        if matches!(platform.as_str(), "linux/amd64" | "linux/386") {
+        if self.source.is_none() || matches!(platform.as_str(), "linux/amd64" | "linux/386") {
             return Ok(());
         }
         Err(Failure::new(
@@ -123,10 +115,18 @@ impl Image {
         if path.exists() {
             return Ok(path);
         }
+        let Some(source) = &self.source else {
+            return Err(Failure::new(exit::FAILURE, format!("the guest no longer has {}", self.reference))
+                .with_hint("run the command again, or give the image with --image-archive"));
+        };
         host.say(&format!("fetching {}", self.reference));
         let copy = format!("docker-archive:{}:{}", self.id, self.name_in_guest());
-        let arguments = ["copy", "--quiet", "--remove-signatures", "--retry-times=3", &self.source, &copy];
-        host.run(skopeo(host).args(arguments), COPY_TIMEOUT, &format!("cannot fetch {}", self.reference))?;
+        if let Err(failure) = self.copy(host, &[source, &copy]) {
+            // Before version 1.14, skopeo cannot convert layers in zstd, but it can unpack them into a directory.
+            let _ = std::fs::remove_file(&path);
+            self.copy(host, &["--dest-decompress", source, "dir:unpacked"]).map_err(|_| failure)?;
+            self.copy(host, &["dir:unpacked", &copy])?;
+        }
         if Self::inspect(host, &self.reference, copy)?.config["rootfs"]["diff_ids"]
             != self.config["rootfs"]["diff_ids"]
         {
@@ -137,6 +137,12 @@ impl Image {
             .with_hint("run the command again"));
         }
         Ok(path)
+    }
+
+    fn copy(&self, host: &Host, arguments: &[&str]) -> Result<(), Failure> {
+        let mut command = skopeo(host);
+        command.args(["copy", "--quiet", "--remove-signatures", "--retry-times=3"]).args(arguments);
+        host.run(&mut command, COPY_TIMEOUT, &format!("cannot fetch {}", self.reference)).map(drop)
     }
 }
 

@@ -3,22 +3,32 @@
 //! | module | role |
 //! |---|---|
 //! | `host`, `appliance` | this machine's programs, and its copy of the appliance |
-//! | `project` | reads a project with Compose itself |
+//! | `sources`, `project` | find a project's files, and read them with Compose itself |
 //! | `translate`, `ports` | adapt the result to the guest, and derive the forwards |
-//! | `images`, `files` | turn images and bind mounts into archives |
+//! | `supply`, `images`, `image_archive`, `builder` | find or build the images |
+//! | `files`, `volumes`, `survey`, `stream` | turn bind mounts and imported volumes into archives |
+//! | `plan` | says what will happen |
 //! | `revision` | one version of the application, with everything that it needs |
 //! | `stage` | sends a revision to the guest |
 
 pub(crate) mod appliance;
+pub(crate) mod builder;
 mod files;
 pub(crate) mod host;
+mod image_archive;
 mod images;
 pub(crate) mod lines;
+pub(crate) mod plan;
 pub(crate) mod ports;
 pub(crate) mod project;
 pub(crate) mod revision;
+mod sources;
 pub(crate) mod stage;
+pub(crate) mod stream;
+pub(crate) mod supply;
+mod survey;
 mod translate;
+pub(crate) mod volumes;
 
 use sustain_node::admin::services::Editable;
 use sustain_node::internal::{exit, routes};

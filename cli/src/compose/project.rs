@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -11,9 +10,13 @@ use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 
 use super::appliance::Appliance;
-use super::host::{Host, QUERY_TIMEOUT, cannot};
+use super::host::Host;
 use super::ports::Published;
-use super::translate::{HOST_FILES, Object, Translation, cleaned, escaped, secret_variables, translate};
+use super::sources::{Merged, Sources};
+use super::translate::{
+    HOST_FILES, Object, Translation, entries, escaped, secret_variables, translate, unescaped,
+};
+use super::volumes::Import;
 
 /// The name of the container of --image.
 const SINGLE_NAME: &str = "app";
@@ -37,12 +40,15 @@ pub(crate) struct Record {
     home: PathBuf,
     /// The source of each mount, by its path in the guest.
     mounts: BTreeMap<PathBuf, PathBuf>,
+    /// The ID of each image that the guest has, by its name in the file.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) images: BTreeMap<String, String>,
 }
 
 impl Record {
     /// Fails if a mount seems to have another place in the guest only because the command runs elsewhere than before.
     /// The application would find that place empty.
-    pub(crate) fn check_successor(&self, new: &Self) -> Result<(), Failure> {
+    fn check_successor(&self, new: &Self) -> Result<(), Failure> {
         if self.directory == new.directory && self.home == new.home {
             return Ok(());
         }
@@ -62,12 +68,48 @@ impl Record {
     }
 }
 
+/// Where a project's data is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Occasion {
+    /// It has none, or that comes from files.
+    Creation,
+    /// It comes from this machine's Docker.
+    MoveIn,
+    /// The guest has it.
+    Update,
+}
+
 pub(crate) struct Project {
     pub(super) translation: Translation,
     pub(crate) record: Record,
+    pub(super) files: Vec<PathBuf>,
+    pub(super) occasion: Occasion,
+    /// The name that the project has under Docker on this machine.
+    pub(super) docker_name: String,
+    /// The names that the volumes have under Docker on this machine, by their keys in the file.
+    pub(super) docker_volumes: BTreeMap<String, String>,
+    /// The data with which volumes start, by their keys in the file.
+    pub(super) imports: BTreeMap<String, Import>,
 }
 
 impl Project {
+    /// Makes this the successor of the project that the guest runs.
+    pub(crate) fn succeed(&mut self, earlier: Record) -> Result<(), Failure> {
+        earlier.check_successor(&self.record)?;
+        for (path, source) in &earlier.mounts {
+            if !self.record.mounts.keys().any(|mount| path.starts_with(mount)) {
+                self.translation.warnings.push(format!(
+                    "{} is no longer mounted; its files stay in the guest, at {}",
+                    source.display(),
+                    path.display()
+                ));
+            }
+        }
+        self.occasion = Occasion::Update;
+        self.record.images = earlier.images;
+        Ok(())
+    }
+
     /// Gives the container of --image the ports of which one must answer. It publishes none itself.
     pub(crate) fn expect_ports(&mut self, ports: impl Iterator<Item = NonZeroU16>) {
         let Some(needs) = self.translation.services.get_mut(SINGLE_NAME) else { return };
@@ -85,24 +127,40 @@ pub(crate) struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    pub(crate) fn files(&self, files: &[PathBuf], profiles: &[String]) -> Result<Project, Failure> {
-        let mut paths = Vec::new();
-        for file in files {
-            if !file.metadata().map_err(cannot("read", file))?.is_file() {
-                return Err(Failure::new(exit::USAGE, format!("{} is not a regular file", file.display())));
+    pub(crate) fn files(
+        &self,
+        paths: &[PathBuf],
+        env_files: &[PathBuf],
+        profiles: &[String],
+    ) -> Result<Project, Failure> {
+        let mut sources = Sources::new(self.host, self.appliance);
+        sources.select(paths, env_files)?;
+        sources.profiles = profiles.to_vec();
+        let Merged { model, mut warnings } = sources.merge(Some(self.name))?;
+        // Compose repeats a warning for each use of a variable.
+        warnings.sort();
+        warnings.dedup();
+        for file in sources.omitted_files()? {
+            warnings.push(format!(
+                "{} is left out, although `docker compose up` reads it; so does `--compose {}`",
+                file.display(),
+                sources.directory.display()
+            ));
+        }
+        let variables = sources.variables(&secret_variables(&model))?;
+        let mut project =
+            self.project(translate(model, &sources.directory, &variables), &sources.directory)?;
+        project.translation.warnings.splice(..0, warnings);
+        let mut all_profiles = sources.clone();
+        all_profiles.profiles = vec!["*".to_owned()];
+        // This fails in a directory whose name is not valid for a project, which then has no volumes under Docker.
+        if let Ok(Merged { mut model, .. }) = all_profiles.merge(None).or_else(|_| sources.merge(None)) {
+            project.docker_name = model.get("name").map(unescaped).unwrap_or_default();
+            for (key, volume) in entries(&mut model, "volumes") {
+                project.docker_volumes.extend(volume.get("name").map(|name| (key.clone(), unescaped(name))));
             }
-            paths.push(cleaned(&std::path::absolute(file).map_err(cannot("find", file))?));
         }
-        let directory = paths.first().and_then(|first| first.parent()).unwrap_or(Path::new("/"));
-        if directory.to_str().is_none() {
-            return Err(Failure::new(exit::USAGE, format!("the path {} is not UTF-8", directory.display())));
-        }
-        let model = self.config(directory, &paths, profiles)?;
-        let variables = self.variables(directory, &secret_variables(&model))?;
-        let project = self.project(translate(model, directory, &variables), directory)?;
-        for warning in &project.translation.warnings {
-            self.host.output.message(&format!("warning: {warning}"));
-        }
+        project.files = sources.files;
         Ok(project)
     }
 
@@ -118,9 +176,11 @@ impl Reader<'_> {
             "environment": environment,
             "volumes": Vec::from_iter(volumes),
         });
-        let directory = self.host.path("");
-        let model = self.config_of_service(&directory, &service)?;
-        let mut project = self.project(translate(model, &directory, &Value::Null), Path::new("/"))?;
+        let sources = Sources::new(self.host, self.appliance).with_only_service(SINGLE_NAME, &service)?;
+        let model = sources.merge(Some(self.name))?.model;
+        let mut project = self.project(translate(model, &sources.directory, &Value::Null), Path::new("/"))?;
+        // The warnings are about keys that the user has not written.
+        project.translation.warnings.clear();
         project.record.single = Some(single);
         Ok(project)
     }
@@ -136,6 +196,7 @@ impl Reader<'_> {
             name: self.name.to_owned(),
             ports: translation.ports.clone(),
             single: None,
+            images: BTreeMap::new(),
             directory: directory.to_owned(),
             home: self.host.home.clone(),
             mounts: translation
@@ -144,43 +205,14 @@ impl Reader<'_> {
                 .map(|(path, mount)| (path.clone(), mount.source.clone()))
                 .collect(),
         };
-        Ok(Project { translation, record })
-    }
-
-    /// Lets Compose look variables up, in the environment and in the project's `.env`.
-    fn variables(&self, directory: &Path, names: &[&str]) -> Result<Value, Failure> {
-        if names.is_empty() {
-            return Ok(Value::Null);
-        }
-        let unset: Object = names.iter().map(|name| ((*name).to_owned(), Value::Null)).collect();
-        let model = self.config_of_service(directory, &json!({ "image": "none", "environment": unset }))?;
-        Ok(Value::Object(model)["services"][SINGLE_NAME]["environment"].clone())
-    }
-
-    fn config_of_service(&self, directory: &Path, service: &Value) -> Result<Object, Failure> {
-        let file =
-            self.host.write("service.json", &json!({ "services": { SINGLE_NAME: service } }).to_string())?;
-        self.config(directory, &[file], &[])
-    }
-
-    fn config(&self, directory: &Path, files: &[PathBuf], profiles: &[String]) -> Result<Object, Failure> {
-        let mut command = Command::new(&self.appliance.compose);
-        command
-            .env("HOME", &self.host.home)
-            .env("DOCKER_CONFIG", self.host.path("docker"))
-            .env_remove("DOCKER_CONTEXT");
-        command.args(["--project-name", self.name, "--project-directory"]).arg(directory);
-        for file in files {
-            command.arg("--file").arg(file);
-        }
-        command.args(profiles.iter().map(|profile| format!("--profile={profile}")));
-        command.args(["config", "--format", "json"]);
-        let printed = self.host.run(&mut command, QUERY_TIMEOUT, "Compose rejects the project")?;
-        for line in printed.messages.lines() {
-            self.host.output.message(&format!("warning: {line}"));
-        }
-        serde_json::from_str(&printed.data).map_err(|error| {
-            Failure::new(exit::FAILURE, format!("cannot read the output of Compose: {error}"))
+        Ok(Project {
+            translation,
+            record,
+            files: Vec::new(),
+            occasion: Occasion::Creation,
+            docker_name: String::new(),
+            docker_volumes: BTreeMap::new(),
+            imports: BTreeMap::new(),
         })
     }
 }

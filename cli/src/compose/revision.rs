@@ -10,9 +10,12 @@ use sustain_node::operations::Failure;
 use super::appliance::{Appliance, SYSTEM_OFFSET};
 use super::files::{self, Packed};
 use super::host::Host;
-use super::images::{self, Image};
+use super::images::Image;
 use super::project::Project;
+use super::stream::Stream;
+use super::supply::Supply;
 use super::translate::{Needs, entries};
+use super::volumes::Import;
 use crate::output::to_value;
 
 /// The label whose change makes Compose recreate a container when only its files have changed.
@@ -24,14 +27,30 @@ pub(crate) struct Revision {
     description: BTreeMap<String, String>,
     images: BTreeMap<String, Image>,
     pub(super) mounts: BTreeMap<PathBuf, Packed>,
+    /// The data of volumes, by the IDs of their uploads.
+    pub(super) imports: BTreeMap<String, Import>,
     system_disk: Option<PathBuf>,
 }
 
-/// The bytes of a file from an offset on.
-pub(super) struct Part {
-    pub(super) label: String,
-    pub(super) path: PathBuf,
-    pub(super) offset: u64,
+/// Something to upload.
+pub(crate) struct Part {
+    pub(crate) label: String,
+    pub(crate) content: Content,
+}
+
+pub(crate) enum Content {
+    /// The bytes of a file from an offset on.
+    File {
+        path: PathBuf,
+        offset: u64,
+    },
+    Stream(Stream),
+}
+
+impl Part {
+    fn file(label: &str, path: PathBuf, offset: u64) -> Self {
+        Self { label: label.to_owned(), content: Content::File { path, offset } }
+    }
 }
 
 impl Revision {
@@ -42,6 +61,7 @@ impl Revision {
             description: BTreeMap::new(),
             images: BTreeMap::new(),
             mounts: BTreeMap::new(),
+            imports: BTreeMap::new(),
             system_disk: None,
         }
     }
@@ -60,13 +80,19 @@ impl Revision {
         &mut self,
         host: &Host,
         project: &Project,
-        archives: &[PathBuf],
+        supply: &Supply<'_>,
         room_bytes: u64,
     ) -> Result<(), Failure> {
         let translation = &project.translation;
-        self.mounts = files::pack(host, &translation.mounts, room_bytes)?;
-        let references = translation.services.values().map(|needs| needs.image.as_str()).collect();
-        self.images = images::resolve(host, &references, archives)?;
+        let imported_bytes = project.imports.values().map(|import| import.stream.bytes).sum();
+        self.mounts = files::pack(host, &translation.mounts, room_bytes.saturating_sub(imported_bytes))?;
+        self.images = supply.resolve(project)?;
+        if !project.imports.is_empty() {
+            self.set_imports(host, project);
+        }
+        let mut record = project.record.clone();
+        let verified = self.images.values().filter(|image| !image.is_unverified);
+        record.images = verified.map(|image| (image.reference.clone(), image.id.clone())).collect();
         let mut model = translation.model.clone();
         let mut ports = Vec::new();
         for (name, service) in entries(&mut model, "services") {
@@ -88,9 +114,30 @@ impl Revision {
         self.describe("ports", ports);
         self.describe("networks", model.get("networks").map(Value::to_string));
         self.describe("compose.json", [format!("{:#}", Value::Object(model))]);
-        self.describe("record.json", [to_value(&project.record)?.to_string()]);
+        self.describe("record.json", [to_value(&record)?.to_string()]);
         self.description.extend(translation.secrets.clone());
         Ok(())
+    }
+
+    /// Lists the volumes that start with data, and warns of those that only an image asks for.
+    fn set_imports(&mut self, host: &Host, project: &Project) {
+        let mut lines = Vec::new();
+        for (key, name) in &project.translation.volumes {
+            let Some(import) = project.imports.get(key) else { continue };
+            let id = super::short_id(blake3::hash(format!("{} {key}", self.id).as_bytes()));
+            lines.push(format!("{id} {} {key} {name}", project.record.name));
+            self.imports.insert(id, import.clone());
+        }
+        self.describe("volumes", lines);
+        for (name, needs) in &project.translation.services {
+            for path in self.images.get(&needs.image).into_iter().flat_map(Image::volumes) {
+                if !needs.targets.contains(&path.into()) {
+                    host.output.message(&format!(
+                        "warning: {path} in {name} is an anonymous volume, and starts empty"
+                    ));
+                }
+            }
+        }
     }
 
     fn describe(&mut self, file: &str, lines: impl IntoIterator<Item = String>) {
@@ -113,11 +160,7 @@ impl Revision {
             host.write(name, contents)?;
         }
         let names: Vec<PathBuf> = self.description.keys().map(PathBuf::from).collect();
-        Ok(Part {
-            label: "the settings".to_owned(),
-            path: files::archive(host, &host.path(""), &names)?,
-            offset: 0,
-        })
+        Ok(Part::file("the settings", files::archive(host, &host.path(""), &names)?, 0))
     }
 
     /// Returns a part that the guest asks for.
@@ -125,22 +168,20 @@ impl Revision {
         match kind {
             "image" => {
                 if let Some(image) = self.images.values().find(|image| image.id == id) {
-                    return Ok(Part { label: image.reference.clone(), path: image.fetch(host)?, offset: 0 });
+                    return Ok(Part::file(&image.reference, image.fetch(host)?, 0));
                 }
             }
             "files" => {
                 if let Some(packed) = self.mounts.values().find(|packed| packed.id == id) {
-                    let label = packed.source.display().to_string();
-                    return Ok(Part { label, path: host.path(&packed.id), offset: 0 });
+                    return Ok(Part::file(&packed.source.to_string_lossy(), host.path(&packed.id), 0));
+                }
+                if let Some(Import { source, stream, .. }) = self.imports.get(id) {
+                    return Ok(Part { label: source.clone(), content: Content::Stream(stream.clone()) });
                 }
             }
             "system" => {
                 if let Some(disk) = &self.system_disk {
-                    return Ok(Part {
-                        label: "the appliance".to_owned(),
-                        path: disk.clone(),
-                        offset: SYSTEM_OFFSET,
-                    });
+                    return Ok(Part::file("the appliance", disk.clone(), SYSTEM_OFFSET));
                 }
             }
             _ => {}

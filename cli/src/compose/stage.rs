@@ -5,6 +5,8 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use serde::Deserialize;
@@ -16,7 +18,7 @@ use sustain_proto::wire::PowerState;
 use super::host::{Host, cannot};
 use super::lines::Lines;
 use super::project::Record;
-use super::revision::{Part, Revision};
+use super::revision::{Content, Part, Revision};
 use crate::output::Output;
 use crate::progress::Bar;
 use crate::session::{Guest, Sink};
@@ -42,6 +44,9 @@ const MESSAGE_BYTES_MAX: usize = 4 << 10;
 pub(crate) struct Installed {
     /// The version of the appliance.
     pub(crate) system: String,
+    /// Whether it can give volumes their data. An earlier appliance would start them empty.
+    #[serde(default)]
+    imports_volumes: bool,
     pub(crate) current: Option<Record>,
     /// The last project to which the forwards were adapted.
     pub(crate) finished: Option<Record>,
@@ -119,6 +124,12 @@ impl Stager {
     /// Sends the revision's description, and then the parts that the guest lacks.
     pub(crate) fn stage(&self, revision: &Revision) -> Result<(), Failure> {
         let missing = self.describe(revision)?;
+        if !revision.imports.is_empty() && !self.installed()?.imports_volumes {
+            return Err(Failure::new(
+                exit::FAILURE,
+                "this version of sustain-appliance cannot import volumes",
+            ));
+        }
         let missing: BTreeSet<_> = missing.lines().filter_map(|line| line.split_once(' ')).collect();
         for (kind, id) in missing {
             self.upload(kind, id, &revision.part(&self.host, kind, id)?)?;
@@ -161,9 +172,15 @@ impl Stager {
     pub(crate) fn finish(&self, revision: &Revision) -> Result<Vec<String>, Failure> {
         let kept = self.ask(&[STAGE, "finish", &revision.name()], STEP_TIMEOUT, &mut |_| Ok(()))?;
         let warning = |path: &str| {
-            let source = revision.mounts.get(Path::new(path))?.source.display();
+            let (root, mount) =
+                revision.mounts.iter().rfind(|(root, _)| Path::new(path).starts_with(root))?;
+            let mut source = mount.source.clone();
+            source.extend(Path::new(path).strip_prefix(root).ok()?);
             Some(format!(
-                "the changes to {source} were not applied, because the application has written to {path}"
+                "the changes to {} were not applied, because the application has written to {}; `snapctl cp --force` \
+                 replaces files",
+                source.display(),
+                root.display()
             ))
         };
         Ok(kept.lines().filter_map(warning).collect())
@@ -176,21 +193,31 @@ impl Stager {
         self.collect(start, Box::new(io::empty()), watch)
     }
 
-    fn upload(&self, kind: &str, id: &str, Part { label, path, offset }: &Part) -> Result<String, Failure> {
-        let unreadable = cannot("read", path);
-        let mut file = File::open(path).map_err(&unreadable)?;
-        let input_bytes = file.metadata().map_err(&unreadable)?.len().saturating_sub(*offset);
-        file.seek(SeekFrom::Start(*offset)).map_err(&unreadable)?;
+    fn upload(&self, kind: &str, id: &str, part: &Part) -> Result<String, Failure> {
+        self.send(&[STAGE, kind, id], part)
+    }
+
+    /// Runs a program with the part as its input, and with the part's size as a further argument.
+    pub(crate) fn send(&self, command: &[&str], Part { label, content }: &Part) -> Result<String, Failure> {
+        let input = Input::open(content, &self.host).map_err(cannot("read", Path::new(label)))?;
+        let input_bytes = input.bytes;
+        let state = input.state.clone();
         self.host.say(&format!("uploading {label} ({})", text::bytes(input_bytes)));
-        let command = [STAGE, kind, id].map(str::to_owned).into();
+        let command =
+            command.iter().map(|word| (*word).to_owned()).chain([input_bytes.to_string()]).collect();
         let start = |session| AccessRequest::Upload { session, command, input_bytes };
         let bar = Bar::with_interrupt("uploading", self.host.output.is_json(), self.guest.interrupt.clone());
-        // The clone shares the file's position.
-        let outcome = self.collect(start, Box::new(file.try_clone().map_err(&unreadable)?), &mut |_| {
-            bar.show("uploading", file.stream_position().unwrap_or(0).saturating_sub(*offset), input_bytes);
+        let mut outcome = self.collect(start, Box::new(input), &mut |_| {
+            bar.show("uploading", state.read_bytes.load(Ordering::Relaxed), input_bytes);
             Ok(())
         });
         bar.finish();
+        if let Some(error) = state.error.get() {
+            // The fault lies on this machine, so waiting for the guest would not help.
+            self.is_unanswered.set(false);
+            self.guest.check_interrupt()?;
+            outcome = Err(Failure::new(exit::FAILURE, error.clone()));
+        }
         outcome.map_err(|failure| Failure {
             error: format!("cannot upload {label}: {}", failure.error),
             ..failure
@@ -221,5 +248,45 @@ impl Stager {
             return Err(Failure::new(exit::FAILURE, what));
         }
         Ok(String::from_utf8_lossy(&data).into_owned())
+    }
+}
+
+/// The input of an upload, which another thread reads.
+struct Input {
+    reader: Box<dyn Read + Send>,
+    bytes: u64,
+    state: Arc<InputState>,
+}
+
+#[derive(Default)]
+struct InputState {
+    read_bytes: AtomicU64,
+    error: OnceLock<String>,
+}
+
+impl Input {
+    fn open(content: &Content, host: &Host) -> io::Result<Self> {
+        let state = Arc::default();
+        match content {
+            Content::File { path, offset } => {
+                let mut file = File::open(path)?;
+                let bytes = file.metadata()?.len().saturating_sub(*offset);
+                file.seek(SeekFrom::Start(*offset))?;
+                Ok(Self { reader: Box::new(file), bytes, state })
+            }
+            Content::Stream(stream) => {
+                Ok(Self { reader: Box::new(stream.open(host)?), bytes: stream.bytes, state })
+            }
+        }
+    }
+}
+
+impl Read for Input {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.reader.read(buffer).inspect_err(|error| {
+            self.state.error.get_or_init(|| error.to_string());
+        })?;
+        self.state.read_bytes.fetch_add(count as u64, Ordering::Relaxed);
+        Ok(count)
     }
 }

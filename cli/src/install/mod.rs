@@ -27,7 +27,7 @@ pub(crate) use addresses::{Addresses, parse_host};
 pub(crate) use handoff::Handoff;
 use layout::USER;
 pub(crate) use layout::{CONFIG, STATE};
-pub(crate) use options::{NodeOptions, PORT, machine_name, parse_address};
+pub(crate) use options::{Allowed, NodeOptions, PORT, machine_name, parse_address};
 
 /// An installation in progress.
 #[derive(Debug)]

@@ -36,13 +36,26 @@ enum Http {
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum Allowed {
+pub(crate) enum Allowed {
     Outbound,
     Hooks,
     CommandDriver,
     CommandProbes,
     OutboundHost,
     OutboundLan,
+}
+
+impl Allowed {
+    pub(crate) const fn consent(self) -> Consent {
+        match self {
+            Self::Outbound => Consent::Outbound,
+            Self::OutboundHost => Consent::OutboundHost,
+            Self::OutboundLan => Consent::OutboundLan,
+            Self::Hooks => Consent::Hooks,
+            Self::CommandDriver => Consent::CommandDriver,
+            Self::CommandProbes => Consent::CommandProbes,
+        }
+    }
 }
 
 impl NodeOptions {
@@ -55,15 +68,7 @@ impl NodeOptions {
     }
 
     pub(crate) fn allowed(&self) -> BTreeSet<Consent> {
-        let consent = |allowed: &Allowed| match allowed {
-            Allowed::Outbound => Consent::Outbound,
-            Allowed::OutboundHost => Consent::OutboundHost,
-            Allowed::OutboundLan => Consent::OutboundLan,
-            Allowed::Hooks => Consent::Hooks,
-            Allowed::CommandDriver => Consent::CommandDriver,
-            Allowed::CommandProbes => Consent::CommandProbes,
-        };
-        self.allow.iter().map(consent).collect()
+        self.allow.iter().map(|allowed| allowed.consent()).collect()
     }
 }
 

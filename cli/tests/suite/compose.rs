@@ -5,6 +5,7 @@
 mod bed;
 mod disk_mode;
 mod faults;
+mod projects;
 mod writer;
 
 use std::collections::BTreeMap;
@@ -59,17 +60,37 @@ fn create(bed: &Bed, options: &str) {
 #[ignore = "needs the appliance, its test images and root; make test-scenarios runs it"]
 fn guest_application_starts_and_keeps_its_writes_through_a_kill() {
     let mut bed = Bed::new();
-    let site =
-        json!({ "image": "localhost/httpd:1", "ports": [format!("{SITE}:80")], "volumes": ["pages:/data"] });
-    let project = json!({ "services": { "site": site }, "volumes": { "pages": null } });
+    let site = json!({
+        "build": { "dockerfile_inline": "FROM localhost/httpd:1\nCOPY webdis.json /built" },
+        "ports": [format!("{SITE}:80")],
+        "volumes": ["pages:/data"],
+        "networks": ["proxy"],
+    });
+    let external = json!({ "external": true });
+    let project = json!({
+        "services": { "site": site },
+        "volumes": { "pages": external },
+        "networks": { "proxy": external },
+    });
     fs::write(bed.path("project/compose.yaml"), project.to_string()).unwrap();
+    bed.script(
+        "buildah pull docker-archive:compose-images/httpd-1.tar
+        mkdir pages; seq 200000 >pages/old; ln -s old pages/link; chown -hR 70:71 pages; chmod 750 pages
+        echo copied >new",
+    );
     // Checkpoints and frequent snapshots would slow the emulated boot.
-    create(&bed, &format!("{PROJECT} --durability async --interval 1h"));
+    let options = "--builder buildah --import-volume pages=pages --durability async --interval 1h";
+    create(&bed, &format!("--compose project {options}"));
+    bed.run("cp --container site new app:/data");
     bed.run("service set app --yes --durability sync --interval 5s");
     bed.wait_until_protected();
-    bed.run("exec app --container site -- sh -c 'echo kept > /data/index.html'");
+    bed.run("exec app --container site -- sh -c 'test -s /built && echo kept > /data/index.html'");
     bed.kill(bed.primary());
     assert_eq!(get(&bed, SITE, "/"), "kept\n");
+    assert_eq!(get(&bed, SITE, "/new"), "copied\n");
+    bed.run("cp --keep-owners app:/data/docker/volumes/pages/_data left");
+    let modes = bed.script("cmp pages/old left/link; stat -c %u:%g:%a left");
+    assert_eq!(modes.trim(), "70:71:750");
     bed.run("service set app --yes --durability disk");
     bed.until("a short write-back", || {
         let mut check = bed.snapctl(bed.primary(), "exec app -- grep -w commit=1 /proc/mounts");
@@ -261,7 +282,7 @@ fn good_update(bed: &mut Bed, _: &mut Value) {
     bed.kill(primary);
     let printed = update.finish(bed, 0);
     assert_has(&printed, "to answer again");
-    assert_has(&printed, "project/site were not applied");
+    assert_has(&printed, "project/site/index.html were not applied");
     assert!(!printed.contains("redis:1 ("), "{printed}");
     assert_eq!(bed.run("exec app -c api -- cat /version").trim(), "2");
     assert_has(&get(bed, WEBDIS, "/CONFIG/GET/maxclients"), "77");

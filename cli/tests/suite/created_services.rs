@@ -204,9 +204,9 @@ fn refusals_change_nothing_and_obstacles_are_reported() {
         |options: &str| format!("service create counter --command-dir {} {options}", programs.display());
     let occupied = [0, 1].map(|node| TcpListener::bind((cluster.address(node), 8080)).unwrap());
     expect(&cluster, 0, &create("--forward 8080:80"), 2, "cannot listen on");
-    expect(&cluster, 0, &create("--hook true"), 2, "allow = [\"hooks\"]");
+    expect(&cluster, 0, &create("--hook true"), 2, "snapctl allow hooks");
     expect(&cluster, 0, &create("--interval 1ms"), 2, "interval");
-    expect(&cluster, 1, &create("--type 1"), 2, "allow = [\"command-driver\"]");
+    expect(&cluster, 1, &create("--type 1"), 2, "snapctl allow command-driver");
     expect(&cluster, 2, &create("--type 1"), 14, "storage-only");
     expect(&cluster, 0, "service create vm --disk /nowhere/disk.qcow2", 2, "/nowhere/disk.qcow2");
     let broken = bench.path("broken");
@@ -239,8 +239,7 @@ fn refusals_change_nothing_and_obstacles_are_reported() {
     expect(&cluster, 0, "service rm counter", 2, "service delete counter");
 
     drop(second);
-    cluster.allow(1, &["command-driver"]);
-    cluster.signal(1, Signal::HUP);
+    expect(&cluster, 1, "allow command-driver", 0, "node-2 allows command-driver");
     let state = count(&cluster, 1);
     cluster.wait("the move", || cluster.at(0, &["move", "counter", "node-2"]));
     assert_eq!(peek(&cluster, 1), state);

@@ -171,7 +171,7 @@ fn a_recovery_file_and_a_storage_only_disk_bring_back_a_cluster_that_others_can_
     }
     fs::write(&file, format!("\u{feff}  {}", text.trim_end().replace('\n', "\r\n"))).unwrap();
     let (code, output) = recover(&cluster, 1, &file, &disk);
-    assert!(code == Some(0) && output.contains(r#"WAITS: add `allow = ["command-driver"]`"#), "{output}");
+    assert!(code == Some(0) && output.contains("WAITS: run `sudo snapctl allow command-driver`"), "{output}");
     assert!(contents() == before, "the surviving disk was changed");
     cluster.allow(1, &["command-driver"]);
     cluster.spawn(1);

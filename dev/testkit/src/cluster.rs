@@ -22,7 +22,7 @@ use crate::process::{output, run_of, set_environment};
 const SERVICE_PORT: u16 = 8080;
 
 /// This only detects a hang. Beside other tests, an emulated guest may get a tenth of a core, and boot for minutes.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(540);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
 const SERVICE_TIMEOUT: Duration = Duration::from_secs(2);

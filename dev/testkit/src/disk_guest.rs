@@ -13,7 +13,7 @@ use crate::process::output;
 use crate::random::noise;
 
 const FILE_SYSTEM_BYTES: u64 = 32 << 20;
-const TIMEOUT: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(540);
 
 /// Creates the service at the first node, with further options, and waits until it is durable. Its disk has a small
 /// file system, followed by `data_mib` of random data. `guest` is the test guest's directory.

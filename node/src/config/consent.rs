@@ -97,9 +97,8 @@ impl MissingConsent {
 
     /// What the node's operator can do.
     pub(crate) fn remedy(&self) -> String {
-        format!(
-            "add `allow = [{self}]` at the top of the node's configuration, then reload or restart the node"
-        )
+        let names: Vec<&str> = self.0.iter().map(|consent| consent.as_str()).collect();
+        format!("run `sudo snapctl allow {}` on that node", names.join(" "))
     }
 }
 

@@ -1,5 +1,6 @@
 //! Edits a configuration file, preserving its comments and formatting.
 
+use std::collections::BTreeSet;
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
@@ -10,6 +11,7 @@ use toml_edit::ser::to_document;
 use toml_edit::{ArrayOfTables, DocumentMut, Item, Table};
 
 use super::compat::ServiceSettings;
+use super::consent::Consent;
 use super::durability::DurabilityMode;
 use super::load::{ConfigError, parse};
 use super::service::ServiceConfig;
@@ -146,6 +148,21 @@ pub fn give_secret(text: &str, path: &Path, service: &ServiceName, file: &str) -
     let absent = || EditError::Absent { path: path.to_owned(), service: service.clone() };
     let found = position(services, service).and_then(|found| services.get_mut(found)).ok_or_else(absent)?;
     found.insert("secret-file", toml_edit::value(file));
+    close(&document, path)
+}
+
+/// Sets `allow` in a configuration's text.
+///
+/// # Errors
+/// If the configuration is invalid.
+pub fn set_allowed(text: &str, path: &Path, allowed: &BTreeSet<Consent>) -> Result<String, EditError> {
+    let mut document = open(text, path)?;
+    let mut list: toml_edit::Value = allowed.iter().map(|consent| consent.as_str()).collect();
+    let entry = document.entry("allow").or_insert(Item::None);
+    if let Some(old) = entry.as_value() {
+        list.decor_mut().clone_from(old.decor());
+    }
+    *entry = Item::Value(list);
     close(&document, path)
 }
 

@@ -56,6 +56,10 @@ pub(crate) struct Located {
 }
 
 impl ArchiveSource {
+    pub(crate) const fn is_given(&self) -> bool {
+        self.archive || self.from.is_some()
+    }
+
     /// Finds a snapshot in the archive that the options name, or else in the selected store or node.
     pub(crate) fn locate(
         &self,
@@ -63,7 +67,7 @@ impl ArchiveSource {
         selection: &Selection,
         output: &Output,
     ) -> Result<Located, Failure> {
-        if !self.archive && self.from.is_none() {
+        if !self.is_given() {
             let (service, snapshot) = snapshot_name::with_service(selection, name)?;
             return Ok(Located {
                 target: selection.running_target(output)?,

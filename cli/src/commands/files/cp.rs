@@ -1,9 +1,10 @@
-//! `snapctl cp`: copies a guest's files to this machine.
+//! `snapctl cp`: copies a guest's files to this machine, or the other way.
 
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use clap::Args;
+use clap::builder::{OsStringValueParser, TypedValueParser};
+use clap::{Arg, Args};
 use serde::Serialize;
 use sustain_inspect::internal::{CopyOptions, FileError, copy, stream};
 use sustain_node::internal::exit;
@@ -11,25 +12,32 @@ use sustain_node::operations::Failure;
 use sustain_proto::human::{counted, quoted_path};
 
 use super::report::{self, Origin, Reported};
-use super::source::SourceArgs;
+use super::source::{Location, SourceArgs, location_or_file, parse_location};
+use super::upload::Upload;
 use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;
 use crate::progress::Bar;
 use crate::target::Selection;
 use crate::text;
 
-/// Copy a guest's file or directory out of a snapshot
+/// Copy a file or directory out of a snapshot, or into a running service
 ///
 /// Reads ext2, ext3 and ext4 from the snapshot's disk, without a mount or a running guest. Links in PATH are followed
 /// within the guest, and those below it are copied as links. The copy keeps hard links, holes, times, permissions and
 /// users' extended attributes, and a warning names whatever it leaves out. Nothing is written outside DEST. If some
 /// files cannot be copied, the command names them and exits with 3.
 ///
+/// With a local source and SERVICE:/PATH as DEST, the files go into the running guest, which needs qemu-guest-agent and
+/// tar. They appear there when all have arrived.
+///
+/// Example: snapctl cp --container webserver scan.pdf paperless:/usr/src/paperless/consume
+///
 /// Example: snapctl cp web@before-upgrade:/etc/nginx ./nginx
 ///
 /// Example: snapctl cp --archive 'web@20d ago:/etc/aliases' .
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_CODES)]
+#[command(mut_args(accept_local_source))]
 pub(crate) struct CpArgs {
     #[command(flatten)]
     source: SourceArgs,
@@ -42,9 +50,20 @@ pub(crate) struct CpArgs {
     #[arg(long, short)]
     force: bool,
 
-    /// Keep the guest's numeric owners and groups, and its ACLs, which usually needs root
+    /// Keep numeric owners and groups; out of a guest, also ACLs, which usually needs root
     #[arg(long)]
     keep_owners: bool,
+
+    /// Copy into the container of this service of the Compose file
+    #[arg(long, short, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    container: Option<String>,
+}
+
+fn accept_local_source(argument: Arg) -> Arg {
+    if argument.get_id() != "location" {
+        return argument;
+    }
+    argument.value_parser(OsStringValueParser::new().map(location_or_file))
 }
 
 #[derive(Serialize)]
@@ -66,10 +85,14 @@ struct Report {
 
 pub(crate) fn run(args: &CpArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let Some(path) = &args.source.location.path else {
-        return Err(Failure::new(exit::USAGE, "the source has no path in the guest").with_hint(
-            "add one, as in web@latest:/etc; to run a copy of a service on another node, use `snapctl copy`",
-        ));
+        return copy_in(args, selection, output);
     };
+    if args.container.is_some() {
+        return Err(Failure::new(exit::USAGE, "--container applies only to a copy into a service")
+            .with_hint(
+                "a snapshot has the volumes under /data/docker/volumes, and the mounts under /data/files",
+            ));
+    }
     if args.destination.as_os_str() == "-" {
         return print(&args.source, path, selection, output);
     }
@@ -97,6 +120,31 @@ pub(crate) fn run(args: &CpArgs, selection: &Selection, output: &Output) -> Resu
         output.result(&report, |report| describe(report, &copied.path))?;
         Ok(if report.problem_count == 0 { exit::SUCCESS } else { exit::PARTIAL })
     })
+}
+
+/// Handles a source that is not a path in a snapshot.
+fn copy_in(args: &CpArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
+    let source = &args.source.location.text;
+    let Ok(Location { snapshot, path: Some(path), .. }) = parse_location(args.destination.clone().into())
+    else {
+        parse_location(source.clone()).map_err(|what| Failure::new(exit::USAGE, what))?;
+        return Err(Failure::new(exit::USAGE, "the source has no path in the guest").with_hint(
+            "add one, as in web@latest:/etc; to run a copy of a service on another node, use `snapctl copy`",
+        ));
+    };
+    let service = snapshot.parse().ok().filter(|_| !args.source.has_options()).ok_or_else(|| {
+        Failure::new(exit::USAGE, "files can be copied only into a running service, and not into a snapshot")
+            .with_hint("name it as in web:/etc, without --partition, --region or --archive")
+    })?;
+    let upload = Upload {
+        source: Path::new(source),
+        service,
+        destination: &path,
+        container: args.container.as_deref(),
+        replaces: args.force,
+        keeps_owners: args.keep_owners,
+    };
+    upload.run(selection, output)
 }
 
 fn print(source: &SourceArgs, path: &Path, selection: &Selection, output: &Output) -> Result<u8, Failure> {

@@ -4,3 +4,4 @@ pub(crate) mod cp;
 pub(crate) mod ls;
 mod report;
 mod source;
+mod upload;

@@ -46,12 +46,19 @@ pub(super) struct SourceArgs {
 
 #[derive(Debug, Clone)]
 pub(super) struct Location {
-    snapshot: String,
+    pub(super) snapshot: String,
     pub(super) path: Option<PathBuf>,
+    /// The argument as it was given.
+    pub(super) text: OsString,
+}
+
+/// Parses the source of `cp`, which may also be a file of this machine.
+pub(super) fn location_or_file(text: OsString) -> Location {
+    parse_location(text.clone()).unwrap_or(Location { snapshot: String::new(), path: None, text })
 }
 
 /// Splits the argument at the first `:/`, because both a time and a path may contain colons.
-fn parse_location(text: OsString) -> Result<Location, &'static str> {
+pub(super) fn parse_location(text: OsString) -> Result<Location, &'static str> {
     let mut snapshot = text.as_bytes();
     let mut path = None;
     if let Some(at) = snapshot.windows(2).position(|pair| pair == b":/") {
@@ -64,10 +71,15 @@ fn parse_location(text: OsString) -> Result<Location, &'static str> {
     if snapshot.is_empty() || snapshot.contains('/') || has_stray_colon {
         return Err("expected a snapshot and an absolute path in the guest, such as web@latest:/etc");
     }
-    Ok(Location { snapshot, path })
+    Ok(Location { snapshot, path, text })
 }
 
 impl SourceArgs {
+    /// Whether an option was given that applies only to a snapshot.
+    pub(super) fn has_options(&self) -> bool {
+        self.partition.is_some() || self.region.as_str() != REGION_DISK || self.archive.is_given()
+    }
+
     /// Opens the file system and passes it to `work`.
     pub(super) fn read(
         &self,

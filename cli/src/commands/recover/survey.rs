@@ -213,8 +213,7 @@ pub(super) fn describe(all: &[Found]) -> String {
 fn steps_to_resume(service: &ServiceName, needs_allow: &BTreeSet<Consent>, has_log: bool) -> String {
     let take_over = format!("`snapctl service take-over {service} --accept-data-loss`");
     let names: Vec<&str> = needs_allow.iter().map(|consent| consent.as_str()).collect();
-    let allow =
-        format!("WAITS: add `allow = {names:?}` at the top of the configuration, and reload the node");
+    let allow = format!("WAITS: run `sudo snapctl allow {}`", names.join(" "));
     match (names.is_empty(), has_log) {
         (true, false) => "resumes".to_owned(),
         (true, true) => format!("resumes; if synchronous, after {take_over}"),
@@ -240,7 +239,7 @@ mod tests {
                 error: None,
                 fallback: None,
             }]);
-            assert_eq!(text.contains(r#"allow = ["outbound"]"#), needs_consent, "{text}");
+            assert_eq!(text.contains("snapctl allow outbound"), needs_consent, "{text}");
             assert_eq!(text.contains("take-over db --accept-data-loss"), has_log, "{text}");
         }
     }

@@ -12,10 +12,15 @@ use sustain_node::operations::Failure;
 
 use crate::commands::exec::variable;
 use crate::compose::appliance::Appliance;
+use crate::compose::builder::Builder;
+use crate::compose::host::Host;
+use crate::compose::plan::Plan;
 use crate::compose::ports::adapt_forwards;
 use crate::compose::project::{Project, Reader, Record};
 use crate::compose::revision::Revision;
 use crate::compose::stage::Stager;
+use crate::compose::supply::Supply;
+use crate::compose::volumes;
 use crate::output::Output;
 use crate::session::Guest;
 
@@ -34,9 +39,15 @@ const MEMORY_BYTES_MIN: u64 = 384 << 20;
 #[derive(Debug, Clone, Args)]
 #[command(group(ArgGroup::new("application").args(["compose", "image"])))]
 pub(super) struct ApplicationArgs {
-    /// Compose file of the application; later files override earlier ones (can be repeated)
-    #[arg(long, value_name = "FILE")]
+    /// Directory or Compose file of the application; later files override it (can be repeated)
+    ///
+    /// A directory is read as `docker compose up` reads it, with its override file or its `COMPOSE_FILE`.
+    #[arg(long, value_name = "PATH")]
     compose: Vec<PathBuf>,
+
+    /// Read the project's variables from this file instead of its .env (can be repeated)
+    #[arg(long = "env-file", value_name = "FILE", requires = "compose", conflicts_with = "image")]
+    env_files: Vec<PathBuf>,
 
     /// Enable a profile of the Compose file (can be repeated)
     #[arg(long = "profile", value_name = "NAME", requires = "compose", conflicts_with = "image")]
@@ -54,13 +65,40 @@ pub(super) struct ApplicationArgs {
     #[arg(long = "volume", value_name = "PATH", value_parser = volume, requires = "image", conflicts_with = "compose")]
     volumes: Vec<String>,
 
-    /// Take images from this archive of `docker save` instead of their registries (can be repeated)
+    /// Take images from this OCI archive or file of `docker save` instead of their registries (can be repeated)
     #[arg(long = "image-archive", value_name = "FILE", requires = "application")]
-    pub(super) archives: Vec<PathBuf>,
+    archives: Vec<PathBuf>,
+
+    /// Program that builds images and holds local ones [default: the first that works]
+    #[arg(long, value_enum, requires = "compose", conflicts_with = "image")]
+    builder: Option<Builder>,
+
+    /// Show the plan for the application, and change nothing
+    #[arg(long, requires = "application")]
+    pub(super) dry_run: bool,
 
     /// Give up if the containers are not healthy this long after their images are loaded
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = health_timeout)]
     pub(super) health_timeout: Duration,
+}
+
+/// The options that give a new application its data.
+#[derive(Debug, Args)]
+pub(super) struct ImportArgs {
+    /// Copy all named volumes from the same project in this machine's Docker, which must be stopped
+    #[arg(long = "import-volumes", requires = "compose", conflicts_with = "image")]
+    all_volumes: bool,
+
+    /// Copy one named volume from this machine's Docker, or from SOURCE (can be repeated)
+    ///
+    /// NAME is the volume's key in the Compose file. SOURCE is a directory, a tar file, or docker:VOLUME.
+    #[arg(
+        long = "import-volume",
+        value_name = "NAME[=SOURCE]",
+        requires = "compose",
+        conflicts_with = "image"
+    )]
+    requests: Vec<volumes::Request>,
 }
 
 fn volume(text: &str) -> Result<String, &'static str> {
@@ -83,6 +121,24 @@ impl ApplicationArgs {
         !self.compose.is_empty() || self.image.is_some()
     }
 
+    pub(super) fn supply<'a>(&'a self, host: &'a Host) -> Supply<'a> {
+        Supply::new(host, &self.archives, self.builder)
+    }
+
+    /// Prints the plan, and then fails if the node has refused it.
+    pub(super) fn present(
+        &self,
+        host: &Host,
+        plan: &Plan,
+        verdict: Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        if self.dry_run && verdict.is_ok() {
+            return plan.report(host);
+        }
+        plan.announce(host);
+        verdict
+    }
+
     /// Reads the project. `earlier` describes the one that it replaces.
     pub(super) fn read(
         &self,
@@ -100,7 +156,9 @@ impl ApplicationArgs {
                 format!("{service} was created with {option}, and needs that option to keep its volumes");
             return Err(Failure::new(exit::USAGE, what));
         }
-        let Some(image) = &self.image else { return reader.files(&self.compose, &self.profiles) };
+        let Some(image) = &self.image else {
+            return reader.files(&self.compose, &self.env_files, &self.profiles);
+        };
         let mut single = earlier.and_then(|record| record.single.clone()).unwrap_or_default();
         single.environment.extend(self.env.iter().cloned());
         single.volumes.extend(self.volumes.iter().cloned());
@@ -141,9 +199,6 @@ impl NewApplication {
                 return Err(Failure::new(exit::USAGE, what));
             }
             vm.disk = Some(self.appliance.disk.clone());
-            if !vm.outbound {
-                self.stager.host.say("without --outbound, the containers cannot connect to other machines");
-            }
         }
         spec.options.compose = true;
         spec.service.hold = sustain_node::config::Duration::from_millis(HOLD_MS);
@@ -153,9 +208,22 @@ impl NewApplication {
         Ok(())
     }
 
+    /// Finds the data of the volumes, and prints the plan. `verdict` is the node's answer to the settings.
+    pub(super) fn plan(
+        &mut self,
+        spec: &ServiceSpec,
+        imports: &ImportArgs,
+        verdict: Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let host = &self.stager.host;
+        volumes::import(host, &mut self.project, &imports.requests, imports.all_volumes, room_bytes(spec))?;
+        self.args.present(host, &Plan::new(host, &self.project, spec)?, verdict)
+    }
+
     /// Collects all files and images, so that a missing one is found before anything is created.
     pub(super) fn fetch(&mut self, spec: &ServiceSpec) -> Result<(), Failure> {
-        self.revision.set_project(&self.stager.host, &self.project, &self.args.archives, room_bytes(spec))?;
+        let supply = self.args.supply(&self.stager.host);
+        self.revision.set_project(&self.stager.host, &self.project, &supply, room_bytes(spec))?;
         self.revision.fetch_images(&self.stager.host)?;
         self.stager.guest.check_interrupt()
     }

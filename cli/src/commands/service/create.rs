@@ -20,7 +20,7 @@ use sustain_proto::human::escaped;
 use sustain_store::Progress;
 use sustain_vmdriver::{Firmware, MacAddress};
 
-use super::application::{ApplicationArgs, NewApplication};
+use super::application::{ApplicationArgs, ImportArgs, NewApplication};
 use super::boot_files::{self, Source, Upload};
 use super::changed::{describe_members, describe_ports};
 use super::clients::address_warning;
@@ -64,19 +64,23 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// With --compose or --image, the VM is the appliance, with 1GiB of memory and a disk of 16GiB by default. Published
 /// ports become forwards, and the command returns when the containers are healthy. See docs/guide/compose.md.
 ///
-/// Example: snapctl service create git --compose compose.yaml
+/// Example: snapctl service create git --compose ./gitea --import-volumes
 ///
 /// Example: snapctl service create web --disk debian.qcow2 --ssh-key ~/.ssh/id_ed25519.pub --forward 2222:22
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_CODES)]
 #[command(mut_arg("memory", |it| it.default_value_if("application", ArgPredicate::IsPresent, "1GiB")))]
 #[command(mut_group("ApplicationArgs", |it| it.conflicts_with_all(NOT_FOR_APPLICATIONS)))]
+#[command(mut_group("ImportArgs", |it| it.conflicts_with_all(NOT_FOR_APPLICATIONS)))]
 pub(crate) struct CreateArgs {
     /// Service name
     name: ServiceName,
 
     #[command(flatten)]
     application: ApplicationArgs,
+
+    #[command(flatten)]
+    imports: ImportArgs,
 
     #[command(flatten)]
     definition: DefinitionArgs,
@@ -206,10 +210,17 @@ pub(super) fn run(args: CreateArgs, selection: &Selection, output: &Output) -> R
     };
     spec.options.durability = durability.key();
     spec.service.interval = args.definition.interval_for(durability);
-    client.post(routes::CHECK_SERVICE, &spec)?;
+    let verdict = client.post(routes::CHECK_SERVICE, &spec).map(drop);
+    match &mut application {
+        Some(application) => application.plan(&spec, &args.imports, verdict)?,
+        None => verdict?,
+    }
     super::forecast::announce_start(&client, &spec, output);
     if let Some(warning) = small_cluster_warning(node.peers.len() + 1).filter(|_| spec.settings().is_sync()) {
         output.message(&format!("warning: {warning}"));
+    }
+    if args.application.dry_run {
+        return Ok(exit::SUCCESS);
     }
     if let Some(application) = &mut application {
         application.fetch(&spec)?;

@@ -14,6 +14,7 @@ use super::changed::describe_ports;
 use super::explain::marked;
 use crate::compose;
 use crate::compose::appliance::Appliance;
+use crate::compose::plan::Plan;
 use crate::compose::ports::{Published, adapt_forwards};
 use crate::compose::revision::Revision;
 use crate::compose::stage::Stager;
@@ -28,9 +29,9 @@ const STAGINGS_MAX: u32 = 3;
 /// Update a Compose application, and undo that if it does not become healthy
 ///
 /// Run it on any node that has the cluster secret and the appliance. Files and images are uploaded while the old
-/// version serves, and a tag is looked up anew. Clients then wait while the VM is pinned and the new version starts. If
-/// that does not become healthy, code and data return to the pin, and the command exits with 1. Forwards follow the
-/// published ports. See docs/guide/compose.md.
+/// version serves, and a tag is looked up anew unless `pull_policy` says otherwise. Clients then wait while the VM is
+/// pinned and the new version starts. If that does not become healthy, code and data return to the pin, and the command
+/// exits with 1. Forwards follow the published ports. See docs/guide/compose.md.
 ///
 /// Example: snapctl service update git --compose compose.yaml
 #[derive(Debug, Args)]
@@ -75,9 +76,8 @@ pub(super) fn run(args: &UpdateArgs, selection: &Selection, output: &Output) -> 
     }
     let client = selection.client()?;
     let update = Update::prepare(args, Stager::new(Guest::new(client.clone(), name.clone()), output)?)?;
-    if let Some(mut call) = update.change_of_forwards()? {
-        call.dry_run = true;
-        client.post(routes::SET_SERVICE, &call)?;
+    if args.application.dry_run {
+        return Ok(exit::SUCCESS);
     }
     let Outcome { pinned, durable, undone, .. } = update.apply()?;
     let mut report = Report { service: name, pinned, durable, undone, warnings: Vec::new() };
@@ -107,8 +107,9 @@ pub(super) fn run(args: &UpdateArgs, selection: &Selection, output: &Output) -> 
 }
 
 impl<'a> Update<'a> {
+    /// Prints the plan. Unless this is a dry run, it also collects the files and looks the images up.
     fn prepare(args: &'a UpdateArgs, stager: Stager) -> Result<Self, Failure> {
-        let spec = compose::definition(&stager.guest)?.spec;
+        let mut spec = compose::definition(&stager.guest)?.spec;
         let appliance = Appliance::find()?;
         let installed = stager.insist(|| stager.installed())?;
         let mut revision = Revision::new();
@@ -120,17 +121,34 @@ impl<'a> Update<'a> {
                 .say("this machine has another version of the appliance, which --appliance would install");
         }
         let old_ports = installed.finished.unwrap_or_default().ports;
-        let mut new_ports = installed.current.clone().unwrap_or_default().ports;
-        if args.application.is_given() {
-            let mut project = args.application.read(&stager, &appliance, installed.current.as_ref())?;
-            if let Some(record) = installed.current {
-                record.check_successor(&project.record)?;
-            }
-            project.expect_ports(spec.service.forwards.iter().map(|forward| forward.guest_port));
-            revision.set_project(&stager.host, &project, &args.application.archives, room_bytes(&spec))?;
-            new_ports = project.record.ports;
+        let new_ports = installed.current.clone().unwrap_or_default().ports;
+        let mut update = Self { args, stager, revision, old_ports, new_ports };
+        if !args.application.is_given() {
+            update.check_forwards()?;
+            return Ok(update);
         }
-        Ok(Self { args, stager, revision, old_ports, new_ports })
+        let mut project = args.application.read(&update.stager, &appliance, installed.current.as_ref())?;
+        if let Some(record) = installed.current {
+            project.succeed(record)?;
+        }
+        project.expect_ports(spec.service.forwards.iter().map(|forward| forward.guest_port));
+        update.new_ports.clone_from(&project.record.ports);
+        adapt_forwards(&mut spec, &update.old_ports, &update.new_ports);
+        let host = &update.stager.host;
+        let plan = Plan::new(host, &project, &spec)?;
+        args.application.present(host, &plan, update.check_forwards())?;
+        if !args.application.dry_run {
+            update.revision.set_project(host, &project, &args.application.supply(host), room_bytes(&spec))?;
+        }
+        Ok(update)
+    }
+
+    fn check_forwards(&self) -> Result<(), Failure> {
+        if let Some(mut call) = self.change_of_forwards()? {
+            call.dry_run = true;
+            self.stager.guest.client.post(routes::SET_SERVICE, &call)?;
+        }
+        Ok(())
     }
 
     fn change_of_forwards(&self) -> Result<Option<SetCall>, Failure> {

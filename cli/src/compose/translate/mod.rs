@@ -2,6 +2,9 @@
 //!
 //! That output is itself a Compose file, in which `$$` stands for `$`. Unknown keys pass through.
 
+pub(super) mod build;
+mod checks;
+pub(super) mod demands;
 #[cfg(test)]
 mod tests;
 
@@ -12,6 +15,8 @@ use std::path::{Component, Path, PathBuf};
 
 use serde_json::{Map, Value};
 
+use self::build::Build;
+use self::demands::Demands;
 use super::ports::Published;
 
 /// The guest's directories for paths inside the project's directory, and for all others.
@@ -37,6 +42,9 @@ const GUEST_PATHS: [&str; 12] = [
 /// Directories of which a copy would be meaningless.
 const LIVE_PATHS: [&str; 6] = ["/dev", "/proc", "/sys", "/run", "/var/run", "/var/lib/docker"];
 
+/// The system bus. Applications mount it for Bluetooth and the like, and run without it.
+const BUS_PATHS: [&str; 2] = ["/run/dbus", "/var/run/dbus"];
+
 pub(super) type Object = Map<String, Value>;
 
 /// A file or directory of this machine that a container uses.
@@ -47,10 +55,39 @@ pub(super) struct Mount {
     pub(super) is_required: bool,
 }
 
+/// A service's `pull_policy`. Of two services with the same image, the one with the earlier variant decides.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum PullPolicy {
+    Build,
+    Always,
+    #[default]
+    Unset,
+    Missing,
+    Never,
+}
+
+impl PullPolicy {
+    fn of(service: &Object) -> Self {
+        match get(service, "pull_policy").as_str() {
+            _ if !service.contains_key("image") => Self::Build,
+            Some("build") => Self::Build,
+            Some("always") => Self::Always,
+            Some("missing" | "if_not_present") => Self::Missing,
+            Some("never") => Self::Never,
+            _ => Self::Unset,
+        }
+    }
+}
+
 /// What one service of the Compose file needs.
 #[derive(Debug, Default)]
 pub(super) struct Needs {
     pub(super) image: String,
+    pub(super) pull_policy: PullPolicy,
+    pub(super) build: Option<Build>,
+    /// The container's paths of all its mounts, and of those that are volumes without a name.
+    pub(super) targets: Vec<PathBuf>,
+    pub(super) anonymous_volumes: Vec<String>,
     /// The guest's paths of its mounts, secrets and configs.
     pub(super) paths: Vec<PathBuf>,
     /// The text of its secrets and configs that are no files.
@@ -67,6 +104,9 @@ pub(super) struct Translation {
     pub(super) mounts: BTreeMap<PathBuf, Mount>,
     /// The variables from which the guest's Compose reads secrets and configs.
     pub(super) secrets: BTreeMap<String, String>,
+    /// The guest's name of each volume that Docker stores itself, by its key in the file.
+    pub(super) volumes: BTreeMap<String, String>,
+    pub(super) demands: Demands,
     pub(super) ports: Vec<Published>,
     pub(super) warnings: Vec<String>,
     pub(super) obstacles: Vec<String>,
@@ -82,21 +122,33 @@ pub(super) fn secret_variables(model: &Object) -> Vec<&str> {
 pub(super) fn translate(mut model: Object, directory: &Path, variables: &Value) -> Translation {
     let mut translator = Translator {
         directory,
+        original: Value::Object(model.clone()),
+        variables,
         place: String::new(),
         ports: BTreeMap::new(),
         result: Translation::default(),
     };
+    // A secret that only a build uses stays on this machine.
+    if let Some(Value::Object(secrets)) = model.get_mut("secrets") {
+        let services = translator.original["services"].as_object().into_iter().flat_map(Map::values);
+        let used: Vec<&Value> = services.flat_map(|service| list(&service["secrets"])).collect();
+        secrets.retain(|name, _| used.iter().any(|secret| secret["source"] == *name));
+    }
+    for (name, volume) in entries(&mut model, "volumes") {
+        translator.place = format!("volumes.{name}");
+        translator.volume(name, volume);
+    }
     for kind in ["secrets", "configs"] {
         for (name, secret) in entries(&mut model, kind) {
             translator.place = format!("{kind}.{name}");
-            translator.secret(secret, variables);
+            translator.secret(secret);
         }
     }
     let definitions = Value::Object(model.clone());
     let mut public_networks = BTreeSet::new();
     for (name, service) in entries(&mut model, "services") {
         translator.place = format!("services.{name}");
-        let needs = translator.service(service, &definitions);
+        let needs = translator.service(name, service, &definitions);
         translator.result.services.insert(name.clone(), needs);
         if !list(get(service, "ports")).is_empty() {
             public_networks
@@ -105,18 +157,10 @@ pub(super) fn translate(mut model: Object, directory: &Path, variables: &Value) 
     }
     for (name, network) in entries(&mut model, "networks") {
         translator.place = format!("networks.{name}");
-        translator.check_resource(network, "bridge");
+        translator.network(network);
         // Without IPv6 in the container, an IPv6 client could not keep its address.
         if public_networks.contains(name) {
             network.entry("enable_ipv6").or_insert(true.into());
-        }
-    }
-    for (name, volume) in entries(&mut model, "volumes") {
-        translator.place = format!("volumes.{name}");
-        translator.check_resource(volume, "local");
-        let options = get(volume, "driver_opts");
-        if options["device"].is_string() && options["type"] != "tmpfs" {
-            translator.refuse("its device lies outside the guest; use a plain volume or a bind mount");
         }
     }
     if translator.result.services.is_empty() {
@@ -141,7 +185,15 @@ fn list(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
-fn unescaped(value: &Value) -> String {
+/// Returns the name of a service's image. Compose derives it from the project's name if the service only builds one.
+fn image_of(model: &Value, service: &str) -> String {
+    match model["services"][service].get("image") {
+        Some(image) => unescaped(image),
+        None => format!("{}-{service}", unescaped(&model["name"])).to_ascii_lowercase(),
+    }
+}
+
+pub(super) fn unescaped(value: &Value) -> String {
     value.as_str().unwrap_or_default().replace("$$", "$")
 }
 
@@ -164,6 +216,9 @@ pub(super) fn cleaned(path: &Path) -> PathBuf {
 
 struct Translator<'a> {
     directory: &'a Path,
+    /// The model with the paths of this machine.
+    original: Value,
+    variables: &'a Value,
     /// The key that is being translated, for messages.
     place: String,
     /// The place and the target of each published port, by its number and whether it is for UDP.
@@ -180,22 +235,59 @@ impl Translator<'_> {
         self.result.warnings.push(format!("{}: {what}", self.place));
     }
 
-    fn check_resource(&mut self, resource: &Object, usual_driver: &str) {
-        if get(resource, "external") == true {
-            self.refuse("it is external, but the guest has only what this file defines");
-        }
-        if let Some(driver) = get(resource, "driver").as_str().filter(|driver| *driver != usual_driver) {
-            self.refuse(&format!("the driver {driver} is not available"));
+    fn check_driver(&mut self, resource: &Object, usual: &str) {
+        if let Some(driver) = get(resource, "driver").as_str().filter(|driver| *driver != usual) {
+            self.refuse(&format!("the driver {driver} is not available; remove `driver` and its options"));
         }
     }
 
-    fn secret(&mut self, secret: &mut Object, variables: &Value) {
-        self.check_resource(secret, "");
+    fn network(&mut self, network: &mut Object) {
+        self.check_driver(network, "bridge");
+        if network.remove("external").is_some_and(|external| external == true) {
+            if let Some(name @ ("bridge" | "host" | "none")) = get(network, "name").as_str() {
+                self.refuse(&format!("it is Docker's own; give its services `network_mode: {name}` instead"));
+            }
+            self.warn(
+                "this external network is created in the guest, where no other project's container is on it",
+            );
+        }
+        if get(network, "enable_ipv4") == false {
+            self.warn("`enable_ipv4` is ignored");
+        }
+    }
+
+    fn volume(&mut self, key: &str, volume: &mut Object) {
+        self.check_driver(volume, "local");
+        if volume.remove("external").is_some_and(|external| external == true) {
+            self.warn("this external volume is created in the guest, where no other project shares it");
+        }
+        let Some(options) = volume.get_mut("driver_opts").filter(|options| options["device"].is_string())
+        else {
+            self.result.volumes.insert(key.to_owned(), unescaped(get(volume, "name")));
+            return;
+        };
+        if unescaped(&options["o"]).split(',').any(|option| matches!(option, "bind" | "rbind")) {
+            self.mount(&mut options["device"], true);
+            // Compose does not change a volume that exists, so each device needs a name of its own.
+            let id = super::short_id(blake3::hash(options.to_string().as_bytes()));
+            volume.insert("name".to_owned(), format!("{key}-{id}").into());
+        } else if options["type"] != "tmpfs" {
+            self.refuse(
+                "its device lies outside the guest; set `driver_opts: !reset {}`, and use --import-volume",
+            );
+        }
+    }
+
+    fn secret(&mut self, secret: &mut Object) {
+        self.check_driver(secret, "");
+        if get(secret, "external") == true {
+            self.refuse("it is external, which needs Docker's swarm mode; give it a `file` instead");
+        }
         if let Some(file) = secret.get_mut("file") {
             self.mount(file, true);
         }
         if let Some(Value::String(variable)) = secret.get_mut("environment") {
-            let value = &variables[variable.as_str()];
+            let value = &self.variables[variable.as_str()];
             if value.is_null() {
                 self.refuse(&format!("the variable {variable} is not set"));
             }
@@ -204,19 +296,23 @@ impl Translator<'_> {
         }
     }
 
-    fn service(&mut self, service: &mut Object, definitions: &Value) -> Needs {
-        self.check_service(service);
-        let mut needs = Needs { image: unescaped(get(service, "image")), ..Needs::default() };
+    fn service(&mut self, name: &str, service: &mut Object, definitions: &Value) -> Needs {
+        self.name_obstacles(service);
+        self.name_differences(service);
+        self.result.demands.add(service);
+        let mut needs = Needs {
+            image: image_of(&self.original, name),
+            pull_policy: PullPolicy::of(service),
+            build: self.build(get(service, "build")),
+            ..Needs::default()
+        };
         // The profiles have been applied, and the host supplies the image.
         for key in ["profiles", "build", "develop", "platform"] {
             service.remove(key);
         }
         service.insert("pull_policy".to_owned(), "never".into());
-        for volume in service.get_mut("volumes").and_then(Value::as_array_mut).into_iter().flatten() {
-            if volume["type"] == "bind" {
-                let is_required = volume["bind"]["create_host_path"] != true;
-                needs.paths.extend(self.mount(&mut volume["source"], is_required));
-            }
+        if let Some(Value::Array(volumes)) = service.get_mut("volumes") {
+            volumes.retain_mut(|volume| self.attach(volume, definitions, &mut needs));
         }
         for kind in ["secrets", "configs"] {
             for used in list(get(service, kind)) {
@@ -236,36 +332,24 @@ impl Translator<'_> {
         needs
     }
 
-    fn check_service(&mut self, service: &Object) {
-        if !get(service, "image").is_string() {
-            self.refuse("it has no image; build one, name it with `image`, and pass it with --image-archive");
-        } else if service.contains_key("build") {
-            self.warn("`build` is ignored, and the image is fetched");
-        }
-        for device in list(get(service, "devices")) {
-            let source = unescaped(device.get("source").unwrap_or(device));
-            if !GUEST_PATHS.contains(&source.split(':').next().unwrap_or_default()) {
-                self.refuse(&format!("the device {source} cannot move between machines"));
+    /// Adapts an entry of a service's `volumes`. Returns whether the guest still needs it.
+    fn attach(&mut self, volume: &mut Value, definitions: &Value, needs: &mut Needs) -> bool {
+        let source = unescaped(&volume["source"]);
+        let target = unescaped(&volume["target"]);
+        needs.targets.push(target.clone().into());
+        if volume["type"] == "bind" {
+            if BUS_PATHS.iter().any(|bus| Path::new(&source).starts_with(bus)) {
+                self.warn(&format!("{source} is left out, so it has neither D-Bus nor Bluetooth"));
+                return false;
             }
+            let is_required = volume["bind"]["create_host_path"] != true;
+            needs.paths.extend(self.mount(&mut volume["source"], is_required));
+        } else if volume["type"] == "volume" && source.is_empty() {
+            needs.anonymous_volumes.push(target);
+        } else if let Some(device) = definitions["volumes"][source]["driver_opts"].get("device") {
+            needs.paths.push(unescaped(device).into());
         }
-        let reserved = list(&get(service, "deploy")["resources"]["reservations"]["devices"]);
-        if !reserved.is_empty() || service.contains_key("gpus") {
-            self.refuse("a GPU or another reserved device cannot move between machines");
-        }
-        if let Some(runtime) = get(service, "runtime").as_str().filter(|it| *it != "runc") {
-            self.refuse(&format!("the runtime {runtime} is not available"));
-        }
-        let is_native =
-            |platform: &str| platform.contains("amd64") || platform.contains("x86_64") || platform == "linux";
-        if let Some(platform) = get(service, "platform").as_str().filter(|it| !is_native(it)) {
-            self.refuse(&format!("the platform is {platform}, and the guest is linux/amd64"));
-        }
-        if get(service, "logging")["driver"] == "journald" {
-            self.refuse("the logging driver journald is not available");
-        }
-        if get(service, "network_mode") == "host" {
-            self.warn("it uses the guest's network, so clients reach only the ports of --forward");
-        }
+        true
     }
 
     /// Replaces a path of this machine by its place in the guest, and returns that if it is to be uploaded.
@@ -285,7 +369,9 @@ impl Translator<'_> {
                 .iter()
                 .any(|live| source.starts_with(live) || Path::new(live).starts_with(&source)) =>
             {
-                self.refuse(&format!("{text} belongs to this machine, and cannot be uploaded"));
+                self.refuse(&format!(
+                    "{text} belongs to this machine; list the other mounts under `volumes: !override`"
+                ));
                 return None;
             }
             _ => PathBuf::from(format!("{HOST_FILES}{}", source.display())),

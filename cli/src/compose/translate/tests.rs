@@ -30,9 +30,13 @@ fn example() -> Value {
                 ],
             },
             "db": { "image": "db", "networks": { "back": null } },
+            "job": {
+                "build": { "context": "/a", "args": { "A": "b" }, "secrets": [{ "source": "key" }] },
+                "cpuset": "0-1", "scale": 2, "healthcheck": { "interval": "1s" },
+            },
         },
         "networks": { "front": {}, "back": {} },
-        "volumes": { "data": {} },
+        "volumes": { "data": {}, "bound": { "driver_opts": { "o": "bind", "device": "/srv/a" } } },
         "secrets": { "key": { "file": "/home/me/app/key" }, "token": { "environment": "TOKEN" } },
     })
 }
@@ -49,7 +53,10 @@ fn addresses_move_to_the_nodes() {
     ]);
     assert_eq!(result.model["services"]["web"]["ports"], expected);
     assert_eq!(result.model["networks"], json!({ "front": { "enable_ipv6": true }, "back": {} }));
-    assert_eq!(result.warnings, ["services.web: port 9 is not forwarded, because it names no host port"]);
+    assert_eq!(
+        result.warnings[1..],
+        ["services.web: port 9 is not forwarded, because it names no host port"]
+    );
 }
 
 #[test]
@@ -64,6 +71,8 @@ fn paths_and_secrets_move_to_the_guest() {
     assert_eq!(result.mounts[Path::new("/data/files/project/a$b")].source, Path::new("/home/me/app/a$b"));
     assert!(result.mounts[Path::new("/data/files/project/key")].is_required);
     assert_eq!(result.services["web"].paths.len(), 3);
+    assert_eq!(result.model["volumes"]["bound"]["driver_opts"]["device"], "/data/files/host/srv/a");
+    assert_eq!(Vec::from_iter(result.volumes.keys()), ["data"]);
     assert_eq!(result.secrets["SUSTAIN_SECRET_0"], "a$b");
     assert!(result.services["web"].contents.contains(&"a$b".to_owned()));
 }
@@ -78,12 +87,12 @@ fn each_obstacle_is_named() {
         ("services.db", "platform", json!("linux/arm64"), "arm64"),
         ("services.db", "logging", json!({ "driver": "journald" }), "journald"),
         ("services.db", "volumes", json!([bind("/")]), "/ belongs"),
-        ("services.db", "volumes", json!([bind("/srv/../run/dbus")]), "dbus belongs"),
+        ("services.db", "volumes", json!([bind("/srv/../run/udev")]), "udev belongs"),
         ("services.db", "volumes", json!([bind("/a\nb")]), "control"),
         ("services.db", "ports", json!([{ "target": 1, "published": "1", "protocol": "sctp" }]), "1/sctp"),
         ("services.db", "ports", json!([{ "target": 80, "published": "8080" }]), "already leads"),
         ("networks.back", "driver", json!("macvlan"), "macvlan"),
-        ("volumes.data", "external", json!(true), "external"),
+        ("secrets.key", "external", json!(true), "external"),
         ("volumes.data", "driver_opts", json!({ "device": ":/export", "type": "nfs" }), "outside"),
         ("secrets.token", "environment", json!("OTHER"), "OTHER is not set"),
     ] {
@@ -96,6 +105,56 @@ fn each_obstacle_is_named() {
             "{key}: {found:?}"
         );
     }
+}
+
+#[test]
+fn each_difference_is_named() {
+    for (place, key, value, expected) in [
+        ("services.db", "post_start", json!([{ "command": ["a"] }]), "`post_start` is not run"),
+        ("services.db", "pre_stop", json!([{ "command": ["a"] }]), "`pre_stop` is not run"),
+        ("services.db", "future", json!(1), "`future` is not supported"),
+        ("services.db", "build", json!({ "cache_to": ["a"] }), "`build.cache_to`"),
+        ("services.db", "networks", json!({ "back": { "gw_priority": 1 } }), "gw_priority"),
+        ("services.db", "volumes", json!([bind("/run/dbus")]), "Bluetooth"),
+        ("services.db", "extra_hosts", json!(["a=host-gateway"]), "host-gateway"),
+        ("services.db", "image", json!("mongo:7"), "AVX"),
+        ("networks.back", "external", json!(true), "is created"),
+        ("volumes.data", "external", json!(true), "is created"),
+    ] {
+        let mut model = example();
+        let (section, name) = place.split_once('.').unwrap();
+        model[section][name][key] = value;
+        let result = translated(&model);
+        assert_eq!(result.obstacles, [""; 0]);
+        assert!(result.warnings.iter().any(|it| it.starts_with(place) && it.contains(expected)), "{key}");
+        assert!(result.model[section][name]["external"].is_null());
+    }
+}
+
+#[test]
+fn the_secrets_of_a_build_stay_on_the_host() {
+    let mut model = example();
+    let secrets = model["services"]["web"]["secrets"].take();
+    model["services"]["web"]["build"] = json!({ "args": { "A": "$$" }, "secrets": secrets });
+    let result = translated(&model);
+    let build = result.services["web"].build.as_ref().unwrap();
+    let expected =
+        ["--build-arg=A=$", "--secret=id=key,src=/home/me/app/key", "--secret=id=token,env=SUSTAIN_SECRET_0"];
+    assert_eq!(build.options, expected);
+    assert_eq!(build.environment["SUSTAIN_SECRET_0"], "a$b");
+    assert!(result.secrets.is_empty() && !result.mounts.contains_key(Path::new("/data/files/project/key")));
+}
+
+#[test]
+fn demands_add_up_over_services_and_replicas() {
+    let services = json!({
+        "a": { "mem_reservation": "100", "cpus": 1.5, "healthcheck": { "interval": "1m4s" } },
+        "b": { "deploy": { "replicas": 2, "resources": { "limits": { "memory": "300" } } }, "healthcheck": {} },
+        "c": { "healthcheck": { "disable": true } },
+    });
+    let expected =
+        Demands { memory_reserved_bytes: 100, memory_limit_bytes: 600, cpus: 2, checks_per_day: 7_110 };
+    assert_eq!(translated(&json!({ "services": services })).demands, expected);
 }
 
 /// Lists the JSON pointers of everything inside a value.

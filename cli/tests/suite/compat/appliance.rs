@@ -104,8 +104,7 @@ impl Application {
     }
 }
 
-fn observe(program: &Path, release: &Release) -> Surface {
-    let application = Application::start(program, release);
+fn observe(application: &Application) -> Surface {
     let cluster = &application.cluster;
     let mut surface = Surface::default();
     let updated = application.update(&mut surface, "healthy");
@@ -136,13 +135,43 @@ fn observe(program: &Path, release: &Release) -> Surface {
     surface
 }
 
+fn copy_in(application: &Application) {
+    let numbers: String = (0..60_000).map(|number| format!("{number}\n")).collect();
+    application.bench.write("site/-$(a)", numbers.as_bytes());
+    application.run("cp site app:/data");
+    application.run("exec app -- cp /data/site/state /data/site/own");
+    application.bench.write("site/state", b"healthy");
+    let refused = output(&mut application.command("cp site app:/data")).unwrap_err().to_string();
+    assert!(refused.contains("/data/site exists"), "{refused}");
+    application.run("exec app -- chown 70 /data/site/state");
+    application.run("cp --force site app:/data/");
+    assert_eq!(application.run("exec app -- stat -c %u /data/site/state").trim(), "70");
+    assert_eq!(application.run("exec app -- ls -A /data/site").trim(), "-$(a)\nown\nstate");
+    assert!(application.run("exec app -- cat /data/site/-$(a) /data/site/state") == numbers + "healthy");
+}
+
+fn update_without_a_registry(application: &Application) {
+    let path = application.bench.path("compose.json");
+    let mut project: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+    project["services"]["web"]["image"] = "web:1@sha256:f".into();
+    fs::write(&path, project.to_string()).unwrap();
+    application.run("service update app --compose compose.json");
+    application.bench.write("host/skopeo", b"#!/bin/sh\nexit 1\n");
+    application.bench.write("site/more", b"new");
+    application.run("service update app --compose compose.json");
+    assert_eq!(application.run("exec app -- cat /data/files/project/site/more"), "new");
+}
+
 #[test]
 fn guest_with_a_released_appliance_is_updated_entered_and_monitored() {
     if lacks(Need::E2fsprogs) {
         return;
     }
     for release in Release::matching(|it| it.appliance >= 1) {
-        observe(PROGRAM.as_ref(), &release).assert_includes(&release.record(LINES));
+        let application = Application::start(PROGRAM.as_ref(), &release);
+        observe(&application).assert_includes(&release.record(LINES));
+        copy_in(&application);
+        update_without_a_registry(&application);
     }
 }
 
@@ -153,5 +182,5 @@ fn record_the_appliance() {
     let mut git = Command::new("git");
     git.current_dir(REPOSITORY).args(["archive", "--output"]).arg(release.new_record(SOURCES));
     output(git.args([&release.commit, "appliance/root/usr", "appliance/guest/src"])).unwrap();
-    observe(&released_snapctl(), &release).save(&release.new_record(LINES));
+    observe(&Application::start(&released_snapctl(), &release)).save(&release.new_record(LINES));
 }

@@ -28,6 +28,7 @@ ln -s "$TARGET/appliance" "$TARGET/compose-images" .
 openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=registry -addext subjectAltName=IP:127.0.0.1 \
     -keyout key.pem -out certificate.pem
 perl -e 'print "operator:", crypt($ENV{PASSWORD}, q($2y$04$) . "e" x 22), "\n"' >passwords
+printf '[storage]\ndriver = "vfs"\ngraphroot = "%s"\nrunroot = "%s"\n' "$PWD/images" "$PWD/images-run" >storage.conf
 cat >registry.yml <<END
 version: 0.1
 storage: { filesystem: { rootdirectory: $PWD/registry } }
@@ -54,6 +55,8 @@ fn command(outside: &Outside, home: &Path, program: &str) -> Command {
     set_environment(&mut command);
     command.current_dir(home).env("HOME", home).env("SSL_CERT_FILE", home.join("certificate.pem"));
     command.env("SUSTAIN_APPLIANCE_DIR", "appliance");
+    command.env("CONTAINERS_STORAGE_CONF", home.join("storage.conf")).env("BUILDAH_ISOLATION", "chroot");
+    command.env("DOCKER_HOST", format!("unix://{}", home.join("docker.sock").display()));
     command
 }
 

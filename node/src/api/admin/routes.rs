@@ -1,5 +1,6 @@
 //! The table of admin routes. The daemon's handlers and the calls of `snapctl` are both checked against its types.
 
+use std::collections::BTreeSet;
 use std::marker::PhantomData;
 
 use axum::http::Method;
@@ -25,7 +26,7 @@ pub use super::update::{SeedCall, UpdateCall};
 use crate::archive::configure::{ArchiveChange, ArchiveEffect};
 use crate::archive::settings::ArchiveSettings;
 use crate::archive::{ArchiveCall, ArchiveOutcome, ArchiveReport};
-use crate::config::ServiceSpec;
+use crate::config::{Consent, ServiceSpec};
 use crate::definitions::{KeyChange, KeysForgotten};
 use crate::events::NodeEvent;
 pub use crate::ops::operations::paths::CallerView;
@@ -60,6 +61,8 @@ routes! {
     EVENTS: Get<EventsQuery, Vec<NodeEvent>> = "/v1/events";
     /// Tells whether a service runs on this node with a gateway.
     HAS_GATEWAY: Get<ServiceCall, bool> = "/v1/gateway";
+    /// Lists the entries of `allow` that are in effect.
+    ALLOWED: Get<(), BTreeSet<Consent>> = "/v1/allowed";
     /// Examines the daemon, with its user, sandbox and peers.
     DOCTOR: Get<(), Vec<Finding>> = "/v1/doctor";
 

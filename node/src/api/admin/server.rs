@@ -45,6 +45,7 @@ pub(super) fn handlers() -> Handlers {
     handlers.query(routes::STATUS, status::status);
     handlers.query(routes::EVENTS, status::events);
     handlers.query(routes::HAS_GATEWAY, status::has_gateway);
+    handlers.get(routes::ALLOWED, status::allowed);
     handlers.post_with_query(routes::PUSH, snapshots::push);
     handlers.query(routes::LOG, snapshots::log);
     handlers.post(routes::SAVE, super::current::save);

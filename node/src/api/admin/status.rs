@@ -1,5 +1,6 @@
 //! The routes that report the node's status and events.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,6 +14,7 @@ use super::types::{EventsQuery, PeerView, RemovedView, ServiceCall, ShutOutView,
 use crate::api::monitor::overview::Overview;
 use crate::api::monitor::restore_points::{self, RestorePoints};
 use crate::api::monitor::{self, Sample};
+use crate::config::Consent;
 use crate::events::NodeEvent;
 use crate::failure::Failure;
 use crate::limits;
@@ -38,6 +40,10 @@ pub(super) async fn events(state: Arc<AdminState>, call: EventsQuery) -> Result<
 
 pub(super) async fn has_gateway(state: Arc<AdminState>, call: ServiceCall) -> Result<bool, Failure> {
     Ok(state.handle_of(&call.service)?.has_local_gateway())
+}
+
+pub(super) async fn allowed(state: Arc<AdminState>) -> Result<BTreeSet<Consent>, Failure> {
+    Ok(state.current_config().options.allow.clone())
 }
 
 /// The node's status, and the samples on which its verdicts are based.

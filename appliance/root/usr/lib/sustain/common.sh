@@ -56,6 +56,11 @@ missing() {
     while read -r id _; do
         [ "$id" = - ] || [ -e "/data/staged/$id" ] || grep -qs "^$id" /data/current/mounts || echo "files $id"
     done <"$1/mounts"
+    if [ -e "$1/volumes" ]; then
+        while read -r id _; do
+            [ -e "/data/staged/$id" ] || [ -e "$1/imported-$id" ] || echo "files $id"
+        done <"$1/volumes"
+    fi
     if needs_system "$1" && ! cmp -s "$1/system" /data/spare; then
         echo "system $(cat "$1/system")"
     fi
@@ -68,7 +73,7 @@ prune() {
         [ "$path" = "$1" ] || [ "$path" -ef /data/current ] || rm -rf "$path"
     done
     for path in /data/staged/*; do
-        grep -qF "${path##*/}" "$1/mounts" || rm -rf "$path"
+        grep -qF "${path##*/}" "$1/mounts" || grep -qsF "${path##*/}" "$1/volumes" || rm -rf "$path"
     done
     for id in $(loaded_images); do
         # Docker keeps an image that one of the operator's own containers uses.

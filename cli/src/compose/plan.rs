@@ -1,0 +1,243 @@
+//! The plan that `service create` and `service update` show before they change anything.
+
+use serde::Serialize;
+use sustain_node::config::{DurabilityMode, ServiceSpec};
+use sustain_node::operations::Failure;
+use sustain_proto::human::escaped;
+
+use super::host::{Host, cannot};
+use super::project::{Occasion, Project};
+use super::survey::Survey;
+use super::translate::Mount;
+use super::translate::demands::Demands;
+use crate::text;
+
+/// The memory that the appliance needs for itself, with the code of its programs.
+const APPLIANCE_BYTES: u64 = 280 << 20;
+
+/// What one health check sends to each standby. Both are the idle traffic in `docs/performance/benchmarks.md`, divided
+/// by the number of checks.
+const SYNC_CHECK_BYTES: u64 = 530_000;
+const DISK_CHECK_BYTES: u64 = 34_000;
+
+/// The daily traffic of health checks above which the plan warns.
+const CHECK_BYTES_HIGH: u64 = 5_000_000_000;
+
+/// The number of ports that the text lists.
+const PORTS_SHOWN: usize = 24;
+
+/// A volume or a bind mount whose data is copied into the guest.
+#[derive(Serialize)]
+struct Copied {
+    volume: Option<String>,
+    source: String,
+    bytes: u64,
+}
+
+#[derive(Serialize)]
+pub(crate) struct Plan {
+    service: String,
+    files: Vec<String>,
+    containers: Vec<String>,
+    /// The forwards, in the syntax of --forward.
+    ports: Vec<String>,
+    copied: Vec<Copied>,
+    /// The volumes and mounts that have no data. An update lists none, because the guest may have some.
+    empty: Vec<String>,
+    #[serde(skip)]
+    has_mounts: bool,
+    memory_bytes: u64,
+    cpus: u32,
+    demands: Demands,
+    outbound: bool,
+    durability: DurabilityMode,
+    /// An estimate of what the health checks send to each standby, for the modes that have one.
+    check_bytes_per_day: Option<u64>,
+    warnings: Vec<String>,
+}
+
+impl Plan {
+    pub(crate) fn new(host: &Host, project: &Project, spec: &ServiceSpec) -> Result<Self, Failure> {
+        let translation = &project.translation;
+        let vm = spec.service.vm.as_ref();
+        let durability = spec.settings().durability();
+        let check_bytes = match durability {
+            DurabilityMode::Sync => Some(SYNC_CHECK_BYTES),
+            DurabilityMode::Disk => Some(DISK_CHECK_BYTES),
+            _ => None,
+        };
+        let tcp = spec.service.forwards.iter().map(|it| format!("{}:{}", it.listen, it.guest_port));
+        let udp = spec.options.udp_forwards.iter().map(|it| format!("{}:{}/udp", it.listen, it.guest_port));
+        let mut plan = Self {
+            service: spec.service.name.to_string(),
+            files: project.files.iter().map(|file| file.display().to_string()).collect(),
+            containers: translation.services.keys().cloned().collect(),
+            ports: tcp.chain(udp).map(|port| port.trim_start_matches("0.0.0.0:").to_owned()).collect(),
+            copied: Vec::new(),
+            empty: Vec::new(),
+            has_mounts: !translation.mounts.is_empty(),
+            memory_bytes: vm.map_or(0, |vm| vm.memory.get()),
+            cpus: vm.map_or(0, |vm| vm.cpus),
+            demands: translation.demands,
+            outbound: vm.is_some_and(|vm| vm.outbound),
+            durability,
+            check_bytes_per_day: check_bytes
+                .map(|bytes| bytes.saturating_mul(translation.demands.checks_per_day)),
+            warnings: translation.warnings.clone(),
+        };
+        plan.add_volumes(project);
+        for mount in translation.mounts.values() {
+            plan.add_mount(host, mount)?;
+        }
+        if project.occasion == Occasion::Update {
+            plan.empty.clear();
+        }
+        plan.compare_demands();
+        Ok(plan)
+    }
+
+    fn add_volumes(&mut self, project: &Project) {
+        for volume in project.translation.volumes.keys() {
+            match project.imports.get(volume) {
+                Some(import) => self.copied.push(Copied {
+                    volume: Some(volume.clone()),
+                    source: import.source.clone(),
+                    bytes: import.stream.bytes,
+                }),
+                None => self.empty.push(format!("the volume {volume}")),
+            }
+        }
+        for (name, needs) in &project.translation.services {
+            self.empty.extend(needs.anonymous_volumes.iter().map(|path| format!("{path} in {name}")));
+        }
+    }
+
+    fn add_mount(&mut self, host: &Host, Mount { source: path, is_required }: &Mount) -> Result<(), Failure> {
+        let source = path.display().to_string();
+        match path.metadata() {
+            Ok(_) => {}
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound && !is_required => {
+                self.empty.push(format!("{source}, which does not exist"));
+                return Ok(());
+            }
+            Err(error) => return Err(cannot("upload", path)(error)),
+        }
+        match Survey::of(path, &host.interrupt) {
+            Ok(Survey { bytes, user, .. }) => {
+                self.warnings.extend(
+                    user.map(|user| format!("{user} uses {source}, so its copy may be inconsistent")),
+                );
+                self.copied.push(Copied { volume: None, source, bytes });
+            }
+            // The upload leaves some directories out, so it may succeed nevertheless.
+            Err(failure) => self.warnings.push(failure.error),
+        }
+        host.check_interrupt()
+    }
+
+    fn compare_demands(&mut self) {
+        let Demands { memory_reserved_bytes, memory_limit_bytes, cpus, .. } = self.demands;
+        let wanted_bytes = memory_reserved_bytes.max(memory_limit_bytes).saturating_add(APPLIANCE_BYTES);
+        if wanted_bytes > self.memory_bytes {
+            let gib = wanted_bytes.div_ceil(1 << 30);
+            self.warnings
+                .push(format!("the file expects more memory than the guest has; --memory {gib}G covers it"));
+        }
+        if cpus > self.cpus {
+            self.warnings
+                .push(format!("Docker refuses a container with more CPUs than the guest; use --cpus {cpus}"));
+        }
+        if self.check_bytes_per_day.is_some_and(|bytes| bytes > CHECK_BYTES_HIGH) {
+            let or_mode =
+                if self.durability == DurabilityMode::Sync { ", or --durability disk," } else { "" };
+            self.warnings.push(format!(
+                "the health checks cause much traffic; a longer `interval`{or_mode} lowers it"
+            ));
+        }
+    }
+
+    /// Prints the plan before it is carried out. With --json, only its warnings are printed.
+    pub(crate) fn announce(&self, host: &Host) {
+        host.say(self.table().trim_end());
+        for warning in &self.warnings {
+            host.output.message(&format!("warning: {}", escaped(warning)));
+        }
+    }
+
+    /// Prints the plan as the result of --dry-run.
+    pub(crate) fn report(&self, host: &Host) -> Result<(), Failure> {
+        let warnings: String = self.warnings.iter().map(|it| format!("warning: {}\n", escaped(it))).collect();
+        host.output.result(self, |plan| format!("{}{warnings}nothing was changed", plan.table()))
+    }
+
+    fn table(&self) -> String {
+        let mut table = format!("plan for {}, with durability {}:\n", self.service, self.durability);
+        let mut add = |mut label: &str, lines: &[String]| {
+            for line in lines {
+                table += &format!("  {label:15}{}\n", escaped(line));
+                label = "";
+            }
+        };
+        add("files", &self.files);
+        add("containers", &[self.containers.join(", ")]);
+        add("ports", &[self.describe_ports()]);
+        add("copied", &Vec::from_iter(self.copied.iter().map(Copied::describe)));
+        add("starts empty", &self.empty);
+        if !self.empty.is_empty() && !self.files.is_empty() {
+            add("", &["(--import-volumes and --import-volume bring the data of named volumes)".to_owned()]);
+        }
+        if self.has_mounts {
+            add(
+                "bind mounts",
+                &["they are not shared with this machine; `snapctl cp` moves files".to_owned()],
+            );
+        }
+        add("guest", &[self.describe_guest()]);
+        let closed = "none: without --outbound, the containers cannot connect to other machines";
+        add("outbound", &[if self.outbound { "the Internet" } else { closed }.to_owned()]);
+        add("health checks", &[self.describe_checks()]);
+        table
+    }
+
+    fn describe_ports(&self) -> String {
+        match self.ports.len() {
+            0 => "none, so no client reaches the application".to_owned(),
+            1..=PORTS_SHOWN => self.ports.join(", "),
+            count => format!("{} and {} more", self.ports[..PORTS_SHOWN].join(", "), count - PORTS_SHOWN),
+        }
+    }
+
+    fn describe_guest(&self) -> String {
+        let cpus = sustain_proto::human::counted(self.cpus.into(), "CPU", "CPUs");
+        let demands = match [self.demands.memory_reserved_bytes, self.demands.memory_limit_bytes] {
+            [0, 0] => "the file does not say how much memory it needs".to_owned(),
+            [reserved, 0] => format!("the file reserves {}", text::bytes(reserved)),
+            [0, limit] => format!("the file's limits add up to {}", text::bytes(limit)),
+            [reserved, limit] => {
+                format!("the file reserves {}, up to {}", text::bytes(reserved), text::bytes(limit))
+            }
+        };
+        format!("{} and {cpus}; {demands}", text::bytes(self.memory_bytes))
+    }
+
+    fn describe_checks(&self) -> String {
+        let count = self.demands.checks_per_day;
+        if count == 0 {
+            return "none in the file".to_owned();
+        }
+        match self.check_bytes_per_day {
+            Some(bytes) => {
+                format!("{count} a day, which send roughly {} to each standby", text::bytes(bytes))
+            }
+            None => format!("{count} a day, which enlarge the snapshots"),
+        }
+    }
+}
+
+impl Copied {
+    fn describe(&self) -> String {
+        let target =
+            self.volume.as_ref().map(|volume| format!(" into the volume {volume}")).unwrap_or_default();
+        format!("{}{target} ({})", self.source, text::bytes(self.bytes))
+    }
+}

@@ -1,0 +1,190 @@
+//! Decides where each image comes from: an archive, a build, the guest, this machine or a registry.
+
+use std::cell::OnceCell;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use sustain_node::internal::exit;
+use sustain_node::operations::Failure;
+
+use super::builder::Builder;
+use super::host::Host;
+use super::image_archive;
+use super::images::{Image, Reference};
+use super::project::{Occasion, Project};
+use super::translate::build::{Build, Dockerfile};
+use super::translate::{Needs, PullPolicy};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Place {
+    Guest,
+    /// This machine's Docker, Podman or Buildah.
+    Local,
+    Registry,
+    Build,
+}
+
+/// The places at which an image is sought, in order. Data from the local Docker needs the image that wrote it, because
+/// the same tag in the registry may be a version that cannot read it.
+fn places(needs: &Needs, occasion: Occasion) -> &'static [Place] {
+    use Place::{Build, Guest, Local, Registry};
+    let reference = Reference::parse(&needs.image);
+    let is_moving_in = occasion == Occasion::MoveIn;
+    match needs.pull_policy {
+        PullPolicy::Build | PullPolicy::Never if needs.build.is_some() && is_moving_in => &[Local, Build],
+        PullPolicy::Build | PullPolicy::Never if needs.build.is_some() => &[Build],
+        PullPolicy::Never => &[Local, Guest],
+        _ if is_moving_in && needs.pull_policy != PullPolicy::Always => &[Local, Registry, Build],
+        _ if reference.digest.is_some() => &[Guest, Registry, Build],
+        _ if reference.tag == "latest" => &[Registry, Build],
+        // This machine's image may be older than the one that has written the guest's data.
+        PullPolicy::Missing if occasion == Occasion::Update => &[Guest, Registry, Build],
+        PullPolicy::Missing => &[Local, Registry, Build],
+        _ => &[Registry, Build],
+    }
+}
+
+pub(crate) struct Supply<'a> {
+    host: &'a Host,
+    archives: &'a [PathBuf],
+    builder: OnceCell<Result<Builder, Failure>>,
+}
+
+impl<'a> Supply<'a> {
+    pub(crate) fn new(host: &'a Host, archives: &'a [PathBuf], builder: Option<Builder>) -> Self {
+        Self { host, archives, builder: builder.map_or_else(OnceCell::new, |it| OnceCell::from(Ok(it))) }
+    }
+
+    fn builder(&self) -> Result<Builder, Failure> {
+        self.builder.get_or_init(|| Builder::find(self.host)).clone()
+    }
+
+    /// Finds or builds each image of the project.
+    pub(super) fn resolve(&self, project: &Project) -> Result<BTreeMap<String, Image>, Failure> {
+        let mut pending: Vec<&Needs> = project.translation.services.values().collect();
+        // Of the services that share an image, one that can build it decides.
+        pending.sort_by_key(|needs| (&needs.image, needs.build.is_none(), needs.pull_policy));
+        pending.dedup_by_key(|needs| needs.image.clone());
+        let references: Vec<&str> = pending.iter().map(|needs| needs.image.as_str()).collect();
+        let mut images = BTreeMap::new();
+        for (number, archive) in self.archives.iter().enumerate() {
+            for image in image_archive::search(self.host, archive, &format!("archive-{number}"), &references)?
+            {
+                images.entry(image.reference.clone()).or_insert(image);
+            }
+        }
+        pending.retain(|needs| !images.contains_key(&needs.image));
+        while !pending.is_empty() {
+            let next = pending.iter().position(|needs| !builds_on_any(needs, &pending)).unwrap_or(0);
+            let needs = pending.remove(next);
+            images.insert(needs.image.clone(), self.find(needs, project)?);
+        }
+        for image in images.values().filter(|image| image.is_unverified) {
+            let reference = &image.reference;
+            self.host.output.message(&format!(
+                "warning: {reference} was chosen by its tag, because its archive does not have that digest"
+            ));
+        }
+        images.values().try_for_each(Image::check_platform)?;
+        Ok(images)
+    }
+
+    fn find(&self, needs: &Needs, project: &Project) -> Result<Image, Failure> {
+        let reference = &needs.image;
+        let mut failure = Failure::new(
+            exit::FAILURE,
+            format!(
+                "{reference} has `pull_policy: never`, and is known neither on this machine nor in the guest"
+            ),
+        );
+        for place in places(needs, project.occasion) {
+            match place {
+                Place::Guest => {
+                    if let Some(id) = project.record.images.get(reference) {
+                        return Ok(Image::in_guest(reference, id));
+                    }
+                }
+                Place::Local => {
+                    let name = local_name(needs, project);
+                    if let Some(builder) = self.builder().ok().filter(|it| it.has(self.host, &name)) {
+                        self.host.say(&format!("taking {name} from {}", builder.program()));
+                        return self.take(builder, reference, &name);
+                    }
+                }
+                Place::Registry => match Image::in_registry(self.host, reference) {
+                    Ok(image) => return Ok(image),
+                    Err(error) if needs.build.is_some() => {
+                        self.host.output.message(&format!("warning: {}; it is built instead", error.error));
+                    }
+                    Err(error) => failure = error,
+                },
+                Place::Build => {
+                    if let Some(build) = &needs.build {
+                        let builder = self.builder()?;
+                        let id = builder.build(self.host, &Reference::parse(reference).tagged(), build)?;
+                        return self.take(builder, reference, &id);
+                    }
+                }
+            }
+            self.host.check_interrupt()?;
+        }
+        Err(failure.with_hint("--image-archive takes an image from a file of `docker save`"))
+    }
+
+    fn take(&self, builder: Builder, reference: &str, local_name: &str) -> Result<Image, Failure> {
+        let file = format!("saved-{}", super::short_id(blake3::hash(reference.as_bytes())));
+        builder.save(self.host, local_name, &file)?;
+        Image::inspect(self.host, reference, format!("docker-archive:{file}"))
+    }
+}
+
+/// Returns an image's name on this machine. One that the file does not name begins with the project's name there.
+fn local_name(needs: &Needs, project: &Project) -> String {
+    match needs.image.strip_prefix(&format!("{}-", project.record.name)) {
+        Some(service) if needs.pull_policy == PullPolicy::Build => {
+            format!("{}-{service}", project.docker_name)
+        }
+        _ => needs.image.clone(),
+    }
+}
+
+/// Whether a service's build mentions an image that one of the others builds.
+fn builds_on_any(needs: &Needs, others: &[&Needs]) -> bool {
+    let Some(Build { dockerfile, options, .. }) = &needs.build else { return false };
+    let text = match dockerfile {
+        Dockerfile::Inline(text) => text.clone(),
+        // The build reports a file that cannot be read.
+        Dockerfile::Path(path) if path.is_file() => {
+            std::fs::File::open(path).and_then(super::host::read).unwrap_or_default()
+        }
+        Dockerfile::Path(_) => String::new(),
+    };
+    let text = format!("{text} {}", options.join(" ")).replace("docker-image://", "");
+    let words = text.split(|it: char| it.is_whitespace() || it == '=' || it == '"');
+    let mentioned: Vec<String> = words.map(|word| Reference::parse(word).tagged()).collect();
+    let mut built = others.iter().filter(|other| other.build.is_some() && other.image != needs.image);
+    built.any(|other| mentioned.contains(&Reference::parse(&other.image).tagged()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_pull_policy_decides_where_an_image_is_sought_first() {
+        for (image, pull_policy, occasion, first) in [
+            ("db:1", PullPolicy::Unset, Occasion::Update, Place::Registry),
+            ("db:1", PullPolicy::Unset, Occasion::MoveIn, Place::Local),
+            ("db:1", PullPolicy::Always, Occasion::MoveIn, Place::Registry),
+            ("db:1", PullPolicy::Missing, Occasion::Update, Place::Guest),
+            ("db", PullPolicy::Missing, Occasion::Update, Place::Registry),
+            ("db@sha256:f", PullPolicy::Always, Occasion::Update, Place::Guest),
+            ("db", PullPolicy::Never, Occasion::Update, Place::Local),
+        ] {
+            let needs = Needs { image: image.to_owned(), pull_policy, ..Needs::default() };
+            let places = places(&needs, occasion);
+            assert_eq!(places[0], first, "{image} {pull_policy:?}");
+            assert_eq!(places.contains(&Place::Registry), pull_policy != PullPolicy::Never);
+        }
+    }
+}
