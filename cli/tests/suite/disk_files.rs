@@ -109,7 +109,7 @@ fn cp_places_copies_and_explains_refusals() {
         ("cp web:/etc -", 2, "not a regular file"),
         ("cp web:/etc/hostname - --json", 2, "raw bytes"),
         ("cp web node-2", 2, "`snapctl copy`"),
-        ("cp ./name web:/etc", 2, "absolute path in the guest"),
+        ("cp ./name web:/etc", 2, "does not accept --store"),
         ("ls web@latest:etc", 2, "absolute path in the guest"),
         ("ls web --partition 9", 10, "label boot"),
         ("ls web --partition 4", 1, "unknown format"),
