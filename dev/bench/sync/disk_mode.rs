@@ -52,6 +52,15 @@ fn rate_of(service: &Service<'_>, statement: &str) -> Outcome<f64> {
     Ok(count / started.elapsed().as_secs_f64())
 }
 
+/// Waits until the node has set or lifted the guest's limit on unwritten data, which is the last step of a switch.
+/// Before that, the log may still carry memory.
+fn await_cache_limit(service: &Service<'_>, is_limited: bool) -> Outcome<()> {
+    let comparison = if is_limited { "-gt" } else { "-eq" };
+    let script = format!("sleep 2; [ $(cat /proc/sys/vm/dirty_bytes) {comparison} 0 ]");
+    try_wait(TIMEOUT, "the end of the switch", || service.shell(&script).ok())?;
+    service.settle()
+}
+
 /// Alternates between disk mode and no replication, so that a drift in the guest's speed affects both.
 pub(crate) fn speed(options: &Options, service: &mut Service<'_>, report: &mut Report) -> Outcome<()> {
     service.unreplicated()?;
@@ -60,8 +69,10 @@ pub(crate) fn speed(options: &Options, service: &mut Service<'_>, report: &mut R
     let mut disk = Rates::default();
     for _ in 0..options.pick(3, 1) {
         service.unreplicated()?;
+        await_cache_limit(service, false)?;
         plain.add_run(options, service)?;
         service.logged(Mode::Disk, Place::Loopback)?;
+        await_cache_limit(service, true)?;
         disk.add_run(options, service)?;
     }
     for (name, plain, disk, target) in [
