@@ -1,5 +1,5 @@
-//! The helper inside the appliance. `monitor` answers the nodes' probes, and `install MOUNTS` puts uploaded files in
-//! place.
+//! The helper inside the appliance. `monitor` answers the nodes' probes, `report DEVICE` does so over a serial port,
+//! and `install MOUNTS` puts uploaded files in place.
 
 mod files;
 mod listing;
@@ -13,8 +13,9 @@ fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let outcome = match arguments.as_slice() {
         [command] if command == "monitor" => monitor::run(),
+        [command, device] if command == "report" => monitor::report(device),
         [command, mounts] if command == "install" => install(mounts),
-        _ => Err(io::Error::other("usage: helper monitor | install MOUNTS")),
+        _ => Err(io::Error::other("usage: helper monitor | report DEVICE | install MOUNTS")),
     };
     if let Err(error) = outcome {
         let _ = writeln!(io::stderr(), "{error}");

@@ -40,6 +40,10 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// Docker sends some events before its list shows their effect, so the list is read for this long after each.
 const SETTLING: Duration = Duration::from_secs(20);
 
+/// The time between two reports on a serial port, and the part of a report that one line holds.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+const LINE_BYTES: usize = 2 << 10;
+
 const RESPONSE_BYTES_MAX: u64 = 16 << 20;
 
 const EVENTS: &str =
@@ -86,6 +90,23 @@ pub(crate) fn run() -> io::Result<()> {
             // A probe reads only the first word.
             let _ = stream.write_all(answer.as_bytes());
         }
+    }
+}
+
+/// Keeps writing the answer to a serial port, for a guest to which its node cannot connect.
+pub(crate) fn report(device: &str) -> io::Result<()> {
+    let started = Instant::now();
+    let mut port = std::fs::File::options().write(true).open(device)?;
+    thread::Builder::new().spawn(watch)?;
+    loop {
+        let answer = state().answer(started, Instant::now()).replace('\n', "\t");
+        let mut lines = b"\nbegin\n".to_vec();
+        for part in answer.as_bytes().chunks(LINE_BYTES) {
+            lines.extend([b"<", part, b">\n"].concat());
+        }
+        lines.extend(b"end\n");
+        port.write_all(&lines)?;
+        thread::sleep(REPORT_INTERVAL);
     }
 }
 

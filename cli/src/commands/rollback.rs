@@ -21,7 +21,7 @@ use crate::text;
 /// continue are reset, including all that have carried data since. The state that the service leaves is pinned on every
 /// node, and a rollback to that pin undoes this one. A time selects the newest snapshot up to then, which may be much
 /// older; the command shows it before it asks. Run it at any node. A snapshot of disk mode has no memory, so the guest
-/// boots.
+/// boots. The forwards of a Compose application return to those of the restored version.
 ///
 /// Example: snapctl rollback web --to '10m ago'
 #[derive(Debug, Args)]
@@ -78,6 +78,9 @@ pub(crate) fn run(args: RollbackArgs, selection: &Selection, output: &Output) ->
     }
     confirm
         .ask(&format!("{service} returns to {snapshot}, and no longer has anything written since"), output)?;
+    let has_published_ports = client
+        .try_get(routes::DEFINITION.of(&service), None)
+        .is_ok_and(|it| it.spec.options.compose && it.spec.options.lan_mac.is_none());
     let outcome = client.post(routes::ROLLBACK, &call)?;
     let state = match (outcome.running, outcome.cold_boot) {
         (false, _) => "\nit was stopped then, and is stopped now",
@@ -89,7 +92,21 @@ pub(crate) fn run(args: RollbackArgs, selection: &Selection, output: &Output) ->
         text += &format!("\nto undo this: snapctl rollback {service} --to {pin}");
         text += &format!("\nto free that state's space: snapctl unpin {pin}");
     }
-    let code = exit_code(&outcome, output);
+    let mut code = exit_code(&outcome, output);
+    if let Some(pin) = outcome.pinned.as_ref().filter(|_| has_published_ports) {
+        let snapshots: [&str; 2] = [&format!("{service}@{pin}"), &format!("{service}@{}", chosen.snapshot)];
+        match super::service::restore_forwards(&service, snapshots, selection, output) {
+            Ok(ports) => text += format!("\n{ports}").trim_end(),
+            Err(failure) => {
+                let what =
+                    format!("the forwards may be those of the version that was left: {}", failure.error);
+                output.report(
+                    &Failure::new(exit::PARTIAL, what).with_hint("`snapctl service set` changes them"),
+                );
+                code = exit::PARTIAL;
+            }
+        }
+    }
     output.result(&Report { service, to: chosen, outcome: Some(outcome) }, |_| text)?;
     Ok(code)
 }

@@ -9,6 +9,7 @@ use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 
 use super::host::cannot;
+use super::ports::Network;
 
 const INSTALLED: &str = "/usr/lib/sustain/appliance";
 const HOW_TO_GET: &str = "install the package sustain-appliance, which `make appliance` builds";
@@ -23,6 +24,16 @@ pub(crate) struct Appliance {
 }
 
 impl Appliance {
+    /// Fails if this version of the appliance would have no network. That of release 0.2.0 lists no features.
+    pub(crate) fn check_network(&self, network: Network) -> Result<(), Failure> {
+        let features = std::fs::read_to_string(self.disk.with_file_name("features")).unwrap_or_default();
+        if network == Network::Lan && !features.lines().any(|feature| feature == "lan") {
+            let what = "this version of the appliance cannot run on the LAN";
+            return Err(Failure::new(exit::FAILURE, what).with_hint(HOW_TO_GET));
+        }
+        Ok(())
+    }
+
     pub(crate) fn find() -> Result<Self, Failure> {
         let named = std::env::var_os("SUSTAIN_APPLIANCE_DIR").map(PathBuf::from);
         let directory = named.or_else(in_build_directory).unwrap_or_else(|| INSTALLED.into());

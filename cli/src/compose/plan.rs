@@ -6,6 +6,7 @@ use sustain_node::operations::Failure;
 use sustain_proto::human::escaped;
 
 use super::host::{Host, cannot};
+use super::ports::{Network, Published};
 use super::project::{Occasion, Project};
 use super::survey::Survey;
 use super::translate::Mount;
@@ -39,7 +40,8 @@ pub(crate) struct Plan {
     service: String,
     files: Vec<String>,
     containers: Vec<String>,
-    /// The forwards, in the syntax of --forward.
+    network: Network,
+    /// The forwards in the syntax of --forward, or on the LAN the published ports.
     ports: Vec<String>,
     copied: Vec<Copied>,
     /// The volumes and mounts that have no data. An update lists none, because the guest may have some.
@@ -54,6 +56,12 @@ pub(crate) struct Plan {
     /// An estimate of what the health checks send to each standby, for the modes that have one.
     check_bytes_per_day: Option<u64>,
     warnings: Vec<String>,
+}
+
+fn describe_lan_port(published: &Published) -> String {
+    let address = if published.address.is_loopback() { "127.0.0.1:" } else { "" };
+    let protocol = if published.is_udp { "/udp" } else { "" };
+    format!("{address}{}{protocol}", published.port)
 }
 
 impl Plan {
@@ -73,6 +81,7 @@ impl Plan {
             files: project.files.iter().map(|file| file.display().to_string()).collect(),
             containers: translation.services.keys().cloned().collect(),
             ports: tcp.chain(udp).map(|port| port.trim_start_matches("0.0.0.0:").to_owned()).collect(),
+            network: project.network,
             copied: Vec::new(),
             empty: Vec::new(),
             has_mounts: !translation.mounts.is_empty(),
@@ -85,6 +94,10 @@ impl Plan {
                 .map(|bytes| bytes.saturating_mul(translation.demands.checks_per_day)),
             warnings: translation.warnings.clone(),
         };
+        if project.network == Network::Lan {
+            plan.ports = translation.ports.iter().map(describe_lan_port).collect();
+            plan.outbound = true;
+        }
         plan.add_volumes(project);
         for mount in translation.mounts.values() {
             plan.add_mount(host, mount)?;
@@ -180,6 +193,9 @@ impl Plan {
         };
         add("files", &self.files);
         add("containers", &[self.containers.join(", ")]);
+        if self.network == Network::Lan {
+            add("network", &["the guest has its own address on the LAN, from DHCP".to_owned()]);
+        }
         add("ports", &[self.describe_ports()]);
         add("copied", &Vec::from_iter(self.copied.iter().map(Copied::describe)));
         add("starts empty", &self.empty);
@@ -194,13 +210,15 @@ impl Plan {
         }
         add("guest", &[self.describe_guest()]);
         let closed = "none: without --outbound, the containers cannot connect to other machines";
-        add("outbound", &[if self.outbound { "the Internet" } else { closed }.to_owned()]);
+        let open = if self.network == Network::Lan { "the LAN and the Internet" } else { "the Internet" };
+        add("outbound", &[if self.outbound { open } else { closed }.to_owned()]);
         add("health checks", &[self.describe_checks()]);
         table
     }
 
     fn describe_ports(&self) -> String {
         match self.ports.len() {
+            0 if self.network == Network::Lan => "only those of containers in the guest's network".to_owned(),
             0 => "none, so no client reaches the application".to_owned(),
             1..=PORTS_SHOWN => self.ports.join(", "),
             count => format!("{} and {} more", self.ports[..PORTS_SHOWN].join(", "), count - PORTS_SHOWN),

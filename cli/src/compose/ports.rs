@@ -1,10 +1,27 @@
 //! Logic: the forwards that follow from an application's published ports.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::num::NonZeroU16;
 
 use serde::{Deserialize, Serialize};
 use sustain_node::config::{ForwardConfig, ServiceSpec, UdpForward};
+
+/// The path of [`SavedForwards`] in the appliance's data partition.
+pub(crate) const FORWARDS_FILE: &str = "/forwards.json";
+
+/// How clients reach a guest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, clap::ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Network {
+    Gateway,
+    Lan,
+}
+
+impl Network {
+    pub(crate) const fn of(spec: &ServiceSpec) -> Self {
+        if spec.options.lan_mac.is_some() { Self::Lan } else { Self::Gateway }
+    }
+}
 
 /// A published port. It has the same number in the guest and on the nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,6 +49,9 @@ impl Published {
 /// Changes the forwards of the ports that `new` publishes differently from `old`. The operator's choices for all other
 /// ports stay, and so does a forward that exists for a newly published port.
 pub(crate) fn adapt_forwards(spec: &mut ServiceSpec, old: &[Published], new: &[Published]) {
+    if Network::of(spec) == Network::Lan {
+        return;
+    }
     let has_changed = |port: &&Published| port.among(old) != port.among(new);
     for gone in old.iter().filter(has_changed) {
         if gone.is_udp {
@@ -55,12 +75,72 @@ pub(crate) fn adapt_forwards(spec: &mut ServiceSpec, old: &[Published], new: &[P
     spec.options.proxy_protocol.retain(|port| !is_withdrawn(*port));
 }
 
+/// The forwards that a version had when it was updated, with the operator's choices.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct SavedForwards {
+    ports: Vec<Published>,
+    tcp: Vec<ForwardConfig>,
+    udp: Vec<UdpForward>,
+    proxy_protocol: Vec<NonZeroU16>,
+}
+
+impl SavedForwards {
+    pub(crate) fn of(spec: &ServiceSpec, ports: &[Published]) -> Self {
+        Self {
+            ports: ports.to_vec(),
+            tcp: spec.service.forwards.clone(),
+            udp: spec.options.udp_forwards.clone(),
+            proxy_protocol: spec.options.proxy_protocol.clone(),
+        }
+    }
+
+    /// Like [`adapt_forwards`], but the changed ports get the saved forwards if those belong to `new`.
+    pub(crate) fn restore(&self, spec: &mut ServiceSpec, old: &[Published], new: &[Published]) {
+        if self.ports != new {
+            return adapt_forwards(spec, old, new);
+        }
+        let has_changed = |port: NonZeroU16, is_udp: bool| {
+            let port = Published { address: Ipv4Addr::UNSPECIFIED.into(), port, is_udp };
+            port.among(old) != port.among(new)
+        };
+        put_back(&mut spec.service.forwards, &self.tcp, |forward| has_changed(forward.guest_port, false));
+        put_back(&mut spec.options.udp_forwards, &self.udp, |forward| has_changed(forward.guest_port, true));
+        put_back(&mut spec.options.proxy_protocol, &self.proxy_protocol, |port| has_changed(*port, false));
+    }
+}
+
+/// Replaces the changed entries by the saved ones. They keep their positions, because the first port is the main one.
+fn put_back<T: Clone>(entries: &mut Vec<T>, saved: &[T], has_changed: impl Fn(&T) -> bool) {
+    entries.retain(|entry| !has_changed(entry));
+    for (position, entry) in saved.iter().enumerate().filter(|(_, entry)| has_changed(entry)) {
+        entries.insert(position.min(entries.len()), entry.clone());
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn published(address: &str, port: u16, is_udp: bool) -> Published {
         Published { address: address.parse().unwrap(), port: port.try_into().unwrap(), is_udp }
+    }
+
+    #[test]
+    fn a_rollback_returns_to_the_choices_of_the_operator() {
+        let service = "name = 'a'\nfirst-server = 'a'
+            forwards = [{ listen = '127.0.0.1:8001', guest-port = 1 }, { listen = '0.0.0.0:3', guest-port = 3 }]";
+        let mut before = ServiceSpec::new(toml::from_str(service).unwrap());
+        let old = [1, 2, 3].map(|port| published("0.0.0.0", port, false));
+        before.options.proxy_protocol = vec![old[0].port];
+        let new = [old[2], published("0.0.0.0", 4, false), published("0.0.0.0", 1, true)];
+        let mut updated = before.clone();
+        adapt_forwards(&mut updated, &old, &new);
+        let saved = SavedForwards::of(&before, &old);
+        let mut spec = updated.clone();
+        saved.restore(&mut spec, &new, &old);
+        assert_eq!(spec, before);
+        saved.restore(&mut spec, &old, &new);
+        assert_eq!(spec, updated);
     }
 
     #[test]

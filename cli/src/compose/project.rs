@@ -11,7 +11,7 @@ use sustain_node::operations::Failure;
 
 use super::appliance::Appliance;
 use super::host::Host;
-use super::ports::Published;
+use super::ports::{Network, Published};
 use super::sources::{Merged, Sources};
 use super::translate::{
     HOST_FILES, Object, Translation, entries, escaped, secret_variables, translate, unescaped,
@@ -82,6 +82,7 @@ pub(super) enum Occasion {
 pub(crate) struct Project {
     pub(super) translation: Translation,
     pub(crate) record: Record,
+    pub(crate) network: Network,
     pub(super) files: Vec<PathBuf>,
     pub(super) occasion: Occasion,
     /// The name that the project has under Docker on this machine.
@@ -124,6 +125,7 @@ pub(crate) struct Reader<'a> {
     pub(crate) appliance: &'a Appliance,
     /// The project's name. It replaces any in the files, so that no edit detaches the volumes.
     pub(crate) name: &'a str,
+    pub(crate) network: Network,
 }
 
 impl Reader<'_> {
@@ -149,7 +151,7 @@ impl Reader<'_> {
         }
         let variables = sources.variables(&secret_variables(&model))?;
         let mut project =
-            self.project(translate(model, &sources.directory, &variables), &sources.directory)?;
+            self.project(translate(model, &sources.directory, &variables, self.network), &sources.directory)?;
         project.translation.warnings.splice(..0, warnings);
         let mut all_profiles = sources.clone();
         all_profiles.profiles = vec!["*".to_owned()];
@@ -178,7 +180,8 @@ impl Reader<'_> {
         });
         let sources = Sources::new(self.host, self.appliance).with_only_service(SINGLE_NAME, &service)?;
         let model = sources.merge(Some(self.name))?.model;
-        let mut project = self.project(translate(model, &sources.directory, &Value::Null), Path::new("/"))?;
+        let mut project =
+            self.project(translate(model, &sources.directory, &Value::Null, self.network), Path::new("/"))?;
         // The warnings are about keys that the user has not written.
         project.translation.warnings.clear();
         project.record.single = Some(single);
@@ -208,6 +211,7 @@ impl Reader<'_> {
         Ok(Project {
             translation,
             record,
+            network: self.network,
             files: Vec::new(),
             occasion: Occasion::Creation,
             docker_name: String::new(),
@@ -223,7 +227,9 @@ mod tests {
 
     fn record(directory: &str, source: &str) -> Record {
         let model = json!({ "services": { "a": { "volumes": [{ "type": "bind", "source": source }] } } });
-        let mounts = translate(model.as_object().unwrap().clone(), directory.as_ref(), &Value::Null).mounts;
+        let mounts =
+            translate(model.as_object().unwrap().clone(), directory.as_ref(), &Value::Null, Network::Gateway)
+                .mounts;
         let mounts = mounts.into_iter().map(|(path, mount)| (path, mount.source)).collect();
         Record { directory: directory.into(), mounts, ..Record::default() }
     }

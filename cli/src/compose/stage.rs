@@ -17,6 +17,7 @@ use sustain_proto::wire::PowerState;
 
 use super::host::{Host, cannot};
 use super::lines::Lines;
+use super::ports::{FORWARDS_FILE, SavedForwards};
 use super::project::Record;
 use super::revision::{Content, Part, Revision};
 use crate::output::Output;
@@ -47,6 +48,9 @@ pub(crate) struct Installed {
     /// Whether it can give volumes their data. An earlier appliance would start them empty.
     #[serde(default)]
     imports_volumes: bool,
+    /// The guest's IPv4 address, or nothing.
+    #[serde(default)]
+    pub(crate) address: String,
     pub(crate) current: Option<Record>,
     /// The last project to which the forwards were adapted.
     pub(crate) finished: Option<Record>,
@@ -184,6 +188,16 @@ impl Stager {
             ))
         };
         Ok(kept.lines().filter_map(warning).collect())
+    }
+
+    /// Stores the forwards in the guest, so that the pin of an update has them.
+    pub(crate) fn save_forwards(&self, forwards: &SavedForwards) -> Result<(), Failure> {
+        let script =
+            r#"cat >"$0.new" && [ "$(wc -c <"$0.new")" = "$1" ] && sync && mv "$0.new" "$0" && sync"#;
+        let path = self.host.write("forwards.json", &serde_json::json!(forwards).to_string())?;
+        let part =
+            Part { label: "the present forwards".to_owned(), content: Content::File { path, offset: 0 } };
+        self.send(&["sh", "-c", script, &format!("/data{FORWARDS_FILE}")], &part).map(drop)
     }
 
     fn ask(&self, command: &[&str], timeout: Duration, watch: Sink<'_>) -> Result<String, Failure> {

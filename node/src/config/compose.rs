@@ -7,6 +7,9 @@ use super::{Duration, ProbeConfig, ResolvedService, ServiceSettings};
 /// The guest port on which the appliance reports its state. RFC 4727 keeps it free of real services.
 pub(crate) const STATUS_PORT: NonZeroU16 = NonZeroU16::MIN.saturating_add(1_020);
 
+/// The MAC address of every guest that has a private network.
+const PRIVATE_MAC: &str = "52:54:00:12:34:56";
+
 /// Returns the probe that asks the appliance for the results of its containers' health checks.
 #[must_use]
 pub fn appliance_probe() -> ProbeConfig {
@@ -26,6 +29,9 @@ impl ResolvedService {
         if self.compose && probe.port == Some(STATUS_PORT) {
             return Some(STATUS_PORT);
         }
+        if self.lan_mac.is_some() {
+            return probe.port;
+        }
         Some(probe.forward(&self.forwards)?.guest_port)
     }
 }
@@ -33,6 +39,11 @@ impl ResolvedService {
 pub(super) fn check_service(service: &ServiceSettings) -> Result<(), String> {
     if !service.options.compose {
         return Ok(());
+    }
+    if service.options.lan_mac.is_some_and(|mac| mac.to_string() == PRIVATE_MAC) {
+        return Err(format!(
+            "the appliance takes the MAC address {PRIVATE_MAC} to mean that it is not on the LAN"
+        ));
     }
     if service.forwards.iter().any(|forward| forward.guest_port == STATUS_PORT) {
         return Err(format!("guest port {STATUS_PORT} is reserved for the appliance"));

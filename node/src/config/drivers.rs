@@ -53,7 +53,12 @@ fn loopback_forward(guest_port: u16) -> PortForward {
 pub(crate) fn machine_of(service: &ResolvedService) -> MachineSpec {
     let mut machine = basic_machine_of(service);
     if service.compose {
-        machine.vm.forwards.push(loopback_forward(super::compose::STATUS_PORT.get()));
+        machine.report_port = Some(super::compose::STATUS_PORT.get());
+    }
+    for port in machine.report_port.into_iter().chain(service.probe_port().map(u16::from)) {
+        if machine.vm.forwards.iter().all(|forward| forward.guest_port != port) {
+            machine.vm.forwards.push(loopback_forward(port));
+        }
     }
     machine.firmware = service.firmware.unwrap_or_default();
     machine.seed = service.cloud_init_seed.clone();

@@ -29,6 +29,8 @@ impl ServiceSpec {
         let shares_guest_ports = distinct_guest_ports(&self.service).len() < tcp_count;
         let has_many_forwards = tcp_count.max(self.options.udp_forwards.len()) > WIRE_5_FORWARDS_MAX;
         let many_forwards = format!("more than {WIRE_5_FORWARDS_MAX} forwards");
+        let has_lan_health =
+            self.options.lan_mac.is_some() && (self.options.compose || self.service.probe.is_some());
         let features = [
             (self.hardware.auto_reboot.is_some(), Capability::AutoReboot, "--auto-reboot"),
             (shares_guest_ports, Capability::ManyForwards, "several host ports for one guest port"),
@@ -36,6 +38,7 @@ impl ServiceSpec {
             (self.options.lan_mac.is_some(), Capability::Lan, "--network lan"),
             (self.options.compose, Capability::Containers, "containers"),
             (!self.resolve().durability.saves_memory(), Capability::DiskMode, "--durability disk"),
+            (has_lan_health, Capability::LanHealth, "containers or a probe on the LAN"),
             (has_many_forwards, Capability::ManyForwards, many_forwards.as_str()),
         ];
         let used = features.into_iter().filter(|(is_used, ..)| *is_used);

@@ -197,6 +197,9 @@ pub(crate) fn check_service(service: &ServiceSettings) -> Result<(), String> {
     super::clients::check_service(service)?;
     super::hostnames::check_service(service)?;
     if let Some(probe) = &service.probe {
+        if service.options.lan_mac.is_some() && probe.port.is_none() {
+            return Err("the probe of a guest on the LAN needs --probe-port".to_owned());
+        }
         probe.check(service.resolve().probe_port())?;
     }
     super::compose::check_service(service)?;

@@ -27,7 +27,8 @@ enum Feature {
     UdpForwards,
     RealAddresses,
     Hostnames,
-    Probe,
+    /// The probe only connects.
+    TcpProbe,
 }
 
 impl Feature {
@@ -54,7 +55,9 @@ impl Feature {
             Self::UdpForwards => !options.udp_forwards.is_empty(),
             Self::RealAddresses => service.has_real_addresses(),
             Self::Hostnames => !options.hostnames.is_empty() || !options.shared_ports.is_empty(),
-            Self::Probe => service.probe.is_some(),
+            Self::TcpProbe => service.probe.as_ref().is_some_and(|probe| {
+                probe.http.is_none() && probe.banner.is_none() && probe.command.is_none()
+            }),
         }
     }
 }
@@ -80,7 +83,6 @@ const REFUSALS: &[Refusal] = {
     &[
         refuse(F::Lan, F::CommandDriver, "must be a VM"),
         refuse(F::Lan, F::Configured, "must be made by `snapctl service create`"),
-        refuse(F::Lan, F::Compose, "cannot be the appliance"),
         refuse(
             F::Lan,
             F::Unlogged,
@@ -89,7 +91,7 @@ const REFUSALS: &[Refusal] = {
         refuse(F::Lan, F::Outbound, "needs no --outbound, because it uses the LAN's router"),
         refuse(F::Lan, F::TcpForwards, LAN_HAS_NO_FORWARDS),
         refuse(F::Lan, F::UdpForwards, LAN_HAS_NO_FORWARDS),
-        refuse(F::Lan, F::Probe, "has no probe, because its own host cannot connect to it"),
+        refuse(F::Lan, F::TcpProbe, "needs a probe that expects an answer: http, banner or command"),
         refuse(
             F::RealAddresses,
             F::CommandDriver,
@@ -182,14 +184,14 @@ mod tests {
         UdpForwards,
         RealAddresses,
         Hostnames,
-        Probe,
+        TcpProbe,
     ];
 
     /// The features that a feature cannot be without.
     fn needs(feature: Feature) -> &'static [Feature] {
         match feature {
             Lan => &[Logged],
-            Hostnames | Probe => &[TcpForwards],
+            Hostnames | TcpProbe => &[TcpForwards],
             _ => &[],
         }
     }
@@ -226,7 +228,7 @@ mod tests {
                 UdpForwards => it.options.udp_forwards = vec![UdpForward::new(listen, guest_port)],
                 RealAddresses => it.options.client_addresses = Some(ClientAddresses::Real),
                 Hostnames => it.options.hostnames = vec!["example.org".parse().unwrap()],
-                Probe => it.config.probe = Some(ProbeConfig::default()),
+                TcpProbe => it.config.probe = Some(ProbeConfig::default()),
             }
         }
         Some(it)

@@ -48,6 +48,10 @@ settings! {
         given.unwrap_or(Duration::from_millis(default_ms)).max(stored.config.interval)
     } => { stores_default: true }
     config.rebase_after => {}
+    config.rebase_delta_percent => {}
+    config.rebase_dead_percent => {}
+    config.hold => {}
+    config.lost_after => {}
     config.keep_last => {}
     config.keep_hourly => {}
     config.keep_daily => {}

@@ -72,6 +72,7 @@ impl Ports {
             cluster: cluster.clone(),
             entry: handle.entry().clone(),
             target: handle.target(),
+            waiting: handle.waiting(),
             tasks: tasks.clone(),
             cancel: cancel.clone(),
         };

@@ -33,11 +33,13 @@ pub enum Capability {
     ScsiDrive,
     /// A service may have disk mode, whose snapshots and checkpoints lack the memory of a running guest.
     DiskMode,
+    /// A guest on the LAN may have a probe, or be a Compose application.
+    LanHealth,
 }
 
 impl Capability {
     /// Every capability of this build.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::Copies,
         Self::Witness,
         Self::Hostnames,
@@ -48,6 +50,7 @@ impl Capability {
         Self::ManyForwards,
         Self::ScsiDrive,
         Self::DiskMode,
+        Self::LanHealth,
     ];
 
     /// The name in a [`CapabilityReport`]. It never changes.
@@ -64,6 +67,7 @@ impl Capability {
             Self::ManyForwards => "many-forwards",
             Self::ScsiDrive => "scsi-drive",
             Self::DiskMode => "disk-mode",
+            Self::LanHealth => "lan-health",
         }
     }
 
@@ -80,7 +84,7 @@ impl Capability {
             | Self::AutoReboot
             | Self::ManyForwards
             | Self::ScsiDrive => 6,
-            Self::DiskMode => 7,
+            Self::DiskMode | Self::LanHealth => 7,
         }
     }
 }

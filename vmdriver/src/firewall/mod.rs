@@ -8,6 +8,7 @@
 //! ```
 //! QEMU passes no frame by itself, so the guest is cut off if the thread ends. The filter has no state in a snapshot.
 
+mod downloads;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) mod fuzzing;
 mod held;
@@ -43,6 +44,7 @@ use crate::limits::{
 use crate::qmp::Client;
 use crate::spec::{MachineSpec, OutputHold, PortForward, Reach, SharedHold};
 use crate::sys::test_switch::is_test_switch_on;
+use downloads::Downloads;
 use held::Held;
 use packet::{Verdict, judge};
 use routes::{Place, Routes};
@@ -242,6 +244,7 @@ fn relay(
 ) -> Result<(), Errno> {
     let (mut stream, mut buffer) = (Stream::default(), vec![0; FIREWALL_FRAME_BYTES_MAX]);
     let (mut destinations, mut held) = (Destinations::default(), Held::default());
+    let mut downloads = Downloads::default();
     let hold = policy.hold.as_ref().map(|hold| &*hold.0);
     let wake = waker(woken);
     hold.inspect(|hold| hold.watch(Arc::downgrade(&wake)));
@@ -268,7 +271,9 @@ fn relay(
         let mut passes = |frame: &[u8]| {
             destinations.allow(frame, policy.reach, service)
                 && hold.is_none_or(|hold| {
-                    held.admit(frame, &forwarded.lock(), || *ticket.get_or_insert_with(|| hold.ticket()))
+                    downloads.admit(hold.downloading_update(), frame)
+                        || held
+                            .admit(frame, &forwarded.lock(), || *ticket.get_or_insert_with(|| hold.ticket()))
                 })
         };
         match attached {

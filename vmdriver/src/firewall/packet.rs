@@ -127,6 +127,53 @@ pub(super) fn classify(frame: &[u8]) -> Kind {
     }
 }
 
+/// A TCP connection of the guest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Flow {
+    peer: IpAddr,
+    /// The guest's port and the peer's, as in a segment.
+    ports: [u8; 4],
+}
+
+/// What a frame does, wherever it goes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// ARP, neighbour discovery, or a request to a DHCP or DNS server.
+    Lookup,
+    Opening(Flow),
+    Segment {
+        flow: Flow,
+        has_data: bool,
+    },
+    Datagram,
+    Other,
+}
+
+pub(super) fn purpose(frame: &[u8]) -> Purpose {
+    match ip(frame) {
+        None if is_arp(frame) => Purpose::Lookup,
+        Some(packet) if packet.is_configuration() => Purpose::Lookup,
+        Some(Packet { protocol: UDP, payload: [_, _, 0, 53 | 67, ..], .. }) => Purpose::Lookup,
+        Some(Packet { protocol: UDP, .. }) => Purpose::Datagram,
+        Some(Packet { to, protocol: TCP, payload }) => {
+            let Some(header) = payload.first_chunk::<14>() else { return Purpose::Other };
+            let flow = Flow { peer: to, ports: std::array::from_fn(|at| header[at]) };
+            if header[13] & (SYN | ACK) == SYN {
+                Purpose::Opening(flow)
+            } else {
+                Purpose::Segment { flow, has_data: payload.len() > 4 * usize::from(header[12] >> 4) }
+            }
+        }
+        _ => Purpose::Other,
+    }
+}
+
+/// Whether the frame has a program's data for one other machine.
+pub(super) fn is_data_for_peer(frame: &[u8]) -> bool {
+    let is_unicast = frame.first().is_some_and(|byte| byte & 1 == 0);
+    is_unicast && matches!(purpose(frame), Purpose::Segment { has_data: true, .. } | Purpose::Datagram)
+}
+
 /// Judges an Ethernet frame. Without the host's routes, only exempt packets pass.
 pub(super) fn judge(frame: &[u8], reach: Reach, routes: Option<&Routes>) -> Verdict {
     if is_arp(frame) {

@@ -20,7 +20,7 @@ use crate::qmp::Client;
 /// A guest's agent and channel.
 #[derive(Debug)]
 pub(crate) struct Guest {
-    agent: Agent,
+    pub(super) agent: Agent,
     channel: Option<ChannelEnd>,
     woken: Arc<Mutex<Option<WakeReport>>>,
     pub(crate) clock: Arc<Clock>,

@@ -7,6 +7,7 @@
 //! | `read_gate` | keeps the ports unread during the pause of a snapshot |
 //! | `agent` | the qemu-guest-agent client |
 //! | `clock` | keeps the guest's clock synchronized |
+//! | `relay` | forwards that lead over the channel or the agent |
 //! | `shutdown` | the shutdown of a guest that ignores its power button |
 //! | `wake` | post-restore steps |
 //! | `handle` | all of the above, for one VM |
@@ -22,6 +23,7 @@ mod clock;
 mod handle;
 mod ports;
 pub(crate) mod read_gate;
+mod relay;
 mod shutdown;
 mod wake;
 
@@ -30,3 +32,4 @@ pub use channel::{CHANNEL_PORT, ChannelInput, ChannelLink};
 pub(crate) use clock::ClockHistory;
 pub(crate) use handle::Guest;
 pub(crate) use ports::{DEVICES, unplug_data};
+pub(crate) use relay::SerialForwards;

@@ -265,7 +265,7 @@ fn network(blueprint: &Blueprint) -> String {
     if !blueprint.uplink().has_ipv6 {
         text += ",ipv6=off";
     }
-    for forward in &spec.vm.forwards {
+    for forward in spec.vm.forwards.iter().filter(|_| spec.lan_mac.is_none()) {
         text += &format!(",hostfwd={}", forward_rule(forward));
     }
     text

@@ -7,27 +7,65 @@ use serde_json::json;
 
 use super::command_line::{NETWORK_ID, forward_rule};
 use crate::error::{ControlError, QmpError};
+use crate::guest::{Guest, SerialForwards};
 use crate::limits::QMP_COMMAND_TIMEOUT;
 use crate::qmp::Client;
-use crate::spec::PortForward;
+use crate::spec::{MachineSpec, PortForward};
 
 /// The forwards in effect.
 #[derive(Debug)]
-pub(crate) struct Forwards {
+pub(crate) enum Forwards {
+    Network(NetworkForwards),
+    Serial(SerialForwards),
+}
+
+impl Forwards {
+    /// Finds or opens the forwards of a QEMU that has just started.
+    pub(crate) fn start(qmp: &mut Client, guest: &mut Guest, spec: &MachineSpec) -> Result<Self, QmpError> {
+        if spec.lan_mac.is_none() {
+            return NetworkForwards::find(qmp, &spec.vm.forwards).map(Self::Network);
+        }
+        let mut forwards = SerialForwards::new(spec.report_port);
+        forwards.replace(guest, &spec.vm.forwards).map_err(|source| QmpError::Io { source })?;
+        Ok(Self::Serial(forwards))
+    }
+
+    pub(crate) fn assigned(&self) -> &[PortForward] {
+        match self {
+            Self::Network(forwards) => &forwards.assigned,
+            Self::Serial(forwards) => forwards.assigned(),
+        }
+    }
+
+    pub(crate) fn replace(
+        &mut self,
+        qmp: &mut Client,
+        guest: &mut Guest,
+        wanted: &[PortForward],
+    ) -> Result<(), ControlError> {
+        match self {
+            Self::Network(forwards) => forwards.replace(qmp, wanted),
+            Self::Serial(forwards) => forwards.replace(guest, wanted).map_err(|source| ControlError::Qmp {
+                doing: "changing a forward",
+                source: QmpError::Io { source },
+            }),
+        }
+    }
+}
+
+/// The forwards of QEMU's user network.
+#[derive(Debug)]
+pub(crate) struct NetworkForwards {
     /// As requested, possibly with port 0.
     wanted: Vec<PortForward>,
     /// The same forwards, with their actual ports.
     assigned: Vec<PortForward>,
 }
 
-impl Forwards {
+impl NetworkForwards {
     /// Finds the ports of the forwards that QEMU was started with.
     pub(crate) fn find(qmp: &mut Client, wanted: &[PortForward]) -> Result<Self, QmpError> {
         Ok(Self { wanted: wanted.to_vec(), assigned: assigned_ports(qmp, wanted)? })
-    }
-
-    pub(crate) fn assigned(&self) -> &[PortForward] {
-        &self.assigned
     }
 
     /// Makes `wanted` the forwards, in that order. Established connections are not affected.

@@ -93,15 +93,15 @@ impl Launched {
             |what| move |source| StartError::MemoryFile { what, bytes: spec.vm.memory_bytes, source };
         let state_file = StateFile::create().map_err(memory_failed("device state"))?;
         state_file.send_to(&mut qmp).map_err(explain)?;
-        let forwards = Forwards::find(&mut qmp, &spec.vm.forwards).map_err(explain)?;
         let (firewall, gateway_refusal) = match Lan::open(spec)? {
             Some(lan) => {
                 (Some(lan.attach(&mut qmp, NETWORK_ID, origin == Origin::Incoming).map_err(explain)?), None)
             }
             None => attach_firewall(&mut qmp, plan, chassis).map_err(explain)?,
         };
+        let mut guest = Guest::plug(&mut qmp).map_err(explain)?;
+        let forwards = Forwards::start(&mut qmp, &mut guest, spec).map_err(explain)?;
         firewall.iter().for_each(|firewall| firewall.set_forwards(forwards.assigned()));
-        let guest = Guest::plug(&mut qmp).map_err(explain)?;
         let console = chassis.serial.attach(&mut qmp, chassis.log.clone(), process.tail_buffer());
         let console = console.map_err(explain)?;
         // All memory of a booting guest is unsaved. For a restored guest, only what the tracker reports is.
@@ -161,7 +161,7 @@ impl Machine {
 
     /// Replaces the port forwards.
     pub(crate) fn set_forwards(&mut self, forwards: &[PortForward]) -> Result<(), ControlError> {
-        let replaced = self.forwards.replace(&mut self.qmp, forwards);
+        let replaced = self.forwards.replace(&mut self.qmp, &mut self.guest, forwards);
         // Also after an error, because some may have changed.
         self.firewall.iter().for_each(|firewall| firewall.set_forwards(self.forwards.assigned()));
         replaced

@@ -122,6 +122,7 @@ impl From<VmSpec> for MachineSpec {
             has_panic_device: false,
             allows_scsi_drive: false,
             lan_mac: None,
+            report_port: None,
             lan_interface: None,
         }
     }

@@ -13,6 +13,17 @@ pub trait OutputHold: Send + Sync + Debug {
     /// Calls `wake` whenever `released` has grown, as long as it can be upgraded.
     fn watch(&self, wake: Weak<dyn Fn() + Send + Sync>);
 
+    /// Identifies the update that may download now, whose new connections need no ticket. This method may change in
+    /// any release.
+    #[doc(hidden)]
+    fn downloading_update(&self) -> Option<u64> {
+        None
+    }
+
+    /// Is called when a guest on the LAN has sent data to another machine. This method may change in any release.
+    #[doc(hidden)]
+    fn note_lan_traffic(&self) {}
+
     /// Is called before a flush of the disk completes. On return, the earlier writes are committed, or all later
     /// tickets cover them. This method may change in any release.
     #[doc(hidden)]

@@ -74,11 +74,15 @@ pub struct MachineSpec {
     pub has_panic_device: bool,
     /// Whether a UEFI guest boots with its optical drive on SCSI. Releases before wire version 6 cannot restore that.
     pub allows_scsi_drive: bool,
-    /// The guest's own MAC address, which it needs on a LAN.
+    /// The guest's own MAC address, which it needs on a LAN. Its forwards then lead through its agent.
     pub lan_mac: Option<MacAddress>,
     /// The host's interface through which a guest with such an address joins the LAN. All of its frames then wait for
     /// the hold, and it has no gateway. Without a hold, the guest stays off the LAN.
     pub lan_interface: Option<String>,
+    /// The port whose forward delivers the report that a guest with its own MAC address writes to its channel. This
+    /// field may change in any release.
+    #[doc(hidden)]
+    pub report_port: Option<u16>,
 }
 
 impl MachineSpec {

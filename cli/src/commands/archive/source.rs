@@ -18,7 +18,7 @@ use crate::output::Output;
 use crate::snapshot_name;
 use crate::target::{Selection, Target};
 
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 #[command(group = ArgGroup::new("archived").args(["archive", "from"]))]
 pub(crate) struct ArchiveSource {
     /// Read the snapshot from this node's archive

@@ -5,3 +5,5 @@ pub(crate) mod ls;
 mod report;
 mod source;
 mod upload;
+
+pub(super) use source::read_small_file;

@@ -2,12 +2,12 @@
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::Args;
 use clap::builder::{OsStringValueParser, TypedValueParser};
-use sustain_inspect::internal::{Disk, DiskError, FileSystem, Volume};
+use sustain_inspect::internal::{Disk, DiskError, FileSystem, Volume, stream};
 use sustain_node::admin::access::{ExportCall, ExportDecoder, ExportEvent, export_from_store};
 use sustain_node::internal::{exit, routes};
 use sustain_node::operations::{self, Failure};
@@ -22,6 +22,8 @@ use crate::output::Output;
 use crate::progress::Bar;
 use crate::snapshot_name;
 use crate::target::{Selection, Target};
+
+const SMALL_FILE_BYTES_MAX: usize = 4 << 20;
 
 #[derive(Debug, Args)]
 pub(super) struct SourceArgs {
@@ -81,12 +83,12 @@ impl SourceArgs {
     }
 
     /// Opens the file system and passes it to `work`.
-    pub(super) fn read(
+    pub(super) fn read<T>(
         &self,
         selection: &Selection,
         output: &Output,
-        work: impl FnOnce(&FileSystem<'_>, Origin) -> Result<u8, Failure>,
-    ) -> Result<u8, Failure> {
+        work: impl FnOnce(&FileSystem<'_>, Origin) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
         let Located { scratch: _scratch, target, service, snapshot } =
             self.archive.locate(&self.location.snapshot, selection, output)?;
         let call = ExportCall::new(service, snapshot, Vec::new());
@@ -122,6 +124,35 @@ impl SourceArgs {
         };
         work(&file_system, origin)
     }
+}
+
+/// Reads a file from a partition of a snapshot's disk. Returns none if the partition has no such file.
+pub(crate) fn read_small_file(
+    snapshot: &str,
+    partition: &str,
+    path: &Path,
+    selection: &Selection,
+    output: &Output,
+) -> Result<Option<Vec<u8>>, Failure> {
+    let source = SourceArgs {
+        location: Location { snapshot: snapshot.to_owned(), path: None, text: OsString::new() },
+        partition: Some(partition.to_owned()),
+        region: REGION_DISK.parse().map_err(|error| Failure::new(exit::FAILURE, error_chain(&error)))?,
+        archive: ArchiveSource::default(),
+    };
+    source.read(selection, output, |file_system, _| {
+        let mut bytes = vec![0; SMALL_FILE_BYTES_MAX];
+        let mut room = bytes.as_mut_slice();
+        match stream(file_system, path, &mut room) {
+            Ok(()) => {
+                let length = SMALL_FILE_BYTES_MAX - room.len();
+                bytes.truncate(length);
+                Ok(Some(bytes))
+            }
+            Err(error) if report::exit_code(&error) == exit::NOT_FOUND => Ok(None),
+            Err(error) => Err(Failure::new(report::exit_code(&error), error_chain(&error))),
+        }
+    })
 }
 
 fn open_snapshot(

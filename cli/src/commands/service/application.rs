@@ -5,17 +5,18 @@ use std::time::Duration;
 
 use clap::{ArgGroup, Args};
 use sustain_node::admin::ServiceCall;
-use sustain_node::admin::services::{Changed, DeleteCall};
-use sustain_node::config::{Bytes, ServiceSpec};
+use sustain_node::admin::services::{Changed, DeleteCall, SetCall};
+use sustain_node::config::{self, Bytes, ProbeConfig, ServiceSpec};
 use sustain_node::internal::{appliance_probe, exit, routes};
 use sustain_node::operations::Failure;
+use sustain_proto::human::escaped;
 
 use crate::commands::exec::variable;
 use crate::compose::appliance::Appliance;
 use crate::compose::builder::Builder;
 use crate::compose::host::Host;
 use crate::compose::plan::Plan;
-use crate::compose::ports::adapt_forwards;
+use crate::compose::ports::{Network, adapt_forwards};
 use crate::compose::project::{Project, Reader, Record};
 use crate::compose::revision::Revision;
 use crate::compose::stage::Stager;
@@ -30,8 +31,8 @@ const DISK_BYTES: u64 = 16 << 30;
 /// The part of the disk that the appliance's two slots take.
 const SYSTEM_BYTES: u64 = 1_537 << 20;
 
-/// How long a new client waits for the service. The usual time suits a failover, but an update takes longer.
-const HOLD_MS: u64 = 120_000;
+/// How long a new client waits for the service. The usual time suits a failover, but a boot takes longer.
+pub(super) const APPLICATION_HOLD: config::Duration = config::Duration::from_millis(120_000);
 
 const DISK_BYTES_MIN: u64 = 2 << 30;
 const MEMORY_BYTES_MIN: u64 = 384 << 20;
@@ -145,11 +146,12 @@ impl ApplicationArgs {
         stager: &Stager,
         appliance: &Appliance,
         earlier: Option<&Record>,
+        network: Network,
     ) -> Result<Project, Failure> {
         let service = &stager.guest.service;
         let own_name = service.as_str().to_ascii_lowercase().replace('.', "-");
         let name = earlier.map_or(&own_name, |record| &record.name);
-        let reader = Reader { host: &stager.host, appliance, name };
+        let reader = Reader { host: &stager.host, appliance, name, network };
         if earlier.is_some_and(|record| record.single.is_some() != self.image.is_some()) {
             let option = if self.image.is_some() { "--compose" } else { "--image" };
             let what =
@@ -178,14 +180,22 @@ pub(super) struct NewApplication {
     stager: Stager,
     project: Project,
     revision: Revision,
+    /// The operator's probe, which cannot pass before the containers run.
+    probe: Option<ProbeConfig>,
 }
 
 impl NewApplication {
-    pub(super) fn read(args: &ApplicationArgs, guest: Guest, output: &Output) -> Result<Self, Failure> {
+    pub(super) fn read(
+        args: &ApplicationArgs,
+        guest: Guest,
+        network: Network,
+        output: &Output,
+    ) -> Result<Self, Failure> {
         let appliance = Appliance::find()?;
+        appliance.check_network(network)?;
         let stager = Stager::new(guest, output)?;
-        let project = args.read(&stager, &appliance, None)?;
-        Ok(Self { args: args.clone(), appliance, stager, project, revision: Revision::new() })
+        let project = args.read(&stager, &appliance, None, network)?;
+        Ok(Self { args: args.clone(), appliance, stager, project, revision: Revision::new(), probe: None })
     }
 
     /// Adds the disk, the probe and the forwards to the settings.
@@ -201,7 +211,6 @@ impl NewApplication {
             vm.disk = Some(self.appliance.disk.clone());
         }
         spec.options.compose = true;
-        spec.service.hold = sustain_node::config::Duration::from_millis(HOLD_MS);
         spec.service.probe = Some(appliance_probe());
         adapt_forwards(spec, &[], &self.project.record.ports);
         self.project.expect_ports(spec.service.forwards.iter().map(|forward| forward.guest_port));
@@ -220,20 +229,57 @@ impl NewApplication {
         self.args.present(host, &Plan::new(host, &self.project, spec)?, verdict)
     }
 
-    /// Collects all files and images, so that a missing one is found before anything is created.
-    pub(super) fn fetch(&mut self, spec: &ServiceSpec) -> Result<(), Failure> {
+    /// Collects all files and images, so that a missing one is found before anything is created. The operator's probe
+    /// leaves the settings until [`Self::confirm`].
+    pub(super) fn fetch(&mut self, spec: &mut ServiceSpec) -> Result<(), Failure> {
+        if super::probe::chosen(spec).is_some() {
+            self.probe = spec.service.probe.replace(appliance_probe());
+        }
         let supply = self.args.supply(&self.stager.host);
         self.revision.set_project(&self.stager.host, &self.project, &supply, room_bytes(spec))?;
         self.revision.fetch_images(&self.stager.host)?;
         self.stager.guest.check_interrupt()
     }
 
-    /// Starts the containers again if a failover has returned the guest to an earlier state.
-    pub(super) fn confirm(&self, created: &Changed) -> Result<(), Failure> {
-        if self.stager.installed().is_ok_and(|installed| installed.finished.is_none()) {
+    /// Starts the containers again if a failover has returned the guest to an earlier state, and adds the probe.
+    pub(super) fn confirm(&self, created: &mut Changed) -> Result<(), Failure> {
+        let installed = self.stager.installed().ok();
+        if installed.as_ref().is_some_and(|installed| installed.finished.is_none()) {
             self.start(created)?;
         }
+        match installed.filter(|_| self.project.network == Network::Lan).map(|installed| installed.address) {
+            Some(address) if address.is_empty() => {
+                created
+                    .warnings
+                    .push("the guest has no address yet, because no DHCP server has answered".to_owned());
+            }
+            Some(address) => {
+                self.stager.host.say(&format!("the guest has the address {}", escaped(&address)))
+            }
+            None => {}
+        }
+        if self.probe.is_some() {
+            match self.add_probe() {
+                Ok(changed) => {
+                    created.settings = changed.settings;
+                    created.definition = changed.definition;
+                }
+                Err(failure) => created.warnings.push(format!(
+                    "the probe is missing, and `snapctl service set` adds it: {}",
+                    failure.error
+                )),
+            }
+        }
         Ok(())
+    }
+
+    fn add_probe(&self) -> Result<Changed, Failure> {
+        let mut current = crate::compose::definition(&self.stager.guest)?;
+        current.spec.service.probe.clone_from(&self.probe);
+        self.stager
+            .guest
+            .client
+            .post(routes::SET_SERVICE, &SetCall::new(current.definition.target(), current.spec))
     }
 
     /// Starts the containers in the new service, or purges that. Returns the number of the first snapshot that must be

@@ -5,8 +5,8 @@ use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use clap::Args;
 use clap::builder::ArgPredicate;
-use clap::{Args, ValueEnum};
 use serde::Serialize;
 use sustain_node::Standby;
 use sustain_node::admin::services::{Changed, CreateCall, CreateProgress};
@@ -20,7 +20,7 @@ use sustain_proto::human::escaped;
 use sustain_store::Progress;
 use sustain_vmdriver::{Firmware, MacAddress};
 
-use super::application::{ApplicationArgs, ImportArgs, NewApplication};
+use super::application::{APPLICATION_HOLD, ApplicationArgs, ImportArgs, NewApplication};
 use super::boot_files::{self, Source, Upload};
 use super::changed::{describe_members, describe_ports};
 use super::clients::address_warning;
@@ -30,6 +30,7 @@ use super::explain::{marked, merge_problem, peers_needed};
 use super::options::SpecArgs;
 use super::seed;
 use crate::client::Client;
+use crate::compose::ports::Network;
 use crate::exit_codes::EXIT_CODES;
 use crate::output::Output;
 use crate::progress::Bar;
@@ -40,8 +41,8 @@ use crate::target::Selection;
 const INSTALL_DISK_BYTES: u64 = 16 << 30;
 
 /// The options that --compose and --image exclude.
-const NOT_FOR_APPLICATIONS: [&str; 9] =
-    ["disk", "kernel", "command_dir", "iso", "firmware", "ssh_keys", "cloud_init", "probe", "no_wait"];
+const NOT_FOR_APPLICATIONS: [&str; 8] =
+    ["disk", "kernel", "command_dir", "iso", "firmware", "ssh_keys", "cloud_init", "no_wait"];
 
 /// How long the move to --first-server may take.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -123,12 +124,6 @@ pub(crate) struct CreateArgs {
     timeout: Duration,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Network {
-    Gateway,
-    Lan,
-}
-
 /// The time between two reports on the progress of the first copies.
 const TRANSFER_INTERVAL: Duration = Duration::from_secs(15);
 
@@ -180,11 +175,17 @@ impl CreateArgs {
         if self.iso.is_some() && service.vm.as_ref().is_some_and(|vm| vm.disk.is_none()) {
             service.hardware.disk_size = Some(Bytes::new(INSTALL_DISK_BYTES));
         }
+        if application.is_some() {
+            service.config.hold = APPLICATION_HOLD;
+        }
+        let probe = service.config.probe.take();
         self.spec.apply(&mut service)?;
         let mut spec = into_spec(service);
         if let Some(application) = application {
             application.configure(&mut spec)?;
         }
+        super::probe::choose(&mut spec, probe);
+        self.spec.adjust(&mut spec)?;
         let sources = boot_files::open(&mut spec, seed)?;
         Ok((spec, sources))
     }
@@ -195,7 +196,7 @@ pub(super) fn run(args: CreateArgs, selection: &Selection, output: &Output) -> R
     let mut application = None;
     if args.application.is_given() {
         let guest = Guest::new(client.clone(), args.name.clone());
-        application = Some(NewApplication::read(&args.application, guest, output)?);
+        application = Some(NewApplication::read(&args.application, guest, args.network, output)?);
     }
     let (mut spec, sources) = args.prepare(application.as_mut(), output)?;
     let node = client.status()?;
@@ -223,7 +224,7 @@ pub(super) fn run(args: CreateArgs, selection: &Selection, output: &Output) -> R
         return Ok(exit::SUCCESS);
     }
     if let Some(application) = &mut application {
-        application.fetch(&spec)?;
+        application.fetch(&mut spec)?;
     }
     let steps = Steps { bar: Bar::new("importing", output.is_json()), output };
     let changed =
@@ -250,7 +251,7 @@ pub(super) fn run(args: CreateArgs, selection: &Selection, output: &Output) -> R
         steps.wait_until_durable(&client, &mut created, seq_min, args.timeout)
     };
     if let Some(application) = &application {
-        application.confirm(&created.changed)?;
+        application.confirm(&mut created.changed)?;
     }
     if let Some(to) = elsewhere.filter(|_| outcome.is_ok()) {
         outcome = move_to(&client, &args.name, to).map(|moving| created.primary = moving.to);

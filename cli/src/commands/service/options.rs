@@ -2,14 +2,16 @@
 
 use clap::Args;
 use serde::Serialize;
-use sustain_node::config::{Bytes, Duration, ServiceSettings};
+use sustain_node::config::{Bytes, Duration, ServiceSettings, ServiceSpec};
 use sustain_node::internal::exit;
 use sustain_node::internal::{self, AssignError};
 use sustain_node::operations::Failure;
 use sustain_store::error_chain;
 
 use super::definition::absolute;
+use super::details::{DetailArgs, positive};
 use super::hostnames::HostnameArgs;
+use super::probe::ProbeArgs;
 
 /// Settings that `service add` has no options for.
 #[derive(Debug, Args, Serialize)]
@@ -17,6 +19,14 @@ pub(super) struct SpecArgs {
     #[command(flatten)]
     #[serde(skip)]
     hostnames: HostnameArgs,
+
+    #[command(flatten)]
+    #[serde(skip)]
+    probe: ProbeArgs,
+
+    #[command(flatten)]
+    #[serde(skip)]
+    details: DetailArgs,
 
     /// Size of the disk, which can only grow [at creation: the image's size, or 16GiB with only --iso]
     #[arg(long, value_name = "SIZE")]
@@ -62,6 +72,26 @@ pub(super) struct SpecArgs {
     #[arg(long, value_name = "N")]
     rebase_after: Option<u32>,
 
+    /// Also rebase when the deltas exceed this percentage of the base's size
+    #[arg(long, value_name = "PERCENT")]
+    rebase_delta_percent: Option<u32>,
+
+    /// Also rebase when unused data exceeds this percentage of the live data
+    #[arg(long, value_name = "PERCENT")]
+    rebase_dead_percent: Option<u32>,
+
+    /// Time for which a new client waits while there is no primary [at creation: 10s, or 2m for containers]
+    #[arg(long, value_name = "TIME")]
+    hold: Option<Duration>,
+
+    /// Choose the next primary by its priority, or by its snapshot [at creation: priority]
+    #[arg(long, value_name = "RULE", value_parser = ["priority", "newest"])]
+    election: Option<String>,
+
+    /// Abandon a branch that no reachable node can rebuild after this time [at creation: 30d]
+    #[arg(long, value_name = "TIME", value_parser = positive)]
+    lost_after: Option<Duration>,
+
     /// Program that each node runs when the service moves, or `none`
     ///
     /// It must exist at the same path on every node. See docs/guide/clients.md.
@@ -101,6 +131,12 @@ pub(super) fn assign(service: &mut ServiceSettings, options: &impl Serialize) ->
 }
 
 impl SpecArgs {
+    /// Applies the options that adjust what other options have added.
+    pub(super) fn adjust(&self, spec: &mut ServiceSpec) -> Result<(), Failure> {
+        self.probe.apply(spec)?;
+        self.details.apply(&mut spec.service)
+    }
+
     /// Applies the options that were given.
     pub(super) fn apply(&self, service: &mut ServiceSettings) -> Result<(), Failure> {
         assign(service, self)?;

@@ -177,9 +177,6 @@ impl SetArgs {
         let service = &mut settings.config;
         service.interval = self.interval.unwrap_or(service.interval);
         service.kind = self.kind.unwrap_or(service.kind);
-        if let Some(OrKeyword(probe)) = &self.probe {
-            service.probe.clone_from(probe);
-        }
         if let Some(OrKeyword(interval)) = self.drill_every {
             service.drill_every = interval;
         }
@@ -197,7 +194,10 @@ impl SetArgs {
         }
         assign(&mut settings, &self.vm)?;
         *spec = into_spec(settings);
-        Ok(())
+        if let Some(OrKeyword(probe)) = &self.probe {
+            super::probe::choose(spec, probe.clone());
+        }
+        self.spec.adjust(spec)
     }
 
     fn apply_ports(&self, service: &mut ServiceSettings) -> Result<(), Failure> {
@@ -407,6 +407,40 @@ mod tests {
             name = 'a'\nfirst-server = 'a'\nkeep-last = 1\nkeep-hourly = 2\nkeep-daily = 3\nrebase-after = 4
             vm = { memory = '1.5G', cpus = 2, kernel-args = 'quiet', accel = 'tcg', outbound = true, disk = 'd' }";
         assert_eq!(spec, toml::from_str(expected).unwrap());
+    }
+
+    #[test]
+    fn the_keys_of_probes_forwards_and_elections_have_options() {
+        let mut spec = spec();
+        for words in
+            ["--probe-failures 2", "--refusal 25=later", "--merge-timeout 1s", "--command-start-timeout 1s"]
+        {
+            assert!(set(&mut spec, words).unwrap_err().contains("a has no"), "{words}");
+        }
+        let words = "--hold 1s --election newest --lost-after 2s --rebase-delta-percent 3 --rebase-dead-percent 4 \
+                     --forward 25 --refusal 25=later --probe tcp --probe-port 25 --probe-interval 6s \
+                     --probe-timeout 7s --probe-failures 8 --probe-start-timeout 9s --merge-helper /m \
+                     --merge-timeout 10s";
+        set(&mut spec, words).unwrap();
+        set(&mut spec, "--probe banner:220").unwrap();
+        let expected = "name = 'a'\nfirst-server = 'a'\nhold = '1s'\nelection = 'newest'\nlost-after = '2s'
+            rebase-delta-percent = 3\nrebase-dead-percent = 4\nvm = { memory = '1GiB', disk = 'd' }
+            forwards = [{ listen = '0.0.0.0:25', guest-port = 25, refusal = 'later' }]
+            merge = { helper = '/m', timeout = '10s' }
+            probe = { banner = '220', port = 25, interval = '6s', timeout = '7s', failures = 8, start-timeout = '9s' }";
+        assert_eq!(spec.service, toml::from_str(expected).unwrap());
+    }
+
+    #[test]
+    fn an_application_returns_to_the_probe_of_its_appliance() {
+        let mut spec = spec();
+        spec.options.compose = true;
+        spec.service.probe = Some(sustain_node::internal::appliance_probe());
+        let before = spec.clone();
+        set(&mut spec, "--probe http:/").unwrap();
+        assert_eq!(spec.service.probe.as_ref().unwrap().port, None);
+        set(&mut spec, "--probe none").unwrap();
+        assert_eq!(spec, before);
     }
 
     #[test]

@@ -1,9 +1,12 @@
 //! `snapctl service update`: gives a Compose application new files, images or a new appliance, as one transaction.
 
+use std::num::NonZeroU16;
+
 use clap::Args;
 use serde::Serialize;
 use sustain_node::admin::lifecycle::Outcome;
 use sustain_node::admin::services::{Changed, SetCall};
+use sustain_node::config::{DurabilityMode, ServiceSpec};
 use sustain_node::internal::exit;
 use sustain_node::internal::routes::{self, UpdateCall};
 use sustain_node::operations::Failure;
@@ -15,7 +18,7 @@ use super::explain::marked;
 use crate::compose;
 use crate::compose::appliance::Appliance;
 use crate::compose::plan::Plan;
-use crate::compose::ports::{Published, adapt_forwards};
+use crate::compose::ports::{Network, Published, SavedForwards, adapt_forwards};
 use crate::compose::revision::Revision;
 use crate::compose::stage::Stager;
 use crate::exit_codes::EXIT_CODES;
@@ -46,6 +49,12 @@ pub(crate) struct UpdateArgs {
     /// Replace the guest's kernel and Docker by this machine's appliance, with a reboot; volumes stay
     #[arg(long)]
     appliance: bool,
+
+    /// Let the new version open connections before it is healthy, as it always can with async
+    ///
+    /// Undoing the update does not undo what it has sent or fetched, such as mail, or answers through a tunnel.
+    #[arg(long)]
+    allow_downloads: bool,
 }
 
 /// The command's result.
@@ -82,7 +91,14 @@ pub(super) fn run(args: &UpdateArgs, selection: &Selection, output: &Output) -> 
     let Outcome { pinned, durable, undone, .. } = update.apply()?;
     let mut report = Report { service: name, pinned, durable, undone, warnings: Vec::new() };
     if let Some(why) = &report.undone {
-        output.report(&Failure::new(exit::FAILURE, format!("the new version of {name} has failed:\n{why}")));
+        let mut failure =
+            Failure::new(exit::FAILURE, format!("the new version of {name} has failed:\n{why}"));
+        if !args.allow_downloads
+            && compose::definition(&update.stager.guest).is_ok_and(|it| holds_downloads(&it.spec))
+        {
+            failure = failure.with_hint("if it must reach other machines to start, add --allow-downloads");
+        }
+        output.report(&failure);
         output
             .result(&report, |_| format!("the update was undone: {name} has its previous code and data"))?;
         return Ok(exit::FAILURE);
@@ -106,6 +122,17 @@ pub(super) fn run(args: &UpdateArgs, selection: &Selection, output: &Output) -> 
     Ok(exit::SUCCESS)
 }
 
+fn probed_port(spec: &ServiceSpec) -> Option<NonZeroU16> {
+    Some(super::probe::chosen(spec)?.forward(&spec.service.forwards)?.guest_port)
+}
+
+/// Whether the guest can reach other machines, but not during an update without --allow-downloads.
+fn holds_downloads(spec: &ServiceSpec) -> bool {
+    let is_outbound = spec.service.vm.as_ref().is_some_and(|vm| vm.outbound);
+    (is_outbound || Network::of(spec) == Network::Lan)
+        && spec.settings().durability() != DurabilityMode::Async
+}
+
 impl<'a> Update<'a> {
     /// Prints the plan. Unless this is a dry run, it also collects the files and looks the images up.
     fn prepare(args: &'a UpdateArgs, stager: Stager) -> Result<Self, Failure> {
@@ -114,6 +141,7 @@ impl<'a> Update<'a> {
         let installed = stager.insist(|| stager.installed())?;
         let mut revision = Revision::new();
         if args.appliance {
+            appliance.check_network(Network::of(&spec))?;
             revision.set_system(&appliance);
         } else if installed.system != appliance.version {
             stager
@@ -127,7 +155,12 @@ impl<'a> Update<'a> {
             update.check_forwards()?;
             return Ok(update);
         }
-        let mut project = args.application.read(&update.stager, &appliance, installed.current.as_ref())?;
+        let mut project = args.application.read(
+            &update.stager,
+            &appliance,
+            installed.current.as_ref(),
+            Network::of(&spec),
+        )?;
         if let Some(record) = installed.current {
             project.succeed(record)?;
         }
@@ -161,10 +194,22 @@ impl<'a> Update<'a> {
     fn apply(&self) -> Result<Outcome, Failure> {
         let Stager { guest, host, .. } = &self.stager;
         let timeout_ms = u64::try_from(self.args.application.health_timeout.as_millis()).unwrap_or(u64::MAX);
-        let call = UpdateCall { service: guest.service.clone(), revision: self.revision.id, timeout_ms };
+        let old = compose::definition(guest)?.spec;
+        let new = self.change_of_forwards()?.map(|call| call.spec);
+        let call = UpdateCall {
+            service: guest.service.clone(),
+            revision: self.revision.id,
+            timeout_ms,
+            may_download: self.args.allow_downloads,
+            skips_probe: new.as_ref().is_some_and(|new| probed_port(new) != probed_port(&old)),
+        };
         let mut stagings = 0;
         loop {
             self.stager.insist(|| self.stager.stage(&self.revision))?;
+            if new.is_some() {
+                self.stager
+                    .insist(|| self.stager.save_forwards(&SavedForwards::of(&old, &self.old_ports)))?;
+            }
             stagings += 1;
             guest.check_interrupt()?;
             host.say("starting the new version while clients wait; this step cannot be cancelled");

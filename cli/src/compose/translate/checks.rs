@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::{GUEST_PATHS, Object, Translator, get, list, unescaped};
+use super::{GUEST_PATHS, Network, Object, Translator, get, list, unescaped};
 
 /// The keys that the guest's Compose applies, or that the translation handles. Its parser is newer than the rest of
 /// it, so that it accepts keys without applying them.
@@ -86,8 +86,8 @@ impl Translator<'_> {
                 );
             }
         }
-        if get(service, "network_mode") == "host" {
-            self.warn("it uses the guest's network, so clients reach only the ports of --forward");
+        if get(service, "network_mode") == "host" && self.network == Network::Gateway {
+            self.warn("it uses the guest's network, so it needs --network lan, or --forward for each port");
         }
         for key in ["pid", "ipc", "uts"].into_iter().filter(|key| get(service, key) == "host") {
             self.warn(&format!("`{key}: host` means the guest, and not this machine"));

@@ -17,7 +17,7 @@ use serde_json::{Map, Value};
 
 use self::build::Build;
 use self::demands::Demands;
-use super::ports::Published;
+use super::ports::{Network, Published};
 
 /// The guest's directories for paths inside the project's directory, and for all others.
 pub(super) const PROJECT_FILES: &str = "/data/files/project";
@@ -119,11 +119,17 @@ pub(super) fn secret_variables(model: &Object) -> Vec<&str> {
 }
 
 /// Translates the model of the project in `directory`. `variables` has the values of [`secret_variables`].
-pub(super) fn translate(mut model: Object, directory: &Path, variables: &Value) -> Translation {
+pub(super) fn translate(
+    mut model: Object,
+    directory: &Path,
+    variables: &Value,
+    network: Network,
+) -> Translation {
     let mut translator = Translator {
         directory,
         original: Value::Object(model.clone()),
         variables,
+        network,
         place: String::new(),
         ports: BTreeMap::new(),
         result: Translation::default(),
@@ -149,6 +155,9 @@ pub(super) fn translate(mut model: Object, directory: &Path, variables: &Value) 
     for (name, service) in entries(&mut model, "services") {
         translator.place = format!("services.{name}");
         let needs = translator.service(name, service, &definitions);
+        if network == Network::Lan {
+            translator.confine_loopback_ports(service);
+        }
         translator.result.services.insert(name.clone(), needs);
         if !list(get(service, "ports")).is_empty() {
             public_networks
@@ -219,6 +228,7 @@ struct Translator<'a> {
     /// The model with the paths of this machine.
     original: Value,
     variables: &'a Value,
+    network: Network,
     /// The key that is being translated, for messages.
     place: String,
     /// The place and the target of each published port, by its number and whether it is for UDP.
@@ -237,7 +247,10 @@ impl Translator<'_> {
 
     fn check_driver(&mut self, resource: &Object, usual: &str) {
         if let Some(driver) = get(resource, "driver").as_str().filter(|driver| *driver != usual) {
-            self.refuse(&format!("the driver {driver} is not available; remove `driver` and its options"));
+            let lan = if driver.ends_with("vlan") { ", and use --network lan" } else { "" };
+            self.refuse(&format!(
+                "the driver {driver} is not available; remove `driver` and its options{lan}"
+            ));
         }
     }
 
@@ -382,6 +395,18 @@ impl Translator<'_> {
         Some(target)
     }
 
+    /// Keeps the ports that are published only on loopback addresses off the LAN.
+    fn confine_loopback_ports(&self, service: &mut Object) {
+        for entry in service.get_mut("ports").and_then(Value::as_array_mut).into_iter().flatten() {
+            let port = unescaped(&entry["published"]).parse::<NonZeroU16>();
+            let is_udp = unescaped(&entry["protocol"]).eq_ignore_ascii_case("udp");
+            let mut same = self.result.ports.iter().filter(|it| Ok(it.port) == port && it.is_udp == is_udp);
+            if let Some(entry) = entry.as_object_mut().filter(|_| same.all(|it| it.address.is_loopback())) {
+                entry.insert("host_ip".to_owned(), "127.0.0.1".into());
+            }
+        }
+    }
+
     /// Moves a port's address from the guest to the nodes. Returns whether the guest still needs the entry.
     fn publish(&mut self, entry: &mut Object, needs: &mut Needs) -> bool {
         let target = get(entry, "target").to_string();
@@ -403,6 +428,8 @@ impl Translator<'_> {
         };
         if address.is_unspecified() {
             address = Ipv4Addr::UNSPECIFIED.into();
+        } else if !address.is_loopback() && self.network == Network::Lan {
+            self.warn(&format!("port {port} is open at the guest's own address instead of {address}"));
         } else if !address.is_loopback() {
             self.warn(&format!("only a node with the address {address} can listen on port {port}"));
         }

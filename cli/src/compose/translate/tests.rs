@@ -7,7 +7,12 @@ use serde_json::json;
 use super::*;
 
 fn translated(model: &Value) -> Translation {
-    translate(model.as_object().unwrap().clone(), Path::new("/home/me/app"), &json!({ "TOKEN": "a$$b" }))
+    translate(
+        model.as_object().unwrap().clone(),
+        Path::new("/home/me/app"),
+        &json!({ "TOKEN": "a$$b" }),
+        Network::Gateway,
+    )
 }
 
 fn bind(source: &str) -> Value {
@@ -186,4 +191,19 @@ proptest! {
             }
         }
     }
+}
+
+#[test]
+fn a_loopback_port_stays_off_the_lan() {
+    let port =
+        |address, port: u16| json!({ "host_ip": address, "published": port.to_string(), "target": port });
+    let ports = [port("127.0.0.1", 1), port("::1", 2), port("192.168.1.2", 2), port("0.0.0.0", 3)];
+    let model = json!({ "services": { "a": { "ports": ports }, "b": { "network_mode": "host" } } });
+    let result = translate(model.as_object().unwrap().clone(), Path::new("/app"), &Value::Null, Network::Lan);
+    let ports = list(&result.model["services"]["a"]["ports"]);
+    assert_eq!(
+        Vec::from_iter(ports.iter().map(|it| it["host_ip"].as_str())),
+        [Some("127.0.0.1"), None, None]
+    );
+    assert_eq!(result.warnings.len(), 1, "{:?}", result.warnings);
 }

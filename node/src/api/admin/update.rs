@@ -31,6 +31,12 @@ pub struct UpdateCall {
     pub revision: u64,
     /// How long the version may take to become healthy.
     pub timeout_ms: u64,
+    /// Whether the connections that the version opens pass before it is committed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub may_download: bool,
+    /// Whether the version need not pass the service's probe, because it gives up the probed port.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub skips_probe: bool,
 }
 
 /// A request to boot a created service with a new cloud-init seed.
@@ -57,7 +63,8 @@ pub(super) fn register(handlers: &mut Handlers) {
 async fn update(state: Arc<AdminState>, call: UpdateCall) -> Result<Outcome, Failure> {
     let handle = handle_with_key(&state, &call.service)?;
     check_service(&state, &call.service, "update")?;
-    let update = Update { revision: call.revision, timeout_ms: call.timeout_ms };
+    let UpdateCall { revision, timeout_ms, may_download, skips_probe, .. } = call;
+    let update = Update { revision, timeout_ms, may_download, skips_probe };
     run(control(&state, &handle), Goal::Update(update), false).await
 }
 

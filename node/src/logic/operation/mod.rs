@@ -76,6 +76,12 @@ pub(crate) struct Update {
     pub(crate) revision: u64,
     /// How long the version may take to become healthy.
     pub(crate) timeout_ms: u64,
+    /// Whether the connections that the version opens pass before it is committed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) may_download: bool,
+    /// Whether the version need not pass the service's probe, because it gives up the probed port.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) skips_probe: bool,
 }
 
 /// The reason for which the primary pins a state.
@@ -223,6 +229,11 @@ impl Operation {
             Phase::ShuttingDown { .. } => matches!(self.goal, Goal::Reboot(_)),
             _ => false,
         }
+    }
+
+    /// Whether an update is starting a version that may download.
+    pub(crate) const fn is_downloading(&self) -> bool {
+        matches!((&self.phase, self.goal), (Phase::Applying, Goal::Update(Update { may_download: true, .. })))
     }
 
     /// Whether the guest is paused, or about to be, and only [`Step::Thaw`] resumes it.

@@ -156,7 +156,12 @@ fn lifecycle_requests_of_version_6_are_frozen() {
     let requests = [
         Request::RunWithSeed(order(Goal::Start), seed(Some(Data(vec![0xfb, 0xff])))),
         Request::RunWithSeed(order(Goal::Start), seed(None)),
-        Request::Run(order(Goal::Update(Update { revision: u64::MAX, timeout_ms: 5 }))),
+        Request::Run(order(Goal::Update(Update {
+            revision: u64::MAX,
+            timeout_ms: 5,
+            may_download: false,
+            skips_probe: false,
+        }))),
         Request::Run(order(Goal::Reboot(Shutdown::Clean { timeout_ms: 6 }))),
     ];
     assert_json("lifecycle-request-6", &requests);

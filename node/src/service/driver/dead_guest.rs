@@ -21,7 +21,7 @@ const PANICKED: &str = "the guest's kernel has panicked";
 impl Driver {
     /// Handles the outcome of a probe. A failure does not count while the guest is slowed down, paused on purpose, or
     /// unable to deliver its answers.
-    pub(super) fn on_probe(&mut self, term: Option<Term>, outcome: Result<(), ProbeFailure>) {
+    pub(super) fn on_probe(&mut self, term: Option<Term>, mut outcome: Result<(), ProbeFailure>) {
         let now_ms = self.cx.now_ms();
         let is_silent = outcome.as_ref().is_err_and(|failure| !failure.is_answer);
         let is_hindered =
@@ -33,12 +33,17 @@ impl Driver {
             prober.excuse(now_ms);
             return;
         }
+        if let Err(failure) = &mut outcome {
+            // An appliance that reports is alive, whatever has happened to the probed container.
+            failure.is_answer |= self.containers.docker().is_reported();
+        }
         let judgement = prober.finished(&mut self.cx, &self.vm, term, &outcome);
         if term.is_none() && outcome.is_err() && self.machine.state().leading_term().is_some() {
             prober.probe_at_once();
         }
         if let Some(probed) = term.or_else(|| prober.remote_term()) {
-            let is_alive = !is_silent || lives_elsewhere || judgement.is_some_and(Judgement::is_alive);
+            let has_answered = !outcome.as_ref().is_err_and(|failure| !failure.is_answer);
+            let is_alive = has_answered || lives_elsewhere || judgement.is_some_and(Judgement::is_alive);
             self.revival.probed(now_ms, probed, is_alive);
         }
         let patience_ms = prober.patience_ms();

@@ -12,6 +12,7 @@ use crate::limits::{CLIENT_CONNECT, PUBLIC_ENTRY_INTERVAL};
 use crate::replica::observers::Observers;
 use crate::service::handle::Endpoints;
 use crate::service::output::{Target, Upstream};
+use crate::service::proxy::WaitingClients;
 
 /// Sends the service's clients to the primary that this node hears. Runs until it is dropped.
 pub(crate) async fn follow_primary(mut endpoints: Endpoints, cluster: Cluster, observers: Observers) {
@@ -21,7 +22,7 @@ pub(crate) async fn follow_primary(mut endpoints: Endpoints, cluster: Cluster, o
     let is_stopped = watch::Sender::new(false);
     tokio::join!(
         route(service, &observers, is_stopped.subscribe(), &endpoints.target),
-        follow_power(service, &observers, &cluster, &is_stopped),
+        follow_power(service, &observers, &cluster, &is_stopped, &endpoints.waiting),
     );
 }
 
@@ -60,6 +61,7 @@ async fn follow_power(
     observers: &Observers,
     cluster: &Cluster,
     is_stopped: &watch::Sender<bool>,
+    waiting: &WaitingClients,
 ) {
     let mut cursor = Cursor::default();
     loop {
@@ -69,6 +71,10 @@ async fn follow_power(
                 cursor = view.cursor;
                 if let (true, Some(power)) = (view.lifecycle.is_primary, view.lifecycle.power) {
                     update(is_stopped, power == PowerState::Stopped);
+                    // A primary reports an update as a restart.
+                    if power == PowerState::Restarting {
+                        waiting.note_update();
+                    }
                 }
             }
         }

@@ -439,7 +439,12 @@ impl Driver {
 
     fn tick_containers(&mut self) {
         if self.policy.is_compose {
-            let target = if self.is_powered() { self.routing.target.borrow().clone() } else { Target::Hold };
+            let has_booted = !self.local.is_off && self.operations.logic().is_some_and(Operation::is_saving);
+            let target = if self.is_powered() || has_booted {
+                self.routing.target.borrow().clone()
+            } else {
+                Target::Hold
+            };
             self.containers.tick(&mut self.cx, target);
         }
     }

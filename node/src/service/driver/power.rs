@@ -81,7 +81,14 @@ impl Driver {
             Some(lifecycle) => lifecycle.power,
             None => self.machine.has_primary(self.cx.now_ms()).then_some(PowerState::Running),
         };
-        self.known_power = self.own_power().or_else(of_peer).or(self.known_power);
+        let reported = self.own_power().or_else(of_peer);
+        // A primary reports an update as a restart.
+        if self.policy.is_compose
+            && (reported == Some(PowerState::Restarting) || self.operations.holds_clients())
+        {
+            self.routing.waiting.note_update();
+        }
+        self.known_power = reported.or(self.known_power);
         let is_off_here = self.machine.primary_term().is_some() && self.local.is_off;
         let diversion = match self.known_power {
             Some(PowerState::Stopped) => Some(Target::Refuse),

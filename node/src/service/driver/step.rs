@@ -83,6 +83,11 @@ impl Driver {
                 gate.open(until);
             }
         }
+        let downloading = self.operations.downloading().filter(|_| {
+            2 * (self.machine.reachable() + 1) > self.cx.peers.len() + 1
+                && self.machine.releases_output(self.cx.now_ms())
+        });
+        *self.vm.signals().log.downloads.lock() = downloading.map(|id| (id, until));
         self.log.follow(self.machine.state().leading_term());
         self.run_log.save(&self.cx, &self.machine, self.local.ports.is_some() || self.local.is_off);
         for effect in self.machine.take_effects() {

@@ -10,6 +10,7 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep};
 
 use super::Context;
+use super::probe::LocalProbe;
 use crate::logic::operation::Update;
 use crate::service::command::Command;
 use crate::service::vm::VmCommand;
@@ -29,12 +30,16 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3_600);
 
 /// Starts the program of command `id`. The driver receives its outcome.
-pub(crate) fn start(cx: &Context, id: u64, update: Update) -> AbortHandle {
+pub(crate) fn start(cx: &Context, id: u64, update: Update, probe: Option<LocalProbe>) -> AbortHandle {
     let inbox = cx.inbox.clone();
-    cx.spawn(async move { Some(Command::Applied { id, outcome: apply(&inbox, update).await }) })
+    cx.spawn(async move { Some(Command::Applied { id, outcome: apply(&inbox, update, probe).await }) })
 }
 
-async fn apply(inbox: &mpsc::Sender<Command>, update: Update) -> Result<(), String> {
+async fn apply(
+    inbox: &mpsc::Sender<Command>,
+    update: Update,
+    probe: Option<LocalProbe>,
+) -> Result<(), String> {
     let deadline = Instant::now() + Duration::from_millis(update.timeout_ms).min(TIMEOUT_MAX);
     let revision = format!("{:016x}", update.revision);
     loop {
@@ -42,7 +47,7 @@ async fn apply(inbox: &mpsc::Sender<Command>, update: Update) -> Result<(), Stri
             guest_command(PROGRAM, &[&revision], deadline.saturating_duration_since(Instant::now()));
         let last = match run(inbox, command).await {
             None => return Err("the guest powered off, or its node interrupted the update".to_owned()),
-            Some(Ok(GuestExit { code: Some(0), .. })) => return Ok(()),
+            Some(Ok(GuestExit { code: Some(0), .. })) => return await_probe(probe, deadline).await,
             // A reboot ends the program by a signal.
             Some(Ok(exit @ GuestExit { code: Some(RUN_AGAIN) | None, .. })) => describe(&exit),
             Some(Ok(exit)) => return Err(describe(&exit)),
@@ -62,6 +67,17 @@ async fn apply(inbox: &mpsc::Sender<Command>, update: Update) -> Result<(), Stri
             return Err(format!("it did not become healthy within {timeout}:\n{}", why.trim()));
         }
     }
+}
+
+async fn await_probe(probe: Option<LocalProbe>, deadline: Instant) -> Result<(), String> {
+    let Some(probe) = probe else { return Ok(()) };
+    while let Err(failure) = probe.send().await {
+        if Instant::now() >= deadline {
+            return Err(format!("it has started, but fails the service's probe: {}", failure.why));
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+    Ok(())
 }
 
 fn guest_command(program: &str, arguments: &[&str], deadline: Duration) -> GuestCommand {

@@ -48,6 +48,11 @@ impl OutputGate {
             *until = None;
             false
         });
+        // The frames of a guest on the LAN do not pass the gate.
+        if self.signals.log.has_lan_traffic.swap(false, Ordering::SeqCst) {
+            self.note_output(true);
+            self.note_activity();
+        }
         self.has_passed.swap(false, Ordering::AcqRel)
     }
 

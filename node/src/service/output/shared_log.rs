@@ -7,7 +7,7 @@
 //! In disk mode, output under a lease takes only the ticket of the last flush; see [`DiskHold`].
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::SeqCst};
 use std::sync::{OnceLock, Weak};
 use std::time::Instant;
 
@@ -153,6 +153,10 @@ pub(crate) struct SharedLog {
     /// The primary's gateway, which holds output too.
     gateway: Mutex<Option<Gateway>>,
     pub(crate) meter: Mutex<LogMeter>,
+    /// The update that may download, and the time until which this node is known to be the primary.
+    pub(crate) downloads: Mutex<Option<(u64, Instant)>>,
+    /// A guest on the LAN has sent data since the driver last cleared this flag.
+    pub(crate) has_lan_traffic: AtomicBool,
 }
 
 impl std::fmt::Debug for SharedLog {
@@ -187,6 +191,14 @@ impl OutputHold for SharedLog {
         let mut watchers = self.watchers.lock();
         watchers.retain(|watcher| watcher.strong_count() > 0);
         watchers.push(wake);
+    }
+
+    fn downloading_update(&self) -> Option<u64> {
+        self.downloads.lock().filter(|(_, until)| Instant::now() < *until).map(|(id, _)| id)
+    }
+
+    fn note_lan_traffic(&self) {
+        self.has_lan_traffic.store(true, SeqCst);
     }
 
     fn flush(&self) {

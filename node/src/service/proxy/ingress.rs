@@ -277,7 +277,13 @@ pub(super) async fn serve_client(
     let mut deadline = Instant::now() + hold;
     loop {
         let waiting = connector.waiting().enter();
-        let chosen = released(&mut target, deadline).await?;
+        let chosen = match released(&mut target, deadline).await {
+            Err(error) if error.kind() == io::ErrorKind::TimedOut => {
+                deadline = connector.waiting().extension(hold).ok_or(error)?;
+                continue;
+            }
+            chosen => chosen?,
+        };
         if chosen == Target::Refuse {
             client.write_all(connector.refusal()).await?;
             return client.shutdown().await;
@@ -288,7 +294,13 @@ pub(super) async fn serve_client(
         }
         let entered = tokio::select! {
             changed = changed(&mut target, &chosen) => changed.map(|()| None)?,
-            entered = timeout_at(deadline, connector.enter(&chosen)) => Some(entered?),
+            entered = timeout_at(deadline, connector.enter(&chosen)) => match entered {
+                Ok(entered) => Some(entered),
+                Err(elapsed) => {
+                    deadline = connector.waiting().extension(hold).ok_or(elapsed)?;
+                    None
+                }
+            },
         };
         let Some(entered) = entered else { continue };
         if let Some(mut guest) = entered {

@@ -15,7 +15,7 @@ use tokio_util::task::TaskTracker;
 
 use super::entry::{SharedEntry, Way};
 use super::tunnel::{self, NO_GATEWAY};
-use super::{Stream, changed};
+use super::{Stream, WaitingClients, changed};
 use crate::limits::{CLIENT_PATIENCE, CLIENT_RETRY, GATEWAY_RECHECK, TUNNEL_BATCH_BYTES};
 use crate::service::output::{Target, Upstream};
 
@@ -24,6 +24,7 @@ pub(crate) struct Uplink {
     pub(crate) cluster: Cluster,
     pub(crate) entry: Arc<SharedEntry>,
     pub(crate) target: watch::Receiver<Target>,
+    pub(crate) waiting: WaitingClients,
     pub(crate) tasks: TaskTracker,
     pub(crate) cancel: CancellationToken,
 }
@@ -185,7 +186,8 @@ impl Uplink {
         let (mut way, is_up) =
             (self.entry.way.subscribe(), |way: &Option<Way>| matches!(way, Some(Way::Tunnel(_))));
         while way.wait_for(|way| !is_up(way)).await.is_ok() {
-            if timeout(CLIENT_PATIENCE, way.wait_for(is_up)).await.is_err() {
+            let has_expired = timeout(CLIENT_PATIENCE, way.wait_for(is_up)).await.is_err();
+            if has_expired && self.waiting.extension(CLIENT_PATIENCE).is_none() {
                 self.entry.fail();
             }
         }

@@ -79,6 +79,11 @@ impl Docker {
         }
     }
 
+    /// Whether the guest has answered the last request.
+    pub(crate) const fn is_reported(&self) -> bool {
+        !matches!(self, Self::Unasked | Self::Unreachable)
+    }
+
     pub(crate) fn containers(&self) -> Option<&[Container]> {
         match self {
             Self::Lists(all) => Some(all),

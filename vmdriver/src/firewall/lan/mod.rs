@@ -23,6 +23,8 @@ use rustix::time::{ClockId, clock_gettime};
 use serde_json::json;
 use sustain_proto::ServiceName;
 
+use super::downloads::Downloads;
+use super::packet::is_data_for_peer;
 use super::stream::Stream;
 use super::{FROM_GUEST, Firewall, TO_GUEST, unless_transient, waker};
 use crate::error::{CheckError, QmpError};
@@ -57,6 +59,7 @@ pub(crate) struct Lan {
     hold: SharedHold,
     port: Port,
     outbox: Outbox,
+    downloads: Downloads,
     /// The times of the pending announcements, latest first.
     announcements_ms: Vec<u64>,
     /// Its input comes from the guest, and its output goes there.
@@ -67,6 +70,10 @@ pub(crate) struct Lan {
 fn now_ms() -> u64 {
     let time = clock_gettime(ClockId::Boottime);
     (time.tv_sec * 1_000 + time.tv_nsec / 1_000_000).unsigned_abs()
+}
+
+fn transmit(socket: &OwnedFd, frame: &[u8]) -> Result<usize, Errno> {
+    writev(socket, &[IoSlice::new(&[0; offload::HEADER_BYTES]), IoSlice::new(frame)])
 }
 
 impl Lan {
@@ -83,6 +90,7 @@ impl Lan {
             hold: hold.clone(),
             port: Port::Open(port::open(interface, *mac)?),
             outbox: Outbox::new(*mac),
+            downloads: Downloads::default(),
             announcements_ms: Vec::new(),
             stream: Stream::default(),
         }))
@@ -168,7 +176,17 @@ impl Lan {
         // The guest has already sent all of these frames, so one ticket covers them.
         let mut ticket = None;
         self.stream.push(bytes, |frame| {
-            self.outbox.push(now_ms, frame, || *ticket.get_or_insert_with(|| self.hold.0.ticket()));
+            let hold = &self.hold.0;
+            if is_data_for_peer(frame) {
+                hold.note_lan_traffic();
+            }
+            let is_download =
+                self.outbox.allows(frame) && self.downloads.admit(hold.downloading_update(), frame);
+            match &self.port {
+                // After an error, the frame is lost as on a congested link.
+                Port::Open(socket) if is_download => _ = transmit(socket, frame),
+                _ => self.outbox.push(now_ms, frame, || *ticket.get_or_insert_with(|| hold.ticket())),
+            }
             false
         });
     }
@@ -207,7 +225,7 @@ impl Lan {
             });
         }
         while let Some(frame) = self.outbox.due(now_ms(), &*self.hold.0) {
-            match writev(socket, &[IoSlice::new(&[0; offload::HEADER_BYTES]), IoSlice::new(frame)]) {
+            match transmit(socket, frame) {
                 Err(Errno::AGAIN | Errno::INTR) => return Ok(true),
                 Err(error @ (Errno::NETDOWN | Errno::NXIO)) => return Err(error),
                 // Any other error concerns this frame, which is lost as on a congested link.

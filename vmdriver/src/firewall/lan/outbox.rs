@@ -38,12 +38,16 @@ impl Outbox {
         Self { mac, waiting: VecDeque::new(), bytes: 0, age_ms_max: FRESH_MS }
     }
 
+    /// Whether the guest may ever send this frame.
+    pub(super) fn allows(&self, frame: &[u8]) -> bool {
+        let Some(header) = frame.first_chunk::<14>() else { return false };
+        header[6..12] == self.mac.0 && ETHER_TYPES.contains(&u16::from_be_bytes([header[12], header[13]]))
+    }
+
     /// Queues a frame, unless the guest must not send it or there is no room.
     pub(super) fn push(&mut self, now_ms: u64, frame: &[u8], ticket: impl FnOnce() -> u64) {
-        let Some(header) = frame.first_chunk::<14>() else { return };
-        let ether_type = u16::from_be_bytes([header[12], header[13]]);
         let has_room = self.bytes + frame.len() + OVERHEAD_BYTES <= FIREWALL_HELD_BYTES_MAX;
-        if header[6..12] == self.mac.0 && ETHER_TYPES.contains(&ether_type) && has_room {
+        if self.allows(frame) && has_room {
             self.bytes += frame.len() + OVERHEAD_BYTES;
             self.waiting.push_back(Waiting { frame: frame.to_vec(), ticket: ticket(), ticket_ms: now_ms });
         }

@@ -74,6 +74,10 @@ impl Clock {
         self.state.lock().history.clone()
     }
 
+    pub(super) fn has_agent(&self) -> bool {
+        self.state.lock().has_agent
+    }
+
     pub(super) fn set_has_agent(&self, has_agent: bool) {
         self.change(|state| {
             state.has_agent = has_agent;

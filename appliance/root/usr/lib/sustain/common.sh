@@ -11,6 +11,20 @@ fail() {
     exit 1
 }
 
+# Every guest with a private network has the same MAC address.
+is_on_lan() {
+    [ "$(cat /sys/class/net/eth0/address)" != 52:54:00:12:34:56 ]
+}
+
+# Waits up to a minute for an address, because a container keeps the name servers with which it has started.
+await_address() {
+    local tries=0
+    until [ -e /run/address ] || [ $tries -ge 60 ]; do
+        tries=$((tries + 1))
+        sleep 1
+    done
+}
+
 spare_slot_mib() {
     echo $((2 * first_slot_mib + slot_mib - $(cat /sys/block/vda/vda1/start) / 2048))
 }

@@ -77,6 +77,11 @@ impl Operations {
         !matches!(self.trial, Trial::None) || self.logic().is_some_and(Operation::holds_clients)
     }
 
+    /// The ID of the update that may download now.
+    pub(super) fn downloading(&self) -> Option<u64> {
+        self.current.as_ref().filter(|current| current.logic.is_downloading()).map(|current| current.id)
+    }
+
     pub(super) fn awaits(&mut self, seq: u64) {
         if let Some(current) = &mut self.current {
             current.awaited_seq = seq;
@@ -362,7 +367,9 @@ impl Driver {
         self.route_by_power();
         match (next, &self.operations.current) {
             (Some(Next::Apply(update)), Some(current)) => {
-                self.operations.trial = Trial::Open(Some(apply::start(&self.cx, current.id, update)));
+                let prober = self.prober.as_ref().filter(|_| !update.skips_probe);
+                let probe = prober.and_then(|prober| prober.for_update(self.local.ports.as_ref()?));
+                self.operations.trial = Trial::Open(Some(apply::start(&self.cx, current.id, update, probe)));
             }
             (Some(Next::Do(step)), Some(Current { id, seed, .. })) => {
                 if step == Step::BeginTrial {

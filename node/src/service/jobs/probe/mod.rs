@@ -3,6 +3,7 @@
 mod relay;
 mod request;
 
+use std::net::SocketAddr;
 use std::num::NonZeroU16;
 use std::time::Duration;
 
@@ -21,6 +22,19 @@ use crate::service::command::{Command, ProbeFailure};
 use crate::service::output::{Ports, Target};
 use crate::service::types::Symptom;
 use crate::service::vm::{VmCommand, VmThread};
+
+/// A probe of the local VM that can be repeated.
+pub(crate) struct LocalProbe {
+    address: SocketAddr,
+    request: Request,
+    timeout: Duration,
+}
+
+impl LocalProbe {
+    pub(super) async fn send(&self) -> Result<(), ProbeFailure> {
+        probe_directly(self.address, self.request.clone(), self.timeout).await
+    }
+}
 
 pub(crate) struct Prober {
     request: Request,
@@ -122,6 +136,12 @@ impl Prober {
             return;
         }
         self.restart(now_ms, term, if is_restored { Beginning::Restore } else { Beginning::Boot });
+    }
+
+    /// The probe that a new version must pass. One that has never passed may be mistaken, and judges nothing.
+    pub(crate) fn for_update(&self, ports: &Ports) -> Option<LocalProbe> {
+        let address = ports.address(self.guest_port).filter(|_| !self.is_on_trial)?;
+        Some(LocalProbe { address, request: self.request.clone(), timeout: self.timeout })
     }
 
     pub(crate) const fn remote_term(&self) -> Option<Term> {
