@@ -341,8 +341,14 @@ setup-compose: setup appliance-disk
 test-faults-apps: setup-compose ## Inject overload, sick and dead containers and a dead Docker under Redis (root)
 	$(call CHECK_FAULTS,guest_with_faults,compose::faults)
 
+.PHONY: test-compose-gitea
+test-compose-gitea: setup-compose ## Move a Gitea with PostgreSQL onto the LAN, through a kill, and out again (root)
+	dev/scripts/setup-packages dnsmasq-base:/usr/sbin/dnsmasq curl:curl git:git zstd:zstd
+	testdata/compose/gitea/build $(TARGET_DIR)/gitea-images
+	$(call CHECK_FAULTS,guest_with_gitea,compose::gitea)
+
 .PHONY: test-compose
-test-compose: setup-compose ## Run a Compose application through kills and updates, and measure its cost (root; IDLE_SECONDS=600)
+test-compose: test-compose-gitea ## Also run an application through kills and updates, and measure it (root; IDLE_SECONDS=600)
 	SUSTAIN_IDLE_SECONDS=$(IDLE_SECONDS) $(call CHECK_FAULTS,guest_application,compose)
 
 .PHONY: test-compose-disk

@@ -5,12 +5,14 @@
 mod bed;
 mod disk_mode;
 mod faults;
+mod gitea;
 mod projects;
 mod writer;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::net::IpAddr;
+use std::io::Write;
+use std::net::{IpAddr, TcpStream};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::Child;
 use std::time::{Duration, Instant};
@@ -62,7 +64,7 @@ fn guest_application_starts_and_keeps_its_writes_through_a_kill() {
     let mut bed = Bed::new();
     let site = json!({
         "build": { "dockerfile_inline": "FROM localhost/httpd:1\nCOPY webdis.json /built" },
-        "ports": [format!("{SITE}:80")],
+        "ports": [format!("{SITE}:80"), format!("{SITE_IPV4}:81")],
         "volumes": ["pages:/data"],
         "networks": ["proxy"],
     });
@@ -82,7 +84,8 @@ fn guest_application_starts_and_keeps_its_writes_through_a_kill() {
     let options = "--builder buildah --import-volume pages=pages --durability async --interval 1h";
     create(&bed, &format!("--compose project {options}"));
     bed.run("cp --container site new app:/data");
-    bed.run("service set app --yes --durability sync --interval 5s");
+    update_and_roll_back(&bed);
+    bed.run("service set app --yes --hold 2m --durability sync --interval 5s");
     bed.wait_until_protected();
     bed.run("exec app --container site -- sh -c 'test -s /built && echo kept > /data/index.html'");
     bed.kill(bed.primary());
@@ -96,6 +99,33 @@ fn guest_application_starts_and_keeps_its_writes_through_a_kill() {
         let mut check = bed.snapctl(bed.primary(), "exec app -- grep -w commit=1 /proc/mounts");
         output(&mut check).ok()
     });
+}
+
+/// Replaces a published port in an update that takes longer than `hold`, and returns to the operator's forward for it.
+fn update_and_roll_back(bed: &Bed) {
+    bed.run(&format!("service set app --hold 15s --forward 9000:{SITE_IPV4}"));
+    let start = "sleep 15; exec httpd -f -p 80 -h /data";
+    let site = format!("{{ ports: !override ['{SITE}:80', '{NEW_SITE}:80'], command: [sh, -c, '{start}'] }}");
+    fs::write(bed.path("more.yaml"), format!("services: {{ site: {site} }}")).unwrap();
+    let words =
+        "service update app --compose project/compose.yaml --compose more.yaml --builder buildah --json";
+    let mut update = Running::start(bed, bed.standby(), words);
+    bed.until("the pin", || {
+        assert_eq!(update.0.try_wait().unwrap(), None, "{}", Running::printed(bed));
+        bed.cluster.admin(0, "/v1/pins").ok().filter(|pins| pins.to_string().contains("before-update-"))
+    });
+    std::thread::scope(|scope| {
+        for node in 0..NODES {
+            scope.spawn(move || {
+                assert_eq!(get_at(bed, Subnet::Ipv4.node(node), SITE, "/new").unwrap(), "copied\n")
+            });
+        }
+    });
+    let report: Value = serde_json::from_str(update.finish(bed, 0).lines().last().unwrap()).unwrap();
+    assert_eq!(get(bed, NEW_SITE, "/new"), "copied\n");
+    let printed = bed.run(&format!("rollback app --yes --to {}", report["pinned"].as_str().unwrap()));
+    assert!(printed.contains(":9000") && !printed.contains(&format!(":{NEW_SITE}")), "{printed}");
+    assert_eq!(get(bed, 9000, "/new"), "copied\n");
 }
 
 #[test]
@@ -314,8 +344,13 @@ fn broken_updates(bed: &mut Bed, _: &mut Value) {
     let pins =
         |bed: &Bed| bed.cluster.admin(bed.primary().into(), "/v1/pins").unwrap().as_array().unwrap().len();
     let before = pins(bed);
+    // This connection must outlast both updates, of which the second takes more than two minutes.
+    let entry = (Subnet::Ipv4.node(bed.standby()), WEBDIS);
+    let mut client = bed.outside.at(|| TcpStream::connect(entry)).unwrap();
+    client.set_read_timeout(Some(TIMEOUT)).unwrap();
+    client.write_all(b"GET /PING HTTP/1.0\r\n").unwrap();
     for (end, timeout, verdict) in
-        [("exit 3", "10m", "site keeps exiting"), ("sleep 999", "70s", "app-site-1: Up")]
+        [("exit 3", "10m", "site keeps exiting"), ("sleep 999", "130s", "app-site-1: Up")]
     {
         let site = format!("{{ restart: always, command: [sh, -c, 'echo a typo; {end}'] }}");
         fs::write(bed.path("more.yaml"), format!("services: {{ site: {site} }}")).unwrap();
@@ -325,6 +360,8 @@ fn broken_updates(bed: &mut Bed, _: &mut Value) {
         assert_has(&printed, "a typo");
     }
     assert_eq!(pins(bed), before);
+    client.write_all(b"\r\n").unwrap();
+    assert_has(&std::io::read_to_string(client).unwrap(), "PONG");
 }
 
 fn no_credential_is_saved(bed: &mut Bed, _: &mut Value) {

@@ -97,6 +97,26 @@ fn empty_file_system() -> tempfile::NamedTempFile {
     image
 }
 
+/// Sends a request to a node, and returns the function that waits for the response.
+pub(crate) fn post(
+    cluster: &Cluster,
+    node: usize,
+    path: &str,
+    body: &Value,
+    timeout: Duration,
+) -> impl FnOnce(&Cluster) -> Value + use<> {
+    let mut stream = UnixStream::connect(cluster.admin_socket(node)).unwrap();
+    stream.set_read_timeout(Some(timeout)).unwrap();
+    let body = body.to_string();
+    let headers = format!("Content-Type: application/json\r\nContent-Length: {}", body.len());
+    write!(stream, "POST {path} HTTP/1.0\r\n{headers}\r\n\r\n{body}").unwrap();
+    move |cluster| {
+        let response = std::io::read_to_string(stream).unwrap_or_else(|error| error.to_string());
+        assert!(response.contains(" 200 OK"), "{response}\n{}", cluster.logs());
+        serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap()
+    }
+}
+
 impl Counter {
     /// Creates the service at the first node, and waits until it answers.
     pub(crate) fn create(cluster: Cluster, timeout: Duration, options: &[&str]) -> Self {
@@ -211,16 +231,8 @@ impl Counter {
 
     /// Sends a request to a node's admin API, and returns a function that waits for its successful response.
     fn post(&self, node: usize, path: &str, body: &Value) -> impl FnOnce(&Self) -> Value + use<> {
-        let mut stream = UnixStream::connect(self.admin_socket(node)).unwrap();
-        stream.set_read_timeout(Some(2 * self.timeout)).unwrap();
-        let body = body.to_string();
-        let headers = format!("Content-Type: application/json\r\nContent-Length: {}", body.len());
-        write!(stream, "POST {path} HTTP/1.0\r\n{headers}\r\n\r\n{body}").unwrap();
-        move |counter| {
-            let response = std::io::read_to_string(stream).unwrap_or_else(|error| error.to_string());
-            assert!(response.contains(" 200 OK"), "{response}\n{}", counter.logs());
-            serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap()
-        }
+        let response = post(self, node, path, body, 2 * self.timeout);
+        move |counter| response(counter)
     }
 
     /// Runs a script in the guest, and returns its output.

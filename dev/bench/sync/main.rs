@@ -16,6 +16,7 @@ mod places;
 mod service;
 mod speed;
 mod traffic;
+mod transfer;
 
 use std::error::Error;
 use std::fs;
@@ -34,7 +35,7 @@ pub(crate) type Outcome<T> = Result<T, Box<dyn Error>>;
 type Measure = fn(&Options, &mut Service<'_>, &mut Report) -> Outcome<()>;
 
 /// The parts that share one booted service, in the order in which they run.
-const SERVICE_PARTS: [(&str, Measure); 15] = [
+const SERVICE_PARTS: [(&str, Measure); 16] = [
     ("latency", speed::latency),
     ("pgbench", speed::pgbench),
     ("wan", speed::wan),
@@ -48,6 +49,7 @@ const SERVICE_PARTS: [(&str, Measure); 15] = [
     ("disk", disk_mode::speed),
     ("disk-wan", disk_mode::wan),
     ("disk-outage", outage::in_disk_mode),
+    ("transfer", transfer::measure),
     ("docker", idle::docker),
     ("large", outage::large),
 ];

@@ -16,7 +16,7 @@ use crate::service::Service;
 use crate::speed::{judge_headline, of_log};
 
 const MIB: f64 = 1_048_576.0;
-const HOME_MEGABITS: u32 = 20;
+pub(crate) const HOME_MEGABITS: u32 = 20;
 const READ_AMPLIFICATION: Target = Target::AtMost(0.15);
 
 /// The IP bytes of a node's site, and the disk writes and CPU time of its daemon.

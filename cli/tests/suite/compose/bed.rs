@@ -70,6 +70,11 @@ fn script(outside: &Outside, home: &Path, text: &str) -> String {
 
 impl Bed {
     pub(super) fn new() -> Self {
+        Self::with_settings("")
+    }
+
+    /// Adds these lines to the configuration of each node.
+    pub(super) fn with_settings(settings: &str) -> Self {
         let cluster = Cluster::planned_in_network(&std::env::temp_dir(), NODES).unwrap();
         let outside = Outside::beside(cluster.network(), NODES).unwrap();
         let home = cluster.directory();
@@ -83,7 +88,11 @@ impl Bed {
         for node in 0..NODES {
             let config = bed.cluster.config(node.into());
             let text = fs::read_to_string(&config).unwrap();
-            fs::write(config, format!("service-address = \"::\"\nhttp = \"0.0.0.0:7480\"\n{text}")).unwrap();
+            fs::write(
+                config,
+                format!("service-address = \"::\"\nhttp = \"0.0.0.0:7480\"\n{settings}\n{text}"),
+            )
+            .unwrap();
             bed.start(node);
         }
         bed.cluster.wait_for_peers(0);

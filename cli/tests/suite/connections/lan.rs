@@ -3,6 +3,7 @@
 #![expect(clippy::print_stdout, reason = "measurements, shown by --nocapture")]
 
 mod benchmark;
+mod health;
 
 use std::fs;
 use std::io::{BufRead, BufReader, ErrorKind, Write};
@@ -26,7 +27,7 @@ use crate::synchronous::availability::in_namespaces;
 
 const MAC: &str = "02:00:00:00:00:47";
 pub(crate) const LAN: [&str; 4] = ["--network", "lan", "--mac", MAC];
-const ROUTER: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 254);
+pub(crate) const ROUTER: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 254);
 pub(crate) const GUEST: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 147);
 /// The address that the guest derives from the router's prefix.
 const GUEST_IPV6: &str = "[fd77::ff:fe00:47]";

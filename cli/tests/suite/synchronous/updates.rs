@@ -1,9 +1,12 @@
 //! The transaction of an update, with a script in place of the appliance's program.
 
+use std::io::{ErrorKind, Write};
+use std::net::TcpListener;
+
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::{Counter, SERVICE};
+use super::{Cluster, Counter, SERVICE, SYNC, TIMEOUT, empty_file_system, started};
 
 /// Appends its revision to a file. An odd revision then destroys the service's data in memory and on disk, and fails.
 pub(super) const APPLY: &str = r#"#!/bin/sh
@@ -88,5 +91,44 @@ fn guest_is_updated_or_returned_to_its_pin_whenever_the_primary_fails() {
         assert_eq!(counter.shell("cat /data/file /data/applied"), applied);
         counter.restart(primary);
         counter.expect_service(&load, &[primary]);
+    }
+}
+
+fn run_as_update(
+    counter: &Counter,
+    script: &str,
+    timeout_ms: u64,
+    may_download: bool,
+) -> impl FnOnce(&Counter) -> Value + use<> {
+    counter.shell(&format!(
+        "mkdir -p /usr/lib/sustain; cd /usr/lib/sustain; printf '#!/bin/sh\\n{script}' >apply; chmod +x apply"
+    ));
+    let call =
+        json!({ "service": SERVICE, "revision": 1, "timeout_ms": timeout_ms, "may_download": may_download });
+    counter.post(0, "/v1/update", &call)
+}
+
+#[test]
+#[ignore = "make test-sync runs it"]
+fn guest_must_pass_its_probe_in_an_update_and_downloads_only_with_permission() {
+    let cluster = Cluster::planned(3, &[]);
+    (0..3).for_each(|node| cluster.allow(node, &["outbound", "outbound-host"]));
+    let image = empty_file_system();
+    let options = ["--outbound", "--probe", "http:/peek", "--disk", image.path().to_str().unwrap()];
+    let counter = Counter::create(started(cluster), TIMEOUT, &[&SYNC[..], &options].concat());
+    let outcome = run_as_update(&counter, "killall -STOP counter", 20_000, false)(&counter);
+    assert!(outcome["undone"].to_string().contains("fails the service's probe"), "{outcome}");
+
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let download = format!("exec nc 10.0.2.2 {} -e grep -q plugin", listener.local_addr().unwrap().port());
+    let outcome = run_as_update(&counter, &download, 5_000, false)(&counter);
+    assert!(outcome["undone"].is_string(), "{outcome}");
+    assert_eq!(listener.accept().unwrap_err().kind(), ErrorKind::WouldBlock);
+    for mode in ["sync", "disk", "async"] {
+        counter.run(&["service", "set", SERVICE, "--yes", "--durability", mode]);
+        let outcome = run_as_update(&counter, &download, 120_000, true);
+        writeln!(counter.until("the download", || listener.accept().ok()).0, "plugin").unwrap();
+        assert_eq!(outcome(&counter)["undone"], Value::Null, "{mode}");
     }
 }
