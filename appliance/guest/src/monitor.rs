@@ -21,6 +21,9 @@ const NODE: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 2);
 
 const DOCKER_SOCKET: &str = "/run/docker.sock";
 
+/// The file that exists while the guest has an IPv4 address.
+const ADDRESS_FILE: &str = "/run/address";
+
 /// The list of the services that must keep running, which `apply` writes.
 const SERVERS_FILE: &str = "/data/current/servers";
 
@@ -99,7 +102,10 @@ pub(crate) fn report(device: &str) -> io::Result<()> {
     let mut port = std::fs::File::options().write(true).open(device)?;
     thread::Builder::new().spawn(watch)?;
     loop {
-        let answer = state().answer(started, Instant::now()).replace('\n', "\t");
+        let mut answer = state().answer(started, Instant::now()).replace('\n', "\t");
+        if !Path::new(ADDRESS_FILE).exists() {
+            answer += "unaddressed\t";
+        }
         let mut lines = b"\nbegin\n".to_vec();
         for part in answer.as_bytes().chunks(LINE_BYTES) {
             lines.extend([b"<", part, b">\n"].concat());

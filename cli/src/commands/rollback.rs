@@ -92,19 +92,15 @@ pub(crate) fn run(args: RollbackArgs, selection: &Selection, output: &Output) ->
         text += &format!("\nto undo this: snapctl rollback {service} --to {pin}");
         text += &format!("\nto free that state's space: snapctl unpin {pin}");
     }
-    let mut code = exit_code(&outcome, output);
+    let code = exit_code(&outcome, output);
     if let Some(pin) = outcome.pinned.as_ref().filter(|_| has_published_ports) {
         let snapshots: [&str; 2] = [&format!("{service}@{pin}"), &format!("{service}@{}", chosen.snapshot)];
         match super::service::restore_forwards(&service, snapshots, selection, output) {
             Ok(ports) => text += format!("\n{ports}").trim_end(),
-            Err(failure) => {
-                let what =
-                    format!("the forwards may be those of the version that was left: {}", failure.error);
-                output.report(
-                    &Failure::new(exit::PARTIAL, what).with_hint("`snapctl service set` changes them"),
-                );
-                code = exit::PARTIAL;
-            }
+            Err(failure) => output.message(&format!(
+                "warning: the forwards stay until `snapctl service set {service}` changes them: {}",
+                failure.error
+            )),
         }
     }
     output.result(&Report { service, to: chosen, outcome: Some(outcome) }, |_| text)?;

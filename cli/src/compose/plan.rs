@@ -2,6 +2,7 @@
 
 use serde::Serialize;
 use sustain_node::config::{DurabilityMode, ServiceSpec};
+use sustain_node::internal::appliance_probe;
 use sustain_node::operations::Failure;
 use sustain_proto::human::escaped;
 
@@ -58,12 +59,6 @@ pub(crate) struct Plan {
     warnings: Vec<String>,
 }
 
-fn describe_lan_port(published: &Published) -> String {
-    let address = if published.address.is_loopback() { "127.0.0.1:" } else { "" };
-    let protocol = if published.is_udp { "/udp" } else { "" };
-    format!("{address}{}{protocol}", published.port)
-}
-
 impl Plan {
     pub(crate) fn new(host: &Host, project: &Project, spec: &ServiceSpec) -> Result<Self, Failure> {
         let translation = &project.translation;
@@ -95,7 +90,7 @@ impl Plan {
             warnings: translation.warnings.clone(),
         };
         if project.network == Network::Lan {
-            plan.ports = translation.ports.iter().map(describe_lan_port).collect();
+            plan.ports = translation.ports.iter().map(Published::to_string).collect();
             plan.outbound = true;
         }
         plan.add_volumes(project);
@@ -106,6 +101,7 @@ impl Plan {
             plan.empty.clear();
         }
         plan.compare_demands();
+        plan.compare_ports(project, spec);
         Ok(plan)
     }
 
@@ -146,6 +142,28 @@ impl Plan {
             Err(failure) => self.warnings.push(failure.error),
         }
         host.check_interrupt()
+    }
+
+    /// Warns of forwards and probes that lead nowhere, as when they name a container's own port.
+    fn compare_ports(&mut self, project: &Project, spec: &ServiceSpec) {
+        let translation = &project.translation;
+        let services = translation.model.get("services").and_then(|services| services.as_object());
+        if services.is_some_and(|all| all.values().any(|service| service["network_mode"] == "host")) {
+            return;
+        }
+        let probed = spec
+            .service
+            .probe
+            .as_ref()
+            .and_then(|probe| probe.port)
+            .filter(|port| Some(*port) != appliance_probe().port);
+        for port in spec.service.forwards.iter().map(|forward| forward.guest_port).chain(probed) {
+            if !translation.ports.iter().any(|published| published.port == port && !published.is_udp) {
+                self.warnings.push(format!(
+                    "no container publishes guest port {port}; in `8080:80`, that port is 8080"
+                ));
+            }
+        }
     }
 
     fn compare_demands(&mut self) {

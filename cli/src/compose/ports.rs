@@ -31,6 +31,14 @@ pub(crate) struct Published {
     pub(super) is_udp: bool,
 }
 
+impl std::fmt::Display for Published {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let address = if self.address.is_loopback() { "127.0.0.1:" } else { "" };
+        let protocol = if self.is_udp { "/udp" } else { "" };
+        write!(f, "{address}{}{protocol}", self.port)
+    }
+}
+
 impl Published {
     fn is_forwarded(&self, spec: &ServiceSpec) -> bool {
         if self.is_udp {
@@ -53,6 +61,7 @@ pub(crate) fn adapt_forwards(spec: &mut ServiceSpec, old: &[Published], new: &[P
         return;
     }
     let has_changed = |port: &&Published| port.among(old) != port.among(new);
+    let main_port = spec.service.forwards.first().map(|forward| forward.guest_port);
     for gone in old.iter().filter(has_changed) {
         if gone.is_udp {
             spec.options.udp_forwards.retain(|forward| forward.guest_port != gone.port);
@@ -69,6 +78,10 @@ pub(crate) fn adapt_forwards(spec: &mut ServiceSpec, old: &[Published], new: &[P
             spec.service.forwards.push(ForwardConfig { listen, guest_port: port, refusal: None });
         }
     }
+    // The probe uses the first forward.
+    if let Some(position) = spec.service.forwards.iter().position(|it| Some(it.guest_port) == main_port) {
+        spec.service.forwards[..=position].rotate_right(1);
+    }
     let is_withdrawn = |port: NonZeroU16| {
         old.iter().any(|it| it.port == port) && spec.service.forwards.iter().all(|it| it.guest_port != port)
     };
@@ -76,7 +89,7 @@ pub(crate) fn adapt_forwards(spec: &mut ServiceSpec, old: &[Published], new: &[P
 }
 
 /// The forwards that a version had when it was updated, with the operator's choices.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SavedForwards {
     ports: Vec<Published>,
     tcp: Vec<ForwardConfig>,
@@ -94,14 +107,16 @@ impl SavedForwards {
         }
     }
 
-    /// Like [`adapt_forwards`], but the changed ports get the saved forwards if those belong to `new`.
-    pub(crate) fn restore(&self, spec: &mut ServiceSpec, old: &[Published], new: &[Published]) {
-        if self.ports != new {
-            return adapt_forwards(spec, old, new);
-        }
+    /// Whether these are the forwards of a version that publishes these ports.
+    pub(crate) fn belong_to(&self, ports: &[Published]) -> bool {
+        self.ports == ports
+    }
+
+    /// Restores the forwards of the ports that `old` publishes differently from the saved version.
+    pub(crate) fn restore(&self, spec: &mut ServiceSpec, old: &[Published]) {
         let has_changed = |port: NonZeroU16, is_udp: bool| {
             let port = Published { address: Ipv4Addr::UNSPECIFIED.into(), port, is_udp };
-            port.among(old) != port.among(new)
+            port.among(old) != port.among(&self.ports)
         };
         put_back(&mut spec.service.forwards, &self.tcp, |forward| has_changed(forward.guest_port, false));
         put_back(&mut spec.options.udp_forwards, &self.udp, |forward| has_changed(forward.guest_port, true));
@@ -136,11 +151,9 @@ mod tests {
         let mut updated = before.clone();
         adapt_forwards(&mut updated, &old, &new);
         let saved = SavedForwards::of(&before, &old);
-        let mut spec = updated.clone();
-        saved.restore(&mut spec, &new, &old);
-        assert_eq!(spec, before);
-        saved.restore(&mut spec, &old, &new);
-        assert_eq!(spec, updated);
+        saved.restore(&mut updated, &new);
+        assert_eq!(updated, before);
+        assert!(saved.belong_to(&old) && !saved.belong_to(&new));
     }
 
     #[test]

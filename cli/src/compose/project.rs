@@ -144,7 +144,7 @@ impl Reader<'_> {
         warnings.dedup();
         for file in sources.omitted_files()? {
             warnings.push(format!(
-                "{} is left out, although `docker compose up` reads it; so does `--compose {}`",
+                "{} is left out, although `docker compose up` reads it; `--compose {}` includes it",
                 file.display(),
                 sources.directory.display()
             ));

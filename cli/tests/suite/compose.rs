@@ -126,6 +126,7 @@ fn update_and_roll_back(bed: &Bed) {
     let printed = bed.run(&format!("rollback app --yes --to {}", report["pinned"].as_str().unwrap()));
     assert!(printed.contains(":9000") && !printed.contains(&format!(":{NEW_SITE}")), "{printed}");
     assert_eq!(get(bed, 9000, "/new"), "copied\n");
+    bed.until("the restored agent", || output(&mut bed.snapctl(0, "exec app -- true")).ok());
 }
 
 #[test]

@@ -48,6 +48,16 @@ impl Held {
     /// Returns whether the frame may leave at once. Otherwise it is queued with a ticket, or dropped if there is no
     /// room. `forwarded` lists the guest's forwarded ports.
     pub(super) fn admit(&mut self, frame: &[u8], forwarded: &[u16], ticket: impl FnOnce() -> u64) -> bool {
+        let is_exempt = self.observe(frame, forwarded);
+        if !is_exempt && self.bytes + frame.len() + OVERHEAD_BYTES <= FIREWALL_HELD_BYTES_MAX {
+            self.bytes += frame.len() + OVERHEAD_BYTES;
+            self.frames.push_back((ticket(), frame.to_vec()));
+        }
+        is_exempt
+    }
+
+    /// Remembers a connection that the frame opens, and returns whether the frame needs no ticket.
+    pub(super) fn observe(&mut self, frame: &[u8], forwarded: &[u16]) -> bool {
         match classify(frame) {
             Kind::Local => return true,
             Kind::Segment { from, to } => {
@@ -62,10 +72,6 @@ impl Held {
             }
             Kind::UnknownSegment => self.has_opened_unknown = true,
             Kind::Other => {}
-        }
-        if self.bytes + frame.len() + OVERHEAD_BYTES <= FIREWALL_HELD_BYTES_MAX {
-            self.bytes += frame.len() + OVERHEAD_BYTES;
-            self.frames.push_back((ticket(), frame.to_vec()));
         }
         false
     }

@@ -271,9 +271,11 @@ fn relay(
         let mut passes = |frame: &[u8]| {
             destinations.allow(frame, policy.reach, service)
                 && hold.is_none_or(|hold| {
-                    downloads.admit(hold.downloading_update(), frame)
-                        || held
-                            .admit(frame, &forwarded.lock(), || *ticket.get_or_insert_with(|| hold.ticket()))
+                    if downloads.admit(hold.downloading_update(), frame) {
+                        held.observe(frame, &[]);
+                        return true;
+                    }
+                    held.admit(frame, &forwarded.lock(), || *ticket.get_or_insert_with(|| hold.ticket()))
                 })
         };
         match attached {

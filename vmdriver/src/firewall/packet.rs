@@ -138,7 +138,7 @@ pub(super) struct Flow {
 /// What a frame does, wherever it goes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
-    /// ARP, neighbour discovery, or a request to a DHCP or DNS server.
+    /// ARP, neighbour discovery, or a request to a DHCP, DNS or NTP server.
     Lookup,
     Opening(Flow),
     Segment {
@@ -153,7 +153,9 @@ pub(super) fn purpose(frame: &[u8]) -> Purpose {
     match ip(frame) {
         None if is_arp(frame) => Purpose::Lookup,
         Some(packet) if packet.is_configuration() => Purpose::Lookup,
-        Some(Packet { protocol: UDP, payload: [_, _, 0, 53 | 67, ..], .. }) => Purpose::Lookup,
+        // These are the answers of a DNS or DHCP server in the guest, whatever port its client has.
+        Some(Packet { protocol: UDP, payload: [0, 53 | 67, ..], .. }) => Purpose::Datagram,
+        Some(Packet { protocol: UDP, payload: [_, _, 0, 53 | 67 | 123, ..], .. }) => Purpose::Lookup,
         Some(Packet { protocol: UDP, .. }) => Purpose::Datagram,
         Some(Packet { to, protocol: TCP, payload }) => {
             let Some(header) = payload.first_chunk::<14>() else { return Purpose::Other };

@@ -14,7 +14,7 @@ use sustain_proto::human::escaped;
 use crate::commands::exec::variable;
 use crate::compose::appliance::Appliance;
 use crate::compose::builder::Builder;
-use crate::compose::host::Host;
+use crate::compose::host::{Host, cannot};
 use crate::compose::plan::Plan;
 use crate::compose::ports::{Network, adapt_forwards};
 use crate::compose::project::{Project, Reader, Record};
@@ -134,6 +134,9 @@ impl ApplicationArgs {
         verdict: Result<(), Failure>,
     ) -> Result<(), Failure> {
         if self.dry_run && verdict.is_ok() {
+            for archive in &self.archives {
+                archive.metadata().map_err(cannot("read", archive))?;
+            }
             return plan.report(host);
         }
         plan.announce(host);

@@ -49,9 +49,18 @@ pub(crate) fn restore_forwards(
     else {
         return Ok(String::new());
     };
-    let saved: SavedForwards = read(restored, FORWARDS_FILE, selection, output)?.unwrap_or_default();
+    let saved_in = |snapshot| read::<SavedForwards>(snapshot, FORWARDS_FILE, selection, output);
+    let candidates = [saved_in(restored)?, saved_in(left)?];
+    // Without a record, a forward for each published port could open one that the operator had closed.
+    let Some(saved) = candidates.iter().flatten().find(|saved| saved.belong_to(&ports)) else {
+        let ports = Vec::from_iter(ports.iter().map(ToString::to_string)).join(", ");
+        return Err(Failure::new(
+            exit::NOT_FOUND,
+            format!("the restored version publishes other ports: [{ports}]"),
+        ));
+    };
     let mut spec = old.clone();
-    saved.restore(&mut spec, &left_ports, &ports);
+    saved.restore(&mut spec, &left_ports);
     if spec == old {
         return Ok(String::new());
     }

@@ -203,10 +203,13 @@ impl<'a> Update<'a> {
             may_download: self.args.allow_downloads,
             skips_probe: new.as_ref().is_some_and(|new| probed_port(new) != probed_port(&old)),
         };
+        if call.skips_probe {
+            host.output.message("warning: the probe moves to another port, and does not judge this update");
+        }
         let mut stagings = 0;
         loop {
             self.stager.insist(|| self.stager.stage(&self.revision))?;
-            if new.is_some() {
+            if self.old_ports != self.new_ports && Network::of(&old) == Network::Gateway {
                 self.stager
                     .insist(|| self.stager.save_forwards(&SavedForwards::of(&old, &self.old_ports)))?;
             }

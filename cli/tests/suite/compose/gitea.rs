@@ -94,7 +94,11 @@ fn guest_with_gitea_survives_the_nemesis() {
         assert_has(&printed, &format!("the address {GUEST}"));
         assert_eq!(describe(&bed), original);
         resolve_by_multicast(&bed);
-        TcpStream::connect_timeout(&(GUEST, 5432).into(), Duration::from_secs(10)).unwrap_err();
+        output(&mut client(&bed, &format!("ip route add 172.29.224.0/19 via {GUEST}"))).unwrap();
+        let container = bed.run("exec git -c db -- grep ^172 /etc/hosts");
+        for address in [GUEST, container.split_whitespace().next().unwrap().parse().unwrap()] {
+            TcpStream::connect_timeout(&(address, 5432).into(), Duration::from_secs(10)).unwrap_err();
+        }
         for words in ["containers: db (healthy), gitea (healthy), mdns (running)", "git is safe"] {
             bed.until(words, || bed.run("status").contains(words).then_some(()));
         }

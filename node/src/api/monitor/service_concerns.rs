@@ -75,6 +75,11 @@ pub(super) fn application(vitals: &Sample, Primary { name, conditions, .. }: &Pr
             all.push(docker(Impact::Impairment, "Docker does not answer."))
         }
         Some(Docker::Absent) => all.push(docker(Impact::Outage, "Docker does not run.")),
+        Some(Docker::Unaddressed) => all.push(Concern::new(
+            Impact::Outage,
+            "The guest has no address on the LAN.",
+            "Check the DHCP server.",
+        )),
         Some(report @ Docker::Lists(containers)) => {
             for container in report.failing().take(LISTED_MAX) {
                 let what = format!("The container {}.", container.describe());

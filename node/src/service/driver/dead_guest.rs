@@ -12,6 +12,7 @@ use crate::logic::liveness::{Beginning, Judgement};
 use crate::logic::operation::{Goal, Shutdown};
 use crate::service::command::ProbeFailure;
 use crate::service::types::Symptom;
+use crate::service::vm::VmCommand;
 
 /// How long a dead guest has to begin a shutdown. Its kernel may still be able to write its cache.
 const SHUTDOWN_MS: u64 = 15_000;
@@ -38,6 +39,10 @@ impl Driver {
             failure.is_answer |= self.containers.docker().is_reported();
         }
         let judgement = prober.finished(&mut self.cx, &self.vm, term, &outcome);
+        if term.is_some() && !prober.has_passed() && self.containers.docker().containers().is_some() {
+            // Other containers may serve already, so snapshots must not wait for the probed one.
+            self.vm.send(VmCommand::Healthy);
+        }
         if term.is_none() && outcome.is_err() && self.machine.state().leading_term().is_some() {
             prober.probe_at_once();
         }

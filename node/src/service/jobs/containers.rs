@@ -64,7 +64,9 @@ impl ContainerWatch {
         self.due_ms = cx.now_ms() + INTERVAL_MS;
         let failing: Vec<String> =
             docker.failing().map(|it| format!("the container {}", it.describe())).collect();
-        if docker.containers().is_none() {
+        if docker == Docker::Unaddressed {
+            cx.show(Symptom::Containers, "the guest has no address on the LAN".to_owned());
+        } else if docker.containers().is_none() {
             // This happens at every boot, so it is not logged.
             cx.show(Symptom::Containers, "Docker does not answer".to_owned());
         } else if failing.is_empty() {
@@ -95,6 +97,11 @@ async fn read(stream: impl AsyncRead + Unpin) -> Option<Docker> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn containers_without_an_address_do_not_count_as_serving() {
+        assert_eq!(read(&b"working\n[]\nunaddressed\n"[..]).await, Some(Docker::Unaddressed));
+    }
 
     #[tokio::test]
     async fn a_truncated_or_endless_report_is_no_answer() {

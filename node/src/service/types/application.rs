@@ -60,6 +60,8 @@ pub(crate) enum Docker {
     Slow,
     /// The guest reports that Docker does not run.
     Absent,
+    /// Docker runs, but the guest has no address on its LAN.
+    Unaddressed,
     Lists(Vec<Container>),
 }
 
@@ -69,6 +71,7 @@ impl Docker {
     pub(crate) fn parse(report: &str) -> Self {
         let mut lines = report.lines().skip(1);
         match serde_json::from_str::<Option<Vec<Container>>>(lines.next().unwrap_or_default()) {
+            Ok(Some(_)) if lines.next() == Some("unaddressed") => Self::Unaddressed,
             Ok(Some(all)) => {
                 let clean = |it: &Container| Container { name: plain(&it.name), state: plain(&it.state) };
                 Self::Lists(all.iter().map(clean).collect())

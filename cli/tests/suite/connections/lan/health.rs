@@ -1,7 +1,7 @@
 //! Probes, idleness and updates of a guest on the LAN.
 
 use std::io::{ErrorKind, Write};
-use std::net::{TcpListener, UdpSocket};
+use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -65,8 +65,9 @@ fn guest_on_the_lan_is_probed_and_updated_and_not_idle_with_clients() {
         update_with_download(&service);
         service.move_to(1);
         expect_verdict(&service, 2, "safe", "runs on node-2");
-        service.shell("(sleep 10; killall qemu-ga) </dev/null >/dev/null 2>&1 &");
-        expect_verdict(&service, 1, "at-risk", "no agent");
+        service.shell("nc -l -p 9001 -e killall qemu-ga </dev/null >/dev/null 2>&1 &");
+        service.until("the end of the agent", || TcpStream::connect((GUEST, 9001)).ok());
+        expect_verdict(&service, 1, "at-risk", "fails its probe on node-2, but it still answers");
         service.expect("the echo without an agent", echo.exchange(b"alive"));
     });
 }

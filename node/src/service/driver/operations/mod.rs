@@ -367,7 +367,9 @@ impl Driver {
         self.route_by_power();
         match (next, &self.operations.current) {
             (Some(Next::Apply(update)), Some(current)) => {
-                let prober = self.prober.as_ref().filter(|_| !update.skips_probe);
+                // A probe that the old version fails says nothing about the new one.
+                let is_failing = self.cx.problems.first_of(&[Symptom::Probe, Symptom::Unhealthy]).is_some();
+                let prober = self.prober.as_ref().filter(|_| !update.skips_probe && !is_failing);
                 let probe = prober.and_then(|prober| prober.for_update(self.local.ports.as_ref()?));
                 self.operations.trial = Trial::Open(Some(apply::start(&self.cx, current.id, update, probe)));
             }
