@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 use sustain_testkit::process::output;
 
-use super::bed::Bed;
+use super::bed::{Bed, TIMEOUT};
 use super::{Running, assert_has};
 use crate::connections::lan::{GUEST, LAN, ROUTER, become_router};
 use crate::synchronous::availability::in_namespaces;
@@ -31,7 +31,8 @@ fn client(bed: &Bed, script: &str) -> Command {
 }
 
 fn describe(bed: &Bed) -> String {
-    bed.until("Gitea", || {
+    // The time covers a boot of the emulated guest and of its containers.
+    bed.cluster.wait_up_to(3 * TIMEOUT, "Gitea", || {
         std::thread::sleep(Duration::from_secs(2));
         output(&mut client(bed, "gitea/describe http://$GITEA")).ok()
     })
@@ -112,7 +113,7 @@ fn guest_with_gitea_survives_the_nemesis() {
         resolve_by_multicast(&bed);
         bed.until("safety", || bed.run("status").contains("git is safe").then_some(()));
 
-        bed.run("service stop git --yes");
+        bed.run("service stop git --yes --timeout 10m");
         for volume in ["database", "repositories"] {
             bed.run(&format!("cp --keep-owners git:/data/docker/volumes/git_{volume}/_data new/{volume}"));
         }
