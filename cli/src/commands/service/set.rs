@@ -426,7 +426,7 @@ mod tests {
         let expected = "name = 'a'\nfirst-server = 'a'\nhold = '1s'\nelection = 'newest'\nlost-after = '2s'
             rebase-delta-percent = 3\nrebase-dead-percent = 4\nvm = { memory = '1GiB', disk = 'd' }
             forwards = [{ listen = '0.0.0.0:25', guest-port = 25, refusal = 'later' }]
-            merge = { helper = '/m', timeout = '10s' }
+            merge = { helper = '/m', timeout = '10s' }\nrebase-after = 200\nkeep-hourly = 24\nkeep-daily = 7
             probe = { banner = '220', port = 25, interval = '6s', timeout = '7s', failures = 8, start-timeout = '9s' }";
         assert_eq!(spec.service, toml::from_str(expected).unwrap());
     }
