@@ -8,7 +8,8 @@ use std::io;
 use std::net::TcpListener;
 
 use self::program::ProgramRelay;
-use super::{ChannelLink, Guest};
+use super::channel::ChannelLink;
+use super::handle::Guest;
 use crate::spec::PortForward;
 
 /// What serves the connections of a forward. Dropping it closes the port.

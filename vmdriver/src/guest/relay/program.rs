@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use crate::driver::{GuestAgent, GuestCommand, GuestProgram};
 use crate::error::GuestError;
-use crate::guest::Guest;
 use crate::guest::agent::Agent;
 use crate::guest::clock::Clock;
+use crate::guest::handle::Guest;
 use crate::limits::AGENT_ANSWER_TIMEOUT;
 
 const CONNECT: &str = include_str!("connect.sh");

@@ -5,7 +5,8 @@
 use std::io::{self, Write};
 use std::net::TcpListener;
 
-use crate::guest::{ChannelInput, ChannelLink, Guest};
+use crate::guest::channel::{ChannelInput, ChannelLink};
+use crate::guest::handle::Guest;
 
 const REPORT_BYTES_MAX: usize = 16 << 10;
 
