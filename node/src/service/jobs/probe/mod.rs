@@ -15,6 +15,7 @@ pub(super) use self::request::Request;
 use super::Context;
 use crate::clock::millis;
 use crate::config::ResolvedService;
+use crate::config::compose::STATUS_PORT;
 use crate::limits;
 use crate::logic::liveness::{Beginning, Judgement, Liveness, Reply};
 use crate::logic::{Machine, Role};
@@ -42,6 +43,8 @@ pub(crate) struct Prober {
     is_relayed: bool,
     guest_port: NonZeroU16,
     interval: Duration,
+    /// The longest time between the probes of a guest that has passed none yet.
+    boot_interval_ms: u64,
     timeout: Duration,
     failures: u32,
     start_timeout: Duration,
@@ -62,11 +65,18 @@ impl Prober {
         let config = service.probe.as_ref()?;
         let time = |time: crate::config::Duration| Duration::from_millis(time.as_millis());
         let request = Request::of(config, service);
+        // Probes that start programs in the guest would slow its boot if they followed each other at once.
+        let starts_programs = service.lan_mac.is_some() && config.port != Some(STATUS_PORT);
         Some(Self {
             is_relayed: request.is_command() && service.vm.is_some(),
             request,
             guest_port: service.probe_port()?,
             interval: time(config.interval),
+            boot_interval_ms: if starts_programs {
+                config.interval.as_millis()
+            } else {
+                limits::PROBE_FIRST_MS
+            },
             timeout: time(config.timeout),
             failures: config.failures,
             start_timeout: time(config.start_timeout),
@@ -235,7 +245,7 @@ impl Prober {
         if health.has_started() && !had_started {
             vm.send(VmCommand::Healthy);
         } else if !had_started && judgement != Judgement::Dead {
-            self.due_ms = self.due_ms.min(now_ms + limits::PROBE_FIRST_MS);
+            self.due_ms = self.due_ms.min(now_ms + self.boot_interval_ms);
         }
         match outcome {
             Ok(()) => cx.problems.clear(&PROBLEMS),
