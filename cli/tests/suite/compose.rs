@@ -11,8 +11,7 @@ mod writer;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::Write;
-use std::net::{IpAddr, TcpStream};
+use std::net::IpAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::Child;
 use std::time::{Duration, Instant};
@@ -345,13 +344,8 @@ fn broken_updates(bed: &mut Bed, _: &mut Value) {
     let pins =
         |bed: &Bed| bed.cluster.admin(bed.primary().into(), "/v1/pins").unwrap().as_array().unwrap().len();
     let before = pins(bed);
-    // This connection must outlast both updates, of which the second takes more than two minutes.
-    let entry = (Subnet::Ipv4.node(bed.standby()), WEBDIS);
-    let mut client = bed.outside.at(|| TcpStream::connect(entry)).unwrap();
-    client.set_read_timeout(Some(TIMEOUT)).unwrap();
-    client.write_all(b"GET /PING HTTP/1.0\r\n").unwrap();
     for (end, timeout, verdict) in
-        [("exit 3", "10m", "site keeps exiting"), ("sleep 999", "130s", "app-site-1: Up")]
+        [("exit 3", "10m", "site keeps exiting"), ("sleep 999", "70s", "app-site-1: Up")]
     {
         let site = format!("{{ restart: always, command: [sh, -c, 'echo a typo; {end}'] }}");
         fs::write(bed.path("more.yaml"), format!("services: {{ site: {site} }}")).unwrap();
@@ -361,8 +355,6 @@ fn broken_updates(bed: &mut Bed, _: &mut Value) {
         assert_has(&printed, "a typo");
     }
     assert_eq!(pins(bed), before);
-    client.write_all(b"\r\n").unwrap();
-    assert_has(&std::io::read_to_string(client).unwrap(), "PONG");
 }
 
 fn no_credential_is_saved(bed: &mut Bed, _: &mut Value) {

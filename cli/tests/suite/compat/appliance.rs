@@ -3,10 +3,12 @@
 //! The counter guest runs the release's own scripts and helper. `testdata/docker-double` takes the place of Docker.
 
 use std::fs;
-use std::io::{Read, Write};
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 use serde_json::{Value, json};
 use sustain_node::admin::services::upload;
@@ -18,6 +20,7 @@ use super::daemons::TIMEOUT;
 use super::surface::Surface;
 use crate::cluster::Cluster;
 use crate::support::{Bench, PROGRAM, guest, run_of};
+use crate::synchronous::post;
 use crate::upgrade::released_snapctl;
 
 const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
@@ -172,6 +175,34 @@ fn guest_with_a_released_appliance_is_updated_entered_and_monitored() {
         observe(&application).assert_includes(&release.record(LINES));
         copy_in(&application);
         update_without_a_registry(&application);
+    }
+}
+
+/// An entry node resets its connections after two minutes without a primary.
+#[test]
+#[ignore = "takes three minutes; make test-scenarios runs it"]
+fn guest_keeps_its_connections_through_a_long_update() {
+    let release = Release::matching(|it| it.appliance >= 1).into_iter().next().unwrap();
+    let application = Application::start(PROGRAM.as_ref(), &release);
+    let cluster = &application.cluster;
+    application.run("service set app --forward 7007:7");
+    // While this file exists, the appliance asks for its update to be run again.
+    application.run("exec app -- touch /run/rebooting");
+    let echo = |mut client: &TcpStream| -> std::io::Result<bool> {
+        client.set_read_timeout(Some(TIMEOUT))?;
+        client.write_all(b"ping\n")?;
+        Ok(BufReader::new(client).lines().map_while(Result::ok).any(|line| line.ends_with("ping")))
+    };
+    let clients = [0, 1].map(|node| {
+        cluster.wait("the echo", || {
+            TcpStream::connect((cluster.address(node), 7007)).ok().filter(|it| echo(it).unwrap_or(false))
+        })
+    });
+    let call = json!({ "service": "app", "revision": 1, "timeout_ms": 130_000 });
+    let outcome = post(cluster, 0, "/v1/update", &call, Duration::from_secs(900))(cluster);
+    assert!(outcome["undone"].to_string().contains("did not become healthy within"), "{outcome}");
+    for client in &clients {
+        assert!(echo(client).unwrap(), "{}", cluster.logs());
     }
 }
 
