@@ -671,7 +671,7 @@ guest-db: setup-mail ## Build the database guest: a self-booting Debian disk wit
 	testdata/guest-db/build
 
 .PHONY: guest-bench
-guest-bench: setup-mail ## Build the benchmark guest: the database guest with Redis and Docker
+guest-bench: setup-mail ## Build the benchmark guest: the database guest with Redis, Node.js and Docker
 	dev/scripts/setup-packages fdisk:sfdisk
 	testdata/guest-bench/build
 

@@ -80,6 +80,9 @@ pub mod internal {
     pub use crate::driver::{KernelState, PortReader};
     pub use crate::firewall::lan::check_lan_interface;
     pub use crate::images::in_use::check_not_in_use;
+    pub use crate::qemu::is_exempt_from_landlock;
     pub use crate::spec::{DiskChange, plain_machine};
+    pub use crate::sys::confinement::{Confinement, Gap, Right, confinement_gaps, is_readable_when_confined};
+    pub use crate::sys::label::is_peer_unconfined;
     pub use crate::sys::test_switch::is_test_switch_on;
 }

@@ -25,6 +25,7 @@ use crate::driver::BlockSource;
 use crate::error::DiskError;
 use crate::limits::{CONTROL_TIMEOUT, DISK_BYTES_MAX, FREEZE_TIMEOUT, SOCKET_PATH_BYTES_MAX};
 use crate::spec::SharedHold;
+use crate::sys::label::Label;
 use crate::sys::socket_server::SocketServer;
 use crate::sys::stamp::Stamp;
 use crate::sys::unix_socket;
@@ -167,12 +168,14 @@ impl Disk {
                 return Err(DiskError::SocketPath { path: path.clone(), max: SOCKET_PATH_BYTES_MAX });
             }
         }
-        Self::create_sized(dir, Some(origin), 0, options, None)
+        Self::create_sized(dir, dir, Some(origin), 0, options, None)
     }
 
     /// Like [`Disk::create`], in a directory with any path. An image is extended to `bytes_min`, and without an
     /// origin the disk is blank.
+    /// The only confined processes that can use it are those of the VM in `vm_dir`.
     pub(crate) fn create_sized(
+        vm_dir: &Path,
         dir: &Path,
         origin: Option<DiskOrigin>,
         bytes_min: u64,
@@ -186,14 +189,16 @@ impl Disk {
         let kept = OwnedDir(dir.to_owned());
         let description = Description::new(bytes, kind, options.syncs);
         create_files(dir, image.as_ref().map(|(path, _)| path.as_path()), &description).map_err(failed)?;
+        let label = Label::of_directory(vm_dir).map_err(failed)?;
         let listener = unix_socket::bind(&socket).map_err(failed)?;
-        let blocks = source.clone().map(|source| Server::start(&dir.join(BLOCK_SOCKET), source));
+        let blocks = source.clone().map(|source| Server::start(&dir.join(BLOCK_SOCKET), label, source));
         let blocks = blocks.transpose().map_err(failed)?;
-        let hold = hold.map(|hold| super::hold::serve(dir, hold)).transpose().map_err(failed)?;
+        let hold = hold.map(|hold| super::hold::serve(dir, label, hold)).transpose().map_err(failed)?;
         let mut command_line = options.server.clone();
         command_line.push(dir.into());
-        let supervisor = Supervisor::start(Plan { command_line, listener, dir: dir.to_owned() })
-            .map_err(|source| DiskError::Start { source })?;
+        let image_path = image.as_ref().map(|(path, _)| path.clone());
+        let plan = Plan { command_line, listener, dir: dir.to_owned(), image: image_path, label };
+        let supervisor = Supervisor::start(plan).map_err(|source| DiskError::Start { source })?;
         // A restored disk starts with no changes relative to its snapshot.
         let uncommitted = source.is_some().then(Vec::new);
         Ok(Self {

@@ -12,6 +12,7 @@ use parking_lot::{FairMutex, Mutex};
 
 use crate::limits::{DISK_BLOCK_BYTES, NBD_REQUEST_BYTES_MAX};
 use crate::spec::{DiskChange, OutputHold, SharedHold};
+use crate::sys::label::Label;
 use crate::sys::socket_server::SocketServer;
 use crate::sys::unix_socket;
 
@@ -23,9 +24,9 @@ const ADMIT_ZEROS: u8 = 2;
 const REQUEST_BYTES_MAX: u8 = 3;
 
 /// Serves a hold in a disk's directory. It must be called before the disk server starts.
-pub(crate) fn serve(dir: &Path, hold: SharedHold) -> io::Result<SocketServer> {
+pub(crate) fn serve(dir: &Path, label: Label, hold: SharedHold) -> io::Result<SocketServer> {
     let serve = move |stream: UnixStream, _: &AtomicBool| answer(stream, &*hold.0);
-    SocketServer::start(&dir.join(SOCKET), "disk-hold", Arc::new(serve))
+    SocketServer::start(&dir.join(SOCKET), "disk-hold", label, Arc::new(serve))
 }
 
 /// Answers requests until the disk server closes the connection.

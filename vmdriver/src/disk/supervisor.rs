@@ -6,10 +6,11 @@
 //! The supervisor owns the NBD listener, so clients queue there while no server is running.
 
 use std::ffi::OsString;
+use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -19,8 +20,10 @@ use parking_lot::{Condvar, Mutex};
 use super::control::message::{CONTROL_VERSION, Reply, Request};
 use super::control::socket::{receive, send};
 use crate::limits::{CONTROL_TIMEOUT, RESTART_PAUSE_MAX, RESTART_PAUSE_MIN, RESTART_SETTLED};
+use crate::sys::confinement::{Confinement, Right};
 use crate::sys::console::ConsoleFile;
-use crate::sys::host::running_version_of;
+use crate::sys::host::is_replaced_executable;
+use crate::sys::label::Label;
 use crate::sys::process::{Launch, Process};
 
 /// Keeps a disk server running until dropped.
@@ -59,8 +62,32 @@ struct State {
 pub(crate) struct Plan {
     pub(crate) command_line: Vec<OsString>,
     pub(crate) listener: UnixListener,
-    /// The directory for its log.
+    /// The directory of the disk, and of the server's log.
     pub(crate) dir: PathBuf,
+    /// The image below the layers, if there is one.
+    pub(crate) image: Option<PathBuf>,
+    pub(crate) label: Label,
+}
+
+impl Plan {
+    /// The command line and the confinement of the next server.
+    fn confined(&self) -> io::Result<(Vec<OsString>, Confinement)> {
+        let mut command_line = self.command_line.clone();
+        let program = command_line.first_mut().ok_or(io::ErrorKind::InvalidInput)?;
+        let mut confinement = Confinement::of_program(&program);
+        confinement.label = self.label;
+        confinement.allow(&self.dir, Right::Own);
+        // The server must have the running version, and not the one that an upgrade has installed.
+        if is_replaced_executable(program) {
+            *program = confinement.pass(File::open("/proc/self/exe")?, Right::Read).into();
+        }
+        // A launcher such as `nice` has the server's program among its arguments.
+        let named = self.command_line.iter().map(Path::new).filter(|path| path.is_file());
+        for path in named.chain(self.image.as_deref()) {
+            confinement.allow(path, Right::Read);
+        }
+        Ok((command_line, confinement))
+    }
 }
 
 impl Supervisor {
@@ -191,10 +218,7 @@ impl Running {
     fn start(plan: &Plan, shared: &Shared) -> io::Result<Self> {
         let _starting = shared.starting.lock();
         let (ours, theirs) = UnixStream::pair()?;
-        let mut command_line = plan.command_line.clone();
-        if let Some(program) = command_line.first_mut() {
-            *program = running_version_of(program);
-        }
+        let (command_line, confinement) = plan.confined()?;
         let launch = Launch {
             command_line,
             stdin: OwnedFd::from(plan.listener.try_clone()?),
@@ -202,7 +226,7 @@ impl Running {
             // Each server starts a new log. The exit report contains the end of the previous one.
             console: ConsoleFile::create(&plan.dir).ok(),
         };
-        let process = Process::start(launch)?;
+        let process = Process::start_confined(launch, confinement)?;
         ours.set_read_timeout(Some(CONTROL_TIMEOUT))?;
         ours.set_write_timeout(Some(CONTROL_TIMEOUT))?;
         let mut requests = vec![Request::Hello { version: CONTROL_VERSION }];

@@ -11,6 +11,7 @@ use super::scratch::Budget;
 use crate::disk::image::convert::WATCH_INTERVAL;
 use crate::disk::image::kind::FileKind;
 use crate::limits::CONVERT_SILENCE_MAX;
+use crate::sys::confinement::Confinement;
 use crate::sys::process::{Launch, Process};
 
 /// The exit code of `env` for a missing program.
@@ -44,7 +45,8 @@ impl<'a> Decompressor<'a> {
         let (output, theirs) = UnixStream::pair()?;
         output.set_read_timeout(Some(WATCH_INTERVAL))?;
         let stdin = input.try_clone()?.into();
-        let process = Process::start(Launch { command_line, stdin, stdout: theirs.into(), console: None })?;
+        let launch = Launch { command_line, stdin, stdout: theirs.into(), console: None };
+        let process = Process::start_confined(launch, Confinement::of_program(compression.name()))?;
         Ok(Self { process, output, input, compression, budget })
     }
 

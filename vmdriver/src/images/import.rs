@@ -289,7 +289,7 @@ fn converted(
     // A conversion reads the missing end of these formats as zeros.
     if matches!(driver, "qcow2" | "vmdk") {
         let line = limited_qemu_img(CONVERT_SILENCE_MAX, &["check", "-q", "--force-share"], driver);
-        let exit = run_watched(line, image, &mut watch).map_err(|error| budget.failed(error))?;
+        let exit = run_watched(line, image, None, &mut watch).map_err(|error| budget.failed(error))?;
         if !matches!(exit.code, Some(0 | CHECK_FOUND_LEAKS)) {
             // A truncated image gives a line for each missing cluster.
             let report = exit.to_string();

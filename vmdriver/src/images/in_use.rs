@@ -63,7 +63,7 @@ mod tests {
             stdout: theirs.into(),
             console: None,
         };
-        let qemu = Process::start_in(launch, Some(dir.path().to_owned())).unwrap();
+        let qemu = Process::start_in(launch, Some(dir.path().to_owned()), None).unwrap();
         let _qmp = Client::connect(ours, QEMU_START_TIMEOUT).unwrap();
         let name = Path::new("disk.raw");
         let error = check_not_in_use(&written, name).unwrap_err();

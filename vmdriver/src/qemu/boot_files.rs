@@ -22,7 +22,7 @@ use crate::limits::{BOOT_FILE_BYTES_MAX, FLASH_BYTES_MAX, ISO_BYTES_MAX};
 use crate::memory::precopy::offer;
 
 /// The files' directory, inside the VM's.
-const BOOT_DIR: &str = "boot";
+pub(super) const BOOT_DIR: &str = "boot";
 
 /// The role of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -147,7 +147,8 @@ impl BootFiles {
     ) -> Result<(), DiskError> {
         self.remove(BootFile::Iso);
         let origin = DiskOrigin::Blocks(Arc::clone(&source));
-        let disk = Disk::create_sized(&self.path(BootFile::Iso), Some(origin), 0, options, None)?;
+        let disk =
+            Disk::create_sized(&self.run_dir, &self.path(BootFile::Iso), Some(origin), 0, options, None)?;
         self.served_iso = Some((disk, BlockRegion(source)));
         self.files.insert(BootFile::Iso);
         Ok(())

@@ -44,6 +44,10 @@ const CARD_ADDRESS: &str = "52:54:00:12:34:56";
 pub(crate) struct QemuFeatures {
     /// The PC firmware.
     pub(crate) firmware: PathBuf,
+    /// The directories in which it looks for firmware and other data.
+    pub(crate) data_dirs: Vec<PathBuf>,
+    /// Whether it runs under Landlock. An installation or a wrapper that needs unusual files does not.
+    pub(crate) tolerates_landlock: bool,
     /// Whether it was built with its seccomp sandbox.
     pub(crate) sandbox: bool,
     /// Whether it can safely emulate several CPUs at the same time.
@@ -335,6 +339,8 @@ mod tests {
     fn qemu() -> QemuFeatures {
         QemuFeatures {
             firmware: "/share/bi\"os,256k.bin".into(),
+            data_dirs: Vec::new(),
+            tolerates_landlock: true,
             sandbox: true,
             has_parallel_emulation: false,
         }

@@ -19,7 +19,7 @@ use crate::memory::precopy;
 use crate::spec::MachineSpec;
 
 /// The disk's directory, inside the VM's.
-const DISK_DIR: &str = "disk";
+pub(super) const DISK_DIR: &str = "disk";
 /// The directory for converted images.
 const IMAGES: &str = "images";
 
@@ -72,7 +72,7 @@ fn create(
     run_dir: &Path,
     options: &DiskOptions,
 ) -> Result<Disk, StartError> {
-    Disk::create_sized(&run_dir.join(DISK_DIR), origin, bytes_min, options, spec.hold.clone())
+    Disk::create_sized(run_dir, &run_dir.join(DISK_DIR), origin, bytes_min, options, spec.hold.clone())
         .map_err(|source| StartError::Disk { source })
 }
 

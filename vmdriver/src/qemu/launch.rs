@@ -71,13 +71,15 @@ impl Launched {
         tracing::debug!(command_line = ?line, "starting QEMU");
         let preload = (plan.qemu.tracking == TrackingReport::Kernel).then(|| Preload::new(&memory));
         let preload = preload.and_then(|created| created.map_err(|obstacle| obstacle.warn_once()).ok());
+        let mut confinement = plan.confinement().map_err(spawn_failed)?;
         if let Some(preload) = &preload {
-            line = preload.wrap(line);
+            line = preload.wrap(line, &mut confinement).map_err(spawn_failed)?;
         }
         let stdin = memory.try_clone().map_err(spawn_failed)?.into();
         let console = Some(chassis.log.clone());
         let launch = Launch { command_line: line, stdin, stdout: theirs.into(), console };
-        let process = Process::start_in(launch, Some(plan.run_dir.clone())).map_err(spawn_failed)?;
+        let process =
+            Process::start_in(launch, Some(plan.run_dir.clone()), Some(confinement)).map_err(spawn_failed)?;
         Ok(Self { process, control, preload, origin, memory })
     }
 

@@ -36,6 +36,7 @@ mod target;
 mod vm;
 
 pub use driver::QemuDriver;
+pub use probe::features::is_exempt_from_landlock;
 pub use probe::kvm::{KvmState, kvm_state};
 pub use probe::ovmf::{Ovmf, find_ovmf};
 

@@ -1,12 +1,15 @@
 //! Decides how a VM runs on this host, and checks that it can.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
+use rustix::thread::CapabilitySet;
 
-use super::boot_files::BootFile;
+use super::boot_files::{BOOT_DIR, BootFile};
 use super::command_line::{Blueprint, QemuFeatures};
+use super::disk::DISK_DIR;
 use super::probe::kvm::{KvmState, kvm_state};
 use super::probe::{self, features, host, ovmf};
 use crate::disk::DiskOptions;
@@ -15,6 +18,8 @@ use crate::error::CheckError;
 use crate::firewall::Policy;
 use crate::limits;
 use crate::spec::{Accel, CPU_DEFAULT, Firmware, MachineSpec};
+use crate::sys::confinement::{Confinement, Right};
+use crate::sys::label::Label;
 
 /// Options of a driver.
 #[derive(Debug, Clone, Default)]
@@ -71,7 +76,9 @@ impl Qemu {
             _ if wanted == Accel::Kvm => Err(CheckError::NoKvm),
             state => {
                 if WARNED.lock().insert(self.path.clone()) {
-                    tracing::warn!("VMs are emulated, which is many times slower: {state}");
+                    tracing::warn!(
+                        "VMs are emulated, which is many times slower and isolates them less: {state}"
+                    );
                 }
                 Ok(Accel::Tcg)
             }
@@ -128,5 +135,30 @@ impl Plan {
             }
         }
         Ok(Self { qemu, blueprint, policy, run_dir: run_dir.to_owned() })
+    }
+
+    /// What this VM's QEMU may reach. It can create no file, and gets to its disk only through the disk server.
+    pub(crate) fn confinement(&self) -> io::Result<Confinement> {
+        let vm = &self.blueprint.spec.vm;
+        let mut confinement = features::confinement(&self.qemu.path, &self.qemu.features);
+        confinement.label = Label::of_directory(&self.run_dir)?;
+        confinement.allow("/dev/kvm", Right::Write);
+        confinement.allow(self.run_dir.join(DISK_DIR), Right::Connect);
+        confinement.allow(self.run_dir.join(BOOT_DIR), Right::Connect);
+        confinement.allow(self.run_dir.join(BOOT_DIR), Right::Read);
+        confinement.allow(self.run_dir.join(BootFile::Variables.path()), Right::Write);
+        if self.blueprint.carried.is_none() {
+            for path in vm.kernel.iter().chain(&vm.initramfs) {
+                confinement.allow(path, Right::Read);
+            }
+        }
+        if vm.outbound {
+            confinement.allow_network();
+        }
+        // A node opens its services' ports itself, but another user of this library may leave that to QEMU.
+        if vm.forwards.iter().any(|forward| (1..1_024).contains(&forward.host.port())) {
+            confinement.kept |= CapabilitySet::NET_BIND_SERVICE;
+        }
+        Ok(confinement)
     }
 }

@@ -1,6 +1,6 @@
 //! Queries about the host: executables and free memory.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsStr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::{fs, io};
@@ -27,12 +27,9 @@ fn parse_available(text: &str) -> Option<u64> {
     rest.trim().strip_suffix(" kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
 }
 
-/// The path under which a child can run `program`. If that is this process's executable, and an upgrade has replaced
-/// the file, it is the running version and not the new one.
-pub(crate) fn running_version_of(program: &OsStr) -> OsString {
-    let link = format!("/proc/{}/exe", std::process::id());
-    let is_replaced = std::fs::read_link(&link).is_ok_and(|own| is_deleted_version(own.as_os_str(), program));
-    if is_replaced { link.into() } else { program.to_owned() }
+/// Whether `program` is this process's executable, and an upgrade has replaced its file.
+pub(crate) fn is_replaced_executable(program: &OsStr) -> bool {
+    fs::read_link("/proc/self/exe").is_ok_and(|own| is_deleted_version(own.as_os_str(), program))
 }
 
 /// Whether the target of a link in `/proc` is a deleted file that had this path. The path may itself have been read
@@ -49,7 +46,7 @@ mod tests {
     #[test]
     fn only_a_replaced_executable_is_run_through_proc() {
         let own = std::env::current_exe().unwrap();
-        assert_eq!(running_version_of(own.as_os_str()), own);
+        assert!(!is_replaced_executable(own.as_os_str()));
         let deleted = OsStr::new("/bin/snapctl (deleted)");
         assert!(is_deleted_version(deleted, "/bin/snapctl".as_ref()) && is_deleted_version(deleted, deleted));
         assert!(!is_deleted_version(deleted, "/bin/other".as_ref()));

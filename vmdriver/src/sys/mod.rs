@@ -1,8 +1,10 @@
 //! Operating system support: child processes and their output, anonymous files, timeouts and host resources.
 
 mod cgroup;
+pub(crate) mod confinement;
 pub(crate) mod console;
 pub(crate) mod host;
+pub(crate) mod label;
 pub(crate) mod lines;
 pub(crate) mod memory_file;
 pub(crate) mod process;

@@ -5,7 +5,8 @@
 //! ```
 //! The kernel sends the death signal when the *thread* that started the child exits, so each child has a dedicated
 //! thread that waits for it. A second thread copies its output to the log. `setpriv`, `sh` and `env` each exec the
-//! next program, so there is a single process id. Only the three standard descriptors are passed on.
+//! next program, so there is a single process id. Only the three standard descriptors are passed on, and those that
+//! a [`Confinement`] names.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -27,6 +28,7 @@ use rustix::process::{
     Pid, PidfdFlags, Signal, WaitId, WaitIdOptions, kill_process_group, pidfd_open, pidfd_send_signal, waitid,
 };
 
+use super::confinement::Confinement;
 use super::console::{ConsoleFile, Tail, pump};
 use super::memory_file;
 use crate::error::ExitReport;
@@ -79,11 +81,20 @@ impl Process {
     /// # Errors
     /// If a thread or process cannot be created, or `setpriv` is missing.
     pub(crate) fn start(launch: Launch) -> io::Result<Self> {
-        Self::start_in(launch, None)
+        Self::start_in(launch, None, None)
     }
 
-    /// Like [`Process::start`], with this working directory.
-    pub(crate) fn start_in(launch: Launch, dir: Option<PathBuf>) -> io::Result<Self> {
+    /// Starts a process that reaches only what its confinement allows.
+    pub(crate) fn start_confined(launch: Launch, confinement: Confinement) -> io::Result<Self> {
+        Self::start_in(launch, None, Some(confinement))
+    }
+
+    /// Starts a process with an optional working directory and an optional confinement.
+    pub(crate) fn start_in(
+        launch: Launch,
+        dir: Option<PathBuf>,
+        confinement: Option<Confinement>,
+    ) -> io::Result<Self> {
         let exit = Arc::new(Exit::default());
         let tail = Tail::default();
         let (started, result) = mpsc::sync_channel(1);
@@ -91,7 +102,7 @@ impl Process {
         let command_line = launch.command_line;
         let (stdin, stdout) = (launch.stdin, launch.stdout);
         let thread = std::thread::Builder::new().name("vm-supervisor".into()).spawn(move || {
-            let spawned = spawn(&command_line, dir, stdin, stdout);
+            let spawned = spawn(&command_line, dir, confinement, stdin, stdout);
             supervisor.run(spawned, &started);
         })?;
         let (pid, descriptor) =
@@ -171,6 +182,7 @@ pub(crate) fn command_for_env(command_line: &[OsString]) -> Vec<OsString> {
 fn spawn(
     command_line: &[OsString],
     dir: Option<PathBuf>,
+    confinement: Option<Confinement>,
     stdin: OwnedFd,
     stdout: OwnedFd,
 ) -> io::Result<Child> {
@@ -181,6 +193,9 @@ fn spawn(
     command.process_group(0);
     if let Some(dir) = dir {
         command.current_dir(dir);
+    }
+    if let Some(confinement) = confinement {
+        confinement.apply(&mut command)?;
     }
     command.stdin(stdin).stdout(stdout).stderr(Stdio::piped());
     command.spawn().map_err(|error| match error.kind() {
@@ -309,13 +324,14 @@ fn pid_of(child: &Child) -> io::Result<Pid> {
 /// # Errors
 /// If it cannot be started, times out or fails.
 pub(crate) fn run_for_output(command_line: &[OsString], timeout: Duration) -> io::Result<String> {
-    run_with_input(command_line, File::open("/dev/null")?, timeout)
+    run_with_input(command_line, File::open("/dev/null")?, None, timeout)
 }
 
-/// Like [`run_for_output`], with the given standard input.
+/// Like [`run_for_output`], with the given standard input and confinement.
 pub(crate) fn run_with_input(
     command_line: &[OsString],
     stdin: File,
+    confinement: Option<Confinement>,
     timeout: Duration,
 ) -> io::Result<String> {
     let stdout = memory_file::create("sustain-output")?;
@@ -325,7 +341,7 @@ pub(crate) fn run_with_input(
         stdout: stdout.try_clone()?.into(),
         console: None,
     };
-    let process = Process::start(launch)?;
+    let process = Process::start_in(launch, None, confinement)?;
     match process.wait(timeout) {
         Some(report) if report.code == Some(0) => {}
         Some(report) => return Err(io::Error::other(report.to_string())),

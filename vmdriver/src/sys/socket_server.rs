@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 use std::{fs, io};
 
+use super::label::Label;
 use super::unix_socket;
 use crate::limits::BLOCK_CONNECTIONS_MAX;
 
@@ -22,8 +23,13 @@ pub(crate) struct SocketServer {
 }
 
 impl SocketServer {
-    /// Starts serving on threads with this name, and replaces a stale socket file.
-    pub(crate) fn start(socket: &Path, name: &'static str, serve: Arc<Serve>) -> io::Result<Self> {
+    /// Starts serving on threads with this name, and replaces a stale socket file. Confined clients need this label.
+    pub(crate) fn start(
+        socket: &Path,
+        name: &'static str,
+        label: Label,
+        serve: Arc<Serve>,
+    ) -> io::Result<Self> {
         match fs::remove_file(socket) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
@@ -32,7 +38,7 @@ impl SocketServer {
         let stopping = Arc::new(AtomicBool::new(false));
         let stop = Arc::clone(&stopping);
         let thread = std::thread::Builder::new().name(name.into()).spawn(move || {
-            accept(&listener, name, &serve, &stop);
+            accept(&listener, name, label, &serve, &stop);
         })?;
         Ok(Self { socket: socket.to_owned(), stopping, thread: Some(thread) })
     }
@@ -51,7 +57,7 @@ impl Drop for SocketServer {
     }
 }
 
-fn accept(listener: &UnixListener, name: &str, serve: &Arc<Serve>, stop: &Arc<AtomicBool>) {
+fn accept(listener: &UnixListener, name: &str, label: Label, serve: &Arc<Serve>, stop: &Arc<AtomicBool>) {
     let open = Arc::new(AtomicUsize::new(0));
     for stream in listener.incoming() {
         if stop.load(Ordering::SeqCst) {
@@ -62,6 +68,9 @@ fn accept(listener: &UnixListener, name: &str, serve: &Arc<Serve>, stop: &Arc<At
             std::thread::sleep(crate::limits::POLL_INTERVAL);
             continue;
         };
+        if !label.admits(&stream) {
+            continue;
+        }
         if open.fetch_add(1, Ordering::SeqCst) >= BLOCK_CONNECTIONS_MAX {
             open.fetch_sub(1, Ordering::SeqCst);
             continue;

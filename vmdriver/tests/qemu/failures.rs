@@ -132,8 +132,7 @@ const GREETING: &str = concat!(
 fn a_broken_qemu_fails_the_start_and_leaves_only_its_log() {
     let dir = tempfile::tempdir().unwrap();
     let run = dir.path().join("run");
-    let pid_file = dir.path().join("pid");
-    let note = format!("echo $$ > {}", pid_file.display());
+    let note = "echo $$ >&2";
     for (name, script, expected) in [
         ("ends", "echo no such luck >&2; exit 3", "no such luck"),
         ("babbles", "echo '{\"event\": \"HELLO\"}'; exec sleep 600", "greeting"),
@@ -148,8 +147,9 @@ fn a_broken_qemu_fails_the_start_and_leaves_only_its_log() {
         assert!(message.contains(expected), "{name}: {message}");
         assert!(!matches!(error, StartError::Check(_)), "{name}: {message}");
         assert!(started.elapsed() < limits::QEMU_START_TIMEOUT, "{name}");
-        let pid = fs::read_to_string(&pid_file).unwrap();
-        assert!(!Path::new("/proc").join(pid.trim()).exists(), "{name} is left behind");
+        let log = fs::read_to_string(run.join("console.log")).unwrap();
+        let pid: u32 = log.lines().next().unwrap().parse().unwrap();
+        assert!(!Path::new("/proc").join(pid.to_string()).exists(), "{name} is left behind");
         let left: Vec<PathBuf> = fs::read_dir(&run).unwrap().map(|entry| entry.unwrap().path()).collect();
         assert_eq!(left, [run.join("console.log")]);
     }

@@ -1,6 +1,7 @@
 //! Converts a raw image to qcow2 with `qemu-img`, and checks the result.
 
 use std::ffi::OsStr;
+use std::fs::File;
 use std::io::{self, Read, Seek};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -9,6 +10,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_store::Progress;
+use sustain_vmdriver::internal::{Confinement, Right};
 
 use crate::progress::Bar;
 
@@ -30,12 +32,11 @@ pub(super) fn require() -> Result<(), Failure> {
     Command::new(PROGRAM).arg("--version").output().map(drop).map_err(|error| cannot_run(&error))
 }
 
-/// Writes `qcow2`, and compares it with `raw`. Both paths must be absolute. The bar counts to `data_bytes`.
+/// Writes `qcow2`, and compares it with `raw`. Both files must exist. The bar counts to `data_bytes`.
 pub(super) fn convert(raw: &Path, qcow2: &Path, bar: &Bar, data_bytes: u64) -> Result<(), Failure> {
     for (phase, format_flag) in [("convert", "-O"), ("compare", "-F")] {
         let options = [phase, "-p", "-f", "raw", format_flag, "qcow2"].map(OsStr::new);
-        let mut command = Command::new(PROGRAM);
-        command.args(options).arg(raw).arg(qcow2);
+        let mut command = confined(&options, raw, qcow2).map_err(|error| cannot_run(&error))?;
         let show = |percent: f64| bar.show(phase, (data_bytes as f64 * percent / 100.0) as u64, data_bytes);
         let outcome = run(&mut command, bar, show).map_err(|error| cannot_run(&error))?;
         if bar.cancelled() {
@@ -46,6 +47,16 @@ pub(super) fn convert(raw: &Path, qcow2: &Path, bar: &Bar, data_bytes: u64) -> R
         })?;
     }
     Ok(())
+}
+
+/// A `qemu-img` that can only read `raw` and write `qcow2`, which follow its options.
+fn confined(options: &[&OsStr], raw: &Path, qcow2: &Path) -> io::Result<Command> {
+    let mut confinement = Confinement::of_program(PROGRAM);
+    let mut command = Command::new(PROGRAM);
+    command.args(options).arg(confinement.pass(File::open(raw)?, Right::Read));
+    command.arg(confinement.pass(File::open(qcow2)?, Right::Write));
+    confinement.apply(&mut command)?;
+    Ok(command)
 }
 
 /// Kills the process when it is dropped.
@@ -61,8 +72,7 @@ impl Drop for Running {
 
 /// Runs `qemu-img` until it exits or the bar is cancelled. The inner error is its message.
 fn run(command: &mut Command, bar: &Bar, show: impl Fn(f64)) -> io::Result<Result<(), String>> {
-    let mut errors =
-        std::fs::File::from(rustix::fs::memfd_create("errors", rustix::fs::MemfdFlags::CLOEXEC)?);
+    let mut errors = File::from(rustix::fs::memfd_create("errors", rustix::fs::MemfdFlags::CLOEXEC)?);
     let mut process =
         Running(command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(errors.try_clone()?).spawn()?);
     let mut progress = process.0.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;

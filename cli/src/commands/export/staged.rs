@@ -35,7 +35,7 @@ impl Staged {
         Ok(Self { file, directory: directory.to_owned(), hidden })
     }
 
-    /// An absolute path by which this process and its children can open the file.
+    /// An absolute path by which this process can open the file.
     pub(super) fn path(&self) -> PathBuf {
         format!("/proc/{}/fd/{}", std::process::id(), self.file.as_raw_fd()).into()
     }

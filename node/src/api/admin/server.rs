@@ -5,7 +5,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
 
-use tokio::net::UnixListener;
+use axum::serve::Listener;
+use sustain_vmdriver::internal::is_peer_unconfined;
+use tokio::net::{UnixListener, UnixStream, unix};
 use tokio_util::sync::CancellationToken;
 
 use super::dispatch::Handlers;
@@ -31,10 +33,33 @@ pub(crate) fn bind(path: &Path) -> io::Result<UnixListener> {
     UnixListener::from_std(listener)
 }
 
+/// Closes the connections of confined programs. They have the daemon's user, so the socket's mode admits them.
+struct CheckedListener(UnixListener);
+
+impl Listener for CheckedListener {
+    type Io = UnixStream;
+    type Addr = unix::SocketAddr;
+
+    async fn accept(&mut self) -> (UnixStream, unix::SocketAddr) {
+        loop {
+            let (stream, address) = Listener::accept(&mut self.0).await;
+            if is_peer_unconfined(&stream) {
+                return (stream, address);
+            }
+            tracing::info!("the admin socket has refused a client that is confined or has exited");
+        }
+    }
+
+    fn local_addr(&self) -> io::Result<unix::SocketAddr> {
+        self.0.local_addr()
+    }
+}
+
 /// Serves requests until cancelled.
 pub(crate) async fn serve(listener: UnixListener, state: Arc<AdminState>, cancel: CancellationToken) {
     let router = handlers().into_router(state);
-    let serving = axum::serve(listener, router).with_graceful_shutdown(cancel.cancelled_owned());
+    let serving =
+        axum::serve(CheckedListener(listener), router).with_graceful_shutdown(cancel.cancelled_owned());
     if let Err(error) = serving.await {
         tracing::error!(%error, "the admin API failed");
     }

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::wire::{self, Kind};
 use crate::driver::{BlockSource, ChunkContent, Unavailable, chunk_bytes};
 use crate::limits::BLOCK_WRITE_TIMEOUT;
+use crate::sys::label::Label;
 use crate::sys::socket_server::SocketServer;
 
 /// Serves a block source on a socket until dropped.
@@ -19,9 +20,9 @@ pub(crate) struct Server {
 
 impl Server {
     /// Starts serving. Replaces a stale socket file.
-    pub(crate) fn start(socket: &Path, source: Arc<dyn BlockSource>) -> io::Result<Self> {
+    pub(crate) fn start(socket: &Path, label: Label, source: Arc<dyn BlockSource>) -> io::Result<Self> {
         let serve = move |stream: UnixStream, stop: &AtomicBool| serve(stream, &*source, stop);
-        Ok(Self { _socket: SocketServer::start(socket, "disk-blocks", Arc::new(serve))? })
+        Ok(Self { _socket: SocketServer::start(socket, "disk-blocks", label, Arc::new(serve))? })
     }
 }
 

@@ -9,9 +9,10 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use super::inspect::{ImageFormat, inspect_open, on_stdin, open_image};
+use super::inspect::{ImageFormat, confinement_for, inspect_open, on_stdin, open_image};
 use crate::error::{DiskError, ExitReport};
 use crate::limits::{CONVERT_SILENCE_MAX, CONVERT_TIMEOUT};
+use crate::sys::confinement::Right;
 use crate::sys::process::{Launch, Process};
 use crate::sys::stamp::Stamp;
 
@@ -92,22 +93,29 @@ pub(crate) fn convert(image: &File, driver: &str, raw: &Path, watch: &mut Watch<
     let mut command_line = ["qemu-img", "convert", "-p", "-O", "raw"].map(OsString::from).to_vec();
     // A relative path could be taken for an option or a protocol.
     command_line.extend([on_stdin(driver), std::path::absolute(raw)?.into()]);
-    let report = run_watched(command_line, image, watch)?;
+    File::create(raw)?;
+    let report = run_watched(command_line, image, Some(raw), watch)?;
     if report.code != Some(0) {
         return Err(io::Error::other(format!("qemu-img convert: {report}")));
     }
     File::open(raw)?.sync_all()
 }
 
-/// Runs `qemu-img` on an image until it exits, hangs or is stopped by `watch`.
+/// Runs `qemu-img` on an image until it exits, hangs or is stopped by `watch`. It can write only to `output`.
 pub(crate) fn run_watched(
     command_line: Vec<OsString>,
     image: &File,
+    output: Option<&Path>,
     watch: &mut Watch<'_>,
 ) -> io::Result<ExitReport> {
     let (ours, theirs) = UnixStream::pair()?;
     let stdin = image.try_clone()?.into();
-    let process = Process::start(Launch { command_line, stdin, stdout: theirs.into(), console: None })?;
+    let mut confinement = confinement_for(image);
+    if let Some(output) = output {
+        confinement.allow(output, Right::Write);
+    }
+    let launch = Launch { command_line, stdin, stdout: theirs.into(), console: None };
+    let process = Process::start_confined(launch, confinement)?;
     // On an error, dropping the handle kills the process.
     report(&ours, watch, Instant::now() + CONVERT_TIMEOUT, CONVERT_SILENCE_MAX)?;
     process.wait(CONVERT_SILENCE_MAX).ok_or_else(timed_out)

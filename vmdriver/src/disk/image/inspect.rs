@@ -18,6 +18,7 @@ use super::header;
 use super::kind::{FileKind, HEAD_BYTES, read_up_to};
 use crate::error::ImageError;
 use crate::limits;
+use crate::sys::confinement::Confinement;
 use crate::sys::process::run_with_input;
 
 /// The format of a disk image.
@@ -57,6 +58,13 @@ pub struct ImageInfo {
 pub(crate) fn on_stdin(driver: &str) -> OsString {
     let file = r#"{"driver":"file","filename":"/proc/self/fd/0"}"#;
     format!(r#"json:{{"driver":"{driver}","backing":null,"file":{file}}}"#).into()
+}
+
+/// The confinement of a `qemu-img` that reads this image as its standard input.
+pub(super) fn confinement_for(image: &File) -> Confinement {
+    let mut confinement = Confinement::of_program("qemu-img");
+    confinement.allow_reopening(image);
+    confinement
 }
 
 /// Inspects an image.
@@ -135,7 +143,8 @@ pub(crate) fn virtual_bytes(file: &File, driver: &str, path: &Path) -> Result<u6
     let line =
         limited_qemu_img(limits::IMAGE_INFO_TIMEOUT, &["info", "--force-share", "--output=json"], driver);
     let input = file.try_clone().map_err(failed)?;
-    let output = run_with_input(&line, input, limits::IMAGE_INFO_TIMEOUT).map_err(failed)?;
+    let output = run_with_input(&line, input, Some(confinement_for(file)), limits::IMAGE_INFO_TIMEOUT)
+        .map_err(failed)?;
     let answer: Answer = serde_json::from_str(&output).map_err(|error| failed(io::Error::other(error)))?;
     if answer.backing_filename.is_some() {
         return Err(ImageError::Reference { path: path.to_owned(), what: "backing file" });

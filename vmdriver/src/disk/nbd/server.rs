@@ -9,6 +9,7 @@ use super::slots::Slots;
 use super::timeouts::Timeouts;
 use crate::disk::storage::volume::Volume;
 use crate::limits::{NBD_CONNECTIONS_MAX, POLL_INTERVAL};
+use crate::sys::label::Label;
 
 /// Serves clients forever.
 pub(crate) fn serve(listener: &UnixListener, volume: &Arc<Volume>) {
@@ -24,6 +25,10 @@ pub(crate) fn serve(listener: &UnixListener, volume: &Arc<Volume>) {
                 continue;
             }
         };
+        if Label::own().is_some_and(|label| !label.admits(&stream)) {
+            tracing::warn!("NBD connection rejected: the client does not belong to this VM");
+            continue;
+        }
         let Some(slot) = slots.take(&stream) else {
             tracing::warn!("NBD connection rejected: all slots are busy");
             continue;

@@ -29,7 +29,7 @@ pub(crate) struct Description {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub(crate) enum BaseKind {
-    /// A raw image. A relative path starts at the disk's directory.
+    /// A raw image, or a link to one, with this name in the disk's directory.
     Image { path: PathBuf, bytes: u64 },
     /// Chunks fetched on demand.
     Lazy,
@@ -65,6 +65,10 @@ impl Description {
                 "has version {}, but this program reads version {VERSION}",
                 found.version
             )));
+        }
+        // The disk server can rewrite this file, and must not make the node read another file for it.
+        if matches!(&found.base, BaseKind::Image { path, .. } if path.file_name() != Some(path.as_os_str())) {
+            return Err(wrong("names an image outside its directory".to_owned()));
         }
         Ok(found)
     }

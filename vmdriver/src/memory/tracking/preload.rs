@@ -1,6 +1,6 @@
 //! The driver's side of the library that is preloaded into QEMU (the crate in `vmdriver/preload`).
 //!
-//! The library is embedded in this binary. QEMU's dynamic loader reads it from a memory file through `/proc`, so no
+//! The library is embedded in this binary. QEMU's dynamic loader reads it from an inherited memory file, so no
 //! executable directory is needed. The library reports over an abstract Unix socket, which has a short name and
 //! leaves no file behind. Any process can connect to such a socket, so the peer's process id is verified.
 
@@ -9,7 +9,7 @@ use std::fs::File;
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::io::{self, IoSliceMut, Write};
 use std::mem::MaybeUninit;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
@@ -20,6 +20,7 @@ use rustix::process::getpgid;
 
 use self::message::{REPORT_BYTES, Report, Step, VARIABLE};
 use crate::limits::{PRELOAD_REPORT_TIMEOUT, PRELOAD_STRANGERS_MAX};
+use crate::sys::confinement::{Confinement, Right};
 use crate::sys::memory_file;
 use crate::sys::process::command_for_env;
 
@@ -164,9 +165,13 @@ impl Preload {
     }
 
     /// Wraps a command line so that the library is loaded into the program but not into its launchers.
-    pub(crate) fn wrap(&self, command_line: Vec<OsString>) -> Vec<OsString> {
-        let mut library =
-            OsString::from(format!("/proc/{}/fd/{}", std::process::id(), self.library.as_raw_fd()));
+    pub(crate) fn wrap(
+        &self,
+        command_line: Vec<OsString>,
+        confinement: &mut Confinement,
+    ) -> io::Result<Vec<OsString>> {
+        confinement.allow("/dev/userfaultfd", Right::Write);
+        let mut library = OsString::from(confinement.pass(self.library.try_clone()?, Right::Read));
         if let Some(others) = std::env::var_os("LD_PRELOAD").filter(|others| !others.is_empty()) {
             library.push(":");
             library.push(others);
@@ -179,7 +184,7 @@ impl Preload {
             line.push(setting);
         }
         line.extend(command_for_env(&command_line));
-        line
+        Ok(line)
     }
 
     /// Receives the report from this process, which must have mapped its memory by now.

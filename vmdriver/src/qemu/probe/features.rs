@@ -1,8 +1,9 @@
-//! Probes a QEMU binary for its firmware, its seccomp sandbox and the safety of its parallel emulation.
+//! Probes a QEMU binary for its firmware, the confinement that it supports, and the safety of its parallel emulation.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -12,7 +13,9 @@ use super::host;
 use crate::error::CheckError;
 use crate::limits;
 use crate::qemu::command_line::{QemuFeatures, SANDBOX};
-use crate::sys::process::run_for_output;
+use crate::sys::confinement::{Confinement, Right};
+use crate::sys::memory_file;
+use crate::sys::process::{run_for_output, run_with_input};
 
 /// SeaBIOS, in the size used by all machine types since QEMU 1.7.
 const FIRMWARE: &str = "bios-256k.bin";
@@ -53,7 +56,48 @@ fn find(qemu: &Path, timeout: Duration) -> io::Result<QemuFeatures> {
     // Other checks report a QEMU that does not state a supported version.
     let has_parallel_emulation =
         host::qemu_version(qemu).is_ok_and(|version| host::has_parallel_emulation(&version));
-    Ok(QemuFeatures { firmware, sandbox, has_parallel_emulation })
+    let data_dirs = dirs.lines().map(PathBuf::from).collect();
+    let mut features =
+        QemuFeatures { firmware, data_dirs, tolerates_landlock: true, sandbox, has_parallel_emulation };
+    // The distribution's QEMU is always confined, so that no passing failure can lift its confinement.
+    if !qemu.canonicalize()?.starts_with("/usr/bin") {
+        match start_and_quit(qemu, Some(confinement(qemu, &features)), timeout) {
+            Err(error) if error.kind() == io::ErrorKind::TimedOut => return Err(error),
+            Err(error) if start_and_quit(qemu, None, timeout).is_ok() => {
+                let qemu = qemu.display();
+                tracing::warn!(%qemu, %error, "this QEMU fails under Landlock, so its VMs can reach the node's files");
+                features.tolerates_landlock = false;
+            }
+            _ => {}
+        }
+    }
+    Ok(features)
+}
+
+/// Lets QEMU build a machine without running it.
+fn start_and_quit(qemu: &Path, confinement: Option<Confinement>, timeout: Duration) -> io::Result<()> {
+    let options = "-nodefaults -no-user-config -S -display none -machine q35 -accel tcg,tb-size=16 -m 16 -monitor stdio";
+    let mut line = vec![qemu.as_os_str().to_owned()];
+    line.extend(options.split(' ').map(OsString::from));
+    let input = memory_file::create("sustain-probe")?;
+    input.write_all_at(b"quit\n", 0)?;
+    run_with_input(&line, input, confinement, timeout).map(drop)
+}
+
+/// Allows the files that this QEMU needs for any VM.
+pub(crate) fn confinement(qemu: &Path, features: &QemuFeatures) -> Confinement {
+    let mut confinement = Confinement::of_program(qemu);
+    confinement.has_landlock = features.tolerates_landlock;
+    for path in features.data_dirs.iter().chain([&features.firmware]) {
+        confinement.allow(path, Right::Read);
+    }
+    confinement
+}
+
+/// Whether VMs of this QEMU run without Landlock, because it needs files outside the system's directories.
+#[must_use]
+pub fn is_exempt_from_landlock(qemu: &Path) -> bool {
+    of(qemu).is_ok_and(|features| !features.tolerates_landlock)
 }
 
 #[cfg(test)]

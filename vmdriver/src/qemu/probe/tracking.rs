@@ -48,13 +48,14 @@ fn try_tracking(qemu: &Path, features: &QemuFeatures) -> Result<KernelTracker, T
     let memory = memory_file::create_sized("sustain-probe", BYTES).map_err(failed)?;
     let preload = Preload::new(&memory)?;
     let (ours, theirs) = UnixStream::pair().map_err(failed)?;
+    let mut confinement = super::features::confinement(qemu, features);
     let launch = Launch {
-        command_line: preload.wrap(command_line(qemu, features)),
+        command_line: preload.wrap(command_line(qemu, features), &mut confinement).map_err(failed)?,
         stdin: memory.try_clone().map_err(failed)?.into(),
         stdout: theirs.into(),
         console: None,
     };
-    let process = Process::start(launch).map_err(failed)?;
+    let process = Process::start_confined(launch, confinement).map_err(failed)?;
     let _qmp = Client::connect(ours, limits::QEMU_START_TIMEOUT).map_err(|error| {
         let ended = exit_report(&process, &error).map(|report| report.to_string());
         TrackingError::Probe { reason: ended.unwrap_or_else(|| error.to_string()) }

@@ -40,6 +40,7 @@ pub(super) struct Facts {
 }
 
 pub(super) struct Qemu {
+    pub(super) path: PathBuf,
     pub(super) version: String,
     pub(super) kvm: KvmState,
     pub(super) tracking: Option<TrackingReport>,

@@ -1,5 +1,6 @@
 //! The checks of `snapctl doctor`. `observe` collects `facts`, and `judge` turns them into [`Finding`]s.
 
+mod confinement;
 mod facts;
 mod finding;
 mod judge;
@@ -25,7 +26,7 @@ pub(super) fn register(handlers: &mut Handlers) {
 async fn doctor(state: Arc<AdminState>) -> Result<Vec<Finding>, Failure> {
     let config = state.current_config();
     let facts = running::facts(state).await?;
-    let mut findings = judge::judge(&facts);
+    let mut findings = findings_of(&facts, Some(&config));
     findings.extend(lan::examine(&config, facts.peers.as_deref().unwrap_or_default()));
     Ok(findings)
 }
@@ -34,5 +35,13 @@ async fn doctor(state: Arc<AdminState>) -> Result<Vec<Finding>, Failure> {
 /// as long as QEMU's probes take.
 #[must_use]
 pub fn examine(node: Option<&NodeSettings>) -> Vec<Finding> {
-    judge::judge(&observe::stopped(node))
+    findings_of(&observe::stopped(node), node)
+}
+
+fn findings_of(facts: &facts::Facts, node: Option<&NodeSettings>) -> Vec<Finding> {
+    let mut findings = judge::judge(facts);
+    if let Ok(qemu) = &facts.qemu {
+        findings.extend(confinement::examine(&qemu.path, node.map(|node| &node.config)));
+    }
+    findings
 }

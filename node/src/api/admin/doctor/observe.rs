@@ -113,7 +113,8 @@ fn qemu() -> (Result<Qemu, String>, Option<u64>) {
     match QemuDriver::default().check_machine(&spec) {
         Ok(report) => {
             let kvm = kvm_state(&report.qemu, CPU_DEFAULT);
-            let qemu = Qemu { version: report.qemu_version, kvm, tracking: report.tracking };
+            let qemu =
+                Qemu { path: report.qemu, version: report.qemu_version, kvm, tracking: report.tracking };
             (Ok(qemu), Some(report.memory_available_bytes))
         }
         Err(CheckError::Memory { available_bytes, .. }) => {

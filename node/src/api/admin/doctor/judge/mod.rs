@@ -146,7 +146,7 @@ fn kvm(facts: &Facts, qemu: &Qemu) -> Finding {
     };
     Finding::warning(
         "kvm",
-        format!("{what}; guests are emulated, many times slower"),
+        format!("{what}; guests are emulated, many times slower, and QEMU does not promise to contain them"),
         then_restart(facts, &fix),
     )
 }

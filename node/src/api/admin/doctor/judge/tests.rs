@@ -17,6 +17,7 @@ fn healthy() -> Facts {
         architecture: "x86_64",
         needs_qemu: true,
         qemu: Ok(Qemu {
+            path: "/usr/bin/qemu".into(),
             version: "7.2".to_owned(),
             kvm: KvmState::Works,
             tracking: Some(TrackingReport::Kernel),
