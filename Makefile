@@ -91,6 +91,7 @@ build: ## Build snapctl
 
 .PHONY: deb
 deb: ## Build the Debian package in target/deb (SNAPCTL=FILE packages that binary)
+	dev/scripts/setup --build
 	dev/scripts/setup-packages dpkg-dev:dpkg-shlibdeps binutils:strip
 	$(if $(SNAPCTL),,cargo build --release -p sustain-cli $(CARGO_FLAGS))
 	packaging/build-deb $(or $(SNAPCTL),$(TARGET_DIR)/release/snapctl) $(TARGET_DIR)/deb
@@ -316,7 +317,7 @@ test-scenarios: setup-scenarios ## Run test-sync, test-archive, test-connections
 .PHONY: test-timed
 test-timed: setup-scenarios ## Enforce the tight bounds on clients' waits and on rates (root; needs an idle machine)
 	export SUSTAIN_TIMED=1; $(WITH_SEAWEEDFS) PATH=$$PATH:/usr/sbin $(SUITE) --include-ignored --nocapture --test-threads 1 \
-		synchronous::availability::guest_answers synchronous::archive:: synchronous::witness::guest_ \
+		synchronous::availability::guest_answers synchronous::native_speed:: synchronous::archive:: synchronous::witness::guest_ \
 		guest_keeps_answering_while_its_primary_is_removed guest_on_the_lan_sends_only a_healed_partition_has \
 		a_relayed_node_is_served
 	SUSTAIN_TIMED=1 $(TEST) --lib --test command -- --test-threads 1 removing_a_node_closes_its_connections \
@@ -398,9 +399,9 @@ test-images: setup guest-cloud ## Boot a cloud image by UEFI through a failover,
 	$(SUITE) --ignored --test-threads 1 stock_images::
 
 .PHONY: test-kvm
-test-kvm: setup ## Test failover, write tracking and the clock under KVM, nested in an emulated VM
+test-kvm: setup ## Test failover, write tracking and the clock under nested KVM, and count calls and exits (FROM=COMMIT)
 	dev/scripts/setup-packages kmod:depmod
-	dev/scripts/test-kvm $(TARGET_DIR)/nested-kvm $(CARGO_FLAGS)
+	$(call WITH_RELEASE,$(lastword $(RELEASES))) dev/scripts/test-kvm $(TARGET_DIR)/nested-kvm $(CARGO_FLAGS)
 
 .PHONY: test-page
 test-page: ## Watch a failover on the status page in Chromium, and check the metrics and alert rules with promtool
@@ -473,7 +474,11 @@ soak-tracking: setup ## Compare 1,000 snapshots with all of memory, for each wri
 	SUSTAIN_SOAK_SNAPSHOTS=1000 $(TEST) --test qemu -- \
 		--test-threads 1 --nocapture consistency::with_
 
-##@ Benchmarks (release profile; scratch data goes to the target directory, so that it is on disk)
+##@ Benchmarks (release profile; ACCEL=kvm demands KVM; scratch data goes to the target directory, which is on disk)
+
+# With ACCEL=kvm, every guest and its peer run under KVM, or the benchmark fails. Otherwise KVM is used if it works.
+$(if $(filter-out kvm,$(ACCEL)),$(error ACCEL can only be kvm))
+export SUSTAIN_ACCEL := $(ACCEL)
 
 # snapctl is built apart from the benchmarks, whose dependencies would enable the testing feature in it.
 

@@ -80,6 +80,7 @@ impl Options {
 
     fn spec(&self, mib: u64, disk: Option<PathBuf>) -> Outcome<VmSpec> {
         let mut spec = VmSpec::new(ServiceName::new("bench")?, self.guest.join("vmlinuz"));
+        spec.accel = serde_json::from_value(sustain_testkit::accel::name().into())?;
         spec.initramfs = Some(self.guest.join("initramfs.cpio.gz"));
         spec.memory_bytes = mib << 20;
         spec.forwards = vec![PortForward { host: "127.0.0.1:0".parse()?, guest_port: 8080 }];

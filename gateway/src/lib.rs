@@ -41,6 +41,15 @@ pub use router::{Moment, Router, Settings, Tunnel};
 /// Items for the other crates of this workspace. They may change in any release.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::session::GuestPorts;
+
+    /// Limits the ports to which a tunnel's further connections and datagrams may go.
+    pub fn limit_ports(router: &mut crate::Router, tunnel: crate::Tunnel, ports: GuestPorts) {
+        if let Ok(link) = router.link(tunnel) {
+            link.ports = Some(ports);
+        }
+    }
+
     /// Tells a router that its guest boots from a disk which may have the effects of any unanswered request. Its entry
     /// nodes then repeat none of those.
     pub const fn forbid_replay(router: &mut crate::Router) {

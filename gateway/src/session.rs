@@ -1,6 +1,6 @@
 //! Logic: what a router knows of one entry node.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
@@ -47,11 +47,22 @@ impl Session {
     }
 }
 
+/// The ports in the guest that a restricted entry node may reach.
+#[derive(Debug, Clone, Default)]
+pub struct GuestPorts {
+    /// The ports for connections.
+    pub tcp: BTreeSet<u16>,
+    /// The ports for datagrams.
+    pub udp: BTreeSet<u16>,
+}
+
 /// The router's end of a tunnel.
 #[derive(Debug, Default)]
 pub(crate) struct Link {
     pub(crate) serial: u64,
     pub(crate) inbox: Inbox,
+    /// None if the entry node may reach every forwarded port.
+    pub(crate) ports: Option<GuestPorts>,
     /// Messages that belong to no connection, with their tickets.
     notices: VecDeque<(u64, Vec<u8>)>,
     notice_bytes: usize,

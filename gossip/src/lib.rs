@@ -75,8 +75,11 @@ pub use replication::driver::{BranchView as LineView, ReplicationStatus as Keepi
 pub mod internal {
     pub use crate::cluster::control::service_of;
     pub use crate::cluster::logs::{log_carriers, reproduce_from};
-    pub use crate::cluster::witnesses::{invite_witness, witnesses};
-    pub use crate::membership::witness::{WITNESS_DOMAIN, is_witness};
+    pub use crate::cluster::paths::sent_bytes;
+    pub use crate::cluster::witnesses::{granted_ports, invite_witness, witnesses};
+    pub use crate::membership::witness::{
+        WITNESS_DOMAIN, entry_domain, entry_ports, is_restricted, is_witness,
+    };
     pub use crate::net::delay_window::DelayWindow;
     pub use crate::replication::driver::reproduction::LogSource;
 }

@@ -78,6 +78,7 @@ pub mod internal {
     pub use crate::api::admin::fallback::{ArchivedState, Fallback};
     pub use crate::api::admin::report::{NodeReport, PeerReport, PublicEntryReport, ServiceReport};
     pub use crate::api::monitor::Failover;
+    pub use crate::api::monitor::cost::Cost;
     pub use crate::api::monitor::overview::{Overview, Port, Protocol};
     pub use crate::api::monitor::restore_points::RestorePoint;
     pub use crate::api::monitor::traffic::Traffic;

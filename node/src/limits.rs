@@ -565,14 +565,22 @@ pub(crate) const WRITE_GRANT_BYTES_MIN: u64 = 32 << 10;
 pub(crate) const UNSCANNED_BYTES_THROTTLED: u64 = 32 << 10;
 pub(crate) const UNSCANNED_BYTES_FREE: u64 = 384 << 10;
 
+/// The most that changes between two such scans, however large the window is.
+pub(crate) const UNSCANNED_BYTES_MAX: u64 = 2 << 20;
+
 /// The time after which a throttled guest's sample is read again. Reading and encoding it takes up to a millisecond.
 pub(crate) const REREAD_MS: u64 = 4;
 
 /// The guest's processor time after which a sample is read again, while it is not throttled.
 pub(crate) const UNSAMPLED_CPU_MS: u64 = 20;
 
-/// The changed pages that make a checkpoint due, however well they compress: half of what fits into one.
+/// The changed pages that make a checkpoint due, however well they compress: half of what fits into one, in log
+/// format 1 and in format 2.
 pub(crate) const CHANGED_BYTES_DUE: u64 = 8 << 20;
+pub(crate) const CHANGED_2_BYTES_DUE: u64 = 32 << 20;
+
+/// The chunks with changed pages that make a checkpoint due: half of what the primary keeps between two snapshots.
+pub(crate) const CHANGED_CHUNKS_DUE: u64 = 2_048;
 
 /// The tail of the quorum's logs from which the log leaves part of the link to snapshots, and the one at which it
 /// leaves most. A replica is full at 64 MiB.
@@ -658,9 +666,6 @@ pub(crate) const WIDE_WINDOW_BYTES: u64 = 3 << 20;
 
 /// The encoded changes by which a quiet guest without recent clients may run ahead of its log: 0.8 s at 10 Mbit/s.
 pub(crate) const UNATTENDED_BYTES_MAX: u64 = 1 << 20;
-
-/// The changed pages by which such a guest may run ahead: half of what fits into a checkpoint of log format 2.
-pub(crate) const UNATTENDED_CHANGED_BYTES_DUE: u64 = 32 << 20;
 
 /// The time between the snapshots of an idle service whose checkpoints save its background work.
 pub(crate) const LOGGED_IDLE_INTERVAL_MS: u64 = 600_000;

@@ -78,9 +78,11 @@ pub use sys::temp_file::nameless_file;
 pub mod internal {
     pub use crate::driver::brakes::{Brake, Brakes, CpuTimes, MemorySample, Work};
     pub use crate::driver::{KernelState, PortReader};
-    pub use crate::firewall::lan::check_lan_interface;
+    pub use crate::firewall::lan::{check_lan_interface, lan_handicaps};
+    pub use crate::gateway::restrict_tunnel;
     pub use crate::images::in_use::check_not_in_use;
-    pub use crate::qemu::is_exempt_from_landlock;
+    pub use crate::qemu::{host_cpu, is_exempt_from_landlock};
+    pub use crate::spec::common_cpu::CommonCpu;
     pub use crate::spec::{DiskChange, plain_machine};
     pub use crate::sys::confinement::{Confinement, Gap, Right, confinement_gaps, is_readable_when_confined};
     pub use crate::sys::label::is_peer_unconfined;

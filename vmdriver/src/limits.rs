@@ -121,6 +121,9 @@ pub(crate) const PAUSE_COPY_BYTES_MAX: u64 = 4 << 20;
 /// times, and make the guest fault on them after each round.
 pub(crate) const SERIES_COPY_BYTES_MAX: u64 = 16 << 20;
 
+/// A guest whose changes are throttled is copied in its pause up to this size, which is that of the largest checkpoint.
+pub(crate) const WATCHED_COPY_BYTES_MAX: u64 = 64 << 20;
+
 /// A snapshot that begins this soon after the previous one can have few changes.
 pub(crate) const SNAPSHOT_GAP_SHORT: Duration = Duration::from_millis(150);
 

@@ -1,5 +1,7 @@
 //! `snapctl invite`: creates a single-use join token.
 
+use std::num::NonZeroU16;
+
 use clap::Args;
 use sustain_node::admin::InviteCall;
 use sustain_node::config::Duration;
@@ -29,15 +31,27 @@ pub(crate) struct InviteArgs {
     #[arg(long, conflicts_with = "holder")]
     witness: bool,
 
+    /// Invite a witness on a rented server, which may only pass clients to these ports, such as `80,443`
+    ///
+    /// The other nodes refuse its connections to other ports, and its attempts to admit or remove members or to move
+    /// services. See docs/guide/public-entry.md.
+    #[arg(long, value_name = "PORTS", value_delimiter = ',', conflicts_with = "holder")]
+    public_entry: Vec<NonZeroU16>,
+
     /// Lifetime of the token, measured by the clock of the node that creates it
     #[arg(long, value_name = "TIME", default_value = "24h")]
     valid: Duration,
 }
 
 pub(crate) fn run(args: InviteArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
-    let call = InviteCall { holder: args.holder, valid_ms: args.valid.as_millis() };
-    let route = if args.witness { routes::INVITE_WITNESS } else { routes::INVITE };
-    let value = selection.client()?.post(route.untyped(), &call)?;
+    let valid_ms = args.valid.as_millis();
+    let value = if args.public_entry.is_empty() {
+        let route = if args.witness { routes::INVITE_WITNESS } else { routes::INVITE };
+        selection.client()?.post(route.untyped(), &InviteCall { holder: args.holder, valid_ms })?
+    } else {
+        let call = routes::InviteEntryCall { ports: args.public_entry.into_iter().collect(), valid_ms };
+        selection.client()?.post(routes::INVITE_ENTRY.untyped(), &call)?
+    };
     output.result(&value, |value| value["token"].as_str().unwrap_or_default().to_owned())?;
     if !output.is_json() {
         for warning in value["warnings"].as_array().into_iter().flatten().filter_map(|it| it.as_str()) {

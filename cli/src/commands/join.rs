@@ -1,5 +1,6 @@
 //! `snapctl join`: adds this machine to a cluster.
 
+use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
@@ -8,7 +9,7 @@ use clap::Args;
 use serde::Serialize;
 use serde_json::json;
 use sustain_gossip::JoinError;
-use sustain_gossip::internal::is_witness;
+use sustain_gossip::internal::{entry_ports, is_witness};
 use sustain_node::config::{self, Config, NodeConfig, ServiceSettings, save};
 use sustain_node::internal::exit;
 use sustain_node::internal::{add_settings, lines_without_flag, offered_settings, vm_lines_without_flag};
@@ -89,7 +90,7 @@ pub(crate) struct JoinArgs {
     /// Accept the services' clients on these ports, such as `80,443`, without having the services' keys
     ///
     /// This is for a witness or a storage-only node, which otherwise opens no port of a service. Each number is the
-    /// host port of a forward, and covers TCP and UDP.
+    /// host port of a forward, and covers TCP and UDP. A token from `snapctl invite --public-entry` brings its ports.
     #[arg(long, value_name = "PORTS", value_delimiter = ',')]
     public_entry: Vec<NonZeroU16>,
 
@@ -205,7 +206,7 @@ pub(crate) fn run(args: JoinArgs, output: &Output) -> Result<u8, Failure> {
     let listen = addresses.listen(details.address, &other_addresses(&welcome, node.key.node_id()));
     (node.options, node.token_addresses) = (addresses.options, token.addresses.clone());
     node.options.behind_nat = addresses.first.is_none() && !sustain_gossip::is_local(details.address.ip());
-    node.options.public_entry.extend(&args.public_entry);
+    node.options.public_entry = public_ports(&args, &details, output);
     let config = node.finish((token.inviter, seed), welcome, listen);
     let mut config = config.map_err(|error| local_failure(&error))?;
     if let Some(installation) = &installation {
@@ -239,6 +240,25 @@ pub(crate) fn run(args: JoinArgs, output: &Output) -> Result<u8, Failure> {
         format!("{} at {} {role} cluster {cluster}\n{services}{next}", details.name, details.address)
     })?;
     Ok(exit::SUCCESS)
+}
+
+/// The ports on which the new node accepts clients without having the services' keys.
+fn public_ports(args: &JoinArgs, details: &Details, output: &Output) -> BTreeSet<NonZeroU16> {
+    let wanted: BTreeSet<NonZeroU16> = args.public_entry.iter().copied().collect();
+    let Some(granted) = entry_ports(&details.domain) else {
+        if !wanted.is_empty() {
+            output.message(
+                "warning: the other nodes trust this one like any member; only a token from `snapctl invite \
+                 --public-entry` makes them restrict it to its ports",
+            );
+        }
+        return wanted;
+    };
+    for port in wanted.difference(&granted) {
+        output
+            .message(&format!("warning: port {port} stays closed, because the invitation does not list it"));
+    }
+    if wanted.is_empty() { granted } else { &wanted & &granted }
 }
 
 /// The words between the new node's name and its cluster's.

@@ -7,6 +7,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 use sustain_node::events::{Happening, NodeEvent};
 use sustain_node::logic::Role;
+use sustain_testkit::accel;
 use sustain_testkit::host::{Need, lacks};
 
 use crate::cluster::{Cluster, events_at};
@@ -110,8 +111,8 @@ fn empty(cluster: &mut Cluster, node: usize) {
 }
 
 /// Kills the primary repeatedly. The standby with the highest priority takes over, with a full store or, if
-/// `is_cold`, an empty one. Also returns whether the VMs used KVM.
-fn measure_failovers(kills: u32, is_cold: bool, profile: &str) -> (Vec<Failover>, bool) {
+/// `is_cold`, an empty one.
+fn measure_failovers(kills: u32, is_cold: bool, profile: &str) -> Vec<Failover> {
     let guest = guest();
     let snapctl = std::env::var("SUSTAIN_BENCH_SNAPCTL").unwrap();
     let options = ["--guest", guest.to_str().unwrap(), "--memory", "256MiB"];
@@ -144,7 +145,8 @@ fn measure_failovers(kills: u32, is_cold: bool, profile: &str) -> (Vec<Failover>
         });
     }
     let has_kvm = (0..5).any(|node| cluster.log(node).contains("accel=\"kvm\""));
-    (failovers, has_kvm)
+    assert_eq!(has_kvm, accel::is_kvm(), "the nodes have chosen another accelerator than the benchmark");
+    failovers
 }
 
 fn median(values: impl Iterator<Item = u64>) -> u64 {
@@ -168,15 +170,13 @@ fn guest_failover_times() {
         println!("{name:>12}{}", cells.map(|cell| format!("{cell:>8}")).concat())
     };
     println!("          ms  detect  gather restore   total    lost  writes");
-    let (mut measured, mut accel) = (Vec::new(), "tcg,thread=multi,tb-size=128");
+    let mut measured = Vec::new();
+    let accel = accel::qemu_argument();
     let half = kills.div_ceil(2);
     for (name, kills, is_cold, profile) in
         [("warm", kills, false, "usual"), ("cold", half, true, "usual"), ("fast", half, false, "fast")]
     {
-        let (failovers, has_kvm) = measure_failovers(kills, is_cold, profile);
-        if has_kvm {
-            accel = "kvm";
-        }
+        let failovers = measure_failovers(kills, is_cold, profile);
         failovers.iter().for_each(|failover| row(name, columns.map(|value| value(failover))));
         row(&format!("{name} median"), columns.map(|value| of(&failovers, value)));
         row(&format!("{name} worst"), columns.map(|value| worst(&failovers, value)));

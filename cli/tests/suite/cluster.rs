@@ -1,14 +1,17 @@
 //! Clusters of the `snapctl` under test.
 
+use std::fs::File;
 use std::io;
 use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 use sustain_node::events::NodeEvent;
 use sustain_testkit::cluster::{self, Layout, Plan};
 use sustain_testkit::http;
+use sustain_testkit::process::output;
 
 use crate::support::{PROGRAM, guest_options};
 
@@ -43,6 +46,22 @@ impl Cluster {
         let (snapctl, layout) = (PROGRAM.as_ref(), Layout::Namespaces);
         let plan = Plan { snapctl, parent, nodes, layout, init_arguments: &[], log_filter: LOG_FILTER };
         cluster::Cluster::create(&plan).map(Self)
+    }
+
+    /// Starts a node whose QEMU is this script. That may read the files in [`Self::qemu_libraries`].
+    pub(crate) fn spawn_with_qemu(&mut self, node: u8, script: &str) {
+        let bin = self.qemu_libraries(node).with_file_name("bin");
+        // Another process writes the script, because a fork of this one could keep it open and make it unusable.
+        let write = r#"mkdir -p "$1" && cd "$1" && printf %s "$2" > qemu-system-x86_64 && chmod +x qemu-system-x86_64"#;
+        output(Command::new("sh").args(["-c", write, "sh"]).arg(&bin).arg(script)).unwrap();
+        let mut command = self.command(node, &self.programs[0]);
+        command.env("PATH", format!("{}:{}", bin.display(), std::env::var("PATH").unwrap()));
+        let log = File::create(self.config(node.into()).with_file_name("log")).unwrap();
+        self.try_spawn_with(node, command, log).unwrap();
+    }
+
+    pub(crate) fn qemu_libraries(&self, node: u8) -> PathBuf {
+        self.config(node.into()).with_file_name("qemu").join("lib")
     }
 
     /// Creates a service of the test guest at the first node, and forwards the counter's port.

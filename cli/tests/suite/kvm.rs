@@ -1,9 +1,11 @@
 //! A created service under KVM, as its clients see it.
 
+use std::fs;
+use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
 use crate::cluster::Cluster;
-use crate::support::{guest, processes_with};
+use crate::support::{PROGRAM, guest, processes_with};
 use crate::synchronous::{Counter, survives_the_loss_of_nodes};
 
 /// KVM nested in an emulated VM is about fifty times slower than on hardware.
@@ -35,7 +37,7 @@ fn guest_under_kvm_survives_a_failover_with_a_correct_clock_and_restarts() {
     let (kernel, initramfs) = (guest().join("vmlinuz"), guest().join("initramfs.cpio.gz"));
     let files = ["--kernel", kernel.to_str().unwrap(), "--initramfs", initramfs.to_str().unwrap()];
     // With a single emulated CPU, periodic snapshots would keep the guest from booting.
-    let options = ["--memory", "128M", "--forward", "8080", "--interval", "1h"];
+    let options = ["--memory", "128M", "--forward", "8080", "--interval", "1h", "--cpu", "common"];
     cluster.create_service(0, &name, &[files.as_slice(), &options].concat());
     let count = |cluster: &Cluster| cluster.wait_up_to(TIMEOUT, "a count", || cluster.ask(1, "/count"));
     let (_, boot) = cluster.wait_up_to(TIMEOUT, "the boot", || cluster.ask(1, "/peek"));
@@ -76,4 +78,54 @@ fn guest_under_kvm_loses_no_acknowledged_write_in_sync_mode() {
     assert_has_kvm_cpu(vm(&counter));
     survives_the_loss_of_nodes(&mut counter);
     assert_has_kvm_cpu(vm(&counter));
+}
+
+const TRACING: &str = "/sys/kernel/tracing";
+
+/// The `ioctl` calls of all processes since the trace was last cleared.
+fn traced_calls() -> u64 {
+    let stats = fs::read_to_string(format!("{TRACING}/per_cpu/cpu0/stats")).unwrap();
+    let counts =
+        stats.lines().filter_map(|line| line.strip_prefix("entries: ").or(line.strip_prefix("overrun: ")));
+    counts.map(|count| count.parse::<u64>().unwrap()).sum()
+}
+
+/// Returns the `ioctl` calls and the VM exits per checkpoint of a guest that answers one client.
+fn checkpoint_costs(snapctl: &Path) -> [u64; 2] {
+    const REQUESTS: usize = 96;
+    let mut cluster = Cluster::planned_with(snapctl, &std::env::temp_dir(), 1, &[]);
+    cluster.spawn(0);
+    let counter =
+        Counter::create(cluster, TIMEOUT, &["--durability", "sync", "--interval=1h", "--disk-size=8M"]);
+    let requests = |count| {
+        for _ in 0..count {
+            counter.wait_up_to(TIMEOUT, "a count", || counter.ask(0, "/count"));
+        }
+    };
+    let read = || {
+        let exits = fs::read_to_string("/sys/kernel/debug/kvm/exits").unwrap().trim().parse().unwrap();
+        [traced_calls(), exits, counter.service(0)["log"]["checkpoints"].as_u64().unwrap()]
+    };
+    // The guest's boot ends meanwhile.
+    requests(REQUESTS);
+    let before = read();
+    requests(REQUESTS);
+    let after = read();
+    [0, 1].map(|at| (after[at] - before[at]) / (after[2] - before[2]))
+}
+
+#[test]
+#[ignore = "needs KVM, tracefs and an earlier build: make test-kvm"]
+#[expect(clippy::print_stdout, reason = "the test is also a measurement")]
+fn guest_under_kvm_needs_half_the_calls_and_exits_of_the_last_release_for_a_checkpoint() {
+    let switch = format!("{TRACING}/events/syscalls/sys_enter_ioctl/enable");
+    fs::write(&switch, "1").unwrap();
+    let [old_calls, old_exits] = checkpoint_costs(std::env::var_os("SUSTAIN_OLD_SNAPCTL").unwrap().as_ref());
+    let [calls, exits] = checkpoint_costs(PROGRAM.as_ref());
+    fs::write(&switch, "0").unwrap();
+    println!(
+        "per checkpoint: {calls} ioctl calls and {exits} exits; the earlier build: {old_calls} and {old_exits}"
+    );
+    assert!(calls > 0 && 2 * calls <= old_calls);
+    assert!(exits > 0 && 2 * exits <= old_exits);
 }

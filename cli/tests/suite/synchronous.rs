@@ -10,6 +10,7 @@ mod hot;
 mod limits;
 mod load;
 mod members;
+mod native_speed;
 mod operations;
 mod public_entry;
 mod references;

@@ -45,7 +45,7 @@ impl Baseline {
             "-display",
             "none",
             "-accel",
-            "tcg,thread=multi,tb-size=128",
+            sustain_testkit::accel::qemu_argument(),
         ]);
         command
             .args(["-machine", &spec.machine, "-cpu", &spec.cpu, "-m"])

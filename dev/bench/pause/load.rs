@@ -22,6 +22,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The spec of the mail guest, with its ports forwarded.
 pub(crate) fn spec(guest: &Path, memory_mib: u64) -> Outcome<VmSpec> {
     let mut spec = VmSpec::new(ServiceName::new("bench-mail")?, guest.join("vmlinuz"));
+    spec.accel = serde_json::from_value(sustain_testkit::accel::name().into())?;
     spec.initramfs = Some(guest.join("initramfs.cpio.gz"));
     spec.memory_bytes = memory_mib << 20;
     spec.cpus = CPUS;

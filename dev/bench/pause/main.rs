@@ -107,6 +107,7 @@ impl Bench {
     fn spec(&self, mib: u64) -> Outcome<VmSpec> {
         let mut spec =
             VmSpec::new(ServiceName::new(format!("bench-{mib}"))?, self.options.guest.join("vmlinuz"));
+        spec.accel = serde_json::from_value(sustain_testkit::accel::name().into())?;
         spec.initramfs = Some(self.options.guest.join("initramfs.cpio.gz"));
         spec.memory_bytes = mib << 20;
         spec.forwards = vec![PortForward { host: "127.0.0.1:0".parse()?, guest_port: 8080 }];

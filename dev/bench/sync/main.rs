@@ -6,6 +6,7 @@
 mod database;
 mod disk_mode;
 mod idle;
+mod memory_work;
 mod native;
 #[expect(dead_code, reason = "the benchmark of scale uses more of it")]
 #[path = "../scale/observe.rs"]
@@ -35,9 +36,11 @@ pub(crate) type Outcome<T> = Result<T, Box<dyn Error>>;
 type Measure = fn(&Options, &mut Service<'_>, &mut Report) -> Outcome<()>;
 
 /// The parts that share one booted service, in the order in which they run.
-const SERVICE_PARTS: [(&str, Measure); 16] = [
+const SERVICE_PARTS: [(&str, Measure); 18] = [
     ("latency", speed::latency),
     ("pgbench", speed::pgbench),
+    ("hashes", memory_work::hash_tables),
+    ("garbage", memory_work::garbage),
     ("wan", speed::wan),
     ("write", traffic::write),
     ("read", traffic::read),

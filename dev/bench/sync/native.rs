@@ -63,12 +63,6 @@ pub(crate) fn measure(options: &Options, places: &Places, report: &mut Report) -
     Ok(())
 }
 
-/// Some virtual hosts have the device but no hardware virtualisation behind it.
-fn has_kvm() -> bool {
-    let cpu = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-    Path::new("/dev/kvm").exists() && cpu.split_whitespace().any(|flag| ["vmx", "svm"].contains(&flag))
-}
-
 fn boot(options: &Options, database: Database<'_>, directory: &Path) -> Outcome<Process> {
     let port = database.server.port();
     let disk = directory.join(format!("{port}.raw"));
@@ -76,7 +70,7 @@ fn boot(options: &Options, database: Database<'_>, directory: &Path) -> Outcome<
     std::fs::File::open(&disk)?.sync_all()?;
     let mut qemu = database.host.command("setpriv");
     qemu.args(["--pdeathsig", "KILL", "--", "qemu-system-x86_64"]).args(MACHINE.split_whitespace());
-    qemu.args(["-accel", if has_kvm() { "kvm" } else { "tcg,thread=multi,tb-size=128" }]);
+    qemu.args(["-accel", sustain_testkit::accel::qemu_argument()]);
     qemu.args(["-netdev", &format!("user,id=net,ipv6=off,hostfwd=tcp::{port}-:5432")]);
     qemu.args(["-drive", &format!("id=disk,if=none,format=raw,file={}", disk.display())]);
     Ok(Process::start_logged(&mut qemu, &options.scratch.join("qemu.log"))?)

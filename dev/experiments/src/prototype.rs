@@ -17,7 +17,6 @@ use serde_json::{Value, json};
 use sustain_testkit::process::{Process, bound, output};
 
 use crate::mail::{CPUS, MEMORY_MIB, MailGuest};
-use crate::setting::has_kvm;
 
 /// The parts of a state.
 pub const PARTS: [&str; 3] = ["memory", "disk", "devices"];
@@ -182,7 +181,7 @@ fn command(
 ) -> anyhow::Result<Command> {
     let mut command = bound("qemu-system-x86_64");
     command.args(["-nodefaults", "-no-user-config", "-display", "none", "-serial", "null"]);
-    command.arg("-accel").arg(if has_kvm() { "kvm" } else { "tcg,thread=multi,tb-size=128" });
+    command.arg("-accel").arg(sustain_testkit::accel::qemu_argument());
     command.args(["-machine", "q35,memory-backend=ram0", "-cpu", "qemu64", "-smp", &CPUS.to_string()]);
     command.args(["-m", &format!("{MEMORY_MIB}M"), "-object"]);
     command.arg(format!("memory-backend-memfd,id=ram0,size={MEMORY_MIB}M,share=on"));

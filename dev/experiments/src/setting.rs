@@ -28,7 +28,7 @@ pub(crate) fn setting(snapctl: &Path) -> Vec<String> {
     vec![
         format!("machine: {cores} cores of {processor} and {:.0} GB", memory_kib / 1e6),
         format!("system: {} with Linux {kernel}", distribution()),
-        format!("guests: run under {}", if has_kvm() { "KVM" } else { "emulation" }),
+        format!("guests: run under {}", if sustain_testkit::accel::is_kvm() { "KVM" } else { "emulation" }),
         format!("version: {} of commit {commit}", first_line(Command::new(snapctl).arg("--version"))),
         format!("version: {}", first_line(Command::new("qemu-system-x86_64").arg("--version"))),
     ]
@@ -38,10 +38,4 @@ fn distribution() -> String {
     let text = std::fs::read_to_string("/etc/os-release").unwrap_or_default();
     let name = text.lines().find_map(|line| line.strip_prefix("PRETTY_NAME="));
     name.unwrap_or("unknown").trim_matches('"').to_owned()
-}
-
-/// Whether KVM is usable. The device may exist without hardware virtualisation.
-pub(crate) fn has_kvm() -> bool {
-    let flags = proc_value("/proc/cpuinfo", "flags");
-    Path::new("/dev/kvm").exists() && flags.split(' ').any(|flag| flag == "vmx" || flag == "svm")
 }

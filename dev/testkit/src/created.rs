@@ -5,6 +5,7 @@ use std::path::Path;
 
 use serde_json::Value;
 
+use crate::accel;
 use crate::cluster::Cluster;
 use crate::process::{output, run_of};
 
@@ -22,7 +23,13 @@ impl Cluster {
         self.wait_for_peers(node);
         let is_decided = options.contains(&"--durability") || options.contains(&"--command-dir");
         let mode: &[&str] = if is_decided { &[] } else { &["--durability", "async"] };
-        let created = self.try_at(node, &[&["service", "create", name], mode, options].concat());
+        let mut arguments = [&["service", "create", name], mode, options].concat();
+        if accel::requested().is_some()
+            && !options.iter().any(|it| it.starts_with("--accel") || *it == "--command-dir")
+        {
+            arguments.extend(["--accel", accel::name()]);
+        }
+        let created = self.try_at(node, &arguments);
         created.unwrap_or_else(|error| panic!("{error}\n{}", self.logs()))
     }
 

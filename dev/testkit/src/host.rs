@@ -17,6 +17,8 @@ pub enum Need {
     E2fsprogs,
     /// Permission to mount FUSE file systems.
     Fuse,
+    /// A kernel on which Landlock is enabled.
+    Landlock,
     /// Permission to attach loop devices.
     LoopDevices,
     /// Permission to mount.
@@ -39,6 +41,8 @@ impl Need {
     /// A description, and a shell script that succeeds if the host qualifies. It runs in an empty temporary directory.
     fn probe(self) -> (&'static str, &'static str) {
         match self {
+            // This system call returns the version of Landlock's interface.
+            Self::Landlock => ("Landlock", "perl -e 'exit(syscall(444, 0, 0, 1) < 1)'"),
             Self::Attributes => (
                 "setfacl, setfattr, and a temporary directory with ACLs and extended attributes",
                 "touch f && setfacl -m u:33:r f && setfattr -n user.a -v b f",

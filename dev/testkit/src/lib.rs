@@ -4,6 +4,7 @@
 
 #![expect(clippy::unwrap_used, reason = "test helpers fail by panicking")]
 
+pub mod accel;
 pub mod backbone;
 pub mod cluster;
 mod created;

@@ -74,7 +74,7 @@ impl Router {
         self.frozen
     }
 
-    fn link(&mut self, tunnel: Tunnel) -> Result<&mut Link, TunnelError> {
+    pub(crate) fn link(&mut self, tunnel: Tunnel) -> Result<&mut Link, TunnelError> {
         let link = self.sessions.get_mut(tunnel.session).and_then(|session| session.link.as_mut());
         link.filter(|link| link.serial == tunnel.serial).ok_or(TunnelError::Detached)
     }
@@ -156,7 +156,10 @@ impl Router {
                 return Ok(());
             }
             ToRouter::Datagram(peer) => {
-                self.send_datagram(Flow { session: tunnel.session, peer }, payload, moment.now_ms);
+                if self.link(tunnel)?.ports.as_ref().is_none_or(|ports| ports.udp.contains(&peer.guest_port))
+                {
+                    self.send_datagram(Flow { session: tunnel.session, peer }, payload, moment.now_ms);
+                }
                 return Ok(());
             }
             ToRouter::Data { number, .. }
@@ -212,7 +215,9 @@ impl Router {
         if !is_new || open.received > 0 || open.has_end || open.required > 0 {
             return Err(Ending::Lost);
         }
-        if !self.settings.tcp_ports.contains(&open.guest_port) {
+        let granted = self.sessions[session].link.as_ref().and_then(|link| link.ports.as_ref());
+        let is_granted = granted.is_none_or(|ports| ports.tcp.contains(&open.guest_port));
+        if !is_granted || !self.settings.tcp_ports.contains(&open.guest_port) {
             return Err(Ending::Refused);
         }
         let slot = self.vacant_slot().filter(|_| self.totals.owned < self.settings.connections_max);

@@ -10,6 +10,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::cluster::Layers;
 use crate::cluster::control;
+use crate::cluster::restriction;
 use crate::cluster::serve;
 use crate::limits;
 use crate::membership::driver::join_server;
@@ -127,10 +128,15 @@ async fn serve_forward(layers: &Arc<Layers>, peer: NodeId, connection: &Connecti
     while let Ok(streams) = connection.accept_bi().await {
         let known = layers.clone();
         layers.net.tasks.spawn(async move {
-            let Some((service, purpose, incoming)) = forward::receive(&known.net, peer, streams).await else {
+            let Some((service, purpose, mut incoming)) = forward::receive(&known.net, peer, streams).await
+            else {
                 return;
             };
+            incoming.granted_ports = restriction::ports_of(&known.net, peer);
             match purpose {
+                Purpose::Log if incoming.granted_ports.is_some() => {
+                    incoming.refuse(restriction::REFUSAL).await
+                }
                 Purpose::Client(guest_port) => {
                     known.handler.connect(peer, service, guest_port, incoming).await
                 }

@@ -8,6 +8,7 @@ use sustain_proto::{NodeId, ServiceName};
 use tokio::time::timeout;
 
 use crate::cluster::Layers;
+use crate::cluster::restriction;
 use crate::limits;
 use crate::membership::driver::health::HealthEvent;
 use crate::membership::driver::registry;
@@ -89,6 +90,7 @@ async fn take_message(layers: &Arc<Layers>, peer: NodeId, connection: &Connectio
             registry::on_record(&layers.membership, peer, record).await;
             registry::on_digest(&layers.membership, peer, digest, is_reply).await;
         }
+        Ok(Ok(_)) if restriction::applies_to(&layers.net, peer) => {}
         // A node may send heartbeats only for its own term.
         Ok(Ok(Message::Heartbeat(heartbeat))) if heartbeat.term.node != peer => {
             layers.net.misbehaved(peer, Violation::Impostor);
@@ -105,8 +107,12 @@ async fn take_message(layers: &Arc<Layers>, peer: NodeId, connection: &Connectio
 }
 
 async fn answer(layers: &Layers, peer: NodeId, mut send: SendStream, mut receive: RecvStream) {
+    let is_restricted = restriction::applies_to(&layers.net, peer);
     let request = match read_any(&layers.net, peer, Lane::Control, &mut send, &mut receive).await {
         Some(AnyRequest::Request(request)) => request,
+        Some(AnyRequest::Call(_, call)) if is_restricted && !restriction::allows_call(&call) => {
+            return respond(Lane::Control, &mut send, &Reply::Refused(restriction::REFUSAL.to_owned())).await;
+        }
         Some(AnyRequest::Call(_, Call::Arbitrate(report))) if report.term.node != peer => {
             return layers.net.misbehaved(peer, Violation::Impostor);
         }
@@ -129,6 +135,9 @@ async fn answer(layers: &Layers, peer: NodeId, mut send: SendStream, mut receive
         _ => return,
     };
     let response = match request {
+        request if is_restricted && !restriction::allows_request(&request) => {
+            Response::refused(restriction::REFUSAL)
+        }
         Request::Claim { term, .. } | Request::Favour { term, .. } if term.node != peer => {
             layers.net.misbehaved(peer, Violation::Impostor);
             Response::refused("the term belongs to another node")

@@ -4,8 +4,9 @@ mod accept;
 pub(crate) mod control;
 pub(crate) mod handler;
 pub(crate) mod logs;
-mod paths;
+pub(crate) mod paths;
 pub(crate) mod peer_status;
+mod restriction;
 mod serve;
 mod sites;
 mod store_format;
@@ -244,7 +245,11 @@ impl Cluster {
                 if let Some(service) = control::service_of(&request) {
                     self.require_shared(Exchange::new(to, &request), service)?;
                 }
-                self.until_stopped(self.layers.net.request(to, &request, timeout)).await
+                let response = self.until_stopped(self.layers.net.request(to, &request, timeout)).await?;
+                if control::service_of(&request).is_some() && restriction::applies_to(&self.layers.net, to) {
+                    return Ok(restriction::vet_response(response));
+                }
+                Ok(response)
             }
         }
     }
@@ -508,7 +513,8 @@ impl Cluster {
     ) -> Result<Reply, RequestError> {
         let exchange = Exchange { to, what: "a service call" };
         self.require_shared(exchange, &service)?;
-        self.ask(exchange, AnyRequest::Call(service, call), timeout).await
+        let reply = self.ask(exchange, AnyRequest::Call(service, call), timeout).await?;
+        Ok(if restriction::applies_to(&self.layers.net, to) { restriction::vet_reply(reply) } else { reply })
     }
 
     /// Sends a request about service definitions to a peer's [`Handler::definitions`], and returns its answer.

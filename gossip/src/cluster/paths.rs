@@ -10,6 +10,12 @@ use sustain_proto::address::is_private;
 use super::Cluster;
 use crate::net::paths::Path;
 
+/// The bytes that this node has sent to others since it started, with all headers and retransmissions.
+#[must_use]
+pub fn sent_bytes(cluster: &Cluster) -> u64 {
+    cluster.layers.net.paths.sent_bytes()
+}
+
 impl Cluster {
     /// The path to each reachable peer.
     #[must_use]

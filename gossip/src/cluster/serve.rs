@@ -7,6 +7,7 @@ use sustain_proto::wire::{AnyRequest, Lane, Request, Response};
 use sustain_proto::{NodeId, ServiceName};
 
 use crate::cluster::Layers;
+use crate::cluster::restriction;
 use crate::net::congestion::expedite;
 use crate::net::responder::{read_any, respond};
 use crate::replication::driver::{self, messages};
@@ -25,6 +26,9 @@ pub(crate) async fn serve(layers: &Arc<Layers>, peer: NodeId, connection: &Conne
             }
             stream = connection.accept_uni() => {
                 let Ok(stream) = stream else { return };
+                if restriction::applies_to(&layers.net, peer) {
+                    continue;
+                }
                 let handler = layers.handler.clone();
                 let protects = move |service: &ServiceName| handler.protects(peer, service);
                 layers.net.tasks.spawn(messages::take(layers.replication.clone(), (peer, version), stream, protects));
@@ -42,6 +46,9 @@ async fn answer(
 ) {
     let request = read_any(&layers.net, peer, Lane::Bulk, &mut send, &mut receive).await;
     let Some(AnyRequest::Request(request)) = request else { return };
+    if restriction::applies_to(&layers.net, peer) && !restriction::allows_request(&request) {
+        return respond(Lane::Bulk, &mut send, &Response::refused(restriction::REFUSAL)).await;
+    }
     // The semaphore is never closed.
     let Ok(_permit) = layers.transfers.bulk_served.acquire().await else { return };
     let response = match request {

@@ -44,6 +44,9 @@ pub enum RosterError {
         /// The node.
         node: NodeId,
     },
+    /// The signer was invited as a public entry node.
+    #[error("a public entry node cannot admit or remove members")]
+    Restricted,
 }
 
 /// An error from signing or verifying a statement.

@@ -1,5 +1,6 @@
 //! The forward lane, which carries client connections to the primary, and checkpoint logs from it.
 
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
@@ -99,6 +100,8 @@ pub struct IncomingForward {
     stream: ForwardStream,
     is_probe: bool,
     address: Option<SocketAddr>,
+    /// The host ports to which the peer is restricted, if it is.
+    pub(crate) granted_ports: Option<BTreeSet<NonZeroU16>>,
 }
 
 impl IncomingForward {
@@ -208,5 +211,5 @@ pub(crate) async fn receive(
     if matches!(purpose, Purpose::Log) {
         stream.prioritize();
     }
-    Some((service, purpose, IncomingForward { stream, is_probe, address }))
+    Some((service, purpose, IncomingForward { stream, is_probe, address, granted_ports: None }))
 }

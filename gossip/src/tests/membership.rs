@@ -286,3 +286,46 @@ async fn an_unknown_node_gets_one_request_and_only_while_an_invitation_is_open()
     assert!(nodes[1].recorder.events().iter().all(|event| !matches!(event, Event::Changed(_, false))));
     harness::stop(&nodes).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_public_entry_node_can_neither_move_nor_lead_a_service() {
+    use sustain_proto::wire::{Call, Message, Reply, Request, Response};
+    use sustain_proto::{Held, Term};
+
+    let mut nodes = harness::start(2, &Tuning::default()).await;
+    let domain = Some("sustain:witness:443".to_owned());
+    let token = crate::internal::invite_witness(&nodes[0].cluster, domain, DAY).await.unwrap();
+    let (socket, mut config) = join_by(&nodes[0], &token, "rented").await.unwrap();
+    // The node claims to be an ordinary member.
+    config.own.domain.clear();
+    let entry = TestNode::start(2, socket, config);
+    let service = || harness::service_name("mail");
+    for node in &nodes {
+        entry.wait_reachable(&[node.id()]).await;
+        node.wait_reachable(&[entry.id()]).await;
+        entry.cluster.send(node.id(), Message::Copy { service: service() });
+        let term = Term {
+            node: entry.id(),
+            ..node.store.manifest(node.push("mail", b"x").snapshot).unwrap().0.term
+        };
+        let poll = Request::Poll { service: service(), lost: None };
+        for request in [
+            poll.clone(),
+            Request::Move { service: service(), to: nodes[1].id() },
+            Request::Claim { service: service(), term, origin: None },
+            Request::Favour { service: service(), term },
+        ] {
+            let answer = format!("{:?}", entry.cluster.request(node.id(), request, TIMEOUT).await);
+            assert!(answer.contains("a public entry node may not"), "{answer}");
+        }
+        let resolve = Call::Resolve { keep: Held { term, seq: 1 }, force: true };
+        let reply = entry.cluster.call(node.id(), service(), resolve, TIMEOUT).await.unwrap();
+        assert!(matches!(reply, Reply::Refused(why) if why.contains("public entry")));
+        entry.cluster.open_log(node.id(), service()).await.unwrap_err();
+        let ballot = node.cluster.request(entry.id(), poll, TIMEOUT).await.unwrap();
+        assert!(matches!(ballot, Response::Ballot(ballot) if !ballot.eligible));
+        assert!(!node.recorder.events().iter().any(|event| matches!(event, Event::Message(..))));
+    }
+    nodes.push(entry);
+    harness::stop(&nodes).await;
+}

@@ -9,8 +9,8 @@ use std::time::Duration;
 /// idle, because a client may be waiting for a lock that another releases only after it has been answered.
 const REST_FACTOR: u32 = 2;
 
-/// The longest wait for more output.
-const REST_MAX: Duration = Duration::from_millis(100);
+/// The longest wait for more output. A guest that rewrites tens of megabytes needs this long to get work done.
+const REST_MAX: Duration = Duration::from_millis(300);
 
 /// The pace of one VM's checkpoints. Times are those of any monotonic clock.
 #[derive(Debug, Clone, Copy, Default)]

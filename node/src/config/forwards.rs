@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use sustain_proto::internal::{Capability, CapabilitySet};
+use sustain_vmdriver::internal::CommonCpu;
 
 use super::{ServiceConfig, ServiceSpec};
 use crate::exit;
@@ -31,7 +32,9 @@ impl ServiceSpec {
         let many_forwards = format!("more than {WIRE_5_FORWARDS_MAX} forwards");
         let has_lan_health =
             self.options.lan_mac.is_some() && (self.options.compose || self.service.probe.is_some());
+        let has_common_cpu = self.hardware.cpu.as_deref().and_then(CommonCpu::parse).is_some();
         let features = [
+            (has_common_cpu, Capability::CommonCpu, "--cpu common"),
             (self.hardware.auto_reboot.is_some(), Capability::AutoReboot, "--auto-reboot"),
             (shares_guest_ports, Capability::ManyForwards, "several host ports for one guest port"),
             (!self.options.hostnames.is_empty(), Capability::Hostnames, "hostnames"),

@@ -2,12 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::future::ready;
+use std::net::SocketAddr;
 use std::num::NonZeroU16;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use sustain_gossip::internal::service_of;
+use sustain_gateway::internal::GuestPorts;
+use sustain_gossip::internal::{granted_ports, service_of};
 use sustain_gossip::membership::RemovedNode;
 use sustain_gossip::{BoxFuture, Handler, IncomingForward, Peer};
 use sustain_proto::join::Offered;
@@ -17,7 +19,8 @@ use sustain_store::{Store, error_chain};
 use tokio::sync::{mpsc, watch};
 use tokio_util::task::TaskTracker;
 
-use crate::config::{ServiceSpec, load_secrets};
+use crate::api::admin::common_cpu;
+use crate::config::{ResolvedService, ServiceSpec, load_secrets};
 use crate::definitions::{Definitions, State};
 use crate::events::{EventLog, Happening};
 use crate::limits;
@@ -193,6 +196,8 @@ impl Handler for NodeHandler {
             Call::StoreFormat(theirs) => Box::pin(format::answer(self.store.clone(), theirs)),
             Call::LogFormat(theirs) => Box::pin(capabilities::answer_log_format(self.store.clone(), theirs)),
             Call::Capabilities(theirs) => Box::pin(capabilities::answer(self.store.clone(), theirs)),
+            Call::CpuModel { .. } if self.secret_file.is_none() => Box::pin(ready(Reply::NoService)),
+            Call::CpuModel { is_emulated } => Box::pin(common_cpu::answer(service, is_emulated)),
             call => match self.services.handle(&service) {
                 Some(service) => Box::pin(async move { service.call(call).await }),
                 None => Box::pin(async { Reply::NoService }),
@@ -210,6 +215,13 @@ impl Handler for NodeHandler {
         let Some(Entry { handle, settings, .. }) = self.services.get(&service) else {
             return Box::pin(incoming.refuse("there is no such service"));
         };
+        if granted_ports(&incoming)
+            .is_some_and(|ports| !reach(&settings, &ports).tcp.contains(&guest_port.get()))
+        {
+            return Box::pin(
+                incoming.refuse("the invitation of the public entry node does not list this port"),
+            );
+        }
         // A node with wire version 4 sends no header, so its client could send a forged one.
         if settings.proxy_protocol.contains(&guest_port)
             && incoming.address().is_none()
@@ -229,10 +241,17 @@ impl Handler for NodeHandler {
         id: u64,
         incoming: IncomingForward,
     ) -> BoxFuture<()> {
-        match self.services.handle(&service) {
-            Some(service) => Box::pin(serve_tunnel(service.target(), from, id, incoming)),
-            None => Box::pin(incoming.refuse("there is no such service")),
-        }
+        let Some(handle) = self.services.handle(&service) else {
+            return Box::pin(incoming.refuse("there is no such service"));
+        };
+        let granted = granted_ports(&incoming);
+        let services = self.services.clone();
+        // The service's forwards can change while the tunnel lasts.
+        let current_reach = move || {
+            let ports = granted.as_ref()?;
+            Some(services.get(&service).map(|entry| reach(&entry.settings, ports)).unwrap_or_default())
+        };
+        Box::pin(serve_tunnel(handle.target(), from, id, incoming, current_reach))
     }
 
     fn log(&self, from: NodeId, service: ServiceName, incoming: IncomingForward) -> BoxFuture<()> {
@@ -335,6 +354,15 @@ impl Handler for NodeHandler {
             }
         }
     }
+}
+
+/// The ports in a service's guest to which these host ports lead. Only created services have public entry nodes.
+fn reach(settings: &ResolvedService, host_ports: &BTreeSet<NonZeroU16>) -> GuestPorts {
+    let is_granted =
+        |listen: SocketAddr| settings.is_created && host_ports.iter().any(|port| port.get() == listen.port());
+    let tcp = settings.forwards.iter().filter(|it| is_granted(it.listen)).map(|it| it.guest_port.get());
+    let udp = settings.udp_forwards.iter().filter(|it| is_granted(it.listen)).map(|it| it.guest_port.get());
+    GuestPorts { tcp: tcp.collect(), udp: udp.collect() }
 }
 
 /// Prunes what rebases of these services have replaced. For plain files that may include snapshots that this node has

@@ -152,6 +152,8 @@ impl Resources {
                 tracing::warn!(%service, error = %error_chain(&error), "not enough memory for the VM now");
                 return None;
             }
+            // The host's monitor reports this. The node can still boot the guest, if no other can take over.
+            Ok(Err(sustain_vmdriver::CheckError::CpuFeatures { .. })) => return None,
             Ok(Err(error)) => error_chain(&error),
             Err(error) => error.to_string(),
         };

@@ -148,6 +148,15 @@ pub struct LogStatus {
     /// The time for which this node has slowed the guest down since it started.
     #[serde(default)]
     pub throttled_ms: u64,
+    /// The time for which this node has paused or suspended the guest since it started.
+    #[serde(default)]
+    pub guest_held_ms: u64,
+    /// The commits for which output has waited since this node started.
+    #[serde(default)]
+    pub output_waits: u64,
+    /// The sum of the times for which the first output has waited for each of them.
+    #[serde(default)]
+    pub output_wait_ms: u64,
     /// The checkpoints that this node has taken since it started.
     pub checkpoints: u64,
     /// Their size, which is what each replica receives.

@@ -63,6 +63,12 @@ pub enum Call {
     /// Lists the sender's capabilities. The node enables those that the sender has enabled. The service is ignored.
     #[doc(hidden)]
     Capabilities(CapabilityReport),
+    /// Asks for the CPU that the node can give a guest. The service is ignored.
+    #[doc(hidden)]
+    CpuModel {
+        /// Whether the guest is emulated, instead of using KVM.
+        is_emulated: bool,
+    },
 }
 
 impl Call {
@@ -82,7 +88,7 @@ impl Call {
             | Self::Tunnel { .. }
             | Self::Client { .. } => 5,
             Self::LogFormat(_) => 6,
-            Self::Capabilities(_) => 7,
+            Self::Capabilities(_) | Self::CpuModel { .. } => 7,
         }
     }
 }
@@ -125,6 +131,9 @@ pub enum Reply {
     /// To `Capabilities`: the node's capabilities afterwards.
     #[doc(hidden)]
     Capabilities(CapabilityReport),
+    /// To `CpuModel`: the name of the model with all of the node's features.
+    #[doc(hidden)]
+    CpuModel(String),
 }
 
 /// The first frame of a bidirectional stream.

@@ -35,11 +35,15 @@ pub enum Capability {
     DiskMode,
     /// A guest on the LAN may have a probe, or be a Compose application.
     LanHealth,
+    /// A guest may have the CPU model that all nodes have in common.
+    CommonCpu,
+    /// A witness may be restricted to passing clients to some ports.
+    PublicEntry,
 }
 
 impl Capability {
     /// Every capability of this build.
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 13] = [
         Self::Copies,
         Self::Witness,
         Self::Hostnames,
@@ -51,6 +55,8 @@ impl Capability {
         Self::ScsiDrive,
         Self::DiskMode,
         Self::LanHealth,
+        Self::CommonCpu,
+        Self::PublicEntry,
     ];
 
     /// The name in a [`CapabilityReport`]. It never changes.
@@ -68,6 +74,8 @@ impl Capability {
             Self::ScsiDrive => "scsi-drive",
             Self::DiskMode => "disk-mode",
             Self::LanHealth => "lan-health",
+            Self::CommonCpu => "common-cpu",
+            Self::PublicEntry => "public-entry",
         }
     }
 
@@ -84,7 +92,7 @@ impl Capability {
             | Self::AutoReboot
             | Self::ManyForwards
             | Self::ScsiDrive => 6,
-            Self::DiskMode | Self::LanHealth => 7,
+            Self::DiskMode | Self::LanHealth | Self::CommonCpu | Self::PublicEntry => 7,
         }
     }
 }

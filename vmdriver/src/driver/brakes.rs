@@ -1,5 +1,7 @@
 //! The means by which the primary of a synchronous service slows down a guest that outruns its replication.
 
+use std::time::Duration;
+
 /// How far a guest is slowed down. The default does not slow it down at all.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Brake {
@@ -49,6 +51,8 @@ pub struct MemorySample {
     pub weight: u64,
     /// The offsets and contents of the sampled pages.
     pub pages: Vec<(u64, Vec<u8>)>,
+    /// The number of chunks that have written pages.
+    pub chunks: u64,
 }
 
 /// Measures and limits the rate at which a guest changes its state.
@@ -63,6 +67,9 @@ pub trait Brakes {
 
     /// Reads the times of the virtual processors. They stay zero on a kernel that does not count them.
     fn cpu_times(&self) -> CpuTimes;
+
+    /// Returns the time for which the guest was paused or suspended since the last call.
+    fn take_held_time(&mut self) -> Duration;
 
     /// Applies a brake. Any other operation on the VM may end a suspension, until this is called again.
     fn apply(&mut self, brake: Brake);

@@ -153,6 +153,14 @@ pub enum CheckError {
         /// The cause and its remedy.
         why: String,
     },
+    /// The host lacks features of the CPU model that the nodes had in common. It can still boot the guest.
+    #[error(
+        "its CPU lacks {missing}; `snapctl service set NAME --cpu common` chooses what all nodes have now"
+    )]
+    CpuFeatures {
+        /// The names of the features.
+        missing: String,
+    },
 }
 
 /// Why a VM did not boot or resume from a snapshot.
@@ -380,7 +388,9 @@ impl CheckError {
     pub fn kind(&self) -> ErrorKind {
         match self {
             Self::Spec { .. } | Self::Kernel { .. } => ErrorKind::Invalid,
-            Self::Machine { .. } | Self::NoOvmf | Self::Lan { .. } => ErrorKind::Missing,
+            Self::Machine { .. } | Self::NoOvmf | Self::Lan { .. } | Self::CpuFeatures { .. } => {
+                ErrorKind::Missing
+            }
             Self::KvmUndecided => ErrorKind::Busy,
             Self::GuestFile { .. } | Self::Qemu { .. } | Self::QemuVersion { .. } | Self::NoKvm => {
                 ErrorKind::Missing

@@ -2,6 +2,7 @@
 //! both around the pause.
 
 mod mapping;
+mod open_pages;
 pub(crate) mod page_set;
 mod portion;
 pub(crate) mod precopy;

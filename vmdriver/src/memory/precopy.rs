@@ -12,7 +12,8 @@
 //! tracker's copy after the pause, and the scan before the pause only reduces the copying during it.
 //!
 //! A small change is staged entirely in the pause, which lasts as long as QEMU saves the devices anyway. In a quick
-//! series of small snapshots, the scan in the pause is the only one, and chunks stay staged from one to the next.
+//! series of small snapshots, the scan in the pause is the only one, and chunks stay staged from one to the next. That
+//! scan protects nothing; see [`OpenPages`].
 
 use std::fs::File;
 use std::io;
@@ -25,6 +26,7 @@ use std::time::Instant;
 use sustain_proto::RegionName;
 use sustain_store::RegionSource;
 
+use super::open_pages::OpenPages;
 use super::page_set::{CHUNK_BYTES, PAGE_BYTES, PageSet};
 use super::portion::Portion;
 use super::sampler::Sampler;
@@ -65,6 +67,7 @@ pub(crate) struct GuestMemory {
     /// See [`GuestMemory::expect_few_changes`].
     has_few_changes: bool,
     sampler: Sampler,
+    open: OpenPages,
 }
 
 /// What a snapshot does before its pause.
@@ -97,6 +100,7 @@ impl GuestMemory {
             was_small: false,
             has_few_changes: false,
             sampler: Sampler::new(bytes),
+            open: OpenPages::new(bytes),
         }
     }
 
@@ -108,6 +112,38 @@ impl GuestMemory {
         }
         for chunk in self.carried.drain(..) {
             self.unsaved.remove_chunk(chunk);
+        }
+    }
+
+    /// Protects the pages that the last pause has left open, or with `may_keep` leaves a few so. Clients do not wait
+    /// for this call, because it follows [`GuestMemory::committed`].
+    pub(crate) fn review_open_pages(&mut self, may_keep: bool) {
+        // Only after a successful snapshot do the staged chunks equal what the sink has.
+        if !self.open.awaits_review() || self.resumed_at.is_none() {
+            return;
+        }
+        let reviewed =
+            self.open.review(may_keep && self.is_frequent, &mut *self.tracker, &self.staging, &self.file);
+        if let Err(error) = reviewed {
+            tracing::debug!(%error, "cannot protect the guest's pages, so the next snapshot reads all of them");
+            self.unsaved.fill();
+        }
+        self.sampler.include(&self.open.rewritten);
+        self.trim_staging();
+    }
+
+    /// The number of pages that the guest can write without a page fault.
+    pub(crate) const fn open_pages(&self) -> u64 {
+        self.open.count
+    }
+
+    /// Frees the staged chunks, unless the next snapshot will probably use them.
+    fn trim_staging(&mut self) {
+        // Half of the buffer is left for new chunks, which would otherwise spill to a file.
+        let half = limits::staging_bytes_max(self.unsaved.bytes()) / CHUNK_BYTES / 2;
+        let cached_max = limits::STAGING_CACHED_CHUNKS_MAX.min(half as usize);
+        if !self.is_frequent || self.staging.chunks() > cached_max {
+            self.release();
         }
     }
 
@@ -166,6 +202,7 @@ impl GuestMemory {
     ) -> Result<(), SnapshotError> {
         self.scanned.clear();
         self.carried.clear();
+        self.open.complete_scan(&mut self.scanned);
         match scan(&mut *self.tracker, &mut self.scanned) {
             Ok(()) => {
                 self.unsaved.join(&self.scanned);
@@ -266,15 +303,13 @@ impl GuestMemory {
     /// Copies the remaining dirty pages while the guest is paused.
     pub(crate) fn in_pause(&mut self) -> Result<(), SnapshotError> {
         self.sampler.restart();
-        if self.route == Route::Nothing {
-            // Some scan must protect the pages again.
-            self.scan()?;
-        } else {
-            self.scan_by(|tracker, written| tracker.scan_paused(written))?;
-        }
+        self.scan_by(|tracker, written| tracker.scan_paused(written))?;
         self.was_small = self.route != Route::PreCopy && self.is_small();
         if self.tracker.is_stable() {
             return Ok(());
+        }
+        if self.route == Route::Nothing {
+            self.open.leave(&self.scanned);
         }
         if self.route != Route::PreCopy {
             self.scanned.clone_from(&self.unsaved);
@@ -293,11 +328,8 @@ impl GuestMemory {
             // Even if nothing is staged: a region that the sink never sees would be missing from the snapshot.
             offer(sink, REGION_RAM, &self.staging, Some(&self.staged.ranges()))?;
             self.staged.clear();
-            // Half of the buffer is left for new chunks, which would otherwise spill to a file.
-            let half = limits::staging_bytes_max(self.unsaved.bytes()) / CHUNK_BYTES / 2;
-            let cached_max = limits::STAGING_CACHED_CHUNKS_MAX.min(half as usize);
-            if !self.is_frequent || self.staging.chunks() > cached_max {
-                self.release();
+            if !self.open.awaits_review() {
+                self.trim_staging();
             }
         } else if scope == SnapshotScope::Whole {
             offer(sink, REGION_RAM, self.tracker.source(), None)?;
@@ -316,7 +348,7 @@ impl GuestMemory {
         before_long_scan: impl FnOnce(),
     ) -> Option<MemorySample> {
         if let Some(faults) = faults {
-            self.sampler.scan(&mut *self.tracker, faults, before_long_scan).ok()?;
+            self.sampler.scan(&mut *self.tracker, faults + self.open.count, before_long_scan).ok()?;
         }
         if self.tracker.is_stable() { None } else { self.sampler.read(&self.file).ok() }
     }
@@ -402,6 +434,11 @@ mod tests {
             guest.written.clear();
             guest.run();
             Ok(())
+        }
+
+        fn protect(&mut self, _: &PageSet, written: &mut PageSet) -> io::Result<()> {
+            self.0.lock().run();
+            self.scan(written)
         }
 
         fn scan_paused(&mut self, written: &mut PageSet) -> io::Result<()> {
@@ -512,6 +549,7 @@ mod tests {
             scans.push(guest.lock().scans);
             if rng.random_ratio(7, 8) {
                 memory.committed();
+                memory.review_open_pages(rng.random());
                 stored = sink.0;
             }
         }

@@ -39,12 +39,17 @@ impl Sampler {
         Self { written: PageSet::empty(memory_bytes), areas: BTreeMap::new(), snapshots: 0, other_faults: 0 }
     }
 
-    /// Begins anew, because a snapshot has protected all pages.
+    /// Begins anew, because a snapshot has taken all pages.
     pub(super) fn restart(&mut self) {
         self.written.clear();
         self.other_faults = 0;
         self.snapshots += 1;
         self.areas.retain(|_, snapshot| *snapshot + RECENT_SNAPSHOTS >= self.snapshots);
+    }
+
+    /// Adds written pages that no scan finds.
+    pub(super) fn include(&mut self, pages: &PageSet) {
+        self.written.join(pages);
     }
 
     /// Finds the written pages of a guest that has had this many page faults since the last snapshot. Calls
@@ -83,7 +88,7 @@ impl Sampler {
             memory.read_exact_at(&mut page, offset)?;
             pages.push((offset, page));
         }
-        Ok(MemorySample { weight, pages })
+        Ok(MemorySample { weight, pages, chunks: self.written.chunk_count() })
     }
 }
 

@@ -118,6 +118,33 @@ impl Staging {
         Ok(())
     }
 
+    /// Divides pages into those that equal their staged copies, and the others.
+    pub(crate) fn compare(&self, memory: &File, pages: &PageSet) -> io::Result<(PageSet, PageSet)> {
+        let mut equal = PageSet::empty(self.memory_bytes);
+        let mut others = PageSet::empty(self.memory_bytes);
+        let mut buffer = vec![0; CHUNK];
+        for (chunk, mask) in pages.chunks() {
+            let staged = self.buffered(chunk);
+            for run in runs(mask) {
+                let start = chunk * CHUNK_BYTES;
+                memory.read_exact_at(&mut buffer[run.start as usize..run.end as usize], start + run.start)?;
+                for at in run.step_by(PAGE_BYTES as usize) {
+                    let page = at as usize..(at + PAGE_BYTES) as usize;
+                    let is_equal = staged.is_some_and(|staged| staged[page.clone()] == buffer[page]);
+                    let set = if is_equal { &mut equal } else { &mut others };
+                    set.insert(start + at..start + at + PAGE_BYTES);
+                }
+            }
+        }
+        Ok((equal, others))
+    }
+
+    /// The copy of a chunk, unless it is absent or has spilled to the file.
+    fn buffered(&self, chunk: u64) -> Option<&[u8]> {
+        let slot = *self.slots.get(&chunk).filter(|slot| **slot < self.buffered_max)?;
+        Some(&self.segments.get(slot / SEGMENT_SLOTS)?[slot % SEGMENT_SLOTS * CHUNK..][..CHUNK])
+    }
+
     /// Copies part of the chunk at offset `at` to its slot.
     fn copy(&mut self, memory: &File, at: u64, slot: usize, part: Range<u64>) -> io::Result<()> {
         let (from, to) = (part.start as usize, part.end as usize);

@@ -1,6 +1,7 @@
 //! Applies a [`Brake`] to a QEMU, and estimates how much its guest has changed.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use serde_json::json;
 use sustain_gateway::internal::limit_input;
@@ -9,14 +10,14 @@ use super::chassis::Chassis;
 use super::launch::Machine;
 use crate::disk::{Disk, Traffic};
 use crate::driver::brakes::{Brake, CpuTimes, Work};
-use crate::limits::{QMP_COMMAND_TIMEOUT, SERIES_COPY_BYTES_MAX};
+use crate::limits::{QMP_COMMAND_TIMEOUT, WATCHED_COPY_BYTES_MAX};
 use crate::memory::page_set::PAGE_BYTES;
 use crate::qmp::Client;
 use crate::sys::suspension::{Usage, UsageCounter, scheduled_times};
 
 pub(crate) struct Braking {
     brake: Brake,
-    /// Kernel tracking protects the guest's pages at each snapshot, so the first write to each causes a page fault.
+    /// The first write to a page that kernel tracking has protected causes a page fault.
     counter: Option<UsageCounter>,
     usage_at_pause: Usage,
     /// The guest has reset its machine since the last look.
@@ -25,7 +26,9 @@ pub(crate) struct Braking {
     /// The host's threads that run the virtual processors. Emulated processors may share one.
     cpu_threads: BTreeSet<u64>,
     /// The sum of the pauses for snapshots.
-    pub(crate) paused_ms: f64,
+    paused_ms: f64,
+    /// The part of that sum that the node has not asked for yet.
+    pub(crate) unreported_pauses: Duration,
 }
 
 impl Braking {
@@ -52,7 +55,13 @@ impl Braking {
             pid,
             cpu_threads,
             paused_ms: 0.0,
+            unreported_pauses: Duration::ZERO,
         }
+    }
+
+    pub(crate) fn count_pause(&mut self, pause_ms: f64) {
+        self.paused_ms += pause_ms;
+        self.unreported_pauses += Duration::from_micros((pause_ms * 1e3) as u64);
     }
 
     pub(crate) fn cpu_times(&self) -> CpuTimes {
@@ -79,16 +88,17 @@ impl Braking {
     pub(crate) fn has_few_changes(&self) -> bool {
         self.brake != Brake::default()
             && self.counter.is_some()
-            && self.faults() * PAGE_BYTES <= SERIES_COPY_BYTES_MAX
+            && self.faults() * PAGE_BYTES <= WATCHED_COPY_BYTES_MAX
     }
 
-    pub(crate) fn look(&mut self, disk: Option<&Disk>) -> Work {
+    /// Estimates the work of a guest that may have written `open_pages` without a page fault.
+    pub(crate) fn look(&mut self, disk: Option<&Disk>, open_pages: u64) -> Work {
         let traffic = ration_reads(disk, self.brake.read_bytes);
         let usage = self.usage();
         Work {
             disk_bytes: traffic.dirty_bytes,
             read_bytes: traffic.read_bytes,
-            memory_bytes: usage.faults.saturating_sub(self.usage_at_pause.faults) * PAGE_BYTES,
+            memory_bytes: (usage.faults.saturating_sub(self.usage_at_pause.faults) + open_pages) * PAGE_BYTES,
             cpu_ms: usage.cpu_ms.saturating_sub(self.usage_at_pause.cpu_ms),
             wants_reads: traffic.wants_reads,
             has_reset: std::mem::take(&mut self.has_reset),

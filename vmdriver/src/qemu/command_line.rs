@@ -12,7 +12,7 @@ use sustain_gateway::Uplink;
 
 use super::boot_files::{BootFile, iso_socket_path};
 use super::device_header::MachineDescription;
-use super::{cpu, disk, serial};
+use super::{disk, serial};
 use crate::guest;
 use crate::limits::{NBD_RECONNECT_SECONDS, TCG_BUFFER_MIB};
 use crate::spec::{Accel, MachineSpec, PortForward};
@@ -121,8 +121,13 @@ impl Blueprint {
 }
 
 /// Builds the arguments, without the program name. QEMU's standard descriptors are: 0, the guest's memory file; 1,
-/// the QMP socket; 2, the log.
-pub(crate) fn arguments(blueprint: &Blueprint, qemu: &QemuFeatures, origin: Origin) -> Vec<OsString> {
+/// the QMP socket; 2, the log. `cpu` is the CPU model as this host provides it.
+pub(crate) fn arguments(
+    blueprint: &Blueprint,
+    qemu: &QemuFeatures,
+    cpu: &str,
+    origin: Origin,
+) -> Vec<OsString> {
     let spec = &blueprint.spec;
     let mut line = Arguments::default();
     // Shown in process listings.
@@ -134,7 +139,7 @@ pub(crate) fn arguments(blueprint: &Blueprint, qemu: &QemuFeatures, origin: Orig
     }
     board(&mut line, blueprint, qemu);
     line.option("-accel", accelerator(blueprint, qemu));
-    line.option("-cpu", cpu::argument(&spec.vm.cpu));
+    line.option("-cpu", cpu);
     line.option("-smp", spec.vm.cpus.to_string());
     line.option("-m", format!("{}M", spec.vm.memory_bytes >> 20));
     line.option(
@@ -148,6 +153,8 @@ pub(crate) fn arguments(blueprint: &Blueprint, qemu: &QemuFeatures, origin: Orig
     line.option("-netdev", network(blueprint));
     let mac = spec.lan_mac.map_or_else(|| CARD_ADDRESS.to_owned(), String::from);
     line.option("-device", format!("virtio-net-pci,netdev={NETWORK_ID},romfile=,mac={mac}"));
+    // QEMU would rebuild the notifier of every queue in each pause. They are no part of a saved state.
+    line.option("-global", "virtio-pci.ioeventfd=off");
     drives(&mut line, blueprint);
     for device in guest::DEVICES {
         line.option("-device", device);
@@ -269,8 +276,10 @@ fn network(blueprint: &Blueprint) -> String {
     if !blueprint.uplink().has_ipv6 {
         text += ",ipv6=off";
     }
-    for forward in spec.vm.forwards.iter().filter(|_| spec.lan_mac.is_none()) {
-        text += &format!(",hostfwd={}", forward_rule(forward));
+    if spec.lan_mac.is_none() {
+        for forward in &spec.vm.forwards {
+            text += &format!(",hostfwd={}", forward_rule(forward));
+        }
     }
     text
 }
@@ -376,6 +385,7 @@ mod tests {
                 "user,id=net0,restrict=on,hostfwd=tcp:127.0.0.1:0-10.0.2.15:8080,hostfwd=tcp:0.0.0.0:2525-10.0.2.15:25",
             ],
             &["-device", "virtio-net-pci,netdev=net0,romfile=,mac=52:54:00:12:34:56"],
+&["-global", "virtio-pci.ioeventfd=off"],
             &["-device", "virtio-serial-pci,id=serial0,max_ports=4,bus=pcie.0,addr=0x10"],
             &["-device", "virtio-rng-pci,id=rng0,bus=pcie.0,addr=0x11"],
             &["-device", "vmgenid,id=vmgenid0,guid=auto"],
@@ -386,7 +396,7 @@ mod tests {
             &["-S"],
         ]
         .concat();
-        assert_eq!(text(arguments(&blueprint(Accel::Tcg), &qemu(), Origin::Boot)), expected);
+        assert_eq!(text(arguments(&blueprint(Accel::Tcg), &qemu(), "qemu64", Origin::Boot)), expected);
     }
 
     #[test]
@@ -402,8 +412,8 @@ mod tests {
 
     #[test]
     fn a_restore_differs_only_in_waiting_for_the_state() {
-        let boot = text(arguments(&blueprint(Accel::Kvm), &qemu(), Origin::Boot));
-        let restore = text(arguments(&blueprint(Accel::Kvm), &qemu(), Origin::Incoming));
+        let boot = text(arguments(&blueprint(Accel::Kvm), &qemu(), "qemu64", Origin::Boot));
+        let restore = text(arguments(&blueprint(Accel::Kvm), &qemu(), "qemu64", Origin::Incoming));
         assert_eq!(restore[..boot.len()], boot);
         assert_eq!(restore[boot.len()..], ["-incoming", "defer"]);
         assert!(boot.windows(2).any(|pair| pair == ["-accel", "kvm"]));
@@ -420,7 +430,7 @@ mod tests {
     #[test]
     fn a_disk_reconnects_and_pauses_the_vm_on_errors() {
         let blueprint = Blueprint { has_disk: true, ..blueprint(Accel::Tcg) };
-        let line = text(arguments(&blueprint, &qemu(), Origin::Boot));
+        let line = text(arguments(&blueprint, &qemu(), "qemu64", Origin::Boot));
         let at = line.iter().rposition(|argument| argument == "-blockdev").unwrap();
         let backend: serde_json::Value = serde_json::from_str(&line[at + 1]).unwrap();
         let expected = json!({

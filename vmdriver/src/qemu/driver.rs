@@ -23,6 +23,7 @@ use crate::driver::{
 use crate::error::{CheckError, StartError};
 use crate::firewall::Policy;
 use crate::firewall::lan::check_lan_interface;
+use crate::spec::common_cpu::CommonCpu;
 use crate::spec::{Accel, MachineSpec, SpecError, VmSpec};
 
 /// Runs VMs with QEMU 7.2 or newer.
@@ -119,6 +120,16 @@ impl QemuDriver {
     }
 }
 
+/// The accelerator that this host would use for a VM, and the best CPU that it could give that VM.
+///
+/// # Errors
+/// If QEMU or the accelerator does not work.
+pub fn host_cpu(spec: &MachineSpec) -> Result<(Accel, CommonCpu), CheckError> {
+    let qemu = Qemu::find(spec, &Settings::default())?;
+    let accel = qemu.choose_accel(spec.vm.accel)?;
+    Ok((accel, probe::host_cpu::of(&qemu.path, accel)?))
+}
+
 /// Why the VM cannot currently boot for the first time.
 fn boot_problem(spec: &MachineSpec, qemu: &Qemu, accel: Accel) -> Option<String> {
     let files = || {
@@ -142,6 +153,7 @@ impl VmDriver for QemuDriver {
         let Checked { qemu, accel, memory_available_bytes } = self.check_host(spec, false)?;
         let qemu_version = host::qemu_version(&qemu.path)?;
         probe::machine::check(&qemu.path, spec, accel)?;
+        probe::host_cpu::check(&qemu.path, &spec.vm.cpu, accel)?;
         let boot_problem = boot_problem(spec, &qemu, accel);
         let (qemu, tracking) = (qemu.path, Some(qemu.tracking));
         Ok(CheckReport { qemu, qemu_version, accel, memory_available_bytes, tracking, boot_problem })

@@ -67,7 +67,9 @@ impl Launched {
         let spawn_failed = |source: io::Error| StartError::Spawn { source };
         let (control, theirs) = UnixStream::pair().map_err(spawn_failed)?;
         let mut line: Vec<OsString> = vec![plan.qemu.path.clone().into()];
-        line.extend(command_line::arguments(&plan.blueprint, &plan.qemu.features, origin));
+        let cpu =
+            probe::host_cpu::argument(&plan.qemu.path, &plan.blueprint.spec.vm.cpu, plan.blueprint.accel)?;
+        line.extend(command_line::arguments(&plan.blueprint, &plan.qemu.features, &cpu, origin));
         tracing::debug!(command_line = ?line, "starting QEMU");
         let preload = (plan.qemu.tracking == TrackingReport::Kernel).then(|| Preload::new(&memory));
         let preload = preload.and_then(|created| created.map_err(|obstacle| obstacle.warn_once()).ok());
@@ -111,7 +113,7 @@ impl Launched {
         if origin == Origin::Boot {
             unsaved.fill();
         }
-        let tracker = tracking::choose(preload, process.pid(), plan.blueprint.accel, &memory, &mut unsaved)
+        let tracker = tracking::choose(preload, process.pid(), &memory, &mut unsaved)
             .map_err(memory_failed("a copy of the guest's memory"))?;
         let memory = GuestMemory::new(memory, tracker, unsaved, &plan.run_dir);
         let service = spec.vm.service.clone();

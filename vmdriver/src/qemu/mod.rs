@@ -35,7 +35,7 @@ mod stall;
 mod target;
 mod vm;
 
-pub use driver::QemuDriver;
+pub use driver::{QemuDriver, host_cpu};
 pub use probe::features::is_exempt_from_landlock;
 pub use probe::kvm::{KvmState, kvm_state};
 pub use probe::ovmf::{Ovmf, find_ovmf};

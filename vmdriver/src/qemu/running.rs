@@ -185,7 +185,7 @@ impl Running {
         self.braking.release_reads(chassis.disk.as_ref());
         let taken = self.pause(chassis, description, scope, &mut timings);
         self.braking.suspend_again(&mut self.machine.qmp);
-        self.braking.paused_ms += timings.pause_ms;
+        self.braking.count_pause(timings.pause_ms);
         self.note_paused();
         let (frozen, witness) = taken?;
         if self.paused {
@@ -369,6 +369,8 @@ impl Running {
 
     pub(crate) fn committed(&mut self) {
         self.memory.committed();
+        // The throttle notices writes sooner if they cause page faults.
+        self.memory.review_open_pages(!self.braking.is_throttled());
         self.is_memory_stored = self.is_memory_offered;
     }
 

@@ -9,6 +9,7 @@
 //! ```
 
 use std::sync::Arc;
+use std::time::Duration;
 use std::time::Instant;
 
 use super::boot_files::BootFile;
@@ -121,7 +122,10 @@ fn offer_header(description: &MachineDescription, sink: &mut dyn SnapshotSink) -
 impl Brakes for QemuVm {
     fn look(&mut self) -> Work {
         let disk = self.chassis.disk.as_ref();
-        self.running.as_mut().map(|running| running.braking.look(disk)).unwrap_or_default()
+        self.running
+            .as_mut()
+            .map(|running| running.braking.look(disk, running.memory.open_pages()))
+            .unwrap_or_default()
     }
 
     fn sample(&mut self, rescans: bool) -> Option<MemorySample> {
@@ -132,6 +136,11 @@ impl Brakes for QemuVm {
 
     fn cpu_times(&self) -> CpuTimes {
         self.running.as_ref().map(|running| running.braking.cpu_times()).unwrap_or_default()
+    }
+
+    fn take_held_time(&mut self) -> Duration {
+        let Some(running) = &mut self.running else { return Duration::ZERO };
+        std::mem::take(&mut running.braking.unreported_pauses) + running.machine.qmp.take_suspended_time()
     }
 
     fn apply(&mut self, brake: Brake) {

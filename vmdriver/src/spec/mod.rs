@@ -1,5 +1,6 @@
 //! The description of a VM, and its validation.
 
+pub(crate) mod common_cpu;
 mod compat;
 mod hold;
 mod mac;

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::process::{Signal, pidfd_send_signal};
 
@@ -19,21 +19,32 @@ const TICK_MS: u64 = 10;
 #[derive(Debug)]
 pub(crate) struct Suspension {
     pidfd: OwnedFd,
-    is_suspended: bool,
+    /// Since when the process is suspended, as far as that time is not yet in `time`.
+    since: Option<Instant>,
+    time: Duration,
 }
 
 impl Suspension {
     pub(crate) const fn new(pidfd: OwnedFd) -> Self {
-        Self { pidfd, is_suspended: false }
+        Self { pidfd, since: None, time: Duration::ZERO }
     }
 
     pub(crate) fn set(&mut self, is_suspended: bool) {
-        if is_suspended != self.is_suspended {
+        if is_suspended != self.since.is_some() {
             let signal = if is_suspended { Signal::STOP } else { Signal::CONT };
             // The process's owner notices its exit in another way.
             let _ = pidfd_send_signal(&self.pidfd, signal);
-            self.is_suspended = is_suspended;
+            self.time = self.take_time();
+            self.since = is_suspended.then(Instant::now);
         }
+    }
+
+    /// Returns the time for which the process was suspended since the last call.
+    pub(crate) fn take_time(&mut self) -> Duration {
+        if let Some(since) = &mut self.since {
+            self.time += std::mem::replace(since, Instant::now()).elapsed();
+        }
+        std::mem::take(&mut self.time)
     }
 }
 

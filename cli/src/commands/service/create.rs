@@ -150,6 +150,18 @@ struct Created {
 }
 
 impl CreateArgs {
+    /// Prints the advice on settings that the node has accepted.
+    fn advise(&self, spec: &ServiceSpec, node: &NodeReport, output: &Output) {
+        if spec.settings().is_sync() {
+            if let Some(warning) = small_cluster_warning(node.peers.len() + 1) {
+                output.message(&format!("warning: {warning}"));
+            }
+        }
+        if self.spec.cpu.is_none() {
+            super::cpu::suggest(spec, output);
+        }
+    }
+
     /// The service's settings and its open files.
     fn prepare(
         &self,
@@ -211,15 +223,14 @@ pub(super) fn run(args: CreateArgs, selection: &Selection, output: &Output) -> R
     };
     spec.options.durability = durability.key();
     spec.service.interval = args.definition.interval_for(durability);
+    super::cpu::resolve(&mut spec, &client, output)?;
     let verdict = client.post(routes::CHECK_SERVICE, &spec).map(drop);
     match &mut application {
         Some(application) => application.plan(&spec, &args.imports, verdict)?,
         None => verdict?,
     }
     super::forecast::announce_start(&client, &spec, output);
-    if let Some(warning) = small_cluster_warning(node.peers.len() + 1).filter(|_| spec.settings().is_sync()) {
-        output.message(&format!("warning: {warning}"));
-    }
+    args.advise(&spec, &node, output);
     if args.application.dry_run {
         return Ok(exit::SUCCESS);
     }

@@ -8,6 +8,7 @@ mod changed;
 mod check;
 mod clients;
 mod cloud_config;
+mod cpu;
 mod create;
 mod definition;
 mod delete;

@@ -32,9 +32,9 @@ pub(super) struct SpecArgs {
     #[arg(long, value_name = "SIZE")]
     disk_size: Option<Bytes>,
 
-    /// CPU model, as QEMU names it [at creation: x86-64-v2, the same on Intel and AMD]
+    /// CPU model: `common` for all features that the nodes share, or one of QEMU's [at creation: x86-64-v2]
     #[arg(long, value_name = "MODEL")]
-    cpu: Option<String>,
+    pub(super) cpu: Option<String>,
 
     /// Machine type, as QEMU names it, with its version [at creation: pc-q35-7.2]
     #[arg(long, value_name = "TYPE")]

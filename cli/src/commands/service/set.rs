@@ -300,6 +300,7 @@ pub(super) fn run(args: SetArgs, selection: &Selection, output: &Output) -> Resu
     let Editable { definition, spec: old, .. } = editable(&client, name)?;
     let mut call = SetCall::new(definition.target(), old.clone());
     args.apply(&mut call.spec)?;
+    super::cpu::resolve(&mut call.spec, &client, output)?;
     let mut hardware = call.spec.hardware_changes(&old).join(", ");
     // The same command may have changed the settings before, and then failed to restart the guest.
     if hardware.is_empty()

@@ -89,6 +89,10 @@ impl Section<'_> {
         lines.extend(self.containers());
         lines.push(format!("ports: {}", self.ports()));
         lines.push(format!("traffic: {}", self.traffic()));
+        if let Some(cost) = &self.service.overview.cost {
+            lines.push(format!("cost: {cost}"));
+            lines.extend(cost.advice.iter().map(|advice| format!("hint: {advice}")));
+        }
         lines.extend(restore_points::lines(
             self.report,
             name,

@@ -54,15 +54,10 @@ impl Counter {
 
     /// Starts the first node with a QEMU whose CPU has a feature that the others lack, and then the others.
     fn started_on_newer_cpu(mut self) -> Self {
-        let script = r#"mkdir -p "$1" && qemu=$(command -v qemu-system-x86_64) &&
-            printf '#!/bin/sh\nexec %s "$@" -global x86_64-cpu.movbe=on\n' "$qemu" > "$1/qemu-system-x86_64" &&
-            chmod +x "$1/qemu-system-x86_64""#;
-        let directory = self.bench.path("newer");
-        assert!(Command::new("sh").args(["-c", script, "sh"]).arg(&directory).status().unwrap().success());
-        let mut command = Command::new("sh");
-        command.args(["-c", r#"PATH=$0:$PATH exec "$@""#]).arg(directory).arg(PROGRAM);
-        let log = fs::File::create(self.config(0).with_file_name("log")).unwrap();
-        self.try_spawn_with(0, command, log).unwrap();
+        self.spawn_with_qemu(
+            0,
+            "#!/bin/sh\nPATH=${PATH#*:} exec qemu-system-x86_64 \"$@\" -global x86_64-cpu.movbe=on\n",
+        );
         (1..3).for_each(|node| self.spawn(node));
         assert_eq!(self.primary(), 0);
         self

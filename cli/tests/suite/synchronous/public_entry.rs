@@ -1,7 +1,7 @@
 //! A witness as the public entry node of two PCs.
 
 use std::fs;
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
@@ -81,4 +81,35 @@ fn guest_keeps_a_connection_through_a_witness_that_opens_only_the_listed_ports()
     counter.until("the closed TCP port of the stopped service", || TcpStream::connect(echo).err());
     counter.run(&["service", "delete", SERVICE, "--yes"]);
     counter.until("the free UDP port of the deleted service", || UdpSocket::bind(echo).ok());
+}
+
+#[test]
+#[ignore = "make test-sync runs it"]
+fn guest_is_reached_through_an_invited_entry_node_only_at_the_granted_ports() {
+    let mut cluster = Cluster::start(2, &[]);
+    let entry = cluster.join_node(0, &["--public-entry", &PORT.to_string()]);
+    assert!(!cluster.config(WITNESS).with_file_name("cluster.secret").exists());
+    // Whoever controls the server opens a further port, and calls it an ordinary witness.
+    let config = fs::read_to_string(cluster.config(WITNESS)).unwrap();
+    assert!(config.contains("public-entry = [8080]") && config.contains("witness:8080"), "{config}");
+    let config = config.replace("[8080]", "[7007, 8080]").replace("witness:8080", "witness");
+    fs::write(cluster.config(WITNESS), config).unwrap();
+    cluster.spawn(entry);
+    let options = ["--forward", "7007:7", "--forward", "7007:7/udp", "--accel", "tcg"];
+    let mut counter = Counter::create(cluster, 2 * TIMEOUT, &[&SYNC[..], &options].concat());
+    let load = counter.load(&[WITNESS]);
+    wait_for_both_pcs(&counter);
+    counter.kill_primary();
+    counter.expect_service(&load, &[WITNESS]);
+
+    let primary = counter.primary();
+    let echo = SocketAddr::from((counter.address(entry), ECHO_PORT));
+    let mut client = TcpStream::connect(echo).unwrap();
+    assert_eq!(client.read(&mut [0]).unwrap_or(0), 0, "the guest greets through a port that was not granted");
+    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+    socket.send_to(b"ping", echo).unwrap();
+    expect_datagram_echo(&counter, (counter.address(primary as u8), ECHO_PORT).into());
+    counter.expect_service(&load, &[WITNESS]);
+    socket.set_nonblocking(true).unwrap();
+    socket.recv(&mut [0; 128]).expect_err("the guest echoes through a port that was not granted");
 }

@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use ring::rand::{SecureRandom, SystemRandom};
 use serde::{Deserialize, Serialize};
 use sustain_proto::join::JoinRefusal;
-use sustain_proto::{Format, NodeId};
+use sustain_proto::{CodecError, Format, NodeId};
 
 use crate::error::{MembershipError, RosterFileError, StartError};
 use crate::limits;
@@ -19,14 +19,19 @@ const FORMAT: Format = Format {
     bytes_max: limits::INVITATIONS_FILE_BYTES_MAX,
 };
 
+/// The format of the file while it has an invitation for a public entry node. Each entry is followed by its domain.
+const WITH_DOMAINS: Format = Format { magic: *b"SURe", bytes_max: 2 * FORMAT.bytes_max, ..FORMAT };
+
 /// The kind of member that an invitation admits.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Invitee {
     Full,
     /// The node stores snapshots, and receives no secrets.
     Holder,
     /// The node only votes, and receives no secrets.
     Witness,
+    /// The node is a restricted witness with this failure domain.
+    Entry(String),
 }
 
 /// An issued invitation.
@@ -39,6 +44,9 @@ struct Invitation {
     holder: bool,
     /// The node that redeemed the invitation. It may retry, because the response may have been lost.
     used_by: Option<NodeId>,
+    /// The failure domain of a restricted witness.
+    #[serde(skip)]
+    domain: Option<String>,
 }
 
 impl Invitation {
@@ -48,7 +56,8 @@ impl Invitation {
             return None;
         }
         let usual = if self.holder { Invitee::Holder } else { Invitee::Full };
-        [usual, Invitee::Witness].into_iter().find(|invitee| hash(secret, *invitee) == self.hash)
+        let witness = self.domain.clone().map_or(Invitee::Witness, Invitee::Entry);
+        [usual, witness].into_iter().find(|invitee| hash(secret, invitee) == self.hash)
     }
 }
 
@@ -61,10 +70,11 @@ pub(crate) struct Invitations {
 impl Invitations {
     /// Loads the invitations from `file`, if it exists.
     pub(crate) fn load(file: Option<PathBuf>) -> Result<Self, RosterFileError> {
-        let bytes = file.as_deref().map(|path| file::read(path, limits::INVITATIONS_FILE_BYTES_MAX));
+        let bytes = file.as_deref().map(|path| file::read(path, WITH_DOMAINS.bytes_max));
         let list = match (bytes.transpose()?.flatten(), &file) {
-            (Some(bytes), Some(path)) => sustain_proto::decode(FORMAT, &bytes)
-                .map_err(|source| RosterFileError::Damaged { path: path.clone(), source })?,
+            (Some(bytes), Some(path)) => {
+                decode(&bytes).map_err(|source| RosterFileError::Damaged { path: path.clone(), source })?
+            }
             _ => Vec::new(),
         };
         Ok(Self { list: Mutex::new(list), file })
@@ -85,7 +95,9 @@ impl Invitations {
             return Err(MembershipError::TooManyInvitations { max: limits::INVITATIONS_MAX });
         }
         let holder = invitee != Invitee::Full;
-        list.push(Invitation { hash: hash(&secret, invitee), expires_ms, holder, used_by: None });
+        let hash = hash(&secret, &invitee);
+        let domain = if let Invitee::Entry(domain) = invitee { Some(domain) } else { None };
+        list.push(Invitation { hash, expires_ms, holder, used_by: None, domain });
         self.save(&list)?;
         Ok(secret)
     }
@@ -127,17 +139,32 @@ impl Invitations {
 
     fn save(&self, list: &Vec<Invitation>) -> Result<(), RosterFileError> {
         let Some(path) = &self.file else { return Ok(()) };
-        let bytes = sustain_proto::encode(FORMAT, list)
-            .map_err(|source| RosterFileError::Damaged { path: path.clone(), source })?;
+        let bytes = encode(list).map_err(|source| RosterFileError::Damaged { path: path.clone(), source })?;
         file::replace(path, &bytes)
     }
 }
 
+fn encode(list: &Vec<Invitation>) -> Result<Vec<u8>, CodecError> {
+    if list.iter().all(|invitation| invitation.domain.is_none()) {
+        return sustain_proto::encode(FORMAT, list);
+    }
+    let pairs: Vec<_> = list.iter().map(|invitation| (invitation, &invitation.domain)).collect();
+    sustain_proto::encode(WITH_DOMAINS, &pairs)
+}
+
+fn decode(bytes: &[u8]) -> Result<Vec<Invitation>, CodecError> {
+    if !bytes.starts_with(&WITH_DOMAINS.magic) {
+        return sustain_proto::decode(FORMAT, bytes);
+    }
+    let pairs: Vec<(Invitation, Option<String>)> = sustain_proto::decode(WITH_DOMAINS, bytes)?;
+    Ok(pairs.into_iter().map(|(invitation, domain)| Invitation { domain, ..invitation }).collect())
+}
+
 /// Hashes a secret. That of a witness has its own context, so a release without witnesses does not find it in the file.
-fn hash(secret: &[u8; 16], invitee: Invitee) -> [u8; 32] {
+fn hash(secret: &[u8; 16], invitee: &Invitee) -> [u8; 32] {
     let context = match invitee {
         Invitee::Full | Invitee::Holder => "sustain 2026 invitation v1",
-        Invitee::Witness => "sustain 2026 witness invitation v1",
+        Invitee::Witness | Invitee::Entry(_) => "sustain 2026 witness invitation v1",
     };
     blake3::derive_key(context, secret)
 }
@@ -170,6 +197,18 @@ mod tests {
     }
 
     #[test]
+    fn the_ports_of_a_public_entry_node_outlast_a_restart() {
+        let directory = tempfile::tempdir().unwrap();
+        let load = || Invitations::load(Some(directory.path().join("node.invitations"))).unwrap();
+        let invitees = [Invitee::Full, Invitee::Entry("sustain:witness:443".to_owned()), Invitee::Witness];
+        let secrets = invitees.clone().map(|invitee| load().create(invitee, 0, 1_000).unwrap());
+        assert_eq!(
+            secrets.map(|secret| load().check(&secret, NodeId::from_bytes([1; 32]), 5).unwrap()),
+            invitees
+        );
+    }
+
+    #[test]
     fn open_invitations_are_bounded() {
         let invitations = Invitations::load(None).unwrap();
         for _ in 0..limits::INVITATIONS_MAX {
@@ -186,8 +225,16 @@ mod tests {
         let load = || Invitations::load(Some(path.clone())).unwrap();
         let secret = [7; 16];
         let node = NodeId::from_bytes([0x11; 32]);
-        let hash = hash(&secret, Invitee::Witness);
-        load().save(&vec![Invitation { hash, expires_ms: 300, holder: true, used_by: Some(node) }]).unwrap();
+        let hash = hash(&secret, &Invitee::Witness);
+        load()
+            .save(&vec![Invitation {
+                hash,
+                expires_ms: 300,
+                holder: true,
+                used_by: Some(node),
+                domain: None,
+            }])
+            .unwrap();
         crate::tests::frozen::assert_bytes("witness-invitation", &[std::fs::read(&path).unwrap()]);
         assert_eq!(load().check(&secret, node, 5), Ok(Invitee::Witness));
     }

@@ -87,11 +87,20 @@ async fn admit(
         }
     }
     // Check the invitation first, so that an uninvited node learns nothing about the members.
-    if membership.invitations.check(&secret, node, wall_ms())? == Invitee::Witness {
-        WITNESS_DOMAIN.clone_into(&mut details.domain);
-    } else if is_witness(&details.domain) {
-        let reason = format!("the domain {WITNESS_DOMAIN} needs a token from `snapctl invite --witness`");
-        return Err(JoinRefusal::Other { reason });
+    match membership.invitations.check(&secret, node, wall_ms())? {
+        Invitee::Witness => WITNESS_DOMAIN.clone_into(&mut details.domain),
+        Invitee::Entry(domain) => {
+            // The admission of a member is not repeated, so it would stay unrestricted.
+            if membership.registry.members().get(&node).is_some_and(|known| known.domain != domain) {
+                return Err(JoinRefusal::Other { reason: "this key already belongs to a member".to_owned() });
+            }
+            details.domain = domain;
+        }
+        Invitee::Full | Invitee::Holder if is_witness(&details.domain) => {
+            let reason = format!("the domain {WITNESS_DOMAIN} needs a token from `snapctl invite --witness`");
+            return Err(JoinRefusal::Other { reason });
+        }
+        Invitee::Full | Invitee::Holder => {}
     }
     check(membership, node, &details)?;
     let known = membership.clone();

@@ -10,6 +10,9 @@
 //! Membership is a function of the facts and the configuration, so nodes with the same facts agree, in whatever order
 //! the facts arrived. As soon as any admission exists, configured peers are signed into facts too. A node trusts a
 //! removed node until the removal reaches it: no clock orders the facts.
+//!
+//! A [restricted](super::witness) member can neither admit nor remove. Like any node, it re-admits known ones to keep
+//! its own view. The others store those admissions so that all digests agree, but give them no effect.
 
 pub(crate) mod deferred;
 pub(super) mod facts;
@@ -26,8 +29,9 @@ use sustain_proto::{Admission, Details, Fact, NodeId, Record, Removal};
 use crate::error::{RosterError, StatementError};
 use crate::identity::NodeKey;
 use crate::limits;
+use crate::membership::witness::is_restricted;
 use facts::{Digest, Facts};
-use trust::{closure, named, signer, validate};
+use trust::{closure, is_harmless, named, signer, validate};
 
 /// The result of a merge.
 #[derive(Debug, Default)]
@@ -151,8 +155,10 @@ impl Roster {
         }
         let before = self.members.clone();
         let mut removers = BTreeSet::new();
+        let mut overreaching = Vec::new();
         loop {
             let known = self.known();
+            let restricted = self.restricted();
             let (now, later): (Vec<Fact>, Vec<Fact>) =
                 waiting.into_iter().partition(|fact| named(fact).iter().all(|node| known.contains(node)));
             waiting = later;
@@ -160,6 +166,11 @@ impl Roster {
                 break;
             }
             for fact in now {
+                if restricted.contains_key(&signer(&fact)) && !is_harmless(&fact, &known) {
+                    // The node that it names may yet become known.
+                    overreaching.push(fact);
+                    continue;
+                }
                 if let Fact::Removal(removal) = &fact {
                     removers.insert(removal.body.by);
                 }
@@ -167,6 +178,14 @@ impl Roster {
                     Ok(()) => merged.is_news |= self.facts.add(fact),
                     Err(error) => merged.refuse(error),
                 }
+            }
+        }
+        let known = self.known();
+        for fact in overreaching {
+            if is_harmless(&fact, &known) && self.check_capacity(&fact).is_ok() {
+                merged.is_news |= self.facts.add(fact);
+            } else {
+                merged.refuse(RosterError::Restricted);
             }
         }
         waiting.iter().for_each(|fact| merged.refuse(RosterError::Stranger { signer: signer(fact) }));
@@ -188,6 +207,7 @@ impl Roster {
             return Err(RosterError::Removed { node });
         }
         details.check()?;
+        self.check_unrestricted()?;
         self.settle()?;
         if self.members.contains_key(&node) {
             return Ok(());
@@ -214,6 +234,7 @@ impl Roster {
         if !self.members.contains_key(&node) {
             return Err(RosterError::NoMember { node });
         }
+        self.check_unrestricted()?;
         self.settle()?;
         let before = self.members.clone();
         let removal = statement::sign(&self.key, Removal { node, by: self.me() })?;
@@ -307,13 +328,32 @@ impl Roster {
 
     /// The nodes whose statements are accepted: all that were ever admitted.
     fn known(&self) -> BTreeSet<NodeId> {
-        closure(self.roots(), &self.facts, |_| true)
+        closure(self.roots(), &self.facts, self.may_admit(), |_| true)
     }
 
     /// The members that admissions reach from `roots`.
     fn reached(&self, roots: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         let is_in = |node: &NodeId| self.facts.removal(node).is_none();
-        closure(roots.iter().copied().filter(is_in).collect(), &self.facts, is_in)
+        closure(roots.iter().copied().filter(is_in).collect(), &self.facts, self.may_admit(), is_in)
+    }
+
+    /// The restricted nodes, each with the failure domain that its admission or else the configuration gives it.
+    fn restricted(&self) -> BTreeMap<NodeId, String> {
+        let admitted = self.facts.admissions().map(|admission| (&admission.node, &admission.details));
+        let all =
+            self.configured.iter().chain(admitted).filter(|(_, details)| is_restricted(&details.domain));
+        all.map(|(node, details)| (*node, details.domain.clone())).collect()
+    }
+
+    /// Tells whose admissions have an effect on this node.
+    fn may_admit(&self) -> impl Fn(&NodeId) -> bool + use<> {
+        let mut restricted = self.restricted();
+        restricted.remove(&self.me());
+        move |node| !restricted.contains_key(node)
+    }
+
+    fn check_unrestricted(&self) -> Result<(), RosterError> {
+        if is_restricted(&self.own.domain) { Err(RosterError::Restricted) } else { Ok(()) }
     }
 
     fn roots(&self) -> BTreeSet<NodeId> {
@@ -324,6 +364,11 @@ impl Roster {
         let members = self.reached(&self.roots());
         self.members =
             members.into_iter().filter_map(|node| Some((node, self.details(&node)?.clone()))).collect();
+        for (node, domain) in self.restricted() {
+            if let Some(details) = self.members.get_mut(&node) {
+                details.domain = domain;
+            }
+        }
         self.digest = self.facts.digest();
     }
 
@@ -334,7 +379,8 @@ impl Roster {
         }
         let said = self.facts.record(node).map(|record| &record.details);
         said.or_else(|| self.configured.get(node)).or_else(|| {
-            self.facts.admissions().find(|admission| admission.node == *node).map(|it| &it.details)
+            let may_admit = self.may_admit();
+            self.facts.admissions().find(|it| it.node == *node && may_admit(&it.by)).map(|it| &it.details)
         })
     }
 

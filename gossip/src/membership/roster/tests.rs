@@ -276,3 +276,42 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_public_entry_node_cannot_admit_remove_or_shed_its_restriction() {
+    let mut all = found(2);
+    let key = NodeKey::generate().unwrap();
+    let entry = key.node_id();
+    let granted = Details { domain: "sustain:witness:443".to_owned(), ..details("rented") };
+    all[0].admit(entry, granted.clone()).unwrap();
+    // Its own configuration claims that it is an ordinary member.
+    all.push(
+        Roster::new(key.clone(), details("rented"), BTreeMap::from([(all[0].me(), details("pc"))])).unwrap(),
+    );
+    pull(&mut all, 2, 0);
+    settle_all(&mut all);
+    assert!(all.iter().all(|roster| roster.digest() == all[0].digest() && roster.members().len() == 3));
+
+    let before = all[0].members().clone();
+    let victim = all[1].me();
+    let accomplice = join(&mut all[2]);
+    all[2].merge(accomplice.facts().iter());
+    all[2].remove(victim).unwrap();
+    let mut facts: Vec<Fact> = all[2].facts().iter().collect();
+    let widened = Details { domain: "sustain:witness:22".to_owned(), ..details("rented") };
+    for node in [entry, victim] {
+        let admission = Admission { node, by: entry, details: widened.clone() };
+        facts.push(Fact::Admission(statement::sign(&key, admission).unwrap()));
+    }
+    // A node that was away learns of the admission together with its misuse, in either order.
+    for _ in 0..2 {
+        facts.reverse();
+        let returned =
+            Roster::new(all[1].key().clone(), details("founder"), all[1].configured().clone()).unwrap();
+        for mut roster in [all[0].clone(), returned] {
+            assert!(roster.merge(facts.clone()).refused >= 4);
+            assert_eq!(roster.members(), &before);
+            assert_eq!(roster.members()[&entry].domain, granted.domain);
+        }
+    }
+}

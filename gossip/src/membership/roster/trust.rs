@@ -7,15 +7,18 @@ use sustain_proto::{Fact, NodeId};
 use super::facts::Facts;
 use super::statement;
 use crate::error::RosterError;
+use crate::membership::witness::is_witness;
 
-/// The roots and all nodes that they admitted, directly or through nodes that satisfy `passes`.
+/// The roots and all nodes that they admitted, directly or through nodes that satisfy `passes`. Only the
+/// admissions of signers that satisfy `may_admit` count.
 pub(super) fn closure(
     roots: BTreeSet<NodeId>,
     facts: &Facts,
+    may_admit: impl Fn(&NodeId) -> bool,
     passes: impl Fn(&NodeId) -> bool,
 ) -> BTreeSet<NodeId> {
     let mut of: BTreeMap<NodeId, Vec<NodeId>> = BTreeMap::new();
-    for admission in facts.admissions() {
+    for admission in facts.admissions().filter(|admission| may_admit(&admission.by)) {
         of.entry(admission.by).or_default().push(admission.node);
     }
     let mut waiting: Vec<NodeId> = roots.iter().copied().collect();
@@ -59,4 +62,13 @@ pub(super) fn validate(fact: &Fact) -> Result<(), RosterError> {
         Fact::Admission(it) => statement::check(it),
         Fact::Removal(it) => statement::check(it),
     }?)
+}
+
+/// Whether a restricted member may state this fact: its own record, or an admission that adds no node and no role.
+pub(super) fn is_harmless(fact: &Fact, known: &BTreeSet<NodeId>) -> bool {
+    match fact {
+        Fact::Record(_) => true,
+        Fact::Admission(it) => known.contains(&it.body.node) && !is_witness(&it.body.details.domain),
+        Fact::Removal(_) => false,
+    }
 }

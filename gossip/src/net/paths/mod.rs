@@ -120,6 +120,11 @@ impl Paths {
         Arc::new(EndpointSocket { udp, socket: self.socket.clone(), side })
     }
 
+    /// The bytes of all packets that this node has sent.
+    pub(crate) fn sent_bytes(&self) -> u64 {
+        self.socket.sent_bytes.load(std::sync::atomic::Ordering::Relaxed)
+    }
+
     /// Takes the addresses of an earlier run. Call it before the peers are added.
     pub(crate) fn recall(&self, remembered: BTreeMap<NodeId, Vec<Address>>) {
         *self.remembered.lock() = remembered;

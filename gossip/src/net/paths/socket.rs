@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, IoSliceMut};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::pin::Pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker, ready};
 
@@ -50,6 +51,8 @@ pub(super) struct Socket {
     probes: mpsc::Sender<ReceivedProbe>,
     uplink: Arc<Uplink>,
     started: Instant,
+    /// The bytes of all packets that were sent, with their IP and UDP headers.
+    pub(super) sent_bytes: AtomicU64,
 }
 
 impl Socket {
@@ -61,7 +64,17 @@ impl Socket {
     ) -> io::Result<Self> {
         let (local, router, started) = (udp.local_addr()?, Mutex::new(router), Instant::now());
         let (inboxes, called_at) = Default::default();
-        Ok(Self { udp: Arc::downgrade(udp), local, router, inboxes, called_at, probes, uplink, started })
+        Ok(Self {
+            udp: Arc::downgrade(udp),
+            local,
+            router,
+            inboxes,
+            called_at,
+            probes,
+            uplink,
+            started,
+            sent_bytes: AtomicU64::new(0),
+        })
     }
 
     pub(super) fn now_ms(&self) -> u64 {
@@ -82,14 +95,26 @@ impl Socket {
         };
         let src_ip = transmit.src_ip.or_else(|| self.called_at.lock().get(&hop.address).copied());
         let Some((header, key)) = hop.header else {
-            return udp.try_send(&Transmit { destination, src_ip, ..transmit });
+            return self.send_counted(&*udp, &Transmit { destination, src_ip, ..transmit });
         };
         let packets = transmit.contents.chunks(transmit.segment_size.unwrap_or(usize::MAX).max(1));
         let mut contents = Vec::with_capacity(transmit.contents.len() + packets.len() * HEADER_BYTES);
         packets.for_each(|packet| header.wrap(&key, packet, &mut contents));
         let segment_size = transmit.segment_size.map(|bytes| bytes + HEADER_BYTES);
         // A relay does not pass congestion marks on.
-        udp.try_send(&Transmit { destination, ecn: None, contents: &contents, segment_size, src_ip })
+        self.send_counted(
+            &*udp,
+            &Transmit { destination, ecn: None, contents: &contents, segment_size, src_ip },
+        )
+    }
+
+    fn send_counted(&self, udp: &dyn AsyncUdpSocket, transmit: &Transmit<'_>) -> io::Result<()> {
+        udp.try_send(transmit)?;
+        let packets = transmit.contents.len().div_ceil(transmit.segment_size.unwrap_or(usize::MAX).max(1));
+        let header_bytes = if transmit.destination.ip().to_canonical().is_ipv4() { 28 } else { 48 };
+        self.sent_bytes
+            .fetch_add((transmit.contents.len() + packets * header_bytes) as u64, Ordering::Relaxed);
+        Ok(())
     }
 
     /// An address in the socket's family, or `None` if the socket cannot send to it. The kernel's refusal would make

@@ -7,6 +7,7 @@ use sustain_gossip::internal::{self, is_witness};
 use sustain_gossip::{ErrorKind, MembershipError, Peer};
 use sustain_proto::internal::Capability;
 use sustain_proto::join::Token;
+use sustain_proto::limits::DOMAIN_BYTES_MAX;
 use sustain_proto::wire::PowerState;
 use sustain_proto::{NodeId, ServiceName};
 use sustain_store::error_chain;
@@ -18,7 +19,7 @@ use super::gather;
 use super::move_service::move_service;
 use super::report::ServiceReport;
 use super::state::AdminState;
-use super::types::{InviteCall, Invited, MoveCall, RemoveCall, Removed, Warned};
+use super::types::{InviteCall, InviteEntryCall, Invited, MoveCall, RemoveCall, Removed, Warned};
 use crate::clock;
 use crate::exit;
 use crate::failure::Failure;
@@ -28,6 +29,7 @@ use crate::service::ServiceHandle;
 /// Creates an invitation.
 pub(super) async fn invite(state: Arc<AdminState>, call: InviteCall) -> Result<Warned<Invited>, Failure> {
     let InviteCall { holder, valid_ms } = call;
+    check_unrestricted(&state)?;
     if !holder && state.config.secret_file.is_none() {
         return Err(Failure::new(exit::USAGE, "this node has no cluster secret to share").with_hint(
             "invite a storage-only node with `--holder`, or invite on a node that has a `secret-file`",
@@ -42,6 +44,40 @@ pub(super) async fn invite_witness(
     state: Arc<AdminState>,
     call: InviteCall,
 ) -> Result<Warned<Invited>, Failure> {
+    invite_witness_as(&state, None, call.valid_ms).await
+}
+
+/// Creates an invitation for a witness that may only pass clients to some ports.
+pub(super) async fn invite_entry(
+    state: Arc<AdminState>,
+    call: InviteEntryCall,
+) -> Result<Warned<Invited>, Failure> {
+    let domain = internal::entry_domain(&call.ports);
+    if domain.len() > DOMAIN_BYTES_MAX {
+        let excess = domain.len() - DOMAIN_BYTES_MAX;
+        return Err(Failure::new(
+            exit::USAGE,
+            format!("the list of ports is too long by {excess} characters"),
+        )
+        .with_hint("about twelve ports fit; services with a --hostname can share ports 80 and 443"));
+    }
+    invite_witness_as(&state, Some(domain), call.valid_ms).await
+}
+
+/// Refuses a change of the membership that the other nodes would ignore.
+fn check_unrestricted(state: &AdminState) -> Result<(), Failure> {
+    if state.config.own().is_some_and(|own| internal::is_restricted(&own.domain)) {
+        return Err(Failure::new(exit::USAGE, "a public entry node cannot admit or remove members")
+            .with_hint("run the command on another node"));
+    }
+    Ok(())
+}
+
+async fn invite_witness_as(
+    state: &AdminState,
+    entry_domain: Option<String>,
+    valid_ms: u64,
+) -> Result<Warned<Invited>, Failure> {
     let peer =
         state.cluster.peers().into_iter().map(|status| status.peer).find(|peer| is_witness(&peer.domain));
     let witness =
@@ -50,15 +86,16 @@ pub(super) async fn invite_witness(
         return Err(Failure::new(exit::USAGE, format!("the cluster already has the witness {name}"))
             .with_hint(format!("to replace it, first run `snapctl remove {name}` on another node")));
     }
-    if !capabilities(&state.store).has(Capability::Witness) {
+    let needed = if entry_domain.is_some() { Capability::PublicEntry } else { Capability::Witness };
+    if !capabilities(&state.store).has(needed) {
         return Err(Failure::new(
             exit::USAGE,
-            "the cluster cannot have a witness while it admits older releases",
+            "the cluster cannot have this witness while it admits older releases",
         )
         .with_hint("install this release on every node, and run `snapctl upgrade`"));
     }
-    let token = internal::invite_witness(&state.cluster, Duration::from_millis(call.valid_ms)).await;
-    invited(&state, token.map_err(|error| failure(&error))?, InviteCall { holder: true, ..call }).await
+    let token = internal::invite_witness(&state.cluster, entry_domain, Duration::from_millis(valid_ms)).await;
+    invited(state, token.map_err(|error| failure(&error))?, InviteCall { holder: true, valid_ms }).await
 }
 
 /// Describes a new invitation, with its consequences for the services.
@@ -81,6 +118,7 @@ async fn invited(state: &AdminState, token: Token, call: InviteCall) -> Result<W
 /// may be stolen.
 pub(super) async fn remove(state: Arc<AdminState>, call: RemoveCall) -> Result<Warned<Removed>, Failure> {
     let RemoveCall { node, force, dry_run } = call;
+    check_unrestricted(&state)?;
     let peer = find(&state, &node)?;
     let forecasts = Forecast::all(&state, Some(peer.id));
     let forecasts = if force {

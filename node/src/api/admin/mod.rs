@@ -9,6 +9,7 @@
 pub mod access;
 mod archive;
 mod catch_up;
+pub(crate) mod common_cpu;
 mod compat;
 mod copy;
 mod current;

@@ -11,6 +11,7 @@ use sustain_proto::{Held, ServiceName};
 use sustain_store::{NamedPin, ServiceKeys, VerifyReport};
 
 use super::access::{AccessCall, AccessReply, ExportCall};
+pub use super::common_cpu::CpuModel;
 use super::doctor::Finding;
 use super::lifecycle::{ChooseCall, Chosen, Outcome, PowerCall, RollbackCall, TakeOverCall};
 pub use super::pins::Pinned;
@@ -21,7 +22,7 @@ use super::types::{
     CopyCall, Copying, DeclareLostCall, EventsQuery, GatherCall, GatherProgress, InviteCall, Invited,
     MoveCall, Moving, PushCall, RemoveCall, Removed, ServiceCall,
 };
-pub use super::types::{GatherOptions, GatherQuery, LogEntry, StatusQuery, Warned};
+pub use super::types::{GatherOptions, GatherQuery, InviteEntryCall, LogEntry, StatusQuery, Warned};
 pub use super::update::{SeedCall, UpdateCall};
 use crate::archive::configure::{ArchiveChange, ArchiveEffect};
 use crate::archive::settings::ArchiveSettings;
@@ -61,6 +62,8 @@ routes! {
     EVENTS: Get<EventsQuery, Vec<NodeEvent>> = "/v1/events";
     /// Tells whether a service runs on this node with a gateway.
     HAS_GATEWAY: Get<ServiceCall, bool> = "/v1/gateway";
+    /// Finds the CPU model that all nodes can give a service.
+    COMMON_CPU: Post<ServiceSpec, Warned<CpuModel>> = "/v1/services/common-cpu";
     /// Lists the entries of `allow` that are in effect.
     ALLOWED: Get<(), BTreeSet<Consent>> = "/v1/allowed";
     /// Examines the daemon, with its user, sandbox and peers.
@@ -114,6 +117,8 @@ routes! {
     INVITE: Post<InviteCall, Warned<Invited>> = "/v1/invite";
     /// Issues a single-use join token for a witness.
     INVITE_WITNESS: Post<InviteCall, Warned<Invited>> = "/v1/invite/witness";
+    /// Creates an invitation for a witness that may only pass clients to some ports.
+    INVITE_ENTRY: Post<InviteEntryCall, Warned<Invited>> = "/v1/invite/public-entry";
     /// Removes a member permanently.
     REMOVE: Post<RemoveCall, Warned<Removed>> = "/v1/remove";
 

@@ -86,6 +86,8 @@ pub(super) fn handlers() -> Handlers {
     handlers.post(routes::UPGRADE, upgrade::upgrade);
     handlers.post(routes::INVITE, membership::invite);
     handlers.post(routes::INVITE_WITNESS, membership::invite_witness);
+    handlers.post(routes::INVITE_ENTRY, membership::invite_entry);
+    handlers.post(routes::COMMON_CPU, super::common_cpu::find);
     handlers.post(routes::REMOVE, membership::remove);
     handlers.post(routes::MOVE, move_service::move_service);
     handlers.post(routes::COPY, copy::copy);

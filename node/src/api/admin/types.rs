@@ -1,6 +1,8 @@
 //! Request and response types of the admin API.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::num::NonZeroU16;
 use std::path::PathBuf;
 
 use serde::ser::Error;
@@ -251,6 +253,16 @@ pub struct InviteCall {
     /// Whether to invite a storage-only node, which receives no secret.
     pub holder: bool,
     /// How long it is valid.
+    pub valid_ms: u64,
+}
+
+/// A request for the invitation of a public entry node.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct InviteEntryCall {
+    /// The host ports to which the node may pass clients.
+    pub ports: BTreeSet<NonZeroU16>,
+    /// How long the invitation is valid.
     pub valid_ms: u64,
 }
 

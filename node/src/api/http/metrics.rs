@@ -24,6 +24,8 @@ use sustain_proto::ServiceName;
 
 use crate::api::admin::report::NodeReport;
 use crate::api::admin::{AdminState, node_report};
+use crate::api::monitor::cost::Cost;
+use crate::api::monitor::overview;
 use crate::api::monitor::{Safety, Sample, Transfer};
 use crate::clock;
 use crate::config::DurabilityMode;
@@ -34,7 +36,14 @@ use crate::service::vitals::Latencies;
 
 pub(super) async fn metrics(State(state): State<Arc<AdminState>>) -> Result<impl IntoResponse, StatusCode> {
     let (node, vitals) = node_report(&state).await;
-    let text = Scrape { node, vitals, now_ms: clock::wall_ms() }.render();
+    let costs = state.monitor.read(|board| {
+        let all = board.services.iter();
+        all.filter_map(|(name, tracked)| Some((name.clone(), overview::cost(&state, tracked)?))).collect()
+    });
+    let sent_bytes = sustain_gossip::internal::sent_bytes(&state.cluster);
+    let text =
+        Scrape { node, vitals, costs: costs.unwrap_or_default(), sent_bytes, now_ms: clock::wall_ms() }
+            .render();
     Ok(([(CONTENT_TYPE, "text/plain; version=0.0.4")], text.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?))
 }
 
@@ -43,6 +52,8 @@ pub(super) async fn metrics(State(state): State<Arc<AdminState>>) -> Result<impl
 struct Scrape {
     node: NodeReport,
     vitals: Vec<Sample>,
+    costs: BTreeMap<ServiceName, Cost>,
+    sent_bytes: u64,
     now_ms: u64,
 }
 
@@ -257,6 +268,26 @@ impl Scrape {
         out.counters("sustain_service_throttled_seconds_total", help, &logs, |log| log.throttled_ms / 1_000)
     }
 
+    fn encode_costs(&self, out: &mut Gauges<'_>) -> fmt::Result {
+        let help = "Bytes that this node has sent to other nodes, with headers and retransmissions.";
+        let mut sent =
+            out.0.encode_descriptor("sustain_sent_bytes_total", help, None, MetricType::Counter)?;
+        sent.encode_gauge(&saturating(self.sent_bytes))?;
+        let all: Vec<_> = self.costs.iter().collect();
+        let help = "Mean time for which output has waited for a commit in the last minute.";
+        out.services("sustain_service_added_delay_seconds", help, &all, |cost| {
+            Some(cost.added_delay_ms? as f64 / 1e3)
+        })?;
+        let help = "Share of the last minute for which the guest was paused or suspended.";
+        out.services("sustain_service_guest_held_ratio", help, &all, |cost| {
+            Some(cost.held_percent as f64 / 1e2)
+        })?;
+        let help = "Whether the cost is high. Disk mode is cheaper, but a failover then loses memory and unsynced writes.";
+        out.services("sustain_service_disk_mode_advised", help, &all, |cost| {
+            Some(u32::from(cost.advice.is_some()))
+        })
+    }
+
     fn encode_pace(&self, out: &mut Gauges<'_>) -> fmt::Result {
         let all: Vec<_> = self.node.services.iter().map(|it| (it.name(), &it.health)).collect();
         let help = "Current time between snapshots.";
@@ -322,6 +353,7 @@ impl Collector for Scrape {
         self.encode_archive(&mut out)?;
         self.encode_logs(&mut out)?;
         self.encode_throttles(&mut out)?;
+        self.encode_costs(&mut out)?;
         self.encode_latencies(&mut out.0)
     }
 }
@@ -412,7 +444,7 @@ mod tests {
         });
         let mut node: NodeReport = serde_json::from_value(node).unwrap();
         node.keeping = Some(KeepingStatus { margin: -2, missing_parts: 3, ..KeepingStatus::default() });
-        Scrape { node, vitals: Vec::new(), now_ms: 3_500 }
+        Scrape { node, vitals: Vec::new(), costs: BTreeMap::new(), sent_bytes: 7, now_ms: 3_500 }
     }
 
     #[test]

@@ -8,6 +8,7 @@ use sustain_proto::{NodeId, ServiceName};
 
 use super::alarm::{Alarm, Alarms};
 use super::concern::Finding;
+use super::cost::CostMeter;
 use super::history::{History, Point};
 use super::restore_points::RestorePoints;
 use super::sample::Sample;
@@ -68,6 +69,7 @@ pub(crate) struct Tracked {
     pub(crate) last_failover: Option<Failover>,
     /// The meter exists only while this node is the primary.
     meter: Option<TrafficMeter>,
+    pub(super) costs: CostMeter,
     answered_ms: u64,
     takeover: Option<Takeover>,
     /// The name of the last established primary.
@@ -93,6 +95,17 @@ impl Board {
     pub(super) fn add_snapshot(&mut self, service: &ServiceName, bytes: u64) {
         if let Some(meter) = self.services.get_mut(service).and_then(|tracked| tracked.meter.as_mut()) {
             meter.add_snapshot(bytes);
+        }
+    }
+
+    /// Adds the latest samples to the measurements of cost. `sent_bytes` counts all that this node has sent.
+    pub(super) fn measure_costs(&mut self, now: Now, sent_bytes: u64) {
+        for tracked in self.services.values_mut() {
+            tracked.costs.advance(
+                now.monotonic_ms,
+                sent_bytes,
+                tracked.vitals.as_ref().and_then(|it| it.log),
+            );
         }
     }
 
@@ -149,6 +162,7 @@ impl Board {
                 history: History::default(),
                 last_failover: None,
                 meter: None,
+                costs: CostMeter::default(),
                 answered_ms: now.monotonic_ms,
                 takeover: None,
                 last_primary: None,
@@ -213,7 +227,7 @@ impl Tracked {
             self.meter = None;
         } else if sample.replication.running_seq > 0 {
             let meter = self.meter.get_or_insert_with(|| TrafficMeter::start(now_ms));
-            meter.advance(now_ms, sample.checkpoint_bytes);
+            meter.advance(now_ms, sample.log.map(|log| log.checkpoint_bytes));
         }
     }
 

@@ -6,6 +6,7 @@
 mod alarm;
 mod board;
 mod concern;
+pub(crate) mod cost;
 pub(crate) mod graph;
 pub(crate) mod history;
 mod node_concerns;
@@ -142,6 +143,7 @@ async fn watch_services(state: &AdminState, queue: notify::Queue) {
             }
         }
         board.update(now, state.cluster.node_id(), samples).into_iter().for_each(|due| queue.push(due));
+        board.measure_costs(now, sustain_gossip::internal::sent_bytes(&state.cluster));
         for due in board.update_archives(now, state.cluster.node_id(), &state.archiver.stale()) {
             queue.push(due);
         }

@@ -6,10 +6,12 @@ use serde::{Deserialize, Serialize};
 use sustain_proto::ServiceName;
 
 use super::board::{Failover, Tracked};
+use super::cost::Cost;
 use super::restore_points::RestorePoint;
 use super::traffic::Traffic;
 use crate::api::admin::AdminState;
 use crate::config::Hostname;
+use crate::config::drivers::machine_of;
 use crate::service::application::Application;
 
 /// Further fields of a service in a node's status. An older daemon reports none of them.
@@ -27,6 +29,9 @@ pub struct Overview {
     pub last_failover: Option<Failover>,
     /// The recent traffic. Only the primary measures it.
     pub traffic: Option<Traffic>,
+    /// What the service's log has recently cost. Only the primary measures it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cost: Option<Cost>,
     /// The restore points, newest first; none if they were not requested or could not be read.
     pub restore_points: Option<Vec<RestorePoint>>,
     /// The service's Compose application.
@@ -76,10 +81,20 @@ impl Overview {
             hostnames,
             last_failover: tracked.and_then(|tracked| tracked.last_failover.clone()),
             traffic: tracked.and_then(Tracked::traffic),
+            cost: tracked.and_then(|tracked| cost(state, tracked)),
             restore_points,
             application,
         }
     }
+}
+
+/// The recent cost of a service's log, if this node leads it.
+pub(crate) fn cost(state: &AdminState, tracked: &Tracked) -> Option<Cost> {
+    let service = &tracked.verdict.service;
+    let settings = state.settings_of(service)?;
+    let machine = machine_of(&settings);
+    let has_disk = machine.vm.disk.is_some() || machine.disk_bytes.is_some();
+    tracked.costs.cost(service, has_disk && settings.is_created && settings.durability.logs_memory())
 }
 
 /// Lists the TCP ports of a service, and then its UDP ports.

@@ -2,6 +2,7 @@
 
 use std::ops::Deref;
 
+use super::cost::LogTotals;
 use crate::logic::outlook::voter_count;
 use crate::service::vitals::Vitals;
 use crate::service::{Flag, LogStatus};
@@ -12,8 +13,8 @@ pub(crate) struct Sample {
     pub(crate) vitals: Vitals,
     /// None if the service is asynchronous.
     pub(super) quorum: Option<Quorum>,
-    /// The size of all checkpoints that this node has taken; none unless it leads the service's log.
-    pub(super) checkpoint_bytes: Option<u64>,
+    /// The counters of the service's log; none unless this node leads it.
+    pub(super) log: Option<LogTotals>,
     /// The log protects only what the guest has synced.
     pub(crate) is_disk_only: bool,
 }
@@ -57,7 +58,7 @@ impl Sample {
         Self {
             vitals: Vitals { needs_majority: true, ..vitals },
             quorum: Some(quorum),
-            checkpoint_bytes: log.map(|log| log.checkpoint_bytes),
+            log: log.map(LogTotals::from),
             is_disk_only: false,
         }
     }
@@ -80,7 +81,7 @@ impl Sample {
 
 impl From<Vitals> for Sample {
     fn from(vitals: Vitals) -> Self {
-        Self { vitals, quorum: None, checkpoint_bytes: None, is_disk_only: false }
+        Self { vitals, quorum: None, log: None, is_disk_only: false }
     }
 }
 

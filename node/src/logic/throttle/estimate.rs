@@ -5,9 +5,12 @@
 //! comes from a sample of the pages. The guest can also fill pages that it has changed before, as it does with a huge
 //! page that it has cleared, so a sample ages with the guest's processor time as well.
 
+use sustain_log::limits::PAGE_BYTES;
 use sustain_vmdriver::internal::{Brake, Work};
 
-use crate::limits::{REREAD_MS, UNSAMPLED_CPU_MS, UNSCANNED_BYTES_FREE, UNSCANNED_BYTES_THROTTLED};
+use crate::limits::{
+    REREAD_MS, UNSAMPLED_CPU_MS, UNSCANNED_BYTES_FREE, UNSCANNED_BYTES_MAX, UNSCANNED_BYTES_THROTTLED,
+};
 
 /// How to take a sample.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,11 +21,20 @@ pub(crate) enum Sampling {
     Reread,
 }
 
+/// What a sample says about the changed memory.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Sample {
+    /// Its size in a checkpoint.
+    pub(crate) encoded_bytes: u64,
+    /// The chunks over which it is spread.
+    pub(crate) chunks: u64,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Estimate {
-    /// The changed memory at the last scan, and its size in a checkpoint at the last sample.
+    /// The changed memory at the last scan.
     scanned_bytes: u64,
-    encoded_bytes: u64,
+    sample: Sample,
     /// The time of the last sample, and the guest's processor time then.
     sampled_ms: u64,
     cpu_ms: u64,
@@ -41,9 +53,11 @@ impl Estimate {
         let unscanned_bytes = work.memory_bytes.saturating_sub(self.scanned_bytes);
         let step_bytes = if brake.is_tight { UNSCANNED_BYTES_THROTTLED } else { UNSCANNED_BYTES_FREE };
         let is_urgent = brake.is_tight && !brake.is_suspended && now_ms >= self.sampled_ms + REREAD_MS;
+        let scan_bytes =
+            room_bytes.saturating_sub(self.encoded_bytes()).clamp(step_bytes, UNSCANNED_BYTES_MAX);
         if work.memory_bytes < room_bytes {
             None
-        } else if unscanned_bytes >= room_bytes.saturating_sub(self.encoded_bytes).max(step_bytes) {
+        } else if unscanned_bytes >= scan_bytes {
             Some(Sampling::Scan)
         } else if self.scanned_bytes > 0 && (is_urgent || work.cpu_ms >= self.cpu_ms + UNSAMPLED_CPU_MS) {
             Some(Sampling::Reread)
@@ -52,16 +66,22 @@ impl Estimate {
         }
     }
 
-    pub(super) fn sampled(&mut self, now_ms: u64, sampling: Sampling, work: &Work, encoded_bytes: u64) {
+    pub(super) fn sampled(&mut self, now_ms: u64, sampling: Sampling, work: &Work, sample: Sample) {
         if sampling == Sampling::Scan {
             self.scanned_bytes = work.memory_bytes;
         }
-        self.encoded_bytes = encoded_bytes;
+        self.sample = sample;
         self.sampled_ms = now_ms;
         self.cpu_ms = work.cpu_ms;
     }
 
     pub(super) const fn encoded_bytes(&self) -> u64 {
-        self.encoded_bytes
+        self.sample.encoded_bytes
+    }
+
+    /// The most chunks that this work can have changed. Each page that no scan has seen may be in a chunk of its own.
+    pub(super) const fn chunks(&self, work: &Work) -> u64 {
+        let unseen_bytes = work.memory_bytes.saturating_sub(self.scanned_bytes) + work.disk_bytes;
+        self.sample.chunks + unseen_bytes / PAGE_BYTES as u64
     }
 }

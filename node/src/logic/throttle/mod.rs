@@ -23,13 +23,13 @@ use serde::{Deserialize, Serialize};
 use sustain_vmdriver::internal::{Brake, Work};
 
 use self::estimate::Estimate;
-pub(crate) use self::estimate::Sampling;
+pub(crate) use self::estimate::{Sample, Sampling};
 pub(crate) use self::window::{Commit, CommitWindow};
 pub(crate) use self::writes::{Allowance, WriteLoad, Writes};
 use crate::limits::{
-    BACKLOG_BYTES_MAX, BACKLOG_BYTES_MIN, BACKLOG_DELAY_MS, BOOT_AHEAD_MS, CHANGED_BYTES_DUE,
-    CLIENT_RECENT_MS, COPIED_BYTES_CALM, HELD_READS_CHECKPOINT_MS, IDLE_INTERVAL_MS, READ_BYTES_DUE,
-    SUSPENSION_MS_MAX, THROTTLE_SHOWN_MS, UNATTENDED_BYTES_MAX, UNATTENDED_CHANGED_BYTES_DUE,
+    BACKLOG_BYTES_MAX, BACKLOG_BYTES_MIN, BACKLOG_DELAY_MS, BOOT_AHEAD_MS, CHANGED_2_BYTES_DUE,
+    CHANGED_BYTES_DUE, CHANGED_CHUNKS_DUE, CLIENT_RECENT_MS, COPIED_BYTES_CALM, HELD_READS_CHECKPOINT_MS,
+    IDLE_INTERVAL_MS, READ_BYTES_DUE, SUSPENSION_MS_MAX, THROTTLE_SHOWN_MS, UNATTENDED_BYTES_MAX,
 };
 
 /// The time between two decisions: while the guest changes much, while it has clients, and otherwise.
@@ -232,9 +232,9 @@ impl Throttle {
         self.estimate.sampling(now_ms, &load.work, room_bytes, self.decision.brake)
     }
 
-    /// Records that the changed memory of this load would have `encoded_bytes` in a checkpoint.
-    pub(crate) fn sampled(&mut self, now_ms: u64, sampling: Sampling, load: &Load, encoded_bytes: u64) {
-        self.estimate.sampled(now_ms, sampling, &load.work, encoded_bytes);
+    /// Records a sample of the changed memory of this load.
+    pub(crate) fn sampled(&mut self, now_ms: u64, sampling: Sampling, load: &Load, sample: Sample) {
+        self.estimate.sampled(now_ms, sampling, &load.work, sample);
     }
 
     /// The guest's changes count from here on, because it was paused for a checkpoint or a snapshot.
@@ -275,12 +275,10 @@ impl Throttle {
         let has_queue = backlog.unsent_bytes() >= portion_bytes;
         let holds_reads = if has_copies { backlog.copied_bytes >= COPIED_BYTES_CALM } else { has_queue };
         let reads_await_snapshots = has_copies && holds_reads && work.wants_reads;
-        let large_bytes = if has_copies && self.runs_ahead(now_ms, &backlog) {
-            UNATTENDED_CHANGED_BYTES_DUE
-        } else {
-            CHANGED_BYTES_DUE
-        };
-        let is_large = work.disk_bytes + work.memory_bytes >= large_bytes;
+        let large_bytes = if has_copies { CHANGED_2_BYTES_DUE } else { CHANGED_BYTES_DUE };
+        let is_scattered =
+            self.estimate.chunks(&work) >= CHANGED_CHUNKS_DUE && !self.runs_ahead(now_ms, &backlog);
+        let is_large = is_scattered || work.disk_bytes + work.memory_bytes >= large_bytes;
         let has_volume =
             is_large || unlogged_bytes >= self.due_bytes(now_ms, &backlog) || copied_bytes >= ration_bytes;
         let is_early = now_ms < self.checkpoint_ms + HELD_READS_CHECKPOINT_MS;

@@ -53,7 +53,12 @@ fn simulate(setting: Setting) -> Outcome {
         let work = Work { memory_bytes: changed_bytes, ..Work::default() };
         let load = Load { backlog, work, ..Load::default() };
         if let Some(sampling) = throttle.sampling(now_ms, &load) {
-            throttle.sampled(now_ms, sampling, &load, changed_bytes);
+            throttle.sampled(
+                now_ms,
+                sampling,
+                &load,
+                Sample { encoded_bytes: changed_bytes, chunks: changed_bytes >> 16 },
+            );
         }
         let decision = throttle.decide(now_ms, Some(load));
         if decision.is_checkpoint_due {
@@ -175,7 +180,12 @@ fn a_short_job_in_a_guest_without_clients_causes_no_series_of_checkpoints() {
         let backlog = Backlog { window_bytes: BACKLOG_BYTES_MIN, checkpoint_bytes, ..Backlog::default() };
         let work = Work { memory_bytes, ..Work::default() };
         let load = Load { backlog, work, has_copies: true, ..Load::default() };
-        throttle.sampled(100_000, Sampling::Scan, &load, UNATTENDED_BYTES_MAX / 2);
+        throttle.sampled(
+            100_000,
+            Sampling::Scan,
+            &load,
+            Sample { encoded_bytes: UNATTENDED_BYTES_MAX / 2, chunks: 1 },
+        );
         throttle.decide(100_000, Some(load))
     };
     assert!(!decide(&[70_000], 0, 20 << 20).brake.is_suspended);
@@ -196,4 +206,21 @@ fn bulk_work_counts_as_over_only_a_minute_after_the_last_brake() {
     throttle.decide(1_000, load);
     assert!(throttle.cause(60_000).is_none() && !throttle.is_calm(60_000));
     assert!(throttle.is_calm(61_000));
+}
+
+/// A hash table changes a few bytes in each of its pages, and does so again after each checkpoint.
+#[test]
+fn small_changes_in_many_pages_wait_for_as_long_as_they_fit_into_a_checkpoint() {
+    let is_due = |has_copies, memory_bytes, chunks| {
+        let mut throttle = Throttle::default();
+        let backlog = Backlog { window_bytes: BACKLOG_BYTES_MAX, ..Backlog::default() };
+        let load =
+            Load { backlog, work: Work { memory_bytes, ..Work::default() }, has_copies, ..Load::default() };
+        throttle.sampled(10, Sampling::Scan, &load, Sample { encoded_bytes: 1 << 20, chunks });
+        throttle.decide(10, Some(load)).is_checkpoint_due
+    };
+    assert!(!is_due(true, 25 << 20, 500));
+    assert!(is_due(true, 32 << 20, 600));
+    assert!(is_due(true, 9 << 20, CHANGED_CHUNKS_DUE));
+    assert!(is_due(false, 9 << 20, 500));
 }

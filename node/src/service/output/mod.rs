@@ -9,6 +9,7 @@ mod gate;
 mod shared_log;
 mod signals;
 mod target;
+mod waits;
 
 pub(super) use gate::OutputGate;
 pub(super) use shared_log::{Epoch, Link, SharedLog, is_gate_disabled};

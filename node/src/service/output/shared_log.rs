@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::SeqCst};
 use std::sync::{OnceLock, Weak};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use sustain_log::internal::{Pass, Route, TailSize, ToReplica, count_copies, quorum_tail, set_sick};
@@ -20,6 +20,7 @@ use sustain_vmdriver::{Gateway, OutputHold};
 use tokio::sync::watch;
 
 use super::disk_hold::DiskHold;
+use super::waits::Waits;
 use crate::clock::since_ms;
 use crate::config::DurabilityMode;
 use crate::limits::{BACKLOG_DELAY_MS, WIDE_WINDOW_BYTES, WRITE_GRANT_BYTES_MIN};
@@ -81,6 +82,8 @@ pub(crate) struct LogMeter {
     pub(crate) throttle: Option<ThrottleCause>,
     /// The time for which guests have been slowed down.
     pub(crate) throttled_ms: u64,
+    /// The time for which guests have been paused or suspended.
+    pub(crate) held: Duration,
     /// The guest's demand for processor time. It counts as light unless checkpoints reach a quorum.
     pub(crate) demand: Demand,
 }
@@ -153,6 +156,7 @@ pub(crate) struct SharedLog {
     /// The primary's gateway, which holds output too.
     gateway: Mutex<Option<Gateway>>,
     pub(crate) meter: Mutex<LogMeter>,
+    pub(crate) waits: Mutex<Waits>,
     /// The update that may download, and the time until which this node is known to be the primary.
     pub(crate) downloads: Mutex<Option<(u64, Instant)>>,
     /// A guest on the LAN has sent data since the driver last cleared this flag.
@@ -175,7 +179,15 @@ impl OutputHold for SharedLog {
             self.request_checkpoint();
         }
         let needed = leased.map_or_else(|| self.begun.load(SeqCst) + 1, |leased| leased.ticket);
-        let ticket = self.wanted.fetch_max(needed, SeqCst).max(needed);
+        let wanted = self.wanted.fetch_max(needed, SeqCst);
+        let ticket = wanted.max(needed);
+        if ticket > wanted {
+            // A release takes this lock after it has advanced, so it cannot miss the wait.
+            let mut waits = self.waits.lock();
+            if ticket > self.released() {
+                waits.begin(ticket, Instant::now());
+            }
+        }
         if self.wants_checkpoint() {
             self.wake_vm();
         }
@@ -299,6 +311,7 @@ impl SharedLog {
             .released
             .send_if_modified(|released| std::mem::replace(released, ticket.max(*released)) < ticket)
         {
+            self.waits.lock().release(ticket, Instant::now());
             self.watchers.lock().iter().filter_map(Weak::upgrade).for_each(|wake| wake());
         }
     }
@@ -316,6 +329,7 @@ impl SharedLog {
     pub(crate) fn forget_output(&self) {
         self.disk.reset();
         self.wanted.store(0, SeqCst);
+        self.waits.lock().abandon();
         self.meter.lock().throttle = None;
         self.set_gateway(None);
     }

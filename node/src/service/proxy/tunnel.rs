@@ -5,9 +5,11 @@ use std::future::poll_fn;
 use std::io;
 
 use sustain_gateway::goodbye;
+use sustain_gateway::internal::GuestPorts;
 use sustain_gossip::IncomingForward;
 use sustain_proto::NodeId;
 use sustain_vmdriver::GatewayTunnel;
+use sustain_vmdriver::internal::restrict_tunnel;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -19,12 +21,14 @@ use crate::service::output::{OutputGate, Target};
 /// The refusal after which an entry node forwards each connection by itself.
 pub(super) const NO_GATEWAY: &str = "the service has no gateway";
 
-/// Serves a peer's tunnel, if the VM runs here. The peer waits while there is no primary.
+/// Serves a peer's tunnel, if the VM runs here. The peer waits while there is no primary. `reach` returns the
+/// ports to which the peer is currently restricted, if it is.
 pub(crate) async fn serve_tunnel(
     mut target: watch::Receiver<Target>,
     from: NodeId,
     id: u64,
     incoming: IncomingForward,
+    reach: impl Fn() -> Option<GuestPorts>,
 ) {
     let held = tokio::select! {
         () = incoming.gone() => return,
@@ -34,7 +38,7 @@ pub(crate) async fn serve_tunnel(
     let Some(gateway) = ports.gateway() else { return incoming.refuse(NO_GATEWAY).await };
     let Some(tunnel) = gateway.attach(*from.as_bytes(), id) else { return incoming.refuse(NO_PRIMARY).await };
     if let Ok(stream) = incoming.accept().await {
-        serve(stream, tunnel, ports.gate(), target, chosen).await;
+        serve(stream, tunnel, ports.gate(), target, chosen, reach).await;
     }
 }
 
@@ -45,6 +49,7 @@ pub(super) async fn serve(
     gate: Option<&OutputGate>,
     target: watch::Receiver<Target>,
     chosen: &Target,
+    reach: impl Fn() -> Option<GuestPorts>,
 ) {
     let (reader, mut writer) = tokio::io::split(stream);
     let (mut changes, mut admissions) = (target.clone(), target);
@@ -68,7 +73,7 @@ pub(super) async fn serve(
     };
     let result = tokio::select! {
         result = held => result,
-        result = receive(reader, &tunnel, gate) => result,
+        result = receive(reader, &tunnel, gate, reach) => result,
         result = sent => result,
     };
     if let Err(error) = result {
@@ -80,10 +85,14 @@ async fn receive(
     mut reader: impl AsyncRead + Unpin,
     tunnel: &GatewayTunnel,
     gate: Option<&OutputGate>,
+    reach: impl Fn() -> Option<GuestPorts>,
 ) -> io::Result<()> {
     let mut buffer = vec![0; TUNNEL_BATCH_BYTES];
     loop {
         let count = reader.read(&mut buffer).await?;
+        if let Some(ports) = reach() {
+            restrict_tunnel(tunnel, ports);
+        }
         match tunnel.receive(&buffer[..count]) {
             _ if count == 0 => return Ok(()),
             Ok(()) => gate.into_iter().for_each(OutputGate::note_activity),

@@ -130,8 +130,9 @@ impl Uplink {
         let (ours, theirs) = tokio::io::duplex(TUNNEL_BATCH_BYTES);
         let (gate, target, chosen) = (ports.gate().cloned(), self.target.clone(), chosen.clone());
         // It ends when this end is dropped.
-        self.tasks
-            .spawn(async move { tunnel::serve(theirs, attached, gate.as_ref(), target, &chosen).await });
+        self.tasks.spawn(async move {
+            tunnel::serve(theirs, attached, gate.as_ref(), target, &chosen, || None).await
+        });
         Ok(Some(Box::new(ours)))
     }
 

@@ -32,7 +32,7 @@ use crate::limits::{FIREWALL_FRAME_BYTES_MAX, FIREWALL_QUEUE_BYTES_MAX, QMP_COMM
 use crate::qmp::Client;
 use crate::spec::{MacAddress, MachineSpec, SharedHold};
 use outbox::Outbox;
-pub use port::check_lan_interface;
+pub use port::{check_lan_interface, lan_handicaps};
 
 /// When a guest's new place is announced, latest first. A single broadcast could be lost.
 const ANNOUNCEMENTS_MS: [u64; 5] = [30_000, 10_000, 3_000, 1_000, 0];

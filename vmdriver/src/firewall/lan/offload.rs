@@ -8,6 +8,9 @@ pub(super) const HEADER_BYTES: usize = 10;
 
 const NEEDS_CHECKSUM: u8 = 1;
 const ETHERNET_BYTES: usize = 14;
+/// The largest frame that a guest takes by default, and a TCP payload that fits into it with any options.
+const FRAME_BYTES_MAX: usize = 1_514;
+const SEGMENT_BYTES: usize = 1_380;
 const TCP: u8 = 6;
 const UDP: u8 = 17;
 const FIN_AND_PSH: u8 = 0x09;
@@ -21,6 +24,10 @@ pub(crate) fn unpack(packet: &mut [u8], mut emit: impl FnMut(&[u8])) -> Option<(
     if is_merged {
         return split(frame, number(4), emit);
     }
+    // Some cards merge segments without saying so. They have verified the checksums, which splitting replaces.
+    if frame.len() > FRAME_BYTES_MAX && header[0] != 0 && is_whole_tcp(frame) {
+        return split(frame, SEGMENT_BYTES, emit);
+    }
     if header[0] & NEEDS_CHECKSUM != 0 {
         // The field already has the sum of the pseudo-header.
         let transport = frame.get_mut(number(6)..)?;
@@ -28,6 +35,15 @@ pub(crate) fn unpack(packet: &mut [u8], mut emit: impl FnMut(&[u8])) -> Option<(
     }
     emit(frame);
     Some(())
+}
+
+/// Whether a frame has a TCP segment that is no fragment.
+fn is_whole_tcp(frame: &[u8]) -> bool {
+    match frame.get(12..24) {
+        Some([0x08, 0x00, .., flags, 0, _, TCP]) => flags & 0x3f == 0,
+        Some([0x86, 0xdd, .., TCP, _, _, _]) => true,
+        _ => false,
+    }
 }
 
 /// Cuts the payload of a TCP or UDP packet into parts of `part_bytes`, each with its own headers.

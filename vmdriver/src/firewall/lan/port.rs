@@ -9,6 +9,7 @@ use std::path::Path;
 
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, netdevice, socket_with, sockopt};
+use sustain_proto::human::{Size, quoted};
 
 use crate::error::CheckError;
 use crate::limits::FIREWALL_QUEUE_BYTES_MAX;
@@ -69,8 +70,50 @@ pub(super) fn open(interface: &str, mac: MacAddress) -> Result<OwnedFd, CheckErr
     Ok(socket)
 }
 
+/// Asks for the wanted buffer. Without `CAP_NET_ADMIN`, the kernel silently limits it to `net.core.rmem_max`.
+fn enlarge_receive_buffer(socket: &OwnedFd) -> io::Result<()> {
+    if set_option(socket, libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, &(FIREWALL_QUEUE_BYTES_MAX as i32)).is_err()
+    {
+        sockopt::set_socket_recv_buffer_size(socket, FIREWALL_QUEUE_BYTES_MAX)?;
+    }
+    Ok(())
+}
+
+/// Whether an interface merges received packets in a way that bridging cannot undo (large receive offload).
+fn has_lro(socket: &OwnedFd, interface: &str) -> bool {
+    // These are from <linux/ethtool.h>. The request is a `struct ethtool_value`.
+    const ETHTOOL_GFLAGS: u32 = 0x25;
+    const ETH_FLAG_LRO: u32 = 1 << 15;
+    let mut value = [ETHTOOL_GFLAGS, 0];
+    let ifr_name =
+        std::array::from_fn(|at| interface.as_bytes().get(at).map_or(0, |byte| *byte as libc::c_char));
+    let ifr_ifru = libc::__c_anonymous_ifr_ifru { ifru_data: value.as_mut_ptr().cast() };
+    let mut request = libc::ifreq { ifr_name, ifr_ifru };
+    // SAFETY: for this command, the kernel accesses only `request` and the two words of `value`.
+    let result = unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCETHTOOL, &raw mut request) };
+    result == 0 && value[1] & ETH_FLAG_LRO != 0
+}
+
+/// The host's settings that make guests on this interface lose packets, each with the command that corrects it.
+#[must_use]
+pub fn lan_handicaps(interface: &str) -> Vec<(String, String)> {
+    let Ok((socket, _)) = unbound(interface) else { return Vec::new() };
+    let mut found = Vec::new();
+    if has_lro(&socket, interface) {
+        let what = format!("{interface} has large receive offload on, so uploads to a guest can stall");
+        found.push((what, format!("sudo ethtool -K {} lro off", quoted(interface))));
+    }
+    let bytes = enlarge_receive_buffer(&socket).and_then(|()| Ok(sockopt::socket_recv_buffer_size(&socket)?));
+    if let Some(bytes) = bytes.ok().filter(|bytes| *bytes < FIREWALL_QUEUE_BYTES_MAX) {
+        let what =
+            format!("a guest's receive buffer is limited to {}, so bursts are lost", Size(bytes as u64));
+        found.push((what, format!("sudo sysctl net.core.rmem_max={FIREWALL_QUEUE_BYTES_MAX}")));
+    }
+    found
+}
+
 fn subscribe(socket: &OwnedFd, index: i32, mac: MacAddress) -> io::Result<()> {
-    sockopt::set_socket_recv_buffer_size(socket, FIREWALL_QUEUE_BYTES_MAX)?;
+    enlarge_receive_buffer(socket)?;
     set_option(socket, libc::SOL_PACKET, libc::PACKET_VNET_HDR, &1_i32)?;
     let mut filter = filter(mac);
     let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
@@ -103,15 +146,18 @@ fn set_option<T>(socket: &OwnedFd, level: i32, name: i32, value: &T) -> io::Resu
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// A BPF program that passes untagged frames to the guest or to a group, and so hides the host's own traffic.
-fn filter(MacAddress(mac): MacAddress) -> [libc::sock_filter; 10] {
+/// A BPF program that passes frames to the guest or to a group, and so hides the host's own traffic. It drops those of
+/// VLANs. A tag with VLAN 0 only states a priority, and the kernel has already removed it from the frame.
+fn filter(MacAddress(mac): MacAddress) -> [libc::sock_filter; 12] {
     // A jump skips `jt` instructions if its condition holds, and `jf` otherwise.
     let instruction = |code: u32, k: u32, jt: u8, jf: u8| libc::sock_filter { code: code as u16, jt, jf, k };
     let load = |size: u32, offset: i32| instruction(libc::BPF_LD | size | libc::BPF_ABS, offset as u32, 0, 0);
     let if_equal = libc::BPF_JMP | libc::BPF_JEQ;
     [
         load(libc::BPF_W, libc::SKF_AD_OFF + libc::SKF_AD_VLAN_TAG_PRESENT),
-        instruction(if_equal, 0, 0, 7),
+        instruction(if_equal, 0, 2, 0),
+        load(libc::BPF_W, libc::SKF_AD_OFF + libc::SKF_AD_VLAN_TAG),
+        instruction(libc::BPF_JMP | libc::BPF_JSET, 0x0fff, 7, 0),
         load(libc::BPF_B, 0),
         instruction(libc::BPF_JMP | libc::BPF_JSET, 1, 4, 0),
         load(libc::BPF_W, 0),

@@ -5,6 +5,8 @@ use std::sync::atomic::Ordering::SeqCst;
 
 use proptest::prelude::*;
 use smoltcp::wire::{IpAddress, Ipv4Packet, Ipv6Packet, TcpPacket, UdpPacket};
+use sustain_testkit::host::{Need, lacks};
+use sustain_testkit::network::Network;
 
 use super::*;
 use crate::firewall::fuzzing::merged;
@@ -103,6 +105,56 @@ fn parse(frame: &[u8]) -> (IpAddress, IpAddress, &[u8]) {
         let ip = Ipv6Packet::new_checked(&frame[14..]).unwrap();
         (ip.src_addr().into(), ip.dst_addr().into(), ip.payload())
     }
+}
+
+#[test]
+fn segments_that_the_card_has_merged_without_a_mark_are_split() {
+    for to in ["192.0.2.1", "2001:db8::1"] {
+        let mut packet = merged(TCP, to.parse().unwrap(), 0, &[7; 9_000]);
+        // The header says only that the checksum is valid.
+        packet[..2].copy_from_slice(&[2, 0]);
+        let mut received_bytes = 0;
+        offload::unpack(&mut packet, |frame| {
+            assert!(frame.len() <= 1_514);
+            let (from, to, transport) = parse(frame);
+            let tcp = TcpPacket::new_checked(transport).unwrap();
+            assert!(tcp.verify_checksum(&from, &to));
+            received_bytes += tcp.payload().len();
+        });
+        assert_eq!(received_bytes, 9_000);
+    }
+}
+
+#[test]
+fn a_port_has_its_whole_buffer_and_takes_priority_tags_but_no_vlans() {
+    if lacks(Need::NetworkNamespaces) {
+        return;
+    }
+    let network = Network::new(1).unwrap();
+    for command in ["ip link add near type veth peer name far", "ip link set near up", "ip link set far up"] {
+        network.run(0, &Vec::from_iter(command.split(' ')));
+    }
+    let [near, far] = ["near", "far"].map(|name| network.at(0, || port::open(name, MAC).unwrap()));
+    assert!(rustix::net::sockopt::socket_recv_buffer_size(&near).unwrap() >= FIREWALL_QUEUE_BYTES_MAX);
+    assert_eq!(network.at(0, || lan_handicaps("near")), []);
+    let frame = |tag: &[u8], fill: u8| [&MAC.0[..], &[4; 6], tag, &[0x88, 0xb5], &[fill; 60]].concat();
+    for (tag, fill) in [(&[0x81, 0, 0xa0, 5][..], 1), (&[0x81, 0, 0xa0, 0], 2), (&[], 3)] {
+        transmit(&far, &frame(tag, fill)).unwrap();
+    }
+    let mut received = Vec::new();
+    while received.len() < 2 {
+        assert_eq!(
+            poll(&mut [PollFd::new(&near, PollFlags::IN)], Some(&Timespec { tv_sec: 10, tv_nsec: 0 })),
+            Ok(1)
+        );
+        let mut buffer = [0; 2_000];
+        let (bytes, _) = recv(&near, &mut buffer, RecvFlags::empty()).unwrap();
+        if buffer[offload::HEADER_BYTES..].starts_with(&MAC.0) {
+            received.push(buffer[offload::HEADER_BYTES..bytes].to_vec());
+        }
+    }
+    received.sort();
+    assert_eq!(received, [frame(&[], 2), frame(&[], 3)]);
 }
 
 proptest! {

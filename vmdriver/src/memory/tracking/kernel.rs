@@ -11,7 +11,6 @@ use super::Tracker;
 use super::pagemap::Pagemap;
 use super::preload::{Preload, Protection, TrackingError};
 use crate::memory::page_set::PageSet;
-use crate::spec::Accel;
 
 /// Finds written pages by their cleared write protection. Readers get live guest memory.
 #[derive(Debug)]
@@ -28,13 +27,12 @@ impl KernelTracker {
     pub(crate) fn new(
         preload: Preload,
         pid: u32,
-        accel: Accel,
         memory: &File,
         written: &mut PageSet,
     ) -> Result<Self, TrackingError> {
         let Protection { descriptor, address, bytes } = preload.receive(pid)?;
         let failed = |source| TrackingError::Scan { source };
-        let mut pagemap = Pagemap::open(pid, address, bytes, accel).map_err(failed)?;
+        let mut pagemap = Pagemap::open(pid, address, bytes).map_err(failed)?;
         pagemap.scan(written).map_err(failed)?;
         let source = memory.try_clone().and_then(FileSource::from_file).map_err(failed)?;
         Ok(Self { pagemap, source, _descriptor: descriptor })
@@ -48,6 +46,10 @@ impl Tracker for KernelTracker {
 
     fn scan_paused(&mut self, written: &mut PageSet) -> io::Result<()> {
         self.pagemap.list(written)
+    }
+
+    fn protect(&mut self, pages: &PageSet, written: &mut PageSet) -> io::Result<()> {
+        self.pagemap.protect(pages, written)
     }
 
     fn peek(&mut self, within: &[Range<u64>], written: &mut PageSet) -> io::Result<()> {

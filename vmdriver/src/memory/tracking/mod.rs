@@ -20,7 +20,6 @@ use std::ops::Range;
 use sustain_store::RegionSource;
 
 use super::page_set::PageSet;
-use crate::spec::Accel;
 use compare::CompareTracker;
 pub(crate) use kernel::KernelTracker;
 pub(crate) use preload::{Preload, TrackingError};
@@ -39,6 +38,14 @@ pub(crate) trait Tracker: Send {
     /// # Errors
     /// As for [`Tracker::scan`].
     fn scan_paused(&mut self, written: &mut PageSet) -> io::Result<()> {
+        self.scan(written)
+    }
+
+    /// Scans at least these pages, which a scan in a pause has left to be reported again.
+    ///
+    /// # Errors
+    /// As for [`Tracker::scan`].
+    fn protect(&mut self, _pages: &PageSet, written: &mut PageSet) -> io::Result<()> {
         self.scan(written)
     }
 
@@ -64,12 +71,11 @@ pub(crate) trait Tracker: Send {
 pub(crate) fn choose(
     preload: Option<Preload>,
     pid: u32,
-    accel: Accel,
     memory: &File,
     written: &mut PageSet,
 ) -> io::Result<Box<dyn Tracker>> {
     if let Some(preload) = preload {
-        match KernelTracker::new(preload, pid, accel, memory, written) {
+        match KernelTracker::new(preload, pid, memory, written) {
             Ok(tracker) => return Ok(Box::new(tracker)),
             Err(error) => error.warn_once(),
         }

@@ -2,8 +2,7 @@
 //! and newer).
 //!
 //! A call that protects makes KVM drop its mappings of the call's whole range, also those of pages that were only
-//! read. So under KVM one call lists the written ranges, and further calls protect just those. An emulated guest has
-//! no such mappings, and each call would interrupt it, so one call does both.
+//! read. So one call lists the written ranges, and further calls protect just those.
 //!
 //! Opening the page map needs ptrace read access: the same user and no fewer capabilities. That holds for our own
 //! child.
@@ -23,7 +22,6 @@ use rustix::ioctl::{Ioctl, IoctlOutput, Opcode, ioctl};
 
 use crate::limits::{COMPARE_THREADS_MAX, SCAN_RANGES_MAX, SCAN_SLICE_BYTES};
 use crate::memory::page_set::{CHUNK_BYTES, PageSet};
-use crate::spec::Accel;
 
 // From <linux/fs.h>; Debian 12's headers are older.
 const PM_SCAN_WP_MATCHING: u64 = 1 << 0;
@@ -107,7 +105,6 @@ unsafe impl Ioctl for Scan<'_> {
 pub(crate) struct Pagemap {
     /// The parts that are scanned in parallel.
     slices: Vec<Slice>,
-    accel: Accel,
 }
 
 #[derive(Debug)]
@@ -127,13 +124,13 @@ fn divide(bytes: u64, threads: usize) -> impl Iterator<Item = Range<u64>> {
 
 impl Pagemap {
     /// Opens the page map for a range of a process's memory.
-    pub(crate) fn open(pid: u32, start: u64, bytes: u64, accel: Accel) -> io::Result<Self> {
+    pub(crate) fn open(pid: u32, start: u64, bytes: u64) -> io::Result<Self> {
         let threads = thread::available_parallelism().map_or(1, NonZero::get).min(COMPARE_THREADS_MAX);
         let slice = |offsets| {
             let file = File::open(format!("/proc/{pid}/pagemap"))?;
             Ok(Slice { file, start, offsets, found: vec![Found::default(); SCAN_RANGES_MAX] })
         };
-        Ok(Self { slices: divide(bytes, threads).map(slice).collect::<io::Result<_>>()?, accel })
+        Ok(Self { slices: divide(bytes, threads).map(slice).collect::<io::Result<_>>()? })
     }
 
     /// Adds the pages written since they were last protected to the set, and write-protects them again.
@@ -141,18 +138,23 @@ impl Pagemap {
     /// # Errors
     /// If the ioctl fails. Some pages may already be re-protected, so the caller must treat all pages as written.
     pub(crate) fn scan(&mut self, written: &mut PageSet) -> io::Result<()> {
-        let is_emulated = self.accel == Accel::Tcg;
-        self.each_slice(written, |slice, written| {
-            let mut ranges = Vec::new();
-            if is_emulated {
-                ranges.push(slice.offsets.clone());
-            } else {
-                slice.walk(slice.offsets.clone(), 0, |range| append(&mut ranges, range))?;
-            }
-            // Each page is reported by the call that protects it, so a write to a gap in the meantime is not lost.
-            let protect = |range| slice.walk(range, PM_SCAN_WP_MATCHING, |range| written.insert(range));
-            ranges.into_iter().try_for_each(protect)
-        })
+        let mut listed = PageSet::empty(written.bytes());
+        self.list(&mut listed)?;
+        self.protect(&listed, written)
+    }
+
+    /// Write-protects these pages, and perhaps some between them. Adds those that were unprotected to `written`.
+    pub(crate) fn protect(&mut self, pages: &PageSet, written: &mut PageSet) -> io::Result<()> {
+        let mut ranges = Vec::new();
+        for range in pages.ranges() {
+            append(&mut ranges, range);
+        }
+        // Any slice can walk all of the memory.
+        let Some(slice) = self.slices.first_mut() else { return Ok(()) };
+        // Each page is reported by the call that protects it, so a write to a gap in the meantime is not lost.
+        ranges
+            .into_iter()
+            .try_for_each(|range| slice.walk(range, PM_SCAN_WP_MATCHING, |found| written.insert(found)))
     }
 
     /// Like [`Pagemap::scan`], but protects nothing, so the next scan reports the same pages again.

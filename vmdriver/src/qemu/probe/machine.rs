@@ -12,10 +12,10 @@ use std::path::Path;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
+use super::host_cpu;
 use crate::error::{CheckError, QmpError};
 use crate::guest::DEVICES;
 use crate::limits::{MACHINE_PROBES_MAX, QEMU_START_TIMEOUT, QMP_COMMAND_TIMEOUT};
-use crate::qemu::cpu;
 use crate::qmp::{Client, exit_report};
 use crate::spec::{Accel, MachineSpec};
 use crate::sys::process::{Launch, Process};
@@ -30,7 +30,7 @@ static FOUND: Mutex<BTreeMap<Vec<OsString>, Verdict>> = Mutex::new(BTreeMap::new
 /// Checks the machine type and the CPUs. Returns the versioned name of the type: an alias such as `q35` means another
 /// machine in each QEMU release.
 pub(crate) fn check(qemu: &Path, spec: &MachineSpec, accel: Accel) -> Result<String, CheckError> {
-    probe(qemu, command_line(qemu, spec, accel, 16 << 20), &[qemu])?.map_err(|reason| CheckError::Machine {
+    probe(qemu, command_line(qemu, spec, accel, 16 << 20)?, &[qemu])?.map_err(|reason| CheckError::Machine {
         machine: spec.vm.machine.clone(),
         cpu: spec.vm.cpu.clone(),
         reason,
@@ -41,7 +41,7 @@ pub(crate) fn check(qemu: &Path, spec: &MachineSpec, accel: Accel) -> Result<Str
 pub(crate) fn check_kernel(qemu: &Path, spec: &MachineSpec, accel: Accel) -> Result<(), CheckError> {
     let Some(kernel) = &spec.vm.kernel else { return Ok(()) };
     // The initramfs must fit into the memory below 2 GiB.
-    let mut line = command_line(qemu, spec, accel, spec.vm.memory_bytes.min(2 << 30));
+    let mut line = command_line(qemu, spec, accel, spec.vm.memory_bytes.min(2 << 30))?;
     let mut files = vec![qemu];
     for (option, path) in [("-kernel", Some(kernel)), ("-initrd", spec.vm.initramfs.as_ref())] {
         if let Some(path) = path {
@@ -96,9 +96,15 @@ fn ask(control: UnixStream) -> Result<Verdict, QmpError> {
     Ok(Ok(name.ok_or(QmpError::Protocol { what: "an invalid machine type" })?.to_owned()))
 }
 
-fn command_line(qemu: &Path, spec: &MachineSpec, accel: Accel, memory_bytes: u64) -> Vec<OsString> {
-    let (cpu, cpus, memory) =
-        (cpu::argument(&spec.vm.cpu), spec.vm.cpus.to_string(), format!("{}M", memory_bytes >> 20));
+fn command_line(
+    qemu: &Path,
+    spec: &MachineSpec,
+    accel: Accel,
+    memory_bytes: u64,
+) -> Result<Vec<OsString>, CheckError> {
+    let cpu = host_cpu::argument(qemu, &spec.vm.cpu, accel)?;
+    let cpus = spec.vm.cpus.to_string();
+    let memory = format!("{}M", memory_bytes >> 20);
     let mut arguments = [
         ["-name", "sustain:probe"].as_slice(),
         &["-nodefaults", "-no-user-config", "-S"],
@@ -113,5 +119,7 @@ fn command_line(qemu: &Path, spec: &MachineSpec, accel: Accel, memory_bytes: u64
     ]
     .concat();
     arguments.extend(DEVICES.into_iter().flat_map(|device| ["-device", device]));
-    std::iter::once(qemu.as_os_str().to_owned()).chain(arguments.into_iter().map(OsString::from)).collect()
+    Ok(std::iter::once(qemu.as_os_str().to_owned())
+        .chain(arguments.into_iter().map(OsString::from))
+        .collect())
 }

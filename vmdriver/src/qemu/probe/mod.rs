@@ -2,6 +2,7 @@
 
 pub(crate) mod features;
 pub(crate) mod host;
+pub(crate) mod host_cpu;
 pub(crate) mod kvm;
 pub(crate) mod machine;
 pub(crate) mod ovmf;

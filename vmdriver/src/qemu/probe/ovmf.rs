@@ -6,9 +6,11 @@ use crate::error::CheckError;
 
 /// Builds without Secure Boot, as the directory and the suffix of `OVMF_CODE` and `OVMF_VARS`. Builds of 4 MiB come
 /// first, because they have more room for variables.
-const PLACES: [(&str, &str); 5] = [
+const PLACES: [(&str, &str); 6] = [
     // Debian and Ubuntu.
     ("/usr/share/OVMF", "_4M.fd"),
+    // Proxmox VE.
+    ("/usr/share/pve-edk2-firmware", "_4M.fd"),
     // Arch.
     ("/usr/share/edk2/x64", ".4m.fd"),
     // Fedora.

@@ -12,7 +12,6 @@ use crate::memory::page_set::{CHUNK_BYTES, PageSet};
 use crate::memory::tracking::{KernelTracker, Preload, TrackingError};
 use crate::qemu::command_line::{QemuFeatures, SANDBOX};
 use crate::qmp::{Client, exit_report};
-use crate::spec::Accel;
 use crate::sys::memory_file;
 use crate::sys::process::{Launch, Process};
 
@@ -60,7 +59,7 @@ fn try_tracking(qemu: &Path, features: &QemuFeatures) -> Result<KernelTracker, T
         let ended = exit_report(&process, &error).map(|report| report.to_string());
         TrackingError::Probe { reason: ended.unwrap_or_else(|| error.to_string()) }
     })?;
-    KernelTracker::new(preload, process.pid(), Accel::Tcg, &memory, &mut PageSet::empty(BYTES))
+    KernelTracker::new(preload, process.pid(), &memory, &mut PageSet::empty(BYTES))
 }
 
 fn command_line(qemu: &Path, features: &QemuFeatures) -> Vec<OsString> {

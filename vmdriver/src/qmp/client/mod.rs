@@ -269,6 +269,11 @@ impl Client {
         }
     }
 
+    /// Returns the time for which QEMU was suspended since the last call.
+    pub(crate) fn take_suspended_time(&mut self) -> Duration {
+        self.suspension.as_mut().map_or(Duration::ZERO, Suspension::take_time)
+    }
+
     /// The sum of consecutive timeouts, or `None` if QEMU has sent anything since the last one.
     pub(crate) fn unresponsive(&self) -> Option<Duration> {
         self.unresponsive

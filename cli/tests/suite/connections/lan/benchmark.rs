@@ -19,7 +19,7 @@ const ROUNDS: u64 = 5;
 const REQUESTS: usize = 100;
 const STREAM_BYTES: usize = 4 << 20;
 
-const PLAIN: &str = "-machine q35 -accel tcg -m 128 -nodefaults -display none -serial stdio -kernel vmlinuz \
+const PLAIN: &str = "-machine q35 -m 128 -nodefaults -display none -serial stdio -kernel vmlinuz \
     -initrd initramfs.cpio.gz -netdev tap,id=net,ifname=plain,script=no,downscript=no \
     -device virtio-net-pci,netdev=net,romfile=";
 
@@ -56,7 +56,7 @@ fn guest_latency_and_throughput() {
         let mut usual = echo_options();
         // All three guests are measured with the default kernel arguments.
         usual.retain(|option| !option.starts_with("--kernel-args"));
-        let mut options = vec!["--accel=tcg", "--cpu=qemu64"];
+        let mut options = vec!["--accel", sustain_testkit::accel::name(), "--cpu=qemu64"];
         options.extend(usual.iter().map(String::as_str));
         service.run(&[&["service", "create", "forwarded"], &options[..]].concat());
         let options = Vec::from_iter(options.into_iter().take_while(|word| *word != "--forward").chain(LAN));
@@ -68,6 +68,7 @@ fn guest_latency_and_throughput() {
         let mut qemu = Command::new("qemu-system-x86_64");
         qemu.current_dir(guest())
             .args(PLAIN.split_whitespace())
+            .args(["-accel", sustain_testkit::accel::qemu_argument()])
             .args(["-append", sustain_vmdriver::KERNEL_ARGS_PORTABLE]);
         let _qemu = Process::start_logged(&mut qemu, &service.directory().join("plain.log")).unwrap();
 

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use sustain_vmdriver::internal::check_lan_interface;
+use sustain_vmdriver::internal::{check_lan_interface, lan_handicaps};
 
 use super::facts::Peer;
 use super::finding::Finding;
@@ -14,6 +14,13 @@ pub(super) fn examine(node: &NodeSettings, peers: &[Peer]) -> Vec<Finding> {
         return vec![Finding::failure("lan", error.to_string(), "docs/guide/lan.md describes the set-up")];
     }
     let mut findings = vec![Finding::ok("lan", format!("guests can join the LAN through {interface}"))];
+    for (what, command) in lan_handicaps(interface) {
+        findings.push(Finding::warning(
+            "lan",
+            what,
+            format!("`{command}`; the package's lan.conf does that at each start"),
+        ));
+    }
     let routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
     for Peer { name, address, .. } in peers {
         if matches!(address.ip(), IpAddr::V4(ip) if !is_on_link(&routes, interface, ip)) {

@@ -75,6 +75,8 @@ struct Service<'a> {
     ports: Vec<PublicPort>,
     last_failover: Option<&'a Failover>,
     traffic: Option<String>,
+    cost: Option<String>,
+    advice: Option<String>,
     application: Option<Application>,
 }
 
@@ -191,6 +193,7 @@ fn service<'a>(state: &AdminState, tracked: &'a Tracked) -> Service<'a> {
     let vitals = tracked.vitals.as_ref();
     let primary = vitals.and_then(|vitals| vitals.primary.as_ref()).filter(|primary| primary.is_established);
     let replication = vitals.map(|vitals| vitals.replication).unwrap_or_default();
+    let cost = overview::cost(state, tracked);
     Service {
         verdict: &tracked.verdict,
         primary: primary.map(|primary| primary.name.as_str()),
@@ -201,6 +204,8 @@ fn service<'a>(state: &AdminState, tracked: &'a Tracked) -> Service<'a> {
         ports: ports.collect(),
         last_failover: tracked.last_failover.as_ref(),
         traffic: tracked.traffic().map(|traffic| traffic.to_string()),
+        cost: cost.as_ref().map(ToString::to_string),
+        advice: cost.and_then(|cost| cost.advice),
         application: vitals.and_then(|vitals| vitals.docker.as_ref()).map(Application::from),
     }
 }

@@ -160,13 +160,15 @@ function containerStates({ containers }) {
   return containers.map(({ name, state }) => `${name} (${state})`).join(", ") || "None";
 }
 
-function facts({ last_failover, ports, traffic, primary, application }) {
+function facts({ last_failover, ports, traffic, cost, advice, primary, application }) {
   const port = ({ protocol, host_port, guest_port }) => `${host_port} to ${guest_port}/${protocol}`;
   const unmeasured = primary === null || primary === data.node ? "Not measured yet" : `See the page of ${primary}`;
   return definitions("facts", [
     ["Last failover", last_failover ? failover(last_failover) : "None seen since this node started"],
     ["Ports", ports.map(port).join(", ") || "None"],
     ["Traffic", traffic ?? unmeasured],
+    ...(cost ? [["Cost", cost]] : []),
+    ...(advice ? [["Advice", advice]] : []),
     ...(application ? [["Containers", containerStates(application)]] : []),
   ]);
 }
@@ -184,7 +186,7 @@ function serviceCard(service, level) {
     findings(service.findings), service.primary !== null && definitions("figures", figures), facts(service));
 }
 
-const isWitness = (node) => node.domain === "sustain:witness";
+const isWitness = (node) => /^sustain:witness(:|$)/.test(node.domain);
 
 // One line for all services, the most urgent first.
 function headline() {

@@ -274,6 +274,7 @@ impl LogLeader {
             obstacle: voter.obstacle.map(|what| super::host::printable(&what)),
         };
         let meter = self.shared.meter.lock().clone();
+        let waits = self.shared.waits.lock().clone();
         let micros = |ms: Option<f64>| ms.map(|ms| (ms * 1e3).round() / 1e3);
         Some(LogStatus {
             last_index,
@@ -282,6 +283,9 @@ impl LogLeader {
             held_bytes: self.shared.held_bytes() as u64,
             backlog_bytes: self.shared.backlog().map(|it| it.checkpoint_bytes + it.snapshot_bytes),
             throttled_ms: meter.throttled_ms,
+            guest_held_ms: crate::clock::millis(meter.held),
+            output_waits: waits.count,
+            output_wait_ms: crate::clock::millis(waits.sum),
             checkpoints: meter.checkpoints,
             checkpoint_bytes: meter.checkpoint_bytes,
             pause_ms: micros(meter.pause_ms.median()),

@@ -2,7 +2,7 @@
 //! pauses a guest with outbound access while its boot is replicated.
 
 use sustain_log::internal::{encoded_bytes, unsaved_chunks};
-use sustain_log::limits::UNSAVED_CHUNKS_MAX;
+use sustain_log::limits::{PAGE_BYTES, UNSAVED_CHUNKS_MAX};
 use sustain_proto::internal::Capability;
 use sustain_store::error_chain;
 use sustain_store::internal::capabilities;
@@ -12,7 +12,7 @@ use super::coverage::Coverage;
 use super::{Activity, Phase, Running};
 use crate::limits::COPIED_BYTES_MAX;
 use crate::logic::cpu::Demand;
-use crate::logic::throttle::{Decision, Load, Sampling, ThrottleCause, WriteLoad};
+use crate::logic::throttle::{Decision, Load, Sample, Sampling, ThrottleCause, WriteLoad};
 
 /// The pauses of a guest with outbound access while it boots. No frame leaves before its image and the changes of its
 /// boot are on a majority of the voters, and a guest that ran meanwhile would give up on its first downloads. Its
@@ -125,10 +125,11 @@ impl Running {
     }
 
     /// The size that the changed memory would have in a checkpoint, judging by a sample.
-    fn sample_memory(&mut self, sampling: Sampling) -> Option<u64> {
+    fn sample_memory(&mut self, sampling: Sampling) -> Option<Sample> {
         let sample = self.vm.brakes()?.sample(sampling == Sampling::Scan)?;
         let overlay = &self.logging.recorder.as_ref()?.overlay;
-        Some(encoded_bytes(overlay, REGION_RAM, sample.pages) as u64 * sample.weight)
+        let encoded_bytes = encoded_bytes(overlay, REGION_RAM, sample.pages) as u64 * sample.weight;
+        Some(Sample { encoded_bytes, chunks: sample.chunks })
     }
 
     /// Whether the guest has work from which a checkpoint would take time.
@@ -159,8 +160,10 @@ impl Running {
         }
         if let Some(load) = &load {
             if let Some(sampling) = self.throttle.sampling(now_ms, load) {
-                let bytes = self.sample_memory(sampling).unwrap_or(load.work.memory_bytes);
-                self.throttle.sampled(now_ms, sampling, load, bytes);
+                let bytes = load.work.memory_bytes;
+                let worst = Sample { encoded_bytes: bytes, chunks: bytes / PAGE_BYTES as u64 };
+                let sample = self.sample_memory(sampling).unwrap_or(worst);
+                self.throttle.sampled(now_ms, sampling, load, sample);
             }
         }
         let decision = self.decide(now_ms, load);
@@ -172,6 +175,7 @@ impl Running {
         }
         let mut meter = self.settings.signals.log.meter.lock();
         meter.demand = if load.is_some() { self.cpu.demand() } else { Demand::Light };
+        meter.held += self.vm.brakes().map(|brakes| brakes.take_held_time()).unwrap_or_default();
         meter.throttled_ms += self.throttle.take_braked_ms();
         meter.throttle = match self.boot_hold {
             BootHold::Until(_) => Some(ThrottleCause::Snapshots),

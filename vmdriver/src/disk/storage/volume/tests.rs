@@ -105,7 +105,8 @@ fn run(steps: Vec<Step>) {
     base.read_exact_at(&mut [0; 1], 0).unwrap_err();
     File::open(&image).unwrap().read_exact_at(&mut model[..129_000], 0).unwrap();
     Stack::create(&dir, BYTES).unwrap();
-    let kind = BaseKind::Image { path: image.clone(), bytes: 129_000 };
+    std::os::unix::fs::symlink(&image, dir.join("base")).unwrap();
+    let kind = BaseKind::Image { path: "base".into(), bytes: 129_000 };
     Description::new(BYTES, kind, false).save(&dir).unwrap();
 
     let mut volume = open(&dir, &image);

@@ -1,0 +1,27 @@
+//! What apt makes of the package's dependencies.
+
+use std::fs;
+use std::process::Command;
+
+use sustain_testkit::process::output;
+
+/// The QEMU of Proxmox VE conflicts with Debian's, and provides its name without a version.
+const PROXMOX: &str = "Package: pve-qemu-kvm\nVersion: 11.0.0-2\nArchitecture: all\nStatus: install ok installed\n\
+                       Provides: qemu-system-x86, qemu-utils\nConflicts: qemu-system-x86, qemu-utils\n\n\
+                       Package: pve-edk2-firmware\nVersion: 4\nArchitecture: all\nStatus: install ok installed\n";
+
+#[test]
+fn the_qemu_and_the_firmware_of_proxmox_satisfy_the_package() {
+    let control = include_str!("../../../packaging/debian/control.amd64");
+    let depends = control.lines().find_map(|line| line.strip_prefix("Depends: ")).unwrap();
+    let needed: Vec<_> =
+        depends.split(", ").filter(|it| it.contains("qemu") || it.contains("ovmf")).collect();
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("status"), PROXMOX).unwrap();
+    let mut apt = Command::new("apt-get");
+    for (key, name) in [("State::status", "status"), ("State", ""), ("Cache", ""), ("Etc", ""), ("Log", "")] {
+        apt.arg("-o").arg(format!("Dir::{key}={}", dir.path().join(name).display()));
+    }
+    let plan = output(apt.env("LC_ALL", "C").args(["--simulate", "satisfy", &needed.join(", ")])).unwrap();
+    assert!(plan.contains("0 newly installed, 0 to remove"), "{plan}");
+}

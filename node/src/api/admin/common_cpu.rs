@@ -1,0 +1,92 @@
+//! Finds the CPU model for `--cpu common`: the features that every node with the cluster's secret has.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use sustain_gossip::internal::witnesses;
+use sustain_proto::ServiceName;
+use sustain_proto::wire::{Call, Reply};
+use sustain_store::error_chain;
+use sustain_vmdriver::internal::{CommonCpu, host_cpu, plain_machine};
+use sustain_vmdriver::{Accel, CheckError};
+
+use super::catch_up::wait_for_peers;
+use super::state::AdminState;
+use super::types::Warned;
+use crate::blocking::blocking;
+use crate::config::ServiceSpec;
+use crate::config::drivers::machine_of;
+use crate::exit;
+use crate::failure::Failure;
+
+/// How long a peer may take to probe its QEMU and KVM for the first time.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(45);
+
+/// The CPU that all nodes can give a guest.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct CpuModel {
+    /// The value for the setting `cpu`.
+    pub model: String,
+    /// QEMU's names of its features.
+    pub features: Vec<String>,
+}
+
+/// Answers a peer that asks for this node's CPU.
+pub(crate) async fn answer(service: ServiceName, is_emulated: bool) -> Reply {
+    let mut spec = plain_machine(service);
+    spec.vm.accel = if is_emulated { Accel::Tcg } else { Accel::Kvm };
+    match blocking(move || Ok(host_cpu(&spec))).await {
+        Ok(Ok((_, cpu))) => Reply::CpuModel(cpu.to_string()),
+        Ok(Err(error @ CheckError::KvmUndecided)) => Reply::Busy(error_chain(&error)),
+        Ok(Err(error)) => Reply::Refused(error_chain(&error)),
+        Err(failure) => Reply::Busy(failure.error),
+    }
+}
+
+pub(super) async fn find(state: Arc<AdminState>, spec: ServiceSpec) -> Result<Warned<CpuModel>, Failure> {
+    let machine = machine_of(&spec.resolve());
+    let probe = move || host_cpu(&machine).map_err(|error| Failure::new(exit::FAILURE, error_chain(&error)));
+    let (accel, own) = blocking(probe).await?;
+    let mut hosts = vec![(state.config.name.clone(), own)];
+    let mut warnings = Vec::new();
+    wait_for_peers(&state).await;
+    let witnesses = witnesses(&state.cluster);
+    for peer in state.cluster.peers().into_iter().map(|status| status.peer) {
+        if witnesses.contains(&peer.id) {
+            continue;
+        }
+        let unknown = |why: &str| {
+            Failure::new(
+                exit::UNREACHABLE,
+                format!("--cpu common: the CPU of {} is unknown: {why}", peer.name),
+            )
+            .with_hint("start or upgrade that node, or name a model, such as `--cpu x86-64-v3`")
+        };
+        let call = Call::CpuModel { is_emulated: accel == Accel::Tcg };
+        match state.cluster.call(peer.id, spec.service.name.clone(), call, PROBE_TIMEOUT).await {
+            Ok(Reply::CpuModel(model)) => {
+                let cpu = CommonCpu::parse(&model).ok_or_else(|| unknown("its reply is invalid"))?;
+                hosts.push((peer.name, cpu));
+            }
+            // A storage-only node runs no guest.
+            Ok(Reply::NoService) => {}
+            Ok(Reply::Refused(why)) => {
+                warnings
+                    .push(format!("--cpu common leaves out {}, which cannot run this VM: {why}", peer.name));
+            }
+            Ok(Reply::Busy(why)) => return Err(unknown(&why)),
+            Ok(_) => return Err(unknown("its reply is invalid")),
+            Err(error) => return Err(unknown(&error_chain(&error))),
+        }
+    }
+    let mut common = own;
+    for (name, cpu) in hosts {
+        common = common.common_with(cpu);
+        if cpu.features().all(|feature| feature != "avx") {
+            warnings.push(format!("the guest gets no AVX, which MongoDB needs, because {name} lacks it"));
+        }
+    }
+    let features = common.features().map(str::to_owned).collect();
+    Ok(Warned { result: CpuModel { model: common.to_string(), features }, warnings })
+}

@@ -1,0 +1,142 @@
+//! Logic: the CPU model that several hosts have in common.
+//!
+//! Its name, such as `common-intel-6.85.4-1ff`, has the vendor, the family, model and stepping, and a bit for each
+//! feature. Snapshots and definitions record that name, so the meaning of a bit must never change.
+
+use std::fmt;
+
+/// QEMU's names of the features, from the lowest bit. AVX-512, AMX and protection keys are left out, because Intel and
+/// AMD save their registers at different offsets.
+const FEATURES: &str = "\
+    popcnt ssse3 sse4.1 sse4.2 aes pclmulqdq avx avx2 bmi1 bmi2 f16c fma abm movbe xsave xsaveopt xsavec xgetbv1 adx \
+    sha-ni vaes vpclmulqdq gfni rdrand rdseed rdtscp rdpid fsgsbase erms fsrm clflushopt clwb 3dnowprefetch serialize \
+    pdpe1gb arat pcid invpcid smep smap umip \
+    spec-ctrl stibp ssbd md-clear flush-l1d ibpb ibrs amd-stibp amd-ssbd virt-ssbd amd-no-ssb auto-ibrs sbpb \
+    ibpb-brtype srso-no lfence-always-serializing null-sel-clr-base verw-clear tsa-sq-no tsa-l1-no bhi-ctrl \
+    arch-capabilities rdctl-no ibrs-all ssb-no mds-no pschange-mc-no taa-no sbdr-ssdp-no fbsdp-no psdp-no fb-clear \
+    pbrsb-no gds-no rfds-no rfds-clear bhi-no its-no";
+
+/// Intel comes first, because the defences that a guest chooses for it work on AMD too.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Vendor {
+    Intel,
+    Amd,
+}
+
+/// The CPU as which a host appears. A guest chooses its string copies and some of its defences by that.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Identity {
+    pub(crate) vendor: Vendor,
+    pub(crate) family: u8,
+    pub(crate) model: u8,
+    pub(crate) stepping: u8,
+}
+
+/// The CPU that one host, or each of several, can give a guest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CommonCpu {
+    identity: Identity,
+    bits: u128,
+}
+
+fn features() -> impl Iterator<Item = (u128, &'static str)> {
+    FEATURES.split(' ').enumerate().map(|(position, name)| (1 << position, name))
+}
+
+impl CommonCpu {
+    pub(crate) fn new(identity: Identity, has_feature: impl Fn(&str) -> bool) -> Self {
+        Self { identity, bits: features().filter(|(_, name)| has_feature(name)).map(|(bit, _)| bit).sum() }
+    }
+
+    /// Parses the name of such a model, and ignores any flags after it.
+    #[must_use]
+    pub fn parse(model: &str) -> Option<Self> {
+        let mut parts = model.split(',').next()?.strip_prefix("common-")?.split(['-', '.']);
+        let vendor = match parts.next()? {
+            "intel" => Vendor::Intel,
+            "amd" => Vendor::Amd,
+            _ => return None,
+        };
+        let mut number = || parts.next()?.parse().ok();
+        let identity = Identity { vendor, family: number()?, model: number()?, stepping: number()? };
+        let bits = u128::from_str_radix(parts.next()?, 16).ok()?;
+        parts.next().is_none().then_some(Self { identity, bits })
+    }
+
+    /// The features that both have, under the lesser identity.
+    #[must_use]
+    pub fn common_with(self, other: Self) -> Self {
+        Self { identity: self.identity.min(other.identity), bits: self.bits & other.bits }
+    }
+
+    /// The names of its features.
+    pub fn features(self) -> impl Iterator<Item = &'static str> {
+        features().filter(move |(bit, _)| self.bits & bit != 0).map(|(_, name)| name)
+    }
+
+    /// The names of its features that a host lacks.
+    #[must_use]
+    pub fn missing_on(self, host: Self) -> Vec<&'static str> {
+        Self { bits: self.bits & !host.bits, ..self }.features().collect()
+    }
+
+    /// The value of QEMU's `-cpu` on a host. It omits what the host lacks, whose names its QEMU may not even know.
+    pub(crate) fn argument(self, host: Self) -> String {
+        let Identity { vendor, family, model, stepping } = self.identity;
+        let vendor = match vendor {
+            Vendor::Intel => "GenuineIntel",
+            Vendor::Amd => "AuthenticAMD",
+        };
+        let mut text =
+            format!("qemu64,vendor={vendor},family={family},model={model},stepping={stepping},svm=off");
+        for name in self.common_with(host).features() {
+            text += &format!(",{name}=on");
+        }
+        text
+    }
+}
+
+impl fmt::Display for CommonCpu {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Identity { vendor, family, model, stepping } = self.identity;
+        let vendor = match vendor {
+            Vendor::Intel => "intel",
+            Vendor::Amd => "amd",
+        };
+        write!(f, "common-{vendor}-{family}.{model}.{stepping}-{:x}", self.bits)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn host(vendor: Vendor, family: u8, names: &[&str]) -> CommonCpu {
+        CommonCpu::new(Identity { vendor, family, model: 85, stepping: 4 }, |name| names.contains(&name))
+    }
+
+    #[test]
+    fn a_mixed_cluster_gets_the_shared_features_and_the_identity_of_its_intel_host() {
+        let intel = host(Vendor::Intel, 6, &["avx", "pcid", "md-clear", "its-no"]);
+        let amd = host(Vendor::Amd, 25, &["avx", "pcid", "sha-ni", "its-no"]);
+        let common = amd.common_with(intel);
+        assert_eq!(common.to_string(), "common-intel-6.85.4-40000000001000000040");
+        let newcomer = host(Vendor::Amd, 23, &["avx"]);
+        assert_eq!(common.missing_on(newcomer), ["pcid", "its-no"]);
+        assert_eq!(
+            common.argument(newcomer),
+            "qemu64,vendor=GenuineIntel,family=6,model=85,stepping=4,svm=off,avx=on"
+        );
+    }
+
+    proptest! {
+        #[test]
+        fn a_parsed_name_keeps_its_meaning(name in "common-(intel|amd|x)-([0-9]{0,3}[.-]){3}[0-9a-g]{0,34}(,a|-)?") {
+            if let Some(cpu) = CommonCpu::parse(&name) {
+                prop_assert_eq!(CommonCpu::parse(&cpu.to_string()), Some(cpu));
+            }
+        }
+    }
+}
