@@ -527,6 +527,7 @@ bench-archive: setup guest-db ## Measure uploads to SeaweedFS, beside restic (ro
 .PHONY: bench-pause
 bench-pause: setup ## Measure snapshot pauses, beside QEMU's own methods
 	cargo build --release $(CARGO_FLAGS) -p sustain-bench --example bench-pause
+	$(TEST) --lib -- --ignored --nocapture measured_scan | grep -o 'scan of .*'
 	$(TARGET_DIR)/release/examples/bench-pause
 
 .PHONY: bench-native

@@ -155,3 +155,11 @@ fn the_exchange_of_capabilities_is_frozen() {
     let frames = [request.encode().unwrap(), encode_frame(&Reply::Capabilities(report), BYTES_MAX).unwrap()];
     frozen::assert_bytes("capabilities", &frames);
 }
+
+#[test]
+fn the_request_for_a_cpu_model_is_frozen() {
+    let request = AnyRequest::Call("web".parse().unwrap(), Call::CpuModel { is_emulated: true });
+    assert_eq!(request.since(), 7);
+    let reply = Reply::CpuModel("common-intel-6.85.4-1ff".to_owned());
+    frozen::assert_bytes("cpu-model", &[request.encode().unwrap(), encode_frame(&reply, BYTES_MAX).unwrap()]);
+}

@@ -142,7 +142,7 @@ mod tests {
     fn the_node_hears_of_every_flush_and_of_writes_beyond_their_credit() {
         let dir = tempfile::tempdir().unwrap();
         let calls = Arc::new(Calls::default());
-        let _server = serve(dir.path(), SharedHold(calls.clone())).unwrap();
+        let _server = serve(dir.path(), Label::NO_VM, SharedHold(calls.clone())).unwrap();
         let client = HoldClient::find(dir.path()).unwrap();
         assert_eq!(client.admit(DiskChange::Data, 512).unwrap(), 512);
         assert_eq!(client.admit(DiskChange::Data, 1 << 20).unwrap(), 2 * DISK_BLOCK_BYTES);
@@ -154,7 +154,7 @@ mod tests {
     #[test]
     fn a_flush_fails_if_the_node_cannot_be_told() {
         let dir = tempfile::tempdir().unwrap();
-        let server = serve(dir.path(), SharedHold(Arc::new(Calls::default()))).unwrap();
+        let server = serve(dir.path(), Label::NO_VM, SharedHold(Arc::new(Calls::default()))).unwrap();
         let client = HoldClient::find(dir.path()).unwrap();
         drop(server);
         assert!(client.flush().is_err());

@@ -1,12 +1,9 @@
 //! The same commands with QEMU: ACPI, a guest that powers itself off, hardware changes and cold boots.
 
-use std::fs;
-use std::process::Command;
-
 use super::Counter;
 use crate::cluster::Cluster;
 use crate::guest_disk_failover::{image, instants};
-use crate::support::{Bench, PROGRAM, guest, snapctl};
+use crate::support::{Bench, guest, snapctl};
 
 impl Counter {
     /// Configures three nodes with the test guest and a disk.
