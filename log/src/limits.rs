@@ -102,6 +102,9 @@ pub(crate) const INDEXED_CHANGE_BYTES_MIN: usize = 256;
 pub(crate) const BULK_PAGES_MIN: usize = 16;
 pub(crate) const BULK_RUN_PAGES_MIN: usize = 4;
 
+/// The largest checkpoint with that search. A larger one has a fast link, or few changes in each page.
+pub(crate) const BULK_BYTES_MAX: usize = 12 << 20;
+
 /// The slots for samples of the indexed pages, in 512 KiB. A full index has overwritten a tenth of its samples.
 pub(crate) const SAMPLE_SLOTS: usize = 256 << 10;
 

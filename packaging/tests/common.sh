@@ -22,12 +22,7 @@ trap '((BASH_SUBSHELL)) || say "FAILED: $BASH_COMMAND, in ${FUNCNAME[*]}"' ERR
 build_root() {
     local suite=${DEBIAN_SUITE:-bookworm} depends mirror stamp
     local packages=systemd-sysv,udev,dbus,sudo,openssh-server,iproute2,iputils-arping,curl,procps,zstd
-    # Write tracking needs a newer kernel than the default of Debian 12.
-    if [[ $suite == bookworm ]]; then
-        packages+=,linux-image-6.12-cloud-amd64
-    else
-        packages+=,linux-image-cloud-amd64
-    fi
+    packages+=,linux-image-cloud-amd64
     depends=$(dpkg-deb --field "$1" Depends)
     root=$2/$suite
     stamp=$(declare -f build_root | cat - <(echo "$depends") | sha256sum)

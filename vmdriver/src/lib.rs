@@ -87,4 +87,5 @@ pub mod internal {
     pub use crate::sys::confinement::{Confinement, Gap, Right, confinement_gaps, is_readable_when_confined};
     pub use crate::sys::label::is_peer_unconfined;
     pub use crate::sys::test_switch::is_test_switch_on;
+    pub use crate::sys::tool::tool_confinement;
 }

@@ -130,6 +130,9 @@ pub(crate) const SNAPSHOT_GAP_SHORT: Duration = Duration::from_millis(150);
 /// Within this time its changes are mostly in the same chunks. It is below the default interval.
 pub(crate) const SNAPSHOT_GAP_CACHED: Duration = Duration::from_millis(750);
 
+/// The same for checkpoints. Encoding a large one can take most of a second.
+pub(crate) const CHECKPOINT_GAP_CACHED: Duration = Duration::from_millis(1_500);
+
 /// Snapshots that are further apart than this do not keep their staging buffer, because the guest is probably idle.
 pub(crate) const SNAPSHOT_GAP_IDLE: Duration = Duration::from_secs(10);
 

@@ -35,12 +35,19 @@ pub(crate) struct InviteArgs {
     ///
     /// The other nodes refuse its connections to other ports, and its attempts to admit or remove members or to move
     /// services. See docs/guide/public-entry.md.
-    #[arg(long, value_name = "PORTS", value_delimiter = ',', conflicts_with = "holder")]
+    #[arg(long, value_name = "PORTS", value_delimiter = ',', value_parser = parse_port, conflicts_with = "holder")]
     public_entry: Vec<NonZeroU16>,
 
     /// Lifetime of the token, measured by the clock of the node that creates it
     #[arg(long, value_name = "TIME", default_value = "24h")]
     valid: Duration,
+}
+
+/// Parses one element of the list of `--public-entry`.
+pub(super) fn parse_port(text: &str) -> Result<NonZeroU16, &'static str> {
+    text.trim()
+        .parse()
+        .map_err(|_| "expected numbers from 1 to 65535, without ranges or protocols, as in 80,443")
 }
 
 pub(crate) fn run(args: InviteArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
@@ -49,7 +56,7 @@ pub(crate) fn run(args: InviteArgs, selection: &Selection, output: &Output) -> R
         let route = if args.witness { routes::INVITE_WITNESS } else { routes::INVITE };
         selection.client()?.post(route.untyped(), &InviteCall { holder: args.holder, valid_ms })?
     } else {
-        let call = routes::InviteEntryCall { ports: args.public_entry.into_iter().collect(), valid_ms };
+        let call = routes::InviteEntryCall { ports: args.public_entry.iter().copied().collect(), valid_ms };
         selection.client()?.post(routes::INVITE_ENTRY.untyped(), &call)?
     };
     output.result(&value, |value| value["token"].as_str().unwrap_or_default().to_owned())?;
@@ -58,7 +65,8 @@ pub(crate) fn run(args: InviteArgs, selection: &Selection, output: &Output) -> R
             output.message(&format!("warning: {warning}"));
         }
         output.message(&format!("the token is valid once, for {}; on the new machine, run:", args.valid));
-        output.message("sudo snapctl join TOKEN");
+        let address = if args.public_entry.is_empty() { "" } else { " --address PUBLIC_IP" };
+        output.message(&format!("sudo snapctl join TOKEN{address}"));
     }
     Ok(exit::SUCCESS)
 }

@@ -91,7 +91,7 @@ pub(crate) struct JoinArgs {
     ///
     /// This is for a witness or a storage-only node, which otherwise opens no port of a service. Each number is the
     /// host port of a forward, and covers TCP and UDP. A token from `snapctl invite --public-entry` brings its ports.
-    #[arg(long, value_name = "PORTS", value_delimiter = ',')]
+    #[arg(long, value_name = "PORTS", value_delimiter = ',', value_parser = super::invite::parse_port)]
     public_entry: Vec<NonZeroU16>,
 
     #[command(flatten)]
@@ -254,6 +254,10 @@ fn public_ports(args: &JoinArgs, details: &Details, output: &Output) -> BTreeSet
         }
         return wanted;
     };
+    if !output.is_json() {
+        let ports: Vec<String> = granted.iter().map(ToString::to_string).collect();
+        output.message(&format!("the other nodes restrict this one to these ports: {}", ports.join(", ")));
+    }
     for port in wanted.difference(&granted) {
         output
             .message(&format!("warning: port {port} stays closed, because the invitation does not list it"));

@@ -3,7 +3,7 @@
 use crate::{Finding, Source};
 
 /// Files that may hold unsafe code, each with its reason.
-const ALLOWED: [(&str, &str); 13] = [
+const ALLOWED: [(&str, &str); 15] = [
     ("archive/src/socket.rs", "SIOCOUTQ is a system call without a safe wrapper"),
     ("cli/src/allocator.rs", "the settings of the C library's allocator have no safe wrapper"),
     ("store/src/format/coding/product.rs", "vector instructions that are selected at run time"),
@@ -17,6 +17,8 @@ const ALLOWED: [(&str, &str); 13] = [
     ("vmdriver/src/firewall/lan/port.rs", "the address and options of a packet socket have no safe wrapper"),
     ("vmdriver/src/memory/mapping.rs", "reads guest memory, which changes concurrently, through a mapping"),
     ("vmdriver/src/memory/tracking/pagemap.rs", "PAGEMAP_SCAN is a system call without a safe wrapper"),
+    ("vmdriver/src/sys/confinement.rs", "a child restricts itself between the fork and the exec"),
+    ("vmdriver/src/sys/label.rs", "another process's resource limits have no safe wrapper"),
 ];
 
 /// Text that marks or permits unsafe code.

@@ -23,8 +23,8 @@ use super::page_index::{PageIndex, Place, Sample, hash_of_page};
 use super::pieces::KnownPages;
 use crate::entry::{Hash, hash_of_parts};
 use crate::limits::{
-    BULK_PAGES_MIN, BULK_RUN_PAGES_MIN, ENTRY_OVERHEAD_BYTES, INDEXED_CHANGE_BYTES_MIN, LIST_MAX, PAGE_BYTES,
-    PAYLOAD_BYTES_MAX, SMALL_REGION_BYTES_MAX,
+    BULK_BYTES_MAX, BULK_PAGES_MIN, BULK_RUN_PAGES_MIN, ENTRY_OVERHEAD_BYTES, INDEXED_CHANGE_BYTES_MIN,
+    LIST_MAX, PAGE_BYTES, PAYLOAD_BYTES_MAX, SMALL_REGION_BYTES_MAX,
 };
 
 pub(super) const CONTEXT: &[u8] = b"checkpoint";
@@ -253,10 +253,11 @@ fn encode_lists(table: &Table, copies: &Copies, excerpts: &Excerpts) -> postcard
 /// apart, such as received data in a socket's buffer and in a program's.
 fn compress(lists: &[u8], buffer: &[u8], parts: &[Range<usize>], is_bulk: bool) -> io::Result<Vec<u8>> {
     let mut encoder = zstd::Encoder::new(Vec::new(), 1)?;
-    if is_bulk {
+    let bytes = lists.len() + parts.iter().map(Range::len).sum::<usize>();
+    if is_bulk && bytes <= BULK_BYTES_MAX {
         encoder.long_distance_matching(true)?;
     }
-    encoder.set_pledged_src_size(Some((lists.len() + parts.iter().map(Range::len).sum::<usize>()) as u64))?;
+    encoder.set_pledged_src_size(Some(bytes as u64))?;
     encoder.write_all(lists)?;
     parts.iter().try_for_each(|part| encoder.write_all(&buffer[part.clone()]))?;
     encoder.finish()

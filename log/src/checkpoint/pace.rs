@@ -10,7 +10,7 @@ use std::time::Duration;
 const REST_FACTOR: u32 = 2;
 
 /// The longest wait for more output. A guest that rewrites tens of megabytes needs this long to get work done.
-const REST_MAX: Duration = Duration::from_millis(300);
+const REST_MAX: Duration = Duration::from_millis(200);
 
 /// The pace of one VM's checkpoints. Times are those of any monotonic clock.
 #[derive(Debug, Clone, Copy, Default)]

@@ -153,6 +153,14 @@ fn check(config: &NodeSettings) -> Result<(), String> {
                 .to_owned(),
         );
     }
+    if let Some(granted) = config.own().and_then(|own| sustain_gossip::internal::entry_ports(&own.domain)) {
+        if let Some(port) = config.options.public_entry.difference(&granted).next() {
+            return Err(format!(
+                "`public-entry` has port {port}, which the other nodes refuse; to add it, remove this node and invite \
+                 it again"
+            ));
+        }
+    }
     super::addresses::check(config)?;
     config.overlay.check()?;
     config.share.check()?;

@@ -111,8 +111,13 @@ impl NewNode {
             let _ = fs::remove_file(&secret_path);
             save_secrets(&secret_path, secrets)?;
         }
-        let mut seed = welcome.details.clone();
-        (seed.name, seed.address) = ("inviter".to_owned(), inviter.1);
+        // The inviter's own record replaces these details. This node's domain would give it this node's role.
+        let seed = Details {
+            name: "inviter".to_owned(),
+            address: inviter.1,
+            domain: String::new(),
+            priority: welcome.details.priority,
+        };
         let configured = BTreeMap::from([(inviter.0, seed)]);
         let mut roster = Roster::new(self.key.clone(), welcome.details.clone(), configured)
             .map_err(|error| invalid(error.to_string()))?;

@@ -10,7 +10,7 @@ pub struct Brake {
     pub read_bytes: Option<u64>,
     /// The input that each client may send ahead of the commits.
     pub input_bytes: Option<u64>,
-    /// The guest has just outrun its link. It is suspended during long scans, and its clock is corrected less often.
+    /// The guest has just outrun its link. It is suspended during scans, and its clock is corrected less often.
     pub is_tight: bool,
     /// The guest does not run. Its clocks continue, unlike in the pause of a snapshot.
     pub is_suspended: bool,

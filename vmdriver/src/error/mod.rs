@@ -127,7 +127,7 @@ pub enum CheckError {
     /// QEMU does not know the machine type or CPU model, or cannot combine them with the VM's devices.
     #[error(
         "QEMU cannot build machine type {machine} with CPU model {cpu} (the type must be a q35 of `qemu-system-x86_64 \
-         -machine help`; the model x86-64-v2, x86-64-v3 or one of `-cpu help`): {reason}"
+         -machine help`; the model x86-64-v2, x86-64-v3 or one of `-cpu help`, or `--cpu common`): {reason}"
     )]
     Machine {
         /// The machine type.

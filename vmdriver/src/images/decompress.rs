@@ -11,8 +11,8 @@ use super::scratch::Budget;
 use crate::disk::image::convert::WATCH_INTERVAL;
 use crate::disk::image::kind::FileKind;
 use crate::limits::CONVERT_SILENCE_MAX;
-use crate::sys::confinement::Confinement;
 use crate::sys::process::{Launch, Process};
+use crate::sys::tool::tool_confinement;
 
 /// The exit code of `env` for a missing program.
 const NOT_FOUND: i32 = 127;
@@ -46,7 +46,7 @@ impl<'a> Decompressor<'a> {
         output.set_read_timeout(Some(WATCH_INTERVAL))?;
         let stdin = input.try_clone()?.into();
         let launch = Launch { command_line, stdin, stdout: theirs.into(), console: None };
-        let process = Process::start_confined(launch, Confinement::of_program(compression.name()))?;
+        let process = Process::start_confined(launch, tool_confinement(compression.name()))?;
         Ok(Self { process, output, input, compression, budget })
     }
 

@@ -232,7 +232,11 @@ impl GuestMemory {
         self.taken = false;
         let resumed_at = self.resumed_at.take();
         let is_within = |gap| resumed_at.is_some_and(|at| now < at + gap);
-        self.is_frequent = is_within(limits::SNAPSHOT_GAP_CACHED);
+        self.is_frequent = is_within(if self.has_few_changes {
+            limits::CHECKPOINT_GAP_CACHED
+        } else {
+            limits::SNAPSHOT_GAP_CACHED
+        });
         self.kept_bytes = if is_within(limits::SNAPSHOT_GAP_IDLE) { limits::STAGING_KEPT_BYTES } else { 0 };
         let is_soon = is_within(limits::SNAPSHOT_GAP_SHORT);
         self.small_bytes_max =
@@ -342,13 +346,9 @@ impl GuestMemory {
 
     /// Reads some of the pages that were written since the last scan, and leaves them for the next one to report.
     /// With the number of page faults since that scan, it first looks for pages that the previous sample lacked.
-    pub(crate) fn sample(
-        &mut self,
-        faults: Option<u64>,
-        before_long_scan: impl FnOnce(),
-    ) -> Option<MemorySample> {
+    pub(crate) fn sample(&mut self, faults: Option<u64>) -> Option<MemorySample> {
         if let Some(faults) = faults {
-            self.sampler.scan(&mut *self.tracker, faults + self.open.count, before_long_scan).ok()?;
+            self.sampler.scan(&mut *self.tracker, faults + self.open.count).ok()?;
         }
         if self.tracker.is_stable() { None } else { self.sampler.read(&self.file).ok() }
     }

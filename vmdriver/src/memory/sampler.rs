@@ -52,20 +52,13 @@ impl Sampler {
         self.written.join(pages);
     }
 
-    /// Finds the written pages of a guest that has had this many page faults since the last snapshot. Calls
-    /// `before_long_scan` if that needs a scan of everything.
-    pub(super) fn scan(
-        &mut self,
-        tracker: &mut dyn Tracker,
-        faults: u64,
-        before_long_scan: impl FnOnce(),
-    ) -> io::Result<()> {
+    /// Finds the written pages of a guest that has had this many page faults since the last snapshot.
+    pub(super) fn scan(&mut self, tracker: &mut dyn Tracker, faults: u64) -> io::Result<()> {
         let memory_bytes = self.written.bytes();
         let range_of = |area: &u64| area * AREA_BYTES..memory_bytes.min((area + 1) * AREA_BYTES);
         let recent: Vec<_> = self.areas.keys().map(range_of).collect();
         tracker.peek(&recent, &mut self.written)?;
         if faults > self.written.pages() + self.other_faults + UNEXPLAINED_PAGES_MAX {
-            before_long_scan();
             // A tracker that can peek protects no page in this scan.
             tracker.scan_paused(&mut self.written)?;
             self.other_faults = faults.saturating_sub(self.written.pages());
@@ -147,7 +140,7 @@ mod tests {
         for (start, scanned_bytes) in steps {
             guest.ranges.push(start..start + 500 * PAGE_BYTES);
             let pages = 500 * guest.ranges.len() as u64;
-            sampler.scan(&mut guest, pages, || ()).unwrap();
+            sampler.scan(&mut guest, pages).unwrap();
             assert_eq!(std::mem::take(&mut guest.scanned_bytes), scanned_bytes);
             let sample = sampler.read(&memory).unwrap();
             assert!((sample.weight * sample.pages.len() as u64).abs_diff(pages) < pages / 10);

@@ -15,11 +15,17 @@ use crate::memory::page_set::PAGE_BYTES;
 use crate::qmp::Client;
 use crate::sys::suspension::{Usage, UsageCounter, scheduled_times};
 
+/// The page faults between two looks that only bulk work causes.
+const BURST_FAULTS: u64 = 256;
+
 pub(crate) struct Braking {
     brake: Brake,
     /// The first write to a page that kernel tracking has protected causes a page fault.
     counter: Option<UsageCounter>,
     usage_at_pause: Usage,
+    /// The counter of page faults at the last look, and its growth since the one before.
+    faults_at_look: u64,
+    recent_faults: u64,
     /// The guest has reset its machine since the last look.
     pub(crate) has_reset: bool,
     pid: u32,
@@ -51,6 +57,8 @@ impl Braking {
             brake: Brake::default(),
             counter,
             usage_at_pause,
+            faults_at_look: usage_at_pause.faults,
+            recent_faults: 0,
             has_reset: false,
             pid,
             cpu_threads,
@@ -95,6 +103,8 @@ impl Braking {
     pub(crate) fn look(&mut self, disk: Option<&Disk>, open_pages: u64) -> Work {
         let traffic = ration_reads(disk, self.brake.read_bytes);
         let usage = self.usage();
+        self.recent_faults = usage.faults.saturating_sub(self.faults_at_look);
+        self.faults_at_look = usage.faults;
         Work {
             disk_bytes: traffic.dirty_bytes,
             read_bytes: traffic.read_bytes,
@@ -138,9 +148,9 @@ impl Braking {
         self.brake.is_suspended || self.brake.is_tight
     }
 
-    /// Keeps a throttled guest from running unwatched, until the next brake is applied.
-    pub(crate) fn suspend_if_tight(&self, qmp: &mut Client) {
-        qmp.set_suspended(self.is_throttled());
+    /// Keeps a guest that is throttled or in a burst of writes from running unwatched, until the next brake is applied.
+    pub(crate) fn suspend_for_scan(&self, qmp: &mut Client) {
+        qmp.set_suspended(self.is_throttled() || self.recent_faults >= BURST_FAULTS);
     }
 
     /// Restores the suspension that a command to QEMU has ended.

@@ -131,7 +131,10 @@ impl Brakes for QemuVm {
     fn sample(&mut self, rescans: bool) -> Option<MemorySample> {
         let running = self.running.as_mut()?;
         let faults = rescans.then(|| running.braking.faults());
-        running.memory.sample(faults, || running.braking.suspend_if_tight(&mut running.machine.qmp))
+        if rescans {
+            running.braking.suspend_for_scan(&mut running.machine.qmp);
+        }
+        running.memory.sample(faults)
     }
 
     fn cpu_times(&self) -> CpuTimes {

@@ -28,7 +28,8 @@ impl Watchdog {
     /// command timed out.
     pub(crate) fn hung(&mut self, qmp: &mut Client) -> Option<Duration> {
         let before = qmp.unresponsive();
-        if before.is_none() && self.checked.elapsed() < QMP_WATCH_INTERVAL {
+        // A command would let a suspended guest run, and change megabytes.
+        if before.is_none() && (self.checked.elapsed() < QMP_WATCH_INTERVAL || qmp.is_suspended()) {
             return None;
         }
         let checked = qmp.execute("query-status", json!({}), QMP_WATCH_TIMEOUT);

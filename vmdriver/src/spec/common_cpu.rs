@@ -6,10 +6,10 @@
 use std::fmt;
 
 /// QEMU's names of the features, from the lowest bit. AVX-512, AMX and protection keys are left out, because Intel and
-/// AMD save their registers at different offsets.
+/// AMD save their registers at different offsets. So is RDSEED, which kernel updates turn off on faulty CPUs.
 const FEATURES: &str = "\
     popcnt ssse3 sse4.1 sse4.2 aes pclmulqdq avx avx2 bmi1 bmi2 f16c fma abm movbe xsave xsaveopt xsavec xgetbv1 adx \
-    sha-ni vaes vpclmulqdq gfni rdrand rdseed rdtscp rdpid fsgsbase erms fsrm clflushopt clwb 3dnowprefetch serialize \
+    sha-ni vaes vpclmulqdq gfni rdrand rdtscp rdpid fsgsbase erms fsrm clflushopt clwb 3dnowprefetch serialize \
     pdpe1gb arat pcid invpcid smep smap umip \
     spec-ctrl stibp ssbd md-clear flush-l1d ibpb ibrs amd-stibp amd-ssbd virt-ssbd amd-no-ssb auto-ibrs sbpb \
     ibpb-brtype srso-no lfence-always-serializing null-sel-clr-base verw-clear tsa-sq-no tsa-l1-no bhi-ctrl \
@@ -45,7 +45,10 @@ fn features() -> impl Iterator<Item = (u128, &'static str)> {
 
 impl CommonCpu {
     pub(crate) fn new(identity: Identity, has_feature: impl Fn(&str) -> bool) -> Self {
-        Self { identity, bits: features().filter(|(_, name)| has_feature(name)).map(|(bit, _)| bit).sum() }
+        // On AMD, the last features are in an emulated register that an update of the host can take away.
+        let lasting = features()
+            .take_while(|(_, name)| identity.vendor == Vendor::Intel || *name != "arch-capabilities");
+        Self { identity, bits: lasting.filter(|(_, name)| has_feature(name)).map(|(bit, _)| bit).sum() }
     }
 
     /// Parses the name of such a model, and ignores any flags after it.
@@ -122,9 +125,10 @@ mod tests {
         let intel = host(Vendor::Intel, 6, &["avx", "pcid", "md-clear", "its-no"]);
         let amd = host(Vendor::Amd, 25, &["avx", "pcid", "sha-ni", "its-no"]);
         let common = amd.common_with(intel);
-        assert_eq!(common.to_string(), "common-intel-6.85.4-40000000001000000040");
+        assert_eq!(common.to_string(), "common-intel-6.85.4-800000040");
+        assert_eq!(intel.to_string(), "common-intel-6.85.4-20000000080800000040");
         let newcomer = host(Vendor::Amd, 23, &["avx"]);
-        assert_eq!(common.missing_on(newcomer), ["pcid", "its-no"]);
+        assert_eq!(common.missing_on(newcomer), ["pcid"]);
         assert_eq!(
             common.argument(newcomer),
             "qemu64,vendor=GenuineIntel,family=6,model=85,stepping=4,svm=off,avx=on"

@@ -40,6 +40,9 @@ const SYSTEM: [&str; 9] = [
     "/dev/zero",
 ];
 
+/// The directories to which a network manager may point `resolv.conf` later.
+const RESOLVERS: [&str; 3] = ["/run/systemd/resolve", "/run/NetworkManager", "/run/resolvconf"];
+
 /// What a confined program may do with a file, or with all files in a directory.
 #[derive(Debug, Clone, Copy)]
 pub enum Right {
@@ -91,6 +94,13 @@ fn resolver_directory() -> PathBuf {
     path
 }
 
+/// The file of a program. A bare name is looked up in `PATH`.
+pub(super) fn locate(program: &Path) -> Option<PathBuf> {
+    let search_path = std::env::var_os("PATH").unwrap_or_default();
+    let mut candidates = std::env::split_paths(&search_path).map(|dir| dir.join(program));
+    candidates.find(|path| is_program(path))?.canonicalize().ok()
+}
+
 fn path_of(descriptor: impl AsFd) -> PathBuf {
     format!("/proc/self/fd/{}", descriptor.as_fd().as_raw_fd()).into()
 }
@@ -110,11 +120,7 @@ impl Confinement {
             has_landlock: true,
         };
         confinement.allow("/dev/null", Right::Write);
-        let search_path = std::env::var_os("PATH").unwrap_or_default();
-        let mut candidates = std::env::split_paths(&search_path).map(|dir| dir.join(&program));
-        if let Some(found) =
-            candidates.find(|path| is_program(path)).and_then(|path| path.canonicalize().ok())
-        {
+        if let Some(found) = locate(program.as_ref()) {
             if let Some(bin) = found.parent().filter(|dir| dir.ends_with("bin")) {
                 confinement.allow(bin.with_file_name("lib"), Right::Read);
             }
@@ -136,7 +142,9 @@ impl Confinement {
     /// Lets the child find the host's DNS servers and open TCP connections.
     pub(crate) fn allow_network(&mut self) {
         self.may_connect_tcp = true;
-        self.rules.push((resolver_directory(), AccessFs::ReadFile.into()));
+        for dir in RESOLVERS.map(PathBuf::from).into_iter().chain([resolver_directory()]) {
+            self.rules.push((dir, AccessFs::ReadFile.into()));
+        }
     }
 
     /// Passes an open file to the child, and returns the path by which the child can open it.

@@ -15,4 +15,5 @@ pub(crate) mod suspension;
 pub(crate) mod temp_file;
 pub(crate) mod test_switch;
 pub(crate) mod timeout;
+pub(crate) mod tool;
 pub(crate) mod unix_socket;

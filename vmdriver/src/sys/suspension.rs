@@ -39,6 +39,10 @@ impl Suspension {
         }
     }
 
+    pub(crate) const fn is_active(&self) -> bool {
+        self.since.is_some()
+    }
+
     /// Returns the time for which the process was suspended since the last call.
     pub(crate) fn take_time(&mut self) -> Duration {
         if let Some(since) = &mut self.since {

@@ -10,7 +10,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_store::Progress;
-use sustain_vmdriver::internal::{Confinement, Right};
+use sustain_vmdriver::internal::{Right, tool_confinement};
 
 use crate::progress::Bar;
 
@@ -51,7 +51,7 @@ pub(super) fn convert(raw: &Path, qcow2: &Path, bar: &Bar, data_bytes: u64) -> R
 
 /// A `qemu-img` that can only read `raw` and write `qcow2`, which follow its options.
 fn confined(options: &[&OsStr], raw: &Path, qcow2: &Path) -> io::Result<Command> {
-    let mut confinement = Confinement::of_program(PROGRAM);
+    let mut confinement = tool_confinement(PROGRAM);
     let mut command = Command::new(PROGRAM);
     command.args(options).arg(confinement.pass(File::open(raw)?, Right::Read));
     command.arg(confinement.pass(File::open(qcow2)?, Right::Write));

@@ -31,7 +31,7 @@ pub(super) fn suggest(spec: &ServiceSpec, output: &Output) {
     if spec.service.vm.is_some() && !output.is_json() {
         output.message(&format!(
             "hint: the default CPU model is slow and lacks AVX; `--cpu common` takes what all nodes have, also later \
-             with `snapctl service set {}`",
+             with `snapctl service set {} --cpu common`",
             spec.service.name
         ));
     }

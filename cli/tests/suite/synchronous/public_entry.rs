@@ -89,11 +89,6 @@ fn guest_is_reached_through_an_invited_entry_node_only_at_the_granted_ports() {
     let mut cluster = Cluster::start(2, &[]);
     let entry = cluster.join_node(0, &["--public-entry", &PORT.to_string()]);
     assert!(!cluster.config(WITNESS).with_file_name("cluster.secret").exists());
-    // Whoever controls the server opens a further port, and calls it an ordinary witness.
-    let config = fs::read_to_string(cluster.config(WITNESS)).unwrap();
-    assert!(config.contains("public-entry = [8080]") && config.contains("witness:8080"), "{config}");
-    let config = config.replace("[8080]", "[7007, 8080]").replace("witness:8080", "witness");
-    fs::write(cluster.config(WITNESS), config).unwrap();
     cluster.spawn(entry);
     let options = ["--forward", "7007:7", "--forward", "7007:7/udp", "--accel", "tcg"];
     let mut counter = Counter::create(cluster, 2 * TIMEOUT, &[&SYNC[..], &options].concat());
@@ -102,6 +97,17 @@ fn guest_is_reached_through_an_invited_entry_node_only_at_the_granted_ports() {
     counter.kill_primary();
     counter.expect_service(&load, &[WITNESS]);
 
+    // Whoever controls the server opens a further port, and calls it an ordinary witness.
+    counter.cluster.kill(entry);
+    let config = fs::read_to_string(counter.config(WITNESS)).unwrap();
+    assert!(
+        config.contains("public-entry = [8080]") && config.matches("witness:8080").count() == 1,
+        "{config}"
+    );
+    let config = config.replace("[8080]", "[7007, 8080]").replace("witness:8080", "witness");
+    fs::write(counter.config(WITNESS), config).unwrap();
+    counter.cluster.spawn(entry);
+    counter.expect_service(&load, &[WITNESS]);
     let primary = counter.primary();
     let echo = SocketAddr::from((counter.address(entry), ECHO_PORT));
     let mut client = TcpStream::connect(echo).unwrap();

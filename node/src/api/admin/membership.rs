@@ -59,7 +59,7 @@ pub(super) async fn invite_entry(
             exit::USAGE,
             format!("the list of ports is too long by {excess} characters"),
         )
-        .with_hint("about twelve ports fit; services with a --hostname can share ports 80 and 443"));
+        .with_hint("8 to 12 ports fit; services with a --hostname can share ports 80 and 443"));
     }
     invite_witness_as(&state, Some(domain), call.valid_ms).await
 }

@@ -109,7 +109,7 @@ impl CostMeter {
             || growth(|it| it.log.checkpoint_bytes) / window_ms >= BYTES_PER_MS_HIGH;
         let advice = (is_high && may_use_disk_mode && window_ms >= ADVISED_WINDOW_MS_MIN).then(|| {
             format!(
-                "Synchronous mode costs this service much. Disk mode replicates no memory, but a failover then reboots \
+                "Synchronous mode is expensive here. Disk mode replicates no memory, but a failover then reboots \
                  the guest, ends its connections and loses what it had not synced. To switch, run \
                  `snapctl service set {service} --durability disk`."
             )

@@ -111,6 +111,9 @@ pub(crate) struct Taken {
 const RETRY_MS_MIN: u64 = 2_000;
 const RETRY_MS_MAX: u64 = 10_000;
 
+/// A busy guest with a log rests this many times as long as a snapshot's capture took.
+const LOGGED_REST_FACTOR: u64 = 20;
+
 /// The requests for an early snapshot since the last one was committed.
 #[derive(Debug, Clone, Copy)]
 struct Hastened {
@@ -137,6 +140,8 @@ pub(crate) struct Pacer {
     /// How long the last snapshot took until its capture and until its commit.
     costs_ms: (u64, u64),
     rested_ms: u64,
+    /// The end of the longer rest of a busy guest with a log.
+    spared_ms: u64,
     is_idle: bool,
     /// Checkpoints save what the guest does without a client, so that work needs few snapshots.
     relies_on_log: bool,
@@ -159,6 +164,7 @@ impl Pacer {
             gap_ms: 0,
             costs_ms: (0, 0),
             rested_ms: 0,
+            spared_ms: 0,
             is_idle: false,
             relies_on_log: false,
             bottleneck: None,
@@ -234,6 +240,18 @@ impl Pacer {
         has_waited
     }
 
+    /// Postpones a periodic snapshot of a busy guest that its log protects, and returns whether it has done so. Every
+    /// voter compresses that snapshot, in which the same pages would soon change again. On a busy link, its
+    /// checkpoint would also lengthen the queue.
+    pub(crate) fn spares_busy_guest(&mut self, now_ms: u64, is_link_busy: bool) -> bool {
+        let is_spared =
+            (is_link_busy || now_ms < self.spared_ms) && self.hastened.is_none() && self.postpone(now_ms);
+        if is_spared {
+            self.delayed(if is_link_busy { PaceCause::Replication } else { PaceCause::Cpu }, self.due_ms);
+        }
+        is_spared
+    }
+
     const fn idle_interval_ms(&self) -> u64 {
         if self.relies_on_log { LOGGED_IDLE_INTERVAL_MS } else { self.settings.idle_interval_ms }
     }
@@ -278,6 +296,7 @@ impl Pacer {
         // The guest has the processors to itself for as long as the capture took. That includes the wait for the disk.
         let rest_ms = capture_ms.min(PACE_REST_MS_MAX);
         self.rested_ms = captured_ms + rest_ms;
+        self.spared_ms = captured_ms + (capture_ms * LOGGED_REST_FACTOR).min(PACE_REST_MS_MAX);
         let cause = if total_ms > capture_ms + rest_ms { PaceCause::Disk } else { PaceCause::Cpu };
         self.delayed(cause, begun_ms + total_ms.max(capture_ms + rest_ms));
     }

@@ -342,3 +342,18 @@ fn a_snapshot_that_began_before_a_request_does_not_satisfy_it() {
     pacer.taken(Taken { seq: 2, begun_ms: 1_300, captured_ms: 1_310, committed_ms: 1_400 });
     assert!(pacer.due_ms() >= hour_ms);
 }
+
+#[test]
+fn a_busy_guest_with_a_log_is_spared_only_costly_snapshots_that_nobody_has_requested() {
+    for (capture_ms, is_requested, is_spared) in [(20, false, false), (200, false, true), (200, true, false)]
+    {
+        let mut world = World::busy(1_000, Host { capture_ms, ..QUICK });
+        world.run(5_000);
+        if is_requested {
+            world.pacer.hasten(5_000, 0);
+        }
+        assert_eq!(world.pacer.spares_busy_guest(5_000, false), is_spared);
+        assert_eq!(world.pacer.spares_busy_guest(5_000, true), !is_requested);
+        assert!(!world.pacer.spares_busy_guest(5_000 + PACE_REST_MS_MAX, false));
+    }
+}

@@ -19,6 +19,8 @@ mod tests;
 mod window;
 mod writes;
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 use sustain_vmdriver::internal::{Brake, Work};
 
@@ -36,6 +38,9 @@ use crate::limits::{
 const BUSY_POLL_MS: u64 = 1;
 const ATTENDED_POLL_MS: u64 = 4;
 const UNATTENDED_POLL_MS: u64 = 100;
+
+/// The rate at which a guest under KVM can fill protected pages. A throttled one gets at most a window between looks.
+const GUEST_BYTES_PER_US: u64 = 2_000;
 
 /// For this long after a burst of changes, a guest is watched as if it had clients.
 const BUSY_RECENT_MS: u64 = 2_000;
@@ -150,6 +155,8 @@ pub(crate) struct Throttle {
     /// The last decision, and its time.
     decision: Decision,
     decided_ms: u64,
+    /// The backlog that this decision has allowed.
+    allowed_bytes: u64,
     /// Since when the backlog has slowed the guest down, and since when the guest has been suspended.
     braked_ms: Option<u64>,
     suspended_ms: Option<u64>,
@@ -267,7 +274,8 @@ impl Throttle {
     }
 
     fn regulate(&mut self, now_ms: u64, Load { backlog, work, awaits_saving, has_copies }: Load) -> Decision {
-        let portion_bytes = backlog.allowed_bytes() / 2;
+        self.allowed_bytes = backlog.allowed_bytes();
+        let portion_bytes = self.allowed_bytes / 2;
         let copied_bytes = if has_copies { work.read_bytes } else { 0 };
         let unlogged_bytes = work.disk_bytes + self.estimate.encoded_bytes().saturating_sub(copied_bytes);
         let ration_bytes = if has_copies { portion_bytes.max(READ_BYTES_DUE) } else { portion_bytes };
@@ -320,7 +328,17 @@ impl Throttle {
     }
 
     /// The longest time until the next decision. A guest changes megabytes in a few milliseconds.
-    pub(crate) fn poll_ms(&self, now_ms: u64) -> u64 {
+    pub(crate) fn poll(&self, now_ms: u64) -> Duration {
+        let brake = self.decision.brake;
+        let usual = Duration::from_millis(self.usual_poll_ms(now_ms));
+        if brake.is_tight && !brake.is_suspended {
+            usual.min(Duration::from_micros(self.allowed_bytes / GUEST_BYTES_PER_US))
+        } else {
+            usual
+        }
+    }
+
+    fn usual_poll_ms(&self, now_ms: u64) -> u64 {
         let is_within = |at_ms: Option<u64>, span_ms| at_ms.is_some_and(|at_ms| now_ms < at_ms + span_ms);
         if is_within(self.busy_ms, UNATTENDED_POLL_MS) {
             BUSY_POLL_MS

@@ -20,6 +20,7 @@ use crate::error::ImageError;
 use crate::limits;
 use crate::sys::confinement::Confinement;
 use crate::sys::process::run_with_input;
+use crate::sys::tool::tool_confinement;
 
 /// The format of a disk image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -62,7 +63,7 @@ pub(crate) fn on_stdin(driver: &str) -> OsString {
 
 /// The confinement of a `qemu-img` that reads this image as its standard input.
 pub(super) fn confinement_for(image: &File) -> Confinement {
-    let mut confinement = Confinement::of_program("qemu-img");
+    let mut confinement = tool_confinement("qemu-img");
     confinement.allow_reopening(image);
     confinement
 }

@@ -108,7 +108,8 @@ mod tests {
         let mut writer = command.spawn().unwrap();
         drop(command);
         socket.read_exact(&mut [0]).unwrap();
-        let mut tracker = KernelTracker::new(preload, writer.id(), &memory, &mut PageSet::empty(BYTES)).unwrap();
+        let mut tracker =
+            KernelTracker::new(preload, writer.id(), &memory, &mut PageSet::empty(BYTES)).unwrap();
         let scans = [KernelTracker::scan_paused, KernelTracker::scan];
         let mut times = [Vec::new(), Vec::new()];
         for _ in 0..21 {
@@ -126,7 +127,10 @@ mod tests {
         writer.wait().unwrap();
         for (name, mut times) in ["in a pause", "with protection"].into_iter().zip(times) {
             times.sort();
-            println!("scan of 4,000 scattered pages {name}: median {:.1?}, worst {:.1?}", times[10], times[20]);
+            println!(
+                "scan of 4,000 scattered pages {name}: median {:.1?}, worst {:.1?}",
+                times[10], times[20]
+            );
         }
     }
 }

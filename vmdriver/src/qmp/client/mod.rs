@@ -269,6 +269,10 @@ impl Client {
         }
     }
 
+    pub(crate) fn is_suspended(&self) -> bool {
+        self.suspension.as_ref().is_some_and(Suspension::is_active)
+    }
+
     /// Returns the time for which QEMU was suspended since the last call.
     pub(crate) fn take_suspended_time(&mut self) -> Duration {
         self.suspension.as_mut().map_or(Duration::ZERO, Suspension::take_time)

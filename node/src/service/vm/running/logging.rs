@@ -17,6 +17,7 @@ use super::coverage::Coverage;
 use super::{Activity, Phase, Running};
 use crate::limits;
 use crate::logic::pacing::Taken;
+use crate::logic::throttle::ThrottleCause;
 use crate::replica::logged::checkpoint_key;
 use crate::service::output::{Epoch, SharedLog};
 use crate::service::vm::errors::{StillFetching, is_busy};
@@ -97,6 +98,18 @@ impl Running {
         2 * voters.iter().filter(|voter| voter.obstacle.is_none()).count() > voters.len()
     }
 
+    /// Whether the guest has work that checkpoints of its memory protect, and neither it nor a voter awaits a snapshot.
+    pub(super) fn is_busy_on_log(&self, now_ms: u64) -> bool {
+        self.takes_checkpoints()
+            && !self.coverage.has_cuts()
+            && self.has_work()
+            && self.throttle.cause(now_ms) != Some(ThrottleCause::Snapshots)
+            && self
+                .log()
+                .read(Leader::voters)
+                .is_some_and(|voters| voters.iter().all(|voter| voter.obstacle.is_none()))
+    }
+
     /// Whether the log ends in the state of the last checkpoint, so that it can take the next.
     fn is_logged(&self) -> bool {
         let logged = self.logging.recorder.as_ref().and_then(|recorder| recorder.log.as_ref());
@@ -161,14 +174,14 @@ impl Running {
     /// How long the VM's thread may sleep, unless it is woken.
     pub(crate) fn idle_time(&self) -> Duration {
         let snapshot = if self.logging.is_saving() { Duration::MAX } else { self.due_in() };
-        let poll_ms = if self.coverage.has_cuts() {
-            self.throttle.write_poll_ms()
+        let poll = if self.coverage.has_cuts() {
+            Duration::from_millis(self.throttle.write_poll_ms())
         } else if self.log().durability().has_log() {
-            self.throttle.poll_ms(self.clock.now_ms())
+            self.throttle.poll(self.clock.now_ms())
         } else {
-            u64::MAX
+            Duration::MAX
         };
-        snapshot.min(self.checkpoint_due_in()).min(Duration::from_millis(poll_ms))
+        snapshot.min(self.checkpoint_due_in()).min(poll)
     }
 
     /// Throttles the guest, and returns whether its output or the volume of its changes calls for a checkpoint now.

@@ -356,7 +356,10 @@ impl Running {
         if self.is_catching_up(now_ms) && self.pacer.postpone(now_ms) {
             return false;
         }
-        let is_due = self.pacer.has_waited(now_ms, self.snapshot_gap_ms()) && self.pacer.decide(now_ms);
+        let is_spared =
+            self.is_busy_on_log(now_ms) && self.pacer.spares_busy_guest(now_ms, self.throttle.is_link_busy());
+        let is_due =
+            !is_spared && self.pacer.has_waited(now_ms, self.snapshot_gap_ms()) && self.pacer.decide(now_ms);
         let stretch = self.pacer.stretch(now_ms);
         let (cause, (reported, reported_ms)) = (stretch.map(|stretch| stretch.cause), self.paced);
         if !self.is_failing && (cause != reported || now_ms >= reported_ms + PACE_REPORT_MS) {
