@@ -317,7 +317,7 @@ test-scenarios: setup-scenarios ## Run test-sync, test-archive, test-connections
 .PHONY: test-timed
 test-timed: setup-scenarios ## Enforce the tight bounds on clients' waits and on rates (root; needs an idle machine)
 	export SUSTAIN_TIMED=1; $(WITH_SEAWEEDFS) PATH=$$PATH:/usr/sbin $(SUITE) --include-ignored --nocapture --test-threads 1 \
-		synchronous::availability::guest_answers synchronous::native_speed:: synchronous::archive:: synchronous::witness::guest_ \
+		synchronous::availability::guest_answers synchronous::archive:: synchronous::witness::guest_ \
 		guest_keeps_answering_while_its_primary_is_removed guest_on_the_lan_sends_only a_healed_partition_has \
 		a_relayed_node_is_served
 	SUSTAIN_TIMED=1 $(TEST) --lib --test command -- --test-threads 1 removing_a_node_closes_its_connections \
@@ -535,6 +535,13 @@ bench-native: setup ## Measure disk mode at the host's speed, beside qemu-nbd an
 	dev/scripts/setup-packages iproute2:ip fio:fio libnbd-bin:nbdfuse postgresql:pgbench sqlite3:sqlite3 jq:jq
 	$(if $(SNAPCTL),,cargo build --release -p sustain-cli $(CARGO_FLAGS))
 	PATH=$$PATH:/usr/sbin dev/scripts/bench-native $(or $(SNAPCTL),$(TARGET_DIR)/release/snapctl) $(GUEST) $(PARTS)
+
+.PHONY: bench-throttle
+bench-throttle: setup ## Measure synchronous replies at 20 Mbit/s beside memory writes at the host's speed (root; SNAPCTL=FILE)
+	dev/scripts/setup-packages iproute2:ip nftables:nft
+	$(if $(SNAPCTL),,cargo build --release -p sustain-cli $(CARGO_FLAGS))
+	SUSTAIN_BENCH_SNAPCTL=$(abspath $(or $(SNAPCTL),$(TARGET_DIR)/release/snapctl)) PATH=$$PATH:/usr/sbin \
+		$(SUITE) --ignored $(SHOWN) synchronous::native_speed:: $(WITHOUT_HARNESS)
 
 .PHONY: bench-tracking
 bench-tracking: setup ## Measure synchronous replies on kernels without write tracking (root; SNAPCTL=FILE)

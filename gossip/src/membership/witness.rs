@@ -3,8 +3,8 @@
 //! The released roster has no field for a role. A witness has no use for a failure domain, so a reserved label there
 //! marks it, and is signed, stored and spread with the rest of its record.
 //!
-//! The label of a *restricted* witness also lists ports, as in `sustain:witness:80,443`. Such a member is a public entry
-//! node that the others do not trust. Its admission fixes that label, whatever its own record says.
+//! The label of a *restricted* witness also lists ports, as in `sustain:witness:80,443`. Such a member is a public
+//! entry node that the others do not trust. Its admission fixes that label, whatever its own record says.
 
 use std::collections::BTreeSet;
 use std::num::NonZeroU16;

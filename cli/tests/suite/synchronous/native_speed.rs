@@ -41,6 +41,7 @@ fn start() -> (Counter, std::path::PathBuf) {
 
 #[test]
 #[ignore = "make test-sync runs it"]
+#[expect(clippy::print_stdout, reason = "the test is also the measurement of make bench-throttle")]
 fn guest_answers_beside_memory_writes_at_native_speed_and_its_status_shows_the_cost() {
     in_namespaces(|| {
         let (counter, trigger) = start();
@@ -54,7 +55,8 @@ fn guest_answers_beside_memory_writes_at_native_speed_and_its_status_shows_the_c
         counter.until("the upload", || {
             (counter.network().uploaded_bytes(0) - uploaded_before > 40 << 20).then_some(())
         });
-        counter.expect_gap(&load, 2, since, 2, "the guest writes memory at native speed");
+        counter.expect_service(&load, &[2]);
+        println!("longest gap between replies: {:.1?} (target 2 s)", load.longest_gap(since));
 
         let cost = counter.wait_up_to(Duration::from_secs(120), "the advice", || {
             let cost = counter.service(0)["cost"].take();

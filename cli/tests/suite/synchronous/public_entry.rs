@@ -98,7 +98,7 @@ fn guest_is_reached_through_an_invited_entry_node_only_at_the_granted_ports() {
     counter.expect_service(&load, &[WITNESS]);
 
     // Whoever controls the server opens a further port, and calls it an ordinary witness.
-    counter.cluster.kill(entry);
+    counter.cluster.kill(WITNESS);
     let config = fs::read_to_string(counter.config(WITNESS)).unwrap();
     assert!(
         config.contains("public-entry = [8080]") && config.matches("witness:8080").count() == 1,

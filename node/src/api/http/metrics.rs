@@ -282,7 +282,8 @@ impl Scrape {
         out.services("sustain_service_guest_held_ratio", help, &all, |cost| {
             Some(cost.held_percent as f64 / 1e2)
         })?;
-        let help = "Whether the cost is high. Disk mode is cheaper, but a failover then loses memory and unsynced writes.";
+        let help =
+            "1 if the cost is high. Disk mode is cheaper, but its failover loses memory and unsynced writes.";
         out.services("sustain_service_disk_mode_advised", help, &all, |cost| {
             Some(u32::from(cost.advice.is_some()))
         })
@@ -450,15 +451,16 @@ mod tests {
     #[test]
     fn every_series_keeps_its_name_label_and_type() {
         let text = scrape().render().unwrap();
-        let (mut family, mut is_gauge, mut samples) = ("", false, Vec::new());
+        let (mut family, mut has_type, mut samples) = ("", false, Vec::new());
         let mut lines = text.lines();
         while let Some(line) = lines.next() {
             if let Some(help) = line.strip_prefix("# HELP ") {
                 family = help.split_once(' ').unwrap().0;
-                is_gauge = lines.next().unwrap() == format!("# TYPE {family} gauge");
+                let kind = if family.ends_with("_total") { "counter" } else { "gauge" };
+                has_type = lines.next().unwrap() == format!("# TYPE {family} {kind}");
             } else {
                 assert_eq!(line.split(['{', ' ']).next(), Some(family), "{line} is outside its family");
-                assert!(is_gauge, "{line}");
+                assert!(has_type, "{line}");
                 samples.push(line);
             }
         }
@@ -496,6 +498,7 @@ mod tests {
             r#"sustain_service_transfer_remaining_seconds{service="mail"} 7.5"#,
             r#"sustain_service_synchronous{service="mail"} 0"#,
             r#"sustain_service_synchronous{service="wiki"} 0"#,
+            "sustain_sent_bytes_total 7",
         ];
         assert_eq!(samples, expected);
         assert!(text.ends_with('\n'));

@@ -140,7 +140,8 @@ mod tests {
             meter
         };
         let cost = measured(low).cost(&name, true).unwrap();
-        let text = "replies waited 13 ms, the guest was held 10 % of the time, and this node sent 1.0 GiB in the last 30 s";
+        let text = "replies waited 13 ms, the guest was held 10 % of the time, and this node sent 1.0 GiB \
+                    in the last 30 s";
         assert_eq!((cost.to_string().as_str(), cost.advice), (text, None));
         for high in [
             LogTotals { wait_ms: 1_000, ..low },

@@ -101,7 +101,7 @@ struct Pending {
     commit: Commit,
 }
 
-/// The time on the clock that the window of commits uses.
+/// The time on the clock that the window of commits and the waits use.
 fn now_ms() -> u64 {
     static START: OnceLock<Instant> = OnceLock::new();
     since_ms(*START.get_or_init(Instant::now))
@@ -185,7 +185,7 @@ impl OutputHold for SharedLog {
             // A release takes this lock after it has advanced, so it cannot miss the wait.
             let mut waits = self.waits.lock();
             if ticket > self.released() {
-                waits.begin(ticket, Instant::now());
+                waits.begin(ticket, now_ms());
             }
         }
         if self.wants_checkpoint() {
@@ -311,7 +311,7 @@ impl SharedLog {
             .released
             .send_if_modified(|released| std::mem::replace(released, ticket.max(*released)) < ticket)
         {
-            self.waits.lock().release(ticket, Instant::now());
+            self.waits.lock().release(ticket, now_ms());
             self.watchers.lock().iter().filter_map(Weak::upgrade).for_each(|wake| wake());
         }
     }

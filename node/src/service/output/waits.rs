@@ -1,7 +1,6 @@
 //! Logic: measures how long output waits for its commit.
 
 use std::collections::VecDeque;
-use std::time::{Duration, Instant};
 
 /// Without a quorum no ticket is released, and later ones are not timed.
 const TIMED_MAX: usize = 256;
@@ -9,24 +8,25 @@ const TIMED_MAX: usize = 256;
 /// The waits of the first output under each ticket.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Waits {
-    began: VecDeque<(u64, Instant)>,
+    /// The tickets that are awaited, each with the start of its wait.
+    began: VecDeque<(u64, u64)>,
     /// The number of waits that have ended, and their sum.
     pub(crate) count: u64,
-    pub(crate) sum: Duration,
+    pub(crate) sum_ms: u64,
 }
 
 impl Waits {
-    pub(super) fn begin(&mut self, ticket: u64, now: Instant) {
+    pub(super) fn begin(&mut self, ticket: u64, now_ms: u64) {
         if self.began.len() < TIMED_MAX {
-            self.began.push_back((ticket, now));
+            self.began.push_back((ticket, now_ms));
         }
     }
 
     /// Ends the waits of all tickets up to this one.
-    pub(super) fn release(&mut self, released: u64, now: Instant) {
-        while let Some((_, since)) = self.began.front().filter(|(ticket, _)| *ticket <= released) {
+    pub(super) fn release(&mut self, released: u64, now_ms: u64) {
+        while let Some((_, since_ms)) = self.began.front().filter(|(ticket, _)| *ticket <= released) {
             self.count += 1;
-            self.sum += now.saturating_duration_since(*since);
+            self.sum_ms += now_ms.saturating_sub(*since_ms);
             self.began.pop_front();
         }
     }

@@ -76,7 +76,8 @@ fn find(qemu: &Path, timeout: Duration) -> io::Result<QemuFeatures> {
 
 /// Lets QEMU build a machine without running it.
 fn start_and_quit(qemu: &Path, confinement: Option<Confinement>, timeout: Duration) -> io::Result<()> {
-    let options = "-nodefaults -no-user-config -S -display none -machine q35 -accel tcg,tb-size=16 -m 16 -monitor stdio";
+    let options = "-nodefaults -no-user-config -S -display none -machine q35 -accel tcg,tb-size=16 -m 16 \
+                   -monitor stdio";
     let mut line = vec![qemu.as_os_str().to_owned()];
     line.extend(options.split(' ').map(OsString::from));
     let input = memory_file::create("sustain-probe")?;

@@ -285,7 +285,7 @@ impl LogLeader {
             throttled_ms: meter.throttled_ms,
             guest_held_ms: crate::clock::millis(meter.held),
             output_waits: waits.count,
-            output_wait_ms: crate::clock::millis(waits.sum),
+            output_wait_ms: waits.sum_ms,
             checkpoints: meter.checkpoints,
             checkpoint_bytes: meter.checkpoint_bytes,
             pause_ms: micros(meter.pause_ms.median()),
