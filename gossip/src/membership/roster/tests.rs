@@ -294,8 +294,7 @@ fn a_public_entry_node_cannot_admit_remove_or_shed_its_restriction() {
 
     let before = all[0].members().clone();
     let victim = all[1].me();
-    let accomplice = join(&mut all[2]);
-    all[2].merge(accomplice.facts().iter());
+    all[2].admit(NodeKey::generate().unwrap().node_id(), details("accomplice")).unwrap();
     all[2].remove(victim).unwrap();
     let mut facts: Vec<Fact> = all[2].facts().iter().collect();
     let widened = Details { domain: "sustain:witness:22".to_owned(), ..details("rented") };
