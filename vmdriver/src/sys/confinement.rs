@@ -95,7 +95,7 @@ fn resolver_directory() -> PathBuf {
 }
 
 /// The file of a program. A bare name is looked up in `PATH`.
-pub(super) fn locate(program: &Path) -> Option<PathBuf> {
+pub(crate) fn locate(program: &Path) -> Option<PathBuf> {
     let search_path = std::env::var_os("PATH").unwrap_or_default();
     let mut candidates = std::env::split_paths(&search_path).map(|dir| dir.join(program));
     candidates.find(|path| is_program(path))?.canonicalize().ok()

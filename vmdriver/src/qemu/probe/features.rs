@@ -13,7 +13,7 @@ use super::host;
 use crate::error::CheckError;
 use crate::limits;
 use crate::qemu::command_line::{QemuFeatures, SANDBOX};
-use crate::sys::confinement::{Confinement, Right};
+use crate::sys::confinement::{Confinement, Right, locate};
 use crate::sys::memory_file;
 use crate::sys::process::{run_for_output, run_with_input};
 
@@ -60,7 +60,7 @@ fn find(qemu: &Path, timeout: Duration) -> io::Result<QemuFeatures> {
     let mut features =
         QemuFeatures { firmware, data_dirs, tolerates_landlock: true, sandbox, has_parallel_emulation };
     // The distribution's QEMU is always confined, so that no passing failure can lift its confinement.
-    if !qemu.canonicalize()?.starts_with("/usr/bin") {
+    if locate(qemu).is_some_and(|path| !path.starts_with("/usr/bin")) {
         match start_and_quit(qemu, Some(confinement(qemu, &features)), timeout) {
             Err(error) if error.kind() == io::ErrorKind::TimedOut => return Err(error),
             Err(error) if start_and_quit(qemu, None, timeout).is_ok() => {
