@@ -451,7 +451,9 @@ mod tests {
     #[test]
     fn every_series_keeps_its_name_label_and_type() {
         let text = scrape().render().unwrap();
-        let (mut family, mut has_type, mut samples) = ("", false, Vec::new());
+        let mut family = "";
+        let mut has_type = false;
+        let mut samples = Vec::new();
         let mut lines = text.lines();
         while let Some(line) = lines.next() {
             if let Some(help) = line.strip_prefix("# HELP ") {

@@ -39,7 +39,7 @@ const BUSY_POLL_MS: u64 = 1;
 const ATTENDED_POLL_MS: u64 = 4;
 const UNATTENDED_POLL_MS: u64 = 100;
 
-/// The rate at which a guest under KVM can fill protected pages. A throttled one gets at most a window between looks.
+/// An estimate of the rate at which a guest under KVM fills protected pages. It spaces the looks at a throttled guest.
 const GUEST_BYTES_PER_US: u64 = 2_000;
 
 /// For this long after a burst of changes, a guest is watched as if it had clients.
