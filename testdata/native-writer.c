@@ -1,7 +1,8 @@
 /* A library for QEMU that fills the upper half of a guest's memory with random bytes, as fast as the host can.
  *
- * It stands in for a processor of a KVM guest: its thread writes through QEMU's page tables, is suspended with QEMU,
- * and rests while the VM is paused. It writes while the file TRIGGER exists. The guest must not use that memory. */
+ * It stands in for a processor of a KVM guest: its thread is named like one, writes through QEMU's page tables, is
+ * suspended with QEMU, and rests while the VM is paused.
+ * It writes while the file TRIGGER exists. The guest must not use that memory. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <pthread.h>
@@ -33,6 +34,7 @@ static void *write_pages(void *unused) {
     while (!find_memory(&start, &end)) {
         usleep(100000);
     }
+    pthread_setname_np(pthread_self(), "CPU 1/native");
     uint64_t *half = (uint64_t *)(start + (end - start) / 2);
     /* The firmware's tables are in the last megabyte. */
     uint64_t pages = ((end - start) / 2 - (1 << 20)) / (8 * PAGE_WORDS);

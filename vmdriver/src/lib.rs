@@ -76,7 +76,7 @@ pub use sys::temp_file::nameless_file;
 /// Items for the other crates of this workspace. They may change in any release.
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::driver::brakes::{Brake, Brakes, CpuTimes, MemorySample, Work};
+    pub use crate::driver::brakes::{Brake, Brakes, CpuTimes, MemorySample, PageRation, Work};
     pub use crate::driver::{KernelState, PortReader};
     pub use crate::firewall::lan::{check_lan_interface, lan_handicaps};
     pub use crate::gateway::restrict_tunnel;

@@ -1,10 +1,11 @@
-//! A library preloaded into QEMU. It wraps `mmap` and makes the kernel track writes to guest memory.
+//! A library preloaded into QEMU. It makes the kernel track writes to guest memory, and paces those writes.
 //!
 //! ```text
 //! load ─▶ read SUSTAIN_TRACK
 //! shared mmap of the entire announced file ─▶ connect to the driver's socket ─▶ register with userfaultfd
 //!                                          ─▶ send the descriptor and the address to the driver
 //! any other mmap ─▶ pass through
+//! a thread names itself a virtual processor ─▶ limit its page faults to the driver's rations
 //! ```
 //! Only the process that maps the file connects, and the environment is left unchanged, because wrapper scripts such
 //! as Debian's `kvm` also load the library and must pass it on.
@@ -14,11 +15,14 @@
 
 #![allow(unsafe_code, reason = "overrides a C function and calls the C library")]
 
+mod budget;
 mod libc;
 mod message;
+mod pacing;
 mod protect;
+mod ration;
 
-use std::ffi::{c_int, c_long, c_void};
+use std::ffi::{CStr, c_char, c_int, c_long, c_ulong, c_void};
 use std::fs::File;
 use std::mem::ManuallyDrop;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
@@ -105,6 +109,26 @@ pub unsafe extern "C" fn mmap64(
 ) -> *mut c_void {
     // SAFETY: the arguments are passed on unchanged.
     unsafe { mmap(address, bytes, protection, flags, descriptor, offset) }
+}
+
+/// Wraps the C library's `pthread_setname_np`, by which the thread of a virtual processor identifies itself.
+///
+/// # Safety
+/// As for `pthread_setname_np(3)`.
+// SAFETY: the symbol is overridden on purpose, with the signature and behaviour of the C library's function.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn pthread_setname_np(thread: c_ulong, name: *const c_char) -> c_int {
+    type Original = Option<unsafe extern "C" fn(c_ulong, *const c_char) -> c_int>;
+    // SAFETY: the caller passes a C string.
+    let text = unsafe { CStr::from_ptr(name) };
+    if thread == libc::pthread_self() && pacing::is_processor(text.to_bytes()) {
+        pacing::start();
+    }
+    // SAFETY: the next definition of the symbol has this type, and gets the arguments unchanged.
+    unsafe {
+        let address = libc::dlsym(libc::RTLD_NEXT, c"pthread_setname_np".as_ptr());
+        std::mem::transmute::<*mut c_void, Original>(address).map_or(0, |original| original(thread, name))
+    }
 }
 
 /// If the mapping is of the announced file, write-protects it and reports to the driver. Does so at most once.

@@ -10,10 +10,23 @@ pub struct Brake {
     pub read_bytes: Option<u64>,
     /// The input that each client may send ahead of the commits.
     pub input_bytes: Option<u64>,
+    /// The memory that each virtual processor may change until a brake is applied again.
+    pub pages: Option<PageRation>,
     /// The guest has just outrun its link. It is suspended during scans, and its clock is corrected less often.
     pub is_tight: bool,
     /// The guest does not run. Its clocks continue, unlike in the pause of a snapshot.
     pub is_suspended: bool,
+}
+
+/// A limit on first writes to pages. Beyond it, a virtual processor writes 33 MB/s for up to a second.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PageRation {
+    /// The size of the further pages.
+    pub bytes: u64,
+    /// The most that unused rations add up to.
+    pub burst_bytes: u64,
+    /// Whether the start of a burst must be noticed within a tick of the host's kernel, which wakes idle processors.
+    pub is_attended: bool,
 }
 
 /// What a guest has done.
@@ -25,7 +38,9 @@ pub struct Work {
     pub read_bytes: u64,
     /// An estimate of the pages of memory that it has written since then.
     pub memory_bytes: u64,
-    /// The processor time of its VM since then, in steps of 10 ms.
+    /// The part of that memory that it has written since the previous look.
+    pub recent_bytes: u64,
+    /// The processor time of its VM since the last snapshot, in steps of 10 ms.
     pub cpu_ms: u64,
     /// One of its reads was waiting to be admitted.
     pub wants_reads: bool,

@@ -12,20 +12,18 @@ use crate::disk::{Disk, Traffic};
 use crate::driver::brakes::{Brake, CpuTimes, Work};
 use crate::limits::{QMP_COMMAND_TIMEOUT, WATCHED_COPY_BYTES_MAX};
 use crate::memory::page_set::PAGE_BYTES;
+use crate::memory::tracking::Rations;
 use crate::qmp::Client;
 use crate::sys::suspension::{Usage, UsageCounter, scheduled_times};
-
-/// The page faults between two looks that only bulk work causes.
-const BURST_FAULTS: u64 = 256;
 
 pub(crate) struct Braking {
     brake: Brake,
     /// The first write to a page that kernel tracking has protected causes a page fault.
     counter: Option<UsageCounter>,
     usage_at_pause: Usage,
-    /// The counter of page faults at the last look, and its growth since the one before.
+    /// The counter of page faults at the last look.
     faults_at_look: u64,
-    recent_faults: u64,
+    rations: Option<Rations>,
     /// The guest has reset its machine since the last look.
     pub(crate) has_reset: bool,
     pid: u32,
@@ -58,7 +56,7 @@ impl Braking {
             counter,
             usage_at_pause,
             faults_at_look: usage_at_pause.faults,
-            recent_faults: 0,
+            rations: machine.rations.take(),
             has_reset: false,
             pid,
             cpu_threads,
@@ -103,12 +101,13 @@ impl Braking {
     pub(crate) fn look(&mut self, disk: Option<&Disk>, open_pages: u64) -> Work {
         let traffic = ration_reads(disk, self.brake.read_bytes);
         let usage = self.usage();
-        self.recent_faults = usage.faults.saturating_sub(self.faults_at_look);
+        let recent_faults = usage.faults.saturating_sub(self.faults_at_look);
         self.faults_at_look = usage.faults;
         Work {
             disk_bytes: traffic.dirty_bytes,
             read_bytes: traffic.read_bytes,
             memory_bytes: (usage.faults.saturating_sub(self.usage_at_pause.faults) + open_pages) * PAGE_BYTES,
+            recent_bytes: recent_faults * PAGE_BYTES,
             cpu_ms: usage.cpu_ms.saturating_sub(self.usage_at_pause.cpu_ms),
             wants_reads: traffic.wants_reads,
             has_reset: std::mem::take(&mut self.has_reset),
@@ -117,6 +116,9 @@ impl Braking {
 
     pub(crate) fn apply(&mut self, brake: Brake, qmp: &mut Client, chassis: &Chassis) {
         let before = std::mem::replace(&mut self.brake, brake);
+        if brake.pages.is_some() || before.pages.is_some() {
+            self.rations.iter_mut().for_each(|rations| rations.grant(brake.pages));
+        }
         self.suspend_again(qmp);
         // Any other change of the ration takes effect at the next look.
         if brake.read_bytes != before.read_bytes && matches!(brake.read_bytes, None | Some(0)) {
@@ -148,9 +150,9 @@ impl Braking {
         self.brake.is_suspended || self.brake.is_tight
     }
 
-    /// Keeps a guest that is throttled or in a burst of writes from running unwatched, until the next brake is applied.
+    /// Keeps a throttled guest from running unwatched, until the next brake is applied.
     pub(crate) fn suspend_for_scan(&self, qmp: &mut Client) {
-        qmp.set_suspended(self.is_throttled() || self.recent_faults >= BURST_FAULTS);
+        qmp.set_suspended(self.is_throttled());
     }
 
     /// Restores the suspension that a command to QEMU has ended.

@@ -52,7 +52,12 @@ pub(crate) struct QemuFeatures {
     pub(crate) sandbox: bool,
     /// Whether it can safely emulate several CPUs at the same time.
     pub(crate) has_parallel_emulation: bool,
+    /// Whether it accepts [`NAMED_THREADS`].
+    pub(crate) names_threads: bool,
 }
+
+/// Makes QEMU name its threads, by which the preloaded library recognises the virtual processors.
+pub(crate) const NAMED_THREADS: &str = "debug-threads=on";
 
 /// Whether the guest boots, or waits for a state to be loaded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -132,6 +137,9 @@ pub(crate) fn arguments(
     let mut line = Arguments::default();
     // Shown in process listings.
     line.option("-name", format!("sustain:{}", spec.vm.service));
+    if qemu.names_threads {
+        line.option("-name", NAMED_THREADS);
+    }
     line.flag("-nodefaults").flag("-no-user-config");
     line.option("-display", "none");
     if qemu.sandbox {
@@ -352,6 +360,7 @@ mod tests {
             tolerates_landlock: true,
             sandbox: true,
             has_parallel_emulation: false,
+            names_threads: true,
         }
     }
 

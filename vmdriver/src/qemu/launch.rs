@@ -26,7 +26,7 @@ use crate::guest::{Guest, unplug_data};
 use crate::limits;
 use crate::memory::page_set::PageSet;
 use crate::memory::precopy::GuestMemory;
-use crate::memory::tracking::{self, Preload};
+use crate::memory::tracking::{self, Preload, Rations};
 use crate::qmp::{Client, exit_report};
 use crate::spec::{PortForward, Reach};
 use crate::sys::process::{Launch, Process};
@@ -40,6 +40,8 @@ pub(crate) struct Machine {
     /// The file that QEMU saves device state to.
     pub(crate) state_file: StateFile,
     pub(crate) guest: Guest,
+    /// None without kernel write tracking.
+    pub(crate) rations: Option<Rations>,
     /// Declared after `process`, so that it is dropped after QEMU exits.
     _console: Attached,
     pub(crate) firewall: Option<Firewall>,
@@ -113,6 +115,7 @@ impl Launched {
         if origin == Origin::Boot {
             unsaved.fill();
         }
+        let rations = preload.as_ref().map(|preload| preload.rations.clone());
         let tracker = tracking::choose(preload, process.pid(), &memory, &mut unsaved)
             .map_err(memory_failed("a copy of the guest's memory"))?;
         let memory = GuestMemory::new(memory, tracker, unsaved, &plan.run_dir);
@@ -126,6 +129,7 @@ impl Launched {
                 forwards,
                 state_file,
                 guest,
+                rations,
                 _console,
                 firewall,
                 gateway_refusal,

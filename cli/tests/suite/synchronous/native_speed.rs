@@ -57,6 +57,7 @@ fn guest_answers_beside_memory_writes_at_native_speed_and_its_status_shows_the_c
         });
         counter.expect_service(&load, &[2]);
         println!("longest gap between replies: {:.1?} (target 2 s)", load.longest_gap(since));
+        counter.expect_gap(&load, 2, since, 2, "the guest writes memory at native speed");
 
         let cost = counter.wait_up_to(Duration::from_secs(120), "the advice", || {
             let cost = counter.service(0)["cost"].take();

@@ -19,10 +19,8 @@ mod tests;
 mod window;
 mod writes;
 
-use std::time::Duration;
-
 use serde::{Deserialize, Serialize};
-use sustain_vmdriver::internal::{Brake, Work};
+use sustain_vmdriver::internal::{Brake, PageRation, Work};
 
 use self::estimate::Estimate;
 pub(crate) use self::estimate::{Sample, Sampling};
@@ -39,8 +37,12 @@ const BUSY_POLL_MS: u64 = 1;
 const ATTENDED_POLL_MS: u64 = 4;
 const UNATTENDED_POLL_MS: u64 = 100;
 
-/// An estimate of the rate at which a guest under KVM fills protected pages. It spaces the looks at a throttled guest.
-const GUEST_BYTES_PER_US: u64 = 2_000;
+/// The memory that a processor may change between two looks even on the slowest link, with and without clients.
+const ATTENDED_RATION_BYTES: u64 = 1 << 20;
+const UNATTENDED_RATION_BYTES: u64 = 2 << 20;
+
+/// Between two looks, each processor of a throttled guest may change one of this many parts of the window.
+const THROTTLED_RATIONS: u64 = 32;
 
 /// For this long after a burst of changes, a guest is watched as if it had clients.
 const BUSY_RECENT_MS: u64 = 2_000;
@@ -155,8 +157,6 @@ pub(crate) struct Throttle {
     /// The last decision, and its time.
     decision: Decision,
     decided_ms: u64,
-    /// The backlog that this decision has allowed.
-    allowed_bytes: u64,
     /// Since when the backlog has slowed the guest down, and since when the guest has been suspended.
     braked_ms: Option<u64>,
     suspended_ms: Option<u64>,
@@ -274,8 +274,7 @@ impl Throttle {
     }
 
     fn regulate(&mut self, now_ms: u64, Load { backlog, work, awaits_saving, has_copies }: Load) -> Decision {
-        self.allowed_bytes = backlog.allowed_bytes();
-        let portion_bytes = self.allowed_bytes / 2;
+        let portion_bytes = backlog.allowed_bytes() / 2;
         let copied_bytes = if has_copies { work.read_bytes } else { 0 };
         let unlogged_bytes = work.disk_bytes + self.estimate.encoded_bytes().saturating_sub(copied_bytes);
         let ration_bytes = if has_copies { portion_bytes.max(READ_BYTES_DUE) } else { portion_bytes };
@@ -296,7 +295,9 @@ impl Throttle {
         let must_wait = unlogged_bytes >= self.room_bytes(now_ms, &backlog) || awaits_saving;
         let is_braked = must_wait || is_link_busy;
         let is_suspended = must_wait || is_large || is_checkpoint_due;
-        if is_braked || has_volume || work.wants_reads {
+        let wants_pages =
+            self.decision.brake.pages.is_some_and(|ration| work.recent_bytes >= ration.burst_bytes);
+        if is_braked || has_volume || work.wants_reads || wants_pages {
             self.busy_ms = Some(now_ms);
         }
         self.braked_ms = is_braked.then(|| self.braked_ms.unwrap_or(now_ms));
@@ -315,11 +316,25 @@ impl Throttle {
         }
         let read_bytes = Some(if holds_reads || is_suspended { 0 } else { ration_bytes });
         let input_bytes = Some(backlog.allowed_bytes() * 3 / 4);
+        let is_tight = self.cause(now_ms).is_some();
+        let pages = Some(self.page_ration(now_ms, backlog.allowed_bytes(), is_tight || must_wait));
         Decision {
-            brake: Brake { read_bytes, input_bytes, is_tight: self.cause(now_ms).is_some(), is_suspended },
+            brake: Brake { read_bytes, input_bytes, pages, is_tight, is_suspended },
             is_checkpoint_due,
             is_link_busy,
         }
+    }
+
+    /// Limits how far the guest gets ahead of the decisions. Under KVM it would change a megabyte in each millisecond.
+    fn page_ration(&self, now_ms: u64, window_bytes: u64, is_throttled: bool) -> PageRation {
+        let is_attended = is_throttled || !self.is_unattended(now_ms);
+        if is_throttled {
+            let burst_bytes = (window_bytes / 2).max(BACKLOG_BYTES_MIN);
+            return PageRation { bytes: window_bytes / THROTTLED_RATIONS, burst_bytes, is_attended };
+        }
+        let bytes =
+            window_bytes.max(if is_attended { ATTENDED_RATION_BYTES } else { UNATTENDED_RATION_BYTES });
+        PageRation { bytes, burst_bytes: bytes, is_attended }
     }
 
     /// See [`Decision::is_link_busy`].
@@ -327,18 +342,8 @@ impl Throttle {
         self.decision.is_link_busy
     }
 
-    /// The longest time until the next decision. A guest changes megabytes in a few milliseconds.
-    pub(crate) fn poll(&self, now_ms: u64) -> Duration {
-        let brake = self.decision.brake;
-        let usual = Duration::from_millis(self.usual_poll_ms(now_ms));
-        if brake.is_tight && !brake.is_suspended {
-            usual.min(Duration::from_micros(self.allowed_bytes / GUEST_BYTES_PER_US))
-        } else {
-            usual
-        }
-    }
-
-    fn usual_poll_ms(&self, now_ms: u64) -> u64 {
+    /// The longest time until the next decision.
+    pub(crate) fn poll_ms(&self, now_ms: u64) -> u64 {
         let is_within = |at_ms: Option<u64>, span_ms| at_ms.is_some_and(|at_ms| now_ms < at_ms + span_ms);
         if is_within(self.busy_ms, UNATTENDED_POLL_MS) {
             BUSY_POLL_MS

@@ -12,6 +12,7 @@ mod compare;
 mod kernel;
 mod pagemap;
 mod preload;
+mod rations;
 
 use std::fs::File;
 use std::io;
@@ -23,6 +24,7 @@ use super::page_set::PageSet;
 use compare::CompareTracker;
 pub(crate) use kernel::KernelTracker;
 pub(crate) use preload::{Preload, TrackingError};
+pub(crate) use rations::Rations;
 
 /// Finds written pages.
 pub(crate) trait Tracker: Send {

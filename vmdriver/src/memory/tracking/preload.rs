@@ -19,6 +19,7 @@ use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg,
 use rustix::process::getpgid;
 
 use self::message::{REPORT_BYTES, Report, Step, VARIABLE};
+use super::Rations;
 use crate::limits::{PRELOAD_REPORT_TIMEOUT, PRELOAD_STRANGERS_MAX};
 use crate::sys::confinement::{Confinement, Right};
 use crate::sys::memory_file;
@@ -130,6 +131,7 @@ fn refused(step: Step, errno: i32) -> TrackingError {
 pub(crate) struct Preload {
     listener: UnixListener,
     library: File,
+    pub(crate) rations: Rations,
     text: OsString,
     bytes: u64,
 }
@@ -161,7 +163,13 @@ impl Preload {
         listener.set_nonblocking(true)?;
         let metadata = memory.metadata()?;
         let (bytes, device, inode) = (metadata.len(), metadata.dev(), metadata.ino());
-        Ok(Self { listener, library, text: format!("{bytes}:{device}:{inode}:{name}").into(), bytes })
+        Ok(Self {
+            listener,
+            library,
+            rations: Rations::new()?,
+            text: format!("{bytes}:{device}:{inode}:{name}").into(),
+            bytes,
+        })
     }
 
     /// Wraps a command line so that the library is loaded into the program but not into its launchers.
@@ -177,7 +185,8 @@ impl Preload {
             library.push(others);
         }
         let mut line: Vec<OsString> = vec!["env".into()];
-        for (name, value) in [("LD_PRELOAD", &library), (VARIABLE, &self.text)] {
+        let rations = self.rations.pass(confinement)?;
+        for (name, value) in [("LD_PRELOAD", library), (VARIABLE, self.text.clone()), rations] {
             let mut setting = OsString::from(name);
             setting.push("=");
             setting.push(value);

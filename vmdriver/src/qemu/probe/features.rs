@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use super::host;
 use crate::error::CheckError;
 use crate::limits;
-use crate::qemu::command_line::{QemuFeatures, SANDBOX};
+use crate::qemu::command_line::{NAMED_THREADS, QemuFeatures, SANDBOX};
 use crate::sys::confinement::{Confinement, Right, locate};
 use crate::sys::memory_file;
 use crate::sys::process::{run_for_output, run_with_input};
@@ -50,6 +50,10 @@ fn find(qemu: &Path, timeout: Duration) -> io::Result<QemuFeatures> {
         Err(error) if error.kind() == io::ErrorKind::TimedOut => return Err(error),
         Err(_) => (list(&[])?, false),
     };
+    let names_threads = match list(&["-name", NAMED_THREADS]) {
+        Err(error) if error.kind() == io::ErrorKind::TimedOut => return Err(error),
+        listed => listed.is_ok(),
+    };
     let firmware = dirs.lines().map(|dir| Path::new(dir).join(FIRMWARE)).find(|path| path.is_file());
     let missing = || io::Error::new(io::ErrorKind::NotFound, format!("its firmware {FIRMWARE} is missing"));
     let firmware = std::path::absolute(firmware.ok_or_else(missing)?)?;
@@ -57,8 +61,14 @@ fn find(qemu: &Path, timeout: Duration) -> io::Result<QemuFeatures> {
     let has_parallel_emulation =
         host::qemu_version(qemu).is_ok_and(|version| host::has_parallel_emulation(&version));
     let data_dirs = dirs.lines().map(PathBuf::from).collect();
-    let mut features =
-        QemuFeatures { firmware, data_dirs, tolerates_landlock: true, sandbox, has_parallel_emulation };
+    let mut features = QemuFeatures {
+        firmware,
+        data_dirs,
+        tolerates_landlock: true,
+        sandbox,
+        has_parallel_emulation,
+        names_threads,
+    };
     // The distribution's QEMU is always confined, so that no passing failure can lift its confinement.
     if locate(qemu).is_some_and(|path| !path.starts_with("/usr/bin")) {
         match start_and_quit(qemu, Some(confinement(qemu, &features)), timeout) {

@@ -177,7 +177,7 @@ impl Running {
         let poll = if self.coverage.has_cuts() {
             Duration::from_millis(self.throttle.write_poll_ms())
         } else if self.log().durability().has_log() {
-            self.throttle.poll(self.clock.now_ms())
+            Duration::from_millis(self.throttle.poll_ms(self.clock.now_ms()))
         } else {
             Duration::MAX
         };
