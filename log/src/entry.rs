@@ -83,18 +83,30 @@ pub(crate) fn hash_of(value: &impl Serialize, bytes: &[u8]) -> Hash {
     hasher.update(bytes).finalize().into()
 }
 
-/// Equals [`hash_of`] the concatenated parts.
-pub(crate) fn hash_of_parts<'a>(value: &impl Serialize, parts: impl Iterator<Item = &'a [u8]>) -> Hash {
-    // BLAKE3 is fastest on large, aligned inputs.
+/// Computes [`hash_of`] from parts of the bytes.
+pub(crate) struct PartHasher {
+    hasher: blake3::Hasher,
+    pending: Vec<u8>,
+}
+
+impl PartHasher {
+    /// BLAKE3 is fastest on large, aligned inputs.
     const STEP_BYTES: usize = 64 << 10;
-    let mut hasher = blake3::Hasher::new_derive_key(HASH_CONTEXT);
-    let mut pending = postcard::to_allocvec(value).unwrap_or_default();
-    for part in parts {
-        pending.extend_from_slice(part);
-        let bytes = pending.len() / STEP_BYTES * STEP_BYTES;
-        hasher.update(pending.drain(..bytes).as_slice());
+
+    pub(crate) fn new(value: &impl Serialize) -> Self {
+        let pending = postcard::to_allocvec(value).unwrap_or_default();
+        Self { hasher: blake3::Hasher::new_derive_key(HASH_CONTEXT), pending }
     }
-    hasher.update(&pending).finalize().into()
+
+    pub(crate) fn add(&mut self, part: &[u8]) {
+        self.pending.extend_from_slice(part);
+        let bytes = self.pending.len() / Self::STEP_BYTES * Self::STEP_BYTES;
+        self.hasher.update(self.pending.drain(..bytes).as_slice());
+    }
+
+    pub(crate) fn finish(mut self) -> Hash {
+        self.hasher.update(&self.pending).finalize().into()
+    }
 }
 
 impl Entry {

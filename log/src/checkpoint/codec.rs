@@ -21,7 +21,7 @@ use super::excerpts::{Excerpt, Excerpts, Framing, Piece, search, uncovered};
 use super::overlay::{CHUNK, Chunk, Overlay, RegionState};
 use super::page_index::{PageIndex, Place, Sample, hash_of_page};
 use super::pieces::KnownPages;
-use crate::entry::{Hash, hash_of_parts};
+use crate::entry::{Hash, PartHasher};
 use crate::limits::{
     BULK_BYTES_MAX, BULK_PAGES_MIN, BULK_RUN_PAGES_MIN, ENTRY_OVERHEAD_BYTES, INDEXED_CHANGE_BYTES_MIN,
     LIST_MAX, PAGE_BYTES, PAYLOAD_BYTES_MAX, SMALL_REGION_BYTES_MAX,
@@ -346,8 +346,9 @@ impl Overlay {
         }
         let PageEncoder { buffer, stored, sources, excerpts, bulk_pages, .. } = encoder;
         let copies = Copies::new(&sources);
-        self.link =
-            hash_of_parts(&(self.link, &regions), regions.iter().flat_map(|region| self.pages(region)));
+        let mut digest = PartHasher::new(&(self.link, &regions));
+        regions.iter().flat_map(|region| self.pages(region)).for_each(|page| digest.add(page));
+        self.link = digest.finish();
         let lists = encode_lists(&Table { digest: self.link, regions }, &copies, &excerpts);
         let mut body =
             compress(&lists.map_err(io::Error::other)?, &buffer, &stored, bulk_pages >= BULK_PAGES_MIN)?;

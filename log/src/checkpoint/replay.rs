@@ -14,7 +14,7 @@ use super::copies::Copies;
 use super::excerpts::{Excerpts, Framing, uncovered};
 use super::overlay::{CHUNK, Chunk, Overlay, RegionState};
 use super::page_index::Place;
-use crate::entry::{Entry, hash_of};
+use crate::entry::{Entry, PartHasher};
 use crate::limits::{CHECKPOINT_2_BYTES_MAX, PAGE_BYTES, PLAIN_BYTES_MAX, SMALL_REGION_BYTES_MAX};
 
 /// What a replay needs from the store.
@@ -92,7 +92,7 @@ impl Overlay {
         self.count += 1;
         // A replay does not report its changes to the index.
         self.index = None;
-        let mut contents = Vec::with_capacity(data.len() + copies.bytes() + excerpts.bytes());
+        let mut digest = PartHasher::new(&(self.link, &table.regions));
         let mut sources = copies.sources();
         for TableRegion { name, bytes, pages } in &table.regions {
             let number = self.regions.range(..name).count();
@@ -108,9 +108,7 @@ impl Overlay {
                 if page / CHUNK_PAGES >= bytes.div_ceil(CHUNK) {
                     return Err(invalid("a page is beyond its region"));
                 }
-                let start = contents.len();
-                contents.resize(start + PAGE_BYTES, 0);
-                let new = &mut contents[start..];
+                let new = &mut [0; PAGE_BYTES];
                 let covered = excerpts.covering(Place { region: number, page }, framing);
                 if let Some(source) = sources.next().flatten() {
                     new.copy_from_slice(self.read_source(source, base)?);
@@ -130,6 +128,7 @@ impl Overlay {
                     uncovered(&covered).for_each(|part| xor(&mut new[part.clone()], &target[part]));
                 }
                 target.copy_from_slice(new);
+                digest.add(new);
             }
             if is_resized {
                 let region = region_named(&mut self.regions, name)?;
@@ -138,7 +137,7 @@ impl Overlay {
                 resize(region, *bytes, self.count);
             }
         }
-        self.link = hash_of(&(self.link, &table.regions), &contents);
+        self.link = digest.finish();
         if self.link == table.digest {
             Ok(())
         } else {
