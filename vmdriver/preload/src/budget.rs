@@ -37,7 +37,9 @@ pub(crate) struct Budget {
     pages: i64,
     /// The thread's count of page faults at the last check.
     faults: i64,
-    earned_until: Duration,
+    /// The time of the last check, and the planned time of the next.
+    checked_at: Duration,
+    due_at: Duration,
     /// The number of the last grant, and when it was first seen.
     number: u32,
     granted_at: Duration,
@@ -50,8 +52,16 @@ impl Budget {
 
     /// Charges the page faults since the last check, and adds what time and the driver have granted.
     pub(crate) fn check(&mut self, now: Duration, faults: i64, ration: Ration) -> Step {
+        let step = self.next_step(now, faults, ration);
+        let (Step::Run(time) | Step::Sleep(time)) = step;
+        self.checked_at = now;
+        self.due_at = now + time;
+        step
+    }
+
+    fn next_step(&mut self, now: Duration, faults: i64, ration: Ration) -> Step {
         let used = faults - std::mem::replace(&mut self.faults, faults);
-        let mut earned = self.earn(now);
+        let mut earned = self.earned_pages(now);
         if ration.number != self.number {
             self.number = ration.number;
             self.granted_at = now;
@@ -71,9 +81,11 @@ impl Budget {
         }
     }
 
-    fn earn(&mut self, now: Duration) -> i64 {
+    /// The pages that the time since the last check is worth. A suspension of QEMU earns none, because a bulk writer
+    /// would spend them at once and cause the next one.
+    fn earned_pages(&self, now: Duration) -> i64 {
         let pages_until = |time: Duration| (time.as_micros() / EARNING_TIME.as_micros()) as i64;
-        pages_until(now) - pages_until(std::mem::replace(&mut self.earned_until, now))
+        pages_until(now.min(self.due_at)) - pages_until(self.checked_at)
     }
 }
 
@@ -119,6 +131,13 @@ mod tests {
     fn a_driver_that_stops_granting_does_not_slow_the_guest_for_ever() {
         assert!(written(2_000, PAGE_TIME, |_| RATION) > 300_000);
         assert!(written(1_000, PAGE_TIME, |_| Ration::default()) > 300_000);
+    }
+
+    #[test]
+    fn a_suspension_does_not_repay_a_debt() {
+        let mut budget = Budget::new(PAGE_TIME);
+        assert_eq!(budget.check(Duration::ZERO, 300, RATION), Step::Sleep(SLEEP_MAX));
+        assert_eq!(budget.check(Duration::from_millis(200), 300, RATION), Step::Sleep(SLEEP_MAX));
     }
 
     #[test]

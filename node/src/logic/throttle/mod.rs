@@ -328,13 +328,10 @@ impl Throttle {
     /// Limits how far the guest gets ahead of the decisions. Under KVM it would change a megabyte in each millisecond.
     fn page_ration(&self, now_ms: u64, window_bytes: u64, is_throttled: bool) -> PageRation {
         let is_attended = is_throttled || !self.is_unattended(now_ms);
-        if is_throttled {
-            let burst_bytes = (window_bytes / 2).max(BACKLOG_BYTES_MIN);
-            return PageRation { bytes: window_bytes / THROTTLED_RATIONS, burst_bytes, is_attended };
-        }
-        let bytes =
-            window_bytes.max(if is_attended { ATTENDED_RATION_BYTES } else { UNATTENDED_RATION_BYTES });
-        PageRation { bytes, burst_bytes: bytes, is_attended }
+        let least_bytes = if is_attended { ATTENDED_RATION_BYTES } else { UNATTENDED_RATION_BYTES };
+        let burst_bytes = window_bytes.max(least_bytes);
+        let bytes = if is_throttled { window_bytes / THROTTLED_RATIONS } else { burst_bytes };
+        PageRation { bytes, burst_bytes, is_attended }
     }
 
     /// See [`Decision::is_link_busy`].
