@@ -3,7 +3,7 @@
 use crate::{Finding, Source};
 
 /// Files that may hold unsafe code, each with its reason.
-const ALLOWED: [(&str, &str); 15] = [
+const ALLOWED: [(&str, &str); 17] = [
     ("archive/src/socket.rs", "SIOCOUTQ is a system call without a safe wrapper"),
     ("cli/src/allocator.rs", "the settings of the C library's allocator have no safe wrapper"),
     ("store/src/format/coding/product.rs", "vector instructions that are selected at run time"),
@@ -12,6 +12,8 @@ const ALLOWED: [(&str, &str); 15] = [
     ("dev/testkit/src/tun.rs", "TUNSETIFF is a system call without a safe wrapper"),
     ("vmdriver/preload/src/lib.rs", "replaces a function of the C library, and is called as one"),
     ("vmdriver/preload/src/libc.rs", "declares functions of the C library"),
+    ("appliance/guest/src/space.rs", "calls statvfs in a program without dependencies"),
+    ("vmdriver/preload/src/pacing.rs", "timers and a signal handler have no safe wrapper"),
     ("vmdriver/preload/src/protect.rs", "userfaultfd is system calls without a safe wrapper"),
     ("testdata/guest-load/server.rs", "a test guest without dependencies needs epoll and a listen backlog"),
     ("vmdriver/src/firewall/lan/port.rs", "the address and options of a packet socket have no safe wrapper"),

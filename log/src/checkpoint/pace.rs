@@ -10,7 +10,11 @@ use std::time::Duration;
 const REST_FACTOR: u32 = 2;
 
 /// The longest wait for more output. A guest that rewrites tens of megabytes needs this long to get work done.
-const REST_MAX: Duration = Duration::from_millis(200);
+const REST_MAX: Duration = Duration::from_millis(400);
+
+/// A checkpoint that takes longer than this has megabytes of pages. The excess counts twice, because every standby
+/// replays those pages and the guest faults on them again.
+const SMALL_COST: Duration = Duration::from_millis(30);
 
 /// The pace of one VM's checkpoints. Times are those of any monotonic clock.
 #[derive(Debug, Clone, Copy, Default)]
@@ -25,7 +29,8 @@ impl CheckpointPace {
     /// When the next checkpoint may begin. `is_busy`: the guest has work, such as a request that it has not answered.
     #[must_use]
     pub fn due(&self, is_busy: bool) -> Duration {
-        let rest = if is_busy { (self.costs.0 * REST_FACTOR).min(REST_MAX) } else { Duration::ZERO };
+        let cost = self.costs.0 + self.costs.0.saturating_sub(SMALL_COST);
+        let rest = if is_busy { (cost * REST_FACTOR).min(REST_MAX) } else { Duration::ZERO };
         self.retry.max(self.ended + rest)
     }
 

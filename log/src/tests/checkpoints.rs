@@ -332,7 +332,7 @@ fn a_busy_guest_rests_in_proportion_to_the_usual_checkpoint() {
     pace.taken(ms(100), ms(400));
     assert_eq!(pace.due(true), ms(410), "one slow checkpoint does not count");
     pace.taken(ms(500), ms(800));
-    assert_eq!(pace.due(true), ms(1_000), "the rest is limited");
+    assert_eq!(pace.due(true), ms(1_200), "the rest is limited");
     pace.failed(ms(2_000));
     assert_eq!((pace.due(false), pace.due(true)), (ms(2_000), ms(2_000)));
 }

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use crate::ration::Ration;
 
-/// A processor earns one page in this time without any grant, so it always makes progress: 33 MB/s.
-const EARNING_TIME: Duration = Duration::from_micros(125);
+/// A processor earns one page in this time without any grant, so it always makes progress: 16 MB/s.
+const EARNING_TIME: Duration = Duration::from_micros(250);
 
-/// The most pages that a processor owes. QEMU cannot pause a sleeping processor, so this bounds that wait to 8 ms.
+/// The most pages that a processor owes. QEMU cannot pause a sleeping processor, so this bounds that wait to 16 ms.
 const DEBT_PAGES_MAX: i64 = 64;
 
 /// A ration stops limiting the guest if the driver does not renew it for this long.
@@ -118,7 +118,7 @@ mod tests {
     #[test]
     fn an_unwatched_writer_gets_one_ration_and_the_least_rate() {
         let pages = written(100, PAGE_TIME, |_| RATION);
-        assert!((256 + 750..256 + 850).contains(&pages), "{pages}");
+        assert!((256 + 350..256 + 450).contains(&pages), "{pages}");
     }
 
     #[test]

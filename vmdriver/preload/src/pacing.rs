@@ -9,11 +9,12 @@ use std::ffi::{c_int, c_void};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::ptr::null_mut;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::budget::{Budget, Step};
 use crate::libc;
-use crate::ration::{RATION_BYTES, Ration, VARIABLE};
+use crate::ration::{RATION_BYTES, Ration, SLEPT_OFFSET, VARIABLE};
 
 /// A real-time signal that neither QEMU nor the C library uses.
 const SIGNAL: c_int = 50;
@@ -23,6 +24,9 @@ const BUSY_CHECK_PAGES: u32 = 1_024;
 
 /// The least time that a guest needs to fault on a page and to fill it.
 const PAGE_TIME_MIN: Duration = Duration::from_nanos(2_500);
+
+/// The microseconds for which all processors have slept.
+static SLEPT_US: AtomicU64 = AtomicU64::new(0);
 
 /// The state of one thread, which only its signal handler uses.
 struct Pacer {
@@ -40,7 +44,7 @@ pub(crate) fn is_processor(name: &[u8]) -> bool {
 
 /// Paces the calling thread from now on. After a failure the thread runs freely, and the driver can still suspend QEMU.
 pub(crate) fn start() -> Option<()> {
-    let rations = File::open(std::env::var_os(VARIABLE)?).ok()?;
+    let rations = File::options().read(true).write(true).open(std::env::var_os(VARIABLE)?).ok()?;
     let page_time = page_time();
     let pacer = Pacer { rations, budget: Budget::new(page_time), started: Instant::now(), timer: null_mut() };
     let pacer = Box::into_raw(Box::new(pacer));
@@ -112,7 +116,11 @@ extern "C" fn on_timer(_: c_int, info: &libc::SignalInfo, _: *mut c_void) {
         // An empty or unreadable file leaves zeros, which limit nothing.
         let _ = pacer.rations.read_at(&mut bytes, 0);
         match pacer.budget.check(pacer.started.elapsed(), libc::thread_faults(), Ration::from_bytes(bytes)) {
-            Step::Sleep(time) => std::thread::sleep(time),
+            Step::Sleep(time) => {
+                SLEPT_US.fetch_add(time.as_micros() as u64, Ordering::Relaxed);
+                let _ = pacer.rations.write_at(&SLEPT_US.load(Ordering::Relaxed).to_le_bytes(), SLEPT_OFFSET);
+                std::thread::sleep(time);
+            }
             Step::Run(time) => {
                 arm(pacer.timer, time, Duration::ZERO);
                 break;

@@ -6,6 +6,9 @@ pub(crate) const VARIABLE: &str = "SUSTAIN_RATION";
 /// The size of an encoded ration.
 pub(crate) const RATION_BYTES: usize = 16;
 
+/// Where in that file the library stores the microseconds for which all processors have slept, in eight bytes.
+pub(crate) const SLEPT_OFFSET: u64 = RATION_BYTES as u64;
+
 /// What the driver grants each time that it has looked at the guest. The default limits nothing.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Ration {

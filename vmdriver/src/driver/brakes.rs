@@ -18,7 +18,7 @@ pub struct Brake {
     pub is_suspended: bool,
 }
 
-/// A limit on first writes to pages. Beyond it, a virtual processor writes 33 MB/s for up to a second.
+/// A limit on first writes to pages. Beyond it, a virtual processor writes 16 MB/s for up to a second.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PageRation {
     /// The size of the further pages.
@@ -57,6 +57,8 @@ pub struct CpuTimes {
     pub waiting_ms: u64,
     /// The time for which snapshots have paused the guest.
     pub paused_ms: u64,
+    /// The time for which a brake has kept them from running.
+    pub braked_ms: u64,
 }
 
 /// Some of the pages of memory that a guest has written since the last snapshot. They may be torn.
@@ -83,7 +85,7 @@ pub trait Brakes {
     /// Reads the times of the virtual processors. They stay zero on a kernel that does not count them.
     fn cpu_times(&self) -> CpuTimes;
 
-    /// Returns the time for which the guest was paused or suspended since the last call.
+    /// Returns the time for which the guest was paused, suspended or paced since the last call.
     fn take_held_time(&mut self) -> Duration;
 
     /// Applies a brake. Any other operation on the VM may end a suspension, until this is called again.

@@ -32,7 +32,9 @@ pub(crate) struct Braking {
     /// The sum of the pauses for snapshots.
     paused_ms: f64,
     /// The part of that sum that the node has not asked for yet.
-    pub(crate) unreported_pauses: Duration,
+    unreported_pauses: Duration,
+    /// The sum of the suspensions, and of the sleeps of all processors.
+    braked: Duration,
 }
 
 impl Braking {
@@ -62,6 +64,7 @@ impl Braking {
             cpu_threads,
             paused_ms: 0.0,
             unreported_pauses: Duration::ZERO,
+            braked: Duration::ZERO,
         }
     }
 
@@ -70,8 +73,20 @@ impl Braking {
         self.unreported_pauses += Duration::from_micros((pause_ms * 1e3) as u64);
     }
 
+    /// Returns the time for which the average processor was held since the last call.
+    pub(crate) fn take_held_time(&mut self, qmp: &mut Client) -> Duration {
+        let suspended = qmp.take_suspended_time();
+        let slept = self.rations.as_mut().map(Rations::take_slept_time).unwrap_or_default();
+        self.braked += suspended + slept;
+        std::mem::take(&mut self.unreported_pauses) + suspended + slept / self.cpu_threads.len().max(1) as u32
+    }
+
     pub(crate) fn cpu_times(&self) -> CpuTimes {
-        let mut times = CpuTimes { paused_ms: self.paused_ms as u64, ..CpuTimes::default() };
+        let mut times = CpuTimes {
+            paused_ms: self.paused_ms as u64,
+            braked_ms: self.braked.as_millis() as u64,
+            ..CpuTimes::default()
+        };
         for (running, waiting) in
             self.cpu_threads.iter().filter_map(|thread| scheduled_times(self.pid, *thread))
         {

@@ -143,7 +143,7 @@ impl Brakes for QemuVm {
 
     fn take_held_time(&mut self) -> Duration {
         let Some(running) = &mut self.running else { return Duration::ZERO };
-        std::mem::take(&mut running.braking.unreported_pauses) + running.machine.qmp.take_suspended_time()
+        running.braking.take_held_time(&mut running.machine.qmp)
     }
 
     fn apply(&mut self, brake: Brake) {

@@ -29,6 +29,8 @@ fn start() -> (Counter, std::path::PathBuf) {
     let qemu = format!(
         "#!/bin/sh\nLD_PRELOAD=$LD_PRELOAD:{library:?} PATH=${{PATH#*:}} exec qemu-system-x86_64 \"$@\"\n"
     );
+    // The limit also counts the uploads, and the cost in the status may include the first snapshot.
+    cluster.network().limit_upload(0, 1_000);
     cluster.spawn_with_qemu(0, &qemu);
     cluster.spawn(1);
     cluster.spawn(2);
@@ -48,6 +50,9 @@ fn guest_answers_beside_memory_writes_at_native_speed_and_its_status_shows_the_c
         let load = counter.load(&[2]);
         counter.wait_until_safe();
         counter.network().limit_upload(0, 20);
+        // The throttle believes its measurement of the faster link for two more seconds.
+        let limited = Instant::now();
+        counter.until("replies on the slow link", || load.first_answer(limited + Duration::from_secs(2)));
         counter.expect_service(&load, &[2]);
         let since = Instant::now();
         let uploaded_before = counter.network().uploaded_bytes(0);

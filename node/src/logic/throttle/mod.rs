@@ -42,7 +42,7 @@ const ATTENDED_RATION_BYTES: u64 = 1 << 20;
 const UNATTENDED_RATION_BYTES: u64 = 2 << 20;
 
 /// Between two looks, each processor of a throttled guest may change one of this many parts of the window.
-const THROTTLED_RATIONS: u64 = 32;
+const THROTTLED_RATIONS: u64 = 128;
 
 /// For this long after a burst of changes, a guest is watched as if it had clients.
 const BUSY_RECENT_MS: u64 = 2_000;

@@ -5,8 +5,9 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
+use std::time::Duration;
 
-use self::ration::{Ration, VARIABLE};
+use self::ration::{Ration, SLEPT_OFFSET, VARIABLE};
 use crate::driver::brakes::PageRation;
 use crate::memory::page_set::PAGE_BYTES;
 use crate::sys::confinement::{Confinement, Right};
@@ -15,21 +16,34 @@ use crate::sys::memory_file;
 #[path = "../../../preload/src/ration.rs"]
 mod ration;
 
-/// A memory file with the current ration, which the driver only writes.
+/// The most that one reading of the time is believed, because it comes from QEMU and may be torn.
+const SLEPT_MAX: Duration = Duration::from_secs(1);
+
+/// A memory file with the current ration, and with the time that it has cost the guest.
 #[derive(Debug, Clone)]
 pub(crate) struct Rations {
     file: Arc<File>,
     number: u32,
+    slept_us: u64,
 }
 
 impl Rations {
     pub(super) fn new() -> io::Result<Self> {
-        Ok(Self { file: Arc::new(memory_file::create("sustain-rations")?), number: 0 })
+        Ok(Self { file: Arc::new(memory_file::create("sustain-rations")?), number: 0, slept_us: 0 })
     }
 
     /// Passes the file to QEMU, and returns the environment variable that names it.
     pub(super) fn pass(&self, confinement: &mut Confinement) -> io::Result<(&'static str, OsString)> {
-        Ok((VARIABLE, confinement.pass(self.file.try_clone()?, Right::Read).into()))
+        Ok((VARIABLE, confinement.pass(self.file.try_clone()?, Right::Write).into()))
+    }
+
+    /// Returns the time for which the processors together have slept since the last call.
+    pub(crate) fn take_slept_time(&mut self) -> Duration {
+        let mut bytes = [0; 8];
+        // The file ends before this number until a processor has slept.
+        let _ = self.file.read_at(&mut bytes, SLEPT_OFFSET);
+        let before_us = std::mem::replace(&mut self.slept_us, u64::from_le_bytes(bytes));
+        Duration::from_micros(self.slept_us.saturating_sub(before_us)).min(SLEPT_MAX)
     }
 
     /// Grants a further ration, or lifts the limit.

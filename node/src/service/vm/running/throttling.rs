@@ -167,6 +167,7 @@ impl Running {
             }
         }
         let decision = self.decide(now_ms, load);
+        let held = self.vm.brakes().map(|brakes| brakes.take_held_time()).unwrap_or_default();
         if let Some(brakes) = self.vm.brakes() {
             brakes.apply(decision.brake);
             if load.is_some() && self.cpu.is_due(now_ms) {
@@ -175,7 +176,7 @@ impl Running {
         }
         let mut meter = self.settings.signals.log.meter.lock();
         meter.demand = if load.is_some() { self.cpu.demand() } else { Demand::Light };
-        meter.held += self.vm.brakes().map(|brakes| brakes.take_held_time()).unwrap_or_default();
+        meter.held += held;
         meter.throttled_ms += self.throttle.take_braked_ms();
         meter.throttle = match self.boot_hold {
             BootHold::Until(_) => Some(ThrottleCause::Snapshots),
