@@ -54,6 +54,8 @@ pub(crate) enum Command {
     Invite(commands::invite::InviteArgs),
     Join(commands::join::JoinArgs),
     Remove(commands::remove::RemoveArgs),
+    Drain(commands::drain::DrainArgs),
+    Undrain(commands::drain::UndrainArgs),
     Allow(commands::allow::AllowArgs),
     Node(commands::node::NodeArgs),
     Upgrade(commands::upgrade::UpgradeArgs),

@@ -5,7 +5,10 @@ use clap::Command;
 /// The heading of each group, and the names of its commands.
 const GROUPS: [(&str, &[&str]); 7] = [
     ("Main commands", &["init", "service", "status", "doctor", "demo"]),
-    ("Cluster commands", &["invite", "join", "remove", "allow", "node", "upgrade", "key", "plan"]),
+    (
+        "Cluster commands",
+        &["invite", "join", "remove", "drain", "undrain", "allow", "node", "upgrade", "key", "plan"],
+    ),
     ("Guest commands", &["console", "exec", "logs", "move", "copy", "shrink"]),
     ("Recovery commands", &["rollback", "export", "drill", "resolve", "declare-lost", "archive", "recover"]),
     ("Snapshot commands", &["log", "pin", "pins", "unpin", "ls", "cp", "diff", "mount", "cat"]),

@@ -13,6 +13,7 @@
 //! | [`definitions`] | the replicated definitions and keys of created services |
 //! | `ops` | store commands that run with or without a daemon |
 //! | `replica` | maintenance of this node's replicas: retention, scrubbing, repair |
+//! | `hosting` | the memory and disk space that services share, and draining |
 //! | `service` | one service at run time: client proxy, VM thread, background jobs, driver task |
 //! | `table` | the services that run on this node now |
 //! | `archive` | uploads to the off-site archive, and its drills |
@@ -33,6 +34,7 @@ mod failure;
 #[cfg(test)]
 #[path = "../../testdata/frozen/mod.rs"]
 mod frozen;
+mod hosting;
 pub mod limits;
 pub mod logic;
 mod names;
@@ -75,6 +77,7 @@ pub use setup::plan::{ClusterPlan, NODES_MAX, PlanError, PlannedNode, PlannedSer
 /// Items for the other crates of this workspace. They may change in any release.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::api::admin::drain::{DrainCall, Draining};
     pub use crate::api::admin::fallback::{ArchivedState, Fallback};
     pub use crate::api::admin::report::{NodeReport, PeerReport, PublicEntryReport, ServiceReport};
     pub use crate::api::monitor::Failover;

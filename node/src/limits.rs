@@ -610,6 +610,13 @@ pub(crate) const UNATTENDED_CACHED_CHUNKS_MAX: usize = 256;
 /// The longest suspension of a guest. It exceeds the time that the largest checkpoint takes at 10 Mbit/s.
 pub(crate) const SUSPENSION_MS_MAX: u64 = 60_000;
 
+/// The time without a rebase after which the primary tries whether one frees space. An idle service saves a discard
+/// within ten minutes, and the rest of an hour is left for the rebase.
+pub(crate) const AGED_GENERATION_MS: u64 = 30 * 60_000;
+
+/// The least that such a rebase must free, beyond twice what it writes.
+pub(crate) const AGED_FREED_BYTES_MIN: u64 = 16 << 20;
+
 /// How long the status shows a throttle after its last effect.
 pub(crate) const THROTTLE_SHOWN_MS: u64 = 2_000;
 

@@ -109,12 +109,28 @@ pub mod internal {
     use sustain_proto::{KeyId, ServiceName, SnapshotId};
 
     pub use crate::gc::named_pins::RemovedPins;
+    use crate::gc::rebase::{Purpose, prepare_for};
     pub use crate::receive::reproduce::Reproduction;
     pub use crate::state::catalog::expected::SnapshotInUse;
     pub use crate::state::packs::logged::LoggedChunks;
     pub use crate::sys::parallel::behind;
     pub use crate::v1::{ASSUMED_FORMAT, Capabilities};
-    use crate::{Fault, ForeignDirectory, ReadError, Store};
+    use crate::{
+        Fault, ForeignDirectory, PreparedRebase, Progress, ReadError, RebaseError, RebaseOptions, Store,
+    };
+
+    /// Like [`Store::prepare_rebase_with`], but frees as much as [`Store::prepare_gc`] would.
+    ///
+    /// # Errors
+    /// As for [`Store::prepare_rebase_with`].
+    pub fn prepare_thorough_rebase(
+        store: &Store,
+        service: &ServiceName,
+        options: RebaseOptions,
+        progress: &dyn Progress,
+    ) -> Result<PreparedRebase, RebaseError> {
+        prepare_for(Purpose::Collection, store.shared_catalog(), service, options, progress)
+    }
 
     /// Frees the cache that has grown under load, if no snapshot has needed it for a minute.
     pub fn shrink_idle_cache(store: &Store) {

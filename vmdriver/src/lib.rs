@@ -85,6 +85,7 @@ pub mod internal {
     pub use crate::spec::common_cpu::CommonCpu;
     pub use crate::spec::{DiskChange, plain_machine};
     pub use crate::sys::confinement::{Confinement, Gap, Right, confinement_gaps, is_readable_when_confined};
+    pub use crate::sys::host::{memory_available, memory_of_vm};
     pub use crate::sys::label::is_peer_unconfined;
     pub use crate::sys::test_switch::is_test_switch_on;
     pub use crate::sys::tool::tool_confinement;

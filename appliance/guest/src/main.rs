@@ -4,6 +4,7 @@
 mod files;
 mod listing;
 mod monitor;
+mod space;
 
 use std::io::{self, Write};
 use std::path::Path;

@@ -3,6 +3,7 @@
 //! The word is `working` once the guest has booted, whatever happens to Docker or a container. A node of an earlier
 //! release would reboot the guest for any other word.
 
+use std::ffi::CStr;
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::net::UnixStream;
@@ -11,13 +12,16 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::listing;
+use crate::{listing, space};
 
 /// The same number is in `node/src/config/compose.rs`.
 const STATUS_PORT: u16 = 1021;
 
 /// The address from which nodes connect.
 const NODE: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 2);
+
+/// The file system with the images and the volumes.
+const DATA_DIRECTORY: &CStr = c"/data";
 
 const DOCKER_SOCKET: &str = "/run/docker.sock";
 
@@ -88,7 +92,10 @@ pub(crate) fn run() -> io::Result<()> {
     loop {
         let (mut stream, peer) = listener.accept()?;
         if peer.ip() == NODE {
-            let answer = state().answer(started, Instant::now());
+            let mut answer = state().answer(started, Instant::now());
+            if space::is_scarce(DATA_DIRECTORY) {
+                answer += "nearly-full\n";
+            }
             stream.set_write_timeout(Some(PING_PATIENCE))?;
             // A probe reads only the first word.
             let _ = stream.write_all(answer.as_bytes());
@@ -105,6 +112,9 @@ pub(crate) fn report(device: &str) -> io::Result<()> {
         let mut answer = state().answer(started, Instant::now()).replace('\n', "\t");
         if !Path::new(ADDRESS_FILE).exists() {
             answer += "unaddressed\t";
+        }
+        if space::is_scarce(DATA_DIRECTORY) {
+            answer += "nearly-full\t";
         }
         let mut lines = b"\nbegin\n".to_vec();
         for part in answer.as_bytes().chunks(LINE_BYTES) {

@@ -2,12 +2,14 @@
 
 use clap::Args;
 use serde_json::Value;
+use sustain_node::admin::ServiceCall;
 use sustain_node::internal::{exit, routes};
 use sustain_node::operations::Failure;
-use sustain_node::upkeep::{self, GcCall, Keep};
+use sustain_node::upkeep::{self, GcCall, GcOutput, Keep};
 use sustain_proto::ServiceName;
 use sustain_proto::human::counted;
 
+use crate::client::Client;
 use crate::exit_codes::EXIT_CODES;
 use crate::output::{Output, to_value};
 use crate::progress::Bar;
@@ -19,7 +21,7 @@ use crate::text;
 /// Without a rule, all snapshots are kept. The newest snapshot, the newest durable one, heads that lost an election,
 /// and pinned snapshots are always kept. Other commands can run concurrently, and Ctrl-C leaves the store unchanged.
 /// A service that the cluster runs, whether created or configured, is collected by its primary under the service's own
-/// rules. See docs/operations/gc.md.
+/// rules. Name the service to have that done now; this continues after Ctrl-C. See docs/operations/gc.md.
 ///
 /// Example: snapctl --store ./states gc mail --keep-last 3 --keep-daily 7 --dry-run
 #[derive(Debug, Args)]
@@ -62,10 +64,25 @@ pub(crate) fn run(args: GcArgs, selection: &Selection, output: &Output) -> Resul
             bar.finish();
             to_value(&report?)?
         }
-        Target::Daemon(client) => client.post(routes::GC.untyped(), &call)?,
+        Target::Daemon(client) => collect_at(&client, &call)?,
     };
     output.result(&value, describe)?;
     Ok(exit::SUCCESS)
+}
+
+/// Collects through a daemon. A service that the cluster runs is passed to its primary.
+fn collect_at(client: &Client, call: &GcCall) -> Result<Value, Failure> {
+    let has_options = call.dry_run || call.keep != Keep::default();
+    match &call.service {
+        Some(service) if !has_options && client.status()?.service(service).is_some() => {
+            let freed = client.post(routes::COLLECT_SERVICE, &ServiceCall { service: service.clone() })?;
+            let mut value =
+                to_value(&GcOutput { left_to_servers: vec![service.clone()], ..GcOutput::default() })?;
+            value["primary"] = to_value(&freed)?;
+            Ok(value)
+        }
+        _ => client.post(routes::GC.untyped(), call),
+    }
 }
 
 /// Opens the store directly even if a node is running, so that it stops expecting the lost snapshots from peers.
@@ -124,9 +141,22 @@ fn describe(value: &Value) -> String {
         ));
     }
     for service in list(&value["left_to_servers"]).filter_map(Value::as_str) {
-        text.push_str(&format!("{service}: collected by its primary\n"));
+        text.push_str(&describe_primary(service, &value["primary"]));
     }
     if text.is_empty() { "nothing to collect".to_owned() } else { text }
+}
+
+fn describe_primary(service: &str, freed: &Value) -> String {
+    if freed.is_null() {
+        return format!("{service}: collected by its primary; `snapctl gc {service}` does that now\n");
+    }
+    let number = |key: &str| freed[key].as_u64().unwrap_or(0);
+    format!(
+        "{service}: {} dropped, {} freed, {} written; the other nodes follow\n",
+        counted(number("snapshots_dropped"), "snapshot", "snapshots"),
+        text::bytes(number("bytes_freed")),
+        text::bytes(number("bytes_rewritten")),
+    )
 }
 
 const fn removal(dry_run: bool) -> &'static str {

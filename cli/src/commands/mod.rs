@@ -11,6 +11,7 @@ pub(crate) mod demo;
 pub(crate) mod diff;
 pub(crate) mod disk_server;
 pub(crate) mod doctor;
+pub(crate) mod drain;
 pub(crate) mod drill;
 pub(crate) mod exec;
 pub(crate) mod export;

@@ -7,6 +7,7 @@ mod dead_guest;
 mod degraded;
 mod disk_mode;
 mod hot;
+mod household;
 mod limits;
 mod load;
 mod members;

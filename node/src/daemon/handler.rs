@@ -23,6 +23,7 @@ use crate::api::admin::common_cpu;
 use crate::config::{ResolvedService, ServiceSpec, load_secrets};
 use crate::definitions::{Definitions, State};
 use crate::events::{EventLog, Happening};
+use crate::hosting::Hosting;
 use crate::limits;
 use crate::logic::Input;
 use crate::logic::handover::target::withdrawal;
@@ -55,6 +56,7 @@ pub(crate) struct NodeHandler {
     pub(crate) store: Store,
     pub(crate) logs: LogReplicas,
     pub(crate) observers: Observers,
+    pub(crate) hosting: Arc<Hosting>,
     pub(crate) is_witness: bool,
     pub(crate) events: Arc<EventLog>,
     pub(crate) tasks: TaskTracker,
@@ -198,6 +200,7 @@ impl Handler for NodeHandler {
             Call::Capabilities(theirs) => Box::pin(capabilities::answer(self.store.clone(), theirs)),
             Call::CpuModel { .. } if self.secret_file.is_none() => Box::pin(ready(Reply::NoService)),
             Call::CpuModel { is_emulated } => Box::pin(common_cpu::answer(service, is_emulated)),
+            Call::Hosting(question) => Box::pin(self.hosting.clone().reply(question)),
             call => match self.services.handle(&service) {
                 Some(service) => Box::pin(async move { service.call(call).await }),
                 None => Box::pin(async { Reply::NoService }),

@@ -47,6 +47,7 @@ use crate::config::service::TOLERANCE_DEFAULT;
 use crate::config::{Config, NodeSettings, ServiceSpec};
 use crate::definitions::Definitions;
 use crate::events::EventLog;
+use crate::hosting::{Hosting, survey};
 use crate::limits;
 use crate::names::Names;
 use crate::replica::format::{self, RecordFile};
@@ -212,6 +213,7 @@ impl Daemon {
             store: store.clone(),
             logs: LogReplicas::new(store.clone(), Arc::new(disk.clone())),
             observers: Observers::new(definitions.clone(), config.timing),
+            hosting: Hosting::load(config.clone()),
             is_witness: config.is_witness(),
             events: events.clone(),
             tasks: tasks.clone(),
@@ -232,6 +234,7 @@ impl Daemon {
             reloaded: node.config.subscribe(),
             boot_files: BootFiles::new(&config.run),
             scrub: node.scrub(&config, &store, &events),
+            hosting: handler.hosting.clone(),
             gathers: Gathers::default(),
             monitor: Monitor::default(),
             archiver: node.archiver(&config, &store, &definitions),
@@ -292,11 +295,13 @@ impl Daemon {
             logs: handler.logs.clone(),
             observers: handler.observers.clone(),
             disk,
+            hosting: state.hosting.clone(),
             vms: state.driver.clone(),
             table: self.services.clone(),
             tasks: self.tasks.clone(),
             cancel: self.cancel.clone(),
         };
+        self.spawn(survey::run(state.hosting.clone(), self.cluster.clone()));
         let (definitions, boot_files) = (state.definitions.clone(), state.boot_files.clone());
         let mut supervisor = Supervisor::new(resources, definitions, boot_files, descriptors::raise());
         for (wanted, reserved) in in_file {

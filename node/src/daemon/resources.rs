@@ -14,6 +14,7 @@ use super::wanted::Wanted;
 use crate::config::drivers::{driver_of, gateway_of, machine_of};
 use crate::config::{NodeSettings, ResolvedService};
 use crate::events::{EventLog, Happening};
+use crate::hosting::Hosting;
 use crate::logic::MachineConfig;
 use crate::names::Names;
 use crate::replica::log::LogReplicas;
@@ -29,6 +30,7 @@ pub(super) struct Resources {
     pub(super) names: Names,
     pub(super) logs: LogReplicas,
     pub(super) observers: Observers,
+    pub(super) hosting: Arc<Hosting>,
     pub(super) disk: ReserveDisk,
     pub(super) vms: Arc<dyn VmDriver>,
     pub(super) table: ServiceTable,
@@ -71,6 +73,7 @@ impl Resources {
             tolerance: service.tolerance,
             kind: service.kind,
             disk: self.disk.clone(),
+            hosting: self.hosting.clone(),
             logs: self.logs.clone(),
             definition: service.agreed(),
             standbys: match service.is_created {

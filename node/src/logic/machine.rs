@@ -96,6 +96,8 @@ pub struct Machine {
     pub(super) primary_seen_ms: u64,
     pub(super) failures: Failures,
     pub(super) penalty_until_ms: u64,
+    /// The elections that this node has not won since a primary was last established.
+    pub(super) declined: u32,
     /// This node can decrypt its newest snapshot.
     pub(super) readable: bool,
     /// This node is shutting down.
@@ -141,6 +143,7 @@ impl Machine {
             primary_seen_ms: now_ms,
             failures: Failures::default(),
             penalty_until_ms: 0,
+            declined: 0,
             readable: true,
             leaving: false,
             favoured: None,

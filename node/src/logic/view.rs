@@ -35,7 +35,7 @@ impl Machine {
             hears: self.state.leading_term().or_else(|| self.heard.filter(fresh).map(|heard| heard.term)),
             term_known: self.greatest,
             priority: self.priority(),
-            eligible: self.eligible(now_ms),
+            eligible: self.stands(now_ms),
             able: self.able(),
             failed: self.failures.list(),
             snapshots: self.known[first..].to_vec(),

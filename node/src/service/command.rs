@@ -12,7 +12,6 @@ use tokio::sync::oneshot;
 use super::output::Ports;
 use super::status::{DrillOutcome, Fate, Loss, ServiceHealth, ServiceStatus};
 use super::types::Symptom;
-use super::types::application::Docker;
 use super::types::requests::{Request, Response};
 use super::types::vitals::Vitals;
 use super::vm::VmCommand;
@@ -101,7 +100,7 @@ pub(crate) enum Command {
     /// A probe has ended: of the local VM of `term`, or of a remote primary.
     Probed { term: Option<Term>, outcome: Result<(), ProbeFailure> },
     /// A request for the containers in the VM of `term` has ended.
-    Containers { term: Term, docker: Docker },
+    Containers { term: Term, report: String },
     /// Asks for a drill of a downloaded snapshot, or else of this node's own state.
     Drill { downloaded: Option<Downloaded>, answer: Answer<DrillOutcome> },
     /// A drill has ended. There is no report if it was cancelled.

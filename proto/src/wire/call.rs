@@ -69,6 +69,9 @@ pub enum Call {
         /// Whether the guest is emulated, instead of using KVM.
         is_emulated: bool,
     },
+    /// Asks about the node's memory and disk, or drains it. The node defines the encoding, and ignores the service.
+    #[doc(hidden)]
+    Hosting(#[serde(deserialize_with = "control_bytes")] Vec<u8>),
 }
 
 impl Call {
@@ -88,7 +91,7 @@ impl Call {
             | Self::Tunnel { .. }
             | Self::Client { .. } => 5,
             Self::LogFormat(_) => 6,
-            Self::Capabilities(_) | Self::CpuModel { .. } => 7,
+            Self::Capabilities(_) | Self::CpuModel { .. } | Self::Hosting(_) => 7,
         }
     }
 }
@@ -134,6 +137,9 @@ pub enum Reply {
     /// To `CpuModel`: the name of the model with all of the node's features.
     #[doc(hidden)]
     CpuModel(String),
+    /// To `Hosting`.
+    #[doc(hidden)]
+    Hosting(#[serde(deserialize_with = "control_bytes")] Vec<u8>),
 }
 
 /// The first frame of a bidirectional stream.

@@ -163,3 +163,11 @@ fn the_request_for_a_cpu_model_is_frozen() {
     let reply = Reply::CpuModel("common-intel-6.85.4-1ff".to_owned());
     frozen::assert_bytes("cpu-model", &[request.encode().unwrap(), encode_frame(&reply, BYTES_MAX).unwrap()]);
 }
+
+#[test]
+fn the_question_about_a_host_is_frozen() {
+    let request = AnyRequest::Call("hosting".parse().unwrap(), Call::Hosting(vec![1]));
+    assert_eq!(request.since(), 7);
+    let reply = encode_frame(&Reply::Hosting(vec![2]), BYTES_MAX).unwrap();
+    frozen::assert_bytes("hosting", &[request.encode().unwrap(), reply]);
+}

@@ -125,6 +125,12 @@ pub trait VmDriver: Send + Sync {
         Err(NO_LOADED_MEMORY)
     }
 
+    /// The memory that a VM and its snapshots need on this host, or 0 if that is unknown.
+    #[doc(hidden)]
+    fn memory_needed(&self, _spec: &MachineSpec) -> u64 {
+        0
+    }
+
     /// Creates guest memory that contains only zeros, for [`PreparedVm::set_memory`].
     ///
     /// # Errors

@@ -203,6 +203,10 @@ impl VmDriver for QemuDriver {
         Ok(check_room(&self.settings, spec, memory_bytes, held_bytes)?)
     }
 
+    fn memory_needed(&self, spec: &MachineSpec) -> u64 {
+        Qemu::find(spec, &self.settings).map_or(0, |qemu| host::memory_needed(spec, qemu.copy_bytes(spec)))
+    }
+
     fn create_memory(&self, bytes: u64) -> Result<File, StartError> {
         create_ram(bytes).map_err(|source| StartError::MemoryFile { what: "guest memory", bytes, source })
     }

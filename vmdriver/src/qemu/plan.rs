@@ -56,11 +56,15 @@ impl Qemu {
 
     /// Checks that there is memory for the VM and its snapshots, and returns the available amount.
     pub(crate) fn check_memory(&self, spec: &MachineSpec) -> Result<u64, CheckError> {
-        let copy_bytes = match self.tracking {
+        host::check_memory(spec, self.copy_bytes(spec))
+    }
+
+    /// The memory that the snapshots of a VM need.
+    pub(crate) const fn copy_bytes(&self, spec: &MachineSpec) -> u64 {
+        match self.tracking {
             TrackingReport::Kernel => limits::staging_bytes_max(spec.vm.memory_bytes),
             TrackingReport::Comparison { .. } => spec.vm.memory_bytes,
-        };
-        host::check_memory(spec, copy_bytes)
+        }
     }
 
     /// Resolves [`Accel::Auto`]. Emulation is chosen only if KVM is known not to work.

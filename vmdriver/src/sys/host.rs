@@ -1,6 +1,7 @@
 //! Queries about the host: executables and free memory.
 
 use std::ffi::OsStr;
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::{fs, io};
@@ -13,7 +14,10 @@ pub(crate) fn is_program(path: &Path) -> bool {
 }
 
 /// Bytes of memory available to this process and its children.
-pub(crate) fn memory_available() -> Result<u64, CheckError> {
+///
+/// # Errors
+/// If `/proc/meminfo` cannot be read.
+pub fn memory_available() -> Result<u64, CheckError> {
     let text = fs::read_to_string("/proc/meminfo").map_err(|source| CheckError::HostMemory { source })?;
     let on_host = parse_available(&text).ok_or_else(|| {
         let source = io::Error::new(io::ErrorKind::InvalidData, "MemAvailable is missing");
@@ -37,6 +41,16 @@ pub(crate) fn is_replaced_executable(program: &OsStr) -> bool {
 fn is_deleted_version(target: &OsStr, path: &OsStr) -> bool {
     let former = target.as_encoded_bytes().strip_suffix(b" (deleted)");
     former.is_some_and(|former| former == path.as_encoded_bytes() || target == path)
+}
+
+/// The memory that a QEMU and its guest occupy, as far as it can be read. The guest's is QEMU's standard input.
+#[must_use]
+pub fn memory_of_vm(pid: u32) -> u64 {
+    let guest_bytes =
+        std::fs::metadata(format!("/proc/{pid}/fd/0")).map_or(0, |memory| memory.blocks() * 512);
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    let anonymous = status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.strip_suffix("kB"));
+    guest_bytes + anonymous.and_then(|kib| kib.trim().parse::<u64>().ok()).unwrap_or(0) * 1_024
 }
 
 #[cfg(test)]

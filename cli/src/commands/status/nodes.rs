@@ -24,7 +24,9 @@ pub(super) fn lines(Report { node, detail, .. }: &Report) -> Vec<String> {
     let members = counted(1 + node.peers.len() as u64, "node", "nodes");
     let mut lines = peer_table(&node.peers, *detail);
     lines.extend(removed(&node.removed));
-    lines.extend(node.path_warnings.iter().map(|warning| format!("warning: {warning}")));
+    lines.extend(
+        node.path_warnings.iter().chain(&node.host_warnings).map(|warning| format!("warning: {warning}")),
+    );
     lines.extend(node.peers.iter().flat_map(|peer| problems(&peer.view)));
     lines.extend(node.transfers.iter().map(ToString::to_string));
     section(format!("cluster {}, seen from {own}: {reachable} of {members} reachable", node.cluster), &lines)

@@ -1,13 +1,12 @@
 //! Guests and standbys that are unwell. Every node must say so, and none may make it worse.
 
-use std::fs::{self, File};
-use std::io::Write;
-use std::process::Command;
+use std::fs::{self};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use sustain_testkit::process::output;
 
+use super::household::{set_available, start_with_limited_standbys};
 use super::{Counter, SERVICE, SYNC, TIMEOUT};
 use crate::cluster::{Cluster, get_text};
 use crate::marks::{enable_http, http_of};
@@ -132,6 +131,9 @@ fn guest_with_a_sick_container_is_reported_on_every_node_and_left_alone() {
     }
     report("working", "failed");
     expect_verdict(&counter, "at-risk", "side has failed");
+    set_reply(&counter, "working\n[]\nnearly-full");
+    let warns = || counter.status(0)?["verdicts"].to_string().contains("disk is nearly full").then_some(());
+    counter.until("the warning of a full disk", warns);
     set_reply(&counter, "failing\nnull");
     expect_verdict(&counter, "down", "Docker does not run");
     report("working", "healthy");
@@ -144,27 +146,13 @@ fn guest_with_a_sick_container_is_reported_on_every_node_and_left_alone() {
 #[ignore = "needs root; make test-sync runs it"]
 fn guest_is_not_safe_while_its_standbys_lack_the_memory_to_take_over() {
     let mut cluster = Cluster::planned(3, &[]);
-    let meminfo = cluster.directory().join("meminfo");
-    let set_available = |mib: u64| {
-        let mut file = File::options().create(true).write(true).truncate(false).open(&meminfo).unwrap();
-        file.write_all(format!("MemTotal: 8000000 kB\nMemAvailable: {:9} kB\n", mib << 10).as_bytes())
-            .unwrap();
-    };
-    set_available(4_000);
-    cluster.spawn(0);
-    for node in 1..3 {
-        let mut command = Command::new("unshare");
-        command.args(["-m", "sh", "-c", r#"mount --bind "$0" /proc/meminfo && exec "$@""#]);
-        command.arg(&meminfo).arg(&cluster.programs[0]);
-        let log = File::create(cluster.config(node).with_file_name("log")).unwrap();
-        cluster.try_spawn_with(node as u8, command, log).unwrap();
-    }
+    start_with_limited_standbys(&mut cluster, 4_000);
     let mut counter = Counter::create(cluster, TIMEOUT, &SYNC);
     expect_verdict(&counter, "safe", "");
     let told = counter.read("/count");
-    set_available(20);
+    set_available(&counter, 20);
     expect_verdict(&counter, "at-risk", "memory");
-    set_available(4_000);
+    set_available(&counter, 4_000);
     expect_verdict(&counter, "safe", "");
     counter.kill_primary();
     assert_eq!(counter.read("/peek"), told);

@@ -8,6 +8,7 @@
 
 pub mod access;
 mod archive;
+pub(crate) mod capacity;
 mod catch_up;
 pub(crate) mod common_cpu;
 mod compat;
@@ -15,6 +16,7 @@ mod copy;
 mod current;
 mod dispatch;
 pub mod doctor;
+pub(crate) mod drain;
 pub(crate) mod fallback;
 mod forecast;
 mod gather;

@@ -7,11 +7,13 @@ use sustain_proto::wire::{Request, Response};
 use sustain_proto::{NodeId, ServiceName};
 use sustain_store::error_chain;
 
+use super::drain::is_drained;
 use super::membership::is_named;
 use super::state::AdminState;
 use super::types::{MoveCall, Moving};
 use crate::exit;
 use crate::failure::Failure;
+use crate::hosting::messages::Question;
 use crate::limits;
 use crate::service::ServiceHandle;
 
@@ -50,6 +52,12 @@ pub(super) async fn move_service(state: Arc<AdminState>, call: MoveCall) -> Resu
         let what = format!("{to} is unreachable: {service} stays on {from}");
         return Err(
             Failure::new(exit::UNREACHABLE, what).with_hint("`snapctl status` shows the reachable nodes")
+        );
+    }
+    if server != id && is_drained(&state, id, Question::Report).await == Ok(true) {
+        let what = format!("{to} is drained: {service} stays on {from}");
+        return Err(
+            Failure::new(exit::BUSY, what).with_hint("`snapctl undrain` lets a node run services again")
         );
     }
     let moving = Moving { service, from, to, id };

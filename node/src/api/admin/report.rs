@@ -62,6 +62,9 @@ pub struct NodeReport {
     /// The relays whose loss would split the cluster.
     #[serde(default)]
     pub path_warnings: Vec<String>,
+    /// The nodes that are drained, or whose disks are nearly full.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub host_warnings: Vec<String>,
     /// The services whose clients this node accepts without having their keys.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub public_entry: Vec<PublicEntryReport>,

@@ -13,6 +13,7 @@ use sustain_store::{NamedPin, ServiceKeys, VerifyReport};
 use super::access::{AccessCall, AccessReply, ExportCall};
 pub use super::common_cpu::CpuModel;
 use super::doctor::Finding;
+use super::drain::{DrainCall, Draining};
 use super::lifecycle::{ChooseCall, Chosen, Outcome, PowerCall, RollbackCall, TakeOverCall};
 pub use super::pins::Pinned;
 use super::report::NodeReport;
@@ -35,6 +36,7 @@ use crate::ops::operations::{GatherOutput, PushOutput};
 use crate::ops::upgrade::{UpgradeCall, UpgradeOutput};
 use crate::ops::upkeep::{GcCall, GcOutput, PinCall, RebaseCall, RebaseOutput, UnpinCall};
 use crate::ops::verify::VerifyCall;
+use crate::service::requests::Freed;
 pub use crate::service::requests::Seed;
 use crate::service::{DrillOutcome, Loss};
 
@@ -83,6 +85,8 @@ routes! {
     REBASE: Post<RebaseCall, RebaseOutput> = "/v1/rebase";
     /// Collects garbage.
     GC: Post<GcCall, GcOutput> = "/v1/gc";
+    /// Has a service's primary collect its garbage now.
+    COLLECT_SERVICE: Post<ServiceCall, Freed> = "/v1/services/gc";
     /// Pins a snapshot.
     PIN: Post<PinCall, Warned<Pinned>> = "/v1/pin";
     /// Removes a pin.
@@ -121,6 +125,12 @@ routes! {
     INVITE_ENTRY: Post<InviteEntryCall, Warned<Invited>> = "/v1/invite/public-entry";
     /// Removes a member permanently.
     REMOVE: Post<RemoveCall, Warned<Removed>> = "/v1/remove";
+    /// Makes a node move its services away, unless switching it off would stop one.
+    DRAIN: Post<DrainCall, Draining> = "/v1/drain";
+    /// Tells what keeps a drained node from being switched off, and changes nothing.
+    DRAIN_PROGRESS: Post<DrainCall, Draining> = "/v1/drain/progress";
+    /// Lets a drained node run services again.
+    UNDRAIN: Post<DrainCall, Draining> = "/v1/undrain";
 
     /// Lists the services, including deleted ones.
     SERVICES: Get<(), Vec<ServiceView>> = "/v1/services";

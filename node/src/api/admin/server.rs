@@ -14,7 +14,7 @@ use super::dispatch::Handlers;
 use super::socket::{SocketAddress, listen};
 use super::state::AdminState;
 use super::{
-    access, archive, copy, doctor, gather, lifecycle, losses, membership, move_service, pins, resolve,
+    access, archive, copy, doctor, drain, gather, lifecycle, losses, membership, move_service, pins, resolve,
     routes, secrets, services, snapshots, status, update, upgrade, upkeep,
 };
 
@@ -89,6 +89,10 @@ pub(super) fn handlers() -> Handlers {
     handlers.post(routes::INVITE_ENTRY, membership::invite_entry);
     handlers.post(routes::COMMON_CPU, super::common_cpu::find);
     handlers.post(routes::REMOVE, membership::remove);
+    handlers.post(routes::COLLECT_SERVICE, upkeep::collect_service);
+    handlers.post(routes::DRAIN, drain::drain);
+    handlers.post(routes::DRAIN_PROGRESS, drain::progress);
+    handlers.post(routes::UNDRAIN, drain::undrain);
     handlers.post(routes::MOVE, move_service::move_service);
     handlers.post(routes::COPY, copy::copy);
     handlers.post(routes::RESOLVE, resolve::resolve);

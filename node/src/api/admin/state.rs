@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use sustain_gossip::Cluster;
-use sustain_proto::ServiceName;
+use sustain_proto::{NodeId, ServiceName};
 use sustain_store::Store;
 use sustain_vmdriver::VmDriver;
 use tokio::sync::watch;
@@ -20,6 +20,7 @@ use crate::definitions::{Definitions, State};
 use crate::events::EventLog;
 use crate::exit;
 use crate::failure::Failure;
+use crate::hosting::Hosting;
 use crate::replica::scrub::ScrubWatch;
 use crate::service::ServiceHandle;
 use crate::table::ServiceTable;
@@ -33,6 +34,7 @@ pub(crate) struct AdminState {
     pub(crate) cluster: Cluster,
     pub(crate) definitions: Definitions,
     pub(crate) table: ServiceTable,
+    pub(crate) hosting: Arc<Hosting>,
     pub(crate) boot_files: BootFiles,
     /// The driver for VMs.
     pub(crate) driver: Arc<dyn VmDriver>,
@@ -52,6 +54,15 @@ impl AdminState {
     /// The configuration, with the keys that were reloaded since startup.
     pub(crate) fn current_config(&self) -> Arc<NodeSettings> {
         self.reloaded.borrow().clone()
+    }
+
+    /// The name of a member, which may be this node.
+    pub(super) fn name_of(&self, node: NodeId) -> String {
+        if node == self.cluster.node_id() {
+            return self.config.name.clone();
+        }
+        let found = self.cluster.peers().into_iter().find(|status| status.peer.id == node);
+        found.map_or_else(|| node.short(), |status| status.peer.name)
     }
 
     /// The services that this node takes part in now.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use sustain_gossip::{Cluster, PeerStatus};
 
+use super::capacity::host_warnings;
 use super::paths::peer_paths;
 use super::report::{NodeReport, PeerReport, PublicEntryReport, ServiceReport};
 use super::state::AdminState;
@@ -85,6 +86,7 @@ pub(crate) async fn node_report(state: &AdminState) -> (NodeReport, Vec<Sample>)
         transfers,
         store_format: Some(crate::ops::upgrade::number(state.store.format())),
         path_warnings: state.cluster.relay_warnings(),
+        host_warnings: host_warnings(state).iter().map(|(what, next)| format!("{what} {next}")).collect(),
         public_entry: state.table.public().iter().map(public_entry_report).collect(),
         archive: state.archiver.report(),
     };

@@ -1,16 +1,22 @@
 //! The routes for rebase and garbage collection.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use sustain_proto::ServiceName;
 use sustain_store::{NoProgress, RebasePolicy};
 
 use super::catch_up::before_collection;
+use super::lifecycle::{control, send};
 use super::snapshots::reject_configured_service;
 use super::state::AdminState;
+use super::types::ServiceCall;
 use super::work::{change_files, retry_while_busy};
 use crate::failure::Failure;
 use crate::ops::upkeep::{self, GcCall, GcOutput, Keep, Manner, RebaseCall, RebaseOutput};
+use crate::service::requests::{Freed, Progress, Request};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(super) async fn rebase(state: Arc<AdminState>, call: RebaseCall) -> Result<RebaseOutput, Failure> {
     let hint = "`rebase-after` in its configuration sets the number of snapshots between rebases";
@@ -28,8 +34,7 @@ pub(super) async fn rebase(state: Arc<AdminState>, call: RebaseCall) -> Result<R
 /// Collects pushed files. Configured services are collected by their primaries; for those, only a dry run is allowed.
 pub(super) async fn gc(state: Arc<AdminState>, call: GcCall) -> Result<GcOutput, Failure> {
     if let (Some(service), false) = (&call.service, call.dry_run) {
-        let hint = "`--dry-run` shows what its next rebase drops; the `keep-*` keys in its configuration control \
-             that";
+        let hint = "`snapctl gc SERVICE` without options applies the `keep-*` settings of the service now";
         reject_configured_service(&state, service, "collects it automatically", hint)?;
     }
     for service in services(&state, &call)? {
@@ -43,6 +48,19 @@ pub(super) async fn gc(state: Arc<AdminState>, call: GcCall) -> Result<GcOutput,
         services.map(|report| report.service.clone()).collect()
     };
     change_files(&state, changed, move || collect(&known, &call)).await
+}
+
+/// Has a service's primary collect it by the service's own rules, and waits for the result.
+pub(super) async fn collect_service(state: Arc<AdminState>, call: ServiceCall) -> Result<Freed, Failure> {
+    let handle = state.handle_of(&call.service)?;
+    let request = Request::Collect(rand::random());
+    loop {
+        let sent = send(control(&state, &handle), &request).await;
+        if let Progress::Collected(freed) = sent.map_err(|error| error.into_failure(&call.service))?? {
+            return Ok(freed);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
 }
 
 fn services(state: &AdminState, call: &GcCall) -> Result<Vec<ServiceName>, Failure> {

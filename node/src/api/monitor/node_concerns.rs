@@ -8,6 +8,7 @@ use sustain_store::BadPack;
 
 use super::concern::{Concern, Impact, listed};
 use crate::api::admin::AdminState;
+use crate::api::admin::capacity::host_warnings;
 use crate::definitions::State;
 
 /// Lists the concerns, given the state of replication, the damaged packs and the services that have a verdict.
@@ -38,6 +39,7 @@ pub(crate) fn node_concerns(
     for detail in state.cluster.duplicate_identities() {
         all.push(fault("Two machines use the same node key.", detail));
     }
+    all.extend(host_warnings(state).into_iter().map(|(what, next)| Concern::new(Impact::Remark, what, next)));
     let stale = state.archiver.stale();
     let what = match listed(&stale.keys().map(ServiceName::as_str).collect::<Vec<_>>()) {
         Some(names) => format!("The archive of {names} is stale or damaged."),

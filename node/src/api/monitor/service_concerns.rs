@@ -131,6 +131,10 @@ pub(super) fn risks(vitals: &Sample, primary: &str, conditions: PulseBits) -> Ve
         );
         all.push(risk(what, "Bring the missing nodes back, or add a node."));
     }
+    if vitals.losses_max == 0 {
+        let what = format!("The other nodes lack the memory to take over all services of {primary}.");
+        all.push(risk(what, "Move, shrink or stop a service, or add memory.").command("snapctl doctor"));
+    }
     let is_so = |symptom: Symptom| conditions.has(symptom) || vitals.local.has(symptom);
     // Only one primary of a synchronous service can commit its output.
     if is_so(Symptom::Rival) && !vitals.has_log() {
@@ -253,6 +257,11 @@ pub(super) fn notes(vitals: &Sample) -> Vec<Concern> {
         // The node's own concerns fail the check for each of them.
         let concern = Concern::new(Impact::Remark, format!("{names} {is} unreachable."), next);
         all.push(concern.command("snapctl remove NODE"));
+    }
+    if vitals.is_nearly_full {
+        let concern =
+            Concern::new(Impact::Remark, "The guest's disk is nearly full.", "Delete data, or enlarge it:");
+        all.push(concern.command(format!("snapctl service set {} --disk-size SIZE", vitals.service)));
     }
     let fault = |what: &str| Concern::see_status(Impact::Fault, what);
     if let Some(names) = listed(&standbys(vitals, Fitness::Unfit)) {

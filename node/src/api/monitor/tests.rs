@@ -38,6 +38,8 @@ fn healthy(members: u8, tolerance: u32) -> Vitals {
         tolerance,
         interval_ms: 1_000,
         is_created: true,
+        is_nearly_full: false,
+        losses_max: u32::MAX,
         stretch: None,
         needs_majority: false,
         minority_needs_operator: false,

@@ -287,7 +287,7 @@ fn survives(vitals: &Sample, conditions: PulseBits) -> u32 {
     let spare = ready.min(vitals.reachable.saturating_sub(needed));
     let spare = spare.min(vitals.quorum.map_or(Some(usize::MAX), Quorum::spare).unwrap_or(0));
     let own_copy = u32::from(!conditions.has(Flag::Incomplete));
-    level.saturating_add(own_copy).min(u32::try_from(spare).unwrap_or(u32::MAX))
+    level.saturating_add(own_copy).min(u32::try_from(spare).unwrap_or(u32::MAX)).min(vitals.losses_max)
 }
 
 fn protection(vitals: &Sample, primary: &Primary) -> Assessment {

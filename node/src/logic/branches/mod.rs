@@ -37,6 +37,7 @@ pub(crate) use switching::Refusal;
 pub(crate) use views::PeerAnswer;
 
 use super::{ElectionRule, Machine, MachineConfig};
+use crate::logic::Reluctance;
 
 /// The properties of a service that the machine needs in order to compare its branches.
 #[derive(Debug, Clone, Copy, Default)]
@@ -59,6 +60,7 @@ pub(crate) struct Conditions {
     pub(crate) is_disqualified: bool,
     /// A restore here would probably fail, so all other nodes are tried first.
     pub(crate) is_last_resort: bool,
+    pub(crate) reluctance: Reluctance,
     /// A handover or a merge is in progress, which a new term or a switch would interrupt.
     pub(crate) is_busy: bool,
 }

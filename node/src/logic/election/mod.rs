@@ -3,6 +3,7 @@
 pub(super) mod failures;
 pub(super) mod following;
 pub(super) mod quorum;
+pub(crate) mod reluctance;
 mod rule;
 pub(super) mod succession;
 pub(super) mod voting;

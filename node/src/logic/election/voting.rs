@@ -118,14 +118,27 @@ impl Machine {
                 }
                 self.claim(now_ms, Some(instead), &ballots, random);
             }
-            Some(_) => {
-                self.obstacle = None;
-                self.back_off(now_ms, "another node will take over");
-            }
-            None => {
-                self.obstacle = Some(Obstacle::NobodyStands);
-                self.back_off(now_ms, "no node can take over");
-            }
+            winner => self.lose(now_ms, lost, winner.is_some()),
+        }
+    }
+
+    /// Ends an election that this node has not won, and sets the time of the next.
+    fn lose(&mut self, now_ms: u64, lost: Option<Term>, has_winner: bool) {
+        let has_declined = self.eligible(now_ms) && self.declines();
+        self.count_declined(has_winner);
+        if has_winner {
+            self.obstacle = None;
+            self.back_off(now_ms, "another node will take over");
+        } else if has_declined {
+            let patient_until_ms = now_ms + self.config.timing.fresh_ms / 2;
+            self.enter(
+                State::Candidate { patient_until_ms },
+                lost,
+                "this node is drained or short of memory",
+            );
+        } else {
+            self.obstacle = Some(Obstacle::NobodyStands);
+            self.back_off(now_ms, "no node can take over");
         }
     }
 
@@ -178,7 +191,7 @@ impl Machine {
             let failed = self.failures.list().into_iter();
             candidates.push(Candidate {
                 stand: Stand { priority: self.priority(), node: self.config.node, held_seq: 0 },
-                eligible: self.eligible(now_ms),
+                eligible: self.stands(now_ms),
                 failed: failed.map(|snapshot| (snapshot, self.failures.count(snapshot))).collect(),
             });
         }

@@ -17,7 +17,7 @@ pub(crate) enum HotMemory {
 impl Machine {
     /// This node's priority, if it could win an election now.
     pub(crate) fn candidate_priority(&self, now_ms: u64) -> Option<u32> {
-        self.eligible(now_ms).then_some(self.priority())
+        self.eligible(now_ms).then_some(if self.declines() { 0 } else { self.priority() })
     }
 
     /// Whether this node would succeed the primary. That is unknown during a change of primary.

@@ -470,3 +470,29 @@ fn an_election_does_not_wait_for_a_removed_node() {
     machine.handle(4, Event::Members([id(1)].into()), &mut random);
     assert_eq!(machine.role(), Role::Restoring, "it boots the service");
 }
+
+#[test]
+fn a_reluctant_node_takes_over_only_if_no_better_one_can() {
+    use Reluctance::{Crowded, Drained, None, Occupied};
+    let cases = [
+        ([Drained, Crowded, Occupied, None], 4),
+        ([Crowded, Occupied, Drained, Crowded], 3),
+        ([Occupied, Crowded, Occupied, Occupied], 2),
+    ];
+    for (standbys, successor) in cases {
+        for seed in 0..20 {
+            let mut cluster = Cluster::new(seed);
+            cluster.run(8_000 + 7 * seed);
+            for (node, reluctance) in standbys.into_iter().enumerate() {
+                cluster.nodes[node + 1].reluctance = reluctance;
+            }
+            for node in 0..NODES {
+                cluster.machine_mut(node).note_established();
+            }
+            cluster.kill(0);
+            cluster.run(7_000);
+            assert_eq!(cluster.only_primary(), successor, "seed {seed}: {standbys:?}");
+            assert_eq!(cluster.restored.len(), 1, "seed {seed}: {standbys:?}");
+        }
+    }
+}

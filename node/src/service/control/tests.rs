@@ -170,6 +170,7 @@ fn lifecycle_requests_of_version_6_are_frozen() {
 #[test]
 fn the_request_for_a_snapshot_has_the_documented_form() {
     assert_eq!(serde_json::json!(Request::Save), "Save");
+    assert_eq!(serde_json::json!(Request::Collect(7)), serde_json::json!({ "Collect": 7 }));
     assert_eq!(serde_json::json!(Progress::Saving(None)), serde_json::json!({ "Saving": null }));
     assert_eq!(serde_json::json!(Progress::Saving(Some(HELD)))["Saving"]["seq"], HELD.seq);
 }

@@ -85,7 +85,7 @@ impl Driver {
             Command::ForVm(command) => _ = self.vm.send(command),
 
             Command::Probed { term, outcome } => self.on_probe(term, outcome),
-            Command::Containers { term, docker } => self.containers.answered(&mut self.cx, term, docker),
+            Command::Containers { term, report } => self.containers.answered(&mut self.cx, term, &report),
             Command::Drill { answer, .. } if !self.is_powered() => {
                 let state = self.known_power.map_or("", PowerState::as_str);
                 let _ = answer.send(Err(format!("the service is {state}")));

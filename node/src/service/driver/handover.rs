@@ -119,7 +119,7 @@ impl Driver {
     }
 
     /// This primary's term if it can hand the service over now, or else the reason.
-    fn movable_term(&self) -> Result<Term, String> {
+    pub(super) fn movable_term(&self) -> Result<Term, String> {
         let refusal = match self.machine.primary_term() {
             None => "this node is not its primary",
             Some(_) if self.handover.is_active() || self.machine.is_switching() => {

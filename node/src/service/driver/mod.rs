@@ -9,6 +9,7 @@
 //! | `step.rs` | runs one step of the state machine, and carries out its effects |
 //! | `handover.rs` | moves the service to another node |
 //! | `sick_host.rs` | gives up the service when this node's disk, processors or LAN link fail it |
+//! | `tenancy.rs` | reports what the service needs of this node, and leaves it when it is drained |
 //! | `dead_guest.rs` | reacts to failed probes and to panics, by a failover or a reboot |
 //! | `resignation.rs` | ends a term after its VM has failed |
 //! | `operations/` | stops, starts, updates and rolls back the service |
@@ -36,6 +37,7 @@ mod status;
 mod step;
 mod takeover;
 mod task;
+mod tenancy;
 mod vitals;
 
 use std::io;
@@ -63,6 +65,7 @@ use self::routing::Routing;
 use self::takeover::Takeover;
 pub(crate) use self::task::{ServiceTask, start};
 use self::task::{Update, branch_settings};
+use self::tenancy::Evacuation;
 use super::command::Command;
 use super::handle::{Endpoints, ServiceHandle};
 use super::jobs::Context;
@@ -90,6 +93,7 @@ use crate::config::DurabilityMode;
 use crate::config::ServiceType;
 use crate::config::comparison::Definition;
 use crate::events::EventLog;
+use crate::hosting::Hosting;
 use crate::logic::operation::Operation;
 use crate::logic::revival::Revival;
 use crate::logic::synchronous::HotMemory;
@@ -115,6 +119,7 @@ pub(crate) struct ServiceParts {
     pub(crate) policy: ServicePolicy,
     pub(crate) kind: ServiceType,
     pub(crate) disk: ReserveDisk,
+    pub(crate) hosting: Arc<Hosting>,
     pub(crate) logs: LogReplicas,
     pub(crate) definition: Definition,
     /// The other nodes that may take over, which store complete replicas.
@@ -159,6 +164,7 @@ struct Driver {
     cx: Context,
     policy: ServicePolicy,
     handle: ServiceHandle,
+    hosting: Arc<Hosting>,
     machine: Machine,
     random: StdRng,
     vm: VmThread,
@@ -167,6 +173,7 @@ struct Driver {
     known_power: Option<PowerState>,
 
     control: Control,
+    evacuation: Evacuation,
     handover: Handover,
     listing: Lister,
     merging: Merging,
@@ -260,7 +267,9 @@ impl Driver {
             pins: SharedPins::load(&settings.run),
             policy: parts.policy,
             handle: endpoints.handle,
+            hosting: parts.hosting,
             control: Control::default(),
+            evacuation: Evacuation::default(),
             handover: Handover::default(),
             listing: Lister::Idle,
             local: LocalVm::new(settings),
@@ -308,6 +317,7 @@ impl Driver {
                 Some(report) = queues.reports.recv() => self.on_report(report),
             }
         }
+        self.hosting.remove(&self.cx.service);
         self.run_log.flush(&self.cx, &self.machine);
         self.takeover.fetcher.abort_takeover();
         self.log.follow(None);
@@ -333,6 +343,8 @@ impl Driver {
         self.leave_sick_disk();
         self.leave_overloaded_host();
         self.leave_lost_lan();
+        self.report_tenancy();
+        self.leave_drained_host();
         self.update_hot_standby();
         let has_service = |peer: &NodeId| self.machine.last_view(peer).is_some();
         self.handle.set_proxies(self.cx.peers.iter().copied().filter(has_service).collect());

@@ -19,8 +19,12 @@ use crate::service::vm::VmCommand;
 
 impl Driver {
     pub(super) fn input(&mut self, input: Input) {
+        let hosting = self.hosting.clone();
+        let elections = (self.machine.role() == Role::Electing).then(|| hosting.lock_elections());
         let now_ms = self.begin_step();
         self.machine.input(now_ms, input, &mut self.random);
+        hosting.set_role(&self.cx.service, self.machine.role());
+        drop(elections);
         self.end_step();
     }
 
@@ -67,6 +71,7 @@ impl Driver {
             is_disqualified: self.host.disqualification().is_some()
                 || self.cx.cluster.is_refused_as_duplicate(),
             is_last_resort: self.host.doubt().is_some(),
+            reluctance: self.hosting.reluctance(&self.cx.service),
             is_busy: self.handover.is_active()
                 || self.resignation.is_some()
                 || self.merging.merger.is_running()

@@ -14,7 +14,7 @@ use crate::service::command::Command;
 use crate::service::output::Target;
 use crate::service::proxy::direct::connect_with_priority;
 use crate::service::types::Symptom;
-use crate::service::types::application::Docker;
+use crate::service::types::application::{Docker, is_nearly_full};
 
 /// Fits the 128 containers that the appliance reports.
 const REPORT_BYTES_MAX: u64 = 16 << 10;
@@ -28,6 +28,8 @@ pub(crate) struct ContainerWatch {
     /// The term of the VM that `docker` describes.
     term: Option<Term>,
     docker: Docker,
+    /// Whether the guest's data disk is nearly full.
+    pub(crate) is_nearly_full: bool,
     /// The time of the next request. It is `u64::MAX` while one is in progress.
     due_ms: u64,
 }
@@ -51,17 +53,19 @@ impl ContainerWatch {
         self.due_ms = u64::MAX;
         let request = ask(target, cx.cluster.clone(), cx.service.clone());
         cx.spawn(async move {
-            let docker = timeout(TIMEOUT, request).await.ok().flatten().unwrap_or(Docker::Unreachable);
-            Some(Command::Containers { term, docker })
+            let report = timeout(TIMEOUT, request).await.ok().flatten().unwrap_or_default();
+            Some(Command::Containers { term, report })
         });
     }
 
     /// Records the result of a request to the VM of `term`.
-    pub(crate) fn answered(&mut self, cx: &mut Context, term: Term, docker: Docker) {
+    pub(crate) fn answered(&mut self, cx: &mut Context, term: Term, report: &str) {
         if self.term != Some(term) {
             return;
         }
         self.due_ms = cx.now_ms() + INTERVAL_MS;
+        self.is_nearly_full = is_nearly_full(report);
+        let docker = Docker::parse(report);
         let failing: Vec<String> =
             docker.failing().map(|it| format!("the container {}", it.describe())).collect();
         if docker == Docker::Unaddressed {
@@ -78,7 +82,7 @@ impl ContainerWatch {
     }
 }
 
-async fn ask(target: Target, cluster: Cluster, service: ServiceName) -> Option<Docker> {
+async fn ask(target: Target, cluster: Cluster, service: ServiceName) -> Option<String> {
     match target {
         Target::Local(_, ports) => read(connect_with_priority(ports.address(STATUS_PORT)?).await.ok()?).await,
         Target::Remote(upstream) => {
@@ -88,15 +92,19 @@ async fn ask(target: Target, cluster: Cluster, service: ServiceName) -> Option<D
     }
 }
 
-async fn read(stream: impl AsyncRead + Unpin) -> Option<Docker> {
+async fn read(stream: impl AsyncRead + Unpin) -> Option<String> {
     let mut report = String::new();
     stream.take(REPORT_BYTES_MAX).read_to_string(&mut report).await.ok()?;
-    Some(Docker::parse(&report))
+    Some(report)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    async fn read(stream: impl AsyncRead + Unpin) -> Option<Docker> {
+        super::read(stream).await.map(|report| Docker::parse(&report))
+    }
 
     #[tokio::test]
     async fn containers_without_an_address_do_not_count_as_serving() {

@@ -99,6 +99,11 @@ impl Docker {
     }
 }
 
+/// Whether a report says that the guest's data disk is nearly full.
+pub(crate) fn is_nearly_full(report: &str) -> bool {
+    report.lines().skip(2).any(|line| line == "nearly-full")
+}
+
 impl From<&Docker> for Application {
     fn from(docker: &Docker) -> Self {
         Self { containers: docker.containers().map(<[Container]>::to_vec) }

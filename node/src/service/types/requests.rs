@@ -21,6 +21,8 @@ pub(crate) enum Request {
     RunWithSeed(Order, Seed),
     /// Asks the primary for an early snapshot, however long the interval.
     Save,
+    /// Begins the garbage collection with this random ID on the primary, or asks for its progress if it has begun.
+    Collect(u64),
 }
 
 /// The contents of a cloud-init seed.
@@ -88,6 +90,18 @@ pub(crate) enum Progress {
     Done(Outcome),
     /// This snapshot will be the first that includes all work so far. There is none while the VM does not run.
     Saving(Option<Held>),
+    Collected(Freed),
+}
+
+/// The result of a garbage collection on a service's primary.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Freed {
+    /// The number of snapshots that were dropped.
+    pub snapshots_dropped: u64,
+    /// The size of the files that are removed, some of them only after their readers and the peers have finished.
+    pub bytes_freed: u64,
+    /// The size of the packs written.
+    pub bytes_rewritten: u64,
 }
 
 pub(crate) type Response = Result<Progress, Failure>;

@@ -109,12 +109,16 @@ pub(crate) struct Vitals {
     pub(crate) unapplied: Vec<String>,
     /// None unless the service is a Compose application.
     pub(crate) docker: Option<Docker>,
+    /// Whether that application's disk is nearly full.
+    pub(crate) is_nearly_full: bool,
     pub(crate) replication: Replication,
     pub(crate) site: Option<SiteStatus>,
     /// The guest's pause for the newest snapshot.
     pub(crate) pause_us: Option<u32>,
     /// The standbys, sorted by name.
     pub(crate) standbys: Vec<(NodeId, String, Fitness)>,
+    /// How many nodes can be lost at once before the others lack the memory for all services.
+    pub(crate) losses_max: u32,
     pub(crate) conflicts: Vec<Conflict>,
     pub(crate) takeover: Option<Takeover>,
     /// The known runs, each with the name of its node and its last known snapshot.

@@ -18,7 +18,7 @@ use crate::logic::operation::Step;
 use crate::logic::pacing::Stretch;
 use crate::logic::{Input, SnapshotToken};
 use crate::service::output::Ports;
-use crate::service::types::requests::Seed;
+use crate::service::types::requests::{Freed, Seed};
 use crate::service::types::{Symptom, VmSettings};
 
 /// A command to the VM thread.
@@ -95,6 +95,10 @@ pub(crate) enum VmCommand {
     Refresh,
     /// Take a snapshot as soon as the pacer allows.
     Hasten,
+    /// Free the space that no retained snapshot needs.
+    Collect {
+        answer: oneshot::Sender<Result<Freed, String>>,
+    },
     /// A checkpoint may be due, or a snapshot complete.
     Wake,
     Stop,

@@ -305,6 +305,11 @@ impl Worker {
                     running.hasten(Duration::ZERO);
                 }
             }
+            VmCommand::Collect { answer } => {
+                if let Slot::Running(running) = &mut self.vm {
+                    running.collect(answer);
+                }
+            }
             VmCommand::Wake => self.is_woken.store(false, Ordering::SeqCst),
             VmCommand::Stop => {
                 self.stop();
@@ -623,6 +628,7 @@ impl Worker {
             reports.push(VmReport::Kernel(kernel));
         }
         running.finish_rebase(&mut reports);
+        running.collect_if_due(&mut reports);
         if running.is_snapshot_due(&mut reports) {
             running.begin_snapshot(&mut reports);
         }

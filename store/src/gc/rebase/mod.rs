@@ -92,6 +92,17 @@ pub(crate) fn prepare_rebase_with(
     options: RebaseOptions,
     progress: &dyn Progress,
 ) -> Result<PreparedRebase, RebaseError> {
+    prepare_for(Purpose::Rebase, catalog, service, options, progress)
+}
+
+/// Prepares a rebase that promotes the snapshot in the options, with the effort that its purpose deserves.
+pub(crate) fn prepare_for(
+    purpose: Purpose,
+    catalog: &Arc<Catalog>,
+    service: &ServiceName,
+    options: RebaseOptions,
+    progress: &dyn Progress,
+) -> Result<PreparedRebase, RebaseError> {
     if options.promote.is_none() {
         refuse_if_lost(catalog, &catalog.state(), service, &format!("{service}@latest"))?;
     }
@@ -108,7 +119,7 @@ pub(crate) fn prepare_rebase_with(
         let goal = if is_new { Goal::NewGeneration } else { Goal::ItsGeneration };
         Ok((promoted, goal))
     };
-    prepare(catalog, service, (Purpose::Rebase, options), choose_new, progress)
+    prepare(catalog, service, (purpose, options), choose_new, progress)
 }
 
 /// Implements [`Store::upgrade_service`](crate::Store::upgrade_service).

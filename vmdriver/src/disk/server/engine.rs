@@ -223,6 +223,11 @@ impl Engine {
             let folded = copy_down(&layer, &lower, || self.stop.load(Ordering::Relaxed))
                 .and_then(|()| if self.syncs { lower.sync() } else { Ok(()) })
                 .and_then(|()| self.volume.change(|stack| stack.remove_folded(layer.id())));
+            if let (Ok(()), Base::Lazy(lazy)) = (&folded, self.volume.base()) {
+                if let Err(error) = lazy.release_zeroed(&layer) {
+                    tracing::warn!(%error, "cannot free the cached chunks that the guest has discarded");
+                }
+            }
             let mut work = self.work.lock();
             work.trouble = folded.as_ref().err().map(|error| format!("folding a layer: {error}"));
             if let Err(error) = folded {

@@ -122,12 +122,16 @@ pub(crate) fn check_file(
     checked.map_err(|source| CheckError::GuestFile { what, path: path.to_owned(), source })
 }
 
+/// The memory for a VM, its QEMU, and `copy_bytes` for snapshots.
+pub(crate) const fn memory_needed(spec: &MachineSpec, copy_bytes: u64) -> u64 {
+    spec.vm.memory_bytes.saturating_add(limits::QEMU_OVERHEAD_BYTES).saturating_add(copy_bytes)
+}
+
 /// Checks that the host has enough memory for the VM plus `copy_bytes` for snapshots, and returns the available
 /// amount. Guest memory is allocated on demand, so a later shortage would kill the guest.
 pub(crate) fn check_memory(spec: &MachineSpec, copy_bytes: u64) -> Result<u64, CheckError> {
     let available_bytes = memory_available()?;
-    let needed_bytes =
-        spec.vm.memory_bytes.saturating_add(limits::QEMU_OVERHEAD_BYTES).saturating_add(copy_bytes);
+    let needed_bytes = memory_needed(spec, copy_bytes);
     if available_bytes < needed_bytes {
         return Err(CheckError::Memory { service: spec.vm.service.clone(), needed_bytes, available_bytes });
     }

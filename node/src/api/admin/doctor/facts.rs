@@ -22,8 +22,10 @@ pub(super) struct Facts {
     /// The path of the UEFI firmware.
     pub(super) ovmf: Result<PathBuf, String>,
     pub(super) memory_available_bytes: Option<u64>,
-    /// The memory of the VMs that this node may have to take over.
+    /// The memory of the VMs that this node may have to take over, as long as no daemon plans how they spread.
     pub(super) standby_memory_bytes: u64,
+    /// The losses after which that plan finds no room for a service.
+    pub(super) memory_shortage: Option<String>,
     pub(super) volumes: Vec<Volume>,
     pub(super) ports: Vec<Port>,
     /// None without a configuration.

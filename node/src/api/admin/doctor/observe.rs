@@ -73,8 +73,9 @@ pub(super) fn host(config: Option<&Config>, services: Vec<Known>, is_running: bo
         || services.iter().filter(|known| known.has_key).filter(|known| known.settings.command.is_none());
     let is_storage_only = config.is_some_and(|config| config.secret_file.is_none())
         && !services.iter().any(|known| known.has_key);
-    let standby_memory =
-        vms().filter(|known| !known.runs_here).filter_map(|known| known.settings.vm.as_ref());
+    let standby_memory = vms()
+        .filter(|known| !known.runs_here)
+        .map(|known| QemuDriver::new().memory_needed(&machine_of(&known.settings)));
     let (qemu, memory_available_bytes) = qemu();
     let mut volumes = match config {
         Some(config) => vec![volume(&config.store), volume(&config.run)],
@@ -90,7 +91,8 @@ pub(super) fn host(config: Option<&Config>, services: Vec<Known>, is_running: bo
         qemu_img: first_line("qemu-img", &["--version"]),
         ovmf: find_ovmf().map(|ovmf| ovmf.code).map_err(|error| error_chain(&error)),
         memory_available_bytes: memory_available_bytes.or_else(memory_of_host),
-        standby_memory_bytes: standby_memory.fold(0, |sum, vm| sum.saturating_add(vm.memory.get())),
+        standby_memory_bytes: standby_memory.fold(0, u64::saturating_add),
+        memory_shortage: None,
         volumes: volumes.into_iter().map(|(_, volume)| volume).collect(),
         ports: config.map(|config| ports::observe(config, &settings, is_running)).unwrap_or_default(),
         keys: config.map(|config| keys(config, is_storage_only)),

@@ -11,6 +11,7 @@ use tokio::task::JoinSet;
 
 use super::facts::{Facts, Peer, PeerState};
 use super::observe::{self, Known};
+use crate::api::admin::capacity::shortage;
 use crate::api::admin::catch_up::wait_for_peers;
 use crate::api::admin::paths::peer_paths;
 use crate::api::admin::state::AdminState;
@@ -54,6 +55,8 @@ pub(super) async fn facts(state: Arc<AdminState>) -> Result<Facts, Failure> {
             known.has_key = state.store.keys(&known.settings.name).can_seal();
         }
         let mut facts = observe::host(Some(&config), services, true);
+        facts.standby_memory_bytes = 0;
+        facts.memory_shortage = shortage(&state, &state.hosting.layout(&state.cluster).indispensable());
         if let Some(volume) = facts.volumes.first_mut() {
             (volume.store_bytes, volume.trouble) = (state.store.packs_bytes(), trouble);
         }

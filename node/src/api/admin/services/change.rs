@@ -9,6 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use super::preflight;
 use super::types::{Changed, DeleteCall, Editable, SetCall};
+use crate::api::admin::capacity;
 use crate::api::admin::current::{Place, wait_for_current};
 use crate::api::admin::fallback::Fallback;
 use crate::api::admin::forecast::Forecast;
@@ -47,7 +48,9 @@ pub(super) async fn forecast(state: Arc<AdminState>, spec: ServiceSpec) -> Resul
 }
 
 async fn dangers(state: &AdminState, spec: &ServiceSpec) -> Vec<String> {
-    Vec::from_iter(Forecast::warning_for(state, &spec.resolve()).await)
+    let mut all = Vec::from_iter(Forecast::warning_for(state, &spec.resolve()).await);
+    all.extend(capacity::warning_for(state, &preflight::local(state, spec)).await);
+    all
 }
 
 /// Waits for a limited time until this node runs the service with this definition or a later one.

@@ -63,6 +63,7 @@ impl Cluster {
         Conditions {
             has_waiting_client,
             is_disqualified: self.nodes[node].knows_full,
+            reluctance: self.nodes[node].reluctance,
             ..Conditions::default()
         }
     }

@@ -53,6 +53,7 @@ pub(crate) struct Node {
     pub(crate) is_full: bool,
     /// It has detected that through a failed takeover.
     pub(crate) knows_full: bool,
+    pub(crate) reluctance: crate::logic::Reluctance,
     /// It speaks wire version 4.
     pub(crate) is_outdated: bool,
 }

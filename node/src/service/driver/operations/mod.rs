@@ -1,5 +1,6 @@
 //! Carries out operators' commands on the primary: admits them, feeds [`Operation`], and keeps their results.
 
+mod collection;
 mod results;
 
 use std::collections::VecDeque;
@@ -9,6 +10,7 @@ use sustain_proto::{Held, PinName, Term};
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 
+use self::collection::Collections;
 use super::Driver;
 use crate::exit;
 use crate::failure::Failure;
@@ -36,6 +38,7 @@ pub(super) struct Operations {
     /// When another node was last known to be the primary.
     pub(super) primary_heard_ms: u64,
     trial: Trial,
+    collections: Collections,
 }
 
 /// Whether the VM may have the state of an update that is not committed. No client may reach that state, also after the
@@ -153,6 +156,7 @@ impl Driver {
             // The caller may have gone.
             Request::Run(order) => _ = answer.send(self.run_order(order, None)),
             Request::RunWithSeed(order, seed) => _ = answer.send(self.run_order(order, Some(seed))),
+            Request::Collect(id) => _ = answer.send(self.operations.collections.poll(id, &self.vm)),
             Request::Save => {
                 let next = self.mark().ok();
                 if next.is_some() {

@@ -184,6 +184,11 @@ impl Host {
         self.difference.clone().or(driver).or(replica).or(disk)
     }
 
+    /// The memory that the VM needs on this host, or 0 if the driver does not know.
+    pub(crate) fn needed_bytes(&self) -> u64 {
+        self.findings.borrow().needed_bytes
+    }
+
     /// Why this node cannot connect the guest to its LAN.
     pub(crate) fn lan_error(&self) -> Option<String> {
         self.findings.borrow().lan_error.clone()

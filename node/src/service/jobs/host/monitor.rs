@@ -49,6 +49,7 @@ pub(super) struct Findings {
     pub(super) replica_error: Option<String>,
     pub(super) driver_error: Option<String>,
     pub(super) lan_error: Option<String>,
+    pub(super) needed_bytes: u64,
     pub(super) accel: Option<Accel>,
 }
 
@@ -111,6 +112,7 @@ pub(super) fn check_machine(
 #[derive(Default, PartialEq, Eq)]
 struct Glance {
     lacks_memory: bool,
+    needed_bytes: u64,
     lan_error: Option<String>,
 }
 
@@ -125,6 +127,7 @@ impl Glance {
             let link = network.lan_interface().map_or(Ok(()), check_lan_interface);
             Self {
                 lacks_memory: room.is_err_and(|error| error.kind() == ErrorKind::NoMemory),
+                needed_bytes: driver.memory_needed(&spec),
                 lan_error: link.err().map(|error| error_chain(&error)),
             }
         };
@@ -169,7 +172,10 @@ pub(super) async fn monitor_host(
             if is_unreported || glance != last_glance {
                 driver_due = Instant::now();
             }
-            findings.send_modify(|found| found.lan_error = glance.lan_error.clone());
+            findings.send_modify(|found| {
+                found.lan_error = glance.lan_error.clone();
+                found.needed_bytes = glance.needed_bytes;
+            });
             last_glance = glance;
             glance_due = Instant::now() + GLANCE_INTERVAL;
         }

@@ -168,6 +168,11 @@ impl LogLeader {
         self.health.spare()
     }
 
+    /// Whether a node is a voter that does not follow the log, or did not a moment ago.
+    pub(crate) fn is_unwell(&self, node: &NodeId) -> bool {
+        self.health.has_obstacle(node)
+    }
+
     /// Why the guest on this node is slowed down, if it is.
     pub(crate) fn throttle(&self) -> Option<ThrottleCause> {
         self.shared.meter.lock().throttle

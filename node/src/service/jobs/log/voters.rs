@@ -42,6 +42,10 @@ impl VoterHealth {
         }
     }
 
+    pub(super) fn has_obstacle(&self, node: &NodeId) -> bool {
+        self.obstacles.contains_key(node)
+    }
+
     /// How many voters can be lost while a healthy majority remains.
     pub(super) fn spare(&self) -> usize {
         (self.voters - self.obstacles.len()).saturating_sub(self.voters / 2 + 1)

@@ -14,6 +14,7 @@ use std::thread::JoinHandle;
 use std::{io, thread};
 
 use sustain_proto::{KeyId, ServiceName};
+use sustain_store::internal::prepare_thorough_rebase;
 use sustain_store::{PreparedRebase, RebaseError, RebaseOptions, Store};
 use tokio_util::sync::CancellationToken;
 
@@ -22,8 +23,20 @@ pub(super) use self::staging::{ClusterStager, Stager};
 use super::cancel::Cancel;
 use crate::limits;
 
+/// Why a rebase begins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Occasion {
+    /// The generation has reached a threshold.
+    Growth,
+    /// There has been no rebase for long. This one is abandoned unless it frees far more than it sends.
+    Age,
+    /// An operator wants space back, whatever that costs.
+    Collection,
+}
+
 /// A rebase that is being prepared. Dropping it cancels it.
 pub(super) struct BackgroundRebase {
+    pub(super) occasion: Occasion,
     cancelled: Arc<AtomicBool>,
     hurry: CancellationToken,
     /// The key for new bases when the rebase began.
@@ -62,6 +75,7 @@ impl BackgroundRebase {
         store: Store,
         service: ServiceName,
         options: RebaseOptions,
+        occasion: Occasion,
         staging: Option<Staging>,
     ) -> io::Result<Self> {
         let (cancelled, hurry) = (Arc::new(AtomicBool::new(false)), CancellationToken::new());
@@ -69,7 +83,16 @@ impl BackgroundRebase {
         let ahead = staging.clone().map(|staging| (staging, hurry.clone()));
         let key = sealing_key(&store, &service);
         let prepare = move || {
-            let mut prepared = store.prepare_rebase_with(&service, options, &cancel)?;
+            let mut prepared = match occasion {
+                Occasion::Growth | Occasion::Age => store.prepare_rebase_with(&service, options, &cancel)?,
+                Occasion::Collection => prepare_thorough_rebase(&store, &service, options, &cancel)?,
+            };
+            if occasion == Occasion::Age {
+                let effect = prepared.preview()?;
+                if effect.bytes_freed < 2 * effect.bytes_rewritten + limits::AGED_FREED_BYTES_MIN {
+                    return Err(RebaseError::Cancelled);
+                }
+            }
             if let Some((staging, hurry)) = ahead {
                 stage(&mut prepared, &staging, &hurry, &cancel)?;
             }
@@ -82,7 +105,7 @@ impl BackgroundRebase {
             Ok(prepared)
         };
         let thread = thread::Builder::new().name("rebase".to_owned()).spawn(prepare)?;
-        Ok(Self { cancelled, hurry, key, staging, thread: Some(thread) })
+        Ok(Self { occasion, cancelled, hurry, key, staging, thread: Some(thread) })
     }
 
     /// Whether the service's key has changed since the rebase began, so that another rebase must follow it.

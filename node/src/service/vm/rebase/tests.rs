@@ -515,3 +515,27 @@ fn a_damaged_parent_is_awaited_for_a_time_that_follows_its_size() {
     let last = fixture.save(&mut running).unwrap();
     assert_eq!(fixture.store.manifest(last).unwrap().0.base(), None);
 }
+
+#[test]
+fn an_aged_generation_is_rebased_only_if_that_frees_space() {
+    let fixture = Fixture::new();
+    let mut running = fixture.running(64 << 20, 200);
+    fixture.save(&mut running).unwrap();
+    let large = fixture.save(&mut running).unwrap();
+    running.collect_if_due(&mut Vec::new());
+    assert!(!running.is_rebasing());
+    running.age_generation();
+    running.collect_if_due(&mut Vec::new());
+    assert!(running.is_rebasing());
+    while running.is_rebasing() {
+        assert_eq!(fixture.poll(&mut running), None);
+    }
+
+    let mut running = fixture.in_term(2, Some((large, 2)), 1 << 20, 200);
+    fixture.save(&mut running).unwrap();
+    assert!(!running.is_rebasing() && fixture.store.packs_bytes() > 20 << 20);
+    running.age_generation();
+    running.collect_if_due(&mut Vec::new());
+    fixture.wait(&mut running);
+    assert!(fixture.store.packs_bytes() < 2 << 20);
+}

@@ -1,5 +1,6 @@
 //! A running VM and its chain of snapshots.
 
+mod collecting;
 mod coverage;
 mod leaving;
 mod logging;
@@ -20,6 +21,7 @@ use sustain_vmdriver::{
     GuestAgent, GuestError, Power, SnapshotError, SnapshotScope, SnapshotTimings, Vm, VmState, WakeReport,
 };
 
+use self::collecting::Collecting;
 use self::coverage::{Coverage, WriteBack};
 use self::leaving::Leaving;
 use self::logging::Logging;
@@ -31,7 +33,7 @@ use super::generation::{Generation, deltas_of};
 use super::ingest::Ingest;
 use super::lazy::Backing;
 use super::messages::{SnapshotReport, Start, VmReport};
-use super::rebase::{BackgroundRebase, Stager, Staging};
+use super::rebase::{BackgroundRebase, Occasion, Stager, Staging};
 use super::recorder::{Failure, begin_push};
 use super::revert::Revert;
 use crate::clock::{self, Monotonic, millis};
@@ -150,6 +152,7 @@ pub(super) struct Running {
     /// The snapshot from which a restored VM reads on demand.
     backing: Option<Backing>,
     rebase: Option<BackgroundRebase>,
+    collecting: Collecting,
     logging: Logging,
     throttle: Throttle,
     cpu: DemandMeter,
@@ -208,6 +211,7 @@ impl Running {
             damaged_ms: None,
             backing,
             rebase: None,
+            collecting: Collecting::new(),
             logging: Logging::new(),
             throttle: Throttle::default(),
             cpu: DemandMeter::default(),
@@ -717,8 +721,7 @@ impl Running {
     /// the base, because older snapshots that peers hold must not be dropped for one that only this node has. While
     /// nothing becomes durable, the rebase waits. It is prepared on another thread while snapshots continue.
     fn rebase_if_due(&mut self, reports: &mut Vec<VmReport>) {
-        let may_stage = self.generation.can_wait() || self.awaits_staging();
-        if !may_stage {
+        if !self.may_stage() {
             self.rebase.iter().for_each(BackgroundRebase::hurry);
         }
         if let Some(rebase) = &self.rebase {
@@ -742,13 +745,28 @@ impl Running {
                         except the newest durable one";
             reports.push(VmReport::Warning(what.to_owned()));
         }
-        let (store, service) = (self.settings.store.clone(), self.settings.service.clone());
-        let is_staged = may_stage && store.format().allows_staging();
+        self.start_rebase(promoted.or(self.parent), Occasion::Growth, reports);
+    }
+
+    /// Whether the generation has room to wait until the peers have fetched a new base.
+    fn may_stage(&self) -> bool {
+        self.generation.can_wait() || self.awaits_staging()
+    }
+
+    fn start_rebase(
+        &mut self,
+        promoted: Option<SnapshotId>,
+        occasion: Occasion,
+        reports: &mut Vec<VmReport>,
+    ) {
+        let store = self.settings.store.clone();
+        let service = self.settings.service.clone();
+        let is_staged = self.may_stage() && store.format().allows_staging();
         let staging = is_staged.then(|| Staging { stager: self.settings.stager.clone(), term: self.term });
-        match BackgroundRebase::start(store, service, self.rebase_options(promoted.or(self.parent)), staging)
-        {
+        match BackgroundRebase::start(store, service, self.rebase_options(promoted), occasion, staging) {
             Ok(rebase) => {
                 self.generation.rebase_begun();
+                self.collecting.rebase_begun(self.clock.now_ms());
                 self.rebase = Some(rebase);
             }
             Err(error) => self.rebase_failed(&error, reports),
@@ -781,7 +799,15 @@ impl Running {
         };
         match committed {
             Err(RebaseError::Cancelled) => {}
+            // Nothing has required this rebase, and a store that is busy or full gets another one later.
+            Err(error) if rebase.occasion == Occasion::Age => {
+                let error = error_chain(&error);
+                tracing::warn!(service = %self.settings.service, error, "cannot free unused space");
+            }
             Ok(report) => {
+                if rebase.occasion == Occasion::Collection {
+                    self.collecting.conclude(self.clock.now_ms(), Ok(&report));
+                }
                 let renamed = |old: SnapshotId| {
                     report.kept.iter().find(|(before, _)| *before == old).map(|pair| pair.1)
                 };
@@ -805,6 +831,7 @@ impl Running {
     fn rebase_failed(&mut self, error: &dyn Error, reports: &mut Vec<VmReport>) {
         self.generation.rebase_failed();
         let what = format!("cannot rebase: {}", error_chain(error));
+        self.collecting.conclude(self.clock.now_ms(), Err(what.clone()));
         reports.push(VmReport::Problem(Symptom::Rebase, what));
     }
 

@@ -146,6 +146,21 @@ impl Lazy {
         Ok(())
     }
 
+    /// Frees the cached chunks that a layer has zeroed, once it is folded into the lowest one. That layer hides them
+    /// from every reader for good.
+    pub(crate) fn release_zeroed(&self, folded: &Layer) -> io::Result<()> {
+        let size = self.cache.unit_bytes();
+        for run in folded.map().present() {
+            let (units, state) = run?;
+            let bytes = folded.bytes_of(units);
+            let chunks = bytes.start.div_ceil(size)..bytes.end.min(self.disk_bytes) / size;
+            if state == Unit::Zero && !chunks.is_empty() {
+                self.cache.zero_units(chunks)?;
+            }
+        }
+        Ok(())
+    }
+
     /// The first of these chunks that is not cached.
     fn next_absent(&self, mut chunks: Range<u64>) -> io::Result<Option<u64>> {
         while !chunks.is_empty() {

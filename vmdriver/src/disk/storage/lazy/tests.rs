@@ -67,6 +67,24 @@ fn make(source: Source) -> (tempfile::TempDir, Arc<Source>, Lazy) {
 }
 
 #[test]
+fn only_chunks_that_are_zeroed_entirely_leave_the_cache() {
+    let (dir, _, lazy) = make(Source::default());
+    let mut expected = vec![0; BYTES as usize];
+    lazy.read(0, &mut expected).unwrap();
+    let geometry = Geometry { layer: 1, disk_bytes: 2 * BYTES, unit_bytes: CHUNK / 16 };
+    let folded = Layer::create(dir.path(), "folded", geometry, true).unwrap();
+    folded.zero_units(1..47).unwrap();
+    folded.zero_units(200..250).unwrap();
+    let (cached, _) = lazy.cache.map().count().unwrap();
+    lazy.release_zeroed(&folded).unwrap();
+    assert_eq!(lazy.cache.map().count().unwrap().0, cached - 1);
+    expected[CHUNK as usize..2 * CHUNK as usize].fill(0);
+    let mut found = vec![0; BYTES as usize];
+    lazy.read(0, &mut found).unwrap();
+    assert!(found == expected);
+}
+
+#[test]
 fn each_chunk_is_fetched_once_and_kept_across_a_restart() {
     let (dir, source, lazy) = make(Source::default());
     let mut buffer = vec![9; 2 * CHUNK as usize];

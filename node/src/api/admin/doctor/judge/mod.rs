@@ -198,6 +198,9 @@ fn memory(facts: &Facts) -> Finding {
         );
     };
     let what = format!("{} available", Size(available));
+    if let Some(shortage) = &facts.memory_shortage {
+        return Finding::warning("memory", format!("{what}; {shortage}"), MEMORY_FIX);
+    }
     if available >= facts.standby_memory_bytes {
         return Finding::ok("memory", what);
     }

@@ -26,6 +26,7 @@ fn healthy() -> Facts {
         ovmf: Ok("/usr/share/OVMF/OVMF_CODE.fd".into()),
         memory_available_bytes: Some(4 << 30),
         standby_memory_bytes: 4 << 30,
+        memory_shortage: None,
         volumes: vec![Volume { path: "/a store".into(), space, store_bytes: 10 << 30, trouble: None }],
         ports: vec![Port {
             purpose: "the cluster".to_owned(),

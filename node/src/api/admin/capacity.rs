@@ -1,0 +1,66 @@
+//! Words what the nodes report about their memory and disks, for the status, `doctor` and changes to services.
+
+use sustain_proto::NodeId;
+use sustain_proto::human::Size;
+
+use super::state::AdminState;
+use crate::blocking::blocking;
+use crate::config::ResolvedService;
+use crate::config::drivers::{driver_of, machine_of};
+use crate::logic::layout::Guest;
+
+/// Lists the nodes that are drained or nearly full, each with what to do about it.
+pub(crate) fn host_warnings(state: &AdminState) -> Vec<(String, String)> {
+    let mut all = Vec::new();
+    for (node, report) in state.hosting.reports(&state.cluster) {
+        if report.is_drained {
+            let what = format!("{} is drained.", state.name_of(node));
+            all.push((what, "After `snapctl undrain`, it can run services again.".to_owned()));
+        }
+        if let Some(bytes) = report.scarce_disk_bytes {
+            let what =
+                format!("The disk of {} is nearly full, with {} left.", state.name_of(node), Size(bytes));
+            all.push((what, "Free space, or keep fewer snapshots and run `snapctl gc SERVICE`.".to_owned()));
+        }
+    }
+    all.sort();
+    all
+}
+
+/// Describes the lack of memory after the loss of any of these nodes.
+pub(super) fn shortage(state: &AdminState, nodes: &[NodeId]) -> Option<String> {
+    if nodes.is_empty() {
+        return None;
+    }
+    let mut names: Vec<String> = nodes.iter().map(|node| state.name_of(*node)).collect();
+    names.sort();
+    Some(format!(
+        "after the loss of {}, the other nodes lack the memory to run all services",
+        names.join(" or ")
+    ))
+}
+
+/// Warns if the cluster could not lose a node once a service has these settings. A new service starts on this node.
+pub(super) async fn warning_for(state: &AdminState, settings: &ResolvedService) -> Option<String> {
+    let driver = driver_of(settings, &state.driver);
+    let machine = machine_of(settings);
+    let needed_bytes = blocking(move || Ok(driver.memory_needed(&machine))).await.ok()?;
+    let service = &settings.name;
+    let own = state.cluster.node_id();
+    let present_bytes = state.hosting.reports(&state.cluster).get(&own)?.needs.get(service).copied();
+    if needed_bytes <= present_bytes.unwrap_or(0) {
+        return None;
+    }
+    state.hosting.collect_reports(&state.cluster).await;
+    let mut layout = state.hosting.layout(&state.cluster);
+    for host in &mut layout.hosts {
+        host.needs.insert(service.clone(), needed_bytes);
+    }
+    if present_bytes.is_none() {
+        let members = state.definitions.members(service).await;
+        let standbys = members.iter().filter(|member| member.has_secret).map(|member| member.node).collect();
+        layout.guests.push(Guest { service: service.clone(), primary: Some(own), standbys });
+    }
+    let shortage = shortage(state, &layout.indispensable())?;
+    Some(format!("{service} needs {}: {shortage}", Size(needed_bytes)))
+}

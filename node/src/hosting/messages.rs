@@ -1,0 +1,140 @@
+//! The questions that nodes ask each other about their hosts. They travel as JSON in [`Call::Hosting`].
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use sustain_gossip::{Cluster, RequestError};
+use sustain_proto::wire::{Call, Reply};
+use sustain_proto::{NodeId, ServiceName};
+use sustain_store::error_chain;
+use tokio::task::JoinSet;
+
+use super::Hosting;
+use super::drain::Objection;
+
+/// How long a node may take to answer, which can include a sync.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Question {
+    Report,
+    /// Asks what speaks against switching `node` off, while the `drained` nodes may be off too.
+    Objections {
+        node: NodeId,
+        drained: Vec<NodeId>,
+    },
+    /// Drains or undrains the receiver, which answers with its report.
+    SetDrained(bool),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Answer {
+    Report(Report),
+    Objections(Vec<(ServiceName, Objection)>),
+    /// The node is a public entry node, whose answers do not count.
+    Untrusted,
+    Failed(String),
+}
+
+/// What a node tells its peers about its host.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Report {
+    /// The memory that would be available without its VMs. None if that is unknown, or if the node runs no VMs.
+    pub(crate) capacity_bytes: Option<u64>,
+    /// The memory that each service needs there.
+    pub(crate) needs: BTreeMap<ServiceName, u64>,
+    pub(crate) is_drained: bool,
+    /// The free space for its store or its run directory, if that is nearly used up.
+    pub(crate) scarce_disk_bytes: Option<u64>,
+}
+
+impl Hosting {
+    /// Answers the call of a peer.
+    pub(crate) async fn reply(self: Arc<Self>, bytes: Vec<u8>) -> Reply {
+        let answer = match serde_json::from_slice(&bytes) {
+            Ok(question) => self.answer(question).await,
+            Err(error) => Answer::Failed(format!("it does not understand the request: {error}")),
+        };
+        // These types always encode.
+        Reply::Hosting(serde_json::to_vec(&answer).unwrap_or_default())
+    }
+
+    async fn answer(self: Arc<Self>, question: Question) -> Answer {
+        match question {
+            Question::Report => {}
+            Question::Objections { node, drained } => {
+                return Answer::Objections(self.objections(node, drained));
+            }
+            Question::SetDrained(is_drained) => {
+                if let Err(error) = self.clone().set_drained(is_drained).await {
+                    return Answer::Failed(format!("cannot change {}: {error}", self.drain_file().display()));
+                }
+            }
+        }
+        Answer::Report(self.state.lock().own.clone())
+    }
+
+    /// Asks a member, which may be this node.
+    pub(crate) async fn ask(self: Arc<Self>, cluster: Cluster, node: NodeId, question: Question) -> Answer {
+        if node == cluster.node_id() {
+            return self.answer(question).await;
+        }
+        call(&cluster, node, &question).await.unwrap_or_else(Answer::Failed)
+    }
+
+    /// Asks all reachable members, including this node.
+    pub(crate) async fn ask_all(
+        self: &Arc<Self>,
+        cluster: &Cluster,
+        question: &Question,
+    ) -> Vec<(NodeId, Answer)> {
+        let reachable = cluster.peers().into_iter().filter(|status| status.reachable);
+        let mut asking = JoinSet::new();
+        for node in reachable.map(|status| status.peer.id).chain([cluster.node_id()]) {
+            let answer = self.clone().ask(cluster.clone(), node, question.clone());
+            asking.spawn(async move { (node, answer.await) });
+        }
+        asking.join_all().await
+    }
+}
+
+async fn call(cluster: &Cluster, node: NodeId, question: &Question) -> Result<Answer, String> {
+    let ignored = ServiceName::new("hosting").map_err(|error| error.to_string())?;
+    let bytes = serde_json::to_vec(question).map_err(|error| error.to_string())?;
+    match cluster.call(node, ignored, Call::Hosting(bytes), TIMEOUT).await {
+        Ok(Reply::Hosting(bytes)) => serde_json::from_slice(&bytes).map_err(|error| error.to_string()),
+        Ok(Reply::NoService) => Ok(Answer::Untrusted),
+        Ok(Reply::Refused(why)) => Err(why),
+        Ok(_) => Err("its reply is invalid".to_owned()),
+        Err(RequestError::Unspoken { .. }) => Err("it runs an older version".to_owned()),
+        Err(error) => Err(error_chain(&error)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_messages_are_frozen() {
+        let node = NodeId::from_bytes([1; 32]);
+        let web: ServiceName = "web".parse().unwrap();
+        let needs = [(web.clone(), 2)].into();
+        let report = Report { capacity_bytes: Some(3), needs, is_drained: true, scarce_disk_bytes: Some(1) };
+        let questions = [
+            Question::Report,
+            Question::Objections { node, drained: vec![node] },
+            Question::SetDrained(true),
+        ];
+        let answers = [Answer::Report(report), Answer::Objections(vec![(web, Objection::NoMajority)])];
+        let encoded = [serde_json::to_vec(&questions).unwrap(), serde_json::to_vec(&answers).unwrap()];
+        let frozen = crate::frozen::assert_bytes("hosting-messages", &encoded);
+        assert_eq!(serde_json::from_slice::<Vec<Question>>(&frozen[0]).unwrap(), questions);
+        assert_eq!(serde_json::from_slice::<Vec<Answer>>(&frozen[1]).unwrap(), answers);
+    }
+}

@@ -1,0 +1,213 @@
+//! What the services of a node share: its memory, its disk space, and whether an operator has drained it.
+//!
+//! Each service's driver enters its [`Tenant`] here. The [`survey`] adds the reports of this host and of its peers, and
+//! leaves a [`Prospect`] for each service.
+
+pub(crate) mod drain;
+pub(crate) mod messages;
+pub(crate) mod survey;
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, MutexGuard};
+use sustain_gossip::Cluster;
+use sustain_proto::{NodeId, ServiceName};
+
+use self::drain::Duty;
+use self::messages::Report;
+use crate::config::NodeSettings;
+use crate::logic::layout::{Guest, Host, Layout};
+use crate::logic::{Reluctance, Role};
+
+/// How long a takeover counts as allocating its memory. One that takes longer waits for its data instead.
+const START_TIME_MAX: Duration = Duration::from_secs(60);
+
+/// The least time between the starts of two moves, within which the first one shows as a handover.
+const MOVE_GAP: Duration = Duration::from_secs(1);
+
+/// A service, as its driver on this node sees it.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Tenant {
+    /// The memory that its VM needs here, or 0 while it is stopped.
+    pub(crate) needed_bytes: u64,
+    /// The memory that this node holds as its hot standby.
+    pub(crate) hot_bytes: u64,
+    pub(crate) pid: Option<u32>,
+    /// Its present primary, or else the last one.
+    pub(crate) primary: Option<NodeId>,
+    /// Whether that node has completed its takeover, and is not handing the service over.
+    pub(crate) is_settled: bool,
+    /// The standbys that could take it over if it were the only service.
+    pub(crate) standbys: Vec<NodeId>,
+    /// None unless this node is its primary.
+    pub(crate) duty: Option<Duty>,
+}
+
+/// What the plans for all services mean for one of them.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Prospect {
+    /// See [`Layout::losses_max`].
+    pub(crate) losses_max: u32,
+    is_crowded: bool,
+    /// The node to which this one moves the service, because it is drained.
+    pub(crate) refuge: Option<NodeId>,
+}
+
+/// How a service uses this node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Claim {
+    Starting(Instant),
+    Running,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    tenants: BTreeMap<ServiceName, Tenant>,
+    claims: BTreeMap<ServiceName, Claim>,
+    prospects: BTreeMap<ServiceName, Prospect>,
+    /// The layout from which those follow.
+    layout: Layout,
+    own: Report,
+    peers: BTreeMap<NodeId, Report>,
+    moved_at: Option<Instant>,
+}
+
+impl State {
+    fn is_starting(&self) -> bool {
+        self.claims
+            .values()
+            .any(|claim| matches!(claim, Claim::Starting(since) if since.elapsed() < START_TIME_MAX))
+    }
+
+    /// Whether a further service fits beside those that this node has claimed, if all of them use all their memory.
+    fn has_room(&self, service: &ServiceName) -> bool {
+        let need = |service: &ServiceName| self.tenants.get(service).map_or(0, |tenant| tenant.needed_bytes);
+        let capacity_bytes = self.own.capacity_bytes.unwrap_or(u64::MAX);
+        need(service) <= self.claims.keys().map(need).fold(capacity_bytes, u64::saturating_sub)
+    }
+}
+
+pub(crate) struct Hosting {
+    config: Arc<NodeSettings>,
+    state: Mutex<State>,
+    /// Is held during a step of an election, so that two services cannot claim the same memory.
+    election: Mutex<()>,
+}
+
+impl Hosting {
+    pub(crate) fn load(config: Arc<NodeSettings>) -> Arc<Self> {
+        let hosting = Self { config, state: Mutex::default(), election: Mutex::default() };
+        hosting.state.lock().own.is_drained = hosting.drain_file().exists();
+        Arc::new(hosting)
+    }
+
+    /// The file that exists while the node is drained. No service can have its name.
+    fn drain_file(&self) -> PathBuf {
+        self.config.run.join(".drained")
+    }
+
+    pub(crate) fn is_drained(&self) -> bool {
+        self.state.lock().own.is_drained
+    }
+
+    pub(crate) fn enter(&self, service: &ServiceName, tenant: Tenant) {
+        let mut state = self.state.lock();
+        state.own.needs.insert(service.clone(), tenant.needed_bytes);
+        state.tenants.insert(service.clone(), tenant);
+    }
+
+    pub(crate) fn remove(&self, service: &ServiceName) {
+        let mut state = self.state.lock();
+        state.own.needs.remove(service);
+        state.tenants.remove(service);
+        state.claims.remove(service);
+    }
+
+    /// Keeps the other services from deciding an election until the result is dropped.
+    pub(crate) fn lock_elections(&self) -> MutexGuard<'_, ()> {
+        self.election.lock()
+    }
+
+    /// Reserves or frees a service's memory according to this node's role.
+    pub(crate) fn set_role(&self, service: &ServiceName, role: Role) {
+        let claims = &mut self.state.lock().claims;
+        match role {
+            Role::Candidate | Role::Electing => _ = claims.remove(service),
+            Role::Gathering | Role::Restoring => {
+                claims.entry(service.clone()).or_insert_with(|| Claim::Starting(Instant::now()));
+            }
+            _ => _ = claims.insert(service.clone(), Claim::Running),
+        }
+    }
+
+    pub(crate) fn reluctance(&self, service: &ServiceName) -> Reluctance {
+        let state = self.state.lock();
+        let lacks_room = !state.claims.contains_key(service) && !state.has_room(service);
+        if lacks_room && state.is_starting() {
+            Reluctance::Occupied
+        } else if lacks_room || state.prospects.get(service).is_some_and(|prospect| prospect.is_crowded) {
+            Reluctance::Crowded
+        } else if state.own.is_drained {
+            Reluctance::Drained
+        } else {
+            Reluctance::None
+        }
+    }
+
+    pub(crate) fn prospect(&self, service: &ServiceName) -> Option<Prospect> {
+        self.state.lock().prospects.get(service).copied()
+    }
+
+    /// Returns whether a service may leave this drained node now. They leave one at a time, as they share the uplink.
+    pub(crate) fn begin_move(&self) -> bool {
+        let mut state = self.state.lock();
+        let is_moving = state.tenants.values().any(|tenant| tenant.duty.is_some() && !tenant.is_settled);
+        if is_moving || state.moved_at.is_some_and(|at| at.elapsed() < MOVE_GAP) {
+            return false;
+        }
+        state.moved_at = Some(Instant::now());
+        true
+    }
+
+    /// The last reports of this node and of its peers.
+    pub(crate) fn reports(&self, cluster: &Cluster) -> BTreeMap<NodeId, Report> {
+        let state = self.state.lock();
+        state.peers.clone().into_iter().chain([(cluster.node_id(), state.own.clone())]).collect()
+    }
+
+    pub(crate) fn drained(&self, cluster: &Cluster) -> Vec<NodeId> {
+        self.reports(cluster)
+            .into_iter()
+            .filter_map(|(node, report)| report.is_drained.then_some(node))
+            .collect()
+    }
+
+    /// Describes the reachable nodes. One of an older release reports nothing, and checks each service by itself.
+    pub(crate) fn layout(&self, cluster: &Cluster) -> Layout {
+        let mut reports = self.reports(cluster);
+        let own = (self.config.own().map_or(0, |own| own.priority), cluster.node_id());
+        let reachable = cluster.peers().into_iter().filter(|status| status.reachable);
+        let mut ranks: Vec<(u32, NodeId)> =
+            reachable.map(|it| (it.peer.priority, it.peer.id)).chain([own]).collect();
+        ranks.sort_by_key(|rank| {
+            (reports.get(&rank.1).is_some_and(|report| report.is_drained), Reverse(*rank))
+        });
+        let mut layout = Layout::default();
+        for (_, id) in ranks {
+            let Report { capacity_bytes, needs, .. } = reports.remove(&id).unwrap_or_default();
+            layout.hosts.push(Host { id, capacity_bytes: capacity_bytes.unwrap_or(u64::MAX), needs });
+        }
+        for (service, Tenant { primary, standbys, .. }) in &self.state.lock().tenants {
+            layout.guests.push(Guest {
+                service: service.clone(),
+                primary: *primary,
+                standbys: standbys.clone(),
+            });
+        }
+        layout
+    }
+}

@@ -1,0 +1,106 @@
+//! The task that measures this host, collects the reports of its peers, and renews the plans for takeovers.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use sustain_gossip::Cluster;
+use sustain_vmdriver::internal::{memory_available, memory_of_vm};
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+use super::messages::{Answer, Question};
+use super::{Hosting, Prospect, Tenant};
+use crate::clock::shared_ticks;
+
+const PLAN_INTERVAL: Duration = Duration::from_secs(1);
+const REPORT_INTERVAL: Duration = Duration::from_secs(3);
+const DISK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A disk is nearly full when less than a tenth of it is free, unless that is more than this.
+const AMPLE_DISK_BYTES: u64 = 50 << 30;
+
+/// Runs for ever. Its parts are independent, so that a hung disk or peer does not keep the plans old.
+pub(crate) async fn run(hosting: Arc<Hosting>, cluster: Cluster) {
+    let plans = async {
+        let mut ticks = shared_ticks(PLAN_INTERVAL);
+        loop {
+            hosting.measure_memory().await;
+            hosting.plan(&cluster);
+            ticks.tick().await;
+        }
+    };
+    let reports = async {
+        loop {
+            if hosting.state.lock().tenants.is_empty() {
+                hosting.state.lock().peers.clear();
+            } else {
+                hosting.collect_reports(&cluster).await;
+            }
+            sleep(REPORT_INTERVAL).await;
+        }
+    };
+    let disks = async {
+        loop {
+            let directories = [hosting.config.store.clone(), hosting.config.run.clone()];
+            let scarce =
+                spawn_blocking(move || directories.iter().filter_map(|it| scarce_bytes(it)).min()).await;
+            hosting.state.lock().own.scarce_disk_bytes = scarce.unwrap_or_default();
+            sleep(DISK_INTERVAL).await;
+        }
+    };
+    tokio::join!(plans, reports, disks);
+}
+
+/// The free space for a directory, if its file system is nearly full.
+fn scarce_bytes(directory: &Path) -> Option<u64> {
+    let space = rustix::fs::statvfs(directory).ok()?;
+    let free_bytes = space.f_bavail.saturating_mul(space.f_frsize);
+    (space.f_bavail < space.f_blocks / 10 && free_bytes < AMPLE_DISK_BYTES).then_some(free_bytes)
+}
+
+impl Hosting {
+    /// Updates the capacity, except during a takeover, whose memory is neither available nor attributed to a VM.
+    async fn measure_memory(&self) {
+        if self.config.is_witness() || self.state.lock().is_starting() {
+            return;
+        }
+        let tenants: Vec<Tenant> = self.state.lock().tenants.values().cloned().collect();
+        let used = |it: &Tenant| it.pid.map_or(it.hot_bytes, memory_of_vm).min(it.needed_bytes);
+        let measure =
+            move || Some(tenants.iter().map(used).fold(memory_available().ok()?, u64::saturating_add));
+        let capacity_bytes = spawn_blocking(measure).await.unwrap_or_default();
+        self.state.lock().own.capacity_bytes = capacity_bytes;
+    }
+
+    /// Replaces the reports of the peers. A reachable one that does not answer keeps its last report.
+    pub(crate) async fn collect_reports(self: &Arc<Self>, cluster: &Cluster) {
+        let answers = self.ask_all(cluster, &Question::Report).await;
+        let peers = &mut self.state.lock().peers;
+        peers.retain(|peer, _| answers.iter().any(|(node, _)| node == peer));
+        for (node, answer) in answers {
+            if let Answer::Report(report) = answer {
+                peers.insert(node, report);
+            }
+        }
+    }
+
+    fn plan(&self, cluster: &Cluster) {
+        let own = cluster.node_id();
+        let layout = self.layout(cluster);
+        let evacuation = self.is_drained().then(|| layout.without(&self.drained(cluster)));
+        let mut prospects = BTreeMap::new();
+        for guest in &layout.guests {
+            let prospect = Prospect {
+                losses_max: layout.losses_max(guest),
+                is_crowded: layout.without(guest.primary.as_slice()).crowds(own, &guest.service),
+                refuge: evacuation.as_ref().and_then(|plan| plan.targets.get(&guest.service).copied()),
+            };
+            prospects.insert(guest.service.clone(), prospect);
+        }
+        let mut state = self.state.lock();
+        state.prospects = prospects;
+        state.layout = layout;
+    }
+}

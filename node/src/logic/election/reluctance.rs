@@ -1,0 +1,48 @@
+//! Keeps a drained or crowded node out of elections for as long as another node may take over.
+//!
+//! Its ballot says that it is not eligible. A low priority would not do, because some rules prefer the newest snapshot.
+
+use crate::logic::machine::Machine;
+
+/// The elections without a lasting result after which a reluctant node stands.
+const DECLINED_MAX: u32 = 3;
+
+/// Why a node that could run a service prefers not to.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Reluctance {
+    #[default]
+    None,
+    /// An operator has drained the node. It stands as soon as nobody else does.
+    Drained,
+    /// The node needs its memory for other services, so it leaves several elections to drained nodes too.
+    Crowded,
+    /// The node is crowded, and knows its free memory only when another takeover has ended. It does not stand.
+    Occupied,
+}
+
+impl Machine {
+    /// Whether this node is a contender in an election now.
+    pub(in crate::logic) fn stands(&self, now_ms: u64) -> bool {
+        self.eligible(now_ms) && !self.declines()
+    }
+
+    pub(in crate::logic) fn declines(&self) -> bool {
+        match self.branches.conditions.reluctance {
+            Reluctance::None => false,
+            _ if self.is_chosen() => false,
+            Reluctance::Drained | Reluctance::Crowded => self.declined < DECLINED_MAX,
+            Reluctance::Occupied => true,
+        }
+    }
+
+    /// Records an election that this node has not won.
+    pub(super) fn count_declined(&mut self, has_winner: bool) {
+        let is_needed = !has_winner && self.branches.conditions.reluctance == Reluctance::Drained;
+        self.declined = if is_needed { DECLINED_MAX } else { self.declined.saturating_add(1) };
+    }
+
+    /// Records that a primary has completed its takeover, so that a reluctant node declines the next election again.
+    pub(crate) const fn note_established(&mut self) {
+        self.declined = 0;
+    }
+}

@@ -1,0 +1,98 @@
+//! Frees space that no threshold of the generation notices: what the guest has discarded, and what retention or a pin
+//! has released. A rebase does that, periodically and for `snapctl gc`.
+
+use sustain_store::RebaseReport;
+use tokio::sync::oneshot;
+
+use super::{Phase, Running, known_snapshots};
+use crate::limits::AGED_GENERATION_MS;
+use crate::service::types::requests::Freed;
+use crate::service::vm::messages::VmReport;
+use crate::service::vm::rebase::Occasion;
+
+/// The time between two looks for the durable snapshot that a collection needs.
+const LOOK_INTERVAL_MS: u64 = 250;
+
+/// How long a collection waits for that snapshot while no peer can store it.
+const LONELY_MS_MAX: u64 = 10_000;
+
+type CollectionAnswer = oneshot::Sender<Result<Freed, String>>;
+
+/// An operator's request.
+struct Request {
+    /// The first snapshot that has all discards from before the request.
+    seq: u64,
+    since_ms: u64,
+    answer: CollectionAnswer,
+}
+
+pub(super) struct Collecting {
+    request: Option<Request>,
+    due_ms: u64,
+}
+
+impl Collecting {
+    pub(super) const fn new() -> Self {
+        Self { request: None, due_ms: AGED_GENERATION_MS }
+    }
+
+    /// Records the start of a rebase, which makes the next periodic attempt unnecessary.
+    pub(super) const fn rebase_begun(&mut self, now_ms: u64) {
+        if self.request.is_none() {
+            self.due_ms = now_ms + AGED_GENERATION_MS;
+        }
+    }
+
+    /// Answers the operator, if there is one.
+    pub(super) fn conclude(&mut self, now_ms: u64, outcome: Result<&RebaseReport, String>) {
+        let Some(request) = self.request.take() else { return };
+        self.due_ms = now_ms + AGED_GENERATION_MS;
+        // The caller may have gone.
+        let _ = request.answer.send(outcome.map(|report| Freed {
+            snapshots_dropped: report.dropped.len() as u64,
+            bytes_freed: report.bytes_freed + report.bytes_held + report.bytes_later,
+            bytes_rewritten: report.bytes_rewritten,
+        }));
+    }
+}
+
+impl Running {
+    /// Takes a snapshot, and frees all that is unused once that snapshot is durable.
+    pub(in crate::service::vm) fn collect(&mut self, answer: CollectionAnswer) {
+        let since_ms = self.clock.now_ms();
+        self.collecting.request = Some(Request { seq: self.next_seq(), since_ms, answer });
+        self.collecting.due_ms = since_ms;
+        self.pacer.force(since_ms);
+        self.refresh();
+    }
+
+    /// Begins the rebase for an operator's request or for an aged generation, if one is due.
+    pub(in crate::service::vm) fn collect_if_due(&mut self, reports: &mut Vec<VmReport>) {
+        let now_ms = self.clock.now_ms();
+        if now_ms < self.collecting.due_ms || self.rebase.is_some() || self.phase != Phase::Serving {
+            return;
+        }
+        let own = known_snapshots(&self.settings).into_iter().filter(|info| info.term == self.term);
+        let durable = own.filter(|info| info.durable).max_by_key(|info| info.seq);
+        let Some(Request { seq, since_ms, .. }) = self.collecting.request else {
+            self.collecting.due_ms = now_ms + AGED_GENERATION_MS;
+            if let Some(durable) = durable {
+                self.start_rebase(Some(durable.id), Occasion::Age, reports);
+            }
+            return;
+        };
+        self.collecting.due_ms = now_ms + LOOK_INTERVAL_MS;
+        let is_stuck = self.is_failing || self.settings.awaits_probe || !self.settings.signals.has_peers();
+        if let Some(durable) = durable.filter(|info| info.seq >= seq) {
+            self.start_rebase(Some(durable.id), Occasion::Collection, reports);
+        } else if is_stuck && now_ms >= since_ms + LONELY_MS_MAX {
+            let why = "no new snapshot becomes durable, so the older ones are kept";
+            self.collecting.conclude(now_ms, Err(why.to_owned()));
+        }
+    }
+
+    #[cfg(test)]
+    pub(in crate::service::vm) const fn age_generation(&mut self) {
+        self.collecting.due_ms = 0;
+    }
+}
