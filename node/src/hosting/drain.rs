@@ -43,10 +43,12 @@ impl Objection {
     /// The objection in words that follow the service's name.
     pub(crate) const fn words(self) -> &'static str {
         match self {
-            Self::NoMajority => "would lose its majority",
-            Self::NoSuccessor => "has no standby that is ready, is not drained and has enough memory",
+            Self::NoMajority => "would lose its majority, in which drained nodes do not count",
+            Self::NoSuccessor => {
+                "has no standby to go to (one that is ready, undrained and with enough memory)"
+            }
             Self::StillThere => "has yet to move",
-            Self::Unsettled => "is changing its primary, or has none",
+            Self::Unsettled => "has yet to resume on another node",
             Self::Fetching => "is still fetching its disk",
             Self::LateVoters => "has too few other voters that follow its log",
         }
@@ -100,7 +102,7 @@ impl Hosting {
                     state.layout.guests.iter().any(|it| it.service == *service && it.primary == Some(node));
                 let is_stuck = tenant.duty.is_some() && is_planned && !plan.targets.contains_key(service);
                 add(if is_stuck { Objection::NoSuccessor } else { Objection::StillThere });
-            } else if !tenant.is_settled {
+            } else if !tenant.is_settled || tenant.primary.is_some_and(|primary| gone.contains(&primary)) {
                 add(Objection::Unsettled);
             }
             tenant.duty.iter().filter_map(|duty| duty.objection(&gone)).for_each(add);

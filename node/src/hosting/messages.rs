@@ -79,12 +79,16 @@ impl Hosting {
         Answer::Report(self.state.lock().own.clone())
     }
 
-    /// Asks a member, which may be this node.
+    /// Asks a member, which may be this node, and keeps its report.
     pub(crate) async fn ask(self: Arc<Self>, cluster: Cluster, node: NodeId, question: Question) -> Answer {
         if node == cluster.node_id() {
             return self.answer(question).await;
         }
-        call(&cluster, node, &question).await.unwrap_or_else(Answer::Failed)
+        let answer = call(&cluster, node, &question).await.unwrap_or_else(Answer::Failed);
+        if let Answer::Report(report) = &answer {
+            self.state.lock().peers.insert(node, report.clone());
+        }
+        answer
     }
 
     /// Asks all reachable members, including this node.

@@ -10,7 +10,7 @@ use sustain_vmdriver::internal::{memory_available, memory_of_vm};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use super::messages::{Answer, Question};
+use super::messages::Question;
 use super::{Hosting, Prospect, Tenant};
 use crate::clock::shared_ticks;
 
@@ -77,13 +77,7 @@ impl Hosting {
     /// Replaces the reports of the peers. A reachable one that does not answer keeps its last report.
     pub(crate) async fn collect_reports(self: &Arc<Self>, cluster: &Cluster) {
         let answers = self.ask_all(cluster, &Question::Report).await;
-        let peers = &mut self.state.lock().peers;
-        peers.retain(|peer, _| answers.iter().any(|(node, _)| node == peer));
-        for (node, answer) in answers {
-            if let Answer::Report(report) = answer {
-                peers.insert(node, report);
-            }
-        }
+        self.state.lock().peers.retain(|peer, _| answers.iter().any(|(node, _)| node == peer));
     }
 
     fn plan(&self, cluster: &Cluster) {

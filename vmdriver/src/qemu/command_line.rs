@@ -372,6 +372,7 @@ mod tests {
     fn a_boot_under_emulation() {
         let expected = [
             ["-name", "sustain:mail"].as_slice(),
+&["-name", "debug-threads=on"],
             &["-nodefaults", "-no-user-config"],
             &["-display", "none"],
             &["-sandbox", "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny"],

@@ -15,7 +15,7 @@ pub(crate) fn host_warnings(state: &AdminState) -> Vec<(String, String)> {
     for (node, report) in state.hosting.reports(&state.cluster) {
         if report.is_drained {
             let what = format!("{} is drained.", state.name_of(node));
-            all.push((what, "After `snapctl undrain`, it can run services again.".to_owned()));
+            all.push((what, "After `snapctl undrain NODE`, it can run services again.".to_owned()));
         }
         if let Some(bytes) = report.scarce_disk_bytes {
             let what =

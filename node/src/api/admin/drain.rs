@@ -43,8 +43,7 @@ pub(super) async fn drain(state: Arc<AdminState>, call: DrainCall) -> Result<Dra
     if !lasting.is_empty() {
         let what = format!("cannot drain {node}: {}", describe(&lasting).join("; "));
         return Err(Failure::new(exit::BUSY, what).with_hint(
-            "nothing was changed; start or undrain the other nodes, or stop the service. `snapctl status` shows what \
-             each node lacks",
+            "nothing was changed; `snapctl status` shows which nodes are unreachable, drained or not ready",
         ));
     }
     is_drained(&state, id, Question::SetDrained(true)).await?;
@@ -63,7 +62,6 @@ pub(super) async fn undrain(state: Arc<AdminState>, call: DrainCall) -> Result<D
     wait_for_peers(&state).await;
     let (id, node) = find(&state, &call.node)?;
     let drained = is_drained(&state, id, Question::SetDrained(false)).await?;
-    state.hosting.collect_reports(&state.cluster).await;
     Ok(Draining { node, drained, waits_for: Vec::new() })
 }
 
@@ -87,7 +85,10 @@ pub(super) async fn is_drained(
 /// Asks all nodes what keeps one of them from being switched off, and returns the gravest objection of each service.
 async fn objections(state: &AdminState, node: NodeId) -> Result<BTreeMap<ServiceName, Objection>, Failure> {
     state.hosting.collect_reports(&state.cluster).await;
-    let question = Question::Objections { node, drained: state.hosting.drained(&state.cluster) };
+    let mut drained = state.hosting.drained(&state.cluster);
+    // A node that cannot be asked may be drained too.
+    drained.extend(state.cluster.peers().iter().filter(|it| !it.reachable).map(|it| it.peer.id));
+    let question = Question::Objections { node, drained };
     let mut gravest = BTreeMap::new();
     for (member, answer) in state.hosting.ask_all(&state.cluster, &question).await {
         match answer {

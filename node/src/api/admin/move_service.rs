@@ -57,7 +57,7 @@ pub(super) async fn move_service(state: Arc<AdminState>, call: MoveCall) -> Resu
     if server != id && is_drained(&state, id, Question::Report).await == Ok(true) {
         let what = format!("{to} is drained: {service} stays on {from}");
         return Err(
-            Failure::new(exit::BUSY, what).with_hint("`snapctl undrain` lets a node run services again")
+            Failure::new(exit::BUSY, what).with_hint("`snapctl undrain NODE` lets a node run services again")
         );
     }
     let moving = Moving { service, from, to, id };

@@ -107,7 +107,11 @@ impl Machine {
         self.branches.settings = Some(settings);
     }
 
-    pub(crate) const fn set_conditions(&mut self, conditions: Conditions) {
+    pub(crate) fn set_conditions(&mut self, mut conditions: Conditions) {
+        // A peer may be claiming the service because this node's ballot has declined.
+        if self.role() == crate::logic::Role::Electing {
+            conditions.reluctance = conditions.reluctance.max(self.branches.conditions.reluctance);
+        }
         self.branches.conditions = conditions;
     }
 

@@ -70,9 +70,11 @@ impl Machine {
         Some("fewer than half of the nodes answer, and no client is waiting")
     }
 
-    /// Defers to any eligible node that has a snapshot which this one failed to fetch.
+    /// Defers to any node that has a snapshot which this one failed to fetch, and that may restore it.
     pub(crate) fn defer_to_holder(&mut self, now_ms: u64, ballots: &BTreeMap<NodeId, Ballot>) {
-        let mut held = ballots.values().filter(|ballot| ballot.eligible).flat_map(|ballot| &ballot.snapshots);
+        // A drained or crowded node becomes eligible when no other is.
+        let may_stand = |ballot: &&Ballot| ballot.eligible || (ballot.able && ballot.failed.is_empty());
+        let mut held = ballots.values().filter(may_stand).flat_map(|ballot| &ballot.snapshots);
         if held.any(|summary| summary.whole && self.is_unrestorable(&summary.id)) {
             self.fetch_failures.clear();
             self.penalty_until_ms = now_ms + self.config.timing.penalty_ms;

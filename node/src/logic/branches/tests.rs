@@ -327,6 +327,19 @@ fn a_standby_that_cannot_fetch_the_newest_snapshot_leaves_it_to_the_others() {
 }
 
 #[test]
+fn a_standby_that_cannot_fetch_the_newest_snapshot_leaves_it_to_a_drained_one() {
+    let mut cluster = Cluster::warmed_up(5, 3);
+    cluster.nodes[1].is_full = true;
+    cluster.nodes[2].reluctance = crate::logic::Reluctance::Drained;
+    cluster.serve(&[2], 13_000);
+    cluster.machine_mut(2).note_established();
+    cluster.kill(0);
+    cluster.serve(&[2], SETTLE_MS);
+    assert_eq!(cluster.only_primary(), 2);
+    cluster.check_durable(false);
+}
+
+#[test]
 fn losing_more_nodes_than_promised_is_reported_as_a_rollback() {
     let mut cluster = Cluster::warmed_up(6, 4);
     cluster.nodes[3].is_full = true;

@@ -7,8 +7,8 @@ use crate::logic::machine::Machine;
 /// The elections without a lasting result after which a reluctant node stands.
 const DECLINED_MAX: u32 = 3;
 
-/// Why a node that could run a service prefers not to.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+/// Why a node that could run a service prefers not to, in rising order.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Reluctance {
     #[default]
     None,

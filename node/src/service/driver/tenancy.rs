@@ -8,6 +8,8 @@ use tokio::sync::oneshot;
 use super::Driver;
 use crate::hosting::Tenant;
 use crate::hosting::drain::Duty;
+use crate::hosting::messages::{Answer, Question};
+use crate::service::command::Command;
 use crate::service::types::Flag;
 
 /// The first and the longest wait before another move. Each move that fails, or that the service returns from, has
@@ -38,12 +40,16 @@ impl Driver {
             primary: live.or(self.meter.established()).map(|term| term.node),
             is_settled: bits.has(Flag::Established) && !bits.has(Flag::HandingOver),
             standbys: standbys.iter().filter(|it| it.obstacle.is_none()).map(|it| it.id).collect(),
-            duty: self.machine.primary_term().map(|_| if is_stopped { Duty::default() } else { self.duty() }),
+            duty: self.machine.primary_term().map(|_| self.duty(is_stopped)),
         };
         self.hosting.enter(&self.cx.service, tenant);
     }
 
-    fn duty(&self) -> Duty {
+    fn duty(&self, is_stopped: bool) -> Duty {
+        let is_fetching = self.local.remainder.is_some();
+        if is_stopped {
+            return Duty { is_fetching, ..Duty::default() };
+        }
         let paths = self.cx.cluster.paths();
         let with_relay = |node: NodeId| match paths.get(&node) {
             Some(Path::Relayed { relay, .. }) => (node, Some(*relay)),
@@ -58,7 +64,7 @@ impl Driver {
             reachable: peers.chain([self.cx.cluster.node_id()]).map(with_relay).collect(),
             voters_min: if has_log { voters.len() / 2 + 1 } else { 0 },
             voters: voters.iter().map(|voter| voter.node).filter(|node| !self.log.is_unwell(node)).collect(),
-            is_fetching: self.local.remainder.is_some(),
+            is_fetching,
         }
     }
 
@@ -77,8 +83,13 @@ impl Driver {
         if is_ready && now_ms >= tried_ms + wait_ms && self.hosting.begin_move() {
             let wait_ms = (2 * wait_ms).clamp(MOVE_RETRY_MS_MIN, MOVE_RETRY_MS_MAX);
             self.evacuation = Evacuation { tried_ms: now_ms, wait_ms };
-            // Nobody waits for the answer, because a move that fails is tried again.
-            self.move_to(refuge, oneshot::channel().0);
+            // The plan may not know yet that the other node was drained too, and is about to be switched off.
+            let report = self.hosting.clone().ask(self.cx.cluster.clone(), refuge, Question::Report);
+            self.cx.spawn(async move {
+                let is_open = matches!(report.await, Answer::Report(report) if !report.is_drained);
+                // Nobody waits for the answer, because a move that fails is tried again.
+                is_open.then(|| Command::Move { to: refuge, answer: oneshot::channel().0 })
+            });
         }
     }
 }

@@ -16,6 +16,12 @@ const LOOK_INTERVAL_MS: u64 = 250;
 /// How long a collection waits for that snapshot while no peer can store it.
 const LONELY_MS_MAX: u64 = 10_000;
 
+/// The free space that a periodic rebase must leave.
+const SPARE_BYTES: u64 = 256 << 20;
+
+/// The most that such a rebase is expected to write. The store's estimate also counts discarded chunks.
+const BASE_BYTES_MAX: u64 = 1 << 30;
+
 type CollectionAnswer = oneshot::Sender<Result<Freed, String>>;
 
 /// An operator's request.
@@ -69,15 +75,19 @@ impl Running {
     /// Begins the rebase for an operator's request or for an aged generation, if one is due.
     pub(in crate::service::vm) fn collect_if_due(&mut self, reports: &mut Vec<VmReport>) {
         let now_ms = self.clock.now_ms();
-        if now_ms < self.collecting.due_ms || self.rebase.is_some() || self.phase != Phase::Serving {
+        if now_ms < self.collecting.due_ms || self.rebase.is_some() {
+            return;
+        }
+        if self.phase != Phase::Serving {
+            self.collecting.conclude(now_ms, Err("its guest is paused, or is being updated".to_owned()));
             return;
         }
         let own = known_snapshots(&self.settings).into_iter().filter(|info| info.term == self.term);
         let durable = own.filter(|info| info.durable).max_by_key(|info| info.seq);
         let Some(Request { seq, since_ms, .. }) = self.collecting.request else {
             self.collecting.due_ms = now_ms + AGED_GENERATION_MS;
-            if let Some(durable) = durable {
-                self.start_rebase(Some(durable.id), Occasion::Age, reports);
+            if durable.is_some() && self.has_room_for_base() {
+                self.start_rebase(durable.map(|info| info.id), Occasion::Age, reports);
             }
             return;
         };
@@ -89,6 +99,15 @@ impl Running {
             let why = "no new snapshot becomes durable, so the older ones are kept";
             self.collecting.conclude(now_ms, Err(why.to_owned()));
         }
+    }
+
+    /// Whether a new base that may be in vain leaves room for the snapshots and the log.
+    fn has_room_for_base(&self) -> bool {
+        let store = &self.settings.store;
+        let write_bytes = store.rebase_estimate(&self.settings.service).unwrap_or_default().write_bytes;
+        let free_bytes =
+            rustix::fs::statvfs(store.path()).map_or(0, |it| it.f_bavail.saturating_mul(it.f_frsize));
+        free_bytes.saturating_sub(SPARE_BYTES) > write_bytes.min(BASE_BYTES_MAX)
     }
 
     #[cfg(test)]

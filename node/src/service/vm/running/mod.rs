@@ -800,9 +800,10 @@ impl Running {
         match committed {
             Err(RebaseError::Cancelled) => {}
             // Nothing has required this rebase, and a store that is busy or full gets another one later.
-            Err(error) if rebase.occasion == Occasion::Age => {
+            Err(error) if rebase.occasion != Occasion::Growth => {
                 let error = error_chain(&error);
                 tracing::warn!(service = %self.settings.service, error, "cannot free unused space");
+                self.collecting.conclude(self.clock.now_ms(), Err(error));
             }
             Ok(report) => {
                 if rebase.occasion == Occasion::Collection {
