@@ -319,7 +319,7 @@ test-timed: setup-scenarios ## Enforce the tight bounds on clients' waits and on
 	export SUSTAIN_TIMED=1; $(WITH_SEAWEEDFS) PATH=$$PATH:/usr/sbin $(SUITE) --include-ignored --nocapture --test-threads 1 \
 		synchronous::availability::guest_answers synchronous::archive:: synchronous::witness::guest_ \
 		guest_keeps_answering_while_its_primary_is_removed guest_on_the_lan_sends_only a_healed_partition_has \
-		a_relayed_node_is_served
+		a_relayed_node_is_served synchronous::native_speed::
 	SUSTAIN_TIMED=1 $(TEST) --lib --test command -- --test-threads 1 removing_a_node_closes_its_connections \
 		a_service_is_restored_to_the_state
 
