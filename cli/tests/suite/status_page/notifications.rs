@@ -60,8 +60,7 @@ fn a_partition_notifies_of_failover_lost_protection_conflict_and_recovery() {
     let (variables, failover) = expect(&cluster, 1, "failover");
     assert_eq!(variables, "failover node-2 counter node-2 1");
     assert_eq!((&failover["previous_primary"], &failover["cluster"]), (&"node-1".into(), &"test".into()));
-    // A node joins a peer's election after `fresh-ms` of silence, so the peer may have heard the primary less recently.
-    assert!(failover["outage_ms"].as_u64().unwrap() > 700, "{failover}");
+    assert!(failover["outage_ms"].as_u64().unwrap() >= 1_200, "{failover}");
     assert_eq!(expect(&cluster, 2, "failover").0, "failover node-3 counter node-2 0");
     for node in [0, 1] {
         cluster.wait("a write", || cluster.network().at(node, || cluster.ask(node, "/count")));
