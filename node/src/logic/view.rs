@@ -105,6 +105,17 @@ impl Machine {
         self.watermark.as_ref()
     }
 
+    /// The number of the newest snapshot of the followed term. A claim precedes its term's first heartbeat, and until
+    /// then the watermark has a number of the former primary.
+    pub(crate) fn running_seq(&self) -> Option<u64> {
+        let watermark = self.watermark.as_ref()?;
+        let claimed = self.following().filter(|term| *term > watermark.term);
+        match claimed.and_then(|term| self.origin(&term)) {
+            Some(origin) => Some(origin.seq),
+            None => Some(watermark.running_seq),
+        }
+    }
+
     /// The reason that the last election here produced no primary. `None` while there is one.
     #[must_use]
     pub fn obstacle(&self) -> Option<Obstacle> {

@@ -80,6 +80,26 @@ fn a_successor_resumes_promptly_from_the_last_snapshot() {
     }
 }
 
+/// Regression: the number rose with the successor's first heartbeat, which `move` took for its first snapshot.
+#[test]
+fn a_standby_reports_the_restored_snapshot_from_the_claim_on() {
+    let mut outdated_watermarks = 0;
+    for seed in 0..20 {
+        let mut cluster = Cluster::new(seed);
+        cluster.run(8_000 + 7 * seed);
+        let seq = cluster.move_to(2);
+        for _ in 0..250 {
+            cluster.run(1);
+            let standby = cluster.machine(1);
+            if standby.following().is_some_and(|term| term.node == id(2)) {
+                assert_eq!(standby.running_seq(), Some(seq), "seed {seed}");
+                outdated_watermarks += u32::from(standby.watermark().unwrap().running_seq < seq);
+            }
+        }
+    }
+    assert!(outdated_watermarks > 0, "no claim arrived before its heartbeat");
+}
+
 /// Regression: a primary that still lacked part of its disk offered none of its snapshots, so the last one was lost
 /// unless a standby had listed its store again by then.
 #[test]

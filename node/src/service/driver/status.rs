@@ -38,7 +38,7 @@ impl Driver {
             term,
             // While an election cannot proceed, the term is only the last one that this node followed.
             server: if self.machine.obstacle().is_none() { term.map(|term| term.node) } else { None },
-            running_seq: watermark.map(|heartbeat| heartbeat.running_seq),
+            running_seq: self.machine.running_seq(),
             durable_seq: durable.map(|(_, seq)| seq),
             durable: durable.map(|(snapshot, _)| snapshot),
             durable_survives: durable.and(watermark).map(|heartbeat| heartbeat.level),
