@@ -63,6 +63,8 @@ fn clients_reach_the_next_primary_at_the_same_address() {
     let (before, mac) = cluster.wait("a response", || ask(&cluster, "/count"));
     cluster.wait_for_durability(first);
     cluster.kill(first);
+    let expiring = cluster.network().run(first as u8, &["ip", "address", "show", "dev", "eth0", "dynamic"]);
+    assert!(expiring.contains(FLOATING), "the address would outlive its daemon: {expiring}");
     cluster.network().set_link(first as u8, false);
     let (after, next_mac) = cluster.wait("a response from the next primary", || ask(&cluster, "/peek"));
     assert_eq!(after["boot_id"], before["boot_id"]);
@@ -83,4 +85,35 @@ fn clients_reach_the_next_primary_at_the_same_address() {
     let (_, same) = cluster.wait("a response after the reconnection", || ask(&cluster, "/count"));
     assert_eq!(same, next_mac);
     assert!(!has());
+}
+
+#[test]
+fn the_hooks_of_all_nodes_learn_a_new_address_of_the_primary() {
+    if lacks(Need::NetworkNamespaces) {
+        return;
+    }
+    let bench = Bench::new();
+    let mut cluster = Cluster::planned_in_network(&std::env::temp_dir(), 2).unwrap();
+    for node in 0..2 {
+        cluster.allow(node, &["command-driver", "hooks"]);
+        let config = std::fs::read_to_string(cluster.config(node)).unwrap();
+        // A failover would call the hooks whatever the address.
+        let config = format!("listen = \"0.0.0.0:7411\"\n{config}\n[timing]\nsuspect-ms = 30000\n");
+        std::fs::write(cluster.config(node), config).unwrap();
+        cluster.spawn(node as u8);
+    }
+    let calls = bench.write("calls", b"");
+    let script = format!("--hook-arg=echo $0 $SUSTAIN_SERVER_ADDRESS >> {calls:?}");
+    cluster.create_example(0, "counter", &example(&bench), &["--hook=/bin/sh", "--hook-arg=-c", &script]);
+    let wait_for_calls = |address: &str| {
+        for location in ["here", "elsewhere"] {
+            let call = format!("{location} {address}");
+            cluster.wait(&call, || std::fs::read_to_string(&calls).ok()?.lines().position(|it| it == call));
+        }
+    };
+    wait_for_calls("10.77.0.1");
+    cluster
+        .network()
+        .run(0, &["sh", "-c", "ip -4 address flush eth0; ip address add 10.77.0.50/24 dev eth0"]);
+    wait_for_calls("10.77.0.50");
 }

@@ -1,6 +1,7 @@
 //! Runs the user's hook program when the service moves, so that a floating address or a DNS name can follow it.
 
 use std::io;
+use std::net::IpAddr;
 use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,39 +61,50 @@ pub(crate) struct Hook {
 }
 
 impl Hook {
-    /// Runs the program whenever the location changes. On the primary it also runs periodically, because clients may
-    /// have learned another address during a partition.
+    /// Runs the program whenever the location or its address changes. On the primary it also runs periodically,
+    /// because clients may have learned another address during a partition.
     pub(crate) async fn run(mut self) {
         let cancel = self.cancel.clone();
         let mut last = None;
+        let mut last_address = None;
         loop {
             let location = Location::of(&self.target.borrow_and_update());
-            if last != Some(location) || location == Location::Here {
-                self.invoke(location).await;
+            let address = self.address_of(location);
+            if last != Some(location) || last_address != address || location == Location::Here {
+                self.invoke(location, address).await;
+                last_address = address;
                 last = Some(location);
             }
             tokio::select! {
                 () = cancel.cancelled() => break,
                 changed = self.target.changed() => if changed.is_err() { break },
-                () = tokio::time::sleep(limits::HOOK_AGAIN), if location == Location::Here => {}
+                () = tokio::time::sleep(limits::HOOK_AGAIN), if location != Location::Nowhere => {}
             }
         }
         if last == Some(Location::Here) {
-            self.invoke(Location::Nowhere).await;
+            self.invoke(Location::Nowhere, None).await;
+        }
+    }
+
+    fn address_of(&self, location: Location) -> Option<IpAddr> {
+        match location {
+            Location::Here => self.cluster.client_address(self.cluster.node_id()),
+            Location::Elsewhere(node) => self.cluster.client_address(node),
+            Location::Nowhere => None,
         }
     }
 
     /// Runs the program to completion, so that invocations never overlap.
-    async fn invoke(&self, location: Location) {
+    async fn invoke(&self, location: Location, address: Option<IpAddr>) {
         let Some((program, arguments)) = self.command.split_first() else { return };
         let peers = self.cluster.peers();
-        let (name, address) = match location {
-            Location::Here => (self.own.name.clone(), self.cluster.client_address(self.cluster.node_id())),
+        let name = match location {
+            Location::Here => self.own.name.clone(),
             Location::Elsewhere(node) => match peers.into_iter().find(|status| status.peer.id == node) {
-                Some(status) => (status.peer.name, self.cluster.client_address(node)),
-                None => (node.short(), None),
+                Some(status) => status.peer.name,
+                None => node.short(),
             },
-            Location::Nowhere => (String::new(), None),
+            Location::Nowhere => String::new(),
         };
         let address = address.map_or_else(String::new, |address| address.to_string());
         let mut command = Command::new(program);
