@@ -19,7 +19,7 @@ use crate::target::{Selection, Target};
 ///
 /// Log format 2 keeps a synchronous service answering while its guest reads or writes large files. A cluster gets it if
 /// every member responds. Releases before 0.2 cannot connect afterwards. Disk mode is enabled in the same way, and
-/// shuts out release 0.2.
+/// shuts out release 0.2. The exit code is 3 if a member prevents either step.
 ///
 /// For a cluster, run the command on any one node, once every node runs this release. Services keep running, and nodes
 /// that are offline follow when they return. An interrupted upgrade is continued by running the command again.
@@ -69,7 +69,12 @@ pub(crate) fn run(args: UpgradeArgs, selection: &Selection, output: &Output) -> 
     }
     output.result(&to_value(&report)?, |_| describe(&report))?;
     let failure = report.services.iter().find_map(|service| service.failure.as_ref());
-    Ok(failure.map_or(exit::SUCCESS, |failure| failure.exit_code))
+    if let Some(failure) = failure {
+        return Ok(failure.exit_code);
+    }
+    let is_complete = report.log_format != Some(1) && report.disabled.is_empty();
+    let was_requested = !args.dry_run && args.confirm.is_possible();
+    Ok(if was_requested && !is_complete { exit::PARTIAL } else { exit::SUCCESS })
 }
 
 fn describe(report: &UpgradeOutput) -> String {

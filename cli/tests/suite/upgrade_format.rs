@@ -145,6 +145,17 @@ fn upgrade_at(cluster: &Cluster, node: usize) -> Output {
     command.arg("--config").arg(cluster.config(node)).args(["upgrade", "--yes"]).output().unwrap()
 }
 
+/// The report of an upgrade that a member keeps from completing.
+pub(crate) fn incomplete_upgrade(cluster: &Cluster, node: usize) -> Value {
+    let output = run_of(PROGRAM.as_ref())
+        .args(["upgrade", "--yes", "--json", "--config"])
+        .arg(cluster.config(node))
+        .output()
+        .unwrap();
+    assert_eq!(output.status.code(), Some(3), "{output:?}");
+    serde_json::from_slice(&output.stdout).unwrap()
+}
+
 fn assert_refused(cluster: &Cluster, node: usize, reason: &str) {
     let output = upgrade_at(cluster, node);
     assert!(output.status.code() == Some(12) && stderr(&output).contains(reason), "{}", stderr(&output));
@@ -210,7 +221,7 @@ fn a_cluster_is_upgraded_from_one_node_and_absent_nodes_follow() {
         peers.iter().any(|peer| peer["reachable"] == false).then_some(())
     });
 
-    let done = cluster.try_at(1, &["upgrade", "--yes"]).unwrap();
+    let done = incomplete_upgrade(&cluster, 1);
     let formats: Vec<&Value> = done["nodes"].as_array().unwrap().iter().map(|node| &node["format"]).collect();
     assert_eq!(formats, [&json!(2), &Value::Null, &json!(2)], "{done}");
     assert_eq!([&done["format"], &done["services"][0]["format"]], [2, 2], "{done}");
@@ -248,8 +259,8 @@ fn an_existing_cluster_gets_log_format_2_only_with_consent_and_with_all_members(
     }
     (0..2).for_each(|node| cluster.spawn(node));
     let lacks_one = |report: &Value| report["log_format_awaits"] == json!(["node-3"]);
-    let report = cluster.wait("the report", || cluster.at(0, &["upgrade", "--yes"]).filter(lacks_one));
-    assert_eq!(report["log_format"], 1);
+    cluster.wait("the report", || cluster.at(0, &["upgrade", "--dry-run"]).filter(lacks_one));
+    assert_eq!(incomplete_upgrade(&cluster, 0)["log_format"], 1);
     cluster.spawn(2);
     wait_until_healthy(&cluster, &[0, 1, 2]);
     assert_eq!(cluster.try_at(0, &["upgrade"]).unwrap()["log_format"], 1);

@@ -18,6 +18,7 @@ use super::released_snapctl;
 use crate::cluster::Cluster;
 use crate::support::{PROGRAM, files_below};
 use crate::synchronous::has_current_voters;
+use crate::upgrade_format::incomplete_upgrade;
 
 pub(crate) const SERVICE: &str = "counter";
 const NODES: usize = 3;
@@ -170,7 +171,8 @@ fn guest_keeps_every_acknowledged_write_under_an_old_and_a_new_primary() {
     let upgrade = |cluster: &Cluster| {
         cluster.try_at(cluster.server(None), &["upgrade", "--yes"]).unwrap()["log_format"].take()
     };
-    assert_eq!(upgrade(&mixed.cluster), old_format, "a member cannot replay a newer log format");
+    let report = incomplete_upgrade(&mixed.cluster, mixed.cluster.server(None));
+    assert_eq!(report["log_format"], old_format, "a member cannot replay a newer log format");
     mixed.fail_over_to(&old);
     // The old primary is upgraded last, so it hands the service over to a new node.
     let primary = mixed.cluster.server(None);
