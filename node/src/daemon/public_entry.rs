@@ -44,6 +44,6 @@ impl PublicEntry {
             if port.is_shared { shared.is_bound(port.address) } else { self.ports.is_bound(*port) }
         };
         let (ports, closed): (Vec<_>, Vec<_>) = Listener::all_of(&self.wanted.settings).partition(is_bound);
-        PublicService { handle: self.ports.handle.clone(), ports, has_all_ports: closed.is_empty() }
+        PublicService { handle: self.ports.handle.clone(), ports, closed }
     }
 }

@@ -4,6 +4,7 @@
 pub(crate) mod listeners;
 
 use std::collections::BTreeSet;
+use std::num::NonZeroU16;
 use std::sync::Arc;
 
 use parking_lot::RwLock;
@@ -48,13 +49,21 @@ pub(crate) struct PublicService {
     pub(crate) handle: ServiceHandle,
     /// The ports that are open unless the service is stopped.
     pub(crate) ports: Vec<Listener>,
-    /// Whether every port that should be open could be bound.
-    pub(crate) has_all_ports: bool,
+    /// The ports that should be open, but could not be bound.
+    pub(crate) closed: Vec<Listener>,
 }
 
 impl ServiceTable {
     pub(crate) fn public(&self) -> Vec<PublicService> {
         self.0.read().public.clone()
+    }
+
+    /// Returns those of the listed ports that lead to no service.
+    pub(crate) fn unused_public_ports(&self, listed: &BTreeSet<NonZeroU16>) -> Vec<NonZeroU16> {
+        let table = self.0.read();
+        let listeners = table.public.iter().flat_map(|service| service.ports.iter().chain(&service.closed));
+        let used: BTreeSet<u16> = listeners.map(|listener| listener.address.port()).collect();
+        listed.iter().copied().filter(|port| !used.contains(&port.get())).collect()
     }
 
     pub(crate) fn set_public(&self, services: Vec<PublicService>) {

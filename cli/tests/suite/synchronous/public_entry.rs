@@ -56,9 +56,12 @@ fn guest_keeps_a_connection_through_a_witness_that_opens_only_the_listed_ports()
 
     let other_program = TcpListener::bind(echo).expect("the port is free without the option");
     let config = fs::read_to_string(counter.config(WITNESS)).unwrap();
-    fs::write(counter.config(WITNESS), format!("public-entry = [{ECHO_PORT}]\n{config}")).unwrap();
+    fs::write(counter.config(WITNESS), format!("public-entry = [{ECHO_PORT}, 4430]\n{config}")).unwrap();
     counter.signal(WITNESS, Signal::HUP);
     wait_for_status(&counter, WITNESS, "problems", &format!("cannot listen on {echo}"));
+    wait_for_status(&counter, WITNESS, "host_warnings", "No service forwards the public port 4430");
+    let warnings = counter.admin(WITNESS, "/v1/status").unwrap()["host_warnings"].to_string();
+    assert_eq!(warnings.matches("public port").count(), 1, "{warnings}");
     drop(other_program);
     wait_for_status(&counter, WITNESS, "public_entry", &format!(r#"["{echo}","{echo}/udp"]"#));
     assert!(TcpStream::connect((echo.ip(), PORT)).is_err(), "a port that is not listed is open");

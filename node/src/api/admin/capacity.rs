@@ -9,7 +9,7 @@ use crate::config::ResolvedService;
 use crate::config::drivers::{driver_of, machine_of};
 use crate::logic::layout::Guest;
 
-/// Lists the nodes that are drained or nearly full, each with what to do about it.
+/// Lists the nodes that are drained or nearly full, and this node's unused public ports, each with what to do.
 pub(crate) fn host_warnings(state: &AdminState) -> Vec<(String, String)> {
     let mut all = Vec::new();
     for (node, report) in state.hosting.reports(&state.cluster) {
@@ -22,6 +22,13 @@ pub(crate) fn host_warnings(state: &AdminState) -> Vec<(String, String)> {
                 format!("The disk of {} is nearly full, with {} left.", state.name_of(node), Size(bytes));
             all.push((what, "Free space, or keep fewer snapshots and run `snapctl gc SERVICE`.".to_owned()));
         }
+    }
+    for port in state.table.unused_public_ports(&state.current_config().options.public_entry) {
+        let what = format!("No service forwards the public port {port}.");
+        all.push((
+            what,
+            "Add such a forward, or correct `public-entry` in this node's configuration.".to_owned(),
+        ));
     }
     all.sort();
     all

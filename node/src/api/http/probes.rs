@@ -39,7 +39,7 @@ fn headline(verdict: &Verdict) -> String {
 fn obstacle(service: &PublicService) -> Option<String> {
     let what = if service.handle.refuses_clients() {
         "is stopped"
-    } else if !service.has_all_ports {
+    } else if !service.closed.is_empty() {
         "has a port that this node cannot open"
     } else if service.handle.primary().is_none() {
         "has no primary"
