@@ -76,6 +76,7 @@ pub use sys::temp_file::nameless_file;
 /// Items for the other crates of this workspace. They may change in any release.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::disk::base_image::mark_disposable;
     pub use crate::driver::brakes::{Brake, Brakes, CpuTimes, MemorySample, PageRation, Work};
     pub use crate::driver::{KernelState, PortReader};
     pub use crate::firewall::lan::{check_lan_interface, lan_handicaps};

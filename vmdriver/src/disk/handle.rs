@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use sustain_store::RegionSource;
 
+use super::base_image::BaseImage;
 use super::blocks::{BLOCK_SOCKET, Server};
 use super::control::message::{DiskStatus, Reply, Request, Traffic};
 use super::nbd::NBD_SOCKET;
@@ -27,7 +28,6 @@ use crate::limits::{CONTROL_TIMEOUT, DISK_BYTES_MAX, FREEZE_TIMEOUT, SOCKET_PATH
 use crate::spec::SharedHold;
 use crate::sys::label::Label;
 use crate::sys::socket_server::SocketServer;
-use crate::sys::stamp::Stamp;
 use crate::sys::unix_socket;
 
 /// The base image in the disk's directory: a link to it, or an empty file for a blank disk. The description names
@@ -83,8 +83,7 @@ pub struct Disk {
     frozen_bytes: u64,
     committed_bytes: u64,
     source: Option<Arc<dyn BlockSource>>,
-    /// The base image, and its metadata when the disk was created.
-    image: Option<(PathBuf, Stamp)>,
+    image: Option<BaseImage>,
     active: u64,
     /// Ranges changed up to the last freeze that are not in a committed snapshot. `None` means the entire disk.
     uncommitted: Option<Vec<Range<u64>>>,
@@ -188,7 +187,7 @@ impl Disk {
         let failed = |source| DiskError::Folder { folder: dir.to_owned(), source };
         let kept = OwnedDir(dir.to_owned());
         let description = Description::new(bytes, kind, options.syncs);
-        create_files(dir, image.as_ref().map(|(path, _)| path.as_path()), &description).map_err(failed)?;
+        create_files(dir, image.as_ref().map(|image| image.path.as_path()), &description).map_err(failed)?;
         let label = Label::of_directory(vm_dir).map_err(failed)?;
         let listener = unix_socket::bind(&socket).map_err(failed)?;
         let blocks = source.clone().map(|source| Server::start(&dir.join(BLOCK_SOCKET), label, source));
@@ -196,7 +195,7 @@ impl Disk {
         let hold = hold.map(|hold| super::hold::serve(dir, label, hold)).transpose().map_err(failed)?;
         let mut command_line = options.server.clone();
         command_line.push(dir.into());
-        let image_path = image.as_ref().map(|(path, _)| path.clone());
+        let image_path = image.as_ref().map(|image| image.path.clone());
         let plan = Plan { command_line, listener, dir: dir.to_owned(), image: image_path, label };
         let supervisor = Supervisor::start(plan).map_err(|source| DiskError::Start { source })?;
         // A restored disk starts with no changes relative to its snapshot.
@@ -274,12 +273,7 @@ impl Disk {
     /// # Errors
     /// [`DiskError::ImageChanged`], or [`DiskError::Image`] if the image is missing.
     pub fn check_image(&self) -> Result<(), DiskError> {
-        let Some((path, stamp)) = &self.image else { return Ok(()) };
-        match fs::metadata(path) {
-            Ok(metadata) if Stamp::of(&metadata) == *stamp => Ok(()),
-            Ok(_) => Err(DiskError::ImageChanged { path: path.clone() }),
-            Err(source) => Err(DiskError::Image { path: path.clone(), source }),
-        }
+        self.image.as_ref().map_or(Ok(()), BaseImage::check)
     }
 
     /// Starts fetching the missing chunks of a restored disk in order, up to 8 GiB. Until then chunks are fetched only
@@ -397,6 +391,10 @@ impl Disk {
             Ok((changed, source)) => {
                 self.frozen_changes_bytes += changed.iter().map(|range| range.end - range.start).sum::<u64>();
                 self.uncommitted = self.uncommitted.take().map(|ranges| union(&ranges, &changed));
+                if let Some(image) = &mut self.image {
+                    // Ranges that cannot be listed only keep their space.
+                    image.note_zeroed(&source.zeroed().unwrap_or_default());
+                }
                 Ok(FrozenDisk { source, changed: self.uncommitted.clone() })
             }
             Err(source) => {
@@ -427,6 +425,9 @@ impl Disk {
     pub fn committed(&mut self) {
         self.uncommitted = Some(Vec::new());
         self.committed_bytes = self.frozen_bytes;
+        if let Some(image) = &mut self.image {
+            image.free_zeroed();
+        }
     }
 }
 
@@ -443,7 +444,7 @@ struct Described {
     bytes: u64,
     kind: BaseKind,
     source: Option<Arc<dyn BlockSource>>,
-    image: Option<(PathBuf, Stamp)>,
+    image: Option<BaseImage>,
 }
 
 fn check_size(bytes: u64) -> Result<(), DiskError> {
@@ -469,15 +470,8 @@ fn describe(origin: Option<DiskOrigin>, bytes_min: u64) -> Result<Described, Dis
             Ok(Described { bytes: source.bytes(), kind: BaseKind::Lazy, source: Some(source), image: None })
         }
         Some(DiskOrigin::Image(path)) => {
-            let metadata = File::open(&path).and_then(|file| file.metadata()).and_then(|metadata| {
-                if metadata.is_file() { Ok(metadata) } else { Err(io::Error::other("not a regular file")) }
-            });
-            let (bytes, stamp) = match metadata {
-                Ok(metadata) => (metadata.len(), Stamp::of(&metadata)),
-                Err(source) => return Err(DiskError::Image { path, source }),
-            };
-            let path = fs::canonicalize(&path).unwrap_or(path);
-            Ok(of_image(bytes, Some((path, stamp))))
+            let image = BaseImage::open(&path).map_err(|source| DiskError::Image { path, source })?;
+            Ok(of_image(image.bytes, Some(image)))
         }
     }
 }

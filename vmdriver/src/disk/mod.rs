@@ -14,6 +14,7 @@
 //! from a snapshot with that snapshot's disk. [`DiskOptions::syncs`] serves users who want to examine the files of a
 //! crashed host. The node hears of each flush, because in disk mode it must commit the flushed writes to its log.
 
+pub(crate) mod base_image;
 mod blocks;
 mod control;
 mod handle;

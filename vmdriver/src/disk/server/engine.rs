@@ -16,6 +16,7 @@ use crate::disk::control::message::DiskStatus;
 use crate::disk::hold::HoldClient;
 use crate::disk::storage::base::Base;
 use crate::disk::storage::description::{BaseKind, Description};
+use crate::disk::storage::layer::Layer;
 use crate::disk::storage::lazy::Lazy;
 use crate::disk::storage::read_timeout::ReadTimeout;
 use crate::disk::storage::reserve;
@@ -207,6 +208,14 @@ impl Engine {
         }
     }
 
+    /// Frees the cached chunks of a restored disk that a folded layer has zeroed.
+    fn release_zeroed(&self, folded: &Layer) {
+        let Base::Lazy(lazy) = self.volume.base() else { return };
+        if let Err(error) = lazy.release_zeroed(folded) {
+            tracing::warn!(%error, "cannot free the cached chunks that the guest has discarded");
+        }
+    }
+
     fn run_fold(&self) {
         loop {
             let oldest = {
@@ -223,10 +232,8 @@ impl Engine {
             let folded = copy_down(&layer, &lower, || self.stop.load(Ordering::Relaxed))
                 .and_then(|()| if self.syncs { lower.sync() } else { Ok(()) })
                 .and_then(|()| self.volume.change(|stack| stack.remove_folded(layer.id())));
-            if let (Ok(()), Base::Lazy(lazy)) = (&folded, self.volume.base()) {
-                if let Err(error) = lazy.release_zeroed(&layer) {
-                    tracing::warn!(%error, "cannot free the cached chunks that the guest has discarded");
-                }
+            if folded.is_ok() {
+                self.release_zeroed(&layer);
             }
             let mut work = self.work.lock();
             work.trouble = folded.as_ref().err().map(|error| format!("folding a layer: {error}"));

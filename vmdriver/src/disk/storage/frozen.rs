@@ -54,6 +54,19 @@ impl FrozenSource {
         top.map().present().map(|run| Ok(top.bytes_of(run?.0))).collect()
     }
 
+    /// The ranges that the frozen layer itself has zeroed.
+    pub(crate) fn zeroed(&self) -> io::Result<Vec<Range<u64>>> {
+        let Some(top) = self.view.layers.first() else { return Ok(Vec::new()) };
+        let mut ranges = Vec::new();
+        for run in top.map().present() {
+            let (units, state) = run?;
+            if state == Unit::Zero {
+                ranges.push(top.bytes_of(units));
+            }
+        }
+        Ok(ranges)
+    }
+
     fn read_base(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         match &self.base {
             FrozenBase::Image(base) => base.read(offset, buffer),

@@ -89,6 +89,7 @@ pub(super) fn receive(
         };
         if file == BootFile::Disk {
             boots.push(import_disk(&mut source, (&name, &target), spec, creation)?);
+            sustain_vmdriver::internal::mark_disposable(&target).map_err(cannot_write)?;
             continue;
         }
         let stored = copy(&mut source, &target, creation).map_err(failed)?;
