@@ -56,7 +56,10 @@ fn a_partition_notifies_of_failover_lost_protection_conflict_and_recovery() {
         cluster.wait(event, || received(cluster, node).into_iter().find(|(_, input)| input["event"] == event))
     };
 
+    // Both standbys must lose the primary at the same moment. One that heard it later would report a shorter outage.
+    cluster.network().set_link(0, false);
     cluster.network_mut().partition(&[&[0], &[1, 2]]);
+    cluster.network().set_link(0, true);
     let (variables, failover) = expect(&cluster, 1, "failover");
     assert_eq!(variables, "failover node-2 counter node-2 1");
     assert_eq!((&failover["previous_primary"], &failover["cluster"]), (&"node-1".into(), &"test".into()));
