@@ -319,7 +319,7 @@ test-timed: setup-scenarios ## Enforce the tight bounds on clients' waits and on
 	export SUSTAIN_TIMED=1; $(WITH_SEAWEEDFS) PATH=$$PATH:/usr/sbin $(SUITE) --include-ignored --nocapture --test-threads 1 \
 		synchronous::availability::guest_answers synchronous::archive:: synchronous::witness::guest_ \
 		guest_keeps_answering_while_its_primary_is_removed guest_on_the_lan_sends_only a_healed_partition_has \
-		a_relayed_node_is_served synchronous::native_speed::
+		a_relayed_node_is_served synchronous::native_speed:: guest_answers_during_a_large_trim
 	SUSTAIN_TIMED=1 $(TEST) --lib --test command -- --test-threads 1 removing_a_node_closes_its_connections \
 		a_service_is_restored_to_the_state
 
@@ -441,6 +441,11 @@ soak-node: ## Mix faults and commands on whole nodes over a fake VM (root; SEEDS
 .PHONY: soak-sync
 soak-sync: setup ## Kill nodes at random moments under a synchronous service (KILLS=300, SEED=1)
 	SUSTAIN_SYNC_KILLS=$(KILLS) SUSTAIN_SYNC_SEED=$(SEED) $(call CHECK_FAULTS,guest,synchronous::soak)
+
+.PHONY: soak-household
+soak-household: setup-sync ## Run four VMs on two PCs for five accelerated weeks, with reboots and an archive (root; DAYS=36)
+	dev/scripts/setup-packages iproute2:ip nftables:nft
+	$(WITH_SEAWEEDFS) SUSTAIN_HOUSEHOLD_DAYS=$(DAYS) $(call CHECK_FAULTS,guest_household,synchronous::household::soak)
 
 .PHONY: soak-crash
 soak-crash: ## Crash the store at every disk call and with SIGKILL (SEEDS, CASES, KILLS)

@@ -1,5 +1,6 @@
 //! The node's two clocks. Only drivers read them; logic receives the time as an argument.
 
+use std::ffi::OsString;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -8,7 +9,18 @@ use tokio::time::{Interval, MissedTickBehavior};
 /// Milliseconds since 1970, for display and for records. The wall clock may jump, so failover never depends on it.
 #[must_use]
 pub fn wall_ms() -> u64 {
-    millis(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default())
+    millis(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()).saturating_add(test_offset_ms())
+}
+
+/// The time by which a test has advanced the wall clock: the length of a sparse file, in seconds. A release build
+/// ignores the variable that names the file.
+fn test_offset_ms() -> u64 {
+    static FILE: LazyLock<Option<OsString>> = LazyLock::new(|| std::env::var_os("SUSTAIN_TEST_CLOCK_FILE"));
+    if !cfg!(debug_assertions) {
+        return 0;
+    }
+    let metadata = FILE.as_ref().and_then(|path| std::fs::metadata(path).ok());
+    metadata.map_or(0, |metadata| metadata.len().saturating_mul(1_000))
 }
 
 /// Milliseconds since the host booted. Unlike [`Instant`], this clock runs while the host is suspended.

@@ -92,10 +92,25 @@ fn started(mut cluster: Cluster) -> Cluster {
 }
 
 fn empty_file_system() -> tempfile::NamedTempFile {
+    file_system_with(&[])
+}
+
+/// The image of a file system that has files with these names and contents.
+fn file_system_with(files: &[(&str, &[u8])]) -> tempfile::NamedTempFile {
+    let root = tempfile::tempdir().unwrap();
+    for (name, contents) in files {
+        std::fs::write(root.path().join(name), contents).unwrap();
+    }
     let image = tempfile::NamedTempFile::new().unwrap();
     // A smaller file system would get blocks of 1 KiB, among which checkpoints find no copies.
     image.as_file().set_len(512 << 20).unwrap();
-    output(sustain_testkit::host::tool("mke2fs").args(["-q", "-t", "ext4"]).arg(image.path())).unwrap();
+    output(
+        sustain_testkit::host::tool("mke2fs")
+            .args(["-q", "-t", "ext4", "-d"])
+            .arg(root.path())
+            .arg(image.path()),
+    )
+    .unwrap();
     image
 }
 
@@ -239,9 +254,14 @@ impl Counter {
 
     /// Runs a script in the guest, and returns its output.
     fn shell(&self, script: &str) -> String {
+        self.shell_of(SERVICE, script)
+    }
+
+    /// Like [`Self::shell`], in the guest of any service.
+    fn shell_of(&self, service: &str, script: &str) -> String {
         let exec = |script: &str| {
             let mut command = run_of(&self.programs[0]);
-            command.args(["exec", SERVICE, "--timeout", "5m", "--config"]).arg(self.config(self.live()[0]));
+            command.args(["exec", service, "--timeout", "5m", "--config"]).arg(self.config(self.live()[0]));
             output(command.args(["--", "sh", "-ec", script]))
         };
         self.until("the guest agent", || exec("true").ok());

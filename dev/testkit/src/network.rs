@@ -59,6 +59,13 @@ impl Network {
         Self { name, nodes, blocked: vec![BTreeSet::new(); nodes.into()], loss_percent: 0 }
     }
 
+    /// Connects a further machine, for a node that joins later.
+    pub fn add_host(&mut self) -> io::Result<()> {
+        self.nodes += 1;
+        self.blocked.push(BTreeSet::new());
+        self.add(self.nodes - 1)
+    }
+
     fn add(&self, node: u8) -> io::Result<()> {
         let (namespace, hub, port) = (self.namespace(node), self.hub(), format!("port{node}"));
         run("ip", &["netns", "add", &namespace])?;

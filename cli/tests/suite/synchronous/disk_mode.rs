@@ -1,19 +1,17 @@
 //! Disk mode, with a counter that syncs each count to its disk before it answers.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use sustain_testkit::host::tool;
-use sustain_testkit::process::output;
 
 use super::availability::{in_namespaces, start};
 use super::load::request;
 use super::updates::{APPLY, update};
-use super::{Counter, SERVICE, TIMEOUT};
+use super::{Counter, SERVICE, TIMEOUT, file_system_with};
 use crate::cluster::Cluster;
 use crate::faults::disk::Disk;
 use crate::faults::workload::check_file_system;
@@ -21,11 +19,7 @@ use crate::faults::workload::check_file_system;
 const ECHO_PORT: u16 = 7007;
 
 fn create(cluster: Cluster) -> Counter {
-    let files = tempfile::tempdir().unwrap();
-    fs::write(files.path().join("count"), "0").unwrap();
-    let image = tempfile::NamedTempFile::new().unwrap();
-    image.as_file().set_len(512 << 20).unwrap();
-    output(tool("mke2fs").args(["-q", "-t", "ext4", "-d"]).arg(files.path()).arg(image.path())).unwrap();
+    let image = file_system_with(&[("count", b"0")]);
     let disk = format!("--disk={}", image.path().display());
     let echo = format!("--forward={ECHO_PORT}:7");
     let counter =

@@ -1,13 +1,17 @@
 //! Several services on a few PCs: scarce memory, maintenance, and space that the guests have freed.
 
+mod soak;
+
 use std::fs::File;
 use std::io::Write;
 use std::process::Command;
+use std::time::Instant;
 
 use sustain_testkit::process::output;
 
+use super::availability::in_namespaces;
 use super::witness::{WITNESS, two_pcs_and_a_witness};
-use super::{Counter, SERVICE, SYNC, TIMEOUT};
+use super::{Counter, SERVICE, SYNC, TIMEOUT, file_system_with, started};
 use crate::cluster::Cluster;
 use crate::support::guest_options;
 
@@ -147,4 +151,26 @@ fn guest_data_that_is_trimmed_and_unpinned_leaves_every_store_on_gc() {
         counter.until("free space", || (counter.used_mib(node, "store/packs")? + 32 < before).then_some(()));
     }
     assert!(counter.run(&["ls", "counter@latest:/"]).to_string().contains("kept"));
+}
+
+#[test]
+#[ignore = "make test-sync runs it"]
+fn guest_answers_during_a_large_trim_that_also_frees_its_imported_image() {
+    in_namespaces(|| {
+        let cluster = started(Cluster::planned_in_network(&std::env::temp_dir(), 3).unwrap());
+        cluster.network().limit_upload(0, 20);
+        cluster.network().enter(2);
+        let image = file_system_with(&[("big", &vec![1; 200 << 20]), ("kept", b"kept")]);
+        let disk = format!("--disk={}", image.path().display());
+        let counter = Counter::create(cluster, TIMEOUT, &[&SYNC[..], &[&disk]].concat());
+        counter.wait_until_safe();
+        let imported_mib = || counter.used_mib(0, "run/.boot");
+        let before = imported_mib().unwrap();
+        let load = counter.load(&[2]);
+        let since = Instant::now();
+        counter.shell("rm /data/big; sync; fstrim /data; sync");
+        counter.until("free space", || (imported_mib()? + 190 < before).then_some(()));
+        counter.expect_gap(&load, 2, since, 2, "a trim of 200 MiB");
+        assert_eq!(counter.shell("cat /data/kept"), "kept");
+    });
 }

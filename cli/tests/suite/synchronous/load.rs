@@ -57,10 +57,19 @@ pub(super) struct Load {
 impl Load {
     /// `timeout` applies to each request.
     pub(super) fn start(entries: impl Iterator<Item = SocketAddr>, timeout: Duration) -> Self {
+        Self::with_pause(entries, timeout, PAUSE)
+    }
+
+    /// Like [`Self::start`], with this pause after each request.
+    pub(super) fn with_pause(
+        entries: impl Iterator<Item = SocketAddr>,
+        timeout: Duration,
+        pause: Duration,
+    ) -> Self {
         let (record, stop) = (Arc::<Mutex<Record>>::default(), Arc::<AtomicBool>::default());
         let spawn = |entry| {
             let (record, stop) = (record.clone(), stop.clone());
-            std::thread::spawn(move || increment(entry, timeout, &record, &stop))
+            std::thread::spawn(move || increment(entry, timeout, pause, &record, &stop))
         };
         Self { threads: entries.map(spawn).collect(), record, stop }
     }
@@ -103,7 +112,13 @@ impl Drop for Load {
     }
 }
 
-fn increment(entry: SocketAddr, timeout: Duration, record: &Mutex<Record>, stop: &AtomicBool) {
+fn increment(
+    entry: SocketAddr,
+    timeout: Duration,
+    pause: Duration,
+    record: &Mutex<Record>,
+    stop: &AtomicBool,
+) {
     let mut is_increment = true;
     while !stop.load(Ordering::Relaxed) {
         let (told, sent) = (record.lock().counts.told, Instant::now());
@@ -118,7 +133,7 @@ fn increment(entry: SocketAddr, timeout: Duration, record: &Mutex<Record>, stop:
         }
         // After a failure the client only reads, because unanswered increments would hide a loss.
         is_increment = response.is_some();
-        sleep(PAUSE);
+        sleep(pause);
     }
 }
 
