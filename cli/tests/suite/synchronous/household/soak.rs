@@ -28,6 +28,8 @@ use crate::synchronous::{Counter, PORT, TIMEOUT, file_system_with};
 /// The name and the mode of each service.
 const SERVICES: [(&str, &str); 4] = [("mail", "sync"), ("db", "disk"), ("wiki", "async"), ("git", "sync")];
 const LOCATION: &str = "s3://backups";
+/// The recovered node shares its machine with SeaweedFS, which uses the counter's usual port.
+const FIRST_PORT: u16 = 7100;
 const DAY_MS: u64 = 86_400_000;
 const CLIENT_PAUSE: Duration = Duration::from_millis(200);
 const DELAY_MAX: Duration = Duration::from_secs(2);
@@ -136,7 +138,7 @@ impl Household {
     fn create_services(&mut self) {
         let image = file_system_with(&[("count", b"0")]);
         let disk = format!("--disk={}", image.path().display());
-        for (port, (name, mode)) in (PORT..).zip(SERVICES) {
+        for (port, (name, mode)) in (FIRST_PORT..).zip(SERVICES) {
             let forward = format!("--forward={port}:{PORT}");
             self.counter.add_service(name, &["--memory=128M", "--durability", mode, &disk, &forward]);
             let load = client(&self.counter, 0, port);
@@ -284,9 +286,10 @@ impl Household {
             }
         }
         for node in 0..2 {
-            self.counter.try_at(node, &["verify"]).unwrap();
+            self.counter.try_at(node, &["verify", "--sample", "100%"]).unwrap();
         }
         self.counter.run(&["archive", "verify"]);
+        self.note("the stores and the archive are checked");
     }
 
     fn count_at(&self, node: u8, port: u16) -> u64 {
@@ -299,6 +302,7 @@ impl Household {
         let counts: Vec<u64> = self.services.iter().map(|it| self.count_at(0, it.port)).collect();
         self.acknowledged += self.services.iter().map(|it| it.load.acknowledged()).sum::<usize>();
         self.archive();
+        self.note("all nodes are destroyed");
         burn_down(&mut self.counter);
         let (code, output) =
             recover_with(&self.counter, 2, &self.path("recovery"), Path::new(LOCATION), options);
