@@ -165,9 +165,11 @@ impl Braking {
         self.brake.is_suspended || self.brake.is_tight
     }
 
-    /// Keeps a throttled guest from running unwatched, until the next brake is applied.
+    /// Keeps a throttled guest that no rations pace from running unwatched, until the next brake is applied.
     pub(crate) fn suspend_for_scan(&self, qmp: &mut Client) {
-        qmp.set_suspended(self.is_throttled());
+        if self.rations.is_none() {
+            qmp.set_suspended(self.is_throttled());
+        }
     }
 
     /// Restores the suspension that a command to QEMU has ended.

@@ -41,7 +41,7 @@ const UNATTENDED_POLL_MS: u64 = 100;
 const ATTENDED_RATION_BYTES: u64 = 1 << 20;
 const UNATTENDED_RATION_BYTES: u64 = 2 << 20;
 
-/// Between two looks, each processor of a throttled guest may change one of this many parts of the window.
+/// While the window is nearly full, each processor may change one of this many parts of it between two looks.
 const THROTTLED_RATIONS: u64 = 128;
 
 /// For this long after a burst of changes, a guest is watched as if it had clients.
@@ -154,6 +154,8 @@ pub(crate) struct Throttle {
     /// The time of the last checkpoint, and the time between the last two.
     checkpoint_ms: u64,
     checkpoint_gap_ms: u64,
+    /// The room that the window had at the last decision, beyond its last quarter.
+    spare_bytes: u64,
     /// The last decision, and its time.
     decision: Decision,
     decided_ms: u64,
@@ -183,12 +185,13 @@ impl Throttle {
         self.output_ms = Some(now_ms);
     }
 
-    /// The brake for the time of a checkpoint, in which no decision is made. A throttled guest must not run unwatched.
+    /// The brake for the time of a checkpoint, in which no decision is made. A guest that has nearly filled the window
+    /// must not run unwatched.
     pub(crate) fn brake_for_checkpoint(&self, now_ms: u64) -> Option<Brake> {
         let is_busy = self.busy_ms.is_some_and(|at_ms| now_ms < at_ms + BACKLOG_DELAY_MS);
         (is_busy && self.decision.brake.is_tight).then_some(Brake {
             read_bytes: Some(0),
-            is_suspended: true,
+            is_suspended: self.decision.brake.is_suspended || self.spare_bytes == 0,
             ..self.decision.brake
         })
     }
@@ -292,7 +295,9 @@ impl Throttle {
         let is_link_busy = has_queue || (reads_await_snapshots && is_early);
         let is_old = now_ms >= self.checkpoint_ms + IDLE_INTERVAL_MS;
         let is_checkpoint_due = !is_link_busy && (has_volume || is_old || reads_await_snapshots);
-        let must_wait = unlogged_bytes >= self.room_bytes(now_ms, &backlog) || awaits_saving;
+        let free_bytes = self.room_bytes(now_ms, &backlog).saturating_sub(unlogged_bytes);
+        self.spare_bytes = free_bytes.saturating_sub(backlog.allowed_bytes() / 4);
+        let must_wait = free_bytes == 0 || awaits_saving;
         let is_braked = must_wait || is_link_busy;
         let is_suspended = must_wait || is_large || is_checkpoint_due;
         let wants_pages =
@@ -330,7 +335,9 @@ impl Throttle {
         let is_attended = is_throttled || !self.is_unattended(now_ms);
         let least_bytes = if is_attended { ATTENDED_RATION_BYTES } else { UNATTENDED_RATION_BYTES };
         let burst_bytes = window_bytes.max(least_bytes);
-        let bytes = if is_throttled { window_bytes / THROTTLED_RATIONS } else { burst_bytes };
+        // Most faults change a few bytes of a page, so the least ration alone would leave the link idle.
+        let throttled_bytes = self.spare_bytes.max(window_bytes / THROTTLED_RATIONS);
+        let bytes = if is_throttled { throttled_bytes } else { burst_bytes };
         PageRation { bytes, burst_bytes, is_attended }
     }
 

@@ -224,3 +224,17 @@ fn small_changes_in_many_pages_wait_for_as_long_as_they_fit_into_a_checkpoint() 
     assert!(is_due(true, 9 << 20, CHANGED_CHUNKS_DUE));
     assert!(is_due(false, 9 << 20, 500));
 }
+
+/// Regression: a throttled guest got less than a page at each look, and slept while the link was idle.
+#[test]
+fn a_throttled_guest_may_use_the_room_in_its_window() {
+    let mut throttle = Throttle::default();
+    throttle.note_output(0);
+    let mut ration_at = |now_ms, checkpoint_bytes| {
+        let backlog = Backlog { checkpoint_bytes, window_bytes: 512 << 10, ..Backlog::default() };
+        throttle.decide(now_ms, Some(Load { backlog, ..Load::default() })).brake.pages.unwrap().bytes
+    };
+    assert_eq!(ration_at(0, 512 << 10), 4 << 10);
+    assert_eq!(ration_at(100, 400 << 10), 4 << 10);
+    assert_eq!(ration_at(200, 0), 384 << 10);
+}
