@@ -299,7 +299,7 @@ impl Throttle {
         self.spare_bytes = free_bytes.saturating_sub(backlog.allowed_bytes() / 4);
         let must_wait = free_bytes == 0 || awaits_saving;
         let is_braked = must_wait || is_link_busy;
-        let is_suspended = must_wait || is_large || is_checkpoint_due;
+        let is_suspended = must_wait || is_large || (is_checkpoint_due && self.spare_bytes == 0);
         let wants_pages =
             self.decision.brake.pages.is_some_and(|ration| work.recent_bytes >= ration.burst_bytes);
         if is_braked || has_volume || work.wants_reads || wants_pages {

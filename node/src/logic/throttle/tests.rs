@@ -162,7 +162,8 @@ fn a_guest_without_clients_runs_ahead_by_a_bounded_volume_and_time() {
         let backlog = Backlog { window_bytes: BACKLOG_BYTES_MIN, ..Backlog::default() };
         let load = Load { backlog, work: Work { disk_bytes, ..Work::default() }, ..Load::default() };
         let decision = throttle.decide(CLIENT_RECENT_MS + after_ms, Some(load));
-        assert_eq!(decision.brake.is_suspended, decision.is_checkpoint_due);
+        // A checkpoint that is due only by its age finds the window empty, and so lets the guest run.
+        assert_eq!(decision.brake.is_suspended, decision.is_checkpoint_due && disk_bytes > 0);
         decision.is_checkpoint_due
     };
     assert!(!is_due(0, 5_000, UNATTENDED_BYTES_MAX - 1));
