@@ -348,7 +348,7 @@ impl Shared {
         drop(known);
         services.retain(|record| !record.heads.is_empty() && !self.files.is_intact(&record.name, record.id));
         for record in services {
-            tracing::warn!(service = %record.name, "a copy of the definition is missing or damaged, and is written again");
+            tracing::warn!(service = %record.name, "writing a missing or damaged copy of the definition again");
             self.files.write(&record)?;
         }
         Ok(())

@@ -186,7 +186,7 @@ impl Household {
         let waits = self.waits(since);
         let usage = self.record_usage();
         self.note(&format!(
-            "day {day}: {name} writes for {write_time:.0?}, waits {write_waits:.1?}, all day {waits:.1?}, usage {usage:?}"
+            "day {day}: {name} takes {write_time:.0?}, waits {write_waits:.1?}, all day {waits:.1?}, usage {usage:?}"
         ));
         for (other, wait) in waits.into_iter().enumerate().filter(|(other, _)| *other != busy) {
             let other = self.services[other].name;
