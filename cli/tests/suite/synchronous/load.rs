@@ -66,12 +66,32 @@ impl Load {
         timeout: Duration,
         pause: Duration,
     ) -> Self {
-        let (record, stop) = (Arc::<Mutex<Record>>::default(), Arc::<AtomicBool>::default());
-        let spawn = |entry| {
-            let (record, stop) = (record.clone(), stop.clone());
-            std::thread::spawn(move || increment(entry, timeout, pause, &record, &stop))
-        };
-        Self { threads: entries.map(spawn).collect(), record, stop }
+        let mut load = Self { record: Arc::default(), stop: Arc::default(), threads: Vec::new() };
+        load.reconnect(entries, timeout, pause);
+        load
+    }
+
+    /// Replaces the clients. The new ones still require every count that the former ones were told.
+    pub(super) fn reconnect(
+        &mut self,
+        entries: impl Iterator<Item = SocketAddr>,
+        timeout: Duration,
+        pause: Duration,
+    ) {
+        self.stop_clients();
+        self.stop = Arc::default();
+        for entry in entries {
+            let record = self.record.clone();
+            let stop = self.stop.clone();
+            self.threads.push(std::thread::spawn(move || increment(entry, timeout, pause, &record, &stop)));
+        }
+    }
+
+    fn stop_clients(&mut self) {
+        self.stop.store(true, Ordering::Relaxed);
+        for thread in self.threads.drain(..) {
+            assert!(thread.join().is_ok() || std::thread::panicking(), "a client panicked");
+        }
     }
 
     pub(super) fn acknowledged(&self) -> usize {
@@ -105,10 +125,7 @@ impl Load {
 
 impl Drop for Load {
     fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
-        for thread in self.threads.drain(..) {
-            assert!(thread.join().is_ok() || std::thread::panicking(), "a client panicked");
-        }
+        self.stop_clients();
     }
 }
 

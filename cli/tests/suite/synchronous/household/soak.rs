@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
+use std::iter::{Once, once};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -50,7 +51,6 @@ struct Household {
     services: Vec<Service>,
     counter: Counter,
     began: Instant,
-    acknowledged: usize,
     /// For each day and each service without bulk work, the longest wait of its client.
     delays_ms: Vec<f64>,
     reboot_waits_ms: Vec<f64>,
@@ -81,9 +81,8 @@ fn during_day(clock: &Path, day: u64, work: impl FnOnce()) {
     });
 }
 
-fn client(cluster: &Cluster, node: usize, port: u16) -> Load {
-    let entry = SocketAddr::from((cluster.address(node as u8), port));
-    Load::with_pause([entry].into_iter(), TIMEOUT, CLIENT_PAUSE)
+fn entry(cluster: &Cluster, node: usize, port: u16) -> Once<SocketAddr> {
+    once(SocketAddr::from((cluster.address(node as u8), port)))
 }
 
 impl Household {
@@ -96,7 +95,6 @@ impl Household {
             services: Vec::new(),
             counter: Counter { cluster, timeout: TIMEOUT },
             began: Instant::now(),
-            acknowledged: 0,
             delays_ms: Vec::new(),
             reboot_waits_ms: Vec::new(),
             usage: BTreeMap::new(),
@@ -141,7 +139,7 @@ impl Household {
         for (port, (name, mode)) in (FIRST_PORT..).zip(SERVICES) {
             let forward = format!("--forward={port}:{PORT}");
             self.counter.add_service(name, &["--memory=128M", "--durability", mode, &disk, &forward]);
-            let load = client(&self.counter, 0, port);
+            let load = Load::with_pause(entry(&self.counter, 0, port), TIMEOUT, CLIENT_PAUSE);
             self.services.push(Service { name, port, load, checksums: Vec::new() });
         }
         self.wait_for_replies();
@@ -215,8 +213,7 @@ impl Household {
 
     fn connect_clients_to(&mut self, node: usize) {
         for service in &mut self.services {
-            self.acknowledged += service.load.acknowledged();
-            service.load = client(&self.counter, node, service.port);
+            service.load.reconnect(entry(&self.counter, node, service.port), TIMEOUT, CLIENT_PAUSE);
         }
         self.wait_for_replies();
     }
@@ -300,7 +297,6 @@ impl Household {
     /// Destroys all nodes, and requires that the archive brings back the counts, the files and the pins.
     fn check_recovery(&mut self, options: &[&str]) {
         let counts: Vec<u64> = self.services.iter().map(|it| self.count_at(0, it.port)).collect();
-        self.acknowledged += self.services.iter().map(|it| it.load.acknowledged()).sum::<usize>();
         self.archive();
         self.note("all nodes are destroyed");
         burn_down(&mut self.counter);
@@ -318,8 +314,9 @@ impl Household {
     fn summary(&self, days: usize) -> Value {
         let peaks: BTreeMap<_, _> =
             self.usage.iter().map(|(what, values)| (what, values.iter().max())).collect();
+        let acknowledged: usize = self.services.iter().map(|it| it.load.acknowledged()).sum();
         json!({
-            "days": days, "acknowledged": self.acknowledged, "peaks": peaks,
+            "days": days, "acknowledged": acknowledged, "peaks": peaks,
             "delay_ms_median": median(&self.delays_ms), "delay_ms_max": percentile(&self.delays_ms, 100),
             "reboot_wait_ms_median": median(&self.reboot_waits_ms),
             "reboot_wait_ms_max": percentile(&self.reboot_waits_ms, 100),
