@@ -263,9 +263,11 @@ impl<'a> Namesake<'a> {
 
 #[cfg(test)]
 mod tests {
-    use sustain_proto::SnapshotId;
+    use sustain_proto::{Held, SnapshotId, Term};
 
     use super::*;
+    use crate::layout::Branch;
+    use crate::record;
     use crate::standing::Lead;
 
     /// Records an upload by the cluster of one node.
@@ -316,5 +318,36 @@ mod tests {
         let recovered = upload(&mut histories, 2, 200, true);
         assert!(histories.is_main_line(original, 50) && histories.is_main_line(recovered, 200));
         assert!(!histories.is_main_line(original, 150));
+    }
+
+    #[test]
+    fn the_histories_are_frozen() {
+        let node = |number: u8| NodeId::from_bytes([number; 32]);
+        let term = Term { counter: 3, node: node(0x11), nonce: 300 };
+        let greatest_term = Term { counter: 4, ..term };
+        let head = Summary {
+            latest: SnapshotId::from_bytes([0x33; 32]),
+            node: term.node,
+            began_ms: 8,
+            current_ms: 9,
+            is_deleted: true,
+            branch: Some(Branch { term, greatest_term, position: Held { term, seq: 42 }, time_ms: 7 }),
+        };
+        let history = History {
+            members: [term.node].into(),
+            adopted: [node(2)].into(),
+            predecessors: [node(3)].into(),
+            ancestors: [node(4)].into(),
+            founded_ms: 5,
+            claimed_ms: Some(6),
+            replaces: ["web.0102".to_owned()].into(),
+            head,
+        };
+        crate::frozen::assert_values(
+            "archive-histories",
+            &[Histories(vec![history])],
+            |value| record::with_hash(&serde_json::to_string(value).unwrap()).into_bytes(),
+            |bytes| record::decode(bytes).unwrap(),
+        );
     }
 }

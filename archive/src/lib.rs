@@ -6,6 +6,9 @@ mod bucket;
 mod error;
 mod fetch;
 mod folder;
+#[cfg(test)]
+#[path = "../../testdata/frozen/mod.rs"]
+mod frozen;
 #[cfg(feature = "testing")]
 #[doc(hidden)]
 pub mod fuzzing;

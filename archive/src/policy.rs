@@ -117,3 +117,20 @@ impl Policies {
         names.iter().try_for_each(|name| record::write(bucket, &format!("{DIRECTORY}/{name}"), &policy))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_record_is_frozen() {
+        let keep = Keep { keep_last: 1, keep_hourly: 2, keep_daily: 3 };
+        let members = Members::from([NodeId::from_bytes([0x11; 32])]);
+        let policy = Policy { members, keep };
+        let text = record::with_hash(&serde_json::to_string(&policy).unwrap());
+        let bytes = crate::frozen::assert_bytes("archive-retention", &[text.into_bytes()]).remove(0);
+        let read: Policy = record::decode(&bytes).unwrap();
+        assert_eq!((read.members, read.keep), (policy.members, keep));
+        assert_eq!(DIRECTORY, "retention");
+    }
+}

@@ -295,4 +295,25 @@ mod tests {
         record.fail(2_040, "a prune failed".to_owned());
         assert!(!is_stale(&record, 2_050) && is_stale(&record, 2_051));
     }
+
+    #[test]
+    fn the_record_is_frozen() {
+        let records = [Unpruned::UnknownRetention, Unpruned::Denied].map(|unpruned| Record {
+            expected_ms: 5,
+            current_ms: Some(6),
+            latest: Some(SnapshotId::from_bytes([0x33; 32])),
+            term: Some(Term { counter: 3, node: node(0x11), nonce: 300 }),
+            failing: Some((7, "full".to_owned())),
+            is_damaged: true,
+            rival: Some(Rival { node: node(2), is_owner: true }),
+            unpruned: Some(unpruned),
+            learnt: None,
+        });
+        crate::frozen::assert_values(
+            "archive-state",
+            &records,
+            |value| serde_json::to_vec(value).unwrap(),
+            |bytes| serde_json::from_slice(bytes).unwrap(),
+        );
+    }
 }

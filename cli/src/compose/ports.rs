@@ -177,4 +177,21 @@ mod tests {
             assert_eq!(spec.options.proxy_protocol, [old[2].port]);
         }
     }
+
+    #[test]
+    fn the_saved_forwards_are_frozen() {
+        let forward = "listen = '127.0.0.1:8001'\nguest-port = 1";
+        let saved = SavedForwards {
+            ports: vec![published("0.0.0.0", 1, false)],
+            tcp: vec![toml::from_str(forward).unwrap()],
+            udp: vec![toml::from_str(forward).unwrap()],
+            proxy_protocol: vec![NonZeroU16::MIN],
+        };
+        crate::frozen::assert_values(
+            "compose-forwards",
+            &[serde_json::json!(saved)],
+            |value| value.to_string().into_bytes(),
+            |bytes| serde_json::json!(serde_json::from_slice::<SavedForwards>(bytes).unwrap()),
+        );
+    }
 }

@@ -255,11 +255,11 @@ mod tests {
             home: "/a".into(),
             ..record("/a/app", "/srv/db")
         };
-        crate::frozen::assert_values(
-            "compose-record",
-            &[json!(record)],
-            |value| value.to_string().into_bytes(),
-            |bytes| json!(serde_json::from_slice::<Record>(bytes).unwrap()),
-        );
+        let encode = |value: &Value| value.to_string().into_bytes();
+        let decode = |bytes: &[u8]| json!(serde_json::from_slice::<Record>(bytes).unwrap());
+        crate::frozen::assert_values("compose-record", &[json!(record)], encode, decode);
+        let images = BTreeMap::from([("db:1".to_owned(), "sha256:0102".to_owned())]);
+        let with_images = Record { images, ..record };
+        crate::frozen::assert_values("compose-record-7", &[json!(with_images)], encode, decode);
     }
 }

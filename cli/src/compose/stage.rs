@@ -304,3 +304,19 @@ impl Read for Input {
         Ok(count)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_description_of_the_appliance_is_frozen() {
+        let description = serde_json::json!({
+            "address": "192.0.2.1", "current": null, "finished": null, "imports_volumes": true, "system": "1",
+        });
+        let frozen = crate::frozen::samples("appliance-description", &[description.to_string().into_bytes()]);
+        let installed: Installed = serde_json::from_slice(&frozen[0]).unwrap();
+        assert!(installed.imports_volumes);
+        assert_eq!(installed.address, "192.0.2.1");
+    }
+}

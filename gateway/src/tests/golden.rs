@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::{CLIENT, CLIENT_V6, address, frozen};
-use crate::message::{Ending, Inbox, Open, Peer, ToEntry, ToRouter, put};
+use crate::message::{Ending, Inbox, ORIGIN_DISK_ONLY, Open, Peer, ToEntry, ToRouter, put};
 
 /// Checks messages with their payloads.
 fn assert_messages<M: Serialize + DeserializeOwned + Debug + PartialEq>(name: &str, all: &[(M, Vec<u8>)]) {
@@ -70,4 +70,10 @@ fn messages_to_the_entry_node_are_frozen() {
     let endings = [Ending::Finished, Ending::Refused, Ending::Reset, Ending::Full, Ending::Lost];
     messages.extend(endings.map(|ending| (ToEntry::Closed { number: 300, ending }, vec![])));
     assert_messages("tunnel-to-entry", &messages);
+}
+
+#[test]
+fn the_welcome_after_a_cut_is_frozen() {
+    let welcome = ToEntry::Welcome { run: 2, origin: Some(ORIGIN_DISK_ONLY) };
+    assert_messages("tunnel-to-entry-7", &[(welcome, vec![])]);
 }

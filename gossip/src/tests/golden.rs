@@ -1,10 +1,13 @@
 //! The frozen marks of a witness and of a connection for logs.
 
+use std::collections::BTreeSet;
+use std::num::NonZeroU16;
+
 use quinn::ConnectionId;
 use sustain_proto::NodeId;
 
 use super::frozen;
-use crate::membership::witness::{WITNESS_DOMAIN, is_witness};
+use crate::membership::witness::{WITNESS_DOMAIN, entry_domain, entry_ports, is_witness};
 use crate::net::channel::{Channel, first_id_for_logs};
 
 #[test]
@@ -20,4 +23,13 @@ fn the_first_id_of_a_connection_for_logs_is_frozen() {
     id[4..12].fill(9);
     let bytes = frozen::assert_bytes("log-connection-id", &[id]).remove(0);
     assert_eq!(Channel::of_forward(&ConnectionId::new(&bytes)), Channel::Logs);
+}
+
+#[test]
+fn the_domain_of_a_public_entry_node_is_frozen() {
+    let ports = BTreeSet::from([80, 443].map(|port| NonZeroU16::new(port).unwrap()));
+    let bytes = frozen::assert_bytes("entry-domain", &[entry_domain(&ports).into_bytes()]).remove(0);
+    let domain = String::from_utf8(bytes).unwrap();
+    assert!(is_witness(&domain));
+    assert_eq!(entry_ports(&domain), Some(ports));
 }

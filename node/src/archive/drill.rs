@@ -192,3 +192,19 @@ fn check_space(scratch: &Path, bytes: u64) -> Result<(), ArchiveError> {
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_results_are_frozen() {
+        let drills = ArchiveDrills { at_ms: 300, failure: Some("unhealthy".to_owned()), passed_ms: Some(5) };
+        crate::frozen::assert_values(
+            "archive-drills",
+            &[drills],
+            |value| serde_json::to_vec(value).unwrap(),
+            |bytes| serde_json::from_slice(bytes).unwrap(),
+        );
+    }
+}

@@ -130,3 +130,29 @@ pub(super) fn write_json(path: &Path, value: Option<&impl Serialize>) -> Result<
     };
     outcome.map_err(|error| Failure::new(exit::FAILURE, format!("cannot write {}: {error}", path.display())))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_settings_are_frozen() {
+        let keep = Keep { keep_last: 1, keep_hourly: 2, keep_daily: 3 };
+        let settings = ArchiveSettings {
+            location: Location { url: "/mnt/a".to_owned(), endpoint: None, region: None, credentials: None },
+            every: Duration::from_millis(5_000),
+            stale_after: Some(Duration::from_millis(15_000)),
+            drill_every: Some(Duration::from_millis(600_000)),
+            keep,
+            records_retention: true,
+            unrecorded: Some(Unrecorded { from: Some(Keep { keep_last: 4, ..keep }), to: keep }),
+            mount_point: Some("/mnt".into()),
+        };
+        crate::frozen::assert_values(
+            "archive-settings",
+            &[settings],
+            |value| serde_json::to_vec(value).unwrap(),
+            |bytes| serde_json::from_slice(bytes).unwrap(),
+        );
+    }
+}

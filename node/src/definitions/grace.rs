@@ -52,3 +52,15 @@ impl Definitions {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_count_is_frozen() {
+        let count = Count { deleted_ms: 300, running_ms: 5 };
+        assert_eq!(FILE, "deleted.json");
+        crate::frozen::assert_bytes("deletion-count", &[serde_json::to_vec(&count).unwrap()]);
+    }
+}

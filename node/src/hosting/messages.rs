@@ -141,4 +141,26 @@ mod tests {
         assert_eq!(serde_json::from_slice::<Vec<Question>>(&frozen[0]).unwrap(), questions);
         assert_eq!(serde_json::from_slice::<Vec<Answer>>(&frozen[1]).unwrap(), answers);
     }
+
+    #[test]
+    fn objections_and_failures_are_frozen() {
+        let objections = [
+            Objection::NoSuccessor,
+            Objection::StillThere,
+            Objection::Unsettled,
+            Objection::Fetching,
+            Objection::LateVoters,
+        ];
+        let web: ServiceName = "web".parse().unwrap();
+        let answers = [
+            Answer::Objections(objections.map(|objection| (web.clone(), objection)).into()),
+            Answer::Failed("refused".to_owned()),
+        ];
+        crate::frozen::assert_values(
+            "hosting-answer",
+            &answers,
+            |value| serde_json::to_vec(value).unwrap(),
+            |bytes| serde_json::from_slice(bytes).unwrap(),
+        );
+    }
 }

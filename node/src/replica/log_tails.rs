@@ -82,3 +82,25 @@ impl TailFiles {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use sustain_log::{Position, Voter};
+    use sustain_proto::{Held, NodeId, Term};
+
+    use super::*;
+
+    #[test]
+    fn the_file_is_frozen() {
+        let term = Term { counter: 3, node: NodeId::from_bytes([0x11; 32]), nonce: 300 };
+        // Only the log can create an entry, so this one is decoded from its fields.
+        let fields = (Position { term, index: 5 }, [7_u8; 32], Vec::<Voter>::new(), None::<Held>, "payload");
+        let entry = take(&mut encode(&fields).unwrap().as_slice()).unwrap();
+        let tail = UnsavedTail { snapshot: Held { term, seq: 42 }, entries: vec![entry] };
+        let directory = tempfile::tempdir().unwrap();
+        TailFiles(directory.path().to_owned()).add(&tail).unwrap();
+        let path = directory.path().join("00000000000000000003-5");
+        crate::frozen::assert_bytes("log-tail", &[fs::read(&path).unwrap()]);
+        assert_eq!(TailFiles::read(&path).unwrap(), tail);
+    }
+}

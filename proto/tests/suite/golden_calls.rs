@@ -171,3 +171,11 @@ fn the_question_about_a_host_is_frozen() {
     let reply = encode_frame(&Reply::Hosting(vec![2]), BYTES_MAX).unwrap();
     frozen::assert_bytes("hosting", &[request.encode().unwrap(), reply]);
 }
+
+#[test]
+fn the_capabilities_of_version_7_are_frozen() {
+    use sustain_proto::internal::Capability;
+    let added = Capability::ALL.into_iter().filter(|capability| capability.since() == 7);
+    let names: Vec<_> = added.map(|capability| capability.name().as_bytes().to_vec()).collect();
+    frozen::assert_bytes("capability-7", &names);
+}

@@ -56,3 +56,14 @@ impl EnabledCapabilities {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_names_of_the_files_are_frozen() {
+        assert_eq!(file_name(Capability::Witness), "log-format-2");
+        assert_eq!(file_name(Capability::DiskMode), "capability-disk-mode");
+    }
+}

@@ -375,5 +375,7 @@ mod tests {
             MachineDescription::from_header(&header).unwrap().0
         };
         crate::frozen::assert_values("device-header", &[description().powered_off(), full], encode, decode);
+        let cut = MachineDescription { is_cut: true, ..description().powered_off() };
+        crate::frozen::assert_values("device-header-7", &[cut], encode, decode);
     }
 }

@@ -72,6 +72,12 @@ impl CommonCpu {
         Self { identity: self.identity.min(other.identity), bits: self.bits & other.bits }
     }
 
+    /// Whether it names AMD as its vendor.
+    #[must_use]
+    pub fn is_amd(self) -> bool {
+        self.identity.vendor == Vendor::Amd
+    }
+
     /// The names of its features.
     pub fn features(self) -> impl Iterator<Item = &'static str> {
         features().filter(move |(bit, _)| self.bits & bit != 0).map(|(_, name)| name)
@@ -142,5 +148,11 @@ mod tests {
                 prop_assert_eq!(CommonCpu::parse(&cpu.to_string()), Some(cpu));
             }
         }
+    }
+
+    #[test]
+    fn the_bits_of_the_features_are_frozen() {
+        let cpu = CommonCpu::parse("common-amd-25.1.2-3fffffffffffffffffff").unwrap();
+        crate::frozen::assert_bytes("common-cpu", &[cpu.argument(cpu).into_bytes()]);
     }
 }

@@ -238,4 +238,20 @@ mod tests {
         crate::tests::frozen::assert_bytes("witness-invitation", &[std::fs::read(&path).unwrap()]);
         assert_eq!(load().check(&secret, node, 5), Ok(Invitee::Witness));
     }
+
+    #[test]
+    fn the_invitation_of_a_public_entry_node_is_frozen() {
+        let domain = "sustain:witness:80,443".to_owned();
+        let invitee = Invitee::Entry(domain.clone());
+        let secret = [7; 16];
+        let list = vec![Invitation {
+            hash: hash(&secret, &invitee),
+            expires_ms: 300,
+            holder: true,
+            used_by: Some(NodeId::from_bytes([0x11; 32])),
+            domain: Some(domain),
+        }];
+        let frozen = crate::tests::frozen::assert_bytes("entry-invitation", &[encode(&list).unwrap()]);
+        assert_eq!(decode(&frozen[0]).unwrap()[0].admits(&secret, 5), Some(invitee));
+    }
 }

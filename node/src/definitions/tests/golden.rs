@@ -117,6 +117,17 @@ fn spec(options: &str, forwards: &str) -> ServiceSpec {
 }
 
 /// The samples are read and written again, because the defaults of a new definition may change.
+fn assert_settings(name: &str, specs: &[ServiceSpec]) {
+    let current: Vec<_> = specs.iter().map(|spec| spec.to_text().unwrap().into_bytes()).collect();
+    for (spec, bytes) in specs.iter().zip(frozen::samples(name, &current)) {
+        let text = String::from_utf8(bytes).unwrap();
+        let read = ServiceSpec::parse(&text).unwrap();
+        assert_eq!(read.options, spec.options);
+        assert_eq!(read.hardware, spec.hardware);
+        assert_eq!(read.to_text().unwrap(), text);
+    }
+}
+
 #[test]
 fn the_settings_of_version_6_are_frozen() {
     let mut application = spec(
@@ -125,14 +136,14 @@ fn the_settings_of_version_6_are_frozen() {
     );
     application.service.probe = Some(appliance_probe());
     let specs = [application, spec("durability = 'sync', lan-mac = '02:5a:31:0c:77:e4'", "")];
-    let current = specs.each_ref().map(|spec| spec.to_text().unwrap().into_bytes());
-    for (spec, bytes) in specs.iter().zip(frozen::samples("definition-settings-6", &current)) {
-        let text = String::from_utf8(bytes).unwrap();
-        let read = ServiceSpec::parse(&text).unwrap();
-        assert_eq!(read.options, spec.options);
-        assert_eq!(read.hardware, spec.hardware);
-        assert_eq!(read.to_text().unwrap(), text);
-    }
+    assert_settings("definition-settings-6", &specs);
+}
+
+#[test]
+fn the_settings_of_version_7_are_frozen() {
+    let mut application = spec("durability = 'sync', compose = true, lan-mac = '02:5a:31:0c:77:e4'", "");
+    application.service.probe = Some(appliance_probe());
+    assert_settings("definition-settings-7", &[spec("durability = 'disk'", ""), application]);
 }
 
 #[test]

@@ -80,3 +80,14 @@ impl Machine {
         self.favoured == Some(term)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_term_of_a_withdrawal_is_frozen() {
+        let node = NodeId::from_bytes([0x11; 32]);
+        assert_eq!(withdrawal(node), Term { counter: 0, node, nonce: 0 });
+    }
+}

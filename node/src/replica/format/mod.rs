@@ -303,4 +303,19 @@ mod tests {
         crate::frozen::assert_bytes("node-format", &[std::fs::read(file.path()).unwrap()]);
         assert_eq!(file.read(), record);
     }
+
+    #[test]
+    fn the_record_of_capabilities_is_frozen() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = RecordFile::beside(&directory.path().join("node.key"));
+        let record = Record {
+            format: StoreFormat::V2,
+            capable: BTreeSet::new(),
+            log_format: Some(2),
+            capabilities: vec!["disk-mode".to_owned()],
+        };
+        file.write(&record).unwrap();
+        crate::frozen::assert_bytes("node-format-7", &[std::fs::read(file.path()).unwrap()]);
+        assert_eq!(file.read(), record);
+    }
 }

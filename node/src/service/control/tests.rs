@@ -14,7 +14,7 @@ use crate::frozen;
 use crate::logic::operation::{Goal, Shutdown, Update};
 use crate::service::access::protocol::{AccessReply, AccessRequest, ConsolePart, Data, ExecOutput};
 use crate::service::jobs::shared_pins::{pin_name, proof};
-use crate::service::types::requests::{Chosen, Order, Outcome, Progress, Request, Seed, Selector};
+use crate::service::types::requests::{Chosen, Freed, Order, Outcome, Progress, Request, Seed, Selector};
 
 const KEY: [u8; 32] = [7; 32];
 const TERM: Term = Term { counter: 3, node: NodeId::from_bytes([0x11; 32]), nonce: 300 };
@@ -168,11 +168,13 @@ fn lifecycle_requests_of_version_6_are_frozen() {
 }
 
 #[test]
-fn the_request_for_a_snapshot_has_the_documented_form() {
-    assert_eq!(serde_json::json!(Request::Save), "Save");
-    assert_eq!(serde_json::json!(Request::Collect(7)), serde_json::json!({ "Collect": 7 }));
-    assert_eq!(serde_json::json!(Progress::Saving(None)), serde_json::json!({ "Saving": null }));
-    assert_eq!(serde_json::json!(Progress::Saving(Some(HELD)))["Saving"]["seq"], HELD.seq);
+fn lifecycle_requests_of_version_7_are_frozen() {
+    let update = Update { revision: 4, timeout_ms: 5, may_download: true, skips_probe: true };
+    let order = Order { id: 300, goal: Goal::Update(update), if_running: false, hardware: None };
+    assert_json("lifecycle-request-7", &[Request::Save, Request::Collect(7), Request::Run(order)]);
+    let freed = Freed { snapshots_dropped: 1, bytes_freed: 2, bytes_rewritten: 3 };
+    let responses = [Progress::Saving(None), Progress::Saving(Some(HELD)), Progress::Collected(freed)];
+    assert_json("lifecycle-response-7", &responses.map(Ok::<_, Failure>));
 }
 
 #[test]

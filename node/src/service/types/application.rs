@@ -138,4 +138,12 @@ mod tests {
             prop_assert!(text.chars().all(|it| it.is_ascii_alphanumeric() || " _.-".contains(it)), "{text}");
         }
     }
+
+    #[test]
+    fn the_further_lines_of_the_report_are_frozen() {
+        let reports = ["working\nnull\nslow\n", "working\n[]\nunaddressed\nnearly-full\n"];
+        crate::frozen::assert_bytes("appliance-report-7", &reports.map(|it| it.as_bytes().to_vec()));
+        assert_eq!(reports.map(Docker::parse), [Docker::Slow, Docker::Unaddressed]);
+        assert_eq!(reports.map(is_nearly_full), [false, true]);
+    }
 }

@@ -134,4 +134,10 @@ mod tests {
         ];
         crate::frozen::assert_bytes("condition-6", &bits.map(|it| it.0.to_le_bytes().to_vec()));
     }
+
+    #[test]
+    fn the_conditions_of_version_7_are_frozen() {
+        let bits: [PulseBits; 2] = [Flag::DiskOnly.into(), Symptom::LanLink.into()];
+        crate::frozen::assert_bytes("condition-7", &bits.map(|it| it.0.to_le_bytes().to_vec()));
+    }
 }
