@@ -483,6 +483,19 @@ pub(crate) const HELD_READ_BYTES_MIN: u32 = 64 << 10;
 /// How long those reads wait for a new ration, which bounds the wait if the VM's thread is busy.
 pub(crate) const READ_RATION_LIFETIME: Duration = Duration::from_secs(1);
 
+/// The chunks that queued trims may change between two checkpoints, and the steps in which they are zeroed.
+pub(crate) const TRIM_PORTION_BYTES: u64 = 4 << 20;
+pub(crate) const TRIM_PIECE_BYTES: u64 = 2 << 20;
+
+/// The most that a checkpoint has of queued trims, because the last piece can exceed the portion.
+pub(crate) const TRIMMED_BYTES_MAX: u64 = TRIM_PORTION_BYTES + TRIM_PIECE_BYTES;
+
+/// The queued ranges from which a trim is done at once. Writes may split them into twice as many.
+pub(crate) const QUEUED_TRIMS_MAX: usize = 1 << 18;
+
+/// How long trims are still paced after the node has last polled the guest.
+pub(crate) const TRIM_PACING_LIFETIME: Duration = Duration::from_secs(10);
+
 /// The most pages in a sample of the guest's changes. Reading and compressing them takes under a millisecond.
 pub(crate) const SAMPLED_PAGES_MAX: u64 = 96;
 

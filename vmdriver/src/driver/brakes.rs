@@ -6,7 +6,7 @@ use std::time::Duration;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Brake {
     /// The large disk reads that are admitted between two looks. Further ones wait, and the guest's scheduler gives
-    /// the processors to other work.
+    /// the processors to other work. Zero also holds back queued trims.
     pub read_bytes: Option<u64>,
     /// The input that each client may send ahead of the commits.
     pub input_bytes: Option<u64>,
@@ -44,6 +44,10 @@ pub struct Work {
     pub cpu_ms: u64,
     /// One of its reads was waiting to be admitted.
     pub wants_reads: bool,
+    /// Some of its trims wait for further checkpoints.
+    pub has_trims: bool,
+    /// The size of the chunks that its trims have changed since the previous look.
+    pub trimmed_bytes: u64,
     /// It has reset its machine since the previous look, and boots again.
     pub has_reset: bool,
 }

@@ -10,7 +10,7 @@ use super::chassis::Chassis;
 use super::launch::Machine;
 use crate::disk::{Disk, Traffic};
 use crate::driver::brakes::{Brake, CpuTimes, Work};
-use crate::limits::{QMP_COMMAND_TIMEOUT, WATCHED_COPY_BYTES_MAX};
+use crate::limits::{QMP_COMMAND_TIMEOUT, TRIMMED_BYTES_MAX, WATCHED_COPY_BYTES_MAX};
 use crate::memory::page_set::PAGE_BYTES;
 use crate::memory::tracking::Rations;
 use crate::qmp::Client;
@@ -23,6 +23,8 @@ pub(crate) struct Braking {
     usage_at_pause: Usage,
     /// The counter of page faults at the last look.
     faults_at_look: u64,
+    /// The disk server's counter of trimmed bytes at that time.
+    trimmed_at_look: u64,
     rations: Option<Rations>,
     /// The guest has reset its machine since the last look.
     pub(crate) has_reset: bool,
@@ -58,6 +60,7 @@ impl Braking {
             counter,
             usage_at_pause,
             faults_at_look: usage_at_pause.faults,
+            trimmed_at_look: 0,
             rations: machine.rations.take(),
             has_reset: false,
             pid,
@@ -118,6 +121,9 @@ impl Braking {
         let usage = self.usage();
         let recent_faults = usage.faults.saturating_sub(self.faults_at_look);
         self.faults_at_look = usage.faults;
+        // The counter does not begin at zero if the disk is older than this QEMU.
+        let trimmed_bytes = traffic.trimmed_bytes.saturating_sub(self.trimmed_at_look).min(TRIMMED_BYTES_MAX);
+        self.trimmed_at_look = traffic.trimmed_bytes;
         Work {
             disk_bytes: traffic.dirty_bytes,
             read_bytes: traffic.read_bytes,
@@ -125,6 +131,8 @@ impl Braking {
             recent_bytes: recent_faults * PAGE_BYTES,
             cpu_ms: usage.cpu_ms.saturating_sub(self.usage_at_pause.cpu_ms),
             wants_reads: traffic.wants_reads,
+            has_trims: traffic.has_trims,
+            trimmed_bytes,
             has_reset: std::mem::take(&mut self.has_reset),
         }
     }

@@ -36,7 +36,7 @@ pub(super) fn start_with_limited_standbys(cluster: &mut Cluster, mib: u64) {
 
 impl Counter {
     /// Creates a further counter at the first node, and returns the command's messages.
-    fn add_service(&self, name: &str, options: &[&str]) -> String {
+    pub(super) fn add_service(&self, name: &str, options: &[&str]) -> String {
         let [kernel, initramfs, _, arguments] = guest_options();
         let mut command = self.command(0, &self.programs[0]);
         command.arg("--config").arg(self.config(0));
@@ -162,15 +162,23 @@ fn guest_answers_during_a_large_trim_that_also_frees_its_imported_image() {
         cluster.network().enter(2);
         let image = file_system_with(&[("big", &vec![1; 200 << 20]), ("kept", b"kept")]);
         let disk = format!("--disk={}", image.path().display());
-        let counter = Counter::create(cluster, TIMEOUT, &[&SYNC[..], &[&disk]].concat());
+        let counter = Counter::create(cluster, TIMEOUT, &[&SYNC[..], &[&disk, "--interval=1h"]].concat());
         counter.wait_until_safe();
         let imported_mib = || counter.used_mib(0, "run/.boot");
         let before = imported_mib().unwrap();
         let load = counter.load(&[2]);
+        // A snapshot in place of checkpoints would have to carry this data again, while the client waits.
+        counter.shell("head -c 9000000 /dev/urandom > /tmp/unsaved");
         let since = Instant::now();
-        counter.shell("rm /data/big; sync; fstrim /data; sync");
+        let written = counter.shell(
+            "rm /data/big; sync; fstrim /data; head -c 2000000 /dev/urandom | tee /data/new | md5sum; sync",
+        );
         counter.until("free space", || (imported_mib()? + 190 < before).then_some(()));
         counter.expect_gap(&load, 2, since, 2, "a trim of 200 MiB");
         assert_eq!(counter.shell("cat /data/kept"), "kept");
+        let mut counter = counter;
+        counter.kill(0);
+        counter.expect_service(&load, &[2]);
+        assert_eq!(counter.shell("echo 3 > /proc/sys/vm/drop_caches; md5sum < /data/new"), written);
     });
 }

@@ -53,6 +53,9 @@ const CALM_MS: u64 = 60_000;
 /// A checkpoint that follows the previous one after this long is no sign of bulk work.
 const ISOLATED_MS: u64 = 10_000;
 
+/// The time between two checkpoints that each take a portion of the guest's queued trims.
+const TRIM_INTERVAL_MS: u64 = 50;
+
 /// A brake that lasts for less than this is not reported.
 const NOTICEABLE_MS: u64 = 50;
 
@@ -293,7 +296,8 @@ impl Throttle {
             is_large || unlogged_bytes >= self.due_bytes(now_ms, &backlog) || copied_bytes >= ration_bytes;
         let is_early = now_ms < self.checkpoint_ms + HELD_READS_CHECKPOINT_MS;
         let is_link_busy = has_queue || (reads_await_snapshots && is_early);
-        let is_old = now_ms >= self.checkpoint_ms + IDLE_INTERVAL_MS;
+        let interval_ms = if work.has_trims && !holds_reads { TRIM_INTERVAL_MS } else { IDLE_INTERVAL_MS };
+        let is_old = now_ms >= self.checkpoint_ms + interval_ms;
         let is_checkpoint_due = !is_link_busy && (has_volume || is_old || reads_await_snapshots);
         let free_bytes = self.room_bytes(now_ms, &backlog).saturating_sub(unlogged_bytes);
         self.spare_bytes = free_bytes.saturating_sub(backlog.allowed_bytes() / 4);

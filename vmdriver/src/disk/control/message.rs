@@ -39,7 +39,7 @@ pub(crate) enum Request {
     Hurry,
     /// Like `Hurry`, but reads first get some seconds to complete.
     Drain,
-    /// Admit large reads until they add up to this size, or without one all.
+    /// Admit large reads until they add up to this size, or without one all, and pace trims.
     RationReads {
         bytes: Option<u64>,
     },
@@ -73,12 +73,18 @@ pub(crate) enum Reply {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Traffic {
-    /// Bytes written or zeroed since the last freeze.
+    /// Bytes written or zeroed since the last freeze, less one portion of trims, which costs the link nearly nothing.
     pub(crate) dirty_bytes: u64,
     /// The size of the reads that `TakeReads` would list.
     pub(crate) read_bytes: u64,
     /// Whether a read was waiting for a ration.
     pub(crate) wants_reads: bool,
+    /// Whether trims are queued.
+    #[serde(default)]
+    pub(crate) has_trims: bool,
+    /// The size of the chunks that queued trims have changed since the server started.
+    #[serde(default)]
+    pub(crate) trimmed_bytes: u64,
 }
 
 /// The status of a disk.

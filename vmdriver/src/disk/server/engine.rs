@@ -1,7 +1,7 @@
 //! The volume and its background threads.
 //!
 //! One thread creates the next layer in advance. One folds frozen layers once the node has released them. A third
-//! prefetches the chunks of a restored disk, on request.
+//! zeroes queued trims, and a fourth prefetches the chunks of a restored disk, on request.
 
 use std::fs::File;
 use std::io;
@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
-use crate::disk::control::message::DiskStatus;
+use crate::disk::control::message::{DiskStatus, Traffic};
 use crate::disk::hold::HoldClient;
 use crate::disk::storage::base::Base;
 use crate::disk::storage::description::{BaseKind, Description};
@@ -23,7 +23,9 @@ use crate::disk::storage::reserve;
 use crate::disk::storage::stack::{FreezeError, Stack, copy_down, create_layer};
 use crate::disk::storage::volume::Volume;
 use crate::driver::BlockSource;
-use crate::limits::{DISK_BLOCK_BYTES, FOLD_RETRY_INTERVAL, PREFETCH_BYTES_MAX, PREFETCH_DELAY};
+use crate::limits::{
+    DISK_BLOCK_BYTES, FOLD_RETRY_INTERVAL, PREFETCH_BYTES_MAX, PREFETCH_DELAY, TRIMMED_BYTES_MAX,
+};
 
 /// An open disk and its background work.
 pub(crate) struct Engine {
@@ -93,6 +95,7 @@ impl Engine {
         };
         spawn("disk-prepare", Self::run_prepare)?;
         spawn("disk-fold", Self::run_fold)?;
+        spawn("disk-trim", Self::run_trims)?;
         Ok(())
     }
 
@@ -131,17 +134,19 @@ impl Engine {
             let _creating = self.creating.lock();
             self.volume.change(|stack| stack.freeze(layer).map(|()| stack.active().id()))?
         };
+        self.volume.trims.frozen();
         self.work.lock().prepare = true;
         self.work_added.notify_all();
         Ok(active)
     }
 
-    /// Returns whether this layer is active and empty. If so, this counts as a freeze for the read timeout.
+    /// Returns whether this layer is active and empty. If so, this counts as a freeze for reads and trims.
     pub(crate) fn skip_freeze(&self, layer: u64) -> bool {
         let active = Arc::clone(self.volume.stack().active());
         let is_empty = active.id() == layer && matches!(active.map().count(), Ok((0, 0)));
         if is_empty {
             self.timeout.relax();
+            self.volume.trims.frozen();
         }
         is_empty
     }
@@ -158,8 +163,23 @@ impl Engine {
         self.work_added.notify_all();
     }
 
+    /// Renews the ration of large reads and the pacing of trims, and reports what the guest has done.
+    pub(crate) fn ration(&self, read_bytes: Option<u64>) -> Traffic {
+        let trims = &self.volume.trims;
+        trims.pace(Instant::now(), read_bytes);
+        let (data, zero) = self.volume.stack().active().map().count().unwrap_or_default();
+        Traffic {
+            dirty_bytes: data * DISK_BLOCK_BYTES
+                + (zero * DISK_BLOCK_BYTES).saturating_sub(TRIMMED_BYTES_MAX),
+            wants_reads: self.volume.read_hold.renew(read_bytes),
+            has_trims: trims.has_work(),
+            trimmed_bytes: trims.changed_bytes(),
+            read_bytes: self.volume.reads.lock().bytes,
+        }
+    }
+
     /// The bytes written or zeroed since the last freeze.
-    pub(crate) fn dirty_bytes(&self) -> u64 {
+    fn dirty_bytes(&self) -> u64 {
         let (data, zero) = self.volume.stack().active().map().count().unwrap_or_default();
         (data + zero) * DISK_BLOCK_BYTES
     }
@@ -192,6 +212,12 @@ impl Engine {
             self.volume.change(|stack| stack.take_prepared(layer));
         }
         Ok(())
+    }
+
+    fn run_trims(&self) {
+        loop {
+            self.volume.continue_trims();
+        }
     }
 
     fn run_prepare(&self) {

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::blocks::{BLOCK_SOCKET, Client};
-use super::control::message::{CONTROL_VERSION, Reply, Request, Traffic};
+use super::control::message::{CONTROL_VERSION, Reply, Request};
 use super::control::socket::{receive, send};
 use super::nbd;
 use super::server::engine::Engine;
@@ -91,11 +91,7 @@ fn answer(engine: &Arc<Engine>, request: Request) -> Reply {
             Ok(()) => Reply::Done,
             Err(error) => Reply::Refused { reason: error.to_string() },
         },
-        Request::RationReads { bytes } => {
-            let wants_reads = engine.volume().read_hold.renew(bytes);
-            let read_bytes = engine.volume().reads.lock().bytes;
-            Reply::Rationed(Traffic { dirty_bytes: engine.dirty_bytes(), read_bytes, wants_reads })
-        }
+        Request::RationReads { bytes } => Reply::Rationed(engine.ration(bytes)),
         Request::TakeReads => Reply::Reads(std::mem::take(&mut *engine.volume().reads.lock()).ranges),
         Request::Hurry | Request::Drain => {
             engine.hurry(if request == Request::Drain { DRAIN_TIMEOUT } else { Duration::ZERO });

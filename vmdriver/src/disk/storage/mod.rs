@@ -14,5 +14,6 @@ pub(crate) mod read_timeout;
 pub(crate) mod reserve;
 pub(crate) mod stack;
 mod summary;
+pub(crate) mod trim_queue;
 mod view;
 pub(crate) mod volume;

@@ -26,8 +26,8 @@ type CollectionAnswer = oneshot::Sender<Result<Freed, String>>;
 
 /// An operator's request.
 struct Request {
-    /// The first snapshot that has all discards from before the request.
-    seq: u64,
+    /// The first snapshot that has all discards from before the request. None while some are still queued.
+    seq: Option<u64>,
     since_ms: u64,
     answer: CollectionAnswer,
 }
@@ -35,11 +35,13 @@ struct Request {
 pub(super) struct Collecting {
     request: Option<Request>,
     due_ms: u64,
+    /// The disk server has yet to zero some of what the guest has discarded.
+    pub(super) has_trims: bool,
 }
 
 impl Collecting {
     pub(super) const fn new() -> Self {
-        Self { request: None, due_ms: AGED_GENERATION_MS }
+        Self { request: None, due_ms: AGED_GENERATION_MS, has_trims: false }
     }
 
     /// Records the start of a rebase, which makes the next periodic attempt unnecessary.
@@ -66,10 +68,21 @@ impl Running {
     /// Takes a snapshot, and frees all that is unused once that snapshot is durable.
     pub(in crate::service::vm) fn collect(&mut self, answer: CollectionAnswer) {
         let since_ms = self.clock.now_ms();
-        self.collecting.request = Some(Request { seq: self.next_seq(), since_ms, answer });
+        self.collecting.request = Some(Request { seq: None, since_ms, answer });
         self.collecting.due_ms = since_ms;
-        self.pacer.force(since_ms);
-        self.refresh();
+        self.save_for_collection(since_ms);
+    }
+
+    /// Requests the snapshot that an operator's collection needs, unless discards are still queued.
+    fn save_for_collection(&mut self, now_ms: u64) {
+        let seq = self.next_seq();
+        let Some(request) = &mut self.collecting.request else { return };
+        if request.seq.is_none() && !self.collecting.has_trims {
+            request.seq = Some(seq);
+            request.since_ms = now_ms;
+            self.pacer.force(now_ms);
+            self.refresh();
+        }
     }
 
     /// Begins the rebase for an operator's request or for an aged generation, if one is due.
@@ -82,6 +95,7 @@ impl Running {
             self.collecting.conclude(now_ms, Err("its guest is paused, or is being updated".to_owned()));
             return;
         }
+        self.save_for_collection(now_ms);
         let own = known_snapshots(&self.settings).into_iter().filter(|info| info.term == self.term);
         let durable = own.filter(|info| info.durable).max_by_key(|info| info.seq);
         let Some(Request { seq, since_ms, .. }) = self.collecting.request else {
@@ -93,7 +107,7 @@ impl Running {
         };
         self.collecting.due_ms = now_ms + LOOK_INTERVAL_MS;
         let is_stuck = self.is_failing || self.settings.awaits_probe || !self.settings.signals.has_peers();
-        if let Some(durable) = durable.filter(|info| info.seq >= seq) {
+        if let Some(durable) = durable.filter(|info| seq.is_some_and(|seq| info.seq >= seq)) {
             self.start_rebase(Some(durable.id), Occasion::Collection, reports);
         } else if is_stuck && now_ms >= since_ms + LONELY_MS_MAX {
             let why = "no new snapshot becomes durable, so the older ones are kept";

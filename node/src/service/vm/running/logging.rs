@@ -35,6 +35,8 @@ pub(super) struct Logging {
     catches_up_until_ms: u64,
     /// The guest had no recent client at the last checkpoint.
     was_unattended: bool,
+    /// The size of the chunks that queued trims have changed since the last snapshot began.
+    trimmed_bytes: u64,
 }
 
 /// A snapshot that is being written.
@@ -59,6 +61,7 @@ impl Logging {
             created: Instant::now(),
             catches_up_until_ms: 0,
             was_unattended: false,
+            trimmed_bytes: 0,
         }
     }
 
@@ -129,6 +132,7 @@ impl Running {
     /// A snapshot that began with `ticket` was read from the VM, in the time of this leader.
     pub(super) fn restart_log(&mut self, epoch: Option<Epoch>, ticket: u64, push: &PushReport) {
         self.throttle.checkpoint_taken(self.clock.now_ms());
+        self.logging.trimmed_bytes = 0;
         let manifest = epoch.and_then(|_| self.settings.store.manifest(push.snapshot).ok());
         self.logging.recorder = epoch.zip(manifest).map(|(epoch, (manifest, _))| {
             let snapshot = Held { term: manifest.term, seq: manifest.seq };
@@ -217,9 +221,21 @@ impl Running {
         }
     }
 
+    /// Accounts for zeroed chunks, which like copies cost a replay more memory than the log shows. They count half, so
+    /// that the throttle holds trims back only when the quorum is two snapshots behind.
+    pub(super) fn count_trims(&mut self, bytes: u64) {
+        if bytes > 0 {
+            self.logging.trimmed_bytes += bytes;
+            self.log().count_copies(bytes / 2);
+        }
+    }
+
     /// Whether the changes since the last snapshot make another one due, whatever the interval.
     fn has_large_changes(&self) -> bool {
         let Some(recorder) = &self.logging.recorder else { return false };
+        if self.logging.trimmed_bytes >= limits::COPIED_BYTES_CALM {
+            return true;
+        }
         if self.throttle.is_unattended(self.clock.now_ms()) && !self.coverage.has_cuts() {
             is_large_for_idle_guest(&recorder.overlay)
         } else {
@@ -328,6 +344,7 @@ impl Running {
         };
         // The log now names this number, so no other state may get it, even if the snapshot fails.
         self.seq = snapshot.seq;
+        self.logging.trimmed_bytes = 0;
         self.throttle.checkpoint_taken(self.clock.now_ms());
         self.logging.has_failed = false;
         let (resumed_at, captured_ms) = (super::resumed_at(&timings), self.clock.now_ms());

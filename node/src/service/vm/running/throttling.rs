@@ -158,7 +158,9 @@ impl Running {
         if load.is_some_and(|load| load.work.has_reset) {
             self.begin_boot();
         }
+        self.collecting.has_trims = load.is_some_and(|load| load.work.has_trims);
         if let Some(load) = &load {
+            self.count_trims(load.work.trimmed_bytes);
             if let Some(sampling) = self.throttle.sampling(now_ms, load) {
                 let bytes = load.work.memory_bytes;
                 let worst = Sample { encoded_bytes: bytes, chunks: bytes / PAGE_BYTES as u64 };

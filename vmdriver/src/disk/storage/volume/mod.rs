@@ -5,6 +5,7 @@
 
 use std::io;
 use std::ops::Range;
+use std::time::Instant;
 
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 
@@ -12,8 +13,10 @@ use super::base::Base;
 use super::read_hold::ReadHold;
 use super::read_list::ReadList;
 use super::stack::Stack;
+use super::trim_queue::TrimQueue;
 use super::view::{Location, View};
 use crate::disk::hold::HoldClient;
+use crate::limits::{DISK_BLOCK_BYTES, TRIM_PORTION_BYTES};
 use crate::spec::DiskChange;
 
 /// Number of chunk locks. Chunks are assigned to them round-robin.
@@ -42,6 +45,7 @@ pub(crate) struct Volume {
     pub(crate) hold: HoldClient,
     pub(crate) read_hold: ReadHold,
     pub(crate) reads: Mutex<ReadList>,
+    pub(crate) trims: TrimQueue,
 }
 
 impl Volume {
@@ -57,6 +61,7 @@ impl Volume {
             hold: HoldClient::default(),
             read_hold: ReadHold::default(),
             reads: Mutex::default(),
+            trims: TrimQueue::default(),
         }
     }
 
@@ -126,6 +131,7 @@ impl Volume {
     /// If a file cannot be written, or the rest of a partially written block is unavailable. As with any disk, part
     /// of the data may have been written.
     pub(crate) fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        self.trims.cancel(offset..offset + bytes.len() as u64);
         let mut at = offset;
         let mut rest = bytes;
         while !rest.is_empty() {
@@ -199,19 +205,36 @@ impl Volume {
         }
         self.write(range.start, &zeros[..(first - range.start) as usize])?;
         self.write(last, &zeros[..(range.end - last) as usize])?;
-        self.zero_blocks(first..last, unit_bytes)
+        self.zero_blocks(first..last, unit_bytes).map(drop)
     }
 
-    /// Zeroes the complete blocks in a range, and leaves partial blocks at either end unchanged.
+    /// Zeroes the complete blocks in a range, now or later, and leaves partial blocks at either end unchanged.
     pub(crate) fn trim(&self, range: Range<u64>) -> io::Result<()> {
         let unit_bytes = self.stack().active().unit_bytes();
         let first = range.start.next_multiple_of(unit_bytes);
         let last = if range.end == self.bytes { range.end } else { range.end / unit_bytes * unit_bytes };
-        self.zero_blocks(first..last, unit_bytes)
+        if self.trims.defer(Instant::now(), first..last) {
+            return Ok(());
+        }
+        self.zero_blocks(first..last, unit_bytes).map(drop)
     }
 
-    /// Holes are left alone, so that trimming the free space of a large disk adds nothing to the next snapshot.
-    fn zero_blocks(&self, range: Range<u64>, unit_bytes: u64) -> io::Result<()> {
+    /// Waits until a piece of a queued trim is due, and zeroes it.
+    pub(crate) fn continue_trims(&self) {
+        self.trims.run_next(|piece| {
+            self.zero_blocks(piece, DISK_BLOCK_BYTES).unwrap_or_else(|error| {
+                tracing::warn!(%error, "cannot free blocks that the guest has trimmed");
+                // These blocks keep their space. The next piece waits for a checkpoint, so errors cannot spin.
+                TRIM_PORTION_BYTES
+            })
+        });
+    }
+
+    /// Returns the size of the chunks that have changed. Holes are left alone, so that trimming the free space of a
+    /// large disk adds nothing to the next snapshot.
+    fn zero_blocks(&self, range: Range<u64>, unit_bytes: u64) -> io::Result<u64> {
+        let mut changed_chunks = 0;
+        let mut next_chunk = 0;
         let mut at = range.start;
         while at < range.end {
             let end = range.end.min((at / ZERO_BYTES_MAX + 1) * ZERO_BYTES_MAX);
@@ -225,12 +248,15 @@ impl Volume {
             for Extent { bytes, is_hole } in self.extents_in(&stack.view(), at..end, usize::MAX)? {
                 if !is_hole {
                     stack.active().zero_units(start / unit_bytes..(start + bytes).div_ceil(unit_bytes))?;
+                    let first_chunk = (start / STRIPE_BYTES).max(next_chunk);
+                    next_chunk = (start + bytes).div_ceil(STRIPE_BYTES);
+                    changed_chunks += next_chunk - first_chunk;
                 }
                 start += bytes;
             }
             at = end;
         }
-        Ok(())
+        Ok(changed_chunks * STRIPE_BYTES)
     }
 
     /// Waits until the start of a range may be zeroed, and returns the end of that part. Leading holes cost nothing.

@@ -238,3 +238,22 @@ fn writers_do_not_disturb_each_other() {
     let volume = open(&dir, &image);
     assert!(content(&volume)[..40 * 4_096].iter().all(|byte| *byte == 149));
 }
+
+#[test]
+fn a_queued_trim_spares_what_is_written_after_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let image = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&image, vec![1; BYTES as usize]).unwrap();
+    Stack::create(dir.path(), BYTES).unwrap();
+    let volume = open(dir.path(), image.path());
+    volume.trims.pace(Instant::now(), Some(1));
+    volume.trim(0..BYTES).unwrap();
+    volume.write(5_000, b"kept").unwrap();
+    while volume.trims.has_work() {
+        volume.continue_trims();
+    }
+    let mut expected = vec![0; BYTES as usize];
+    expected[4_096..8_192].fill(1);
+    expected[5_000..5_004].copy_from_slice(b"kept");
+    assert!(content(&volume) == expected);
+}
