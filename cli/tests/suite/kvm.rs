@@ -76,6 +76,9 @@ fn guest_under_kvm_loses_no_acknowledged_write_in_sync_mode() {
     let mut counter = Counter::create(Cluster::start(3, &[]), TIMEOUT, &options);
     let vm = |counter: &Counter| counter.service(counter.primary())["vm_pid"].as_u64().unwrap();
     assert_has_kvm_cpu(vm(&counter));
+    // The module makes a hypercall, which faults unless the default model names the vendor of the hosts.
+    let loaded = counter.shell("ls /modules/ptp_kvm.ko; insmod /modules/ptp_kvm.ko; dmesg | tail -n 70");
+    assert!(loaded.contains("/modules/ptp_kvm.ko") && !loaded.contains("Oops"), "{loaded}");
     survives_the_loss_of_nodes(&mut counter);
     assert_has_kvm_cpu(vm(&counter));
 }

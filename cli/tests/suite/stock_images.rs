@@ -64,7 +64,9 @@ fn guest_cloud_image_keeps_files_and_uefi_variables_through_a_failover_and_a_res
     // The guest has no outbound access.
     assert!(log_in(&cluster, "sudo cloud-init status --wait; true").contains("status: done"));
     let cpu = log_in(&cluster, "/lib64/ld-linux-x86-64.so.2 --help; cat /proc/cpuinfo");
-    assert!(cpu.contains("x86-64-v2 (supported") && cpu.contains("GenuineIntel"), "{cpu}");
+    assert!(cpu.contains("x86-64-v2 (supported"), "{cpu}");
+    let is_on_amd = cluster.try_at(0, &["service", "ls"]).unwrap().to_string().contains("AuthenticAMD");
+    assert!(cpu.contains(if is_on_amd { "AuthenticAMD" } else { "GenuineIntel" }), "{cpu}");
     log_in(
         &cluster,
         &format!(r"echo written >note; printf '\7\0\0\0kept\n' | sudo tee {VARIABLE} >/dev/null"),

@@ -45,12 +45,38 @@ pub(crate) async fn answer(service: ServiceName, is_emulated: bool) -> Reply {
 }
 
 pub(super) async fn find(state: Arc<AdminState>, spec: ServiceSpec) -> Result<Warned<CpuModel>, Failure> {
+    let Warned { result: common, warnings } = ask_all(&state, &spec).await?;
+    let features = common.features().map(str::to_owned).collect();
+    Ok(Warned { result: CpuModel { model: common.to_string(), features }, warnings })
+}
+
+/// Makes a portable model name AMD if every node is known to have such a CPU. Linux chooses its instruction for
+/// hypercalls by the vendor, and with the wrong one, loading `ptp_kvm` causes a kernel oops.
+pub(super) async fn adapt_vendor(state: &AdminState, spec: &mut ServiceSpec) {
+    let Some(model @ ("x86-64-v2" | "x86-64-v3")) = spec.hardware.cpu.as_deref() else { return };
+    // A single node says nothing about the hosts that will join it.
+    let peers = state.cluster.peers();
+    if peers.is_empty() || peers.iter().any(|peer| !peer.reachable) {
+        return;
+    }
+    if own_cpu(spec).await.is_ok_and(|(_, cpu)| cpu.is_amd())
+        && ask_all(state, spec).await.is_ok_and(|common| common.result.is_amd())
+    {
+        spec.hardware.cpu = Some(format!("{model},vendor=AuthenticAMD"));
+    }
+}
+
+async fn own_cpu(spec: &ServiceSpec) -> Result<(Accel, CommonCpu), Failure> {
     let machine = machine_of(&spec.resolve());
-    let probe = move || host_cpu(&machine).map_err(|error| Failure::new(exit::FAILURE, error_chain(&error)));
-    let (accel, own) = blocking(probe).await?;
+    blocking(move || host_cpu(&machine).map_err(|error| Failure::new(exit::FAILURE, error_chain(&error))))
+        .await
+}
+
+async fn ask_all(state: &AdminState, spec: &ServiceSpec) -> Result<Warned<CommonCpu>, Failure> {
+    let (accel, own) = own_cpu(spec).await?;
     let mut hosts = vec![(state.config.name.clone(), own)];
     let mut warnings = Vec::new();
-    wait_for_peers(&state).await;
+    wait_for_peers(state).await;
     let witnesses = witnesses(&state.cluster);
     for peer in state.cluster.peers().into_iter().map(|status| status.peer) {
         if witnesses.contains(&peer.id) {
@@ -87,6 +113,5 @@ pub(super) async fn find(state: Arc<AdminState>, spec: ServiceSpec) -> Result<Wa
             warnings.push(format!("the guest gets no AVX, which MongoDB needs, because {name} lacks it"));
         }
     }
-    let features = common.features().map(str::to_owned).collect();
-    Ok(Warned { result: CpuModel { model: common.to_string(), features }, warnings })
+    Ok(Warned { result: common, warnings })
 }

@@ -14,6 +14,7 @@ use super::change::{POLL_INTERVAL, applied};
 use super::import::{self, BodyReader};
 use super::preflight;
 use super::types::{Changed, CreateCall};
+use crate::api::admin::common_cpu::adapt_vendor;
 use crate::api::admin::state::AdminState;
 use crate::api::admin::types::ServiceCall;
 use crate::api::boot_files::{CreateProgress, Creation, CreationWatch};
@@ -135,6 +136,9 @@ async fn check_boot(state: &AdminState, spec: &mut ServiceSpec) -> Result<Vec<St
     let report = checked.map_err(|error| preflight::cannot_run(&name, &error_chain(&error)))?;
     if let Some(problem) = &report.boot_problem {
         return Err(preflight::cannot_run(&name, problem));
+    }
+    if report.accel == Accel::Kvm {
+        adapt_vendor(state, spec).await;
     }
     let mut warnings = Vec::from_iter(tracking_warning(&spec.settings(), report.tracking.as_ref()));
     let Some(vm) = spec.service.vm.as_mut().filter(|vm| vm.accel == Accel::Auto) else {
