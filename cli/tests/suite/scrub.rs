@@ -161,3 +161,20 @@ fn a_scrub_finds_and_repairs_a_damaged_pack() {
     let shown = String::from_utf8_lossy(&shown.stdout).into_owned();
     assert!(shown.contains("checked") && shown.contains("1 bad pack was repaired"), "{shown}");
 }
+
+#[test]
+fn a_scrub_that_cannot_be_recorded_is_not_repeated_at_once() {
+    let mut cluster = Cluster::start(1, &[]);
+    let record = cluster.config(0).with_file_name("store").join("checked");
+    let log = cluster.config(0).with_file_name("log");
+    cluster.wait("the first scrub", || record.exists().then_some(()));
+    cluster.kill(0);
+    fs::remove_file(&record).unwrap();
+    fs::create_dir(&record).unwrap();
+    fs::remove_file(&log).unwrap();
+    let began = Instant::now();
+    cluster.spawn(0);
+    let passes = || fs::read_to_string(&log).unwrap().matches("the store was scrubbed").count() as u64;
+    cluster.wait("another scrub", || (passes() > 0 && began.elapsed().as_secs() >= 2).then_some(()));
+    assert!(passes() <= 1 + began.elapsed().as_secs() / 60, "{} scrubs", passes());
+}

@@ -119,8 +119,11 @@ impl Scrubber {
             pace: Pace::Behind,
             ..VerifyOptions::default()
         };
+        let began_ms = clock::wall_ms();
         let outcome = self.store.verify_with(&options, &PassProgress(self.clone()));
-        let is_recorded = self.store.scrubbed().began_ms.is_none();
+        // On a full or read-only disk the record stays as it was, so the next pass would be due at once.
+        let scrubbed = self.store.scrubbed();
+        let is_recorded = scrubbed.began_ms.is_none() && scrubbed.full_ms >= Some(began_ms);
         match outcome {
             Ok(report) => {
                 let bad = report.set_aside.len();
