@@ -1,10 +1,10 @@
 //! Deep verification: decodes every chunk, assembles every snapshot's index, and checks the key files and the journal
 //! against the rest.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use sustain_proto::{KeyId, PackPage, PackRef};
+use sustain_proto::{KeyId, PackId, PackPage, PackRef};
 
 use super::run::Run;
 use super::{Scope, VerifyError};
@@ -75,11 +75,28 @@ impl Run<'_> {
     fn packs(&self) -> Result<(), VerifyError> {
         let make =
             || Ok::<_, VerifyError>(Worker { reader: ChunkReader::new()?, scratch: Vec::new(), view: None });
-        for_each_batch(self.options.pace, self.order.len() as u64, 1, make, |worker, range| {
-            let (id, bytes) = self.order[range.start as usize];
+        let order = self.in_order_of_snapshots();
+        for_each_batch(self.options.pace, order.len() as u64, 1, make, |worker, range| {
+            let (id, bytes) = order[range.start as usize];
             self.unless_dropped(&id, self.pack(PackRef { id, bytes }, worker))
         })?;
         Ok(())
+    }
+
+    /// The packs to read, each generation in the order in which it was written. A delta's chunks depend on earlier
+    /// packs, so any other order would load a snapshot's index and decode those packs again for almost every pack.
+    fn in_order_of_snapshots(&self) -> Vec<(PackId, u64)> {
+        let mut snapshots: Vec<_> = self.snapshots.iter().collect();
+        snapshots.sort_by_key(|snapshot| (snapshot.generation(), snapshot.manifest.seq));
+        let mut ranks = BTreeMap::new();
+        for (rank, snapshot) in snapshots.into_iter().enumerate() {
+            for pack in &snapshot.manifest.packs {
+                ranks.entry(pack.id).or_insert(rank);
+            }
+        }
+        let mut order = self.order.clone();
+        order.sort_by_key(|(id, _)| ranks.get(id).copied());
+        order
     }
 
     /// Verifies a pack's hash and, as far as its key is available, its indexes and chunks.
