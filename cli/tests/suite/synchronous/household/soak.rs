@@ -138,7 +138,9 @@ impl Household {
         let disk = format!("--disk={}", image.path().display());
         for (port, (name, mode)) in (FIRST_PORT..).zip(SERVICES) {
             let forward = format!("--forward={port}:{PORT}");
-            self.counter.add_service(name, &["--memory=128M", "--durability", mode, &disk, &forward]);
+            // Only a rebase applies the retention. A real day has many, but these days have 8 to 40 snapshots.
+            let rebase = if mode == "async" { "--rebase-after=120" } else { "--rebase-after=24" };
+            self.counter.add_service(name, &["--memory=128M", "--durability", mode, rebase, &disk, &forward]);
             let load = Load::with_pause(entry(&self.counter, 0, port), TIMEOUT, CLIENT_PAUSE);
             self.services.push(Service { name, port, load, checksums: Vec::new() });
         }
