@@ -67,8 +67,9 @@ LIST_TARGETS = awk -F ':.*\#\# ' -v names='$(1)' '/^\#\#@ / { heading = "\n" sub
 		printf "%s  %-20s %s\n", heading, $$1, $$2; heading = "" }' $(firstword $(MAKEFILE_LIST))
 
 # The suites of `make test-all` are read from this file, so that a new one cannot be forgotten. `make test` includes
-# test-doc, test-slow includes test-sim, and test-scenarios only combines other suites.
-SUITES = $(filter-out test-all test-doc test-sim test-scenarios, \
+# test-doc, test-slow includes test-sim, test-compose includes test-compose-gitea, and test-scenarios only combines
+# other suites.
+SUITES = $(filter-out test-all test-doc test-sim test-compose-gitea test-scenarios, \
 	$(shell sed -nE 's/^\.PHONY: (test-.*|soak-.*|lint-deb|sim|fuzz)$$/\1/p' $(firstword $(MAKEFILE_LIST))))
 
 ##@ Getting started
@@ -278,7 +279,7 @@ test-faults-disk: ## Run test-faults with DURABILITY=disk (root)
 
 .PHONY: setup-sync
 setup-sync: setup
-	dev/scripts/setup-packages strace:strace
+	dev/scripts/setup-packages strace:strace dmsetup:/sbin/dmsetup btrfs-progs:/sbin/mkfs.btrfs
 	dev/scripts/setup-seaweedfs $(TARGET_DIR)/seaweedfs
 
 .PHONY: test-sync
@@ -319,7 +320,7 @@ test-timed: setup-scenarios ## Enforce the tight bounds on clients' waits and on
 	export SUSTAIN_TIMED=1; $(WITH_SEAWEEDFS) PATH=$$PATH:/usr/sbin $(SUITE) --include-ignored --nocapture --test-threads 1 \
 		synchronous::availability::guest_answers synchronous::archive:: synchronous::witness::guest_ \
 		guest_keeps_answering_while_its_primary_is_removed guest_on_the_lan_sends_only a_healed_partition_has \
-		a_relayed_node_is_served synchronous::native_speed:: guest_answers_during_a_large_trim
+		a_relayed_node_is_served synchronous::native_speed:: guest_answers_during_a_large_trim synchronous::volumes::
 	SUSTAIN_TIMED=1 $(TEST) --lib --test command -- --test-threads 1 removing_a_node_closes_its_connections \
 		a_service_is_restored_to_the_state
 

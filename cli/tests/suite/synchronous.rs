@@ -18,6 +18,7 @@ mod references;
 mod sick_guest;
 mod soak;
 mod updates;
+mod volumes;
 mod witness;
 
 use std::fs::File;
@@ -253,7 +254,7 @@ impl Counter {
     }
 
     /// Runs a script in the guest, and returns its output.
-    fn shell(&self, script: &str) -> String {
+    pub(crate) fn shell(&self, script: &str) -> String {
         self.shell_of(SERVICE, script)
     }
 
