@@ -134,6 +134,11 @@ impl Branches {
         self.covered.get(branch).is_some_and(|covered| *covered >= number)
     }
 
+    /// The highest number of the branch's catalogs that another branch has covered, or zero.
+    pub(super) fn covered_number(&self, branch: &Branch) -> u64 {
+        self.covered.get(branch).copied().unwrap_or(0)
+    }
+
     /// The known catalog versions of a service.
     pub(super) fn versions(&self, service: &ServiceName) -> Vec<Version> {
         self.of(service).map(|catalog| catalog.version).collect()

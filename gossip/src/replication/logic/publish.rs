@@ -43,7 +43,8 @@ impl Replicator {
             entries.retain(|entry| !tracker.abandoned.contains(&entry.id));
         }
         let before = self.branches.get(&branch).or_else(|| self.closest_catalog(&branch, &entries)).cloned();
-        let number = number_entries(before.as_deref(), &mut entries);
+        // A branch can grow after it was covered, and the peers do not ask again for a number that was covered.
+        let number = number_entries(before.as_deref(), self.branches.covered_number(&branch), &mut entries);
         let superseded = self.superseded(&branch, &entries);
         let superseded_ids = superseded.iter().map(|entry| entry.id).collect();
         let known = self.branches.of(&branch.service).flat_map(|catalog| &catalog.entries).chain(&entries);
@@ -177,7 +178,7 @@ impl Replicator {
         let lacking = other.snapshots().filter(|entry| !ids.contains(&entry.id));
         let mut entries = now.entries.clone();
         entries.extend(lacking.filter(|entry| !ours.replaced(entry, &theirs)).cloned());
-        let number = number_entries(Some(other), &mut entries);
+        let number = number_entries(Some(other), 0, &mut entries);
         self.publish(Catalog { version: Version { number, ..now.version }, entries, ..now.clone() });
     }
 
@@ -189,8 +190,8 @@ impl Replicator {
 }
 
 /// Numbers new entries and packs, continuing from `before`, whose entries keep their numbers. Returns the new
-/// catalog's number.
-fn number_entries(before: Option<&Catalog>, entries: &mut [Entry]) -> u64 {
+/// catalog's number. All new numbers are above `used`.
+fn number_entries(before: Option<&Catalog>, used: u64, entries: &mut [Entry]) -> u64 {
     let listed = before.map_or(&[][..], |before| &before.entries);
     let known: BTreeMap<SnapshotId, &Entry> = listed.iter().map(|entry| (entry.id, entry)).collect();
     let mut packs_added: BTreeMap<PackId, u64> = BTreeMap::new();
@@ -198,7 +199,7 @@ fn number_entries(before: Option<&Catalog>, entries: &mut [Entry]) -> u64 {
         packs_added.entry(pack.id).or_insert(pack.added);
     }
     entries.sort_by_key(|entry| (known.get(&entry.id).map_or(u64::MAX, |known| known.added), entry.seq));
-    let already = before.map_or(0, |before| before.version.number);
+    let already = before.map_or(0, |before| before.version.number).max(used);
     let mut number = already;
     for entry in entries {
         let known = known.get(&entry.id);

@@ -169,3 +169,23 @@ fn forged_claims_are_rejected() {
     node.receive(1, Message::SignedClaims { claims: vec![claim.sign(&FakeSigner(id(2)))], differing: 0 });
     assert_eq!(node.replicator.claims.of(&id(2)), Some(&claim), "any node may relay a signed claim");
 }
+
+/// Regression: the last snapshot of a replaced primary was published under a number that its peers had seen covered, so
+/// they never fetched it.
+#[test]
+fn a_covered_branch_that_grows_again_reaches_the_peers() {
+    let [mut loser, mut winner, mut peer] =
+        [1, 2, 0].map(|me| Node::in_cluster(me, 3, ReplicatorConfig::default()));
+    let lost = |seq| entry(term(1, 1), seq, 0, vec![pack(seq)]);
+    for _ in 0..6 {
+        peer.offer_catalog(1, &loser.retain(term(1, 1), 1, vec![lost(1)]), |_| {});
+    }
+    let covering = winner.retain(term(2, 2), 1, vec![lost(1), entry(term(2, 2), 2, 0, vec![pack(9)])]);
+    for node in [&mut loser, &mut peer] {
+        node.offer_catalog(2, &covering, |_| {});
+        assert!(node.replicator.catalog_of_line(&branch(1, 1)).is_none());
+    }
+    let last = loser.retain(term(1, 1), 1, vec![lost(1), lost(2)]);
+    peer.offer_catalog(1, &last, |_| {});
+    assert_eq!(peer.replicator.catalog_of_line(&branch(1, 1)).map(|it| it.version), Some(last.version));
+}
