@@ -17,8 +17,8 @@ use crate::text;
 /// The memory that the appliance needs for itself, with the code of its programs.
 const APPLIANCE_BYTES: u64 = 280 << 20;
 
-/// What one health check sends to each standby. Both are the idle traffic in `docs/performance/benchmarks.md`, divided
-/// by the number of checks.
+/// What one health check sends to each standby. Both are the idle traffic that `make test-compose` and
+/// `make test-compose-disk` report, divided by the number of checks.
 const SYNC_CHECK_BYTES: u64 = 530_000;
 const DISK_CHECK_BYTES: u64 = 34_000;
 
