@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use sustain_gossip::LineView;
 use sustain_proto::wire::SnapshotSummary;
-use sustain_proto::{Held, NodeId, Stored, Term};
+use sustain_proto::{Held, NodeId, ServiceName, Stored, Term};
 use sustain_store::{SnapshotInfo, Store};
 
 use crate::names::members_ever;
@@ -66,6 +66,12 @@ impl Lister {
             self.start(cx);
         }
     }
+}
+
+/// Reads the snapshots that this node offers in an election. Blocks.
+pub(super) fn read_offered(store: &Store, service: &ServiceName, own: NodeId) -> Vec<SnapshotSummary> {
+    let held: Vec<_> = store.snapshots_usable(service).into_iter().map(|one| listed(one).summary).collect();
+    offered(&held, own)
 }
 
 /// Finds the pinned snapshots that no member of this cluster has taken.

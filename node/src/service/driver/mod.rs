@@ -294,6 +294,7 @@ impl Driver {
 
     async fn run(mut self, mut queues: Queues, mut updates: mpsc::Receiver<Update>) {
         self.read_roster();
+        self.learn_snapshots().await;
         self.listing.start(&self.cx);
         if self.policy.is_created {
             self.pins.share_all(&self.cx, self.handle.clone());
@@ -326,6 +327,21 @@ impl Driver {
         let vm = self.vm;
         if tokio::task::spawn_blocking(move || vm.join()).await.is_err() {
             tracing::error!("cannot join the VM thread");
+        }
+    }
+
+    /// Tells the state machine what the store has. This must precede every vote and election, because a service of
+    /// which no node reports a snapshot is booted as a new one.
+    async fn learn_snapshots(&mut self) {
+        let store = self.cx.store.clone();
+        let service = self.cx.service.clone();
+        let own = self.cx.cluster.node_id();
+        match tokio::task::spawn_blocking(move || listing::read_offered(&store, &service, own)).await {
+            Ok(known) => self.input(Input::Known(known)),
+            Err(error) => {
+                tracing::error!(%error, "listing the store's snapshots failed");
+                self.input(Input::Readable(false));
+            }
         }
     }
 
