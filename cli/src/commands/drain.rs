@@ -75,6 +75,6 @@ pub(crate) fn drain(args: DrainArgs, selection: &Selection, output: &Output) -> 
 
 pub(crate) fn undrain(args: UndrainArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
     let state = selection.client()?.post(routes::UNDRAIN, &DrainCall { node: args.node })?;
-    output.result(&state, |state| format!("{} is not drained", state.node))?;
+    output.result(&state, |state| format!("{} may run services again", state.node))?;
     Ok(exit::SUCCESS)
 }

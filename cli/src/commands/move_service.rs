@@ -28,7 +28,7 @@ const SETTLING_TIME: Duration = Duration::from_secs(2);
 /// Move a service to another node
 ///
 /// No data is lost: the primary takes a final snapshot, the new primary resumes from it, and clients wait in the
-/// meantime. Use it before maintenance, for example. Run this command on any node. If the new node is still starting
+/// meantime. Before maintenance, use `snapctl drain`. Run this command on any node. If the new node is still starting
 /// the service, the command waits up to 10 s for it. The exit code is 3 if the service has resumed on another node
 /// instead, if the primary has cancelled the move, or if the timeout has expired.
 ///
