@@ -73,3 +73,17 @@ impl RunLog {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_record_of_a_log_is_frozen() {
+        let directory = tempfile::tempdir().unwrap();
+        for (text, has_log) in [("true", true), ("false", false)] {
+            std::fs::write(directory.path().join("has-log.json"), text).unwrap();
+            assert_eq!(RunLog::load(directory.path()).0.has_log(), Some(has_log));
+        }
+    }
+}

@@ -217,3 +217,20 @@ impl Resolver {
         });
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use sustain_proto::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn the_list_of_inherited_snapshots_is_frozen() {
+        let directory = tempfile::tempdir().unwrap();
+        let text = r#"[{"term":{"counter":3,"node":"NODE","nonce":300},"seq":42}]"#;
+        std::fs::write(directory.path().join("inherited.json"), text.replace("NODE", &"11".repeat(32)))
+            .unwrap();
+        let term = Term { counter: 3, node: NodeId::from_bytes([0x11; 32]), nonce: 300 };
+        assert_eq!(Resolver::load(directory.path()).inherited, BTreeSet::from([Held { term, seq: 42 }]));
+    }
+}
