@@ -14,6 +14,8 @@ mod resources;
 mod run_directory;
 mod shared_ports;
 mod supervisor;
+#[cfg(test)]
+mod tests;
 mod wanted;
 
 use std::io;

@@ -32,6 +32,8 @@ pub(crate) enum Input {
     /// Whether this node has the key of the newest snapshot in its store. Without it, the node cannot run the
     /// service.
     Readable(bool),
+    /// Whether this node's store has any snapshot of the service, even a damaged or incomplete one.
+    HasManifests(bool),
     /// The data needed for the restore is in this node's store.
     Gathered { term: Term },
     /// The snapshot could not be gathered.

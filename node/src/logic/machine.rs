@@ -100,6 +100,8 @@ pub struct Machine {
     pub(super) declined: u32,
     /// This node can decrypt its newest snapshot.
     pub(super) readable: bool,
+    /// This node's store has a snapshot of the service, which may be damaged or incomplete.
+    pub(super) has_manifests: bool,
     /// This node is shutting down.
     pub(super) leaving: bool,
     /// The term whose primary is handing the service over to this node.
@@ -145,6 +147,7 @@ impl Machine {
             penalty_until_ms: 0,
             declined: 0,
             readable: true,
+            has_manifests: false,
             leaving: false,
             favoured: None,
             has_second_try: false,
@@ -173,6 +176,7 @@ impl Machine {
             Input::Acknowledged { from, term } => self.acknowledge(from, term),
             Input::Known(known) => self.learn(known),
             Input::Readable(readable) => self.readable = readable,
+            Input::HasManifests(has_manifests) => self.has_manifests = has_manifests,
             Input::Gathered { term } => self.gathered(term),
             Input::GatherFailed { term, snapshot } => self.gather_failed(now_ms, term, snapshot),
             Input::Renamed { term, former, current } => self.renamed(term, former, current),

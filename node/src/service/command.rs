@@ -139,6 +139,8 @@ pub(crate) struct Listing {
     pub(crate) inherited: BTreeSet<Held>,
     /// The key of the newest snapshot, if this node lacks it.
     pub(crate) missing_key: Option<KeyId>,
+    /// Whether the store has any snapshot, including the damaged and incomplete ones that `stored` omits.
+    pub(crate) has_manifests: bool,
 }
 
 /// A snapshot from the archive, in a store of its own.

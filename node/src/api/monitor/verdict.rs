@@ -225,7 +225,8 @@ fn without_primary(vitals: &Sample) -> Assessment {
         }
         (Some(Obstacle::TooFewAnswer { .. }), _) => "Too few nodes take part in the election.",
         (Some(Obstacle::NothingToRestore), _) => {
-            "No reachable node has a snapshot, and the node that should boot the service has not done so."
+            "No reachable node has a usable snapshot. Start the nodes that are down, and run `snapctl verify` on the \
+             others. A new service waits for the node that should boot it."
         }
         (Some(Obstacle::NobodyStands), _) => "No reachable node can run the service now.",
         (None, Some(last)) if vitals.unserved_ms < ELECTION_MS => {

@@ -264,13 +264,26 @@ impl Machine {
         ballots: &BTreeMap<NodeId, Ballot>,
         random: &mut dyn RngCore,
     ) {
-        let untouched = known.is_empty() && self.fetch_failures.is_empty();
-        if self.config.first && untouched && self.eligible(now_ms) {
+        let untouched = known.is_empty() && self.fetch_failures.is_empty() && !self.has_manifests;
+        let is_new = untouched && !self.may_be_stored_elsewhere(now_ms, ballots);
+        if self.config.first && is_new && self.eligible(now_ms) {
             self.claim(now_ms, None, ballots, random);
         } else {
             self.obstacle = Some(Obstacle::NothingToRestore);
             self.back_off(now_ms, "there is nothing to restore");
         }
+    }
+
+    /// Whether the service has run before, and a node that stores snapshots has not voted. A reachable node counts only
+    /// for `lonely_ms`, because it never votes on a service of which it knows nothing.
+    fn may_be_stored_elsewhere(&self, now_ms: u64, ballots: &BTreeMap<NodeId, Ballot>) -> bool {
+        let has_run =
+            self.greatest != self.branches.claimed || self.runs().iter().any(|run| run.durable_seq > 0);
+        let is_patient = now_ms.saturating_sub(self.started_ms) < self.config.timing.lonely_ms;
+        let mut stores = self.config.peers.difference(&self.witnesses);
+        has_run
+            && stores
+                .any(|peer| !ballots.contains_key(peer) && (is_patient || !self.reachable.contains(peer)))
     }
 
     fn back_off(&mut self, now_ms: u64, why: &'static str) {

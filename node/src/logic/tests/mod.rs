@@ -2,6 +2,7 @@
 
 mod channel;
 mod cluster;
+mod first_boot;
 mod handover;
 mod merging;
 mod orders;

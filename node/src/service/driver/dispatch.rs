@@ -289,7 +289,7 @@ impl Driver {
         }
     }
 
-    fn on_listing(&mut self, Listing { stored, merged, inherited, missing_key }: Listing) {
+    fn on_listing(&mut self, Listing { stored, merged, inherited, missing_key, has_manifests }: Listing) {
         self.merging.resolver.listed(&self.cx, &stored, inherited);
         self.merging.merger.listed(&self.cx, &self.machine, &stored, &merged, &mut self.random);
         let held: Vec<SnapshotSummary> = stored.into_iter().map(|one| one.summary).collect();
@@ -311,6 +311,7 @@ impl Driver {
         });
         self.cx.track(Symptom::Key, what);
         self.input(Input::Readable(missing_key.is_none()));
+        self.input(Input::HasManifests(has_manifests));
         self.input(Input::Known(offered(&self.cx.held, self.cx.cluster.node_id())));
         for tip in merged {
             self.machine.settle(tip);

@@ -7,6 +7,7 @@ use sustain_proto::wire::SnapshotSummary;
 use sustain_proto::{Held, NodeId, ServiceName, Stored, Term};
 use sustain_store::{SnapshotInfo, Store};
 
+use crate::logic::Input;
 use crate::names::members_ever;
 use crate::replica::retain::stored;
 use crate::service::command::{Command, Listing};
@@ -38,21 +39,26 @@ impl Lister {
             let branches = cluster.lines(&service).await;
             let name = service.clone();
             let members = members_ever(&cluster);
+            let merged = branches.iter().flat_map(|branch| &branch.merged).copied().collect();
             let list = move || {
                 let list = store.snapshots_usable(&name);
                 let inherited = inherited(&store, &list, &members);
-                (list, inherited, store.lacks_key(&name))
+                Listing {
+                    has_manifests: !list.is_empty() || !store.snapshots_known(&name).is_empty(),
+                    stored: list.into_iter().map(listed).collect(),
+                    merged,
+                    inherited,
+                    missing_key: store.lacks_key(&name),
+                }
             };
             match tokio::task::spawn_blocking(list).await {
-                Ok((list, inherited, missing_key)) => {
-                    let stored: Vec<Stored> = list.into_iter().map(listed).collect();
+                Ok(listing) => {
                     for branch in branches.iter().filter(|branch| branch.server == cluster.node_id()) {
-                        if let Some(last) = unlisted_last(branch, &stored) {
+                        if let Some(last) = unlisted_last(branch, &listing.stored) {
                             let _ = inbox.send(Command::Unlisted(last)).await;
                         }
                     }
-                    let merged = branches.into_iter().flat_map(|branch| branch.merged).collect();
-                    return Some(Command::Listed(Some(Listing { stored, merged, inherited, missing_key })));
+                    return Some(Command::Listed(Some(listing)));
                 }
                 Err(error) => tracing::error!(%error, "listing the store's snapshots failed"),
             }
@@ -68,10 +74,14 @@ impl Lister {
     }
 }
 
-/// Reads the snapshots that this node offers in an election. Blocks.
-pub(super) fn read_offered(store: &Store, service: &ServiceName, own: NodeId) -> Vec<SnapshotSummary> {
+/// Reads what the state machine must know of the store before it votes or elects. Blocks.
+pub(super) fn read_for_election(store: &Store, service: &ServiceName, own: NodeId) -> [Input; 3] {
     let held: Vec<_> = store.snapshots_usable(service).into_iter().map(|one| listed(one).summary).collect();
-    offered(&held, own)
+    [
+        Input::Readable(store.lacks_key(service).is_none()),
+        Input::HasManifests(!held.is_empty() || !store.snapshots_known(service).is_empty()),
+        Input::Known(offered(&held, own)),
+    ]
 }
 
 /// Finds the pinned snapshots that no member of this cluster has taken.

@@ -336,8 +336,12 @@ impl Driver {
         let store = self.cx.store.clone();
         let service = self.cx.service.clone();
         let own = self.cx.cluster.node_id();
-        match tokio::task::spawn_blocking(move || listing::read_offered(&store, &service, own)).await {
-            Ok(known) => self.input(Input::Known(known)),
+        match tokio::task::spawn_blocking(move || listing::read_for_election(&store, &service, own)).await {
+            Ok(inputs) => {
+                for input in inputs {
+                    self.input(input);
+                }
+            }
             Err(error) => {
                 tracing::error!(%error, "listing the store's snapshots failed");
                 self.input(Input::Readable(false));

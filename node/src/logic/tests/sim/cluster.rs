@@ -45,7 +45,7 @@ pub(crate) struct Node {
     /// Messages for an earlier incarnation are dropped.
     incarnation: u64,
     /// The run records on its disk.
-    runs: Vec<RunRecord>,
+    pub(crate) runs: Vec<RunRecord>,
     frozen_until_ms: u64,
     /// It can send, but receives nothing.
     pub(crate) is_deaf: bool,
