@@ -20,7 +20,8 @@ use crate::places::{Place, Places};
 use crate::speed::latencies;
 
 const PRIMARY_PORT: u16 = 5432;
-const STANDBY_PORT: u16 = 5433;
+/// The standby also listens on this port inside its guest, where SQLite has port 5433.
+const STANDBY_PORT: u16 = 5435;
 const RELAY_PORT: u16 = 5434;
 /// A guest's address for its host.
 const HOST: &str = "10.0.2.2";
