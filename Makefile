@@ -409,11 +409,21 @@ test-page: ## Watch a failover on the status page in Chromium, and check the met
 	dev/scripts/setup-packages chromium:chromium $(PROMTOOL_PACKAGE):promtool
 	$(SUITE) --include-ignored --nocapture --test-threads 1 status_page::
 
+# One test runs QEMU as nobody, who may not reach the target directory, so the tests use a copy of the unpacked QEMU.
+# The second run has only one version, and therefore leaves out the move between the two.
 .PHONY: test-qemu-versions
 test-qemu-versions: setup ## Restore across QEMU 7.2 and 10 (or SUSTAIN_QEMU_OTHER=/path/to/qemu)
-	other=$${SUSTAIN_QEMU_OTHER:-$$(dev/scripts/other-qemu $(TARGET_DIR)/qemu)}; \
+	other=$${SUSTAIN_QEMU_OTHER:-}; \
+	if [[ -z $$other ]]; then \
+		unpacked=$$(dev/scripts/other-qemu $(TARGET_DIR)/qemu); \
+		copy=$$(mktemp -d); \
+		trap 'rm -rf "$$copy"' EXIT; \
+		cp -a "$${unpacked%/*}/." "$$copy"; \
+		chmod -R a+rX "$$copy"; \
+		other=$$copy/$${unpacked##*/}; \
+	fi; \
 	SUSTAIN_QEMU_OTHER="$$other" $(TEST) --test qemu -- versions:: --nocapture; \
-	SUSTAIN_QEMU="$$other" $(TEST) --test qemu -- --test-threads 1
+	SUSTAIN_QEMU="$$other" $(TEST) --test qemu -- --test-threads 1 --skip versions::
 
 .PHONY: sim
 sim: ## Simulate 1,000 clusters of up to 1,000 nodes (SEED=N replays one)
