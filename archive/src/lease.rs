@@ -141,4 +141,18 @@ mod tests {
         dead.renew().unwrap();
         assert!(matches!(own.check_vacant(&lapsed), Err(ArchiveError::Busy)));
     }
+
+    #[test]
+    fn a_withdrawn_lease_is_frozen() {
+        let folder = tempfile::tempdir().unwrap();
+        let url = folder.path().to_str().unwrap().to_owned();
+        let location = Location { url, endpoint: None, region: None, credentials: None };
+        let bucket = Bucket::create(&location, Options::default()).unwrap();
+        let own = Lease::new(&bucket, &SeriesName::parse("mail.01").unwrap(), NodeId::from_bytes([1; 32]));
+        let other = format!("mail.01/leases/{}", "22".repeat(32));
+        bucket.put(&other, "".into()).unwrap();
+        assert!(matches!(own.check_vacant(&[]), Err(ArchiveError::Busy)));
+        bucket.put(&other, "withdrawn\n".into()).unwrap();
+        own.check_vacant(&[]).unwrap();
+    }
 }

@@ -390,3 +390,24 @@ impl<'a> Series<'a> {
         ArchiveError::Damaged { object: self.name.path(object), fault }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::bucket::Options;
+    use crate::location::Location;
+
+    #[test]
+    fn a_withdrawn_pin_is_frozen() {
+        let folder = tempfile::tempdir().unwrap();
+        let url = folder.path().to_str().unwrap().to_owned();
+        let location = Location { url, endpoint: None, region: None, credentials: None };
+        let bucket = Bucket::create(&location, Options::default()).unwrap();
+        let snapshot = "11".repeat(32);
+        let prefix = format!("mail.01/pins/{snapshot}.{}", "22".repeat(32));
+        bucket.put(&format!("{prefix}.kept"), "".into()).unwrap();
+        bucket.put(&format!("{prefix}.released"), "withdrawn\n".into()).unwrap();
+        let series = Series::read(&bucket, &SeriesName::parse("mail.01").unwrap()).unwrap();
+        assert_eq!(series.pins_of(snapshot.parse().unwrap()), BTreeSet::from(["kept".parse().unwrap()]));
+    }
+}

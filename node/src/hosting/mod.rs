@@ -211,3 +211,23 @@ impl Hosting {
         layout
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::parse_settings;
+
+    #[test]
+    fn the_mark_of_a_drained_node_is_frozen() {
+        let directory = tempfile::tempdir().unwrap();
+        let text = format!(
+            "cluster = 'c'\nname = 'a'\nkey-file = 'k'\nstore = 's'\nadmin-socket = 'a'\nrun = '.'\n\
+             [[nodes]]\nname = 'a'\nid = '{}'\naddress = '127.0.0.1:7946'\npriority = 1\n",
+            "1".repeat(64)
+        );
+        let config = Arc::new(parse_settings(&text, &directory.path().join("config.toml")).unwrap());
+        assert!(!Hosting::load(config.clone()).is_drained());
+        std::fs::write(directory.path().join(".drained"), "").unwrap();
+        assert!(Hosting::load(config).is_drained());
+    }
+}

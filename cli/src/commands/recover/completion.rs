@@ -32,6 +32,11 @@ pub(super) fn write_unrecovered(directory: &Path, services: &BTreeSet<ServiceNam
     replace_file(&path, lines.as_bytes()).map_err(failed("write", &path))
 }
 
+fn read_unrecovered(directory: &Path) -> Option<BTreeSet<ServiceName>> {
+    let text = fs::read_to_string(directory.join(UNRECOVERED)).ok()?;
+    Some(text.lines().filter_map(|line| line.parse().ok()).collect())
+}
+
 /// A recovered node that lacks some services.
 pub(super) struct Incomplete {
     directory: PathBuf,
@@ -42,8 +47,7 @@ pub(super) struct Incomplete {
 impl Incomplete {
     /// Returns the node with this directory and configuration, if it lacks all the services of a plan.
     pub(super) fn find(directory: &Path, config: PathBuf, plan: &Plan<'_>) -> Option<Self> {
-        let text = fs::read_to_string(directory.join(UNRECOVERED)).ok()?;
-        let services: BTreeSet<ServiceName> = text.lines().filter_map(|line| line.parse().ok()).collect();
+        let services = read_unrecovered(directory)?;
         let lacks_all = plan.chosen.iter().all(|choice| services.contains(&choice.series.name.service));
         (lacks_all && config.exists()).then(|| Self { directory: directory.to_owned(), config, services })
     }
@@ -108,4 +112,18 @@ fn check_untouched(config: &Config, plan: &Plan<'_>, file: &RecoveryFile) -> Res
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_list_of_unrecovered_services_is_frozen() {
+        let directory = tempfile::tempdir().unwrap();
+        let services = BTreeSet::from(["mail".parse().unwrap(), "web".parse().unwrap()]);
+        write_unrecovered(directory.path(), &services).unwrap();
+        assert_eq!(fs::read_to_string(directory.path().join("unrecovered")).unwrap(), "mail\nweb\n");
+        assert_eq!(read_unrecovered(directory.path()), Some(services));
+    }
 }
