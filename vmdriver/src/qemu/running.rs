@@ -374,11 +374,17 @@ impl Running {
         self.is_memory_stored = self.is_memory_offered;
     }
 
-    /// Whether the guest has powered off, in which case QEMU exits.
+    /// Whether the guest has powered off. QEMU then exits, and this gives it some time to close its files.
     pub(crate) fn has_powered_off(&mut self) -> bool {
         // The connection may be closed by now, but the last events are read first.
         let _ = self.note_events();
-        self.machine.qmp.has_guest_powered_off() && self.machine.process.wait(limits::QUIT_TIMEOUT).is_some()
+        if !self.machine.qmp.has_guest_powered_off() {
+            return false;
+        }
+        if self.machine.process.wait(limits::QUIT_TIMEOUT).is_none() {
+            tracing::warn!(service = %self.machine.service, "QEMU is slow to exit after the guest has powered off");
+        }
+        true
     }
 
     /// Presses the power button. Some guests ignore it, so a repeated request also goes to the agent.

@@ -68,7 +68,7 @@ impl QemuVm {
         Self { resumed: Some(timings), ..self }
     }
 
-    /// Releases QEMU's resources if it has exited because the guest powered off. Returns whether it has.
+    /// Ends QEMU and releases its resources if the guest has powered off. Returns whether it has.
     fn notice_power_off(&mut self) -> bool {
         let is_off = self.at_power_off == AtPowerOff::Stay
             && self.running.as_mut().is_some_and(Running::has_powered_off);
@@ -168,10 +168,10 @@ impl Vm for QemuVm {
     }
 
     fn state(&mut self) -> VmState {
-        match self.running.as_mut().map(Running::state) {
-            Some(VmState::Exited(_)) if self.notice_power_off() => VmState::Paused,
-            state => state.unwrap_or(VmState::Paused),
-        }
+        let Some(running) = &mut self.running else { return VmState::Paused };
+        let state = running.state();
+        let may_be_off = matches!(state, VmState::Exited(_)) || running.machine.qmp.has_guest_powered_off();
+        if may_be_off && self.notice_power_off() { VmState::Paused } else { state }
     }
 
     fn snapshot(

@@ -197,7 +197,7 @@ fn with_compare_tracking() {
 }
 
 /// A spec whose QEMU is a wrapper script.
-fn with_wrapper(name: &str, dir: &Path, line: &str) -> VmSpec {
+pub(crate) fn with_wrapper(name: &str, dir: &Path, line: &str) -> VmSpec {
     let mut spec = emulated_spec(name);
     let qemu = spec.qemu.take().unwrap_or_else(|| "qemu-system-x86_64".into());
     let script = dir.join("qemu");

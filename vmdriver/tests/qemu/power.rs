@@ -10,6 +10,7 @@ use sustain_vmdriver::{
     VmDriver,
 };
 
+use crate::consistency::with_wrapper;
 use crate::disk::{driver, spec_with_disk};
 use crate::stored::{History, type_line, wait_for_text, wait_until_off};
 use crate::support::{ask, get, wait_for_agent, wait_for_boot};
@@ -120,6 +121,25 @@ fn a_guest_without_d_bus_is_shut_down_by_its_agent() {
     wait_for_agent(&mut *vm);
     wait_until_off(&mut *vm, |vm| vm.request_shutdown().unwrap());
     wait_for_text(&*vm.console().unwrap(), 0, "guest: shutting down");
+}
+
+/// Regression: a request to shut down failed if it met a QEMU that took longer than 5 s to exit, as on a busy host.
+#[test]
+fn a_guest_is_off_even_if_its_qemu_does_not_exit() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spec = specs(dir.path()).0;
+    spec.vm.qemu = with_wrapper("power", dir.path(), r#"exec QEMU "$@" -no-shutdown"#).qemu;
+    let mut vm = driver().start_machine(&spec, &dir.path().join("a")).unwrap();
+    wait_for_shell(&mut *vm, 0);
+    type_line(&*vm, "echo kept-$((6 * 7)) | tee /data/note", "kept-42");
+    let pid = vm.pid();
+    wait_until_off(&mut *vm, |vm| vm.request_shutdown().unwrap());
+    assert!(!Path::new(&format!("/proc/{pid}")).exists());
+
+    let offset = console_end(&*vm);
+    vm.power_on(&spec).unwrap();
+    wait_for_shell(&mut *vm, offset);
+    type_line(&*vm, "cat /data/note", "kept-42");
 }
 
 fn forwards_change(vm: &mut dyn Vm, old: PortForward) {
