@@ -458,6 +458,10 @@ soak-household: setup-sync ## Run four VMs on two PCs for five accelerated weeks
 	dev/scripts/setup-packages iproute2:ip nftables:nft
 	$(WITH_SEAWEEDFS) SUSTAIN_HOUSEHOLD_DAYS=$(DAYS) $(call CHECK_FAULTS,guest_household,synchronous::household::soak)
 
+.PHONY: soak-trims
+soak-trims: setup ## Check in each mode that trimmed data leaves all stores within an hour, without gc
+	$(SUITE) --ignored --nocapture --test-threads 3 synchronous::household::soak::trims::
+
 .PHONY: soak-crash
 soak-crash: ## Crash the store at every disk call and with SIGKILL (SEEDS, CASES, KILLS)
 	SUSTAIN_CRASH_SEEDS=$(or $(SEEDS),4) SUSTAIN_CRASH_CASES=$(or $(CASES),2000) \

@@ -2,6 +2,8 @@
 
 #![expect(clippy::print_stdout, reason = "the timeline and the summary are the test's output")]
 
+mod trims;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::iter::{Once, once};
