@@ -1,5 +1,6 @@
 //! Services that are created, changed and deleted on a running cluster, as their clients see them.
 
+mod drain;
 mod first_boot;
 mod pins;
 

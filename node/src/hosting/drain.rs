@@ -9,7 +9,7 @@ use sustain_proto::{NodeId, ServiceName};
 
 use super::Hosting;
 
-/// What the primary of a service needs from the other nodes.
+/// What the primary of a service needs from the other nodes. A standby knows only the first two fields.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Duty {
     /// How many members must be reachable, including the primary.
@@ -21,6 +21,8 @@ pub(crate) struct Duty {
     pub(crate) voters: Vec<NodeId>,
     /// Part of the guest's disk is still only on other nodes.
     pub(crate) is_fetching: bool,
+    /// The service is not known to work here, so it may have to go to another node.
+    pub(crate) is_unproven: bool,
 }
 
 /// Why a service still needs a node. The first two do not pass by themselves.
@@ -32,6 +34,7 @@ pub(crate) enum Objection {
     StillThere,
     Unsettled,
     Fetching,
+    Unproven,
     LateVoters,
 }
 
@@ -50,6 +53,7 @@ impl Objection {
             Self::StillThere => "has yet to move",
             Self::Unsettled => "has yet to resume on another node",
             Self::Fetching => "is still fetching its disk",
+            Self::Unproven => "has yet to prove that it works on its primary",
             Self::LateVoters => "has too few other voters that follow its log",
         }
     }
@@ -64,6 +68,8 @@ impl Duty {
             Some(Objection::NoMajority)
         } else if self.is_fetching {
             Some(Objection::Fetching)
+        } else if self.is_unproven {
+            Some(Objection::Unproven)
         } else if self.voters.iter().filter(|node| stays(node)).count() < self.voters_min {
             Some(Objection::LateVoters)
         } else {
@@ -97,15 +103,22 @@ impl Hosting {
         let mut all = Vec::new();
         for (service, tenant) in &state.tenants {
             let mut add = |objection: Objection| all.push((service.clone(), objection));
+            let duty_objection = tenant.duty.objection(&gone);
             if tenant.primary == Some(node) {
                 let is_planned =
                     state.layout.guests.iter().any(|it| it.service == *service && it.primary == Some(node));
-                let is_stuck = tenant.duty.is_some() && is_planned && !plan.targets.contains_key(service);
+                let is_stuck = tenant.is_primary && is_planned && !plan.targets.contains_key(service);
                 add(if is_stuck { Objection::NoSuccessor } else { Objection::StillThere });
             } else if !tenant.is_settled || tenant.primary.is_some_and(|primary| gone.contains(&primary)) {
                 add(Objection::Unsettled);
+                // The service may have no primary that could object.
+                if duty_objection == Some(Objection::NoMajority) {
+                    add(Objection::NoMajority);
+                }
             }
-            tenant.duty.iter().filter_map(|duty| duty.objection(&gone)).for_each(add);
+            if tenant.is_primary {
+                duty_objection.into_iter().for_each(add);
+            }
         }
         all
     }
@@ -120,7 +133,7 @@ mod tests {
         let [own, healthy, sick] = [1, 2, 3].map(|byte| NodeId::from_bytes([byte; 32]));
         let reachable = vec![(own, None), (healthy, None), (sick, None)];
         let mut duty =
-            Duty { members_min: 2, reachable, voters_min: 2, voters: vec![own, healthy], is_fetching: false };
+            Duty { members_min: 2, reachable, voters_min: 2, voters: vec![own, healthy], ..Duty::default() };
         assert_eq!(duty.objection(&[sick]), None);
         assert_eq!(duty.objection(&[healthy]), Some(Objection::LateVoters));
         assert_eq!(duty.objection(&[healthy, sick]), Some(Objection::NoMajority));

@@ -43,8 +43,9 @@ pub(crate) struct Tenant {
     pub(crate) is_settled: bool,
     /// The standbys that could take it over if it were the only service.
     pub(crate) standbys: Vec<NodeId>,
-    /// None unless this node is its primary.
-    pub(crate) duty: Option<Duty>,
+    /// Whether this node is its primary.
+    pub(crate) is_primary: bool,
+    pub(crate) duty: Duty,
 }
 
 /// What the plans for all services mean for one of them.
@@ -83,11 +84,40 @@ impl State {
             .any(|claim| matches!(claim, Claim::Starting(since) if since.elapsed() < START_TIME_MAX))
     }
 
-    /// Whether a further service fits beside those that this node has claimed, if all of them use all their memory.
-    fn has_room(&self, service: &ServiceName) -> bool {
-        let need = |service: &ServiceName| self.tenants.get(service).map_or(0, |tenant| tenant.needed_bytes);
+    fn need(&self, service: &ServiceName) -> u64 {
+        self.tenants.get(service).map_or(0, |tenant| tenant.needed_bytes)
+    }
+
+    /// The memory that remains if all services that this node has claimed use all of theirs.
+    fn room_bytes(&self) -> u64 {
         let capacity_bytes = self.own.capacity_bytes.unwrap_or(u64::MAX);
-        need(service) <= self.claims.keys().map(need).fold(capacity_bytes, u64::saturating_sub)
+        self.claims.keys().map(|service| self.need(service)).fold(capacity_bytes, u64::saturating_sub)
+    }
+
+    /// Whether a service may soon need this node, or has not finished its takeover here.
+    fn may_arrive(&self, tenant: &Tenant) -> bool {
+        let host = tenant.primary.and_then(|primary| self.peers.get(&primary));
+        tenant.needed_bytes > 0 && (!tenant.is_settled || host.is_some_and(|report| report.is_drained))
+    }
+
+    /// See [`Hosting::needs_hot_memory_of`].
+    fn needs_hot_memory_of(&self, service: &ServiceName) -> bool {
+        let Some(tenant) = self.tenants.get(service) else { return false };
+        let is_crowded = self.prospects.get(service).is_some_and(|prospect| prospect.is_crowded);
+        if self.claims.contains_key(service) || (self.may_arrive(tenant) && !is_crowded) {
+            return false;
+        }
+        let mut is_contested = false;
+        let mut room_bytes = self.room_bytes();
+        for (other, arriving) in &self.tenants {
+            if other != service && self.may_arrive(arriving) {
+                is_contested = true;
+                if !self.claims.contains_key(other) {
+                    room_bytes = room_bytes.saturating_sub(arriving.needed_bytes);
+                }
+            }
+        }
+        is_contested && tenant.needed_bytes > room_bytes
     }
 }
 
@@ -146,7 +176,7 @@ impl Hosting {
 
     pub(crate) fn reluctance(&self, service: &ServiceName) -> Reluctance {
         let state = self.state.lock();
-        let lacks_room = !state.claims.contains_key(service) && !state.has_room(service);
+        let lacks_room = !state.claims.contains_key(service) && state.need(service) > state.room_bytes();
         if lacks_room && state.is_starting() {
             Reluctance::Occupied
         } else if lacks_room || state.prospects.get(service).is_some_and(|prospect| prospect.is_crowded) {
@@ -158,6 +188,12 @@ impl Hosting {
         }
     }
 
+    /// Whether other services may need the memory that this node would hold as a service's hot standby. The plans
+    /// count that memory as free.
+    pub(crate) fn needs_hot_memory_of(&self, service: &ServiceName) -> bool {
+        self.state.lock().needs_hot_memory_of(service)
+    }
+
     pub(crate) fn prospect(&self, service: &ServiceName) -> Option<Prospect> {
         self.state.lock().prospects.get(service).copied()
     }
@@ -165,7 +201,7 @@ impl Hosting {
     /// Returns whether a service may leave this drained node now. They leave one at a time, as they share the uplink.
     pub(crate) fn begin_move(&self) -> bool {
         let mut state = self.state.lock();
-        let is_moving = state.tenants.values().any(|tenant| tenant.duty.is_some() && !tenant.is_settled);
+        let is_moving = state.tenants.values().any(|tenant| tenant.is_primary && !tenant.is_settled);
         if is_moving || state.moved_at.is_some_and(|at| at.elapsed() < MOVE_GAP) {
             return false;
         }
@@ -216,6 +252,33 @@ impl Hosting {
 mod tests {
     use super::*;
     use crate::config::parse_settings;
+
+    #[test]
+    fn a_hot_standby_yields_its_memory_to_services_that_lack_a_node() {
+        let [hot, first, second] =
+            ["hot", "first", "second"].map(|name| name.parse::<ServiceName>().unwrap());
+        let [steady, leaving] = [1, 2].map(|byte| NodeId::from_bytes([byte; 32]));
+        let mut state = State::default();
+        state.own.capacity_bytes = Some(5);
+        for (service, node) in [(&hot, steady), (&first, leaving), (&second, leaving)] {
+            let tenant =
+                Tenant { needed_bytes: 2, primary: Some(node), is_settled: true, ..Tenant::default() };
+            state.tenants.insert(service.clone(), tenant);
+        }
+        assert!(!state.needs_hot_memory_of(&hot));
+        state.peers.insert(leaving, Report { is_drained: true, ..Report::default() });
+        assert!(state.needs_hot_memory_of(&hot));
+        assert!(!state.needs_hot_memory_of(&first), "that service is about to use its memory");
+
+        state.peers.clear();
+        state.tenants.get_mut(&first).unwrap().is_settled = false;
+        assert!(!state.needs_hot_memory_of(&hot), "there is room for both");
+        state.tenants.get_mut(&second).unwrap().is_settled = false;
+        assert!(state.needs_hot_memory_of(&hot));
+        state.claims.insert(first.clone(), Claim::Running);
+        state.tenants.get_mut(&first).unwrap().is_settled = true;
+        assert!(state.needs_hot_memory_of(&hot));
+    }
 
     #[test]
     fn the_mark_of_a_drained_node_is_frozen() {

@@ -98,6 +98,8 @@ pub struct Machine {
     pub(super) penalty_until_ms: u64,
     /// The elections that this node has not won since a primary was last established.
     pub(super) declined: u32,
+    /// The greatest term that was known then.
+    pub(super) established: Option<Term>,
     /// This node can decrypt its newest snapshot.
     pub(super) readable: bool,
     /// This node's store has a snapshot of the service, which may be damaged or incomplete.
@@ -146,6 +148,7 @@ impl Machine {
             failures: Failures::default(),
             penalty_until_ms: 0,
             declined: 0,
+            established: None,
             readable: true,
             has_manifests: false,
             leaving: false,

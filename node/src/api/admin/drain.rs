@@ -1,6 +1,6 @@
 //! The routes that drain a node and undo that.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -9,11 +9,15 @@ use sustain_proto::{NodeId, ServiceName};
 use super::catch_up::wait_for_peers;
 use super::move_service::find;
 use super::state::AdminState;
+use crate::definitions::{Definition, State};
 use crate::exit;
 use crate::failure::Failure;
 use crate::hosting::drain::Objection;
 use crate::hosting::messages::{Answer, Question};
 use crate::service::printable;
+
+const REFUSAL_HINT: &str =
+    "nothing was changed; `snapctl status` shows which nodes are unreachable, drained or not ready";
 
 /// A request about the draining of a node.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -42,9 +46,7 @@ pub(super) async fn drain(state: Arc<AdminState>, call: DrainCall) -> Result<Dra
     lasting.retain(|_, objection| objection.is_lasting());
     if !lasting.is_empty() {
         let what = format!("cannot drain {node}: {}", describe(&lasting).join("; "));
-        return Err(Failure::new(exit::BUSY, what).with_hint(
-            "nothing was changed; `snapctl status` shows which nodes are unreachable, drained or not ready",
-        ));
+        return Err(Failure::new(exit::BUSY, what).with_hint(REFUSAL_HINT));
     }
     is_drained(&state, id, Question::SetDrained(true)).await?;
     progress(state, call).await
@@ -82,13 +84,38 @@ pub(super) async fn is_drained(
     }
 }
 
+/// Lists the nodes that may be switched off already. Fails if the services on those nodes have nobody to speak for them.
+async fn drained_or_absent(state: &AdminState) -> Result<Vec<NodeId>, Failure> {
+    let mut absent: Vec<NodeId> = state.cluster.peers().iter().map(|status| status.peer.id).collect();
+    let mut drained = Vec::new();
+    let mut services = BTreeSet::new();
+    for (member, answer) in state.hosting.ask_all(&state.cluster, &Question::Report).await {
+        absent.retain(|node| *node != member);
+        match answer {
+            Answer::Report(report) => {
+                if report.is_drained {
+                    drained.push(member);
+                }
+                services.extend(report.needs.into_keys());
+            }
+            Answer::Failed(why) => return Err(unanswered(state, member, &why)),
+            Answer::Untrusted | Answer::Objections(_) => {}
+        }
+    }
+    let is_unheard = |it: &Definition| it.state == State::Active && !services.contains(&it.name);
+    let unheard = state.definitions.list().into_iter().find(is_unheard);
+    if !absent.is_empty() && (unheard.is_some() || services.is_empty()) {
+        let service = unheard.map_or_else(|| "any service".to_owned(), |it| it.name.to_string());
+        let what = format!("no reachable node can run {service}, so it is unknown which nodes are needed");
+        return Err(Failure::new(exit::BUSY, what).with_hint(REFUSAL_HINT));
+    }
+    drained.extend(absent);
+    Ok(drained)
+}
+
 /// Asks all nodes what keeps one of them from being switched off, and returns the gravest objection of each service.
 async fn objections(state: &AdminState, node: NodeId) -> Result<BTreeMap<ServiceName, Objection>, Failure> {
-    state.hosting.collect_reports(&state.cluster).await;
-    let mut drained = state.hosting.drained(&state.cluster);
-    // A node that cannot be asked may be drained too.
-    drained.extend(state.cluster.peers().iter().filter(|it| !it.reachable).map(|it| it.peer.id));
-    let question = Question::Objections { node, drained };
+    let question = Question::Objections { node, drained: drained_or_absent(state).await? };
     let mut gravest = BTreeMap::new();
     for (member, answer) in state.hosting.ask_all(&state.cluster, &question).await {
         match answer {

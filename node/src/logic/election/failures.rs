@@ -66,6 +66,12 @@ impl Failures {
 }
 
 impl Machine {
+    /// Whether this node is the primary, and has run the VM for so long that an exit would not count as a failed start.
+    pub(crate) fn has_run_steadily(&self, now_ms: u64) -> bool {
+        let Some((term, (started, _))) = self.primary_term().zip(self.failures.runs) else { return false };
+        started.run() == term.run() && !self.failures.is_early(now_ms, started)
+    }
+
     /// Whether elections skip a snapshot because gathering it keeps failing.
     pub(in crate::logic) fn is_unrestorable(&self, snapshot: &SnapshotId) -> bool {
         self.fetch_failures.get(snapshot).is_some_and(|failures| *failures >= FETCH_TRIES)

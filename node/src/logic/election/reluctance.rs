@@ -30,9 +30,23 @@ impl Machine {
         match self.branches.conditions.reluctance {
             Reluctance::None => false,
             _ if self.is_chosen() => false,
-            Reluctance::Drained | Reluctance::Crowded => self.declined < DECLINED_MAX,
+            // The service is still here because the other node is not ready for it, and may be far behind.
+            Reluctance::Drained if self.prefers_newest() && self.was_last_primary() => false,
+            Reluctance::Drained | Reluctance::Crowded => {
+                self.declined < DECLINED_MAX && self.claims_since_established() < DECLINED_MAX.into()
+            }
             Reluctance::Occupied => true,
         }
+    }
+
+    fn was_last_primary(&self) -> bool {
+        self.greatest.is_some_and(|term| term.node == self.config.node)
+    }
+
+    /// The takeovers that have begun since one was last completed. This node may have called none of their elections.
+    fn claims_since_established(&self) -> u64 {
+        let Some((greatest, established)) = self.greatest.zip(self.established) else { return 0 };
+        greatest.counter.saturating_sub(established.counter)
     }
 
     /// Records an election that this node has not won.
@@ -44,5 +58,6 @@ impl Machine {
     /// Records that a primary has completed its takeover, so that a reluctant node declines the next election again.
     pub(crate) const fn note_established(&mut self) {
         self.declined = 0;
+        self.established = self.greatest;
     }
 }

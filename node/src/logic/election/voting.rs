@@ -142,9 +142,15 @@ impl Machine {
         }
     }
 
-    /// Picks the winner. Beside a witness, one of two nodes may be far behind, and clients would wait for its download.
+    /// Whether the node with the newest snapshot wins. Beside a witness, one of two nodes may be far behind, and clients
+    /// would wait for its download.
+    pub(super) fn prefers_newest(&self) -> bool {
+        self.has_log() && !self.witnesses.is_empty() && self.storing_peers() == 1
+    }
+
+    /// Picks the winner.
     fn pick(&self, stands: &[Stand]) -> Option<NodeId> {
-        if self.has_log() && !self.witnesses.is_empty() && self.storing_peers() == 1 {
+        if self.prefers_newest() {
             return NewestFirst.pick(stands);
         }
         self.rule.pick(stands)

@@ -496,3 +496,21 @@ fn a_reluctant_node_takes_over_only_if_no_better_one_can() {
         }
     }
 }
+
+/// A node of an earlier release resumes from an older snapshot after three failed downloads, unless a node that has the
+/// newest one is eligible by then.
+#[test]
+fn a_crowded_node_is_eligible_after_three_claims_that_did_not_last() {
+    let mut cluster = Cluster::new(1);
+    cluster.run(8_000);
+    cluster.nodes[2].reluctance = Reluctance::Crowded;
+    cluster.machine_mut(2).note_established();
+    let first = cluster.machine(2).greatest().unwrap();
+    for claims in 1..=3 {
+        let term = sustain_proto::Term { counter: first.counter + claims, node: id(1), nonce: 0 };
+        cluster.input(2, Input::Claimed { term, origin: None });
+        assert_eq!(cluster.machine(2).ballot(cluster.now_ms).eligible, claims == 3);
+    }
+    cluster.machine_mut(2).note_established();
+    assert!(!cluster.machine(2).ballot(cluster.now_ms).eligible);
+}

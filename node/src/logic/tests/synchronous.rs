@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 use rand::Rng;
 use sustain_log::internal::MemoryReplica;
 
-use super::sim::cluster::{Cluster, NODES};
+use super::sim::cluster::{Cluster, NODES, id};
 use super::sim::logs::Bug;
 use super::stores::seeds;
+use crate::logic::Reluctance;
 use crate::logic::branches::{OrderOptions, OrderOutcome};
 
 impl Cluster {
@@ -280,4 +281,22 @@ fn logged_writes_survive_the_takeover_by_a_node_that_has_missed_the_whole_log() 
         let running = cluster.machine(0).following().unwrap();
         assert_eq!(cluster.machine(0).divergences(running).len(), 1, "the log has ended: {has_log_ended}");
     }
+}
+
+#[test]
+fn a_drained_pc_resumes_its_service_while_the_other_pc_is_behind() {
+    let mut cluster = Cluster::synchronous(0, 3);
+    cluster.kill(1);
+    cluster.write_for(10_000);
+    cluster.nodes[0].reluctance = Reluctance::Drained;
+    cluster.nodes[2].knows_full = true;
+    cluster.kill(0);
+    for node in 0..2 {
+        cluster.start(node);
+        cluster.machine_mut(node).set_witnesses([id(2)].into());
+    }
+    cluster.write_for(20_000);
+    assert_eq!(cluster.only_primary(), 0);
+    cluster.assert_answers();
+    assert_eq!(cluster.lost_writes(), BTreeSet::new());
 }

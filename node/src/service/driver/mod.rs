@@ -373,6 +373,7 @@ impl Driver {
     /// Tells the VM thread which snapshot's memory to hold for a takeover.
     fn update_hot_standby(&self) {
         let wanted = match self.machine.hot_memory(self.cx.now_ms(), &self.cx.held) {
+            _ if self.hosting.needs_hot_memory_of(&self.cx.service) => None,
             HotMemory::Keep => return,
             HotMemory::Load(snapshot) => Some(snapshot),
             HotMemory::Release => None,

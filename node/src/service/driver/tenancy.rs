@@ -10,7 +10,8 @@ use crate::hosting::Tenant;
 use crate::hosting::drain::Duty;
 use crate::hosting::messages::{Answer, Question};
 use crate::service::command::Command;
-use crate::service::types::Flag;
+use crate::service::jobs::probe::Prober;
+use crate::service::types::{Flag, Symptom};
 
 /// The first and the longest wait before another move. Each move that fails, or that the service returns from, has
 /// made its clients wait.
@@ -40,7 +41,8 @@ impl Driver {
             primary: live.or(self.meter.established()).map(|term| term.node),
             is_settled: bits.has(Flag::Established) && !bits.has(Flag::HandingOver),
             standbys: standbys.iter().filter(|it| it.obstacle.is_none()).map(|it| it.id).collect(),
-            duty: self.machine.primary_term().map(|_| self.duty(is_stopped)),
+            is_primary: self.machine.primary_term().is_some(),
+            duty: self.duty(is_stopped),
         };
         self.hosting.enter(&self.cx.service, tenant);
     }
@@ -65,6 +67,9 @@ impl Driver {
             voters_min: if has_log { voters.len() / 2 + 1 } else { 0 },
             voters: voters.iter().map(|voter| voter.node).filter(|node| !self.log.is_unwell(node)).collect(),
             is_fetching,
+            is_unproven: !self.machine.has_run_steadily(self.cx.now_ms())
+                || self.prober.as_ref().is_some_and(Prober::awaits_answer)
+                || self.cx.problems.has(Symptom::Unhealthy),
         }
     }
 

@@ -163,6 +163,11 @@ impl Prober {
         self.health.is_some_and(|(_, health)| health.has_started())
     }
 
+    /// Whether the local VM has yet to answer a probe that is known to work.
+    pub(crate) fn awaits_answer(&self) -> bool {
+        !self.is_on_trial && !self.has_passed()
+    }
+
     /// How long a guest on one node may fail its probes, if each fails at once.
     pub(crate) fn patience_ms(&self) -> u64 {
         millis(self.interval.saturating_mul(self.failures))
