@@ -155,7 +155,7 @@ mod tests {
         let answers = [
             Answer::Objections(objections.map(|objection| (web.clone(), objection)).into()),
             Answer::Failed("refused".to_owned()),
-            Answer::Objections(vec![(web.clone(), Objection::Unproven)]),
+            Answer::Objections(vec![(web, Objection::Unproven)]),
         ];
         crate::frozen::assert_values(
             "hosting-answer",

@@ -17,6 +17,8 @@ const WITNESS: usize = 2;
 fn drain_to_a_faulty_node(fault: &str, options: &[&str]) {
     let bench = Bench::new();
     let programs = example(&bench);
+    // A start then succeeds without an answer from the service, as that of a VM does.
+    fs::remove_file(programs.join("alive")).unwrap();
     let marker = bench.path("broken");
     fs::write(&marker, "").unwrap();
     let start = fs::read_to_string(programs.join("start")).unwrap();
@@ -26,9 +28,11 @@ fn drain_to_a_faulty_node(fault: &str, options: &[&str]) {
     let mut cluster = cluster(2, 2);
     cluster.create_example(0, "counter", &programs, options);
     let state = count(&cluster, 0);
-    wait_for_text(&cluster, 0, "status", "counter is safe");
 
-    expect(&cluster, 0, "drain node-1 --timeout 20s", 3, "has yet to prove that it works");
+    // The command is refused until the plan includes the new service's standby.
+    let attempt = || Some(run(&cluster, 0, "drain node-1 --timeout 20s")).filter(|(code, _)| *code != 11);
+    let (code, printed) = cluster.wait("a standby", attempt);
+    assert!(code == 3 && printed.contains("has yet to prove"), "exit code {code}: {printed}");
     fs::remove_file(marker).unwrap();
     cluster.wait("the drain", || cluster.at(0, &["drain", "node-1", "--timeout=20s"]));
     cluster.kill(0);
