@@ -84,7 +84,7 @@ pub(super) async fn is_drained(
     }
 }
 
-/// Lists the nodes that may be switched off already. Fails if the services on those nodes have nobody to speak for them.
+/// Lists the nodes that may be switched off already. Fails if only such nodes could tell what a service needs.
 async fn drained_or_absent(state: &AdminState) -> Result<Vec<NodeId>, Failure> {
     let mut absent: Vec<NodeId> = state.cluster.peers().iter().map(|status| status.peer.id).collect();
     let mut drained = Vec::new();

@@ -142,7 +142,7 @@ impl Machine {
         }
     }
 
-    /// Whether the node with the newest snapshot wins. Beside a witness, one of two nodes may be far behind, and clients
+    /// Whether the newest snapshot decides. Beside a witness, one of two nodes may be far behind, and clients
     /// would wait for its download.
     pub(super) fn prefers_newest(&self) -> bool {
         self.has_log() && !self.witnesses.is_empty() && self.storing_peers() == 1
