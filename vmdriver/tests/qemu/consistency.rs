@@ -39,6 +39,8 @@ struct Assembled {
     regions: Regions,
     /// The reference copy. Buffers of this size are reused, because page faults would dominate the tests' time.
     witness: Vec<u8>,
+    /// Whether the reference copy belongs to the last snapshot.
+    has_witness: bool,
     /// Whether only the changed ranges of memory are read, instead of their chunks.
     is_exact: bool,
     /// Number of calls until the sink fails, if it is to fail.
@@ -59,8 +61,13 @@ impl SnapshotSink for Assembled {
             None => {}
         }
         if name.as_str() == "witness" {
-            self.witness.resize(usize::try_from(source.bytes())?, 0);
-            return Ok(source.read_at(0, &mut self.witness)?);
+            let length = usize::try_from(source.bytes())?;
+            if self.witness.len() != length {
+                self.witness = vec![0; length];
+            }
+            source.read_at(0, &mut self.witness)?;
+            self.has_witness = true;
+            return Ok(());
         }
         if name.as_str() == "ram" {
             self.bytes +=
@@ -79,6 +86,7 @@ impl SnapshotSink for Assembled {
 
 impl Assembled {
     fn assert_equals_witness(&self, number: usize) {
+        assert!(self.has_witness, "snapshot {number} has no reference copy");
         let (ram, witness) = (&self.regions.0["ram"], &self.witness);
         assert_eq!((ram.len(), witness.len()), (MEMORY_BYTES as usize, MEMORY_BYTES as usize));
         if ram == witness {
@@ -106,7 +114,7 @@ fn take(
     sink: &mut Assembled,
 ) -> Result<SnapshotTimings, SnapshotError> {
     sink.bytes = 0;
-    sink.witness.clear();
+    sink.has_witness = false;
     vm.snapshot(scope, sink)
 }
 
