@@ -125,9 +125,14 @@ pub(crate) fn wait_for_agent(vm: &mut dyn Vm) -> Arc<dyn GuestAgent> {
 
 /// Queries the counter exactly once, because a retry could count twice.
 pub(crate) fn ask(vm: &mut dyn Vm, path: &str) -> Count {
-    let body = get(vm.forwards()[0].host, path, ANSWER_TIMEOUT);
-    let body = body.unwrap_or_else(|| panic!("no answer to {path}; the VM is {:?}", vm.state()));
-    serde_json::from_str(&body).unwrap()
+    match http::get(vm.forwards()[0].host, path, ANSWER_TIMEOUT).and_then(http::Response::text) {
+        Ok(body) => serde_json::from_str(&body).unwrap(),
+        Err(error) => panic!(
+            "no answer to {path}: {error}; the VM is {:?}, and its console shows {:?}",
+            vm.state(),
+            console_text(vm)
+        ),
+    }
 }
 
 /// Makes the guest write `pages` random pages per second within `mib` MiB. Idempotent.
