@@ -124,6 +124,7 @@ fn check_snapshots(name: &str, driver: &QemuDriver, kernel_tracking: bool) {
     let spec = spec(name);
     let mut vm = driver.start(&spec, &dir.path().join("first")).unwrap();
     wait_for_boot(&mut *vm);
+    assert_eq!(ask(&mut *vm, "/count").count, 1);
     let mut sink = Assembled::default();
     set_load(&*vm, 5_000, 24);
     take(&mut *vm, SnapshotScope::Whole, &mut sink).unwrap();
@@ -168,6 +169,7 @@ fn check_snapshots(name: &str, driver: &QemuDriver, kernel_tracking: bool) {
     pauses.sort_by(f64::total_cmp);
     println!("{name}: {} snapshots, pauses {:.1?}, {changed} pages changed", pauses.len(), pauses);
     let count = ask(&mut *vm, "/count");
+    assert_eq!(count.count, 2, "the service was restarted, so the guest did not have the intended load");
     take(&mut *vm, SnapshotScope::Changes, &mut sink).unwrap();
     vm.stop().unwrap();
 
