@@ -8,9 +8,15 @@ SHELL := bash
 CARGO_FLAGS ?= --locked
 TARGET_DIR := $(or $(CARGO_TARGET_DIR),target)
 
-# With --workspace, cargo resolves the same features as for `make test` and reuses its build.
-TEST = cargo test --workspace $(CARGO_FLAGS)
+# With --workspace and a test, cargo resolves the same features as for `make test`, so all targets share one build.
+BUILD = cargo build --workspace --bin snapctl --test workspace $(CARGO_FLAGS)
+TEST = PATH=$$PATH:/usr/sbin cargo test --workspace $(CARGO_FLAGS)
 SUITE = $(TEST) --test suite --
+
+# Runs tests side by side, each with a timeout, and prints their durations. It needs cargo-nextest.
+NEXTEST = PATH=$$PATH:/usr/sbin cargo nextest run --workspace $(CARGO_FLAGS) --profile slow \
+	--test-threads $(or $(THREADS),$$(nproc))
+SLOW = $(NEXTEST) --run-ignored only
 
 # For tests whose output is a report: show it without the harness's lines. With a single thread the harness would
 # write into the report's first and last lines.
@@ -26,16 +32,8 @@ RELEASED_SNAPCTL = dev/scripts/earlier $(1) $(TARGET_DIR)/earlier
 WITH_RELEASE = SUSTAIN_OLD_SNAPCTL=$$($(call RELEASED_SNAPCTL,$(1))); \
 	SUSTAIN_OLD_RELEASE=$$(dev/scripts/releases of $(1)); export SUSTAIN_OLD_SNAPCTL SUSTAIN_OLD_RELEASE;
 
-# With AFTER_TEST=1, a suite leaves out the tests that `make test` runs.
-IGNORED := $(if $(AFTER_TEST),--ignored,--include-ignored)
-
-# Runs tests of whole clusters side by side, each with a timeout, and prints their durations. It needs cargo-nextest.
-SCENARIOS = dev/scripts/require-cargo-tools nextest; PATH=$$PATH:/usr/sbin \
-	cargo nextest run --workspace $(CARGO_FLAGS) --test suite --profile scenarios \
-	--test-threads $(or $(THREADS),$$(nproc))
-
 # Runs one test of a fault checker and prints its JSON summary last, also after a failure.
-CHECK_FAULTS = PATH=$$PATH:/usr/sbin $(SUITE) --ignored --exact $(SHOWN) \
+CHECK_FAULTS = $(SUITE) --ignored --exact $(SHOWN) \
 	$(or $(2),faults)::$(1)_survives_the_nemesis $(WITHOUT_HARNESS) | sed -un '/^{/h; /^{/!p; $${x;p}'
 
 # dev/scripts/summarise fails a suite that reports no tests, so a suite that is one script ends with this command.
@@ -47,8 +45,9 @@ PROMTOOL_PACKAGE = $(if $(shell apt-cache pkgnames promtool),promtool,prometheus
 # Commands that install the S3 server, and tell the tests where it is.
 WITH_SEAWEEDFS = SUSTAIN_WEED=$$(dev/scripts/setup-seaweedfs $(TARGET_DIR)/seaweedfs); export SUSTAIN_WEED;
 
-# Commands that tell the tests of a release that has no gateway.
-WITH_FIRST_RELEASE = $(call WITH_RELEASE,$(firstword $(RELEASES)))
+# The last release without a gateway, and the last one whose checkpoints need twice today's system calls.
+RELEASE_WITHOUT_GATEWAY := cffee6f2
+RELEASE_WITH_COSTLY_CHECKPOINTS := 75efc0d8
 
 GUEST := $(or $(SUSTAIN_GUEST_DIR),target/guest)
 GUEST_CLOUD := $(or $(SUSTAIN_GUEST_CLOUD_DIR),target/guest-cloud)
@@ -57,20 +56,34 @@ EXPERIMENTS := $(TARGET_DIR)/experiments
 EXPERIMENTS_USE = --snapctl $(TARGET_DIR)/release/snapctl --scratch $(EXPERIMENTS)/scratch \
 	--guest $(or $(SUSTAIN_GUEST_MAIL_DIR),target/guest-mail)
 
-MAIN_TARGETS := help help-all setup build deb appliance demo lint check test test-api test-upgrade test-install test-all \
-	test-slow test-faults test-sync test-connections test-page sim fuzz bench-failover bench-sync bench-store \
-	experiments fixture
+MAIN_TARGETS := help help-all setup build deb appliance demo lint check test test-slow bench-failover bench-sync \
+	bench-store experiments fixture
 
 # A command that prints the named targets under their headings, or all targets if none is named.
 LIST_TARGETS = awk -F ':.*\#\# ' -v names='$(1)' '/^\#\#@ / { heading = "\n" substr($$0, 5) "\n" } \
 	/^[a-z0-9-]+:.*\#\# / && (names == "" || index(" " names " ", " " $$1 " ")) { \
 		printf "%s  %-20s %s\n", heading, $$1, $$2; heading = "" }' $(firstword $(MAKEFILE_LIST))
 
-# The suites of `make test-all` are read from this file, so that a new one cannot be forgotten. `make test` includes
-# test-doc, test-slow includes test-sim, test-compose includes test-compose-gitea, and test-scenarios only combines
-# other suites.
-SUITES = $(filter-out test-all test-doc test-sim test-compose-gitea test-scenarios, \
-	$(shell sed -nE 's/^\.PHONY: (test-.*|soak-.*|lint-deb|sim|fuzz)$$/\1/p' $(firstword $(MAKEFILE_LIST))))
+# The parts of the slow tier are read from this file, so that a new one cannot be forgotten.
+PARTS_OF_SLOW_TIER = $(filter-out test-slow, \
+	$(shell sed -nE 's/^\.PHONY: (test-.*|soak-.*|sim|fuzz)$$/\1/p' $(firstword $(MAKEFILE_LIST))))
+
+# A part that would take more than 45 minutes has slices. `make PART SLICE=NAME` runs one, and `make PART` runs all.
+# The exception is test-faults, which without a slice runs the mode in DURABILITY.
+SCENARIOS := lan sites uplink bridged witness
+SLICES.test-faults := async $(addprefix sync-,$(SCENARIOS)) $(addprefix disk-,$(SCENARIOS))
+SLICES.test-compose := projects application gitea
+SLICES.test-images := cloud_image iso
+SLICES.test-long := 1 2 3 4
+SLICES.soak-crash := 1 2 3 4
+SLICES.soak-tracking := kernel compare
+SLICES.sim := elections small middle large-2000 large-2002 large-2004 large-2006 large-2008
+SLICES.soak-alarms := 1 2
+SLICES.fuzz := 1 2
+# The slices that the current target runs.
+SLICES = $(if $(filter-out $(SLICES.$@),$(SLICE)),$(error SLICE must be one of $(SLICES.$@)),$(or $(SLICE),$(SLICES.$@)))
+# The option with which nextest runs one of the current target's numbered slices.
+PARTITION = $(if $(SLICE),--partition count:$(SLICES)/$(words $(SLICES.$@)))
 
 ##@ Getting started
 
@@ -88,7 +101,7 @@ setup: ## Install missing packages on Debian 12 or 13, and build the test guest
 
 .PHONY: build
 build: ## Build snapctl
-	cargo build -p sustain-cli $(CARGO_FLAGS)
+	$(BUILD)
 
 .PHONY: deb
 deb: ## Build the Debian package in target/deb (SNAPCTL=FILE packages that binary)
@@ -115,7 +128,10 @@ appliance-disk:
 	appliance/build $(TARGET_DIR)/appliance
 
 .PHONY: demo
-demo: setup build ## Kill the primary of a five-node cluster and watch its VM fail over
+demo: ## Kill the primary of a five-node cluster and watch its VM fail over
+	@echo "make demo installs missing packages, builds a small guest and snapctl, and then shows a failover."
+	@echo "On two cores, this takes about 10 minutes the first time, and less than a minute afterwards."
+	dev/scripts/with-setup $(BUILD)
 	$(TARGET_DIR)/debug/snapctl demo
 
 .PHONY: demo-mail
@@ -124,290 +140,133 @@ demo-mail: guest-mail ## Partition a mail server, accept mail on both sides, and
 	$(SUITE) --ignored --exact $(SHOWN) \
 		guest_mail::guest_mail_accepted_on_both_sides_of_a_partition_is_merged $(WITHOUT_HARNESS)
 
-##@ Everyday checks
+##@ The gate
 
 .PHONY: lint
-lint: lint-code ## Check formatting, lints, shell scripts and API documentation
-	RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps $(CARGO_FLAGS)
-
-.PHONY: lint-code
-lint-code:
+lint: ## Check formatting, lints and shell scripts
 	@dev/scripts/require-cargo-tools fmt clippy
 	cargo fmt --all --check
 	dev/scripts/lint-shell
-	if command -v git > /dev/null; then dev/scripts/check-test-all; fi
+	if command -v git > /dev/null; then dev/scripts/check-slow-tier; fi
 	cargo clippy --workspace --all-targets $(CARGO_FLAGS) -- -D warnings
 	cargo tree -p sustain-cli --edges normal --format '{p} {f}' $(CARGO_FLAGS) \
 		| awk '/sustain-.*testing/ { print "snapctl must not enable the testing feature:", $$0; found = 1 } END { exit found }'
-	cargo clippy -p sustain-cli $(CARGO_FLAGS) -- -D warnings
 
-.PHONY: test-doc
-test-doc: ## Run the examples in the API documentation
+.PHONY: doctests
+doctests: ## Run the examples in the API documentation
 	cargo test --workspace --doc $(CARGO_FLAGS)
 
 .PHONY: check
 check: ## Lint and run the fast tests (needs cargo-nextest)
+	@echo "make check runs the lints, and the tests that need neither a VM nor a cluster."
+	@echo "On two cores, this takes about 3 minutes after a small change."
 	@dev/scripts/require-cargo-tools fmt clippy nextest
-	$(MAKE) lint
+	$(MAKE) --no-print-directory lint
 	cargo nextest run --profile check --workspace --lib --bins --tests --test-threads $$((2 * $$(nproc))) $(CARGO_FLAGS)
 
-# The guest is built while the tests compile. The tests run even if a lint or a doctest fails.
-# nextest gets the list of binaries, so that it does not wait for cargo's lock.
-# The recipe calls `make` because a dry run executes $(MAKE).
-.PHONY: test
-test: ## Set up, lint and run the main tests
-	dev/scripts/setup --no-guest
-	cargo fmt --all --check
-	@if ! cargo nextest --version > /dev/null 2>&1; then \
-		dev/scripts/setup; \
-		make lint-code; \
-		set -x; \
-		exec cargo test --workspace --no-fail-fast $(CARGO_FLAGS); \
-	fi; \
-	dev/scripts/setup & guest=$$!; \
-	mkdir -p $(TARGET_DIR); \
-	set -x; \
-	cargo nextest list --workspace --lib --bins --tests $(CARGO_FLAGS) \
-		--list-type binaries-only --message-format json > $(TARGET_DIR)/tests.json || { wait $$guest; exit 1; }; \
-	wait $$guest; \
-	lint=0; \
-	tests=0; \
-	make test-doc lint-code > $(TARGET_DIR)/lint.log 2>&1 || lint=$$?; \
-	cargo nextest run --profile make --test-threads $$((3 * $$(nproc) + 1)) \
-		--binaries-metadata $(TARGET_DIR)/tests.json || tests=$$?; \
-	{ set +x; } 2> /dev/null; \
-	if ((lint != 0)); then cat $(TARGET_DIR)/lint.log >&2; exit 1; fi; \
-	exit $$tests
+.PHONY: only
+only: setup ## Run the gate's tests whose names contain NAME=TEXT
+	$(TEST) --lib --bins --tests -- $(or $(NAME),$(error NAME is missing))
 
-##@ Compatibility with the releases (FROM=COMMIT selects another commit)
+.PHONY: test
+test: ## Set up, lint and run the gate's tests
+	@echo "make test installs missing packages, builds a small guest and the tests, and runs them and the lints."
+	@echo "On two cores, this takes about 30 minutes the first time, and at most 15 after a change."
+	@dev/scripts/gate $(TARGET_DIR) $(CARGO_FLAGS)
+
+##@ The slow tier (most parts need root and cargo-nextest)
+
+.PHONY: test-slow
+test-slow: ## Run the parts below and print a table (resumes, unless ANEW=1; PARTS="test-vm sim" selects some)
+	@echo "make test-slow runs parts of up to 45 minutes each, and skips those that have passed with these sources."
+	@echo "On two cores, all parts together take most of a day."
+	@dev/scripts/slow-tier $(TARGET_DIR)/slow-tier \
+		$(foreach part,$(or $(PARTS),$(PARTS_OF_SLOW_TIER)),$(or $(addprefix $(part).,$(SLICES.$(part))),$(part)))
 
 .PHONY: test-api
-test-api: ## Check the public Rust API with cargo-semver-checks
+test-api: ## Lint the API documentation and snapctl without test features, and compare the API with each release
+	cargo clippy -p sustain-cli $(CARGO_FLAGS) -- -D warnings
+	RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps $(CARGO_FLAGS)
 	dev/scripts/check-api $(TARGET_DIR)/api $(RELEASES)
-
-.PHONY: build-releases
-build-releases: ## Build the snapctl of each release in target/earlier
-	for release in $(RELEASES); do $(call RELEASED_SNAPCTL,$$release); done
 
 # A commit that is not a release is compared with the records of the last release before it.
 .PHONY: test-upgrade
-test-upgrade: setup ## Run all upgrades from the newest release, and the format migrations of older ones (ALL=1 for all)
+test-upgrade: setup build ## Run all upgrades from the newest release, and the migrations of older ones (ALL=1, FROM=COMMIT)
 	failed=0; \
 	for release in $(RELEASES); do \
 		$(call WITH_RELEASE,$$release) \
 		tests=$$(dev/scripts/releases upgrades $$release $(if $(ALL)$(FROM),all)); \
 		echo "Upgrades from $$release"; \
-		$(SCENARIOS) --ignore-default-filter -- --ignored $$tests || failed=1; \
+		$(SLOW) --test suite -- $$tests || failed=1; \
 	done; \
 	exit $$failed
 
-.PHONY: record-compat
-record-compat: setup ## Record the last release in testdata/compat; existing records are never replaced
-	$(call WITH_RELEASE,$$(dev/scripts/releases of $(lastword $(RELEASES)))) \
-	tests=$$(dev/scripts/releases recorders $$SUSTAIN_OLD_RELEASE); \
-	$(SUITE) --ignored --test-threads 1 $$tests; \
-	if [[ $$tests == *record_a_log* ]]; then $(TEST) --test released_log -- --ignored; fi
+.PHONY: test-vm
+test-vm: setup ## Test the QEMU driver, and clusters of VMs with hangs, kills, remote disks and client load
+	$(SLOW) --test qemu --test suite -E '$(VM_TESTS)'
 
-##@ The package
+VM_TESTS := (binary(qemu) - test(/^(kvm|versions)::/) \
+	+ test(/^(access|common_cpu|created_services|guest_(channel|crashes|demo|disk_.*|outbound)|held_clients|lifecycle)::/)) \
+	- test(/long_/)
 
-.PHONY: lint-deb
-lint-deb: deb ## Check the package with lintian
-	dev/scripts/setup-packages lintian:lintian
-	lintian --fail-on error,warning $(TARGET_DIR)/deb/sustain_*.deb
-
-.PHONY: test-install
-test-install: deb setup guest-cloud ## Follow the README's quick start on three containers (root)
-	dev/scripts/setup-packages systemd-container:systemd-nspawn
-	packaging/tests/quick-start $(TARGET_DIR)/deb/sustain_*.deb $(GUEST_CLOUD)/disk.qcow2 $(TARGET_DIR)/package-tests
-	$(COUNT_AS_ONE_TEST)
-
-.PHONY: test-package
-test-package: deb setup setup-mail ## Test hooks, the demo, root's commands and a rolling upgrade in containers (root)
-	dev/scripts/setup-packages systemd-container:systemd-nspawn
-	packaging/tests/features $(TARGET_DIR)/deb/sustain_*.deb $(GUEST) $(TARGET_DIR)/package-tests
-	$(COUNT_AS_ONE_TEST)
-
-.PHONY: test-systemd
-test-systemd: deb setup setup-mail ## Install, upgrade and remove the package in a VM, and let its OOM killer strike (root)
-	dev/scripts/setup-packages curl:curl
-	packaging/tests/systemd $(TARGET_DIR)/deb/sustain_*.deb $(GUEST) $(TARGET_DIR)/package-tests
-	$(COUNT_AS_ONE_TEST)
-
-.PHONY: test-arm64
-test-arm64: setup deb-arm64 ## Emulate the arm64 package in a cluster of x86-64 nodes (root; SNAPCTL=FILE for those)
-	dev/scripts/setup-packages curl:curl
-	$(if $(SNAPCTL),,$(TEST) --test suite --no-run)
-	packaging/tests/arm64 $(TARGET_DIR)/deb-arm64/sustain_*.deb $(or $(SNAPCTL),$(TARGET_DIR)/debug/snapctl) $(GUEST) \
-		$(TARGET_DIR)/package-tests
-	$(COUNT_AS_ONE_TEST)
-
-##@ Long test suites
-
-.PHONY: test-all
-test-all: ## Run every long suite and print a table (root; hours; resumes, unless ANEW=1; SUITES="sim fuzz")
-	@dev/scripts/test-all $(TARGET_DIR)/test-all $(SUITES)
-
-.PHONY: test-slow
-test-slow: setup ## Run the tests that make test leaves out for time
-	@dev/scripts/require-cargo-tools nextest
-	cargo nextest run --workspace --lib --bins --tests --profile slow $(CARGO_FLAGS)
-
-.PHONY: test-long
-test-long: setup ## Run the long variants of the tests in make test
-	$(TEST) --lib --tests --no-fail-fast -- --ignored --test-threads 1 long_
-
-# The skipped tests belong to test-kvm, test-qemu-versions, test-long and bench-failover.
-.PHONY: test-guests
-test-guests: setup ## Test VMs with hangs, kills, remote disks and client load
-	$(TEST) --test qemu -- $(IGNORED) --test-threads 1 --skip kvm:: --skip versions:: --skip long_
-	$(SUITE) $(IGNORED) --test-threads 1 --skip long_ --skip bench_failover:: \
-		guest_crashes guest_disk guest_failover guest_channel guest_demo access::guest held_clients::load
-
-.PHONY: test-faults
-test-faults: guest-db ## Inject faults under PostgreSQL and check what its clients wrote (root; DURABILITY=sync or disk)
-	$(if $(filter-out sync disk async,$(DURABILITY)),$(error DURABILITY must be sync or disk or async))
-	dev/scripts/setup-packages postgresql-client:psql strace:strace dnsmasq-base:/usr/sbin/dnsmasq
-	$(call CHECK_FAULTS,guest_db$(if $(filter sync disk,$(DURABILITY)),_in_$(DURABILITY)_mode))
-
-.PHONY: test-faults-sync
-test-faults-sync: ## Run test-faults with DURABILITY=sync (root)
-	$(MAKE) test-faults DURABILITY=sync
-
-.PHONY: test-faults-disk
-test-faults-disk: ## Run test-faults with DURABILITY=disk (root)
-	$(MAKE) test-faults DURABILITY=disk
-
-.PHONY: setup-sync
-setup-sync: setup
-	dev/scripts/setup-packages strace:strace dmsetup:/sbin/dmsetup btrfs-progs:/sbin/mkfs.btrfs
-	dev/scripts/setup-seaweedfs $(TARGET_DIR)/seaweedfs
+.PHONY: setup-disks
+setup-disks: setup
+	dev/scripts/setup-packages strace:strace dmsetup:/sbin/dmsetup btrfs-progs:/sbin/mkfs.btrfs fio:fio
 
 .PHONY: test-sync
-test-sync: setup-sync ## Test synchronous mode with changes of mode and members, rollbacks, bulk data and sick disks (root)
-	$(WITH_SEAWEEDFS) $(SCENARIOS) -- $(IGNORED) synchronous:: probes::
+test-sync: setup-disks ## Test synchronous mode with bulk data, sick disks, sick guests, updates and several services
+	$(WITH_SEAWEEDFS) $(SLOW) --test suite \
+		-E 'test(/^(synchronous|health|household|probes|public_entry|updates)::/) - test(/::soak::/)'
 
-.PHONY: setup-archive
-setup-archive: setup
-	dev/scripts/setup-packages curl:curl rclone:rclone
-
-.PHONY: test-archive
-test-archive: setup-archive ## Test the archive on SeaweedFS, with kills, throttling, a full bucket and Object Lock (root)
-	$(WITH_SEAWEEDFS) $(SCENARIOS) -- --ignored archive::s3:: archive::locked::
-
-.PHONY: test-recipes
-test-recipes: setup ## Read a snapshot's LVM, XFS and btrfs with the commands of the manual (root)
-	dev/scripts/setup-packages guestfish:guestfish libguestfs-xfs:/usr/share/doc/libguestfs-xfs \
-		linux-image-cloud-amd64:/usr/share/doc/linux-image-cloud-amd64
-	$(SUITE) --ignored disk_files::the_recipe
+.PHONY: test-disk
+test-disk: setup-disks ## Test disk mode, and the guest's disk with 200 kills under load and with fio
+	SUSTAIN_DISK_KILLS=200 $(TEST) --test disk -- --include-ignored --nocapture --test-threads 1
+	$(TEST) --test qemu -- disk:: --include-ignored --nocapture --test-threads 1
+	$(SLOW) --test suite -E 'test(/^disk_mode::/)'
 
 .PHONY: setup-connections
 setup-connections: guest-db
 	dev/scripts/setup-packages postgresql-client:psql openssh-client:ssh bind9-dnsutils:dig dnsmasq-base:/usr/sbin/dnsmasq
 
 .PHONY: test-connections
-test-connections: setup-connections ## Test client addresses, UDP, and connections that outlive the primary (root)
-	$(WITH_FIRST_RELEASE) $(SCENARIOS) -- $(IGNORED) connections::
-
-.PHONY: setup-scenarios
-setup-scenarios: setup-archive setup-sync setup-connections setup-compose
-
-.PHONY: test-scenarios
-test-scenarios: setup-scenarios ## Run test-sync, test-archive, test-connections, a few seeds of soak-node and a Compose boot (root; THREADS=N)
-	$(WITH_SEAWEEDFS) $(WITH_FIRST_RELEASE) $(SCENARIOS) -- $(IGNORED)
-
-.PHONY: test-timed
-test-timed: setup-scenarios ## Enforce the tight bounds on clients' waits and on rates (root; needs an idle machine)
-	export SUSTAIN_TIMED=1; $(WITH_SEAWEEDFS) PATH=$$PATH:/usr/sbin $(SUITE) --include-ignored --nocapture --test-threads 1 \
-		synchronous::availability::guest_answers synchronous::archive:: synchronous::witness::guest_ \
-		guest_keeps_answering_while_its_primary_is_removed guest_on_the_lan_sends_only a_healed_partition_has \
-		a_relayed_node_is_served synchronous::native_speed:: guest_answers_during_a_large_trim synchronous::volumes::
-	SUSTAIN_TIMED=1 $(TEST) --lib --test command -- --test-threads 1 removing_a_node_closes_its_connections \
-		a_service_is_restored_to_the_state
+test-connections: setup-connections build ## Test client addresses, UDP, and connections that outlive the primary
+	$(call WITH_RELEASE,$(RELEASE_WITHOUT_GATEWAY)) \
+	$(SLOW) --test suite -E 'test(/^connections::/) - test(/^connections::(lan|certificates)::/)'
 
 .PHONY: test-lan
-test-lan: setup-connections ## Test a guest on a LAN, with DHCP, IPv6, SSH and PostgreSQL through the loss of each node (root)
-	PATH=$$PATH:/usr/sbin $(SUITE) --ignored --nocapture --test-threads 1 connections::lan::guest_
+test-lan: setup-connections ## Test a guest on a LAN, with DHCP, IPv6, SSH and PostgreSQL through the loss of each node
+	$(SLOW) --test suite -E 'test(/^connections::lan::/) - test(/::benchmark::/)'
 
-.PHONY: test-certificates
-test-certificates: setup ## Test that Caddy in a VM gets certificates from a local Pebble through shared ports (root)
-	dev/scripts/setup-packages caddy:caddy pebble:pebble curl:curl openssl:openssl
-	PATH=$$PATH:/usr/sbin $(SUITE) --ignored --nocapture connections::certificates::
+.PHONY: test-dns
+test-dns: setup ## Test the DNS hook with BIND, the DNS server with Unbound, and certificates with Caddy and Pebble
+	dev/scripts/setup-packages bind9:/usr/sbin/named bind9-utils:/usr/sbin/tsig-keygen bind9-dnsutils:nsupdate \
+		unbound:/usr/sbin/unbound caddy:caddy pebble:pebble curl:curl openssl:openssl
+	$(SLOW) --test suite -E 'test(/^(dns_hook|dns_resolver|connections::certificates)::/)'
 
-.PHONY: setup-compose
-setup-compose: setup appliance-disk
-	dev/scripts/setup-packages skopeo:skopeo docker-registry:docker-registry openssl:openssl iproute2:ip nftables:nft \
-		buildah:buildah
-	testdata/compose/build $(TARGET_DIR)/compose-images
+.PHONY: test-archive
+test-archive: setup ## Test the archive on SeaweedFS, and read a snapshot's LVM, XFS and btrfs as the manual says
+	dev/scripts/setup-packages curl:curl rclone:rclone guestfish:guestfish libguestfs-xfs:/usr/share/doc/libguestfs-xfs \
+		linux-image-cloud-amd64:/usr/share/doc/linux-image-cloud-amd64
+	$(WITH_SEAWEEDFS) $(SLOW) --test suite -E 'test(/^(archive::(s3|locked)|disk_files)::/)'
 
-.PHONY: test-faults-apps
-test-faults-apps: setup-compose ## Inject overload, sick and dead containers and a dead Docker under Redis (root)
-	$(call CHECK_FAULTS,guest_with_faults,compose::faults)
-
-.PHONY: test-compose-gitea
-test-compose-gitea: setup-compose ## Move a Gitea with PostgreSQL onto the LAN, through a kill, and out again (root)
-	dev/scripts/setup-packages dnsmasq-base:/usr/sbin/dnsmasq curl:curl git:git zstd:zstd
-	testdata/compose/gitea/build $(TARGET_DIR)/gitea-images
-	$(call CHECK_FAULTS,guest_with_gitea,compose::gitea)
-
-.PHONY: test-compose
-test-compose: test-compose-gitea ## Also run an application through kills and updates, and measure it (root; IDLE_SECONDS=600)
-	SUSTAIN_IDLE_SECONDS=$(IDLE_SECONDS) $(call CHECK_FAULTS,guest_application,compose)
-
-.PHONY: test-compose-disk
-test-compose-disk: setup-compose ## Run a Compose application in disk mode through a kill and updates (root; IDLE_SECONDS=600)
-	SUSTAIN_IDLE_SECONDS=$(IDLE_SECONDS) $(call CHECK_FAULTS,guest_in_disk_mode,compose::disk_mode)
-
-.PHONY: test-sim
-test-sim: ## Run a few seeds of the replication simulator; make test-slow runs all of its tests
-	$(TEST) --lib -- sim::tests::tiny_clusters sim::tests::small_clusters sim::tests::a_seed_replays
-
-.PHONY: test-sites
-test-sites: ## Check a cluster behind home routers, with changing addresses and slow uplinks (root)
-	dev/scripts/setup-packages iproute2:ip nftables:nft
-	export SUSTAIN_TIMED=1; $(call CHECK_FAULTS,wide_area_cluster)
+.PHONY: test-page
+test-page: ## Watch a failover on the status page in Chromium, and check the metrics and alert rules with promtool
+	dev/scripts/setup-packages chromium:chromium $(PROMTOOL_PACKAGE):promtool
+	$(SUITE) --ignored --nocapture --test-threads 1 status_page::
 
 .PHONY: test-mail
 test-mail: guest-mail ## Save, restore, fail over and merge the mail guest
-	$(TEST) --test mail -- --include-ignored --nocapture --test-threads 1
+	$(TEST) --test mail -- --ignored --nocapture --test-threads 1
 	$(SUITE) --ignored --nocapture --test-threads 1 guest_mail
-
-.PHONY: test-disk
-test-disk: setup ## Test the guest's disk with 200 kills under load and with fio
-	dev/scripts/setup-packages fio:fio
-	SUSTAIN_DISK_KILLS=200 $(TEST) --test disk -- --include-ignored --nocapture --test-threads 1
-	$(TEST) --test qemu -- disk:: --nocapture --test-threads 1
-
-.PHONY: test-dns
-test-dns: ## Test the DNS hook against BIND
-	dev/scripts/setup-packages bind9:/usr/sbin/named bind9-utils:/usr/sbin/tsig-keygen bind9-dnsutils:nsupdate
-	PATH=$$PATH:/usr/sbin $(SUITE) --ignored --nocapture --exact \
-		dns_hook::a_name_resolves_to_the_next_primary
-
-.PHONY: test-resolver
-test-resolver: ## Test the built-in DNS server with dig and Unbound in network namespaces (root)
-	dev/scripts/setup-packages unbound:/usr/sbin/unbound bind9-dnsutils:dig
-	PATH=$$PATH:/usr/sbin $(SUITE) --ignored --nocapture dns_resolver::
-
-.PHONY: test-outbound
-test-outbound: setup ## Test what a guest with outbound access reaches, in network namespaces (root)
-	$(TEST) --test qemu -- --ignored hold::
-	PATH=$$PATH:/usr/sbin $(SUITE) --ignored --nocapture guest_outbound::
 
 .PHONY: test-images
 test-images: setup guest-cloud ## Boot a cloud image by UEFI through a failover, and install from an ISO
 	dev/scripts/setup-packages ovmf:/usr/share/OVMF/OVMF_CODE_4M.fd mtools:mformat grub-common:grub-mkrescue \
 		grub-pc-bin:/usr/lib/grub/i386-pc/cdboot.img grub-efi-amd64-bin:/usr/lib/grub/x86_64-efi/linux.mod
-	$(SUITE) --ignored --test-threads 1 stock_images::
+	$(SUITE) --ignored --test-threads 1 $(foreach slice,$(SLICES),$(IMAGE_TESTS.$(slice)))
 
-.PHONY: test-kvm
-test-kvm: setup ## Test failover, write tracking and the clock under nested KVM, and count calls and exits (FROM=COMMIT)
-	dev/scripts/setup-packages kmod:depmod
-	$(call WITH_RELEASE,$(lastword $(RELEASES))) dev/scripts/test-kvm $(TARGET_DIR)/nested-kvm $(CARGO_FLAGS)
-
-.PHONY: test-page
-test-page: ## Watch a failover on the status page in Chromium, and check the metrics and alert rules with promtool
-	dev/scripts/setup-packages chromium:chromium $(PROMTOOL_PACKAGE):promtool
-	$(SUITE) --include-ignored --nocapture --test-threads 1 status_page::
+IMAGE_TESTS.cloud_image := stock_images::guest_cloud_image
+IMAGE_TESTS.iso := stock_images::guest_is_installed
 
 # One test runs QEMU as nobody, who may not reach the target directory, so the tests use a copy of the unpacked QEMU.
 # The second run has only one version, and therefore leaves out the move between the two.
@@ -422,66 +281,157 @@ test-qemu-versions: setup ## Restore across QEMU 7.2 and 10 (or SUSTAIN_QEMU_OTH
 		chmod -R a+rX "$$copy"; \
 		other=$$copy/$${unpacked##*/}; \
 	fi; \
-	SUSTAIN_QEMU_OTHER="$$other" $(TEST) --test qemu -- versions:: --nocapture; \
-	SUSTAIN_QEMU="$$other" $(TEST) --test qemu -- --test-threads 1 --skip versions::
+	SUSTAIN_QEMU_OTHER="$$other" $(TEST) --test qemu -- --ignored versions:: --nocapture; \
+	SUSTAIN_QEMU="$$other" $(TEST) --test qemu -- --include-ignored --test-threads 1 \
+		--skip versions:: --skip kvm:: --skip long_
+
+.PHONY: test-kvm
+test-kvm: setup build ## Test failover, write tracking and the clock under nested KVM, and count calls and exits (FROM=COMMIT)
+	dev/scripts/setup-packages kmod:depmod
+	$(call WITH_RELEASE,$(or $(FROM),$(RELEASE_WITH_COSTLY_CHECKPOINTS))) \
+	dev/scripts/test-kvm $(TARGET_DIR)/nested-kvm $(CARGO_FLAGS)
+
+.PHONY: setup-compose
+setup-compose: setup appliance-disk
+	dev/scripts/setup-packages skopeo:skopeo docker-registry:docker-registry openssl:openssl iproute2:ip nftables:nft \
+		buildah:buildah
+	testdata/compose/build $(TARGET_DIR)/compose-images
+
+.PHONY: test-compose
+test-compose: setup-compose ## Read projects, take an application through kills and updates, and move a Gitea (IDLE_SECONDS=600)
+	$(if $(filter projects,$(SLICES)),$(SLOW) --test suite \
+		-E 'test(/^compose::(guest_application_starts|projects::)|_through_a_long_update$$/)')
+	$(if $(filter application,$(SLICES)), \
+		SUSTAIN_IDLE_SECONDS=$(IDLE_SECONDS) $(call CHECK_FAULTS,guest_application,compose))
+	$(if $(filter gitea,$(SLICES)), \
+		dev/scripts/setup-packages dnsmasq-base:/usr/sbin/dnsmasq curl:curl git:git zstd:zstd; \
+		testdata/compose/gitea/build $(TARGET_DIR)/gitea-images; \
+		$(call CHECK_FAULTS,guest_with_gitea,compose::gitea))
+
+.PHONY: test-compose-disk
+test-compose-disk: setup-compose ## Run a Compose application in disk mode through a kill and updates (IDLE_SECONDS=600)
+	SUSTAIN_IDLE_SECONDS=$(IDLE_SECONDS) $(call CHECK_FAULTS,guest_in_disk_mode,compose::disk_mode)
+
+# A slice is `async`, or a mode and one of its scenarios.
+FAULTS_SLICE = $(subst -, ,$(if $(SLICE),$(SLICES),$(or $(DURABILITY),async)))
+FAULTS_MODE = $(firstword $(FAULTS_SLICE))
+
+.PHONY: test-faults
+test-faults: guest-db ## Inject faults under PostgreSQL and check what its clients wrote (DURABILITY=async, sync or disk)
+	$(if $(filter-out sync disk async,$(DURABILITY)),$(error DURABILITY must be sync or disk or async))
+	dev/scripts/setup-packages postgresql-client:psql strace:strace dnsmasq-base:/usr/sbin/dnsmasq
+	$(addprefix SUSTAIN_FAULTS_SCENARIOS=,$(word 2,$(FAULTS_SLICE))) \
+		$(call CHECK_FAULTS,guest_db$(if $(filter sync disk,$(FAULTS_MODE)),_in_$(FAULTS_MODE)_mode))
+
+.PHONY: test-faults-apps
+test-faults-apps: setup-compose ## Inject overload, sick and dead containers and a dead Docker under Redis
+	$(call CHECK_FAULTS,guest_with_faults,compose::faults)
+
+.PHONY: test-sites
+test-sites: ## Check a cluster behind home routers, with changing addresses and slow uplinks
+	dev/scripts/setup-packages iproute2:ip nftables:nft
+	export SUSTAIN_TIMED=1; $(call CHECK_FAULTS,wide_area_cluster)
+
+.PHONY: test-timed
+test-timed: setup-disks ## Enforce the tight bounds on clients' waits and on rates (needs an idle machine)
+	export SUSTAIN_TIMED=1; $(WITH_SEAWEEDFS) $(SUITE) --include-ignored --nocapture --test-threads 1 \
+		synchronous::availability::guest_answers synchronous::archive:: voters::witness::the_service \
+		keeps_answering_while_its_primary_is_removed guest_on_the_lan_sends_only a_healed_partition_has \
+		a_relayed_node_is_served synchronous::native_speed:: guest_answers_during_a_large_trim synchronous::volumes::
+	SUSTAIN_TIMED=1 $(TEST) --lib --test command -- --test-threads 1 removing_a_node_closes_its_connections \
+		a_service_is_restored_to_the_state
+
+.PHONY: test-long
+test-long: setup ## Run the full-size variants of the gate's tests, whose names begin with long_
+	$(SLOW) --lib --tests $(PARTITION) -E 'test(/(^|::)(guest_)?long_/)'
+
+# The arguments of the replication simulator for each slice: a size, the first seed and the number of seeds.
+SIM.small := small 0 900
+SIM.middle := middle 1000 90
+SIM_ARGUMENTS = $(if $(SEED),,$(foreach slice,$(SLICES),$(or $(SIM.$(slice)),$(patsubst large-%,large % 2,$(filter large-%,$(slice))))))
 
 .PHONY: sim
-sim: ## Simulate 1,000 clusters of up to 1,000 nodes (SEED=N replays one)
-	[[ -n "$(SEED)" ]] || SUSTAIN_SEEDS=$(or $(SERVICES),1000) \
-		$(TEST) --lib -- --nocapture \
-		logic::tests::stores logic::tests::synchronous logic::branches
-	cargo run --release $(CARGO_FLAGS) -p sustain-bench --example sim
+sim: ## Simulate elections, and 1,000 clusters of up to 1,000 nodes (SEED=N replays one)
+	$(if $(SEED),,$(if $(filter elections,$(SLICES)),SUSTAIN_SEEDS=$(or $(SERVICES),1000) \
+		$(TEST) --lib -- --nocapture logic::tests::stores logic::tests::synchronous logic::branches))
+	$(if $(filter-out elections,$(SLICES)), \
+		cargo run --release $(CARGO_FLAGS) -p sustain-bench --example sim -- $(SIM_ARGUMENTS))
+
+FUZZ_TARGETS = $(sort $(notdir $(wildcard dev/fuzz/corpus/*)))
+FUZZ.1 = $(wordlist 1,20,$(FUZZ_TARGETS))
+FUZZ.2 = $(filter-out $(FUZZ.1),$(FUZZ_TARGETS))
 
 .PHONY: fuzz
 fuzz: ## Fuzz every parser (SECONDS_EACH=60, NAMES="pack manifest"; needs a C++ compiler)
-	dev/scripts/fuzz $(or $(SECONDS_EACH),60) $(TARGET_DIR) $(NAMES)
+	dev/scripts/fuzz $(or $(SECONDS_EACH),60) $(TARGET_DIR) $(or $(NAMES),$(foreach slice,$(SLICES),$(FUZZ.$(slice))))
 
-##@ Soak tests
+.PHONY: test-install
+test-install: deb setup guest-cloud ## Check the package with lintian, and follow the README's quick start on three containers
+	dev/scripts/setup-packages lintian:lintian systemd-container:systemd-nspawn
+	lintian --fail-on error,warning $(TARGET_DIR)/deb/sustain_*.deb
+	packaging/tests/quick-start $(TARGET_DIR)/deb/sustain_*.deb $(GUEST_CLOUD)/disk.qcow2 $(TARGET_DIR)/package-tests
+	$(COUNT_AS_ONE_TEST)
+
+.PHONY: test-package
+test-package: deb setup setup-mail ## Test hooks, the demo, root's commands and a rolling upgrade in containers
+	dev/scripts/setup-packages systemd-container:systemd-nspawn
+	packaging/tests/features $(TARGET_DIR)/deb/sustain_*.deb $(GUEST) $(TARGET_DIR)/package-tests
+	$(COUNT_AS_ONE_TEST)
+
+.PHONY: test-systemd
+test-systemd: deb setup setup-mail ## Install, upgrade and remove the package in a VM, and let its OOM killer strike
+	dev/scripts/setup-packages curl:curl
+	packaging/tests/systemd $(TARGET_DIR)/deb/sustain_*.deb $(GUEST) $(TARGET_DIR)/package-tests
+	$(COUNT_AS_ONE_TEST)
+
+.PHONY: test-arm64
+test-arm64: setup deb-arm64 ## Emulate the arm64 package in a cluster of x86-64 nodes (SNAPCTL=FILE for those)
+	dev/scripts/setup-packages curl:curl
+	$(if $(SNAPCTL),,$(BUILD))
+	packaging/tests/arm64 $(TARGET_DIR)/deb-arm64/sustain_*.deb $(or $(SNAPCTL),$(TARGET_DIR)/debug/snapctl) $(GUEST) \
+		$(TARGET_DIR)/package-tests
+	$(COUNT_AS_ONE_TEST)
 
 .PHONY: soak-faults
-soak-faults: ## Inject the faults of test-faults under a service without a VM (root)
+soak-faults: ## Inject the faults of test-faults under a service without a VM
 	dev/scripts/setup-packages iproute2:ip nftables:nft
 	$(call CHECK_FAULTS,list)
 
 .PHONY: soak-node
-soak-node: ## Mix faults and commands on whole nodes over a fake VM (root; SEEDS=40, SEED=0)
+soak-node: ## Mix faults and commands on whole nodes over a fake VM (SEEDS=45, SEED=0)
 	dev/scripts/setup-packages iproute2:ip nftables:nft
-	SUSTAIN_NODE_SEEDS=$(or $(SEEDS),40) SUSTAIN_NODE_SEED=$(or $(SEED),0) PATH=$$PATH:/usr/sbin \
-		$(SUITE) --ignored --exact $(SHOWN) faults::seeded::seeds_lose_nothing $(WITHOUT_HARNESS)
+	SUSTAIN_NODE_SEEDS=$(or $(SEEDS),45) SUSTAIN_NODE_SEED=$(or $(SEED),0) \
+		$(SUITE) --ignored --exact $(SHOWN) seeds::many_seeds_lose_nothing $(WITHOUT_HARNESS)
 
 .PHONY: soak-sync
 soak-sync: setup ## Kill nodes at random moments under a synchronous service (KILLS=300, SEED=1)
 	SUSTAIN_SYNC_KILLS=$(KILLS) SUSTAIN_SYNC_SEED=$(SEED) $(call CHECK_FAULTS,guest,synchronous::soak)
 
 .PHONY: soak-household
-soak-household: setup-sync ## Run four VMs on two PCs for five accelerated weeks, with reboots and an archive (root; DAYS=36)
+soak-household: setup-disks ## Run four VMs on two PCs for five accelerated weeks, with reboots and an archive (DAYS=36)
 	dev/scripts/setup-packages iproute2:ip nftables:nft
-	$(WITH_SEAWEEDFS) SUSTAIN_HOUSEHOLD_DAYS=$(DAYS) $(call CHECK_FAULTS,guest_household,synchronous::household::soak)
+	$(WITH_SEAWEEDFS) SUSTAIN_HOUSEHOLD_DAYS=$(DAYS) $(call CHECK_FAULTS,guest_household,household::soak)
 
 .PHONY: soak-trims
 soak-trims: setup ## Check in each mode that trimmed data leaves all stores within an hour, without gc
-	$(SUITE) --ignored --nocapture --test-threads 3 synchronous::household::soak::trims::
+	$(SUITE) --ignored --nocapture --test-threads 3 household::soak::trims::
 
 .PHONY: soak-crash
 soak-crash: ## Crash the store at every disk call and with SIGKILL (SEEDS, CASES, KILLS)
-	SUSTAIN_CRASH_SEEDS=$(or $(SEEDS),4) SUSTAIN_CRASH_CASES=$(or $(CASES),2000) \
-		$(TEST) --test it -- crash --nocapture
-	SUSTAIN_KILLS=$(or $(KILLS),200) $(SUITE) kills:: --nocapture
+	SUSTAIN_CRASH_SEEDS=$(or $(SEEDS),4) SUSTAIN_CRASH_CASES=$(or $(CASES),2000) SUSTAIN_KILLS=$(or $(KILLS),200) \
+		$(NEXTEST) --test it --test suite $(PARTITION) \
+		-E '(binary(it) & test(crash)) + (binary(suite) & test(/^kills::/))'
 
 .PHONY: soak-concurrency
-soak-concurrency: ## Run all store commands at once and kill some (SOAK_SECONDS=120)
+soak-concurrency: ## Kill store commands that run at once, and primaries under a client with marks (SOAK_SECONDS=120, KILLS=50)
 	SUSTAIN_CONCURRENCY_SECONDS=$(or $(SOAK_SECONDS),120) \
 		$(SUITE) concurrency::concurrent_commands --nocapture
-
-.PHONY: soak-marks
-soak-marks: ## Kill the primary repeatedly under a client that uses marks (KILLS=50)
-	SUSTAIN_MARKS_KILLS=$(or $(KILLS),50) \
-		$(SUITE) marks::writes_reported_durable --nocapture
+	SUSTAIN_MARKS_KILLS=$(or $(KILLS),50) $(SUITE) marks::writes_reported_durable --nocapture
 
 .PHONY: soak-alarms
-soak-alarms: ## Fail on any false failover under packet loss and CPU load (root; MINUTES=60)
+soak-alarms: ## Fail on any false failover under packet loss and CPU load (MINUTES=60)
 	dev/scripts/setup-packages iproute2:ip nftables:nft
-	SUSTAIN_ALARMS_MINUTES=$(or $(MINUTES),60) \
+	SUSTAIN_ALARMS_MINUTES=$(or $(MINUTES),$$((30 * $(words $(SLICES))))) \
 		$(SUITE) --ignored --exact $(SHOWN) \
 		soak_alarms::no_false_alarms_under_packet_loss_and_cpu_load $(WITHOUT_HARNESS)
 
@@ -492,7 +442,7 @@ soak-instant: setup ## Check over 100 restores that memory and disk are from the
 .PHONY: soak-tracking
 soak-tracking: setup ## Compare 1,000 snapshots with all of memory, for each write tracker
 	SUSTAIN_SOAK_SNAPSHOTS=1000 $(TEST) --test qemu -- \
-		--test-threads 1 --nocapture consistency::with_
+		--include-ignored --test-threads 1 --nocapture $(SLICES:%=consistency::with_%)
 
 ##@ Benchmarks (release profile; ACCEL=kvm demands KVM; scratch data goes to the target directory, which is on disk)
 
@@ -506,7 +456,7 @@ export SUSTAIN_ACCEL := $(ACCEL)
 bench-failover: setup ## Measure failover, beside keepalived with a booting VM (root; SNAPCTL=FILE)
 	dev/scripts/setup-packages keepalived:keepalived
 	$(if $(SNAPCTL),,cargo build --release -p sustain-cli $(CARGO_FLAGS))
-	SUSTAIN_BENCH_SNAPCTL=$(abspath $(or $(SNAPCTL),$(TARGET_DIR)/release/snapctl)) PATH=$$PATH:/usr/sbin \
+	SUSTAIN_BENCH_SNAPCTL=$(abspath $(or $(SNAPCTL),$(TARGET_DIR)/release/snapctl)) \
 		$(SUITE) --ignored --exact $(SHOWN) bench_failover::guest_failover_times $(WITHOUT_HARNESS)
 
 .PHONY: bench-sync
@@ -533,7 +483,7 @@ bench-network: setup guest-db ## Measure throughput and connection rate, beside 
 bench-lan: setup ## Measure a guest on a LAN, beside the gateway and a bridged QEMU (root; SNAPCTL=FILE)
 	dev/scripts/setup-packages iproute2:ip nftables:nft dnsmasq-base:/usr/sbin/dnsmasq
 	$(if $(SNAPCTL),,cargo build --release -p sustain-cli $(CARGO_FLAGS))
-	SUSTAIN_BENCH_SNAPCTL=$(abspath $(or $(SNAPCTL),$(TARGET_DIR)/release/snapctl)) PATH=$$PATH:/usr/sbin \
+	SUSTAIN_BENCH_SNAPCTL=$(abspath $(or $(SNAPCTL),$(TARGET_DIR)/release/snapctl)) \
 		$(SUITE) --ignored $(SHOWN) connections::lan::benchmark:: $(WITHOUT_HARNESS)
 
 .PHONY: bench-archive
@@ -541,7 +491,7 @@ bench-archive: setup guest-db ## Measure uploads to SeaweedFS, beside restic (ro
 	dev/scripts/setup-packages restic:restic
 	$(if $(SNAPCTL),,cargo build --release -p sustain-cli $(CARGO_FLAGS))
 	$(WITH_SEAWEEDFS) SUSTAIN_BENCH_SNAPCTL=$(abspath $(or $(SNAPCTL),$(TARGET_DIR)/release/snapctl)) \
-		SUSTAIN_BENCH_IMAGE=$(abspath $(or $(SUSTAIN_GUEST_DB_DIR),target/guest-db))/disk.raw PATH=$$PATH:/usr/sbin \
+		SUSTAIN_BENCH_IMAGE=$(abspath $(or $(SUSTAIN_GUEST_DB_DIR),target/guest-db))/disk.raw \
 		$(SUITE) --ignored $(SHOWN) archive::benchmark:: $(WITHOUT_HARNESS)
 
 .PHONY: bench-pause
@@ -560,7 +510,7 @@ bench-native: setup ## Measure disk mode at the host's speed, beside qemu-nbd an
 bench-throttle: setup ## Measure synchronous replies at 20 Mbit/s beside memory writes at the host's speed (root; SNAPCTL=FILE)
 	dev/scripts/setup-packages iproute2:ip nftables:nft
 	$(if $(SNAPCTL),,cargo build --release -p sustain-cli $(CARGO_FLAGS))
-	SUSTAIN_BENCH_SNAPCTL=$(abspath $(or $(SNAPCTL),$(TARGET_DIR)/release/snapctl)) PATH=$$PATH:/usr/sbin \
+	SUSTAIN_BENCH_SNAPCTL=$(abspath $(or $(SNAPCTL),$(TARGET_DIR)/release/snapctl)) \
 		$(SUITE) --ignored $(SHOWN) synchronous::native_speed:: $(WITHOUT_HARNESS)
 
 .PHONY: bench-tracking
@@ -717,6 +667,13 @@ guest-cloud: setup-mail ## Build the cloud guest: Debian with cloud-init, bootab
 clean-guest: ## Remove the built guests
 	rm -rf $(TARGET_DIR)/guest $(TARGET_DIR)/guest-mail $(TARGET_DIR)/guest-db $(TARGET_DIR)/guest-cloud \
 		$(TARGET_DIR)/guest-bench $(TARGET_DIR)/appliance $(TARGET_DIR)/compose-images
+
+.PHONY: record-compat
+record-compat: setup build ## Record the last release in testdata/compat; existing records are never replaced (FROM=COMMIT)
+	$(call WITH_RELEASE,$$(dev/scripts/releases of $(lastword $(RELEASES)))) \
+	tests=$$(dev/scripts/releases recorders $$SUSTAIN_OLD_RELEASE); \
+	$(SUITE) --ignored --test-threads 1 $$tests; \
+	if [[ $$tests == *record_a_log* ]]; then $(TEST) --test released_log -- --ignored; fi
 
 # store/tests/store-v1 is never rewritten.
 .PHONY: fixture

@@ -4,7 +4,8 @@
 //! service's key and those pages of the last snapshot that the tail changes, because the whole snapshot is too large.
 //! Each checkpoint has the release's digest of its pages, so a replay that yields other bytes fails.
 //!
-//! A witness has no snapshot, so its record has only its log and the facts.
+//! A witness has no snapshot, so its record has only its log and the facts. The record of disk mode has a whole snapshot,
+//! and the disk's contents at the end of the log.
 
 #![expect(clippy::unwrap_used, reason = "test helpers fail by panicking")]
 
@@ -24,6 +25,7 @@ use sustain_proto::{Held, KeyId, Region, RegionName, Term, chunk_bytes_at};
 use sustain_store::disk::RealDisk;
 use sustain_store::{SnapshotReader, Store, StoreOptions};
 use sustain_testkit::releases::{Release, unpack};
+use sustain_vmdriver::REGION_DISK;
 
 const LOG_RECORD: &str = "log.tar.gz";
 
@@ -43,6 +45,7 @@ struct Facts {
     /// An index that the primary had committed after the last write.
     committed_index: u64,
     /// The beginning of the guest's reply to the last write.
+    #[serde(default)]
     reply: String,
 }
 
@@ -64,6 +67,15 @@ impl Facts {
             after = last.position().index;
             entries.extend(batch);
         }
+    }
+
+    /// The index of a snapshot in the log, and the entries after it. A log does not reveal its restore points, but only
+    /// those entries replay on the snapshot.
+    fn tail_of(&self, directory: &Path, snapshot: &mut Snapshot) -> (u64, Vec<Entry>) {
+        (0..self.committed_index)
+            .map(|index| (index, self.entries(directory, index)))
+            .find(|(_, tail)| !tail.is_empty() && snapshot.replay(self, tail).is_ok())
+            .unwrap()
     }
 
     fn is_in(&self, chunk: &[u8]) -> bool {
@@ -152,6 +164,32 @@ fn the_tails_of_released_logs_replay() {
 }
 
 #[test]
+fn the_tails_of_released_logs_of_disk_mode_yield_the_flushed_disk() {
+    for release in Release::matching(|it| it.cuts >= 1) {
+        let directory = tempfile::tempdir().unwrap();
+        let directory = directory.path();
+        unpack(&release.record("disk-mode.tar.gz"), directory);
+        let facts = Facts::read(directory);
+        let mut snapshot = Snapshot::open(&directory.join("store"));
+        let (_, tail) = facts.tail_of(directory, &mut snapshot);
+        assert!(
+            tail.last().unwrap().position().index >= facts.committed_index,
+            "committed entries are missing"
+        );
+
+        let mut disk = fs::read(directory.join("snapshot.raw")).unwrap();
+        let expected = fs::read(directory.join("tail.raw")).unwrap();
+        assert!(disk != expected, "the writes precede the tail");
+        for ((region, position), chunk) in snapshot.replay(&facts, &tail).unwrap() {
+            if region.as_str() == REGION_DISK {
+                disk[position as usize * CHUNK_BYTES..][..CHUNK_BYTES].copy_from_slice(&chunk);
+            }
+        }
+        assert!(disk == expected, "{release:?}");
+    }
+}
+
+#[test]
 fn released_witnesses_keep_the_writes_after_their_bookmarks() {
     for release in Release::matching(|it| it.log >= 2) {
         let directory = tempfile::tempdir().unwrap();
@@ -211,11 +249,7 @@ fn record_the_log() {
     let written = fs::read(directory.join("counter.log")).unwrap();
     push(&directory, "snapshot", "whole");
     let mut whole = Snapshot::open(&directory.join("whole"));
-    // A log does not reveal its restore points, but only the entries after the snapshot replay on it.
-    let (index, tail) = (0..facts.committed_index)
-        .map(|index| (index, facts.entries(&directory, index)))
-        .find(|(_, tail)| !tail.is_empty() && whole.replay(&facts, tail).is_ok())
-        .unwrap();
+    let (index, tail) = facts.tail_of(&directory, &mut whole);
     facts.snapshot_index = index;
     fs::write(directory.join("facts.json"), serde_json::to_vec_pretty(&facts).unwrap()).unwrap();
     write_excerpt(&mut whole, &facts, &tail, &directory.join("excerpt"));

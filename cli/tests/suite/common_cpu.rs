@@ -11,6 +11,7 @@ fn qemu_without(feature: &str) -> String {
 }
 
 #[test]
+#[ignore = "make test-vm runs it"]
 fn guest_gets_the_features_of_all_nodes_and_a_newcomer_without_them_is_named() {
     let mut cluster = Cluster::planned(2, &[]);
     cluster.spawn(0);

@@ -10,7 +10,9 @@ mod archive;
 mod created;
 mod daemons;
 mod definitions;
+mod disk_mode;
 mod files;
+mod histories;
 mod store;
 mod surface;
 

@@ -58,7 +58,7 @@ fn create(bed: &Bed, options: &str) {
 }
 
 #[test]
-#[ignore = "needs the appliance, its test images and root; make test-scenarios runs it"]
+#[ignore = "needs the appliance, its test images and root; make test-compose runs it"]
 fn guest_application_starts_and_keeps_its_writes_through_a_kill() {
     let mut bed = Bed::new();
     let site = json!({

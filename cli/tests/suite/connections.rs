@@ -62,6 +62,7 @@ fn guest_sees_its_clients_and_keeps_them_through_a_move_and_a_kill() {
 }
 
 #[test]
+#[ignore = "make test-connections runs it"]
 fn guest_answers_datagrams_and_refuses_clients_beyond_its_limit() {
     let options = ["--durability", "sync", "--forward", "7007:7/udp", "--max-connections", "3"];
     let service = Service::on_loopback().with_echo(&options);
@@ -87,6 +88,7 @@ fn guest_answers_datagrams_and_refuses_clients_beyond_its_limit() {
 }
 
 #[test]
+#[ignore = "make test-connections runs it"]
 fn guest_resets_reach_clients_as_resets() {
     const DYING: u16 = 9000;
     let service = Service::on_loopback().with_echo(&["--forward", &DYING.to_string()]);

@@ -324,6 +324,7 @@ fn boot_files(cluster: &Cluster) -> PathBuf {
 }
 
 #[test]
+#[ignore = "make test-vm runs it"]
 fn guest_needs_its_files_only_for_the_first_boot() {
     let bench = Bench::new();
     let cluster = create_guest(&bench);

@@ -274,7 +274,7 @@ const OTHER_FILE_SYSTEMS: &str = r#"
         : set-autosync false : kill-subprocess"#;
 
 #[test]
-#[ignore = "needs guestfish; make test-recipes runs it"]
+#[ignore = "needs guestfish; make test-archive runs it"]
 fn the_recipe_for_other_file_systems_finds_the_last_synced_file() {
     let manual = include_str!("../../../docs/operations/mount.md");
     let commands: Vec<&str> = manual.lines().filter(|line| line.starts_with("guestfish ")).collect();

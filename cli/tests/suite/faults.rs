@@ -7,14 +7,13 @@ mod clients;
 pub(crate) mod disk;
 pub(crate) mod handicap;
 mod history;
+mod logged_modes;
 mod nemesis;
 mod processes;
 mod run;
 mod schedule;
-mod seeded;
 mod settings;
 mod sites;
-mod synchronous;
 pub(crate) mod testbed;
 mod verdict;
 pub(crate) mod workload;
@@ -67,13 +66,13 @@ fn guest_db_survives_the_nemesis() {
 #[test]
 #[ignore = "takes many minutes and needs the database guest; make test-faults DURABILITY=sync runs it"]
 fn guest_db_in_sync_mode_survives_the_nemesis() {
-    synchronous::check(DurabilityMode::Sync);
+    logged_modes::check(DurabilityMode::Sync);
 }
 
 #[test]
 #[ignore = "takes hours and needs the database guest; make test-faults DURABILITY=disk runs it"]
 fn guest_db_in_disk_mode_survives_the_nemesis() {
-    synchronous::check(DurabilityMode::Disk);
+    logged_modes::check(DurabilityMode::Disk);
 }
 
 #[test]

@@ -18,6 +18,7 @@ fn answers(cluster: &Cluster, node: usize) -> Vec<Value> {
 }
 
 #[test]
+#[ignore = "make test-vm runs it"]
 fn guest_barriers_work_before_and_after_a_failover() {
     let guest = guest();
     let mut cluster = Cluster::planned(4, &["--service", "asker", "--guest", guest.to_str().unwrap()]);

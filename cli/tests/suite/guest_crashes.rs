@@ -79,7 +79,7 @@ fn is_node(pid: u32) -> bool {
 }
 
 #[test]
-#[ignore = "long VM test; make test-guests runs it"]
+#[ignore = "long VM test; make test-vm runs it"]
 fn guest_survives_a_hung_or_killed_qemu_and_a_killed_node_and_cleans_up() {
     let bench = Bench::new();
     let mut cluster = planned(&bench);

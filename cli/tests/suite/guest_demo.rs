@@ -103,6 +103,7 @@ fn guest_long_two_concurrent_demos_resume_and_clean_up() {
 
 /// Two demos run at once, which also shows that their addresses and files do not collide.
 #[test]
+#[ignore = "make test-vm runs it"]
 fn guest_ctrl_c_stops_concurrent_demos_and_cleans_up() {
     let temporary = tempfile::tempdir().unwrap();
     let services = ["first-interrupted", "second-interrupted"];

@@ -46,7 +46,7 @@ pub(crate) fn add_service(cluster: &Cluster, nodes: usize, image: &Path) {
 }
 
 #[test]
-#[ignore = "long VM test; make test-guests runs it"]
+#[ignore = "long VM test; make test-vm runs it"]
 fn guest_disk_and_memory_agree_after_a_failover() {
     let bench = Bench::new();
     let image = image(&bench);

@@ -143,13 +143,13 @@ fn service(cluster: &Cluster, node: usize) -> Option<Value> {
 }
 
 #[test]
-#[ignore = "long VM test; make test-guests runs it"]
+#[ignore = "long VM test; make test-vm runs it"]
 fn guest_disk_is_read_from_peers_until_it_is_local() {
     read_from_peers(StoreFormat::V2);
 }
 
 #[test]
-#[ignore = "long VM test; make test-guests runs it"]
+#[ignore = "long VM test; make test-vm runs it"]
 fn guest_disk_in_format_1_is_read_from_peers_and_snapshots_wait_for_it() {
     read_from_peers(StoreFormat::V1);
 }
@@ -224,7 +224,7 @@ fn read_from_peers(format: StoreFormat) {
 
 /// Regression: no snapshot was taken until the whole disk was local, which takes hours on a home link.
 #[test]
-#[ignore = "long VM test; make test-guests runs it"]
+#[ignore = "long VM test; make test-vm runs it"]
 fn guest_disk_write_survives_a_second_failover_before_the_disk_is_local() {
     if lacks(Need::NetworkNamespaces) {
         return;

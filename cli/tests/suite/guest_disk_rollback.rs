@@ -31,7 +31,7 @@ fn write(cluster: &Cluster) -> u64 {
 
 /// Regression: a pin missed the successor's snapshots, and a rollback was refused until the disk was local.
 #[test]
-#[ignore = "long VM test; make test-guests runs it"]
+#[ignore = "long VM test; make test-vm runs it"]
 fn guest_disk_is_pinned_rolled_back_and_moved_before_it_is_local() {
     if lacks(Need::NetworkNamespaces) {
         return;

@@ -206,7 +206,7 @@ impl Testbed {
 
 /// Figures 2 to 4 of the paper: the network is partitioned, both sides accept mail throughout, and the network heals.
 #[test]
-#[ignore = "takes minutes and needs the mail guest; make demo-mail runs it"]
+#[ignore = "takes minutes and needs the mail guest; make demo-mail and make test-mail run it"]
 #[expect(clippy::print_stdout, reason = "the demonstration's result")]
 fn guest_mail_accepted_on_both_sides_of_a_partition_is_merged() {
     let mut bed = match Testbed::start() {

@@ -1,4 +1,4 @@
-//! What a guest with `--outbound` reaches, in namespaces without a route out. `make test-outbound` runs it.
+//! What a guest with `--outbound` reaches, in namespaces without a route out. `make test-vm` runs it.
 //!
 //! The service runs on the first two nodes. The third namespace is their router, their LAN and the Internet.
 
@@ -93,7 +93,7 @@ fn assert_reaches(cluster: &Cluster, node: u8, expected: &[&[&str]]) {
 }
 
 #[test]
-#[ignore = "needs root and boots a VM; make test-outbound runs it"]
+#[ignore = "needs root and boots a VM; make test-vm runs it"]
 fn guest_reaches_its_host_and_lan_only_where_the_node_allows_it() {
     let bench = Bench::new();
     let mut cluster = Cluster::planned_in_network(&std::env::temp_dir(), 3).unwrap();

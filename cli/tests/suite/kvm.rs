@@ -5,8 +5,9 @@ use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
 use crate::cluster::Cluster;
+use crate::counter::Counter;
 use crate::support::{PROGRAM, guest, processes_with};
-use crate::synchronous::{Counter, survives_the_loss_of_nodes};
+use crate::synchronous::survives_the_loss_of_nodes;
 
 /// KVM nested in an emulated VM is about fifty times slower than on hardware.
 const TIMEOUT: Duration = Duration::from_secs(300);
@@ -120,7 +121,7 @@ fn checkpoint_costs(snapctl: &Path) -> [u64; 2] {
 #[test]
 #[ignore = "needs KVM, tracefs and an earlier build: make test-kvm"]
 #[expect(clippy::print_stdout, reason = "the test is also a measurement")]
-fn guest_under_kvm_needs_half_the_calls_and_exits_of_the_last_release_for_a_checkpoint() {
+fn guest_under_kvm_needs_half_the_calls_and_exits_of_release_0_2_for_a_checkpoint() {
     let switch = format!("{TRACING}/events/syscalls/sys_enter_ioctl/enable");
     fs::write(&switch, "1").unwrap();
     let [old_calls, old_exits] = checkpoint_costs(std::env::var_os("SUSTAIN_OLD_SNAPCTL").unwrap().as_ref());

@@ -262,7 +262,8 @@ fn a_frozen_node_catches_up() {
 
 /// The pushing node and eight others fail. The fragments in each neighbourhood must suffice.
 #[test]
-fn nine_of_twenty_nodes_die_at_once() {
+#[ignore = "needs the whole machine; make test-long runs it"]
+fn long_nine_of_twenty_nodes_die_at_once() {
     // The survivors must restore redundancy while the others are still down.
     let Some(mut world) = World::with_hold_off(20, Some("2s")) else { return };
     world.push(0, "files", 400_000);

@@ -28,6 +28,10 @@ pub struct Release {
     pub archive: u32,
     /// The interface of the appliance's programs.
     pub appliance: u32,
+    /// The format of the snapshots and checkpoints of disk mode.
+    pub cuts: u32,
+    /// The layout of the histories of several clusters in one archive.
+    pub histories: u32,
 }
 
 impl Release {
@@ -62,6 +66,8 @@ impl Release {
             definitions: version("definitions"),
             archive: version("archive"),
             appliance: version("appliance"),
+            cuts: version("cuts"),
+            histories: version("histories"),
         }
     }
 

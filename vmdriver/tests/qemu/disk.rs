@@ -229,7 +229,7 @@ fn server_of(dir: &Path) -> u32 {
 }
 
 #[test]
-#[ignore = "long; make test-guests runs it"]
+#[ignore = "long; make test-vm runs it"]
 fn unavailable_blocks_pause_the_guest_without_an_io_error() {
     let dir = tempfile::tempdir().unwrap();
     let spec = spec_with_disk("reach", dir.path());
@@ -273,7 +273,7 @@ fn unavailable_blocks_pause_the_guest_without_an_io_error() {
 /// Regression: QEMU completes a pause only after pending disk requests, so each snapshot paused the guest for as long
 /// as its blocks were unavailable.
 #[test]
-#[ignore = "long; make test-guests runs it"]
+#[ignore = "long; make test-vm runs it"]
 fn no_snapshot_pauses_a_guest_that_waits_for_unavailable_blocks() {
     let dir = tempfile::tempdir().unwrap();
     let spec = spec_with_disk("waits", dir.path());
@@ -358,7 +358,7 @@ impl BlockSource for Slow {
 
 /// Regression: every pause failed a read in flight, so the guest was not saved until it stopped reading.
 #[test]
-#[ignore = "long; make test-guests runs it"]
+#[ignore = "long; make test-vm runs it"]
 fn a_guest_that_keeps_reading_from_a_slow_source_is_saved() {
     const PAYLOAD_MIB: u64 = 48;
     let dir = tempfile::tempdir().unwrap();
@@ -406,7 +406,7 @@ fn a_guest_that_keeps_reading_from_a_slow_source_is_saved() {
 }
 
 #[test]
-#[ignore = "long; make test-guests runs it"]
+#[ignore = "long; make test-vm runs it"]
 fn a_full_file_system_pauses_the_guest_until_there_is_space() {
     if lacks(Need::Mounts) {
         return;

@@ -21,7 +21,7 @@ fn connect(address: SocketAddr) -> TcpStream {
 }
 
 #[test]
-#[ignore = "long; make test-guests runs it"]
+#[ignore = "long; make test-vm runs it"]
 fn a_client_that_connects_before_the_resume_is_served_afterwards() {
     let dir = tempfile::tempdir().unwrap();
     let mut spec = spec("early");

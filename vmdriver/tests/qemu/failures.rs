@@ -35,7 +35,7 @@ fn hang_timeout() -> Duration {
 
 /// Both cases are in one test, so that their waits overlap.
 #[test]
-#[ignore = "long; make test-guests runs it"]
+#[ignore = "long; make test-vm runs it"]
 fn a_hung_qemu_is_detected_and_a_stalled_one_recovers() {
     let dir = tempfile::tempdir().unwrap();
     thread::scope(|scope| {

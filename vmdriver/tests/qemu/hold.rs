@@ -79,7 +79,7 @@ fn check_hold(vm: &mut dyn Vm, tickets: &Tickets) {
 }
 
 #[test]
-#[ignore = "boots a VM twice; make test-outbound runs it"]
+#[ignore = "boots a VM twice; make test-vm runs it"]
 fn outbound_frames_wait_after_a_boot_a_restore_and_a_power_on() {
     let (dir, tickets) = (tempfile::tempdir().unwrap(), Arc::new(Tickets::default()));
     let (driver, mut spec) = (QemuDriver::new(), MachineSpec::from(spec("hold")));

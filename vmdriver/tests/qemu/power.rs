@@ -160,7 +160,7 @@ fn forwards_change(vm: &mut dyn Vm, old: PortForward) {
 }
 
 #[test]
-#[ignore = "boots three times; make test-guests runs it"]
+#[ignore = "boots three times; make test-vm runs it"]
 fn a_restored_guest_reboots_and_a_cold_boot_finds_its_disk() {
     let dir = tempfile::tempdir().unwrap();
     let (first, mut standby) = specs(&dir.path().join("files"));

@@ -18,6 +18,7 @@ use crate::support::{Regions, ask, reboot, wait_for_agent, wait_for_boot};
 use sustain_vmdriver::{SnapshotScope, VmDriver, VmSpec, VmState};
 
 #[test]
+#[ignore = "needs a second QEMU; make test-qemu-versions runs it"]
 fn a_guest_moves_between_qemu_versions_and_back() {
     if lacks(Need::SecondQemu) {
         return;

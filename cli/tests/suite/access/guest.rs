@@ -45,6 +45,7 @@ fn wait_for_agent(cluster: &Cluster, node: usize, name: &str) {
 }
 
 #[test]
+#[ignore = "make test-vm runs it"]
 fn guest_console_exec_and_export_follow_a_failover() {
     let bench = Bench::new();
     let mut cluster = Cluster::start(3, &[]);

@@ -10,8 +10,8 @@ use sustain_testkit::report::{Report, Target, greatest};
 use sustain_testkit::seaweed::{KEY_ID, SECRET};
 
 use super::s3::Site;
+use crate::layouts::in_namespaces;
 use crate::support::{noise, patch};
-use crate::synchronous::availability::in_namespaces;
 
 const ROUNDS: u64 = 3;
 

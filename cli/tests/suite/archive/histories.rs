@@ -9,9 +9,9 @@ use super::{archive, attempt, burn_down};
 use crate::cluster::Cluster;
 use crate::command_failover::example;
 use crate::definitions::{count_up_to, create};
+use crate::layouts::in_namespaces;
 use crate::recovery::{export, recover_with};
 use crate::support::{Bench, files_below, flip};
-use crate::synchronous::availability::in_namespaces;
 
 /// A cluster with the service `counter`, its recovery file, and a folder for an archive.
 pub(super) struct Home {

@@ -12,9 +12,9 @@ use sustain_testkit::seaweed::{SECRET, Seaweed};
 use super::s3::{LOCATION, Site};
 use super::{archive, attempt, burn_down};
 use crate::disk_files::shell;
+use crate::layouts::in_namespaces;
 use crate::recovery::recover_with;
 use crate::support::{PROGRAM, noise, patch, snapctl};
-use crate::synchronous::availability::in_namespaces;
 
 const POLICIES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operations/s3");
 

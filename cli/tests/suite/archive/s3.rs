@@ -12,9 +12,9 @@ use sustain_testkit::seaweed::{KEY_ID, SECRET, Seaweed};
 
 use super::{archive, attempt, burn_down};
 use crate::cluster::Cluster;
+use crate::layouts::in_namespaces;
 use crate::recovery::{export, recover_with};
 use crate::support::{Bench, PROGRAM, noise, patch, snapctl};
-use crate::synchronous::availability::in_namespaces;
 
 pub(super) const LOCATION: &str = "s3://backups/home";
 

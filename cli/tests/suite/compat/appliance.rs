@@ -19,8 +19,8 @@ use sustain_testkit::releases::{Release, unpack};
 use super::daemons::TIMEOUT;
 use super::surface::Surface;
 use crate::cluster::Cluster;
+use crate::counter::post;
 use crate::support::{Bench, PROGRAM, guest, run_of};
-use crate::synchronous::post;
 use crate::upgrade::released_snapctl;
 
 const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
@@ -110,6 +110,10 @@ impl Application {
 fn observe(application: &Application) -> Surface {
     let cluster = &application.cluster;
     let mut surface = Surface::default();
+    let other = json!({ "services": { "web": { "image": "web", "ports": [{ "target": 80, "published": "8081" }] } } });
+    application.bench.write("other.json", other.to_string().as_bytes());
+    let plan = "service create other --compose other.json --dry-run";
+    surface.run_successfully(plan, &mut application.command(plan));
     let updated = application.update(&mut surface, "healthy");
     assert!(updated["pinned"].is_string(), "{updated}\n{}", cluster.logs());
     let undone = application.update(&mut surface, "unhealthy");
@@ -122,6 +126,9 @@ fn observe(application: &Application) -> Surface {
     ] {
         let printed = application.run(line);
         assert!(printed.contains(&format!("{arguments} {TOKEN}")), "{line}: {printed}");
+    }
+    for line in ["service update app --compose compose.json --dry-run", "cp compose.json app:/tmp"] {
+        surface.run_successfully(line, &mut application.command(line));
     }
     for file in application.run("exec app -- ls /data/current/").lines() {
         surface.add(format!("a revision has {file}"));
@@ -180,7 +187,7 @@ fn guest_with_a_released_appliance_is_updated_entered_and_monitored() {
 
 /// An entry node resets its connections after two minutes without a primary.
 #[test]
-#[ignore = "takes three minutes; make test-scenarios runs it"]
+#[ignore = "takes three minutes; make test-compose runs it"]
 fn guest_keeps_its_connections_through_a_long_update() {
     let release = Release::matching(|it| it.appliance >= 1).into_iter().next().unwrap();
     let application = Application::start(PROGRAM.as_ref(), &release);

@@ -111,6 +111,12 @@ fn record_a_witness() {
     Release::selected().pack("witness.tar.gz", directory.path(), &["facts.json", "counter.log"]);
 }
 
+/// The identity by which a replica knows the directory of its log, which is the time of that directory's creation.
+pub(super) fn place_of(logs: &Path) -> u64 {
+    let created = logs.metadata().unwrap().created().unwrap().duration_since(UNIX_EPOCH).unwrap();
+    created.as_nanos().try_into().unwrap()
+}
+
 /// Kills the nodes, and saves the log of one of them with the facts that the release has reported.
 fn save_log(mut written: WrittenTail, node: usize, to: &Path) {
     let committed = written.cluster.status(0).unwrap()["services"][0]["log"]["committed_index"].take();
@@ -118,11 +124,9 @@ fn save_log(mut written: WrittenTail, node: usize, to: &Path) {
     written.cut_the_power();
 
     fs::copy(logs.join(format!("{SERVICE}.log")), to.join("counter.log")).unwrap();
-    // A replica knows its directory by the time of creation.
-    let place = logs.metadata().unwrap().created().unwrap().duration_since(UNIX_EPOCH).unwrap();
     let (count, boot) = &written.acknowledged;
     let facts = json!({
-        "place": u64::try_from(place.as_nanos()).unwrap(),
+        "place": place_of(&logs),
         "term": written.snapshot["term"],
         "seq": written.snapshot["seq"],
         "earlier_index": written.earlier_index,

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Output};
 
 use serde_json::Value;
 use sustain_testkit::http::Response;
@@ -51,7 +51,17 @@ impl Surface {
 
     /// Runs a command with `--json`, and adds its exit code and the JSON that it prints. Returns the last value.
     pub(super) fn run(&mut self, name: &str, command: &mut Command) -> Value {
+        self.add_output(name, &command.arg("--json").output().unwrap())
+    }
+
+    /// Like [`Self::run`], for a command that must succeed.
+    pub(super) fn run_successfully(&mut self, name: &str, command: &mut Command) -> Value {
         let output = command.arg("--json").output().unwrap();
+        assert!(output.status.success(), "{name}: {output:?}");
+        self.add_output(name, &output)
+    }
+
+    fn add_output(&mut self, name: &str, output: &Output) -> Value {
         self.add(format!("{name}: exit code {}", output.status.code().unwrap()));
         let values = serde_json::Deserializer::from_slice(&output.stdout).into_iter::<Value>();
         let values = values.map(Result::unwrap).inspect(|value| self.add_json(&format!("{name}: $"), value));

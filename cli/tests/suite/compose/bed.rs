@@ -11,8 +11,8 @@ use sustain_testkit::outside::Outside;
 use sustain_testkit::process::{Process, output, set_environment};
 
 use crate::cluster::Cluster;
+use crate::counter::has_current_voters;
 use crate::support::PROGRAM;
-use crate::synchronous::has_current_voters;
 
 pub(super) const NODES: u8 = 3;
 pub(super) const PASSWORD: &str = "registry-password-7c1f";

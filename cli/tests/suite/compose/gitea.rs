@@ -11,7 +11,7 @@ use sustain_testkit::process::output;
 use super::bed::{Bed, TIMEOUT};
 use super::{Running, assert_has};
 use crate::connections::lan::{GUEST, LAN, ROUTER, become_router};
-use crate::synchronous::availability::in_namespaces;
+use crate::layouts::in_namespaces;
 
 const CREATE: &str = "service create git --compose gitea --durability disk --cpu qemu64 --health-timeout 20m \
     --import-volume database=old/database --import-volume repositories=old/repositories \

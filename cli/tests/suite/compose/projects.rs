@@ -36,7 +36,7 @@ fn refusal(bed: &Bed, options: &str, exit_code: i32) -> String {
 }
 
 #[test]
-#[ignore = "needs the appliance, its test images and root; make test-scenarios runs it"]
+#[ignore = "needs the appliance, its test images and root; make test-compose runs it"]
 fn a_directory_is_read_as_under_docker_and_its_plan_changes_nothing() {
     let bed = Bed::new();
     bed.script(FILES);
@@ -80,7 +80,7 @@ services:
 END"#;
 
 #[test]
-#[ignore = "needs the appliance, its test images and root; make test-scenarios runs it"]
+#[ignore = "needs the appliance, its test images and root; make test-compose runs it"]
 fn images_come_from_builds_and_oci_archives() {
     let bed = Bed::new();
     bed.script(IMAGES);

@@ -22,8 +22,8 @@ use super::service::{NAME, NODES, POSTGRES, Service, TIMEOUT, echo_options};
 use super::sessions::Dialogue;
 use crate::cluster::Cluster;
 use crate::faults::workload::copy_database_disk;
+use crate::layouts::in_namespaces;
 use crate::support::{Bench, PROGRAM};
-use crate::synchronous::availability::in_namespaces;
 
 const MAC: &str = "02:00:00:00:00:47";
 pub(crate) const LAN: [&str; 4] = ["--network", "lan", "--mac", MAC];
@@ -137,7 +137,6 @@ fn create_counter(service: &Service) {
 }
 
 #[test]
-#[ignore = "needs dnsmasq and root; make test-connections runs it"]
 fn guest_on_the_lan_sends_only_through_a_primary_that_commits() {
     in_namespaces(|| {
         let (mut service, _dhcp) = start(PROGRAM, [Some("eth0"), None, Some("lo")]);
@@ -192,7 +191,7 @@ fn guest_on_the_lan_sends_only_through_a_primary_that_commits() {
 }
 
 #[test]
-#[ignore = "needs dnsmasq and root; make test-connections runs it"]
+#[ignore = "needs dnsmasq and root; make test-lan runs it"]
 fn guest_without_its_cable_is_down_until_it_moves_to_a_node_that_has_one() {
     in_namespaces(|| {
         let mut service =

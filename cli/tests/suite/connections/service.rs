@@ -13,8 +13,8 @@ use sustain_testkit::process::output;
 use super::echo::Echo;
 use super::saved_boot;
 use crate::cluster::{Cluster, get_text};
+use crate::counter::has_current_voters;
 use crate::support::{PROGRAM, guest_options, run_of};
-use crate::synchronous::has_current_voters;
 
 pub(super) const NAME: &str = "served";
 pub(super) const NODES: usize = 3;

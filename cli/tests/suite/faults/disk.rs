@@ -123,7 +123,7 @@ impl Disk {
     }
 
     /// Discards the writes that were not synced. The node must have been killed, and the file system must be ext4.
-    pub(super) fn cut_power(&self) {
+    pub(crate) fn cut_power(&self) {
         self.run(SHUT_DOWN);
         self.run(MOUNT_AGAIN);
     }

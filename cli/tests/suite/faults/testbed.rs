@@ -23,7 +23,7 @@ use crate::connections::lan::GUEST;
 use crate::marks::enable_http;
 use crate::support::{run_of, set_environment};
 
-pub(super) const SERVICE: &str = "checked";
+pub(crate) const SERVICE: &str = "checked";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) struct Testbed {
@@ -273,7 +273,7 @@ impl Testbed {
     }
 }
 
-pub(super) fn name(node: u8) -> String {
+pub(crate) fn name(node: u8) -> String {
     format!("node-{}", node + 1)
 }
 
@@ -281,11 +281,11 @@ pub(super) fn names(nodes: &[u8]) -> String {
     nodes.iter().copied().map(name).collect::<Vec<_>>().join(" ")
 }
 
-pub(super) fn ensure(condition: bool, error: impl FnOnce() -> String) -> Result<(), String> {
+pub(crate) fn ensure(condition: bool, error: impl FnOnce() -> String) -> Result<(), String> {
     condition.then_some(()).ok_or_else(error)
 }
 
-pub(super) fn retry<T>(
+pub(crate) fn retry<T>(
     timeout: Duration,
     what: &str,
     mut attempt: impl FnMut() -> Result<T, String>,
@@ -299,7 +299,7 @@ pub(super) fn retry<T>(
     }
 }
 
-pub(super) fn json_output(command: &mut Command) -> Result<Value, String> {
+pub(crate) fn json_output(command: &mut Command) -> Result<Value, String> {
     let output = command.output().unwrap();
     let error = || format!("{}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim());
     ensure(output.status.success(), error)?;

@@ -131,13 +131,13 @@ async fn load(node: u8) {
 }
 
 #[tokio::test]
-#[ignore = "loads a guest for up to a minute; make test-guests runs it"]
+#[ignore = "loads a guest for up to a minute; make test-vm runs it"]
 async fn guest_serves_1000_clients_beside_stalled_ones_at_the_primary() {
     load(0).await;
 }
 
 #[tokio::test]
-#[ignore = "loads a guest for up to a minute; make test-guests runs it"]
+#[ignore = "loads a guest for up to a minute; make test-vm runs it"]
 async fn guest_serves_1000_clients_beside_stalled_ones_through_a_standby() {
     load(1).await;
 }

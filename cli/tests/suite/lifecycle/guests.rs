@@ -74,6 +74,7 @@ impl Counter {
 
 /// Regression: a guest that powered off was resumed 15 times, and then rolled back.
 #[test]
+#[ignore = "make test-vm runs it"]
 fn guest_that_powers_off_stays_off_and_can_be_rolled_back() {
     let mut counter = Counter::guest().started();
     let counted = counter.count_durably();

@@ -7,10 +7,10 @@ use sustain_testkit::report::median;
 use sustain_testkit::seaweed::Seaweed;
 use sustain_testkit::timed::is_timed;
 
-use super::availability::in_namespaces;
-use super::{Counter, SERVICE, SYNC};
 use crate::archive::burn_down;
 use crate::cluster::Cluster;
+use crate::counter::{Counter, SERVICE, SYNC};
+use crate::layouts::in_namespaces;
 use crate::recovery::{export, recover_with};
 use crate::support::Bench;
 

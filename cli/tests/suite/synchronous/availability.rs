@@ -2,83 +2,19 @@
 //! `make test-faults DURABILITY=sync` makes the same demands of PostgreSQL and Postfix, in more situations.
 
 use std::fs::File;
-use std::panic::resume_unwind;
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use serde_json::Value;
-use sustain_testkit::cluster::try_wait;
-use sustain_testkit::host::{Need, lacks};
 use sustain_testkit::process::run_of;
 use sustain_testkit::timed::{is_timed, time_max};
 
-use super::load::Load;
-use super::{Counter, SERVICE, SYNC, empty_file_system};
-use crate::cluster::Cluster;
+use crate::counter::{Counter, SERVICE, SYNC, empty_file_system};
 use crate::faults::disk::Disk;
 use crate::faults::handicap::Handicap;
-use crate::faults::testbed::move_to_disk;
+use crate::layouts::{in_namespaces, start_on_disks};
 
 const TIMEOUT: Duration = Duration::from_secs(180);
 
-/// Runs a test in a thread of its own, which may enter a namespace.
-pub(crate) fn in_namespaces(test: fn()) {
-    if !lacks(Need::NetworkNamespaces) && !lacks(Need::LoopDevices) {
-        std::thread::spawn(test).join().unwrap_or_else(|panic| resume_unwind(panic));
-    }
-}
-
-/// Starts nodes that each have their own file system, and moves this thread to the last node's machine.
-pub(super) fn start(nodes: u8, uplink_megabits: u32, mount: fn(PathBuf) -> Disk) -> (Cluster, Vec<Disk>) {
-    let mut cluster = Cluster::planned_in_network(&std::env::temp_dir(), nodes).unwrap();
-    let mut disks = Vec::new();
-    for node in 0..nodes {
-        let config = cluster.config(node.into());
-        cluster.allow(node.into(), &["outbound", "outbound-lan"]);
-        move_to_disk(&config, "store");
-        move_to_disk(&config, "run");
-        let disk = mount(config.with_file_name("disk"));
-        let command = disk.wrap(&cluster.command(node, &cluster.programs[0]));
-        cluster.try_spawn_with(node, command, File::create(config.with_file_name("log")).unwrap()).unwrap();
-        disks.push(disk);
-    }
-    cluster.network().limit_upload(0, uplink_megabits);
-    cluster.network().enter(nodes - 1);
-    (cluster, disks)
-}
-
 impl Counter {
-    pub(super) fn verdict(&self, node: usize) -> Value {
-        self.admin(node, "/v1/status").map_or(Value::Null, |status| status["verdicts"][0].clone())
-    }
-
-    fn safety(&self, node: usize) -> Value {
-        self.verdict(node)["safety"].take()
-    }
-
-    pub(super) fn wait_until_safe(&self) {
-        let is_safe = || self.live().iter().all(|node| self.safety(*node) == "safe").then_some(());
-        let Err(error) = try_wait(self.timeout, "safety", is_safe) else { return };
-        let mut verdicts = String::new();
-        for node in self.live() {
-            let verdict = self.verdict(node);
-            verdicts +=
-                &format!("; node-{}: {} {}", node + 1, verdict["headline"], verdict["findings"][0]["what"]);
-        }
-        panic!("{error}{verdicts}\n{}", self.logs());
-    }
-
-    /// Requires that the clients of `node` are served now, and have not stalled since `since`. In a timed run, they
-    /// may have waited at most `seconds`.
-    #[expect(clippy::print_stderr, reason = "the margins show whether a bound is close to failing")]
-    pub(super) fn expect_gap(&self, load: &Load, node: usize, since: Instant, seconds: u64, what: &str) {
-        self.expect_service(load, &[node]);
-        let gap = load.longest_gap(since);
-        eprintln!("{what}: the longest gap was {gap:?}");
-        let gap_max = time_max(Duration::from_secs(seconds));
-        assert!(gap <= gap_max, "no reply for {gap:.1?}: {what}\n{}", self.logs());
-    }
-
     /// Requires that new data leaves the primary about once. A second copy of the log, or the page cache and the disk
     /// in a snapshot, would each bring that above two.
     #[expect(clippy::print_stderr, reason = "the margin shows whether the bound is close to failing")]
@@ -126,7 +62,7 @@ impl Counter {
 fn guest_answers_during_bulk_work_and_a_key_change_on_a_slow_uplink() {
     in_namespaces(|| {
         // The bounds assume healthy voters, but a stall of the host's disk would hit all three. So each has a tmpfs.
-        let (cluster, disks) = start(3, 20, Disk::mount);
+        let (cluster, disks) = start_on_disks(3, 20, Disk::mount);
         let image = empty_file_system();
         let began = Instant::now();
         let options = [&SYNC[..], &["--outbound", "--disk", image.path().to_str().unwrap()]].concat();
@@ -176,7 +112,7 @@ fn guest_answers_during_bulk_work_and_a_key_change_on_a_slow_uplink() {
 #[ignore = "make test-sync runs it"]
 fn guest_answers_while_disks_hang_fail_or_are_slow() {
     in_namespaces(|| {
-        let (cluster, disks) = start(4, 1_000, Disk::mount_ext4);
+        let (cluster, disks) = start_on_disks(4, 1_000, Disk::mount_ext4);
         let image = empty_file_system();
         let options = [&SYNC[..], &["--disk", image.path().to_str().unwrap()]].concat();
         let mut counter = Counter::create(cluster, TIMEOUT, &options);
@@ -225,7 +161,7 @@ fn guest_answers_while_disks_hang_fail_or_are_slow() {
 #[ignore = "make test-sync runs it"]
 fn guest_keeps_logged_writes_when_it_becomes_asynchronous_and_then_leaves_a_failed_disk() {
     in_namespaces(|| {
-        let (cluster, mut disks) = start(3, 1_000, Disk::mount_ext4);
+        let (cluster, mut disks) = start_on_disks(3, 1_000, Disk::mount_ext4);
         let mut counter = Counter::create(cluster, TIMEOUT, &[&SYNC[..], &["--interval", "1h"]].concat());
         counter.wait_for_voters(3);
         counter.shell("dd if=/dev/urandom of=/tmp/bulk bs=1M count=6");

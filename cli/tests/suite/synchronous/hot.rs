@@ -3,7 +3,8 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use super::{Counter, Load, SERVICE};
+use crate::counter::load::Load;
+use crate::counter::{Counter, SERVICE, TIMEOUT};
 
 /// The longest wait for an acknowledgement since then.
 fn outage(load: &Load, since: Instant) -> Option<Duration> {
@@ -43,7 +44,7 @@ fn guest_moves_and_fails_over_to_memory_that_is_loaded() {
     assert_eq!(counter.primary(), cold);
     counter.expect_in_log(first, "the last checkpoint is committed");
     counter.expect_in_log(cold, USED);
-    assert!(outage(&load, started).is_some_and(|outage| outage < super::TIMEOUT / 4));
+    assert!(outage(&load, started).is_some_and(|outage| outage < TIMEOUT / 4));
 
     counter.wait_for_voters(3);
     counter.hot_standby();
@@ -51,5 +52,5 @@ fn guest_moves_and_fails_over_to_memory_that_is_loaded() {
     counter.kill_primary();
     counter.expect_service(&load, &counter.live());
     counter.expect_in_log(counter.primary(), USED);
-    assert!(outage(&load, started).is_some_and(|outage| outage < super::TIMEOUT / 4));
+    assert!(outage(&load, started).is_some_and(|outage| outage < TIMEOUT / 4));
 }

@@ -4,7 +4,7 @@ use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use super::{Counter, SYNC, waits_for_quorum};
+use crate::counter::{Counter, SYNC, waits_for_quorum};
 
 const STREAM_PORT: u16 = 9000;
 /// More than the socket buffers and the proxy may take from a guest whose client receives nothing.

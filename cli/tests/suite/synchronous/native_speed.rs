@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use sustain_testkit::process::output;
 
-use super::availability::in_namespaces;
-use super::{Counter, SERVICE, SYNC, TIMEOUT};
 use crate::cluster::Cluster;
+use crate::counter::{Counter, SERVICE, SYNC, TIMEOUT};
+use crate::layouts::in_namespaces;
 use crate::support::guest_options;
 
 const WRITER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../testdata/native-writer.c");

@@ -2,31 +2,8 @@
 
 use serde_json::Value;
 
-use super::{Counter, SERVICE, SYNC, TIMEOUT};
 use crate::cluster::Cluster;
-
-#[test]
-#[ignore = "make test-sync runs it"]
-fn guest_changes_its_durability_under_load() {
-    let mut counter = Counter::on_three_nodes(&["--durability", "async"]);
-    let load = counter.load(&[0, 1, 2]);
-    for mode in ["sync", "async", "sync"] {
-        counter.run(&["service", "set", SERVICE, "--yes", "--durability", mode]);
-        counter.until("the new mode on every node", || {
-            let has_log = counter.service(counter.primary())["log"].is_object();
-            let agree = (0..3).all(|node| counter.service(node)["durability"] == mode);
-            (agree && has_log == (mode == "sync")).then_some(())
-        });
-        counter.expect_service(&load, &[0, 1, 2]);
-        if mode == "sync" {
-            counter.wait_for_voters(3);
-            let killed = counter.kill_primary();
-            counter.expect_service(&load, &counter.live());
-            counter.restart(killed);
-            counter.wait_for_voters(3);
-        }
-    }
-}
+use crate::counter::{Counter, SERVICE, SYNC, TIMEOUT};
 
 /// Regression: a reply just before the switch counted as traffic that the log lacks, so a failover ended in a conflict.
 #[test]
@@ -51,27 +28,6 @@ fn guest_that_becomes_asynchronous_has_no_unlogged_traffic_on_record() {
 }
 
 #[test]
-#[ignore = "make test-sync runs it"]
-fn guest_keeps_its_disk_through_a_stop_and_is_protected_after_the_start() {
-    let mut counter = Counter::with_disk(&[]);
-    let (_, boot) = counter.read("/count");
-    counter.shell("echo kept > /data/file");
-    counter.run(&["service", "stop", SERVICE, "--yes"]);
-    assert_eq!(counter.ask(0, "/peek"), None);
-    counter.kill_all(&[0, 1, 2]);
-    (0..3).for_each(|node| counter.restart(node));
-    counter.until("the start", || counter.at(1, &["service", "start", SERVICE]));
-
-    let (count, new_boot) = counter.read("/peek");
-    assert!(count == 0 && new_boot != boot, "the state from before the stop was resumed");
-    let load = counter.load(&[0, 1, 2]);
-    counter.kill_primary();
-    counter.expect_service(&load, &counter.live());
-    assert_eq!(counter.shell("cat /data/file"), "kept\n");
-}
-
-#[test]
-#[ignore = "make test-sync runs it"]
 fn guest_stays_rolled_back_after_a_failover() {
     let mut counter = Counter::on_three_nodes(&SYNC);
     let pinned = counter.read("/count");

@@ -5,10 +5,9 @@ use std::io::{self, Read, Seek, SeekFrom};
 
 use sustain_testkit::network::Network;
 
-use super::availability::in_namespaces;
-use super::members::join;
-use super::{Counter, SERVICE, SYNC, TIMEOUT, empty_file_system};
 use crate::cluster::Cluster;
+use crate::counter::{Counter, SERVICE, SYNC, TIMEOUT, empty_file_system};
+use crate::layouts::{in_namespaces, join};
 
 impl Counter {
     /// Runs a script that copies 4 MiB from the disk, and returns its output. The log must have the copy as references.

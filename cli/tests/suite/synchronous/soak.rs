@@ -12,9 +12,10 @@ use rand::{Rng, SeedableRng};
 use serde_json::json;
 use sustain_testkit::report::percentile;
 
-use super::load::Load;
-use super::{Counter, SYNC, TIMEOUT};
 use crate::cluster::Cluster;
+use crate::counter::load::Load;
+use crate::counter::{Counter, SYNC, TIMEOUT};
+use crate::layouts;
 use crate::support::PROGRAM;
 
 const NODES: [usize; 3] = [0, 1, 2];
@@ -97,7 +98,7 @@ impl Soak {
     }
 }
 
-pub(super) fn variable<T: std::str::FromStr<Err: std::fmt::Debug>>(name: &str, default: T) -> T {
+pub(crate) fn variable<T: std::str::FromStr<Err: std::fmt::Debug>>(name: &str, default: T) -> T {
     std::env::var(name).ok().filter(|text| !text.is_empty()).map_or(default, |text| text.parse().unwrap())
 }
 
@@ -112,7 +113,7 @@ fn guest_survives_the_nemesis() {
         let config = std::fs::read_to_string(cluster.config(node)).unwrap();
         std::fs::write(cluster.config(node), config + "\n[timing]\nprofile = \"fast\"\n").unwrap();
     }
-    let cluster = super::started(cluster);
+    let cluster = layouts::started(cluster);
     let counter = Counter::create(cluster, TIMEOUT, &SYNC);
     counter.wait_for_voters(3);
     let (_, boot) = counter.read("/peek");

@@ -10,9 +10,9 @@ use sustain_testkit::host::tool;
 use sustain_testkit::process::output;
 use tempfile::NamedTempFile;
 
-use super::availability::in_namespaces;
-use super::{Counter, SERVICE, SYNC, TIMEOUT, file_system_with, started};
 use crate::cluster::Cluster;
+use crate::counter::{Counter, SERVICE, SYNC, TIMEOUT, file_system_with};
+use crate::layouts::{in_namespaces, started};
 use crate::support::guest;
 
 const DMSETUP: &str = "/sbin/dmsetup";

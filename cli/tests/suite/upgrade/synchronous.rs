@@ -1,4 +1,4 @@
-//! Upgrades of a synchronous service, from a release that has synchronous mode.
+//! Upgrades of a service in synchronous or disk mode, from a release that has that mode.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -16,8 +16,8 @@ use sustain_testkit::releases::Release;
 
 use super::released_snapctl;
 use crate::cluster::Cluster;
+use crate::counter::{SYNC, file_system_with, has_current_voters};
 use crate::support::{PROGRAM, files_below};
-use crate::synchronous::has_current_voters;
 use crate::upgrade_format::incomplete_upgrade;
 
 pub(crate) const SERVICE: &str = "counter";
@@ -42,13 +42,13 @@ pub(crate) fn planned(program: &Path) -> Cluster {
 }
 
 /// Starts the nodes that do not run yet and the counter guest, and waits until it answers.
-fn start(mut cluster: Cluster, durability: &str) -> Cluster {
+fn start(mut cluster: Cluster, options: &[&str]) -> Cluster {
     for node in 0..NODES {
         if cluster.nodes[node].is_none() {
             cluster.spawn(node as u8);
         }
     }
-    cluster.create_guest(SERVICE, &["--durability", durability]);
+    cluster.create_guest(SERVICE, options);
     cluster.wait("the guest", || cluster.ask(0, "/peek"));
     cluster
 }
@@ -78,13 +78,22 @@ fn request(entry: SocketAddr, path: &str) -> Option<Reply> {
 }
 
 /// Increments the counter until the sender of `stop` is dropped. Each reply must continue the last one.
-fn increment(entry: SocketAddr, mut last: Reply, done: &AtomicU64, stop: &Receiver<()>) -> Reply {
+fn increment(
+    entry: SocketAddr,
+    mut last: Reply,
+    may_boot: bool,
+    done: &AtomicU64,
+    stop: &Receiver<()>,
+) -> Reply {
     let mut is_increment = true;
     while stop.try_recv() == Err(TryRecvError::Empty) {
         let reply = request(entry, if is_increment { "/count" } else { "/peek" });
         if let Some(reply) = &reply {
             let least = last.0 + u64::from(is_increment);
-            assert!(reply.0 >= least && reply.1 == last.1, "{reply:?} follows the acknowledged {last:?}");
+            assert!(
+                reply.0 >= least && (may_boot || reply.1 == last.1),
+                "{reply:?} follows the acknowledged {last:?}"
+            );
             last.clone_from(reply);
             done.fetch_add(u64::from(is_increment), Ordering::Relaxed);
         }
@@ -94,22 +103,83 @@ fn increment(entry: SocketAddr, mut last: Reply, done: &AtomicU64, stop: &Receiv
     last
 }
 
+/// Whether the release under test has everything that `snapctl upgrade` enables in this build.
+fn has_newest_formats() -> bool {
+    let release = Release::selected();
+    release.log == LOG_FORMAT && release.cuts >= 1
+}
+
 /// A cluster whose nodes are replaced while a client writes.
 struct Mixed {
     cluster: Cluster,
     acknowledged: Reply,
+    /// Whether a failover boots the guest, as it does in disk mode.
+    may_boot: bool,
 }
 
 impl Mixed {
+    /// Starts the service on released nodes, and fails it over to this build and back. Then upgrades all nodes.
+    fn upgrade_nodes(options: &[&str]) -> Self {
+        let old = released_snapctl();
+        let new = Path::new(PROGRAM);
+        let cluster = start(planned(&old), options);
+        wait_for_voters(&cluster);
+        let acknowledged = cluster.wait("the count", || cluster.ask(0, "/peek"));
+        let may_boot = service(&cluster, 0).unwrap()["durability"] == "disk";
+        let mut mixed = Self { cluster, acknowledged, may_boot };
+        mixed.fail_over_to(new);
+        if !has_newest_formats() {
+            let report = incomplete_upgrade(&mixed.cluster, mixed.cluster.server(None));
+            assert_eq!(
+                report["log_format"],
+                Release::selected().log,
+                "a member cannot replay a newer log format"
+            );
+        }
+        mixed.fail_over_to(&old);
+        // The old primary is upgraded last, so it hands the service over to a new node.
+        let primary = mixed.cluster.server(None);
+        for node in [1, 2, 0].map(|step| (primary + step) % NODES) {
+            if mixed.cluster.programs[node] == old {
+                mixed.replace(node, new);
+            }
+        }
+        mixed
+    }
+
+    /// Moves to the newest formats and kills the primary, which then returns with the release.
+    fn upgrade_formats(mut self) {
+        self.under_load(0, |cluster| {
+            let report = cluster.try_at(cluster.server(None), &["upgrade", "--yes"]).unwrap();
+            assert_eq!(report["log_format"], LOG_FORMAT);
+        });
+        // The successor replays a tail that may have both formats.
+        let primary = self.cluster.server(None);
+        let other = (primary + 1) % NODES;
+        self.under_load(other, |cluster| {
+            cluster.kill_with_vm(primary);
+            cluster.server(Some(primary));
+        });
+        self.cluster.programs[primary] = released_snapctl();
+        self.cluster.spawn(primary as u8);
+        if has_newest_formats() {
+            wait_for_voters(&self.cluster);
+        } else {
+            let is_refused = |status: &Value| status["peers"].to_string().contains("upgrade it first");
+            self.cluster.wait("the refusal", || self.cluster.status(other).filter(is_refused));
+        }
+    }
+
     /// Makes a change while a client increments through a node that the change leaves running.
     fn under_load(&mut self, through: usize, change: impl FnOnce(&mut Cluster)) {
         let address = entry(&self.cluster, through);
         let last = self.acknowledged.clone();
+        let may_boot = self.may_boot;
         let done = Arc::new(AtomicU64::new(0));
         let (running, stop) = mpsc::sync_channel(0);
         let client = std::thread::spawn({
             let done = done.clone();
-            move || increment(address, last, &done, &stop)
+            move || increment(address, last, may_boot, &done, &stop)
         });
         let expect_progress = |cluster: &Cluster| {
             let wanted = done.load(Ordering::Relaxed) + 5;
@@ -160,40 +230,15 @@ impl Mixed {
 #[test]
 #[ignore = "needs the released snapctl; make test-upgrade runs it"]
 fn guest_keeps_every_acknowledged_write_under_an_old_and_a_new_primary() {
-    let old = released_snapctl();
-    let new = Path::new(PROGRAM);
-    let old_format = Release::selected().log;
-    let cluster = start(planned(&old), "sync");
-    wait_for_voters(&cluster);
-    let acknowledged = cluster.wait("the count", || cluster.ask(0, "/peek"));
-    let mut mixed = Mixed { cluster, acknowledged };
-    mixed.fail_over_to(new);
-    let upgrade = |cluster: &Cluster| {
-        cluster.try_at(cluster.server(None), &["upgrade", "--yes"]).unwrap()["log_format"].take()
-    };
-    let report = incomplete_upgrade(&mixed.cluster, mixed.cluster.server(None));
-    assert_eq!(report["log_format"], old_format, "a member cannot replay a newer log format");
-    mixed.fail_over_to(&old);
-    // The old primary is upgraded last, so it hands the service over to a new node.
-    let primary = mixed.cluster.server(None);
-    for node in [1, 2, 0].map(|step| (primary + step) % NODES) {
-        if mixed.cluster.programs[node] == old {
-            mixed.replace(node, new);
-        }
-    }
-    mixed.under_load(0, |cluster| assert_eq!(upgrade(cluster), LOG_FORMAT));
-    // The successor replays a tail that may have both formats.
-    let primary = mixed.cluster.server(None);
-    let other = (primary + 1) % NODES;
-    mixed.under_load(other, |cluster| {
-        cluster.kill_with_vm(primary);
-        cluster.server(Some(primary));
-    });
-    mixed.cluster.programs[primary] = old;
-    mixed.cluster.spawn(primary as u8);
-    // The upgrade has also enabled disk mode, which no earlier release has.
-    let is_refused = |status: &Value| status["peers"].to_string().contains("upgrade it first");
-    mixed.cluster.wait("the refusal", || mixed.cluster.status(other).filter(is_refused));
+    Mixed::upgrade_nodes(&SYNC).upgrade_formats();
+}
+
+#[test]
+#[ignore = "needs the released snapctl; make test-upgrade runs it"]
+fn guest_in_disk_mode_keeps_every_synced_write_under_an_old_and_a_new_primary() {
+    let image = file_system_with(&[("count", b"0")]);
+    Mixed::upgrade_nodes(&["--durability", "disk", "--disk", image.path().to_str().unwrap()])
+        .upgrade_formats();
 }
 
 /// A synchronous service whose last writes are in no snapshot.
@@ -219,6 +264,11 @@ fn begin_log(cluster: &Cluster, holders: usize) -> Value {
     cluster.wait("current voters", || has_current_voters(NODES, || service(cluster, 0)).then_some(()));
     // A reply leaves only after the commit of the snapshot at which the log begins.
     cluster.wait("a reply", || cluster.ask(0, "/peek"));
+    settled_snapshot(cluster, holders)
+}
+
+/// Waits until the first node takes no further snapshot, and returns its last one once this many nodes have it.
+pub(crate) fn settled_snapshot(cluster: &Cluster, holders: usize) -> Value {
     cluster.wait("the last snapshot on all nodes", || {
         let mut status = service(cluster, 0)?;
         if status["snapshot_age_ms"].as_u64()? < SETTLED_MS {
@@ -233,7 +283,7 @@ fn begin_log(cluster: &Cluster, holders: usize) -> Value {
 impl WrittenTail {
     /// All of three nodes have the writes.
     pub(crate) fn new(program: &Path) -> Self {
-        let cluster = start(planned(program), "async");
+        let cluster = start(planned(program), &[]);
         let snapshot = begin_log(&cluster, NODES);
         let written = Self::write(cluster, snapshot);
         wait_for_voters(&written.cluster);
@@ -246,7 +296,7 @@ impl WrittenTail {
         (0..2).for_each(|node| cluster.spawn(node));
         cluster.join_node(0, &["--witness"]);
         cluster.programs.push(program.to_owned());
-        let mut cluster = start(cluster, "async");
+        let mut cluster = start(cluster, &[]);
         let snapshot = begin_log(&cluster, 2);
         cluster.kill(1);
         Self::write(cluster, snapshot)

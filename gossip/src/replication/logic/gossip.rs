@@ -23,6 +23,8 @@ use crate::limits;
 const BATCH_MS: u64 = 50;
 /// The timeout after which a catalog is requested from another node.
 const REQUEST_TIMEOUT_MS: u64 = 400;
+/// How long the only source may still answer after that. A full page takes 32 s at the least rate of the bulk lane.
+const LATE_ANSWER_MS: u64 = 60_000;
 /// One in this many anti-entropy rounds picks any node instead of a neighbour.
 const FAR_ONE_IN: u32 = 4;
 /// Incarnations are timestamps in milliseconds. A higher unsigned one is ignored, since it might be impossible to
@@ -38,6 +40,15 @@ struct Offer {
     asked_ms: u64,
     /// Whether the complete catalog is requested, because a delta did not apply.
     is_whole: bool,
+    /// Whether the only source has not answered in time. The next announcement repeats the request.
+    is_late: bool,
+}
+
+impl Offer {
+    /// The time at which another source is asked, or at which a late answer is no longer awaited.
+    fn due_ms(&self) -> u64 {
+        self.asked_ms + if self.is_late { LATE_ANSWER_MS } else { REQUEST_TIMEOUT_MS }
+    }
 }
 
 /// The state of catalog and claim propagation.
@@ -67,7 +78,7 @@ impl Gossip {
     /// The time of the next claim relay, catalog retry or anti-entropy round.
     pub(super) fn due_ms(&self) -> u64 {
         let flush_ms = if self.pending_claims.is_empty() { u64::MAX } else { self.flush_ms };
-        let retry_ms = self.offers.values().map(|offer| offer.asked_ms + REQUEST_TIMEOUT_MS).min();
+        let retry_ms = self.offers.values().map(Offer::due_ms).min();
         flush_ms.min(retry_ms.unwrap_or(u64::MAX)).min(self.anti_entropy_ms)
     }
 }
@@ -121,10 +132,11 @@ impl Replicator {
         if self.gossip.offers.len() >= limits::LINES_TOLD_MAX && !self.gossip.offers.contains_key(branch) {
             return;
         }
-        let fresh = Offer { number, by: VecDeque::new(), asked_ms: now_ms, is_whole: false };
+        let fresh = Offer { number, by: VecDeque::new(), asked_ms: now_ms, is_whole: false, is_late: false };
         let offer = self.gossip.offers.entry(branch.clone()).or_insert(fresh);
-        let is_first = offer.by.is_empty() || offer.number < number;
-        if offer.number < number {
+        let is_first = offer.by.is_empty() || offer.number < number || offer.is_late;
+        // A late source may be dead, so it must not keep this node from an older version that another peer has.
+        if offer.number < number || (offer.is_late && offer.number > number) {
             offer.number = number;
             offer.by.clear();
         }
@@ -141,6 +153,7 @@ impl Replicator {
         let now_ms = self.now_ms;
         let Some(offer) = self.gossip.offers.get_mut(branch) else { return };
         offer.asked_ms = now_ms;
+        offer.is_late = false;
         let known = match self.gossip.drafts.progress(branch, &from) {
             Some(progress) => vec![progress],
             None if offer.is_whole => Vec::new(),
@@ -150,18 +163,21 @@ impl Replicator {
         self.send(from, Message::Get { service, term, known });
     }
 
-    /// Retries timed-out catalog requests with other peers.
+    /// Retries timed-out catalog requests with other peers. An offer without another source stays for a while, because
+    /// on a slow link every answer is late.
     pub(super) fn retry_catalog_requests(&mut self) {
         let mut retries = Vec::new();
         for (branch, offer) in &mut self.gossip.offers {
-            if self.now_ms >= offer.asked_ms + REQUEST_TIMEOUT_MS {
-                offer.asked_ms = self.now_ms;
+            if self.now_ms < offer.due_ms() {
+                continue;
+            }
+            if offer.by.len() > 1 {
                 offer.by.rotate_left(1);
-                if let Some(next) = offer.by.front().filter(|_| offer.by.len() > 1) {
-                    retries.push((*next, branch.clone()));
-                } else {
-                    offer.by.clear();
-                }
+                retries.extend(offer.by.front().map(|next| (*next, branch.clone())));
+            } else if offer.is_late {
+                offer.by.clear();
+            } else {
+                offer.is_late = true;
             }
         }
         self.gossip.offers.retain(|_, offer| !offer.by.is_empty());

@@ -100,15 +100,25 @@ impl Clock {
             outcome => outcome.map(|_| false)?,
         };
         // The agent also reports an error if it has set the system clock but not the hardware clock.
-        let lag = self.measure(connection)?;
+        let mut lag = self.measure(connection)?;
         if !refused || lag.min_ms < CLOCK_LAG_MS {
             return Ok(lag);
         }
-        // BusyBox accepts only whole seconds. Wait for the next one, unless the previous one is an improvement.
-        if lag.min_ms < 1_000 + CLOCK_TOLERANCE_MS {
-            let wait_ms = 1_000 - (host_ms() + CLOCK_LEAD_MS) % 1_000;
-            std::thread::sleep(Duration::from_millis(wait_ms.unsigned_abs()));
+        // BusyBox accepts only whole seconds. The last one removes most of a large lag at once, and the next one the
+        // rest. Both are one step, because a guest with frequent pauses gets no second step soon.
+        if lag.min_ms >= 1_000 + CLOCK_TOLERANCE_MS {
+            lag = self.set_to_whole_second(connection, lag)?;
+            if lag.min_ms < CLOCK_LAG_MS {
+                return Ok(lag);
+            }
         }
+        let wait_ms = 1_000 - (host_ms() + CLOCK_LEAD_MS) % 1_000;
+        std::thread::sleep(Duration::from_millis(wait_ms.unsigned_abs()));
+        self.set_to_whole_second(connection, lag)
+    }
+
+    /// Advances the clock to the beginning of the host's current second with `date`, and returns the remaining lag.
+    fn set_to_whole_second(&self, connection: &mut Connection, lag: Lag) -> Result<Lag, ClockError> {
         let second = ((host_ms() + CLOCK_LEAD_MS) / 1_000).to_string();
         let set = run(connection, r#"[ "$(date +%s)" -ge "$1" ] || exec date -u -s "@$1""#, &[&second])?;
         set.map_err(|reason| ClockError::Denied { lag_ms: lag.min_ms, reason })?;
@@ -140,4 +150,68 @@ const REASON_CHARS_MAX: usize = 200;
 fn host_ms() -> i64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     i64::try_from(now.as_millis()).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead, BufReader, Write};
+    use std::os::unix::net::UnixStream;
+
+    use serde_json::Value;
+
+    use super::*;
+    use crate::guest::agent::Agent;
+
+    /// Acts as the agent of a guest that has only BusyBox's `date`. Returns the times to which that set the clock.
+    fn serve_as_busybox(mut stream: &UnixStream, mut lag_ms: i64) -> Vec<i64> {
+        let mut set_to_ms = Vec::new();
+        let mut exit_code = 0;
+        for line in BufReader::new(stream).split(b'\n').map(Result::unwrap) {
+            let Some(start) = line.iter().position(|byte| *byte == b'{') else { continue };
+            let request: Value = serde_json::from_slice(&line[start..]).unwrap();
+            let arguments = &request["arguments"];
+            let response = match request["execute"].as_str().unwrap() {
+                "guest-sync-delimited" => {
+                    stream.write_all(&[0xff]).unwrap();
+                    json!({ "return": arguments["id"] })
+                }
+                "guest-get-time" => json!({ "return": (host_ms() - lag_ms) * 1_000_000 }),
+                "guest-exec" => {
+                    exit_code = 127;
+                    if arguments["arg"][1].as_str().unwrap().contains("date -u -s") {
+                        let time_ms = arguments["arg"][3].as_str().unwrap().parse::<i64>().unwrap() * 1_000;
+                        set_to_ms.push(time_ms);
+                        lag_ms = host_ms() - time_ms;
+                        exit_code = 0;
+                    }
+                    json!({ "return": { "pid": 1 } })
+                }
+                "guest-exec-status" => json!({ "return": { "exited": true, "exitcode": exit_code } }),
+                _ => json!({ "error": { "class": "GenericError", "desc": "no hwclock" } }),
+            };
+            writeln!(stream, "{response}").unwrap();
+        }
+        set_to_ms
+    }
+
+    /// Regression: a guest with frequent pauses gets one step for each correction, and that step went to the beginning
+    /// of the current second. The clock stayed up to a second behind.
+    #[test]
+    fn one_correction_with_whole_seconds_leaves_no_fraction_of_a_second() {
+        let (host, guest) = UnixStream::pair().unwrap();
+        let guest = std::thread::spawn(move || serve_as_busybox(&guest, 600_000));
+        let agent = Agent::new(host);
+        let clock = Clock::default();
+        let lag = clock.measure(&mut agent.lock()).unwrap();
+        let until_mid_second_ms = (1_500 - host_ms() % 1_000) % 1_000;
+        std::thread::sleep(Duration::from_millis(until_mid_second_ms.unsigned_abs()));
+
+        let began_ms = host_ms();
+        clock.correct(&mut agent.lock(), lag, 1).unwrap();
+        let ended_ms = host_ms();
+        drop(agent);
+        let set_to_ms = guest.join().unwrap();
+        let allowed_ms = began_ms - CLOCK_LAG_MS..=ended_ms + CLOCK_LEAD_MS;
+        assert!(allowed_ms.contains(set_to_ms.last().unwrap()), "{set_to_ms:?} in {allowed_ms:?}");
+    }
 }

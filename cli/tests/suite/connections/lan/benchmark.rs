@@ -12,8 +12,8 @@ use sustain_testkit::report::percentile;
 use super::{GUEST, LAN, sh, start};
 use crate::connections::echo::Echo;
 use crate::connections::service::{ECHO, NAME, NODES, TIMEOUT, echo_options};
+use crate::layouts::in_namespaces;
 use crate::support::{guest, noise};
-use crate::synchronous::availability::in_namespaces;
 
 const ROUNDS: u64 = 5;
 const REQUESTS: usize = 100;

@@ -10,7 +10,7 @@ use super::{
     Echo, GUEST, NAME, NODES, PROGRAM, ROUTER, Service, TIMEOUT, echo_options, in_namespaces, on_the_lan,
     start,
 };
-use crate::synchronous::post;
+use crate::counter::post;
 
 fn expect_verdict(service: &Service, node: usize, safety: &str, words: &str) {
     service.until(words, || {
@@ -41,7 +41,7 @@ fn update_with_download(service: &Service) {
 }
 
 #[test]
-#[ignore = "needs dnsmasq and root; make test-connections runs it"]
+#[ignore = "needs dnsmasq and root; make test-lan runs it"]
 fn guest_on_the_lan_is_probed_and_updated_and_not_idle_with_clients() {
     in_namespaces(|| {
         let (service, _dhcp) = start(PROGRAM, [Some("eth0"); NODES]);

@@ -189,3 +189,32 @@ fn a_covered_branch_that_grows_again_reaches_the_peers() {
     peer.offer_catalog(1, &last, |_| {});
     assert_eq!(peer.replicator.catalog_of_line(&branch(1, 1)).map(|it| it.version), Some(last.version));
 }
+
+fn announcement(catalog: &Catalog) -> Message {
+    Message::Digest { catalogs: vec![(service(), catalog.version)], buckets: None }
+}
+
+/// Regression: on a slow link every answer came after the timeout, so a branch that only one node had never spread.
+#[test]
+fn late_catalog_from_the_only_source_is_accepted() {
+    let mut primary = Node::new(9, ReplicatorConfig::default());
+    let mut node = Node::new(1, ReplicatorConfig::default());
+    let catalog = primary.retain(term(1, 9), 1, vec![entry(term(1, 9), 1, 100, vec![pack(1)])]);
+    node.receive(9, announcement(&catalog));
+    node.wait(3_000);
+    node.receive(9, Message::Catalog(Box::new(pages::page_of(&catalog, &[]))));
+    assert_eq!(node.replicator.catalog(&service()), Some(&catalog));
+}
+
+#[test]
+fn silent_source_does_not_delay_an_older_catalog_from_another() {
+    let mut primary = Node::new(9, ReplicatorConfig::default());
+    let mut node = Node::new(1, ReplicatorConfig::default());
+    let entries: Vec<Entry> = (1..=2).map(|seq| entry(term(1, 9), seq, 100, vec![pack(seq)])).collect();
+    let older = primary.retain(term(1, 9), 1, entries[..1].to_vec());
+    let newer = primary.retain(term(1, 9), 1, entries);
+    node.receive(9, announcement(&newer));
+    node.wait(3_000);
+    node.offer_catalog(2, &older, |_| {});
+    assert_eq!(node.replicator.catalog(&service()), Some(&older));
+}

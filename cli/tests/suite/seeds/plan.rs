@@ -1,0 +1,246 @@
+//! What a seed decides: the cluster, the service's settings, and the rounds of faults and commands.
+
+use rand::Rng;
+use rand::rngs::StdRng;
+use rand::seq::{IndexedRandom, SliceRandom};
+
+const THIRDS: [Third; 3] = [Third::Pc, Third::Witness, Third::StorageOnly];
+const MODES: [Mode; 3] = [Mode::Sync, Mode::Disk, Mode::Async];
+
+/// An interval at which only commands cause snapshots.
+pub(super) const HOUR_MS: u64 = 3_600_000;
+
+/// The role of the third node. The other two are PCs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Third {
+    Pc,
+    Witness,
+    StorageOnly,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Mode {
+    Sync,
+    Disk,
+    Async,
+}
+
+/// A node, by its role at the beginning of a round.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Role {
+    Primary,
+    /// A PC that is not the primary.
+    Standby,
+    Other,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fault {
+    Kill,
+    Freeze,
+    /// The node shuts down cleanly.
+    Stop,
+    /// The node is killed, and loses what it has not synced.
+    PowerCut,
+    Isolate,
+    Deaf,
+    Mute,
+    FullDisk,
+    FailedDisk,
+    HungDisk,
+}
+
+const FAULTS: [Fault; 10] = {
+    use Fault::*;
+    [Kill, Freeze, Stop, PowerCut, Isolate, Deaf, Mute, FullDisk, FailedDisk, HungDisk]
+};
+
+/// An operator's command. None of them accepts a loss.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Order {
+    /// Moves the service to a PC that is not its primary.
+    Move,
+    /// Like `Move`, but the operator interrupts the command as soon as that PC runs the service.
+    BeginMove,
+    Set(Mode),
+    /// Like `Set`, with a new interval of snapshots.
+    Pace {
+        mode: Mode,
+        interval_ms: u64,
+    },
+    Restart,
+    /// Updates the application. An odd revision fails, and the number is also the time that it takes.
+    Update {
+        revision: u64,
+    },
+    ChangeKey,
+    Archive,
+    DrillArchive,
+    TakeOver,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Step {
+    Inject(Fault, Role),
+    Repair(Role),
+    CrashVm,
+    /// The guest answers nobody on its present host, which only the probe can notice.
+    HangVm,
+    Command(Order, Role),
+    Wait {
+        ms: u64,
+    },
+    /// If a node calls the service safe, kills this node. The others must then serve.
+    TestVerdict(Role),
+    /// Pins the present state. No fault may precede this step in its round.
+    Pin(Role),
+    /// Returns the service to the last pin. This must succeed, with `--force` if a node is down.
+    Rollback(Role),
+}
+
+#[derive(Debug)]
+pub(super) struct Plan {
+    pub(super) third: Third,
+    pub(super) mode: Mode,
+    pub(super) interval_ms: u64,
+    pub(super) rebase_after: u32,
+    /// The longest delay of a change to a disk.
+    pub(super) disk_delay_ms: u64,
+    /// After each round, all faults are repaired and the clients' history is judged.
+    pub(super) rounds: Vec<Vec<Step>>,
+}
+
+impl Plan {
+    /// Any nine successive seeds have every combination of a mode and a third node. `random` decides the rest.
+    pub(super) fn draw(seed: u64, random: &mut StdRng) -> Self {
+        let mut rounds = vec![round(random), round(random), rollback_round(random)];
+        rounds.shuffle(random);
+        Self {
+            third: THIRDS[(seed % 3) as usize],
+            mode: MODES[(seed / 3 % 3) as usize],
+            interval_ms: pick(random, &[250, 500, 2_000, 2_000, HOUR_MS]),
+            rebase_after: pick(random, &[1, 1, 2, 4]),
+            disk_delay_ms: pick(random, &[0, 30, 150, 300]),
+            rounds,
+        }
+    }
+}
+
+fn pick<T: Copy>(random: &mut StdRng, choices: &[T]) -> T {
+    *choices.choose(random).unwrap()
+}
+
+fn role(random: &mut StdRng) -> Role {
+    pick(random, &[Role::Primary, Role::Primary, Role::Standby, Role::Other])
+}
+
+fn fault(random: &mut StdRng, role: Role) -> Step {
+    Step::Inject(pick(random, &FAULTS), role)
+}
+
+fn wait(random: &mut StdRng) -> Step {
+    let most_ms = pick(random, &[100, 1_000, 4_000]);
+    Step::Wait { ms: random.random_range(0..most_ms) }
+}
+
+fn pause(random: &mut StdRng) -> Step {
+    Step::Wait { ms: random.random_range(0..300) }
+}
+
+fn command(random: &mut StdRng) -> Step {
+    use Order::*;
+    let update = Update { revision: random.random_range(0..600) };
+    let orders = [
+        Move,
+        Move,
+        Move,
+        Set(Mode::Sync),
+        Set(Mode::Disk),
+        Set(Mode::Async),
+        Restart,
+        update,
+        ChangeKey,
+        Archive,
+        DrillArchive,
+        TakeOver,
+    ];
+    Step::Command(pick(random, &orders), pick(random, &[Role::Primary, Role::Standby]))
+}
+
+/// A rollback to a new pin, or to the one from before the first round, and then a fault that must not undo it.
+fn rollback_round(random: &mut StdRng) -> Vec<Step> {
+    let pc = pick(random, &[Role::Primary, Role::Standby]);
+    let mut steps = Vec::new();
+    if random.random() {
+        steps.push(Step::Pin(pc));
+    }
+    // The clients write meanwhile, so that the rollback has something to undo.
+    steps.push(Step::Wait { ms: 1_000 });
+    if random.random_ratio(1, 3) {
+        // The node that misses the rollback returns with the state from before it.
+        steps.extend([Step::Inject(Fault::Kill, Role::Standby), Step::Rollback(Role::Primary)]);
+    } else {
+        steps.extend([Step::Rollback(pc), pause(random), fault(random, Role::Primary)]);
+    }
+    steps.push(wait(random));
+    steps
+}
+
+fn round(random: &mut StdRng) -> Vec<Step> {
+    let mut steps = Vec::new();
+    match random.random_range(0..13) {
+        // Commands without any fault must succeed, also when one follows another at once.
+        0..2 => {
+            let order = pick(random, &[Order::Move, Order::BeginMove]);
+            for _ in 0..8 {
+                steps.extend([Step::Command(order, Role::Standby), pause(random)]);
+            }
+        }
+        2 => {
+            for mode in [Mode::Sync, Mode::Async, Mode::Disk, Mode::Sync, Mode::Disk, Mode::Async, Mode::Sync]
+            {
+                let interval_ms = pick(random, &[250, HOUR_MS]);
+                steps.extend([Step::Command(Order::Pace { mode, interval_ms }, Role::Primary), wait(random)]);
+            }
+        }
+        3 => steps.extend([pick(random, &[Step::CrashVm, Step::HangVm]), wait(random)]),
+        4..6 => {
+            for _ in 0..5 {
+                steps.extend([command(random), wait(random)]);
+            }
+        }
+        // The only PC that runs has missed writes, and its operator tries to get the service back.
+        6 => {
+            steps.extend([Step::Inject(Fault::Kill, Role::Standby), Step::Wait { ms: 2_000 }]);
+            if random.random() {
+                steps.push(Step::Inject(Fault::Kill, Role::Other));
+            }
+            steps.extend([Step::Inject(Fault::Kill, Role::Primary), Step::Repair(Role::Standby)]);
+            for order in [Order::Set(Mode::Async), Order::TakeOver] {
+                let ms = random.random_range(500..2_000);
+                steps.extend([Step::Wait { ms }, Step::Command(order, Role::Standby)]);
+            }
+            steps.push(wait(random));
+        }
+        7 => {
+            let sick = role(random);
+            if random.random() {
+                steps.push(fault(random, sick));
+            }
+            steps.push(Step::TestVerdict(role(random)));
+        }
+        _ => {
+            for _ in 0..random.random_range(2..5) {
+                let role = role(random);
+                let step = match random.random_range(0..10) {
+                    0..4 => fault(random, role),
+                    4 => Step::CrashVm,
+                    5 => Step::Repair(role),
+                    _ => command(random),
+                };
+                steps.extend([step, wait(random)]);
+            }
+        }
+    }
+    steps
+}

@@ -1,0 +1,386 @@
+//! Carries out the plan of one seed, and judges each round by the clients' history.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+
+use super::bed::{Bed, NODES, PATIENCE};
+use super::clients::{Clients, HOST_PORT, History, Pin, ask};
+use super::plan::{Fault, HOUR_MS, Mode, Order, Plan, Role, Step};
+use crate::fake_vm::{self, GUEST_PORT};
+use crate::faults::testbed::{SERVICE, ensure, name, retry};
+
+/// The time for which an operator lets a command run during a fault.
+const SHORT_PATIENCE: Duration = Duration::from_secs(10);
+
+/// How soon after a fault the verdict must be true.
+const NOTICE: Duration = Duration::from_secs(10);
+
+/// How often an operator repeats a pin that warns, as it does when a busy host delays its snapshot.
+const PIN_ATTEMPTS: usize = 5;
+
+/// What has happened in the current round.
+#[derive(Default)]
+struct Round {
+    has_had_fault: bool,
+    /// Whether a node has had a fault, and not only the VM.
+    has_had_node_fault: bool,
+    has_been_async: bool,
+    /// The primary, a standby and the third node, as of the round's beginning.
+    nodes: [u8; 3],
+}
+
+impl Round {
+    fn node(&self, role: Role) -> u8 {
+        self.nodes[role as usize]
+    }
+}
+
+pub(super) struct Trial<'a> {
+    bed: &'a mut Bed,
+    history: Arc<Mutex<History>>,
+    round: Round,
+    has_periodic_snapshots: bool,
+    /// The mode that was last ordered, unless a fault may have defeated that order.
+    mode: Option<Mode>,
+    /// The names of the pins that every PC must have.
+    pins: Vec<String>,
+    last_pin: Pin,
+}
+
+/// Returns the number of acknowledged writes, or the first violation.
+pub(super) fn run(bed: &mut Bed, plan: &Plan) -> Result<usize, String> {
+    create_service(bed, plan)?;
+    let history = Arc::default();
+    let _clients = Clients::start(bed, &history);
+    let has_periodic_snapshots = plan.interval_ms < HOUR_MS;
+    let mut trial = Trial {
+        bed,
+        history,
+        round: Round::default(),
+        has_periodic_snapshots,
+        mode: Some(plan.mode),
+        pins: Vec::new(),
+        last_pin: Pin::default(),
+    };
+    trial.settle()?;
+    trial.take(Step::Pin(Role::Primary))?;
+    for steps in &plan.rounds {
+        for step in steps {
+            trial.take(*step)?;
+        }
+        trial.settle()?;
+    }
+    trial.bed.check_logs()?;
+    Ok(trial.history.lock().acknowledged.len())
+}
+
+fn create_service(bed: &Bed, plan: &Plan) -> Result<(), String> {
+    let directory = bed.cluster.directory().display();
+    let kernel = fake_vm::kernel(bed.cluster.directory());
+    NODES.into_iter().for_each(|node| bed.cluster.wait_for_peers(node.into()));
+    let Plan { mode, interval_ms, rebase_after, .. } = plan;
+    let line = format!(
+        "service create {SERVICE} --kernel {} --forward {HOST_PORT}:{GUEST_PORT} --durability {} \
+         --interval {interval_ms}ms --rebase-after {rebase_after} --keep-last 1 --keep-hourly 0 --keep-daily 0 \
+         --probe http:/ --disk-size 1M",
+        kernel.display(),
+        mode_name(*mode)
+    );
+    bed.snapctl(0, &line, PATIENCE)?;
+    for node in bed.pcs() {
+        bed.snapctl(node, &format!("archive set {directory}/archive --every 10s"), PATIENCE)?;
+    }
+    Ok(())
+}
+
+fn mode_name(mode: Mode) -> &'static str {
+    match mode {
+        Mode::Sync => "sync",
+        Mode::Disk => "disk",
+        Mode::Async => "async",
+    }
+}
+
+impl Trial<'_> {
+    fn take(&mut self, step: Step) -> Result<(), String> {
+        self.bed.note(&format!("{step:?}"));
+        match step {
+            Step::Inject(fault, role) => {
+                self.inject(fault, self.round.node(role));
+            }
+            Step::Repair(role) => self.bed.repair(self.round.node(role)),
+            Step::CrashVm => self.break_vm("crash"),
+            Step::HangVm => self.break_vm("hang"),
+            // The fault may well refuse the command, which must then do no harm.
+            Step::Command(order, role) if self.round.has_had_fault => {
+                let _ = self.command(order, self.round.node(role), SHORT_PATIENCE);
+            }
+            Step::Command(order, role) => self.command(order, self.round.node(role), PATIENCE)?,
+            Step::Wait { ms } => std::thread::sleep(Duration::from_millis(ms)),
+            Step::TestVerdict(role) => self.test_verdict(self.round.node(role))?,
+            Step::Pin(role) => self.pin(self.round.node(role))?,
+            Step::Rollback(role) => self.roll_back(self.round.node(role))?,
+        }
+        self.history.lock().violation.take().map_or(Ok(()), Err)
+    }
+
+    fn inject(&mut self, fault: Fault, node: u8) {
+        self.round.has_had_fault = true;
+        self.round.has_had_node_fault = true;
+        self.bed.inject(fault, node);
+    }
+
+    fn break_vm(&mut self, request: &str) {
+        self.round.has_had_fault = true;
+        // The reply of a synchronous service may never leave.
+        let _ = self.ask(self.round.node(Role::Primary), request);
+    }
+
+    fn ask(&self, node: u8, request: &str) -> Result<String, String> {
+        let address = self.bed.cluster.address(node);
+        self.bed.cluster.network().at(node, || ask(address, request)).map_err(|error| error.to_string())
+    }
+
+    fn command(&mut self, order: Order, node: u8, patience: Duration) -> Result<(), String> {
+        let line = match order {
+            Order::Move => format!("move {SERVICE} {}", name(self.target()?)),
+            Order::BeginMove => return self.bed.begin_move(node, self.target()?),
+            Order::Set(mode) => self.set_line(mode),
+            Order::Pace { mode, interval_ms } => {
+                self.has_periodic_snapshots = interval_ms < HOUR_MS;
+                format!("{} --interval {interval_ms}ms", self.set_line(mode))
+            }
+            Order::Restart => format!("service restart {SERVICE} --yes"),
+            Order::Update { revision } => {
+                let is_undone = self.bed.update(node, revision, patience)?;
+                return ensure(is_undone == (revision % 2 == 1), || {
+                    format!("the update was undone: {is_undone}")
+                });
+            }
+            Order::ChangeKey => format!("key change {SERVICE}"),
+            Order::Archive => "archive run".to_owned(),
+            Order::DrillArchive => {
+                self.bed.snapctl(node, "archive run", patience)?;
+                format!("drill {SERVICE} --archive")
+            }
+            Order::TakeOver => {
+                // This is refused while there is a primary.
+                let _ = self.bed.snapctl(node, &format!("service take-over {SERVICE} --yes"), patience);
+                return Ok(());
+            }
+        };
+        self.bed.snapctl(node, &line, patience)?;
+        if let Some(mode) = self.mode {
+            self.history.lock().enter(mode);
+        }
+        Ok(())
+    }
+
+    fn pin(&mut self, node: u8) -> Result<(), String> {
+        let contained = self.history.lock().acknowledged.clone();
+        for attempt in 0..PIN_ATTEMPTS {
+            let name = format!("pin-{}-{attempt}", self.pins.len());
+            let pinned = self.bed.snapctl(node, &format!("pin {SERVICE}@latest --name {name}"), PATIENCE)?;
+            // A pin that warns may lack recent writes, so the operator makes another.
+            if pinned["warnings"][0].is_null() {
+                let history = self.history.lock();
+                let may_have_cached = self.mode != Some(Mode::Disk);
+                self.last_pin = Pin { name: name.clone(), contained, sent: history.sent, may_have_cached };
+                self.pins.push(name);
+                return Ok(());
+            }
+        }
+        Err("every pin has had a warning".to_owned())
+    }
+
+    fn roll_back(&mut self, node: u8) -> Result<(), String> {
+        if self.last_pin.may_have_cached && self.mode == Some(Mode::Disk) {
+            // An odd number may be only in the pin's memory, which disk mode does not protect.
+            self.last_pin.contained.retain(|number| number % 2 == 0);
+        }
+        self.history.lock().begin_rollback(&self.last_pin);
+        let line = format!("rollback {SERVICE} --to {} --yes", self.last_pin.name);
+        if !self.round.has_had_fault {
+            // The command's own pin has the only copy of the writes that it undoes.
+            let result = self.bed.snapctl(node, &line, PATIENCE)?;
+            self.pins
+                .push(result["pinned"].as_str().ok_or_else(|| format!("no pin in {result}"))?.to_owned());
+        } else if let Err(error) = self.bed.snapctl(node, &format!("{line} --force"), PATIENCE) {
+            // Without its standby, the primary may be the only node that stores the result.
+            ensure(error.contains("exit status: 3: warning: this is not durable"), || error.clone())?;
+        }
+        self.history.lock().end_rollback();
+        Ok(())
+    }
+
+    /// Waits until every PC has each pin and its snapshot.
+    fn await_pins(&self) -> Result<(), String> {
+        retry(PATIENCE, "all pins on every PC", || {
+            for pc in self.bed.pcs() {
+                let held = self.bed.get(pc, "/v1/pins")?;
+                for wanted in &self.pins {
+                    let is_wanted = |pin: &Value| pin["name"] == *wanted && pin["snapshot"].is_string();
+                    let is_held = held.as_array().into_iter().flatten().any(is_wanted);
+                    ensure(is_held, || format!("{} lacks {wanted}: {held}", name(pc)))?;
+                }
+            }
+            Ok(())
+        })
+    }
+
+    /// Chooses the target of a move.
+    fn target(&self) -> Result<u8, String> {
+        let primary =
+            if self.round.has_had_fault { self.round.node(Role::Primary) } else { self.bed.primary()? };
+        let pcs = self.bed.pcs();
+        Ok(pcs[(usize::from(primary) + 1) % pcs.len()])
+    }
+
+    /// Returns the command that sets a mode, and stops expecting what that mode does not promise.
+    fn set_line(&mut self, mode: Mode) -> String {
+        if mode != Mode::Sync {
+            self.history.lock().is_memory_safe = false;
+        }
+        if mode == Mode::Async {
+            self.round.has_been_async = true;
+            self.history.lock().sync_since = None;
+        }
+        self.mode = if self.round.has_had_fault { None } else { Some(mode) };
+        let force = if self.round.has_had_fault { " --force" } else { "" };
+        format!("service set {SERVICE} --durability {}{force}", mode_name(mode))
+    }
+
+    fn test_verdict(&mut self, victim: u8) -> Result<(), String> {
+        if self.round.has_had_fault {
+            std::thread::sleep(NOTICE);
+        }
+        let says_safe = |node: &u8| {
+            self.bed.get(*node, "/v1/status").is_ok_and(|status| status["verdicts"][0]["safety"] == "safe")
+        };
+        let Some(witness) = self.bed.pcs().into_iter().find(says_safe) else { return Ok(()) };
+        // Killing a node that has a fault already would show nothing.
+        let is_healthy = |node: &u8| self.bed.faults[usize::from(*node)].is_none();
+        let Some(victim) = [victim].into_iter().chain(NODES).find(is_healthy) else { return Ok(()) };
+        self.bed.note(&format!("{} says safe, so {} is killed", name(witness), name(victim)));
+        self.inject(Fault::Kill, victim);
+        let since = Instant::now();
+        retry(PATIENCE, "service after a verdict of safe", || {
+            ensure(self.history.lock().served.iter().any(|sent| *sent > Some(since)), || {
+                "no reply".to_owned()
+            })
+        })
+    }
+
+    /// Repairs all faults, judges the round, and begins the next.
+    fn settle(&mut self) -> Result<(), String> {
+        self.bed.note("settling");
+        NODES.into_iter().for_each(|node| self.bed.repair(node));
+        self.await_service()?;
+        let acknowledged = self.history.lock().acknowledged.clone();
+        let promised = self.history.lock().promised.clone();
+        let primary = self.bed.primary()?;
+        let present = retry(PATIENCE, "a read", || self.list(primary))?;
+        let may_lose = self.round.has_had_fault && self.round.has_been_async;
+        let lost: Vec<_> = if may_lose { &promised } else { &acknowledged }.difference(&present).collect();
+        ensure(lost.is_empty(), || format!("acknowledged writes are lost: {lost:?}"))?;
+        let returned: Vec<usize> = self.history.lock().undone.intersection(&present).copied().collect();
+        ensure(returned.is_empty(), || format!("writes that were rolled back have returned: {returned:?}"))?;
+        self.history
+            .lock()
+            .acknowledged
+            .retain(|number| present.contains(number) || !acknowledged.contains(number));
+        // A node that only loses its VM still has all snapshots, so the successor continues from the last.
+        let mode = self.await_protection(may_lose && self.round.has_had_node_fault)?;
+        ensure(*self.mode.get_or_insert(mode) == mode, || {
+            format!("the mode is {mode:?}, against the order")
+        })?;
+        self.await_pins()?;
+        let mut history = self.history.lock();
+        let kept: Vec<usize> = history.acknowledged.intersection(&present).copied().collect();
+        history.promised.extend(kept);
+        history.enter(mode);
+        history.violation.take().map_or(Ok(()), Err)?;
+        drop(history);
+        let primary = self.bed.primary()?;
+        let standby = self.bed.pcs().into_iter().find(|pc| *pc != primary).unwrap();
+        let nodes = [primary, standby, 3 - primary - standby];
+        self.round = Round { has_been_async: mode == Mode::Async, nodes, ..Round::default() };
+        self.bed.note(&format!("{} is the primary, in mode {mode:?}", name(primary)));
+        Ok(())
+    }
+
+    /// Waits until every PC answers its client.
+    fn await_service(&self) -> Result<(), String> {
+        let since = Instant::now();
+        retry(PATIENCE, "service on every PC", || {
+            let primary = self.bed.primary()?;
+            // A restart that a fault has interrupted may leave the service stopped.
+            if self.round.has_had_fault && self.health(primary)?["power"] == "stopped" {
+                self.bed.snapctl(primary, &format!("service start {SERVICE}"), SHORT_PATIENCE)?;
+            }
+            let served = self.history.lock().served;
+            let silent = self.bed.pcs().into_iter().find(|pc| served[usize::from(*pc)] < Some(since));
+            silent.map_or(Ok(()), |pc| Err(format!("no reply through {}", name(pc))))
+        })
+    }
+
+    /// Waits until the PCs agree on the mode and can take over, and the present state is durable.
+    fn await_protection(&self, may_conflict: bool) -> Result<Mode, String> {
+        let mut awaited = None;
+        retry(PATIENCE, "a protected service", || {
+            let primary = self.bed.primary()?;
+            let health = self.health(primary)?;
+            if health["conflicts"] != Value::Array(Vec::new()) {
+                ensure(may_conflict, || {
+                    format!("a conflict although nothing was lost: {}", health["conflicts"])
+                })?;
+                let keep = health["running_snapshot"].as_str().unwrap_or_default();
+                self.bed.snapctl(primary, &format!("resolve {SERVICE} --keep {keep}"), PATIENCE)?;
+                return Err("a conflict has just been resolved".to_owned());
+            }
+            let seq = match awaited {
+                Some(seq) => seq,
+                None => *awaited.insert(self.present_snapshot(primary, &health)?),
+            };
+            ensure(health["durable_seq"].as_u64() >= Some(seq), || format!("snapshot {seq} is not durable"))?;
+            let mut standbys = health["standbys"].as_array().into_iter().flatten();
+            ensure(standbys.all(|it| it["obstacle"].is_null()), || health["standbys"].to_string())?;
+            for pc in self.bed.pcs() {
+                let other = self.health(pc)?;
+                let agrees = other["durability"] == health["durability"] && other["leaving_sync"] != true;
+                let agrees = agrees && other["disk_only"] == (health["durability"] == "disk");
+                ensure(agrees, || format!("{} is changing its mode: {other}", name(pc)))?;
+            }
+            let mut modes = [Mode::Sync, Mode::Disk, Mode::Async].into_iter();
+            Ok(modes.find(|mode| health["durability"] == mode_name(*mode)).unwrap())
+        })
+    }
+
+    /// The number of a snapshot that has the present state, if necessary with its log.
+    fn present_snapshot(&self, primary: u8, health: &Value) -> Result<u64, String> {
+        let running = health["running_seq"].as_u64().ok_or("no snapshot")?;
+        if self.has_periodic_snapshots {
+            // The snapshot after the running one may have begun already.
+            return Ok(running + 2);
+        }
+        if health["durability"] != "async" {
+            return Ok(running);
+        }
+        let next = self.bed.post(primary, "/v1/save", &json!({ "service": SERVICE }), SHORT_PATIENCE)?;
+        next["seq"].as_u64().ok_or_else(|| "the primary takes no snapshot".to_owned())
+    }
+
+    fn health(&self, node: u8) -> Result<Value, String> {
+        Ok(self.bed.get(node, "/v1/status")?["services"][0].clone())
+    }
+
+    fn list(&self, node: u8) -> Result<BTreeSet<usize>, String> {
+        let reply = self.ask(node, "list")?;
+        let numbers = reply.strip_suffix("ok").ok_or(reply.as_str())?;
+        Ok(numbers.split_whitespace().map(|number| number.parse().unwrap()).collect())
+    }
+}
