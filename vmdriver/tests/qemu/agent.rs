@@ -18,6 +18,7 @@ const TIMEOUT: Duration = Duration::from_secs(180);
 /// in the original VM and in the restored one, where it must repeat the request. The agent that started the program
 /// keeps working in both.
 #[test]
+#[ignore = "make test-vm runs it"]
 fn a_pending_channel_request_is_answered_before_and_after_a_restore() {
     let dir = tempfile::tempdir().unwrap();
     let driver = QemuDriver::new();

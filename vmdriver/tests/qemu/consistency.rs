@@ -201,6 +201,7 @@ fn with_kernel_tracking() {
 }
 
 #[test]
+#[ignore = "make test-vm runs it"]
 fn with_compare_tracking() {
     let driver = QemuDriver::new().comparing().with_witness();
     check_snapshots("compared", &driver, false);
@@ -232,6 +233,7 @@ fn check_boot_snapshots(driver: &QemuDriver, spec: &VmSpec, dir: &Path) {
 
 /// Debian's `kvm` is such a script.
 #[test]
+#[ignore = "make test-vm runs it"]
 fn kernel_tracking_works_through_a_wrapper_script() {
     if lacks(Need::WriteTracking) {
         return;
@@ -245,6 +247,7 @@ fn kernel_tracking_works_through_a_wrapper_script() {
 
 /// A script that unsets `LD_PRELOAD` stands in for any reason why QEMU does not load the library.
 #[test]
+#[ignore = "make test-vm runs it"]
 fn an_untrackable_qemu_falls_back_to_comparison_and_reports_why() {
     let dir = tempfile::tempdir().unwrap();
     let spec = with_wrapper("unloaded", dir.path(), "unset LD_PRELOAD\nexec QEMU \"$@\"");
@@ -279,6 +282,7 @@ fn as_ordinary_user() {
 }
 
 #[test]
+#[ignore = "make test-vm runs it"]
 fn kernel_tracking_needs_no_privileges() {
     if env::var_os(ORDINARY).is_some() {
         return as_ordinary_user();
@@ -290,7 +294,12 @@ fn kernel_tracking_needs_no_privileges() {
     let copies = copy_for_nobody(&[&this, &initramfs, &initramfs.with_file_name("vmlinuz")]);
     let mut command = as_nobody(&copies.path().join(this.file_name().unwrap()));
     command
-        .args(["--exact", "consistency::kernel_tracking_needs_no_privileges", "--nocapture"])
+        .args([
+            "--exact",
+            "consistency::kernel_tracking_needs_no_privileges",
+            "--include-ignored",
+            "--nocapture",
+        ])
         .current_dir(&copies)
         .env("SUSTAIN_GUEST_DIR", copies.path())
         .env(ORDINARY, "1")
@@ -322,6 +331,7 @@ impl Write for SlowOutput {
 /// Regression: a read from a full port during the pause made QEMU complete the guest's queued output, so that memory
 /// and the device state disagreed about the queue.
 #[test]
+#[ignore = "make test-vm runs it"]
 fn reading_a_programs_output_does_not_change_memory_during_a_pause() {
     let dir = tempfile::tempdir().unwrap();
     let mut spec = MachineSpec::from(emulated_spec("output"));

@@ -192,6 +192,7 @@ fn a_snapshot_captures_memory_and_disk_at_one_instant() {
 }
 
 #[test]
+#[ignore = "make test-vm runs it"]
 fn killing_the_disk_server_is_invisible_to_the_guest() {
     let dir = tempfile::tempdir().unwrap();
     let spec = spec_with_disk("killed", dir.path());
@@ -444,6 +445,7 @@ fn a_full_file_system_pauses_the_guest_until_there_is_space() {
 }
 
 #[test]
+#[ignore = "make test-vm runs it"]
 fn a_vm_with_a_disk_cannot_be_restored_without_it() {
     let dir = tempfile::tempdir().unwrap();
     let spec = VmSpec { accel: Accel::Tcg, ..spec_with_disk("missing", dir.path()) };

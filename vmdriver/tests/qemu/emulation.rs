@@ -14,6 +14,7 @@ const PATCHING: &str = "while :; do cat /proc/uptime; done >/dev/null & \
     kill $!; nproc";
 
 #[test]
+#[ignore = "make test-vm runs it"]
 fn a_guest_with_two_emulated_cpus_keeps_answering_while_it_patches_its_kernel() {
     let dir = tempfile::tempdir().unwrap();
     let mut spec = emulated_spec("patching");

@@ -94,6 +94,7 @@ impl SnapshotSink for Killing {
 }
 
 #[test]
+#[ignore = "make test-vm runs it"]
 fn an_exit_during_a_snapshot_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let mut vm = start("dies", dir.path());
@@ -156,6 +157,7 @@ fn a_broken_qemu_fails_the_start_and_leaves_only_its_log() {
 }
 
 #[test]
+#[ignore = "make test-vm runs it"]
 fn an_exit_during_a_restore_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let mut vm = start("saved", dir.path());

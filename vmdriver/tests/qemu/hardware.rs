@@ -54,6 +54,7 @@ fn edited(regions: &Regions, edit: impl FnOnce(&mut serde_json::Value, &mut Vec<
 }
 
 #[test]
+#[ignore = "make test-vm runs it"]
 fn hardware_comes_from_the_snapshot_and_a_cold_boot_works_where_it_cannot() {
     let dir = tempfile::tempdir().unwrap();
     let old = VmSpec { memory_bytes: 64 << 20, cpus: 2, ..emulated_spec("changed") };
@@ -92,6 +93,7 @@ fn hardware_comes_from_the_snapshot_and_a_cold_boot_works_where_it_cannot() {
 
 /// Under KVM, QEMU gives `qemu64` the host's vendor. Regression: a VM saved on AMD was refused on Intel.
 #[test]
+#[ignore = "make test-vm runs it"]
 fn amds_alias_bits_do_not_tie_a_vm_to_amd() {
     let dir = tempfile::tempdir().unwrap();
     let on = |cpu: &str| VmSpec { cpu: cpu.into(), memory_bytes: 64 << 20, ..emulated_spec("vendor") };
@@ -127,6 +129,7 @@ fn installer(dir: &Path) -> MachineSpec {
 }
 
 #[test]
+#[ignore = "make test-vm runs it"]
 fn a_check_finds_what_would_not_start() {
     let dir = tempfile::tempdir().unwrap();
     let good = installer(dir.path());
@@ -150,11 +153,13 @@ fn a_check_finds_what_would_not_start() {
 }
 
 #[test]
+#[ignore = "make test-vm runs it"]
 fn uefi_variables_and_an_ejection_survive_restores() {
     restore_and_eject(false);
 }
 
 #[test]
+#[ignore = "make test-vm runs it"]
 fn an_optical_drive_on_scsi_survives_restores_and_an_ejection() {
     restore_and_eject(true);
 }
@@ -232,6 +237,7 @@ fn bootable_iso(text: &str) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "make test-vm runs it"]
 fn a_restored_vm_boots_from_an_iso_that_was_not_copied() {
     let dir = tempfile::tempdir().unwrap();
     let mut spec = installer(dir.path());
@@ -251,6 +257,7 @@ fn a_restored_vm_boots_from_an_iso_that_was_not_copied() {
 }
 
 #[test]
+#[ignore = "make test-vm runs it"]
 fn a_disk_grows_with_its_content_and_a_failure_leaves_it_intact() {
     let dir = tempfile::tempdir().unwrap();
     // Neither a whole block nor a whole chunk, and not bootable.

@@ -29,6 +29,7 @@ fn an_image_that_refers_to_a_host_file_is_not_booted() {
 }
 
 #[test]
+#[ignore = "make test-vm runs it"]
 fn a_modified_base_image_fails_the_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let spec = VmSpec { accel: Accel::Tcg, ..spec_with_disk("changed", dir.path()) };

@@ -47,6 +47,7 @@ fn edited(regions: &Regions, from: &str, to: &str) -> Regions {
 }
 
 #[test]
+#[ignore = "make test-vm runs it"]
 fn the_machine_must_match_but_the_qemu_version_may_differ() {
     let dir = tempfile::tempdir().unwrap();
     let regions = saved(dir.path());

@@ -75,6 +75,7 @@ fn is_running(pid: u32, word: &str) -> bool {
 }
 
 #[test]
+#[ignore = "make test-vm runs it"]
 fn dropping_the_handle_kills_the_vm() {
     let dir = tempfile::tempdir().unwrap();
     let vm = QemuDriver::new().start(&emulated_spec("dropped"), dir.path()).unwrap();
@@ -85,6 +86,7 @@ fn dropping_the_handle_kills_the_vm() {
 }
 
 #[test]
+#[ignore = "make test-vm runs it"]
 fn a_killed_vm_is_reported_as_exited() {
     let dir = tempfile::tempdir().unwrap();
     let mut vm = QemuDriver::new().start(&emulated_spec("gone"), dir.path()).unwrap();
@@ -100,6 +102,7 @@ fn a_killed_vm_is_reported_as_exited() {
 
 /// QEMU starts while its memory is filled, and must not survive an abandoned restore.
 #[test]
+#[ignore = "make test-vm runs it"]
 fn an_abandoned_restore_leaves_only_its_log() {
     let dir = tempfile::tempdir().unwrap();
     let prepared = QemuDriver::new().prepare(&emulated_spec("given-up"), dir.path()).unwrap();
@@ -121,6 +124,7 @@ fn an_abandoned_restore_leaves_only_its_log() {
 }
 
 #[test]
+#[ignore = "make test-vm runs it"]
 fn regions_of_the_wrong_size_are_rejected_before_writing() {
     let dir = tempfile::tempdir().unwrap();
     let prepared = QemuDriver::new().prepare(&emulated_spec("sizes"), dir.path()).unwrap();
@@ -138,6 +142,7 @@ fn regions_of_the_wrong_size_are_rejected_before_writing() {
 }
 
 #[test]
+#[ignore = "make test-vm runs it"]
 fn an_incomplete_restore_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let driver = QemuDriver::new();
@@ -166,6 +171,7 @@ fn an_incomplete_restore_is_rejected() {
 }
 
 #[test]
+#[ignore = "make test-vm runs it"]
 fn corrupt_device_state_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let driver = QemuDriver::new();

@@ -50,6 +50,7 @@ fn console_end(vm: &dyn Vm) -> u64 {
 }
 
 #[test]
+#[ignore = "make test-vm runs it"]
 fn a_vm_is_shut_down_moved_resized_and_resumed_without_its_files() {
     let dir = tempfile::tempdir().unwrap();
     let (first, mut standby) = specs(&dir.path().join("files"));
@@ -110,6 +111,7 @@ fn a_vm_is_shut_down_moved_resized_and_resumed_without_its_files() {
 }
 
 #[test]
+#[ignore = "make test-vm runs it"]
 fn a_guest_without_d_bus_is_shut_down_by_its_agent() {
     let dir = tempfile::tempdir().unwrap();
     let mut vm = driver().start_machine(&specs(dir.path()).0, &dir.path().join("a")).unwrap();
@@ -125,6 +127,7 @@ fn a_guest_without_d_bus_is_shut_down_by_its_agent() {
 
 /// Regression: a request to shut down failed if it met a QEMU that took longer than 5 s to exit, as on a busy host.
 #[test]
+#[ignore = "make test-vm runs it"]
 fn a_guest_is_off_even_if_its_qemu_does_not_exit() {
     let dir = tempfile::tempdir().unwrap();
     let mut spec = specs(dir.path()).0;

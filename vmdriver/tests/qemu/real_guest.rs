@@ -15,6 +15,7 @@ use sustain_vmdriver::{
 /// The main use case: count to 5, take snapshots under load with failures in between, then restore in another QEMU
 /// and continue with 6, without a reboot.
 #[test]
+#[ignore = "make test-vm runs it"]
 fn a_service_resumes_from_its_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let driver = QemuDriver::new();

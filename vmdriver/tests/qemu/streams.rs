@@ -48,6 +48,7 @@ impl Read for Stall {
 
 /// Every step needs a booted guest, so they share one.
 #[test]
+#[ignore = "make test-vm runs it"]
 fn data_is_streamed_once_a_vm_has_the_port_and_is_never_cut_short() {
     let dir = tempfile::tempdir().unwrap();
     let mut history = History::new(dir.path());
