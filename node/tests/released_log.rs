@@ -20,10 +20,11 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use sustain_log::limits::PAGE_BYTES;
 use sustain_log::{Base, CheckpointKey, Entry, LogFile, Overlay, ReplayError, Reply, Request};
+use sustain_node::definitions::RecoveryFile;
 use sustain_proto::limits::CHUNK_BYTES;
 use sustain_proto::{Held, KeyId, Region, RegionName, Term, chunk_bytes_at};
 use sustain_store::disk::RealDisk;
-use sustain_store::{SnapshotReader, Store, StoreOptions};
+use sustain_store::{KeySource, SnapshotReader, Store, StoreOptions};
 use sustain_testkit::releases::{Release, unpack};
 use sustain_vmdriver::REGION_DISK;
 
@@ -92,7 +93,11 @@ struct Snapshot {
 
 impl Snapshot {
     fn open(directory: &Path) -> Self {
-        let store = Store::open(directory, StoreOptions::default()).unwrap();
+        Self::open_with(directory, KeySource::Own)
+    }
+
+    fn open_with(directory: &Path, key: KeySource) -> Self {
+        let store = Store::open(directory, StoreOptions { key, ..StoreOptions::default() }).unwrap();
         let reader = store.open_snapshot(store.resolve("counter@latest").unwrap()).unwrap();
         Self { store, reader, key: None }
     }
@@ -170,7 +175,9 @@ fn the_tails_of_released_logs_of_disk_mode_yield_the_flushed_disk() {
         let directory = directory.path();
         unpack(&release.record("disk-mode.tar.gz"), directory);
         let facts = Facts::read(directory);
-        let mut snapshot = Snapshot::open(&directory.join("store"));
+        let recovery = RecoveryFile::parse(&fs::read_to_string(directory.join("recovery")).unwrap()).unwrap();
+        let key = KeySource::Cluster(recovery.keys().clone());
+        let mut snapshot = Snapshot::open_with(&directory.join("store"), key);
         let (_, tail) = facts.tail_of(directory, &mut snapshot);
         assert!(
             tail.last().unwrap().position().index >= facts.committed_index,

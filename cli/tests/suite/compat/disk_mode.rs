@@ -111,7 +111,7 @@ fn observe(program: &Path) -> Surface {
         "pin counter@latest --name p",
         "export counter@p --to exported.raw",
         "gc counter",
-        "archive set ./archive --drill-every 30d",
+        "archive set ./archive",
     ] {
         service.run(line);
     }
@@ -148,7 +148,13 @@ fn observe(program: &Path) -> Surface {
     }
     // A node may be drained only while the service can do without it.
     service.cluster.wait("a healthy service", || service.cluster.at(0, &["status", "--check"]));
-    for line in ["drain node-3", "undrain node-3", "allow --remove outbound", "invite --public-entry 8080"] {
+    for line in [
+        "drain node-3",
+        "undrain node-3",
+        "allow --remove outbound",
+        "invite --public-entry 8080",
+        "archive set --drill-every 30d",
+    ] {
         service.run(line);
     }
     service.surface
@@ -161,27 +167,33 @@ fn guest_in_disk_mode_keeps_its_json_routes_metrics_and_exit_codes() {
     }
 }
 
-#[test]
-fn guest_that_a_release_archived_in_disk_mode_boots_with_its_exact_disk() {
+/// Recovers each release's service from one directory of its record, and requires that it boots with its exact disk.
+fn assert_recovers_from(source: &str) {
     for release in Release::matching(|it| it.cuts >= 1) {
         let bench = Bench::new();
         unpack(&release.record(FILES), &bench.path(""));
-        let expected = fs::read(bench.path("snapshot.raw")).unwrap();
-        let stored = bench.gather("counter@latest", "stored").join(sustain_vmdriver::REGION_DISK);
-        assert!(fs::read(stored).unwrap() == expected, "the store of {release:?}");
-
         let mut cluster = Cluster::planned(1, &[]);
         burn_down(&mut cluster);
-        let (code, printed) = recover_with(&cluster, 0, &bench.path("recovery"), &bench.path("archive"), &[]);
+        let (code, printed) = recover_with(&cluster, 0, &bench.path("recovery"), &bench.path(source), &[]);
         assert_eq!(code, Some(0), "{printed}");
         cluster.spawn(0);
         wait_for_boot(&cluster);
         let image = bench.path("exported.raw");
         cluster.wait("an export", || cluster.at(0, &["export", SERVICE, "--to", image.to_str().unwrap()]));
-        assert!(fs::read(image).unwrap() == expected, "the archive of {release:?}");
+        assert!(fs::read(image).unwrap() == fs::read(bench.path("snapshot.raw")).unwrap(), "{release:?}");
         assert_eq!(cluster.status(0).unwrap()["services"][0]["durability"], "disk");
         assert_eq!(cluster.try_at(0, &["pins"]).unwrap()[0]["name"], "kept");
     }
+}
+
+#[test]
+fn guest_boots_from_a_released_store_of_disk_mode() {
+    assert_recovers_from("store");
+}
+
+#[test]
+fn guest_boots_from_a_released_archive_of_disk_mode() {
+    assert_recovers_from("archive");
 }
 
 #[test]
