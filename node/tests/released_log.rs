@@ -4,8 +4,8 @@
 //! service's key and those pages of the last snapshot that the tail changes, because the whole snapshot is too large.
 //! Each checkpoint has the release's digest of its pages, so a replay that yields other bytes fails.
 //!
-//! A witness has no snapshot, so its record has only its log and the facts. The record of disk mode has a whole snapshot,
-//! and the disk's contents at the end of the log.
+//! A witness has no snapshot, so its record has only its log and the facts. The record of disk mode has a whole
+//! snapshot, and the disk's contents at the end of the log.
 
 #![expect(clippy::unwrap_used, reason = "test helpers fail by panicking")]
 
@@ -24,7 +24,7 @@ use sustain_node::definitions::RecoveryFile;
 use sustain_proto::limits::CHUNK_BYTES;
 use sustain_proto::{Held, KeyId, Region, RegionName, Term, chunk_bytes_at};
 use sustain_store::disk::RealDisk;
-use sustain_store::{KeySource, SnapshotReader, Store, StoreOptions};
+use sustain_store::{KeySource, Secrets, SnapshotReader, Store, StoreOptions};
 use sustain_testkit::releases::{Release, unpack};
 use sustain_vmdriver::REGION_DISK;
 
@@ -168,6 +168,15 @@ fn the_tails_of_released_logs_replay() {
     }
 }
 
+/// Returns the cluster's keys from the recovery file, together with the service's exported key.
+fn keys_of_a_voter(directory: &Path) -> KeySource {
+    let read = |name: &str| fs::read_to_string(directory.join(name)).unwrap();
+    let mut keys = RecoveryFile::parse(&read("recovery")).unwrap().keys().clone();
+    let secrets = Secrets::parse(&read("store/keys/counter")).unwrap();
+    keys.services.insert("counter".parse().unwrap(), Some(secrets));
+    KeySource::Cluster(keys)
+}
+
 #[test]
 fn the_tails_of_released_logs_of_disk_mode_yield_the_flushed_disk() {
     for release in Release::matching(|it| it.cuts >= 1) {
@@ -175,9 +184,7 @@ fn the_tails_of_released_logs_of_disk_mode_yield_the_flushed_disk() {
         let directory = directory.path();
         unpack(&release.record("disk-mode.tar.gz"), directory);
         let facts = Facts::read(directory);
-        let recovery = RecoveryFile::parse(&fs::read_to_string(directory.join("recovery")).unwrap()).unwrap();
-        let key = KeySource::Cluster(recovery.keys().clone());
-        let mut snapshot = Snapshot::open_with(&directory.join("store"), key);
+        let mut snapshot = Snapshot::open_with(&directory.join("store"), keys_of_a_voter(directory));
         let (_, tail) = facts.tail_of(directory, &mut snapshot);
         assert!(
             tail.last().unwrap().position().index >= facts.committed_index,

@@ -589,7 +589,17 @@ fn run(seed: u64) -> BTreeMap<&'static str, u32> {
 
 #[test]
 fn no_history_of_faults_costs_a_kept_snapshot_or_hides_the_age() {
-    let seeds = std::env::var("SUSTAIN_ARCHIVE_SEEDS").unwrap_or_else(|_| "0..16".to_owned());
+    check("0..3");
+}
+
+#[test]
+#[ignore = "long; make test-long runs it"]
+fn long_no_history_of_faults_costs_a_kept_snapshot_or_hides_the_age() {
+    check("0..16");
+}
+
+fn check(default_seeds: &str) {
+    let seeds = std::env::var("SUSTAIN_ARCHIVE_SEEDS").unwrap_or_else(|_| default_seeds.to_owned());
     let (first, end) = seeds.split_once("..").unwrap();
     let mut seen = BTreeSet::new();
     for seed in first.parse().unwrap()..end.parse().unwrap() {

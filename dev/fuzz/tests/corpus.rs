@@ -10,8 +10,9 @@ use std::time::{Duration, Instant};
 
 use sustain_fuzz::{Mutations, TARGETS, Target};
 
-/// Mutations per target; `SUSTAIN_FUZZ_MUTATIONS` overrides it.
-const MUTATIONS: usize = 10_000;
+/// Mutations per target in the gate and in the slow tier; `SUSTAIN_FUZZ_MUTATIONS` overrides both.
+const MUTATIONS: usize = 1_000;
+const MUTATIONS_LONG: usize = 10_000;
 
 /// Maximum peak allocation of a target: enough for a decoded index and the directory of a full pack.
 const MEMORY_BYTES_MAX: usize = 512 << 20;
@@ -81,15 +82,23 @@ fn run(target: &Target, bytes: &[u8], what: &str) {
     }
 }
 
-fn run_corpus(target: &Target) {
+fn run_corpus(target: &Target, mutations: usize) {
     let seeds = corpus(target);
     for (number, seed) in seeds.iter().enumerate() {
         run(target, seed, &format!("seed {number}"));
     }
     let count = std::env::var("SUSTAIN_FUZZ_MUTATIONS").ok().and_then(|count| count.parse().ok());
     let longest = seeds.iter().map(Vec::len).max().unwrap_or(0) + 1_024;
-    for (number, bytes) in Mutations::new(&seeds, 1, longest).take(count.unwrap_or(MUTATIONS)).enumerate() {
+    for (number, bytes) in Mutations::new(&seeds, 1, longest).take(count.unwrap_or(mutations)).enumerate() {
         run(target, &bytes, &format!("mutation {number}"));
+    }
+}
+
+#[test]
+#[ignore = "long; make test-long runs it"]
+fn long_every_target_survives_its_mutations() {
+    for target in &TARGETS {
+        run_corpus(target, MUTATIONS_LONG);
     }
 }
 
@@ -97,7 +106,7 @@ macro_rules! targets {
     ($($test:ident $name:literal)*) => {
         $(#[test]
         fn $test() {
-            run_corpus(TARGETS.iter().find(|target| target.name == $name).unwrap());
+            run_corpus(TARGETS.iter().find(|target| target.name == $name).unwrap(), MUTATIONS);
         })*
 
         #[test]

@@ -19,7 +19,13 @@ fn assert_no_violations(seeds: impl Iterator<Item = u64>, size: Size) {
 
 #[test]
 fn tiny_clusters_keep_all_invariants() {
-    assert_no_violations(0..40, Size::Tiny);
+    assert_no_violations(0..12, Size::Tiny);
+}
+
+#[test]
+#[ignore = "long; make test-long runs it"]
+fn long_tiny_clusters_keep_all_invariants() {
+    assert_no_violations(12..40, Size::Tiny);
 }
 
 #[test]
@@ -159,7 +165,8 @@ fn detects_missing_repair() {
 
 /// Restarts and short partitions must not be treated as losses.
 #[test]
-fn hold_off_avoids_most_moves() {
+#[ignore = "long; make test-long runs it"]
+fn long_hold_off_avoids_most_moves() {
     let moved = |mutant| -> u64 {
         // A run moves a fragment once or not at all, and one new encoder may fetch as much, so few runs prove nothing.
         let runs = (0..9).map(|seed| {

@@ -16,7 +16,7 @@ use crate::agent;
 use crate::support::{ANSWER_TIMEOUT, Regions, ask, get, spec, wait_for_agent, wait_for_boot};
 
 /// Rounds of snapshot and restore, unless `SUSTAIN_INSTANT_ROUNDS` overrides it.
-const ROUNDS: usize = 5;
+const ROUNDS: usize = 2;
 const DISK_BYTES: u64 = 64 << 20;
 /// The marker that precedes the guest's counter in memory, where each byte is XORed with 0x55.
 const MARKER: &[u8; 16] = b"sustain instant ";

@@ -55,17 +55,26 @@ impl Sample {
 
 #[test]
 fn the_archives_layout_is_frozen() {
-    assert_is_readable(Sample::unpack());
+    let mut sample = Sample::unpack();
+    assert_is_readable(&mut sample);
+    assert_is_never_pruned(&sample);
 }
 
 #[test]
 fn released_archives_recover_their_exact_bytes() {
     for release in Release::matching(|it| it.archive >= 1) {
-        assert_is_readable(Sample::of(&release.record("archive.tar.gz")));
+        let mut sample = Sample::of(&release.record("archive.tar.gz"));
+        assert_is_readable(&mut sample);
+        // An archive has recorded its retention since the release that added histories.
+        if release.histories >= 1 {
+            assert_inherits_its_retention(&sample);
+        } else {
+            assert_is_never_pruned(&sample);
+        }
     }
 }
 
-fn assert_is_readable(mut sample: Sample) {
+fn assert_is_readable(sample: &mut Sample) {
     archive(&sample.cluster, 0, &["verify", &sample.path("archive")]);
     sample.assert_recovers("files@latest", "third");
     assert_eq!(sample.cluster.try_at(0, &["pins"]).unwrap()[0]["name"], "kept");
@@ -74,19 +83,25 @@ fn assert_is_readable(mut sample: Sample) {
     let (_, listing) = attempt(&sample.cluster, 0, &["archive", "ls", &sample.path("archive")]);
     assert!(listing.contains("counter (deleted)"), "the summary was not read: {listing}");
     assert!(!listing.contains("warning"), "{listing}");
-
-    let list = |sample: &Sample| {
-        archive(&sample.cluster, 0, &["ls", &sample.path("archive")]).as_array().unwrap().len()
-    };
-    let count = list(&sample);
     sample.assert_recovers("files@-1", "second");
+}
+
+fn assert_inherits_its_retention(sample: &Sample) {
+    let settings = archive(&sample.cluster, 0, &["set", &sample.path("archive")]);
+    assert_eq!(settings["prunes"], true, "{settings}");
+    assert_eq!(settings["keep_last"], 3, "{settings}");
+}
+
+fn assert_is_never_pruned(sample: &Sample) {
+    let list = || archive(&sample.cluster, 0, &["ls", &sample.path("archive")]).as_array().unwrap().len();
+    let count = list();
     assert_eq!(archive(&sample.cluster, 0, &["set", &sample.path("archive")])["prunes"], false);
     for round in 0..5 {
         let region = format!("state={}", sample.bench.write("state", &[round]).display());
         sample.cluster.try_at(0, &["push", "files", "--region", &region]).unwrap();
         assert_eq!(archive(&sample.cluster, 0, &["run"])["uploaded"][0]["unpruned"], "unknown-retention");
     }
-    assert_eq!(list(&sample), count + 5);
+    assert_eq!(list(), count + 5);
 }
 
 #[test]

@@ -19,8 +19,9 @@ const SHORT_PATIENCE: Duration = Duration::from_secs(10);
 /// How soon after a fault the verdict must be true.
 const NOTICE: Duration = Duration::from_secs(10);
 
-/// How often an operator repeats a pin that warns, as it does when a busy host delays its snapshot.
-const PIN_ATTEMPTS: usize = 5;
+/// How often an operator repeats a pin that warns, as it does while a node is still recovering from a fault.
+const PIN_ATTEMPTS: usize = 20;
+const PIN_PAUSE: Duration = Duration::from_secs(2);
 
 /// What has happened in the current round.
 #[derive(Default)]
@@ -193,6 +194,8 @@ impl Trial<'_> {
                 self.pins.push(name);
                 return Ok(());
             }
+            self.bed.note(&format!("{name} has warned: {}", pinned["warnings"]));
+            std::thread::sleep(PIN_PAUSE);
         }
         Err("every pin has had a warning".to_owned())
     }

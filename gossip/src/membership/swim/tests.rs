@@ -158,7 +158,17 @@ fn a_quick_restart_goes_unnoticed() {
 
 #[test]
 fn a_healed_partition_converges_within_ten_seconds() {
-    for seed in 0..3 {
+    assert_partitions_heal(0..1);
+}
+
+#[test]
+#[ignore = "long; make test-long runs it"]
+fn long_a_healed_partition_converges_within_ten_seconds() {
+    assert_partitions_heal(1..3);
+}
+
+fn assert_partitions_heal(seeds: std::ops::Range<u64>) {
+    for seed in seeds {
         let mut world = World::new(50, seed);
         world.until_all_alive(6_000);
         world.island = (0..25).map(node).collect();
@@ -183,19 +193,26 @@ fn a_healed_partition_converges_within_ten_seconds() {
     }
 }
 
-/// Regression, with the first seed: a node fell silent permanently. It was told that it was down (as was every
-/// suspect, even after a timely refutation), took a new incarnation, and told three others, but all three packets
-/// were lost.
+fn assert_survives_loss(seed: u64, loss_percent: u32, minutes: u64) {
+    let mut world = World::new(50, seed);
+    world.loss_percent = loss_percent;
+    world.until_all_alive(10_000);
+    let settled_ms = world.now_ms;
+    world.run(minutes * 60_000);
+    assert_eq!(world.deaths_since(settled_ms), 0);
+}
+
 #[test]
 fn packet_loss_declares_no_node_down() {
-    for (seed, loss_percent, minutes) in [(103, 10, 10), (7, 20, 2)] {
-        let mut world = World::new(50, seed);
-        world.loss_percent = loss_percent;
-        world.until_all_alive(10_000);
-        let settled_ms = world.now_ms;
-        world.run(minutes * 60_000);
-        assert_eq!(world.deaths_since(settled_ms), 0, "{loss_percent} % lost, {minutes} min");
-    }
+    assert_survives_loss(7, 20, 2);
+}
+
+/// Regression: a node fell silent permanently. It was told that it was down (as was every suspect, even after a timely
+/// refutation), took a new incarnation, and told three others, but all three packets were lost.
+#[test]
+#[ignore = "long; make test-long runs it"]
+fn long_packet_loss_declares_no_node_down() {
+    assert_survives_loss(103, 10, 10);
 }
 
 #[test]
