@@ -103,7 +103,7 @@ pub(super) enum PageOutcome {
     Whole(Box<Catalog>, bool),
     /// More pages are needed.
     More,
-    /// The page was received before.
+    /// The page was received before, or it is ahead of the requested one.
     Old,
     /// The page does not apply to the known catalogs.
     Inapplicable,
@@ -148,6 +148,10 @@ impl Drafts {
             let base = Branch { service: branch.service.clone(), term: since.term };
             let known = branches.get(&base).filter(|known| known.version.number >= since.number);
             if let Some(draft) = draft {
+                // The primary pushes its newest entries unasked. They would leave a gap after the draft.
+                if since.number > before {
+                    return PageOutcome::Old;
+                }
                 (entries, bytes, is_delta) = (draft.entries, draft.bytes, draft.is_delta);
             } else if let Some(known) = known {
                 entries = known.entries.iter().map(|entry| (entry.added, entry.clone())).collect();

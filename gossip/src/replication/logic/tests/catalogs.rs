@@ -218,3 +218,21 @@ fn silent_source_does_not_delay_an_older_catalog_from_another() {
     node.offer_catalog(2, &older, |_| {});
     assert_eq!(node.replicator.catalog(&service()), Some(&older));
 }
+
+/// Regression: the pushed entry became the end of the draft, so the pages before it were never requested, and the
+/// primary was reported.
+#[test]
+fn push_between_late_pages_leaves_no_gap() {
+    let mut primary = Node::new(9, ReplicatorConfig::default());
+    let mut node = Node::new(1, ReplicatorConfig::default());
+    let entries: Vec<Entry> = (1..=41).map(|seq| entry(term(1, 9), seq, 60_000, vec![pack(seq)])).collect();
+    let first = primary.retain(term(1, 9), 1, entries[..40].to_vec());
+    let second = primary.retain(term(1, 9), 1, entries);
+    node.receive(9, announcement(&first));
+    node.receive(9, Message::Catalog(Box::new(pages::page_of(&first, &[]))));
+    node.wait(3_000);
+    node.receive(9, Message::Catalog(Box::new(pages::page_of(&second, &[first.version]))));
+    node.offer_catalog(9, &second, |_| {});
+    assert_eq!(node.misbehaviour_count(), 0);
+    assert!(node.replicator.catalog(&service()) == Some(&second));
+}
