@@ -140,6 +140,16 @@ fn a_cluster_is_upgraded_node_by_node_and_one_node_is_downgraded() {
     upgrade.check(3, "all are new");
 }
 
+/// Changes the interval of the service's snapshots in each node's file.
+fn change_interval(cluster: &Cluster, from: &str, to: &str) {
+    let line = |interval: &str| format!("interval = \"{interval}\"");
+    for node in 0..cluster.nodes.len() {
+        let text = fs::read_to_string(cluster.config(node)).unwrap();
+        assert!(text.contains(&line(from)), "{text}");
+        fs::write(cluster.config(node), text.replace(&line(from), &line(to))).unwrap();
+    }
+}
+
 /// No old process is left when the new build starts, so the VM comes from the stores alone.
 #[test]
 #[ignore = "needs the released snapctl; make test-upgrade runs it"]
@@ -148,17 +158,22 @@ fn guest_saved_by_the_release_resumes_with_its_memory_and_disk() {
     let image = image(&bench);
     let mut cluster = Cluster::planned_with(&old, &std::env::temp_dir(), 3, &[]);
     add_service(&cluster, 3, &image);
+    // Release cffee6f does not pace its snapshots. On a busy host it takes two a second faster than it replicates them,
+    // and each makes the next slower, until none becomes durable.
+    change_interval(&cluster, "500ms", "5s");
     (0..3).for_each(|node| cluster.spawn(node));
     let primary = cluster.server(None);
     let (_, boot) = cluster.wait("the guest's first response", || cluster.ask(2, "/peek"));
     cluster.wait("writing to start", || instants(&cluster, 2, "?run=1"));
     cluster.wait("writes to the disk", || instants(&cluster, 2, "").filter(|(memory, _)| *memory >= 50));
     let saved = cluster.wait("writing to stop", || instants(&cluster, 2, "?run=0").filter(|(a, b)| a == b));
+    cluster.wait("a rebase", || cluster.log(primary).contains("is the base now").then_some(()));
     cluster.wait_for_durability(primary);
     (0..3).filter(|node| *node != primary).for_each(|node| cluster.kill(node));
     cluster.kill_with_vm(primary);
     fs::remove_file(&image).unwrap();
 
+    change_interval(&cluster, "5s", "500ms");
     cluster.programs.fill(PROGRAM.into());
     (0..3).for_each(|node| cluster.spawn(node));
     // The second round restores a snapshot that the new build took on top of the release's base.
