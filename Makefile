@@ -77,11 +77,17 @@ SLICES.test-images := cloud_image iso
 SLICES.test-long := 1 2 3 4
 SLICES.soak-crash := 1 2 3 4
 SLICES.soak-tracking := kernel compare
-SLICES.sim := elections small middle large-2000 large-2002 large-2004 large-2006 large-2008
+SLICES.sim := $(if $(SEED),replay,elections small middle large-2000 large-2002 large-2004 large-2006 large-2008)
 SLICES.soak-alarms := 1 2
-SLICES.fuzz := 1 2
+SLICES.fuzz := $(if $(NAMES),,1 2)
 # The slices that the current target runs.
-SLICES = $(if $(filter-out $(SLICES.$@),$(SLICE)),$(error SLICE must be one of $(SLICES.$@)),$(or $(SLICE),$(SLICES.$@)))
+SLICES = $(or $(SLICE),$(SLICES.$@))
+ifneq ($(filter-out $(SLICES.$(lastword $(MAKECMDGOALS))),$(SLICE)),)
+$(error SLICE must be a slice of $(lastword $(MAKECMDGOALS)); `make help-all` lists the slices)
+endif
+ifneq ($(filter-out sync disk async,$(DURABILITY)),)
+$(error DURABILITY must be sync or disk or async)
+endif
 # The option with which nextest runs one of the current target's numbered slices.
 PARTITION = $(if $(SLICE),--partition count:$(SLICES)/$(words $(SLICES.$@)))
 
@@ -94,6 +100,8 @@ help: ## List the main targets
 .PHONY: help-all
 help-all: ## List all targets, with every suite, soak test, benchmark and guest
 	@$(call LIST_TARGETS)
+	@printf '\nSlices (make PART SLICE=NAME, or make test-slow PARTS=PART.NAME)\n'
+	@printf '  %-20s %s\n' $(foreach part,$(PARTS_OF_SLOW_TIER),$(if $(SLICES.$(part)),$(part) '$(SLICES.$(part))'))
 
 .PHONY: setup
 setup: ## Install missing packages on Debian 12 or 13, and build the test guest
@@ -162,11 +170,13 @@ check: ## Lint and run the fast tests (needs cargo-nextest)
 	@echo "On two cores, this takes about 3 minutes after a small change."
 	@dev/scripts/require-cargo-tools fmt clippy nextest
 	$(MAKE) --no-print-directory lint
-	cargo nextest run --profile check --workspace --lib --bins --tests --test-threads $$((2 * $$(nproc))) $(CARGO_FLAGS)
+	cargo nextest run --profile check --workspace --lib --bins --tests --test-threads $$((4 * $$(nproc))) $(CARGO_FLAGS)
 
 .PHONY: only
 only: setup ## Run the gate's tests whose names contain NAME=TEXT
-	$(TEST) --lib --bins --tests -- $(or $(NAME),$(error NAME is missing))
+	$(TEST) --lib --bins --tests -- --list $(or $(NAME),$(error NAME is missing)) | grep -c ': test$$' \
+		> /dev/null || { echo "no test's name contains $(NAME)" >&2; exit 1; }
+	$(TEST) --lib --bins --tests -- $(NAME)
 
 .PHONY: test
 test: ## Set up, lint and run the gate's tests
@@ -177,11 +187,15 @@ test: ## Set up, lint and run the gate's tests
 ##@ The slow tier (most parts need root and cargo-nextest)
 
 .PHONY: test-slow
-test-slow: ## Run the parts below and print a table (resumes, unless ANEW=1; PARTS="test-vm sim" selects some)
+test-slow: ## Run the slow tier and print a table (resumes, unless ANEW=1; PARTS="test-vm sim" selects parts)
+	$(if $(UNKNOWN_PARTS),$(error there is no part $(UNKNOWN_PARTS); `make help-all` lists the parts))
+	$(if $(DURABILITY),$(error name the slices of a mode in PARTS, such as test-faults.disk-lan))
 	@echo "make test-slow runs parts of up to 45 minutes each, and skips those that have passed with these sources."
 	@echo "On two cores, all parts together take most of a day."
 	@dev/scripts/slow-tier $(TARGET_DIR)/slow-tier \
 		$(foreach part,$(or $(PARTS),$(PARTS_OF_SLOW_TIER)),$(or $(addprefix $(part).,$(SLICES.$(part))),$(part)))
+
+UNKNOWN_PARTS = $(filter-out $(PARTS_OF_SLOW_TIER),$(basename $(PARTS)))
 
 .PHONY: test-api
 test-api: ## Lint the API documentation and snapctl without test features, and compare the API with each release
@@ -220,9 +234,8 @@ test-sync: setup-disks ## Test synchronous mode with bulk data, sick disks, sick
 
 .PHONY: test-disk
 test-disk: setup-disks ## Test disk mode, and the guest's disk with 200 kills under load and with fio
-	SUSTAIN_DISK_KILLS=200 $(TEST) --test disk -- --include-ignored --nocapture --test-threads 1
-	$(TEST) --test qemu -- disk:: --include-ignored --nocapture --test-threads 1
-	$(SLOW) --test suite -E 'test(/^disk_mode::/)'
+	SUSTAIN_DISK_KILLS=200 $(NEXTEST) --run-ignored all --test disk --test qemu --test suite \
+		-E 'binary(disk) + (binary(qemu) & test(/^disk::/)) + (binary(suite) & test(/^disk_mode::/))'
 
 .PHONY: setup-connections
 setup-connections: guest-db
@@ -318,7 +331,6 @@ FAULTS_MODE = $(firstword $(FAULTS_SLICE))
 
 .PHONY: test-faults
 test-faults: guest-db ## Inject faults under PostgreSQL and check what its clients wrote (DURABILITY=async, sync or disk)
-	$(if $(filter-out sync disk async,$(DURABILITY)),$(error DURABILITY must be sync or disk or async))
 	dev/scripts/setup-packages postgresql-client:psql strace:strace dnsmasq-base:/usr/sbin/dnsmasq
 	$(addprefix SUSTAIN_FAULTS_SCENARIOS=,$(word 2,$(FAULTS_SLICE))) \
 		$(call CHECK_FAULTS,guest_db$(if $(filter sync disk,$(FAULTS_MODE)),_in_$(FAULTS_MODE)_mode))
@@ -339,7 +351,7 @@ test-timed: setup-disks ## Enforce the tight bounds on clients' waits and on rat
 		keeps_answering_while_its_primary_is_removed guest_on_the_lan_sends_only a_healed_partition_has \
 		a_relayed_node_is_served synchronous::native_speed:: guest_answers_during_a_large_trim synchronous::volumes::
 	SUSTAIN_TIMED=1 $(TEST) --lib --test command -- --test-threads 1 removing_a_node_closes_its_connections \
-		a_service_is_restored_to_the_state
+		a_service_is_restored_to_the_state a_service_resumes_after_a_snapshot_fails
 
 .PHONY: test-long
 test-long: setup ## Run the full-size variants of the gate's tests, whose names begin with long_

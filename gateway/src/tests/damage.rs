@@ -37,7 +37,7 @@ fn damaged_input_breaks_nothing() {
 }
 
 #[test]
-#[ignore = "takes a minute"]
+#[ignore = "long; make test-long runs it"]
 fn long_damaged_input_breaks_nothing() {
     damage_all(150_000);
 }

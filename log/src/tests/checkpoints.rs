@@ -209,7 +209,7 @@ fn snapshots_and_replays_equal_the_guests_regions() {
 }
 
 #[test]
-#[ignore = "takes a minute"]
+#[ignore = "long; make test-long runs it"]
 fn long_snapshots_and_replays_equal_the_guests_regions() {
     follow_the_model(20..1_500);
 }

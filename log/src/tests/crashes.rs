@@ -130,7 +130,7 @@ fn acknowledged_requests_survive_a_fault_at_every_call() {
 }
 
 #[test]
-#[ignore = "takes half a minute"]
+#[ignore = "long; make test-long runs it"]
 fn long_acknowledged_requests_survive_a_fault_at_every_call() {
     fail_every_call(500);
 }

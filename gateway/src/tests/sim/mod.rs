@@ -39,7 +39,7 @@ fn connections_are_exact_and_end() {
 }
 
 #[test]
-#[ignore = "takes minutes"]
+#[ignore = "long; make test-long runs it"]
 fn long_connections_are_exact_and_end() {
     run(100..std::env::var("SUSTAIN_SEEDS").map_or(10_000, |seeds| seeds.parse().unwrap()));
 }

@@ -26,7 +26,7 @@ fn committed_states_survive_and_commits_resume() {
 }
 
 #[test]
-#[ignore = "takes minutes"]
+#[ignore = "long; make test-long runs it"]
 fn long_committed_states_survive_and_commits_resume() {
     run(100..std::env::var("SUSTAIN_SEEDS").map_or(10_000, |seeds| seeds.parse().unwrap()));
 }

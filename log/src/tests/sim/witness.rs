@@ -109,7 +109,7 @@ fn committed_states_survive_and_commits_resume() {
 }
 
 #[test]
-#[ignore = "takes minutes"]
+#[ignore = "long; make test-long runs it"]
 fn long_committed_states_survive_and_commits_resume() {
     run(200..std::env::var("SUSTAIN_SEEDS").map_or(10_000, |seeds| seeds.parse().unwrap()));
 }
