@@ -227,7 +227,13 @@ fn counts_lost_with(ignore_flushes: &str) -> u64 {
 }
 
 #[test]
-fn guest_loses_synced_writes_only_if_flushes_are_ignored() {
+fn guest_loses_no_synced_write() {
     assert_eq!(counts_lost_with("0"), 0);
+}
+
+/// Shows that the scenario of `guest_loses_no_synced_write` detects a loss.
+#[test]
+#[ignore = "make test-disk runs it"]
+fn guest_loses_synced_writes_if_flushes_are_ignored() {
     assert_ne!(counts_lost_with("1"), 0);
 }

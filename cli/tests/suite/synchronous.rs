@@ -1,5 +1,6 @@
 //! Synchronous mode as the clients of the counter guest see it.
 
+mod accepted_loss;
 mod archive;
 mod availability;
 mod hot;

@@ -290,7 +290,7 @@ impl Cluster {
 
 /// Waiting.
 impl Cluster {
-    /// Polls until `get` returns a value, for up to five minutes.
+    /// Polls until `get` returns a value, for up to nine minutes.
     pub fn wait<T>(&self, what: &str, get: impl FnMut() -> Option<T>) -> T {
         self.wait_up_to(WAIT_TIMEOUT, what, get)
     }

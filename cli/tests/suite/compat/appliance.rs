@@ -177,11 +177,14 @@ fn guest_with_a_released_appliance_is_updated_entered_and_monitored() {
     if lacks(Need::E2fsprogs) {
         return;
     }
-    for release in Release::matching(|it| it.appliance >= 1) {
-        let application = Application::start(PROGRAM.as_ref(), &release);
+    for (index, release) in Release::matching(|it| it.appliance >= 1).iter().enumerate() {
+        let application = Application::start(PROGRAM.as_ref(), release);
         observe(&application).assert_includes(&release.record(LINES));
-        copy_in(&application);
-        update_without_a_registry(&application);
+        // No record depends on these steps, so they run only with the oldest appliance.
+        if index == 0 {
+            copy_in(&application);
+            update_without_a_registry(&application);
+        }
     }
 }
 

@@ -183,6 +183,17 @@ impl Bed {
         outcome
     }
 
+    /// Runs `snapctl` at a node, and also accepts the exit code of a result that is not durable.
+    pub(super) fn snapctl_with_warnings(&self, node: u8, line: &str) -> Result<Value, String> {
+        let output = self.command(node, line, PATIENCE).output().unwrap();
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let outcome = format!("`{line}` at {}: {}: {}", name(node), output.status, stderr.trim());
+        self.note(&outcome);
+        let is_not_durable = output.status.code() == Some(3) && stderr.contains("this is not durable");
+        ensure(output.status.success() || is_not_durable, || outcome)?;
+        serde_json::from_slice(&output.stdout).map_err(|error| error.to_string())
+    }
+
     /// Applies a revision as `service update` does once it has staged it, and returns whether that was undone.
     pub(super) fn update(&self, node: u8, revision: u64, patience: Duration) -> Result<bool, String> {
         let body = json!({ "service": SERVICE, "revision": revision, "timeout_ms": 10_000 });

@@ -50,6 +50,8 @@ pub(super) struct Trial<'a> {
     /// The names of the pins that every PC must have.
     pins: Vec<String>,
     last_pin: Pin,
+    /// The name of the pin that the rollback has made. Each plan has one rollback.
+    undo_pin: Option<String>,
 }
 
 /// Returns the number of acknowledged writes, or the first violation.
@@ -66,6 +68,7 @@ pub(super) fn run(bed: &mut Bed, plan: &Plan) -> Result<usize, String> {
         mode: Some(plan.mode),
         pins: Vec::new(),
         last_pin: Pin::default(),
+        undo_pin: None,
     };
     trial.settle()?;
     trial.take(Step::Pin(Role::Primary))?;
@@ -75,6 +78,7 @@ pub(super) fn run(bed: &mut Bed, plan: &Plan) -> Result<usize, String> {
         }
         trial.settle()?;
     }
+    trial.check_undo_pin()?;
     trial.bed.check_logs()?;
     Ok(trial.history.lock().acknowledged.len())
 }
@@ -205,18 +209,38 @@ impl Trial<'_> {
             // An odd number may be only in the pin's memory, which disk mode does not protect.
             self.last_pin.contained.retain(|number| number % 2 == 0);
         }
+        retry(PATIENCE, "a write that the rollback can undo", || {
+            let newest = self.history.lock().acknowledged.last().copied();
+            ensure(newest > Some(self.last_pin.sent), || "no write follows the pin".to_owned())
+        })?;
         self.history.lock().begin_rollback(&self.last_pin);
         let line = format!("rollback {SERVICE} --to {} --yes", self.last_pin.name);
-        if !self.round.has_had_fault {
-            // The command's own pin has the only copy of the writes that it undoes.
-            let result = self.bed.snapctl(node, &line, PATIENCE)?;
-            self.pins
-                .push(result["pinned"].as_str().ok_or_else(|| format!("no pin in {result}"))?.to_owned());
-        } else if let Err(error) = self.bed.snapctl(node, &format!("{line} --force"), PATIENCE) {
+        let result = if self.round.has_had_fault {
             // Without its standby, the primary may be the only node that stores the result.
-            ensure(error.contains("exit status: 3: warning: this is not durable"), || error.clone())?;
-        }
+            self.bed.snapctl_with_warnings(node, &format!("{line} --force"))?
+        } else {
+            self.bed.snapctl(node, &line, PATIENCE)?
+        };
         self.history.lock().end_rollback();
+        let pinned = result["pinned"].as_str().ok_or_else(|| format!("no pin in {result}"))?;
+        self.pins.push(pinned.to_owned());
+        self.undo_pin = Some(pinned.to_owned());
+        Ok(())
+    }
+
+    /// Requires that every PC can read the undone writes from the rollback's own pin, which has their only copy.
+    fn check_undo_pin(&self) -> Result<(), String> {
+        let pin = self.undo_pin.as_ref().ok_or("the plan has no rollback")?;
+        let undone = self.history.lock().undone.clone();
+        for pc in self.bed.pcs() {
+            let image = self.bed.cluster.directory().join(format!("undone-{pc}.raw"));
+            self.bed.snapctl(pc, &format!("export {SERVICE}@{pin} --to {}", image.display()), PATIENCE)?;
+            let disk = std::fs::read(image).unwrap();
+            // An odd number may be only in the pin's memory.
+            let is_lost = |number: &&usize| **number % 2 == 0 && disk[fake_vm::offset_of(**number)] == 0;
+            let lost: Vec<_> = undone.iter().filter(is_lost).collect();
+            ensure(lost.is_empty(), || format!("{pin} on {} lacks the undone writes {lost:?}", name(pc)))?;
+        }
         Ok(())
     }
 

@@ -29,7 +29,8 @@ fn the_service_changes_its_durability_under_load() {
 fn the_service_keeps_its_disk_through_a_stop_and_is_protected_after_the_start() {
     let mut counter = on_pcs(3, &SYNC);
     let (_, boot) = counter.read("/count");
-    counter.write_to_disk(7);
+    // An odd number stays in memory until the guest shuts down.
+    assert_eq!(counter.tell("cache 7 0"), "ok");
     counter.run(&["service", "stop", SERVICE, "--yes"]);
     assert_eq!(counter.ask(0, "/peek"), None);
     counter.kill_all(&[0, 1, 2]);
