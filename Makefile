@@ -8,13 +8,15 @@ SHELL := bash
 CARGO_FLAGS ?= --locked
 TARGET_DIR := $(or $(CARGO_TARGET_DIR),target)
 
-# With --workspace and a test, cargo resolves the same features as for `make test`, so all targets share one build.
-BUILD = cargo build --workspace --bin snapctl --test workspace $(CARGO_FLAGS)
-TEST = PATH=$$PATH:/usr/sbin cargo test --workspace $(CARGO_FLAGS)
+# With this selection, all targets share the build of `make test`. The workspace gives each crate the same features.
+# The test of dev/tidy uses a dependency of the procedural macros, and cargo builds those differently without it.
+SHARED := --workspace --test workspace
+BUILD = cargo build $(SHARED) --bin snapctl $(CARGO_FLAGS)
+TEST = PATH=$$PATH:/usr/sbin cargo test $(SHARED) $(CARGO_FLAGS)
 SUITE = $(TEST) --test suite --
 
 # Runs tests side by side, each with a timeout, and prints their durations. It needs cargo-nextest.
-NEXTEST = PATH=$$PATH:/usr/sbin cargo nextest run --workspace $(CARGO_FLAGS) --profile slow \
+NEXTEST = PATH=$$PATH:/usr/sbin cargo nextest run $(SHARED) $(CARGO_FLAGS) --profile slow \
 	--test-threads $(or $(THREADS),$$(nproc))
 SLOW = $(NEXTEST) --run-ignored only
 
