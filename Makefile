@@ -140,7 +140,7 @@ appliance-disk:
 .PHONY: demo
 demo: ## Kill the primary of a five-node cluster and watch its VM fail over
 	@echo "make demo installs missing packages, builds a small guest and snapctl, and then shows a failover."
-	@echo "On two cores, this takes about 10 minutes the first time, and less than a minute afterwards."
+	@echo "On two cores, this takes about 12 minutes the first time, and less than a minute afterwards."
 	dev/scripts/with-setup $(BUILD)
 	$(TARGET_DIR)/debug/snapctl demo
 
@@ -169,7 +169,7 @@ doctests: ## Run the examples in the API documentation
 .PHONY: check
 check: ## Lint and run the fast tests (needs cargo-nextest)
 	@echo "make check runs the lints, and the tests that need neither a VM nor a cluster."
-	@echo "On two cores, this takes about 3 minutes after a small change."
+	@echo "On two cores, this takes about 4 minutes after a small change."
 	@dev/scripts/require-cargo-tools fmt clippy nextest
 	$(MAKE) --no-print-directory lint
 	cargo nextest run --profile check --workspace --lib --bins --tests --test-threads $$((4 * $$(nproc))) $(CARGO_FLAGS)
@@ -183,7 +183,7 @@ only: setup ## Run the gate's tests whose names contain NAME=TEXT
 .PHONY: test
 test: ## Set up, lint and run the gate's tests
 	@echo "make test installs missing packages, builds a small guest and the tests, and runs them and the lints."
-	@echo "On two cores, this takes about 30 minutes the first time, and at most 15 after a change."
+	@echo "On two cores, this takes about 40 minutes the first time, 30 after make demo, and 17 after a change."
 	@dev/scripts/gate $(TARGET_DIR) $(CARGO_FLAGS)
 
 ##@ The slow tier (most parts need root and cargo-nextest)
@@ -192,7 +192,7 @@ test: ## Set up, lint and run the gate's tests
 test-slow: ## Run the slow tier and print a table (resumes, unless ANEW=1; PARTS="test-vm sim" selects parts)
 	$(if $(UNKNOWN_PARTS),$(error there is no part $(UNKNOWN_PARTS); `make help-all` lists the parts))
 	$(if $(DURABILITY),$(error name the slices of a mode in PARTS, such as test-faults.disk-lan))
-	@echo "make test-slow runs parts of up to 45 minutes each, and skips those that have passed with these sources."
+	@echo "make test-slow runs parts of up to 45 minutes each, and skips those that have already passed."
 	@echo "On two cores, all parts together take most of a day."
 	@dev/scripts/slow-tier $(TARGET_DIR)/slow-tier \
 		$(foreach part,$(or $(PARTS),$(PARTS_OF_SLOW_TIER)),$(or $(addprefix $(part).,$(SLICES.$(part))),$(part)))
