@@ -247,6 +247,28 @@ impl<'a> Namesake<'a> {
         )
     }
 
+    /// The histories of earlier clusters that may be the real one, while the owner's is only a rehearsal's. Nothing in
+    /// an archive tells a rehearsal from a recovery until the original writes again or an operator claims the series.
+    #[must_use]
+    pub fn contenders(self, namesakes: &[Self]) -> Vec<&'a History> {
+        let Some(owner) = self.histories.owner() else { return Vec::new() };
+        let mut found: Vec<&History> =
+            self.histories.all().iter().filter(|it| owner.follows(&it.members)).collect();
+        if owner.claimed_ms.is_some() {
+            return found;
+        }
+        for other in namesakes.iter().filter(|other| other.name != self.name) {
+            for history in other.histories.all() {
+                let is_earlier = !history.is_of(&owner.members) && history.founded_ms < owner.founded_ms;
+                let is_copy = history.follows(&owner.members) || other.histories.is_displaced(history);
+                if is_earlier && !is_copy && !history.head.is_deleted {
+                    found.push(history);
+                }
+            }
+        }
+        found
+    }
+
     /// Whether the records show that `recover` must prefer this series to the other one.
     #[must_use]
     pub fn prevails_over(self, other: Self) -> bool {
@@ -307,6 +329,33 @@ mod tests {
         assert!(successor_prevails(1, 50, false), "the original is gone");
         assert!(!successor_prevails(1, 900, false), "a rehearsal has recreated the service");
         assert!(successor_prevails(1, 900, true), "a former node has returned");
+    }
+
+    #[test]
+    fn a_recovered_cluster_is_in_doubt_until_the_original_writes_or_it_claims_the_series() {
+        let names = ["1", "2"].map(|id| SeriesName::created("web".parse().unwrap(), id.repeat(32)));
+        let contenders = |chosen: &Histories, other: &Histories| {
+            let all = [
+                Namesake { name: &names[0], histories: chosen },
+                Namesake { name: &names[1], histories: other },
+            ];
+            all[0].contenders(&all).iter().map(|history| history.head.node).collect::<Vec<_>>()
+        };
+        let none = Histories::default();
+        let mut histories = Histories::default();
+        let original = upload(&mut histories, 1, 50, false);
+        assert_eq!(contenders(&histories, &none), []);
+        let mut recreated = Histories::default();
+        upload(&mut recreated, 2, 100, false);
+        assert_eq!(contenders(&recreated, &histories), [original], "a rehearsal has recreated the service");
+        assert_eq!(contenders(&histories, &recreated), []);
+        upload(&mut histories, 2, 100, false);
+        assert_eq!(contenders(&histories, &none), [original]);
+        let mut claimed = histories.clone();
+        upload(&mut claimed, 2, 150, true);
+        assert_eq!(contenders(&claimed, &none), []);
+        upload(&mut histories, 1, 150, false);
+        assert_eq!(contenders(&histories, &none), []);
     }
 
     #[test]

@@ -78,6 +78,12 @@ pub mod internal {
         file.replica.approach(snapshot, held)
     }
 
+    /// The position at which a replica's log ends, unless one of the `held` snapshots is later than all of it.
+    #[must_use]
+    pub fn log_end(file: &LogFile, held: &[SnapshotSummary]) -> Option<crate::Position> {
+        file.replica.unreplaced_end(held)
+    }
+
     /// The checkpoints of a replica that none of the `held` snapshots has.
     #[must_use]
     pub fn unsaved_tail(file: &LogFile, held: &[SnapshotSummary]) -> Option<UnsavedTail> {

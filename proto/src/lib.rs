@@ -27,6 +27,7 @@ mod pack_list;
 pub mod partitions;
 mod region_index;
 mod roster;
+mod span;
 mod term;
 mod versioned;
 pub mod wire;
@@ -58,5 +59,6 @@ pub use wire::WireError;
 /// Items for the other crates of this workspace. They may change in any release.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::span::Span;
     pub use crate::wire::capability::{Capability, CapabilityReport, CapabilitySet};
 }

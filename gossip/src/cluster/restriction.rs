@@ -56,9 +56,12 @@ pub(super) fn vet_response(response: Response) -> Response {
 /// Removes the claims from a reply that only a node which runs the service could make.
 pub(super) fn vet_reply(reply: Reply) -> Reply {
     match reply {
-        Reply::View(_) | Reply::Verdict(_) | Reply::Resolved(_) | Reply::Control(_) | Reply::Hosting(_) => {
-            Reply::NoService
-        }
+        Reply::View(_)
+        | Reply::AnnotatedView(..)
+        | Reply::Verdict(_)
+        | Reply::Resolved(_)
+        | Reply::Control(_)
+        | Reply::Hosting(_) => Reply::NoService,
         other => other,
     }
 }

@@ -6,7 +6,7 @@ use sustain_proto::{Held, Term, bounded};
 
 use super::messages::{Reply, Request, Standing};
 use crate::chain::Chain;
-use crate::entry::{Entry, Point};
+use crate::entry::{Entry, Point, Position};
 use crate::limits::{BATCH_ENTRIES_MAX, LIST_MAX, POINTS_OFFERED, REPLICA_BYTES_MAX, WITNESS_BYTES_MAX};
 
 /// An atomic change of a replica.
@@ -93,6 +93,17 @@ impl Replica {
             }
             _ => Approach::Absent,
         }
+    }
+
+    /// The position at which the log ends, unless one of the `held` snapshots is later than all of it.
+    pub(crate) fn unreplaced_end(&self, held: &[SnapshotSummary]) -> Option<Position> {
+        let chain = self.chain.as_ref()?;
+        let last = chain.last();
+        // A primary logs every snapshot in order, so one that this log does not know is later than all of it.
+        let newest = chain.points().next_back().map(|point| point.snapshot).filter(|it| it.term == last.term);
+        let is_later =
+            |one: &SnapshotSummary| (one.term, one.seq) > (last.term, newest.map_or(0, |it| it.seq));
+        if held.iter().any(is_later) { None } else { Some(last) }
     }
 
     /// The checkpoints that none of the `held` snapshots has, if one of those is there to replay them on.

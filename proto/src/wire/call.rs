@@ -72,6 +72,9 @@ pub enum Call {
     /// Asks about the node's memory and disk, or drains it. The node defines the encoding, and ignores the service.
     #[doc(hidden)]
     Hosting(#[serde(deserialize_with = "control_bytes")] Vec<u8>),
+    /// As `View`, and asks for what a view has no fields for.
+    #[doc(hidden)]
+    AnnotatedView(Cursor),
 }
 
 impl Call {
@@ -92,6 +95,7 @@ impl Call {
             | Self::Client { .. } => 5,
             Self::LogFormat(_) => 6,
             Self::Capabilities(_) | Self::CpuModel { .. } | Self::Hosting(_) => 7,
+            Self::AnnotatedView(_) => 8,
         }
     }
 }
@@ -140,6 +144,13 @@ pub enum Reply {
     /// To `Hosting`.
     #[doc(hidden)]
     Hosting(#[serde(deserialize_with = "control_bytes")] Vec<u8>),
+    /// To `AnnotatedView`: the view, and annotations whose encoding the node defines.
+    #[doc(hidden)]
+    AnnotatedView(Box<View>, #[serde(deserialize_with = "control_bytes")] Vec<u8>),
+    /// To `AnnotatedView`, in place of `NoService` if the node has a replica of the service's checkpoint log: the term
+    /// and the index at which that ends.
+    #[doc(hidden)]
+    LogEnd(Term, u64),
 }
 
 /// The first frame of a bidirectional stream.

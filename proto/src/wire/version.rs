@@ -7,7 +7,7 @@
 use super::{Lane, Message, Request};
 
 /// The newest wire version that this build supports. `docs/reference/wire.md` says when to raise it.
-pub const WIRE_VERSION: u16 = 7;
+pub const WIRE_VERSION: u16 = 8;
 
 /// The oldest wire version that this build supports: that of the first release.
 pub const WIRE_VERSION_MIN: u16 = 4;
@@ -186,7 +186,7 @@ mod tests {
         assert_eq!(versions(2, 3).common(versions(4, 5)), None);
         assert!(Versions::new(3, 5).is_none() && Versions::new(4, 3).is_none());
         assert_eq!(Versions::new(WIRE_VERSION_MIN, WIRE_VERSION), Some(Versions::default()));
-        assert_eq!(Versions::default().since(5), Some(versions(5, 7)));
+        assert_eq!(Versions::default().since(5), Some(versions(5, WIRE_VERSION)));
     }
 
     #[test]
