@@ -78,7 +78,7 @@ pub use sys::temp_file::nameless_file;
 pub mod internal {
     pub use crate::disk::base_image::mark_disposable;
     pub use crate::driver::brakes::{Brake, Brakes, CpuTimes, MemorySample, PageRation, Work};
-    pub use crate::driver::{KernelState, PortReader};
+    pub use crate::driver::{Installation, KernelState, PortReader, Proof, SavedRegions, requested_hardware};
     pub use crate::firewall::lan::{check_lan_interface, lan_handicaps};
     pub use crate::gateway::restrict_tunnel;
     pub use crate::images::in_use::check_not_in_use;

@@ -176,6 +176,19 @@ pub const PRELOAD_STRANGERS_MAX: usize = 16;
 /// Polling interval for conditions that have no event.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
+/// How long a snapshot waits for the host to run each virtual processor once, and how often it looks.
+pub(crate) const PROCESSOR_PATIENCE: Duration = Duration::from_secs(2);
+pub(crate) const PROCESSOR_POLL_INTERVAL: Duration = Duration::from_micros(50);
+
+/// The time between two looks at a guest that has shown no sign of life yet.
+pub(crate) const LIFE_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How long the agent may take to freeze or to thaw the guest's file systems. A freeze writes the whole cache back.
+pub(crate) const AGENT_FREEZE_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The most starts of QEMU for one proof. Each further one has the pages of memory that the earlier ones have read.
+pub(crate) const PROOF_ATTEMPTS_MAX: usize = 4;
+
 /// How long to drain a process's output after it exits. Only an orphaned child can delay the end of the output.
 pub const OUTPUT_END_TIMEOUT: Duration = Duration::from_secs(1);
 

@@ -6,6 +6,7 @@
 //!                                          ─▶ send the descriptor and the address to the driver
 //! any other mmap ─▶ pass through
 //! a thread names itself a virtual processor ─▶ limit its page faults to the driver's rations
+//! ioctl ─▶ tell the driver whether QEMU has cached a processor's registers ─▶ pass through
 //! ```
 //! Only the process that maps the file connects, and the environment is left unchanged, because wrapper scripts such
 //! as Debian's `kvm` also load the library and must pass it on.
@@ -21,6 +22,7 @@ mod message;
 mod pacing;
 mod protect;
 mod ration;
+mod registers;
 
 use std::ffi::{CStr, c_char, c_int, c_long, c_ulong, c_void};
 use std::fs::File;
@@ -109,6 +111,19 @@ pub unsafe extern "C" fn mmap64(
 ) -> *mut c_void {
     // SAFETY: the arguments are passed on unchanged.
     unsafe { mmap(address, bytes, protection, flags, descriptor, offset) }
+}
+
+/// Replaces the C library's `ioctl`, and observes the requests to KVM. No request has more than one argument.
+///
+/// # Safety
+/// As for `ioctl(2)`.
+// SAFETY: the symbol is overridden on purpose. On 64-bit Linux, a variadic argument is passed like a fixed one.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ioctl(descriptor: c_int, request: c_ulong, argument: *mut c_void) -> c_int {
+    // The kernel ignores the upper half too, which a caller may have filled with the sign.
+    registers::note_request(request as u32);
+    // SAFETY: the arguments are passed on unchanged, and the caller is responsible for them.
+    unsafe { libc::syscall(libc::SYS_IOCTL, descriptor, request, argument) as c_int }
 }
 
 /// Wraps the C library's `pthread_setname_np`, by which the thread of a virtual processor identifies itself.

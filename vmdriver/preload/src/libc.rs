@@ -10,7 +10,6 @@ compile_error!("these layouts and constants are specific to 64-bit Linux");
 // SAFETY: these match the C library's declarations on every 64-bit Linux.
 unsafe extern "C" {
     pub(crate) fn syscall(number: c_long, ...) -> c_long;
-    pub(crate) fn ioctl(descriptor: c_int, request: c_ulong, ...) -> c_int;
     pub(crate) fn sendmsg(descriptor: c_int, message: *const MessageHeader, flags: c_int) -> isize;
     pub(crate) fn dlsym(library: *mut c_void, name: *const c_char) -> *mut c_void;
     pub(crate) safe fn gettid() -> c_int;
@@ -31,9 +30,13 @@ unsafe extern "C" {
 #[cfg(target_arch = "x86_64")]
 pub(crate) const SYS_MMAP: c_long = 9;
 #[cfg(target_arch = "x86_64")]
+pub(crate) const SYS_IOCTL: c_long = 16;
+#[cfg(target_arch = "x86_64")]
 pub(crate) const SYS_USERFAULTFD: c_long = 323;
 #[cfg(not(target_arch = "x86_64"))]
 pub(crate) const SYS_MMAP: c_long = 222;
+#[cfg(not(target_arch = "x86_64"))]
+pub(crate) const SYS_IOCTL: c_long = 29;
 #[cfg(not(target_arch = "x86_64"))]
 pub(crate) const SYS_USERFAULTFD: c_long = 282;
 

@@ -73,7 +73,8 @@ pub(crate) fn protect(address: *mut c_void, bytes: usize) -> Result<OwnedFd, Fai
 fn call<T>(descriptor: &OwnedFd, request: c_ulong, step: Step, mut argument: T) -> Result<(), Failure> {
     // SAFETY: each request is paired with its own structure, which outlives the call. The kernel writes nothing
     // beyond it.
-    let result = unsafe { libc::ioctl(descriptor.as_raw_fd(), request, &raw mut argument) };
+    let result =
+        unsafe { libc::syscall(libc::SYS_IOCTL, descriptor.as_raw_fd(), request, &raw mut argument) };
     if result == 0 { Ok(()) } else { Err(Failure { step, errno: libc::errno() }) }
 }
 
@@ -91,8 +92,8 @@ fn open() -> Result<OwnedFd, c_int> {
     let errno = libc::errno();
     let device = File::options().read(true).write(true).open("/dev/userfaultfd").map_err(|_| errno)?;
     // SAFETY: the request takes flags and touches no memory.
-    let result = unsafe { libc::ioctl(device.as_raw_fd(), USERFAULTFD_IOC_NEW, plain) };
-    own(c_long::from(result)).ok_or(errno)
+    let result = unsafe { libc::syscall(libc::SYS_IOCTL, device.as_raw_fd(), USERFAULTFD_IOC_NEW, plain) };
+    own(result).ok_or(errno)
 }
 
 fn own(result: c_long) -> Option<OwnedFd> {

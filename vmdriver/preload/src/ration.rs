@@ -9,6 +9,9 @@ pub(crate) const RATION_BYTES: usize = 16;
 /// Where in that file the library stores the microseconds for which all processors have slept, in eight bytes.
 pub(crate) const SLEPT_OFFSET: u64 = RATION_BYTES as u64;
 
+/// From there on, the library stores a byte for each processor under KVM. It is 1 while QEMU has cached its registers.
+pub(crate) const CACHED_OFFSET: u64 = SLEPT_OFFSET + 8;
+
 /// What the driver grants each time that it has looked at the guest. The default limits nothing.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Ration {

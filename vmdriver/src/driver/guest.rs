@@ -52,6 +52,16 @@ pub trait GuestAgent: Send + Sync {
         let _ = command;
         Err(GuestError::Unsupported)
     }
+
+    /// Makes the guest write its cache back to its disk, without running a program there. This method may change in
+    /// any release.
+    ///
+    /// # Errors
+    /// If the agent cannot freeze the guest's file systems.
+    #[doc(hidden)]
+    fn flush(&self) -> Result<(), GuestError> {
+        Err(GuestError::Unsupported)
+    }
 }
 
 /// The time between SIGTERM and SIGKILL for a [`GuestProgram`] that is dropped.

@@ -5,6 +5,7 @@ pub(crate) mod brakes;
 mod console;
 mod guest;
 mod power;
+mod proof;
 
 use std::error::Error;
 use std::fs::File;
@@ -27,7 +28,8 @@ pub use console::{Console, ConsoleOutput};
 pub use guest::{ChannelEnd, GuestAgent, GuestCommand, GuestExit, WakeReport, WakeStep};
 pub use guest::{GuestProgram, PortReader, ProgramOutput};
 pub(crate) use guest::{PROGRAM_GRACE, shell_status};
-pub use power::{Hardware, KernelState, Power, RestoreMode};
+pub use power::{Hardware, KernelState, Power, RestoreMode, requested_hardware};
+pub use proof::{Installation, Proof, SavedRegions};
 
 /// The region that holds the guest's memory.
 pub const REGION_RAM: &str = "ram";
@@ -131,6 +133,20 @@ pub trait VmDriver: Send + Sync {
         0
     }
 
+    /// Shows whether this host can restore a snapshot, without running its guest. The result is `earlier` if neither
+    /// the saved machine nor the host's programs have changed since. A driver without such a test returns `None`. This
+    /// method may change in any release.
+    #[doc(hidden)]
+    fn prove(
+        &self,
+        _spec: &MachineSpec,
+        _run_dir: &Path,
+        _regions: &SavedRegions<'_>,
+        _earlier: Option<&Proof>,
+    ) -> Option<Proof> {
+        None
+    }
+
     /// Creates guest memory that contains only zeros, for [`PreparedVm::set_memory`].
     ///
     /// # Errors
@@ -168,6 +184,11 @@ pub trait PreparedVm: Send + Sync {
         drop(memory);
         Err(NO_LOADED_MEMORY)
     }
+
+    /// Lets [`PreparedVm::resume`] return a VM that awaits its boot, if this host cannot resume a memory that the
+    /// snapshot calls optional. This method may change in any release.
+    #[doc(hidden)]
+    fn allow_boot(&mut self) {}
 
     /// Resumes the VM from the snapshot, after the store has filled all regions.
     ///
@@ -230,6 +251,23 @@ pub trait Vm: Send {
     #[doc(hidden)]
     fn awaits_boot(&self) -> bool {
         false
+    }
+
+    /// Whether the VM's snapshots say that a host which cannot resume their memory may boot their disk instead. A
+    /// restored VM begins with the answer of its snapshot. This method may change in any release.
+    #[doc(hidden)]
+    fn is_memory_optional(&self) -> bool {
+        false
+    }
+
+    /// Sets what the next snapshots say about that. This method may change in any release.
+    #[doc(hidden)]
+    fn set_memory_optional(&mut self, _is_optional: bool) {}
+
+    /// The arguments with which a self-contained VM's kernel has last booted. This method may change in any release.
+    #[doc(hidden)]
+    fn kernel_args(&self) -> Option<String> {
+        None
     }
 
     /// With `true`, the VM stays paused after its next snapshot, so that the snapshot contains its final state. With

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use crate::spec::{Accel, Firmware};
+use crate::spec::{Accel, Firmware, MachineSpec};
 
 /// Whether a VM is powered on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,11 +46,28 @@ pub struct Hardware {
     pub has_iso: bool,
 }
 
+/// The hardware that a spec asks for. A driver in another crate has no other way to build that type.
+#[must_use]
+pub fn requested_hardware(spec: &MachineSpec) -> Hardware {
+    Hardware {
+        memory_bytes: spec.vm.memory_bytes,
+        cpus: spec.vm.cpus,
+        cpu: spec.vm.cpu.clone(),
+        machine: spec.vm.machine.clone(),
+        accel: spec.vm.accel,
+        firmware: spec.firmware,
+        disk_bytes: spec.disk_bytes,
+        has_iso: spec.iso.is_some(),
+    }
+}
+
 /// What a guest has reported about its kernel since QEMU started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct KernelState {
     /// Whether the kernel has panicked, and the machine has not been reset since.
     pub is_halted: bool,
+    /// Whether the guest has neither configured its network card nor started its agent since it was last reset.
+    pub is_silent: bool,
     /// The number of panics.
     pub panics: u64,
     /// The number of times that the guest has reset the machine.

@@ -366,6 +366,9 @@ pub enum SnapshotError {
     /// The guest powered off during the snapshot. The next snapshot records that.
     #[error("snapshot skipped: the guest has just powered off")]
     PoweredOff,
+    /// The host has not let a virtual processor run since the last snapshot, so its state would be outdated.
+    #[error("snapshot skipped: the host gives a processor of the guest no time")]
+    Unscheduled,
 }
 
 /// Why a VM could not be stopped.
@@ -440,7 +443,9 @@ impl SnapshotError {
             Self::Exited { .. } => ErrorKind::Gone,
             Self::MemoryFile { .. } => ErrorKind::NoMemory,
             Self::Disk { source } => source.kind(),
-            Self::Busy | Self::Stalled | Self::Unreachable | Self::PoweredOff => ErrorKind::Busy,
+            Self::Busy | Self::Stalled | Self::Unreachable | Self::PoweredOff | Self::Unscheduled => {
+                ErrorKind::Busy
+            }
             _ => ErrorKind::Failed,
         }
     }

@@ -64,7 +64,7 @@ impl Guest {
 
     /// Called right after a restored guest resumes. Failures are reported but never fail the restore. Steps that need
     /// the agent run in the background.
-    pub(crate) fn restored(&mut self, qmp: &mut Client, history: ClockHistory) {
+    pub(crate) fn restored(&mut self, qmp: &mut Client, history: ClockHistory, may_be_frozen: bool) {
         let started = Instant::now();
         let network = WakeStep::of(ports::announce(qmp).map_err(Into::into), started);
         let open = ports::open_ports(qmp).unwrap_or_else(|error| {
@@ -76,11 +76,15 @@ impl Guest {
         }
         let agent = open.agent.then(|| self.agent.clone());
         let woken = Arc::clone(&self.woken);
+        self.agent.set_freezing(may_be_frozen && open.agent);
         self.clock.restored(history);
         self.clock.set_has_agent(open.agent);
         self.maintain_clock_after(move |clock| {
             let report = wake(network, agent.as_ref(), clock);
             *woken.lock() = Some(report);
+            if let (Some(agent), true) = (&agent, may_be_frozen) {
+                agent.end_freeze();
+            }
             agent.iter().for_each(Agent::end_orphans);
             agent.iter().filter(|_| open.data).for_each(Agent::end_streamed_orphan);
         });
@@ -137,6 +141,11 @@ impl Guest {
             tracing::debug!(?outcome, "asked the guest agent to shut down");
         };
         self.shutdown = thread::Builder::new().name("guest-shutdown".to_owned()).spawn(ask).ok();
+    }
+
+    /// Whether the guest's file systems may be frozen at this moment.
+    pub(crate) fn may_be_frozen(&self) -> bool {
+        self.agent.is_freezing()
     }
 
     pub(crate) fn read_gate(&self) -> &ReadGate {

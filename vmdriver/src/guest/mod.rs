@@ -7,6 +7,7 @@
 //! | `read_gate` | keeps the ports unread during the pause of a snapshot |
 //! | `agent` | the qemu-guest-agent client |
 //! | `clock` | keeps the guest's clock synchronized |
+//! | `life` | recognises a guest that has come up |
 //! | `relay` | forwards that lead over the channel or the agent |
 //! | `shutdown` | the shutdown of a guest that ignores its power button |
 //! | `wake` | post-restore steps |
@@ -21,6 +22,7 @@ mod channel;
 mod clock;
 
 mod handle;
+pub(crate) mod life;
 mod ports;
 pub(crate) mod read_gate;
 mod relay;

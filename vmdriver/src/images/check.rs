@@ -6,6 +6,7 @@ use std::path::Path;
 
 use super::boot::partition_table;
 use super::error::ImportError;
+use super::sectors::has_large_sectors;
 use crate::disk::image::header::{check_standalone, vdi_file_bytes};
 use crate::disk::image::inspect::open_image;
 use crate::disk::image::kind::{FileKind, HEAD_BYTES, identify, iso_volume_bytes, length, read_up_to};
@@ -40,11 +41,20 @@ pub(super) fn check_content(
             let partitions = partition_table(file).map_err(&unreadable)?.map(|table| table.partitions);
             let end = partitions.iter().flatten().map(|partition| partition.offset + partition.bytes).max();
             check_length(name, bytes, end.unwrap_or(0), "partition table")?;
+            check_sectors(file, name)?;
         }
         FileKind::Vdi => check_length(name, bytes, vdi_file_bytes(&head), "header")?,
         _ => {}
     }
     Ok(kind)
+}
+
+/// Rejects a raw disk on which a guest would find no partition, because it comes from a drive with larger sectors.
+pub(super) fn check_sectors(file: &File, name: &Path) -> Result<(), ImportError> {
+    if has_large_sectors(file).map_err(unreadable(name))? {
+        return Err(ImportError::Sectors { path: name.to_owned() });
+    }
+    Ok(())
 }
 
 /// Rejects everything but disk images and one layer of compression.
@@ -87,7 +97,8 @@ pub fn check_iso(file: &File, name: &Path) -> Result<(), ImportError> {
 pub fn check_unconverted(path: &Path) -> Result<(), ImportError> {
     let file = open_image(path)?;
     match identify(&file).map_err(unreadable(path))? {
-        kind @ (FileKind::Raw | FileKind::Qcow2) => {
+        FileKind::Raw => check_sectors(&file, path),
+        kind @ FileKind::Qcow2 => {
             Ok(check_standalone(kind, &read_up_to(&file, 0, HEAD_BYTES).map_err(unreadable(path))?, path)?)
         }
         kind => {

@@ -76,6 +76,15 @@ pub enum ImportError {
         /// The image.
         path: PathBuf,
     },
+    /// The disk's partition table counts in sectors of 4096 bytes.
+    #[error(
+        "the image {} is partitioned for sectors of 4096 bytes, but a guest's disk has sectors of 512 bytes",
+        path.display()
+    )]
+    Sectors {
+        /// The image.
+        path: PathBuf,
+    },
 }
 
 fn within(compression: Option<FileKind>) -> String {
@@ -91,7 +100,11 @@ impl ImportError {
     pub const fn is_refusal(&self) -> bool {
         match self {
             Self::Image(error) => !matches!(error, ImageError::Read { .. }),
-            Self::Format { .. } | Self::Damaged { .. } | Self::TooLarge { .. } | Self::InUse { .. } => true,
+            Self::Format { .. }
+            | Self::Damaged { .. }
+            | Self::TooLarge { .. }
+            | Self::InUse { .. }
+            | Self::Sectors { .. } => true,
             Self::NoSpace { .. } | Self::MissingProgram { .. } | Self::Failed { .. } | Self::Cancelled => {
                 false
             }
@@ -122,6 +135,11 @@ impl ImportError {
             }
             Self::Image(ImageError::Size { .. }) | Self::Damaged { .. } => Some(DOWNLOAD_AGAIN.to_owned()),
             Self::InUse { .. } => Some("shut that VM down and run the command again".to_owned()),
+            Self::Sectors { .. } => Some(
+                "copy its file systems to a new image with sectors of 512 bytes, and install the boot loader there; \
+                 `losetup --sector-size 4096 --partscan --find --show` attaches a raw image"
+                    .to_owned(),
+            ),
             Self::NoSpace { .. } => Some("free some space and run the command again".to_owned()),
             Self::MissingProgram { compression, .. } => {
                 let package = if *compression == FileKind::Xz { "xz-utils" } else { compression.name() };

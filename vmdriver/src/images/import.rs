@@ -18,7 +18,7 @@ use rustix::io::Errno;
 use sustain_store::{NoProgress, Progress};
 
 use super::boot::{BootSupport, boot_support};
-use super::check::{check_content, check_importable};
+use super::check::{check_content, check_importable, check_sectors};
 use super::decompress::Decompressor;
 use super::error::ImportError;
 use super::scratch::{Budget, COPY_BYTES, Scratch};
@@ -132,6 +132,7 @@ pub fn import(source: Source<'_>, options: &Import<'_>) -> Result<Imported, Impo
         }
     };
     let (raw, kind, compression) = to_raw(input, &budget, &meter)?;
+    check_sectors(&raw.file, options.name)?;
     let disk_bytes = length(&raw.file).map_err(failed)?;
     let boot = boot_support(&raw.file).map_err(failed)?;
     budget.check(disk_bytes)?;

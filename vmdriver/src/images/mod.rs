@@ -11,6 +11,7 @@ pub mod fuzzing;
 mod import;
 pub(crate) mod in_use;
 mod scratch;
+mod sectors;
 #[cfg(test)]
 mod tests;
 

@@ -36,7 +36,7 @@ pub(crate) enum BootFile {
 }
 
 impl BootFile {
-    const ALL: [Self; 6] =
+    pub(crate) const ALL: [Self; 6] =
         [Self::Firmware, Self::Variables, Self::Kernel, Self::Initramfs, Self::Seed, Self::Iso];
 
     /// The file that a region holds.

@@ -86,7 +86,7 @@ impl Chassis {
             has_drive,
             is_iso_served,
         });
-        Blueprint { spec, accel, has_disk: self.disk.is_some(), carried }
+        Blueprint { spec, accel, has_disk: self.disk.is_some(), carried, is_proof: false }
     }
 
     pub(crate) fn gateway(&self) -> Option<&Gateway> {

@@ -75,6 +75,8 @@ pub(crate) struct Blueprint {
     pub(crate) has_disk: bool,
     /// `None` unless the VM is self-contained.
     pub(crate) carried: Option<Carried>,
+    /// Whether the guest will never run, so that its disk needs no content.
+    pub(crate) is_proof: bool,
 }
 
 /// What a self-contained VM boots from.
@@ -136,7 +138,8 @@ pub(crate) fn arguments(
     let spec = &blueprint.spec;
     let mut line = Arguments::default();
     // Shown in process listings.
-    line.option("-name", format!("sustain:{}", spec.vm.service));
+    let prefix = if blueprint.is_proof { "sustain-proof" } else { "sustain" };
+    line.option("-name", format!("{prefix}:{}", spec.vm.service));
     if qemu.names_threads {
         line.option("-name", NAMED_THREADS);
     }
@@ -233,7 +236,11 @@ fn kernel(line: &mut Arguments, blueprint: &Blueprint) {
 /// has made the disk bootable.
 fn drives(line: &mut Arguments, blueprint: &Blueprint) {
     if blueprint.has_disk {
-        line.option("-blockdev", nbd_backend("disk0", &disk::socket_path(), ("discard", "unmap".into())));
+        if blueprint.is_proof {
+            line.option("-blockdev", "driver=null-co,node-name=disk0,read-zeroes=on");
+        } else {
+            line.option("-blockdev", nbd_backend("disk0", &disk::socket_path(), ("discard", "unmap".into())));
+        }
         let order = if blueprint.carried.is_some() { ",bootindex=1" } else { "" };
         line.option("-device", format!("{DISK_DEVICE}{order}"));
     }
@@ -350,7 +357,7 @@ mod tests {
     }
 
     fn blueprint(accel: Accel) -> Blueprint {
-        Blueprint { spec: spec(), accel, has_disk: false, carried: None }
+        Blueprint { spec: spec(), accel, has_disk: false, carried: None, is_proof: false }
     }
 
     fn qemu() -> QemuFeatures {

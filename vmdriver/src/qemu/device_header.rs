@@ -79,6 +79,12 @@ pub(crate) struct MachineDescription {
     /// Whether its kernel has reported a panic, which it does only once.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_panicked: bool,
+    /// Whether its disk has all that was promised, so that a host which cannot resume its memory may boot it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_memory_optional: bool,
+    /// Whether the driver may have had its file systems frozen, so that a restore must thaw them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) may_be_frozen: bool,
     /// The arguments of a self-contained VM's kernel, for the guest's next reboot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) kernel_args: Option<String>,
@@ -173,10 +179,17 @@ impl MachineDescription {
         Self {
             is_off: true,
             is_cut: false,
+            is_memory_optional: false,
+            may_be_frozen: false,
             features: Vec::new(),
             clock: ClockHistory::default(),
             ..self.clone()
         }
+    }
+
+    /// The same machine, as a cut describes it.
+    pub(crate) fn cut(&self) -> Self {
+        Self { is_cut: true, ..self.powered_off() }
     }
 
     pub(crate) fn accelerator(&self) -> Option<Accel> {

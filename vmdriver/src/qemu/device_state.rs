@@ -10,9 +10,13 @@
 
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
+use std::net::Shutdown;
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::FileExt;
+use std::os::unix::net::UnixStream;
+use std::thread;
 
+use rustix::net::{SendFlags, send};
 use serde_json::{Value, json};
 
 use super::device_header::{FeatureWord, MachineDescription};
@@ -26,6 +30,9 @@ const DESCRIPTOR: &str = "sustain-device";
 
 /// QEMU's fdset for the state file.
 const DESCRIPTOR_SET: u64 = 1;
+
+/// The size of the parts in which a state is sent to QEMU.
+const SEND_BYTES: usize = 64 << 10;
 
 /// Excludes shared memory from migrations, and enables migration events.
 pub(crate) fn configure(qmp: &mut Client) -> Result<(), QmpError> {
@@ -134,13 +141,40 @@ impl From<QmpError> for LoadFailure {
 }
 
 /// Loads the state at offset `start` into a waiting QEMU. The VM remains paused.
-pub(crate) fn load(qmp: &mut Client, mut file: &File, start: u64) -> Result<(), LoadFailure> {
-    // QEMU's copy of the descriptor shares the file position.
-    let sought = file.seek(SeekFrom::Start(start));
-    sought.map_err(|error| LoadFailure::Refused(error.to_string()))?;
-    let name = json!({ "fdname": DESCRIPTOR });
-    qmp.execute_with("getfd", name, file.as_fd(), QMP_COMMAND_TIMEOUT)?;
-    // `fd:` is the only file address that QEMU 7.2 and all later versions accept.
+///
+/// The state passes through a socket, because QEMU 11 refuses a file as `fd:` and QEMU 7.2 has no `file:`.
+pub(crate) fn load(qmp: &mut Client, file: &File, start: u64) -> Result<(), LoadFailure> {
+    let (ours, theirs) = UnixStream::pair().map_err(QmpError::io)?;
+    qmp.execute_with("getfd", json!({ "fdname": DESCRIPTOR }), theirs.as_fd(), QMP_COMMAND_TIMEOUT)?;
+    drop(theirs);
+    thread::scope(|scope| {
+        let send_all = || {
+            // QEMU reports a state that ends early.
+            let _ = send_state(&ours, file, start);
+            let _ = ours.shutdown(Shutdown::Write);
+        };
+        let sender = thread::Builder::new().name("device-state".to_owned());
+        sender.spawn_scoped(scope, send_all).map_err(QmpError::io)?;
+        let outcome = receive_state(qmp);
+        // This ends a sender whose state QEMU has stopped reading.
+        let _ = ours.shutdown(Shutdown::Both);
+        outcome
+    })
+}
+
+fn send_state(socket: &UnixStream, file: &File, mut offset: u64) -> io::Result<()> {
+    let mut buffer = vec![0; SEND_BYTES];
+    loop {
+        let bytes = file.read_at(&mut buffer, offset)?;
+        if bytes == 0 {
+            return Ok(());
+        }
+        offset += rustix::io::retry_on_intr(|| send(socket, &buffer[..bytes], SendFlags::NOSIGNAL))? as u64;
+    }
+}
+
+/// Makes QEMU read a state from the descriptor that it was given, and waits for the outcome.
+fn receive_state(qmp: &mut Client) -> Result<(), LoadFailure> {
     let address = json!({ "uri": format!("fd:{DESCRIPTOR}") });
     qmp.execute("migrate-incoming", address, QMP_COMMAND_TIMEOUT)?;
     let event = qmp.wait_for_event("device state loaded", limits::DEVICE_LOAD_TIMEOUT, is_end)?;

@@ -13,12 +13,14 @@ use super::network::Network;
 use super::plan::{Plan, Qemu, Settings};
 use super::prepared::{Goal, PreparedQemu, check_room};
 use super::probe::{self, host};
+use super::proof::prove;
 use super::running::Running;
 use super::target::create_ram;
 use super::vm::{AtPowerOff, QemuVm};
 use crate::disk::DiskOptions;
 use crate::driver::{
-    CheckReport, PreparedVm, REGION_DEVICE, REGION_DISK, REGION_ISO, RestoreMode, Vm, VmDriver,
+    CheckReport, PreparedVm, Proof, REGION_DEVICE, REGION_DISK, REGION_ISO, RestoreMode, SavedRegions, Vm,
+    VmDriver,
 };
 use crate::error::{CheckError, StartError};
 use crate::firewall::Policy;
@@ -28,7 +30,7 @@ use crate::spec::{Accel, MachineSpec, SpecError, VmSpec};
 
 /// Runs VMs with QEMU 7.2 or newer.
 ///
-/// The first check starts QEMU several times to probe it, and the results are cached for the life of the process. A
+/// The first check starts QEMU several times to probe it, and the results are cached until the program changes. A
 /// node calls [`VmDriver::check`] at startup, so that a takeover does not wait for the probes.
 #[derive(Debug, Clone, Default)]
 pub struct QemuDriver {
@@ -205,6 +207,16 @@ impl VmDriver for QemuDriver {
 
     fn memory_needed(&self, spec: &MachineSpec) -> u64 {
         Qemu::find(spec, &self.settings).map_or(0, |qemu| host::memory_needed(spec, qemu.copy_bytes(spec)))
+    }
+
+    fn prove(
+        &self,
+        spec: &MachineSpec,
+        run_dir: &Path,
+        regions: &SavedRegions<'_>,
+        earlier: Option<&Proof>,
+    ) -> Option<Proof> {
+        Some(prove(&self.settings, spec, run_dir, regions, earlier))
     }
 
     fn create_memory(&self, bytes: u64) -> Result<File, StartError> {

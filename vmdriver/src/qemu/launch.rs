@@ -28,7 +28,7 @@ use crate::memory::page_set::PageSet;
 use crate::memory::precopy::GuestMemory;
 use crate::memory::tracking::{self, Preload, Rations};
 use crate::qmp::{Client, exit_report};
-use crate::spec::{PortForward, Reach};
+use crate::spec::{Accel, PortForward, Reach};
 use crate::sys::process::{Launch, Process};
 
 /// A running QEMU, with its connections.
@@ -42,6 +42,8 @@ pub(crate) struct Machine {
     pub(crate) guest: Guest,
     /// None without kernel write tracking.
     pub(crate) rations: Option<Rations>,
+    /// The library's reports about the processors' registers. None unless the guest runs under KVM.
+    pub(crate) registers: Option<Rations>,
     /// Declared after `process`, so that it is dropped after QEMU exits.
     _console: Attached,
     pub(crate) firewall: Option<Firewall>,
@@ -73,8 +75,7 @@ impl Launched {
             probe::host_cpu::argument(&plan.qemu.path, &plan.blueprint.spec.vm.cpu, plan.blueprint.accel)?;
         line.extend(command_line::arguments(&plan.blueprint, &plan.qemu.features, &cpu, origin));
         tracing::debug!(command_line = ?line, "starting QEMU");
-        let preload = (plan.qemu.tracking == TrackingReport::Kernel).then(|| Preload::new(&memory));
-        let preload = preload.and_then(|created| created.map_err(|obstacle| obstacle.warn_once()).ok());
+        let preload = preload_for(plan, &memory)?;
         let mut confinement = plan.confinement().map_err(spawn_failed)?;
         if let Some(preload) = &preload {
             line = preload.wrap(line, &mut confinement).map_err(spawn_failed)?;
@@ -89,15 +90,38 @@ impl Launched {
 
     /// Waits for QEMU and configures it. The guest stays paused. For a restore, memory must be filled by now.
     pub(crate) fn join(self, plan: &Plan, chassis: &Chassis) -> Result<(Machine, GuestMemory), StartError> {
+        let bytes = plan.blueprint.spec.vm.memory_bytes;
+        // All memory of a booting guest is unsaved. For a restored guest, only what the tracker reports is.
+        let mut unsaved = PageSet::empty(bytes);
+        if self.origin == Origin::Boot {
+            unsaved.fill();
+        }
+        let (machine, preload, memory) = self.connect(plan, chassis)?;
+        let tracker =
+            tracking::choose(preload, machine.process.pid(), &memory, &mut unsaved).map_err(|source| {
+                StartError::MemoryFile { what: "a copy of the guest's memory", bytes, source }
+            })?;
+        Ok((machine, GuestMemory::new(memory, tracker, unsaved, &plan.run_dir)))
+    }
+
+    /// Waits for QEMU and configures it. Also returns the library if it tracks writes, and the memory file.
+    pub(super) fn connect(
+        self,
+        plan: &Plan,
+        chassis: &Chassis,
+    ) -> Result<(Machine, Option<Preload>, File), StartError> {
         let Self { process, control, preload, origin, memory } = self;
         let spec = &plan.blueprint.spec;
         let explain = |source| start_failure(&process, "starting", source);
         let mut qmp = Client::connect(control, limits::QEMU_START_TIMEOUT).map_err(explain)?;
         check_version(plan, &qmp)?;
         device_state::configure(&mut qmp).map_err(explain)?;
-        let memory_failed =
-            |what| move |source| StartError::MemoryFile { what, bytes: spec.vm.memory_bytes, source };
-        let state_file = StateFile::create().map_err(memory_failed("device state"))?;
+        let bytes = spec.vm.memory_bytes;
+        let state_file = StateFile::create().map_err(|source| StartError::MemoryFile {
+            what: "device state",
+            bytes,
+            source,
+        })?;
         state_file.send_to(&mut qmp).map_err(explain)?;
         let (firewall, gateway_refusal) = match Lan::open(spec)? {
             Some(lan) => {
@@ -110,32 +134,39 @@ impl Launched {
         firewall.iter().for_each(|firewall| firewall.set_forwards(forwards.assigned()));
         let console = chassis.serial.attach(&mut qmp, chassis.log.clone(), process.tail_buffer());
         let console = console.map_err(explain)?;
-        // All memory of a booting guest is unsaved. For a restored guest, only what the tracker reports is.
-        let mut unsaved = PageSet::empty(spec.vm.memory_bytes);
-        if origin == Origin::Boot {
-            unsaved.fill();
+        let shared = preload.as_ref().map(|preload| preload.rations.clone());
+        let preload = preload.filter(Preload::is_tracking);
+        let machine = Machine {
+            service: spec.vm.service.clone(),
+            process,
+            qmp,
+            forwards,
+            state_file,
+            guest,
+            rations: shared.clone().filter(|_| preload.is_some()),
+            registers: shared.filter(|_| plan.blueprint.accel == Accel::Kvm),
+            _console: console,
+            firewall,
+            gateway_refusal,
+        };
+        Ok((machine, preload, memory))
+    }
+}
+
+/// Prepares the library, if this QEMU needs it. Under KVM, no state could be saved safely without it.
+fn preload_for(plan: &Plan, memory: &File) -> Result<Option<Preload>, StartError> {
+    let is_tracking = plan.qemu.tracking == TrackingReport::Kernel;
+    let uses_kvm = plan.blueprint.accel == Accel::Kvm;
+    if plan.blueprint.is_proof || !(is_tracking || uses_kvm) {
+        return Ok(None);
+    }
+    match Preload::new(is_tracking.then_some(memory)) {
+        Ok(preload) => Ok(Some(preload)),
+        Err(error) if uses_kvm => Err(StartError::Spawn { source: io::Error::other(error) }),
+        Err(error) => {
+            error.warn_once();
+            Ok(None)
         }
-        let rations = preload.as_ref().map(|preload| preload.rations.clone());
-        let tracker = tracking::choose(preload, process.pid(), &memory, &mut unsaved)
-            .map_err(memory_failed("a copy of the guest's memory"))?;
-        let memory = GuestMemory::new(memory, tracker, unsaved, &plan.run_dir);
-        let service = spec.vm.service.clone();
-        let _console = console;
-        Ok((
-            Machine {
-                service,
-                process,
-                qmp,
-                forwards,
-                state_file,
-                guest,
-                rations,
-                _console,
-                firewall,
-                gateway_refusal,
-            },
-            memory,
-        ))
     }
 }
 

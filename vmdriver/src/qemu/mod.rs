@@ -10,6 +10,7 @@
 //! | `pause`, `stall`, `running` | a VM that is powered on: the snapshot pause and disk I/O errors |
 //! | `vm` | power states |
 //! | `target`, `prepared` | a VM that is being restored |
+//! | `proof` | shows that a restore would succeed |
 //! | `driver` | [`QemuDriver`] |
 
 mod boot_files;
@@ -28,6 +29,7 @@ mod pause;
 mod plan;
 mod prepared;
 mod probe;
+mod proof;
 mod running;
 mod serial;
 mod small_region;

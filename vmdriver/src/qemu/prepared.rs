@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use serde_json::json;
 use sustain_gateway::internal::forbid_replay;
 use sustain_proto::Region;
-use sustain_store::RestoreTarget;
+use sustain_store::{RestoreTarget, error_chain};
 
 use super::boot_files::BootFiles;
 use super::chassis::Chassis;
@@ -67,6 +67,8 @@ struct Restore {
     goal: Goal,
     /// Why `set_disk` failed.
     disk_error: Option<StartError>,
+    /// Whether the VM may do without a memory that its snapshot calls optional.
+    may_boot: bool,
 }
 
 impl PreparedQemu {
@@ -77,8 +79,15 @@ impl PreparedQemu {
         goal: Goal,
     ) -> Result<Self, StartError> {
         let chassis = Chassis::empty(settings, run_dir)?;
-        let mut restore =
-            Restore { launched: None, chassis, target: Target::default(), spec, goal, disk_error: None };
+        let mut restore = Restore {
+            launched: None,
+            chassis,
+            target: Target::default(),
+            spec,
+            goal,
+            disk_error: None,
+            may_boot: false,
+        };
         if restore.is_exact() {
             let bytes = restore.spec.vm.memory_bytes;
             let failed = |source| StartError::MemoryFile { what: "guest memory", bytes, source };
@@ -127,19 +136,7 @@ impl Restore {
 
     /// Starts QEMU with the snapshot's hardware.
     fn launch_as(&mut self, saved: &MachineDescription) -> Result<(), StartError> {
-        let spec = saved.applied_to(&self.spec);
-        // The values become QEMU's arguments.
-        spec.validate_arguments().map_err(|error| StartError::DeviceHeader { reason: error.to_string() })?;
-        let qemu = Qemu::find(&spec, &self.chassis.settings)?;
-        let accel = match (spec.vm.accel, saved.accelerator()) {
-            // Emulation is slower, but a cold boot would lose the guest's memory.
-            (Accel::Auto, Some(Accel::Tcg)) => Accel::Tcg,
-            // A changed setting applies at the next boot.
-            (_, Some(saved)) if self.spec.self_contained && spec.vm.accel != Accel::Auto => {
-                qemu.choose_accel(saved)?
-            }
-            (wanted, _) => qemu.choose_accel(wanted)?,
-        };
+        let (qemu, spec, accel) = choose_machine(saved, &self.spec, &self.chassis.settings)?;
         let blueprint = self.chassis.blueprint(spec, accel, saved.has_drive);
         saved.check_spec(&blueprint.description()).map_err(incompatible)?;
         self.launch(qemu, blueprint)
@@ -189,18 +186,22 @@ impl Restore {
             self.chassis.restore_console(region);
         }
         self.chassis.network = Network::of(&self.spec, self.target.take_network());
-        self.chassis.gateway().into_iter().filter(|_| start.is_none()).for_each(Gateway::power_off);
-        if saved.is_cut {
+        let (running, description, timings) = match start.map(|start| self.load(&saved, start)) {
+            Some(Ok((running, here, timings))) => (Some(running), here, timings),
+            Some(Err(error)) if self.may_boot && saved.is_memory_optional => {
+                let service = &self.spec.vm.service;
+                tracing::warn!(%service, error = error_chain(&error), "the VM boots, because it cannot be resumed");
+                (None, saved.cut(), ResumeTimings::default())
+            }
+            Some(Err(error)) => return Err(error),
+            None => (None, saved, ResumeTimings::default()),
+        };
+        self.chassis.gateway().into_iter().filter(|_| running.is_none()).for_each(Gateway::power_off);
+        if description.is_cut {
             if let Some(gateway) = self.chassis.gateway() {
                 gateway.quietly(forbid_replay);
             }
         }
-        let (running, description, timings) = match start {
-            Some(start) => {
-                self.load(saved, start).map(|(running, here, timings)| (Some(running), here, timings))?
-            }
-            None => (None, saved, ResumeTimings::default()),
-        };
         self.launched = None;
         self.chassis.disk.iter().for_each(Disk::prefetch);
         let at_power_off = if self.is_exact() { AtPowerOff::Exit } else { AtPowerOff::Stay };
@@ -210,24 +211,21 @@ impl Restore {
     /// Loads the device state into QEMU, and lets the guest run.
     fn load(
         &mut self,
-        saved: MachineDescription,
+        saved: &MachineDescription,
         start: u64,
     ) -> Result<(Running, MachineDescription, ResumeTimings), StartError> {
         let mut clock = Lap::start();
-        self.launch_as(&saved)?;
+        self.launch_as(saved)?;
         let (plan, launched) = self.launched.take().ok_or(StartError::RegionMissing { name: REGION_RAM })?;
         let (mut machine, memory) =
             launched.join(&plan, &self.chassis).map_err(|error| refusal(&plan, error))?;
-        let mut here = machine.describe(&plan.blueprint)?;
-        saved.check_features(&here.features).map_err(incompatible)?;
+        let mut here = fit_to(saved, &mut machine, &plan)?;
         let service = &self.spec.vm.service;
         if saved.qemu != here.qemu {
             let (saved, here) = (&saved.qemu, &here.qemu);
             tracing::warn!(%service, saved, here, "the snapshot was taken with a different QEMU version");
         }
-        if saved.has_data_port {
-            machine.add_data_port(&mut here)?;
-        }
+        here.is_memory_optional = saved.is_memory_optional;
         let start_ms = clock.lap_ms();
         device_state::load(&mut machine.qmp, self.target.device()?, start)
             .map_err(|failure| load_failure(&machine, failure))?;
@@ -239,10 +237,46 @@ impl Restore {
             .map_err(|source| start_failure(&machine.process, "resuming the restored guest", source))?;
         let timings = ResumeTimings { start_ms, load_ms, resume_ms: clock.lap_ms() };
         machine.fit_data_port(self.chassis.allows_data_port(), &mut here)?;
-        machine.guest.restored(&mut machine.qmp, saved.clock);
+        machine.guest.restored(&mut machine.qmp, saved.clock.clone(), saved.may_be_frozen);
         tracing::info!(%service, pid = machine.process.pid(), accel = here.accel, "VM restored");
         Ok((Running::new(machine, memory, Origin::Incoming), here, timings))
     }
+}
+
+/// Chooses the QEMU, the hardware and the accelerator with which this host resumes a saved machine.
+pub(super) fn choose_machine(
+    saved: &MachineDescription,
+    configured: &MachineSpec,
+    settings: &Settings,
+) -> Result<(Qemu, MachineSpec, Accel), StartError> {
+    let spec = saved.applied_to(configured);
+    // The values become QEMU's arguments.
+    spec.validate_arguments().map_err(|error| StartError::DeviceHeader { reason: error.to_string() })?;
+    let qemu = Qemu::find(&spec, settings)?;
+    let accel = match (spec.vm.accel, saved.accelerator()) {
+        // Emulation is slower, but a cold boot would lose the guest's memory.
+        (Accel::Auto, Some(Accel::Tcg)) => Accel::Tcg,
+        // A changed setting applies at the next boot.
+        (_, Some(saved)) if spec.self_contained && spec.vm.accel != Accel::Auto => {
+            qemu.choose_accel(saved)?
+        }
+        (wanted, _) => qemu.choose_accel(wanted)?,
+    };
+    Ok((qemu, spec, accel))
+}
+
+/// Checks that a waiting QEMU has the saved CPU features, and gives it the saved ports. Returns its description.
+pub(super) fn fit_to(
+    saved: &MachineDescription,
+    machine: &mut Machine,
+    plan: &Plan,
+) -> Result<MachineDescription, StartError> {
+    let mut here = machine.describe(&plan.blueprint)?;
+    saved.check_features(&here.features).map_err(incompatible)?;
+    if saved.has_data_port {
+        machine.add_data_port(&mut here)?;
+    }
+    Ok(here)
 }
 
 /// Checks that the host has room for a VM with `memory_bytes`, of which `held_bytes` are allocated already.
@@ -264,13 +298,13 @@ pub(crate) fn check_room(
     }
 }
 
-fn incompatible(mismatch: Mismatch) -> StartError {
+pub(super) fn incompatible(mismatch: Mismatch) -> StartError {
     let Mismatch { what, saved, here } = mismatch;
     StartError::Incompatible { what, saved, here }
 }
 
 /// Recognizes a QEMU that exited at startup because it lacks the saved machine type or CPU model.
-fn refusal(plan: &Plan, error: StartError) -> StartError {
+pub(super) fn refusal(plan: &Plan, error: StartError) -> StartError {
     if !matches!(&error, StartError::Exited { report, .. } if report.signal.is_none()) {
         return error;
     }
@@ -344,10 +378,7 @@ impl PreparedVm for PreparedQemu {
             .restored_files()
             .and_then(|files| files.serve_iso(source, &options).map_err(io::Error::other));
         if let Err(error) = served {
-            tracing::warn!(
-                error = sustain_store::error_chain(&error),
-                "cannot serve the ISO; it is copied instead"
-            );
+            tracing::warn!(error = error_chain(&error), "cannot serve the ISO; it is copied instead");
         }
     }
 
@@ -369,13 +400,17 @@ impl PreparedVm for PreparedQemu {
         Ok(())
     }
 
+    fn allow_boot(&mut self) {
+        self.0.get_mut().may_boot = true;
+    }
+
     fn resume(self: Box<Self>) -> Result<Box<dyn Vm>, StartError> {
         Ok(Box::new(self.0.into_inner().resume()?))
     }
 }
 
 /// Converts a load failure. A QEMU that cannot parse a state exits, with the reason in its last output.
-fn load_failure(machine: &Machine, failure: LoadFailure) -> StartError {
+pub(super) fn load_failure(machine: &Machine, failure: LoadFailure) -> StartError {
     match failure {
         LoadFailure::Refused(reason) => {
             StartError::Load { reason: format!("{reason}; output: {}", machine.process.tail()) }

@@ -19,6 +19,7 @@ use crate::driver::{REGION_DEVICE, SnapshotScope, SnapshotSink, SnapshotTimings,
 use crate::error::{ControlError, QmpError, SnapshotError, StartError, StopError};
 use crate::firewall::Firewall;
 use crate::gateway::Gateway;
+use crate::guest::life::shows_life;
 use crate::limits;
 use crate::memory::precopy::{GuestMemory, offer};
 use crate::memory::region_bytes::RegionBytes;
@@ -46,6 +47,8 @@ pub(crate) struct Running {
     stay_paused: bool,
     /// Whether the power button has been pressed.
     is_asked_to_shut_down: bool,
+    /// When to look next whether a silent guest has come up.
+    life_due: Instant,
     watchdog: Watchdog,
 }
 
@@ -70,6 +73,8 @@ impl Running {
     /// Wraps a machine whose guest is running.
     pub(crate) fn new(mut machine: Machine, memory: GuestMemory, origin: Origin) -> Self {
         machine.firewall.iter().for_each(Firewall::plug_gateway);
+        machine.qmp.kernel.is_silent =
+            origin == Origin::Boot || !shows_life(&mut machine.qmp).unwrap_or(false);
         Self {
             braking: Braking::new(&mut machine),
             machine,
@@ -81,6 +86,7 @@ impl Running {
             created: Instant::now(),
             stay_paused: false,
             is_asked_to_shut_down: false,
+            life_due: Instant::now(),
             watchdog: Watchdog::new(),
         }
     }
@@ -138,6 +144,20 @@ impl Running {
         }
     }
 
+    /// Notices that a silent guest has come up. A suspended one is left alone, because any command would continue it.
+    fn look_for_life(&mut self) {
+        let qmp = &mut self.machine.qmp;
+        let is_reachable = !qmp.is_suspended() && qmp.unresponsive().is_none();
+        if !qmp.kernel.is_silent || !is_reachable || Instant::now() < self.life_due {
+            return;
+        }
+        let resets = qmp.kernel.resets;
+        if shows_life(qmp).unwrap_or(false) && qmp.kernel.resets == resets {
+            qmp.kernel.is_silent = false;
+        }
+        self.life_due = Instant::now() + limits::LIFE_POLL_INTERVAL;
+    }
+
     /// Resumes a VM that a disk error paused, once its backoff has elapsed.
     fn resume_after_stall(&mut self) -> Result<(), QmpError> {
         let now = self.created.elapsed();
@@ -180,6 +200,7 @@ impl Running {
         self.machine.state_file.rewind()?;
         // Check again, because pre-copy may have taken long.
         chassis.served_iso().into_iter().chain(&chassis.disk).try_for_each(disk::before_pause)?;
+        self.await_processors()?;
         timings.before_ms = milliseconds(started.elapsed());
         self.machine.guest.clock.set_paused(true);
         self.braking.release_reads(chassis.disk.as_ref());
@@ -208,6 +229,26 @@ impl Running {
         Ok(timings)
     }
 
+    /// Under KVM, waits until every processor has run since its state was last saved. QEMU would otherwise save the
+    /// same APIC again, without the interrupts that have arrived since, and a restored guest would wait for them.
+    fn await_processors(&mut self) -> Result<(), SnapshotError> {
+        let Some(registers) = self.machine.registers.clone() else { return Ok(()) };
+        let doing = "letting the guest's processors run";
+        let started = Instant::now();
+        while registers.has_cached_registers().map_err(|source| SnapshotError::Track { source })? {
+            self.machine.qmp.set_suspended(false);
+            self.note_events().map_err(|source| SnapshotError::Qmp { doing, source })?;
+            if self.stall.is_stalled() {
+                return Err(SnapshotError::Stalled);
+            }
+            if started.elapsed() >= limits::PROCESSOR_PATIENCE {
+                return Err(SnapshotError::Unscheduled);
+            }
+            std::thread::sleep(limits::PROCESSOR_POLL_INTERVAL);
+        }
+        Ok(())
+    }
+
     /// Pauses the guest, captures the last changes and resumes it.
     fn pause(
         &mut self,
@@ -223,11 +264,13 @@ impl Running {
             settled.map_err(|source| SnapshotError::Qmp { doing: "pausing the guest", source })?;
         }
         let started = Instant::now();
+        let was_freezing = self.machine.guest.may_be_frozen();
         let mut pause = Pause::begin(&mut self.machine.qmp, &mut self.paused, &mut gate)?;
         let stopped_at = pause.since;
         let stopped = Instant::now();
         // During the pause, so that the history has no reading from after the snapshot.
         description.clock = self.machine.guest.clock.history();
+        description.may_be_frozen = was_freezing || self.machine.guest.may_be_frozen();
         let taken = self.memory.in_pause();
         let copied = Instant::now();
         self.braking.in_pause(chassis.disk.as_mut());
@@ -262,6 +305,7 @@ impl Running {
         if let Some(report) = self.machine.process.exited() {
             return VmState::Exited(report);
         }
+        self.look_for_life();
         // Check liveness first, because the response also delivers the events of a QEMU that was unresponsive.
         let hung = self.watchdog.hung(&mut self.machine.qmp);
         if let Err(error) = self.note_events().and_then(|()| self.resume_after_stall()) {

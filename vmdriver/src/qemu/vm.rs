@@ -199,7 +199,7 @@ impl Vm for QemuVm {
             Some(running) => running.cut(&mut self.chassis, scope, memory_bytes, sink)?,
             None => self.chassis.cut(scope)?,
         };
-        offer_header(&MachineDescription { is_cut: true, ..self.description.powered_off() }, sink)?;
+        offer_header(&self.description.cut(), sink)?;
         self.chassis.offer(frozen, scope, sink)?;
         Ok(SnapshotTimings { after_ms: milliseconds(started.elapsed()), ..SnapshotTimings::default() })
     }
@@ -210,6 +210,18 @@ impl Vm for QemuVm {
 
     fn awaits_boot(&self) -> bool {
         self.description.is_cut
+    }
+
+    fn is_memory_optional(&self) -> bool {
+        self.description.is_memory_optional
+    }
+
+    fn set_memory_optional(&mut self, is_optional: bool) {
+        self.description.is_memory_optional = is_optional;
+    }
+
+    fn kernel_args(&self) -> Option<String> {
+        self.description.kernel_args.clone()
     }
 
     fn stay_after_snapshot(&mut self, stay: bool) -> Result<(), SnapshotError> {

@@ -16,20 +16,38 @@ const FEATURES: &str = "\
     arch-capabilities rdctl-no ibrs-all ssb-no mds-no pschange-mc-no taa-no sbdr-ssdp-no fbsdp-no psdp-no fb-clear \
     pbrsb-no gds-no rfds-no rfds-clear bhi-no its-no";
 
-/// Intel comes first, because the defences that a guest chooses for it work on AMD too.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Vendor {
     Intel,
     Amd,
 }
 
 /// The CPU as which a host appears. A guest chooses its string copies and some of its defences by that.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Identity {
     pub(crate) vendor: Vendor,
     pub(crate) family: u8,
     pub(crate) model: u8,
     pub(crate) stepping: u8,
+}
+
+impl Identity {
+    /// Coffee Lake and Zen 1, against which Linux turns on the most defences. Model numbers say nothing about that: the
+    /// tables in `arch/x86/kernel/cpu/common.c` exempt low numbers as well as high ones.
+    const EXPOSED_INTEL: Self = Self { vendor: Vendor::Intel, family: 6, model: 158, stepping: 13 };
+    const EXPOSED_AMD: Self = Self { vendor: Vendor::Amd, family: 23, model: 1, stepping: 2 };
+
+    /// The identity for a guest that runs on both hosts. Intel's stands for hosts of both vendors, because the
+    /// defences that a guest chooses for it work on AMD too.
+    fn common_with(self, other: Self) -> Self {
+        if self == other {
+            self
+        } else if self.vendor == Vendor::Amd && other.vendor == Vendor::Amd {
+            Self::EXPOSED_AMD
+        } else {
+            Self::EXPOSED_INTEL
+        }
+    }
 }
 
 /// The CPU that one host, or each of several, can give a guest.
@@ -66,10 +84,10 @@ impl CommonCpu {
         parts.next().is_none().then_some(Self { identity, bits })
     }
 
-    /// The features that both have, under the lesser identity.
+    /// The features that both have, under an identity that is not safer than either.
     #[must_use]
     pub fn common_with(self, other: Self) -> Self {
-        Self { identity: self.identity.min(other.identity), bits: self.bits & other.bits }
+        Self { identity: self.identity.common_with(other.identity), bits: self.bits & other.bits }
     }
 
     /// Whether it names AMD as its vendor.
@@ -127,18 +145,31 @@ mod tests {
     }
 
     #[test]
-    fn a_mixed_cluster_gets_the_shared_features_and_the_identity_of_its_intel_host() {
+    fn a_mixed_cluster_gets_the_shared_features_and_an_identity_of_intel() {
         let intel = host(Vendor::Intel, 6, &["avx", "pcid", "md-clear", "its-no"]);
         let amd = host(Vendor::Amd, 25, &["avx", "pcid", "sha-ni", "its-no"]);
         let common = amd.common_with(intel);
-        assert_eq!(common.to_string(), "common-intel-6.85.4-800000040");
+        assert_eq!(common.to_string(), "common-intel-6.158.13-800000040");
         assert_eq!(intel.to_string(), "common-intel-6.85.4-20000000080800000040");
         let newcomer = host(Vendor::Amd, 23, &["avx"]);
         assert_eq!(common.missing_on(newcomer), ["pcid"]);
         assert_eq!(
             common.argument(newcomer),
-            "qemu64,vendor=GenuineIntel,family=6,model=85,stepping=4,svm=off,avx=on"
+            "qemu64,vendor=GenuineIntel,family=6,model=158,stepping=13,svm=off,avx=on"
         );
+    }
+
+    #[test]
+    fn hosts_of_different_models_get_one_that_linux_defends() {
+        let common = |names: &[&str]| {
+            let hosts = names.iter().map(|name| CommonCpu::parse(&format!("common-{name}-1")).unwrap());
+            hosts.reduce(CommonCpu::common_with).unwrap().to_string()
+        };
+        // Linux exempts Alder Lake (151) from Retbleed, and Goldmont Plus (122) from MDS too.
+        assert_eq!(common(&["intel-6.151.5", "intel-6.158.10"]), "common-intel-6.158.13-1");
+        assert_eq!(common(&["intel-6.122.8", "intel-6.158.10", "intel-6.122.8"]), "common-intel-6.158.13-1");
+        assert_eq!(common(&["amd-25.33.0", "amd-23.113.0"]), "common-amd-23.1.2-1");
+        assert_eq!(common(&["intel-6.151.5", "intel-6.151.5"]), "common-intel-6.151.5-1");
     }
 
     proptest! {

@@ -2,9 +2,10 @@
 
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 
 /// A file's identity, size and modification time.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Stamp {
     device: u64,
     inode: u64,
@@ -28,5 +29,23 @@ impl Stamp {
     pub(crate) fn text(&self) -> String {
         let Self { device, inode, bytes, seconds, nanoseconds } = self;
         format!("{device}-{inode}-{bytes}-{seconds}.{nanoseconds:09}")
+    }
+}
+
+/// A path, and the version of the file that it led to at some time.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct FileVersion {
+    path: PathBuf,
+    /// None if there was no such file.
+    stamp: Option<Stamp>,
+}
+
+impl FileVersion {
+    pub(crate) fn of(path: &Path) -> Self {
+        Self { path: path.to_owned(), stamp: path.metadata().ok().map(|metadata| Stamp::of(&metadata)) }
+    }
+
+    pub(crate) fn is_current(&self) -> bool {
+        Self::of(&self.path) == *self
     }
 }

@@ -147,8 +147,11 @@ pub(crate) fn restore(spec: &VmSpec, regions: &Regions, blocks: &Arc<Blocks>, ru
 }
 
 pub(crate) fn blocks(regions: &Regions) -> Arc<Blocks> {
-    let (fails, blocks) = (AtomicBool::new(false), AtomicBool::new(false));
-    Arc::new(Blocks { bytes: regions.0["disk0"].clone(), fails, blocks })
+    blocks_of(&regions.0["disk0"])
+}
+
+pub(crate) fn blocks_of(bytes: &[u8]) -> Arc<Blocks> {
+    Arc::new(Blocks { bytes: bytes.to_vec(), fails: AtomicBool::new(false), blocks: AtomicBool::new(false) })
 }
 
 #[test]

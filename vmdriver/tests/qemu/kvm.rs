@@ -1,10 +1,14 @@
 //! Tests that need KVM. `make test-kvm` runs them in one process with the consistency and clock tests.
 
 use std::fs;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
+use sustain_vmdriver::internal::Brake;
 use sustain_vmdriver::{Accel, QemuDriver, SnapshotScope, TrackingReport, VmDriver, VmSpec};
 
 use crate::agent::run;
+use crate::disk::{blocks, driver, instants, restore, spec_with_disk, wait_for_writes};
 use crate::support::{Regions, spec, wait_for_agent, wait_for_boot};
 
 /// The size of the file that the guest reads.
@@ -90,4 +94,79 @@ fn hypercalls_on_amd_need_the_hosts_vendor_string() {
     assert!(portable.contains("GenuineIntel") && portable.contains("Oops"), "{portable}");
     let native = load_module("x86-64-v2,vendor=AuthenticAMD");
     assert!(native.contains("AuthenticAMD") && !native.contains("Oops"), "{native}");
+}
+
+const TRACING: &str = "/sys/kernel/tracing";
+
+/// Counts the requests `KVM_GET_LAPIC` of all processes while `work` runs. QEMU passes that number with its sign.
+fn apic_reads(work: impl FnOnce()) -> usize {
+    let event = format!("{TRACING}/events/syscalls/sys_enter_ioctl");
+    fs::write(format!("{event}/filter"), "cmd == 0x8400ae8e || cmd == 0xffffffff8400ae8e").unwrap();
+    fs::write(format!("{TRACING}/trace"), "").unwrap();
+    fs::write(format!("{event}/enable"), "1").unwrap();
+    work();
+    fs::write(format!("{event}/enable"), "0").unwrap();
+    fs::write(format!("{event}/filter"), "0").unwrap();
+    fs::read_to_string(format!("{TRACING}/trace")).unwrap().matches("8400ae8e").count()
+}
+
+/// Keeps each of the host's processors busy until it is dropped.
+struct HostLoad(Arc<AtomicBool>);
+
+impl HostLoad {
+    fn start() -> Self {
+        let is_running = Arc::new(AtomicBool::new(true));
+        for _ in 0..std::thread::available_parallelism().unwrap().get() {
+            let is_running = is_running.clone();
+            std::thread::spawn(move || {
+                while is_running.load(Ordering::Relaxed) {
+                    std::hint::black_box((0..1_000).sum::<u64>());
+                }
+            });
+        }
+        Self(is_running)
+    }
+}
+
+impl Drop for HostLoad {
+    fn drop(&mut self) {
+        self.0.store(false, Ordering::Relaxed);
+    }
+}
+
+/// QEMU saves the former APIC of a processor that has not run since the last pause. The guest's disk requests then lose
+/// their interrupts in a restore.
+#[test]
+#[ignore = "needs KVM, tracefs and two processors: make test-kvm"]
+fn every_snapshot_of_a_throttled_guest_on_a_busy_host_has_its_interrupts() {
+    const RESTORES: usize = 12;
+    const SNAPSHOTS: usize = 20;
+    assert!(std::thread::available_parallelism().unwrap().get() >= 2);
+    let dir = tempfile::tempdir().unwrap();
+    let spec = VmSpec { cpus: 2, ..spec_with_disk("interrupts", dir.path()) };
+    let run_dir = dir.path().join("vm");
+    let mut vm = driver().start(&spec, &run_dir).unwrap();
+    wait_for_boot(&mut *vm);
+    instants(&*vm, "?run=1").unwrap();
+    let mut regions = Regions::default();
+    vm.snapshot(SnapshotScope::Whole, &mut regions).unwrap();
+    vm.committed();
+    let mut reads = Vec::new();
+    for _ in 0..RESTORES {
+        wait_for_writes(&mut *vm, 3);
+        let load = HostLoad::start();
+        reads.push(apic_reads(|| {
+            for _ in 0..SNAPSHOTS {
+                vm.brakes().unwrap().apply(Brake { is_suspended: true, ..Brake::default() });
+                vm.snapshot(SnapshotScope::Changes, &mut regions).unwrap();
+                vm.committed();
+            }
+        }));
+        drop(load);
+        println!("{reads:?} readings of an APIC in each {SNAPSHOTS} snapshots of 2 processors");
+        vm.stop().unwrap();
+        vm = restore(&spec, &regions, &blocks(&regions), &run_dir);
+    }
+    wait_for_writes(&mut *vm, 3);
+    assert!(reads.iter().all(|count| *count >= 2 * SNAPSHOTS), "{reads:?}");
 }

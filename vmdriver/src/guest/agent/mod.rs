@@ -5,6 +5,7 @@
 //! | `wire` | encoding and parsing |
 //! | `connection` | commands, deadlines and resynchronization |
 //! | `file`, `shell` | guest files, and short internal scripts |
+//! | `freeze` | writes the guest's cache back without a program |
 //! | `run` | user programs whose input is complete before they start |
 //! | `stream` | the same, with their data on the data port |
 //! | `program` | user programs with connected streams |
@@ -15,6 +16,7 @@
 
 mod connection;
 mod file;
+mod freeze;
 mod program;
 mod run;
 mod shell;
@@ -25,6 +27,7 @@ mod wire;
 
 use std::io::{Read, Take, Write};
 use std::os::unix::net::UnixStream;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -55,6 +58,8 @@ struct Shared {
     gate: Arc<ReadGate>,
     /// Distinguishes this handle's programs from those that the guest was restored with.
     owner: String,
+    /// Set from before the guest's file systems are frozen until after they are thawed.
+    is_freezing: AtomicBool,
 }
 
 impl Agent {
@@ -63,7 +68,14 @@ impl Agent {
         let gate = Arc::default();
         let connection = FairMutex::new(Connection::new(stream, Arc::clone(&gate)));
         let owner = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos().to_string();
-        Self(Arc::new(Shared { connection, program: Mutex::default(), data: OnceLock::new(), gate, owner }))
+        Self(Arc::new(Shared {
+            connection,
+            program: Mutex::default(),
+            data: OnceLock::new(),
+            gate,
+            owner,
+            is_freezing: AtomicBool::new(false),
+        }))
     }
 
     pub(crate) fn read_gate(&self) -> &ReadGate {
@@ -89,6 +101,23 @@ impl Agent {
     /// output any more, so they would block forever, with any locks that they hold.
     pub(crate) fn end_orphans(&self) {
         program::end_orphans(self);
+    }
+
+    /// Thaws a guest that was saved during [`GuestAgent::flush`].
+    pub(crate) fn end_freeze(&self) {
+        let mut connection = self.lock();
+        match freeze::thaw(&mut connection) {
+            Ok(()) => self.set_freezing(false),
+            Err(error) => tracing::warn!(%error, "cannot thaw the file systems of the restored guest"),
+        }
+    }
+
+    pub(crate) fn is_freezing(&self) -> bool {
+        self.0.is_freezing.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn set_freezing(&self, is_freezing: bool) {
+        self.0.is_freezing.store(is_freezing, Ordering::SeqCst);
     }
 
     /// Locks the connection.
@@ -132,5 +161,14 @@ impl GuestAgent for Agent {
     fn spawn(&self, command: &GuestCommand) -> Result<Box<dyn GuestProgram>, GuestError> {
         command.validate()?;
         Ok(Box::new(program::Program::start(self, command)?))
+    }
+
+    fn flush(&self) -> Result<(), GuestError> {
+        let mut connection = self.lock();
+        self.set_freezing(true);
+        let flushed = freeze::flush(&mut connection);
+        self.set_freezing(false);
+        flushed
+            .map_err(|error| GuestError::Failed { doing: "freezing the file systems", source: error.into() })
     }
 }

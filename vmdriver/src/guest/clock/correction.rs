@@ -3,6 +3,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde_json::json;
+use sustain_proto::internal::Span;
 
 use super::Clock;
 use super::history::Reading;
@@ -19,11 +20,19 @@ const ADVANCE: &str = include_str!("advance.pl");
 pub(crate) enum ClockError {
     #[error(transparent)]
     Agent(#[from] AgentError),
-    #[error("it is {lag_ms} ms behind, and perl, guest-set-time and date all failed to set it: {reason}")]
+    #[error(
+        "it is {} behind, and perl, guest-set-time and date all failed to set it ({reason}); allow guest-set-time in \
+         the guest's agent, or run NTP in the guest",
+        Span(lag_ms.unsigned_abs())
+    )]
     Denied { lag_ms: i64, reason: String },
-    #[error("it is still {0} ms behind after a correction")]
+    #[error("it is still {} behind after a correction; check this host's clock", Span(.0.unsigned_abs()))]
     Behind(i64),
-    #[error("it is {0} ms ahead and is never set back")]
+    #[error(
+        "it is {} ahead of this host's and is never set back; correct this host's clock if that is wrong, and \
+         otherwise set the guest's or restart the service",
+        Span(.0.unsigned_abs())
+    )]
     Ahead(i64),
 }
 

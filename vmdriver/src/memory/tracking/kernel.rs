@@ -98,7 +98,7 @@ mod tests {
         let program = dir.path().join("a.out");
         let memory = memory_file::create("memory").unwrap();
         memory.set_len(BYTES).unwrap();
-        let preload = Preload::new(&memory).unwrap();
+        let preload = Preload::new(Some(&memory)).unwrap();
         let mut confinement = Confinement::of_program(&program);
         let line = preload.wrap(vec![program.into()], &mut confinement).unwrap();
         let (mut socket, theirs) = UnixStream::pair().unwrap();

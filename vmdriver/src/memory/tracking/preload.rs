@@ -132,7 +132,8 @@ pub(crate) struct Preload {
     listener: UnixListener,
     library: File,
     pub(crate) rations: Rations,
-    text: OsString,
+    /// The value of [`VARIABLE`], if the library tracks a file.
+    announcement: Option<OsString>,
     bytes: u64,
 }
 
@@ -148,12 +149,12 @@ pub(crate) struct Protection {
 }
 
 impl Preload {
-    /// Prepares tracking of this memory file for a QEMU that is about to start.
-    pub(crate) fn new(memory: &File) -> Result<Self, TrackingError> {
+    /// Prepares the library for a QEMU that is about to start. It tracks the writes to `memory`, if that is given.
+    pub(crate) fn new(memory: Option<&File>) -> Result<Self, TrackingError> {
         Self::try_new(memory).map_err(|source| TrackingError::Setup { source })
     }
 
-    fn try_new(memory: &File) -> io::Result<Self> {
+    fn try_new(memory: Option<&File>) -> io::Result<Self> {
         let mut library = memory_file::create("sustain-preload.so")?;
         library.write_all(LIBRARY)?;
         // A random name avoids collisions. Security relies on the peer's process id, not on the name.
@@ -161,15 +162,15 @@ impl Preload {
         let name = format!("sustain-{}-{number:016x}", std::process::id());
         let listener = UnixListener::bind_addr(&SocketAddr::from_abstract_name(&name)?)?;
         listener.set_nonblocking(true)?;
-        let metadata = memory.metadata()?;
-        let (bytes, device, inode) = (metadata.len(), metadata.dev(), metadata.ino());
-        Ok(Self {
-            listener,
-            library,
-            rations: Rations::new()?,
-            text: format!("{bytes}:{device}:{inode}:{name}").into(),
-            bytes,
-        })
+        let metadata = memory.map(File::metadata).transpose()?;
+        let bytes = metadata.as_ref().map_or(0, std::fs::Metadata::len);
+        let announcement =
+            metadata.map(|file| format!("{bytes}:{}:{}:{name}", file.dev(), file.ino()).into());
+        Ok(Self { listener, library, rations: Rations::new()?, announcement, bytes })
+    }
+
+    pub(crate) const fn is_tracking(&self) -> bool {
+        self.announcement.is_some()
     }
 
     /// Wraps a command line so that the library is loaded into the program but not into its launchers.
@@ -186,7 +187,8 @@ impl Preload {
         }
         let mut line: Vec<OsString> = vec!["env".into()];
         let rations = self.rations.pass(confinement)?;
-        for (name, value) in [("LD_PRELOAD", library), (VARIABLE, self.text.clone()), rations] {
+        let announcement = self.announcement.clone().map(|text| (VARIABLE, text));
+        for (name, value) in [("LD_PRELOAD", library), rations].into_iter().chain(announcement) {
             let mut setting = OsString::from(name);
             setting.push("=");
             setting.push(value);

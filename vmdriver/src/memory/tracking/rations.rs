@@ -1,4 +1,4 @@
-//! Tells the library in QEMU how many page faults each virtual processor may cause.
+//! Tells the library in QEMU how many page faults each virtual processor may cause, and reads what it has observed.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -7,8 +7,9 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use self::ration::{Ration, SLEPT_OFFSET, VARIABLE};
+use self::ration::{CACHED_OFFSET, Ration, SLEPT_OFFSET, VARIABLE};
 use crate::driver::brakes::PageRation;
+use crate::limits::CPUS_MAX;
 use crate::memory::page_set::PAGE_BYTES;
 use crate::sys::confinement::{Confinement, Right};
 use crate::sys::memory_file;
@@ -44,6 +45,14 @@ impl Rations {
         let _ = self.file.read_at(&mut bytes, SLEPT_OFFSET);
         let before_us = std::mem::replace(&mut self.slept_us, u64::from_le_bytes(bytes));
         Duration::from_micros(self.slept_us.saturating_sub(before_us)).min(SLEPT_MAX)
+    }
+
+    /// Whether QEMU has read the registers of a processor from KVM, and that processor has not run since.
+    pub(crate) fn has_cached_registers(&self) -> io::Result<bool> {
+        let mut flags = [0; CPUS_MAX as usize];
+        // The file ends after the last byte that a processor has written.
+        let bytes = self.file.read_at(&mut flags, CACHED_OFFSET)?;
+        Ok(flags[..bytes].iter().any(|flag| *flag != 0))
     }
 
     /// Grants a further ration, or lifts the limit.

@@ -16,17 +16,19 @@ use crate::qemu::command_line::{NAMED_THREADS, QemuFeatures, SANDBOX};
 use crate::sys::confinement::{Confinement, Right, locate};
 use crate::sys::memory_file;
 use crate::sys::process::{run_for_output, run_with_input};
+use crate::sys::stamp::FileVersion;
 
 /// SeaBIOS, in the size used by all machine types since QEMU 1.7.
 const FIRMWARE: &str = "bios-256k.bin";
 
-/// Probe results, cached for the life of this process.
-static FOUND: Mutex<BTreeMap<PathBuf, QemuFeatures>> = Mutex::new(BTreeMap::new());
+/// Probe results for each version of a program.
+static FOUND: Mutex<BTreeMap<FileVersion, QemuFeatures>> = Mutex::new(BTreeMap::new());
 
 /// Returns the features of this QEMU. The first call takes about 50 ms.
 pub(crate) fn of(qemu: &Path) -> Result<QemuFeatures, CheckError> {
     let mut found = FOUND.lock();
-    if let Some(known) = found.get(qemu) {
+    let program = FileVersion::of(qemu);
+    if let Some(known) = found.get(&program) {
         return Ok(known.clone());
     }
     let failed = |source| CheckError::Qemu { path: qemu.to_owned(), source };
@@ -34,7 +36,7 @@ pub(crate) fn of(qemu: &Path) -> Result<QemuFeatures, CheckError> {
     if !features.sandbox {
         tracing::warn!(qemu = %qemu.display(), "this QEMU has no seccomp sandbox: VMs run without it");
     }
-    found.insert(qemu.to_owned(), features.clone());
+    found.insert(program, features.clone());
     Ok(features)
 }
 

@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::fs::File;
 use std::io;
 use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -17,14 +17,15 @@ use crate::qmp::{Client, exit_report};
 use crate::spec::Accel;
 use crate::spec::common_cpu::{CommonCpu, Identity, Vendor};
 use crate::sys::process::{Launch, Process};
+use crate::sys::stamp::FileVersion;
 
 /// The identity of an emulated CPU, and of one from another vendor: Haswell, the first with AVX2.
 const GENERIC: Identity = Identity { vendor: Vendor::Intel, family: 6, model: 60, stepping: 4 };
 
-/// The CPU of this QEMU with an accelerator. The result is cached for the life of the process.
+/// The CPU of this QEMU with an accelerator. The result is cached until the program changes.
 pub(crate) fn of(qemu: &Path, accel: Accel) -> Result<CommonCpu, CheckError> {
-    static FOUND: Mutex<BTreeMap<(PathBuf, &str), CommonCpu>> = Mutex::new(BTreeMap::new());
-    let key = (qemu.to_owned(), accel.as_str());
+    static FOUND: Mutex<BTreeMap<(FileVersion, &str), CommonCpu>> = Mutex::new(BTreeMap::new());
+    let key = (FileVersion::of(qemu), accel.as_str());
     if let Some(known) = FOUND.lock().get(&key) {
         return Ok(*known);
     }
@@ -37,7 +38,7 @@ pub(crate) fn of(qemu: &Path, accel: Accel) -> Result<CommonCpu, CheckError> {
 
 /// The value of QEMU's `-cpu` for a model on this host. The model may be followed by flags.
 pub(crate) fn argument(qemu: &Path, model: &str, accel: Accel) -> Result<String, CheckError> {
-    let Some(common) = CommonCpu::parse(model) else { return Ok(cpu::argument(model)) };
+    let Some(common) = CommonCpu::parse(model) else { return Ok(cpu::argument(model, accel)) };
     let flags = model.find(',').map_or("", |at| &model[at..]);
     Ok(common.argument(of(qemu, accel)?) + flags)
 }

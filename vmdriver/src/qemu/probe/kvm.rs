@@ -9,7 +9,7 @@ use std::ffi::OsString;
 use std::fmt;
 use std::fs::File;
 use std::io::{self, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -18,6 +18,7 @@ use crate::error::ExitReport;
 use crate::limits::KVM_PROBE_TIMEOUT;
 use crate::sys::memory_file;
 use crate::sys::process::{Launch, Process};
+use crate::sys::stamp::FileVersion;
 
 const DEVICE: &str = "/dev/kvm";
 
@@ -81,12 +82,12 @@ impl fmt::Display for KvmState {
 }
 
 /// Probe results per QEMU binary and CPU model.
-struct Results(BTreeMap<(PathBuf, String), KvmState>);
+struct Results(BTreeMap<(FileVersion, String), KvmState>);
 
 impl Results {
     /// Probes unless there is a result already. An undecided probe is repeated next time.
     fn get(&mut self, qemu: &Path, cpu: &str, probe: impl FnOnce() -> KvmState) -> KvmState {
-        let key = (qemu.to_owned(), cpu.to_owned());
+        let key = (FileVersion::of(qemu), cpu.to_owned());
         if let Some(known) = self.0.get(&key) {
             return known.clone();
         }
@@ -99,7 +100,7 @@ impl Results {
     }
 }
 
-/// Whether this QEMU can run this CPU model with KVM. The result is cached for the life of the process, unless it is
+/// Whether this QEMU can run this CPU model with KVM. The result is cached until the program changes, unless it is
 /// [`KvmState::Undecided`]. Concurrent callers wait for one probe.
 pub fn kvm_state(qemu: &Path, cpu: &str) -> KvmState {
     static RESULTS: Mutex<Results> = Mutex::new(Results(BTreeMap::new()));

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use parking_lot::Mutex;
 
@@ -14,6 +14,7 @@ use crate::qemu::command_line::{QemuFeatures, SANDBOX};
 use crate::qmp::{Client, exit_report};
 use crate::sys::memory_file;
 use crate::sys::process::{Launch, Process};
+use crate::sys::stamp::FileVersion;
 
 /// Size of the probe's memory.
 const BYTES: u64 = 16 * CHUNK_BYTES;
@@ -21,14 +22,15 @@ const BYTES: u64 = 16 * CHUNK_BYTES;
 /// The reason why tracking is unavailable, and a hint.
 type Finding = Option<(String, String)>;
 
-/// Probe results, cached for the life of this process.
-static FOUND: Mutex<BTreeMap<PathBuf, Finding>> = Mutex::new(BTreeMap::new());
+/// Probe results for each version of a program.
+static FOUND: Mutex<BTreeMap<FileVersion, Finding>> = Mutex::new(BTreeMap::new());
 
 /// Returns why the kernel cannot track this QEMU's writes, or `None` if it can. The first call starts a QEMU without
 /// a machine, which takes 0.1 s.
 pub(crate) fn obstacle(qemu: &Path, features: &QemuFeatures) -> Finding {
     let mut found = FOUND.lock();
-    if let Some(known) = found.get(qemu) {
+    let program = FileVersion::of(qemu);
+    if let Some(known) = found.get(&program) {
         return known.clone();
     }
     let finding = match try_tracking(qemu, features) {
@@ -38,14 +40,14 @@ pub(crate) fn obstacle(qemu: &Path, features: &QemuFeatures) -> Finding {
             Some((obstacle.to_string(), obstacle.hint().to_owned()))
         }
     };
-    found.insert(qemu.to_owned(), finding.clone());
+    found.insert(program, finding.clone());
     finding
 }
 
 fn try_tracking(qemu: &Path, features: &QemuFeatures) -> Result<KernelTracker, TrackingError> {
     let failed = |source| TrackingError::Setup { source };
     let memory = memory_file::create_sized("sustain-probe", BYTES).map_err(failed)?;
-    let preload = Preload::new(&memory)?;
+    let preload = Preload::new(Some(&memory))?;
     let (ours, theirs) = UnixStream::pair().map_err(failed)?;
     let mut confinement = super::features::confinement(qemu, features);
     let launch = Launch {

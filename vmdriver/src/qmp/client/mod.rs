@@ -332,6 +332,7 @@ impl Client {
             }
             "RESET" => {
                 self.kernel.is_halted = false;
+                self.kernel.is_silent = true;
                 self.kernel.resets += 1;
             }
             _ => {}
