@@ -71,11 +71,5 @@ impl Monotonic {
 
 /// A duration in one unit, for sentences.
 pub(crate) fn duration(ms: u64) -> String {
-    match ms {
-        0..9_950 => format!("{:.1} s", ms.max(100) as f64 / 1e3),
-        9_950..120_000 => format!("{} s", ms.div_ceil(1_000)),
-        120_000..7_200_000 => format!("{} min", ms.div_ceil(60_000)),
-        7_200_000..172_800_000 => format!("{} h", ms.div_ceil(3_600_000)),
-        _ => format!("{} days", ms.div_ceil(86_400_000)),
-    }
+    sustain_proto::internal::Span(ms).to_string()
 }

@@ -66,8 +66,8 @@ pub use replica::scrub::ScrubStatus;
 #[doc(hidden)]
 pub use service::opening_fuzzing;
 pub use service::{
-    Conflict, ConflictKind, DrillReport, Fate, LogStatus, LogVoter, Loss, Problem, ServiceHealth,
-    ServiceStatus, SiteStatus, SnapshotPace, Standby, Unmerged,
+    Conflict, ConflictKind, DrillReport, Fate, LogStatus, LogVoter, Loss, Problem, RestoreProof,
+    ServiceHealth, ServiceStatus, SiteStatus, SnapshotPace, Standby, Unmerged,
 };
 pub use setup::addresses::{default_listen, first_ip};
 pub use setup::join::{JoinedError, NewNode};

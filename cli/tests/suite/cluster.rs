@@ -50,14 +50,20 @@ impl Cluster {
 
     /// Starts a node whose QEMU is this script. That may read the files in [`Self::qemu_libraries`].
     pub(crate) fn spawn_with_qemu(&mut self, node: u8, script: &str) {
-        let bin = self.qemu_libraries(node).with_file_name("bin");
-        // Another process writes the script, because a fork of this one could keep it open and make it unusable.
-        let write = r#"mkdir -p "$1" && cd "$1" && printf %s "$2" > qemu-system-x86_64 && chmod +x qemu-system-x86_64"#;
-        output(Command::new("sh").args(["-c", write, "sh"]).arg(&bin).arg(script)).unwrap();
+        let bin = self.install_qemu(node, script);
         let mut command = self.command(node, &self.programs[0]);
         command.env("PATH", format!("{}:{}", bin.display(), std::env::var("PATH").unwrap()));
         let log = File::create(self.config(node.into()).with_file_name("log")).unwrap();
         self.try_spawn_with(node, command, log).unwrap();
+    }
+
+    /// Writes or replaces the script that stands for a node's QEMU, and returns its directory.
+    pub(crate) fn install_qemu(&self, node: u8, script: &str) -> PathBuf {
+        let bin = self.qemu_libraries(node).with_file_name("bin");
+        // Another process writes the script, because a fork of this one could keep it open and make it unusable.
+        let write = r#"mkdir -p "$1" && cd "$1" && printf %s "$2" > qemu-system-x86_64 && chmod +x qemu-system-x86_64"#;
+        output(Command::new("sh").args(["-c", write, "sh"]).arg(&bin).arg(script)).unwrap();
+        bin
     }
 
     pub(crate) fn qemu_libraries(&self, node: u8) -> PathBuf {

@@ -2,6 +2,7 @@
 
 pub(crate) mod daemon;
 mod guest;
+mod host;
 mod tired_disk;
 mod vm;
 
@@ -13,6 +14,7 @@ use std::time::Duration;
 
 use crate::cluster::Cluster;
 pub(crate) use guest::{FILL_BYTES, offset_of};
+pub(crate) use host::{Handicap, set_handicap};
 pub(crate) use vm::GUEST_PORT;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);

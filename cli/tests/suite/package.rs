@@ -25,3 +25,12 @@ fn the_qemu_and_the_firmware_of_proxmox_satisfy_the_package() {
     let plan = output(apt.env("LC_ALL", "C").args(["--simulate", "satisfy", &needed.join(", ")])).unwrap();
     assert!(plan.contains("0 newly installed, 0 to remove"), "{plan}");
 }
+
+#[test]
+fn the_unit_gives_the_node_precedence_over_other_programs() {
+    let unit = include_str!("../../../packaging/sustain.service");
+    let number =
+        |key: &str| unit.lines().find_map(|line| line.strip_prefix(key)?.parse::<i32>().ok()).unwrap();
+    // The defaults are 100 and 0.
+    assert!(number("CPUWeight=") >= 1_000 && number("Nice=") <= -10);
+}

@@ -20,19 +20,23 @@ use serde_json::json;
 use sustain_testkit::host::{Need, lacks};
 
 use self::bed::Bed;
-use self::plan::{Mode, Plan, Third};
+use self::plan::{Fault, Mode, Plan, STANDBYS, Third};
 
-/// Runs one seed, and keeps its logs if it fails.
 fn run(seed: u64) -> Result<usize, String> {
-    let logs = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("seed-{seed}"));
+    let mut random = StdRng::seed_from_u64(seed);
+    let plan = Plan::draw(seed, &mut random);
+    run_plan(&format!("seed-{seed}"), &plan, random)
+}
+
+/// Runs one plan, and keeps its logs under this name if it fails.
+fn run_plan(name: &str, plan: &Plan, random: StdRng) -> Result<usize, String> {
+    let logs = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
     // An earlier failure may have left the directory.
     let _ = fs::remove_dir_all(&logs);
     fs::create_dir_all(&logs).unwrap();
-    let mut random = StdRng::seed_from_u64(seed);
-    let plan = Plan::draw(seed, &mut random);
-    let mut bed = Bed::start(&plan, &logs, random);
+    let mut bed = Bed::start(plan, &logs, random);
     bed.note(&format!("{plan:?}"));
-    let outcome = trial::run(&mut bed, &plan);
+    let outcome = trial::run(&mut bed, plan);
     if outcome.is_ok() {
         fs::remove_dir_all(&logs).unwrap();
     } else {
@@ -123,6 +127,39 @@ fn async_mode_with_a_witness() {
 #[test]
 fn async_mode_with_a_storage_only_node() {
     check_one(8, Mode::Async, Third::StorageOnly);
+}
+
+/// Runs a round that the seeds of the gate may not draw.
+fn check_round(name: &str, plan: &Plan) {
+    if !lacks(Need::NetworkNamespaces) && !lacks(Need::LoopDevices) {
+        run_plan(name, plan, StdRng::seed_from_u64(0)).unwrap_or_else(|violation| panic!("{violation}"));
+    }
+}
+
+#[test]
+fn a_failover_boots_without_pending_hardware() {
+    check_round("pending-boot", &Plan::of(Third::Pc, Mode::Disk, plan::pending_hardware(false)));
+}
+
+#[test]
+fn pending_hardware_does_not_make_a_small_standby_count() {
+    check_round("pending-verdict", &Plan::of(Third::Witness, Mode::Sync, plan::pending_hardware(true)));
+}
+
+#[test]
+fn an_orderly_stop_in_disk_mode_needs_no_standby_that_can_resume_the_memory() {
+    let round = plan::old_standbys(Mode::Disk, STANDBYS, Fault::Stop);
+    check_round("orderly-stop", &Plan::of(Third::Pc, Mode::Disk, round));
+}
+
+#[test]
+fn a_switch_returns_when_its_promise_holds() {
+    check_round("switch", &Plan::of(Third::Pc, Mode::Async, plan::kill_after_switch(Mode::Sync)));
+}
+
+#[test]
+fn a_pc_that_has_missed_a_log_asks_the_witness() {
+    check_round("missed-log", &Plan::of(Third::Witness, Mode::Async, plan::missed_log(Mode::Disk)));
 }
 
 #[test]

@@ -52,6 +52,27 @@ pub enum DaemonError {
     /// The stored service definitions cannot be read.
     #[error("cannot read the service definitions")]
     Definitions(#[from] crate::definitions::DefinitionError),
+    /// The node's key does not exist.
+    #[error(
+        "cannot use the node's key: {path} does not exist; if it is on a disk of its own, mount that disk"
+    )]
+    NoKey {
+        /// The file.
+        path: PathBuf,
+    },
+    /// A directory of the node was on a file system that is not mounted now.
+    #[error(
+        "the disk of {directory} is not mounted at {mount_point}; mount it, or if the directory has been moved on \
+         purpose, delete {record}"
+    )]
+    Unmounted {
+        /// The directory, as the configuration names it.
+        directory: PathBuf,
+        /// Where its file system was mounted.
+        mount_point: PathBuf,
+        /// The file that says so.
+        record: PathBuf,
+    },
 }
 
 impl DaemonError {

@@ -203,6 +203,9 @@ impl Handler for NodeHandler {
             Call::Hosting(question) => Box::pin(self.hosting.clone().reply(question)),
             call => match self.services.handle(&service) {
                 Some(service) => Box::pin(async move { service.call(call).await }),
+                None if matches!(call, Call::AnnotatedView(_)) => {
+                    Box::pin(self.logs.clone().report_end(service))
+                }
                 None => Box::pin(async { Reply::NoService }),
             },
         }

@@ -6,6 +6,7 @@ mod descriptors;
 pub(crate) mod error;
 mod handler;
 mod instance;
+mod mounts;
 mod network;
 mod ports;
 mod public_entry;
@@ -98,12 +99,16 @@ pub(crate) fn bind_error<'a>(
 }
 
 async fn bind(config: &Config, own: NodeId, disk: Arc<dyn Disk>) -> Result<Bound, DaemonError> {
+    if config.key_file.try_exists().is_ok_and(|exists| !exists) {
+        return Err(DaemonError::NoKey { path: config.key_file.clone() });
+    }
     let key = NodeKey::load(&config.key_file).map_err(|error| DaemonError::Key(Box::new(error)))?;
     if key.node_id() != own {
         let (path, name) = (config.key_file.clone(), config.name.clone());
         return Err(DaemonError::OtherKey { path, name, found: key.node_id() });
     }
     let keys = config.cluster_keys()?;
+    mounts::check(&config.key_file, [&config.store, &config.run])?;
     let run =
         RunDirectory::lock(&config.run).map_err(bind_error("lock the directory", config.run.display()))?;
     let disk = ReserveDisk::new(disk);
@@ -118,6 +123,7 @@ async fn bind(config: &Config, own: NodeId, disk: Arc<dyn Disk>) -> Result<Bound
     let open = move || format::open_store(&directory, options, &record);
     let opened = tokio::task::spawn_blocking(open).await;
     let store = opened.map_err(io::Error::other).map_err(bind_error("open", config.store.display()))??;
+    mounts::record(&config.key_file, [&config.store, &config.run]);
     let admin = admin::bind(&config.admin_socket)
         .map_err(bind_error("listen on the admin socket", config.admin_socket.display()))?;
     let open = PublicPorts::bind(config).await?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use sustain_gossip::{Cluster, Tuning};
 use sustain_proto::ServiceName;
 use sustain_store::{Store, error_chain};
-use sustain_vmdriver::{ErrorKind, VmDriver};
+use sustain_vmdriver::{CheckError, ErrorKind, VmDriver};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -156,7 +156,9 @@ impl Resources {
                 return None;
             }
             // The host's monitor reports this. The node can still boot the guest, if no other can take over.
-            Ok(Err(sustain_vmdriver::CheckError::CpuFeatures { .. })) => return None,
+            Ok(Err(CheckError::CpuFeatures { .. })) => return None,
+            // The hardware may be pending. The host's monitor judges by that of the running VM.
+            Ok(Err(CheckError::NoKvm | CheckError::Machine { .. })) if settings.is_created => return None,
             Ok(Err(error)) => error_chain(&error),
             Err(error) => error.to_string(),
         };

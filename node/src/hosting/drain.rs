@@ -1,5 +1,7 @@
 //! Records that this node is drained, and tells whether the services could do without a node.
 
+use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::{fs, io};
 
@@ -93,6 +95,35 @@ impl Hosting {
             Ok(())
         };
         tokio::task::spawn_blocking(store).await?
+    }
+
+    /// The file that lists the drained peers. No service can have its name.
+    fn drained_peers_file(&self) -> PathBuf {
+        self.config.run.join(".drained-peers")
+    }
+
+    pub(super) fn read_drained_peers(&self) -> BTreeSet<NodeId> {
+        let bytes = fs::read(self.drained_peers_file()).unwrap_or_default();
+        serde_json::from_slice(&bytes).unwrap_or_default()
+    }
+
+    /// Remembers whether a peer is drained, also across a restart of this node. That changes only words in the status,
+    /// so the file is written in the background.
+    pub(super) fn remember_drained(self: Arc<Self>, peer: NodeId, is_drained: bool) {
+        let mut state = self.state.lock();
+        let has_changed =
+            if is_drained { state.drained_peers.insert(peer) } else { state.drained_peers.remove(&peer) };
+        drop(state);
+        if !has_changed {
+            return;
+        }
+        tokio::task::spawn_blocking(move || {
+            let _recording = self.recording.lock();
+            let bytes = serde_json::to_vec(&self.state.lock().drained_peers).unwrap_or_default();
+            if let Err(error) = replace_file(&self.drained_peers_file(), &bytes) {
+                tracing::warn!(%error, "cannot record which peers are drained");
+            }
+        });
     }
 
     /// Lists what this node knows against switching `node` off, while the nodes in `gone` may be off too.

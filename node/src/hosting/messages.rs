@@ -13,6 +13,7 @@ use tokio::task::JoinSet;
 
 use super::Hosting;
 use super::drain::Objection;
+use crate::clock;
 
 /// How long a node may take to answer, which can include a sync.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -51,6 +52,9 @@ pub(crate) struct Report {
     pub(crate) is_drained: bool,
     /// The free space for its store or its run directory, if that is nearly used up.
     pub(crate) scarce_disk_bytes: Option<u64>,
+    /// Its clock when it answered, in milliseconds since 1970. Earlier releases do not report that.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) wall_ms: Option<u64>,
 }
 
 impl Hosting {
@@ -68,6 +72,10 @@ impl Hosting {
         match question {
             Question::Report => {}
             Question::Objections { node, drained } => {
+                // The node may be switched off before this one has asked for its next report.
+                if drained.contains(&node) && self.config.own().is_some_and(|own| own.id != node) {
+                    self.clone().remember_drained(node, true);
+                }
                 return Answer::Objections(self.objections(node, drained));
             }
             Question::SetDrained(is_drained) => {
@@ -76,7 +84,7 @@ impl Hosting {
                 }
             }
         }
-        Answer::Report(self.state.lock().own.clone())
+        Answer::Report(Report { wall_ms: Some(clock::wall_ms()), ..self.state.lock().own.clone() })
     }
 
     /// Asks a member, which may be this node, and keeps its report.
@@ -84,9 +92,14 @@ impl Hosting {
         if node == cluster.node_id() {
             return self.answer(question).await;
         }
+        let sent_ms = clock::wall_ms();
         let answer = call(&cluster, node, &question).await.unwrap_or_else(Answer::Failed);
         if let Answer::Report(report) = &answer {
+            let offset_ms =
+                report.wall_ms.map_or(0, |theirs_ms| least_offset_ms(sent_ms, theirs_ms, clock::wall_ms()));
+            self.state.lock().clock_offsets_ms.insert(node, offset_ms);
             self.state.lock().peers.insert(node, report.clone());
+            self.remember_drained(node, report.is_drained);
         }
         answer
     }
@@ -107,6 +120,12 @@ impl Hosting {
     }
 }
 
+/// How far a clock is at least ahead of this node's, if it showed `theirs_ms` at some time between the other two.
+fn least_offset_ms(sent_ms: u64, theirs_ms: u64, received_ms: u64) -> i64 {
+    let own_ms = theirs_ms.max(sent_ms).min(received_ms);
+    i64::try_from(i128::from(theirs_ms) - i128::from(own_ms)).unwrap_or(i64::MAX)
+}
+
 async fn call(cluster: &Cluster, node: NodeId, question: &Question) -> Result<Answer, String> {
     let ignored = ServiceName::new("hosting").map_err(|error| error.to_string())?;
     let bytes = serde_json::to_vec(question).map_err(|error| error.to_string())?;
@@ -125,11 +144,25 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_slow_answer_is_no_evidence_of_a_wrong_clock() {
+        assert_eq!(
+            [500, 1_000, 8_000, 9_500].map(|theirs| least_offset_ms(1_000, theirs, 9_000)),
+            [-500, 0, 0, 500]
+        );
+    }
+
+    #[test]
     fn the_messages_are_frozen() {
         let node = NodeId::from_bytes([1; 32]);
         let web: ServiceName = "web".parse().unwrap();
         let needs = [(web.clone(), 2)].into();
-        let report = Report { capacity_bytes: Some(3), needs, is_drained: true, scarce_disk_bytes: Some(1) };
+        let report = Report {
+            capacity_bytes: Some(3),
+            needs,
+            is_drained: true,
+            scarce_disk_bytes: Some(1),
+            wall_ms: None,
+        };
         let questions = [
             Question::Report,
             Question::Objections { node, drained: vec![node] },

@@ -8,7 +8,7 @@ pub(crate) mod messages;
 pub(crate) mod survey;
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -74,6 +74,10 @@ struct State {
     layout: Layout,
     own: Report,
     peers: BTreeMap<NodeId, Report>,
+    /// The peers that were drained when they were last heard of. They may be switched off now.
+    drained_peers: BTreeSet<NodeId>,
+    /// How far each reachable peer's clock is at least ahead of this node's, or behind it if the number is negative.
+    clock_offsets_ms: BTreeMap<NodeId, i64>,
     moved_at: Option<Instant>,
 }
 
@@ -82,6 +86,16 @@ impl State {
         self.claims
             .values()
             .any(|claim| matches!(claim, Claim::Starting(since) if since.elapsed() < START_TIME_MAX))
+    }
+
+    /// Whether this node has no service to plan for, and waits for no peer to be undrained.
+    fn needs_no_reports(&self) -> bool {
+        self.tenants.is_empty() && self.drained_peers.is_empty()
+    }
+
+    fn keep_reports(&mut self, is_kept: impl Fn(&NodeId) -> bool) {
+        self.peers.retain(|peer, _| is_kept(peer));
+        self.clock_offsets_ms.retain(|peer, _| is_kept(peer));
     }
 
     fn need(&self, service: &ServiceName) -> u64 {
@@ -126,12 +140,16 @@ pub(crate) struct Hosting {
     state: Mutex<State>,
     /// Is held during a step of an election, so that two services cannot claim the same memory.
     election: Mutex<()>,
+    /// Is held while the file of the drained peers is written.
+    recording: Mutex<()>,
 }
 
 impl Hosting {
     pub(crate) fn load(config: Arc<NodeSettings>) -> Arc<Self> {
-        let hosting = Self { config, state: Mutex::default(), election: Mutex::default() };
+        let hosting =
+            Self { config, state: Mutex::default(), election: Mutex::default(), recording: Mutex::default() };
         hosting.state.lock().own.is_drained = hosting.drain_file().exists();
+        hosting.state.lock().drained_peers = hosting.read_drained_peers();
         Arc::new(hosting)
     }
 
@@ -142,6 +160,15 @@ impl Hosting {
 
     pub(crate) fn is_drained(&self) -> bool {
         self.state.lock().own.is_drained
+    }
+
+    /// Whether a peer was drained when it was last heard of.
+    pub(crate) fn was_drained(&self, peer: &NodeId) -> bool {
+        self.state.lock().drained_peers.contains(peer)
+    }
+
+    pub(crate) fn clock_offsets_ms(&self) -> BTreeMap<NodeId, i64> {
+        self.state.lock().clock_offsets_ms.clone()
     }
 
     pub(crate) fn enter(&self, service: &ServiceName, tenant: Tenant) {

@@ -33,8 +33,8 @@ pub(crate) async fn run(hosting: Arc<Hosting>, cluster: Cluster) {
     };
     let reports = async {
         loop {
-            if hosting.state.lock().tenants.is_empty() {
-                hosting.state.lock().peers.clear();
+            if hosting.state.lock().needs_no_reports() {
+                hosting.state.lock().keep_reports(|_| false);
             } else {
                 hosting.collect_reports(&cluster).await;
             }
@@ -77,7 +77,7 @@ impl Hosting {
     /// Replaces the reports of the peers. A reachable one that does not answer keeps its last report.
     pub(crate) async fn collect_reports(self: &Arc<Self>, cluster: &Cluster) {
         let answers = self.ask_all(cluster, &Question::Report).await;
-        self.state.lock().peers.retain(|peer, _| answers.iter().any(|(node, _)| node == peer));
+        self.state.lock().keep_reports(|peer| answers.iter().any(|(node, _)| node == peer));
     }
 
     fn plan(&self, cluster: &Cluster) {

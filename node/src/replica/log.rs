@@ -6,17 +6,17 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::{Instant, UNIX_EPOCH};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use sustain_gossip::IncomingForward;
 use sustain_log::internal::{
-    Approach, ToReplica, UnsavedTail, absorb, approach, displaced_tail, unsaved_tail,
+    Approach, ToReplica, UnsavedTail, absorb, approach, displaced_tail, log_end, unsaved_tail,
 };
 use sustain_log::limits::{IN_FLIGHT_MAX, MESSAGE_BYTES_MAX};
-use sustain_log::{LogFile, Reply, Request, decode, encode};
-use sustain_proto::wire::SnapshotSummary;
+use sustain_log::{LogFile, Position, Reply, Request, decode, encode};
+use sustain_proto::wire::{self, SnapshotSummary};
 use sustain_proto::{Held, NodeId, ServiceName};
 use sustain_store::Store;
 use sustain_store::disk::Disk;
@@ -27,6 +27,9 @@ use super::carrier::Carrier;
 use super::log_tails::TailFiles;
 use crate::limits;
 use crate::ops::logs::{self, DIRECTORY};
+
+/// How long a request for the end of a log waits while that log is being written.
+const END_PATIENCE: Duration = Duration::from_millis(20);
 
 /// Clones share the replicas.
 #[derive(Clone)]
@@ -181,11 +184,40 @@ impl LogReplicas {
         }
         let slot = self.slot(service)?;
         let mut slot = slot.lock();
-        let replica = match &mut *slot {
-            Some(replica) => replica,
-            none => none.insert(self.open(service)?),
-        };
-        Ok(unsaved_tail(&replica.file, &self.complete_snapshots(service)))
+        Ok(unsaved_tail(&self.opened(service, &mut slot)?.file, &self.complete_snapshots(service)))
+    }
+
+    /// Tells a peer where the log of a service ends that this node does not run.
+    pub(crate) async fn report_end(self, service: ServiceName) -> wire::Reply {
+        let read = tokio::task::spawn_blocking(move || self.end(&service));
+        match read.await.map_err(io::Error::other).and_then(|end| end) {
+            Ok(Some(end)) => wire::Reply::LogEnd(end.term, end.index),
+            Ok(None) => wire::Reply::NoService,
+            Err(error) => wire::Reply::Busy(format!("it cannot read its log: {error}")),
+        }
+    }
+
+    /// The end of a service's log, unless a snapshot in the store has replaced it. Peers ask for that all the time, so it
+    /// does not wait for a disk that hangs.
+    fn end(&self, service: &ServiceName) -> io::Result<Option<Position>> {
+        if !logs::exists(&self.store, service) {
+            return Ok(None);
+        }
+        let slot = self.slot(service)?;
+        let mut slot = slot.try_lock_for(END_PATIENCE).ok_or(io::ErrorKind::ResourceBusy)?;
+        Ok(log_end(&self.opened(service, &mut slot)?.file, &self.complete_snapshots(service)))
+    }
+
+    /// The replica in a slot, which is opened if necessary.
+    fn opened<'a>(
+        &self,
+        service: &ServiceName,
+        slot: &'a mut Option<Replica>,
+    ) -> io::Result<&'a mut Replica> {
+        match slot {
+            Some(replica) => Ok(replica),
+            none => Ok(none.insert(self.open(service)?)),
+        }
     }
 
     fn slot(&self, service: &ServiceName) -> io::Result<Slot> {
@@ -215,10 +247,7 @@ impl LogReplicas {
     ) -> io::Result<Option<Reply>> {
         let slot = self.slot(service)?;
         let mut slot = slot.lock();
-        let Replica { file, held, feed } = match &mut *slot {
-            Some(replica) => replica,
-            none => none.insert(self.open(service)?),
-        };
+        let Replica { file, held, feed } = self.opened(service, &mut slot)?;
         *feed = match request {
             Request::Append { .. } | Request::Probe { awaits_snapshot: false, .. } => stream,
             _ => Weak::new(),
@@ -319,9 +348,7 @@ impl LogReplicas {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
-    use sustain_log::{Position, Voter};
+    use sustain_log::Voter;
     use sustain_proto::Term;
     use sustain_store::StoreOptions;
 

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use sustain_gossip::RemoteSnapshot;
+use sustain_log::Position;
 use sustain_proto::wire::{Ballot, Call, Reply, SnapshotSummary};
 use sustain_proto::{Forks, Held, KeyId, NodeId, SnapshotId, Stored, Term, TermOrigin};
 use sustain_store::Store;
@@ -11,10 +12,12 @@ use tokio::sync::oneshot;
 
 use super::output::Ports;
 use super::status::{DrillOutcome, Fate, Loss, ServiceHealth, ServiceStatus};
-use super::types::Symptom;
 use super::types::requests::{Request, Response};
 use super::types::vitals::Vitals;
+use super::types::{Notes, Symptom};
 use super::vm::VmCommand;
+use super::vm::proof::Examination;
+use crate::logic::branches::PeerAnswer;
 use crate::logic::pins::{Mirror, PinReport, PinTable};
 use crate::logic::{Head, Input};
 
@@ -42,6 +45,10 @@ pub(crate) enum Command {
     Claim { term: Term, origin: Option<TermOrigin>, answer: oneshot::Sender<Option<Term>> },
     /// A peer refuses requests about the service.
     Refused(NodeId),
+    /// A peer has answered the request for its view. One without the service may have said where its log ends.
+    Viewed { from: NodeId, answer: PeerAnswer, notes: Option<Notes>, log_end: Option<Position> },
+    /// This node has tried to load a snapshot. There is no result if that snapshot has gone meanwhile.
+    Proven(Option<Box<Examination>>),
     /// Enough of a snapshot is here to restore it, and the rest is on peers.
     Startable { term: Term, remote: Arc<RemoteSnapshot> },
     /// The takeover in this term failed because of this node, not because of the snapshot.

@@ -41,7 +41,7 @@ pub(crate) use proxy::{
 };
 pub use status::{
     Conflict, ConflictKind, DrillOutcome, DrillReport, Fate, LogStatus, LogVoter, Loss, Problem,
-    ServiceHealth, ServiceStatus, SiteStatus, SnapshotPace, Standby, Unmerged,
+    RestoreProof, ServiceHealth, ServiceStatus, SiteStatus, SnapshotPace, Standby, Unmerged,
 };
-pub(crate) use types::{Flag, PulseBits, Symptom, VmSettings, application, vitals};
-pub(crate) use types::{hardware_of, requests};
+pub(crate) use types::{Flag, Life, Notes, PulseBits, Symptom, VmSettings, application, vitals};
+pub(crate) use types::{hardware_of, requests, with_running_hardware};

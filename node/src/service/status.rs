@@ -128,6 +128,10 @@ pub struct ServiceHealth {
     /// A failover keeps only what the guest has synced: in disk mode, and until a switch from it to sync is complete.
     #[serde(default)]
     pub disk_only: bool,
+    /// The mode whose promise the committed state keeps now. It is `async` without a primary, and until a switch has
+    /// taken effect. None if the daemon is too old to report that.
+    #[serde(default)]
+    pub guarantee: Option<DurabilityMode>,
 }
 
 /// The checkpoint log of a synchronous service.
@@ -271,6 +275,22 @@ pub struct Standby {
     /// Whether it is the hot standby: it has the guest's memory loaded.
     #[serde(default)]
     pub hot: bool,
+    /// Whether its own QEMU has loaded the service; none if the node is of an older release or needs no QEMU.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub proof: Option<RestoreProof>,
+}
+
+/// What a standby knows about its ability to restore the service.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum RestoreProof {
+    /// It has not tried a snapshot of the machine that runs now.
+    Pending,
+    /// This program has loaded such a snapshot.
+    Passed(String),
+    /// The attempt has failed, with this message.
+    Failed(String),
 }
 
 /// A branch with writes that the running service lacks.

@@ -105,6 +105,12 @@ impl<'a> Catalog<'a> {
         }
     }
 
+    /// The histories that may be the real one in place of a series' owner, which may be a rehearsal.
+    pub(crate) fn contenders(&self, series: &'a Series<'a>) -> Vec<&'a History> {
+        let namesakes = self.own.iter().filter(|other| other.name.service == series.name.service);
+        namesake(series).contenders(&namesakes.map(|other| namesake(other)).collect::<Vec<_>>())
+    }
+
     /// Lists the snapshots that `list` selects from the series of a service, or of all services, newest first.
     fn newest_first(
         &self,

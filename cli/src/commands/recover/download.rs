@@ -12,6 +12,7 @@ use sustain_proto::{PinName, ServiceName, SnapshotId};
 use sustain_store::{ClusterKeys, PinError, Progress, Store};
 
 use super::copy::failed;
+use super::doubt;
 use super::survey::{Loss, Outcome};
 use crate::commands::archive::access::Listing;
 use crate::commands::archive::choice::{Catalog, Choice, scratch_directory};
@@ -40,6 +41,7 @@ impl<'a> Plan<'a> {
         let mut plan = Self { catalog, chosen: Vec::new(), lost: Vec::new(), is_named: !names.is_empty() };
         for name in names {
             let choice = plan.catalog.resolve(name.trim(), output)?;
+            doubt::check_named(&plan.catalog, name.trim(), choice)?;
             let service = &choice.series.name.service;
             if plan.chosen.iter().any(|other| other.series.name.service == *service) {
                 return Err(Failure::new(exit::USAGE, format!("--snapshot names {service} more than once")));
@@ -47,6 +49,7 @@ impl<'a> Plan<'a> {
             plan.chosen.push(choice);
         }
         if names.is_empty() {
+            doubt::check(&plan.catalog, plan.catalog.newest().into_values())?;
             plan.choose_latest(listing, output);
         }
         if plan.chosen.is_empty() && plan.lost.iter().all(|loss| loss.outcome == Outcome::OtherCluster) {

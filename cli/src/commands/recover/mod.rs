@@ -4,6 +4,7 @@
 
 mod completion;
 mod copy;
+mod doubt;
 mod download;
 mod survey;
 

@@ -78,13 +78,20 @@ pub(super) fn await_switch(
             "some acknowledged writes are still only in its log",
             "another node has a snapshot with all acknowledged writes",
         ),
-        DurabilityMode::Sync => {
+        DurabilityMode::Sync if former == DurabilityMode::Disk => {
             ("only its synced writes are protected yet", "the voters have the guest's memory")
         }
-        _ => return Ok(()),
+        _ => (
+            "a failover may still lose acknowledged writes",
+            "a majority of the voters has the service's state",
+        ),
     };
-    let is_pending = |service: &ServiceReport| {
-        if mode == DurabilityMode::Sync { service.health.disk_only } else { service.has_log() }
+    let is_pending = |service: &ServiceReport| match service.health.guarantee {
+        _ if mode == DurabilityMode::Async => service.has_log(),
+        // Synchronous mode keeps the promise of disk mode too.
+        Some(guarantee) => guarantee != mode && guarantee != DurabilityMode::Sync,
+        // An older daemon tells no more than this.
+        None => mode == DurabilityMode::Sync && service.health.disk_only,
     };
     let began = Instant::now();
     let mut is_announced = false;

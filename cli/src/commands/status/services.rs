@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use sustain_node::config::DurabilityMode;
 use sustain_node::internal::{Failover, NodeReport, Port, Protocol, PublicEntryReport, ServiceReport};
-use sustain_node::{ConflictKind, Finding, LogStatus, Problem, Unmerged};
+use sustain_node::{ConflictKind, Finding, LogStatus, Problem, RestoreProof, Unmerged};
 use sustain_proto::SnapshotId;
 use sustain_proto::human::counted;
 
@@ -87,6 +87,7 @@ impl Section<'_> {
         lines.extend(self.branches());
         lines.extend(self.notes());
         lines.extend(self.containers());
+        lines.extend(self.proofs());
         lines.push(format!("ports: {}", self.ports()));
         lines.push(format!("traffic: {}", self.traffic()));
         if let Some(cost) = &self.service.overview.cost {
@@ -157,6 +158,17 @@ impl Section<'_> {
         }
         lines.extend(self.service.health.warnings.iter().map(|what| format!("warning: {what}")));
         lines
+    }
+
+    /// Names the programs that have loaded the service on its standbys.
+    fn proofs(&self) -> Option<String> {
+        let mut passed = Vec::new();
+        for standby in self.service.health.standbys.iter().filter(|standby| standby.obstacle.is_none()) {
+            if let Some(RestoreProof::Passed(program)) = &standby.proof {
+                passed.push(format!("{} ({program})", standby.node));
+            }
+        }
+        (!passed.is_empty()).then(|| format!("restore tested on: {}", passed.join(", ")))
     }
 
     /// Lists the standbys and voters that cannot do their part.

@@ -82,9 +82,7 @@ fn report(cluster: &Cluster, node: usize) -> Value {
 fn a_recovered_cluster_inherits_the_retention_and_deletes_none_of_the_history() {
     let mut home = Home::with_counter(1);
     archive(&home.cluster, 0, &["set", &home.folder, "--keep-last", "90", "--keep-daily", "365"]);
-    for _ in 0..5 {
-        count_and_upload(&home.cluster);
-    }
+    let original = (0..5).map(|_| count_and_upload(&home.cluster)).max().unwrap();
     burn_down(&mut home.cluster);
     let history = home.snapshots();
 
@@ -111,7 +109,21 @@ fn a_recovered_cluster_inherits_the_retention_and_deletes_none_of_the_history() 
     let archived = report(&next, 0);
     assert!(archived["rival"].is_null() && archived["is_stale"] == false, "{archived}");
     burn_down(&mut next);
-    assert_eq!(home.recover().1, count);
+
+    // The archive would be the same if this cluster had been a rehearsal, and the original had been lost after it.
+    let (_, code, listed) = home.try_recover(&[]);
+    assert_eq!(code, Some(2), "{listed}");
+    for name in ["counter", "counter@latest", "counter@-0"] {
+        assert_eq!(home.try_recover(&["--snapshot", name]).1, Some(2), "{name}");
+    }
+    let recover = |cluster: &str| {
+        let line = listed.lines().find(|line| line.contains(cluster)).unwrap();
+        let (mut chosen, code, output) = home.try_recover(&Vec::from_iter(line.split_whitespace().take(2)));
+        assert_eq!(code, Some(0), "{output}");
+        start_recovered(&mut chosen)
+    };
+    assert_eq!(recover("a recovered cluster or a rehearsal"), count);
+    assert_eq!(recover("an earlier cluster"), original);
 }
 
 #[test]

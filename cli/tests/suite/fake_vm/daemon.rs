@@ -14,6 +14,7 @@ use sustain_testkit::process::output;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
 
+use super::host::Host;
 use super::tired_disk::TiredDisk;
 use super::vm::FakeDriver;
 use crate::counter::Counter;
@@ -75,7 +76,7 @@ fn serve(config: &Path) {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
         let mut terminate = signal(SignalKind::terminate()).unwrap();
-        let driver = Arc::new(FakeDriver(Mutex::new(random)));
+        let driver = Arc::new(FakeDriver { random: Mutex::new(random), host: Host::of(config) });
         let daemon = start_on_disk(load_settings(config).unwrap(), driver, disk).await.unwrap();
         terminate.recv().await;
         daemon.hand_over().await;

@@ -95,6 +95,8 @@ pub(super) struct State {
     pub(super) is_hung: bool,
     /// Whether the memory did not match its hash when it was restored.
     pub(super) is_damaged: bool,
+    /// What its agent refuses: `programs`, `everything`, or nothing.
+    pub(super) blocked: String,
     pub(super) hold: Option<SharedHold>,
     pub(super) random: StdRng,
 }
@@ -233,6 +235,10 @@ impl State {
                 self.run = Run::Crashed;
                 "ok".to_owned()
             }
+            ["block", what] => {
+                what.clone_into(&mut self.blocked);
+                "ok".to_owned()
+            }
             ["hang"] => {
                 self.is_hung = true;
                 "ok".to_owned()
@@ -287,6 +293,9 @@ impl GuestAgent for Guest {
             input_bytes: 0,
             output_bytes: 0,
         };
+        if !self.state.lock().blocked.is_empty() {
+            return Err(GuestError::Unsupported);
+        }
         if command.arguments == ["-c", "sync"] {
             self.execute(State::sync).ok_or(GuestError::Absent)?;
             return Ok(exit(Some(0)));
@@ -301,6 +310,13 @@ impl GuestAgent for Guest {
         std::thread::sleep(Duration::from_millis(revision));
         self.execute(|state| state.set(UPDATING, !is_healthy)).ok_or(GuestError::Absent)?;
         Ok(exit(Some((!is_healthy).into())))
+    }
+
+    fn flush(&self) -> Result<(), GuestError> {
+        if self.state.lock().blocked == "everything" {
+            return Err(GuestError::Unsupported);
+        }
+        self.execute(State::sync).ok_or(GuestError::Absent)
     }
 }
 

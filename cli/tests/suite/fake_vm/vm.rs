@@ -13,23 +13,49 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use rustix::fs::{MemfdFlags, memfd_create};
 use sustain_proto::{Region, RegionName};
-use sustain_store::{RegionSource, RestoreTarget};
+use sustain_store::{FileSource, RegionSource, RestoreTarget};
 use sustain_vmdriver::disk::{BlockRegion, BlockSource};
+use sustain_vmdriver::internal::{Installation, KernelState, Proof, SavedRegions, requested_hardware};
 use sustain_vmdriver::{
-    Accel, CheckError, CheckReport, ControlError, ExitReport, GuestAgent, GuestError, MachineSpec,
-    PortForward, Power, PreparedVm, REGION_DEVICE, REGION_DISK, REGION_RAM, RestoreMode, SharedHold,
-    SnapshotError, SnapshotScope, SnapshotSink, SnapshotTimings, StartError, StopError, Vm, VmDriver, VmSpec,
-    VmState,
+    Accel, CheckError, CheckReport, ControlError, ExitReport, GuestAgent, GuestError, Hardware, MachineSpec,
+    PortForward, Power, PreparedVm, REGION_DEVICE, REGION_DISK, REGION_RAM, RestoreMode, SnapshotError,
+    SnapshotScope, SnapshotSink, SnapshotTimings, StartError, StopError, Vm, VmDriver, VmSpec, VmState,
 };
 
 use super::guest::{DISK_BYTES, Guest, MEMORY_BYTES, PAGE_BYTES, Pages, Port, Run, State};
+use super::host::{Host, TINY_BYTES};
 
 pub(crate) const GUEST_PORT: u16 = 80;
 
-/// The first byte of the device region.
 const OFF: u8 = 0;
 const ON: u8 = 1;
 const CUT: u8 = 2;
+
+/// The contents of the device region.
+#[derive(Debug, Clone, Copy)]
+struct Device {
+    /// [`OFF`], [`ON`] or [`CUT`].
+    power: u8,
+    is_memory_optional: bool,
+    /// The memory that the spec has asked for. The guest's real memory always has the same size.
+    memory_bytes: u64,
+}
+
+impl Device {
+    fn read(region: &dyn RegionSource) -> io::Result<Self> {
+        let mut bytes = [0; 10];
+        region.read_at(0, &mut bytes)?;
+        let memory_bytes = u64::from_le_bytes(bytes[2..].try_into().unwrap());
+        Ok(Self { power: bytes[0], is_memory_optional: bytes[1] == 1, memory_bytes })
+    }
+
+    fn to_page(self) -> Pages {
+        let mut bytes = vec![self.power, self.is_memory_optional.into()];
+        bytes.extend(self.memory_bytes.to_le_bytes());
+        bytes.resize(PAGE_BYTES, 0);
+        Pages::new(bytes)
+    }
+}
 
 /// Most operations take a few milliseconds, and one in twenty takes long enough for other events to overtake it.
 fn delay(random: &mut StdRng) {
@@ -41,16 +67,20 @@ fn memory_file() -> File {
     memfd_create("region", MemfdFlags::CLOEXEC).unwrap().into()
 }
 
-pub(super) struct FakeDriver(pub(super) Mutex<StdRng>);
+pub(super) struct FakeDriver {
+    pub(super) random: Mutex<StdRng>,
+    pub(super) host: Host,
+}
 
 impl FakeDriver {
     fn random(&self) -> StdRng {
-        StdRng::from_rng(&mut *self.0.lock())
+        StdRng::from_rng(&mut *self.random.lock())
     }
 }
 
 impl VmDriver for FakeDriver {
-    fn check(&self, _: &VmSpec) -> Result<CheckReport, CheckError> {
+    fn check(&self, spec: &VmSpec) -> Result<CheckReport, CheckError> {
+        self.host.check_memory(&spec.clone().into(), spec.memory_bytes)?;
         Ok(CheckReport {
             qemu: "fake".into(),
             qemu_version: "a fake".to_owned(),
@@ -66,14 +96,9 @@ impl VmDriver for FakeDriver {
     }
 
     fn start_machine(&self, spec: &MachineSpec, _: &Path) -> Result<Box<dyn Vm>, StartError> {
-        let vm = FakeVm::new(
-            vec![0; MEMORY_BYTES],
-            vec![0; DISK_BYTES],
-            Run::Running,
-            spec.hold.clone(),
-            self.random(),
-        );
-        vm.guest.state.lock().boot();
+        let (memory, disk) = (vec![0; MEMORY_BYTES], vec![0; DISK_BYTES]);
+        let mut vm = FakeVm::new(memory, disk, spec.clone(), self.host.clone(), self.random());
+        vm.power_on(spec)?;
         Ok(Box::new(vm))
     }
 
@@ -81,8 +106,8 @@ impl VmDriver for FakeDriver {
         &[REGION_DEVICE]
     }
 
-    fn prepare(&self, _: &VmSpec, _: &Path) -> Result<Box<dyn PreparedVm>, StartError> {
-        Ok(Box::new(Restore::new(RestoreMode::AsSaved, None, self.random())))
+    fn prepare(&self, spec: &VmSpec, run_dir: &Path) -> Result<Box<dyn PreparedVm>, StartError> {
+        self.prepare_machine(&spec.clone().into(), run_dir, RestoreMode::AsSaved)
     }
 
     fn prepare_machine(
@@ -91,11 +116,36 @@ impl VmDriver for FakeDriver {
         _: &Path,
         mode: RestoreMode,
     ) -> Result<Box<dyn PreparedVm>, StartError> {
-        Ok(Box::new(Restore::new(mode, spec.hold.clone(), self.random())))
+        Ok(Box::new(Restore::new(mode, spec.clone(), self.host.clone(), self.random())))
     }
 
-    fn check_memory(&self, _: &MachineSpec, _: u64, _: u64) -> Result<(), StartError> {
-        Ok(())
+    fn check_memory(&self, spec: &MachineSpec, memory_bytes: u64, _: u64) -> Result<(), StartError> {
+        Ok(self.host.check_memory(spec, memory_bytes)?)
+    }
+
+    fn prove(
+        &self,
+        _: &MachineSpec,
+        _: &Path,
+        regions: &SavedRegions<'_>,
+        _: Option<&Proof>,
+    ) -> Option<Proof> {
+        delay(&mut self.random());
+        let mut installation = Installation::default();
+        installation.add(&self.host.0);
+        let device = regions(REGION_DEVICE).and_then(|region| Device::read(&BlockRegion(region.unwrap())));
+        let (outcome, resumes) = match (device, self.host.check_cpu()) {
+            (Err(error), _) => (Err(error.to_string()), false),
+            (Ok(device), Ok(())) => (Ok(()), device.power == ON),
+            (Ok(device), Err(_)) if device.power != ON || device.is_memory_optional => (Ok(()), false),
+            (Ok(_), Err(error)) => (Err(error.to_string()), true),
+        };
+        Some(Proof {
+            outcome: outcome.map(|()| "the fake".to_owned()),
+            resumes,
+            subject: String::new(),
+            installation,
+        })
     }
 
     fn create_memory(&self, bytes: u64) -> Result<File, StartError> {
@@ -106,7 +156,9 @@ impl VmDriver for FakeDriver {
 }
 
 struct Restore {
-    hold: Option<SharedHold>,
+    spec: MachineSpec,
+    host: Host,
+    may_boot: bool,
     mode: RestoreMode,
     files: Mutex<BTreeMap<String, File>>,
     loaded_memory: Option<File>,
@@ -115,10 +167,19 @@ struct Restore {
 }
 
 impl Restore {
-    fn new(mode: RestoreMode, hold: Option<SharedHold>, mut random: StdRng) -> Self {
+    fn new(mode: RestoreMode, spec: MachineSpec, host: Host, mut random: StdRng) -> Self {
         // QEMU takes about this long to start.
         std::thread::sleep(Duration::from_millis(random.random_range(0..400)));
-        Self { hold, mode, files: Mutex::default(), loaded_memory: None, disk: None, random }
+        Self {
+            spec,
+            host,
+            may_boot: false,
+            mode,
+            files: Mutex::default(),
+            loaded_memory: None,
+            disk: None,
+            random,
+        }
     }
 }
 
@@ -146,6 +207,10 @@ impl PreparedVm for Restore {
         Ok(())
     }
 
+    fn allow_boot(&mut self) {
+        self.may_boot = true;
+    }
+
     fn resume(mut self: Box<Self>) -> Result<Box<dyn Vm>, StartError> {
         delay(&mut self.random);
         let files = self.files.into_inner();
@@ -154,16 +219,28 @@ impl PreparedVm for Restore {
         if let Some(file) = saved_memory {
             file.read_exact_at(&mut memory, 0).unwrap();
         }
-        let mut device = [0];
-        files[REGION_DEVICE].read_exact_at(&mut device, 0).unwrap();
+        let mut device =
+            Device::read(&FileSource::from_file(files[REGION_DEVICE].try_clone().unwrap()).unwrap()).unwrap();
         let mut disk = vec![0; DISK_BYTES];
         self.disk.unwrap().read_at(0, &mut disk).map_err(|source| StartError::Spawn { source })?;
-        let run = if device == [ON] && self.mode == RestoreMode::AsSaved { Run::Running } else { Run::Off };
-        let mut vm = FakeVm::new(memory, disk, run, self.hold, self.random);
-        vm.device = device[0];
+        let mut resumes = device.power == ON && self.mode == RestoreMode::AsSaved;
+        if resumes {
+            self.host.check_memory(&self.spec, device.memory_bytes)?;
+            match self.host.check_cpu() {
+                Err(_) if self.may_boot && device.is_memory_optional => {
+                    (device.power, resumes) = (CUT, false)
+                }
+                checked => checked?,
+            }
+        }
+        self.spec.vm.memory_bytes = device.memory_bytes;
+        let mut vm = FakeVm::new(memory, disk, self.spec, self.host, self.random);
+        vm.awaits_boot = device.power == CUT;
         vm.is_memory_stored = saved_memory.is_some();
-        if run == Run::Running {
+        if resumes {
+            vm.is_memory_optional = device.is_memory_optional;
             vm.guest.state.lock().verify();
+            vm.begin_running();
         }
         Ok(Box::new(vm))
     }
@@ -174,8 +251,11 @@ struct FakeVm {
     port: Option<Port>,
     forwards: Vec<PortForward>,
     stays_paused: bool,
-    /// The device byte that it was restored with, until it boots.
-    device: u8,
+    /// The spec with the memory that it has.
+    spec: MachineSpec,
+    host: Host,
+    awaits_boot: bool,
+    is_memory_optional: bool,
     /// Whether the last committed snapshot has the memory, and whether the last one that was taken has it.
     is_memory_stored: bool,
     is_memory_offered: bool,
@@ -185,30 +265,42 @@ struct FakeVm {
 }
 
 impl FakeVm {
-    fn new(memory: Vec<u8>, disk: Vec<u8>, run: Run, hold: Option<SharedHold>, mut random: StdRng) -> Self {
+    /// A VM that is powered off.
+    fn new(memory: Vec<u8>, disk: Vec<u8>, spec: MachineSpec, host: Host, mut random: StdRng) -> Self {
         let state = State {
             memory: Pages::new(memory),
             disk: Pages::new(disk),
-            run,
+            run: Run::Off,
             is_hung: false,
             is_damaged: false,
-            hold,
+            blocked: String::new(),
+            hold: spec.hold.clone(),
             random: StdRng::from_rng(&mut random),
         };
         let guest = Arc::new(Guest { state: Mutex::new(state), resumed: Condvar::new() });
-        let mut vm = Self {
+        Self {
             guest,
             port: None,
             forwards: Vec::new(),
             stays_paused: false,
-            device: ON,
+            spec,
+            host,
+            awaits_boot: false,
+            is_memory_optional: false,
             is_memory_stored: false,
             is_memory_offered: false,
             uncommitted: Default::default(),
             random,
-        };
-        vm.enter(run);
-        vm
+        }
+    }
+
+    fn is_tiny(&self) -> bool {
+        self.spec.vm.memory_bytes <= TINY_BYTES
+    }
+
+    fn begin_running(&mut self) {
+        self.guest.state.lock().is_hung = self.is_tiny();
+        self.enter(Run::Running);
     }
 
     fn run(&self) -> Run {
@@ -217,7 +309,7 @@ impl FakeVm {
 
     fn capture(
         &mut self,
-        device: u8,
+        power: u8,
         scope: SnapshotScope,
         sink: &mut dyn SnapshotSink,
     ) -> Result<SnapshotTimings, SnapshotError> {
@@ -231,7 +323,8 @@ impl FakeVm {
         }
         self.uncommitted[0].append(&mut state.memory.dirty);
         self.uncommitted[1].append(&mut state.disk.dirty);
-        let device = Pages::new(vec![device; PAGE_BYTES]);
+        let is_memory_optional = self.is_memory_optional;
+        let device = Device { power, is_memory_optional, memory_bytes: self.spec.vm.memory_bytes }.to_page();
         let regions = [
             (REGION_RAM, state.memory.clone(), &self.uncommitted[0]),
             (REGION_DISK, state.disk.clone(), &self.uncommitted[1]),
@@ -312,7 +405,23 @@ impl Vm for FakeVm {
     }
 
     fn awaits_boot(&self) -> bool {
-        self.device == CUT
+        self.awaits_boot
+    }
+
+    fn is_memory_optional(&self) -> bool {
+        self.is_memory_optional
+    }
+
+    fn set_memory_optional(&mut self, is_optional: bool) {
+        self.is_memory_optional = is_optional;
+    }
+
+    fn hardware(&self) -> Option<Hardware> {
+        Some(requested_hardware(&self.spec))
+    }
+
+    fn kernel_state(&self) -> KernelState {
+        KernelState { is_silent: self.is_tiny() && self.power() == Power::On, ..KernelState::default() }
     }
 
     fn stay_after_snapshot(&mut self, stay: bool) -> Result<(), SnapshotError> {
@@ -350,12 +459,14 @@ impl Vm for FakeVm {
         Ok(())
     }
 
-    fn power_on(&mut self, _: &MachineSpec) -> Result<(), StartError> {
+    fn power_on(&mut self, spec: &MachineSpec) -> Result<(), StartError> {
         if self.run() == Run::Off {
+            self.host.check_memory(spec, spec.vm.memory_bytes)?;
             delay(&mut self.random);
-            self.device = ON;
+            self.spec = spec.clone();
+            self.awaits_boot = false;
             self.guest.state.lock().boot();
-            self.enter(Run::Running);
+            self.begin_running();
         }
         Ok(())
     }

@@ -16,7 +16,7 @@ use sustain_testkit::http;
 
 use super::plan::{Fault, Plan, Third};
 use crate::cluster::Cluster;
-use crate::fake_vm::daemon;
+use crate::fake_vm::{Handicap, daemon, set_handicap};
 use crate::faults::disk::Disk;
 use crate::faults::testbed::{SERVICE, ensure, json_output, move_to_disk, name, retry};
 use crate::support::{PROGRAM, run_of};
@@ -109,6 +109,15 @@ impl Bed {
             Fault::FailedDisk => self.disks[index].fail(),
             Fault::HungDisk => self.disks[index].hang(),
         }
+    }
+
+    pub(super) fn set_handicap(&self, node: u8, handicap: Option<Handicap>) {
+        set_handicap(&self.cluster.config(node.into()), handicap);
+    }
+
+    /// Waits until a node that was told to stop has handed its service over and answers no longer.
+    pub(super) fn await_exit(&self, node: u8) -> Result<(), String> {
+        retry(PATIENCE, "the end of a node", || ensure(self.get(node, "/v1/status").is_err(), || name(node)))
     }
 
     /// Ends the fault of a node, if it has one.

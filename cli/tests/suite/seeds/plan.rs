@@ -4,6 +4,8 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 
+use crate::fake_vm::Handicap;
+
 const THIRDS: [Third; 3] = [Third::Pc, Third::Witness, Third::StorageOnly];
 const MODES: [Mode; 3] = [Mode::Sync, Mode::Disk, Mode::Async];
 
@@ -90,8 +92,15 @@ pub(super) enum Step {
     Wait {
         ms: u64,
     },
-    /// If a node calls the service safe, kills this node. The others must then serve.
-    TestVerdict(Role),
+    /// If a node calls the service safe, this node gets the fault at once. The others must then serve.
+    TestVerdict(Fault, Role),
+    /// The hosts of these PCs lack something until the round ends.
+    Handicap(Handicap, &'static [Role]),
+    /// Configures a memory with which the guest would never come up, without a restart. No node may stop calling the
+    /// service safe for that reason.
+    PendHardware,
+    /// Changes to a mode with a log. This must succeed, and its promise then covers all writes so far.
+    Switch(Mode),
     /// Pins the present state. No fault may precede this step in its round.
     Pin(Role),
     /// Returns the service to the last pin. This must succeed, with `--force` if a node is down.
@@ -111,6 +120,11 @@ pub(super) struct Plan {
 }
 
 impl Plan {
+    /// A plan of one round.
+    pub(super) fn of(third: Third, mode: Mode, round: Vec<Step>) -> Self {
+        Self { third, mode, interval_ms: 500, rebase_after: 4, disk_delay_ms: 30, rounds: vec![round] }
+    }
+
     /// Any nine successive seeds have every combination of a mode and a third node. `random` decides the rest.
     pub(super) fn draw(seed: u64, random: &mut StdRng) -> Self {
         let mut rounds = vec![round(random), round(random), rollback_round(random)];
@@ -186,9 +200,52 @@ fn rollback_round(random: &mut StdRng) -> Vec<Step> {
     steps
 }
 
+/// Both nodes that are not the primary.
+pub(super) const STANDBYS: &[Role] = &[Role::Standby, Role::Other];
+
+/// A failover while a smaller memory is pending. With `are_small`, the standbys have room for that alone.
+pub(super) fn pending_hardware(are_small: bool) -> Vec<Step> {
+    let mut steps = vec![Step::PendHardware, Step::TestVerdict(Fault::Kill, Role::Primary)];
+    if are_small {
+        steps.insert(1, Step::Handicap(Handicap::SmallMemory, STANDBYS));
+    }
+    steps
+}
+
+/// The primary goes while these standbys cannot resume its memory.
+pub(super) fn old_standbys(mode: Mode, roles: &'static [Role], fault: Fault) -> Vec<Step> {
+    vec![Step::Switch(mode), Step::Handicap(Handicap::OldCpu, roles), Step::TestVerdict(fault, Role::Primary)]
+}
+
+/// The primary is killed as soon as a switch has returned, before which no snapshot had the latest writes.
+pub(super) fn kill_after_switch(mode: Mode) -> Vec<Step> {
+    vec![
+        Step::Command(Order::Pace { mode: Mode::Async, interval_ms: HOUR_MS }, Role::Primary),
+        Step::Wait { ms: 2_000 },
+        Step::Switch(mode),
+        Step::Inject(Fault::Kill, Role::Primary),
+        Step::Wait { ms: 5_000 },
+    ]
+}
+
+/// A PC is away for a whole period with a log, and returns after the primary has gone.
+pub(super) fn missed_log(mode: Mode) -> Vec<Step> {
+    vec![
+        Step::Command(Order::Set(Mode::Async), Role::Primary),
+        Step::Wait { ms: 2_000 },
+        Step::Inject(Fault::Kill, Role::Standby),
+        Step::Switch(mode),
+        Step::Wait { ms: 2_000 },
+        Step::Command(Order::Set(Mode::Async), Role::Primary),
+        Step::Inject(Fault::Kill, Role::Primary),
+        Step::Repair(Role::Standby),
+        Step::Wait { ms: 8_000 },
+    ]
+}
+
 fn round(random: &mut StdRng) -> Vec<Step> {
     let mut steps = Vec::new();
-    match random.random_range(0..13) {
+    match random.random_range(0..19) {
         // Commands without any fault must succeed, also when one follows another at once.
         0..2 => {
             let order = pick(random, &[Order::Move, Order::BeginMove]);
@@ -227,8 +284,16 @@ fn round(random: &mut StdRng) -> Vec<Step> {
             if random.random() {
                 steps.push(fault(random, sick));
             }
-            steps.push(Step::TestVerdict(role(random)));
+            steps.push(Step::TestVerdict(Fault::Kill, role(random)));
         }
+        13 => steps = pending_hardware(random.random()),
+        14..17 => {
+            let mode = pick(random, &[Mode::Sync, Mode::Disk, Mode::Disk]);
+            let roles = pick(random, &[STANDBYS, STANDBYS, &[Role::Standby]]);
+            steps = old_standbys(mode, roles, pick(random, &[Fault::Kill, Fault::Stop, Fault::Stop]));
+        }
+        17 => steps = kill_after_switch(pick(random, &[Mode::Sync, Mode::Disk])),
+        18 => steps = missed_log(pick(random, &[Mode::Sync, Mode::Disk])),
         _ => {
             for _ in 0..random.random_range(2..5) {
                 let role = role(random);

@@ -23,13 +23,17 @@ const NOTICE: Duration = Duration::from_secs(10);
 const PIN_ATTEMPTS: usize = 20;
 const PIN_PAUSE: Duration = Duration::from_secs(2);
 
+const MEMORY: &str = "256M";
+
 /// What has happened in the current round.
 #[derive(Default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent events")]
 struct Round {
     has_had_fault: bool,
     /// Whether a node has had a fault, and not only the VM.
     has_had_node_fault: bool,
     has_been_async: bool,
+    has_pending_hardware: bool,
     /// The primary, a standby and the third node, as of the round's beginning.
     nodes: [u8; 3],
 }
@@ -50,7 +54,7 @@ pub(super) struct Trial<'a> {
     /// The names of the pins that every PC must have.
     pins: Vec<String>,
     last_pin: Pin,
-    /// The name of the pin that the rollback has made. Each plan has one rollback.
+    /// The name of the pin that the rollback has made. Each plan that a seed draws has one rollback.
     undo_pin: Option<String>,
 }
 
@@ -91,7 +95,7 @@ fn create_service(bed: &Bed, plan: &Plan) -> Result<(), String> {
     let line = format!(
         "service create {SERVICE} --kernel {} --forward {HOST_PORT}:{GUEST_PORT} --durability {} \
          --interval {interval_ms}ms --rebase-after {rebase_after} --keep-last 1 --keep-hourly 0 --keep-daily 0 \
-         --probe http:/ --disk-size 1M",
+         --probe http:/ --disk-size 1M --memory {MEMORY}",
         kernel.display(),
         mode_name(*mode)
     );
@@ -126,7 +130,17 @@ impl Trial<'_> {
             }
             Step::Command(order, role) => self.command(order, self.round.node(role), PATIENCE)?,
             Step::Wait { ms } => std::thread::sleep(Duration::from_millis(ms)),
-            Step::TestVerdict(role) => self.test_verdict(self.round.node(role))?,
+            Step::TestVerdict(fault, role) => self.test_verdict(fault, self.round.node(role))?,
+            Step::Handicap(handicap, roles) => {
+                self.round.has_had_fault = true;
+                roles.iter().for_each(|role| self.bed.set_handicap(self.round.node(*role), Some(handicap)));
+            }
+            Step::PendHardware => {
+                self.round.has_pending_hardware = true;
+                self.set_memory("64M")?;
+                retry(PATIENCE, "a verdict of safe", || self.witness_of_safety().ok_or_else(String::new))?;
+            }
+            Step::Switch(mode) => self.switch(mode)?,
             Step::Pin(role) => self.pin(self.round.node(role))?,
             Step::Rollback(role) => self.roll_back(self.round.node(role))?,
         }
@@ -185,6 +199,21 @@ impl Trial<'_> {
         Ok(())
     }
 
+    fn switch(&mut self, mode: Mode) -> Result<(), String> {
+        let acknowledged = self.history.lock().acknowledged.clone();
+        let line = self.set_line(mode);
+        self.bed.snapctl(self.round.node(Role::Primary), &line, PATIENCE)?;
+        let mut history = self.history.lock();
+        history.promised.extend(acknowledged);
+        history.enter(mode);
+        Ok(())
+    }
+
+    fn set_memory(&self, size: &str) -> Result<(), String> {
+        let line = format!("service set {SERVICE} --memory {size} --no-restart");
+        self.bed.snapctl(self.bed.primary()?, &line, PATIENCE).map(drop)
+    }
+
     fn pin(&mut self, node: u8) -> Result<(), String> {
         let contained = self.history.lock().acknowledged.clone();
         for attempt in 0..PIN_ATTEMPTS {
@@ -230,7 +259,7 @@ impl Trial<'_> {
 
     /// Requires that every PC can read the undone writes from the rollback's own pin, which has their only copy.
     fn check_undo_pin(&self) -> Result<(), String> {
-        let pin = self.undo_pin.as_ref().ok_or("the plan has no rollback")?;
+        let Some(pin) = &self.undo_pin else { return Ok(()) };
         let undone = self.history.lock().undone.clone();
         for pc in self.bed.pcs() {
             let image = self.bed.cluster.directory().join(format!("undone-{pc}.raw"));
@@ -281,19 +310,30 @@ impl Trial<'_> {
         format!("service set {SERVICE} --durability {}{force}", mode_name(mode))
     }
 
-    fn test_verdict(&mut self, victim: u8) -> Result<(), String> {
-        if self.round.has_had_fault {
-            std::thread::sleep(NOTICE);
-        }
+    /// A PC that calls the service safe.
+    fn witness_of_safety(&self) -> Option<u8> {
         let says_safe = |node: &u8| {
             self.bed.get(*node, "/v1/status").is_ok_and(|status| status["verdicts"][0]["safety"] == "safe")
         };
-        let Some(witness) = self.bed.pcs().into_iter().find(says_safe) else { return Ok(()) };
+        self.bed.pcs().into_iter().find(says_safe)
+    }
+
+    fn test_verdict(&mut self, fault: Fault, victim: u8) -> Result<(), String> {
+        if self.round.has_had_fault {
+            std::thread::sleep(NOTICE);
+        }
+        let Some(witness) = self.witness_of_safety() else {
+            self.bed.note("no node says safe");
+            return Ok(());
+        };
         // Killing a node that has a fault already would show nothing.
         let is_healthy = |node: &u8| self.bed.faults[usize::from(*node)].is_none();
         let Some(victim) = [victim].into_iter().chain(NODES).find(is_healthy) else { return Ok(()) };
-        self.bed.note(&format!("{} says safe, so {} is killed", name(witness), name(victim)));
-        self.inject(Fault::Kill, victim);
+        self.bed.note(&format!("{} says safe, so {} gets {fault:?}", name(witness), name(victim)));
+        self.inject(fault, victim);
+        if fault == Fault::Stop {
+            self.bed.await_exit(victim)?;
+        }
         let since = Instant::now();
         retry(PATIENCE, "service after a verdict of safe", || {
             ensure(self.history.lock().served.iter().any(|sent| *sent > Some(since)), || {
@@ -305,8 +345,12 @@ impl Trial<'_> {
     /// Repairs all faults, judges the round, and begins the next.
     fn settle(&mut self) -> Result<(), String> {
         self.bed.note("settling");
+        NODES.into_iter().for_each(|node| self.bed.set_handicap(node, None));
         NODES.into_iter().for_each(|node| self.bed.repair(node));
         self.await_service()?;
+        if self.round.has_pending_hardware {
+            retry(PATIENCE, "the former memory", || self.set_memory(MEMORY))?;
+        }
         let acknowledged = self.history.lock().acknowledged.clone();
         let promised = self.history.lock().promised.clone();
         let primary = self.bed.primary()?;
@@ -375,7 +419,9 @@ impl Trial<'_> {
             };
             ensure(health["durable_seq"].as_u64() >= Some(seq), || format!("snapshot {seq} is not durable"))?;
             let mut standbys = health["standbys"].as_array().into_iter().flatten();
-            ensure(standbys.all(|it| it["obstacle"].is_null()), || health["standbys"].to_string())?;
+            ensure(standbys.all(|it| it["obstacle"].is_null() && it["proof"]["passed"].is_string()), || {
+                health["standbys"].to_string()
+            })?;
             for pc in self.bed.pcs() {
                 let other = self.health(pc)?;
                 let agrees = other["durability"] == health["durability"] && other["leaving_sync"] != true;

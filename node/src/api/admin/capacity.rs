@@ -5,11 +5,16 @@ use sustain_proto::human::Size;
 
 use super::state::AdminState;
 use crate::blocking::blocking;
+use crate::clock::duration;
 use crate::config::ResolvedService;
 use crate::config::drivers::{driver_of, machine_of};
 use crate::logic::layout::Guest;
 
-/// Lists the nodes that are drained or nearly full, and this node's unused public ports, each with what to do.
+/// A peer's clock is reported if it differs by more than this. A guest's clock jumps by as much in a failover.
+const CLOCK_OFFSET_MS_MAX: u64 = 10_000;
+
+/// Lists the nodes that are drained, nearly full or have another time, and this node's unused public ports, each with
+/// what to do.
 pub(crate) fn host_warnings(state: &AdminState) -> Vec<(String, String)> {
     let mut all = Vec::new();
     for (node, report) in state.hosting.reports(&state.cluster) {
@@ -21,6 +26,14 @@ pub(crate) fn host_warnings(state: &AdminState) -> Vec<(String, String)> {
             let what =
                 format!("The disk of {} is nearly full, with {} left.", state.name_of(node), Size(bytes));
             all.push((what, "Free space, or keep fewer snapshots and run `snapctl gc SERVICE`.".to_owned()));
+        }
+    }
+    for (node, offset_ms) in state.hosting.clock_offsets_ms() {
+        if offset_ms.unsigned_abs() > CLOCK_OFFSET_MS_MAX {
+            let side = if offset_ms > 0 { "ahead of" } else { "behind" };
+            let apart = duration(offset_ms.unsigned_abs());
+            let what = format!("The clock of {} is {apart} {side} this node's.", state.name_of(node));
+            all.push((what, "Run `sudo timedatectl set-ntp true` on both machines.".to_owned()));
         }
     }
     for port in state.table.unused_public_ports(&state.current_config().options.public_entry) {

@@ -106,6 +106,11 @@ async fn ask_all(state: &AdminState, spec: &ServiceSpec) -> Result<Warned<Common
             Err(error) => return Err(unknown(&error_chain(&error))),
         }
     }
+    if hosts.iter().any(|(_, cpu)| cpu.is_amd() != own.is_amd()) {
+        let what = "the hosts have CPUs of both vendors, so the guest sees an Intel CPU and turns on no defence that \
+                    only AMD's need, such as the one against SRSO";
+        warnings.push(what.to_owned());
+    }
     let mut common = own;
     for (name, cpu) in hosts {
         common = common.common_with(cpu);

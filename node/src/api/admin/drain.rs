@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 use sustain_proto::{NodeId, ServiceName};
@@ -18,6 +19,10 @@ use crate::service::printable;
 
 const REFUSAL_HINT: &str =
     "nothing was changed; `snapctl status` shows which nodes are unreachable, drained or not ready";
+
+/// How long a drain waits for a concurrent one to yield, and how often it looks.
+const RACE_PATIENCE: Duration = Duration::from_secs(3);
+const RACE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A request about the draining of a node.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -41,22 +46,60 @@ pub struct Draining {
 pub(super) async fn drain(state: Arc<AdminState>, call: DrainCall) -> Result<Draining, Failure> {
     wait_for_peers(&state).await;
     let (id, node) = find(&state, &call.node)?;
-    is_drained(&state, id, Question::Report).await?;
-    let mut lasting = objections(&state, id).await?;
-    lasting.retain(|_, objection| objection.is_lasting());
+    let was_drained = is_drained(&state, id, Question::Report).await?;
+    let before = drained_or_absent(&state).await?;
+    let mut lasting = lasting_objections(&state, id, before.clone()).await?;
+    if lasting.is_empty() && !was_drained {
+        is_drained(&state, id, Question::SetDrained(true)).await?;
+        // The progress shows why the other nodes cannot be asked.
+        lasting = objections_after_race(&state, id, &before).await.unwrap_or_default();
+        if !lasting.is_empty() {
+            is_drained(&state, id, Question::SetDrained(false)).await?;
+        }
+    }
     if !lasting.is_empty() {
-        let what = format!("cannot drain {node}: {}", describe(&lasting).join("; "));
+        let what = format!("cannot drain {node}: {}", lasting.join("; "));
         return Err(Failure::new(exit::BUSY, what).with_hint(REFUSAL_HINT));
     }
-    is_drained(&state, id, Question::SetDrained(true)).await?;
     progress(state, call).await
+}
+
+/// Describes the objections against switching `node` off that do not pass by themselves.
+async fn lasting_objections(
+    state: &AdminState,
+    node: NodeId,
+    gone: Vec<NodeId>,
+) -> Result<Vec<String>, Failure> {
+    let mut all = objections(state, node, gone).await?;
+    all.retain(|_, objection| objection.is_lasting());
+    Ok(describe(&all))
+}
+
+/// Returns the lasting objections against a node that has just been drained, because another one was drained at the same
+/// time. Of two such commands at least one sees the other. The one for the greater ID yields first.
+async fn objections_after_race(
+    state: &AdminState,
+    node: NodeId,
+    before: &[NodeId],
+) -> Result<Vec<String>, Failure> {
+    let deadline = Instant::now() + RACE_PATIENCE;
+    loop {
+        let gone = drained_or_absent(state).await?;
+        let rivals = gone.iter().filter(|other| **other != node && !before.contains(other));
+        let Some(least) = rivals.min().copied() else { return Ok(Vec::new()) };
+        let lasting = lasting_objections(state, node, gone).await?;
+        if lasting.is_empty() || least < node || Instant::now() >= deadline {
+            return Ok(lasting);
+        }
+        tokio::time::sleep(RACE_POLL_INTERVAL).await;
+    }
 }
 
 pub(super) async fn progress(state: Arc<AdminState>, call: DrainCall) -> Result<Draining, Failure> {
     let (id, node) = find(&state, &call.node)?;
     let drained = is_drained(&state, id, Question::Report).await?;
-    let waits_for =
-        objections(&state, id).await.map_or_else(|failure| vec![failure.error], |all| describe(&all));
+    let all = async { objections(&state, id, drained_or_absent(&state).await?).await };
+    let waits_for = all.await.map_or_else(|failure| vec![failure.error], |all| describe(&all));
     Ok(Draining { node, drained, waits_for })
 }
 
@@ -114,8 +157,12 @@ async fn drained_or_absent(state: &AdminState) -> Result<Vec<NodeId>, Failure> {
 }
 
 /// Asks all nodes what keeps one of them from being switched off, and returns the gravest objection of each service.
-async fn objections(state: &AdminState, node: NodeId) -> Result<BTreeMap<ServiceName, Objection>, Failure> {
-    let question = Question::Objections { node, drained: drained_or_absent(state).await? };
+async fn objections(
+    state: &AdminState,
+    node: NodeId,
+    gone: Vec<NodeId>,
+) -> Result<BTreeMap<ServiceName, Objection>, Failure> {
+    let question = Question::Objections { node, drained: gone };
     let mut gravest = BTreeMap::new();
     for (member, answer) in state.hosting.ask_all(&state.cluster, &question).await {
         match answer {

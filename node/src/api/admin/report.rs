@@ -112,6 +112,9 @@ pub struct PeerReport {
     /// The path to the peer.
     #[serde(flatten)]
     pub path: PeerPath,
+    /// Whether the peer was drained when it was last heard of.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub drained: bool,
 }
 
 impl NodeReport {

@@ -54,7 +54,7 @@ pub(crate) async fn node_report(state: &AdminState) -> (NodeReport, Vec<Sample>)
         services
             .extend(ServiceReport::of(&handle).await.map(|report| super::fallback::add_to(state, report)));
     }
-    let peers = peer_reports(&state.cluster);
+    let peers = peer_reports(state);
     let keeping = state.cluster.keeping().await;
     let samples = monitor::sample(state).await;
     let transfers = monitor::transfers(state, keeping.as_ref()).await;
@@ -111,7 +111,8 @@ fn own_address(cluster: &Cluster) -> SocketAddr {
 }
 
 /// Lists the peers by name.
-fn peer_reports(cluster: &Cluster) -> Vec<PeerReport> {
+fn peer_reports(state: &AdminState) -> Vec<PeerReport> {
+    let cluster = &state.cluster;
     let view = |peer: PeerStatus| PeerView {
         name: peer.peer.name,
         id: peer.peer.id,
@@ -132,5 +133,9 @@ fn peer_reports(cluster: &Cluster) -> Vec<PeerReport> {
     let mut peers = cluster.peers();
     peers.sort_by(|one, other| one.peer.name.cmp(&other.peer.name));
     let paths = peer_paths(cluster, peers.iter().map(|status| status.peer.id));
-    peers.into_iter().zip(paths).map(|(peer, path)| PeerReport { view: view(peer), path }).collect()
+    let report = |(peer, path): (PeerStatus, _)| {
+        let drained = state.hosting.was_drained(&peer.peer.id);
+        PeerReport { view: view(peer), path, drained }
+    };
+    peers.into_iter().zip(paths).map(report).collect()
 }

@@ -277,8 +277,10 @@ impl Tracked {
         let causes: String = findings.iter().map(|finding| format!(" {}", finding.what)).collect();
         let primary = self.vitals.as_ref().and_then(|vitals| vitals.primary.as_ref());
         let standbys = self.vitals.iter().flat_map(|vitals| &vitals.standbys);
-        let first =
-            standbys.filter(|(.., fitness)| *fitness != Fitness::Unreachable).map(|(id, ..)| *id).next();
+        let first = standbys
+            .filter(|(.., it)| !matches!(it, Fitness::Unreachable | Fitness::SwitchedOff))
+            .map(|(id, ..)| *id)
+            .next();
         Notification {
             event,
             time_ms: now.wall_ms,

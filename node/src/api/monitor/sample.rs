@@ -67,6 +67,11 @@ impl Sample {
         self.quorum.is_some()
     }
 
+    /// Whether the settings ask for a log, but the primary has committed nothing in it yet.
+    pub(super) fn awaits_commit(&self) -> bool {
+        self.has_log() && self.primary.as_ref().is_some_and(|primary| !primary.is_committed)
+    }
+
     /// What requires a majority, as the subject of a sentence.
     pub(super) const fn majority_rule(&self) -> &'static str {
         if self.is_disk_only {

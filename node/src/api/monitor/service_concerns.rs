@@ -12,7 +12,7 @@ use crate::clock::millis;
 use crate::limits;
 use crate::service::application::{Container, Docker};
 use crate::service::vitals::{Fitness, Primary};
-use crate::service::{Conflict, ConflictKind, Flag, PulseBits, Symptom};
+use crate::service::{Conflict, ConflictKind, Flag, Life, PulseBits, Symptom};
 
 fn risk(what: impl Into<String>, next: impl Into<String>) -> Concern {
     Concern::new(Impact::Risk, what, next)
@@ -55,9 +55,24 @@ pub(super) fn outage(vitals: &Sample, Primary { name, power, conditions, .. }: &
     })
 }
 
+/// The concern about a guest that has not come up.
+fn lifeless(vitals: &Sample, life: Life) -> Option<Concern> {
+    match life {
+        Life::Up => None,
+        Life::Booting => {
+            Some(Concern::new(Impact::Pending, "The guest is booting.", "This should end by itself."))
+        }
+        Life::Silent => {
+            let what = "The guest has not come up: it has neither configured its network card nor started its agent.";
+            let concern = Concern::new(Impact::Impairment, what, "See what it has printed:");
+            Some(concern.command(format!("snapctl console {}", vitals.service)))
+        }
+    }
+}
+
 /// What does not work in a guest that is powered on.
-pub(super) fn application(vitals: &Sample, Primary { name, conditions, .. }: &Primary) -> Vec<Concern> {
-    let mut all = Vec::new();
+pub(super) fn application(vitals: &Sample, Primary { name, conditions, life, .. }: &Primary) -> Vec<Concern> {
+    let mut all = Vec::from_iter(lifeless(vitals, *life));
     if conditions.has(Symptom::Probe) {
         let what = format!("It fails its probe on {name}, but it still answers, or it has a new probe.");
         all.push(Concern::see_status(Impact::Impairment, what));
@@ -107,7 +122,23 @@ fn standbys(vitals: &Sample, wanted: Fitness) -> Vec<&str> {
 /// Why the service has less protection than its tolerance asks for; empty if it has all of it, or is about to.
 pub(super) fn risks(vitals: &Sample, primary: &str, conditions: PulseBits) -> Vec<Concern> {
     let mut all = Vec::from_iter(replication(vitals, primary, conditions));
-    if vitals.reachable > 1 && standbys(vitals, Fitness::Ready).is_empty() {
+    let has_snapshot = vitals.replication.durable.is_some();
+    if vitals.awaits_commit() && has_snapshot {
+        let what = format!(
+            "The voters do not have the state of {primary} yet, so a failover may lose acknowledged writes."
+        );
+        all.push(risk(what, "Keep the nodes running. This ends when a snapshot has reached a majority."));
+    }
+    let lacks_standby = vitals.reachable > 1 && standbys(vitals, Fitness::Ready).is_empty();
+    if lacks_standby && !standbys(vitals, Fitness::Unproven).is_empty() {
+        // A standby needs a snapshot for its proof, and the verdict says so if there is none.
+        if has_snapshot {
+            all.push(risk(
+                "No standby has shown yet that it can restore the service.",
+                "This should end by itself.",
+            ));
+        }
+    } else if lacks_standby {
         let impact = if vitals.standbys.is_empty() { Impact::Limit } else { Impact::Risk };
         let next = "See what each node lacks.";
         all.push(Concern::new(impact, "No standby could take over.", next).command("snapctl status"));
@@ -258,6 +289,12 @@ pub(super) fn notes(vitals: &Sample) -> Vec<Concern> {
         let concern = Concern::new(Impact::Remark, format!("{names} {is} unreachable."), next);
         all.push(concern.command("snapctl remove NODE"));
     }
+    if let Some(names) = listed(&standbys(vitals, Fitness::SwitchedOff)) {
+        let what = format!("{names} cannot be reached after being drained.");
+        all.push(
+            Concern::new(Impact::Remark, what, "After the maintenance:").command("snapctl undrain NODE"),
+        );
+    }
     if vitals.is_nearly_full {
         let concern =
             Concern::new(Impact::Remark, "The guest's disk is nearly full.", "Delete data, or enlarge it:");
@@ -266,6 +303,12 @@ pub(super) fn notes(vitals: &Sample) -> Vec<Concern> {
     let fault = |what: &str| Concern::see_status(Impact::Fault, what);
     if let Some(names) = listed(&standbys(vitals, Fitness::Unfit)) {
         all.push(fault(&format!("{names} cannot take over.")));
+    }
+    let is_served = vitals.primary.as_ref().is_some_and(|primary| primary.is_established);
+    let unproven = listed(&standbys(vitals, Fitness::Unproven));
+    if let Some(names) = unproven.filter(|_| is_served && vitals.replication.durable.is_some()) {
+        let what = format!("The service has yet to be loaded on {names}, as a proof for a takeover.");
+        all.push(Concern::new(Impact::Fault, what, "This ends when a current snapshot has arrived there."));
     }
     let primary = vitals.primary.as_ref().map(|primary| primary.conditions).unwrap_or_default();
     if primary.has(Symptom::Rebase) {

@@ -10,7 +10,7 @@ use crate::logic::Obstacle;
 use crate::logic::pacing::{PaceCause, Stretch};
 use crate::service::application::Docker;
 use crate::service::vitals::{Fitness, Latencies, Primary, Replication, Takeover, Vitals};
-use crate::service::{Conflict, ConflictKind, Flag, PulseBits, SiteStatus, Symptom};
+use crate::service::{Conflict, ConflictKind, Flag, Life, PulseBits, SiteStatus, Symptom};
 
 const NOTHING: &[Flag] = &[];
 
@@ -27,6 +27,8 @@ fn primary(node: u8, conditions: &[impl Into<PulseBits> + Copy]) -> Option<Prima
         is_established: true,
         power: PowerState::Running,
         conditions,
+        is_committed: true,
+        life: Life::Up,
     })
 }
 
@@ -97,6 +99,41 @@ fn expect_of(sample: &Sample, safety: Safety, survives: u32, words: &str) -> Ver
     assert_eq!((verdict.safety, verdict.survives), (safety, survives), "{verdict:?}");
     assert!(format!("{verdict:?}").contains(words), "{verdict:?}");
     verdict
+}
+
+#[test]
+fn only_a_standby_that_has_loaded_the_service_counts() {
+    let mut vitals = healthy(3, 1);
+    vitals.standbys[0].2 = Fitness::Unproven;
+    expect(&vitals, Safety::Safe, 1, "yet to be loaded on n2");
+    vitals.standbys[1].2 = Fitness::Unproven;
+    expect(&vitals, Safety::AtRisk, 0, "No standby has shown yet");
+}
+
+#[test]
+fn a_log_promises_nothing_before_its_first_commit() {
+    let mut vitals = healthy(3, 1);
+    vitals.primary.as_mut().unwrap().is_committed = false;
+    expect(&vitals, Safety::Safe, 2, "would lose up to");
+    let verdict =
+        expect_of(&Sample::synchronous(vitals, false, None), Safety::AtRisk, 0, "may lose acknowledged");
+    assert!(!verdict.summary.contains("no acknowledged write"), "{verdict:?}");
+}
+
+#[test]
+fn a_guest_that_has_not_come_up_is_not_safe() {
+    let with_life =
+        |life| Vitals { primary: primary(1, NOTHING).map(|it| Primary { life, ..it }), ..healthy(3, 1) };
+    expect(&with_life(Life::Booting), Safety::Starting, 2, "is booting");
+    expect(&with_life(Life::Silent), Safety::AtRisk, 2, "snapctl console mail");
+}
+
+#[test]
+fn nobody_is_told_to_remove_a_drained_node_that_is_off() {
+    let mut vitals = lose_standby(healthy(3, 0));
+    vitals.standbys[1].2 = Fitness::SwitchedOff;
+    let verdict = expect(&vitals, Safety::Safe, 1, "snapctl undrain NODE");
+    assert!(!format!("{verdict:?}").contains("remove"), "{verdict:?}");
 }
 
 #[test]

@@ -282,7 +282,7 @@ fn throttle(conditions: PulseBits) -> Option<String> {
 
 /// A loss must leave a replica of the durable snapshot, a node that can run it and, for some types, a majority.
 fn survives(vitals: &Sample, conditions: PulseBits) -> u32 {
-    let Some((_, level)) = vitals.replication.durable else { return 0 };
+    let Some((_, level)) = vitals.replication.durable.filter(|_| !vitals.awaits_commit()) else { return 0 };
     let ready = vitals.standbys.iter().filter(|(.., fitness)| *fitness == Fitness::Ready).count();
     let needed = if vitals.needs_majority { vitals.members / 2 + 1 } else { 1 };
     let spare = ready.min(vitals.reachable.saturating_sub(needed));
@@ -321,6 +321,7 @@ fn protection(vitals: &Sample, primary: &Primary) -> Assessment {
         0 if conditions.has(Flag::Incomplete) => {
             format!("{runs}, and may not survive the loss of a node.")
         }
+        0 if vitals.awaits_commit() => format!("{runs}, and its mode does not protect it yet."),
         0 if vitals.has_log() && vitals.reachable > 1 => {
             format!("{runs}, and the loss of a single node can stall it.")
         }

@@ -91,15 +91,22 @@ pub(crate) enum Occasion {
     Update,
 }
 
+/// The hardware with which a VM is powered on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum BootHardware {
+    Configured,
+    /// The configured one, or the former one if that fails.
+    ConfiguredOrFormer,
+    /// The former one, because no operator has ordered the boot.
+    Former,
+}
+
 /// Work for the VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Step {
     RequestShutdown,
     PowerOff,
-    /// With `fall_back`, the previous hardware is used if the configured one fails.
-    PowerOn {
-        fall_back: bool,
-    },
+    PowerOn(BootHardware),
     /// Check that `to` is stored, take a snapshot, and leave the guest paused.
     Freeze {
         to: Held,
@@ -314,11 +321,14 @@ impl Operation {
                 self.enter(now_ms, Phase::ShuttingDown { request_ms: now_ms }, Some(Step::Thaw))
             }
             (Phase::Announcing, Goal::Start) => {
-                self.enter(now_ms, Phase::PoweringOn, Some(Step::PowerOn { fall_back: false }))
+                self.enter(now_ms, Phase::PoweringOn, Some(Step::PowerOn(BootHardware::Configured)))
             }
             (Phase::Announcing, _) => self.enter(now_ms, Phase::ShuttingDown { request_ms: now_ms }, None),
-            (Phase::ShuttingDown { .. }, Goal::Restart(_) | Goal::Reboot(_)) if facts.is_off => {
-                self.enter(now_ms, Phase::PoweringOn, Some(Step::PowerOn { fall_back: true }))
+            (Phase::ShuttingDown { .. }, Goal::Restart(_)) if facts.is_off => {
+                self.enter(now_ms, Phase::PoweringOn, Some(Step::PowerOn(BootHardware::ConfiguredOrFormer)))
+            }
+            (Phase::ShuttingDown { .. }, Goal::Reboot(_)) if facts.is_off => {
+                self.enter(now_ms, Phase::PoweringOn, Some(Step::PowerOn(BootHardware::Former)))
             }
             (Phase::ShuttingDown { .. }, _) if facts.is_off => self.enter(now_ms, Phase::Saving, None),
             (

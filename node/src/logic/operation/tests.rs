@@ -48,7 +48,7 @@ fn a_stop_returns_only_when_it_is_durable_and_the_standbys_know() {
 fn a_command_does_not_wait_for_peers_that_do_not_exist() {
     let facts = Facts { is_saved: true, can_be_durable: false, ..agreed() };
     let steps = run(&mut Operation::new(Goal::Start, 0), 0..2_000, &facts);
-    assert_eq!(steps, [Next::Do(Step::PowerOn { fall_back: false }), Next::Done(Ok(false))]);
+    assert_eq!(steps, [Next::Do(Step::PowerOn(BootHardware::Configured)), Next::Done(Ok(false))]);
 }
 
 #[test]
@@ -135,5 +135,5 @@ fn a_reboot_pins_first_and_cuts_the_power_of_a_guest_that_does_not_shut_down() {
     assert_eq!(steps[..4], expected.map(Next::Do));
     assert!(reboot.holds_clients(), "the pin must have all that clients were told");
     let off = Facts { is_off: true, ..agreed() };
-    assert_eq!(reboot.next(3_000, &off), Some(Next::Do(Step::PowerOn { fall_back: true })));
+    assert_eq!(reboot.next(3_000, &off), Some(Next::Do(Step::PowerOn(BootHardware::Former))));
 }

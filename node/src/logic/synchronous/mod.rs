@@ -15,7 +15,7 @@ mod standby;
 use std::collections::BTreeMap;
 
 use rand::RngCore;
-use sustain_log::VoterStatus;
+use sustain_log::{Position, VoterStatus};
 use sustain_proto::wire::SnapshotSummary;
 use sustain_proto::{Held, Term, TermOrigin};
 
@@ -52,6 +52,10 @@ pub(crate) struct SyncMode {
     leader: Option<Term>,
     /// The takeover in progress replays checkpoints that no snapshot has.
     has_tail: bool,
+    /// The end of the newest log that a member without the service has reported.
+    reported_end: Option<Position>,
+    /// All logs up to this position are known to have been replaced by a snapshot that this node has stored.
+    replaced_end: Option<Position>,
 }
 
 impl SyncMode {
@@ -64,6 +68,21 @@ impl SyncMode {
     pub(crate) fn leave(&mut self, next_seq: Option<u64>) {
         self.mode = next_seq.map_or(Mode::Bound, |seq| Mode::Leaving { seq });
         self.leader = None;
+    }
+
+    /// Records where the log of a member without the service ends.
+    pub(crate) fn note_reported_end(&mut self, end: Position) {
+        self.reported_end = self.reported_end.max(Some(end));
+    }
+
+    /// Records that no takeover needs the logs up to this position.
+    pub(crate) fn note_replaced_end(&mut self, end: Position) {
+        self.replaced_end = self.replaced_end.max(Some(end));
+    }
+
+    /// Whether a member has a log that began and was left while this node was away, and that may follow `snapshot`.
+    fn has_missed_log(&self, snapshot: &SnapshotSummary) -> bool {
+        self.reported_end.is_some_and(|end| end.term >= snapshot.term && Some(end) > self.replaced_end)
     }
 
     /// Whether the end of synchronous mode waits for the replication of a snapshot.
@@ -104,6 +123,21 @@ impl Machine {
     /// across its restarts.
     pub(crate) fn has_log(&self) -> bool {
         self.sync.needs_replay()
+    }
+
+    /// The position up to which no takeover needs a log. A node must remember this across its restarts.
+    pub(crate) const fn replaced_log_end(&self) -> Option<Position> {
+        self.sync.replaced_end
+    }
+
+    /// Records that the logs of the primary have been replaced, if neither it nor this node is bound to one. `index` is
+    /// the greatest that the primary has used, as of its last view.
+    pub(crate) fn note_primary_log(&mut self, now_ms: u64, index: u64) {
+        let is_bound = self.primary_lifecycle(now_ms).is_none_or(|lifecycle| lifecycle.is_sync);
+        let term = self.primary_term().or(self.live_primary(now_ms).filter(|_| !is_bound));
+        if let Some(term) = term.filter(|_| !self.has_log()) {
+            self.sync.note_replaced_end(Position { term, index });
+        }
     }
 
     pub(crate) const fn sync_mode(&mut self) -> &mut SyncMode {
@@ -160,6 +194,9 @@ impl Machine {
     /// Begins the takeover from `snapshot` that this node has claimed. The takeover recovers the log if any node says
     /// that there is one, because this node's settings may lag behind those of the lost primary.
     pub(super) fn begin_takeover(&mut self, now_ms: u64, term: Term, snapshot: SnapshotSummary) {
+        if !self.has_log() && self.sync.has_missed_log(&snapshot) {
+            self.sync.mode = Mode::Bound;
+        }
         let lost = self.last_view(&snapshot.term.node);
         if self.has_log() || self.is_log_reported(now_ms) || lost.is_some_and(|view| view.lifecycle.is_sync) {
             let is_forced = self.order_options(term).accepts_loss;

@@ -38,11 +38,11 @@ impl Machine {
     }
 
     /// The newest complete snapshot of the running branch among the `stored` ones.
-    fn snapshot_to_follow(&self, stored: &[SnapshotSummary]) -> Option<SnapshotId> {
+    pub(crate) fn snapshot_to_follow(&self, stored: &[SnapshotSummary]) -> Option<SnapshotSummary> {
         let tip = Held { term: self.following()?, seq: u64::MAX };
         let complete = stored.iter().filter(|one| one.whole);
         let on_branch = complete.filter(|one| self.includes(tip, Held { term: one.term, seq: one.seq }));
-        on_branch.max_by_key(|one| one.seq).map(|one| one.id)
+        on_branch.max_by_key(|one| one.seq).copied()
     }
 
     /// Decides which of the `stored` snapshots this node holds in memory.
@@ -52,7 +52,9 @@ impl Machine {
         }
         match self.is_successor(now_ms) {
             None => HotMemory::Keep,
-            Some(true) => self.snapshot_to_follow(stored).map_or(HotMemory::Release, HotMemory::Load),
+            Some(true) => {
+                self.snapshot_to_follow(stored).map_or(HotMemory::Release, |one| HotMemory::Load(one.id))
+            }
             Some(false) => HotMemory::Release,
         }
     }

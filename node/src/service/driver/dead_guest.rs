@@ -25,6 +25,9 @@ impl Driver {
     pub(super) fn on_probe(&mut self, term: Option<Term>, mut outcome: Result<(), ProbeFailure>) {
         let now_ms = self.cx.now_ms();
         let is_silent = outcome.as_ref().is_err_and(|failure| !failure.is_answer);
+        if term.is_some() && !is_silent {
+            self.local.silent_since_ms = None;
+        }
         let is_hindered =
             self.throttle().is_some() || (self.cx.problems.has(Symptom::Output) && self.has_snapshot());
         let is_excused = (is_silent && is_hindered) || (outcome.is_err() && self.operations.holds_clients());
@@ -65,6 +68,7 @@ impl Driver {
     pub(super) fn on_client_answered(&mut self) {
         let now_ms = self.cx.now_ms();
         self.operations.client_answered(now_ms);
+        self.local.silent_since_ms = None;
         if let Some(prober) = &mut self.prober {
             prober.client_answered(now_ms);
         }
@@ -162,6 +166,11 @@ impl Driver {
     /// Records a panic or a reset of the guest.
     pub(super) fn on_kernel_state(&mut self, new: KernelState) {
         let old = std::mem::replace(&mut self.local.kernel, new);
+        if !new.is_silent {
+            self.local.silent_since_ms = None;
+        } else if !old.is_silent || new.resets != old.resets {
+            self.local.silent_since_ms.get_or_insert(self.cx.now_ms());
+        }
         if new.resets == old.resets {
             return;
         }

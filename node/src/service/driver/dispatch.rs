@@ -28,6 +28,8 @@ impl Driver {
                 let _ = answer.send(self.machine.greatest());
             }
             Command::Refused(peer) => _ = self.takeover.refusing.insert(peer),
+            Command::Viewed { from, answer, notes, log_end } => self.on_viewed(from, answer, notes, log_end),
+            Command::Proven(examination) => self.host.proven(&self.cx, examination.map(|it| *it)),
             Command::Startable { term, remote } => {
                 self.takeover.fetcher.set_startable(term, remote);
                 self.input(Input::Gathered { term });
@@ -193,7 +195,7 @@ impl Driver {
     /// Handles an input from a peer or a task.
     fn on_input(&mut self, input: Input) {
         let mut heartbeat = None;
-        let may_back_primary = matches!(input, Input::Answer { .. } | Input::Verdict { .. });
+        let may_back_primary = matches!(input, Input::Verdict { .. });
         match &input {
             Input::Ballot { from, ballot: Some(_), .. } => _ = self.takeover.refusing.remove(from),
             Input::Peer { .. } => self.vm.signals().note_unsettled(),
@@ -201,6 +203,7 @@ impl Driver {
                 self.cx.peers = peers.iter().copied().collect();
                 self.read_roster();
                 self.takeover.refusing.retain(|peer| peers.contains(peer));
+                self.cx.notes.retain(|peer, _| peers.contains(peer));
             }
             Input::Heartbeat(received) => heartbeat = Some(received.clone()),
             _ => {}

@@ -9,11 +9,14 @@ use sustain_vmdriver::internal::KernelState;
 
 use crate::logic::pacing::Stretch;
 use crate::service::output::Ports;
-use crate::service::types::{VmSettings, hardware_of};
+use crate::service::types::{Life, VmSettings, hardware_of};
 use crate::service::vm::{Remainder, VmCommand, VmThread};
 
 /// Pauses kept for the median: the last quarter of an hour at one snapshot per second.
 const PAUSES_KEPT: usize = 900;
+
+/// How long a guest may take to configure its network card or to start its agent. A guess.
+const BOOT_MS_MAX: u64 = 180_000;
 
 #[derive(Default)]
 pub(super) struct LocalVm {
@@ -29,6 +32,8 @@ pub(super) struct LocalVm {
     /// The guest is paused because its disk is unavailable.
     pub(super) is_stalled: bool,
     pub(super) kernel: KernelState,
+    /// Since when the guest has shown no sign of life, if it has shown none since it was powered on or reset.
+    pub(super) silent_since_ms: Option<u64>,
     /// What is wrong with the guest's clock and network.
     pub(super) warnings: Vec<String>,
     /// The part of the VM's state that is still on peers.
@@ -87,7 +92,16 @@ impl LocalVm {
         self.remainder = remainder.filter(|remainder| remainder.is_pending());
         self.stretch = None;
         self.kernel = KernelState::default();
+        self.silent_since_ms = None;
         self.paced_ms = now_ms;
+    }
+
+    pub(super) fn life(&self, now_ms: u64) -> Life {
+        match self.silent_since_ms {
+            None => Life::Up,
+            Some(since_ms) if now_ms < since_ms + BOOT_MS_MAX => Life::Booting,
+            Some(_) => Life::Silent,
+        }
     }
 
     /// Whether the VM takes no snapshots until the rest of its state has arrived.
@@ -106,6 +120,7 @@ impl LocalVm {
         self.remainder = None;
         self.stretch = None;
         self.kernel = KernelState::default();
+        self.silent_since_ms = None;
     }
 
     pub(super) fn snapshot_taken(&mut self, now_ms: u64, pause_ms: f64) {

@@ -16,6 +16,7 @@
 //! | `power.rs` | tracks the power state, on every node |
 //! | `takeover.rs` | cold boots, and takeovers on an operator's order |
 //! | `status.rs` | assembles the status, and answers for marks |
+//! | `notes.rs` | tells the peers what a view has no fields for, and reads that from the primary |
 //! | `vitals.rs` | measures lag and takeovers for monitoring |
 //!
 //! The types in `control.rs`, `listing.rs`, `local_vm.rs`, `merging.rs` and `routing.rs` do not depend on the driver.
@@ -28,6 +29,7 @@ pub(super) mod keyless;
 mod listing;
 mod local_vm;
 mod merging;
+mod notes;
 mod operations;
 mod power;
 mod resignation;
@@ -40,6 +42,7 @@ mod task;
 mod tenancy;
 mod vitals;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -224,6 +227,9 @@ impl Driver {
         } else if run_log.has_log().unwrap_or_else(|| logs::exists(&settings.store, &settings.service)) {
             machine.sync_mode().leave(None);
         }
+        if let Some(end) = run_log.replaced_end() {
+            machine.sync_mode().note_replaced_end(end);
+        }
         let mut cx = Context {
             service: parts.machine.service,
             timing: parts.machine.timing,
@@ -237,6 +243,7 @@ impl Driver {
             store: settings.store.clone(),
             log: vm.signals().log.clone(),
             held: Vec::new(),
+            notes: BTreeMap::new(),
             problems: Symptoms::default(),
             events: parts.events,
             inbox: endpoints.sender,
@@ -359,6 +366,7 @@ impl Driver {
     fn check_health(&mut self) {
         self.read_roster();
         self.merging.conflicts.update(&mut self.cx, &self.machine);
+        self.host.follow_hardware(self.hardware());
         self.host.update(&mut self.cx, &self.machine);
         self.leave_sick_disk();
         self.leave_overloaded_host();
@@ -395,6 +403,7 @@ impl Driver {
         self.channel.tick(&self.cx, &self.machine, &self.vm);
         self.lag.tick(&mut self.cx, &self.machine);
         self.follow_power();
+        self.follow_notes();
         self.advance_resignation();
         self.advance_operation();
         self.tick_order();

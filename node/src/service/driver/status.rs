@@ -92,6 +92,7 @@ impl Driver {
             leaving_sync: self.machine.is_leaving_sync(self.cx.now_ms()),
             disk_only: !self.policy.durability.saves_memory()
                 || (self.machine.is_logging() && self.primary_bits().has(Flag::DiskOnly)),
+            guarantee: Some(self.primary_notes().unwrap_or_default().guarantee),
             handing_over: self.primary_bits().has(Flag::HandingOver),
             warnings: outdated.chain(self.local.warnings.clone()).chain(ungated).collect(),
         }

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use sustain_proto::Term;
-use sustain_proto::wire::{Call, Message, Readiness, Reply, SnapshotSummary};
+use sustain_proto::wire::{Call, Cursor, Message, Readiness, Reply, SnapshotSummary, View};
 use tokio::sync::oneshot;
 
 use super::Driver;
@@ -37,9 +37,9 @@ impl Driver {
         }
         let now_ms = self.begin_step();
         let reply = match call {
-            Call::View(cursor) => {
-                let readiness = Readiness { pulse: self.pulse(), ..self.host.readiness(&self.cx) };
-                Reply::View(Box::new(self.machine.view(now_ms, cursor, readiness, self.lifecycle())))
+            Call::View(cursor) => Reply::View(self.view(now_ms, cursor)),
+            Call::AnnotatedView(cursor) => {
+                Reply::AnnotatedView(self.view(now_ms, cursor), self.notes().encode())
             }
             Call::Arbitrate(report) => Reply::Verdict(self.machine.decide(now_ms, report)),
             Call::Resolve { keep, force } => {
@@ -52,6 +52,11 @@ impl Driver {
         self.end_step();
         // The caller may have timed out.
         let _ = answer.send(reply);
+    }
+
+    fn view(&self, now_ms: u64, cursor: Cursor) -> Box<View> {
+        let readiness = Readiness { pulse: self.pulse(), ..self.host.readiness(&self.cx) };
+        Box::new(self.machine.view(now_ms, cursor, readiness, self.lifecycle()))
     }
 
     fn close_gate(&mut self) {

@@ -127,9 +127,20 @@ impl Driver {
         let automatic = self.takeover.attempts.begin(self.cx.now_ms(), &self.machine, is_allowed);
         if self.machine.order_options(term).cold_boot {
             self.takeover.attempts.boots_cold("an operator ordered it".to_owned());
-            return ColdBoot::Always;
+            return ColdBoot::Ordered;
+        }
+        if automatic == ColdBoot::Never && !self.can_predecessor_resume() {
+            return ColdBoot::IfOptional;
         }
         automatic
+    }
+
+    /// Whether the node that has saved the state which this one restores still stands in elections, as after a move.
+    fn can_predecessor_resume(&self) -> bool {
+        let origin = self.machine.state().reign().and_then(|leadership| leadership.origin);
+        let predecessor = origin.map(|origin| origin.parent.node);
+        let mut views = self.machine.views(self.cx.now_ms());
+        views.any(|(node, view)| Some(node) == predecessor && view.readiness.priority.is_some())
     }
 
     /// The VM thread has given up on a snapshot's memory.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use sustain_proto::wire::{Heartbeat, PowerState, Pulse, RunRecord};
-use sustain_proto::{Held, Term};
+use sustain_proto::{Held, NodeId, Term};
 
 use super::Driver;
 use crate::clock::{self, millis};
@@ -12,9 +12,9 @@ use crate::logic::Role;
 use crate::logic::pacing::{PaceCause, Stretch};
 use crate::logic::throttle::ThrottleCause;
 use crate::service::jobs::durability::is_cut_off;
-use crate::service::status::{SiteStatus, SnapshotPace};
+use crate::service::status::{RestoreProof, SiteStatus, SnapshotPace, Standby};
 use crate::service::types::vitals::{Fitness, Primary, Replication, Sign, Vitals};
-use crate::service::types::{Flag, PulseBits, Symptom, Symptoms};
+use crate::service::types::{Flag, Life, PulseBits, Symptom, Symptoms};
 
 impl Driver {
     /// The symptoms that the jobs have raised, and the two for which the status has fields of their own.
@@ -198,30 +198,37 @@ impl Driver {
         self.machine.runs().into_iter().map(describe).collect()
     }
 
+    /// Returns a standby's ID, its name and whether it could take over.
+    fn rate(&self, standby: Standby) -> (NodeId, String, Fitness) {
+        let is_own = standby.id == self.cx.cluster.node_id();
+        // A peer that has never described itself is not known to be ready. Wire version 4 has no way to do so.
+        let is_known = is_own
+            || self.machine.last_view(&standby.id).is_some()
+            || self.machine.outdated_peers().any(|peer| *peer == standby.id);
+        let fitness = match standby.obstacle {
+            None if standby.proof == Some(RestoreProof::Pending) => Fitness::Unproven,
+            None if is_known => Fitness::Ready,
+            None => Fitness::Unfit,
+            Some(_) if is_own || self.machine.reaches(&standby.id) => Fitness::Unfit,
+            Some(_) if self.hosting.was_drained(&standby.id) => Fitness::SwitchedOff,
+            Some(_) => Fitness::Unreachable,
+        };
+        (standby.id, standby.node, fitness)
+    }
+
     pub(super) fn vitals(&self) -> Vitals {
         let now_ms = self.cx.now_ms();
-        let own = self.cx.cluster.node_id();
         let names = &self.cx.names;
         let established = self.meter.established();
+        let notes = self.primary_notes();
         let primary = self.machine.live_primary(now_ms).map(|term| Primary {
             term,
             name: names.of(&term.node),
             is_established: established.is_some_and(|established| established.run() == term.run()),
             power: self.power().unwrap_or(PowerState::Running),
             conditions: PulseBits(self.current_pulse(term).conditions),
-        });
-        let standbys = self.host.standbys(&self.cx, &self.machine).into_iter().map(|standby| {
-            // A peer that has never described itself is not known to be ready. Wire version 4 has no way to do so.
-            let is_known = standby.id == own
-                || self.machine.last_view(&standby.id).is_some()
-                || self.machine.outdated_peers().any(|peer| *peer == standby.id);
-            let fitness = match standby.obstacle {
-                None if is_known => Fitness::Ready,
-                None => Fitness::Unfit,
-                Some(_) if standby.id == own || self.machine.reaches(&standby.id) => Fitness::Unfit,
-                Some(_) => Fitness::Unreachable,
-            };
-            (standby.id, standby.node, fitness)
+            is_committed: notes.as_ref().is_some_and(|notes| notes.guarantee.has_log()),
+            life: notes.as_ref().map_or(Life::Booting, |notes| notes.life),
         });
         let is_served = primary.as_ref().is_some_and(|primary| primary.is_established);
         Vitals {
@@ -250,7 +257,12 @@ impl Driver {
             is_nearly_full: self.containers.is_nearly_full,
             replication: if is_served { self.replication(now_ms) } else { Replication::default() },
             site: self.site(),
-            standbys: standbys.collect(),
+            standbys: self
+                .host
+                .standbys(&self.cx, &self.machine)
+                .into_iter()
+                .map(|it| self.rate(it))
+                .collect(),
             losses_max: self.hosting.prospect(&self.cx.service).map_or(u32::MAX, |it| it.losses_max),
             conflicts: self.merging.conflicts.list().to_vec(),
             takeover: self.meter.takeover,

@@ -1,5 +1,6 @@
 //! The resources that all jobs of a service share.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ use crate::names::Names;
 use crate::service::command::Command;
 use crate::service::output::SharedLog;
 use crate::service::types::sites::Sites;
-use crate::service::types::{Symptom, Symptoms};
+use crate::service::types::{Notes, Symptom, Symptoms};
 
 pub(crate) struct Context {
     pub(crate) service: ServiceName,
@@ -37,6 +38,8 @@ pub(crate) struct Context {
     pub(crate) log: Arc<SharedLog>,
     /// The service's snapshots in the store, as last listed. Those over a base that is partly on peers are not `whole`.
     pub(crate) held: Vec<SnapshotSummary>,
+    /// The notes of each peer's last view. A peer of an older release has none.
+    pub(crate) notes: BTreeMap<NodeId, Notes>,
     pub(crate) problems: Symptoms,
     pub(crate) events: Arc<EventLog>,
     /// The driver's inbox.

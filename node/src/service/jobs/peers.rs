@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use sustain_gossip::{ErrorKind, RequestError};
+use sustain_log::Position;
 use sustain_proto::wire::{BranchReport, Call, Cursor, Reply, Request, Response};
 use sustain_proto::{NodeId, Term, TermOrigin};
 use sustain_store::error_chain;
@@ -14,17 +15,22 @@ use crate::logic::branches::PeerAnswer;
 use crate::logic::handover::target::withdrawal;
 use crate::logic::{Input, Machine};
 use crate::service::command::{Answer, Command};
+use crate::service::types::Notes;
 
 /// Asks every peer for its ballot.
 pub(crate) fn poll(cx: &Context, machine: &Machine, round: u64, lost: Option<Term>) {
     let timeout = Duration::from_millis(cx.timing.poll_ms);
+    let has_log = machine.has_log();
     for peer in cx.peers.iter().copied() {
         let (cluster, inbox) = (cx.cluster.clone(), cx.inbox.clone());
         let request = Request::Poll { service: cx.service.clone(), lost };
         // The count needs the voter's run records as well.
         let view = view(cx, peer, machine.cursor(&peer), timeout);
         cx.spawn(async move {
-            let ballot = match tokio::join!(view, cluster.request(peer, request, timeout)).1 {
+            let (is_viewed, response) = tokio::join!(view, cluster.request(peer, request, timeout));
+            let ballot = match response {
+                // A member without the service may be the only one that knows of a log which this node has missed.
+                Ok(Response::Ballot(ballot)) if !is_viewed && !ballot.able && !has_log => None,
                 Ok(Response::Ballot(ballot)) => Some(ballot),
                 Err(error) if error.kind() == ErrorKind::Refused => {
                     let _ = inbox.send(Command::Refused(peer)).await;
@@ -61,16 +67,26 @@ pub(crate) fn request_view(cx: &Context, peer: NodeId, cursor: Cursor) {
     cx.tasks.spawn(view(cx, peer, cursor, cx.request_timeout()));
 }
 
-fn view(cx: &Context, peer: NodeId, cursor: Cursor, timeout: Duration) -> impl Future<Output = ()> + use<> {
+/// Passes a peer's view to the driver. Returns whether the peer has said all that it knows.
+fn view(cx: &Context, peer: NodeId, cursor: Cursor, timeout: Duration) -> impl Future<Output = bool> + use<> {
     let (cluster, inbox, service) = (cx.cluster.clone(), cx.inbox.clone(), cx.service.clone());
     async move {
-        let answer = match cluster.call(peer, service, Call::View(cursor), timeout).await {
-            Ok(Reply::View(view)) => PeerAnswer::View(view),
-            Ok(Reply::NoService) => PeerAnswer::StorageOnly,
-            Err(RequestError::Unspoken { .. }) => PeerAnswer::Outdated,
-            _ => return,
+        let mut reply = cluster.call(peer, service.clone(), Call::AnnotatedView(cursor), timeout).await;
+        if matches!(reply, Err(RequestError::Unspoken { .. })) {
+            reply = cluster.call(peer, service, Call::View(cursor), timeout).await;
+        }
+        let has_unknown_log = matches!(reply, Ok(Reply::Busy(_)));
+        let (answer, notes, log_end) = match reply {
+            Ok(Reply::AnnotatedView(view, notes)) => {
+                (PeerAnswer::View(view), Some(Notes::decode(&notes)), None)
+            }
+            Ok(Reply::View(view)) => (PeerAnswer::View(view), None, None),
+            Ok(Reply::LogEnd(term, index)) => (PeerAnswer::StorageOnly, None, Some(Position { term, index })),
+            Ok(Reply::NoService | Reply::Busy(_)) => (PeerAnswer::StorageOnly, None, None),
+            Err(RequestError::Unspoken { .. }) => (PeerAnswer::Outdated, None, None),
+            _ => return false,
         };
-        let _ = inbox.send(Command::Input(Input::Answer { from: peer, answer })).await;
+        inbox.send(Command::Viewed { from: peer, answer, notes, log_end }).await.is_ok() && !has_unknown_log
     }
 }
 

@@ -3,6 +3,7 @@
 
 use std::path::Path;
 
+use sustain_log::Position;
 use sustain_proto::wire::RunRecord;
 
 use super::Context;
@@ -25,6 +26,9 @@ pub(crate) struct RunLog {
     log_file: StateFile,
     /// The contents of that file: whether a checkpoint log chooses the state of a takeover.
     has_log: Option<bool>,
+    replaced_file: StateFile,
+    /// The contents of that file: the position up to which no takeover needs a log.
+    replaced_end: Option<Position>,
 }
 
 fn newest_seq(machine: &Machine) -> u64 {
@@ -42,7 +46,23 @@ impl RunLog {
         if has_log.is_none() && records.iter().any(|record| record.traffic_seq > 0) {
             has_log = Some(false);
         }
-        (Self { file, saved: (0, 0), saved_ms: 0, saved_seq: 0, has_log, log_file }, records)
+        let replaced_file = StateFile::new(directory, "replaced-log.json");
+        let replaced_end = replaced_file.read();
+        let log = Self {
+            file,
+            saved: (0, 0),
+            saved_ms: 0,
+            saved_seq: 0,
+            has_log,
+            log_file,
+            replaced_file,
+            replaced_end,
+        };
+        (log, records)
+    }
+
+    pub(crate) const fn replaced_end(&self) -> Option<Position> {
+        self.replaced_end
     }
 
     /// Whether the service had a checkpoint log when this node last ran it, if that is on record.
@@ -55,6 +75,10 @@ impl RunLog {
         if self.has_log.unwrap_or(false) != machine.has_log() {
             self.has_log = Some(machine.has_log());
             self.log_file.write(&cx.tasks, &self.has_log);
+        }
+        if self.replaced_end != machine.replaced_log_end() {
+            self.replaced_end = machine.replaced_log_end();
+            self.replaced_file.write(&cx.tasks, &self.replaced_end);
         }
         let period_ms = if has_vm { PRIMARY_SAVE_MS } else { STANDBY_SAVE_MS };
         let is_urgent =

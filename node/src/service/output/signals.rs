@@ -16,6 +16,7 @@ pub(crate) struct Signals {
     unanswered: AtomicUsize,
     is_unsettled: AtomicBool,
     wants_sync: AtomicBool,
+    unsynced_seq: Mutex<Option<u64>>,
     durable_seq: Mutex<Option<u64>>,
     pub(crate) log: Arc<SharedLog>,
 }
@@ -55,6 +56,20 @@ impl Signals {
     /// Asks that the guest syncs before its next snapshot, if that will lack its memory.
     pub(crate) fn request_sync(&self) {
         self.wants_sync.store(true, Ordering::SeqCst);
+    }
+
+    pub(crate) fn wants_sync(&self) -> bool {
+        self.wants_sync.load(Ordering::SeqCst)
+    }
+
+    /// Records the snapshot before which the guest did not sync on request, or with `None` that the last one has its
+    /// cached writes.
+    pub(crate) fn set_unsynced_seq(&self, seq: Option<u64>) {
+        *self.unsynced_seq.lock() = seq;
+    }
+
+    pub(crate) fn unsynced_seq(&self) -> Option<u64> {
+        *self.unsynced_seq.lock()
     }
 
     pub(crate) fn take_sync_request(&self) -> bool {

@@ -45,3 +45,8 @@ pub(crate) fn with_hardware(spec: &MachineSpec, hardware: Hardware) -> MachineSp
     } = hardware;
     spec
 }
+
+/// The spec with which a takeover starts a VM that has this hardware, whatever is configured for its next restart.
+pub(crate) fn with_running_hardware(spec: &MachineSpec, hardware: Option<Hardware>) -> MachineSpec {
+    hardware.map_or_else(|| spec.clone(), |hardware| with_hardware(spec, hardware))
+}

@@ -3,6 +3,7 @@
 pub(crate) mod application;
 pub(crate) mod data;
 mod hardware;
+mod notes;
 mod pulse;
 pub(crate) mod requests;
 mod settings;
@@ -11,8 +12,10 @@ mod symptoms;
 pub(crate) mod vitals;
 
 pub(crate) use hardware::hardware_of;
+pub(crate) use hardware::with_running_hardware;
 pub(super) use hardware::{current_hardware, with_hardware};
+pub(crate) use notes::{Life, Notes};
 pub(crate) use pulse::{Flag, PulseBits};
 pub(crate) use settings::VmSettings;
-pub(super) use settings::{COPY_DIRECTORY, DRILL_DIRECTORY, MERGE_DIRECTORY};
+pub(super) use settings::{COPY_DIRECTORY, DRILL_DIRECTORY, MERGE_DIRECTORY, PROOF_DIRECTORY};
 pub(crate) use symptoms::{Symptom, Symptoms};

@@ -25,6 +25,9 @@ pub(crate) const DRILL_DIRECTORY: &str = "drill";
 /// The subdirectory in which a copy runs.
 pub(crate) const COPY_DIRECTORY: &str = "copy";
 
+/// The subdirectory in which a standby shows that it can restore the service.
+pub(crate) const PROOF_DIRECTORY: &str = "proof";
+
 #[derive(Clone)]
 pub(crate) struct VmSettings {
     pub(crate) service: ServiceName,

@@ -7,7 +7,7 @@ use sustain_proto::wire::{PowerState, RunRecord};
 use sustain_proto::{Held, NodeId, ServiceName, Term, TermOrigin};
 
 use super::application::Docker;
-use super::{Flag, PulseBits, Symptoms};
+use super::{Flag, Life, PulseBits, Symptoms};
 use crate::logic::Obstacle;
 use crate::logic::pacing::Stretch;
 use crate::service::status::{Conflict, SiteStatus};
@@ -31,7 +31,11 @@ const FAILOVER_BUCKETS: [f64; 11] = [0.5, 1.0, 1.5, 2.0, 3.0, 5.0, 10.0, 30.0, 6
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fitness {
     Ready,
+    /// Nothing is known against it, but it has not loaded the service yet.
+    Unproven,
     Unreachable,
+    /// It is unreachable after it was drained.
+    SwitchedOff,
     Unfit,
 }
 
@@ -45,6 +49,9 @@ pub(crate) struct Primary {
     pub(crate) power: PowerState,
     /// As it last reported them; empty if it runs an older version.
     pub(crate) conditions: PulseBits,
+    /// Whether it leads a log of which a majority has the first restore point.
+    pub(crate) is_committed: bool,
+    pub(crate) life: Life,
 }
 
 /// A change of the primary's run.

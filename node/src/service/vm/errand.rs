@@ -1,12 +1,11 @@
 //! Runs the commands in a guest with which disk mode gets cached writes onto its disk.
 
 use std::io;
-use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use sustain_store::error_chain;
-use sustain_vmdriver::{GuestAgent, GuestCommand, Vm};
+use sustain_vmdriver::{GuestAgent, GuestCommand, GuestError, GuestExit, Vm};
 
 /// The time between two attempts to reach a guest's agent.
 const RETRY_MS: u64 = 2_000;
@@ -52,22 +51,34 @@ impl Script {
 
     /// Runs the script on a thread of its own. Returns none if the guest has no agent.
     pub(super) fn start(self, vm: &mut dyn Vm, timeout: Duration) -> Option<Attempt> {
-        let agent: Arc<dyn GuestAgent> = vm.guest_agent().ok()?;
+        let agent = vm.guest_agent().ok()?;
+        Attempt::start(timeout, move || self.run(&*agent, timeout).is_ok_and(|exit| exit.code == Some(0)))
+    }
+
+    fn run(self, agent: &dyn GuestAgent, timeout: Duration) -> Result<GuestExit, GuestError> {
         let command = GuestCommand {
             program: "sh".to_owned(),
             arguments: vec!["-c".to_owned(), self.0.join(" && ")],
             environment: Vec::new(),
             deadline: timeout,
         };
-        let run = move || {
-            let exit =
-                agent.run(&command, &mut io::empty(), &mut io::sink()).map_err(|error| error_chain(&error));
-            tracing::debug!(script = ?self.0, ?exit, "a command in the guest has ended");
-            exit.is_ok_and(|exit| exit.code == Some(0))
-        };
-        let thread = thread::Builder::new().name("errand".to_owned()).spawn(run).ok()?;
-        Some(Attempt { thread, deadline: Instant::now() + timeout })
+        let exit = agent.run(&command, &mut io::empty(), &mut io::sink());
+        let shown = exit.as_ref().map_err(|error| error_chain(error));
+        tracing::debug!(script = ?self.0, exit = ?shown, "a command in the guest has ended");
+        exit
     }
+}
+
+/// Makes a guest write its cache back, on a thread of its own. An agent that runs no shell, as on Windows and by default
+/// in the RHEL family, freezes and thaws the file systems instead. Returns none if the guest has no agent.
+pub(super) fn start_sync(vm: &mut dyn Vm, timeout: Duration) -> Option<Attempt> {
+    let agent = vm.guest_agent().ok()?;
+    Attempt::start(timeout, move || match Script::SYNC.run(&*agent, timeout) {
+        Ok(exit) if exit.code == Some(0) => true,
+        // The guest is busy, and a freeze would stop its programs for as long.
+        Err(GuestError::Deadline { .. } | GuestError::Silent { .. }) => false,
+        _ => agent.flush().is_ok(),
+    })
 }
 
 /// One run of a script. Its thread returns whether the script has succeeded.
@@ -78,6 +89,16 @@ pub(super) struct Attempt {
 }
 
 impl Attempt {
+    fn start(timeout: Duration, run: impl FnOnce() -> bool + Send + 'static) -> Option<Self> {
+        let thread = thread::Builder::new().name("errand".to_owned()).spawn(run).ok()?;
+        Some(Self { thread, deadline: Instant::now() + timeout })
+    }
+
+    /// Whether the script has ended with success by now.
+    pub(super) fn has_succeeded(self) -> bool {
+        self.thread.is_finished() && self.thread.join().unwrap_or(false)
+    }
+
     /// Whether the script is still running, and has time left.
     pub(super) fn is_awaited(&self) -> bool {
         !self.thread.is_finished() && Instant::now() < self.deadline

@@ -110,9 +110,19 @@ pub(crate) type VmWork = Box<dyn FnOnce(&mut dyn Vm) + Send>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ColdBoot {
     Never,
+    /// If this host cannot restore the memory, and disk mode has promised nothing that is only there.
+    IfOptional,
     /// If this host cannot restore the memory.
     IfNeeded,
     Always,
+    /// As `Always`, on an operator's order, which also applies pending hardware.
+    Ordered,
+}
+
+impl ColdBoot {
+    pub(super) const fn skips_memory(self) -> bool {
+        matches!(self, Self::Always | Self::Ordered)
+    }
 }
 
 /// A report from the VM thread.

@@ -13,6 +13,7 @@ mod ingest;
 mod lazy;
 mod messages;
 mod pins;
+pub(super) mod proof;
 mod rebase;
 mod recorder;
 mod replay;

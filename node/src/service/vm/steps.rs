@@ -10,7 +10,7 @@ use sustain_proto::{Held, SnapshotId};
 use sustain_store::error_chain;
 use sustain_vmdriver::{PortForward, Power, RestoreMode, Vm};
 
-use super::boot::{boot_disk, boot_if_cut, has_other_hardware};
+use super::boot::{boot_as_before, boot_as_configured, boot_if_cut, former_machine};
 use super::errors::needs_cold_boot;
 use super::lazy::Backing;
 use super::messages::{Start, VmReport};
@@ -19,9 +19,9 @@ use super::revert::Revert;
 use super::running::{Position, Running};
 use super::thread::{Slot, Worker};
 use crate::logic::Input;
-use crate::logic::operation::Step;
+use crate::logic::operation::{BootHardware, Step};
+use crate::service::types::Symptom;
 use crate::service::types::requests::Seed;
-use crate::service::types::{Symptom, current_hardware, with_hardware};
 
 fn text(error: impl Error) -> String {
     error_chain(&error)
@@ -40,7 +40,7 @@ impl Worker {
         let outcome = match step {
             Step::RequestShutdown => self.request_shutdown(),
             Step::PowerOff => running.vm().power_off().map_err(text),
-            Step::PowerOn { fall_back } => self.power_on(fall_back),
+            Step::PowerOn(hardware) => self.power_on(hardware),
             Step::Freeze { to } => self.freeze(to),
             Step::Thaw => running.stay_after_snapshot(false).map_err(text),
             Step::Restore { to, cold_boot } => self.roll_back(to, cold_boot),
@@ -64,7 +64,7 @@ impl Worker {
     /// Reports a VM that has been powered off since the last call.
     pub(super) fn notice_power_off(&mut self) {
         if self.running().is_ok_and(Running::take_recall) {
-            if let Err(why) = self.boot_again(true) {
+            if let Err(why) = self.boot_again(BootHardware::Former) {
                 self.report(VmReport::Warning(format!("cannot boot after a cancelled handover: {why}")));
             }
         }
@@ -80,7 +80,7 @@ impl Worker {
         self.running()?.vm().request_shutdown().map_err(text)
     }
 
-    fn power_on(&mut self, fall_back: bool) -> Result<(), String> {
+    fn power_on(&mut self, hardware: BootHardware) -> Result<(), String> {
         self.notice_power_off();
         if self.running()?.vm().power() == Power::On {
             return Ok(());
@@ -89,24 +89,26 @@ impl Worker {
             // A boot that fails must not lose what the shutdown wrote. The reports carry the outcome.
             let _ = self.take_snapshot();
         }
-        self.boot_again(fall_back)
+        self.boot_again(hardware)
     }
 
-    /// Boots the VM, which is off. With `fall_back`, it keeps its previous hardware if the configured one fails.
-    fn boot_again(&mut self, fall_back: bool) -> Result<(), String> {
+    /// Boots the VM, which is off.
+    fn boot_again(&mut self, hardware: BootHardware) -> Result<(), String> {
         let (spec, awaits_probe) = (self.settings.machine(), self.settings.is_probed);
         let pace = self.settings.pace();
         let running = self.running()?;
-        let previous = current_hardware(running.vm()).map(|hardware| with_hardware(&spec, hardware));
-        let outcome = running.vm().power_on(&spec).map_err(text);
-        let outcome = outcome.map_err(|why| {
-            match previous.filter(|previous| fall_back && has_other_hardware(&spec, previous)) {
-                Some(previous) if running.vm().power_on(&previous).is_ok() => {
-                    format!("{why}; it has booted with its previous hardware instead")
+        let vm = running.vm();
+        let outcome = match hardware {
+            BootHardware::Former => boot_as_before(&spec, vm).map_err(text),
+            BootHardware::Configured => vm.power_on(&spec).map_err(text),
+            BootHardware::ConfiguredOrFormer => vm.power_on(&spec).map_err(|error| {
+                if former_machine(&spec, vm).is_some_and(|former| vm.power_on(&former).is_ok()) {
+                    format!("{}; it has booted with its previous hardware instead", text(error))
+                } else {
+                    text(error)
                 }
-                _ => why,
-            }
-        });
+            }),
+        };
         if running.vm().power() == Power::On {
             running.powered_on(awaits_probe, pace);
             self.announce(Start::Booted, None);
@@ -206,8 +208,9 @@ impl Worker {
             Ok(restored) => restored,
             Err(error) if needs_cold_boot(&error) && cold_boot => {
                 self.report(VmReport::ColdBooting(text(error)));
-                let (vm, backing, _) = self.restore(old, RestoreMode::PoweredOff).map_err(text)?;
-                (boot_disk(&self.settings, vm).map_err(text)?, backing, Start::Booted)
+                let (mut vm, backing, _) = self.restore(old, RestoreMode::PoweredOff).map_err(text)?;
+                boot_as_configured(&self.settings.machine(), &mut *vm).map_err(text)?;
+                (vm, backing, Start::Booted)
             }
             Err(error) if needs_cold_boot(&error) => {
                 return Err(format!("{}; --cold-boot boots the snapshot's disk instead", text(error)));

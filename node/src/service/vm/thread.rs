@@ -14,11 +14,12 @@ use sustain_proto::{SnapshotId, Term, TermOrigin};
 use sustain_store::error_chain;
 use sustain_vmdriver::internal::{KernelState, PortReader};
 use sustain_vmdriver::{
-    ChannelEnd, ChannelLink, GuestError, Power, RestoreMode, SharedHold, Vm, remove_left_behind,
+    ChannelEnd, ChannelLink, GuestError, Power, RestoreMode, SharedHold, StartError, Vm, remove_left_behind,
 };
 use tokio::sync::mpsc;
 
-use super::boot::boot_disk;
+use super::boot::{boot_as_before, boot_as_configured};
+use super::errand::{Attempt, start_sync};
 use super::errors::{is_node_failure, needs_cold_boot};
 use super::hot::{Follower, HotLink};
 use super::lazy::Backing;
@@ -32,7 +33,7 @@ use crate::logic::Input;
 use crate::logic::lease::SUCCESSOR_WAIT_MS;
 use crate::service::output::{Ports, Signals};
 use crate::service::types::{
-    COPY_DIRECTORY, DRILL_DIRECTORY, MERGE_DIRECTORY, Symptom, VmSettings, current_hardware,
+    COPY_DIRECTORY, DRILL_DIRECTORY, MERGE_DIRECTORY, PROOF_DIRECTORY, Symptom, VmSettings, current_hardware,
 };
 
 /// A handle on the thread.
@@ -160,9 +161,10 @@ pub(super) struct Worker {
 
 impl Worker {
     fn run(mut self) {
-        // A killed node leaves behind the disks of its VM and of any merge, drill or copy.
+        // A killed node leaves behind the disks of its VM and of any merge, drill, copy or proof.
         let run = &self.settings.run;
-        let others = [MERGE_DIRECTORY, DRILL_DIRECTORY, COPY_DIRECTORY].map(|directory| run.join(directory));
+        let others = [MERGE_DIRECTORY, DRILL_DIRECTORY, COPY_DIRECTORY, PROOF_DIRECTORY]
+            .map(|directory| run.join(directory));
         for run in others.into_iter().chain([run.clone()]) {
             if let Err(error) = remove_left_behind(&run) {
                 self.report(VmReport::Warning(format!("cannot clean up {}: {error}", run.display())));
@@ -386,7 +388,7 @@ impl Worker {
         cold_boot: ColdBoot,
         tail: Option<&Tail>,
     ) -> Option<Prepared> {
-        let memory = self.follower.take().filter(|_| cold_boot != ColdBoot::Always)?;
+        let memory = self.follower.take().filter(|_| !cold_boot.skips_memory())?;
         let restorer =
             Restorer { settings: &self.settings, cancelled: &self.cancelled, mode: RestoreMode::AsSaved };
         let warn = |error: &PrepareError| {
@@ -403,7 +405,7 @@ impl Worker {
         cold_boot: ColdBoot,
         tail: Option<&Tail>,
     ) -> Result<Prepared, PrepareError> {
-        let mode = if cold_boot == ColdBoot::Always { RestoreMode::PoweredOff } else { RestoreMode::AsSaved };
+        let mode = if cold_boot.skips_memory() { RestoreMode::PoweredOff } else { RestoreMode::AsSaved };
         let restorer = Restorer { settings: &self.settings, cancelled: &self.cancelled, mode };
         restorer.prepare_with_tail(snapshot, remote, tail, &|what| self.report(VmReport::Warning(what)))
     }
@@ -419,7 +421,7 @@ impl Worker {
 
     fn resume(&mut self, term: Term, origin: Option<TermOrigin>, parent: SnapshotId) {
         let slot = std::mem::replace(&mut self.vm, Slot::Nothing);
-        let (Prepared { vm, mut backing, overlay }, cold_boot, tail) = match slot {
+        let (Prepared { mut vm, mut backing, overlay }, cold_boot, tail) = match slot {
             Slot::Prepared { term: prepared_for, prepared, cold_boot, tail } if prepared_for == term => {
                 (*prepared, cold_boot, tail)
             }
@@ -429,11 +431,14 @@ impl Worker {
                 return self.report(VmReport::Input(Input::StartFailed { term }));
             }
         };
+        if cold_boot != ColdBoot::Never && self.signals.log.disk_period().is_some() {
+            vm.allow_boot();
+        }
         let resumed = vm.resume();
         let is_cut = resumed.as_ref().is_ok_and(|vm| vm.awaits_boot());
-        let start = if is_cut || cold_boot == ColdBoot::Always { Start::Booted } else { Start::Resumed };
+        let start = if is_cut || cold_boot.skips_memory() { Start::Booted } else { Start::Resumed };
         match resumed
-            .and_then(|vm| if start == Start::Booted { boot_disk(&self.settings, vm) } else { Ok(vm) })
+            .and_then(|vm| if start == Start::Booted { self.boot_disk(vm, cold_boot) } else { Ok(vm) })
         {
             Ok(vm) => {
                 let position = Position::start(term, origin, Some(parent));
@@ -466,6 +471,13 @@ impl Worker {
             }
             Err(error) => self.failed(term, &self.resume_context(parent), &error),
         }
+    }
+
+    /// Powers on a VM that a takeover has restored without its memory.
+    fn boot_disk(&self, mut vm: Box<dyn Vm>, cold_boot: ColdBoot) -> Result<Box<dyn Vm>, StartError> {
+        let boot = if cold_boot == ColdBoot::Ordered { boot_as_configured } else { boot_as_before };
+        boot(&self.settings.machine(), &mut *vm)?;
+        Ok(vm)
     }
 
     /// Waits until the previous primary's lease has run out, while the guest boots. Snapshots then begin without a
@@ -509,10 +521,11 @@ impl Worker {
         self.ports = (start != Start::Off).then(|| Ports::of(vm));
         let (ports, pid, end) = (self.ports.clone(), vm.pid(), vm.take_channel());
         let reader = vm.channel_reader();
-        self.kernel = KernelState::default();
+        self.kernel = vm.kernel_state();
         let channel = end.and_then(|end| self.open_channel(term, restored, end, reader));
         let started = Started { start, ports, pid, channel, remainder, hardware, since_seq };
         self.report(VmReport::Started(Box::new(started)));
+        self.report(VmReport::Kernel(self.kernel));
         // A restored VM may have an ISO that was ejected since.
         self.apply_settings();
     }
@@ -590,10 +603,18 @@ impl Worker {
     /// Lets a guest in disk mode write its cache back, for a limited time. Checkpoints and snapshots continue.
     pub(super) fn sync_guest(&mut self) {
         let Slot::Running(running) = &mut self.vm else { return };
-        let Some(sync) = running.start_sync(limits::GUEST_SYNC_PATIENCE) else { return };
-        while sync.is_awaited() && !self.cancelled.load(Ordering::Acquire) {
+        if !running.needs_sync() {
+            return;
+        }
+        let sync = start_sync(running.vm(), limits::GUEST_SYNC_PATIENCE);
+        while sync.as_ref().is_some_and(Attempt::is_awaited) && !self.cancelled.load(Ordering::Acquire) {
             self.advance_log();
             thread::sleep(limits::SAVING_POLL);
+        }
+        if !sync.is_some_and(Attempt::has_succeeded) {
+            let what =
+                "the guest could not be told to sync, so its next snapshot may lack writes in its cache";
+            self.report(VmReport::Warning(what.to_owned()));
         }
     }
 

@@ -104,6 +104,10 @@ pub(super) struct Service {
 pub(super) enum ServiceState {
     RunsHere,
     CanRun,
+    /// This program has loaded a current snapshot.
+    Proven(String),
+    /// It should run, but no current snapshot has been loaded yet.
+    Unproven,
     LacksKey,
     /// With the remedy.
     LacksConsent(String),
@@ -122,6 +126,8 @@ pub(super) struct Peer {
 pub(super) enum PeerState {
     /// With the reason, if it is known.
     Unreachable(Option<String>),
+    /// Unreachable after it was drained.
+    SwitchedOff,
     /// Reachable, but of a release that cannot describe itself.
     Older,
     /// Reachable, but it did not answer the question for this reason.

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use rustix::fs::StatVfsMountFlags;
 use sustain_gossip::{KeyError, NodeKey};
 use sustain_proto::ServiceName;
+use sustain_proto::wire::Hardware;
 use sustain_store::error_chain;
 use sustain_vmdriver::internal::plain_machine;
 use sustain_vmdriver::limits::MEMORY_BYTES_MIN;
@@ -20,6 +21,7 @@ use super::facts::{Account, Facts, Keys, Qemu, Service, ServiceState, Space, Vol
 use super::ports;
 use crate::config::drivers::{driver_of, machine_of};
 use crate::config::{Config, NodeSettings, ResolvedService, SecretError, lacks_secret};
+use crate::service::{RestoreProof, with_running_hardware};
 
 /// The user and the directory of a node that the package installs.
 const INSTALLED_USER: &str = "sustain";
@@ -35,16 +37,19 @@ pub(super) struct Known {
     pub(super) runs_here: bool,
     /// How to give the consent that it needs on this node, if that is missing.
     pub(super) consent_remedy: Option<String>,
+    /// The hardware of the primary's VM, and whether this node has loaded that.
+    pub(super) hardware: Option<Hardware>,
+    pub(super) proof: Option<RestoreProof>,
 }
 
 /// The facts about a node that is not running, or about a machine without one.
 pub(super) fn stopped(node: Option<&NodeSettings>) -> Facts {
     let known = |settings: ResolvedService| {
         let has_key = node.is_some_and(|node| lacks_secret(node, &settings).is_none());
-        Known { settings, has_key, runs_here: false, consent_remedy: None }
+        Known { settings, has_key, runs_here: false, consent_remedy: None, hardware: None, proof: None }
     };
     let services = node.iter().flat_map(|node| node.file_services()).map(|it| known(it.resolve())).collect();
-    let mut facts = host(node.map(|node| &node.config), services, false);
+    let mut facts = host(node.map(|node| &node.config), services, None);
     // The daemon runs as the owner of its key.
     let user = match node {
         Some(node) => node.key_file.metadata().ok().map(|found| found.uid().to_string()),
@@ -65,8 +70,14 @@ pub(super) fn stopped(node: Option<&NodeSettings>) -> Facts {
     facts
 }
 
-/// The facts as this process sees them.
-pub(super) fn host(config: Option<&Config>, services: Vec<Known>, is_running: bool) -> Facts {
+/// The facts as this process sees them. A running node passes its driver for VMs.
+pub(super) fn host(
+    config: Option<&Config>,
+    services: Vec<Known>,
+    driver: Option<Arc<dyn VmDriver>>,
+) -> Facts {
+    let is_running = driver.is_some();
+    let driver = driver.unwrap_or_else(|| Arc::new(QemuDriver::default()));
     let uid = rustix::process::geteuid().as_raw();
     let settings: Vec<ResolvedService> = services.iter().map(|known| known.settings.clone()).collect();
     let vms =
@@ -97,7 +108,7 @@ pub(super) fn host(config: Option<&Config>, services: Vec<Known>, is_running: bo
         ports: config.map(|config| ports::observe(config, &settings, is_running)).unwrap_or_default(),
         keys: config.map(|config| keys(config, is_storage_only)),
         foreign_file: config.filter(|_| is_running).and_then(|config| foreign_file(config, uid)),
-        services: services.into_iter().map(service).collect(),
+        services: services.into_iter().map(|known| service(known, &driver)).collect(),
         problems: Vec::new(),
         peers: None,
         relay_warnings: Vec::new(),
@@ -198,16 +209,22 @@ fn foreign_file(config: &Config, uid: u32) -> Option<(PathBuf, PathBuf)> {
     })
 }
 
-fn service(Known { settings, has_key, runs_here, consent_remedy }: Known) -> Service {
+fn service(known: Known, vms: &Arc<dyn VmDriver>) -> Service {
+    let Known { settings, has_key, runs_here, consent_remedy, hardware, proof } = known;
     let state = if runs_here {
         ServiceState::RunsHere
     } else if let Some(remedy) = consent_remedy {
         // The check below may run one of the service's programs.
         ServiceState::LacksConsent(remedy)
     } else if has_key {
-        let vms: Arc<dyn VmDriver> = Arc::new(QemuDriver::default());
-        match driver_of(&settings, &vms).check_machine(&machine_of(&settings)) {
-            Ok(_) => ServiceState::CanRun,
+        let spec = with_running_hardware(&machine_of(&settings), hardware);
+        match driver_of(&settings, vms).check_machine(&spec) {
+            Ok(_) => match proof {
+                None => ServiceState::CanRun,
+                Some(RestoreProof::Pending) => ServiceState::Unproven,
+                Some(RestoreProof::Passed(program)) => ServiceState::Proven(program),
+                Some(RestoreProof::Failed(why)) => ServiceState::CannotRun(why),
+            },
             Err(error @ CheckError::Memory { .. }) => ServiceState::LacksMemory(error_chain(&error)),
             Err(error) => ServiceState::CannotRun(error_chain(&error)),
         }

@@ -31,10 +31,12 @@ const DESCRIBING_MAX: usize = 16;
 
 pub(super) async fn facts(state: Arc<AdminState>) -> Result<Facts, Failure> {
     wait_for_peers(&state).await;
-    let peers = peers(&state.cluster).await;
+    let peers = peers(&state).await;
     let (config, mut problems, mut services) = (state.current_config(), state.node_problems(), Vec::new());
     for handle in state.services() {
-        let (Some(settings), Some(status)) = (state.settings_of(handle.name()), handle.status().await) else {
+        let (Some(settings), Some((status, health))) =
+            (state.settings_of(handle.name()), handle.report().await)
+        else {
             continue;
         };
         let no_primary = status.server.is_none().then(|| "there is no primary".to_owned());
@@ -47,14 +49,23 @@ pub(super) async fn facts(state: Arc<AdminState>) -> Result<Facts, Failure> {
             omit_repeated_remedy(&mut problems, handle.name(), remedy);
         }
         let (settings, runs_here) = ((*settings).clone(), status.vm_pid.is_some());
-        services.push(Known { settings, has_key: true, runs_here, consent_remedy });
+        let own = health.standbys.into_iter().find(|standby| standby.id == state.cluster.node_id());
+        let proof = own.and_then(|standby| standby.proof).filter(|_| health.power.is_some());
+        services.push(Known {
+            settings,
+            has_key: true,
+            runs_here,
+            consent_remedy,
+            hardware: health.hardware,
+            proof,
+        });
     }
     let trouble = state.cluster.keeping().await.and_then(|keeping| keeping.trouble);
     blocking(move || {
         for known in &mut services {
             known.has_key = state.store.keys(&known.settings.name).can_seal();
         }
-        let mut facts = observe::host(Some(&config), services, true);
+        let mut facts = observe::host(Some(&config), services, Some(state.driver.clone()));
         facts.standby_memory_bytes = 0;
         facts.memory_shortage = shortage(&state, &state.hosting.layout(&state.cluster).indispensable());
         if let Some(volume) = facts.volumes.first_mut() {
@@ -71,7 +82,8 @@ fn omit_repeated_remedy(problems: &mut Vec<(ServiceName, String)>, service: &Ser
     problems.retain(|(name, what)| name != service || !what.contains(remedy));
 }
 
-async fn peers(cluster: &Cluster) -> Vec<Peer> {
+async fn peers(state: &AdminState) -> Vec<Peer> {
+    let cluster = &state.cluster;
     let (mut asking, mut peers) = (JoinSet::new(), Vec::new());
     let statuses = cluster.peers();
     let paths = peer_paths(cluster, statuses.iter().map(|status| status.peer.id));
@@ -80,8 +92,9 @@ async fn peers(cluster: &Cluster) -> Vec<Peer> {
             peers.extend(asking.join_next().await.and_then(Result::ok));
         }
         let cluster = cluster.clone();
+        let is_off = !status.reachable && state.hosting.was_drained(&status.peer.id);
         asking.spawn(async move {
-            let state = state_of(&cluster, &status).await;
+            let state = if is_off { PeerState::SwitchedOff } else { state_of(&cluster, &status).await };
             Peer { name: status.peer.name, address: status.peer.address, path: path.describe(), state }
         });
     }

@@ -28,6 +28,12 @@ pub(super) async fn new_service(state: &AdminState, spec: &ServiceSpec) -> Resul
         return Err(Failure::new(exit::KEY, format!("cannot create {name}: this node is storage-only"))
             .with_hint("run the command on a node that has the cluster secret"));
     }
+    if state.hosting.is_drained() {
+        let what = format!("cannot create {name}: it would start on this node, which is drained");
+        let hint =
+            format!("run the command on another node, or first `snapctl undrain {}`", state.config.name);
+        return Err(Failure::new(exit::BUSY, what).with_hint(hint));
+    }
     spec.check().map_err(|what| Failure::new(exit::USAGE, format!("cannot create {name}: {what}")))?;
     spec.check_readable(sustain_store::internal::capabilities(&state.store))?;
     let settings = local(state, spec);

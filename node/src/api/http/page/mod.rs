@@ -217,8 +217,8 @@ fn role(vitals: &Vitals, node: NodeId) -> &'static str {
         (Some(true), _) => "primary",
         (Some(false), _) => "taking-over",
         (None, Some(Fitness::Ready)) => "standby",
-        (None, Some(Fitness::Unfit)) => "unfit",
-        (None, Some(Fitness::Unreachable)) => "absent",
+        (None, Some(Fitness::Unfit | Fitness::Unproven)) => "unfit",
+        (None, Some(Fitness::Unreachable | Fitness::SwitchedOff)) => "absent",
         (None, None) => "storage",
     }
 }

@@ -382,7 +382,7 @@ impl Driver {
                     self.operations.trial = Trial::Open(None);
                 }
                 let is_queued = self.vm.send(match seed {
-                    Some(seed) if matches!(step, Step::PowerOn { .. }) => {
+                    Some(seed) if matches!(step, Step::PowerOn(_)) => {
                         VmCommand::StepWithSeed { id: *id, step, seed: seed.clone() }
                     }
                     _ => VmCommand::Step { id: *id, step },
@@ -410,7 +410,7 @@ impl Driver {
         if let Some(current) = self.operations.current.as_mut().filter(|current| current.id == id) {
             current.has_left |= matches!(step, Step::Restore { .. }) && outcome.is_ok();
             current.is_cold_boot &= outcome.is_ok();
-            if matches!(step, Step::PowerOn { .. }) && matches!(current.logic.goal(), Goal::Reboot(_)) {
+            if matches!(step, Step::PowerOn(_)) && matches!(current.logic.goal(), Goal::Reboot(_)) {
                 // The guest may never pass its probe, and a successor must not find it powered off.
                 self.vm.send(VmCommand::Healthy);
             }

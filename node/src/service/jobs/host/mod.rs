@@ -2,27 +2,32 @@
 
 mod disk_probe;
 mod monitor;
+mod proof;
 mod reserve;
 
 use std::sync::Arc;
 
 use sustain_proto::wire::{Hardware, Readiness};
-use sustain_proto::{NodeId, limits};
+use sustain_proto::{Held, NodeId, limits};
 use sustain_store::error_chain;
+use sustain_vmdriver::Accel;
 use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 
 use self::disk_probe::DiskProbe;
 use self::monitor::{Findings, Orders, check_machine, monitor_host};
+use self::proof::{Demand, Prover, Task};
 pub(crate) use self::reserve::ReserveDisk;
 use super::Context;
 use crate::config::comparison::{Definition, difference};
 use crate::logic::cpu::CpuHealth;
 use crate::logic::disk_health::{DiskFault, DiskHealth};
 use crate::logic::{Machine, Role};
-use crate::service::status::Standby;
-use crate::service::types::{Symptom, VmSettings, with_hardware};
+use crate::service::command::Command;
+use crate::service::status::{RestoreProof, Standby};
+use crate::service::types::{Symptom, VmSettings, with_hardware, with_running_hardware};
 use crate::service::vm::HotLink;
+use crate::service::vm::proof::{Examination, examine};
 
 /// The bounds of the space that a primary reserves for its last snapshot. Guesses.
 const RESERVE_BYTES: (u64, u64) = (64 << 20, 1 << 30);
@@ -47,7 +52,14 @@ pub(crate) struct Host {
     definition: Definition,
     /// How the definition differed from that of the last primary.
     difference: Option<String>,
+    configured: VmSettings,
+    /// The hardware of the primary's VM, as last heard.
+    hardware: Option<Hardware>,
+    /// The settings with which a takeover would start the VM.
     settings: watch::Sender<VmSettings>,
+    prover: Prover,
+    /// False on the primary, and if the service is no VM.
+    needs_proof: bool,
     orders: watch::Sender<Orders>,
     findings: watch::Receiver<Findings>,
     hot: Arc<HotLink>,
@@ -94,6 +106,7 @@ impl Host {
         let disk_probe = DiskProbe::start([settings.store.path().to_owned(), run], disk.clone())?;
         let ((orders, ordered), (found, findings)) =
             (watch::channel(Orders::default()), watch::channel(Findings::default()));
+        let configured = settings.clone();
         let (settings, current) = watch::channel(settings.clone());
         tasks.spawn(monitor_host(current, disk, hot.clone(), ordered, found));
         Ok(Self {
@@ -102,7 +115,11 @@ impl Host {
             cpu: CpuHealth::default(),
             disk_fault: None,
             disk_loss: None,
+            needs_proof: !configured.driver.regions().is_empty(),
+            configured,
+            hardware: None,
             settings,
+            prover: Prover::default(),
             definition,
             difference: None,
             orders,
@@ -118,7 +135,64 @@ impl Host {
 
     pub(crate) fn reconfigure(&mut self, definition: Definition, settings: &VmSettings) {
         self.definition = definition;
-        self.settings.send_replace(settings.clone());
+        self.configured = settings.clone();
+        self.publish_settings();
+    }
+
+    /// Judges the host by this hardware of the primary's VM from now on, and not by what is pending.
+    pub(crate) fn follow_hardware(&mut self, hardware: Option<Hardware>) {
+        if hardware.is_some() && hardware != self.hardware {
+            self.hardware = hardware;
+            self.publish_settings();
+        }
+    }
+
+    fn is_vm(&self) -> bool {
+        !self.configured.driver.regions().is_empty()
+    }
+
+    fn publish_settings(&self) {
+        let spec = with_running_hardware(&self.configured.spec, self.hardware.clone());
+        self.settings.send_replace(VmSettings { spec, ..self.configured.clone() });
+    }
+
+    /// Starts the work of the proof that is due. `since_seq` is the first snapshot of the machine that the primary
+    /// runs, and none while there is no primary, so that no proof begins beside a takeover.
+    pub(crate) fn advance_proof(
+        &mut self,
+        cx: &Context,
+        machine: &Machine,
+        since_seq: Option<u64>,
+        needs_memory: bool,
+    ) {
+        let has_vm = machine.role() == Role::Server;
+        self.needs_proof = !has_vm && self.is_vm();
+        if !self.needs_proof || cx.problems.first_of(&[Symptom::Host, Symptom::Key]).is_some() {
+            return self.prover.forget();
+        }
+        let Some((since_seq, term)) = since_seq.zip(machine.following()) else { return };
+        let is_on_branch = |snapshot| machine.includes(Held { term, seq: u64::MAX }, snapshot);
+        let newest = machine.snapshot_to_follow(&cx.held);
+        let demand = Demand { since_seq, needs_memory };
+        let Some(task) = self.prover.next_task(cx.now_ms(), demand, newest, is_on_branch) else { return };
+        let settings = self.configured.clone();
+        let work = move || match task {
+            Task::Examine(snapshot, earlier) => examine(&settings, snapshot, earlier.as_ref()),
+            Task::Recheck(last) => last.proof.as_ref()?.installation.is_current().then_some(last),
+        };
+        cx.spawn(async move {
+            let result = tokio::task::spawn_blocking(work).await.unwrap_or_default();
+            Some(Command::Proven(result.map(Box::new)))
+        });
+    }
+
+    pub(crate) fn proven(&mut self, cx: &Context, result: Option<Examination>) {
+        self.prover.finished(cx.now_ms(), result);
+    }
+
+    /// Whether this standby has loaded the service. None if it need not.
+    pub(crate) fn proof(&self) -> Option<RestoreProof> {
+        self.prover.state().filter(|_| self.needs_proof)
     }
 
     /// Returns a blocking check of whether this host could boot other hardware in place of a VM with `freed_bytes`.
@@ -127,7 +201,7 @@ impl Host {
         hardware: Hardware,
         freed_bytes: u64,
     ) -> impl FnOnce() -> Result<(), String> + use<> {
-        let settings = self.settings.borrow();
+        let settings = &self.configured;
         let (driver, spec) = (settings.driver.clone(), with_hardware(&settings.spec, hardware));
         move || check_machine(&*driver, spec, || freed_bytes).map(drop).map_err(|error| error_chain(&error))
     }
@@ -148,8 +222,10 @@ impl Host {
     }
 
     fn definition(&self) -> Definition {
-        let accel =
-            self.findings.borrow().accel.map(|accel| ("accelerator".to_owned(), accel.as_str().to_owned()));
+        // The monitor does not check the host of a running VM, which may have booted with another accelerator since.
+        let running = Some(self.settings.borrow().spec.vm.accel).filter(|_| self.hardware.is_some());
+        let accel = running.filter(|accel| *accel != Accel::Auto).or(self.findings.borrow().accel);
+        let accel = accel.map(|accel| ("accelerator".to_owned(), accel.as_str().to_owned()));
         self.definition.iter().cloned().chain(accel).collect()
     }
 
@@ -181,7 +257,11 @@ impl Host {
         let replica = findings.replica_error.as_ref().map(|why| format!("it cannot store snapshots: {why}"));
         let disk = self.disk_fault.as_ref().map(DiskFault::to_string);
         let driver = findings.lan_error.clone().or_else(|| findings.driver_error.clone());
-        self.difference.clone().or(driver).or(replica).or(disk)
+        let refusal = match self.proof() {
+            Some(RestoreProof::Failed(why)) => Some(format!("it cannot restore the service: {why}")),
+            _ => None,
+        };
+        self.difference.clone().or(driver).or(refusal).or(replica).or(disk)
     }
 
     /// The memory that the VM needs on this host, or 0 if the driver does not know.
@@ -227,11 +307,32 @@ impl Host {
             _ if id == own => self.hot.state().is_hot,
             view => machine.reaches(&id) && view.is_some_and(|view| view.readiness.is_hot),
         };
+        let proof = |id: NodeId| {
+            if id == own {
+                return self.proof();
+            }
+            let followed = machine.last_view(&id)?.primary;
+            match cx.notes.get(&id)?.proof.as_ref() {
+                Some(RestoreProof::Failed(why)) => Some(RestoreProof::Failed(printable(why))),
+                // The peer has spoken of another primary's machine, or was the primary itself.
+                _ if self.is_vm() && followed.map(|term| term.run()) != primary.map(|term| term.run()) => {
+                    Some(RestoreProof::Pending)
+                }
+                Some(RestoreProof::Passed(program)) => Some(RestoreProof::Passed(printable(program))),
+                other => other.cloned(),
+            }
+        };
         let nodes = cx.peers.iter().copied().chain([own]);
         let nodes =
             nodes.filter(|id| primary.is_none_or(|term| term.node != *id) && !machine.is_storage_only(id));
         let mut standbys: Vec<Standby> = nodes
-            .map(|id| Standby { id, node: cx.names.of(&id), obstacle: obstacle(id), hot: is_hot(id) })
+            .map(|id| Standby {
+                id,
+                node: cx.names.of(&id),
+                obstacle: obstacle(id),
+                hot: is_hot(id),
+                proof: proof(id),
+            })
             .collect();
         standbys.sort_by(|one, other| one.node.cmp(&other.node));
         standbys

@@ -18,7 +18,7 @@ use super::throttling::BootHold;
 use super::{Activity, Phase, Running};
 use crate::limits;
 use crate::logic::write_back::WriteBackWait;
-use crate::service::vm::errand::{Attempt, Errand, Script};
+use crate::service::vm::errand::{Errand, Script, start_sync};
 use crate::service::vm::messages::{Start, VmReport};
 use crate::service::vm::recorder::Extent;
 
@@ -86,6 +86,8 @@ impl Running {
     pub(in crate::service::vm) fn begin_coverage(&mut self, start: Start) {
         self.cover_memory();
         self.write_back = WriteBack::USUAL;
+        self.synced_period =
+            self.log().disk_period().filter(|_| start == Start::Resumed && self.vm.is_memory_optional());
         if start != Start::Booted {
             return;
         }
@@ -110,6 +112,7 @@ impl Running {
     fn cover_disk(&mut self, period: u64) {
         if self.log().start_cutting(period) {
             self.coverage = Coverage::Disk;
+            self.synced_period = Some(period);
             self.log().request_checkpoint();
         }
     }
@@ -145,6 +148,10 @@ impl Running {
                 budget_bytes.get_or_insert(PASSES_MAX * unsent_bytes);
                 if unsent_bytes <= few_bytes || (is_spent && !self.leaving.wants_memory()) {
                     self.cover_memory();
+                    // The standbys prove on a snapshot that they can resume the memory.
+                    if !self.leaving.wants_memory() {
+                        self.hasten(Duration::ZERO);
+                    }
                 }
             }
             (None, _) => self.cover_memory(),
@@ -195,6 +202,8 @@ impl Running {
 
     /// Decides what the checkpoint or snapshot that begins now captures.
     pub(super) fn next_extent(&mut self) -> Extent {
+        let is_optional = self.synced_period.is_some() && self.synced_period == self.log().disk_period();
+        self.vm.set_memory_optional(is_optional);
         match &mut self.coverage {
             Coverage::Disk => Extent::Cut { memory_bytes: None },
             Coverage::Loading { portion_bytes, budget_bytes } => {
@@ -205,32 +214,41 @@ impl Running {
         }
     }
 
-    /// Asks a running guest to write its cache back, if its next snapshot will lack its memory.
-    pub(in crate::service::vm) fn start_sync(&mut self, timeout: Duration) -> Option<Attempt> {
-        if !self.coverage.has_cuts() || self.phase != Phase::Serving {
-            return None;
-        }
-        Script::SYNC.start(&mut *self.vm, timeout)
+    /// Whether the guest runs, and its next snapshot will lack the writes in its cache.
+    pub(in crate::service::vm) fn needs_sync(&self) -> bool {
+        self.coverage.has_cuts() && self.phase == Phase::Serving
     }
 
     /// Lets the guest sync before a snapshot without its memory, if a pin, an export or a mark waits for that.
     pub(super) fn sync_on_request(&mut self) {
-        if !self.coverage.has_cuts() || !self.takes_checkpoints() {
+        let signals = self.settings.signals.clone();
+        if !self.coverage.has_cuts() {
+            return signals.set_unsynced_seq(None);
+        }
+        if !self.takes_checkpoints() {
+            // The sync would wait for a commit, which only this snapshot can bring about.
+            if signals.wants_sync() {
+                signals.set_unsynced_seq(Some(self.next_seq()));
+            }
             return;
         }
         // A request that arrives from now on misses the sync, and must therefore get a later snapshot.
         self.publish_next(self.next_seq().saturating_add(1));
-        if !self.settings.signals.take_sync_request() {
+        if !signals.take_sync_request() || !self.needs_sync() {
             return;
         }
         let is_agent_busy = matches!(self.write_back.errand, Errand::Running { .. });
         let patience = if is_agent_busy { 2 * SYNC_PATIENCE } else { SYNC_PATIENCE };
-        let Some(sync) = self.start_sync(patience) else { return };
         // Without the sync, the snapshot still has all that disk mode promises.
-        let _ = self.beside_checkpoints(|| {
-            while sync.is_awaited() {
-                std::thread::sleep(limits::SAVING_POLL);
-            }
+        let has_synced = start_sync(&mut *self.vm, patience).is_some_and(|sync| {
+            let wait = || {
+                while sync.is_awaited() {
+                    std::thread::sleep(limits::SAVING_POLL);
+                }
+                sync.has_succeeded()
+            };
+            self.beside_checkpoints(wait).unwrap_or(false)
         });
+        signals.set_unsynced_seq(if has_synced { None } else { Some(self.next_seq()) });
     }
 }

@@ -158,6 +158,8 @@ pub(super) struct Running {
     cpu: DemandMeter,
     boot_hold: BootHold,
     coverage: Coverage,
+    /// The period of disk mode in which the guest has synced or booted. While that lasts, no promise rests on its memory.
+    synced_period: Option<u64>,
     leaving: Leaving,
     is_appliance: bool,
     write_back: WriteBack,
@@ -217,6 +219,7 @@ impl Running {
             cpu: DemandMeter::default(),
             boot_hold: BootHold::Unneeded,
             coverage: Coverage::Memory,
+            synced_period: None,
             leaving: Leaving::No,
             is_appliance: false,
             write_back: WriteBack::USUAL,

@@ -282,6 +282,14 @@ fn ability(Service { name, state }: &Service, is_storage_only: bool) -> Finding 
     match state {
         ServiceState::RunsHere => Finding::ok("service", format!("{name} runs here")),
         ServiceState::CanRun => Finding::ok("service", format!("{name} can run here")),
+        ServiceState::Proven(program) => {
+            Finding::ok("service", format!("{name} can run here: {program} has loaded it"))
+        }
+        ServiceState::Unproven => Finding::warning(
+            "service",
+            format!("{name} has not been loaded here yet, so this node does not count as its standby"),
+            "wait until a current snapshot has arrived; `snapctl status` shows the transfer",
+        ),
         ServiceState::LacksKey if is_storage_only => {
             Finding::ok("service", format!("{name} is only stored here"))
         }
@@ -316,6 +324,11 @@ fn peer(Peer { name, address, path, state }: &Peer) -> Finding {
                 address.port(),
                 quoted(name)
             ),
+        ),
+        PeerState::SwitchedOff => Finding::warning(
+            "peer",
+            format!("{name} at {address} is drained and unreachable"),
+            format!("after its maintenance, start it and run `snapctl undrain {}`", quoted(name)),
         ),
         PeerState::Older => Finding::warning("peer", format!("{reached} runs an older release"), upgrade),
         PeerState::Silent(why) => Finding::warning(

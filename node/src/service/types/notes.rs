@@ -1,0 +1,69 @@
+//! What a node tells its peers about a service besides its view, whose encoding is frozen. The notes travel as JSON
+//! since wire version 8, and a node ignores the keys that it does not know.
+
+use serde::{Deserialize, Serialize};
+
+use crate::config::DurabilityMode;
+use crate::service::status::RestoreProof;
+
+/// Whether a guest that is powered on has come up.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Life {
+    #[default]
+    Up,
+    /// It has shown no sign of life since it was powered on or reset.
+    Booting,
+    /// That has lasted for longer than a boot takes.
+    Silent,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Notes {
+    /// None on the primary, and if the service's driver has no such test.
+    pub(crate) proof: Option<RestoreProof>,
+    /// The mode whose promise the primary's committed state keeps now. This and the further fields are the primary's.
+    pub(crate) guarantee: DurabilityMode,
+    pub(crate) life: Life,
+    /// The number of the first snapshot since the VM was last started, replaced, or powered on or off.
+    pub(crate) since_seq: u64,
+    /// The number of the last snapshot for which the guest should have synced, if it did not.
+    pub(crate) unsynced_seq: Option<u64>,
+    /// The greatest index that the primary has used in a log.
+    pub(crate) log_index: u64,
+}
+
+impl Notes {
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        // These types always encode.
+        serde_json::to_vec(self).unwrap_or_default()
+    }
+
+    /// Decodes the notes of a peer. Unreadable ones show nothing, which is not the same as having none.
+    pub(crate) fn decode(bytes: &[u8]) -> Self {
+        serde_json::from_slice(bytes)
+            .unwrap_or(Self { proof: Some(RestoreProof::Pending), ..Self::default() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unreadable_notes_promise_nothing_and_unknown_keys_are_ignored() {
+        let notes = Notes {
+            proof: Some(RestoreProof::Passed("QEMU 11.1.4".to_owned())),
+            guarantee: DurabilityMode::Sync,
+            ..Notes::default()
+        };
+        assert_eq!(Notes::decode(&notes.encode()), notes);
+        assert_eq!(Notes::decode(br#"{"guarantee":"disk","later":1}"#).guarantee, DurabilityMode::Disk);
+        let unreadable = Notes::decode(br#"{"guarantee":"sync","proof":7}"#);
+        assert_eq!(
+            (unreadable.proof, unreadable.guarantee),
+            (Some(RestoreProof::Pending), DurabilityMode::Async)
+        );
+    }
+}
