@@ -76,6 +76,7 @@ SCENARIOS := lan sites uplink bridged witness
 SLICES.test-faults := async $(addprefix sync-,$(SCENARIOS)) $(addprefix disk-,$(SCENARIOS))
 SLICES.test-compose := projects application gitea
 SLICES.test-images := cloud_image iso
+SLICES.test-qemu-versions := failover 10 11
 SLICES.test-long := 1 2 3 4
 SLICES.soak-crash := 1 2 3 4
 SLICES.soak-tracking := kernel compare
@@ -283,22 +284,28 @@ test-images: setup guest-cloud ## Boot a cloud image by UEFI through a failover,
 IMAGE_TESTS.cloud_image := stock_images::guest_cloud_image
 IMAGE_TESTS.iso := stock_images::guest_is_installed
 
-# One test runs QEMU as nobody, who may not reach the target directory, so the tests use a copy of the unpacked QEMU.
-# The second run has only one version, and therefore leaves out the move between the two.
+# One test runs QEMU as nobody, who may not reach the target directory, so the tests use a copy of each unpacked QEMU.
+# The slice `failover` takes a service from each version to the same and to the next. The others run the driver's tests.
 .PHONY: test-qemu-versions
-test-qemu-versions: setup ## Restore across QEMU 7.2 and 10 (or SUSTAIN_QEMU_OTHER=/path/to/qemu)
-	other=$${SUSTAIN_QEMU_OTHER:-}; \
-	if [[ -z $$other ]]; then \
-		unpacked=$$(dev/scripts/other-qemu $(TARGET_DIR)/qemu); \
-		copy=$$(mktemp -d); \
-		trap 'rm -rf "$$copy"' EXIT; \
-		cp -a "$${unpacked%/*}/." "$$copy"; \
-		chmod -R a+rX "$$copy"; \
-		other=$$copy/$${unpacked##*/}; \
-	fi; \
-	SUSTAIN_QEMU_OTHER="$$other" $(TEST) --test qemu -- --ignored versions:: --nocapture; \
-	SUSTAIN_QEMU="$$other" $(TEST) --test qemu -- --include-ignored --test-threads 1 \
-		--skip versions:: --skip kvm:: --skip long_
+test-qemu-versions: setup ## Fail over on QEMU 7.2, 10 and 11 and between them, and test the driver with 10 and 11
+	copies=$$(mktemp -d); \
+	trap 'rm -rf "$$copies"' EXIT; \
+	for version in 7.2 10 11; do \
+		unpacked=$$(dev/scripts/other-qemu $(TARGET_DIR)/qemu $$version); \
+		cp -a "$${unpacked%/*}" "$$copies/$$version"; \
+	done; \
+	chmod -R a+rX "$$copies"; \
+	for slice in $(SLICES); do \
+		qemu=$$copies/$$slice/qemu-system-x86_64; \
+		if [[ $$slice == failover ]]; then \
+			SUSTAIN_QEMU_VERSIONS="$$copies" $(SUITE) --ignored --nocapture qemu_versions::; \
+		else \
+			SUSTAIN_QEMU="$$copies/7.2/qemu-system-x86_64" SUSTAIN_QEMU_OTHER="$$qemu" \
+				$(TEST) --test qemu -- --ignored versions:: --nocapture; \
+			SUSTAIN_QEMU="$$qemu" $(TEST) --test qemu -- --include-ignored --test-threads 1 \
+				--skip versions:: --skip kvm:: --skip long_; \
+		fi; \
+	done
 
 .PHONY: test-kvm
 test-kvm: setup build ## Test failover, write tracking and the clock under nested KVM, and count calls and exits (FROM=COMMIT)
@@ -613,7 +620,7 @@ bench-codes: ## Compare erasure coding libraries
 
 # The mail guest reaches the paper's load under emulation only with a thread for each CPU, which needs QEMU 10.
 EXPORT_EXPERIMENTS_PATH = if [[ $$(qemu-system-x86_64 --version) == *"version 7.2."* ]]; then \
-	other=$$(dev/scripts/other-qemu $(TARGET_DIR)/qemu); PATH=$${other%/*}:$$PATH; fi; \
+	other=$$(dev/scripts/other-qemu $(TARGET_DIR)/qemu 10); PATH=$${other%/*}:$$PATH; fi; \
 	export PATH=$$PATH:/usr/sbin
 
 .PHONY: build-experiments
