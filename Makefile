@@ -455,6 +455,7 @@ soak-alarms: ## Fail on any false failover under packet loss and CPU load (MINUT
 	SUSTAIN_ALARMS_MINUTES=$(or $(MINUTES),$$((30 * $(words $(SLICES))))) \
 		$(SUITE) --ignored --exact $(SHOWN) \
 		soak_alarms::no_false_alarms_under_packet_loss_and_cpu_load $(WITHOUT_HARNESS)
+	$(SUITE) --ignored $(SHOWN) soak_alarms::guest_stays_on_its_primary $(WITHOUT_HARNESS)
 
 .PHONY: soak-instant
 soak-instant: setup ## Check over 100 restores that memory and disk are from the same instant

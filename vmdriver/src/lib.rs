@@ -45,6 +45,7 @@ mod qemu;
 mod qmp;
 mod run_dir;
 mod spec;
+mod stamp;
 mod sys;
 
 pub use command::{CommandDriver, CommandSettings, Verb};

@@ -3,12 +3,13 @@
 use std::fs::{self, File};
 use std::process::Command;
 
+use rustix::process::Signal;
 use sustain_testkit::host::{Need, lacks};
 
 use crate::cluster::Cluster;
-use crate::counter::{Counter, SERVICE, SYNC};
+use crate::counter::{Counter, SERVICE, SYNC, TIMEOUT};
 use crate::fake_vm::{self, Handicap};
-use crate::layouts::started;
+use crate::layouts::{WITNESS, started, with_witness};
 use crate::support::{PROGRAM, snapctl};
 
 /// Returns the exit code of a command, and all of its text.
@@ -18,7 +19,9 @@ fn run(cluster: &Cluster, node: usize, words: &str) -> (i32, String) {
 }
 
 fn wait_for_text(cluster: &Cluster, node: usize, words: &str, text: &str) -> String {
-    cluster.wait(text, || Some(run(cluster, node, words).1).filter(|printed| printed.contains(text)))
+    cluster.wait_up_to(TIMEOUT, text, || {
+        Some(run(cluster, node, words).1).filter(|printed| printed.contains(text))
+    })
 }
 
 #[test]
@@ -35,6 +38,42 @@ fn a_standby_counts_only_while_its_present_programs_can_load_the_service() {
     wait_for_text(&counter, 1, "doctor", "cannot run here: the snapshot was taken with CPU features");
     fake_vm::set_handicap(&counter.config(2), None);
     wait_for_text(&counter, 0, "status", "counter is safe");
+}
+
+#[test]
+fn a_former_log_that_the_witness_cannot_read_is_reported_and_prevents_no_failover() {
+    let options = [SYNC.as_slice(), &["--type=2"]].concat();
+    let mut counter = Counter::on_fake_vm(with_witness(started(fake_vm::planned(2))), &options);
+    let log = counter.config(WITNESS).with_file_name("store").join(format!("logs/{SERVICE}.log"));
+    counter.until("the witness's log", || log.exists().then_some(()));
+    counter.run(&["service", "set", SERVICE, "--durability=async"]);
+    counter.kill(WITNESS);
+    fs::remove_file(&log).unwrap();
+    fs::create_dir(&log).unwrap();
+    counter.restart(WITNESS);
+    wait_for_text(&counter, 1, "status", "so its vote may not count after a restart");
+    counter.wait_until_both_pcs_are_safe();
+    counter.kill(0);
+    counter.read("/peek");
+}
+
+#[test]
+fn an_abandoned_switch_to_sync_leaves_the_memory_optional() {
+    let mut counter = Counter::on_fake_vm(started(fake_vm::planned(3)), &["--durability", "disk"]);
+    counter.wait_until_safe();
+    counter.kill_all(&[1, 2]);
+    for mode in ["sync", "disk"] {
+        run(&counter, 0, &format!("service set {SERVICE} --durability {mode} --force --timeout 1s"));
+        assert_eq!(counter.service(0)["durability"], mode);
+    }
+    for node in [1, 2] {
+        fake_vm::set_handicap(&counter.config(node), Some(Handicap::OldCpu));
+        counter.restart(node);
+    }
+    counter.wait_until_safe();
+    counter.signal(0, Signal::TERM);
+    counter.nodes[0].take().unwrap().wait().unwrap();
+    counter.read("/peek");
 }
 
 #[test]

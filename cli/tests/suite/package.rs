@@ -26,11 +26,14 @@ fn the_qemu_and_the_firmware_of_proxmox_satisfy_the_package() {
     assert!(plan.contains("0 newly installed, 0 to remove"), "{plan}");
 }
 
+/// The value of a numeric setting in the packaged unit.
+pub(crate) fn number_in_unit(key: &str) -> i32 {
+    let unit = include_str!("../../../packaging/sustain.service");
+    unit.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('=')?.parse().ok()).unwrap()
+}
+
 #[test]
 fn the_unit_gives_the_node_precedence_over_other_programs() {
-    let unit = include_str!("../../../packaging/sustain.service");
-    let number =
-        |key: &str| unit.lines().find_map(|line| line.strip_prefix(key)?.parse::<i32>().ok()).unwrap();
     // The defaults are 100 and 0.
-    assert!(number("CPUWeight=") >= 1_000 && number("Nice=") <= -10);
+    assert!(number_in_unit("CPUWeight") >= 1_000 && number_in_unit("Nice") <= -10);
 }

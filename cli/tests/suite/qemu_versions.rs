@@ -17,7 +17,7 @@ fn fails_over(from: &str, to: &str) {
     let mut cluster = Cluster::planned(3, &[]);
     (0..3).for_each(|node| cluster.spawn_with_qemu(node, &script(from)));
     let disk = empty_file_system();
-    let options = ["--durability=sync", "--accel=tcg", "--disk", disk.path().to_str().unwrap()];
+    let options = ["--durability", "sync", "--accel=tcg", "--disk", disk.path().to_str().unwrap()];
     let mut counter = Counter::create(cluster, TIMEOUT, &options);
     counter.wait_until_safe();
     for standby in [1, 2] {

@@ -1,7 +1,8 @@
-//! Checks for an hour, with packet loss and all cores busy, that a healthy primary is never considered failed.
+//! Checks that a healthy primary is never considered failed, with packet loss and with all cores busy.
 
 #![expect(clippy::print_stdout, reason = "the progress and results of a long run")]
 
+use std::fs::File;
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
@@ -10,6 +11,8 @@ use sustain_testkit::host::{Need, lacks};
 
 use crate::cluster::Cluster;
 use crate::command_failover::{add_to, example};
+use crate::counter::{Counter, SYNC, TIMEOUT};
+use crate::package::number_in_unit;
 use crate::support::{Bench, PROGRAM};
 
 const NODES: u8 = 5;
@@ -23,18 +26,34 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Log text that indicates a suspected peer or a change of role.
 const ALARMS: [&str; 3] = ["reachable=false", " is unreachable", " → "];
 
-/// Keeps a core busy until the given process exits. It has the lowest priority, also under autogroup scheduling.
-const BUSY: &str = "echo 19 > /proc/self/autogroup 2> /dev/null
-while kill -0 \"$0\" 2> /dev/null; do i=0; while [ $i -lt 100000 ]; do i=$((i + 1)); done; done";
+/// Keeps a core busy until the given process exits.
+const BUSY: &str =
+    "while kill -0 \"$0\" 2> /dev/null; do i=0; while [ $i -lt 100000 ]; do i=$((i + 1)); done; done";
 
 struct BusyCores(Vec<Child>);
 
 impl BusyCores {
-    fn start() -> Self {
-        let own = std::process::id().to_string();
-        let busy =
-            || Command::new("setsid").args(["nice", "-n", "19", "sh", "-c", BUSY, &own]).spawn().unwrap();
-        Self((0..std::thread::available_parallelism().unwrap().get()).map(|_| busy()).collect())
+    fn start(per_core: usize, command: impl Fn() -> Command) -> Self {
+        let count = per_core * std::thread::available_parallelism().unwrap().get();
+        Self((0..count).map(|_| command().arg(std::process::id().to_string()).spawn().unwrap()).collect())
+    }
+
+    /// One loop on each core, with the lowest priority, also under autogroup scheduling.
+    fn gently() -> Self {
+        let script = format!("echo 19 > /proc/self/autogroup 2> /dev/null\n{BUSY}");
+        Self::start(1, || {
+            let mut command = Command::new("setsid");
+            command.args(["nice", "-n", "19", "sh", "-c", &script]);
+            command
+        })
+    }
+
+    fn heavily() -> Self {
+        Self::start(100, || {
+            let mut command = Command::new("sh");
+            command.args(["-c", BUSY]);
+            command
+        })
     }
 }
 
@@ -101,7 +120,7 @@ fn no_false_alarms_under_packet_loss_and_cpu_load() {
     let mut cluster = start(&bench).unwrap();
     let primary = cluster.server(None);
     cluster.network_mut().set_loss(LOSS_PERCENT);
-    let _busy = BusyCores::start();
+    let _busy = BusyCores::gently();
     let (before, started) = (lines(&cluster), Instant::now());
     let mut seen = Vec::new();
     for minute in 1..=minutes {
@@ -125,4 +144,28 @@ fn no_false_alarms_under_packet_loss_and_cpu_load() {
     cluster.server(Some(primary));
     let next_ms = killed.elapsed().as_millis();
     println!(r#"{{"minutes":{minutes},"packets_lost":{lost},"alarms":0,"next_server_ms":{next_ms}}}"#);
+}
+
+/// The nodes have only the unit's nice value, as on a host whose systemd lacks the controller for processor time.
+/// `SUSTAIN_ALARMS_NICE` replaces that value.
+#[test]
+#[ignore = "takes the whole machine; make soak-alarms runs it"]
+fn guest_stays_on_its_primary_under_heavy_load_at_the_priority_of_the_unit() {
+    let nice = std::env::var("SUSTAIN_ALARMS_NICE").unwrap_or_else(|_| number_in_unit("Nice").to_string());
+    let mut cluster = Cluster::planned(3, &[]);
+    for node in 0..3 {
+        let mut command = Command::new("nice");
+        command.args(["-n", &nice, PROGRAM]);
+        let log = File::create(cluster.config(node.into()).with_file_name("log")).unwrap();
+        cluster.try_spawn_with(node, command, log).unwrap();
+    }
+    let counter = Counter::create(cluster, TIMEOUT, &SYNC);
+    counter.wait_until_safe();
+    let term = counter.service(0)["term"].take();
+    let load = counter.load(&[1, 2]);
+    let busy = BusyCores::heavily();
+    std::thread::sleep(Duration::from_secs(120));
+    drop(busy);
+    counter.expect_service(&load, &[1, 2]);
+    assert_eq!(counter.service(0)["term"], term, "{}", counter.logs());
 }

@@ -193,12 +193,12 @@ impl LogReplicas {
         match read.await.map_err(io::Error::other).and_then(|end| end) {
             Ok(Some(end)) => wire::Reply::LogEnd(end.term, end.index),
             Ok(None) => wire::Reply::NoService,
-            Err(error) => wire::Reply::Busy(format!("it cannot read its log: {error}")),
+            Err(error) => wire::Reply::Refused(error.to_string()),
         }
     }
 
-    /// The end of a service's log, unless a snapshot in the store has replaced it. Peers ask for that all the time, so it
-    /// does not wait for a disk that hangs.
+    /// The end of a service's log, unless a snapshot in the store has replaced it. Peers ask for that all the time, so
+    /// it does not wait for a disk that hangs.
     fn end(&self, service: &ServiceName) -> io::Result<Option<Position>> {
         if !logs::exists(&self.store, service) {
             return Ok(None);

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use sustain_gossip::RemoteSnapshot;
-use sustain_log::Position;
 use sustain_proto::wire::{Ballot, Call, Reply, SnapshotSummary};
 use sustain_proto::{Forks, Held, KeyId, NodeId, SnapshotId, Stored, Term, TermOrigin};
 use sustain_store::Store;
@@ -14,7 +13,7 @@ use super::output::Ports;
 use super::status::{DrillOutcome, Fate, Loss, ServiceHealth, ServiceStatus};
 use super::types::requests::{Request, Response};
 use super::types::vitals::Vitals;
-use super::types::{Notes, Symptom};
+use super::types::{Addendum, Symptom};
 use super::vm::VmCommand;
 use super::vm::proof::Examination;
 use crate::logic::branches::PeerAnswer;
@@ -45,8 +44,8 @@ pub(crate) enum Command {
     Claim { term: Term, origin: Option<TermOrigin>, answer: oneshot::Sender<Option<Term>> },
     /// A peer refuses requests about the service.
     Refused(NodeId),
-    /// A peer has answered the request for its view. One without the service may have said where its log ends.
-    Viewed { from: NodeId, answer: PeerAnswer, notes: Option<Notes>, log_end: Option<Position> },
+    /// A peer has answered the request for its view.
+    Viewed { from: NodeId, answer: PeerAnswer, addendum: Addendum },
     /// This node has tried to load a snapshot. There is no result if that snapshot has gone meanwhile.
     Proven(Option<Box<Examination>>),
     /// Enough of a snapshot is here to restore it, and the rest is on peers.

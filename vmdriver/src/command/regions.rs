@@ -16,7 +16,7 @@ use sustain_store::{FileSource, RegionSource, RestoreTarget};
 
 use crate::driver::SnapshotSink;
 use crate::error::{ProgramError, SnapshotError};
-use crate::sys::stamp::Stamp;
+use crate::stamp::Stamp;
 
 /// A file of a snapshot.
 #[derive(Debug)]

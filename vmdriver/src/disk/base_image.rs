@@ -15,7 +15,7 @@ use rustix::fs::{FallocateFlags, fallocate};
 
 use super::ranges::union;
 use crate::error::DiskError;
-use crate::sys::stamp::Stamp;
+use crate::stamp::Stamp;
 
 const DISPOSABLE_SUFFIX: &str = ".sustain-disposable";
 const TRIMMED_SUFFIX: &str = ".sustain-trimmed";

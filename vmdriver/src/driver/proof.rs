@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::BlockSource;
-use crate::sys::stamp::FileVersion;
+use crate::stamp::FileVersion;
 
 /// Opens a snapshot's region by its name. Returns `None` if the snapshot has no such region.
 pub type SavedRegions<'a> = dyn Fn(&str) -> io::Result<Option<Arc<dyn BlockSource>>> + 'a;

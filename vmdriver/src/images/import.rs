@@ -27,7 +27,7 @@ use crate::disk::image::inspect::{limited_qemu_img, virtual_bytes};
 use crate::disk::image::kind::{FileKind, length};
 use crate::error::ImageError;
 use crate::limits::{CONVERT_SILENCE_MAX, CONVERT_TIMEOUT, DISK_BYTES_MAX};
-use crate::sys::stamp::Stamp;
+use crate::stamp::Stamp;
 
 /// The default of [`Import::free_bytes_min`]: room for other services' snapshots. A guess.
 const FREE_BYTES_MIN: u64 = 256 << 20;

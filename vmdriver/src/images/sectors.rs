@@ -1,5 +1,5 @@
-//! Recognises a disk whose partition table counts in sectors of 4096 bytes. A guest gets sectors of 512 bytes, and would
-//! find no partition on it.
+//! Recognises a disk whose partition table counts in sectors of 4096 bytes. A guest gets sectors of 512 bytes, and
+//! would find no partition on it.
 
 use std::fs::File;
 use std::io;

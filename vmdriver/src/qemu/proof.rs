@@ -1,8 +1,8 @@
 //! Shows that this host's QEMU can restore a snapshot, by loading its device state into a machine that never runs.
 //!
-//! The machine has no network and a disk without content, and its memory is a sparse file. QEMU compares some state with
-//! the memory, such as the APIC's option ROM and the rings of virtio queues, so it may reject a good state beside blank
-//! memory. The pages that it has read are then filled from the snapshot, and the load is repeated.
+//! The machine has no network and a disk without content, and its memory is a sparse file. QEMU compares some state
+//! with the memory, such as the APIC's option ROM and the rings of virtio queues, so it may reject a good state beside
+//! blank memory. The pages that it has read are then filled from the snapshot, and the load is repeated.
 
 use std::collections::BTreeSet;
 use std::fs::File;

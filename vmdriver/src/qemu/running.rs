@@ -398,7 +398,11 @@ impl Running {
 
     /// See [`Vm::unsent_memory_bytes`](crate::Vm::unsent_memory_bytes).
     pub(crate) fn unsent_memory_bytes(&mut self, few_bytes: u64) -> Option<u64> {
-        if self.is_memory_stored { self.memory.unsaved_bytes(few_bytes).ok() } else { None }
+        // A successor of an earlier release would not thaw the guest.
+        if !self.is_memory_stored || self.machine.guest.may_be_frozen() {
+            return None;
+        }
+        self.memory.unsaved_bytes(few_bytes).ok()
     }
 
     pub(crate) fn stay_after_snapshot(&mut self, stay: bool) -> Result<(), SnapshotError> {

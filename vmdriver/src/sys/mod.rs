@@ -10,7 +10,6 @@ pub(crate) mod memory_file;
 pub(crate) mod process;
 pub(crate) mod socket_server;
 pub(crate) mod space_reserve;
-pub(crate) mod stamp;
 pub(crate) mod suspension;
 pub(crate) mod temp_file;
 pub(crate) mod test_switch;

@@ -10,7 +10,8 @@ use crate::stored::{type_line, wait_for_text};
 use crate::support::{Regions, wait_for_agent, wait_for_boot};
 
 /// Replaces the agent by one that runs no programs, and that announces each freeze three seconds ahead.
-const RESTRICT: &str = "printf '#!/bin/sh\\n[ $1 = thaw ] || { echo freeze-$((6 * 7)) >/dev/console; sleep 3; }\\n' >/hook; \
+const RESTRICT: &str = "\
+    printf '#!/bin/sh\\n[ $1 = thaw ] || { echo freeze-$((6 * 7)) >/dev/console; sleep 3; }\\n' >/hook; \
     chmod +x /hook; killall qemu-ga; sleep 1; \
     qemu-ga -d -t /tmp -f /tmp/restricted.pid -b guest-exec -F/hook; echo restricted-$((6 * 7))";
 

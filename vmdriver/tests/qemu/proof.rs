@@ -111,7 +111,7 @@ fn a_proof_follows_the_hosts_qemu_and_agrees_with_a_restore() {
     assert!(matches!(resume(&standby, &optional, dir, false), Err(StartError::Incompatible { .. })));
     assert!(resume(&standby, &optional, dir, true).unwrap().awaits_boot());
 
-    let mut damaged = regions.clone();
+    let mut damaged = regions;
     let device = damaged.0.get_mut("device").unwrap();
     device.truncate(device.len() / 2);
     let why = prove(&spec, &damaged, dir, None).0.outcome.unwrap_err();

@@ -23,7 +23,11 @@ fn is_exact(name: &str, Choice { series, snapshot }: Choice<'_>) -> bool {
 pub(super) fn check_named<'a>(catalog: &Catalog<'a>, name: &str, choice: Choice<'a>) -> Result<(), Failure> {
     let histories = &choice.series.histories;
     let author = choice.series.position(choice.snapshot).and_then(|it| histories.of_author(it.term.node));
-    if is_exact(name, choice) || author.is_some_and(|author| Some(author) != histories.owner()) {
+    let is_original = |author: &History| {
+        Some(author) != histories.owner()
+            && !histories.all().iter().any(|other| author.follows(&other.members))
+    };
+    if is_exact(name, choice) || author.is_some_and(is_original) {
         return Ok(());
     }
     check(catalog, [choice.series])

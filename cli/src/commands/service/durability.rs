@@ -83,7 +83,7 @@ pub(super) fn await_switch(
         }
         _ => (
             "a failover may still lose acknowledged writes",
-            "a majority of the voters has the service's state",
+            "a majority of the voters has the service's state; its clients wait too",
         ),
     };
     let is_pending = |service: &ServiceReport| match service.health.guarantee {
@@ -106,8 +106,9 @@ pub(super) fn await_switch(
         }
         if began.elapsed() >= timeout.unwrap_or(SWITCH_TIMEOUT) {
             let what = format!("{name} is set to {mode}, but {obstacle}");
-            return Err(Failure::new(exit::FAILURE, what)
-                .with_hint("keep the nodes running until `snapctl status` no longer says so"));
+            return Err(Failure::new(exit::FAILURE, what).with_hint(
+                "the switch continues, so keep the nodes running; the same command waits for it again",
+            ));
         }
         if began.elapsed() >= SWITCH_QUIET && !is_announced {
             output.message(&format!("waiting until {awaited}"));

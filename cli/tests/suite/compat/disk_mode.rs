@@ -147,7 +147,8 @@ fn observe(program: &Path) -> Surface {
         service.surface.add_metrics(line);
     }
     // A node may be drained only while the service can do without it.
-    service.cluster.wait("a healthy service", || service.cluster.at(0, &["status", "--check"]));
+    let is_protected = || service.cluster.status(0).filter(|status| status["verdicts"][0]["survives"] == 1);
+    service.cluster.wait("a protected service", is_protected);
     for line in [
         "drain node-3",
         "undrain node-3",

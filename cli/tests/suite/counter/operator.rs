@@ -52,7 +52,7 @@ pub(crate) const DELETION: &[&str] = &[
     "service take-over SERVICE --yes",
 ];
 
-pub(crate) const TO_SYNC: &str = "service set SERVICE --durability sync --force";
+pub(crate) const TO_SYNC: &str = "service set SERVICE --durability sync --force --timeout 1";
 
 /// Gives commands to some members of a cluster.
 pub(crate) struct Operator<'a> {

@@ -179,7 +179,9 @@ fn no_client_is_served_by_a_replaced_primary_or_beside_a_storage_node_without_it
     counter.until("the storage node", || counter.status(STORAGE));
     counter.operator(&[REPLACED, STORAGE]).try_everything();
     counter.expect_silence(REPLACED);
-    assert!(counter.operator(&[REPLACED]).run(REPLACED, TO_SYNC).status.success());
+    // The command changes the setting, and then waits in vain for a commit.
+    counter.operator(&[REPLACED]).run(REPLACED, TO_SYNC);
+    assert_eq!(counter.service(REPLACED)["durability"], "sync");
     counter.restart(SUCCESSOR);
     assert_eq!(counter.read("/peek"), told);
     counter.expect_no_conflict();

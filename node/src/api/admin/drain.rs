@@ -75,8 +75,8 @@ async fn lasting_objections(
     Ok(describe(&all))
 }
 
-/// Returns the lasting objections against a node that has just been drained, because another one was drained at the same
-/// time. Of two such commands at least one sees the other. The one for the greater ID yields first.
+/// Returns the lasting objections against a node that has just been drained, because another one was drained at the
+/// same time. Of two such commands at least one sees the other. The one for the greater ID yields first.
 async fn objections_after_race(
     state: &AdminState,
     node: NodeId,

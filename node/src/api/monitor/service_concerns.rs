@@ -292,7 +292,8 @@ pub(super) fn notes(vitals: &Sample) -> Vec<Concern> {
     if let Some(names) = listed(&standbys(vitals, Fitness::SwitchedOff)) {
         let what = format!("{names} cannot be reached after being drained.");
         all.push(
-            Concern::new(Impact::Remark, what, "After the maintenance:").command("snapctl undrain NODE"),
+            Concern::new(Impact::Remark, what, "After the maintenance, switch it on, and then:")
+                .command("snapctl undrain NODE"),
         );
     }
     if vitals.is_nearly_full {

@@ -28,7 +28,7 @@ impl Driver {
                 let _ = answer.send(self.machine.greatest());
             }
             Command::Refused(peer) => _ = self.takeover.refusing.insert(peer),
-            Command::Viewed { from, answer, notes, log_end } => self.on_viewed(from, answer, notes, log_end),
+            Command::Viewed { from, answer, addendum } => self.on_viewed(from, answer, addendum),
             Command::Proven(examination) => self.host.proven(&self.cx, examination.map(|it| *it)),
             Command::Startable { term, remote } => {
                 self.takeover.fetcher.set_startable(term, remote);
@@ -204,6 +204,7 @@ impl Driver {
                 self.read_roster();
                 self.takeover.refusing.retain(|peer| peers.contains(peer));
                 self.cx.notes.retain(|peer, _| peers.contains(peer));
+                self.cx.unreadable_logs.retain(|peer, _| peers.contains(peer));
             }
             Input::Heartbeat(received) => heartbeat = Some(received.clone()),
             _ => {}

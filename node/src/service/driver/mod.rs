@@ -244,6 +244,7 @@ impl Driver {
             log: vm.signals().log.clone(),
             held: Vec::new(),
             notes: BTreeMap::new(),
+            unreadable_logs: BTreeMap::new(),
             problems: Symptoms::default(),
             events: parts.events,
             inbox: endpoints.sender,

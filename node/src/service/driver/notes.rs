@@ -1,13 +1,14 @@
 //! Assembles the notes that this node adds to its view, and reads those of the primary.
 
-use sustain_log::{Leader, Position};
+use sustain_log::Leader;
 use sustain_proto::NodeId;
 
 use super::Driver;
 use crate::config::DurabilityMode;
 use crate::logic::Input;
 use crate::logic::branches::PeerAnswer;
-use crate::service::types::{Flag, Notes};
+use crate::service::jobs::host::printable;
+use crate::service::types::{Addendum, Flag, Notes, UnreadableLog};
 
 impl Driver {
     pub(super) fn notes(&self) -> Notes {
@@ -53,22 +54,43 @@ impl Driver {
     }
 
     /// Handles a peer's answer to the request for its view.
-    pub(super) fn on_viewed(
-        &mut self,
-        from: NodeId,
-        answer: PeerAnswer,
-        notes: Option<Notes>,
-        log_end: Option<Position>,
-    ) {
-        match notes {
-            Some(notes) => self.cx.notes.insert(from, notes),
-            None => self.cx.notes.remove(&from),
-        };
-        if let Some(end) = log_end {
-            self.machine.sync_mode().note_reported_end(end);
+    pub(super) fn on_viewed(&mut self, from: NodeId, answer: PeerAnswer, addendum: Addendum) {
+        self.cx.notes.remove(&from);
+        let is_obsolete = self.cx.unreadable_logs.remove(&from).is_some_and(|log| log.is_obsolete);
+        match addendum {
+            Addendum::None => {}
+            Addendum::Notes(notes) => _ = self.cx.notes.insert(from, notes),
+            Addendum::LogEnd(end) => self.machine.sync_mode().note_reported_end(end),
+            Addendum::UnreadableLog(why) => {
+                self.cx.unreadable_logs.insert(from, UnreadableLog { why: printable(&why), is_obsolete });
+            }
         }
         self.input(Input::Answer { from, answer });
         self.retry_deferred_level();
+    }
+
+    /// Stops believing in a promise that the primary may give up in this mode, because its next notes take a while.
+    pub(super) fn limit_noted_guarantees(&mut self, mode: DurabilityMode) {
+        for notes in self.cx.notes.values_mut() {
+            if notes.guarantee.has_log() && mode != DurabilityMode::Sync {
+                notes.guarantee = mode;
+            }
+        }
+    }
+
+    /// Names the members that cannot read a former log of the service. With a log, they are reported as voters.
+    pub(super) fn unreadable_logs(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for (peer, log) in self.cx.unreadable_logs.iter().filter(|_| !self.machine.has_log()) {
+            let name = self.cx.names.of(peer);
+            let effect =
+                if log.is_obsolete { "may not count after a restart of this node" } else { "does not count" };
+            warnings.push(format!(
+                "{name} cannot read the file logs/{}.log in its store ({}), so its vote {effect}; repair its disk",
+                self.cx.service, log.why
+            ));
+        }
+        warnings
     }
 
     /// Passes the primary's notes to the state machine and to the proof.
@@ -76,6 +98,8 @@ impl Driver {
         let notes = self.primary_notes();
         if let Some(notes) = &notes {
             self.machine.note_primary_log(self.cx.now_ms(), notes.log_index);
+            let is_obsolete = !notes.guarantee.has_log() && !self.machine.has_log();
+            self.cx.unreadable_logs.values_mut().for_each(|log| log.is_obsolete = is_obsolete);
         }
         let needs_memory = self.policy.durability.saves_memory() && self.is_powered();
         self.host.advance_proof(&self.cx, &self.machine, notes.map(|notes| notes.since_seq), needs_memory);

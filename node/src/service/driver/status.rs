@@ -94,7 +94,11 @@ impl Driver {
                 || (self.machine.is_logging() && self.primary_bits().has(Flag::DiskOnly)),
             guarantee: Some(self.primary_notes().unwrap_or_default().guarantee),
             handing_over: self.primary_bits().has(Flag::HandingOver),
-            warnings: outdated.chain(self.local.warnings.clone()).chain(ungated).collect(),
+            warnings: outdated
+                .chain(self.local.warnings.clone())
+                .chain(ungated)
+                .chain(self.unreadable_logs())
+                .collect(),
         }
     }
 

@@ -179,7 +179,7 @@ impl Driver {
             leadership.parent.is_some() && mark.running_seq <= leadership.begun_seq()
         });
         let causes = [Symptom::Start, Symptom::Lost, Symptom::Unhealthy];
-        match self.host.doubt() {
+        match self.host.own_fault() {
             Some(what) if matches!(input, Input::StartFailed { .. }) => self.on_node_failure(term, what),
             _ if is_unsaved && self.takeover.attempts.vm_failed() => {
                 let what = self.cx.problems.first_of(&causes).unwrap_or("the VM has failed").to_owned();

@@ -68,6 +68,7 @@ impl Driver {
         self.cx.timing = parts.machine.timing;
         self.cx.interval = settings.interval;
         self.change_mode(parts.policy.durability);
+        self.limit_noted_guarantees(parts.policy.durability);
         self.routing.listen = parts.listen;
         self.policy = parts.policy;
         self.cx.sites.is_wanted = parts.policy.site_durability;

@@ -20,7 +20,7 @@ use crate::names::Names;
 use crate::service::command::Command;
 use crate::service::output::SharedLog;
 use crate::service::types::sites::Sites;
-use crate::service::types::{Notes, Symptom, Symptoms};
+use crate::service::types::{Notes, Symptom, Symptoms, UnreadableLog};
 
 pub(crate) struct Context {
     pub(crate) service: ServiceName,
@@ -40,6 +40,7 @@ pub(crate) struct Context {
     pub(crate) held: Vec<SnapshotSummary>,
     /// The notes of each peer's last view. A peer of an older release has none.
     pub(crate) notes: BTreeMap<NodeId, Notes>,
+    pub(crate) unreadable_logs: BTreeMap<NodeId, UnreadableLog>,
     pub(crate) problems: Symptoms,
     pub(crate) events: Arc<EventLog>,
     /// The driver's inbox.

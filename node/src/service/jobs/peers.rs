@@ -15,22 +15,23 @@ use crate::logic::branches::PeerAnswer;
 use crate::logic::handover::target::withdrawal;
 use crate::logic::{Input, Machine};
 use crate::service::command::{Answer, Command};
-use crate::service::types::Notes;
+use crate::service::types::{Addendum, Notes};
 
 /// Asks every peer for its ballot.
 pub(crate) fn poll(cx: &Context, machine: &Machine, round: u64, lost: Option<Term>) {
     let timeout = Duration::from_millis(cx.timing.poll_ms);
-    let has_log = machine.has_log();
     for peer in cx.peers.iter().copied() {
         let (cluster, inbox) = (cx.cluster.clone(), cx.inbox.clone());
         let request = Request::Poll { service: cx.service.clone(), lost };
         // The count needs the voter's run records as well.
         let view = view(cx, peer, machine.cursor(&peer), timeout);
+        let needs_view =
+            !machine.has_log() && !cx.unreadable_logs.get(&peer).is_some_and(|log| log.is_obsolete);
         cx.spawn(async move {
             let (is_viewed, response) = tokio::join!(view, cluster.request(peer, request, timeout));
             let ballot = match response {
                 // A member without the service may be the only one that knows of a log which this node has missed.
-                Ok(Response::Ballot(ballot)) if !is_viewed && !ballot.able && !has_log => None,
+                Ok(Response::Ballot(ballot)) if needs_view && !is_viewed && !ballot.able => None,
                 Ok(Response::Ballot(ballot)) => Some(ballot),
                 Err(error) if error.kind() == ErrorKind::Refused => {
                     let _ = inbox.send(Command::Refused(peer)).await;
@@ -75,18 +76,21 @@ fn view(cx: &Context, peer: NodeId, cursor: Cursor, timeout: Duration) -> impl F
         if matches!(reply, Err(RequestError::Unspoken { .. })) {
             reply = cluster.call(peer, service, Call::View(cursor), timeout).await;
         }
-        let has_unknown_log = matches!(reply, Ok(Reply::Busy(_)));
-        let (answer, notes, log_end) = match reply {
+        let (answer, addendum) = match reply {
             Ok(Reply::AnnotatedView(view, notes)) => {
-                (PeerAnswer::View(view), Some(Notes::decode(&notes)), None)
+                (PeerAnswer::View(view), Addendum::Notes(Notes::decode(&notes)))
             }
-            Ok(Reply::View(view)) => (PeerAnswer::View(view), None, None),
-            Ok(Reply::LogEnd(term, index)) => (PeerAnswer::StorageOnly, None, Some(Position { term, index })),
-            Ok(Reply::NoService | Reply::Busy(_)) => (PeerAnswer::StorageOnly, None, None),
-            Err(RequestError::Unspoken { .. }) => (PeerAnswer::Outdated, None, None),
+            Ok(Reply::View(view)) => (PeerAnswer::View(view), Addendum::None),
+            Ok(Reply::LogEnd(term, index)) => {
+                (PeerAnswer::StorageOnly, Addendum::LogEnd(Position { term, index }))
+            }
+            Ok(Reply::Refused(why)) => (PeerAnswer::StorageOnly, Addendum::UnreadableLog(why)),
+            Ok(Reply::NoService) => (PeerAnswer::StorageOnly, Addendum::None),
+            Err(RequestError::Unspoken { .. }) => (PeerAnswer::Outdated, Addendum::None),
             _ => return false,
         };
-        inbox.send(Command::Viewed { from: peer, answer, notes, log_end }).await.is_ok() && !has_unknown_log
+        let is_complete = !matches!(addendum, Addendum::UnreadableLog(_));
+        inbox.send(Command::Viewed { from: peer, answer, addendum }).await.is_ok() && is_complete
     }
 }
 

@@ -14,7 +14,7 @@ pub(crate) mod vitals;
 pub(crate) use hardware::hardware_of;
 pub(crate) use hardware::with_running_hardware;
 pub(super) use hardware::{current_hardware, with_hardware};
-pub(crate) use notes::{Life, Notes};
+pub(crate) use notes::{Addendum, Life, Notes, UnreadableLog};
 pub(crate) use pulse::{Flag, PulseBits};
 pub(crate) use settings::VmSettings;
 pub(super) use settings::{COPY_DIRECTORY, DRILL_DIRECTORY, MERGE_DIRECTORY, PROOF_DIRECTORY};

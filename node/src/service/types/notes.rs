@@ -2,6 +2,7 @@
 //! since wire version 8, and a node ignores the keys that it does not know.
 
 use serde::{Deserialize, Serialize};
+use sustain_log::Position;
 
 use crate::config::DurabilityMode;
 use crate::service::status::RestoreProof;
@@ -45,6 +46,25 @@ impl Notes {
         serde_json::from_slice(bytes)
             .unwrap_or(Self { proof: Some(RestoreProof::Pending), ..Self::default() })
     }
+}
+
+/// What a peer has added to its answer to the request for its view.
+#[derive(Debug)]
+pub(crate) enum Addendum {
+    None,
+    Notes(Notes),
+    /// The peer does not run the service, and its replica of the log ends here.
+    LogEnd(Position),
+    /// It cannot read that replica, for this reason.
+    UnreadableLog(String),
+}
+
+/// A replica that a member without the service cannot read.
+#[derive(Debug)]
+pub(crate) struct UnreadableLog {
+    pub(crate) why: String,
+    /// Whether it was so already while the primary was known to need no log. It then has no later entries.
+    pub(crate) is_obsolete: bool,
 }
 
 #[cfg(test)]

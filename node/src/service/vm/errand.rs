@@ -69,8 +69,8 @@ impl Script {
     }
 }
 
-/// Makes a guest write its cache back, on a thread of its own. An agent that runs no shell, as on Windows and by default
-/// in the RHEL family, freezes and thaws the file systems instead. Returns none if the guest has no agent.
+/// Makes a guest write its cache back, on a thread of its own. An agent that runs no shell, as on Windows and by
+/// default in the RHEL family, freezes and thaws the file systems instead. Returns none if the guest has no agent.
 pub(super) fn start_sync(vm: &mut dyn Vm, timeout: Duration) -> Option<Attempt> {
     let agent = vm.guest_agent().ok()?;
     Attempt::start(timeout, move || match Script::SYNC.run(&*agent, timeout) {

@@ -12,9 +12,9 @@ use std::time::{Duration, Instant};
 use super::inspect::{ImageFormat, confinement_for, inspect_open, on_stdin, open_image};
 use crate::error::{DiskError, ExitReport};
 use crate::limits::{CONVERT_SILENCE_MAX, CONVERT_TIMEOUT};
+use crate::stamp::Stamp;
 use crate::sys::confinement::Right;
 use crate::sys::process::{Launch, Process};
-use crate::sys::stamp::Stamp;
 
 /// File extensions of complete and partial conversions.
 const CONVERTED: [&str; 2] = ["raw", "part"];

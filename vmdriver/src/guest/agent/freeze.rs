@@ -9,17 +9,17 @@ const FREEZE: &str = "guest-fsfreeze-freeze";
 const STATUS: &str = "guest-fsfreeze-status";
 const THAW: &str = "guest-fsfreeze-thaw";
 
-/// Freezes the guest's file systems, which writes them back, and thaws them at once.
-pub(super) fn flush(connection: &mut Connection) -> Result<(), AgentError> {
-    // An agent that could freeze but not thaw would stop the guest for good.
-    let missing = connection.info(AGENT_FREEZE_TIMEOUT)?.first_missing(&[FREEZE, STATUS, THAW]);
-    if let Some(command) = missing {
-        return Err(AgentError::Invalid { command, what: "the command is disabled" });
+/// Checks that the agent has all commands. One that could freeze but not thaw would stop the guest for good.
+pub(super) fn check(connection: &mut Connection) -> Result<(), AgentError> {
+    match connection.info(AGENT_FREEZE_TIMEOUT)?.first_missing(&[FREEZE, STATUS, THAW]) {
+        Some(command) => Err(AgentError::Invalid { command, what: "the command is disabled" }),
+        None => Ok(()),
     }
-    let frozen = connection.call(FREEZE, &json!({}), AGENT_FREEZE_TIMEOUT);
-    // A freeze that has failed or is late may have taken effect all the same.
-    thaw(connection)?;
-    frozen.map(drop)
+}
+
+/// Freezes the guest's file systems, which writes them back. That may take effect even if it fails or is late.
+pub(super) fn freeze(connection: &mut Connection) -> Result<(), AgentError> {
+    connection.call(FREEZE, &json!({}), AGENT_FREEZE_TIMEOUT).map(drop)
 }
 
 /// Thaws the guest's file systems if they are frozen. It waits for as long as the agent is busy and the VM exists.

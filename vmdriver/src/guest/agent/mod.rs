@@ -105,11 +105,16 @@ impl Agent {
 
     /// Thaws a guest that was saved during [`GuestAgent::flush`].
     pub(crate) fn end_freeze(&self) {
-        let mut connection = self.lock();
-        match freeze::thaw(&mut connection) {
-            Ok(()) => self.set_freezing(false),
-            Err(error) => tracing::warn!(%error, "cannot thaw the file systems of the restored guest"),
-        }
+        // The failure has been logged.
+        let _ = self.thaw(&mut self.lock());
+    }
+
+    /// Thaws the guest's file systems. After a failure they still count as frozen, so that a restore tries again.
+    fn thaw(&self, connection: &mut Connection) -> Result<(), AgentError> {
+        freeze::thaw(connection)
+            .inspect_err(|error| tracing::warn!(%error, "cannot thaw the guest's file systems"))?;
+        self.set_freezing(false);
+        Ok(())
     }
 
     pub(crate) fn is_freezing(&self) -> bool {
@@ -165,9 +170,11 @@ impl GuestAgent for Agent {
 
     fn flush(&self) -> Result<(), GuestError> {
         let mut connection = self.lock();
-        self.set_freezing(true);
-        let flushed = freeze::flush(&mut connection);
-        self.set_freezing(false);
+        let flushed = freeze::check(&mut connection).and_then(|()| {
+            self.set_freezing(true);
+            let frozen = freeze::freeze(&mut connection);
+            self.thaw(&mut connection).and(frozen)
+        });
         flushed
             .map_err(|error| GuestError::Failed { doing: "freezing the file systems", source: error.into() })
     }

@@ -13,10 +13,10 @@ use super::host;
 use crate::error::CheckError;
 use crate::limits;
 use crate::qemu::command_line::{NAMED_THREADS, QemuFeatures, SANDBOX};
+use crate::stamp::FileVersion;
 use crate::sys::confinement::{Confinement, Right, locate};
 use crate::sys::memory_file;
 use crate::sys::process::{run_for_output, run_with_input};
-use crate::sys::stamp::FileVersion;
 
 /// SeaBIOS, in the size used by all machine types since QEMU 1.7.
 const FIRMWARE: &str = "bios-256k.bin";

@@ -16,8 +16,8 @@ use crate::qemu::cpu;
 use crate::qmp::{Client, exit_report};
 use crate::spec::Accel;
 use crate::spec::common_cpu::{CommonCpu, Identity, Vendor};
+use crate::stamp::FileVersion;
 use crate::sys::process::{Launch, Process};
-use crate::sys::stamp::FileVersion;
 
 /// The identity of an emulated CPU, and of one from another vendor: Haswell, the first with AVX2.
 const GENERIC: Identity = Identity { vendor: Vendor::Intel, family: 6, model: 60, stepping: 4 };

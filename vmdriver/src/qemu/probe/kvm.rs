@@ -16,9 +16,9 @@ use parking_lot::Mutex;
 
 use crate::error::ExitReport;
 use crate::limits::KVM_PROBE_TIMEOUT;
+use crate::stamp::FileVersion;
 use crate::sys::memory_file;
 use crate::sys::process::{Launch, Process};
-use crate::sys::stamp::FileVersion;
 
 const DEVICE: &str = "/dev/kvm";
 

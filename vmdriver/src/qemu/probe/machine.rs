@@ -18,8 +18,8 @@ use crate::guest::DEVICES;
 use crate::limits::{MACHINE_PROBES_MAX, QEMU_START_TIMEOUT, QMP_COMMAND_TIMEOUT};
 use crate::qmp::{Client, exit_report};
 use crate::spec::{Accel, MachineSpec};
+use crate::stamp::Stamp;
 use crate::sys::process::{Launch, Process};
-use crate::sys::stamp::Stamp;
 
 /// The versioned machine type, or the reason for QEMU's refusal.
 type Verdict = Result<String, String>;

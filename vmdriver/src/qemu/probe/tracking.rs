@@ -12,9 +12,9 @@ use crate::memory::page_set::{CHUNK_BYTES, PageSet};
 use crate::memory::tracking::{KernelTracker, Preload, TrackingError};
 use crate::qemu::command_line::{QemuFeatures, SANDBOX};
 use crate::qmp::{Client, exit_report};
+use crate::stamp::FileVersion;
 use crate::sys::memory_file;
 use crate::sys::process::{Launch, Process};
-use crate::sys::stamp::FileVersion;
 
 /// Size of the probe's memory.
 const BYTES: u64 = 16 * CHUNK_BYTES;

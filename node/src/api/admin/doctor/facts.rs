@@ -108,6 +108,8 @@ pub(super) enum ServiceState {
     Proven(String),
     /// It should run, but no current snapshot has been loaded yet.
     Unproven,
+    /// Its snapshot has been refused, with this message.
+    Refused(String),
     LacksKey,
     /// With the remedy.
     LacksConsent(String),

@@ -223,7 +223,7 @@ fn service(known: Known, vms: &Arc<dyn VmDriver>) -> Service {
                 None => ServiceState::CanRun,
                 Some(RestoreProof::Pending) => ServiceState::Unproven,
                 Some(RestoreProof::Passed(program)) => ServiceState::Proven(program),
-                Some(RestoreProof::Failed(why)) => ServiceState::CannotRun(why),
+                Some(RestoreProof::Failed(why)) => ServiceState::Refused(why),
             },
             Err(error @ CheckError::Memory { .. }) => ServiceState::LacksMemory(error_chain(&error)),
             Err(error) => ServiceState::CannotRun(error_chain(&error)),

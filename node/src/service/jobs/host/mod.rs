@@ -29,6 +29,9 @@ use crate::service::types::{Symptom, VmSettings, with_hardware, with_running_har
 use crate::service::vm::HotLink;
 use crate::service::vm::proof::{Examination, examine};
 
+/// How long a change to a created service may take to reach this node and the primary's view, without a report.
+const DEFINITION_TRANSIT_MS: u64 = 3_000;
+
 /// The bounds of the space that a primary reserves for its last snapshot. Guesses.
 const RESERVE_BYTES: (u64, u64) = (64 << 20, 1 << 30);
 
@@ -52,6 +55,7 @@ pub(crate) struct Host {
     definition: Definition,
     /// How the definition differed from that of the last primary.
     difference: Option<String>,
+    differs_since_ms: Option<u64>,
     configured: VmSettings,
     /// The hardware of the primary's VM, as last heard.
     hardware: Option<Hardware>,
@@ -122,6 +126,7 @@ impl Host {
             prover: Prover::default(),
             definition,
             difference: None,
+            differs_since_ms: None,
             orders,
             findings,
             hot,
@@ -253,15 +258,19 @@ impl Host {
 
     /// Why it stands only after all others. These findings may be outdated, so they must not keep the service down.
     pub(crate) fn doubt(&self) -> Option<String> {
+        self.own_fault().or_else(|| match self.proof() {
+            Some(RestoreProof::Failed(why)) => Some(format!("it cannot restore the service: {why}")),
+            _ => None,
+        })
+    }
+
+    /// The doubts that concern this host alone. A failed proof is not among them, because the snapshot may be at fault.
+    pub(crate) fn own_fault(&self) -> Option<String> {
         let findings = self.findings.borrow();
         let replica = findings.replica_error.as_ref().map(|why| format!("it cannot store snapshots: {why}"));
         let disk = self.disk_fault.as_ref().map(DiskFault::to_string);
         let driver = findings.lan_error.clone().or_else(|| findings.driver_error.clone());
-        let refusal = match self.proof() {
-            Some(RestoreProof::Failed(why)) => Some(format!("it cannot restore the service: {why}")),
-            _ => None,
-        };
-        self.difference.clone().or(driver).or(refusal).or(replica).or(disk)
+        self.difference.clone().or(driver).or(replica).or(disk)
     }
 
     /// The memory that the VM needs on this host, or 0 if the driver does not know.
@@ -358,6 +367,10 @@ impl Host {
         let theirs = primary.and_then(|node| machine.last_view(&node)).map(|view| &view.readiness);
         if primary.is_some() {
             let found = theirs.and_then(|theirs| difference(&self.definition(), &theirs.definition));
+            self.differs_since_ms = found.as_ref().map(|_| self.differs_since_ms.unwrap_or(now_ms));
+            let is_in_transit = self.configured.spec.self_contained
+                && self.differs_since_ms.is_some_and(|since_ms| now_ms < since_ms + DEFINITION_TRANSIT_MS);
+            let found = found.filter(|_| !is_in_transit);
             self.difference = found.map(|what| format!("its definition differs from the primary's: {what}"));
         }
         let problem = primary.zip(theirs.and_then(|theirs| theirs.problem.as_deref()));

@@ -17,6 +17,9 @@ const INSTALLATION_MS: u64 = 3_000;
 /// The time between two looks at the newest snapshot, for a primary that does not say when its machine changes.
 const SNAPSHOT_MS: u64 = 30_000;
 
+/// The time after which a proof is repeated in any case, because a script may start a program that has changed.
+const RENEWAL_MS: u64 = 3_600_000;
+
 /// The first and the longest wait before a failed attempt is repeated, because its cause may have passed.
 const RETRY_MS_MIN: u64 = 5_000;
 const RETRY_MS_MAX: u64 = 300_000;
@@ -48,6 +51,8 @@ pub(super) struct Prover {
     /// The snapshot that was last examined, and when.
     examined: Option<(Held, u64)>,
     checked_ms: u64,
+    /// When an examination last began without an earlier result.
+    renewed_ms: u64,
     /// When a failed attempt is repeated, and the wait until then.
     retry: Option<(u64, u64)>,
 }
@@ -107,7 +112,11 @@ impl Prover {
         }
         self.examined = Some((held, now_ms));
         self.checked_ms = now_ms;
-        let earlier = self.last.as_ref().and_then(|last| last.proof.clone()).filter(|_| !is_retry);
+        let is_renewal = is_retry || now_ms >= self.renewed_ms + RENEWAL_MS;
+        let earlier = self.last.as_ref().and_then(|last| last.proof.clone()).filter(|_| !is_renewal);
+        if earlier.is_none() {
+            self.renewed_ms = now_ms;
+        }
         Some(Task::Examine(newest, earlier))
     }
 
@@ -186,19 +195,25 @@ mod tests {
         assert!(matches!(next(&mut prover, 5_002, rebooted, 7), Some(Task::Examine(_, None))));
     }
 
-    #[test]
-    fn a_failure_is_repeated_ever_more_rarely() {
+    /// The seconds at which QEMU is started, if it always has this outcome.
+    fn attempts(seconds_max: u64, outcome: Result<&str, &str>) -> Vec<u64> {
         let mut prover = Prover::default();
         let mut attempts = Vec::new();
-        for seconds in 0..80 {
+        for seconds in 0..seconds_max {
             if let Some(task) = next(&mut prover, seconds * 1_000, ANY, seconds) {
                 if matches!(task, Task::Examine(_, None)) {
                     attempts.push(seconds);
                 }
-                prover.finished(seconds * 1_000, Some(result(seconds, Err("refused"), true)));
+                prover.finished(seconds * 1_000, Some(result(seconds, outcome, true)));
             }
         }
-        assert_eq!(attempts, [0, 5, 15, 35, 75]);
-        assert_eq!(prover.state(), Some(RestoreProof::Failed("refused".to_owned())));
+        assert_eq!(prover.state() == Some(RestoreProof::Failed("refused".to_owned())), outcome.is_err());
+        attempts
+    }
+
+    #[test]
+    fn a_failure_is_repeated_ever_more_rarely_and_a_success_every_hour() {
+        assert_eq!(attempts(80, Err("refused")), [0, 5, 15, 35, 75]);
+        assert_eq!(attempts(8_000, Ok("QEMU")), [0, 3_600, 7_200]);
     }
 }

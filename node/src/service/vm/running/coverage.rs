@@ -112,7 +112,6 @@ impl Running {
     fn cover_disk(&mut self, period: u64) {
         if self.log().start_cutting(period) {
             self.coverage = Coverage::Disk;
-            self.synced_period = Some(period);
             self.log().request_checkpoint();
         }
     }
@@ -202,6 +201,10 @@ impl Running {
 
     /// Decides what the checkpoint or snapshot that begins now captures.
     pub(super) fn next_extent(&mut self) -> Extent {
+        // While checkpoints are cuts, no promise depends on the memory, whichever mode has been set meanwhile.
+        if self.coverage.has_cuts() {
+            self.synced_period = self.log().disk_period();
+        }
         let is_optional = self.synced_period.is_some() && self.synced_period == self.log().disk_period();
         self.vm.set_memory_optional(is_optional);
         match &mut self.coverage {

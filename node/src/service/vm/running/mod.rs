@@ -158,7 +158,7 @@ pub(super) struct Running {
     cpu: DemandMeter,
     boot_hold: BootHold,
     coverage: Coverage,
-    /// The period of disk mode in which the guest has synced or booted. While that lasts, no promise rests on its memory.
+    /// The period of disk mode in which the guest has synced or booted. In it, no promise rests on the memory.
     synced_period: Option<u64>,
     leaving: Leaving,
     is_appliance: bool,

@@ -302,6 +302,14 @@ fn ability(Service { name, state }: &Service, is_storage_only: bool) -> Finding 
             Finding::warning("service", cannot("this node does not allow it"), remedy)
         }
         ServiceState::LacksMemory(why) => Finding::failure("service", cannot(why), MEMORY_FIX),
+        ServiceState::Refused(why) => Finding::failure(
+            "service",
+            cannot(why),
+            format!(
+                "install the same QEMU as on the primary, or if the processor lacks a feature, run \
+                 `snapctl service set {name} --cpu common`; the node then tries again by itself"
+            ),
+        ),
         ServiceState::CannotRun(why) => Finding::failure(
             "service",
             cannot(why),
