@@ -231,8 +231,11 @@ impl State {
                 self.write_hash();
                 "ok".to_owned()
             }
-            ["crash"] => {
-                self.run = Run::Crashed;
+            // The proxy repeats an unanswered request, so a file permits one crash.
+            ["crash", permit] => {
+                if std::fs::remove_file(permit).is_ok() {
+                    self.run = Run::Crashed;
+                }
                 "ok".to_owned()
             }
             ["block", what] => {

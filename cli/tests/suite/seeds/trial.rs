@@ -122,7 +122,11 @@ impl Trial<'_> {
                 self.inject(fault, self.round.node(role));
             }
             Step::Repair(role) => self.bed.repair(self.round.node(role)),
-            Step::CrashVm => self.break_vm("crash"),
+            Step::CrashVm => {
+                let permit = self.bed.cluster.directory().join("may-crash");
+                std::fs::write(&permit, "").unwrap();
+                self.break_vm(&format!("crash {}", permit.display()));
+            }
             Step::HangVm => self.break_vm("hang"),
             // The fault may well refuse the command, which must then do no harm.
             Step::Command(order, role) if self.round.has_had_fault => {
