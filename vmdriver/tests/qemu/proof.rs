@@ -122,10 +122,10 @@ fn a_proof_follows_the_hosts_qemu_and_agrees_with_a_restore() {
 #[test]
 #[ignore = "make test-vm runs it"]
 fn a_proof_fetches_the_rings_of_a_queue_that_blank_memory_would_contradict() {
-    // The guest makes other requests meanwhile, so the second pass counts again.
-    const READS: &str = "for goal in 63000 65350; do \
-                         count=$(awk -v goal=$goal '{ print goal - $1 - $5 - $12 - $16 }' /sys/block/vda/stat); \
-                         dd if=/dev/vda of=/dev/null bs=512 iflag=direct count=$count; done";
+    // BusyBox reads directly only in whole pages.
+    const READS: &str = "while left=$(awk '{ print 65400 - $1 - $5 - $12 - $16 }' /sys/block/vda/stat); \
+                         [ $left -gt 0 ]; do \
+                         dd if=/dev/vda of=/dev/null bs=4096 iflag=direct count=$left; done";
     let dir = tempfile::tempdir().unwrap();
     let spec = spec_with_disk("rings", dir.path());
     let mut vm = driver().start(&spec, &dir.path().join("vm")).unwrap();

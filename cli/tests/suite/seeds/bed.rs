@@ -115,6 +115,10 @@ impl Bed {
         set_handicap(&self.cluster.config(node.into()), handicap);
     }
 
+    pub(super) fn set_congested(&self, node: u8, is_congested: bool) {
+        self.cluster.network().limit_upload(node, if is_congested { 1 } else { UPLINK_MEGABITS });
+    }
+
     /// Waits until a node that was told to stop has handed its service over and answers no longer.
     pub(super) fn await_exit(&self, node: u8) -> Result<(), String> {
         retry(PATIENCE, "the end of a node", || ensure(self.get(node, "/v1/status").is_err(), || name(node)))

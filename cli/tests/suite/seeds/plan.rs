@@ -101,6 +101,10 @@ pub(super) enum Step {
     PendHardware,
     /// Changes to a mode with a log. This must succeed, and its promise then covers all writes so far.
     Switch(Mode),
+    /// The primary's uplink is slow until the round ends, and the guest changes as much as that carries in a second.
+    Congest,
+    /// A client must be answered although the faults last.
+    ExpectService,
     /// Pins the present state. No fault may precede this step in its round.
     Pin(Role),
     /// Returns the service to the last pin. This must succeed, with `--force` if a node is down.
@@ -222,9 +226,10 @@ pub(super) fn kill_after_switch(mode: Mode) -> Vec<Step> {
     vec![
         Step::Command(Order::Pace { mode: Mode::Async, interval_ms: HOUR_MS }, Role::Primary),
         Step::Wait { ms: 2_000 },
+        Step::Congest,
         Step::Switch(mode),
         Step::Inject(Fault::Kill, Role::Primary),
-        Step::Wait { ms: 5_000 },
+        Step::ExpectService,
     ]
 }
 

@@ -145,6 +145,11 @@ impl Trial<'_> {
                 retry(PATIENCE, "a verdict of safe", || self.witness_of_safety().ok_or_else(String::new))?;
             }
             Step::Switch(mode) => self.switch(mode)?,
+            Step::Congest => {
+                self.bed.set_congested(self.round.node(Role::Primary), true);
+                retry(PATIENCE, "a bulk write", || self.ask(self.round.node(Role::Primary), "fill"))?;
+            }
+            Step::ExpectService => self.expect_service("service after a switch")?,
             Step::Pin(role) => self.pin(self.round.node(role))?,
             Step::Rollback(role) => self.roll_back(self.round.node(role))?,
         }
@@ -338,8 +343,13 @@ impl Trial<'_> {
         if fault == Fault::Stop {
             self.bed.await_exit(victim)?;
         }
+        self.expect_service("service after a verdict of safe")
+    }
+
+    /// Waits until any PC answers its client.
+    fn expect_service(&self, what: &str) -> Result<(), String> {
         let since = Instant::now();
-        retry(PATIENCE, "service after a verdict of safe", || {
+        retry(PATIENCE, what, || {
             ensure(self.history.lock().served.iter().any(|sent| *sent > Some(since)), || {
                 "no reply".to_owned()
             })
@@ -350,6 +360,7 @@ impl Trial<'_> {
     fn settle(&mut self) -> Result<(), String> {
         self.bed.note("settling");
         NODES.into_iter().for_each(|node| self.bed.set_handicap(node, None));
+        self.bed.set_congested(self.round.node(Role::Primary), false);
         NODES.into_iter().for_each(|node| self.bed.repair(node));
         self.await_service()?;
         if self.round.has_pending_hardware {
