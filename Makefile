@@ -523,10 +523,11 @@ bench-pause: setup ## Measure snapshot pauses, beside QEMU's own methods
 	$(TARGET_DIR)/release/examples/bench-pause
 
 .PHONY: bench-native
-bench-native: setup ## Measure disk mode at the host's speed, beside qemu-nbd and PostgreSQL's replication (root; SNAPCTL=FILE)
-	dev/scripts/setup-packages iproute2:ip fio:fio libnbd-bin:nbdfuse postgresql:pgbench sqlite3:sqlite3 jq:jq
+bench-native: setup ## Measure disk mode at the host's speed, beside qemu-nbd, Ceph and PostgreSQL (root; SNAPCTL=FILE, PARTS, STEPS, ROUNDS)
+	dev/scripts/setup-packages iproute2:ip fio:fio libnbd-bin:nbdfuse postgresql:pgbench sqlite3:sqlite3 jq:jq \
+		ceph-mon:ceph-mon ceph-osd:ceph-osd ceph-common:rbd
 	$(if $(SNAPCTL),,cargo build --release -p sustain-cli $(CARGO_FLAGS))
-	PATH=$$PATH:/usr/sbin dev/scripts/bench-native $(or $(SNAPCTL),$(TARGET_DIR)/release/snapctl) $(GUEST) $(PARTS)
+	PATH=$$PATH:/usr/sbin dev/scripts/bench-native $(or $(SNAPCTL),$(TARGET_DIR)/release/snapctl) $(GUEST)
 
 .PHONY: bench-throttle
 bench-throttle: setup ## Measure synchronous replies at 20 Mbit/s beside memory writes at the host's speed (root; SNAPCTL=FILE)
