@@ -94,6 +94,16 @@ impl Chain {
         self.entries.range(from..).take_while(fits).cloned().collect()
     }
 
+    /// All entries, in parts that each fit into one message.
+    pub(crate) fn batches(&self) -> impl Iterator<Item = Vec<Entry>> {
+        let mut index = self.start.position.index;
+        std::iter::from_fn(move || {
+            let entries = self.batch_after(index);
+            index += entries.len() as u64;
+            if entries.is_empty() { None } else { Some(entries) }
+        })
+    }
+
     /// Whether the log has the entries after one index up to another, and they weigh at most `bytes_max`.
     pub(crate) fn spans(&self, after: u64, until: u64, bytes_max: usize) -> bool {
         let Some(from) = self.count(after) else { return false };
@@ -152,6 +162,13 @@ impl Chain {
     pub(crate) fn compact_to_bookmark(&mut self, index: u64) {
         if let Some(bookmark) = self.bookmark(index) {
             self.begin_at(bookmark);
+        }
+    }
+
+    /// Makes the log begin at a point, if that is in this log.
+    pub(crate) fn compact_to(&mut self, point: &Point) {
+        if self.contains(point.position.index, point.hash) {
+            self.begin_at(point.clone());
         }
     }
 

@@ -1,8 +1,11 @@
-//! Logic: the entries of a log, and the points at which a log can begin.
+//! The entries of a log, and the points at which a log can begin.
 
+use std::fmt::Debug;
+use std::io;
+use std::panic::RefUnwindSafe;
 use std::sync::Arc;
 
-use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 use sustain_proto::{Held, NodeId, Term, bounded};
 
 use crate::limits::{ENTRY_OVERHEAD_BYTES, PAYLOAD_BYTES_MAX, VOTERS_MAX};
@@ -69,9 +72,32 @@ pub(crate) struct Header {
     pub(crate) snapshot: Option<Held>,
 }
 
+/// The place of a payload in a log's file.
+pub(crate) trait StoredPayload: Debug + Send + Sync + RefUnwindSafe {
+    fn bytes(&self) -> usize;
+
+    /// Reads what is in that place now. The log may have reused it.
+    fn read(&self) -> io::Result<Vec<u8>>;
+}
+
+#[derive(Debug)]
+enum Payload {
+    Loaded(Vec<u8>),
+    /// Only a replica has such entries. It passes them to other crates only after [`Entry::loaded`], or for a replay.
+    Stored(Box<dyn StoredPayload>),
+}
+
 /// A checkpoint or a change of voters. Clones share the data.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Entry(Arc<(Header, Vec<u8>, Hash)>);
+#[derive(Debug, Clone)]
+pub struct Entry(Arc<(Header, Payload, Hash)>);
+
+impl PartialEq for Entry {
+    fn eq(&self, other: &Self) -> bool {
+        self.hash() == other.hash()
+    }
+}
+
+impl Eq for Entry {}
 
 const HASH_CONTEXT: &str = "sustain 2026 log entries";
 
@@ -112,7 +138,23 @@ impl PartHasher {
 impl Entry {
     pub(crate) fn new(header: Header, payload: Vec<u8>) -> Self {
         let hash = hash_of(&header, &payload);
-        Self(Arc::new((header, payload, hash)))
+        Self(Arc::new((header, Payload::Loaded(payload), hash)))
+    }
+
+    /// The same entry without its payload, which is in this place.
+    pub(crate) fn stored_at(&self, place: Box<dyn StoredPayload>) -> Self {
+        Self(Arc::new((self.header().clone(), Payload::Stored(place), self.hash())))
+    }
+
+    /// The same entry with its payload.
+    pub(crate) fn loaded(&self) -> io::Result<Self> {
+        let Payload::Stored(place) = &self.0.1 else { return Ok(self.clone()) };
+        let entry = Self::new(self.header().clone(), place.read()?);
+        if entry == *self {
+            Ok(entry)
+        } else {
+            Err(io::Error::new(io::ErrorKind::InvalidData, "an entry in the log's file has changed"))
+        }
     }
 
     pub(crate) fn header(&self) -> &Header {
@@ -128,7 +170,18 @@ impl Entry {
     /// The encrypted checkpoint; empty if the state does not change.
     #[must_use]
     pub fn payload(&self) -> &[u8] {
-        &self.0.1
+        match &self.0.1 {
+            Payload::Loaded(bytes) => bytes,
+            Payload::Stored(_) => &[],
+        }
+    }
+
+    /// The size of its payload, whether or not that is loaded.
+    pub(crate) fn payload_bytes(&self) -> usize {
+        match &self.0.1 {
+            Payload::Loaded(bytes) => bytes.len(),
+            Payload::Stored(place) => place.bytes(),
+        }
     }
 
     pub(crate) fn hash(&self) -> Hash {
@@ -137,7 +190,7 @@ impl Entry {
 
     /// What it counts towards bounds.
     pub(crate) fn weight(&self) -> usize {
-        self.payload().len() + ENTRY_OVERHEAD_BYTES
+        self.payload_bytes() + ENTRY_OVERHEAD_BYTES
     }
 }
 
@@ -152,7 +205,8 @@ impl Serialize for Raw<'_> {
 
 impl Serialize for Entry {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        (self.header(), Raw(self.payload())).serialize(serializer)
+        let loaded = self.loaded().map_err(ser::Error::custom)?;
+        (loaded.header(), Raw(loaded.payload())).serialize(serializer)
     }
 }
 

@@ -1,23 +1,28 @@
 //! Entry points for fuzzing, and their seeds. None may panic on any input. This is not a stable interface.
 
+use std::collections::BTreeMap;
 use std::io;
 
 use sustain_proto::wire::SnapshotSummary;
 use sustain_proto::{Held, KeyId, NodeId, Region, RegionName, SnapshotId, Term};
 use sustain_store::RegionSource;
+use sustain_store::disk::DiskFile;
 
 use crate::chain::Chain;
 use crate::checkpoint::capture::Capture;
 use crate::checkpoint::codec::CheckpointKey;
 use crate::checkpoint::overlay::Overlay;
 use crate::checkpoint::replay::{Base, decrypt};
-use crate::entry::Voter;
-use crate::file::{checksummed, load};
+use crate::entry::{Point, Voter};
+use crate::file::frame::seal;
+use crate::file::segments::{Segments, encode_frame, prefix};
+use crate::file::table::{MAGIC, TABLE_BYTES};
+use crate::file::v1::{checksummed, load};
 use crate::limits::VOTER_AWAY_MS;
 use crate::protocol::election::{Election, Plan};
 use crate::protocol::leader::Leader;
 use crate::protocol::messages::{Reply, Request, decode, encode};
-use crate::protocol::replica::Replica;
+use crate::protocol::replica::{Record, Replica};
 use crate::protocol::route::{Inbox, Route, ToReplica};
 use crate::protocol::voters::Member;
 
@@ -166,6 +171,78 @@ pub fn file_seeds() -> Vec<Vec<u8>> {
     vec![with_checksums(&frames), frames]
 }
 
+/// A file in memory that cannot be changed.
+#[derive(Debug)]
+struct FixedFile(Vec<u8>);
+
+impl DiskFile for FixedFile {
+    fn number(&self) -> io::Result<u64> {
+        Ok(1)
+    }
+
+    fn bytes(&self) -> io::Result<u64> {
+        Ok(self.0.len() as u64)
+    }
+
+    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        buffer.copy_from_slice(&self.0[offset as usize..][..buffer.len()]);
+        Ok(())
+    }
+
+    fn write_at(&self, _: u64, _: &[u8]) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    fn set_bytes(&self, _: u64) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    fn punch(&self, _: u64, _: u64) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+}
+
+/// Reads a file of segments that consists of a table and frames, each given as its length and its body.
+fn read_segments(bytes: &[u8]) -> (Replica, bool) {
+    let mut messages = split(bytes);
+    let mut file = seal([MAGIC, messages.next().unwrap_or_default()].concat());
+    file.resize(2 * TABLE_BYTES as usize, 0);
+    for message in messages {
+        file.extend(seal([&prefix(file.len() as u64 - 2 * TABLE_BYTES), message].concat()));
+    }
+    file.resize(file.len() + 4_096, 0);
+    let mut replica = Replica::new(0);
+    let is_intact = matches!(Segments::read(Box::new(FixedFile(file)), &mut replica, 1, 0), Ok(Ok(_)));
+    (replica, is_intact)
+}
+
+/// The table and the frames of a log's file of segments, without their prefixes and checksums.
+pub fn segments(bytes: &[u8]) {
+    let (mut replica, _) = read_segments(bytes);
+    let term = replica.promised.unwrap_or(TERM);
+    elect(&serve(&mut replica, &Request::Promise { term }), true);
+    serve(&mut replica, &Request::Fetch { term, after: 1 });
+}
+
+/// Seeds for [`segments`].
+#[must_use]
+pub fn segments_seeds() -> Vec<Vec<u8>> {
+    let [_, _, records] = conversation();
+    let table = (7_u64, 1_u64, None::<Term>, None::<Point>, 0_u64, 0_u64, 512_u64, Vec::from_iter(0..8_u16));
+    let mut seed = encode(&table).unwrap_or_default();
+    for record in split(&records).filter_map(|message| decode::<Record>(&message[4..]).ok()) {
+        let frame = encode_frame(0, &record).unwrap_or_default();
+        seed.extend(&frame[16..frame.len() - 16]);
+    }
+    let (replica, is_intact) = read_segments(&seed);
+    assert!(is_intact && replica.chain.is_some_and(|chain| chain.entries().count() > 0));
+    vec![seed]
+}
+
 /// A region of this size, whose bytes all have this value.
 struct Filled(u64, u8);
 
@@ -227,7 +304,8 @@ pub fn checkpoint(bytes: &[u8]) {
     }
 }
 
-/// Seeds for [`checkpoint`]: a changed page, a resized region, a page with two copies, and an excerpt.
+/// Seeds for [`checkpoint`]: a changed page, a resized region, a page with two copies, an excerpt, and a zeroed
+/// range.
 #[must_use]
 pub fn checkpoint_seeds() -> Vec<Vec<u8>> {
     let seed = |(changed, state_bytes)| {
@@ -242,8 +320,19 @@ pub fn checkpoint_seeds() -> Vec<Vec<u8>> {
     let mut seeds: Vec<Vec<u8>> =
         [(70_000..70_001, 0), (0..0, 10), (0..12_000, 0)].into_iter().filter_map(seed).flatten().collect();
     seeds.extend(excerpt_seed());
-    assert_eq!(seeds.len(), 7);
+    seeds.extend(zeroed_seed());
+    assert_eq!(seeds.len(), 8);
     seeds
+}
+
+/// The plaintext of a checkpoint with a zeroed range, and a page in that.
+fn zeroed_seed() -> Option<Vec<u8>> {
+    let (mut overlay, regions, mut base) = restored();
+    let mut capture = Capture::unchanged(&overlay);
+    let pages = BTreeMap::from([(20, vec![1; 4_096])]);
+    let zeroed = 3..50;
+    capture.add_writes(&overlay, &regions[0].name, &pages, &[zeroed], true).ok()?;
+    decrypt(&overlay.commit(capture, &base.0).ok()?, &mut base).ok()
 }
 
 /// The plaintext of a checkpoint with two pages, across whose boundary lies an excerpt.

@@ -29,6 +29,8 @@ pub use protocol::voters::Member;
 /// Items for the other crates of this workspace. They may change in any release.
 #[doc(hidden)]
 pub mod internal {
+    use std::collections::BTreeMap;
+    use std::io;
     use std::ops::Range;
 
     use sustain_proto::wire::SnapshotSummary;
@@ -36,12 +38,13 @@ pub mod internal {
     use sustain_store::RegionSource;
 
     pub use crate::checkpoint::mirror::Mirror;
+    use crate::file::load_tail;
     pub use crate::protocol::election::Head;
     pub use crate::protocol::replica::{Approach, UnsavedTail};
     pub use crate::protocol::route::{Inbox, NamedAppend, Pass, Route, ToReplica};
     pub use crate::protocol::tails::TailSize;
     pub use crate::protocol::voters::WITNESS_SITE;
-    use crate::{Capture, Leader, LogFile, Overlay, Request};
+    use crate::{Capture, CaptureError, Leader, LogFile, Overlay, Request};
 
     /// A replica without a file, for simulators.
     #[cfg(feature = "testing")]
@@ -85,19 +88,51 @@ pub mod internal {
     }
 
     /// The checkpoints of a replica that none of the `held` snapshots has.
-    #[must_use]
-    pub fn unsaved_tail(file: &LogFile, held: &[SnapshotSummary]) -> Option<UnsavedTail> {
-        file.replica.unsaved_tail(held)
+    ///
+    /// # Errors
+    /// If they cannot be read.
+    pub fn unsaved_tail(file: &mut LogFile, held: &[SnapshotSummary]) -> io::Result<Option<UnsavedTail>> {
+        file.loading(|replica| load_tail(replica.unsaved_tail(held)))
     }
 
     /// The [`unsaved_tail`] of a replica, if a request of a later primary would replace any of it.
-    #[must_use]
+    ///
+    /// # Errors
+    /// If it cannot be read.
     pub fn displaced_tail(
-        file: &LogFile,
+        file: &mut LogFile,
         request: &Request,
         held: &[SnapshotSummary],
-    ) -> Option<UnsavedTail> {
-        file.replica.displaced_tail(request, held)
+    ) -> io::Result<Option<UnsavedTail>> {
+        file.recover()?;
+        file.loading(|replica| load_tail(replica.displaced_tail(request, held)))
+    }
+
+    /// Moves a replica's file to log format 3 with its next change. Earlier releases cannot read it afterwards.
+    pub const fn allow_segments(file: &mut LogFile) {
+        file.has_segments = true;
+    }
+
+    /// A capture in which no region has changed.
+    #[must_use]
+    pub fn unchanged_capture(overlay: &Overlay) -> Capture {
+        Capture::unchanged(overlay)
+    }
+
+    /// Gives a capture a region's changes from a stream of writes: first the `zeroed` ranges of pages, and then
+    /// `pages`. The overlay's changes will lack them. `has_ranges` allows log format 3.
+    ///
+    /// # Errors
+    /// If the change is too large, or lies outside of the region.
+    pub fn add_writes(
+        capture: &mut Capture,
+        overlay: &Overlay,
+        name: &RegionName,
+        pages: &BTreeMap<u64, Vec<u8>>,
+        zeroed: &[Range<u64>],
+        has_ranges: bool,
+    ) -> Result<(), CaptureError> {
+        capture.add_writes(overlay, name, pages, zeroed, has_ranges)
     }
 
     /// The restore point from which a takeover that replays after `from` fetches the log, for the replicas that lag.
@@ -149,7 +184,7 @@ pub mod internal {
         capture.add_reads(name, source, ranges);
     }
 
-    /// The size of the pages that the last checkpoint has copied.
+    /// The size of the pages that the last checkpoint has copied, and the weight of the ranges that it has zeroed.
     #[must_use]
     pub const fn copied_bytes(overlay: &Overlay) -> u64 {
         overlay.copied_bytes as u64

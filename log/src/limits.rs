@@ -67,8 +67,34 @@ pub const CATCH_UP_MS: u64 = 2_000;
 /// How long a voter may be unable to follow the log before another member replaces it.
 pub const VOTER_AWAY_MS: u64 = 30_000;
 
-/// Obsolete bytes in a log's file before it is rewritten.
+/// Obsolete bytes in a file of log format 1 or 2 before it is rewritten.
 pub const FILE_SLACK_BYTES: u64 = 8 << 20;
+
+/// The size of a segment of a log's file.
+pub(crate) const SEGMENT_BYTES: u64 = 256 << 10;
+
+/// The most segments in a file: 512 MiB. Their slots fit into the file's table.
+pub(crate) const SLOTS_MAX: usize = 2_048;
+
+/// The free slots that a file gets whenever it has used them up: at least 1 MiB, and up to 2 MiB if it has to grow for
+/// that. Each such occasion costs two syncs, and growing a third.
+pub(crate) const SPARE_SLOTS_MIN: usize = 4;
+pub(crate) const SPARE_SLOTS_GROWN_MAX: usize = 8;
+
+/// The free slots beyond which a file shrinks: 32 MiB, which is the log between two snapshots of bulk work.
+pub(crate) const SPARE_SLOTS_MAX: usize = 128;
+
+/// The written pages of a disk that the primary keeps in each of two generations, to encode their next changes
+/// against: 8 MiB.
+pub(crate) const CACHED_PAGES_MAX: usize = 2_048;
+
+/// The most zeroed ranges in a checkpoint of log format 3, and the most bytes in them.
+pub(crate) const ZEROED_RANGES_MAX: usize = 16_384;
+pub(crate) const ZEROED_BYTES_MAX: u64 = 1 << 30;
+
+/// A zeroed range counts towards the size of the log with this fraction of its bytes, because a replay and a snapshot
+/// visit each of its chunks.
+pub(crate) const ZEROED_WEIGHT_DIVISOR: u64 = 32;
 
 /// How long after its commit a replica may lack an entry before it counts as late. With the second that a report needs
 /// to reach the other nodes, they all know within three.
@@ -145,7 +171,7 @@ pub(crate) const CARRIER_REST_MS_MAX: u64 = 640_000;
 /// Changed chunks that make a snapshot of an idle guest due: 160 MiB, as much as a busy one has with its cache.
 pub(crate) const IDLE_UNSAVED_CHUNKS_DUE: usize = UNSAVED_CHUNKS_DUE + CACHED_CHUNKS_MAX;
 
-/// A witness with this much in its log takes no further entries. It keeps its log in memory too.
+/// A witness with this much in its log takes no further entries. Before log format 3, it keeps its log in memory too.
 pub(crate) const WITNESS_BYTES_MAX: usize = 16 << 20;
 
 /// The time between two bookmarks for a witness that gets nothing else. Each costs it one small write.

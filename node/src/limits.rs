@@ -553,6 +553,16 @@ pub(crate) const BACKLOG_BYTES_MAX: u64 = 12 << 20;
 /// The saved chunks that a voter keeps in disk mode: 16 MiB. A guest rewrites few blocks soon, such as a journal's.
 pub(crate) const DISK_CACHED_CHUNKS_MAX: usize = 256;
 
+/// The changed chunks that make a snapshot due in disk mode: 32 MiB. A voter holds them in memory to reproduce it.
+pub(crate) const DISK_UNSAVED_CHUNKS_DUE: usize = 512;
+
+/// The size of the changed chunks in the quorum's logs at which a guest's writes stop in disk mode. They slow down
+/// from half of it on.
+pub(crate) const DISK_COPIED_BYTES_MAX: u64 = 128 << 20;
+
+/// The pause before each grant of writes when those chunks have reached three quarters of their limit.
+pub(crate) const WRITE_PAUSE_MICROS: u64 = 2_000;
+
 /// How long an update, a rollback or a deletion in disk mode waits for the guest to sync.
 pub(crate) const GUEST_SYNC_PATIENCE: Duration = Duration::from_secs(30);
 

@@ -35,3 +35,14 @@ pub fn lan_packet_seeds() -> Vec<Vec<u8>> {
 
     vec![merged(6, [1_u8; 4].into(), 4, b"segments"), merged(17, [1_u8; 16].into(), 4, b"datagrams")]
 }
+
+/// Parses a request with which a disk server sends its writes to the node.
+pub fn disk_stream(bytes: &[u8]) {
+    crate::disk::stream::wire::fuzz(bytes);
+}
+
+/// A valid input for [`disk_stream`].
+#[must_use]
+pub fn disk_stream_seed() -> Vec<u8> {
+    crate::disk::stream::wire::fuzz_seed()
+}

@@ -79,6 +79,7 @@ pub use sys::temp_file::nameless_file;
 pub mod internal {
     pub use crate::disk::base_image::mark_disposable;
     pub use crate::driver::brakes::{Brake, Brakes, CpuTimes, MemorySample, PageRation, Work};
+    pub use crate::driver::{FrozenRegion, WriteSource, Writes};
     pub use crate::driver::{Installation, KernelState, PortReader, Proof, SavedRegions, requested_hardware};
     pub use crate::firewall::lan::{check_lan_interface, lan_handicaps};
     pub use crate::gateway::restrict_tunnel;

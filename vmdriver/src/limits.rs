@@ -250,10 +250,11 @@ pub const NBD_PAYLOAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of NBD connections. QEMU uses one, nbdcopy four.
 pub const NBD_CONNECTIONS_MAX: usize = 16;
 
-/// Worker threads per NBD client. A read that waits for a remote chunk occupies one.
+/// Worker threads per NBD client for its changes, and as many for its other requests. A read that waits for a remote
+/// chunk occupies one.
 pub const NBD_WORKERS: usize = 8;
 
-/// Maximum queued requests per NBD client.
+/// Maximum queued requests per NBD client, in each of its two queues.
 pub const NBD_QUEUE_MAX: usize = 16;
 
 /// Maximum number of options per NBD client. QEMU sends five.
@@ -283,6 +284,9 @@ pub const DISK_BLOCK_BYTES: u64 = 4_096;
 
 /// Maximum disk size. At two bits per block, the map of a fully written layer takes 256 MiB on disk.
 pub const DISK_BYTES_MAX: u64 = 4 << 40;
+
+/// The most discards that one grant admits. Grants count bytes, but a replay loads a chunk for each end of a discard.
+pub(crate) const DISCARDS_PER_GRANT_MAX: u64 = 32;
 
 /// Maximum number of frozen layers: one being read for a snapshot and one being folded. A third would mean that the
 /// store cannot keep up.
@@ -516,3 +520,22 @@ pub(crate) const SAMPLED_PAGES_MAX: u64 = 96;
 /// its bytes takes some tens of milliseconds.
 pub(crate) const LISTED_READS_MAX: usize = 1_024;
 pub(crate) const LISTED_READ_BYTES_MAX: u64 = 32 << 20;
+
+/// The most bytes of records in one request of a disk's stream. Credit keeps a request to about 1 MiB.
+pub(crate) const STREAM_BYTES_MAX: usize = 16 << 20;
+
+/// The blocks and the zeroed ranges that the node keeps for the next cut. No checkpoint has room for more.
+pub(crate) const STREAM_BLOCKS_MAX: usize = 4_096;
+pub(crate) const STREAM_RANGES_MAX: usize = 16_384;
+
+/// How long a request of a disk's stream waits for the earlier ones, which another thread is reading.
+pub(crate) const STREAM_ORDER_PATIENCE: Duration = Duration::from_secs(1);
+
+/// The buffer with which the node reads a small request of a disk's stream in one call.
+pub(crate) const STREAM_READ_BUFFER_BYTES: usize = 32 << 10;
+
+/// The largest write that the reader of an NBD connection performs itself.
+pub(crate) const NBD_INLINE_BYTES_MAX: usize = 64 << 10;
+
+/// A file that was modified less than this long ago can change again without a new time of modification.
+pub(crate) const MODIFICATION_TIME_STEP: Duration = Duration::from_millis(1_100);

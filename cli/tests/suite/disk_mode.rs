@@ -1,5 +1,7 @@
 //! Disk mode, with a counter that syncs each count to its disk before it answers.
 
+mod stream;
+
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;

@@ -3,6 +3,7 @@
 pub(crate) mod daemon;
 mod guest;
 mod host;
+mod stream;
 mod tired_disk;
 mod vm;
 

@@ -9,7 +9,7 @@ pub(crate) mod handicap;
 mod history;
 mod logged_modes;
 mod nemesis;
-mod processes;
+pub(crate) mod processes;
 mod run;
 mod schedule;
 mod settings;

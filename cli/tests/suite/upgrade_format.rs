@@ -264,7 +264,7 @@ fn an_existing_cluster_gets_log_format_2_only_with_consent_and_with_all_members(
     cluster.spawn(2);
     wait_until_healthy(&cluster, &[0, 1, 2]);
     assert_eq!(cluster.try_at(0, &["upgrade"]).unwrap()["log_format"], 1);
-    assert_eq!(cluster.try_at(0, &["upgrade", "--yes"]).unwrap()["log_format"], 2);
+    assert_eq!(cluster.try_at(0, &["upgrade", "--yes"]).unwrap()["log_format"], 3);
     join(&mut cluster, 0, &[]);
     (0..4).for_each(|node| wait_for_log_format_2(&cluster, node));
 }

@@ -24,7 +24,7 @@ const fn target(name: &'static str, run: fn(&[u8])) -> Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 38] = [
+pub const TARGETS: [Target; 40] = [
     target("pack", sustain_store::fuzzing::pack),
     target("directory", sustain_store::fuzzing::directory),
     target("block", sustain_store::fuzzing::block),
@@ -42,6 +42,7 @@ pub const TARGETS: [Target; 38] = [
     target("sheet", sheet),
     target("ext4", sustain_inspect::fuzzing::ext4),
     target("nbd", sustain_vmdriver::fuzzing::nbd),
+    target("disk-stream", sustain_vmdriver::fuzzing::disk_stream),
     target("image-header", sustain_vmdriver::fuzzing::image_header),
     target("join", join),
     target("swim", swim),
@@ -58,6 +59,7 @@ pub const TARGETS: [Target; 38] = [
     target("lan-packet", sustain_vmdriver::fuzzing::lan_packet),
     target("log-messages", sustain_log::fuzzing::messages),
     target("log-file", sustain_log::fuzzing::file),
+    target("log-segments", sustain_log::fuzzing::segments),
     target("checkpoint", sustain_log::fuzzing::checkpoint),
     target("gateway-frames", sustain_gateway::fuzzing::frames),
     target("gateway-router", sustain_gateway::fuzzing::to_router),

@@ -428,6 +428,8 @@ fn every_target_accepts_real_inputs() {
     seeds.insert("log-messages", sustain_log::fuzzing::message_seeds());
     seeds.insert("log-file", sustain_log::fuzzing::file_seeds());
     seeds.insert("checkpoint", sustain_log::fuzzing::checkpoint_seeds());
+    seeds.insert("log-segments", sustain_log::fuzzing::segments_seeds());
+    seeds.insert("disk-stream", vec![sustain_vmdriver::fuzzing::disk_stream_seed()]);
     let (to_router, to_entry) = sustain_gateway::fuzzing::tunnel_seeds();
     seeds.insert("gateway-frames", sustain_gateway::fuzzing::frame_seeds());
     seeds.insert("gateway-router", to_router);

@@ -12,6 +12,7 @@ use sustain_store::RegionSource;
 
 use super::overlay::{CHUNK, Overlay};
 use super::page_index::{Sample, hash_of_page};
+use super::zeroed::{Zeroed, ZeroedRange};
 use crate::entry::Hash;
 use crate::limits::{
     CHECKPOINT_2_BYTES_MAX, CHECKPOINT_BYTES_MAX, PAGE_BYTES, SMALL_REGION_BYTES_MAX, UNSAVED_CHUNKS_MAX,
@@ -42,6 +43,8 @@ pub(super) struct CapturedRegion {
     pub(super) cached: BTreeMap<u64, Arc<Vec<u8>>>,
     /// The hashes of pages that the guest has read.
     pub(super) read: BTreeMap<u64, (Hash, Sample)>,
+    /// The pages come from a stream of writes, without their chunks.
+    pub(super) is_streamed: bool,
 }
 
 /// A checkpoint that is being taken.
@@ -49,6 +52,7 @@ pub(super) struct CapturedRegion {
 pub struct Capture {
     pub(super) regions: BTreeMap<RegionName, CapturedRegion>,
     pub(super) buffer: Vec<u8>,
+    pub(super) zeroed: Zeroed,
     /// The chunks that this capture adds to the overlay's unsaved ones, at most.
     added: usize,
     /// How many it may add, once that is known.
@@ -64,7 +68,7 @@ fn read_padded(source: &dyn RegionSource, offset: u64, buffer: &mut [u8]) -> io:
 }
 
 /// Divides a range of pages into its parts in each chunk.
-fn split_at_chunks(pages: Range<u64>) -> impl Iterator<Item = Range<u64>> {
+pub(super) fn split_at_chunks(pages: Range<u64>) -> impl Iterator<Item = Range<u64>> {
     let chunks = pages.start / CHUNK_PAGES..pages.end.div_ceil(CHUNK_PAGES);
     chunks
         .map(move |chunk| pages.start.max(chunk * CHUNK_PAGES)..pages.end.min((chunk + 1) * CHUNK_PAGES))
@@ -134,6 +138,73 @@ impl Capture {
             read_padded(source, run.start * PAGE, &mut self.buffer[at..])?;
             region.pages.extend(run.zip((at..).step_by(PAGE_BYTES)));
         }
+        Ok(())
+    }
+
+    /// A capture in which no region has changed.
+    pub(crate) fn unchanged(overlay: &Overlay) -> Self {
+        let mut capture = Self::default();
+        for (name, region) in &overlay.regions {
+            capture
+                .regions
+                .insert(name.clone(), CapturedRegion { bytes: region.bytes, ..Default::default() });
+        }
+        capture
+    }
+
+    /// Takes a region's changes from a stream of writes: first the `zeroed` ranges of pages, and then `pages`. Unless
+    /// `has_ranges` allows log format 3, each zeroed page counts like a written one.
+    pub(crate) fn add_writes(
+        &mut self,
+        overlay: &Overlay,
+        name: &RegionName,
+        pages: &BTreeMap<u64, Vec<u8>>,
+        zeroed: &[Range<u64>],
+        has_ranges: bool,
+    ) -> Result<(), CaptureError> {
+        let known = overlay.regions.get(name).ok_or(CaptureError::NeedsSnapshot)?;
+        let page_count = known.bytes.div_ceil(PAGE);
+        let is_valid = pages.iter().all(|(page, bytes)| *page < page_count && bytes.len() == PAGE_BYTES)
+            && zeroed.iter().all(|range| range.start < range.end && range.end <= page_count);
+        if !is_valid {
+            return Err(CaptureError::NeedsSnapshot);
+        }
+        // A plaintext cannot have both zeroed ranges and copies.
+        let (ranges, zero_pages) =
+            if has_ranges && overlay.index.is_none() { (zeroed, &[][..]) } else { (&[][..], zeroed) };
+        let number = overlay.regions.range(..name).count();
+        for range in ranges {
+            let page_count = range.end - range.start;
+            self.zeroed.0.push(ZeroedRange { region: number, first_page: range.start, page_count });
+        }
+        let count = pages.len() as u64 + zero_pages.iter().map(|range| range.end - range.start).sum::<u64>();
+        if !self.zeroed.fits() || count > CHECKPOINT_BYTES_MAX.saturating_sub(self.buffer.len()) as u64 / PAGE
+        {
+            return Err(CaptureError::NeedsSnapshot);
+        }
+        self.buffer.reserve(count as usize * PAGE_BYTES);
+        let mut region =
+            CapturedRegion { bytes: known.bytes, is_streamed: true, ..CapturedRegion::default() };
+        for page in zero_pages.iter().cloned().flatten().chain(pages.keys().copied()) {
+            let Entry::Vacant(place) = region.pages.entry(page) else { continue };
+            let at = *place.insert(self.buffer.len());
+            if let Some(bytes) = pages.get(&page) {
+                self.buffer.extend_from_slice(&bytes[..(known.bytes - page * PAGE).min(PAGE) as usize]);
+            }
+            self.buffer.resize(at + PAGE_BYTES, 0);
+        }
+        // A replay also loads the chunks that a range covers in part.
+        let edges =
+            ranges.iter().flat_map(|range| [range.start, range.end]).filter(|page| page % CHUNK_PAGES != 0);
+        let mut chunks: Vec<u64> =
+            region.pages.keys().copied().chain(edges).map(|page| page / CHUNK_PAGES).collect();
+        chunks.sort_unstable();
+        chunks.dedup();
+        self.added += chunks.iter().filter(|position| !known.streamed.contains_key(position)).count();
+        if self.added + overlay.unsaved_chunks() > UNSAVED_CHUNKS_MAX {
+            return Err(CaptureError::NeedsSnapshot);
+        }
+        self.regions.insert(name.clone(), region);
         Ok(())
     }
 

@@ -3,6 +3,7 @@
 //! ```text
 //! payload:    key id · nonce · encrypted zstd frame
 //! plaintext:  table (digest, and each changed region's size and page numbers) · copies · excerpts · the other bytes
+//!        or:  table · zeroed ranges · the pages
 //! ```
 //! The digest covers the previous digest and the pages' new contents, so a replay proves that it has applied every
 //! checkpoint, in order, to the right snapshot.
@@ -15,16 +16,18 @@ use serde::{Deserialize, Serialize};
 use sustain_proto::{KeyId, RegionName, bounded};
 use sustain_seal::SealKey;
 
-use super::capture::{CHUNK_PAGES, Capture, CaptureError, CapturedRegion, PAGE};
+use super::capture::{CHUNK_PAGES, Capture, CaptureError, CapturedRegion, PAGE, split_at_chunks};
 use super::copies::{Copies, PAGES_MAX};
 use super::excerpts::{Excerpt, Excerpts, Framing, Piece, search, uncovered};
 use super::overlay::{CHUNK, Chunk, Overlay, RegionState};
+use super::page_cache::PageCache;
 use super::page_index::{PageIndex, Place, Sample, hash_of_page};
 use super::pieces::KnownPages;
+use super::zeroed::{Zeroed, zero_chunk};
 use crate::entry::{Hash, PartHasher};
 use crate::limits::{
     BULK_BYTES_MAX, BULK_PAGES_MIN, BULK_RUN_PAGES_MIN, ENTRY_OVERHEAD_BYTES, INDEXED_CHANGE_BYTES_MIN,
-    LIST_MAX, PAGE_BYTES, PAYLOAD_BYTES_MAX, SMALL_REGION_BYTES_MAX,
+    LIST_MAX, PAGE_BYTES, PAYLOAD_BYTES_MAX, SMALL_REGION_BYTES_MAX, ZEROED_WEIGHT_DIVISOR,
 };
 
 pub(super) const CONTEXT: &[u8] = b"checkpoint";
@@ -208,16 +211,26 @@ impl PageEncoder<'_> {
         for (position, bytes) in captured.fresh {
             region.chunks.insert(position, Chunk { bytes: Arc::new(bytes), changed: self.checkpoint });
         }
+        if !captured.is_streamed && !captured.pages.is_empty() {
+            region.pages = PageCache::default();
+        }
         let mut codes = Vec::new();
         let mut previous = 0;
         for (page, offset) in captured.pages {
-            let Some(chunk) = region.chunks.get_mut(&(page / CHUNK_PAGES)) else { continue };
+            let position = page / CHUNK_PAGES;
             let new = &mut self.buffer[offset..][..PAGE_BYTES];
-            let is_known = fresh.binary_search(&(page / CHUNK_PAGES)).is_err();
-            if is_known && chunk.bytes[(page % CHUNK_PAGES) as usize * PAGE_BYTES..].starts_with(new) {
+            let old = region.page(page).filter(|_| fresh.binary_search(&position).is_err());
+            if old == Some(&*new) {
                 continue;
             }
-            let kept = page_of(Arc::make_mut(&mut chunk.bytes).as_mut_slice(), page);
+            let is_known = old.is_some();
+            let kept = if let Some(chunk) = region.chunks.get_mut(&position) {
+                chunk.changed = self.checkpoint;
+                page_of(Arc::make_mut(&mut chunk.bytes).as_mut_slice(), page)
+            } else {
+                region.streamed.insert(position, self.checkpoint);
+                region.pages.change(page)
+            };
             let is_xored = is_known && is_similar(kept, new);
             if is_xored {
                 xor(new, kept);
@@ -230,7 +243,6 @@ impl PageEncoder<'_> {
                 self.literal.push((page, offset));
             }
             self.sources.push(source);
-            chunk.changed = self.checkpoint;
             codes.push(2 * (page - previous) + u64::from(is_xored && source.is_none()));
             previous = page;
         }
@@ -270,6 +282,16 @@ pub(super) fn resize(region: &mut RegionState, bytes: u64, checkpoint: u64) {
     region.chunks.values_mut().for_each(|chunk| chunk.changed = checkpoint);
 }
 
+/// Zeroes the pages of a chunk that lie in `run`.
+pub(super) fn zero_run(chunk: &mut Chunk, run: Range<u64>, checkpoint: u64) {
+    chunk.changed = checkpoint;
+    if run.end - run.start == CHUNK_PAGES {
+        chunk.bytes = zero_chunk();
+    } else {
+        run.for_each(|page| page_of(Arc::make_mut(&mut chunk.bytes).as_mut_slice(), page).fill(0));
+    }
+}
+
 impl Overlay {
     /// The present contents of a table's pages.
     fn pages<'a>(&'a self, table: &'a TableRegion) -> impl Iterator<Item = &'a [u8]> {
@@ -305,6 +327,23 @@ impl Overlay {
         zstd::bulk::compress(&plain, 1).map_or(plain.len(), |compressed| compressed.len())
     }
 
+    /// Applies zeroed ranges to what the primary keeps of their regions.
+    fn apply_zeroed(&mut self, zeroed: &Zeroed) {
+        for range in &zeroed.0 {
+            let Some(region) = self.regions.values_mut().nth(range.region) else { continue };
+            region.pages.forget(&range.pages());
+            for run in split_at_chunks(range.pages()) {
+                let position = run.start / CHUNK_PAGES;
+                if let Some(chunk) = region.chunks.get_mut(&position) {
+                    zero_run(chunk, run, self.count);
+                } else if run.end - run.start < CHUNK_PAGES {
+                    // A replay must load this chunk.
+                    region.streamed.insert(position, self.count);
+                }
+            }
+        }
+    }
+
     /// Applies a complete capture, and returns it as a payload.
     ///
     /// # Errors
@@ -315,6 +354,7 @@ impl Overlay {
             return Err(CaptureError::NeedsSnapshot);
         }
         self.count += 1;
+        self.apply_zeroed(&capture.zeroed);
         let mut encoder = PageEncoder {
             index: self.index.as_mut(),
             checkpoint: self.count,
@@ -346,12 +386,15 @@ impl Overlay {
         }
         let PageEncoder { buffer, stored, sources, excerpts, bulk_pages, .. } = encoder;
         let copies = Copies::new(&sources);
+        let zeroed = capture.zeroed.encode();
         let mut digest = PartHasher::new(&(self.link, &regions));
+        digest.add(&zeroed);
         regions.iter().flat_map(|region| self.pages(region)).for_each(|page| digest.add(page));
         self.link = digest.finish();
+        self.regions.values_mut().for_each(|region| region.pages.evict());
         let lists = encode_lists(&Table { digest: self.link, regions }, &copies, &excerpts);
-        let mut body =
-            compress(&lists.map_err(io::Error::other)?, &buffer, &stored, bulk_pages >= BULK_PAGES_MIN)?;
+        let lists = [lists.map_err(io::Error::other)?, zeroed].concat();
+        let mut body = compress(&lists, &buffer, &stored, bulk_pages >= BULK_PAGES_MIN)?;
         let nonce = key.cipher.nonce(&self.link);
         key.cipher.seal(nonce, CONTEXT, &mut body).map_err(|_| io::Error::other("it is too long"))?;
         let mut payload = postcard::to_allocvec(&(key.id, nonce)).map_err(io::Error::other)?;
@@ -359,7 +402,8 @@ impl Overlay {
         if payload.len() > PAYLOAD_BYTES_MAX {
             return Err(io::Error::other("it is too long").into());
         }
-        self.copied_bytes = copies.bytes() + excerpts.bytes();
+        let zeroed_weight = (capture.zeroed.bytes() / ZEROED_WEIGHT_DIVISOR) as usize;
+        self.copied_bytes = copies.bytes() + excerpts.bytes() + zeroed_weight;
         self.tail_bytes += payload.len() + ENTRY_OVERHEAD_BYTES + self.copied_bytes / 2;
         Ok(payload)
     }

@@ -11,6 +11,7 @@ use sustain_proto::{Held, Region, chunk_bytes_at};
 
 use super::overlay::Overlay;
 use super::replay::{Base, ReplayError};
+use super::zeroed::is_zero_chunk;
 use crate::entry::Entry;
 use crate::limits::{MIRROR_CACHED_CHUNKS_MAX, MIRRORED_CHUNKS_MAX};
 
@@ -75,7 +76,9 @@ impl<T> Mirror<T> {
         for entry in &entries[replayed..] {
             self.overlay.replay(entry, base)?;
             let kept: usize = self.passed.iter().map(|passed| passed.chunk_count).sum();
-            if kept + self.overlay.chunks().count() > MIRRORED_CHUNKS_MAX {
+            let present: usize = self.overlay.regions.values().map(|region| region.chunks.len()).sum();
+            let filled = || self.overlay.chunks().filter(|chunk| !is_zero_chunk(&chunk.bytes)).count();
+            if kept + present > MIRRORED_CHUNKS_MAX && kept + filled() > MIRRORED_CHUNKS_MAX {
                 return Err(io::Error::from(io::ErrorKind::OutOfMemory).into());
             }
             if let Some(snapshot) = entry.header().snapshot {
@@ -96,7 +99,9 @@ impl<T> Mirror<T> {
         let since = self.passed.back().map_or(0, |passed| passed.checkpoint);
         let mut chunks = Vec::new();
         for region in self.overlay.regions.values() {
-            for (position, chunk) in region.chunks.iter().filter(|(_, chunk)| chunk.changed > since) {
+            // A snapshot stores nothing for a chunk of zeros.
+            let stored = region.chunks.iter().filter(|(_, chunk)| !is_zero_chunk(&chunk.bytes));
+            for (position, chunk) in stored.filter(|(_, chunk)| chunk.changed > since) {
                 chunks.push(match chunk_bytes_at(region.bytes, *position) {
                     CHUNK_BYTES => chunk.bytes.clone(),
                     bytes => Arc::new(chunk.bytes[..bytes].to_vec()),

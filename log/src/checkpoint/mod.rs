@@ -7,6 +7,8 @@ mod excerpts;
 pub(crate) mod mirror;
 pub(crate) mod overlay;
 pub(crate) mod pace;
+mod page_cache;
 pub(crate) mod page_index;
 mod pieces;
 pub(crate) mod replay;
+pub(crate) mod zeroed;

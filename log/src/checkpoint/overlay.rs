@@ -2,6 +2,9 @@
 //!
 //! A primary encodes checkpoints against them and writes its next snapshot from them. A takeover builds them from the
 //! log's tail and lays them over the restored snapshot.
+//!
+//! The writes that a primary takes from a disk's stream are an exception. The overlay only counts their chunks and
+//! caches some pages, and the snapshot reads them from the disk.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,7 +15,9 @@ use sustain_proto::limits::CHUNK_BYTES;
 use sustain_proto::{Held, Region, RegionName};
 use sustain_store::RegionSource;
 
+use super::page_cache::PageCache;
 use super::page_index::PageIndex;
+use super::zeroed::is_zero_chunk;
 use crate::entry::{Hash, hash_of};
 use crate::limits::{
     CACHED_CHUNKS_MAX, IDLE_UNSAVED_CHUNKS_DUE, PAGE_BYTES, TAIL_BYTES_DUE, UNSAVED_CHUNKS_DUE,
@@ -34,13 +39,20 @@ pub(super) struct RegionState {
     pub(super) chunks: BTreeMap<u64, Chunk>,
     /// The number of the checkpoint that last changed the size, and with it every chunk.
     pub(super) resized: u64,
+    /// Streamed pages that lie in none of the chunks.
+    pub(super) pages: PageCache,
+    /// The unsaved chunks of all such pages, each with the number of the checkpoint that last changed it.
+    pub(super) streamed: BTreeMap<u64, u64>,
 }
 
 impl RegionState {
-    /// The contents of a page, if the overlay has its chunk.
+    /// The contents of a page, if the overlay has them.
     pub(super) fn page(&self, page: u64) -> Option<&[u8]> {
         let offset = page * PAGE_BYTES as u64;
-        Some(&self.chunks.get(&(offset / CHUNK))?.bytes[(offset % CHUNK) as usize..][..PAGE_BYTES])
+        match self.chunks.get(&(offset / CHUNK)) {
+            Some(chunk) => Some(&chunk.bytes[(offset % CHUNK) as usize..][..PAGE_BYTES]),
+            None => self.pages.get(page),
+        }
     }
 }
 
@@ -59,7 +71,7 @@ pub struct Overlay {
     pub(crate) cached_chunks_max: usize,
     /// The pages that a checkpoint may copy. None while checkpoints have log format 1.
     pub(super) index: Option<PageIndex>,
-    /// The size of the pages that the last checkpoint has copied.
+    /// The size of the pages that the last checkpoint has copied, and the weight of the ranges that it has zeroed.
     pub(crate) copied_bytes: usize,
 }
 
@@ -115,8 +127,11 @@ impl Overlay {
         self.regions.values().flat_map(|region| region.chunks.values())
     }
 
+    /// The changed chunks that take memory in a replay, which those that a range has covered do not.
     pub(crate) fn unsaved_chunks(&self) -> usize {
-        self.chunks().filter(|chunk| self.is_unsaved(chunk)).count()
+        let streamed: usize = self.regions.values().map(|region| region.streamed.len()).sum();
+        streamed
+            + self.chunks().filter(|chunk| self.is_unsaved(chunk) && !is_zero_chunk(&chunk.bytes)).count()
     }
 
     pub(super) const fn is_unsaved(&self, chunk: &Chunk) -> bool {
@@ -154,6 +169,9 @@ impl Overlay {
     /// The same for the snapshot that was written from the checkpoint with this number.
     pub(super) fn saved_up_to(&mut self, checkpoint: u64) {
         self.saved = self.saved.max(checkpoint);
+        for region in self.regions.values_mut() {
+            region.streamed.retain(|_, changed| *changed > self.saved);
+        }
         self.shrink_cache(self.cached_chunks_max);
     }
 

@@ -8,12 +8,13 @@ use sustain_proto::limits::CHUNK_BYTES;
 use sustain_proto::{KeyId, RegionName};
 use sustain_seal::NONCE_BYTES;
 
-use super::capture::{CHUNK_PAGES, PAGE};
-use super::codec::{CONTEXT, CheckpointKey, Table, TableRegion, is_source, page_of, resize, xor};
+use super::capture::{CHUNK_PAGES, PAGE, split_at_chunks};
+use super::codec::{CONTEXT, CheckpointKey, Table, TableRegion, is_source, page_of, resize, xor, zero_run};
 use super::copies::Copies;
 use super::excerpts::{Excerpts, Framing, uncovered};
 use super::overlay::{CHUNK, Chunk, Overlay, RegionState};
 use super::page_index::Place;
+use super::zeroed::{Zeroed, zero_chunk};
 use crate::entry::{Entry, PartHasher};
 use crate::limits::{CHECKPOINT_2_BYTES_MAX, PAGE_BYTES, PLAIN_BYTES_MAX, SMALL_REGION_BYTES_MAX};
 
@@ -48,6 +49,7 @@ struct Parsed<'a> {
     table: Table,
     copies: Copies,
     excerpts: Excerpts,
+    zeroed: Zeroed,
     /// The bytes of the pages that neither list supplies.
     data: &'a [u8],
 }
@@ -55,6 +57,13 @@ struct Parsed<'a> {
 fn parse(plain: &[u8]) -> Result<Parsed<'_>, &'static str> {
     let (table, mut data): (Table, _) = postcard::take_from_bytes(plain).map_err(|_| "its table")?;
     let pages_bytes: usize = table.regions.iter().map(|region| region.pages.len() * PAGE_BYTES).sum();
+    let mut zeroed = Zeroed::default();
+    if data.len() > pages_bytes {
+        (zeroed, data) = postcard::take_from_bytes(data).map_err(|_| "its list of zeroed ranges")?;
+        if zeroed.0.is_empty() || !zeroed.fits() || data.len() != pages_bytes {
+            return Err("its length");
+        }
+    }
     let mut copies = Copies::default();
     if data.len() < pages_bytes {
         (copies, data) = postcard::take_from_bytes(data).map_err(|_| "its list of copies")?;
@@ -69,7 +78,7 @@ fn parse(plain: &[u8]) -> Result<Parsed<'_>, &'static str> {
     if pages_bytes > CHECKPOINT_2_BYTES_MAX || data.len() + copies.bytes() + excerpts.bytes() != pages_bytes {
         return Err("its length");
     }
-    Ok(Parsed { table, copies, excerpts, data })
+    Ok(Parsed { table, copies, excerpts, zeroed, data })
 }
 
 impl Overlay {
@@ -78,8 +87,8 @@ impl Overlay {
     /// # Errors
     /// If it cannot be decrypted, or does not continue this state.
     pub fn replay(&mut self, entry: &Entry, base: &mut dyn Base) -> Result<(), ReplayError> {
-        if !entry.payload().is_empty() {
-            self.replay_plain(&decrypt(entry.payload(), base)?, base)?;
+        if entry.payload_bytes() > 0 {
+            self.replay_plain(&decrypt(entry.loaded()?.payload(), base)?, base)?;
             self.tail_bytes += entry.weight();
         }
         entry.header().snapshot.into_iter().for_each(|snapshot| self.mark(snapshot));
@@ -88,11 +97,13 @@ impl Overlay {
 
     pub(crate) fn replay_plain(&mut self, plain: &[u8], base: &mut dyn Base) -> Result<(), ReplayError> {
         let invalid = ReplayError::Invalid;
-        let Parsed { table, copies, excerpts, mut data } = parse(plain).map_err(invalid)?;
+        let Parsed { table, copies, excerpts, zeroed, mut data } = parse(plain).map_err(invalid)?;
         self.count += 1;
         // A replay does not report its changes to the index.
         self.index = None;
         let mut digest = PartHasher::new(&(self.link, &table.regions));
+        digest.add(&zeroed.encode());
+        self.replay_zeroed(&zeroed, base)?;
         let mut sources = copies.sources();
         for TableRegion { name, bytes, pages } in &table.regions {
             let number = self.regions.range(..name).count();
@@ -143,6 +154,24 @@ impl Overlay {
         } else {
             Err(invalid("it does not continue the restored state"))
         }
+    }
+
+    fn replay_zeroed(&mut self, zeroed: &Zeroed, base: &mut dyn Base) -> Result<(), ReplayError> {
+        for range in &zeroed.0 {
+            let found = self.regions.iter_mut().nth(range.region);
+            let (name, region) = found
+                .filter(|(_, region)| range.pages().end <= region.bytes.div_ceil(PAGE))
+                .ok_or(ReplayError::Invalid("a zeroed range is beyond its region"))?;
+            for run in split_at_chunks(range.pages()) {
+                let position = run.start / CHUNK_PAGES;
+                if run.end - run.start == CHUNK_PAGES {
+                    region.chunks.insert(position, Chunk { bytes: zero_chunk(), changed: self.count });
+                } else {
+                    zero_run(load(region, name, position, base)?, run, self.count);
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Reads the present contents of a page that a checkpoint copies.

@@ -32,7 +32,7 @@ pub(crate) struct Replica {
 /// How a replica's log leads to a snapshot that its store lacks.
 #[derive(Debug)]
 pub enum Approach {
-    /// A replay of these entries turns the stored snapshot into it.
+    /// A replay of these entries turns the stored snapshot into it. The replay reads their payloads from the file.
     Replay(SnapshotSummary, Vec<Entry>),
     /// Its entry may still arrive.
     Awaited,
@@ -110,7 +110,7 @@ impl Replica {
     pub(crate) fn unsaved_tail(&self, held: &[SnapshotSummary]) -> Option<UnsavedTail> {
         let chain = self.chain.as_ref()?;
         let start = chain.points().rfind(|point| holds(held, point))?;
-        let last = chain.entries().rfind(|entry| !entry.payload().is_empty())?.position();
+        let last = chain.entries().rfind(|entry| entry.payload_bytes() > 0)?.position();
         // A snapshot of the same term that the log does not name is later than all of it.
         let is_later =
             |one: &SnapshotSummary| one.whole && one.term == last.term && one.seq > start.snapshot.seq;

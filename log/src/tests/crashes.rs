@@ -1,5 +1,6 @@
 //! Faults at every disk call of a log file, and damage to it.
 
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -7,7 +8,7 @@ use sustain_proto::Term;
 use sustain_proto::wire::SnapshotSummary;
 
 use super::simulated_disk::{Fault, Random, Simulated};
-use super::{PATH, empty_disk, node, open, snapshot, summary, term};
+use super::{PATH, empty_disk, node, open, open_unsegmented, snapshot, summary, term};
 use crate::chain::Chain;
 use crate::entry::{Hash, Voter};
 use crate::file::LogFile;
@@ -15,16 +16,16 @@ use crate::protocol::leader::Leader;
 use crate::protocol::messages::{Reply, Request};
 
 const EIO: i32 = 5;
-const INCARNATION: u64 = 7;
+pub(super) const INCARNATION: u64 = 7;
 
-fn held() -> Vec<SnapshotSummary> {
+pub(super) fn held() -> Vec<SnapshotSummary> {
     (1..=9).map(|seq| summary(snapshot(seq))).collect()
 }
 
 /// Two terms with promises, entries of several sectors, snapshots, a restart and a replaced entry.
-fn requests() -> Vec<Request> {
+pub(super) fn requests() -> Vec<Request> {
     let (mut log, mut requests) =
-        (open(&empty_disk(), INCARNATION), vec![Request::Promise { term: term(1) }]);
+        (open_unsegmented(&empty_disk(), INCARNATION), vec![Request::Promise { term: term(1) }]);
     let mut exchange = |leader: &mut Leader, log: &mut LogFile| {
         while let Some(request) = leader.request_for(node(0)) {
             leader.replied(node(0), log.handle(&request, &held()));
@@ -70,25 +71,42 @@ fn expected(requests: &[Request]) -> Vec<Contents> {
 }
 
 /// Handles requests until one fails, and returns the number of the others.
-fn handle(log: &mut LogFile, requests: &[Request]) -> usize {
+pub(super) fn handle(log: &mut LogFile, requests: &[Request]) -> usize {
     requests.iter().take_while(|request| !matches!(log.handle(request, &held()), Reply::Failed(_))).count()
 }
 
 /// Returns false if the run has fewer calls. After the fault, the process continues or is restarted, perhaps meets a
 /// second fault, and loses power.
-fn survives(requests: &[Request], expected: &[Contents], call: u64, fault: Fault, seed: u64) -> bool {
+/// The file gets segments before the request with the number `upgrade`, or never.
+fn survives(
+    requests: &[Request],
+    expected: &[Contents],
+    upgrade: usize,
+    call: u64,
+    fault: Fault,
+    seed: u64,
+) -> bool {
     let (disk, mut random) = (empty_disk(), Random::new(seed * 1_000 + call));
-    let mut log = open(&disk, INCARNATION);
+    let handle = |log: &mut LogFile, numbers: Range<usize>| {
+        let succeeds = |number: &usize| {
+            log.has_segments |= *number >= upgrade;
+            handle(log, &requests[*number..=*number]) == 1
+        };
+        numbers.take_while(succeeds).count()
+    };
+    let mut log = open_unsegmented(&disk, INCARNATION);
     disk.arm(call, fault, random.below(1 << 40));
-    let mut done = handle(&mut log, requests);
+    let mut done = handle(&mut log, 0..requests.len());
     if !disk.struck() {
         return false;
     }
-    let case = format!("{fault:?} at call {call}, seed {seed}");
+    let case = format!("{fault:?} at call {call}, seed {seed}, upgrade at {upgrade}");
     let check = |log: &LogFile, done: usize| {
         let allowed = &expected[done..expected.len().min(done + 2)];
         assert!(allowed.contains(&contents(log)), "{case}: an acknowledged request is lost");
         assert!(done == 0 || log.replica.incarnation == INCARNATION, "{case}: {:?}", log.reset());
+        let mut entries = log.replica.chain.iter().flat_map(Chain::entries);
+        assert!(entries.all(|entry| entry.loaded().is_ok()), "{case}: a payload is lost");
     };
     if disk.is_off() {
         disk.restart(random.below(1 << 40));
@@ -99,13 +117,13 @@ fn survives(requests: &[Request], expected: &[Contents], call: u64, fault: Fault
             1 => disk.disarm(),
             _ => {}
         }
-        log = open(&disk.process(1), INCARNATION + done as u64);
+        log = open_unsegmented(&disk.process(1), INCARNATION + done as u64);
         check(&log, done);
     }
     if random.below(4) > 0 {
         disk.disarm();
-        let more = &requests[done..requests.len().min(done + 1 + random.below(3) as usize)];
-        assert_eq!(handle(&mut log, more), more.len(), "{case}: it does not recover");
+        let more = done..requests.len().min(done + 1 + random.below(3) as usize);
+        assert_eq!(handle(&mut log, more.clone()), more.len(), "{case}: it does not recover");
         done += more.len();
     }
     disk.restart(random.below(1 << 40));
@@ -118,8 +136,11 @@ fn fail_every_call(seeds: u64) {
     let expected = expected(&requests);
     for fault in [Fault::PowerCut, Fault::Kill, Fault::Fail(EIO), Fault::Dead(EIO), Fault::Full] {
         for seed in 0..seeds {
-            let calls = (1..).take_while(|call| survives(&requests, &expected, *call, fault, seed)).count();
-            assert!(calls > 2 * requests.len() + 20, "{calls} calls include too few rewrites");
+            for upgrade in [0, requests.len() / 2, usize::MAX] {
+                let survives = |call: &u64| survives(&requests, &expected, upgrade, *call, fault, seed);
+                let calls = (1..).take_while(survives).count();
+                assert!(calls > 2 * requests.len() + 20, "{calls} calls include too few rewrites or tables");
+            }
         }
     }
 }
@@ -138,7 +159,7 @@ fn long_acknowledged_requests_survive_a_fault_at_every_call() {
 /// A disk with a log whose file was last rewritten before the last of these requests.
 fn written(count: usize) -> Simulated {
     let disk = empty_disk();
-    assert_eq!(handle(&mut open(&disk, INCARNATION), &requests()[..count]), count);
+    assert_eq!(handle(&mut open_unsegmented(&disk, INCARNATION), &requests()[..count]), count);
     disk
 }
 

@@ -9,7 +9,8 @@ use sustain_store::disk::Disk;
 
 use super::{PATH, empty_disk, frozen, node, snapshot, summary};
 use crate::entry::{Entry, Header, Point, Position, Voter};
-use crate::file::{LogFile, load};
+use crate::file::LogFile;
+use crate::file::v1::load;
 use crate::protocol::messages::{Reply, Request, Standing, decode, encode};
 use crate::protocol::replica::Replica;
 

@@ -10,10 +10,12 @@ mod golden;
 mod power_cut;
 mod protocol;
 mod routes;
+mod segments;
 mod sim;
 #[expect(dead_code, reason = "the store's tests use more of it")]
 #[path = "../../../store/tests/it/simulated_disk/mod.rs"]
 mod simulated_disk;
+mod streams;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -57,9 +59,17 @@ fn empty_disk() -> Simulated {
     disk
 }
 
-/// Opens a replica whose file is rewritten often.
-fn open(disk: &Simulated, incarnation: u64) -> LogFile {
+/// Opens a replica whose file is rewritten often. One that already has segments keeps them.
+fn open_unsegmented(disk: &Simulated, incarnation: u64) -> LogFile {
     let mut log = LogFile::open(Arc::new(disk.clone()), Path::new(PATH), 1, incarnation).unwrap();
     log.slack_bytes = 2_000;
+    log.segment_bytes = 1_024;
+    log
+}
+
+/// Opens a replica whose segments are recycled often.
+fn open(disk: &Simulated, incarnation: u64) -> LogFile {
+    let mut log = open_unsegmented(disk, incarnation);
+    log.has_segments = true;
     log
 }

@@ -14,6 +14,11 @@ use tokio::task::JoinSet;
 use crate::limits;
 
 /// The newest format that the checkpoint logs in this store may have.
+pub(crate) fn newest_log_format(store: &Store) -> u16 {
+    if capabilities(store).has(Capability::LogFormat3) { 3 } else { log_format(store) }
+}
+
+/// The log format that wire version 6 and the record of the store's format name. Later ones are capabilities.
 pub(crate) fn log_format(store: &Store) -> u16 {
     if capabilities(store).has(Capability::Copies) { 2 } else { 1 }
 }

@@ -12,14 +12,16 @@ use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use sustain_gossip::IncomingForward;
 use sustain_log::internal::{
-    Approach, ToReplica, UnsavedTail, absorb, approach, displaced_tail, log_end, unsaved_tail,
+    Approach, ToReplica, UnsavedTail, absorb, allow_segments, approach, displaced_tail, log_end, unsaved_tail,
 };
 use sustain_log::limits::{IN_FLIGHT_MAX, MESSAGE_BYTES_MAX};
 use sustain_log::{LogFile, Position, Reply, Request, decode, encode};
+use sustain_proto::internal::Capability;
 use sustain_proto::wire::{self, SnapshotSummary};
 use sustain_proto::{Held, NodeId, ServiceName};
 use sustain_store::Store;
 use sustain_store::disk::Disk;
+use sustain_store::internal::capabilities;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 
@@ -184,7 +186,7 @@ impl LogReplicas {
         }
         let slot = self.slot(service)?;
         let mut slot = slot.lock();
-        Ok(unsaved_tail(&self.opened(service, &mut slot)?.file, &self.complete_snapshots(service)))
+        unsaved_tail(&mut self.opened(service, &mut slot)?.file, &self.complete_snapshots(service))
     }
 
     /// Tells a peer where the log of a service ends that this node does not run.
@@ -256,10 +258,15 @@ impl LogReplicas {
         let is_append = matches!(request, Request::Append { .. });
         held.take_if(|(_, listed)| !is_append || listed.elapsed() >= limits::LOG_LISTING_AGE_MAX);
         let (held, _) = held.get_or_insert_with(|| (self.complete_snapshots(service), Instant::now()));
-        if let Some(tail) = displaced_tail(file, request, held) {
-            if let Err(error) = self.keep_tail(service, &tail) {
-                return Ok(Some(Reply::Failed(format!("it cannot keep the end of its former log: {error}"))));
-            }
+        if capabilities(&self.store).has(Capability::LogFormat3) {
+            allow_segments(file);
+        }
+        let tail = match displaced_tail(file, request, held) {
+            Ok(tail) => tail,
+            Err(error) => return Ok(Some(Reply::Failed(format!("it cannot use its log: {error}")))),
+        };
+        if let Some(Err(error)) = tail.map(|tail| self.keep_tail(service, &tail)) {
+            return Ok(Some(Reply::Failed(format!("it cannot keep the end of its former log: {error}"))));
         }
         Ok((!needs_change || file.is_changed_by(request, held)).then(|| file.handle(request, held)))
     }

@@ -14,6 +14,7 @@
 pub(crate) mod access;
 mod command;
 mod control;
+mod disk;
 mod driver;
 mod handle;
 mod jobs;

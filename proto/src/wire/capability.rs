@@ -39,11 +39,13 @@ pub enum Capability {
     CommonCpu,
     /// A witness may be restricted to passing clients to some ports.
     PublicEntry,
+    /// A log's file consists of segments, and a cut may list zeroed ranges.
+    LogFormat3,
 }
 
 impl Capability {
     /// Every capability of this build.
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 14] = [
         Self::Copies,
         Self::Witness,
         Self::Hostnames,
@@ -57,6 +59,7 @@ impl Capability {
         Self::LanHealth,
         Self::CommonCpu,
         Self::PublicEntry,
+        Self::LogFormat3,
     ];
 
     /// The name in a [`CapabilityReport`]. It never changes.
@@ -76,6 +79,7 @@ impl Capability {
             Self::LanHealth => "lan-health",
             Self::CommonCpu => "common-cpu",
             Self::PublicEntry => "public-entry",
+            Self::LogFormat3 => "log-format-3",
         }
     }
 
@@ -93,6 +97,7 @@ impl Capability {
             | Self::ManyForwards
             | Self::ScsiDrive => 6,
             Self::DiskMode | Self::LanHealth | Self::CommonCpu | Self::PublicEntry => 7,
+            Self::LogFormat3 => 8,
         }
     }
 }

@@ -37,7 +37,7 @@ pub fn mark_disposable(image: &Path) -> io::Result<()> {
     File::create(mark_of(image, DISPOSABLE_SUFFIX)).map(drop)
 }
 
-pub(super) struct BaseImage {
+pub(crate) struct BaseImage {
     pub(super) path: PathBuf,
     pub(super) bytes: u64,
     /// The metadata that the image must have.
@@ -48,8 +48,26 @@ pub(super) struct BaseImage {
     freeing: Option<JoinHandle<()>>,
 }
 
+/// Lets another thread check an image.
+pub(crate) struct ImageChecker {
+    path: PathBuf,
+    stamp: Arc<FairMutex<Stamp>>,
+}
+
+impl ImageChecker {
+    /// Checks that no other program has changed or removed the image.
+    pub(crate) fn check(&self) -> Result<(), DiskError> {
+        let stamp = self.stamp.lock();
+        match fs::metadata(&self.path) {
+            Ok(metadata) if Stamp::of(&metadata) == *stamp => Ok(()),
+            Ok(_) => Err(DiskError::ImageChanged { path: self.path.clone() }),
+            Err(source) => Err(DiskError::Image { path: self.path.clone(), source }),
+        }
+    }
+}
+
 impl BaseImage {
-    pub(super) fn open(path: &Path) -> io::Result<Self> {
+    pub(crate) fn open(path: &Path) -> io::Result<Self> {
         let metadata = File::open(path)?.metadata()?;
         if !metadata.is_file() {
             return Err(io::Error::other("not a regular file"));
@@ -72,12 +90,11 @@ impl BaseImage {
 
     /// Checks that no other program has changed or removed the image.
     pub(super) fn check(&self) -> Result<(), DiskError> {
-        let stamp = self.stamp.lock();
-        match fs::metadata(&self.path) {
-            Ok(metadata) if Stamp::of(&metadata) == *stamp => Ok(()),
-            Ok(_) => Err(DiskError::ImageChanged { path: self.path.clone() }),
-            Err(source) => Err(DiskError::Image { path: self.path.clone(), source }),
-        }
+        self.checker().check()
+    }
+
+    pub(crate) fn checker(&self) -> ImageChecker {
+        ImageChecker { path: self.path.clone(), stamp: Arc::clone(&self.stamp) }
     }
 
     /// Records the ranges that a frozen layer has zeroed. The layers hide those parts of the image for good.

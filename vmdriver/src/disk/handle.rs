@@ -10,9 +10,10 @@ use std::sync::Arc;
 
 use sustain_store::RegionSource;
 
-use super::base_image::BaseImage;
+use super::base_image::{BaseImage, ImageChecker};
 use super::blocks::{BLOCK_SOCKET, Server};
 use super::control::message::{DiskStatus, Reply, Request, Traffic};
+use super::frozen_region::{Loan, lend};
 use super::nbd::NBD_SOCKET;
 use super::overdue::Overdue;
 use super::ranges::union;
@@ -21,10 +22,14 @@ use super::storage::frozen::FrozenSource;
 use super::storage::layer::Layer;
 use super::storage::lazy::{CACHE, cache_geometry};
 use super::storage::stack::Stack;
+use super::stream::receiver::Receiver;
+use super::stream::server::serve;
 use super::supervisor::{Plan, Supervisor};
-use crate::driver::BlockSource;
+use crate::driver::{BlockSource, FrozenRegion, Writes};
 use crate::error::DiskError;
-use crate::limits::{CONTROL_TIMEOUT, DISK_BYTES_MAX, FREEZE_TIMEOUT, SOCKET_PATH_BYTES_MAX};
+use crate::limits::{
+    CONTROL_TIMEOUT, DISK_BLOCK_BYTES, DISK_BYTES_MAX, FREEZE_TIMEOUT, POLL_INTERVAL, SOCKET_PATH_BYTES_MAX,
+};
 use crate::spec::SharedHold;
 use crate::sys::label::Label;
 use crate::sys::socket_server::SocketServer;
@@ -96,10 +101,22 @@ pub struct Disk {
     /// Whether the outcome of the last freeze is unknown.
     is_freeze_unanswered: bool,
     pub(crate) overdue: Overdue,
+    receiver: Arc<Receiver>,
+    /// Whether the next freeze begins a stream of writes.
+    streams: bool,
+    /// The rest of the last frozen layer's stream, if cuts have taken all writes before that.
+    last_writes: Option<Writes>,
+    /// Whether the last sink has taken the disk's writes, and has thus not read the uncommitted ranges.
+    has_offered_writes: bool,
+    /// The frozen states that snapshots may still be reading, oldest first.
+    loans: Vec<Loan>,
+    /// The last layer that has been released, and the last one that the server may fold.
+    released: u64,
+    foldable: u64,
     // Drop order matters: the disk server, then the block server that it uses, then the files.
     supervisor: Supervisor,
     _blocks: Option<Server>,
-    _hold: Option<SocketServer>,
+    hold: Option<SocketServer>,
     dir: OwnedDir,
 }
 
@@ -192,7 +209,9 @@ impl Disk {
         let listener = unix_socket::bind(&socket).map_err(failed)?;
         let blocks = source.clone().map(|source| Server::start(&dir.join(BLOCK_SOCKET), label, source));
         let blocks = blocks.transpose().map_err(failed)?;
-        let hold = hold.map(|hold| super::hold::serve(dir, label, hold)).transpose().map_err(failed)?;
+        let receiver = Arc::new(Receiver::default());
+        let hold =
+            hold.map(|hold| serve(dir, label, hold, Arc::clone(&receiver))).transpose().map_err(failed)?;
         let mut command_line = options.server.clone();
         command_line.push(dir.into());
         let image_path = image.as_ref().map(|image| image.path.clone());
@@ -214,9 +233,16 @@ impl Disk {
             unreleased: None,
             is_freeze_unanswered: false,
             overdue: Overdue::default(),
+            receiver,
+            streams: false,
+            last_writes: None,
+            has_offered_writes: false,
+            loans: Vec::new(),
+            released: 0,
+            foldable: 0,
             supervisor,
             _blocks: blocks,
-            _hold: hold,
+            hold,
             dir: kept,
         })
     }
@@ -241,6 +267,11 @@ impl Disk {
             return Ok(());
         }
         check_size(bytes)?;
+        // A snapshot that is being written has the files open.
+        while self.loans.iter().any(Loan::is_read) {
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        self.receiver.unfollow(self.active);
         let dir = &self.dir.0;
         let grown = self.supervisor.without_server(|| {
             let description = Description::load(dir)?;
@@ -348,36 +379,95 @@ impl Disk {
     /// A write that is in flight may be left to the next freeze.
     pub(crate) fn freeze_changed(&mut self) -> Result<Option<u64>, DiskError> {
         let is_settled = !self.is_freeze_unanswered && self.unreleased.is_none() && !self.has_grown();
-        if !is_settled || self.uncommitted.as_ref().is_none_or(|ranges| !ranges.is_empty()) {
+        // Only a freeze begins or ends a stream.
+        let keeps_stream = self.streams == self.receiver.is_followed();
+        if !is_settled || !keeps_stream || self.uncommitted.as_ref().is_none_or(|ranges| !ranges.is_empty()) {
             return self.freeze().map(Some);
         }
-        match self.supervisor.request(&Request::FreezeWritten { layer: self.active }, FREEZE_TIMEOUT) {
-            Ok(Reply::Unwritten) => {
-                self.overdue = Overdue::default();
-                Ok(None)
-            }
-            reply => self.note_freeze(reply).map(Some),
-        }
+        self.send_freeze(&Request::FreezeWritten { layer: self.active, streams: self.streams })
     }
 
     fn request_freeze(&mut self) -> Result<u64, DiskError> {
-        let reply = self.supervisor.request(&Request::Freeze { layer: self.active }, FREEZE_TIMEOUT);
-        self.note_freeze(reply)
+        let layer = self.send_freeze(&Request::Freeze { layer: self.active, streams: self.streams })?;
+        layer.ok_or_else(|| unexpected("freeze", Ok(Reply::Unwritten)))
     }
 
-    fn note_freeze(&mut self, reply: io::Result<Reply>) -> Result<u64, DiskError> {
+    /// Returns the layer that the request has frozen, or `None` if the server has found that empty.
+    fn send_freeze(&mut self, request: &Request) -> Result<Option<u64>, DiskError> {
         let layer = self.active;
-        self.is_freeze_unanswered = !matches!(reply, Ok(Reply::Frozen { .. } | Reply::Busy));
+        let was_followed = self.receiver.unfollow(layer);
+        if self.streams {
+            self.receiver.expect(layer + 1, self.bytes.div_ceil(DISK_BLOCK_BYTES));
+        }
+        self.last_writes = None;
+        self.has_offered_writes = false;
+        let reply = self.supervisor.request(request, FREEZE_TIMEOUT);
+        if was_followed && matches!(reply, Ok(Reply::Unwritten | Reply::Busy)) {
+            self.receiver.follow(layer);
+        }
+        self.is_freeze_unanswered =
+            !matches!(reply, Ok(Reply::Frozen { .. } | Reply::Unwritten | Reply::Busy));
         match reply {
-            Ok(Reply::Frozen { active }) => {
+            Ok(Reply::Frozen { active, stream_end }) => {
+                self.last_writes = self.receiver.finish(layer, stream_end).filter(|_| was_followed);
                 self.active = active;
                 self.overdue = Overdue::default();
                 self.frozen_bytes = self.bytes;
                 self.unreleased = Some(layer);
-                Ok(layer)
+                Ok(Some(layer))
+            }
+            Ok(Reply::Unwritten) => {
+                self.overdue = Overdue::default();
+                Ok(None)
             }
             Ok(Reply::Busy) => Err(DiskError::Busy),
             other => Err(unexpected("freeze", other)),
+        }
+    }
+
+    /// Sets whether the next freeze begins a stream of writes. A disk without a hold has none.
+    pub(crate) const fn set_streaming(&mut self, streams: bool) {
+        self.streams = streams && self.hold.is_some();
+    }
+
+    pub(crate) fn image_checker(&self) -> Option<ImageChecker> {
+        self.image.as_ref().map(BaseImage::checker)
+    }
+
+    /// The stream of the writes after the last committed snapshot, unless there is none or it has a gap.
+    pub(crate) fn stream(&self) -> Option<Arc<Receiver>> {
+        self.receiver.is_followed().then(|| Arc::clone(&self.receiver))
+    }
+
+    /// Returns the rest of the stream of the layer that was just frozen, and lends that state of the disk. If cuts
+    /// have not taken all writes before those, it returns the state instead.
+    pub(crate) fn take_writes(
+        &mut self,
+        layer: u64,
+        frozen: FrozenDisk,
+    ) -> Result<(Writes, Box<dyn FrozenRegion>), Box<FrozenDisk>> {
+        let (writes, changed) = match (self.last_writes.take(), frozen.changed) {
+            (Some(writes), Some(changed)) => (writes, changed),
+            (_, changed) => return Err(Box::new(FrozenDisk { source: frozen.source, changed })),
+        };
+        let (loan, region) = lend(layer, frozen.source, changed, self.image_checker());
+        self.loans.push(loan);
+        self.has_offered_writes = true;
+        Ok((writes, region))
+    }
+
+    /// Ends the loans that are no longer read, and lets the server fold the released layers that the others allow.
+    fn review_loans(&mut self) {
+        let (read, returned): (Vec<_>, Vec<_>) = self.loans.drain(..).partition(Loan::is_read);
+        self.loans = read;
+        // After a later freeze, the ranges include some that the snapshot lacks. The next snapshot then reads all.
+        if returned.iter().any(|loan| loan.is_stored() && loan.layer + 1 == self.active) {
+            self.uncommitted = Some(Vec::new());
+        }
+        let foldable = self.loans.iter().map(|loan| loan.layer).fold(self.released, u64::min);
+        if foldable > self.foldable {
+            self.foldable = foldable;
+            self.supervisor.fold(foldable);
         }
     }
 
@@ -408,11 +498,13 @@ impl Disk {
     /// Releases a frozen layer for folding. Its changed ranges are remembered until [`Disk::committed`].
     pub fn taken(&mut self, layer: u64) {
         self.unreleased = None;
-        self.supervisor.fold(layer);
+        self.released = layer;
+        self.review_loans();
     }
 
     /// Records the changes of a layer whose snapshot failed, and releases it. Call it before the next freeze.
     pub fn settle(&mut self) {
+        self.review_loans();
         if let Some(layer) = self.unreleased {
             if let Err(error) = self.frozen(layer) {
                 tracing::warn!(%error, "the next snapshot will include the entire disk");
@@ -423,9 +515,16 @@ impl Disk {
 
     /// Records that the snapshot of the last freeze is stored.
     pub fn committed(&mut self) {
-        self.uncommitted = Some(Vec::new());
+        if !std::mem::take(&mut self.has_offered_writes) {
+            self.uncommitted = Some(Vec::new());
+        }
         self.committed_bytes = self.frozen_bytes;
-        if let Some(image) = &mut self.image {
+        if self.streams {
+            self.receiver.follow(self.active);
+        }
+        // The last frozen layer hides all zeroed parts of the image, but an earlier state may still need some.
+        let is_needed = self.loans.iter().any(|loan| loan.is_read() && loan.layer + 1 < self.active);
+        if let Some(image) = self.image.as_mut().filter(|_| !is_needed) {
             image.free_zeroed();
         }
     }

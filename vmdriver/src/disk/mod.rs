@@ -3,6 +3,7 @@
 //! ```text
 //! node                                     disk server (serve)
 //! Disk ── supervisor ═ control ═══════════ engine: freeze, fold, prefetch
+//!   ├ stream::server ═ writes, flushes ═══   │
 //!   └ blocks::Server ═ blocks ════════════   └ volume: stack of layers over the base
 //!                                    QEMU ═══ nbd ┘
 //! ```
@@ -12,19 +13,21 @@
 //! **Flush semantics.** A write is acknowledged once it is in the page cache, where it survives the death of the disk
 //! server, so a flush needs no sync. A host crash would lose the data, but it also ends the VM, which resumes
 //! from a snapshot with that snapshot's disk. [`DiskOptions::syncs`] serves users who want to examine the files of a
-//! crashed host. The node hears of each flush, because in disk mode it must commit the flushed writes to its log.
+//! crashed host. The node hears of each flush, because in disk mode it must commit the flushed writes to its log. It
+//! gets those from a [`stream`], so a flush freezes nothing.
 
 pub(crate) mod base_image;
 mod blocks;
 mod control;
+mod frozen_region;
 mod handle;
-mod hold;
 pub(crate) mod image;
 mod nbd;
 mod overdue;
 mod ranges;
 mod server;
 mod storage;
+pub(crate) mod stream;
 mod supervisor;
 
 pub use crate::driver::{BlockRegion, BlockSource, ChunkContent, Unavailable};

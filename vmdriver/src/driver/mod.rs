@@ -6,6 +6,7 @@ mod console;
 mod guest;
 mod power;
 mod proof;
+mod writes;
 
 use std::error::Error;
 use std::fs::File;
@@ -30,6 +31,7 @@ pub use guest::{GuestProgram, PortReader, ProgramOutput};
 pub(crate) use guest::{PROGRAM_GRACE, shell_status};
 pub use power::{Hardware, KernelState, Power, RestoreMode, requested_hardware};
 pub use proof::{Installation, Proof, SavedRegions};
+pub use writes::{FrozenRegion, WriteSource, Writes};
 
 /// The region that holds the guest's memory.
 pub const REGION_RAM: &str = "ram";
@@ -238,6 +240,13 @@ pub trait Vm: Send {
         sink: &mut dyn SnapshotSink,
     ) -> Result<SnapshotTimings, SnapshotError> {
         self.snapshot(scope, sink)
+    }
+
+    /// The disk's writes after the last committed cut, if the driver streams them. Whoever takes any must pass them to
+    /// the log that the VM's later sinks continue. This method may change in any release.
+    #[doc(hidden)]
+    fn write_source(&self) -> Option<Arc<dyn WriteSource>> {
+        None
     }
 
     /// The memory that cuts have yet to carry, if that is known. It includes the latest writes if it is at most
@@ -478,6 +487,29 @@ pub trait SnapshotSink {
     /// method may change in any release.
     #[doc(hidden)]
     fn guest_reads(&mut self, _name: &RegionName, _source: &dyn RegionSource, _ranges: &[Range<u64>]) {}
+
+    /// Whether the sink continues a log that has the writes from [`Vm::write_source`], and therefore accepts
+    /// [`SnapshotSink::writes`]. This method may change in any release.
+    #[doc(hidden)]
+    fn takes_writes(&self) -> bool {
+        false
+    }
+
+    /// Receives the rest of a disk's stream of writes, instead of a call of [`SnapshotSink::region`]. The changed
+    /// ranges of `frozen` are offered again until it is told that they are stored. This method may change in any
+    /// release.
+    ///
+    /// # Errors
+    /// Any error fails the snapshot.
+    #[doc(hidden)]
+    fn writes(
+        &mut self,
+        _name: &RegionName,
+        _writes: &Writes,
+        _frozen: Box<dyn FrozenRegion>,
+    ) -> Result<(), Box<dyn Error + Send + Sync>> {
+        Err("the sink takes no stream of writes".into())
+    }
 
     /// Whether the snapshot has been cancelled because the VM is stopping. Drivers poll this during long waits.
     fn is_cancelled(&self) -> bool {

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use sustain_store::FileSource;
 
 use super::small_region::SmallRegion;
+use super::write_source::WatchedFile;
 use crate::disk::{Disk, DiskOptions, DiskOrigin, NBD_SOCKET, remove_dir};
 use crate::driver::{
     BlockRegion, BlockSource, REGION_ISO, REGION_UEFI_VARIABLES, SnapshotScope, SnapshotSink,
@@ -182,6 +183,12 @@ impl BootFiles {
     /// The UEFI variables. QEMU writes each change through to the file, so that of a paused guest is current.
     pub(crate) fn read_variables(&self) -> io::Result<Option<Vec<u8>>> {
         self.files.get(&BootFile::Variables).map(|file| fs::read(self.path(*file))).transpose()
+    }
+
+    /// Watches the UEFI variables for changes since the last committed snapshot, if the VM has any.
+    pub(super) fn watch_variables(&self) -> Option<WatchedFile> {
+        let path = self.path(*self.files.get(&BootFile::Variables)?);
+        Some(WatchedFile::new(path, self.variables.content().unwrap_or_default().to_vec()))
     }
 
     /// Passes all files to the sink, with `variables` from [`BootFiles::read_variables`].

@@ -11,8 +11,9 @@ use super::network::Network;
 use super::plan::Settings;
 use super::serial::Serial;
 use super::small_region::SmallRegion;
+use super::write_source::DiskWrites;
 use crate::disk::Disk;
-use crate::driver::{SnapshotScope, SnapshotSink};
+use crate::driver::{SnapshotScope, SnapshotSink, WriteSource};
 use crate::error::{SnapshotError, StartError};
 use crate::gateway::Gateway;
 use crate::spec::{Accel, MachineSpec};
@@ -99,28 +100,46 @@ impl Chassis {
     }
 
     /// Captures the disk, the UEFI variables and the connections. The guest must be paused or powered off. `stays`
-    /// tells that a paused one will not resume.
-    pub(crate) fn freeze(&mut self, scope: SnapshotScope, stays: bool) -> Result<Frozen, SnapshotError> {
-        let frozen = self.freeze_storage(scope)?;
+    /// tells that a paused one will not resume, and `streams` that cuts will take the disk's further writes.
+    pub(crate) fn freeze(
+        &mut self,
+        scope: SnapshotScope,
+        stays: bool,
+        streams: bool,
+    ) -> Result<Frozen, SnapshotError> {
+        let frozen = self.freeze_storage(scope, streams)?;
         self.network.iter_mut().for_each(|network| network.capture(stays));
         Ok(frozen)
     }
 
-    /// Captures what a power cut would leave. The guest may be running.
-    pub(crate) fn cut(&mut self, scope: SnapshotScope) -> Result<Frozen, SnapshotError> {
+    /// Captures what a power cut would leave. The guest may be running. With `streams`, cuts will take the disk's
+    /// further writes.
+    pub(crate) fn cut(&mut self, scope: SnapshotScope, streams: bool) -> Result<Frozen, SnapshotError> {
         if let Some(disk) = &mut self.disk {
             disk::await_folding(disk)?;
         }
         self.network.iter_mut().for_each(Network::capture_once);
-        self.freeze_storage(scope)
+        self.freeze_storage(scope, streams)
     }
 
-    fn freeze_storage(&mut self, scope: SnapshotScope) -> Result<Frozen, SnapshotError> {
+    fn freeze_storage(&mut self, scope: SnapshotScope, streams: bool) -> Result<Frozen, SnapshotError> {
         let variables = self.boot_files.as_ref().map_or(Ok(None), BootFiles::read_variables);
         let variables = variables
             .map_err(|source| SnapshotError::MemoryFile { doing: "read the UEFI variables", source })?;
-        let layer = self.disk.as_mut().map_or(Ok(None), |disk| disk::freeze(disk, scope))?;
+        let layer = self.disk.as_mut().map_or(Ok(None), |disk| disk::freeze(disk, scope, streams))?;
         Ok(Frozen { layer, variables })
+    }
+
+    /// Whether the disk has an intact stream of its writes since the last committed snapshot.
+    pub(crate) fn is_streaming(&self) -> bool {
+        self.disk.as_ref().is_some_and(|disk| disk.stream().is_some())
+    }
+
+    /// See [`Vm::write_source`](crate::Vm::write_source).
+    pub(crate) fn write_source(&self) -> Option<Arc<dyn WriteSource>> {
+        let variables = self.boot_files.as_ref().and_then(BootFiles::watch_variables);
+        let disk = self.disk.as_ref()?;
+        Some(Arc::new(DiskWrites { stream: disk.stream()?, image: disk.image_checker(), variables }))
     }
 
     /// Passes its regions to the sink.

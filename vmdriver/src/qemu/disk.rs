@@ -152,8 +152,14 @@ pub(crate) fn before_pause(disk: &Disk) -> Result<(), SnapshotError> {
     Ok(())
 }
 
-/// Freezes the disk. Returns the layer, or `None` if the snapshot needs nothing of the disk.
-pub(crate) fn freeze(disk: &mut Disk, scope: SnapshotScope) -> Result<Option<u64>, SnapshotError> {
+/// Freezes the disk, and with `streams` begins a stream of its further writes. Returns the layer, or `None` if the
+/// snapshot needs nothing of the disk.
+pub(crate) fn freeze(
+    disk: &mut Disk,
+    scope: SnapshotScope,
+    streams: bool,
+) -> Result<Option<u64>, SnapshotError> {
+    disk.set_streaming(streams);
     let frozen = match scope {
         SnapshotScope::Changes if disk.reads.is_empty() => disk.freeze_changed(),
         SnapshotScope::Changes | SnapshotScope::Whole => disk.freeze().map(Some),
@@ -199,9 +205,18 @@ fn offer_frozen(
     scope: SnapshotScope,
     sink: &mut dyn SnapshotSink,
 ) -> Result<(), SnapshotError> {
-    let frozen = disk.frozen(layer).map_err(|source| SnapshotError::Disk { source })?;
+    let mut frozen = disk.frozen(layer).map_err(|source| SnapshotError::Disk { source })?;
     let invalid = |error: NameError| SnapshotError::Save { reason: error.to_string() };
     let region = RegionName::new(REGION_DISK).map_err(invalid)?;
+    if scope == SnapshotScope::Changes && sink.takes_writes() {
+        match disk.take_writes(layer, frozen) {
+            Ok((writes, lent)) => {
+                let taken = sink.writes(&region, &writes, lent);
+                return taken.map_err(|source| SnapshotError::Sink { region, source });
+            }
+            Err(kept) => frozen = *kept,
+        }
+    }
     let changed = match scope {
         SnapshotScope::Whole => None,
         SnapshotScope::Changes => frozen.changed(),

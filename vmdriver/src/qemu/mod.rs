@@ -36,6 +36,7 @@ mod small_region;
 mod stall;
 mod target;
 mod vm;
+mod write_source;
 
 pub use driver::{QemuDriver, host_cpu};
 pub use probe::features::is_exempt_from_landlock;

@@ -274,7 +274,7 @@ impl Running {
         let taken = self.memory.in_pause();
         let copied = Instant::now();
         self.braking.in_pause(chassis.disk.as_mut());
-        let frozen = taken.and_then(|()| chassis.freeze(scope, self.stay_paused));
+        let frozen = taken.and_then(|()| chassis.freeze(scope, self.stay_paused, false));
         let froze = Instant::now();
         let taken = pause.finish_save().and(frozen);
         let saved = Instant::now();
@@ -378,10 +378,10 @@ impl Running {
             if !self.stall.is_stalled() {
                 self.stay_after_snapshot(false)?;
             }
-            return chassis.cut(scope);
+            return chassis.cut(scope, memory_bytes.is_none());
         }
         self.stop_guest(chassis)?;
-        chassis.freeze(scope, true)
+        chassis.freeze(scope, true, memory_bytes.is_none())
     }
 
     /// Pauses the guest, and waits for its disk requests.

@@ -39,6 +39,11 @@ impl SmallRegion {
         Ok(())
     }
 
+    /// The content in the last committed snapshot.
+    pub(crate) fn content(&self) -> Option<&[u8]> {
+        self.committed.as_deref()
+    }
+
     pub(crate) fn committed(&mut self) {
         if let Some(offered) = self.offered.take() {
             self.committed = Some(offered);

@@ -24,7 +24,7 @@ use crate::disk::Disk;
 use crate::driver::brakes::{Brake, Brakes, CpuTimes, MemorySample, Work};
 use crate::driver::{
     ChannelEnd, Console, GuestAgent, Hardware, KernelState, PortReader, Power, REGION_DEVICE, ResumeTimings,
-    SnapshotScope, SnapshotSink, SnapshotTimings, Vm, VmState, WakeReport, milliseconds,
+    SnapshotScope, SnapshotSink, SnapshotTimings, Vm, VmState, WakeReport, WriteSource, milliseconds,
 };
 use crate::error::{CheckError, ControlError, GuestError, SnapshotError, StartError, StopError};
 use crate::firewall::Policy;
@@ -87,7 +87,9 @@ impl QemuVm {
         if let Some(disk) = &mut self.chassis.disk {
             disk::check(disk)?;
         }
-        let frozen = self.chassis.freeze(scope, false)?;
+        // Ending a stream would make the next checkpoint read all that was written since the last stored snapshot.
+        let streams = self.chassis.is_streaming();
+        let frozen = self.chassis.freeze(scope, false, streams)?;
         offer_header(&self.description.powered_off(), sink)?;
         self.chassis.offer(frozen, scope, sink)?;
         Ok(SnapshotTimings { after_ms: milliseconds(started.elapsed()), ..SnapshotTimings::default() })
@@ -197,11 +199,15 @@ impl Vm for QemuVm {
         let started = Instant::now();
         let frozen = match &mut self.running {
             Some(running) => running.cut(&mut self.chassis, scope, memory_bytes, sink)?,
-            None => self.chassis.cut(scope)?,
+            None => self.chassis.cut(scope, memory_bytes.is_none())?,
         };
         offer_header(&self.description.cut(), sink)?;
         self.chassis.offer(frozen, scope, sink)?;
         Ok(SnapshotTimings { after_ms: milliseconds(started.elapsed()), ..SnapshotTimings::default() })
+    }
+
+    fn write_source(&self) -> Option<Arc<dyn WriteSource>> {
+        self.chassis.write_source()
     }
 
     fn unsent_memory_bytes(&mut self, few_bytes: u64) -> Option<u64> {

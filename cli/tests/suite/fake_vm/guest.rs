@@ -15,6 +15,8 @@ use rand::{Rng, RngCore};
 use sustain_store::RegionSource;
 use sustain_vmdriver::{GuestAgent, GuestCommand, GuestError, GuestExit, SharedHold};
 
+use super::stream::Stream;
+
 pub(super) const PAGE_BYTES: usize = 4_096;
 
 /// The disk has one byte for each number. The memory begins with a copy of it, plus the cached numbers.
@@ -55,16 +57,20 @@ pub(super) struct Pages {
     pub(super) bytes: Vec<u8>,
     /// The pages that have been written since the last snapshot.
     pub(super) dirty: BTreeSet<usize>,
+    /// Those that have been written since the last flush.
+    unflushed: BTreeSet<usize>,
 }
 
 impl Pages {
     pub(super) fn new(bytes: Vec<u8>) -> Self {
-        Self { bytes, dirty: BTreeSet::new() }
+        Self { bytes, dirty: BTreeSet::new(), unflushed: BTreeSet::new() }
     }
 
     pub(super) fn write(&mut self, offset: usize, data: &[u8]) {
         self.bytes[offset..][..data.len()].copy_from_slice(data);
-        self.dirty.extend(offset / PAGE_BYTES..(offset + data.len()).div_ceil(PAGE_BYTES));
+        let pages = offset / PAGE_BYTES..(offset + data.len()).div_ceil(PAGE_BYTES);
+        self.dirty.extend(pages.clone());
+        self.unflushed.extend(pages);
     }
 }
 
@@ -98,6 +104,7 @@ pub(super) struct State {
     /// What its agent refuses: `programs`, `everything`, or nothing.
     pub(super) blocked: String,
     pub(super) hold: Option<SharedHold>,
+    pub(super) stream: Arc<Stream>,
     pub(super) random: StdRng,
 }
 
@@ -147,7 +154,12 @@ impl State {
         (0..=NUMBER_MAX).map(offset_of).filter(|offset| self.memory.bytes[*offset] == CACHED).collect()
     }
 
-    fn flush(&self) {
+    fn flush(&mut self) {
+        self.stream.deliver(&self.disk.bytes, &std::mem::take(&mut self.disk.unflushed), PAGE_BYTES);
+        // A real stream gets a gap when its disk server is restarted.
+        if self.random.random_ratio(1, 200) {
+            *self.stream.0.lock() = None;
+        }
         if let Some(hold) = &self.hold {
             hold.0.flush();
         }

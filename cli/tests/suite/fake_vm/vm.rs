@@ -6,6 +6,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
@@ -15,7 +16,9 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use sustain_proto::{Region, RegionName};
 use sustain_store::{FileSource, RegionSource, RestoreTarget};
 use sustain_vmdriver::disk::{BlockRegion, BlockSource};
-use sustain_vmdriver::internal::{Installation, KernelState, Proof, SavedRegions, requested_hardware};
+use sustain_vmdriver::internal::{
+    Installation, KernelState, Proof, SavedRegions, WriteSource, Writes, requested_hardware,
+};
 use sustain_vmdriver::{
     Accel, CheckError, CheckReport, ControlError, ExitReport, GuestAgent, GuestError, Hardware, MachineSpec,
     PortForward, Power, PreparedVm, REGION_DEVICE, REGION_DISK, REGION_RAM, RestoreMode, SnapshotError,
@@ -24,6 +27,7 @@ use sustain_vmdriver::{
 
 use super::guest::{DISK_BYTES, Guest, MEMORY_BYTES, PAGE_BYTES, Pages, Port, Run, State};
 use super::host::{Host, TINY_BYTES};
+use super::stream::{Frozen, Stream};
 
 pub(crate) const GUEST_PORT: u16 = 80;
 
@@ -261,6 +265,11 @@ struct FakeVm {
     is_memory_offered: bool,
     /// The pages of the memory and of the disk that only uncommitted snapshots contain.
     uncommitted: [BTreeSet<usize>; 2],
+    /// Set if the last sink has taken the disk's writes. It says whether a snapshot has stored that state.
+    is_frozen_stored: Option<Arc<AtomicBool>>,
+    /// The stream that the last snapshot has begun, and whether that snapshot is committed.
+    stream: Arc<Stream>,
+    is_stream_followed: bool,
     random: StdRng,
 }
 
@@ -275,6 +284,7 @@ impl FakeVm {
             is_damaged: false,
             blocked: String::new(),
             hold: spec.hold.clone(),
+            stream: Arc::default(),
             random: StdRng::from_rng(&mut random),
         };
         let guest = Arc::new(Guest { state: Mutex::new(state), resumed: Condvar::new() });
@@ -290,6 +300,9 @@ impl FakeVm {
             is_memory_stored: false,
             is_memory_offered: false,
             uncommitted: Default::default(),
+            is_frozen_stored: None,
+            stream: Arc::default(),
+            is_stream_followed: false,
             random,
         }
     }
@@ -321,6 +334,14 @@ impl FakeVm {
         if self.stays_paused && state.run == Run::Running {
             state.run = Run::Paused;
         }
+        if self.is_frozen_stored.take().is_some_and(|is_stored| is_stored.load(Ordering::SeqCst)) {
+            self.uncommitted[1].clear();
+        }
+        let writes = self.stream.0.lock().take().filter(|_| self.is_stream_followed);
+        let mut writes = writes.filter(|_| scope == SnapshotScope::Changes && sink.takes_writes());
+        self.is_stream_followed = false;
+        self.stream = Arc::new(Stream(Mutex::new((!self.is_memory_offered).then(Writes::default))));
+        state.stream = self.stream.clone();
         self.uncommitted[0].append(&mut state.memory.dirty);
         self.uncommitted[1].append(&mut state.disk.dirty);
         let is_memory_optional = self.is_memory_optional;
@@ -340,6 +361,13 @@ impl FakeVm {
             let region = RegionName::new(name).unwrap();
             let range = |page: &usize| (page * PAGE_BYTES) as u64..((page + 1) * PAGE_BYTES) as u64;
             let ranges: Vec<_> = changed.iter().map(range).collect();
+            if let Some(writes) = writes.take_if(|_| name == REGION_DISK) {
+                let is_stored = self.is_frozen_stored.insert(Arc::default()).clone();
+                let frozen = Box::new(Frozen { source: pages, changed: ranges, is_stored });
+                sink.writes(&region, &writes, frozen)
+                    .map_err(|source| SnapshotError::Sink { region, source })?;
+                continue;
+            }
             let ranges = (scope == SnapshotScope::Changes && is_stored).then_some(&ranges[..]);
             sink.region(&region, &pages, ranges).map_err(|source| SnapshotError::Sink { region, source })?;
         }
@@ -400,6 +428,10 @@ impl Vm for FakeVm {
         self.capture(CUT, scope, sink)
     }
 
+    fn write_source(&self) -> Option<Arc<dyn WriteSource>> {
+        Some(self.stream.clone())
+    }
+
     fn unsent_memory_bytes(&mut self, _: u64) -> Option<u64> {
         self.is_memory_stored.then_some(0)
     }
@@ -433,7 +465,11 @@ impl Vm for FakeVm {
     }
 
     fn committed(&mut self) {
-        self.uncommitted = Default::default();
+        self.uncommitted[0].clear();
+        if self.is_frozen_stored.is_none() {
+            self.uncommitted[1].clear();
+        }
+        self.is_stream_followed = true;
         self.is_memory_stored = self.is_memory_offered;
     }
 

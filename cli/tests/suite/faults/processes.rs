@@ -1,4 +1,4 @@
-//! Freezes a daemon together with its descendants, as suspending its machine would.
+//! Freezes a daemon together with its descendants, as suspending its machine would, or kills one of those.
 
 use std::fs;
 
@@ -27,6 +27,16 @@ impl Drop for Frozen {
             let _ = kill_process(*process, Signal::CONT);
         }
     }
+}
+
+/// Kills the disk servers of a daemon, and returns their number.
+pub(crate) fn kill_disk_servers(daemon: Pid) -> usize {
+    let serves = |child: &Pid| {
+        let line = fs::read(format!("/proc/{}/cmdline", child.as_raw_nonzero())).unwrap_or_default();
+        line.split(|byte| *byte == 0).any(|word| word == b"disk-server")
+    };
+    let servers = running_children(&[daemon]).into_iter().filter(serves);
+    servers.filter(|server| kill_process(*server, Signal::KILL).is_ok()).count()
 }
 
 /// Omits processes that the daemon has stopped itself: they must stay stopped after the freeze.

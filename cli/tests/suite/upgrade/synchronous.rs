@@ -25,7 +25,7 @@ const NODES: usize = 3;
 /// The witness of [`WrittenTail::on_a_witness`].
 pub(crate) const WITNESS: usize = 2;
 /// The newest log format of this build.
-const LOG_FORMAT: u32 = 2;
+const LOG_FORMAT: u32 = 3;
 const PORT: u16 = 8080;
 /// A client waits through a failover, because an abandoned increment could hide a lost one.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);

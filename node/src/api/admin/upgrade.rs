@@ -49,7 +49,7 @@ pub(super) async fn upgrade(state: Arc<AdminState>, call: UpgradeCall) -> Result
     let later = missing.without(CapabilitySet::of_version_6()).iter();
     let disabled =
         later.map(|capability| (capability.name().to_owned(), support.lacking(capability))).collect();
-    let log_format = Some(capabilities::log_format(&state.store));
+    let log_format = Some(capabilities::newest_log_format(&state.store));
     let store = state.store.clone();
     let mut services = blocking(move || upgrade::survey(&store)).await?;
     for service in services.iter_mut().filter(|service| service.format == 1) {

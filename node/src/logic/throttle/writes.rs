@@ -1,21 +1,26 @@
 //! Bounds the backlog in disk mode. The guest is never suspended; its writes to the disk wait instead.
 
+use std::time::Duration;
+
 use sustain_vmdriver::internal::DiskChange;
 
 use super::{Backlog, Decision, NOTICEABLE_MS, Throttle, ThrottleCause};
-use crate::limits::{COPIED_BYTES_MAX, WRITE_GRANT_BYTES_MIN};
+use crate::limits::{COPIED_BYTES_MAX, DISK_COPIED_BYTES_MAX, WRITE_GRANT_BYTES_MIN, WRITE_PAUSE_MICROS};
 
-/// The most data between two cuts. If each block is in a chunk of its own, the overlay grows by 16 times as much.
+/// The most data between two cuts. If each block is in a chunk of its own, a replay needs 16 times as much memory.
 const DATA_BYTES_MAX: u64 = 2 << 20;
 
 /// The most zeroed blocks between two cuts. They cost the link almost nothing, but must fit into the checkpoint.
 const ZERO_BYTES_MAX: u64 = 8 << 20;
 
+/// The same if a cut lists them as ranges.
+const ZERO_RANGES_BYTES_MAX: u64 = 256 << 20;
+
 /// An allowance is granted in this many parts, so that concurrent requests take turns.
 const GRANTS: u64 = 8;
 
 /// The changes to the disk that have been admitted since the last cut began.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Writes {
     data_bytes: u64,
     zero_bytes: u64,
@@ -26,6 +31,27 @@ pub(crate) struct Writes {
 pub(crate) struct Allowance {
     pub(crate) data_bytes: u64,
     zero_bytes: u64,
+    /// How long each grant waits.
+    pub(crate) pause: Duration,
+}
+
+/// The pause before each grant. It grows without bound between half of a limit and all of it, so that writes slow down
+/// to the rate at which snapshots are stored, instead of stopping until the next one is.
+fn pause_at(bytes: u64, bytes_max: u64) -> Duration {
+    let excess_bytes = bytes.saturating_sub(bytes_max / 2);
+    let room_bytes = bytes_max.saturating_sub(bytes).max(1);
+    Duration::from_micros(WRITE_PAUSE_MICROS.saturating_mul(excess_bytes) / room_bytes)
+}
+
+impl Allowance {
+    /// What remains after these writes.
+    pub(crate) const fn less(self, writes: Writes) -> Self {
+        Self {
+            data_bytes: self.data_bytes.saturating_sub(writes.data_bytes),
+            zero_bytes: self.zero_bytes.saturating_sub(writes.zero_bytes),
+            pause: self.pause,
+        }
+    }
 }
 
 impl Writes {
@@ -35,7 +61,9 @@ impl Writes {
             DiskChange::Data => (self.data_bytes, allowance.data_bytes),
             DiskChange::Zeros => (self.zero_bytes, allowance.zero_bytes),
         };
-        (used < allowed).then(|| (allowed / GRANTS).max(WRITE_GRANT_BYTES_MIN))
+        let is_paced = change == DiskChange::Data && !allowance.pause.is_zero();
+        let bytes = if is_paced { 0 } else { allowed / GRANTS };
+        (used < allowed).then_some(bytes.max(WRITE_GRANT_BYTES_MIN))
     }
 
     pub(crate) const fn add(&mut self, change: DiskChange, bytes: u64) {
@@ -55,32 +83,38 @@ pub(crate) struct WriteLoad {
     pub(crate) awaits_saving: bool,
     /// Cuts carry the guest's memory too, as fast as the link allows.
     pub(crate) sends_memory: bool,
+    /// The next cut lists zeroed blocks as ranges.
+    pub(crate) has_ranges: bool,
 }
 
 impl Throttle {
     /// Returns what the guest may write, and whether a cut is due. It takes the place of [`Throttle::decide`].
     pub(crate) fn decide_writes(&mut self, now_ms: u64, load: WriteLoad) -> (Allowance, bool) {
-        let WriteLoad { backlog, writes, awaits_saving, sends_memory } = load;
+        let WriteLoad { backlog, writes, awaits_saving, sends_memory, has_ranges } = load;
         self.count_braked_time(now_ms);
         self.decision = Decision::default();
         self.suspended_ms = None;
         let portion_bytes = (backlog.allowed_bytes() / 2).min(DATA_BYTES_MAX);
-        let is_full = awaits_saving || backlog.copied_bytes >= COPIED_BYTES_MAX;
+        let zero_bytes = if has_ranges { ZERO_RANGES_BYTES_MAX } else { ZERO_BYTES_MAX };
+        let copied_bytes_max = if sends_memory { COPIED_BYTES_MAX } else { DISK_COPIED_BYTES_MAX };
+        let is_full = awaits_saving || backlog.copied_bytes >= copied_bytes_max;
+        let pause = pause_at(backlog.copied_bytes, copied_bytes_max);
         let allowance = if is_full {
             Allowance::default()
         } else {
-            Allowance { data_bytes: backlog.room_bytes().min(portion_bytes), zero_bytes: ZERO_BYTES_MAX }
+            Allowance { data_bytes: backlog.room_bytes().min(portion_bytes), zero_bytes, pause }
         };
-        let has_volume = writes.data_bytes >= portion_bytes / 2 || writes.zero_bytes >= ZERO_BYTES_MAX / 2;
+        let has_volume = writes.data_bytes >= portion_bytes / 2 || writes.zero_bytes >= zero_bytes / 2;
         let has_queue = backlog.unsent_bytes() >= backlog.allowed_bytes() / 2;
         let has_room = allowance.data_bytes == portion_bytes;
-        let is_braked = writes.data_bytes >= allowance.data_bytes;
+        let is_paced = !pause.is_zero() && writes != Writes::default();
+        let is_braked = is_paced || writes.data_bytes >= allowance.data_bytes;
         if is_braked || has_volume || sends_memory {
             self.busy_ms = Some(now_ms);
         }
         self.braked_ms = is_braked.then(|| self.braked_ms.unwrap_or(now_ms));
         if self.braked_ms.is_some_and(|since_ms| now_ms >= since_ms + NOTICEABLE_MS) {
-            let awaits_snapshots = is_full || backlog.ahead_bytes + backlog.snapshot_bytes > 0;
+            let awaits_snapshots = is_full || is_paced || backlog.ahead_bytes + backlog.snapshot_bytes > 0;
             let cause = if awaits_snapshots { ThrottleCause::Snapshots } else { ThrottleCause::Replication };
             self.shown = Some((cause, now_ms));
         }
@@ -120,6 +154,29 @@ mod tests {
             load.backlog.checkpoint_bytes = load.backlog.checkpoint_bytes.saturating_sub(BYTES_PER_MS);
         }
         assert_eq!(throttle.cause(10_000), Some(ThrottleCause::Replication));
+    }
+
+    #[test]
+    fn a_scattered_writer_slows_down_to_the_rate_of_snapshots_without_a_long_wait() {
+        const SNAPSHOT_PERIOD: Duration = Duration::from_millis(800);
+        let mut throttle = Throttle::default();
+        let mut load = WriteLoad::default();
+        load.backlog.window_bytes = 4 << 20;
+        let mut now = Duration::ZERO;
+        // Each snapshot has what was written until the one before it was stored.
+        let mut saving_bytes = 0;
+        for number in 1..30 {
+            while now < number * SNAPSHOT_PERIOD {
+                let (allowance, _) = throttle.decide_writes(now.as_millis() as u64, load);
+                let bytes = load.writes.next_grant(DiskChange::Data, allowance).unwrap();
+                assert!(allowance.pause < Duration::from_millis(100), "{allowance:?}");
+                now += allowance.pause + Duration::from_micros(100);
+                load.backlog.copied_bytes += 8 * bytes;
+            }
+            load.backlog.copied_bytes -= saving_bytes;
+            saving_bytes = load.backlog.copied_bytes;
+        }
+        assert!(saving_bytes > DISK_COPIED_BYTES_MAX / 8);
     }
 
     #[test]

@@ -4,7 +4,6 @@
 //! service holds its output. It then waits at the [`OutputGate`] while the primary is unsure that it still leads.
 
 mod direct;
-mod disk_hold;
 mod gate;
 mod shared_log;
 mod signals;

@@ -19,13 +19,13 @@ use sustain_vmdriver::internal::{DiskChange, is_test_switch_on};
 use sustain_vmdriver::{Gateway, OutputHold};
 use tokio::sync::watch;
 
-use super::disk_hold::DiskHold;
 use super::waits::Waits;
 use crate::clock::since_ms;
 use crate::config::DurabilityMode;
 use crate::limits::{BACKLOG_DELAY_MS, WIDE_WINDOW_BYTES, WRITE_GRANT_BYTES_MIN};
 use crate::logic::cpu::Demand;
 use crate::logic::throttle::{Backlog, Commit, CommitWindow, ThrottleCause};
+use crate::service::disk::DiskHold;
 
 /// The measurements of which the status shows the median.
 const SAMPLES_KEPT: usize = 256;
@@ -189,7 +189,7 @@ impl OutputHold for SharedLog {
             }
         }
         if self.wants_checkpoint() {
-            self.wake_vm();
+            self.wake_for_checkpoint();
         }
         // The mode may have ended in between, and its last release with it.
         if self.durability().holds_output() && !is_gate_disabled() { ticket } else { 0 }
@@ -214,9 +214,16 @@ impl OutputHold for SharedLog {
     }
 
     fn flush(&self) {
-        if self.disk.follows_flushes() {
-            self.disk.complete_flush(self.request_checkpoint());
+        if !self.disk.follows_flushes() {
+            return;
         }
+        let ticket = self.begun.load(SeqCst) + 1;
+        self.requested.fetch_max(ticket, SeqCst);
+        match self.disk.cutter() {
+            Some(cutter) => cutter.cut_now(),
+            None => self.wake_vm(),
+        }
+        self.disk.complete_flush(ticket);
     }
 
     fn admit(&self, change: DiskChange) -> u64 {
@@ -267,7 +274,7 @@ impl SharedLog {
 
     /// Records that further checkpoints have the whole VM, and requests the first.
     pub(crate) fn stop_cutting(&self) {
-        if self.disk.stop_cutting(self.begun.load(SeqCst) + 1) {
+        if self.disk.stop_cutting(|| self.begun.load(SeqCst) + 1) {
             self.request_checkpoint();
         }
     }
@@ -276,9 +283,27 @@ impl SharedLog {
     pub(crate) fn request_checkpoint(&self) -> u64 {
         let ticket = self.begun.load(SeqCst) + 1;
         if self.requested.fetch_max(ticket, SeqCst) < ticket {
-            self.wake_vm();
+            self.wake_for_checkpoint();
         }
         ticket
+    }
+
+    /// Wakes the thread that takes checkpoints.
+    fn wake_for_checkpoint(&self) {
+        match self.disk.cutter() {
+            Some(cutter) => cutter.wake(),
+            None => self.wake_vm(),
+        }
+    }
+
+    /// Begins a cut from the disk's stream, if one is due and the VM's thread allows that. Returns its ticket, and
+    /// whether that thread must renew the allowance of writes afterwards.
+    pub(crate) fn begin_streamed(&self) -> Option<(u64, bool)> {
+        let is_due = self.wants_checkpoint() || self.is_request_due();
+        if !is_due || self.read(Leader::has_room) != Some(true) {
+            return None;
+        }
+        self.disk.begin_streamed(|| self.begun.fetch_add(1, SeqCst) + 1)
     }
 
     /// Whether a checkpoint has been requested, and would not delay one for which output waits.
@@ -453,11 +478,13 @@ impl SharedLog {
         }
         let has_room_again = !had_room && leader.has_room();
         drop(guard);
-        self.disk.commit(ticket);
+        if done > 0 && self.disk.commit(ticket) {
+            self.wake_vm();
+        }
         self.release(ticket);
         self.changed.send_replace(());
         if has_room_again || (done > 0 && self.is_request_due()) {
-            self.wake_vm();
+            self.wake_for_checkpoint();
         }
     }
 

@@ -1,7 +1,8 @@
 //! Takes a VM's checkpoints, and writes snapshots from them in the background.
 //!
 //! The VM tracks its changes since the last checkpoint. Those between the last snapshot and that checkpoint are in
-//! the overlay, so every snapshot must include them.
+//! the overlay, so every snapshot must include them. Writes from a disk's stream are the exception: the disk remembers
+//! their ranges, and a snapshot reads them from there.
 
 use std::error::Error;
 use std::ops::Range;
@@ -10,12 +11,15 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use sustain_log::internal::{add_reads, allow_copies, copied_bytes, unsaved_chunks};
+use sustain_log::internal::{
+    add_reads, add_writes, allow_copies, copied_bytes, unchanged_capture, unsaved_chunks,
+};
 use sustain_log::{Capture, CaptureError, Changes, CheckpointKey, Overlay};
 use sustain_proto::limits::CHUNK_BYTES;
 use sustain_proto::{Held, RegionName};
 use sustain_store::{Push, PushError, PushReport, PushRequest, RegionSource, Store};
-use sustain_vmdriver::{SnapshotError, SnapshotScope, SnapshotSink, SnapshotTimings, Vm};
+use sustain_vmdriver::internal::{FrozenRegion, WriteSource, Writes};
+use sustain_vmdriver::{REGION_DISK, SnapshotError, SnapshotScope, SnapshotSink, SnapshotTimings, Vm};
 
 use super::ingest::ingest_unsaved;
 use crate::limits;
@@ -51,13 +55,37 @@ pub(super) struct Recorder {
     /// The leader whose log ends in the overlay's state, and the key of its checkpoints. Without them the log can
     /// continue only at a snapshot.
     pub(super) log: Option<(Epoch, CheckpointKey)>,
+    /// The VM's changes since the last checkpoint, if that was a cut and they consist of its disk's writes.
+    pub(super) writes: Option<Arc<dyn WriteSource>>,
+    /// Whether a cut may list zeroed ranges, which is log format 3.
+    pub(super) has_ranges: bool,
+}
+
+/// A frozen disk, whose changes a snapshot needs besides those in the overlay.
+pub(super) type FrozenDisk = (RegionName, Box<dyn FrozenRegion>);
+
+/// A checkpoint that has been appended to the log.
+pub(super) struct Checkpoint {
+    pub(super) timings: SnapshotTimings,
+    pub(super) disk: Option<FrozenDisk>,
+}
+
+/// A checkpoint that has begun.
+#[derive(Clone, Copy)]
+struct Begun {
+    at: Instant,
+    ticket: u64,
+    /// For a cut, the unsaved chunks before it.
+    unsaved_chunks: Option<usize>,
 }
 
 struct Sink<'a> {
     overlay: &'a Overlay,
     capture: Capture,
     has_copies: bool,
+    has_ranges: bool,
     needs_snapshot: bool,
+    disk: Option<FrozenDisk>,
 }
 
 impl SnapshotSink for Sink<'_> {
@@ -77,9 +105,41 @@ impl SnapshotSink for Sink<'_> {
             add_reads(&mut self.capture, name, source, ranges);
         }
     }
+
+    fn takes_writes(&self) -> bool {
+        true
+    }
+
+    fn writes(
+        &mut self,
+        name: &RegionName,
+        writes: &Writes,
+        frozen: Box<dyn FrozenRegion>,
+    ) -> Result<(), Failure> {
+        self.disk = Some((name.clone(), frozen));
+        let added = add_writes(
+            &mut self.capture,
+            self.overlay,
+            name,
+            &writes.blocks,
+            &writes.zeroed,
+            self.has_ranges,
+        );
+        self.needs_snapshot |= added.is_err();
+        Ok(added?)
+    }
 }
 
 impl Recorder {
+    pub(super) const fn new(overlay: Overlay, log: Option<(Epoch, CheckpointKey)>) -> Self {
+        Self { overlay, log, writes: None, has_ranges: false }
+    }
+
+    /// Records that the log has the state of the VM's last snapshot, which had this extent.
+    pub(super) fn follow(&mut self, vm: &dyn Vm, extent: Extent) {
+        self.writes = if extent == (Extent::Cut { memory_bytes: None }) { vm.write_source() } else { None };
+    }
+
     /// Takes a checkpoint and appends it to the log. Returns none if only a snapshot can commit the VM's changes.
     pub(super) fn checkpoint(
         &mut self,
@@ -87,39 +147,91 @@ impl Recorder {
         log: &SharedLog,
         snapshot: Option<Held>,
         extent: Extent,
-    ) -> Result<Option<SnapshotTimings>, Failure> {
-        let Some((epoch, key)) = &self.log else { return Ok(None) };
-        let (began, ticket) = (Instant::now(), log.begin());
+    ) -> Result<Option<Checkpoint>, Failure> {
+        if self.log.is_none() {
+            return Ok(None);
+        }
+        let unsaved_chunks = matches!(extent, Extent::Cut { .. }).then(|| unsaved_chunks(&self.overlay));
+        let begun = Begun { at: Instant::now(), ticket: log.begin(), unsaved_chunks };
         let has_copies = extent == Extent::Whole { has_copies: true };
-        let unsaved_before = matches!(extent, Extent::Cut { .. }).then(|| unsaved_chunks(&self.overlay));
         allow_copies(&mut self.overlay, has_copies);
-        let mut sink =
-            Sink { overlay: &self.overlay, capture: Capture::default(), has_copies, needs_snapshot: false };
-        let timings = extent.capture(vm, SnapshotScope::Changes, &mut sink);
-        let taken = match (timings, sink.needs_snapshot) {
-            (_, true) => None,
-            (timings, false) => Some((timings?, sink.capture)),
+        let mut sink = Sink {
+            overlay: &self.overlay,
+            capture: Capture::default(),
+            has_copies,
+            has_ranges: self.has_ranges,
+            needs_snapshot: false,
+            disk: None,
         };
-        let encoded =
-            taken.and_then(|(timings, capture)| Some((timings, self.overlay.commit(capture, key).ok()?)));
-        let Some((timings, payload)) = encoded else {
+        let timings = extent.capture(vm, SnapshotScope::Changes, &mut sink);
+        let Sink { capture, needs_snapshot, disk, .. } = sink;
+        if needs_snapshot {
             self.log = None;
             return Ok(None);
+        }
+        let timings = timings?;
+        if !self.append(capture, log, begun, snapshot, timings.pause_ms) {
+            return Ok(None);
+        }
+        vm.committed();
+        self.follow(vm, extent);
+        Ok(Some(Checkpoint { timings, disk }))
+    }
+
+    /// Appends a cut with the disk's writes so far, if one is due. If the stream cannot tell the VM's changes, or they
+    /// do not fit, it leaves further checkpoints to the VM's thread.
+    pub(super) fn cut_stream(&mut self, log: &SharedLog) {
+        let Some((ticket, renews_allowance)) = log.begin_streamed() else { return };
+        let begun = Begun { at: Instant::now(), ticket, unsaved_chunks: Some(unsaved_chunks(&self.overlay)) };
+        if !self.capture_stream().is_some_and(|capture| self.append(capture, log, begun, None, 0.0)) {
+            self.writes = None;
+            log.disk.set_cutter(None);
+            log.wake_vm();
+        } else if renews_allowance {
+            log.wake_vm();
+        }
+    }
+
+    fn capture_stream(&mut self) -> Option<Capture> {
+        let name = RegionName::new(REGION_DISK).ok()?;
+        let writes = self.writes.as_ref()?.take()?;
+        let mut capture = unchanged_capture(&self.overlay);
+        if add_writes(&mut capture, &self.overlay, &name, &writes.blocks, &writes.zeroed, self.has_ranges)
+            .is_err()
+        {
+            self.log = None;
+            return None;
+        }
+        Some(capture)
+    }
+
+    /// Encodes a capture and appends it to the log. Returns false if the log can continue only at a snapshot.
+    fn append(
+        &mut self,
+        capture: Capture,
+        log: &SharedLog,
+        begun: Begun,
+        snapshot: Option<Held>,
+        pause_ms: f64,
+    ) -> bool {
+        let Some((epoch, key)) = &self.log else { return false };
+        let Ok(payload) = self.overlay.commit(capture, key) else {
+            self.log = None;
+            return false;
         };
         let bytes = payload.len() as u64;
         // Like copies, the discards and scattered writes of a cut cost a replay far more memory than the log shows.
         let added_chunks =
-            unsaved_before.map_or(0, |before| unsaved_chunks(&self.overlay).saturating_sub(before));
+            begun.unsaved_chunks.map_or(0, |before| unsaved_chunks(&self.overlay).saturating_sub(before));
         log.count_copies(copied_bytes(&self.overlay) + (added_chunks * CHUNK_BYTES) as u64);
-        log.append(*epoch, ticket, payload, snapshot);
+        log.append(*epoch, begun.ticket, payload, snapshot);
         snapshot.into_iter().for_each(|snapshot| self.overlay.mark(snapshot));
         let mut meter = log.meter.lock();
-        (meter.checkpoints, meter.checkpoint_bytes) = (meter.checkpoints + 1, meter.checkpoint_bytes + bytes);
-        meter.pause_ms.add(timings.pause_ms);
-        meter.capture_ms.add(began.elapsed().as_secs_f64() * 1e3);
-        drop(meter);
-        vm.committed();
-        Ok(Some(timings))
+        meter.checkpoints += 1;
+        meter.checkpoint_bytes += bytes;
+        meter.pause_ms.add(pause_ms);
+        meter.capture_ms.add(begun.at.elapsed().as_secs_f64() * 1e3);
+        true
     }
 }
 
@@ -149,14 +261,20 @@ pub(crate) fn begin_push(
     }
 }
 
-fn push(store: &Store, request: &PushRequest, changes: Changes) -> Pushed {
+fn push(store: &Store, request: &PushRequest, changes: Changes, disk: Option<FrozenDisk>) -> Pushed {
     let mut push = begin_push(store, request, limits::BUSY_PATIENCE)?;
     if !push.continues() {
         return Err(NoParent.into());
     }
     push.leave_half_the_cores();
     changes.regions.iter().try_for_each(|(name, region)| ingest_unsaved(&mut push, name, region))?;
-    Ok((push.commit()?, changes))
+    if let Some((name, disk)) = &disk {
+        push.ingest_changes(name, disk.source(), disk.changed())?;
+        disk.check()?;
+    }
+    let report = push.commit()?;
+    disk.iter().for_each(|(_, disk)| disk.stored());
+    Ok((report, changes))
 }
 
 impl BackgroundPush {
@@ -164,12 +282,13 @@ impl BackgroundPush {
         store: Store,
         request: PushRequest,
         changes: Changes,
+        disk: Option<FrozenDisk>,
         log: Arc<SharedLog>,
     ) -> std::io::Result<Self> {
         let (sender, outcome) = sync_channel(1);
         let thread = thread::Builder::new().name("snapshot".to_owned()).spawn(move || {
             // The receiver outlives the thread.
-            let _ = sender.send(push(&store, &request, changes));
+            let _ = sender.send(push(&store, &request, changes, disk));
             log.wake_vm();
         })?;
         Ok(Self(Some(thread), outcome))

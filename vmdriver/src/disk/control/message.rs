@@ -3,7 +3,7 @@
 //! A message is a length (u32, little endian) followed by JSON. Each request is answered before the next is read. All
 //! requests are idempotent, so they can be repeated if the server dies before replying.
 
-use std::ops::Range;
+use std::ops::{Not, Range};
 
 use serde::{Deserialize, Serialize};
 
@@ -21,13 +21,18 @@ pub(crate) enum Request {
         version: u32,
     },
     Status,
-    /// Freeze this layer. It is the active layer unless the request is a repeat.
+    /// Freeze this layer, and with `streams` send the node the writes to the next one. It is the active layer unless
+    /// the request is a repeat.
     Freeze {
         layer: u64,
+        #[serde(default, skip_serializing_if = "Not::not")]
+        streams: bool,
     },
     /// Like `Freeze`, unless nothing has been written to the layer.
     FreezeWritten {
         layer: u64,
+        #[serde(default, skip_serializing_if = "Not::not")]
+        streams: bool,
     },
     /// Allow folding of all frozen layers up to this one.
     Fold {
@@ -57,6 +62,9 @@ pub(crate) enum Reply {
     Status(DiskStatus),
     Frozen {
         active: u64,
+        /// The position at which the frozen layer's stream ends, if all of its writes were sent.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        stream_end: Option<u64>,
     },
     Rationed(Traffic),
     Reads(Vec<Range<u64>>),
@@ -130,12 +138,12 @@ mod tests {
     fn the_messages_are_fixed() {
         let text = |message: &Request| String::from_utf8(encode(message).unwrap()[4..].to_vec()).unwrap();
         assert_eq!(text(&Request::Hello { version: 1 }), r#"{"hello":{"version":1}}"#);
-        assert_eq!(text(&Request::Freeze { layer: 7 }), r#"{"freeze":{"layer":7}}"#);
+        assert_eq!(text(&Request::Freeze { layer: 7, streams: false }), r#"{"freeze":{"layer":7}}"#);
         assert_eq!(text(&Request::Fold { layer: 7 }), r#"{"fold":{"layer":7}}"#);
         assert_eq!(text(&Request::Status), r#""status""#);
         assert_eq!(text(&Request::Prefetch), r#""prefetch""#);
         assert_eq!(text(&Request::Hurry), r#""hurry""#);
-        let reply = encode(&Reply::Frozen { active: 8 }).unwrap();
+        let reply = encode(&Reply::Frozen { active: 8, stream_end: None }).unwrap();
         assert_eq!(reply, b"\x17\0\0\0{\"frozen\":{\"active\":8}}");
         assert_eq!(length([0x17, 0, 0, 0]), Some(0x17));
     }

@@ -1,7 +1,7 @@
 //! Bounds the memory of requests in flight. A request waits until enough is available.
 //!
 //! ```text
-//! small request ... the client's private budget
+//! small request ... the client's private budget, or like a large one if only that needs no wait
 //! large request ... the client's share of the global budget, then the global budget
 //! ```
 //! A client that stalls in a request or reads no replies blocks only itself and, until it times out, the large
@@ -58,6 +58,13 @@ impl Budget {
         *left -= bytes;
         Part { budget: Arc::clone(self), bytes }
     }
+
+    /// Takes `bytes` if they are available now.
+    fn try_acquire(self: &Arc<Self>, bytes: u64) -> Option<Part> {
+        let mut left = self.left.lock();
+        *left = left.checked_sub(bytes)?;
+        Some(Part { budget: Arc::clone(self), bytes })
+    }
 }
 
 impl Drop for Part {
@@ -78,7 +85,10 @@ impl Allowance {
     pub(crate) fn acquire(&self, bytes: u32) -> Permit {
         let bytes = u64::from(bytes);
         if bytes <= NBD_OWN_BYTES_MAX {
-            return Permit { _parts: [Some(self.own.acquire(bytes)), None] };
+            // A reader that waited here for throttled writes could not take the reads that follow them.
+            let shared = || Some([Some(self.share.try_acquire(bytes)?), Some(self.all.try_acquire(bytes)?)]);
+            let parts = self.own.try_acquire(bytes).map(|own| [Some(own), None]).or_else(shared);
+            return Permit { _parts: parts.unwrap_or_else(|| [Some(self.own.acquire(bytes)), None]) };
         }
         // Take the share first, so that a client at its limit holds no global memory that it cannot use yet.
         let share = self.share.acquire(bytes);

@@ -8,7 +8,7 @@ use super::reply;
 use super::request::Action;
 use super::wire::Errno;
 use crate::disk::storage::volume::{Extent, Volume};
-use crate::limits::{NBD_EXTENTS_MAX, NBD_REPLY_BYTES_MAX};
+use crate::limits::{NBD_EXTENTS_MAX, NBD_INLINE_BYTES_MAX, NBD_REPLY_BYTES_MAX};
 
 /// Executes the request.
 ///
@@ -47,6 +47,26 @@ pub(crate) fn run(job: &Job, replies: &Replies, volume: &Volume, session: Sessio
         // There is no cache to fill.
         Ok(Action::Cache | Action::Disconnect) => Ok(()),
     };
+    conclude(job, replies, session, result)
+}
+
+/// Executes a small write that need not wait. Returns `None` for any other request, and an error if the reply cannot
+/// be sent.
+pub(super) fn try_run(
+    job: &Job,
+    replies: &Replies,
+    volume: &Volume,
+    session: Session,
+) -> Option<io::Result<()>> {
+    if job.action != Ok(Action::Write { durable: false }) || job.data.len() > NBD_INLINE_BYTES_MAX {
+        return None;
+    }
+    let result = volume.try_write(job.request.offset, &job.data)?;
+    Some(conclude(job, replies, session, result))
+}
+
+/// Sends the reply to a request that returns no data.
+fn conclude(job: &Job, replies: &Replies, session: Session, result: io::Result<()>) -> io::Result<()> {
     match result {
         Ok(()) if session.structured => replies.send(&[&reply::done(job.request.cookie)]),
         Ok(()) => replies.send(&[&reply::simple(job.request.cookie, None)]),

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `wire`, `handshake`, `request`, `reply` | the protocol, as pure functions |
 //! | `budget`, `slots`, `timeouts` | limits on memory, connections and time |
-//! | `connection`, `execute` | one client: a reader thread and workers |
+//! | `connection`, `queue`, `execute` | one client: a reader thread and workers |
 //! | `server` | the accept loop |
 
 mod budget;
@@ -13,6 +13,7 @@ mod execute;
 #[cfg(any(test, feature = "testing"))]
 pub(super) mod fuzzing;
 mod handshake;
+mod queue;
 mod reply;
 mod request;
 mod server;

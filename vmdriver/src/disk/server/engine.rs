@@ -13,7 +13,6 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 
 use crate::disk::control::message::{DiskStatus, Traffic};
-use crate::disk::hold::HoldClient;
 use crate::disk::storage::base::Base;
 use crate::disk::storage::description::{BaseKind, Description};
 use crate::disk::storage::layer::Layer;
@@ -22,6 +21,7 @@ use crate::disk::storage::read_timeout::ReadTimeout;
 use crate::disk::storage::reserve;
 use crate::disk::storage::stack::{FreezeError, Stack, copy_down, create_layer};
 use crate::disk::storage::volume::Volume;
+use crate::disk::stream::client::HoldClient;
 use crate::driver::BlockSource;
 use crate::limits::{
     DISK_BLOCK_BYTES, FOLD_RETRY_INTERVAL, PREFETCH_BYTES_MAX, PREFETCH_DELAY, TRIMMED_BYTES_MAX,
@@ -70,8 +70,9 @@ impl Engine {
             )?)),
         };
         let stack = Stack::open(dir, bytes)?;
+        let hold = HoldClient::find(dir, stack.active().id())?;
         let mut volume = Volume::new(bytes, stack, base, description.syncs);
-        volume.hold = HoldClient::find(dir)?;
+        volume.hold = hold;
         let work = Mutex::new(Work { prepare: true, ..Work::default() });
         Ok(Arc::new(Self {
             volume: Arc::new(volume),
@@ -124,20 +125,29 @@ impl Engine {
         &self.volume
     }
 
-    /// Freezes the active layer, which must be the one with this number.
+    /// Freezes the active layer, which must be the one with this number. With `streams`, the node gets the writes to
+    /// the next one. Returns that layer, and the position at which the frozen one's stream has ended.
     ///
     /// # Errors
     /// As for [`Stack::freeze`].
-    pub(crate) fn freeze(&self, layer: u64) -> Result<u64, FreezeError> {
+    pub(crate) fn freeze(&self, layer: u64, streams: bool) -> Result<(u64, Option<u64>), FreezeError> {
         self.timeout.relax();
-        let active = {
-            let _creating = self.creating.lock();
-            self.volume.change(|stack| stack.freeze(layer).map(|()| stack.active().id()))?
+        let hold = &self.volume.hold;
+        let freeze = |stack: &mut Stack| -> Result<_, FreezeError> {
+            let is_repeated = stack.active().id() != layer;
+            stack.freeze(layer)?;
+            let active = stack.active().id();
+            Ok((active, if is_repeated { None } else { Some(hold.begin_layer(active, streams)) }))
         };
+        let (active, last_batch) = {
+            let _creating = self.creating.lock();
+            self.volume.change(freeze)?
+        };
+        let stream_end = last_batch.and_then(|batch| hold.deliver(batch));
         self.volume.trims.frozen();
         self.work.lock().prepare = true;
         self.work_added.notify_all();
-        Ok(active)
+        Ok((active, stream_end))
     }
 
     /// Returns whether this layer is active and empty. If so, this counts as a freeze for reads and trims.

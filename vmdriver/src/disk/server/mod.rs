@@ -77,12 +77,14 @@ fn answer(engine: &Arc<Engine>, request: Request) -> Reply {
             Reply::Refused { reason: format!("unsupported version {version}; expected {CONTROL_VERSION}") }
         }
         Request::Status => Reply::Status(engine.status()),
-        Request::FreezeWritten { layer } if engine.skip_freeze(layer) => Reply::Unwritten,
-        Request::Freeze { layer } | Request::FreezeWritten { layer } => match engine.freeze(layer) {
-            Ok(active) => Reply::Frozen { active },
-            Err(FreezeError::Busy) => Reply::Busy,
-            Err(error) => Reply::Refused { reason: sustain_store::error_chain(&error) },
-        },
+        Request::FreezeWritten { layer, .. } if engine.skip_freeze(layer) => Reply::Unwritten,
+        Request::Freeze { layer, streams } | Request::FreezeWritten { layer, streams } => {
+            match engine.freeze(layer, streams) {
+                Ok((active, stream_end)) => Reply::Frozen { active, stream_end },
+                Err(FreezeError::Busy) => Reply::Busy,
+                Err(error) => Reply::Refused { reason: sustain_store::error_chain(&error) },
+            }
+        }
         Request::Fold { layer } => {
             engine.fold(layer);
             Reply::Done

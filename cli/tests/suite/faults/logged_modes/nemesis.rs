@@ -6,7 +6,7 @@ use rustix::process::Pid;
 
 use super::ledger::Protocol;
 use super::trial::{Inject, Trial};
-use crate::faults::processes::Frozen;
+use crate::faults::processes::{Frozen, kill_disk_servers};
 use crate::faults::testbed::{SERVICE, ensure, name, retry};
 
 /// How long the control waits for an isolated primary to acknowledge writes.
@@ -50,7 +50,7 @@ const fn everywhere(name: &'static str, gap_max: Duration, inject: Inject) -> Fa
     Fault { name, place: Place::LanAndSites, gap_max, inject }
 }
 
-pub(super) const FAULTS: [Fault; 17] = [
+pub(super) const FAULTS: [Fault; 18] = [
     everywhere("kill:primary", FAILOVER, |trial, [primary, first, second]| {
         kill_when_safe(trial, primary)?;
         trial.expect_service(&[first, second])
@@ -59,6 +59,7 @@ pub(super) const FAULTS: [Fault; 17] = [
         kill_when_safe(trial, first)?;
         trial.expect_service(&[primary, second])
     }),
+    lan("kill:disk-server", SLOW_FAILOVER, kill_disk_server),
     lan("freeze:primary", FAILOVER, freeze),
     lan("freeze:standby", UNNOTICED, |trial, [primary, first, second]| {
         freeze(trial, [first, primary, second])
@@ -136,6 +137,18 @@ pub(super) const FAULTS: [Fault; 17] = [
 /// Kills a node as soon as any node has called the service safe for long enough.
 pub(super) fn kill_when_safe(trial: &mut Trial, victim: u8) -> Result<(), String> {
     ensure(trial.test_safety(victim, OUTAGE)?, || "the service never became safe".into())
+}
+
+/// Kills the primary's disk server three times, and then the primary, whose successor needs the writes in between.
+fn kill_disk_server(trial: &mut Trial, [primary, first, second]: [u8; 3]) -> Result<(), String> {
+    let daemon = Pid::from_child(trial.bed.cluster.nodes[usize::from(primary)].as_ref().unwrap());
+    for _ in 0..3 {
+        ensure(kill_disk_servers(daemon) > 0, || "the primary has no disk server".into())?;
+        trial.bed.note(&format!("  killed the disk server of {}", name(primary)));
+        trial.expect_service(&[primary, first, second])?;
+    }
+    trial.kill(&[primary]);
+    trial.expect_service(&[first, second])
 }
 
 fn freeze(trial: &mut Trial, [target, rest @ ..]: [u8; 3]) -> Result<(), String> {

@@ -106,6 +106,7 @@ impl Running {
 
     fn cover_memory(&mut self) {
         self.coverage = Coverage::Memory;
+        self.end_streaming();
         self.log().stop_cutting();
     }
 

@@ -4,10 +4,12 @@
 //! change, a snapshot is read from the VM, and the log begins anew there. No checkpoint is taken in between, so a
 //! snapshot that the log does not name is later than all of its entries.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-use sustain_log::internal::{is_large_for_idle_guest, shrink_cache};
+use parking_lot::Mutex;
+use sustain_log::internal::{is_large_for_idle_guest, shrink_cache, unsaved_chunks};
 use sustain_log::{CheckpointPace, Leader, Overlay};
 use sustain_proto::Held;
 use sustain_store::{PushReport, error_chain};
@@ -19,13 +21,16 @@ use crate::limits;
 use crate::logic::pacing::Taken;
 use crate::logic::throttle::ThrottleCause;
 use crate::replica::logged::checkpoint_key;
+use crate::service::disk::CutterThread;
 use crate::service::output::{Epoch, SharedLog};
 use crate::service::vm::errors::{StillFetching, is_busy};
 use crate::service::vm::messages::{SnapshotReport, VmReport};
-use crate::service::vm::recorder::{BackgroundPush, Failure, NoParent, Recorder};
+use crate::service::vm::recorder::{BackgroundPush, Checkpoint, Extent, Failure, NoParent, Recorder};
 
 pub(super) struct Logging {
-    pub(super) recorder: Option<Recorder>,
+    /// The thread that takes a checkpoint holds this lock until its entry is appended.
+    pub(super) recorder: Arc<Mutex<Option<Recorder>>>,
+    pub(super) cutter: Option<CutterThread>,
     saving: Option<Saving>,
     pace: CheckpointPace,
     /// The last checkpoint has failed for a reason that does not pass by itself.
@@ -54,7 +59,8 @@ struct Saving {
 impl Logging {
     pub(super) fn new() -> Self {
         Self {
-            recorder: None,
+            recorder: Arc::default(),
+            cutter: None,
             saving: None,
             pace: CheckpointPace::default(),
             has_failed: false,
@@ -65,6 +71,10 @@ impl Logging {
         }
     }
 
+    pub(super) fn read<T>(&self, read: impl FnOnce(&Recorder) -> T) -> Option<T> {
+        self.recorder.lock().as_ref().map(read)
+    }
+
     pub(super) const fn is_saving(&self) -> bool {
         self.saving.is_some()
     }
@@ -72,6 +82,13 @@ impl Logging {
     /// The snapshot that is being written does not have the final state of a VM that is off.
     pub(super) fn outdate(&mut self) {
         self.saving.iter_mut().for_each(|saving| saving.is_outdated = true);
+    }
+}
+
+impl Drop for Logging {
+    fn drop(&mut self) {
+        // A flush may still hold the cutter, and must append nothing to the log of a later VM.
+        *self.recorder.lock() = None;
     }
 }
 
@@ -85,7 +102,7 @@ impl Running {
     pub(crate) fn continues_log(&mut self, overlay: Overlay, epoch: Option<Epoch>) {
         let manifest = self.parent.and_then(|parent| self.settings.store.manifest(parent).ok());
         let key = manifest.and_then(|(manifest, _)| checkpoint_key(&self.settings.store, manifest.key));
-        self.logging.recorder = Some(Recorder { overlay, log: epoch.zip(key) });
+        *self.logging.recorder.lock() = Some(Recorder::new(overlay, epoch.zip(key)));
         // A replica whose log has diverged can rejoin only at a snapshot of this term.
         self.hasten(limits::TERM_SNAPSHOT_WAIT);
         self.logging.catches_up_until_ms = self.clock.now_ms() + limits::TERM_SNAPSHOT_WAIT_MAX_MS;
@@ -115,8 +132,8 @@ impl Running {
 
     /// Whether the log ends in the state of the last checkpoint, so that it can take the next.
     fn is_logged(&self) -> bool {
-        let logged = self.logging.recorder.as_ref().and_then(|recorder| recorder.log.as_ref());
-        logged.zip(self.log().epoch(self.term)).is_some_and(|((own, _), (epoch, _))| *own == epoch)
+        let logged = self.logging.read(|recorder| Some(recorder.log.as_ref()?.0)).flatten();
+        logged.zip(self.log().epoch(self.term)).is_some_and(|(own, (epoch, _))| own == epoch)
     }
 
     /// Whether the next checkpoint can be expected to succeed.
@@ -126,21 +143,31 @@ impl Running {
 
     /// Makes the next snapshot one that is read from the VM.
     pub(super) fn stop_logging(&mut self) {
-        self.logging.recorder.iter_mut().for_each(|recorder| recorder.log = None);
+        self.end_streaming();
+        self.logging.recorder.lock().iter_mut().for_each(|recorder| recorder.log = None);
     }
 
     /// A snapshot that began with `ticket` was read from the VM, in the time of this leader.
-    pub(super) fn restart_log(&mut self, epoch: Option<Epoch>, ticket: u64, push: &PushReport) {
+    pub(super) fn restart_log(
+        &mut self,
+        epoch: Option<Epoch>,
+        ticket: u64,
+        push: &PushReport,
+        extent: Extent,
+    ) {
         self.throttle.checkpoint_taken(self.clock.now_ms());
         self.logging.trimmed_bytes = 0;
         let manifest = epoch.and_then(|_| self.settings.store.manifest(push.snapshot).ok());
-        self.logging.recorder = epoch.zip(manifest).map(|(epoch, (manifest, _))| {
+        let recorder = epoch.zip(manifest).map(|(epoch, (manifest, _))| {
             let snapshot = Held { term: manifest.term, seq: manifest.seq };
             self.log().restart_at(epoch, ticket, snapshot, push.bytes_new);
             self.logging.has_failed = false;
             let log = checkpoint_key(&self.settings.store, manifest.key).map(|key| (epoch, key));
-            Recorder { overlay: Overlay::new(snapshot, &manifest.regions), log }
+            let mut recorder = Recorder::new(Overlay::new(snapshot, &manifest.regions), log);
+            recorder.follow(&*self.vm, extent);
+            recorder
         });
+        *self.logging.recorder.lock() = recorder;
     }
 
     /// Continues the log under the key of the parent, if a rebase has changed that. The old key may be removed, so a
@@ -148,7 +175,7 @@ impl Running {
     pub(super) fn check_log_key(&mut self) {
         let store = &self.settings.store;
         let Some((manifest, _)) = self.parent.and_then(|parent| store.manifest(parent).ok()) else { return };
-        let Some(recorder) = &mut self.logging.recorder else { return };
+        let Some(recorder) = &mut *self.logging.recorder.lock() else { return };
         let Some((epoch, used)) = &recorder.log else { return };
         if used.id() != manifest.key {
             recorder.log = checkpoint_key(store, manifest.key).map(|key| (*epoch, key));
@@ -158,7 +185,7 @@ impl Running {
 
     /// Time left until the log needs a checkpoint, or a snapshot to begin at.
     fn checkpoint_due_in(&self) -> Duration {
-        if self.stays_paused() || self.is_on_trial() {
+        if self.stays_paused() || self.is_on_trial() || (self.is_streaming() && self.is_logged()) {
             return Duration::MAX;
         }
         let Some((_, has_room)) = self.log().epoch(self.term) else {
@@ -190,6 +217,7 @@ impl Running {
 
     /// Throttles the guest, and returns whether its output or the volume of its changes calls for a checkpoint now.
     fn is_checkpoint_due(&mut self) -> bool {
+        self.choose_cutter();
         let has_rested = self.logging.pace.due(false) <= self.logging.created.elapsed();
         self.regulate() && has_rested || self.checkpoint_due_in().is_zero()
     }
@@ -199,10 +227,14 @@ impl Running {
         self.finish_saving(Duration::ZERO, reports);
         self.advance_leaving(reports);
         self.advance_coverage(reports);
-        if self.is_on_trial() || !self.is_checkpoint_due() {
+        if self.is_on_trial() {
             return;
         }
-        if self.is_logged() {
+        let is_due = self.is_checkpoint_due();
+        if !is_due && !self.is_streaming() {
+            return;
+        }
+        if is_due && self.is_logged() {
             self.checkpoint();
         }
         if !self.is_logged() {
@@ -232,15 +264,18 @@ impl Running {
 
     /// Whether the changes since the last snapshot make another one due, whatever the interval.
     fn has_large_changes(&self) -> bool {
-        let Some(recorder) = &self.logging.recorder else { return false };
-        if self.logging.trimmed_bytes >= limits::COPIED_BYTES_CALM {
-            return true;
-        }
-        if self.throttle.is_unattended(self.clock.now_ms()) && !self.coverage.has_cuts() {
-            is_large_for_idle_guest(&recorder.overlay)
-        } else {
-            recorder.overlay.is_large()
-        }
+        let is_idle = self.throttle.is_unattended(self.clock.now_ms()) && !self.coverage.has_cuts();
+        let is_disk_only = matches!(self.coverage, Coverage::Disk);
+        let is_large = |recorder: &Recorder| {
+            self.logging.trimmed_bytes >= limits::COPIED_BYTES_CALM
+                || (is_disk_only && unsaved_chunks(&recorder.overlay) >= limits::DISK_UNSAVED_CHUNKS_DUE)
+                || if is_idle {
+                    is_large_for_idle_guest(&recorder.overlay)
+                } else {
+                    recorder.overlay.is_large()
+                }
+        };
+        self.logging.read(is_large) == Some(true)
     }
 
     /// Requests a checkpoint after which the guest stays paused, and returns its ticket.
@@ -261,15 +296,16 @@ impl Running {
     fn checkpoint(&mut self) {
         self.brake_for_checkpoint();
         let extent = self.next_extent();
-        let (begun, Some(recorder)) = (self.logging.created.elapsed(), &mut self.logging.recorder) else {
-            return;
-        };
+        let begun = self.logging.created.elapsed();
+        let mut locked = self.logging.recorder.lock();
+        let Some(recorder) = &mut *locked else { return };
         let error = recorder.checkpoint(&mut *self.vm, &self.settings.signals.log, None, extent).err();
         // The cache is full of what clients have changed. Background work refills as much of it as it needs.
         let is_unattended = self.throttle.is_unattended(self.clock.now_ms());
         if is_unattended && !self.logging.was_unattended {
             shrink_cache(&mut recorder.overlay, limits::UNATTENDED_CACHED_CHUNKS_MAX);
         }
+        drop(locked);
         self.logging.was_unattended = is_unattended;
         self.throttle.checkpoint_taken(self.clock.now_ms());
         self.logging.pace.taken(begun, self.logging.created.elapsed());
@@ -277,6 +313,7 @@ impl Running {
         self.logging.has_failed = error.is_some() && !is_brief;
         let failure = error.map(|error| format!("no checkpoint can be taken: {}", error_chain(&*error)));
         self.note_failure(failure, if is_brief { limits::CHECKPOINT_RETRY } else { limits::LOG_RETRY });
+        self.choose_cutter();
     }
 
     fn note_failure(&mut self, failure: Option<String>, retry: Duration) {
@@ -338,18 +375,19 @@ impl Running {
         self.publish_next(snapshot.seq.saturating_add(1));
         self.brake_for_checkpoint();
         let extent = self.next_extent();
-        let Some(recorder) = &mut self.logging.recorder else { return Ok(false) };
-        let Some(timings) = recorder.checkpoint(&mut *self.vm, &log, Some(snapshot), extent)? else {
-            return Ok(false);
-        };
+        let mut locked = self.logging.recorder.lock();
+        let Some(recorder) = &mut *locked else { return Ok(false) };
+        let checkpoint = recorder.checkpoint(&mut *self.vm, &log, Some(snapshot), extent)?;
+        let Some(Checkpoint { timings, disk }) = checkpoint else { return Ok(false) };
+        let changes = recorder.overlay.changes();
+        drop(locked);
         // The log now names this number, so no other state may get it, even if the snapshot fails.
         self.seq = snapshot.seq;
         self.logging.trimmed_bytes = 0;
         self.throttle.checkpoint_taken(self.clock.now_ms());
         self.logging.has_failed = false;
         let (resumed_at, captured_ms) = (super::resumed_at(&timings), self.clock.now_ms());
-        let push =
-            BackgroundPush::start(self.settings.store.clone(), request, recorder.overlay.changes(), log)?;
+        let push = BackgroundPush::start(self.settings.store.clone(), request, changes, disk, log)?;
         let pause_ms = timings.pause_ms;
         self.logging.saving =
             Some(Saving { push, started, begun_ms, captured_ms, pause_ms, resumed_at, is_outdated: false });
@@ -369,7 +407,7 @@ impl Running {
             pushed = Err(StillFetching { seq: self.seq }.into());
         }
         let outcome = pushed.map(|(push, changes)| {
-            if let Some(recorder) = &mut self.logging.recorder {
+            if let Some(recorder) = &mut *self.logging.recorder.lock() {
                 recorder.overlay.saved(changes);
                 if matches!(self.coverage, Coverage::Disk) {
                     shrink_cache(&mut recorder.overlay, limits::DISK_CACHED_CHUNKS_MAX);

@@ -4,6 +4,7 @@ mod collecting;
 mod coverage;
 mod leaving;
 mod logging;
+mod streaming;
 mod throttling;
 
 use std::error::Error;
@@ -635,8 +636,8 @@ impl Running {
         }
         // Published before the pause, because work from now on may miss this snapshot.
         self.publish_next(self.next_seq().saturating_add(1));
-        let unsaved = self.logging.recorder.as_ref().filter(|_| scope == SnapshotScope::Changes);
-        let unsaved = unsaved.map(|recorder| recorder.overlay.changes()).unwrap_or_default();
+        let unsaved = self.logging.read(|recorder| recorder.overlay.changes());
+        let unsaved = unsaved.filter(|_| scope == SnapshotScope::Changes).unwrap_or_default();
         let log = &self.settings.signals.log;
         let (epoch, ticket) = (log.epoch(self.term).map(|(epoch, _)| epoch), log.begin());
         self.hold_boot(ticket);
@@ -649,7 +650,7 @@ impl Running {
         self.seq += u64::from(epoch.is_some());
         let report = push.commit()?;
         self.vm.committed();
-        self.restart_log(epoch, ticket, &report);
+        self.restart_log(epoch, ticket, &report, extent);
         (self.merged, self.revert) = (None, None);
         self.stored(
             &report,

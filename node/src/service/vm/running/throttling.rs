@@ -13,6 +13,7 @@ use super::{Activity, Phase, Running};
 use crate::limits::COPIED_BYTES_MAX;
 use crate::logic::cpu::Demand;
 use crate::logic::throttle::{Decision, Load, Sample, Sampling, ThrottleCause, WriteLoad};
+use crate::service::vm::recorder::Recorder;
 
 /// The pauses of a guest with outbound access while it boots. No frame leaves before its image and the changes of its
 /// boot are on a majority of the voters, and a guest that ran meanwhile would give up on its first downloads. Its
@@ -89,8 +90,8 @@ impl Running {
 
     /// Whether further changes would not fit into memory before the snapshot that is being written is stored.
     fn awaits_saving(&self) -> bool {
-        let Some(recorder) = &self.logging.recorder else { return false };
-        self.logging.is_saving() && unsaved_chunks(&recorder.overlay) >= UNSAVED_CHUNKS_MAX * 3 / 4
+        let is_large = |recorder: &Recorder| unsaved_chunks(&recorder.overlay) >= UNSAVED_CHUNKS_MAX * 3 / 4;
+        self.logging.is_saving() && self.logging.read(is_large) == Some(true)
     }
 
     /// What awaits replication in disk mode. None unless delaying the guest's writes would help its clients.
@@ -99,18 +100,34 @@ impl Running {
         if !is_serving || !self.takes_checkpoints() || self.log().awaits_first_snapshot() {
             return None;
         }
+        let awaits_saving = self.awaits_saving();
+        // A cut that is being encoded would be missing from both the backlog and the writes.
+        let _recorder = self.logging.recorder.lock();
         Some(WriteLoad {
             backlog: self.log().backlog()?,
             writes: self.log().disk.writes(),
-            awaits_saving: self.awaits_saving(),
+            awaits_saving,
             sends_memory: matches!(self.coverage, Coverage::Loading { .. }),
+            has_ranges: self.is_streaming() && self.has_ranges(),
         })
+    }
+
+    /// Whether cuts continue after a snapshot that is about to be read from the VM. The guest's writes must stay
+    /// limited meanwhile, or they would not fit into the next cut either.
+    fn awaits_log_restart(&self) -> bool {
+        self.coverage.has_cuts()
+            && self.phase == Phase::Serving
+            && !self.is_failing
+            && self.logging.read(|recorder| recorder.log.is_none()) == Some(true)
+            && self.log().backlog().is_some()
     }
 
     /// Limits the guest's writes if its checkpoints are cuts, and otherwise decides on its brake.
     fn decide(&mut self, now_ms: u64, load: Option<Load>) -> Decision {
         let Some(write_load) = self.write_load() else {
-            self.log().disk.allow(None);
+            if !self.awaits_log_restart() {
+                self.log().disk.allow(None);
+            }
             return self.throttle.decide(now_ms, load);
         };
         let (allowance, is_cut_due) = self.throttle.decide_writes(now_ms, write_load);
@@ -127,9 +144,9 @@ impl Running {
     /// The size that the changed memory would have in a checkpoint, judging by a sample.
     fn sample_memory(&mut self, sampling: Sampling) -> Option<Sample> {
         let sample = self.vm.brakes()?.sample(sampling == Sampling::Scan)?;
-        let overlay = &self.logging.recorder.as_ref()?.overlay;
-        let encoded_bytes = encoded_bytes(overlay, REGION_RAM, sample.pages) as u64 * sample.weight;
-        Some(Sample { encoded_bytes, chunks: sample.chunks })
+        let bytes =
+            self.logging.read(|recorder| encoded_bytes(&recorder.overlay, REGION_RAM, sample.pages))?;
+        Some(Sample { encoded_bytes: bytes as u64 * sample.weight, chunks: sample.chunks })
     }
 
     /// Whether the guest has work from which a checkpoint would take time.

@@ -1,11 +1,13 @@
-//! One NBD connection: negotiation, then a reader thread and a pool of workers.
+//! One NBD connection: negotiation, then a reader thread and two pools of workers.
+//!
+//! Changes may wait for the node's throttle. They have workers and memory of their own, so that reads and flushes pass
+//! them. The reader performs a small write itself if that is already admitted.
 
 use std::cell::Cell;
 use std::io::{self, BufReader, Read, Write};
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -13,14 +15,13 @@ use parking_lot::Mutex;
 use super::budget::{Allowance, Budget, Permit};
 use super::execute;
 use super::handshake::{self, CLIENT_FLAGS_BYTES, Handshake, Next, OPTION_HEAD_BYTES, Session, Violation};
+use super::queue::Queue;
 use super::request::{Action, REQUEST_BYTES, Request};
 use super::slots::{InFlight, Slot};
 use super::timeouts::{TimedReader, Timeouts, write_all};
 use super::wire::Errno;
 use crate::disk::storage::volume::Volume;
-use crate::limits::{
-    NBD_CLIENT_TIMEOUT, NBD_OPTION_BYTES_MAX, NBD_QUEUE_MAX, NBD_READ_BUFFER_BYTES, NBD_WORKERS,
-};
+use crate::limits::{NBD_CLIENT_TIMEOUT, NBD_OPTION_BYTES_MAX, NBD_READ_BUFFER_BYTES, NBD_WORKERS};
 
 /// A request with its data.
 pub(crate) struct Job {
@@ -65,28 +66,30 @@ pub(crate) fn run(
     stream.set_write_timeout(Some(timeouts.reply))?;
     stream.set_read_timeout(Some(NBD_CLIENT_TIMEOUT))?;
     let Some(session) = negotiate(&stream, volume)? else { return Ok(()) };
-    let replies = Arc::new(Replies { stream: Mutex::new(stream.try_clone()?), timeout: timeouts.reply });
-    let (sender, receiver) = sync_channel(NBD_QUEUE_MAX);
-    let receiver = Arc::new(Mutex::new(receiver));
-    let mut workers = Vec::new();
-    let mut result = Ok(());
-    for _ in 0..NBD_WORKERS {
-        let (receiver, replies, volume) = (Arc::clone(&receiver), Arc::clone(&replies), Arc::clone(volume));
-        let thread = std::thread::Builder::new().name("disk-worker".into());
-        match thread.spawn(move || work(&receiver, &replies, &volume, session)) {
-            Ok(worker) => workers.push(worker),
-            Err(error) => result = Err(error),
-        }
-    }
-    if !workers.is_empty() {
-        let reading = Reading { stream: &stream, session, disk_bytes: volume.bytes(), slot };
-        result = read_requests(&reading, &Allowance::new(budget), timeouts.payload, &sender);
-    }
-    // The workers exit after answering all queued requests. Close the connection only then.
-    drop(sender);
-    for worker in workers {
-        let _ = worker.join();
-    }
+    let replies = Replies { stream: Mutex::new(stream.try_clone()?), timeout: timeouts.reply };
+    let client = Client {
+        stream: &stream,
+        session,
+        volume,
+        slot,
+        replies,
+        changes: Lane::new(budget),
+        others: Lane::new(budget),
+    };
+    // The workers exit after answering all queued requests. The connection is closed only then.
+    let result = std::thread::scope(|scope| {
+        let spawn = |lane| {
+            let client = &client;
+            std::thread::Builder::new()
+                .name("disk-worker".into())
+                .spawn_scoped(scope, move || work(client, lane))
+        };
+        let lanes = [&client.changes, &client.others];
+        let spawned = lanes.iter().cycle().take(2 * NBD_WORKERS).try_for_each(|lane| spawn(*lane).map(drop));
+        let result = spawned.and_then(|()| read_requests(&client, timeouts.payload));
+        lanes.iter().for_each(|lane| lane.jobs.close());
+        result
+    });
     let _ = stream.shutdown(Shutdown::Both);
     result
 }
@@ -127,20 +130,30 @@ fn violation(violation: Violation) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, violation)
 }
 
-/// The context for reading requests.
-struct Reading<'a> {
-    stream: &'a UnixStream,
-    session: Session,
-    disk_bytes: u64,
-    slot: &'a Arc<Slot>,
+/// The queue and the memory of one kind of requests.
+struct Lane {
+    jobs: Queue<Job>,
+    memory: Allowance,
 }
 
-fn read_requests(
-    from: &Reading<'_>,
-    memory: &Allowance,
-    timeout: Duration,
-    jobs: &SyncSender<Job>,
-) -> io::Result<()> {
+impl Lane {
+    fn new(budget: &Arc<Budget>) -> Self {
+        Self { jobs: Queue::new(), memory: Allowance::new(budget) }
+    }
+}
+
+/// What the reader and the workers of a connection share.
+struct Client<'a> {
+    stream: &'a UnixStream,
+    session: Session,
+    volume: &'a Volume,
+    slot: &'a Arc<Slot>,
+    replies: Replies,
+    changes: Lane,
+    others: Lane,
+}
+
+fn read_requests(from: &Client<'_>, timeout: Duration) -> io::Result<()> {
     let begun = Cell::new(None);
     let timed_reader = TimedReader::new(from.stream, timeout, &begun)?;
     let mut reader = BufReader::with_capacity(NBD_READ_BUFFER_BYTES, timed_reader);
@@ -154,30 +167,35 @@ fn read_requests(
         begun.set(Some(Instant::now()));
         reader.read_exact(&mut head[1..])?;
         let request = Request::parse(&head).map_err(violation)?;
-        let action = request.action(from.session, from.disk_bytes);
+        let action = request.action(from.session, from.volume.bytes());
         if action == Ok(Action::Disconnect) {
             return Ok(());
         }
-        let permit = memory.acquire(request.memory_bytes());
+        let is_change =
+            matches!(action, Ok(Action::Write { .. } | Action::Zero { .. } | Action::Trim { .. }));
+        let lane = if is_change { &from.changes } else { &from.others };
+        let permit = lane.memory.acquire(request.memory_bytes());
         // Time spent waiting for memory does not count against the client.
         begun.set(Some(Instant::now()));
         let mut data = vec![0; request.payload_bytes() as usize];
         reader.read_exact(&mut data)?;
         begun.set(None);
-        if jobs.send(Job { request, action, data, _memory: permit, _in_flight: in_flight }).is_err() {
-            // The workers exit early only if the client stops reading replies.
+        let job = Job { request, action, data, _memory: permit, _in_flight: in_flight };
+        if let Some(answered) = execute::try_run(&job, &from.replies, from.volume, from.session) {
+            answered?;
+        } else if !lane.jobs.push(job) {
             return Err(io::ErrorKind::BrokenPipe.into());
         }
     }
 }
 
-fn work(receiver: &Mutex<Receiver<Job>>, replies: &Replies, volume: &Volume, session: Session) {
-    loop {
-        let job = receiver.lock().recv();
-        let Ok(job) = job else { return };
-        // The client is gone. The reader will fail too and end the connection.
-        if execute::run(&job, replies, volume, session).is_err() {
-            return;
+fn work(client: &Client<'_>, lane: &Lane) {
+    let mut is_gone = false;
+    while let Some(job) = lane.jobs.pop() {
+        // Once a reply has failed, the client is gone. Its jobs are dropped, because the reader may need their memory.
+        if !is_gone && execute::run(&job, &client.replies, client.volume, client.session).is_err() {
+            is_gone = true;
+            lane.jobs.close();
         }
     }
 }

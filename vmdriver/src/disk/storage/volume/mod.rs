@@ -2,6 +2,8 @@
 //!
 //! Writes to the same chunk are mutually exclusive, because a partial block write must copy the rest of the block
 //! from below. Reads take no chunk locks: they use a view of the layers, which stays readable while it is held.
+//!
+//! Each change is added to the disk's stream under the same locks, so the stream has the order of the layers.
 
 use std::io;
 use std::ops::Range;
@@ -10,12 +12,13 @@ use std::time::Instant;
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 
 use super::base::Base;
+use super::layer::Layer;
 use super::read_hold::ReadHold;
 use super::read_list::ReadList;
 use super::stack::Stack;
 use super::trim_queue::TrimQueue;
 use super::view::{Location, View};
-use crate::disk::hold::HoldClient;
+use crate::disk::stream::client::HoldClient;
 use crate::limits::{DISK_BLOCK_BYTES, TRIM_PORTION_BYTES};
 use crate::spec::DiskChange;
 
@@ -52,13 +55,14 @@ impl Volume {
     /// Creates a volume. With `syncs`, a flush syncs to stable storage.
     pub(crate) fn new(bytes: u64, stack: Stack, base: Base, syncs: bool) -> Self {
         let stripes = (0..STRIPES).map(|_| Mutex::new(())).collect();
+        let hold = HoldClient::absent(stack.active().id());
         Self {
             bytes,
             stack: RwLock::new(stack),
             base,
             stripes,
             syncs,
-            hold: HoldClient::default(),
+            hold,
             read_hold: ReadHold::default(),
             reads: Mutex::default(),
             trims: TrimQueue::default(),
@@ -145,6 +149,17 @@ impl Volume {
         Ok(())
     }
 
+    /// Writes whole blocks if that needs no wait for the node. Returns `None` otherwise, and then changes nothing.
+    pub(crate) fn try_write(&self, offset: u64, bytes: &[u8]) -> Option<io::Result<()>> {
+        let length = bytes.len() as u64;
+        let is_aligned = length > 0 && offset % DISK_BLOCK_BYTES == 0 && length % DISK_BLOCK_BYTES == 0;
+        if !is_aligned || self.trims.has_work() || !self.hold.try_admit(length / DISK_BLOCK_BYTES) {
+            return None;
+        }
+        self.trims.cancel(offset..offset + length);
+        Some(self.write_part(offset, bytes))
+    }
+
     fn write_part(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let end = offset + bytes.len() as u64;
         let units = {
@@ -163,12 +178,28 @@ impl Volume {
         }
         let _stripes = self.lock(&aligned);
         let stack = self.stack();
+        // After an error the layer may have part of the data, which the stream would lack.
+        self.write_locked(&stack, units, offset, bytes)
+            .inspect_err(|_| self.hold.abandon(stack.active().id()))
+    }
+
+    /// Writes to these blocks of the active layer, whose chunks are locked, and adds them to the stream.
+    fn write_locked(&self, stack: &Stack, units: Range<u64>, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let active = stack.active();
-        if active.has_data(units.clone())? {
-            return active.overwrite(offset, bytes);
-        }
+        let aligned = active.bytes_of(units.clone());
+        let end = offset + bytes.len() as u64;
+        let has_data = active.has_data(units.clone())?;
         if aligned == (offset..end) {
-            return active.write_units(units.start, bytes);
+            if has_data {
+                active.overwrite(offset, bytes)?;
+            } else {
+                active.write_units(units.start, bytes)?;
+            }
+            self.hold.record_data(units.start, bytes);
+            return Ok(());
+        }
+        if has_data && !self.hold.is_streaming() {
+            return active.overwrite(offset, bytes);
         }
         let mut buffer = vec![0; (aligned.end - aligned.start) as usize];
         let (first, last) = ((offset - aligned.start) as usize, (end - aligned.start) as usize);
@@ -184,7 +215,16 @@ impl Volume {
             view.read(aligned.start + tail as u64, &mut buffer[tail..], from_base)?;
         }
         buffer[first..last].copy_from_slice(bytes);
-        active.write_units(units.start, &buffer)
+        active.write_units(units.start, &buffer)?;
+        self.hold.record_data(units.start, &buffer);
+        Ok(())
+    }
+
+    /// Zeroes blocks of the active layer, whose chunks are locked, and adds them to the stream.
+    fn zero_locked(&self, active: &Layer, units: Range<u64>) -> io::Result<()> {
+        active.zero_units(units.clone()).inspect_err(|_| self.hold.abandon(active.id()))?;
+        self.hold.record_zeros(units);
+        Ok(())
     }
 
     /// Zeroes a range and frees its space.
@@ -247,7 +287,10 @@ impl Volume {
             let mut start = at;
             for Extent { bytes, is_hole } in self.extents_in(&stack.view(), at..end, usize::MAX)? {
                 if !is_hole {
-                    stack.active().zero_units(start / unit_bytes..(start + bytes).div_ceil(unit_bytes))?;
+                    self.zero_locked(
+                        stack.active(),
+                        start / unit_bytes..(start + bytes).div_ceil(unit_bytes),
+                    )?;
                     let first_chunk = (start / STRIPE_BYTES).max(next_chunk);
                     next_chunk = (start + bytes).div_ceil(STRIPE_BYTES);
                     changed_chunks += next_chunk - first_chunk;

@@ -1,10 +1,12 @@
 //! What a guest's flushes, writes and output wait for while its checkpoints are cuts of its disk.
 
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 use sustain_vmdriver::internal::{DiskChange, is_test_switch_on};
 
+use super::cutter::Cutter;
 use crate::clock::boot_ms;
 use crate::limits::WRITE_GRANT_BYTES_MIN;
 use crate::logic::lease::Lease;
@@ -38,13 +40,28 @@ struct State {
     owed: u64,
     writes: Writes,
     allowance: Option<Allowance>,
+    /// The writes that are waiting for a larger allowance.
+    waiting_count: usize,
+    /// Set while cuts are taken from the stream of writes, and not by the VM's thread.
+    cutter: Option<Weak<Cutter>>,
+}
+
+impl State {
+    fn begin(&mut self, ticket: u64) {
+        let writes = std::mem::take(&mut self.writes);
+        // What is left must last until the VM's thread has seen this cut in the backlog.
+        self.allowance = self.allowance.map(|allowance| allowance.less(writes));
+        if self.is_cutting {
+            self.lease.begun(boot_ms(), ticket);
+        }
+    }
 }
 
 /// What output waits for under a valid lease.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Leased {
-    pub(super) ticket: u64,
-    pub(super) is_renewal_due: bool,
+pub(crate) struct Leased {
+    pub(crate) ticket: u64,
+    pub(crate) is_renewal_due: bool,
 }
 
 #[derive(Debug)]
@@ -69,18 +86,29 @@ impl Default for DiskHold {
 }
 
 impl DiskHold {
-    pub(super) fn start_cutting(&self) {
+    pub(crate) fn start_cutting(&self) {
         self.state.lock().is_cutting = true;
     }
 
-    /// Records that checkpoints have the whole VM from `next_ticket` on. Returns whether they were cuts.
-    pub(super) fn stop_cutting(&self, next_ticket: u64) -> bool {
+    /// Records that checkpoints have the whole VM from the next ticket on. Returns whether they were cuts.
+    pub(crate) fn stop_cutting(&self, next_ticket: impl FnOnce() -> u64) -> bool {
+        // After this, no cut from the stream can take that ticket.
         self.reset();
         let mut state = self.state.lock();
         if state.is_cutting {
-            state.memory_ticket = next_ticket;
+            state.memory_ticket = next_ticket();
         }
         std::mem::take(&mut state.is_cutting)
+    }
+
+    /// Lets a cutter take the cuts, or with none leaves them to the VM's thread. Returns whether that is a change.
+    pub(crate) fn set_cutter(&self, cutter: Option<&Arc<Cutter>>) -> bool {
+        let before = std::mem::replace(&mut self.state.lock().cutter, cutter.map(Arc::downgrade));
+        before.is_some() != cutter.is_some()
+    }
+
+    pub(crate) fn cutter(&self) -> Option<Arc<Cutter>> {
+        self.state.lock().cutter.as_ref()?.upgrade()
     }
 
     /// Whether the committed state may lack the guest's memory.
@@ -89,37 +117,47 @@ impl DiskHold {
         state.is_cutting || state.released < state.memory_ticket
     }
 
-    /// Makes all output wait for a new checkpoint, and lets the guest's disk requests complete.
+    /// Makes all output wait for a new checkpoint from the VM's thread, and lets the guest's disk requests complete.
     pub(crate) fn reset(&self) {
         let mut state = self.state.lock();
         state.lease = Lease::default();
         state.are_commits_quick = false;
         state.allowance = None;
+        state.cutter = None;
         self.admitted.notify_all();
     }
 
     /// Records the beginning of the checkpoint with this ticket.
-    pub(super) fn begun(&self, ticket: u64) {
-        let mut state = self.state.lock();
-        state.writes = Writes::default();
-        if state.is_cutting {
-            state.lease.begun(boot_ms(), ticket);
-        }
-        self.admitted.notify_all();
+    pub(crate) fn begun(&self, ticket: u64) {
+        self.state.lock().begin(ticket);
     }
 
-    /// Records the commit of all checkpoints up to a ticket.
-    pub(super) fn commit(&self, ticket: u64) {
+    /// Begins a cut from the stream with a new ticket, unless the cuts are left to the VM's thread. Also returns
+    /// whether the cut uses up some of the allowance.
+    pub(crate) fn begin_streamed(&self, new_ticket: impl FnOnce() -> u64) -> Option<(u64, bool)> {
+        let mut state = self.state.lock();
+        state.cutter.as_ref()?;
+        let ticket = new_ticket();
+        let has_grants = state.writes != Writes::default();
+        state.begin(ticket);
+        Some((ticket, has_grants))
+    }
+
+    /// Records the commit of all checkpoints up to a ticket. Returns whether writes wait for a larger allowance.
+    pub(crate) fn commit(&self, ticket: u64) -> bool {
         let mut state = self.state.lock();
         state.released = state.released.max(ticket);
         if let Some(begun_ms) = state.lease.committed(ticket) {
             state.are_commits_quick = boot_ms() <= begun_ms + QUICK_COMMIT_MS;
         }
+        let has_waiting = state.waiting_count > 0;
+        drop(state);
         self.committed.notify_all();
+        has_waiting
     }
 
     /// Returns none unless a lease proves that this node leads.
-    pub(super) fn leased(&self) -> Option<Leased> {
+    pub(crate) fn leased(&self) -> Option<Leased> {
         let state = self.state.lock();
         let now_ms = boot_ms();
         let leased = Leased { ticket: state.owed, is_renewal_due: state.lease.is_renewal_due(now_ms) };
@@ -127,12 +165,12 @@ impl DiskHold {
     }
 
     /// Whether a flush needs a checkpoint. Otherwise all later output waits for one anyway.
-    pub(super) fn follows_flushes(&self) -> bool {
+    pub(crate) fn follows_flushes(&self) -> bool {
         self.state.lock().is_cutting && !self.ignores_flushes
     }
 
     /// Waits briefly for the commit of a flush's ticket, or else makes all later output wait for it.
-    pub(super) fn complete_flush(&self, ticket: u64) {
+    pub(crate) fn complete_flush(&self, ticket: u64) {
         let mut state = self.state.lock();
         if self.has_full_flushes || state.are_commits_quick {
             let patience = if self.has_full_flushes {
@@ -160,18 +198,20 @@ impl DiskHold {
     }
 
     /// Waits until the guest may change more of its disk, and returns the number of bytes.
-    pub(super) fn admit(&self, change: DiskChange) -> u64 {
-        let deadline = Instant::now() + WRITE_PATIENCE;
+    pub(crate) fn admit(&self, change: DiskChange) -> u64 {
+        let began = Instant::now();
         let mut state = self.state.lock();
+        state.waiting_count += 1;
         let bytes = loop {
             let Some(allowance) = state.allowance else { break FREE_GRANT_BYTES };
-            if let Some(bytes) = state.writes.next_grant(change, allowance) {
-                break bytes;
+            let grant = state.writes.next_grant(change, allowance);
+            let wait = if grant.is_some() { allowance.pause.min(WRITE_PATIENCE) } else { WRITE_PATIENCE };
+            if began.elapsed() >= wait {
+                break grant.unwrap_or(WRITE_GRANT_BYTES_MIN);
             }
-            if self.admitted.wait_until(&mut state, deadline).timed_out() {
-                break WRITE_GRANT_BYTES_MIN;
-            }
+            self.admitted.wait_until(&mut state, began + wait);
         };
+        state.waiting_count -= 1;
         state.writes.add(change, bytes);
         bytes
     }

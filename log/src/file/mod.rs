@@ -1,0 +1,241 @@
+//! A replica on disk. Its file has [`segments`], or the earlier layout of [`v1`] until the cluster allows those.
+
+pub(crate) mod frame;
+pub(crate) mod segments;
+pub(crate) mod table;
+pub(crate) mod v1;
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use sustain_proto::wire::SnapshotSummary;
+use sustain_store::disk::{Disk, DiskFile};
+
+use self::segments::Segments;
+use self::table::TABLE_BYTES;
+use self::v1::Frames;
+use crate::entry::Entry;
+use crate::limits::{FILE_SLACK_BYTES, SEGMENT_BYTES};
+use crate::protocol::messages::{Reply, Request};
+use crate::protocol::replica::{Record, Replica, UnsavedTail};
+
+/// How the file relates to the replica in memory.
+#[derive(Debug)]
+enum Storage {
+    /// The file is absent or may differ, so it must be written anew.
+    Unwritten,
+    /// An operation on a file of segments has failed, so that file must be read again. Its frames must reach the
+    /// address up to which this process has used them.
+    Unread {
+        end: u64,
+    },
+    Frames(Frames),
+    Segments(Box<Segments>),
+}
+
+/// One service's replica on this node.
+#[derive(Debug)]
+pub struct LogFile {
+    disk: Arc<dyn Disk>,
+    path: PathBuf,
+    place: u64,
+    storage: Storage,
+    pub(crate) replica: Replica,
+    /// The incarnation that the replica takes if it finds its file damaged.
+    next_incarnation: u64,
+    /// Whether the file has segments, or gets them with its next change.
+    pub(crate) has_segments: bool,
+    pub(crate) segment_bytes: u64,
+    pub(crate) slack_bytes: u64,
+    reset: Option<&'static str>,
+}
+
+/// Whether a file has segments. Either of its tables may be damaged.
+fn is_segmented(file: &dyn DiskFile) -> io::Result<bool> {
+    let mut bytes = vec![0; file.bytes()?.min(2 * TABLE_BYTES) as usize];
+    file.read_at(0, &mut bytes)?;
+    let has_table = bytes.chunks(TABLE_BYTES as usize).any(|table| table.starts_with(table::MAGIC));
+    Ok(has_table && !bytes.starts_with(v1::MAGIC))
+}
+
+fn load_all(entries: &[Entry]) -> io::Result<Vec<Entry>> {
+    entries.iter().map(Entry::loaded).collect()
+}
+
+/// Reads the payloads of a replica's tail.
+pub(crate) fn load_tail(tail: Option<UnsavedTail>) -> io::Result<Option<UnsavedTail>> {
+    let Some(tail) = tail else { return Ok(None) };
+    Ok(Some(UnsavedTail { entries: load_all(&tail.entries)?, ..tail }))
+}
+
+impl LogFile {
+    /// Opens a replica, whose file is created by its first change.
+    ///
+    /// `place` identifies the directory, and must differ for a copy of it. A file that is absent, damaged or copied
+    /// may lack what the replica has acknowledged, so the replica then takes the new `incarnation`.
+    ///
+    /// # Errors
+    /// If the file cannot be read.
+    pub fn open(disk: Arc<dyn Disk>, path: &Path, place: u64, incarnation: u64) -> io::Result<Self> {
+        let mut log = Self {
+            disk,
+            path: path.to_owned(),
+            place,
+            storage: Storage::Unread { end: 0 },
+            replica: Replica::new(incarnation),
+            next_incarnation: incarnation,
+            has_segments: false,
+            segment_bytes: SEGMENT_BYTES,
+            slack_bytes: FILE_SLACK_BYTES,
+            reset: None,
+        };
+        log.read(0)?;
+        // The first request repeats this step, and reports its error.
+        let _ = log.settle();
+        Ok(log)
+    }
+
+    /// Replaces the replica with the contents of its file. Segments whose frames do not reach `end` are damaged.
+    fn read(&mut self, end: u64) -> io::Result<()> {
+        let mut replica =
+            Replica { bytes_max: self.replica.bytes_max, ..Replica::new(self.next_incarnation) };
+        let storage = match self.disk.open(&self.path, true) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Storage::Unwritten),
+            Err(error) => return Err(error),
+            Ok(file) if is_segmented(&*file)? => {
+                self.has_segments = true;
+                Segments::read(file, &mut replica, self.place, end)?.map(Box::new).map(Storage::Segments)
+            }
+            Ok(file) => Frames::read(file, &mut replica, self.place)?.map(Storage::Frames),
+        };
+        self.reset = storage.as_ref().err().copied();
+        self.storage = storage.unwrap_or(Storage::Unwritten);
+        // The file may still have entries that the replica had already dropped.
+        if let Some((chain, before)) = replica.chain.as_mut().zip(self.replica.chain.as_ref()) {
+            chain.compact_to(before.start());
+        }
+        self.replica = replica;
+        self.next_incarnation = self.next_incarnation.wrapping_add(1);
+        Ok(())
+    }
+
+    /// Makes the file that has just been read durable, and its name.
+    fn settle(&mut self) -> io::Result<()> {
+        let settled = match &mut self.storage {
+            Storage::Unwritten | Storage::Unread { .. } => return Ok(()),
+            Storage::Frames(frames) => frames.settle(),
+            Storage::Segments(segments) => segments.settle(),
+        };
+        settled.and_then(|()| self.disk.sync_folder(self.folder())).inspect_err(|_| self.distrust())
+    }
+
+    /// Records that an operation on the file has failed.
+    fn distrust(&mut self) {
+        self.storage = match &self.storage {
+            Storage::Unwritten | Storage::Frames(_) => Storage::Unwritten,
+            Storage::Unread { end } => Storage::Unread { end: *end },
+            Storage::Segments(segments) => Storage::Unread { end: segments.end() },
+        };
+    }
+
+    /// Why an existing replica took a new incarnation when it was opened.
+    #[must_use]
+    pub const fn reset(&self) -> Option<&'static str> {
+        self.reset
+    }
+
+    fn folder(&self) -> &Path {
+        self.path.parent().unwrap_or(Path::new("."))
+    }
+
+    /// Whether a request would change the replica.
+    #[must_use]
+    pub fn is_changed_by(&self, request: &Request, held: &[SnapshotSummary]) -> bool {
+        self.replica.decide(request, held).is_some()
+    }
+
+    /// Handles a request, and returns when its effect is on the disk. `held` lists the service's snapshots in this
+    /// node's store.
+    pub fn handle(&mut self, request: &Request, held: &[SnapshotSummary]) -> Reply {
+        if let Err(error) = self.change(request, held) {
+            return Reply::Failed(format!("it cannot write its log: {error}"));
+        }
+        match self.replica.answer(request, held) {
+            Reply::Entries(entries) => self.loading(|_| load_all(&entries)).map_or_else(
+                |error| Reply::Failed(format!("it cannot read its log: {error}")),
+                Reply::Entries,
+            ),
+            reply => reply,
+        }
+    }
+
+    /// Reads payloads. After a failure, the next request reads the whole file, and thus finds any damage.
+    pub(crate) fn loading<T>(&mut self, load: impl FnOnce(&Replica) -> io::Result<T>) -> io::Result<T> {
+        load(&self.replica).inspect_err(|_| self.distrust())
+    }
+
+    /// Reads the file again if an operation on it has failed.
+    pub(crate) fn recover(&mut self) -> io::Result<()> {
+        if let Storage::Unread { end } = self.storage {
+            self.read(end)?;
+            self.settle()?;
+        }
+        Ok(())
+    }
+
+    fn change(&mut self, request: &Request, held: &[SnapshotSummary]) -> io::Result<()> {
+        self.recover()?;
+        let record = self.replica.decide(request, held);
+        let is_usable = match &self.storage {
+            Storage::Unwritten | Storage::Unread { .. } => false,
+            _ if record.is_none() => true,
+            Storage::Frames(frames) => {
+                !self.has_segments && !frames.is_cluttered(&self.replica, self.slack_bytes)
+            }
+            Storage::Segments(segments) => !segments.is_cluttered(&self.replica),
+        };
+        if !is_usable {
+            self.storage = Storage::Unwritten;
+            self.rewrite()?;
+        }
+        record.map_or(Ok(()), |record| self.append(record).inspect_err(|_| self.distrust()))
+    }
+
+    fn append(&mut self, record: Record) -> io::Result<()> {
+        match &mut self.storage {
+            Storage::Unwritten | Storage::Unread { .. } => Err(io::Error::other("its file is not open")),
+            Storage::Segments(segments) => segments.append(record, &mut self.replica),
+            Storage::Frames(frames) => {
+                frames.append(&record)?;
+                self.replica.apply(record);
+                Ok(())
+            }
+        }
+    }
+
+    /// Replaces the file with one that has only the replica's present contents.
+    fn rewrite(&mut self) -> io::Result<()> {
+        let temporary = self.path.with_extension("new");
+        match self.disk.remove(&temporary) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+        let write = || {
+            let file = self.disk.create(&temporary)?;
+            let written = if self.has_segments {
+                let (segments, replica) =
+                    Segments::create(file, &self.replica, self.place, self.segment_bytes)?;
+                (Storage::Segments(Box::new(segments)), replica)
+            } else {
+                (Storage::Frames(Frames::create(file, &self.replica, self.place)?), self.replica.clone())
+            };
+            self.disk.rename(&temporary, &self.path)?;
+            self.disk.sync_folder(self.folder())?;
+            Ok(written)
+        };
+        (self.storage, self.replica) =
+            write().inspect_err(|_: &io::Error| drop(self.disk.remove(&temporary)))?;
+        Ok(())
+    }
+}
