@@ -19,7 +19,8 @@ use crate::target::{Selection, Target};
 ///
 /// Log format 2 keeps a synchronous service answering while its guest reads or writes large files. A cluster gets it if
 /// every member responds. Releases before 0.2 cannot connect afterwards. Disk mode is enabled in the same way, and
-/// shuts out release 0.2. The exit code is 3 if a member prevents either step.
+/// shuts out release 0.2. So is log format 3, which makes commits faster and shuts out release 0.3. The exit code is 3
+/// if a member prevents one of these steps.
 ///
 /// For a cluster, run the command on any one node, once every node runs this release. Services keep running, and nodes
 /// that are offline follow when they return. An interrupted upgrade is continued by running the command again.
