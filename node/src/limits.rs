@@ -561,7 +561,7 @@ pub(crate) const DISK_UNSAVED_CHUNKS_DUE: usize = 512;
 pub(crate) const DISK_COPIED_BYTES_MAX: u64 = 128 << 20;
 
 /// The pause before each grant of writes when those chunks have reached three quarters of their limit.
-pub(crate) const WRITE_PAUSE_MICROS: u64 = 2_000;
+pub(crate) const WRITE_PAUSE_MICROS: u64 = 4_000;
 
 /// How long an update, a rollback or a deletion in disk mode waits for the guest to sync.
 pub(crate) const GUEST_SYNC_PATIENCE: Duration = Duration::from_secs(30);

@@ -169,7 +169,7 @@ mod tests {
             while now < number * SNAPSHOT_PERIOD {
                 let (allowance, _) = throttle.decide_writes(now.as_millis() as u64, load);
                 let bytes = load.writes.next_grant(DiskChange::Data, allowance).unwrap();
-                assert!(allowance.pause < Duration::from_millis(100), "{allowance:?}");
+                assert!(allowance.pause < Duration::from_millis(50), "{allowance:?}");
                 now += allowance.pause + Duration::from_micros(100);
                 load.backlog.copied_bytes += 8 * bytes;
             }
