@@ -76,8 +76,12 @@ pub(crate) const SEGMENT_BYTES: u64 = 256 << 10;
 /// The most segments in a file: 512 MiB. Their slots fit into the file's table.
 pub(crate) const SLOTS_MAX: usize = 2_048;
 
-/// The free slots that a file gets whenever it has used them up: at least 1 MiB, and up to 2 MiB if it has to grow for
-/// that. Each such occasion costs two syncs, and growing a third.
+/// A file's table is renewed when the room for frames falls below its reserve: this many frames like the present one,
+/// because a renewal takes three, and between 1 MiB and 8 MiB.
+pub(crate) const RESERVE_FRAMES: u64 = 4;
+pub(crate) const RESERVE_SLOTS_MAX: u64 = 32;
+
+/// The free slots that a renewal adds to the reserve: at least 1 MiB, and up to 2 MiB if the file has to grow for that.
 pub(crate) const SPARE_SLOTS_MIN: usize = 4;
 pub(crate) const SPARE_SLOTS_GROWN_MAX: usize = 8;
 

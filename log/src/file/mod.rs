@@ -1,6 +1,7 @@
 //! A replica on disk. Its file has [`segments`], or the earlier layout of [`v1`] until the cluster allows those.
 
 pub(crate) mod frame;
+mod renewal;
 pub(crate) mod segments;
 pub(crate) mod table;
 pub(crate) mod v1;

@@ -18,6 +18,7 @@ use sustain_proto::{Term, bounded};
 use sustain_store::disk::DiskFile;
 
 use super::frame::{CHECKSUM_BYTES, COPIED, DAMAGED, seal, unseal};
+use super::renewal::Renewal;
 use super::table::{MAGIC, TABLE_BYTES, Table};
 use crate::chain::Chain;
 use crate::entry::{Entry, Header, Point, StoredPayload};
@@ -106,6 +107,7 @@ pub(crate) struct Segments {
     last: Range<u64>,
     /// The first index and the address of each frame that may have entries of the replica.
     frames: VecDeque<(u64, u64)>,
+    renewal: Option<Renewal>,
 }
 
 impl Segments {
@@ -127,7 +129,7 @@ impl Segments {
         };
         replica.apply(Record { promised: table.promised, start: table.start.clone(), entries: Vec::new() });
         let last = table.begin..table.begin;
-        let mut segments = Self { file: file.into(), table, last, frames: VecDeque::new() };
+        let mut segments = Self { file: file.into(), table, last, frames: VecDeque::new(), renewal: None };
         while let Some((record, bytes)) = segments.read_frame()? {
             if !segments.apply(record, bytes, replica) {
                 return Ok(Err(DAMAGED));
@@ -255,10 +257,12 @@ impl Segments {
             slots: Vec::new(),
         };
         file.write_at(0, &[0; 2 * TABLE_BYTES as usize])?;
-        let mut segments = Self { file: file.into(), table, last: 0..0, frames: VecDeque::new() };
+        let mut segments =
+            Self { file: file.into(), table, last: 0..0, frames: VecDeque::new(), renewal: None };
         for entries in replica.chain.iter().flat_map(Chain::batches) {
             segments.append(Record { entries, ..Record::default() }, &mut copy)?;
         }
+        segments.renewal = None;
         segments.table.synced = segments.last.end;
         segments.write_tables(&segments.table)?;
         Ok((segments, copy))
@@ -276,10 +280,14 @@ impl Segments {
         (self.last.end - self.first_needed(replica)) / self.table.segment_bytes > SLOTS_MAX as u64 / 2
     }
 
-    /// Recycles the segments that the replica no longer needs, and adds slots until there is room for a frame.
-    fn make_room(&mut self, frame_bytes: u64, replica: &Replica) -> io::Result<()> {
+    /// Begins a renewal, unless one is in progress. Its table recycles the segments that the replica no longer needs,
+    /// and has slots up to the address `end`.
+    fn begin_renewal(&mut self, end: u64, replica: &Replica) -> io::Result<()> {
+        if self.renewal.is_some() {
+            return Ok(());
+        }
         let begin = self.first_needed(replica);
-        let slots = self.table.plan(begin..self.last.end, frame_bytes);
+        let slots = self.table.plan(begin..end);
         let table = Table {
             promised: replica.promised,
             start: replica.chain.as_ref().map(|chain| chain.start().clone()),
@@ -288,32 +296,36 @@ impl Segments {
             slots: slots.ok_or_else(|| io::Error::other("the log has too many segments"))?,
             ..self.table
         };
-        let present_bytes = self.table.file_bytes();
-        if table.file_bytes() > present_bytes {
-            // Blocks that were only allocated would make the first sync of each change metadata.
-            let zeros = vec![0; table.segment_bytes as usize];
-            for offset in (present_bytes..table.file_bytes()).step_by(zeros.len()) {
-                self.file.write_at(offset, &zeros)?;
-            }
-            self.file.sync()?;
+        self.renewal = Some(Renewal::new(&self.table, table));
+        Ok(())
+    }
+
+    /// Writes the next step of a renewal, if there is one, and these bytes after the last frame. One sync serves both.
+    fn write_and_sync(&mut self, bytes: &[u8]) -> io::Result<()> {
+        if let Some(renewal) = &mut self.renewal {
+            renewal.write_step(&*self.file)?;
         }
-        self.write_tables(&table)?;
-        if table.file_bytes() < present_bytes {
-            self.file.set_bytes(table.file_bytes())?;
-        }
-        self.frames.retain(|(_, address)| *address >= begin);
-        self.table = table;
+        self.write_at(self.last.end, bytes)?;
+        self.file.sync()?;
+        let Some(renewal) = self.renewal.take_if(|renewal| renewal.is_written()) else { return Ok(()) };
+        self.table = renewal.finish(&*self.file)?;
+        self.frames.retain(|(_, address)| *address >= self.table.begin);
         Ok(())
     }
 
     /// Appends a record, syncs it, and applies it to the replica. After an error, the file must be read again.
     pub(crate) fn append(&mut self, record: Record, replica: &mut Replica) -> io::Result<()> {
         let frame = encode_frame(self.last.end, &record)?;
-        if self.last.end + frame.len() as u64 > self.table.limit() {
-            self.make_room(frame.len() as u64, replica)?;
+        let end = self.last.end + frame.len() as u64;
+        let reserve_end = end + self.table.reserve_bytes(frame.len() as u64);
+        while end > self.table.limit() {
+            self.begin_renewal(reserve_end, replica)?;
+            self.write_and_sync(&[])?;
         }
-        self.write_at(self.last.end, &frame)?;
-        self.file.sync()?;
+        if reserve_end > self.table.limit() {
+            self.begin_renewal(reserve_end, replica)?;
+        }
+        self.write_and_sync(&frame)?;
         if self.apply(record, frame.len(), replica) {
             Ok(())
         } else {

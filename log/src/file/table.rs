@@ -15,7 +15,10 @@ use sustain_proto::{Term, bounded};
 
 use super::frame::{seal, unseal};
 use crate::entry::Point;
-use crate::limits::{SEGMENT_BYTES, SLOTS_MAX, SPARE_SLOTS_GROWN_MAX, SPARE_SLOTS_MAX, SPARE_SLOTS_MIN};
+use crate::limits::{
+    RESERVE_FRAMES, RESERVE_SLOTS_MAX, SEGMENT_BYTES, SLOTS_MAX, SPARE_SLOTS_GROWN_MAX, SPARE_SLOTS_MAX,
+    SPARE_SLOTS_MIN,
+};
 use crate::protocol::messages::{MessageError, decode, encode};
 
 pub(crate) const MAGIC: &[u8; 8] = b"sustlog2";
@@ -88,21 +91,26 @@ impl Table {
         parts
     }
 
-    /// The slots of a table that keeps the addresses in `live` where they are, and has room for `bytes` more. It
-    /// prefers free slots at the start of the file, which can therefore shrink. Returns none if no table has that
-    /// many slots.
-    pub(super) fn plan(&self, live: Range<u64>, bytes: u64) -> Option<Vec<u16>> {
-        let first = live.start / self.segment_bytes;
+    /// The room below which the table is renewed, while frames have this size.
+    pub(super) fn reserve_bytes(&self, frame_bytes: u64) -> u64 {
+        let least_bytes = SPARE_SLOTS_MIN as u64 * self.segment_bytes;
+        (RESERVE_FRAMES * frame_bytes).clamp(least_bytes, RESERVE_SLOTS_MAX * self.segment_bytes)
+    }
+
+    /// The slots of a table for these addresses, which moves none that this table has. It prefers free slots at the
+    /// start of the file, which can therefore shrink. Returns none if no table has that many slots.
+    pub(super) fn plan(&self, addresses: Range<u64>) -> Option<Vec<u16>> {
+        let first = addresses.start / self.segment_bytes;
         let dropped = (first - self.begin / self.segment_bytes) as usize;
-        let kept = (live.end.div_ceil(self.segment_bytes) - first) as usize;
-        let needed = ((live.end + bytes).div_ceil(self.segment_bytes) - first) as usize;
+        let kept = self.slots.len() - dropped;
+        let needed = kept.max((addresses.end.div_ceil(self.segment_bytes) - first) as usize);
         if needed > SLOTS_MAX {
             return None;
         }
         let present = ((self.file_bytes() - 2 * TABLE_BYTES) / self.segment_bytes) as usize;
         let spare = (needed / 2).clamp(SPARE_SLOTS_MIN, SPARE_SLOTS_GROWN_MAX);
         let wanted = present.clamp(needed + spare, needed + SPARE_SLOTS_MAX);
-        let mut slots = self.slots[dropped..dropped + kept].to_vec();
+        let mut slots = self.slots[dropped..].to_vec();
         let used: BTreeSet<u16> = slots.iter().copied().collect();
         slots.extend((0..SLOTS_MAX as u16).filter(|slot| !used.contains(slot)).take(wanted - kept));
         Some(slots)

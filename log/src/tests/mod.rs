@@ -16,6 +16,7 @@ mod sim;
 #[path = "../../../store/tests/it/simulated_disk/mod.rs"]
 mod simulated_disk;
 mod streams;
+mod syncs;
 
 use std::path::Path;
 use std::sync::Arc;

@@ -72,7 +72,7 @@ fn a_steady_log_recycles_one_file_and_keeps_no_payload_in_memory() {
         pair.append(3, 300 + round, (round % 4 == 0).then_some(round % 3));
         let stamp = pair.disk.stamp(Path::new(PATH)).unwrap();
         assert_eq!(stamp.number, inode, "the file was rewritten");
-        assert!(stamp.bytes < (SLOTS_START + 24_000) as u64, "{} bytes", stamp.bytes);
+        assert!(stamp.bytes < (SLOTS_START + 40_000) as u64, "{} bytes", stamp.bytes);
         // The file has stale frames, and the log may begin in the middle of a frame.
         let reopened = open(&pair.disk, 8);
         assert_eq!((reopened.replica.incarnation, reopened.reset()), (INCARNATION, None));
