@@ -219,7 +219,7 @@ impl PageEncoder<'_> {
         for (page, offset) in captured.pages {
             let position = page / CHUNK_PAGES;
             let new = &mut self.buffer[offset..][..PAGE_BYTES];
-            let old = region.page(page).filter(|_| fresh.binary_search(&position).is_err());
+            let old = if fresh.binary_search(&position).is_ok() { None } else { region.page(page) };
             if old == Some(&*new) {
                 continue;
             }

@@ -1,7 +1,8 @@
 //! The file of log format 3: frames in recycled, preallocated segments (see the [table](super::table)).
 //!
-//! An append overwrites blocks that the file already has, so its sync changes no metadata. Each frame is synced before
-//! the next is written. A frame names its own address, which tells it from the stale ones in a recycled segment.
+//! An append overwrites blocks that the file already has, so its sync changes no metadata unless the file also grows.
+//! Each frame is synced before the next is written. A frame names its own address, which tells it from the stale ones
+//! in a recycled segment.
 //!
 //! ```text
 //! frame:  magic (8) · address (8) · length (4) · postcard head · payloads · BLAKE3 of all before (16)
@@ -91,7 +92,10 @@ fn decode_body(body: &[u8]) -> Option<Record> {
     let (head, mut rest): (Head, _) = postcard::take_from_bytes(body).ok()?;
     let mut entries = Vec::new();
     for (header, bytes) in head.entries {
-        let (payload, later) = rest.split_at_checked(bytes).filter(|_| bytes <= PAYLOAD_BYTES_MAX)?;
+        if bytes > PAYLOAD_BYTES_MAX {
+            return None;
+        }
+        let (payload, later) = rest.split_at_checked(bytes)?;
         entries.push(Entry::new(header, payload.to_vec()));
         rest = later;
     }

@@ -409,7 +409,8 @@ impl Disk {
             !matches!(reply, Ok(Reply::Frozen { .. } | Reply::Unwritten | Reply::Busy));
         match reply {
             Ok(Reply::Frozen { active, stream_end }) => {
-                self.last_writes = self.receiver.finish(layer, stream_end).filter(|_| was_followed);
+                let writes = self.receiver.finish(layer, stream_end);
+                self.last_writes = if was_followed { writes } else { None };
                 self.active = active;
                 self.overdue = Overdue::default();
                 self.frozen_bytes = self.bytes;
@@ -524,7 +525,10 @@ impl Disk {
         }
         // The last frozen layer hides all zeroed parts of the image, but an earlier state may still need some.
         let is_needed = self.loans.iter().any(|loan| loan.is_read() && loan.layer + 1 < self.active);
-        if let Some(image) = self.image.as_mut().filter(|_| !is_needed) {
+        if is_needed {
+            return;
+        }
+        if let Some(image) = &mut self.image {
             image.free_zeroed();
         }
     }

@@ -337,8 +337,9 @@ impl FakeVm {
         if self.is_frozen_stored.take().is_some_and(|is_stored| is_stored.load(Ordering::SeqCst)) {
             self.uncommitted[1].clear();
         }
-        let writes = self.stream.0.lock().take().filter(|_| self.is_stream_followed);
-        let mut writes = writes.filter(|_| scope == SnapshotScope::Changes && sink.takes_writes());
+        let writes = self.stream.0.lock().take();
+        let offers_writes = self.is_stream_followed && scope == SnapshotScope::Changes && sink.takes_writes();
+        let mut writes = if offers_writes { writes } else { None };
         self.is_stream_followed = false;
         self.stream = Arc::new(Stream(Mutex::new((!self.is_memory_offered).then(Writes::default))));
         state.stream = self.stream.clone();

@@ -636,8 +636,11 @@ impl Running {
         }
         // Published before the pause, because work from now on may miss this snapshot.
         self.publish_next(self.next_seq().saturating_add(1));
-        let unsaved = self.logging.read(|recorder| recorder.overlay.changes());
-        let unsaved = unsaved.filter(|_| scope == SnapshotScope::Changes).unwrap_or_default();
+        let unsaved = match scope {
+            SnapshotScope::Changes => self.logging.read(|recorder| recorder.overlay.changes()),
+            SnapshotScope::Whole => None,
+        };
+        let unsaved = unsaved.unwrap_or_default();
         let log = &self.settings.signals.log;
         let (epoch, ticket) = (log.epoch(self.term).map(|(epoch, _)| epoch), log.begin());
         self.hold_boot(ticket);

@@ -35,7 +35,8 @@ impl Running {
         let mut recorder = self.logging.recorder.lock();
         let has_stream = recorder.as_ref().is_some_and(|recorder| recorder.writes.is_some());
         recorder.iter_mut().for_each(|recorder| recorder.has_ranges = self.has_ranges());
-        let cutter = self.logging.cutter.as_ref().filter(|_| may_stream && has_stream).map(|it| &it.cutter);
+        let cutter =
+            if may_stream && has_stream { self.logging.cutter.as_ref().map(|it| &it.cutter) } else { None };
         if self.log().disk.set_cutter(cutter) {
             // A request may have woken this thread instead.
             cutter.into_iter().for_each(|cutter| cutter.wake());
