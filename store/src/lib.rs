@@ -103,11 +103,13 @@ pub use write::source::{FileSource, RegionSource};
 /// Items for the other crates of this workspace. They may change in any release.
 #[doc(hidden)]
 pub mod internal {
+    use std::path::{Path, PathBuf};
     use std::sync::Arc;
 
     use sustain_proto::internal::CapabilitySet;
-    use sustain_proto::{KeyId, ServiceName, SnapshotId};
+    use sustain_proto::{KeyId, PackRef, RegionName, ServiceName, SnapshotId};
 
+    pub use crate::format::sealer::{PackSealer, SealedChunk};
     pub use crate::gc::named_pins::RemovedPins;
     use crate::gc::rebase::{Purpose, prepare_for};
     pub use crate::receive::reproduce::Reproduction;
@@ -116,7 +118,8 @@ pub mod internal {
     pub use crate::sys::parallel::behind;
     pub use crate::v1::{ASSUMED_FORMAT, Capabilities};
     use crate::{
-        Fault, ForeignDirectory, PreparedRebase, Progress, ReadError, RebaseError, RebaseOptions, Store,
+        Fault, ForeignDirectory, ImportError, PreparedRebase, Progress, Push, PushError, ReadError,
+        RebaseError, RebaseOptions, ServiceKey, SnapshotReader, Store,
     };
 
     /// Like [`Store::prepare_rebase_with`], but frees as much as [`Store::prepare_gc`] would.
@@ -170,6 +173,35 @@ pub mod internal {
         directory: &ForeignDirectory,
     ) -> Result<Reproduction, ReadError> {
         crate::receive::reproduce::reproduce_pack(store.shared_catalog(), service, directory)
+    }
+
+    /// The key with this id, if the store has it.
+    #[must_use]
+    pub fn service_key(store: &Store, id: KeyId) -> Option<ServiceKey> {
+        store.shared_catalog().keys.find(id).ok()
+    }
+
+    /// Receives a pack from a file on the store's file system, which must never be written again. The two share their
+    /// data if the file system has links.
+    ///
+    /// # Errors
+    /// If the file is not that pack, or the disk is full or fails.
+    pub fn adopt_pack(store: &Store, pack: PackRef, source: &Path) -> Result<(), ImportError> {
+        crate::receive::pack::adopt_pack(store.shared_catalog(), pack, source)
+    }
+
+    /// Lets a push find its chunks in such files. The snapshot lists those of the packs that it needs.
+    ///
+    /// # Errors
+    /// If the disk is full or fails.
+    pub fn offer_packs(push: &mut Push, packs: &[(PackRef, PathBuf)]) -> Result<(), PushError> {
+        push.adopt(packs)
+    }
+
+    /// Whether the chunk at a position is in a local pack, and reading it decodes no other chunk.
+    #[must_use]
+    pub fn is_read_alone(reader: &SnapshotReader, region: &RegionName, position: u64) -> bool {
+        reader.is_read_alone(region, position)
     }
 
     /// The capabilities that this node's cluster has enabled. The call does not use the disk.

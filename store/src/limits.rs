@@ -168,6 +168,9 @@ pub(crate) const SWEPT_FOR_BYTES_MIN: u64 = 1 << 20;
 /// The stored bytes that a rebase may copy for compaction, besides twice the bytes that it made dead.
 pub(crate) const COMPACTED_BYTES_MIN: u64 = 64 << 20;
 
+/// Compaction copies at most this fraction of the free space, which leaves the rest to snapshots and logs.
+pub(crate) const COMPACTION_SPACE_DIVISOR: u64 = 4;
+
 /// The chunks that a format 2 rebase rewrites for older snapshots, in all. Beyond this they stay in their generations.
 pub(crate) const REWRITTEN_CHUNKS_MAX: u64 = 256;
 

@@ -8,8 +8,11 @@
 //! does repeat (another compressor version produces different bytes for the same chunks), this mode reveals only
 //! whether the two plaintexts are equal. docs/operations/encryption.md gives the usage limits of one key.
 
+use aes::Aes256;
+use aes::cipher::{BlockCipherEncrypt, KeyIvInit, StreamCipher, StreamCipherSeek};
 use aes_gcm_siv::aead::{AeadInOut, KeyInit};
 use aes_gcm_siv::{Aes256GcmSiv, Nonce, Tag};
+use ctr::Ctr32LE;
 
 /// Size of the authentication tag that encryption appends.
 pub const TAG_BYTES: usize = 16;
@@ -23,6 +26,8 @@ const NONCE_CONTEXT: &str = "sustain 2026 sealing nonces v1";
 /// An encryption key. It does not implement `Debug`, so it cannot be printed.
 pub struct SealKey {
     cipher: Aes256GcmSiv,
+    /// The same key, from which the key of each message is derived.
+    generator: Aes256,
     nonces: [u8; 32],
 }
 
@@ -34,8 +39,11 @@ impl SealKey {
     /// Derives the keys from a service's 32-byte secret.
     #[must_use]
     pub fn derive(secret: &[u8; 32]) -> Self {
-        let key = blake3::derive_key(KEY_CONTEXT, secret);
-        Self { cipher: Aes256GcmSiv::new(&key.into()), nonces: blake3::derive_key(NONCE_CONTEXT, secret) }
+        Self::new(blake3::derive_key(KEY_CONTEXT, secret), blake3::derive_key(NONCE_CONTEXT, secret))
+    }
+
+    fn new(key: [u8; 32], nonces: [u8; 32]) -> Self {
+        Self { cipher: Aes256GcmSiv::new(&key.into()), generator: Aes256::new(&key.into()), nonces }
     }
 
     /// Derives the nonce for the plaintext that `description` identifies.
@@ -75,6 +83,30 @@ impl SealKey {
         bytes.truncate(bytes.len() - TAG_BYTES);
         Ok(())
     }
+
+    /// Decrypts the part of a message that begins at `offset`, and authenticates nothing. The caller must verify the
+    /// result in another way. This method may change in any release.
+    ///
+    /// The message is in counter mode, under the key and from the counter that RFC 8452, section 4, derives from its
+    /// nonce and its tag.
+    #[doc(hidden)]
+    pub fn peek(&self, nonce: [u8; NONCE_BYTES], mut tag: [u8; TAG_BYTES], offset: u32, part: &mut [u8]) {
+        let mut key = [0; 32];
+        // The first two blocks yield the key of the authenticator.
+        for (counter, half) in (2_u32..).zip(key.chunks_exact_mut(8)) {
+            let mut block = aes::Block::default();
+            block[..4].copy_from_slice(&counter.to_le_bytes());
+            block[4..].copy_from_slice(&nonce);
+            self.generator.encrypt_block(&mut block);
+            half.copy_from_slice(&block[..8]);
+        }
+        tag[TAG_BYTES - 1] |= 0x80;
+        let mut stream = Ctr32LE::<Aes256>::new(&key.into(), &tag.into());
+        // The stream lasts for 64 GiB. A longer part stays encrypted, and so fails the caller's check.
+        if stream.try_seek(offset).is_ok() {
+            let _ = stream.try_apply_keystream(part);
+        }
+    }
 }
 
 #[cfg(test)]
@@ -98,6 +130,19 @@ mod tests {
             key.open(key.nonce(b"block"), b"block", &mut again).unwrap();
             assert_eq!(again, plain);
             assert!(plain.len() < 16 || !bytes.windows(16).any(|part| part == &plain[..16]));
+        }
+    }
+
+    #[test]
+    fn any_part_of_a_message_is_decrypted_alone() {
+        let key = SealKey::derive(&[1; 32]);
+        let plain: Vec<u8> = (0..70_000_u32).map(|number| (number % 251) as u8).collect();
+        for context in 0..=u8::MAX {
+            let bytes = ciphertext(&key, &[context], &plain);
+            let range = usize::from(context) * 37..plain.len() - usize::from(context);
+            let mut part = bytes[range.clone()].to_vec();
+            key.peek(key.nonce(&[context]), *bytes.last_chunk().unwrap(), range.start as u32, &mut part);
+            assert!(part == plain[range], "context {context}");
         }
     }
 
@@ -128,7 +173,7 @@ mod tests {
         key[0] = 1;
         let mut nonce = [0; NONCE_BYTES];
         nonce[0] = 3;
-        let key = SealKey { cipher: Aes256GcmSiv::new(&key.into()), nonces: [0; 32] };
+        let key = SealKey::new(key, [0; 32]);
         let mut bytes = vec![2, 0, 0, 0, 0, 0, 0, 0];
         key.seal(nonce, &[1], &mut bytes).unwrap();
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();

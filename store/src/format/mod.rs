@@ -12,6 +12,7 @@ pub(crate) mod index_parts;
 pub(crate) mod node;
 pub(crate) mod pack_ends;
 pub(crate) mod pages;
+pub(crate) mod sealer;
 pub(crate) mod secret;
 pub(crate) mod service_key;
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use sustain_proto::limits::CAME_FROM_MAX;
 use sustain_proto::{Held, Manifest, PackRef, SnapshotId, SnapshotKind, StoreFormat, VersionedManifest};
 
+use super::adoption::adopt_packs;
 use super::policy::RebasePolicy;
 use super::rebase::error::RebaseError;
 use crate::error::Fault;
@@ -187,7 +188,13 @@ impl Draft {
             let from = Chunks { fetches: true, ..old.chunks() };
             let source = Stored { view: &old, from, region: &region.name, progress };
             builder.begin_region(&mut self.tools, region)?;
-            builder.store(&mut self.tools, region, &source, &Spans(ranges))?;
+            let mut spans = Spans(ranges);
+            if follows && self.may_adopt_from(&old) {
+                if let Some(delta) = builder.as_delta() {
+                    spans = adopt_packs(delta, (&old, &self.twin), &region.name, &spans)?;
+                }
+            }
+            builder.store(&mut self.tools, region, &source, &spans)?;
         }
         let mut built = builder.finish(&mut self.tools)?;
         let (next, kind) = match built.base {
@@ -209,6 +216,13 @@ impl Draft {
             Previous { old, new: next, follows }
         });
         Ok(true)
+    }
+
+    /// Whether a snapshot's packs suit the new generation, and only the promoted snapshot shares any with the base.
+    fn may_adopt_from(&self, old: &View) -> bool {
+        old.tree().is_some_and(|tree| tree.key == self.tools.key)
+            && old.base.id == self.twin.base.id
+            && self.base.id != self.twin.snapshot.id
     }
 
     /// The base, if it is new, and those of these snapshots that have been rewritten.

@@ -1,5 +1,6 @@
 //! Garbage collection: decides which snapshots to keep, rebases generations, and removes what nothing needs.
 
+mod adoption;
 pub(crate) mod collect;
 pub(crate) mod decision;
 pub(crate) mod draft;

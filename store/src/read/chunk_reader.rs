@@ -196,6 +196,19 @@ impl<'a> Chunks<'a> {
         Ok(has)
     }
 
+    /// The directory of a chunk's pack and the chunk's number in it, if that pack is here and readable.
+    pub(crate) fn local_record(&self, at: Location) -> Option<(Arc<PackDirectory>, u32)> {
+        match (at, self.tree) {
+            (Location::Indexed(place), _) if self.is_here(place.pack).ok()? => {
+                Some((self.chunk_index.packs()[place.pack as usize].1.clone(), place.chunk))
+            }
+            (Location::Placed(pack, chunk), Some(tree)) if tree.elsewhere(&pack).is_none() => {
+                Some((tree.directory(&pack, &chunk).ok()?, chunk.record))
+            }
+            _ => None,
+        }
+    }
+
     fn check(&self, at: Location, plain: &[u8]) -> Result<(), Fault> {
         let key = match at {
             Location::Indexed(place) => Some(self.chunk_index.directory(place.pack).key()),
@@ -241,6 +254,28 @@ impl ChunkReader {
             }
             (Err(error), _) => Err(error),
         }
+    }
+
+    /// Reads and verifies an uncompressed chunk without the others of its block. Returns false for any other chunk,
+    /// and after any failure, whose cause [`ChunkReader::chunk`] then finds.
+    pub(crate) fn read_verbatim(&mut self, from: Chunks<'_>, at: Location, plain: &mut [u8]) -> bool {
+        let Some((directory, record)) = from.local_record(at) else { return false };
+        if !directory.is_verbatim(record) || directory.plain_bytes(record) as usize != plain.len() {
+            return false;
+        }
+        let read = self
+            .file(from, from.identify(at).0)
+            .and_then(|file| self.files[file].1.peek_chunk(&directory, record, plain));
+        read.is_ok() && from.check(at, plain).is_ok()
+    }
+
+    /// Opens a pack unless it is open, and returns its place in `files`.
+    fn file(&mut self, from: Chunks<'_>, pack: PackRef) -> Result<usize, Fault> {
+        if let Some(found) = touch(&mut self.files, &pack.id) {
+            return Ok(found);
+        }
+        insert_lru(&mut self.files, pack.id, from.pack_store.open(&pack.id)?, limits::PACKS_KEPT_OPEN);
+        Ok(self.files.len() - 1)
     }
 
     fn last(&self) -> &[u8] {
@@ -421,18 +456,7 @@ impl ChunkReader {
         prefix: &[u8],
         data: &mut Vec<u8>,
     ) -> Result<(), ReadError> {
-        let file = match touch(&mut self.files, &pack.id) {
-            Some(found) => found,
-            None => {
-                insert_lru(
-                    &mut self.files,
-                    pack.id,
-                    from.pack_store.open(&pack.id)?,
-                    limits::PACKS_KEPT_OPEN,
-                );
-                self.files.len() - 1
-            }
-        };
+        let file = self.file(from, pack)?;
         self.files[file].1.decrypt_block(directory, number, &mut self.stored)?;
         let block = directory.blocks()[number as usize];
         let decoded =

@@ -113,13 +113,22 @@ impl SnapshotReader {
             }
         }
         let from = Chunks { fetches: true, ..self.view.chunks() };
-        self.readers.with(|reader| match self.view.read(from, reader, region, position)? {
-            Some((_, plain)) => {
+        let Some(at) = self.view.locate(region, position)? else { return Ok(ChunkRead::Zero) };
+        self.readers.with(|reader| {
+            if !reader.read_verbatim(from, at, buf) {
+                let plain = reader.chunk(from, at)?;
+                self.view.check_length(region, position, plain.len())?;
                 buf.copy_from_slice(plain);
-                Ok(ChunkRead::Data)
             }
-            None => Ok(ChunkRead::Zero),
+            Ok(ChunkRead::Data)
         })
+    }
+
+    /// Whether the chunk at a position is in a local pack, and reading it decodes no other chunk.
+    pub(crate) fn is_read_alone(&self, region: &RegionName, position: u64) -> bool {
+        let at = self.view.locate(region, position).ok().flatten();
+        let found = at.and_then(|at| self.view.chunks().local_record(at));
+        found.is_some_and(|(directory, record)| directory.is_read_alone(record))
     }
 
     /// The id of the chunk at a position; `None` if it is zero or there is no such position or region. Equal chunks

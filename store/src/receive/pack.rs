@@ -57,6 +57,14 @@ pub(crate) fn receive_pack(
     Ok(PackReceiver { catalog: catalog.clone(), expected, file, hasher: blake3::Hasher::new(), written: 0 })
 }
 
+/// Implements [`adopt_pack`](crate::internal::adopt_pack).
+pub(crate) fn adopt_pack(catalog: &Arc<Catalog>, pack: PackRef, source: &Path) -> Result<(), ImportError> {
+    let file = catalog.pack_store.link(pack, source)?;
+    let directory = check_directory(&catalog.keys, pack.id, file.path(), file.file())?.map(Arc::new);
+    file.file().sync().during("sync", file.path())?;
+    Ok(commit_packs(catalog, vec![(pack, &IncomingFile::Temporary(file), directory)])?)
+}
+
 impl PackReceiver {
     /// Appends the next bytes.
     ///

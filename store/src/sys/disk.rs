@@ -97,6 +97,21 @@ pub trait Disk: Debug + Send + Sync {
 
     /// Returns the process that holds a lock, if it can be determined.
     fn lock_holder(&self, path: &Path) -> Option<u32>;
+
+    /// Gives a file a further name, which must not exist. This method may change in any release.
+    ///
+    /// # Errors
+    /// Any I/O error. Some file systems have no such links.
+    #[doc(hidden)]
+    fn link(&self, _from: &Path, _to: &Path) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    /// The space that any user can still fill in a directory, if it is known. This method may change in any release.
+    #[doc(hidden)]
+    fn free_bytes(&self, _dir: &Path) -> Option<u64> {
+        None
+    }
 }
 
 /// An open file that several threads can use.
@@ -217,6 +232,15 @@ impl Disk for RealDisk {
     fn lock_holder(&self, path: &Path) -> Option<u32> {
         let number = fs::metadata(path).ok()?.ino();
         holder_in(&fs::read_to_string("/proc/locks").ok()?, number)
+    }
+
+    fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
+        fs::hard_link(from, to)
+    }
+
+    fn free_bytes(&self, dir: &Path) -> Option<u64> {
+        let space = rustix::fs::statvfs(dir).ok()?;
+        if space.f_blocks == 0 { None } else { Some(space.f_bavail.saturating_mul(space.f_frsize)) }
     }
 }
 

@@ -92,4 +92,12 @@ impl Disk for OwnerDisk {
     fn lock_holder(&self, path: &Path) -> Option<u32> {
         self.disk.lock_holder(path)
     }
+
+    fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.as_owner(|| self.disk.link(from, to))
+    }
+
+    fn free_bytes(&self, dir: &Path) -> Option<u64> {
+        self.disk.free_bytes(dir)
+    }
 }

@@ -9,6 +9,7 @@ use super::disk::{Disk, DiskFile};
 use super::layout::Layout;
 use super::random;
 use crate::error::{DiskContext, Fault};
+use crate::limits::PACK_BUFFER_BYTES;
 
 /// Generates a unique file name.
 pub(crate) fn new_name(prefix: &str) -> Result<String, Fault> {
@@ -51,6 +52,31 @@ impl TemporaryFile {
         temporary.file.write_at(0, bytes).during("write", &temporary.path)?;
         temporary.file.sync().during("sync", &temporary.path)?;
         Ok(temporary)
+    }
+
+    /// Gives the file at `source` a further name in this process's temporary directory, or copies it there if that is
+    /// not possible. Nothing is synced.
+    pub(crate) fn link(disk: &Arc<dyn Disk>, layout: &Layout, source: &Path) -> Result<Self, Fault> {
+        let path = layout.temporaries().join(new_name("linked")?);
+        if disk.link(source, &path).is_err() {
+            return Self::copy(disk, layout, source);
+        }
+        let opened = disk.open(&path, true).inspect_err(|_| drop(disk.remove(&path)));
+        let file = opened.during("open", &path)?;
+        Ok(Self { disk: disk.clone(), path, file: file.into(), armed: AtomicBool::new(true) })
+    }
+
+    fn copy(disk: &Arc<dyn Disk>, layout: &Layout, source: &Path) -> Result<Self, Fault> {
+        let original = disk.open(source, false).during("open", source)?;
+        let bytes = original.bytes().during("stat", source)?;
+        let copy = Self::create(disk, &layout.temporaries(), "copied")?;
+        let mut buffer = Vec::new();
+        for offset in (0..bytes).step_by(PACK_BUFFER_BYTES) {
+            buffer.resize((bytes - offset).min(PACK_BUFFER_BYTES as u64) as usize, 0);
+            original.read_at(offset, &mut buffer).during("read", source)?;
+            copy.file.write_at(offset, &buffer).during("write", &copy.path)?;
+        }
+        Ok(copy)
     }
 
     pub(crate) fn file(&self) -> &dyn DiskFile {

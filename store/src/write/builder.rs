@@ -88,6 +88,14 @@ impl Builder {
         }
     }
 
+    /// The delta under construction, unless the snapshot is a base.
+    pub(crate) fn as_delta(&mut self) -> Option<&mut DeltaWriter> {
+        match &mut self.writer {
+            Writer::Delta(delta) => Some(delta),
+            Writer::Flat(_) | Writer::Tree(_) | Writer::Broken => None,
+        }
+    }
+
     /// Closes the packs of a format 2 base at this many records.
     #[cfg(any(test, feature = "testing"))]
     pub(crate) fn limit_records(&mut self, records_max: usize) {

@@ -158,6 +158,11 @@ impl DeltaWriter {
         Ok(true)
     }
 
+    /// Lets the delta use the chunks of a readable pack, none of which depends on another.
+    pub(crate) fn adopt(&mut self, pack: PackRef, directory: Arc<PackDirectory>) {
+        self.parent.view.chunk_index.insert_all(vec![(pack, directory)]);
+    }
+
     /// Prepares for reading this many positions.
     pub(crate) fn expect(&mut self, positions: u64) {
         if let Some(tree) = self.parent.view.tree().filter(|tree| tree.remote.is_none()) {

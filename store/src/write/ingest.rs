@@ -173,6 +173,22 @@ impl Spans {
             .is_some_and(|span| span.start <= position)
     }
 
+    /// The same without these ascending positions, each of which it must contain.
+    pub(crate) fn without(&self, positions: impl Iterator<Item = u64>) -> Self {
+        let mut positions = positions.peekable();
+        let mut spans = Vec::new();
+        for span in &self.0 {
+            let mut start = span.start;
+            while let Some(position) = positions.next_if(|position| *position < span.end) {
+                spans.push(start..position);
+                start = position + 1;
+            }
+            spans.push(start..span.end);
+        }
+        spans.retain(|span| !span.is_empty());
+        Self(spans)
+    }
+
     /// The positions, a window at a time.
     pub(crate) fn windows(&self) -> impl Iterator<Item = Vec<u64>> + '_ {
         let mut positions = self.0.iter().cloned().flatten();

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::ops::Range;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -31,6 +32,8 @@ use crate::state::catalog::publish::{Unpublished, add_snapshots, write_manifests
 use crate::state::catalog::view::{Snapshot, State};
 use crate::state::catalog::write_key::key_to_write;
 use crate::state::packs::block_cache::BlockCache;
+use crate::state::packs::file::read_directory;
+use crate::state::packs::writer::FinishedPack;
 use crate::sys::parallel::{Pace, workers_max};
 
 /// A push in progress. Dropping it leaves nothing behind.
@@ -310,6 +313,35 @@ impl Push {
         files.extend(revived);
         add_snapshots(&mut commit, vec![snapshot.clone()], &files)?;
         Ok((snapshot, report))
+    }
+
+    /// Implements [`offer_packs`](crate::internal::offer_packs).
+    pub(crate) fn adopt(&mut self, packs: &[(PackRef, PathBuf)]) -> Result<(), PushError> {
+        let catalog = self.writer.catalog.clone();
+        let mut usable = Vec::new();
+        for (pack, source) in packs {
+            let linked = catalog
+                .pack_store
+                .link(*pack, source)
+                .and_then(|file| Ok((read_directory(file.path(), file.file(), &catalog.keys)?, file)));
+            match linked {
+                Ok((directory, file))
+                    if *directory.key() == self.tools.key && directory.is_all_self_contained() =>
+                {
+                    usable.push(FinishedPack::of(*pack, Arc::new(directory), file));
+                }
+                Ok(_) => {}
+                Err(error) => {
+                    tracing::warn!(%error, "cannot use a sealed pack; its chunks will be stored again")
+                }
+            }
+        }
+        self.build(|builder, tools| {
+            let Some(delta) = builder.as_delta() else { return Ok(()) };
+            usable.iter().for_each(|pack| delta.adopt(pack.reference, pack.directory.clone()));
+            tools.files.add(usable)?;
+            Ok(tools.files.stage()?)
+        })
     }
 
     /// Makes ingestion use only half of the cores, at normal priority, so that a running guest keeps the others. Call

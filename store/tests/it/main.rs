@@ -43,6 +43,7 @@ mod reproduction;
 mod retention;
 mod round_trip;
 mod scrubbing;
+mod sealed_packs;
 mod several_packs;
 mod shared_pages;
 mod simulated_disk;

@@ -127,10 +127,10 @@ impl PackDirectory {
         &self.key
     }
 
-    /// Decrypts a block in place. The result is still in the block's encoding.
-    pub(crate) fn decrypt_block(&self, block: u32, stored: &mut Vec<u8>) -> Result<(), &'static str> {
+    /// The associated data of a block, from which its nonce is derived.
+    pub(crate) fn context_of(&self, block: u32) -> Vec<u8> {
         let encoding = self.blocks[block as usize].encoding;
-        let context = match self.indexes.binary_search_by_key(&block, |(_, block)| *block) {
+        match self.indexes.binary_search_by_key(&block, |(_, block)| *block) {
             Ok(index) => {
                 let plain_bytes = self.blocks[block as usize].plain_bytes;
                 block_context(BlockContent::Index(self.indexes[index].0, plain_bytes), encoding)
@@ -139,9 +139,26 @@ impl PackDirectory {
                 let chunks: Vec<StoredChunk> = self.chunks_of(block).map(|chunk| self.chunk(chunk)).collect();
                 block_context(BlockContent::Chunks(&chunks), encoding)
             }
-        };
+        }
+    }
+
+    /// Decrypts a block in place. The result is still in the block's encoding.
+    pub(crate) fn decrypt_block(&self, block: u32, stored: &mut Vec<u8>) -> Result<(), &'static str> {
+        let context = self.context_of(block);
         let key = self.key.cipher();
         key.open(key.nonce(&context), &context, stored)
+    }
+
+    /// Whether all bytes of a chunk lie uncompressed in its block, so that it can be decrypted alone.
+    pub(crate) fn is_verbatim(&self, chunk: u32) -> bool {
+        self.blocks[self.block_of(chunk) as usize].encoding == Encoding::Raw
+            && self.chunks[chunk as usize].pages == PageMap::all_data(self.plain_bytes(chunk) as usize)
+    }
+
+    /// Whether reading a chunk decodes no other.
+    pub(crate) fn is_read_alone(&self, chunk: u32) -> bool {
+        let block = self.blocks[self.block_of(chunk) as usize];
+        self.is_verbatim(chunk) || (block.self_contained && block.chunks == 1)
     }
 
     /// Adds a block that is stored at this offset.

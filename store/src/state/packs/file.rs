@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use sustain_proto::limits::PACK_BYTES_MAX;
 use sustain_proto::{IndexRoot, PackId};
+use sustain_seal::TAG_BYTES;
 
 use crate::error::{DiskContext, Fault, no_memory};
 use crate::format::block::Decoder;
@@ -37,6 +38,12 @@ impl PackFile {
         }
         let file = disk.open(&path, false).map_err(|error| Fault::reading(&path, error))?;
         Ok(Self { path, file })
+    }
+
+    /// Opens a pack that is not in its place yet.
+    pub(crate) fn at(disk: &dyn Disk, path: &Path) -> Result<Self, Fault> {
+        let file = disk.open(path, false).map_err(|error| Fault::reading(path, error))?;
+        Ok(Self { path: path.to_owned(), file })
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -93,6 +100,24 @@ impl PackFile {
         self.read_at(u64::from(offset), stored)?;
         let opened = directory.decrypt_block(block, stored);
         opened.map_err(|reason| Fault::damaged(&self.path, format!("cannot decrypt a block: {reason}")))
+    }
+
+    /// Reads a whole chunk of an uncompressed block without the rest of that block. It is not authenticated.
+    pub(crate) fn peek_chunk(
+        &self,
+        directory: &PackDirectory,
+        chunk: u32,
+        plain: &mut [u8],
+    ) -> Result<(), Fault> {
+        let number = directory.block_of(chunk);
+        let Block { offset, stored_bytes, .. } = directory.blocks()[number as usize];
+        let start = directory.start_of(chunk) as u32;
+        let mut tag = [0; TAG_BYTES];
+        self.read_at(u64::from(offset) + u64::from(start), plain)?;
+        self.read_at(u64::from(offset) + u64::from(stored_bytes) - TAG_BYTES as u64, &mut tag)?;
+        let key = directory.key().cipher();
+        key.peek(key.nonce(&directory.context_of(number)), tag, start, plain);
+        Ok(())
     }
 
     /// Reads an index and verifies it against its root hash.

@@ -13,7 +13,7 @@ pub(crate) mod shelf;
 pub(crate) mod writer;
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -30,6 +30,7 @@ use crate::limits;
 use crate::sys::disk::Disk;
 use crate::sys::layout::Layout;
 use crate::sys::parallel::concurrently;
+use crate::sys::temporary::TemporaryFile;
 use block_cache::BlockCache;
 use directory_cache::DirectoryCache;
 use file::PackFile;
@@ -87,6 +88,17 @@ impl PackStore {
     /// Creates a writer of temporary packs that are encrypted under `key`.
     pub(crate) fn sink(&self, key: ServiceKey) -> PackSink {
         PackSink::new(self.disk.clone(), self.layout.temporaries(), key)
+    }
+
+    /// Makes a file outside of `packs/` a temporary file without copying it, and verifies that it is this pack.
+    pub(crate) fn link(&self, pack: PackRef, source: &Path) -> Result<TemporaryFile, Fault> {
+        let temporary = TemporaryFile::link(&self.disk, &self.layout, source)?;
+        let file = PackFile::at(self.disk.as_ref(), temporary.path())?;
+        if file.bytes()? != pack.bytes {
+            return Err(Fault::damaged(source, "its size does not match the manifest"));
+        }
+        file.check_hash(pack.id, &mut Vec::new(), |_| Ok::<_, Fault>(()))?;
+        Ok(temporary)
     }
 
     /// Returns a pack's directory from the cache or from its file.

@@ -27,6 +27,11 @@ pub(crate) struct FinishedPack {
 }
 
 impl FinishedPack {
+    /// Takes a complete and verified pack that was written in another way.
+    pub(crate) fn of(reference: PackRef, directory: Arc<PackDirectory>, file: TemporaryFile) -> Self {
+        Self { reference, directory, syncing: BackgroundSync::new(file.share()), file }
+    }
+
     /// Starts syncing the pack on a background thread.
     pub(crate) fn begin_sync(&self) {
         self.syncing.begin();

@@ -78,6 +78,10 @@ impl TreeWriter {
                 bytes: limits::COMPACTED_BYTES_MIN + 2 * self.list.released_bytes,
             },
         };
+        // The emptied packs are freed only after the commit, or once no retained snapshot needs them.
+        if let Some(free_bytes) = tools.catalog.disk.free_bytes(tools.catalog.layout.root()) {
+            budget.bytes = budget.bytes.min(free_bytes / limits::COMPACTION_SPACE_DIVISOR);
+        }
         let leaves: u64 = regions.iter().map(|region| chunk_count(region.bytes).div_ceil(WIDTH)).sum();
         if leaves > budget.leaves && !is_worthwhile {
             return Ok(());
