@@ -15,13 +15,21 @@ pub struct Chain {
     /// The entries that change the voters, by index.
     changes: VecDeque<(u64, Vec<Voter>)>,
     bytes: usize,
+    relief: usize,
 }
 
 impl Chain {
     /// A log without entries.
     #[must_use]
     pub const fn new(start: Point) -> Self {
-        Self { points: VecDeque::new(), start, entries: VecDeque::new(), changes: VecDeque::new(), bytes: 0 }
+        Self {
+            points: VecDeque::new(),
+            start,
+            entries: VecDeque::new(),
+            changes: VecDeque::new(),
+            bytes: 0,
+            relief: 0,
+        }
     }
 
     /// The restore point at which it begins.
@@ -52,6 +60,11 @@ impl Chain {
 
     pub(crate) const fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// The part of its size that does not count for a replica with a store.
+    pub(crate) const fn relief(&self) -> usize {
+        self.relief
     }
 
     /// The restore points, oldest first, beginning with the start.
@@ -135,6 +148,7 @@ impl Chain {
         let (header, index) = (entry.header(), entry.position().index);
         while let Some(dropped) = self.entries.back().filter(|last| last.position().index >= index) {
             self.bytes -= dropped.weight();
+            self.relief -= dropped.relief();
             self.entries.pop_back();
         }
         self.points.retain(|point| point.position.index < index);
@@ -147,6 +161,7 @@ impl Chain {
             self.points.push_back(Point { position: header.position, hash: entry.hash(), snapshot, voters });
         }
         self.bytes += entry.weight();
+        self.relief += entry.relief();
         self.entries.push_back(entry);
         true
     }
@@ -176,7 +191,10 @@ impl Chain {
     fn begin_at(&mut self, start: Point) {
         let index = start.position.index;
         let count = self.count(index).unwrap_or(0);
-        self.bytes -= self.entries.drain(..count).map(|entry| entry.weight()).sum::<usize>();
+        for dropped in self.entries.drain(..count) {
+            self.bytes -= dropped.weight();
+            self.relief -= dropped.relief();
+        }
         self.changes.retain(|(at, _)| *at > index);
         self.points.retain(|point| point.position.index > index);
         self.start = start;

@@ -2,13 +2,15 @@
 
 use std::fmt::Debug;
 use std::io;
+use std::ops::Range;
 use std::panic::RefUnwindSafe;
 use std::sync::Arc;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 use sustain_proto::{Held, NodeId, Term, bounded};
 
-use crate::limits::{ENTRY_OVERHEAD_BYTES, PAYLOAD_BYTES_MAX, VOTERS_MAX};
+use crate::limits::{ENTRY_OVERHEAD_BYTES, PAYLOAD_BYTES_MAX, PIECE_RELIEF_DIVISOR, VOTERS_MAX};
+use crate::piece::PackPiece;
 
 /// The hash of an entry, which covers all entries before it.
 pub(crate) type Hash = [u8; 32];
@@ -76,8 +78,8 @@ pub(crate) struct Header {
 pub(crate) trait StoredPayload: Debug + Send + Sync + RefUnwindSafe {
     fn bytes(&self) -> usize;
 
-    /// Reads what is in that place now. The log may have reused it.
-    fn read(&self) -> io::Result<Vec<u8>>;
+    /// Reads what is in a part of that place now. The log may have reused it.
+    fn read(&self, range: Range<usize>) -> io::Result<Vec<u8>>;
 }
 
 #[derive(Debug)]
@@ -89,7 +91,7 @@ enum Payload {
 
 /// A checkpoint or a change of voters. Clones share the data.
 #[derive(Debug, Clone)]
-pub struct Entry(Arc<(Header, Payload, Hash)>);
+pub struct Entry(Arc<(Header, Payload, Hash, Option<PackPiece>)>);
 
 impl PartialEq for Entry {
     fn eq(&self, other: &Self) -> bool {
@@ -138,23 +140,40 @@ impl PartHasher {
 impl Entry {
     pub(crate) fn new(header: Header, payload: Vec<u8>) -> Self {
         let hash = hash_of(&header, &payload);
-        Self(Arc::new((header, Payload::Loaded(payload), hash)))
+        let piece = PackPiece::of(&payload);
+        Self(Arc::new((header, Payload::Loaded(payload), hash, piece)))
     }
 
     /// The same entry without its payload, which is in this place.
     pub(crate) fn stored_at(&self, place: Box<dyn StoredPayload>) -> Self {
-        Self(Arc::new((self.header().clone(), Payload::Stored(place), self.hash())))
+        Self(Arc::new((self.header().clone(), Payload::Stored(place), self.hash(), self.piece())))
     }
 
     /// The same entry with its payload.
     pub(crate) fn loaded(&self) -> io::Result<Self> {
         let Payload::Stored(place) = &self.0.1 else { return Ok(self.clone()) };
-        let entry = Self::new(self.header().clone(), place.read()?);
+        let entry = Self::new(self.header().clone(), place.read(0..place.bytes())?);
         if entry == *self {
             Ok(entry)
         } else {
             Err(io::Error::new(io::ErrorKind::InvalidData, "an entry in the log's file has changed"))
         }
+    }
+
+    /// Reads a part of its payload, and verifies nothing.
+    pub(crate) fn read(&self, range: Range<usize>) -> io::Result<Vec<u8>> {
+        if range.start > range.end || range.end > self.payload_bytes() {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        match &self.0.1 {
+            Payload::Loaded(bytes) => Ok(bytes[range].to_vec()),
+            Payload::Stored(place) => place.read(range),
+        }
+    }
+
+    /// The piece of a pack that its payload carries.
+    pub(crate) fn piece(&self) -> Option<PackPiece> {
+        self.0.3
     }
 
     pub(crate) fn header(&self) -> &Header {
@@ -191,6 +210,11 @@ impl Entry {
     /// What it counts towards bounds.
     pub(crate) fn weight(&self) -> usize {
         self.payload_bytes() + ENTRY_OVERHEAD_BYTES
+    }
+
+    /// The part of its weight that does not count for a replica with a store, whose snapshot will use that piece.
+    pub(crate) fn relief(&self) -> usize {
+        self.piece().map_or(0, |piece| piece.bytes as usize / PIECE_RELIEF_DIVISOR)
     }
 }
 

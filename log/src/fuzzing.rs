@@ -2,23 +2,28 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::path::Path;
+use std::sync::Arc;
 
 use sustain_proto::wire::SnapshotSummary;
 use sustain_proto::{Held, KeyId, NodeId, Region, RegionName, SnapshotId, Term};
-use sustain_store::RegionSource;
-use sustain_store::disk::DiskFile;
+use sustain_store::disk::{DiskFile, RealDisk};
+use sustain_store::{RegionSource, ServiceKey};
 
 use crate::chain::Chain;
 use crate::checkpoint::capture::Capture;
 use crate::checkpoint::codec::CheckpointKey;
 use crate::checkpoint::overlay::Overlay;
-use crate::checkpoint::replay::{Base, decrypt};
-use crate::entry::{Point, Voter};
+use crate::checkpoint::replay::{Base, Opening, decrypt, decrypt_beside};
+use crate::checkpoint::sealed::Sealer;
+use crate::entry::{Entry, Header, Point, Position, Voter};
 use crate::file::frame::seal;
+use crate::file::packs::Packs;
 use crate::file::segments::{Segments, encode_frame, prefix};
 use crate::file::table::{MAGIC, TABLE_BYTES};
 use crate::file::v1::{checksummed, load};
 use crate::limits::VOTER_AWAY_MS;
+use crate::piece::PackPiece;
 use crate::protocol::election::{Election, Plan};
 use crate::protocol::leader::Leader;
 use crate::protocol::messages::{Reply, Request, decode, encode};
@@ -216,7 +221,9 @@ fn read_segments(bytes: &[u8]) -> (Replica, bool) {
     }
     file.resize(file.len() + 4_096, 0);
     let mut replica = Replica::new(0);
-    let is_intact = matches!(Segments::read(Box::new(FixedFile(file)), &mut replica, 1, 0), Ok(Ok(_)));
+    // No file can lie below this path, so a frame that has left out a piece is damaged.
+    let packs = Packs::new(Arc::new(RealDisk), Path::new("/dev/null/log"));
+    let is_intact = matches!(Segments::read(Box::new(FixedFile(file)), packs, &mut replica, 1, 0), Ok(Ok(_)));
     (replica, is_intact)
 }
 
@@ -235,7 +242,7 @@ pub fn segments_seeds() -> Vec<Vec<u8>> {
     let table = (7_u64, 1_u64, None::<Term>, None::<Point>, 0_u64, 0_u64, 512_u64, Vec::from_iter(0..8_u16));
     let mut seed = encode(&table).unwrap_or_default();
     for record in split(&records).filter_map(|message| decode::<Record>(&message[4..]).ok()) {
-        let frame = encode_frame(0, &record).unwrap_or_default();
+        let frame = encode_frame(0, &record, &[]).unwrap_or_default();
         seed.extend(&frame[16..frame.len() - 16]);
     }
     let (replica, is_intact) = read_segments(&seed);
@@ -289,14 +296,31 @@ impl Base for Zeros {
 fn restored() -> (Overlay, Vec<Region>, Zeros) {
     let region = |(name, bytes)| Some(Region { name: RegionName::new(name).ok()?, bytes });
     let regions: Vec<Region> = [("ram", 1 << 30), ("state", 0)].into_iter().filter_map(region).collect();
-    let key = CheckpointKey::new(KeyId::from_bytes([1; 8]), &[1; 32]);
+    let mut key = CheckpointKey::new(KeyId::from_bytes([1; 8]), &[1; 32]);
+    key.packs = Some(ServiceKey::derive(&[1; 32]));
     (Overlay::new(Held { term: TERM, seq: 1 }, &regions), regions, Zeros(key))
 }
 
-/// A checkpoint as a payload, and as its plaintext. The digest is checked last, so the changes are read regardless.
+/// A checkpoint as a payload, as its plaintext, and as a piece that its plaintext follows. The digest is checked last,
+/// so the changes are read regardless.
 pub fn checkpoint(bytes: &[u8]) {
     let (mut overlay, _, mut base) = restored();
-    let _ = overlay.replay_plain(&decrypt(bytes, &mut base).unwrap_or_else(|_| bytes.to_vec()), &mut base);
+    let _ = match PackPiece::of(bytes) {
+        Some(piece) => {
+            let position = Position { term: TERM, index: 1 };
+            let header = Header { position, previous: [0; 32], voters: Vec::new(), snapshot: None };
+            let plain = &bytes[piece.in_payload().end..];
+            overlay.replay_carrier(
+                &Entry::new(header, bytes.to_vec()),
+                (base.0.id(), plain),
+                Opening::Always,
+                &mut base,
+            )
+        }
+        None => {
+            overlay.replay_plain(&decrypt(bytes, &mut base).unwrap_or_else(|_| bytes.to_vec()), &mut base)
+        }
+    };
     for region in overlay.changes().regions.values() {
         for range in region.ranges().into_iter().filter(|range| !range.is_empty()) {
             assert!(region.read_at(range.end - 1, &mut [0]).is_ok());
@@ -304,8 +328,8 @@ pub fn checkpoint(bytes: &[u8]) {
     }
 }
 
-/// Seeds for [`checkpoint`]: a changed page, a resized region, a page with two copies, an excerpt, and a zeroed
-/// range.
+/// Seeds for [`checkpoint`]: a changed page, a resized region, a page with two copies, an excerpt, a zeroed range,
+/// and sealed chunks.
 #[must_use]
 pub fn checkpoint_seeds() -> Vec<Vec<u8>> {
     let seed = |(changed, state_bytes)| {
@@ -321,8 +345,21 @@ pub fn checkpoint_seeds() -> Vec<Vec<u8>> {
         [(70_000..70_001, 0), (0..0, 10), (0..12_000, 0)].into_iter().filter_map(seed).flatten().collect();
     seeds.extend(excerpt_seed());
     seeds.extend(zeroed_seed());
-    assert_eq!(seeds.len(), 8);
+    seeds.extend(sealed_seed());
+    assert_eq!(seeds.len(), 9);
     seeds
+}
+
+/// A piece with four chunks, and the plaintext of its checkpoint.
+fn sealed_seed() -> Option<Vec<u8>> {
+    let (mut overlay, regions, mut base) = restored();
+    let mut capture = Capture::unchanged(&overlay);
+    let pages = (0..65).map(|page| (page, vec![page as u8; 4_096])).collect();
+    capture.add_writes(&overlay, &regions[0].name, &pages, &[], true).ok()?;
+    let payload = overlay.commit_sealing(capture, &base.0, Some((&mut Sealer::new(0), true))).ok()?;
+    let piece = PackPiece::of(&payload)?;
+    let (start, checkpoint) = payload.split_at(piece.in_payload().end);
+    Some([start, &decrypt_beside(Some(piece), checkpoint, &mut base).ok()?.1].concat())
 }
 
 /// The plaintext of a checkpoint with a zeroed range, and a page in that.

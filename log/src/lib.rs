@@ -9,6 +9,7 @@ mod file;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzzing;
 pub mod limits;
+mod piece;
 mod protocol;
 #[cfg(test)]
 mod tests;
@@ -32,19 +33,21 @@ pub mod internal {
     use std::collections::BTreeMap;
     use std::io;
     use std::ops::Range;
+    use std::path::{Path, PathBuf};
 
     use sustain_proto::wire::SnapshotSummary;
-    use sustain_proto::{Held, NodeId, RegionName};
-    use sustain_store::RegionSource;
+    use sustain_proto::{Held, NodeId, PackId, RegionName};
+    use sustain_store::{RegionSource, ServiceKey};
 
     pub use crate::checkpoint::mirror::Mirror;
+    pub use crate::checkpoint::sealed::Sealer;
     use crate::file::load_tail;
     pub use crate::protocol::election::Head;
     pub use crate::protocol::replica::{Approach, UnsavedTail};
     pub use crate::protocol::route::{Inbox, NamedAppend, Pass, Route, ToReplica};
     pub use crate::protocol::tails::TailSize;
     pub use crate::protocol::voters::WITNESS_SITE;
-    use crate::{Capture, CaptureError, Leader, LogFile, Overlay, Request};
+    use crate::{Capture, CaptureError, CheckpointKey, Leader, LogFile, Overlay, Request};
 
     /// A replica without a file, for simulators.
     #[cfg(feature = "testing")]
@@ -111,6 +114,40 @@ pub mod internal {
     /// Moves a replica's file to log format 3 with its next change. Earlier releases cannot read it afterwards.
     pub const fn allow_segments(file: &mut LogFile) {
         file.has_segments = true;
+    }
+
+    /// The file in which a replica has collected all pieces of a pack. It never changes, but may be removed.
+    #[must_use]
+    pub fn complete_pack(file: &LogFile, id: PackId) -> Option<PathBuf> {
+        file.complete_pack(id)
+    }
+
+    /// The directory of such files for the replica at this path.
+    #[must_use]
+    pub fn packs_folder(log: &Path) -> PathBuf {
+        crate::file::packs::folder_of(log)
+    }
+
+    /// Lets a key seal and open whole chunks. `packs` is the store's key with the same id.
+    #[must_use]
+    pub fn with_pack_key(mut key: CheckpointKey, packs: ServiceKey) -> CheckpointKey {
+        key.packs = Some(packs);
+        key
+    }
+
+    /// Like [`Overlay::commit`], and seals the whole chunks of a stream, which is log format 3. With `ends_pack`, the
+    /// checkpoint completes the sealer's open pack.
+    ///
+    /// # Errors
+    /// As for [`Overlay::commit`].
+    pub fn commit_sealing(
+        overlay: &mut Overlay,
+        capture: Capture,
+        key: &CheckpointKey,
+        sealer: &mut Sealer,
+        ends_pack: bool,
+    ) -> Result<Vec<u8>, CaptureError> {
+        overlay.commit_sealing(capture, key, Some((sealer, ends_pack)))
     }
 
     /// A capture in which no region has changed.

@@ -92,6 +92,23 @@ pub(crate) const SPARE_SLOTS_MAX: usize = 128;
 /// against: 8 MiB.
 pub(crate) const CACHED_PAGES_MAX: usize = 2_048;
 
+/// The whole chunks from which a cut begins a pack. Each piece of a pack costs the replicas a further sync.
+pub(crate) const SEALED_CHUNKS_MIN: usize = 4;
+
+/// The size at which such a pack ends, unless a snapshot ends it first.
+pub(crate) const SEALED_PACK_BYTES: u64 = 16 << 20;
+
+/// The sealed chunks that the primary remembers in each of two generations. A chunk that is rewritten so soon is logged
+/// as pages, whose later changes are then small.
+pub(crate) const SEALED_CHUNKS_REMEMBERED: usize = 256;
+
+/// The most sealed chunks in a checkpoint.
+pub(crate) const SEALED_CHUNKS_MAX: usize = CHECKPOINT_BYTES_MAX / sustain_proto::limits::CHUNK_BYTES;
+
+/// This fraction of a piece does not count towards the length of a log, so twice as much bulk data can await its
+/// snapshot.
+pub(crate) const PIECE_RELIEF_DIVISOR: usize = 2;
+
 /// The most zeroed ranges in a checkpoint of log format 3, and the most bytes in them.
 pub(crate) const ZEROED_RANGES_MAX: usize = 16_384;
 pub(crate) const ZEROED_BYTES_MAX: u64 = 1 << 30;

@@ -556,6 +556,9 @@ pub(crate) const DISK_CACHED_CHUNKS_MAX: usize = 256;
 /// The changed chunks that make a snapshot due in disk mode: 32 MiB. A voter holds them in memory to reproduce it.
 pub(crate) const DISK_UNSAVED_CHUNKS_DUE: usize = 512;
 
+/// The changed chunks from which a cut tells whether the guest writes bulk data.
+pub(crate) const BULK_CHUNKS_MIN: usize = 8;
+
 /// The size of the changed chunks in the quorum's logs at which a guest's writes stop in disk mode. They slow down
 /// from half of it on.
 pub(crate) const DISK_COPIED_BYTES_MAX: u64 = 128 << 20;

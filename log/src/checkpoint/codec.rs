@@ -5,6 +5,8 @@
 //! plaintext:  table (digest, and each changed region's size and page numbers) · copies · excerpts · the other bytes
 //!        or:  table · zeroed ranges · the pages
 //! ```
+//! With [sealed chunks](super::sealed), their piece precedes the payload, and their list precedes the plaintext.
+//!
 //! The digest covers the previous digest and the pages' new contents, so a replay proves that it has applied every
 //! checkpoint, in order, to the right snapshot.
 
@@ -15,6 +17,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use sustain_proto::{KeyId, RegionName, bounded};
 use sustain_seal::SealKey;
+use sustain_store::ServiceKey;
 
 use super::capture::{CHUNK_PAGES, Capture, CaptureError, CapturedRegion, PAGE, split_at_chunks};
 use super::copies::{Copies, PAGES_MAX};
@@ -23,26 +26,32 @@ use super::overlay::{CHUNK, Chunk, Overlay, RegionState};
 use super::page_cache::PageCache;
 use super::page_index::{PageIndex, Place, Sample, hash_of_page};
 use super::pieces::KnownPages;
+use super::sealed::{Sealed, Sealer};
 use super::zeroed::{Zeroed, zero_chunk};
 use crate::entry::{Hash, PartHasher};
 use crate::limits::{
     BULK_BYTES_MAX, BULK_PAGES_MIN, BULK_RUN_PAGES_MIN, ENTRY_OVERHEAD_BYTES, INDEXED_CHANGE_BYTES_MIN,
-    LIST_MAX, PAGE_BYTES, PAYLOAD_BYTES_MAX, SMALL_REGION_BYTES_MAX, ZEROED_WEIGHT_DIVISOR,
+    LIST_MAX, PAGE_BYTES, PAYLOAD_BYTES_MAX, PIECE_RELIEF_DIVISOR, SMALL_REGION_BYTES_MAX,
+    ZEROED_WEIGHT_DIVISOR,
 };
+use crate::piece::HEAD_BYTES;
 
+/// The associated data of a checkpoint. The head of its piece follows, if it has one.
 pub(super) const CONTEXT: &[u8] = b"checkpoint";
 
 /// The key of a service's checkpoints.
 pub struct CheckpointKey {
     id: KeyId,
     pub(super) cipher: SealKey,
+    /// The key of the same id in the store, without which no chunk is sealed or opened.
+    pub(crate) packs: Option<ServiceKey>,
 }
 
 impl CheckpointKey {
     /// Derives it from the secret that the store gives for a key of the service.
     #[must_use]
     pub fn new(id: KeyId, secret: &[u8; 32]) -> Self {
-        Self { id, cipher: SealKey::derive(secret) }
+        Self { id, cipher: SealKey::derive(secret), packs: None }
     }
 
     /// The id of the service's key.
@@ -350,11 +359,39 @@ impl Overlay {
     /// [`CaptureError::NeedsSnapshot`] if a region is gone, and the overlay is then unchanged. After any other error it
     /// has the changes, but the log lacks them.
     pub fn commit(&mut self, capture: Capture, key: &CheckpointKey) -> Result<Vec<u8>, CaptureError> {
+        self.commit_sealing(capture, key, None)
+    }
+
+    /// Like [`Overlay::commit`], and seals whole chunks of a stream. The flag completes the sealer's open pack.
+    pub(crate) fn commit_sealing(
+        &mut self,
+        mut capture: Capture,
+        key: &CheckpointKey,
+        sealer: Option<(&mut Sealer, bool)>,
+    ) -> Result<Vec<u8>, CaptureError> {
         if !capture.regions.keys().eq(self.regions.keys()) {
             return Err(CaptureError::NeedsSnapshot);
         }
         self.count += 1;
         self.apply_zeroed(&capture.zeroed);
+        let sealed = match (sealer, &key.packs) {
+            // The index of copies would not learn of the sealed chunks.
+            (Some((sealer, ends_pack)), Some(packs)) if self.index.is_none() => {
+                sealer.seal(self, &mut capture, packs, ends_pack)?
+            }
+            _ => None,
+        };
+        self.encode(capture, key, sealed.unwrap_or_default())
+    }
+
+    /// Applies the pages of a capture, and completes its payload.
+    fn encode(
+        &mut self,
+        capture: Capture,
+        key: &CheckpointKey,
+        sealed: Sealed,
+    ) -> Result<Vec<u8>, CaptureError> {
+        let Sealed { mut payload, placements } = sealed;
         let mut encoder = PageEncoder {
             index: self.index.as_mut(),
             checkpoint: self.count,
@@ -389,22 +426,27 @@ impl Overlay {
         let zeroed = capture.zeroed.encode();
         let mut digest = PartHasher::new(&(self.link, &regions));
         digest.add(&zeroed);
+        digest.add(&placements);
         regions.iter().flat_map(|region| self.pages(region)).for_each(|page| digest.add(page));
         self.link = digest.finish();
         self.regions.values_mut().for_each(|region| region.pages.evict());
         let lists = encode_lists(&Table { digest: self.link, regions }, &copies, &excerpts);
-        let lists = [lists.map_err(io::Error::other)?, zeroed].concat();
+        let lists = [placements, lists.map_err(io::Error::other)?, zeroed].concat();
         let mut body = compress(&lists, &buffer, &stored, bulk_pages >= BULK_PAGES_MIN)?;
         let nonce = key.cipher.nonce(&self.link);
-        key.cipher.seal(nonce, CONTEXT, &mut body).map_err(|_| io::Error::other("it is too long"))?;
-        let mut payload = postcard::to_allocvec(&(key.id, nonce)).map_err(io::Error::other)?;
+        let (head, piece) = payload.split_at(payload.len().min(HEAD_BYTES));
+        let relief = piece.len() / PIECE_RELIEF_DIVISOR;
+        key.cipher
+            .seal(nonce, &[CONTEXT, head].concat(), &mut body)
+            .map_err(|_| io::Error::other("it is too long"))?;
+        payload.extend(postcard::to_allocvec(&(key.id, nonce)).map_err(io::Error::other)?);
         payload.extend_from_slice(&body);
         if payload.len() > PAYLOAD_BYTES_MAX {
             return Err(io::Error::other("it is too long").into());
         }
         let zeroed_weight = (capture.zeroed.bytes() / ZEROED_WEIGHT_DIVISOR) as usize;
         self.copied_bytes = copies.bytes() + excerpts.bytes() + zeroed_weight;
-        self.tail_bytes += payload.len() + ENTRY_OVERHEAD_BYTES + self.copied_bytes / 2;
+        self.tail_bytes += payload.len() - relief + ENTRY_OVERHEAD_BYTES + self.copied_bytes / 2;
         Ok(payload)
     }
 }

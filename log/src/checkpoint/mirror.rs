@@ -10,7 +10,7 @@ use sustain_proto::limits::CHUNK_BYTES;
 use sustain_proto::{Held, Region, chunk_bytes_at};
 
 use super::overlay::Overlay;
-use super::replay::{Base, ReplayError};
+use super::replay::{Base, Opening, ReplayError};
 use super::zeroed::is_zero_chunk;
 use crate::entry::Entry;
 use crate::limits::{MIRROR_CACHED_CHUNKS_MAX, MIRRORED_CHUNKS_MAX};
@@ -74,7 +74,13 @@ impl<T> Mirror<T> {
         self.passed.drain(..older);
         self.overlay.saved_up_to(self.passed[0].checkpoint);
         for entry in &entries[replayed..] {
-            self.overlay.replay(entry, base)?;
+            // A snapshot uses the packs that its own primary has sealed, and stores other sealed chunks again.
+            let is_own = entries.last().is_some_and(|last| last.position().term == entry.position().term);
+            self.overlay.replay_opening(
+                entry,
+                base,
+                if is_own { Opening::OnDemand } else { Opening::Always },
+            )?;
             let kept: usize = self.passed.iter().map(|passed| passed.chunk_count).sum();
             let present: usize = self.overlay.regions.values().map(|region| region.chunks.len()).sum();
             let filled = || self.overlay.chunks().filter(|chunk| !is_zero_chunk(&chunk.bytes)).count();

@@ -11,4 +11,5 @@ mod page_cache;
 pub(crate) mod page_index;
 mod pieces;
 pub(crate) mod replay;
+pub(crate) mod sealed;
 pub(crate) mod zeroed;

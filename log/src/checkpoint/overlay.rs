@@ -17,6 +17,7 @@ use sustain_store::RegionSource;
 
 use super::page_cache::PageCache;
 use super::page_index::PageIndex;
+use super::sealed::Deferred;
 use super::zeroed::is_zero_chunk;
 use crate::entry::{Hash, hash_of};
 use crate::limits::{
@@ -43,6 +44,8 @@ pub(super) struct RegionState {
     pub(super) pages: PageCache,
     /// The unsaved chunks of all such pages, each with the number of the checkpoint that last changed it.
     pub(super) streamed: BTreeMap<u64, u64>,
+    /// The unsaved sealed chunks that a replay has not decoded. None of them is among the chunks.
+    pub(super) deferred: BTreeMap<u64, Deferred>,
 }
 
 impl RegionState {
@@ -171,6 +174,7 @@ impl Overlay {
         self.saved = self.saved.max(checkpoint);
         for region in self.regions.values_mut() {
             region.streamed.retain(|_, changed| *changed > self.saved);
+            region.deferred.retain(|_, deferred| deferred.changed > self.saved);
         }
         self.shrink_cache(self.cached_chunks_max);
     }

@@ -14,9 +14,11 @@ use super::copies::Copies;
 use super::excerpts::{Excerpts, Framing, uncovered};
 use super::overlay::{CHUNK, Chunk, Overlay, RegionState};
 use super::page_index::Place;
+use super::sealed::{Deferred, Placement, Placements};
 use super::zeroed::{Zeroed, zero_chunk};
 use crate::entry::{Entry, PartHasher};
 use crate::limits::{CHECKPOINT_2_BYTES_MAX, PAGE_BYTES, PLAIN_BYTES_MAX, SMALL_REGION_BYTES_MAX};
+use crate::piece::PackPiece;
 
 /// What a replay needs from the store.
 pub trait Base {
@@ -42,6 +44,23 @@ pub enum ReplayError {
     /// The snapshot cannot be read.
     #[error("cannot read the snapshot that the checkpoints change")]
     Base(#[from] io::Error),
+}
+
+/// When a replay decodes sealed chunks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Opening {
+    Always,
+    /// Only when a later checkpoint needs one. The overlay's changes lack the others.
+    OnDemand,
+}
+
+/// The sealed chunks of a checkpoint.
+struct Carried<'a> {
+    entry: &'a Entry,
+    key: KeyId,
+    opening: Opening,
+    placements: Placements,
+    encoded: &'a [u8],
 }
 
 /// The parts of a checkpoint's plaintext.
@@ -87,15 +106,53 @@ impl Overlay {
     /// # Errors
     /// If it cannot be decrypted, or does not continue this state.
     pub fn replay(&mut self, entry: &Entry, base: &mut dyn Base) -> Result<(), ReplayError> {
-        if entry.payload_bytes() > 0 {
+        self.replay_opening(entry, base, Opening::Always)
+    }
+
+    pub(super) fn replay_opening(
+        &mut self,
+        entry: &Entry,
+        base: &mut dyn Base,
+        opening: Opening,
+    ) -> Result<(), ReplayError> {
+        if let Some(piece) = entry.piece() {
+            let sealed = entry.read(piece.in_payload().end..entry.payload_bytes())?;
+            let (key, plain) = decrypt_beside(Some(piece), &sealed, base)?;
+            self.replay_carrier(entry, (key, &plain), opening, base)?;
+        } else if entry.payload_bytes() > 0 {
             self.replay_plain(&decrypt(entry.loaded()?.payload(), base)?, base)?;
-            self.tail_bytes += entry.weight();
+        }
+        if entry.payload_bytes() > 0 {
+            self.tail_bytes += entry.weight() - entry.relief();
         }
         entry.header().snapshot.into_iter().for_each(|snapshot| self.mark(snapshot));
         Ok(())
     }
 
+    /// Applies an entry with a piece, given the key and the plaintext of its checkpoint.
+    pub(crate) fn replay_carrier(
+        &mut self,
+        entry: &Entry,
+        (key, plain): (KeyId, &[u8]),
+        opening: Opening,
+        base: &mut dyn Base,
+    ) -> Result<(), ReplayError> {
+        let (placements, rest) = postcard::take_from_bytes(plain)
+            .map_err(|_| ReplayError::Invalid("its list of sealed chunks"))?;
+        let encoded = &plain[..plain.len() - rest.len()];
+        self.replay_parts(Some(Carried { entry, key, opening, placements, encoded }), rest, base)
+    }
+
     pub(crate) fn replay_plain(&mut self, plain: &[u8], base: &mut dyn Base) -> Result<(), ReplayError> {
+        self.replay_parts(None, plain, base)
+    }
+
+    fn replay_parts(
+        &mut self,
+        carried: Option<Carried<'_>>,
+        plain: &[u8],
+        base: &mut dyn Base,
+    ) -> Result<(), ReplayError> {
         let invalid = ReplayError::Invalid;
         let Parsed { table, copies, excerpts, zeroed, mut data } = parse(plain).map_err(invalid)?;
         self.count += 1;
@@ -104,6 +161,10 @@ impl Overlay {
         let mut digest = PartHasher::new(&(self.link, &table.regions));
         digest.add(&zeroed.encode());
         self.replay_zeroed(&zeroed, base)?;
+        if let Some(carried) = carried {
+            digest.add(carried.encoded);
+            self.replay_sealed(&carried, base)?;
+        }
         let mut sources = copies.sources();
         for TableRegion { name, bytes, pages } in &table.regions {
             let number = self.regions.range(..name).count();
@@ -165,10 +226,28 @@ impl Overlay {
             for run in split_at_chunks(range.pages()) {
                 let position = run.start / CHUNK_PAGES;
                 if run.end - run.start == CHUNK_PAGES {
+                    region.deferred.remove(&position);
                     region.chunks.insert(position, Chunk { bytes: zero_chunk(), changed: self.count });
                 } else {
                     zero_run(load(region, name, position, base)?, run, self.count);
                 }
+            }
+        }
+        Ok(())
+    }
+
+    fn replay_sealed(&mut self, carried: &Carried<'_>, base: &mut dyn Base) -> Result<(), ReplayError> {
+        for &Placement { region, position, chunk } in &carried.placements.0 {
+            let found = self.regions.iter_mut().nth(region);
+            let (name, region) = found
+                .filter(|(_, region)| position < region.bytes / CHUNK)
+                .ok_or(ReplayError::Invalid("a sealed chunk is beyond its region"))?;
+            let deferred =
+                Deferred { entry: carried.entry.clone(), key: carried.key, chunk, changed: self.count };
+            region.chunks.remove(&position);
+            region.deferred.insert(position, deferred);
+            if carried.opening == Opening::Always {
+                load(region, name, position, base)?;
             }
         }
         Ok(())
@@ -193,13 +272,24 @@ fn region_named<'a>(
     regions.get_mut(name).ok_or(ReplayError::Invalid("it changes an unknown region"))
 }
 
-/// The overlay's chunk, which is read from the snapshot at its first change.
+/// Decodes a sealed chunk.
+fn open(deferred: &Deferred, base: &mut dyn Base) -> Result<Chunk, ReplayError> {
+    let key =
+        base.key(deferred.key).and_then(|key| key.packs.as_ref()).ok_or(ReplayError::Key(deferred.key))?;
+    let bytes = deferred.chunk.open(key, deferred.read_block()?).map_err(ReplayError::Invalid)?;
+    Ok(Chunk { bytes: Arc::new(bytes), changed: deferred.changed })
+}
+
+/// The overlay's chunk, which is read from the snapshot or from its sealed block at its first change.
 fn load<'a>(
     region: &'a mut RegionState,
     name: &RegionName,
     position: u64,
     base: &mut dyn Base,
-) -> io::Result<&'a mut Chunk> {
+) -> Result<&'a mut Chunk, ReplayError> {
+    if let Some(deferred) = region.deferred.remove(&position) {
+        region.chunks.insert(position, open(&deferred, base)?);
+    }
     Ok(match region.chunks.entry(position) {
         std::collections::btree_map::Entry::Occupied(chunk) => chunk.into_mut(),
         std::collections::btree_map::Entry::Vacant(place) => {
@@ -213,12 +303,22 @@ fn load<'a>(
 }
 
 pub(crate) fn decrypt(payload: &[u8], base: &mut dyn Base) -> Result<Vec<u8>, ReplayError> {
+    decrypt_beside(None, payload, base).map(|(_, plain)| plain)
+}
+
+/// Returns the key and the plaintext of a checkpoint, which follows this piece in its payload.
+pub(crate) fn decrypt_beside(
+    piece: Option<PackPiece>,
+    payload: &[u8],
+    base: &mut dyn Base,
+) -> Result<(KeyId, Vec<u8>), ReplayError> {
+    let context = [CONTEXT, &piece.map_or_else(Vec::new, |piece| piece.encode())].concat();
     let ((id, nonce), body): ((KeyId, [u8; NONCE_BYTES]), _) =
         postcard::take_from_bytes(payload).map_err(|_| ReplayError::Invalid("it is too short"))?;
     let (key, mut body) = (base.key(id).ok_or(ReplayError::Key(id))?, body.to_vec());
-    key.cipher.open(nonce, CONTEXT, &mut body).map_err(ReplayError::Invalid)?;
+    key.cipher.open(nonce, &context, &mut body).map_err(ReplayError::Invalid)?;
     let bytes = zstd::zstd_safe::get_frame_content_size(&body).ok().flatten();
     let bytes = bytes.filter(|bytes| *bytes <= PLAIN_BYTES_MAX as u64);
     let plain = bytes.and_then(|bytes| zstd::bulk::decompress(&body, bytes as usize).ok());
-    plain.ok_or(ReplayError::Invalid("it cannot be decompressed"))
+    Ok((id, plain.ok_or(ReplayError::Invalid("it cannot be decompressed"))?))
 }

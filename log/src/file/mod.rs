@@ -1,6 +1,8 @@
 //! A replica on disk. Its file has [`segments`], or the earlier layout of [`v1`] until the cluster allows those.
 
 pub(crate) mod frame;
+pub(crate) mod packs;
+mod parts;
 mod renewal;
 pub(crate) mod segments;
 pub(crate) mod table;
@@ -10,9 +12,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use sustain_proto::PackId;
 use sustain_proto::wire::SnapshotSummary;
 use sustain_store::disk::{Disk, DiskFile};
 
+use self::packs::Packs;
 use self::segments::Segments;
 use self::table::TABLE_BYTES;
 use self::v1::Frames;
@@ -106,7 +110,9 @@ impl LogFile {
             Err(error) => return Err(error),
             Ok(file) if is_segmented(&*file)? => {
                 self.has_segments = true;
-                Segments::read(file, &mut replica, self.place, end)?.map(Box::new).map(Storage::Segments)
+                Segments::read(file, self.packs(), &mut replica, self.place, end)?
+                    .map(Box::new)
+                    .map(Storage::Segments)
             }
             Ok(file) => Frames::read(file, &mut replica, self.place)?.map(Storage::Frames),
         };
@@ -128,7 +134,27 @@ impl LogFile {
             Storage::Frames(frames) => frames.settle(),
             Storage::Segments(segments) => segments.settle(),
         };
-        settled.and_then(|()| self.disk.sync_folder(self.folder())).inspect_err(|_| self.distrust())
+        settled.and_then(|()| self.disk.sync_folder(self.folder())).inspect_err(|_| self.distrust())?;
+        self.remove_unused_packs();
+        Ok(())
+    }
+
+    fn packs(&self) -> Packs {
+        Packs::new(self.disk.clone(), &self.path)
+    }
+
+    fn remove_unused_packs(&self) {
+        if let Storage::Segments(segments) = &self.storage {
+            segments.remove_unused_packs();
+        }
+    }
+
+    /// The file that has all pieces of a pack. It is synced, and never changes.
+    pub(crate) fn complete_pack(&self, id: PackId) -> Option<PathBuf> {
+        match &self.storage {
+            Storage::Segments(segments) => segments.complete_pack(id),
+            Storage::Unwritten | Storage::Unread { .. } | Storage::Frames(_) => None,
+        }
     }
 
     /// Records that an operation on the file has failed.
@@ -226,7 +252,7 @@ impl LogFile {
             let file = self.disk.create(&temporary)?;
             let written = if self.has_segments {
                 let (segments, replica) =
-                    Segments::create(file, &self.replica, self.place, self.segment_bytes)?;
+                    Segments::create(file, self.packs(), &self.replica, self.place, self.segment_bytes)?;
                 (Storage::Segments(Box::new(segments)), replica)
             } else {
                 (Storage::Frames(Frames::create(file, &self.replica, self.place)?), self.replica.clone())
@@ -237,6 +263,7 @@ impl LogFile {
         };
         (self.storage, self.replica) =
             write().inspect_err(|_: &io::Error| drop(self.disk.remove(&temporary)))?;
+        self.remove_unused_packs();
         Ok(())
     }
 }

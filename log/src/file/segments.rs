@@ -7,23 +7,27 @@
 //! ```text
 //! frame:  magic (8) · address (8) · length (4) · postcard head · payloads · BLAKE3 of all before (16)
 //! ```
+//! A payload lacks its piece of a pack if one of the log's [pack files](super::packs) has that.
 
 use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
-use std::panic::AssertUnwindSafe;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use sustain_proto::{Term, bounded};
+use sustain_proto::{PackId, Term, bounded};
 use sustain_store::disk::DiskFile;
 
 use super::frame::{CHECKSUM_BYTES, COPIED, DAMAGED, seal, unseal};
+use super::packs::Packs;
+use super::parts::Parts;
 use super::renewal::Renewal;
 use super::table::{MAGIC, TABLE_BYTES, Table};
 use crate::chain::Chain;
-use crate::entry::{Entry, Header, Point, StoredPayload};
+use crate::entry::{Entry, Hash, Header, Point};
 use crate::limits::{BATCH_ENTRIES_MAX, MESSAGE_BYTES_MAX, PAYLOAD_BYTES_MAX, SEGMENT_BYTES, SLOTS_MAX};
+use crate::piece::{HEAD_BYTES, PackPiece};
 use crate::protocol::replica::{Record, Replica};
 
 /// The size of a frame's magic and address, and of those with its length.
@@ -35,33 +39,25 @@ const LEAD_BYTES: usize = PREFIX_BYTES + 4;
 struct Head {
     promised: Option<Term>,
     start: Option<Point>,
-    /// Each entry's header, and the size of its payload.
+    /// Each entry's header, the size of its payload in the frame, and its hash if that lacks a piece.
     #[serde(deserialize_with = "bounded::list::<_, _, BATCH_ENTRIES_MAX>")]
-    entries: Vec<(Header, usize)>,
+    entries: Vec<(Header, usize, Option<Hash>)>,
 }
 
-/// The parts of a file that hold a payload.
-#[derive(Debug)]
-struct Parts {
-    file: AssertUnwindSafe<Arc<dyn DiskFile>>,
-    parts: Vec<Range<u64>>,
+/// The contents of a frame.
+struct Frame {
+    record: Record,
+    /// For each entry, whether a pack file has its piece.
+    is_split: Vec<bool>,
+    bytes: usize,
 }
 
-impl StoredPayload for Parts {
-    fn bytes(&self) -> usize {
-        self.parts.iter().map(|part| (part.end - part.start) as usize).sum()
-    }
-
-    fn read(&self) -> io::Result<Vec<u8>> {
-        let mut bytes = vec![0; self.bytes()];
-        let mut rest = bytes.as_mut_slice();
-        for part in &self.parts {
-            let (buffer, later) = rest.split_at_mut((part.end - part.start) as usize);
-            self.file.read_at(part.start, buffer)?;
-            rest = later;
-        }
-        Ok(bytes)
-    }
+/// What lies at the address of the next frame.
+enum Next {
+    Frame(Box<Frame>),
+    End,
+    /// An intact frame, of which a piece is missing or damaged.
+    Incomplete,
 }
 
 /// The bytes with which the frame at an address begins.
@@ -69,12 +65,23 @@ pub(crate) fn prefix(address: u64) -> Vec<u8> {
     [*MAGIC, address.to_le_bytes()].concat()
 }
 
-pub(crate) fn encode_frame(address: u64, record: &Record) -> io::Result<Vec<u8>> {
-    let entries = record.entries.iter().map(Entry::loaded).collect::<io::Result<Vec<_>>>()?;
-    let headers = entries.iter().map(|entry| (entry.header().clone(), entry.payload_bytes())).collect();
-    let head = Head { promised: record.promised, start: record.start.clone(), entries: headers };
+/// Encodes a record of loaded entries, without the pieces of those that `is_split` marks.
+pub(crate) fn encode_frame(address: u64, record: &Record, is_split: &[bool]) -> io::Result<Vec<u8>> {
+    let mut head = Head { promised: record.promised, start: record.start.clone(), entries: Vec::new() };
+    let mut payloads = Vec::new();
+    for (number, entry) in record.entries.iter().enumerate() {
+        let piece = if is_split.get(number) == Some(&true) { entry.piece() } else { None };
+        let omitted = piece.map_or(0..0, |piece| piece.in_payload());
+        let payload = entry.payload();
+        head.entries.push((
+            entry.header().clone(),
+            payload.len() - omitted.len(),
+            piece.map(|_| entry.hash()),
+        ));
+        payloads.extend([&payload[..omitted.start], &payload[omitted.end..]]);
+    }
     let head = postcard::to_allocvec(&head).map_err(io::Error::other)?;
-    let body_bytes = head.len() + entries.iter().map(Entry::payload_bytes).sum::<usize>();
+    let body_bytes = head.len() + payloads.iter().map(|payload| payload.len()).sum::<usize>();
     if body_bytes > MESSAGE_BYTES_MAX {
         return Err(io::Error::other("the record is too large"));
     }
@@ -82,24 +89,41 @@ pub(crate) fn encode_frame(address: u64, record: &Record) -> io::Result<Vec<u8>>
     bytes.reserve(4 + body_bytes + CHECKSUM_BYTES);
     bytes.extend((body_bytes as u32).to_le_bytes());
     bytes.extend(head);
-    for entry in &entries {
-        bytes.extend_from_slice(entry.payload());
+    for payload in payloads {
+        bytes.extend_from_slice(payload);
     }
     Ok(seal(bytes))
 }
 
-fn decode_body(body: &[u8]) -> Option<Record> {
-    let (head, mut rest): (Head, _) = postcard::take_from_bytes(body).ok()?;
-    let mut entries = Vec::new();
-    for (header, bytes) in head.entries {
-        if bytes > PAYLOAD_BYTES_MAX {
-            return None;
-        }
-        let (payload, later) = rest.split_at_checked(bytes)?;
-        entries.push(Entry::new(header, payload.to_vec()));
+/// Decodes the body of an intact frame at an address, and adds the pieces that it has left out.
+fn decode_body(body: &[u8], address: u64, packs: &mut Packs) -> io::Result<Next> {
+    let Ok((head, mut rest)) = postcard::take_from_bytes::<Head>(body) else { return Ok(Next::End) };
+    let mut record = Record { promised: head.promised, start: head.start, entries: Vec::new() };
+    let mut is_split = Vec::new();
+    let mut pieces_bytes = 0_usize;
+    for (header, bytes, hash) in head.entries {
+        let Some((payload, later)) = rest.split_at_checked(bytes) else { return Ok(Next::End) };
         rest = later;
+        if bytes > PAYLOAD_BYTES_MAX {
+            return Ok(Next::End);
+        }
+        is_split.push(hash.is_some());
+        let Some(hash) = hash else {
+            record.entries.push(Entry::new(header, payload.to_vec()));
+            continue;
+        };
+        let Some(piece) = PackPiece::decode(payload) else { return Ok(Next::Incomplete) };
+        pieces_bytes = pieces_bytes.saturating_add(piece.bytes as usize);
+        let read = if pieces_bytes <= MESSAGE_BYTES_MAX { packs.read(piece, address)? } else { None };
+        let Some(read) = read else { return Ok(Next::Incomplete) };
+        let entry = Entry::new(header, [&payload[..HEAD_BYTES], &read, &payload[HEAD_BYTES..]].concat());
+        if entry.hash() != hash {
+            return Ok(Next::Incomplete);
+        }
+        record.entries.push(entry);
     }
-    rest.is_empty().then_some(Record { promised: head.promised, start: head.start, entries })
+    let bytes = LEAD_BYTES + body.len() + CHECKSUM_BYTES;
+    Ok(if rest.is_empty() { Next::Frame(Box::new(Frame { record, is_split, bytes })) } else { Next::End })
 }
 
 /// An open file whose frames yield the replica.
@@ -112,6 +136,7 @@ pub(crate) struct Segments {
     /// The first index and the address of each frame that may have entries of the replica.
     frames: VecDeque<(u64, u64)>,
     renewal: Option<Renewal>,
+    packs: Packs,
 }
 
 impl Segments {
@@ -119,6 +144,7 @@ impl Segments {
     /// replica cannot keep its incarnation.
     pub(crate) fn read(
         file: Box<dyn DiskFile>,
+        packs: Packs,
         replica: &mut Replica,
         place: u64,
         end: u64,
@@ -133,9 +159,15 @@ impl Segments {
         };
         replica.apply(Record { promised: table.promised, start: table.start.clone(), entries: Vec::new() });
         let last = table.begin..table.begin;
-        let mut segments = Self { file: file.into(), table, last, frames: VecDeque::new(), renewal: None };
-        while let Some((record, bytes)) = segments.read_frame()? {
-            if !segments.apply(record, bytes, replica) {
+        let mut segments =
+            Self { file: file.into(), table, last, frames: VecDeque::new(), renewal: None, packs };
+        loop {
+            let is_applied = match segments.read_frame()? {
+                Next::Frame(frame) => segments.apply(*frame, replica),
+                Next::Incomplete => false,
+                Next::End => break,
+            };
+            if !is_applied {
                 return Ok(Err(DAMAGED));
             }
         }
@@ -154,13 +186,34 @@ impl Segments {
         self.last.end
     }
 
+    /// The file that has all pieces of a pack.
+    pub(super) fn complete_pack(&self, id: PackId) -> Option<PathBuf> {
+        self.packs.complete(id)
+    }
+
+    /// Removes the pack files that no frame names. The file must be durable under its name.
+    pub(super) fn remove_unused_packs(&self) {
+        self.packs.remove_unused();
+    }
+
     fn parts(&self, addresses: Range<u64>) -> Parts {
-        Parts { file: AssertUnwindSafe(self.file.clone()), parts: self.table.locate(addresses) }
+        let mut parts = Parts::default();
+        parts.add(&self.file, self.table.locate(addresses));
+        parts
+    }
+
+    /// The places of a payload that has these addresses without its piece.
+    fn parts_around(&self, addresses: Range<u64>, piece: PackPiece) -> Option<Parts> {
+        let middle = addresses.start + HEAD_BYTES as u64;
+        let mut parts = self.parts(addresses.start..middle);
+        parts.add(self.packs.file(piece)?, [piece.in_pack()]);
+        parts.add(&self.file, self.table.locate(middle..addresses.end));
+        Some(parts)
     }
 
     /// Reads up to this many bytes from an address on.
     fn read_at(&self, address: u64, bytes: usize) -> io::Result<Vec<u8>> {
-        self.parts(address..self.table.limit().min(address + bytes as u64)).read()
+        self.parts(address..self.table.limit().min(address + bytes as u64)).read_all()
     }
 
     fn write_at(&self, address: u64, mut bytes: &[u8]) -> io::Result<()> {
@@ -172,19 +225,17 @@ impl Segments {
         Ok(())
     }
 
-    /// Returns the record and the size of the next frame, if that is intact.
-    fn read_frame(&self) -> io::Result<Option<(Record, usize)>> {
+    fn read_frame(&mut self) -> io::Result<Next> {
         let address = self.last.end;
         let prefix = prefix(address);
         let lead = self.read_at(address, LEAD_BYTES)?;
         let length = lead.strip_prefix(prefix.as_slice()).and_then(|rest| rest.first_chunk::<4>());
         let body_bytes = length.map(|length| u32::from_le_bytes(*length) as usize);
         let Some(body_bytes) = body_bytes.filter(|bytes| *bytes <= MESSAGE_BYTES_MAX) else {
-            return Ok(None);
+            return Ok(Next::End);
         };
         let frame = self.read_at(address, LEAD_BYTES + body_bytes + CHECKSUM_BYTES)?;
-        let record = unseal(&frame, &prefix).and_then(|(body, _)| decode_body(body));
-        Ok(record.map(|record| (record, frame.len())))
+        unseal(&frame, &prefix).map_or(Ok(Next::End), |(body, _)| decode_body(body, address, &mut self.packs))
     }
 
     /// Whether a frame begins after the one that could not be read. That one was then synced, and no crash has torn it.
@@ -199,14 +250,20 @@ impl Segments {
         Ok(false)
     }
 
-    /// Applies the record in the next frame, which has this size. The replica keeps only the places of its payloads.
-    /// Returns false if the record does not continue the log.
-    fn apply(&mut self, mut record: Record, frame_bytes: usize, replica: &mut Replica) -> bool {
-        self.last = self.last.end..self.last.end + frame_bytes as u64;
+    /// Applies the next frame. The replica keeps only the places of its payloads. Returns false if its record does not
+    /// continue the log.
+    fn apply(&mut self, Frame { mut record, is_split, bytes }: Frame, replica: &mut Replica) -> bool {
+        self.last = self.last.end..self.last.end + bytes as u64;
         let mut end = self.last.end - CHECKSUM_BYTES as u64;
-        for entry in record.entries.iter_mut().rev() {
-            let start = end - entry.payload_bytes() as u64;
-            *entry = entry.stored_at(Box::new(self.parts(start..end)));
+        for (entry, is_split) in record.entries.iter_mut().zip(is_split).rev() {
+            let piece = if is_split { entry.piece() } else { None };
+            let start = end - (entry.payload_bytes() as u64 - piece.map_or(0, |piece| piece.bytes.into()));
+            let parts = match piece {
+                Some(piece) => self.parts_around(start..end, piece),
+                None => Some(self.parts(start..end)),
+            };
+            let Some(parts) = parts else { return false };
+            *entry = entry.stored_at(Box::new(parts));
             end = start;
         }
         if record.start.is_some() {
@@ -225,7 +282,7 @@ impl Segments {
     /// Makes what was read durable. A killed process may not have synced the last frame or the tables. After a failed
     /// sync, only writing them again brings them from the cache to the disk.
     pub(super) fn settle(&self) -> io::Result<()> {
-        let last = self.parts(self.last.clone()).read()?;
+        let last = self.parts(self.last.clone()).read_all()?;
         self.write_at(self.last.start, &last)?;
         self.write_tables(&self.table)
     }
@@ -243,6 +300,7 @@ impl Segments {
     /// Fills an empty file with a replica's present contents, and syncs it. The returned replica refers to that file.
     pub(crate) fn create(
         file: Box<dyn DiskFile>,
+        packs: Packs,
         replica: &Replica,
         place: u64,
         segment_bytes: u64,
@@ -262,9 +320,12 @@ impl Segments {
         };
         file.write_at(0, &[0; 2 * TABLE_BYTES as usize])?;
         let mut segments =
-            Self { file: file.into(), table, last: 0..0, frames: VecDeque::new(), renewal: None };
+            Self { file: file.into(), table, last: 0..0, frames: VecDeque::new(), renewal: None, packs };
         for entries in replica.chain.iter().flat_map(Chain::batches) {
-            segments.append(Record { entries, ..Record::default() }, &mut copy)?;
+            // The pack files still belong to the file that this one will replace.
+            let entries = entries.iter().map(Entry::loaded).collect::<io::Result<Vec<_>>>()?;
+            let is_split = vec![false; entries.len()];
+            segments.append_frame(Record { entries, ..Record::default() }, is_split, &mut copy)?;
         }
         segments.renewal = None;
         segments.table.synced = segments.last.end;
@@ -314,23 +375,35 @@ impl Segments {
         let Some(renewal) = self.renewal.take_if(|renewal| renewal.is_written()) else { return Ok(()) };
         self.table = renewal.finish(&*self.file)?;
         self.frames.retain(|(_, address)| *address >= self.table.begin);
+        self.packs.remove_before(self.table.begin);
         Ok(())
     }
 
     /// Appends a record, syncs it, and applies it to the replica. After an error, the file must be read again.
-    pub(crate) fn append(&mut self, record: Record, replica: &mut Replica) -> io::Result<()> {
-        let frame = encode_frame(self.last.end, &record)?;
+    pub(crate) fn append(&mut self, mut record: Record, replica: &mut Replica) -> io::Result<()> {
+        record.entries = record.entries.iter().map(Entry::loaded).collect::<io::Result<_>>()?;
+        // A witness stores no snapshot that could use a pack.
+        let is_split = if replica.chain.as_ref().is_some_and(|chain| chain.start().is_bookmark()) {
+            vec![false; record.entries.len()]
+        } else {
+            self.packs.write(&record.entries, self.last.end)?
+        };
+        self.append_frame(record, is_split, replica)
+    }
+
+    fn append_frame(&mut self, record: Record, is_split: Vec<bool>, replica: &mut Replica) -> io::Result<()> {
+        let frame = encode_frame(self.last.end, &record, &is_split)?;
         let end = self.last.end + frame.len() as u64;
         let reserve_end = end + self.table.reserve_bytes(frame.len() as u64);
         while end > self.table.limit() {
             self.begin_renewal(reserve_end, replica)?;
             self.write_and_sync(&[])?;
         }
-        if reserve_end > self.table.limit() {
+        if reserve_end > self.table.limit() || self.packs.has_file_before(self.first_needed(replica)) {
             self.begin_renewal(reserve_end, replica)?;
         }
         self.write_and_sync(&frame)?;
-        if self.apply(record, frame.len(), replica) {
+        if self.apply(Frame { record, is_split, bytes: frame.len() }, replica) {
             Ok(())
         } else {
             Err(io::Error::other("a record does not continue the log"))

@@ -72,7 +72,8 @@ impl Replica {
 
     fn is_full(&self) -> bool {
         let Some(chain) = &self.chain else { return false };
-        chain.bytes() >= self.bytes_max || (chain.start().is_bookmark() && chain.bytes() >= WITNESS_BYTES_MAX)
+        chain.bytes() - chain.relief() >= self.bytes_max
+            || (chain.start().is_bookmark() && chain.bytes() >= WITNESS_BYTES_MAX)
     }
 
     /// Finds the shortest replay that yields a snapshot. `held` lists the service's snapshots in this node's store.

@@ -14,6 +14,8 @@ pub struct TailSize {
     pub bytes: u64,
     /// The size of the pages that those copy. A replay holds them in memory, and snapshots carry them in full.
     pub copied_bytes: u64,
+    /// The part of `bytes` that is for sealed packs, which snapshots need not carry.
+    pub sealed_bytes: u64,
 }
 
 #[derive(Debug, Default)]
@@ -33,7 +35,9 @@ impl Tails {
     }
 
     pub(super) fn add_entry(&mut self, entry: &Entry) {
-        self.total.bytes += entry.weight() as u64;
+        self.total.bytes += (entry.weight() - entry.relief()) as u64;
+        self.total.sealed_bytes +=
+            entry.piece().map_or(0, |piece| u64::from(piece.bytes) - entry.relief() as u64);
         if let Some(snapshot) = entry.header().snapshot {
             self.add_point(snapshot);
         }
@@ -50,6 +54,7 @@ impl Tails {
         TailSize {
             bytes: self.total.bytes - before.bytes,
             copied_bytes: self.total.copied_bytes - before.copied_bytes,
+            sealed_bytes: self.total.sealed_bytes - before.sealed_bytes,
         }
     }
 }

@@ -4,14 +4,15 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
-use sustain_proto::Term;
 use sustain_proto::wire::SnapshotSummary;
+use sustain_proto::{PackId, Term};
 
 use super::simulated_disk::{Fault, Random, Simulated};
 use super::{PATH, empty_disk, node, open, open_unsegmented, snapshot, summary, term};
 use crate::chain::Chain;
 use crate::entry::{Hash, Voter};
 use crate::file::LogFile;
+use crate::piece::PackPiece;
 use crate::protocol::leader::Leader;
 use crate::protocol::messages::{Reply, Request};
 
@@ -24,6 +25,25 @@ pub(super) fn held() -> Vec<SnapshotSummary> {
 
 /// Two terms with promises, entries of several sectors, snapshots, a restart and a replaced entry.
 pub(super) fn requests() -> Vec<Request> {
+    requests_of(|_, step, bytes| vec![step; bytes])
+}
+
+/// The same, where each entry carries a piece of a pack that every third one completes.
+fn requests_with_pieces() -> Vec<Request> {
+    requests_of(|counter, step, bytes| {
+        let number = u32::from(step + if counter == 1 { 1 } else { 0 });
+        let piece = PackPiece {
+            name: u128::from(counter) << 32 | u128::from(number / 3),
+            offset: number % 3 * bytes as u32,
+            bytes: bytes as u32,
+            id: (number % 3 == 2).then_some(PackId::from_bytes([step + 1; 32])),
+        };
+        [piece.encode(), vec![step; bytes], vec![!step; 700]].concat()
+    })
+}
+
+/// `payload` gets the counter of the term, the number of the entry in it, and a size.
+fn requests_of(payload: fn(u64, u8, usize) -> Vec<u8>) -> Vec<Request> {
     let (mut log, mut requests) =
         (open_unsegmented(&empty_disk(), INCARNATION), vec![Request::Promise { term: term(1) }]);
     let mut exchange = |leader: &mut Leader, log: &mut LogFile| {
@@ -38,7 +58,7 @@ pub(super) fn requests() -> Vec<Request> {
     let mut earlier = None;
     for step in 1..=12_u8 {
         earlier.clone_from(&log.replica.chain);
-        leader.append(vec![step; 1_300], (step % 3 == 1).then_some(snapshot(2 + u64::from(step / 3))));
+        leader.append(payload(1, step, 1_300), (step % 3 == 1).then_some(snapshot(2 + u64::from(step / 3))));
         exchange(&mut leader, &mut log);
     }
     let mut leader = Leader::continuing(0, term(2), voters, earlier.unwrap());
@@ -46,7 +66,7 @@ pub(super) fn requests() -> Vec<Request> {
         if step == 2 {
             leader.restart_at(snapshot(9));
         }
-        leader.append(vec![step; 5_000], None);
+        leader.append(payload(2, step, 5_000), None);
         exchange(&mut leader, &mut log);
     }
     assert_eq!(leader.committed(), leader.last_index());
@@ -131,13 +151,12 @@ fn survives(
     true
 }
 
-fn fail_every_call(seeds: u64) {
-    let requests = requests();
-    let expected = expected(&requests);
+fn fail_every_call(requests: &[Request], seeds: u64) {
+    let expected = expected(requests);
     for fault in [Fault::PowerCut, Fault::Kill, Fault::Fail(EIO), Fault::Dead(EIO), Fault::Full] {
         for seed in 0..seeds {
             for upgrade in [0, requests.len() / 2, usize::MAX] {
-                let survives = |call: &u64| survives(&requests, &expected, upgrade, *call, fault, seed);
+                let survives = |call: &u64| survives(requests, &expected, upgrade, *call, fault, seed);
                 let calls = (1..).take_while(survives).count();
                 assert!(calls > 2 * requests.len() + 20, "{calls} calls include too few rewrites or tables");
             }
@@ -147,13 +166,19 @@ fn fail_every_call(seeds: u64) {
 
 #[test]
 fn acknowledged_requests_survive_a_fault_at_every_call() {
-    fail_every_call(8);
+    fail_every_call(&requests(), 8);
+}
+
+#[test]
+fn acknowledged_pieces_survive_a_fault_at_every_call() {
+    fail_every_call(&requests_with_pieces(), 4);
 }
 
 #[test]
 #[ignore = "long; make test-long runs it"]
 fn long_acknowledged_requests_survive_a_fault_at_every_call() {
-    fail_every_call(500);
+    fail_every_call(&requests(), 500);
+    fail_every_call(&requests_with_pieces(), 200);
 }
 
 /// A disk with a log whose file was last rewritten before the last of these requests.

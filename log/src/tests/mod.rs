@@ -10,6 +10,7 @@ mod golden;
 mod power_cut;
 mod protocol;
 mod routes;
+mod sealing;
 mod segments;
 mod sim;
 #[expect(dead_code, reason = "the store's tests use more of it")]

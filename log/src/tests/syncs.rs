@@ -10,6 +10,7 @@ use sustain_store::disk::{Disk, DiskFile};
 use super::crashes::INCARNATION;
 use super::{PATH, empty_disk, node, snapshot, summary, term};
 use crate::entry::Voter;
+use crate::file::packs::Packs;
 use crate::file::segments::Segments;
 use crate::protocol::leader::Leader;
 use crate::protocol::replica::Replica;
@@ -53,8 +54,14 @@ fn each_append_costs_one_sync_while_a_log_grows_and_while_it_is_recycled() {
     for payload_bytes in [10, 700, 5_000] {
         let syncs = Arc::new(AtomicU64::new(0));
         let file = Box::new(Counting(empty_disk().create(Path::new(PATH)).unwrap(), syncs.clone()));
-        let (mut segments, mut replica) =
-            Segments::create(file, &Replica::new(INCARNATION), 1, 1_024).unwrap();
+        let (mut segments, mut replica) = Segments::create(
+            file,
+            Packs::new(Arc::new(empty_disk()), Path::new(PATH)),
+            &Replica::new(INCARNATION),
+            1,
+            1_024,
+        )
+        .unwrap();
         let mut leader = Leader::new(0, term(1), vec![Voter { node: node(0), incarnation: INCARNATION }], 0);
         leader.restart_at(snapshot(1));
         let mut held = [summary(snapshot(1))];

@@ -12,13 +12,14 @@ use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use sustain_gossip::IncomingForward;
 use sustain_log::internal::{
-    Approach, ToReplica, UnsavedTail, absorb, allow_segments, approach, displaced_tail, log_end, unsaved_tail,
+    Approach, ToReplica, UnsavedTail, absorb, allow_segments, approach, complete_pack, displaced_tail,
+    log_end, packs_folder, unsaved_tail,
 };
 use sustain_log::limits::{IN_FLIGHT_MAX, MESSAGE_BYTES_MAX};
 use sustain_log::{LogFile, Position, Reply, Request, decode, encode};
 use sustain_proto::internal::Capability;
 use sustain_proto::wire::{self, SnapshotSummary};
-use sustain_proto::{Held, NodeId, ServiceName};
+use sustain_proto::{Held, NodeId, PackId, ServiceName};
 use sustain_store::Store;
 use sustain_store::disk::Disk;
 use sustain_store::internal::capabilities;
@@ -172,6 +173,13 @@ impl LogReplicas {
             Approach::Awaited if replica.feed.strong_count() == 0 => Some(Approach::Absent),
             approach => Some(approach),
         }
+    }
+
+    /// The file in which a service's open log has collected all of a pack. It waits for a running sync.
+    pub(crate) fn complete_pack(&self, service: &ServiceName, pack: PackId) -> Option<PathBuf> {
+        let slot = self.open.lock().get(service)?.clone();
+        let slot = slot.lock();
+        complete_pack(&slot.as_ref()?.file, pack)
     }
 
     /// Counts the tails that were added to the [`TailFiles`] of any service.
@@ -346,6 +354,10 @@ impl LogReplicas {
         let mut replica = slot.lock();
         *replica = None;
         TailFiles::of(&self.store, service).remove_all()?;
+        match std::fs::remove_dir_all(packs_folder(&self.path(service))) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
         match self.disk.remove(&self.path(service)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             removed => removed.and_then(|()| self.disk.sync_folder(&self.store.path().join(DIRECTORY))),

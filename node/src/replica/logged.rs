@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use sustain_gossip::Cluster;
 use sustain_gossip::internal::reproduce_from;
-use sustain_log::internal::{Approach, Mirror};
+use sustain_log::internal::{Approach, Mirror, with_pack_key};
 use sustain_log::{Base, Changes, CheckpointKey, Entry, Overlay};
 use sustain_proto::wire::SnapshotSummary;
-use sustain_proto::{Held, KeyId, RegionName, ServiceName, chunk_bytes_at};
-use sustain_store::internal::{LoggedChunks, offer_chunks, shrink_idle_cache};
+use sustain_proto::{Held, KeyId, PackRef, RegionName, ServiceName, chunk_bytes_at};
+use sustain_store::internal::{LoggedChunks, adopt_pack, offer_chunks, service_key, shrink_idle_cache};
 use sustain_store::{SnapshotReader, Store, error_chain};
 use sustain_vmdriver::REGION_RAM;
 use tokio::sync::Mutex;
@@ -22,7 +22,7 @@ use super::log::LogReplicas;
 use crate::limits;
 
 pub(crate) fn checkpoint_key(store: &Store, id: KeyId) -> Option<CheckpointKey> {
-    store.log_secret(id).map(|secret| CheckpointKey::new(id, &secret))
+    Some(with_pack_key(CheckpointKey::new(id, &store.log_secret(id)?), service_key(store, id)?))
 }
 
 /// The snapshot at which a replay begins.
@@ -107,9 +107,28 @@ impl Replayer {
         }
     }
 
-    /// Offers the chunks that a snapshot has changed to the store. Returns false if the log does not lead there.
-    async fn reach(self, service: ServiceName, snapshot: Held) -> bool {
+    /// Gives the store a pack that the log has collected. Returns false if the log lacks it.
+    async fn adopt(&self, service: &ServiceName, pack: PackRef) -> bool {
+        let Self { store, logs, .. } = self.clone();
+        let service = service.clone();
+        let adopt = move || {
+            let Some(file) = logs.complete_pack(&service, pack.id) else { return false };
+            let adopted = adopt_pack(&store, pack, &file);
+            if let Err(error) = &adopted {
+                tracing::warn!(%service, error = error_chain(error), "cannot use a pack of the log");
+            }
+            adopted.is_ok()
+        };
+        spawn_blocking(adopt).await.unwrap_or(false)
+    }
+
+    /// Gives the store a pack of a snapshot, or else offers it the chunks that the snapshot has changed. Returns false
+    /// if the log does not lead there.
+    async fn reach(self, service: ServiceName, snapshot: Held, pack: PackRef) -> bool {
         let Some(approach) = self.approach(&service, snapshot).await else { return false };
+        if self.adopt(&service, pack).await {
+            return true;
+        }
         let mut replays = self.replays.lock().await;
         if replays.get(&service).is_some_and(|(replay, _)| replay.has(snapshot)) {
             return true;
@@ -135,7 +154,7 @@ pub(crate) async fn run(cluster: Cluster, store: Store, logs: LogReplicas) {
     let replays = replayer.replays.clone();
     reproduce_from(
         &cluster,
-        Box::new(move |service, snapshot| Box::pin(replayer.clone().reach(service, snapshot))),
+        Box::new(move |service, snapshot, pack| Box::pin(replayer.clone().reach(service, snapshot, pack))),
     );
     loop {
         sleep(limits::REPLAY_KEPT / 4).await;

@@ -20,10 +20,10 @@ use crate::replication::logic::{Catalog, Entry, Pack};
 use crate::transfer::Transfers;
 use crate::transfer::fetch::read_part;
 
-/// Replays this node's log of a service up to a snapshot, and offers the changed chunks to the store. It yields
-/// false if the log does not lead there.
+/// Gives the store a pack of a snapshot that this node's log of the service has collected. For any other pack, it
+/// replays the log up to the snapshot and offers the changed chunks. It yields false if the log does not lead there.
 pub type LogSource =
-    Box<dyn Fn(ServiceName, Held) -> Pin<Box<dyn Future<Output = bool> + Send>> + Send + Sync>;
+    Box<dyn Fn(ServiceName, Held, PackRef) -> Pin<Box<dyn Future<Output = bool> + Send>> + Send + Sync>;
 
 type Failure = Box<dyn Error + Send + Sync>;
 
@@ -117,9 +117,16 @@ impl Reproducer {
         };
         let Origin { service, primary, snapshot, .. } = origin;
         let is_logged = match self.log.get() {
-            Some(replay) => replay(service.clone(), snapshot).await,
+            Some(replay) => replay(service.clone(), snapshot, pack).await,
             None => false,
         };
+        let is_stored = {
+            let store = store.clone();
+            net.tasks.blocking(move || store.has_pack(&pack.id)).await?
+        };
+        if is_stored {
+            return Ok(());
+        }
         if !is_logged && !is_rewritten {
             return Err("this node does not have its contents".into());
         }

@@ -147,7 +147,8 @@ impl Recovery {
         self.fetched_bytes += entries.iter().map(|entry| entry.payload().len() + 1).sum::<usize>();
         let is_intact = entries.into_iter().all(|entry| self.chain.put(entry));
         let last = self.chain.last().index;
-        let is_within = last <= self.until.index && self.fetched_bytes <= 2 * REPLICA_BYTES_MAX;
+        // A replica takes twice its bound in sealed chunks, and one more message before it is full.
+        let is_within = last <= self.until.index && self.fetched_bytes <= 3 * REPLICA_BYTES_MAX;
         if !is_intact || !is_within || last <= before {
             return Err(NotElected::Fetch("the entries do not form the promised log".to_owned()));
         }

@@ -108,6 +108,8 @@ pub(crate) struct Backlog {
     pub(crate) ahead_bytes: u64,
     /// The pages that the quorum has as copies in its logs, and in no snapshot.
     pub(crate) copied_bytes: u64,
+    /// The size of the log that the quorum keeps.
+    pub(crate) tail_bytes: u64,
 }
 
 impl Backlog {

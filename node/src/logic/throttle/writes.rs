@@ -5,10 +5,16 @@ use std::time::Duration;
 use sustain_vmdriver::internal::DiskChange;
 
 use super::{Backlog, Decision, NOTICEABLE_MS, Throttle, ThrottleCause};
-use crate::limits::{COPIED_BYTES_MAX, DISK_COPIED_BYTES_MAX, WRITE_GRANT_BYTES_MIN, WRITE_PAUSE_MICROS};
+use crate::limits::{
+    COPIED_BYTES_MAX, DISK_COPIED_BYTES_MAX, TAIL_BYTES_FULL, WRITE_GRANT_BYTES_MIN, WRITE_PAUSE_MICROS,
+};
 
 /// The most data between two cuts. If each block is in a chunk of its own, a replay needs 16 times as much memory.
 const DATA_BYTES_MAX: u64 = 2 << 20;
+
+/// The same while the guest writes whole chunks. A cut divides the chunks that are being written, which are then not
+/// sealed.
+const BULK_BYTES_MAX: u64 = 8 << 20;
 
 /// The most zeroed blocks between two cuts. They cost the link almost nothing, but must fit into the checkpoint.
 const ZERO_BYTES_MAX: u64 = 8 << 20;
@@ -85,20 +91,27 @@ pub(crate) struct WriteLoad {
     pub(crate) sends_memory: bool,
     /// The next cut lists zeroed blocks as ranges.
     pub(crate) has_ranges: bool,
+    /// Recent cuts have sealed whole chunks.
+    pub(crate) is_bulk: bool,
 }
 
 impl Throttle {
     /// Returns what the guest may write, and whether a cut is due. It takes the place of [`Throttle::decide`].
     pub(crate) fn decide_writes(&mut self, now_ms: u64, load: WriteLoad) -> (Allowance, bool) {
-        let WriteLoad { backlog, writes, awaits_saving, sends_memory, has_ranges } = load;
+        let WriteLoad { backlog, writes, awaits_saving, sends_memory, has_ranges, is_bulk } = load;
         self.count_braked_time(now_ms);
         self.decision = Decision::default();
         self.suspended_ms = None;
-        let portion_bytes = (backlog.allowed_bytes() / 2).min(DATA_BYTES_MAX);
         let zero_bytes = if has_ranges { ZERO_RANGES_BYTES_MAX } else { ZERO_BYTES_MAX };
         let copied_bytes_max = if sends_memory { COPIED_BYTES_MAX } else { DISK_COPIED_BYTES_MAX };
-        let is_full = awaits_saving || backlog.copied_bytes >= copied_bytes_max;
-        let pause = pause_at(backlog.copied_bytes, copied_bytes_max);
+        // Snapshots do not compete with sealed chunks for the link, so only the pause keeps those from filling the logs.
+        let tail_bytes = if is_bulk { backlog.tail_bytes } else { 0 };
+        let is_full =
+            awaits_saving || backlog.copied_bytes >= copied_bytes_max || tail_bytes >= TAIL_BYTES_FULL;
+        let pause =
+            pause_at(backlog.copied_bytes, copied_bytes_max).max(pause_at(tail_bytes, TAIL_BYTES_FULL));
+        let bytes_max = if is_bulk && pause.is_zero() { BULK_BYTES_MAX } else { DATA_BYTES_MAX };
+        let portion_bytes = (backlog.allowed_bytes() / 2).min(bytes_max);
         let allowance = if is_full {
             Allowance::default()
         } else {

@@ -7,6 +7,7 @@
 //! In disk mode, output under a lease takes only the ticket of the last flush; see [`DiskHold`].
 
 use std::collections::{BTreeMap, VecDeque};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::SeqCst};
 use std::sync::{OnceLock, Weak};
 use std::time::{Duration, Instant};
@@ -14,7 +15,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use sustain_log::internal::{Pass, Route, TailSize, ToReplica, count_copies, quorum_tail, set_sick};
 use sustain_log::{Leader, Reply, Request};
-use sustain_proto::{Held, NodeId, Term};
+use sustain_proto::{Held, NodeId, PackId, Term};
 use sustain_vmdriver::internal::{DiskChange, is_test_switch_on};
 use sustain_vmdriver::{Gateway, OutputHold};
 use tokio::sync::watch;
@@ -133,6 +134,9 @@ struct State {
 
 type Waker = Box<dyn Fn() + Send + Sync>;
 
+/// Finds the file in which this node's replica has collected a pack.
+pub(crate) type OwnPacks = Box<dyn Fn(PackId) -> Option<PathBuf> + Send + Sync>;
+
 #[derive(Default)]
 pub(crate) struct SharedLog {
     state: Mutex<State>,
@@ -151,6 +155,7 @@ pub(crate) struct SharedLog {
     changed: watch::Sender<()>,
     watchers: Mutex<Vec<Weak<dyn Fn() + Send + Sync>>>,
     vm: OnceLock<Waker>,
+    pub(crate) own_packs: OnceLock<OwnPacks>,
     /// The output that all gates hold.
     pub(super) held_bytes: AtomicUsize,
     /// The primary's gateway, which holds output too.
@@ -418,7 +423,8 @@ impl SharedLog {
             snapshot_bytes: state.pending.iter().map(|one| one.snapshot_bytes).sum(),
             window_bytes: state.window.bytes(now_ms),
             sent_bytes: state.window.sent_bytes(now_ms, oldest_bytes),
-            ahead_bytes: state.window.ahead_bytes(now_ms, tail.bytes),
+            ahead_bytes: state.window.ahead_bytes(now_ms, tail.bytes - tail.sealed_bytes),
+            tail_bytes: tail.bytes,
             copied_bytes: tail.copied_bytes,
         })
     }
@@ -459,7 +465,7 @@ impl SharedLog {
                 }
             }
             let earlier_bytes = pending.iter().map(|one| one.checkpoint_bytes).sum();
-            let tail_bytes = tail.map_or(0, |tail| tail.bytes);
+            let tail_bytes = tail.map_or(0, |tail| tail.bytes - tail.sealed_bytes);
             added.commit = window.appended(now_ms(), added.checkpoint_bytes, earlier_bytes, tail_bytes);
             self.logged.store(added.ticket, SeqCst);
             pending.push_back(added);

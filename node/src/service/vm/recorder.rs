@@ -6,17 +6,20 @@
 
 use std::error::Error;
 use std::ops::Range;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use sustain_log::internal::{
-    add_reads, add_writes, allow_copies, copied_bytes, unchanged_capture, unsaved_chunks,
+    Sealer, add_reads, add_writes, allow_copies, commit_sealing, copied_bytes, unchanged_capture,
+    unsaved_chunks,
 };
-use sustain_log::{Capture, CaptureError, Changes, CheckpointKey, Overlay};
+use sustain_log::{Capture, CaptureError, Changes, CheckpointKey, Leader, Overlay};
 use sustain_proto::limits::CHUNK_BYTES;
-use sustain_proto::{Held, RegionName};
+use sustain_proto::{Held, PackRef, RegionName};
+use sustain_store::internal::offer_packs;
 use sustain_store::{Push, PushError, PushReport, PushRequest, RegionSource, Store};
 use sustain_vmdriver::internal::{FrozenRegion, WriteSource, Writes};
 use sustain_vmdriver::{REGION_DISK, SnapshotError, SnapshotScope, SnapshotSink, SnapshotTimings, Vm};
@@ -57,8 +60,11 @@ pub(super) struct Recorder {
     pub(super) log: Option<(Epoch, CheckpointKey)>,
     /// The VM's changes since the last checkpoint, if that was a cut and they consist of its disk's writes.
     pub(super) writes: Option<Arc<dyn WriteSource>>,
-    /// Whether a cut may list zeroed ranges, which is log format 3.
+    /// Whether a cut may list zeroed ranges and seal chunks, which is log format 3.
     pub(super) has_ranges: bool,
+    pub(super) sealer: Sealer,
+    /// Whether the last large checkpoint had whole chunks for the most part.
+    pub(super) is_bulk: bool,
 }
 
 /// A frozen disk, whose changes a snapshot needs besides those in the overlay.
@@ -131,8 +137,15 @@ impl SnapshotSink for Sink<'_> {
 }
 
 impl Recorder {
-    pub(super) const fn new(overlay: Overlay, log: Option<(Epoch, CheckpointKey)>) -> Self {
-        Self { overlay, log, writes: None, has_ranges: false }
+    pub(super) fn new(overlay: Overlay, log: Option<(Epoch, CheckpointKey)>) -> Self {
+        Self {
+            overlay,
+            log,
+            writes: None,
+            has_ranges: false,
+            sealer: Sealer::new(rand::random()),
+            is_bulk: false,
+        }
     }
 
     /// Records that the log has the state of the VM's last snapshot, which had this extent.
@@ -215,7 +228,12 @@ impl Recorder {
         pause_ms: f64,
     ) -> bool {
         let Some((epoch, key)) = &self.log else { return false };
-        let Ok(payload) = self.overlay.commit(capture, key) else {
+        let payload = if self.has_ranges {
+            commit_sealing(&mut self.overlay, capture, key, &mut self.sealer, snapshot.is_some())
+        } else {
+            self.overlay.commit(capture, key)
+        };
+        let Ok(payload) = payload else {
             self.log = None;
             return false;
         };
@@ -223,6 +241,9 @@ impl Recorder {
         // Like copies, the discards and scattered writes of a cut cost a replay far more memory than the log shows.
         let added_chunks =
             begun.unsaved_chunks.map_or(0, |before| unsaved_chunks(&self.overlay).saturating_sub(before));
+        if added_chunks >= limits::BULK_CHUNKS_MIN {
+            self.is_bulk = 2 * self.sealer.last_count() >= added_chunks;
+        }
         log.count_copies(copied_bytes(&self.overlay) + (added_chunks * CHUNK_BYTES) as u64);
         log.append(*epoch, begun.ticket, payload, snapshot);
         snapshot.into_iter().for_each(|snapshot| self.overlay.mark(snapshot));
@@ -261,12 +282,41 @@ pub(crate) fn begin_push(
     }
 }
 
-fn push(store: &Store, request: &PushRequest, changes: Changes, disk: Option<FrozenDisk>) -> Pushed {
+/// What a snapshot is written from.
+pub(super) struct Contents {
+    pub(super) changes: Changes,
+    pub(super) disk: Option<FrozenDisk>,
+    /// The packs that its checkpoints have completed.
+    pub(super) sealed: Vec<PackRef>,
+}
+
+/// Waits until this node's replica has the log so far, unless it does not follow, and returns its files of these packs.
+fn own_files(log: &SharedLog, packs: Vec<PackRef>) -> Vec<(PackRef, PathBuf)> {
+    let Some(find) = log.own_packs.get() else { return Vec::new() };
+    let index = log.last_index();
+    let is_behind = |leader: &Leader| {
+        let voters = leader.voters();
+        voters.iter().any(|own| own.node == leader.term().node && own.index < index && own.obstacle.is_none())
+    };
+    let began = Instant::now();
+    while !packs.is_empty()
+        && log.read(is_behind) == Some(true)
+        && began.elapsed() < limits::RESTORE_POINT_WAIT
+    {
+        thread::sleep(limits::SAVING_POLL);
+    }
+    packs.into_iter().filter_map(|pack| Some((pack, find(pack.id)?))).collect()
+}
+
+fn push(store: &Store, request: &PushRequest, contents: Contents, log: &SharedLog) -> Pushed {
+    let Contents { changes, disk, sealed } = contents;
+    let sealed = own_files(log, sealed);
     let mut push = begin_push(store, request, limits::BUSY_PATIENCE)?;
     if !push.continues() {
         return Err(NoParent.into());
     }
     push.leave_half_the_cores();
+    offer_packs(&mut push, &sealed)?;
     changes.regions.iter().try_for_each(|(name, region)| ingest_unsaved(&mut push, name, region))?;
     if let Some((name, disk)) = &disk {
         push.ingest_changes(name, disk.source(), disk.changed())?;
@@ -281,14 +331,13 @@ impl BackgroundPush {
     pub(super) fn start(
         store: Store,
         request: PushRequest,
-        changes: Changes,
-        disk: Option<FrozenDisk>,
+        contents: Contents,
         log: Arc<SharedLog>,
     ) -> std::io::Result<Self> {
         let (sender, outcome) = sync_channel(1);
         let thread = thread::Builder::new().name("snapshot".to_owned()).spawn(move || {
             // The receiver outlives the thread.
-            let _ = sender.send(push(&store, &request, changes, disk));
+            let _ = sender.send(push(&store, &request, contents, &log));
             log.wake_vm();
         })?;
         Ok(Self(Some(thread), outcome))

@@ -90,6 +90,14 @@ impl Disk for ReserveDisk {
     fn lock_holder(&self, path: &Path) -> Option<u32> {
         self.disk.lock_holder(path)
     }
+
+    fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.cover(0, || self.disk.link(from, to))
+    }
+
+    fn free_bytes(&self, dir: &Path) -> Option<u64> {
+        self.disk.free_bytes(dir)
+    }
 }
 
 #[derive(Debug)]

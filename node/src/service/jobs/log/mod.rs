@@ -111,6 +111,8 @@ impl LogLeader {
         self.campaign = None;
         self.failure = None;
         self.links.clear();
+        let Network { service, local, .. } = self.network(cx);
+        self.shared.own_packs.get_or_init(|| Box::new(move |pack| local.complete_pack(&service, pack)));
         let entries = elected.tail();
         let leader = elected.into_leader(cx.now_ms(), self.shared.last_index());
         let epoch = self.shared.lead(machine.is_logging().then_some(leader));

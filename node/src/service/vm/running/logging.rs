@@ -25,7 +25,9 @@ use crate::service::disk::CutterThread;
 use crate::service::output::{Epoch, SharedLog};
 use crate::service::vm::errors::{StillFetching, is_busy};
 use crate::service::vm::messages::{SnapshotReport, VmReport};
-use crate::service::vm::recorder::{BackgroundPush, Checkpoint, Extent, Failure, NoParent, Recorder};
+use crate::service::vm::recorder::{
+    BackgroundPush, Checkpoint, Contents, Extent, Failure, NoParent, Recorder,
+};
 
 pub(super) struct Logging {
     /// The thread that takes a checkpoint holds this lock until its entry is appended.
@@ -379,7 +381,8 @@ impl Running {
         let Some(recorder) = &mut *locked else { return Ok(false) };
         let checkpoint = recorder.checkpoint(&mut *self.vm, &log, Some(snapshot), extent)?;
         let Some(Checkpoint { timings, disk }) = checkpoint else { return Ok(false) };
-        let changes = recorder.overlay.changes();
+        let contents =
+            Contents { changes: recorder.overlay.changes(), disk, sealed: recorder.sealer.take_packs() };
         drop(locked);
         // The log now names this number, so no other state may get it, even if the snapshot fails.
         self.seq = snapshot.seq;
@@ -387,7 +390,7 @@ impl Running {
         self.throttle.checkpoint_taken(self.clock.now_ms());
         self.logging.has_failed = false;
         let (resumed_at, captured_ms) = (super::resumed_at(&timings), self.clock.now_ms());
-        let push = BackgroundPush::start(self.settings.store.clone(), request, changes, disk, log)?;
+        let push = BackgroundPush::start(self.settings.store.clone(), request, contents, log)?;
         let pause_ms = timings.pause_ms;
         self.logging.saving =
             Some(Saving { push, started, begun_ms, captured_ms, pause_ms, resumed_at, is_outdated: false });

@@ -102,13 +102,14 @@ impl Running {
         }
         let awaits_saving = self.awaits_saving();
         // A cut that is being encoded would be missing from both the backlog and the writes.
-        let _recorder = self.logging.recorder.lock();
+        let recorder = self.logging.recorder.lock();
         Some(WriteLoad {
             backlog: self.log().backlog()?,
             writes: self.log().disk.writes(),
             awaits_saving,
             sends_memory: matches!(self.coverage, Coverage::Loading { .. }),
             has_ranges: self.is_streaming() && self.has_ranges(),
+            is_bulk: recorder.as_ref().is_some_and(|recorder| recorder.is_bulk),
         })
     }
 
