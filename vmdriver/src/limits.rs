@@ -325,6 +325,29 @@ pub const DEMAND_LOOK_INTERVAL: Duration = Duration::from_millis(20);
 /// Delay between attempts to fetch a chunk that the guest is waiting for.
 pub const DEMAND_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The fetched chunks that a disk server keeps in memory: 16 MiB.
+pub(crate) const RECENT_CHUNKS_MAX: usize = 256;
+
+/// A reader counts as sequential after this many consecutive chunks. It is then served ahead by as many as it has
+/// read, up to 2 MiB.
+pub(crate) const READ_AHEAD_RUN_MIN: usize = 4;
+pub(crate) const READ_AHEAD_CHUNKS_MAX: usize = 32;
+
+/// The threads that read ahead. With two, one chunk is decoded while another is copied.
+pub(crate) const READ_AHEAD_THREADS: usize = 2;
+
+/// The most ranges in one eviction, which fit into a control message.
+pub(crate) const EVICTED_RANGES_MAX: usize = 1_024;
+
+/// The part of a disk that is searched at once for data to evict. Its map has one page, and is read without seeking.
+pub(crate) const EVICTION_WINDOW_BYTES: u64 = 64 << 20;
+
+/// The most such windows that one eviction searches.
+pub(crate) const EVICTION_WINDOWS_MAX: u64 = 1_024;
+
+/// The evicted bytes that are freed at once. A fold may have to wait for that.
+pub(crate) const EVICTION_STEP_BYTES: u64 = 16 << 20;
+
 /// The prefetch ends when the cache of a restored disk holds this much, or a quarter of the free space. The cache is
 /// uncompressed, and the rest is read from the store on demand.
 pub(crate) const PREFETCH_BYTES_MAX: u64 = 8 << 30;

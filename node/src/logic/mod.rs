@@ -4,6 +4,7 @@
 //! process from a seed. The daemon turns actions into I/O, and I/O into events.
 
 pub(crate) mod branches;
+pub(crate) mod cache;
 mod channel;
 mod compat;
 pub(crate) mod cpu;

@@ -1,4 +1,4 @@
-//! The image below a booted disk: notices foreign changes to it, and frees what the guest has discarded.
+//! The image below a booted disk: notices foreign changes to it, and frees what is discarded or evicted.
 //!
 //! A user's image is never written. Only a copy that the node has made for itself has a mark beside it. That mark is
 //! renamed before the first block is freed, because no guest may boot from the copy afterwards.
@@ -42,7 +42,7 @@ pub(crate) struct BaseImage {
     pub(super) bytes: u64,
     /// The metadata that the image must have.
     stamp: Arc<FairMutex<Stamp>>,
-    is_disposable: bool,
+    pub(super) is_disposable: bool,
     /// The ranges that frozen layers have zeroed, and that no thread has begun to free.
     zeroed: Vec<Range<u64>>,
     freeing: Option<JoinHandle<()>>,
@@ -97,7 +97,7 @@ impl BaseImage {
         ImageChecker { path: self.path.clone(), stamp: Arc::clone(&self.stamp) }
     }
 
-    /// Records the ranges that a frozen layer has zeroed. The layers hide those parts of the image for good.
+    /// Records ranges that are evicted, or that a frozen layer has zeroed. The layers hide them for good.
     pub(super) fn note_zeroed(&mut self, ranges: &[Range<u64>]) {
         if self.is_disposable && !ranges.is_empty() {
             self.zeroed = union(&self.zeroed, ranges);

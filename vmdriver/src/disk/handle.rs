@@ -11,8 +11,9 @@ use std::sync::Arc;
 use sustain_store::RegionSource;
 
 use super::base_image::{BaseImage, ImageChecker};
-use super::blocks::{BLOCK_SOCKET, Server};
+use super::blocks::{BLOCK_SOCKET, Newest, Server};
 use super::control::message::{DiskStatus, Reply, Request, Traffic};
+use super::eviction::{Sweep, occupied_bytes};
 use super::frozen_region::{Loan, lend};
 use super::nbd::NBD_SOCKET;
 use super::overdue::Overdue;
@@ -87,7 +88,9 @@ pub struct Disk {
     /// The sizes at the last freeze, and in the last committed snapshot.
     frozen_bytes: u64,
     committed_bytes: u64,
-    source: Option<Arc<dyn BlockSource>>,
+    source: Arc<Newest>,
+    /// Set once the disk has evicted anything.
+    sweep: Option<Sweep>,
     image: Option<BaseImage>,
     active: u64,
     /// Ranges changed up to the last freeze that are not in a committed snapshot. `None` means the entire disk.
@@ -115,7 +118,7 @@ pub struct Disk {
     foldable: u64,
     // Drop order matters: the disk server, then the block server that it uses, then the files.
     supervisor: Supervisor,
-    _blocks: Option<Server>,
+    _blocks: Server,
     hold: Option<SocketServer>,
     dir: OwnedDir,
 }
@@ -207,8 +210,10 @@ impl Disk {
         create_files(dir, image.as_ref().map(|image| image.path.as_path()), &description).map_err(failed)?;
         let label = Label::of_directory(vm_dir).map_err(failed)?;
         let listener = unix_socket::bind(&socket).map_err(failed)?;
-        let blocks = source.clone().map(|source| Server::start(&dir.join(BLOCK_SOCKET), label, source));
-        let blocks = blocks.transpose().map_err(failed)?;
+        // A restored disk starts with no changes relative to its snapshot.
+        let uncommitted = source.is_some().then(Vec::new);
+        let source = Arc::new(Newest::new(bytes, source));
+        let blocks = Server::start(&dir.join(BLOCK_SOCKET), label, source.clone()).map_err(failed)?;
         let receiver = Arc::new(Receiver::default());
         let hold =
             hold.map(|hold| serve(dir, label, hold, Arc::clone(&receiver))).transpose().map_err(failed)?;
@@ -217,14 +222,13 @@ impl Disk {
         let image_path = image.as_ref().map(|image| image.path.clone());
         let plan = Plan { command_line, listener, dir: dir.to_owned(), image: image_path, label };
         let supervisor = Supervisor::start(plan).map_err(|source| DiskError::Start { source })?;
-        // A restored disk starts with no changes relative to its snapshot.
-        let uncommitted = source.is_some().then(Vec::new);
         Ok(Self {
             socket,
             bytes,
             frozen_bytes: bytes,
             committed_bytes: bytes,
             source,
+            sweep: None,
             image,
             active: 1,
             uncommitted,
@@ -276,7 +280,9 @@ impl Disk {
         let grown = self.supervisor.without_server(|| {
             let description = Description::load(dir)?;
             let grown = Stack::resize(dir, bytes).and_then(|()| description.grown(bytes).save(dir));
-            grown.or_else(|error| Stack::resize(dir, self.bytes).and(Err(error)))
+            grown.or_else(|error| Stack::resize(dir, self.bytes).and(Err(error)))?;
+            self.source.resize(bytes);
+            Ok(())
         });
         grown.map_err(|source| DiskError::Control { doing: "grow the disk", source })?;
         self.bytes = bytes;
@@ -285,7 +291,62 @@ impl Disk {
 
     /// Whether it reads from a snapshot, so that a read may have to wait for a chunk.
     pub(crate) fn is_restored(&self) -> bool {
-        self.source.is_some()
+        self.source.has_source()
+    }
+
+    /// Whether some of its blocks are only in a stored snapshot.
+    pub(crate) const fn has_evicted(&self) -> bool {
+        self.sweep.is_some()
+    }
+
+    /// The space that evictions could free at most. This method may change in any release.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn cached_bytes(&self) -> u64 {
+        let image = self.image.as_ref().filter(|image| image.is_disposable);
+        occupied_bytes(&self.dir.0, image.map(|image| image.path.as_path()))
+    }
+
+    /// Frees about `bytes` of what a stored snapshot has, and reads that from `stored` from now on. That source must
+    /// have the last committed state except in the `unsaved` ranges, and may move only to later snapshots. The space
+    /// returns in the background. This method may change in any release.
+    ///
+    /// # Errors
+    /// If the disk's files cannot be read, or its server does not respond.
+    #[doc(hidden)]
+    pub fn evict(
+        &mut self,
+        stored: Arc<dyn BlockSource>,
+        unsaved: &[Range<u64>],
+        bytes: u64,
+    ) -> Result<(), DiskError> {
+        self.settle();
+        // A frozen state that is being read may already have located its blocks.
+        let is_quiet = self.loans.is_empty() && !self.is_freeze_unanswered && stored.bytes() == self.bytes;
+        let Some(uncommitted) = &self.uncommitted else { return Ok(()) };
+        if !is_quiet {
+            return Ok(());
+        }
+        let doing = "evict stored blocks";
+        let failed = |source| DiskError::Control { doing, source };
+        let unsaved = union(uncommitted, unsaved);
+        let folded = FrozenSource::open_folded(&self.dir.0, self.source.clone()).map_err(failed)?;
+        let counts_image = self.image.as_ref().is_some_and(|image| image.is_disposable);
+        let sweep = self.sweep.get_or_insert_default();
+        let ranges = sweep.choose(self.bytes, &unsaved, bytes, |range| folded.occupied(range, counts_image));
+        let ranges = ranges.map_err(failed)?;
+        if !ranges.is_empty() {
+            self.source.replace(stored);
+            match self.supervisor.request(&Request::Evict { ranges: ranges.clone() }, CONTROL_TIMEOUT) {
+                Ok(Reply::Done) => {}
+                other => return Err(unexpected(doing, other)),
+            }
+        }
+        if let Some(image) = &mut self.image {
+            image.note_zeroed(&ranges);
+            image.free_zeroed();
+        }
+        Ok(())
     }
 
     /// Whether the disk is larger than in the last committed snapshot.
@@ -310,7 +371,7 @@ impl Disk {
     /// Starts fetching the missing chunks of a restored disk in order, up to 8 GiB. Until then chunks are fetched only
     /// on demand, which leaves resources for the rest of the restore.
     pub fn prefetch(&self) {
-        if self.source.is_some() {
+        if self.is_restored() {
             self.supervisor.prefetch();
         }
     }
@@ -477,7 +538,7 @@ impl Disk {
     /// # Errors
     /// If its files cannot be read.
     pub fn frozen(&mut self, layer: u64) -> Result<FrozenDisk, DiskError> {
-        let opened = FrozenSource::open(&self.dir.0, layer, self.source.as_ref());
+        let opened = FrozenSource::open(&self.dir.0, layer, self.source.clone());
         match opened.and_then(|source| Ok((source.changed()?, source))) {
             Ok((changed, source)) => {
                 self.frozen_changes_bytes += changed.iter().map(|range| range.end - range.start).sum::<u64>();

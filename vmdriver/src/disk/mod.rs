@@ -8,7 +8,8 @@
 //!                                    QEMU ═══ nbd ┘
 //! ```
 //! A snapshot freezes the active layer and switches writes to a layer prepared in advance. The node reads the frozen
-//! layer directly from its files. The server then *folds* it, that is, merges it into the lowest layer.
+//! layer directly from its files. The server then *folds* it, that is, merges it into the lowest layer. When
+//! space is short, the node *evicts* from that layer and from the base what a stored snapshot has.
 //!
 //! **Flush semantics.** A write is acknowledged once it is in the page cache, where it survives the death of the disk
 //! server, so a flush needs no sync. A host crash would lose the data, but it also ends the VM, which resumes
@@ -19,6 +20,7 @@
 pub(crate) mod base_image;
 mod blocks;
 mod control;
+mod eviction;
 mod frozen_region;
 mod handle;
 pub(crate) mod image;

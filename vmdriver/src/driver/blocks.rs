@@ -33,6 +33,13 @@ pub trait BlockSource: Send + Sync {
     fn next_data(&self, chunk: u64) -> u64 {
         chunk
     }
+
+    /// Whether a chunk is read so quickly that a copy on this host's disk is not worth its space. This method may
+    /// change in any release.
+    #[doc(hidden)]
+    fn is_quick(&self, _chunk: u64) -> bool {
+        false
+    }
 }
 
 /// A block source as a region of a snapshot.

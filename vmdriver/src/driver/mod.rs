@@ -249,6 +249,28 @@ pub trait Vm: Send {
         None
     }
 
+    /// The space on this host that [`Vm::evict_disk`] could free at most. This method may change in any release.
+    #[doc(hidden)]
+    fn cached_disk_bytes(&self) -> u64 {
+        0
+    }
+
+    /// Frees about `bytes` of the disk's blocks, which are read from `stored` from now on. That source must have the
+    /// last committed state except in the `unsaved` ranges, and may move only to later snapshots. This method may
+    /// change in any release.
+    ///
+    /// # Errors
+    /// If the disk's files or its server fail.
+    #[doc(hidden)]
+    fn evict_disk(
+        &mut self,
+        _stored: Arc<dyn BlockSource>,
+        _unsaved: &[Range<u64>],
+        _bytes: u64,
+    ) -> Result<(), crate::error::DiskError> {
+        Ok(())
+    }
+
     /// The memory that cuts have yet to carry, if that is known. It includes the latest writes if it is at most
     /// `few_bytes`. This method may change in any release.
     #[doc(hidden)]

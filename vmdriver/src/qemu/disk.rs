@@ -146,7 +146,7 @@ pub(crate) fn before_pause(disk: &Disk) -> Result<(), SnapshotError> {
         return Ok(());
     }
     let status = wait_for_reads(disk)?;
-    if status.chunks_here < status.chunks {
+    if status.chunks_here < status.chunks || disk.has_evicted() {
         disk.hurry().map_err(|source| SnapshotError::Disk { source })?;
     }
     Ok(())

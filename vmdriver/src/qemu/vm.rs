@@ -8,6 +8,7 @@
 //! exited or hung
 //! ```
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 use std::time::Instant;
@@ -20,7 +21,7 @@ use super::network::Network;
 use super::plan::{Plan, Qemu};
 use super::probe;
 use super::running::Running;
-use crate::disk::Disk;
+use crate::disk::{BlockSource, Disk, DiskError};
 use crate::driver::brakes::{Brake, Brakes, CpuTimes, MemorySample, Work};
 use crate::driver::{
     ChannelEnd, Console, GuestAgent, Hardware, KernelState, PortReader, Power, REGION_DEVICE, ResumeTimings,
@@ -208,6 +209,19 @@ impl Vm for QemuVm {
 
     fn write_source(&self) -> Option<Arc<dyn WriteSource>> {
         self.chassis.write_source()
+    }
+
+    fn cached_disk_bytes(&self) -> u64 {
+        self.chassis.disk.as_ref().map_or(0, Disk::cached_bytes)
+    }
+
+    fn evict_disk(
+        &mut self,
+        stored: Arc<dyn BlockSource>,
+        unsaved: &[Range<u64>],
+        bytes: u64,
+    ) -> Result<(), DiskError> {
+        self.chassis.disk.as_mut().map_or(Ok(()), |disk| disk.evict(stored, unsaved, bytes))
     }
 
     fn unsent_memory_bytes(&mut self, few_bytes: u64) -> Option<u64> {

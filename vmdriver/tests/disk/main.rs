@@ -5,6 +5,7 @@
 
 mod bad_clients;
 mod client;
+mod eviction;
 mod kills;
 mod large;
 mod layers;

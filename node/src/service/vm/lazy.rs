@@ -4,8 +4,9 @@
 //! guest ─▶ LazyRegion ─┬─ the chunk's pack is here ─▶ store
 //!                      └─ it is not yet ────────────▶ that chunk alone, from a peer
 //! ```
-//! The VM reads only what the guest has not written, which is the same in all its later snapshots. The regions
-//! therefore move on to those, so that a VM that runs for months keeps no old packs in the store.
+//! The VM reads only what the guest has not written since, which is the same in all its later snapshots. The regions
+//! therefore move on to those, so that a VM that runs for months keeps no old packs in the store. Any VM reads the
+//! blocks that its disk has evicted in the same way.
 
 use std::sync::{Arc, Weak};
 
@@ -14,6 +15,7 @@ use sustain_gossip::RemoteSnapshot;
 use sustain_log::Changes;
 use sustain_proto::{RegionName, SnapshotId, chunk_bytes_at};
 use sustain_store::{ChunkRead, ReadError, error_chain};
+use sustain_vmdriver::REGION_DISK;
 use sustain_vmdriver::disk::{BlockSource, ChunkContent, SnapshotBlocks, Unavailable};
 use tokio::sync::mpsc;
 
@@ -70,8 +72,24 @@ impl Backing {
     pub(super) fn region(&mut self, name: &'static str) -> Result<Option<Arc<dyn BlockSource>>, ReadError> {
         let Some(source) = self.open(name)? else { return Ok(None) };
         let region = Arc::new(LazyRegion { name, bytes: source.bytes(), source: RwLock::new(source) });
+        self.regions.retain(|region| region.strong_count() > 0);
         self.regions.push(Arc::downgrade(&region));
         Ok(Some(region))
+    }
+
+    /// The disk of the VM's newest snapshot, which has this base. None while the VM needs more than a complete snapshot
+    /// in this node's store.
+    pub(super) fn newest_disk(
+        &mut self,
+        snapshot: SnapshotId,
+        generation: SnapshotId,
+    ) -> Result<Option<Arc<dyn BlockSource>>, ReadError> {
+        self.follow(snapshot, generation, false);
+        if self.tail.is_some() || self.remote.is_some() {
+            return Ok(None);
+        }
+        self.snapshot = snapshot;
+        self.region(REGION_DISK)
     }
 
     fn open(&self, name: &str) -> Result<Option<Arc<dyn BlockSource>>, ReadError> {
@@ -211,6 +229,11 @@ impl BlockSource for LazyRegion {
     fn next_data(&self, chunk: u64) -> u64 {
         let source = self.source.read().clone();
         source.next_data(chunk)
+    }
+
+    fn is_quick(&self, chunk: u64) -> bool {
+        let source = self.source.read().clone();
+        source.is_quick(chunk)
     }
 }
 

@@ -151,4 +151,8 @@ impl BlockSource for ChangedBlocks {
     fn next_data(&self, chunk: u64) -> u64 {
         self.changed.positions_from(chunk).take(1).fold(self.snapshot.next_data(chunk), u64::min)
     }
+
+    fn is_quick(&self, chunk: u64) -> bool {
+        self.snapshot.is_quick(chunk)
+    }
 }

@@ -27,10 +27,11 @@ use super::messages::{ColdBoot, OpenChannel, Start, Started, VmCommand, VmReport
 use super::rebase::ClusterStager;
 use super::replay::Tail;
 use super::restore::{PrepareError, Prepared, Restorer};
-use super::running::{NextSeq, Position, Running, SnapshotSettings};
+use super::running::{Evicting, NextSeq, Position, Running, SnapshotSettings};
 use crate::limits;
 use crate::logic::Input;
 use crate::logic::lease::SUCCESSOR_WAIT_MS;
+use crate::replica::repair::Repairer;
 use crate::service::output::{Ports, Signals};
 use crate::service::types::{
     COPY_DIRECTORY, DRILL_DIRECTORY, MERGE_DIRECTORY, PROOF_DIRECTORY, Symptom, VmSettings, current_hardware,
@@ -544,6 +545,7 @@ impl Worker {
         let (cancelled, interrupted) = (self.cancelled.clone(), self.interrupted.clone());
         let next = NextSeq(self.next.clone());
         let (cluster, runtime) = (self.settings.cluster.clone(), self.settings.runtime.clone());
+        let repairer = Repairer { store: store.clone(), cluster: cluster.clone(), runtime: runtime.clone() };
         let stager =
             ClusterStager { service: service.clone(), cluster, runtime, log: self.signals.log.clone() };
         let settings = SnapshotSettings {
@@ -560,6 +562,7 @@ impl Worker {
             cancelled,
             interrupted,
             next,
+            evicting: Some(Evicting::new(repairer, self.settings.run.clone())),
         };
         let mut running = Running::new(vm, position, settings, backing);
         running.begin_coverage(start);
@@ -650,6 +653,7 @@ impl Worker {
         }
         running.finish_rebase(&mut reports);
         running.collect_if_due(&mut reports);
+        running.evict_if_due();
         if running.is_snapshot_due(&mut reports) {
             running.begin_snapshot(&mut reports);
         }

@@ -1,4 +1,4 @@
-//! The disk server's [`BlockSource`], which requests chunks from the node.
+//! The disk server's [`Supplier`], which requests chunks from the node.
 
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -11,8 +11,9 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::retry_on_intr;
 
 use super::wire::{self, Head, Kind};
+use crate::disk::storage::fetcher::{Need, Supplied, Supplier};
 use crate::disk::storage::read_timeout::ReadTimeout;
-use crate::driver::{BlockSource, ChunkContent, Unavailable};
+use crate::driver::Unavailable;
 use crate::limits::{BLOCK_CONNECTIONS_IDLE_MAX, BLOCK_READ_TIMEOUT, DEMAND_LOOK_INTERVAL};
 use crate::sys::unix_socket;
 
@@ -20,7 +21,6 @@ use crate::sys::unix_socket;
 #[derive(Debug)]
 pub(crate) struct Client {
     socket: PathBuf,
-    disk_bytes: u64,
     idle: Mutex<Vec<UnixStream>>,
     timeout: Arc<ReadTimeout>,
 }
@@ -28,8 +28,8 @@ pub(crate) struct Client {
 impl Client {
     /// Creates a client for this socket. A read fails when its timeout expires, even if the node is still working on
     /// it.
-    pub(crate) fn new(socket: PathBuf, disk_bytes: u64, timeout: Arc<ReadTimeout>) -> Self {
-        Self { socket, disk_bytes, idle: Mutex::new(Vec::new()), timeout }
+    pub(crate) fn new(socket: PathBuf, timeout: Arc<ReadTimeout>) -> Self {
+        Self { socket, idle: Mutex::new(Vec::new()), timeout }
     }
 
     fn connect(&self) -> io::Result<UnixStream> {
@@ -53,7 +53,7 @@ impl Client {
         stream: &mut UnixStream,
         request: wire::Request,
         buffer: &mut [u8],
-    ) -> io::Result<Result<Option<ChunkContent>, Unavailable>> {
+    ) -> io::Result<Result<Supplied, Unavailable>> {
         stream.write_all(&request.encode())?;
         if request.kind == Kind::Demand {
             self.wait_for_reply(stream)?;
@@ -61,9 +61,8 @@ impl Client {
         let mut head = [0; wire::REPLY_HEAD_BYTES];
         stream.read_exact(&mut head)?;
         match wire::parse_head(head, buffer.len()) {
-            Some(Head::Zero) => Ok(Ok(Some(ChunkContent::Zero))),
-            Some(Head::Data) => stream.read_exact(buffer).map(|()| Ok(Some(ChunkContent::Data))),
-            Some(Head::Later) => Ok(Ok(None)),
+            Some(Head::Supplied(supplied @ (Supplied::Zero | Supplied::Later))) => Ok(Ok(supplied)),
+            Some(Head::Supplied(supplied)) => stream.read_exact(buffer).map(|()| Ok(supplied)),
             Some(Head::Unavailable(bytes)) => {
                 let mut reason = vec![0; bytes];
                 stream.read_exact(&mut reason)?;
@@ -87,14 +86,6 @@ impl Client {
         }
     }
 
-    fn request(
-        &self,
-        request: wire::Request,
-        buffer: &mut [u8],
-    ) -> Result<Option<ChunkContent>, Unavailable> {
-        self.connected(|stream| self.ask(stream, request, buffer))?
-    }
-
     /// Runs an exchange on a connection, which is reused unless that fails.
     fn connected<T>(
         &self,
@@ -115,21 +106,18 @@ impl Client {
     }
 }
 
-impl BlockSource for Client {
-    fn bytes(&self) -> u64 {
-        self.disk_bytes
+impl Supplier for Client {
+    fn supply(&self, chunk: u64, need: Need, buffer: &mut [u8]) -> Result<Supplied, Unavailable> {
+        let kind = if need == Need::Demand { Kind::Demand } else { Kind::Prefetch };
+        match self.connected(|stream| self.ask(stream, wire::Request { chunk, kind }, buffer))?? {
+            Supplied::Later if need == Need::Demand => {
+                Err(Unavailable::new("the node deferred a demand read"))
+            }
+            supplied => Ok(supplied),
+        }
     }
 
-    fn read_chunk(&self, chunk: u64, buffer: &mut [u8]) -> Result<ChunkContent, Unavailable> {
-        let content = self.request(wire::Request { chunk, kind: Kind::Demand }, buffer)?;
-        content.ok_or_else(|| Unavailable::new("the node deferred a demand read"))
-    }
-
-    fn prefetch_chunk(&self, chunk: u64, buffer: &mut [u8]) -> Result<Option<ChunkContent>, Unavailable> {
-        self.request(wire::Request { chunk, kind: Kind::Prefetch }, buffer)
-    }
-
-    fn next_data(&self, chunk: u64) -> u64 {
+    fn first_data(&self, chunk: u64) -> u64 {
         let answer = self.connected(|stream| {
             stream.write_all(&wire::Request { chunk, kind: Kind::NextData }.encode())?;
             self.wait_for_reply(stream)?;

@@ -1,15 +1,17 @@
-//! Transfers the chunks of a restored disk from the node to the disk server.
+//! Transfers the chunks of a stored snapshot from the node to the disk server.
 //!
 //! ```text
-//! node: BlockSource ── Server ══ Unix socket ══ Client ── Lazy (disk server)
+//! node: BlockSource ── Server ══ Unix socket ══ Client ── Fetcher (disk server)
 //! ```
 
 mod client;
+mod newest;
 mod server;
 mod snapshot;
 mod wire;
 
 pub(crate) use client::Client;
+pub(crate) use newest::Newest;
 pub(crate) use server::Server;
 pub use snapshot::SnapshotBlocks;
 

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::wire::{self, Kind};
-use crate::driver::{BlockSource, ChunkContent, Unavailable, chunk_bytes};
+use crate::disk::storage::fetcher::{Need, Supplier};
+use crate::driver::{BlockSource, Unavailable, chunk_bytes};
 use crate::limits::BLOCK_WRITE_TIMEOUT;
 use crate::sys::label::Label;
 use crate::sys::socket_server::SocketServer;
@@ -44,20 +45,11 @@ fn serve(mut stream: UnixStream, source: &dyn BlockSource, stop: &AtomicBool) ->
             stream.write_all(&source.next_data(chunk).to_le_bytes())?;
             continue;
         }
+        let need = if kind == Kind::Prefetch { Need::Prefetch } else { Need::Demand };
         let (result, bytes) = match chunk_bytes(chunk, source.bytes()) {
-            Some(bytes) if kind == Kind::Prefetch => {
-                (source.prefetch_chunk(chunk, &mut buffer[..bytes]), bytes)
-            }
-            Some(bytes) => (source.read_chunk(chunk, &mut buffer[..bytes]).map(Some), bytes),
+            Some(bytes) => (source.supply(chunk, need, &mut buffer[..bytes]), bytes),
             None => (Err(Unavailable::new("the disk has no such chunk")), 0),
         };
-        // Never send zeros, even if the source returned them as data.
-        let result = result.map(|content| match content {
-            Some(ChunkContent::Data) if buffer[..bytes].iter().all(|byte| *byte == 0) => {
-                Some(ChunkContent::Zero)
-            }
-            content => content,
-        });
         stream.write_all(&wire::reply(result, &buffer[..bytes]))?;
     }
     Ok(())

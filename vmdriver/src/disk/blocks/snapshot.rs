@@ -5,6 +5,7 @@ use std::panic::{RefUnwindSafe, UnwindSafe};
 
 use parking_lot::Mutex;
 use sustain_proto::{PackId, RegionName};
+use sustain_store::internal::is_read_alone;
 use sustain_store::{ChunkRead, ReadError, SnapshotReader};
 
 use crate::driver::{BlockSource, ChunkContent, REGION_DISK, Unavailable};
@@ -86,6 +87,10 @@ impl BlockSource for SnapshotBlocks {
 
     fn next_data(&self, chunk: u64) -> u64 {
         self.reader.chunks_from(&self.region, chunk).next().map_or(u64::MAX, |(position, _)| position)
+    }
+
+    fn is_quick(&self, chunk: u64) -> bool {
+        is_read_alone(&self.reader, &self.region, chunk)
     }
 }
 

@@ -4,16 +4,17 @@
 //! ```text
 //! both, first:  8 bytes, magic and version
 //! request:      u8 kind (0 demand · 1 prefetch · 2 next data) · u64 chunk number
-//! reply:        u8 kind (0 zeros · 1 data · 2 unavailable · 3 later) · u32 length · data or reason
+//! reply:        u8 kind (0 zeros · 1 data · 2 unavailable · 3 later · 4 quick data) · u32 length · data or reason
 //! to next data: u64 chunk number
 //! ```
 //! Numbers are little endian.
 
-use crate::driver::{ChunkContent, Unavailable};
+use crate::disk::storage::fetcher::Supplied;
+use crate::driver::Unavailable;
 use crate::limits::BLOCK_REASON_BYTES_MAX;
 
 /// The first message from each side: a magic number and the version.
-pub(crate) const HELLO: [u8; 8] = *b"SUSTBLK\x03";
+pub(crate) const HELLO: [u8; 8] = *b"SUSTBLK\x04";
 pub(crate) const REQUEST_BYTES: usize = 9;
 pub(crate) const REPLY_HEAD_BYTES: usize = 5;
 
@@ -21,6 +22,7 @@ const ZERO: u8 = 0;
 const DATA: u8 = 1;
 const UNAVAILABLE: u8 = 2;
 const LATER: u8 = 3;
+const QUICK_DATA: u8 = 4;
 
 /// The method of [`BlockSource`](crate::driver::BlockSource) that a request calls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,20 +55,19 @@ impl Request {
 /// A decoded reply header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Head {
-    Zero,
-    /// The chunk's bytes follow.
-    Data,
+    /// The chunk's bytes follow, if this says that it has data.
+    Supplied(Supplied),
     /// A reason of this length follows.
     Unavailable(usize),
-    Later,
 }
 
 /// Encodes a reply.
-pub(crate) fn reply(result: Result<Option<ChunkContent>, Unavailable>, chunk: &[u8]) -> Vec<u8> {
+pub(crate) fn reply(result: Result<Supplied, Unavailable>, chunk: &[u8]) -> Vec<u8> {
     let (kind, data) = match &result {
-        Ok(Some(ChunkContent::Zero)) => (ZERO, [].as_slice()),
-        Ok(Some(ChunkContent::Data)) => (DATA, chunk),
-        Ok(None) => (LATER, [].as_slice()),
+        Ok(Supplied::Zero) => (ZERO, [].as_slice()),
+        Ok(Supplied::Data) => (DATA, chunk),
+        Ok(Supplied::QuickData) => (QUICK_DATA, chunk),
+        Ok(Supplied::Later) => (LATER, [].as_slice()),
         Err(error) => {
             let bytes = error.reason.as_bytes();
             (UNAVAILABLE, &bytes[..bytes.len().min(BLOCK_REASON_BYTES_MAX)])
@@ -83,9 +84,10 @@ pub(crate) fn parse_head(head: [u8; REPLY_HEAD_BYTES], chunk_bytes: usize) -> Op
     let [kind, b0, b1, b2, b3] = head;
     let bytes = u32::from_le_bytes([b0, b1, b2, b3]) as usize;
     match kind {
-        ZERO if bytes == 0 => Some(Head::Zero),
-        DATA if bytes == chunk_bytes => Some(Head::Data),
-        LATER if bytes == 0 => Some(Head::Later),
+        ZERO if bytes == 0 => Some(Head::Supplied(Supplied::Zero)),
+        DATA if bytes == chunk_bytes => Some(Head::Supplied(Supplied::Data)),
+        QUICK_DATA if bytes == chunk_bytes => Some(Head::Supplied(Supplied::QuickData)),
+        LATER if bytes == 0 => Some(Head::Supplied(Supplied::Later)),
         UNAVAILABLE if bytes <= BLOCK_REASON_BYTES_MAX => Some(Head::Unavailable(bytes)),
         _ => None,
     }
@@ -99,9 +101,9 @@ mod tests {
 
     #[test]
     fn the_format_is_fixed() {
-        assert_eq!(reply(Ok(Some(ChunkContent::Zero)), b"abc"), [0, 0, 0, 0, 0]);
-        assert_eq!(reply(Ok(Some(ChunkContent::Data)), b"abc"), b"\x01\x03\0\0\0abc");
-        assert_eq!(reply(Ok(None), b"abc"), [3, 0, 0, 0, 0]);
+        assert_eq!(reply(Ok(Supplied::Zero), b"abc"), [0, 0, 0, 0, 0]);
+        assert_eq!(reply(Ok(Supplied::Data), b"abc"), b"\x01\x03\0\0\0abc");
+        assert_eq!(reply(Ok(Supplied::Later), b"abc"), [3, 0, 0, 0, 0]);
         let request = Request { chunk: 0x0102, kind: Kind::Prefetch };
         assert_eq!(request.encode(), [1, 2, 1, 0, 0, 0, 0, 0, 0]);
         assert_eq!(Request::decode(request.encode()), Some(request));
@@ -114,9 +116,10 @@ mod tests {
         fn only_valid_reply_headers_are_accepted(head in any::<[u8; 5]>(), small in any::<bool>()) {
             let head = if small { [head[0] % 5, head[1], 0, 0, 0] } else { head };
             match parse_head(head, 9) {
-                Some(Head::Zero) => prop_assert_eq!(head, [0; 5]),
-                Some(Head::Later) => prop_assert_eq!(head, [3, 0, 0, 0, 0]),
-                Some(Head::Data) => prop_assert_eq!(head, [1, 9, 0, 0, 0]),
+                Some(Head::Supplied(Supplied::Zero)) => prop_assert_eq!(head, [0; 5]),
+                Some(Head::Supplied(Supplied::Later)) => prop_assert_eq!(head, [3, 0, 0, 0, 0]),
+                Some(Head::Supplied(Supplied::Data)) => prop_assert_eq!(head, [1, 9, 0, 0, 0]),
+                Some(Head::Supplied(Supplied::QuickData)) => prop_assert_eq!(head, [4, 9, 0, 0, 0]),
                 Some(Head::Unavailable(bytes)) => prop_assert!(bytes <= BLOCK_REASON_BYTES_MAX),
                 None => {}
             }

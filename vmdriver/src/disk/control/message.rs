@@ -40,6 +40,11 @@ pub(crate) enum Request {
     },
     /// Start fetching missing chunks in the background.
     Prefetch,
+    /// Read these ranges of whole chunks from the node's source instead of the lowest layer and the base, and free
+    /// their space.
+    Evict {
+        ranges: Vec<Range<u64>>,
+    },
     /// The VM is about to pause: shorten the read timeout until the next freeze.
     Hurry,
     /// Like `Hurry`, but reads first get some seconds to complete.

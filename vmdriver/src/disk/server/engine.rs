@@ -1,20 +1,23 @@
 //! The volume and its background threads.
 //!
-//! One thread creates the next layer in advance. One folds frozen layers once the node has released them. A third
-//! zeroes queued trims, and a fourth prefetches the chunks of a restored disk, on request.
+//! One thread creates the next layer in advance. One folds frozen layers once the node has released them. Others
+//! zero queued trims, free evicted blocks, read ahead, and on request prefetch the chunks of a restored disk.
 
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Condvar, FairMutex, Mutex};
 
 use crate::disk::control::message::{DiskStatus, Traffic};
+use crate::disk::ranges::union;
 use crate::disk::storage::base::Base;
 use crate::disk::storage::description::{BaseKind, Description};
+use crate::disk::storage::fetcher::{Fetcher, Supplier};
 use crate::disk::storage::layer::Layer;
 use crate::disk::storage::lazy::Lazy;
 use crate::disk::storage::read_timeout::ReadTimeout;
@@ -22,9 +25,9 @@ use crate::disk::storage::reserve;
 use crate::disk::storage::stack::{FreezeError, Stack, copy_down, create_layer};
 use crate::disk::storage::volume::Volume;
 use crate::disk::stream::client::HoldClient;
-use crate::driver::BlockSource;
 use crate::limits::{
-    DISK_BLOCK_BYTES, FOLD_RETRY_INTERVAL, PREFETCH_BYTES_MAX, PREFETCH_DELAY, TRIMMED_BYTES_MAX,
+    DISK_BLOCK_BYTES, EVICTION_STEP_BYTES, FOLD_RETRY_INTERVAL, PREFETCH_BYTES_MAX, PREFETCH_DELAY,
+    READ_AHEAD_THREADS, TRIMMED_BYTES_MAX,
 };
 
 /// An open disk and its background work.
@@ -34,7 +37,11 @@ pub(crate) struct Engine {
     creating: Mutex<()>,
     work: Mutex<Work>,
     work_added: Condvar,
-    stop: AtomicBool,
+    /// Held while the data of the lowest layer changes, so that no folded block is freed as an evicted one.
+    folding: FairMutex<()>,
+    fetcher: Arc<Fetcher>,
+    /// Ends the prefetch, which would fill the space again.
+    has_evicted: AtomicBool,
     prefetching: AtomicBool,
     syncs: bool,
     timeout: Arc<ReadTimeout>,
@@ -46,40 +53,45 @@ struct Work {
     prepare: bool,
     /// Layers up to this one may be folded.
     fold_to: u64,
+    /// The ranges in which evicted blocks may still occupy space.
+    evicted: Vec<Range<u64>>,
     trouble: Option<String>,
 }
 
 impl Engine {
-    /// Opens the disk in this directory. A lazy base fetches its chunks from `source`.
+    /// Opens the disk in this directory. A lazy base and evicted blocks are read from `source`.
     pub(crate) fn open(
         dir: &Path,
         description: &Description,
-        source: impl FnOnce() -> Box<dyn BlockSource>,
+        source: Box<dyn Supplier>,
         timeout: Arc<ReadTimeout>,
     ) -> io::Result<Arc<Self>> {
         let bytes = description.disk_bytes;
+        let fetcher = Arc::new(Fetcher::new(source, bytes, Arc::clone(&timeout)));
         let base = match &description.base {
             BaseKind::Image { path, bytes } => {
                 Base::Image { file: File::open(dir.join(path))?, bytes: *bytes }
             }
-            BaseKind::Lazy => Base::Lazy(Arc::new(Lazy::open(
-                dir,
-                description.base_bytes(),
-                source(),
-                Arc::clone(&timeout),
-            )?)),
+            BaseKind::Lazy => {
+                Base::Lazy(Arc::new(Lazy::open(dir, description.base_bytes(), Arc::clone(&fetcher))?))
+            }
         };
         let stack = Stack::open(dir, bytes)?;
         let hold = HoldClient::find(dir, stack.active().id())?;
         let mut volume = Volume::new(bytes, stack, base, description.syncs);
         volume.hold = hold;
-        let work = Mutex::new(Work { prepare: true, ..Work::default() });
+        volume.fetcher = Some(Arc::clone(&fetcher));
+        let evicted = volume.evicted_span()?;
+        let work =
+            Mutex::new(Work { prepare: true, evicted: evicted.into_iter().collect(), ..Work::default() });
         Ok(Arc::new(Self {
             volume: Arc::new(volume),
             creating: Mutex::new(()),
             work,
             work_added: Condvar::new(),
-            stop: AtomicBool::new(false),
+            folding: FairMutex::new(()),
+            fetcher,
+            has_evicted: AtomicBool::new(false),
             prefetching: AtomicBool::new(false),
             syncs: description.syncs,
             timeout,
@@ -97,6 +109,10 @@ impl Engine {
         spawn("disk-prepare", Self::run_prepare)?;
         spawn("disk-fold", Self::run_fold)?;
         spawn("disk-trim", Self::run_trims)?;
+        spawn("disk-evict", Self::run_freeing)?;
+        for _ in 0..READ_AHEAD_THREADS {
+            spawn("disk-ahead", Self::run_read_ahead)?;
+        }
         Ok(())
     }
 
@@ -110,7 +126,7 @@ impl Engine {
         let bytes_max = PREFETCH_BYTES_MAX.min(reserve::free_bytes().unwrap_or(u64::MAX) / 4);
         let run = move || {
             std::thread::sleep(PREFETCH_DELAY);
-            if let Err(error) = lazy.prefetch(bytes_max, &engine.stop) {
+            if let Err(error) = lazy.prefetch(bytes_max, &engine.has_evicted) {
                 tracing::warn!(%error, "the prefetch has ended; chunks are fetched on demand");
             }
         };
@@ -173,6 +189,16 @@ impl Engine {
         self.work_added.notify_all();
     }
 
+    /// Evicts ranges of whole chunks, and frees their space in the background.
+    pub(crate) fn evict(&self, ranges: Vec<Range<u64>>) -> io::Result<()> {
+        self.has_evicted.store(true, Ordering::SeqCst);
+        self.volume.evict(&ranges)?;
+        let mut work = self.work.lock();
+        work.evicted = union(&work.evicted, &ranges);
+        self.work_added.notify_all();
+        Ok(())
+    }
+
     /// Renews the ration of large reads and the pacing of trims, and reports what the guest has done.
     pub(crate) fn ration(&self, read_bytes: Option<u64>) -> Traffic {
         let trims = &self.volume.trims;
@@ -198,9 +224,9 @@ impl Engine {
         let dirty_bytes = self.dirty_bytes();
         let folding = self.work.lock().trouble.clone();
         let stack = self.volume.stack();
-        let ((chunks_here, chunks), waiting, fetching) = match self.volume.base() {
-            Base::Image { .. } => ((0, 0), None, None),
-            Base::Lazy(lazy) => (lazy.progress(), lazy.waiting(), lazy.last_error()),
+        let (chunks_here, chunks) = match self.volume.base() {
+            Base::Image { .. } => (0, 0),
+            Base::Lazy(lazy) => lazy.progress(),
         };
         DiskStatus {
             active: stack.active().id(),
@@ -209,8 +235,11 @@ impl Engine {
             lower_bytes: stack.lower().map().count().unwrap_or_default().0 * DISK_BLOCK_BYTES,
             chunks_here,
             chunks,
-            waiting_ms: waiting.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX)),
-            trouble: fetching.or(folding),
+            waiting_ms: self
+                .fetcher
+                .waiting()
+                .map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX)),
+            trouble: self.fetcher.last_error().or(folding),
         }
     }
 
@@ -227,6 +256,31 @@ impl Engine {
     fn run_trims(&self) {
         loop {
             self.volume.continue_trims();
+        }
+    }
+
+    fn run_read_ahead(&self) {
+        loop {
+            self.fetcher.read_ahead();
+        }
+    }
+
+    fn run_freeing(&self) {
+        loop {
+            let mut work = self.work.lock();
+            self.work_added.wait_while(&mut work, |work| work.evicted.is_empty());
+            let ranges = std::mem::take(&mut work.evicted);
+            drop(work);
+            for range in ranges {
+                for start in range.clone().step_by(EVICTION_STEP_BYTES as usize) {
+                    let _folding = self.folding.lock();
+                    if let Err(error) =
+                        self.volume.free_evicted(start..range.end.min(start + EVICTION_STEP_BYTES))
+                    {
+                        tracing::warn!(%error, "cannot free the space of evicted blocks");
+                    }
+                }
+            }
         }
     }
 
@@ -265,7 +319,10 @@ impl Engine {
                 }
             };
             let (layer, lower) = oldest;
-            let folded = copy_down(&layer, &lower, || self.stop.load(Ordering::Relaxed))
+            let folding = self.folding.lock();
+            let copied = copy_down(&layer, &lower, || false);
+            drop(folding);
+            let folded = copied
                 .and_then(|()| if self.syncs { lower.sync() } else { Ok(()) })
                 .and_then(|()| self.volume.change(|stack| stack.remove_folded(layer.id())));
             if folded.is_ok() {

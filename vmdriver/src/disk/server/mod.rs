@@ -44,10 +44,9 @@ pub fn serve(dir: &Path) -> Result<(), ServeError> {
     let control = control.map_err(failed("open the control connection"))?;
     let description = Description::load(dir).map_err(failed("read the description"))?;
     super::storage::reserve::establish(dir);
-    let bytes = description.base_bytes();
     let timeout = Arc::new(ReadTimeout::new(DEMAND_PATIENCE));
-    let source = || Box::new(Client::new(dir.join(BLOCK_SOCKET), bytes, Arc::clone(&timeout))) as Box<_>;
-    let engine = Engine::open(dir, &description, source, Arc::clone(&timeout));
+    let source = Box::new(Client::new(dir.join(BLOCK_SOCKET), Arc::clone(&timeout)));
+    let engine = Engine::open(dir, &description, source, timeout);
     let engine = engine.map_err(failed("open the layers"))?;
     engine.start().map_err(failed("start the background threads"))?;
     let volume = Arc::clone(engine.volume());
@@ -90,6 +89,10 @@ fn answer(engine: &Arc<Engine>, request: Request) -> Reply {
             Reply::Done
         }
         Request::Prefetch => match engine.prefetch() {
+            Ok(()) => Reply::Done,
+            Err(error) => Reply::Refused { reason: error.to_string() },
+        },
+        Request::Evict { ranges } => match engine.evict(ranges) {
             Ok(()) => Reply::Done,
             Err(error) => Reply::Refused { reason: error.to_string() },
         },

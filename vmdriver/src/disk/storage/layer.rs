@@ -113,9 +113,11 @@ impl Layer {
         let has_data =
             self.map.runs(units.clone()).any(|run| !matches!(run, Ok((_, Unit::Absent | Unit::Zero))));
         self.map.set(units.clone(), Unit::Zero)?;
-        if !has_data {
-            return Ok(());
-        }
+        if has_data { self.free_units(units) } else { Ok(()) }
+    }
+
+    /// Frees the space of complete units, none of which may be marked as data.
+    pub(crate) fn free_units(&self, units: Range<u64>) -> io::Result<()> {
         let bytes = self.bytes_of(units);
         let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         match fallocate(&self.data, flags, bytes.start, bytes.end - bytes.start) {

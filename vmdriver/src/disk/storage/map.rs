@@ -5,7 +5,7 @@
 //! 56    1 if the layer is in use; 0 if it is only prepared
 //! 57    1 if the layer is frozen and has a summary; earlier releases neither write nor read one
 //! 2048  the summary
-//! 4096  two bits per unit: 0 absent · 1 data · 2 zero; sparse where all units are absent
+//! 4096  two bits per unit: 0 absent · 1 data · 2 zero · 3 stored; sparse where all units are absent
 //! ```
 //! Only the page cache holds it in memory, so neither opening a map nor keeping it open costs more for a large disk.
 //! Written data survives a kill; see [`crate::disk`] for a host crash.
@@ -14,7 +14,7 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use parking_lot::Mutex;
 use rustix::fs::{Advice, SeekFrom};
@@ -48,6 +48,8 @@ pub(crate) enum Unit {
     Data = 1,
     /// All zeros, not stored.
     Zero = 2,
+    /// Evicted from the lowest layer and from the base; read from the node's newest stored snapshot.
+    Stored = 3,
 }
 
 /// Identifies a map. A file with a different geometry or layer id is rejected.
@@ -82,7 +84,6 @@ impl Geometry {
 #[derive(Debug)]
 pub(crate) struct Map {
     file: File,
-    path: PathBuf,
     units: u64,
     /// The numbers of data units and zero units, once they are known. Held while the file is changed.
     counts: Mutex<Option<(u64, u64)>>,
@@ -97,14 +98,14 @@ impl Map {
         file.set_len(geometry.map_bytes())?;
         reserve::write_at(&file, &geometry.head(), 0)?;
         file.write_all_at(&[u8::from(in_use)], IN_USE_AT)?;
-        let map = Self::new(file, path, geometry, Some((0, 0)));
+        let map = Self::new(file, geometry, Some((0, 0)));
         *map.summary.lock() = Some(Summary::empty());
         Ok(map)
     }
 
     /// Opens an existing file, and validates its header.
     pub(crate) fn open(path: &Path, geometry: &Geometry) -> io::Result<Self> {
-        let map = Self::new(OpenOptions::new().read(true).write(true).open(path)?, path, geometry, None);
+        let map = Self::new(OpenOptions::new().read(true).write(true).open(path)?, geometry, None);
         let mut head = [0; IN_USE_AT as usize];
         map.file.read_exact_at(&mut head, 0)?;
         if head[..8] == *MAGIC && head[8..12] != VERSION.to_le_bytes() {
@@ -156,16 +157,10 @@ impl Map {
         file.write_all_at(&geometry.head(), 0)
     }
 
-    fn new(file: File, path: &Path, geometry: &Geometry, counts: Option<(u64, u64)>) -> Self {
+    fn new(file: File, geometry: &Geometry, counts: Option<(u64, u64)>) -> Self {
         // Read-ahead would fill the page cache with holes. It is only a hint.
         let _ = rustix::fs::fadvise(&file, 0, None, Advice::Random);
-        Self {
-            file,
-            path: path.to_owned(),
-            units: geometry.units(),
-            counts: Mutex::new(counts),
-            summary: Mutex::new(None),
-        }
+        Self { file, units: geometry.units(), counts: Mutex::new(counts), summary: Mutex::new(None) }
     }
 
     /// The state of a unit.
@@ -210,7 +205,7 @@ impl Map {
     }
 
     /// The numbers of data units and zero units, for the process that changes the map. The first call for an opened
-    /// map reads, validates and summarizes all of it.
+    /// map reads and summarizes all of it.
     pub(crate) fn count(&self) -> io::Result<(u64, u64)> {
         let mut counts = self.counts.lock();
         if let Some(known) = *counts {
@@ -221,7 +216,11 @@ impl Map {
         for run in self.present() {
             let (units, state) = run?;
             summary.add(&units);
-            *(if state == Unit::Data { &mut data } else { &mut zero }) += units.end - units.start;
+            match state {
+                Unit::Data => data += units.end - units.start,
+                Unit::Zero => zero += units.end - units.start,
+                Unit::Absent | Unit::Stored => {}
+            }
         }
         *self.summary.lock() = Some(summary);
         Ok(*counts.insert((data, zero)))
@@ -260,8 +259,9 @@ fn marked(old: &[u8], units: Range<u64>, to: Unit) -> Vec<u8> {
 
 /// The numbers of data units and zero units in these bytes.
 fn count(bytes: &[u8]) -> (u64, u64) {
-    let ones = |mask: u8| bytes.iter().map(|byte| u64::from((byte & mask).count_ones())).sum();
-    (ones(LOWER_BITS), ones(!LOWER_BITS))
+    let only =
+        |one: fn(u8) -> u8| bytes.iter().map(|byte| u64::from((one(*byte) & LOWER_BITS).count_ones())).sum();
+    (only(|byte| byte & !(byte >> 1)), only(|byte| byte >> 1 & !byte))
 }
 
 /// The number of bytes at the start that have this value. Each cut scans kilobytes, so they are compared in blocks.
@@ -301,7 +301,7 @@ impl Runs<'_> {
             0 => Unit::Absent,
             1 => Unit::Data,
             2 => Unit::Zero,
-            _ => return Err(damaged(&self.map.path, "marks a unit as both data and zero")),
+            _ => Unit::Stored,
         };
         let uniform = leading_count(bytes, LOWER_BITS * state as u8) as u64;
         Ok((state, ((byte + uniform) * UNITS_PER_BYTE).max(at + 1)))
@@ -415,8 +415,6 @@ mod tests {
         };
         assert!(refusal(&geometry(11)).contains("not the map of this layer"));
         assert!(refusal(&Geometry { layer: 4, ..geometry(10) }).contains("not the map"));
-        map.file.write_all_at(&[3], HEAD_BYTES).unwrap();
-        assert!(refusal(&geometry(10)).contains("both data and zero"));
         map.file.write_all_at(&[9], 8).unwrap();
         assert!(refusal(&geometry(10)).contains("unsupported version"));
     }

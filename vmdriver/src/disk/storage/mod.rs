@@ -4,6 +4,7 @@
 
 pub(crate) mod base;
 pub(crate) mod description;
+pub(crate) mod fetcher;
 pub(crate) mod frozen;
 pub(crate) mod layer;
 pub(crate) mod lazy;

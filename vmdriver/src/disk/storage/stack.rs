@@ -22,7 +22,7 @@ use super::map::{Geometry, Unit};
 use super::view::View;
 use crate::limits::{DISK_BLOCK_BYTES, FROZEN_LAYERS_MAX};
 
-const LOWER: &str = "lower";
+pub(crate) const LOWER: &str = "lower";
 const PREFIX: &str = "layer-";
 /// Bytes copied at once when a layer is folded.
 const COPY_BYTES: u64 = 1 << 20;
@@ -80,7 +80,7 @@ impl Stack {
                 Layer::remove(dir, &name(number))?;
             }
         }
-        // Counting validates the maps, and a status then needs no reads.
+        // A status then needs no reads.
         layers
             .iter()
             .map(|layer| &**layer)
@@ -245,6 +245,11 @@ pub(crate) fn open_below(dir: &Path, top: u64, disk_bytes: u64) -> io::Result<Ve
             Err(error) => return Err(error),
         }
     }
-    layers.push(Arc::new(Layer::open(dir, LOWER, geometry(0, disk_bytes))?));
+    layers.push(open_lower(dir, disk_bytes)?);
     Ok(layers)
+}
+
+/// Opens the lowest layer, while another process may be folding others into it.
+pub(crate) fn open_lower(dir: &Path, disk_bytes: u64) -> io::Result<Arc<Layer>> {
+    Layer::open(dir, LOWER, geometry(0, disk_bytes)).map(Arc::new)
 }

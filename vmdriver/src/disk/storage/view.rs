@@ -19,6 +19,8 @@ pub(crate) enum Location<'a> {
     Layer(&'a Arc<Layer>),
     Zero,
     Base,
+    /// The newest stored snapshot.
+    Stored,
 }
 
 /// Runs of bytes, in order.
@@ -46,6 +48,7 @@ fn locate<'a>(
             Unit::Absent => locate(below, bytes, runs_max, runs)?,
             Unit::Data => runs.push((bytes, Location::Layer(top))),
             Unit::Zero => runs.push((bytes, Location::Zero)),
+            Unit::Stored => runs.push((bytes, Location::Stored)),
         }
     }
     Ok(())
@@ -61,12 +64,13 @@ impl View {
         Ok(runs)
     }
 
-    /// Fills the buffer. `base` reads the parts that no layer holds.
+    /// Fills the buffer. `base` reads the parts that no layer holds, and `stored` the evicted ones.
     pub(crate) fn read(
         &self,
         offset: u64,
         buffer: &mut [u8],
         mut base: impl FnMut(u64, &mut [u8]) -> io::Result<()>,
+        mut stored: impl FnMut(u64, &mut [u8]) -> io::Result<()>,
     ) -> io::Result<()> {
         let end = offset + buffer.len() as u64;
         for (range, location) in self.runs(offset..end, usize::MAX)? {
@@ -76,6 +80,7 @@ impl View {
                 Location::Layer(layer) => layer.read(range.start, part)?,
                 Location::Zero => part.fill(0),
                 Location::Base => base(range.start, part)?,
+                Location::Stored => stored(range.start, part)?,
             }
         }
         Ok(())

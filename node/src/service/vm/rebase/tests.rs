@@ -166,6 +166,7 @@ impl Fixture {
             cancelled: std::sync::Arc::default(),
             interrupted: self.interrupted.clone(),
             next: NextSeq::default(),
+            evicting: None,
         };
         let parent = parent.map(|(parent, _)| parent);
         Running::new(

@@ -2,6 +2,7 @@
 
 mod collecting;
 mod coverage;
+mod evicting;
 mod leaving;
 mod logging;
 mod streaming;
@@ -24,6 +25,7 @@ use sustain_vmdriver::{
 
 use self::collecting::Collecting;
 use self::coverage::{Coverage, WriteBack};
+pub(super) use self::evicting::Evicting;
 use self::leaving::Leaving;
 use self::logging::Logging;
 use self::throttling::BootHold;
@@ -69,6 +71,8 @@ pub(super) struct SnapshotSettings {
     /// Set while a command that ends the VM's run waits for this thread.
     pub(super) interrupted: Arc<AtomicBool>,
     pub(super) next: NextSeq,
+    /// Without this, the disk keeps all its blocks.
+    pub(super) evicting: Option<Evicting>,
 }
 
 /// The number of the next snapshot to begin, which the driver reads without waiting for the VM thread. It is 0 if no
@@ -574,6 +578,8 @@ impl Running {
                 if !self.stays_paused() {
                     self.rebase_if_due(reports);
                 }
+                // Under load, the next snapshot begins at once.
+                self.evict_if_due();
                 Ok(seq)
             }
             Err(error) => {

@@ -1,8 +1,13 @@
 //! On-demand fetching: deduplication, retries, and priority of reads over prefetch.
 
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use super::*;
+use crate::disk::storage::read_timeout::ReadTimeout;
+use crate::driver::{BlockSource, ChunkContent, Unavailable};
 
 const CHUNK: u64 = sustain_proto::limits::CHUNK_BYTES as u64;
 /// The last chunk is short.
@@ -15,6 +20,7 @@ struct Source {
     fails: AtomicBool,
     /// Prefetches of this and later chunks are deferred.
     near: Option<u64>,
+    is_quick: bool,
     gate: Option<(SyncSender<u64>, Mutex<Receiver<()>>)>,
 }
 
@@ -46,16 +52,15 @@ impl BlockSource for Arc<Source> {
             self.read_chunk(chunk, buffer).map(Some)
         }
     }
+
+    fn is_quick(&self, _: u64) -> bool {
+        self.is_quick
+    }
 }
 
 fn open(dir: &Path, source: &Arc<Source>) -> Lazy {
-    Lazy::open(
-        dir,
-        BYTES,
-        Box::new(Arc::clone(source)),
-        Arc::new(ReadTimeout::new(Duration::from_millis(50))),
-    )
-    .unwrap()
+    let timeout = Arc::new(ReadTimeout::new(Duration::from_millis(50)));
+    Lazy::open(dir, BYTES, Arc::new(Fetcher::new(Box::new(Arc::clone(source)), BYTES, timeout))).unwrap()
 }
 
 fn make(source: Source) -> (tempfile::TempDir, Arc<Source>, Lazy) {
@@ -120,11 +125,11 @@ fn an_unavailable_chunk_times_out_and_can_be_read_later() {
     source.fails.store(true, Ordering::SeqCst);
     let error = lazy.read(0, &mut [0]).unwrap_err();
     assert!(error.to_string().contains("no peer has it"), "{error}");
-    assert!(lazy.last_error().is_some());
+    assert!(lazy.fetcher.last_error().is_some());
     source.fails.store(false, Ordering::SeqCst);
     let mut byte = [0];
     lazy.read(0, &mut byte).unwrap();
-    assert_eq!((byte, lazy.last_error()), ([1], None));
+    assert_eq!((byte, lazy.fetcher.last_error()), ([1], None));
 }
 
 #[test]
@@ -142,13 +147,13 @@ fn readers_of_one_chunk_share_one_fetch() {
         }
         assert_eq!(asked.recv().unwrap(), 7);
         // All four readers are waiting, one of them on the source.
-        while lazy.waits.lock().since.len() < 4 {
+        while lazy.fetcher.waiting_count() < 4 {
             std::thread::yield_now();
         }
-        assert!(lazy.waiting().is_some());
+        assert!(lazy.fetcher.waiting().is_some());
         open_gate.send(()).unwrap();
     });
-    assert_eq!((source.asked.lock().as_slice(), lazy.waiting()), ([7].as_slice(), None));
+    assert_eq!((source.asked.lock().as_slice(), lazy.fetcher.waiting()), ([7].as_slice(), None));
 }
 
 #[test]
@@ -184,7 +189,7 @@ fn prefetch_waits_for_chunks_in_transit_but_a_reader_does_not() {
         }
         let mut byte = [0];
         lazy.read(7 * CHUNK, &mut byte).unwrap();
-        assert_eq!((byte, lazy.progress(), lazy.last_error()), ([8], (6, 10), None));
+        assert_eq!((byte, lazy.progress(), lazy.fetcher.last_error()), ([8], (6, 10), None));
         stop.store(true, Ordering::Relaxed);
     });
     assert_eq!(*source.asked.lock(), [0, 1, 2, 3, 4, 7]);
@@ -197,7 +202,7 @@ fn a_read_does_not_wait_for_a_fetch_that_hangs() {
     let (open_gate, gate) = sync_channel(1);
     let (_dir, _source, lazy) = make(Source { gate: Some((sender, Mutex::new(gate))), ..Source::default() });
     std::thread::scope(|scope| {
-        scope.spawn(|| lazy.fetch(4, None).unwrap());
+        scope.spawn(|| lazy.fetcher.fetch(4, None).unwrap());
         assert_eq!(asked.recv().unwrap(), 4);
         let error = lazy.read(4 * CHUNK, &mut [0]).unwrap_err();
         assert!(error.to_string().contains("timed out"), "{error}");
@@ -206,4 +211,41 @@ fn a_read_does_not_wait_for_a_fetch_that_hangs() {
     let mut byte = [0];
     lazy.read(4 * CHUNK, &mut byte).unwrap();
     assert_eq!(byte, [5]);
+}
+
+#[test]
+fn a_quick_chunk_is_kept_in_memory_but_not_on_the_disk() {
+    let (_dir, source, lazy) = make(Source { is_quick: true, ..Source::default() });
+    for offset in [0, 4_096] {
+        let mut byte = [0];
+        lazy.read(7 * CHUNK + offset, &mut byte).unwrap();
+        assert_eq!(byte, [8]);
+    }
+    assert_eq!((source.asked.lock().as_slice(), lazy.progress().0), ([7].as_slice(), 0));
+}
+
+#[test]
+fn a_sequential_reader_is_served_ahead() {
+    let (_dir, source, lazy) = make(Source { is_quick: true, ..Source::default() });
+    lazy.read(0, &mut vec![0; 5 * CHUNK as usize]).unwrap();
+    (0..4).for_each(|_| lazy.fetcher.read_ahead());
+    source.fails.store(true, Ordering::SeqCst);
+    let mut byte = [0];
+    lazy.read(8 * CHUNK, &mut byte).unwrap();
+    assert_eq!((byte, source.asked.lock().len()), ([9], 9));
+}
+
+#[test]
+fn a_fetch_from_before_an_eviction_serves_no_later_read() {
+    let (sender, asked) = sync_channel(2);
+    let (open_gate, gate) = sync_channel(2);
+    let (_dir, source, lazy) = make(Source { gate: Some((sender, Mutex::new(gate))), ..Source::default() });
+    std::thread::scope(|scope| {
+        scope.spawn(|| lazy.fetcher.demand(4).unwrap());
+        assert_eq!(asked.recv().unwrap(), 4);
+        lazy.fetcher.forget();
+        (0..2).for_each(|_| open_gate.send(()).unwrap());
+    });
+    lazy.fetcher.demand(4).unwrap();
+    assert_eq!(*source.asked.lock(), [4, 4]);
 }

@@ -4,15 +4,21 @@
 //! from below. Reads take no chunk locks: they use a view of the layers, which stays readable while it is held.
 //!
 //! Each change is added to the disk's stream under the same locks, so the stream has the order of the layers.
+//!
+//! An eviction frees what a read may just have located, so a read that overlaps one is repeated.
 
 use std::io;
 use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 
 use super::base::Base;
+use super::fetcher::Fetcher;
 use super::layer::Layer;
+use super::map::Unit;
 use super::read_hold::ReadHold;
 use super::read_list::ReadList;
 use super::stack::Stack;
@@ -45,6 +51,10 @@ pub(crate) struct Volume {
     base: Base,
     stripes: Vec<Mutex<()>>,
     syncs: bool,
+    /// The number of evictions so far.
+    evictions: AtomicU64,
+    /// The source of evicted blocks.
+    pub(crate) fetcher: Option<Arc<Fetcher>>,
     pub(crate) hold: HoldClient,
     pub(crate) read_hold: ReadHold,
     pub(crate) reads: Mutex<ReadList>,
@@ -62,6 +72,8 @@ impl Volume {
             base,
             stripes,
             syncs,
+            evictions: AtomicU64::new(0),
+            fetcher: None,
             hold,
             read_hold: ReadHold::default(),
             reads: Mutex::default(),
@@ -93,7 +105,72 @@ impl Volume {
     /// If a file cannot be read or a missing chunk is unavailable.
     pub(crate) fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         let view = self.stack().view();
-        view.read(offset, buffer, |at, part| self.base.read(at, part))
+        self.read_in(&view, offset, buffer)
+    }
+
+    fn read_in(&self, view: &View, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        let stored =
+            |at, part: &mut [u8]| self.fetcher.as_ref().ok_or(io::ErrorKind::NotConnected)?.read(at, part);
+        self.between_evictions(|| view.read(offset, buffer, |at, part| self.base.read(at, part), stored))
+    }
+
+    /// Repeats a read of the layers and the base until no eviction overlaps it.
+    fn between_evictions<T>(&self, mut read: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+        loop {
+            let before = self.evictions.load(Ordering::SeqCst);
+            let result = read()?;
+            if self.evictions.load(Ordering::SeqCst) == before {
+                return Ok(result);
+            }
+        }
+    }
+
+    /// Makes later reads take these ranges of whole chunks from the stored snapshot, unless a layer above the lowest
+    /// has them. Their space may be freed afterwards.
+    pub(crate) fn evict(&self, ranges: &[Range<u64>]) -> io::Result<()> {
+        let is_boundary = |at: u64| at == self.bytes || (at < self.bytes && at % STRIPE_BYTES == 0);
+        if !ranges
+            .iter()
+            .all(|range| range.start < range.end && is_boundary(range.start) && is_boundary(range.end))
+        {
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, "only whole chunks can be evicted"));
+        }
+        // What was fetched so far may come from an earlier snapshot.
+        self.fetcher.as_ref().ok_or(io::ErrorKind::NotConnected)?.forget();
+        let lower = Arc::clone(self.stack().lower());
+        let mark = |range: &Range<u64>| {
+            lower
+                .map()
+                .set(range.start / DISK_BLOCK_BYTES..range.end.div_ceil(DISK_BLOCK_BYTES), Unit::Stored)
+        };
+        let marked = ranges.iter().try_for_each(mark);
+        self.evictions.fetch_add(1, Ordering::SeqCst);
+        marked
+    }
+
+    /// The whole chunks from the first to the last evicted block, whose space an earlier server may not have freed.
+    pub(crate) fn evicted_span(&self) -> io::Result<Option<Range<u64>>> {
+        let lower = Arc::clone(self.stack().lower());
+        let mut span: Option<Range<u64>> = None;
+        for run in lower.map().present() {
+            let (units, Unit::Stored) = run? else { continue };
+            let bytes = lower.bytes_of(units);
+            span.get_or_insert(bytes.start - bytes.start % STRIPE_BYTES..bytes.end).end = bytes.end;
+        }
+        Ok(span)
+    }
+
+    /// Frees the space of the evicted blocks in a range. No layer may be folded meanwhile.
+    pub(crate) fn free_evicted(&self, range: Range<u64>) -> io::Result<()> {
+        let lower = Arc::clone(self.stack().lower());
+        for run in lower.map().runs(range.start / DISK_BLOCK_BYTES..range.end.div_ceil(DISK_BLOCK_BYTES)) {
+            let (units, Unit::Stored) = run? else { continue };
+            lower.free_units(units.clone())?;
+            if let Base::Lazy(lazy) = &self.base {
+                lazy.release(lower.bytes_of(units))?;
+            }
+        }
+        Ok(())
     }
 
     /// Describes the start of a range as at most `extents_max` extents.
@@ -103,11 +180,15 @@ impl Volume {
     }
 
     fn extents_in(&self, view: &View, range: Range<u64>, extents_max: usize) -> io::Result<Vec<Extent>> {
+        self.between_evictions(|| self.list_extents(view, range.clone(), extents_max))
+    }
+
+    fn list_extents(&self, view: &View, range: Range<u64>, extents_max: usize) -> io::Result<Vec<Extent>> {
         let mut extents = Vec::new();
         for (run, location) in view.runs(range, extents_max)? {
             let bytes = run.end - run.start;
             match location {
-                Location::Layer(_) => extents.push(Extent { bytes, is_hole: false }),
+                Location::Layer(_) | Location::Stored => extents.push(Extent { bytes, is_hole: false }),
                 Location::Zero => extents.push(Extent { bytes, is_hole: true }),
                 Location::Base => {
                     let mut at = run.start;
@@ -204,15 +285,14 @@ impl Volume {
         let mut buffer = vec![0; (aligned.end - aligned.start) as usize];
         let (first, last) = ((offset - aligned.start) as usize, (end - aligned.start) as usize);
         let view = stack.view();
-        let from_base = |at: u64, part: &mut [u8]| self.base.read(at, part);
         let unit_bytes = active.unit_bytes() as usize;
         if first > 0 {
             let head = unit_bytes.min(buffer.len());
-            view.read(aligned.start, &mut buffer[..head], from_base)?;
+            self.read_in(&view, aligned.start, &mut buffer[..head])?;
         }
         if last < buffer.len() {
             let tail = last / unit_bytes * unit_bytes;
-            view.read(aligned.start + tail as u64, &mut buffer[tail..], from_base)?;
+            self.read_in(&view, aligned.start + tail as u64, &mut buffer[tail..])?;
         }
         buffer[first..last].copy_from_slice(bytes);
         active.write_units(units.start, &buffer)?;

@@ -9,6 +9,7 @@ use proptest::prelude::*;
 use sustain_store::RegionSource;
 
 use super::*;
+use crate::disk::blocks::Newest;
 use crate::disk::storage::description::{BaseKind, Description};
 use crate::disk::storage::frozen::FrozenSource;
 use crate::disk::storage::stack::{FreezeError, copy_down};
@@ -75,7 +76,7 @@ struct Frozen {
 
 /// A reopened frozen layer must show the disk as of the freeze, and report every change since the previous freeze.
 fn check_frozen(dir: &Path, frozen: &Frozen) {
-    let source = FrozenSource::open(dir, frozen.layer, None).unwrap();
+    let source = FrozenSource::open(dir, frozen.layer, Arc::new(Newest::new(BYTES, None))).unwrap();
     let mut bytes = vec![0xee; BYTES as usize];
     source.read_at(0, &mut bytes).unwrap();
     assert!(bytes == frozen.content, "the frozen layer {} changed", frozen.layer);

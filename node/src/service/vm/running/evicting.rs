@@ -1,0 +1,83 @@
+//! Gives back the space of the disk's blocks in `run` that the newest stored snapshot has, while space is short.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use sustain_proto::SnapshotId;
+use sustain_store::error_chain;
+use sustain_vmdriver::REGION_DISK;
+use sustain_vmdriver::disk::BlockSource;
+
+use super::Running;
+use crate::logic::cache::{Space, bytes_to_evict};
+use crate::replica::repair::Repairer;
+use crate::service::vm::lazy::Backing;
+use crate::service::vm::recorder::Failure;
+
+/// The time between two looks at the free space. Evicted blocks are freed in the background meanwhile.
+const LOOK_INTERVAL_MS: u64 = 100;
+
+/// The time until the next attempt after a failure.
+const RETRY_MS: u64 = 10_000;
+
+pub(in crate::service::vm) struct Evicting {
+    repairer: Repairer,
+    /// A directory on the file system of the disk's blocks.
+    directory: PathBuf,
+    due_ms: u64,
+    /// The snapshot that was opened for the last eviction, and its disk.
+    stored: Option<(SnapshotId, Arc<dyn BlockSource>)>,
+}
+
+impl Evicting {
+    pub(in crate::service::vm) const fn new(repairer: Repairer, directory: PathBuf) -> Self {
+        Self { repairer, directory, due_ms: 0, stored: None }
+    }
+}
+
+impl Running {
+    /// Evicts blocks of the disk if its file system is short of space.
+    pub(in crate::service::vm) fn evict_if_due(&mut self) {
+        let now_ms = self.clock.now_ms();
+        // In these states, the disk differs from the parent by more than the unsaved changes.
+        if self.logging.is_saving() || self.revert.is_some() {
+            return;
+        }
+        let Some(mut evicting) = self.settings.evicting.take_if(|evicting| now_ms >= evicting.due_ms) else {
+            return;
+        };
+        evicting.due_ms = now_ms + LOOK_INTERVAL_MS;
+        if let Err(error) = self.evict(&mut evicting) {
+            let error = error_chain(&*error);
+            tracing::warn!(service = %self.settings.service, error, "cannot free the space of the disk's cache");
+            evicting.due_ms = now_ms + RETRY_MS;
+        }
+        self.settings.evicting = Some(evicting);
+    }
+
+    fn evict(&mut self, evicting: &mut Evicting) -> Result<(), Failure> {
+        let Some(parent) = self.parent else { return Ok(()) };
+        let Ok(found) = rustix::fs::statvfs(&evicting.directory) else { return Ok(()) };
+        let space = Space {
+            total_bytes: found.f_blocks.saturating_mul(found.f_frsize),
+            free_bytes: found.f_bavail.saturating_mul(found.f_frsize),
+        };
+        let Some(bytes) = bytes_to_evict(space, self.vm.cached_disk_bytes()) else { return Ok(()) };
+        let store = &self.settings.store;
+        if !store.packs_absent(parent, 1)?.is_empty() {
+            return Ok(());
+        }
+        if evicting.stored.as_ref().is_none_or(|(snapshot, _)| *snapshot != parent) {
+            let base = store.manifest(parent)?.0.base();
+            let backing = self
+                .backing
+                .get_or_insert_with(|| Backing::new(evicting.repairer.clone(), parent, base, None));
+            evicting.stored = backing.newest_disk(parent, base.unwrap_or(parent))?.map(|disk| (parent, disk));
+        }
+        let Some((_, stored)) = &evicting.stored else { return Ok(()) };
+        let changes = self.logging.read(|recorder| recorder.overlay.changes()).unwrap_or_default();
+        let disk = changes.regions.iter().find(|(name, _)| name.as_str() == REGION_DISK);
+        let unsaved = disk.map_or_else(Vec::new, |(_, region)| region.ranges());
+        Ok(self.vm.evict_disk(stored.clone(), &unsaved, bytes)?)
+    }
+}

@@ -1,0 +1,112 @@
+//! Chooses what a disk evicts. A cursor sweeps the disk, so that each search continues the one before.
+
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use sustain_proto::limits::CHUNK_BYTES;
+
+use super::ranges::union;
+use super::storage::layer::paths;
+use super::storage::lazy::CACHE;
+use super::storage::stack::LOWER;
+use crate::limits::{EVICTED_RANGES_MAX, EVICTION_WINDOW_BYTES, EVICTION_WINDOWS_MAX};
+
+const CHUNK: u64 = CHUNK_BYTES as u64;
+
+/// The space that the lowest layer and the cache in this directory occupy, and an image that the node may free.
+pub(super) fn occupied_bytes(dir: &Path, image: Option<&Path>) -> u64 {
+    let files = [paths(dir, LOWER).1, paths(dir, CACHE).1];
+    let all = files.iter().map(|file| file.as_path()).chain(image);
+    all.filter_map(|file| file.metadata().ok()).map(|metadata| metadata.blocks() * 512).sum()
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Sweep {
+    /// The offset at which the next search begins. It is a multiple of the size of a chunk.
+    cursor: u64,
+}
+
+impl Sweep {
+    /// Returns ranges of whole chunks with about `wanted_bytes` of data, as far as one search finds them. `occupied`
+    /// lists the data in a range. No chunk that overlaps one of the `unsaved` ranges is chosen.
+    pub(super) fn choose(
+        &mut self,
+        disk_bytes: u64,
+        unsaved: &[Range<u64>],
+        wanted_bytes: u64,
+        occupied: impl Fn(Range<u64>) -> io::Result<Vec<Range<u64>>>,
+    ) -> io::Result<Vec<Range<u64>>> {
+        let unsaved = union(unsaved, &[]);
+        let is_saved = |chunk: &Range<u64>| {
+            let next = unsaved.get(unsaved.partition_point(|range| range.end <= chunk.start));
+            next.is_none_or(|range| range.start >= chunk.end)
+        };
+        let mut chosen: Vec<Range<u64>> = Vec::new();
+        let mut found_bytes = 0;
+        for _ in 0..disk_bytes.div_ceil(EVICTION_WINDOW_BYTES).min(EVICTION_WINDOWS_MAX) {
+            let window =
+                self.cursor..disk_bytes.min((self.cursor + 1).next_multiple_of(EVICTION_WINDOW_BYTES));
+            for run in occupied(window.clone())? {
+                for start in (run.start - run.start % CHUNK..run.end).step_by(CHUNK_BYTES) {
+                    let chunk = start..disk_bytes.min(start + CHUNK);
+                    if !is_saved(&chunk) {
+                        continue;
+                    }
+                    if found_bytes >= wanted_bytes || chosen.len() >= EVICTED_RANGES_MAX {
+                        self.cursor = start;
+                        return Ok(chosen);
+                    }
+                    found_bytes += run.end.min(chunk.end) - run.start.max(chunk.start);
+                    match chosen.last_mut() {
+                        Some(last) if last.contains(&start) || last.end == start => last.end = chunk.end,
+                        _ => chosen.push(chunk),
+                    }
+                }
+            }
+            self.cursor = if window.end < disk_bytes { window.end } else { 0 };
+        }
+        Ok(chosen)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const DISK_BYTES: u64 = 2 * EVICTION_WINDOW_BYTES + 5 * CHUNK + 512;
+
+    fn ranges() -> impl Strategy<Value = Vec<Range<u64>>> {
+        let range =
+            (0..DISK_BYTES, 1..20 * CHUNK).prop_map(|(start, bytes)| start..DISK_BYTES.min(start + bytes));
+        prop::collection::vec(range, 0..40).prop_map(|ranges| union(&ranges, &[]))
+    }
+
+    fn chunks(ranges: &[Range<u64>]) -> std::collections::BTreeSet<u64> {
+        ranges.iter().flat_map(|range| range.start / CHUNK..range.end.div_ceil(CHUNK)).collect()
+    }
+
+    proptest! {
+        #[test]
+        fn searches_find_every_saved_chunk_with_data_and_no_other(
+            data in ranges(),
+            unsaved in ranges(),
+            wanted_bytes in 4 * CHUNK..DISK_BYTES,
+        ) {
+            let occupied = |window: Range<u64>| {
+                let parts = data.iter().map(|range| range.start.max(window.start)..range.end.min(window.end));
+                Ok(parts.filter(|part| !part.is_empty()).collect())
+            };
+            let mut sweep = Sweep::default();
+            let mut chosen = Vec::new();
+            for _ in 0..=800 * CHUNK / wanted_bytes + 1 {
+                chosen.extend(sweep.choose(DISK_BYTES, &unsaved, wanted_bytes, occupied).unwrap());
+            }
+            prop_assert_eq!(chunks(&chosen), &chunks(&data) - &chunks(&unsaved));
+            prop_assert!(chosen.iter().all(|it| it.start % CHUNK == 0 && (it.end % CHUNK == 0 || it.end == DISK_BYTES)));
+        }
+    }
+}
