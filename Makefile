@@ -238,7 +238,11 @@ test-sync: setup-disks ## Test synchronous mode with bulk data, sick disks, sick
 .PHONY: test-disk
 test-disk: setup-disks ## Test disk mode, and the guest's disk with 200 kills under load and with fio
 	SUSTAIN_DISK_KILLS=200 $(NEXTEST) --run-ignored all --test disk --test qemu --test suite \
-		-E 'binary(disk) + (binary(qemu) & test(/^disk::/)) + (binary(suite) & test(/^disk_mode::/))'
+		-E 'binary(disk) + (binary(qemu) & test(/^disk::/)) + (binary(suite) & test(/^disk_mode::/) - test(/::library::/))'
+
+.PHONY: test-library
+test-library: setup-disks ## Fill file systems of 10 GiB with 8 GiB of a guest's data, through kills and a recovery (needs 50 GiB)
+	$(SLOW) --test suite --no-capture -E 'test(/^disk_mode::library::/)'
 
 .PHONY: setup-connections
 setup-connections: guest-db
@@ -523,7 +527,7 @@ bench-pause: setup ## Measure snapshot pauses, beside QEMU's own methods
 	$(TARGET_DIR)/release/examples/bench-pause
 
 .PHONY: bench-native
-bench-native: setup ## Measure disk mode at the host's speed, beside qemu-nbd, Ceph and PostgreSQL (root; SNAPCTL=FILE, PARTS, STEPS, ROUNDS)
+bench-native: setup ## Measure disk mode at the host's speed, beside qemu-nbd, Ceph and PostgreSQL (root; SNAPCTL=FILE, PARTS, STEPS, ROUNDS, DATA_MIB, COMPRESSIBLE)
 	dev/scripts/setup-packages iproute2:ip fio:fio libnbd-bin:nbdfuse postgresql:pgbench sqlite3:sqlite3 jq:jq \
 		ceph-mon:ceph-mon ceph-osd:ceph-osd ceph-common:rbd
 	$(if $(SNAPCTL),,cargo build --release -p sustain-cli $(CARGO_FLAGS))

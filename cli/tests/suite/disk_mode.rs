@@ -1,5 +1,9 @@
 //! Disk mode, with a counter that syncs each count to its disk before it answers.
 
+#[expect(dead_code, reason = "the driver's tests use more of it")]
+#[path = "../../../vmdriver/tests/disk/client.rs"]
+mod client;
+mod library;
 mod stream;
 
 use std::fs::File;

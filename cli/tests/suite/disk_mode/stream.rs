@@ -1,9 +1,5 @@
 //! The stream of writes at the host's speed. The test writes to the disk of an idle guest, and knows every byte of it.
 
-#[expect(dead_code, reason = "the driver's tests use more of it")]
-#[path = "../../../../vmdriver/tests/disk/client.rs"]
-mod client;
-
 use std::fs::{self, File};
 use std::path::PathBuf;
 
@@ -11,7 +7,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, RngCore, SeedableRng};
 use rustix::process::Pid;
 
-use self::client::Client;
+use super::client::Client;
 use crate::cluster::Cluster;
 use crate::counter::{Counter, SERVICE, TIMEOUT};
 use crate::faults::processes::kill_disk_servers;

@@ -58,10 +58,14 @@ impl Disk {
 
     /// An ext4 on a loop device, which can lose power.
     pub(crate) fn mount_ext4(directory: PathBuf) -> Self {
+        Self::mount_sized(directory, 2 * SIZE_BYTES)
+    }
+
+    /// The same with a device of this size.
+    pub(crate) fn mount_sized(directory: PathBuf, bytes: u64) -> Self {
         let script = format!(
-            r#"truncate -s {} "$0.img" && mkfs.ext4 -q -m 0 -E assume_storage_prezeroed=1 "$0.img" &&
-               mount -o loop "$0.img" "$0" && chmod 700 "$0" && sync -f "$0""#,
-            2 * SIZE_BYTES
+            r#"truncate -s {bytes} "$0.img" && mkfs.ext4 -q -m 0 -E assume_storage_prezeroed=1 "$0.img" &&
+               mount -o loop "$0.img" "$0" && chmod 700 "$0" && sync -f "$0""#
         );
         Self::mount_with(directory, &script, true)
     }
@@ -173,7 +177,7 @@ impl Disk {
     }
 
     /// The directory of the file system, as this process reaches it.
-    pub(super) fn outside_path(&self) -> PathBuf {
+    pub(crate) fn outside_path(&self) -> PathBuf {
         Path::new(&format!("/proc/{}/root", self.holder.id())).join(self.directory.strip_prefix("/").unwrap())
     }
 }
