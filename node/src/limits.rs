@@ -556,6 +556,9 @@ pub(crate) const DISK_CACHED_CHUNKS_MAX: usize = 256;
 /// The changed chunks that make a snapshot due in disk mode: 32 MiB. A voter holds them in memory to reproduce it.
 pub(crate) const DISK_UNSAVED_CHUNKS_DUE: usize = 512;
 
+/// The address space that is reserved for a message of a log before its bytes arrive. It suffices for a cut.
+pub(crate) const LOG_BODY_RESERVED_BYTES: usize = 7 << 20;
+
 /// The changed chunks from which a cut tells whether the guest writes bulk data.
 pub(crate) const BULK_CHUNKS_MIN: usize = 8;
 

@@ -68,7 +68,7 @@ async fn read_body(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>>
     if bytes > MESSAGE_BYTES_MAX {
         return Err(io::Error::other(format!("a log message has {bytes} bytes")));
     }
-    let mut body = Vec::with_capacity(bytes.min(1 << 20));
+    let mut body = Vec::with_capacity(bytes.min(limits::LOG_BODY_RESERVED_BYTES));
     stream.take(bytes as u64).read_to_end(&mut body).await?;
     Ok(body)
 }

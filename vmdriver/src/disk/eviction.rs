@@ -106,7 +106,8 @@ mod tests {
                 chosen.extend(sweep.choose(DISK_BYTES, &unsaved, wanted_bytes, occupied).unwrap());
             }
             prop_assert_eq!(chunks(&chosen), &chunks(&data) - &chunks(&unsaved));
-            prop_assert!(chosen.iter().all(|it| it.start % CHUNK == 0 && (it.end % CHUNK == 0 || it.end == DISK_BYTES)));
+            let is_boundary = |offset: u64| offset % CHUNK == 0 || offset == DISK_BYTES;
+            prop_assert!(chosen.iter().all(|range| is_boundary(range.start) && is_boundary(range.end)));
         }
     }
 }

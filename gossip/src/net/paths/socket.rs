@@ -34,8 +34,29 @@ pub(super) struct ReceivedProbe {
 /// Packets that wait for an endpoint.
 #[derive(Default)]
 struct Inbox {
+    /// Each buffer has one packet, or several that the kernel has coalesced.
     packets: VecDeque<(RecvMeta, Vec<u8>)>,
+    count: usize,
     waker: Option<Waker>,
+}
+
+fn packets_in(meta: &RecvMeta) -> usize {
+    meta.len.div_ceil(meta.stride.max(1))
+}
+
+/// The one endpoint for which all datagrams of a buffer are, as they are, and the source that it sees.
+fn sole_receiver<'a>(
+    verdicts: &[Verdict<'_>],
+    datagrams: impl Iterator<Item = &'a [u8]>,
+) -> Option<(Side, SocketAddr)> {
+    let mut receivers = verdicts.iter().zip(datagrams).map(|(verdict, datagram)| match *verdict {
+        Verdict::Quic { packet, .. } if packet.len() != datagram.len() => None,
+        Verdict::Quic { client: Some(addr), server: None, .. } => Some((Side::Client, addr)),
+        Verdict::Quic { client: None, server: Some(addr), .. } => Some((Side::Server, addr)),
+        _ => None,
+    });
+    let first = receivers.next()?;
+    if receivers.all(|receiver| receiver == first) { first } else { None }
 }
 
 /// What both endpoints share.
@@ -142,25 +163,30 @@ impl Socket {
         let mut router = self.router.lock();
         let verdicts: Vec<_> = datagrams.clone().map(|it| router.incoming(source, it, now_ms)).collect();
         drop(router);
-        let mut sources = verdicts.iter().zip(datagrams).map(|(verdict, datagram)| match verdict {
-            Verdict::Quic { packet, client, server: None } if packet.len() == datagram.len() => *client,
-            _ => None,
-        });
-        if let Some(addr) = sources.next().flatten().filter(|first| sources.all(|it| it == Some(*first))) {
+        match sole_receiver(&verdicts, datagrams) {
             // Queued packets must not be overtaken.
-            if self.inboxes[Side::Client as usize].lock().packets.is_empty() {
+            Some((Side::Client, addr)) if self.inboxes[Side::Client as usize].lock().packets.is_empty() => {
                 (meta.addr, meta.dst_ip) = (addr, None);
                 return;
             }
-        }
-        for verdict in verdicts {
-            self.dispatch(verdict, source, meta);
+            Some((Side::Server, addr)) if verdicts.len() > 1 => {
+                if addr == source {
+                    self.note_call(source, self.called_address(meta));
+                }
+                self.queue(Side::Server, RecvMeta { addr, dst_ip: None, ..*meta }, &buffer[..meta.len]);
+            }
+            _ => verdicts.into_iter().for_each(|verdict| self.dispatch(verdict, source, meta)),
         }
         meta.len = 0;
     }
 
+    /// The address to which a buffer was sent, if the socket has several.
+    fn called_address(&self, meta: &RecvMeta) -> Option<IpAddr> {
+        if self.local.ip().is_unspecified() { meta.dst_ip } else { None }
+    }
+
     fn dispatch(&self, verdict: Verdict<'_>, source: SocketAddr, meta: &RecvMeta) {
-        let local = meta.dst_ip.filter(|_| self.local.ip().is_unspecified());
+        let local = self.called_address(meta);
         match verdict {
             Verdict::Quic { packet, client, server } => {
                 if server == Some(source) {
@@ -209,7 +235,8 @@ impl Socket {
 
     fn queue(&self, side: Side, meta: RecvMeta, packet: &[u8]) {
         let mut inbox = self.inboxes[side as usize].lock();
-        if inbox.packets.len() < limits::QUEUED_PACKETS_MAX {
+        if inbox.count < limits::QUEUED_PACKETS_MAX {
+            inbox.count += packets_in(&meta);
             inbox.packets.push_back((meta, packet.to_vec()));
         }
         if let Some(waker) = inbox.waker.take() {
@@ -252,9 +279,10 @@ impl AsyncUdpSocket for EndpointSocket {
         let mut inbox = socket.inboxes[*side as usize].lock();
         let count = inbox.packets.len().min(buffers.len()).min(metas.len());
         if count > 0 {
-            for ((meta, packet), (buffer, slot)) in
-                inbox.packets.drain(..count).zip(buffers.iter_mut().zip(metas))
+            let Inbox { packets, count: queued, .. } = &mut *inbox;
+            for ((meta, packet), (buffer, slot)) in packets.drain(..count).zip(buffers.iter_mut().zip(metas))
             {
+                *queued -= packets_in(&meta);
                 let room = buffer.get_mut(..packet.len()).map(|room| room.copy_from_slice(&packet));
                 *slot = RecvMeta { len: room.map_or(0, |()| meta.len), ..meta };
             }
@@ -281,7 +309,7 @@ impl AsyncUdpSocket for EndpointSocket {
     }
 
     fn max_receive_segments(&self) -> usize {
-        if self.side == Side::Client { self.udp.max_receive_segments() } else { 1 }
+        self.udp.max_receive_segments()
     }
 
     fn may_fragment(&self) -> bool {

@@ -14,7 +14,7 @@ const DATA_BYTES_MAX: u64 = 2 << 20;
 
 /// The same while the guest writes whole chunks. A cut divides the chunks that are being written, which are then not
 /// sealed.
-const BULK_BYTES_MAX: u64 = 8 << 20;
+const BULK_BYTES_MAX: u64 = 4 << 20;
 
 /// The most zeroed blocks between two cuts. They cost the link almost nothing, but must fit into the checkpoint.
 const ZERO_BYTES_MAX: u64 = 8 << 20;
@@ -104,7 +104,7 @@ impl Throttle {
         self.suspended_ms = None;
         let zero_bytes = if has_ranges { ZERO_RANGES_BYTES_MAX } else { ZERO_BYTES_MAX };
         let copied_bytes_max = if sends_memory { COPIED_BYTES_MAX } else { DISK_COPIED_BYTES_MAX };
-        // Snapshots do not compete with sealed chunks for the link, so only the pause keeps those from filling the logs.
+        // Snapshots do not compete with sealed chunks for the link, so only the pause limits them in the logs.
         let tail_bytes = if is_bulk { backlog.tail_bytes } else { 0 };
         let is_full =
             awaits_saving || backlog.copied_bytes >= copied_bytes_max || tail_bytes >= TAIL_BYTES_FULL;
