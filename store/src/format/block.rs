@@ -181,7 +181,7 @@ impl Encoder {
         if self.chunks.is_empty() {
             return Ok(None);
         }
-        let encoding = self.compress();
+        let encoding = self.compress_if_worthwhile();
         let content = BlockContent::Chunks(&self.chunks);
         encrypt(&self.key, content, encoding, &mut self.stored)?;
         Ok(Some(NewBlock { content, encoding, stored: &self.stored }))
@@ -206,6 +206,32 @@ impl Encoder {
         Ok(())
     }
 
+    /// Like [`Encoder::flush`], for chunks without references. If they stay uncompressed, each gets a block of its own,
+    /// which a reader fetches and authenticates in one piece.
+    pub(crate) fn flush_for_reading(
+        &mut self,
+        mut append: impl FnMut(&NewBlock<'_>) -> Result<(), Fault>,
+    ) -> Result<(), Fault> {
+        if self.chunks.is_empty() {
+            return Ok(());
+        }
+        let encoding = self.compress_if_worthwhile();
+        let count = if encoding == Encoding::Raw { 1 } else { self.chunks.len() };
+        let mut start = 0;
+        for chunks in self.chunks.chunks(count) {
+            if encoding == Encoding::Raw {
+                self.stored.clear();
+                self.stored.extend_from_slice(&self.data[start..][..chunks[0].data_bytes()]);
+                start += self.stored.len();
+            }
+            let content = BlockContent::Chunks(chunks);
+            encrypt(&self.key, content, encoding, &mut self.stored)?;
+            append(&NewBlock { content, encoding, stored: &self.stored })?;
+        }
+        self.clear();
+        Ok(())
+    }
+
     /// Encodes an index as a block.
     pub(crate) fn index(&mut self, root: IndexRoot, encoded: &[u8]) -> Result<NewBlock<'_>, TooLong> {
         make_space(&mut self.stored, encoded.len());
@@ -214,6 +240,17 @@ impl Encoder {
         let encoding = keep_smaller(compressed, Encoding::Zstd, encoded, &mut self.stored);
         encrypt(&self.key, content, encoding, &mut self.stored)?;
         Ok(NewBlock { content, encoding, stored: &self.stored })
+    }
+
+    /// Like [`Encoder::compress`], but leaves whole chunks as they are if that costs little space, as with photos.
+    fn compress_if_worthwhile(&mut self) -> Encoding {
+        let encoding = self.compress();
+        let saved_bytes = self.data.len() - self.stored.len();
+        let is_large = self.data.len() >= CHUNK_BYTES;
+        if encoding == Encoding::Zstd && is_large && saved_bytes < self.data.len() / limits::SAVING_DIVISOR {
+            return keep_smaller(None, encoding, &self.data, &mut self.stored);
+        }
+        encoding
     }
 
     /// Compresses the data into `stored`, or copies it there if compression does not make it smaller.

@@ -161,6 +161,14 @@ impl Disk for ReadOnlyOverlay {
     fn lock_holder(&self, path: &Path) -> Option<u32> {
         self.inner.lock_holder(path)
     }
+
+    fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.inner.link(from, to)
+    }
+
+    fn free_bytes(&self, dir: &Path) -> Option<u64> {
+        self.inner.free_bytes(dir)
+    }
 }
 
 /// The lock on an in-memory file.

@@ -43,7 +43,7 @@ fn a_push_and_a_replica_share_the_files_of_the_sealed_packs_that_the_snapshot_ne
     let [here, there, log] = [(); 3].map(|()| tempfile::tempdir().unwrap());
     let [from, to] = [&here, &there].map(open);
     let base = push(&from, "mail", &regions(&[("disk", noise(0, BYTES))]));
-    base.packs.iter().for_each(|pack| drop(copy_pack(&from, &to, pack.id)));
+    base.packs.iter().for_each(|pack| copy_pack(&from, &to, pack.id));
     let mut disk = noise(1, BYTES);
     let used = seal(&from, base.snapshot, log.path(), &disk);
     let overwritten = seal(&from, base.snapshot, log.path(), &noise(2, BYTES));
@@ -56,7 +56,7 @@ fn a_push_and_a_replica_share_the_files_of_the_sealed_packs_that_the_snapshot_ne
     adopt_pack(&to, used.0, &used.1).unwrap();
     assert_eq!(used.1.metadata().unwrap().nlink(), 3);
     drop(log);
-    delta.packs.iter().filter(|pack| **pack != used.0).for_each(|pack| drop(copy_pack(&from, &to, pack.id)));
+    delta.packs.iter().filter(|pack| **pack != used.0).for_each(|pack| copy_pack(&from, &to, pack.id));
     to.import(&from.manifests_for(delta.snapshot).unwrap()).unwrap();
     for store in [&from, &to] {
         assert!(restore(store, delta.snapshot) == regions(&[("disk", disk.clone())]));
@@ -106,9 +106,11 @@ fn a_read_of_an_uncompressed_chunk_needs_no_other_chunk_of_its_block() {
     let here = tempfile::tempdir().unwrap();
     let store = open(&here);
     let disk = noise(0, 4 * CHUNK_BYTES);
-    let base = push(&store, "mail", &regions(&[("disk", disk.clone())]));
-    let reader = store.open_snapshot(base.snapshot).unwrap();
-    flip(&pack_file(store.path(), base.packs[0].id), CHUNK_BYTES + 100);
+    push(&store, "mail", &regions(&[("disk", vec![0; disk.len()])]));
+    // A delta's block has many chunks, as have the blocks of all bases of earlier releases.
+    let delta = push(&store, "mail", &regions(&[("disk", disk.clone())]));
+    let reader = store.open_snapshot(delta.snapshot).unwrap();
+    flip(&pack_file(store.path(), delta.packs[0].id), CHUNK_BYTES + 100);
     let mut chunk = vec![0; CHUNK_BYTES];
     for position in [0, 2, 3] {
         assert!(is_read_alone(&reader, &region("disk"), position));
