@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
+use sustain_proto::internal::needed_keys;
 use sustain_proto::{Held, Manifest, NodeId, PackId, PackRef, ServiceName, SnapshotId, VersionedManifest};
 use sustain_store::internal::removed_pins;
 use sustain_store::{Fault, ImportError, NamedPin, ReadError, SnapshotReader, Store};
@@ -246,10 +247,8 @@ impl Upload<'_> {
         };
         let mut ids = expired(series, own, keep);
         // The upload may have failed before it has written the object of a new pin.
-        for (pinned, _) in self.store.pins()?.iter().filter_map(|pin| self.store.manifest(pin.snapshot?).ok())
-        {
-            let first_form =
-                series.manifests.iter().find(|(_, it)| is_same_state(it, &pinned) && it.key == pinned.key);
+        for pinned in self.store.pins()?.iter().filter_map(|pin| local_manifest(self.store, pin.snapshot?)) {
+            let first_form = series.manifests.iter().find(|(_, it)| is_same_form(it, &pinned));
             ids.retain(|id| first_form.is_none_or(|(form, _)| form != id));
         }
         match (Sweep { spared, check }).run(series, &ids) {
@@ -331,17 +330,16 @@ impl Writer<'_, '_> {
     /// if this node lacks the snapshot.
     fn send_pinned(&mut self, pin: &NamedPin) -> Result<Option<SnapshotId>, ArchiveError> {
         let Some(id) = pin.snapshot else { return Ok(None) };
-        let Ok((local, _)) = self.upload.store.manifest(id) else { return Ok(None) };
+        let Some(local) = local_manifest(self.upload.store, id) else { return Ok(None) };
         match self.archived_as(&local) {
             Some(archived) => Ok(Some(archived)),
             None => self.send_older(id),
         }
     }
 
-    /// Finds the first archived form of a snapshot under its present key. Rebases can give it several.
-    fn archived_as(&self, wanted: &Manifest) -> Option<SnapshotId> {
-        let is_same = |it: &Manifest| is_same_state(it, wanted) && it.key == wanted.key;
-        self.series.manifests.iter().find(|(_, manifest)| is_same(manifest)).map(|(id, _)| *id)
+    /// Finds the first archived form of a snapshot under its present keys. Rebases can give it several.
+    fn archived_as(&self, wanted: &VersionedManifest) -> Option<SnapshotId> {
+        self.series.manifests.iter().find(|(_, manifest)| is_same_form(manifest, wanted)).map(|(id, _)| *id)
     }
 
     fn fill_gaps(&mut self) -> Result<(), ArchiveError> {
@@ -454,6 +452,16 @@ impl Writer<'_, '_> {
 /// Whether two manifests are forms of one snapshot.
 fn is_same_state(one: &Manifest, other: &Manifest) -> bool {
     one.term == other.term && one.seq == other.seq && one.identity() == other.identity()
+}
+
+fn local_manifest(store: &Store, id: SnapshotId) -> Option<VersionedManifest> {
+    let (_, encoded) = store.manifest(id).ok()?;
+    VersionedManifest::decode(&encoded).ok().map(|(_, manifest)| manifest)
+}
+
+/// Whether two manifests describe the same state, and need the same keys.
+fn is_same_form(one: &VersionedManifest, other: &VersionedManifest) -> bool {
+    is_same_state(one, other) && needed_keys(one) == needed_keys(other)
 }
 
 /// Reads a pack, which a rebase may have dropped. A damaged one is quarantined, so that the node repairs it.

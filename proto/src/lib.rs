@@ -10,6 +10,7 @@ pub mod limits;
 
 mod codec;
 mod forks;
+mod former_keys;
 mod fragment;
 mod frame;
 mod grid;
@@ -59,6 +60,7 @@ pub use wire::WireError;
 /// Items for the other crates of this workspace. They may change in any release.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::former_keys::{FormerKey, former_keys, needed_keys, set_former_keys};
     pub use crate::span::Span;
     pub use crate::wire::capability::{Capability, CapabilityReport, CapabilitySet};
 }

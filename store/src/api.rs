@@ -59,7 +59,6 @@ use crate::{fragments, limits, receive, verify};
 #[derive(Clone)]
 pub struct Store {
     parts: Arc<Parts>,
-    capabilities: Arc<EnabledCapabilities>,
 }
 
 impl fmt::Debug for Store {
@@ -764,9 +763,7 @@ impl Store {
     /// # Errors
     /// As for [`Store::open`].
     pub fn open_as(dir: &Path, options: StoreOptions, format: StoreFormat) -> Result<Self, OpenError> {
-        let disk = options.disk.clone();
-        let parts = Arc::new(open::open(dir, options, format)?);
-        Ok(Self { parts, capabilities: Arc::new(EnabledCapabilities::read(disk, dir)) })
+        Ok(Self { parts: Arc::new(open::open(dir, options, format)?) })
     }
 
     pub(crate) fn shared_catalog(&self) -> &Arc<crate::state::catalog::Catalog> {
@@ -774,7 +771,7 @@ impl Store {
     }
 
     pub(crate) fn capabilities(&self) -> &EnabledCapabilities {
-        &self.capabilities
+        &self.parts.catalog.capabilities
     }
 
     /// The format of new generations. Older ones keep theirs until they are rebased.

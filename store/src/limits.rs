@@ -51,6 +51,9 @@ pub const BASE_BLOCK_CHUNKS: usize = 8;
 /// but each scattered change or read decodes half as much.
 pub(crate) const TREE_BLOCK_CHUNKS: usize = 4;
 
+/// Whole chunks stay uncompressed unless compression saves this fraction. Each read would have to decode their block.
+pub(crate) const SAVING_DIVISOR: usize = 16;
+
 /// The size of the blocks that a restore has decoded early, for their references, and keeps until it reaches them.
 pub(crate) const AHEAD_BYTES_MAX: usize = 48 << 20;
 
@@ -170,6 +173,10 @@ pub(crate) const COMPACTED_BYTES_MIN: u64 = 64 << 20;
 
 /// Compaction copies at most this fraction of the free space, which leaves the rest to snapshots and logs.
 pub(crate) const COMPACTION_SPACE_DIVISOR: u64 = 4;
+
+/// The steps of a key change leave this fraction of the service's size free, and pause unless each can copy this much.
+pub(crate) const KEY_STEP_RESERVE_DIVISOR: u64 = 16;
+pub(crate) const KEY_STEP_BYTES_MIN: u64 = 1 << 20;
 
 /// The chunks that a format 2 rebase rewrites for older snapshots, in all. Beyond this they stay in their generations.
 pub(crate) const REWRITTEN_CHUNKS_MAX: u64 = 256;

@@ -39,13 +39,15 @@ pub enum Capability {
     CommonCpu,
     /// A witness may be restricted to passing clients to some ports.
     PublicEntry,
-    /// A log's file consists of segments, and a cut may list zeroed ranges.
+    /// A log's file consists of segments, and a cut may list zeroed ranges and sealed chunks.
     LogFormat3,
+    /// A key change may proceed in steps, between which a base has packs under several keys.
+    KeySteps,
 }
 
 impl Capability {
     /// Every capability of this build.
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 15] = [
         Self::Copies,
         Self::Witness,
         Self::Hostnames,
@@ -60,6 +62,7 @@ impl Capability {
         Self::CommonCpu,
         Self::PublicEntry,
         Self::LogFormat3,
+        Self::KeySteps,
     ];
 
     /// The name in a [`CapabilityReport`]. It never changes.
@@ -80,6 +83,7 @@ impl Capability {
             Self::CommonCpu => "common-cpu",
             Self::PublicEntry => "public-entry",
             Self::LogFormat3 => "log-format-3",
+            Self::KeySteps => "key-steps",
         }
     }
 
@@ -97,7 +101,7 @@ impl Capability {
             | Self::ManyForwards
             | Self::ScsiDrive => 6,
             Self::DiskMode | Self::LanHealth | Self::CommonCpu | Self::PublicEntry => 7,
-            Self::LogFormat3 => 8,
+            Self::LogFormat3 | Self::KeySteps => 8,
         }
     }
 }

@@ -12,6 +12,7 @@ use sustain_proto::{ServiceName, SnapshotId};
 use super::decision::{Decision, Goal, Sparing};
 use super::growth::{measure, to_promote};
 use super::holds::{KeepRules, Reason};
+use super::key_steps::changes_key;
 use super::named_pins::NamedPins;
 use super::policy::{Growth, Trigger};
 use super::rebase::error::RebaseError;
@@ -128,10 +129,8 @@ fn new_generation(
     options: &RebaseOptions,
     rules: KeepRules<'_>,
 ) -> Option<NewGeneration> {
-    let growth = Growth {
-        changes_key: catalog.keys.changes_key(&promoted.manifest),
-        ..measure(state, promoted, rules)
-    };
+    let growth =
+        Growth { changes_key: changes_key(catalog, state, promoted), ..measure(state, promoted, rules) };
     if let Some(trigger) = options.policy.due(&growth) {
         return Some(NewGeneration::Due(trigger));
     }

@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use sustain_proto::internal::{former_keys, set_former_keys};
 use sustain_proto::limits::CAME_FROM_MAX;
 use sustain_proto::{Held, Manifest, PackRef, SnapshotId, SnapshotKind, StoreFormat, VersionedManifest};
 
 use super::adoption::adopt_packs;
+use super::key_steps::Reencryption;
 use super::policy::RebasePolicy;
 use super::rebase::error::RebaseError;
 use crate::error::Fault;
@@ -39,6 +41,7 @@ pub(crate) struct Planned {
 /// The settings for writing a new base.
 pub(crate) struct BaseOptions<'a> {
     pub(crate) key: ServiceKey,
+    pub(crate) reencryption: Reencryption,
     pub(crate) format: StoreFormat,
     /// The older snapshots that the rebase keeps.
     pub(crate) held: Vec<Held>,
@@ -75,8 +78,9 @@ pub(crate) struct Draft {
 impl Draft {
     /// Writes a new base with the contents of the promoted snapshot.
     pub(crate) fn begin(promoted: View, options: BaseOptions<'_>) -> Result<Self, RebaseError> {
-        let BaseOptions { key, format, held, policy, is_thorough, pace, progress } = options;
+        let BaseOptions { key, reencryption, format, held, policy, is_thorough, pace, progress } = options;
         let mut tools = Tools::new(&promoted.catalog, key, pace);
+        tools.keeps_former_keys = matches!(reencryption, Reencryption::Step(_) | Reencryption::Paused);
         // What is on disk must be verified rather than an earlier read. Format 2 verifies only self-contained chunks
         // in place, which are never read from the cache, so it can use the references that pushes have cached.
         let private = promoted.tree().is_none().then(BlockCache::sequential);
@@ -92,12 +96,11 @@ impl Draft {
                 .finish(&mut tools, &promoted.regions)?,
             Some(old) => {
                 let mut writer = fold.into_tree(&mut tools)?;
-                if old.remote.is_none() && old.key == tools.key {
-                    writer.compact(
-                        &mut tools,
-                        &promoted.regions,
-                        Compaction { keeps, is_thorough, from, progress },
-                    )?;
+                let compaction = Compaction { keeps, is_thorough, from, progress };
+                if let Reencryption::Step(bytes) = reencryption {
+                    writer.reencrypt(&mut tools, &promoted.regions, bytes, compaction)?;
+                } else if old.remote.is_none() && old.key == tools.key {
+                    writer.compact(&mut tools, &promoted.regions, compaction)?;
                 }
                 writer.finish(&mut tools, &promoted.regions)?
             }
@@ -189,7 +192,8 @@ impl Draft {
             let source = Stored { view: &old, from, region: &region.name, progress };
             builder.begin_region(&mut self.tools, region)?;
             let mut spans = Spans(ranges);
-            if follows && self.may_adopt_from(&old) {
+            // Each step of a key change rewrites the older snapshots too.
+            if (follows || self.tools.keeps_former_keys) && self.may_adopt_from(&old) {
                 if let Some(delta) = builder.as_delta() {
                     spans = adopt_packs(delta, (&old, &self.twin), &region.name, &spans)?;
                 }
@@ -237,22 +241,25 @@ impl Draft {
 fn describe(
     old: &View,
     tools: &Tools,
-    Built { indexes, content, packs, mut v2, .. }: Built,
+    Built { indexes, content, packs, v2, .. }: Built,
     kind: SnapshotKind,
     parents: Vec<SnapshotId>,
 ) -> Result<Arc<Snapshot>, RebaseError> {
     let (former, key) = (&old.snapshot.manifest, tools.key.id());
-    if former.key == key && former.v2.is_some() == v2.is_some() && former.content != content {
-        return Err(old.inconsistent("its contents do not match its content hash".to_owned()).into());
-    }
-    if let Some((new, former)) = v2.as_mut().zip(former.v2.as_ref()) {
-        new.extensions.clone_from(&former.extensions);
-    }
     // Back under its original key and format, the content hash is the identity again.
     let first_content = Some(former.identity()).filter(|identity| *identity != content);
     let common =
         Manifest { key, kind, parents, indexes, content, first_content, packs, ..former.common.clone() };
-    let manifest = VersionedManifest::new(common, v2);
+    let mut manifest = VersionedManifest::new(common, v2);
+    let keys = former_keys(&manifest);
+    let has_same_ids = former.key == key && keys.is_empty() && former_keys(former).is_empty();
+    if has_same_ids && former.format() == manifest.format() && former.content != content {
+        return Err(old.inconsistent("its contents do not match its content hash".to_owned()).into());
+    }
+    if let Some((new, former)) = manifest.v2.as_mut().zip(former.v2.as_ref()) {
+        new.extensions.clone_from(&former.extensions);
+        set_former_keys(new, &keys);
+    }
     let (id, encoded) = manifest.encode()?;
     Ok(Arc::new(Snapshot { id, manifest, encoded, level: old.snapshot.level }))
 }

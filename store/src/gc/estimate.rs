@@ -3,6 +3,7 @@
 use sustain_proto::limits::{CHUNK_BYTES, DELTA_CHUNKS_MAX};
 use sustain_proto::{ServiceName, VersionedManifest};
 
+use super::key_steps::changes_key;
 use crate::error::ReadError;
 use crate::limits;
 use crate::read::loaded::base_of;
@@ -30,7 +31,7 @@ pub(crate) fn estimate(catalog: &Catalog, service: &ServiceName) -> Result<Rebas
     let newest = all.last().ok_or_else(|| ReadError::NotFound { selector: format!("{service}@latest") })?;
     let base = base_of(&catalog.lost, &state, newest)?;
     let deltas = all.iter().filter(|snapshot| snapshot.manifest.base() == Some(base.id)).count();
-    let changes_key = catalog.keys.changes_key(&newest.manifest);
+    let changes_key = changes_key(catalog, &state, newest);
     let mut estimate = RebaseEstimate {
         deltas: u32::try_from(deltas).unwrap_or(u32::MAX),
         is_required: changes_key || newest.manifest.format() < catalog.format(),

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use sustain_proto::{Held, PackId, ServiceName};
 
 use super::holds::{Ancestry, KeepRules, holds};
+use super::key_steps::changes_key;
 use super::named_pins::NamedPins;
 use super::policy::Growth;
 use super::rebase::RebaseOptions;
@@ -29,7 +30,7 @@ pub(crate) fn growth(
     };
     let lineage = state.lineage(service);
     let rules = KeepRules { retention: options.retention, pins: &pins, lineage };
-    let changes_key = catalog.keys.changes_key(&promoted.manifest);
+    let changes_key = changes_key(catalog, &state, &promoted);
     Ok(Growth { changes_key, ..measure(&state, &promoted, rules) })
 }
 

@@ -10,6 +10,7 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
+use sustain_proto::internal::needed_keys;
 use sustain_proto::{KeyId, ServiceName};
 
 use crate::error::{DiskContext, ErrorKind, Fault};
@@ -113,8 +114,8 @@ pub(crate) fn change_key(catalog: &Catalog, service: &ServiceName) -> Result<Key
 /// Implements [`Store::lacks_key`](crate::Store::lacks_key).
 pub(crate) fn lacks_key(catalog: &Catalog, service: &ServiceName) -> Option<KeyId> {
     catalog.keys.learn(service);
-    let newest = catalog.state().of_service(service).pop()?.manifest.key;
-    catalog.keys.find(newest).is_err().then_some(newest)
+    let newest = catalog.state().of_service(service).pop()?;
+    needed_keys(&newest.manifest).into_iter().rfind(|key| catalog.keys.find(*key).is_err())
 }
 
 /// Implements [`Store::all_keys`](crate::Store::all_keys).
@@ -129,14 +130,14 @@ pub(crate) fn keys(catalog: &Catalog, service: &ServiceName) -> ServiceKeys {
     let sealing = catalog.keys.of_service(service).map(|key| key.id());
     let state = catalog.state();
     let of_service: Vec<_> = state.snapshots.values().filter(|s| s.manifest.service == *service).collect();
-    let used: BTreeSet<KeyId> = of_service.iter().map(|s| s.manifest.key).collect();
+    let used: BTreeSet<KeyId> = of_service.iter().flat_map(|s| needed_keys(&s.manifest)).collect();
     let known = catalog.keys.with(|ring| ring.all_of(service, &used));
     let missing = used.iter().filter(|id| !known.contains(id));
     let info = |id: &KeyId| KeyInfo {
         id: *id,
         here: known.contains(id),
         seals: sealing == Some(*id),
-        snapshots: of_service.iter().filter(|s| s.manifest.key == *id).count(),
+        snapshots: of_service.iter().filter(|s| needed_keys(&s.manifest).contains(id)).count(),
     };
     ServiceKeys { service: service.clone(), keys: missing.chain(&known).map(info).collect() }
 }
@@ -157,7 +158,12 @@ pub(crate) fn forget_all_unused_keys(catalog: &Catalog) {
 
 fn used_keys(catalog: &Catalog, service: &ServiceName) -> BTreeSet<KeyId> {
     let state = catalog.cached_state();
-    state.snapshots.values().filter(|s| s.manifest.service == *service).map(|s| s.manifest.key).collect()
+    state
+        .snapshots
+        .values()
+        .filter(|s| s.manifest.service == *service)
+        .flat_map(|s| needed_keys(&s.manifest))
+        .collect()
 }
 
 fn forget(catalog: &Catalog, service: &ServiceName) -> Result<(), Fault> {
@@ -175,7 +181,8 @@ fn forget(catalog: &Catalog, service: &ServiceName) -> Result<(), Fault> {
         return Ok(());
     };
     // Consider all services: a key file may have been copied over another one temporarily.
-    let used: BTreeSet<KeyId> = catalog.cached_state().snapshots.values().map(|s| s.manifest.key).collect();
+    let used: BTreeSet<KeyId> =
+        catalog.cached_state().snapshots.values().flat_map(|s| needed_keys(&s.manifest)).collect();
     let Some(oldest) = secrets.iter().map(Secret::id).find(|id| used.contains(id)) else { return Ok(()) };
     // A secret newer than one in use may be about to be used.
     let mut is_passed = false;

@@ -8,6 +8,7 @@ pub(crate) mod estimate;
 pub(crate) mod growth;
 pub(crate) mod holds;
 pub(crate) mod key_rotation;
+mod key_steps;
 pub(crate) mod named_pins;
 pub(crate) mod policy;
 pub(crate) mod prune;

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use sustain_proto::internal::needed_keys;
 use sustain_proto::{KeyId, SnapshotId};
 
 use crate::error::ReadError;
@@ -14,13 +15,13 @@ use crate::read::loaded::{Absent, LoadedSnapshot};
 use crate::read::view::View;
 use crate::state::catalog::view::{Snapshot, State};
 
-/// Returns the generations of those snapshots that are not worth rewriting against a format 2 base under `key`, whose
+/// Returns the generations of those snapshots that are not worth rewriting against a format 2 base, whose
 /// contents are those of `target`. The newest are rewritten, as long as they differ by at most `chunks` in all.
 ///
-/// Snapshots under another key are always rewritten, unless their data is on other nodes.
+/// Snapshots that need any other key than `key` are always rewritten, unless their data is on other nodes.
 pub(crate) fn staying(
     state: &State,
-    (target, key): (&View, KeyId),
+    (target, key): (&View, Option<KeyId>),
     snapshots: &[Arc<Snapshot>],
     chunks: u64,
 ) -> BTreeSet<SnapshotId> {
@@ -31,7 +32,9 @@ pub(crate) fn staying(
     let (mut stays, mut left) = (BTreeSet::new(), Some(chunks));
     for generation in snapshots.iter().rev().map(|snapshot| snapshot.generation()) {
         let Some(members) = generations.remove(&generation) else { continue };
-        if members.iter().all(|member| member.manifest.key != key && state.is_complete(member)) {
+        let needs_other_key =
+            |member: &Snapshot| key.is_some_and(|key| needed_keys(&member.manifest) != [key]);
+        if members.iter().all(|member| needs_other_key(member) && state.is_complete(member)) {
             continue;
         }
         // A damaged snapshot stays too, and may be repaired later.

@@ -25,6 +25,7 @@ use crate::error::{Fault, ReadError, no_memory};
 use crate::format::block::{Decoder, Encoding, StoredChunk};
 use crate::format::directory::PackDirectory;
 use crate::format::pages::PageMap;
+use crate::format::service_key::ServiceKey;
 use crate::limits;
 use crate::state::packs::PackStore;
 use crate::state::packs::block_cache::{BlockCache, BlockKey, Cached};
@@ -209,11 +210,20 @@ impl<'a> Chunks<'a> {
         }
     }
 
-    fn check(&self, at: Location, plain: &[u8]) -> Result<(), Fault> {
-        let key = match at {
+    fn key_of(&self, at: Location) -> Option<&ServiceKey> {
+        match at {
             Location::Indexed(place) => Some(self.chunk_index.directory(place.pack).key()),
-            Location::Placed(..) => self.tree.map(|tree| &tree.key),
-        };
+            Location::Placed(_, chunk) => self.tree.map(|tree| tree.key_of(&chunk)),
+        }
+    }
+
+    /// The id under a key of the chunk at a location, given its verified contents.
+    pub(crate) fn id_under(&self, key: &ServiceKey, at: Location, plain: &[u8]) -> ChunkId {
+        if self.key_of(at) == Some(key) { self.identify(at).1 } else { key.chunk_id(plain) }
+    }
+
+    fn check(&self, at: Location, plain: &[u8]) -> Result<(), Fault> {
+        let key = self.key_of(at);
         let (pack, id) = self.identify(at);
         if key.is_some_and(|key| key.chunk_id(plain) == id) {
             Ok(())
@@ -328,7 +338,9 @@ impl ChunkReader {
                 self.read_record(from, pack, from.chunk_index.directory(place.pack), place.chunk, need)
             }
             (Location::Placed(_, chunk), Some(tree)) => match tree.elsewhere(&pack) {
-                Some(remote) => remote.obtain(pack, id, from.fetches.then_some(&tree.key)).map(Part::whole),
+                Some(remote) => {
+                    remote.obtain(pack, id, from.fetches.then_some(tree.key_of(&chunk))).map(Part::whole)
+                }
                 None => self.read_record(from, pack, &*tree.directory(&pack, &chunk)?, chunk.record, need),
             },
             _ => {

@@ -3,6 +3,7 @@
 use std::fmt::Display;
 use std::sync::Arc;
 
+use sustain_proto::internal::former_keys;
 use sustain_proto::{PackRef, PlacedChunk, RegionName};
 
 use super::foreign::decrypt_block;
@@ -22,6 +23,8 @@ pub(crate) struct Tree {
     pub(crate) catalog: Arc<Catalog>,
     pub(crate) base: Arc<Snapshot>,
     pub(crate) key: ServiceKey,
+    /// The keys of its oldest packs during a key change, each with the number of the first pack after those.
+    former: Arc<[(ServiceKey, u64)]>,
     /// Set if its packs may be on other nodes. Otherwise an absent pack is damage.
     pub(crate) remote: Option<Arc<Supplied>>,
 }
@@ -33,7 +36,15 @@ impl Tree {
         remote: Option<Arc<Supplied>>,
     ) -> Result<Self, Fault> {
         let key = catalog.keys.find(base.manifest.key)?;
-        Ok(Self { catalog: catalog.clone(), base: base.clone(), key, remote })
+        let former =
+            former_keys(&base.manifest).into_iter().map(|it| Ok((catalog.keys.find(it.key)?, it.end)));
+        let former = former.collect::<Result<_, Fault>>()?;
+        Ok(Self { catalog: catalog.clone(), base: base.clone(), key, former, remote })
+    }
+
+    /// The key that encrypts a chunk, and under which it has its id.
+    pub(crate) fn key_of(&self, chunk: &PlacedChunk) -> &ServiceKey {
+        self.former.iter().find(|(_, end)| chunk.pack < *end).map_or(&self.key, |(key, _)| key)
     }
 
     /// The error for a tree that contradicts itself or its manifest.
@@ -101,7 +112,7 @@ impl Tree {
         let holds = (chunk.record as usize) < directory.chunk_count()
             && directory.id(chunk.record) == chunk.id
             && directory.is_self_contained(chunk.record)
-            && *directory.key() == self.key;
+            && directory.key() == self.key_of(chunk);
         if holds {
             return Ok(directory);
         }
@@ -131,7 +142,7 @@ impl Tree {
     fn read(&self, chunk: &PlacedChunk) -> Result<Arc<Vec<u8>>, ReadError> {
         let pack = self.pack(chunk.pack)?;
         if let Some(supplied) = self.elsewhere(&pack) {
-            return supplied.obtain(pack, chunk.id, Some(&self.key));
+            return supplied.obtain(pack, chunk.id, Some(self.key_of(chunk)));
         }
         let directory = self.directory(&pack, chunk)?;
         let number = directory.block_of(chunk.record);
@@ -141,7 +152,8 @@ impl Tree {
         file.read_at(block.offset.into(), &mut stored)?;
         let chunks = decrypt_block(&mut Decoder::new().map_err(no_memory)?, &directory, number, &stored);
         let chunks = chunks.map_err(|reason| Fault::damaged(file.path(), reason))?;
-        let found = chunks.into_iter().find(|(id, plain)| *id == chunk.id && self.key.chunk_id(plain) == *id);
+        let found =
+            chunks.into_iter().find(|(id, plain)| *id == chunk.id && directory.key().chunk_id(plain) == *id);
         let (_, plain) = found.ok_or_else(|| Fault::damaged(file.path(), "a chunk does not match its id"))?;
         Ok(Arc::new(plain))
     }

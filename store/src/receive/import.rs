@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use sustain_proto::internal::needed_keys;
 use sustain_proto::{ManifestError, PackId, PackRef, SnapshotId, StoreFormat, VersionedManifest};
 
 use crate::error::{ErrorKind, Fault, ReadError};
@@ -138,7 +139,7 @@ impl ImportBatch {
         if found.manifest.service != snapshot.manifest.service {
             return Err(wrong("the base belongs to another service"));
         }
-        if found.manifest.key != snapshot.manifest.key {
+        if needed_keys(&found.manifest) != needed_keys(&snapshot.manifest) {
             return Err(wrong("the base is encrypted under another key"));
         }
         Ok(found.clone())
@@ -219,7 +220,8 @@ pub(crate) fn import(
             })?;
         }
         // Skipping the check is safe: any reader has the key and verifies the contents then.
-        let can_read = catalog.keys.find(snapshot.manifest.key).is_ok() && !extent.excuses(base);
+        let has_keys = needed_keys(&snapshot.manifest).into_iter().all(|key| catalog.keys.find(key).is_ok());
+        let can_read = has_keys && !extent.excuses(base);
         if can_read && !catalog.state().snapshots.contains_key(&snapshot.id) {
             check(catalog, base, snapshot)?;
         }

@@ -18,6 +18,7 @@ fn file_name(capability: Capability) -> String {
     }
 }
 
+#[derive(Debug)]
 pub(crate) struct EnabledCapabilities {
     disk: Arc<dyn Disk>,
     directory: PathBuf,

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
+use sustain_proto::internal::{former_keys, set_former_keys};
 use sustain_proto::limits::{DELTA_CHUNKS_MAX, DELTA_PACKS_MAX, INDEX_ENTRIES_MAX, MANIFEST_PACKS_MAX};
 use sustain_proto::{
     ChunkId, ManifestV2, PackId, PackRef, Region, RegionIndex, RegionName, SnapshotIndex, chunk_bytes_at,
@@ -298,9 +299,10 @@ impl DeltaWriter {
         if packs.len() > MANIFEST_PACKS_MAX {
             return Err(PushError::TooManyPacks { service: view.base.manifest.service.clone() });
         }
-        let v2 = view
+        let mut v2 = view
             .tree()
             .map(|_| ManifestV2 { chunks: entries(&view.overlay) as u64, ..ManifestV2::default() });
+        v2.iter_mut().for_each(|v2| set_former_keys(v2, &former_keys(&view.base.manifest)));
         let (base, content) = (Some(view.base.id), content(view)?);
         Ok(Built { base, indexes, content, packs, v2, next: is_reusable.then_some(parent) })
     }

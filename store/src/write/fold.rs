@@ -1,7 +1,7 @@
 //! Turns the contents of any snapshot into a base. Packs that are worth keeping are taken over, and the other chunks
 //! are copied into self-contained blocks.
 //!
-//! From a format 2 base under the same key, only the positions of the delta are visited. Otherwise all are.
+//! From a format 2 base whose packs can stay, only the positions of the delta are visited. Otherwise all are.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -75,9 +75,9 @@ impl Fold<'_> {
         self.progress.advance(positions.iter().map(|at| chunk_bytes_at(region.bytes, *at) as u64).sum());
     }
 
-    /// The packs of the chunk index that are worth keeping. None is kept across a key change.
+    /// The packs of the chunk index that are worth keeping. A key change in one step keeps none.
     pub(super) fn kept_packs(&self, tools: &Tools) -> Result<Vec<u32>, PushError> {
-        if self.view.base.manifest.key != tools.key.id() {
+        if self.view.base.manifest.key != tools.key.id() && !tools.keeps_former_keys {
             return Ok(Vec::new());
         }
         let index = &self.view.chunk_index;
@@ -136,7 +136,7 @@ impl Fold<'_> {
     /// Starts a format 2 base. The data that the old base does not have is verified, and the rest is not read.
     pub(crate) fn into_tree(self, tools: &mut Tools) -> Result<TreeWriter, PushError> {
         let (view, index) = (self.view, &self.view.chunk_index);
-        let old = view.tree().filter(|tree| tree.key == tools.key);
+        let old = view.tree().filter(|tree| tree.key == tools.key || tools.keeps_former_keys);
         let kept = self.kept_packs(tools)?;
         let adopted: Vec<_> =
             kept.iter().map(|number| (index.pack(*number), index.directory(*number))).collect();

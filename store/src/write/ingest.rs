@@ -52,6 +52,8 @@ struct Worker {
 pub(crate) struct Tools {
     pub(crate) catalog: Arc<Catalog>,
     pub(crate) key: ServiceKey,
+    /// Whether a new base may take over packs under other keys.
+    pub(crate) keeps_former_keys: bool,
     pub(crate) pace: Pace,
     /// The cores that it may use.
     pub(crate) cores: usize,
@@ -79,6 +81,7 @@ impl Tools {
         Self {
             catalog: catalog.clone(),
             key,
+            keeps_former_keys: false,
             pace,
             cores: cores(),
             files: NewFiles::new(catalog),

@@ -88,11 +88,11 @@ impl ChunkSource for Stored<'_> {
         plain: &mut [u8],
     ) -> Result<Option<ChunkId>, PushError> {
         check_cancelled(self.progress, self.region)?;
-        let Some((id, read)) = self.view.read(self.from, reader, self.region, position)? else {
-            return Ok(None);
-        };
+        let Some(at) = self.view.locate(self.region, position)? else { return Ok(None) };
+        let read = reader.chunk(self.from, at)?;
+        self.view.check_length(self.region, position, read.len())?;
         plain.copy_from_slice(read);
-        Ok(Some(if self.view.base.manifest.key == key.id() { id } else { key.chunk_id(plain) }))
+        Ok(Some(self.from.id_under(key, at, plain)))
     }
 }
 

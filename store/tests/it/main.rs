@@ -23,6 +23,7 @@ mod full_disk;
 mod index_memory;
 mod key_faults;
 mod key_rotation;
+mod key_steps;
 mod memory;
 mod migration;
 mod pack_lists;

@@ -8,11 +8,13 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
 
 use super::client::Client;
 use crate::archive::burn_down;
@@ -186,6 +188,23 @@ impl Library {
         assert_eq!(self.counter.primary(), primary);
     }
 
+    /// Runs `snapctl` at the primary, whose file system only its own processes see.
+    fn run(&self, arguments: &[&str]) -> Value {
+        let primary = self.counter.primary();
+        let command = self.disks[primary].wrap(&Command::new(&self.counter.programs[0]));
+        let outcome = self.counter.try_at_with(command, primary, arguments);
+        outcome.unwrap_or_else(|error| panic!("{error}\n{}", self.counter.logs()))
+    }
+
+    fn change_key(&mut self) {
+        self.run(&["key", "change", SERVICE]);
+        let deadline = Instant::now() + Duration::from_secs(120 + self.file_system_bytes / (10 * MIB));
+        while !self.run(&["key", "forget", SERVICE])["forgotten"][0].is_string() {
+            assert!(Instant::now() < deadline, "the old key is still in use\n{}", self.counter.logs());
+            std::thread::sleep(Duration::from_millis(500));
+        }
+    }
+
     fn fail_over(&mut self) -> usize {
         let killed = self.counter.kill_primary();
         self.counter.read("/peek");
@@ -231,6 +250,7 @@ fn fits_and_fails_over(file_system_bytes: u64, data_bytes: u64) -> (Library, usi
     let mut library = Library::start(file_system_bytes, data_bytes);
     library.step("writing", Library::write_all);
     library.compare_all("reading on the first primary");
+    library.step("changing the key", Library::change_key);
     let killed = library.fail_over();
     library.compare_all("reading after a failover");
     (library, killed)
@@ -248,7 +268,7 @@ fn guest_library_survives_a_failover_a_new_node_and_the_loss_of_all_nodes() {
         let bench = Bench::new();
         let (mut library, killed) = fits_and_fails_over(10 << 30, 8 << 30);
         let primary = library.counter.primary();
-        library.counter.run(&["remove", &format!("node-{}", killed + 1), "--yes"]);
+        library.run(&["remove", &format!("node-{}", killed + 1), "--yes"]);
         library.step("replacing a node", |library| {
             let node = library.counter.join_node(primary, &[]);
             library.disks.push(mount(&library.counter, node, library.file_system_bytes));
@@ -256,16 +276,16 @@ fn guest_library_survives_a_failover_a_new_node_and_the_loss_of_all_nodes() {
             library.counter.wait_for_voters(3);
             library.counter.wait_until_safe();
         });
-        library.counter.run(&["move", SERVICE, "node-4"]);
+        library.run(&["move", SERVICE, "node-4"]);
         library.compare_all("reading on the new node");
 
         let archive = bench.path("archive");
         library.step("uploading", |library| {
-            library.counter.run(&["archive", "set", archive.to_str().unwrap()]);
-            library.counter.run(&["archive", "run"]);
+            library.run(&["archive", "set", archive.to_str().unwrap()]);
+            library.run(&["archive", "run"]);
         });
         let recovery = bench.path("recovery");
-        library.counter.run(&["key", "export", "--recovery", "--to", recovery.to_str().unwrap()]);
+        library.run(&["key", "export", "--recovery", "--to", recovery.to_str().unwrap()]);
         library.counter.kill_all(&library.counter.live());
         library.disks.clear();
         burn_down(&mut library.counter);

@@ -5,9 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize, Serializer};
+use sustain_proto::internal::needed_keys;
 use sustain_proto::limits::{MANIFEST_BYTES_MAX, MANIFEST_PACKS_MAX};
 use sustain_proto::{
-    Held, KeyId, Manifest, NodeId, PackId, ServiceName, Signature, SnapshotId, Term, TermOrigin, bounded,
+    Held, KeyId, NodeId, PackId, ServiceName, Signature, SnapshotId, Term, TermOrigin, VersionedManifest,
+    bounded,
 };
 
 use super::branch::Branch;
@@ -95,8 +97,8 @@ impl Entry {
         self.packs.iter().filter_map(Pack::code).map(|code| code.needed).max().unwrap_or(1)
     }
 
-    fn key(&self) -> Option<KeyId> {
-        Manifest::decode(&self.manifest).ok().map(|(_, manifest)| manifest.key)
+    fn keys(&self) -> Vec<KeyId> {
+        VersionedManifest::decode(&self.manifest).map_or_else(|_| Vec::new(), |(_, it)| needed_keys(&it))
     }
 }
 
@@ -236,15 +238,19 @@ impl Catalog {
         both.flat_map(|entry| &entry.packs).map(|pack| (pack.id, *pack)).collect()
     }
 
-    /// The keys of its bases. A delta has the key of its base.
+    /// The keys of its bases. A delta has the keys of its base.
     pub(crate) fn keys(&self) -> impl Iterator<Item = KeyId> {
-        self.entries.iter().filter(|entry| entry.base.is_none()).filter_map(Entry::key)
+        self.entries.iter().filter(|entry| entry.base.is_none()).flat_map(Entry::keys)
     }
 
     /// Whether it belongs to a purged service, given the keys of all such services. A primary that has taken snapshots
     /// under another key runs a later service of the same name, and unlists the purged data by itself.
     pub(crate) fn is_purged(&self, purged: &BTreeSet<KeyId>) -> bool {
-        let own = || self.snapshots().rfind(|entry| entry.term == self.version.term).and_then(Entry::key);
+        let own = || {
+            self.snapshots()
+                .rfind(|entry| entry.term == self.version.term)
+                .and_then(|entry| entry.keys().pop())
+        };
         !purged.is_empty()
             && self.keys().any(|key| purged.contains(&key))
             && own().is_none_or(|key| purged.contains(&key))

@@ -653,6 +653,7 @@ impl Worker {
         }
         running.finish_rebase(&mut reports);
         running.collect_if_due(&mut reports);
+        running.step_key_if_due(&mut reports);
         running.evict_if_due();
         if running.is_snapshot_due(&mut reports) {
             running.begin_snapshot(&mut reports);

@@ -12,6 +12,7 @@ use super::decision::{Decision, Goal, Sparing};
 use super::draft::{BaseOptions, Draft, Planned};
 use super::holds::KeepRules;
 use super::key_rotation::forget_unused_keys;
+use super::key_steps::{Reencryption, changes_key};
 use super::named_pins::NamedPins;
 use super::policy::RebasePolicy;
 use super::retention::Retention;
@@ -109,7 +110,7 @@ pub(crate) fn prepare_for(
     let choose_new = |state: &State| {
         let promoted = choose(state, service, options.promote)?;
         let is_new = promoted.manifest.base().is_some()
-            || catalog.keys.changes_key(&promoted.manifest)
+            || changes_key(catalog, state, &promoted)
             || promoted.manifest.format() < catalog.format()
             || (options.is_followed && {
                 let decision =
@@ -230,11 +231,13 @@ impl PreparedRebase {
                 (catalog.keys.find(promoted.manifest.key)?, if is_new { catalog.format() } else { format })
             }
         };
-        self.spare(state, &view, (key.id(), format), purpose)?;
+        let reencryption = Reencryption::of(&catalog, state, promoted);
+        self.spare(state, &view, (key.id(), format), purpose, reencryption)?;
         let decision = decide(&catalog, state, promoted, self.goal, &self.options, &self.sparing)?;
         if is_new {
             let (held, is_thorough) = (decision.held(), purpose == Purpose::Collection);
-            let options = BaseOptions { key, format, held, policy: &policy, is_thorough, pace, progress };
+            let options =
+                BaseOptions { key, reencryption, format, held, policy: &policy, is_thorough, pace, progress };
             self.draft = Some(Draft::begin(view, options)?);
         } else {
             // The snapshots that could replace it are about to be dropped.
@@ -251,6 +254,7 @@ impl PreparedRebase {
         promoted: &View,
         (key, format): (KeyId, StoreFormat),
         purpose: Purpose,
+        reencryption: Reencryption,
     ) -> Result<(), RebaseError> {
         let all = state.all_of_service(&self.service);
         if !format.has_trees() || purpose == Purpose::Upgrade {
@@ -270,6 +274,8 @@ impl PreparedRebase {
             Purpose::Collection => limits::COLLECTED_CHUNKS_MAX,
             Purpose::Rebase | Purpose::Upgrade => limits::REWRITTEN_CHUNKS_MAX,
         };
+        // While a key change is paused, the base keeps the old packs anyway.
+        let key = if reencryption == Reencryption::Paused { None } else { Some(key) };
         self.sparing.generations = staying(state, (promoted, key), &older, chunks);
         Ok(())
     }

@@ -35,6 +35,7 @@ use super::keys::Keys;
 use super::packs::PackStore;
 use crate::error::{BadFile, Fault};
 use crate::limits;
+use crate::state::capabilities::EnabledCapabilities;
 use crate::sys::disk::Disk;
 use crate::sys::layout::Layout;
 use commit::Commit;
@@ -61,6 +62,7 @@ pub(crate) struct Catalog {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) layout: Layout,
     pub(crate) keys: Arc<Keys>,
+    pub(crate) capabilities: EnabledCapabilities,
     pub(crate) pack_store: PackStore,
     committing: Mutex<()>,
     journal: Mutex<Journal>,
@@ -89,6 +91,7 @@ impl Catalog {
             disk: pack_store.disk.clone(),
             layout: pack_store.layout.clone(),
             keys: pack_store.keys.clone(),
+            capabilities: EnabledCapabilities::read(pack_store.disk.clone(), pack_store.layout.root()),
             lost: Lost::new(pack_store.layout.clone(), bad_files),
             pack_store,
             committing: Mutex::default(),

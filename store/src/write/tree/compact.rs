@@ -45,7 +45,7 @@ struct Moves<'a> {
 impl ChunkSource for Moves<'_> {
     fn read(
         &self,
-        _: &ServiceKey,
+        key: &ServiceKey,
         reader: &mut ChunkReader,
         position: u64,
         plain: &mut [u8],
@@ -58,7 +58,7 @@ impl ChunkSource for Moves<'_> {
             return Err(PushError::Broken);
         }
         plain.copy_from_slice(read);
-        Ok(Some(self.from.identify(at).1))
+        Ok(Some(self.from.id_under(key, at, plain)))
     }
 }
 
@@ -86,6 +86,30 @@ impl TreeWriter {
         if leaves > budget.leaves && !is_worthwhile {
             return Ok(());
         }
+        self.sweep_all(tools, regions, budget, settings)
+    }
+
+    /// Empties the oldest packs under former keys, which have about this many bytes. All leaves are swept, because only
+    /// an empty pack frees space.
+    pub(crate) fn reencrypt(
+        &mut self,
+        tools: &mut Tools,
+        regions: &[Region],
+        bytes: u64,
+        settings: Compaction<'_>,
+    ) -> Result<(), PushError> {
+        self.list.choose_oldest(self.former.last().map_or(0, |former| former.end), bytes)?;
+        self.sweep_all(tools, regions, Budget { leaves: u64::MAX, bytes: u64::MAX }, settings)
+    }
+
+    /// Sweeps the leaves from the cursor on, until the chosen packs are empty or the budget is spent.
+    fn sweep_all(
+        &mut self,
+        tools: &mut Tools,
+        regions: &[Region],
+        mut budget: Budget,
+        settings: Compaction<'_>,
+    ) -> Result<(), PushError> {
         let (start, start_leaf) = match usize::from(self.sweep.0) {
             start if start < regions.len() => (start, self.sweep.1 / WIDTH),
             _ => (0, 0),

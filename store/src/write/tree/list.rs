@@ -177,6 +177,35 @@ impl ListEditor {
         Ok(victims.len() >= limits::SMALL_PACKS_MERGED || bytes >= limits::SWEPT_FOR_BYTES_MIN)
     }
 
+    /// Chooses the oldest packs to empty among those numbered below `end`, until they have this many live bytes.
+    pub(crate) fn choose_oldest(&mut self, end: u64, bytes: u64) -> Result<(), Fault> {
+        let mut oldest = Vec::new();
+        let mut live_bytes = 0;
+        let mut take = |packs: &[ListedPack]| {
+            for listed in packs {
+                if listed.number >= end || live_bytes >= bytes {
+                    return false;
+                }
+                oldest.push(listed.number);
+                live_bytes += listed.live_bytes;
+            }
+            true
+        };
+        for page in &self.pages {
+            let continues = match page {
+                Page::Stored(page, _) => take(&self.catalog.pack_store.page(page)?.packs),
+                Page::Edited(packs) => take(packs),
+            };
+            if !continues {
+                break;
+            }
+        }
+        take(&self.direct);
+        self.victims = oldest.into_iter().collect();
+        self.victim_bytes = live_bytes;
+        Ok(())
+    }
+
     pub(crate) fn is_victim(&self, chunk: &PlacedChunk) -> bool {
         self.victims.contains(&chunk.pack)
     }

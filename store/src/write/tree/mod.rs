@@ -8,6 +8,7 @@ pub(crate) mod list;
 use std::collections::{BTreeMap, HashMap};
 
 use parking_lot::Mutex;
+use sustain_proto::internal::{FormerKey, former_keys, set_former_keys};
 use sustain_proto::{ChunkId, ManifestV2, PackRef, PlacedChunk, Region, RegionName, chunk_count};
 
 use super::builder::Built;
@@ -31,6 +32,8 @@ type Written = HashMap<ChunkId, Option<PlacedChunk>>;
 pub(crate) struct TreeWriter {
     old: Option<Tree>,
     leaves: Leaves,
+    /// The keys of the packs that it has taken over, unless they are its own.
+    former: Vec<FormerKey>,
     list: ListEditor,
     /// For each region, a position from which on it is all zeros.
     ends: BTreeMap<RegionName, u64>,
@@ -48,8 +51,8 @@ pub(crate) struct TreeWriter {
 }
 
 impl TreeWriter {
-    /// Starts from an older tree under the same key, or from zeros. The base also takes over the `adopted` packs,
-    /// whose numbers are returned.
+    /// Starts from an older tree, or from zeros. The base also takes over the `adopted` packs, which have the key of
+    /// that tree, and whose numbers are returned.
     pub(crate) fn new(
         tools: &Tools,
         old: Option<Tree>,
@@ -66,7 +69,12 @@ impl TreeWriter {
         let regions = manifest.into_iter().flat_map(|manifest| &manifest.regions);
         let mut sink = tools.catalog.pack_store.sink(tools.key.clone());
         sink.limit_records(records_max);
+        let mut former = manifest.map_or_else(Vec::new, former_keys);
+        if let Some(manifest) = manifest.filter(|manifest| manifest.key != tools.key.id()) {
+            former.push(FormerKey { key: manifest.key, end: list.next_number() });
+        }
         let writer = Self {
+            former,
             leaves: Leaves::new(&tools.catalog),
             ends: regions.map(|region| (region.name.clone(), chunk_count(region.bytes))).collect(),
             sink,
@@ -266,13 +274,18 @@ impl TreeWriter {
         (tree.root, tree.sweep) = (root.map(|root| root.node), self.sweep);
         let summaries: Vec<_> = children.iter().map(|child| child.map(|child| child.summary)).collect();
         let chunks = root.map_or(0, |root| root.summary.chunks);
-        let v2 = Some(ManifestV2 { tree: Some(tree), chunks, ..ManifestV2::default() });
+        let numbers =
+            tree.pages.iter().map(|page| page.first).chain(tree.direct.iter().map(|pack| pack.number));
+        let oldest = numbers.min().unwrap_or(u64::MAX);
+        self.former.retain(|former| oldest < former.end);
+        let mut v2 = ManifestV2 { tree: Some(tree), chunks, ..ManifestV2::default() };
+        set_former_keys(&mut v2, &self.former);
         Ok(Built {
             base: None,
             indexes: Vec::new(),
             content: content_hash(regions, &summaries),
             packs,
-            v2,
+            v2: Some(v2),
             next: None,
         })
     }
@@ -361,7 +374,7 @@ impl ChunkSink for TreeSink<'_> {
     }
 
     fn flush(&self, encoder: &mut Encoder) -> Result<(), Fault> {
-        encoder.flush(|block| {
+        encoder.flush_for_reading(|block| {
             let placed = append(&mut self.sink.lock(), self.first_own, block)?;
             self.written.lock().extend(placed.into_iter().map(|chunk| (chunk.id, Some(chunk))));
             Ok(())

@@ -3,6 +3,7 @@
 mod collecting;
 mod coverage;
 mod evicting;
+mod key_steps;
 mod leaving;
 mod logging;
 mod streaming;
@@ -158,6 +159,8 @@ pub(super) struct Running {
     backing: Option<Backing>,
     rebase: Option<BackgroundRebase>,
     collecting: Collecting,
+    /// When to try the next step of a key change, if the last rebase has left one.
+    key_step_ms: Option<u64>,
     logging: Logging,
     throttle: Throttle,
     cpu: DemandMeter,
@@ -219,6 +222,7 @@ impl Running {
             backing,
             rebase: None,
             collecting: Collecting::new(),
+            key_step_ms: None,
             logging: Logging::new(),
             throttle: Throttle::default(),
             cpu: DemandMeter::default(),
@@ -831,6 +835,7 @@ impl Running {
                 // base and its deltas keep their ids.
                 self.parent = parent.or(self.parent);
                 self.check_log_key();
+                self.look_for_key_step();
                 let following = deltas_of(self.parent, &known_snapshots(&self.settings));
                 let delta_bytes = self.growth().map_or(0, |growth| growth.delta_bytes);
                 self.generation.rebased(following, delta_bytes);

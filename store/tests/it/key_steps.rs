@@ -1,0 +1,239 @@
+//! A key change in steps, on disks that have no room for a second copy.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::time::Duration;
+
+use sustain_proto::internal::{CapabilitySet, needed_keys};
+use sustain_proto::limits::CHUNK_BYTES;
+use sustain_proto::{KeyId, SnapshotId};
+use sustain_store::disk::{Disk, DiskEntry, DiskFile, DiskLock, DiskStamp, RealDisk};
+use sustain_store::internal::enable_capabilities;
+use sustain_store::{KeySource, NoProgress, RebaseOptions, RebaseReport, Secret, Store, StoreOptions};
+
+use crate::common::*;
+use crate::replication::{open, replicate};
+
+const MIB: u64 = 1 << 20;
+const PARTS: usize = 12;
+const PART_BYTES: usize = 32 * CHUNK_BYTES;
+
+/// A disk that reports the free space of a small file system.
+#[derive(Debug)]
+struct Small {
+    directory: PathBuf,
+    bytes: AtomicU64,
+}
+
+impl Small {
+    fn used_bytes(&self) -> u64 {
+        files(&self.directory).iter().map(|file| file.metadata().map_or(0, |it| it.len())).sum()
+    }
+}
+
+impl Disk for Small {
+    fn create_folder(&self, path: &Path) -> io::Result<()> {
+        RealDisk.create_folder(path)
+    }
+
+    fn list(&self, dir: &Path) -> io::Result<Vec<DiskEntry>> {
+        RealDisk.list(dir)
+    }
+
+    fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
+        RealDisk.create(path)
+    }
+
+    fn open(&self, path: &Path, write: bool) -> io::Result<Box<dyn DiskFile>> {
+        RealDisk.open(path, write)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        RealDisk.rename(from, to)
+    }
+
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        RealDisk.remove(path)
+    }
+
+    fn sync_folder(&self, path: &Path) -> io::Result<()> {
+        RealDisk.sync_folder(path)
+    }
+
+    fn remove_folder(&self, path: &Path) -> io::Result<()> {
+        RealDisk.remove_folder(path)
+    }
+
+    fn stamp(&self, path: &Path) -> io::Result<DiskStamp> {
+        RealDisk.stamp(path)
+    }
+
+    fn lock(&self, path: &Path) -> io::Result<Box<dyn DiskLock>> {
+        RealDisk.lock(path)
+    }
+
+    fn lock_holder(&self, path: &Path) -> Option<u32> {
+        RealDisk.lock_holder(path)
+    }
+
+    fn free_bytes(&self, _: &Path) -> Option<u64> {
+        Some(self.bytes.load(SeqCst).saturating_sub(self.used_bytes()))
+    }
+}
+
+/// A primary with 24 MiB of data in twelve packs and a pinned snapshot, and a replica that follows it.
+struct Pair {
+    disk: Arc<Small>,
+    primary: Store,
+    replica: Store,
+    data: Vec<u8>,
+    pinned: Vec<u8>,
+    seed: u64,
+    _directories: [tempfile::TempDir; 2],
+}
+
+fn secret(number: u8) -> Secret {
+    Secret::from_bytes([number; 32])
+}
+
+impl Pair {
+    fn new(capabilities: CapabilitySet) -> Self {
+        let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let disk = Arc::new(Small { directory: directories[0].path().into(), bytes: (40 * MIB).into() });
+        let options = StoreOptions {
+            key: KeySource::Given([3; 32]),
+            create: true,
+            disk: disk.clone(),
+            ..Default::default()
+        };
+        let primary = Store::open(directories[0].path(), options).unwrap();
+        enable_capabilities(&primary, capabilities).unwrap();
+        let replica = open(&directories[1]);
+        let data = vec![0; PARTS * PART_BYTES];
+        let mut pair =
+            Self { disk, primary, replica, data, pinned: Vec::new(), seed: 100, _directories: directories };
+        pair.use_keys(1..=1);
+        // The order of the packs is not that of their positions.
+        for part in (0..PARTS).map(|number| number * 5 % PARTS) {
+            pair.data[part * PART_BYTES..][..PART_BYTES].copy_from_slice(&noise(part as u64, PART_BYTES));
+            pair.push();
+        }
+        pair.rebase(None);
+        let pinned = pair.change();
+        pair.primary.pin(pinned, &"kept".parse().unwrap()).unwrap();
+        pair.pinned = pair.data.clone();
+        pair
+    }
+
+    fn use_keys(&self, numbers: std::ops::RangeInclusive<u8>) {
+        let secrets: Vec<_> = numbers.clone().map(secret).collect();
+        for store in [&self.primary, &self.replica] {
+            store.share_keys(&service("mail"), &secrets, Some(secret(*numbers.end()).id()));
+        }
+    }
+
+    fn push(&self) -> SnapshotId {
+        push(&self.primary, "mail", &regions(&[("disk", self.data.clone())])).snapshot
+    }
+
+    /// Changes a page and a whole chunk, copies another chunk, and takes a snapshot.
+    fn change(&mut self) -> SnapshotId {
+        self.seed += 1;
+        let chunk = |step: u64| (self.seed * step) as usize % (PARTS * 32) * CHUNK_BYTES;
+        self.data[chunk(37)..][..4_096].copy_from_slice(&noise(self.seed, 4_096));
+        self.data[chunk(101)..][..CHUNK_BYTES].copy_from_slice(&noise(self.seed << 8, CHUNK_BYTES));
+        self.data.copy_within(chunk(53)..chunk(53) + CHUNK_BYTES, chunk(71));
+        self.push()
+    }
+
+    fn newest(&self) -> SnapshotId {
+        self.primary.snapshots(None).unwrap().iter().max_by_key(|info| info.seq).unwrap().id
+    }
+
+    /// Rebases, and checks that the files fit on the disk at their peak.
+    fn rebase(&self, promote: Option<SnapshotId>) -> RebaseReport {
+        let options = RebaseOptions { promote, is_followed: true, ..RebaseOptions::default() };
+        let prepared = self.primary.prepare_rebase_with(&service("mail"), options, &NoProgress).unwrap();
+        let is_stepwise = self.disk.bytes.load(SeqCst) < u64::MAX;
+        assert!(!is_stepwise || self.disk.used_bytes() < 32 * MIB, "{}", self.disk.used_bytes());
+        prepared.commit(Duration::ZERO).unwrap()
+    }
+
+    fn is_due(&self) -> bool {
+        self.primary.rebase_estimate(&service("mail")).unwrap().is_required
+    }
+
+    /// Takes a step while snapshots continue, and checks both stores.
+    fn step(&mut self) {
+        let promoted = self.change();
+        self.change();
+        let base = self.rebase(Some(promoted)).base;
+        let pinned = self.primary.pins().unwrap()[0].snapshot.unwrap();
+        replicate(&self.primary, &self.replica, pinned);
+        replicate(&self.primary, &self.replica, self.newest());
+        self.replica.retire_superseded(base).unwrap();
+        for store in [&self.primary, &self.replica] {
+            assert!(restore(store, self.newest()) == regions(&[("disk", self.data.clone())]));
+            assert!(restore(store, pinned) == regions(&[("disk", self.pinned.clone())]));
+        }
+    }
+
+    fn used_keys(store: &Store) -> Vec<KeyId> {
+        store.keys(&service("mail")).keys.iter().filter(|key| key.snapshots > 0).map(|key| key.id).collect()
+    }
+}
+
+#[test]
+fn a_key_changes_twice_in_steps_and_the_old_keys_count_as_used_until_the_last() {
+    let mut pair = Pair::new(CapabilitySet::all());
+    pair.use_keys(1..=2);
+    pair.step();
+    pair.step();
+    assert_eq!(Pair::used_keys(&pair.replica), [1, 2].map(|number| secret(number).id()));
+    pair.use_keys(1..=3);
+    pair.step();
+    assert_eq!(
+        needed_keys(&manifest(&pair.primary, pair.newest())),
+        [1, 2, 3].map(|number| secret(number).id())
+    );
+    verify_good(&pair.primary);
+    for _ in 0..PARTS {
+        if pair.is_due() {
+            assert!(Pair::used_keys(&pair.primary).len() > 1);
+            pair.step();
+        }
+    }
+    assert!(!pair.is_due());
+    pair.use_keys(3..=3);
+    pair.step();
+    for store in [&pair.primary, &pair.replica] {
+        assert_eq!(Pair::used_keys(store), [secret(3).id()]);
+        verify_good(store);
+    }
+}
+
+#[test]
+fn a_key_change_pauses_while_space_is_short_and_rebases_continue() {
+    let mut pair = Pair::new(CapabilitySet::all());
+    pair.disk.bytes.store(28 * MIB, SeqCst);
+    pair.use_keys(1..=2);
+    assert!(pair.is_due());
+    pair.step();
+    assert!(!pair.is_due());
+    pair.step();
+    assert_eq!(Pair::used_keys(&pair.primary).len(), 2);
+    pair.disk.bytes.store(u64::MAX, SeqCst);
+    assert!(pair.is_due());
+    pair.step();
+    assert_eq!(Pair::used_keys(&pair.primary), [secret(2).id()]);
+}
+
+#[test]
+fn a_cluster_with_an_earlier_release_gets_no_base_under_two_keys() {
+    let pair = Pair::new(CapabilitySet::of_version_6());
+    pair.use_keys(1..=2);
+    pair.primary.rebase(&service("mail"), None).unwrap();
+    assert_eq!(Pair::used_keys(&pair.primary), [secret(2).id()]);
+}
