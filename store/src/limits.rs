@@ -174,6 +174,15 @@ pub(crate) const COMPACTED_BYTES_MIN: u64 = 64 << 20;
 /// Compaction copies at most this fraction of the free space, which leaves the rest to snapshots and logs.
 pub(crate) const COMPACTION_SPACE_DIVISOR: u64 = 4;
 
+/// Space is short while less than this fraction of a service's size is free. Only the space then limits compaction.
+pub(crate) const SHORT_SPACE_DIVISOR: u64 = 4;
+
+/// A lack of space causes no rebase that could copy less than this.
+pub(crate) const SHORT_REBASE_BYTES_MIN: u64 = 1 << 20;
+
+/// The dead data that a pack may keep however little space is free, in percent. Freeing it costs 20 times its size.
+pub(crate) const SHORT_DEAD_PERCENT_MIN: u32 = 5;
+
 /// The steps of a key change leave this fraction of the service's size free, and pause unless each can copy this much.
 pub(crate) const KEY_STEP_RESERVE_DIVISOR: u64 = 16;
 pub(crate) const KEY_STEP_BYTES_MIN: u64 = 1 << 20;

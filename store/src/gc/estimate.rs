@@ -1,5 +1,7 @@
 //! Estimates the cost and the benefit of a rebase from manifests alone.
 
+use std::collections::BTreeMap;
+
 use sustain_proto::limits::{CHUNK_BYTES, DELTA_CHUNKS_MAX};
 use sustain_proto::{ServiceName, VersionedManifest};
 
@@ -19,8 +21,8 @@ pub struct RebaseEstimate {
     pub write_bytes: u64,
     /// The bytes by which each further snapshot is larger because of the generation's age.
     pub overhead_bytes: u64,
-    /// Whether a rebase is due whatever it costs: the key or the store's format has changed, or the newest delta
-    /// approaches the size at which a push must write a base itself.
+    /// Whether a rebase is due whatever it costs: the key or the store's format has changed, the newest delta
+    /// approaches the size at which a push must write a base itself, or a later rebase might not fit on the disk.
     pub is_required: bool,
 }
 
@@ -30,10 +32,10 @@ pub(crate) fn estimate(catalog: &Catalog, service: &ServiceName) -> Result<Rebas
     let all = state.all_of_service(service);
     let newest = all.last().ok_or_else(|| ReadError::NotFound { selector: format!("{service}@latest") })?;
     let base = base_of(&catalog.lost, &state, newest)?;
-    let deltas = all.iter().filter(|snapshot| snapshot.manifest.base() == Some(base.id)).count();
+    let deltas: Vec<_> = all.iter().filter(|snapshot| snapshot.manifest.base() == Some(base.id)).collect();
     let changes_key = changes_key(catalog, &state, newest);
     let mut estimate = RebaseEstimate {
-        deltas: u32::try_from(deltas).unwrap_or(u32::MAX),
+        deltas: u32::try_from(deltas.len()).unwrap_or(u32::MAX),
         is_required: changes_key || newest.manifest.format() < catalog.format(),
         ..RebaseEstimate::default()
     };
@@ -43,11 +45,25 @@ pub(crate) fn estimate(catalog: &Catalog, service: &ServiceName) -> Result<Rebas
         estimate.overhead_bytes = older * limits::LISTED_PACK_BYTES;
         estimate.is_required |=
             newest.manifest.v2.as_ref().is_some_and(|v2| v2.chunks > DELTA_CHUNKS_MAX / 2);
+        // Retained snapshots are older than the base.
+        let later = deltas.iter().filter(|delta| delta.manifest.seq > base.manifest.seq);
+        let packs: BTreeMap<_, _> =
+            later.flat_map(|it| &it.manifest.packs).map(|it| (it.id, it.bytes)).collect();
+        let grown_bytes = estimate.write_bytes.max(packs.values().sum());
+        estimate.is_required |=
+            newest.manifest.v2.is_some() && is_crowding(grown_bytes, catalog.free_bytes());
     }
     if changes_key {
         estimate.write_bytes = estimate.write_bytes.saturating_add(base.manifest.packs_bytes());
     }
     Ok(estimate)
+}
+
+/// Whether a generation that has grown by this much must end, so that the free space suffices for its rebase.
+fn is_crowding(grown_bytes: u64, free_bytes: u64) -> bool {
+    let share = free_bytes / limits::COMPACTION_SPACE_DIVISOR;
+    // On a disk that is almost full, the rebase would only take the space of the next snapshots.
+    share >= limits::SHORT_REBASE_BYTES_MIN && grown_bytes > share
 }
 
 /// A rebase stores each changed chunk whole, and it compresses about as well as the base's chunks do.

@@ -92,6 +92,13 @@ impl RebasePolicy {
         exceeds(growth.dead_bytes, self.dead_percent, growth.live_bytes).then_some(Trigger::DeadBytes)
     }
 
+    /// The same policy for a service of this size, whose dead data must not exceed the free space.
+    pub(crate) fn within(self, free_bytes: u64, service_bytes: u64) -> Self {
+        let percent = free_bytes.saturating_mul(100).checked_div(service_bytes).unwrap_or(u64::MAX);
+        let percent = u32::try_from(percent).unwrap_or(u32::MAX).max(limits::SHORT_DEAD_PERCENT_MIN);
+        Self { dead_percent: self.dead_percent.min(percent), ..self }
+    }
+
     /// Whether a pack with this many live bytes is worth keeping unchanged.
     pub(crate) fn keeps(&self, live_bytes: u64, pack_bytes: u64) -> bool {
         live_bytes > 0 && !is_over(pack_bytes.saturating_sub(live_bytes), self.dead_percent, live_bytes)

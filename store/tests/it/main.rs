@@ -48,6 +48,7 @@ mod sealed_packs;
 mod several_packs;
 mod shared_pages;
 mod simulated_disk;
+mod small_disk;
 mod space;
 mod stray_files;
 mod threads;

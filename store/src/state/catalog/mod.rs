@@ -106,6 +106,11 @@ impl Catalog {
         }
     }
 
+    /// The free space of the store's file system. It counts as unlimited if that reports none.
+    pub(crate) fn free_bytes(&self) -> u64 {
+        self.disk.free_bytes(self.layout.root()).unwrap_or(u64::MAX)
+    }
+
     /// The format of new generations, as of the last refresh.
     pub(crate) fn format(&self) -> StoreFormat {
         *self.format.lock()

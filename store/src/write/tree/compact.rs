@@ -20,7 +20,7 @@ use crate::write::source::{ChunkSource, check_cancelled};
 #[derive(Clone, Copy)]
 pub(crate) struct Compaction<'a> {
     pub(crate) keeps: Keeps<'a>,
-    /// Whether it has no budget.
+    /// Whether only the free space limits it.
     pub(crate) is_thorough: bool,
     /// Reads the old base's chunks.
     pub(crate) from: Chunks<'a>,
@@ -79,9 +79,7 @@ impl TreeWriter {
             },
         };
         // The emptied packs are freed only after the commit, or once no retained snapshot needs them.
-        if let Some(free_bytes) = tools.catalog.disk.free_bytes(tools.catalog.layout.root()) {
-            budget.bytes = budget.bytes.min(free_bytes / limits::COMPACTION_SPACE_DIVISOR);
-        }
+        budget.bytes = budget.bytes.min(tools.catalog.free_bytes() / limits::COMPACTION_SPACE_DIVISOR);
         let leaves: u64 = regions.iter().map(|region| chunk_count(region.bytes).div_ceil(WIDTH)).sum();
         if leaves > budget.leaves && !is_worthwhile {
             return Ok(());

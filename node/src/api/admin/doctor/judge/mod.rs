@@ -10,6 +10,9 @@ use super::facts::{Facts, Keys, Peer, PeerState, Port, PortState, Qemu, Service,
 use super::finding::Finding;
 use crate::config::tracking::comparison_delay;
 
+/// With less than this fraction of the store's size free, rebases free little, and a key change pauses.
+const STORE_RESERVE_DIVISOR: u64 = 16;
+
 /// With less free space, a busy guest's next few snapshots may not fit. An estimate.
 const FREE_BYTES_MIN: u64 = 256 << 20;
 
@@ -231,11 +234,9 @@ fn space(volume: &Volume) -> Finding {
         Finding::failure("space", format!("{what}; this node cannot store replicas: {trouble}"), fix)
     } else if space.free_bytes < FREE_BYTES_MIN {
         Finding::failure("space", format!("{what}, too little for snapshots"), fix)
-    } else if space.free_bytes < volume.store_bytes {
-        let what = format!(
-            "{what}; compacting the store can take as much as its size, {}",
-            Size(volume.store_bytes)
-        );
+    } else if space.free_bytes < volume.store_bytes / STORE_RESERVE_DIVISOR {
+        let what =
+            format!("{what}, too little to compact or re-encrypt a store of {}", Size(volume.store_bytes));
         Finding::warning("space", what, fix)
     } else if space.free_bytes < FREE_BYTES_LOW {
         Finding::warning("space", format!("{what}, less than {}", Size(FREE_BYTES_LOW)), fix)

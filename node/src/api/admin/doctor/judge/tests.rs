@@ -27,7 +27,7 @@ fn healthy() -> Facts {
         memory_available_bytes: Some(4 << 30),
         standby_memory_bytes: 4 << 30,
         memory_shortage: None,
-        volumes: vec![Volume { path: "/a store".into(), space, store_bytes: 10 << 30, trouble: None }],
+        volumes: vec![Volume { path: "/a store".into(), space, store_bytes: 160 << 30, trouble: None }],
         ports: vec![Port {
             purpose: "the cluster".to_owned(),
             is_udp: true,
