@@ -294,6 +294,11 @@ impl Disk {
         self.source.has_source()
     }
 
+    /// The number of chunks that reads have got from a snapshot.
+    pub(crate) fn served_chunks(&self) -> u64 {
+        self.source.served_chunks()
+    }
+
     /// Whether some of its blocks are only in a stored snapshot.
     pub(crate) const fn has_evicted(&self) -> bool {
         self.sweep.is_some()

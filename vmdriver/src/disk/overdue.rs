@@ -11,18 +11,18 @@ use crate::limits::DRAIN_AFTER;
 /// The attempts at a snapshot since the last freeze.
 #[derive(Debug, Default)]
 pub(crate) struct Overdue {
-    /// When the wait began, and the number of cached chunks at the last attempt.
+    /// When the wait began, and the number of chunks that had arrived by the last attempt.
     attempts: Option<(Instant, u64)>,
     drains: bool,
 }
 
 impl Overdue {
-    /// Records an attempt, when this many chunks are cached.
-    pub(crate) fn attempt(&mut self, now: Instant, chunks_here: u64) {
-        let (since, chunks_before) = self.attempts.unwrap_or((now, chunks_here));
-        self.drains = now >= since + DRAIN_AFTER && chunks_here > chunks_before;
+    /// Records an attempt, when this many chunks have arrived.
+    pub(crate) fn attempt(&mut self, now: Instant, chunks: u64) {
+        let (since, chunks_before) = self.attempts.unwrap_or((now, chunks));
+        self.drains = now >= since + DRAIN_AFTER && chunks > chunks_before;
         // The guest gets time to run even if this attempt fails too.
-        self.attempts = Some((if self.drains { now } else { since }, chunks_here));
+        self.attempts = Some((if self.drains { now } else { since }, chunks));
     }
 
     /// Whether the present attempt waits for reads.
@@ -39,8 +39,8 @@ mod tests {
     fn only_an_overdue_snapshot_waits_and_only_while_chunks_arrive() {
         let (start, mut overdue) = (Instant::now(), Overdue::default());
         let attempts = [(0, 1), (1, 2), (2, 2), (3, 3), (4, 4), (5, 5)];
-        let drains = attempts.map(|(halves, chunks_here)| {
-            overdue.attempt(start + DRAIN_AFTER * halves / 2, chunks_here);
+        let drains = attempts.map(|(halves, chunks)| {
+            overdue.attempt(start + DRAIN_AFTER * halves / 2, chunks);
             overdue.drains()
         });
         assert_eq!(drains, [false, false, false, true, false, true]);

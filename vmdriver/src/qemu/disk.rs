@@ -114,7 +114,7 @@ pub(crate) fn await_folding(disk: &mut Disk) -> Result<DiskStatus, SnapshotError
 /// Checks that the disk can be frozen, to avoid a pointless pause.
 pub(crate) fn check(disk: &mut Disk) -> Result<(), SnapshotError> {
     let status = await_folding(disk)?;
-    disk.overdue.attempt(Instant::now(), status.chunks_here);
+    disk.overdue.attempt(Instant::now(), status.chunks_here + disk.served_chunks());
     if status.frozen.len() >= FROZEN_LAYERS_MAX {
         Err(SnapshotError::Busy)
     } else if status.waiting_ms.is_some() {

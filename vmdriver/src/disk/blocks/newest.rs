@@ -1,6 +1,7 @@
 //! The snapshot from which a disk reads what it was restored from, and what it has evicted.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::RwLock;
 
@@ -12,29 +13,37 @@ struct State {
 }
 
 /// A replaceable source, followed by zeros up to the disk's size. A disk that has booted has none until it evicts.
-pub(crate) struct Newest(RwLock<State>);
+pub(crate) struct Newest {
+    state: RwLock<State>,
+    served: AtomicU64,
+}
 
 impl Newest {
     pub(crate) fn new(disk_bytes: u64, source: Option<Arc<dyn BlockSource>>) -> Self {
-        Self(RwLock::new(State { disk_bytes, source }))
+        Self { state: RwLock::new(State { disk_bytes, source }), served: AtomicU64::new(0) }
+    }
+
+    /// The number of chunks that it has read on demand.
+    pub(crate) fn served_chunks(&self) -> u64 {
+        self.served.load(Ordering::Relaxed)
     }
 
     pub(crate) fn has_source(&self) -> bool {
-        self.0.read().source.is_some()
+        self.state.read().source.is_some()
     }
 
     /// Turns to a later snapshot of the same disk.
     pub(crate) fn replace(&self, source: Arc<dyn BlockSource>) {
         // Dropping a snapshot's reader may remove files, so the lock is released first.
-        let _earlier = self.0.write().source.replace(source);
+        let _earlier = self.state.write().source.replace(source);
     }
 
     pub(crate) fn resize(&self, disk_bytes: u64) {
-        self.0.write().disk_bytes = disk_bytes;
+        self.state.write().disk_bytes = disk_bytes;
     }
 
     fn source(&self) -> Result<Arc<dyn BlockSource>, Unavailable> {
-        self.0.read().source.clone().ok_or_else(|| Unavailable::new("the disk has no stored snapshot"))
+        self.state.read().source.clone().ok_or_else(|| Unavailable::new("the disk has no stored snapshot"))
     }
 }
 
@@ -47,13 +56,15 @@ fn part_for<'a>(source: &dyn BlockSource, chunk: u64, buffer: &'a mut [u8]) -> O
 
 impl BlockSource for Newest {
     fn bytes(&self) -> u64 {
-        self.0.read().disk_bytes
+        self.state.read().disk_bytes
     }
 
     fn read_chunk(&self, chunk: u64, buffer: &mut [u8]) -> Result<ChunkContent, Unavailable> {
         let source = self.source()?;
-        part_for(&*source, chunk, buffer)
-            .map_or(Ok(ChunkContent::Zero), |part| source.read_chunk(chunk, part))
+        let Some(part) = part_for(&*source, chunk, buffer) else { return Ok(ChunkContent::Zero) };
+        let content = source.read_chunk(chunk, part)?;
+        self.served.fetch_add(1, Ordering::Relaxed);
+        Ok(content)
     }
 
     fn prefetch_chunk(&self, chunk: u64, buffer: &mut [u8]) -> Result<Option<ChunkContent>, Unavailable> {

@@ -1,6 +1,6 @@
 //! Gives back the space of the disk's blocks in `run` that the newest stored snapshot has, while space is short.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use sustain_proto::SnapshotId;
@@ -35,6 +35,15 @@ impl Evicting {
     }
 }
 
+/// The space of a directory's file system, if that reports any.
+pub(super) fn space_of(directory: &Path) -> Option<Space> {
+    let found = rustix::fs::statvfs(directory).ok().filter(|found| found.f_blocks > 0)?;
+    Some(Space {
+        total_bytes: found.f_blocks.saturating_mul(found.f_frsize),
+        free_bytes: found.f_bavail.saturating_mul(found.f_frsize),
+    })
+}
+
 impl Running {
     /// Evicts blocks of the disk if its file system is short of space.
     pub(in crate::service::vm) fn evict_if_due(&mut self) {
@@ -57,11 +66,7 @@ impl Running {
 
     fn evict(&mut self, evicting: &mut Evicting) -> Result<(), Failure> {
         let Some(parent) = self.parent else { return Ok(()) };
-        let Ok(found) = rustix::fs::statvfs(&evicting.directory) else { return Ok(()) };
-        let space = Space {
-            total_bytes: found.f_blocks.saturating_mul(found.f_frsize),
-            free_bytes: found.f_bavail.saturating_mul(found.f_frsize),
-        };
+        let Some(space) = space_of(&evicting.directory) else { return Ok(()) };
         let Some(bytes) = bytes_to_evict(space, self.vm.cached_disk_bytes()) else { return Ok(()) };
         let store = &self.settings.store;
         if !store.packs_absent(parent, 1)?.is_empty() {

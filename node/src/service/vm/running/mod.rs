@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use sustain_proto::{ServiceName, SnapshotId, Term, TermOrigin};
+use sustain_proto::{ServiceName, SnapshotId, Term, TermOrigin, VersionedManifest};
 use sustain_store::internal::Capabilities;
 use sustain_store::{
     Growth, Pace, PushLineage, PushReport, PushRequest, RebaseError, RebaseOptions, RebasePolicy, Retention,
@@ -27,6 +27,7 @@ use sustain_vmdriver::{
 use self::collecting::Collecting;
 use self::coverage::{Coverage, WriteBack};
 pub(super) use self::evicting::Evicting;
+use self::evicting::space_of;
 use self::leaving::Leaving;
 use self::logging::Logging;
 use self::throttling::BootHold;
@@ -681,14 +682,19 @@ impl Running {
     }
 
     /// Whether to wait for the repair of a parent that has lost a pack. The alternative is a base that shares nothing
-    /// with it and must be replicated in full, so the wait lasts about as long as writing that base would.
+    /// with it and must be replicated in full, so the wait lasts about as long as writing that base would. It does
+    /// not end while that base would not fit.
     pub(super) fn awaits_repair(&mut self, now_ms: u64) -> bool {
         let store = &self.settings.store;
         let is_damaged = |id: &SnapshotId| store.packs_absent(*id, 1).is_ok_and(|packs| !packs.is_empty());
         let parent = self.parent.filter(is_damaged).and_then(|id| store.manifest(id).ok());
         let Some((parent, _)) = parent else { return false };
         let wait_ms = (parent.bytes() / limits::REPAIR_WAIT_BYTES_PER_MS).min(limits::REPAIR_WAIT_MS_MAX);
+        let base = parent.base().or(self.parent).and_then(|id| store.manifest(id).ok());
+        let base = base.and_then(|(_, encoded)| VersionedManifest::decode(&encoded).ok());
+        let free_bytes = space_of(store.path()).map_or(u64::MAX, |space| space.free_bytes);
         now_ms < *self.damaged_ms.get_or_insert(now_ms) + wait_ms
+            || base.is_some_and(|(_, base)| base.packs_bytes() > free_bytes)
     }
 
     /// Lets a restored VM read from its newest snapshot, which has this base.
