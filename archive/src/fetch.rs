@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::Path;
 
+use sustain_proto::internal::needed_keys;
 use sustain_proto::{PackId, SnapshotId};
 use sustain_store::Store;
 
@@ -30,12 +31,12 @@ pub fn fetch_definitions(
 /// Checks that a store could decrypt a snapshot, without downloading it.
 ///
 /// # Errors
-/// If the store lacks the key, the archive is unavailable, or the manifest is damaged.
+/// If the store lacks one of its keys, the archive is unavailable, or the manifest is damaged.
 pub fn check_key(series: &Series<'_>, snapshot: SnapshotId, store: &Store) -> Result<(), ArchiveError> {
-    let key = series.manifest(&Object::Manifest(snapshot))?.key;
+    let keys = needed_keys(&series.manifest(&Object::Manifest(snapshot))?);
     // A store derives a service's keys when it first sees a manifest, and has a log secret for each key.
     store.packs_missing(&series.encoded_manifests(snapshot)?)?;
-    if store.log_secret(key).is_some() {
+    if keys.into_iter().all(|key| store.log_secret(key).is_some()) {
         return Ok(());
     }
     Err(ArchiveError::Key { service: series.name.service.clone(), snapshot })

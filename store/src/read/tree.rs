@@ -42,6 +42,10 @@ impl Tree {
         Ok(Self { catalog: catalog.clone(), base: base.clone(), key, former, remote })
     }
 
+    pub(crate) fn has_former_keys(&self) -> bool {
+        !self.former.is_empty()
+    }
+
     /// The key that encrypts a chunk, and under which it has its id.
     pub(crate) fn key_of(&self, chunk: &PlacedChunk) -> &ServiceKey {
         self.former.iter().find(|(_, end)| chunk.pack < *end).map_or(&self.key, |(key, _)| key)

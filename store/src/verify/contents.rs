@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use sustain_proto::internal::needed_keys;
 use sustain_proto::{KeyId, PackId, PackPage, PackRef};
 
 use super::run::Run;
@@ -66,7 +67,8 @@ impl Run<'_> {
             };
             let ids: BTreeSet<KeyId> = secrets.iter().map(Secret::id).collect();
             let of_service = self.state.snapshots.values().filter(|s| s.manifest.service == service);
-            if let Some(lost) = of_service.map(|s| s.manifest.key).find(|id| !ids.contains(id)) {
+            if let Some(lost) = of_service.flat_map(|s| needed_keys(&s.manifest)).find(|id| !ids.contains(id))
+            {
                 self.blame(&path, &format!("it lacks key {lost}, under which snapshots are encrypted"));
             }
         }

@@ -366,6 +366,15 @@ impl ChunkSink for DeltaSink<'_> {
         limits::BLOCK_CHUNKS_MAX
     }
 
+    fn former_id(&self, position: u64, plain: &[u8]) -> Result<Option<ChunkId>, PushError> {
+        let Some(tree) = self.parent.view.tree().filter(|tree| tree.has_former_keys()) else {
+            return Ok(None);
+        };
+        let Some(chunk) = tree.get(self.region, position)? else { return Ok(None) };
+        let key = tree.key_of(&chunk);
+        Ok(if key != self.key && key.chunk_id(plain) == chunk.id { Some(chunk.id) } else { None })
+    }
+
     fn add(&self, coder: &mut Coder, position: u64, id: ChunkId, plain: &[u8]) -> Result<(), PushError> {
         let (Parent { view, table, .. }, Coder { encoder, reader }) = (self.parent, coder);
         if view.chunk_index.chunk(&id).is_some() {

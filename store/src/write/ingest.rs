@@ -28,6 +28,11 @@ pub(crate) trait ChunkSink: Sync {
     /// The chunks of a full block.
     fn block_chunks(&self) -> usize;
 
+    /// The id under which the base has this chunk at its position, if that is an id under a former key.
+    fn former_id(&self, _position: u64, _plain: &[u8]) -> Result<Option<ChunkId>, PushError> {
+        Ok(None)
+    }
+
     /// Adds a non-zero chunk to the thread's current block, unless it need not be stored.
     fn add(&self, coder: &mut Coder, position: u64, id: ChunkId, plain: &[u8]) -> Result<(), PushError>;
 
@@ -114,8 +119,11 @@ impl Tools {
             for &position in &positions[batch.start as usize..batch.end as usize] {
                 let plain = &mut plain[..chunk_bytes_at(region.bytes, position)];
                 let id = source.read(key, &mut coder.reader, position, plain)?;
-                found.push((position, id));
-                id.map_or(Ok(()), |id| sink.add(coder, position, id, plain))?;
+                let former = if id.is_some() { sink.former_id(position, plain)? } else { None };
+                found.push((position, former.or(id)));
+                if let (Some(id), None) = (id, former) {
+                    sink.add(coder, position, id, plain)?;
+                }
                 if coder.encoder.chunk_count() == chunks_max {
                     sink.flush(&mut coder.encoder)?;
                 }

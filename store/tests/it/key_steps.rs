@@ -1,87 +1,22 @@
 //! A key change in steps, on disks that have no room for a second copy.
 
-use std::io;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use sustain_proto::internal::{CapabilitySet, needed_keys};
 use sustain_proto::limits::CHUNK_BYTES;
 use sustain_proto::{KeyId, SnapshotId};
-use sustain_store::disk::{Disk, DiskEntry, DiskFile, DiskLock, DiskStamp, RealDisk};
 use sustain_store::internal::enable_capabilities;
-use sustain_store::{KeySource, NoProgress, RebaseOptions, RebaseReport, Secret, Store, StoreOptions};
+use sustain_store::{NoProgress, RebaseOptions, RebaseReport, Secret, Store};
 
 use crate::common::*;
 use crate::replication::{open, replicate};
+use crate::small_disk::Small;
 
 const MIB: u64 = 1 << 20;
 const PARTS: usize = 12;
 const PART_BYTES: usize = 32 * CHUNK_BYTES;
-
-/// A disk that reports the free space of a small file system.
-#[derive(Debug)]
-struct Small {
-    directory: PathBuf,
-    bytes: AtomicU64,
-}
-
-impl Small {
-    fn used_bytes(&self) -> u64 {
-        files(&self.directory).iter().map(|file| file.metadata().map_or(0, |it| it.len())).sum()
-    }
-}
-
-impl Disk for Small {
-    fn create_folder(&self, path: &Path) -> io::Result<()> {
-        RealDisk.create_folder(path)
-    }
-
-    fn list(&self, dir: &Path) -> io::Result<Vec<DiskEntry>> {
-        RealDisk.list(dir)
-    }
-
-    fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
-        RealDisk.create(path)
-    }
-
-    fn open(&self, path: &Path, write: bool) -> io::Result<Box<dyn DiskFile>> {
-        RealDisk.open(path, write)
-    }
-
-    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        RealDisk.rename(from, to)
-    }
-
-    fn remove(&self, path: &Path) -> io::Result<()> {
-        RealDisk.remove(path)
-    }
-
-    fn sync_folder(&self, path: &Path) -> io::Result<()> {
-        RealDisk.sync_folder(path)
-    }
-
-    fn remove_folder(&self, path: &Path) -> io::Result<()> {
-        RealDisk.remove_folder(path)
-    }
-
-    fn stamp(&self, path: &Path) -> io::Result<DiskStamp> {
-        RealDisk.stamp(path)
-    }
-
-    fn lock(&self, path: &Path) -> io::Result<Box<dyn DiskLock>> {
-        RealDisk.lock(path)
-    }
-
-    fn lock_holder(&self, path: &Path) -> Option<u32> {
-        RealDisk.lock_holder(path)
-    }
-
-    fn free_bytes(&self, _: &Path) -> Option<u64> {
-        Some(self.bytes.load(SeqCst).saturating_sub(self.used_bytes()))
-    }
-}
 
 /// A primary with 24 MiB of data in twelve packs and a pinned snapshot, and a replica that follows it.
 struct Pair {
@@ -101,14 +36,7 @@ fn secret(number: u8) -> Secret {
 impl Pair {
     fn new(capabilities: CapabilitySet) -> Self {
         let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
-        let disk = Arc::new(Small { directory: directories[0].path().into(), bytes: (40 * MIB).into() });
-        let options = StoreOptions {
-            key: KeySource::Given([3; 32]),
-            create: true,
-            disk: disk.clone(),
-            ..Default::default()
-        };
-        let primary = Store::open(directories[0].path(), options).unwrap();
+        let (disk, primary) = Small::with_store(directories[0].path(), 40 * MIB);
         enable_capabilities(&primary, capabilities).unwrap();
         let replica = open(&directories[1]);
         let data = vec![0; PARTS * PART_BYTES];
@@ -156,8 +84,7 @@ impl Pair {
     fn rebase(&self, promote: Option<SnapshotId>) -> RebaseReport {
         let options = RebaseOptions { promote, is_followed: true, ..RebaseOptions::default() };
         let prepared = self.primary.prepare_rebase_with(&service("mail"), options, &NoProgress).unwrap();
-        let is_stepwise = self.disk.bytes.load(SeqCst) < u64::MAX;
-        assert!(!is_stepwise || self.disk.used_bytes() < 32 * MIB, "{}", self.disk.used_bytes());
+        assert!(self.disk.used_bytes() < self.disk.bytes.load(SeqCst), "{}", self.disk.used_bytes());
         prepared.commit(Duration::ZERO).unwrap()
     }
 
@@ -235,5 +162,24 @@ fn a_cluster_with_an_earlier_release_gets_no_base_under_two_keys() {
     let pair = Pair::new(CapabilitySet::of_version_6());
     pair.use_keys(1..=2);
     pair.primary.rebase(&service("mail"), None).unwrap();
+    assert_eq!(Pair::used_keys(&pair.primary), [secret(2).id()]);
+}
+
+#[test]
+fn a_key_change_waits_while_a_copy_of_the_retained_data_would_not_fit() {
+    let mut pair = Pair::new(CapabilitySet::all());
+    pair.data[..9 * PART_BYTES].fill(0);
+    pair.rebase(Some(pair.push()));
+    pair.use_keys(1..=2);
+    pair.change();
+    pair.rebase(None);
+    assert!(!pair.is_due());
+    let pinned = pair.primary.pins().unwrap()[0].snapshot.unwrap();
+    assert!(restore(&pair.primary, pinned) == regions(&[("disk", pair.pinned.clone())]));
+    pair.primary.unpin(&"kept".parse().unwrap()).unwrap();
+    for _ in 0..PARTS {
+        pair.change();
+        pair.rebase(None);
+    }
     assert_eq!(Pair::used_keys(&pair.primary), [secret(2).id()]);
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use sustain_proto::internal::needed_keys;
 use sustain_proto::{KeyId, ServiceName};
 
 use super::Catalog;
@@ -53,11 +54,10 @@ pub(crate) fn refuse_other_key(
 ) -> Result<(), Fault> {
     let ids: BTreeSet<KeyId> = secrets.iter().map(Secret::id).collect();
     let state = catalog.cached_state();
-    let mut used = state.snapshots.values().filter(|s| s.manifest.service == *service);
-    match used.find(|snapshot| !ids.contains(&snapshot.manifest.key)) {
+    let used = state.snapshots.values().filter(|s| s.manifest.service == *service);
+    match used.flat_map(|snapshot| needed_keys(&snapshot.manifest)).find(|key| !ids.contains(key)) {
         None => Ok(()),
-        Some(snapshot) => {
-            let key = snapshot.manifest.key;
+        Some(key) => {
             let reason = format!("it lacks key {key}, under which snapshots are encrypted");
             Err(Fault::damaged(&catalog.layout.service_key(service), reason))
         }

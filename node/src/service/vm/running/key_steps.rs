@@ -9,6 +9,11 @@ use crate::service::vm::messages::VmReport;
 /// The time between two looks for the durable snapshot and the free space that the next step needs.
 const LOOK_INTERVAL_MS: u64 = 1_000;
 
+/// The same while the space does not suffice.
+const PAUSED_INTERVAL_MS: u64 = 20_000;
+
+const PAUSED: &str = "the key change waits for more free space in the store, and the old key is still needed";
+
 impl Running {
     /// Checks whether the parent has packs under a former key. If so, it requests the snapshot that the next step
     /// promotes.
@@ -30,6 +35,11 @@ impl Running {
             self.key_step_ms = Some(now_ms + LOOK_INTERVAL_MS);
             self.generation.look_again();
             self.rebase_if_due(reports);
+            let estimate = self.settings.store.rebase_estimate(&self.settings.service);
+            if self.rebase.is_none() && estimate.is_ok_and(|estimate| !estimate.is_required) {
+                self.key_step_ms = Some(now_ms + PAUSED_INTERVAL_MS);
+                reports.push(VmReport::Warning(PAUSED.to_owned()));
+            }
         }
     }
 }
