@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
+use rustix::fs::{FallocateFlags, fallocate};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
@@ -106,7 +107,8 @@ impl Library {
         })
     }
 
-    /// Files of random sizes that fill the disk, followed by those that overwrite a tenth of it at random places.
+    /// Files of random sizes that fill the disk, followed by those that overwrite a tenth of it at random places. The
+    /// last of these have one block each, and change a twentieth of the chunks.
     fn files(&mut self) -> Vec<Range<u64>> {
         let end = self.versions.len() as u64;
         let mut files = Vec::new();
@@ -121,6 +123,10 @@ impl Library {
             let first = self.random.random_range(FIRST_BLOCK..end - blocks);
             files.push(first..first + blocks);
             overwritten += blocks;
+        }
+        for _ in 0..end / 16 / 20 {
+            let block = self.random.random_range(FIRST_BLOCK..end);
+            files.push(block..block + 1);
         }
         files
     }
@@ -308,14 +314,49 @@ fn guest_library_keeps_every_flushed_byte_through_kills_at_random_moments() {
         let mut written = 0;
         let mut turn = 0;
         while written < files.len() {
-            // The cache evicts throughout the last part, which therefore gets more kills.
-            let longest = Duration::from_secs(if written < files.len() * 3 / 4 { 40 } else { 10 });
+            // The cache evicts throughout the second half, which therefore gets more kills.
+            let is_early = files[written].end < library.versions.len() as u64 / 2 && turn < 6;
+            let longest = Duration::from_secs(if is_early { 40 } else { 20 });
             library.step(&format!("kill {turn} after file {written} of {}", files.len()), |library| {
                 written += library.write_until_kill(&files[written..], turn, longest);
             });
             turn += 1;
         }
         library.compare_all("reading on the last primary");
+        library.fail_over();
+        library.compare_all("reading after a failover");
+    });
+}
+
+#[test]
+#[ignore = "make test-library runs it"]
+fn guest_data_that_does_not_fit_is_reported_early_and_loses_nothing() {
+    in_namespaces(|| {
+        let mut library = Library::start(2 << 30, 1 << 30);
+        let ballast: Vec<_> = library.disks.iter().map(|disk| disk.outside_path().join("ballast")).collect();
+        for path in &ballast {
+            fallocate(File::create(path).unwrap(), FallocateFlags::empty(), 0, 1 << 30).unwrap();
+        }
+        let files = library.files();
+        let mut client = library.connect();
+        let mut warned_at = None;
+        let written = (0..files.len()).position(|number| {
+            let status = library.counter.status(0).unwrap_or_default().to_string();
+            if status.contains("nearly full") {
+                warned_at.get_or_insert(number);
+            }
+            // This is about the rate of a camera's upload over a LAN.
+            std::thread::sleep(Duration::from_millis(300));
+            library.write(&mut client, files[number].clone()).is_err()
+        });
+        let written = written.expect("the data must not fit");
+        println!("the status warned at file {warned_at:?}, and file {written} did not fit");
+        assert!(warned_at.is_some_and(|number| number < written), "{}", library.counter.logs());
+        drop(client);
+        ballast.iter().for_each(|path| fs::remove_file(path).unwrap());
+        library.counter.read("/peek");
+        library.compare(0..library.versions.len() as u64, &files[written]);
+        library.write(&mut library.connect(), files[written].clone()).unwrap();
         library.fail_over();
         library.compare_all("reading after a failover");
     });
