@@ -177,6 +177,13 @@ pub(crate) const COMPACTION_SPACE_DIVISOR: u64 = 4;
 /// Space is short while less than this fraction of a service's size is free. Only the space then limits compaction.
 pub(crate) const SHORT_SPACE_DIVISOR: u64 = 4;
 
+/// While space is short, a generation grows by this fraction of the free space. Compaction then frees as much as the
+/// rebase adds, if the packs that it empties are a fifth dead.
+pub(crate) const SHORT_GROWTH_DIVISOR: u64 = 16;
+
+/// A lack of space intensifies compaction only while retained snapshots keep less than this fraction of the free space.
+pub(crate) const RETAINED_DIVISOR: u64 = 4;
+
 /// A lack of space causes no rebase that could copy less than this.
 pub(crate) const SHORT_REBASE_BYTES_MIN: u64 = 1 << 20;
 

@@ -13,7 +13,6 @@ use super::policy::RebasePolicy;
 use super::rebase::error::RebaseError;
 use crate::error::Fault;
 use crate::format::service_key::ServiceKey;
-use crate::limits::SHORT_SPACE_DIVISOR;
 use crate::read::chunk_reader::Chunks;
 use crate::read::diff::differing;
 use crate::read::loaded::{Absent, LoadedSnapshot};
@@ -87,10 +86,6 @@ impl Draft {
         let private = promoted.tree().is_none().then(BlockCache::sequential);
         let cache = private.as_ref().unwrap_or(promoted.chunks().cache);
         let from = Chunks { cache, fetches: true, ..promoted.chunks() };
-        let free_bytes = promoted.catalog.free_bytes();
-        let base_bytes = promoted.base.manifest.packs_bytes();
-        let policy = policy.within(free_bytes, base_bytes);
-        let is_thorough = is_thorough || free_bytes < base_bytes / SHORT_SPACE_DIVISOR;
         let keeps = &|live, bytes| policy.keeps(live, bytes);
         let fold = Fold { view: &promoted, from, keeps, progress };
         let built = match promoted.tree() {

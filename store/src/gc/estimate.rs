@@ -6,6 +6,7 @@ use sustain_proto::limits::{CHUNK_BYTES, DELTA_CHUNKS_MAX};
 use sustain_proto::{ServiceName, VersionedManifest};
 
 use super::key_steps::changes_key;
+use super::space::is_crowding;
 use crate::error::ReadError;
 use crate::limits;
 use crate::read::loaded::base_of;
@@ -50,20 +51,13 @@ pub(crate) fn estimate(catalog: &Catalog, service: &ServiceName) -> Result<Rebas
         let packs: BTreeMap<_, _> =
             later.flat_map(|it| &it.manifest.packs).map(|it| (it.id, it.bytes)).collect();
         let grown_bytes = estimate.write_bytes.max(packs.values().sum());
-        estimate.is_required |=
-            newest.manifest.v2.is_some() && is_crowding(grown_bytes, catalog.free_bytes());
+        estimate.is_required |= newest.manifest.v2.is_some()
+            && is_crowding(grown_bytes, base.manifest.packs_bytes(), catalog.free_bytes());
     }
     if changes_key {
         estimate.write_bytes = estimate.write_bytes.saturating_add(base.manifest.packs_bytes());
     }
     Ok(estimate)
-}
-
-/// Whether a generation that has grown by this much must end, so that the free space suffices for its rebase.
-fn is_crowding(grown_bytes: u64, free_bytes: u64) -> bool {
-    let share = free_bytes / limits::COMPACTION_SPACE_DIVISOR;
-    // On a disk that is almost full, the rebase would only take the space of the next snapshots.
-    share >= limits::SHORT_REBASE_BYTES_MIN && grown_bytes > share
 }
 
 /// A rebase stores each changed chunk whole, and it compresses about as well as the base's chunks do.

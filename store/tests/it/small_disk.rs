@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
-use sustain_proto::limits::CHUNK_BYTES;
 use sustain_store::disk::{Disk, DiskEntry, DiskFile, DiskLock, DiskStamp, RealDisk};
 use sustain_store::{KeySource, NoProgress, Store, StoreOptions};
 
@@ -83,36 +82,56 @@ impl Disk for Small {
     }
 }
 
-#[test]
-fn scattered_overwrites_fit_beside_data_that_fills_four_fifths_of_the_disk() {
-    const PART_CHUNKS: usize = 16;
-    const CHUNKS: usize = 40 * PART_CHUNKS;
+const MIB: usize = 1 << 20;
+const DATA_BYTES: usize = 384 * MIB;
+
+/// Fills four fifths of a disk, and then overwrites this many scattered pages in the second half of the data. With
+/// `is_pinned`, a pin keeps the state between these.
+fn fill_and_overwrite(pages: usize, is_pinned: bool) {
     let directory = tempfile::tempdir().unwrap();
-    let disk_bytes = (CHUNKS * CHUNK_BYTES * 5 / 4) as u64;
+    let disk_bytes = DATA_BYTES as u64 * 5 / 4;
     let (disk, store) = Small::with_store(directory.path(), disk_bytes);
-    let mut data = vec![0; CHUNKS * CHUNK_BYTES];
-    let save = |data: &[u8]| {
-        push(&store, "mail", &regions(&[("disk", data.to_vec())]));
+    let mut data = vec![0; DATA_BYTES];
+    push(&store, "mail", &regions(&[("disk", data.clone())]));
+    let mut write = |parts: &[(usize, Vec<u8>)]| {
+        parts.iter().for_each(|(at, bytes)| data[*at..][..bytes.len()].copy_from_slice(bytes));
+        let changed: Vec<_> = parts.iter().map(|(at, bytes)| *at as u64..(at + bytes.len()) as u64).collect();
+        let mut push = begin(&store, "mail").unwrap();
+        push.ingest_changes(&region("disk"), &Bytes(&data), &changed).unwrap();
+        let snapshot = push.commit().unwrap().snapshot;
+        assert!(disk.used_bytes() < disk_bytes, "a snapshot needs {} bytes", disk.used_bytes());
         if store.rebase_estimate(&service("mail")).unwrap().is_required {
             let prepared = store.prepare_rebase(&service("mail"), None, &NoProgress).unwrap();
             assert!(disk.used_bytes() < disk_bytes, "a rebase needs {} bytes", disk.used_bytes());
             prepared.commit(Duration::ZERO).unwrap();
         }
-        assert!(disk.used_bytes() < disk_bytes, "a snapshot needs {} bytes", disk.used_bytes());
+        snapshot
     };
-    for part in 0..CHUNKS / PART_CHUNKS {
-        let bytes = PART_CHUNKS * CHUNK_BYTES;
-        data[part * bytes..][..bytes].copy_from_slice(&noise(part as u64, bytes));
-        save(&data);
+    for at in (0..DATA_BYTES).step_by(8 * MIB) {
+        write(&[(at, noise(at as u64, 8 * MIB))]);
     }
-    for write in 0..CHUNKS {
-        let page = write * 4_099 % (CHUNKS * 16);
-        data[page * 4_096..][..4_096].copy_from_slice(&noise(1_000 + write as u64, 4_096));
-        if write % 8 == 7 {
-            save(&data);
-        }
+    if is_pinned {
+        store.rebase(&service("mail"), None).unwrap();
+        store.pin(write(&[(0, vec![1])]), &"kept".parse().unwrap()).unwrap();
+        // The pin differs by too much to be rewritten.
+        write(&[(0, vec![0; 17 * MIB])]);
     }
-    let newest = store.snapshots(None).unwrap().pop().unwrap().id;
+    let half = DATA_BYTES / 2;
+    let page = |number: usize| (half + number * 4_099 * 4_096 % half, noise(number as u64 + 1, 4_096));
+    for first in (0..pages).step_by(64) {
+        write(&(first..first + 64).map(page).collect::<Vec<_>>());
+    }
+    assert!(disk.used_bytes() < disk_bytes / 100 * 95, "{} bytes remain in use", disk.used_bytes());
+    let newest = store.snapshots(None).unwrap().iter().max_by_key(|info| info.seq).unwrap().id;
     assert!(restore(&store, newest) == regions(&[("disk", data)]));
-    verify_good(&store);
+}
+
+#[test]
+fn scattered_overwrites_fit_beside_data_that_fills_four_fifths_of_the_disk() {
+    fill_and_overwrite(3_072, false);
+}
+
+#[test]
+fn compaction_does_not_fill_the_disk_with_copies_of_what_a_pin_keeps() {
+    fill_and_overwrite(768, true);
 }

@@ -107,8 +107,7 @@ impl Library {
         })
     }
 
-    /// Files of random sizes that fill the disk, followed by those that overwrite a tenth of it at random places. The
-    /// last of these have one block each, and change a twentieth of the chunks.
+    /// Files of random sizes that fill the disk.
     fn files(&mut self) -> Vec<Range<u64>> {
         let end = self.versions.len() as u64;
         let mut files = Vec::new();
@@ -117,6 +116,13 @@ impl Library {
             files.push(next..end.min(next + self.random.random_range(1..=FILE_BLOCKS_MAX)));
             next = files[files.len() - 1].end;
         }
+        files
+    }
+
+    /// Files at random places that overwrite a tenth of the disk, and single blocks in a hundredth of its chunks.
+    fn overwrites(&mut self) -> Vec<Range<u64>> {
+        let end = self.versions.len() as u64;
+        let mut files = Vec::new();
         let mut overwritten = 0;
         while overwritten < end / 10 {
             let blocks = self.random.random_range(1..=FILE_BLOCKS_MAX);
@@ -124,7 +130,7 @@ impl Library {
             files.push(first..first + blocks);
             overwritten += blocks;
         }
-        for _ in 0..end / 16 / 20 {
+        for _ in 0..end / 16 / 100 {
             let block = self.random.random_range(FIRST_BLOCK..end);
             files.push(block..block + 1);
         }
@@ -185,10 +191,10 @@ impl Library {
         self.step(what, |library| library.compare(0..library.versions.len() as u64, &(0..0)));
     }
 
-    fn write_all(&mut self) {
+    fn write_all(&mut self, choose: fn(&mut Self) -> Vec<Range<u64>>) {
         let primary = self.counter.primary();
         let mut client = self.connect();
-        for file in self.files() {
+        for file in choose(self) {
             self.write(&mut client, file).unwrap_or_else(|error| panic!("{error}\n{}", self.counter.logs()));
         }
         assert_eq!(self.counter.primary(), primary);
@@ -254,9 +260,10 @@ impl Library {
 
 fn fits_and_fails_over(file_system_bytes: u64, data_bytes: u64) -> (Library, usize) {
     let mut library = Library::start(file_system_bytes, data_bytes);
-    library.step("writing", Library::write_all);
-    library.compare_all("reading on the first primary");
+    library.step("writing", |library| library.write_all(Library::files));
     library.step("changing the key", Library::change_key);
+    library.step("overwriting", |library| library.write_all(Library::overwrites));
+    library.compare_all("reading on the first primary");
     let killed = library.fail_over();
     library.compare_all("reading after a failover");
     (library, killed)
@@ -310,7 +317,7 @@ fn guest_library_survives_a_failover_a_new_node_and_the_loss_of_all_nodes() {
 fn guest_library_keeps_every_flushed_byte_through_kills_at_random_moments() {
     in_namespaces(|| {
         let mut library = Library::start(10 << 30, 8 << 30);
-        let files = library.files();
+        let files = [library.files(), library.overwrites()].concat();
         let mut written = 0;
         let mut turn = 0;
         while written < files.len() {

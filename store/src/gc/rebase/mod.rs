@@ -16,6 +16,7 @@ use super::key_steps::{Reencryption, changes_key};
 use super::named_pins::NamedPins;
 use super::policy::RebasePolicy;
 use super::retention::Retention;
+use super::space::adapted;
 use super::sparing::staying;
 use crate::error::{Fault, ReadError};
 use crate::limits;
@@ -235,7 +236,9 @@ impl PreparedRebase {
         self.spare(state, &view, (key.id(), format), purpose, reencryption)?;
         let decision = decide(&catalog, state, promoted, self.goal, &self.options, &self.sparing)?;
         if is_new {
-            let (held, is_thorough) = (decision.held(), purpose == Purpose::Collection);
+            let (policy, is_short) = adapted(policy, &catalog, state, promoted);
+            let held = decision.held();
+            let is_thorough = is_short || purpose == Purpose::Collection;
             let options =
                 BaseOptions { key, reencryption, format, held, policy: &policy, is_thorough, pace, progress };
             self.draft = Some(Draft::begin(view, options)?);

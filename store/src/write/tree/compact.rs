@@ -70,16 +70,16 @@ impl TreeWriter {
         regions: &[Region],
         settings: Compaction<'_>,
     ) -> Result<(), PushError> {
-        let is_worthwhile = self.list.choose_victims(settings.keeps, self.first_own)?;
-        let mut budget = match settings.is_thorough {
+        // The emptied packs are freed only after the commit, or once no retained snapshot needs them.
+        let bytes_max = tools.catalog.free_bytes() / limits::COMPACTION_SPACE_DIVISOR;
+        let is_worthwhile = self.list.choose_victims(settings.keeps, self.first_own, bytes_max)?;
+        let budget = match settings.is_thorough {
             true => Budget { leaves: u64::MAX, bytes: u64::MAX },
             false => Budget {
                 leaves: limits::SWEPT_LEAVES_MIN + limits::SWEPT_LEAVES_PER_CHUNK * self.counts.0,
                 bytes: limits::COMPACTED_BYTES_MIN + 2 * self.list.released_bytes,
             },
         };
-        // The emptied packs are freed only after the commit, or once no retained snapshot needs them.
-        budget.bytes = budget.bytes.min(tools.catalog.free_bytes() / limits::COMPACTION_SPACE_DIVISOR);
         let leaves: u64 = regions.iter().map(|region| chunk_count(region.bytes).div_ceil(WIDTH)).sum();
         if leaves > budget.leaves && !is_worthwhile {
             return Ok(());

@@ -147,8 +147,13 @@ impl ListEditor {
     }
 
     /// Chooses the packs to empty among those numbered below `end`: sparse ones, and small ones if there are many.
-    /// Returns whether they are many or large.
-    pub(crate) fn choose_victims(&mut self, keeps: Keeps<'_>, end: u64) -> Result<bool, Fault> {
+    /// If they have more than `bytes_max` live bytes, it chooses the sparsest. Returns whether they are many or large.
+    pub(crate) fn choose_victims(
+        &mut self,
+        keeps: Keeps<'_>,
+        end: u64,
+        bytes_max: u64,
+    ) -> Result<bool, Fault> {
         let is_live = |listed: &&ListedPack| listed.live_bytes > 0 && listed.number < end;
         let is_sparse = |listed: &&ListedPack| {
             !keeps(listed.live_bytes, listed.pack.bytes.saturating_sub(limits::PACK_OVERHEAD_BYTES))
@@ -171,6 +176,12 @@ impl ListEditor {
             };
             victims.extend(stored.iter().filter(is_live).filter(is_sparse));
         }
+        victims.sort_by_key(|listed| listed.live_bytes.saturating_mul(1_000) / listed.pack.bytes.max(1));
+        let mut chosen_bytes = 0;
+        victims.retain(|listed| {
+            chosen_bytes += listed.live_bytes;
+            chosen_bytes <= bytes_max
+        });
         self.victim_bytes = victims.iter().map(|listed| listed.live_bytes).sum();
         self.victims = victims.iter().map(|listed| listed.number).collect();
         let bytes: u64 = victims.iter().map(|listed| listed.pack.bytes).sum();
