@@ -46,7 +46,7 @@ pub(super) struct BackgroundRebase {
 }
 
 /// The key that will encrypt the service's next base.
-fn sealing_key(store: &Store, service: &ServiceName) -> Option<KeyId> {
+pub(super) fn sealing_key(store: &Store, service: &ServiceName) -> Option<KeyId> {
     store.keys(service).keys.iter().find(|key| key.seals).map(|key| key.id)
 }
 

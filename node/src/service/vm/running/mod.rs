@@ -160,8 +160,8 @@ pub(super) struct Running {
     backing: Option<Backing>,
     rebase: Option<BackgroundRebase>,
     collecting: Collecting,
-    /// When to try the next step of a key change, if the last rebase has left one.
-    key_step_ms: Option<u64>,
+    /// When to look next for a key change that needs a rebase.
+    key_step_ms: u64,
     logging: Logging,
     throttle: Throttle,
     cpu: DemandMeter,
@@ -223,7 +223,7 @@ impl Running {
             backing,
             rebase: None,
             collecting: Collecting::new(),
-            key_step_ms: None,
+            key_step_ms: 0,
             logging: Logging::new(),
             throttle: Throttle::default(),
             cpu: DemandMeter::default(),
@@ -841,7 +841,6 @@ impl Running {
                 // base and its deltas keep their ids.
                 self.parent = parent.or(self.parent);
                 self.check_log_key();
-                self.look_for_key_step();
                 let following = deltas_of(self.parent, &known_snapshots(&self.settings));
                 let delta_bytes = self.growth().map_or(0, |growth| growth.delta_bytes);
                 self.generation.rebased(following, delta_bytes);
