@@ -11,6 +11,9 @@ const EXTRA_DIVISOR: u64 = 16;
 /// A smaller cache is not worth an eviction, for which the newest snapshot must be opened.
 const CACHED_BYTES_MIN: u64 = 64 << 20;
 
+/// The same once the status would warn.
+const SCARCE_CACHED_BYTES_MIN: u64 = 8 << 20;
+
 /// The space of a file system.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Space {
@@ -21,7 +24,9 @@ pub(crate) struct Space {
 /// The bytes to evict from a cache of this size, if an eviction is due.
 pub(crate) fn bytes_to_evict(space: Space, cached_bytes: u64) -> Option<u64> {
     let kept_bytes = (space.total_bytes / KEPT_FREE_DIVISOR).min(KEPT_FREE_BYTES_MAX);
-    if space.free_bytes >= kept_bytes || cached_bytes < CACHED_BYTES_MIN {
+    let is_scarce = space.free_bytes < kept_bytes / 2;
+    let cached_bytes_min = if is_scarce { SCARCE_CACHED_BYTES_MIN } else { CACHED_BYTES_MIN };
+    if space.free_bytes >= kept_bytes || cached_bytes < cached_bytes_min {
         return None;
     }
     Some(kept_bytes - space.free_bytes + kept_bytes / EXTRA_DIVISOR)
@@ -39,6 +44,8 @@ mod tests {
         assert_eq!(evicted(10, 2, 4 << 30), None);
         assert_eq!(evicted(10, 1, 4 << 30), Some((1 << 30) + (128 << 20)));
         assert_eq!(evicted(10, 1, 1 << 20), None);
+        assert_eq!(evicted(10, 1, 32 << 20), None);
+        assert!(evicted(10, 0, 32 << 20).is_some());
         assert_eq!(evicted(8_000, 64, 4 << 30), None);
         assert_eq!(evicted(8_000, 63, 4 << 30), Some(5 << 30));
     }

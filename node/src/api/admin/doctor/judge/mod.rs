@@ -229,7 +229,7 @@ fn space(volume: &Volume) -> Finding {
     }
     let what = format!("{path}: {} of {} free", Size(space.free_bytes), Size(space.total_bytes));
     let fix =
-        "free space or enlarge the file system; `snapctl pins` lists the snapshots that are kept forever";
+        "free space or enlarge the file system; `snapctl gc SERVICE` frees what no pin or retention keeps";
     if let Some(trouble) = &volume.trouble {
         Finding::failure("space", format!("{what}; this node cannot store replicas: {trouble}"), fix)
     } else if space.free_bytes < FREE_BYTES_MIN {
