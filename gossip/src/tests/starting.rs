@@ -210,9 +210,15 @@ async fn unreachable_peers_are_replaced_and_used_again_when_they_return() {
     nodes[0].cluster.crash();
     fetch_all(cluster, &remote, &disk).await;
     nodes[1].cluster.shutdown().await;
-    // Use a chunk that read-ahead has not cached.
-    let (_, pack, chunk) = elsewhere(&remote)[0];
-    let error = cluster.fetch_chunk(&remote, pack, chunk).await.unwrap_err();
+    // Workers append blocks in any order, so read-ahead may have cached any chunks, but not all of these.
+    let mut error = None;
+    for (_, pack, chunk) in elsewhere(&remote).into_iter().take(crate::limits::CHUNKS_AHEAD_MAX + 1) {
+        error = cluster.fetch_chunk(&remote, pack, chunk).await.err();
+        if error.is_some() {
+            break;
+        }
+    }
+    let error = error.unwrap();
     assert!(error.to_string().contains("no peer supplied chunk"), "{error}");
     let back = nodes[1].restart().await;
     nodes[2].recorder.forget();
