@@ -56,7 +56,10 @@ impl SpaceReserve {
     #[must_use]
     pub fn free_bytes(&self) -> Option<u64> {
         let found = rustix::fs::statvfs(&self.dir).ok().filter(|found| found.f_blocks > 0)?;
-        let blocks = if rustix::process::geteuid().is_root() { found.f_bfree } else { found.f_bavail };
+        let mut blocks = found.f_bavail;
+        if rustix::process::geteuid().is_root() {
+            blocks = blocks.max(blocks_for_root(found.f_blocks, found.f_bfree));
+        }
         let has_inodes = found.f_files == 0 || found.f_ffree > 0;
         Some(if has_inodes { blocks.saturating_mul(found.f_frsize) } else { 0 })
     }
@@ -136,9 +139,21 @@ fn extend(file: &File, added: Range<u64>, allocate: Allocate) -> io::Result<u64>
     Ok(end)
 }
 
+/// The free blocks that root can use. ext4 keeps a fiftieth of its blocks for itself, up to 4,096, and reports them as
+/// free.
+fn blocks_for_root(total: u64, free: u64) -> u64 {
+    free.saturating_sub((total / 50).min(4_096))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_full_ext4_has_no_room_for_root() {
+        assert_eq!(blocks_for_root(1 << 20, 4_096), 0);
+        assert_eq!(blocks_for_root(1 << 20, 5_000), 904);
+    }
 
     #[test]
     fn only_a_full_disk_draws_on_the_reserve_and_only_until_it_is_empty() {
