@@ -4,12 +4,16 @@
 //! other is merged with its upload.
 
 mod merge;
+mod properties;
 
 use std::collections::BTreeSet;
 use std::fs::{self, Metadata};
 use std::io;
-use std::os::unix::fs::{MetadataExt, chown};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+
+/// The number of files that are reported for one mount.
+const REPORTED_MAX: usize = 20;
 
 /// A file, link or directory.
 struct Entry {
@@ -32,7 +36,9 @@ pub(crate) fn install(data: &Path, mounts: &str) -> io::Result<Vec<PathBuf>> {
     let mounts: Vec<Vec<&str>> = mounts.lines().map(|line| line.split('\t').collect()).collect();
     let roots: Vec<&Path> = mounts.iter().filter_map(|fields| fields.last()).map(Path::new).collect();
     let mut ledger = Ledger::read(data.join("ledger"))?;
+    let mut record = properties::Record::read(data.join("properties"))?;
     let mut kept = Vec::new();
+    let mut replaced = Vec::new();
     for fields in &mounts {
         let [id, name, root] = fields[..] else {
             return Err(io::Error::other("the list of mounts is invalid"));
@@ -45,12 +51,29 @@ pub(crate) fn install(data: &Path, mounts: &str) -> io::Result<Vec<PathBuf>> {
         let mut old = list(Path::new(root), &roots).map_err(explain)?;
         old.retain(|entry| entry.metadata.is_file() || entry.metadata.is_symlink());
         let (installed, foreign): (Vec<_>, Vec<_>) = old.into_iter().partition(|entry| ledger.has(entry));
+        let source = upload.join(name);
+        let root = Path::new(root);
+        let mut unapplied = Vec::new();
         // Docker creates empty files as mount points.
         if foreign.iter().any(|entry| entry.metadata.len() > 0) {
-            let merged = merge::merge(&mut ledger, &installed, &foreign, &upload.join(name), Path::new(root));
-            kept.extend(merged.map_err(explain)?);
+            unapplied = merge::merge(&mut ledger, &installed, &foreign, &source, root).map_err(explain)?;
         } else {
-            replace(&mut ledger, &installed, &upload.join(name), Path::new(root)).map_err(explain)?;
+            replace(&mut ledger, &installed, &source, root).map_err(explain)?;
+            replaced.push((source.clone(), root));
+        }
+        if unapplied != [root] {
+            unapplied.extend(record.apply(&source, root, &foreign).map_err(explain)?);
+            record.write()?;
+        }
+        unapplied.sort();
+        unapplied.dedup();
+        unapplied.truncate(REPORTED_MAX);
+        kept.extend(unapplied);
+    }
+    // An inner mount changes the time of a directory of the outer one, so the times come last.
+    for (source, root) in replaced {
+        for entry in list(&source, &[])?.iter().filter(|entry| entry.metadata.is_dir()) {
+            fs::File::open(entry.target(&source, root))?.set_modified(entry.metadata.modified()?)?;
         }
     }
     Ok(kept)
@@ -88,8 +111,7 @@ fn place(entry: &Entry, target: &Path) -> io::Result<()> {
         return fs::hard_link(&entry.path, target);
     }
     fs::create_dir(target)?;
-    chown(target, Some(entry.metadata.uid()), Some(entry.metadata.gid()))?;
-    fs::set_permissions(target, entry.metadata.permissions())
+    properties::copy(entry, target)
 }
 
 /// Lists `root` and everything in it except the other `mounts`, each directory before its contents.

@@ -4,6 +4,7 @@
 mod files;
 mod listing;
 mod monitor;
+mod shares;
 mod space;
 
 use std::io::{self, Write};

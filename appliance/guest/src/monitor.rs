@@ -12,7 +12,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::{listing, space};
+use crate::{listing, shares, space};
 
 /// The same number is in `node/src/config/compose.rs`.
 const STATUS_PORT: u16 = 1021;
@@ -85,10 +85,15 @@ fn state() -> MutexGuard<'static, Docker> {
     STATE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+fn start_watching() -> io::Result<()> {
+    thread::Builder::new().spawn(watch)?;
+    thread::Builder::new().spawn(|| shares::watch(Path::new(ADDRESS_FILE))).map(drop)
+}
+
 pub(crate) fn run() -> io::Result<()> {
     let started = Instant::now();
     let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, STATUS_PORT))?;
-    thread::Builder::new().spawn(watch)?;
+    start_watching()?;
     loop {
         let (mut stream, peer) = listener.accept()?;
         if peer.ip() == NODE {
@@ -96,6 +101,7 @@ pub(crate) fn run() -> io::Result<()> {
             if space::is_scarce(DATA_DIRECTORY) {
                 answer += "nearly-full\n";
             }
+            answer += &shares::report();
             stream.set_write_timeout(Some(PING_PATIENCE))?;
             // A probe reads only the first word.
             let _ = stream.write_all(answer.as_bytes());
@@ -107,7 +113,7 @@ pub(crate) fn run() -> io::Result<()> {
 pub(crate) fn report(device: &str) -> io::Result<()> {
     let started = Instant::now();
     let mut port = std::fs::File::options().write(true).open(device)?;
-    thread::Builder::new().spawn(watch)?;
+    start_watching()?;
     loop {
         let mut answer = state().answer(started, Instant::now()).replace('\n', "\t");
         if !Path::new(ADDRESS_FILE).exists() {
@@ -116,6 +122,7 @@ pub(crate) fn report(device: &str) -> io::Result<()> {
         if space::is_scarce(DATA_DIRECTORY) {
             answer += "nearly-full\t";
         }
+        answer += &shares::report().replace('\n', "\t");
         let mut lines = b"\nbegin\n".to_vec();
         for part in answer.as_bytes().chunks(LINE_BYTES) {
             lines.extend([b"<", part, b">\n"].concat());

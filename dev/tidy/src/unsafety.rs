@@ -3,7 +3,7 @@
 use crate::{Finding, Source};
 
 /// Files that may hold unsafe code, each with its reason.
-const ALLOWED: [(&str, &str); 17] = [
+const ALLOWED: [(&str, &str); 18] = [
     ("archive/src/socket.rs", "SIOCOUTQ is a system call without a safe wrapper"),
     ("cli/src/allocator.rs", "the settings of the C library's allocator have no safe wrapper"),
     ("store/src/format/coding/product.rs", "vector instructions that are selected at run time"),
@@ -12,6 +12,10 @@ const ALLOWED: [(&str, &str); 17] = [
     ("dev/testkit/src/tun.rs", "TUNSETIFF is a system call without a safe wrapper"),
     ("vmdriver/preload/src/lib.rs", "replaces a function of the C library, and is called as one"),
     ("vmdriver/preload/src/libc.rs", "declares functions of the C library"),
+    (
+        "appliance/guest/src/files/properties.rs",
+        "the helper has no dependencies, and needs extended attributes",
+    ),
     ("appliance/guest/src/space.rs", "calls statvfs in a program without dependencies"),
     ("vmdriver/preload/src/pacing.rs", "timers and a signal handler have no safe wrapper"),
     ("vmdriver/preload/src/protect.rs", "userfaultfd is system calls without a safe wrapper"),

@@ -14,9 +14,6 @@ use super::{Entry, Ledger, list, place};
 /// A file is binary if it has a zero among this many first bytes.
 const SAMPLE_BYTES: u64 = 64 << 10;
 
-/// The number of files that are reported for one mount.
-const REPORTED_MAX: usize = 20;
-
 /// Installs the changes in `source`. Returns the files whose changes were not applied, or `root` if none were.
 pub(super) fn merge(
     ledger: &mut Ledger,
@@ -68,8 +65,6 @@ pub(super) fn merge(
     ledger.write()?;
     let uploaded: BTreeSet<PathBuf> = new.iter().map(|entry| entry.target(source, root)).collect();
     kept.extend(installed.iter().map(|entry| entry.path.clone()).filter(|path| !uploaded.contains(path)));
-    kept.sort();
-    kept.truncate(REPORTED_MAX);
     Ok(kept)
 }
 
@@ -84,7 +79,7 @@ fn install(ledger: &mut Ledger, entry: &Entry, target: &Path) -> io::Result<()> 
 }
 
 /// Whether no file or link stands where `target` needs a directory.
-fn has_plain_parents(target: &Path, root: &Path) -> bool {
+pub(super) fn has_plain_parents(target: &Path, root: &Path) -> bool {
     let mut parents = target.ancestors().skip(1).take_while(|parent| parent.starts_with(root));
     !parents.any(|parent| fs::symlink_metadata(parent).is_ok_and(|found| !found.is_dir()))
 }

@@ -5,6 +5,8 @@ first_slot_mib=1
 slot_mib=768
 data_mib=$((first_slot_mib + 2 * slot_mib))
 repository=sustain.invalid/image
+# What snapctl may expect of this appliance.
+features='lan exact-files shares'
 
 fail() {
     echo "$*" >&2
@@ -49,6 +51,14 @@ take_turn() {
 # show_logs [SERVICE]: writes the end of the containers' logs to standard error, without colours.
 show_logs() {
     compose logs --tail 10 "$@" | sed "s/$(printf '\033')\[[0-9;]*[A-Za-z]//g" >&2
+}
+
+# without_mount_options COMMAND...: runs it, and removes the options of a failed mount from its messages. They can
+# include a password.
+without_mount_options() {
+    rm -f /run/sustain.succeeded
+    { "$@" 2>&1 && touch /run/sustain.succeeded; } | awk '{ sub(/, data: .*: /, ": "); print; fflush() }' >&2
+    [ -e /run/sustain.succeeded ]
 }
 
 loaded_images() {
