@@ -74,7 +74,7 @@ PARTS_OF_SLOW_TIER = $(filter-out test-slow, \
 # The exception is test-faults, which without a slice runs the mode in DURABILITY.
 SCENARIOS := lan sites uplink bridged witness
 SLICES.test-faults := async $(addprefix sync-,$(SCENARIOS)) $(addprefix disk-,$(SCENARIOS))
-SLICES.test-compose := projects application gitea
+SLICES.test-compose := projects moving shares application gitea
 SLICES.test-images := cloud_image iso
 SLICES.test-qemu-versions := failover 10 11
 SLICES.test-long := 1 2 3 4
@@ -327,6 +327,11 @@ setup-compose: setup appliance-disk
 test-compose: setup-compose ## Read projects, take an application through kills and updates, and move a Gitea (IDLE_SECONDS=600)
 	$(if $(filter projects,$(SLICES)),$(SLOW) --test suite \
 		-E 'test(/^compose::(guest_application_starts|projects::)|_through_a_long_update$$/)')
+	$(if $(filter moving,$(SLICES)),$(SLOW) --test suite -E 'test(/^compose::moving::/)')
+	$(if $(filter shares,$(SLICES)), \
+		dev/scripts/setup-packages samba:/usr/sbin/smbd nfs-ganesha:ganesha.nfsd rpcbind:rpcbind \
+			nfs-ganesha-vfs:/usr/share/doc/nfs-ganesha-vfs/copyright dnsmasq-base:/usr/sbin/dnsmasq; \
+		$(SLOW) --test suite --no-capture -E 'test(/^compose::shares::/)')
 	$(if $(filter application,$(SLICES)), \
 		SUSTAIN_IDLE_SECONDS=$(IDLE_SECONDS) $(call CHECK_FAULTS,guest_application,compose))
 	$(if $(filter gitea,$(SLICES)), \
@@ -532,6 +537,14 @@ bench-native: setup ## Measure disk mode at the host's speed, beside qemu-nbd, C
 		ceph-mon:ceph-mon ceph-osd:ceph-osd ceph-common:rbd
 	$(if $(SNAPCTL),,cargo build --release -p sustain-cli $(CARGO_FLAGS))
 	PATH=$$PATH:/usr/sbin dev/scripts/bench-native $(or $(SNAPCTL),$(TARGET_DIR)/release/snapctl) $(GUEST)
+
+.PHONY: bench-upload
+bench-upload: setup-compose ## Measure uploads into the appliance, on loopback and at 20 Mbit/s (root; SNAPCTL=FILE)
+	$(if $(SNAPCTL),,cargo build --release -p sustain-cli $(CARGO_FLAGS))
+	for test in on_loopback over_slow_links; do \
+		SUSTAIN_BENCH_SNAPCTL=$(abspath $(or $(SNAPCTL),$(TARGET_DIR)/release/snapctl)) \
+			$(SUITE) --ignored $(SHOWN) compose::upload_rate::guest_receives_files_$$test $(WITHOUT_HARNESS); \
+	done
 
 .PHONY: bench-throttle
 bench-throttle: setup ## Measure synchronous replies at 20 Mbit/s beside memory writes at the host's speed (root; SNAPCTL=FILE)

@@ -19,7 +19,7 @@ use hyper_util::rt::TokioIo;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use sustain_node::admin::SocketAddress;
-use sustain_node::internal::routes::{self, Endpoint, Get, Post, StatusQuery, Stream, Upload};
+use sustain_node::internal::routes::{self, Endpoint, Get, Octets, Post, StatusQuery, Stream, Upload};
 use sustain_node::internal::{NodeReport, exit};
 use sustain_node::operations::Failure;
 use tokio::net::UnixStream;
@@ -129,6 +129,15 @@ impl Client {
         call: &B,
     ) -> Result<R, Failure> {
         decode(&self.call(&route.endpoint, json(call)?, None)?)
+    }
+
+    /// Sends raw bytes and waits for the result.
+    pub(crate) fn post_octets<R: DeserializeOwned>(
+        &self,
+        route: Post<Octets, R>,
+        bytes: Bytes,
+    ) -> Result<R, Failure> {
+        decode(&self.call(&route.endpoint, Full::new(bytes).boxed(), None)?)
     }
 
     /// Starts an operation, and passes each part of its response to `on_part` as it arrives. If that fails, the

@@ -6,11 +6,13 @@ use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use sustain_node::admin::access::{
     ACCESS_PART_BYTES, AccessCall, AccessReply, AccessRequest, Data, ExecOutput, SESSION_LEASE,
 };
-use sustain_node::internal::{exit, routes};
+use sustain_node::internal::exit;
+use sustain_node::internal::routes::{self, InputQuery, RAW_PART_BYTES};
 use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 
@@ -23,13 +25,22 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// The interval between requests that only renew the session's lease, in case nothing reads the output.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The parts of an upload that travel at once. They fill 20 Mbit/s at a round trip of 40 ms.
+/// The parts of an upload that travel at once, so that the link stays busy while one is acknowledged.
 const UPLOAD_WINDOW: usize = 4;
 
 /// Some of a program's input. An empty part is its end.
 struct InputPart {
     offset: u64,
     bytes: Vec<u8>,
+}
+
+/// The way in which a program's input reaches the primary.
+#[derive(Clone, Copy)]
+enum InputPath {
+    /// It is encoded in requests, of which this many travel at once.
+    Requests { window: usize },
+    /// It is sent as raw bytes.
+    Raw { ticket: u64 },
 }
 
 /// Receives each part of a program's output. While the program is silent, it gets an empty part every second.
@@ -62,10 +73,11 @@ impl Guest {
         let session =
             Arc::new(Session { guest: self.clone(), id: rand::random(), input_failure: OnceLock::new() });
         let start = start(session.id);
-        let window = if matches!(start, AccessRequest::Upload { .. }) { UPLOAD_WINDOW } else { 1 };
+        let is_upload = matches!(start, AccessRequest::Upload { .. });
         // This request is never repeated: without a reply, the command may have started.
         session.ask(start)?;
-        let outcome = start_input(&session, input, window).and_then(|()| session.copy_output(sink));
+        let path = if is_upload { session.path_of_upload() } else { InputPath::Requests { window: 1 } };
+        let outcome = start_input(&session, input, path).and_then(|()| session.copy_output(sink));
         let ended = session.ask(AccessRequest::End { session: session.id });
         match outcome {
             Err(_) if self.interrupt.is_set() => Err(match ended {
@@ -91,16 +103,23 @@ struct Session {
 fn start_input(
     session: &Arc<Session>,
     mut input: Box<dyn Read + Send>,
-    window: usize,
+    path: InputPath,
 ) -> Result<(), Failure> {
+    let (window, part_bytes) = match path {
+        InputPath::Requests { window } => (window, ACCESS_PART_BYTES),
+        InputPath::Raw { .. } => (UPLOAD_WINDOW, RAW_PART_BYTES),
+    };
     let (sender, parts) = mpsc::sync_channel(1);
     let read = move || {
         let mut offset = 0;
         loop {
-            let mut part = vec![0; ACCESS_PART_BYTES];
+            let mut part = vec![0; part_bytes];
             let read = match input.read(&mut part) {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-                read => read.map(|bytes| InputPart { offset, bytes: part[..bytes].to_vec() }),
+                read => read.map(|count| {
+                    part.truncate(count);
+                    InputPart { offset, bytes: part }
+                }),
             };
             let count = read.as_ref().map_or(0, |part| part.bytes.len());
             offset += count as u64;
@@ -112,7 +131,7 @@ fn start_input(
     let parts = Arc::new(Mutex::new(parts));
     let session = session.clone();
     let send = move || {
-        if session.copy_input(&parts).is_err() {
+        if session.copy_input(&parts, path).is_err() {
             // The main thread may be blocked on its output. It reports what happened.
             let _ = session.ask(AccessRequest::End { session: session.id });
         }
@@ -135,19 +154,38 @@ impl Session {
             .with_hint("it is not run again; check its effects in the guest")
     }
 
-    /// Repeats a request while the primary is unavailable, for as long as it keeps the session.
+    /// A node or a primary of an earlier release does not know tickets.
+    fn path_of_upload(&self) -> InputPath {
+        match self.insist(&AccessRequest::Ticket { session: self.id }) {
+            Ok(AccessReply::Ticket(ticket)) => InputPath::Raw { ticket },
+            _ => InputPath::Requests { window: UPLOAD_WINDOW },
+        }
+    }
+
     fn insist(&self, request: &AccessRequest) -> Result<AccessReply, Failure> {
-        let started = Instant::now();
+        self.repeat(Some(Instant::now()), || self.ask(request.clone()))
+    }
+
+    /// Repeats a request while the primary is unavailable, for as long as it keeps the session. Without
+    /// `failing_since`, that time counts from the first failure, because a large request may take longer by itself.
+    fn repeat(
+        &self,
+        mut failing_since: Option<Instant>,
+        ask: impl Fn() -> Result<AccessReply, Failure>,
+    ) -> Result<AccessReply, Failure> {
         loop {
             self.guest.check_interrupt()?;
-            match self.ask(request.clone()) {
+            match ask() {
                 Ok(AccessReply::Unknown) => {
-                    let why =
-                        format!("{} has failed over or moved, or the session expired", self.guest.service);
+                    let why = format!(
+                        "{} has failed over, moved or been rolled back, or the session expired",
+                        self.guest.service
+                    );
                     return Err(Self::unknown_outcome(&why));
                 }
                 Err(failure) if failure.exit_code == exit::UNREACHABLE => {
-                    if started.elapsed() > SESSION_LEASE || !self.guest.client.is_listening() {
+                    let failing = failing_since.get_or_insert_with(Instant::now).elapsed();
+                    if failing > SESSION_LEASE || !self.guest.client.is_listening() {
                         return Err(Self::unknown_outcome(&failure.error));
                     }
                     thread::sleep(PAUSE);
@@ -174,7 +212,11 @@ impl Session {
     }
 
     /// Sends parts of the input, one at a time, and keeps renewing the lease. Returns only an error.
-    fn copy_input(&self, parts: &Mutex<mpsc::Receiver<io::Result<InputPart>>>) -> Result<(), Failure> {
+    fn copy_input(
+        &self,
+        parts: &Mutex<mpsc::Receiver<io::Result<InputPart>>>,
+        path: InputPath,
+    ) -> Result<(), Failure> {
         let mut sent = Instant::now();
         loop {
             self.guest.check_interrupt()?;
@@ -195,8 +237,21 @@ impl Session {
                 }
             };
             let end = offset + bytes.len() as u64;
-            let request = AccessRequest::Input { session: self.id, offset, bytes: Data(bytes), is_last };
-            while !matches!(self.insist(&request)?, AccessReply::Accepted(taken) if taken >= end) {}
+            let bytes = Bytes::from(bytes);
+            let send = || match path {
+                InputPath::Raw { ticket } if !bytes.is_empty() => {
+                    let query = InputQuery { service: self.guest.service.clone(), ticket, offset };
+                    let route = routes::ACCESS_INPUT.query(&query);
+                    self.guest.client.post_octets(route, bytes.clone()).map(AccessReply::Accepted)
+                }
+                _ => self.ask(AccessRequest::Input {
+                    session: self.id,
+                    offset,
+                    bytes: Data(bytes.to_vec()),
+                    is_last,
+                }),
+            };
+            while !matches!(self.repeat(None, send)?, AccessReply::Accepted(taken) if taken >= end) {}
             sent = Instant::now();
         }
     }

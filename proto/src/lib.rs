@@ -62,5 +62,6 @@ pub use wire::WireError;
 pub mod internal {
     pub use crate::former_keys::{FormerKey, former_keys, needed_keys, set_former_keys};
     pub use crate::span::Span;
+    pub use crate::wire::call::InputPart;
     pub use crate::wire::capability::{Capability, CapabilityReport, CapabilitySet};
 }

@@ -86,6 +86,7 @@ pub mod internal {
     pub use crate::images::in_use::check_not_in_use;
     pub use crate::qemu::{host_cpu, is_exempt_from_landlock};
     pub use crate::spec::common_cpu::CommonCpu;
+    pub use crate::spec::hold::Passage;
     pub use crate::spec::{DiskChange, plain_machine};
     pub use crate::sys::confinement::{Confinement, Gap, Right, confinement_gaps, is_readable_when_confined};
     pub use crate::sys::host::{memory_available, memory_of_vm};

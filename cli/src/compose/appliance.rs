@@ -4,12 +4,15 @@ use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::process::Command;
 
+use serde::Deserialize;
 use sustain_node::admin::doctor::Finding;
 use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 
+use super::copier::Format;
 use super::host::cannot;
 use super::ports::Network;
+use super::project::Project;
 
 const INSTALLED: &str = "/usr/lib/sustain/appliance";
 const HOW_TO_GET: &str = "install the package sustain-appliance, which `make appliance` builds";
@@ -23,11 +26,66 @@ pub(crate) struct Appliance {
     pub(crate) version: String,
 }
 
+/// The words by which an appliance says what it can do. That of release 0.2.0 has none.
+#[derive(Debug, Clone, Default, Deserialize)]
+pub(crate) struct Features(String);
+
+impl Features {
+    fn has(&self, feature: &str) -> bool {
+        self.0.split_whitespace().any(|word| word == feature)
+    }
+
+    /// Whether it installs the attributes and times of directories, and can select one in a volume's archive.
+    pub(crate) fn has_exact_files(&self) -> bool {
+        self.has("exact-files")
+    }
+
+    /// The format in which it takes the mounts of a project.
+    pub(crate) fn format_for(&self, project: &Project) -> Format {
+        if project.record.has_exact_times {
+            Format::Exact
+        } else if self.has_exact_files() {
+            Format::WholeSeconds
+        } else {
+            Format::WithoutAttributes
+        }
+    }
+
+    /// Fails if the appliance cannot run the project as its plan says.
+    pub(crate) fn check(&self, project: &mut Project) -> Result<(), Failure> {
+        let refuse = |what| {
+            let hint = format!("{HOW_TO_GET}; `service update --appliance` gives it to an existing service");
+            Err(Failure::new(exit::FAILURE, format!("this version of the appliance cannot {what}"))
+                .with_hint(hint))
+        };
+        if project.record.has_shares && !self.has("shares") {
+            return refuse("use NFS or CIFS volumes");
+        }
+        if self.has_exact_files() {
+            return Ok(());
+        }
+        for (volume, import) in &project.imports {
+            if !import.directory.as_os_str().is_empty() {
+                return refuse("import a directory of a tar file");
+            }
+            if !import.has_owner {
+                let warning =
+                    format!("with this version of the appliance, the volume {volume} belongs to root");
+                project.translation.warnings.push(warning);
+            }
+        }
+        Ok(())
+    }
+}
+
 impl Appliance {
-    /// Fails if this version of the appliance would have no network. That of release 0.2.0 lists no features.
+    pub(crate) fn features(&self) -> Features {
+        Features(std::fs::read_to_string(self.disk.with_file_name("features")).unwrap_or_default())
+    }
+
+    /// Fails if this version of the appliance would have no network.
     pub(crate) fn check_network(&self, network: Network) -> Result<(), Failure> {
-        let features = std::fs::read_to_string(self.disk.with_file_name("features")).unwrap_or_default();
-        if network == Network::Lan && !features.lines().any(|feature| feature == "lan") {
+        if network == Network::Lan && !self.features().has("lan") {
             let what = "this version of the appliance cannot run on the LAN";
             return Err(Failure::new(exit::FAILURE, what).with_hint(HOW_TO_GET));
         }

@@ -1,6 +1,7 @@
 //! Builds images with this machine's Docker, Podman or Buildah, and takes existing ones from there.
 
-use std::fs;
+use std::fs::{self, File};
+use std::io;
 use std::path::Path;
 use std::process::Command;
 
@@ -48,30 +49,39 @@ impl Builder {
         .with_hint("`sudo apt install buildah` installs one"))
     }
 
-    /// Builds an image and tags it, so that another build can start from it. Returns its ID.
+    /// Builds an image and tags it, so that another build can start from it. Returns the name by which to save it.
+    ///
+    /// Docker gets no path of a temporary file, because its snap has another temporary directory.
     pub(super) fn build(self, host: &Host, reference: &str, build: &Build) -> Result<String, Failure> {
         host.say(&format!("building {reference} with {}", self.program()));
         let id_file = host.path("built");
         let mut command = Command::new(self.program());
-        command
-            .args(["build", "--platform=linux/amd64", &format!("--tag={reference}"), "--iidfile"])
-            .arg(&id_file);
+        command.args(["build", "--platform=linux/amd64", &format!("--tag={reference}")]);
         if self != Self::Docker {
+            command.arg("--iidfile").arg(&id_file);
             // The default format has no place for a HEALTHCHECK.
             command.args(["--format=docker", "--layers"]);
             // Docker takes a short name for one of Docker Hub, and the others search no registry by default.
             command.env("CONTAINERS_REGISTRIES_CONF", registries(host)?);
         }
+        let mut input = String::new();
         match &build.dockerfile {
             Dockerfile::Path(path) => command.arg("--file").arg(path),
+            Dockerfile::Inline(text) if self == Self::Docker => {
+                input.clone_from(text);
+                command.args(["--file", "-"])
+            }
             Dockerfile::Inline(text) => command.arg("--file").arg(host.write("Dockerfile", text)?),
         };
         command.args(&build.options).envs(&build.environment).arg("--").arg(&build.context);
-        host.run(&mut command, COPY_TIMEOUT, self.program()).map_err(|failure| {
+        host.pipe(&mut command, input, &mut io::sink(), COPY_TIMEOUT, self.program()).map_err(|failure| {
             let lines: Vec<&str> = failure.error.lines().collect();
             let end = lines[lines.len().saturating_sub(MESSAGE_LINES)..].join("\n");
             Failure::new(failure.exit_code, format!("cannot build {reference}:\n{end}"))
         })?;
+        if self == Self::Docker {
+            return Ok(reference.to_owned());
+        }
         Ok(fs::read_to_string(&id_file).map_err(cannot("read", &id_file))?.trim().to_owned())
     }
 
@@ -84,14 +94,21 @@ impl Builder {
     /// Writes an image to the temporary file of this name, in the format of `docker save`.
     pub(super) fn save(self, host: &Host, image: &str, file: &str) -> Result<(), Failure> {
         let mut command = Command::new(self.program());
+        let what = format!("cannot take {image} from {}", self.program());
+        if self == Self::Docker {
+            let path = host.path(file);
+            let mut saved = File::create(&path).map_err(cannot("create", &path))?;
+            return host
+                .pipe(command.args(["save", "--", image]), String::new(), &mut saved, COPY_TIMEOUT, &what)
+                .map(drop);
+        }
         command.current_dir(host.path(""));
         if self == Self::Buildah {
             command.args(["push", "--quiet", "--", image, &format!("docker-archive:{file}")]);
         } else {
             command.args(["save", "--output", file, "--", image]);
         }
-        host.run(&mut command, COPY_TIMEOUT, &format!("cannot take {image} from {}", self.program()))
-            .map(drop)
+        host.run(&mut command, COPY_TIMEOUT, &what).map(drop)
     }
 }
 

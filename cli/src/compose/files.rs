@@ -1,148 +1,138 @@
-//! Packs each bind mount into an archive.
+//! Packs the bind mounts, and names each by a hash.
 
-use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io;
-use std::os::unix::fs::MetadataExt;
+use std::fs::File;
+use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
 use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 
-use super::host::{COPY_TIMEOUT, Host, cannot, tar};
+use super::copier::tree::Tree;
+use super::copier::{Format, Parcel};
+use super::host::{Host, cannot};
+use super::project::Project;
+use super::room::Room;
 use super::translate::Mount;
-use crate::text;
+use crate::progress::Bar;
 
-/// What each file takes in the guest at least. Counting it also bounds the number of files.
-const BLOCK_BYTES: u64 = 4_096;
+/// The size from which a mount may be a library that should stay where it is.
+const LARGE_BYTES: u64 = 50 << 30;
 
-/// A mount's archive, which is the temporary file that has its ID as name.
+/// The numbers by which `statfs` names NFS, CIFS and SMB 2.
+const NETWORK_FILE_SYSTEMS: [u32; 3] = [0x6969, 0xff53_4d42, 0xfe53_4d42];
+
+const USE_A_SHARE: &str = "an NFS or CIFS volume leaves a folder on its server (docs/guide/moving.md)";
+
+/// A mount that exists on this machine.
+#[derive(Clone)]
 pub(super) struct Packed {
-    /// The hash of the archive and of its path in the guest.
-    pub(super) id: String,
     /// The mount's name in the archive: that of the file, or `.` for a directory.
     pub(super) name: String,
     pub(super) source: PathBuf,
+    pub(super) parcel: Parcel,
+    /// The hash of the archive and of its path in the guest, once it is known.
+    id: Option<String>,
+    /// The temporary copy of a mount that a program uses. It would change during a slow upload.
+    pub(super) spooled: Option<PathBuf>,
+    /// Whether the guest has installed this very archive.
+    pub(super) is_unchanged: bool,
 }
 
-/// Packs the mounts that exist on this machine, each without the mounts inside it. `room_bytes` bounds their sum.
-pub(super) fn pack(
-    host: &Host,
-    mounts: &BTreeMap<PathBuf, Mount>,
-    mut room_bytes: u64,
-) -> Result<BTreeMap<PathBuf, Packed>, Failure> {
-    let mut packed = BTreeMap::new();
-    for (target, Mount { source, is_required }) in mounts {
-        let real = match source.canonicalize() {
-            Err(error) if error.kind() == io::ErrorKind::NotFound && !is_required => continue,
-            real => real.map_err(cannot("upload", source))?,
-        };
-        let (directory, name) = match (real.parent(), real.file_name().and_then(|name| name.to_str())) {
-            _ if real.is_dir() => (real.as_path(), "."),
-            (Some(parent), Some(name)) if real.is_file() && !name.contains(char::is_control) => {
-                (parent, name)
-            }
-            _ => {
-                let what =
-                    format!("cannot upload {}: it is neither a directory nor a plain file", source.display());
-                return Err(Failure::new(exit::USAGE, what));
-            }
-        };
-        let inner = mounts.keys().filter_map(|other| other.strip_prefix(target).ok());
-        let mut excluded: Vec<PathBuf> = inner.map(|path| directory.join(path)).collect();
-        // A mount of the home directory must not take the registries' passwords along.
-        excluded.extend(
-            [host.path(""), host.home.join(".docker")].iter().filter_map(|it| it.canonicalize().ok()),
-        );
-        let archive = archive(host, directory, &list(directory, name, &excluded, &mut room_bytes)?)?;
+impl Packed {
+    /// Returns the name by which the guest knows the upload. Only the first call reads the files.
+    pub(super) fn identify(&mut self, host: &Host, place: &Path) -> Result<String, Failure> {
+        if let Some(id) = &self.id {
+            return Ok(id.clone());
+        }
         let mut hasher = blake3::Hasher::new();
-        hasher.update(target.as_os_str().as_encoded_bytes());
-        File::open(&archive).and_then(|file| hasher.update_reader(file)).map_err(cannot("read", &archive))?;
-        let id = super::short_id(hasher.finalize());
-        fs::rename(&archive, host.path(&id)).map_err(cannot("rename", &archive))?;
-        packed.insert(target.clone(), Packed { id, name: name.to_owned(), source: source.clone() });
+        hasher.update(place.as_os_str().as_encoded_bytes());
+        let stream = self.parcel.renewed(host)?.stream;
+        let bar = Bar::with_interrupt("reading", host.output.is_json(), host.interrupt.clone());
+        let mut reader = stream.open(host).map_err(cannot("read", &self.source))?;
+        let mut copy: Box<dyn Write> = Box::new(io::sink());
+        if self.parcel.survey.user.is_some() {
+            let path = self.spooled.insert(host.path(&format!("mount-{:016x}", rand::random::<u64>())));
+            copy = Box::new(File::create(&*path).map_err(cannot("create", path))?);
+        }
+        let mut buffer = vec![0; 1 << 20];
+        let outcome = loop {
+            let part = match reader.read(&mut buffer) {
+                Ok(count @ 1..) => &buffer[..count],
+                outcome => break outcome.map(drop),
+            };
+            if let Err(error) = copy.write_all(part) {
+                break Err(error);
+            }
+            bar.show("reading", hasher.update(part).count(), stream.bytes);
+        };
+        bar.finish();
+        host.check_interrupt()?;
+        outcome.map_err(cannot("pack", &self.source))?;
+        Ok(self.id.insert(super::short_id(hasher.finalize())).clone())
     }
-    Ok(packed)
 }
 
-/// Lists the files, links and directories under `name`, in order and relative to `directory`.
-fn list(
-    directory: &Path,
-    name: &str,
-    excluded: &[PathBuf],
-    room_bytes: &mut u64,
-) -> Result<Vec<PathBuf>, Failure> {
-    let room = text::bytes(*room_bytes);
-    let mut found = Vec::new();
-    let mut pending = vec![PathBuf::from(name)];
-    while let Some(relative) = pending.pop() {
-        let path: PathBuf = directory.join(&relative).components().collect();
-        let unreadable = cannot("upload", &path);
-        let metadata = path.symlink_metadata().map_err(&unreadable)?;
-        *room_bytes = room_bytes.checked_sub(metadata.size().max(BLOCK_BYTES)).ok_or_else(|| {
-            let what = format!(
-                "cannot upload {}: its mount exceeds the remaining {room} of the disk",
-                path.display()
-            );
-            Failure::new(exit::USAGE, what).with_hint("--disk-size makes the disk larger")
-        })?;
-        if metadata.is_dir() {
-            for child in fs::read_dir(&path).map_err(&unreadable)? {
-                let child = child.map_err(&unreadable)?;
-                if !excluded.contains(&child.path()) {
-                    pending.push(relative.join(child.file_name()));
-                }
+/// Packs the mounts that exist on this machine, each without the mounts inside it. In an update, `installed` is the
+/// guest's list of mounts, whose uploads need no room.
+pub(crate) fn pack(
+    host: &Host,
+    project: &mut Project,
+    format: Format,
+    room: &mut Room,
+    installed: Option<&str>,
+) -> Result<(), Failure> {
+    let mounts = &project.translation.mounts;
+    let warnings = &mut project.translation.warnings;
+    for (place, Mount { source, is_required }) in mounts {
+        if !is_required && source.metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
+            continue;
+        }
+        let explain = |failure: Failure| Failure {
+            error: format!("cannot upload {}: {}", source.display(), failure.error),
+            ..failure
+        };
+        let mut tree = Tree::of(source).map_err(explain)?;
+        let Some(name) =
+            tree.name.to_str().filter(|name| !name.contains(char::is_control)).map(str::to_owned)
+        else {
+            return Err(explain(Failure::new(exit::USAGE, "the name of its file is not plain text")));
+        };
+        let inner = mounts.keys().filter_map(|other| other.strip_prefix(place).ok());
+        tree.excluded = inner.map(|path| tree.directory.join(path)).collect();
+        tree.excluded.extend(host.path("").canonicalize());
+        // A mount of the home directory must not take the registries' passwords along.
+        if let Ok(logins) = host.home.join(".docker").canonicalize() {
+            if logins.starts_with(tree.root()) && logins != tree.root() {
+                warnings.push(format!("{} is left out, because it has your logins", logins.display()));
+                tree.excluded.push(logins);
             }
         }
-        if metadata.is_dir() || metadata.is_file() || metadata.is_symlink() {
-            found.push(relative);
+        let parcel = Parcel::pack(host, tree, format, true, None).map_err(explain)?;
+        let mut packed =
+            Packed { name, source: source.clone(), parcel, id: None, spooled: None, is_unchanged: false };
+        if let Some(installed) = installed {
+            packed.is_unchanged = installed.contains(&packed.identify(host, place)?);
         }
+        if !packed.is_unchanged {
+            let hint = format!("--disk-size makes the disk larger, and {USE_A_SHARE}");
+            room.take(packed.parcel.size()).map_err(|failure| explain(failure.with_hint(hint)))?;
+            warnings.extend(remarks(&packed));
+        }
+        project.packed.insert(place.clone(), packed);
     }
-    found.sort();
-    Ok(found)
+    Ok(())
 }
 
-/// Packs exactly these entries of a directory. The next call replaces the result.
-pub(super) fn archive(host: &Host, directory: &Path, entries: &[PathBuf]) -> Result<PathBuf, Failure> {
-    let names: Vec<&[u8]> = entries.iter().map(|entry| entry.as_os_str().as_encoded_bytes()).collect();
-    let list = host.path("entries");
-    fs::write(&list, names.join(&0)).map_err(cannot("write", &list))?;
-    let archive = host.path("files.tar");
-    let mut tar = tar();
-    tar.current_dir(directory);
-    tar.args(["--create", "--format=gnu", "--numeric-owner", "--no-recursion", "--null", "--force-local"]);
-    tar.arg("--file").arg(&archive).arg("--files-from").arg(list);
-    host.run(&mut tar, COPY_TIMEOUT, &format!("cannot pack the files in {}", directory.display()))?;
-    Ok(archive)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::interrupt::Interrupt;
-    use crate::output::Output;
-
-    #[test]
-    fn an_archive_omits_inner_mounts_and_credentials_and_is_bounded() {
-        let home = tempfile::tempdir().unwrap();
-        let mut host = Host::new(Interrupt::default(), Output::new(true)).unwrap();
-        host.home = home.path().to_owned();
-        for file in [".docker/config.json", "db/table", "site/index", "--help"] {
-            fs::create_dir_all(host.home.join(file).parent().unwrap()).unwrap();
-            fs::write(host.home.join(file), "x").unwrap();
-        }
-        let mount = |name| {
-            (Path::new("/guest").join(name), Mount { source: host.home.join(name), is_required: false })
-        };
-        let mounts = BTreeMap::from(["", "--help", "db", "missing"].map(mount));
-        let listing = |packed: Packed| {
-            let listed = tar().arg("-tf").arg(host.path(&packed.id)).output().unwrap();
-            String::from_utf8(listed.stdout).unwrap()
-        };
-        let listings = Vec::from_iter(pack(&host, &mounts, 1 << 20).unwrap().into_values().map(listing));
-        assert_eq!(listings, ["./\n./site/\n./site/index\n", "--help\n", "./\n./table\n"]);
-        assert!(
-            pack(&host, &mounts, 5 * BLOCK_BYTES).is_err_and(|failure| failure.error.contains("exceeds"))
-        );
+fn remarks(Packed { source, parcel, .. }: &Packed) -> Vec<String> {
+    let shown = source.display();
+    let mut remarks = parcel.omissions();
+    if let Some(user) = &parcel.survey.user {
+        remarks.push(format!("{user} uses {shown}, so its copy may be inconsistent"));
     }
+    if rustix::fs::statfs(source).is_ok_and(|found| NETWORK_FILE_SYSTEMS.contains(&(found.f_type as u32))) {
+        remarks.push(format!("{shown} is on a file server, which its copy will not follow; {USE_A_SHARE}"));
+    } else if parcel.size().bytes >= LARGE_BYTES {
+        remarks.push(format!("every node will store a copy of {shown}; {USE_A_SHARE}"));
+    }
+    remarks
 }

@@ -1,12 +1,14 @@
 //! Runs Compose, skopeo and tar on this machine, and holds their temporary files.
 
 use std::fs::{File, Permissions};
-use std::io::{self, Read, Seek};
+use std::io::{self, Read, Seek, Write};
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use tempfile::TempDir;
@@ -22,6 +24,9 @@ pub(super) const COPY_TIMEOUT: Duration = Duration::from_secs(12 * 3_600);
 const OUTPUT_BYTES_MAX: u64 = 16 << 20;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The capacity of a pipe.
+const PIPE_BYTES: usize = 64 << 10;
 
 pub(crate) struct Host {
     scratch: TempDir,
@@ -91,41 +96,109 @@ impl Host {
         timeout: Duration,
         what: &str,
     ) -> Result<Printed, Failure> {
-        let outcome = self.capture(command, timeout);
+        let mut data = Bounded::default();
+        let messages = self.pipe(command, String::new(), &mut data, timeout, what)?;
+        Ok(Printed { data: String::from_utf8_lossy(&data.0).into_owned(), messages })
+    }
+
+    /// Like [`Self::run`], with an input and a receiver for the output. Returns the program's messages.
+    ///
+    /// All streams are pipes, because a program in a snap may not use our temporary files, even if they are open.
+    pub(super) fn pipe(
+        &self,
+        command: &mut Command,
+        input: String,
+        output: &mut dyn Write,
+        timeout: Duration,
+        what: &str,
+    ) -> Result<String, Failure> {
+        let outcome = self.capture(command, input, output, timeout);
         self.check_interrupt()?;
         outcome.map_err(|error| Failure::new(exit::FAILURE, format!("{what}: {error}")))
     }
 
-    fn capture(&self, command: &mut Command, timeout: Duration) -> io::Result<Printed> {
+    fn capture(
+        &self,
+        command: &mut Command,
+        input: String,
+        output: &mut dyn Write,
+        timeout: Duration,
+    ) -> io::Result<String> {
         let program = command.get_program().to_string_lossy().into_owned();
-        let stdout = tempfile::tempfile_in(&self.scratch)?;
-        let stderr = tempfile::tempfile_in(&self.scratch)?;
-        command.stdin(Stdio::null()).stdout(stdout.try_clone()?).stderr(stderr.try_clone()?);
+        command.stdin(if input.is_empty() { Stdio::null() } else { Stdio::piped() });
+        let started = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
         let mut child =
-            command.spawn().map_err(|error| io::Error::other(format!("cannot run {program}: {error}")))?;
-        let began = Instant::now();
-        let status = loop {
-            if let Some(status) = child.try_wait()? {
-                break status;
-            }
-            if self.interrupt.is_set() || began.elapsed() > timeout {
-                child.kill()?;
-                child.wait()?;
-                return Err(io::Error::other(format!(
-                    "{program} did not finish within {} s",
-                    timeout.as_secs()
-                )));
-            }
-            std::thread::sleep(POLL_INTERVAL);
+            started.map_err(|error| io::Error::other(format!("cannot run {program}: {error}")))?;
+        let mut messages = Bounded::default();
+        let ended = self.attend(&mut child, input, [output, &mut messages], timeout);
+        if !matches!(ended, Ok(Some(_))) {
+            child.kill()?;
+            child.wait()?;
+        }
+        let Some(status) = ended? else {
+            return Err(io::Error::other(format!("{program} did not finish within {} s", timeout.as_secs())));
         };
-        let messages = Vec::from_iter(read(stderr)?.trim().lines().map(without_log_fields)).join("\n");
+        let messages = String::from_utf8_lossy(&messages.0);
+        let messages = Vec::from_iter(messages.trim().lines().map(without_log_fields)).join("\n");
         if status.success() {
-            Ok(Printed { data: read(stdout)?, messages })
+            Ok(messages)
         } else if messages.is_empty() {
             Err(io::Error::other(format!("{program}: {status}")))
         } else {
             Err(io::Error::other(messages))
         }
+    }
+
+    /// Passes a program's two outputs on until it ends. Returns none after the timeout or an interruption.
+    fn attend(
+        &self,
+        child: &mut Child,
+        input: String,
+        sinks: [&mut dyn Write; 2],
+        timeout: Duration,
+    ) -> io::Result<Option<ExitStatus>> {
+        if let Some(mut stdin) = child.stdin.take() {
+            // The write fails when the program ends, whose status tells whether it has needed the rest.
+            std::thread::Builder::new().spawn(move || stdin.write_all(input.as_bytes()))?;
+        }
+        let ends = [child.stdout.take().map(OwnedFd::from), child.stderr.take().map(OwnedFd::from)];
+        let mut pipes = Vec::from_iter(ends.into_iter().flatten().map(File::from).zip(sinks));
+        let mut buffer = vec![0; PIPE_BYTES];
+        let began = Instant::now();
+        while !self.interrupt.is_set() && began.elapsed() <= timeout {
+            // A process that the program has left behind may keep the pipes open.
+            let status = child.try_wait()?;
+            let wait = Timespec::try_from(if status.is_some() { Duration::ZERO } else { POLL_INTERVAL }).ok();
+            let mut polled = Vec::from_iter(pipes.iter().map(|(pipe, _)| PollFd::new(pipe, PollFlags::IN)));
+            match poll(&mut polled, wait.as_ref()) {
+                Ok(0) if status.is_some() => return Ok(status),
+                Ok(_) | Err(rustix::io::Errno::INTR) => {}
+                Err(error) => return Err(error.into()),
+            }
+            let Some(ready) = polled.iter().rposition(|pipe| !pipe.revents().is_empty()) else { continue };
+            let (pipe, sink) = &mut pipes[ready];
+            match pipe.read(&mut buffer)? {
+                0 => drop(pipes.remove(ready)),
+                count => sink.write_all(&buffer[..count])?,
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Keeps the beginning of a program's output.
+#[derive(Default)]
+struct Bounded(Vec<u8>);
+
+impl Write for Bounded {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let room = OUTPUT_BYTES_MAX as usize - self.0.len();
+        self.0.extend_from_slice(&bytes[..bytes.len().min(room)]);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 

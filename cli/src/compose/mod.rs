@@ -6,27 +6,34 @@
 //! | `sources`, `project` | find a project's files, and read them with Compose itself |
 //! | `translate`, `ports` | adapt the result to the guest, and derive the forwards |
 //! | `supply`, `images`, `image_archive`, `builder` | find or build the images |
-//! | `files`, `volumes`, `survey`, `stream` | turn bind mounts and imported volumes into archives |
+//! | `copier` | packs files into archives, also for `snapctl cp` |
+//! | `files`, `aliases` | the bind mounts, and those that share a directory |
+//! | `volumes`, `layout`, `local_docker` | find the data of imported volumes |
+//! | `room`, `hosts` | check that the guest and the nodes can take the application |
 //! | `plan` | says what will happen |
 //! | `revision` | one version of the application, with everything that it needs |
 //! | `stage` | sends a revision to the guest |
 
+mod aliases;
 pub(crate) mod appliance;
 pub(crate) mod builder;
-mod files;
+pub(crate) mod copier;
+pub(crate) mod files;
 pub(crate) mod host;
+pub(crate) mod hosts;
 mod image_archive;
 mod images;
+mod layout;
 pub(crate) mod lines;
+mod local_docker;
 pub(crate) mod plan;
 pub(crate) mod ports;
 pub(crate) mod project;
 pub(crate) mod revision;
+pub(crate) mod room;
 mod sources;
 pub(crate) mod stage;
-pub(crate) mod stream;
 pub(crate) mod supply;
-mod survey;
 mod translate;
 pub(crate) mod volumes;
 

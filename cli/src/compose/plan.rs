@@ -1,18 +1,30 @@
 //! The plan that `service create` and `service update` show before they change anything.
 
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
 use serde::Serialize;
 use sustain_node::config::{DurabilityMode, ServiceSpec};
 use sustain_node::internal::appliance_probe;
 use sustain_node::operations::Failure;
 use sustain_proto::human::escaped;
+use sustain_vmdriver::internal::CommonCpu;
 
-use super::host::{Host, cannot};
+use super::host::Host;
 use super::ports::{Network, Published};
 use super::project::{Occasion, Project};
-use super::survey::Survey;
-use super::translate::Mount;
+use super::translate::Cure;
 use super::translate::demands::Demands;
+use super::translate::shares::{Protocol, Share};
 use crate::text;
+
+/// The rates in bytes a second at which data moves in with disk mode. Gigabit Ethernet carries a copy for each of two
+/// standbys, and a slow link is filled to 80 %. The other modes also replicate the guest's cache, and reach half.
+const LAN_RATE: u64 = 50_000_000;
+const SLOW_RATE: u64 = 2_000_000;
+
+/// The CPU models without AVX that an operator may choose.
+const MODELS_WITHOUT_AVX: [&str; 5] = ["x86-64-v2", "qemu64", "kvm64", "Nehalem", "Westmere"];
 
 /// The memory that the appliance needs for itself, with the code of its programs.
 const APPLIANCE_BYTES: u64 = 280 << 20;
@@ -36,6 +48,36 @@ struct Copied {
     bytes: u64,
 }
 
+/// An estimate of the time that the copies take, without the images.
+#[derive(Serialize)]
+struct Estimate {
+    bytes: u64,
+    seconds_on_lan: u64,
+    seconds_at_20_mbit: u64,
+}
+
+impl Estimate {
+    fn new(bytes: u64, durability: DurabilityMode) -> Self {
+        let sent_bytes = if durability == DurabilityMode::Disk { bytes } else { bytes.saturating_mul(2) };
+        Self {
+            bytes,
+            seconds_on_lan: sent_bytes.div_ceil(LAN_RATE),
+            seconds_at_20_mbit: sent_bytes.div_ceil(SLOW_RATE),
+        }
+    }
+
+    fn describe(&self) -> String {
+        let time =
+            |seconds: u64| if seconds < 60 { format!("{seconds} s") } else { text::seconds(seconds as f64) };
+        format!(
+            "{} take about {} on a LAN, or {} at 20 Mbit/s",
+            text::bytes(self.bytes),
+            time(self.seconds_on_lan),
+            time(self.seconds_at_20_mbit)
+        )
+    }
+}
+
 #[derive(Serialize)]
 pub(crate) struct Plan {
     service: String,
@@ -47,8 +89,13 @@ pub(crate) struct Plan {
     copied: Vec<Copied>,
     /// The volumes and mounts that have no data. An update lists none, because the guest may have some.
     empty: Vec<String>,
+    estimate: Estimate,
+    /// The volumes that stay on file servers.
+    shares: BTreeMap<String, Share>,
     #[serde(skip)]
     has_mounts: bool,
+    #[serde(skip)]
+    has_empty_volumes: bool,
     memory_bytes: u64,
     cpus: u32,
     demands: Demands,
@@ -60,7 +107,7 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
-    pub(crate) fn new(host: &Host, project: &Project, spec: &ServiceSpec) -> Result<Self, Failure> {
+    pub(crate) fn new(project: &Project, spec: &ServiceSpec) -> Self {
         let translation = &project.translation;
         let vm = spec.service.vm.as_ref();
         let durability = spec.settings().durability();
@@ -79,6 +126,9 @@ impl Plan {
             network: project.network,
             copied: Vec::new(),
             empty: Vec::new(),
+            estimate: Estimate::new(0, durability),
+            shares: translation.shares.clone(),
+            has_empty_volumes: false,
             has_mounts: !translation.mounts.is_empty(),
             memory_bytes: vm.map_or(0, |vm| vm.memory.get()),
             cpus: vm.map_or(0, |vm| vm.cpus),
@@ -94,15 +144,17 @@ impl Plan {
             plan.outbound = true;
         }
         plan.add_volumes(project);
-        for mount in translation.mounts.values() {
-            plan.add_mount(host, mount)?;
-        }
+        plan.has_empty_volumes = !plan.empty.is_empty();
+        plan.add_mounts(project);
+        plan.estimate = Estimate::new(plan.copied.iter().map(|copied| copied.bytes).sum(), durability);
         if project.occasion == Occasion::Update {
             plan.empty.clear();
         }
+        let uncured = translation.curable.iter().filter(|(cure, _)| !is_applied(cure, project, spec));
+        plan.warnings.extend(uncured.map(|(_, what)| what.clone()));
         plan.compare_demands();
         plan.compare_ports(project, spec);
-        Ok(plan)
+        plan
     }
 
     fn add_volumes(&mut self, project: &Project) {
@@ -121,34 +173,26 @@ impl Plan {
         }
     }
 
-    fn add_mount(&mut self, host: &Host, Mount { source: path, is_required }: &Mount) -> Result<(), Failure> {
-        let source = path.display().to_string();
-        match path.metadata() {
-            Ok(_) => {}
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound && !is_required => {
-                self.empty.push(format!("{source}, which does not exist"));
-                return Ok(());
+    fn add_mounts(&mut self, project: &Project) {
+        for (place, mount) in &project.translation.mounts {
+            let source = mount.source.display().to_string();
+            match project.packed.get(place) {
+                None => self.empty.push(format!("{source}, which does not exist")),
+                Some(packed) => {
+                    let bytes = if packed.is_unchanged { 0 } else { packed.parcel.stream.bytes };
+                    self.copied.push(Copied { volume: None, source, bytes });
+                }
             }
-            Err(error) => return Err(cannot("upload", path)(error)),
         }
-        match Survey::of(path, &host.interrupt) {
-            Ok(Survey { bytes, user, .. }) => {
-                self.warnings.extend(
-                    user.map(|user| format!("{user} uses {source}, so its copy may be inconsistent")),
-                );
-                self.copied.push(Copied { volume: None, source, bytes });
-            }
-            // The upload leaves some directories out, so it may succeed nevertheless.
-            Err(failure) => self.warnings.push(failure.error),
-        }
-        host.check_interrupt()
     }
 
     /// Warns of forwards and probes that lead nowhere, as when they name a container's own port.
     fn compare_ports(&mut self, project: &Project, spec: &ServiceSpec) {
         let translation = &project.translation;
         let services = translation.model.get("services").and_then(|services| services.as_object());
-        if services.is_some_and(|all| all.values().any(|service| service["network_mode"] == "host")) {
+        if services.is_some_and(|all| all.values().any(|service| service["network_mode"] == "host"))
+            || translation.curable.iter().any(|(cure, _)| *cure == Cure::OwnForward)
+        {
             return;
         }
         let probed = spec
@@ -216,10 +260,14 @@ impl Plan {
         }
         add("ports", &[self.describe_ports()]);
         add("copied", &Vec::from_iter(self.copied.iter().map(Copied::describe)));
-        add("starts empty", &self.empty);
-        if !self.empty.is_empty() && !self.files.is_empty() {
-            add("", &["(--import-volumes and --import-volume bring the data of named volumes)".to_owned()]);
+        if self.estimate.bytes > 0 {
+            add("time", &[self.estimate.describe()]);
         }
+        add("starts empty", &self.empty);
+        if self.has_empty_volumes && !self.empty.is_empty() && !self.files.is_empty() {
+            add("", &["(--import-volumes and --import-volume bring the data of volumes)".to_owned()]);
+        }
+        add("on servers", &self.describe_shares());
         if self.has_mounts {
             add(
                 "bind mounts",
@@ -232,6 +280,23 @@ impl Plan {
         add("outbound", &[if self.outbound { open } else { closed }.to_owned()]);
         add("health checks", &[self.describe_checks()]);
         table
+    }
+
+    fn describe_shares(&self) -> Vec<String> {
+        let mut lines = Vec::new();
+        for (volume, Share { protocol, server, path, .. }) in &self.shares {
+            let protocol = if *protocol == Protocol::Nfs { "NFS" } else { "CIFS" };
+            lines.push(format!("the volume {volume} is {path} on {server}, by {protocol}"));
+        }
+        if !lines.is_empty() {
+            lines.push("(their contents are neither replicated nor rolled back)".to_owned());
+        }
+        if self.network == Network::Gateway
+            && self.shares.values().any(|share| share.protocol == Protocol::Nfs)
+        {
+            lines.push("(an NFS export must admit every node, with the option `insecure`)".to_owned());
+        }
+        lines
     }
 
     fn describe_ports(&self) -> String {
@@ -270,10 +335,38 @@ impl Plan {
     }
 }
 
+/// Whether the options include the cure.
+fn is_applied(cure: &Cure, project: &Project, spec: &ServiceSpec) -> bool {
+    let tcp = spec.service.forwards.iter().map(|it| (it.listen, it.guest_port));
+    let mut forwards = tcp.chain(spec.options.udp_forwards.iter().map(|it| (it.listen, it.guest_port)));
+    match cure {
+        Cure::OwnForward => {
+            let is_published = |port| project.translation.ports.iter().any(|it| it.port == port);
+            project.network == Network::Lan || forwards.any(|(_, port)| !is_published(port))
+        }
+        Cure::OtherAddress(Published { address, port, .. }) => {
+            forwards.all(|(listen, _)| listen != SocketAddr::new(*address, port.get()))
+        }
+        Cure::Avx => spec.hardware.cpu.as_deref().is_some_and(has_avx),
+        Cure::Import(volume) => project.imports.contains_key(volume),
+    }
+}
+
+fn has_avx(model: &str) -> bool {
+    if model.split(',').any(|flag| matches!(flag, "avx" | "+avx" | "avx=on")) {
+        return true;
+    }
+    match CommonCpu::parse(model) {
+        Some(common) => common.features().any(|feature| feature == "avx"),
+        None => !MODELS_WITHOUT_AVX.iter().any(|old| model.starts_with(old)),
+    }
+}
+
 impl Copied {
     fn describe(&self) -> String {
         let target =
             self.volume.as_ref().map(|volume| format!(" into the volume {volume}")).unwrap_or_default();
-        format!("{}{target} ({})", self.source, text::bytes(self.bytes))
+        let size = if self.bytes == 0 { "unchanged".to_owned() } else { text::bytes(self.bytes) };
+        format!("{}{target} ({size})", self.source)
     }
 }

@@ -9,12 +9,14 @@ use serde_json::{Value, json};
 use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 
+use super::aliases::{self, Aliases, real_path};
 use super::appliance::Appliance;
+use super::files::Packed;
 use super::host::Host;
 use super::ports::{Network, Published};
 use super::sources::{Merged, Sources};
 use super::translate::{
-    HOST_FILES, Object, Translation, entries, escaped, secret_variables, translate, unescaped,
+    HOST_FILES, Object, Translation, cleaned, entries, escaped, secret_variables, translate, unescaped,
 };
 use super::volumes::Import;
 
@@ -43,6 +45,17 @@ pub(crate) struct Record {
     /// The ID of each image that the guest has, by its name in the file.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) images: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    aliases: Aliases,
+    /// The anonymous volumes that were given names in order to be imported, each as a service and a path.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) anonymous: BTreeSet<(String, String)>,
+    /// Whether the times in the guest's ledger have fractions of a second.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_exact_times: bool,
+    /// Whether it has volumes on file servers.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_shares: bool,
 }
 
 impl Record {
@@ -91,6 +104,8 @@ pub(crate) struct Project {
     pub(super) docker_volumes: BTreeMap<String, String>,
     /// The data with which volumes start, by their keys in the file.
     pub(super) imports: BTreeMap<String, Import>,
+    /// The mounts that exist on this machine, by their paths in the guest.
+    pub(super) packed: BTreeMap<PathBuf, Packed>,
 }
 
 impl Project {
@@ -108,7 +123,54 @@ impl Project {
         }
         self.occasion = Occasion::Update;
         self.record.images = earlier.images;
+        self.record.has_exact_times = earlier.has_exact_times;
+        for (service, target) in &earlier.anonymous {
+            if let Err(why) = self.name_volume(service, target) {
+                self.translation
+                    .warnings
+                    .push(format!("an imported volume stays in the guest unused: {why}"));
+            }
+        }
+        self.record.anonymous = earlier.anonymous;
         Ok(())
+    }
+
+    /// Turns the anonymous volume at a path of a service's container into a named one, and returns its key.
+    pub(super) fn name_volume(&mut self, service: &str, target: &str) -> Result<String, String> {
+        let target = cleaned(Path::new(target)).to_string_lossy().into_owned();
+        let words: String =
+            target.chars().map(|it| if it.is_ascii_alphanumeric() { it } else { '-' }).take(64).collect();
+        let key = format!("{service}{words}-{}", &blake3::hash(target.as_bytes()).to_hex()[..6]);
+        let Translation { model, services, volumes, .. } = &mut self.translation;
+        if volumes.contains_key(&key) {
+            return Ok(key);
+        }
+        let definition = entries(model, "services").find(|(name, _)| *name == service);
+        let (Some(needs), Some((_, definition))) = (services.get_mut(service), definition) else {
+            return Err(format!("the application has no active service {service}"));
+        };
+        let is_target = |path: &str| Path::new(path) == Path::new(&target);
+        let is_declared = needs.anonymous_volumes.iter().any(|path| is_target(path));
+        if needs.targets.contains(&PathBuf::from(&target)) && !is_declared {
+            return Err(format!("the file mounts something else at {target} in {service}"));
+        }
+        let replicas = definition.get("scale").or(definition.get("deploy").and_then(|it| it.get("replicas")));
+        if replicas.and_then(Value::as_u64).is_some_and(|count| count > 1) {
+            return Err(format!("each replica of {service} has its own {target}"));
+        }
+        needs.anonymous_volumes.retain(|path| !is_target(path));
+        needs.targets.push(target.clone().into());
+        if let Value::Array(mounts) = definition.entry("volumes").or_insert(json!([])) {
+            mounts.retain(|mount| !is_target(&unescaped(&mount["target"])));
+            mounts.push(json!({ "type": "volume", "source": key, "target": escaped(&target) }));
+        }
+        let name = format!("{}_{key}", self.record.name);
+        if let Value::Object(all) = model.entry("volumes").or_insert(json!({})) {
+            all.insert(key.clone(), json!({ "name": name }));
+        }
+        volumes.insert(key.clone(), name);
+        self.record.anonymous.insert((service.to_owned(), target));
+        Ok(key)
     }
 
     /// Gives the container of --image the ports of which one must answer. It publishes none itself.
@@ -126,6 +188,28 @@ pub(crate) struct Reader<'a> {
     /// The project's name. It replaces any in the files, so that no edit detaches the volumes.
     pub(crate) name: &'a str,
     pub(crate) network: Network,
+    /// The project that this one replaces.
+    pub(crate) earlier: Option<&'a Record>,
+}
+
+/// Removes what Compose itself derives from a project's name.
+fn without_names(mut model: Object) -> Object {
+    model.remove("name");
+    for section in ["volumes", "networks", "secrets", "configs"] {
+        for (_, entry) in entries(&mut model, section) {
+            entry.remove("name");
+        }
+    }
+    model
+}
+
+/// Returns the name that a project has under Docker, if its files mean something else under the given one. They do if
+/// a path or a variable contains `COMPOSE_PROJECT_NAME`.
+fn binding_name(sources: &Sources<'_>, name: &str) -> Option<String> {
+    let under_docker = sources.merge(None).ok()?.model;
+    let docker_name = unescaped(under_docker.get("name")?);
+    let renamed = sources.merge(Some(name)).ok().map(|merged| without_names(merged.model));
+    (docker_name != name && renamed != Some(without_names(under_docker))).then_some(docker_name)
 }
 
 impl Reader<'_> {
@@ -138,7 +222,11 @@ impl Reader<'_> {
         let mut sources = Sources::new(self.host, self.appliance);
         sources.select(paths, env_files)?;
         sources.profiles = profiles.to_vec();
-        let Merged { model, mut warnings } = sources.merge(Some(self.name))?;
+        let mut name = self.name.to_owned();
+        if self.earlier.is_none() {
+            name = binding_name(&sources, self.name).unwrap_or(name);
+        }
+        let Merged { model, mut warnings } = sources.merge(Some(&name))?;
         // Compose repeats a warning for each use of a variable.
         warnings.sort();
         warnings.dedup();
@@ -150,8 +238,22 @@ impl Reader<'_> {
             ));
         }
         let variables = sources.variables(&secret_variables(&model))?;
-        let mut project =
-            self.project(translate(model, &sources.directory, &variables, self.network), &sources.directory)?;
+        let translated = |aliases: &Aliases| {
+            translate(model.clone(), &sources.directory, &variables, self.network, aliases)
+        };
+        let mut aliases = self.earlier.map(|record| record.aliases.clone()).unwrap_or_default();
+        let installed = Vec::from_iter(self.earlier.iter().flat_map(|record| record.mounts.keys()));
+        let is_installed =
+            |place: &Path| installed.iter().any(|old| place.starts_with(old) || old.starts_with(place));
+        warnings.extend(aliases::extend(
+            &mut aliases,
+            &translated(&Aliases::new()).mounts,
+            is_installed,
+            real_path,
+        ));
+        let mut project = self.project(translated(&aliases), &sources.directory)?;
+        project.record.name = name;
+        project.record.aliases = aliases;
         project.translation.warnings.splice(..0, warnings);
         let mut all_profiles = sources.clone();
         all_profiles.profiles = vec!["*".to_owned()];
@@ -180,10 +282,13 @@ impl Reader<'_> {
         });
         let sources = Sources::new(self.host, self.appliance).with_only_service(SINGLE_NAME, &service)?;
         let model = sources.merge(Some(self.name))?.model;
-        let mut project =
-            self.project(translate(model, &sources.directory, &Value::Null, self.network), Path::new("/"))?;
+        let mut project = self.project(
+            translate(model, &sources.directory, &Value::Null, self.network, &Aliases::new()),
+            Path::new("/"),
+        )?;
         // The warnings are about keys that the user has not written.
         project.translation.warnings.clear();
+        project.translation.curable.clear();
         project.record.single = Some(single);
         Ok(project)
     }
@@ -198,8 +303,6 @@ impl Reader<'_> {
         let record = Record {
             name: self.name.to_owned(),
             ports: translation.ports.clone(),
-            single: None,
-            images: BTreeMap::new(),
             directory: directory.to_owned(),
             home: self.host.home.clone(),
             mounts: translation
@@ -207,6 +310,8 @@ impl Reader<'_> {
                 .iter()
                 .map(|(path, mount)| (path.clone(), mount.source.clone()))
                 .collect(),
+            has_shares: !translation.shares.is_empty(),
+            ..Record::default()
         };
         Ok(Project {
             translation,
@@ -217,6 +322,7 @@ impl Reader<'_> {
             docker_name: String::new(),
             docker_volumes: BTreeMap::new(),
             imports: BTreeMap::new(),
+            packed: BTreeMap::new(),
         })
     }
 }
@@ -227,9 +333,14 @@ mod tests {
 
     fn record(directory: &str, source: &str) -> Record {
         let model = json!({ "services": { "a": { "volumes": [{ "type": "bind", "source": source }] } } });
-        let mounts =
-            translate(model.as_object().unwrap().clone(), directory.as_ref(), &Value::Null, Network::Gateway)
-                .mounts;
+        let mounts = translate(
+            model.as_object().unwrap().clone(),
+            directory.as_ref(),
+            &Value::Null,
+            Network::Gateway,
+            &Aliases::new(),
+        )
+        .mounts;
         let mounts = mounts.into_iter().map(|(path, mount)| (path, mount.source)).collect();
         Record { directory: directory.into(), mounts, ..Record::default() }
     }

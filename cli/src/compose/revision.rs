@@ -8,13 +8,16 @@ use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 
 use super::appliance::{Appliance, SYSTEM_OFFSET};
-use super::files::{self, Packed};
-use super::host::Host;
+use super::copier::stream::Stream;
+use super::copier::tree::Tree;
+use super::copier::{Format, Parcel};
+use super::files::Packed;
+use super::host::{Host, cannot};
 use super::images::Image;
 use super::project::Project;
-use super::stream::Stream;
+use super::room::{Room, Size};
 use super::supply::Supply;
-use super::translate::{Needs, entries};
+use super::translate::{Needs, entries, unescaped};
 use super::volumes::Import;
 use crate::output::to_value;
 
@@ -26,7 +29,8 @@ pub(crate) struct Revision {
     /// The files of the revision's directory in the guest.
     description: BTreeMap<String, String>,
     images: BTreeMap<String, Image>,
-    pub(super) mounts: BTreeMap<PathBuf, Packed>,
+    /// The mounts with the IDs of their uploads, by their paths in the guest.
+    pub(super) mounts: BTreeMap<PathBuf, (String, Packed)>,
     /// The data of volumes, by the IDs of their uploads.
     pub(super) imports: BTreeMap<String, Import>,
     system_disk: Option<PathBuf>,
@@ -45,6 +49,8 @@ pub(crate) enum Content {
         offset: u64,
     },
     Stream(Stream),
+    /// A tree that is packed anew when its turn has come.
+    Parcel(Box<Parcel>),
 }
 
 impl Part {
@@ -75,18 +81,19 @@ impl Revision {
         self.system_disk = Some(appliance.disk.clone());
     }
 
-    /// Packs the project's files, and looks its images up.
+    /// Names the project's mounts, and looks its images up.
     pub(crate) fn set_project(
         &mut self,
         host: &Host,
         project: &Project,
         supply: &Supply<'_>,
-        room_bytes: u64,
     ) -> Result<(), Failure> {
         let translation = &project.translation;
-        let imported_bytes = project.imports.values().map(|import| import.stream.bytes).sum();
-        self.mounts = files::pack(host, &translation.mounts, room_bytes.saturating_sub(imported_bytes))?;
         self.images = supply.resolve(project)?;
+        for (place, packed) in &project.packed {
+            let mut packed = packed.clone();
+            self.mounts.insert(place.clone(), (packed.identify(host, place)?, packed));
+        }
         if !project.imports.is_empty() {
             self.set_imports(host, project);
         }
@@ -105,13 +112,18 @@ impl Revision {
             ports.extend(needs.tcp_ports.iter().map(|port| format!("{name} {port}")));
         }
         let mounts = translation.mounts.keys().map(|path| match self.mounts.get(path) {
-            Some(Packed { id, name, .. }) => format!("{id}\t{name}\t{}", path.display()),
+            Some((id, Packed { name, .. })) => format!("{id}\t{name}\t{}", path.display()),
             None => format!("-\t.\t{}", path.display()),
         });
         let mounts: Vec<String> = mounts.collect();
         self.describe("mounts", mounts);
         self.describe("images", Vec::from_iter(self.images.values().map(|image| image.id.clone())));
         self.describe("ports", ports);
+        let shares = translation.shares.iter().map(|(key, share)| {
+            let users = Vec::from_iter(share.users.iter().map(String::as_str)).join(" ");
+            format!("{key} {} {} {users}", share.server, share.port)
+        });
+        self.describe("shares", shares);
         self.describe("networks", model.get("networks").map(Value::to_string));
         self.describe("compose.json", [format!("{:#}", Value::Object(model))]);
         self.describe("record.json", [to_value(&record)?.to_string()]);
@@ -122,22 +134,48 @@ impl Revision {
     /// Lists the volumes that start with data, and warns of those that only an image asks for.
     fn set_imports(&mut self, host: &Host, project: &Project) {
         let mut lines = Vec::new();
+        let mut directories = Vec::new();
+        let mut users = Vec::new();
         for (key, name) in &project.translation.volumes {
             let Some(import) = project.imports.get(key) else { continue };
             let id = super::short_id(blake3::hash(format!("{} {key}", self.id).as_bytes()));
             lines.push(format!("{id} {} {key} {name}", project.record.name));
+            if !import.directory.as_os_str().is_empty() {
+                directories.push(format!("{id} /{}", import.directory.display()));
+            }
+            if !import.has_owner {
+                users.extend(self.users_of(project, key).iter().map(|user| format!("{id} {user}")));
+            }
             self.imports.insert(id, import.clone());
         }
         self.describe("volumes", lines);
+        self.describe("directories", directories);
+        self.describe("users", users);
         for (name, needs) in &project.translation.services {
             for path in self.images.get(&needs.image).into_iter().flat_map(Image::volumes) {
                 if !needs.targets.contains(&path.into()) {
                     host.output.message(&format!(
-                        "warning: {path} in {name} is an anonymous volume, and starts empty"
+                        "warning: {path} in {name} is an anonymous volume, and starts empty without `--import-volume \
+                         {name}:{path}`"
                     ));
                 }
             }
         }
+    }
+
+    /// Lists the image of each container that mounts a volume, with the path at which it does.
+    fn users_of(&self, project: &Project, key: &str) -> Vec<String> {
+        let mut users = Vec::new();
+        for (name, needs) in &project.translation.services {
+            let Some(image) = self.images.get(&needs.image) else { continue };
+            let mounts =
+                project.translation.model.get("services").and_then(|all| all[name]["volumes"].as_array());
+            for mount in mounts.into_iter().flatten().filter(|mount| mount["source"] == key) {
+                users.push(format!("{} {}", image.name_in_guest(), unescaped(&mount["target"])));
+            }
+        }
+        users.retain(|user| !user.contains(char::is_control));
+        users
     }
 
     fn describe(&mut self, file: &str, lines: impl IntoIterator<Item = String>) {
@@ -147,20 +185,32 @@ impl Revision {
     fn hash_of_inputs(&self, needs: &Needs) -> String {
         let visible =
             self.mounts.iter().filter(|(path, _)| needs.paths.iter().any(|own| path.starts_with(own)));
-        let ids: Vec<&str> = visible.map(|(_, packed)| packed.id.as_str()).collect();
+        let ids: Vec<&str> = visible.map(|(_, (id, _))| id.as_str()).collect();
         super::short_id(blake3::hash(json!([ids, needs.contents]).to_string().as_bytes()))
     }
 
-    pub(crate) fn fetch_images(&self, host: &Host) -> Result<(), Failure> {
-        self.images.values().try_for_each(|image| image.fetch(host).map(drop))
+    /// Fetches the images, and fails if they do not fit beside the data.
+    pub(crate) fn fetch_images(&self, host: &Host, room: &mut Room) -> Result<(), Failure> {
+        // Images can share layers, so only the largest one is certain to need its whole size.
+        let mut bytes = 0;
+        for image in self.images.values() {
+            let path = image.fetch(host)?;
+            bytes = bytes.max(path.metadata().map_err(cannot("read", &path))?.len());
+        }
+        room.take(Size { bytes, files: 0 }).map_err(|failure| Failure {
+            error: format!("cannot upload an image: {}", failure.error),
+            ..failure
+        })
     }
 
     pub(super) fn pack_description(&self, host: &Host) -> Result<Part, Failure> {
+        let directory = host.path(&self.name());
+        std::fs::create_dir_all(&directory).map_err(cannot("create", &directory))?;
         for (name, contents) in &self.description {
-            host.write(name, contents)?;
+            host.write(&format!("{}/{name}", self.name()), contents)?;
         }
-        let names: Vec<PathBuf> = self.description.keys().map(PathBuf::from).collect();
-        Ok(Part::file("the settings", files::archive(host, &host.path(""), &names)?, 0))
+        let parcel = Parcel::pack(host, Tree::of(&directory)?, Format::WithoutAttributes, false, None)?;
+        Ok(Part { label: "the settings".to_owned(), content: Content::Stream(parcel.stream) })
     }
 
     /// Returns a part that the guest asks for.
@@ -172,8 +222,12 @@ impl Revision {
                 }
             }
             "files" => {
-                if let Some(packed) = self.mounts.values().find(|packed| packed.id == id) {
-                    return Ok(Part::file(&packed.source.to_string_lossy(), host.path(&packed.id), 0));
+                if let Some((_, packed)) = self.mounts.values().find(|(own, _)| own == id) {
+                    let content = match &packed.spooled {
+                        Some(path) => Content::File { path: path.clone(), offset: 0 },
+                        None => Content::Parcel(Box::new(packed.parcel.clone())),
+                    };
+                    return Ok(Part { label: packed.source.display().to_string(), content });
                 }
                 if let Some(Import { source, stream, .. }) = self.imports.get(id) {
                     return Ok(Part { label: source.clone(), content: Content::Stream(stream.clone()) });

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::{self, Read, Seek, SeekFrom};
+use std::io::{self, IsTerminal, Read, Seek, SeekFrom};
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -15,11 +15,13 @@ use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 use sustain_proto::wire::PowerState;
 
+use super::appliance::Features;
 use super::host::{Host, cannot};
 use super::lines::Lines;
 use super::ports::{FORWARDS_FILE, SavedForwards};
 use super::project::Record;
 use super::revision::{Content, Part, Revision};
+use super::room::Room;
 use crate::output::Output;
 use crate::progress::Bar;
 use crate::session::{Guest, Sink};
@@ -40,6 +42,20 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 const OUTPUT_BYTES_MAX: usize = 1 << 20;
 const MESSAGE_BYTES_MAX: usize = 4 << 10;
 
+/// The time between two lines about the progress of an upload, where no bar shows it.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(15);
+
+/// Prints the figures for [`Room::parse`], of the nearest directory above `$1`. The directory `$2` counts as free.
+const MEASURE_ROOM: &str = r#"until [ -d "$1" ]; do set -- "$(dirname "$1")" "$2"; done
+stat -f -c '%S %b %f %c %d' "$1" && { du -sk "$2" 2>/dev/null; echo 0; }"#;
+
+/// What a successful program in the guest has printed.
+pub(crate) struct Answer {
+    pub(crate) data: String,
+    /// Its own warnings, and those of tar, which succeeds although it could not set an attribute.
+    pub(crate) warnings: Vec<String>,
+}
+
 /// What the guest runs.
 #[derive(Deserialize)]
 pub(crate) struct Installed {
@@ -51,6 +67,8 @@ pub(crate) struct Installed {
     /// The guest's IPv4 address, or nothing.
     #[serde(default)]
     pub(crate) address: String,
+    #[serde(default)]
+    pub(crate) features: Features,
     pub(crate) current: Option<Record>,
     /// The last project to which the forwards were adapted.
     pub(crate) finished: Option<Record>,
@@ -114,6 +132,23 @@ impl Stager {
         })
     }
 
+    /// The room for files at a path of the guest. The contents of the directory `stale` will be removed first.
+    pub(crate) fn room(&self, path: &str, stale: &str) -> Result<Room, Failure> {
+        let script = format!("({MEASURE_ROOM}) || :");
+        self.ask(&["sh", "-c", &script, "room", path, stale], STEP_TIMEOUT, &mut |_| Ok(()))
+            .map(|it| Room::parse(&it))
+    }
+
+    /// The list of the mounts that the current revision has, with the IDs of their uploads.
+    pub(crate) fn installed_mounts(&self) -> Result<String, Failure> {
+        self.ask(&["sh", "-c", "cat /data/current/mounts || :"], STEP_TIMEOUT, &mut |_| Ok(()))
+    }
+
+    /// Whether the guest's tar can unpack holes and attributes.
+    pub(crate) fn has_gnu_tar(&self) -> bool {
+        self.ask(&["tar", "--version"], STEP_TIMEOUT, &mut |_| Ok(())).is_ok_and(|it| it.contains("GNU tar"))
+    }
+
     /// Sends the revision's description, and returns the parts that the guest lacks, one on each line.
     fn describe(&self, revision: &Revision) -> Result<String, Failure> {
         self.upload("revision", &revision.name(), &revision.pack_description(&self.host)?)
@@ -135,6 +170,9 @@ impl Stager {
             ));
         }
         let missing: BTreeSet<_> = missing.lines().filter_map(|line| line.split_once(' ')).collect();
+        // The volumes come last, so that a mount that changes fails the command early.
+        let mut missing = Vec::from_iter(missing);
+        missing.sort_by_key(|(_, id)| revision.imports.contains_key(*id));
         for (kind, id) in missing {
             self.upload(kind, id, &revision.part(&self.host, kind, id)?)?;
         }
@@ -176,13 +214,13 @@ impl Stager {
     pub(crate) fn finish(&self, revision: &Revision) -> Result<Vec<String>, Failure> {
         let kept = self.ask(&[STAGE, "finish", &revision.name()], STEP_TIMEOUT, &mut |_| Ok(()))?;
         let warning = |path: &str| {
-            let (root, mount) =
+            let (root, (_, mount)) =
                 revision.mounts.iter().rfind(|(root, _)| Path::new(path).starts_with(root))?;
             let mut source = mount.source.clone();
             source.extend(Path::new(path).strip_prefix(root).ok()?);
             Some(format!(
-                "the changes to {} were not applied, because the application has written to {}; `snapctl cp --force` \
-                 replaces files",
+                "the changes to {} were not applied, because the application has written to {} or they have another \
+                 owner; `snapctl cp --force` replaces files",
                 source.display(),
                 root.display()
             ))
@@ -204,16 +242,20 @@ impl Stager {
         let command = command.iter().map(|word| (*word).to_owned()).collect();
         let timeout_ms = u64::try_from(timeout.as_millis()).ok();
         let start = |session| AccessRequest::Start { session, command, environment: Vec::new(), timeout_ms };
-        self.collect(start, Box::new(io::empty()), watch)
+        self.collect(start, Box::new(io::empty()), watch).map(|answer| answer.data)
     }
 
     fn upload(&self, kind: &str, id: &str, part: &Part) -> Result<String, Failure> {
-        self.send(&[STAGE, kind, id], part)
+        let Answer { data, warnings } = self.send(&[STAGE, kind, id], part)?;
+        for warning in warnings {
+            self.host.output.message(&format!("warning: {}: {warning}", part.label));
+        }
+        Ok(data)
     }
 
     /// Runs a program with the part as its input, and with the part's size as a further argument.
-    pub(crate) fn send(&self, command: &[&str], Part { label, content }: &Part) -> Result<String, Failure> {
-        let input = Input::open(content, &self.host).map_err(cannot("read", Path::new(label)))?;
+    pub(crate) fn send(&self, command: &[&str], Part { label, content }: &Part) -> Result<Answer, Failure> {
+        let input = Input::open(content, &self.host, Path::new(label))?;
         let input_bytes = input.bytes;
         let state = input.state.clone();
         self.host.say(&format!("uploading {label} ({})", text::bytes(input_bytes)));
@@ -221,8 +263,15 @@ impl Stager {
             command.iter().map(|word| (*word).to_owned()).chain([input_bytes.to_string()]).collect();
         let start = |session| AccessRequest::Upload { session, command, input_bytes };
         let bar = Bar::with_interrupt("uploading", self.host.output.is_json(), self.guest.interrupt.clone());
+        let began = Instant::now();
+        let mut told = began;
         let mut outcome = self.collect(start, Box::new(input), &mut |_| {
-            bar.show("uploading", state.read_bytes.load(Ordering::Relaxed), input_bytes);
+            let bytes = state.read_bytes.load(Ordering::Relaxed);
+            bar.show("uploading", bytes, input_bytes);
+            if !io::stderr().is_terminal() && told.elapsed() >= PROGRESS_INTERVAL {
+                told = Instant::now();
+                self.host.say(&describe_progress(bytes, input_bytes, began.elapsed()));
+            }
             Ok(())
         });
         bar.finish();
@@ -244,7 +293,7 @@ impl Stager {
         start: impl FnOnce(u64) -> AccessRequest,
         input: Box<dyn Read + Send>,
         watch: Sink<'_>,
-    ) -> Result<String, Failure> {
+    ) -> Result<Answer, Failure> {
         self.guest.check_interrupt()?;
         let mut data = Vec::new();
         let mut messages = Vec::new();
@@ -261,8 +310,26 @@ impl Stager {
             let what = format!("the guest reports exit code {code}:\n{}", String::from_utf8_lossy(&messages));
             return Err(Failure::new(exit::FAILURE, what));
         }
-        Ok(String::from_utf8_lossy(&data).into_owned())
+        let messages = String::from_utf8_lossy(&messages);
+        let of_tar = messages.lines().filter(|line| line.starts_with("tar: ") && !line.contains("leading"));
+        let own = messages.lines().filter_map(|line| line.strip_prefix("warning: "));
+        let warnings = of_tar.chain(own).map(str::to_owned).collect();
+        Ok(Answer { data: String::from_utf8_lossy(&data).into_owned(), warnings })
     }
+}
+
+fn describe_progress(bytes: u64, bytes_total: u64, elapsed: Duration) -> String {
+    if bytes >= bytes_total {
+        return "  waiting until the guest has stored the last part".to_owned();
+    }
+    let rate = (bytes as f64 / elapsed.as_secs_f64()).max(1.0);
+    let left = text::seconds((bytes_total - bytes) as f64 / rate);
+    format!(
+        "  {} of {}, {}/s, {left} left",
+        text::bytes(bytes),
+        text::bytes(bytes_total),
+        text::bytes(rate as u64)
+    )
 }
 
 /// The input of an upload, which another thread reads.
@@ -279,19 +346,20 @@ struct InputState {
 }
 
 impl Input {
-    fn open(content: &Content, host: &Host) -> io::Result<Self> {
+    fn open(content: &Content, host: &Host, label: &Path) -> Result<Self, Failure> {
         let state = Arc::default();
-        match content {
+        let unreadable = cannot("read", label);
+        let stream = match content {
             Content::File { path, offset } => {
-                let mut file = File::open(path)?;
-                let bytes = file.metadata()?.len().saturating_sub(*offset);
-                file.seek(SeekFrom::Start(*offset))?;
-                Ok(Self { reader: Box::new(file), bytes, state })
+                let mut file = File::open(path).map_err(&unreadable)?;
+                let bytes = file.metadata().map_err(&unreadable)?.len().saturating_sub(*offset);
+                file.seek(SeekFrom::Start(*offset)).map_err(&unreadable)?;
+                return Ok(Self { reader: Box::new(file), bytes, state });
             }
-            Content::Stream(stream) => {
-                Ok(Self { reader: Box::new(stream.open(host)?), bytes: stream.bytes, state })
-            }
-        }
+            Content::Stream(stream) => stream.clone(),
+            Content::Parcel(parcel) => parcel.renewed(host)?.watched(),
+        };
+        Ok(Self { reader: Box::new(stream.open(host).map_err(unreadable)?), bytes: stream.bytes, state })
     }
 }
 

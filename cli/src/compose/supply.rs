@@ -2,18 +2,20 @@
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 
 use super::builder::Builder;
-use super::host::Host;
+use super::host::{Host, cannot};
 use super::image_archive;
 use super::images::{Image, Reference};
 use super::project::{Occasion, Project};
 use super::translate::build::{Build, Dockerfile};
 use super::translate::{Needs, PullPolicy};
+
+const USE_AN_ARCHIVE: &str = "--image-archive takes an image from a file of `docker save`";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Place {
@@ -59,8 +61,11 @@ impl<'a> Supply<'a> {
         self.builder.get_or_init(|| Builder::find(self.host)).clone()
     }
 
-    /// Finds or builds each image of the project.
-    pub(super) fn resolve(&self, project: &Project) -> Result<BTreeMap<String, Image>, Failure> {
+    /// Returns the project's images that the archives have, and a service for each other image.
+    fn search_archives<'p>(
+        &self,
+        project: &'p Project,
+    ) -> Result<(BTreeMap<String, Image>, Vec<&'p Needs>), Failure> {
         let mut pending: Vec<&Needs> = project.translation.services.values().collect();
         // Of the services that share an image, one that can build it decides.
         pending.sort_by_key(|needs| (&needs.image, needs.build.is_none(), needs.pull_policy));
@@ -74,6 +79,49 @@ impl<'a> Supply<'a> {
             }
         }
         pending.retain(|needs| !images.contains_key(&needs.image));
+        Ok((images, pending))
+    }
+
+    /// Fails wherever [`Self::resolve`] would, as far as that is known without a registry or a build.
+    pub(crate) fn check(&self, project: &Project) -> Result<(), Failure> {
+        let (images, pending) = self.search_archives(project)?;
+        images.values().try_for_each(Image::check_platform)?;
+        'images: for needs in pending {
+            for place in places(needs, project.occasion) {
+                let may_have = match place {
+                    Place::Guest => project.record.images.contains_key(&needs.image),
+                    Place::Local => {
+                        self.builder().is_ok_and(|it| it.has(self.host, &local_name(needs, project)))
+                    }
+                    Place::Registry => true,
+                    Place::Build => self.can_build(needs)?,
+                };
+                if may_have {
+                    continue 'images;
+                }
+            }
+            return Err(unknown(&needs.image).with_hint(USE_AN_ARCHIVE));
+        }
+        Ok(())
+    }
+
+    /// Whether the service has a build. Fails if that lacks its program or its files.
+    fn can_build(&self, needs: &Needs) -> Result<bool, Failure> {
+        let Some(Build { context, dockerfile, .. }) = &needs.build else { return Ok(false) };
+        let mut paths = vec![Path::new(context)];
+        if let Dockerfile::Path(path) = dockerfile {
+            paths.push(path);
+        }
+        // A relative path belongs to a context that is a URL.
+        for path in paths.into_iter().filter(|path| path.is_absolute()) {
+            path.metadata().map_err(cannot("build from", path))?;
+        }
+        self.builder().map(|_| true)
+    }
+
+    /// Finds or builds each image of the project.
+    pub(super) fn resolve(&self, project: &Project) -> Result<BTreeMap<String, Image>, Failure> {
+        let (mut images, mut pending) = self.search_archives(project)?;
         while !pending.is_empty() {
             let next = pending.iter().position(|needs| !builds_on_any(needs, &pending)).unwrap_or(0);
             let needs = pending.remove(next);
@@ -91,12 +139,7 @@ impl<'a> Supply<'a> {
 
     fn find(&self, needs: &Needs, project: &Project) -> Result<Image, Failure> {
         let reference = &needs.image;
-        let mut failure = Failure::new(
-            exit::FAILURE,
-            format!(
-                "{reference} has `pull_policy: never`, and is known neither on this machine nor in the guest"
-            ),
-        );
+        let mut failure = unknown(reference);
         for place in places(needs, project.occasion) {
             match place {
                 Place::Guest => {
@@ -128,7 +171,7 @@ impl<'a> Supply<'a> {
             }
             self.host.check_interrupt()?;
         }
-        Err(failure.with_hint("--image-archive takes an image from a file of `docker save`"))
+        Err(failure.with_hint(USE_AN_ARCHIVE))
     }
 
     fn take(&self, builder: Builder, reference: &str, local_name: &str) -> Result<Image, Failure> {
@@ -136,6 +179,13 @@ impl<'a> Supply<'a> {
         builder.save(self.host, local_name, &file)?;
         Image::inspect(self.host, reference, format!("docker-archive:{file}"))
     }
+}
+
+fn unknown(reference: &str) -> Failure {
+    let what = format!(
+        "{reference} has `pull_policy: never`, and is known neither on this machine nor in the guest"
+    );
+    Failure::new(exit::FAILURE, what)
 }
 
 /// Returns an image's name on this machine. One that the file does not name begins with the project's name there.

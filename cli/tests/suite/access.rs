@@ -4,6 +4,7 @@ mod doctor;
 mod exec;
 mod export;
 mod guest;
+mod upload;
 
 use std::fs;
 use std::io::{Read, Write};

@@ -6,7 +6,10 @@ mod bed;
 mod disk_mode;
 mod faults;
 mod gitea;
+mod moving;
 mod projects;
+mod shares;
+mod upload_rate;
 mod writer;
 
 use std::collections::BTreeMap;

@@ -93,6 +93,7 @@ mod stock_images;
 mod support;
 mod synchronous;
 mod timeline;
+mod trees;
 mod typed_input;
 mod updates;
 mod upgrade;

@@ -134,13 +134,14 @@ async fn serve_forward(layers: &Arc<Layers>, peer: NodeId, connection: &Connecti
             };
             incoming.granted_ports = restriction::ports_of(&known.net, peer);
             match purpose {
-                Purpose::Log if incoming.granted_ports.is_some() => {
+                Purpose::Log | Purpose::Input(_) if incoming.granted_ports.is_some() => {
                     incoming.refuse(restriction::REFUSAL).await
                 }
                 Purpose::Client(guest_port) => {
                     known.handler.connect(peer, service, guest_port, incoming).await
                 }
                 Purpose::Tunnel(id) => known.handler.tunnel(peer, service, id, incoming).await,
+                Purpose::Input(part) => known.handler.input(service, part, incoming).await,
                 Purpose::Log if known.handler.shares(peer, &service) => {
                     known.handler.log(peer, service, incoming).await
                 }

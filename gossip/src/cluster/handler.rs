@@ -7,6 +7,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sustain_proto::internal::InputPart;
 use sustain_proto::join::Offered;
 use sustain_proto::wire::{Call, Message, Reply, Request, Response};
 use sustain_proto::{NodeId, ServiceName, SnapshotId};
@@ -89,6 +90,13 @@ pub trait Handler: Send + Sync + 'static {
         incoming: IncomingForward,
     ) -> BoxFuture<()> {
         drop((from, service, id));
+        Box::pin(incoming.refuse("this node runs no services"))
+    }
+
+    /// Receives a part of an upload into a guest. This method may change in any release.
+    #[doc(hidden)]
+    fn input(&self, service: ServiceName, part: InputPart, incoming: IncomingForward) -> BoxFuture<()> {
+        drop((service, part));
         Box::pin(incoming.refuse("this node runs no services"))
     }
 

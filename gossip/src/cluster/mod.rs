@@ -10,6 +10,7 @@ mod restriction;
 mod serve;
 mod sites;
 mod store_format;
+pub(crate) mod uploads;
 pub(crate) mod witnesses;
 
 use std::collections::BTreeSet;

@@ -9,6 +9,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use quinn::{RecvStream, SendStream};
+use sustain_proto::internal::InputPart;
 use sustain_proto::wire::{AnyRequest, Call, Lane, Request, Response};
 use sustain_proto::{NodeId, ServiceName};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -39,6 +40,12 @@ impl ForwardStream {
     pub(crate) fn prioritize(&self) {
         // Fails only if the stream is closed.
         let _ = self.send.set_priority(1);
+    }
+
+    /// Sends this stream's bytes after those of clients.
+    pub(crate) fn defer(&self) {
+        // Fails only if the stream is closed.
+        let _ = self.send.set_priority(-1);
     }
 
     /// Resolves when the peer drops the stream before it has received all of it, or the connection to the peer is
@@ -181,6 +188,8 @@ pub(crate) enum Purpose {
     Log,
     /// The gateway, for the entry node with this id.
     Tunnel(u64),
+    /// An upload into the guest.
+    Input(InputPart),
 }
 
 /// Reads the request that opens a stream of the forward lane.
@@ -204,6 +213,7 @@ pub(crate) async fn receive(
         }
         AnyRequest::Call(service, Call::Log) => (service, Purpose::Log),
         AnyRequest::Call(service, Call::Tunnel { id }) => (service, Purpose::Tunnel(id)),
+        AnyRequest::Call(service, Call::Input(part)) => (service, Purpose::Input(part)),
         // No other request belongs on this lane.
         _ => return None,
     };

@@ -12,6 +12,7 @@ use sustain_gateway::internal::GuestPorts;
 use sustain_gossip::internal::{granted_ports, service_of};
 use sustain_gossip::membership::RemovedNode;
 use sustain_gossip::{BoxFuture, Handler, IncomingForward, Peer};
+use sustain_proto::internal::InputPart;
 use sustain_proto::join::Offered;
 use sustain_proto::wire::{Ballot, Call, Message, Reply, Request, Response};
 use sustain_proto::{NodeId, ServiceName, SnapshotId, Term};
@@ -32,6 +33,7 @@ use crate::replica::follow::follow_rebase;
 use crate::replica::log::LogReplicas;
 use crate::replica::observers::Observers;
 use crate::replica::{ballot, capabilities, format};
+use crate::service::access::raw;
 use crate::service::{STOPPING, ServiceHandle, serve_forwarded, serve_tunnel};
 use crate::table::{Entry, ServiceTable};
 
@@ -258,6 +260,13 @@ impl Handler for NodeHandler {
             Some(services.get(&service).map(|entry| reach(&entry.settings, ports)).unwrap_or_default())
         };
         Box::pin(serve_tunnel(handle.target(), from, id, incoming, current_reach))
+    }
+
+    fn input(&self, service: ServiceName, part: InputPart, incoming: IncomingForward) -> BoxFuture<()> {
+        match self.services.handle(&service) {
+            Some(handle) => Box::pin(raw::receive(handle, part, incoming)),
+            None => Box::pin(incoming.refuse("there is no such service")),
+        }
     }
 
     fn log(&self, from: NodeId, service: ServiceName, incoming: IncomingForward) -> BoxFuture<()> {

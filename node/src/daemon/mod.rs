@@ -209,6 +209,7 @@ impl Daemon {
         names.learn(config.nodes.iter().map(|node| (node.id, node.name.clone())));
         let (removed, removal) = watch::channel(None);
         let (returned, own_files) = mpsc::channel(limits::RETURNED_FILES_MAX);
+        let reloaded = watch::Sender::new(config.clone());
         let handler = Arc::new(NodeHandler {
             services: table.clone(),
             definitions: definitions.clone(),
@@ -221,7 +222,7 @@ impl Daemon {
             store: store.clone(),
             logs: LogReplicas::new(store.clone(), Arc::new(disk.clone())),
             observers: Observers::new(definitions.clone(), config.timing),
-            hosting: Hosting::load(config.clone()),
+            hosting: Hosting::load(reloaded.subscribe()),
             is_witness: config.is_witness(),
             events: events.clone(),
             tasks: tasks.clone(),
@@ -233,7 +234,7 @@ impl Daemon {
             cluster: cluster.clone(),
             tasks: tasks.clone(),
             cancel: cancel.clone(),
-            config: watch::Sender::new(config.clone()),
+            config: reloaded,
             removal,
             services: table.clone(),
             _run: run,

@@ -9,11 +9,13 @@ use sustain_gossip::{Cluster, RequestError};
 use sustain_proto::wire::{Call, Reply};
 use sustain_proto::{NodeId, ServiceName};
 use sustain_store::error_chain;
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, spawn_blocking};
 
 use super::Hosting;
 use super::drain::Objection;
+use super::survey::room_bytes;
 use crate::clock;
+use crate::config::Consent;
 
 /// How long a node may take to answer, which can include a sync.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -29,6 +31,8 @@ pub(crate) enum Question {
     },
     /// Drains or undrains the receiver, which answers with its report.
     SetDrained(bool),
+    /// Asks what the receiver offers to a new service.
+    Offer,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,6 +43,12 @@ pub(crate) enum Answer {
     /// The node is a public entry node, whose answers do not count.
     Untrusted,
     Failed(String),
+    Offer {
+        /// The space by which the node's store can grow.
+        room_bytes: Option<u64>,
+        /// Whether the node has the consent `outbound-lan`.
+        reaches_lan: bool,
+    },
 }
 
 /// What a node tells its peers about its host.
@@ -71,6 +81,15 @@ impl Hosting {
     async fn answer(self: Arc<Self>, question: Question) -> Answer {
         match question {
             Question::Report => {}
+            Question::Offer if self.config.is_witness() => {
+                return Answer::Failed("it is a witness".to_owned());
+            }
+            Question::Offer => {
+                let settings = self.reloaded.borrow().clone();
+                let reaches_lan = settings.options.allow.contains(&Consent::OutboundLan);
+                let room = spawn_blocking(move || room_bytes(&settings.store, &settings.run)).await;
+                return Answer::Offer { room_bytes: room.unwrap_or_default(), reaches_lan };
+            }
             Question::Objections { node, drained } => {
                 // The node may be switched off before this one has asked for its next report.
                 if drained.contains(&node) && self.config.own().is_some_and(|own| own.id != node) {

@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, MutexGuard};
 use sustain_gossip::Cluster;
 use sustain_proto::{NodeId, ServiceName};
+use tokio::sync::watch;
 
 use self::drain::Duty;
 use self::messages::Report;
@@ -137,6 +138,8 @@ impl State {
 
 pub(crate) struct Hosting {
     config: Arc<NodeSettings>,
+    /// The configuration, with the keys that were reloaded.
+    reloaded: watch::Receiver<Arc<NodeSettings>>,
     state: Mutex<State>,
     /// Is held during a step of an election, so that two services cannot claim the same memory.
     election: Mutex<()>,
@@ -145,9 +148,15 @@ pub(crate) struct Hosting {
 }
 
 impl Hosting {
-    pub(crate) fn load(config: Arc<NodeSettings>) -> Arc<Self> {
-        let hosting =
-            Self { config, state: Mutex::default(), election: Mutex::default(), recording: Mutex::default() };
+    pub(crate) fn load(reloaded: watch::Receiver<Arc<NodeSettings>>) -> Arc<Self> {
+        let config = reloaded.borrow().clone();
+        let hosting = Self {
+            config,
+            reloaded,
+            state: Mutex::default(),
+            election: Mutex::default(),
+            recording: Mutex::default(),
+        };
         hosting.state.lock().own.is_drained = hosting.drain_file().exists();
         hosting.state.lock().drained_peers = hosting.read_drained_peers();
         Arc::new(hosting)
@@ -316,8 +325,8 @@ mod tests {
             "1".repeat(64)
         );
         let config = Arc::new(parse_settings(&text, &directory.path().join("config.toml")).unwrap());
-        assert!(!Hosting::load(config.clone()).is_drained());
+        assert!(!Hosting::load(watch::channel(config.clone()).1).is_drained());
         std::fs::write(directory.path().join(".drained"), "").unwrap();
-        assert!(Hosting::load(config).is_drained());
+        assert!(Hosting::load(watch::channel(config).1).is_drained());
     }
 }

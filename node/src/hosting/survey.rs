@@ -1,6 +1,7 @@
 //! The task that measures this host, collects the reports of its peers, and renews the plans for takeovers.
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -51,6 +52,26 @@ pub(crate) async fn run(hosting: Arc<Hosting>, cluster: Cluster) {
         }
     };
     tokio::join!(plans, reports, disks);
+}
+
+/// The space by which a store can grow. That includes the caches in `run` if they share its file system.
+pub(super) fn room_bytes(store: &Path, run: &Path) -> Option<u64> {
+    let space = rustix::fs::statvfs(store).ok()?;
+    let device = store.metadata().ok()?.dev();
+    let mut bytes = space.f_bavail.saturating_mul(space.f_frsize);
+    let mut pending = vec![run.to_owned()];
+    while let Some(directory) = pending.pop() {
+        // Files come and go while services run.
+        for entry in std::fs::read_dir(directory).into_iter().flatten().flatten() {
+            match entry.metadata() {
+                Ok(found) if found.dev() != device => {}
+                Ok(found) if found.is_dir() => pending.push(entry.path()),
+                Ok(found) => bytes = bytes.saturating_add(found.blocks() * 512),
+                Err(_) => {}
+            }
+        }
+    }
+    Some(bytes)
 }
 
 /// The free space for a directory, if its file system is nearly full.

@@ -102,6 +102,8 @@ pub(crate) enum Command {
     Merge(MergeCommand),
     /// A command to pass on to the VM thread.
     ForVm(VmCommand),
+    /// A raw part of an upload. The answer is the offset to continue at, unless the ticket is unknown.
+    Supply { ticket: u64, offset: u64, bytes: Vec<u8>, answer: oneshot::Sender<Option<u64>> },
 
     /// A probe has ended: of the local VM of `term`, or of a remote primary.
     Probed { term: Option<Term>, outcome: Result<(), ProbeFailure> },

@@ -132,6 +132,11 @@ impl ServiceHandle {
         .await
     }
 
+    /// Passes a raw part to the upload with this ticket, and returns the offset to continue at.
+    pub(crate) async fn supply(&self, ticket: u64, offset: u64, bytes: Vec<u8>) -> Option<u64> {
+        self.ask(|answer| Command::Supply { ticket, offset, bytes, answer }).await.flatten()
+    }
+
     /// The newest snapshot that the primary is known to have taken.
     pub(crate) fn newest(&self) -> watch::Receiver<Option<NewestSnapshot>> {
         self.newest.clone()

@@ -75,6 +75,20 @@ pub enum Call {
     /// As `View`, and asks for what a view has no fields for.
     #[doc(hidden)]
     AnnotatedView(Cursor),
+    /// Opens a stream for a part of an upload into the guest, and is answered like [`Request::Connect`].
+    #[doc(hidden)]
+    Input(InputPart),
+}
+
+/// Announces a part of an upload. Its bytes follow, and the primary answers with the offset at which to continue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InputPart {
+    /// The random number that the primary has given to a holder of the service's key.
+    pub ticket: u64,
+    /// The position of the part in the upload.
+    pub offset: u64,
+    /// The length of the part.
+    pub bytes: u32,
 }
 
 impl Call {
@@ -95,7 +109,7 @@ impl Call {
             | Self::Client { .. } => 5,
             Self::LogFormat(_) => 6,
             Self::Capabilities(_) | Self::CpuModel { .. } | Self::Hosting(_) => 7,
-            Self::AnnotatedView(_) => 8,
+            Self::AnnotatedView(_) | Self::Input(_) => 8,
         }
     }
 }
@@ -177,9 +191,10 @@ impl AnyRequest {
     pub const fn lane(&self) -> Lane {
         match self {
             Self::Request(request) => request.lane(),
-            Self::Call(_, Call::Probe { .. } | Call::Log | Call::Tunnel { .. } | Call::Client { .. }) => {
-                Lane::Forward
-            }
+            Self::Call(
+                _,
+                Call::Probe { .. } | Call::Log | Call::Tunnel { .. } | Call::Client { .. } | Call::Input(_),
+            ) => Lane::Forward,
             Self::Call(..) | Self::Definitions(_) => Lane::Control,
         }
     }

@@ -9,7 +9,7 @@
 //! senders call them before encoding, receivers after decoding.
 
 mod branches;
-mod call;
+pub(crate) mod call;
 pub(crate) mod capability;
 mod error;
 mod lifecycle;

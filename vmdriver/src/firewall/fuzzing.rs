@@ -92,7 +92,8 @@ fn holds(bytes: &[u8]) {
             waiting.push(with_length(frame));
             waiting.len() as u64
         });
-        let is_download = super::downloads::Downloads::default().admit(Some(1), frame);
+        let passage = crate::spec::hold::Passage { update: 1, may_download: true, has_shares: false };
+        let is_download = super::downloads::Downloads::default().admit(Some(passage), frame);
         assert!(!is_download || !super::packet::is_data_for_peer(frame));
         assert!(!passes || matches!(classify(frame), Kind::Local | Kind::Segment { from: 0, .. }));
         passes

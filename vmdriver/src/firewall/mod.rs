@@ -271,7 +271,7 @@ fn relay(
         let mut passes = |frame: &[u8]| {
             destinations.allow(frame, policy.reach, service)
                 && hold.is_none_or(|hold| {
-                    if downloads.admit(hold.downloading_update(), frame) {
+                    if downloads.admit(hold.passage(), frame) {
                         held.observe(frame, &[]);
                         return true;
                     }

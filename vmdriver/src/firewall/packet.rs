@@ -135,6 +135,16 @@ pub(super) struct Flow {
     ports: [u8; 4],
 }
 
+impl Flow {
+    pub(super) const fn guest_port(self) -> u16 {
+        u16::from_be_bytes([self.ports[0], self.ports[1]])
+    }
+
+    pub(super) const fn peer_port(self) -> u16 {
+        u16::from_be_bytes([self.ports[2], self.ports[3]])
+    }
+}
+
 /// What a frame does, wherever it goes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {

@@ -13,10 +13,10 @@ pub trait OutputHold: Send + Sync + Debug {
     /// Calls `wake` whenever `released` has grown, as long as it can be upgraded.
     fn watch(&self, wake: Weak<dyn Fn() + Send + Sync>);
 
-    /// Identifies the update that may download now, whose new connections need no ticket. This method may change in
-    /// any release.
+    /// Describes the update that runs now, some of whose connections need no ticket. This method may change in any
+    /// release.
     #[doc(hidden)]
-    fn downloading_update(&self) -> Option<u64> {
+    fn passage(&self) -> Option<Passage> {
         None
     }
 
@@ -64,3 +64,14 @@ impl PartialEq for SharedHold {
 }
 
 impl Eq for SharedHold {}
+
+/// The connections that may pass while an update is on trial.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Passage {
+    /// Identifies the update.
+    pub update: u64,
+    /// Whether all connections pass that the guest opens during the update.
+    pub may_download: bool,
+    /// Whether the connections of the guest's kernel to NFS and SMB servers pass, including earlier ones.
+    pub has_shares: bool,
+}

@@ -2,7 +2,7 @@
 
 pub(crate) mod common_cpu;
 mod compat;
-mod hold;
+pub(crate) mod hold;
 mod mac;
 mod machine;
 

@@ -28,7 +28,7 @@ use crate::text;
 /// files cannot be copied, the command names them and exits with 3.
 ///
 /// With a local source and SERVICE:/PATH as DEST, the files go into the running guest, which needs qemu-guest-agent and
-/// tar. They appear there when all have arrived.
+/// tar. They appear there when all have arrived. As with `docker cp`, DIR/. stands for the contents of a directory.
 ///
 /// Example: snapctl cp --container webserver scan.pdf paperless:/usr/src/paperless/consume
 ///
@@ -42,15 +42,16 @@ pub(crate) struct CpArgs {
     #[command(flatten)]
     source: SourceArgs,
 
-    /// Path of the copy, an existing directory to put it in, or - to write a file to standard output
-    #[arg(value_name = "DEST")]
-    destination: PathBuf,
+    /// Path of the copy, an existing directory to put it in, or - to write a file to standard output; further sources
+    /// can come before it
+    #[arg(value_name = "DEST", required = true)]
+    destination: Vec<PathBuf>,
 
     /// Replace existing files, and add to existing directories
     #[arg(long, short)]
     force: bool,
 
-    /// Keep numeric owners and groups; out of a guest, also ACLs, which usually needs root
+    /// Keep numeric owners, groups and ACLs; out of a guest, this usually needs root
     #[arg(long)]
     keep_owners: bool,
 
@@ -84,8 +85,12 @@ struct Report {
 }
 
 pub(crate) fn run(args: &CpArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
-    let Some(path) = &args.source.location.path else {
-        return copy_in(args, selection, output);
+    let Some((destination, more)) = args.destination.split_last() else {
+        return Err(Failure::new(exit::USAGE, "the destination is missing"));
+    };
+    let first = &args.source.location;
+    let Some(path) = &first.path else {
+        return copy_in(args, more, destination, selection, output);
     };
     if args.container.is_some() {
         return Err(Failure::new(exit::USAGE, "--container applies only to a copy into a service")
@@ -93,40 +98,63 @@ pub(crate) fn run(args: &CpArgs, selection: &Selection, output: &Output) -> Resu
                 "a snapshot has the volumes under /data/docker/volumes, and the mounts under /data/files",
             ));
     }
-    if args.destination.as_os_str() == "-" {
+    let mut paths = vec![path.clone()];
+    for source in more {
+        match parse_location(source.clone().into()) {
+            Ok(Location { snapshot, path: Some(path), .. }) if snapshot == first.snapshot => paths.push(path),
+            _ => return Err(Failure::new(exit::USAGE, "all sources must be paths in the same snapshot")),
+        }
+    }
+    if !more.is_empty() && !destination.is_dir() {
+        let what = format!("several sources need a directory, and {} is none", quoted_path(destination));
+        return Err(Failure::new(exit::USAGE, what));
+    }
+    if more.is_empty() && destination.as_os_str() == "-" {
         return print(&args.source, path, selection, output);
     }
-    let started = Instant::now();
+    let mut started = Instant::now();
     args.source.read(selection, output, |file_system, origin| {
         let options = CopyOptions { replaces: args.force, keeps_owners: args.keep_owners };
-        let bar = Bar::without_total("copy", output.is_json());
-        let copied = copy(file_system, path, &args.destination, options, &bar);
-        bar.finish();
-        let copied = copied.map_err(|error| report::failure(path, &error))?;
-        let report = Report {
-            origin,
-            path: path.display().to_string(),
-            to: copied.path.display().to_string(),
-            files: copied.files,
-            folders: copied.directories,
-            links: copied.links,
-            data_bytes: copied.data_bytes,
-            warnings: report::remarks(&copied.warnings, "warning", output),
-            warning_count: copied.warnings.count,
-            problems: report::remarks(&copied.problems, "error", output),
-            problem_count: copied.problems.count,
-            seconds: started.elapsed().as_secs_f64(),
-        };
-        output.result(&report, |report| describe(report, &copied.path))?;
-        Ok(if report.problem_count == 0 { exit::SUCCESS } else { exit::PARTIAL })
+        let mut code = exit::SUCCESS;
+        for path in &paths {
+            let bar = Bar::without_total("copy", output.is_json());
+            let copied = copy(file_system, path, destination, options, &bar);
+            bar.finish();
+            let copied = copied.map_err(|error| report::failure(path, &error))?;
+            let report = Report {
+                origin: origin.clone(),
+                path: path.display().to_string(),
+                to: copied.path.display().to_string(),
+                files: copied.files,
+                folders: copied.directories,
+                links: copied.links,
+                data_bytes: copied.data_bytes,
+                warnings: report::remarks(&copied.warnings, "warning", output),
+                warning_count: copied.warnings.count,
+                problems: report::remarks(&copied.problems, "error", output),
+                problem_count: copied.problems.count,
+                seconds: started.elapsed().as_secs_f64(),
+            };
+            output.result(&report, |report| describe(report, &copied.path))?;
+            if report.problem_count > 0 {
+                code = exit::PARTIAL;
+            }
+            started = Instant::now();
+        }
+        Ok(code)
     })
 }
 
-/// Handles a source that is not a path in a snapshot.
-fn copy_in(args: &CpArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
+/// Handles sources that are not paths in a snapshot. `more` has those after the first.
+fn copy_in(
+    args: &CpArgs,
+    more: &[PathBuf],
+    destination: &Path,
+    selection: &Selection,
+    output: &Output,
+) -> Result<u8, Failure> {
     let source = &args.source.location.text;
-    let Ok(Location { snapshot, path: Some(path), .. }) = parse_location(args.destination.clone().into())
-    else {
+    let Ok(Location { snapshot, path: Some(path), .. }) = parse_location(destination.into()) else {
         parse_location(source.clone()).map_err(|what| Failure::new(exit::USAGE, what))?;
         return Err(Failure::new(exit::USAGE, "the source has no path in the guest").with_hint(
             "add one, as in web@latest:/etc; to run a copy of a service on another node, use `snapctl copy`",
@@ -136,8 +164,10 @@ fn copy_in(args: &CpArgs, selection: &Selection, output: &Output) -> Result<u8, 
         Failure::new(exit::USAGE, "files can be copied only into a running service, and not into a snapshot")
             .with_hint("name it as in web:/etc, without --partition, --region or --archive")
     })?;
+    let mut sources = vec![Path::new(source)];
+    sources.extend(more.iter().map(PathBuf::as_path));
     let upload = Upload {
-        source: Path::new(source),
+        sources: &sources,
         service,
         destination: &path,
         container: args.container.as_deref(),

@@ -1,14 +1,24 @@
 # shellcheck shell=sh
 # Runs in a guest, and puts the file or directory NAME from the tar archive on standard input at DESTINATION. Nothing
 # changes there until the archive's last member, MARK, has arrived. The script prints the path of the copy.
-# Arguments: DESTINATION NAME MARK keep|replace CONTAINER NEW_NAME
+# Arguments: DESTINATION NAME file|directory NEW_NAME MARK keep|replace source|existing gnu|any CONTAINER
+#
+# The copy gets NEW_NAME in a directory that exists, which takes only its contents if that is empty. The next words say
+# what happens to existing files, whose owner and mode a replaced file gets, and which tar the archive needs.
 set -eu
 target=$1
 name=$2
-mark=$3
-existing=$4
-container=$5
-new_name=$6
+kind=$3
+new_name=$4
+mark=$5
+existing=$6
+owners=$7
+format=$8
+container=$9
+
+warn() {
+    echo "warning: $*" >&2
+}
 
 fail() {
     echo "$*" >&2
@@ -33,14 +43,23 @@ is_directory() {
     [ -d "$1" ] && [ ! -L "$1" ]
 }
 
+is_file() {
+    [ -f "$1" ] && [ ! -L "$1" ]
+}
+
+# each_entry FROM TO COMMAND...: runs the command with each entry of the directory FROM, and its counterpart in TO.
+each_entry() {
+    for entry in "$1"/* "$1"/.[!.]* "$1"/..?*; do
+        if [ -e "$entry" ] || [ -L "$entry" ]; then
+            "$3" ${4:+"$4"} "$entry" "${2%/}/${entry##*/}"
+        fi
+    done
+}
+
 # walk FUNCTION FROM TO: calls the function for each pair of paths, and descends instead if both are directories.
 walk() {
     if is_directory "$2" && [ -d "$3" ]; then
-        for entry in "$2"/* "$2"/.[!.]* "$2"/..?*; do
-            if exists "$entry"; then
-                walk "$1" "$entry" "$3/${entry##*/}"
-            fi
-        done
+        each_entry "$2" "$3" walk "$1"
     else
         "$@"
     fi
@@ -49,59 +68,151 @@ walk() {
 check_kinds() {
     if is_directory "$2" || { is_directory "$1" && exists "$2"; }; then
         fail "cannot replace $2, because only one of the two is a directory"
+    elif [ "$kind" = file ] && [ -e "$2" ] && [ ! -f "$2" ]; then
+        fail "cannot replace $2, because it is not a plain file"
     fi
 }
 
-# place FROM TO: a file of root gets the owner of the file that it replaces.
+# adopt FROM TO: prepares a copy to take the place of TO. One that belongs to root gets the owner of that.
+adopt() {
+    old_mode=$(stat -c %a "$2")
+    new_mode=$(stat -c %a "$1")
+    if [ "$(stat -c %u:%g "$1")" = 0:0 ] && [ "$(stat -c %u:%g "$2")" != 0:0 ]; then
+        chown "$(stat -c %u:%g "$2")" "$1"
+    fi
+    # A copy that is no more open than the existing file keeps its mode.
+    if [ "$owners" = source ] || { [ "$old_mode" != "$new_mode" ] && [ $((0$new_mode & ~0$old_mode)) = 0 ]; }; then
+        [ "$old_mode" = "$new_mode" ] || warn "${2#"$root"} now has the mode $new_mode instead of $old_mode"
+        return
+    fi
+    # GNU cp also passes the ACL on.
+    cp --attributes-only --preserve=mode -T "$2" "$1" 2>/dev/null || chmod "$old_mode" "$1"
+    [ "$old_mode" = "$new_mode" ] || warn "${2#"$root"} keeps its mode $old_mode, and does not get $new_mode"
+}
+
+# place FROM TO
 place() {
-    if [ -f "$1" ] && [ ! -L "$1" ] && [ -f "$2" ] && [ ! -L "$2" ]; then
+    if [ -L "$2" ] && [ ! -L "$1" ]; then
+        warn "the link $2 is replaced"
+    elif is_file "$1" && is_file "$2"; then
         # A container that mounts this very file would keep the old one after a rename.
         if cut -f 3 /data/current/mounts 2>/dev/null | grep -qxF "$2"; then
             cat "$1" >"$2"
             return
         fi
-        [ "$(stat -c %u:%g "$1")" != 0:0 ] || chown "$(stat -c %u:%g "$2")" "$1"
+        adopt "$1" "$2"
     fi
     mv -fT "$1" "$2"
 }
 
-check_target() {
-    if [ "$existing" = keep ] && exists "$target"; then
-        fail "$target exists; --force replaces files, and adds to directories"
+# resolve PATH: prints where the guest sees a path of the running container. Its links refer to the container's root.
+resolve() {
+    rest=$1
+    resolved=
+    links=0
+    while [ -n "$rest" ]; do
+        rest=${rest#/}
+        part=${rest%%/*}
+        rest=${rest#"$part"}
+        if [ "$part" = .. ]; then
+            resolved=${resolved%/*}
+        elif [ -L "$root$resolved/$part" ] && [ $((links += 1)) -le 40 ]; then
+            link=$(readlink "$root$resolved/$part")
+            [ "$link" = "${link#/}" ] || resolved=
+            rest=/$link$rest
+        elif [ -n "$part" ] && [ "$part" != . ]; then
+            resolved=$resolved/$part
+        fi
+    done
+    printf %s "$root${resolved:-/.}"
+}
+
+# mirror FROM TO: Docker gives whatever it replaces or adds to the owner and mode of the copy, so this adopts them first.
+mirror() {
+    if [ -L "$2" ] && [ ! -L "$1" ]; then
+        warn "the link ${2#"$root"} is replaced"
+    elif is_file "$1" && is_file "$2"; then
+        adopt "$1" "$2"
+    elif is_directory "$1" && is_directory "$2"; then
+        each_entry "$1" "$2" mirror
+        chown "$(stat -c %u:%g "$2")" "$1"
+        chmod "$(stat -c %a "$2")" "$1"
     fi
 }
 
+into_container() {
+    pid=$(docker inspect --format '{{.State.Pid}}' "$id")
+    if [ "$pid" != 0 ]; then
+        root=/proc/$pid/root
+        mirror "$work/$name" "$(resolve "$target")"
+    elif exists "$target"; then
+        warn "the container does not run, so what exists at $target gets the owners and modes of the copy"
+    fi
+    [ "$kind" = file ] || name=$name/.
+    docker cp --quiet "$work/$name" "$id:$target"
+}
+
+# check_free FROM TO
+check_free() {
+    ! exists "$2" || fail "$2 exists; --force replaces files, and adds to directories"
+}
+
+check_target() {
+    if [ "$existing" = replace ]; then
+        return
+    elif [ -n "$new_name" ]; then
+        check_free - "$target"
+    else
+        each_entry "$work/$name" "$target" check_free
+    fi
+}
+
+root=
 if [ -n "$container" ]; then
     id=$(docker ps --all --quiet --filter "label=com.docker.compose.service=$container" \
         --filter label=com.docker.compose.oneoff=False --filter label=com.docker.compose.container-number=1)
     [ -n "$id" ] || fail "the application has no container $container"
 fi
 if exists "$target/."; then
-    target=${target%/}/$new_name
-elif ! exists "${target%/*}/."; then
-    fail "there is no directory ${target%/*}"
+    target=${target%/.}
+    target=${target%/}${new_name:+/$new_name}
+    target=${target:-/}
+else
+    case $kind:$target in
+    */. | file:*/) fail "there is no directory ${target%/*}" ;;
+    esac
+    while [ "$target" != "${target%/}" ]; do target=${target%/}; done
+    exists "${target%/*}/." || fail "there is no directory ${target%/*}"
+    new_name=${target##*/}
 fi
-check_target
 
 # On the file system of the destination, each file appears at once.
 work=${target%/*}/$mark
 [ ! -d "$target" ] || work=$target/$mark
 [ -z "$container" ] || work=/data/$mark
+check_target
 mkdir -m 700 "$work"
 trap 'rm -rf "$work"' EXIT
 trap 'exit 143' TERM HUP
-tar -C "$work" --numeric-owner -xpf -
+if [ "$format" = gnu ]; then
+    tar -C "$work" --numeric-owner --xattrs --xattrs-include='*' --warning=no-timestamp -xpf -
+else
+    tar -C "$work" --numeric-owner -xpf -
+fi
 cat >/dev/null
 [ -e "$work/$mark" ] || fail "the upload is incomplete"
 sync
 check_target
 if [ -z "$container" ]; then
+    # As with `docker cp`, only a link that the command names is followed.
+    if [ "$kind" = file ] && [ -L "$target" ]; then
+        linked=$(readlink -f "$target") || fail "cannot write through the link $target"
+        target=$linked
+    fi
     walk check_kinds "$work/$name" "$target"
     walk place "$work/$name" "$target"
-elif [ -d "$work/$name" ]; then
-    docker cp --quiet "$work/$name/." "$id:$target"
 else
-    docker cp --quiet "$work/$name" "$id:$target"
+    into_container
 fi
 rm -rf "$work"
 sync

@@ -15,7 +15,7 @@ use crate::output::Output;
 pub(super) const EXPORT_HINT: &str = "`snapctl export` writes the disk as an image for other tools";
 
 /// The snapshot and the partition that were read.
-#[derive(Serialize)]
+#[derive(Clone, Serialize)]
 pub(super) struct Origin {
     pub(super) service: ServiceName,
     pub(super) snapshot: SnapshotId,

@@ -1,7 +1,6 @@
 //! The direction of `snapctl cp` that copies this machine's files into a running service.
 
-use std::ffi::OsString;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Instant;
 
 use serde::Serialize;
@@ -10,10 +9,11 @@ use sustain_node::operations::Failure;
 use sustain_proto::ServiceName;
 use sustain_proto::human::quoted_path;
 
-use crate::compose::host::cannot;
+use crate::compose::copier::tree::Tree;
+use crate::compose::copier::{Format, Parcel};
 use crate::compose::revision::{Content, Part};
-use crate::compose::stage::Stager;
-use crate::compose::stream::Stream;
+use crate::compose::room::Room;
+use crate::compose::stage::{Answer, Stager};
 use crate::output::Output;
 use crate::session::Guest;
 use crate::target::Selection;
@@ -22,7 +22,7 @@ use crate::{compose, text};
 const RECEIVE: &str = include_str!("receive.sh");
 
 pub(super) struct Upload<'a> {
-    pub(super) source: &'a Path,
+    pub(super) sources: &'a [&'a Path],
     pub(super) service: ServiceName,
     pub(super) destination: &'a Path,
     pub(super) container: Option<&'a str>,
@@ -36,6 +36,7 @@ struct Report<'a> {
     to: String,
     sent_bytes: u64,
     seconds: f64,
+    warnings: Vec<String>,
 }
 
 fn utf8(path: &Path) -> Result<&str, Failure> {
@@ -43,48 +44,80 @@ fn utf8(path: &Path) -> Result<&str, Failure> {
         .ok_or_else(|| Failure::new(exit::USAGE, format!("the path {} is not UTF-8", quoted_path(path))))
 }
 
+/// Returns the name that a source gets in an existing directory. It is empty if only the contents go there.
+fn name_of_copy(source: &Path) -> &Path {
+    let text = source.as_os_str().as_encoded_bytes();
+    let last = text.rsplit(|byte| *byte == b'/').find(|part| !part.is_empty());
+    if last == Some(b".") {
+        return Path::new("");
+    }
+    // The copy of a link's target has the name of the link.
+    Path::new(source.file_name().unwrap_or_default())
+}
+
 impl Upload<'_> {
     pub(super) fn run(&self, selection: &Selection, output: &Output) -> Result<u8, Failure> {
-        let started = Instant::now();
-        let real = self.source.canonicalize().map_err(cannot("read", self.source))?;
-        let name = real.file_name().filter(|_| real.is_file() || real.is_dir()).map(Path::new);
-        let name = name.ok_or_else(|| {
-            Failure::new(
-                exit::USAGE,
-                format!("{} is neither a file nor a directory below /", quoted_path(&real)),
-            )
-        })?;
-        // The copy of a link's target has the name of the link.
-        let given_name = self.source.file_name().map_or(name, Path::new);
+        let mut started = Instant::now();
+        let trees: Vec<Tree> =
+            self.sources.iter().map(|source| Tree::named(source)).collect::<Result<_, _>>()?;
         let stager = Stager::new(Guest::new(selection.client()?, self.service.clone()), output)?;
-        if self.container.is_some() {
-            compose::definition(&stager.guest)?;
+        let mut destination = utf8(self.destination)?.to_owned();
+        if self.sources.len() > 1 {
+            destination = format!("{}/.", destination.trim_end_matches('/'));
         }
+        let format = match self.container {
+            Some(_) => compose::definition(&stager.guest).map(|_| Format::Basic("Docker"))?,
+            None if stager.has_gnu_tar() => Format::Exact,
+            None => Format::Basic("the guest's tar"),
+        };
+        // Without the programs that measure the room, a copy fails only when the disk is full.
+        let place = if self.container.is_some() { "/data" } else { &destination };
+        let mut room = stager.room(place, "").unwrap_or(Room::UNKNOWN);
         let mark = format!(".sustain-{:016x}", rand::random::<u64>());
-        // BusyBox cannot unpack sparse members or extended attributes.
-        let mut arguments: Vec<OsString> = vec!["--format=gnu".into()];
-        if !self.keeps_owners {
-            arguments.extend(["--owner=0".into(), "--group=0".into()]);
+        let last = stager.host.write(&mark, "")?;
+        let mut parcels = Vec::new();
+        for (source, tree) in self.sources.iter().zip(trees) {
+            let parcel = Parcel::pack(&stager.host, tree, format, self.keeps_owners, Some(&last))?;
+            room.take(parcel.size()).map_err(|failure| {
+                Failure::new(exit::FAILURE, format!("cannot copy {}: {}", quoted_path(source), failure.error))
+            })?;
+            parcels.push((source, parcel));
         }
-        for path in [&real, &stager.host.write(&mark, "")?] {
-            let member = PathBuf::from(".").join(path.file_name().unwrap_or_default());
-            arguments.extend(["--directory".into(), path.parent().unwrap_or(path).into(), member.into()]);
+        for (source, parcel) in parcels {
+            let mut warnings = parcel.omissions();
+            let label = quoted_path(source);
+            let sent_bytes = parcel.stream.bytes;
+            let command = [
+                "sh",
+                "-c",
+                RECEIVE,
+                "cp",
+                &destination,
+                utf8(&parcel.tree.name)?,
+                if parcel.tree.root().is_dir() { "directory" } else { "file" },
+                utf8(name_of_copy(source))?,
+                &mark,
+                if self.replaces { "replace" } else { "keep" },
+                if self.keeps_owners { "source" } else { "existing" },
+                if format == Format::Exact { "gnu" } else { "any" },
+                self.container.unwrap_or_default(),
+            ];
+            let part = Part { label, content: Content::Stream(parcel.stream.clone()) };
+            let Answer { data: to, warnings: more } = stager.send(&command, &part)?;
+            warnings.extend(more);
+            for warning in &warnings {
+                output.message(&format!("warning: {warning}"));
+            }
+            let seconds = started.elapsed().as_secs_f64();
+            output.result(
+                &Report { service: &self.service, to, sent_bytes, seconds, warnings },
+                |report| {
+                    let to = quoted_path(Path::new(&report.to));
+                    format!("copied {} to {}:{to} in {}", part.label, report.service, text::seconds(seconds))
+                },
+            )?;
+            started = Instant::now();
         }
-        let stream = Stream::of_files(&stager.host, arguments)?;
-        let sent_bytes = stream.bytes;
-        let label = quoted_path(self.source);
-        let existing = if self.replaces { "replace" } else { "keep" };
-        let mut command =
-            vec!["sh", "-c", RECEIVE, "cp", utf8(self.destination)?, utf8(name)?, &mark, existing];
-        command.extend([self.container.unwrap_or_default(), utf8(given_name)?]);
-        let part = Part { label, content: Content::Stream(stream) };
-        let to = stager.send(&command, &part)?;
-        let report =
-            Report { service: &self.service, to, sent_bytes, seconds: started.elapsed().as_secs_f64() };
-        output.result(&report, |report| {
-            let to = quoted_path(Path::new(&report.to));
-            format!("copied {} to {}:{to} in {}", part.label, report.service, text::seconds(report.seconds))
-        })?;
         Ok(exit::SUCCESS)
     }
 }

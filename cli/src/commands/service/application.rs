@@ -14,14 +14,16 @@ use sustain_proto::human::escaped;
 use crate::commands::exec::variable;
 use crate::compose::appliance::Appliance;
 use crate::compose::builder::Builder;
-use crate::compose::host::{Host, cannot};
+use crate::compose::host::Host;
 use crate::compose::plan::Plan;
 use crate::compose::ports::{Network, adapt_forwards};
 use crate::compose::project::{Project, Reader, Record};
 use crate::compose::revision::Revision;
+use crate::compose::room::Room;
 use crate::compose::stage::Stager;
 use crate::compose::supply::Supply;
-use crate::compose::volumes;
+use crate::compose::volumes::{self, Wishes};
+use crate::compose::{files, hosts};
 use crate::output::Output;
 use crate::session::Guest;
 
@@ -86,13 +88,14 @@ pub(super) struct ApplicationArgs {
 /// The options that give a new application its data.
 #[derive(Debug, Args)]
 pub(super) struct ImportArgs {
-    /// Copy all named volumes from the same project in this machine's Docker, which must be stopped
+    /// Copy all volumes from the same project in this machine's Docker, which must be stopped
     #[arg(long = "import-volumes", requires = "compose", conflicts_with = "image")]
     all_volumes: bool,
 
-    /// Copy one named volume from this machine's Docker, or from SOURCE (can be repeated)
+    /// Copy one volume from this machine's Docker, or from SOURCE (can be repeated)
     ///
-    /// NAME is the volume's key in the Compose file. SOURCE is a directory, a tar file, or docker:VOLUME.
+    /// NAME is the volume's key in the Compose file, or SERVICE:/PATH for an anonymous volume. SOURCE is a directory, a
+    /// tar file, or docker:VOLUME.
     #[arg(
         long = "import-volume",
         value_name = "NAME[=SOURCE]",
@@ -100,6 +103,15 @@ pub(super) struct ImportArgs {
         conflicts_with = "image"
     )]
     requests: Vec<volumes::Request>,
+
+    /// Fill an imported volume from this directory inside its source (can be repeated)
+    #[arg(
+        long = "import-directory",
+        value_name = "NAME=DIR",
+        requires = "compose",
+        conflicts_with = "image"
+    )]
+    selections: Vec<volumes::Selection>,
 }
 
 fn volume(text: &str) -> Result<String, &'static str> {
@@ -126,17 +138,21 @@ impl ApplicationArgs {
         Supply::new(host, &self.archives, self.builder)
     }
 
-    /// Prints the plan, and then fails if the node has refused it.
+    /// Checks the project against the nodes, prints the plan, and then fails if that or `verdict` is a refusal.
     pub(super) fn present(
         &self,
-        host: &Host,
-        plan: &Plan,
-        verdict: Result<(), Failure>,
+        stager: &Stager,
+        project: &mut Project,
+        spec: &ServiceSpec,
+        mut verdict: Result<(), Failure>,
     ) -> Result<(), Failure> {
+        let host = &stager.host;
+        verdict = verdict.and_then(|()| hosts::check(&stager.guest.client, host, project, spec));
+        if self.dry_run {
+            verdict = verdict.and_then(|()| self.supply(host).check(project));
+        }
+        let plan = Plan::new(project, spec);
         if self.dry_run && verdict.is_ok() {
-            for archive in &self.archives {
-                archive.metadata().map_err(cannot("read", archive))?;
-            }
             return plan.report(host);
         }
         plan.announce(host);
@@ -154,7 +170,7 @@ impl ApplicationArgs {
         let service = &stager.guest.service;
         let own_name = service.as_str().to_ascii_lowercase().replace('.', "-");
         let name = earlier.map_or(&own_name, |record| &record.name);
-        let reader = Reader { host: &stager.host, appliance, name, network };
+        let reader = Reader { host: &stager.host, appliance, name, network, earlier };
         if earlier.is_some_and(|record| record.single.is_some() != self.image.is_some()) {
             let option = if self.image.is_some() { "--compose" } else { "--image" };
             let what =
@@ -171,11 +187,6 @@ impl ApplicationArgs {
     }
 }
 
-/// The size of a service's data partition.
-pub(super) fn room_bytes(spec: &ServiceSpec) -> u64 {
-    spec.hardware.disk_size.map_or(DISK_BYTES, Bytes::get).saturating_sub(SYSTEM_BYTES)
-}
-
 /// An application that is being created.
 pub(super) struct NewApplication {
     args: ApplicationArgs,
@@ -183,6 +194,8 @@ pub(super) struct NewApplication {
     stager: Stager,
     project: Project,
     revision: Revision,
+    /// What the data leaves of the disk.
+    room: Room,
     /// The operator's probe, which cannot pass before the containers run.
     probe: Option<ProbeConfig>,
 }
@@ -197,8 +210,17 @@ impl NewApplication {
         let appliance = Appliance::find()?;
         appliance.check_network(network)?;
         let stager = Stager::new(guest, output)?;
-        let project = args.read(&stager, &appliance, None, network)?;
-        Ok(Self { args: args.clone(), appliance, stager, project, revision: Revision::new(), probe: None })
+        let mut project = args.read(&stager, &appliance, None, network)?;
+        project.record.has_exact_times = appliance.features().has_exact_files();
+        Ok(Self {
+            args: args.clone(),
+            appliance,
+            stager,
+            project,
+            revision: Revision::new(),
+            room: Room::UNKNOWN,
+            probe: None,
+        })
     }
 
     /// Adds the disk, the probe and the forwards to the settings.
@@ -228,8 +250,16 @@ impl NewApplication {
         verdict: Result<(), Failure>,
     ) -> Result<(), Failure> {
         let host = &self.stager.host;
-        volumes::import(host, &mut self.project, &imports.requests, imports.all_volumes, room_bytes(spec))?;
-        self.args.present(host, &Plan::new(host, &self.project, spec)?, verdict)
+        let disk_bytes = spec.hardware.disk_size.map_or(DISK_BYTES, Bytes::get);
+        self.room = Room::of_partition(disk_bytes.saturating_sub(SYSTEM_BYTES));
+        let wishes =
+            Wishes { all: imports.all_volumes, requests: &imports.requests, selections: &imports.selections };
+        volumes::import(host, &mut self.project, &wishes, &mut self.room)?;
+        let features = self.appliance.features();
+        features.check(&mut self.project)?;
+        let format = features.format_for(&self.project);
+        files::pack(host, &mut self.project, format, &mut self.room, None)?;
+        self.args.present(&self.stager, &mut self.project, spec, verdict)
     }
 
     /// Collects all files and images, so that a missing one is found before anything is created. The operator's probe
@@ -239,8 +269,8 @@ impl NewApplication {
             self.probe = spec.service.probe.replace(appliance_probe());
         }
         let supply = self.args.supply(&self.stager.host);
-        self.revision.set_project(&self.stager.host, &self.project, &supply, room_bytes(spec))?;
-        self.revision.fetch_images(&self.stager.host)?;
+        self.revision.set_project(&self.stager.host, &self.project, &supply)?;
+        self.revision.fetch_images(&self.stager.host, &mut self.room)?;
         self.stager.guest.check_interrupt()
     }
 

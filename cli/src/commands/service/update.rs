@@ -12,12 +12,12 @@ use sustain_node::internal::routes::{self, UpdateCall};
 use sustain_node::operations::Failure;
 use sustain_proto::{PinName, ServiceName};
 
-use super::application::{ApplicationArgs, room_bytes};
+use super::application::ApplicationArgs;
 use super::changed::describe_ports;
 use super::explain::marked;
 use crate::compose;
 use crate::compose::appliance::Appliance;
-use crate::compose::plan::Plan;
+use crate::compose::files;
 use crate::compose::ports::{Network, Published, SavedForwards, adapt_forwards};
 use crate::compose::revision::Revision;
 use crate::compose::stage::Stager;
@@ -75,6 +75,8 @@ struct Update<'a> {
     revision: Revision,
     old_ports: Vec<Published>,
     new_ports: Vec<Published>,
+    /// Whether the old or the new version has volumes on file servers.
+    has_shares: bool,
 }
 
 pub(super) fn run(args: &UpdateArgs, selection: &Selection, output: &Output) -> Result<u8, Failure> {
@@ -150,7 +152,8 @@ impl<'a> Update<'a> {
         }
         let old_ports = installed.finished.unwrap_or_default().ports;
         let new_ports = installed.current.clone().unwrap_or_default().ports;
-        let mut update = Self { args, stager, revision, old_ports, new_ports };
+        let has_shares = installed.current.as_ref().is_some_and(|record| record.has_shares);
+        let mut update = Self { args, stager, revision, old_ports, new_ports, has_shares };
         if !args.application.is_given() {
             update.check_forwards()?;
             return Ok(update);
@@ -168,10 +171,16 @@ impl<'a> Update<'a> {
         update.new_ports.clone_from(&project.record.ports);
         adapt_forwards(&mut spec, &update.old_ports, &update.new_ports);
         let host = &update.stager.host;
-        let plan = Plan::new(host, &project, &spec)?;
-        args.application.present(host, &plan, update.check_forwards())?;
+        update.has_shares |= project.record.has_shares;
+        let features = if args.appliance { appliance.features() } else { installed.features.clone() };
+        features.check(&mut project)?;
+        let format = installed.features.format_for(&project);
+        let mut room = update.stager.insist(|| update.stager.room("/data", "/data/staged"))?;
+        let mounts = update.stager.insist(|| update.stager.installed_mounts())?;
+        files::pack(host, &mut project, format, &mut room, Some(&mounts))?;
+        args.application.present(&update.stager, &mut project, &spec, update.check_forwards())?;
         if !args.application.dry_run {
-            update.revision.set_project(host, &project, &args.application.supply(host), room_bytes(&spec))?;
+            update.revision.set_project(host, &project, &args.application.supply(host))?;
         }
         Ok(update)
     }
@@ -201,6 +210,7 @@ impl<'a> Update<'a> {
             revision: self.revision.id,
             timeout_ms,
             may_download: self.args.allow_downloads,
+            has_shares: self.has_shares,
             skips_probe: new.as_ref().is_some_and(|new| probed_port(new) != probed_port(&old)),
         };
         if call.skips_probe {

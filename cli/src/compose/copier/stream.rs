@@ -5,14 +5,15 @@
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Cursor, Read, Take};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
 
 use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
 
-use super::host::{self, COPY_TIMEOUT, Host, cannot};
 use super::survey::Survey;
+use super::tree::Tree;
+use crate::compose::host::{self, COPY_TIMEOUT, Host, cannot};
 use crate::interrupt::Interrupt;
 
 /// The number of bytes that are held back. They include the padding of an archive, and a small last member.
@@ -27,13 +28,13 @@ pub(crate) struct Stream {
     program: &'static str,
     arguments: Vec<OsString>,
     pub(crate) bytes: u64,
-    /// A file or directory that must stay as it was surveyed.
-    pub(super) watched: Option<(PathBuf, Survey)>,
+    /// A tree that must keep the stamp of its survey.
+    watched: Option<(Tree, i128)>,
 }
 
 impl Stream {
     /// Describes the output of `tar --create` with these further arguments.
-    pub(crate) fn of_files(host: &Host, further: Vec<OsString>) -> Result<Self, Failure> {
+    pub(super) fn of_files(host: &Host, further: Vec<OsString>) -> Result<Self, Failure> {
         let mut arguments = ["--create", "--numeric-owner", "--no-unquote"].map(OsString::from).to_vec();
         arguments.extend(further);
         // GNU tar reads no contents for this destination.
@@ -50,7 +51,7 @@ impl Stream {
     }
 
     /// Describes the contents of a tar file, which may be compressed. It fails if they are longer than `bytes_max`.
-    pub(super) fn of_archive(host: &Host, path: &Path, bytes_max: u64) -> Result<Self, Failure> {
+    pub(crate) fn of_archive(host: &Host, path: &Path, bytes_max: u64) -> Result<Self, Failure> {
         let unreadable = cannot("read", path);
         let mut head = Vec::new();
         File::open(path).and_then(|file| file.take(8).read_to_end(&mut head)).map_err(&unreadable)?;
@@ -81,6 +82,11 @@ impl Stream {
         Ok(stream)
     }
 
+    /// Makes the stream fail before its end if the tree has changed since this survey.
+    pub(crate) fn watching(self, tree: Tree, survey: &Survey) -> Self {
+        Self { watched: Some((tree, survey.stamp)), ..self }
+    }
+
     fn spawn(&self, host: &Host, limit_bytes: u64) -> io::Result<Producer> {
         let messages = tempfile::tempfile_in(host.path(""))?;
         let mut command = Command::new(self.program);
@@ -93,7 +99,7 @@ impl Stream {
         Ok(Producer { child, output, messages })
     }
 
-    pub(super) fn open(&self, host: &Host) -> io::Result<impl Read + Send + use<>> {
+    pub(crate) fn open(&self, host: &Host) -> io::Result<impl Read + Send + use<>> {
         let producer = self.spawn(host, self.bytes.saturating_sub(HELD_BYTES))?;
         Ok(Reader { stream: self.clone(), producer, interrupt: host.interrupt.clone(), end: None })
     }
@@ -136,7 +142,8 @@ struct Reader {
 impl Reader {
     /// Returns the last bytes, if the program has succeeded and its source has not changed.
     fn checked_end(&mut self) -> io::Result<Vec<u8>> {
-        let changed = || io::Error::other("it has changed while it was read");
+        let changed =
+            || io::Error::other("it has changed while it was read; stop the programs that write to it");
         let expected = self.stream.bytes.min(HELD_BYTES);
         let mut end = Vec::new();
         self.producer.output.set_limit(expected + 1);
@@ -147,10 +154,9 @@ impl Reader {
         if (end.len() as u64) < expected {
             return Err(changed());
         }
-        if let Some((path, before)) = &self.stream.watched {
-            if Survey::of(path, &self.interrupt).map_err(|failure| io::Error::other(failure.error))?
-                != *before
-            {
+        if let Some((tree, stamp)) = &self.stream.watched {
+            let survey = Survey::of(tree, &self.interrupt, &mut io::sink());
+            if survey.map_err(|failure| io::Error::other(failure.error))?.stamp != *stamp {
                 return Err(changed());
             }
         }
@@ -163,9 +169,19 @@ impl Read for Reader {
         if let Some(end) = &mut self.end {
             return end.read(buffer);
         }
+        if self.interrupt.is_set() {
+            return Err(io::Error::other("interrupted"));
+        }
         // Each result becomes one request, so the small writes of the program are joined.
-        let mut part = (&mut self.producer.output).take(buffer.len() as u64);
-        let count = io::copy(&mut part, &mut &mut *buffer)? as usize;
+        let mut count = 0;
+        while count < buffer.len() {
+            match self.producer.output.read(&mut buffer[count..]) {
+                Ok(0) => break,
+                Ok(bytes) => count += bytes,
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(error),
+            }
+        }
         if count > 0 || buffer.is_empty() {
             return Ok(count);
         }

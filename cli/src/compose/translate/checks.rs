@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::{GUEST_PATHS, Network, Object, Translator, get, list, unescaped};
+use super::{Cure, GUEST_PATHS, Network, Object, Translator, get, list, unescaped};
 
 /// The keys that the guest's Compose applies, or that the translation handles. Its parser is newer than the rest of
 /// it, so that it accepts keys without applying them.
@@ -63,6 +63,25 @@ impl Translator<'_> {
         }
     }
 
+    /// Warns of the containers that a service names, and that the project lacks.
+    pub(super) fn name_strangers(&mut self, service: &Object) {
+        let modes = ["network_mode", "pid", "ipc"].map(|key| (key, get(service, key)));
+        let lenders = list(get(service, "volumes_from")).iter().map(|lender| ("volumes_from", lender));
+        for (key, value) in modes.into_iter().chain(lenders) {
+            let text = unescaped(value);
+            let Some(name) = text.strip_prefix("container:").and_then(|rest| rest.split(':').next()) else {
+                continue;
+            };
+            let mut services = self.original["services"].as_object().into_iter().flat_map(Object::values);
+            if !services.any(|other| other["container_name"] == name) {
+                self.warn(&format!(
+                    "`{key}` names the container {name} of another project, which the guest lacks; add its file with \
+                     --compose"
+                ));
+            }
+        }
+    }
+
     pub(super) fn name_differences(&mut self, service: &Object) {
         for key in service.keys() {
             if matches!(key.as_str(), "post_start" | "pre_stop") {
@@ -81,13 +100,17 @@ impl Translator<'_> {
                 self.warn("`bind.recursive` is ignored");
             }
             if unescaped(&volume["source"]).ends_with("/docker.sock") {
-                self.warn(
+                self.warn_unless(
+                    Cure::OwnForward,
                     "it gets the guest's Docker, and the ports of containers that it starts need --forward",
                 );
             }
         }
         if get(service, "network_mode") == "host" && self.network == Network::Gateway {
-            self.warn("it uses the guest's network, so it needs --network lan, or --forward for each port");
+            self.warn_unless(
+                Cure::OwnForward,
+                "it uses the guest's network, so it needs --network lan, or --forward for each port",
+            );
         }
         for key in ["pid", "ipc", "uts"].into_iter().filter(|key| get(service, key) == "host") {
             self.warn(&format!("`{key}: host` means the guest, and not this machine"));
@@ -109,7 +132,8 @@ impl Translator<'_> {
             self.warn("the guest lacks its seccomp profile");
         }
         if needs_avx(&unescaped(get(service, "image"))) {
-            self.warn(
+            self.warn_unless(
+                Cure::Avx,
                 "MongoDB 5 and later need AVX, which the default CPU model lacks; --cpu chooses another",
             );
         }

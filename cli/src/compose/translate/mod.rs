@@ -5,6 +5,7 @@
 pub(super) mod build;
 mod checks;
 pub(super) mod demands;
+pub(super) mod shares;
 #[cfg(test)]
 mod tests;
 
@@ -17,6 +18,7 @@ use serde_json::{Map, Value};
 
 use self::build::Build;
 use self::demands::Demands;
+use self::shares::Share;
 use super::ports::{Network, Published};
 
 /// The guest's directories for paths inside the project's directory, and for all others.
@@ -41,6 +43,9 @@ const GUEST_PATHS: [&str; 12] = [
 
 /// Directories of which a copy would be meaningless.
 const LIVE_PATHS: [&str; 6] = ["/dev", "/proc", "/sys", "/run", "/var/run", "/var/lib/docker"];
+
+/// The directory in which desktops mount external disks.
+const MEDIA_PATH: &str = "/run/media";
 
 /// The system bus. Applications mount it for Bluetooth and the like, and run without it.
 const BUS_PATHS: [&str; 2] = ["/run/dbus", "/var/run/dbus"];
@@ -95,6 +100,19 @@ pub(super) struct Needs {
     pub(super) tcp_ports: BTreeSet<NonZeroU16>,
 }
 
+/// The option that makes a warning unnecessary.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Cure {
+    /// A forward to a port that no container publishes.
+    OwnForward,
+    /// A forward for this port that listens on another address.
+    OtherAddress(Published),
+    /// A CPU model with AVX.
+    Avx,
+    /// Data for the volume with this key.
+    Import(String),
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Translation {
     /// The Compose file for the guest.
@@ -106,9 +124,13 @@ pub(super) struct Translation {
     pub(super) secrets: BTreeMap<String, String>,
     /// The guest's name of each volume that Docker stores itself, by its key in the file.
     pub(super) volumes: BTreeMap<String, String>,
+    /// The volumes on file servers, by their keys in the file.
+    pub(super) shares: BTreeMap<String, Share>,
     pub(super) demands: Demands,
     pub(super) ports: Vec<Published>,
     pub(super) warnings: Vec<String>,
+    /// Further warnings, each of which applies only without its cure.
+    pub(super) curable: Vec<(Cure, String)>,
     pub(super) obstacles: Vec<String>,
 }
 
@@ -119,17 +141,20 @@ pub(super) fn secret_variables(model: &Object) -> Vec<&str> {
 }
 
 /// Translates the model of the project in `directory`. `variables` has the values of [`secret_variables`].
+/// `aliases` replaces the places that mounts would have in the guest.
 pub(super) fn translate(
     mut model: Object,
     directory: &Path,
     variables: &Value,
     network: Network,
+    aliases: &BTreeMap<PathBuf, PathBuf>,
 ) -> Translation {
     let mut translator = Translator {
         directory,
         original: Value::Object(model.clone()),
         variables,
         network,
+        aliases,
         place: String::new(),
         ports: BTreeMap::new(),
         result: Translation::default(),
@@ -223,12 +248,19 @@ pub(super) fn cleaned(path: &Path) -> PathBuf {
     result
 }
 
+/// Whether a copy of the path would be meaningless.
+fn is_live(path: &Path) -> bool {
+    let touches = |live: &&str| path.starts_with(live) || Path::new(live).starts_with(path);
+    !path.starts_with(MEDIA_PATH) && LIVE_PATHS.iter().any(touches)
+}
+
 struct Translator<'a> {
     directory: &'a Path,
     /// The model with the paths of this machine.
     original: Value,
     variables: &'a Value,
     network: Network,
+    aliases: &'a BTreeMap<PathBuf, PathBuf>,
     /// The key that is being translated, for messages.
     place: String,
     /// The place and the target of each published port, by its number and whether it is for UDP.
@@ -243,6 +275,10 @@ impl Translator<'_> {
 
     fn warn(&mut self, what: &str) {
         self.result.warnings.push(format!("{}: {what}", self.place));
+    }
+
+    fn warn_unless(&mut self, cure: Cure, what: &str) {
+        self.result.curable.push((cure, format!("{}: {what}", self.place)));
     }
 
     fn check_driver(&mut self, resource: &Object, usual: &str) {
@@ -272,7 +308,8 @@ impl Translator<'_> {
     fn volume(&mut self, key: &str, volume: &mut Object) {
         self.check_driver(volume, "local");
         if volume.remove("external").is_some_and(|external| external == true) {
-            self.warn("this external volume is created in the guest, where no other project shares it");
+            let what = "this external volume is created in the guest, where no other project shares it";
+            self.warn_unless(Cure::Import(key.to_owned()), what);
         }
         let Some(options) = volume.get_mut("driver_opts").filter(|options| options["device"].is_string())
         else {
@@ -284,6 +321,10 @@ impl Translator<'_> {
             // Compose does not change a volume that exists, so each device needs a name of its own.
             let id = super::short_id(blake3::hash(options.to_string().as_bytes()));
             volume.insert("name".to_owned(), format!("{key}-{id}").into());
+        } else if self.share(key, options) {
+            // The name appears in messages, so it has little of a hash that covers a password.
+            let id = blake3::hash(options.to_string().as_bytes()).to_hex();
+            volume.insert("name".to_owned(), format!("{key}-{}", &id[..8]).into());
         } else if options["type"] != "tmpfs" {
             self.refuse(
                 "its device lies outside the guest; set `driver_opts: !reset {}`, and use --import-volume",
@@ -312,6 +353,7 @@ impl Translator<'_> {
     fn service(&mut self, name: &str, service: &mut Object, definitions: &Value) -> Needs {
         self.name_obstacles(service);
         self.name_differences(service);
+        self.name_strangers(service);
         self.result.demands.add(service);
         let mut needs = Needs {
             image: image_of(&self.original, name),
@@ -325,7 +367,7 @@ impl Translator<'_> {
         }
         service.insert("pull_policy".to_owned(), "never".into());
         if let Some(Value::Array(volumes)) = service.get_mut("volumes") {
-            volumes.retain_mut(|volume| self.attach(volume, definitions, &mut needs));
+            volumes.retain_mut(|volume| self.attach(name, volume, definitions, &mut needs));
         }
         for kind in ["secrets", "configs"] {
             for used in list(get(service, kind)) {
@@ -346,7 +388,7 @@ impl Translator<'_> {
     }
 
     /// Adapts an entry of a service's `volumes`. Returns whether the guest still needs it.
-    fn attach(&mut self, volume: &mut Value, definitions: &Value, needs: &mut Needs) -> bool {
+    fn attach(&mut self, service: &str, volume: &mut Value, definitions: &Value, needs: &mut Needs) -> bool {
         let source = unescaped(&volume["source"]);
         let target = unescaped(&volume["target"]);
         needs.targets.push(target.clone().into());
@@ -359,6 +401,8 @@ impl Translator<'_> {
             needs.paths.extend(self.mount(&mut volume["source"], is_required));
         } else if volume["type"] == "volume" && source.is_empty() {
             needs.anonymous_volumes.push(target);
+        } else if let Some(share) = self.result.shares.get_mut(&source) {
+            share.users.insert(service.to_owned());
         } else if let Some(device) = definitions["volumes"][source]["driver_opts"].get("device") {
             needs.paths.push(unescaped(device).into());
         }
@@ -378,10 +422,7 @@ impl Translator<'_> {
         }
         let target = match source.strip_prefix(self.directory) {
             Ok(inner) if self.directory.parent().is_some() => cleaned(&Path::new(PROJECT_FILES).join(inner)),
-            _ if LIVE_PATHS
-                .iter()
-                .any(|live| source.starts_with(live) || Path::new(live).starts_with(&source)) =>
-            {
+            _ if is_live(&source) => {
                 self.refuse(&format!(
                     "{text} belongs to this machine; list the other mounts under `volumes: !override`"
                 ));
@@ -389,8 +430,15 @@ impl Translator<'_> {
             }
             _ => PathBuf::from(format!("{HOST_FILES}{}", source.display())),
         };
+        let alias = self.aliases.get(&target);
+        let target = alias.cloned().unwrap_or(target);
         *path = escaped(&target.to_string_lossy());
-        let mount = self.result.mounts.entry(target.clone()).or_insert(Mount { source, is_required });
+        let mount =
+            self.result.mounts.entry(target.clone()).or_insert(Mount { source: source.clone(), is_required });
+        // The link behind an alias may lead elsewhere by now.
+        if alias.is_none() {
+            mount.source = source;
+        }
         mount.is_required |= is_required;
         Some(target)
     }
@@ -431,7 +479,11 @@ impl Translator<'_> {
         } else if !address.is_loopback() && self.network == Network::Lan {
             self.warn(&format!("port {port} is open at the guest's own address instead of {address}"));
         } else if !address.is_loopback() {
-            self.warn(&format!("only a node with the address {address} can listen on port {port}"));
+            let cure = Cure::OtherAddress(Published { address, port, is_udp: protocol == "udp" });
+            self.warn_unless(
+                cure,
+                &format!("only a node with the address {address} can listen on port {port}"),
+            );
         }
         let published = Published { address, port, is_udp: protocol == "udp" };
         if !self.result.ports.contains(&published) {

@@ -12,6 +12,7 @@ fn translated(model: &Value) -> Translation {
         Path::new("/home/me/app"),
         &json!({ "TOKEN": "a$$b" }),
         Network::Gateway,
+        &BTreeMap::new(),
     )
 }
 
@@ -58,10 +59,7 @@ fn addresses_move_to_the_nodes() {
     ]);
     assert_eq!(result.model["services"]["web"]["ports"], expected);
     assert_eq!(result.model["networks"], json!({ "front": { "enable_ipv6": true }, "back": {} }));
-    assert_eq!(
-        result.warnings[1..],
-        ["services.web: port 9 is not forwarded, because it names no host port"]
-    );
+    assert_eq!(result.warnings, ["services.web: port 9 is not forwarded, because it names no host port"]);
 }
 
 #[test]
@@ -98,7 +96,8 @@ fn each_obstacle_is_named() {
         ("services.db", "ports", json!([{ "target": 80, "published": "8080" }]), "already leads"),
         ("networks.back", "driver", json!("macvlan"), "macvlan"),
         ("secrets.key", "external", json!(true), "external"),
-        ("volumes.data", "driver_opts", json!({ "device": ":/export", "type": "nfs" }), "outside"),
+        ("volumes.data", "driver_opts", json!({ "device": "/dev/sdb1", "type": "ext4" }), "outside"),
+        ("volumes.data", "driver_opts", json!({ "device": ":/export", "type": "nfs" }), "needs a server"),
         ("secrets.token", "environment", json!("OTHER"), "OTHER is not set"),
     ] {
         let mut model = example();
@@ -123,6 +122,8 @@ fn each_difference_is_named() {
         ("services.db", "volumes", json!([bind("/run/dbus")]), "Bluetooth"),
         ("services.db", "extra_hosts", json!(["a=host-gateway"]), "host-gateway"),
         ("services.db", "image", json!("mongo:7"), "AVX"),
+        ("services.db", "network_mode", json!("container:vpn"), "vpn of another project"),
+        ("services.db", "volumes_from", json!(["container:old:ro"]), "old of another project"),
         ("networks.back", "external", json!(true), "is created"),
         ("volumes.data", "external", json!(true), "is created"),
     ] {
@@ -131,7 +132,8 @@ fn each_difference_is_named() {
         model[section][name][key] = value;
         let result = translated(&model);
         assert_eq!(result.obstacles, [""; 0]);
-        assert!(result.warnings.iter().any(|it| it.starts_with(place) && it.contains(expected)), "{key}");
+        let mut warnings = result.warnings.iter().chain(result.curable.iter().map(|(_, what)| what));
+        assert!(warnings.any(|it| it.starts_with(place) && it.contains(expected)), "{key}");
         assert!(result.model[section][name]["external"].is_null());
     }
 }
@@ -199,11 +201,48 @@ fn a_loopback_port_stays_off_the_lan() {
         |address, port: u16| json!({ "host_ip": address, "published": port.to_string(), "target": port });
     let ports = [port("127.0.0.1", 1), port("::1", 2), port("192.168.1.2", 2), port("0.0.0.0", 3)];
     let model = json!({ "services": { "a": { "ports": ports }, "b": { "network_mode": "host" } } });
-    let result = translate(model.as_object().unwrap().clone(), Path::new("/app"), &Value::Null, Network::Lan);
+    let result = translate(
+        model.as_object().unwrap().clone(),
+        Path::new("/app"),
+        &Value::Null,
+        Network::Lan,
+        &BTreeMap::new(),
+    );
     let ports = list(&result.model["services"]["a"]["ports"]);
     assert_eq!(
         Vec::from_iter(ports.iter().map(|it| it["host_ip"].as_str())),
         [Some("127.0.0.1"), None, None]
     );
     assert_eq!(result.warnings.len(), 1, "{:?}", result.warnings);
+}
+
+#[test]
+fn an_external_disk_of_a_desktop_is_uploaded() {
+    let result =
+        translated(&json!({ "services": { "a": { "image": "a", "volumes": [bind("/run/media/me/usb")] } } }));
+    assert_eq!(result.obstacles, [""; 0]);
+    assert!(result.mounts.contains_key(Path::new("/data/files/host/run/media/me/usb")));
+}
+
+#[test]
+fn a_share_keeps_its_options_and_shows_no_secret() {
+    for (kind, device, given, server, adapted) in [
+        ("nfs", ":/films", "addr=nas,nfsvers=4.1", "nas 2049", "addr=nas,nfsvers=4.1"),
+        ("nfs4", "[fd00::1]:/films", "", "fd00::1 2049", "vers=4,addr=fd00::1"),
+        ("nfs", "nas:/films", "ro,port=99", "nas 99", "mountproto=tcp,nolock,addr=nas,ro,port=99"),
+        ("cifs", "//nas/films", "username=me,password=s3$$cret", "nas 445", "username=me,password=s3$$cret"),
+    ] {
+        let model = json!({
+            "services": { "a": { "image": "a", "volumes": [{ "type": "volume", "source": "v", "target": "/v" }] } },
+            "volumes": { "v": { "name": "app_v", "driver_opts": { "type": kind, "device": device, "o": given } } },
+        });
+        let result = translated(&model);
+        let share = &result.shares["v"];
+        assert_eq!(format!("{} {}", share.server, share.port), server);
+        assert!(share.path == "/films" && share.users.contains("a") && result.volumes.is_empty());
+        assert_eq!(result.model["volumes"]["v"]["driver_opts"]["o"], adapted);
+        // Compose would otherwise keep a local volume that an earlier version has created.
+        assert_ne!(result.model["volumes"]["v"]["name"], "app_v");
+        assert!(!format!("{share:?} {:?}", result.warnings).contains("cret"));
+    }
 }

@@ -158,6 +158,23 @@ fn copy_in(application: &Application) {
     assert_eq!(application.run("exec app -- stat -c %u /data/site/state").trim(), "70");
     assert_eq!(application.run("exec app -- ls -A /data/site").trim(), "-$(a)\nown\nstate");
     assert!(application.run("exec app -- cat /data/site/-$(a) /data/site/state") == numbers + "healthy");
+    application.run("exec app -- ln -s site/own /data/state");
+    application.run("exec app -- chmod 600 /data/site/own");
+    application.run("cp --force site/state app:/data");
+    assert_eq!(application.run("exec app -- stat -c %a /data/site/own").trim(), "600");
+    assert_eq!(application.run("exec app -- cat /data/site/own"), "healthy");
+}
+
+/// The command ends well while the new version is on trial, but what it has written is gone afterwards.
+fn a_command_fails_with_the_update_that_undoes_it(application: &Application) {
+    let script = "touch /data/begun; until grep -q un /data/files/project/site/state; do sleep 0.1; done";
+    let mut command = application.command("exec app -- sh -c");
+    let mut running = command.arg(script).spawn().unwrap();
+    application
+        .cluster
+        .wait("the command", || output(&mut application.command("exec app -- ls /data/begun")).ok());
+    assert!(application.update(&mut Surface::default(), "unhealthy")["undone"].is_string());
+    assert_eq!(running.wait().unwrap().code(), Some(12));
 }
 
 fn update_without_a_registry(application: &Application) {
@@ -182,6 +199,7 @@ fn guest_with_a_released_appliance_is_updated_entered_and_monitored() {
         observe(&application).assert_includes(&release.record(LINES));
         // No record depends on these steps, so they run only with the oldest appliance.
         if index == 0 {
+            a_command_fails_with_the_update_that_undoes_it(&application);
             copy_in(&application);
             update_without_a_registry(&application);
         }

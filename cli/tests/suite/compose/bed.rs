@@ -51,7 +51,7 @@ pub(super) struct Bed {
 /// A command on the operator's machine, in that user's home directory.
 fn command(outside: &Outside, home: &Path, program: &str) -> Command {
     let mut command = outside.command(program);
-    command.env_clear().env("PATH", std::env::var_os("PATH").unwrap());
+    command.env_clear().env("PATH", format!("{}/bin:{}", home.display(), std::env::var("PATH").unwrap()));
     set_environment(&mut command);
     command.current_dir(home).env("HOME", home).env("SSL_CERT_FILE", home.join("certificate.pem"));
     command.env("SUSTAIN_APPLIANCE_DIR", "appliance");

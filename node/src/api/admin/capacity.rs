@@ -1,5 +1,8 @@
 //! Words what the nodes report about their memory and disks, for the status, `doctor` and changes to services.
 
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
 use sustain_proto::NodeId;
 use sustain_proto::human::Size;
 
@@ -8,10 +11,38 @@ use crate::blocking::blocking;
 use crate::clock::duration;
 use crate::config::ResolvedService;
 use crate::config::drivers::{driver_of, machine_of};
+use crate::failure::Failure;
+use crate::hosting::messages::{Answer, Question};
 use crate::logic::layout::Guest;
 
 /// A peer's clock is reported if it differs by more than this. A guest's clock jumps by as much in a failover.
 const CLOCK_OFFSET_MS_MAX: u64 = 10_000;
+
+/// What a node offers to a new service.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Host {
+    /// The node's name.
+    pub name: String,
+    /// Whether it is the node that was asked.
+    pub is_own: bool,
+    /// The space by which its store can grow, if that is known.
+    pub room_bytes: Option<u64>,
+    /// Whether it has the consent `outbound-lan`.
+    pub reaches_lan: bool,
+}
+
+/// Asks the reachable nodes. A witness and a node of an earlier release do not answer.
+pub(super) async fn hosts(state: Arc<AdminState>) -> Result<Vec<Host>, Failure> {
+    let mut hosts = Vec::new();
+    for (node, answer) in state.hosting.ask_all(&state.cluster, &Question::Offer).await {
+        if let Answer::Offer { room_bytes, reaches_lan } = answer {
+            let is_own = node == state.cluster.node_id();
+            hosts.push(Host { name: state.name_of(node), is_own, room_bytes, reaches_lan });
+        }
+    }
+    hosts.sort_by(|one, other| one.name.cmp(&other.name));
+    Ok(hosts)
+}
 
 /// Lists the nodes that are drained, nearly full or have another time, and this node's unused public ports, each with
 /// what to do.

@@ -16,7 +16,7 @@ use axum::{Json, Router};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::routes::{Endpoint, Get, Post, Stream, Upload};
+use super::routes::{Endpoint, Get, Octets, Post, Stream, Upload};
 use super::state::AdminState;
 use crate::failure::Failure;
 use crate::{exit, limits};
@@ -95,6 +95,17 @@ impl Handlers {
         handle: fn(Shared, Body) -> F,
     ) {
         let handler = Handler::Raw(Arc::new(move |state, _, body| Ok(respond(handle(state, body)))));
+        self.0.push((route.endpoint, handler));
+    }
+
+    /// Serves a route with a query, whose handler reads raw bytes.
+    pub(super) fn octets<Q: DeserializeOwned + 'static, R: Serialize, F: Reply<R>>(
+        &mut self,
+        route: Post<Octets, R, Q>,
+        handle: fn(Shared, Q, Body) -> F,
+    ) {
+        let handler =
+            Handler::Raw(Arc::new(move |state, uri, body| Ok(respond(handle(state, query(uri)?, body)))));
         self.0.push((route.endpoint, handler));
     }
 

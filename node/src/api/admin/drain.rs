@@ -119,7 +119,7 @@ pub(super) async fn is_drained(
     match state.hosting.clone().ask(state.cluster.clone(), node, question).await {
         Answer::Report(report) => Ok(report.is_drained),
         Answer::Failed(why) => Err(unanswered(state, node, &why)),
-        Answer::Untrusted | Answer::Objections(_) => {
+        Answer::Untrusted | Answer::Objections(_) | Answer::Offer { .. } => {
             let what =
                 format!("{} is a public entry node, whose clients have no other way in", state.name_of(node));
             Err(Failure::new(exit::USAGE, what))
@@ -142,7 +142,7 @@ async fn drained_or_absent(state: &AdminState) -> Result<Vec<NodeId>, Failure> {
                 services.extend(report.needs.into_keys());
             }
             Answer::Failed(why) => return Err(unanswered(state, member, &why)),
-            Answer::Untrusted | Answer::Objections(_) => {}
+            Answer::Untrusted | Answer::Objections(_) | Answer::Offer { .. } => {}
         }
     }
     let is_unheard = |it: &Definition| it.state == State::Active && !services.contains(&it.name);
@@ -173,7 +173,7 @@ async fn objections(
                 }
             }
             Answer::Failed(why) => return Err(unanswered(state, member, &why)),
-            Answer::Untrusted | Answer::Report(_) => {}
+            Answer::Untrusted | Answer::Report(_) | Answer::Offer { .. } => {}
         }
     }
     Ok(gravest)

@@ -10,7 +10,9 @@ use sustain_proto::wire::PowerState;
 use sustain_proto::{Held, ServiceName};
 use sustain_store::{NamedPin, ServiceKeys, VerifyReport};
 
+pub use super::access::relay::InputQuery;
 use super::access::{AccessCall, AccessReply, ExportCall};
+pub use super::capacity::Host;
 pub use super::common_cpu::CpuModel;
 use super::doctor::Finding;
 use super::drain::{DrainCall, Draining};
@@ -36,6 +38,7 @@ use crate::ops::operations::{GatherOutput, PushOutput};
 use crate::ops::upgrade::{UpgradeCall, UpgradeOutput};
 use crate::ops::upkeep::{GcCall, GcOutput, PinCall, RebaseCall, RebaseOutput, UnpinCall};
 use crate::ops::verify::VerifyCall;
+pub use crate::service::access::protocol::RAW_PART_BYTES;
 use crate::service::requests::Freed;
 pub use crate::service::requests::Seed;
 use crate::service::{DrillOutcome, Loss};
@@ -68,6 +71,8 @@ routes! {
     COMMON_CPU: Post<ServiceSpec, Warned<CpuModel>> = "/v1/services/common-cpu";
     /// Lists the entries of `allow` that are in effect.
     ALLOWED: Get<(), BTreeSet<Consent>> = "/v1/allowed";
+    /// Reports what each reachable node that stores snapshots offers to a new service.
+    HOSTS: Get<(), Vec<Host>> = "/v1/hosts";
     /// Examines the daemon, with its user, sandbox and peers.
     DOCTOR: Get<(), Vec<Finding>> = "/v1/doctor";
 
@@ -183,6 +188,8 @@ routes! {
     DRILL: Post<ServiceCall, DrillOutcome> = "/v1/drill";
     /// Passes a console or exec request to the primary.
     ACCESS: Post<AccessCall, AccessReply> = "/v1/access";
+    /// Passes a raw part of an upload to the primary, and returns the offset to continue at.
+    ACCESS_INPUT: Post<Octets, u64, InputQuery> = "/v1/access/input";
     /// Streams a disk as [`ExportEvent`](super::access::ExportEvent)s, until the caller disconnects.
     EXPORT: Post<ExportCall, Stream> = "/v1/export";
 }
@@ -198,6 +205,9 @@ pub enum NoBody {}
 
 /// A request body in the format of an [upload](super::services::upload), and of any length.
 pub enum Upload {}
+
+/// A request body of raw bytes.
+pub enum Octets {}
 
 /// A response that is a stream of bytes, and not one JSON value.
 pub enum Stream {}

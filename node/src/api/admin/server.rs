@@ -71,6 +71,7 @@ pub(super) fn handlers() -> Handlers {
     handlers.query(routes::EVENTS, status::events);
     handlers.query(routes::HAS_GATEWAY, status::has_gateway);
     handlers.get(routes::ALLOWED, status::allowed);
+    handlers.get(routes::HOSTS, super::capacity::hosts);
     handlers.post_with_query(routes::PUSH, snapshots::push);
     handlers.query(routes::LOG, snapshots::log);
     handlers.post(routes::SAVE, super::current::save);

@@ -37,6 +37,9 @@ pub struct UpdateCall {
     /// Whether the version need not pass the service's probe, because it gives up the probed port.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub skips_probe: bool,
+    /// Whether the guest's connections to NFS and SMB servers pass before the version is committed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_shares: bool,
 }
 
 /// A request to boot a created service with a new cloud-init seed.
@@ -63,8 +66,8 @@ pub(super) fn register(handlers: &mut Handlers) {
 async fn update(state: Arc<AdminState>, call: UpdateCall) -> Result<Outcome, Failure> {
     let handle = handle_with_key(&state, &call.service)?;
     check_service(&state, &call.service, "update")?;
-    let UpdateCall { revision, timeout_ms, may_download, skips_probe, .. } = call;
-    let update = Update { revision, timeout_ms, may_download, skips_probe };
+    let UpdateCall { revision, timeout_ms, may_download, skips_probe, has_shares, .. } = call;
+    let update = Update { revision, timeout_ms, may_download, skips_probe, has_shares };
     run(control(&state, &handle), Goal::Update(update), false).await
 }
 

@@ -83,6 +83,13 @@ pub(super) fn application(vitals: &Sample, Primary { name, conditions, life, .. 
         Concern::new(impact, what, "If this lasts, read its log:").command(command)
     };
     let pending = |what: &str| Concern::new(Impact::Pending, what, "This should end by itself.");
+    for volume in vitals.absent_shares.iter().take(LISTED_MAX) {
+        all.push(Concern::new(
+            Impact::Impairment,
+            format!("The server of the volume {volume} does not answer."),
+            "Start that server, and check that the primary may reach it. The containers wait for it.",
+        ));
+    }
     match &vitals.docker {
         None => {}
         Some(Docker::Unasked) => all.push(pending("This node does not know its containers yet.")),

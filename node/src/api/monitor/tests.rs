@@ -9,6 +9,7 @@ use super::*;
 use crate::logic::Obstacle;
 use crate::logic::pacing::{PaceCause, Stretch};
 use crate::service::application::Docker;
+use crate::service::application::absent_shares;
 use crate::service::vitals::{Fitness, Latencies, Primary, Replication, Takeover, Vitals};
 use crate::service::{Conflict, ConflictKind, Flag, Life, PulseBits, SiteStatus, Symptom};
 
@@ -41,6 +42,7 @@ fn healthy(members: u8, tolerance: u32) -> Vitals {
         interval_ms: 1_000,
         is_created: true,
         is_nearly_full: false,
+        absent_shares: Vec::new(),
         losses_max: u32::MAX,
         stretch: None,
         needs_majority: false,
@@ -412,6 +414,15 @@ fn containers(db: &str, side: &str) -> Vitals {
 fn an_application_is_safe_only_if_its_containers_work_and_ready_while_one_runs() {
     for (vitals, safety, is_ready, words) in [
         (containers("healthy", "exited"), Safety::Safe, true, "is safe"),
+        (
+            Vitals {
+                absent_shares: absent_shares("working\n[]\nabsent photos\n"),
+                ..containers("healthy", "healthy")
+            },
+            Safety::AtRisk,
+            true,
+            "server of the volume photos",
+        ),
         (containers("healthy", "starting"), Safety::Starting, true, "side is starting"),
         (containers("running", "unhealthy"), Safety::AtRisk, true, "side is unhealthy"),
         (containers("failed", "running"), Safety::AtRisk, true, "db has failed"),

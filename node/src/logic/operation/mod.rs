@@ -82,6 +82,9 @@ pub(crate) struct Update {
     /// Whether the version need not pass the service's probe, because it gives up the probed port.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) skips_probe: bool,
+    /// Whether the guest's connections to NFS and SMB servers pass before the version is committed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_shares: bool,
 }
 
 /// The reason for which the primary pins a state.
@@ -238,9 +241,12 @@ impl Operation {
         }
     }
 
-    /// Whether an update is starting a version that may download.
-    pub(crate) const fn is_downloading(&self) -> bool {
-        matches!((&self.phase, self.goal), (Phase::Applying, Goal::Update(Update { may_download: true, .. })))
+    /// The update whose version is being started.
+    pub(crate) const fn applied_update(&self) -> Option<Update> {
+        match (&self.phase, self.goal) {
+            (Phase::Applying, Goal::Update(update)) => Some(update),
+            _ => None,
+        }
     }
 
     /// Whether the guest is paused, or about to be, and only [`Step::Thaw`] resumes it.

@@ -79,7 +79,8 @@ fn a_boot_that_never_passes_its_probe_is_powered_off() {
     assert_eq!(start.next(700, &agreed()), Some(Next::Done(Err(Setback::Failed("refused".to_owned())))));
 }
 
-const UPDATE: Update = Update { revision: 7, timeout_ms: 60_000, may_download: false, skips_probe: false };
+const UPDATE: Update =
+    Update { revision: 7, timeout_ms: 60_000, may_download: false, skips_probe: false, has_shares: false };
 
 /// An update whose program has just been started.
 fn applying() -> Operation {

@@ -6,6 +6,7 @@
 mod console;
 mod programs;
 pub(crate) mod protocol;
+pub(crate) mod raw;
 mod streams;
 
 use std::time::Duration;
@@ -43,6 +44,11 @@ impl Sessions {
         serde_json::to_vec(&reply).unwrap_or_default()
     }
 
+    /// Takes a raw part of an upload, and returns the offset to continue at. Returns none for an unknown ticket.
+    pub(crate) async fn supply(&self, ticket: u64, offset: u64, bytes: &[u8]) -> Option<u64> {
+        self.programs.supply(ticket, offset, bytes).await
+    }
+
     async fn answer(&self, handle: &ServiceHandle, request: AccessRequest) -> Result<AccessReply, Failure> {
         match request {
             AccessRequest::ReadConsole { console, offset } => {
@@ -65,6 +71,7 @@ impl Sessions {
                 self.programs.output(handle, session, offsets).await
             }
             AccessRequest::End { session } => self.programs.end(session).await,
+            AccessRequest::Ticket { session } => Ok(self.programs.ticket(session)),
         }
     }
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use sustain_store::error_chain;
-use sustain_vmdriver::{GuestAgent, GuestCommand, GuestError, GuestProgram, Power};
+use sustain_vmdriver::{Console, GuestAgent, GuestCommand, GuestError, GuestProgram, Power};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -34,6 +34,9 @@ const END_WAIT: Duration = Duration::from_secs(10);
 const UPLOAD_WAIT: Duration = Duration::from_secs(900);
 const UPLOAD_RATE_MIN: u64 = 64 << 10;
 
+/// How long a raw part waits for room. It would cross the link again afterwards.
+const ROOM_WAIT: Duration = Duration::from_secs(120);
+
 /// How a program's streams reach the guest.
 #[derive(Clone, Copy)]
 pub(super) enum Mode {
@@ -50,6 +53,9 @@ struct Session {
     heard: Mutex<Instant>,
     is_cancelled: AtomicBool,
     thread: OnceLock<Thread>,
+    ticket: u64,
+    /// The console of the VM in which the program was started. It closes when another state replaces that VM.
+    console: Option<Arc<dyn Console>>,
 }
 
 impl Drop for Programs {
@@ -76,7 +82,7 @@ impl Programs {
         let command = GuestCommand { program, arguments: words.collect(), environment, deadline };
         let agent =
             timeout(START_WAIT, agent_of(handle)).await.map_err(|_| no_vm(handle)).and_then(|agent| agent);
-        let agent = agent.map_err(|failure| Failure {
+        let (agent, console) = agent.map_err(|failure| Failure {
             error: format!("the command was not run: {}", failure.error),
             ..failure
         })?;
@@ -92,6 +98,8 @@ impl Programs {
             heard: Mutex::new(Instant::now()),
             is_cancelled: AtomicBool::new(false),
             thread: OnceLock::new(),
+            ticket: rand::random(),
+            console,
         });
         let shared = session.clone();
         // The thread ends soon after the session is cancelled, because every agent command has a timeout. An upload
@@ -131,6 +139,21 @@ impl Programs {
         Ok(AccessReply::Accepted(end))
     }
 
+    pub(super) fn ticket(&self, id: u64) -> AccessReply {
+        self.find(id).map_or(AccessReply::Unknown, |session| AccessReply::Ticket(session.ticket))
+    }
+
+    /// Takes a raw part once there is room for it, and returns the offset to continue at.
+    pub(super) async fn supply(&self, ticket: u64, offset: u64, bytes: &[u8]) -> Option<u64> {
+        let session = self.0.lock().values().find(|session| session.ticket == ticket).cloned()?;
+        session
+            .wait_until(ROOM_WAIT, |streams| !streams.is_early(offset, bytes) || streams.outcome.is_some())
+            .await;
+        let end = session.change(|streams| streams.offer_input(offset, bytes, false));
+        session.wake();
+        Some(end)
+    }
+
     pub(super) async fn output(
         &self,
         handle: &ServiceHandle,
@@ -151,6 +174,10 @@ impl Programs {
         if !matches!(session.streams.borrow().outcome, Some(Err(_))) {
             pass_as_client(handle, POLL_WAIT).await?;
         }
+        // An update that is undone, or a rollback, has discarded whatever the program had written.
+        if matches!(output.outcome, Some(Ok(_))) && session.has_lost_its_vm() {
+            return Ok(AccessReply::Unknown);
+        }
         Ok(AccessReply::Output(output))
     }
 
@@ -166,12 +193,16 @@ impl Programs {
     }
 }
 
-async fn agent_of(handle: &ServiceHandle) -> Result<Arc<dyn GuestAgent>, Failure> {
-    let agent = handle.with_vm(|vm| (vm.power() == Power::On).then(|| vm.guest_agent())).await;
-    let agent = agent.ok_or_else(|| no_vm(handle))?.ok_or_else(|| powered_off(handle))?;
+/// Returns the agent and the console of one and the same VM.
+async fn agent_of(
+    handle: &ServiceHandle,
+) -> Result<(Arc<dyn GuestAgent>, Option<Arc<dyn Console>>), Failure> {
+    let found =
+        handle.with_vm(|vm| (vm.power() == Power::On).then(|| (vm.guest_agent(), vm.console()))).await;
+    let (agent, console) = found.ok_or_else(|| no_vm(handle))?.ok_or_else(|| powered_off(handle))?;
     let agent = agent.map_err(|error| failure_of(&error))?;
     pass_as_client(handle, START_WAIT / 2).await?;
-    Ok(agent)
+    Ok((agent, console))
 }
 
 fn failure_of(error: &GuestError) -> Failure {
@@ -214,6 +245,10 @@ impl Session {
 
     fn is_over(&self) -> bool {
         self.streams.borrow().outcome.is_some()
+    }
+
+    fn has_lost_its_vm(&self) -> bool {
+        self.console.as_ref().is_some_and(|console| console.read(u64::MAX, 1, Duration::ZERO).is_closed)
     }
 
     fn is_abandoned(&self) -> bool {
@@ -299,10 +334,7 @@ impl Blocking<'_> {
 impl Read for Blocking<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         loop {
-            let Some(input) = self.0.streams.borrow().pending_input() else { return Ok(0) };
-            if !input.is_empty() {
-                let count = input.as_slice().read(buffer)?;
-                self.0.change(|streams| streams.consume_input(count));
+            if let Some(count) = self.0.change(|streams| streams.read_input(buffer)) {
                 return Ok(count);
             }
             self.wait_for_caller()?;

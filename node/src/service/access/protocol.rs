@@ -10,6 +10,9 @@ pub use crate::service::types::data::Data;
 /// The most stream data in one request or reply. Encoded, it fits the control path's limit.
 pub const ACCESS_PART_BYTES: usize = 42 << 10;
 
+/// The most bytes in one raw part of an upload.
+pub const RAW_PART_BYTES: usize = 1 << 20;
+
 /// A program is terminated if no request names its session for this long.
 pub const SESSION_LEASE: Duration = Duration::from_secs(30);
 
@@ -80,6 +83,13 @@ pub enum AccessRequest {
         /// The length of the input.
         input_bytes: u64,
     },
+    /// Asks for the ticket with which a session's input can be sent as raw bytes. The reply is
+    /// [`AccessReply::Ticket`].
+    #[doc(hidden)]
+    Ticket {
+        /// The session.
+        session: u64,
+    },
 }
 
 /// The primary's reply.
@@ -97,6 +107,9 @@ pub enum AccessReply {
     Done,
     /// This primary does not know the session or console: the service has failed over or moved, or the lease expired.
     Unknown,
+    /// The random number that entitles its holder to supply a session's input.
+    #[doc(hidden)]
+    Ticket(u64),
 }
 
 /// A part of a console's output.

@@ -75,6 +75,18 @@ impl Streams {
         (!self.is_input_complete || !self.input.bytes.is_empty()).then(|| self.input.front(BUFFER_BYTES))
     }
 
+    /// Moves input into a buffer, and returns its length, which is 0 at the end. Returns none until more has arrived.
+    pub(super) fn read_input(&mut self, buffer: &mut [u8]) -> Option<usize> {
+        if self.input.bytes.is_empty() && !self.is_input_complete {
+            return None;
+        }
+        let (first, _) = self.input.bytes.as_slices();
+        let count = first.len().min(buffer.len());
+        buffer[..count].copy_from_slice(&first[..count]);
+        self.consume_input(count);
+        Some(count)
+    }
+
     pub(super) fn consume_input(&mut self, bytes: usize) {
         self.input.acknowledge(self.input.start + bytes as u64);
     }

@@ -161,6 +161,7 @@ fn lifecycle_requests_of_version_6_are_frozen() {
             timeout_ms: 5,
             may_download: false,
             skips_probe: false,
+            has_shares: false,
         }))),
         Request::Run(order(Goal::Reboot(Shutdown::Clean { timeout_ms: 6 }))),
     ];
@@ -169,7 +170,8 @@ fn lifecycle_requests_of_version_6_are_frozen() {
 
 #[test]
 fn lifecycle_requests_of_version_7_are_frozen() {
-    let update = Update { revision: 4, timeout_ms: 5, may_download: true, skips_probe: true };
+    let update =
+        Update { revision: 4, timeout_ms: 5, may_download: true, skips_probe: true, has_shares: false };
     let order = Order { id: 300, goal: Goal::Update(update), if_running: false, hardware: None };
     assert_json("lifecycle-request-7", &[Request::Save, Request::Collect(7), Request::Run(order)]);
     let freed = Freed { snapshots_dropped: 1, bytes_freed: 2, bytes_rewritten: 3 };

@@ -41,6 +41,22 @@ pub(super) struct Control {
 }
 
 impl Control {
+    /// Passes a raw part to its upload in the background.
+    pub(super) fn supply(
+        &self,
+        cx: &Context,
+        ticket: u64,
+        offset: u64,
+        bytes: Vec<u8>,
+        answer: oneshot::Sender<Option<u64>>,
+    ) {
+        let sessions = self.sessions.clone();
+        cx.tasks.spawn(cx.cancel.clone().run_until_cancelled_owned(async move {
+            // The caller may have gone.
+            let _ = answer.send(sessions.supply(ticket, offset, &bytes).await);
+        }));
+    }
+
     /// Authenticates a request to the primary of `term`, and answers it in the background.
     pub(super) fn serve(
         &mut self,

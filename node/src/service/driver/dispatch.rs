@@ -85,6 +85,9 @@ impl Driver {
             }
             // If the queue is full, the sender sees its answer channel close.
             Command::ForVm(command) => _ = self.vm.send(command),
+            Command::Supply { ticket, offset, bytes, answer } => {
+                self.control.supply(&self.cx, ticket, offset, bytes, answer);
+            }
 
             Command::Probed { term, outcome } => self.on_probe(term, outcome),
             Command::Containers { term, report } => self.containers.answered(&mut self.cx, term, &report),

@@ -93,11 +93,12 @@ impl Driver {
                 gate.open(until);
             }
         }
-        let downloading = self.operations.downloading().filter(|_| {
-            2 * (self.machine.reachable() + 1) > self.cx.peers.len() + 1
-                && self.machine.releases_output(self.cx.now_ms())
-        });
-        *self.vm.signals().log.downloads.lock() = downloading.map(|id| (id, until));
+        let has_majority = 2 * (self.machine.reachable() + 1) > self.cx.peers.len() + 1;
+        let mut passage = None;
+        if has_majority && self.machine.releases_output(self.cx.now_ms()) {
+            passage = self.operations.passage();
+        }
+        *self.vm.signals().log.passage.lock() = passage.map(|passage| (passage, until));
         self.log.follow(self.machine.state().leading_term());
         self.run_log.save(&self.cx, &self.machine, self.local.ports.is_some() || self.local.is_off);
         for effect in self.machine.take_effects() {

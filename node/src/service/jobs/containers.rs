@@ -14,7 +14,7 @@ use crate::service::command::Command;
 use crate::service::output::Target;
 use crate::service::proxy::direct::connect_with_priority;
 use crate::service::types::Symptom;
-use crate::service::types::application::{Docker, is_nearly_full};
+use crate::service::types::application::{Docker, absent_shares, is_nearly_full};
 
 /// Fits the 128 containers that the appliance reports.
 const REPORT_BYTES_MAX: u64 = 16 << 10;
@@ -30,6 +30,8 @@ pub(crate) struct ContainerWatch {
     docker: Docker,
     /// Whether the guest's data disk is nearly full.
     pub(crate) is_nearly_full: bool,
+    /// The volumes whose file servers do not answer.
+    pub(crate) absent_shares: Vec<String>,
     /// The time of the next request. It is `u64::MAX` while one is in progress.
     due_ms: u64,
 }
@@ -66,8 +68,12 @@ impl ContainerWatch {
         self.due_ms = cx.now_ms() + INTERVAL_MS;
         self.is_nearly_full = is_nearly_full(report);
         let docker = Docker::parse(report);
-        let failing: Vec<String> =
-            docker.failing().map(|it| format!("the container {}", it.describe())).collect();
+        let absent = absent_shares(report);
+        let mut failing: Vec<String> = absent
+            .iter()
+            .map(|volume| format!("the server of the volume {volume} does not answer"))
+            .collect();
+        failing.extend(docker.failing().map(|it| format!("the container {}", it.describe())));
         if docker == Docker::Unaddressed {
             cx.show(Symptom::Containers, "the guest has no address on the LAN".to_owned());
         } else if docker.containers().is_none() {
@@ -75,10 +81,11 @@ impl ContainerWatch {
             cx.show(Symptom::Containers, "Docker does not answer".to_owned());
         } else if failing.is_empty() {
             cx.problems.clear(&[Symptom::Containers]);
-        } else if !docker.failing().eq(self.docker.failing()) {
+        } else if !docker.failing().eq(self.docker.failing()) || absent != self.absent_shares {
             cx.raise(Symptom::Containers, failing.join("; "));
         }
         self.docker = docker;
+        self.absent_shares = absent;
     }
 }
 

@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use sustain_log::internal::{Pass, Route, TailSize, ToReplica, count_copies, quorum_tail, set_sick};
 use sustain_log::{Leader, Reply, Request};
 use sustain_proto::{Held, NodeId, PackId, Term};
+use sustain_vmdriver::internal::Passage;
 use sustain_vmdriver::internal::{DiskChange, is_test_switch_on};
 use sustain_vmdriver::{Gateway, OutputHold};
 use tokio::sync::watch;
@@ -162,8 +163,8 @@ pub(crate) struct SharedLog {
     gateway: Mutex<Option<Gateway>>,
     pub(crate) meter: Mutex<LogMeter>,
     pub(crate) waits: Mutex<Waits>,
-    /// The update that may download, and the time until which this node is known to be the primary.
-    pub(crate) downloads: Mutex<Option<(u64, Instant)>>,
+    /// The connections that pass during an update, and the time until which this node is known to be the primary.
+    pub(crate) passage: Mutex<Option<(Passage, Instant)>>,
     /// A guest on the LAN has sent data since the driver last cleared this flag.
     pub(crate) has_lan_traffic: AtomicBool,
 }
@@ -210,8 +211,8 @@ impl OutputHold for SharedLog {
         watchers.push(wake);
     }
 
-    fn downloading_update(&self) -> Option<u64> {
-        self.downloads.lock().filter(|(_, until)| Instant::now() < *until).map(|(id, _)| id)
+    fn passage(&self) -> Option<Passage> {
+        self.passage.lock().filter(|(_, until)| Instant::now() < *until).map(|(passage, _)| passage)
     }
 
     fn note_lan_traffic(&self) {

@@ -104,6 +104,11 @@ pub(crate) fn is_nearly_full(report: &str) -> bool {
     report.lines().skip(2).any(|line| line == "nearly-full")
 }
 
+/// Lists the volumes whose file servers do not answer, according to a report.
+pub(crate) fn absent_shares(report: &str) -> Vec<String> {
+    report.lines().skip(2).filter_map(|line| line.strip_prefix("absent ")).map(plain).collect()
+}
+
 impl From<&Docker> for Application {
     fn from(docker: &Docker) -> Self {
         Self { containers: docker.containers().map(<[Container]>::to_vec) }

@@ -118,6 +118,8 @@ pub(crate) struct Vitals {
     pub(crate) docker: Option<Docker>,
     /// Whether that application's disk is nearly full.
     pub(crate) is_nearly_full: bool,
+    /// That application's volumes whose file servers do not answer.
+    pub(crate) absent_shares: Vec<String>,
     pub(crate) replication: Replication,
     pub(crate) site: Option<SiteStatus>,
     /// The guest's pause for the newest snapshot.

@@ -180,8 +180,7 @@ impl Lan {
             if is_data_for_peer(frame) {
                 hold.note_lan_traffic();
             }
-            let is_download =
-                self.outbox.allows(frame) && self.downloads.admit(hold.downloading_update(), frame);
+            let is_download = self.outbox.allows(frame) && self.downloads.admit(hold.passage(), frame);
             match &self.port {
                 // After an error, the frame is lost as on a congested link.
                 Port::Open(socket) if is_download => _ = transmit(socket, frame),

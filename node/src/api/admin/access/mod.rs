@@ -2,7 +2,7 @@
 
 mod export;
 mod export_stream;
-mod relay;
+pub(super) mod relay;
 
 use std::sync::Arc;
 
@@ -20,5 +20,6 @@ pub use crate::service::access::protocol::{
 pub(super) fn register(handlers: &mut Handlers) {
     let throttle = Arc::new(relay::Throttle::default());
     handlers.post(routes::ACCESS, move |state, call| relay::relay(state, throttle.clone(), call));
+    handlers.octets(routes::ACCESS_INPUT, relay::relay_input);
     handlers.stream(routes::EXPORT, export::export);
 }

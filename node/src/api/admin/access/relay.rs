@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::body::{Body, to_bytes};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use sustain_proto::ServiceName;
@@ -13,7 +14,8 @@ use crate::api::admin::lifecycle::control;
 use crate::api::admin::state::AdminState;
 use crate::exit;
 use crate::failure::Failure;
-use crate::service::access::protocol::{AccessReply, AccessRequest, START_WAIT};
+use crate::service::access::protocol::{AccessReply, AccessRequest, RAW_PART_BYTES, START_WAIT};
+use crate::service::access::raw;
 use crate::service::{PAYLOAD_BYTES_MAX, Topic};
 
 /// Requests in flight from this node. A peer accepts 64 streams on the control lane, and elections need them too.
@@ -46,6 +48,17 @@ impl AccessCall {
     pub const fn new(service: ServiceName, request: AccessRequest) -> Self {
         Self { service, request }
     }
+}
+
+/// Says where a raw part of an upload belongs.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct InputQuery {
+    /// The service.
+    pub service: ServiceName,
+    /// The ticket of the session.
+    pub ticket: u64,
+    /// The position of the part in the upload.
+    pub offset: u64,
 }
 
 /// Keeps the requests of all sessions within the limits of the control lane.
@@ -106,6 +119,18 @@ pub(super) async fn relay(
         part.node = peer.map_or_else(|| state.config.name.clone(), |peer| peer.peer.name);
     }
     Ok(reply)
+}
+
+/// Passes a raw part of an upload to the primary, and returns the offset to continue at.
+pub(super) async fn relay_input(
+    state: Arc<AdminState>,
+    query: InputQuery,
+    body: Body,
+) -> Result<u64, Failure> {
+    let handle = state.handle_of(&query.service)?;
+    let bytes = to_bytes(body, RAW_PART_BYTES).await;
+    let bytes = bytes.map_err(|error| Failure::new(exit::USAGE, format!("cannot read the part: {error}")))?;
+    raw::send(&state.cluster, &handle, query.ticket, query.offset, bytes.into()).await
 }
 
 #[cfg(test)]

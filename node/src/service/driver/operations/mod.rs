@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 
 use sustain_proto::wire::{PendingRestart, PowerState, SharedPin};
 use sustain_proto::{Held, PinName, Term};
+use sustain_vmdriver::internal::Passage;
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 
@@ -16,7 +17,7 @@ use crate::exit;
 use crate::failure::Failure;
 use crate::limits;
 use crate::logic::Role;
-use crate::logic::operation::{Facts, Goal, Next, Operation, Setback, Shutdown, Step};
+use crate::logic::operation::{Facts, Goal, Next, Operation, Setback, Shutdown, Step, Update};
 use crate::service::jobs::apply;
 use crate::service::jobs::choose::choose;
 use crate::service::jobs::durability::is_cut_off;
@@ -80,9 +81,11 @@ impl Operations {
         !matches!(self.trial, Trial::None) || self.logic().is_some_and(Operation::holds_clients)
     }
 
-    /// The ID of the update that may download now.
-    pub(super) fn downloading(&self) -> Option<u64> {
-        self.current.as_ref().filter(|current| current.logic.is_downloading()).map(|current| current.id)
+    /// The connections that the update on trial may use.
+    pub(super) fn passage(&self) -> Option<Passage> {
+        let current = self.current.as_ref()?;
+        let Update { may_download, has_shares, .. } = current.logic.applied_update()?;
+        (may_download || has_shares).then_some(Passage { update: current.id, may_download, has_shares })
     }
 
     pub(super) fn awaits(&mut self, seq: u64) {

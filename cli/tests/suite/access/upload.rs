@@ -1,0 +1,109 @@
+//! `snapctl cp` into a service of the command driver, whose guest is this machine.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use sustain_testkit::process::output;
+
+use super::{assert_fails, at, succeeds, text};
+use crate::cluster::Cluster;
+use crate::command_failover::{example, planned};
+use crate::support::{Bench, noise};
+use crate::trees::{differences, generate};
+
+const FILES: &str =
+    "mkdir -p site/inner guest/www; echo new | tee site/index site/inner/page >key; chmod 644 key
+    cd guest; echo old | tee www/index real >key; chmod 600 key; ln -s real link; ln -s /dev/null masked";
+
+struct Copier<'a> {
+    cluster: &'a Cluster,
+    node: usize,
+    home: &'a Path,
+}
+
+impl Copier<'_> {
+    /// The last word is a path below the directory `guest`.
+    fn cp(&self, line: &str) -> Command {
+        let (words, destination) = line.rsplit_once(' ').unwrap();
+        let mut command = at(self.cluster, self.node, &["cp"]);
+        command.current_dir(self.home).args(words.split(' '));
+        command.arg(format!("counter:{}/guest/{destination}", self.home.display()));
+        command
+    }
+
+    fn shell(&self, script: &str) -> String {
+        output(Command::new("sh").current_dir(self.home).args(["-ec", script])).unwrap()
+    }
+
+    fn warnings(&self, line: &str) -> String {
+        let ended = self.cp(line).output().unwrap();
+        assert!(ended.status.success(), "{line}: {ended:?}");
+        text(&ended.stderr).lines().filter(|line| line.starts_with("warning")).collect()
+    }
+
+    fn paths_mean_what_they_mean_to_docker(&self) {
+        for (line, message) in [
+            ("site/. www", "www/index exists"),
+            ("key absent/", "there is no directory"),
+            ("key site/index absent", "there is no directory"),
+            ("site absent/deeper", "there is no directory"),
+            ("--force site real", "only one of the two"),
+            ("--force key masked", "not a plain file"),
+        ] {
+            assert_fails(&mut self.cp(line), 1, message);
+        }
+        for (line, copy) in [
+            ("--force site/. www", "www/index"),
+            ("site/inner/. www", "www/page"),
+            ("site www", "www/site/index"),
+            ("site new/", "new/index"),
+            ("site/. other", "other/inner/page"),
+            ("key site/inner other/inner", "other/inner/inner/page"),
+            ("--force site/index link", "real"),
+        ] {
+            assert_eq!(self.warnings(line), "");
+            assert_eq!(self.shell(&format!("cat guest/{copy}")).trim(), "new", "{line}");
+        }
+        self.shell("ln -sf ../real guest/www/index; echo old >guest/real");
+        assert!(self.warnings("--force site/. www").contains("is replaced"));
+        assert_eq!(self.shell("cat guest/real guest/www/index").trim(), "old\nnew");
+        assert!(self.warnings("--force key key").contains("keeps its mode 600"));
+        assert_eq!(self.shell("cd guest; test -L link; stat -c %a key; cat key").trim(), "600\nnew");
+        assert!(self.warnings("--force --keep-owners key key").contains("644 instead of 600"));
+    }
+
+    fn trees_arrive_whole(&self) {
+        for seed in 1..=4 {
+            let name = format!("tree-{seed}");
+            generate(&self.home.join(&name), seed);
+            assert_eq!(self.warnings(&format!("--keep-owners {name} {name}")), "");
+            let found = differences(&self.home.join(&name), &self.home.join("guest").join(&name));
+            assert!(found.is_empty(), "seed {seed}: {}", found.concat());
+        }
+        assert!(self.warnings("tree-1 plain").contains("ACLs are left out without --keep-owners"));
+    }
+}
+
+#[test]
+fn files_reach_the_guest_from_a_standby_as_they_are() {
+    let bench = Bench::new();
+    let mut cluster = planned(&example(&bench));
+    (0..4).for_each(|node| cluster.spawn(node));
+    let primary = cluster.server(None);
+    let home = bench.path("home");
+    fs::create_dir(&home).unwrap();
+    let copier = Copier { cluster: &cluster, node: (primary + 1) % 3, home: &home };
+    copier.shell(FILES);
+    let answers =
+        || at(&cluster, copier.node, &["exec", "counter", "--", "true"]).status().unwrap().success();
+    cluster.wait("a command", || answers().then_some(()));
+    copier.paths_mean_what_they_mean_to_docker();
+    copier.trees_arrive_whole();
+
+    fs::write(home.join("large"), noise(1, 9 << 20)).unwrap();
+    for node in [primary, copier.node] {
+        succeeds(&mut Copier { node, ..copier }.cp("large large"));
+        copier.shell("cmp large guest/large; rm guest/large");
+    }
+}
