@@ -16,8 +16,8 @@ use super::project::Project;
 use crate::client::{CallError, Client};
 use crate::text;
 
-/// In a cluster of up to this many nodes, each one stores all of every service.
-const FULL_COPIES_MAX: usize = 3;
+/// A cluster of up to this many nodes needs each one to protect a service.
+const INDISPENSABLE_MAX: usize = 3;
 
 /// The number of samples from which the compression of a tree is estimated, and the size of each.
 const SAMPLES: u64 = 1_024;
@@ -68,7 +68,7 @@ fn check_space(nodes: &[Node], bytes: u64) -> Result<Vec<String>, Failure> {
             node.name,
             text::bytes(room_bytes)
         );
-        if bytes > room_bytes && (node.is_own || nodes.len() <= FULL_COPIES_MAX) {
+        if bytes > room_bytes && (node.is_own || nodes.len() <= INDISPENSABLE_MAX) {
             return Err(Failure::new(exit::USAGE, what).with_hint(
                 "free space on that node, or leave a library on its server as an NFS or CIFS volume",
             ));

@@ -146,7 +146,8 @@ impl Stager {
 
     /// Whether the guest's tar can unpack holes and attributes.
     pub(crate) fn has_gnu_tar(&self) -> bool {
-        self.ask(&["tar", "--version"], STEP_TIMEOUT, &mut |_| Ok(())).is_ok_and(|it| it.contains("GNU tar"))
+        self.ask(&["/bin/sh", "-c", "tar --version"], STEP_TIMEOUT, &mut |_| Ok(()))
+            .is_ok_and(|it| it.contains("GNU tar"))
     }
 
     /// Sends the revision's description, and returns the parts that the guest lacks, one on each line.
@@ -235,7 +236,7 @@ impl Stager {
         let path = self.host.write("forwards.json", &serde_json::json!(forwards).to_string())?;
         let part =
             Part { label: "the present forwards".to_owned(), content: Content::File { path, offset: 0 } };
-        self.send(&["sh", "-c", script, &format!("/data{FORWARDS_FILE}")], &part).map(drop)
+        self.send(&["/bin/sh", "-c", script, &format!("/data{FORWARDS_FILE}")], &part).map(drop)
     }
 
     fn ask(&self, command: &[&str], timeout: Duration, watch: Sink<'_>) -> Result<String, Failure> {

@@ -85,12 +85,12 @@ fn decorate(path: &Path, random: &mut StdRng) {
 }
 
 /// Describes each entry by its relative path.
-fn describe(root: &Path) -> BTreeMap<PathBuf, String> {
+fn describe(root: &Path, ignored_mode: u32) -> BTreeMap<PathBuf, String> {
     let mut all = BTreeMap::new();
     let mut pending = vec![root.to_owned()];
     while let Some(path) = pending.pop() {
         let found = path.symlink_metadata().unwrap();
-        let mut text = format!("{:o} {}:{}", found.mode(), found.uid(), found.gid());
+        let mut text = format!("{:o} {}:{}", found.mode() & !ignored_mode, found.uid(), found.gid());
         if found.is_symlink() {
             text += &format!(" -> {}", path.read_link().unwrap().display());
         } else {
@@ -119,10 +119,10 @@ fn describe(root: &Path) -> BTreeMap<PathBuf, String> {
     all
 }
 
-/// Lists the entries in which a copy differs from its original.
-pub(crate) fn differences(original: &Path, copy: &Path) -> Vec<String> {
-    let original = describe(original);
-    let copy = describe(copy);
+/// Lists the entries in which a copy differs from its original, other than in these bits of its mode.
+pub(crate) fn differences(original: &Path, copy: &Path, ignored_mode: u32) -> Vec<String> {
+    let original = describe(original, ignored_mode);
+    let copy = describe(copy, ignored_mode);
     assert!(original.len() > ENTRIES);
     let paths = original.keys().chain(copy.keys().filter(|path| !original.contains_key(*path)));
     let differing = paths.filter(|path| original.get(*path) != copy.get(*path));

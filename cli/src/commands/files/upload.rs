@@ -88,7 +88,8 @@ impl Upload<'_> {
             let label = quoted_path(source);
             let sent_bytes = parcel.stream.bytes;
             let command = [
-                "sh",
+                // BusyBox would take its own shell for a plain `sh`, and that its own tar.
+                "/bin/sh",
                 "-c",
                 RECEIVE,
                 "cp",

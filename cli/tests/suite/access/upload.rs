@@ -78,7 +78,7 @@ impl Copier<'_> {
             let name = format!("tree-{seed}");
             generate(&self.home.join(&name), seed);
             assert_eq!(self.warnings(&format!("--keep-owners {name} {name}")), "");
-            let found = differences(&self.home.join(&name), &self.home.join("guest").join(&name));
+            let found = differences(&self.home.join(&name), &self.home.join("guest").join(&name), 0);
             assert!(found.is_empty(), "seed {seed}: {}", found.concat());
         }
         assert!(self.warnings("tree-1 plain").contains("ACLs are left out without --keep-owners"));

@@ -57,7 +57,8 @@ impl Script {
 
     fn run(self, agent: &dyn GuestAgent, timeout: Duration) -> Result<GuestExit, GuestError> {
         let command = GuestCommand {
-            program: "sh".to_owned(),
+            // For a plain `sh`, BusyBox would take its own shell, which passes over the appliance's `sync`.
+            program: "/bin/sh".to_owned(),
             arguments: vec!["-c".to_owned(), self.0.join(" && ")],
             environment: Vec::new(),
             deadline: timeout,
