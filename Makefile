@@ -223,7 +223,8 @@ test-vm: setup ## Test the QEMU driver, and clusters of VMs with hangs, kills, r
 	$(SLOW) --test qemu --test suite -E '$(VM_TESTS)'
 
 VM_TESTS := (binary(qemu) - test(/^(kvm|versions)::/) \
-	+ test(/^(access|common_cpu|created_services|guest_(channel|crashes|demo|disk_.*|outbound)|held_clients|lifecycle)::/)) \
+	+ test(/^(access|common_cpu|created_services|guest_(channel|crashes|demo|disk_.*|outbound)|held_clients|lifecycle)::/) \
+	+ test(/^tutorial::/)) \
 	- test(/long_/)
 
 .PHONY: setup-disks

@@ -151,7 +151,9 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
-        fn no_listing_leads_out_of_the_volume(names in prop::collection::vec(r"(/|\.\.|\.|data|é| -> | ){0,9}", 0..6)) {
+        fn no_listing_leads_out_of_the_volume(
+            names in prop::collection::vec(r"(/|\.\.|\.|data|é| -> | ){0,9}", 0..6),
+        ) {
             let mut layout = Layout::new("db", Path::new(""));
             for name in &names {
                 layout.add_line(name);

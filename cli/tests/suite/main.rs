@@ -94,6 +94,7 @@ mod support;
 mod synchronous;
 mod timeline;
 mod trees;
+mod tutorial;
 mod typed_input;
 mod updates;
 mod upgrade;

@@ -8,8 +8,7 @@ use std::time::{Duration, Instant};
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use tempfile::TempDir;
 
-const HELPER: &str =
-    concat!(env!("CARGO_MANIFEST_DIR"), "/../testdata/guest-mail/files/usr/local/lib/sustain/helper");
+const HELPER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/mail/helper");
 const JOURNAL: &str = "var/lib/sustain-mail.journal";
 
 /// Shell functions that create items. A file's content is its name.

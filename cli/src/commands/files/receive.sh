@@ -127,7 +127,7 @@ resolve() {
     printf %s "$root${resolved:-/.}"
 }
 
-# mirror FROM TO: Docker gives whatever it replaces or adds to the owner and mode of the copy, so this adopts them first.
+# mirror FROM TO: Docker imposes the owner and mode of the copy on what exists, so the copy adopts those first.
 mirror() {
     if [ -L "$2" ] && [ ! -L "$1" ]; then
         warn "the link ${2#"$root"} is replaced"

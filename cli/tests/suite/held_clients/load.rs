@@ -88,7 +88,7 @@ async fn stall(address: SocketAddr) -> (Vec<TcpStream>, Vec<TcpStream>) {
     (readers, writers)
 }
 
-#[expect(clippy::print_stdout, reason = "the figures in docs/guide/clients.md come from here")]
+#[expect(clippy::print_stdout, reason = "the figures in docs/reference/connections.md are these")]
 async fn load(node: u8) {
     let limit = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).unwrap();
