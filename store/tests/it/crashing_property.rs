@@ -158,6 +158,38 @@ fn a_failed_push_may_appear_after_a_failed_open() {
     run_with_upgrade(&actions);
 }
 
+/// Regression test for the model, which did not count a repaired pack among those that pass through `incoming`.
+#[test]
+fn a_power_cut_may_bring_back_the_incoming_name_of_a_repaired_pack() {
+    let before = [
+        Step::Retire,
+        Step::Import(0),
+        Step::Push(0, 0, 0),
+        Step::Push(0, 0, 1),
+        Step::Push(0, 0, 2),
+        Step::Push(1, 0, 0),
+        Step::Reopen,
+        Step::PushChanges(1, 57, 0),
+        Step::Abandon(0),
+        Step::Repair(1),
+    ];
+    let mut actions = before.map(Action::Do).to_vec();
+    actions.push(Action::Cut(32, 2_075_404_356_723_214_256));
+    actions.extend([Step::Rebase(1, 0), Step::Push(0, 0, 0), Step::Push(0, 0, 0)].map(Action::Do));
+    run(&actions);
+    run_with_upgrade(&actions);
+}
+
+/// Regression test: a new store found no space for its journal. A power cut during the next push then left packs
+/// without a journal, which the next open reported as lost.
+#[test]
+fn a_store_that_began_on_a_full_disk_writes_its_journal_before_any_pack() {
+    let push = || Action::Do(Step::Push(0, 0, 0));
+    for nth in 1..40 {
+        run(&[Action::Fail(15, Fault::Full, 0), push(), Action::Cut(nth, 3_014_996_527_574_006_650), push()]);
+    }
+}
+
 /// Runs `cases` fixed cases by default, or `SUSTAIN_CRASH_CASES` random ones.
 fn config(cases: u32) -> ProptestConfig {
     match std::env::var("SUSTAIN_CRASH_CASES").ok().and_then(|text| text.parse().ok()) {

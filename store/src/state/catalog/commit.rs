@@ -45,6 +45,11 @@ impl<'a> Commit<'a> {
         }
         let mut journal = catalog.journal.lock();
         catalog.apply_updates(&mut journal)?;
+        // Recovery takes packs without a journal for a sign that the journal was lost, so the journal comes first.
+        match journal.write_if_new() {
+            Err(fault) if fault.kind() == ErrorKind::NoSpace => {}
+            other => other?,
+        }
         Ok(Self { catalog, others_pins: None, journal, _lock: lock, _committing: committing })
     }
 

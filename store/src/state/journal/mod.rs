@@ -232,6 +232,14 @@ impl Journal {
         Ok(())
     }
 
+    /// Writes the file of a new store whose open has found no space for it. The caller holds the commit lock.
+    pub(crate) fn write_if_new(&mut self) -> Result<(), Fault> {
+        if self.current.is_some() || self.contents != Contents::default() {
+            return Ok(());
+        }
+        self.rewrite().map_err(|(fault, _)| fault)
+    }
+
     /// Appends changes and syncs them. The caller holds the commit lock and has called [`follow`](Self::follow).
     pub(crate) fn apply(&mut self, changes: &Changes) -> Result<(), Fault> {
         let (disk, layout) = (self.disk.clone(), self.layout.clone());

@@ -138,9 +138,11 @@ impl World {
             }
             // Received packs wait for their manifest.
             let waits = self.received.iter().any(|id| pack_path(*id) == path && store.has_pack(id));
-            // A partly received pack stays, so that its transfer can resume.
+            // A partly received pack stays, so that its transfer can resume. A power cut can also bring back that name
+            // of a complete pack, which looks the same once the pack has been dropped.
             let partial = |id: &PackId| Path::new(ROOT).join(format!("incoming/{id}.pack"));
-            let resumes = self.received.iter().any(|id| partial(id) == path && !store.has_pack(id));
+            let resumes =
+                self.received.union(&self.repaired).any(|id| partial(id) == path && !store.has_pack(id));
             assert!(
                 listed.contains(&path) || waits || resumes,
                 "{context}: {} was left behind",

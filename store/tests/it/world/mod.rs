@@ -87,6 +87,8 @@ pub(crate) struct World {
     models: BTreeMap<&'static str, ServiceModel>,
     /// The remote packs that were or may have been received.
     received: BTreeSet<PackId>,
+    /// The damaged packs whose replacements were or may have been received.
+    repaired: BTreeSet<PackId>,
     /// The received packs that are known to be present although no manifest lists them.
     waiting: BTreeSet<PackId>,
     /// A deliberately damaged pack and its original bytes.
@@ -119,6 +121,7 @@ impl World {
             two: false,
             models,
             received: BTreeSet::new(),
+            repaired: BTreeSet::new(),
             waiting: BTreeSet::new(),
             damaged: None,
             attempts: 0,

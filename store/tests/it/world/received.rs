@@ -112,6 +112,7 @@ impl World {
     pub(super) fn heal(&mut self, store: &Store) -> Result<(), Failed> {
         if let Some((id, bytes)) = &self.damaged {
             if store.set_aside_if_damaged(*id).map_err(failed)? {
+                self.repaired.insert(*id);
                 receive(store, *id, bytes)?;
             }
             self.damaged = None;
