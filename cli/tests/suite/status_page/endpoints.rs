@@ -52,7 +52,7 @@ fn health_and_metrics_follow_a_failover_and_the_loss_of_the_majority() {
     assert!(value("snapshot_pause_seconds_count") >= 1.0 && value("snapshot_duration_seconds_sum") > 0.0);
     assert_eq!(value("survivable_losses"), 0.0, "{metrics}");
 
-    for document in ["alerts.yml", "operations/monitoring.md"] {
+    for document in ["alerts.yml", "reference/status.md"] {
         let text = std::fs::read_to_string(format!("{DOCS}/{document}")).unwrap();
         let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
         let names: Vec<&str> = words.filter(|word| word.starts_with("sustain_")).collect();
