@@ -7,6 +7,7 @@ mod merge;
 mod properties;
 
 use std::collections::BTreeSet;
+use std::ffi::OsString;
 use std::fs::{self, Metadata};
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -59,6 +60,7 @@ pub(crate) fn install(data: &Path, mounts: &str) -> io::Result<Vec<PathBuf>> {
             unapplied = merge::merge(&mut ledger, &installed, &foreign, &source, root).map_err(explain)?;
         } else {
             replace(&mut ledger, &installed, &source, root).map_err(explain)?;
+            remove_withdrawn_directories(&mut record, &source, root, &roots).map_err(explain)?;
             replaced.push((source.clone(), root));
         }
         if unapplied != [root] {
@@ -93,6 +95,49 @@ fn replace(ledger: &mut Ledger, old: &[Entry], source: &Path, root: &Path) -> io
     ledger.write()?;
     fs::create_dir_all(root.parent().unwrap_or(root))?;
     new.iter().try_for_each(|entry| place(entry, &target(entry)))
+}
+
+/// Removes the empty directories in `root` that an earlier upload had, and that `source` lacks.
+fn remove_withdrawn_directories(
+    record: &mut properties::Record,
+    source: &Path,
+    root: &Path,
+    mounts: &[&Path],
+) -> io::Result<()> {
+    let uploaded: BTreeSet<PathBuf> =
+        list(source, &[])?.iter().map(|entry| entry.target(source, root)).collect();
+    let mut withdrawn = list(root, mounts)?;
+    withdrawn.retain(|it| it.metadata.is_dir() && record.has(&it.path) && !uploaded.contains(&it.path));
+    if withdrawn.is_empty() {
+        return Ok(());
+    }
+    // The kernel detaches a container's volume when the directory beneath it is removed.
+    let mount_points = mount_point_names()?;
+    for Entry { path, .. } in withdrawn.iter().rev() {
+        let is_mount_point = path.file_name().is_some_and(|name| mount_points.contains(name));
+        if !is_mount_point && fs::read_dir(path)?.next().is_none() {
+            fs::remove_dir(path)?;
+            record.forget(path);
+        }
+    }
+    Ok(())
+}
+
+/// Returns the last component of each mount point of each process.
+fn mount_point_names() -> io::Result<BTreeSet<OsString>> {
+    let mut names = BTreeSet::new();
+    for process in fs::read_dir("/proc")? {
+        // Most entries are no processes, and a process can end at any time.
+        let Ok(table) = fs::read(process?.path().join("mounts")) else { continue };
+        for line in String::from_utf8_lossy(&table).lines() {
+            let mut point = line.split(' ').nth(1).unwrap_or_default().to_owned();
+            for (escape, character) in [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")] {
+                point = point.replace(escape, character);
+            }
+            names.extend(Path::new(&point).file_name().map(OsString::from));
+        }
+    }
+    Ok(names)
 }
 
 fn place(entry: &Entry, target: &Path) -> io::Result<()> {
@@ -205,6 +250,21 @@ mod tests {
         assert_eq!(data.read("site/old\n"), None);
         assert_eq!(data.read("site/a").unwrap(), "2");
         assert_eq!(data.read("etc/file").unwrap(), "2");
+    }
+
+    #[test]
+    fn a_withdrawn_directory_goes_unless_it_is_in_use() {
+        let data = Data(tempfile::tempdir().unwrap());
+        for name in ["gone/inner/page", "proc/page", "used/page"] {
+            data.write(&format!("staged/1/{name}"), "1");
+        }
+        data.install("1 . @/site");
+        let site = data.0.path().join("site");
+        fs::create_dir(site.join("used/cache")).unwrap();
+        data.write("staged/2/page", "2");
+        assert_eq!(data.install("2 . @/site"), 0);
+        // Every process has a mount point with the name `proc`.
+        assert_eq!(["gone", "proc", "used/cache"].map(|name| site.join(name).exists()), [false, true, true]);
     }
 
     #[test]

@@ -121,6 +121,19 @@ impl Record {
         fs::rename(next, &self.path)
     }
 
+    fn key(path: &Path) -> String {
+        path.as_os_str().as_encoded_bytes().escape_ascii().to_string()
+    }
+
+    /// Whether an upload has had this path.
+    pub(super) fn has(&self, path: &Path) -> bool {
+        self.signatures.contains_key(&Self::key(path))
+    }
+
+    pub(super) fn forget(&mut self, path: &Path) {
+        self.signatures.remove(&Self::key(path));
+    }
+
     /// Applies the operator's changes in the upload `source` to the mount `root`. `foreign` lists the files that the
     /// application has written there. Returns the paths whose changes were not applied.
     pub(super) fn apply(
@@ -138,7 +151,7 @@ impl Record {
             if metadata.file_type() != entry.metadata.file_type() || !has_plain_parents(&path, root) {
                 continue;
             }
-            let key = path.as_os_str().as_encoded_bytes().escape_ascii().to_string();
+            let key = Self::key(&path);
             let target = Entry { path, metadata };
             let wanted = signature(entry)?;
             let present = signature(&target)?;

@@ -29,6 +29,12 @@ services:
 volumes: { folder: null, packed: null, state: null }
 END"#;
 
+/// An update keeps the owner of an existing directory, so the new tree gets the old owners.
+const KEEP_OWNERS: &str = r#"
+cd old-tree
+find . -type d -exec sh -c 'new=../shop/tree/$1; test ! -d "$new" || chown --reference="$1" "$new"' - {} ';'
+"#;
+
 const IMPORTS: &str = "--compose shop --import-volumes --import-volume folder=folder \
     --import-volume packed=packed.tar.gz --import-volume state=state.tar --durability disk";
 
@@ -85,9 +91,10 @@ fn guest_gets_generated_trees_by_every_way_as_they_were() {
     assert_eq!(in_container(&bed, "stat -c %u:%a /state/key /state; cat /link"), "472:600\n472:750\nnew");
 
     // This update runs as on another machine, which lacks the link.
-    fs::remove_dir_all(bed.path("shop/tree")).unwrap();
+    fs::rename(bed.path("shop/tree"), bed.path("old-tree")).unwrap();
     fs::remove_file(bed.path("shop/media")).unwrap();
     generate(&bed.path("shop/tree"), 7);
+    bed.script(KEEP_OWNERS);
     let printed = Running::start(&bed, bed.standby(), "service update app --compose shop").finish(&bed, 0);
     assert_has(&printed, "shop-files (unchanged)");
     assert_eq!(compare(&bed, "shop/tree", "files/project/tree"), "");
