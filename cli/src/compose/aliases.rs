@@ -11,7 +11,8 @@ pub(super) type Aliases = BTreeMap<PathBuf, PathBuf>;
 /// Resolves the links in the part of a path that exists.
 pub(super) fn real_path(path: &Path) -> PathBuf {
     for start in path.ancestors() {
-        if let (Ok(real), Ok(rest)) = (start.canonicalize(), path.strip_prefix(start)) {
+        if let Ok(real) = start.canonicalize() {
+            let rest = path.strip_prefix(start).unwrap_or(path);
             return real.components().chain(rest.components()).collect();
         }
     }

@@ -146,9 +146,9 @@ impl Project {
             return Ok(key);
         }
         let definition = entries(model, "services").find(|(name, _)| *name == service);
-        let (Some(needs), Some((_, definition))) = (services.get_mut(service), definition) else {
-            return Err(format!("the application has no active service {service}"));
-        };
+        let missing = || format!("the application has no active service {service}");
+        let (_, definition) = definition.ok_or_else(missing)?;
+        let needs = services.get_mut(service).ok_or_else(missing)?;
         let is_target = |path: &str| Path::new(path) == Path::new(&target);
         let is_declared = needs.anonymous_volumes.iter().any(|path| is_target(path));
         if needs.targets.contains(&PathBuf::from(&target)) && !is_declared {

@@ -258,7 +258,10 @@ fn open(
     } else {
         open_archive(host, path, directory, &mut layout, room)?
     };
-    if let (None, Some(likely)) = (selected, layout.likely_directory()) {
+    if selected.is_some() {
+        return Ok(import);
+    }
+    if let Some(likely) = layout.likely_directory() {
         import.warnings.push(format!(
             "the data in {} seems to be under {likely}/, which becomes a directory inside the volume; \
              `--import-directory {key}={likely}` takes only its contents, and `{key}=.` confirms the layout",
