@@ -12,7 +12,7 @@ use crate::lease::Lease;
 use crate::limits;
 use crate::plan::{self, Taken};
 use crate::policy::{Keep, Policies};
-use crate::series::{Archived, Series, write_histories};
+use crate::series::{Archived, Series, remove_records, write_histories};
 
 /// Returns the snapshots of a history that a retention does not keep. The head of every history stays.
 pub(crate) fn expired(series: &Series<'_>, history: &History, keep: Keep) -> BTreeSet<SnapshotId> {
@@ -87,6 +87,10 @@ pub enum Prune {
     Expired,
     /// Removes the history of this node's cluster, unless that owns the series.
     Forget(NodeId),
+    /// Removes one snapshot with its pins, unless it is the latest of a cluster.
+    Snapshot(SnapshotId),
+    /// Removes a whole series. The caller has established that no service needs it.
+    Series,
 }
 
 impl Prune {
@@ -103,6 +107,9 @@ impl Prune {
                 }
             }
             Self::Forget(node) => ids = forgotten(series, node),
+            Self::Snapshot(id) if series.is_a_head(id) => {}
+            Self::Snapshot(id) => _ = ids.insert(id),
+            Self::Series => ids = series.listed_snapshots(),
         }
         series.snapshots().into_iter().filter(|it| ids.contains(&it.snapshot)).collect()
     }
@@ -123,7 +130,17 @@ impl Prune {
         lease.hold(|| {
             let mut series = Series::read(bucket, name)?;
             let mut removed = self.select(&series, &Policies::read(bucket)?);
+            let selected = removed.len();
             removed.retain(|it| confirmed.iter().any(|other| other.snapshot == it.snapshot));
+            if let Self::Series = self {
+                // A further snapshot shows that a cluster has taken the series up again.
+                if removed.len() < selected {
+                    return Err(ArchiveError::Busy);
+                }
+                let ids = series.listed_snapshots();
+                Sweep { spared: &BTreeSet::new(), check: &|| lease.renew() }.run(&mut series, &ids)?;
+                return remove_records(bucket, name).map(|()| removed);
+            }
             let spared = std::mem::take(&mut series.recent_packs);
             let ids = removed.iter().map(|it| it.snapshot).collect();
             Sweep { spared: &spared, check: &|| lease.renew() }.run(&mut series, &ids)?;

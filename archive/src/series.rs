@@ -84,6 +84,12 @@ pub(crate) fn write_histories(
     bucket.put(&format!("{series}/{SUMMARY}"), summary.into())
 }
 
+/// Removes the histories and the summary of a series that has no snapshot left. The caller holds the lease.
+pub(crate) fn remove_records(bucket: &Bucket, series: &SeriesName) -> Result<(), ArchiveError> {
+    bucket.delete(&[format!("{series}/{SUMMARY}")])?;
+    bucket.delete(&[format!("{series}/{HISTORIES}")])
+}
+
 /// A description of an archived snapshot.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Archived {
@@ -206,6 +212,12 @@ impl<'a> Series<'a> {
             Some(head) => Some(head.latest),
             None => self.snapshots().pop().map(|newest| newest.snapshot),
         }
+    }
+
+    /// Whether a snapshot is the latest of any cluster.
+    #[must_use]
+    pub fn is_a_head(&self, id: SnapshotId) -> bool {
+        self.latest() == Some(id) || self.histories.all().iter().any(|history| history.head.latest == id)
     }
 
     /// Checks that no damage hides which snapshot is the latest, and whether the service was deleted.

@@ -176,7 +176,7 @@ impl<'a> Catalog<'a> {
     }
 }
 
-fn namesake<'a>(series: &'a Series<'_>) -> Namesake<'a> {
+pub(super) fn namesake<'a>(series: &'a Series<'_>) -> Namesake<'a> {
     Namesake { name: &series.name, histories: &series.histories }
 }
 

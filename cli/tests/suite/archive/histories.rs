@@ -172,6 +172,42 @@ fn a_rehearsal_keeps_its_own_history_until_an_operator_decides() {
 }
 
 #[test]
+fn an_operator_removes_a_pinned_snapshot_and_a_deleted_service_but_nothing_current() {
+    let home = Home::with_counter(1);
+    let prune =
+        |option: &str, name: &str| attempt(&home.cluster, 0, &["archive", "prune", option, name, "--yes"]).0;
+    archive(&home.cluster, 0, &["set", &home.folder]);
+    count_up_to(&home.cluster, 0, 0);
+    home.cluster.try_at(0, &["pin", "counter@latest", "--name", "kept"]).unwrap();
+    count_and_upload(&home.cluster);
+    let count = count_and_upload(&home.cluster);
+    let listed = archive(&home.cluster, 0, &["ls"]);
+    let listed = listed.as_array().unwrap();
+    let text = |value: &Value| value.as_str().unwrap().to_owned();
+    let pinned = text(&listed.iter().find(|it| it["pins"] == json!(["kept"])).unwrap()["snapshot"]);
+    let directory = text(&listed[0]["directory"]);
+    let mut expected = home.snapshots();
+    assert_eq!(prune("--snapshot", &text(&listed.last().unwrap()["snapshot"])), 2);
+    assert_eq!(prune("--directory", &directory), 2);
+    assert_eq!(prune("--snapshot", &pinned[..12]), 0);
+    assert!(expected.remove(&pinned) && home.snapshots() == expected);
+    archive(&home.cluster, 0, &["verify"]);
+    assert_eq!(home.recover().1, count);
+
+    home.cluster.try_at(0, &["service", "delete", "counter", "--yes"]).unwrap();
+    home.cluster.wait("the removal", || {
+        attempt(&home.cluster, 0, &["archive", "run"]);
+        (prune("--directory", &directory) == 0).then_some(())
+    });
+    attempt(&home.cluster, 0, &["archive", "run"]);
+    assert_eq!(files_below(&home.bench.path("archive").join(&directory)).len(), 0);
+
+    home.cluster.try_at(0, &["service", "undelete", "counter"]).unwrap();
+    let count = count_and_upload(&home.cluster);
+    assert_eq!(home.recover().1, count);
+}
+
+#[test]
 fn the_archive_follows_the_majority_while_the_former_primary_still_serves() {
     in_namespaces(|| {
         let mut home = Home::start(Cluster::planned_in_network(&std::env::temp_dir(), 3).unwrap());
