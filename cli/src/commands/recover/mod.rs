@@ -64,7 +64,8 @@ const IDENTITY: [&str; 4] = ["node.key", "node.roster", "node.invitations", "nod
 /// back, the services run twice.
 ///
 /// The store is copied to /var/lib/sustain/store, unless it is there already, and the node is installed and started
-/// as by `snapctl init`. With --dir, the command installs nothing. It exits with 3 if some service is not recovered.
+/// as by `snapctl init`. With --dir, the command installs nothing. It exits with 3 if some service is not recovered,
+/// or if the installed node lacks a consent that a service needs.
 ///
 /// From an archive, it also brings back the pinned snapshots, and an interrupted download resumes when the command is
 /// repeated. For a damaged service, it names the newest snapshot that is intact. To add that one, stop the recovered
@@ -230,7 +231,8 @@ fn recover(
     if matches!(source, Source::Archive(..)) {
         output.message("note: the new node archives nothing until you run `snapctl archive set`");
     }
-    Ok(if shortfall.lacks_pins || found.iter().any(Found::is_lost) { exit::PARTIAL } else { exit::SUCCESS })
+    let is_partial = shortfall.lacks_pins || found.iter().any(|it| it.falls_short(started.is_some()));
+    Ok(if is_partial { exit::PARTIAL } else { exit::SUCCESS })
 }
 
 fn report(

@@ -176,6 +176,12 @@ pub(super) fn services(
 }
 
 impl Found {
+    /// Whether the service is lost, or waits for a consent on a node that the command has installed.
+    pub(super) fn falls_short(&self, is_installed: bool) -> bool {
+        let waits = self.outcome == Outcome::Resumes && !self.needs_allow.is_empty();
+        self.is_lost() || (is_installed && waits)
+    }
+
     pub(super) fn is_lost(&self) -> bool {
         matches!(self.outcome, Outcome::NoKey | Outcome::NoSnapshot | Outcome::Damaged)
     }
@@ -229,7 +235,7 @@ mod tests {
     #[test]
     fn consent_and_takeover_are_each_named_when_they_are_needed() {
         for (needs_consent, has_log) in [(false, false), (false, true), (true, false), (true, true)] {
-            let text = describe(&[Found {
+            let found = Found {
                 service: "db".parse().unwrap(),
                 outcome: Outcome::Resumes,
                 snapshot: None,
@@ -238,7 +244,9 @@ mod tests {
                 has_log,
                 error: None,
                 fallback: None,
-            }]);
+            };
+            assert_eq!([found.falls_short(true), found.falls_short(false)], [needs_consent, false]);
+            let text = describe(&[found]);
             assert_eq!(text.contains("snapctl allow outbound"), needs_consent, "{text}");
             assert_eq!(text.contains("take-over db --accept-data-loss"), has_log, "{text}");
         }
