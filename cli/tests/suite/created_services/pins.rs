@@ -106,3 +106,18 @@ fn a_pin_whose_file_one_node_loses_is_not_removed_from_the_others() {
     assert_eq!(cluster.admin(1, "/v1/pins").unwrap()[0]["name"], "good");
     (0..2).for_each(|node| wait_for_pins(&cluster, node, &[&good]));
 }
+
+#[test]
+fn a_pin_that_is_removed_while_its_service_is_deleted_stays_removed() {
+    let bench = Bench::new();
+    let cluster = cluster(2, 2);
+    cluster.create_example(0, "counter", &example(&bench), &[]);
+    let kept = pin(&cluster, 0, "kept");
+    let removed = pin(&cluster, 0, "removed");
+    wait_for_pins(&cluster, 1, &[&kept, &removed]);
+    cluster.try_at(0, &["service", "delete", "counter", "--yes"]).unwrap();
+    cluster.wait("the service to stop", || (cluster.status(0)?["services"] == json!([])).then_some(()));
+    expect(&cluster, 0, "unpin removed", 0, "unpinned");
+    cluster.try_at(0, &["service", "undelete", "counter"]).unwrap();
+    [1, 0].into_iter().for_each(|node| wait_for_pins(&cluster, node, &[&kept]));
+}

@@ -7,21 +7,15 @@ use sustain_store::{PinError, Store, error_chain};
 use crate::logic::pins::{Edit, Mirror, Pin, Scope, Stock};
 use crate::service::command::CheckedPins;
 
-/// Updates the table and the store from each other. With `releases`, a pin that the store has removed is released.
-pub(super) fn check(
-    store: &Store,
-    service: &ServiceName,
-    mut mirror: Mirror,
-    scope: Scope,
-    releases: bool,
-) -> CheckedPins {
+/// Updates the table and the store from each other. A pin that the store has removed is released.
+pub(super) fn check(store: &Store, service: &ServiceName, mut mirror: Mirror, scope: Scope) -> CheckedPins {
     let stock = read_stock(store, service, &mirror)
         .and_then(|stock| forget_lost(store, service, &stock, &mut mirror).map(|()| stock));
     let stock = match stock {
         Ok(stock) => stock,
         Err(error) => return CheckedPins { mirror, report: None, error: Some(error_chain(&error)) },
     };
-    mirror.observe(&stock, scope, releases && store.control_key(service).is_some());
+    mirror.observe(&stock, scope, store.control_key(service).is_some());
     let mut error = None;
     mirror.apply(&stock, |edit| {
         let outcome = match edit {

@@ -53,8 +53,6 @@ pub(crate) struct SharedPins {
     rollbacks_file: StateFile,
     /// The result of the last check.
     report: watch::Sender<PinReport>,
-    /// A pin that is missing at the first check is set again, because the store may have been replaced.
-    has_checked: bool,
     due_ms: u64,
     /// The callers that wait for the next check.
     waiting: Vec<oneshot::Sender<PinReport>>,
@@ -85,7 +83,6 @@ impl SharedPins {
             rollbacks: Vec::new(),
             rollbacks_file,
             report: watch::Sender::default(),
-            has_checked: false,
             due_ms: 0,
             waiting: Vec::new(),
             checking: None,
@@ -149,9 +146,8 @@ impl SharedPins {
         let inbox = cx.inbox.clone();
         let mirror = self.mirror.clone();
         let scope = self.scope;
-        let releases = self.has_checked;
         cx.tasks.spawn_blocking(move || {
-            let checked = check::check(&store, &service, mirror, scope, releases);
+            let checked = check::check(&store, &service, mirror, scope);
             let _ = inbox.blocking_send(Command::Pins(PinCommand::Checked(Box::new(checked))));
         });
     }
@@ -180,7 +176,6 @@ impl SharedPins {
         self.mirror.stored = mirror.stored;
         let callers = self.checking.take().unwrap_or_default();
         if let Some(report) = report {
-            self.has_checked = true;
             for caller in callers {
                 // The caller may have gone.
                 let _ = caller.send(report.clone());
