@@ -30,10 +30,10 @@ pub const CPU_DEFAULT: &str = "qemu64";
 /// The default size of guest memory.
 pub const MEMORY_BYTES_DEFAULT: u64 = 256 << 20;
 
-/// Default kernel arguments, suited to the test guest: a serial console, stable interface names and a fast boot.
+/// Default kernel arguments: a serial console, stable interface names and a fast boot, with all defences on.
 /// Skipping the kernel's crypto self-tests alone saves a third of the boot time under emulation.
 pub const KERNEL_ARGS_DEFAULT: &str = "console=ttyS0 quiet panic=-1 net.ifnames=0 random.trust_cpu=on \
-                                       nokaslr mitigations=off no_timer_check tsc=reliable cryptomgr.notests";
+                                       no_timer_check tsc=reliable cryptomgr.notests";
 
 /// The accelerator that executes the guest's instructions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
@@ -203,6 +203,13 @@ mod tests {
         let mut spec = spec();
         change(&mut spec);
         spec.validate().unwrap_err()
+    }
+
+    #[test]
+    fn no_default_switches_a_defence_of_the_kernel_off() {
+        for arguments in [KERNEL_ARGS_DEFAULT, KERNEL_ARGS_PORTABLE] {
+            assert!(!arguments.contains("mitigations") && !arguments.contains("nokaslr"), "{arguments}");
+        }
     }
 
     #[test]
