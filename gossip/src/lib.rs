@@ -77,7 +77,7 @@ pub mod internal {
     pub use crate::cluster::logs::{log_carriers, reproduce_from};
     pub use crate::cluster::paths::sent_bytes;
     pub use crate::cluster::uploads::open_input;
-    pub use crate::cluster::witnesses::{granted_ports, invite_witness, witnesses};
+    pub use crate::cluster::witnesses::{granted_ports, invite_witness, is_restricted_peer, witnesses};
     pub use crate::membership::witness::{
         WITNESS_DOMAIN, entry_domain, entry_ports, is_restricted, is_witness,
     };

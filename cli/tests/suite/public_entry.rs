@@ -96,6 +96,11 @@ fn guest_is_reached_through_an_invited_entry_node_only_at_the_granted_ports() {
     let mut counter = Counter::create(cluster, 2 * TIMEOUT, &[&SYNC[..], &options].concat());
     let load = counter.load(&[WITNESS]);
     wait_for_both_pcs(&counter);
+    let [pc, server] = [1, WITNESS].map(|node| counter.status(node).unwrap()["name"].take());
+    counter.run(&["drain", server.as_str().unwrap()]);
+    let refusal = counter.try_at(0, &["drain", pc.as_str().unwrap()]).unwrap_err().to_string();
+    assert!(refusal.contains("would lose its majority"), "{refusal}");
+    counter.run(&["undrain", server.as_str().unwrap()]);
     counter.kill_primary();
     counter.expect_service(&load, &[WITNESS]);
 

@@ -53,15 +53,15 @@ pub(super) fn vet_response(response: Response) -> Response {
     }
 }
 
-/// Removes the claims from a reply that only a node which runs the service could make.
+/// Removes the claims from a reply that only a node which runs the service could make. The caller must vet a
+/// [`Reply::Hosting`], whose encoding this crate does not know.
 pub(super) fn vet_reply(reply: Reply) -> Reply {
     match reply {
         Reply::View(_)
         | Reply::AnnotatedView(..)
         | Reply::Verdict(_)
         | Reply::Resolved(_)
-        | Reply::Control(_)
-        | Reply::Hosting(_) => Reply::NoService,
+        | Reply::Control(_) => Reply::NoService,
         other => other,
     }
 }

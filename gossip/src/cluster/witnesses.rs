@@ -32,6 +32,12 @@ pub fn witnesses(cluster: &Cluster) -> BTreeSet<NodeId> {
     members.filter(|(_, details)| is_witness(&details.domain)).map(|(node, _)| node).collect()
 }
 
+/// Whether a peer is a restricted witness, or no member at all.
+#[must_use]
+pub fn is_restricted_peer(cluster: &Cluster, peer: NodeId) -> bool {
+    super::restriction::applies_to(&cluster.layers.net, peer)
+}
+
 /// The host ports to which the sender of a stream is restricted, if it is a restricted witness.
 #[must_use]
 pub fn granted_ports(incoming: &IncomingForward) -> Option<BTreeSet<NonZeroU16>> {

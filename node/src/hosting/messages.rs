@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use sustain_gossip::internal::is_restricted_peer;
 use sustain_gossip::{Cluster, RequestError};
 use sustain_proto::wire::{Call, Reply};
 use sustain_proto::{NodeId, ServiceName};
@@ -40,7 +41,7 @@ pub(crate) enum Question {
 pub(crate) enum Answer {
     Report(Report),
     Objections(Vec<(ServiceName, Objection)>),
-    /// The node is a public entry node, whose answers do not count.
+    /// The node is a public entry node, whose answers count only as to whether it is drained.
     Untrusted,
     Failed(String),
     Offer {
@@ -149,12 +150,23 @@ async fn call(cluster: &Cluster, node: NodeId, question: &Question) -> Result<An
     let ignored = ServiceName::new("hosting").map_err(|error| error.to_string())?;
     let bytes = serde_json::to_vec(question).map_err(|error| error.to_string())?;
     match cluster.call(node, ignored, Call::Hosting(bytes), TIMEOUT).await {
+        Ok(Reply::Hosting(bytes)) if is_restricted_peer(cluster, node) => Ok(vetted(&bytes)),
         Ok(Reply::Hosting(bytes)) => serde_json::from_slice(&bytes).map_err(|error| error.to_string()),
         Ok(Reply::NoService) => Ok(Answer::Untrusted),
         Ok(Reply::Refused(why)) => Err(why),
         Ok(_) => Err("its reply is invalid".to_owned()),
         Err(RequestError::Unspoken { .. }) => Err("it runs an older version".to_owned()),
         Err(error) => Err(error_chain(&error)),
+    }
+}
+
+/// Reduces the answer of a public entry node to whether it is drained.
+fn vetted(bytes: &[u8]) -> Answer {
+    match serde_json::from_slice(bytes) {
+        Ok(Answer::Report(report)) => {
+            Answer::Report(Report { is_drained: report.is_drained, ..Report::default() })
+        }
+        _ => Answer::Untrusted,
     }
 }
 
@@ -168,6 +180,15 @@ mod tests {
             [500, 1_000, 8_000, 9_500].map(|theirs| least_offset_ms(1_000, theirs, 9_000)),
             [-500, 0, 0, 500]
         );
+    }
+
+    #[test]
+    fn a_public_entry_node_can_say_only_whether_it_is_drained() {
+        let vet = |answer: Answer| vetted(&serde_json::to_vec(&answer).unwrap());
+        let drained = Report { is_drained: true, ..Report::default() };
+        let boast = Report { capacity_bytes: Some(1), wall_ms: Some(1), ..drained.clone() };
+        assert_eq!(vet(Answer::Report(boast)), Answer::Report(drained));
+        assert_eq!(vet(Answer::Objections(Vec::new())), Answer::Untrusted);
     }
 
     #[test]

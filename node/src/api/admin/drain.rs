@@ -120,9 +120,7 @@ pub(super) async fn is_drained(
         Answer::Report(report) => Ok(report.is_drained),
         Answer::Failed(why) => Err(unanswered(state, node, &why)),
         Answer::Untrusted | Answer::Objections(_) | Answer::Offer { .. } => {
-            let what =
-                format!("{} is a public entry node, whose clients have no other way in", state.name_of(node));
-            Err(Failure::new(exit::USAGE, what))
+            Err(unanswered(state, node, "its reply is no report"))
         }
     }
 }
