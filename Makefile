@@ -58,8 +58,8 @@ EXPERIMENTS := $(TARGET_DIR)/experiments
 EXPERIMENTS_USE = --snapctl $(TARGET_DIR)/release/snapctl --scratch $(EXPERIMENTS)/scratch \
 	--guest $(or $(SUSTAIN_GUEST_MAIL_DIR),target/guest-mail)
 
-MAIN_TARGETS := help help-all setup build deb appliance demo lint check test test-slow bench-failover bench-sync \
-	bench-store experiments fixture
+MAIN_TARGETS := help help-all setup build deb appliance demo lint check test test-slow bench-kvm bench-failover \
+	bench-sync bench-store experiments fixture
 
 # A command that prints the named targets under their headings, or all targets if none is named.
 LIST_TARGETS = awk -F ':.*\#\# ' -v names='$(1)' '/^\#\#@ / { heading = "\n" substr($$0, 5) "\n" } \
@@ -483,6 +483,18 @@ $(if $(filter-out kvm,$(ACCEL)),$(error ACCEL can only be kvm))
 export SUSTAIN_ACCEL := $(ACCEL)
 
 # snapctl is built apart from the benchmarks, whose dependencies would enable the testing feature in it.
+
+.PHONY: bench-kvm
+bench-kvm: ## Test failovers under this host's KVM, and print what a client sees in each mode
+	@grep -qwE 'vmx|svm' /proc/cpuinfo && test -r /dev/kvm -a -w /dev/kvm || { \
+		echo "KVM is not usable: it needs virtualization enabled in the firmware, and access to /dev/kvm" >&2; exit 1; }
+	$(MAKE) --no-print-directory bench-modes ACCEL=kvm
+
+.PHONY: bench-modes
+bench-modes: setup ## Measure a client's writes, waits and losses through failovers in each mode (SNAPCTL=FILE)
+	$(if $(SNAPCTL),,cargo build --release -p sustain-cli $(CARGO_FLAGS))
+	SUSTAIN_BENCH_SNAPCTL=$(abspath $(or $(SNAPCTL),$(TARGET_DIR)/release/snapctl)) \
+		$(SUITE) --ignored --exact $(SHOWN) bench_modes::guest_fails_over_in_each_mode $(WITHOUT_HARNESS)
 
 .PHONY: bench-failover
 bench-failover: setup ## Measure failover, beside keepalived with a booting VM (root; SNAPCTL=FILE)

@@ -8,6 +8,7 @@ mod access;
 mod archive;
 mod bad_input;
 mod bench_failover;
+mod bench_modes;
 mod branches;
 mod caller_paths;
 mod change_lists;
