@@ -247,6 +247,14 @@ impl<'a> Namesake<'a> {
         )
     }
 
+    /// Whether this series has replaced the other one, to which no cluster that keeps its service has written since.
+    #[must_use]
+    pub fn has_replaced(self, other: Self) -> bool {
+        let Some(successor) = self.successor_of(other) else { return false };
+        let has_ended = |it: &History| it.head.is_deleted || it.head.began_ms <= successor.founded_ms;
+        other.successor_of(self).is_none() && other.histories.all().iter().all(has_ended)
+    }
+
     /// The histories of earlier clusters that may be the real one, while the owner's is only a rehearsal's. Nothing in
     /// an archive tells a rehearsal from a recovery until the original writes again or an operator claims the series.
     #[must_use]

@@ -67,6 +67,18 @@ impl Sweep<'_> {
         series.bucket.delete(&series.leftovers)
     }
 
+    /// Removes a snapshot and its pins. Its packs stay while damage hides what another snapshot needs.
+    fn remove_one(&self, series: &mut Series<'_>, id: SnapshotId) -> Result<(), ArchiveError> {
+        match self.run(series, &[id].into()) {
+            Err(ArchiveError::Damaged { .. }) => {
+                let own: Vec<Object> =
+                    series.objects.keys().filter(|it| it.owner() == Some(id)).cloned().collect();
+                self.delete(series, &own)
+            }
+            outcome => outcome,
+        }
+    }
+
     fn delete(&self, series: &mut Series<'_>, objects: &[Object]) -> Result<(), ArchiveError> {
         for batch in objects.chunks(limits::DELETE_BATCH_MAX) {
             (self.check)()?;
@@ -89,8 +101,10 @@ pub enum Prune {
     Forget(NodeId),
     /// Removes one snapshot with its pins, unless it is the latest of a cluster.
     Snapshot(SnapshotId),
-    /// Removes a whole series. The caller has established that no service needs it.
-    Series,
+    /// Removes the whole series of a deleted service.
+    Deleted,
+    /// Removes a whole series, of which the caller has established that another has replaced it.
+    Replaced,
 }
 
 impl Prune {
@@ -109,7 +123,7 @@ impl Prune {
             Self::Forget(node) => ids = forgotten(series, node),
             Self::Snapshot(id) if series.is_a_head(id) => {}
             Self::Snapshot(id) => _ = ids.insert(id),
-            Self::Series => ids = series.listed_snapshots(),
+            Self::Deleted | Self::Replaced => ids = series.listed_snapshots(),
         }
         series.snapshots().into_iter().filter(|it| ids.contains(&it.snapshot)).collect()
     }
@@ -132,18 +146,23 @@ impl Prune {
             let mut removed = self.select(&series, &Policies::read(bucket)?);
             let selected = removed.len();
             removed.retain(|it| confirmed.iter().any(|other| other.snapshot == it.snapshot));
-            if let Self::Series = self {
-                // A further snapshot shows that a cluster has taken the series up again.
-                if removed.len() < selected {
-                    return Err(ArchiveError::Busy);
-                }
-                let ids = series.listed_snapshots();
-                Sweep { spared: &BTreeSet::new(), check: &|| lease.renew() }.run(&mut series, &ids)?;
-                return remove_records(bucket, name).map(|()| removed);
-            }
             let spared = std::mem::take(&mut series.recent_packs);
-            let ids = removed.iter().map(|it| it.snapshot).collect();
-            Sweep { spared: &spared, check: &|| lease.renew() }.run(&mut series, &ids)?;
+            let sweep = Sweep { spared: &spared, check: &|| lease.renew() };
+            match self {
+                Self::Expired | Self::Forget(_) => {
+                    sweep.run(&mut series, &removed.iter().map(|it| it.snapshot).collect())?
+                }
+                Self::Snapshot(id) if series.is_a_head(id) => return Err(ArchiveError::Busy),
+                Self::Snapshot(id) => sweep.remove_one(&mut series, id)?,
+                // A cluster has taken the series up again.
+                Self::Deleted if !series.is_deleted() => return Err(ArchiveError::Busy),
+                Self::Deleted | Self::Replaced if removed.len() < selected => return Err(ArchiveError::Busy),
+                Self::Deleted | Self::Replaced => {
+                    let ids = series.listed_snapshots();
+                    Sweep { spared: &BTreeSet::new(), ..sweep }.run(&mut series, &ids)?;
+                    remove_records(bucket, name)?;
+                }
+            }
             if let Self::Forget(node) = self {
                 forget(&mut series, node)?;
             }

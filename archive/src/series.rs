@@ -214,6 +214,19 @@ impl<'a> Series<'a> {
         }
     }
 
+    /// Whether every cluster has recorded the deletion of its service.
+    #[must_use]
+    pub fn is_deleted(&self) -> bool {
+        self.head().is_some() && self.histories.all().iter().all(|history| history.head.is_deleted)
+    }
+
+    /// Whether the latest snapshot has intact manifests, and the listing has all its packs.
+    #[must_use]
+    pub fn seems_recoverable(&self) -> bool {
+        let check = |id| self.check_listed(&self.packs_of(id)?);
+        self.damaged_records.is_empty() && self.latest().is_some_and(|id| check(id).is_ok())
+    }
+
     /// Whether a snapshot is the latest of any cluster.
     #[must_use]
     pub fn is_a_head(&self, id: SnapshotId) -> bool {

@@ -6,6 +6,7 @@ mod ls;
 mod prune;
 mod set;
 pub(super) mod source;
+mod unwanted;
 pub(super) mod upload;
 mod verify;
 

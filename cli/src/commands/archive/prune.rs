@@ -6,15 +6,15 @@ use std::path::PathBuf;
 use clap::Args;
 use jiff::tz::TimeZone;
 use serde::Serialize;
-use sustain_archive::internal::{ArchiveError, Archived, Namesake, Policies, Prune, Series};
+use sustain_archive::internal::{ArchiveError, Archived, Policies, Prune, Series};
 use sustain_node::internal::exit;
 use sustain_node::operations::Failure;
+use sustain_proto::NodeId;
 use sustain_proto::human::{counted, quoted};
-use sustain_proto::{NodeId, SnapshotId};
 use sustain_store::limits::PREFIX_DIGITS_MIN;
 
 use super::access::{Access, own_nodes, read_all, warn_of_damage};
-use super::choice::namesake;
+use super::unwanted::{find_abandoned, find_snapshot};
 use crate::confirm::Confirm;
 use crate::output::Output;
 use crate::target::Selection;
@@ -76,8 +76,7 @@ pub(super) fn run(args: &PruneArgs, selection: &Selection, output: &Output) -> R
     }
     if !matches!(prune, Prune::Expired) {
         output.message(&table(&selected));
-        let count = counted(selected.len() as u64, "snapshot", "snapshots");
-        args.confirm.ask(&format!("{count} will be deleted from the archive for good"), output)?;
+        args.confirm.ask(&consequence(prune, selected.len()), output)?;
     }
     let holder = NodeId::from_bytes(rand::random());
     let mut pruned = Vec::new();
@@ -104,6 +103,20 @@ pub(super) fn run(args: &PruneArgs, selection: &Selection, output: &Output) -> R
     })
 }
 
+fn consequence(prune: Prune, snapshots: usize) -> String {
+    let count = counted(snapshots as u64, "snapshot", "snapshots");
+    match prune {
+        Prune::Snapshot(id) => format!("snapshot {} will be deleted from the archive for good", id.short()),
+        Prune::Deleted => format!(
+            "{count} will be deleted for good, even if the service was undeleted since its last upload"
+        ),
+        Prune::Replaced => {
+            format!("{count} will be deleted for good, and the remaining ones need a current recovery file")
+        }
+        Prune::Expired | Prune::Forget(_) => format!("{count} of that history will be deleted for good"),
+    }
+}
+
 /// Returns the prune that the options ask for, and the series to which it may apply.
 fn choose<'a>(
     args: &PruneArgs,
@@ -115,7 +128,8 @@ fn choose<'a>(
         return Ok((Prune::Snapshot(id), vec![series]));
     }
     if let Some(name) = &args.directory {
-        return Ok((Prune::Series, vec![find_abandoned(all, name)?]));
+        let (series, prune) = find_abandoned(all, name, selection)?;
+        return Ok((prune, vec![series]));
     }
     let Some(prefix) = &args.forget else { return Ok((Prune::Expired, all.iter().collect())) };
     let node = find_history(all, prefix)?;
@@ -129,53 +143,6 @@ fn choose<'a>(
     Ok((Prune::Forget(node), all.iter().collect()))
 }
 
-/// Finds the snapshot whose ID begins with `prefix`. Fails if a recovery may begin from it.
-fn find_snapshot<'a>(all: &'a [Series<'a>], prefix: &str) -> Result<(&'a Series<'a>, SnapshotId), Failure> {
-    let mut found = Vec::new();
-    for series in all {
-        found.extend(series.snapshots().iter().map(|archived| (series, archived.snapshot)));
-    }
-    found.retain(|(_, id)| id.to_string().starts_with(&prefix.to_ascii_lowercase()));
-    if found.len() != 1 || prefix.len() < PREFIX_DIGITS_MIN {
-        return Err(Failure::new(
-            exit::NOT_FOUND,
-            format!("{} is the ID of no single snapshot", quoted(prefix)),
-        )
-        .with_hint("`snapctl archive ls` lists the IDs"));
-    }
-    let (series, id) = found[0];
-    if series.is_a_head(id) {
-        let what = format!("{} is the latest snapshot of {} in its history", id.short(), series.name.service);
-        return Err(Failure::new(exit::USAGE, what).with_hint("`snapctl archive run` uploads a newer one"));
-    }
-    Ok((series, id))
-}
-
-/// Finds a series by its directory. Fails unless the records show that its service was deleted or replaced.
-fn find_abandoned<'a>(all: &'a [Series<'a>], directory: &str) -> Result<&'a Series<'a>, Failure> {
-    let Some(series) = all.iter().find(|it| it.name.to_string() == directory.trim_end_matches('/')) else {
-        return Err(Failure::new(
-            exit::NOT_FOUND,
-            format!("the archive has no directory {}", quoted(directory)),
-        )
-        .with_hint("`snapctl archive ls` shows the directory of each service"));
-    };
-    let histories = series.histories.all();
-    let is_deleted = !histories.is_empty() && histories.iter().all(|history| history.head.is_deleted);
-    let namesakes = all.iter().filter(|other| other.name.service == series.name.service);
-    let namesakes: Vec<Namesake<'_>> = namesakes.map(|other| namesake(other)).collect();
-    // The successor of a series may be only a rehearsal's.
-    let is_successor = |other: &Namesake<'_>| {
-        other.prevails_over(namesake(series)) && other.contenders(&namesakes).is_empty()
-    };
-    if !is_deleted && !namesakes.iter().any(is_successor) {
-        let what = format!("the archive does not show that the service in {} was deleted", series.name);
-        return Err(Failure::new(exit::USAGE, what)
-            .with_hint("delete the service, and run `snapctl archive run` on one of its nodes"));
-    }
-    Ok(series)
-}
-
 /// Whether a prune applies to a series. Says why if it does not although the operator may expect it.
 fn is_affected(series: &Series<'_>, prune: Prune, policies: &Policies, output: &Output) -> bool {
     let service = &series.name.service;
@@ -184,7 +151,7 @@ fn is_affected(series: &Series<'_>, prune: Prune, policies: &Policies, output: &
         Prune::Expired if histories.all().iter().all(|history| policies.of(&history.members).is_none()) => {
             "the archive does not record its retention; `snapctl archive set --keep-daily N` on a node does that"
         }
-        Prune::Expired | Prune::Snapshot(_) | Prune::Series => return true,
+        Prune::Expired | Prune::Snapshot(_) | Prune::Deleted | Prune::Replaced => return true,
         Prune::Forget(node) if histories.of_author(node) == histories.owner() => {
             "that history is the one that `snapctl recover` returns"
         }

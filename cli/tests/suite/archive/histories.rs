@@ -194,6 +194,19 @@ fn an_operator_removes_a_pinned_snapshot_and_a_deleted_service_but_nothing_curre
     archive(&home.cluster, 0, &["verify"]);
     assert_eq!(home.recover().1, count);
 
+    let record = home.bench.path("archive").join(&directory).join("histories");
+    home.cluster.try_at(0, &["service", "delete", "counter", "--yes"]).unwrap();
+    home.cluster.wait("the deletion", || {
+        attempt(&home.cluster, 0, &["archive", "run"]);
+        attempt(&home.cluster, 0, &["archive", "ls"]).1.contains("(deleted)").then_some(())
+    });
+    let intact = fs::read(&record).unwrap();
+    fs::write(&record, "damaged").unwrap();
+    assert_eq!(prune("--directory", &directory), 13);
+    fs::write(&record, intact).unwrap();
+    home.cluster.try_at(0, &["service", "undelete", "counter"]).unwrap();
+    assert_eq!(prune("--directory", &directory), 2, "the archive does not know of the undeletion yet");
+
     home.cluster.try_at(0, &["service", "delete", "counter", "--yes"]).unwrap();
     home.cluster.wait("the removal", || {
         attempt(&home.cluster, 0, &["archive", "run"]);
@@ -203,6 +216,8 @@ fn an_operator_removes_a_pinned_snapshot_and_a_deleted_service_but_nothing_curre
     assert_eq!(files_below(&home.bench.path("archive").join(&directory)).len(), 0);
 
     home.cluster.try_at(0, &["service", "undelete", "counter"]).unwrap();
+    // An increment that times out while the service starts would be delivered later.
+    home.cluster.wait("a response", || home.cluster.ask(0, "/peek"));
     let count = count_and_upload(&home.cluster);
     assert_eq!(home.recover().1, count);
 }
@@ -341,4 +356,38 @@ fn a_drill_restores_from_the_archive_without_writing_to_it() {
     );
     packs.iter().for_each(|pack| flip(pack));
     home.cluster.wait("a passed drill", || drills()["failure"].is_null().then_some(()));
+}
+
+#[test]
+fn the_directory_of_a_former_key_goes_only_while_its_replacement_is_intact() {
+    let mut cluster = Cluster::start(1, &[]);
+    let bench = Bench::new();
+    let folder = bench.path("archive");
+    let file = bench.path("file");
+    let push = |cluster: &Cluster, contents: &str| {
+        fs::write(&file, contents).unwrap();
+        cluster.try_at(0, &["push", "files", "--region", &format!("data={}", file.display())]).unwrap();
+        archive(cluster, 0, &["run"]);
+        archive(cluster, 0, &["ls"]).as_array().unwrap().last().unwrap()["directory"].clone()
+    };
+    cluster.wait("the node", || cluster.status(0));
+    archive(&cluster, 0, &["set", folder.to_str().unwrap()]);
+    let old = push(&cluster, "old");
+    cluster.try_at(0, &["key", "change"]).unwrap();
+    cluster.kill(0);
+    cluster.spawn(0);
+    cluster.wait("the node", || cluster.status(0));
+    let new = push(&cluster, "new");
+    assert_ne!(old, new);
+    cluster.kill(0);
+    let prune = |directory: &Value| {
+        attempt(&cluster, 0, &["archive", "prune", "--directory", directory.as_str().unwrap(), "--yes"]).0
+    };
+    assert_eq!(prune(&new), 2);
+    let packs = folder.join(new.as_str().unwrap()).join("packs");
+    fs::rename(&packs, bench.path("packs")).unwrap();
+    assert_eq!(prune(&old), 2);
+    fs::rename(bench.path("packs"), &packs).unwrap();
+    assert_eq!(prune(&old), 0);
+    archive(&cluster, 0, &["verify"]);
 }
