@@ -121,3 +121,20 @@ fn a_pin_that_is_removed_while_its_service_is_deleted_stays_removed() {
     cluster.try_at(0, &["service", "undelete", "counter"]).unwrap();
     [1, 0].into_iter().for_each(|node| wait_for_pins(&cluster, node, &[&kept]));
 }
+
+#[test]
+fn the_record_of_an_earlier_removal_does_not_release_a_pin_that_was_set_again() {
+    let bench = Bench::new();
+    let mut cluster = cluster(2, 2);
+    cluster.create_example(0, "counter", &example(&bench), &[]);
+    let good = pin(&cluster, 0, "good");
+    wait_for_pins(&cluster, 1, &[&good]);
+    expect(&cluster, 0, "unpin good", 0, "unpinned");
+    wait_for_pins(&cluster, 1, &[]);
+    cluster.try_at(0, &["pin", good["snapshot"].as_str().unwrap(), "--name", "good"]).unwrap();
+    wait_for_pins(&cluster, 1, &[&good]);
+    cluster.kill(1);
+    std::fs::remove_file(cluster.config(1).with_file_name("store").join("pins/good")).unwrap();
+    cluster.spawn(1);
+    [1, 0].into_iter().for_each(|node| wait_for_pins(&cluster, node, &[&good]));
+}

@@ -79,6 +79,11 @@ impl PinTable {
         self.0.get(pin).is_some_and(|state| !state.is_released)
     }
 
+    /// Whether a pin is set now, and was released before.
+    pub(crate) fn is_set_again(&self, pin: &Pin) -> bool {
+        self.0.get(pin).is_some_and(|state| !state.is_released && state.round > 0)
+    }
+
     pub(crate) fn is_released(&self, pin: &Pin) -> bool {
         self.0.get(pin).is_some_and(|state| state.is_released)
     }

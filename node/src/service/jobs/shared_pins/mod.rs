@@ -53,6 +53,8 @@ pub(crate) struct SharedPins {
     rollbacks_file: StateFile,
     /// The result of the last check.
     report: watch::Sender<PinReport>,
+    /// Before the first check, the store may have been replaced by an older copy.
+    has_checked: bool,
     due_ms: u64,
     /// The callers that wait for the next check.
     waiting: Vec<oneshot::Sender<PinReport>>,
@@ -83,6 +85,7 @@ impl SharedPins {
             rollbacks: Vec::new(),
             rollbacks_file,
             report: watch::Sender::default(),
+            has_checked: false,
             due_ms: 0,
             waiting: Vec::new(),
             checking: None,
@@ -144,7 +147,11 @@ impl SharedPins {
         let store = cx.store.clone();
         let service = cx.service.clone();
         let inbox = cx.inbox.clone();
-        let mirror = self.mirror.clone();
+        let mut mirror = self.mirror.clone();
+        if !self.has_checked {
+            // A record of such a pin's removal may be that of the earlier one.
+            mirror.stored.retain(|_, pin| !self.mirror.table.is_set_again(pin));
+        }
         let scope = self.scope;
         cx.tasks.spawn_blocking(move || {
             let checked = check::check(&store, &service, mirror, scope);
@@ -176,6 +183,7 @@ impl SharedPins {
         self.mirror.stored = mirror.stored;
         let callers = self.checking.take().unwrap_or_default();
         if let Some(report) = report {
+            self.has_checked = true;
             for caller in callers {
                 // The caller may have gone.
                 let _ = caller.send(report.clone());
