@@ -58,7 +58,7 @@ each_entry() {
 
 # walk FUNCTION FROM TO: calls the function for each pair of paths, and descends instead if both are directories.
 walk() {
-    if is_directory "$2" && [ -d "$3" ]; then
+    if is_directory "$2" && is_directory "$3"; then
         each_entry "$2" "$3" walk "$1"
     else
         "$@"
@@ -66,10 +66,10 @@ walk() {
 }
 
 check_kinds() {
-    if is_directory "$2" || { is_directory "$1" && exists "$2"; }; then
-        fail "cannot replace $2, because only one of the two is a directory"
+    if is_directory "$2" || { is_directory "$1" && { [ -e "$2" ] || [ -L "$2" ]; }; }; then
+        fail "cannot replace ${2#"$root"}, because only one of the two is a directory"
     elif [ "$kind" = file ] && [ -e "$2" ] && [ ! -f "$2" ]; then
-        fail "cannot replace $2, because it is not a plain file"
+        fail "cannot replace ${2#"$root"}, because it is not a plain file"
     fi
 }
 
@@ -144,7 +144,14 @@ into_container() {
     pid=$(docker inspect --format '{{.State.Pid}}' "$id")
     if [ "$pid" != 0 ]; then
         root=/proc/$pid/root
-        mirror "$work/$name" "$(resolve "$target")"
+        resolved=$(resolve "$target")
+        walk check_kinds "$work/$name" "$resolved"
+        # Docker cannot replace a file that is a mount point.
+        if is_file "$work/$name" && cut -d ' ' -f 2 "/proc/$pid/mounts" | grep -qxF "${resolved#"$root"}"; then
+            cat "$work/$name" >"$resolved"
+            return
+        fi
+        mirror "$work/$name" "$resolved"
     elif exists "$target"; then
         warn "the container does not run, so what exists at $target gets the owners and modes of the copy"
     fi
@@ -191,7 +198,10 @@ work=${target%/*}/$mark
 [ ! -d "$target" ] || work=$target/$mark
 [ -z "$container" ] || work=/data/$mark
 check_target
-mkdir -m 700 "$work"
+if ! mkdir -m 700 "$work"; then
+    [ -z "$container" ] && [ -e /data/current ] || exit 1
+    fail "only /data is writable in this guest; --container names a path in a container"
+fi
 trap 'rm -rf "$work"' EXIT
 trap 'exit 143' TERM HUP
 if [ "$format" = gnu ]; then
@@ -209,8 +219,10 @@ if [ -z "$container" ]; then
         linked=$(readlink -f "$target") || fail "cannot write through the link $target"
         target=$linked
     fi
-    walk check_kinds "$work/$name" "$target"
-    walk place "$work/$name" "$target"
+    start=$target
+    [ -n "$new_name" ] || [ ! -L "$target" ] || start=$target/.
+    walk check_kinds "$work/$name" "$start"
+    walk place "$work/$name" "$start"
 else
     into_container
 fi

@@ -1,5 +1,6 @@
 //! The direction of `snapctl cp` that copies this machine's files into a running service.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Instant;
 
@@ -55,9 +56,24 @@ fn name_of_copy(source: &Path) -> &Path {
     Path::new(source.file_name().unwrap_or_default())
 }
 
+/// Refuses sources of which one would replace the copy of another.
+fn check_distinct(sources: &[&Path]) -> Result<(), Failure> {
+    let mut names = BTreeSet::new();
+    for name in sources.iter().map(|source| name_of_copy(source)) {
+        if name != Path::new("") && !names.insert(name) {
+            return Err(Failure::new(
+                exit::USAGE,
+                format!("several sources are named {}", quoted_path(name)),
+            ));
+        }
+    }
+    Ok(())
+}
+
 impl Upload<'_> {
     pub(super) fn run(&self, selection: &Selection, output: &Output) -> Result<u8, Failure> {
         let mut started = Instant::now();
+        check_distinct(self.sources)?;
         let trees: Vec<Tree> =
             self.sources.iter().map(|source| Tree::named(source)).collect::<Result<_, _>>()?;
         let stager = Stager::new(Guest::new(selection.client()?, self.service.clone()), output)?;

@@ -68,6 +68,16 @@ impl Copier<'_> {
         self.shell("ln -sf ../real guest/www/index; echo old >guest/real");
         assert!(self.warnings("--force site/. www").contains("is replaced"));
         assert_eq!(self.shell("cat guest/real guest/www/index").trim(), "old\nnew");
+        self.shell(
+            "mkdir guest/linked guest/outside; ln -s ../outside guest/linked/inner; ln -s www guest/web",
+        );
+        assert_fails(&mut self.cp("--force site/. linked"), 1, "only one of the two");
+        assert_eq!(
+            self.shell("ls guest/linked/ guest/linked/inner/ | grep -c -e index -e page || :").trim(),
+            "0"
+        );
+        assert_eq!(self.warnings("--force site/. web"), "");
+        assert_fails(&mut self.cp("--force key guest/key www"), 2, "several sources");
         assert!(self.warnings("--force key key").contains("keeps its mode 600"));
         assert_eq!(self.shell("cd guest; test -L link; stat -c %a key; cat key").trim(), "600\nnew");
         assert!(self.warnings("--force --keep-owners key key").contains("644 instead of 600"));

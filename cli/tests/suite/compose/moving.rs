@@ -12,7 +12,7 @@ use crate::trees::{differences, generate};
 const PROJECT: &str = r#"
 mkdir -p bin shop disk/media/inbox backup/state; cp "$SOURCE/../testdata/compose/snap-docker" bin/docker
 echo row >backup/state/table; tar -cf state.tar backup/state/table; echo new >key
-ln -s ../disk/media shop/media; chmod 777 disk/media/inbox
+ln -s ../disk/media shop/media; chmod 777 disk/media/inbox; echo old >shop/single
 cat >shop/compose.yaml <<'END'
 services:
   site:
@@ -21,6 +21,7 @@ services:
       - ./tree:/tree
       - ../${COMPOSE_PROJECT_NAME}-files:/files
       - ./media:/media
+      - ./single:/single
       - ../disk/media/inbox:/inbox
       - folder:/folder
       - packed:/packed
@@ -89,6 +90,11 @@ fn guest_gets_generated_trees_by_every_way_as_they_were() {
     bed.run("cp --force --container site key app:/link");
     bed.run("cp --force --container site backup/state/. app:/state");
     assert_eq!(in_container(&bed, "stat -c %u:%a /state/key /state; cat /link"), "472:600\n472:750\nnew");
+    bed.run("cp --force --container site key app:/single");
+    in_container(&bed, "mkdir -p /tmp/backup; ln -s /state /tmp/backup/state");
+    let refusal = Running::start(&bed, 0, "cp --force --container site backup app:/tmp").finish(&bed, 1);
+    assert_has(&refusal, "only one of the two is a directory");
+    assert_eq!(in_container(&bed, "cat /single"), "new");
 
     // This update runs as on another machine, which lacks the link.
     fs::rename(bed.path("shop/tree"), bed.path("old-tree")).unwrap();
