@@ -26,6 +26,7 @@ mod images;
 mod layout;
 pub(crate) mod lines;
 mod local_docker;
+mod passwords;
 pub(crate) mod plan;
 pub(crate) mod ports;
 pub(crate) mod project;

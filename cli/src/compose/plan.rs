@@ -276,7 +276,13 @@ impl Plan {
         }
         add("guest", &[self.describe_guest()]);
         let closed = "none: without --outbound, the containers cannot connect to other machines";
-        let open = if self.network == Network::Lan { "the LAN and the Internet" } else { "the Internet" };
+        let open = if self.network == Network::Lan {
+            "the LAN and the Internet"
+        } else if self.shares.is_empty() {
+            "the Internet"
+        } else {
+            "the Internet, and the LAN from a node that allows outbound-lan"
+        };
         add("outbound", &[if self.outbound { open } else { closed }.to_owned()]);
         add("health checks", &[self.describe_checks()]);
         table

@@ -9,6 +9,7 @@ use sustain_node::operations::Failure;
 
 use super::appliance::Appliance;
 use super::host::{Host, QUERY_TIMEOUT, cannot};
+use super::passwords;
 use super::translate::{Object, cleaned, unescaped};
 
 /// The default names of a project's file and of its override file, in Compose's order of preference.
@@ -158,10 +159,20 @@ impl<'a> Sources<'a> {
         }
         command.args(self.profiles.iter().map(|profile| format!("--profile={profile}")));
         command.args(["config", "--format", "json"]);
-        let printed = self.host.run(&mut command, QUERY_TIMEOUT, "Compose rejects the project")?;
+        let outcome = self.host.run(&mut command, QUERY_TIMEOUT, "Compose rejects the project");
+        let printed =
+            outcome.map_err(|failure| Failure { error: self.conceal(&failure.error), ..failure })?;
         let model = serde_json::from_str(&printed.data).map_err(|error| {
             Failure::new(exit::FAILURE, format!("cannot read the output of Compose: {error}"))
         })?;
-        Ok(Merged { model, warnings: printed.messages.lines().map(str::to_owned).collect() })
+        Ok(Merged { model, warnings: self.conceal(&printed.messages).lines().map(str::to_owned).collect() })
+    }
+
+    /// Takes the passwords out of a message of Compose.
+    fn conceal(&self, message: &str) -> String {
+        let default = self.directory.join(".env");
+        let files = self.files.iter().chain(&self.env_files).chain([&default]).filter(|path| path.is_file());
+        let texts: Vec<String> = files.filter_map(|path| std::fs::read_to_string(path).ok()).collect();
+        passwords::conceal(message, &texts)
     }
 }

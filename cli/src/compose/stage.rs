@@ -219,12 +219,20 @@ impl Stager {
                 revision.mounts.iter().rfind(|(root, _)| Path::new(path).starts_with(root))?;
             let mut source = mount.source.clone();
             source.extend(Path::new(path).strip_prefix(root).ok()?);
-            Some(format!(
-                "the changes to {} were not applied, because the application has written to {} or they have another \
-                 owner; `snapctl cp --force` replaces files",
-                source.display(),
-                root.display()
-            ))
+            let written = format!("the application has written to {}", root.display());
+            Some(match source.symlink_metadata() {
+                Err(_) => format!("{} was not removed from the guest, because {written}", source.display()),
+                Ok(found) if found.is_dir() => format!(
+                    "the changes to {} were not applied, because it has another owner, or because {written} and may \
+                     keep a database there",
+                    source.display()
+                ),
+                Ok(_) => format!(
+                    "the changes to {} were not applied, because it has another owner, or because {written}; \
+                     `snapctl cp --force` replaces it",
+                    source.display()
+                ),
+            })
         };
         Ok(kept.lines().filter_map(warning).collect())
     }

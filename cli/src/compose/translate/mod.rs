@@ -311,8 +311,9 @@ impl Translator<'_> {
             let what = "this external volume is created in the guest, where no other project shares it";
             self.warn_unless(Cure::Import(key.to_owned()), what);
         }
-        let Some(options) = volume.get_mut("driver_opts").filter(|options| options["device"].is_string())
-        else {
+        let has_source =
+            |options: &&mut Value| options["device"].is_string() || shares::protocol(options).is_some();
+        let Some(options) = volume.get_mut("driver_opts").filter(has_source) else {
             self.result.volumes.insert(key.to_owned(), unescaped(get(volume, "name")));
             return;
         };

@@ -53,15 +53,20 @@ fn split_device(protocol: Protocol, device: &str) -> Option<(&str, &str)> {
     Some((server.trim_matches(['[', ']']), path))
 }
 
+/// The protocol that the `driver_opts` of a volume name, if that is a share.
+pub(super) fn protocol(driver: &Value) -> Option<Protocol> {
+    match driver["type"].as_str()? {
+        "nfs" | "nfs4" => Some(Protocol::Nfs),
+        "cifs" | "smb3" => Some(Protocol::Cifs),
+        _ => None,
+    }
+}
+
 impl Translator<'_> {
     /// Adapts the `driver_opts` of a volume. Returns false if it is no share.
     pub(super) fn share(&mut self, key: &str, driver: &mut Value) -> bool {
         let kind = unescaped(&driver["type"]);
-        let protocol = match kind.as_str() {
-            "nfs" | "nfs4" => Protocol::Nfs,
-            "cifs" | "smb3" => Protocol::Cifs,
-            _ => return false,
-        };
+        let Some(protocol) = protocol(driver) else { return false };
         let device = unescaped(&driver["device"]);
         let mut options = Options(unescaped(&driver["o"]));
         let (named, path) = split_device(protocol, &device).unwrap_or_default();
@@ -75,6 +80,10 @@ impl Translator<'_> {
             self.refuse(
                 "it needs a server and a path, as in `device: nas:/photos` or `device: //nas/photos`",
             );
+            return true;
+        }
+        if path.contains(',') && path.contains('=') {
+            self.refuse("its `device` has options, which belong in `o`");
             return true;
         }
         let port = options.value(&["port"]).and_then(|port| port.parse().ok()).filter(|port| *port > 0);

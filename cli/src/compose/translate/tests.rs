@@ -246,3 +246,17 @@ fn a_share_keeps_its_options_and_shows_no_secret() {
         assert!(!format!("{share:?} {:?}", result.warnings).contains("cret"));
     }
 }
+
+#[test]
+fn a_share_needs_a_device_without_options() {
+    for options in [json!({ "type": "cifs" }), json!({ "type": "cifs", "device": "//nas/a,password=s3cret" })]
+    {
+        let model = json!({
+            "services": { "a": { "image": "a", "volumes": [{ "type": "volume", "source": "v", "target": "/v" }] } },
+            "volumes": { "v": { "name": "app_v", "driver_opts": options } },
+        });
+        let result = translated(&model);
+        assert!(result.obstacles.len() == 1 && result.shares.is_empty() && result.volumes.is_empty());
+        assert!(!result.obstacles[0].contains("cret"));
+    }
+}

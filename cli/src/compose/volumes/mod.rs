@@ -164,6 +164,9 @@ fn key_of(project: &mut Project, volume: &str) -> Result<String, Failure> {
     if let Some((service, target)) = volume.split_once(':') {
         return project.name_volume(service, target).map_err(|why| Failure::new(exit::USAGE, why));
     }
+    if project.translation.shares.contains_key(volume) {
+        return Err(Failure::new(exit::USAGE, format!("the volume {volume} stays on its server")));
+    }
     let volumes = &project.translation.volumes;
     if !volumes.contains_key(volume) {
         let known = Vec::from_iter(volumes.keys().map(String::as_str));
