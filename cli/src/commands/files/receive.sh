@@ -205,7 +205,7 @@ fi
 trap 'rm -rf "$work"' EXIT
 trap 'exit 143' TERM HUP
 if [ "$format" = gnu ]; then
-    tar -C "$work" --numeric-owner --xattrs --xattrs-include='*' --warning=no-timestamp -xpf -
+    tar -C "$work" -b 128 --numeric-owner --xattrs --xattrs-include='*' --warning=no-timestamp -xpf -
 else
     tar -C "$work" --numeric-owner -xpf -
 fi

@@ -5,10 +5,19 @@ exec 3<>"$1"
 sustain_nonce=$2
 sustain_length=$3
 shift 3
+# head wakes the program for every few kilobytes, so a large input goes through the dd of GNU or BusyBox instead.
+sustain_relay() {
+    if [ "$sustain_length" -gt 1048576 ] && dd --help 2>&1 | grep -qE 'GNU coreutils|^BusyBox' &&
+        dd iflag=fullblock,count_bytes count=0 </dev/null 2>/dev/null; then
+        dd bs=65536 iflag=fullblock,count_bytes count="$sustain_length" 2>/dev/null
+    else
+        head -c "$sustain_length"
+    fi
+}
 printf '<%s>' "$sustain_nonce" >&3
 while IFS= read -r sustain_line <&3 && [ "$sustain_line" != "$sustain_nonce" ]; do :; done
 # If the relay fails, the pipe stays open, so that the input does not appear to be complete.
-{ head -c "$sustain_length" || exec sleep 2147483647; } <&3 | {
+{ sustain_relay || exec sleep 2147483647; } <&3 | {
     read -r sustain_reader _ </proc/self/stat
     echo "$sustain_reader" >"$SUSTAIN_RUN/reader"
     (exec "$@" 3>&-)
