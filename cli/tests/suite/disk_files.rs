@@ -32,7 +32,12 @@ const CLOUD: &str = r#"
 /// Runs a script in the bench's directory.
 pub(crate) fn shell(bench: &Bench, script: &str) {
     let script = format!("PATH=$PATH:/usr/sbin:/sbin\n{script}");
-    let output = Command::new("sh").args(["-ec", &script]).current_dir(bench.path("")).output().unwrap();
+    let mut command = Command::new("sh");
+    // libguestfs uses any KVM device, and hangs on one that has no hardware virtualization behind it.
+    if !sustain_testkit::accel::is_kvm() {
+        command.env("LIBGUESTFS_BACKEND_SETTINGS", "force_tcg");
+    }
+    let output = command.args(["-ec", &script]).current_dir(bench.path("")).output().unwrap();
     assert!(output.status.success(), "{output:?}");
 }
 
