@@ -141,7 +141,7 @@ async fn serve_forward(layers: &Arc<Layers>, peer: NodeId, connection: &Connecti
                     known.handler.connect(peer, service, guest_port, incoming).await
                 }
                 Purpose::Tunnel(id) => known.handler.tunnel(peer, service, id, incoming).await,
-                Purpose::Input(part) => known.handler.input(service, part, incoming).await,
+                Purpose::Input(part) => known.handler.input(peer, service, part, incoming).await,
                 Purpose::Log if known.handler.shares(peer, &service) => {
                     known.handler.log(peer, service, incoming).await
                 }

@@ -95,8 +95,14 @@ pub trait Handler: Send + Sync + 'static {
 
     /// Receives a part of an upload into a guest. This method may change in any release.
     #[doc(hidden)]
-    fn input(&self, service: ServiceName, part: InputPart, incoming: IncomingForward) -> BoxFuture<()> {
-        drop((service, part));
+    fn input(
+        &self,
+        from: NodeId,
+        service: ServiceName,
+        part: InputPart,
+        incoming: IncomingForward,
+    ) -> BoxFuture<()> {
+        drop((from, service, part));
         Box::pin(incoming.refuse("this node runs no services"))
     }
 

@@ -150,6 +150,8 @@ pub struct Route {
     begun: u64,
     passed: u64,
     rests: BTreeMap<NodeId, Rest>,
+    /// The voter whose uplink has other work, and until when.
+    spared: Option<(NodeId, u64)>,
     /// Eight times the moving average of the commits' delay.
     delays_ms: u64,
     narrow_until_ms: u64,
@@ -168,16 +170,27 @@ impl Route {
     pub fn choose(&mut self, now_ms: u64, mut voters: Vec<NodeId>, last_index: u64) {
         self.rests.retain(|_, rest| now_ms < rest.until_ms + CARRIER_REST_MS_MAX);
         let is_resting = |node: &NodeId| self.rests.get(node).is_some_and(|rest| now_ms < rest.until_ms);
-        voters.sort_by_key(is_resting);
+        let is_spared = |node: &NodeId| {
+            self.spared.is_some_and(|(spared, until_ms)| spared == *node && now_ms < until_ms)
+        };
+        voters.sort_by_key(|node| (is_resting(node), is_spared(node)));
         let is_narrow = self.delays_ms >= 8 * NARROW_DELAY_MS || now_ms < self.narrow_until_ms;
         if !is_narrow || voters.len() < 2 || is_resting(&voters[0]) {
             voters.clear();
         }
-        if voters.len() != self.voters.len() || voters.iter().any(|node| !self.voters.contains(node)) {
+        let has_other_voters =
+            voters.len() != self.voters.len() || voters.iter().any(|node| !self.voters.contains(node));
+        let relieves = voters.last().is_some_and(is_spared) && voters.last() != self.voters.last();
+        if has_other_voters || relieves {
             self.voters = voters;
             self.begun = last_index;
             self.passed = last_index;
         }
+    }
+
+    /// Makes a voter the last of the route for a while, because its uplink carries an upload.
+    pub const fn spare(&mut self, now_ms: u64, node: NodeId) {
+        self.spared = Some((node, now_ms + CARRIER_REST_MS));
     }
 
     /// Ends the route if one of its voters has rejected entries, and lets its first voter rest.

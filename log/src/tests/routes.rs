@@ -104,15 +104,25 @@ fn a_failed_route_is_reversed_then_given_up_and_later_tried_again() {
 }
 
 #[test]
+fn a_voter_that_sends_an_upload_passes_nothing_on() {
+    let mut voters = Voters::new(50);
+    assert_eq!(voters.copies(ENTRY_BYTES), 1);
+    voters.route.spare(0, node(1));
+    voters.mute = Some(1);
+    assert_eq!([voters.copies(ENTRY_BYTES), voters.copies(ENTRY_BYTES)], [1, 1]);
+}
+
+#[test]
 fn all_voters_get_the_same_log_however_routes_fail() {
     for seed in 0..50 {
         let mut random = Random::new(seed);
         let mut voters = Voters::new(50);
         for _ in 0..200 {
-            match random.below(6) {
+            match random.below(7) {
                 0 => voters.mute = Some(random.below(8) as usize),
                 1 => voters.now_ms += random.below(3 * CARRIER_REST_MS),
                 2 | 3 => voters.append(3),
+                4 => voters.route.spare(voters.now_ms, node(random.below(3) as usize)),
                 _ => voters.serve(random.below(3) as usize),
             }
         }

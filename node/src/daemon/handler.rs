@@ -262,9 +262,15 @@ impl Handler for NodeHandler {
         Box::pin(serve_tunnel(handle.target(), from, id, incoming, current_reach))
     }
 
-    fn input(&self, service: ServiceName, part: InputPart, incoming: IncomingForward) -> BoxFuture<()> {
+    fn input(
+        &self,
+        from: NodeId,
+        service: ServiceName,
+        part: InputPart,
+        incoming: IncomingForward,
+    ) -> BoxFuture<()> {
         match self.services.handle(&service) {
-            Some(handle) => Box::pin(raw::receive(handle, part, incoming)),
+            Some(handle) => Box::pin(raw::receive(handle, from, part, incoming)),
             None => Box::pin(incoming.refuse("there is no such service")),
         }
     }

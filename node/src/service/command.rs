@@ -104,6 +104,8 @@ pub(crate) enum Command {
     ForVm(VmCommand),
     /// A raw part of an upload. The answer is the offset to continue at, unless the ticket is unknown.
     Supply { ticket: u64, offset: u64, bytes: Vec<u8>, answer: oneshot::Sender<Option<u64>> },
+    /// A peer sends an upload, which fills its uplink.
+    SpareUplink { peer: NodeId, answer: oneshot::Sender<()> },
 
     /// A probe has ended: of the local VM of `term`, or of a remote primary.
     Probed { term: Option<Term>, outcome: Result<(), ProbeFailure> },

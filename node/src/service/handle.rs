@@ -137,6 +137,11 @@ impl ServiceHandle {
         self.ask(|answer| Command::Supply { ticket, offset, bytes, answer }).await.flatten()
     }
 
+    /// Keeps a peer that sends an upload from also passing the log on.
+    pub(crate) async fn spare_uplink(&self, peer: NodeId) {
+        self.ask(|answer| Command::SpareUplink { peer, answer }).await;
+    }
+
     /// The newest snapshot that the primary is known to have taken.
     pub(crate) fn newest(&self) -> watch::Receiver<Option<NewestSnapshot>> {
         self.newest.clone()

@@ -59,11 +59,12 @@ async fn send_to(
 }
 
 /// Receives a part from a peer. Only the holder of a ticket makes this node allocate memory for one.
-pub(crate) async fn receive(handle: ServiceHandle, part: InputPart, incoming: IncomingForward) {
+pub(crate) async fn receive(handle: ServiceHandle, from: NodeId, part: InputPart, incoming: IncomingForward) {
     if part.bytes as usize > RAW_PART_BYTES || handle.supply(part.ticket, 0, Vec::new()).await.is_none() {
         incoming.refuse(UNKNOWN_TICKET).await;
         return;
     }
+    handle.spare_uplink(from).await;
     let transfer = async {
         let mut stream = incoming.accept().await?;
         let mut bytes = vec![0; part.bytes as usize];

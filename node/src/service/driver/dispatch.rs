@@ -88,6 +88,10 @@ impl Driver {
             Command::Supply { ticket, offset, bytes, answer } => {
                 self.control.supply(&self.cx, ticket, offset, bytes, answer);
             }
+            Command::SpareUplink { peer, answer } => {
+                self.cx.log.spare_uplink(peer);
+                let _ = answer.send(());
+            }
 
             Command::Probed { term, outcome } => self.on_probe(term, outcome),
             Command::Containers { term, report } => self.containers.answered(&mut self.cx, term, &report),

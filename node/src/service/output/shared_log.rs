@@ -562,6 +562,11 @@ impl SharedLog {
         state.route.choose(now_ms(), if is_wide { Vec::new() } else { voters }, last_index);
     }
 
+    /// See [`Route::spare`].
+    pub(crate) fn spare_uplink(&self, node: NodeId) {
+        self.state.lock().route.spare(now_ms(), node);
+    }
+
     /// Returns the message that carries a request. `start` gets the entries that take the route, in the log's order.
     pub(crate) fn route(
         &self,
