@@ -8,7 +8,7 @@
 //!
 //! The first response takes far longer than the second, or than a first one after a delay (`--rest`). That is
 //! consistent with an emulator that retranslates all code while the guest agent runs the post-restore steps; see
-//! `docs/performance/benchmarks.md`.
+//! `dev/bench/README.md`.
 
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "a benchmark prints its results")]
 

@@ -1,5 +1,5 @@
 //! Measures the path of client connections on the database guest, beside plain QEMU's user networking.
-//! `make bench-network` runs it, and `docs/performance/benchmarks.md` describes the method.
+//! `make bench-network` runs it, and `dev/bench/README.md` describes the method.
 //!
 //! The last line of output is a JSON object with all figures.
 

@@ -1,5 +1,5 @@
 //! Measures synchronous mode on the database guest, beside no replication and PostgreSQL's own. `make bench-sync`
-//! runs it, and `docs/performance/benchmarks.md` describes the method.
+//! runs it, and `dev/bench/README.md` describes the method.
 //!
 //! A part that fails is reported, and the others still run. The last line of output is a JSON object with all figures.
 
