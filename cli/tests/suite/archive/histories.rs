@@ -368,7 +368,9 @@ fn the_directory_of_a_former_key_goes_only_while_its_replacement_is_intact() {
         fs::write(&file, contents).unwrap();
         cluster.try_at(0, &["push", "files", "--region", &format!("data={}", file.display())]).unwrap();
         archive(cluster, 0, &["run"]);
-        archive(cluster, 0, &["ls"]).as_array().unwrap().last().unwrap()["directory"].clone()
+        let listed = archive(cluster, 0, &["ls"]);
+        listed.as_array().unwrap().iter().max_by_key(|it| it["time_ms"].as_u64()).unwrap()["directory"]
+            .clone()
     };
     cluster.wait("the node", || cluster.status(0));
     archive(&cluster, 0, &["set", folder.to_str().unwrap()]);
@@ -379,15 +381,21 @@ fn the_directory_of_a_former_key_goes_only_while_its_replacement_is_intact() {
     cluster.wait("the node", || cluster.status(0));
     let new = push(&cluster, "new");
     assert_ne!(old, new);
-    cluster.kill(0);
+    archive(&cluster, 0, &["off"]);
+    let location = folder.to_str().unwrap();
     let prune = |directory: &Value| {
-        attempt(&cluster, 0, &["archive", "prune", "--directory", directory.as_str().unwrap(), "--yes"]).0
+        attempt(
+            &cluster,
+            0,
+            &["archive", "prune", location, "--directory", directory.as_str().unwrap(), "--yes"],
+        )
+        .0
     };
     assert_eq!(prune(&new), 2);
     let packs = folder.join(new.as_str().unwrap()).join("packs");
     fs::rename(&packs, bench.path("packs")).unwrap();
     assert_eq!(prune(&old), 2);
     fs::rename(bench.path("packs"), &packs).unwrap();
-    assert_eq!(prune(&old), 0);
-    archive(&cluster, 0, &["verify"]);
+    cluster.wait("the lease", || (prune(&old) == 0).then_some(()));
+    archive(&cluster, 0, &["verify", location]);
 }
