@@ -73,8 +73,13 @@ fn guest_fails_over_in_each_mode() {
         let service = counter.service(counter.primary());
         let pause = if mode == "sync" { &service["log"]["pause_ms"] } else { &service["pause_ms_median"] };
         let pause = pause.as_f64().map_or_else(|| "-".to_owned(), |ms| format!("{ms:.1}"));
-        let (waits, losses): (Vec<_>, Vec<_>) = (0..KILLS).map(|_| fail_over(&mut counter)).unzip();
-        let lost = losses.into_iter().max().unwrap();
+        let mut waits = Vec::new();
+        let mut lost = 0;
+        for _ in 0..KILLS {
+            let (wait, writes) = fail_over(&mut counter);
+            waits.push(wait);
+            lost = lost.max(writes);
+        }
         println!(
             "{mode:<6}{write:>16}{pause:>8}{:>20}{:>14}",
             median_and_worst(waits),
