@@ -372,5 +372,13 @@ mod tests {
         let images = BTreeMap::from([("db:1".to_owned(), "sha256:0102".to_owned())]);
         let with_images = Record { images, ..record };
         crate::frozen::assert_values("compose-record-7", &[json!(with_images)], encode, decode);
+        let with_shares = Record {
+            aliases: Aliases::from([("/data/files/project/link".into(), "/data/files/project/db".into())]),
+            anonymous: BTreeSet::from([("db".to_owned(), "/var/lib/db".to_owned())]),
+            has_exact_times: true,
+            has_shares: true,
+            ..with_images
+        };
+        crate::frozen::assert_values("compose-record-8", &[json!(with_shares)], encode, decode);
     }
 }

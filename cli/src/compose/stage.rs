@@ -396,4 +396,15 @@ mod tests {
         assert!(installed.imports_volumes);
         assert_eq!(installed.address, "192.0.2.1");
     }
+
+    #[test]
+    fn the_words_for_features_are_frozen() {
+        let description = serde_json::json!({
+            "current": null, "features": "lan exact-files shares", "finished": null, "system": "1",
+        });
+        let frozen =
+            crate::frozen::samples("appliance-description-8", &[description.to_string().into_bytes()]);
+        let installed: Installed = serde_json::from_slice(&frozen[0]).unwrap();
+        assert!(installed.features.has_exact_files());
+    }
 }

@@ -276,3 +276,57 @@ fn a_witness_keeps_pieces_in_its_log() {
     pair.log = open(&pair.disk, 8);
     assert_eq!((pair.entries(), pair.pack_count()), (entries, 0));
 }
+
+/// Two cuts that complete a pack, and one that only zeroes a range. Returns the payloads that were frozen for them,
+/// because another version of zstd may compress differently.
+fn frozen_cuts(primary: &mut Primary) -> Vec<Vec<u8>> {
+    for (number, chunk) in primary.disk().chunks_mut(CHUNK_BYTES).take(9).enumerate() {
+        chunk.fill(10 + number as u8);
+    }
+    primary.fill(200..210, 2);
+    let first = primary.cut(0..66, &[200..204, 204..210], false);
+    let second = primary.cut(66..144, &[], true);
+    primary.fill(3..20, 2);
+    let third = primary.cut(0..0, &[3..10, 10..20], false);
+    super::frozen::samples("checkpoint-3", &[first, second, third])
+}
+
+#[test]
+fn pieces_and_zeroed_ranges_are_frozen() {
+    let mut primary = Primary::new(1);
+    let stored = primary.regions.clone();
+    let payloads = frozen_cuts(&mut primary);
+    let pack = [piece_of(&payloads[0]), piece_of(&payloads[1])].concat();
+    assert_eq!(PackPiece::of(&payloads[0]).unwrap().id, None);
+    assert_eq!(PackPiece::of(&payloads[1]).unwrap().id, Some(PackId::of(&pack)));
+    let entries: Vec<Entry> = payloads.into_iter().map(|payload| entry(payload, None)).collect();
+    let replayed = replay(0, &stored, &entries, sealing_key()).unwrap();
+    assert!(apply(&stored, &replayed.changes()) == primary.regions);
+}
+
+/// The sample of the log's file is compressed, because most of that file is zeros. Its frames span several segments.
+#[test]
+fn the_files_of_format_3_are_frozen() {
+    let payloads = frozen_cuts(&mut Primary::new(1));
+    let id = PackPiece::of(&payloads[1]).unwrap().id.unwrap();
+    let pack = [piece_of(&payloads[0]), piece_of(&payloads[1])].concat();
+    let mut pair = Pair::new();
+    for payload in payloads {
+        pair.append(payload, None);
+    }
+    pair.append(vec![5; 3_000], Some(2));
+    pair.log.handle(&Request::Promise { term: term(4) }, &pair.held);
+
+    let written = pair.bytes(Path::new(PATH));
+    let sample = super::frozen::samples("log-file-3", &[zstd::encode_all(&written[..], 19).unwrap()]);
+    assert!(zstd::decode_all(&sample[0][..]).unwrap() == written, "a released encoding has changed");
+    let path = pair.log.complete_pack(id).unwrap();
+    assert_eq!(path, Path::new("/logs/db.packs/00000000000000010000000000000001"));
+    assert_eq!(pair.bytes(&path), pack);
+
+    let entries = pair.entries();
+    pair.log = open(&pair.disk, 8);
+    assert_eq!(pair.log.replica.incarnation, INCARNATION);
+    assert_eq!(pair.log.replica.promised, Some(term(4)));
+    assert_eq!(pair.entries(), entries);
+}

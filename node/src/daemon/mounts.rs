@@ -69,3 +69,19 @@ pub(super) fn record(key_file: &Path, directories: [&Path; 2]) {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_record_is_frozen() {
+        let store = Path::new("/no-such-disk/store");
+        let points = MountPoints::from([(store.to_owned(), "/no-such-disk".into())]);
+        let bytes = crate::frozen::assert_bytes("node-mounts", &[serde_json::to_vec(&points).unwrap()]);
+        let directory = tempfile::tempdir().unwrap();
+        fs::write(directory.path().join("node.mounts"), &bytes[0]).unwrap();
+        let checked = check(&directory.path().join("node.key"), [store, directory.path()]);
+        assert!(matches!(checked, Err(DaemonError::Unmounted { .. })));
+    }
+}

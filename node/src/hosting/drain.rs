@@ -173,4 +173,14 @@ mod tests {
         duty.reachable[1].1 = Some(sick);
         assert_eq!(duty.objection(&[sick]), Some(Objection::NoMajority));
     }
+
+    #[test]
+    fn the_list_of_drained_peers_is_frozen() {
+        crate::frozen::assert_values(
+            "drained-peers",
+            &[BTreeSet::from([NodeId::from_bytes([1; 32])])],
+            |peers| serde_json::to_vec(peers).unwrap(),
+            |bytes| serde_json::from_slice(bytes).unwrap(),
+        );
+    }
 }

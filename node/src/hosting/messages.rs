@@ -237,4 +237,20 @@ mod tests {
             |bytes| serde_json::from_slice(bytes).unwrap(),
         );
     }
+
+    #[test]
+    fn the_messages_of_version_8_are_frozen() {
+        assert_eq!(serde_json::to_string(&Question::Offer).unwrap(), r#""offer""#);
+        let answers = [
+            Answer::Offer { room_bytes: Some(300), reaches_lan: true },
+            Answer::Offer { room_bytes: None, reaches_lan: false },
+            Answer::Report(Report { wall_ms: Some(5), ..Report::default() }),
+        ];
+        crate::frozen::assert_values(
+            "hosting-answer-8",
+            &answers,
+            |value| serde_json::to_vec(value).unwrap(),
+            |bytes| serde_json::from_slice(bytes).unwrap(),
+        );
+    }
 }

@@ -136,3 +136,19 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn the_list_of_former_keys_is_frozen() {
+    use sustain_proto::KeyId;
+    use sustain_proto::internal::{FormerKey, former_keys, set_former_keys};
+    let keys = [
+        FormerKey { key: KeyId::from_bytes([1; 8]), end: 300 },
+        FormerKey { key: KeyId::from_bytes([2; 8]), end: 1 << 40 },
+    ];
+    let mut fields = ManifestV2::default();
+    set_former_keys(&mut fields, &keys);
+    let Extension { tag, bytes } = fields.extensions[0].clone();
+    assert_eq!(tag, 1_801_812_339);
+    crate::frozen::assert_bytes("former-keys", &[bytes]);
+    assert_eq!(former_keys(&VersionedManifest::new(largest_manifest(), Some(fields))), keys);
+}

@@ -179,3 +179,25 @@ fn the_capabilities_of_version_7_are_frozen() {
     let names: Vec<_> = added.map(|capability| capability.name().as_bytes().to_vec()).collect();
     frozen::assert_bytes("capability-7", &names);
 }
+
+#[test]
+fn the_calls_of_version_8_are_frozen() {
+    let part = sustain_proto::internal::InputPart { ticket: u64::MAX, offset: 1 << 40, bytes: 300 };
+    let calls = [Call::AnnotatedView(CURSOR), Call::Input(part)];
+    let requests = calls.map(|call| AnyRequest::Call("mail".parse().unwrap(), call));
+    let decode = |frame: &[u8]| AnyRequest::decode(&frame[FRAME_HEADER_BYTES..], BYTES_MAX).unwrap();
+    frozen::assert_values("call-8", &requests, |request| request.encode().unwrap(), decode);
+    assert!(requests.iter().all(|request| request.since() == 8));
+
+    let replies = [Reply::AnnotatedView(Box::new(full_view()), b"{}".to_vec()), Reply::LogEnd(term(3), 200)];
+    let decode = |frame: &[u8]| decode_frame(&frame[FRAME_HEADER_BYTES..], BYTES_MAX).unwrap();
+    frozen::assert_values("call-reply-8", &replies, |reply| encode_frame(reply, BYTES_MAX).unwrap(), decode);
+}
+
+#[test]
+fn the_capabilities_of_version_8_are_frozen() {
+    use sustain_proto::internal::Capability;
+    let added = Capability::ALL.into_iter().filter(|capability| capability.since() == 8);
+    let names: Vec<_> = added.map(|capability| capability.name().as_bytes().to_vec()).collect();
+    frozen::assert_bytes("capability-8", &names);
+}

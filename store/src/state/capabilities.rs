@@ -66,5 +66,7 @@ mod tests {
     fn the_names_of_the_files_are_frozen() {
         assert_eq!(file_name(Capability::Witness), "log-format-2");
         assert_eq!(file_name(Capability::DiskMode), "capability-disk-mode");
+        assert_eq!(file_name(Capability::LogFormat3), "capability-log-format-3");
+        assert_eq!(file_name(Capability::KeySteps), "capability-key-steps");
     }
 }

@@ -390,5 +390,8 @@ mod tests {
         crate::frozen::assert_values("device-header", &[description().powered_off(), full], encode, decode);
         let cut = MachineDescription { is_cut: true, ..description().powered_off() };
         crate::frozen::assert_values("device-header-7", &[cut], encode, decode);
+        let optional = MachineDescription { is_memory_optional: true, ..description() };
+        let frozen = MachineDescription { may_be_frozen: true, ..description() };
+        crate::frozen::assert_values("device-header-8", &[optional, frozen], encode, decode);
     }
 }

@@ -199,3 +199,13 @@ fn an_upload_is_frozen() {
         AccessRequest::Upload { session: 300, command: vec!["cat".to_owned()], input_bytes: 1 << 40 };
     assert_json("access-request-6", &[upload]);
 }
+
+#[test]
+fn the_requests_of_version_8_are_frozen() {
+    let update =
+        Update { revision: 4, timeout_ms: 5, may_download: false, skips_probe: false, has_shares: true };
+    let order = Order { id: 300, goal: Goal::Update(update), if_running: false, hardware: None };
+    assert_json("lifecycle-request-8", &[Request::Run(order)]);
+    assert_json("access-request-8", &[AccessRequest::Ticket { session: 300 }]);
+    assert_json("access-reply-8", &[Ok::<_, Failure>(AccessReply::Ticket(u64::MAX))]);
+}

@@ -110,4 +110,17 @@ mod tests {
             assert_eq!(RunLog::load(directory.path()).0.has_log(), Some(has_log));
         }
     }
+
+    #[test]
+    fn the_record_of_a_replaced_log_is_frozen() {
+        let node = sustain_proto::NodeId::from_bytes([0x11; 32]);
+        let term = sustain_proto::Term { counter: 3, node, nonce: 300 };
+        let directory = tempfile::tempdir().unwrap();
+        let load = |bytes: &[u8]| {
+            std::fs::write(directory.path().join("replaced-log.json"), bytes).unwrap();
+            RunLog::load(directory.path()).0.replaced_end()
+        };
+        let ends = [Some(Position { term, index: 200 })];
+        crate::frozen::assert_values("replaced-log", &ends, |end| serde_json::to_vec(end).unwrap(), load);
+    }
 }

@@ -151,4 +151,11 @@ mod tests {
         assert_eq!(reports.map(Docker::parse), [Docker::Slow, Docker::Unaddressed]);
         assert_eq!(reports.map(is_nearly_full), [false, true]);
     }
+
+    #[test]
+    fn the_lines_about_file_servers_are_frozen() {
+        let report = "working\n[]\nnearly-full\nabsent photos\nabsent films\n";
+        crate::frozen::assert_bytes("appliance-report-8", &[report.as_bytes().to_vec()]);
+        assert_eq!(absent_shares(report), ["photos", "films"]);
+    }
 }

@@ -86,4 +86,24 @@ mod tests {
             (Some(RestoreProof::Pending), DurabilityMode::Async)
         );
     }
+
+    #[test]
+    fn notes_are_frozen() {
+        let passed = RestoreProof::Passed("QEMU 11.1.4".to_owned());
+        let notes = [
+            Notes { proof: Some(RestoreProof::Pending), ..Notes::default() },
+            Notes { proof: Some(passed), ..Notes::default() },
+            Notes { proof: Some(RestoreProof::Failed("refused".to_owned())), ..Notes::default() },
+            Notes { guarantee: DurabilityMode::Disk, life: Life::Booting, ..Notes::default() },
+            Notes {
+                proof: None,
+                guarantee: DurabilityMode::Sync,
+                life: Life::Silent,
+                since_seq: 41,
+                unsynced_seq: Some(42),
+                log_index: 300,
+            },
+        ];
+        crate::frozen::assert_values("notes", &notes, Notes::encode, Notes::decode);
+    }
 }
