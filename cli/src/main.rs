@@ -3,6 +3,8 @@
 //! `commands` has one module per command; the other crates do the work. Standard output carries data, and everything
 //! else goes to standard error.
 
+#![allow(rustdoc::bare_urls, reason = "the commands' comments are their help, which is plain text")]
+
 mod allocator;
 mod args;
 mod client;

@@ -15,7 +15,7 @@
 //! server, so a flush needs no sync. A host crash would lose the data, but it also ends the VM, which resumes
 //! from a snapshot with that snapshot's disk. [`DiskOptions::syncs`] serves users who want to examine the files of a
 //! crashed host. The node hears of each flush, because in disk mode it must commit the flushed writes to its log. It
-//! gets those from a [`stream`], so a flush freezes nothing.
+//! gets those from a stream of writes, so a flush freezes nothing.
 
 pub(crate) mod base_image;
 mod blocks;
