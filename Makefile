@@ -153,12 +153,16 @@ demo-mail: guest-mail ## Partition a mail server, accept mail on both sides, and
 
 ##@ The gate
 
+# These crates have their own lock files, which go out of date when a crate of the workspace gains a dependency.
+SEPARATE_CRATES := dev/fuzz/driver dev/bench/codes dev/experiments
+
 .PHONY: lint
-lint: ## Check formatting, lints and shell scripts
+lint: ## Check formatting, lints, lock files and shell scripts
 	@dev/scripts/require-cargo-tools fmt clippy
 	cargo fmt --all --check
 	dev/scripts/lint-shell
 	if command -v git > /dev/null; then dev/scripts/check-slow-tier; fi
+	for crate in $(SEPARATE_CRATES); do cargo tree --depth 0 --manifest-path $$crate/Cargo.toml $(CARGO_FLAGS); done
 	cargo clippy --workspace --all-targets $(CARGO_FLAGS) -- -D warnings
 	cargo tree -p sustain-cli --edges normal --format '{p} {f}' $(CARGO_FLAGS) \
 		| awk '/sustain-.*testing/ { print "snapctl must not enable the testing feature:", $$0; found = 1 } END { exit found }'
