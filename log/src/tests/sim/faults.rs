@@ -136,10 +136,12 @@ impl World {
         node.disk.restart(self.random.below(1 << 40));
         let after = open(&node.disk, u64::MAX).replica;
         let end = |chain: &Option<Chain>| chain.as_ref().map(Chain::last_hash);
+        let promised = if node.has_failed { node.acknowledged_promise } else { before.promised };
         let is_kept = after.incarnation == before.incarnation
-            && after.promised >= before.promised
+            && after.promised >= promised
             && (node.has_failed || end(&after.chain) == end(&before.chain));
-        if is_kept || before.promised.is_none() || self.bug == Some(Bug::IgnoresPromises) {
+        node.has_failed = false;
+        if is_kept || promised.is_none() || self.bug == Some(Bug::IgnoresPromises) {
             return Ok(());
         }
         Err(format!("node {own} has acknowledged what it had not synced"))

@@ -25,6 +25,12 @@ fn committed_states_survive_and_commits_resume() {
     run(0..100);
 }
 
+/// In this run, a replica reads back a promise whose sync has failed, and cannot sync it before its power is cut.
+#[test]
+fn a_promise_that_was_never_acknowledged_may_be_lost() {
+    assert_eq!(World::new(737, None).run(), Ok(()));
+}
+
 #[test]
 #[ignore = "long; make test-long runs it"]
 fn long_committed_states_survive_and_commits_resume() {

@@ -63,8 +63,10 @@ pub(super) struct Node {
     pub(super) side: u64,
     pub(super) is_frozen: bool,
     pub(super) is_destroyed: bool,
-    /// Its last request failed, so its disk may have a record more than its memory.
+    /// Its last request failed, so its disk or its memory may have a record that it has not acknowledged.
     pub(super) has_failed: bool,
+    /// Its promise before the requests that have failed.
+    pub(super) acknowledged_promise: Option<Term>,
     pub(super) delay_rounds: u64,
 }
 
@@ -135,6 +137,7 @@ impl World {
                 is_frozen: false,
                 is_destroyed: false,
                 has_failed: false,
+                acknowledged_promise: None,
                 delay_rounds: pick(&[0, 0, 0, 2]),
             }
         };
@@ -308,6 +311,9 @@ impl World {
         log.replica.bytes_max = bytes_max;
         if self.bug == Some(Bug::IgnoresPromises) {
             log.replica.promised = log.replica.promised.min(Some(request.term()));
+        }
+        if !node.has_failed {
+            node.acknowledged_promise = log.replica.promised;
         }
         let bytes = |log: &LogFile| log.replica.chain.as_ref().map_or(0, Chain::bytes);
         let (before, reply) = (bytes(log), log.handle(request, &held));
