@@ -65,7 +65,8 @@ pub(super) fn program() -> PathBuf {
 fn serve(config: &Path) {
     let number = |variable| std::env::var(variable).unwrap().parse().unwrap();
     let mut random = StdRng::seed_from_u64(number(SEED_VARIABLE));
-    let disk = Arc::new(TiredDisk::new(StdRng::from_rng(&mut random), number(DELAY_VARIABLE)));
+    let disk =
+        Arc::new(TiredDisk::new(StdRng::from_rng(&mut random), number(DELAY_VARIABLE), Host::of(config)));
     let filter = EnvFilter::from_env("SUSTAIN_LOG");
     tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false).with_writer(std::io::stderr).init();
     // Standard input closes when the test ends.

@@ -13,6 +13,8 @@ pub(crate) enum Handicap {
     /// The host can boot the guest, but cannot resume its memory.
     OldCpu,
     SmallMemory,
+    /// The store completes no pack, and so receives no snapshot, while the log is written as usual.
+    StalledStore,
 }
 
 /// Gives the host of the node with this configuration a handicap, or none.
@@ -33,7 +35,7 @@ impl Host {
         Self(config.with_file_name("fake-host"))
     }
 
-    fn has(&self, handicap: Handicap) -> bool {
+    pub(super) fn has(&self, handicap: Handicap) -> bool {
         fs::read_to_string(&self.0).is_ok_and(|text| text == format!("{:?}", Some(handicap)))
     }
 

@@ -10,15 +10,18 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use sustain_store::disk::{Disk, DiskEntry, DiskFile, DiskLock, DiskStamp, RealDisk};
 
+use super::host::{Handicap, Host};
+
 #[derive(Debug, Clone)]
 pub(super) struct TiredDisk {
     random: Arc<Mutex<StdRng>>,
     delay_ms_max: u64,
+    host: Host,
 }
 
 impl TiredDisk {
-    pub(super) fn new(random: StdRng, delay_ms_max: u64) -> Self {
-        Self { random: Arc::new(Mutex::new(random)), delay_ms_max }
+    pub(super) fn new(random: StdRng, delay_ms_max: u64, host: Host) -> Self {
+        Self { random: Arc::new(Mutex::new(random)), delay_ms_max, host }
     }
 
     fn delay(&self) {
@@ -38,6 +41,9 @@ impl TiredDisk {
     fn delay_pack(&self, path: &Path) {
         if path.extension().is_some_and(|extension| extension == "pack") {
             self.delay();
+            while self.host.has(Handicap::StalledStore) {
+                std::thread::sleep(Duration::from_millis(20));
+            }
         }
     }
 

@@ -11,7 +11,7 @@ use super::on_two_pcs_and_a_witness;
 use crate::counter::load::request;
 use crate::counter::operator::{DELETION, Operator, POWER, TO_ASYNC, TO_SYNC, UPKEEP};
 use crate::counter::{Counter, PORT, SERVICE, SYNC, TIMEOUT};
-use crate::fake_vm;
+use crate::fake_vm::{self, Handicap};
 use crate::layouts::{WITNESS, join, started};
 use crate::support::{guest, run_of};
 
@@ -34,6 +34,14 @@ impl Counter {
         Operator { cluster: self, service: SERVICE, nodes }
     }
 
+    /// Writes enough data to make a snapshot due, and waits until the primary has taken one.
+    fn take_snapshot(&self, primary: usize) {
+        let seq = || self.service(primary)["running_seq"].as_u64();
+        let before = seq();
+        self.write_bulk_data();
+        self.until("a snapshot", || (seq() > before).then_some(()));
+    }
+
     /// Two PCs and a witness, of which one PC is down and has missed more than the witness keeps. There are no periodic
     /// snapshots, so further writes are only in the other PC's log.
     fn with_stale_pc(prepare: impl FnOnce(&Self)) -> Self {
@@ -43,10 +51,7 @@ impl Counter {
         prepare(&counter);
         counter.kill(STALE);
         counter.write_to_disk(MISSED);
-        let seq = || counter.service(FRESH)["running_seq"].as_u64();
-        let before = seq();
-        counter.write_bulk_data();
-        counter.until("a snapshot with the missed write", || (seq() > before).then_some(()));
+        counter.take_snapshot(FRESH);
         counter.read("/count");
         counter
     }
@@ -292,4 +297,38 @@ fn every_write_that_returns_after_an_accepted_loss_is_in_a_conflict() {
         let count = || fs::read_dir(&tails).into_iter().flatten().count();
         counter.until("the deletion of replaced tails", || (count() == 0).then_some(()));
     }
+}
+
+/// A primary drops an idle branch in the same way, and does so right after a takeover, when it has no voter to spare.
+#[test]
+fn clients_wait_for_no_snapshot_when_a_branch_is_left_behind() {
+    let mut counter = Counter::with_stale_pc(|_| ());
+    counter.write_to_disk(LAST);
+    counter.kill(FRESH);
+    counter.restart_without_primary(STALE);
+    let accept = ["service", "take-over", SERVICE, "--accept-data-loss", "--yes"];
+    counter.until("the takeover", || counter.at(STALE, &accept));
+    counter.restart(FRESH);
+    let left = counter.conflict_with(STALE, LAST);
+    counter.take_snapshot(STALE);
+    counter.wait_for_voters(3);
+    counter.kill(WITNESS);
+    counter.read("/count");
+
+    let snapshots = || counter.at(STALE, &["log", SERVICE]).unwrap().as_array().unwrap().clone();
+    let merges = || snapshots().iter().filter(|it| it["parents"][1] == left.as_str()).count();
+    let running = snapshots().into_iter().max_by_key(|it| it["time_ms"].as_u64()).unwrap();
+    fake_vm::set_handicap(&counter.config(FRESH), Some(Handicap::StalledStore));
+    counter.try_at(STALE, &["resolve", SERVICE, "--keep", running["id"].as_str().unwrap()]).unwrap();
+    counter.until("a snapshot with two parents", || (merges() > 0).then_some(()));
+    let told = request(counter.entry(STALE), "/count", TIMEOUT);
+    let told = told.unwrap_or_else(|| panic!("the client got no reply\n{}", counter.logs()));
+
+    fake_vm::set_handicap(&counter.config(FRESH), None);
+    counter.take_snapshot(STALE);
+    assert_eq!(merges(), 1);
+    counter.restart(WITNESS);
+    counter.expect_no_conflict();
+    counter.kill_primary();
+    assert_eq!(counter.read("/peek"), told);
 }

@@ -11,7 +11,7 @@ use std::{io, thread};
 use parking_lot::Mutex;
 use sustain_log::internal::{is_large_for_idle_guest, shrink_cache, unsaved_chunks};
 use sustain_log::{CheckpointPace, Leader, Overlay};
-use sustain_proto::Held;
+use sustain_proto::{Held, SnapshotId};
 use sustain_store::{PushReport, error_chain};
 use sustain_vmdriver::OutputHold;
 
@@ -54,6 +54,8 @@ struct Saving {
     captured_ms: u64,
     pause_ms: f64,
     resumed_at: Instant,
+    /// Its second parent.
+    merged: Option<SnapshotId>,
     /// The VM has powered off since, or needs a further snapshot while it is off.
     is_outdated: bool,
 }
@@ -365,7 +367,7 @@ impl Running {
 
     /// Takes a checkpoint and starts to write it as a snapshot. Returns false if the snapshot must be read from the VM.
     pub(super) fn start_saving(&mut self, started: Instant, begun_ms: u64) -> Result<bool, Failure> {
-        if !self.is_logged() || self.merged.is_some() {
+        if !self.is_logged() {
             return Ok(false);
         }
         if self.awaits_parent(begun_ms) {
@@ -391,16 +393,23 @@ impl Running {
         self.logging.has_failed = false;
         let (resumed_at, captured_ms) = (super::resumed_at(&timings), self.clock.now_ms());
         let push = BackgroundPush::start(self.settings.store.clone(), request, contents, log)?;
-        let pause_ms = timings.pause_ms;
-        self.logging.saving =
-            Some(Saving { push, started, begun_ms, captured_ms, pause_ms, resumed_at, is_outdated: false });
+        self.logging.saving = Some(Saving {
+            push,
+            started,
+            begun_ms,
+            captured_ms,
+            pause_ms: timings.pause_ms,
+            resumed_at,
+            merged: self.merged,
+            is_outdated: false,
+        });
         Ok(true)
     }
 
     /// Returns the outcome of the snapshot that was being written, if there is one within `wait`.
     fn finish_saving(&mut self, wait: Duration, reports: &mut Vec<VmReport>) -> Option<Result<u64, String>> {
         let mut pushed = self.logging.saving.as_ref()?.push.outcome(wait)?;
-        let Saving { started, begun_ms, captured_ms, pause_ms, resumed_at, is_outdated, .. } =
+        let Saving { started, begun_ms, captured_ms, pause_ms, resumed_at, merged, is_outdated, .. } =
             self.logging.saving.take()?;
         if pushed.as_ref().is_err_and(|error| error.is::<NoParent>()) {
             if self.remainder().is_none() && !self.awaits_parent(begun_ms) {
@@ -415,6 +424,10 @@ impl Running {
                 if matches!(self.coverage, Coverage::Disk) {
                     shrink_cache(&mut recorder.overlay, limits::DISK_CACHED_CHUNKS_MAX);
                 }
+            }
+            // A head that was merged after this snapshot began belongs to the next one.
+            if self.merged == merged {
+                self.merged = None;
             }
             self.stored(
                 &push,
