@@ -19,6 +19,8 @@ const ADMIN_ROUTES: &str = "services services/definition services/check services
 const CREATE: &str = "service create counter --kernel vmlinuz --initramfs initramfs.cpio.gz --memory 128M \
     --accel tcg --forward 8080 --durability sync";
 
+const ADDED_DELAY: &str = "sustain_service_added_delay_seconds";
+
 pub(super) fn observe(program: &Path) -> Surface {
     let mut cluster = planned(program);
     let addresses = [0, 1, 2].map(|node| enable_http(&cluster, node));
@@ -78,5 +80,18 @@ fn routes(cluster: &Cluster, address: SocketAddr, surface: &mut Surface) {
             cluster.wait(path, || http::get(address, path, TIMEOUT).ok().filter(|it| it.status != 503));
         surface.add(format!("GET {path}: status {}", response.status));
     }
-    surface.add_metrics(&http::get(address, "/metrics", TIMEOUT).unwrap().body);
+    surface.add_metrics(&cluster.wait("a measured delay", || metrics_after_a_reply(cluster, address)));
+}
+
+/// Returns the metrics unless the added delay lacks its value, which needs a reply between two periodic samples. The
+/// first reply of a service may precede the first sample. Older releases do not declare this metric.
+fn metrics_after_a_reply(cluster: &Cluster, address: SocketAddr) -> Option<String> {
+    cluster.ask(1, "/count")?;
+    let metrics = http::get(address, "/metrics", TIMEOUT).unwrap().body;
+    let is_declared = metrics.contains(ADDED_DELAY);
+    let has_value = metrics.lines().any(|line| line.starts_with(ADDED_DELAY));
+    if is_declared && !has_value {
+        return None;
+    }
+    Some(metrics)
 }
