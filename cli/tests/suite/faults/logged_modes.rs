@@ -172,6 +172,8 @@ impl Checker {
         faults.retain(|fault| self.is_selected(fault.name));
         if trial.bed.is_disk_mode() {
             faults.retain(disk_mode::applies);
+        } else {
+            faults.iter_mut().for_each(uplink::allow_for_throttling);
         }
         shuffle(&mut faults, self.settings.seed);
         trial.recover()?;

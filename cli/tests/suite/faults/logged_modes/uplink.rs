@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use rand::RngCore;
 use rustix::process::Signal;
+use serde::Deserialize;
 
 use super::nemesis::{Fault, HANDOVER, Place, UNNOTICED};
 use super::trial::{Inject, Trial};
@@ -20,6 +21,15 @@ pub(super) const MEGABITS: u32 = 20;
 
 /// The least share of the uplink that bulk work must use, in percent.
 const USED_MIN: u64 = 80;
+
+/// The work during which the primary slows the whole guest down in synchronous mode.
+const THROTTLING_WORK: [&str; 3] = ["bulk-write", "memory-churn", "upload"];
+
+/// The bound on gaps during that work. An emulated guest that is slowed down can need seconds for one request.
+const THROTTLED_GAP_MAX: Duration = Duration::from_secs(5);
+
+/// The bound on the mean time for which the primary holds output during that work: twice the throttle's window.
+const HELD_MS_MAX: u64 = 500;
 
 /// The time allowed for sending the whole guest.
 const COPY_TIMEOUT: Duration = Duration::from_secs(600);
@@ -87,6 +97,13 @@ pub(super) const FAULTS: [Fault; 10] = [
     }),
 ];
 
+/// Widens the bound on gaps if synchronous mode slows the guest down during this fault.
+pub(super) fn allow_for_throttling(fault: &mut Fault) {
+    if THROTTLING_WORK.contains(&fault.name) {
+        fault.gap_max = THROTTLED_GAP_MAX;
+    }
+}
+
 /// Creates a guest of 4 GiB with outbound access, and requires that its first connection does not wait for its image.
 pub(super) fn testbed(settings: &Settings, logs: &Path) -> Result<Testbed, String> {
     let mut bed = Testbed::without_service(&Postgres::Forwarded, settings, logs);
@@ -123,6 +140,32 @@ fn stop(trial: &mut Trial, node: u8) {
     trial.bed.note(&format!("  stopped {}", name(node)));
 }
 
+/// The commits for which output has waited on a primary, and the sum of those waits.
+#[derive(Deserialize)]
+struct Holds {
+    output_waits: u64,
+    output_wait_ms: u64,
+}
+
+impl Holds {
+    fn read(trial: &Trial, primary: u8) -> Result<Self, String> {
+        Self::deserialize(&trial.status(primary)?["log"])
+            .map_err(|error| format!("the log's status: {error}"))
+    }
+
+    /// Requires that output has waited only briefly since this reading. The guest's speed has no part in that time.
+    fn judge_since(&self, trial: &Trial, primary: u8) -> Result<(), String> {
+        let now = Self::read(trial, primary)?;
+        let waits = now.output_waits.saturating_sub(self.output_waits);
+        let wait_ms = now.output_wait_ms.saturating_sub(self.output_wait_ms);
+        let mean_ms = wait_ms.checked_div(waits).ok_or("no output has waited for a commit")?;
+        trial.bed.note(&format!("  output was held for {mean_ms} ms on average"));
+        ensure(mean_ms <= HELD_MS_MAX, || {
+            format!("output was held for {mean_ms} ms; the bound is {HELD_MS_MAX}")
+        })
+    }
+}
+
 /// Runs work that makes `mib` of new data faster than the primary's uplink carries it. A standby's status must say why
 /// the guest waits, and from then on the link must be well used until it has carried that much. Starting the program
 /// and writing its data back take the emulated guest seconds, in which it has nothing new to send.
@@ -140,6 +183,7 @@ fn fill_uplink(
         800 * (network.uploaded_bytes(primary) - bytes)
             / (u64::from(megabits) * began.elapsed().as_micros() as u64)
     };
+    let holds = Holds::read(trial, primary)?;
     let start = reading();
     let used = std::thread::scope(|scope| {
         let worker = scope.spawn(|| work(trial));
@@ -164,6 +208,9 @@ fn fill_uplink(
         start.0.elapsed()
     ));
     trial.uplink_used = Some(used);
+    if !trial.bed.is_disk_mode() {
+        holds.judge_since(trial, primary)?;
+    }
     ensure(used >= USED_MIN, || format!("the work used only {used} % of the uplink"))
 }
 
